@@ -8,15 +8,15 @@ use clap::error::ErrorKind;
 use clap::{Parser, Subcommand};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
-use crate::console::{ColorChoice, Console, Style};
-use crate::dump::DumpStatus;
-use crate::failure::{Failure, Status};
-use crate::load::end_on_interrupt;
-use crate::text::{is_hostile, sanitize};
-use crate::{
+use crate::commands::dump::DumpStatus;
+use crate::commands::{
     abort, compact, describe, describe_producers, dump, find_hanging, generate, list, manual, profile, read,
     recover, replay, verify,
 };
+use crate::failure::{Failure, Status};
+use crate::input::load::end_on_interrupt;
+use crate::output::console::{ColorChoice, Console, Style};
+use crate::output::text::{is_hostile, sanitize};
 
 /// Loads, lists, describes and dumps Kafka's transaction logs offline: complete or refused.
 ///

@@ -25,33 +25,18 @@
 
 #![deny(unsafe_code)]
 
-pub mod abort;
 pub mod cli;
-pub mod compact;
-pub mod console;
-pub mod describe;
-pub mod describe_producers;
-pub mod dump;
+mod commands;
 pub mod failure;
-pub mod find_hanging;
-pub mod generate;
-mod history;
-pub mod json;
-pub mod list;
-pub mod load;
-pub mod manual;
-pub mod markers;
-pub mod partition;
-mod partitions;
-pub mod profile;
+mod input;
+mod output;
+mod parallel;
 mod progress;
-pub mod read;
-pub mod recover;
-pub mod replay;
-mod replay_text;
-pub mod row;
-mod staging;
-pub mod text;
-pub mod verify;
 
 pub use cli::run;
+pub use commands::{
+    abort, compact, describe, describe_producers, dump, find_hanging, generate, list, manual, markers,
+    profile, read, recover, replay, verify,
+};
+pub use input::{load, partition};
+pub use output::{console, json, row, text};

@@ -5,7 +5,7 @@ use std::time::Duration;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use redrive::replay::{Observer, Progress};
 
-use crate::text::{duration, sanitize, short, size};
+use crate::output::text::{duration, sanitize, short, size};
 
 /// Columns of the widest usual message; with them the line fits into 80, a short bar included.
 const MESSAGE: usize = 58;

@@ -1,0 +1,324 @@
+use std::collections::BTreeSet;
+use std::fs;
+use std::num::NonZero;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::thread;
+use std::time::SystemTime;
+
+use redrive::Error;
+use redrive::batch::{EndTransactionMarker, TransactionMarker};
+use redrive::io::{FileSystem, Overlay, Storage};
+use redrive::log::{AppendError, LogOffsets, MarkerRequest};
+use redrive::log_dir::{LogDir, PartitionDir, StoppedLog};
+use redrive::producer_state::OngoingTransaction;
+use redrive::types::{Offset, ProducerId, TopicPartition};
+
+use super::refusal::{Refusal, Wanted};
+use super::replicas::Named;
+use super::{json, text};
+use crate::commands::find_hanging::{Evidence, Judge, Known, Outlook, state_of};
+use crate::failure::{Failure, Status};
+use crate::input::load::{Format, end_on_interrupt, end_on_lost_pages};
+use crate::input::partition::PartitionArgs;
+use crate::output::console::{Console, Style};
+use crate::output::text::now_ms;
+
+/// What the exit status of the command means.
+pub const EXIT_STATUS: &str = "\
+Exit status:
+  0    the transaction is aborted, or would be
+  1    refused: it is not open there, its coordinator ends it, there is another replica, or the log has to be recovered first
+  2    bad usage
+  3    nothing tells whether it hangs; or the directory could not be read or written, or a running broker holds it
+  130  interrupted: the marker is there, or nothing was changed";
+
+/// The file of a root that says that it was cleanly shut down.
+const CLEAN_SHUTDOWN: &str = ".kafka_cleanshutdown";
+
+/// Options of `redrive abort`.
+#[derive(Clone, Debug, clap::Args)]
+#[command(group(clap::ArgGroup::new("mode").required(true).args(["in_place", "dry_run"])))]
+#[command(group(clap::ArgGroup::new("transaction").required(true).args(["producer_id", "start_offset"])))]
+pub struct AbortArgs {
+    #[command(flatten)]
+    #[expect(missing_docs, reason = "a doc comment would become a part of the help")]
+    pub place: PartitionArgs,
+
+    /// Producer id of the transaction, as find-hanging says it
+    #[arg(long, value_name = "ID", value_parser = clap::value_parser!(i64).range(0..))]
+    pub producer_id: Option<i64>,
+
+    /// Or the offset at which the transaction begins in the partition
+    #[arg(long, value_name = "OFFSET", value_parser = clap::value_parser!(i64).range(0..))]
+    pub start_offset: Option<i64>,
+
+    /// Write the marker
+    #[arg(long)]
+    pub in_place: bool,
+
+    /// Change nothing, and print what --in-place would print
+    #[arg(long)]
+    pub dry_run: bool,
+
+    /// Another directory with partitions of __transaction_state, of this broker or another, running or not; may be repeated
+    #[arg(long, value_name = "LOG_DIR")]
+    pub coordinator: Vec<PathBuf>,
+
+    /// Abort it also where nothing tells whether a coordinator is going to end it
+    #[arg(long)]
+    pub even_if_undecided: bool,
+
+    /// Form of the output: json and ndjson are one object
+    #[arg(long, value_enum, default_value_t)]
+    pub format: Format,
+}
+
+/// An aborted transaction.
+#[derive(Debug)]
+pub(super) struct Aborted {
+    pub(super) transaction: OngoingTransaction,
+    /// Why it is taken to hang.
+    pub(super) why: Why,
+    /// The broker with the only replica of the partition, if that is known.
+    pub(super) replicas: Option<Vec<i32>>,
+    pub(super) marker: TransactionMarker,
+    pub(super) offset: Offset,
+    pub(super) leader_epoch: i32,
+    /// The file with the marker.
+    pub(super) segment: PathBuf,
+    pub(super) before: LogOffsets,
+    pub(super) after: LogOffsets,
+    /// Those that are still open.
+    pub(super) open: Vec<OngoingTransaction>,
+}
+
+/// What is known of a transaction that nobody is going to end.
+#[derive(Debug)]
+pub(super) struct Why {
+    /// The transactional id that has its producer id, or had it.
+    pub(super) known: Option<Known>,
+    pub(super) reason: String,
+}
+
+/// Why a command does not get to its end.
+#[derive(Debug)]
+enum Stop {
+    Refused(Refusal),
+    Failed(Failure),
+}
+
+impl From<Refusal> for Stop {
+    fn from(refusal: Refusal) -> Self {
+        Self::Refused(refusal)
+    }
+}
+
+impl From<Failure> for Stop {
+    fn from(failure: Failure) -> Self {
+        Self::Failed(failure)
+    }
+}
+
+impl From<Error> for Stop {
+    fn from(error: Error) -> Self {
+        match error {
+            Error::NeedsRecovery { .. } => Refusal::NeedsRecovery { reason: error.to_string() }.into(),
+            other => Failure::of_log(other).into(),
+        }
+    }
+}
+
+impl From<AppendError> for Stop {
+    fn from(error: AppendError) -> Self {
+        match error {
+            AppendError::Log(error) => error.into(),
+            other => Failure::Input(other.to_string()).into(),
+        }
+    }
+}
+
+/// Runs the command.
+///
+/// # Errors
+/// [`Failure::Usage`] where it is not said which partition; [`Failure::Input`] for a directory that a running broker holds;
+/// [`Failure::Damaged`] for a log that no broker would start with; [`Failure::Engine`] for what is not there, or cannot be
+/// read or written; [`Failure::Output`]. A transaction that is not to be aborted is no failure, and shows in the status.
+pub fn run(args: &AbortArgs, console: &mut Console) -> Result<Status, Failure> {
+    // Whatever is cut off, the marker is there as a whole or not at all.
+    end_on_interrupt()?;
+    let found = LogDir::open(Arc::new(FileSystem), &args.place.directory)?;
+    let partition = args.place.find(&found)?;
+    let result = abort(args, found.root(), partition, console).map_err(|stop| match stop {
+        Stop::Failed(Failure::Engine(Error::HeldByBroker { path })) => {
+            let offset = args.start_offset.map_or_else(|| "O".to_owned(), |offset| offset.to_string());
+            Stop::Failed(Failure::Input(format!(
+                "a running broker holds {}: it aborts the transaction itself, by kafka-transactions.sh --bootstrap-server \
+                 HOST:PORT abort --topic {} --partition {} --start-offset {offset}",
+                path.display(),
+                partition.topic_partition.topic,
+                partition.topic_partition.partition
+            )))
+        }
+        other => other,
+    });
+    let result = match result {
+        Ok(aborted) => Ok(aborted),
+        Err(Stop::Refused(refusal)) => Err(refusal),
+        Err(Stop::Failed(failure)) => return Err(failure),
+    };
+    let status = result.as_ref().map_or_else(Refusal::status, |_| Status::Fine);
+    let written = match (args.format, &result) {
+        (Format::Text, Ok(aborted)) => text::write(&mut *console.out, partition, aborted, console.paint_out),
+        (Format::Text, Err(_)) => Ok(()),
+        (Format::Json | Format::Ndjson, result) => {
+            json::write(&mut *console.out, partition, args.dry_run, result.as_ref())
+        }
+    };
+    let status = console.finish(written, status)?;
+    match &result {
+        Err(refusal) => console.say(Style::Bad, refusal),
+        Ok(_) if args.dry_run => console.say(Style::Dim, "this was a dry run: nothing was changed"),
+        Ok(_) => {}
+    }
+    Ok(status)
+}
+
+fn abort(
+    args: &AbortArgs,
+    root: &Path,
+    partition: &PartitionDir,
+    console: &mut Console,
+) -> Result<Aborted, Stop> {
+    if args.in_place {
+        check_owner(&partition.path)?;
+    }
+    let open = |storage: Arc<dyn Storage>| LogDir::open(storage, root)?.open_stopped(partition);
+    let stopped_at = last_stop(root);
+    // All that may be refused is, before anything is written.
+    let dry = open(Arc::new(Overlay::new(Arc::new(FileSystem))))?;
+    let transaction = args.choose(partition, &dry)?;
+    let paths: Vec<_> = [root.to_path_buf()].into_iter().chain(args.coordinator.iter().cloned()).collect();
+    let dirs = paths.iter().map(|path| LogDir::open(Arc::new(FileSystem), path));
+    let dirs = dirs.collect::<Result<Vec<_>, _>>()?;
+    if dirs.iter().any(LogDir::is_held) {
+        end_on_lost_pages(console)?;
+    }
+    let replicas = only_replica(partition, &dirs)?;
+    let name = &partition.topic_partition;
+    let why = args.judge(name, &transaction, &paths, &dirs, console.shows_progress)?;
+    if replicas.is_none() {
+        console.say(
+            Style::Warning,
+            "nothing here tells whether the partition has other replicas: a marker that only one has is lost, or makes them \
+             differ",
+        );
+    }
+    let stopped = match args.dry_run {
+        true => dry,
+        false => open(Arc::new(FileSystem))?,
+    };
+    let mut open = stopped.log().ongoing_transactions();
+    if last_stop(root) != stopped_at || !open.contains(&transaction) {
+        let path = root.display();
+        return Err(Failure::Input(format!("a broker has used {path} meanwhile: run this again")).into());
+    }
+    open.retain(|one| *one != transaction);
+    let before = stopped.log().offsets();
+    // What kafka-transactions.sh sends.
+    let end =
+        EndTransactionMarker { committed: false, coordinator_epoch: transaction.coordinator_epoch.max(0) };
+    let marker = TransactionMarker {
+        producer_id: transaction.producer_id,
+        producer_epoch: transaction.producer_epoch,
+        end,
+    };
+    let added = stopped.append_markers(&[MarkerRequest { marker, transaction_version: 0 }], now_ms())?;
+    let offset = added.results.into_iter().next().transpose().map_err(AppendError::from)?;
+    let (Some(offset), Some(segment)) = (offset, added.segment) else {
+        return Err(Failure::Input("the log took no marker".to_owned()).into());
+    };
+    let (leader_epoch, after) = (added.leader_epoch, added.offsets);
+    Ok(Aborted { transaction, why, replicas, marker, offset, leader_epoch, segment, before, after, open })
+}
+
+/// New files belong to whoever runs this, and a broker has to write to them.
+fn check_owner(folder: &Path) -> Result<(), Failure> {
+    let owner = fs::metadata(folder).map(|folder| folder.uid());
+    let owner =
+        owner.map_err(|source| Error::Io { operation: "open", path: folder.to_path_buf(), source })?;
+    if owner == nix::unistd::geteuid().as_raw() {
+        return Ok(());
+    }
+    let folder = folder.display();
+    Err(Failure::Input(format!("{folder} belongs to the user with id {owner}: run this as that user")))
+}
+
+/// When the directory was shut down: it changes with every broker that uses it.
+fn last_stop(root: &Path) -> Option<SystemTime> {
+    fs::metadata(root.join(CLEAN_SHUTDOWN)).and_then(|file| file.modified()).ok()
+}
+
+impl AbortArgs {
+    /// The open transaction that is meant.
+    fn choose(&self, partition: &PartitionDir, stopped: &StoppedLog) -> Result<OngoingTransaction, Refusal> {
+        let open = stopped.log().ongoing_transactions();
+        let wanted = match (self.producer_id, self.start_offset) {
+            (Some(id), _) => Wanted::OfProducer(ProducerId(id)),
+            (None, offset) => Wanted::Since(Offset(offset.unwrap_or(-1))),
+        };
+        let found = open.iter().find(|transaction| wanted.is(transaction)).copied();
+        let partition = partition.topic_partition.clone();
+        found.ok_or(Refusal::NotOpen { partition, wanted, open })
+    }
+
+    /// Why nobody else is going to end a transaction.
+    fn judge(
+        &self,
+        name: &TopicPartition,
+        transaction: &OngoingTransaction,
+        paths: &[PathBuf],
+        dirs: &[LogDir],
+        shows_progress: bool,
+    ) -> Result<Why, Stop> {
+        let threads = thread::available_parallelism().unwrap_or(NonZero::<usize>::MIN);
+        let wanted = [(transaction.producer_id, BTreeSet::from([name.clone()]))].into();
+        let evidence = Evidence::gather(paths, dirs, &wanted, threads, shows_progress)?;
+        let (partition, transaction) = (name.clone(), *transaction);
+        // Late or not is nothing to go by here.
+        match Judge::new(&evidence, 0, i64::MAX).outlook(name, &transaction, false) {
+            Outlook::Nobody(known, reason) => Ok(Why { known: known.cloned(), reason }),
+            Outlook::Undecided(known, reason) if self.even_if_undecided => {
+                Ok(Why { known: known.cloned(), reason: format!("nothing tells whether it hangs: {reason}") })
+            }
+            Outlook::Undecided(_, reason) => {
+                Err(Refusal::Undecided { partition, transaction, reason }.into())
+            }
+            Outlook::Coordinated(known) => {
+                Err(Refusal::Coordinated { partition, transaction, state: state_of(known) }.into())
+            }
+        }
+    }
+}
+
+/// The brokers with a replica of the partition, if that is known: no other one may be among them.
+fn only_replica(partition: &PartitionDir, dirs: &[LogDir]) -> Result<Option<Vec<i32>>, Stop> {
+    let name = &partition.topic_partition;
+    let refusal = |place| Refusal::OtherReplica { partition: name.clone(), place };
+    let mut others = dirs.iter().flat_map(LogDir::partitions).filter(|other| other.path != partition.path);
+    if let Some(other) = others.find(|other| other.topic_partition == *name) {
+        return Err(refusal(format!("one of them in {}", other.path.display())).into());
+    }
+    let Some(named) = Named::of(&partition.path, name.partition) else { return Ok(None) };
+    let mut known = None;
+    for dir in dirs {
+        let Some(brokers) = named.replicas(dir.root())? else { continue };
+        if brokers.len() > 1 {
+            let brokers: Vec<_> = brokers.iter().map(ToString::to_string).collect();
+            return Err(refusal(format!("on the brokers {}", brokers.join(", "))).into());
+        }
+        known = Some(brokers);
+    }
+    Ok(known)
+}

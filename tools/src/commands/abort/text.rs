@@ -1,0 +1,48 @@
+//! What was done, for people. The same words for a dry run.
+
+use std::io::{self, Write};
+
+use redrive::log_dir::PartitionDir;
+
+use super::command::Aborted;
+use crate::output::console::{Paint, Style};
+use crate::output::text::{counted, sanitize};
+
+/// The transaction, its marker, and what consumers get now.
+pub(super) fn write(
+    out: &mut dyn Write,
+    partition: &PartitionDir,
+    aborted: &Aborted,
+    paint: Paint,
+) -> io::Result<()> {
+    let Aborted { transaction, why, marker, offset, leader_epoch, segment, before, after, open, .. } =
+        aborted;
+    let name = sanitize(&partition.topic_partition.to_string());
+    let file = segment.file_name().unwrap_or_default().to_string_lossy();
+    writeln!(
+        out,
+        "{}  {} the transaction of producer {} epoch {}, open since offset {}\n      {}",
+        paint.style(Style::Bold, name),
+        paint.style(Style::Good, "aborted"),
+        transaction.producer_id,
+        transaction.producer_epoch,
+        transaction.first_offset,
+        sanitize(&why.reason)
+    )?;
+    writeln!(
+        out,
+        "  marker at offset {offset}, coordinator epoch {}, leader epoch {leader_epoch}, in {}",
+        marker.end.coordinator_epoch,
+        sanitize(&file)
+    )?;
+    write!(
+        out,
+        "  committed records can be read up to offset {}, before up to {}",
+        after.last_stable_offset, before.last_stable_offset
+    )?;
+    if let Some(next) = open.first() {
+        let transactions = counted(open.len() as u64, "transaction");
+        write!(out, "; {transactions} still open, the first of producer {}", next.producer_id)?;
+    }
+    writeln!(out)
+}

@@ -1,0 +1,140 @@
+//! The cleaning of one log, done or only thought through.
+
+use redrive::Error;
+use redrive::compaction::{Cleaner, CleanerConfig, CleaningRange, CleaningReport};
+use redrive::log::{CleanupPolicy, Log, LogConfig};
+use redrive::log_dir::{LogDir, PartitionDir};
+use redrive::transaction_log::TRANSACTION_STATE_TOPIC;
+use redrive::types::Offset;
+
+use super::work::Step;
+use crate::input::partition::cuts;
+use crate::output::text::{count, now_ms};
+
+/// `transaction.state.log.segment.bytes`
+const TRANSACTION_STATE_SEGMENT_BYTES: u32 = 100 << 20;
+
+/// How logs are cleaned.
+#[derive(Debug)]
+pub(super) struct Cleaning {
+    pub(super) config: LogConfig,
+    pub(super) dedupe_buffer_bytes: usize,
+    pub(super) now_ms: i64,
+}
+
+/// What a cleaning did, or would do.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Cleaned {
+    /// Of the whole log.
+    pub(super) bytes_before: u64,
+    pub(super) bytes_after: u64,
+    pub(super) segments: usize,
+    pub(super) report: CleaningReport,
+    /// Where cleaning had to end: what lies from here on stays as it is.
+    pub(super) end_offset: Offset,
+    pub(super) log_end_offset: Offset,
+    pub(super) high_watermark: Offset,
+}
+
+impl Cleaning {
+    pub(super) fn new(topic: &str, delete_retention_ms: i64, dedupe_buffer_bytes: u64) -> Self {
+        let defaults = LogConfig::default();
+        let config = LogConfig {
+            cleanup_policy: CleanupPolicy::COMPACT,
+            delete_retention_ms,
+            segment_bytes: match topic {
+                TRANSACTION_STATE_TOPIC => TRANSACTION_STATE_SEGMENT_BYTES,
+                _ => defaults.segment_bytes,
+            },
+            // Nobody reads what is dropped.
+            file_delete_delay_ms: 0,
+            // Nor does any producer expire: the directory may have been written long ago.
+            producer_id_expiration_ms: i64::from(i32::MAX),
+            ..defaults
+        };
+        let dedupe_buffer_bytes = usize::try_from(dedupe_buffer_bytes).unwrap_or(usize::MAX);
+        Self { config, dedupe_buffer_bytes, now_ms: now_ms() }
+    }
+
+    /// Finds out what would be done to one of the directory's partitions, and changes no file. Says also what is torn at its
+    /// end, in sentences.
+    ///
+    /// # Errors
+    /// Why it cannot be cleaned.
+    pub(super) fn plan(
+        &self,
+        dir: &LogDir,
+        partition: &PartitionDir,
+        step: &Step<'_>,
+    ) -> Result<(Cleaned, Vec<String>), Error> {
+        let copy = dir.open_log_as_left(partition)?;
+        let cuts = cuts(&copy);
+        if let Some(damage) = cuts.iter().find(|cut| !cut.is_torn) {
+            let (path, reason) = (partition.path.clone(), damage.sentence.clone());
+            return Err(Error::NeedsRecovery { path, reason });
+        }
+        let configured = copy.log.set_config(self.config.clone());
+        configured.map_err(|fault| Error::Config { reason: fault.to_string() })?;
+        let cleaned = self.run(&copy.log, copy.log.high_watermark(), true, step)?;
+        Ok((cleaned, cuts.into_iter().map(|cut| cut.sentence).collect()))
+    }
+
+    /// Cleans a log as it was planned.
+    ///
+    /// # Errors
+    /// Those of the plan, and what writing gives.
+    pub(super) fn clean(&self, log: &Log, plan: &Cleaned, step: &Step<'_>) -> Result<Cleaned, Error> {
+        let cleaned = self.run(log, plan.high_watermark, false, step)?;
+        log.remove_deleted(self.now_ms)?;
+        Ok(cleaned)
+    }
+
+    /// From the start of a log on, the last segment too: a new one is begun first.
+    fn run(
+        &self,
+        log: &Log,
+        high_watermark: Offset,
+        is_plan: bool,
+        step: &Step<'_>,
+    ) -> Result<Cleaned, Error> {
+        let (bytes, segments) = (log.size(), log.segments_count());
+        // What is not replicated may yet be cut off, and then its predecessors count again.
+        let high_watermark = log.update_high_watermark(high_watermark)?;
+        log.roll(self.now_ms)?;
+        let stable = log.last_stable_offset();
+        let bases = log.segment_base_offsets();
+        let end = bases.into_iter().rfind(|base| *base <= stable).unwrap_or_default();
+        let range =
+            CleaningRange { first_dirty_offset: log.log_start_offset(), first_uncleanable_offset: end };
+
+        let config =
+            CleanerConfig { dedupe_buffer_bytes: self.dedupe_buffer_bytes, ..CleanerConfig::default() };
+        let mut cleaner = Cleaner::new(&config)?;
+        let pace = |bytes| step.spend(bytes);
+        let report = match is_plan {
+            _ if end <= range.first_dirty_offset => CleaningReport::default(),
+            true => cleaner.plan(log, range, self.now_ms, &pace)?,
+            false => cleaner.clean(log, range, self.now_ms, &pace)?,
+        };
+        let partition = log.topic_partition();
+        if report.invalid_records > 0 {
+            let records = count(report.invalid_records);
+            let reason =
+                format!("records without a key would be lost, and {partition} has {records} of them");
+            return Err(Error::Config { reason });
+        }
+        if report.segments > 0 && report.end_offset < end {
+            let reason = format!("the keys of {partition} need a larger --dedupe-buffer-size");
+            return Err(Error::Config { reason });
+        }
+        Ok(Cleaned {
+            bytes_before: bytes,
+            bytes_after: bytes - report.bytes_before + report.bytes_after,
+            segments,
+            report,
+            end_offset: end,
+            log_end_offset: log.log_end_offset(),
+            high_watermark,
+        })
+    }
+}

@@ -1,0 +1,99 @@
+//! What was done, or would be, for people.
+
+use std::io::{self, Write};
+
+use comfy_table::{CellAlignment, ContentArrangement, Table, presets};
+
+use super::cleaning::Cleaned;
+use super::report::{PartitionReport, Report};
+use crate::input::load::shown_path;
+use crate::output::console::{Paint, Style};
+use crate::output::text::{counted, cut, duration, percent, sanitize, size};
+
+const COLUMNS: [&str; 7] = ["PARTITION", "SIZE", "LIVE", "DEAD", "AFTER", "SEGMENTS", "LOAD"];
+/// Longest name of a partition, in characters.
+const NAME_CHARS_MAX: usize = 60;
+
+/// A row for each partition, what is to be said of single ones, then the sum.
+pub(super) fn write(out: &mut dyn Write, report: &Report, paint: Paint) -> io::Result<()> {
+    let row = |one: &PartitionReport| one.outcome().ok().map(|cleaned| row(one, cleaned));
+    let mut table = Table::new();
+    table.load_style(presets::NOTHING).set_content_arrangement(ContentArrangement::Disabled);
+    table.set_header(COLUMNS);
+    table.add_rows(report.partitions.iter().filter_map(row));
+    for column in table.column_iter_mut().skip(1) {
+        column.set_cell_alignment(CellAlignment::Right);
+    }
+    if report.cleaned().next().is_some() {
+        writeln!(out, "{}\n", table.trim_fmt())?;
+    }
+    for partition in &report.partitions {
+        write_remark(out, partition, paint)?;
+    }
+    write_sum(out, report, paint)
+}
+
+fn row(partition: &PartitionReport, cleaned: &Cleaned) -> [String; COLUMNS.len()] {
+    let Cleaned { bytes_before, bytes_after, segments, report, .. } = *cleaned;
+    let live = partition.live_bytes();
+    let known = |figure: Option<String>| figure.unwrap_or_else(|| "–".to_owned());
+    [
+        cut(&partition.dir.topic_partition.to_string(), NAME_CHARS_MAX),
+        size(bytes_before),
+        known(live.map(size)),
+        known(live.map(|live| size(bytes_before.saturating_sub(live)))),
+        size(bytes_after),
+        format!("{} of {segments} → {}", report.replaced, report.written),
+        known(
+            partition
+                .load_times()
+                .map(|[before, after]| format!("{} → {}", duration(before), duration(after))),
+        ),
+    ]
+}
+
+/// Why a partition is not cleaned, or not to its end.
+fn write_remark(out: &mut dyn Write, partition: &PartitionReport, paint: Paint) -> io::Result<()> {
+    let name = paint.style(Style::Bold, sanitize(&partition.dir.topic_partition.to_string()));
+    match partition.outcome() {
+        Err(error) => {
+            let refused = paint.style(Style::Bad, "refused");
+            writeln!(out, "{name}  {refused}: {}\n", sanitize(&error.to_string()))
+        }
+        Ok(Cleaned { end_offset, log_end_offset, high_watermark, .. }) if end_offset < log_end_offset => {
+            let reason = match high_watermark < log_end_offset {
+                true => "not all of it was known to be replicated",
+                false => "a transaction is open",
+            };
+            writeln!(out, "{name}  stays as it is from offset {end_offset} on, where {reason}\n")
+        }
+        Ok(_) => Ok(()),
+    }
+}
+
+fn write_sum(out: &mut dyn Write, report: &Report, paint: Paint) -> io::Result<()> {
+    let (before, after) = (report.sum(|one| one.bytes_before), report.sum(|one| one.bytes_after));
+    let partitions = counted(report.partitions.len() as u64, "partition");
+    writeln!(out, "  {}  {partitions} · {}", shown_path(&report.root), size(before))?;
+    if report.cleaned().next().is_some() {
+        let verb = if report.out.is_some() { "left" } else { "would be left" };
+        let left = format!("{verb}: {} ({})", size(after), percent(after, before));
+        writeln!(out, "  {}", paint.style(Style::Good, left))?;
+    }
+    if let (Some(load), Some([before, after])) = (&report.before, report.load_times()) {
+        let how = match &report.after {
+            Some(load) => format!("measured, page cache: {}", load.cache.name()),
+            None => "estimated by the bytes that are left".to_owned(),
+        };
+        let (before, after, cache) = (duration(before), duration(after), load.cache.name());
+        writeln!(out, "  load: {before} before (measured, page cache: {cache}), {after} after ({how})")?;
+    }
+    if report.refused() > 0 {
+        let refused = counted(report.refused() as u64, "partition") + " refused";
+        writeln!(out, "  {}", paint.style(Style::Bad, refused))?;
+    }
+    match &report.out {
+        Some(path) => writeln!(out, "  the cleaned copy is {}", shown_path(path)),
+        None => Ok(()),
+    }
+}

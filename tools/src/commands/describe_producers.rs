@@ -1,0 +1,128 @@
+//! `redrive describe-producers`: what a partition knows of its producers, as `kafka-transactions describe-producers` shows
+//! it.
+
+use std::io::{self, Write};
+
+use comfy_table::{CellAlignment, ContentArrangement, Table, presets};
+use redrive::producer_state::{ProducerStateEntry, ProducerStateManager};
+use serde::Serialize;
+
+use crate::failure::{Failure, Status};
+use crate::input::load::{Format, end_on_interrupt};
+use crate::input::partition::{OpenPartition, PartitionArgs};
+use crate::output::console::Console;
+use crate::output::json::{Elements, write_line};
+use crate::output::text::{count, utc};
+
+/// Options of `redrive describe-producers`.
+#[derive(Clone, Debug, clap::Args)]
+pub struct DescribeProducersArgs {
+    #[command(flatten)]
+    #[expect(missing_docs, reason = "a doc comment would become the help of the command")]
+    pub partition: PartitionArgs,
+
+    /// Show only producers with an open transaction
+    #[arg(long)]
+    pub open: bool,
+
+    /// Form of the output; json and ndjson have Kafka's field names, with -1 for what there is none of
+    #[arg(long, value_enum, default_value_t)]
+    pub format: Format,
+}
+
+/// A producer, as Kafka's DescribeProducersResponse has it.
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+struct ProducerJson {
+    producer_id: i64,
+    producer_epoch: i16,
+    last_sequence: i32,
+    last_timestamp: i64,
+    coordinator_epoch: i32,
+    current_txn_start_offset: i64,
+}
+
+impl From<ProducerStateEntry<'_>> for ProducerJson {
+    fn from(entry: ProducerStateEntry<'_>) -> Self {
+        Self {
+            producer_id: entry.producer_id().0,
+            producer_epoch: entry.producer_epoch(),
+            last_sequence: entry.last_batch().map_or(-1, |batch| batch.metadata.last_sequence),
+            last_timestamp: entry.last_timestamp(),
+            coordinator_epoch: entry.coordinator_epoch(),
+            current_txn_start_offset: entry.current_txn_first_offset().map_or(-1, |first| first.0),
+        }
+    }
+}
+
+/// Runs the command.
+///
+/// # Errors
+/// As [`PartitionArgs::open`]; [`Failure::Output`].
+pub fn run(args: &DescribeProducersArgs, console: &mut Console) -> Result<Status, Failure> {
+    end_on_interrupt()?;
+    let partition = args.partition.open(console)?;
+    let is_damaged = partition.tell_cuts(console);
+    let state = partition.copy.log.producer_state();
+    let producers = producers(&state, args.open);
+    let out = &mut *console.out;
+    let written = match args.format {
+        Format::Text => write_table(out, &producers, state.len()),
+        Format::Json => write_document(out, &partition, &producers),
+        Format::Ndjson => producers.iter().try_for_each(|producer| write_line(out, producer)),
+    };
+    console.finish(written, if is_damaged { Status::FoundWrong } else { Status::Fine })
+}
+
+/// By producer id.
+fn producers(state: &ProducerStateManager, only_open: bool) -> Vec<ProducerJson> {
+    let wanted = state.entries().filter(|entry| !only_open || entry.current_txn_first_offset().is_some());
+    let mut producers: Vec<_> = wanted.map(ProducerJson::from).collect();
+    producers.sort_unstable_by_key(|producer| producer.producer_id);
+    producers
+}
+
+fn write_document(
+    out: &mut dyn Write,
+    partition: &OpenPartition,
+    producers: &[ProducerJson],
+) -> io::Result<()> {
+    partition.write_head(out)?;
+    out.write_all(b",\"activeProducers\":[")?;
+    let mut elements = Elements::default();
+    producers.iter().try_for_each(|producer| elements.push(out, producer))?;
+    out.write_all(b"]}\n")
+}
+
+const COLUMNS: [&str; 6] =
+    ["PRODUCER ID", "EPOCH", "COORDINATOR EPOCH", "LAST SEQUENCE", "LAST TIMESTAMP", "OPEN SINCE OFFSET"];
+/// The column that is no number.
+const TIMESTAMP: usize = 4;
+
+fn write_table(out: &mut dyn Write, producers: &[ProducerJson], of: usize) -> io::Result<()> {
+    if !producers.is_empty() {
+        let mut table = Table::new();
+        table.load_style(presets::NOTHING).set_content_arrangement(ContentArrangement::Disabled);
+        table.set_header(COLUMNS).add_rows(producers.iter().map(cells));
+        for column in (0..COLUMNS.len()).filter(|column| *column != TIMESTAMP) {
+            if let Some(column) = table.column_mut(column) {
+                column.set_cell_alignment(CellAlignment::Right);
+            }
+        }
+        writeln!(out, "{}\n", table.trim_fmt())?;
+    }
+    writeln!(out, "{} of {} producers", count(producers.len() as u64), count(of as u64))
+}
+
+fn cells(producer: &ProducerJson) -> [String; COLUMNS.len()] {
+    let or_none = |number: i64| if number < 0 { "none".to_owned() } else { number.to_string() };
+    let last_timestamp = producer.last_timestamp;
+    [
+        producer.producer_id.to_string(),
+        producer.producer_epoch.to_string(),
+        or_none(producer.coordinator_epoch.into()),
+        or_none(producer.last_sequence.into()),
+        if last_timestamp < 0 { "none".to_owned() } else { utc(last_timestamp) },
+        or_none(producer.current_txn_start_offset),
+    ]
+}

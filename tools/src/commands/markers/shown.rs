@@ -1,0 +1,193 @@
+//! Markers for people and for programs.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use redrive::log_dir::{Completion, WrittenMarker};
+use redrive::types::TopicPartition;
+use serde::Serialize;
+
+use super::look::{Found, Marker, Markers};
+use crate::output::text::{count, cut, sanitize};
+
+/// Longest list of partitions in a summary, in characters.
+const PARTITIONS_CHARS_MAX: usize = 80;
+
+/// Whether a marker is where it belongs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+enum Status {
+    Written,
+    Missing,
+    /// The partition does not tell: it has forgotten the producer, or cannot be read.
+    Unknown,
+    /// The partition is in none of the directories.
+    Absent,
+}
+
+impl Marker {
+    fn status(&self) -> Status {
+        match &self.found {
+            Found::Looked(Completion::Written(_)) => Status::Written,
+            Found::Looked(Completion::Open(_) | Completion::Missing) => Status::Missing,
+            Found::Looked(Completion::Unknown) | Found::Unreadable(_) => Status::Unknown,
+            Found::Absent => Status::Absent,
+        }
+    }
+}
+
+/// `ABORT` or `COMMIT`, as Kafka names the types of markers.
+fn control(is_committed: bool) -> &'static str {
+    if is_committed { "COMMIT" } else { "ABORT" }
+}
+
+/// The partition, then what it has.
+impl fmt::Display for Marker {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}  ", sanitize(&self.partition.to_string()))?;
+        match &self.found {
+            Found::Looked(Completion::Written(Some(WrittenMarker { marker, offset }))) => {
+                let (is_committed, epoch) = (marker.end.committed, marker.end.coordinator_epoch);
+                write!(f, "{} at offset {offset}, coordinator epoch {epoch}", control(is_committed))?;
+                match is_committed == self.is_commit {
+                    true => Ok(()),
+                    false => f.write_str(", the opposite of what was decided"),
+                }
+            }
+            Found::Looked(Completion::Written(None)) => f.write_str("written, and cleaned away since"),
+            Found::Looked(Completion::Open(first)) => write!(f, "missing: open since offset {first}"),
+            Found::Looked(Completion::Missing) => f.write_str("missing, but nothing is open"),
+            Found::Looked(Completion::Unknown) => f.write_str("unknown, but nothing is open"),
+            Found::Absent => f.write_str("not in these directories"),
+            Found::Unreadable(_) => f.write_str("unknown: the log cannot be read"),
+        }
+    }
+}
+
+/// What a transaction waits for, on one line.
+pub fn summary(markers: &[Marker]) -> String {
+    let named = [(Status::Missing, "missing"), (Status::Unknown, "unknown"), (Status::Absent, "elsewhere")];
+    let part = |(status, words): (Status, &str)| {
+        let of_it = markers.iter().filter(|marker| marker.status() == status);
+        let names: Vec<_> = of_it.map(|marker| marker.partition.to_string()).collect();
+        (!names.is_empty()).then(|| format!("{words} {}", cut(&names.join(" "), PARTITIONS_CHARS_MAX)))
+    };
+    let parts: Vec<_> = named.into_iter().filter_map(part).collect();
+    if parts.is_empty() { "all written".to_owned() } else { parts.join(", ") }
+}
+
+/// A marker in JSON.
+#[derive(Clone, Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct MarkerJson<'a> {
+    topic: &'a str,
+    partition: i32,
+    marker: Status,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    offset: Option<i64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    control: Option<&'static str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    coordinator_epoch: Option<i32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    current_txn_start_offset: Option<i64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    reason: Option<&'a str>,
+}
+
+impl<'a> From<&'a Marker> for MarkerJson<'a> {
+    fn from(marker: &'a Marker) -> Self {
+        let written = match &marker.found {
+            Found::Looked(Completion::Written(written)) => written.as_ref(),
+            _ => None,
+        };
+        Self {
+            topic: &marker.partition.topic,
+            partition: marker.partition.partition,
+            marker: marker.status(),
+            offset: written.map(|written| written.offset.0),
+            control: written.map(|written| control(written.marker.end.committed)),
+            coordinator_epoch: written.map(|written| written.marker.end.coordinator_epoch),
+            current_txn_start_offset: match &marker.found {
+                Found::Looked(Completion::Open(first)) => Some(first.0),
+                _ => None,
+            },
+            reason: match &marker.found {
+                Found::Unreadable(reason) => Some(reason),
+                _ => None,
+            },
+        }
+    }
+}
+
+/// The markers that belong into one partition.
+#[derive(Clone, Copy, Debug, Serialize)]
+pub struct PartitionMarkers<'a> {
+    /// Its topic.
+    pub topic: &'a str,
+    /// Its number.
+    pub partition: i32,
+    /// What became of them.
+    #[serde(flatten)]
+    pub counts: MarkerCounts,
+}
+
+/// How many markers are there, and what became of the others.
+#[derive(Clone, Copy, Debug, Default, Serialize)]
+pub struct MarkerCounts {
+    /// There.
+    pub written: u64,
+    /// Not there.
+    pub missing: u64,
+    /// The partition does not tell: it has forgotten the producer, or cannot be read.
+    pub unknown: u64,
+    /// The partition is in none of the directories.
+    pub absent: u64,
+}
+
+impl MarkerCounts {
+    /// Of several partitions together.
+    pub fn sum<'a>(partitions: impl IntoIterator<Item = &'a PartitionMarkers<'a>>) -> Self {
+        partitions.into_iter().fold(Self::default(), |sum, PartitionMarkers { counts, .. }| Self {
+            written: sum.written + counts.written,
+            missing: sum.missing + counts.missing,
+            unknown: sum.unknown + counts.unknown,
+            absent: sum.absent + counts.absent,
+        })
+    }
+}
+
+/// Those that are not 0.
+impl fmt::Display for MarkerCounts {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { written, missing, unknown, absent } = *self;
+        let named = [
+            ("missing", missing),
+            ("written", written),
+            ("unknown", unknown),
+            ("not in these directories", absent),
+        ];
+        let parts = named.iter().filter(|(_, number)| *number > 0);
+        let parts: Vec<_> = parts.map(|(name, number)| format!("{name} {}", count(*number))).collect();
+        f.write_str(&parts.join(" · "))
+    }
+}
+
+impl Markers {
+    /// The markers of each partition that a transaction names, by partition.
+    pub fn by_partition(&self) -> Vec<PartitionMarkers<'_>> {
+        let mut all: BTreeMap<&TopicPartition, MarkerCounts> = BTreeMap::new();
+        for marker in self.all() {
+            let counts = all.entry(&marker.partition).or_default();
+            *match marker.status() {
+                Status::Written => &mut counts.written,
+                Status::Missing => &mut counts.missing,
+                Status::Unknown => &mut counts.unknown,
+                Status::Absent => &mut counts.absent,
+            } += 1;
+        }
+        all.into_iter()
+            .map(|(name, counts)| PartitionMarkers { topic: &name.topic, partition: name.partition, counts })
+            .collect()
+    }
+}

@@ -1,0 +1,198 @@
+use std::io::{self, Write};
+
+use redrive::Error;
+use redrive::log::LogRecords;
+use redrive::producer_state::{ConsumeOptions, ConsumedRecord, Isolation};
+use redrive::segment::SegmentFileKind;
+use redrive::types::Offset;
+
+use super::record::{RecordJson, write_text};
+use crate::failure::{Failure, Status};
+use crate::input::load::{Format, end_on_interrupt};
+use crate::input::partition::{OpenPartition, PartitionArgs, segment_path};
+use crate::output::console::{Console, Style};
+use crate::output::json::{Elements, ErrorJson, write_json, write_line};
+
+/// Wrong transaction indexes that are named one by one.
+const WRONG_INDEXES_MAX: usize = 10;
+
+/// Options of `redrive read`.
+#[derive(Clone, Debug, clap::Args)]
+pub struct ReadArgs {
+    #[command(flatten)]
+    #[expect(missing_docs, reason = "a doc comment would become the help of the command")]
+    pub partition: PartitionArgs,
+
+    /// Which records: all of them, which is also the default of kafka-console-consumer, or none of open and aborted
+    /// transactions
+    #[arg(long, value_enum, value_name = "LEVEL", default_value_t)]
+    pub isolation: IsolationArg,
+
+    /// Begin with the record at this offset, or the first one behind it [default: the log start]
+    #[arg(
+        long,
+        value_name = "OFFSET",
+        allow_negative_numbers = true,
+        value_parser = clap::value_parser!(i64).range(0..)
+    )]
+    pub from: Option<i64>,
+
+    /// End after so many records; control records do not count
+    #[arg(long, value_name = "N")]
+    pub max_records: Option<u64>,
+
+    /// Also show control records, such as the markers that end transactions, which no consumer gets
+    #[arg(long)]
+    pub show_control: bool,
+
+    /// Form of the output: text cuts what is long; ndjson is a record a line, keys and values in base64
+    #[arg(long, value_enum, default_value_t)]
+    pub format: Format,
+}
+
+/// Which records a consumer gets.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
+pub enum IsolationArg {
+    /// All below the high watermark
+    #[default]
+    #[value(alias = "read_uncommitted")]
+    ReadUncommitted,
+    /// Those below the last stable offset, without the aborted ones
+    #[value(alias = "read_committed")]
+    ReadCommitted,
+}
+
+impl From<IsolationArg> for Isolation {
+    fn from(arg: IsolationArg) -> Self {
+        match arg {
+            IsolationArg::ReadUncommitted => Self::ReadUncommitted,
+            IsolationArg::ReadCommitted => Self::ReadCommitted,
+        }
+    }
+}
+
+/// Runs the command.
+///
+/// # Errors
+/// As [`PartitionArgs::open`]; [`Failure::Engine`] for an offset behind the log end; [`Failure::Output`]. A batch that
+/// cannot be read is no failure: the records before it are given, and it shows in the status.
+pub fn run(args: &ReadArgs, console: &mut Console) -> Result<Status, Failure> {
+    end_on_interrupt()?;
+    let partition = args.partition.open(console)?;
+    let start = start(args, &partition, console)?;
+    let isolation = Isolation::from(args.isolation);
+    let mut status = match isolation {
+        Isolation::ReadCommitted => check_transaction_indexes(&partition, start, console),
+        Isolation::ReadUncommitted => Status::Fine,
+    };
+
+    let options = ConsumeOptions { control_records: args.show_control, ..ConsumeOptions::default() };
+    let records = partition.copy.log.records(start, isolation).options(options);
+    let mut reading = Reading { records, left: args.max_records.unwrap_or(u64::MAX), error: None };
+    let paint = console.paint_out;
+    let out = &mut *console.out;
+    let written = match args.format {
+        Format::Text => reading.for_each(|record| write_text(out, record, paint)),
+        Format::Json => write_document(out, &partition, isolation, &mut reading),
+        Format::Ndjson => reading.for_each(|record| write_line(out, &RecordJson::new(record))),
+    };
+    let written = written.and_then(|()| out.flush());
+    if written.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::BrokenPipe) {
+        // Whoever reads it has seen enough, also of this.
+        return Ok(status);
+    }
+    console.finish(written, status)?;
+    if let Some(error) = reading.error.take() {
+        let failure = Failure::of_log(error);
+        console.say(Style::Bad, &failure);
+        status = if failure.code() == 1 { Status::FoundWrong } else { Status::Unreadable };
+    } else if reading.left > 0 && partition.tell_cuts(console) {
+        status = Status::FoundWrong;
+    }
+    console.say(Style::Dim, partition.offsets());
+    Ok(status)
+}
+
+/// The offset to begin with.
+fn start(args: &ReadArgs, partition: &OpenPartition, console: &mut Console) -> Result<Offset, Failure> {
+    let log = &partition.copy.log;
+    let (log_start, log_end) = (log.log_start_offset(), log.log_end_offset());
+    let offset = args.from.map_or(log_start, Offset);
+    if offset > log_end {
+        let partition = log.topic_partition().clone();
+        return Err(Error::OffsetOutOfRange { partition, offset, log_start, log_end }.into());
+    }
+    if offset < log_start {
+        console.say(Style::Warning, format!("the log starts at {log_start}: what was at {offset} is gone"));
+    }
+    Ok(offset)
+}
+
+/// Holds the transaction indexes against the log, and says which of them are wrong. What is read next goes by the log.
+fn check_transaction_indexes(partition: &OpenPartition, from: Offset, console: &mut Console) -> Status {
+    let log = &partition.copy.log;
+    let wrong = match log.check_transaction_indexes(from) {
+        Ok(wrong) => wrong,
+        Err(error) => {
+            let sentence =
+                format!("aborted records may be among those that follow, since not all is readable: {error}");
+            console.say(Style::Bad, sentence);
+            return Status::FoundWrong;
+        }
+    };
+    for base_offset in wrong.iter().take(WRONG_INDEXES_MAX) {
+        let path = segment_path(&log.directory(), *base_offset, SegmentFileKind::TransactionIndex);
+        let what = if path.exists() { "is not right" } else { "is missing" };
+        let sentence =
+            format!("{} {what}: which transactions were aborted is taken from the log", path.display());
+        console.say(Style::Bad, sentence);
+    }
+    if let Some(more) = wrong.len().checked_sub(WRONG_INDEXES_MAX).filter(|more| *more > 0) {
+        console.say(Style::Bad, format!("the same is true of {more} more transaction indexes"));
+    }
+    if wrong.is_empty() { Status::Fine } else { Status::FoundWrong }
+}
+
+/// The records on their way out.
+struct Reading {
+    records: LogRecords,
+    /// How many may still come.
+    left: u64,
+    /// Why there are no more.
+    error: Option<Error>,
+}
+
+impl Reading {
+    /// Hands over the records one by one.
+    fn for_each(&mut self, mut receive: impl FnMut(&ConsumedRecord<'_>) -> io::Result<()>) -> io::Result<()> {
+        while self.left > 0 {
+            match self.records.next() {
+                Ok(Some(record)) => {
+                    receive(&record)?;
+                    self.left -= u64::from(!record.batch.is_control());
+                }
+                Ok(None) => break,
+                Err(error) => {
+                    self.error = Some(error);
+                    break;
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+fn write_document(
+    out: &mut dyn Write,
+    partition: &OpenPartition,
+    isolation: Isolation,
+    reading: &mut Reading,
+) -> io::Result<()> {
+    partition.write_head(out)?;
+    write!(out, ",\"isolation\":\"{}\",\"records\":[", isolation.name())?;
+    let mut elements = Elements::default();
+    reading.for_each(|record| elements.push(out, &RecordJson::new(record)))?;
+    out.write_all(b"],\"error\":")?;
+    write_json(out, &reading.error.as_ref().map(ErrorJson::from))?;
+    out.write_all(b"}\n")
+}

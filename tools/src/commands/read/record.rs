@@ -1,0 +1,134 @@
+//! One record, for programs and for people.
+
+use std::borrow::Cow;
+use std::io::{self, Write};
+
+use redrive::batch::{ControlRecord, Record};
+use redrive::producer_state::ConsumedRecord;
+use redrive::transaction_log::decode_utf8;
+use serde::Serialize;
+
+use crate::output::console::{Paint, Style};
+use crate::output::json::{base64, base64_unless_text};
+use crate::output::text::{quoted, utc};
+
+/// Longest key or value in text, in characters.
+const CHARS_MAX: usize = 200;
+/// Most headers in text.
+const HEADERS_MAX: usize = 10;
+
+/// A record, or a control record.
+#[derive(Debug, Serialize)]
+#[serde(untagged)]
+pub(super) enum RecordJson<'a> {
+    Data(DataJson<'a>),
+    Control(ControlJson),
+}
+
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct DataJson<'a> {
+    offset: i64,
+    timestamp: i64,
+    timestamp_type: &'static str,
+    key: Option<String>,
+    value: Option<String>,
+    headers: Vec<HeaderJson<'a>>,
+    producer_id: i64,
+    producer_epoch: i16,
+    transactional: bool,
+}
+
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+struct HeaderJson<'a> {
+    /// As Kafka reads it.
+    key: Cow<'a, str>,
+    /// The stored bytes; only where the text does not give them back.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    key_base64: Option<String>,
+    value: Option<String>,
+}
+
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct ControlJson {
+    offset: i64,
+    control: &'static str,
+    producer_id: i64,
+    producer_epoch: i16,
+    /// Of markers only.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    coordinator_epoch: Option<i32>,
+}
+
+impl<'a> RecordJson<'a> {
+    pub(super) fn new(consumed: &ConsumedRecord<'a>) -> Self {
+        let ConsumedRecord { record, batch } = consumed;
+        let (producer_id, producer_epoch) = (batch.producer_id().0, batch.producer_epoch());
+        if batch.is_control() {
+            let (control, coordinator_epoch) = control(record);
+            return Self::Control(ControlJson {
+                offset: record.offset.0,
+                control,
+                producer_id,
+                producer_epoch,
+                coordinator_epoch,
+            });
+        }
+        let headers = record.headers().map(|header| HeaderJson {
+            key: decode_utf8(header.key),
+            key_base64: base64_unless_text(header.key),
+            value: header.value.map(base64),
+        });
+        Self::Data(DataJson {
+            offset: record.offset.0,
+            timestamp: record.timestamp,
+            timestamp_type: if batch.is_log_append_time() { "LogAppendTime" } else { "CreateTime" },
+            key: record.key.map(base64),
+            value: record.value.map(base64),
+            headers: headers.collect(),
+            producer_id,
+            producer_epoch,
+            transactional: batch.is_transactional(),
+        })
+    }
+}
+
+/// Kafka's name of a control record, and the coordinator epoch of a marker. One that is malformed is of no kind: consumers
+/// pass over it.
+fn control(record: &Record<'_>) -> (&'static str, Option<i32>) {
+    match ControlRecord::parse(record) {
+        Ok(control) => (control.kind.name(), control.marker.map(|marker| marker.coordinator_epoch)),
+        Err(_) => ("UNKNOWN", None),
+    }
+}
+
+/// A record on one line.
+pub(super) fn write_text(out: &mut dyn Write, consumed: &ConsumedRecord<'_>, paint: Paint) -> io::Result<()> {
+    let ConsumedRecord { record, batch } = consumed;
+    let time = paint.style(Style::Dim, format_args!("{:<23}", utc(record.timestamp)));
+    write!(out, "{:>12}  {time}  ", record.offset.0)?;
+    let producer = format!("producer {} epoch {}", batch.producer_id(), batch.producer_epoch());
+    if batch.is_control() {
+        let (name, coordinator_epoch) = control(record);
+        let epoch = coordinator_epoch.map_or_else(String::new, |epoch| format!(" coordinator epoch {epoch}"));
+        return writeln!(out, "{}  {producer}{epoch}", paint.style(Style::Bold, name));
+    }
+    write!(out, "{}: {}", shown(record.key, paint), shown(record.value, paint))?;
+    for (number, header) in record.headers().enumerate() {
+        if number == HEADERS_MAX {
+            write!(out, "  … {} headers", record.headers().count())?;
+            break;
+        }
+        write!(out, "  {}={}", quoted(header.key, CHARS_MAX), shown(header.value, paint))?;
+    }
+    if batch.is_transactional() {
+        write!(out, "  {}", paint.style(Style::Dim, format_args!("{producer}")))?;
+    }
+    writeln!(out)
+}
+
+fn shown(bytes: Option<&[u8]>, paint: Paint) -> String {
+    bytes.map_or_else(|| paint.style(Style::Dim, "null"), |bytes| quoted(bytes, CHARS_MAX))
+}

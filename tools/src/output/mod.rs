@@ -1,0 +1,7 @@
+//! Output shared by the commands: the console, text and JSON formatting, and output directories.
+
+pub mod console;
+pub mod json;
+pub mod row;
+pub(crate) mod staging;
+pub mod text;
