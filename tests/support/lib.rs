@@ -2,6 +2,7 @@
 //!
 //! - [`corpus`]: log directories written by real brokers, and what Kafka makes of them.
 //! - [`rows`]: the data of rows of Kafka's behaviour.
+//! - [`scale`]: the switch between short and long runs.
 //! - [`vectors`]: small inputs whose result was established with Kafka's own classes.
 //! - [`naive`]: the slow twin, a loader so plain that it can judge the fast one.
 //! - [`producer_twin`]: the slow twin of what a partition remembers of its producers.
@@ -21,4 +22,5 @@ pub mod logs;
 pub mod naive;
 pub mod producer_twin;
 pub mod rows;
+pub mod scale;
 pub mod vectors;

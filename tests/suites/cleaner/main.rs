@@ -2,7 +2,7 @@
 
 #![deny(unsafe_code)]
 
-#[path = "../log_place.rs"]
+#[path = "../common/log_place.rs"]
 mod log_place;
 
 mod cases;

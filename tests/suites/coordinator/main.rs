@@ -2,7 +2,7 @@
 
 #![deny(unsafe_code)]
 
-#[path = "../corpus_answers.rs"]
+#[path = "../common/corpus_answers.rs"]
 mod corpus_answers;
 
 mod broker;
@@ -21,5 +21,6 @@ mod requests;
 mod shard;
 mod steps;
 mod transitions;
+mod waiting;
 mod walk;
 mod world;

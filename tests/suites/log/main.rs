@@ -1,13 +1,16 @@
-//! Logs of partitions, and log directories that are written to.
+//! The storage layers: files, segments, batch validation, producer state, partition logs and log directories.
 
 #![deny(unsafe_code)]
 
-#[path = "../judge.rs"]
+#[path = "../common/corpus_answers.rs"]
+mod corpus_answers;
+#[path = "../common/judge.rs"]
 mod judge;
-#[path = "../log_place.rs"]
+#[path = "../common/log_place.rs"]
 mod log_place;
 
 mod cases;
+mod committed;
 mod damage;
 mod end_transactions;
 mod faults;
@@ -15,9 +18,13 @@ mod hazards;
 mod held;
 mod marker_cases;
 mod markers;
+mod producer;
 mod random;
 mod recovery;
 mod retention;
 mod roots;
+mod segment;
 mod stopped;
+mod storage;
+mod validate;
 mod vectors;

@@ -2,7 +2,7 @@
 
 #![deny(unsafe_code)]
 
-#[path = "../judge.rs"]
+#[path = "../common/judge.rs"]
 mod judge;
 
 mod cases;
@@ -12,5 +12,6 @@ mod damage;
 mod generate;
 mod io;
 mod log_dir_vectors;
+mod map_generations;
 mod random;
 mod tail;

@@ -1,0 +1,156 @@
+//! Crashes at every change of a storage: seeded scripts over two partitions, a fault or a crash at each of their
+//! changes in turn, a start, and what must hold then.
+//!
+//! The normal run is bounded. A long one: `REDRIVE_SEEDS=2000 REDRIVE_FIRST_SEED=100 cargo test --release -p
+//! redrive-tests --test crash -- --nocapture every_change`. A seed that fails is run alone by `REDRIVE_SEEDS=1`.
+
+mod model;
+mod world;
+
+use std::collections::BTreeSet;
+use std::fmt::Write as _;
+use std::time::Instant;
+
+use model::{Ending, Invariant, Violation};
+use redrive::io::{CrashFault, Sabotage};
+use world::{Counts, Course, Plant, Step, durability, run, script};
+
+const STEPS: usize = 40;
+
+fn setting(name: &str, default: u64) -> u64 {
+    std::env::var(name).map_or(default, |text| text.parse().expect("a number"))
+}
+
+/// The ways in which a change can go wrong, and what follows.
+const FAULTS: [Fault; 9] = [
+    (CrashFault::Stop, Ending::PowerLoss),
+    (CrashFault::Stop, Ending::Kill),
+    (CrashFault::Io, Ending::PowerLoss),
+    (CrashFault::Io, Ending::Kill),
+    (CrashFault::Io, Ending::Reopen),
+    (CrashFault::ShortWrite, Ending::Kill),
+    (CrashFault::DiskFull, Ending::Reopen),
+    // Where not even the failure can be noted, only a restart of the machine helps.
+    (CrashFault::IoFromHere, Ending::PowerLoss),
+    (CrashFault::ReadOnly, Ending::PowerLoss),
+];
+
+fn described(steps: &[Step], course: &Course, violation: &Violation) -> String {
+    let Violation { invariant, what, lives } = violation;
+    let mut text = format!("{invariant:?}: {what}\n{course:?}\n{steps:?}\n");
+    for (number, life) in lives.iter().enumerate() {
+        for (at, operation) in life.iter().enumerate() {
+            let _ = writeln!(text, "{number}.{at:03} {operation:?}");
+        }
+    }
+    text
+}
+
+#[test]
+fn every_change_fails_once() {
+    let (first, seeds) = (setting("REDRIVE_FIRST_SEED", 1), setting("REDRIVE_SEEDS", 8));
+    let begin = Instant::now();
+    let counts = &mut Counts::default();
+    for seed in first..first + seeds {
+        let steps = script(seed, STEPS);
+        let whole = Course {
+            seed,
+            durability: durability(seed),
+            fault: None,
+            ending: Ending::Kill,
+            plant: None,
+            verifies: true,
+        };
+        let changes = run(&steps, whole, counts)
+            .unwrap_or_else(|violation| panic!("{}", described(&steps, &whole, &violation)));
+        let one = std::env::var("REDRIVE_FAULT").ok().map(|text| text.parse::<usize>().expect("a number"));
+        for at in (0..changes).filter(|at| one.is_none_or(|one| one == *at)) {
+            for (number, (fault, ending)) in FAULTS.into_iter().enumerate() {
+                let verifies = (at + number) % 16 == 0;
+                let course = Course { fault: Some((at, fault)), ending, verifies, ..whole };
+                if let Err(violation) = run(&steps, course, counts) {
+                    panic!("{}", described(&steps, &course, &violation));
+                }
+            }
+        }
+    }
+    let Counts { courses, crashes, operations, appends, starts, recovery_crashes, rewritten } = *counts;
+    println!(
+        "seeds {first}..{}: {courses} courses, {crashes} crashes, {operations} changes, {appends} appends, {starts} \
+         starts, {recovery_crashes} of them crashed, {rewritten} logs written again after a failed sync; {:.1} s",
+        first + seeds,
+        begin.elapsed().as_secs_f64()
+    );
+    // A run that gets nowhere proves nothing.
+    assert!(courses > seeds * 500 && appends > seeds * 1000, "{counts:?}");
+    assert!(recovery_crashes > seeds * 20 && rewritten > seeds, "{counts:?}");
+}
+
+/// What goes wrong, and what follows.
+type Fault = (CrashFault, Ending);
+
+/// What a planted bug leads to, within this many seeds.
+fn found(plant: Plant, faults: &[Fault]) -> BTreeSet<Invariant> {
+    let mut found = BTreeSet::new();
+    let counts = &mut Counts::default();
+    for seed in 1..9 {
+        let steps = script(seed, STEPS);
+        let whole = Course {
+            seed,
+            durability: durability(seed),
+            fault: None,
+            ending: Ending::Kill,
+            plant: Some(plant),
+            verifies: true,
+        };
+        let changes = match run(&steps, whole, counts) {
+            Ok(changes) => changes,
+            Err(violation) => {
+                found.insert(violation.invariant);
+                continue;
+            }
+        };
+        for at in (0..changes).step_by(3) {
+            for (fault, ending) in faults {
+                let course = Course { fault: Some((at, *fault)), ending: *ending, ..whole };
+                if let Err(violation) = run(&steps, course, counts) {
+                    found.insert(violation.invariant);
+                }
+            }
+        }
+    }
+    found
+}
+
+const POWER: [Fault; 1] = [(CrashFault::Stop, Ending::PowerLoss)];
+const IN_PLACE: [Fault; 1] = [(CrashFault::Io, Ending::Reopen)];
+const FULL: [Fault; 1] = [(CrashFault::DiskFull, Ending::Reopen)];
+
+#[test]
+fn planted_bugs_are_found() {
+    let plants: [(Plant, &[Fault], Invariant); 12] = [
+        (Plant::Lie(Sabotage::NoSync), &POWER, Invariant::Kept),
+        (Plant::Lie(Sabotage::NoDirectorySync), &POWER, Invariant::Kept),
+        (Plant::Lie(Sabotage::Rot(".log")), &POWER, Invariant::Kept),
+        (Plant::PromisesEarly, &POWER, Invariant::Kept),
+        (Plant::Lie(Sabotage::KeepsOldBytes(".log")), &POWER, Invariant::NothingElse),
+        (Plant::DamagedCheckpoint, &POWER, Invariant::Opens),
+        (Plant::NoCleanShutdown, &POWER, Invariant::Idempotent),
+        (Plant::WrongSnapshot, &POWER, Invariant::Producers),
+        (Plant::ShowsUnsynced, &POWER, Invariant::Seen),
+        (Plant::Lie(Sabotage::Forget("redrive-sync-failed")), &IN_PLACE, Invariant::Durable),
+        (Plant::Unpoisoned, &IN_PLACE, Invariant::Poisoned),
+        (Plant::WrongIndex, &POWER, Invariant::Verified),
+    ];
+    let mut fired = BTreeSet::new();
+    for (plant, faults, invariant) in plants {
+        let found = found(plant, faults);
+        println!("{plant:?}: {found:?}");
+        assert!(found.contains(&invariant), "{plant:?} led to {found:?}");
+        fired.insert(invariant);
+    }
+    let found = found(Plant::Lie(Sabotage::KeepsOldBytes(".log")), &FULL);
+    assert!(found.contains(&Invariant::FailedIsAbsent), "{found:?}");
+    fired.insert(Invariant::FailedIsAbsent);
+    assert_eq!(fired, BTreeSet::from(Invariant::ALL), "every invariant is seen to fire");
+}

@@ -1,0 +1,4 @@
+//! The check of whole log directories.
+
+mod damage;
+mod reports;

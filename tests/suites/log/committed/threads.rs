@@ -1,0 +1,266 @@
+//! Readers of committed records while others append transactions, move the high watermark and cut the log. Producers with
+//! even ids commit all they do, those with odd ids abort it, so that every record says whether it may be seen.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::thread;
+
+use super::logs::{By, COMMITTED, UNCOMMITTED, append, bounds, consumed, replicate};
+use crate::log_place::{
+    NOW, Place, every_batch, lead, lead_marker, memory, on_disk, produced, range, transactional,
+};
+use redrive::log::{FetchLimits, Log, LogConfig, LogOffsets};
+use redrive::types::Offset;
+use redrive_tests::logs::Rng;
+
+/// Producers, from id 1 on.
+const PRODUCERS: i64 = 8;
+/// Steps of the one who appends: so many at least, and more until readers have seen enough, but no more than these.
+const STEPS: [usize; 2] = [3000, 100_000];
+/// Different offsets that readers have to see while they change.
+const MOMENTS_SEEN: usize = 100;
+
+/// Log start, last stable offset, high watermark and log end.
+type Moment = [i64; 4];
+
+fn moment(offsets: &LogOffsets) -> Moment {
+    let LogOffsets { log_start_offset, last_stable_offset, high_watermark, log_end_offset } = offsets;
+    [log_start_offset, last_stable_offset, high_watermark, log_end_offset].map(|offset| offset.0)
+}
+
+/// One that never was, if there is any.
+fn never_was(seen: &BTreeSet<Moment>, were: &BTreeSet<Moment>) -> Option<Moment> {
+    seen.difference(were).next().copied()
+}
+
+/// What the one who appends knows of the log.
+#[derive(Debug, Default)]
+struct Book {
+    /// First offsets of open transactions, by producer.
+    open: BTreeMap<i64, i64>,
+    /// Markers, and first offsets of what they ended.
+    ended: Vec<(i64, i64)>,
+    next_sequences: BTreeMap<i64, i32>,
+    high_watermark: i64,
+    end: i64,
+    /// Offsets of records that may be seen.
+    committed: Vec<i64>,
+    moments: BTreeSet<Moment>,
+}
+
+impl Book {
+    /// Takes down how the offsets are now.
+    fn note(&mut self) {
+        let undecided =
+            self.ended.iter().filter(|(marker, _)| *marker >= self.high_watermark).map(|(_, first)| first);
+        let stable = undecided.chain(self.open.values()).min().copied().unwrap_or(i64::MAX);
+        self.moments.insert([0, stable.min(self.high_watermark), self.high_watermark, self.end]);
+    }
+
+    fn data(&mut self, log: &Log, producer: i64, records: usize) {
+        if producer == 0 {
+            lead(log, &range(0, records as i64 - 1));
+        } else {
+            let next = self.next_sequences.entry(producer).or_default();
+            lead(log, &transactional(produced(0, records, producer, 0, *next)));
+            *next += records as i32;
+            self.open.entry(producer).or_insert(self.end);
+        }
+        let offsets = self.end..self.end + records as i64;
+        self.end = offsets.end;
+        if producer % 2 == 0 {
+            self.committed.extend(offsets);
+        }
+        self.note();
+    }
+
+    fn marker(&mut self, log: &Log, producer: i64) {
+        let Some(first) = self.open.remove(&producer) else { return };
+        lead_marker(log, producer, 0, producer % 2 == 0);
+        self.ended.push((self.end, first));
+        self.end += 1;
+        self.note();
+    }
+
+    fn replicate(&mut self, log: &Log, to: i64) {
+        log.update_high_watermark(Offset(to)).expect("an offset");
+        self.high_watermark = to;
+        self.note();
+        self.ended.retain(|(marker, _)| *marker >= to);
+    }
+
+    fn step(&mut self, log: &Log, rng: &mut Rng) {
+        let producer = rng.below(PRODUCERS as u64 + 1).cast_signed();
+        match rng.below(6) {
+            0..=1 => self.data(log, producer, 1 + rng.below(3) as usize),
+            2..=3 => self.marker(log, producer),
+            _ => {
+                let ahead = self.end - self.high_watermark;
+                self.replicate(log, self.high_watermark + rng.below(ahead.unsigned_abs() + 1).cast_signed());
+            }
+        }
+    }
+}
+
+/// What a reader saw.
+#[derive(Debug, Default)]
+struct Seen {
+    moments: BTreeSet<Moment>,
+    records: Vec<i64>,
+    fetches: usize,
+}
+
+/// Follows the log until it is over, and then to its end.
+fn follow(log: &Log, seed: u64, is_over: &AtomicBool, moments_seen: &AtomicUsize) -> Seen {
+    let (mut seen, mut rng, mut at) = (Seen::default(), Rng::new(seed), 0);
+    loop {
+        let was_over = is_over.load(Ordering::Acquire);
+        // Somebody else reads far behind, of another isolation.
+        let limits = FetchLimits { bytes_max: rng.below(3000) as u32, at_least_one: true };
+        let other =
+            log.fetch(Offset(rng.below(at as u64 + 1).cast_signed()), &limits, UNCOMMITTED).expect("a fetch");
+        let limit = other.offsets.high_watermark.0;
+        assert!(bounds(&other.bytes).iter().all(|(_, last)| *last < limit), "a batch above {limit}");
+
+        let fetch = log.fetch(Offset(at), &limits, COMMITTED).expect("a fetch");
+        let limit = fetch.offsets.last_stable_offset.0;
+        assert!(bounds(&fetch.bytes).iter().all(|(_, last)| *last < limit), "a batch above {limit}");
+        let mut records = fetch.records();
+        while let Some(record) = records.next().expect("a record") {
+            let producer = record.batch.producer_id().0;
+            assert!(producer == -1 || producer % 2 == 0, "{} was aborted", record.offset);
+            seen.records.push(record.offset.0);
+        }
+        at = records.next_offset().0;
+        for offsets in [other.offsets, fetch.offsets, log.offsets()] {
+            if seen.moments.insert(moment(&offsets)) {
+                moments_seen.fetch_add(1, Ordering::Relaxed);
+            }
+        }
+        seen.fetches += 2;
+        if fetch.bytes.is_empty() {
+            if was_over {
+                return seen;
+            }
+            thread::yield_now();
+        }
+    }
+}
+
+fn run(place: &Place, seed: u64) -> (Book, Vec<Seen>) {
+    let log = place.open(&LogConfig { segment_bytes: 5000, ..every_batch() });
+    let (is_over, moments_seen) = (AtomicBool::new(false), AtomicUsize::new(0));
+    let (mut book, mut rng) = (Book::default(), Rng::new(seed));
+    book.note();
+    let seen = thread::scope(|scope| {
+        let readers: Vec<_> = (0..3)
+            .map(|reader| {
+                let (log, is_over, moments_seen) = (&log, &is_over, &moments_seen);
+                scope.spawn(move || follow(log, reader, is_over, moments_seen))
+            })
+            .collect();
+        for step in 0..STEPS[1] {
+            book.step(&log, &mut rng);
+            if step > STEPS[0] && moments_seen.load(Ordering::Relaxed) > MOMENTS_SEEN {
+                break;
+            }
+        }
+        (1..=PRODUCERS).for_each(|producer| book.marker(&log, producer));
+        book.replicate(&log, book.end);
+        is_over.store(true, Ordering::Release);
+        readers.into_iter().map(|reader| reader.join().expect("a reader that saw nothing wrong")).collect()
+    });
+    assert!(log.segments_count() > 10);
+    (book, seen)
+}
+
+#[test]
+fn c03_r200_reads_while_the_high_watermark_moves() {
+    for (seed, place) in [memory().0, on_disk()].iter().enumerate() {
+        let (book, seen) = run(place, seed as u64);
+        for Seen { moments, records, fetches } in &seen {
+            assert_eq!(never_was(moments, &book.moments), None, "offsets of different moments");
+            assert!(
+                *records == book.committed,
+                "a reader that follows the log gets every committed record once"
+            );
+            assert!(*fetches > 100, "{fetches} fetches");
+        }
+        assert!(seen.iter().map(|seen| seen.moments.len()).sum::<usize>() > MOMENTS_SEEN);
+        // Offsets of two moments are noticed: the check is worth something.
+        let moments: Vec<_> = book.moments.iter().collect();
+        let mixed = moments.windows(2).map(|pair| [0, pair[0][1], pair[1][2], pair[1][3]]);
+        let mixed: Vec<_> =
+            mixed.filter(|mixed| never_was(&[*mixed].into(), &book.moments).is_some()).collect();
+        assert!(mixed.len() > 20, "{} mixtures are noticed", mixed.len());
+    }
+}
+
+/// A marker goes and comes back, in another segment than its records: nobody takes these for committed meanwhile.
+#[test]
+fn aborted_records_stay_hidden_while_their_marker_is_cut_off() {
+    for (place, rounds) in [(memory().0, 300), (on_disk(), 60)] {
+        let log = place.open(&every_batch());
+        append(&log, "p1 0, n 1 | n 2 | A(p1)@3, n 4", By::Leader, |_| {});
+        replicate(&log);
+        let is_over = AtomicBool::new(false);
+        let reads = thread::scope(|scope| {
+            let readers: Vec<_> = (0..2)
+                .map(|_| {
+                    scope.spawn(|| {
+                        let mut reads = 0;
+                        while !is_over.load(Ordering::Acquire) {
+                            let fetch =
+                                log.fetch(Offset(0), &FetchLimits::default(), COMMITTED).expect("a fetch");
+                            let mut records = fetch.records();
+                            while let Some(record) = records.next().expect("a record") {
+                                assert_eq!(record.offset, Offset(1), "{:?}", fetch.offsets);
+                            }
+                            reads += 1;
+                        }
+                        reads
+                    })
+                })
+                .collect();
+            for _ in 0..rounds {
+                // The segment with the marker goes altogether.
+                assert!(log.truncate_to(Offset(2), NOW).expect("truncated"));
+                append(&log, "n 2 | A(p1)@3, n 4", By::Follower, |_| {});
+                replicate(&log);
+            }
+            is_over.store(true, Ordering::Release);
+            readers.into_iter().map(|reader| reader.join().expect("nothing aborted")).sum::<usize>()
+        });
+        assert_eq!(consumed(&log, 0, COMMITTED), (vec![1, 2, 4], 5));
+        assert!(reads > 100, "{reads} reads");
+    }
+}
+
+/// A log begins anew while a transaction is open, above a log start that stays: nobody ever sees a record of it.
+#[test]
+fn open_transactions_that_are_thrown_away_were_never_seen() {
+    let log = memory().0.open(&every_batch());
+    let (is_over, reads) = (AtomicBool::new(false), AtomicUsize::new(0));
+    thread::scope(|scope| {
+        for _ in 0..2 {
+            scope.spawn(|| {
+                while !is_over.load(Ordering::Acquire) {
+                    let held = log.snapshot();
+                    let first = held.segments()[0].base_offset();
+                    let fetch = held.fetch(first, &FetchLimits::default(), COMMITTED).expect("a fetch");
+                    assert!(fetch.bytes.is_empty(), "{:?}", fetch.offsets);
+                    reads.fetch_add(1, Ordering::Relaxed);
+                }
+            });
+        }
+        for round in 0..3000 {
+            lead(&log, &transactional(produced(0, 1, 1, 0, 0)));
+            replicate(&log);
+            log.truncate_fully_and_start_at(Offset(10 * (round + 1)), Some(Offset(0)), NOW)
+                .expect("restarted");
+            log.remove_deleted(i64::MAX).expect("removed");
+        }
+        is_over.store(true, Ordering::Release);
+    });
+    assert!(reads.into_inner() > 1000);
+}

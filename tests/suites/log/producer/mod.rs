@@ -1,0 +1,6 @@
+//! What a partition remembers of its producers.
+
+mod cases;
+mod corpus;
+mod random;
+mod steps;

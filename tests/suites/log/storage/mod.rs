@@ -1,0 +1,5 @@
+//! Where files lie: the file system, and its doubles.
+
+mod crash;
+mod files;
+mod overlay;

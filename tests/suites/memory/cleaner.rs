@@ -1,0 +1,63 @@
+//! What a cleaning allocates beside its map of keys.
+//!
+//! `REDRIVE_MIB` makes the log longer, up to any length: 10,240 for the 10 GiB that the bound is promised for.
+
+use std::ops::ControlFlow;
+
+use crate::log_place::{NOW, on_disk};
+use redrive::batch::CoordinatorBatches;
+use redrive::compaction::{Cleaner, CleanerConfig, CleaningRange};
+use redrive::log::{CleanupPolicy, Log, LogConfig};
+use redrive::types::Offset;
+
+use crate::{ALLOCATOR, ran_in_child};
+
+/// Bytes that a cleaning may have beside the map.
+const BESIDE_MAX: usize = 64 << 20;
+const APPENDED: u64 = 4096;
+
+/// Records of 200 bytes, each key twenty times.
+fn fill(log: &Log, bytes: u64) -> u64 {
+    let (keys, value) = (bytes / 200 / 20, [7; 90]);
+    let (mut batches, mut number) = (CoordinatorBatches::new(Offset(0), 0), 0);
+    while log.size() < bytes {
+        batches.restart(log.log_end_offset(), 0);
+        for _ in 0..APPENDED {
+            let key = format!("{:036}", number * 7919 % keys);
+            batches.push(NOW, key.as_bytes(), Some(&value)).expect("a record");
+            number += 1;
+        }
+        log.append_as_follower(batches.bytes(), 0, NOW).expect("an append");
+    }
+    log.roll(NOW).expect("a roll");
+    log.update_high_watermark(log.log_end_offset()).expect("an offset");
+    keys
+}
+
+#[test]
+fn beside_its_map_a_cleaning_has_little() {
+    if ran_in_child() {
+        return;
+    }
+    let mib = std::env::var("REDRIVE_MIB").map_or(96, |text| text.parse::<u64>().expect("a number"));
+    let segment_bytes = if mib < 1024 { 16 << 20 } else { 1 << 30 };
+    let config = LogConfig { cleanup_policy: CleanupPolicy::COMPACT, segment_bytes, ..LogConfig::default() };
+    let place = on_disk();
+    let log = place.open(&config);
+    let keys = fill(&log, mib << 20);
+
+    // As much as the keys need. The map is mapped memory, which is not counted here.
+    let dedupe_buffer_bytes = keys as usize * 24 + 100;
+    let config = CleanerConfig { dedupe_buffer_bytes, checks_all: true, ..CleanerConfig::default() };
+    let range =
+        CleaningRange { first_dirty_offset: Offset(0), first_uncleanable_offset: log.log_end_offset() };
+    let before = ALLOCATOR.current_usage();
+    ALLOCATOR.reset_peak_usage();
+    let mut cleaner = Cleaner::new(&config).expect("a cleaner");
+    let report = cleaner.clean(&log, range, NOW, &|_| ControlFlow::Continue(())).expect("a cleaning");
+    let peak = ALLOCATOR.peak_usage() - before;
+    assert_eq!((report.keys as u64, report.records_after), (keys, keys), "{report:?}");
+
+    println!("{mib} MiB, {keys} keys: {peak} bytes at most beside the map");
+    assert!(peak <= BESIDE_MAX);
+}

@@ -1,0 +1,172 @@
+//! The engine's protocol for entries that move, in every order that its steps can have on processors that reorder them.
+//!
+//! The file under test is the engine's own, compiled with atomics that loom watches. In the place of `arc_swap` stands a
+//! number that is stored with release and loaded with acquire, which promises no more than that crate does.
+
+#[path = "../../../engine/src/map/generations.rs"]
+mod generations;
+
+use std::panic::catch_unwind;
+
+use generations::{Generations, renew};
+use loom::model::Builder;
+use loom::thread;
+use primitives::{Arc, AtomicU64, Ordering};
+
+mod primitives {
+    pub(super) use std::sync::Arc;
+    use std::sync::OnceLock;
+
+    use loom::sync::atomic::AtomicUsize;
+    pub(super) use loom::sync::atomic::{AtomicU64, Ordering, fence};
+
+    /// Everything that was ever stored, and the number of the last.
+    #[derive(Debug)]
+    pub(super) struct ArcSwap<T> {
+        stored: [OnceLock<Arc<T>>; 8],
+        last: AtomicUsize,
+    }
+
+    impl<T> ArcSwap<T> {
+        pub(super) fn from_pointee(first: T) -> Self {
+            let stored = [const { OnceLock::new() }; 8];
+            let _ = stored[0].set(Arc::new(first));
+            Self { stored, last: AtomicUsize::new(0) }
+        }
+
+        pub(super) fn load_full(&self) -> Arc<T> {
+            Arc::clone(self.stored[self.last.load(Ordering::Acquire)].get().expect("it was stored"))
+        }
+
+        /// By one thread.
+        pub(super) fn store(&self, next: Arc<T>) {
+            let number = self.last.load(Ordering::Relaxed) + 1;
+            assert!(self.stored[number].set(next).is_ok());
+            self.last.store(number, Ordering::Release);
+        }
+    }
+}
+
+/// From here on places are those of appended records, which never move here.
+const APPENDED: u64 = 100;
+
+/// What lies where, and where it lay before.
+#[derive(Clone, Debug)]
+struct Places {
+    lies: &'static [(u64, &'static str)],
+    moves: &'static [(u64, u64)],
+}
+
+impl Places {
+    fn now(&self, place: u64) -> u64 {
+        self.moves.iter().find(|(from, _)| *from == place).map_or(place, |(_, to)| *to)
+    }
+
+    fn record(&self, place: u64) -> &'static str {
+        let lies = |(other, record): &(u64, &'static str)| (*other == self.now(place)).then_some(*record);
+        if place == APPENDED { "newer" } else { self.lies.iter().find_map(lies).unwrap_or("nothing") }
+    }
+}
+
+/// The record moves from 3 to 13, and then to 1, where another one lay at first.
+const FIRST: Places = Places { lies: &[(1, "another"), (3, "old")], moves: &[] };
+const CLEANINGS: [Places; 2] = [
+    Places { lies: &[(13, "old")], moves: &[(3, 13), (1, 11)] },
+    Places { lies: &[(1, "old")], moves: &[(13, 1)] },
+];
+
+/// The steps that can be done wrong.
+#[derive(Clone, Copy)]
+struct Steps {
+    look: fn(&Generations<Places>, &AtomicU64) -> &'static str,
+    clean: fn(&Generations<Places>, &AtomicU64, Places, Places),
+}
+
+const RIGHT: Steps = Steps {
+    look: |generations, entry| generations.look(|places| places.record(entry.load(Ordering::Relaxed))).1,
+    clean: |generations, entry, both, next| {
+        generations.advance(both, next, |both| renew(entry, |place| both.now(place)));
+    },
+};
+
+/// Looks, a cleaning after the other, and an append if there is one, all at once.
+fn run(steps: Steps, appends: bool) {
+    let mut builder = Builder::new();
+    // More take minutes.
+    builder.preemption_bound = Some(if appends { 2 } else { 3 });
+    builder.check(move || {
+        let shared = Arc::new((Generations::new(FIRST), AtomicU64::new(3)));
+        let cleaner = {
+            let shared = Arc::clone(&shared);
+            thread::spawn(move || {
+                for both in CLEANINGS {
+                    let next = Places { moves: &[], ..both.clone() };
+                    (steps.clean)(&shared.0, &shared.1, both, next);
+                }
+            })
+        };
+        let appender = appends.then(|| {
+            let shared = Arc::clone(&shared);
+            thread::spawn(move || {
+                shared.1.fetch_max(APPENDED, Ordering::Relaxed);
+            })
+        });
+        let seen = [(); 2].map(|()| (steps.look)(&shared.0, &shared.1));
+        let right: &[[&str; 2]] = &[["old", "old"], ["old", "newer"], ["newer", "newer"]];
+        assert!(right[..if appends { 3 } else { 1 }].contains(&seen), "{seen:?}");
+        cleaner.join().expect("no panic");
+        appender.into_iter().for_each(|appender| appender.join().expect("no panic"));
+        let last = (steps.look)(&shared.0, &shared.1);
+        assert_eq!(last, if appends { "newer" } else { "old" });
+    });
+}
+
+#[test]
+fn nobody_sees_a_wrong_record() {
+    run(RIGHT, false);
+    run(RIGHT, true);
+}
+
+#[test]
+fn what_is_done_wrong_is_found() {
+    let without_a_second_look: Steps = Steps {
+        look: |generations, entry| generations.current().record(entry.load(Ordering::Relaxed)),
+        ..RIGHT
+    };
+    let without_a_fence: Steps = Steps {
+        look: |generations, entry| loop {
+            let generation = generations.current();
+            let seen = generation.record(entry.load(Ordering::Relaxed));
+            if Arc::ptr_eq(&generations.current(), &generation) {
+                return seen;
+            }
+        },
+        ..RIGHT
+    };
+    let without_comparing: Steps = Steps {
+        clean: |generations, entry, both, next| {
+            let store =
+                |both: &Places| entry.store(both.now(entry.load(Ordering::Acquire)), Ordering::Release);
+            generations.advance(both, next, store);
+        },
+        ..RIGHT
+    };
+    let too_early: Steps = Steps {
+        clean: |generations, entry, both, next| {
+            renew(entry, |place| both.now(place));
+            generations.advance(both, next, |_| ());
+        },
+        ..RIGHT
+    };
+    let too_late: Steps = Steps {
+        clean: |generations, entry, both, next| {
+            generations.advance(both.clone(), next, |_| ());
+            renew(entry, |place| both.now(place));
+        },
+        ..RIGHT
+    };
+    let wrong = [without_a_second_look, without_a_fence, without_comparing, too_early, too_late];
+    for (number, steps) in wrong.into_iter().enumerate() {
+        assert!(catch_unwind(|| run(steps, true)).is_err(), "{number}");
+    }
+}

@@ -1,9 +1,0 @@
-//! What is asked of batches before they are appended.
-
-#![deny(unsafe_code)]
-
-mod appends;
-mod cases;
-mod follower;
-mod random;
-mod vectors;
