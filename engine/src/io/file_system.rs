@@ -116,7 +116,19 @@ impl Storage for FileSystem {
             nix::errno::Errno::EACCES | nix::errno::Errno::EAGAIN => io::ErrorKind::WouldBlock.into(),
             other => io::Error::from(other),
         })?;
-        Ok(FileLock::new(file))
+        Ok(FileLock::new(LockedFile(file)))
+    }
+}
+
+/// Unlocks on drop. Closing is not enough: a child that another thread is spawning shares the lock until it execs.
+#[derive(Debug)]
+struct LockedFile(File);
+
+impl Drop for LockedFile {
+    fn drop(&mut self) {
+        // If this fails, closing the file still releases the lock.
+        #[cfg(target_os = "linux")]
+        let _ = fcntl(&self.0, FcntlArg::F_OFD_SETLK(&whole_file(libc::F_UNLCK as libc::c_short)));
     }
 }
 
