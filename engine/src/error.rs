@@ -1,6 +1,6 @@
-//! What can go wrong, sorted by what the caller can do about it.
+//! The crate's error type, with variants grouped by how the caller can recover.
 //!
-//! Modules below this one return small faults of their own; here they get a path, an offset and a byte position.
+//! The codecs return small errors of their own. [`Error`] adds the path, offset and byte position.
 
 use std::fmt;
 use std::io;
@@ -12,24 +12,24 @@ use crate::io::ReplaceFault;
 use crate::transaction_log::{KeyFault, ValueFault, decode_utf8};
 use crate::types::{Offset, TopicPartition};
 
-/// Any failure of this crate. Its text is one sentence with everything that is known.
+/// An error from the storage engine. The message is self-contained and includes the cause.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// The operating system refused: look at the path, the permissions, the device.
+    /// A system call failed. Check the path, its permissions and the disk.
     #[error("cannot {operation} {}: {source}", path.display())]
     Io {
-        /// What was tried, as a verb.
+        /// The attempted operation, as a verb.
         operation: &'static str,
-        /// On which file or folder.
+        /// The file or directory.
         path: PathBuf,
-        /// What the system said.
+        /// The OS error.
         source: io::Error,
     },
-    /// The bytes of a log contradict its format: restore the partition from another replica, or read it leniently.
+    /// The log is corrupt. Restore the partition from another replica, or read it in lenient mode.
     #[error(transparent)]
     Corrupt(Box<Corruption>),
-    /// The bytes may be fine, but this build or version cannot read them.
+    /// The data may be valid, but this build cannot read it.
     #[error("{} at offset {offset}, byte {position}: {reason}", path.display())]
     Unsupported {
         /// The file.
@@ -38,212 +38,214 @@ pub enum Error {
         offset: Offset,
         /// Byte position of the batch.
         position: u64,
-        /// What is missing.
+        /// The unsupported feature.
         reason: String,
     },
-    /// The path leads to something that is neither a log directory nor a partition's folder.
+    /// The path is neither a log directory nor a partition directory.
     #[error("{} is no log directory of Kafka: {reason}", path.display())]
     NotALogDirectory {
         /// The path as given.
         path: PathBuf,
-        /// What was looked for and not found.
+        /// The expected content that was not found.
         reason: &'static str,
     },
-    /// The directories do not hold a partition that was asked for, or none of the topic at all.
+    /// The directories lack a requested partition, or have no partition of the topic.
     #[error("no {} of topic {topic:?} in {}", list_partitions(partitions), list_paths(paths))]
     NoPartitions {
         /// The topic.
         topic: String,
-        /// The partitions that are not there; empty if none was asked for by number.
+        /// The missing partitions; empty if the caller did not select any by number.
         partitions: Vec<i32>,
         /// The directories.
         paths: Vec<PathBuf>,
     },
-    /// Two folders hold the same partition; a broker would not start on them.
+    /// Two directories hold the same partition. A broker would refuse to start.
     #[error("{partition} lies in two folders, {} and {}", first.display(), second.display())]
     DuplicatePartition {
-        /// Which partition.
+        /// The partition.
         partition: TopicPartition,
-        /// One folder.
+        /// The first directory.
         first: PathBuf,
-        /// The other.
+        /// The second directory.
         second: PathBuf,
     },
-    /// A name that belongs to the log leads to something that is not read: a link out of the directory, a pipe, a folder.
+    /// A name in the log refers to an unsupported kind of file: a symlink out of the directory, a pipe, or a
+    /// directory in place of a segment.
     #[error("{} belongs to the log: {reason}", path.display())]
     NotRead {
-        /// The file or folder.
+        /// The file or directory.
         path: PathBuf,
-        /// What it is.
+        /// The kind of file found.
         reason: String,
     },
-    /// The answer might lie in a partition that was refused.
+    /// The id was not found, but it may be in a partition that was refused.
     #[error("{} of the partitions were refused, so it is not known whether the id exists", partitions.len())]
     Incomplete {
         /// The refused partitions.
         partitions: Vec<TopicPartition>,
     },
-    /// A running broker holds the directory, so its files may shrink at any moment and cannot be mapped.
+    /// A running broker has locked the log directory. It may truncate files at any time, so they cannot be
+    /// memory-mapped.
     #[error("a running broker holds {}, which can be read by positioned reads only", path.display())]
     HeldByBroker {
-        /// The root.
+        /// The log directory.
         path: PathBuf,
     },
-    /// The way of reading that was asked for cannot be used here: choose another, or leave the choice to the load.
+    /// The requested I/O mode is unavailable. Choose another mode, or automatic selection.
     #[error("cannot read by {io}{}: {source}", path.as_ref().map(|path| format!(" from {}", path.display())).unwrap_or_default())]
     IoUnavailable {
-        /// The way, as [`IoUsed::name`](crate::replay::IoUsed::name) calls it.
+        /// The I/O mode; see [`IoUsed::name`](crate::replay::IoUsed::name).
         io: &'static str,
-        /// The file that cannot be read so; `None` where it is the system that refuses.
+        /// The file that does not support the mode; `None` if the kernel does not.
         path: Option<PathBuf>,
-        /// What the system said.
+        /// The OS error.
         source: io::Error,
     },
-    /// A partition with more bytes than a place in its log can be numbered by.
+    /// The partition is too large for the id map's record addresses.
     #[error("{partition} has {bytes} bytes, more than the {most} that can be addressed")]
     LogTooLong {
-        /// Which partition.
+        /// The partition.
         partition: TopicPartition,
-        /// Bytes of its segments.
+        /// Total segment size, in bytes.
         bytes: u64,
-        /// Most that are possible.
+        /// Maximum supported size, in bytes.
         most: u64,
     },
-    /// The map of a partition would need more memory than it may have: give a larger budget, or load fewer partitions.
+    /// The id map ran out of memory. Raise the memory budget, or load fewer partitions.
     #[error("{partition} needs {needed} bytes for its map with {ids} ids so far; {reason}")]
     Memory {
-        /// Which partition.
+        /// The partition.
         partition: TopicPartition,
-        /// Bytes that all maps would have had with what was asked for last.
+        /// Total size of all maps in bytes, including the allocation that failed.
         needed: u64,
-        /// Ids in the partition's map when it happened.
+        /// Number of ids in the partition's map at the time.
         ids: u64,
-        /// The budget, or what the system said.
+        /// The budget that was exceeded, or the OS error.
         reason: String,
     },
-    /// The log is no longer what it was when it was loaded, so the value cannot be read.
+    /// The log changed after it was loaded, so the value cannot be read. Load it again.
     #[error("{} at byte {position} is not what was loaded: {reason}", path.display())]
     Changed {
         /// The segment.
         path: PathBuf,
         /// Byte position of the batch.
         position: u64,
-        /// What is different.
+        /// The mismatch.
         reason: String,
     },
-    /// What a cleaning wrote does not have the newest record of each key, as it was: nothing was replaced. That is a defect
-    /// of this program or of the machine.
+    /// Compaction output failed its self-check: it does not preserve the latest record of every key. No
+    /// segment was replaced. This indicates a bug or faulty hardware.
     #[error("cleaning {partition} would change what it holds: {reason}; nothing was replaced")]
     CleaningDiffers {
-        /// Which partition.
+        /// The partition.
         partition: TopicPartition,
-        /// What is different.
+        /// The mismatch.
         reason: String,
     },
-    /// The work was cancelled before it was done.
+    /// The operation was cancelled.
     #[error("cancelled")]
     Cancelled,
     /// Threads could not be started.
     #[error("cannot start {threads} threads: {source}")]
     Threads {
-        /// How many were asked for.
+        /// Number of threads requested.
         threads: usize,
-        /// What the system said.
+        /// The OS error.
         source: io::Error,
     },
-    /// An index file cannot be used: let its segment be recovered, which makes it anew from the log.
+    /// An index file is unusable. Recovering its segment rebuilds it from the log.
     #[error("index {}: {reason}", path.display())]
     Index {
         /// The file.
         path: PathBuf,
-        /// What is wrong.
+        /// The cause.
         reason: String,
     },
-    /// A checkpoint file does not have the form that it must have: mend it, or set it aside.
+    /// A checkpoint file is malformed. Repair it, or move it out of the log directory.
     #[error("checkpoint {}: {reason}", path.display())]
     Checkpoint {
         /// The file.
         path: PathBuf,
-        /// What is wrong, with the line.
+        /// The cause, with its line number.
         reason: String,
     },
-    /// A setting is out of its range.
+    /// A setting is out of range.
     #[error("{reason}")]
     Config {
         /// The setting, its value and its range.
         reason: String,
     },
-    /// An offset that is not in the log.
+    /// The offset is outside the log.
     #[error("offset {offset} of {partition} is not between {log_start} and {log_end}")]
     OffsetOutOfRange {
-        /// Which partition.
+        /// The partition.
         partition: TopicPartition,
-        /// The offset that was asked for.
+        /// The requested offset.
         offset: Offset,
         /// The log start offset.
         log_start: Offset,
         /// The log end offset.
         log_end: Offset,
     },
-    /// A negative offset, where no log has one.
+    /// The offset is negative.
     #[error("offset {offset} is negative")]
     NegativeOffset {
         /// The offset.
         offset: Offset,
     },
-    /// A log that ends below its log start offset: what lay between is gone. A broker empties it.
+    /// The log ends before its log start offset, so records are missing. A broker would empty the log.
     #[error("{partition} ends at {end}, below its log start offset {log_start}")]
     EndsBelowLogStart {
-        /// Which partition.
+        /// The partition.
         partition: TopicPartition,
-        /// Where its last batch ends.
+        /// The log end offset.
         end: Offset,
         /// The log start offset.
         log_start: Offset,
     },
-    /// Nothing can be added as long as a start would find something to put right: recover first.
+    /// The log needs recovery before it can accept writes.
     #[error("{} has to be recovered first: {reason}", path.display())]
     NeedsRecovery {
-        /// The root, or the partition's folder.
+        /// The log directory or partition directory.
         path: PathBuf,
-        /// What a start would find.
+        /// The problem that recovery would repair.
         reason: String,
     },
-    /// The folder belongs to another topic of the same name, which was deleted.
+    /// The directory belongs to a deleted topic with the same name.
     #[error("{} is of topic id {found}, not {expected}", path.display())]
     InconsistentTopicId {
-        /// The partition's folder.
+        /// The partition directory.
         path: PathBuf,
-        /// The id that was asked for, as Kafka writes it.
+        /// The requested topic id, in Kafka's text form.
         expected: String,
         /// The id in `partition.metadata`.
         found: String,
     },
-    /// A write or a sync failed before, so nobody knows what the device has: open the log again to go on.
+    /// An earlier write or sync failed, so the state on disk is unknown. Reopen the log.
     #[error("{partition} takes nothing more: {reason}; open it again")]
     Poisoned {
-        /// Which partition.
+        /// The partition.
         partition: TopicPartition,
-        /// What failed.
+        /// The original failure.
         reason: Arc<str>,
     },
-    /// The cleaning of a log ended in a panic, which is a fault of this crate. The log itself is as it was, or poisoned.
+    /// Compaction panicked, which is a bug in this crate. The log is either unchanged or poisoned.
     #[error("the cleaning of {partition} panicked: {reason}")]
     Panicked {
-        /// Which partition.
+        /// The partition.
         partition: TopicPartition,
-        /// The message.
+        /// The panic message.
         reason: String,
     },
     /// The log was closed.
     #[error("{partition} was closed")]
     Closed {
-        /// Which partition.
+        /// The partition.
         partition: TopicPartition,
     },
 }
 
-/// What [`Error::Io`] calls a sync.
+/// The `operation` of an [`Error::Io`] from a failed sync.
 const SYNC: &str = "bring to the device";
 
 fn list_partitions(partitions: &[i32]) -> String {
@@ -259,18 +261,18 @@ fn list_paths(paths: &[PathBuf]) -> String {
 }
 
 impl Error {
-    /// An [`Io`](Self::Io) error maker for `map_err`.
+    /// Returns a `map_err` adapter that builds an [`Io`](Self::Io) error.
     pub(crate) fn io(operation: &'static str, path: impl Into<PathBuf>) -> impl FnOnce(io::Error) -> Self {
         let path = path.into();
         move |source| Self::Io { operation, path, source }
     }
 
-    /// The same for syncs, so that [`is_failed_sync`](Self::is_failed_sync) knows them.
+    /// Like [`io`](Self::io), for errors that [`is_failed_sync`](Self::is_failed_sync) must recognize.
     pub(crate) fn sync(path: impl Into<PathBuf>) -> impl FnOnce(io::Error) -> Self {
         Self::io(SYNC, path)
     }
 
-    /// The same for a file that was to be replaced.
+    /// Like [`io`](Self::io), for a failed atomic file replacement.
     pub(crate) fn replace(path: impl Into<PathBuf>) -> impl FnOnce(ReplaceFault) -> Self {
         let path = path.into();
         move |ReplaceFault { is_sync, source }| {
@@ -279,12 +281,12 @@ impl Error {
         }
     }
 
-    /// Whether a sync failed, so that the page cache may show what the device never got.
+    /// Whether a sync failed, in which case the page cache may hold data that never reached the disk.
     pub(crate) fn is_failed_sync(&self) -> bool {
         matches!(self, Self::Io { operation: SYNC, .. })
     }
 
-    /// A stable kebab-case word for the variant, for machine-readable output.
+    /// A stable kebab-case name of the variant, for machine-readable output.
     pub fn kind(&self) -> &'static str {
         match self {
             Self::Io { .. } => "io",
@@ -318,23 +320,23 @@ impl Error {
     }
 }
 
-/// A place in a log that contradicts the format.
+/// The location and cause of corruption in a log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Corruption {
     /// The segment file.
     pub path: PathBuf,
-    /// Base offset of the batch; or the offset that should come here, where the header cannot be trusted; or that of the
-    /// segment, where the file itself is the trouble.
+    /// Base offset of the batch. If the header cannot be trusted, the expected offset; if the whole file is
+    /// affected, the segment's base offset.
     pub offset: Offset,
     /// Byte position of the batch in the file.
     pub position: u64,
-    /// What is wrong.
+    /// The cause.
     pub reason: Reason,
-    /// The transactional id (as stored) of the damaged record or, for a bad CRC, of the first record as far as it
-    /// can be read.
+    /// The raw transactional id of the corrupt record. For a CRC mismatch, that of the batch's first record,
+    /// if readable.
     pub transactional_id: Option<Vec<u8>>,
-    /// What a broker would do about it.
+    /// How a Kafka broker would handle this corruption.
     pub broker: BrokerView,
 }
 
@@ -355,7 +357,8 @@ impl std::error::Error for Corruption {
     }
 }
 
-/// The code on the wire of one of Kafka's errors that a log answers with; −1 (UNKNOWN_SERVER_ERROR) for any other name.
+/// Returns the protocol code for the name of a Kafka error that a log can return, or −1
+/// (UNKNOWN_SERVER_ERROR) for any other name.
 pub fn error_code(name: &str) -> i16 {
     match name {
         "OFFSET_OUT_OF_RANGE" => 1,
@@ -377,11 +380,11 @@ pub fn error_code(name: &str) -> i16 {
     }
 }
 
-/// What is wrong with a place in a log.
+/// The cause of a [`Corruption`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Reason {
-    /// No batch can begin here.
+    /// The batch header is invalid or incomplete.
     #[error(transparent)]
     Frame(#[from] FrameFault),
     /// The batch's checksum is wrong.
@@ -393,7 +396,7 @@ pub enum Reason {
     /// The records cannot be read for another reason.
     #[error("{0}")]
     Records(String),
-    /// The batch does not fit what came before it of the same producer, in a way that no leader writes.
+    /// The batch conflicts with its producer's earlier batches; no leader would have written it.
     #[error("{0}")]
     Producer(String),
     /// A record is malformed.
@@ -407,7 +410,7 @@ pub enum Reason {
     Key {
         /// Offset of the record.
         offset: Offset,
-        /// What is wrong.
+        /// The cause.
         fault: KeyFault,
     },
     /// The value of a transaction-log record is undecodable.
@@ -415,23 +418,23 @@ pub enum Reason {
     Value {
         /// Offset of the record.
         offset: Offset,
-        /// What is wrong.
+        /// The cause.
         fault: ValueFault,
     },
-    /// Offsets do not rise from batch to batch, record to record or segment to segment.
+    /// Offsets do not increase across records, batches or segments.
     #[error("offset goes back: {found} where at least {expected} must follow")]
     OffsetGoesBack {
-        /// Smallest offset that may come here.
+        /// The minimum valid offset.
         expected: Offset,
-        /// What came.
+        /// The offset found.
         found: Offset,
     },
-    /// An offset lies outside its batch or too far above the base of its segment.
+    /// An offset is outside its batch, or too far above its segment's base offset.
     #[error("offset {found} is above {last}, the last that its batch or segment can hold")]
     OffsetTooLarge {
         /// The offset.
         found: Offset,
-        /// The largest possible.
+        /// The maximum valid offset.
         last: Offset,
     },
     /// The file became shorter while it was read.
@@ -445,10 +448,10 @@ pub enum Reason {
     /// A segment larger than Kafka can open.
     #[error("the segment has {0} bytes, more than the 2147483647 that a segment can have")]
     SegmentTooLarge(u64),
-    /// Formats 0 and 1 know no producers and cannot hold transactional state.
+    /// Message formats 0 and 1 have no producer fields and cannot hold transaction state.
     #[error("legacy message format (magic {0}), which a transaction log cannot contain")]
     LegacyFormat(i8),
-    /// The log ends below the offset at which it starts according to the checkpoint.
+    /// The log ends before its checkpointed log start offset.
     #[error("the log ends at {end}, below its log start offset {start} in the checkpoint")]
     EndsBelowStart {
         /// Log end offset.
@@ -459,7 +462,8 @@ pub enum Reason {
 }
 
 impl Reason {
-    /// The reason for records that cannot be read, or `Err` with a sentence where only this build is to blame.
+    /// Classifies unreadable records. Returns `Err` with a message if they are unsupported rather than
+    /// corrupt.
     pub(crate) fn from_records(fault: RecordsFault) -> Result<Self, String> {
         match fault {
             RecordsFault::Compression(fault @ CompressionFault::Unsupported(_)) => Err(fault.to_string()),
@@ -469,30 +473,30 @@ impl Reason {
     }
 }
 
-/// What a real broker would make of a damaged place.
+/// How a Kafka broker would handle a [`Corruption`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum BrokerView {
-    /// Its recovery after an unclean stop would cut here.
+    /// Recovery after an unclean shutdown would truncate the log here.
     Cuts {
-        /// Bytes of this segment that would go.
+        /// Bytes truncated from this segment.
         bytes: u64,
-        /// Segments behind this one that would go too.
+        /// Number of later segments deleted.
         later_segments: usize,
-        /// Their bytes.
+        /// Total size of those segments, in bytes.
         later_bytes: u64,
     },
-    /// It would not look: a clean stop, or a segment below the recovery point.
+    /// The broker would skip recovery: the shutdown was clean, or the segment is below the recovery point.
     Serves,
-    /// It would delete every segment and begin anew at its log start offset.
+    /// The broker would delete every segment and restart the log at its log start offset.
     DropsLog,
-    /// Its recovery would split the segment here, since an offset is too far above the base.
+    /// Recovery would split the segment here, because an offset is too far above the base offset.
     Splits,
-    /// It would not load the partition, on this start or any other.
+    /// The broker would fail to load the partition at every startup.
     RefusesToLoad,
-    /// It would look but not see it: recovery checks sizes, CRCs and the range of offsets only.
+    /// Recovery would not detect the corruption: it checks only sizes, CRCs and offset ranges.
     Overlooks,
-    /// That depends on what happens to the file next.
+    /// The outcome depends on later changes to the file.
     Unknown,
 }
 

@@ -1,7 +1,7 @@
-//! The few words that every module shares: offsets, producer ids, topic-partitions.
+//! Types shared by all modules: offsets, producer ids and topic partitions.
 //!
-//! A log offset numbers records; a byte position is a plain `u64`. They get different types because mixing
-//! them up is the easiest mistake to make in a log engine.
+//! A log offset counts records and has its own type, so that it cannot be confused with a byte position,
+//! which is a plain `u64`.
 
 use std::fmt;
 
@@ -22,12 +22,12 @@ impl fmt::Display for Offset {
     }
 }
 
-/// A producer id as handed out by a coordinator; −1 means that there is none.
+/// A producer id assigned by a coordinator, or −1 for none.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct ProducerId(pub i64);
 
 impl ProducerId {
-    /// The value that stands for "no producer id" in every format.
+    /// The "no producer id" sentinel, the same in every format.
     pub const NONE: Self = Self(-1);
 
     /// Whether this is a real producer id (Kafka's `hasProducerId`: above −1).
@@ -42,7 +42,7 @@ impl fmt::Display for ProducerId {
     }
 }
 
-/// A topic and a partition number of it, written `topic-partition`.
+/// A topic name and partition number, displayed as `topic-partition`.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct TopicPartition {
     /// Topic name.

@@ -1,6 +1,5 @@
-//! An append in two phases: [`analyze`](ProducerStateManager::analyze) looks at the batches of one call, one after the
-//! other, and changes nothing; the log writes them; [`apply`](ProducerStateManager::apply) then takes over what they
-//! mean.
+//! Two-phase appends. [`analyze`](ProducerStateManager::analyze) validates each batch without changing state.
+//! After the log writes the batches, [`apply`](ProducerStateManager::apply) updates the state.
 
 use std::collections::HashMap;
 
@@ -13,35 +12,34 @@ use super::{
 use crate::batch::{BatchFrame, decrement_sequence};
 use crate::types::{Offset, ProducerId};
 
-/// A batch that the producer sent before: nothing is appended, and the producer is told this.
+/// The original append of a retried batch. The leader returns it to the producer and appends nothing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DuplicateBatch {
-    /// Offset that its first record got then.
+    /// Offset originally assigned to the first record.
     pub first_offset: Offset,
-    /// Offset that its last record got then.
+    /// Offset originally assigned to the last record.
     pub last_offset: Offset,
-    /// Its largest timestamp, ms since the epoch.
+    /// The max timestamp, as Unix time in ms.
     pub timestamp: i64,
 }
 
-/// What the batches of one call mean for their producers. Nothing has come of it until it is applied; dropping it undoes
-/// nothing because nothing was done.
+/// The pending producer state updates of one append. Dropping it without applying it has no effect.
 ///
-/// Bound: some 100 bytes for each batch after the first, and for each producer after the first.
+/// Uses about 100 bytes for each batch after the first, and for each producer after the first.
 #[derive(Clone, Debug)]
 pub struct AppendAnalysis {
     origin: ProducerAppendOrigin,
-    /// Apart from the others so that the usual call, of one batch, allocates nothing.
+    /// Stored inline so that a single-batch append does not allocate.
     first: Option<(ProducerId, Content)>,
     others: Vec<(ProducerId, Content)>,
-    /// What is known of the producer of the newest batch, once it is in the log.
+    /// Pending state of the latest batch's producer.
     newest: Option<(ProducerId, Known)>,
-    /// The same of the other producers of this call.
+    /// Pending state of the other producers in this append.
     before: HashMap<ProducerId, Known>,
 }
 
 impl AppendAnalysis {
-    /// What this call knows of a producer.
+    /// The producer's pending state, if this append has changed it.
     fn known(&self, producer_id: ProducerId) -> Option<Known> {
         match self.newest {
             Some((id, known)) if id == producer_id => Some(known),
@@ -64,26 +62,26 @@ impl AppendAnalysis {
 }
 
 impl ProducerStateManager {
-    /// Begins with the batches of one call.
+    /// Starts the analysis of one append.
     pub fn begin_append(&self, origin: ProducerAppendOrigin) -> AppendAnalysis {
         AppendAnalysis { origin, first: None, others: Vec::new(), newest: None, before: HashMap::new() }
     }
 
-    /// Looks at the next batch of the call, with its final offsets. Batches without a producer id pass.
+    /// Validates the next batch, whose offsets must be final. Batches without a producer id always pass.
     ///
     /// | argument | needed for |
     /// |---|---|
     /// | `guard` | a transactional batch that opens a transaction, if [verification](Self::set_transaction_verification) is on |
     /// | `transaction_version` | a marker that is not replicated: 0, 1 or 2 |
     ///
-    /// `Some` is a batch that was sent before: then the call has come to its end and nothing is appended. Only batches
-    /// that were applied are compared, so a repetition within the call is out of order.
+    /// Returns `Some` for a duplicate, in which case the caller must append nothing. Only applied batches
+    /// count as originals, so a repeat within one append is rejected as out of order.
     ///
-    /// Cost: one look-up; nothing is allocated for a call with one batch.
+    /// Costs one hash lookup. A single-batch append does not allocate.
     ///
     /// # Errors
-    /// [`ProducerRejection`], which tells Kafka's error. Replicated batches meet only
-    /// [`NotTransactional`](ProducerRejection::NotTransactional) and what a marker that cannot be read gives.
+    /// [`ProducerRejection`], which maps to a Kafka error. A replicated batch fails only with
+    /// [`NotTransactional`](ProducerRejection::NotTransactional) or for an unreadable marker.
     pub fn analyze(
         &self,
         analysis: &mut AppendAnalysis,
@@ -112,7 +110,7 @@ impl ProducerStateManager {
                     && (known.current_txn_first_offset.is_none()
                         || known.producer_epoch != data.producer_epoch);
                 if opens && origin != ProducerAppendOrigin::Replication {
-                    // Before the guard: one that was fenced is told so.
+                    // Fencing takes precedence over a missing guard.
                     rules::check_epoch(producer_id, data.producer_epoch, &known, data.base_offset)?;
                     let is_verified = guard.is_some() && guard == verification.map(|entry| entry.guard);
                     if self.verifies_transactions && !is_verified {
@@ -131,11 +129,11 @@ impl ProducerStateManager {
         Ok(None)
     }
 
-    /// The batches are in the log, which ends at `log_end_offset` now: takes over what they mean. Gives the transactions
-    /// that ended, in the order of their markers. Each goes on holding the last stable offset back until it is
-    /// [completed](Self::complete), so that an index of aborted transactions that cannot be written hides nothing.
+    /// Applies an analysis after its batches were written, with `log_end_offset` the new end of the log.
+    /// Returns the ended transactions in marker order. Each holds back the last stable offset until it is
+    /// [completed](Self::complete), so a failed transaction index write cannot expose aborted records.
     ///
-    /// The analysis must be of this state as it is: nothing else was applied in between.
+    /// The state must not have changed since the analysis began.
     pub fn apply(&mut self, analysis: AppendAnalysis, log_end_offset: Offset) -> Vec<CompletedTransaction> {
         let mut completed = Vec::new();
         for (producer_id, content) in analysis.first.into_iter().chain(analysis.others) {
@@ -160,7 +158,7 @@ impl ProducerStateManager {
         completed
     }
 
-    /// Takes over what a marker means for its producer, whose entry has this number.
+    /// Applies a marker to the producer in slot `number`.
     pub(super) fn apply_marker(
         &mut self,
         producer_id: ProducerId,
@@ -179,19 +177,21 @@ impl ProducerStateManager {
         open.map(|first| self.transactions.end(producer_id, first, marker.offset, marker.is_aborted))
     }
 
-    /// A transaction that [`apply`](Self::apply) gave is in the index of aborted transactions, if it belongs there: from
-    /// now on only the replication of its marker is waited for. False if it was not waited for.
+    /// Completes a transaction returned by [`apply`](Self::apply). An aborted one must already be in the
+    /// transaction index. It stays unstable until its marker is replicated. Returns false if it was not
+    /// awaiting completion.
     pub fn complete(&mut self, transaction: &CompletedTransaction) -> bool {
         self.transactions.complete(transaction)
     }
 
-    /// Takes over a batch that is in the log already: at loading, after a truncation, on recovery. The transaction that
-    /// it ended, which is completed already; its entry in the index of aborted transactions is up to the caller.
+    /// Applies a batch that is already in the log, during loading, truncation or recovery. Returns the
+    /// transaction it ended, already completed. The caller updates the transaction index.
     ///
-    /// Cost: one look-up for a batch of data.
+    /// Costs one hash lookup for a data batch.
     ///
     /// # Errors
-    /// As [`analyze`](Self::analyze) for a replicated batch: no leader writes such a batch. The state is as before.
+    /// The same as [`analyze`](Self::analyze) for a replicated batch; no leader writes such a batch. The
+    /// state is left unchanged.
     pub fn replay(
         &mut self,
         frame: &BatchFrame<'_>,
@@ -199,7 +199,7 @@ impl ProducerStateManager {
         if frame.is_control() || !self.verifications.is_empty() {
             return self.replay_by_steps(frame);
         }
-        // What the steps come to for data that a leader has checked.
+        // Fast path for data batches, which the leader has already validated.
         let producer_id = frame.producer_id();
         if producer_id.is_some() {
             let entry = self.producers.get_or_insert(producer_id);
@@ -218,7 +218,7 @@ impl ProducerStateManager {
         Ok(None)
     }
 
-    /// As [`replay`](Self::replay), by the same steps as an append.
+    /// Slow path of [`replay`](Self::replay), through `analyze` and `apply`.
     fn replay_by_steps(
         &mut self,
         frame: &BatchFrame<'_>,
@@ -253,14 +253,14 @@ impl Entry {
             metadata: BatchMetadata {
                 last_sequence: data.last_sequence,
                 last_offset: data.last_offset,
-                // The header has it in 31 bits.
+                // The header stores the delta in 31 bits.
                 offset_delta: i32::try_from(delta).unwrap_or(i32::MAX),
             },
             timestamp: data.timestamp,
         });
     }
 
-    /// The remembered batch with the same epoch, first and last sequence.
+    /// Finds the cached batch with the same epoch and sequence range.
     fn duplicate_of(&self, data: &Data) -> Option<DuplicateBatch> {
         if self.producer_epoch() != data.producer_epoch {
             return None;

@@ -1,4 +1,4 @@
-//! What is known of one producer (Kafka's ProducerStateEntry), and where the entries lie.
+//! Per-producer state (Kafka's ProducerStateEntry) and the table that stores it.
 
 use std::collections::HashMap;
 
@@ -6,7 +6,7 @@ use super::hash::ProducerHash;
 use super::{BatchMetadata, ProducerEntry};
 use crate::types::{Offset, ProducerId};
 
-/// Newest batches of a producer that are remembered, for finding a batch that was sent twice
+/// Number of recent batches cached per producer for duplicate detection
 /// (`ProducerStateEntry.NUM_BATCHES_TO_RETAIN`).
 pub const BATCHES_RETAINED: usize = 5;
 
@@ -18,16 +18,16 @@ const NO_OFFSET: Offset = Offset(-1);
 pub struct CachedBatch {
     /// Its sequence numbers and offsets.
     pub metadata: BatchMetadata,
-    /// Its largest timestamp, ms since the epoch, −1 if none.
+    /// The max timestamp, as Unix time in ms, −1 if none.
     pub timestamp: i64,
 }
 
-/// The stored form: 56 bytes, and 96 more once a second batch has come.
+/// A producer's state: 56 bytes, plus 96 from the second batch on.
 #[derive(Clone, Debug)]
 pub(super) struct Entry {
     pub(super) last_timestamp: i64,
     current_txn_first_offset: Offset,
-    /// Means something only if `batches` is above 0.
+    /// Valid only if `batches > 0`.
     newest: CachedBatch,
     /// The `batches − 1` before it, oldest first.
     older: Option<Box<[CachedBatch; BATCHES_RETAINED - 1]>>,
@@ -42,7 +42,7 @@ const NO_BATCH: CachedBatch = CachedBatch {
 };
 
 impl Entry {
-    /// Of a producer of which nothing is known.
+    /// The state of an unknown producer.
     pub(super) const EMPTY: Self = Self {
         last_timestamp: -1,
         current_txn_first_offset: NO_OFFSET,
@@ -71,7 +71,7 @@ impl Entry {
         self.producer_epoch
     }
 
-    /// Another epoch begins: batches of the one before can no longer be sent twice.
+    /// Sets the epoch. A change clears the cached batches, which can no longer be retried.
     pub(super) fn set_producer_epoch(&mut self, epoch: i16) {
         if self.producer_epoch != epoch {
             self.producer_epoch = epoch;
@@ -92,7 +92,7 @@ impl Entry {
         (self.batches > 0).then_some(&self.newest)
     }
 
-    /// Remembers a batch, and forgets the oldest of five.
+    /// Caches a batch, evicting the oldest if the cache is full.
     pub(super) fn push(&mut self, batch: CachedBatch) {
         let batches = usize::from(self.batches);
         if batches > 0 {
@@ -118,7 +118,7 @@ impl Entry {
     }
 }
 
-/// What is known of one producer, borrowed from the state (Kafka's ProducerStateEntry).
+/// A borrowed view of one producer's state (Kafka's ProducerStateEntry).
 #[derive(Clone, Copy, Debug)]
 pub struct ProducerStateEntry<'a> {
     producer_id: ProducerId,
@@ -131,7 +131,7 @@ impl<'a> ProducerStateEntry<'a> {
         self.producer_id
     }
 
-    /// The newest epoch seen, of data or a marker; −1 if nothing but an emptied control batch was seen.
+    /// The latest epoch from a data batch or marker; −1 if only an empty control batch was seen.
     pub fn producer_epoch(&self) -> i16 {
         self.entry.producer_epoch
     }
@@ -141,8 +141,7 @@ impl<'a> ProducerStateEntry<'a> {
         self.entry.coordinator_epoch
     }
 
-    /// Largest timestamp of the newest data batch, or the timestamp of the newest marker if that came later. Ms since
-    /// the epoch, −1 if none.
+    /// The max timestamp of the latest data batch or marker, as Unix time in ms; −1 if none.
     pub fn last_timestamp(&self) -> i64 {
         self.entry.last_timestamp
     }
@@ -162,7 +161,7 @@ impl<'a> ProducerStateEntry<'a> {
         self.entry.last_batch()
     }
 
-    /// The entry as a snapshot has it.
+    /// Converts the entry to its snapshot form.
     pub fn to_snapshot(&self) -> ProducerEntry {
         ProducerEntry {
             producer_id: self.producer_id,
@@ -177,8 +176,8 @@ impl<'a> ProducerStateEntry<'a> {
 
 /// Producer id → entry.
 ///
-/// A hash map is between 7/16 and 7/8 full, so a wide value in it costs up to 2.3 times its size. The map has only the
-/// number of a slot; the slots lie in one vector that grows by an eighth.
+/// A hash map's load factor is between 7/16 and 7/8, so an inline value costs up to 2.3 times its size. The
+/// map therefore holds only slot numbers, and the slots are in a vector that grows by an eighth.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Table {
     numbers: HashMap<ProducerId, u32, ProducerHash>,
@@ -195,7 +194,7 @@ impl Table {
         self.number(producer_id).map(|number| self.at(number))
     }
 
-    /// The number of an entry, which stays the same until one is removed.
+    /// The producer's slot number, which is stable until any entry is removed.
     pub(super) fn number(&self, producer_id: ProducerId) -> Option<u32> {
         self.numbers.get(&producer_id).copied()
     }
@@ -219,13 +218,13 @@ impl Table {
         })
     }
 
-    /// The entry, an empty one if there was none.
+    /// Returns the entry, inserting an empty one if needed.
     pub(super) fn get_or_insert(&mut self, producer_id: ProducerId) -> &mut Entry {
         let number = self.insert(producer_id);
         self.at_mut(number)
     }
 
-    /// The number of the entry, an empty one if there was none.
+    /// Returns the slot number, inserting an empty entry if needed.
     pub(super) fn insert(&mut self, producer_id: ProducerId) -> u32 {
         let (slots, free) = (&mut self.slots, &mut self.free);
         *self.numbers.entry(producer_id).or_insert_with(|| {
@@ -243,7 +242,8 @@ impl Table {
         *self = Self::default();
     }
 
-    /// Forgets the entries for which `keep` is false; how many. Gives memory back once three quarters are unused.
+    /// Removes the entries that fail `keep` and returns their count. Shrinks once three quarters of the slots
+    /// are unused.
     pub(super) fn retain(&mut self, mut keep: impl FnMut(&Entry) -> bool) -> usize {
         let before = self.numbers.len();
         let (slots, free) = (&mut self.slots, &mut self.free);

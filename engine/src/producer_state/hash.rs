@@ -1,8 +1,8 @@
-//! A hash for maps by producer id: a state is made from millions of batches, and each is looked up.
+//! A fast hash for producer ids. Rebuilding state takes one lookup for each of millions of batches.
 //!
-//! Clients can send any id, so the keys are random and fresh: with 128-bit keys k and the id as a word m,
-//! `h = (k₀ + k₁·m) mod 2¹²⁸`, of which the upper 64 bits are used. Any j of them are the same for two ids with
-//! probability 2⁻ʲ (multilinear, strongly universal).
+//! Clients can send any id, so each map has random keys. With 128-bit keys k and id m, the hash is the upper
+//! 64 bits of `(k₀ + k₁·m) mod 2¹²⁸`. Two ids collide on any j of those bits with probability 2⁻ʲ
+//! (multilinear, strongly universal).
 
 use std::hash::{BuildHasher, Hasher, RandomState};
 
@@ -14,7 +14,7 @@ pub(super) struct ProducerHash {
 
 impl Default for ProducerHash {
     fn default() -> Self {
-        // Each of these hashers has keys of its own.
+        // Every `RandomState` has different keys.
         let random = RandomState::new();
         let word = |n: u8| u128::from(random.hash_one(n));
         Self { keys: [word(0) << 64 | word(1), word(2) << 64 | word(3)] }
@@ -38,7 +38,7 @@ pub(super) struct ProducerHasher {
 
 impl Hasher for ProducerHasher {
     fn write(&mut self, bytes: &[u8]) {
-        // No map of this module has keys that come this way.
+        // Unused in practice: producer ids hash through `write_i64`.
         bytes.iter().for_each(|byte| self.write_u64(u64::from(*byte)));
     }
 
@@ -69,7 +69,7 @@ mod tests {
     fn ids_in_a_row_go_everywhere() {
         let (one, other) = (ProducerHash::default(), ProducerHash::default());
         assert_ne!(one.hash_one(ProducerId(7)), other.hash_one(ProducerId(7)));
-        // One pair of keys in twenty spreads ids in a row by steps that come back to their places early. This is another one.
+        // Fixed keys, because about one random pair in twenty maps consecutive ids to a short cycle.
         let keys = [0x243F_6A88_85A3_08D3_1319_8A2E_0370_7344, 0xA409_3822_299F_31D0_082E_FA98_EC4E_6C89];
         let hashes = (0..4096).map(|id| ProducerHash { keys }.hash_one(ProducerId(id)));
         let (places, tops): (HashSet<u64>, HashSet<u64>) =

@@ -1,4 +1,4 @@
-//! Everything that a partition remembers of its producers (Kafka's ProducerStateManager).
+//! The producer state of one partition (Kafka's ProducerStateManager).
 
 use super::entry::{Entry, Table};
 use super::transactions::Transactions;
@@ -9,12 +9,12 @@ use super::{
 };
 use crate::types::{Offset, ProducerId};
 
-/// What a partition remembers of its producers, after all batches below
-/// [`map_end_offset`](Self::map_end_offset). One writer; a copy is a copy of everything.
+/// The producer state of one partition, covering all batches below [`map_end_offset`](Self::map_end_offset).
+/// It has a single writer, and `clone` is a deep copy.
 ///
-/// Bytes for a producer, at any load of the hash map: 75 to 102 with one batch, 171 to 198 with two to five. An open
-/// transaction has some 30 more, one whose marker is not replicated some 50. Producers are not limited in number: they
-/// go when they [expire](Self::remove_expired).
+/// A producer takes 75 to 102 bytes with one cached batch, and 171 to 198 with two to five, depending on the
+/// load factor. An open transaction adds about 30 bytes, and one with an unreplicated marker about 50. Only
+/// [expiration](Self::remove_expired) bounds the number of producers.
 #[derive(Clone, Debug)]
 pub struct ProducerStateManager {
     pub(super) producers: Table,
@@ -26,8 +26,8 @@ pub struct ProducerStateManager {
 }
 
 impl ProducerStateManager {
-    /// Of an empty log from offset 0. `producer_id_expiration_ms` is the broker's `producer.id.expiration.ms`, at least
-    /// 1: how long after its last timestamp a producer is remembered.
+    /// Creates the state of an empty log at offset 0. `producer_id_expiration_ms`
+    /// (`producer.id.expiration.ms`, at least 1) is how long a producer is retained after its last timestamp.
     pub fn new(producer_id_expiration_ms: i64) -> Self {
         Self {
             producers: Table::default(),
@@ -39,56 +39,57 @@ impl ProducerStateManager {
         }
     }
 
-    /// Whether a transactional batch has to bring a [`VerificationGuard`] where it opens a transaction
-    /// (`transaction.partition.verification.enable`). Off at first: the one who appends must ask the coordinator.
+    /// Sets whether a batch that opens a transaction requires a [`VerificationGuard`]
+    /// (`transaction.partition.verification.enable`). Off by default, because the caller must then verify
+    /// each transaction with the coordinator.
     pub fn set_transaction_verification(&mut self, is_on: bool) {
         self.verifies_transactions = is_on;
     }
 
-    /// What is known of a producer. Cost: one look-up.
+    /// Looks up a producer's state.
     pub fn entry(&self, producer_id: ProducerId) -> Option<ProducerStateEntry<'_>> {
         self.producers.view(producer_id)
     }
 
-    /// All producers that something is known of, in no order.
+    /// Iterates over all producers, in arbitrary order.
     pub fn entries(&self) -> impl Iterator<Item = ProducerStateEntry<'_>> {
         self.producers.iter()
     }
 
-    /// How many producers something is known of.
+    /// The number of producers.
     pub fn len(&self) -> usize {
         self.producers.len()
     }
 
-    /// Whether nothing is known of any producer.
+    /// Whether there are no producers.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// All batches below this offset have been taken in.
+    /// The offset below which all batches have been applied.
     pub fn map_end_offset(&self) -> Offset {
         self.map_end_offset
     }
 
-    /// Says that up to this offset there was nothing more to take in (`updateMapEndOffset`).
+    /// Records that all batches below `offset` have been applied (`updateMapEndOffset`).
     pub fn set_map_end_offset(&mut self, offset: Offset) {
         self.map_end_offset = offset;
     }
 
-    /// First offset of the oldest transaction that is not decided: no marker yet, or one that is not
+    /// First offset of the oldest undecided transaction: one that has no marker or is not yet
     /// [completed](Self::complete).
     pub fn first_undecided_offset(&self) -> Option<Offset> {
         self.transactions.first_undecided_offset()
     }
 
-    /// First offset of the oldest transaction that is not decided, or whose marker is not below the high watermark. It
-    /// may lie below the log start.
+    /// First offset of the oldest transaction that is undecided or whose marker is at or above the high
+    /// watermark. May be below the log start offset.
     pub fn first_unstable_offset(&self) -> Option<Offset> {
         self.transactions.first_unstable_offset()
     }
 
-    /// The last stable offset: below it every transaction is decided, and replicated. Exclusive; from `log_start` to
-    /// `high_watermark`.
+    /// The last stable offset (LSO), clamped to `log_start..=high_watermark`. Every transaction below it is
+    /// decided and replicated.
     pub fn last_stable_offset(&self, high_watermark: Offset, log_start: Offset) -> Offset {
         match self.first_unstable_offset() {
             Some(first) => first.max(log_start).min(high_watermark),
@@ -96,7 +97,7 @@ impl ProducerStateManager {
         }
     }
 
-    /// The open transactions, by rising first offset.
+    /// The open transactions, in ascending order of first offset.
     pub fn ongoing_transactions(&self) -> impl Iterator<Item = OngoingTransaction> {
         self.transactions.open().map(|(first_offset, producer_id)| {
             let entry = self.producers.get(producer_id);
@@ -110,27 +111,27 @@ impl ProducerStateManager {
         })
     }
 
-    /// Whether the oldest open transaction is [late](OngoingTransaction::is_late), which is all that Kafka looks at.
+    /// Whether the oldest open transaction is [late](OngoingTransaction::is_late). Like Kafka, checks no
+    /// others.
     pub fn has_late_transaction(&self, now_ms: i64, max_transaction_timeout_ms: i64) -> bool {
         let oldest = self.ongoing_transactions().next();
         oldest.is_some_and(|oldest| oldest.is_late(now_ms, max_transaction_timeout_ms))
     }
 
-    /// The high watermark moved to `offset`: markers below it are replicated. Cost: by their number.
+    /// Treats the markers below the new high watermark as replicated. Linear in their number.
     pub fn on_high_watermark_updated(&mut self, offset: Offset) {
         self.transactions.remove_unreplicated_below(offset);
     }
 
-    /// The log starts at `offset` now. Producers outlive their data; transactions that ended below it do not
+    /// Drops transactions that ended below the new log start offset, but keeps their producers
     /// (`onLogStartOffsetIncremented`).
     pub fn on_log_start_raised(&mut self, offset: Offset) {
         self.transactions.remove_unreplicated_below(offset);
         self.map_end_offset = self.map_end_offset.max(offset);
     }
 
-    /// Forgets producers without an open transaction whose last timestamp is `producer.id.expiration.ms` old, and
-    /// verifications that began as long ago; how many producers. Open transactions never expire here. Cost: one pass
-    /// over all.
+    /// Removes producers and verifications older than `producer.id.expiration.ms`, and returns the number of
+    /// producers removed. A producer with an open transaction never expires. Scans all entries.
     pub fn remove_expired(&mut self, now_ms: i64) -> usize {
         let expiration_ms = self.producer_id_expiration_ms;
         let is_expired = |timestamp: i64| now_ms.saturating_sub(timestamp) >= expiration_ms;
@@ -139,7 +140,7 @@ impl ProducerStateManager {
             .retain(|entry| entry.current_txn_first_offset().is_some() || !is_expired(entry.last_timestamp))
     }
 
-    /// Forgets that a producer has an open transaction: none of its batches is in the log.
+    /// Drops a producer's open transaction when none of its batches remain in the log.
     pub(crate) fn forget_transaction(&mut self, producer_id: ProducerId) {
         if let Some(first_offset) =
             self.producers.get(producer_id).and_then(|entry| entry.current_txn_first_offset())
@@ -149,23 +150,24 @@ impl ProducerStateManager {
         }
     }
 
-    /// Forgets all producers and transactions of a log that begins anew at `offset`. Verifications go on.
+    /// Clears all producers and transactions for a log that restarts at `offset`. Keeps pending
+    /// verifications.
     pub fn truncate_fully_and_start_at(&mut self, offset: Offset) {
         self.producers.clear();
         self.transactions.clear();
         self.map_end_offset = offset;
     }
 
-    /// The producers as a snapshot has them, by producer id; its file is named after
-    /// [`map_end_offset`](Self::map_end_offset). Of each producer only the newest batch comes back from it.
+    /// Takes a snapshot, sorted by producer id, with only the latest batch of each producer. Its file is
+    /// named after [`map_end_offset`](Self::map_end_offset).
     pub fn snapshot(&self) -> ProducerSnapshot {
         let mut entries: Vec<_> = self.producers.iter().map(|entry| entry.to_snapshot()).collect();
         entries.sort_unstable_by_key(|entry| entry.producer_id);
         ProducerSnapshot { entries }
     }
 
-    /// Takes the producers of a snapshot in place of all that is known. Expired ones are left out. `offset` is that of
-    /// the file's name. Transactions that had ended before are replicated as far as this state knows.
+    /// Replaces the state with a snapshot, skipping expired producers. `offset` comes from the file name.
+    /// Transactions that ended before it are treated as replicated.
     pub fn load_snapshot(&mut self, snapshot: &ProducerSnapshot, offset: Offset, now_ms: i64) {
         self.truncate_fully_and_start_at(offset);
         for entry in &snapshot.entries {
@@ -175,7 +177,7 @@ impl ProducerStateManager {
             }
             *self.producers.get_or_insert(entry.producer_id) = Entry::of_snapshot(entry);
         }
-        // Of a producer that is there twice the last entry counts, so this comes at the end.
+        // Register open transactions last, because a later duplicate entry overrides an earlier one.
         let open =
             |entry: ProducerStateEntry<'_>| Some((entry.current_txn_first_offset()?, entry.producer_id()));
         let mut open: Vec<_> = self.producers.iter().filter_map(open).collect();
@@ -183,9 +185,10 @@ impl ProducerStateManager {
         open.into_iter().for_each(|(first, producer_id)| self.transactions.begin(producer_id, first));
     }
 
-    /// A batch of a producer that may open a transaction is about to come: gives the guard that it has to bring along
-    /// once the coordinator has said yes; the same one as long as no transactional batch came in between. `None` if a
-    /// transaction of this epoch is open: then nothing need be verified (`maybeStartTransactionVerification`).
+    /// Starts verification for a batch that may open a transaction (`maybeStartTransactionVerification`).
+    /// Returns the guard to pass with the batch once the coordinator confirms the transaction. Repeated calls
+    /// return the same guard until a transactional batch is appended. Returns `None` if a transaction is
+    /// already open in this epoch and needs no verification.
     ///
     /// `sequence` is the batch's base sequence, `supports_epoch_bump` whether the client uses transaction version 2.
     ///
@@ -218,7 +221,7 @@ impl ProducerStateManager {
         Ok(Some(verifications.begin(producer_id, sequence, producer_epoch, supports_epoch_bump, now_ms)))
     }
 
-    /// The verification of a producer that is under way.
+    /// The producer's pending verification, if any.
     pub fn verification_state_entry(&self, producer_id: ProducerId) -> Option<&VerificationStateEntry> {
         self.verifications.get(producer_id)
     }

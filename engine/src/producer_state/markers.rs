@@ -1,5 +1,5 @@
-//! Many markers of a coordinator at once. The steps are those of an append ([`analyze`](ProducerStateManager::analyze),
-//! [`apply`](ProducerStateManager::apply)), but no batch has to be read: the bytes are made from what is checked here.
+//! Bulk appends of transaction markers. The phases match [`analyze`](ProducerStateManager::analyze) and
+//! [`apply`](ProducerStateManager::apply), but markers are validated before encoding, so no batch is parsed.
 
 use std::collections::HashSet;
 
@@ -9,23 +9,23 @@ use super::{CompletedTransaction, ProducerRejection, ProducerStateManager};
 use crate::batch::TransactionMarker;
 use crate::types::{Offset, ProducerId};
 
-/// Markers that were found good and are about to be written, one of each producer: so none depends on another.
+/// Validated markers waiting to be written. At most one per producer, so they are independent.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct MarkerGroup {
-    /// Each with the number of its producer's state, if anything is known of the producer.
+    /// Each marker with its producer's slot number, if the producer is known.
     markers: Vec<(ProducerId, Option<u32>, Marker)>,
-    /// A bit for each of these numbers.
+    /// Bitset of those slot numbers.
     known: Vec<u64>,
-    /// The other producers.
+    /// Producers without a slot.
     unknown: HashSet<ProducerId, ProducerHash>,
 }
 
-/// Why a marker is not taken into a group.
+/// The reason a marker was not added to a group.
 #[derive(Clone, Debug)]
 pub(crate) enum NotTaken {
-    /// The group has one of the same producer, which has to be written first.
+    /// The group already has a marker for this producer, which must be written first.
     IsThere,
-    /// It breaks a rule.
+    /// The marker failed validation.
     Rejected(ProducerRejection),
 }
 
@@ -65,8 +65,8 @@ impl MarkerGroup {
 }
 
 impl ProducerStateManager {
-    /// Takes a marker into a group if it may be written at this offset. `transaction_version` is that of its producer: 0, 1
-    /// or 2. Cost: one look-up.
+    /// Validates a marker for `offset` and adds it to the group. `transaction_version` is the producer's: 0,
+    /// 1 or 2. Costs one hash lookup.
     pub(crate) fn check_marker(
         &self,
         group: &mut MarkerGroup,
@@ -94,8 +94,8 @@ impl ProducerStateManager {
         Ok(())
     }
 
-    /// The markers of a group are in the log: takes over what they mean, as [`apply`](Self::apply) does. Nothing else was
-    /// applied since they were checked.
+    /// Like [`apply`](Self::apply), for a group that has been written. The state must not have changed since
+    /// the markers were validated.
     pub(crate) fn apply_markers(
         &mut self,
         group: &MarkerGroup,

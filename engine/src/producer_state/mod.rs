@@ -1,30 +1,31 @@
-//! What a partition remembers of its producers (Kafka's ProducerStateManager, KIP-98, KIP-360, KIP-890, KIP-1228). Pure:
-//! no files, no threads, no clock; times are arguments.
+//! Per-partition producer state for idempotence and transactions (Kafka's ProducerStateManager; KIP-98,
+//! KIP-360, KIP-890, KIP-1228). This module does no I/O, starts no threads and reads no clock.
 //!
-//! | what | where | over a restart |
+//! | state | accessor | restored after a restart |
 //! |---|---|---|
 //! | producer: epochs, last timestamp, five newest batches, open transaction | [`ProducerStateEntry`] | by a [`ProducerSnapshot`], with one batch |
 //! | open transactions by first offset | [`first_undecided_offset`](ProducerStateManager::first_undecided_offset) | from the producers |
-//! | ended ones whose marker is not below the high watermark | [`first_unstable_offset`](ProducerStateManager::first_unstable_offset) | by replay |
-//! | verifications under way | [`VerificationStateEntry`] | no |
+//! | ended transactions with an unreplicated marker | [`first_unstable_offset`](ProducerStateManager::first_unstable_offset) | by replay |
+//! | pending verifications | [`VerificationStateEntry`] | no |
 //!
 //! | step of an append | call | changes |
 //! |---|---|---|
-//! | is it in order? | [`begin_append`](ProducerStateManager::begin_append), [`analyze`](ProducerStateManager::analyze) for each batch | nothing |
-//! | the log writes | | |
-//! | take it over | [`apply`](ProducerStateManager::apply) | producers, transactions |
-//! | aborted ones go to the index | [`complete`](ProducerStateManager::complete) for each ended one | the last stable offset may move |
+//! | validate | [`begin_append`](ProducerStateManager::begin_append), [`analyze`](ProducerStateManager::analyze) for each batch | nothing |
+//! | write to the log | | |
+//! | update the state | [`apply`](ProducerStateManager::apply) | producers, transactions |
+//! | index aborted transactions | [`complete`](ProducerStateManager::complete) for each ended transaction | the last stable offset may advance |
 //!
-//! | refusal | Kafka's error |
+//! | rejection | Kafka error |
 //! |---|---|
 //! | [`InvalidProducerEpoch`](ProducerRejection::InvalidProducerEpoch) | INVALID_PRODUCER_EPOCH |
 //! | [`OutOfOrderSequence`](ProducerRejection::OutOfOrderSequence) | OUT_OF_ORDER_SEQUENCE_NUMBER |
 //! | [`NotVerified`](ProducerRejection::NotVerified), [`NotTransactional`](ProducerRejection::NotTransactional) | INVALID_TXN_STATE |
 //! | [`TransactionCoordinatorFenced`](ProducerRejection::TransactionCoordinatorFenced) | TRANSACTION_COORDINATOR_FENCED |
-//! | a batch that was sent before | none: [`DuplicateBatch`] is the answer |
+//! | duplicate batch | none: returns [`DuplicateBatch`] |
 //!
-//! Unlike Kafka's, the last stable offset of an aborted transaction is that at its marker also where one call brings a
-//! later transaction of the same producer: Kafka leaves that one out, and a look-up in its index may miss an abort.
+//! One difference from Kafka: the last stable offset recorded for an aborted transaction is always the one at
+//! its marker, even if the same append contains a later transaction of that producer. Kafka omits the later
+//! transaction, so a lookup in its index can miss an abort.
 
 mod append;
 mod committed;

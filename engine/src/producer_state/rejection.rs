@@ -1,4 +1,4 @@
-//! Why a batch does not fit what is known of its producer.
+//! Errors from validating a batch against its producer's state.
 
 use crate::batch::{ControlFault, ControlRecordType, RecordFault, RecordsFault};
 use crate::types::{Offset, ProducerId};
@@ -7,13 +7,13 @@ use crate::types::{Offset, ProducerId};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum SequenceRule {
-    /// Nothing is known of a producer that verifies as transaction version 2 does: it begins at 0.
+    /// A transaction version 2 producer with no cached batch must start at sequence 0.
     FirstOfVerified,
-    /// A batch with a lower sequence was verified and is not here yet.
+    /// A batch with a lower sequence started verification and must be appended first.
     AboveVerified,
-    /// An epoch begins at 0.
+    /// A new epoch must start at sequence 0.
     FirstOfEpoch,
-    /// A batch follows the one before it.
+    /// Sequences must be consecutive.
     Next,
 }
 
@@ -28,12 +28,12 @@ impl SequenceRule {
     }
 }
 
-/// Why a batch does not fit what is known of its producer. Nothing has changed then.
+/// A batch conflicts with its producer's state. The state is left unchanged.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ProducerRejection {
-    /// The producer was fenced: its epoch is older than the newest one, or, for a marker of transaction version 2,
-    /// not newer (Kafka's InvalidProducerEpochException).
+    /// The producer was fenced: the epoch is older than the current one or, for a transaction version 2
+    /// marker, not newer (Kafka's InvalidProducerEpochException).
     #[error(
         "epoch {producer_epoch} of producer {producer_id} at offset {offset} does not follow epoch {known_epoch}"
     )]
@@ -42,12 +42,12 @@ pub enum ProducerRejection {
         producer_id: ProducerId,
         /// The epoch that was sent.
         producer_epoch: i16,
-        /// The newest one that is known.
+        /// The current producer epoch.
         known_epoch: i16,
         /// The batch's base offset.
         offset: Offset,
     },
-    /// Records are missing before this batch, or it was sent before and is no longer remembered
+    /// There is a sequence gap before this batch, or it duplicates a batch that is no longer cached
     /// (OutOfOrderSequenceException).
     #[error(
         "sequence {base_sequence} of producer {producer_id} at offset {offset} is out of order: {} {bound}",
@@ -58,7 +58,7 @@ pub enum ProducerRejection {
         producer_id: ProducerId,
         /// The batch's first sequence.
         base_sequence: i32,
-        /// What the rule allows: exactly this, or at most this for [`SequenceRule::AboveVerified`].
+        /// The expected sequence, or the maximum for [`SequenceRule::AboveVerified`].
         bound: i32,
         /// The rule.
         rule: SequenceRule,
@@ -73,20 +73,19 @@ pub enum ProducerRejection {
         /// The batch's base offset.
         offset: Offset,
     },
-    /// A batch outside transactions while the producer has an open one (InvalidTxnStateException).
+    /// A non-transactional batch from a producer with an open transaction (InvalidTxnStateException).
     #[error(
         "a batch outside of transactions at offset {offset}: producer {producer_id} has one open from {first_offset}"
     )]
     NotTransactional {
         /// The producer.
         producer_id: ProducerId,
-        /// Where its open transaction begins.
+        /// First offset of the open transaction.
         first_offset: Offset,
         /// The batch's base offset.
         offset: Offset,
     },
-    /// The marker comes from a transaction coordinator that is no longer in charge
-    /// (TransactionCoordinatorFencedException).
+    /// The marker has a stale coordinator epoch (TransactionCoordinatorFencedException).
     #[error(
         "marker of coordinator epoch {coordinator_epoch} for producer {producer_id} at offset {offset}, \
          epoch {known_epoch} is known"
@@ -96,18 +95,18 @@ pub enum ProducerRejection {
         producer_id: ProducerId,
         /// The marker's coordinator epoch.
         coordinator_epoch: i32,
-        /// The newest one that is known.
+        /// The current coordinator epoch.
         known_epoch: i32,
         /// The marker's offset.
         offset: Offset,
     },
-    /// Whoever appends a marker has to say its transaction version: 0, 1 or 2 (IllegalArgumentException).
+    /// The marker's transaction version is not 0, 1 or 2 (IllegalArgumentException).
     #[error("transaction version {0} of a marker, 0 to 2 are defined")]
     TransactionVersion(i16),
-    /// A control batch of a producer holds something else than a marker (IllegalArgumentException).
+    /// A producer's control batch does not hold a transaction marker (IllegalArgumentException).
     #[error("control record {} at offset {offset} is no transaction marker", kind.name())]
     NotAMarker {
-        /// What it is.
+        /// The control record's type.
         kind: ControlRecordType,
         /// Its offset.
         offset: Offset,
@@ -124,12 +123,12 @@ pub enum ProducerRejection {
 }
 
 impl ProducerRejection {
-    /// Kafka's name of the error that whoever appended is told.
+    /// The name of the Kafka error to return to the client.
     pub fn error_name(&self) -> &'static str {
         self.error().0
     }
 
-    /// The code of [`error_name`](Self::error_name) on the wire.
+    /// The protocol code of [`error_name`](Self::error_name).
     pub fn error_code(&self) -> i16 {
         self.error().1
     }
@@ -141,7 +140,7 @@ impl ProducerRejection {
             Self::NotVerified { .. } | Self::NotTransactional { .. } => ("INVALID_TXN_STATE", 48),
             Self::TransactionCoordinatorFenced { .. } => ("TRANSACTION_COORDINATOR_FENCED", 52),
             Self::Records(_) | Self::Record(_) => ("CORRUPT_MESSAGE", 2),
-            // What a broker makes of an exception that has no error of its own.
+            // Kafka's response to an exception without an error code.
             Self::TransactionVersion(_) | Self::NotAMarker { .. } | Self::Marker(_) => {
                 ("UNKNOWN_SERVER_ERROR", -1)
             }

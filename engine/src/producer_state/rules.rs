@@ -1,5 +1,4 @@
-//! The rules for one batch (Kafka's ProducerAppendInfo): what must hold, given what is known of its producer.
-//! Nothing here changes anything.
+//! Side-effect-free validation of a batch against its producer's state (Kafka's ProducerAppendInfo).
 
 use super::verification::VerificationStateEntry;
 use super::{ProducerRejection, SequenceRule};
@@ -8,28 +7,28 @@ use crate::batch::{
 };
 use crate::types::{Offset, ProducerId};
 
-/// Who appends (Kafka's AppendOrigin, as far as producers are concerned).
+/// The source of an append, which selects the producer checks (Kafka's AppendOrigin).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ProducerAppendOrigin {
     /// A producer: everything is checked.
     Client,
-    /// A coordinator, also of markers: epochs and verification are checked, sequences are not.
+    /// A coordinator's records or markers: epochs and verification are checked, but not sequences.
     Coordinator,
-    /// A follower, or a log at its loading: the leader has checked it, the state only follows.
+    /// Replication or log loading: the leader has already validated the batch.
     Replication,
 }
 
-/// What the rules ask about a producer.
+/// The producer state that validation needs.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Known {
     pub(super) producer_epoch: i16,
     pub(super) coordinator_epoch: i32,
-    /// Of the newest batch of the epoch.
+    /// Last sequence of the latest batch in this epoch.
     pub(super) last_sequence: Option<i32>,
     pub(super) current_txn_first_offset: Option<Offset>,
 }
 
-/// What the state takes over from a data batch.
+/// The fields of a data batch that affect producer state.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Data {
     pub(super) producer_epoch: i16,
@@ -41,7 +40,7 @@ pub(super) struct Data {
     pub(super) is_transactional: bool,
 }
 
-/// What the state takes over from a marker.
+/// The fields of a marker that affect producer state.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Marker {
     pub(super) producer_epoch: i16,
@@ -70,7 +69,7 @@ impl Known {
         current_txn_first_offset: None,
     };
 
-    /// What is known once the batch is in the log.
+    /// The state after the batch is appended.
     pub(super) fn after(mut self, content: &Content) -> Self {
         match content {
             Content::Data(data) => {
@@ -109,12 +108,12 @@ impl Data {
 }
 
 impl Content {
-    /// Reads what matters. Of a control batch the first record is decoded; of data only the header is looked at.
+    /// Reads the header and, for a control batch, decodes the first record.
     pub(super) fn of(frame: &BatchFrame<'_>) -> Result<Self, ProducerRejection> {
         if !frame.is_control() {
             return Ok(Self::Data(Data::of(frame)));
         }
-        // Whoever gives the frame has checked its bytes, or has them from its own log.
+        // The caller has verified the CRC or read the batch from its own log.
         let batch = frame.without_crc_check();
         let mut decompressor = Decompressor::new();
         let mut records = batch.records(&mut decompressor, &Limits::default())?;
@@ -135,7 +134,8 @@ impl Content {
     }
 }
 
-/// Epoch, sequence and transaction of a data batch. That it is no duplicate, and verified, is known already.
+/// Checks a data batch's epoch, sequence and transactional flag. The caller has already checked for
+/// duplicates and verification.
 pub(super) fn check_data(
     producer_id: ProducerId,
     data: &Data,
@@ -158,7 +158,7 @@ pub(super) fn check_data(
     }
 }
 
-/// An epoch that is older than the known one was fenced.
+/// Rejects a fenced epoch.
 pub(super) fn check_epoch(
     producer_id: ProducerId,
     producer_epoch: i16,
@@ -196,7 +196,7 @@ fn check_sequence(
             return out_of_order(SequenceRule::AboveVerified, entry.lowest_sequence);
         }
     }
-    // Where nothing is known any sequence will do: what was known may have expired (KIP-360).
+    // An unknown producer may start at any sequence, because its state may have expired (KIP-360).
     if known.producer_epoch == -1 {
         return Ok(());
     }
@@ -207,7 +207,7 @@ fn check_sequence(
     if base_sequence == expected { Ok(()) } else { out_of_order(SequenceRule::Next, expected) }
 }
 
-/// Epochs of a marker that a leader appends (KIP-1228). `transaction_version` is that of the producer.
+/// Checks the epochs of a marker on the leader (KIP-1228). `transaction_version` is the producer's.
 pub(super) fn check_marker(
     producer_id: ProducerId,
     marker: &Marker,
@@ -218,8 +218,8 @@ pub(super) fn check_marker(
         return Err(ProducerRejection::TransactionVersion(transaction_version));
     }
     let (producer_epoch, known_epoch) = (marker.producer_epoch, known.producer_epoch);
-    // Version 2 raises the epoch with each transaction. Of the same epoch are only a marker that is sent again, and one
-    // whose epoch cannot be raised.
+    // Version 2 bumps the epoch for each transaction. It stays the same only for a retried marker or an
+    // exhausted epoch.
     let may_be_equal =
         transaction_version < 2 || known.current_txn_first_offset.is_none() || producer_epoch == i16::MAX;
     let offset = marker.offset;

@@ -14,7 +14,7 @@
 //! | 8 | 2 | producer epoch, i16 | |
 //! | 10 | 4 | last sequence of the newest data batch, i32 | −1 |
 //! | 14 | 8 | last offset of that batch, i64 | −1 |
-//! | 22 | 4 | offsets in that batch less one, i32 | 0 |
+//! | 22 | 4 | last offset delta of that batch, i32 | 0 |
 //! | 26 | 8 | last timestamp of the producer, i64, ms | −1 |
 //! | 34 | 4 | coordinator epoch of its last marker, i32 | −1 |
 //! | 38 | 8 | first offset of its open transaction, i64 | −1 |
@@ -28,17 +28,17 @@ const CRC_FROM: usize = 6;
 const HEADER_BYTES: usize = 10;
 const ENTRY_BYTES: usize = 46;
 
-/// Why a snapshot cannot be used. Kafka deletes such a file and takes the one before it.
+/// A corrupt snapshot. Kafka deletes the file and falls back to the previous one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum SnapshotFault {
     /// Shorter than its header.
     #[error("snapshot of {0} bytes is shorter than its header of 10")]
     TooShort(usize),
-    /// Another version than 1.
+    /// The version is not 1.
     #[error("snapshot version {0} is not defined")]
     Version(i16),
-    /// The bytes do not match their checksum; surplus bytes count as well.
+    /// CRC mismatch. The CRC also covers any trailing bytes.
     #[error("snapshot CRC does not match: stored {stored:#010x}, computed {computed:#010x}")]
     Crc {
         /// The CRC in the file.
@@ -46,24 +46,25 @@ pub enum SnapshotFault {
         /// The CRC of the bytes.
         computed: u32,
     },
-    /// The number of entries is not what the file's size holds.
+    /// The entry count does not match the file size.
     #[error("snapshot says {count} entries in {bytes} bytes of entries of 46 bytes")]
     Count {
-        /// The number in the file.
+        /// The declared entry count.
         count: i32,
-        /// Bytes behind the header.
+        /// Bytes after the header.
         bytes: usize,
     },
 }
 
-/// The newest data batch of a producer. (In memory Kafka keeps up to five for finding duplicates, the file has one.)
+/// The sequence and offset range of a data batch. A snapshot stores only each producer's latest batch; up to
+/// five are cached in memory for duplicate detection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BatchMetadata {
     /// Sequence number of the batch's last record.
     pub last_sequence: i32,
     /// Log offset of the batch's last record, from 0.
     pub last_offset: Offset,
-    /// Last offset less first offset of the batch; the same difference lies between its sequence numbers.
+    /// Last offset minus first offset, which is also the sequence delta.
     pub offset_delta: i32,
 }
 
@@ -84,11 +85,11 @@ impl BatchMetadata {
 pub struct ProducerEntry {
     /// Producer id.
     pub producer_id: ProducerId,
-    /// Its epoch, −1 if none is known.
+    /// The producer epoch, −1 if none is known.
     pub producer_epoch: i16,
     /// Its newest data batch; `None` if only markers were seen (a negative last offset in the file).
     pub last_batch: Option<BatchMetadata>,
-    /// The producer's last timestamp, ms since the epoch, −1 if none: a batch's largest or a marker's own.
+    /// The max timestamp of the latest data batch or marker, as Unix time in ms; −1 if none.
     pub last_timestamp: i64,
     /// Coordinator epoch of its last marker, −1 if none.
     pub coordinator_epoch: i32,
@@ -137,15 +138,15 @@ impl ProducerEntry {
 /// Content of a snapshot file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ProducerSnapshot {
-    /// The producers in file order. Kafka's order is that of a hash map: compare as a map.
+    /// The producers in file order. Kafka writes them in hash order, so ignore order when comparing.
     pub entries: Vec<ProducerEntry>,
 }
 
 impl ProducerSnapshot {
-    /// Reads a whole file. Nothing is allocated before version, CRC and number of entries were found right.
+    /// Parses a whole file. Validates the version, CRC and entry count before allocating.
     ///
     /// # Errors
-    /// A [`SnapshotFault`], at which the file must not be used at all.
+    /// [`SnapshotFault`] if the file is corrupt; no part of it may be used.
     pub fn parse(file: &[u8]) -> Result<Self, SnapshotFault> {
         let (header, entries) =
             file.split_first_chunk::<HEADER_BYTES>().ok_or(SnapshotFault::TooShort(file.len()))?;
@@ -167,7 +168,7 @@ impl ProducerSnapshot {
         Ok(Self { entries: chunks.iter().map(ProducerEntry::read).collect() })
     }
 
-    /// The file with these entries in this order.
+    /// Encodes the snapshot file, preserving entry order.
     ///
     /// # Errors
     /// [`SnapshotFault::Count`] for more than 2^31 − 1 entries.
@@ -187,7 +188,7 @@ impl ProducerSnapshot {
         Ok(file)
     }
 
-    /// The first producer id that an earlier entry has as well. Kafka takes the last entry; a strict check refuses.
+    /// The first duplicate producer id, if any. Kafka uses the last entry; a strict check rejects the file.
     pub fn repeated_producer_id(&self) -> Option<ProducerId> {
         let mut seen = HashSet::with_capacity(self.entries.len());
         self.entries.iter().map(|entry| entry.producer_id).find(|&id| !seen.insert(id))
@@ -237,7 +238,7 @@ mod tests {
     #[test]
     fn every_cut_flip_and_surplus_byte_is_refused() {
         let file = sample().encode().unwrap();
-        // Miri is some thousand times slower, so it sees a part of the cases.
+        // Use a sample of the cases under Miri, which is slow.
         let step = if cfg!(miri) { 11 } else { 1 };
         for cut in (0..file.len()).step_by(step) {
             assert!(ProducerSnapshot::parse(&file[..cut]).is_err(), "cut at {cut}");

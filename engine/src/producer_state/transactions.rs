@@ -1,18 +1,18 @@
-//! Transactions of a partition by their first offsets: open ones, and ended ones whose marker is not replicated yet
-//! (Kafka's TxnMetadata, CompletedTxn).
+//! Tracks a partition's open and unreplicated transactions by first offset (Kafka's TxnMetadata,
+//! CompletedTxn).
 
 use std::collections::VecDeque;
 
 use crate::types::{Offset, ProducerId};
 
-/// How much longer than the longest time-out allowed a transaction may be idle before it counts as late, ms
+/// Grace period in ms, beyond the maximum transaction timeout, before an idle transaction counts as late
 /// (`ProducerStateManager.LATE_TRANSACTION_BUFFER_MS`).
 pub const LATE_TRANSACTION_BUFFER_MS: i64 = 300_000;
 
 /// A transaction whose marker is not in the log yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OngoingTransaction {
-    /// Its producer.
+    /// The producer.
     pub producer_id: ProducerId,
     /// The newest epoch of the producer.
     pub producer_epoch: i16,
@@ -25,8 +25,8 @@ pub struct OngoingTransaction {
 }
 
 impl OngoingTransaction {
-    /// Whether it has been idle for longer than any time-out allows: its coordinator should have ended it.
-    /// `max_transaction_timeout_ms` is `transaction.max.timeout.ms`. One without a timestamp is never late.
+    /// Whether the transaction has been idle for longer than `transaction.max.timeout.ms` plus
+    /// [`LATE_TRANSACTION_BUFFER_MS`], so its coordinator should have ended it. False if it has no timestamp.
     pub fn is_late(&self, now_ms: i64, max_transaction_timeout_ms: i64) -> bool {
         let most = max_transaction_timeout_ms.saturating_add(LATE_TRANSACTION_BUFFER_MS);
         self.last_timestamp > 0 && now_ms.saturating_sub(self.last_timestamp) > most
@@ -36,23 +36,23 @@ impl OngoingTransaction {
 /// A transaction that ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CompletedTransaction {
-    /// Its producer.
+    /// The producer.
     pub producer_id: ProducerId,
     /// First offset of its data.
     pub first_offset: Offset,
     /// Offset of its marker.
     pub last_offset: Offset,
-    /// Whether the marker is an ABORT: then the transaction belongs into the index of aborted transactions.
+    /// Whether the marker is an ABORT, which requires an entry in the transaction index.
     pub is_aborted: bool,
-    /// Where the oldest transaction begins that is still open at the marker, of whatever producer; the offset after the
-    /// marker if there is none. Everything below it is decided.
+    /// First offset of the oldest transaction, of any producer, still open at the marker; or the offset after
+    /// the marker if there is none. All transactions below it are decided.
     pub last_stable_offset: Offset,
 }
 
-/// A transaction that was aborted, as the transaction index has it (Kafka's AbortedTxn).
+/// An entry of the transaction index (Kafka's AbortedTxn).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AbortedTransaction {
-    /// Its producer.
+    /// The producer.
     pub producer_id: ProducerId,
     /// First offset of its data in this partition.
     pub first_offset: Offset,
@@ -63,7 +63,7 @@ pub struct AbortedTransaction {
 }
 
 impl CompletedTransaction {
-    /// What the transaction index has to say of it: nothing of a committed one.
+    /// The transaction index entry; `None` for a committed transaction.
     pub fn aborted(&self) -> Option<AbortedTransaction> {
         let Self { producer_id, first_offset, last_offset, is_aborted, last_stable_offset } = *self;
         is_aborted.then_some(AbortedTransaction {
@@ -75,15 +75,14 @@ impl CompletedTransaction {
     }
 }
 
-/// Bound: one open transaction for each producer; of ended ones what was written since the high watermark.
+/// Holds at most one open transaction per producer, plus those ended at or above the high watermark.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Transactions {
     open: OpenTransactions,
-    /// First offsets of those whose marker is in the log, and [`complete`](Self::complete) not yet called.
+    /// First offsets of transactions that have a marker and await [`complete`](Self::complete).
     ended: VecDeque<Offset>,
-    /// Marker offset and first offset of completed ones whose marker is not replicated, as the markers lie in the log. One
-    /// before a transaction that began earlier is left out: it is replicated first and says nothing more. So first offsets
-    /// rise, too.
+    /// Marker offset and first offset of unreplicated transactions, in marker order. A transaction nested
+    /// inside another cannot affect the last stable offset and is dropped, so first offsets ascend too.
     unreplicated: VecDeque<(Offset, Offset)>,
 }
 
@@ -92,12 +91,12 @@ impl Transactions {
         self.open.begin(producer_id, first_offset);
     }
 
-    /// An open transaction is not there after all.
+    /// Drops an open transaction without ending it.
     pub(super) fn forget(&mut self, first_offset: Offset) {
         self.open.end(first_offset);
     }
 
-    /// The marker of a transaction is in the log. Transactions that begin behind the marker must not be registered yet.
+    /// Records a transaction's marker. Transactions that start after the marker must not be registered yet.
     pub(super) fn end(
         &mut self,
         producer_id: ProducerId,
@@ -129,7 +128,7 @@ impl Transactions {
         true
     }
 
-    /// Markers below this offset are replicated, or no longer in the log.
+    /// Drops transactions whose marker is below `offset`, and so is replicated or deleted.
     pub(super) fn remove_unreplicated_below(&mut self, offset: Offset) {
         while self.unreplicated.front().is_some_and(|(marker, _)| *marker < offset) {
             self.unreplicated.pop_front();
@@ -155,16 +154,16 @@ impl Transactions {
     }
 }
 
-/// Open transactions by rising first offset. The newest is nearly always the last one to begin, and one of the oldest the next
-/// to end, so they lie in a queue; one that ended in the middle leaves a gap there.
+/// Open transactions in ascending order of first offset. They start and end in roughly FIFO order, so this is
+/// a queue; ending one in the middle leaves a gap.
 #[derive(Clone, Debug, Default)]
 struct OpenTransactions {
-    /// Without a producer where there is a gap; never at the front.
+    /// `None` marks a gap, which is never at the front.
     queue: VecDeque<(Offset, Option<ProducerId>)>,
     gaps: usize,
 }
 
-/// Gaps that are left alone.
+/// The queue is not compacted until it has more gaps than this.
 const GAPS_MIN: usize = 32;
 
 impl OpenTransactions {

@@ -1,31 +1,31 @@
-//! Verification of transactions (Kafka's VerificationStateEntry, VerificationGuard; KIP-890): before a batch opens a
-//! transaction in a partition, the leader asks the coordinator whether there is such a transaction. The guard that is
-//! given out at the question has to come back with the batch; a marker in between makes it void.
+//! Transaction verification (Kafka's VerificationStateEntry, VerificationGuard; KIP-890). Before a batch
+//! opens a transaction in a partition, the leader confirms the transaction with the coordinator. The guard
+//! issued at the start must accompany the batch, and a marker in between invalidates it.
 
 use std::collections::HashMap;
 
 use crate::types::ProducerId;
 
-/// What a transactional batch has to bring along. Equal only to itself, within the state that gave it out.
+/// A token that ties an append to its verification. Unique within the state manager that issued it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct VerificationGuard(u64);
 
-/// Verification of one producer that is under way (Kafka's VerificationStateEntry). Lives in memory only.
+/// A producer's pending verification (Kafka's VerificationStateEntry). Not persisted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct VerificationStateEntry {
-    /// When it began, ms since the epoch.
+    /// Start of the verification, as Unix time in ms.
     pub timestamp: i64,
     /// The guard.
     pub guard: VerificationGuard,
-    /// Lowest sequence that a verification was begun for.
+    /// The lowest sequence for which verification was started.
     pub lowest_sequence: i32,
     /// Epoch of the producer.
     pub epoch: i16,
-    /// Whether the client uses transaction version 2, in which each transaction has an epoch of its own.
+    /// Whether the client uses transaction version 2, which bumps the epoch for each transaction.
     pub supports_epoch_bump: bool,
 }
 
-/// Bound: one entry of 48 bytes for each producer id, until a transactional batch of it comes or the entry expires.
+/// One 48-byte entry per producer, kept until it appends a transactional batch or the entry expires.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Verifications {
     entries: HashMap<ProducerId, VerificationStateEntry>,
@@ -41,7 +41,7 @@ impl Verifications {
         self.entries.is_empty()
     }
 
-    /// Makes an entry, or brings the one that is there up to date (`maybeUpdateLowestSequenceAndEpoch`).
+    /// Creates or updates an entry (`maybeUpdateLowestSequenceAndEpoch`).
     pub(super) fn begin(
         &mut self,
         producer_id: ProducerId,
@@ -70,8 +70,8 @@ impl Verifications {
         entry.guard
     }
 
-    /// A transactional batch of the producer is in the log. A marker of the epoch of an entry of transaction version 2
-    /// ended the transaction before: there each has an epoch of its own, so the entry is for the next one.
+    /// Clears the entry after a transactional batch is appended. With transaction version 2, a marker with
+    /// the entry's epoch ends the previous transaction, so the entry is kept for the next one.
     pub(super) fn on_transactional_batch(&mut self, producer_id: ProducerId, epoch: i16, is_marker: bool) {
         if self.entries.is_empty() {
             return;

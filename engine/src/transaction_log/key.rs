@@ -1,4 +1,4 @@
-//! The key of a record: which transactional id it is about.
+//! Codec for record keys, which hold the transactional id.
 
 /// Longest transactional id that a key can hold, in bytes.
 pub(crate) const STRING_BYTES_MAX: usize = i16::MAX as usize;
@@ -8,24 +8,24 @@ const VERSION: i16 = 0;
 /// A decoded key, borrowed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Key<'a> {
-    /// The bytes of a transactional id, 0 … 32,767 of them, as stored. UTF-8 by contract, not checked: see
+    /// The raw transactional id, 0 … 32,767 bytes. Expected to be UTF-8 but not validated; see
     /// [`decode_utf8`](super::decode_utf8).
     TransactionalId(&'a [u8]),
-    /// A record of a type that Kafka does not define today. Loaders skip it; whoever rewrites the log keeps it.
+    /// An unknown record type. Replay skips it; compaction preserves it.
     Unknown {
         /// The key's version field, never 0.
         version: i16,
     },
 }
 
-/// Why a key cannot be read. Kafka stops loading there; a record with such a key refuses the partition.
+/// A malformed key. Kafka stops loading at such a record; replay refuses the partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum KeyFault {
-    /// Fewer than the two bytes of the version.
+    /// The key ends inside the two-byte version.
     #[error("key of {0} bytes is too short for its version")]
     Version(usize),
-    /// Fewer than the two bytes of the id's length.
+    /// The key ends inside the two-byte id length.
     #[error("key of {0} bytes is too short for the length of its transactional id")]
     Length(usize),
     /// The length is negative: −1 would be a null id.
@@ -36,16 +36,16 @@ pub enum KeyFault {
     PastEnd {
         /// The length field.
         length: i16,
-        /// Bytes of the key behind it.
+        /// Bytes remaining after the length field.
         left: usize,
     },
 }
 
 impl<'a> Key<'a> {
-    /// Reads a key. Bytes behind the id are ignored, as Kafka ignores them.
+    /// Parses a key. Like Kafka, ignores any bytes after the id.
     ///
     /// # Errors
-    /// A [`KeyFault`] where the bytes are cut short or the length is negative.
+    /// [`KeyFault`] if the key is truncated or the id length is negative.
     pub fn parse(key: &'a [u8]) -> Result<Self, KeyFault> {
         let (version, rest) = key.split_first_chunk().ok_or(KeyFault::Version(key.len()))?;
         let version = i16::from_be_bytes(*version);
@@ -60,7 +60,7 @@ impl<'a> Key<'a> {
     }
 }
 
-/// A transactional id that no key can hold.
+/// A transactional id exceeds the 32,767-byte limit of a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("transactional id of {0} bytes, at most 32767 fit into a key")]
 pub struct IdTooLong(
@@ -71,7 +71,7 @@ pub struct IdTooLong(
 /// Appends the key of a transactional id to `out`.
 ///
 /// # Errors
-/// [`IdTooLong`] above 32,767 bytes; nothing is appended then.
+/// [`IdTooLong`] if `id` exceeds 32,767 bytes. `out` is left unchanged.
 pub fn encode_key(id: &[u8], out: &mut Vec<u8>) -> Result<(), IdTooLong> {
     let length = i16::try_from(id.len()).map_err(|_| IdTooLong(id.len()))?;
     out.extend_from_slice(&VERSION.to_be_bytes());
@@ -91,7 +91,7 @@ mod tests {
             let mut key = Vec::new();
             encode_key(&id, &mut key).unwrap();
             assert_eq!(Key::parse(&key), Ok(Key::TransactionalId(&id)));
-            // Miri is some thousand times slower, so it sees a part of the cases.
+            // Use a sample of the cases under Miri, which is slow.
             let step = if cfg!(miri) { 1 + length / 8 } else { 1 };
             for cut in (0..key.len()).step_by(step) {
                 assert!(Key::parse(&key[..cut]).is_err(), "{length} cut at {cut}");

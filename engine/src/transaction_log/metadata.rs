@@ -1,4 +1,4 @@
-//! The state of one transactional id, owned, and its way back into bytes.
+//! The owned state of a transactional id, and its encoder.
 
 use super::key::STRING_BYTES_MAX;
 use super::reader::write_unsigned_varint;
@@ -15,7 +15,8 @@ use std::borrow::Cow;
 /// The partitions of one topic in a transaction.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct TopicPartitions {
-    /// Name as stored, at most 32,767 bytes; UTF-8 by contract. Kept as bytes so that it is written back unchanged.
+    /// The raw topic name, at most 32,767 bytes. Expected to be UTF-8, but kept as bytes so that it
+    /// round-trips unchanged.
     pub topic: Vec<u8>,
     /// Partition ids in stored order.
     pub partition_ids: Vec<i32>,
@@ -30,40 +31,40 @@ impl TopicPartitions {
     }
 }
 
-/// What a coordinator knows of a transactional id (Kafka's TransactionMetadata).
+/// The coordinator's state for a transactional id (Kafka's TransactionMetadata).
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct TransactionMetadata {
     /// Producer id of the transactional id.
     pub producer_id: ProducerId,
-    /// Its epoch.
+    /// The producer epoch.
     pub producer_epoch: i16,
     /// Time after which the coordinator aborts an open transaction, ms.
     pub transaction_timeout_ms: i32,
     /// State of the transaction.
     pub state: TransactionState,
-    /// Partitions of the transaction, in stored order. `None` belongs to Empty, and to it alone.
+    /// Partitions of the transaction, in stored order. `None` if and only if the state is Empty.
     pub partitions: Option<Vec<TopicPartitions>>,
-    /// Time of the last state change, ms since the epoch.
+    /// Time of the last state change, as Unix time in ms.
     pub last_update_timestamp_ms: i64,
-    /// Time at which the transaction was started, ms since the epoch; −1 if none was.
+    /// Start of the transaction, as Unix time in ms; −1 if none was started.
     pub start_timestamp_ms: i64,
     /// Producer id before the last rotation; [`ProducerId::NONE`] if there is none.
     pub previous_producer_id: ProducerId,
-    /// Producer id after the rotation under way; [`ProducerId::NONE`] if there is none.
+    /// Producer id after the pending rotation; [`ProducerId::NONE`] if there is none.
     pub next_producer_id: ProducerId,
     /// Epoch to use with a prepared transaction (KIP-939); −1 if there is none.
     pub next_producer_epoch: i16,
     /// Transaction version of the client that wrote last (KIP-890), 0 if not known.
     pub client_transaction_version: i16,
-    /// Tagged fields that this schema does not know: tags from 4, each once. Ascending where they were decoded.
+    /// Unknown tagged fields, with unique tags of 4 or more. Decoding sorts them by tag.
     pub unknown_tagged_fields: Vec<TaggedField>,
 }
 
-/// Why a value cannot be written.
+/// An error encoding a [`TransactionMetadata`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum EncodeFault {
-    /// Version 0 has no place for this field's value, as it differs from the default.
+    /// The field has a non-default value, which version 0 cannot represent.
     #[error("value version 0 cannot hold the {field}")]
     NeedsVersion1 {
         /// Name of the field.
@@ -75,10 +76,10 @@ pub enum EncodeFault {
     /// A topic name longer than 32,767 bytes.
     #[error("topic name of {0} bytes, at most 32767 can be written")]
     TopicTooLong(usize),
-    /// A list of more than 2^31 − 2 elements, or a tagged field of so many bytes.
+    /// A list has more than 2^31 − 2 elements, or a tagged field more than that many bytes.
     #[error("{0} elements are more than a value can count")]
     TooMany(usize),
-    /// An unknown field with the tag of a known one, or with the same tag as another.
+    /// An unknown field reuses the tag of another field.
     #[error("tag {0} of an unknown field is taken")]
     Tag(u32),
 }
@@ -111,11 +112,11 @@ impl TransactionMetadata {
         }
     }
 
-    /// Appends the value to `out` in the form Kafka writes: null partitions exactly for Empty, tags ascending,
-    /// defaults left out.
+    /// Appends the value to `out` in Kafka's canonical form: null partitions only for Empty, ascending tags,
+    /// and defaults omitted.
     ///
     /// # Errors
-    /// An [`EncodeFault`] where the version cannot hold the fields; `out` is unchanged then.
+    /// [`EncodeFault`] if `version` cannot represent the fields. `out` is left unchanged.
     pub fn encode(&self, version: ValueVersion, out: &mut Vec<u8>) -> Result<(), EncodeFault> {
         let start = out.len();
         self.write(version, out).inspect_err(|_| out.truncate(start))
@@ -225,7 +226,7 @@ fn write_count(count: usize, version: ValueVersion, out: &mut Vec<u8>) -> Result
     Ok(())
 }
 
-/// `count` as a number that fits Kafka's signed 32 bits even after the compact form has added one.
+/// Checks that `count` fits an `i32` even after the compact encoding adds one.
 fn countable(count: usize) -> Result<u32, EncodeFault> {
     match u32::try_from(count) {
         Ok(counted) if counted < i32::MAX.unsigned_abs() => Ok(counted),

@@ -1,20 +1,20 @@
-//! Keys and values of the transaction log `__transaction_state` (Kafka's TransactionLog, TransactionLogKey,
-//! TransactionLogValue; KIP-98, KIP-890, KIP-915, KIP-939): bytes ↔ [`TransactionMetadata`], and which partition
-//! an id lives in.
+//! Codecs for the keys and values of `__transaction_state`, and the mapping from transactional id to
+//! partition (Kafka's TransactionLog, TransactionLogKey and TransactionLogValue; KIP-98, KIP-890, KIP-915,
+//! KIP-939).
 //!
-//! Pure: no batches, no files. All integers are big-endian.
+//! This module does no I/O. All integers are big-endian.
 //!
 //! ## Key
 //!
 //! | position | bytes | field |
 //! |---|---|---|
-//! | 0 | 2 | version, i16: 0. Any other is no transactional id: skip the record |
+//! | 0 | 2 | version, i16: 0. Records with any other version are skipped |
 //! | 2 | 2 | length of the id, i16, 0 … 32767 |
 //! | 4 | n | transactional id, UTF-8 |
 //!
 //! ## Value
 //!
-//! A null value is a tombstone: the id is gone. Otherwise:
+//! A null value is a tombstone, which deletes the id. Other values have this layout:
 //!
 //! | position | field | version 0 | version 1 |
 //! |---|---|---|---|
@@ -34,8 +34,8 @@
 //! | partition ids | i32 number, i32 each | unsigned varint of number + 1, i32 each |
 //! | tagged fields | – | unsigned varint number, then the fields (none defined) |
 //!
-//! A tagged field is an unsigned varint tag, an unsigned varint size, and `size` bytes. Known tags of a value; each
-//! is left out where it has its default:
+//! A tagged field is an unsigned varint tag, an unsigned varint size, and `size` bytes. The known tags are
+//! omitted when they have their default value:
 //!
 //! | tag | field | type | default |
 //! |---|---|---|---|
@@ -44,12 +44,13 @@
 //! | 2 | client transaction version | i16 | 0 |
 //! | 3 | next producer epoch | i16 | −1 |
 //!
-//! Unknown tags are kept and written back: a newer Kafka may have written them.
+//! Unknown tags are preserved, because a newer Kafka may have written them.
 //!
-//! ## Two layers
+//! ## Parsing and validation
 //!
-//! [`Value::parse`] reads what the schema says and judges nothing else, so it also reads records that no coordinator
-//! accepts. [`ValueFields::transaction`] adds the coordinator's rules and gives a [`TransactionView`]. Both borrow.
+//! [`Value::parse`] checks only the schema, so it also reads records that a coordinator would reject.
+//! [`ValueFields::transaction`] applies the coordinator's rules and returns a [`TransactionView`]. Both are
+//! zero-copy; [`TransactionMetadata`] is the owned form.
 
 mod key;
 mod metadata;

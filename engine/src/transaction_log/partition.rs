@@ -1,10 +1,10 @@
-//! Which partition of the transaction log an id lives in (Kafka's TransactionStateManager.partitionFor).
+//! Maps a transactional id to its partition (Kafka's TransactionStateManager.partitionFor).
 
 use super::text::decode_utf8;
 use std::num::NonZero;
 
-/// Java's hash of a string, over the UTF-16 code units of the decoded id. Characters outside the basic plane count
-/// as their two surrogates.
+/// Java's `String.hashCode` of the decoded id. It hashes UTF-16 code units, so a character outside the Basic
+/// Multilingual Plane counts as a surrogate pair.
 pub fn java_string_hash(id: &[u8]) -> i32 {
     fn hash(units: impl Iterator<Item = u16>) -> i32 {
         units.fold(0, |hash: i32, unit| hash.wrapping_mul(31).wrapping_add(i32::from(unit)))
@@ -21,7 +21,7 @@ pub fn java_string_hash(id: &[u8]) -> i32 {
 ///
 /// This is not the producer's partitioner, which uses another hash.
 pub fn partition_for(id: &[u8], partition_count: NonZero<u32>) -> i32 {
-    // Kafka's `Utils.abs` gives 0 for the one number without a positive counterpart.
+    // Kafka's `Utils.abs` maps `i32::MIN` to 0.
     let hash = java_string_hash(id).checked_abs().unwrap_or(0).unsigned_abs();
     (hash % partition_count).cast_signed()
 }

@@ -71,8 +71,8 @@ impl<'a> Reader<'a> {
         self.array(field).map(i64::from_be_bytes)
     }
 
-    /// An unsigned 32-bit varint. Longer encodings than needed are accepted and surplus bits of the fifth byte are
-    /// dropped, as in Kafka's ByteUtils; a fifth byte that goes on is refused.
+    /// Reads an unsigned 32-bit varint. Like Kafka's ByteUtils, accepts overlong encodings, drops the excess
+    /// bits of the fifth byte, and rejects a continuation bit there.
     #[inline]
     pub(super) fn unsigned_varint(&mut self, field: &'static str) -> Result<u32, ValueFault> {
         let rest = &self.bytes[self.position..];

@@ -38,7 +38,7 @@ impl TransactionState {
         Self::PrepareEpochFence,
     ];
 
-    /// The state with this stored number, 0 … 7.
+    /// Returns the state with this status code, 0 … 7.
     pub const fn from_code(code: i8) -> Option<Self> {
         match code {
             0..8 => Some(Self::ALL[code as usize]),
@@ -46,7 +46,7 @@ impl TransactionState {
         }
     }
 
-    /// The stored number, 0 … 7.
+    /// The status code stored in the log, 0 … 7.
     pub const fn code(self) -> i8 {
         self as i8
     }
@@ -77,7 +77,7 @@ impl fmt::Display for TransactionState {
     }
 }
 
-/// A text that names no state.
+/// A string is not the name of a [`TransactionState`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "not a transaction state; they are Empty, Ongoing, PrepareCommit, PrepareAbort, CompleteCommit, CompleteAbort, \
@@ -88,7 +88,7 @@ pub struct UnknownStateName;
 impl FromStr for TransactionState {
     type Err = UnknownStateName;
 
-    /// Exactly one of Kafka's names, upper and lower case told apart.
+    /// Parses Kafka's name of a state. Case-sensitive.
     fn from_str(name: &str) -> Result<Self, UnknownStateName> {
         Self::ALL.into_iter().find(|state| state.name() == name).ok_or(UnknownStateName)
     }

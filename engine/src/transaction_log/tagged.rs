@@ -8,21 +8,21 @@ use super::value::ValueFault;
 pub struct TaggedFieldView<'a> {
     /// The field's number.
     pub tag: u32,
-    /// Its content.
+    /// The encoded value.
     pub data: &'a [u8],
 }
 
-/// A tagged field on its own.
+/// An owned tagged field.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct TaggedField {
     /// The field's number.
     pub tag: u32,
-    /// Its content.
+    /// The encoded value.
     pub data: Vec<u8>,
 }
 
-/// Iterator over the tagged fields that the schema does not know, in stored order; a repeated tag comes as often as
-/// it is there, and its last content counts. The bytes were checked when the value was read.
+/// Iterator over unknown tagged fields, in stored order. It yields every occurrence of a repeated tag; the
+/// last one takes effect. The bytes were validated during parsing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TaggedFields<'a> {
     reader: Reader<'a>,
@@ -31,11 +31,10 @@ pub struct TaggedFields<'a> {
 }
 
 impl<'a> TaggedFields<'a> {
-    /// No fields at all: what a version without tagged fields has.
+    /// The empty section, for versions without tagged fields.
     pub(super) const NONE: Self = Self { reader: Reader::new(&[]), left: 0, unknown_from: 0 };
 
-    /// The fields as an owned list in the order in which they are written: ascending, each tag once, its last
-    /// content.
+    /// Copies the fields in canonical order: ascending by tag, keeping the last of any duplicates.
     pub(super) fn to_owned_fields(self) -> Vec<TaggedField> {
         let mut fields: Vec<_> =
             self.map(|field| TaggedField { tag: field.tag, data: field.data.to_vec() }).collect();
@@ -74,8 +73,8 @@ fn read_field<'a>(reader: &mut Reader<'a>) -> Result<TaggedFieldView<'a>, ValueF
     Ok(TaggedFieldView { tag, data })
 }
 
-/// Reads a tagged-field section, shows every field below `unknown_from` to `known` with the position behind it, and
-/// returns the unknown ones and whether a tag came more than once.
+/// Reads a tagged-field section, calling `known` with each field below `unknown_from` and its end position.
+/// Returns the unknown fields and whether any tag is repeated.
 pub(super) fn read_tagged_fields<'a>(
     reader: &mut Reader<'a>,
     unknown_from: u32,
@@ -96,8 +95,8 @@ pub(super) fn read_tagged_fields<'a>(
     Ok((section, !ascending && has_repeated_tag(section)))
 }
 
-/// Writers sort, so this runs only for odd values and may allocate. Sorting keeps a value made of a million tags
-/// from costing the square of that.
+/// Runs only for values with unsorted tags, which Kafka never writes, so it may allocate. Sorting avoids
+/// quadratic time on a value with very many tags.
 fn has_repeated_tag(section: TaggedFields<'_>) -> bool {
     let mut tags: Vec<u32> = TaggedFields { unknown_from: 0, ..section }.map(|field| field.tag).collect();
     tags.sort_unstable();

@@ -1,4 +1,4 @@
-//! Values written, read, cut and damaged.
+//! Tests of round trips, truncated values and corrupt values.
 
 use super::value::STATUS_POSITION;
 use super::*;
@@ -78,7 +78,7 @@ fn owned_values_come_back() {
     assert_eq!(fields(&encoded(&metadata, ValueVersion::V1)).transaction().unwrap().to_metadata(), metadata);
 }
 
-/// Miri is some thousand times slower, so it sees a part of the cases.
+/// Use a sample of the cases under Miri, which is slow.
 const STEP: usize = if cfg!(miri) { 61 } else { 1 };
 
 #[test]

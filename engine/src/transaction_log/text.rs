@@ -1,10 +1,10 @@
-//! Text of ids and topics as a Java broker reads it.
+//! Java-compatible UTF-8 decoding of ids and topic names.
 
 use std::borrow::Cow;
 
 /// Decodes UTF-8 as the Java runtime does, each malformed part becoming U+FFFD. Valid text is borrowed.
 ///
-/// Java and [`String::from_utf8_lossy`] agree except on encoded surrogates and their beginnings (`ed` followed by
+/// Java and [`String::from_utf8_lossy`] agree except on encoded surrogates and their prefixes (`ed` followed by
 /// `a0` … `bf`, and possibly one more continuation byte): Java replaces such a sequence by one U+FFFD, Rust
 /// replaces each byte. The rule matters because Kafka hashes and compares the decoded text.
 pub fn decode_utf8(bytes: &[u8]) -> Cow<'_, str> {
@@ -17,7 +17,7 @@ pub fn decode_utf8(bytes: &[u8]) -> Cow<'_, str> {
     let mut fault = Some(fault);
     while let Some(at) = fault {
         let (valid, malformed) = rest.split_at(at.valid_up_to());
-        // Valid up to here by the checker's own word, so nothing is replaced in this part.
+        // This part is already validated, so the conversion is lossless.
         text.push_str(&String::from_utf8_lossy(valid));
         text.push(char::REPLACEMENT_CHARACTER);
         rest = &malformed[malformed_bytes(malformed, at.error_len())..];
@@ -32,7 +32,7 @@ pub fn decode_utf8(bytes: &[u8]) -> Cow<'_, str> {
     Cow::Owned(text)
 }
 
-/// How many bytes at the start of `malformed` one replacement character stands for, at least one.
+/// Length of the prefix of `malformed` that becomes one replacement character; at least 1.
 fn malformed_bytes(malformed: &[u8], error_len: Option<usize>) -> usize {
     match malformed {
         [0xed, 0xa0..=0xbf, 0x80..=0xbf, ..] => 3,
@@ -68,7 +68,7 @@ mod tests {
         // All sequences of up to three bytes out of the values that matter, except those with an encoded surrogate.
         let values =
             [0x41, 0x7f, 0x80, 0x9f, 0xa0, 0xbf, 0xc0, 0xc3, 0xe0, 0xe2, 0xed, 0xf0, 0xf4, 0xf5, 0xff];
-        // Miri takes its time for each.
+        // Use a sample under Miri, which is slow.
         let values = values.into_iter().step_by(if cfg!(miri) { 2 } else { 1 });
         for a in values.clone() {
             for b in values.clone() {

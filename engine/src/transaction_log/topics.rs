@@ -1,4 +1,4 @@
-//! The partitions of a transaction, grouped by topic, as they stand in a value.
+//! Zero-copy views of a transaction's partitions, grouped by topic.
 
 use super::key::STRING_BYTES_MAX;
 use super::reader::Reader;
@@ -14,7 +14,7 @@ const PARTITION_IDS: &str = "partition ids";
 /// One topic of a transaction with its partition ids, borrowed from the value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TopicView<'a> {
-    /// Name as stored, 0 … 32,767 bytes: UTF-8 by contract, not checked.
+    /// The raw topic name, 0 … 32,767 bytes. Expected to be UTF-8 but not validated.
     pub topic: &'a [u8],
     partition_ids: &'a [u8],
     tagged_fields: TaggedFields<'a>,
@@ -82,7 +82,7 @@ impl<'a> Iterator for Topics<'a> {
 
 impl ExactSizeIterator for Topics<'_> {}
 
-/// Reads the partition array: `None` where it is null, and whether a topic repeats a tag.
+/// Reads the partition array (`None` if null). Also returns whether any topic repeats a tag.
 #[inline]
 pub(super) fn read_topics<'a>(
     reader: &mut Reader<'a>,
@@ -126,8 +126,8 @@ fn read_topic<'a>(
     Ok((TopicView { topic, partition_ids, tagged_fields }, repeated_tag))
 }
 
-/// Reads an array's number of elements, `None` for null. No element is smaller than a byte, so a number above the
-/// bytes left is refused here: what follows may trust it.
+/// Reads an array length (`None` if null). Every element takes at least one byte, so a length above the
+/// remaining bytes is rejected and callers can trust the result.
 #[inline]
 fn read_count(
     reader: &mut Reader<'_>,

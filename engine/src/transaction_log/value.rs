@@ -1,4 +1,4 @@
-//! The value of a record: what its schema says, then what a coordinator demands on top.
+//! Parsing and validation of record values.
 
 use super::metadata::TransactionMetadata;
 use super::reader::Reader;
@@ -25,7 +25,7 @@ const CLIENT_TRANSACTION_VERSION_MAX: i16 = 2;
 /// Version of a value's schema.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum ValueVersion {
-    /// Fixed fields only: what a cluster at `transaction.version` 0 writes.
+    /// Fixed fields only; written at `transaction.version` 0.
     V0,
     /// Compact lengths and tagged fields: `transaction.version` 1 and 2.
     V1,
@@ -47,12 +47,12 @@ impl ValueVersion {
     }
 }
 
-/// Why a value cannot be read. A record with such a value refuses the partition. Positions count bytes from the
-/// start of the value.
+/// A malformed value. Replay refuses a partition that contains one. Positions are in bytes from the start of
+/// the value.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ValueFault {
-    /// A version that this schema does not know, where only a known one can be used.
+    /// The version is unknown, and the caller requires a known one.
     #[error("version {0} is not known")]
     Version(i16),
     /// The value ends inside a field.
@@ -60,37 +60,37 @@ pub enum ValueFault {
     Truncated {
         /// Name of the field.
         field: &'static str,
-        /// Where the field begins.
+        /// Position of the field.
         position: usize,
-        /// Bytes that the field takes, or the least that it could take.
+        /// Minimum size of the field, in bytes.
         needed: u64,
-        /// Bytes that are there.
+        /// Bytes remaining.
         left: usize,
     },
-    /// A variable-length integer goes on after its fifth byte.
+    /// A varint is longer than five bytes.
     #[error("variable-length integer of {field} at byte {position} of the value has no end")]
     Varint {
         /// Name of the field.
         field: &'static str,
-        /// Where the integer begins.
+        /// Position of the varint.
         position: usize,
     },
-    /// An array's number of elements is negative (and not null) or larger than the bytes left.
+    /// An array length is below −1 (null) or exceeds the remaining bytes.
     #[error("{count} {field} at byte {position} of the value with {left} bytes left")]
     Count {
         /// Name of the array.
         field: &'static str,
-        /// Where the number stands.
+        /// Position of the length.
         position: usize,
-        /// The number.
+        /// The declared length.
         count: i64,
-        /// Bytes behind it.
+        /// Bytes remaining after the length.
         left: usize,
     },
     /// A topic name is null (−1), of negative length, or longer than 32,767 bytes.
     #[error("topic name of length {length} at byte {position} of the value")]
     TopicLength {
-        /// Where the length stands.
+        /// Position of the length.
         position: usize,
         /// The length; −1 is null.
         length: i64,
@@ -98,22 +98,23 @@ pub enum ValueFault {
     /// A topic's list of partition ids is null.
     #[error("null list of partition ids at byte {position} of the value")]
     NullPartitionIds {
-        /// Where the list stands.
+        /// Position of the list.
         position: usize,
     },
-    /// A known tagged field has another size than its type. Kafka ignores the size and misreads what follows.
+    /// A known tagged field has the wrong size for its type. Kafka ignores the size and misreads the
+    /// following bytes.
     #[error("tagged field {tag} ending at byte {end} of the value has {size} bytes, not {expected}")]
     TagSize {
         /// The tag, 0 … 3.
         tag: u32,
-        /// Position of the first byte behind the field.
+        /// Position of the first byte after the field.
         end: usize,
         /// Stated size, bytes.
         size: usize,
         /// Size of the field's type, bytes.
         expected: usize,
     },
-    /// The status is none of the eight states.
+    /// The status code is not one of the eight states.
     #[error("transaction status {0} is not defined")]
     Status(i8),
     /// The partitions are null although the state is not Empty.
@@ -121,28 +122,29 @@ pub enum ValueFault {
     NullPartitions(TransactionState),
 }
 
-/// What is odd about a value without making it unreadable.
+/// Anomalies in a value that is still readable.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ValueWarnings {
-    /// Bytes behind the last field. Ignored, and not written back.
+    /// Number of bytes after the last field. They are ignored and not re-encoded.
     pub trailing_bytes: usize,
     /// State Empty with partitions. Kafka ignores them, and so does [`TransactionView::partitions`].
     pub partitions_with_empty: bool,
-    /// The client transaction version is none of 0, 1 and 2. Kafka stops loading there; here the number is kept.
+    /// The client transaction version is not 0, 1 or 2. Kafka stops loading at such a record; this crate
+    /// keeps the number.
     pub odd_client_transaction_version: bool,
-    /// A tag comes more than once; its last content counts.
+    /// A tag is repeated. The last occurrence takes effect.
     pub repeated_tag: bool,
 }
 
 impl ValueWarnings {
-    /// Whether there is nothing to warn of.
+    /// Whether there are no warnings.
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
     }
 }
 
 impl fmt::Display for ValueWarnings {
-    /// A plain phrase per warning, joined by commas; nothing if there is none.
+    /// Writes the warnings as a comma-separated list.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut separator = "";
         if self.trailing_bytes > 0 {
@@ -163,58 +165,59 @@ impl fmt::Display for ValueWarnings {
     }
 }
 
-/// A value, read by its schema alone.
+/// A value checked only against its schema.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Value<'a> {
     /// Schema version 0 or 1.
     Known(ValueFields<'a>),
-    /// Another schema version. Loaders skip it; whoever rewrites the log keeps it.
+    /// An unknown schema version. Replay skips it; compaction preserves it.
     Unknown {
         /// The value's version field.
         version: i16,
     },
 }
 
-/// The fields of a value as they are stored. Only the structure was checked: the status may be undefined and the
-/// partitions may not fit it. [`transaction`](Self::transaction) applies the coordinator's rules.
+/// The raw fields of a value. Only the structure is validated: the status may be undefined or inconsistent
+/// with the partitions. [`transaction`](Self::transaction) applies the coordinator's rules.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ValueFields<'a> {
     /// Schema version.
     pub version: ValueVersion,
     /// Producer id of the transactional id.
     pub producer_id: ProducerId,
-    /// Its epoch.
+    /// The producer epoch.
     pub producer_epoch: i16,
     /// Time after which the coordinator aborts an open transaction, ms.
     pub transaction_timeout_ms: i32,
     /// Status as stored; see [`TransactionState::from_code`].
     pub status: i8,
-    /// Time of the last state change, ms since the epoch.
+    /// Time of the last state change, as Unix time in ms.
     pub last_update_timestamp_ms: i64,
-    /// Time at which the transaction was started, ms since the epoch; −1 if none was.
+    /// Start of the transaction, as Unix time in ms; −1 if none was started.
     pub start_timestamp_ms: i64,
     /// Producer id before the last rotation; [`ProducerId::NONE`] if there is none.
     pub previous_producer_id: ProducerId,
-    /// Producer id after the rotation under way; [`ProducerId::NONE`] if there is none.
+    /// Producer id after the pending rotation; [`ProducerId::NONE`] if there is none.
     pub next_producer_id: ProducerId,
     /// Epoch to use with a prepared transaction (KIP-939); −1 if there is none.
     pub next_producer_epoch: i16,
-    /// Transaction version of the client that wrote last (KIP-890): 0, 1, 2, or an odd one that is warned of.
+    /// Transaction version of the last client to write (KIP-890). A value other than 0, 1 or 2 sets a
+    /// warning.
     pub client_transaction_version: i16,
-    /// What is odd about this value.
+    /// Anomalies found during parsing.
     pub warnings: ValueWarnings,
     topics: Option<Topics<'a>>,
     tagged_fields: TaggedFields<'a>,
 }
 
 impl<'a> Value<'a> {
-    /// Reads a value that is not null (a null one is a tombstone). Everything is checked in one pass, so no accessor
-    /// can fail later. Bytes behind the last field are ignored and warned of.
+    /// Parses a non-null value (null is a tombstone). Validates it in one pass, so accessors cannot fail.
+    /// Bytes after the last field are ignored with a warning.
     ///
     /// Allocates nothing, except for values whose tags are out of order.
     ///
     /// # Errors
-    /// A [`ValueFault`] where the bytes do not follow the schema.
+    /// [`ValueFault`] if the bytes do not match the schema.
     pub fn parse(value: &'a [u8]) -> Result<Self, ValueFault> {
         let mut reader = Reader::new(value);
         let version = reader.i16("version")?;
@@ -294,21 +297,21 @@ impl<'a> ValueFields<'a> {
         self.topics
     }
 
-    /// Tagged fields of the value that the schema does not know, in stored order.
+    /// The value's unknown tagged fields, in stored order.
     pub fn unknown_tagged_fields(&self) -> TaggedFields<'a> {
         self.tagged_fields
     }
 
-    /// The state that the status stands for; `None` if it is undefined.
+    /// The decoded status; `None` if the code is undefined.
     pub fn state(&self) -> Option<TransactionState> {
         TransactionState::from_code(self.status)
     }
 
-    /// The transaction that a coordinator takes from this value.
+    /// Validates the fields as a coordinator does when it loads them.
     ///
     /// # Errors
-    /// [`ValueFault::Status`] for an undefined status, [`ValueFault::NullPartitions`] for null partitions with
-    /// another state than Empty. Kafka stops loading at both.
+    /// [`ValueFault::Status`] for an undefined status, and [`ValueFault::NullPartitions`] for null partitions
+    /// in a state other than Empty. Kafka stops loading in both cases.
     pub fn transaction(&self) -> Result<TransactionView<'a>, ValueFault> {
         let state = self.state().ok_or(ValueFault::Status(self.status))?;
         if self.topics.is_none() && state != TransactionState::Empty {
@@ -318,8 +321,8 @@ impl<'a> ValueFields<'a> {
     }
 }
 
-/// The status byte of a value without reading the rest of it: `None` if the value has another version than 0 and 1
-/// or is too short. Says nothing about the other bytes.
+/// Returns a value's status byte without validating the rest. `None` if the value is too short or its version
+/// is not 0 or 1.
 #[inline]
 pub fn status_code(value: &[u8]) -> Option<i8> {
     let (version, _) = value.split_first_chunk()?;
@@ -327,7 +330,7 @@ pub fn status_code(value: &[u8]) -> Option<i8> {
     value.get(STATUS_POSITION).map(|status| status.cast_signed())
 }
 
-/// A transaction as a coordinator takes it from a value: the state is defined and the partitions fit it.
+/// A validated, zero-copy view of a transaction: its state is defined and consistent with its partitions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TransactionView<'a> {
     state: TransactionState,
@@ -345,7 +348,7 @@ impl<'a> TransactionView<'a> {
         &self.fields
     }
 
-    /// The partitions: `None` exactly for Empty, whose partitions do not count even where they are given.
+    /// The partitions; `None` if and only if the state is Empty, for which stored partitions are ignored.
     pub fn partitions(&self) -> Option<Topics<'a>> {
         self.fields.topics.filter(|_| self.state != TransactionState::Empty)
     }
