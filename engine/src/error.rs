@@ -42,7 +42,7 @@ pub enum Error {
         reason: String,
     },
     /// The path is neither a log directory nor a partition directory.
-    #[error("{} is no log directory of Kafka: {reason}", path.display())]
+    #[error("{} is not a Kafka log directory: {reason}", path.display())]
     NotALogDirectory {
         /// The path as given.
         path: PathBuf,
@@ -60,7 +60,7 @@ pub enum Error {
         paths: Vec<PathBuf>,
     },
     /// Two directories hold the same partition. A broker would refuse to start.
-    #[error("{partition} lies in two folders, {} and {}", first.display(), second.display())]
+    #[error("duplicate partition {partition}: found in both {} and {}; keep only one", first.display(), second.display())]
     DuplicatePartition {
         /// The partition.
         partition: TopicPartition,
@@ -71,7 +71,7 @@ pub enum Error {
     },
     /// A name in the log refers to an unsupported kind of file: a symlink out of the directory, a pipe, or a
     /// directory in place of a segment.
-    #[error("{} belongs to the log: {reason}", path.display())]
+    #[error("{} belongs to the log but cannot be read: {reason}", path.display())]
     NotRead {
         /// The file or directory.
         path: PathBuf,
@@ -79,20 +79,20 @@ pub enum Error {
         reason: String,
     },
     /// The id was not found, but it may be in a partition that was refused.
-    #[error("{} of the partitions were refused, so it is not known whether the id exists", partitions.len())]
+    #[error("{} of the partitions were refused, so the id may exist in one of them; repair them or load another replica", partitions.len())]
     Incomplete {
         /// The refused partitions.
         partitions: Vec<TopicPartition>,
     },
     /// A running broker has locked the log directory. It may truncate files at any time, so they cannot be
     /// memory-mapped.
-    #[error("a running broker holds {}, which can be read by positioned reads only", path.display())]
+    #[error("a running broker holds {}: stop it before writing to or memory-mapping its files", path.display())]
     HeldByBroker {
         /// The log directory.
         path: PathBuf,
     },
     /// The requested I/O mode is unavailable. Choose another mode, or automatic selection.
-    #[error("cannot read by {io}{}: {source}", path.as_ref().map(|path| format!(" from {}", path.display())).unwrap_or_default())]
+    #[error("cannot use I/O mode {io}{}: {source}; choose auto or another mode", path.as_ref().map(|path| format!(" for {}", path.display())).unwrap_or_default())]
     IoUnavailable {
         /// The I/O mode; see [`IoUsed::name`](crate::replay::IoUsed::name).
         io: &'static str,
@@ -102,7 +102,7 @@ pub enum Error {
         source: io::Error,
     },
     /// The partition is too large for the id map's record addresses.
-    #[error("{partition} has {bytes} bytes, more than the {most} that can be addressed")]
+    #[error("{partition} has {bytes} bytes, above the limit of {most} for a load; compact it first")]
     LogTooLong {
         /// The partition.
         partition: TopicPartition,
@@ -124,7 +124,7 @@ pub enum Error {
         reason: String,
     },
     /// The log changed after it was loaded, so the value cannot be read. Load it again.
-    #[error("{} at byte {position} is not what was loaded: {reason}", path.display())]
+    #[error("{} changed at byte {position} after it was loaded: {reason}; load it again", path.display())]
     Changed {
         /// The segment.
         path: PathBuf,
@@ -135,7 +135,7 @@ pub enum Error {
     },
     /// Compaction output failed its self-check: it does not preserve the latest record of every key. No
     /// segment was replaced. This indicates a bug or faulty hardware.
-    #[error("cleaning {partition} would change what it holds: {reason}; nothing was replaced")]
+    #[error("compaction of {partition} failed its self-check: {reason}; nothing was replaced")]
     CleaningDiffers {
         /// The partition.
         partition: TopicPartition,
@@ -212,7 +212,7 @@ pub enum Error {
         reason: String,
     },
     /// The directory belongs to a deleted topic with the same name.
-    #[error("{} is of topic id {found}, not {expected}", path.display())]
+    #[error("{} has topic id {found}, not {expected}: it belongs to another topic with the same name", path.display())]
     InconsistentTopicId {
         /// The partition directory.
         path: PathBuf,
@@ -222,7 +222,7 @@ pub enum Error {
         found: String,
     },
     /// An earlier write or sync failed, so the state on disk is unknown. Reopen the log.
-    #[error("{partition} takes nothing more: {reason}; open it again")]
+    #[error("{partition} no longer accepts writes: {reason}; reopen the log")]
     Poisoned {
         /// The partition.
         partition: TopicPartition,
@@ -230,7 +230,7 @@ pub enum Error {
         reason: Arc<str>,
     },
     /// Compaction panicked, which is a bug in this crate. The log is either unchanged or poisoned.
-    #[error("the cleaning of {partition} panicked: {reason}")]
+    #[error("compaction of {partition} panicked: {reason}")]
     Panicked {
         /// The partition.
         partition: TopicPartition,
@@ -246,7 +246,7 @@ pub enum Error {
 }
 
 /// The `operation` of an [`Error::Io`] from a failed sync.
-const SYNC: &str = "bring to the device";
+const SYNC: &str = "sync";
 
 fn list_partitions(partitions: &[i32]) -> String {
     match partitions {
@@ -422,7 +422,7 @@ pub enum Reason {
         fault: ValueFault,
     },
     /// Offsets do not increase across records, batches or segments.
-    #[error("offset goes back: {found} where at least {expected} must follow")]
+    #[error("offset out of order: found {found}, expected at least {expected}")]
     OffsetGoesBack {
         /// The minimum valid offset.
         expected: Offset,
@@ -430,7 +430,7 @@ pub enum Reason {
         found: Offset,
     },
     /// An offset is outside its batch, or too far above its segment's base offset.
-    #[error("offset {found} is above {last}, the last that its batch or segment can hold")]
+    #[error("offset {found} is above {last}, the maximum for its batch or segment")]
     OffsetTooLarge {
         /// The offset.
         found: Offset,
@@ -446,7 +446,7 @@ pub enum Reason {
         found: u64,
     },
     /// A segment larger than Kafka can open.
-    #[error("the segment has {0} bytes, more than the 2147483647 that a segment can have")]
+    #[error("the segment has {0} bytes, above the limit of 2147483647")]
     SegmentTooLarge(u64),
     /// Message formats 0 and 1 have no producer fields and cannot hold transaction state.
     #[error("legacy message format (magic {0}), which a transaction log cannot contain")]
@@ -504,23 +504,23 @@ impl fmt::Display for BrokerView {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Cuts { bytes, later_segments: 0, .. } => {
-                write!(f, "a broker's recovery would cut the last {bytes} bytes of this segment")
+                write!(f, "a broker's recovery would truncate the last {bytes} bytes of this segment")
             }
             Self::Cuts { bytes, later_segments, later_bytes } => write!(
                 f,
-                "a broker's recovery would cut the last {bytes} bytes of this segment and delete {later_segments} \
+                "a broker's recovery would truncate the last {bytes} bytes of this segment and delete {later_segments} \
                  later segments with {later_bytes} bytes"
             ),
             Self::DropsLog => {
-                f.write_str("a broker would delete every segment and begin anew at the log start offset")
+                f.write_str("a broker would delete every segment and restart the log at the log start offset")
             }
-            Self::Serves => f.write_str("a broker would run no recovery here and use the log as it stands"),
+            Self::Serves => f.write_str("a broker would skip recovery here and serve the log as is"),
             Self::Splits => f.write_str("a broker's recovery would split the segment here"),
-            Self::RefusesToLoad => f.write_str("a broker would not load this partition, on any start"),
+            Self::RefusesToLoad => f.write_str("a broker would fail to load this partition at every startup"),
             Self::Overlooks => f.write_str(
-                "a broker's recovery looks at sizes, CRCs and ranges of offsets and would not see it",
+                "a broker's recovery checks only sizes, CRCs and offset ranges and would not detect this",
             ),
-            Self::Unknown => f.write_str("what a broker would do depends on what happens to the file next"),
+            Self::Unknown => f.write_str("a broker's behaviour depends on later changes to the file"),
         }
     }
 }

@@ -1,29 +1,22 @@
-//! redrive: a storage engine for Kafka's transaction logs, byte-compatible with Kafka's own files.
+//! A storage engine for Kafka's transaction logs, byte-compatible with Kafka's files.
 //!
-//! Its one job is to make the time short in which a new transaction coordinator has to answer
-//! `COORDINATOR_LOAD_IN_PROGRESS`. Modules in the order in which data passes through them; each uses only those
-//! above it:
+//! A new transaction coordinator answers `COORDINATOR_LOAD_IN_PROGRESS` until it has replayed its partitions
+//! of `__transaction_state`. This crate shortens that window with parallel, zero-copy replay. It also provides
+//! the log store, compaction and coordinator around it. It needs no async runtime and opens no sockets.
 //!
-//! | module | gives | must not know |
-//! |---|---|---|
-//! | [`types`] | offsets, producer ids, topic-partitions | the rest |
-//! | `machine` (private) | everything `unsafe`: CPU kernels, huge pages, mappings, io_uring | Kafka |
-//! | `hash` (private) | a keyed hash of ids and keys | what they stand for |
-//! | [`io`] | files and shared bytes | Kafka |
-//! | [`batch`] | bytes → header → checked batch → records, and back | files, neighbours |
-//! | [`transaction_log`] | keys and values of `__transaction_state` ↔ metadata | batches, files |
-//! | `map` (private) | id → address of its newest record, by any number of threads | files, batches |
-//! | [`producer_state`] | what is known of producers: sequences, epochs, open transactions | files, transactional ids |
-//! | [`error`] | what went wrong, where, and what to do | |
-//! | [`sync`] | what an append promises, and who waits for it | files, logs |
-//! | [`segment`] | one segment and its index files: find, append, cut, recover | other segments |
-//! | [`log`] | one partition: append, roll, read, truncate, recover | keys |
-//! | [`log_dir`] | a log directory: names, checkpoints, lock, all its logs | keys, ids |
-//! | [`compaction`] | logs → the same without what was superseded | transactional ids |
-//! | [`mod@replay`] | snapshots → the newest state of every transactional id | coordinators |
-//! | [`coordinator`] | requests → what becomes of transactional ids: loaded, served, taken over | sockets |
+//! | task | entry point |
+//! |---|---|
+//! | load the latest state of every transactional id | [`replay()`] |
+//! | open and recover a log directory | [`log_dir::LogRoot`] |
+//! | append to, read and truncate a partition | [`log::Log`] |
+//! | choose when appends become durable | [`sync`] |
+//! | compact logs in the background | [`compaction::LogCleaner`] |
+//! | serve transactional requests | [`coordinator::TransactionCoordinator`] |
+//! | encode and decode Kafka's formats | [`batch`], [`transaction_log`], [`segment`], [`producer_state`] |
 //!
-//! Three first steps. A directory is loaded, complete or refused partition by partition:
+//! # Replay a log directory
+//!
+//! Each partition is either loaded completely or refused with an [`Error`].
 //!
 //! ```
 //! # let log_dir = "../tests/fixtures/txn-state-50";
@@ -34,7 +27,9 @@
 //! # Ok::<(), redrive::Error>(())
 //! ```
 //!
-//! A log takes a transaction, and gives it to readers of committed records once its marker is there:
+//! # Write and read a transaction
+//!
+//! Records become visible to `read_committed` readers once the commit marker is replicated.
 //!
 //! ```
 //! # use std::{path::Path, sync::Arc};
@@ -60,7 +55,9 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 //!
-//! A coordinator serves a partition of `__transaction_state`, and the next one goes on where it was:
+//! # Run a coordinator
+//!
+//! A coordinator serves a partition of `__transaction_state`, and restores its state after a new election.
 //!
 //! ```
 //! # use std::{num::NonZero, path::Path, sync::Arc};
@@ -95,6 +92,7 @@
 #[cfg(not(all(target_os = "linux", any(target_arch = "x86_64", target_arch = "aarch64"))))]
 compile_error!("redrive runs on Linux on x86-64 and aarch64 only");
 
+// Modules are declared bottom-up: each may use only those declared before it.
 pub mod types;
 
 pub(crate) mod machine;

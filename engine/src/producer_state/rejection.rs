@@ -35,7 +35,7 @@ pub enum ProducerRejection {
     /// The producer was fenced: the epoch is older than the current one or, for a transaction version 2
     /// marker, not newer (Kafka's InvalidProducerEpochException).
     #[error(
-        "epoch {producer_epoch} of producer {producer_id} at offset {offset} does not follow epoch {known_epoch}"
+        "epoch {producer_epoch} of producer {producer_id} at offset {offset} is fenced by epoch {known_epoch}"
     )]
     InvalidProducerEpoch {
         /// The producer.
@@ -75,7 +75,7 @@ pub enum ProducerRejection {
     },
     /// A non-transactional batch from a producer with an open transaction (InvalidTxnStateException).
     #[error(
-        "a batch outside of transactions at offset {offset}: producer {producer_id} has one open from {first_offset}"
+        "non-transactional batch at offset {offset}: producer {producer_id} has an open transaction at offset {first_offset}"
     )]
     NotTransactional {
         /// The producer.
@@ -88,7 +88,7 @@ pub enum ProducerRejection {
     /// The marker has a stale coordinator epoch (TransactionCoordinatorFencedException).
     #[error(
         "marker of coordinator epoch {coordinator_epoch} for producer {producer_id} at offset {offset}, \
-         epoch {known_epoch} is known"
+         fenced by coordinator epoch {known_epoch}"
     )]
     TransactionCoordinatorFenced {
         /// The producer.
@@ -101,10 +101,10 @@ pub enum ProducerRejection {
         offset: Offset,
     },
     /// The marker's transaction version is not 0, 1 or 2 (IllegalArgumentException).
-    #[error("transaction version {0} of a marker, 0 to 2 are defined")]
+    #[error("invalid transaction version {0} for a marker: expected 0, 1 or 2")]
     TransactionVersion(i16),
     /// A producer's control batch does not hold a transaction marker (IllegalArgumentException).
-    #[error("control record {} at offset {offset} is no transaction marker", kind.name())]
+    #[error("control record {} at offset {offset} is not a transaction marker", kind.name())]
     NotAMarker {
         /// The control record's type.
         kind: ControlRecordType,

@@ -47,7 +47,7 @@ pub enum SnapshotFault {
         computed: u32,
     },
     /// The entry count does not match the file size.
-    #[error("snapshot says {count} entries in {bytes} bytes of entries of 46 bytes")]
+    #[error("snapshot declares {count} entries of 46 bytes each, but has {bytes} bytes of entries")]
     Count {
         /// The declared entry count.
         count: i32,

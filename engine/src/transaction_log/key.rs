@@ -62,7 +62,7 @@ impl<'a> Key<'a> {
 
 /// A transactional id exceeds the 32,767-byte limit of a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("transactional id of {0} bytes, at most 32767 fit into a key")]
+#[error("transactional id of {0} bytes exceeds the limit of 32767")]
 pub struct IdTooLong(
     /// Length of the id, bytes.
     pub usize,

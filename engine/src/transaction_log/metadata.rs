@@ -71,16 +71,16 @@ pub enum EncodeFault {
         field: &'static str,
     },
     /// Only Empty has no partition list.
-    #[error("null partitions with state {0}, only Empty has none")]
+    #[error("null partitions with state {0}; null is valid only for Empty")]
     NullPartitions(TransactionState),
     /// A topic name longer than 32,767 bytes.
-    #[error("topic name of {0} bytes, at most 32767 can be written")]
+    #[error("topic name of {0} bytes exceeds the limit of 32767")]
     TopicTooLong(usize),
     /// A list has more than 2^31 − 2 elements, or a tagged field more than that many bytes.
-    #[error("{0} elements are more than a value can count")]
+    #[error("cannot encode {0} elements: the limit is 2147483646")]
     TooMany(usize),
     /// An unknown field reuses the tag of another field.
-    #[error("tag {0} of an unknown field is taken")]
+    #[error("tag {0} of an unknown field is already in use")]
     Tag(u32),
 }
 

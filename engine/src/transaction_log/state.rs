@@ -80,7 +80,7 @@ impl fmt::Display for TransactionState {
 /// A string is not the name of a [`TransactionState`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "not a transaction state; they are Empty, Ongoing, PrepareCommit, PrepareAbort, CompleteCommit, CompleteAbort, \
+    "not a transaction state; valid states are Empty, Ongoing, PrepareCommit, PrepareAbort, CompleteCommit, CompleteAbort, \
      Dead and PrepareEpochFence"
 )]
 pub struct UnknownStateName;

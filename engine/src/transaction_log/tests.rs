@@ -123,7 +123,7 @@ fn warnings_of_odd_values() {
     let view = fields(&value).transaction().unwrap();
     assert_eq!(
         view.fields().warnings.to_string(),
-        "2 bytes behind the last field, partitions given with state Empty"
+        "2 bytes after the last field, partitions given with state Empty"
     );
     assert!(view.partitions().is_none(), "a coordinator ignores them");
     assert_eq!(view.fields().partitions().unwrap().len(), 2, "the schema does not");
@@ -187,7 +187,7 @@ fn rules_of_the_coordinator() {
     value[STATUS_POSITION] = 1;
     assert_eq!(
         fields(&value).transaction().unwrap_err().to_string(),
-        "null partitions with state Ongoing, only Empty has none"
+        "null partitions with state Ongoing; null is valid only for Empty"
     );
 }
 

@@ -53,7 +53,7 @@ impl ValueVersion {
 #[non_exhaustive]
 pub enum ValueFault {
     /// The version is unknown, and the caller requires a known one.
-    #[error("version {0} is not known")]
+    #[error("unknown value version {0}")]
     Version(i16),
     /// The value ends inside a field.
     #[error("value ends inside {field} at its byte {position}: {needed} bytes needed, {left} left")]
@@ -68,7 +68,7 @@ pub enum ValueFault {
         left: usize,
     },
     /// A varint is longer than five bytes.
-    #[error("variable-length integer of {field} at byte {position} of the value has no end")]
+    #[error("variable-length integer of {field} at byte {position} of the value is longer than 5 bytes")]
     Varint {
         /// Name of the field.
         field: &'static str,
@@ -118,7 +118,7 @@ pub enum ValueFault {
     #[error("transaction status {0} is not defined")]
     Status(i8),
     /// The partitions are null although the state is not Empty.
-    #[error("null partitions with state {0}, only Empty has none")]
+    #[error("null partitions with state {0}; null is valid only for Empty")]
     NullPartitions(TransactionState),
 }
 
@@ -148,7 +148,7 @@ impl fmt::Display for ValueWarnings {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut separator = "";
         if self.trailing_bytes > 0 {
-            write!(f, "{} bytes behind the last field", self.trailing_bytes)?;
+            write!(f, "{} bytes after the last field", self.trailing_bytes)?;
             separator = ", ";
         }
         for (holds, phrase) in [

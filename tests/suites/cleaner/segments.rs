@@ -298,7 +298,7 @@ fn segments_whose_offsets_overlap_are_not_cleaned() {
     log.roll(NOW).expect("a roll");
     log.update_high_watermark(log.log_end_offset()).expect("an offset");
     let failed = clean_all(&log).expect_err("offsets that go back");
-    assert!(failed.to_string().contains("offset goes back: 5 where at least 11 must follow"), "{failed}");
+    assert!(failed.to_string().contains("offset out of order: found 5, expected at least 11"), "{failed}");
     assert_eq!(records(&log), [0, 10, 5]);
 }
 

@@ -362,7 +362,7 @@ fn a_sync_that_fails_ends_all_tickets_and_the_next_start_writes_everything_again
         assert_eq!(bounds(&log), [(0, 0)], "what was not synced is not seen");
         let refused = lead_at(&log, &range(0, 0), 0, NOW).expect_err("poisoned");
         let AppendError::Log(Error::Poisoned { reason, .. }) = refused else { panic!("{refused}") };
-        assert!(reason.contains("bring to the device"), "{reason}");
+        assert!(reason.contains("cannot sync"), "{reason}");
         assert!(matches!(log.sync(), Err(Error::Poisoned { .. })));
     }
 }

@@ -259,7 +259,7 @@ fn what_cannot_be_forced_is_an_error() {
     match root.replay().io(IoChoice::Uring).run() {
         Err(error @ Error::IoUnavailable { .. }) => {
             assert_eq!(error.kind(), "io-unavailable");
-            assert!(error.to_string().starts_with("cannot read by uring"), "{error}");
+            assert!(error.to_string().starts_with("cannot use I/O mode uring"), "{error}");
         }
         other => panic!("{other:?}"),
     }

@@ -226,7 +226,7 @@ fn refusals_say_what_a_broker_would_do() {
     let expected = BrokerView::Cuts { bytes: left_in_segment, later_segments: 1, later_bytes };
     assert_eq!((&cuts.broker, cuts.offset), (&expected, Offset(3)));
     let sentence = format!(
-        "a broker's recovery would cut the last {left_in_segment} bytes of this segment and delete 1 later segments \
+        "a broker's recovery would truncate the last {left_in_segment} bytes of this segment and delete 1 later segments \
          with {later_bytes} bytes"
     );
     assert!(cuts.to_string().ends_with(&sentence), "{cuts}");
@@ -237,7 +237,7 @@ fn refusals_say_what_a_broker_would_do() {
     assert_eq!(refusal_of(&Root::of(&middle).recovery_point(3)).broker, expected);
     let serves = refusal_of(&Root::of(&middle).indexed().recovery_point(4));
     assert_eq!(serves.broker, BrokerView::Serves);
-    assert!(serves.to_string().ends_with("a broker would run no recovery here and use the log as it stands"));
+    assert!(serves.to_string().ends_with("a broker would skip recovery here and serve the log as is"));
     assert_eq!(refusal_of(&Root::of(&middle).indexed().clean()).broker, BrokerView::Serves);
     // Without its index the segment is recovered all the same, and the next ones stay.
     let alone = BrokerView::Cuts { bytes: left_in_segment, later_segments: 0, later_bytes: 0 };
@@ -270,7 +270,9 @@ fn refusals_say_what_a_broker_would_do() {
     content[2] = segment(4, &[bad_content(4).remove(0).1]);
     let overlooks = refusal_of(&Root::of(&content));
     assert!(
-        overlooks.to_string().ends_with("looks at sizes, CRCs and ranges of offsets and would not see it"),
+        overlooks
+            .to_string()
+            .ends_with("checks only sizes, CRCs and offset ranges and would not detect this"),
         "{overlooks}"
     );
 }

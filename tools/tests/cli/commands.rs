@@ -409,7 +409,7 @@ fn input_that_cannot_be_read_is_3() {
     let (missing, file, dir) = (missing.to_str().unwrap(), file.to_str().unwrap(), plain());
     for (args, part) in [
         (vec!["replay", missing], "missing"),
-        (vec!["replay", empty], "is no log directory of Kafka"),
+        (vec!["replay", empty], "is not a Kafka log directory"),
         (vec!["replay", file], "file"),
         (
             vec!["list", &dir, "--partition", "7", "--partition", "99"],

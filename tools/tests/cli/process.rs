@@ -289,7 +289,7 @@ fn how_the_bytes_were_reached_is_told() {
         assert_eq!(run.json()["io"], "uring");
     } else {
         let run = run.expect(3);
-        assert!(run.stderr.contains("cannot read by uring") && run.stdout.is_empty(), "{}", run.stderr);
+        assert!(run.stderr.contains("cannot use I/O mode uring") && run.stdout.is_empty(), "{}", run.stderr);
         let required = std::env::var("REDRIVE_REQUIRE").unwrap_or_default();
         assert!(!required.split(',').any(|name| name == "io_uring"), "{}", run.stderr);
         eprintln!("skipped, no loads by io_uring here: {}", run.stderr);
