@@ -243,6 +243,37 @@ pub enum Error {
         /// The partition.
         partition: TopicPartition,
     },
+    /// The log directories belong to different clusters.
+    #[error(
+        "{} has cluster.id {:?} but {} has {:?}; pass the log directories of one cluster",
+        directories[0].0.display(), directories[0].1, directories[1].0.display(), directories[1].1
+    )]
+    ClusterMismatch {
+        /// Two of the directories, each with its `cluster.id`.
+        directories: Box<[(PathBuf, String); 2]>,
+    },
+    /// Other files in the log directory show that a partition has lost records.
+    #[error(transparent)]
+    MissingRecords(Box<MissingRecords>),
+}
+
+/// Offsets that are absent from a log although another file shows that they existed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "{} is incomplete: records from offset {} up to {} are missing, according to {}; restore the missing segments or use \
+     another replica",
+    directory.display(), offsets.start, offsets.end, evidence.display()
+)]
+#[non_exhaustive]
+pub struct MissingRecords {
+    /// The partition directory.
+    pub directory: PathBuf,
+    /// The missing offsets. More may be missing.
+    pub offsets: std::ops::Range<Offset>,
+    /// The file that shows the loss.
+    pub evidence: PathBuf,
+    /// Whether a power failure could explain the loss: the shutdown was unclean and the offsets were not yet flushed.
+    pub may_be_unflushed: bool,
 }
 
 /// The `operation` of an [`Error::Io`] from a failed sync.
@@ -316,6 +347,8 @@ impl Error {
             Self::Poisoned { .. } => "poisoned",
             Self::Panicked { .. } => "panicked",
             Self::Closed { .. } => "closed",
+            Self::ClusterMismatch { .. } => "cluster-mismatch",
+            Self::MissingRecords(_) => "missing-records",
         }
     }
 }

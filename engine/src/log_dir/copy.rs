@@ -4,7 +4,8 @@ use std::io::ErrorKind;
 use std::sync::Arc;
 
 use super::checkpoint::OffsetCheckpoint;
-use super::directory::{CHECKPOINT_BYTES_MAX, HIGH_WATERMARKS, LogDir, PartitionDir};
+use super::directory::{LogDir, PartitionDir};
+use super::layout::{CHECKPOINT_BYTES_MAX, HIGH_WATERMARKS};
 use crate::error::Error;
 use crate::io::{Overlay, read_small};
 use crate::log::{Log, LogConfig, LogRecovery, LogState, RecoveryPoint};

@@ -4,7 +4,13 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::checkpoint::{CheckpointFault, OffsetCheckpoint};
+use super::checkpoint::{
+    CheckpointFault, LeaderEpochCheckpoint, LeaderEpochEntry, MetaProperties, OffsetCheckpoint,
+};
+use super::layout::{
+    self, CHECKPOINT_BYTES_MAX, CLEAN_SHUTDOWN, CLEANER_OFFSETS, HIGH_WATERMARKS, LEADER_EPOCHS, LOCK,
+    LOG_STARTS, META_PROPERTIES, RECOVERY_POINTS, ROOT_FILES,
+};
 use super::partition_name::{DirectoryName, DirectoryState};
 use super::segments::{NamedFile, segments};
 use crate::error::Error;
@@ -13,21 +19,12 @@ use crate::log::{LogSnapshot, RecoveryPoint, RecoveryState};
 use crate::segment::SegmentFileName;
 use crate::types::{Offset, TopicPartition};
 
-pub(super) const CLEAN_SHUTDOWN: &str = ".kafka_cleanshutdown";
-const LOCK: &str = ".lock";
-pub(super) const RECOVERY_POINTS: &str = "recovery-point-offset-checkpoint";
-pub(super) const LOG_STARTS: &str = "log-start-offset-checkpoint";
-pub(super) const HIGH_WATERMARKS: &str = "replication-offset-checkpoint";
-pub(super) const CLEANER_OFFSETS: &str = "cleaner-offset-checkpoint";
-/// Plain files of a root that are known, so that a root without any partition is recognised.
-const ROOT_FILES: [&str; 7] =
-    ["meta.properties", RECOVERY_POINTS, LOG_STARTS, HIGH_WATERMARKS, CLEANER_OFFSETS, CLEAN_SHUTDOWN, LOCK];
-/// Files of a partition's folder other than segments.
-const PARTITION_FILES: [&str; 2] = ["partition.metadata", "leader-epoch-checkpoint"];
 /// Folders of a root that are not this crate's and not strange either.
 const OTHER_FOLDERS: [&str; 2] = ["remote-log-index-cache", "__cluster_metadata-0"];
-/// A checkpoint line takes some 30 bytes; this is room for ten million partitions.
-pub(super) const CHECKPOINT_BYTES_MAX: usize = 256 << 20;
+/// Size limit for identity files and leader epochs: half a million epochs.
+const SMALL_FILE_BYTES_MAX: usize = 16 << 20;
+/// Limit on repeated listings of a partition that a running broker keeps changing.
+const LISTINGS_MAX: usize = 20;
 
 /// Something in a log directory that was passed over or taken with a grain of salt.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -66,6 +63,27 @@ pub enum NoticeKind {
     /// A checkpoint file that names a partition more than once; the last line counts.
     #[error("names {0} more than once, the last line counts")]
     RepeatedPartition(TopicPartition),
+    /// A replica that is a prefix of the authoritative one.
+    #[error("lagging replica: ends at offset {end}; using {}, which ends at {chosen_end}", chosen.display())]
+    ReplicaLags {
+        /// This replica's log end offset.
+        end: Offset,
+        /// The authoritative replica.
+        chosen: PathBuf,
+        /// The authoritative replica's log end offset.
+        chosen_end: Offset,
+    },
+    /// A replica with records that the authoritative one does not have.
+    #[error("replica diverges at offset {offset}; using {}", chosen.display())]
+    ReplicaDiverges {
+        /// The first offset known to differ.
+        offset: Offset,
+        /// The authoritative replica.
+        chosen: PathBuf,
+    },
+    /// A replica that has lost records.
+    #[error("damaged replica: {0}; using another replica")]
+    ReplicaDamaged(String),
 }
 
 impl NoticeKind {
@@ -82,10 +100,21 @@ impl NoticeKind {
 
 /// A checkpoint file of the root.
 #[derive(Clone, Debug)]
-enum Checkpoint {
+pub(super) enum Checkpoint {
     Absent,
     Entries(BTreeMap<TopicPartition, Offset>),
     Unreadable,
+}
+
+impl Checkpoint {
+    pub(super) fn get(&self, partition: &TopicPartition) -> Option<Offset> {
+        let Self::Entries(entries) = self else { return None };
+        entries.get(partition).copied()
+    }
+
+    pub(super) fn is_readable(&self) -> bool {
+        matches!(self, Self::Entries(_))
+    }
 }
 
 /// A partition's folder of a log directory.
@@ -108,7 +137,10 @@ pub struct LogDir {
     is_held: bool,
     clean_shutdown: bool,
     recovery_points: Checkpoint,
-    log_starts: BTreeMap<TopicPartition, Offset>,
+    pub(super) log_starts: Checkpoint,
+    pub(super) high_watermarks: Checkpoint,
+    pub(super) cleaner_offsets: Checkpoint,
+    meta_properties: Option<MetaProperties>,
 }
 
 impl LogDir {
@@ -122,11 +154,24 @@ impl LogDir {
     pub fn open(storage: Arc<dyn Storage>, path: &Path) -> Result<Self, Error> {
         let resolved = storage.resolve(path).map_err(Error::io("open", path))?;
         let entries = storage.list(&resolved).map_err(Error::io("list", path))?;
-        let own_name = resolved.file_name().and_then(OsStr::to_str).and_then(DirectoryName::parse);
-        match own_name {
-            Some(name) if is_partition_folder(&entries) => Self::open_partition(storage, &resolved, name),
-            _ => Self::open_root(storage, path, resolved, entries),
+        if layout::is_partition(&entries) {
+            // A symlinked partition belongs to the log directory that contains the link.
+            let in_root = path.parent().zip(path.file_name()).and_then(|(parent, name)| {
+                let root =
+                    storage.resolve(if parent == Path::new("") { Path::new(".") } else { parent }).ok()?;
+                ROOT_FILES
+                    .iter()
+                    .any(|file| storage.resolve(&root.join(file)).is_ok())
+                    .then(|| root.join(name))
+            });
+            for path in in_root.iter().chain([&resolved]) {
+                if let Some(name) = path.file_name().and_then(OsStr::to_str).and_then(DirectoryName::parse) {
+                    return Self::open_partition(storage, path, name);
+                }
+            }
         }
+        layout::check_level(&*storage, &resolved, &entries)?;
+        Self::open_root(storage, path, resolved, entries)
     }
 
     /// As [`open`](Self::open), of a root that may be empty.
@@ -166,7 +211,7 @@ impl LogDir {
     /// Takes up what a root holds; whether there is anything that only a root holds.
     fn take_entries(&mut self, entries: Vec<Entry>) -> bool {
         let dir = self;
-        let mut is_root = entries.iter().any(|entry| ROOT_FILES.iter().any(|name| entry.name == *name));
+        let mut is_root = layout::has_root_files(&entries);
         for entry in entries {
             let path = dir.root.join(&entry.name);
             let partition = entry.name.to_str().and_then(DirectoryName::parse);
@@ -175,7 +220,6 @@ impl LogDir {
                     is_root |= entry.kind == EntryKind::Directory;
                     continue;
                 }
-                // A link in place of a partition's folder is found again, and refused, when its files are listed.
                 (Some(name), EntryKind::Directory | EntryKind::Link) => {
                     is_root = true;
                     let Some(kind) = NoticeKind::of(name.state) else {
@@ -240,12 +284,9 @@ impl LogDir {
             }
         };
         let recovery_points = checkpoint(RECOVERY_POINTS)?;
-        let log_starts = match checkpoint(LOG_STARTS)? {
-            Checkpoint::Entries(entries) => entries,
-            Checkpoint::Absent | Checkpoint::Unreadable => BTreeMap::new(),
-        };
+        let log_starts = checkpoint(LOG_STARTS)?;
         let clean_shutdown = has(CLEAN_SHUTDOWN)?;
-        Ok(Self {
+        let mut dir = Self {
             storage,
             root,
             partitions: Vec::new(),
@@ -254,7 +295,50 @@ impl LogDir {
             clean_shutdown,
             recovery_points,
             log_starts,
-        })
+            high_watermarks: Checkpoint::Absent,
+            cleaner_offsets: Checkpoint::Absent,
+            meta_properties: None,
+        };
+        [dir.high_watermarks, dir.cleaner_offsets] = [HIGH_WATERMARKS, CLEANER_OFFSETS].map(|name| {
+            let checkpoint = dir.read_optional(&dir.root.join(name), OffsetCheckpoint::parse);
+            checkpoint
+                .map_or(Checkpoint::Absent, |file| Checkpoint::Entries(file.entries.into_iter().collect()))
+        });
+        dir.meta_properties = dir.read_optional(&dir.root.join(META_PROPERTIES), MetaProperties::parse);
+        Ok(dir)
+    }
+
+    /// Reads the checkpoints again. The result lists no partitions.
+    pub(super) fn reread(&self) -> Result<Self, Error> {
+        Self::with_root_files(Arc::clone(&self.storage), self.root.clone())
+    }
+
+    /// Reads a file that only serves as evidence. Reporting damage in it is left to `verify`.
+    pub(super) fn read_optional<T, E>(&self, path: &Path, parse: fn(&[u8]) -> Result<T, E>) -> Option<T> {
+        parse(&read_small(&*self.storage, path, SMALL_FILE_BYTES_MAX).ok()?).ok()
+    }
+
+    pub(super) fn leader_epochs(&self, partition: &PartitionDir) -> Vec<LeaderEpochEntry> {
+        let path = partition.path.join(LEADER_EPOCHS);
+        self.read_optional(&path, LeaderEpochCheckpoint::parse).unwrap_or_default().entries
+    }
+
+    /// Lists a partition. A listing can miss a file that a running broker renames, so it is repeated until two agree.
+    pub(super) fn list(&self, directory: &Path) -> Result<Vec<Entry>, Error> {
+        let list = || self.storage.list(directory).map_err(Error::io("list", directory));
+        let mut entries = list()?;
+        for _ in 0..if self.is_held { LISTINGS_MAX } else { 0 } {
+            let earlier = std::mem::replace(&mut entries, list()?);
+            if earlier.iter().map(|entry| &entry.name).eq(entries.iter().map(|entry| &entry.name)) {
+                break;
+            }
+        }
+        Ok(entries)
+    }
+
+    /// The broker and cluster identity, or `None` if `meta.properties` is missing or unreadable.
+    pub fn meta_properties(&self) -> Option<&MetaProperties> {
+        self.meta_properties.as_ref()
     }
 
     pub(super) fn storage(&self) -> &Arc<dyn Storage> {
@@ -298,11 +382,10 @@ impl LogDir {
             path: path.to_path_buf(),
             reason: kind.to_string(),
         };
-        let folder = self.storage.resolve(&partition.path).map_err(Error::io("open", &partition.path))?;
-        if folder != partition.path {
-            return Err(not_read(&partition.path, &NoticeKind::Link));
+        let entries = self.list(&partition.path)?;
+        if layout::is_log_directory(&entries) && !layout::has_log_files(&entries) {
+            return Err(layout::too_high(&self.root));
         }
-        let entries = self.storage.list(&folder).map_err(Error::io("list", &folder))?;
         let (mut files, mut notices) = (Vec::new(), Vec::new());
         for entry in entries {
             let path = partition.path.join(&entry.name);
@@ -320,7 +403,7 @@ impl LogDir {
                 }
                 (_, EntryKind::Link) => NoticeKind::Link,
                 (Some(_), _) => NoticeKind::NotAFile,
-                (None, _) if is_known_beside_segments(&entry.name) => continue,
+                (None, _) if layout::is_partition_file(&entry.name) => continue,
                 (None, _) => NoticeKind::Foreign,
             };
             if name.is_some_and(SegmentFileName::is_part_of_log) {
@@ -341,7 +424,7 @@ impl LogDir {
         let snapshot = LogSnapshot {
             segments: segments(&*self.storage, &files)?,
             directory: partition.path.clone(),
-            log_start_checkpoint: self.log_starts.get(&topic_partition).copied().filter(|start| start.0 >= 0),
+            log_start_checkpoint: self.log_starts.get(&topic_partition).filter(|start| start.0 >= 0),
             recovery: RecoveryState { clean_shutdown: self.clean_shutdown, recovery_point },
             topic_partition,
         };
@@ -358,29 +441,7 @@ pub(super) fn lock_root(storage: &dyn Storage, root: &Path) -> Result<FileLock, 
     })
 }
 
-/// Whether a folder with a partition's name holds a partition rather than partitions: `kafka-logs-1` is a good name
-/// for a log directory, too.
-fn is_partition_folder(entries: &[Entry]) -> bool {
-    let has_partitions = entries.iter().any(|entry| {
-        entry.kind == EntryKind::Directory && entry.name.to_str().and_then(DirectoryName::parse).is_some()
-    });
-    let has_root_files = entries.iter().any(|entry| ROOT_FILES.iter().any(|name| entry.name == *name));
-    let has_segments = entries.iter().any(|entry| {
-        entry
-            .name
-            .to_str()
-            .is_some_and(|name| SegmentFileName::parse(name).is_some() || PARTITION_FILES.contains(&name))
-    });
-    (has_segments || entries.is_empty()) && !has_partitions && !has_root_files
-}
-
 /// Whether a path, links followed, leads to something below the root.
 fn is_within(storage: &dyn Storage, root: &Path, path: &Path) -> bool {
     storage.resolve(path).is_ok_and(|target| target.starts_with(root))
-}
-
-fn is_known_beside_segments(name: &OsStr) -> bool {
-    let Some(name) = name.to_str() else { return false };
-    // Files of this engine have names of their own, and unfinished rewrites of text files are worthless.
-    PARTITION_FILES.contains(&name) || name.ends_with(".tmp") || name.starts_with("redrive-")
 }

@@ -6,9 +6,12 @@
 //! [`LogRoot`] opens one to write to it, in a broker's place: it holds the lock, recovers, and keeps the checkpoints.
 
 pub mod checkpoint;
+mod cluster;
 mod completion;
 mod copy;
 mod directory;
+pub(crate) mod layout;
+mod missing;
 mod partition_name;
 mod retention;
 mod root;
@@ -17,9 +20,12 @@ mod stopped;
 mod txn_markers;
 pub mod verify;
 
+pub use crate::error::MissingRecords;
+pub use cluster::{Cluster, Replica};
 pub use completion::{Completion, Completions, EPOCH_FOR_EACH_TRANSACTION};
 pub use copy::LogCopy;
 pub use directory::{LogDir, Notice, NoticeKind, PartitionDir};
+pub use layout::find_log_directories;
 pub use partition_name::{DirectoryName, DirectoryState};
 pub use root::{LogRoot, OpenOptions, RootRecovery, check_duplicates};
 pub use stopped::{AddedMarkers, StoppedLog};

@@ -10,9 +10,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 
 use super::checkpoint::{CleanShutdown, OffsetCheckpoint, PartitionMetadata, Uuid};
-use super::directory::{
-    CHECKPOINT_BYTES_MAX, CLEAN_SHUTDOWN, CLEANER_OFFSETS, HIGH_WATERMARKS, LOG_STARTS, LogDir, Notice,
-    PartitionDir, RECOVERY_POINTS, lock_root,
+use super::directory::{LogDir, Notice, PartitionDir, lock_root};
+use super::layout::{
+    self, CHECKPOINT_BYTES_MAX, CLEAN_SHUTDOWN, CLEANER_OFFSETS, HIGH_WATERMARKS, LOG_STARTS, RECOVERY_POINTS,
 };
 use super::partition_name::{DirectoryName, DirectoryState};
 use crate::error::Error;
@@ -142,6 +142,7 @@ impl LogRoot {
             Err(e) => return Err(Error::io("create", path)(e)),
         }
         let path = storage.resolve(path).map_err(Error::io("open", path))?;
+        layout::check_level(&*storage, &path, &storage.list(&path).map_err(Error::io("list", &path))?)?;
         let lock = lock_root(&*storage, &path)?;
         let mut checkpoints = Vec::with_capacity(CHECKPOINTS.len());
         for name in CHECKPOINTS {

@@ -7,10 +7,10 @@
 //! 5. they take the place of what they cover.
 
 use std::collections::BTreeSet;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use crate::error::Error;
-use crate::io::Storage;
+use crate::io::{Storage, read_full_at};
 use crate::log::SegmentInfo;
 use crate::segment::{
     Access, Frame, Next, SegmentFileKind, SegmentFileName, SegmentFileState, SegmentReader,
@@ -29,8 +29,7 @@ impl NamedFile {
     }
 }
 
-/// Buffer for the walk over a `.swap` file; such files are rare and read once.
-const BUFFER_BYTES: usize = 256 << 10;
+const BUFFER_BYTES: usize = 32 << 10;
 
 /// The segments by rising base offset.
 ///
@@ -48,7 +47,7 @@ pub(super) fn segments(storage: &dyn Storage, files: &[NamedFile]) -> Result<Vec
         .collect();
     let mut replaced: Option<(Offset, Offset)> = None;
     for swap in &swaps {
-        let end = next_offset(storage, &swap.info)?;
+        let end = SegmentEnd::scan(&mut open(storage, &swap.info)?, swap.name.offset)?.offset;
         let (low, high) = replaced.unwrap_or((swap.name.offset, end));
         replaced = Some((low.min(swap.name.offset), high.max(end)));
     }
@@ -73,18 +72,88 @@ pub(super) fn segments(storage: &dyn Storage, files: &[NamedFile]) -> Result<Vec
     Ok(segments)
 }
 
-/// The offset behind the last batch that can be read, or the base offset.
-fn next_offset(storage: &dyn Storage, segment: &SegmentInfo) -> Result<Offset, Error> {
-    let access = Access::Positioned { buffer_bytes: BUFFER_BYTES };
-    let mut reader =
-        SegmentReader::open(storage, Path::new(&segment.path), segment.base_offset, segment.len, access)?;
-    let mut next = segment.base_offset;
-    while let Next::Frame(at) = reader.next()? {
-        let last = match at.frame {
-            Frame::Batch(frame) => frame.last_offset(),
-            Frame::Legacy(message) => message.offset(),
-        };
-        next = next.max(last.next());
+/// The end of a segment, found from batch headers without checking CRCs.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct SegmentEnd {
+    /// The offset after the last readable batch, or the base offset.
+    pub(super) offset: Offset,
+    pub(super) last_batch: Option<BatchIdentity>,
+    /// Whether unreadable bytes follow the last batch.
+    pub(super) is_torn: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct BatchIdentity {
+    pub(super) base_offset: Offset,
+    pub(super) leader_epoch: i32,
+    max_timestamp: i64,
+}
+
+impl SegmentEnd {
+    /// Scans from the last index entry, or from the start if the index is missing or does not match.
+    pub(super) fn find(storage: &dyn Storage, segment: &SegmentInfo) -> Result<Self, Error> {
+        let mut reader = open(storage, segment)?;
+        if let Some((offset, position)) = last_index_entry(storage, segment) {
+            reader.skip_to(position);
+            let offsets = segment.base_offset..=offset;
+            let matches =
+                matches!(reader.next()?, Next::Frame(at) if offsets.contains(&at.frame.last_offset()));
+            reader.skip_to(if matches { position } else { 0 });
+        }
+        Self::scan(&mut reader, segment.base_offset)
     }
-    Ok(next)
+
+    fn scan(reader: &mut SegmentReader, offset: Offset) -> Result<Self, Error> {
+        let mut end = Self { offset, ..Self::default() };
+        while let Next::Frame(at) = reader.next()? {
+            end.offset = end.offset.max(at.frame.last_offset().next());
+            if let Frame::Batch(frame) = at.frame {
+                end.last_batch = Some(BatchIdentity {
+                    base_offset: frame.base_offset(),
+                    leader_epoch: frame.partition_leader_epoch(),
+                    max_timestamp: frame.max_timestamp(),
+                });
+            }
+        }
+        Ok(Self { is_torn: reader.position() < reader.len(), ..end })
+    }
+}
+
+/// Whether a segment has records and shows no sign of compaction.
+pub(super) fn is_contiguous(storage: &dyn Storage, segment: &SegmentInfo) -> Result<bool, Error> {
+    let (mut reader, mut next) = (open(storage, segment)?, segment.base_offset);
+    while let Next::Frame(at) = reader.next()? {
+        let Frame::Batch(frame) = at.frame else { return Ok(false) };
+        next = Offset(next.0.saturating_add(frame.records_count().into()));
+        if next != frame.last_offset().next() {
+            return Ok(false);
+        }
+    }
+    Ok(next > segment.base_offset)
+}
+
+fn open(storage: &dyn Storage, segment: &SegmentInfo) -> Result<SegmentReader, Error> {
+    let access = Access::Positioned { buffer_bytes: BUFFER_BYTES };
+    SegmentReader::open(storage, &segment.path, segment.base_offset, segment.len, access)
+}
+
+/// The last index entry that points into the segment. A binary search skips the zeros of a preallocated index.
+fn last_index_entry(storage: &dyn Storage, segment: &SegmentInfo) -> Option<(Offset, u64)> {
+    let index = storage.open(&segment.path.with_extension("index")).ok()?;
+    let (mut low, mut high, mut found) = (0, index.size().ok()? / 8, None);
+    let mut probe = high.checked_sub(1)?;
+    while low < high {
+        let mut entry = [0; 8];
+        read_full_at(&*index, probe * 8, &mut entry).ok()?;
+        let entry = u64::from_be_bytes(entry);
+        let (delta, position) = (entry >> 32, entry & u64::from(u32::MAX));
+        if (1..segment.len).contains(&position) {
+            found = Some((Offset(segment.base_offset.0.saturating_add_unsigned(delta)), position));
+            low = probe + 1;
+        } else {
+            high = probe;
+        }
+        probe = low.midpoint(high);
+    }
+    found
 }

@@ -15,7 +15,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::copy::LogCopy;
-use super::directory::{CLEAN_SHUTDOWN, LogDir, PartitionDir, lock_root};
+use super::directory::{LogDir, PartitionDir, lock_root};
+use super::layout::CLEAN_SHUTDOWN;
 use crate::batch::BatchFrame;
 use crate::error::Error;
 use crate::io::{FileLock, Overlay, Storage, read_small, remove_if_there};

@@ -1,4 +1,4 @@
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::num::NonZero;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -13,14 +13,14 @@ use super::observer::{Cancel, Observer, Progress, Totals};
 use super::partition::{Context, Run};
 use super::reach::{self, IoChoice};
 use super::records::{Cursor, LogRecords};
-use super::report::{Decoded, Identity, Loaded, PartitionOutcome};
+use super::report::{Decoded, Identity, Loaded, PartitionOutcome, PartitionStats, SkippedPlace};
 use super::scan::Rules;
 use crate::batch::Limits;
 use crate::error::Error;
 use crate::hash::IdHasher;
 use crate::io::{Cache, FileSystem, Storage};
 use crate::log::{Addresses, LogSnapshot, SegmentInfo};
-use crate::log_dir::{LogDir, Notice, PartitionDir};
+use crate::log_dir::{Cluster, LogDir, Notice};
 use crate::machine::cpu::CpuKind;
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 use crate::types::TopicPartition;
@@ -91,7 +91,8 @@ pub fn replay(path: impl AsRef<Path>) -> Result<Replay, Error> {
 }
 
 impl Replay {
-    /// Opens several log directories of one broker. One that is named twice is opened once.
+    /// Opens log directories of one cluster. A directory that is named twice is opened once. If several brokers have a
+    /// partition, its [authoritative replica](Cluster::authoritative) is loaded.
     ///
     /// # Errors
     /// [`Error::Io`], [`Error::NotALogDirectory`]: one bad directory fails the whole.
@@ -382,7 +383,7 @@ impl Replay {
     }
 
     /// How much of what is to be loaded is in the page cache. Counts as time of the partitions that were looked at.
-    fn cache(&self, jobs: &mut [Job]) -> Cache {
+    fn cache(&self, jobs: &mut [Job<'_>]) -> Cache {
         let files: Vec<(usize, SegmentInfo)> = jobs
             .iter()
             .enumerate()
@@ -403,21 +404,13 @@ impl Replay {
     }
 
     /// What is to be loaded, in the order in which it is.
-    fn jobs(&self, directories: &[LogDir]) -> Result<Vec<Job>, Error> {
-        let mut found: BTreeMap<&TopicPartition, Vec<(&LogDir, &PartitionDir)>> = BTreeMap::new();
-        for directory in directories {
-            for partition in directory.partitions() {
-                let TopicPartition { topic, partition: number } = &partition.topic_partition;
-                if *topic == self.topic && self.partitions.as_ref().is_none_or(|some| some.contains(number)) {
-                    let places = found.entry(&partition.topic_partition).or_default();
-                    // A folder given by itself and with its root is still one.
-                    if places.iter().all(|(_, known)| known.path != partition.path) {
-                        places.push((directory, partition));
-                    }
-                }
-            }
-        }
-        let is_there = |number: &i32| found.keys().any(|partition| partition.partition == *number);
+    fn jobs<'a>(&self, directories: &'a [LogDir]) -> Result<Vec<Job<'a>>, Error> {
+        let cluster = Cluster::new(directories)?;
+        let is_wanted = |TopicPartition { topic, partition }: &&TopicPartition| {
+            *topic == self.topic && self.partitions.as_ref().is_none_or(|some| some.contains(partition))
+        };
+        let found: Vec<_> = cluster.partitions().filter(is_wanted).collect();
+        let is_there = |number: &i32| found.iter().any(|partition| partition.partition == *number);
         let mut missing: Vec<i32> =
             self.partitions.iter().flatten().filter(|number| !is_there(number)).copied().collect();
         missing.sort_unstable();
@@ -428,8 +421,9 @@ impl Replay {
                 paths: self.paths.clone(),
             });
         }
-        let mut jobs: Vec<Job> = found.into_values().map(|places| Job::new(&places)).collect();
-        let bytes = |job: &Job| job.snapshot.as_ref().map_or(0, |snapshot| snapshot.bytes());
+        let mut jobs: Vec<_> =
+            found.into_iter().map(|partition| Job::new(&cluster, partition, self.is_own)).collect();
+        let bytes = |job: &Job<'_>| job.snapshot.as_ref().map_or(0, |snapshot| snapshot.bytes());
         match (self.order, &self.partitions) {
             (Order::LargestFirst, _) => jobs.sort_by_key(|job| std::cmp::Reverse(bytes(job))),
             (Order::SmallestFirst, _) => jobs.sort_by_key(bytes),
@@ -451,7 +445,9 @@ impl Drop for SetOnDrop<'_> {
 }
 
 /// One partition to be loaded.
-struct Job {
+struct Job<'a> {
+    /// The source of evidence for missing segments. `None` for this process's own open log.
+    log_dir: Option<&'a LogDir>,
     topic_partition: TopicPartition,
     directory: PathBuf,
     notices: Vec<Notice>,
@@ -464,18 +460,15 @@ struct Job {
     open: Duration,
 }
 
-impl Job {
-    fn new(places: &[(&LogDir, &PartitionDir)]) -> Self {
+impl<'a> Job<'a> {
+    fn new(cluster: &Cluster<'a>, topic_partition: &TopicPartition, is_own: bool) -> Self {
         let begun = Instant::now();
-        let (directory, partition) = places[0];
-        let listed = match places.get(1) {
-            Some((_, second)) => Err(Error::DuplicatePartition {
-                partition: partition.topic_partition.clone(),
-                first: partition.path.clone(),
-                second: second.path.clone(),
-            }),
-            None => directory.snapshot(partition),
-        };
+        let (mut log_dir, mut partition) = cluster.replicas(topic_partition)[0];
+        let listed = cluster.authoritative(topic_partition).and_then(|replica| {
+            (log_dir, partition) = (replica.dir, replica.partition);
+            let (snapshot, notices) = log_dir.snapshot(partition)?;
+            Ok((snapshot, [replica.notices, notices].concat()))
+        });
         let addressed = listed.and_then(|(snapshot, notices)| {
             let addresses = Addresses::of(&snapshot)?;
             Ok((Arc::new(snapshot), addresses, notices))
@@ -485,6 +478,7 @@ impl Job {
             Err(error) => (None, Addresses::default(), Vec::new(), Some(error)),
         };
         Self {
+            log_dir: (!is_own).then_some(log_dir),
             topic_partition: partition.topic_partition.clone(),
             directory: partition.path.clone(),
             notices,
@@ -495,13 +489,33 @@ impl Job {
         }
     }
 
+    /// Refuses a log that has lost segments. A lenient load records the loss instead.
+    fn check_complete(
+        &self,
+        log: &LogSnapshot,
+        stats: &mut PartitionStats,
+        lenient: bool,
+    ) -> Result<(), Error> {
+        let Some(dir) = self.log_dir else { return Ok(()) };
+        let Some(missing) = dir.missing_after_scan(log, stats.log_end_offset, stats.gaps > 0)? else {
+            return Ok(());
+        };
+        if !lenient {
+            return Err(Error::MissingRecords(Box::new(missing)));
+        }
+        let (offset, reason) = (missing.offsets.start, missing.to_string());
+        stats.skipped.places.truncate(super::Skipped::PLACES_MAX - 1);
+        stats.skipped.places.push(SkippedPlace { path: missing.directory, offset, position: 0, reason });
+        Ok(())
+    }
+
     /// Segments with bytes in them.
     fn segments(&self) -> impl Iterator<Item = &SegmentInfo> {
         let snapshot = self.snapshot.as_ref();
         snapshot.into_iter().flat_map(|snapshot| &snapshot.segments).filter(|segment| segment.len > 0)
     }
 
-    fn outcome(&self, result: Result<(PartitionMap, super::PartitionStats), Error>) -> Arc<PartitionOutcome> {
+    fn outcome(&self, result: Result<(PartitionMap, PartitionStats), Error>) -> Arc<PartitionOutcome> {
         Arc::new(PartitionOutcome {
             topic_partition: self.topic_partition.clone(),
             directory: self.directory.clone(),
@@ -516,7 +530,7 @@ type Outcomes = mpsc::Sender<Arc<PartitionOutcome>>;
 
 /// The work of a load, from which its threads help themselves.
 struct Pool<'a> {
-    jobs: &'a [Job],
+    jobs: &'a [Job<'a>],
     /// Partitions that were taken up, with the time that was.
     runs: Vec<OnceLock<Option<(Run<'a>, Instant)>>>,
     next: AtomicUsize,
@@ -550,7 +564,7 @@ impl<'a> Pool<'a> {
         }
     }
 
-    fn take_up(&self, job: &'a Job, number: usize, worker: &mut Worker<'_>, outcomes: &Outcomes) {
+    fn take_up(&self, job: &'a Job<'a>, number: usize, worker: &mut Worker<'_>, outcomes: &Outcomes) {
         if let Some((run, begun)) = self.opened(job, number, outcomes)
             && run.work(worker)
         {
@@ -559,7 +573,7 @@ impl<'a> Pool<'a> {
     }
 
     /// A partition that is ready to be worked on; one that is not is refused by whoever opens it.
-    fn opened(&self, job: &'a Job, number: usize, outcomes: &Outcomes) -> Option<&(Run<'a>, Instant)> {
+    fn opened(&self, job: &'a Job<'a>, number: usize, outcomes: &Outcomes) -> Option<&(Run<'a>, Instant)> {
         let open = || {
             let begun = Instant::now();
             let run = match &job.snapshot {
@@ -581,9 +595,12 @@ impl<'a> Pool<'a> {
     }
 
     /// Makes the map of a partition whose last chunk is done, and hands it out.
-    fn publish(&self, job: &Job, run: &Run<'_>, begun: Instant, outcomes: &Outcomes) {
+    fn publish(&self, job: &Job<'a>, run: &Run<'_>, begun: Instant, outcomes: &Outcomes) {
         let finishing = Instant::now();
-        let finished = run.finish();
+        let finished = run.finish().and_then(|mut finished| {
+            job.check_complete(run.snapshot(), &mut finished.stats, self.context.rules.lenient)?;
+            Ok(finished)
+        });
         let publishing = Instant::now();
         let result = finished.map(|finished| {
             let records = LogRecords {

@@ -270,8 +270,8 @@ fn links_and_pipes() {
     symlink(outside.path().join("__transaction_state-9"), root.join("__transaction_state-9"))
         .expect("a link");
     let loaded = replay(&[root]).run().expect("a load");
-    assert_eq!(ids(&loaded), ["a", "b", "inside"]);
-    assert!(matches!(loaded.partitions[2].error(), Some(Error::NotRead { .. })));
+    assert_eq!(ids(&loaded), ["a", "b", "inside", "z"]);
+    assert!(loaded.is_complete());
     fs::remove_file(root.join("__transaction_state-9")).expect("removed");
 
     // No file of the root is waited for either.

@@ -197,7 +197,9 @@ fn links_are_not_written_through() {
     write_log(&path("data"), 2, &log);
     write_log(&path("outside"), 1, &log);
     symlink(path("outside/__transaction_state-1"), path("data/__transaction_state-1")).expect("a link");
-    uncleanable(folder.path(), &[], "not-read", "link");
+    let before = state(&path("outside"));
+    compact(&path("data"), &["--out", text(&path("copy"))]).expect(0);
+    assert!(before == state(&path("outside")) && !path("copy/__transaction_state-1").is_symlink());
     fs::remove_file(path("data/__transaction_state-1")).expect("removed");
 
     // Files beside the segments.

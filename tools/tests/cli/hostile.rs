@@ -269,14 +269,15 @@ fn pipes_and_devices_are_never_opened() {
 }
 
 #[test]
-fn links_out_of_the_directory_are_not_read() {
+fn linked_partitions_are_read_but_segments_linked_from_outside_are_not() {
     let folder = tempfile::tempdir().unwrap();
     let root = fs::canonicalize(folder.path()).unwrap();
     let (inside, outside) = (root.join("inside"), root.join("outside"));
     write_log(&inside, 0, &batches(&[(b"mine", Some(value(1)))]));
     let foreign = write_log(&outside, 1, &batches(&[(b"foreign", Some(value(1)))]));
     symlink(&foreign, inside.join("__transaction_state-0/00000000000000000900.log")).unwrap();
-    symlink(outside.join("__transaction_state-1"), inside.join("__transaction_state-1")).unwrap();
+    write_log(&outside, 4, &batches(&[(b"moved", Some(value(1)))]));
+    symlink(outside.join("__transaction_state-4"), inside.join("__transaction_state-1")).unwrap();
     // One that leads to a file of the same root is followed.
     let own = write_log(&inside, 3, &batches(&[(b"mine", Some(value(1)))]));
     fs::create_dir(inside.join("__transaction_state-2")).unwrap();
@@ -290,9 +291,11 @@ fn links_out_of_the_directory_are_not_read() {
         let document = list.json();
         let numbers = |member: &str| {
             let rows = document[member].as_array().unwrap().iter();
-            rows.map(|row| row["partition"].as_i64().unwrap()).collect::<Vec<_>>()
+            let mut numbers: Vec<_> = rows.map(|row| row["partition"].as_i64().unwrap()).collect();
+            numbers.sort_unstable();
+            numbers
         };
-        assert_eq!((numbers("transactions"), numbers("refused")), (vec![2, 3], vec![0, 1]));
+        assert_eq!((numbers("transactions"), numbers("refused")), (vec![1, 2, 3], vec![0]));
         assert!(document["refused"].as_array().unwrap().iter().all(|row| row["error"]["kind"] == "not-read"));
     }
 }

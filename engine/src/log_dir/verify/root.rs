@@ -8,7 +8,7 @@ use super::finding::FindingKind;
 use super::report::{Findings, Place};
 use crate::io::{Storage, read_small};
 use crate::log_dir::checkpoint::{MetaProperties, OffsetCheckpoint};
-use crate::log_dir::directory::{CHECKPOINT_BYTES_MAX, HIGH_WATERMARKS, LOG_STARTS, RECOVERY_POINTS};
+use crate::log_dir::layout::{CHECKPOINT_BYTES_MAX, HIGH_WATERMARKS, LOG_STARTS, RECOVERY_POINTS};
 use crate::log_dir::{LogDir, NoticeKind};
 use crate::types::{Offset, TopicPartition};
 

@@ -1,0 +1,124 @@
+//! File names in a log directory, and how to tell a log directory from a partition or from a parent directory.
+
+use std::ffi::OsStr;
+use std::path::{Path, PathBuf};
+
+use super::partition_name::DirectoryName;
+use crate::error::Error;
+use crate::io::{Entry, EntryKind, Storage};
+use crate::segment::SegmentFileName;
+
+pub(crate) const CLEAN_SHUTDOWN: &str = ".kafka_cleanshutdown";
+pub(crate) const LOCK: &str = ".lock";
+pub(crate) const META_PROPERTIES: &str = "meta.properties";
+pub(crate) const RECOVERY_POINTS: &str = "recovery-point-offset-checkpoint";
+pub(crate) const LOG_STARTS: &str = "log-start-offset-checkpoint";
+pub(crate) const HIGH_WATERMARKS: &str = "replication-offset-checkpoint";
+pub(crate) const CLEANER_OFFSETS: &str = "cleaner-offset-checkpoint";
+pub(crate) const LEADER_EPOCHS: &str = "leader-epoch-checkpoint";
+pub(crate) const PARTITION_METADATA: &str = "partition.metadata";
+/// Files that identify a log directory even if it has no partitions.
+pub(super) const ROOT_FILES: [&str; 7] =
+    [META_PROPERTIES, RECOVERY_POINTS, LOG_STARTS, HIGH_WATERMARKS, CLEANER_OFFSETS, CLEAN_SHUTDOWN, LOCK];
+/// A checkpoint line takes about 30 bytes, so this allows ten million partitions.
+pub(crate) const CHECKPOINT_BYTES_MAX: usize = 256 << 20;
+
+const SEARCH_DEPTH: usize = 4;
+const SEARCH_WIDTH: usize = 1000;
+
+/// Finds the log directories at or below `path`, such as `kafka-log0` on a volume or one per broker in a backup.
+///
+/// Searches four levels deep and up to 1,000 directories per level. Skips unreadable directories. The result is sorted.
+pub fn find_log_directories(storage: &dyn Storage, path: &Path) -> Vec<PathBuf> {
+    let (mut found, mut level) = (Vec::new(), vec![path.to_path_buf()]);
+    for _ in 0..=SEARCH_DEPTH {
+        level.sort();
+        for directory in std::mem::take(&mut level).into_iter().take(SEARCH_WIDTH) {
+            let Ok(entries) = storage.list(&directory) else { continue };
+            let is_log_directory = has_root_files(&entries)
+                && check_level(storage, &directory, &entries).is_ok()
+                || partition_listings(storage, &directory, &entries).any(|inner| has_log_files(&inner));
+            if is_log_directory {
+                found.push(directory);
+            } else {
+                level.extend(subdirectories(&entries).map(|name| directory.join(name)));
+            }
+        }
+    }
+    found.sort();
+    found
+}
+
+/// Refuses a directory whose subdirectories are only named like partitions, such as the parent of `broker-1`.
+pub(super) fn check_level(storage: &dyn Storage, path: &Path, entries: &[Entry]) -> Result<(), Error> {
+    if entries.iter().any(|entry| entry.name == META_PROPERTIES) {
+        return Ok(());
+    }
+    let mut result = Ok(());
+    for inner in partition_listings(storage, path, entries) {
+        if has_log_files(&inner) && !has_root_files(&inner) {
+            return Ok(());
+        }
+        // A misnamed segment is reported when the partition is read.
+        let is_foreign =
+            |name: &OsStr| !is_partition_file(name) && Path::new(name).extension() != Some("log".as_ref());
+        if inner.iter().any(|entry| is_foreign(&entry.name)) {
+            result = Err(too_high(path));
+        }
+    }
+    result
+}
+
+pub(super) fn too_high(path: &Path) -> Error {
+    Error::NotALogDirectory {
+        path: path.to_path_buf(),
+        reason: "a subdirectory is named like a partition but is not one; pass the directory that contains \
+                 meta.properties, which may be further down",
+    }
+}
+
+/// Whether a directory named like a partition is one: `kafka-logs-1` is also a common name for a log directory.
+pub(super) fn is_partition(entries: &[Entry]) -> bool {
+    (has_log_files(entries) || entries.is_empty()) && !is_log_directory(entries)
+}
+
+pub(super) fn is_log_directory(entries: &[Entry]) -> bool {
+    has_root_files(entries) || subdirectories(entries).any(is_partition_name)
+}
+
+pub(super) fn has_root_files(entries: &[Entry]) -> bool {
+    entries.iter().any(|entry| ROOT_FILES.iter().any(|name| entry.name == *name))
+}
+
+pub(super) fn has_log_files(entries: &[Entry]) -> bool {
+    let mut names = entries.iter().filter_map(|entry| entry.name.to_str());
+    names.any(|name| {
+        SegmentFileName::parse(name).is_some() || [PARTITION_METADATA, LEADER_EPOCHS].contains(&name)
+    })
+}
+
+/// Whether a file other than a segment file is expected in a partition: Kafka's, this engine's, or a temporary file.
+pub(super) fn is_partition_file(name: &OsStr) -> bool {
+    let Some(name) = name.to_str() else { return false };
+    [PARTITION_METADATA, LEADER_EPOCHS].contains(&name)
+        || name.ends_with(".tmp")
+        || name.starts_with("redrive-")
+}
+
+fn is_partition_name(name: &OsStr) -> bool {
+    name.to_str().and_then(DirectoryName::parse).is_some()
+}
+
+fn subdirectories(entries: &[Entry]) -> impl Iterator<Item = &OsStr> {
+    let is_directory = |entry: &&Entry| matches!(entry.kind, EntryKind::Directory | EntryKind::Link);
+    entries.iter().filter(is_directory).map(|entry| entry.name.as_os_str())
+}
+
+fn partition_listings(
+    storage: &dyn Storage,
+    path: &Path,
+    entries: &[Entry],
+) -> impl Iterator<Item = Vec<Entry>> {
+    let names = subdirectories(entries).filter(|name| is_partition_name(name));
+    names.filter_map(move |name| storage.list(&path.join(name)).ok())
+}
