@@ -33,6 +33,7 @@ mod builder;
 mod compression;
 mod control;
 mod coordinator;
+pub(crate) mod cursor;
 mod frame;
 pub mod legacy;
 mod marker;

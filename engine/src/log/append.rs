@@ -13,7 +13,7 @@ use crate::producer_state::{
     VerificationGuard,
 };
 use crate::segment::index::IndexRefusal;
-use crate::segment::{AppendFault, BatchFacts, Incoming};
+use crate::segment::{AppendFault, BatchFacts, Frame, Incoming};
 use crate::sync::{Durability, NotDurable, Ticket, WhyNotDurable};
 use crate::types::Offset;
 
@@ -187,7 +187,7 @@ impl Log {
             writer.facts.clear();
             writer.facts.push(BatchFacts::of(&frame));
             writer.stored.clear();
-            writer.stored.push(stored(&frame, 0));
+            writer.stored.push(StoredBatch::of(&Frame::Batch(frame), 0));
             self.write(writer, bytes, now_ms, |producers, log_end| producers.apply(analysis, log_end))?;
             Ok(Some(AppendInfo {
                 first_offset: batch.first_offset,
@@ -495,16 +495,5 @@ impl Log {
             // What was checked before cannot be refused here, unless the files are not what they were.
             other => Error::Index { path: self.directory(), reason: other.to_string() },
         }
-    }
-}
-
-fn stored(frame: &BatchFrame<'_>, position: usize) -> StoredBatch {
-    StoredBatch {
-        position,
-        size: frame.size(),
-        base_offset: frame.base_offset(),
-        last_offset: frame.last_offset(),
-        max_timestamp: frame.max_timestamp(),
-        leader_epoch: Some(frame.partition_leader_epoch()),
     }
 }

@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 use std::ops::{Deref, Range};
 
+use crate::batch::cursor::{BatchCursor, Frame};
 use crate::batch::{
     BatchFrame, ControlFault, ControlRecord, CrcMismatch, Decompressor, FrameFault, HEADER_LEN, Limits,
     Record, RecordFault, Records, RecordsCursor, RecordsFault,
@@ -229,11 +230,16 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
     /// Takes the next batch in; whether there was one.
     fn next_batch(&mut self) -> Result<bool, ConsumeFault> {
         let (position, next_offset) = (self.at, self.next_offset);
-        let rest = &self.bytes.as_ref()[position..];
-        let frame = match BatchFrame::parse(rest) {
-            Ok((frame, _)) => frame,
-            Err(FrameFault::Incomplete { .. }) => return Ok(false),
-            Err(fault) => return Err(ConsumeFault { position, offset: next_offset, what: fault.into() }),
+        let unreadable =
+            |fault: FrameFault| ConsumeFault { position, offset: next_offset, what: fault.into() };
+        let found =
+            BatchCursor::new(self.bytes.as_ref(), position as u64).next_whole().map_err(unreadable)?;
+        let frame = match found.map(|found| found.frame) {
+            Some(Frame::Batch(frame)) => frame,
+            Some(Frame::Legacy(message)) => {
+                return Err(unreadable(FrameFault::Magic { magic: message.magic() }));
+            }
+            None => return Ok(false),
         };
         let fault = |what| ConsumeFault { position, offset: frame.base_offset(), what };
         let batch = if self.options.check_crcs {

@@ -77,45 +77,16 @@ impl Inspection {
         let Some(left) = reader.len().checked_sub(position).filter(|_| read == prefix.len()) else {
             return Ok(None);
         };
-        let [
-            b0,
-            b1,
-            b2,
-            b3,
-            b4,
-            b5,
-            b6,
-            b7,
-            l0,
-            l1,
-            l2,
-            l3,
-            _,
-            _,
-            _,
-            _,
-            _,
-            c0,
-            c1,
-            c2,
-            c3,
-            _,
-            _,
-            d0,
-            d1,
-            d2,
-            d3,
-        ] = prefix;
-        let size = LOG_OVERHEAD as u64 + i32::from_be_bytes([l0, l1, l2, l3]).max(0) as u64;
+        let int = |at: usize| i32::from_be_bytes(std::array::from_fn(|i| prefix[at + i]));
+        let size = LOG_OVERHEAD as u64 + int(8).max(0) as u64;
         if size < HEADER_LEN as u64 || size > left || !self.spend(size) {
             return Ok(None);
         }
         let crc_start = position + crate::batch::CRC_START as u64;
         let computed = crc_of_range(reader.file(), crc_start, position + size).map_err(io)?;
-        let base = i64::from_be_bytes([b0, b1, b2, b3, b4, b5, b6, b7]);
-        let delta = i32::from_be_bytes([d0, d1, d2, d3]);
-        Ok((computed == u32::from_be_bytes([c0, c1, c2, c3]))
-            .then_some(Whole { last_offset: base.wrapping_add(i64::from(delta)) }))
+        let base = i64::from_be_bytes(std::array::from_fn(|i| prefix[i]));
+        let (crc, delta) = (int(17).cast_unsigned(), int(23));
+        Ok((computed == crc).then_some(Whole { last_offset: base.wrapping_add(i64::from(delta)) }))
     }
 }
 

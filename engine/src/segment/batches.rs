@@ -2,12 +2,19 @@
 
 use std::ops::ControlFlow;
 
-use super::hop::Hop;
-use super::reader::FrameAt;
-use super::walk::Walk;
 use super::{Segment, SegmentFileState};
+use crate::batch::HEADER_LEN;
+use crate::batch::cursor::{BatchCursor, FrameAt};
 use crate::error::Error;
+use crate::machine::prefetch::{prefetch, prefetch_ahead};
 use crate::types::Offset;
+
+/// Number of batch headers that are prefetched ahead of the cursor.
+const PREFETCHED_HEADERS: usize = 24;
+/// Batches up to this size are too dense for the offset index, so the bytes that follow are prefetched instead.
+const SMALL_BATCH_BYTES: u64 = 4096;
+/// Prefetch distance for small batches.
+const PREFETCH_BYTES: usize = 1536;
 
 impl Segment {
     /// Calls `see` with each batch in turn, from the one that holds `from` or the first above it, until it breaks off or
@@ -30,22 +37,43 @@ impl Segment {
     pub(crate) fn visit_runs_from(
         &self,
         from: Offset,
+        see: impl FnMut(&FrameAt<'_>, &[u8]) -> Result<ControlFlow<(), usize>, Error>,
+    ) -> Result<(), Error> {
+        self.find(from)?.map_or(Ok(()), |first| self.visit_at(first.position, see))
+    }
+
+    /// Like [`visit_runs_from`](Self::visit_runs_from), starting at a byte position.
+    ///
+    /// Each header gives the position of the next, so a plain loop stalls for 100 ns or more per large batch. The offset
+    /// index knows positions far ahead, and those headers are prefetched.
+    pub(super) fn visit_at(
+        &self,
+        position: u64,
         mut see: impl FnMut(&FrameAt<'_>, &[u8]) -> Result<ControlFlow<(), usize>, Error>,
     ) -> Result<(), Error> {
-        let Some(first) = self.find(from)? else { return Ok(()) };
-        let bytes = self.bytes()?;
-        let mut hop = Hop::new(&bytes, first.position, self.offset_index()?);
-        loop {
-            let position = hop.position();
-            match hop.next_whole() {
-                Ok(Some(found)) => match see(&found, &bytes[hop.position() as usize..])? {
-                    ControlFlow::Continue(more) => hop.skip(more),
-                    ControlFlow::Break(()) => return Ok(()),
-                },
-                Ok(None) => return Ok(()),
-                Err(fault) => return Err(self.frame_fault(position, fault)),
+        let (region, index) = (self.bytes()?, self.offset_index()?);
+        let bytes = &region[..];
+        let mut ahead = (index.first_after(position)..).map_while(|entry| index.get(entry));
+        let mut prefetch_header = || {
+            let at = ahead.next().and_then(|entry| usize::try_from(entry.position).ok());
+            if let Some([first, .., last]) = at.and_then(|at| bytes.get(at..at + HEADER_LEN)) {
+                // A header may span two cache lines.
+                prefetch(first);
+                prefetch(last);
             }
+        };
+        (0..PREFETCHED_HEADERS).for_each(|_| prefetch_header());
+        let mut cursor = BatchCursor::new(bytes, position);
+        while let Some(found) = self.next_batch(&mut cursor)? {
+            if found.size > SMALL_BATCH_BYTES {
+                prefetch_header();
+            } else {
+                prefetch_ahead(bytes, found.position as usize + PREFETCH_BYTES);
+            }
+            let ControlFlow::Continue(consumed) = see(&found, cursor.rest())? else { break };
+            cursor = BatchCursor::new(bytes, cursor.position() + consumed as u64);
         }
+        Ok(())
     }
 
     /// The last offset of a batch that begins so many bytes behind a position, or further: all in these bytes lies below it.
@@ -58,7 +86,7 @@ impl Segment {
         let Some(offset) = index.upper_bound(position, size) else { return Ok(None) };
         let at = u64::try_from(index.lookup(offset).position).unwrap_or(0);
         let bytes = self.bytes()?;
-        let found = Walk::new(&bytes, at).next();
+        let found = BatchCursor::new(&bytes, at).next();
         Ok(matches!(found, Ok(Some(found)) if found.frame.last_offset() == offset).then_some(offset))
     }
 
@@ -89,16 +117,12 @@ impl Segment {
     /// [`Error::Io`]; [`Error::Corrupt`] where no batch can be read.
     pub(crate) fn end_by_walk(&self) -> Result<Offset, Error> {
         let bytes = self.bytes()?;
-        let mut walk = Walk::new(&bytes, 0);
+        let mut cursor = BatchCursor::new(&bytes, 0);
         let mut next = self.base_offset();
-        loop {
-            let position = walk.position();
-            match walk.next_whole() {
-                Ok(Some(found)) => next = next.max(found.frame.last_offset().next()),
-                Ok(None) => return Ok(next),
-                Err(fault) => return Err(self.frame_fault(position, fault)),
-            }
+        while let Some(found) = self.next_batch(&mut cursor)? {
+            next = next.max(found.frame.last_offset().next());
         }
+        Ok(next)
     }
 
     /// In which step of a replacement its files are.

@@ -11,11 +11,10 @@ use super::files::{IndexFiles, Location, load_offset_index, load_time_index};
 use super::index::{
     AbortedTransaction, IndexFault, LiveOffsetIndex, LiveTimeIndex, OffsetIndexEntry, TimeIndexEntry,
 };
-use super::reader::FrameAt;
-use super::walk::Walk;
 use super::{SegmentConfig, SegmentFileKind, SegmentFileState};
 use crate::batch::FrameFault;
-use crate::error::{BrokerView, Corruption, Error, Reason};
+use crate::batch::cursor::{BatchCursor, FrameAt};
+use crate::error::{Error, Reason};
 use crate::io::{Region, Storage, StorageFile, WritableFile, remove_if_there};
 use crate::types::Offset;
 
@@ -117,10 +116,7 @@ impl Segment {
         config: &SegmentConfig,
     ) -> Result<Self, Error> {
         let location = Location { directory: directory.to_path_buf(), base_offset, state };
-        for kind in FILES {
-            let path = location.path(kind);
-            remove_if_there(&*storage, &path).map_err(Error::io("remove", &path))?;
-        }
+        remove_files(&*storage, &location)?;
         let path = location.path(SegmentFileKind::Log);
         let log = storage.create_file(&path).map_err(Error::io("create", &path))?;
         if config.preallocate {
@@ -232,19 +228,13 @@ impl Segment {
     }
 
     pub(crate) fn corrupt(&self, position: u64, offset: Offset, reason: Reason) -> Error {
-        let broker = match reason {
-            Reason::SegmentTooLarge(_) => BrokerView::RefusesToLoad,
-            _ => BrokerView::Unknown,
-        };
-        let path = self.path(SegmentFileKind::Log);
-        Error::Corrupt(Box::new(Corruption {
-            path,
-            offset,
-            position,
-            reason,
-            transactional_id: None,
-            broker,
-        }))
+        super::reader::corrupt(self.path(SegmentFileKind::Log), position, offset, reason)
+    }
+
+    /// Advances a cursor over this segment's bytes. An incomplete last batch is the end.
+    #[inline]
+    pub(super) fn next_batch<'a>(&self, cursor: &mut BatchCursor<'a>) -> Result<Option<FrameAt<'a>>, Error> {
+        cursor.next_whole().map_err(|fault| self.frame_fault(cursor.position(), fault))
     }
 
     pub(super) fn frame_fault(&self, position: u64, fault: FrameFault) -> Error {
@@ -408,16 +398,13 @@ impl Segment {
 
     /// As [`find`](Self::find), from the index entry `start`.
     fn find_in(&self, bytes: &[u8], start: OffsetIndexEntry, target: Offset) -> Result<Option<Found>, Error> {
-        let mut walk = Walk::new(bytes, self.checked_start(bytes, start, target)?);
-        loop {
-            let position = walk.position();
-            match walk.next_whole() {
-                Ok(Some(found)) if found.frame.last_offset() >= target => return Ok(Some(Found::of(&found))),
-                Ok(Some(_)) => {}
-                Ok(None) => return Ok(None),
-                Err(fault) => return Err(self.frame_fault(position, fault)),
+        let mut cursor = BatchCursor::new(bytes, self.checked_start(bytes, start, target)?);
+        while let Some(found) = self.next_batch(&mut cursor)? {
+            if found.frame.last_offset() >= target {
+                return Ok(Some(Found::of(&found)));
             }
         }
+        Ok(None)
     }
 
     /// Where to begin a walk to `target`: what the index says if there really is a batch that does not lie above it,
@@ -427,7 +414,7 @@ impl Segment {
         if position == 0 {
             return Ok(0);
         }
-        if let Ok(Some(first)) = Walk::new(bytes, position).next()
+        if let Ok(Some(first)) = BatchCursor::new(bytes, position).next()
             && first.frame.base_offset() <= target.min(start.offset)
             && first.frame.base_offset() >= self.base_offset
         {
@@ -445,8 +432,8 @@ impl Segment {
     /// An index with an entry every 4 KiB, as far as the batches can be read.
     fn rebuild_offset_index(&self, bytes: &[u8]) -> LiveOffsetIndex {
         let index = LiveOffsetIndex::new(self.base_offset, 0);
-        let (mut walk, mut from) = (Walk::new(bytes, 0), 0);
-        while let Ok(Some(FrameAt { position, frame, .. })) = walk.next() {
+        let (mut cursor, mut from) = (BatchCursor::new(bytes, 0), 0);
+        while let Ok(Some(FrameAt { position, frame, .. })) = cursor.next() {
             if let Ok(at) = i32::try_from(position)
                 && position - from > 4096
                 && frame.last_offset() > index.last_offset()
@@ -504,16 +491,12 @@ impl Segment {
         let index = self.offset_index()?;
         let last = index.lookup(index.last_offset());
         let bytes = self.bytes()?;
-        let mut walk = Walk::new(&bytes, self.checked_start(&bytes, last, last.offset)?);
+        let mut cursor = BatchCursor::new(&bytes, self.checked_start(&bytes, last, last.offset)?);
         let mut next = self.base_offset;
-        loop {
-            let position = walk.position();
-            match walk.next_whole() {
-                Ok(Some(found)) => next = found.frame.last_offset().next(),
-                Ok(None) => return Ok(next),
-                Err(fault) => return Err(self.frame_fault(position, fault)),
-            }
+        while let Some(found) = self.next_batch(&mut cursor)? {
+            next = found.frame.last_offset().next();
         }
+        Ok(next)
     }
 
     // ---- timestamps ----
@@ -557,7 +540,7 @@ impl Segment {
     /// [`Error::Io`]; [`Error::Corrupt`]
     pub fn first_batch_timestamp(&self) -> Result<Option<i64>, Error> {
         let bytes = self.bytes()?;
-        let first = Walk::new(&bytes, 0).next_whole().map_err(|fault| self.frame_fault(0, fault))?;
+        let first = self.next_batch(&mut BatchCursor::new(&bytes, 0))?;
         Ok(first.map(|first| first.frame.max_timestamp()))
     }
 
@@ -667,11 +650,7 @@ impl Segment {
     pub(crate) fn delete_named(&self, state: SegmentFileState) -> Result<(), Error> {
         let location = Location { state, ..self.location() };
         self.files().close();
-        for kind in FILES {
-            let path = location.path(kind);
-            remove_if_there(&*self.storage, &path).map_err(Error::io("remove", &path))?;
-        }
-        Ok(())
+        remove_files(&*self.storage, &location)
     }
 
     /// Removes its files. Regions that were read stay valid. Files that are not there are not missed. Does nothing to a
@@ -686,11 +665,7 @@ impl Segment {
             return Ok(());
         }
         files.close();
-        for kind in FILES {
-            let path = location.path(kind);
-            remove_if_there(&*self.storage, &path).map_err(Error::io("remove", &path))?;
-        }
-        Ok(())
+        remove_files(&*self.storage, &location)
     }
 }
 
@@ -701,6 +676,13 @@ pub(super) const FILES: [SegmentFileKind; 4] = [
     SegmentFileKind::TimeIndex,
     SegmentFileKind::TransactionIndex,
 ];
+
+fn remove_files(storage: &dyn Storage, location: &Location) -> Result<(), Error> {
+    for path in FILES.map(|kind| location.path(kind)) {
+        remove_if_there(storage, &path).map_err(Error::io("remove", &path))?;
+    }
+    Ok(())
+}
 
 struct Found {
     at: BatchPosition,

@@ -2,8 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::batch::legacy::LegacyMessage;
-use crate::batch::{BatchFrame, FrameFault, FramePrefix, HEADER_LEN};
+use crate::batch::cursor::{Frame, FrameAt};
+use crate::batch::{FrameFault, FramePrefix, HEADER_LEN};
 use crate::error::{BrokerView, Corruption, Error, Reason};
 use crate::io::{Region, Storage, StorageFile, read_full_at};
 use crate::types::Offset;
@@ -18,26 +18,6 @@ pub enum Access {
         /// Bytes of the buffer.
         buffer_bytes: usize,
     },
-}
-
-/// A batch and where it lies.
-#[derive(Clone, Copy, Debug)]
-pub struct FrameAt<'a> {
-    /// Byte position of its first byte.
-    pub position: u64,
-    /// Bytes of the whole batch.
-    pub size: u64,
-    /// The batch itself.
-    pub frame: Frame<'a>,
-}
-
-/// A batch of any message format.
-#[derive(Clone, Copy, Debug)]
-pub enum Frame<'a> {
-    /// Magic 2.
-    Batch(BatchFrame<'a>),
-    /// Magic 0 or 1.
-    Legacy(LegacyMessage<'a>),
 }
 
 /// The next thing in a segment.
@@ -166,6 +146,16 @@ impl SegmentReader {
         self.position = position.min(self.source.len);
     }
 
+    /// Returns up to `count` raw bytes at `position`, fewer at the end of the segment, without moving the reader.
+    ///
+    /// # Errors
+    /// Same as [`next`](Self::next).
+    #[doc(hidden)]
+    pub fn bytes_at(&mut self, position: u64, count: u64) -> Result<&[u8], Error> {
+        let position = position.min(self.source.len);
+        self.window.bytes(&self.source, position, count.min(self.source.len - position))
+    }
+
     /// The next batch. Costs no copy over a mapping, and one copy by positioned reads.
     ///
     /// # Errors
@@ -182,17 +172,12 @@ impl SegmentReader {
             return Ok(Next::End);
         }
         let header = self.window.bytes(&self.source, position, (HEADER_LEN as u64).min(left))?;
-        let FramePrefix { size, magic } = match FramePrefix::parse(header, left) {
+        let FramePrefix { size, .. } = match FramePrefix::parse(header, left) {
             Ok(prefix) => prefix,
             Err(fault) => return Ok(Next::Bad(fault)),
         };
         let bytes = self.window.bytes(&self.source, position, size)?;
-        let frame = if magic == 2 {
-            BatchFrame::new(bytes).map(Frame::Batch)
-        } else {
-            LegacyMessage::parse(bytes).map(|(message, _)| Frame::Legacy(message))
-        };
-        Ok(match frame {
+        Ok(match Frame::parse(bytes, true) {
             Ok(frame) => {
                 self.position = position + size;
                 Next::Frame(FrameAt { position, size, frame })
@@ -220,19 +205,17 @@ impl Source {
     }
 
     fn corrupt(&self, position: u64, reason: Reason) -> Error {
-        let broker = match reason {
-            Reason::SegmentTooLarge(_) => BrokerView::RefusesToLoad,
-            _ => BrokerView::Unknown,
-        };
-        Error::Corrupt(Box::new(Corruption {
-            path: self.path.clone(),
-            offset: self.base_offset,
-            position,
-            reason,
-            transactional_id: None,
-            broker,
-        }))
+        corrupt(self.path.clone(), position, self.base_offset, reason)
     }
+}
+
+/// The error for a corrupt batch or segment file.
+pub(super) fn corrupt(path: PathBuf, position: u64, offset: Offset, reason: Reason) -> Error {
+    let broker = match reason {
+        Reason::SegmentTooLarge(_) => BrokerView::RefusesToLoad,
+        _ => BrokerView::Unknown,
+    };
+    Error::Corrupt(Box::new(Corruption { path, offset, position, reason, transactional_id: None, broker }))
 }
 
 impl Window {

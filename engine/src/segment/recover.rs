@@ -7,11 +7,10 @@ use super::index::{
     AbortedTransaction, IndexRefusal, LiveOffsetIndex, LiveTimeIndex, OffsetIndexEntry, OffsetOutOfIndex,
     TimeIndexEntry,
 };
-use super::reader::{Frame, FrameAt};
-use super::truncate::cut_log;
-use super::walk::Walk;
+use super::truncate::{RebuildFiles, cut_log};
 use super::writer::append_closing_entry;
 use super::{Segment, SegmentConfig, SegmentFileKind, TimestampOffset};
+use crate::batch::cursor::{BatchCursor, Frame, FrameAt};
 use crate::batch::{BatchFrame, CrcMismatch, FrameFault};
 use crate::error::Error;
 use crate::types::Offset;
@@ -98,15 +97,6 @@ pub(crate) struct Rebuilt {
     not_indexed: u64,
 }
 
-/// Which files a recovery writes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum RebuildFiles {
-    /// The indexes, and the batches where some of them are cut off.
-    AsNeeded,
-    /// All: what the page cache shows of the batches need not be on the device, even after another sync.
-    Anew,
-}
-
 impl Segment {
     /// Walks the segment from its first byte and checks size, checksum and offset of every batch. Cuts where the first
     /// bad one begins; makes the three indexes anew, with their entries where an append of the same batches would have
@@ -182,19 +172,19 @@ impl Segment {
             not_indexed: 0,
         };
         let bytes = self.bytes()?;
-        let mut walk = Walk::new(&bytes, 0);
+        let mut cursor = BatchCursor::new(&bytes, 0);
         let (mut last_indexed, mut populated) = (0, 0);
         loop {
-            if walk.position() >= populated {
-                let from = walk.position() - walk.position() % PAGE_BYTES;
-                populated = walk.position() + POPULATE_BYTES;
+            if cursor.position() >= populated {
+                let from = cursor.position() - cursor.position() % PAGE_BYTES;
+                populated = cursor.position() + POPULATE_BYTES;
                 self.log.populate(from..populated);
             }
-            let found = match walk.next() {
+            let found = match cursor.next() {
                 Ok(Some(found)) => found,
                 Ok(None) => break,
                 Err(fault) => {
-                    let position = walk.position();
+                    let position = cursor.position();
                     // Whole, with the right checksum, and yet below the base offset: nothing that a cut could mend.
                     if let Ok(frame) = BatchFrame::unchecked_fields(&bytes[position as usize..])
                         && frame.last_offset() < base_offset
@@ -207,20 +197,12 @@ impl Segment {
                     break;
                 }
             };
-            let checked = match &found.frame {
-                Frame::Batch(frame) => frame.verify().map(drop),
-                Frame::Legacy(message) => message.verify(),
-            };
-            if let Err(mismatch) = checked {
+            if let Err(mismatch) = found.frame.verify() {
                 rebuilt.reason = Some(mismatch.into());
                 break;
             }
             let last_offset = found.frame.last_offset();
-            let first_offset = match &found.frame {
-                Frame::Batch(frame) => frame.base_offset(),
-                // Of a compressed message only the last offset is known.
-                Frame::Legacy(_) => last_offset,
-            };
+            let first_offset = found.frame.base_offset();
             if rebuilt.batches > 0 && first_offset < rebuilt.next_offset {
                 // Both orders would be served otherwise, or the whole segment emptied as by Kafka.
                 let last = Offset(rebuilt.next_offset.0 - 1);

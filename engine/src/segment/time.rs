@@ -1,8 +1,9 @@
 //! Finding records by their time.
 
+use std::ops::ControlFlow;
+
 use super::Segment;
-use super::hop::Hop;
-use super::reader::{Frame, FrameAt};
+use crate::batch::cursor::{Frame, FrameAt};
 use crate::batch::{Decompressor, Limits, RecordsFault};
 use crate::error::{Error, Reason};
 use crate::types::Offset;
@@ -60,24 +61,14 @@ impl Segment {
         limits: &Limits,
         wants_record: impl Fn(i64, Offset) -> bool,
     ) -> Result<Option<TimestampedRecord>, Error> {
-        let bytes = self.bytes()?;
-        let mut hop = Hop::new(&bytes, from, self.offset_index()?);
-        let mut decompressor = Decompressor::new();
-        loop {
-            let position = hop.position();
-            let found = match hop.next_whole() {
-                Ok(Some(found)) => found,
-                Ok(None) => return Ok(None),
-                Err(fault) => return Err(self.frame_fault(position, fault)),
-            };
-            if !wants_batch(found.frame.max_timestamp()) {
-                continue;
+        let (mut decompressor, mut record) = (Decompressor::new(), None);
+        self.visit_at(from, |found, _| {
+            if wants_batch(found.frame.max_timestamp()) {
+                record = self.record_of(found, &mut decompressor, limits, &wants_record)?;
             }
-            let record = self.record_of(&found, &mut decompressor, limits, &wants_record)?;
-            if record.is_some() {
-                return Ok(record);
-            }
-        }
+            Ok(if record.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(0) })
+        })?;
+        Ok(record)
     }
 
     fn record_of(

@@ -4,11 +4,20 @@ use std::sync::Arc;
 
 use super::files::Location;
 use super::index::TimeIndexEntry;
-use super::walk::Walk;
-use super::{RebuildFiles, Segment, SegmentFileKind, SegmentFileState, SegmentWriter, TimestampOffset};
+use super::{Segment, SegmentFileKind, SegmentFileState, SegmentWriter, TimestampOffset};
+use crate::batch::cursor::BatchCursor;
 use crate::error::Error;
 use crate::io::{WritableFile, remove_if_there};
 use crate::types::Offset;
+
+/// Which files a recovery writes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum RebuildFiles {
+    /// The indexes, and the batches where some of them are cut off.
+    AsNeeded,
+    /// All: what the page cache shows of the batches need not be on the device, even after another sync.
+    Anew,
+}
 
 impl SegmentWriter {
     /// Removes the batch that holds `offset`, or the first one above it, and all behind it; entries of the indexes at
@@ -72,8 +81,8 @@ fn largest_of(segment: &Segment) -> Result<TimestampOffset, Error> {
     let mut largest = TimestampOffset { timestamp, offset };
     let bytes = segment.bytes()?;
     let position = segment.offset_index()?.lookup(offset).position;
-    let mut walk = Walk::new(&bytes, u64::try_from(position).unwrap_or(0));
-    while let Some(found) = walk.next_whole().map_err(|fault| segment.frame_fault(walk.position(), fault))? {
+    let mut cursor = BatchCursor::new(&bytes, u64::try_from(position).unwrap_or(0));
+    while let Some(found) = segment.next_batch(&mut cursor)? {
         if found.frame.max_timestamp() > largest.timestamp {
             let offset = found.frame.last_offset();
             largest = TimestampOffset { timestamp: found.frame.max_timestamp(), offset };

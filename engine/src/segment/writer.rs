@@ -8,11 +8,43 @@ use super::index::{
     AbortedTransaction, IndexRefusal, LiveOffsetIndex, LiveTimeIndex, OffsetIndexEntry, TimeIndexEntry,
     check_reach,
 };
-use super::walk::Walk;
-use super::{BatchFacts, Segment, SegmentConfig, SegmentFileState, TimestampOffset};
+use super::{Segment, SegmentConfig, SegmentFileState, TimestampOffset};
+use crate::batch::BatchFrame;
+use crate::batch::cursor::{BatchCursor, Frame};
 use crate::error::Error;
 use crate::io::Storage;
 use crate::types::Offset;
+
+/// What a segment has to know of a batch that it takes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct BatchFacts {
+    /// Bytes of the whole batch.
+    pub size: u32,
+    /// Offset of its first record.
+    pub base_offset: Offset,
+    /// Offset of its last record, as originally written.
+    pub last_offset: Offset,
+    /// Its largest record timestamp, ms, −1 = none.
+    pub max_timestamp: i64,
+}
+
+impl BatchFacts {
+    /// The facts of a batch, from its header.
+    pub fn of(frame: &BatchFrame<'_>) -> Self {
+        Self::of_frame(&Frame::Batch(*frame))
+    }
+
+    #[inline]
+    fn of_frame(frame: &Frame<'_>) -> Self {
+        Self {
+            // A length field is an i32.
+            size: frame.size() as u32,
+            base_offset: frame.base_offset(),
+            last_offset: frame.last_offset(),
+            max_timestamp: frame.max_timestamp(),
+        }
+    }
+}
 
 /// What is about to be appended, as far as it decides whether a new segment begins (RollParams).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -266,11 +298,11 @@ impl SegmentWriter {
         facts: &mut Vec<BatchFacts>,
     ) -> Result<usize, AppendFault> {
         facts.clear();
-        let mut walk = Walk::new(bytes, 0);
+        let mut cursor = BatchCursor::new(bytes, 0);
         while let Some(found) =
-            walk.next().map_err(|fault| self.segment.frame_fault(self.size() + walk.position(), fault))?
+            cursor.next().map_err(|fault| self.segment.frame_fault(self.size() + cursor.position(), fault))?
         {
-            facts.push(found.facts());
+            facts.push(BatchFacts::of_frame(&found.frame));
         }
         match self.append(bytes, facts) {
             Ok(_) => Ok(bytes.len()),

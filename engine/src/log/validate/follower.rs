@@ -1,8 +1,8 @@
 //! What a follower appends: the leader's bytes as they are.
 
 use super::AppendRejection;
-use super::walk::{Found, batch_at};
-use crate::batch::BatchFrame;
+use crate::batch::cursor::{BatchCursor, Frame};
+use crate::batch::{BatchFrame, FrameFault, LOG_OVERHEAD};
 use crate::log::LogConfig;
 use crate::types::Offset;
 
@@ -35,6 +35,23 @@ pub struct StoredBatch {
     pub leader_epoch: Option<i32>,
 }
 
+impl StoredBatch {
+    #[inline]
+    pub(in crate::log) fn of(frame: &Frame<'_>, position: usize) -> Self {
+        Self {
+            position,
+            size: frame.size() as usize,
+            base_offset: frame.base_offset(),
+            last_offset: frame.last_offset(),
+            max_timestamp: frame.max_timestamp(),
+            leader_epoch: match frame {
+                Frame::Batch(frame) => Some(frame.partition_leader_epoch()),
+                Frame::Legacy(_) => None,
+            },
+        }
+    }
+}
+
 /// How much of an append a follower takes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct FollowerScan {
@@ -64,39 +81,20 @@ impl FollowerAppend<'_> {
         batches.clear();
         let mut scan = FollowerScan::default();
         let mut out_of_order = None;
-        while let Some(found) = batch_at(bytes, scan.valid_bytes)? {
-            let position = scan.valid_bytes;
-            if let Found::Batch(frame) = &found
+        let mut cursor = BatchCursor::unchecked_fields(bytes);
+        while let Some((position, found)) = next_batch(&mut cursor)? {
+            if let Frame::Batch(frame) = &found
                 && frame.partition_leader_epoch() > self.leader_epoch
             {
                 scan.skipped_newer_epoch = true;
                 break;
             }
-            found.verify(position)?;
-            let size = found.size();
-            let stored = match found {
-                Found::Batch(frame) => {
-                    // A log must hold nothing that its own reader refuses.
-                    BatchFrame::new(frame.bytes())
-                        .map_err(|fault| AppendRejection::Frame { position, fault })?;
-                    StoredBatch {
-                        position,
-                        size,
-                        base_offset: frame.base_offset(),
-                        last_offset: frame.last_offset(),
-                        max_timestamp: frame.max_timestamp(),
-                        leader_epoch: Some(frame.partition_leader_epoch()),
-                    }
-                }
-                Found::Legacy(message) => StoredBatch {
-                    position,
-                    size,
-                    base_offset: message.offset(),
-                    last_offset: message.offset(),
-                    max_timestamp: message.timestamp(),
-                    leader_epoch: None,
-                },
-            };
+            found.verify().map_err(|mismatch| AppendRejection::Crc { position, mismatch })?;
+            if let Frame::Batch(frame) = found {
+                // A log must hold nothing that its own reader refuses.
+                BatchFrame::new(frame.bytes()).map_err(|fault| AppendRejection::Frame { position, fault })?;
+            }
+            let stored = StoredBatch::of(&found, position);
             let previous = batches.last().map_or(Offset(-1), |batch| batch.last_offset);
             if stored.base_offset <= previous && out_of_order.is_none() {
                 let StoredBatch { base_offset, last_offset, .. } = stored;
@@ -104,7 +102,7 @@ impl FollowerAppend<'_> {
                     Some(AppendRejection::OffsetsOutOfOrder { previous, base_offset, last_offset });
             }
             batches.push(stored);
-            scan.valid_bytes += size;
+            scan.valid_bytes += stored.size;
         }
         if let Some(rejection) = out_of_order {
             return Err(rejection);
@@ -126,4 +124,24 @@ impl FollowerAppend<'_> {
 pub(super) fn check_append_size(size: usize, config: &LogConfig) -> Result<(), AppendRejection> {
     let most = config.segment_bytes;
     if size as u64 > u64::from(most) { Err(AppendRejection::AppendTooLarge { size, most }) } else { Ok(()) }
+}
+
+/// The next complete batch of an append, with its byte position (Kafka's ByteBufferLogInputStream).
+#[inline]
+pub(super) fn next_batch<'a>(
+    cursor: &mut BatchCursor<'a>,
+) -> Result<Option<(usize, Frame<'a>)>, AppendRejection> {
+    const LENGTH_MIN: i32 = 14;
+    let position = cursor.position() as usize;
+    let rejected = |fault| AppendRejection::Frame { position, fault };
+    if let Some(found) = cursor.next_whole().map_err(rejected)? {
+        return Ok(Some((position, found.frame)));
+    }
+    // Kafka checks the length field even if the magic byte is missing.
+    match cursor.rest().get(..LOG_OVERHEAD).and_then(<[u8]>::last_chunk).copied().map(i32::from_be_bytes) {
+        Some(length @ ..LENGTH_MIN) => {
+            Err(rejected(FrameFault::Length { length, magic: 0, least: LENGTH_MIN }))
+        }
+        _ => Ok(None),
+    }
 }

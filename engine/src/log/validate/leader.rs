@@ -1,8 +1,8 @@
 //! What a leader appends: one batch, with offsets, epoch and times of its own.
 
-use super::follower::check_append_size;
-use super::walk::{Found, batch_at};
+use super::follower::{check_append_size, next_batch};
 use super::{AppendRejection, InvalidBatch, RECORDS_LISTED_MAX, RecordRejection, RejectedRecord};
+use crate::batch::cursor::{BatchCursor, Frame};
 use crate::batch::{
     BatchBuilder, BatchFrame, BuildFault, Compression, CompressionFault, Decompressor, Limits, MutableBatch,
     NewRecord, Record, Records, RecordsFault, TimestampType,
@@ -203,21 +203,20 @@ fn check_batch_size(size: usize, config: &LogConfig) -> Result<(), AppendRejecti
 
 /// Looks at every batch that came and gives the only one.
 fn scan<'a>(bytes: &'a [u8], append: &LeaderAppend<'_>) -> Result<Option<BatchFrame<'a>>, AppendRejection> {
-    let (mut position, mut only, mut batches) = (0, None, 0u32);
-    while let Some(found) = batch_at(bytes, position)? {
-        if let Found::Batch(frame) = &found
+    let (mut cursor, mut only, mut batches) = (BatchCursor::unchecked_fields(bytes), None, 0u32);
+    while let Some((position, found)) = next_batch(&mut cursor)? {
+        if let Frame::Batch(frame) = &found
             && append.origin == AppendOrigin::Client
             && frame.base_offset() != Offset(0)
         {
             return Err(InvalidBatch::BaseOffset(frame.base_offset()).into());
         }
-        check_batch_size(found.size(), append.config)?;
-        found.verify(position)?;
-        position += found.size();
+        check_batch_size(found.size() as usize, append.config)?;
+        found.verify().map_err(|mismatch| AppendRejection::Crc { position, mismatch })?;
         batches = batches.saturating_add(1);
         match found {
-            Found::Batch(frame) => only = Some(frame),
-            Found::Legacy(message) => return Err(InvalidBatch::LegacyFormat(message.magic()).into()),
+            Frame::Batch(frame) => only = Some(frame),
+            Frame::Legacy(message) => return Err(InvalidBatch::LegacyFormat(message.magic()).into()),
         }
     }
     if batches > 1 { Err(InvalidBatch::SeveralBatches.into()) } else { Ok(only) }

@@ -12,7 +12,6 @@
 mod follower;
 mod leader;
 mod rejection;
-mod walk;
 
 pub use follower::{FollowerAppend, FollowerScan, StoredBatch};
 pub use leader::{AppendOrigin, LeaderAppend, LogValidator, ValidatedBatch};

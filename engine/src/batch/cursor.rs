@@ -1,0 +1,137 @@
+//! Iteration over consecutive batches of any message format.
+
+use super::frame::{BatchFrame, CrcMismatch, FrameFault, FramePrefix};
+use super::legacy::LegacyMessage;
+use crate::types::Offset;
+
+/// A batch and where it lies.
+#[derive(Clone, Copy, Debug)]
+pub struct FrameAt<'a> {
+    /// Byte position of its first byte.
+    pub position: u64,
+    /// Bytes of the whole batch.
+    pub size: u64,
+    /// The batch itself.
+    pub frame: Frame<'a>,
+}
+
+/// A batch of any message format.
+#[derive(Clone, Copy, Debug)]
+pub enum Frame<'a> {
+    /// Magic 2.
+    Batch(BatchFrame<'a>),
+    /// Magic 0 or 1.
+    Legacy(LegacyMessage<'a>),
+}
+
+impl<'a> Frame<'a> {
+    /// Parses the batch at the start of `bytes`. `checks_fields` also checks the ranges of the header fields.
+    #[inline]
+    pub(crate) fn parse(bytes: &'a [u8], checks_fields: bool) -> Result<Self, FrameFault> {
+        match FramePrefix::parse(bytes, bytes.len() as u64)?.magic {
+            2 if checks_fields => BatchFrame::new(bytes).map(Self::Batch),
+            2 => BatchFrame::unchecked_fields(bytes).map(Self::Batch),
+            _ => Ok(Self::Legacy(LegacyMessage::parse(bytes)?.0)),
+        }
+    }
+
+    /// Checks the CRC, in one pass over the batch.
+    #[inline]
+    pub(crate) fn verify(&self) -> Result<(), CrcMismatch> {
+        match self {
+            Frame::Batch(frame) => frame.verify().map(drop),
+            Frame::Legacy(message) => message.verify(),
+        }
+    }
+
+    /// Bytes of the whole batch.
+    #[inline]
+    pub(crate) fn size(&self) -> u64 {
+        match self {
+            Frame::Batch(frame) => frame.size() as u64,
+            Frame::Legacy(message) => message.size() as u64,
+        }
+    }
+
+    /// Offset of the first record; for a compressed message of magic 0 or 1 that of the last, which is all it says.
+    #[inline]
+    pub(crate) fn base_offset(&self) -> Offset {
+        match self {
+            Frame::Batch(frame) => frame.base_offset(),
+            Frame::Legacy(message) => message.offset(),
+        }
+    }
+
+    /// Offset of the last record.
+    #[inline]
+    pub(crate) fn last_offset(&self) -> Offset {
+        match self {
+            Frame::Batch(frame) => frame.last_offset(),
+            Frame::Legacy(message) => message.offset(),
+        }
+    }
+
+    /// Largest timestamp, ms, −1 = none.
+    #[inline]
+    pub(crate) fn max_timestamp(&self) -> i64 {
+        match self {
+            Frame::Batch(frame) => frame.max_timestamp(),
+            Frame::Legacy(message) => message.timestamp(),
+        }
+    }
+}
+
+/// A cursor over the batches in a byte slice. It does not check CRCs.
+#[derive(Clone, Debug)]
+pub(crate) struct BatchCursor<'a> {
+    bytes: &'a [u8],
+    position: u64,
+    checks_fields: bool,
+}
+
+impl<'a> BatchCursor<'a> {
+    /// Starts at `position`, which must be a batch boundary. A position past the end is the end.
+    #[inline]
+    pub(crate) fn new(bytes: &'a [u8], position: u64) -> Self {
+        Self { bytes, position: position.min(bytes.len() as u64), checks_fields: true }
+    }
+
+    /// Starts at byte 0 and accepts any header field values, for callers that validate them.
+    #[inline]
+    pub(crate) fn unchecked_fields(bytes: &'a [u8]) -> Self {
+        Self { bytes, position: 0, checks_fields: false }
+    }
+
+    /// Byte position of the next batch.
+    #[inline]
+    pub(crate) fn position(&self) -> u64 {
+        self.position
+    }
+
+    /// The bytes from the next batch on.
+    #[inline]
+    pub(crate) fn rest(&self) -> &'a [u8] {
+        &self.bytes[self.position as usize..]
+    }
+
+    /// Returns the next batch, or `None` at the end. The cursor does not advance after an error.
+    #[inline]
+    pub(crate) fn next(&mut self) -> Result<Option<FrameAt<'a>>, FrameFault> {
+        if self.rest().is_empty() {
+            return Ok(None);
+        }
+        let frame = Frame::parse(self.rest(), self.checks_fields)?;
+        let (position, size) = (self.position, frame.size());
+        self.position += size;
+        Ok(Some(FrameAt { position, size, frame }))
+    }
+
+    /// Like [`next`](Self::next), but an incomplete last batch is the end, as in Kafka's iterators.
+    #[inline]
+    pub(crate) fn next_whole(&mut self) -> Result<Option<FrameAt<'a>>, FrameFault> {
+        match self.next() {
+            Err(FrameFault::Incomplete { .. }) => Ok(None),
+            other => other,
+        }
+    }
+}
