@@ -125,5 +125,7 @@ pub mod replay;
 
 pub mod coordinator;
 
+pub mod testing;
+
 pub use error::Error;
 pub use replay::replay;

@@ -3,12 +3,13 @@ use std::ffi::{OsStr, OsString};
 use std::io;
 use std::ops::Range;
 use std::path::{Component, Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use nix::libc;
+use parking_lot::Mutex;
 
-use super::file_system::{not_written, shared_bytes};
+use super::storage::{not_written, shared_bytes};
 use super::{Entry, EntryKind, FileLock, Operation, Region, Storage, StorageFile, WritableFile};
 
 /// Bytes that a device writes whole or not at all.
@@ -35,7 +36,7 @@ const PAGE: usize = 4096;
 #[derive(Clone, Debug)]
 pub struct CrashStorage {
     state: Arc<Mutex<State>>,
-    root: Arc<Folder>,
+    root: Arc<Directory>,
 }
 
 /// What goes wrong with a change.
@@ -88,35 +89,31 @@ struct State {
 /// Made on the device as one.
 #[derive(Debug)]
 struct NameChange {
-    names: Vec<(Arc<Folder>, OsString, Option<Node>)>,
+    names: Vec<(Arc<Directory>, OsString, Option<Node>)>,
 }
 
 #[derive(Clone, Debug)]
 enum Node {
-    Folder(Arc<Folder>),
+    Directory(Arc<Directory>),
     File(Arc<Inode>),
 }
 
 /// Names in the cache and on the device.
 #[derive(Debug, Default)]
-struct Folder {
+struct Directory {
     names: Mutex<[BTreeMap<OsString, Node>; 2]>,
 }
 
 const CACHE: usize = 0;
 const DEVICE: usize = 1;
 
-impl Folder {
-    fn names(&self) -> MutexGuard<'_, [BTreeMap<OsString, Node>; 2]> {
-        self.names.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
+impl Directory {
     fn get(&self, name: &OsStr) -> Option<Node> {
-        self.names()[CACHE].get(name).cloned()
+        self.names.lock()[CACHE].get(name).cloned()
     }
 
     fn set(&self, side: usize, name: &OsStr, node: Option<Node>) {
-        let names = &mut self.names()[side];
+        let names = &mut self.names.lock()[side];
         match node {
             Some(node) => drop(names.insert(name.to_owned(), node)),
             None => drop(names.remove(name)),
@@ -137,12 +134,6 @@ struct Content {
     lengths: Vec<usize>,
     /// How many of the bytes were shared.
     shared: u64,
-}
-
-impl Inode {
-    fn content(&self) -> MutexGuard<'_, Content> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl Content {
@@ -190,13 +181,13 @@ impl Content {
     }
 
     /// Brings what is dirty to the device in part, as chance has it; it is clean then.
-    fn sync_in_part(&mut self, random: &mut Random, mood: Mood) {
+    fn sync_in_part(&mut self, random: &mut Random, mood: Survival) {
         let pages = std::mem::take(&mut self.dirty);
         let lengths = std::mem::take(&mut self.lengths);
         let len = match mood {
-            Mood::Nothing => self.device.len(),
-            Mood::Everything => lengths.last().copied().unwrap_or(self.device.len()),
-            Mood::Something => match random.below(lengths.len() + 1) {
+            Survival::Nothing => self.device.len(),
+            Survival::Everything => lengths.last().copied().unwrap_or(self.device.len()),
+            Survival::Something => match random.below(lengths.len() + 1) {
                 0 => self.device.len(),
                 some => lengths[some - 1],
             },
@@ -212,13 +203,13 @@ impl Content {
 
 /// How much of what was not synced the device gets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Mood {
+enum Survival {
     Nothing,
     Something,
     Everything,
 }
 
-impl Mood {
+impl Survival {
     fn by(random: &mut Random) -> Self {
         [Self::Nothing, Self::Something, Self::Something, Self::Everything][random.below(4)]
     }
@@ -309,7 +300,7 @@ impl State {
         }
     }
 
-    fn change_names(&mut self, names: Vec<(Arc<Folder>, OsString, Option<Node>)>) {
+    fn change_names(&mut self, names: Vec<(Arc<Directory>, OsString, Option<Node>)>) {
         for (folder, name, node) in &names {
             folder.set(CACHE, name, node.clone());
         }
@@ -317,7 +308,7 @@ impl State {
     }
 
     /// Brings the changes of a folder's names to the device.
-    fn make_pending(&mut self, folder: &Arc<Folder>) {
+    fn make_pending(&mut self, folder: &Arc<Directory>) {
         let touches =
             |change: &NameChange| change.names.iter().any(|(touched, ..)| Arc::ptr_eq(touched, folder));
         self.pending.extract_if(.., |change| touches(change)).for_each(NameChange::apply);
@@ -342,6 +333,9 @@ impl Default for CrashStorage {
     }
 }
 
+impl std::panic::UnwindSafe for CrashStorage {}
+impl std::panic::RefUnwindSafe for CrashStorage {}
+
 impl CrashStorage {
     /// An empty one. The seed decides what is left of a change that is made in part.
     pub fn new(seed: u64) -> Self {
@@ -349,38 +343,34 @@ impl CrashStorage {
         Self { state: Arc::new(Mutex::new(state)), root: Arc::default() }
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// How many changes were asked for since the last crash, also those that failed.
     pub fn operations(&self) -> usize {
-        self.state().operations.len()
+        self.state.lock().operations.len()
     }
 
     /// Those changes, oldest first.
     pub fn trace(&self) -> Vec<Operation> {
-        self.state().operations.clone()
+        self.state.lock().operations.clone()
     }
 
     /// Lets the change with this number fail, counted from 0 since the last crash.
     pub fn set_fault(&self, at: usize, fault: CrashFault) {
-        self.state().fault = Some((at, fault));
+        self.state.lock().fault = Some((at, fault));
     }
 
     /// Nothing fails any more; a full device has room again.
     pub fn clear_fault(&self) {
-        self.state().fault = None;
+        self.state.lock().fault = None;
     }
 
     /// Tells lies from now on.
     pub fn sabotage(&self, sabotage: Sabotage) {
-        self.state().sabotage = Some(sabotage);
+        self.state.lock().sabotage = Some(sabotage);
     }
 
     /// The process dies. What it had written is in the cache.
     pub fn kill(&self) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if let Some(Sabotage::Forget(name)) = state.sabotage {
             forget(&self.root, OsStr::new(name));
         }
@@ -389,14 +379,14 @@ impl CrashStorage {
 
     /// The machine dies and is started again. What is left of what was not synced depends on the seed alone.
     pub fn power_loss(&self, seed: u64) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let random = &mut Random(seed);
         let in_order = random.flip();
-        let (mood, pending) = (Mood::by(random), std::mem::take(&mut state.pending));
+        let (mood, pending) = (Survival::by(random), std::mem::take(&mut state.pending));
         let first = random.below(pending.len() + 1);
         for (number, change) in pending.into_iter().enumerate() {
             let is_there = match mood {
-                Mood::Something if in_order => number < first,
+                Survival::Something if in_order => number < first,
                 _ => mood.has_it(random),
             };
             if is_there {
@@ -414,33 +404,33 @@ impl CrashStorage {
     /// The content of a file as reads see it, `None` if there is none of that name.
     pub fn content(&self, path: impl AsRef<Path>) -> Option<Vec<u8>> {
         match self.find(path.as_ref()) {
-            Some(Node::File(inode)) => Some(inode.content().cache.clone()),
+            Some(Node::File(inode)) => Some(inode.0.lock().cache.clone()),
             _ => None,
         }
     }
 
     fn find(&self, path: &Path) -> Option<Node> {
-        let mut at = Node::Folder(Arc::clone(&self.root));
+        let mut at = Node::Directory(Arc::clone(&self.root));
         for component in path.components() {
             let Component::Normal(name) = component else { continue };
             at = match at {
-                Node::Folder(folder) => folder.get(name)?,
+                Node::Directory(folder) => folder.get(name)?,
                 Node::File(_) => return None,
             };
         }
         Some(at)
     }
 
-    fn folder(&self, path: &Path) -> io::Result<Arc<Folder>> {
+    fn folder(&self, path: &Path) -> io::Result<Arc<Directory>> {
         match self.find(path) {
-            Some(Node::Folder(folder)) => Ok(folder),
+            Some(Node::Directory(folder)) => Ok(folder),
             Some(Node::File(_)) => Err(io::ErrorKind::NotADirectory.into()),
             None => Err(io::ErrorKind::NotFound.into()),
         }
     }
 
     /// The folder in which a name lies, and the name.
-    fn place<'p>(&self, path: &'p Path) -> io::Result<(Arc<Folder>, &'p OsStr)> {
+    fn place<'p>(&self, path: &'p Path) -> io::Result<(Arc<Directory>, &'p OsStr)> {
         match (path.parent(), path.file_name()) {
             (Some(parent), Some(name)) => Ok((self.folder(parent)?, name)),
             _ => Err(io::ErrorKind::InvalidInput.into()),
@@ -448,12 +438,20 @@ impl CrashStorage {
     }
 
     fn handle(&self, path: &Path, inode: Arc<Inode>, life: u64) -> CrashFile {
-        let written = AtomicU64::new(inode.content().cache.len() as u64);
+        let written = AtomicU64::new(inode.0.lock().cache.len() as u64);
         CrashFile { state: Arc::clone(&self.state), path: path.to_path_buf(), inode, life, written }
     }
 
+    fn open_file(&self, path: &Path) -> io::Result<CrashFile> {
+        let life = self.state.lock().life;
+        match self.find(path).ok_or(io::ErrorKind::NotFound)? {
+            Node::File(inode) => Ok(self.handle(path, inode, life)),
+            Node::Directory(_) => Err(io::ErrorKind::InvalidInput.into()),
+        }
+    }
+
     fn make(&self, path: &Path, operation: Operation, node: Node) -> io::Result<()> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let life = state.life;
         let begun = state.begin(life, operation);
         let (folder, name) = self.place(path)?;
@@ -467,14 +465,14 @@ impl CrashStorage {
     }
 
     fn remove(&self, path: &Path, operation: Operation, wants_folder: bool) -> io::Result<()> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let life = state.life;
         let begun = state.begin(life, operation);
         let (folder, name) = self.place(path)?;
         match folder.get(name).ok_or(io::ErrorKind::NotFound)? {
-            Node::Folder(_) if !wants_folder => return Err(io::ErrorKind::IsADirectory.into()),
+            Node::Directory(_) if !wants_folder => return Err(io::ErrorKind::IsADirectory.into()),
             Node::File(_) if wants_folder => return Err(io::ErrorKind::NotADirectory.into()),
-            Node::Folder(inner) if !inner.names()[CACHE].is_empty() => {
+            Node::Directory(inner) if !inner.names.lock()[CACHE].is_empty() => {
                 return Err(io::ErrorKind::DirectoryNotEmpty.into());
             }
             _ => {}
@@ -495,30 +493,30 @@ impl State {
     }
 }
 
-fn forget(folder: &Folder, name: &OsStr) {
-    let names = folder.names()[CACHE].clone();
+fn forget(folder: &Directory, name: &OsStr) {
+    let names = folder.names.lock()[CACHE].clone();
     for (found, node) in names {
         match node {
             Node::File(_) if found == name => folder.set(CACHE, name, None),
-            Node::Folder(inner) => forget(&inner, name),
+            Node::Directory(inner) => forget(&inner, name),
             Node::File(_) => {}
         }
     }
 }
 
 /// Lets the cache show what the device has.
-fn restart(folder: &Folder, random: &mut Random, rots: Option<&str>) {
+fn restart(folder: &Directory, random: &mut Random, rots: Option<&str>) {
     let nodes = {
-        let names = &mut folder.names();
+        let names = &mut folder.names.lock();
         names[CACHE] = names[DEVICE].clone();
         names[CACHE].clone()
     };
     for (name, node) in nodes {
         match node {
-            Node::Folder(inner) => restart(&inner, random, rots),
+            Node::Directory(inner) => restart(&inner, random, rots),
             Node::File(inode) => {
-                let content = &mut *inode.content();
-                let mood = Mood::by(random);
+                let content = &mut *inode.0.lock();
+                let mood = Survival::by(random);
                 content.sync_in_part(random, mood);
                 let rots = rots.is_some_and(|suffix| name.to_string_lossy().ends_with(suffix));
                 if rots && !content.device.is_empty() {
@@ -534,11 +532,11 @@ fn restart(folder: &Folder, random: &mut Random, rots: Option<&str>) {
 impl Storage for CrashStorage {
     fn list(&self, directory: &Path) -> io::Result<Vec<Entry>> {
         let folder = self.folder(directory)?;
-        let names = folder.names();
+        let names = folder.names.lock();
         let entry = |(name, node): (&OsString, &Node)| {
             let kind = match node {
-                Node::Folder(_) => EntryKind::Directory,
-                Node::File(inode) => EntryKind::File { len: inode.content().cache.len() as u64 },
+                Node::Directory(_) => EntryKind::Directory,
+                Node::File(inode) => EntryKind::File { len: inode.0.lock().cache.len() as u64 },
             };
             Entry { name: name.clone(), kind }
         };
@@ -550,40 +548,30 @@ impl Storage for CrashStorage {
     }
 
     fn open(&self, path: &Path) -> io::Result<Box<dyn StorageFile>> {
-        let life = self.state().life;
-        match self.find(path) {
-            Some(Node::File(inode)) => Ok(Box::new(self.handle(path, inode, life))),
-            Some(Node::Folder(_)) => Err(io::ErrorKind::InvalidInput.into()),
-            None => Err(io::ErrorKind::NotFound.into()),
-        }
+        Ok(Box::new(self.open_file(path)?))
     }
 
     fn is_locked(&self, path: &Path) -> io::Result<bool> {
-        Ok(self.state().locked.contains(path))
+        Ok(self.state.lock().locked.contains(path))
     }
 
     fn create_dir(&self, path: &Path) -> io::Result<()> {
-        self.make(path, Operation::CreateDir(path.to_path_buf()), Node::Folder(Arc::default()))
+        self.make(path, Operation::CreateDir(path.to_path_buf()), Node::Directory(Arc::default()))
     }
 
     fn create_file(&self, path: &Path) -> io::Result<Arc<dyn WritableFile>> {
         let inode = Arc::<Inode>::default();
         self.make(path, Operation::CreateFile(path.to_path_buf()), Node::File(Arc::clone(&inode)))?;
-        let life = self.state().life;
+        let life = self.state.lock().life;
         Ok(Arc::new(self.handle(path, inode, life)))
     }
 
     fn open_writable(&self, path: &Path) -> io::Result<Arc<dyn WritableFile>> {
-        let life = self.state().life;
-        match self.find(path) {
-            Some(Node::File(inode)) => Ok(Arc::new(self.handle(path, inode, life))),
-            Some(Node::Folder(_)) => Err(io::ErrorKind::InvalidInput.into()),
-            None => Err(io::ErrorKind::NotFound.into()),
-        }
+        Ok(Arc::new(self.open_file(path)?))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let life = state.life;
         let begun = state.begin(life, Operation::Rename { from: from.to_path_buf(), to: to.to_path_buf() });
         let ((old, old_name), (new, new_name)) = (self.place(from)?, self.place(to)?);
@@ -596,8 +584,8 @@ impl Storage for CrashStorage {
             if state.keeps_old_bytes(to)
                 && let (Node::File(inode), Some(Node::File(replaced))) = (&node, new.get(new_name))
             {
-                let bytes = replaced.content().cache.clone();
-                inode.content().write(0, &bytes);
+                let bytes = replaced.0.lock().cache.clone();
+                inode.0.lock().write(0, &bytes);
             }
             let names = vec![(old, old_name.to_owned(), None), (new, new_name.to_owned(), Some(node))];
             state.change_names(names);
@@ -614,7 +602,7 @@ impl Storage for CrashStorage {
     }
 
     fn sync_directory(&self, path: &Path) -> io::Result<()> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let life = state.life;
         let begun = state.begin(life, Operation::SyncDirectory(path.to_path_buf()));
         let folder = self.folder(path)?;
@@ -631,28 +619,18 @@ impl Storage for CrashStorage {
         if self.find(path).is_none() {
             self.create_file(path)?;
         }
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if !state.locked.insert(path.to_path_buf()) {
             return Err(io::ErrorKind::WouldBlock.into());
         }
         let life = state.life;
-        Ok(FileLock::new(CrashLock { state: Arc::clone(&self.state), path: path.to_path_buf(), life }))
-    }
-}
-
-#[derive(Debug)]
-struct CrashLock {
-    state: Arc<Mutex<State>>,
-    path: PathBuf,
-    life: u64,
-}
-
-impl Drop for CrashLock {
-    fn drop(&mut self) {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
-        if state.life == self.life {
-            state.locked.remove(&self.path);
-        }
+        let (shared, path) = (Arc::clone(&self.state), path.to_path_buf());
+        Ok(FileLock::on_drop(move || {
+            let mut state = shared.lock();
+            if state.life == life {
+                state.locked.remove(&path);
+            }
+        }))
     }
 }
 
@@ -667,19 +645,13 @@ struct CrashFile {
     written: AtomicU64,
 }
 
-impl CrashFile {
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
 impl StorageFile for CrashFile {
     fn size(&self) -> io::Result<u64> {
-        Ok(self.inode.content().cache.len() as u64)
+        Ok(self.inode.0.lock().cache.len() as u64)
     }
 
     fn read_at(&self, position: u64, buffer: &mut [u8]) -> io::Result<usize> {
-        let content = self.inode.content();
+        let content = self.inode.0.lock();
         let rest = content.cache.get(position as usize..).unwrap_or_default();
         let count = rest.len().min(buffer.len());
         buffer[..count].copy_from_slice(&rest[..count]);
@@ -697,7 +669,7 @@ impl StorageFile for CrashFile {
 
 impl WritableFile for CrashFile {
     fn write_at(&self, position: u64, bytes: &[u8]) -> io::Result<()> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let (path, len) = (self.path.clone(), bytes.len() as u64);
         let begun = state.begin(self.life, Operation::Write { path, position, len });
         let good = match &begun {
@@ -706,7 +678,7 @@ impl WritableFile for CrashFile {
             Err(_) => 0,
         };
         if good > 0 {
-            self.inode.content().write(position as usize, &bytes[..good]);
+            self.inode.0.lock().write(position as usize, &bytes[..good]);
         }
         if begun.is_ok() {
             self.written.fetch_max(position + len, Ordering::Release);
@@ -715,9 +687,9 @@ impl WritableFile for CrashFile {
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let begun = state.begin(self.life, Operation::SetLen { path: self.path.clone(), len });
-        let mut content = self.inode.content();
+        let mut content = self.inode.0.lock();
         if len < self.written() && content.shared > 0 {
             return Err(shared_bytes());
         }
@@ -729,18 +701,18 @@ impl WritableFile for CrashFile {
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let begun = state.begin(self.life, Operation::SyncData(self.path.clone()));
         if state.sabotage == Some(Sabotage::NoSync) {
             return done(begun);
         }
         let is_made = state.is_made(&begun);
         let is_dead = begun.as_ref().is_err_and(|refusal| refusal.is_dead);
-        let mut content = self.inode.content();
+        let mut content = self.inode.0.lock();
         if is_made {
             content.sync();
         } else if !is_dead {
-            let mood = Mood::by(&mut state.random);
+            let mood = Survival::by(&mut state.random);
             content.sync_in_part(&mut state.random, mood);
         }
         done(begun)
@@ -754,7 +726,7 @@ impl WritableFile for CrashFile {
         if range.start > range.end || range.end > self.written() {
             return Err(not_written());
         }
-        let mut content = self.inode.content();
+        let mut content = self.inode.0.lock();
         content.shared = content.shared.max(range.end);
         Ok(Region::from(content.cache[range.start as usize..range.end as usize].to_vec()))
     }

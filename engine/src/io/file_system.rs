@@ -3,13 +3,15 @@ use std::io;
 use std::ops::Range;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, UNIX_EPOCH};
 
 use nix::fcntl::{FcntlArg, fcntl};
 use nix::libc;
+use parking_lot::Mutex;
 
+use super::storage::{not_regular, not_written, shared_bytes};
 use super::{Cache, DirectFile, Entry, EntryKind, FileLock, Region, Storage, StorageFile, WritableFile};
 use crate::machine::mapping::{self, GrowingMap};
 use crate::machine::{residency, writeback};
@@ -44,7 +46,7 @@ impl Storage for FileSystem {
     fn open(&self, path: &Path) -> io::Result<Box<dyn StorageFile>> {
         let file = open_at_once(path)?;
         if !file.metadata()?.is_file() {
-            return Err(io::Error::new(io::ErrorKind::InvalidInput, "not a regular file"));
+            return Err(not_regular());
         }
         Ok(Box::new(FileSystemFile(file)))
     }
@@ -85,7 +87,7 @@ impl Storage for FileSystem {
         let file = OpenOptions::new().read(true).write(true).custom_flags(libc::O_NONBLOCK).open(path)?;
         let metadata = file.metadata()?;
         if !metadata.is_file() {
-            return Err(io::Error::new(io::ErrorKind::InvalidInput, "not a regular file"));
+            return Err(not_regular());
         }
         Ok(Arc::new(GrowingFile::new(file, metadata.len())))
     }
@@ -224,7 +226,7 @@ impl WritableFile for GrowingFile {
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        let _first = self.first_region.lock().unwrap_or_else(PoisonError::into_inner);
+        let _first = self.first_region.lock();
         if len < self.written() {
             if self.map.is_used() {
                 return Err(shared_bytes());
@@ -256,8 +258,7 @@ impl WritableFile for GrowingFile {
             return Ok(Region::from(Vec::new()));
         }
         // Only the first region can meet a file that becomes shorter.
-        let _first =
-            (!self.map.is_used()).then(|| self.first_region.lock().unwrap_or_else(PoisonError::into_inner));
+        let _first = (!self.map.is_used()).then(|| self.first_region.lock());
         if range.start > range.end || range.end > self.written() {
             return Err(not_written());
         }
@@ -272,12 +273,4 @@ impl WritableFile for GrowingFile {
     fn reserve(&self, len: u64) {
         self.map.reserve(len);
     }
-}
-
-pub(super) fn shared_bytes() -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidInput, "bytes of the file were shared and cannot be cut off")
-}
-
-pub(super) fn not_written() -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidInput, "bytes that were not written")
 }

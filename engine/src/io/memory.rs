@@ -2,10 +2,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use super::file_system::{not_written, shared_bytes};
+use parking_lot::Mutex;
+
+use super::storage::{not_written, shared_bytes};
 use super::{Cache, Entry, EntryKind, FileLock, Region, Storage, StorageFile, WritableFile};
 
 /// What goes wrong with a file of a [`MemoryStorage`].
@@ -134,10 +136,6 @@ impl Inode {
         let bytes = Bytes::Frozen(Region::from(bytes));
         Self { content: Mutex::new(Content { bytes, ..Content::default() }) }
     }
-
-    fn content(&self) -> MutexGuard<'_, Content> {
-        self.content.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl Content {
@@ -170,44 +168,43 @@ impl Content {
     }
 }
 
+impl std::panic::UnwindSafe for MemoryStorage {}
+impl std::panic::RefUnwindSafe for MemoryStorage {}
+
 impl MemoryStorage {
     /// An empty storage.
     pub fn new() -> Self {
         Self::default()
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Puts a file at an absolute path, with the folders above it.
     pub fn write(&self, path: impl Into<PathBuf>, bytes: impl Into<Vec<u8>>) {
         let path = path.into();
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.directories.extend(path.ancestors().skip(1).map(Path::to_path_buf));
         state.files.insert(path, Arc::new(Inode::frozen(bytes.into())));
     }
 
     /// The content of a file, `None` if there is none of that name.
     pub fn content(&self, path: impl AsRef<Path>) -> Option<Vec<u8>> {
-        self.state().files.get(path.as_ref()).map(|inode| inode.content().bytes().to_vec())
+        self.state.lock().files.get(path.as_ref()).map(|inode| inode.content.lock().bytes().to_vec())
     }
 
     /// Says when a file was changed last, ms since the epoch: the storage has no clock, and takes 0.
     pub fn set_modified(&self, path: impl AsRef<Path>, ms: i64) {
-        if let Some(inode) = self.state().files.get(path.as_ref()) {
-            inode.content().modified_ms = ms;
+        if let Some(inode) = self.state.lock().files.get(path.as_ref()) {
+            inode.content.lock().modified_ms = ms;
         }
     }
 
     /// Every change that was asked for, oldest first, also those that were refused.
     pub fn operations(&self) -> Vec<Operation> {
-        self.state().operations.clone()
+        self.state.lock().operations.clone()
     }
 
     /// Lets the change with this number, counted from 0, and all after it fail.
     pub fn refuse_from(&self, number: usize, kind: io::ErrorKind) {
-        self.state().refused_from = Some((number, kind));
+        self.state.lock().refused_from = Some((number, kind));
     }
 
     fn handle(&self, path: &Path, state: &State) -> io::Result<MemoryFile> {
@@ -221,39 +218,39 @@ impl MemoryStorage {
         let cache = state.cached.get(path).copied().unwrap_or_default();
         let storage = Arc::clone(&self.state);
         let path = path.to_path_buf();
-        let written = AtomicU64::new(inode.content().len());
+        let written = AtomicU64::new(inode.content.lock().len());
         Ok(MemoryFile { storage, path, inode, fault, limit: Mutex::new(limit), written, cache })
     }
 
     /// Makes an empty folder, with those above it.
     pub fn create_directory(&self, path: impl AsRef<Path>) {
-        self.state().directories.extend(path.as_ref().ancestors().map(Path::to_path_buf));
+        self.state.lock().directories.extend(path.as_ref().ancestors().map(Path::to_path_buf));
     }
 
     /// Removes a file.
     pub fn remove(&self, path: impl AsRef<Path>) {
-        self.state().files.remove(path.as_ref());
+        self.state.lock().files.remove(path.as_ref());
     }
 
     /// Lets something go wrong with a file from now on.
     pub fn inject(&self, path: impl Into<PathBuf>, fault: Fault) {
-        self.state().faults.insert(path.into(), fault);
+        self.state.lock().faults.insert(path.into(), fault);
     }
 
     /// Lets a file appear locked by another process.
     pub fn lock(&self, path: impl Into<PathBuf>) {
-        self.state().locked.insert(path.into());
+        self.state.lock().locked.insert(path.into());
     }
 
     /// Lets a file say this when it is asked how much of it is in the page cache. Until then it says "mixed".
     pub fn set_cached(&self, path: impl Into<PathBuf>, cache: Cache) {
-        self.state().cached.insert(path.into(), cache);
+        self.state.lock().cached.insert(path.into(), cache);
     }
 }
 
 impl Storage for MemoryStorage {
     fn list(&self, directory: &Path) -> io::Result<Vec<Entry>> {
-        let state = self.state();
+        let state = self.state.lock();
         if !state.directories.contains(directory) {
             return Err(io::ErrorKind::NotFound.into());
         }
@@ -264,13 +261,13 @@ impl Storage for MemoryStorage {
         let files = state
             .files
             .iter()
-            .filter_map(|(path, inode)| named(path, EntryKind::File { len: inode.content().len() }));
+            .filter_map(|(path, inode)| named(path, EntryKind::File { len: inode.content.lock().len() }));
         let directories = state.directories.iter().filter_map(|path| named(path, EntryKind::Directory));
         Ok(files.chain(directories).collect())
     }
 
     fn resolve(&self, path: &Path) -> io::Result<PathBuf> {
-        let state = self.state();
+        let state = self.state.lock();
         if state.files.contains_key(path) || state.directories.contains(path) {
             Ok(path.to_path_buf())
         } else {
@@ -279,15 +276,15 @@ impl Storage for MemoryStorage {
     }
 
     fn open(&self, path: &Path) -> io::Result<Box<dyn StorageFile>> {
-        Ok(Box::new(self.handle(path, &self.state())?))
+        Ok(Box::new(self.handle(path, &self.state.lock())?))
     }
 
     fn is_locked(&self, path: &Path) -> io::Result<bool> {
-        Ok(self.state().locked.contains(path))
+        Ok(self.state.lock().locked.contains(path))
     }
 
     fn create_dir(&self, path: &Path) -> io::Result<()> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.begin(Operation::CreateDir(path.to_path_buf()))?;
         state.parent_of(path)?;
         if state.files.contains_key(path) || !state.directories.insert(path.to_path_buf()) {
@@ -297,7 +294,7 @@ impl Storage for MemoryStorage {
     }
 
     fn create_file(&self, path: &Path) -> io::Result<Arc<dyn WritableFile>> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.begin(Operation::CreateFile(path.to_path_buf()))?;
         state.parent_of(path)?;
         if state.files.contains_key(path) || state.directories.contains(path) {
@@ -308,11 +305,11 @@ impl Storage for MemoryStorage {
     }
 
     fn open_writable(&self, path: &Path) -> io::Result<Arc<dyn WritableFile>> {
-        Ok(Arc::new(self.handle(path, &self.state())?))
+        Ok(Arc::new(self.handle(path, &self.state.lock())?))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.begin(Operation::Rename { from: from.to_path_buf(), to: to.to_path_buf() })?;
         state.parent_of(to)?;
         if let Some(inode) = state.files.remove(from) {
@@ -331,13 +328,13 @@ impl Storage for MemoryStorage {
     }
 
     fn remove_file(&self, path: &Path) -> io::Result<()> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.begin(Operation::RemoveFile(path.to_path_buf()))?;
         state.files.remove(path).map(drop).ok_or(io::ErrorKind::NotFound.into())
     }
 
     fn remove_dir(&self, path: &Path) -> io::Result<()> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.begin(Operation::RemoveDir(path.to_path_buf()))?;
         let is_above = |other: &PathBuf| other != path && other.starts_with(path);
         if state.files.keys().chain(&state.directories).any(is_above) {
@@ -347,13 +344,13 @@ impl Storage for MemoryStorage {
     }
 
     fn sync_directory(&self, path: &Path) -> io::Result<()> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.begin(Operation::SyncDirectory(path.to_path_buf()))?;
         if state.directories.contains(path) { Ok(()) } else { Err(io::ErrorKind::NotFound.into()) }
     }
 
     fn lock_file(&self, path: &Path) -> io::Result<FileLock> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if !state.files.contains_key(path) {
             state.begin(Operation::CreateFile(path.to_path_buf()))?;
             state.parent_of(path)?;
@@ -362,7 +359,8 @@ impl Storage for MemoryStorage {
         if !state.locked.insert(path.to_path_buf()) {
             return Err(io::ErrorKind::WouldBlock.into());
         }
-        Ok(FileLock::new(MemoryLock { storage: Arc::clone(&self.state), path: path.to_path_buf() }))
+        let (shared, path) = (Arc::clone(&self.state), path.to_path_buf());
+        Ok(FileLock::on_drop(move || _ = shared.lock().locked.remove(&path)))
     }
 }
 
@@ -374,19 +372,6 @@ impl State {
             Some(parent) if !self.directories.contains(parent) => Err(io::ErrorKind::NotFound.into()),
             _ => Ok(()),
         }
-    }
-}
-
-#[derive(Debug)]
-struct MemoryLock {
-    storage: Arc<Mutex<State>>,
-    path: PathBuf,
-}
-
-impl Drop for MemoryLock {
-    fn drop(&mut self) {
-        let mut state = self.storage.lock().unwrap_or_else(PoisonError::into_inner);
-        state.locked.remove(&self.path);
     }
 }
 
@@ -406,19 +391,19 @@ struct MemoryFile {
 
 impl MemoryFile {
     fn begin(&self, operation: Operation) -> io::Result<()> {
-        self.storage.lock().unwrap_or_else(PoisonError::into_inner).begin(operation)
+        self.storage.lock().begin(operation)
     }
 }
 
 impl StorageFile for MemoryFile {
     fn size(&self) -> io::Result<u64> {
-        let limit = *self.limit.lock().unwrap_or_else(PoisonError::into_inner);
-        Ok(self.inode.content().len().min(limit))
+        let limit = *self.limit.lock();
+        Ok(self.inode.content.lock().len().min(limit))
     }
 
     fn read_at(&self, position: u64, buffer: &mut [u8]) -> io::Result<usize> {
-        let mut limit = self.limit.lock().unwrap_or_else(PoisonError::into_inner);
-        let content = self.inode.content();
+        let mut limit = self.limit.lock();
+        let content = self.inode.content.lock();
         let mut end = content.len().min(*limit).min(position.saturating_add(buffer.len() as u64));
         match self.fault {
             Some(Fault::ReadAt(bad)) if position <= bad && bad < end => {
@@ -441,8 +426,8 @@ impl StorageFile for MemoryFile {
         if let Some(Fault::ReadAt(_)) = self.fault {
             return Err(io::Error::from_raw_os_error(nix::libc::EIO));
         }
-        let mut limit = self.limit.lock().unwrap_or_else(PoisonError::into_inner);
-        let content = self.inode.content();
+        let mut limit = self.limit.lock();
+        let content = self.inode.content.lock();
         let region = content.region(0..content.len().min(*limit) as usize);
         if let Some(Fault::ShrinksWhenRead(at)) = self.fault {
             *limit = (*limit).min(at);
@@ -455,7 +440,7 @@ impl StorageFile for MemoryFile {
     }
 
     fn modified_ms(&self) -> io::Result<i64> {
-        Ok(self.inode.content().modified_ms)
+        Ok(self.inode.content.lock().modified_ms)
     }
 }
 
@@ -470,7 +455,7 @@ impl WritableFile for MemoryFile {
             }
             _ => (bytes, Ok(())),
         };
-        let mut content = self.inode.content();
+        let mut content = self.inode.content.lock();
         let (from, to) = (position as usize, position as usize + good.len());
         let own = content.bytes_mut();
         if own.len() < to {
@@ -485,7 +470,7 @@ impl WritableFile for MemoryFile {
 
     fn set_len(&self, len: u64) -> io::Result<()> {
         self.begin(Operation::SetLen { path: self.path.clone(), len })?;
-        let mut content = self.inode.content();
+        let mut content = self.inode.content.lock();
         // The bytes would outlive it here. But nobody may rely on that, so the rule is the same as everywhere.
         if len < self.written() && content.shared > 0 {
             return Err(shared_bytes());
@@ -504,7 +489,7 @@ impl WritableFile for MemoryFile {
     }
 
     fn set_modified_ms(&self, ms: i64) -> io::Result<()> {
-        self.inode.content().modified_ms = ms;
+        self.inode.content.lock().modified_ms = ms;
         Ok(())
     }
 
@@ -513,7 +498,7 @@ impl WritableFile for MemoryFile {
     }
 
     fn region(&self, range: Range<u64>) -> io::Result<Region> {
-        let mut content = self.inode.content();
+        let mut content = self.inode.content.lock();
         if range.start > range.end || range.end > self.written() {
             return Err(not_written());
         }

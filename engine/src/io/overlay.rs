@@ -4,13 +4,13 @@ use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use super::file_system::{not_written, shared_bytes};
-use super::{
-    Entry, EntryKind, FileLock, Region, Storage, StorageFile, WritableFile, copy_pieces, read_full_at,
-};
+use parking_lot::Mutex;
+
+use super::storage::{copy_pieces, not_regular, not_written, shared_bytes};
+use super::{Entry, EntryKind, FileLock, Region, Storage, StorageFile, WritableFile, read_full_at};
 
 /// A storage over another one that keeps every change in memory and never touches what lies below: for dry runs.
 ///
@@ -79,10 +79,6 @@ impl Inode {
         let content = Mutex::new(Content { kept: len, len, ..Content::default() });
         Arc::new(Self { base, content })
     }
-
-    fn content(&self) -> MutexGuard<'_, Content> {
-        self.content.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl Content {
@@ -119,14 +115,10 @@ impl Overlay {
     /// Bytes of files that are held in memory.
     pub fn held_bytes(&self) -> u64 {
         let held = |node: &Node| match node {
-            Node::File(inode) => inode.content().own.capacity() as u64,
+            Node::File(inode) => inode.content.lock().own.capacity() as u64,
             _ => 0,
         };
-        self.state().nodes.values().map(held).sum()
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock().nodes.values().map(held).sum()
     }
 
     /// What a path leads to. A regular file that is looked at for the first time is taken up.
@@ -193,7 +185,7 @@ impl Overlay {
             let kind = match node {
                 Node::Gone => return None,
                 Node::Directory => EntryKind::Directory,
-                Node::File(inode) => EntryKind::File { len: inode.content().len },
+                Node::File(inode) => EntryKind::File { len: inode.content.lock().len },
                 Node::Through(_, kind) => *kind,
             };
             Some(Entry { name: name.to_owned(), kind })
@@ -226,7 +218,7 @@ impl Overlay {
 
     fn handle(&self, inode: Arc<Inode>) -> io::Result<OverlayFile> {
         let (len, needs_base) = {
-            let content = inode.content();
+            let content = inode.content.lock();
             (content.len, content.kept > 0 || content.changed_ms.is_none())
         };
         let base = match &inode.base {
@@ -302,12 +294,12 @@ impl State {
 
 impl Storage for Overlay {
     fn list(&self, directory: &Path) -> io::Result<Vec<Entry>> {
-        self.list_with(&self.state(), directory)
+        self.list_with(&self.state.lock(), directory)
     }
 
     fn resolve(&self, path: &Path) -> io::Result<PathBuf> {
         let base = {
-            let state = self.state();
+            let state = self.state.lock();
             match state.nodes.get(path) {
                 Some(Node::Gone) => return Err(io::ErrorKind::NotFound.into()),
                 Some(Node::Through(base, _)) => Some(base.clone()),
@@ -324,7 +316,7 @@ impl Storage for Overlay {
     }
 
     fn open(&self, path: &Path) -> io::Result<Box<dyn StorageFile>> {
-        let kind = self.look(&mut self.state(), path)?;
+        let kind = self.look(&mut self.state.lock(), path)?;
         match kind {
             Kind::File(inode) => Ok(Box::new(self.handle(inode)?)),
             Kind::Through(base, _) => self.base.open(&base),
@@ -334,11 +326,11 @@ impl Storage for Overlay {
     }
 
     fn is_locked(&self, path: &Path) -> io::Result<bool> {
-        self.is_locked_with(&self.state(), path)
+        self.is_locked_with(&self.state.lock(), path)
     }
 
     fn create_dir(&self, path: &Path) -> io::Result<()> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         self.check_parent(&state, path)?;
         let Kind::Nothing = self.look(&mut state, path)? else {
             return Err(io::ErrorKind::AlreadyExists.into());
@@ -348,17 +340,17 @@ impl Storage for Overlay {
     }
 
     fn create_file(&self, path: &Path) -> io::Result<Arc<dyn WritableFile>> {
-        let inode = self.create(&mut self.state(), path)?;
+        let inode = self.create(&mut self.state.lock(), path)?;
         Ok(Arc::new(self.handle(inode)?))
     }
 
     /// What is kept from below is not read, and kept in the copy as well.
     fn copy_start(&self, from: &Path, to: &Path, len: u64) -> io::Result<Arc<dyn WritableFile>> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         match self.look(&mut state, from)? {
             Kind::File(inode) => {
                 let content = {
-                    let content = inode.content();
+                    let content = inode.content.lock();
                     if content.len < len {
                         return Err(io::ErrorKind::UnexpectedEof.into());
                     }
@@ -382,7 +374,7 @@ impl Storage for Overlay {
     }
 
     fn open_writable(&self, path: &Path) -> io::Result<Arc<dyn WritableFile>> {
-        let kind = self.look(&mut self.state(), path)?;
+        let kind = self.look(&mut self.state.lock(), path)?;
         match kind {
             Kind::File(inode) => Ok(Arc::new(self.handle(inode)?)),
             Kind::Through(..) | Kind::Directory => Err(not_regular()),
@@ -391,7 +383,7 @@ impl Storage for Overlay {
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        let state = &mut *self.state();
+        let state = &mut *self.state.lock();
         self.check_parent(state, to)?;
         let (moved, target) = (self.look(state, from)?, self.look(state, to)?);
         if from == to && !matches!(moved, Kind::Nothing) {
@@ -429,7 +421,7 @@ impl Storage for Overlay {
     }
 
     fn remove_file(&self, path: &Path) -> io::Result<()> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         match self.look(&mut state, path)? {
             Kind::Nothing => Err(io::ErrorKind::NotFound.into()),
             Kind::Directory => Err(io::ErrorKind::IsADirectory.into()),
@@ -441,7 +433,7 @@ impl Storage for Overlay {
     }
 
     fn remove_dir(&self, path: &Path) -> io::Result<()> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         match self.look(&mut state, path)? {
             Kind::Nothing => return Err(io::ErrorKind::NotFound.into()),
             Kind::File(_) | Kind::Through(..) => return Err(io::ErrorKind::NotADirectory.into()),
@@ -456,12 +448,12 @@ impl Storage for Overlay {
     }
 
     fn sync_directory(&self, path: &Path) -> io::Result<()> {
-        self.check_directory(&self.state(), path)
+        self.check_directory(&self.state.lock(), path)
     }
 
     /// The lock keeps out who goes through this storage. Of the file below it is only looked whether somebody has it.
     fn lock_file(&self, path: &Path) -> io::Result<FileLock> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         match self.look(&mut state, path)? {
             Kind::File(_) => {}
             Kind::Nothing => drop(self.create(&mut state, path)?),
@@ -471,23 +463,8 @@ impl Storage for Overlay {
             return Err(io::ErrorKind::WouldBlock.into());
         }
         state.locked.insert(path.to_path_buf());
-        Ok(FileLock::new(OverlayLock { state: Arc::clone(&self.state), path: path.to_path_buf() }))
-    }
-}
-
-fn not_regular() -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidInput, "not a regular file")
-}
-
-#[derive(Debug)]
-struct OverlayLock {
-    state: Arc<Mutex<State>>,
-    path: PathBuf,
-}
-
-impl Drop for OverlayLock {
-    fn drop(&mut self) {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner).locked.remove(&self.path);
+        let (shared, path) = (Arc::clone(&self.state), path.to_path_buf());
+        Ok(FileLock::on_drop(move || _ = shared.lock().locked.remove(&path)))
     }
 }
 
@@ -568,11 +545,11 @@ impl OverlayFile {
 
 impl StorageFile for OverlayFile {
     fn size(&self) -> io::Result<u64> {
-        Ok(self.inode.content().len)
+        Ok(self.inode.content.lock().len)
     }
 
     fn read_at(&self, position: u64, buffer: &mut [u8]) -> io::Result<usize> {
-        let content = self.inode.content();
+        let content = self.inode.content.lock();
         let end = content.len.min(position.saturating_add(buffer.len() as u64));
         let Some(count) = end.checked_sub(position).and_then(|count| usize::try_from(count).ok()) else {
             return Ok(0);
@@ -582,12 +559,12 @@ impl StorageFile for OverlayFile {
     }
 
     fn map(&self) -> io::Result<Region> {
-        let content = self.inode.content();
+        let content = self.inode.content.lock();
         self.region_of(&content, 0..content.len)
     }
 
     fn modified_ms(&self) -> io::Result<i64> {
-        let changed_ms = self.inode.content().changed_ms;
+        let changed_ms = self.inode.content.lock().changed_ms;
         changed_ms.map_or_else(|| self.base()?.modified_ms(), Ok)
     }
 }
@@ -595,7 +572,7 @@ impl StorageFile for OverlayFile {
 impl WritableFile for OverlayFile {
     fn write_at(&self, position: u64, bytes: &[u8]) -> io::Result<()> {
         let too_long = |_| io::Error::from(io::ErrorKind::FileTooLarge);
-        let mut content = self.inode.content();
+        let mut content = self.inode.content.lock();
         if position < content.kept && !bytes.is_empty() {
             let mut own = vec![0; usize::try_from(content.kept).map_err(too_long)?];
             self.read_base(0, &mut own)?;
@@ -618,7 +595,7 @@ impl WritableFile for OverlayFile {
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        let mut content = self.inode.content();
+        let mut content = self.inode.content.lock();
         // The bytes would outlive it here. But nobody may rely on that, so the rule is the same as everywhere.
         if len < self.written() && self.is_shared.load(Ordering::Relaxed) {
             return Err(shared_bytes());
@@ -633,7 +610,7 @@ impl WritableFile for OverlayFile {
     }
 
     fn set_modified_ms(&self, ms: i64) -> io::Result<()> {
-        self.inode.content().changed_ms = Some(ms);
+        self.inode.content.lock().changed_ms = Some(ms);
         Ok(())
     }
 
@@ -642,7 +619,7 @@ impl WritableFile for OverlayFile {
     }
 
     fn region(&self, range: Range<u64>) -> io::Result<Region> {
-        let content = self.inode.content();
+        let content = self.inode.content.lock();
         if range.start > range.end || range.end > self.written() {
             return Err(not_written());
         }

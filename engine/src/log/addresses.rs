@@ -12,11 +12,11 @@ pub(crate) struct Addresses {
     /// Address of the first byte of each segment, rising.
     starts: Vec<u64>,
     /// For each stretch of `1 << STRETCH_BITS` bytes the last segment that begins at or before its first byte.
-    stretches: Vec<u32>,
+    blocks: Vec<u32>,
 }
 
 /// Long enough that there are few, short enough that few segments begin inside one.
-const STRETCH_BITS: u32 = 22;
+const BLOCK_BITS: u32 = 22;
 
 impl Addresses {
     /// # Errors
@@ -34,8 +34,8 @@ impl Addresses {
         }
         let first_of =
             |address: u64| starts.partition_point(|start| *start <= address).saturating_sub(1) as u32;
-        let stretches = (0..=next >> STRETCH_BITS).map(|stretch| first_of(stretch << STRETCH_BITS)).collect();
-        Ok(Self { starts, stretches })
+        let blocks = (0..=next >> BLOCK_BITS).map(|block| first_of(block << BLOCK_BITS)).collect();
+        Ok(Self { starts, blocks })
     }
 
     /// Address of the first byte of a segment.
@@ -47,8 +47,7 @@ impl Addresses {
     /// Number of the segment that holds an address, and the byte position there.
     #[inline(always)]
     pub(crate) fn locate(&self, address: u64) -> (usize, u64) {
-        let mut segment =
-            self.stretches.get((address >> STRETCH_BITS) as usize).copied().unwrap_or(0) as usize;
+        let mut segment = self.blocks.get((address >> BLOCK_BITS) as usize).copied().unwrap_or(0) as usize;
         let mut start = self.start(segment);
         // Of segments that begin at the same address all but the last are empty.
         while let Some(&next) = self.starts.get(segment + 1)

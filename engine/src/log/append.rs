@@ -4,8 +4,9 @@ use std::ops::Deref;
 use std::sync::atomic::Ordering;
 
 use super::epochs::NegativeEpoch;
-use super::partition::{Failure, Log, Writer};
+use super::partition::{Failure, Log};
 use super::validate::{AppendOrigin, AppendRejection, FollowerAppend, LeaderAppend, StoredBatch};
+use super::writer::Writer;
 use crate::batch::{BatchFrame, BuildFault};
 use crate::error::Error;
 use crate::producer_state::{
@@ -324,7 +325,7 @@ impl Log {
     pub(crate) fn sync_each_append(&self, ticket: &Ticket) -> Result<(), AppendError> {
         if self.core.durability() == Durability::EachAppend {
             let synced = self.core.sync_to(ticket.offset());
-            self.core.tell();
+            self.core.notify();
             synced?;
             // The log may have been truncated meanwhile, and have grown again.
             ticket.status().transpose()?;
@@ -426,7 +427,7 @@ impl Log {
         }
         let Some(active) = &mut writer.active else { return Ok(()) };
         match active.append(bytes, &writer.facts) {
-            Ok(_) => Ok(self.take_in(writer, last.last_offset.next(), apply)?),
+            Ok(_) => Ok(self.publish_append(writer, last.last_offset.next(), apply)?),
             // Nothing was written. One segment after the other takes what its indexes have room for.
             Err(AppendFault::Index(IndexRefusal::Full { .. }) | AppendFault::OffsetOverflow(_))
                 if writer.facts.len() > 1 =>
@@ -438,7 +439,7 @@ impl Log {
     }
 
     /// After batches were written to the last segment: takes over what they mean, and lets readers see them.
-    fn take_in(
+    fn publish_append(
         &self,
         writer: &mut Writer,
         log_end: Offset,
@@ -474,17 +475,17 @@ impl Log {
             if writer.active().should_roll(&incoming, now_ms)?.is_some() {
                 self.roll_at(writer, base_offset, now_ms)?;
             }
-            let (batch, behind) = rest.split_at((size as usize).min(rest.len()));
+            let (batch, after) = rest.split_at((size as usize).min(rest.len()));
             writer.active().append(batch, &[facts]).map_err(|fault| self.append_fault(fault))?;
             // They were found good for whoever sent them, as they are for a follower then.
             let mut analysis = writer.producers.begin_append(ProducerAppendOrigin::Replication);
             if let Ok(frame) = BatchFrame::new(batch) {
                 writer.producers.analyze(&mut analysis, &frame, None, 0)?;
             }
-            self.take_in(writer, last_offset.next(), |producers, log_end| {
+            self.publish_append(writer, last_offset.next(), |producers, log_end| {
                 producers.apply(analysis, log_end)
             })?;
-            (rest, at) = (behind, at + 1);
+            (rest, at) = (after, at + 1);
         }
         Ok(())
     }

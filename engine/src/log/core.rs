@@ -1,21 +1,39 @@
 //! What the threads share that read a log, append to it and bring it to the device.
 
+use std::fmt::Debug;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use arc_swap::ArcSwap;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::abort_counts::AbortCounts;
 use super::offsets::{LogOffsets, PublishedOffsets};
-use super::partition::LogOwner;
 use super::state_files;
 use crate::error::Error;
 use crate::io::Storage;
 use crate::segment::Segment;
-use crate::sync::{Durability, Progress, SyncTarget, Syncer, Ticket, Told, WhyNotDurable};
+use crate::sync::{Durability, Notification, Progress, SyncTarget, Syncer, Ticket, WhyNotDurable};
 use crate::types::{Offset, TopicPartition};
+
+/// Whoever keeps in files up to where logs are on the device, and up to where they are clean.
+pub trait LogOwner: Debug + Send + Sync {
+    /// Makes sure that no start after a crash takes more than this for being on the device. Called while a log is
+    /// truncated, before anything is appended to it again.
+    ///
+    /// # Errors
+    /// Whatever kept it from that: the truncation fails then.
+    fn lower_recovery_point(&self, partition: &TopicPartition, offset: Offset) -> Result<(), Error>;
+
+    /// Makes sure that no cleaning takes more for clean than what lies below this, the base of the last segment that a
+    /// truncation leaves. Called likewise.
+    ///
+    /// # Errors
+    /// Likewise.
+    fn lower_cleaner_offset(&self, partition: &TopicPartition, offset: Offset) -> Result<(), Error>;
+}
 
 /// The segments at one moment.
 #[derive(Clone, Debug)]
@@ -56,7 +74,7 @@ pub(super) struct Core {
     /// Whether files were made or renamed of which the folder on the device may know nothing.
     pub(super) is_directory_dirty: Arc<AtomicBool>,
     /// None once nothing is written any more: it may hold the lock of the root.
-    owner: Mutex<Option<Arc<dyn LogOwner>>>,
+    pub(super) owner: Mutex<Option<Arc<dyn LogOwner>>>,
     /// Held by whoever brings the log to the device: of two who sync a file at once only one would learn of a failure.
     /// Taken after the writer, never before it.
     syncing: Mutex<()>,
@@ -64,7 +82,7 @@ pub(super) struct Core {
     abort_counts: Mutex<AbortCounts>,
     progress: ArcSwap<Progress>,
     /// Those who are to be told something once nothing is locked: see [`tell`](Self::tell).
-    told: Mutex<Vec<Told>>,
+    notifications: Mutex<Vec<Notification>>,
     group: Mutex<Group>,
 }
 
@@ -73,7 +91,7 @@ pub(super) struct Core {
 struct Group {
     durability: Durability,
     syncer: Option<Arc<Syncer>>,
-    place: Place,
+    place: SyncState,
     appends: u32,
     bytes: u64,
     /// Whether segments were rolled that are to be flushed.
@@ -82,11 +100,11 @@ struct Group {
 
 /// Where the log is with its syncer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Place {
+enum SyncState {
     #[default]
-    Nowhere,
+    Idle,
     /// To be synced at a time.
-    Later,
+    Scheduled,
     Queued,
     Running,
 }
@@ -121,17 +139,9 @@ impl Core {
             syncing: Mutex::new(()),
             abort_counts: Mutex::new(abort_counts),
             progress: ArcSwap::new(progress),
-            told: Mutex::default(),
+            notifications: Mutex::default(),
             group: Mutex::default(),
         }
-    }
-
-    fn group(&self) -> MutexGuard<'_, Group> {
-        self.group.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    pub(super) fn owner(&self) -> MutexGuard<'_, Option<Arc<dyn LogOwner>>> {
-        self.owner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     // ---- offsets ----
@@ -181,7 +191,10 @@ impl Core {
 
     /// Lets no more changes be made. What is in the log can still become durable.
     pub(super) fn poison(&self, reason: impl Into<Arc<str>>) {
-        let _ = self.poison.set(reason.into());
+        let reason = reason.into();
+        if self.poison.set(Arc::clone(&reason)).is_ok() {
+            tracing::error!(partition = %self.topic_partition, ?reason, "log poisoned; reopen it to write again");
+        }
     }
 
     /// After a failed change, sync or flush. Where a sync failed, the page cache may show what the device never gets:
@@ -205,14 +218,14 @@ impl Core {
         let reason = reason.into();
         self.poison(Arc::clone(&reason));
         self.is_lost.store(true, Ordering::Release);
-        self.tell_later(self.progress.load().end(WhyNotDurable::SyncFailed(reason)));
+        self.defer(self.progress.load().end(WhyNotDurable::SyncFailed(reason)));
     }
 
     // ---- bringing it to the device ----
 
     /// Keeps everybody from bringing the log to the device.
     pub(super) fn hold_syncs(&self) -> Syncing<'_> {
-        self.syncing.lock().unwrap_or_else(PoisonError::into_inner)
+        self.syncing.lock()
     }
 
     /// Brings the batches below an offset to the device.
@@ -295,13 +308,13 @@ impl Core {
         counts: impl IntoIterator<Item = (Offset, usize)>,
     ) -> Result<(), Error> {
         let is_there = |base: Offset| view.segments.binary_search_by_key(&base, |s| s.base_offset()).is_ok();
-        let mut noted = self.abort_counts.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut noted = self.abort_counts.lock();
         noted.update(&*self.storage, &view.directory, counts, is_there)
     }
 
     /// How many aborted transactions a segment is noted to have at least.
     pub(super) fn noted_aborts(&self, _: &Syncing<'_>, base_offset: Offset) -> usize {
-        self.abort_counts.lock().unwrap_or_else(PoisonError::into_inner).get(base_offset)
+        self.abort_counts.lock().get(base_offset)
     }
 
     /// Brings the names of files to the device. For whoever holds syncs.
@@ -314,25 +327,25 @@ impl Core {
 
     fn set_durable(&self, offset: Offset) {
         self.durable.fetch_max(offset.0, Ordering::AcqRel);
-        self.tell_later(self.progress.load().advance(offset));
+        self.defer(self.progress.load().advance(offset));
     }
 
-    fn tell_later(&self, told: Vec<Told>) {
-        self.told.lock().unwrap_or_else(PoisonError::into_inner).extend(told);
+    fn defer(&self, notifications: Vec<Notification>) {
+        self.notifications.lock().extend(notifications);
     }
 
     /// Tells those who waited. To be called by whoever brought the log to the device, cut or ended it, when he has let go of
     /// the writer and of syncs: what they do then may take either.
-    pub(super) fn tell(&self) {
-        let told = std::mem::take(&mut *self.told.lock().unwrap_or_else(PoisonError::into_inner));
-        told.into_iter().for_each(Told::tell);
+    pub(super) fn notify(&self) {
+        let notifications = std::mem::take(&mut *self.notifications.lock());
+        notifications.into_iter().for_each(Notification::notify);
     }
 
     /// After everything was flushed and closed.
     pub(super) fn closed(&self, _: &Syncing<'_>, end: Offset) {
         self.recovery_point.fetch_max(end.0, Ordering::AcqRel);
         self.set_durable(end);
-        self.owner().take();
+        self.owner.lock().take();
     }
 
     /// After a truncation: the log ends at `offset`, and what is left of it is on the device.
@@ -340,14 +353,14 @@ impl Core {
         self.durable.store(offset.0, Ordering::Release);
         let before = self.progress.swap(Progress::new(self.topic_partition.clone(), offset));
         if keeps {
-            self.tell_later(before.advance(offset));
+            self.defer(before.advance(offset));
         }
-        self.tell_later(before.end(WhyNotDurable::Truncated(offset)));
+        self.defer(before.end(WhyNotDurable::Truncated(offset)));
     }
 
     /// Nobody brings it to the device any more.
     pub(super) fn end(&self) {
-        self.tell_later(self.progress.load().end(WhyNotDurable::Closed));
+        self.defer(self.progress.load().end(WhyNotDurable::Closed));
     }
 
     // ---- tickets ----
@@ -359,14 +372,14 @@ impl Core {
         syncer: Option<Arc<Syncer>>,
     ) -> Option<Arc<Syncer>> {
         let before = {
-            let mut group = self.group();
+            let mut group = self.group.lock();
             group.durability = durability;
             let before = std::mem::replace(&mut group.syncer, syncer);
             // Where it was with the syncer before, or by the bounds before, says nothing any more.
-            if group.place != Place::Running {
-                group.place = Place::Nowhere;
+            if group.place != SyncState::Running {
+                group.place = SyncState::Idle;
                 if group.appends > 0 || group.has_rolled {
-                    self.ask(&mut group);
+                    self.schedule_sync(&mut group);
                 }
             }
             before
@@ -377,13 +390,13 @@ impl Core {
 
     /// Asks for nothing more. The syncer may hold this, so this must not hold the syncer for ever.
     pub(super) fn leave_syncer(&self) {
-        let syncer = self.group().syncer.take();
+        let syncer = self.group.lock().syncer.take();
         // It may be the last one who has it, and wait for what it was asked for.
         drop(syncer);
     }
 
     pub(super) fn durability(&self) -> Durability {
-        self.group().durability
+        self.group.lock().durability
     }
 
     /// The ticket for an append of so many bytes that ends below `end`.
@@ -392,24 +405,24 @@ impl Core {
             return Ticket::done(end);
         }
         let ticket = Ticket::new(end, &self.progress.load());
-        let mut group = self.group();
+        let mut group = self.group.lock();
         if matches!(group.durability, Durability::Group(_)) {
             group.appends = group.appends.saturating_add(1);
             group.bytes = group.bytes.saturating_add(bytes as u64);
-            self.ask(&mut group);
+            self.schedule_sync(&mut group);
         }
         ticket
     }
 
     /// After a roll: the segments before the last one are to be flushed, as Kafka does in the background.
     pub(super) fn rolled(self: &Arc<Self>) {
-        let mut group = self.group();
+        let mut group = self.group.lock();
         group.has_rolled = true;
-        self.ask(&mut group);
+        self.schedule_sync(&mut group);
     }
 
     /// Sees to it that the syncer comes when it should.
-    fn ask(self: &Arc<Self>, group: &mut Group) {
+    fn schedule_sync(self: &Arc<Self>, group: &mut Group) {
         let Some(syncer) = &group.syncer else { return };
         let target = || Arc::clone(self) as Arc<dyn SyncTarget>;
         let interval = match group.durability {
@@ -419,14 +432,14 @@ impl Core {
             _ => None,
         };
         match (group.place, interval) {
-            (Place::Nowhere, Some(interval)) if !group.has_rolled => {
+            (SyncState::Idle, Some(interval)) if !group.has_rolled => {
                 // A time too far off never comes.
                 let Some(deadline) = Instant::now().checked_add(interval) else { return };
-                group.place = Place::Later;
+                group.place = SyncState::Scheduled;
                 syncer.sync_at(target(), deadline);
             }
-            (Place::Nowhere | Place::Later, _) if interval.is_none() || group.has_rolled => {
-                group.place = Place::Queued;
+            (SyncState::Idle | SyncState::Scheduled, _) if interval.is_none() || group.has_rolled => {
+                group.place = SyncState::Queued;
                 syncer.sync_soon(target());
             }
             // Whoever runs looks again when he is done.
@@ -458,24 +471,24 @@ impl SyncTarget for Core {
     }
 
     fn sync_waiting(self: Arc<Self>) {
-        let mut group = self.group();
-        if !matches!(group.place, Place::Queued | Place::Later) {
+        let mut group = self.group.lock();
+        if !matches!(group.place, SyncState::Queued | SyncState::Scheduled) {
             return;
         }
         loop {
-            (group.place, group.appends, group.bytes) = (Place::Running, 0, 0);
+            (group.place, group.appends, group.bytes) = (SyncState::Running, 0, 0);
             let has_rolled = std::mem::take(&mut group.has_rolled);
             drop(group);
             // A failure is noted, and told to those who wait.
             let _ = self.sync_group(has_rolled);
-            self.tell();
-            group = self.group();
-            group.place = Place::Nowhere;
+            self.notify();
+            group = self.group.lock();
+            group.place = SyncState::Idle;
             if group.appends == 0 && !group.has_rolled {
                 return;
             }
             if group.syncer.is_some() {
-                return self.ask(&mut group);
+                return self.schedule_sync(&mut group);
             }
             // The log was let go of meanwhile, and nobody else comes for what was appended last.
         }
@@ -485,6 +498,6 @@ impl SyncTarget for Core {
 impl Drop for Core {
     fn drop(&mut self) {
         self.end();
-        self.tell();
+        self.notify();
     }
 }

@@ -109,7 +109,7 @@ impl HeldLog {
             return Ok(Vec::new());
         };
         // Too large is harmless; too small would let through what was aborted.
-        let end = match (segment.offset_behind(position, bytes)?, later.first()) {
+        let end = match (segment.offset_after(position, bytes)?, later.first()) {
             (Some(end), _) => end,
             (None, Some(next)) => next.base_offset(),
             (None, None) => self.offsets.log_end_offset,

@@ -1,10 +1,11 @@
 //! Ending transactions on a partition: what its leader does with the markers of a WriteTxnMarkers request.
 
 use super::append::AppendError;
-use super::partition::{Log, Writer};
+use super::partition::Log;
 use super::validate::StoredBatch;
-use crate::batch::{MARKER_LEN, MarkerBatches, TransactionMarker};
-use crate::producer_state::{MarkerGroup, NotTaken, ProducerRejection};
+use super::writer::{MarkerBuffers, Writer};
+use crate::batch::{MARKER_LEN, TransactionMarker};
+use crate::producer_state::{NotTaken, ProducerRejection};
 use crate::segment::BatchFacts;
 use crate::sync::Ticket;
 use crate::types::Offset;
@@ -25,19 +26,6 @@ pub struct MarkersAppended {
     pub results: Vec<Result<Offset, ProducerRejection>>,
     /// Done once the accepted ones are as durable as the log's mode promises; `None` where there are none.
     pub ticket: Option<Ticket>,
-}
-
-/// Memory that is kept from one call to the next.
-#[derive(Debug)]
-pub(super) struct MarkerBuffers {
-    batches: MarkerBatches,
-    group: MarkerGroup,
-}
-
-impl Default for MarkerBuffers {
-    fn default() -> Self {
-        Self { batches: MarkerBatches::new(Offset(0), -1), group: MarkerGroup::default() }
-    }
 }
 
 impl MarkerBuffers {

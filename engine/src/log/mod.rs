@@ -26,10 +26,12 @@ mod tests;
 mod tidy_up;
 mod truncate;
 pub mod validate;
+mod writer;
 
 pub(crate) use addresses::Addresses;
 pub(crate) use replace::LastRecord;
 
+pub use self::core::LogOwner;
 pub use append::{AppendError, AppendInfo, Appended, CoordinatorRecord, LeaderRequest};
 pub use checkpoint::{CheckpointFault, LeaderEpochCheckpoint, LeaderEpochEntry};
 pub use config::{CleanupPolicy, LogConfig};
@@ -38,7 +40,7 @@ pub use fetch::{Fetch, FetchLimits};
 pub use markers::{MarkerRequest, MarkersAppended};
 pub use offsets::LogOffsets;
 pub use open::{LogRecovery, LogState, RecoveryReason, SegmentRecovery};
-pub use partition::{Log, LogOwner};
+pub use partition::Log;
 pub use read::{HeldLog, LogRead, ReadUpTo};
 pub use rebuild::ProducerReport;
 pub use records::LogRecords;

@@ -29,7 +29,7 @@ pub(super) struct PublishedOffsets {
 }
 
 /// Looks before a reader lets others go first: the thread that makes the change may need the processor.
-const LOOKS: u32 = 64;
+const SPINS: u32 = 64;
 
 impl PublishedOffsets {
     pub(super) fn new(offsets: LogOffsets) -> Self {
@@ -43,7 +43,7 @@ impl PublishedOffsets {
     }
 
     pub(super) fn read(&self) -> LogOffsets {
-        let mut looks = 0_u32;
+        let mut spins = 0_u32;
         loop {
             let stamp = self.stamp.load(Ordering::Acquire);
             // Acquire: the second look at the stamp comes after these, and sees the change that one of them saw.
@@ -56,8 +56,8 @@ impl PublishedOffsets {
             if stamp.is_multiple_of(2) && self.stamp.load(Ordering::Relaxed) == stamp {
                 return offsets;
             }
-            looks += 1;
-            if looks.is_multiple_of(LOOKS) {
+            spins += 1;
+            if spins.is_multiple_of(SPINS) {
                 std::thread::yield_now();
             } else {
                 std::hint::spin_loop();

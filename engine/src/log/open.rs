@@ -10,14 +10,14 @@
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, Mutex};
 
 use super::abort_counts::AbortCounts;
 use super::config::LogConfig;
-use super::markers::MarkerBuffers;
+use super::core::{Core, View};
 use super::offsets::LogOffsets;
-use super::partition::{Log, Parts, Writer, jitter, segment_config};
+use super::partition::Log;
 use super::rebuild::{self, Extent, ProducerReport, rebuild_producers};
 use super::split::split;
 use super::state_files::{
@@ -26,6 +26,7 @@ use super::state_files::{
 };
 use super::tidy_up::tidy_up;
 use super::validate::LogValidator;
+use super::writer::{MarkerBuffers, Writer, jitter, segment_config};
 use crate::batch::CoordinatorBatches;
 use crate::error::Error;
 use crate::io::{EntryKind, Storage};
@@ -149,7 +150,7 @@ impl Log {
             storage.sync_directory(root).map_err(Error::sync(root))?;
         }
         let open = || {
-            let mut opening = Opening::new(Arc::clone(&storage), directory, config, *state)?;
+            let mut opening = LogLoader::new(Arc::clone(&storage), directory, config, *state)?;
             opening.load_segments()?;
             opening.recover()?;
             opening.finish(topic_partition)
@@ -164,7 +165,7 @@ impl Log {
 }
 
 /// A log on its way to being open.
-struct Opening {
+struct LogLoader {
     storage: Arc<dyn Storage>,
     directory: PathBuf,
     config: LogConfig,
@@ -178,7 +179,7 @@ struct Opening {
     writer: Writer,
 }
 
-impl Opening {
+impl LogLoader {
     fn new(
         storage: Arc<dyn Storage>,
         directory: &Path,
@@ -367,7 +368,7 @@ impl Opening {
         let epochs = &mut self.writer.epochs;
         let epochs_changed = &mut self.report.epochs_changed;
         let path = segment.path(SegmentFileKind::Log);
-        let walked = segment.walk_all(&self.segment_config, |frame, position| {
+        let walked = segment.scan_for_recovery(&self.segment_config, |frame, position| {
             let epoch = frame.partition_leader_epoch();
             if epoch >= 0 && epochs.latest_epoch().is_none_or(|latest| epoch > latest) {
                 *epochs_changed |= epochs.assign(epoch, frame.base_offset()).unwrap_or(false);
@@ -382,16 +383,20 @@ impl Opening {
         };
         if is_unclean && rebuilt.is_cut() {
             // Before the cut: a start after a crash in between would find nothing wrong, and keep them behind a gap.
-            self.drop_behind(number)?;
+            self.drop_after(number)?;
         }
         let files = if self.report.sync_had_failed && is_unclean {
-            RebuildFiles::Anew
+            RebuildFiles::All
         } else {
             RebuildFiles::AsNeeded
         };
         let recovered = segment.rebuild(rebuilt, files)?;
         self.segments[number] = Arc::clone(&recovered.segment);
         let is_cut = recovered.cut.is_some();
+        tracing::info!(?path, reason = %why, batches = recovered.batches, "recovered segment");
+        if let Some(Cut { position, bytes, reason }) = &recovered.cut {
+            tracing::warn!(?path, position, bytes, %reason, "recovery truncated the segment");
+        }
         if is_unclean {
             producers.set_map_end_offset(recovered.next_offset);
             self.writer.producers = producers;
@@ -416,7 +421,7 @@ impl Opening {
     }
 
     /// Lets go of the segments behind one that is cut.
-    fn drop_behind(&mut self, number: usize) -> Result<(), Error> {
+    fn drop_after(&mut self, number: usize) -> Result<(), Error> {
         let gone = self.segments.split_off(number + 1);
         if gone.is_empty() {
             return Ok(());
@@ -510,20 +515,16 @@ impl Opening {
             self.sync_directory()?;
             forget_failed_sync(&*self.storage, &self.directory)?;
         }
-        let log = Log::from_parts(Parts {
-            storage: self.storage,
-            topic_partition,
-            segments: self.segments,
-            offsets,
-            recovery_point,
-            abort_counts: self.abort_counts,
-            durable_offset: if self.state.clean_shutdown || self.report.sync_had_failed {
-                end
-            } else {
-                recovery_point
-            },
-            writer: self.writer,
-        });
-        Ok((log, self.report))
+        let LogRecovery { dropped, was_reset, .. } = &self.report;
+        if *was_reset || !dropped.is_empty() {
+            tracing::warn!(partition = %topic_partition, ?dropped, was_reset, "recovery deleted segments");
+        }
+        tracing::debug!(partition = %topic_partition, %log_start, log_end = %end, "opened log");
+        let is_durable = self.state.clean_shutdown || self.report.sync_had_failed;
+        let synced = (recovery_point, if is_durable { end } else { recovery_point });
+        let view = View { directory: self.directory, segments: self.segments };
+        let dirty = Arc::clone(&self.writer.is_directory_dirty);
+        let core = Core::new(self.storage, topic_partition, view, offsets, synced, self.abort_counts, dirty);
+        Ok((Log { core: Arc::new(core), writer: Mutex::new(self.writer) }, self.report))
     }
 }

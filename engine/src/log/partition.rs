@@ -1,24 +1,19 @@
 //! One partition's log as it is written to (Kafka's UnifiedLog and LocalLog).
 
-use std::fmt::Debug;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use super::abort_counts::AbortCounts;
 use super::config::LogConfig;
-use super::core::{Core, View};
+use super::core::{Core, LogOwner, View};
 use super::epochs::LeaderEpochFileCache;
-use super::markers::MarkerBuffers;
 use super::offsets::LogOffsets;
 use super::rebuild::{Extent, check_transaction_indexes, producers_at};
-use super::state_files;
-use super::validate::{LogValidator, StoredBatch};
-use crate::batch::CoordinatorBatches;
+use super::writer::{Writer, jitter, load_indexes, segment_config};
 use crate::error::Error;
 use crate::io::Storage;
 use crate::producer_state::{OngoingTransaction, ProducerRejection, ProducerStateManager, VerificationGuard};
-use crate::segment::{BatchFacts, Segment, SegmentConfig, SegmentFileState, SegmentWriter};
+use crate::segment::{Segment, SegmentConfig, SegmentWriter};
 use crate::sync::{Durability, SyncTarget, Syncer};
 use crate::types::{Offset, ProducerId, TopicPartition};
 
@@ -36,73 +31,7 @@ pub struct Log {
     pub(super) writer: Mutex<Writer>,
 }
 
-/// Whoever keeps in files up to where logs are on the device, and up to where they are clean.
-pub trait LogOwner: Debug + Send + Sync {
-    /// Makes sure that no start after a crash takes more than this for being on the device. Called while a log is
-    /// truncated, before anything is appended to it again.
-    ///
-    /// # Errors
-    /// Whatever kept it from that: the truncation fails then.
-    fn lower_recovery_point(&self, partition: &TopicPartition, offset: Offset) -> Result<(), Error>;
-
-    /// Makes sure that no cleaning takes more for clean than what lies below this, the base of the last segment that a
-    /// truncation leaves. Called likewise.
-    ///
-    /// # Errors
-    /// Likewise.
-    fn lower_cleaner_offset(&self, partition: &TopicPartition, offset: Offset) -> Result<(), Error>;
-}
-
-/// What only the thread that changes the log needs.
-#[derive(Debug)]
-pub(super) struct Writer {
-    pub(super) directory: PathBuf,
-    pub(super) config: LogConfig,
-    /// The last segment; none once the log is closed.
-    pub(super) active: Option<SegmentWriter>,
-    pub(super) producers: ProducerStateManager,
-    pub(super) epochs: LeaderEpochFileCache,
-    pub(super) validator: LogValidator,
-    pub(super) batches: CoordinatorBatches,
-    pub(super) markers: MarkerBuffers,
-    pub(super) stored: Vec<StoredBatch>,
-    pub(super) facts: Vec<BatchFacts>,
-    /// Segments whose files are called `.deleted`, and when they may go.
-    pub(super) deleted: Vec<(Arc<Segment>, i64)>,
-    /// Offset of the newest producer snapshot, or one up to which none is due.
-    pub(super) newest_snapshot: Option<Offset>,
-    /// How many truncations removed whole segments.
-    pub(super) truncations: u64,
-    /// How many removed anything.
-    pub(super) all_truncations: u64,
-    /// Whether files were made or renamed of which the folder on the device may know nothing.
-    pub(super) is_directory_dirty: Arc<AtomicBool>,
-}
-
-/// What an open log begins with.
-pub(super) struct Parts {
-    pub(super) storage: Arc<dyn Storage>,
-    pub(super) topic_partition: TopicPartition,
-    pub(super) segments: Vec<Arc<Segment>>,
-    pub(super) offsets: LogOffsets,
-    pub(super) recovery_point: Offset,
-    /// Below it all batches are on the device.
-    pub(super) durable_offset: Offset,
-    pub(super) abort_counts: AbortCounts,
-    pub(super) writer: Writer,
-}
-
 impl Log {
-    pub(super) fn from_parts(parts: Parts) -> Self {
-        let Parts { storage, topic_partition, segments, offsets, recovery_point, durable_offset, .. } = parts;
-        let Parts { abort_counts, writer, .. } = parts;
-        let view = View { directory: writer.directory.clone(), segments };
-        let own = (recovery_point, durable_offset);
-        let is_directory_dirty = Arc::clone(&writer.is_directory_dirty);
-        let core = Core::new(storage, topic_partition, view, offsets, own, abort_counts, is_directory_dirty);
-        Self { core: Arc::new(core), writer: Mutex::new(writer) }
-    }
-
     // ---- durability ----
 
     /// Says what an append promises from now on. In the modes that are synced, everything that is in the log is brought to
@@ -144,7 +73,7 @@ impl Log {
     /// [`Error::Io`]; the log is poisoned then, since nobody knows what the device has. [`Error::Poisoned`]
     pub fn sync(&self) -> Result<(), Error> {
         let synced = self.core.sync_to(self.log_end_offset());
-        self.core.tell();
+        self.core.notify();
         synced
     }
 
@@ -156,7 +85,7 @@ impl Log {
     /// Says who keeps its recovery point in a file; the first one that says so counts. Without one, whoever opens the log
     /// after a crash must not be told of a recovery point above what a truncation left.
     pub fn set_owner(&self, owner: Arc<dyn LogOwner>) {
-        self.core.owner().get_or_insert(owner);
+        self.core.owner.lock().get_or_insert(owner);
     }
 
     /// Which partition it is.
@@ -344,7 +273,7 @@ impl Log {
             self.core.fail(error);
         }
         drop(writer);
-        self.core.tell();
+        self.core.notify();
         result
     }
 
@@ -373,7 +302,7 @@ impl Log {
         self.core.storage.rename(&writer.directory, to).map_err(Error::io("rename", &writer.directory))?;
         writer.active = None;
         // Whoever still holds the log must not hold the lock of the root with it.
-        self.core.owner().take();
+        self.core.owner.lock().take();
         self.core.end();
         writer.directory = to.to_path_buf();
         let segments = self.core.view.load().segments.clone();
@@ -382,7 +311,7 @@ impl Log {
         }
         self.publish(&writer, segments);
         drop(writer);
-        self.core.tell();
+        self.core.notify();
         Ok(())
     }
 
@@ -552,7 +481,7 @@ impl Log {
         let syncing = self.core.hold_syncs();
         let flushed = self.core.flush_held(&syncing, offset);
         drop(syncing);
-        self.core.tell();
+        self.core.notify();
         flushed
     }
 
@@ -589,70 +518,10 @@ impl Drop for Log {
     fn drop(&mut self) {
         if self.core.is_poisoned() {
             // Whoever opens it again must not find it held: the syncer may have it for a while.
-            self.core.owner().take();
+            self.core.owner.lock().take();
         }
         // What waits for the syncer is still brought to the device by it.
         self.core.leave_syncer();
-    }
-}
-
-/// Whoever reads a segment may look into its indexes for the first time after their files are gone. One that cannot be
-/// read now is of no use then either.
-pub(super) fn load_indexes(segment: &Segment) {
-    let (_, _, _) = (segment.offset_index(), segment.time_index(), segment.aborted_transactions());
-}
-
-impl Writer {
-    /// The last segment. Every change makes sure that there is one.
-    pub(super) fn active(&mut self) -> &mut SegmentWriter {
-        self.active.as_mut().expect("a log that is not closed has a last segment")
-    }
-
-    /// Writes the leader epochs.
-    pub(super) fn write_epochs(&self, storage: &dyn Storage) -> Result<(), Error> {
-        state_files::write_epochs(storage, &self.directory, &self.epochs)
-    }
-
-    /// Writes the producers to a snapshot named after the map's end, if there is none.
-    pub(super) fn take_snapshot(&mut self, storage: &dyn Storage) -> Result<(), Error> {
-        let end = self.producers.map_end_offset();
-        if self.producers.is_snapshot_due(self.newest_snapshot) {
-            state_files::write_snapshot(storage, &self.directory, end, &self.producers.snapshot())?;
-            self.newest_snapshot = Some(end);
-        }
-        Ok(())
-    }
-
-    /// As [`delete_segments`](Self::delete_segments), each on the device before the next one: whatever becomes of the names
-    /// of several, a crash leaves no gap.
-    pub(super) fn delete_in_order(
-        &mut self,
-        storage: &dyn Storage,
-        segments: &[Arc<Segment>],
-        now_ms: i64,
-    ) -> Result<(), Error> {
-        for segment in segments {
-            self.delete_segments(storage, std::slice::from_ref(segment), now_ms)?;
-            storage.sync_directory(&self.directory).map_err(Error::sync(&self.directory))?;
-        }
-        Ok(())
-    }
-
-    /// Renames the files of segments that readers no longer find, with their snapshots.
-    pub(super) fn delete_segments(
-        &mut self,
-        storage: &dyn Storage,
-        segments: &[Arc<Segment>],
-        now_ms: i64,
-    ) -> Result<(), Error> {
-        for segment in segments {
-            load_indexes(segment);
-            segment.rename(SegmentFileState::Deleted)?;
-            state_files::remove_snapshot(storage, &self.directory, segment.base_offset())?;
-            self.deleted.push((Arc::clone(segment), now_ms.saturating_add(self.config.file_delete_delay_ms)));
-        }
-        self.is_directory_dirty.store(true, Ordering::Release);
-        Ok(())
     }
 }
 
@@ -670,27 +539,4 @@ impl Failure for Error {
 
 pub(super) fn check_offset(offset: Offset) -> Result<(), Error> {
     if offset.0 < 0 { Err(Error::NegativeOffset { offset }) } else { Ok(()) }
-}
-
-/// What a segment goes by.
-pub(super) fn segment_config(config: &LogConfig, jitter_ms: i64) -> SegmentConfig {
-    // The last segment is never cleaned, so that none of a compacted log may stay the last one for too long.
-    let is_compacted = config.cleanup_policy.compact;
-    let lag_ms = if is_compacted { config.max_compaction_lag_ms } else { i64::MAX };
-    SegmentConfig {
-        segment_bytes_max: config.segment_bytes,
-        segment_ms: config.segment_ms.min(lag_ms),
-        segment_jitter_ms: jitter_ms,
-        index_bytes_max: config.segment_index_bytes,
-        index_interval_bytes: config.index_interval_bytes,
-        preallocate: config.preallocate,
-    }
-}
-
-/// A number from 0 up to `most` and below it, at random; 0 for 0.
-pub(super) fn jitter(most: i64) -> i64 {
-    use std::hash::BuildHasher as _;
-    // Each of these hashers has keys of its own.
-    let random = std::hash::RandomState::new().hash_one(most);
-    if most <= 0 { 0 } else { i64::try_from(random % most.unsigned_abs()).unwrap_or(0) }
 }

@@ -4,8 +4,8 @@ use std::ops::ControlFlow;
 use std::path::Path;
 use std::sync::Arc;
 
-use super::partition::Writer;
 use super::state_files::{list_snapshots, read_snapshot, remove_snapshot, write_snapshot};
+use super::writer::Writer;
 use crate::batch::BatchFrame;
 use crate::error::{BrokerView, Corruption, Error, Reason};
 use crate::io::Storage;

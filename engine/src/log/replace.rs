@@ -14,9 +14,10 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use super::core::{Syncing, View};
-use super::partition::{Log, Writer, load_indexes, segment_config};
+use super::partition::Log;
 use super::state_files;
 use super::tidy_up::remove_left_over;
+use super::writer::{Writer, load_indexes, segment_config};
 use crate::error::Error;
 use crate::segment::{Segment, SegmentFileState, SegmentWriter};
 use crate::types::{Offset, ProducerId};
@@ -65,8 +66,8 @@ impl Log {
     }
 
     /// Whether segments are still in the log, and others behind them: what was found out about them is worth nothing if not.
-    pub(crate) fn has_segments(&self, segments: &[Arc<Segment>], behind: &[Arc<Segment>]) -> bool {
-        place_of(&self.core.view.load(), segments, behind).is_some()
+    pub(crate) fn has_segments(&self, segments: &[Arc<Segment>], after: &[Arc<Segment>]) -> bool {
+        place_of(&self.core.view.load(), segments, after).is_some()
     }
 
     /// Removes what a cleaner wrote and nobody needs.
@@ -90,29 +91,29 @@ impl Log {
     pub(crate) fn replace_segments(
         &self,
         old: &[Arc<Segment>],
-        behind: &[Arc<Segment>],
+        after: &[Arc<Segment>],
         new: &[Arc<Segment>],
         now_ms: i64,
     ) -> Result<bool, Error> {
         self.change(|writer| {
             let view = self.core.view.load_full();
-            let Some(place) = place_of(&view, old, behind) else { return Ok(Ok(false)) };
+            let Some(place) = place_of(&view, old, after) else { return Ok(Ok(false)) };
             let syncing = self.core.hold_syncs();
-            if let Err(error) = self.name_swaps(&syncing, writer, &view, new) {
+            if let Err(error) = self.rename_to_swap(&syncing, writer, &view, new) {
                 if error.is_failed_sync() {
                     return Err(error);
                 }
                 // Nothing was replaced yet.
-                self.void_swaps(writer, new)?;
+                self.discard_swaps(writer, new)?;
                 return Ok(Err(error));
             }
-            self.take_place(&syncing, writer, &view, place, new, now_ms)?;
+            self.swap_in(&syncing, writer, &view, place, new, now_ms)?;
             Ok::<_, Error>(Ok(true))
         })?
     }
 
     /// Steps 1 and 2.
-    fn name_swaps(
+    fn rename_to_swap(
         &self,
         syncing: &Syncing<'_>,
         writer: &Writer,
@@ -134,7 +135,7 @@ impl Log {
     }
 
     /// After a failure of step 2. As long as one file is called `.cleaned`, no start takes up the others.
-    fn void_swaps(&self, writer: &Writer, new: &[Arc<Segment>]) -> Result<(), Error> {
+    fn discard_swaps(&self, writer: &Writer, new: &[Arc<Segment>]) -> Result<(), Error> {
         for state in [SegmentFileState::Swap, SegmentFileState::Cleaned] {
             new.iter().rev().try_for_each(|segment| segment.delete_named(state))?;
             self.sync_directory(writer)?;
@@ -143,7 +144,7 @@ impl Log {
     }
 
     /// Steps 3 and 4.
-    fn take_place(
+    fn swap_in(
         &self,
         syncing: &Syncing<'_>,
         writer: &mut Writer,
@@ -154,8 +155,8 @@ impl Log {
     ) -> Result<(), Error> {
         let storage = &*self.core.storage;
         let new_end = new.last().map_or(Ok(Offset(0)), |last| last.next_offset())?;
-        let (before, behind) = (&view.segments[..place.start], &view.segments[place.end..]);
-        self.publish(writer, [before, new, behind].concat());
+        let (before, after) = (&view.segments[..place.start], &view.segments[place.end..]);
+        self.publish(writer, [before, new, after].concat());
         let due_ms = now_ms.saturating_add(writer.config.file_delete_delay_ms);
         for segment in &view.segments[place] {
             load_indexes(segment);
@@ -185,14 +186,14 @@ impl Log {
 
 /// Where segments lie in a log that may have changed since, with those of `behind` behind them. The first ones may have been
 /// deleted, but not all. The last one of a log is never replaced.
-fn place_of(view: &View, old: &[Arc<Segment>], behind: &[Arc<Segment>]) -> Option<Range<usize>> {
+fn place_of(view: &View, old: &[Arc<Segment>], after: &[Arc<Segment>]) -> Option<Range<usize>> {
     let (_, sealed) = view.segments.split_last()?;
     let first = sealed.first()?.base_offset();
     let deleted = old.iter().take_while(|segment| segment.base_offset() < first).count();
     let left = &old[deleted..];
     let start = left.first().and_then(|first| sealed.iter().position(|other| Arc::ptr_eq(other, first)))?;
     let place = start..start + left.len();
-    let found = view.segments.get(start..place.end + behind.len())?;
-    let is_there = found.iter().zip(left.iter().chain(behind)).all(|(one, other)| Arc::ptr_eq(one, other));
+    let found = view.segments.get(start..place.end + after.len())?;
+    let is_there = found.iter().zip(left.iter().chain(after)).all(|(one, other)| Arc::ptr_eq(one, other));
     (is_there && place.end <= sealed.len()).then_some(place)
 }

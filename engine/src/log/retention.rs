@@ -7,7 +7,8 @@
 
 use std::sync::Arc;
 
-use super::partition::{Log, Writer};
+use super::partition::Log;
+use super::writer::Writer;
 use crate::error::Error;
 use crate::segment::Segment;
 use crate::types::Offset;
@@ -138,7 +139,7 @@ impl Log {
         let syncing = self.core.hold_syncs();
         let synced = self.core.sync_names(&self.core.view.load()).inspect_err(|error| self.core.fail(error));
         drop(syncing);
-        self.core.tell();
+        self.core.notify();
         synced
     }
 }

@@ -5,9 +5,10 @@ use std::sync::Arc;
 
 use super::core::Syncing;
 use super::offsets::LogOffsets;
-use super::partition::{Failure, Log, Writer, check_offset, jitter, segment_config};
+use super::partition::{Failure, Log, check_offset};
 use super::rebuild::{Extent, rebuild_producers};
 use super::state_files::{list_snapshots, remove_snapshot};
+use super::writer::{Writer, jitter, segment_config};
 use crate::error::Error;
 use crate::segment::{SegmentFileState, SegmentWriter};
 use crate::types::Offset;
@@ -92,14 +93,14 @@ impl Log {
             Ok(true)
         });
         self.lose_if_failed(&result);
-        self.core.tell();
+        self.core.notify();
         result
     }
 
     /// Sees to it that nobody takes what is about to be cut off for being on the device, or clean.
     fn lower_checkpoints(&self, offset: Offset, last_base: Offset) -> Result<(), Error> {
         self.core.set_recovery_point(self.recovery_point().min(offset));
-        let owner = self.core.owner().clone();
+        let owner = self.core.owner.lock().clone();
         let Some(owner) = owner else { return Ok(()) };
         owner.lower_recovery_point(&self.core.topic_partition, offset)?;
         owner.lower_cleaner_offset(&self.core.topic_partition, last_base)

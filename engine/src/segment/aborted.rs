@@ -4,8 +4,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 
+use super::append_only::{AppendOnlyVec, Slot};
 use super::index::{AbortedTransaction, IndexFault, TransactionIndex};
-use super::published::{Published, Slot};
 use crate::error::Error;
 use crate::io::{Region, Storage, read_full_at};
 use crate::types::{Offset, ProducerId};
@@ -17,7 +17,7 @@ const COPIED_BYTES: u64 = 16 << 10;
 #[derive(Debug)]
 #[expect(clippy::large_enum_variant, reason = "there is one for each segment, on the heap")]
 pub(super) enum AbortedTransactions {
-    Written(Published<TransactionSlot>),
+    Written(AppendOnlyVec<TransactionSlot>),
     Stored {
         base_offset: Offset,
         /// Every entry was looked at, and is of a known version.
@@ -27,7 +27,7 @@ pub(super) enum AbortedTransactions {
 
 impl AbortedTransactions {
     pub(super) fn written(entries: impl IntoIterator<Item = AbortedTransaction>) -> Self {
-        let published = Published::default();
+        let published = AppendOnlyVec::default();
         entries.into_iter().for_each(|entry| published.push(entry));
         Self::Written(published)
     }

@@ -81,7 +81,7 @@ impl Segment {
     ///
     /// # Errors
     /// [`Error::Io`]
-    pub(crate) fn offset_behind(&self, position: u64, size: u64) -> Result<Option<Offset>, Error> {
+    pub(crate) fn offset_after(&self, position: u64, size: u64) -> Result<Option<Offset>, Error> {
         let index = self.offset_index()?;
         let Some(offset) = index.upper_bound(position, size) else { return Ok(None) };
         let at = u64::try_from(index.lookup(offset).position).unwrap_or(0);

@@ -102,7 +102,7 @@ impl IndexFiles {
 
     /// Makes way for indexes that are written anew: no offset index, and a time index without entries. They are emptied,
     /// not replaced: nobody maps them.
-    pub(super) fn begin_anew(&mut self, storage: &dyn Storage, location: &Location) -> Result<(), Error> {
+    pub(super) fn reset(&mut self, storage: &dyn Storage, location: &Location) -> Result<(), Error> {
         let path = location.path(SegmentFileKind::OffsetIndex);
         (self.offset.file, self.offset.written, self.time.written) = (None, 0, 0);
         remove_if_there(storage, &path).map_err(Error::io("remove", path))?;

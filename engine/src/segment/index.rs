@@ -77,7 +77,7 @@ pub struct OffsetOutOfIndex {
 }
 
 /// Whether an offset can be said relative to the base of its segment.
-pub(super) fn check_reach(offset: Offset, base_offset: Offset) -> Result<(), OffsetOutOfIndex> {
+pub(super) fn check_relative_offset(offset: Offset, base_offset: Offset) -> Result<(), OffsetOutOfIndex> {
     relative(offset, base_offset).map(drop)
 }
 

@@ -2,9 +2,10 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
+use std::sync::{Arc, OnceLock};
 
 use arc_swap::ArcSwapOption;
+use parking_lot::{Mutex, RwLock};
 
 use super::aborted::AbortedTransactions;
 use super::files::{IndexFiles, Location, load_offset_index, load_time_index};
@@ -41,7 +42,7 @@ pub struct Segment {
     rebuilt_index: OnceLock<LiveOffsetIndex>,
     transactions: ArcSwapOption<AbortedTransactions>,
     /// Not locked by readers.
-    files: Mutex<IndexFiles>,
+    pub(super) files: Mutex<IndexFiles>,
 }
 
 /// Not known yet: to be taken from the time index.
@@ -203,11 +204,7 @@ impl Segment {
     }
 
     pub(super) fn location(&self) -> Location {
-        self.location.read().unwrap_or_else(PoisonError::into_inner).clone()
-    }
-
-    pub(super) fn files(&self) -> MutexGuard<'_, IndexFiles> {
-        self.files.lock().unwrap_or_else(PoisonError::into_inner)
+        self.location.read().clone()
     }
 
     /// All its bytes, shared.
@@ -262,7 +259,7 @@ impl Segment {
             return Ok(index);
         }
         let index = load_offset_index(&*self.storage, &self.location(), self.size())?;
-        self.files().loaded(index.len(), 0);
+        self.files.lock().loaded(index.len(), 0);
         Ok(self.offset_index.get_or_init(|| index))
     }
 
@@ -275,7 +272,7 @@ impl Segment {
             return Ok(index);
         }
         let index = load_time_index(&*self.storage, &self.location())?;
-        self.files().loaded(0, index.len());
+        self.files.lock().loaded(0, index.len());
         Ok(self.time_index.get_or_init(|| index))
     }
 
@@ -284,7 +281,7 @@ impl Segment {
             return Ok(transactions);
         }
         // Held: nobody renames the file meanwhile, or begins to write to it.
-        let _files = self.files();
+        let _files = self.files.lock();
         if let Some(transactions) = self.transactions.load_full() {
             return Ok(transactions);
         }
@@ -573,7 +570,7 @@ impl Segment {
     /// Writes the index entries that are only in memory yet.
     pub(super) fn write_indexes(&self) -> Result<(), Error> {
         let (offset_index, time_index) = (self.offset_index()?, self.time_index()?);
-        let mut files = self.files();
+        let mut files = self.files.lock();
         if files.is_detached {
             return Ok(());
         }
@@ -604,7 +601,7 @@ impl Segment {
         if self.offset_index.get().is_some() && self.time_index.get().is_some() {
             self.write_indexes()?;
         }
-        let mut files = self.files();
+        let mut files = self.files.lock();
         if files.is_detached {
             return Ok(());
         }
@@ -623,11 +620,11 @@ impl Segment {
     /// [`Error::Io`]; some of the files may have their new names then.
     pub fn rename(&self, state: SegmentFileState) -> Result<(), Error> {
         // Held: entries that are written meanwhile would make files of the old names again.
-        let files = self.files();
+        let files = self.files.lock();
         if files.is_detached {
             return Ok(());
         }
-        let mut location = self.location.write().unwrap_or_else(PoisonError::into_inner);
+        let mut location = self.location.write();
         let renamed = Location { state, ..location.clone() };
         for kind in FILES {
             let (from, to) = (location.path(kind), renamed.path(kind));
@@ -642,14 +639,14 @@ impl Segment {
 
     /// Says that the folder has another name now.
     pub fn set_directory(&self, directory: &Path) {
-        let mut location = self.location.write().unwrap_or_else(PoisonError::into_inner);
+        let mut location = self.location.write();
         location.directory = directory.to_path_buf();
     }
 
     /// Removes its files that have the names of a state, after a renaming that was cut off.
     pub(crate) fn delete_named(&self, state: SegmentFileState) -> Result<(), Error> {
         let location = Location { state, ..self.location() };
-        self.files().close();
+        self.files.lock().close();
         remove_files(&*self.storage, &location)
     }
 
@@ -660,7 +657,7 @@ impl Segment {
     /// [`Error::Io`]
     pub fn delete(&self) -> Result<(), Error> {
         let location = self.location();
-        let mut files = self.files();
+        let mut files = self.files.lock();
         if files.is_detached {
             return Ok(());
         }

@@ -16,13 +16,13 @@
 //! [`SegmentWriter`] appends to it.
 
 mod aborted;
+mod append_only;
 mod batches;
 mod config;
 mod files;
 pub mod index;
 mod live;
 mod name;
-mod published;
 mod reader;
 mod recover;
 mod tail;

@@ -7,7 +7,7 @@ use super::index::{
     AbortedTransaction, IndexRefusal, LiveOffsetIndex, LiveTimeIndex, OffsetIndexEntry, OffsetOutOfIndex,
     TimeIndexEntry,
 };
-use super::truncate::{RebuildFiles, cut_log};
+use super::truncate::{RebuildFiles, truncate_log_file};
 use super::writer::append_closing_entry;
 use super::{Segment, SegmentConfig, SegmentFileKind, TimestampOffset};
 use crate::batch::cursor::{BatchCursor, Frame, FrameAt};
@@ -115,7 +115,7 @@ impl Segment {
         config: &SegmentConfig,
         observe: impl FnMut(&BatchFrame<'_>, u64) -> Result<Option<AbortedTransaction>, Error>,
     ) -> Result<Recovered, RecoveryFault> {
-        let rebuilt = self.walk_all(config, observe)?;
+        let rebuilt = self.scan_for_recovery(config, observe)?;
         Ok(self.rebuild(rebuilt, RebuildFiles::AsNeeded)?)
     }
 
@@ -127,11 +127,11 @@ impl Segment {
     ) -> Result<Recovered, Error> {
         let size = self.size();
         let (storage, location) = (Arc::clone(&self.storage), self.location());
-        let log = cut_log(&self, rebuilt.kept, files)?;
+        let log = truncate_log_file(&self, rebuilt.kept, files)?;
         let Rebuilt { offset_index, time_index, transactions, max, kept, batches, next_offset, .. } = rebuilt;
 
         // What is open of the index files was of no use, and is opened again.
-        self.files().detach();
+        self.files.lock().detach();
         let segment = Self::new(storage, location.clone(), log, kept);
         segment.set_indexes(offset_index, time_index);
         segment.set_max_timestamp(max);
@@ -139,13 +139,13 @@ impl Segment {
         {
             // Should this end half-way, the transaction index is right at any moment, and the offset index is missing until
             // the time index is whole.
-            let mut files = segment.files();
+            let mut files = segment.files.lock();
             files.replace_transactions(&*segment.storage, &location, &transactions)?;
-            files.begin_anew(&*segment.storage, &location)?;
+            files.reset(&*segment.storage, &location)?;
         }
         segment.set_transactions(transactions);
         segment.write_indexes()?;
-        segment.files().trim(&*segment.storage, &location)?;
+        segment.files.lock().trim(&*segment.storage, &location)?;
         segment.flush()?;
         let cut = rebuilt.reason.map(|reason| Cut { position: kept, bytes: size - kept, reason });
         let not_indexed = rebuilt.not_indexed;
@@ -153,7 +153,7 @@ impl Segment {
     }
 
     /// The first half of [`recover`](Self::recover): looks, and changes nothing.
-    pub(crate) fn walk_all(
+    pub(crate) fn scan_for_recovery(
         &self,
         config: &SegmentConfig,
         mut observe: impl FnMut(&BatchFrame<'_>, u64) -> Result<Option<AbortedTransaction>, Error>,
@@ -190,7 +190,7 @@ impl Segment {
                         && frame.last_offset() < base_offset
                         && frame.verify().is_ok()
                     {
-                        super::index::check_reach(frame.last_offset(), base_offset)
+                        super::index::check_relative_offset(frame.last_offset(), base_offset)
                             .map_err(|fault| RecoveryFault::OffsetOverflow { position, fault })?;
                     }
                     rebuilt.reason = Some(fault.into());
@@ -209,7 +209,7 @@ impl Segment {
                 rebuilt.reason = Some(CutReason::OffsetGoesBack { last, found: first_offset });
                 break;
             }
-            super::index::check_reach(last_offset, base_offset)
+            super::index::check_relative_offset(last_offset, base_offset)
                 .map_err(|fault| RecoveryFault::OffsetOverflow { position: found.position, fault })?;
             if found.frame.max_timestamp() > rebuilt.max.timestamp {
                 rebuilt.max = TimestampOffset { timestamp: found.frame.max_timestamp(), offset: last_offset };

@@ -16,7 +16,7 @@ pub(crate) enum RebuildFiles {
     /// The indexes, and the batches where some of them are cut off.
     AsNeeded,
     /// All: what the page cache shows of the batches need not be on the device, even after another sync.
-    Anew,
+    All,
 }
 
 impl SegmentWriter {
@@ -44,7 +44,7 @@ impl SegmentWriter {
         // The indexes first: shorter than they could be, they are still right if this ends half-way.
         let (storage, location) = (Arc::clone(&segment.storage), segment.location());
         {
-            let mut files = segment.files();
+            let mut files = segment.files.lock();
             files.keep(&*storage, &location, offset_index.len(), time_index.len())?;
             files.write(&*storage, &location, &offset_index, &time_index)?;
             // Readers may have mapped it.
@@ -56,13 +56,13 @@ impl SegmentWriter {
             // A flush of the segment as it was must not write the entries again that have just been cut off.
             files.is_detached = true;
         }
-        let log = cut_log(segment, kept, RebuildFiles::AsNeeded)
-            .inspect_err(|_| segment.files().is_detached = false)?;
+        let log = truncate_log_file(segment, kept, RebuildFiles::AsNeeded)
+            .inspect_err(|_| segment.files.lock().is_detached = false)?;
         let cut = Segment::new(storage, location, log, kept);
         cut.log.reserve(self.config.segment_bytes_max.into());
         cut.set_indexes(offset_index, time_index);
         cut.set_transactions(transactions);
-        *cut.files() = segment.files().detach();
+        *cut.files.lock() = segment.files.lock().detach();
         cut.set_max_timestamp(if max_before.timestamp >= 0 { largest_of(&cut)? } else { max_before });
         self.segment = Arc::new(cut);
         self.bytes_since_entry = 0;
@@ -93,7 +93,7 @@ fn largest_of(segment: &Segment) -> Result<TimestampOffset, Error> {
 
 /// A log file with the first `kept` bytes of the segment's, on the device, under its name: the same one where nothing is
 /// cut off and it need not be another, else a new one.
-pub(super) fn cut_log(
+pub(super) fn truncate_log_file(
     segment: &Segment,
     kept: u64,
     files: RebuildFiles,

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::files::PENDING_ENTRIES_MAX;
 use super::index::{
     AbortedTransaction, IndexRefusal, LiveOffsetIndex, LiveTimeIndex, OffsetIndexEntry, TimeIndexEntry,
-    check_reach,
+    check_relative_offset,
 };
 use super::{Segment, SegmentConfig, SegmentFileState, TimestampOffset};
 use crate::batch::BatchFrame;
@@ -165,7 +165,7 @@ impl SegmentWriter {
         time_index.resize(bytes);
         // What was in memory only is written first: then the files have all there is, and nothing behind it counts.
         let location = segment.location();
-        let mut files = segment.files();
+        let mut files = segment.files.lock();
         files.write(&*segment.storage, &location, offset_index, time_index)?;
         files.grow(&*segment.storage, &location, offset_index.capacity(), time_index.capacity())?;
         drop(files);
@@ -249,7 +249,7 @@ impl SegmentWriter {
         if self.time_index()?.is_full() {
             return Ok(Some(RollReason::TimeIndexFull));
         }
-        let is_in_reach = check_reach(incoming.last_offset, self.base_offset()).is_ok();
+        let is_in_reach = check_relative_offset(incoming.last_offset, self.base_offset()).is_ok();
         Ok((!is_in_reach).then_some(RollReason::OffsetOverflow))
     }
 
@@ -340,8 +340,8 @@ impl SegmentWriter {
         let mut last_time = time_index.last_entry().timestamp;
         let (mut since, mut max_timestamp) = (self.bytes_since_entry, self.max_timestamp()?.timestamp);
         for batch in facts {
-            check_reach(batch.base_offset, base_offset)?;
-            check_reach(batch.last_offset, base_offset)?;
+            check_relative_offset(batch.base_offset, base_offset)?;
+            check_relative_offset(batch.last_offset, base_offset)?;
             max_timestamp = max_timestamp.max(batch.max_timestamp);
             if since > self.config.index_interval_bytes.into() {
                 if entries >= offset_index.capacity() {
@@ -413,13 +413,13 @@ impl SegmentWriter {
         }
         let number = segment.transactions_count()?;
         entries.iter().try_for_each(|entry| segment.push_transaction(*entry))?;
-        segment.files().append_transactions(&*segment.storage, &segment.location(), number, entries)
+        segment.files.lock().append_transactions(&*segment.storage, &segment.location(), number, entries)
     }
 
     /// Puts other aborted transactions in place of all that are in the transaction index.
     pub(crate) fn replace_aborted(&mut self, entries: Vec<AbortedTransaction>) -> Result<(), Error> {
         let segment = &self.segment;
-        segment.files().replace_transactions(&*segment.storage, &segment.location(), &entries)?;
+        segment.files.lock().replace_transactions(&*segment.storage, &segment.location(), &entries)?;
         segment.set_transactions(entries);
         Ok(())
     }
@@ -443,7 +443,7 @@ impl SegmentWriter {
         let segment = &self.segment;
         append_closing_entry(segment)?;
         segment.write_indexes()?;
-        segment.files().trim(&*segment.storage, &segment.location())?;
+        segment.files.lock().trim(&*segment.storage, &segment.location())?;
         segment.trim_log()?;
         segment.end_transactions()?;
         Ok(self.segment)

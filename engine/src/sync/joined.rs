@@ -2,8 +2,10 @@
 
 use std::future::Future;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll};
+
+use parking_lot::Mutex;
 
 use super::{NotDurable, Ticket};
 
@@ -54,7 +56,7 @@ impl JoinedTicket {
         for ticket in self.tickets {
             let shared = Arc::clone(&shared);
             ticket.on_done(move |result| {
-                let mut waiting = shared.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut waiting = shared.lock();
                 if let Some(countdown) = waiting.as_mut() {
                     countdown.left -= 1;
                     countdown.result = countdown.result.clone().and(result);

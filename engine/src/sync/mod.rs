@@ -20,7 +20,7 @@ pub use syncer::Syncer;
 pub use ticket::{NotDurable, Ticket, WhyNotDurable};
 
 pub(crate) use syncer::SyncTarget;
-pub(crate) use ticket::{Progress, Told};
+pub(crate) use ticket::{Notification, Progress};
 
 use std::time::Duration;
 

@@ -1,12 +1,15 @@
 //! The threads that bring logs to the device.
 
-use std::cmp::{Ordering, Reverse};
-use std::collections::{BinaryHeap, VecDeque};
+use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::num::NonZero;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Instant;
+
+use crossbeam::channel::{self, Receiver, Sender};
+use crossbeam::queue::SegQueue;
+use parking_lot::Mutex;
 
 use crate::error::Error;
 
@@ -29,186 +32,119 @@ pub(crate) trait SyncTarget: Debug + Send + Sync {
 /// one of them either way, against 19 times one after the other (8 threads or rings, ext4).
 #[derive(Debug)]
 pub struct Syncer {
-    shared: Arc<Shared>,
-    threads: Mutex<Vec<JoinHandle<()>>>,
-}
-
-#[derive(Debug, Default)]
-struct Shared {
-    queue: Mutex<Queue>,
-    changed: Condvar,
+    queue: Arc<Queue>,
+    /// Wakes an idle thread. Dropping it stops all threads.
+    wake: Option<Sender<()>>,
+    threads: Vec<JoinHandle<()>>,
 }
 
 #[derive(Debug, Default)]
 struct Queue {
-    due: VecDeque<Due>,
-    later: BinaryHeap<Reverse<Later>>,
-    /// Makes the order of `later` complete.
-    next_number: u64,
-    is_ending: bool,
+    due: SegQueue<Arc<dyn SyncTarget>>,
+    /// The due logs whose writeback has not been started.
+    unstarted: SegQueue<Arc<dyn SyncTarget>>,
+    scheduled: Mutex<BTreeMap<Instant, Vec<Arc<dyn SyncTarget>>>>,
 }
 
-#[derive(Debug)]
-struct Due {
-    target: Arc<dyn SyncTarget>,
-    is_writeback_started: bool,
-}
-
-#[derive(Debug)]
-struct Later {
-    deadline: Instant,
-    number: u64,
-    target: Arc<dyn SyncTarget>,
-}
-
-impl Later {
-    fn key(&self) -> (Instant, u64) {
-        (self.deadline, self.number)
-    }
-}
-
-impl PartialEq for Later {
-    fn eq(&self, other: &Self) -> bool {
-        self.key() == other.key()
-    }
-}
-
-impl Eq for Later {}
-
-impl PartialOrd for Later {
-    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
-        Some(self.cmp(other))
-    }
-}
-
-impl Ord for Later {
-    fn cmp(&self, other: &Self) -> Ordering {
-        self.key().cmp(&other.key())
-    }
-}
+impl std::panic::UnwindSafe for Syncer {}
+impl std::panic::RefUnwindSafe for Syncer {}
 
 impl Syncer {
-    /// One without threads of its own: whoever calls [`sync_waiting`](Self::sync_waiting) does its work.
+    /// Creates a syncer with no threads. The caller drives it with [`sync_waiting`](Self::sync_waiting).
     pub fn without_threads() -> Arc<Self> {
-        Arc::new(Self { shared: Arc::default(), threads: Mutex::default() })
+        Arc::new(Self { queue: Arc::default(), wake: None, threads: Vec::new() })
     }
 
-    /// Starts threads. A single log gains nothing from a second one, since its syncs follow each other; 50 logs at once do
-    /// from up to 8.
+    /// Starts the sync threads. One log needs only one, because its syncs are serial; 50 logs benefit from up to 8.
     ///
     /// # Errors
-    /// [`Error::Threads`]; none is left running then.
+    /// [`Error::Threads`]. No thread is left running.
     pub fn start(threads: NonZero<usize>) -> Result<Arc<Self>, Error> {
-        let syncer = Self::without_threads();
+        let (wake, woken) = channel::unbounded();
+        let mut syncer = Self { queue: Arc::default(), wake: Some(wake), threads: Vec::new() };
         for number in 0..threads.get() {
-            // The threads keep the queue, not the syncer: they end with its last handle.
-            let worker = Self { shared: Arc::clone(&syncer.shared), threads: Mutex::default() };
-            let handle = std::thread::Builder::new()
+            let (queue, woken) = (Arc::clone(&syncer.queue), woken.clone());
+            let thread = std::thread::Builder::new()
                 .name(format!("redrive-sync-{number}"))
-                .spawn(move || worker.work())
+                .spawn(move || queue.work(&woken))
                 .map_err(|source| Error::Threads { threads: threads.get(), source })?;
-            syncer.threads.lock().unwrap_or_else(PoisonError::into_inner).push(handle);
+            syncer.threads.push(thread);
         }
-        Ok(syncer)
+        Ok(Arc::new(syncer))
     }
 
-    fn queue(&self) -> MutexGuard<'_, Queue> {
-        self.shared.queue.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Brings a log to the device as soon as a thread is free.
-    pub(crate) fn sync_soon(&self, target: Arc<dyn SyncTarget>) {
-        self.queue().due.push_back(Due { target, is_writeback_started: false });
-        self.shared.changed.notify_one();
-    }
-
-    /// Brings a log to the device at this time, or before.
-    pub(crate) fn sync_at(&self, target: Arc<dyn SyncTarget>, deadline: Instant) {
-        let mut queue = self.queue();
-        let number = queue.next_number;
-        queue.next_number += 1;
-        queue.later.push(Reverse(Later { deadline, number, target }));
-        drop(queue);
-        // Whoever waits for a later one has to wait for this one now.
-        self.shared.changed.notify_one();
-    }
-
-    /// Brings every log that waits to the device, whether it is time or not, in this thread.
+    /// Syncs every waiting log on the calling thread, whether or not it is due.
     pub fn sync_waiting(&self) {
-        loop {
-            let mut queue = self.queue();
-            queue.expire(None);
-            if !self.sync_next(queue) {
-                return;
-            }
-        }
+        self.queue.drain();
     }
 
-    /// Takes one log off the queue and brings it to the device; says whether there was one.
-    fn sync_next(&self, mut queue: MutexGuard<'_, Queue>) -> bool {
-        let Some(next) = queue.due.pop_front() else { return false };
-        let mut others = Vec::new();
-        if !queue.due.is_empty() {
-            for due in queue.due.iter_mut().filter(|due| !due.is_writeback_started) {
-                due.is_writeback_started = true;
-                others.push(Arc::clone(&due.target));
-            }
-            if !next.is_writeback_started {
-                others.push(Arc::clone(&next.target));
-            }
-        }
-        drop(queue);
-        others.iter().for_each(|target| target.start_writeback());
-        next.target.sync_waiting();
-        true
+    /// Syncs a log as soon as a thread is free.
+    pub(crate) fn sync_soon(&self, target: Arc<dyn SyncTarget>) {
+        self.queue.push(target);
+        self.wake_one();
     }
 
-    fn work(&self) {
-        let mut queue = self.queue();
-        loop {
-            let now = Instant::now();
-            let is_ending = queue.is_ending;
-            queue.expire(Some(now).filter(|_| !is_ending));
-            if !queue.due.is_empty() {
-                self.sync_next(queue);
-                queue = self.queue();
-                continue;
-            }
-            if is_ending {
-                return;
-            }
-            let wait = queue.later.peek().map(|Reverse(later)| later.deadline.saturating_duration_since(now));
-            let changed = &self.shared.changed;
-            queue = match wait {
-                Some(wait) => changed.wait_timeout(queue, wait).unwrap_or_else(PoisonError::into_inner).0,
-                None => changed.wait(queue).unwrap_or_else(PoisonError::into_inner),
-            };
+    /// Syncs a log at `deadline`, or earlier.
+    pub(crate) fn sync_at(&self, target: Arc<dyn SyncTarget>, deadline: Instant) {
+        self.queue.scheduled.lock().entry(deadline).or_default().push(target);
+        self.wake_one();
+    }
+
+    fn wake_one(&self) {
+        if let Some(wake) = self.wake.as_ref().filter(|wake| wake.len() < self.threads.len()) {
+            let _ = wake.send(());
         }
     }
 }
 
 impl Queue {
-    /// Lets those be due whose time has come; all of them without a time.
-    fn expire(&mut self, now: Option<Instant>) {
-        while let Some(Reverse(later)) = self.later.peek()
-            && now.is_none_or(|now| later.deadline <= now)
+    fn push(&self, target: Arc<dyn SyncTarget>) {
+        self.unstarted.push(Arc::clone(&target));
+        self.due.push(target);
+    }
+
+    /// Syncs one log that is due at `now`, or any log for `None`. Returns whether there was one.
+    fn sync_next(&self, now: Option<Instant>) -> bool {
+        while let Some(first) = self.scheduled.lock().first_entry()
+            && now.is_none_or(|now| *first.key() <= now)
         {
-            let Some(Reverse(Later { target, .. })) = self.later.pop() else { return };
-            self.due.push_back(Due { target, is_writeback_started: false });
+            first.remove().into_iter().for_each(|target| self.push(target));
+        }
+        let Some(next) = self.due.pop() else { return false };
+        let is_alone = self.due.is_empty();
+        while let Some(target) = self.unstarted.pop() {
+            if !is_alone {
+                target.start_writeback();
+            }
+        }
+        next.sync_waiting();
+        true
+    }
+
+    fn drain(&self) {
+        while self.sync_next(None) {}
+    }
+
+    fn work(&self, woken: &Receiver<()>) {
+        loop {
+            while self.sync_next(Some(Instant::now())) {}
+            let deadline = self.scheduled.lock().keys().next().copied();
+            let is_stopped = match deadline {
+                Some(deadline) => woken.recv_deadline(deadline).is_err_and(|e| e.is_disconnected()),
+                None => woken.recv().is_err(),
+            };
+            if is_stopped {
+                return self.drain();
+            }
         }
     }
 }
 
 impl Drop for Syncer {
     fn drop(&mut self) {
-        let threads = std::mem::take(self.threads.get_mut().unwrap_or_else(PoisonError::into_inner));
-        if threads.is_empty() {
-            return;
-        }
-        self.queue().is_ending = true;
-        self.shared.changed.notify_all();
-        for thread in threads {
-            // The last handle may go in a callback, which one of them runs.
+        self.wake = None;
+        for thread in self.threads.drain(..) {
+            // A callback on a sync thread may drop the last handle.
             if thread.thread().id() != std::thread::current().id() {
                 let _ = thread.join();
             }

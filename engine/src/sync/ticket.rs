@@ -5,11 +5,13 @@ use std::fmt;
 use std::future::Future;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Wake, Waker};
 use std::thread::Thread;
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 use crate::types::{Offset, TopicPartition};
 
@@ -123,7 +125,7 @@ impl Ticket {
     pub fn on_done(mut self, callback: impl FnOnce(Result<(), NotDurable>) + Send + 'static) {
         let Some(progress) = self.progress.take() else { return callback(Ok(())) };
         if let Err((status, waiter)) = progress.register(self.offset, Waiter::Callback(Box::new(callback))) {
-            waiter.tell(status);
+            waiter.notify(status);
         }
     }
 }
@@ -172,14 +174,18 @@ impl Wake for Unpark {
 
 /// Somebody who waited, and what he is to be told. That runs his code, so no lock may be held then which he could take.
 #[derive(Debug)]
-pub(crate) struct Told {
+pub(crate) struct Notification {
     waiter: Waiter,
     status: Result<(), NotDurable>,
 }
 
-impl Told {
-    pub(crate) fn tell(self) {
-        self.waiter.tell_all_the_same(self.status);
+impl Notification {
+    pub(crate) fn notify(self) {
+        // A panic must not keep the other waiters from being notified.
+        if let Err(panic) = catch_unwind(AssertUnwindSafe(|| self.waiter.notify(self.status))) {
+            let reason = panic.downcast_ref::<String>().map(String::as_str).or(panic.downcast_ref().copied());
+            tracing::error!(reason, "a durability callback panicked");
+        }
     }
 }
 
@@ -214,27 +220,20 @@ impl fmt::Debug for Waiter {
 }
 
 impl Waiter {
-    fn tell(self, status: Result<(), NotDurable>) {
+    fn notify(self, status: Result<(), NotDurable>) {
         match self {
             Self::Waker(waker) => waker.wake(),
             Self::Callback(callback) => callback(status),
         }
     }
-
-    /// The others are told even if this one panics.
-    fn tell_all_the_same(self, status: Result<(), NotDurable>) {
-        let _ = catch_unwind(AssertUnwindSafe(|| self.tell(status)));
-    }
 }
+
+impl std::panic::UnwindSafe for Progress {}
+impl std::panic::RefUnwindSafe for Progress {}
 
 impl Progress {
     pub(crate) fn new(partition: TopicPartition, durable: Offset) -> Arc<Self> {
         Arc::new(Self { partition, durable: AtomicI64::new(durable.0), waiters: Mutex::default() })
-    }
-
-    fn waiters(&self) -> MutexGuard<'_, Waiters> {
-        // No code of a caller runs while it is held.
-        self.waiters.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn not_durable(&self, offset: Offset, reason: &WhyNotDurable) -> NotDurable {
@@ -249,7 +248,7 @@ impl Progress {
         if self.is_durable(offset) {
             return Some(Ok(()));
         }
-        self.status_of(&self.waiters(), offset)
+        self.status_of(&self.waiters.lock(), offset)
     }
 
     fn status_of(&self, waiters: &Waiters, offset: Offset) -> Option<Result<(), NotDurable>> {
@@ -261,7 +260,7 @@ impl Progress {
 
     /// Lets somebody wait. Given back with the status if there is nothing to wait for.
     fn register(&self, offset: Offset, waiter: Waiter) -> Result<u64, (Result<(), NotDurable>, Waiter)> {
-        let mut waiters = self.waiters();
+        let mut waiters = self.waiters.lock();
         if let Some(status) = self.status_of(&waiters, offset) {
             return Err((status, waiter));
         }
@@ -272,27 +271,27 @@ impl Progress {
     }
 
     fn forget(&self, offset: Offset, id: u64) {
-        self.waiters().waiting.remove(&(offset, id));
+        self.waiters.lock().waiting.remove(&(offset, id));
     }
 
     /// Says that everything below an offset is durable. Those who waited for that are to be [told](Told::tell).
-    pub(crate) fn advance(&self, durable: Offset) -> Vec<Told> {
-        let mut waiters = self.waiters();
+    pub(crate) fn advance(&self, durable: Offset) -> Vec<Notification> {
+        let mut waiters = self.waiters.lock();
         self.durable.fetch_max(durable.0, Ordering::AcqRel);
         let later = waiters.waiting.split_off(&(durable.next(), 0));
         let done = std::mem::replace(&mut waiters.waiting, later);
-        done.into_values().map(|waiter| Told { waiter, status: Ok(()) }).collect()
+        done.into_values().map(|waiter| Notification { waiter, status: Ok(()) }).collect()
     }
 
     /// Says that nothing more becomes durable. The first reason counts. Those who still wait are to be told.
-    pub(crate) fn end(&self, reason: WhyNotDurable) -> Vec<Told> {
-        let mut waiters = self.waiters();
+    pub(crate) fn end(&self, reason: WhyNotDurable) -> Vec<Notification> {
+        let mut waiters = self.waiters.lock();
         let reason = waiters.ended.get_or_insert(reason).clone();
         let ended = std::mem::take(&mut waiters.waiting);
-        let told = ended.into_iter().map(|((offset, _), waiter)| {
+        let notifications = ended.into_iter().map(|((offset, _), waiter)| {
             let status = Err(self.not_durable(offset, &reason));
-            Told { waiter, status }
+            Notification { waiter, status }
         });
-        told.collect()
+        notifications.collect()
     }
 }

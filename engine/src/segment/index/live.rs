@@ -4,7 +4,7 @@
 use std::sync::atomic::{AtomicI32, AtomicI64, AtomicU64, AtomicUsize, Ordering};
 
 use super::{OffsetIndexEntry, OffsetOutOfIndex, TimeIndexEntry, absolute, relative};
-use crate::segment::published::{Published, Slot};
+use crate::segment::append_only::{AppendOnlyVec, Slot};
 use crate::types::Offset;
 
 /// Why an index does not take an entry. It is as before then.
@@ -61,14 +61,14 @@ impl Slot for OffsetSlot {
 pub struct LiveOffsetIndex {
     base_offset: Offset,
     capacity: AtomicUsize,
-    entries: Published<OffsetSlot>,
+    entries: AppendOnlyVec<OffsetSlot>,
 }
 
 impl LiveOffsetIndex {
     /// An empty index with room for `⌊bytes / 8⌋` entries. Takes memory as entries come.
     pub fn new(base_offset: Offset, bytes: usize) -> Self {
         let capacity = AtomicUsize::new(bytes / OffsetIndexEntry::BYTES);
-        Self { base_offset, capacity, entries: Published::default() }
+        Self { base_offset, capacity, entries: AppendOnlyVec::default() }
     }
 
     /// Base offset of the segment.
@@ -137,7 +137,7 @@ impl LiveOffsetIndex {
     }
 
     /// Number of the first entry whose batch begins behind a byte position.
-    pub(crate) fn first_behind(&self, position: u64) -> usize {
+    pub(crate) fn first_after(&self, position: u64) -> usize {
         self.entries.partition_point(|(_, at)| u64::try_from(at).is_ok_and(|at| at <= position))
     }
 
@@ -199,14 +199,14 @@ impl Slot for TimeSlot {
 pub struct LiveTimeIndex {
     base_offset: Offset,
     capacity: AtomicUsize,
-    entries: Published<TimeSlot>,
+    entries: AppendOnlyVec<TimeSlot>,
 }
 
 impl LiveTimeIndex {
     /// An empty index with room for `⌊bytes / 12⌋` entries. Takes memory as entries come.
     pub fn new(base_offset: Offset, bytes: usize) -> Self {
         let capacity = AtomicUsize::new(bytes / TimeIndexEntry::BYTES);
-        Self { base_offset, capacity, entries: Published::default() }
+        Self { base_offset, capacity, entries: AppendOnlyVec::default() }
     }
 
     /// Base offset of the segment.

@@ -16,7 +16,7 @@ pub(super) trait Slot: Default {
 /// Values in the order in which they were pushed. Memory is taken in blocks, each twice as large as the one before, and
 /// never moved.
 #[derive(Debug)]
-pub(super) struct Published<S> {
+pub(super) struct AppendOnlyVec<S> {
     blocks: [OnceLock<Box<[S]>>; BLOCKS],
     /// Raised after the value below it was stored.
     len: AtomicUsize,
@@ -27,13 +27,13 @@ const FIRST_BLOCK: usize = 64;
 /// Enough for 2^30 values.
 const BLOCKS: usize = 24;
 
-impl<S: Slot> Default for Published<S> {
+impl<S: Slot> Default for AppendOnlyVec<S> {
     fn default() -> Self {
         Self { blocks: [const { OnceLock::new() }; BLOCKS], len: AtomicUsize::new(0) }
     }
 }
 
-impl<S: Slot> Published<S> {
+impl<S: Slot> AppendOnlyVec<S> {
     pub(super) fn len(&self) -> usize {
         self.len.load(Ordering::Acquire)
     }
@@ -108,7 +108,7 @@ mod tests {
     #[test]
     fn what_was_pushed_is_read_by_others_meanwhile() {
         let many = if cfg!(miri) { 200 } else { 100_000u64 };
-        let array = Published::<AtomicU64>::default();
+        let array = AppendOnlyVec::<AtomicU64>::default();
         std::thread::scope(|scope| {
             for _ in 0..2 {
                 scope.spawn(|| {

@@ -1,0 +1,138 @@
+//! The state that a log's writer lock protects.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use super::config::LogConfig;
+use super::epochs::LeaderEpochFileCache;
+use super::state_files;
+use super::validate::{LogValidator, StoredBatch};
+use crate::batch::{CoordinatorBatches, MarkerBatches};
+use crate::error::Error;
+use crate::io::Storage;
+use crate::producer_state::{MarkerGroup, ProducerStateManager};
+use crate::segment::{BatchFacts, Segment, SegmentConfig, SegmentFileState, SegmentWriter};
+use crate::types::Offset;
+
+/// What only the thread that changes the log needs.
+#[derive(Debug)]
+pub(super) struct Writer {
+    pub(super) directory: PathBuf,
+    pub(super) config: LogConfig,
+    /// The last segment; none once the log is closed.
+    pub(super) active: Option<SegmentWriter>,
+    pub(super) producers: ProducerStateManager,
+    pub(super) epochs: LeaderEpochFileCache,
+    pub(super) validator: LogValidator,
+    pub(super) batches: CoordinatorBatches,
+    pub(super) markers: MarkerBuffers,
+    pub(super) stored: Vec<StoredBatch>,
+    pub(super) facts: Vec<BatchFacts>,
+    /// Segments whose files are called `.deleted`, and when they may go.
+    pub(super) deleted: Vec<(Arc<Segment>, i64)>,
+    /// Offset of the newest producer snapshot, or one up to which none is due.
+    pub(super) newest_snapshot: Option<Offset>,
+    /// How many truncations removed whole segments.
+    pub(super) truncations: u64,
+    /// How many removed anything.
+    pub(super) all_truncations: u64,
+    /// Whether files were made or renamed of which the folder on the device may know nothing.
+    pub(super) is_directory_dirty: Arc<AtomicBool>,
+}
+
+/// Memory that is kept from one call to the next.
+#[derive(Debug)]
+pub(super) struct MarkerBuffers {
+    pub(super) batches: MarkerBatches,
+    pub(super) group: MarkerGroup,
+}
+
+impl Default for MarkerBuffers {
+    fn default() -> Self {
+        Self { batches: MarkerBatches::new(Offset(0), -1), group: MarkerGroup::default() }
+    }
+}
+
+/// Whoever reads a segment may look into its indexes for the first time after their files are gone. One that cannot be
+/// read now is of no use then either.
+pub(super) fn load_indexes(segment: &Segment) {
+    let (_, _, _) = (segment.offset_index(), segment.time_index(), segment.aborted_transactions());
+}
+
+impl Writer {
+    /// The last segment. Every change makes sure that there is one.
+    pub(super) fn active(&mut self) -> &mut SegmentWriter {
+        self.active.as_mut().expect("a log that is not closed has a last segment")
+    }
+
+    /// Writes the leader epochs.
+    pub(super) fn write_epochs(&self, storage: &dyn Storage) -> Result<(), Error> {
+        state_files::write_epochs(storage, &self.directory, &self.epochs)
+    }
+
+    /// Writes the producers to a snapshot named after the map's end, if there is none.
+    pub(super) fn take_snapshot(&mut self, storage: &dyn Storage) -> Result<(), Error> {
+        let end = self.producers.map_end_offset();
+        if self.producers.is_snapshot_due(self.newest_snapshot) {
+            state_files::write_snapshot(storage, &self.directory, end, &self.producers.snapshot())?;
+            self.newest_snapshot = Some(end);
+        }
+        Ok(())
+    }
+
+    /// As [`delete_segments`](Self::delete_segments), each on the device before the next one: whatever becomes of the names
+    /// of several, a crash leaves no gap.
+    pub(super) fn delete_in_order(
+        &mut self,
+        storage: &dyn Storage,
+        segments: &[Arc<Segment>],
+        now_ms: i64,
+    ) -> Result<(), Error> {
+        for segment in segments {
+            self.delete_segments(storage, std::slice::from_ref(segment), now_ms)?;
+            storage.sync_directory(&self.directory).map_err(Error::sync(&self.directory))?;
+        }
+        Ok(())
+    }
+
+    /// Renames the files of segments that readers no longer find, with their snapshots.
+    pub(super) fn delete_segments(
+        &mut self,
+        storage: &dyn Storage,
+        segments: &[Arc<Segment>],
+        now_ms: i64,
+    ) -> Result<(), Error> {
+        for segment in segments {
+            load_indexes(segment);
+            segment.rename(SegmentFileState::Deleted)?;
+            state_files::remove_snapshot(storage, &self.directory, segment.base_offset())?;
+            self.deleted.push((Arc::clone(segment), now_ms.saturating_add(self.config.file_delete_delay_ms)));
+        }
+        self.is_directory_dirty.store(true, Ordering::Release);
+        Ok(())
+    }
+}
+
+/// What a segment goes by.
+pub(super) fn segment_config(config: &LogConfig, jitter_ms: i64) -> SegmentConfig {
+    // The last segment is never cleaned, so that none of a compacted log may stay the last one for too long.
+    let is_compacted = config.cleanup_policy.compact;
+    let lag_ms = if is_compacted { config.max_compaction_lag_ms } else { i64::MAX };
+    SegmentConfig {
+        segment_bytes_max: config.segment_bytes,
+        segment_ms: config.segment_ms.min(lag_ms),
+        segment_jitter_ms: jitter_ms,
+        index_bytes_max: config.segment_index_bytes,
+        index_interval_bytes: config.index_interval_bytes,
+        preallocate: config.preallocate,
+    }
+}
+
+/// A number from 0 up to `most` and below it, at random; 0 for 0.
+pub(super) fn jitter(most: i64) -> i64 {
+    use std::hash::BuildHasher as _;
+    // Each of these hashers has keys of its own.
+    let random = std::hash::RandomState::new().hash_one(most);
+    if most <= 0 { 0 } else { i64::try_from(random % most.unsigned_abs()).unwrap_or(0) }
+}
