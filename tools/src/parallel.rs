@@ -1,63 +1,49 @@
-//! Looking at many partitions, one on each thread.
+//! Thread pools for commands. Rayon's global pool is never used.
 
 use std::num::NonZero;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Mutex, Once, PoisonError};
-use std::thread;
-use std::time::{Duration, Instant};
+use std::{io, thread};
 
-use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+use rayon::prelude::*;
+use rayon::{ThreadPool, ThreadPoolBuilder};
 use redrive::Error;
 
-/// How long it takes before progress is shown.
-const SHOWN_AFTER: Duration = Duration::from_millis(100);
+use crate::progress::Bar;
 
-/// Looks at each partition, and gives what was seen in their order. Progress is shown once it has taken a while.
-///
-/// # Errors
-/// [`Error::Threads`]
-pub(crate) fn look_at_each<J: Sync, T: Send>(
-    partitions: &[J],
-    threads: NonZero<usize>,
-    shows_progress: bool,
-    look: impl Fn(&J) -> T + Sync,
-) -> Result<Vec<T>, Error> {
-    let (bar, began, shown) = (progress_bar(partitions.len()), Instant::now(), Once::new());
-    let next = AtomicUsize::new(0);
-    let seen = Mutex::new(Vec::with_capacity(partitions.len()));
-    let work = || {
-        loop {
-            let number = next.fetch_add(1, Ordering::Relaxed);
-            let Some(partition) = partitions.get(number) else { break };
-            let one = look(partition);
-            seen.lock().unwrap_or_else(PoisonError::into_inner).push((number, one));
-            bar.inc(1);
-            // What takes no time needs no bar.
-            if shows_progress && began.elapsed() > SHOWN_AFTER {
-                shown.call_once(|| bar.set_draw_target(ProgressDrawTarget::stderr_with_hz(10)));
-            }
-        }
-    };
-    let threads = threads.get().min(partitions.len());
-    thread::scope(|scope| {
-        for _ in 1..threads {
-            let builder = thread::Builder::new().name("redrive-survey".to_owned());
-            builder.spawn_scoped(scope, work).map_err(|source| Error::Threads { threads, source })?;
-        }
-        work();
-        Ok::<_, Error>(())
-    })?;
-    bar.finish_and_clear();
-    let mut seen = seen.into_inner().unwrap_or_else(PoisonError::into_inner);
-    seen.sort_unstable_by_key(|(number, _)| *number);
-    Ok(seen.into_iter().map(|(_, one)| one).collect())
+/// Returns the value of `--threads`, or the number of available cores.
+pub(crate) fn threads_or_cores(threads: Option<NonZero<usize>>) -> NonZero<usize> {
+    threads.or_else(|| thread::available_parallelism().ok()).unwrap_or(NonZero::<usize>::MIN)
 }
 
-/// A bar that is not drawn yet.
-fn progress_bar(partitions: usize) -> ProgressBar {
-    let bar = ProgressBar::with_draw_target(Some(partitions as u64), ProgressDrawTarget::hidden());
-    if let Ok(style) = ProgressStyle::with_template("  {wide_bar} {pos} of {len} partitions · {eta} left") {
-        bar.set_style(style.progress_chars("█▉▊▋▌▍▎▏ "));
-    }
-    bar
+/// Starts a thread pool.
+pub(crate) fn pool(threads: NonZero<usize>) -> Result<ThreadPool, Error> {
+    let threads = threads.get();
+    let builder = ThreadPoolBuilder::new().num_threads(threads).thread_name(|n| format!("redrive-work-{n}"));
+    builder.build().map_err(|error| Error::Threads { threads, source: io::Error::other(error) })
+}
+
+/// Applies `work` to each item on up to `threads` threads, and returns the results in the order of the items.
+pub(crate) fn parallel_map<T: Sync, R: Send>(
+    items: &[T],
+    threads: NonZero<usize>,
+    work: impl Fn(&T) -> R + Sync,
+) -> Result<Vec<R>, Error> {
+    let Some(len) = NonZero::new(items.len()) else { return Ok(Vec::new()) };
+    // One task per item, because partitions differ widely in size.
+    Ok(pool(threads.min(len))?.install(|| items.par_iter().with_max_len(1).map(&work).collect()))
+}
+
+/// [`parallel_map`] over partitions, with a progress bar.
+pub(crate) fn look_at_each<T: Sync, R: Send>(
+    partitions: &[T],
+    threads: NonZero<usize>,
+    shows_progress: bool,
+    work: impl Fn(&T) -> R + Sync,
+) -> Result<Vec<R>, Error> {
+    let (bar, done) = (Bar::new("reading", shows_progress), AtomicUsize::new(0));
+    parallel_map(partitions, threads, |partition| {
+        let result = work(partition);
+        bar.partitions(done.fetch_add(1, Ordering::Relaxed) + 1, partitions.len());
+        result
+    })
 }

@@ -1,32 +1,88 @@
-//! The progress bar of a load.
+//! The progress bar shared by all commands.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+use parking_lot::Mutex;
 use redrive::replay::{Observer, Progress};
 
 use crate::output::text::{duration, sanitize, short, size};
 
-/// Columns of the widest usual message; with them the line fits into 80, a short bar included.
-const MESSAGE: usize = 58;
+/// The delay before the first drawing, and the interval between drawings.
+const INTERVAL: Duration = Duration::from_millis(100);
+/// The message has a fixed width so that the bar does not change its own. The line fits 80 columns.
+const TEMPLATE: &str = "  {prefix}\n  {wide_bar} {percent:>3} %  {msg:58}";
 
-/// Draws on standard error how far a load is. A load that ends before the first report draws nothing.
+/// A progress bar on standard error. Any thread may update it; dropping it clears it.
+#[derive(Debug)]
 pub(crate) struct Bar {
-    topic: String,
-    shows: bool,
-    bar: Option<ProgressBar>,
+    label: String,
+    started: Instant,
+    /// `None` if the bar is disabled.
+    state: Option<Mutex<State>>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    progress: Progress,
+    cache: Option<&'static str>,
+    drawn: Option<ProgressBar>,
 }
 
 impl Bar {
-    /// A bar that is drawn, or not.
-    pub(crate) fn new(topic: &str, shows: bool) -> Self {
-        Self { topic: sanitize(topic), shows, bar: None }
+    pub(crate) fn new(label: &str, enabled: bool) -> Self {
+        Self { label: sanitize(label), started: Instant::now(), state: enabled.then(Mutex::default) }
+    }
+
+    pub(crate) fn bytes(&self, done: u64, total: u64) {
+        self.update(|state| (state.progress.bytes, state.progress.bytes_total) = (done, total));
+    }
+
+    pub(crate) fn add_bytes(&self, bytes: u64) {
+        self.update(|state| state.progress.bytes += bytes);
+    }
+
+    pub(crate) fn partitions(&self, done: usize, total: usize) {
+        self.update(|state| (state.progress.partitions, state.progress.partitions_total) = (done, total));
+    }
+
+    fn update(&self, change: impl FnOnce(&mut State)) {
+        let Some(mut state) = self.state.as_ref().map(Mutex::lock) else { return };
+        let (last_drawn, elapsed) = (state.progress.elapsed, self.started.elapsed());
+        change(&mut state);
+        let State { progress, cache, drawn } = &mut *state;
+        if elapsed < last_drawn + INTERVAL {
+            progress.elapsed = last_drawn;
+            return;
+        }
+        progress.elapsed = elapsed;
+        let (done, total) = match progress.bytes_total {
+            0 => (progress.partitions as u64, progress.partitions_total as u64),
+            total => (progress.bytes, total),
+        };
+        let bar = drawn.get_or_insert_with(|| {
+            let style =
+                ProgressStyle::with_template(TEMPLATE).unwrap_or_else(|_| ProgressStyle::default_bar());
+            ProgressBar::with_draw_target(Some(total), ProgressDrawTarget::stderr())
+                .with_style(style.progress_chars("█▉▊▋▌▍▎▏ "))
+        });
+        let heading = [
+            (progress.partitions_total > 0)
+                .then(|| format!("{} of {} partitions", progress.partitions, progress.partitions_total)),
+            (progress.bytes_total > 0).then(|| size(progress.bytes_total)),
+            cache.map(|cache| format!("page cache: {cache}")),
+        ];
+        let heading: Vec<_> = heading.into_iter().flatten().collect();
+        bar.set_prefix(format!("{}  {}", self.label, heading.join(" · ")));
+        bar.set_message(message(progress, done, total));
+        bar.set_length(total);
+        bar.set_position(done);
     }
 }
 
-impl Drop for Bar {
+impl Drop for State {
     fn drop(&mut self) {
-        if let Some(bar) = &self.bar {
+        if let Some(bar) = &self.drawn {
             bar.finish_and_clear();
         }
     }
@@ -34,55 +90,26 @@ impl Drop for Bar {
 
 impl Observer for Bar {
     fn progress(&mut self, progress: &Progress) {
-        if !self.shows || self.bar.is_none() && progress.partitions == progress.partitions_total {
-            return;
-        }
-        let bar = self.bar.get_or_insert_with(|| {
-            let bar = ProgressBar::with_draw_target(
-                Some(progress.bytes_total),
-                ProgressDrawTarget::stderr_with_hz(10),
-            );
-            if let Ok(style) = ProgressStyle::with_template("  {prefix}\n  {wide_bar} {percent:>3} %  {msg}")
-            {
-                bar.set_style(style.progress_chars("█▉▊▋▌▍▎▏ "));
-            }
-            bar
+        self.update(|state| {
+            state.progress.clone_from(progress);
+            state.cache = Some(progress.cache.name());
         });
-        bar.set_prefix(format!(
-            "{}  {} of {} partitions · {} · page cache: {}",
-            self.topic,
-            progress.partitions,
-            progress.partitions_total,
-            size(progress.bytes_total),
-            progress.cache.name()
-        ));
-        // Of one width, so that the bar keeps its own.
-        bar.set_message(format!("{:<MESSAGE$}", message(progress)));
-        bar.set_position(progress.bytes);
     }
 }
 
-/// Bytes, records and ids done, the rate, and the time left at that rate.
-fn message(progress: &Progress) -> String {
-    let mut message = format!(
-        "{} · {} records · {} ids",
-        size(progress.bytes),
-        short(progress.records),
-        short(progress.ids)
-    );
+/// The work done, the throughput, and the time remaining at that throughput.
+fn message(progress: &Progress, done: u64, total: u64) -> String {
     let seconds = progress.elapsed.as_secs_f64();
-    if seconds > 0.0 && progress.bytes > 0 {
-        let rate = progress.bytes as f64 / seconds;
-        let left = progress.bytes_total.saturating_sub(progress.bytes) as f64 / rate;
-        // Whole seconds: more would flicker.
-        let left = Duration::from_secs(left.ceil() as u64);
-        message.push_str(&format!(
-            " · {}/s · {} left",
-            size(rate as u64),
-            duration(left.max(Duration::from_secs(1)))
-        ));
-    }
-    message
+    let left = total.saturating_sub(done) as f64 * seconds / done as f64;
+    let parts = [
+        (progress.bytes > 0).then(|| size(progress.bytes)),
+        (progress.records > 0)
+            .then(|| format!("{} records · {} ids", short(progress.records), short(progress.ids))),
+        (progress.bytes > 0).then(|| format!("{}/s", size((progress.bytes as f64 / seconds) as u64))),
+        // Fractions of a second would flicker.
+        (done > 0).then(|| format!("{} left", duration(Duration::from_secs((left.ceil() as u64).max(1))))),
+    ];
+    parts.into_iter().flatten().collect::<Vec<_>>().join(" · ")
 }
 
 #[cfg(test)]
@@ -90,14 +117,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_message_tells_all_five() {
+    fn message_shows_the_known_figures() {
         let mut progress = Progress::default();
-        assert_eq!(message(&progress), "0 B · 0 records · 0 ids");
-        progress.bytes = 8_900_000_000;
-        progress.bytes_total = 11_800_000_000;
-        progress.records = 43_100_000;
-        progress.ids = 6_200_000;
+        assert_eq!(message(&progress, 0, 0), "");
         progress.elapsed = Duration::from_secs(5);
-        assert_eq!(message(&progress), "8.9 GB · 43.1 M records · 6.2 M ids · 1.8 GB/s · 2 s left");
+        assert_eq!(message(&progress, 1, 3), "10 s left");
+        progress.bytes = 8_900_000_000;
+        assert_eq!(message(&progress, 89, 118), "8.9 GB · 1.8 GB/s · 2 s left");
+        (progress.records, progress.ids) = (43_100_000, 6_200_000);
+        assert_eq!(message(&progress, 89, 118), "8.9 GB · 43.1 M records · 6.2 M ids · 1.8 GB/s · 2 s left");
     }
 }

@@ -3,6 +3,10 @@
 use std::fmt::Write;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use bytesize::ByteSize;
+use jiff::SignedDuration;
+use jiff::civil::date;
+
 /// Whether a character must not reach a terminal as it is: control characters (C0, DEL, C1), and the invisible ones
 /// that reorder, join, hide or break text.
 pub fn is_hostile(c: char) -> bool {
@@ -99,26 +103,14 @@ pub fn signed(n: i64) -> String {
 
 /// A count in three digits or so: `812`, `43.1 M`.
 pub fn short(n: u64) -> String {
-    scaled(n, &["", " k", " M", " G", " T"])
+    size(n).trim_end_matches(['B', ' ']).to_owned()
 }
 
 /// Bytes in decimal units: `812 B`, `11.8 GB`.
 pub fn size(bytes: u64) -> String {
-    scaled(bytes, &[" B", " kB", " MB", " GB", " TB", " PB"])
-}
-
-fn scaled(n: u64, units: &[&str]) -> String {
-    if n < 1000 {
-        return format!("{n}{}", units[0]);
-    }
-    let mut value = n as f64 / 1000.0;
-    let mut unit = 1;
-    // What would be rounded to 1000.0 belongs to the next unit.
-    while value >= 999.95 && unit + 1 < units.len() {
-        value /= 1000.0;
-        unit += 1;
-    }
-    format!("{value:.1}{}", units[unit])
+    let text = ByteSize(bytes).display().si().to_string();
+    // A value that rounds to 1000.0 belongs to the next unit.
+    if text.starts_with("1000.") { size(bytes + bytes / 1000) } else { text }
 }
 
 /// A share in percent, rounded towards the middle so that "100 %" and "0 %" are exact.
@@ -176,24 +168,10 @@ pub fn age(then_ms: i64, now_ms: i64) -> Option<Duration> {
 /// A moment in ms since 1970 as `2026-11-30 20:25:01.123`, UTC. Years that do not have four digits, and negative
 /// moments, are given as the plain number.
 pub fn utc(ms: i64) -> String {
-    const YEAR_10000_MS: i64 = 253_402_300_800_000;
-    if !(0..YEAR_10000_MS).contains(&ms) {
-        return format!("{ms} ms");
+    match date(1970, 1, 1).at(0, 0, 0, 0).checked_add(SignedDuration::from_millis(ms)) {
+        Ok(time) if ms >= 0 => format!("{} {:.3}", time.date(), time.time()),
+        _ => format!("{ms} ms"),
     }
-    let (days, in_day) = (ms / 86_400_000, ms % 86_400_000);
-    // Days are counted from 1 March of the year 0, so that a leap day is the last of its year.
-    let days = days + 719_468;
-    let era = days / 146_097;
-    let day_of_era = days % 146_097;
-    let year_of_era = (day_of_era - day_of_era / 1460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
-    let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
-    let shifted_month = (5 * day_of_year + 2) / 153;
-    let day = day_of_year - (153 * shifted_month + 2) / 5 + 1;
-    let month = if shifted_month < 10 { shifted_month + 3 } else { shifted_month - 9 };
-    let year = era * 400 + year_of_era + i64::from(month <= 2);
-    let (hour, minute) = (in_day / 3_600_000, in_day / 60_000 % 60);
-    let (second, milli) = (in_day / 1000 % 60, in_day % 1000);
-    format!("{year:04}-{month:02}-{day:02} {hour:02}:{minute:02}:{second:02}.{milli:03}")
 }
 
 /// Reads a number of bytes, with or without a unit of 1,024: `4096`, `512M`, `8G`.
@@ -296,7 +274,7 @@ mod tests {
         assert_eq!([signed(-1), signed(-12_345), signed(7)], ["-1", "-12,345", "7"]);
         assert_eq!([short(812), short(1000), short(43_100_000)], ["812", "1.0 k", "43.1 M"]);
         assert_eq!([size(812), size(11_800_000_000), size(999_999)], ["812 B", "11.8 GB", "1.0 MB"]);
-        assert_eq!(size(u64::MAX), "18446.7 PB");
+        assert_eq!(size(u64::MAX), "18.4 EB");
         assert_eq!(
             [percent(86, 100), percent(1, 1000), percent(999, 1000)],
             ["86 %", "under 1 %", "over 99 %"]
