@@ -1,13 +1,20 @@
-//! The command line as a whole.
+//! Command line parsing and dispatch.
+
+mod flags;
+mod help;
+mod logging;
+mod resolve;
 
 use std::ffi::OsString;
 use std::io::{self, IsTerminal, Write};
 use std::process::ExitCode;
 
 use clap::error::ErrorKind;
-use clap::{Parser, Subcommand};
+use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
+use self::flags::{GlobalFlags, parsed};
+use self::help::EXIT_STATUS;
 use crate::commands::dump::DumpStatus;
 use crate::commands::{
     abort, compact, describe, describe_producers, dump, find_hanging, generate, list, manual, profile, read,
@@ -18,18 +25,22 @@ use crate::input::load::end_on_interrupt;
 use crate::output::console::{ColorChoice, Console, Style};
 use crate::output::text::{is_hostile, sanitize};
 
-/// Loads, lists, describes and dumps Kafka's transaction logs offline: complete or refused.
+/// Load, inspect and repair Kafka's transaction logs offline
 ///
-/// A LOG_DIR is an entry of Kafka's log.dirs, with partition folders inside, or one partition's folder named topic-N;
-/// a copy without checkpoint files or indexes works. Nothing in it is changed, except by recover and abort with --in-place.
+/// LOG_DIR is an entry of a broker's log.dirs, or a copy of one; checkpoint and index files are optional. It can also be
+/// a partition directory, a segment, server.properties, a comma-separated list, or a directory with log directories below
+/// it. Directories of several brokers are treated as one cluster.
+///
+/// A partition is loaded completely or refused. Only recover --in-place, abort --in-place and generate --into modify a
+/// log directory.
 #[derive(Debug, Parser)]
 #[command(name = "redrive", version, max_term_width = 100, after_help = EXIT_STATUS)]
 pub struct Cli {
-    /// When to use colours; auto also looks at NO_COLOR
-    #[arg(long, global = true, value_enum, value_name = "WHEN", default_value_t)]
+    /// When to use colours
+    #[arg(long, global = true, value_enum, value_name = "WHEN", default_value_t, hide_short_help = true)]
     pub color: ColorChoice,
 
-    /// Draw no progress bar
+    /// Hide the progress bar
     #[arg(long, short, global = true)]
     pub quiet: bool,
 
@@ -37,14 +48,6 @@ pub struct Cli {
     #[expect(missing_docs, reason = "a doc comment would become the help of the command")]
     pub command: Command,
 }
-
-const EXIT_STATUS: &str = "\
-Exit status:
-  0    ran, nothing wrong (a torn append at the end of a log, which a broker cuts, is shown and is nothing wrong)
-  1    ran, and found something wrong: a refused partition, damage, a hanging transaction, an id that is not there
-  2    bad usage
-  3    the input could not be read, or the output not written
-  130  interrupted";
 
 /// The subcommands.
 #[derive(Debug, Subcommand)]
@@ -127,34 +130,23 @@ pub enum Command {
     Man(manual::ManArgs),
 }
 
-/// Runs the command line and gives the exit status of the process. Whatever goes wrong is one sentence on standard
-/// error.
+/// Returns the complete definition of the command line.
+pub(crate) fn definition() -> clap::Command {
+    flags::definition(Cli::command())
+}
+
+/// Runs a command line and returns the exit status. A failure is reported in one line on standard error.
 pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
-    let args: Vec<OsString> = args.into_iter().collect();
-    let cli = match Cli::try_parse_from(&args) {
-        Ok(cli) => cli,
+    let args = flags::expand_lists(args);
+    let matches = definition().try_get_matches_from(&args);
+    let (cli, matches) = match matches.and_then(|matches| Ok((Cli::from_arg_matches(&matches)?, matches))) {
+        Ok(parsed) => parsed,
         Err(error) => return explain(&error, ColorChoice::guess(&args)),
     };
     allow_files();
     let mut console = Console::new(cli.color, cli.quiet);
-    let result = match &cli.command {
-        Command::Replay(args) => replay::run(args, &mut console),
-        Command::List(args) => list::run(args, &mut console),
-        Command::Describe(args) => describe::run(args, &mut console),
-        Command::Read(args) => read::run(args, &mut console),
-        Command::DescribeProducers(args) => describe_producers::run(args, &mut console),
-        Command::FindHanging(args) => find_hanging::run(args, &mut console),
-        Command::Abort(args) => abort::run(args, &mut console),
-        Command::Dump(args) => run_dump(args, &mut console),
-        Command::Generate(args) => generate::run(args, &mut console),
-        Command::Profile(args) => profile::run(args, &mut console),
-        Command::Verify(args) => verify::run(args, &mut console),
-        Command::Recover(args) => recover::run(args, &mut console),
-        Command::Compact(args) => compact::run(args, &mut console),
-        Command::Completions(args) => manual::completions(args, &mut console),
-        Command::Man(args) => manual::man(args, &mut console),
-    };
-    match result {
+    let matches = matches.subcommand().map_or(&matches, |(_, matches)| matches);
+    match dispatch(cli.command, matches, &mut console) {
         Ok(status) => ExitCode::from(status.code()),
         Err(failure) => {
             // What was written before the failure is worth having.
@@ -162,6 +154,28 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
             console.say(Style::Bad, &failure);
             ExitCode::from(failure.code())
         }
+    }
+}
+
+fn dispatch(mut command: Command, matches: &ArgMatches, console: &mut Console) -> Result<Status, Failure> {
+    logging::start(parsed::<GlobalFlags>(matches)?.verbose, console);
+    resolve::inputs(&mut command, matches, console)?;
+    match &command {
+        Command::Replay(args) => replay::run_with(args, &parsed(matches)?, console),
+        Command::List(args) => list::run_with(args, &parsed(matches)?, console),
+        Command::Describe(args) => describe::run_with(args, &parsed(matches)?, console),
+        Command::Read(args) => read::run_with(args, &parsed(matches)?, console),
+        Command::Profile(args) => profile::run_with(args, &parsed(matches)?, console),
+        Command::DescribeProducers(args) => describe_producers::run(args, console),
+        Command::FindHanging(args) => find_hanging::run(args, console),
+        Command::Abort(args) => abort::run(args, console),
+        Command::Dump(args) => run_dump(args, console),
+        Command::Generate(args) => generate::run(args, console),
+        Command::Verify(args) => verify::run(args, console),
+        Command::Recover(args) => recover::run(args, console),
+        Command::Compact(args) => compact::run(args, console),
+        Command::Completions(args) => manual::completions(args, console),
+        Command::Man(args) => manual::man(args, console),
     }
 }
 
@@ -180,7 +194,7 @@ fn explain(error: &clap::Error, color: ColorChoice) -> ExitCode {
     let is_wrong = error.use_stderr();
     let is_terminal = if is_wrong { io::stderr().is_terminal() } else { io::stdout().is_terminal() };
     let plain = error.render().to_string();
-    let text = if plain.lines().any(|line| line.contains(is_hostile)) {
+    let mut text = if plain.lines().any(|line| line.contains(is_hostile)) {
         // Arguments are quoted in it.
         plain.lines().map(|line| sanitize(line) + "\n").collect()
     } else if color.applies(is_terminal) {
@@ -188,6 +202,11 @@ fn explain(error: &clap::Error, color: ColorChoice) -> ExitCode {
     } else {
         plain
     };
+    if is_wrong && text.contains("--bootstrap-server") {
+        text.push_str(
+            "redrive reads files and does not connect to a broker; pass the broker's log directory.\n",
+        );
+    }
     // A closed pipe has no reader to be told.
     let _ = if is_wrong {
         io::stderr().write_all(text.as_bytes())

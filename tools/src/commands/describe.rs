@@ -16,11 +16,11 @@ use redrive::transaction_log::decode_utf8;
 use crate::commands::history::{HistoryEnd, HistoryRow, Walk};
 use crate::commands::markers::Markers;
 use crate::failure::{Failure, Status};
-use crate::input::load::{Format, Load, LoadArgs};
+use crate::input::load::{Format, Load, LoadArgs, QueryFlags};
 use crate::output::console::{Console, Paint, Style};
 use crate::output::json::{Elements, write_json, write_line};
 use crate::output::row::{Id, Row, Topic, ranges};
-use crate::output::text::{age, cut, duration, now_ms, sanitize, signed, utc};
+use crate::output::text::{age, cut, duration, sanitize, signed, utc};
 
 /// Width of the column of names.
 const NAME: usize = 28;
@@ -59,15 +59,35 @@ pub struct DescribeArgs {
     pub load: LoadArgs,
 }
 
+/// Options that are not in [`DescribeArgs`].
+#[derive(Debug, Default, clap::Args)]
+pub(crate) struct DescribeFlags {
+    /// The same as ID, as in kafka-transactions.sh
+    #[arg(long, value_name = "ID")]
+    transactional_id: Vec<OsString>,
+
+    #[command(flatten)]
+    query: QueryFlags,
+}
+
 /// Runs the command.
 ///
 /// # Errors
 /// Whatever makes a load impossible.
 pub fn run(args: &DescribeArgs, console: &mut Console) -> Result<Status, Failure> {
+    run_with(args, &DescribeFlags::default(), console)
+}
+
+pub(crate) fn run_with(
+    args: &DescribeArgs,
+    flags: &DescribeFlags,
+    console: &mut Console,
+) -> Result<Status, Failure> {
     let directories: Vec<PathBuf> = std::iter::once(&args.directory).chain(&args.log_dir).cloned().collect();
-    let load = args.load.load(&directories, console)?;
+    let loader = args.load.open(&directories, &flags.query.load, console)?;
+    let load = loader.run(false, console)?;
     load.warn(console);
-    let ids = unique(&args.ids);
+    let ids = unique(&[&args.ids[..], &flags.transactional_id].concat());
     let markers = Markers::look(&load, |entry| ids.iter().any(|id| *id == entry.id()), console)?;
     let is_all_told = !markers.tell_unreadable(console);
     let mut describe = Describe {
@@ -76,7 +96,7 @@ pub fn run(args: &DescribeArgs, console: &mut Console) -> Result<Status, Failure
         markers: &markers,
         snapshots: if args.history { snapshots(&load, console)? } else { Vec::new() },
         history: args.history,
-        now_ms: now_ms(),
+        now_ms: loader.clock(flags.query.now)?.now_ms,
         paint: console.paint_out,
         missing: Vec::new(),
         broken: Vec::new(),

@@ -11,11 +11,12 @@ use regex_lite::Regex;
 
 use crate::commands::markers::{Markers, MarkersArgs, summary};
 use crate::failure::{Failure, Status};
-use crate::input::load::{Format, Load, LoadArgs};
+use crate::input::load::{Format, Load, LoadArgs, QueryFlags};
+use crate::input::values::{parse_count, parse_duration, parse_millis, parse_state, parse_topic_partition};
 use crate::output::console::Console;
 use crate::output::json::{Elements, write_line};
 use crate::output::row::{Row, Topic, ranges};
-use crate::output::text::{age, count, cut, duration, now_ms, parse_duration, signed};
+use crate::output::text::{age, count, cut, duration, signed};
 
 /// Longest id in a table, in characters.
 const ID_CHARS_MAX: usize = 60;
@@ -54,15 +55,15 @@ pub struct ListArgs {
 #[command(next_help_heading = "Filters")]
 pub struct Filters {
     /// Keep ids in this state (any case); may be repeated
-    #[arg(long, value_name = "STATE", value_parser = parse_state)]
+    #[arg(long, value_name = "STATE", value_parser = parse_state, value_delimiter = ',')]
     pub state: Vec<TransactionState>,
 
     /// Keep ids that match this regular expression as a whole
-    #[arg(long, value_name = "REGEX", value_parser = parse_pattern)]
+    #[arg(long, value_name = "REGEX", value_parser = parse_pattern, alias = "transactional-id-pattern")]
     pub id_pattern: Option<Regex>,
 
     /// Keep ids with this producer id; may be repeated
-    #[arg(long, value_name = "N", allow_negative_numbers = true)]
+    #[arg(long, value_name = "N", allow_negative_numbers = true, value_delimiter = ',')]
     pub producer_id: Vec<i64>,
 
     /// Keep ids whose transaction holds this partition open, given as topic-partition; may be repeated
@@ -75,15 +76,20 @@ pub struct Filters {
     pub older_than: Option<Duration>,
 
     /// List at most this many ids
-    #[arg(long, value_name = "N")]
+    #[arg(long, value_name = "N", value_parser = parse_count::<usize>)]
     pub limit: Option<usize>,
 }
 
-fn parse_state(text: &str) -> Result<TransactionState, String> {
-    TransactionState::ALL.into_iter().find(|state| state.name().eq_ignore_ascii_case(text)).ok_or_else(|| {
-        let names: Vec<_> = TransactionState::ALL.iter().map(|state| state.name()).collect();
-        format!("the states are {}", names.join(", "))
-    })
+/// Options that are not in [`ListArgs`].
+#[derive(Debug, Default, clap::Args)]
+pub(crate) struct ListFlags {
+    /// --older-than in milliseconds, as in kafka-transactions.sh
+    #[arg(long, value_name = "MS", value_parser = parse_millis, conflicts_with = "older_than")]
+    #[arg(help_heading = "Filters", hide_short_help = true)]
+    duration_filter: Option<i64>,
+
+    #[command(flatten)]
+    query: QueryFlags,
 }
 
 fn parse_pattern(text: &str) -> Result<Regex, String> {
@@ -91,12 +97,6 @@ fn parse_pattern(text: &str) -> Result<Regex, String> {
     // Alone first: a pattern that is wrong must not be made right by what is put around it. One that is right can
     // hide the parenthesis only in a comment of `(?x)`, where a line feed ends the comment and matches nothing.
     Regex::new(text).and_then(|_| whole("").or_else(|_| whole("\n"))).map_err(|e| e.to_string())
-}
-
-fn parse_topic_partition(text: &str) -> Result<(String, i32), String> {
-    text.rsplit_once('-')
-        .and_then(|(topic, partition)| Some((topic.to_owned(), partition.parse().ok().filter(|n| *n >= 0)?)))
-        .ok_or_else(|| "write it like orders-0".to_owned())
 }
 
 impl Filters {
@@ -135,9 +135,18 @@ fn holds(view: &TransactionView<'_>, (topic, partition): &(String, i32)) -> bool
 /// # Errors
 /// Whatever makes a load impossible.
 pub fn run(args: &ListArgs, console: &mut Console) -> Result<Status, Failure> {
-    let load = args.load.load(&args.directories, console)?;
+    run_with(args, &ListFlags::default(), console)
+}
+
+pub(crate) fn run_with(args: &ListArgs, flags: &ListFlags, console: &mut Console) -> Result<Status, Failure> {
+    let args = &mut args.clone();
+    if let Some(ms) = flags.duration_filter {
+        args.filters.older_than = Some(Duration::from_millis(ms.unsigned_abs()));
+    }
+    let loader = args.load.open(&args.directories, &flags.query.load, console)?;
+    let load = loader.run(false, console)?;
     load.warn(console);
-    let now_ms = now_ms();
+    let now_ms = loader.clock(flags.query.now)?.now_ms;
     let markers = match args.markers.markers {
         true => Markers::look(&load, |entry| args.filters.keeps(entry, now_ms), console)?,
         false => Markers::default(),

@@ -4,11 +4,10 @@ use std::fs;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-use clap::CommandFactory;
 use clap_complete::Shell;
 use clap_mangen::Man;
 
-use crate::cli::Cli;
+use crate::cli::definition;
 use crate::failure::{Failure, Status};
 use crate::output::console::Console;
 
@@ -38,7 +37,7 @@ pub struct ManArgs {
 /// [`Failure::Output`].
 pub fn completions(args: &CompletionsArgs, console: &mut Console) -> Result<Status, Failure> {
     let mut script = Vec::new();
-    clap_complete::generate(args.shell, &mut Cli::command(), "redrive", &mut script);
+    clap_complete::generate(args.shell, &mut definition(), "redrive", &mut script);
     let written = console.out.write_all(&script);
     console.finish(written, Status::Fine)
 }
@@ -85,7 +84,7 @@ fn render(page: &clap::Command, text: &mut Vec<u8>) -> io::Result<()> {
 
 /// The commands that have a page, by the page's name.
 fn pages() -> Vec<(String, clap::Command)> {
-    let mut root = Cli::command().disable_help_subcommand(true);
+    let mut root = definition().disable_help_subcommand(true);
     // Hands the options of all commands down to each.
     root.build();
     let mut pages = vec![("redrive".to_owned(), root.clone())];

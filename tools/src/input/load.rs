@@ -6,14 +6,18 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
-use redrive::io::FileSystem;
+use redrive::io::Storage;
 use redrive::replay::{Cancel, Identity, IoChoice, Loaded, Order, Replay};
+use redrive::types::TopicPartition;
 use signal_hook::consts::{SIGBUS, SIGINT};
 
+use super::clock::Clock;
+use super::segment::storage_for;
+use super::values::{LimitFlags, parse_size, parse_time};
 use crate::failure::{Failure, Status};
 use crate::output::console::{Console, Style};
 use crate::output::json::{ErrorJson, RefusedJson, write_json};
-use crate::output::text::{parse_size, sanitize};
+use crate::output::text::sanitize;
 use crate::progress::Bar;
 
 /// Options of the commands that load.
@@ -54,6 +58,27 @@ pub struct LoadArgs {
     /// a skipped record may have been the newest of its id
     #[arg(long)]
     pub lenient: bool,
+}
+
+/// Load options that are not in [`LoadArgs`].
+#[derive(Clone, Debug, Default, clap::Args)]
+#[command(next_help_heading = "Loading")]
+pub(crate) struct LoadFlags {
+    #[command(flatten)]
+    pub(crate) limit: LimitFlags,
+}
+
+/// Options of the commands that load the log and show ages.
+#[derive(Clone, Debug, Default, clap::Args)]
+pub(crate) struct QueryFlags {
+    /// Count ages from this date, Unix time in ms, or "now"
+    ///
+    /// The default is the current time if a broker is running, and otherwise the last write to the transaction log.
+    #[arg(long, value_name = "TIME", value_parser = parse_time)]
+    pub(crate) now: Option<i64>,
+
+    #[command(flatten)]
+    pub(crate) load: LoadFlags,
 }
 
 /// How the bytes of segments are to be reached.
@@ -121,8 +146,21 @@ impl LoadArgs {
     /// Whatever makes a load impossible, and a partition asked for that is not there. Refused partitions are no
     /// failure: see [`Load::status`].
     pub fn load(&self, directories: &[PathBuf], console: &mut Console) -> Result<Load, Failure> {
+        self.open(directories, &LoadFlags::default(), console)?.run(true, console)
+    }
+
+    /// Opens the directories and configures a load.
+    pub(crate) fn open(
+        &self,
+        paths: &[PathBuf],
+        flags: &LoadFlags,
+        console: &mut Console,
+    ) -> Result<Loader<'_>, Failure> {
         let cancel = cancel_on_interrupt()?;
-        let mut replay = Replay::open(Arc::new(FileSystem), directories)?
+        let partition = TopicPartition::new(&self.topic, self.partition.first().copied().unwrap_or(0));
+        let (storage, directories) = storage_for(paths, &partition, console)?;
+        let mut replay = Replay::open(Arc::clone(&storage), directories)?
+            .limits(flags.limit.limits())
             .topic(&self.topic)
             .lenient(self.lenient)
             .io(match self.io {
@@ -147,11 +185,31 @@ impl LoadArgs {
         if let Some(threads) = self.threads {
             replay = replay.threads(threads);
         }
-        let loaded = {
-            let mut bar = Bar::new(&self.topic, console.shows_progress);
-            replay.run_with(&mut bar, &cancel)?
-        };
-        Ok(Load { replay, loaded, cancel })
+        Ok(Loader { topic: &self.topic, storage, replay, cancel })
+    }
+}
+
+/// A configured load.
+#[derive(Clone, Debug)]
+pub(crate) struct Loader<'a> {
+    topic: &'a str,
+    storage: Arc<dyn Storage>,
+    pub(crate) replay: Replay,
+    cancel: Cancel,
+}
+
+impl Loader<'_> {
+    /// Runs the load. Counting live bytes costs a second pass over the log.
+    pub(crate) fn run(&self, counts_live_bytes: bool, console: &Console) -> Result<Load, Failure> {
+        let replay = self.replay.clone().counts_live_bytes(counts_live_bytes);
+        let loaded = replay.run_with(&mut Bar::new(self.topic, console.shows_progress), &self.cancel)?;
+        Ok(Load { replay, loaded, cancel: self.cancel.clone() })
+    }
+
+    /// Returns the reference time for ages, given the value of `--now`.
+    pub(crate) fn clock(&self, now: Option<i64>) -> Result<Clock, Failure> {
+        let directories = self.replay.directories()?;
+        Ok(Clock::in_storage(&*self.storage, now, &directories, self.topic).unwrap_or_else(Clock::wall))
     }
 }
 

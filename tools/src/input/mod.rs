@@ -1,4 +1,8 @@
 //! Input shared by the commands: paths, option values and log loading.
 
+pub(crate) mod clock;
 pub mod load;
 pub mod partition;
+pub(crate) mod paths;
+mod segment;
+pub(crate) mod values;

@@ -7,12 +7,15 @@ use std::sync::Arc;
 
 use redrive::Error;
 use redrive::batch::FrameFault;
-use redrive::io::{FileSystem, Storage};
+use redrive::io::Storage;
 use redrive::log::{LogOffsets, LogRecovery, SegmentRecovery};
 use redrive::log_dir::{DirectoryName, DirectoryState, LogCopy, LogDir, PartitionDir};
 use redrive::segment::{Cut, CutReason, SegmentFileKind, SegmentFileName, SegmentFileState};
 use redrive::types::{Offset, TopicPartition};
 
+use super::paths::{Access, resolve_one};
+use super::segment::storage_for;
+use super::values::parse_topic_partition;
 use crate::failure::Failure;
 use crate::input::load::end_on_lost_pages;
 use crate::output::console::{Console, Style};
@@ -31,8 +34,30 @@ pub struct PartitionArgs {
     pub partition: Option<TopicPartition>,
 }
 
+/// The partition as Kafka's tools name it.
+#[derive(Debug, clap::Args)]
+pub(crate) struct PartitionFlags {
+    /// Topic; with --partition, replaces TOPIC-N
+    #[arg(long, value_name = "NAME", requires = "number", conflicts_with = "partition")]
+    topic: Option<String>,
+
+    /// Partition number; use with --topic
+    #[arg(long = "partition", value_name = "N", requires = "topic", conflicts_with = "partition")]
+    #[arg(value_parser = clap::value_parser!(i32).range(0..))]
+    number: Option<i32>,
+}
+
+impl PartitionFlags {
+    pub(crate) fn apply(self, args: &mut PartitionArgs) {
+        if let (Some(topic), Some(number)) = (self.topic, self.number) {
+            args.partition = Some(TopicPartition::new(topic, number));
+        }
+    }
+}
+
 fn parse_partition(text: &str) -> Result<TopicPartition, String> {
-    DirectoryName::parse(text)
+    let (topic, number) = parse_topic_partition(text.trim_start_matches("./"))?;
+    DirectoryName::parse(&format!("{topic}-{number}"))
         .filter(|name| name.state == DirectoryState::Live)
         .map(|name| name.topic_partition)
         .ok_or_else(|| "write it like orders-0".to_owned())
@@ -74,7 +99,10 @@ impl PartitionArgs {
     /// [`Failure::Usage`] where it is not said which partition; [`Failure::Damaged`] for a log that no broker would start
     /// with; [`Failure::Engine`] for what cannot be read or is not there.
     pub fn open(&self, console: &mut Console) -> Result<OpenPartition, Failure> {
-        let dir = LogDir::open(Arc::new(FileSystem), &self.directory)?;
+        let path = resolve_one(&self.directory, Access::Records, console)?;
+        let name = self.partition.clone().unwrap_or_else(|| TopicPartition::new("segment", 0));
+        let (storage, paths) = storage_for(&[path], &name, console)?;
+        let dir = LogDir::open(storage, &paths[0])?;
         let partition = self.find(&dir)?;
         if dir.is_held() {
             end_on_lost_pages(console)?;

@@ -1,10 +1,11 @@
 //! Standard output and standard error, as far as commands need to know what they are connected to.
 
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsString;
 use std::fmt;
 use std::io::{self, BufWriter, IsTerminal, Write};
 
 use crate::failure::{Failure, Status};
+pub use crate::output::shell::shell_word;
 use crate::output::text::sanitize;
 
 /// When to use colours.
@@ -145,30 +146,9 @@ impl Console {
     }
 }
 
-/// A word that a shell takes as this path, or `…` for one that cannot be shown on a terminal as it is.
-pub fn shell_word(path: &OsStr) -> String {
-    let Some(text) = path.to_str().filter(|text| sanitize(text) == *text) else { return "…".to_owned() };
-    let is_plain = |c: char| c.is_alphanumeric() || "/._-+=:,@%".contains(c);
-    if !text.is_empty() && text.chars().all(is_plain) {
-        text.to_owned()
-    } else {
-        format!("'{}'", text.replace('\'', r"'\''"))
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn words_for_a_shell() {
-        let word = |text: &str| shell_word(OsStr::new(text));
-        assert_eq!(word("/data/kafka-logs_1"), "/data/kafka-logs_1");
-        assert_eq!(word("my logs; rm"), "'my logs; rm'");
-        assert_eq!(word("it's"), r"'it'\''s'");
-        assert_eq!(word(""), "''");
-        assert_eq!(word("a\nb"), "…");
-    }
 
     #[test]
     fn colour_is_guessed_from_any_command_line() {

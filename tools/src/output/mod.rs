@@ -3,5 +3,6 @@
 pub mod console;
 pub mod json;
 pub mod row;
+pub(crate) mod shell;
 pub(crate) mod staging;
 pub mod text;

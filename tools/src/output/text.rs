@@ -7,6 +7,8 @@ use bytesize::ByteSize;
 use jiff::SignedDuration;
 use jiff::civil::date;
 
+pub use crate::input::values::{parse_duration, parse_size};
+
 /// Whether a character must not reach a terminal as it is: control characters (C0, DEL, C1), and the invisible ones
 /// that reorder, join, hide or break text.
 pub fn is_hostile(c: char) -> bool {
@@ -174,54 +176,6 @@ pub fn utc(ms: i64) -> String {
     }
 }
 
-/// Reads a number of bytes, with or without a unit of 1,024: `4096`, `512M`, `8G`.
-///
-/// # Errors
-/// A sentence that says how to write it.
-pub fn parse_size(text: &str) -> Result<u64, String> {
-    let bad = || format!("{text:?} is no size; write it like 4096, 64K, 512M, 8G or 1T");
-    // "8G", "8GB" and "8GiB" are the same.
-    let text_of_size = text.trim().trim_end_matches('B').trim_end_matches('i');
-    let units = [('K', 10), ('k', 10), ('M', 20), ('G', 30), ('T', 40)];
-    let (number, shift) = units
-        .into_iter()
-        .find_map(|(unit, shift)| Some((text_of_size.strip_suffix(unit)?, shift)))
-        .unwrap_or((text.trim(), 0));
-    let number: u64 = number.parse().map_err(|_| bad())?;
-    number.checked_mul(1 << shift).ok_or_else(bad)
-}
-
-/// Reads a duration as people write it: numbers with the units `ms`, `s`, `m` (or `min`), `h`, `d`, largest first or
-/// not, as in `90s`, `6h` and `1d12h`.
-///
-/// # Errors
-/// A sentence that says what is accepted.
-pub fn parse_duration(text: &str) -> Result<Duration, String> {
-    let bad = || format!("{text:?} is no duration; write it like 90s, 15m, 6h or 1d12h");
-    let mut total_ms: u64 = 0;
-    let mut rest = text.trim();
-    if rest.is_empty() {
-        return Err(bad());
-    }
-    while !rest.is_empty() {
-        let digits = rest.len() - rest.trim_start_matches(|c: char| c.is_ascii_digit()).len();
-        let number: u64 = rest[..digits].parse().map_err(|_| bad())?;
-        rest = rest[digits..].trim_start();
-        let letters = rest.len() - rest.trim_start_matches(|c: char| c.is_ascii_alphabetic()).len();
-        let unit_ms = match &rest[..letters] {
-            "ms" => 1,
-            "s" => 1000,
-            "m" | "min" => 60_000,
-            "h" => 3_600_000,
-            "d" => 86_400_000,
-            _ => return Err(bad()),
-        };
-        rest = rest[letters..].trim_start();
-        total_ms = number.checked_mul(unit_ms).and_then(|ms| total_ms.checked_add(ms)).ok_or_else(bad)?;
-    }
-    Ok(Duration::from_millis(total_ms))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -299,35 +253,5 @@ mod tests {
         assert_eq!([utc(-1), utc(i64::MAX)], ["-1 ms", "9223372036854775807 ms"]);
         assert_eq!(age(i64::MIN, i64::MAX), Some(Duration::from_millis(u64::MAX)));
         assert_eq!(age(2, 1), None);
-    }
-
-    #[test]
-    fn sizes_as_people_write_them() {
-        for (text, bytes) in [
-            ("0", 0),
-            ("4096", 4096),
-            ("64K", 64 << 10),
-            (" 512M ", 512 << 20),
-            ("8GiB", 8 << 30),
-            ("1TB", 1 << 40),
-        ] {
-            assert_eq!(parse_size(text), Ok(bytes), "{text}");
-        }
-        for text in ["", "K", "-1", "1.5G", "8Q", "lots", "99999999999999T", "4096i"] {
-            assert!(parse_size(text).is_err(), "{text}");
-        }
-    }
-
-    #[test]
-    fn durations_are_read() {
-        let ms = |text| parse_duration(text).map(|duration| duration.as_millis());
-        assert_eq!(ms("90s"), Ok(90_000));
-        assert_eq!(ms("1d12h"), Ok(129_600_000));
-        assert_eq!(ms(" 6 h 12 min "), Ok(22_320_000));
-        assert_eq!(ms("0ms"), Ok(0));
-        for bad in ["", "5", "h", "-1s", "1w", "1.5h", "99999999999999999999s", "18446744073709551615d", "é"]
-        {
-            assert!(ms(bad).is_err(), "{bad}");
-        }
     }
 }

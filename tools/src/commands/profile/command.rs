@@ -7,7 +7,7 @@ use super::report::Report;
 use super::runs::{Run, RunKind, more_runs};
 use super::{ids, text};
 use crate::failure::{Failure, Status};
-use crate::input::load::{Format, LoadArgs};
+use crate::input::load::{Format, LoadArgs, LoadFlags};
 use crate::output::console::{Console, Style};
 use crate::output::json::write_line;
 use crate::output::text::now_ms;
@@ -47,9 +47,17 @@ pub struct ProfileArgs {
 /// # Errors
 /// Whatever makes a load impossible; an output folder that cannot be used.
 pub fn run(args: &ProfileArgs, console: &mut Console) -> Result<Status, Failure> {
+    run_with(args, &LoadFlags::default(), console)
+}
+
+pub(crate) fn run_with(
+    args: &ProfileArgs,
+    flags: &LoadFlags,
+    console: &mut Console,
+) -> Result<Status, Failure> {
     let out = args.out.as_ref().map(|dir| Out::prepare(dir, &args.directories)).transpose()?;
     let begun_ms = now_ms();
-    let load = args.load.load(&args.directories, console)?;
+    let load = args.load.open(&args.directories, flags, console)?.run(true, console)?;
     if args.cold && load.loaded.is_moving {
         return Err(Failure::Usage(
             "--cold would take the page cache from a running broker; profile a copy, or leave the option out"

@@ -29,4 +29,5 @@ mod report;
 mod runs;
 mod text;
 
+pub(crate) use command::run_with;
 pub use command::{ProfileArgs, run};

@@ -10,6 +10,7 @@ use super::record::{RecordJson, write_text};
 use crate::failure::{Failure, Status};
 use crate::input::load::{Format, end_on_interrupt};
 use crate::input::partition::{OpenPartition, PartitionArgs, segment_path};
+use crate::input::values::{LimitFlags, parse_count, parse_offset};
 use crate::output::console::{Console, Style};
 use crate::output::json::{Elements, ErrorJson, write_json, write_line};
 
@@ -25,7 +26,7 @@ pub struct ReadArgs {
 
     /// Which records: all of them, which is also the default of kafka-console-consumer, or none of open and aborted
     /// transactions
-    #[arg(long, value_enum, value_name = "LEVEL", default_value_t)]
+    #[arg(long, value_enum, value_name = "LEVEL", alias = "isolation-level", default_value_t)]
     pub isolation: IsolationArg,
 
     /// Begin with the record at this offset, or the first one behind it [default: the log start]
@@ -33,12 +34,12 @@ pub struct ReadArgs {
         long,
         value_name = "OFFSET",
         allow_negative_numbers = true,
-        value_parser = clap::value_parser!(i64).range(0..)
+        value_parser = parse_offset
     )]
     pub from: Option<i64>,
 
     /// End after so many records; control records do not count
-    #[arg(long, value_name = "N")]
+    #[arg(long, value_name = "N", alias = "max-messages", value_parser = parse_count::<u64>)]
     pub max_records: Option<u64>,
 
     /// Also show control records, such as the markers that end transactions, which no consumer gets
@@ -48,6 +49,36 @@ pub struct ReadArgs {
     /// Form of the output: text cuts what is long; ndjson is a record a line, keys and values in base64
     #[arg(long, value_enum, default_value_t)]
     pub format: Format,
+}
+
+/// Options that are not in [`ReadArgs`].
+#[derive(Debug, Default, clap::Args)]
+pub(crate) struct ReadFlags {
+    /// Start at an offset, "earliest" or "latest", as in kafka-console-consumer.sh
+    #[arg(long, value_parser = parse_start, conflicts_with = "from", hide_short_help = true)]
+    offset: Option<Start>,
+
+    /// Start at the log start offset, as in kafka-console-consumer.sh; this is the default
+    #[arg(long, conflicts_with_all = ["from", "offset"], hide_short_help = true)]
+    from_beginning: bool,
+
+    #[command(flatten)]
+    limit: LimitFlags,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Start {
+    Earliest,
+    Latest,
+    At(i64),
+}
+
+fn parse_start(text: &str) -> Result<Start, String> {
+    match text.to_ascii_lowercase().as_str() {
+        "earliest" => Ok(Start::Earliest),
+        "latest" => Ok(Start::Latest),
+        _ => parse_offset(text).map(Start::At),
+    }
 }
 
 /// Which records a consumer gets.
@@ -77,16 +108,25 @@ impl From<IsolationArg> for Isolation {
 /// As [`PartitionArgs::open`]; [`Failure::Engine`] for an offset behind the log end; [`Failure::Output`]. A batch that
 /// cannot be read is no failure: the records before it are given, and it shows in the status.
 pub fn run(args: &ReadArgs, console: &mut Console) -> Result<Status, Failure> {
+    run_with(args, &ReadFlags::default(), console)
+}
+
+pub(crate) fn run_with(args: &ReadArgs, flags: &ReadFlags, console: &mut Console) -> Result<Status, Failure> {
     end_on_interrupt()?;
     let partition = args.partition.open(console)?;
-    let start = start(args, &partition, console)?;
+    let from = if flags.from_beginning { Some(Start::Earliest) } else { flags.offset };
+    let start = start(args.from.map(Start::At).or(from), &partition, console)?;
     let isolation = Isolation::from(args.isolation);
     let mut status = match isolation {
         Isolation::ReadCommitted => check_transaction_indexes(&partition, start, console),
         Isolation::ReadUncommitted => Status::Fine,
     };
 
-    let options = ConsumeOptions { control_records: args.show_control, ..ConsumeOptions::default() };
+    let options = ConsumeOptions {
+        control_records: args.show_control,
+        limits: flags.limit.limits(),
+        ..ConsumeOptions::default()
+    };
     let records = partition.copy.log.records(start, isolation).options(options);
     let mut reading = Reading { records, left: args.max_records.unwrap_or(u64::MAX), error: None };
     let paint = console.paint_out;
@@ -114,10 +154,14 @@ pub fn run(args: &ReadArgs, console: &mut Console) -> Result<Status, Failure> {
 }
 
 /// The offset to begin with.
-fn start(args: &ReadArgs, partition: &OpenPartition, console: &mut Console) -> Result<Offset, Failure> {
+fn start(from: Option<Start>, partition: &OpenPartition, console: &mut Console) -> Result<Offset, Failure> {
     let log = &partition.copy.log;
     let (log_start, log_end) = (log.log_start_offset(), log.log_end_offset());
-    let offset = args.from.map_or(log_start, Offset);
+    let offset = match from {
+        None | Some(Start::Earliest) => log_start,
+        Some(Start::Latest) => log_end,
+        Some(Start::At(offset)) => Offset(offset),
+    };
     if offset > log_end {
         let partition = log.topic_partition().clone();
         return Err(Error::OffsetOutOfRange { partition, offset, log_start, log_end }.into());

@@ -4,3 +4,4 @@ mod command;
 mod record;
 
 pub use command::{IsolationArg, ReadArgs, run};
+pub(crate) use command::{ReadFlags, run_with};

@@ -10,7 +10,7 @@ use serde::Serialize;
 
 use crate::commands::markers::{Markers, MarkersArgs, PartitionMarkers};
 use crate::failure::{Failure, Status};
-use crate::input::load::{Format, LoadArgs};
+use crate::input::load::{Format, LoadArgs, QueryFlags};
 use crate::output::console::Console;
 use crate::output::json::{ErrorJson, NoticeJson, path_text, write_line};
 
@@ -41,7 +41,16 @@ pub struct ReplayArgs {
 /// # Errors
 /// Whatever makes a load impossible.
 pub fn run(args: &ReplayArgs, console: &mut Console) -> Result<Status, Failure> {
-    let load = args.load.load(&args.directories, console)?;
+    run_with(args, &QueryFlags::default(), console)
+}
+
+pub(crate) fn run_with(
+    args: &ReplayArgs,
+    flags: &QueryFlags,
+    console: &mut Console,
+) -> Result<Status, Failure> {
+    let loader = args.load.open(&args.directories, &flags.load, console)?;
+    let load = loader.run(args.format != Format::Text, console)?;
     let markers = match args.markers.markers {
         true => Some(Markers::look(&load, |_| true, console)?),
         false => None,
@@ -51,7 +60,14 @@ pub fn run(args: &ReplayArgs, console: &mut Console) -> Result<Status, Failure> 
     let out = &mut *console.out;
     let markers = markers.as_ref().map(Markers::by_partition);
     let written = match args.format {
-        Format::Text => text::write(out, &load, markers.as_deref(), &args.directories, console.paint_out),
+        Format::Text => text::write(
+            out,
+            &load,
+            markers.as_deref(),
+            &args.directories,
+            loader.clock(flags.now)?,
+            console.paint_out,
+        ),
         Format::Json => write_line(out, &ReplayJson::new(&load.loaded, markers)),
         Format::Ndjson => load
             .loaded

@@ -7,13 +7,15 @@ use std::path::{Path, PathBuf};
 
 use redrive::Error;
 use redrive::replay::{PartitionOutcome, TransactionEntry};
-use redrive::transaction_log::{TransactionState, decode_utf8};
+use redrive::transaction_log::{TRANSACTION_STATE_TOPIC, TransactionState, decode_utf8};
 
 use crate::commands::markers::{MarkerCounts, PartitionMarkers};
 use crate::commands::replay::Totals;
+use crate::input::clock::Clock;
 use crate::input::load::{Load, shown_path};
-use crate::output::console::{Paint, Style, shell_word};
-use crate::output::text::{age, count, cut, duration, now_ms, percent, sanitize, signed, size};
+use crate::output::console::{Paint, Style};
+use crate::output::shell::CommandLine;
+use crate::output::text::{age, count, cut, duration, percent, sanitize, signed, size};
 
 /// Width of the column of names.
 const NAME: usize = 20;
@@ -28,10 +30,10 @@ pub(crate) fn write(
     load: &Load,
     markers: Option<&[PartitionMarkers<'_>]>,
     directories: &[PathBuf],
+    clock: Clock,
     paint: Paint,
 ) -> io::Result<()> {
-    Summary { load, markers, totals: Totals::of(&load.loaded), directories, paint, now_ms: now_ms() }
-        .write(out)
+    Summary { load, markers, totals: Totals::of(&load.loaded), directories, paint, clock }.write(out)
 }
 
 struct Summary<'a> {
@@ -41,7 +43,7 @@ struct Summary<'a> {
     totals: Totals,
     directories: &'a [PathBuf],
     paint: Paint,
-    now_ms: i64,
+    clock: Clock,
 }
 
 impl Summary<'_> {
@@ -199,17 +201,17 @@ impl Summary<'_> {
             states.iter().map(|(name, ids)| format!("{name} {}", count(*ids))).collect();
         let text = format!("{} · a coordinator must write their markers first", counts.join(" · "));
         self.named(out, "pending completion", self.paint.style(Style::Warning, text))?;
-        let mut command = "redrive list --markers".to_owned();
-        for (name, _) in states {
-            command.push_str(&format!(" --state {name}"));
+        let list = self.command("list").arg("--markers");
+        self.named(out, "", states.iter().fold(list, |list, (name, _)| list.option("--state", name)))
+    }
+
+    /// Starts a command line that reads the same log.
+    fn command(&self, subcommand: &str) -> CommandLine {
+        let command = CommandLine::new(subcommand).paths(self.directories);
+        match self.load.loaded.topic.as_str() {
+            TRANSACTION_STATE_TOPIC => command,
+            topic => command.option("--topic", topic),
         }
-        if self.load.loaded.topic != "__transaction_state" {
-            command.push_str(&format!(" --topic {}", shell_word(self.load.loaded.topic.as_ref())));
-        }
-        for directory in self.directories {
-            command.push_str(&format!(" {}", shell_word(directory.as_os_str())));
-        }
-        self.named(out, "", command)
     }
 
     /// Which partitions hold up the ids that are being completed.
@@ -242,12 +244,17 @@ impl Summary<'_> {
         let mut text = if open == 0 { "none".to_owned() } else { format!("Ongoing {}", count(open)) };
         if let Some((start_ms, entry)) = oldest {
             let id = cut(&entry.id(), ID_CHARS_MAX);
-            match age(start_ms, self.now_ms) {
+            match age(start_ms, self.clock.now_ms) {
                 Some(age) => text.push_str(&format!(" · oldest {}: {id}", duration(age))),
                 None => text.push_str(&format!(" · the oldest begins in the future by this clock: {id}")),
             }
         }
-        self.named(out, "open", text)
+        self.named(out, "open", text)?;
+        if open > 0 {
+            self.named(out, "", self.paint.style(Style::Dim, format_args!("as of {}", self.clock)))?;
+            self.named(out, "", self.command("list").option("--state", "Ongoing"))?;
+        }
+        Ok(())
     }
 
     fn oddities(&self, out: &mut dyn Write) -> io::Result<()> {

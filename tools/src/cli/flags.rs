@@ -1,0 +1,109 @@
+//! Options and spellings that the binary accepts in addition to the public argument structs.
+//!
+//! Programs can build those structs field by field, so a new field would break them. New options are separate structs,
+//! which [`definition`] adds to their commands.
+
+use std::ffi::OsString;
+
+use clap::{Arg, ArgMatches, Args, Command, FromArgMatches};
+
+use super::help::with_examples;
+use crate::commands::describe::DescribeFlags;
+use crate::commands::list::ListFlags;
+use crate::commands::read::ReadFlags;
+use crate::failure::Failure;
+use crate::input::load::{LoadFlags, QueryFlags};
+use crate::input::partition::PartitionFlags;
+use crate::input::values::{
+    parse_count, parse_millis, parse_offset, parse_time, partition_numbers, topic_partitions,
+};
+
+/// Options of every command.
+#[derive(Debug, Args)]
+pub(super) struct GlobalFlags {
+    /// Log to standard error (-vv for more; or set RUST_LOG)
+    #[arg(long, short, global = true, action = clap::ArgAction::Count)]
+    pub(super) verbose: u8,
+}
+
+/// The files of `dump` as positional arguments.
+#[derive(Debug, Args)]
+pub(super) struct DumpFiles {
+    /// Files to dump
+    #[arg(value_name = "FILE", required_unless_present = "files")]
+    pub(super) paths: Vec<OsString>,
+}
+
+/// Completes the command line definition that is derived from the public structs.
+pub(super) fn definition(root: Command) -> Command {
+    // Global options come last in each command's help.
+    let root = add::<GlobalFlags>(root).mut_args(|arg| spellings(arg).display_order(900));
+    with_examples(root).mut_subcommands(|command| {
+        let command = match command.get_name() {
+            "replay" => add::<QueryFlags>(command),
+            "list" => add::<ListFlags>(command),
+            "describe" => add::<DescribeFlags>(command)
+                .mut_arg("ids", |ids| ids.required(false).required_unless_present("transactional_id")),
+            "read" => add::<ReadFlags>(add::<PartitionFlags>(command)),
+            "describe-producers" => add::<PartitionFlags>(command),
+            "abort" => add::<PartitionFlags>(command),
+            "profile" => add::<LoadFlags>(command),
+            "dump" => add::<DumpFiles>(command)
+                .mut_arg("files", |files| files.required(false).default_value("").hide_default_value(true)),
+            _ => command,
+        };
+        with_examples(command.mut_args(spellings))
+    })
+}
+
+/// Adds options to a command, keeping its description, which clap would replace with the doc comment of `T`.
+fn add<T: Args>(command: Command) -> Command {
+    let (about, long_about) = (command.get_about().cloned(), command.get_long_about().cloned());
+    T::augment_args(command.next_help_heading(None))
+        .about(clap::builder::Resettable::from(about))
+        .long_about(clap::builder::Resettable::from(long_about))
+}
+
+/// Extracts options that [`definition`] added.
+pub(super) fn parsed<T: FromArgMatches>(matches: &ArgMatches) -> Result<T, Failure> {
+    T::from_arg_matches(matches).map_err(|error| Failure::Usage(error.to_string()))
+}
+
+/// Makes an option accept the same spellings in every command that has it.
+fn spellings(arg: Arg) -> Arg {
+    match arg.get_long() {
+        Some("now") => arg.value_name("TIME").value_parser(parse_time),
+        Some("start-offset") => arg.value_parser(parse_offset),
+        Some("ids") => arg.value_parser(parse_count::<u64>),
+        Some("delete-retention-ms") => arg.value_parser(parse_millis),
+        _ if arg.get_action().takes_values() => arg.ignore_case(true),
+        _ => arg,
+    }
+}
+
+/// Rewrites lists of partitions as repeated options, because a clap parser yields only one value and a range is many.
+/// An invalid list is left for clap to report.
+pub(super) fn expand_lists(args: impl IntoIterator<Item = OsString>) -> Vec<OsString> {
+    let (mut args, mut expanded) = (args.into_iter().peekable(), Vec::new());
+    while let Some(arg) = args.next_if(|arg| arg != "--") {
+        let text = arg.to_str().unwrap_or_default();
+        let next = args.peek().and_then(|next| next.to_str()).filter(|next| !next.starts_with('-'));
+        let (name, list) = text.split_once('=').unwrap_or((text, next.unwrap_or_default()));
+        let values = match name {
+            "--partition" => {
+                partition_numbers(list).map(|numbers| numbers.iter().map(i32::to_string).collect())
+            }
+            "--topic-partition" => topic_partitions(list),
+            _ => None,
+        };
+        match values {
+            None => expanded.push(arg),
+            Some(values) => {
+                expanded.extend(values.iter().map(|value| format!("{name}={value}").into()));
+                args.next_if(|_| name == text);
+            }
+        }
+    }
+    expanded.extend(args);
+    expanded
+}

@@ -1,0 +1,57 @@
+//! The examples and general sections of the help.
+
+/// The exit statuses of every command that does not define its own.
+pub(super) const EXIT_STATUS: &str = "\
+Exit status:
+  0    no problem found (a torn tail is reported but tolerated, since a broker truncates it)
+  1    problem found: a refused partition, corruption, a hanging transaction, an unknown id
+  2    invalid usage
+  3    the input could not be read, or the output could not be written
+  130  interrupted";
+
+/// Example command lines, without the program name. The first for each command is its most common use.
+const EXAMPLES: &str = "\
+replay /var/lib/kafka/data
+replay broker-1 broker-2 broker-3 --markers --format json
+list /var/lib/kafka/data --state Ongoing --older-than 15m
+list /var/lib/kafka/data --topic-partition orders-0 --format ndjson
+describe /var/lib/kafka/data billing-118
+describe broker-1,broker-2,broker-3 billing-118 --history
+read /var/lib/kafka/data orders-0 --isolation read-committed
+read /var/lib/kafka/data/orders-0 --from 1074 --max-records 10 --show-control
+describe-producers /var/lib/kafka/data orders-0 --open
+describe-producers /var/lib/kafka/data --topic orders --partition 0
+find-hanging broker-1 broker-2 broker-3
+find-hanging /var/lib/kafka/data --topic orders --max-transaction-timeout 1h
+abort /var/lib/kafka/data orders-0 --start-offset 1074 --dry-run
+abort broker-1 orders-0 --producer-id 12 --coordinator broker-2 --in-place
+dump orders-0/00000000000000000000.log --print-data-log
+dump --files 00000000000000000000.log --transaction-log-decoder --format kafka
+generate update-heavy --ids 1,000,000 --out sample
+generate flink --bytes 4G --seed 7 --now 2026-12-01 --out sample
+profile /var/lib/kafka/data
+profile backup --cold --runs 5 --out report
+verify /etc/kafka/server.properties
+verify /var/lib/kafka/data --topic orders --partition 0-2,7
+recover /var/lib/kafka/data --dry-run
+recover /var/lib/kafka/data --in-place
+compact /var/lib/kafka/data --dry-run
+compact /var/lib/kafka/data --topic __consumer_offsets --out compacted
+completions bash > ~/.local/share/bash-completion/completions/redrive
+man list | man -l -
+man --out ~/.local/share/man/man1";
+
+/// Adds examples to both forms of a command's help, and moves its exit statuses to the long form.
+pub(super) fn with_examples(command: clap::Command) -> clap::Command {
+    let of = |name| EXAMPLES.lines().filter(move |line| line.split(' ').next() == Some(name));
+    let lines: Vec<_> = match command.get_name() {
+        "redrive" => ["replay", "list", "find-hanging", "verify"]
+            .into_iter()
+            .filter_map(|name| of(name).next())
+            .collect(),
+        name => of(name).collect(),
+    };
+    let examples = format!("Examples:\n  redrive {}", lines.join("\n  redrive "));
+    let statuses = command.get_after_help().map(|text| format!("\n\n{text}")).unwrap_or_default();
+    command.after_long_help(format!("{examples}{statuses}")).after_help(examples)
+}

@@ -1,0 +1,72 @@
+//! Replaces each command's path arguments with the directories that they stand for.
+
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+use std::{mem, slice};
+
+use clap::ArgMatches;
+
+use super::Command;
+use super::flags::{DumpFiles, parsed};
+use crate::failure::Failure;
+use crate::input::partition::PartitionFlags;
+use crate::input::paths::{Access, only, resolve, resolve_one, unpack_advice};
+use crate::output::console::Console;
+
+pub(super) fn inputs(
+    command: &mut Command,
+    matches: &ArgMatches,
+    console: &mut Console,
+) -> Result<(), Failure> {
+    match command {
+        Command::Replay(args) => args.directories = resolve(&args.directories, Access::Records, console)?,
+        Command::List(args) => args.directories = resolve(&args.directories, Access::Records, console)?,
+        Command::Profile(args) => args.directories = resolve(&args.directories, Access::Partitions, console)?,
+        Command::Verify(args) => args.directories = resolve(&args.directories, Access::Partitions, console)?,
+        Command::FindHanging(args) => {
+            args.directories = resolve(&args.directories, Access::Partitions, console)?
+        }
+        Command::Describe(args) => {
+            args.log_dir.insert(0, mem::take(&mut args.directory));
+            let access = if args.history { Access::Partitions } else { Access::Records };
+            args.log_dir = resolve(&args.log_dir, access, console)?;
+            args.directory = args.log_dir.remove(0);
+        }
+        // These two resolve their path when they choose a replica.
+        Command::Read(args) => parsed::<PartitionFlags>(matches)?.apply(&mut args.partition),
+        Command::DescribeProducers(args) => parsed::<PartitionFlags>(matches)?.apply(&mut args.partition),
+        Command::Abort(args) => {
+            let place = &mut args.place;
+            parsed::<PartitionFlags>(matches)?.apply(place);
+            let all = resolve(slice::from_ref(&place.directory), Access::Write, console)?;
+            // Of a broker's directories, one holds the partition and any may hold its coordinator.
+            let holds = |dir: &PathBuf| {
+                place.partition.as_ref().is_some_and(|name| dir.join(name.to_string()).exists())
+            };
+            let (holders, mut others): (Vec<_>, Vec<_>) = all.into_iter().partition(holds);
+            place.directory = only(if holders.is_empty() { mem::take(&mut others) } else { holders })?;
+            args.coordinator = [resolve(&args.coordinator, Access::Partitions, console)?, others].concat();
+        }
+        Command::Recover(args) => args.directory = resolve_one(&args.directory, Access::Write, console)?,
+        Command::Compact(args) => args.directory = resolve_one(&args.directory, Access::Partitions, console)?,
+        Command::Generate(args) => {
+            args.into =
+                args.into.as_ref().map(|into| resolve_one(into, Access::Write, console)).transpose()?;
+        }
+        Command::Dump(args) => {
+            let mut files = parsed::<DumpFiles>(matches)?.paths;
+            files.insert(0, mem::take(&mut args.files));
+            files.retain(|file| !file.is_empty());
+            args.files = files.join(OsStr::new(","));
+            // In a list, the command reports and skips the files that it does not know.
+            if let Some(advice) =
+                unpack_advice(Path::new(&args.files)).filter(|_| !args.files.as_bytes().contains(&b','))
+            {
+                return Err(advice);
+            }
+        }
+        Command::Completions(_) | Command::Man(_) => {}
+    }
+    Ok(())
+}

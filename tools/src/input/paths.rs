@@ -1,0 +1,295 @@
+//! Resolves `LOG_DIR` arguments to log directories and partition directories.
+//!
+//! | argument | result |
+//! |---|---|
+//! | a log directory or a partition directory | itself |
+//! | `a,b`, unless a file has that name | both |
+//! | `server.properties` | its `log.dirs` or `log.dir` |
+//! | a file of a partition or log directory | that directory |
+//! | a directory with log directories below it | those directories |
+//! | a segment on its own | itself, for the commands that can read one |
+//! | an archive, or anything else | an error with advice |
+
+use std::collections::{BTreeMap, HashSet, VecDeque};
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use redrive::io::{FileSystem, read_small};
+use redrive::log_dir::DirectoryName;
+use redrive::segment::SegmentFileName;
+
+use crate::failure::Failure;
+use crate::output::console::{Console, Style};
+use crate::output::shell::{CommandLine, shell_word};
+
+/// The number of levels below an argument that are searched for log directories.
+const DEPTH_MAX: usize = 8;
+/// The number of directories that a search may visit.
+const VISITS_MAX: usize = 20_000;
+const PROPERTIES_BYTES_MAX: usize = 1 << 20;
+/// Archive suffixes, and the commands that unpack them.
+const ARCHIVES: [(&[&str], &str); 7] = [
+    (&[".tar", ".tgz", ".tar.gz", ".tar.bz2", ".tar.xz", ".tar.zst"], "tar -xf"),
+    (&[".zip"], "unzip"),
+    (&[".gz"], "gunzip -k"),
+    (&[".bz2"], "bunzip2 -k"),
+    (&[".xz"], "unxz -k"),
+    (&[".zst"], "unzstd"),
+    (&[".7z"], "7z x"),
+];
+
+/// What a command does with its input.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Access {
+    /// Reads records, so a segment on its own is useful input.
+    Records,
+    /// Reads whole partitions.
+    Partitions,
+    /// Modifies it. A directory that the user did not name is suggested, never used.
+    Write,
+}
+
+/// Resolves arguments, without duplicates. Reports on standard error when it substitutes a path.
+pub(crate) fn resolve(
+    arguments: &[PathBuf],
+    access: Access,
+    console: &mut Console,
+) -> Result<Vec<PathBuf>, Failure> {
+    let mut resolved = Vec::new();
+    for path in arguments.iter().flat_map(|argument| split(argument)) {
+        let configured = configured_dirs(&path)?;
+        for path in if configured.is_empty() { vec![path] } else { configured } {
+            let found = locate(&path, access)?;
+            if found != [path.as_path()] {
+                let (path, found) = (path.display(), listed(&found));
+                if access == Access::Write {
+                    return Err(Failure::Usage(format!(
+                        "{path} is not a log directory, and nothing was changed; name the directory itself: {found}"
+                    )));
+                }
+                console.say(Style::Dim, format!("{path} is not a log directory; reading {found}"));
+            }
+            resolved.extend(found);
+        }
+    }
+    let mut seen = HashSet::new();
+    resolved.retain(|path| seen.insert(canonical(path)));
+    tracing::debug!(?arguments, ?resolved, "resolved the input paths");
+    Ok(resolved)
+}
+
+/// Resolves the argument of a command that works on one directory.
+pub(crate) fn resolve_one(
+    argument: &Path,
+    access: Access,
+    console: &mut Console,
+) -> Result<PathBuf, Failure> {
+    only(resolve(&[argument.to_owned()], access, console)?)
+}
+
+/// Returns the only directory of a list.
+pub(crate) fn only(mut paths: Vec<PathBuf>) -> Result<PathBuf, Failure> {
+    match paths.len() {
+        1 => Ok(paths.remove(0)),
+        _ => Err(Failure::Usage(format!(
+            "this command takes one log directory at a time; name one of {}",
+            listed(&paths)
+        ))),
+    }
+}
+
+fn listed(paths: &[PathBuf]) -> String {
+    const SHOWN: usize = 10;
+    let shown: Vec<_> = paths.iter().take(SHOWN).map(|path| shell_word(path.as_os_str())).collect();
+    match paths.len().saturating_sub(SHOWN) {
+        0 => shown.join(", "),
+        more => format!("{} and {more} more", shown.join(", ")),
+    }
+}
+
+fn canonical(path: &Path) -> PathBuf {
+    fs::canonicalize(path).unwrap_or_else(|_| path.to_owned())
+}
+
+fn file_name(path: &Path) -> &str {
+    path.file_name().and_then(OsStr::to_str).unwrap_or_default()
+}
+
+fn split(argument: &Path) -> Vec<PathBuf> {
+    let parts = argument.as_os_str().as_bytes().split(|byte| *byte == b',').map(<[u8]>::trim_ascii);
+    let parts: Vec<_> =
+        parts.filter(|part| !part.is_empty()).map(|part| OsStr::from_bytes(part).into()).collect();
+    if parts.is_empty() || argument.symlink_metadata().is_ok() { vec![argument.to_owned()] } else { parts }
+}
+
+fn unreadable(path: &Path, error: &io::Error) -> Failure {
+    let advice = match error.kind() {
+        io::ErrorKind::PermissionDenied => "run as the broker's user, or work on a copy",
+        _ => "pass an entry of the broker's log.dirs, or a copy of one",
+    };
+    Failure::Input(format!("cannot open {}: {error}; {advice}", path.display()))
+}
+
+/// Returns the log directories of a broker configuration file, and nothing for any other path.
+fn configured_dirs(path: &Path) -> Result<Vec<PathBuf>, Failure> {
+    if !path.is_file() || is_partition_file(file_name(path)) || unpack_advice(path).is_some() {
+        return Ok(Vec::new());
+    }
+    fs::File::open(path).map_err(|error| unreadable(path, &error))?;
+    let bytes = read_small(&FileSystem, path, PROPERTIES_BYTES_MAX).unwrap_or_default();
+    let settings = properties(&String::from_utf8_lossy(&bytes));
+    let list = settings.get("log.dirs").or(settings.get("log.dir")).map_or("", String::as_str);
+    let dirs: Vec<PathBuf> =
+        list.split(',').map(str::trim).filter(|dir| !dir.is_empty()).map(Into::into).collect();
+    match dirs.iter().find(|dir| matches!(dir.try_exists(), Ok(false))) {
+        None => Ok(dirs),
+        Some(missing) => Err(Failure::Input(format!(
+            "{} names the log directory {}, which does not exist here; pass the directory or its copy instead",
+            path.display(),
+            missing.display()
+        ))),
+    }
+}
+
+/// Parses Java properties: comments, all three separators, continuation lines and escaped punctuation.
+fn properties(text: &str) -> BTreeMap<String, String> {
+    let mut settings = BTreeMap::new();
+    let mut lines = text.trim_start_matches('\u{feff}').lines().map(str::trim_start);
+    while let Some(first) = lines.find(|line| !line.starts_with(['#', '!'])) {
+        let (mut line, mut chars) = (String::new(), first.chars());
+        while let Some(c) = chars.next() {
+            match if c == '\\' { chars.next() } else { Some(c) } {
+                Some(c) => line.push(c),
+                None => chars = lines.next().unwrap_or_default().chars(),
+            }
+        }
+        const SEPARATORS: [char; 4] = ['=', ':', ' ', '\t'];
+        if let Some((key, value)) = line.split_once(SEPARATORS) {
+            settings.insert(key.to_owned(), value.trim_start_matches(SEPARATORS).to_owned());
+        }
+    }
+    settings
+}
+
+/// Returns an error that says how to unpack `path`, if it is named like an archive.
+pub(crate) fn unpack_advice(path: &Path) -> Option<Failure> {
+    let name = file_name(path).to_ascii_lowercase();
+    let (_, command) =
+        ARCHIVES.iter().find(|(suffixes, _)| suffixes.iter().any(|suffix| name.ends_with(suffix)))?;
+    let word = shell_word(Path::new(".").join(path).as_os_str());
+    Some(Failure::Input(format!("{} is an archive; unpack it first: {command} {word}", path.display())))
+}
+
+fn locate(path: &Path, access: Access) -> Result<Vec<PathBuf>, Failure> {
+    let metadata = path.metadata().map_err(|error| unreadable(path, &error))?;
+    if metadata.is_dir() {
+        return search(path);
+    }
+    let name = if metadata.is_file() { file_name(path) } else { "" };
+    let parent = path.parent().filter(|parent| *parent != Path::new("")).unwrap_or(Path::new("."));
+    if is_root_file(name) || is_partition_file(name) && has_partition_name(parent) {
+        return Ok(vec![parent.to_owned()]);
+    }
+    let advice = match name.rsplit('.').next() {
+        Some("log") if access == Access::Records && is_partition_file(name) => {
+            return Ok(vec![path.to_owned()]);
+        }
+        Some("log") if !is_partition_file(name) => {
+            "if it is a segment, restore its original name, such as 00000000000000000000.log".to_owned()
+        }
+        Some("properties") => "it sets neither log.dirs nor log.dir, so pass the directory itself".to_owned(),
+        _ if is_partition_file(name) => format!(
+            "move it into a directory named after its partition, such as orders-0, or run: {}",
+            CommandLine::new("dump").path(path)
+        ),
+        _ => "pass an entry of the broker's log.dirs, a partition directory or server.properties".to_owned(),
+    };
+    Err(unpack_advice(path).unwrap_or_else(|| not_a_log_dir(path, &advice)))
+}
+
+fn not_a_log_dir(path: &Path, advice: &str) -> Failure {
+    Failure::Input(format!("{} is not a Kafka log directory: {advice}", path.display()))
+}
+
+fn is_root_file(name: &str) -> bool {
+    ["meta.properties", ".kafka_cleanshutdown"].contains(&name) || name.ends_with("-offset-checkpoint")
+}
+
+fn is_partition_file(name: &str) -> bool {
+    ["partition.metadata", "leader-epoch-checkpoint"].contains(&name)
+        || SegmentFileName::parse(name).is_some()
+}
+
+fn has_partition_name(path: &Path) -> bool {
+    [path, &canonical(path)].iter().any(|path| DirectoryName::parse(file_name(path)).is_some())
+}
+
+fn children(path: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut children = fs::read_dir(path)?.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>()?;
+    children.sort();
+    Ok(children)
+}
+
+fn holds(entries: &[PathBuf], is_wanted: fn(&str) -> bool) -> bool {
+    entries.iter().any(|entry| is_wanted(file_name(entry)))
+}
+
+/// Whether these are the entries of a log directory. Names cannot decide that: `broker-1` looks like a partition.
+fn is_log_dir(entries: &[PathBuf]) -> bool {
+    if holds(entries, |name| name == "meta.properties") {
+        return true;
+    }
+    let mut has_evidence = holds(entries, is_root_file);
+    for entry in entries.iter().filter(|entry| DirectoryName::parse(file_name(entry)).is_some()) {
+        let inner = children(entry).unwrap_or_default();
+        if holds(&inner, is_partition_file) {
+            has_evidence = true;
+        } else if holds(&inner, is_root_file) || inner.iter().any(|path| path.is_dir()) {
+            return false;
+        }
+    }
+    has_evidence
+}
+
+/// Returns the outermost log directories and partition directories at or below `top`.
+fn search(top: &Path) -> Result<Vec<PathBuf>, Failure> {
+    let (mut found, mut seen, mut hint) = (Vec::new(), HashSet::new(), None);
+    let mut queue = VecDeque::from([(top.to_owned(), 0)]);
+    while let Some((path, depth)) = queue.pop_front() {
+        // Skipping an unreadable directory could hide a broker.
+        let entries = children(&path).map_err(|error| unreadable(&path, &error))?;
+        let has_segments = holds(&entries, is_partition_file);
+        let is_in_log_dir = || canonical(&path).with_file_name("meta.properties").exists();
+        if is_log_dir(&entries) || has_partition_name(&path) && (has_segments || is_in_log_dir()) {
+            found.push(path);
+            continue;
+        }
+        if has_segments {
+            let advice = "it holds segments, so name it after their partition, such as __transaction_state-0";
+            hint.get_or_insert(not_a_log_dir(&path, advice));
+        }
+        for entry in entries {
+            // Hidden directories include file system snapshots, which hold old copies of the same logs.
+            let is_skipped = file_name(&entry) == "lost+found" || file_name(&entry).starts_with('.');
+            if !entry.is_dir() {
+                hint = hint.or_else(|| unpack_advice(&entry).filter(|_| depth == 0));
+            } else if depth < DEPTH_MAX && !is_skipped && seen.insert(canonical(&entry)) {
+                queue.push_back((entry, depth + 1));
+            }
+        }
+        if seen.len() > VISITS_MAX {
+            return Err(not_a_log_dir(
+                top,
+                "it is too large to search; pass an entry of the broker's log.dirs",
+            ));
+        }
+    }
+    if found.is_empty() {
+        let advice = "found no segments, checkpoint files or meta.properties in or below it; pass an entry of the \
+                      broker's log.dirs";
+        return Err(hint.unwrap_or_else(|| not_a_log_dir(top, advice)));
+    }
+    Ok(found)
+}
