@@ -48,15 +48,19 @@ mod varint;
 pub use builder::{BatchBuilder, BuildFault, NewRecord};
 pub use compression::{Compression, CompressionFault, Decompressor, Limits};
 pub use control::{ControlFault, ControlRecord, ControlRecordType, EndTransactionMarker};
+#[doc(hidden)]
 pub use coordinator::CoordinatorBatches;
 pub(crate) use frame::CRC_START;
 pub use frame::{
     Batch, BatchFrame, CrcMismatch, FrameFault, FramePrefix, HEADER_LEN, LOG_OVERHEAD, PREFIX_LEN,
 };
-pub use marker::{MARKER_LEN, MarkerBatches, TransactionMarker};
-pub use mutable::{MutableBatch, TimestampType};
+pub use marker::TransactionMarker;
+pub use mutable::TimestampType;
 pub(crate) use records::RecordsCursor;
 pub use records::{Header, Headers, Record, RecordDamage, RecordFault, Records, RecordsFault};
 pub use sequence::{decrement_sequence, increment_sequence};
 pub(crate) use single::{SingleRecord, single_header, single_record};
 pub(crate) use varint::{read_varint, read_varlong};
+
+#[doc(hidden)]
+pub use {marker::MARKER_LEN, marker::MarkerBatches, mutable::MutableBatch};

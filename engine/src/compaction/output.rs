@@ -3,9 +3,9 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::Pace;
-use super::filter::Verdict;
+use super::filter::{Rules, Verdict};
 use super::records::{Batch, Reader, header};
+use super::{CleaningReport, Pace};
 use crate::batch::BatchFrame;
 use crate::error::{Error, Reason};
 use crate::log::{Log, LogConfig};
@@ -264,4 +264,37 @@ fn whole_batches(batches: &[u8]) -> usize {
         end += prefix.size as usize;
     }
     end
+}
+
+/// How it is known which records stay.
+pub(super) trait Liveness {
+    /// Segments that become one come next.
+    fn begin_group(&mut self) {}
+
+    /// The log begins behind the group at hand by now, which may not have been gone through to its end.
+    fn deleted(&mut self) {}
+
+    /// Writes what is left of the next segment.
+    fn sweep(
+        &mut self,
+        segment: &Segment,
+        rules: &Rules<'_>,
+        output: &mut Output<'_>,
+        report: &mut CleaningReport,
+        pace: &mut Pace<'_>,
+    ) -> Result<(), Error>;
+
+    /// These segments have taken the place of the group.
+    fn replaced(&mut self, new: &[Arc<Segment>]) {
+        let _ = new;
+    }
+
+    /// What is wrong with the segments that are to take the place of the group, in words.
+    fn difference(
+        &mut self,
+        group: &[Arc<Segment>],
+        new: &[Arc<Segment>],
+        rules: &Rules<'_>,
+        pace: &mut Pace<'_>,
+    ) -> Result<Option<String>, Error>;
 }

@@ -8,7 +8,7 @@ use super::by_positions::ByPositions;
 use super::dirty::{Dirty, find_keys};
 use super::filter::Rules;
 use super::key_map::KeyMap;
-use super::output::Output;
+use super::output::{Liveness, Output};
 use super::records::Reader;
 use super::sum::Sum;
 use super::{CleanerConfig, CleaningRange, CleaningReport, LivePosition, Moved, Pace};
@@ -84,6 +84,7 @@ impl Cleaner {
     /// [`Error::Config`] for a log with producers: their last batches must stay, and the positions do not say where those
     /// lie; and for positions that do not rise or lead to no segment. [`Error::Changed`] for one that leads to no record; else as
     /// [`clean`](Self::clean).
+    #[doc(hidden)]
     pub fn clean_known(
         &mut self,
         log: &Log,
@@ -125,7 +126,7 @@ impl Cleaner {
             // The newer records may lie in any segment, also in the last one.
             round.clean_group(segments, group, now_ms, &mut pace)?;
         }
-        Ok(round.report)
+        Ok(round.finish())
     }
 
     fn run(
@@ -143,6 +144,7 @@ impl Cleaner {
             // It was when the range was found out, before the log was cut: what lies there now may be cut as well.
             return Err(Error::Cancelled);
         }
+        tracing::debug!(partition = %log.topic_partition(), ?range, "compaction started");
         let task = Task { log, held: &held, range, now_ms, is_plan };
         let mut pace = Pace { ask: pace, spent: 0 };
         let dirty = self.find_keys(&task, &mut pace).and_then(|dirty| {
@@ -193,7 +195,7 @@ impl Cleaner {
         for group in groups(&segments[..count], range, &config)? {
             round.clean_group(&segments[..count], group, now_ms, pace)?;
         }
-        Ok(round.report)
+        Ok(round.finish())
     }
 }
 
@@ -275,40 +277,13 @@ struct Round<'a, L> {
     report: CleaningReport,
 }
 
-/// How it is known which records stay.
-pub(super) trait Liveness {
-    /// Segments that become one come next.
-    fn begin_group(&mut self) {}
-
-    /// The log begins behind the group at hand by now, which may not have been gone through to its end.
-    fn deleted(&mut self) {}
-
-    /// Writes what is left of the next segment.
-    fn sweep(
-        &mut self,
-        segment: &Segment,
-        rules: &Rules<'_>,
-        output: &mut Output<'_>,
-        report: &mut CleaningReport,
-        pace: &mut Pace<'_>,
-    ) -> Result<(), Error>;
-
-    /// These segments have taken the place of the group.
-    fn replaced(&mut self, new: &[Arc<Segment>]) {
-        let _ = new;
+impl<L: Liveness> Round<'_, L> {
+    fn finish(self) -> CleaningReport {
+        let Self { log, report, is_plan, .. } = self;
+        tracing::info!(partition = %log.topic_partition(), dry_run = is_plan, ?report, "compaction finished");
+        report
     }
 
-    /// What is wrong with the segments that are to take the place of the group, in words.
-    fn difference(
-        &mut self,
-        group: &[Arc<Segment>],
-        new: &[Arc<Segment>],
-        rules: &Rules<'_>,
-        pace: &mut Pace<'_>,
-    ) -> Result<Option<String>, Error>;
-}
-
-impl<L: Liveness> Round<'_, L> {
     /// Cleans the segments with these numbers. If one of them or a later one is cut meanwhile, newer records may be gone that
     /// older ones would have to go for: then everything stays from there on.
     fn clean_group(

@@ -5,9 +5,11 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
 use std::ops::ControlFlow;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 use super::choice::{LogToClean, Turns};
 use super::states::{Busy, States, Throttle, Uncleanable};
@@ -171,7 +173,7 @@ impl LogCleaner {
                 .name(format!("redrive-clean-{number}"))
                 .spawn(move || shared.work(&*make))
                 .map_err(|source| Error::Threads { threads, source })?;
-            lock(&cleaner.threads).push(handle);
+            cleaner.threads.lock().push(handle);
         }
         Ok(cleaner)
     }
@@ -222,11 +224,11 @@ impl LogCleaner {
     /// does nothing; nor does anything else from then on.
     pub fn stop(&self) {
         self.shared.states.end();
-        for thread in std::mem::take(&mut *lock(&self.threads)) {
+        for thread in std::mem::take(&mut *self.threads.lock()) {
             // What it did is told by the state of the logs.
             let _ = thread.join();
         }
-        lock(&self.shared.roots).clear();
+        self.shared.roots.lock().clear();
     }
 }
 
@@ -266,7 +268,7 @@ impl Shared {
 
     /// Every open log, with its root.
     fn logs(&self) -> Vec<(Arc<LogRoot>, Arc<Log>)> {
-        let roots = lock(&self.roots).clone();
+        let roots = self.roots.lock().clone();
         let logs = |root: Arc<LogRoot>| root.logs().into_iter().map(move |log| (Arc::clone(&root), log));
         roots.into_iter().flat_map(logs).collect()
     }
@@ -275,7 +277,7 @@ impl Shared {
 
     /// Takes the log whose turn it is.
     fn choose(&self) -> Option<Chosen<'_>> {
-        let mut turns = lock(&self.turns);
+        let mut turns = self.turns.lock();
         let now_ms = (self.clock)();
         let (mut eligible, mut dirty_ratio, mut delay_ms) = (Vec::new(), 0.0_f64, 0);
         for (root, log) in self.logs() {
@@ -297,7 +299,7 @@ impl Shared {
                 Err(error) => self.fail(&log, &error),
             }
         }
-        let mut figures = lock(&self.figures);
+        let mut figures = self.figures.lock();
         (figures.max_dirty_ratio, figures.max_compaction_delay_ms) = (dirty_ratio, delay_ms);
         drop(figures);
         turns.sort(&mut eligible, |(_, log, _, found)| (log.topic_partition(), found.dirty_ratio()));
@@ -315,7 +317,7 @@ impl Shared {
         let pace = |bytes| busy.wait(self.throttle.wait_after(bytes, Instant::now()));
         let cleaning = AssertUnwindSafe(|| clean(&log, range, (self.clock)(), &pace));
         let result = catch_unwind(cleaning).unwrap_or_else(|panic| {
-            Err(Error::Panicked { partition: log.topic_partition().clone(), reason: message(&*panic) })
+            Err(Error::Panicked { partition: log.topic_partition().clone(), reason: panic_message(&*panic) })
         });
         let result = result.and_then(|report| {
             if report.end_offset <= range.first_dirty_offset {
@@ -330,7 +332,7 @@ impl Shared {
         match &result {
             Ok(report) => {
                 self.states.succeed(log.topic_partition());
-                let sizes = &mut lock(&self.figures).sizes;
+                let sizes = &mut self.figures.lock().sizes;
                 sizes.push_back((report.bytes_before, report.bytes_after));
                 let surplus = sizes.len().saturating_sub(self.config.threads.max(1));
                 sizes.drain(..surplus);
@@ -354,7 +356,7 @@ impl Shared {
     /// Deletes what compacted logs no longer have to keep: nobody else does, since it must not happen while they are cleaned.
     fn apply_retention(&self) {
         // Whoever chose meanwhile would pass over the logs that are held for a moment.
-        let _turns = lock(&self.turns);
+        let _turns = self.turns.lock();
         for (_, log) in self.logs() {
             if log.is_poisoned() || !log.config().cleanup_policy.compact {
                 continue;
@@ -369,7 +371,7 @@ impl Shared {
     // ---- metrics ----
 
     fn metrics(&self) -> CleanerMetrics {
-        let roots = lock(&self.roots).clone();
+        let roots = self.roots.lock().clone();
         let now_ms = (self.clock)();
         let (mut uncleanable, mut uncleanable_bytes) = (BTreeMap::new(), 0);
         for (log, why) in self.states.failures() {
@@ -382,7 +384,7 @@ impl Shared {
             uncleanable_bytes += found.map_or_else(|_| log.size(), |found| found.cleanable_bytes);
             uncleanable.insert(partition.clone(), why);
         }
-        let figures = lock(&self.figures);
+        let figures = self.figures.lock();
         let (before, after) = figures.sizes.iter().fold((0, 0), |sum, size| (sum.0 + size.0, sum.1 + size.1));
         CleanerMetrics {
             max_dirty_ratio: figures.max_dirty_ratio,
@@ -411,11 +413,7 @@ fn look(root: &LogRoot, log: &Log, now_ms: i64) -> Result<Option<(u64, LogToClea
     Ok(Some((truncations, found)))
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-fn message(panic: &(dyn Any + Send)) -> String {
+pub(crate) fn panic_message(panic: &(dyn Any + Send)) -> String {
     let text = panic.downcast_ref::<&str>().copied();
     let text = text.or_else(|| panic.downcast_ref::<String>().map(String::as_str));
     text.unwrap_or("no message").to_owned()

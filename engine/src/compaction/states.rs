@@ -3,8 +3,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
+
+use parking_lot::{Condvar, Mutex};
 
 use crate::error::Error;
 use crate::log::Log;
@@ -62,7 +64,7 @@ pub(super) struct Busy<'s> {
 
 impl Drop for Busy<'_> {
     fn drop(&mut self) {
-        self.states.lock().busy.remove(&self.partition);
+        self.states.inner.lock().busy.remove(&self.partition);
         self.states.changed.notify_all();
     }
 }
@@ -70,7 +72,7 @@ impl Drop for Busy<'_> {
 impl Busy<'_> {
     /// Whether to go on: not once the partition is paused, or everything ends.
     pub(super) fn may_go_on(&self) -> bool {
-        self.states.lock().may_work(&self.partition)
+        self.states.inner.lock().may_work(&self.partition)
     }
 
     /// Waits, unless it is time to break off.
@@ -81,19 +83,15 @@ impl Busy<'_> {
 }
 
 impl States {
-    fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn wait_while(&self, time: Duration, holds: impl Fn(&Inner) -> bool) {
         if !time.is_zero() {
-            drop(self.changed.wait_timeout_while(self.lock(), time, |inner| holds(inner)));
+            self.changed.wait_while_for(&mut self.inner.lock(), |inner| holds(inner), time);
         }
     }
 
     /// Lets something happen to a partition that others may wait for.
     fn release<T>(&self, change: impl FnOnce(&mut Inner) -> T) -> T {
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         inner.releases += 1;
         let result = change(&mut inner);
         drop(inner);
@@ -103,10 +101,10 @@ impl States {
 
     /// Lets nobody work on a partition, and waits for whoever does.
     pub(super) fn pause(&self, partition: &TopicPartition) {
-        *self.lock().pauses.entry(partition.clone()).or_default() += 1;
+        *self.inner.lock().pauses.entry(partition.clone()).or_default() += 1;
         self.changed.notify_all();
         let is_busy = |inner: &mut Inner| inner.busy.contains(partition);
-        drop(self.changed.wait_while(self.lock(), is_busy));
+        self.changed.wait_while(&mut self.inner.lock(), is_busy);
     }
 
     /// Takes back one pause; says whether there was one.
@@ -122,12 +120,12 @@ impl States {
     }
 
     pub(super) fn pauses(&self, partition: &TopicPartition) -> u32 {
-        self.lock().pauses.get(partition).copied().unwrap_or(0)
+        self.inner.lock().pauses.get(partition).copied().unwrap_or(0)
     }
 
     /// Whether a log may be cleaned: nobody works on it, it is not paused, and if it failed, it is time to try again.
     pub(super) fn is_free(&self, log: &Arc<Log>, now_ms: i64) -> bool {
-        let inner = self.lock();
+        let inner = self.inner.lock();
         let partition = log.topic_partition();
         let has_to_wait = inner
             .failures
@@ -138,19 +136,19 @@ impl States {
 
     /// Takes a partition to work on; `None` if it is paused, or somebody else does.
     pub(super) fn begin(&self, partition: &TopicPartition) -> Option<Busy<'_>> {
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         let is_taken = inner.may_work(partition) && inner.busy.insert(partition.clone());
         is_taken.then(|| Busy { states: self, partition: partition.clone() })
     }
 
     pub(super) fn in_progress(&self) -> BTreeSet<TopicPartition> {
-        self.lock().busy.clone()
+        self.inner.lock().busy.clone()
     }
 
     /// Notes that a log could not be cleaned. It is tried again after `retry_ms`, and after twice the time whenever it
     /// fails again, up to a day.
     pub(super) fn fail(&self, log: &Arc<Log>, error: &Error, now_ms: i64, retry_ms: i64) {
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         let before = inner.failures.get(log.topic_partition()).filter(|(failed, _)| is_same(failed, log));
         let before = before.map(|(_, uncleanable)| uncleanable);
         if before.is_some_and(|before| before.has_to_wait(now_ms)) {
@@ -163,12 +161,13 @@ impl States {
             failed_ms: now_ms,
             retry_ms: before.map_or(retry_ms, |before| before.retry_ms.saturating_mul(2)).min(RETRY_MS_MAX),
         };
+        tracing::error!(partition = %log.topic_partition(), %error, uncleanable.retry_ms, "compaction failed");
         inner.failures.insert(log.topic_partition().clone(), (Arc::downgrade(log), uncleanable));
     }
 
     /// Forgets that a partition failed, once it was cleaned or has nothing to be cleaned.
     pub(super) fn succeed(&self, partition: &TopicPartition) {
-        self.lock().failures.remove(partition);
+        self.inner.lock().failures.remove(partition);
     }
 
     /// Forgets that a partition failed, so that it is tried again; says whether it had.
@@ -179,7 +178,7 @@ impl States {
     /// The logs that failed and are still there.
     pub(super) fn failures(&self) -> Vec<(Arc<Log>, Uncleanable)> {
         let mut found = Vec::new();
-        self.lock().failures.retain(|_, (failed, uncleanable)| {
+        self.inner.lock().failures.retain(|_, (failed, uncleanable)| {
             let log = failed.upgrade();
             let is_there = log.is_some();
             found.extend(log.map(|log| (log, uncleanable.clone())));
@@ -191,16 +190,16 @@ impl States {
     /// Lets nobody begin any more, and waits for all who work.
     pub(super) fn end(&self) {
         self.release(|inner| inner.is_ending = true);
-        drop(self.changed.wait_while(self.lock(), |inner| !inner.busy.is_empty()));
+        self.changed.wait_while(&mut self.inner.lock(), |inner| !inner.busy.is_empty());
     }
 
     pub(super) fn is_ending(&self) -> bool {
-        self.lock().is_ending
+        self.inner.lock().is_ending
     }
 
     /// To be given to [`idle`](Self::idle) by whoever looks for something to do in between.
     pub(super) fn releases(&self) -> u64 {
-        self.lock().releases
+        self.inner.lock().releases
     }
 
     /// Waits so long, or until a partition was released since.
@@ -241,7 +240,7 @@ impl Throttle {
     /// How long to wait after so many bytes more.
     pub(super) fn wait_after(&self, bytes: u64, now: Instant) -> Duration {
         let cost = Duration::from_secs_f64((bytes as f64 / self.bytes_per_second).min(WAIT_SECONDS_MAX));
-        let mut paid_at = self.paid_at.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut paid_at = self.paid_at.lock();
         let unused = now.checked_sub(WINDOW).unwrap_or(now);
         let paid = paid_at.map_or(unused, |paid| paid.max(unused)) + cost;
         *paid_at = Some(paid);

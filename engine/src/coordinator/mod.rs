@@ -1,112 +1,58 @@
-//! What a transaction coordinator decides (Kafka's TransactionCoordinator, TransactionMetadata; KIP-98, KIP-360, KIP-890): the
-//! states of one transactional id, and what requests make of them.
+//! The transaction coordinator (Kafka's TransactionCoordinator; KIP-98, KIP-360, KIP-890).
 //!
-//! Pure: no log, no clock, no locks. Whoever keeps the transactions appends the records, sends the markers, and lets nothing
-//! else happen to an id while one of these calls runs.
+//! Start with [`TransactionCoordinator`]. It owns no threads or sockets: the embedder supplies [`Services`] and runs
+//! its loops. `examples/broker.rs` is a complete program.
 //!
-//! | step | call | gives |
+//! | Part | Main type | Job |
 //! |---|---|---|
-//! | a request, a time-out | [`init_producer_id`](Transaction::init_producer_id), [`add_partitions`](Transaction::add_partitions), [`end`](Transaction::end), [`abort`](Transaction::abort) | a refusal, or a [`Step`]: answer, or append a record |
-//! | the record is acknowledged, or not | [`complete`](Transaction::complete), [`fail`](Transaction::fail) | the answer, and a [`Completion`] if it is the decision to commit or abort |
-//! | such a record is loaded | [`begin_completion`](Transaction::begin_completion) | the same |
-//! | a marker is written | [`remove_partitions`](Transaction::remove_partitions) | |
-//! | none is missing | [`Completion::transit`] | the last record, to be completed like the others |
-//! | an id is idle | [`expire`](Transaction::expire), [`end_expiry`](Transaction::end_expiry) | whether to forget it |
+//! | state machine | [`Transaction`] | state transitions of one transactional id, without I/O |
+//! | shard | [`Shard`] | serves requests for one partition of `__transaction_state` |
+//! | loading | [`TransactionStateManager`] | loads a partition after an election and holds its requests |
+//! | markers | [`MarkerChannels`] | sends transaction markers to partition leaders, with retries |
 //!
-//! While a record is on its way the transaction is *pending*, and whatever is asked gets
-//! [`ConcurrentTransactions`](CoordinatorError::ConcurrentTransactions): the client tries again.
+//! # Differences from Kafka 4.4
 //!
-//! Where this is not what Kafka 4.4 does:
-//!
-//! | when | Kafka | here | why |
+//! | Situation | Kafka | redrive | Reason |
 //! |---|---|---|---|
-//! | the coordinator aborts a transaction | fences its producer, then aborts | one step | a request may come in between |
-//! | a client of version 2 comes to commit after that | INVALID_TXN_STATE | PRODUCER_FENCED | the outcome is certain (KAFKA-20785) |
-//! | it comes to abort, and was fenced with epoch 32767 | gives it that epoch | PRODUCER_FENCED | nothing is left to fence it with |
-//! | a cluster goes back to level 0 while a client of version 2 has markers to be written | cannot write CompleteCommit | leaves the client's version out | nobody reads it any more |
-//!
-//! ```
-//! use redrive::coordinator::{
-//!     CoordinatorConfig, InitProducerId, InitProducerIdRequest, ProducerIdAndEpoch, Step, Transaction, TransactionVersion,
-//! };
-//! use redrive::types::ProducerId;
-//!
-//! let request = InitProducerIdRequest::new(60_000);
-//! let request = InitProducerId::new(b"billing-118", &request, &CoordinatorConfig::default())?;
-//! let (now_ms, server) = (1_700_000_000_000, TransactionVersion::V2);
-//! let mut transaction = Transaction::new(ProducerId(4000), &request, now_ms);
-//! let Step::Append(transit) = transaction.init_producer_id(&request, server, None, now_ms)? else { panic!() };
-//! let mut value = Vec::new();
-//! transit.target().encode(server.value_version(), &mut value)?;
-//! // The value is appended here. Once that is acknowledged:
-//! let producer = transaction.complete(transit, now_ms)?.answer?;
-//! assert_eq!(producer, ProducerIdAndEpoch::first(ProducerId(4000)));
-//! # Ok::<(), Box<dyn std::error::Error>>(())
-//! ```
+//! | The coordinator aborts a transaction | fences the producer, then aborts | does both atomically | a request could arrive between the steps |
+//! | A version 2 client commits after that abort | INVALID_TXN_STATE | PRODUCER_FENCED | the outcome is known (KAFKA-20785) |
+//! | The client aborts after being fenced with epoch 32767 | returns that epoch | PRODUCER_FENCED | no epoch would be left to fence it with |
+//! | The cluster is downgraded to level 0 while a version 2 transaction awaits markers | cannot write CompleteCommit | omits the client's version | it is no longer read |
 
-mod add_partitions;
-mod appending;
-mod bell;
-mod completion;
-mod config;
-mod decided;
-mod end_transaction;
-mod error;
-mod held;
-mod id;
-mod ids;
-mod init_producer_id;
-mod listing;
-mod load;
-mod local;
+mod loading;
 mod markers;
-mod partitions;
+mod notify;
 mod producer_id_manager;
 mod producer_ids;
-mod record;
-mod removal;
-mod replies;
 mod services;
 mod shard;
-mod state_manager;
-mod tail;
-mod transaction;
+mod state_machine;
 mod transaction_coordinator;
-mod transit;
-mod waiting;
-mod windows;
 
-use services::has_passed;
-
-/// What [`held`] is made of here.
-mod primitives {
-    pub(super) use std::sync::{Mutex, MutexGuard};
-}
-
-pub use appending::Truncated;
-pub use completion::{Completion, Expiry};
-pub use config::{CoordinatorConfig, TransactionVersion};
-pub use decided::DecidedTransaction;
-pub use error::{AppendFailure, CoordinatorError, IllegalTransition};
-pub use held::HeldRequest;
-pub use id::{known, transactional_id};
-pub use init_producer_id::{InitProducerId, InitProducerIdRequest};
-pub use listing::{ListedTransaction, TransactionFilter};
-pub use load::{Election, PartitionLoad};
-pub use local::LocalMarkers;
-pub use markers::{
-    MarkerChannels, MarkerConfig, MarkerResponse, MarkerSender, MarkerStats, Ownership, PartitionLeader,
+pub use loading::{
+    Durations, Election, HeldRequest, OpenWindow, PartitionLoad, StateManagerConfig, TransactionStateManager,
+    Windows,
 };
-pub use partitions::PartitionSet;
+pub use markers::{
+    LocalMarkers, MarkerChannels, MarkerConfig, MarkerResponse, MarkerSender, MarkerStats, Ownership,
+    PartitionLeader,
+};
 pub use producer_id_manager::{BlockResponse, ProducerIdBlocks, ProducerIdManager};
 pub use producer_ids::{ProducerIdFile, ProducerIds};
-pub use replies::{Answer, PendingAnswer, Reply};
 pub use services::{
     Authorizer, Clock, CoordinatorObserver, ManualClock, Replication, SingleReplica, SystemClock,
 };
-pub use shard::{IdleValues, Leadership, Shard};
-pub use state_manager::{StateManagerConfig, TransactionStateManager};
-pub use transaction::{ProducerIdAndEpoch, Transaction};
+pub use shard::{
+    Answer, DecidedTransaction, IdleValues, Leadership, ListedTransaction, PendingAnswer, Reply, Shard,
+    TransactionFilter, Truncated,
+};
+pub use state_machine::{
+    AppendFailure, CoordinatorConfig, CoordinatorError, IllegalTransition, InitProducerIdRequest,
+    PartitionSet, ProducerIdAndEpoch, Transaction, TransactionVersion,
+};
+#[doc(hidden)]
+pub use state_machine::{
+    Completed, Completion, Expiry, InitProducerId, Step, TransitMetadata, is_valid_transition, known,
+    transactional_id,
+};
 pub use transaction_coordinator::{Listing, Services, TransactionCoordinator, TransactionCoordinatorConfig};
-pub use transit::{Completed, Step, TransitMetadata, is_valid_transition};
-pub use windows::{Durations, OpenWindow, Windows};

@@ -2,10 +2,12 @@
 
 use std::fmt;
 use std::ops::Range;
-use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
-use super::{Clock, ProducerIds, has_passed};
+use parking_lot::Mutex;
+
+use super::producer_ids::ProducerIds;
+use super::services::{Clock, catch_panic, has_passed};
 use crate::types::ProducerId;
 
 /// Time after a request that failed in which there is no other, ms.
@@ -69,7 +71,9 @@ pub struct ProducerIdManager {
 
 impl fmt::Debug for ProducerIdManager {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ProducerIdManager").field("left", &self.shared.lock().current).finish_non_exhaustive()
+        f.debug_struct("ProducerIdManager")
+            .field("left", &self.shared.state.lock().current)
+            .finish_non_exhaustive()
     }
 }
 
@@ -83,7 +87,7 @@ impl ProducerIdManager {
 
     fn request_if_due(&self) {
         let now_ms = self.shared.clock.now_ms();
-        let mut state = self.shared.lock();
+        let mut state = self.shared.state.lock();
         let is_low = (state.current.end - state.current.start) * 10 <= state.count;
         let backs_off = state.failed_ms.is_some_and(|failed| !has_passed(failed, RETRY_BACKOFF_MS, now_ms));
         if !is_low || state.next.is_some() || state.is_requested || backs_off {
@@ -93,13 +97,13 @@ impl ProducerIdManager {
         drop(state);
         let response = BlockResponse(Some(Arc::clone(&self.shared)));
         // One that panics has dropped the response.
-        let _ = catch_unwind(AssertUnwindSafe(|| self.blocks.request(response)));
+        catch_panic("ProducerIdBlocks::request", || self.blocks.request(response));
     }
 }
 
 impl ProducerIds for ProducerIdManager {
     fn next(&self) -> Option<ProducerId> {
-        let mut state = self.shared.lock();
+        let mut state = self.shared.state.lock();
         if state.current.is_empty()
             && let Some(next) = state.next.take()
         {
@@ -113,13 +117,9 @@ impl ProducerIds for ProducerIdManager {
 }
 
 impl Shared {
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn end_request(&self, block: Option<(i64, i32)>) {
         let now_ms = self.clock.now_ms();
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let block = block.and_then(|(first, count)| Some(first..first.checked_add(count.into())?));
         // Blocks rise: one that does not was granted before.
         state.next = block.filter(|block| !block.is_empty() && block.start >= state.current.end.max(0));

@@ -3,7 +3,9 @@
 use std::io::ErrorKind;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 use crate::error::Error;
 use crate::io::{Storage, read_small, replace_file};
@@ -52,11 +54,13 @@ impl ProducerIdFile {
 impl ProducerIds for ProducerIdFile {
     /// Cost: one sync for each 1,000 ids. `None` as long as the file cannot be written, or if there are none left.
     fn next(&self) -> Option<ProducerId> {
-        let mut left = self.left.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut left = self.left.lock();
         if left.is_empty() {
             let end = left.end.checked_add(BLOCK)?;
             // First, so that a crash loses ids and repeats none.
-            replace_file(&*self.storage, &self.path, format!("{end}\n").as_bytes()).ok()?;
+            replace_file(&*self.storage, &self.path, format!("{end}\n").as_bytes())
+                .inspect_err(|error| tracing::warn!(path = ?self.path, ?error, "cannot reserve producer ids"))
+                .ok()?;
             left.end = end;
         }
         left.next().map(ProducerId)

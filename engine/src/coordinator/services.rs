@@ -1,8 +1,10 @@
 //! What a coordinator needs of the broker around it.
 
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use crate::compaction::panic_message;
 use crate::error::Error;
 use crate::log::Log;
 use crate::types::Offset;
@@ -117,3 +119,10 @@ pub trait CoordinatorObserver: Send + Sync {
 
 /// Observes nothing.
 impl CoordinatorObserver for () {}
+
+/// Runs the embedder's `callback`. A panic is logged and returns `None`.
+pub(super) fn catch_panic<T>(callback: &str, run: impl FnOnce() -> T) -> Option<T> {
+    catch_unwind(AssertUnwindSafe(run))
+        .map_err(|panic| tracing::error!(callback, panic = panic_message(&*panic), "callback panicked"))
+        .ok()
+}

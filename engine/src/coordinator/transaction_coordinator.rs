@@ -3,19 +3,19 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::num::NonZero;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::time::Duration;
 
-use super::bell::Bell;
-use super::listing::Selection;
-use super::{
-    Authorizer, Clock, CoordinatorError, CoordinatorObserver, Election, HeldRequest, ListedTransaction,
-    MarkerChannels, MarkerConfig, MarkerSender, PartitionLeader, PartitionLoad, ProducerIds, Replication,
-    Shard, SingleReplica, StateManagerConfig, SystemClock, Transaction, TransactionFilter,
-    TransactionStateManager, transactional_id,
+use super::loading::{Election, HeldRequest, PartitionLoad, StateManagerConfig, TransactionStateManager};
+use super::markers::{MarkerChannels, MarkerConfig, MarkerSender, PartitionLeader};
+use super::notify::Notify;
+use super::producer_ids::ProducerIds;
+use super::services::{
+    Authorizer, Clock, CoordinatorObserver, Replication, SingleReplica, SystemClock, catch_panic,
 };
+use super::shard::{ListedTransaction, Selection, Shard, TransactionFilter};
+use super::state_machine::{CoordinatorError, Transaction, transactional_id};
 use crate::error::Error;
 use crate::transaction_log::partition_for;
 use crate::types::TopicPartition;
@@ -104,8 +104,8 @@ pub struct TransactionCoordinator {
     states: TransactionStateManager,
     markers: MarkerChannels,
     /// Rung for whoever serves, and for those who work.
-    serving: Arc<Bell>,
-    working: Bell,
+    serving: Notify,
+    working: Notify,
     aborted_ms: AtomicI64,
     removed_ms: AtomicI64,
     is_shut_down: AtomicBool,
@@ -131,15 +131,15 @@ pub struct Listing {
 impl TransactionCoordinator {
     /// Serves nothing yet.
     pub fn new(config: TransactionCoordinatorConfig, services: Services) -> Self {
-        let (serving, producer_ids) = (Arc::<Bell>::default(), Arc::clone(&services.producer_ids));
+        let (serving, producer_ids) = (Notify::new(), Arc::clone(&services.producer_ids));
         let now_ms = services.clock.now_ms();
         Self {
             states: TransactionStateManager::new(config.partition_count, producer_ids, config.states),
-            markers: MarkerChannels::new(Arc::clone(&services.markers), config.markers, Arc::clone(&serving)),
+            markers: MarkerChannels::new(Arc::clone(&services.markers), config.markers, serving.clone()),
             config,
             services,
             serving,
-            working: Bell::default(),
+            working: Notify::new(),
             aborted_ms: AtomicI64::new(now_ms),
             removed_ms: AtomicI64::new(now_ms),
             is_shut_down: AtomicBool::new(false),
@@ -167,7 +167,7 @@ impl TransactionCoordinator {
         if self.is_shut_down.load(Ordering::Acquire) {
             self.states.shut_down();
         }
-        self.working.ring();
+        self.working.notify();
         is_new
     }
 
@@ -287,7 +287,7 @@ impl TransactionCoordinator {
 
     /// Has whoever serves look again: after requests, and when followers have got further.
     pub fn wake(&self) {
-        self.serving.ring();
+        self.serving.notify();
     }
 
     /// Appends what waits, lets go on what is replicated, and has markers sent; says when to do so again if nobody
@@ -307,14 +307,14 @@ impl TransactionCoordinator {
     fn append(&self, shard: &Shard, now_ms: i64) {
         let appended = shard.append_waiting(now_ms);
         let log = shard.log();
-        let replicated = catch_unwind(AssertUnwindSafe(|| self.services.replication.replicated(log)));
+        let replicated = catch_panic("Replication::replicated", || self.services.replication.replicated(log));
         // One that cannot tell has acknowledged nothing.
-        if replicated.is_ok_and(|offset| matches!(log.increment_high_watermark(offset), Ok(Some(_)))) {
+        if replicated.is_some_and(|offset| matches!(log.increment_high_watermark(offset), Ok(Some(_)))) {
             shard.acknowledge(now_ms);
         }
         if let Some(ticket) = appended.filter(|ticket| ticket.status().is_none()) {
-            let serving = Arc::clone(&self.serving);
-            ticket.on_done(move |_| serving.ring());
+            let serving = self.serving.clone();
+            ticket.on_done(move |_| serving.notify());
         }
     }
 
@@ -332,9 +332,9 @@ impl TransactionCoordinator {
         let partition = load.partition();
         match load.serve() {
             Ok(Some(shard)) => {
-                shard.set_bell(Arc::clone(&self.serving));
-                self.tell(|observer| observer.served(partition, shard.leadership().epoch));
-                self.serving.ring();
+                shard.set_wake(self.serving.clone());
+                self.observe(|observer| observer.served(partition, shard.leadership().epoch));
+                self.serving.notify();
             }
             Ok(None) => {}
             Err(error) => self.refused(partition, &error),
@@ -343,17 +343,17 @@ impl TransactionCoordinator {
     }
 
     fn refused(&self, partition: i32, error: &Error) {
-        self.tell(|observer| observer.refused(partition, error));
+        self.observe(|observer| observer.refused(partition, error));
     }
 
     /// What is left to do is done whether an observer panics or not.
-    fn tell(&self, what: impl FnOnce(&dyn CoordinatorObserver)) {
-        let _ = catch_unwind(AssertUnwindSafe(|| what(&*self.services.observer)));
+    fn observe(&self, what: impl FnOnce(&dyn CoordinatorObserver)) {
+        catch_panic("CoordinatorObserver", || what(&*self.services.observer));
     }
 
     /// Aborts transactions that are open for too long, and removes ids that were idle for too long, where it is time for that; leaves
     /// others to the log that are idle and take much memory. That may take long: partitions that are due meanwhile are loaded.
-    pub fn tend(&self) {
+    pub fn run_maintenance(&self) {
         let now_ms = self.services.clock.now_ms();
         let is_due = |last_ms: &AtomicI64, interval_ms: i64| {
             let last = last_ms.load(Ordering::Relaxed);
@@ -376,10 +376,16 @@ impl TransactionCoordinator {
                     _ => self.states.renew(partition, now_ms).map_err(|error| error.to_string()),
                 };
                 for error in [removed.err(), left.err()].into_iter().flatten() {
-                    self.tell(|observer| observer.not_tended(partition, &error));
+                    tracing::warn!(partition, error, "idle-id maintenance failed");
+                    self.observe(|observer| observer.not_tended(partition, &error));
                 }
             }
         }
+    }
+
+    #[doc(hidden)]
+    pub fn tend(&self) {
+        self.run_maintenance();
     }
 
     /// Polls until [`shut_down`](Self::shut_down), whenever there is something to do. An answer that panics ends nothing but
@@ -387,7 +393,7 @@ impl TransactionCoordinator {
     pub fn serve(&self) {
         while !self.is_shut_down.load(Ordering::Acquire) {
             // What is left to do is done at once.
-            let at_most = catch_unwind(AssertUnwindSafe(|| self.poll())).unwrap_or_default();
+            let at_most = catch_panic("serve", || self.poll()).unwrap_or_default();
             self.serving.wait(at_most);
         }
     }
@@ -398,25 +404,25 @@ impl TransactionCoordinator {
         let work = || match self.load_next() {
             Some(_) => true,
             None => {
-                self.tend();
+                self.run_maintenance();
                 false
             }
         };
         while !self.is_shut_down.load(Ordering::Acquire) {
-            match catch_unwind(AssertUnwindSafe(work)) {
+            match catch_panic("work", work) {
                 // There may be more for the others.
-                Ok(true) => self.working.ring(),
-                Ok(false) | Err(_) => self.working.wait(IDLE),
+                Some(true) => self.working.notify(),
+                Some(false) | None => self.working.wait(IDLE),
             }
         }
-        self.working.ring();
+        self.working.notify();
     }
 
     /// Resigns from all partitions, and ends [`serve`](Self::serve) and [`work`](Self::work).
     pub fn shut_down(&self) {
         self.is_shut_down.store(true, Ordering::Release);
         self.states.shut_down();
-        self.serving.ring();
-        self.working.ring();
+        self.serving.notify();
+        self.working.notify();
     }
 }

@@ -3,7 +3,7 @@
 //! The file under test is the engine's own, compiled with locks that loom watches.
 
 #[allow(dead_code, unreachable_pub, reason = "it is a part of the engine's interface, and used in part")]
-#[path = "../../../engine/src/coordinator/held.rs"]
+#[path = "../../../engine/src/coordinator/loading/held.rs"]
 mod held;
 
 use std::panic::catch_unwind;
@@ -11,12 +11,21 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use held::{HeldRequest, WaitingRoom};
+use held::{HeldRequest, HoldQueue};
 use loom::thread;
-use primitives::Mutex;
 
-mod primitives {
-    pub(super) use loom::sync::{Mutex, MutexGuard};
+/// loom's mutex with the interface of parking_lot's.
+#[derive(Default)]
+struct Mutex<T>(loom::sync::Mutex<T>);
+
+impl<T> Mutex<T> {
+    fn lock(&self) -> loom::sync::MutexGuard<'_, T> {
+        self.0.lock().expect("no panic")
+    }
+}
+
+fn catch_panic(_: &str, run: impl FnOnce()) {
+    run();
 }
 
 /// What the answers are about.
@@ -48,25 +57,25 @@ impl Durations {
 /// A partition as the manager has it: whether it is served, and who waits for that.
 struct Gate {
     is_served: Mutex<bool>,
-    room: Arc<WaitingRoom>,
+    room: Arc<HoldQueue>,
 }
 
 /// How a request comes to wait.
 type Hold = fn(&Gate) -> Option<HeldRequest>;
 
 const RIGHT: Hold = |gate| {
-    let is_served = gate.is_served.lock().expect("no panic");
+    let is_served = gate.is_served.lock();
     (!*is_served).then(|| gate.room.hold(0, 0))
 };
 
 /// One whose request waits too long meanwhile, or who goes, beside one who stays until he is answered.
 fn run(hold: Hold, goes: bool) {
     loom::model(move || {
-        let gate = Arc::new(Gate { is_served: Mutex::new(false), room: WaitingRoom::new(1, 2) });
+        let gate = Arc::new(Gate { is_served: Mutex::default(), room: HoldQueue::new(1, 2) });
         let loader = {
             let gate = Arc::clone(&gate);
             thread::spawn(move || {
-                let mut is_served = gate.is_served.lock().expect("no panic");
+                let mut is_served = gate.is_served.lock();
                 *is_served = true;
                 let released = gate.room.release(0);
                 drop(is_served);
@@ -104,12 +113,12 @@ fn run(hold: Hold, goes: bool) {
 /// One who stays, and never looks by himself.
 fn run_patient(hold: Hold) {
     loom::model(move || {
-        let gate = Arc::new(Gate { is_served: Mutex::new(false), room: WaitingRoom::new(1, 2) });
+        let gate = Arc::new(Gate { is_served: Mutex::default(), room: HoldQueue::new(1, 2) });
         let client = {
             let gate = Arc::clone(&gate);
             thread::spawn(move || hold(&gate))
         };
-        let mut is_served = gate.is_served.lock().expect("no panic");
+        let mut is_served = gate.is_served.lock();
         *is_served = true;
         let released = gate.room.release(0);
         drop(is_served);
@@ -129,7 +138,7 @@ fn everybody_is_answered_once() {
 #[test]
 fn who_comes_too_late_is_found() {
     let after_a_look: Hold = |gate| {
-        let is_served = *gate.is_served.lock().expect("no panic");
+        let is_served = *gate.is_served.lock();
         (!is_served).then(|| gate.room.hold(0, 0))
     };
     assert!(catch_unwind(|| run_patient(after_a_look)).is_err());

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use regex_lite::Regex;
 
-use super::shard::PLACES_AT_ONCE;
-use super::{CoordinatorError, Shard, Transaction};
+use super::state::Shard;
+use crate::coordinator::state_machine::{CoordinatorError, Transaction};
 use crate::replay::{PartitionOutcome, canonical};
 use crate::transaction_log::TransactionState::{self, Dead};
 use crate::transaction_log::decode_utf8;
@@ -45,7 +45,7 @@ pub struct ListedTransaction {
 
 /// A filter that was looked through.
 #[derive(Debug)]
-pub(super) struct Selection<'f> {
+pub(crate) struct Selection<'f> {
     filter: &'f TransactionFilter,
     states: Vec<TransactionState>,
     pattern: Option<Regex>,
@@ -55,7 +55,7 @@ pub(super) struct Selection<'f> {
 impl<'f> Selection<'f> {
     /// # Errors
     /// InvalidRegularExpression
-    pub(super) fn new(filter: &'f TransactionFilter, now_ms: i64) -> Result<Self, CoordinatorError> {
+    pub(crate) fn new(filter: &'f TransactionFilter, now_ms: i64) -> Result<Self, CoordinatorError> {
         let states = filter.states.iter().filter_map(|name| name.parse().ok());
         let pattern = match &*filter.transactional_id_pattern {
             "" => None,
@@ -70,7 +70,7 @@ impl<'f> Selection<'f> {
     }
 
     /// The names that no state has.
-    pub(super) fn unknown_states(&self) -> Vec<String> {
+    pub(crate) fn unknown_states(&self) -> Vec<String> {
         let names = self.filter.states.iter();
         names.filter(|name| name.parse::<TransactionState>().is_err()).cloned().collect()
     }
@@ -101,7 +101,7 @@ impl Shard {
     ///
     /// # Errors
     /// NotCoordinator; CoordinatorNotAvailable where the log cannot be read.
-    pub(super) fn list(
+    pub(crate) fn list(
         &self,
         selection: &Selection<'_>,
         rows: &mut Vec<ListedTransaction>,
@@ -109,26 +109,20 @@ impl Shard {
         let before = rows.len();
         loop {
             rows.truncate(before);
-            let loaded = self.lock().ids.loaded().cloned();
+            let loaded = self.inner.lock().ids.loaded().cloned();
             self.list_loaded(loaded.as_deref(), selection, rows)?;
-            let mut at = 0;
-            loop {
-                let inner = self.lock();
-                let places = at..inner.ids.places().end.min(at + PLACES_AT_ONCE);
-                if inner.has_ended {
-                    return Err(CoordinatorError::NotCoordinator);
-                }
-                if places.is_empty() {
-                    // Ids that were left to a newer load meanwhile may be missing.
-                    match loaded.is_none_or(|loaded| inner.ids.is_newest(&loaded)) {
-                        true => return Ok(()),
-                        false => break,
-                    }
-                }
-                at = places.end;
-                for known in places.filter_map(|place| inner.ids.get(place)) {
+            for (inner, slots) in self.chunks() {
+                for known in slots.filter_map(|slot| inner.ids.get(slot)) {
                     selection.add(&known.id, &known.transaction, rows);
                 }
+            }
+            let inner = self.inner.lock();
+            if inner.has_ended {
+                return Err(CoordinatorError::NotCoordinator);
+            }
+            // Ids that were left to a newer load meanwhile may be missing.
+            if loaded.is_none_or(|loaded| inner.ids.is_newest(&loaded)) {
+                return Ok(());
             }
         }
     }
@@ -142,13 +136,13 @@ impl Shard {
     ) -> Result<(), CoordinatorError> {
         for entry in loaded.and_then(PartitionOutcome::map).into_iter().flat_map(|map| map.iter()) {
             let entry = entry.map_err(|_| CoordinatorError::CoordinatorNotAvailable)?;
-            let inner = self.lock();
+            let inner = self.inner.lock();
             if inner.has_ended {
                 return Err(CoordinatorError::NotCoordinator);
             }
             match inner.ids.find(entry.stored_id()) {
-                Ok(place) => {
-                    if let Some(known) = place.and_then(|place| inner.ids.get(place)) {
+                Ok(slot) => {
+                    if let Some(known) = slot.and_then(|slot| inner.ids.get(slot)) {
                         selection.add(&known.id, &known.transaction, rows);
                     }
                 }

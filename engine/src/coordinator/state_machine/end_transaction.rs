@@ -7,6 +7,7 @@ use crate::transaction_log::TransactionState::{
 };
 use crate::types::ProducerId;
 
+#[doc(hidden)]
 impl Transaction {
     /// The producer commits its transaction, or aborts it. `client` is the version of transactions that it uses, which its
     /// request [says](TransactionVersion::of_end_txn), `fresh` the producer id for which [`Step::AllocateProducerId`] had asked.

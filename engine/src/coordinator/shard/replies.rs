@@ -1,12 +1,15 @@
 //! Answers to those who asked.
 
 use std::future::Future;
-use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::panic::{AssertUnwindSafe, RefUnwindSafe, catch_unwind, resume_unwind};
 use std::pin::Pin;
-use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, Waker};
 
-use super::{CoordinatorError, ProducerIdAndEpoch};
+use parking_lot::Mutex;
+
+use crate::compaction::panic_message;
+use crate::coordinator::state_machine::{CoordinatorError, ProducerIdAndEpoch};
 
 /// Is told the answer to a request, once: at once where nothing has to be written, else when it is acknowledged.
 pub type Reply = Box<dyn FnOnce(Answer) + Send>;
@@ -21,26 +24,19 @@ pub struct PendingAnswer(Arc<Waited>);
 
 #[derive(Debug, Default)]
 struct Waited {
-    state: Mutex<WaitedState>,
-    answered: Condvar,
+    answer: OnceLock<Answer>,
+    waker: Mutex<Option<Waker>>,
 }
 
-#[derive(Debug, Default)]
-struct WaitedState {
-    answer: Option<Answer>,
-    waker: Option<Waker>,
-}
+impl RefUnwindSafe for Waited {}
 
 /// Answers with NotCoordinator if it is dropped: whoever had the request is gone.
 struct Answerer(Arc<Waited>);
 
 impl Answerer {
     fn answer(&self, answer: Answer) {
-        let mut state = self.0.state.lock().unwrap_or_else(PoisonError::into_inner);
-        state.answer.get_or_insert(answer);
-        let waker = state.waker.take();
-        drop(state);
-        self.0.answered.notify_all();
+        let _ = self.0.answer.set(answer);
+        let waker = self.0.waker.lock().take();
         waker.into_iter().for_each(Waker::wake);
     }
 }
@@ -61,7 +57,7 @@ impl PendingAnswer {
 
     /// The answer, if it is there.
     pub fn answer(&self) -> Option<Answer> {
-        self.0.state.lock().unwrap_or_else(PoisonError::into_inner).answer
+        self.0.answer.get().copied()
     }
 
     /// Waits for the answer.
@@ -69,9 +65,7 @@ impl PendingAnswer {
     /// # Errors
     /// What the request was refused with.
     pub fn wait(self) -> Answer {
-        let state = self.0.state.lock().unwrap_or_else(PoisonError::into_inner);
-        let state = self.0.answered.wait_while(state, |state| state.answer.is_none());
-        state.unwrap_or_else(PoisonError::into_inner).answer.unwrap_or(Err(CoordinatorError::NotCoordinator))
+        *self.0.answer.wait()
     }
 }
 
@@ -79,14 +73,9 @@ impl Future for PendingAnswer {
     type Output = Answer;
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Answer> {
-        let mut state = self.0.state.lock().unwrap_or_else(PoisonError::into_inner);
-        match state.answer {
-            Some(answer) => Poll::Ready(answer),
-            None => {
-                state.waker = Some(context.waker().clone());
-                Poll::Pending
-            }
-        }
+        // Register first, so that a concurrent answer either is seen or finds the waker.
+        *self.0.waker.lock() = Some(context.waker().clone());
+        self.answer().map_or(Poll::Pending, Poll::Ready)
     }
 }
 
@@ -105,6 +94,7 @@ impl Replies {
         let mut panic = None;
         for (reply, answer) in self.0 {
             if let Err(payload) = catch_unwind(AssertUnwindSafe(|| reply(answer))) {
+                tracing::error!(panic = panic_message(&*payload), "reply callback panicked");
                 panic.get_or_insert(payload);
             }
         }

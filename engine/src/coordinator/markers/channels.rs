@@ -3,11 +3,15 @@
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
 use std::num::NonZero;
-use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
-use super::bell::Bell;
-use super::{DecidedTransaction, PartitionSet, Shard};
+use crossbeam::queue::SegQueue;
+use parking_lot::Mutex;
+
+use crate::coordinator::notify::Notify;
+use crate::coordinator::services::catch_panic;
+use crate::coordinator::shard::{DecidedTransaction, Shard};
+use crate::coordinator::state_machine::PartitionSet;
 use crate::log_dir::EndedTransaction;
 use crate::types::TopicPartition;
 
@@ -195,14 +199,14 @@ type Codes = Option<Vec<Vec<i16>>>;
 
 /// Answers that nobody has looked at yet.
 struct Answers {
-    new: Mutex<Vec<(Request, Codes)>>,
-    bell: Arc<Bell>,
+    new: SegQueue<(Request, Codes)>,
+    wake: Notify,
 }
 
 impl Answers {
     fn push(&self, request: Request, codes: Codes) {
-        self.new.lock().unwrap_or_else(PoisonError::into_inner).push((request, codes));
-        self.bell.ring();
+        self.new.push((request, codes));
+        self.wake.notify();
     }
 }
 
@@ -214,18 +218,14 @@ impl fmt::Debug for MarkerChannels {
 
 impl MarkerChannels {
     /// Has nothing to send yet. `bell` is rung for each answer.
-    pub(super) fn new(sender: Arc<dyn MarkerSender>, config: MarkerConfig, bell: Arc<Bell>) -> Self {
-        let answers = Arc::new(Answers { new: Mutex::default(), bell });
+    pub(crate) fn new(sender: Arc<dyn MarkerSender>, config: MarkerConfig, wake: Notify) -> Self {
+        let answers = Arc::new(Answers { new: SegQueue::new(), wake });
         Self { sender, config, answers, state: Mutex::default() }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// What became of markers so far.
     pub fn stats(&self) -> MarkerStats {
-        let state = self.lock();
+        let state = self.state.lock();
         // Those of partitions that others lead by now are dropped when their turn comes.
         let count = |markers: &Markers| match markers.transaction.shard.has_resigned() {
             true => 0,
@@ -239,9 +239,8 @@ impl MarkerChannels {
     /// Does all that can be done now: takes the answers of brokers, and what these shards have decided, and sends what is due. Says
     /// when there is something to do again, if no answer and no decision comes before.
     pub fn drive(&self, shards: &[Arc<Shard>], now_ms: i64) -> Option<i64> {
-        let mut state = self.lock();
-        let answers = std::mem::take(&mut *self.answers.new.lock().unwrap_or_else(PoisonError::into_inner));
-        for (request, codes) in answers {
+        let mut state = self.state.lock();
+        while let Some((request, codes)) = self.answers.new.pop() {
             self.take_answer(&mut state, request, codes, now_ms);
         }
         let late = |(broker, channel): (&i32, &Channel)| {
@@ -286,9 +285,7 @@ impl MarkerChannels {
         for (request, transactions) in requests {
             let response = MarkerResponse { answers: Arc::clone(&self.answers), request, is_answered: false };
             // One that panics has dropped the response, which is an answer.
-            let _ = catch_unwind(AssertUnwindSafe(|| {
-                self.sender.send(request.broker, &transactions, response);
-            }));
+            catch_panic("MarkerSender::send", || self.sender.send(request.broker, &transactions, response));
         }
         // One by one: whoever waits for an answer may panic.
         while let Some(shard) = self.superseded() {
@@ -298,7 +295,7 @@ impl MarkerChannels {
     }
 
     fn superseded(&self) -> Option<Arc<Shard>> {
-        self.lock().superseded.pop()
+        self.state.lock().superseded.pop()
     }
 
     fn is_confirmed(&self, state: &mut State, shard: &Arc<Shard>) -> bool {
@@ -306,7 +303,7 @@ impl MarkerChannels {
         if state.confirmed.get(&partition) == Some(&epoch) {
             return true;
         }
-        let ownership = catch_unwind(AssertUnwindSafe(|| self.sender.ownership(partition, epoch)));
+        let ownership = catch_panic("MarkerSender::ownership", || self.sender.ownership(partition, epoch));
         match ownership.unwrap_or(Ownership::Unconfirmed) {
             Ownership::Confirmed => {
                 state.confirmed.insert(partition, epoch);
@@ -351,7 +348,7 @@ impl MarkerChannels {
         let (mut deleted, mut waiting) = (Vec::new(), Vec::new());
         let mut by_broker: Vec<(i32, Vec<TopicPartition>)> = Vec::new();
         for partition in partitions {
-            let leader = catch_unwind(AssertUnwindSafe(|| self.sender.leader(&partition)));
+            let leader = catch_panic("MarkerSender::leader", || self.sender.leader(&partition));
             match leader.unwrap_or(PartitionLeader::Unknown) {
                 PartitionLeader::Broker(id) => match by_broker.iter_mut().find(|(broker, _)| *broker == id) {
                     Some((_, partitions)) => partitions.push(partition),
@@ -401,6 +398,7 @@ impl MarkerChannels {
             channel.failures += 1;
             channel.not_before_ms = now_ms + self.config.backoff_ms(channel.failures);
             state.stats.unanswered += 1;
+            tracing::warn!(broker, failures = channel.failures, "WriteTxnMarkers got no response; retrying");
             // Another broker may lead them by then, and what waits as well.
             for markers in sent.markers.into_iter().chain(std::mem::take(&mut channel.waiting)) {
                 let failures = markers.failures + 1;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use hashbrown::HashTable;
 use hashbrown::hash_table::Entry;
 
-use super::Transaction;
+use crate::coordinator::state_machine::Transaction;
 use crate::error::Error;
 use crate::hash::IdHasher;
 use crate::machine::cpu::CpuKind;
@@ -15,7 +15,7 @@ use crate::replay::{PartitionOutcome, TransactionEntry, canonical};
 use crate::types::Offset;
 
 /// An id that is decoded.
-pub(super) struct KnownId {
+pub(super) struct DecodedId {
     /// As Kafka would write it.
     pub(super) id: Arc<[u8]>,
     pub(super) transaction: Transaction,
@@ -30,8 +30,8 @@ pub(super) struct TransactionalIds {
     loaded: Option<(Arc<PartitionOutcome>, Offset)>,
     hasher: IdHasher,
     /// Places of ids, by the hash of the id.
-    places: HashTable<u32>,
-    known: Vec<Option<KnownId>>,
+    slots: HashTable<u32>,
+    known: Vec<Option<DecodedId>>,
     /// Places that are not taken.
     free: Vec<u32>,
     /// Ids that are gone though the loaded map has them, with the offset of the tombstone. There may be very many, and nobody is to
@@ -57,7 +57,7 @@ impl TransactionalIds {
         Self {
             loaded: Some((loaded, loaded_to)),
             hasher: IdHasher::new(false, CpuKind::detect()),
-            places: HashTable::new(),
+            slots: HashTable::new(),
             known: Vec::new(),
             free: Vec::new(),
             removed: BTreeMap::new(),
@@ -73,8 +73,8 @@ impl TransactionalIds {
         let Some((loaded, _)) = self.loaded.take() else { return Ok(()) };
         let Some(map) = loaded.map() else { return Ok(()) };
         self.known.reserve_exact(map.len());
-        let Self { hasher, known, places, .. } = self;
-        places.reserve(map.len(), |place| hash(hasher, known, *place));
+        let Self { hasher, known, slots, .. } = self;
+        slots.reserve(map.len(), |slot| hash(hasher, known, *slot));
         for entry in map.iter() {
             let entry = entry?;
             let is_known = matches!(self.find(entry.stored_id()), Ok(Some(_)));
@@ -99,8 +99,8 @@ impl TransactionalIds {
     /// Where an id is; `Err` says where else to look.
     pub(super) fn find(&self, id: &[u8]) -> Result<Option<usize>, LookUp> {
         let id = &*canonical(id);
-        if let Some(place) = self.place(id) {
-            return Ok(Some(place));
+        if let Some(slot) = self.slot(id) {
+            return Ok(Some(slot));
         }
         match &self.loaded {
             Some((loaded, _)) if !self.removed.contains_key(id) => Err(LookUp(Arc::clone(loaded))),
@@ -113,38 +113,38 @@ impl TransactionalIds {
         self.is_newest(&look_up.0)
     }
 
-    fn place(&self, id: &[u8]) -> Option<usize> {
-        let is_same = |place: &u32| self.get(*place as usize).is_some_and(|known| *known.id == *id);
-        self.places.find(self.hasher.hash(id).place, is_same).map(|place| *place as usize)
+    fn slot(&self, id: &[u8]) -> Option<usize> {
+        let is_same = |slot: &u32| self.get(*slot as usize).is_some_and(|known| *known.id == *id);
+        self.slots.find(self.hasher.hash(id).place, is_same).map(|slot| *slot as usize)
     }
 
     /// Says what an id is now, whatever it was.
     pub(super) fn set(&mut self, id: &[u8], transaction: Transaction, offset: Offset) -> usize {
         let id = canonical(id);
-        let Self { hasher, known, places, free, removed, .. } = self;
+        let Self { hasher, known, slots, free, removed, .. } = self;
         if !removed.is_empty() {
             removed.remove(&*id);
         }
-        let is_same = |place: &u32| known[*place as usize].as_ref().is_some_and(|known| *known.id == *id);
-        let entry = places.entry(hasher.hash(&id).place, is_same, |place| hash(hasher, known, *place));
+        let is_same = |slot: &u32| known[*slot as usize].as_ref().is_some_and(|known| *known.id == *id);
+        let entry = slots.entry(hasher.hash(&id).place, is_same, |slot| hash(hasher, known, *slot));
         let entry = match entry {
-            Entry::Occupied(place) => {
-                let place = *place.get() as usize;
-                if let Some(known) = &mut known[place] {
+            Entry::Occupied(slot) => {
+                let slot = *slot.get() as usize;
+                if let Some(known) = &mut known[slot] {
                     (known.transaction, known.offset) = (transaction, offset);
                 }
-                return place;
+                return slot;
             }
             Entry::Vacant(entry) => entry,
         };
-        let place = free.pop().unwrap_or(known.len() as u32);
-        entry.insert(place);
-        let new = Some(KnownId { id: Arc::from(&*id), transaction, offset });
-        match known.get_mut(place as usize) {
+        let slot = free.pop().unwrap_or(known.len() as u32);
+        entry.insert(slot);
+        let new = Some(DecodedId { id: Arc::from(&*id), transaction, offset });
+        match known.get_mut(slot as usize) {
             Some(known) => *known = new,
             None => known.push(new),
         }
-        place as usize
+        slot as usize
     }
 
     /// Decodes an entry of the loaded map.
@@ -159,8 +159,8 @@ impl TransactionalIds {
     /// Removes an id for which there is a tombstone.
     pub(super) fn remove(&mut self, id: &[u8], tombstone: Offset) {
         let id = canonical(id);
-        if let Some(place) = self.place(&id) {
-            self.leave_one(place);
+        if let Some(slot) = self.slot(&id) {
+            self.evict_one(slot);
         }
         if self.loaded.is_some() {
             let id = Arc::<[u8]>::from(&*id);
@@ -169,25 +169,25 @@ impl TransactionalIds {
     }
 
     /// Forgets what is decoded of an id.
-    fn leave_one(&mut self, place: usize) {
-        let Some(known) = self.known.get_mut(place).and_then(Option::take) else { return };
+    fn evict_one(&mut self, slot: usize) {
+        let Some(known) = self.known.get_mut(slot).and_then(Option::take) else { return };
         let hash = self.hasher.hash(&known.id).place;
-        if let Ok(entry) = self.places.find_entry(hash, |other| *other as usize == place) {
+        if let Ok(entry) = self.slots.find_entry(hash, |other| *other as usize == slot) {
             entry.remove();
-            self.free.push(place as u32);
+            self.free.push(slot as u32);
         }
     }
 
-    pub(super) fn get(&self, place: usize) -> Option<&KnownId> {
-        self.known.get(place)?.as_ref()
+    pub(super) fn get(&self, slot: usize) -> Option<&DecodedId> {
+        self.known.get(slot)?.as_ref()
     }
 
-    pub(super) fn get_mut(&mut self, place: usize) -> Option<&mut KnownId> {
-        self.known.get_mut(place)?.as_mut()
+    pub(super) fn get_mut(&mut self, slot: usize) -> Option<&mut DecodedId> {
+        self.known.get_mut(slot)?.as_mut()
     }
 
     pub(super) fn decoded(&self) -> usize {
-        self.places.len()
+        self.slots.len()
     }
 
     pub(super) fn removed(&self) -> usize {
@@ -195,7 +195,7 @@ impl TransactionalIds {
     }
 
     /// The places that may be taken.
-    pub(super) fn places(&self) -> Range<usize> {
+    pub(super) fn slots(&self) -> Range<usize> {
         0..self.known.len()
     }
 
@@ -207,10 +207,10 @@ impl TransactionalIds {
     }
 
     /// Forgets ids that are gone and that the loaded map does not have: so many at most. Says whether there may be more.
-    pub(super) fn leave_removals(&mut self, count_max: usize) -> bool {
+    pub(super) fn prune_removed(&mut self, count_max: usize) -> bool {
         let Some((_, loaded_to)) = self.loaded else { return false };
-        let behind = self.removed_at.take().map_or(Bound::Unbounded, Bound::Excluded);
-        let some = self.removed.range((behind, Bound::Unbounded)).take(count_max);
+        let after = self.removed_at.take().map_or(Bound::Unbounded, Bound::Excluded);
+        let some = self.removed.range((after, Bound::Unbounded)).take(count_max);
         let some: Vec<_> = some.map(|(id, tombstone)| (Arc::clone(id), *tombstone)).collect();
         for (id, _) in some.iter().filter(|(_, tombstone)| *tombstone < loaded_to) {
             self.removed.remove(id);
@@ -220,18 +220,18 @@ impl TransactionalIds {
     }
 
     /// Leaves ids to the loaded map whose newest record it has, of those at some places that `is_idle` says may go.
-    pub(super) fn leave(&mut self, places: Range<usize>, is_idle: impl Fn(&Transaction) -> bool) {
+    pub(super) fn evict(&mut self, slots: Range<usize>, is_idle: impl Fn(&Transaction) -> bool) {
         let Some((_, loaded_to)) = self.loaded else { return };
         let loaded = Offset(0)..loaded_to;
-        for place in places {
-            let is_left = |known: &KnownId| loaded.contains(&known.offset) && is_idle(&known.transaction);
-            if self.get(place).is_some_and(is_left) {
-                self.leave_one(place);
+        for slot in slots {
+            let is_left = |known: &DecodedId| loaded.contains(&known.offset) && is_idle(&known.transaction);
+            if self.get(slot).is_some_and(is_left) {
+                self.evict_one(slot);
             }
         }
     }
 }
 
-fn hash(hasher: &IdHasher, known: &[Option<KnownId>], place: u32) -> u64 {
-    known.get(place as usize).and_then(Option::as_ref).map_or(0, |known| hasher.hash(&known.id).place)
+fn hash(hasher: &IdHasher, known: &[Option<DecodedId>], slot: u32) -> u64 {
+    known.get(slot as usize).and_then(Option::as_ref).map_or(0, |known| hasher.hash(&known.id).place)
 }

@@ -8,20 +8,18 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::future::Future;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::Pin;
-use std::sync::{Arc, PoisonError, mpsc};
+use std::sync::{Arc, mpsc};
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
-use super::primitives::{Mutex, MutexGuard};
-use super::{CoordinatorError, Durations, Shard, has_passed};
+use super::{CoordinatorError, Durations, Mutex, Shard, catch_panic, has_passed};
 
 type Answer = Result<Arc<Shard>, CoordinatorError>;
 type Callback = Box<dyn FnOnce(Answer) + Send>;
 
 /// The requests that wait. Whoever takes one out is the one who answers it.
-pub(super) struct WaitingRoom {
+pub(super) struct HoldQueue {
     hold_ms_max: u32,
     held_max: usize,
     waiting: Mutex<Waiting>,
@@ -52,13 +50,9 @@ struct Told {
 }
 
 impl Slot {
-    fn told(&self) -> MutexGuard<'_, Told> {
-        self.told.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Gives the callback back if the answer is there.
     fn register(&self, callback: Callback) -> Result<(), (Answer, Callback)> {
-        let mut told = self.told();
+        let mut told = self.told.lock();
         if let Some(answer) = &told.answer {
             return Err((answer.clone(), callback));
         }
@@ -70,13 +64,13 @@ impl Slot {
     }
 
     fn tell(&self, answer: &Answer) {
-        let mut told = self.told();
+        let mut told = self.told.lock();
         told.answer = Some(answer.clone());
         let callback = told.callback.take();
         drop(told);
         if let Some(callback) = callback {
             // The others are told all the same.
-            let _ = catch_unwind(AssertUnwindSafe(|| callback(answer.clone())));
+            catch_panic("HeldRequest::on_answer", || callback(answer.clone()));
         }
     }
 }
@@ -91,18 +85,14 @@ impl Released {
     }
 }
 
-impl WaitingRoom {
+impl HoldQueue {
     pub(super) fn new(hold_ms_max: u32, held_max: usize) -> Arc<Self> {
         Arc::new(Self { hold_ms_max, held_max, waiting: Mutex::default() })
     }
 
-    fn lock(&self) -> MutexGuard<'_, Waiting> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// A request for a partition that is being loaded. If too many wait it is told to come again.
     pub(super) fn hold(self: &Arc<Self>, partition: i32, now_ms: i64) -> HeldRequest {
-        let mut waiting = self.lock();
+        let mut waiting = self.waiting.lock();
         if waiting.slots.len() >= self.held_max {
             return HeldRequest::answered(Err(CoordinatorError::CoordinatorLoadInProgress));
         }
@@ -110,7 +100,7 @@ impl WaitingRoom {
         let place = (partition, waiting.next);
         waiting.next += 1;
         waiting.slots.insert(place, Arc::clone(&slot));
-        HeldRequest(Held::Waiting { room: Arc::clone(self), place, slot })
+        HeldRequest(Held::Waiting { hold_queue: Arc::clone(self), place, slot })
     }
 
     /// All that wait for a partition.
@@ -128,7 +118,7 @@ impl WaitingRoom {
     }
 
     fn take(&self, is_taken: impl Fn(&Place, &Slot) -> bool) -> Released {
-        let Waiting { slots, waited, .. } = &mut *self.lock();
+        let Waiting { slots, waited, .. } = &mut *self.waiting.lock();
         let mut taken = Vec::new();
         slots.retain(|place, slot| {
             let stays = !is_taken(place, slot);
@@ -143,11 +133,11 @@ impl WaitingRoom {
 
     /// How many wait.
     pub(super) fn count(&self) -> usize {
-        self.lock().slots.len()
+        self.waiting.lock().slots.len()
     }
 
     pub(super) fn waited(&self) -> Durations {
-        self.lock().waited.clone()
+        self.waiting.lock().waited.clone()
     }
 }
 
@@ -168,21 +158,21 @@ pub struct HeldRequest(Held);
 
 enum Held {
     Answered(Answer),
-    Waiting { room: Arc<WaitingRoom>, place: Place, slot: Arc<Slot> },
+    Waiting { hold_queue: Arc<HoldQueue>, place: Place, slot: Arc<Slot> },
 }
 
 impl fmt::Debug for HeldRequest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let answer = match &self.0 {
             Held::Answered(answer) => Some(answer.clone()),
-            Held::Waiting { slot, .. } => slot.told().answer.clone(),
+            Held::Waiting { slot, .. } => slot.told.lock().answer.clone(),
         };
         f.debug_struct("HeldRequest").field("answer", &answer).finish()
     }
 }
 
 impl HeldRequest {
-    pub(super) fn answered(answer: Answer) -> Self {
+    pub(crate) fn answered(answer: Answer) -> Self {
         Self(Held::Answered(answer))
     }
 
@@ -190,11 +180,11 @@ impl HeldRequest {
     pub fn answer(&self, now_ms: i64) -> Option<Result<Arc<Shard>, CoordinatorError>> {
         match &self.0 {
             Held::Answered(answer) => Some(answer.clone()),
-            Held::Waiting { room, slot, .. } => {
-                if room.is_overdue(slot, now_ms) {
+            Held::Waiting { hold_queue, slot, .. } => {
+                if hold_queue.is_overdue(slot, now_ms) {
                     self.give_up();
                 }
-                slot.told().answer.clone()
+                slot.told.lock().answer.clone()
             }
         }
     }
@@ -208,8 +198,8 @@ impl HeldRequest {
         self.on_answer(move |answer| drop(tell.send(answer)));
         let left = match &self.0 {
             Held::Answered(_) => Duration::ZERO,
-            Held::Waiting { room, slot, .. } => {
-                Duration::from_millis(room.hold_ms_max.into()).saturating_sub(slot.since.elapsed())
+            Held::Waiting { hold_queue, slot, .. } => {
+                Duration::from_millis(hold_queue.hold_ms_max.into()).saturating_sub(slot.since.elapsed())
             }
         };
         told.recv_timeout(left).unwrap_or_else(|_| {
@@ -238,8 +228,8 @@ impl HeldRequest {
 
     /// Has the client come again, unless somebody has an answer.
     fn give_up(&self) {
-        let Held::Waiting { room, place, slot } = &self.0 else { return };
-        let mut waiting = room.lock();
+        let Held::Waiting { hold_queue, place, slot } = &self.0 else { return };
+        let mut waiting = hold_queue.waiting.lock();
         if waiting.slots.remove(place).is_some() {
             waiting.waited.record(slot.since.elapsed());
             drop(waiting);
@@ -268,9 +258,9 @@ impl Future for HeldRequest {
 
 impl Drop for HeldRequest {
     fn drop(&mut self) {
-        if let Held::Waiting { room, place, slot } = &self.0 {
-            let callback = slot.told().callback.take();
-            room.lock().slots.remove(place);
+        if let Held::Waiting { hold_queue, place, slot } = &self.0 {
+            let callback = slot.told.lock().callback.take();
+            hold_queue.waiting.lock().slots.remove(place);
             drop(callback);
         }
     }

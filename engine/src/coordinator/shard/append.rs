@@ -1,12 +1,12 @@
 //! Records of a shard on their way into the log, and what follows once they are replicated.
 
 use std::ops::Range;
-use std::sync::PoisonError;
 
+use super::append_queue::{AppendQueue, Change};
 use super::replies::Replies;
-use super::shard::{Appended, AppendedRecord, HeldAnswer, Inner};
-use super::waiting::{Change, Waiting};
-use super::{AppendFailure, Completed, CoordinatorError, Shard, has_passed};
+use super::state::{Appended, AppendedRecord, HeldAnswer, Inner, Shard};
+use crate::coordinator::services::has_passed;
+use crate::coordinator::state_machine::{AppendFailure, Completed, CoordinatorError};
 use crate::error::{Error, error_code};
 use crate::log::AppendError;
 use crate::sync::Ticket;
@@ -37,12 +37,12 @@ impl Shard {
         replies: &mut Replies,
     ) -> bool {
         let version = self.leadership.transaction_version.value_version();
-        let Some(id) = inner.ids.get(change.place).map(|known| known.id.clone()) else { return false };
+        let Some(id) = inner.ids.get(change.slot).map(|known| known.id.clone()) else { return false };
         let is_first = inner.waiting.is_empty();
         let refused = inner.waiting.push(&id, change, version, now_ms);
         let is_queued = refused.is_none();
         if is_first && is_queued {
-            self.ring();
+            self.notify();
         }
         if let Some(change) = refused {
             inner.fail(change, AppendFailure { name: "UNKNOWN_SERVER_ERROR", code: -1 }, replies);
@@ -56,10 +56,10 @@ impl Shard {
     /// Returns the ticket of the last append, if there was one: where the log's mode is to bring many appends to the device
     /// together, the high watermark cannot pass them before it is done.
     pub fn append_waiting(&self, now_ms: i64) -> Option<Ticket> {
-        let mut own = self.appending.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut own = self.appending.lock();
         let mut replies = Replies::default();
         {
-            let mut inner = self.lock();
+            let mut inner = self.inner.lock();
             if inner.has_ended {
                 return None;
             }
@@ -79,7 +79,7 @@ impl Shard {
                     Err(failure) => outcomes.extend(piece.map(|_| Err(failure))),
                 }
             }
-            let mut inner = self.lock();
+            let mut inner = self.inner.lock();
             for (change, outcome) in own.drain().zip(outcomes) {
                 match outcome {
                     Ok(offset) => {
@@ -104,7 +104,7 @@ impl Shard {
     /// The offset of the first record.
     fn append(
         &self,
-        waiting: &Waiting,
+        waiting: &AppendQueue,
         numbers: Range<usize>,
         now_ms: i64,
         last: &mut Option<Ticket>,
@@ -127,7 +127,7 @@ impl Shard {
     /// same: until it is, or the log is cut, the id takes nothing else.
     pub fn acknowledge(&self, now_ms: i64) {
         loop {
-            let (mut inner, mut replies) = (self.lock(), Replies::default());
+            let (mut inner, mut replies) = (self.inner.lock(), Replies::default());
             if inner.has_ended {
                 return;
             }
@@ -155,7 +155,7 @@ impl Shard {
             if count < ACKNOWLEDGED_AT_ONCE {
                 return;
             }
-            self.give_way();
+            self.yield_to_requests();
         }
     }
 
@@ -176,19 +176,19 @@ impl Shard {
 
     fn complete(&self, inner: &mut Inner, appended: Appended, now_ms: i64, replies: &mut Replies) {
         let Appended { offset, record, .. } = appended;
-        let Change { place, transit, reply } = match record {
+        let Change { slot, transit, reply } = match record {
             AppendedRecord::Change(change) => change,
-            AppendedRecord::Tombstone { place, expiry } => {
-                return self.end_removal(inner, place, expiry, Some(offset));
+            AppendedRecord::Tombstone { slot, expiry } => {
+                return self.end_removal(inner, slot, expiry, Some(offset));
             }
         };
-        let Some(known) = inner.ids.get_mut(place) else { return };
+        let Some(known) = inner.ids.get_mut(slot) else { return };
         match known.transaction.complete(transit, now_ms) {
             Ok(Completed { answer, completion }) => {
                 known.offset = offset;
                 replies.push(reply, answer);
                 if let Some(completion) = completion {
-                    self.begin_completion(inner, place, completion, now_ms);
+                    self.begin_completion(inner, slot, completion, now_ms);
                 }
             }
             Err(fault) => replies.push(reply, Err(fault.into())),
@@ -203,10 +203,10 @@ impl Shard {
     /// Those of cutting the log.
     pub fn truncate_to(&self, offset: Offset, now_ms: i64) -> Result<Truncated, Error> {
         // Nothing may take the place of what is cut before that is taken back.
-        let appending = self.appending.lock().unwrap_or_else(PoisonError::into_inner);
-        let offset = self.lock().batch_of(offset);
+        let appending = self.appending.lock();
+        let offset = self.inner.lock().batch_of(offset);
         self.log.truncate_to(offset, now_ms)?;
-        let (mut inner, mut replies) = (self.lock(), Replies::default());
+        let (mut inner, mut replies) = (self.inner.lock(), Replies::default());
         if inner.has_ended {
             return Ok(Truncated::Goes);
         }
@@ -227,8 +227,8 @@ impl Shard {
                         self.enqueue(&mut inner, change, now_ms, &mut replies);
                     }
                 }
-                AppendedRecord::Tombstone { place, expiry } => {
-                    self.end_removal(&mut inner, place, expiry, None);
+                AppendedRecord::Tombstone { slot, expiry } => {
+                    self.end_removal(&mut inner, slot, expiry, None);
                 }
             }
         }

@@ -1,9 +1,12 @@
 //! Markers for logs of the same process.
 
 use std::fmt;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
-use super::{Clock, MarkerResponse, MarkerSender, PartitionLeader};
+use parking_lot::Mutex;
+
+use super::channels::{MarkerResponse, MarkerSender, PartitionLeader};
+use crate::coordinator::services::Clock;
 use crate::error::error_code;
 use crate::log_dir::{EndedResult, EndedTransaction, LedLog, MarkerError, end_transactions};
 use crate::types::TopicPartition;
@@ -55,7 +58,7 @@ impl<L: Fn(&TopicPartition) -> Result<LedLog, MarkerError> + Send + Sync> Marker
         for (number, EndedResult { ticket, .. }) in results.into_iter().enumerate() {
             let shared = Arc::clone(&shared);
             ticket.on_done(move |result| {
-                let mut waiting = shared.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut waiting = shared.lock();
                 if result.is_err() {
                     // Which one is not known; to write them again is harmless.
                     waiting.codes[number].fill(error_code("KAFKA_STORAGE_ERROR"));

@@ -43,7 +43,7 @@ pub struct Transaction {
     pub(super) next_producer_id: ProducerId,
     pub(super) start_timestamp_ms: i64,
     pub(super) last_update_timestamp_ms: i64,
-    pub(super) partitions: PartitionSet,
+    pub(crate) partitions: PartitionSet,
     pub(super) transaction_timeout_ms: i32,
     pub(super) producer_epoch: i16,
     pub(super) last_producer_epoch: i16,

@@ -2,15 +2,15 @@
 
 use std::ops::Range;
 
-use super::TransitMetadata;
 use super::replies::Reply;
+use crate::coordinator::state_machine::TransitMetadata;
 use crate::log::CoordinatorRecord;
 use crate::transaction_log::{ValueVersion, encode_key};
 
 /// A transaction whose next record is on its way.
 pub(super) struct Change {
     /// Whose.
-    pub(super) place: usize,
+    pub(super) slot: usize,
     pub(super) transit: TransitMetadata,
     /// Who waits for it; nobody for what the coordinator does by itself.
     pub(super) reply: Option<Reply>,
@@ -18,7 +18,7 @@ pub(super) struct Change {
 
 /// Changes with the keys and values of their records, in the order of the log.
 #[derive(Default)]
-pub(super) struct Waiting {
+pub(super) struct AppendQueue {
     changes: Vec<Change>,
     records: Vec<Record>,
     bytes: Vec<u8>,
@@ -30,7 +30,7 @@ struct Record {
     value: Range<usize>,
 }
 
-impl Waiting {
+impl AppendQueue {
     /// Adds a change with its record; gives it back if that cannot be encoded.
     pub(super) fn push(
         &mut self,

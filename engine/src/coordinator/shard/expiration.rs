@@ -1,20 +1,18 @@
 //! Ids that were idle for too long are removed by tombstones (Kafka's removeExpiredTransactionalIds).
 
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use super::shard::{Appended, AppendedRecord, Inner, PLACES_AT_ONCE};
-use super::{Expiry, Shard, Transaction};
+use super::state::{Appended, AppendedRecord, ENTRIES_PER_CHUNK, Inner, Shard};
 use crate::batch::{BatchBuilder, BuildFault, HEADER_LEN, NewRecord};
+use crate::coordinator::state_machine::{Expiry, Transaction};
 use crate::log::validate::AppendOrigin;
 use crate::log::{AppendError, LeaderRequest};
 use crate::replay::{PartitionOutcome, TransactionEntry};
 use crate::transaction_log::encode_key;
 use crate::types::Offset;
 
-/// Ids of the loaded map that are decoded before others get their turn.
-const ENTRIES_AT_ONCE: usize = 256;
 /// Records that are not replicated, above which no more ids are removed.
 const UNACKNOWLEDGED_MAX: usize = 16_384;
 /// Most bytes that a tombstone takes in a batch beside its key.
@@ -22,7 +20,7 @@ const TOMBSTONE_BYTES: usize = 32;
 
 /// An id whose tombstone is to be written.
 struct Removal {
-    place: usize,
+    slot: usize,
     id: Arc<[u8]>,
     expiry: Expiry,
 }
@@ -53,28 +51,19 @@ impl Shard {
     /// Those of reading the log, and of an append: the ids stay then, and the next call finds them again. Ids that the log refuses
     /// keep no others from it.
     pub fn remove_expired(&self, now_ms: i64) -> Result<usize, AppendError> {
-        let (mut written, mut at) = (Written::default(), 0);
-        let loaded = loop {
-            let inner = self.lock();
-            let places = at..inner.ids.places().end.min(at + PLACES_AT_ONCE);
-            if inner.has_ended {
-                return written.result();
-            }
-            if places.is_empty() {
-                break inner.ids.loaded().cloned();
-            }
-            at = places.end;
+        let mut written = Written::default();
+        for (inner, slots) in self.chunks() {
             drop(inner);
-            if !self.has_room() {
+            if !self.wait_for_replication() {
                 return written.result();
             }
-            let mut inner = self.lock();
-            let removals: Vec<_> =
-                places.filter_map(|place| self.expire(&mut inner, place, now_ms)).collect();
+            let mut inner = self.inner.lock();
+            let removals: Vec<_> = slots.filter_map(|slot| self.expire(&mut inner, slot, now_ms)).collect();
             drop(inner);
             self.append_tombstones(removals, now_ms, &mut written)?;
-        };
-        let Some(loaded) = loaded else { return written.result() };
+        }
+        let loaded = self.inner.lock().ids.loaded().cloned();
+        let Some(loaded) = loaded.filter(|_| !self.has_resigned()) else { return written.result() };
         let mut idle = Vec::new();
         for entry in loaded.map().into_iter().flat_map(|map| map.iter()) {
             let entry = entry?;
@@ -83,8 +72,8 @@ impl Shard {
             if metadata.is_some_and(|metadata| self.is_due(&mut Transaction::from(&metadata), now_ms)) {
                 idle.push(entry);
             }
-            if idle.len() == ENTRIES_AT_ONCE {
-                if !self.has_room() {
+            if idle.len() == ENTRIES_PER_CHUNK {
+                if !self.wait_for_replication() {
                     return written.result();
                 }
                 self.remove_loaded(&loaded, &mut idle, now_ms, &mut written)?;
@@ -95,11 +84,11 @@ impl Shard {
     }
 
     /// Waits until few records are not replicated: each of them takes memory, and its id no request.
-    fn has_room(&self) -> bool {
+    fn wait_for_replication(&self) -> bool {
         let since = Instant::now();
-        self.give_way();
+        self.yield_to_requests();
         let at_most = Duration::from_millis(self.leadership.config.request_timeout_ms.unsigned_abs().into());
-        while self.lock().appended.len() > UNACKNOWLEDGED_MAX {
+        while self.inner.lock().appended.len() > UNACKNOWLEDGED_MAX {
             if since.elapsed() > at_most || self.has_resigned() {
                 return false;
             }
@@ -112,10 +101,10 @@ impl Shard {
         transaction.expire(&self.leadership.config, now_ms).is_some()
     }
 
-    fn expire(&self, inner: &mut Inner, place: usize, now_ms: i64) -> Option<Removal> {
-        let known = inner.ids.get_mut(place)?;
+    fn expire(&self, inner: &mut Inner, slot: usize, now_ms: i64) -> Option<Removal> {
+        let known = inner.ids.get_mut(slot)?;
         let expiry = known.transaction.expire(&self.leadership.config, now_ms)?;
-        Some(Removal { place, id: Arc::clone(&known.id), expiry })
+        Some(Removal { slot, id: Arc::clone(&known.id), expiry })
     }
 
     /// Removes ids of the loaded map that nobody has asked for since.
@@ -127,15 +116,15 @@ impl Shard {
         written: &mut Written,
     ) -> Result<(), AppendError> {
         let mut removals = Vec::with_capacity(idle.len());
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         if inner.has_ended || !inner.ids.is_newest(loaded) {
             idle.clear();
             return Ok(());
         }
         for entry in idle.drain(..) {
             if inner.ids.find(entry.stored_id()).is_err() {
-                let place = inner.ids.load(&entry)?;
-                removals.extend(self.expire(&mut inner, place, now_ms));
+                let slot = inner.ids.load(&entry)?;
+                removals.extend(self.expire(&mut inner, slot, now_ms));
             }
         }
         drop(inner);
@@ -159,17 +148,17 @@ impl Shard {
                 number == 0 || bytes <= bytes_max
             };
             let count = rest.iter().enumerate().take_while(|it| fits((it.0, it.1))).count();
-            let mut behind = rest.split_off(count);
+            let mut after = rest.split_off(count);
             match self.append_batch(&rest, now_ms) {
                 Ok(count) => written.count += count,
                 Err(error) => {
                     let is_refused = matches!(error, AppendError::Rejected(_));
                     if !is_refused {
-                        rest.append(&mut behind);
+                        rest.append(&mut after);
                     }
-                    let mut inner = self.lock();
-                    for Removal { place, expiry, .. } in rest {
-                        self.end_removal(&mut inner, place, expiry, None);
+                    let mut inner = self.inner.lock();
+                    for Removal { slot, expiry, .. } in rest {
+                        self.end_removal(&mut inner, slot, expiry, None);
                     }
                     if !is_refused {
                         return Err(error);
@@ -177,7 +166,7 @@ impl Shard {
                     written.refused.get_or_insert(error);
                 }
             }
-            rest = behind;
+            rest = after;
         }
         Ok(())
     }
@@ -199,21 +188,21 @@ impl Shard {
             transaction_version: 0,
         };
         // Offsets are noted in the order of the log.
-        let _appending = self.appending.lock().unwrap_or_else(PoisonError::into_inner);
+        let _appending = self.appending.lock();
         if self.has_resigned() {
             return Ok(0);
         }
         let Some(appended) = self.log.append_as_leader(&mut batch, &request)? else { return Ok(0) };
-        self.give_way();
-        let mut inner = self.lock();
-        for (Removal { place, expiry, .. }, offset) in removals.iter().zip(appended.first_offset.0..) {
-            let record = AppendedRecord::Tombstone { place: *place, expiry: *expiry };
+        self.yield_to_requests();
+        let mut inner = self.inner.lock();
+        for (Removal { slot, expiry, .. }, offset) in removals.iter().zip(appended.first_offset.0..) {
+            let record = AppendedRecord::Tombstone { slot: *slot, expiry: *expiry };
             let (offset, batch) = (Offset(offset), appended.first_offset);
             inner.appended.push_back(Appended { offset, batch, at_ms: now_ms, record });
         }
         drop(inner);
         // Whoever serves looks whether they are replicated.
-        self.ring();
+        self.notify();
         Ok(removals.len())
     }
 
@@ -221,11 +210,11 @@ impl Shard {
     pub(super) fn end_removal(
         &self,
         inner: &mut Inner,
-        place: usize,
+        slot: usize,
         expiry: Expiry,
         tombstone: Option<Offset>,
     ) {
-        let Some(known) = inner.ids.get_mut(place) else { return };
+        let Some(known) = inner.ids.get_mut(slot) else { return };
         if known.transaction.end_expiry(expiry, tombstone.is_some())
             && let Some(offset) = tombstone
         {

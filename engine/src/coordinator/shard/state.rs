@@ -2,20 +2,24 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::fmt;
+use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use super::bell::Bell;
-use super::ids::{KnownId, TransactionalIds};
+use parking_lot::{Mutex, MutexGuard};
+
+use super::append_queue::{AppendQueue, Change};
+use super::ids::{DecodedId, TransactionalIds};
 use super::replies::{Replies, Reply};
 use super::tail::read_from;
-use super::waiting::{Change, Waiting};
-use super::{
+use crate::coordinator::notify::Notify;
+use crate::coordinator::producer_ids::ProducerIds;
+use crate::coordinator::state_machine::{
     AppendFailure, Completion, CoordinatorConfig, CoordinatorError, Expiry, InitProducerId,
-    InitProducerIdRequest, PartitionSet, ProducerIdAndEpoch, ProducerIds, Step, Transaction,
-    TransactionVersion, is_valid_transition, known, transactional_id,
+    InitProducerIdRequest, PartitionSet, ProducerIdAndEpoch, Step, Transaction, TransactionVersion,
+    is_valid_transition, known, transactional_id,
 };
 use crate::error::Error;
 use crate::log::Log;
@@ -35,12 +39,12 @@ pub enum IdleValues {
 }
 
 /// Ids that are looked at before others get their turn.
-pub(super) const PLACES_AT_ONCE: usize = 1024;
+const SLOTS_PER_CHUNK: usize = 1024;
 
 /// Longest time for which others give way to requests.
-const GIVE_WAY_MAX: Duration = Duration::from_millis(1);
+const YIELD_MAX: Duration = Duration::from_millis(1);
 /// Entries that are decoded before others get their turn.
-const ENTRIES_AT_ONCE: usize = 256;
+pub(super) const ENTRIES_PER_CHUNK: usize = 256;
 
 /// Under what a partition is served.
 #[derive(Clone, Copy, Debug)]
@@ -83,11 +87,11 @@ pub struct Shard {
     pub(super) elected_at: Offset,
     elected_ms: i64,
     producer_ids: Arc<dyn ProducerIds>,
-    inner: Mutex<Inner>,
+    pub(super) inner: Mutex<Inner>,
     /// Held while records are appended, so that they are noted in the order of the log.
-    pub(super) appending: Mutex<Waiting>,
+    pub(super) appending: Mutex<AppendQueue>,
     /// Who appends what waits, if he wants to be woken.
-    bell: OnceLock<Arc<Bell>>,
+    wake: OnceLock<Notify>,
     /// Whether nobody has looked yet for what others left open or half ended.
     is_left_over: AtomicBool,
     /// Requests that wait for their turn.
@@ -96,7 +100,7 @@ pub struct Shard {
 
 pub(super) struct Inner {
     pub(super) ids: TransactionalIds,
-    pub(super) waiting: Waiting,
+    pub(super) waiting: AppendQueue,
     /// By rising offset.
     pub(super) appended: VecDeque<Appended>,
     /// How many of them, from the front, nobody waits for any more.
@@ -130,7 +134,7 @@ pub(super) struct Appended {
 
 pub(super) enum AppendedRecord {
     Change(Change),
-    Tombstone { place: usize, expiry: Expiry },
+    Tombstone { slot: usize, expiry: Expiry },
 }
 
 impl fmt::Debug for Shard {
@@ -167,7 +171,7 @@ impl Shard {
 
     /// The same, but what others left open or half ended is looked for by [`take_over`](Self::take_over). Every id can be asked
     /// before.
-    pub(super) fn install(
+    pub(crate) fn install(
         log: Arc<Log>,
         loaded: Arc<PartitionOutcome>,
         leadership: Leadership,
@@ -199,7 +203,7 @@ impl Shard {
         }
         let inner = Inner {
             ids,
-            waiting: Waiting::default(),
+            waiting: AppendQueue::default(),
             appended: VecDeque::new(),
             late: 0,
             acknowledged_to: elected_at,
@@ -208,31 +212,28 @@ impl Shard {
             decided: VecDeque::new(),
             has_ended: false,
         };
-        let (inner, appending) = (Mutex::new(inner), Mutex::default());
-        let (bell, is_left_over) = (OnceLock::new(), AtomicBool::new(true));
-        let elected_ms = now_ms;
         let shard = Self {
             log,
             leadership,
             elected_at,
-            elected_ms,
+            elected_ms: now_ms,
             producer_ids,
-            inner,
-            appending,
-            bell,
-            is_left_over,
+            inner: Mutex::new(inner),
+            appending: Mutex::default(),
+            wake: OnceLock::new(),
+            is_left_over: AtomicBool::new(true),
             asking: AtomicUsize::new(0),
         };
-        let mut inner = shard.lock();
-        for place in inner.ids.places() {
-            shard.resume(&mut inner, place, now_ms);
+        let mut inner = shard.inner.lock();
+        for slot in inner.ids.slots() {
+            shard.resume(&mut inner, slot, now_ms);
         }
         drop(inner);
         Ok(shard)
     }
 
     /// Whether [`take_over`](Self::take_over) is still to be called.
-    pub(super) fn is_left_over(&self) -> bool {
+    pub(crate) fn is_left_over(&self) -> bool {
         self.is_left_over.load(Ordering::Relaxed)
     }
 
@@ -242,19 +243,19 @@ impl Shard {
     ///
     /// # Errors
     /// Those of the reads: the rest is not found then, and the partition must be loaded again.
-    pub(super) fn take_over(&self) -> Result<(), Error> {
+    pub(crate) fn take_over(&self) -> Result<(), Error> {
         if !self.is_left_over.swap(false, Ordering::Relaxed) {
             return Ok(());
         }
-        let Some(loaded) = self.lock().ids.loaded().cloned() else { return Ok(()) };
+        let Some(loaded) = self.inner.lock().ids.loaded().cloned() else { return Ok(()) };
         let Some(map) = loaded.map() else { return Ok(()) };
         let mut entries = map.entries(|state| state == Ongoing || state.is_pending_completion());
         loop {
-            let some = entries.by_ref().take(ENTRIES_AT_ONCE).collect::<Result<Vec<_>, _>>()?;
+            let some = entries.by_ref().take(ENTRIES_PER_CHUNK).collect::<Result<Vec<_>, _>>()?;
             if some.is_empty() {
                 return Ok(());
             }
-            let mut inner = self.lock();
+            let mut inner = self.inner.lock();
             if inner.has_ended {
                 return Ok(());
             }
@@ -271,44 +272,50 @@ impl Shard {
                 }
             }
             drop(inner);
-            self.give_way();
+            self.yield_to_requests();
         }
     }
 
     /// Decodes an id of the loaded map.
     fn load(&self, inner: &mut Inner, entry: &TransactionEntry) -> Result<usize, Error> {
-        let place = inner.ids.load(entry)?;
-        self.resume(inner, place, self.elected_ms);
-        Ok(place)
+        let slot = inner.ids.load(entry)?;
+        self.resume(inner, slot, self.elected_ms);
+        Ok(slot)
     }
 
     /// Goes on with a transaction that is decided, if nobody does: it was loaded, or the log has refused its last record.
-    fn resume(&self, inner: &mut Inner, place: usize, now_ms: i64) {
-        let begun = inner.ids.get_mut(place).map(|known| known.transaction.begin_completion(now_ms));
+    fn resume(&self, inner: &mut Inner, slot: usize, now_ms: i64) {
+        let begun = inner.ids.get_mut(slot).map(|known| known.transaction.begin_completion(now_ms));
         if let Some(Ok(completion)) = begun {
-            self.begin_completion(inner, place, completion, now_ms);
-            self.ring();
+            self.begin_completion(inner, slot, completion, now_ms);
+            self.notify();
         }
     }
 
-    pub(super) fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+    /// Yields the slots of the decoded ids in chunks, each with the lock held, until the shard resigns.
+    pub(super) fn chunks(&self) -> impl Iterator<Item = (MutexGuard<'_, Inner>, Range<usize>)> {
+        (0..).step_by(SLOTS_PER_CHUNK).map_while(|start| {
+            self.yield_to_requests();
+            let inner = self.inner.lock();
+            let slots = start..inner.ids.slots().end.min(start + SLOTS_PER_CHUNK);
+            (!inner.has_ended && !slots.is_empty()).then_some((inner, slots))
+        })
     }
 
     /// For requests: those who [give way](Self::give_way) let them go first.
     fn lock_first(&self) -> MutexGuard<'_, Inner> {
         self.asking.fetch_add(1, Ordering::Relaxed);
-        let inner = self.lock();
+        let inner = self.inner.lock();
         self.asking.fetch_sub(1, Ordering::Relaxed);
         inner
     }
 
     /// For whoever takes the lock again and again, each time before: else he would have it back before a request that waits has
     /// woken up.
-    pub(super) fn give_way(&self) {
+    pub(super) fn yield_to_requests(&self) {
         if self.asking.load(Ordering::Relaxed) > 0 {
             // There may always be another one.
-            let until = Instant::now() + GIVE_WAY_MAX;
+            let until = Instant::now() + YIELD_MAX;
             while self.asking.load(Ordering::Relaxed) > 0 && Instant::now() < until {
                 thread::yield_now();
             }
@@ -332,17 +339,17 @@ impl Shard {
 
     /// Whether it has [resigned](Self::resign).
     pub fn has_resigned(&self) -> bool {
-        self.lock().has_ended
+        self.inner.lock().has_ended
     }
 
     /// Has a bell rung whenever there is something to append.
-    pub(super) fn set_bell(&self, bell: Arc<Bell>) {
-        let _ = self.bell.set(bell);
+    pub(crate) fn set_wake(&self, wake: Notify) {
+        let _ = self.wake.set(wake);
     }
 
-    pub(super) fn ring(&self) {
-        if let Some(bell) = self.bell.get() {
-            bell.ring();
+    pub(super) fn notify(&self) {
+        if let Some(wake) = self.wake.get() {
+            wake.notify();
         }
     }
 
@@ -403,8 +410,8 @@ impl Shard {
         producer: ProducerIdAndEpoch,
         partitions: &PartitionSet,
     ) -> Result<PartitionSet, CoordinatorError> {
-        let missing = self.with_id(transactional_id(Some(id))?, |inner, place| {
-            let known = known(place.and_then(|place| inner.ids.get(place)))?;
+        let missing = self.with_id(transactional_id(Some(id))?, |inner, slot| {
+            let known = known(slot.and_then(|slot| inner.ids.get(slot)))?;
             known.transaction.verify_partitions(producer, partitions)
         })??;
         if self.log.high_watermark() < self.elected_at {
@@ -418,9 +425,9 @@ impl Shard {
     /// # Errors
     /// NotCoordinator after [`resign`](Self::resign); CoordinatorNotAvailable where the log cannot be read.
     pub fn describe(&self, id: &[u8]) -> Result<Option<Transaction>, CoordinatorError> {
-        let transaction = |known: &KnownId| known.transaction.clone();
+        let transaction = |known: &DecodedId| known.transaction.clone();
         let transaction =
-            self.with_id(transactional_id(Some(id))?, |inner, place| inner.ids.get(place?).map(transaction))?;
+            self.with_id(transactional_id(Some(id))?, |inner, slot| inner.ids.get(slot?).map(transaction))?;
         Ok(transaction.filter(|transaction| transaction.state() != Dead))
     }
 
@@ -428,29 +435,27 @@ impl Shard {
     /// those that are decided, where the log has refused it.
     pub fn abort_timed_out(&self, now_ms: i64) -> usize {
         let server = self.leadership.transaction_version;
-        let is_due = |inner: &Inner, place| {
-            inner.ids.get(place).is_some_and(|known| known.transaction.is_timed_out(now_ms))
+        let is_due = |inner: &Inner, slot| {
+            inner.ids.get(slot).is_some_and(|known| known.transaction.is_timed_out(now_ms))
         };
-        let (mut begun, mut at) = (0, 0);
-        loop {
-            let (mut inner, mut replies) = (self.lock(), Replies::default());
-            let places = at..inner.ids.places().end.min(at + PLACES_AT_ONCE);
-            if inner.has_ended || places.is_empty() {
-                return begun;
-            }
-            at = places.end;
-            for place in places {
-                self.resume(&mut inner, place, now_ms);
-                if is_due(&inner, place) {
+        let mut begun = 0;
+        for (mut inner, slots) in self.chunks() {
+            let mut replies = Replies::default();
+            for slot in slots {
+                self.resume(&mut inner, slot, now_ms);
+                if is_due(&inner, slot) {
                     let decide =
                         |transaction: &mut Transaction, fresh| transaction.abort(server, fresh, now_ms);
-                    begun += usize::from(self.step(&mut inner, place, decide, now_ms, None, &mut replies));
+                    begun += usize::from(self.step(&mut inner, slot, decide, now_ms, None, &mut replies));
                 }
             }
             drop(inner);
             replies.send();
-            self.give_way();
         }
+        if begun > 0 {
+            tracing::info!(partition = self.partition(), count = begun, "aborting timed-out transactions");
+        }
+        begun
     }
 
     /// Looks for an id, and lets `act` have its place; other requests go on while the log is read.
@@ -465,7 +470,7 @@ impl Shard {
                 return Err(CoordinatorError::NotCoordinator);
             }
             let look_up = match inner.ids.find(id) {
-                Ok(place) => return Ok(act(&mut inner, place)),
+                Ok(slot) => return Ok(act(&mut inner, slot)),
                 Err(look_up) => look_up,
             };
             drop(inner);
@@ -475,9 +480,9 @@ impl Shard {
             if inner.has_ended || !inner.ids.is_current(&look_up) || inner.ids.find(id).is_ok() {
                 continue;
             }
-            let place = found.map(|entry| self.load(&mut inner, &entry)).transpose();
-            let place = place.map_err(|_| CoordinatorError::CoordinatorNotAvailable)?;
-            return Ok(act(&mut inner, place));
+            let slot = found.map(|entry| self.load(&mut inner, &entry)).transpose();
+            let slot = slot.map_err(|_| CoordinatorError::CoordinatorNotAvailable)?;
+            return Ok(act(&mut inner, slot));
         }
     }
 
@@ -491,8 +496,8 @@ impl Shard {
     ) {
         let (mut reply, mut replies) = (Some(reply), Replies::default());
         let done = transactional_id(Some(id)).and_then(|id| {
-            self.with_id(id, |inner, place| {
-                let place = match (place, new) {
+            self.with_id(id, |inner, slot| {
+                let slot = match (slot, new) {
                     // It would be in no record, and be kept for ever: its tombstone could not be written either.
                     (None, Some(_)) if canonical(id).len() > STRING_BYTES_MAX => {
                         return Err(CoordinatorError::InvalidRequest);
@@ -502,9 +507,9 @@ impl Shard {
                         let fresh = fresh.ok_or(CoordinatorError::CoordinatorLoadInProgress)?;
                         inner.ids.set(id, new(fresh), Offset(-1))
                     }
-                    (place, _) => known(place)?,
+                    (slot, _) => known(slot)?,
                 };
-                self.step(inner, place, decide, now_ms, reply.take(), &mut replies);
+                self.step(inner, slot, decide, now_ms, reply.take(), &mut replies);
                 Ok(())
             })?
         });
@@ -518,13 +523,13 @@ impl Shard {
     fn step(
         &self,
         inner: &mut Inner,
-        place: usize,
+        slot: usize,
         mut decide: impl FnMut(&mut Transaction, Option<ProducerId>) -> Result<Step, CoordinatorError>,
         now_ms: i64,
         reply: Option<Reply>,
         replies: &mut Replies,
     ) -> bool {
-        let Some(KnownId { transaction, .. }) = inner.ids.get_mut(place) else { return false };
+        let Some(DecodedId { transaction, .. }) = inner.ids.get_mut(slot) else { return false };
         let mut step = decide(transaction, None);
         if let Ok(Step::AllocateProducerId) = step {
             step = match self.producer_ids.next() {
@@ -534,7 +539,7 @@ impl Shard {
         }
         match step {
             Ok(Step::Append(transit)) => {
-                let change = Change { place, transit, reply };
+                let change = Change { slot, transit, reply };
                 return self.enqueue(inner, change, now_ms, replies);
             }
             // It follows from a record that may yet be lost.
@@ -552,13 +557,13 @@ impl Shard {
 
     /// How many ids are decoded.
     pub fn decoded(&self) -> usize {
-        self.lock().ids.decoded()
+        self.inner.lock().ids.decoded()
     }
 
     /// How many ids were removed since the partition was loaded, or [left](Self::renew) to a newer load: it may have them still, so
     /// they are remembered.
     pub fn removed(&self) -> usize {
-        self.lock().ids.removed()
+        self.inner.lock().ids.removed()
     }
 
     /// Leaves ids that are decoded and idle to a newer load of the same log, which must only have grown since that began.
@@ -580,32 +585,20 @@ impl Shard {
                 && is_valid_transition(transaction.state(), Dead)
                 && transaction.last_update_timestamp_ms() < since
         };
-        let mut inner = self.lock();
-        inner.ids.renew(Arc::clone(loaded), stats.log_end_offset);
-        drop(inner);
-        while self.lock().ids.leave_removals(PLACES_AT_ONCE) {}
-        let mut at = 0;
-        loop {
-            let mut inner = self.lock();
-            let places = at..inner.ids.places().end.min(at + PLACES_AT_ONCE);
-            if places.is_empty() {
-                return true;
-            }
-            at = places.end;
-            inner.ids.leave(places, is_idle);
-            drop(inner);
-            self.give_way();
-        }
+        self.inner.lock().ids.renew(Arc::clone(loaded), stats.log_end_offset);
+        while self.inner.lock().ids.prune_removed(SLOTS_PER_CHUNK) {}
+        self.chunks().for_each(|(mut inner, slots)| inner.ids.evict(slots, is_idle));
+        true
     }
 
     /// Whether all that was loaded is acknowledged.
-    pub(super) fn has_acknowledged(&self, loaded: &PartitionOutcome) -> bool {
-        loaded.stats().is_some_and(|stats| stats.log_end_offset <= self.lock().acknowledged_to)
+    pub(crate) fn has_acknowledged(&self, loaded: &PartitionOutcome) -> bool {
+        loaded.stats().is_some_and(|stats| stats.log_end_offset <= self.inner.lock().acknowledged_to)
     }
 
     /// Takes nothing more. [`resign`](Self::resign) is to follow, which answers those who wait.
-    pub(super) fn end(&self) {
-        self.lock().has_ended = true;
+    pub(crate) fn end(&self) {
+        self.inner.lock().has_ended = true;
     }
 
     /// Another one is the leader: everything that is under way is answered with NotCoordinator, and so are all later
@@ -613,8 +606,8 @@ impl Shard {
     pub fn resign(&self) {
         self.end();
         // Whoever appends just now notes what he has appended, for the answers below.
-        let appending = self.appending.lock().unwrap_or_else(PoisonError::into_inner);
-        let (mut inner, mut replies) = (self.lock(), Replies::default());
+        let appending = self.appending.lock();
+        let (mut inner, mut replies) = (self.inner.lock(), Replies::default());
         let Inner { waiting, appended, held, .. } = &mut *inner;
         let appended = appended.drain(..).filter_map(|appended| match appended.record {
             AppendedRecord::Change(change) => Some(change),
@@ -631,8 +624,8 @@ impl Shard {
 impl Inner {
     /// The first offset of the batch that has an offset, if that is not acknowledged; else the same.
     pub(super) fn batch_of(&self, offset: Offset) -> Offset {
-        let place = self.appended.partition_point(|appended| appended.offset < offset);
-        let appended = self.appended.get(place).filter(|appended| appended.offset == offset);
+        let slot = self.appended.partition_point(|appended| appended.offset < offset);
+        let appended = self.appended.get(slot).filter(|appended| appended.offset == offset);
         appended.map_or(offset, |appended| appended.batch)
     }
 
@@ -643,7 +636,7 @@ impl Inner {
         failure: AppendFailure,
         replies: &mut Replies,
     ) -> Option<Change> {
-        let known = self.ids.get_mut(change.place)?;
+        let known = self.ids.get_mut(change.slot)?;
         let error = known.transaction.fail(&change.transit, failure);
         if known.transaction.pending_state().is_some() {
             return Some(change);

@@ -80,6 +80,7 @@ pub const fn is_valid_transition(from: TransactionState, to: TransactionState) -
     }
 }
 
+#[doc(hidden)]
 impl Transaction {
     /// The record was appended and acknowledged: the transaction is now what it says.
     ///

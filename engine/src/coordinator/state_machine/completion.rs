@@ -45,6 +45,7 @@ pub struct Expiry {
     producer: ProducerIdAndEpoch,
 }
 
+#[doc(hidden)]
 impl Transaction {
     /// Begins to complete a transaction in PrepareCommit or PrepareAbort: after its record was loaded, or once more after the last
     /// record could not be appended. [`complete`](Self::complete) does it by itself.

@@ -5,6 +5,7 @@ use crate::transaction_log::TransactionState::{
     CompleteAbort, CompleteCommit, Dead, Empty, Ongoing, PrepareAbort, PrepareCommit, PrepareEpochFence,
 };
 
+#[doc(hidden)]
 impl Transaction {
     /// Adds partitions to the transaction of `producer`, and begins it where there is none: a partition of the offsets topic
     /// for AddOffsetsToTxn. `client` is the version of transactions that the producer uses.

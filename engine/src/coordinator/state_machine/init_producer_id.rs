@@ -76,6 +76,7 @@ impl InitProducerId {
     }
 }
 
+#[doc(hidden)]
 impl Transaction {
     /// An id that was not known, with a producer id allocated for it. [`init_producer_id`](Self::init_producer_id) follows at
     /// once with the same request. It stays known where the first record cannot be written, and keeps its producer id.
