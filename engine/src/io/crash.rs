@@ -9,8 +9,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use nix::libc;
 use parking_lot::Mutex;
 
-use super::storage::{not_written, shared_bytes};
-use super::{Entry, EntryKind, FileLock, Operation, Region, Storage, StorageFile, WritableFile};
+use super::storage::not_written;
+use super::{Entry, EntryKind, FileId, FileLock, Operation, Region, Storage, StorageFile, WritableFile};
+use crate::machine::mapping::borrowed_bytes;
 
 /// Bytes that a device writes whole or not at all.
 const SECTOR: usize = 512;
@@ -662,6 +663,10 @@ impl StorageFile for CrashFile {
         self.region(0..self.written())
     }
 
+    fn id(&self) -> Option<FileId> {
+        Some(FileId::in_memory(&self.inode))
+    }
+
     fn modified_ms(&self) -> io::Result<i64> {
         Ok(0)
     }
@@ -691,7 +696,7 @@ impl WritableFile for CrashFile {
         let begun = state.begin(self.life, Operation::SetLen { path: self.path.clone(), len });
         let mut content = self.inode.0.lock();
         if len < self.written() && content.shared > 0 {
-            return Err(shared_bytes());
+            return Err(borrowed_bytes());
         }
         if state.is_made(&begun) && !state.keeps_old_bytes(&self.path) {
             content.set_len(len as usize);
@@ -723,10 +728,10 @@ impl WritableFile for CrashFile {
     }
 
     fn region(&self, range: Range<u64>) -> io::Result<Region> {
-        if range.start > range.end || range.end > self.written() {
+        let mut content = self.inode.0.lock();
+        if range.start > range.end || range.end > self.written().min(content.cache.len() as u64) {
             return Err(not_written());
         }
-        let mut content = self.inode.0.lock();
         content.shared = content.shared.max(range.end);
         Ok(Region::from(content.cache[range.start as usize..range.end as usize].to_vec()))
     }

@@ -7,13 +7,17 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, UNIX_EPOCH};
 
+use memmap2::Advice;
+use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, fcntl};
 use nix::libc;
-use parking_lot::Mutex;
+use nix::unistd::{Whence, lseek};
 
-use super::storage::{not_regular, not_written, shared_bytes};
-use super::{Cache, DirectFile, Entry, EntryKind, FileLock, Region, Storage, StorageFile, WritableFile};
-use crate::machine::mapping::{self, GrowingMap};
+use super::storage::{not_regular, not_written, read_full_at};
+use super::{
+    Cache, DirectFile, Entry, EntryKind, FileId, FileLock, Region, Storage, StorageFile, WritableFile,
+};
+use crate::machine::mapping::{MappedFile, borrowed_bytes};
 use crate::machine::{residency, writeback};
 
 /// The machine's file system. Holds no descriptors of its own.
@@ -44,11 +48,7 @@ impl Storage for FileSystem {
     }
 
     fn open(&self, path: &Path) -> io::Result<Box<dyn StorageFile>> {
-        let file = open_at_once(path)?;
-        if !file.metadata()?.is_file() {
-            return Err(not_regular());
-        }
-        Ok(Box::new(FileSystemFile(file)))
+        Ok(Box::new(OpenFile::new(open_at_once(path)?, false)?))
     }
 
     fn is_locked(&self, path: &Path) -> io::Result<bool> {
@@ -80,16 +80,12 @@ impl Storage for FileSystem {
 
     fn create_file(&self, path: &Path) -> io::Result<Arc<dyn WritableFile>> {
         let file = OpenOptions::new().read(true).write(true).create_new(true).open(path)?;
-        Ok(Arc::new(GrowingFile::new(file, 0)))
+        Ok(Arc::new(OpenFile::new(file, true)?))
     }
 
     fn open_writable(&self, path: &Path) -> io::Result<Arc<dyn WritableFile>> {
         let file = OpenOptions::new().read(true).write(true).custom_flags(libc::O_NONBLOCK).open(path)?;
-        let metadata = file.metadata()?;
-        if !metadata.is_file() {
-            return Err(not_regular());
-        }
-        Ok(Arc::new(GrowingFile::new(file, metadata.len())))
+        Ok(Arc::new(OpenFile::new(file, true)?))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
@@ -115,7 +111,7 @@ impl Storage for FileSystem {
         let lock = whole_file(libc::F_WRLCK as libc::c_short);
         #[cfg(target_os = "linux")]
         fcntl(&file, FcntlArg::F_OFD_SETLK(&lock)).map_err(|errno| match errno {
-            nix::errno::Errno::EACCES | nix::errno::Errno::EAGAIN => io::ErrorKind::WouldBlock.into(),
+            Errno::EACCES | Errno::EAGAIN => io::ErrorKind::WouldBlock.into(),
             other => io::Error::from(other),
         })?;
         Ok(FileLock::new(LockedFile(file)))
@@ -145,108 +141,117 @@ fn open_at_once(path: &Path) -> io::Result<File> {
 }
 
 #[derive(Debug)]
-struct FileSystemFile(File);
-
-impl StorageFile for FileSystemFile {
-    fn size(&self) -> io::Result<u64> {
-        Ok(self.0.metadata()?.len())
-    }
-
-    fn read_at(&self, position: u64, buffer: &mut [u8]) -> io::Result<usize> {
-        self.0.read_at(buffer, position)
-    }
-
-    fn map(&self) -> io::Result<Region> {
-        Ok(Region::from_owner(mapping::map(&self.0)?))
-    }
-
-    fn cached(&self, len: u64, samples: usize) -> Cache {
-        residency::residency(&self.0, len, samples)
-    }
-
-    fn modified_ms(&self) -> io::Result<i64> {
-        modified_ms(&self.0)
-    }
+struct OpenFile {
+    mapped: MappedFile,
+    id: FileId,
+    is_writable: bool,
+    /// Raised after the bytes below it are written.
+    written: Arc<AtomicU64>,
 }
 
-fn modified_ms(file: &File) -> io::Result<i64> {
-    let since = file.metadata()?.modified()?.duration_since(UNIX_EPOCH).unwrap_or_default();
-    Ok(i64::try_from(since.as_millis()).unwrap_or(i64::MAX))
-}
+impl OpenFile {
+    fn new(file: File, is_writable: bool) -> io::Result<Self> {
+        let (mapped, metadata) = MappedFile::new(file)?;
+        if !metadata.is_file() {
+            return Err(not_regular());
+        }
+        Ok(Self {
+            mapped,
+            id: FileId::from(&metadata),
+            is_writable,
+            written: Arc::new(metadata.len().into()),
+        })
+    }
 
-/// A file that is open for writing.
-#[derive(Debug)]
-struct GrowingFile {
-    file: File,
-    map: GrowingMap,
-    /// Raised after the bytes below it were written, so that who reads it may share them.
-    written: AtomicU64,
-    /// Held while the file is made shorter, and until the first region of it is out, whichever comes first.
-    first_region: Mutex<()>,
-}
-
-impl GrowingFile {
-    fn new(file: File, written: u64) -> Self {
-        Self {
-            file,
-            map: GrowingMap::new(),
-            written: AtomicU64::new(written),
-            first_region: Mutex::default(),
+    fn borrow(&self, range: Range<u64>) -> io::Result<Region> {
+        if range.is_empty() {
+            Ok(Region::from(Vec::new()))
+        } else {
+            self.mapped.part(range).map(Region::from_owner)
         }
     }
 }
 
-impl StorageFile for GrowingFile {
+impl StorageFile for OpenFile {
     fn size(&self) -> io::Result<u64> {
-        Ok(self.file.metadata()?.len())
+        Ok(self.mapped.file().metadata()?.len())
     }
 
     fn read_at(&self, position: u64, buffer: &mut [u8]) -> io::Result<usize> {
-        self.file.read_at(buffer, position)
+        self.mapped.file().read_at(buffer, position)
     }
 
     fn map(&self) -> io::Result<Region> {
-        self.region(0..self.written())
+        self.map_prefix(u64::MAX)
+    }
+
+    fn map_prefix(&self, len: u64) -> io::Result<Region> {
+        if self.is_writable {
+            return self.borrow(0..len.min(self.written()));
+        }
+        let len = len.min(self.size()?);
+        if let Some(written) = self.mapped.preallocated_from().filter(|written| *written < len) {
+            // A writer is going to fill the rest. The untouched pages of the copy take no memory.
+            let mut copy = memmap2::MmapMut::map_anon(len as usize)?;
+            let end = self.data_end().unwrap_or(len).clamp(written, len);
+            read_full_at(self, 0, &mut copy[..end as usize])?;
+            return Ok(Region::from_owner(copy));
+        }
+        let region = self.borrow(0..len)?;
+        // With huge pages in the page cache, scanning a warm file takes few page faults.
+        self.mapped.advise(Advice::HugePage, 0..len);
+        Ok(region)
+    }
+
+    fn data_end(&self) -> Option<u64> {
+        let mut end = 0;
+        loop {
+            let data = match lseek(self.mapped.file(), end, Whence::SeekData) {
+                Err(Errno::ENXIO) => return u64::try_from(end).ok(),
+                data => data.ok()?,
+            };
+            end = lseek(self.mapped.file(), data, Whence::SeekHole).ok().filter(|hole| *hole > end)?;
+        }
+    }
+
+    fn id(&self) -> Option<FileId> {
+        Some(self.id.clone())
     }
 
     fn cached(&self, len: u64, samples: usize) -> Cache {
-        residency::residency(&self.file, len, samples)
+        residency::residency(self.mapped.file(), len, samples)
     }
 
     fn modified_ms(&self) -> io::Result<i64> {
-        modified_ms(&self.file)
+        let since = self.mapped.file().metadata()?.modified()?.duration_since(UNIX_EPOCH).unwrap_or_default();
+        Ok(i64::try_from(since.as_millis()).unwrap_or(i64::MAX))
     }
 }
 
-impl WritableFile for GrowingFile {
+impl WritableFile for OpenFile {
     fn write_at(&self, position: u64, bytes: &[u8]) -> io::Result<()> {
-        self.file.write_all_at(bytes, position)?;
+        self.mapped.write_at(position, bytes)?;
         self.written.fetch_max(position.saturating_add(bytes.len() as u64), Ordering::Release);
         Ok(())
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        let _first = self.first_region.lock();
-        if len < self.written() {
-            if self.map.is_used() {
-                return Err(shared_bytes());
-            }
-            self.written.store(len, Ordering::Release);
+        if len < self.written() && self.mapped.is_borrowed() {
+            return Err(borrowed_bytes());
         }
-        self.file.set_len(len)
+        self.mapped.set_len(len, &self.written)
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        self.file.sync_data()
+        self.mapped.file().sync_data()
     }
 
     fn start_writeback(&self) {
-        writeback::start(&self.file);
+        writeback::start(self.mapped.file());
     }
 
     fn set_modified_ms(&self, ms: i64) -> io::Result<()> {
-        let since = Duration::from_millis(ms.max(0).unsigned_abs());
-        self.file.set_modified(UNIX_EPOCH + since)
+        self.mapped.file().set_modified(UNIX_EPOCH + Duration::from_millis(ms.max(0).unsigned_abs()))
     }
 
     fn written(&self) -> u64 {
@@ -254,23 +259,17 @@ impl WritableFile for GrowingFile {
     }
 
     fn region(&self, range: Range<u64>) -> io::Result<Region> {
-        if range.start == range.end && range.end <= self.written() {
-            return Ok(Region::from(Vec::new()));
-        }
-        // Only the first region can meet a file that becomes shorter.
-        let _first = (!self.map.is_used()).then(|| self.first_region.lock());
         if range.start > range.end || range.end > self.written() {
             return Err(not_written());
         }
-        Ok(Region::from_owner(self.map.part(&self.file, range)?))
+        self.borrow(range)
     }
 
     fn populate(&self, range: Range<u64>) {
-        // Behind the end of the file there are no pages to be had.
-        self.map.populate(range.start..range.end.min(self.written()));
+        self.mapped.advise(Advice::PopulateRead, range.start..range.end.min(self.written()));
     }
 
     fn reserve(&self, len: u64) {
-        self.map.reserve(len);
+        self.mapped.reserve(len);
     }
 }

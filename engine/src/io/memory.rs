@@ -7,8 +7,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 
-use super::storage::{not_written, shared_bytes};
-use super::{Cache, Entry, EntryKind, FileLock, Region, Storage, StorageFile, WritableFile};
+use super::storage::not_written;
+use super::{Cache, Entry, EntryKind, FileId, FileLock, Region, Storage, StorageFile, WritableFile};
+use crate::machine::mapping::borrowed_bytes;
 
 /// What goes wrong with a file of a [`MemoryStorage`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -439,6 +440,10 @@ impl StorageFile for MemoryFile {
         self.cache
     }
 
+    fn id(&self) -> Option<FileId> {
+        Some(FileId::in_memory(&self.inode))
+    }
+
     fn modified_ms(&self) -> io::Result<i64> {
         Ok(self.inode.content.lock().modified_ms)
     }
@@ -473,7 +478,7 @@ impl WritableFile for MemoryFile {
         let mut content = self.inode.content.lock();
         // The bytes would outlive it here. But nobody may rely on that, so the rule is the same as everywhere.
         if len < self.written() && content.shared > 0 {
-            return Err(shared_bytes());
+            return Err(borrowed_bytes());
         }
         self.written.fetch_min(len, Ordering::Release);
         content.bytes_mut().resize(len as usize, 0);
@@ -499,7 +504,7 @@ impl WritableFile for MemoryFile {
 
     fn region(&self, range: Range<u64>) -> io::Result<Region> {
         let mut content = self.inode.content.lock();
-        if range.start > range.end || range.end > self.written() {
+        if range.start > range.end || range.end > self.written().min(content.len()) {
             return Err(not_written());
         }
         if let Some(Fault::ReadAt(bad)) = self.fault

@@ -12,6 +12,7 @@
 pub(crate) mod crash;
 mod direct;
 mod file_system;
+mod identity;
 pub(crate) mod memory;
 mod overlay;
 mod region;
@@ -21,6 +22,8 @@ mod storage;
 pub use crash::{CrashFault, CrashStorage, Sabotage};
 pub use direct::DirectFile;
 pub use file_system::FileSystem;
+pub(crate) use identity::FileChanged;
+pub use identity::FileId;
 #[doc(hidden)]
 pub use memory::{Fault, MemoryStorage, Operation};
 pub use overlay::Overlay;

@@ -9,8 +9,9 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use parking_lot::Mutex;
 
-use super::storage::{copy_pieces, not_regular, not_written, shared_bytes};
-use super::{Entry, EntryKind, FileLock, Region, Storage, StorageFile, WritableFile, read_full_at};
+use super::storage::{copy_pieces, not_regular, not_written};
+use super::{Entry, EntryKind, FileId, FileLock, Region, Storage, StorageFile, WritableFile, read_full_at};
+use crate::machine::mapping::borrowed_bytes;
 
 /// A storage over another one that keeps every change in memory and never touches what lies below: for dry runs.
 ///
@@ -525,7 +526,7 @@ impl OverlayFile {
             let map = match self.map.get() {
                 Some(map) => map,
                 None => {
-                    let map = self.base()?.map()?;
+                    let map = self.base()?.map_prefix(content.kept)?;
                     self.map.get_or_init(|| map)
                 }
             };
@@ -563,6 +564,10 @@ impl StorageFile for OverlayFile {
         self.region_of(&content, 0..content.len)
     }
 
+    fn id(&self) -> Option<FileId> {
+        Some(FileId::in_memory(&self.inode))
+    }
+
     fn modified_ms(&self) -> io::Result<i64> {
         let changed_ms = self.inode.content.lock().changed_ms;
         changed_ms.map_or_else(|| self.base()?.modified_ms(), Ok)
@@ -598,7 +603,7 @@ impl WritableFile for OverlayFile {
         let mut content = self.inode.content.lock();
         // The bytes would outlive it here. But nobody may rely on that, so the rule is the same as everywhere.
         if len < self.written() && self.is_shared.load(Ordering::Relaxed) {
-            return Err(shared_bytes());
+            return Err(borrowed_bytes());
         }
         self.written.fetch_min(len, Ordering::Release);
         content.set_len(len);

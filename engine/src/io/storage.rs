@@ -7,7 +7,7 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::{Cache, DirectFile, Region};
+use super::{Cache, DirectFile, FileId, Region};
 
 /// What a name in a folder leads to. Links are not followed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -240,6 +240,25 @@ pub trait StorageFile: Debug + Send + Sync {
     /// Whatever the file system says.
     fn map(&self) -> io::Result<Region>;
 
+    /// Like [`map`](Self::map), for at most the first `len` bytes.
+    ///
+    /// # Errors
+    /// Any I/O error.
+    fn map_prefix(&self, len: u64) -> io::Result<Region> {
+        self.map().map(|whole| whole.slice(..whole.len().min(len as usize)))
+    }
+
+    /// The position from which the file is a hole (`SEEK_HOLE`), or its length. The default is `None`: unknown.
+    fn data_end(&self) -> Option<u64> {
+        None
+    }
+
+    /// Identifies the file independently of its name. A wrapper should forward this. With the default, `None`, readers
+    /// detect a replaced segment by its length only.
+    fn id(&self) -> Option<FileId> {
+        None
+    }
+
     /// How much of the first `len` bytes is in the page cache, by a look at `samples` pages, two at least and each at
     /// most once. [`Cache::Mixed`] where that cannot be found out, as here by default. Changes nothing in the cache.
     fn cached(&self, len: u64, samples: usize) -> Cache {
@@ -393,10 +412,6 @@ pub fn remove_if_there(storage: &dyn Storage, path: &Path) -> io::Result<bool> {
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(false),
         Err(e) => Err(e),
     }
-}
-
-pub(super) fn shared_bytes() -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidInput, "bytes of the file were shared and cannot be cut off")
 }
 
 pub(super) fn not_written() -> io::Error {

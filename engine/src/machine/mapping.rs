@@ -1,113 +1,233 @@
-//! Memory-mapped files.
-#![expect(unsafe_code, reason = "mapping a file cannot be made safe by types; see the argument below")]
+//! Memory-mapped files whose borrowed bytes cannot be changed through this crate.
+//!
+//! All handles to a file share one [`Inode`], whatever path they were opened by. A handle records the range that it has
+//! lent out in a [`Lease`], and a write or truncation that would touch a leased range fails. The table of inodes is
+//! process-wide because the aliasing is: any code can open any path.
+//!
+//! No mapping can be protected from writers that bypass this crate, such as another process. Readers therefore treat
+//! mapped bytes as untrusted, and a truncation from outside raises SIGBUS.
+#![expect(unsafe_code, reason = "the type system cannot check a file mapping")]
 
-use std::fs::File;
+use std::collections::BTreeMap;
+use std::fs::{File, Metadata};
 use std::io;
-
 use std::ops::Range;
-use std::sync::{Arc, OnceLock};
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock, Weak};
 
-use memmap2::{Advice, Mmap, MmapOptions, MmapRaw};
+use memmap2::{Advice, MmapOptions, MmapRaw};
+use parking_lot::{Mutex, MutexGuard};
 
-/// Maps a whole file read-only and shared. Costs one system call; pages are read when touched.
-///
-/// The mapping must not outlive the promise that nobody shortens the file: touching a page that lies past the new
-/// end raises SIGBUS. Callers therefore map only files of a root that no broker holds, check the length after
-/// mapping and again after use, and read by position wherever somebody may be writing.
-pub(crate) fn map(file: &File) -> io::Result<Mmap> {
-    // SAFETY: the mapping is read-only and private to this process's reads; nothing in this crate writes to a
-    // file that it has mapped. What remains is another process that changes the file. Changed bytes cannot break
-    // memory safety here, because every reader treats the bytes as hostile input and keeps no reference to
-    // anything it derived from them beyond bounds that come from the mapping's own length. A shortened file
-    // raises SIGBUS, which ends the process and corrupts nothing.
-    let mapping = unsafe { Mmap::map(file)? };
-    // A wish: with large pages in the page cache a walk over a warm file meets few faults.
-    let _ = mapping.advise(Advice::HugePage);
-    Ok(mapping)
-}
-
-/// Address space for a file that grows, taken once for the length that it may reach and again, twice as large, whenever
-/// it has grown beyond that. Parts of it are handed out without a lock; each keeps its mapping alive.
-#[derive(Debug)]
-pub(crate) struct GrowingMap {
-    /// Mapping k covers `first_len << k` bytes.
-    maps: [OnceLock<Arc<MmapRaw>>; 32],
-    first_len: OnceLock<u64>,
-}
+/// Open or mapped files, by device and inode number.
+static INODES: Mutex<BTreeMap<(u64, u64), Weak<Inode>>> = Mutex::new(BTreeMap::new());
 
 /// Shorter mappings are not worth the system call.
 const FIRST_LEN_MIN: u64 = 64 << 10;
 
-impl GrowingMap {
-    pub(crate) fn new() -> Self {
-        Self { maps: [const { OnceLock::new() }; 32], first_len: OnceLock::new() }
+/// An open file that lends out its bytes without copying them.
+///
+/// It is mapped on first use, and again at twice the size whenever it outgrows the mapping. Appends and readers of
+/// already written bytes never wait for each other.
+#[derive(Debug)]
+pub(crate) struct MappedFile {
+    // Dropped first: once the file is closed and unmapped, its inode number can be reused.
+    lease: Arc<Lease>,
+    file: File,
+    /// Mapping k covers `first_len << k` bytes.
+    maps: [OnceLock<Arc<Mapping>>; 32],
+    first_len: OnceLock<u64>,
+}
+
+/// Bytes borrowed from a [`MappedFile`]. They may outlive it.
+#[derive(Debug)]
+pub(crate) struct MappedPart {
+    mapping: Arc<Mapping>,
+    range: Range<usize>,
+}
+
+#[derive(Debug)]
+struct Mapping {
+    _lease: Arc<Lease>,
+    raw: MmapRaw,
+}
+
+/// The smallest range that covers everything one handle has lent out. It only grows, under [`Inode::leases`].
+#[derive(Debug)]
+struct Lease {
+    inode: Arc<Inode>,
+    start: AtomicU64,
+    end: AtomicU64,
+}
+
+#[derive(Debug)]
+struct Inode {
+    key: (u64, u64),
+    /// Held during every write and truncation. Taken before `leases`.
+    writer: Mutex<()>,
+    /// The file has at least this many bytes, and no lease extends past them. Changes under `writer`.
+    known_len: AtomicU64,
+    /// Also held while bytes below `known_len` are changed.
+    leases: Mutex<Vec<Weak<Lease>>>,
+    /// The start of preallocated space that a writer is still filling.
+    unwritten: Mutex<Weak<AtomicU64>>,
+}
+
+impl MappedFile {
+    /// Also returns the file's metadata.
+    pub(crate) fn new(file: File) -> io::Result<(Self, Metadata)> {
+        let metadata = file.metadata()?;
+        let inode = Inode::get((metadata.dev(), metadata.ino()));
+        let lease = Arc::new(Lease { inode, start: u64::MAX.into(), end: 0.into() });
+        Ok((Self { lease, file, maps: Default::default(), first_len: OnceLock::new() }, metadata))
     }
 
-    /// Says how long the file may become; ignored once a length is known.
+    /// The descriptor, for operations that change neither content nor length.
+    pub(crate) fn file(&self) -> &File {
+        &self.file
+    }
+
+    pub(crate) fn write_at(&self, position: u64, bytes: &[u8]) -> io::Result<()> {
+        if bytes.is_empty() {
+            return Ok(());
+        }
+        let (inode, end) = (&self.lease.inode, position.saturating_add(bytes.len() as u64));
+        let _writer = inode.writer.lock();
+        let known_len = inode.known_len.load(Ordering::Relaxed);
+        let _leases = if position < known_len { Some(inode.lock_unleased(position..end)?) } else { None };
+        self.file.write_all_at(bytes, position)?;
+        inode.known_len.store(known_len.max(end), Ordering::Release);
+        Ok(())
+    }
+
+    /// Sets the length. `written` is the caller's count of written bytes; the rest counts as preallocated.
+    pub(crate) fn set_len(&self, len: u64, written: &Arc<AtomicU64>) -> io::Result<()> {
+        let inode = &self.lease.inode;
+        let _writer = inode.writer.lock();
+        let _leases = inode.lock_unleased(len..u64::MAX)?;
+        inode.known_len.fetch_min(len, Ordering::Release);
+        let is_preallocated = written.fetch_min(len, Ordering::Release) < len;
+        *inode.unwritten.lock() = if is_preallocated { Arc::downgrade(written) } else { Weak::new() };
+        self.file.set_len(len)
+    }
+
+    /// The start of the space that an open handle has preallocated. Borrowing it would make that handle's appends fail.
+    pub(crate) fn preallocated_from(&self) -> Option<u64> {
+        self.lease.inode.unwritten.lock().upgrade().map(|written| written.load(Ordering::Acquire))
+    }
+
+    /// Sets the size of the first mapping, unless it is already set.
     pub(crate) fn reserve(&self, len: u64) {
         let _ = self.first_len.set(len.max(FIRST_LEN_MIN));
     }
 
-    /// Whether a part was ever handed out.
-    pub(crate) fn is_used(&self) -> bool {
-        self.maps.iter().any(|map| map.get().is_some())
+    /// Whether this handle has lent out any bytes.
+    pub(crate) fn is_borrowed(&self) -> bool {
+        self.lease.end.load(Ordering::Acquire) > 0
     }
 
-    /// Maps the pages of a range that was handed out before, reading those that are not in memory. A wish: nothing is
-    /// lost where the system does not know it.
-    pub(crate) fn populate(&self, range: Range<u64>) {
-        let mapping = self.maps.iter().filter_map(OnceLock::get).find(|map| range.end <= map.len() as u64);
-        if let (Some(mapping), Ok(start), Ok(len)) =
-            (mapping, usize::try_from(range.start), usize::try_from(range.end.saturating_sub(range.start)))
-        {
-            let _ = mapping.advise_range(Advice::PopulateRead, start, len);
+    /// Passes a hint about a mapped range to the kernel, which may ignore it.
+    pub(crate) fn advise(&self, advice: Advice, range: Range<u64>) {
+        let mut maps = self.maps.iter().filter_map(OnceLock::get);
+        if let Some(map) = maps.find(|map| !range.is_empty() && range.end <= map.raw.len() as u64) {
+            let _ = map.raw.advise_range(advice, range.start as usize, (range.end - range.start) as usize);
         }
     }
 
-    /// Bytes of the file, which has at least `range.end` bytes now and, for as long as the part is held, will neither
-    /// lose nor change one of them: that is the caller's promise.
-    pub(crate) fn part(&self, file: &File, range: Range<u64>) -> io::Result<MappedPart> {
-        let too_long = || io::Error::new(io::ErrorKind::InvalidInput, "more bytes than can be mapped");
+    /// Borrows a non-empty range. It stays immutable until this handle and all its parts are dropped.
+    pub(crate) fn part(&self, range: Range<u64>) -> io::Result<MappedPart> {
         let first_len = *self.first_len.get_or_init(|| range.end.max(FIRST_LEN_MIN));
-        let (map, len) = self
-            .maps
-            .iter()
-            .enumerate()
-            .map(|(k, map)| (map, first_len.saturating_mul(1 << k)))
-            .find(|(_, len)| range.end <= *len)
-            .ok_or_else(too_long)?;
+        let lens = (0..).map(|k| first_len.saturating_mul(1 << k));
+        let Some((map, len)) =
+            self.maps.iter().zip(lens).find(|(_, len)| !range.is_empty() && range.end <= *len)
+        else {
+            return Err(io::Error::new(io::ErrorKind::InvalidInput, "the range cannot be mapped"));
+        };
+        let Lease { start, end, .. } = &*self.lease;
+        if range.start < start.load(Ordering::Acquire) || range.end > end.load(Ordering::Acquire) {
+            self.extend_lease(&range)?;
+        }
         let mapping = match map.get() {
             Some(mapping) => mapping,
             None => {
-                let len = usize::try_from(len).map_err(|_| too_long())?;
-                let new = MmapOptions::new().len(len).map_raw_read_only(file)?;
-                map.get_or_init(|| Arc::new(new))
+                let raw = MmapOptions::new().len(len as usize).map_raw_read_only(&self.file)?;
+                map.get_or_init(|| Arc::new(Mapping { _lease: Arc::clone(&self.lease), raw }))
             }
         };
-        let start = usize::try_from(range.start).map_err(|_| too_long())?;
-        let len = usize::try_from(range.end.saturating_sub(range.start)).map_err(|_| too_long())?;
-        if start.checked_add(len).is_none_or(|end| end > mapping.len()) {
-            return Err(too_long());
-        }
-        Ok(MappedPart { mapping: Arc::clone(mapping), start, len })
+        Ok(MappedPart { mapping: Arc::clone(mapping), range: range.start as usize..range.end as usize })
     }
-}
 
-/// A part of a [`GrowingMap`].
-#[derive(Debug)]
-pub(crate) struct MappedPart {
-    mapping: Arc<MmapRaw>,
-    start: usize,
-    len: usize,
+    fn extend_lease(&self, range: &Range<u64>) -> io::Result<()> {
+        let Lease { inode, start, end } = &*self.lease;
+        let mut leases = inode.leases.lock();
+        if range.end > inode.known_len.load(Ordering::Acquire) {
+            let _writer = MutexGuard::unlocked(&mut leases, || inode.writer.lock());
+            if range.end > self.file.metadata()?.len() {
+                return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the file has been truncated"));
+            }
+            inode.known_len.fetch_max(range.end, Ordering::Release);
+        }
+        if !self.is_borrowed() {
+            leases.retain(|lease| lease.strong_count() > 0);
+            leases.push(Arc::downgrade(&self.lease));
+        }
+        start.fetch_min(range.start, Ordering::Release);
+        end.fetch_max(range.end, Ordering::Release);
+        Ok(())
+    }
 }
 
 impl AsRef<[u8]> for MappedPart {
     fn as_ref(&self) -> &[u8] {
-        // SAFETY: `part` checked that start + len lies inside the mapping, which lives as long as `self`; the bytes are
-        // initialised, being a file's. The file has these bytes: `part` is called by `io` alone, for ranges below its
-        // count of written bytes, and `io` never shortens a file of which a part was handed out below that count, nor
-        // do its callers write there again. So within this process they neither vanish nor change. Another process
-        // may do either; see `map`: changed bytes are hostile input like any, and a shortened file raises SIGBUS.
-        unsafe { std::slice::from_raw_parts(self.mapping.as_ptr().add(self.start), self.len) }
+        // SAFETY: `part` checked that the range is inside both the mapping and the file, and added it to the lease that
+        // the mapping keeps alive. `write_at` and `set_len` fail for a leased range on every handle to the inode, so the
+        // bytes neither change nor vanish. See the module documentation for writers outside this crate.
+        unsafe {
+            std::slice::from_raw_parts(self.mapping.raw.as_ptr().add(self.range.start), self.range.len())
+        }
     }
+}
+
+impl Inode {
+    fn get(key: (u64, u64)) -> Arc<Self> {
+        let mut inodes = INODES.lock();
+        inodes.get(&key).and_then(Weak::upgrade).unwrap_or_else(|| {
+            let (writer, known_len, leases, unwritten) = Default::default();
+            let inode = Arc::new(Self { key, writer, known_len, leases, unwritten });
+            inodes.insert(key, Arc::downgrade(&inode));
+            inode
+        })
+    }
+
+    /// Fails if a lease overlaps `range`. Otherwise no lease can grow until the guard is dropped.
+    fn lock_unleased(&self, range: Range<u64>) -> io::Result<MutexGuard<'_, Vec<Weak<Lease>>>> {
+        let leases = self.leases.lock();
+        let overlaps = |lease: Arc<Lease>| {
+            lease.start.load(Ordering::Relaxed) < range.end && range.start < lease.end.load(Ordering::Relaxed)
+        };
+        if leases.iter().filter_map(Weak::upgrade).any(overlaps) { Err(borrowed_bytes()) } else { Ok(leases) }
+    }
+}
+
+impl Drop for Inode {
+    fn drop(&mut self) {
+        let mut inodes = INODES.lock();
+        // Another thread may have reopened the file.
+        if inodes.get(&self.key).is_some_and(|inode| inode.strong_count() == 0) {
+            inodes.remove(&self.key);
+        }
+    }
+}
+
+/// The error for a change to borrowed bytes.
+pub(crate) fn borrowed_bytes() -> io::Error {
+    let reason =
+        "bytes that were lent out as a region cannot be overwritten or truncated; replace the file instead";
+    io::Error::new(io::ErrorKind::InvalidInput, reason)
+}
+
+/// Maps a whole file without a lease, to query its pages. The caller must not read the bytes.
+pub(super) fn map(file: &File) -> io::Result<memmap2::Mmap> {
+    // SAFETY: the mapping is read-only, and only its addresses are used.
+    unsafe { memmap2::Mmap::map(file) }
 }

@@ -86,7 +86,7 @@ impl SegmentReader {
         let window = match access {
             // An empty file cannot be mapped.
             Access::Mapped if len > 0 => {
-                let region = source.file.map().map_err(Error::io("map", path))?;
+                let region = source.file.map_prefix(len).map_err(Error::io("map", path))?;
                 if (region.len() as u64) < len {
                     return Err(
                         source.corrupt(0, Reason::Shrunk { expected: len, found: region.len() as u64 })

@@ -1,0 +1,64 @@
+//! Detection of files that were replaced under the same name.
+
+use std::any::Any;
+use std::fs::Metadata;
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::sync::{Arc, Weak};
+use std::time::SystemTime;
+
+/// The identity of a file. It survives renames and appends, and holds no descriptor.
+#[derive(Clone, Debug)]
+pub struct FileId(Kind);
+
+#[derive(Clone, Debug)]
+enum Kind {
+    /// Device, inode number and birth time. The birth time detects inode reuse.
+    Inode((u64, u64, Option<SystemTime>)),
+    /// The weak reference keeps the address from being reused.
+    Memory(Weak<dyn Any + Send + Sync>),
+}
+
+impl FileId {
+    pub(super) fn in_memory<T: Any + Send + Sync>(inode: &Arc<T>) -> Self {
+        Self(Kind::Memory(Arc::<T>::downgrade(inode)))
+    }
+
+    /// Whether a later file cannot have the same identity.
+    pub(crate) fn is_unique(&self) -> bool {
+        !matches!(self.0, Kind::Inode((_, _, None)))
+    }
+}
+
+impl From<&Metadata> for FileId {
+    fn from(metadata: &Metadata) -> Self {
+        Self(Kind::Inode((metadata.dev(), metadata.ino(), metadata.created().ok())))
+    }
+}
+
+impl PartialEq for FileId {
+    fn eq(&self, other: &Self) -> bool {
+        match (&self.0, &other.0) {
+            (Kind::Inode(one), Kind::Inode(other)) => one == other,
+            (Kind::Memory(one), Kind::Memory(other)) => one.ptr_eq(other),
+            _ => false,
+        }
+    }
+}
+
+impl Eq for FileId {}
+
+/// The cause of an [`io::Error`] for a file that is no longer the one that was listed.
+#[derive(Debug, thiserror::Error)]
+#[error("it was replaced or deleted after it was listed")]
+pub(crate) struct FileChanged;
+
+impl FileChanged {
+    pub(crate) fn error() -> io::Error {
+        io::Error::other(Self)
+    }
+
+    pub(crate) fn caused(error: &io::Error) -> bool {
+        error.get_ref().is_some_and(|cause| cause.is::<Self>())
+    }
+}
