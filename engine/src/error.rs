@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use crate::batch::{CompressionFault, CrcMismatch, FrameFault, RecordFault, RecordsFault};
-use crate::io::ReplaceFault;
+use crate::io::{FileChanged, ReplaceFault};
 use crate::transaction_log::{KeyFault, ValueFault, decode_utf8};
 use crate::types::{Offset, TopicPartition};
 
@@ -295,7 +295,13 @@ impl Error {
     /// Returns a `map_err` adapter that builds an [`Io`](Self::Io) error.
     pub(crate) fn io(operation: &'static str, path: impl Into<PathBuf>) -> impl FnOnce(io::Error) -> Self {
         let path = path.into();
-        move |source| Self::Io { operation, path, source }
+        move |source| {
+            if FileChanged::caused(&source) {
+                Self::Changed { path, position: 0, reason: source.to_string() }
+            } else {
+                Self::Io { operation, path, source }
+            }
+        }
     }
 
     /// Like [`io`](Self::io), for errors that [`is_failed_sync`](Self::is_failed_sync) must recognize.

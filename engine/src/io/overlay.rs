@@ -10,7 +10,9 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use parking_lot::Mutex;
 
 use super::storage::{copy_pieces, not_regular, not_written};
-use super::{Entry, EntryKind, FileId, FileLock, Region, Storage, StorageFile, WritableFile, read_full_at};
+use super::{
+    Entry, EntryKind, FileChanged, FileId, FileLock, Region, Storage, StorageFile, WritableFile, read_full_at,
+};
 use crate::machine::mapping::borrowed_bytes;
 
 /// A storage over another one that keeps every change in memory and never touches what lies below: for dry runs.
@@ -61,10 +63,12 @@ enum Kind {
 /// A file, whatever names it has.
 #[derive(Debug)]
 struct Inode {
-    /// Its name below, if it was there.
-    base: Option<PathBuf>,
+    /// The path and identity of the file in the base storage, if there is one.
+    base: Option<BaseFile>,
     content: Mutex<Content>,
 }
+
+type BaseFile = (PathBuf, Option<FileId>);
 
 /// Bytes kept from below, then our own, then zeros.
 #[derive(Debug, Default)]
@@ -76,7 +80,7 @@ struct Content {
 }
 
 impl Inode {
-    fn new(base: Option<PathBuf>, len: u64) -> Arc<Self> {
+    fn new(base: Option<BaseFile>, len: u64) -> Arc<Self> {
         let content = Mutex::new(Content { kept: len, len, ..Content::default() });
         Arc::new(Self { base, content })
     }
@@ -146,7 +150,7 @@ impl Overlay {
         }
         match self.base.open(path) {
             Ok(file) => {
-                let inode = Inode::new(Some(path.to_path_buf()), file.size()?);
+                let inode = Inode::new(Some((path.to_path_buf(), file.id())), file.size()?);
                 state.nodes.insert(path.to_path_buf(), Node::File(Arc::clone(&inode)));
                 Ok(Kind::File(inode))
             }
@@ -223,7 +227,13 @@ impl Overlay {
             (content.len, content.kept > 0 || content.changed_ms.is_none())
         };
         let base = match &inode.base {
-            Some(path) if needs_base => Some(self.base.open(path)?),
+            Some((path, id)) if needs_base => {
+                let file = self.base.open(path)?;
+                if file.id() != *id {
+                    return Err(FileChanged::error());
+                }
+                Some(file)
+            }
             _ => None,
         };
         Ok(OverlayFile {
@@ -244,7 +254,7 @@ impl Overlay {
         &self,
         state: &mut State,
         path: &Path,
-        base: Option<PathBuf>,
+        base: Option<BaseFile>,
         mut content: Content,
     ) -> io::Result<Arc<Inode>> {
         self.check_parent(state, path)?;
@@ -263,7 +273,7 @@ impl Overlay {
         }
         match state.nodes.get(path) {
             Some(Node::File(inode)) => {
-                inode.base.as_ref().map_or(Ok(false), |base| self.base.is_locked(base))
+                inode.base.as_ref().map_or(Ok(false), |(base, _)| self.base.is_locked(base))
             }
             Some(_) => Ok(false),
             None if state.hides(path) => Ok(false),

@@ -45,4 +45,4 @@ pub use read::{HeldLog, LogRead, ReadUpTo};
 pub use rebuild::ProducerReport;
 pub use records::LogRecords;
 pub use retention::{DeletedSegments, SegmentsSize};
-pub use snapshot::{LogSnapshot, RecoveryPoint, RecoveryState, SegmentInfo};
+pub use snapshot::{LogSnapshot, RecoveryPoint, RecoveryState, SegmentInfo, retry_if_changed};

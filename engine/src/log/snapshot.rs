@@ -1,5 +1,7 @@
 use std::path::PathBuf;
+use std::time::Duration;
 
+use crate::error::Error;
 use crate::types::{Offset, TopicPartition};
 
 /// A segment as it was when the partition's folder was listed.
@@ -72,4 +74,22 @@ impl LogSnapshot {
     pub fn bytes(&self) -> u64 {
         self.segments.iter().map(|segment| segment.len).sum()
     }
+}
+
+/// Repeats `read` while it fails with [`Error::Changed`]: up to 13 attempts, with pauses of 0.4 s in total. Each attempt must
+/// list the log again.
+///
+/// # Errors
+/// The error of the last attempt.
+pub fn retry_if_changed<T>(mut read: impl FnMut() -> Result<T, Error>) -> Result<T, Error> {
+    for pause_ms in [0, 1, 2, 4, 8, 16, 32, 64, 64, 64, 64, 64] {
+        match read() {
+            Err(Error::Changed { path, .. }) => {
+                tracing::debug!(?path, "the log changed while it was read; retrying")
+            }
+            result => return result,
+        }
+        std::thread::sleep(Duration::from_millis(pause_ms));
+    }
+    read()
 }

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use super::checkpoint::LeaderEpochCheckpoint;
 use super::epochs::LeaderEpochFileCache;
 use crate::error::Error;
-use crate::io::{EntryKind, Storage, read_small, remove_if_there, replace_file};
+use crate::io::{EntryKind, FileChanged, Storage, read_small, remove_if_there, replace_file};
 use crate::producer_state::ProducerSnapshot;
 use crate::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};
 use crate::types::Offset;
@@ -73,7 +73,7 @@ pub(super) fn read_snapshot(
     let path = snapshot_path(directory, offset);
     match read_small(storage, &path, SNAPSHOT_BYTES_MAX) {
         Ok(bytes) => Ok(ProducerSnapshot::parse(&bytes).map_err(|fault| fault.to_string())),
-        Err(e) if e.kind() == ErrorKind::FileTooLarge => Ok(Err(e.to_string())),
+        Err(e) if e.kind() == ErrorKind::FileTooLarge || FileChanged::caused(&e) => Ok(Err(e.to_string())),
         Err(e) => Err(Error::io("read", path)(e)),
     }
 }

@@ -84,7 +84,7 @@ impl<'a> Cluster<'a> {
         check_identities(replicas)?;
         let states = replicas.iter().map(|&(dir, partition)| {
             // A running broker may rename a segment between the listing and the read.
-            let read = || ReplicaState::read(dir, partition);
+            let read = || crate::log::retry_if_changed(|| ReplicaState::read(dir, partition));
             read().or_else(|_| read()).or_else(|_| read())
         });
         let mut states = states.collect::<Result<Vec<_>, _>>()?;
@@ -150,8 +150,8 @@ struct ReplicaState<'a> {
 
 impl<'a> ReplicaState<'a> {
     fn read(dir: &'a LogDir, partition: &'a PartitionDir) -> Result<Self, Error> {
-        let (log, _) = dir.snapshot(partition)?;
-        let mut ends = log.segments.iter().rev().map(|segment| SegmentEnd::find(&**dir.storage(), segment));
+        let super::PinnedLog { snapshot: log, storage, .. } = dir.pin(partition)?;
+        let mut ends = log.segments.iter().rev().map(|segment| SegmentEnd::find(&*storage, segment));
         let end = ends.next().transpose()?.unwrap_or_default();
         let mut last = end.last_batch;
         while last.is_none()

@@ -8,7 +8,7 @@ use super::directory::{LogDir, PartitionDir};
 use super::layout::{CHECKPOINT_BYTES_MAX, HIGH_WATERMARKS};
 use crate::error::Error;
 use crate::io::{Overlay, read_small};
-use crate::log::{Log, LogConfig, LogRecovery, LogState, RecoveryPoint};
+use crate::log::{Log, LogConfig, LogRecovery, LogSnapshot, LogState, RecoveryPoint, retry_if_changed};
 use crate::types::Offset;
 
 /// A partition's log as it lies in a directory, opened as a broker would open it; what that changes is in memory only.
@@ -36,7 +36,7 @@ impl LogDir {
     /// # Errors
     /// As [`Log::open`] and [`snapshot`](Self::snapshot).
     pub fn open_log(&self, partition: &PartitionDir) -> Result<LogCopy, Error> {
-        self.open_log_over(&Overlay::new(Arc::clone(self.storage())), partition)
+        self.open_pinned(partition, None)
     }
 
     /// The same, but only what lies below the [checkpointed](LogCopy::checkpointed_high_watermark) high watermark counts as
@@ -45,10 +45,18 @@ impl LogDir {
     /// # Errors
     /// As [`open_log`](Self::open_log).
     pub fn open_log_as_left(&self, partition: &PartitionDir) -> Result<LogCopy, Error> {
-        match self.high_watermark(partition)? {
-            None => self.open_log(partition),
-            left => self.open_log_at(&Overlay::new(Arc::clone(self.storage())), partition, left),
-        }
+        self.open_pinned(partition, self.high_watermark(partition)?)
+    }
+
+    fn open_pinned(
+        &self,
+        partition: &PartitionDir,
+        high_watermark: Option<Offset>,
+    ) -> Result<LogCopy, Error> {
+        retry_if_changed(|| {
+            let pinned = self.pin(partition)?;
+            self.open_log_at(&Overlay::new(pinned.storage), partition, &pinned.snapshot, high_watermark)
+        })
     }
 
     /// As [`open_log`](Self::open_log), with the changes in an overlay that the caller has.
@@ -57,18 +65,16 @@ impl LogDir {
         changes: &Overlay,
         partition: &PartitionDir,
     ) -> Result<LogCopy, Error> {
-        let copy = self.open_log_at(changes, partition, None)?;
-        copy.log.update_high_watermark(copy.log.log_end_offset())?;
-        Ok(copy)
+        self.open_log_at(changes, partition, &self.snapshot(partition)?.0, None)
     }
 
     fn open_log_at(
         &self,
         changes: &Overlay,
         partition: &PartitionDir,
+        snapshot: &LogSnapshot,
         high_watermark: Option<Offset>,
     ) -> Result<LogCopy, Error> {
-        let (snapshot, _) = self.snapshot(partition)?;
         let last = snapshot.segments.last().map_or(Offset(0), |segment| segment.base_offset);
         let state = LogState {
             clean_shutdown: snapshot.recovery.clean_shutdown,
@@ -86,6 +92,9 @@ impl LogDir {
         let config = LogConfig { producer_id_expiration_ms: i64::from(i32::MAX), ..LogConfig::default() };
         let topic_partition = partition.topic_partition.clone();
         let (log, recovery) = Log::open(storage, &partition.path, topic_partition, config, &state)?;
+        if high_watermark.is_none() {
+            log.update_high_watermark(log.log_end_offset())?;
+        }
         Ok(LogCopy { log, recovery, checkpointed_high_watermark: self.high_watermark(partition)? })
     }
 

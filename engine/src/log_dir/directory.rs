@@ -16,7 +16,7 @@ use super::segments::{NamedFile, segments};
 use crate::error::Error;
 use crate::io::{Entry, EntryKind, FileLock, Storage, read_small};
 use crate::log::{LogSnapshot, RecoveryPoint, RecoveryState};
-use crate::segment::SegmentFileName;
+use crate::segment::{Listing, SegmentFileName};
 use crate::types::{Offset, TopicPartition};
 
 /// Folders of a root that are not this crate's and not strange either.
@@ -341,7 +341,7 @@ impl LogDir {
         self.meta_properties.as_ref()
     }
 
-    pub(super) fn storage(&self) -> &Arc<dyn Storage> {
+    pub(crate) fn storage(&self) -> &Arc<dyn Storage> {
         &self.storage
     }
 
@@ -378,16 +378,24 @@ impl LogDir {
     /// is a link, or something with the name of a segment is no regular file of the root: a log without it would not be
     /// complete.
     pub fn snapshot(&self, partition: &PartitionDir) -> Result<(LogSnapshot, Vec<Notice>), Error> {
+        self.pin(partition).map(|pinned| (pinned.snapshot, pinned.notices))
+    }
+
+    /// Lists a partition once. Fails with [`Error::Changed`] if its segments change concurrently.
+    pub(super) fn list_segments(
+        &self,
+        partition: &PartitionDir,
+    ) -> Result<(LogSnapshot, Vec<Notice>, Listing), Error> {
         let not_read = |path: &Path, kind: &NoticeKind| Error::NotRead {
             path: path.to_path_buf(),
             reason: kind.to_string(),
         };
-        let entries = self.list(&partition.path)?;
+        let entries = self.storage.list(&partition.path).map_err(Error::io("list", &partition.path))?;
         if layout::is_log_directory(&entries) && !layout::has_log_files(&entries) {
             return Err(layout::too_high(&self.root));
         }
         let (mut files, mut notices) = (Vec::new(), Vec::new());
-        for entry in entries {
+        for entry in &entries {
             let path = partition.path.join(&entry.name);
             let name = entry.name.to_str().and_then(SegmentFileName::parse);
             let kind = match (name, entry.kind) {
@@ -421,14 +429,16 @@ impl LogDir {
                 RecoveryPoint::At(points.get(&topic_partition).copied().unwrap_or(Offset(0)).max(Offset(0)))
             }
         };
+        let listing = Listing::new(Arc::clone(&self.storage), &partition.path, &entries)
+            .map_err(Error::io("list", &partition.path))?;
         let snapshot = LogSnapshot {
-            segments: segments(&*self.storage, &files)?,
+            segments: segments(&listing, &files)?,
             directory: partition.path.clone(),
             log_start_checkpoint: self.log_starts.get(&topic_partition).filter(|start| start.0 >= 0),
             recovery: RecoveryState { clean_shutdown: self.clean_shutdown, recovery_point },
             topic_partition,
         };
-        Ok((snapshot, notices))
+        Ok((snapshot, notices, listing))
     }
 }
 

@@ -92,15 +92,7 @@ pub(super) struct BatchIdentity {
 impl SegmentEnd {
     /// Scans from the last index entry, or from the start if the index is missing or does not match.
     pub(super) fn find(storage: &dyn Storage, segment: &SegmentInfo) -> Result<Self, Error> {
-        let mut reader = open(storage, segment)?;
-        if let Some((offset, position)) = last_index_entry(storage, segment) {
-            reader.skip_to(position);
-            let offsets = segment.base_offset..=offset;
-            let matches =
-                matches!(reader.next()?, Next::Frame(at) if offsets.contains(&at.frame.last_offset()));
-            reader.skip_to(if matches { position } else { 0 });
-        }
-        Self::scan(&mut reader, segment.base_offset)
+        Self::scan(&mut open_at_tail(storage, segment)?, segment.base_offset)
     }
 
     fn scan(reader: &mut SegmentReader, offset: Offset) -> Result<Self, Error> {
@@ -130,6 +122,18 @@ pub(super) fn is_contiguous(storage: &dyn Storage, segment: &SegmentInfo) -> Res
         }
     }
     Ok(next > segment.base_offset)
+}
+
+/// Opens a segment at its last index entry, or at the start if the index is missing or does not match.
+pub(super) fn open_at_tail(storage: &dyn Storage, segment: &SegmentInfo) -> Result<SegmentReader, Error> {
+    let mut reader = open(storage, segment)?;
+    if let Some((offset, position)) = last_index_entry(storage, segment) {
+        reader.skip_to(position);
+        let offsets = segment.base_offset..=offset;
+        let matches = matches!(reader.next()?, Next::Frame(at) if offsets.contains(&at.frame.last_offset()));
+        reader.skip_to(if matches { position } else { 0 });
+    }
+    Ok(reader)
 }
 
 fn open(storage: &dyn Storage, segment: &SegmentInfo) -> Result<SegmentReader, Error> {

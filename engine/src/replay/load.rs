@@ -2,9 +2,11 @@ use std::collections::BTreeSet;
 use std::num::NonZero;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError, mpsc};
+use std::sync::{Arc, OnceLock, mpsc};
 use std::thread;
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 use super::PartitionMap;
 use super::budget::Budget;
@@ -16,11 +18,11 @@ use super::records::{Cursor, LogRecords};
 use super::report::{Decoded, Identity, Loaded, PartitionOutcome, PartitionStats, SkippedPlace};
 use super::scan::Rules;
 use crate::batch::Limits;
-use crate::error::Error;
+use crate::error::{Error, Reason};
 use crate::hash::IdHasher;
 use crate::io::{Cache, FileSystem, Storage};
-use crate::log::{Addresses, LogSnapshot, SegmentInfo};
-use crate::log_dir::{Cluster, LogDir, Notice};
+use crate::log::{Addresses, LogSnapshot, SegmentInfo, retry_if_changed};
+use crate::log_dir::{Cluster, LogDir, Notice, PartitionDir};
 use crate::machine::cpu::CpuKind;
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 use crate::types::TopicPartition;
@@ -274,12 +276,13 @@ impl Replay {
             is_abandoned: &is_abandoned,
             totals: &totals,
         };
+        let contexts: Vec<_> = jobs.iter().map(|job| job.context(&context)).collect();
         let pool = Pool {
             jobs: &jobs,
             runs: jobs.iter().map(|_| OnceLock::new()).collect(),
             next: AtomicUsize::new(0),
             context: &context,
-            storage: &self.storage,
+            contexts: &contexts,
             hasher: &hasher,
             started,
             published: Mutex::new(Vec::new()),
@@ -446,8 +449,11 @@ impl Drop for SetOnDrop<'_> {
 
 /// One partition to be loaded.
 struct Job<'a> {
-    /// The source of evidence for missing segments. `None` for this process's own open log.
-    log_dir: Option<&'a LogDir>,
+    log_dir: &'a LogDir,
+    /// Whether this process has the log open.
+    is_own: bool,
+    /// Opens only the files that were listed.
+    storage: Arc<dyn Storage>,
     topic_partition: TopicPartition,
     directory: PathBuf,
     notices: Vec<Notice>,
@@ -463,11 +469,25 @@ struct Job<'a> {
 impl<'a> Job<'a> {
     fn new(cluster: &Cluster<'a>, topic_partition: &TopicPartition, is_own: bool) -> Self {
         let begun = Instant::now();
-        let (mut log_dir, mut partition) = cluster.replicas(topic_partition)[0];
-        let listed = cluster.authoritative(topic_partition).and_then(|replica| {
-            (log_dir, partition) = (replica.dir, replica.partition);
-            let (snapshot, notices) = log_dir.snapshot(partition)?;
-            Ok((snapshot, [replica.notices, notices].concat()))
+        let (place, notices) = match cluster.authoritative(topic_partition) {
+            Ok(replica) => ((replica.dir, replica.partition), Ok(replica.notices)),
+            Err(error) => (cluster.replicas(topic_partition)[0], Err(error)),
+        };
+        Self::list(place, notices, is_own, begun)
+    }
+
+    /// Lists the segments of the chosen replica, unless choosing one failed.
+    fn list(
+        (log_dir, partition): (&'a LogDir, &PartitionDir),
+        notices: Result<Vec<Notice>, Error>,
+        is_own: bool,
+        begun: Instant,
+    ) -> Self {
+        let mut storage = Arc::clone(log_dir.storage());
+        let listed = notices.and_then(|notices| {
+            let pinned = log_dir.pin_with(partition, log_dir.is_held() && !is_own)?;
+            storage = pinned.storage;
+            Ok((pinned.snapshot, [notices, pinned.notices].concat()))
         });
         let addressed = listed.and_then(|(snapshot, notices)| {
             let addresses = Addresses::of(&snapshot)?;
@@ -478,7 +498,9 @@ impl<'a> Job<'a> {
             Err(error) => (None, Addresses::default(), Vec::new(), Some(error)),
         };
         Self {
-            log_dir: (!is_own).then_some(log_dir),
+            log_dir,
+            is_own,
+            storage,
             topic_partition: partition.topic_partition.clone(),
             directory: partition.path.clone(),
             notices,
@@ -489,6 +511,26 @@ impl<'a> Job<'a> {
         }
     }
 
+    fn context<'c>(&'c self, shared: &Context<'c>) -> Context<'c> {
+        Context { storage: &*self.storage, rules: shared.rules.clone(), ..*shared }
+    }
+
+    fn start<'c>(&'c self, context: &'c Context<'c>) -> Result<Run<'c>, Error> {
+        match &self.snapshot {
+            Some(_) if context.is_stopped() => Err(Error::Cancelled),
+            Some(snapshot) => Run::new(snapshot, context, &self.addresses),
+            None => Err(self.refusal.lock().take().unwrap_or(Error::Cancelled)),
+        }
+    }
+
+    /// Whether a load failed because the log was compacted, or truncated by a running broker, after it was listed.
+    fn is_outdated(&self, error: &Error) -> bool {
+        match error {
+            Error::Corrupt(found) => self.log_dir.is_held() && matches!(found.reason, Reason::Shrunk { .. }),
+            _ => matches!(error, Error::Changed { .. }),
+        }
+    }
+
     /// Refuses a log that has lost segments. A lenient load records the loss instead.
     fn check_complete(
         &self,
@@ -496,8 +538,11 @@ impl<'a> Job<'a> {
         stats: &mut PartitionStats,
         lenient: bool,
     ) -> Result<(), Error> {
-        let Some(dir) = self.log_dir else { return Ok(()) };
-        let Some(missing) = dir.missing_after_scan(log, stats.log_end_offset, stats.gaps > 0)? else {
+        if self.is_own {
+            return Ok(());
+        }
+        let Some(missing) = self.log_dir.missing_after_scan(log, stats.log_end_offset, stats.gaps > 0)?
+        else {
             return Ok(());
         };
         if !lenient {
@@ -535,11 +580,12 @@ struct Pool<'a> {
     runs: Vec<OnceLock<Option<(Run<'a>, Instant)>>>,
     next: AtomicUsize,
     context: &'a Context<'a>,
-    storage: &'a Arc<dyn Storage>,
+    /// The context of each job.
+    contexts: &'a [Context<'a>],
     hasher: &'a Arc<IdHasher>,
     started: Instant,
-    /// Outcomes with a map, and the numbers of their jobs.
-    published: Mutex<Vec<(usize, Arc<PartitionOutcome>)>>,
+    /// Outcomes with a map, and the numbers of their runs unless they were reloaded.
+    published: Mutex<Vec<(Option<usize>, Arc<PartitionOutcome>)>>,
     next_decoded: AtomicUsize,
 }
 
@@ -576,15 +622,8 @@ impl<'a> Pool<'a> {
     fn opened(&self, job: &'a Job<'a>, number: usize, outcomes: &Outcomes) -> Option<&(Run<'a>, Instant)> {
         let open = || {
             let begun = Instant::now();
-            let run = match &job.snapshot {
-                Some(_) if self.context.is_stopped() => Err(Error::Cancelled),
-                Some(snapshot) => Run::new(snapshot, self.context, &job.addresses),
-                None => {
-                    let refusal = job.refusal.lock().unwrap_or_else(PoisonError::into_inner).take();
-                    Err(refusal.unwrap_or(Error::Cancelled))
-                }
-            };
-            run.map(|run| (run, begun))
+            job.start(&self.contexts[number])
+                .map(|run| (run, begun))
                 .map_err(|error| {
                     // Nobody may be waiting any more.
                     let _ = outcomes.send(job.outcome(Err(error)));
@@ -596,15 +635,35 @@ impl<'a> Pool<'a> {
 
     /// Makes the map of a partition whose last chunk is done, and hands it out.
     fn publish(&self, job: &Job<'a>, run: &Run<'_>, begun: Instant, outcomes: &Outcomes) {
+        let mut result = self.finish(job, run, begun);
+        let is_outdated = result.as_ref().is_err_and(|error| job.is_outdated(error));
+        if is_outdated {
+            result = retry_if_changed(|| self.reload(job, begun));
+        }
+        let outcome = job.outcome(result);
+        if let Some(map) = outcome.map() {
+            run.published(map.len());
+            let number = self.jobs.iter().position(|other| std::ptr::eq(other, job)).filter(|_| !is_outdated);
+            self.published.lock().push((number, outcome.clone()));
+        }
+        let _ = outcomes.send(outcome);
+    }
+
+    fn finish(
+        &self,
+        job: &Job<'_>,
+        run: &Run<'_>,
+        begun: Instant,
+    ) -> Result<(PartitionMap, PartitionStats), Error> {
         let finishing = Instant::now();
         let finished = run.finish().and_then(|mut finished| {
             job.check_complete(run.snapshot(), &mut finished.stats, self.context.rules.lenient)?;
             Ok(finished)
         });
         let publishing = Instant::now();
-        let result = finished.map(|finished| {
+        finished.inspect_err(|_| run.refused()).map(|finished| {
             let records = LogRecords {
-                storage: self.storage.clone(),
+                storage: job.storage.clone(),
                 snapshot: run.snapshot().clone(),
                 base: 0,
                 addresses: job.addresses.clone(),
@@ -621,16 +680,21 @@ impl<'a> Pool<'a> {
             stats.phases.finish = publishing - finishing;
             stats.phases.publish = publishing.elapsed();
             (map, stats)
-        });
-        let outcome = job.outcome(result);
-        if let Some(map) = outcome.map() {
-            run.published(map.len());
-            let number = self.jobs.iter().position(|other| std::ptr::eq(other, job)).unwrap_or(0);
-            self.published.lock().unwrap_or_else(PoisonError::into_inner).push((number, outcome.clone()));
-        } else {
-            run.refused();
-        }
-        let _ = outcomes.send(outcome);
+        })
+    }
+
+    /// Lists a partition again and loads it on this thread.
+    fn reload(&self, job: &Job<'_>, begun: Instant) -> Result<(PartitionMap, PartitionStats), Error> {
+        tracing::info!(partition = %job.topic_partition, "the log changed during the load; reloading it");
+        let partition =
+            PartitionDir { topic_partition: job.topic_partition.clone(), path: job.directory.clone() };
+        let job = Job::list((job.log_dir, &partition), Ok(Vec::new()), job.is_own, Instant::now());
+        // The first attempt has already counted as progress.
+        let totals = Totals::default();
+        let context = Context { totals: &totals, threads: 1, ..job.context(self.context) };
+        let run = job.start(&context)?;
+        run.work(&mut Worker::new(&context));
+        self.finish(&job, &run, begun)
     }
 
     /// One thread's part of counting live bytes.
@@ -638,18 +702,17 @@ impl<'a> Pool<'a> {
         loop {
             let number = self.next_decoded.fetch_add(1, Ordering::Relaxed);
             let taken = {
-                let published = self.published.lock().unwrap_or_else(PoisonError::into_inner);
+                let published = self.published.lock();
                 published.get(number).cloned()
             };
             let Some((number, outcome)) = taken else { break };
-            let (Some(map), Some(Some((run, _)))) = (outcome.map(), self.runs[number].get()) else {
-                continue;
-            };
+            let Some(map) = outcome.map() else { continue };
+            let run = number.and_then(|number| self.runs[number].get()?.as_ref());
             let begun = Instant::now();
             let mut cursor = Cursor::new(DECODE_BYTES);
             let size = |records: &LogRecords, addresses: &[u64]| {
                 // Somebody may have begun to clean the log.
-                let mappings = records.held.get().is_none().then(|| run.mappings());
+                let mappings = run.filter(|_| records.held.get().is_none()).map(|(run, _)| run.mappings());
                 let mut bytes = 0;
                 for &address in addresses {
                     bytes += match mappings.and_then(|mappings| mappings.batch_size(address)) {

@@ -9,7 +9,7 @@ use super::index::{
 };
 use super::{SegmentFileKind, SegmentFileName, SegmentFileState};
 use crate::error::Error;
-use crate::io::{Storage, WritableFile, read_small, remove_if_there, replace_file};
+use crate::io::{FileChanged, Storage, WritableFile, read_small, remove_if_there, replace_file};
 use crate::types::Offset;
 
 /// Entries that may wait in memory before they are written: what an index file lags behind its segment.
@@ -285,7 +285,8 @@ const INDEX_BYTES_MAX: usize = 1 << 30;
 
 fn read_index(storage: &dyn Storage, path: &Path) -> Result<Vec<u8>, Error> {
     match read_small(storage, path, INDEX_BYTES_MAX) {
-        Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(Vec::new()),
+        // An open segment stays readable without its indexes after a running broker has replaced it.
+        Err(e) if e.kind() == std::io::ErrorKind::NotFound || FileChanged::caused(&e) => Ok(Vec::new()),
         other => other.map_err(Error::io("read", path)),
     }
 }

@@ -45,7 +45,8 @@ pub(crate) fn find_survivor(
 ) -> io::Result<Survivor> {
     let mut window = Vec::new();
     let mut start = from;
-    while start + HEADER_LEN as u64 <= len {
+    let data_end = file.data_end().unwrap_or(len);
+    while start + HEADER_LEN as u64 <= len && start < data_end {
         let want = (window.len() * 2).clamp(WINDOW_BYTES_MIN, WINDOW_BYTES_MAX);
         window.resize(want.min((len - start) as usize), 0);
         let read = read_full_at(file, start, &mut window)?;
@@ -106,4 +107,22 @@ pub(crate) fn crc_of_range(file: &dyn StorageFile, from: u64, to: u64) -> io::Re
         position += read as u64;
     }
     Ok(crc)
+}
+
+/// The position after the last non-zero byte among the first `len`. A trailing hole is not read.
+pub(crate) fn nonzero_end(file: &dyn StorageFile, len: u64) -> io::Result<u64> {
+    let (mut end, mut window) = (len, Vec::new());
+    while end > 0 {
+        window.resize((window.len() * 2).clamp(WINDOW_BYTES_MIN, WINDOW_BYTES_MAX).min(end as usize), 0);
+        let start = end - window.len() as u64;
+        let read = read_full_at(file, start, &mut window)?;
+        // Unlike the search, the fold is vectorized.
+        if window[..read].iter().fold(0, |any, byte| any | byte) != 0
+            && let Some(last) = window[..read].iter().rposition(|byte| *byte != 0)
+        {
+            return Ok(start + last as u64 + 1);
+        }
+        end = if end == len { file.data_end().unwrap_or(start).min(start) } else { start };
+    }
+    Ok(0)
 }
