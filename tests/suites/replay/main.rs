@@ -10,6 +10,7 @@ mod chunks;
 mod corpus;
 mod damage;
 mod generate;
+mod inputs;
 mod io;
 mod log_dir_vectors;
 mod map_generations;

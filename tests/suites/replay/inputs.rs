@@ -1,0 +1,192 @@
+//! Log directories as operators have them: with lost segments, from several brokers, nested, or symlinked.
+
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use redrive::Error;
+use redrive::io::{FileSystem, MemoryStorage};
+use redrive::log_dir::{LogDir, NoticeKind, find_log_directories};
+use redrive::replay::Replay;
+use redrive::types::Offset;
+use redrive_tests::logs::{BatchSpec, SegmentFile, TransactionValue, encode_key};
+
+use crate::judge::{self, PARTITION, ROOT, Root, run_one};
+
+const EPOCHS: &str = "__transaction_state-0/leader-epoch-checkpoint";
+const CLEANER: &str = "cleaner-offset-checkpoint";
+const HIGH_WATERMARKS: &str = "replication-offset-checkpoint";
+
+fn segment(offsets: Range<i64>, partition_leader_epoch: i32) -> SegmentFile {
+    let batch = |offset: i64| {
+        let key = encode_key(0, offset.to_string().as_bytes());
+        let spec = BatchSpec::single(offset, key, Some(TransactionValue::default().encode()));
+        BatchSpec { partition_leader_epoch, ..spec }.encode()
+    };
+    SegmentFile { base_offset: offsets.start, bytes: offsets.flat_map(batch).collect() }
+}
+
+/// Segments of ten records each.
+fn log(bases: &[i64]) -> Root {
+    Root::of(&bases.iter().map(|&base| segment(base..base + 10, 0)).collect::<Vec<_>>())
+}
+
+fn entry(offset: i64) -> String {
+    format!("0\n1\n__transaction_state 0 {offset}\n")
+}
+
+fn name(offset: i64, suffix: &str) -> String {
+    format!("{PARTITION}/{offset:020}.{suffix}")
+}
+
+fn storage_of(roots: &[Root]) -> (Arc<MemoryStorage>, Vec<PathBuf>) {
+    let storage = MemoryStorage::new();
+    let paths: Vec<PathBuf> = (0..roots.len()).map(|n| format!("/backup/day-1/broker-{n}").into()).collect();
+    for (root, path) in roots.iter().zip(&paths) {
+        root.0.iter().for_each(|(name, bytes)| storage.write(path.join(name), bytes.clone()));
+    }
+    (Arc::new(storage), paths)
+}
+
+fn replay_of(roots: &[Root]) -> Replay {
+    let (storage, paths) = storage_of(roots);
+    Replay::open(storage, paths).unwrap()
+}
+
+/// A replica with these leader epochs, each with its offsets.
+fn broker(node: i32, epochs: &[(i32, Range<i64>)]) -> Root {
+    let segments: Vec<_> = epochs.iter().map(|(epoch, offsets)| segment(offsets.clone(), *epoch)).collect();
+    let lines: Vec<_> = epochs.iter().map(|(epoch, offsets)| format!("{epoch} {}", offsets.start)).collect();
+    Root::of(&segments)
+        .file(EPOCHS, format!("0\n{}\n{}\n", lines.len(), lines.join("\n")))
+        .file("meta.properties", format!("version=1\nnode.id={node}\ncluster.id=one\n"))
+}
+
+#[test]
+fn each_kind_of_evidence_proves_a_loss() {
+    let index = "entry-in-use".to_owned();
+    for (root, evidence, content, offsets) in [
+        (log(&[0]), "recovery-point-offset-checkpoint", entry(20), 10..20),
+        (log(&[]), "recovery-point-offset-checkpoint", entry(20), 0..20),
+        (log(&[0]), HIGH_WATERMARKS, entry(20), 10..20),
+        (log(&[0]), &name(20, "snapshot"), String::new(), 10..20),
+        (log(&[0]), EPOCHS, "0\n2\n0 0\n1 15\n".to_owned(), 10..15),
+        (log(&[0]), &name(10, "index"), index.clone(), 10..11),
+        (log(&[0, 20]), &name(10, "timeindex"), index.clone(), 10..20),
+        (log(&[10]), &name(0, "timeindex"), index, 0..10),
+        (log(&[10]), EPOCHS, "0\n1\n0 0\n".to_owned(), 0..10),
+        (log(&[0, 20]), CLEANER, String::new(), 10..20),
+        (log(&[0]).file(&name(20, "log"), ""), CLEANER, String::new(), 10..20),
+        (log(&[0, 20]).file(CLEANER, entry(15)), &name(15, "snapshot"), String::new(), 15..20),
+    ] {
+        let root = root.file(evidence, content);
+        let outcome = run_one(&root.replay());
+        let Some(Error::MissingRecords(missing)) = outcome.error() else { panic!("{evidence}: {outcome:?}") };
+        assert_eq!(missing.offsets, Offset(offsets.start)..Offset(offsets.end), "{evidence}");
+        assert_eq!(missing.evidence, Path::new(ROOT).join(evidence));
+        let lenient = root.replay().lenient(true).run().unwrap();
+        assert!(lenient.refused().count() == 0 && !lenient.is_complete(), "{evidence}");
+    }
+}
+
+#[test]
+fn compaction_retention_and_truncation_are_not_losses() {
+    let compacted = SegmentFile { base_offset: 0, ..segment(5..8, 0) };
+    let indexed = |root: Root, offset| root.file(&name(offset, "timeindex"), "entry-in-use");
+    for (what, root) in [
+        ("bare copy", log(&[10, 30])),
+        ("compacted", log(&[0, 20]).file(CLEANER, entry(20)).file(&name(12, "snapshot"), "")),
+        ("follower of a compacted log", Root::of(&[compacted, segment(20..30, 0)]).file(CLEANER, "")),
+        ("half renamed", indexed(log(&[0, 20]), 10).file(&name(10, "log.deleted"), "").file(CLEANER, "")),
+        ("covered index", indexed(log(&[0]), 5)),
+        ("unused index", log(&[0]).file(&name(10, "index"), [0; 64])),
+        ("expired", indexed(log(&[10]), 0).file(EPOCHS, "0\n1\n0 10\n")),
+        ("new leader", log(&[0]).file(EPOCHS, "0\n2\n0 0\n1 10\n").recovery_point(10)),
+    ] {
+        assert!(root.replay().run().unwrap().is_complete(), "{what}");
+    }
+    let truncated = log(&[0]).file(HIGH_WATERMARKS, entry(20)).file(".lock", "").in_memory();
+    truncated.lock(format!("{ROOT}/.lock"));
+    assert!(judge::open(truncated).run().unwrap().is_complete());
+
+    let tiered = Root::default()
+        .partition("t-0", &[segment(10..20, 0)])
+        .file("t-0/leader-epoch-checkpoint", "0\n1\n0 0\n");
+    for (log_starts, is_complete) in [("0\n1\nt 0 0\n", true), ("0\n0\n", false)] {
+        let root = tiered.clone().file("log-start-offset-checkpoint", log_starts);
+        assert_eq!(root.replay().topic("t").run().unwrap().is_complete(), is_complete);
+    }
+}
+
+#[test]
+fn the_highest_epoch_wins_then_the_longest_log() {
+    let mut roots = [
+        broker(1, &[(0, 0..30)]),
+        broker(2, &[(0, 0..10), (1, 10..12)]),
+        broker(3, &[(0, 0..10), (1, 10..15)]),
+    ];
+    for _ in 0..roots.len() {
+        roots.rotate_left(1);
+        let outcome = run_one(&replay_of(&roots));
+        assert_eq!(outcome.map().unwrap().len(), 15);
+        let chosen = outcome.directory.clone();
+        let expected = [
+            NoticeKind::ReplicaLags { end: Offset(12), chosen: chosen.clone(), chosen_end: Offset(15) },
+            NoticeKind::ReplicaDiverges { offset: Offset(10), chosen },
+        ];
+        assert_eq!(outcome.notices.iter().map(|notice| notice.kind.clone()).collect::<Vec<_>>(), expected);
+    }
+    let idle_leader = run_one(&replay_of(&[broker(1, &[(0, 0..30)]), broker(2, &[(0, 0..10), (1, 10..10)])]));
+    assert_eq!(idle_leader.map().unwrap().len(), 10);
+    let in_sync = run_one(&replay_of(&[broker(2, &[(0, 0..5)]), broker(1, &[(0, 0..5)])]));
+    assert!(in_sync.notices.is_empty() && in_sync.directory.starts_with("/backup/day-1/broker-1"));
+}
+
+#[test]
+fn only_an_up_to_date_replica_replaces_an_incomplete_one() {
+    let incomplete = broker(1, &[(0, 0..10)]).recovery_point(20);
+    let outcome = run_one(&replay_of(&[incomplete.clone(), broker(2, &[(0, 0..20)])]));
+    assert_eq!(outcome.map().unwrap().len(), 20);
+    assert!(matches!(outcome.notices[0].kind, NoticeKind::ReplicaDamaged(_)));
+    let outcome = run_one(&replay_of(&[incomplete, broker(2, &[(0, 0..15)])]));
+    assert!(matches!(outcome.error(), Some(Error::MissingRecords(_))));
+}
+
+#[test]
+fn replicas_need_one_cluster_one_topic_and_different_brokers() {
+    let node = |id| broker(id, &[(0, 0..5)]);
+    let other = node(2).file("meta.properties", "version=1\nnode.id=2\ncluster.id=two\n");
+    assert!(matches!(replay_of(&[node(1), other]).run(), Err(Error::ClusterMismatch { .. })));
+    let kind = |roots: &[Root]| run_one(&replay_of(roots)).error().map(Error::kind);
+    assert_eq!(kind(&[node(1), node(2), node(1)]), Some("duplicate-partition"));
+    let of_topic = |id: i32| {
+        node(id).file(&format!("{PARTITION}/partition.metadata"), format!("version: 0\ntopic_id: {id:A<22}"))
+    };
+    assert_eq!(kind(&[of_topic(1), of_topic(2)]), Some("inconsistent-topic-id"));
+}
+
+#[test]
+fn a_parent_directory_is_refused_and_searched() {
+    let (storage, paths) = storage_of(&[broker(1, &[(0, 0..5)]), log(&[0])]);
+    // Left behind by a broker that was pointed at the parent.
+    storage.write("/backup/day-1/.lock", "");
+    for parent in ["/backup", "/backup/day-1"].map(Path::new) {
+        assert!(matches!(LogDir::open(storage.clone(), parent), Err(Error::NotALogDirectory { .. })));
+        assert_eq!(find_log_directories(&*storage, parent), paths);
+    }
+    assert_eq!(find_log_directories(&*storage, &paths[1]), paths[1..]);
+}
+
+#[test]
+fn a_symlinked_partition_belongs_to_the_directory_with_the_link() {
+    let temp = tempfile::tempdir().unwrap();
+    let (root, moved) = (temp.path().join("data"), temp.path().join("elsewhere"));
+    log(&[0]).file("log-start-offset-checkpoint", entry(4)).on_disk(&root);
+    std::fs::rename(root.join(PARTITION), &moved).unwrap();
+    std::os::unix::fs::symlink(&moved, root.join(PARTITION)).unwrap();
+    for path in [root.join(PARTITION), root] {
+        assert_eq!(run_one(&redrive::replay(&path).unwrap()).map().unwrap().len(), 6);
+        let dir = LogDir::open(Arc::new(FileSystem), &path).unwrap();
+        assert_eq!(dir.open_log(&dir.partitions()[0]).unwrap().log.log_end_offset(), Offset(10));
+    }
+}
