@@ -1,7 +1,7 @@
 //! File names in a log directory, and how to tell a log directory from a partition or from a parent directory.
 
 use std::ffi::OsStr;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use super::partition_name::DirectoryName;
 use crate::error::Error;
@@ -22,32 +22,6 @@ pub(super) const ROOT_FILES: [&str; 7] =
     [META_PROPERTIES, RECOVERY_POINTS, LOG_STARTS, HIGH_WATERMARKS, CLEANER_OFFSETS, CLEAN_SHUTDOWN, LOCK];
 /// A checkpoint line takes about 30 bytes, so this allows ten million partitions.
 pub(crate) const CHECKPOINT_BYTES_MAX: usize = 256 << 20;
-
-const SEARCH_DEPTH: usize = 4;
-const SEARCH_WIDTH: usize = 1000;
-
-/// Finds the log directories at or below `path`, such as `kafka-log0` on a volume or one per broker in a backup.
-///
-/// Searches four levels deep and up to 1,000 directories per level. Skips unreadable directories. The result is sorted.
-pub fn find_log_directories(storage: &dyn Storage, path: &Path) -> Vec<PathBuf> {
-    let (mut found, mut level) = (Vec::new(), vec![path.to_path_buf()]);
-    for _ in 0..=SEARCH_DEPTH {
-        level.sort();
-        for directory in std::mem::take(&mut level).into_iter().take(SEARCH_WIDTH) {
-            let Ok(entries) = storage.list(&directory) else { continue };
-            let is_log_directory = has_root_files(&entries)
-                && check_level(storage, &directory, &entries).is_ok()
-                || partition_listings(storage, &directory, &entries).any(|inner| has_log_files(&inner));
-            if is_log_directory {
-                found.push(directory);
-            } else {
-                level.extend(subdirectories(&entries).map(|name| directory.join(name)));
-            }
-        }
-    }
-    found.sort();
-    found
-}
 
 /// Refuses a directory whose subdirectories are only named like partitions, such as the parent of `broker-1`.
 pub(super) fn check_level(storage: &dyn Storage, path: &Path, entries: &[Entry]) -> Result<(), Error> {

@@ -5,7 +5,7 @@
 //! | the end of the log | a recovery point, high watermark, producer snapshot or leader epoch after the log end offset |
 //! | any segment | a non-empty index that has no `.log` file and whose base offset no other segment covers |
 //! | the first segments | a leader epoch that starts before the first segment, unless the partition may be tiered |
-//! | a middle segment | an offset gap after a segment that was never compacted, or a snapshot at the first dirty offset |
+//! | a middle segment | the only offset gaps in the dirty range are between segments, or a snapshot at the first dirty offset |
 //!
 //! A gap alone proves nothing: compaction leaves gaps, and followers replicate them.
 
@@ -26,6 +26,8 @@ use crate::types::Offset;
 
 /// A running broker updates related files one after another, so a loss must still show after each of these pauses.
 const RECHECK_PAUSES_MS: [u64; 4] = [0, 10, 50, 200];
+/// A compacted segment with fewer records may be contiguous by chance.
+const CONTIGUOUS_RECORDS_MIN: u64 = 8;
 
 impl LogDir {
     /// Returns a range of offsets that is absent from the partition although a checkpoint, an index, a producer snapshot
@@ -192,7 +194,13 @@ impl<'a> Evidence<'a> {
             if let Some(snapshot) = snapshots.iter().find(|name| is_orphan && name.offset == first_dirty) {
                 return Ok(Some(self.missing(log, gap, self.path(snapshot))));
             }
-            if is_contiguous(&**self.dir.storage(), previous)? {
+            if previous.base_offset.0.abs_diff(end.0) >= CONTIGUOUS_RECORDS_MIN && gap.start.next() < gap.end
+            {
+                for segment in log.segments[number - 1..].iter().filter(|segment| segment.len > 0) {
+                    if !is_contiguous(&**self.dir.storage(), segment)? {
+                        return Ok(None);
+                    }
+                }
                 return Ok(Some(self.missing(log, gap, self.dir.root().join(CLEANER_OFFSETS))));
             }
         }
@@ -206,11 +214,11 @@ impl<'a> Evidence<'a> {
         Ok((!end.is_torn).then_some(end.offset))
     }
 
-    /// An unused index is empty or preallocated with zeros.
+    /// An unused index is empty or preallocated with zeros, and no entry is negative.
     fn has_entries(&self, index: &Path) -> bool {
         let mut entry = [0; 8];
         let read = self.dir.storage().open(index).and_then(|file| read_full_at(&*file, 0, &mut entry));
-        read.is_ok_and(|read| read == entry.len()) && entry != [0; 8]
+        read.is_ok_and(|read| read == entry.len()) && i64::from_be_bytes(entry) > 0
     }
 
     fn live(&self, kind: SegmentFileKind) -> impl Iterator<Item = SegmentFileName> {

@@ -26,7 +26,6 @@ pub use cluster::{Cluster, Replica};
 pub use completion::{Completion, Completions, EPOCH_FOR_EACH_TRANSACTION};
 pub use copy::LogCopy;
 pub use directory::{LogDir, Notice, NoticeKind, PartitionDir};
-pub use layout::find_log_directories;
 pub use partition_name::{DirectoryName, DirectoryState};
 pub use pinned::PinnedLog;
 pub use root::{LogRoot, OpenOptions, RootRecovery, check_duplicates};

@@ -278,6 +278,14 @@ fn damage_is_refused_or_reported_or_cannot_be_seen() {
                     assert!(corruption.position <= file.bytes.len() as u64, "{what}: {corruption}");
                     seen.refused += 1;
                 }
+                Err(Error::MissingRecords(missing)) => {
+                    let end = twin_folder.load(&damaged.segments, false).expect(&what).log_end_offset;
+                    assert_eq!(
+                        (missing.offsets.start.0, Some(missing.offsets.end.0)),
+                        (end, closed.recovery_point),
+                        "{what}"
+                    );
+                }
                 Err(other) => panic!("{what}: {other}"),
                 Ok((map, stats)) => {
                     let left = twin_folder.load(&damaged.segments, stats.tail.is_some());

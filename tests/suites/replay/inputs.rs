@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use redrive::Error;
 use redrive::io::{FileSystem, MemoryStorage};
-use redrive::log_dir::{LogDir, NoticeKind, find_log_directories};
+use redrive::log_dir::{LogDir, NoticeKind};
 use redrive::replay::Replay;
 use redrive::types::Offset;
 use redrive_tests::logs::{BatchSpec, SegmentFile, TransactionValue, encode_key};
@@ -98,6 +98,7 @@ fn compaction_retention_and_truncation_are_not_losses() {
         ("compacted", log(&[0, 20]).file(CLEANER, entry(20)).file(&name(12, "snapshot"), "")),
         ("follower of a compacted log", Root::of(&[compacted, segment(20..30, 0)]).file(CLEANER, "")),
         ("half renamed", indexed(log(&[0, 20]), 10).file(&name(10, "log.deleted"), "").file(CLEANER, "")),
+        ("one record compacted away", log(&[0, 11]).file(CLEANER, "")),
         ("covered index", indexed(log(&[0]), 5)),
         ("unused index", log(&[0]).file(&name(10, "index"), [0; 64])),
         ("expired", indexed(log(&[10]), 0).file(EPOCHS, "0\n1\n0 10\n")),
@@ -166,15 +167,14 @@ fn replicas_need_one_cluster_one_topic_and_different_brokers() {
 }
 
 #[test]
-fn a_parent_directory_is_refused_and_searched() {
+fn a_parent_directory_is_refused() {
     let (storage, paths) = storage_of(&[broker(1, &[(0, 0..5)]), log(&[0])]);
     // Left behind by a broker that was pointed at the parent.
     storage.write("/backup/day-1/.lock", "");
     for parent in ["/backup", "/backup/day-1"].map(Path::new) {
         assert!(matches!(LogDir::open(storage.clone(), parent), Err(Error::NotALogDirectory { .. })));
-        assert_eq!(find_log_directories(&*storage, parent), paths);
     }
-    assert_eq!(find_log_directories(&*storage, &paths[1]), paths[1..]);
+    assert_eq!(LogDir::open(storage, &paths[1]).unwrap().partitions().len(), 1);
 }
 
 #[test]
