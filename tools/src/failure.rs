@@ -1,20 +1,20 @@
-//! Why a command stops, and what the caller of the process is told.
+//! Command errors and exit statuses.
 
 use std::fmt;
 use std::io;
 
 use redrive::Error;
 
-/// How a command ended that ran to its end.
+/// The result of a command that ran to completion.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Status {
-    /// Nothing wrong: exit status 0.
+    /// No problem was found: exit status 0.
     Fine,
-    /// The input has something wrong in it: exit status 1.
+    /// The input has a problem: exit status 1.
     FoundWrong,
-    /// The command line makes no sense, and that has been said: exit status 2.
+    /// The command reported invalid usage: exit status 2.
     BadUsage,
-    /// Some of the input could not be read, and that has been said: exit status 3.
+    /// The command reported unreadable input: exit status 3.
     Unreadable,
 }
 
@@ -30,30 +30,30 @@ impl Status {
     }
 }
 
-/// Why a command stopped before its end. Its text is one sentence.
+/// An error that stopped a command. It displays as one line.
 #[derive(Debug)]
 pub enum Failure {
-    /// The command line makes no sense.
+    /// The command line is invalid.
     Usage(String),
-    /// The engine could not do it.
+    /// The engine failed.
     Engine(Error),
-    /// The engine read what was asked for, and it contradicts itself.
+    /// The input is readable but corrupt or inconsistent.
     Damaged(Error),
-    /// The input lacks what was asked for.
+    /// The requested input is missing or unusable.
     Input(String),
-    /// Something could not be written.
+    /// A write failed.
     Output {
-        /// Where to, as a phrase.
+        /// The destination, as it appears after "cannot write".
         to: String,
-        /// What the system said.
+        /// The operating system's error.
         source: io::Error,
     },
-    /// Ctrl-C.
+    /// The user pressed Ctrl-C.
     Interrupted,
 }
 
 impl Failure {
-    /// A failure to write to standard output, or to read what was to be written.
+    /// Converts an error from writing to standard output, which may wrap an engine error from reading the data.
     pub fn stdout(source: io::Error) -> Self {
         match source.downcast::<Error>() {
             Ok(error) => Self::Engine(error),
@@ -61,7 +61,7 @@ impl Failure {
         }
     }
 
-    /// What an error means for a command that looks at one log: where it is the log that is wrong, that was found out.
+    /// Classifies an error from reading one log. Corruption is a finding, with exit status 1.
     pub fn of_log(error: Error) -> Self {
         match error {
             Error::Corrupt(_)

@@ -1,26 +1,19 @@
-//! What the `redrive` command is made of: a module per subcommand, and what they share.
+//! The `redrive` command line tool. [`run`] executes a command line.
 //!
-//! | module | gives |
+//! | modules | purpose |
 //! |---|---|
-//! | [`cli`] | the command line as a whole |
-//! | [`console`] | standard output and error, and what a terminal may be sent |
-//! | [`failure`] | why a command stops, and the exit status |
-//! | [`text`] | ids, sizes, times and durations for people |
-//! | [`json`] | JSON that is safe to look at |
-//! | [`load`] | the options of every command that loads, and the load with its progress |
-//! | [`row`] | one transactional id in JSON |
-//! | [`partition`] | the log of one partition, open for reading |
-//! | [`markers`] | which partitions have the markers of transactions that are being completed |
+//! | [`cli`] | parsing and dispatch |
 //! | [`replay`], [`list`], [`describe`], [`read`], [`describe_producers`], [`find_hanging`], [`abort`], [`dump`], [`mod@generate`], [`profile`], [`verify`], [`recover`], [`compact`], [`manual`] | the subcommands |
+//! | [`load`], [`partition`] | input: loading the transaction log, opening one partition |
+//! | [`console`], [`text`], [`json`], [`row`], [`markers`] | output that is safe for a terminal |
+//! | [`failure`] | errors and exit statuses |
 //!
-//! Exit status of every command:
-//!
-//! | status | meaning |
+//! | exit status | meaning |
 //! |---|---|
-//! | 0 | ran, nothing wrong; a forgiven tail is nothing wrong, since a broker cuts it as well |
-//! | 1 | ran, and found something wrong: a refused partition, damage, a hanging transaction, an id that is not there |
-//! | 2 | bad usage |
-//! | 3 | the input could not be read, or the output not written |
+//! | 0 | no problem found; a torn tail is tolerated, since a broker truncates it |
+//! | 1 | problem found: a refused partition, corruption, a hanging transaction, an unknown id |
+//! | 2 | invalid usage |
+//! | 3 | the input could not be read, or the output could not be written |
 //! | 130 | interrupted |
 
 #![deny(unsafe_code)]

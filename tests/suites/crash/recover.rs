@@ -462,7 +462,7 @@ fn what_is_refused() {
 
         let one = run(&root.join("orders-0"), &[mode]);
         assert_eq!(one.status, 2, "{one:?}");
-        assert!(one.err.contains("folder of one partition"), "{}", one.err);
+        assert!(one.err.contains("directory of one partition"), "{}", one.err);
 
         let missing = folder.path().join("missing");
         assert_eq!(run(&missing, &[mode]).status, 3);

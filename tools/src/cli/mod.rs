@@ -55,23 +55,26 @@ pub enum Command {
     /// Load the transaction log and print a summary
     #[command(after_help = EXIT_STATUS)]
     Replay(replay::ReplayArgs),
-    /// List transactional ids, one a row
+    /// List transactional ids and their states
     ///
-    /// Rows are sorted by partition, then by the bytes of the id. The age is the time since the start of the
-    /// transaction or, where none was started, since the last update.
+    /// Rows are sorted by partition, then by the bytes of the id. AGE counts from the start of the transaction,
+    /// or from the last update if none was started, to the time of --now.
     #[command(after_help = EXIT_STATUS)]
     List(list::ListArgs),
-    /// Show all fields of transactional ids, and their history in the log
+    /// Show the state and history of transactional ids
+    ///
+    /// Only the partitions that the ids hash to are loaded. If an id is not found there, all partitions are
+    /// searched.
     #[command(after_help = EXIT_STATUS)]
     Describe(describe::DescribeArgs),
-    /// Read the records of a partition as a consumer gets them
+    /// Read a partition's records as a consumer sees them
     ///
-    /// In read-committed a transaction index that is missing or wrong makes the exit status 1, and the records are right all
-    /// the same. The last line on standard error has the offsets that bound the log: as in a broker with the only replica,
-    /// all that is in the log counts as replicated.
+    /// The whole log counts as replicated, as on a broker with the only replica. The last line on standard error
+    /// shows the log's offsets. With read-committed, a missing or incorrect transaction index gives exit status
+    /// 1, but the records are still correct.
     #[command(after_help = EXIT_STATUS)]
     Read(read::ReadArgs),
-    /// Show what a partition knows of its producers, and which of them have a transaction open there
+    /// Show a partition's producers and open transactions
     #[command(after_help = EXIT_STATUS)]
     DescribeProducers(describe_producers::DescribeProducersArgs),
     /// Find open transactions that nobody will end
@@ -95,10 +98,10 @@ pub enum Command {
     /// Nothing is left behind by what fails or is interrupted.
     #[command(after_help = EXIT_STATUS)]
     Generate(generate::GenerateArgs),
-    /// Load the transaction log several times, and say where the time goes
+    /// Measure where the load time of the transaction log goes
     ///
-    /// Which partition was ready last and why, what is superseded, which ids are large or busy, what one thread takes
-    /// against all, and a warm page cache against what was found.
+    /// Loads the log several times. Reports which partition finished last and why, how much of the log is
+    /// superseded, the largest and busiest ids, and the effect of threads and of the page cache.
     #[command(after_help = EXIT_STATUS)]
     Profile(profile::ProfileArgs),
     /// Check all CRCs, offsets, leader epochs, indexes, snapshots and checkpoints, and the rules between files
@@ -124,7 +127,7 @@ pub enum Command {
     /// a stopped broker. LOG_DIR is never written to.
     #[command(after_help = compact::EXIT_STATUS)]
     Compact(compact::CompactArgs),
-    /// Print the completions of a shell
+    /// Print a shell completion script
     Completions(manual::CompletionsArgs),
     /// Print a manual page, or write all of them
     Man(manual::ManArgs),
@@ -149,7 +152,7 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     match dispatch(cli.command, matches, &mut console) {
         Ok(status) => ExitCode::from(status.code()),
         Err(failure) => {
-            // What was written before the failure is worth having.
+            // Keep the output that preceded the failure.
             let _ = console.out.flush();
             console.say(Style::Bad, &failure);
             ExitCode::from(failure.code())
@@ -179,23 +182,23 @@ fn dispatch(mut command: Command, matches: &ArgMatches, console: &mut Console) -
     }
 }
 
-/// Lets the process have as many files open as it may: a log that is read holds one for each of its segments.
+/// Raises the open file limit to its maximum, because an open log holds a descriptor per segment.
 fn allow_files() {
     if let Ok((now, most)) = getrlimit(Resource::RLIMIT_NOFILE)
         && now < most
     {
-        // Those that are allowed are enough in most cases.
+        // The current limit is usually enough.
         let _ = setrlimit(Resource::RLIMIT_NOFILE, most, most);
     }
 }
 
-/// Help, the version, or what is wrong with the command line, in the colours that were asked for.
+/// Prints help, the version or a usage error.
 fn explain(error: &clap::Error, color: ColorChoice) -> ExitCode {
     let is_wrong = error.use_stderr();
     let is_terminal = if is_wrong { io::stderr().is_terminal() } else { io::stdout().is_terminal() };
     let plain = error.render().to_string();
     let mut text = if plain.lines().any(|line| line.contains(is_hostile)) {
-        // Arguments are quoted in it.
+        // The message quotes the user's arguments.
         plain.lines().map(|line| sanitize(line) + "\n").collect()
     } else if color.applies(is_terminal) {
         error.render().ansi().to_string()
@@ -207,7 +210,7 @@ fn explain(error: &clap::Error, color: ColorChoice) -> ExitCode {
             "redrive reads files and does not connect to a broker; pass the broker's log directory.\n",
         );
     }
-    // A closed pipe has no reader to be told.
+    // A closed pipe is not an error here.
     let _ = if is_wrong {
         io::stderr().write_all(text.as_bytes())
     } else {

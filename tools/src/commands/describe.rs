@@ -1,4 +1,4 @@
-//! `redrive describe`: all fields of given ids, and every record of them that is still in the log.
+//! `redrive describe`: the state of transactional ids, and their history in the log.
 
 use std::collections::HashSet;
 use std::ffi::OsString;
@@ -32,25 +32,31 @@ const IDS_CHARS_MAX: usize = 400;
 /// Options of `redrive describe`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct DescribeArgs {
-    /// Log directory of a broker (an entry of log.dirs), or the folder of a single partition
+    /// Log directory, partition or server.properties
     #[arg(value_name = "LOG_DIR")]
     pub directory: PathBuf,
 
-    /// Transactional ids, as bytes: what is not UTF-8 finds the id that Kafka would read there. For one in PrepareCommit or
-    /// PrepareAbort the logs of its partitions are opened, as far as they are in LOG_DIR, to say which markers are missing
+    /// Transactional ids
+    ///
+    /// Invalid UTF-8 is decoded as Kafka decodes it. For an id in PrepareCommit or PrepareAbort, its data
+    /// partitions in the given directories are checked for missing markers.
     #[arg(value_name = "ID", required = true)]
     pub ids: Vec<OsString>,
 
-    /// Another log directory of the same broker; may be repeated
+    /// Another log directory of the cluster; may be repeated
     #[arg(long, value_name = "DIR")]
     pub log_dir: Vec<PathBuf>,
 
-    /// Also show every record of the ids that is in the log, tombstones too, by rising offset; walks the whole log
-    /// once for each id and ends in each partition at the first damaged place, with --lenient as well
+    /// Also show every record of the ids, oldest first
+    ///
+    /// Includes tombstones. Scans the loaded partitions once per id, and stops at a partition's first corrupt
+    /// batch even with --lenient.
     #[arg(long)]
     pub history: bool,
 
-    /// Form of the output; with --history, ndjson is one record of the log a line
+    /// Output format
+    ///
+    /// With --history, ndjson has one record of the log per line.
     #[arg(long, value_enum, default_value_t)]
     pub format: Format,
 
@@ -73,7 +79,7 @@ pub(crate) struct DescribeFlags {
 /// Runs the command.
 ///
 /// # Errors
-/// Whatever makes a load impossible.
+/// As [`LoadArgs::load`], or [`Failure::Output`].
 pub fn run(args: &DescribeArgs, console: &mut Console) -> Result<Status, Failure> {
     run_with(args, &DescribeFlags::default(), console)
 }
@@ -112,7 +118,7 @@ pub(crate) fn run_with(
     if !missing.is_empty() || !broken.is_empty() || !is_all_told {
         status = Status::FoundWrong;
     }
-    // First the results, then what is said of them.
+    // Print the results before the messages about them.
     let ended = console.finish(written, status);
     let is_complete = load.loaded.refused().next().is_none();
     for id in missing {
@@ -126,7 +132,7 @@ pub(crate) fn run_with(
     ended
 }
 
-/// The ids as Kafka reads them, each once.
+/// Decodes the ids as Kafka does, and removes duplicates.
 fn unique(ids: &[OsString]) -> Vec<String> {
     let mut seen = HashSet::new();
     ids.iter()
@@ -169,15 +175,15 @@ struct Describe<'a> {
     history: bool,
     now_ms: i64,
     paint: Paint,
-    /// Ids that are nowhere.
+    /// Ids that were not found.
     missing: Vec<String>,
     /// Why histories ended early.
     broken: Vec<String>,
 }
 
 impl<'a> Describe<'a> {
-    /// Hands over the entries of an id, of which a directory that went through a change of the number of partitions can
-    /// hold several; whether there is one.
+    /// Visits the entries of an id and returns whether it has any. It can have several if the partition count
+    /// changed.
     fn rows(&self, id: &str, mut receive: impl FnMut(&Row<'_>) -> io::Result<()>) -> io::Result<bool> {
         let mut found = false;
         for outcome in &self.load.loaded.partitions {
@@ -192,7 +198,7 @@ impl<'a> Describe<'a> {
         Ok(found)
     }
 
-    /// Hands over every record of an id, partition by partition; returns how many there were.
+    /// Visits every record of an id, partition by partition, and returns their number.
     fn walk(
         &mut self,
         id: &str,
@@ -300,7 +306,7 @@ impl<'a> Describe<'a> {
             self.named(out, "stored id, base64", cut(stored, ID_CHARS_MAX))?;
         }
         self.named(out, "state", fields.transaction_status)?;
-        self.named(out, "partition of the log", row.partition)?;
+        self.named(out, "coordinator partition", row.partition)?;
         self.named(out, "offset", signed(row.offset))?;
         self.named(out, "value version", row.value_version)?;
         self.named(out, "producer id", fields.producer_id)?;
@@ -314,7 +320,7 @@ impl<'a> Describe<'a> {
             |_| format!("{timeout_ms} ms"),
             |ms| format!("{} ({timeout_ms} ms)", duration(Duration::from_millis(ms))),
         );
-        self.named(out, "time-out", timeout)?;
+        self.named(out, "timeout", timeout)?;
         self.named(out, "started", self.moment(fields.transaction_start_timestamp_ms))?;
         self.named(out, "last update", self.moment(fields.transaction_last_update_timestamp_ms))?;
         let topics = &fields.transaction_partitions;
@@ -333,7 +339,7 @@ impl<'a> Describe<'a> {
             self.named(out, "unknown tagged field", text)?;
         }
         if let Some(warning) = &fields.warning {
-            self.named(out, "odd", self.paint.style(Style::Warning, sanitize(warning)))?;
+            self.named(out, "warning", self.paint.style(Style::Warning, sanitize(warning)))?;
         }
         Ok(())
     }
@@ -344,7 +350,7 @@ impl<'a> Describe<'a> {
         }
         match age(ms, self.now_ms) {
             Some(age) => format!("{} UTC, {} ago", utc(ms), duration(age)),
-            None => format!("{} UTC, in the future by this clock", utc(ms)),
+            None => format!("{} UTC, after the reference time", utc(ms)),
         }
     }
 }
@@ -362,7 +368,7 @@ fn shown_topic(topic: &Topic<'_>) -> String {
     format!("{}-{ids}", cut(&topic.topic, ID_CHARS_MAX))
 }
 
-/// One record of a history, on one line; the segment stands above the first of its records.
+/// Writes one history record, preceded by the segment's path when that changes.
 fn write_record(
     out: &mut dyn Write,
     row: &HistoryRow<'_>,

@@ -1,5 +1,4 @@
-//! `redrive describe-producers`: what a partition knows of its producers, as `kafka-transactions describe-producers` shows
-//! it.
+//! `redrive describe-producers`: a partition's producer state, like `kafka-transactions.sh describe-producers`.
 
 use std::io::{self, Write};
 
@@ -25,12 +24,14 @@ pub struct DescribeProducersArgs {
     #[arg(long)]
     pub open: bool,
 
-    /// Form of the output; json and ndjson have Kafka's field names, with -1 for what there is none of
+    /// Output format
+    ///
+    /// json and ndjson use Kafka's field names, with -1 for absent values.
     #[arg(long, value_enum, default_value_t)]
     pub format: Format,
 }
 
-/// A producer, as Kafka's DescribeProducersResponse has it.
+/// A producer, with the fields of Kafka's DescribeProducersResponse.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct ProducerJson {
@@ -74,7 +75,7 @@ pub fn run(args: &DescribeProducersArgs, console: &mut Console) -> Result<Status
     console.finish(written, if is_damaged { Status::FoundWrong } else { Status::Fine })
 }
 
-/// By producer id.
+/// Returns the producers, sorted by id.
 fn producers(state: &ProducerStateManager, only_open: bool) -> Vec<ProducerJson> {
     let wanted = state.entries().filter(|entry| !only_open || entry.current_txn_first_offset().is_some());
     let mut producers: Vec<_> = wanted.map(ProducerJson::from).collect();

@@ -1,4 +1,4 @@
-//! `redrive completions` and `redrive man`: made from the definition of the command line itself.
+//! `redrive completions` and `redrive man`, generated from the command line definition.
 
 use std::fs;
 use std::io::{self, Write};
@@ -14,7 +14,7 @@ use crate::output::console::Console;
 /// Options of `redrive completions`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct CompletionsArgs {
-    /// The shell
+    /// Shell to generate completions for
     #[arg(value_name = "SHELL", value_enum)]
     pub shell: Shell,
 }
@@ -22,11 +22,11 @@ pub struct CompletionsArgs {
 /// Options of `redrive man`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct ManArgs {
-    /// Page of this command instead of the one of redrive itself
+    /// Command whose page is printed [default: redrive itself]
     #[arg(value_name = "COMMAND", conflicts_with = "out")]
     pub command: Option<String>,
 
-    /// Write the pages of all commands as redrive.1, redrive-list.1, … into this folder, which is made if need be
+    /// Write all pages into this directory, creating it if needed
     #[arg(long, value_name = "DIR")]
     pub out: Option<PathBuf>,
 }
@@ -58,7 +58,7 @@ pub fn man(args: &ManArgs, console: &mut Console) -> Result<Status, Failure> {
     };
     let Some((_, page)) = pages.iter().find(|(page, _)| *page == name) else {
         return Err(Failure::Usage(format!(
-            "there is no command {:?}",
+            "unknown command {:?}; redrive --help lists the commands",
             args.command.as_deref().unwrap_or_default()
         )));
     };
@@ -82,10 +82,10 @@ fn render(page: &clap::Command, text: &mut Vec<u8>) -> io::Result<()> {
     Man::new(page.clone()).source(concat!("redrive ", env!("CARGO_PKG_VERSION"))).render(text)
 }
 
-/// The commands that have a page, by the page's name.
+/// Returns each page's name and command.
 fn pages() -> Vec<(String, clap::Command)> {
     let mut root = definition().disable_help_subcommand(true);
-    // Hands the options of all commands down to each.
+    // Propagates the global options to the subcommands.
     root.build();
     let mut pages = vec![("redrive".to_owned(), root.clone())];
     pages.extend(root.get_subcommands().map(|command| {

@@ -1,4 +1,4 @@
-//! The options of every command that loads, and the load itself: with progress, and with Ctrl-C.
+//! Loading the transaction log: options, progress, warnings and Ctrl-C.
 
 use std::io::{self, Write};
 use std::num::NonZero;
@@ -20,42 +20,51 @@ use crate::output::json::{ErrorJson, RefusedJson, write_json};
 use crate::output::text::sanitize;
 use crate::progress::Bar;
 
-/// Options of the commands that load.
+/// The warning for a directory whose files can change while they are read.
+pub(crate) const RUNNING_BROKER: &str =
+    "a running broker holds the directory, so this is not a consistent snapshot";
+
+/// Options of the commands that load the transaction log.
 #[derive(Clone, Debug, clap::Args)]
 #[command(next_help_heading = "Loading")]
 pub struct LoadArgs {
     /// Topic to load; it must have the format of __transaction_state
-    #[arg(long, value_name = "NAME", default_value = "__transaction_state")]
+    #[arg(long, value_name = "NAME", default_value = "__transaction_state", hide_short_help = true)]
     pub topic: String,
 
-    /// Load this partition only; may be repeated
+    /// Load only these partitions, such as 4 or 0-2,7
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(i32).range(0..))]
     pub partition: Vec<i32>,
 
-    /// Threads to load with [default: available cores]
+    /// Number of threads [default: available cores]
     #[arg(long, value_name = "N")]
     pub threads: Option<NonZero<usize>>,
 
-    /// How to reach the bytes; auto looks whether they are in the page cache
-    #[arg(long, value_enum, default_value_t = IoArg::Auto)]
+    /// I/O mode
+    #[arg(long, value_enum, default_value_t = IoArg::Auto, hide_short_help = true)]
     pub io: IoArg,
 
-    /// Which partitions to load first; as-given takes the order of --partition
-    #[arg(long, value_enum, default_value_t = OrderArg::LargestFirst)]
+    /// Order in which partitions are loaded
+    #[arg(long, value_enum, default_value_t = OrderArg::LargestFirst, hide_short_help = true)]
     pub order: OrderArg,
 
-    /// What makes two ids the same: their text, or a keyed hash of it. A hash is faster where ids have many records, and
-    /// takes two of 10 million ids for one with a probability below 1 in 10^11
-    #[arg(long, value_enum, default_value_t = IdentityArg::Exact)]
+    /// How ids are compared
+    ///
+    /// Hashes are faster when ids have many records. The probability of a collision among 10 million ids is
+    /// below 1 in 10^11.
+    #[arg(long, value_enum, default_value_t = IdentityArg::Exact, hide_short_help = true)]
     pub identity: IdentityArg,
 
-    /// Most memory that the maps may take together, in bytes or with a unit (512M, 8G); a partition that needs more is
-    /// refused [default: the limit of the control group less a reserve, if there is one]
-    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
+    /// Memory limit for all maps, such as 512M or 8G
+    ///
+    /// A partition that would exceed it is refused. The default is the cgroup limit, if there is one, less a
+    /// reserve.
+    #[arg(long, value_name = "SIZE", value_parser = parse_size, hide_short_help = true)]
     pub memory: Option<u64>,
 
-    /// Skip damaged places and count them instead of refusing their partition; the result may then be wrong, since
-    /// a skipped record may have been the newest of its id
+    /// Skip corrupt ranges instead of refusing a partition
+    ///
+    /// The result may be wrong, because a skipped record may be the latest of its id.
     #[arg(long)]
     pub lenient: bool,
 }
@@ -81,70 +90,70 @@ pub(crate) struct QueryFlags {
     pub(crate) load: LoadFlags,
 }
 
-/// How the bytes of segments are to be reached.
+/// The I/O mode for reading segments.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum IoArg {
-    /// mmap if all is in the page cache, uring if nothing is and the system can do it, else pread; pread too for the
-    /// directory of a running broker
+    /// mmap if the log is fully cached, uring if it is uncached and io_uring is available, otherwise pread;
+    /// always pread under a running broker
     Auto,
-    /// Map the files: a disk that fails, or a file that gets shorter, then ends the process; not for the directory
-    /// of a running broker
+    /// Map the files; a disk error or a truncated file ends the process, so this is refused under a running
+    /// broker
     Mmap,
-    /// Read by position
+    /// Buffered reads
     Pread,
-    /// Read past the page cache by io_uring, several reads in flight
+    /// Direct I/O through io_uring, with several reads in flight
     Uring,
 }
 
-/// Which partitions to load first.
+/// The order in which partitions are loaded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum OrderArg {
-    /// The largest, so that no thread is left alone with it at the end
+    /// Keeps all threads busy until the end
     LargestFirst,
-    /// The smallest, so that many partitions are ready early
+    /// Makes many partitions available early
     SmallestFirst,
-    /// As given, else by number
+    /// The order of --partition, or else by number
     AsGiven,
 }
 
-/// What makes two ids the same.
+/// How ids are compared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum IdentityArg {
-    /// Their text
+    /// Compare the full ids
     Exact,
-    /// A keyed hash of it
+    /// Compare keyed hashes
     Hash,
 }
 
-/// Form of the output.
+/// The output format.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
 pub enum Format {
-    /// For people
+    /// Human-readable text
     #[default]
     Text,
     /// One JSON document
     Json,
-    /// One JSON object a line
+    /// One JSON object per line
     Ndjson,
 }
 
-/// A finished load, and what it was made from.
+/// A finished load and its inputs.
 #[derive(Debug)]
 pub struct Load {
     /// The opened directories.
     pub replay: Replay,
     /// The result.
     pub loaded: Loaded,
-    /// Set by Ctrl-C; also what follows the load looks at it.
+    /// Set by Ctrl-C, also after the load.
     pub cancel: Cancel,
 }
 
 impl LoadArgs {
-    /// Loads.
+    /// Loads the transaction log.
     ///
     /// # Errors
-    /// Whatever makes a load impossible, and a partition asked for that is not there. Refused partitions are no
-    /// failure: see [`Load::status`].
+    /// A directory is unusable, or a requested partition does not exist. A refused partition is not an error:
+    /// see [`Load::status`].
     pub fn load(&self, directories: &[PathBuf], console: &mut Console) -> Result<Load, Failure> {
         self.open(directories, &LoadFlags::default(), console)?.run(true, console)
     }
@@ -213,25 +222,23 @@ impl Loader<'_> {
     }
 }
 
-/// Lets Ctrl-C end the process at once, with the exit status of an interruption: for commands that hold nothing.
+/// Makes Ctrl-C exit immediately with status 130, for commands with nothing to clean up.
 ///
 /// # Errors
-/// Whatever the system says.
+/// The signal handler cannot be installed.
 pub fn end_on_interrupt() -> Result<(), Failure> {
     let always = Arc::new(AtomicBool::new(true));
     signal_hook::flag::register_conditional_shutdown(SIGINT, 130, always).map(drop).map_err(no_signals)
 }
 
-/// Says that a running broker holds a directory, and what may come of it: logs are mapped, and touching what the broker has
-/// cut off meanwhile would end the process by a signal.
-///
-/// # Errors
-/// Whatever the system says.
+/// Warns about a running broker and turns SIGBUS into exit status 3. Reading a mapped segment raises that signal
+/// if the broker has truncated the file.
 pub(crate) fn end_on_lost_pages(console: &mut Console) -> Result<(), Failure> {
     console.say(
         Style::Warning,
-        "a running broker holds the directory: this is a picture of no single moment, and ends early, with exit status 3, \
-         should the broker cut a log that is being read",
+        format!(
+            "{RUNNING_BROKER}; the command ends early, with exit status 3, if the broker truncates the log"
+        ),
     );
     let always = Arc::new(AtomicBool::new(true));
     let status = Status::Unreadable.code().into();
@@ -239,19 +246,19 @@ pub(crate) fn end_on_lost_pages(console: &mut Console) -> Result<(), Failure> {
 }
 
 fn no_signals(source: io::Error) -> Failure {
-    Failure::Input(format!("cannot watch for signals: {source}"))
+    Failure::Input(format!("cannot install a signal handler: {source}"))
 }
 
-/// The first Ctrl-C asks the load to stop, the second ends the process at once.
+/// The first Ctrl-C cancels the work, and the second exits immediately.
 pub(crate) fn cancel_on_interrupt() -> Result<Cancel, Failure> {
     let cancel = Cancel::new();
-    // In this order: the conditional end must see the flag as the first signal left it.
+    // The order matters: the exit handler must run before the first signal sets the flag.
     signal_hook::flag::register_conditional_shutdown(SIGINT, 130, cancel.flag()).map_err(no_signals)?;
     signal_hook::flag::register(SIGINT, cancel.flag()).map_err(no_signals)?;
     Ok(cancel)
 }
 
-/// Ctrl-C asks the work to stop, however often it is pressed: for commands that then have something to remove.
+/// Ctrl-C cancels the work but never exits, for commands that must clean up.
 pub(crate) fn clean_up_on_interrupt() -> Result<Cancel, Failure> {
     let cancel = Cancel::new();
     signal_hook::flag::register(SIGINT, cancel.flag()).map_err(no_signals)?;
@@ -264,7 +271,7 @@ impl Load {
         if self.loaded.is_complete() { Status::Fine } else { Status::FoundWrong }
     }
 
-    /// Says on standard error what makes the result less than the whole truth: for commands whose output does not.
+    /// Reports refused partitions, skipped records, torn tails and replica differences on standard error.
     pub fn warn(&self, console: &mut Console) {
         for outcome in &self.loaded.partitions {
             let name = &outcome.topic_partition;
@@ -277,7 +284,7 @@ impl Load {
                 console.say(
                     Style::Bad,
                     format!(
-                        "{name} is damaged: batches skipped {}, single records {}, bytes in all {}",
+                        "{name} is corrupt: skipped {} batches and {} single records, {} bytes in total",
                         skipped.batches, skipped.records, skipped.bytes
                     ),
                 );
@@ -286,7 +293,7 @@ impl Load {
                 console.say(
                     Style::Warning,
                     format!(
-                        "{name} holds records of newer key or value versions, {} in all, skipped as a broker skips them",
+                        "{name} has {} records with unknown key or value versions; skipped them, as a broker does",
                         stats.unknown_records
                     ),
                 );
@@ -295,7 +302,7 @@ impl Load {
                 console.say(
                     Style::Warning,
                     format!(
-                        "{name} ends in a torn append that a broker would cut: {} at offset {}, byte {}, {} bytes: {}",
+                        "{name} ends in a torn append that a broker would truncate: {} at offset {}, byte {}, {} bytes: {}",
                         tail.path.display(),
                         tail.offset,
                         tail.position,
@@ -306,15 +313,11 @@ impl Load {
             }
         }
         if self.loaded.is_moving {
-            console.say(
-                Style::Warning,
-                "a running broker holds the directory: the files changed while they were read, and the result is a \
-                 picture of no single moment",
-            );
+            console.say(Style::Warning, RUNNING_BROKER);
         }
     }
 
-    /// Begins a document with rows of transactions; `]}` ends it.
+    /// Starts a JSON document up to its array of transactions. The caller closes it with `]}`.
     pub(crate) fn write_head(&self, out: &mut dyn Write) -> io::Result<()> {
         out.write_all(b"{\"topic\":")?;
         write_json(out, &self.loaded.topic)?;
@@ -338,14 +341,16 @@ impl Load {
             .collect()
     }
 
+    /// Checks for Ctrl-C.
+    ///
     /// # Errors
-    /// [`Failure::Interrupted`] after Ctrl-C.
+    /// [`Failure::Interrupted`] if it was pressed.
     pub fn check_interrupt(&self) -> Result<(), Failure> {
         if self.cancel.is_cancelled() { Err(Failure::Interrupted) } else { Ok(()) }
     }
 }
 
-/// A path for a terminal.
+/// Formats a path safely for a terminal.
 pub fn shown_path(path: &Path) -> String {
     sanitize(&path.display().to_string())
 }

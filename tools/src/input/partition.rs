@@ -1,4 +1,4 @@
-//! The log of one partition, for the commands that look at one.
+//! Opening the log of a single partition.
 
 use std::fs;
 use std::io::{self, Write};
@@ -22,14 +22,14 @@ use crate::output::console::{Console, Style};
 use crate::output::json::write_json;
 use crate::output::text::counted;
 
-/// Which partition, and where it lies.
+/// The arguments that select a partition.
 #[derive(Clone, Debug, clap::Args)]
 pub struct PartitionArgs {
-    /// Log directory of a broker (an entry of log.dirs), or the partition's folder in it
+    /// Log directory, partition or server.properties
     #[arg(value_name = "LOG_DIR")]
     pub directory: PathBuf,
 
-    /// The partition, as topic-number; need not be said where LOG_DIR is its folder
+    /// Partition, such as orders-0; optional if LOG_DIR is the partition
     #[arg(value_name = "TOPIC-N", value_parser = parse_partition)]
     pub partition: Option<TopicPartition>,
 }
@@ -63,10 +63,7 @@ fn parse_partition(text: &str) -> Result<TopicPartition, String> {
         .ok_or_else(|| "write it like orders-0".to_owned())
 }
 
-/// Opens a log directory, and not the folder of one partition.
-///
-/// # Errors
-/// [`Failure::Usage`] for such a folder; [`Failure::Engine`]
+/// Opens a log directory. A partition directory is a usage error.
 pub(crate) fn open_root(storage: Arc<dyn Storage>, directory: &Path) -> Result<LogDir, Failure> {
     let resolved = storage.resolve(directory).map_err(|source| Error::Io {
         operation: "open",
@@ -79,25 +76,25 @@ pub(crate) fn open_root(storage: Arc<dyn Storage>, directory: &Path) -> Result<L
     }
     let directory = directory.display();
     Err(Failure::Usage(format!(
-        "{directory} is the folder of one partition: give the log directory that it lies in"
+        "{directory} is the directory of one partition; pass the log directory that contains it"
     )))
 }
 
 /// A partition's log that is open for reading.
 #[derive(Debug)]
 pub struct OpenPartition {
-    /// The log; its files stay as they are.
+    /// The log. Its files are never modified.
     pub copy: LogCopy,
     /// A running broker holds the directory.
     pub is_moving: bool,
 }
 
 impl PartitionArgs {
-    /// Opens the log, and says on standard error what makes it less than the whole truth.
+    /// Opens the log of the authoritative replica. Warnings go to standard error.
     ///
     /// # Errors
-    /// [`Failure::Usage`] where it is not said which partition; [`Failure::Damaged`] for a log that no broker would start
-    /// with; [`Failure::Engine`] for what cannot be read or is not there.
+    /// [`Failure::Usage`] if no partition is specified, [`Failure::Damaged`] if a broker could not open the log,
+    /// and [`Failure::Input`] or [`Failure::Engine`] if it is missing or unreadable.
     pub fn open(&self, console: &mut Console) -> Result<OpenPartition, Failure> {
         let path = resolve_one(&self.directory, Access::Records, console)?;
         let name = self.partition.clone().unwrap_or_else(|| TopicPartition::new("segment", 0));
@@ -111,10 +108,10 @@ impl PartitionArgs {
         Ok(OpenPartition { copy, is_moving: dir.is_held() })
     }
 
-    /// The partition's folder in a directory that was opened.
+    /// Finds the partition in an opened directory.
     ///
     /// # Errors
-    /// [`Failure::Usage`] where it is not said which partition; [`Failure::Engine`] for one that is not there.
+    /// [`Failure::Usage`] if no partition is specified, and [`Failure::Engine`] if it does not exist.
     pub fn find<'d>(&self, dir: &'d LogDir) -> Result<&'d PartitionDir, Failure> {
         match (&self.partition, dir.partitions()) {
             (Some(wanted), all) => {
@@ -124,21 +121,21 @@ impl PartitionArgs {
                     Error::NoPartitions { topic, partitions: vec![partition], paths }.into()
                 })
             }
-            // The root is then the folder above.
+            // The argument is the partition directory, and the root is its parent.
             (None, [only]) if fs::canonicalize(&self.directory).is_ok_and(|given| given != dir.root()) => {
                 Ok(only)
             }
             (None, _) => {
                 let directory = self.directory.display();
-                Err(Failure::Usage(format!("say which partition of {directory}, like orders-0")))
+                Err(Failure::Usage(format!("specify a partition of {directory}, such as orders-0")))
             }
         }
     }
 }
 
 impl OpenPartition {
-    /// The offsets that bound it, in words. As far as the files know all of it is replicated; what was known of that a few
-    /// seconds before the end is said where it is less.
+    /// Describes the log's offsets. The whole log counts as replicated; the checkpointed high watermark, which
+    /// can be a few seconds older, is added if it differs.
     pub fn offsets(&self) -> String {
         let LogOffsets { log_start_offset, last_stable_offset, high_watermark, log_end_offset } =
             self.copy.log.offsets();
@@ -152,10 +149,10 @@ impl OpenPartition {
         )
     }
 
-    /// Begins a JSON object with the partition and its offsets.
+    /// Starts a JSON object with the partition and its offsets.
     ///
     /// # Errors
-    /// What the writer says.
+    /// The writer's error.
     pub fn write_head(&self, out: &mut dyn Write) -> io::Result<()> {
         let TopicPartition { topic, partition } = self.copy.log.topic_partition();
         let offsets = self.copy.log.offsets();
@@ -171,8 +168,8 @@ impl OpenPartition {
         write!(out, ",\"logEndOffset\":{}", offsets.log_end_offset)
     }
 
-    /// Says what of the log is left out because a broker's start would cut it; whether that is damage, and not only the
-    /// torn append that a crash leaves or the end of what a running broker has written.
+    /// Reports the ranges that recovery would truncate. Returns whether any is corruption, as opposed to a torn
+    /// tail or a running broker's append in flight.
     pub fn tell_cuts(&self, console: &mut Console) -> bool {
         let cuts = cuts(&self.copy);
         for cut in cuts.iter().filter(|cut| !(cut.is_torn && self.is_moving)) {
@@ -182,12 +179,12 @@ impl OpenPartition {
     }
 }
 
-/// A part of a log that is left out because a broker's start would cut it.
+/// A range of a log that is ignored because recovery would truncate it.
 #[derive(Clone, Debug)]
 pub struct LeftOut {
-    /// Where, why, and how much.
+    /// Its location, cause and size.
     pub sentence: String,
-    /// Whether nothing is wrong there but an append that was never finished.
+    /// Whether it is only an incomplete append.
     pub is_torn: bool,
 }
 
@@ -226,7 +223,7 @@ fn is_torn(cut: &Cut) -> bool {
     )
 }
 
-/// A file of a segment.
+/// Returns the path of one of a segment's files.
 pub fn segment_path(folder: &Path, base_offset: Offset, kind: SegmentFileKind) -> PathBuf {
     let name = SegmentFileName { offset: base_offset, kind, state: SegmentFileState::Live };
     folder.join(name.to_string())

@@ -1,4 +1,4 @@
-//! Standard output and standard error, as far as commands need to know what they are connected to.
+//! Standard output, standard error and colours.
 
 use std::ffi::OsString;
 use std::fmt;
@@ -31,7 +31,7 @@ impl ColorChoice {
         }
     }
 
-    /// The choice on a command line that could not be understood as a whole.
+    /// Finds `--color` in a command line that failed to parse.
     pub fn guess(args: &[OsString]) -> Self {
         let mut choice = Self::default();
         for (i, arg) in args.iter().enumerate() {
@@ -50,27 +50,27 @@ impl ColorChoice {
     }
 }
 
-/// A way to make text stand out.
+/// A text style.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Style {
-    /// What a reader looks for first.
+    /// Key information.
     Bold,
-    /// What may be skipped.
+    /// Secondary information.
     Dim,
-    /// All is well.
+    /// Success.
     Good,
-    /// Worth a look.
+    /// A warning.
     Warning,
-    /// Something is wrong.
+    /// An error.
     Bad,
 }
 
-/// Colours one stream, or does not.
+/// Whether a stream uses colours.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Paint(pub bool);
 
 impl Paint {
-    /// The text in that style. The text must be safe for a terminal already.
+    /// Applies a style to text that is already safe for a terminal.
     pub fn style(self, style: Style, text: impl fmt::Display) -> String {
         let code = match style {
             Style::Bold => "1",
@@ -83,7 +83,7 @@ impl Paint {
     }
 }
 
-/// Where results and messages go.
+/// The output streams of a command.
 pub struct Console {
     /// Results. Buffered: [`finish`](Self::finish) flushes.
     pub out: Box<dyn Write>,
@@ -118,25 +118,23 @@ impl Console {
             paint_out: Paint(color.applies(stdout.is_terminal())),
             paint_err: Paint(color.applies(stderr.is_terminal())),
             shows_progress: !quiet && stderr.is_terminal(),
-            // Standard output of Rust flushes at every line; lists have millions.
+            // Rust's standard output is line-buffered, and a list can have millions of lines.
             out: Box::new(BufWriter::with_capacity(64 << 10, stdout)),
             err: Box::new(stderr),
         }
     }
 
-    /// One sentence on standard error, after the name of the program. Nothing in it reaches a terminal as a control
-    /// character.
+    /// Prints a message on standard error, prefixed with the program name and with control characters escaped.
     pub fn say(&mut self, style: Style, sentence: impl fmt::Display) {
         let name = self.paint_err.style(style, "redrive:");
-        // With standard error gone there is nobody left to tell.
+        // There is nowhere to report this error.
         let _ = writeln!(self.err, "{name} {}", sanitize(&sentence.to_string()));
     }
 
-    /// Ends the output of a command. A reader that has closed its end of the pipe has seen enough: that is no
-    /// failure.
+    /// Flushes the output and returns `status`. A closed pipe is not an error.
     ///
     /// # Errors
-    /// [`Failure::Output`] for what could not be written otherwise.
+    /// [`Failure::Output`] for any other write error.
     pub fn finish(&mut self, written: io::Result<()>, status: Status) -> Result<Status, Failure> {
         match written.and_then(|()| self.out.flush()) {
             Ok(()) => Ok(status),

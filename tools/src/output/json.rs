@@ -1,4 +1,4 @@
-//! JSON whose text is as safe on a terminal as the tables are.
+//! JSON output that is safe to print on a terminal.
 
 use std::ffi::OsStr;
 use std::io::{self, Write};
@@ -13,35 +13,34 @@ use serde_json::ser::{CompactFormatter, Formatter};
 
 use crate::output::text::is_hostile;
 
-/// Writes one JSON value without blanks. Characters that could confuse a terminal or a reader are `\u` escapes: the
-/// same value to every parser.
+/// Writes a value as compact JSON, with control and invisible characters as `\u` escapes.
 ///
 /// # Errors
-/// What the writer says.
+/// The writer's error.
 pub fn write_json(out: &mut dyn Write, value: &impl Serialize) -> io::Result<()> {
     value.serialize(&mut serde_json::Serializer::with_formatter(out, SafeFormatter)).map_err(io::Error::from)
 }
 
-/// [`write_json`] and a line feed.
+/// [`write_json`] followed by a line feed.
 ///
 /// # Errors
-/// What the writer says.
+/// The writer's error.
 pub fn write_line(out: &mut dyn Write, value: &impl Serialize) -> io::Result<()> {
     write_json(out, value)?;
     out.write_all(b"\n")
 }
 
-/// Writes the elements of a JSON array one by one, so that a list is never held as a whole.
+/// Streams the elements of a JSON array.
 #[derive(Debug, Default)]
 pub struct Elements {
     any: bool,
 }
 
 impl Elements {
-    /// Writes one element, after a comma if it is not the first. The brackets are the caller's.
+    /// Writes an element, preceded by a comma unless it is the first. The caller writes the brackets.
     ///
     /// # Errors
-    /// What the writer says.
+    /// The writer's error.
     pub fn push(&mut self, out: &mut dyn Write, value: &impl Serialize) -> io::Result<()> {
         if std::mem::replace(&mut self.any, true) {
             out.write_all(b",")?;
@@ -66,7 +65,7 @@ impl Formatter for SafeFormatter {
     }
 }
 
-/// The stored bytes in base64, where the text that Kafka decodes from them does not give them back.
+/// Returns the bytes in base64 if they are not valid UTF-8.
 pub fn base64_unless_text(stored: &[u8]) -> Option<String> {
     str::from_utf8(stored).is_err().then(|| STANDARD.encode(stored))
 }
@@ -81,7 +80,7 @@ pub fn path_text(path: &OsStr) -> String {
     String::from_utf8_lossy(path.as_bytes()).into_owned()
 }
 
-/// Something in a log directory that was passed over or taken with a grain of salt.
+/// A notice about a skipped or suspicious entry of a log directory.
 #[derive(Debug, Serialize)]
 pub struct NoticeJson {
     path: String,
@@ -94,7 +93,7 @@ impl From<&Notice> for NoticeJson {
     }
 }
 
-/// Why a partition was refused: what is known of the place, the reason, and what a broker would do there.
+/// The error that refused a partition: its location and cause, and what a broker would do.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ErrorJson {
@@ -150,7 +149,7 @@ impl From<&Error> for ErrorJson {
             }
             Error::NotRead { path, reason } => {
                 json.path = Some(path_text(path.as_os_str()));
-                json.reason = format!("belongs to the log and is not read: {reason}");
+                json.reason = format!("is part of the log but cannot be read: {reason}");
             }
             Error::IoUnavailable { path: Some(path), .. }
             | Error::NotALogDirectory { path, .. }
@@ -163,12 +162,12 @@ impl From<&Error> for ErrorJson {
     }
 }
 
-/// A refused partition beside a list.
+/// A refused partition.
 #[derive(Debug, Serialize)]
 pub struct RefusedJson {
-    /// Its number.
+    /// The partition number.
     pub partition: i32,
-    /// Why.
+    /// The cause.
     pub error: ErrorJson,
 }
 

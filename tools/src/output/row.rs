@@ -1,4 +1,4 @@
-//! One transactional id, or one record of it, in JSON. Names are Kafka's schema names in camelCase.
+//! The JSON form of a transactional id's state. Fields have Kafka's schema names in camelCase.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,7 +10,7 @@ use serde::Serialize;
 use crate::commands::markers::{Marker, MarkerJson};
 use crate::output::json::{base64, base64_unless_text};
 
-/// The newest state of a transactional id.
+/// The latest state of a transactional id.
 #[derive(Clone, Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Row<'a> {
@@ -26,7 +26,7 @@ pub struct Row<'a> {
     /// The value.
     #[serde(flatten)]
     pub fields: Fields<'a>,
-    /// By partition, where they were looked for and the transaction is being completed.
+    /// The marker status of each partition, if it was requested and the transaction is pending completion.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub markers: Option<Vec<MarkerJson<'a>>>,
 }
@@ -35,15 +35,15 @@ pub struct Row<'a> {
 #[derive(Clone, Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Id<'a> {
-    /// As Kafka reads it: malformed parts are U+FFFD.
+    /// The id as Kafka decodes it, with U+FFFD for malformed bytes.
     pub transactional_id: Cow<'a, str>,
-    /// The key's bytes, base64; only where they differ from the text.
+    /// The stored bytes in base64, if they are not valid UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub transactional_id_base64: Option<String>,
 }
 
 impl<'a> Id<'a> {
-    /// From the bytes of a key.
+    /// Decodes the id of a key.
     pub fn new(stored: &'a [u8]) -> Self {
         Self { transactional_id: decode_utf8(stored), transactional_id_base64: base64_unless_text(stored) }
     }
@@ -61,7 +61,7 @@ pub struct Fields<'a> {
     pub next_producer_epoch: i16,
     pub transaction_timeout_ms: i32,
     pub transaction_status: &'static str,
-    /// By the bytes of the topic, ids ascending and each once; empty where the value has none.
+    /// Sorted by the bytes of the topic name, without duplicates. Empty if the stored list is null.
     pub transaction_partitions: Vec<Topic<'a>>,
     pub transaction_last_update_timestamp_ms: i64,
     pub transaction_start_timestamp_ms: i64,
@@ -69,7 +69,7 @@ pub struct Fields<'a> {
     /// Tagged fields of the value that the schema does not know.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub unknown_tagged_fields: Vec<Tagged>,
-    /// What is odd about the value, as a phrase.
+    /// How the value differs from what Kafka writes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub warning: Option<String>,
 }
@@ -78,12 +78,12 @@ pub struct Fields<'a> {
 #[derive(Clone, Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Topic<'a> {
-    /// As Kafka reads it.
+    /// The name as Kafka decodes it.
     pub topic: Cow<'a, str>,
-    /// The stored bytes, base64; only where they differ from the text.
+    /// The stored bytes in base64, if they are not valid UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub topic_base64: Option<String>,
-    /// Ascending.
+    /// The partition numbers.
     pub partition_ids: BTreeSet<i32>,
 }
 
@@ -97,10 +97,10 @@ pub struct Tagged {
 }
 
 impl<'a> Row<'a> {
-    /// The row of an entry.
+    /// Decodes an entry.
     ///
     /// # Errors
-    /// None for an entry of a map: its value was decoded before it went in.
+    /// Never for an entry of a map, whose value was validated during the load.
     pub fn new(partition: i32, entry: &'a TransactionEntry) -> Result<Self, ValueFault> {
         let view = entry.view()?;
         Ok(Self {
@@ -113,7 +113,7 @@ impl<'a> Row<'a> {
         })
     }
 
-    /// The row with the markers that the transaction waits for.
+    /// Adds the status of the transaction's markers.
     #[must_use]
     pub fn with_markers(mut self, markers: Option<&'a [Marker]>) -> Self {
         self.markers = markers.map(|markers| markers.iter().map(MarkerJson::from).collect());
@@ -143,7 +143,7 @@ impl<'a> Fields<'a> {
     }
 }
 
-/// A broker keeps a set of topic-partitions, so what a value says twice counts once.
+/// Merges duplicates, because a broker keeps the partitions in a set.
 fn topics<'a>(view: &TransactionView<'a>) -> Vec<Topic<'a>> {
     let mut by_topic: BTreeMap<&'a [u8], BTreeSet<i32>> = BTreeMap::new();
     for topic in view.partitions().into_iter().flatten() {
@@ -163,7 +163,7 @@ fn tagged(fields: TaggedFields<'_>) -> Vec<Tagged> {
     fields.map(|field| Tagged { tag: field.tag, data: base64(field.data) }).collect()
 }
 
-/// Partition ids as people write them, runs drawn together: `0-2,7`.
+/// Formats partition numbers with ranges: `0-2,7`.
 pub fn ranges(ids: &BTreeSet<i32>) -> String {
     let mut text = String::new();
     let mut ids = ids.iter().copied().peekable();

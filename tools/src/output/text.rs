@@ -1,4 +1,4 @@
-//! Ids, numbers, sizes and times as people read them, and safe for a terminal.
+//! Formats ids, numbers, sizes and times for a terminal.
 
 use std::fmt::Write;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -18,12 +18,13 @@ pub fn is_hostile(c: char) -> bool {
             | '\u{2060}'..='\u{206f}' | '\u{feff}' | '\u{fff9}'..='\u{fffb}' | '\u{e0000}'..='\u{e007f}')
 }
 
-/// Text with every hostile character as `\u{…}`, and a backslash of its own doubled: two texts never look the same.
+/// Escapes [unsafe](is_hostile) characters as `\u{…}` and doubles backslashes, so different texts stay
+/// different.
 pub fn escape(text: &str) -> String {
     replaced(text, true)
 }
 
-/// A sentence with every hostile character as `\u{…}`, and nothing else changed.
+/// Escapes [unsafe](is_hostile) characters as `\u{…}`, leaving backslashes unchanged.
 pub fn sanitize(sentence: &str) -> String {
     replaced(sentence, false)
 }
@@ -43,13 +44,13 @@ fn replaced(text: &str, doubles_backslash: bool) -> String {
     safe
 }
 
-/// An id or topic, escaped and of at most about `chars_max` characters: a longer one is cut, and its length follows.
-/// The empty text is shown as two quotation marks.
+/// Escapes an id or topic and truncates it to `chars_max` characters, followed by its length if it was longer.
+/// Empty text is shown as `""`.
 pub fn cut(text: &str, chars_max: usize) -> String {
     if text.is_empty() {
         return "\"\"".to_owned();
     }
-    // What lies behind the limit cannot come back into it, so it need not be escaped.
+    // Escaping only lengthens text, so the part after the limit is not needed.
     let head_bytes = text.char_indices().nth(chars_max).map_or(text.len(), |(at, _)| at);
     let mut shown = escape(&text[..head_bytes]);
     let end = shown.char_indices().nth(chars_max).map(|(at, _)| at);
@@ -61,8 +62,8 @@ pub fn cut(text: &str, chars_max: usize) -> String {
     shown
 }
 
-/// Bytes between quotation marks, of at most about `chars_max` characters: text as it is but for what is hostile, and
-/// each byte that is no UTF-8 as `\x…`. Two that differ never look the same, unless they are cut; then the length follows.
+/// Quotes and escapes bytes, with invalid UTF-8 as `\x…`. The result is unambiguous unless it exceeds
+/// `chars_max` characters; then it is truncated and followed by the length.
 pub fn quoted(bytes: &[u8], chars_max: usize) -> String {
     // A character has four bytes at most.
     let head = &bytes[..bytes.len().min(chars_max.saturating_mul(4))];
@@ -80,7 +81,7 @@ pub fn quoted(bytes: &[u8], chars_max: usize) -> String {
     }
 }
 
-/// A number with a comma every three digits.
+/// Formats a number with thousands separators.
 pub fn count(n: u64) -> String {
     let digits = n.to_string();
     let mut grouped = String::with_capacity(digits.len() + digits.len() / 3);
@@ -93,17 +94,17 @@ pub fn count(n: u64) -> String {
     grouped
 }
 
-/// A number and what is counted, in the plural unless it is one: `1 partition`, `3 partitions`.
+/// Formats a number with a noun: `1 partition`, `3 partitions`.
 pub fn counted(number: u64, what: &str) -> String {
     format!("{} {what}{}", count(number), if number == 1 { "" } else { "s" })
 }
 
-/// A number with a sign, grouped.
+/// Formats a signed number with thousands separators.
 pub fn signed(n: i64) -> String {
     if n < 0 { format!("-{}", count(n.unsigned_abs())) } else { count(n.unsigned_abs()) }
 }
 
-/// A count in three digits or so: `812`, `43.1 M`.
+/// Abbreviates a count: `812`, `43.1 M`.
 pub fn short(n: u64) -> String {
     size(n).trim_end_matches(['B', ' ']).to_owned()
 }
@@ -115,7 +116,7 @@ pub fn size(bytes: u64) -> String {
     if text.starts_with("1000.") { size(bytes + bytes / 1000) } else { text }
 }
 
-/// A share in percent, rounded towards the middle so that "100 %" and "0 %" are exact.
+/// Formats a percentage. "0 %" and "100 %" are never the result of rounding.
 pub fn percent(part: u64, whole: u64) -> String {
     if whole == 0 {
         return "0 %".to_owned();
@@ -142,7 +143,7 @@ pub fn duration(duration: Duration) -> String {
         0 if duration.as_millis() == 0 => "under 1 ms".to_owned(),
         0 => format!("{} ms", duration.as_millis()),
         1..=59 => {
-            // Tenths cut, not rounded: 59.96 s is not 60.0 s.
+            // Round down, so that 59.96 s does not become 60.0 s.
             let tenths = duration.as_millis() / 100;
             if tenths.is_multiple_of(10) {
                 format!("{seconds} s")
@@ -156,19 +157,18 @@ pub fn duration(duration: Duration) -> String {
     }
 }
 
-/// Milliseconds since 1970 by the wall clock.
+/// Returns the current Unix time in ms.
 pub fn now_ms() -> i64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     i64::try_from(since.as_millis()).unwrap_or(i64::MAX)
 }
 
-/// The age of a moment at another, both in ms since 1970; none if it lies in the future.
+/// Returns the time from `then_ms` to `now_ms`, or `None` if it is negative.
 pub fn age(then_ms: i64, now_ms: i64) -> Option<Duration> {
     u64::try_from(i128::from(now_ms) - i128::from(then_ms)).ok().map(Duration::from_millis)
 }
 
-/// A moment in ms since 1970 as `2026-11-30 20:25:01.123`, UTC. Years that do not have four digits, and negative
-/// moments, are given as the plain number.
+/// Formats Unix time in ms as `2026-11-30 20:25:01.123` (UTC), or as a number outside the years 1970 to 9999.
 pub fn utc(ms: i64) -> String {
     match date(1970, 1, 1).at(0, 0, 0, 0).checked_add(SignedDuration::from_millis(ms)) {
         Ok(time) if ms >= 0 => format!("{} {:.3}", time.date(), time.time()),

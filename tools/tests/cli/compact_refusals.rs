@@ -67,7 +67,7 @@ fn no_copy_into_the_directory_nor_over_anything() {
     }
     let mut partition = command();
     partition.args(["compact", "--dry-run", text(&root.join("__transaction_state-0"))]);
-    refused(folder.path(), &mut partition, 2, "is the folder of one partition");
+    refused(folder.path(), &mut partition, 2, "is the directory of one partition");
     for (args, code, part) in [
         (&["--dry-run", "--out", "x"][..], 2, "cannot be used with"),
         (&[], 2, "required"),

@@ -217,7 +217,7 @@ fn assert_not_read(dir: &Path, path: &Path) {
         let error = &document["partitions"][0]["error"];
         assert_eq!((&error["kind"], &error["path"]), (&json!("not-read"), &json!(path.to_str().unwrap())));
         let reason = error["reason"].as_str().unwrap();
-        assert!(reason.starts_with("belongs to the log and is not read: "), "{reason}");
+        assert!(reason.starts_with("is part of the log but cannot be read: "), "{reason}");
     }
     let text = redrive(["replay", dir]).expect(1);
     assert!(text.text().contains(path.to_str().unwrap()), "{}", text.text());

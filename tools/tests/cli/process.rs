@@ -244,9 +244,9 @@ fn a_directory_of_a_running_broker_is_a_moving_picture() {
     let _lock = hold(root.path());
     let document = redrive(["replay", "--format", "json", dir]).expect(0).json();
     assert_eq!((&document["moving"], &document["io"]), (&json!(true), &json!("pread")));
-    assert!(redrive(["replay", dir]).expect(0).text().contains("picture of no single moment"));
+    assert!(redrive(["replay", dir]).expect(0).text().contains("not a consistent snapshot"));
     let list = redrive(["list", dir]).expect(0);
-    assert!(list.stderr.contains("picture of no single moment"), "{}", list.stderr);
+    assert!(list.stderr.contains("not a consistent snapshot"), "{}", list.stderr);
     let run = finish(command().args(["replay", "--io", "mmap", dir])).expect(3);
     assert!(run.stderr.contains("a running broker holds"), "{}", run.stderr);
 }

@@ -256,7 +256,7 @@ fn the_page_cache_of_a_running_broker_is_left_alone() {
     assert!(run.stdout.is_empty() && run.stderr.contains("running broker"), "{}", run.stderr);
     let run = redrive(["profile", path, "--runs", "1", "--format", "json"]).expect(0);
     assert_eq!(run.json()["moving"], true);
-    assert!(run.stderr.contains("picture of no single moment"), "{}", run.stderr);
+    assert!(run.stderr.contains("not a consistent snapshot"), "{}", run.stderr);
 }
 
 #[test]

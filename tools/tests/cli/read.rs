@@ -218,7 +218,7 @@ fn partitions_are_named_or_given_by_their_folder() {
     assert_eq!(count(&folder, &[]), 6);
     assert_eq!(count(&folder, &["my-orders-12"]), 6);
     for (folder, args, code, part) in [
-        (root.path(), &[][..], 2, "say which partition of "),
+        (root.path(), &[][..], 2, "specify a partition of "),
         (root.path(), &["my-orders"], 2, "write it like orders-0"),
         (root.path(), &["my-orders-12", "--isolation", "serializable"], 2, "read-committed"),
         (root.path(), &["my-orders-12", "--from", "-1"], 2, "--from"),
@@ -236,7 +236,7 @@ fn partitions_are_named_or_given_by_their_folder() {
     let run = read(root.path(), &["my-orders-12", "--from", "0", "--format", "ndjson"]).expect(0);
     assert_eq!(offsets(&run), [3, 5, 6, 7]);
     assert!(
-        run.stderr.starts_with("redrive: the log starts at 3: what was at 0 is gone\n"),
+        run.stderr.starts_with("redrive: offset 0 was deleted; reading from the log start offset, 3\n"),
         "{}",
         run.stderr
     );
@@ -277,9 +277,9 @@ fn a_transaction_index_that_is_missing_or_wrong() {
     assert_eq!(difference(&run.lines(), &consumed), None);
     let sentence = |what: &str| {
         let path = fs::canonicalize(root.join("events-0")).unwrap().join(index.file_name().unwrap());
-        format!("redrive: {} {what}: which transactions were aborted is taken from the log\n", path.display())
+        format!("redrive: {} {what}; using the abort markers in the log instead\n", path.display())
     };
-    assert!(run.stderr.starts_with(&sentence("is not right")), "{}", run.stderr);
+    assert!(run.stderr.starts_with(&sentence("is incorrect")), "{}", run.stderr);
     fs::remove_file(&index).unwrap();
     let run = read(&root, &args).expect(1);
     assert_eq!(difference(&run.lines(), &consumed), None);

@@ -15,25 +15,34 @@ use crate::output::text::now_ms;
 /// Options of `redrive profile`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct ProfileArgs {
-    /// Log directories of a broker (entries of log.dirs), or folders of single partitions
+    /// Log directories, partitions or server.properties
     #[arg(value_name = "LOG_DIR", required = true)]
     pub directories: Vec<PathBuf>,
 
-    /// Write profile.json and load.hlog into this folder, which is made if its parent exists; neither file may be there
-    /// yet, and the folder may not lie in a log directory
+    /// Write profile.json and load.hlog into this directory
+    ///
+    /// It is created if its parent exists. It must be outside any log directory and must not contain either
+    /// file.
     #[arg(long, value_name = "DIR")]
     pub out: Option<PathBuf>,
 
-    /// Loads of each kind after the first: with all threads, with one, and with --cold; their median is shown
+    /// Repetitions of each kind of load
+    ///
+    /// After the first load, the log is loaded N times with all threads, with one thread and, with --cold, from
+    /// a cold cache. Medians are reported.
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(0..=1000))]
     pub runs: u32,
 
-    /// Load from a cold page cache as well: asks the kernel to forget the segments, which a program that uses them then
-    /// reads again; not for the directory of a running broker
+    /// Also measure loads from a cold page cache
+    ///
+    /// Evicts the segments from the page cache, which affects other programs that read them. Refused under a
+    /// running broker.
     #[arg(long)]
     pub cold: bool,
 
-    /// Form of the output: text is a report, json what profile.json holds, ndjson one partition a line
+    /// Output format
+    ///
+    /// json is the content of profile.json. ndjson has one partition per line.
     #[arg(long, value_enum, default_value_t)]
     pub format: Format,
 
@@ -45,7 +54,7 @@ pub struct ProfileArgs {
 /// Runs the command.
 ///
 /// # Errors
-/// Whatever makes a load impossible; an output folder that cannot be used.
+/// As [`LoadArgs::load`], or an unusable output directory.
 pub fn run(args: &ProfileArgs, console: &mut Console) -> Result<Status, Failure> {
     run_with(args, &LoadFlags::default(), console)
 }
@@ -60,8 +69,7 @@ pub(crate) fn run_with(
     let load = args.load.open(&args.directories, flags, console)?.run(true, console)?;
     if args.cold && load.loaded.is_moving {
         return Err(Failure::Usage(
-            "--cold would take the page cache from a running broker; profile a copy, or leave the option out"
-                .to_owned(),
+            "--cold would evict a running broker's page cache; profile a copy, or omit the option".to_owned(),
         ));
     }
     load.warn(console);
@@ -70,11 +78,11 @@ pub(crate) fn run_with(
     let snapshots = ids::snapshots(&load)?;
     let by_partition = ids::find(&load, &snapshots)?;
     for found in by_partition.iter().filter_map(|found| found.error.as_ref()) {
-        console.say(Style::Bad, format!("largest and busiest ids are not all known: {found}"));
+        console.say(Style::Bad, format!("the lists of largest and busiest ids are incomplete: {found}"));
         status = Status::FoundWrong;
     }
     let mut report = Report::new(&load, by_partition);
-    // The next load has the memory of this one.
+    // Free the maps before the next load.
     let (replay, cancel) = (load.replay, load.cancel);
     let threads = load.loaded.threads;
     drop(load.loaded);

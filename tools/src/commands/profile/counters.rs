@@ -1,22 +1,22 @@
-//! How many records each id has, in bounded memory.
+//! Counts records per id in bounded memory.
 
 use std::collections::HashMap;
 
-/// Most ids that are counted at once.
+/// The maximum number of counters.
 const IDS_MAX: usize = 1 << 20;
-/// Most bytes that their names may take together.
+/// The maximum total size of their ids.
 const ID_BYTES_MAX: usize = 64 << 20;
 
-/// Counts of texts: exact while they fit, then those of the frequent ones with a known error (a Misra-Gries sketch).
+/// A Misra-Gries sketch: exact while all ids fit, then approximate with a known error.
 ///
-/// When there is no room, the median of all counts is taken from every count, and those that are left with nothing go.
-/// So at least half of them go each time, and no count is ever too large, nor too small by more than what was taken in
-/// all. Memory: some 150 MiB at most.
+/// When it is full, the median is subtracted from every count and counts that reach zero are removed, which
+/// frees at least half. A count is never too high, and too low by at most the sum of the medians. Uses up to
+/// about 150 MiB.
 #[derive(Debug)]
 pub(super) struct Counters {
     counts: HashMap<Box<str>, u64>,
     id_bytes: usize,
-    /// What was taken from every count.
+    /// The sum of the subtracted medians.
     taken: u64,
     ids_max: usize,
     id_bytes_max: usize,
@@ -60,7 +60,8 @@ impl Counters {
         self.taken += median;
     }
 
-    /// By how much a count may be too small; 0 if all are exact. An id without a count occurred no more often.
+    /// The maximum undercount, which also bounds the records of an id without a counter. 0 if all counts are
+    /// exact.
     pub(super) fn error(&self) -> u64 {
         self.taken
     }

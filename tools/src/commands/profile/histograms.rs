@@ -1,7 +1,7 @@
-//! `load.hlog`: waits and loads of partitions, as a HdrHistogram interval log.
+//! `load.hlog`: partition wait and load times as an HdrHistogram interval log.
 //!
-//! For every load two intervals, tagged `wait` and `load`, with one value a partition in microseconds, three digits
-//! exact. The log is version 1.3 of Java's HistogramLogWriter: its readers and viewers open it.
+//! Each load has two intervals, tagged `wait` and `load`, with one value per partition in microseconds and three
+//! significant digits. The format is version 1.3 of Java's HistogramLogWriter.
 
 use std::io::{self, Write};
 use std::time::{Duration, UNIX_EPOCH};
@@ -12,15 +12,12 @@ use hdrhistogram::serialization::interval_log::{IntervalLogWriterBuilder, Interv
 
 use super::runs::Run;
 
-/// Digits that stay exact.
+/// Significant digits.
 const DIGITS: u8 = 3;
 /// Readers show the largest value of an interval in milliseconds.
 const MICROS_PER_MILLI: f64 = 1000.0;
 
-/// Writes the log.
-///
-/// # Errors
-/// What the writer says.
+/// Writes the interval log.
 pub(super) fn write(mut out: &mut dyn Write, runs: &[Run]) -> io::Result<()> {
     let begun_ms = runs.first().map_or(0, |run| run.begun_ms);
     let begun = UNIX_EPOCH + Duration::from_millis(u64::try_from(begun_ms).unwrap_or(0));
@@ -113,7 +110,7 @@ mod tests {
         }
         assert_eq!(times, [1_700_000_000_000; 2]);
         let tag = |tag: &str| Some(tag.to_owned());
-        // Three digits: a value stands for those up to 65,535 behind it.
+        // At this magnitude, three significant digits give buckets of 65,536.
         let expected = [
             (tag("wait"), 0, 1500, vec![0, 1000]),
             (tag("load"), 0, 1500, vec![7, 90_046_463]),

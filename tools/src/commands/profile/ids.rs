@@ -17,7 +17,7 @@ use crate::failure::Failure;
 use crate::input::load::Load;
 use crate::output::row::Id;
 
-/// Ids of each list.
+/// The length of each ranking.
 pub(super) const IDS_MAX: usize = 10;
 /// Bytes read at once.
 const BUFFER_BYTES: usize = 1 << 20;
@@ -51,14 +51,14 @@ pub(super) struct BusiestId {
     pub(super) records_error: u64,
 }
 
-/// What was found in one partition.
+/// The rankings of one partition.
 #[derive(Clone, Debug, Default)]
 pub(super) struct PartitionIds {
     /// Largest first.
     pub(super) largest: Vec<LargestId>,
     /// Busiest first; none if the log could not be walked to its end.
     pub(super) busiest: Vec<BusiestId>,
-    /// Why something is missing, as a sentence.
+    /// The error that left a ranking incomplete.
     pub(super) error: Option<String>,
 }
 

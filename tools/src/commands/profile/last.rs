@@ -1,4 +1,4 @@
-//! Which partition was ready last, and why.
+//! Explains which partition finished loading last.
 
 use std::time::Duration;
 
@@ -12,14 +12,14 @@ use crate::output::text::{count, duration, percent, size};
 #[serde(rename_all = "camelCase")]
 pub(super) struct Last {
     pub(super) partition: i32,
-    /// From the begin of the load until its map was published.
+    /// The time from the start of the load until its map was published.
     #[serde(rename = "endSeconds", serialize_with = "seconds")]
     pub(super) end: Duration,
-    /// How much earlier the last but one was ready; absent if there is none.
+    /// The time since the previous partition finished, if there is one.
     #[serde(rename = "leadSeconds", serialize_with = "some_seconds")]
     pub(super) lead: Option<Duration>,
     pub(super) cause: Cause,
-    /// The cause as a sentence, with the figures that it was concluded from.
+    /// The cause in words, with the supporting figures.
     pub(super) why: String,
 }
 
@@ -27,28 +27,28 @@ fn some_seconds<S: serde::Serializer>(time: &Option<Duration>, serializer: S) ->
     time.map(|time| time.as_secs_f64()).serialize(serializer)
 }
 
-/// What explains the last partition, the first that applies.
+/// The reason why a partition finished last. The first that applies is reported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) enum Cause {
-    /// There is no other.
+    /// It is the only partition.
     Only,
-    /// More than half of the window went into its end: putting segments together, or the slow way through damage.
+    /// More than half of the load window was spent merging its segments, or on the slow path for corruption.
     Finish,
     /// It waited for a thread longer than it took to load.
     Queue,
-    /// At least half as large again as the mean, by what is superseded in it.
+    /// It is at least 1.5 times the mean size, because of superseded records.
     Superseded,
-    /// At least half as large again as the mean.
+    /// It is at least 1.5 times the mean size.
     Size,
-    /// Nothing sets it apart.
+    /// The work was evenly balanced.
     Level,
 }
 
 impl Last {
     /// `None` if nothing was loaded.
     pub(super) fn of(partitions: &[Partition], threads: usize) -> Option<Self> {
-        // Of several that are ready at once, the lowest number.
+        // A tie goes to the lowest number.
         let last = partitions.iter().rev().max_by_key(|partition| partition.end())?;
         let others = partitions.iter().filter(|other| other.partition != last.partition);
         let before = others.map(Partition::end).max();
@@ -64,18 +64,18 @@ fn why(last: &Partition, all: &[Partition], threads: usize) -> (Cause, String) {
         more => format!("{} threads", count(more as u64)),
     };
     if all.len() == 1 {
-        return (Cause::Only, "it is the only one".to_owned());
+        return (Cause::Only, "it is the only partition".to_owned());
     }
     let finish = last.phases.finish;
     if finish * 2 > last.end() {
         let what = if last.is_damaged {
-            "for the slow way through a torn tail or damage"
+            "on the slow path for a torn tail or corruption"
         } else {
-            "to put its segments together"
+            "merging its segments"
         };
         return (
             Cause::Finish,
-            format!("{} of the {} were needed {what}", duration(finish), duration(last.end())),
+            format!("{} of the {} were spent {what}", duration(finish), duration(last.end())),
         );
     }
     if last.wait > last.elapsed {
@@ -84,7 +84,7 @@ fn why(last: &Partition, all: &[Partition], threads: usize) -> (Cause, String) {
         return (
             Cause::Queue,
             format!(
-                "it was taken up after {}, loaded in {}: until then {threads_text} {verb} busy with {} others",
+                "it started after {} and loaded in {}; until then {threads_text} {verb} busy with {} others",
                 duration(last.wait),
                 duration(last.elapsed),
                 count(before),
@@ -95,7 +95,7 @@ fn why(last: &Partition, all: &[Partition], threads: usize) -> (Cause, String) {
     if is_large(last.bytes, bytes, all.len()) {
         let live: Option<u64> = all.iter().map(|partition| partition.live_bytes).sum();
         let head = format!(
-            "it is {} of {} ({}), {} a partition on average",
+            "it is {} of {} ({}), {} per partition on average",
             size(last.bytes),
             size(bytes),
             percent(last.bytes, bytes),
@@ -104,8 +104,8 @@ fn why(last: &Partition, all: &[Partition], threads: usize) -> (Cause, String) {
         return match (last.live_bytes, live) {
             (Some(own), Some(live)) if !is_large(own, live, all.len()) => {
                 let text = format!(
-                    "{head}; but only {} of it are live, no more than elsewhere: the rest is superseded, which a \
-                     compaction takes away",
+                    "{head}; but only {} of it are live, no more than elsewhere: the rest is superseded, which \
+                     compaction would remove",
                     size(own)
                 );
                 (Cause::Superseded, text)
@@ -113,10 +113,10 @@ fn why(last: &Partition, all: &[Partition], threads: usize) -> (Cause, String) {
             _ => (Cause::Size, head),
         };
     }
-    (Cause::Level, format!("nothing sets it apart: {threads_text} shared the work to the end"))
+    (Cause::Level, format!("no partition stands out: the work was evenly balanced on {threads_text}"))
 }
 
-/// Whether a part is at least half as large again as the mean of `parts` parts.
+/// Whether `part` is at least 1.5 times the mean of `parts` parts.
 fn is_large(part: u64, whole: u64, parts: usize) -> bool {
     u128::from(part) * 2 * parts as u128 >= u128::from(whole) * 3
 }
@@ -144,7 +144,10 @@ mod tests {
     fn every_cause_has_its_figures() {
         assert_eq!(Last::of(&[], 1), None);
         let one = partition(3);
-        assert_eq!(last(std::slice::from_ref(&one), 2), (3, Cause::Only, "it is the only one".to_owned()));
+        assert_eq!(
+            last(std::slice::from_ref(&one), 2),
+            (3, Cause::Only, "it is the only partition".to_owned())
+        );
 
         // Of two that are ready at once, the lower number is named.
         let (number, cause, why) = last(&[partition(0), partition(1)], 2);
@@ -164,7 +167,7 @@ mod tests {
         large.elapsed = Duration::from_millis(90);
         let (number, cause, why) = last(&[partition(0), large.clone(), partition(2)], 2);
         assert_eq!((number, cause), (1, Cause::Size));
-        assert!(why.contains("900 B of 1.1 kB (82 %), 366 B a partition"), "{why}");
+        assert!(why.contains("900 B of 1.1 kB (82 %), 366 B per partition"), "{why}");
         large.live_bytes = Some(50);
         let (_, cause, why) = last(&[partition(0), large.clone(), partition(2)], 2);
         assert_eq!(cause, Cause::Superseded);
@@ -175,9 +178,9 @@ mod tests {
         large.phases.finish = Duration::from_millis(46);
         let (_, cause, why) = last(&[partition(0), large.clone()], 2);
         assert_eq!(cause, Cause::Finish);
-        assert!(why.contains("46 ms of the 90 ms were needed to put its segments together"), "{why}");
+        assert!(why.contains("46 ms of the 90 ms were spent merging its segments"), "{why}");
         large.is_damaged = true;
-        assert!(last(&[partition(0), large], 2).2.contains("damage"));
+        assert!(last(&[partition(0), large], 2).2.contains("corruption"));
     }
 
     #[test]

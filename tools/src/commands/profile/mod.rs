@@ -1,23 +1,11 @@
-//! `redrive profile`: loads the transaction log, several times over, and says where the time goes and why.
+//! `redrive profile`: loads the transaction log several times and reports where the time goes.
 //!
-//! ```text
-//! first load, as found ─ figures ─ walk over the ids ─ more loads: warm, by one thread, cold ─ Report ─ text, JSON, hlog
-//! ```
+//! The first load runs with the page cache as it is found, and supplies the figures for partitions and ids.
+//! Warm, single-threaded and cold loads follow. All figures are measured; none is an estimate of a broker's load
+//! time.
 //!
-//! | module | gives |
-//! |---|---|
-//! | `command` | the command line |
-//! | `report` | everything that was found, as it is in JSON |
-//! | `last` | which partition was ready last, and why |
-//! | `ids` | the largest and the busiest ids, read from the log |
-//! | `counters` | records by id in bounded memory |
-//! | `runs` | the loads and what they took |
-//! | `out` | the folder with `profile.json` and `load.hlog` |
-//! | `histograms` | `load.hlog` |
-//! | `text` | the report for people |
-//!
-//! Every figure is measured here and now: none is an estimate, and nothing is compared with a broker. Maps of one load
-//! are gone before the next begins, so memory is that of one load, and some 150 MiB at most for the busiest ids.
+//! Each load's maps are freed before the next, so peak memory is that of one load plus up to about 150 MiB for
+//! counting records per id.
 
 mod command;
 mod counters;

@@ -1,4 +1,4 @@
-//! The folder that a profile is written into.
+//! The output directory of a profile.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufWriter, Write};
@@ -11,60 +11,58 @@ use crate::output::json::write_line;
 
 const PROFILE: &str = "profile.json";
 const HISTOGRAMS: &str = "load.hlog";
-/// Marks the root of a broker's log directory, whose start fails over a folder that is no partition.
+/// Identifies a log directory. A broker does not start if that contains a directory other than a partition.
 const META_PROPERTIES: &str = "meta.properties";
 
-/// A folder that can be written into; one that was made for it goes away again if nothing comes.
+/// An output directory. If it was created here and nothing is written, it is removed again.
 #[derive(Debug)]
 pub(super) struct Out {
-    /// As it was given, for people.
+    /// The path as given, for messages.
     shown: PathBuf,
-    folder: PathBuf,
+    directory: PathBuf,
     is_new: bool,
 }
 
 impl Out {
-    /// Looks at the folder, and makes it if it is not there.
+    /// Checks the directory and creates it if needed.
     ///
     /// # Errors
-    /// [`Failure::Usage`] for a folder that is a log directory or lies in one, links followed; [`Failure::Output`] for
-    /// one that holds one of the files already, is none, or cannot be made.
+    /// [`Failure::Usage`] if it resolves to a path in a log directory; [`Failure::Output`] if it already
+    /// contains one of the files or cannot be created.
     pub(super) fn prepare(dir: &Path, inputs: &[PathBuf]) -> Result<Self, Failure> {
-        let folder = resolve(dir).map_err(failed(dir))?;
-        // An input that is not there is refused by the load.
+        let directory = resolve(dir).map_err(failed(dir))?;
+        // The load reports missing inputs.
         let inputs: Vec<PathBuf> = inputs.iter().filter_map(|input| fs::canonicalize(input).ok()).collect();
-        for above in folder.ancestors() {
+        for above in directory.ancestors() {
             if inputs.iter().any(|input| input == above) || above.join(META_PROPERTIES).exists() {
                 return Err(Failure::Usage(format!(
-                    "--out {} lies in the log directory {}, in which nothing is changed",
+                    "--out {} is inside the log directory {}; choose a path outside it",
                     dir.display(),
                     above.display()
                 )));
             }
         }
         for name in [PROFILE, HISTOGRAMS] {
-            let path = folder.join(name);
+            let path = directory.join(name);
             // A link counts, wherever it leads.
             if fs::symlink_metadata(&path).is_ok() {
                 return Err(failed(&dir.join(name))(io::ErrorKind::AlreadyExists.into()));
             }
         }
-        let is_new = match fs::create_dir(&folder) {
+        let is_new = match fs::create_dir(&directory) {
             Ok(()) => true,
-            Err(e) if e.kind() == io::ErrorKind::AlreadyExists && folder.is_dir() => false,
+            Err(e) if e.kind() == io::ErrorKind::AlreadyExists && directory.is_dir() => false,
             Err(e) => return Err(failed(dir)(e)),
         };
-        Ok(Self { shown: dir.to_path_buf(), folder, is_new })
+        Ok(Self { shown: dir.to_path_buf(), directory, is_new })
     }
 
-    /// Writes both files and says where they are. What is not whole is removed.
-    ///
-    /// # Errors
-    /// [`Failure::Output`], also for a file that has come up meanwhile.
+    /// Writes both files and returns their paths. Never overwrites a file, and removes partial output on
+    /// failure.
     pub(super) fn write(mut self, report: &Report) -> Result<Vec<PathBuf>, Failure> {
         self.file(PROFILE, |out| write_line(out, report))?;
         if let Err(failure) = self.file(HISTOGRAMS, |out| histograms::write(out, &report.runs)) {
-            let _ = fs::remove_file(self.folder.join(PROFILE));
+            let _ = fs::remove_file(self.directory.join(PROFILE));
             return Err(failure);
         }
         self.is_new = false;
@@ -72,7 +70,7 @@ impl Out {
     }
 
     fn file(&self, name: &str, fill: impl FnOnce(&mut dyn Write) -> io::Result<()>) -> Result<(), Failure> {
-        let path = self.folder.join(name);
+        let path = self.directory.join(name);
         let failed = failed(&self.shown.join(name));
         let file = match OpenOptions::new().write(true).create_new(true).open(&path) {
             Ok(file) => file,
@@ -84,7 +82,7 @@ impl Out {
             out.flush()
         };
         fill(file).map_err(|e| {
-            // There is no better place to say that it could not be removed than the error that led here.
+            // The write error is the one to report.
             let _ = fs::remove_file(&path);
             failed(e)
         })
@@ -95,7 +93,7 @@ impl Drop for Out {
     fn drop(&mut self) {
         if self.is_new {
             // Removes it only while it is empty.
-            let _ = fs::remove_dir(&self.folder);
+            let _ = fs::remove_dir(&self.directory);
         }
     }
 }
@@ -105,10 +103,10 @@ fn failed(path: &Path) -> impl Fn(io::Error) -> Failure + use<> {
     move |source| Failure::Output { to: to.clone(), source }
 }
 
-/// The folder with all links followed; it may be missing itself, but not its parent.
+/// Canonicalizes a path whose last component may not exist.
 fn resolve(dir: &Path) -> io::Result<PathBuf> {
     match fs::canonicalize(dir) {
-        // A link that leads nowhere is there, too.
+        // A dangling symlink counts as existing.
         Err(e) if e.kind() == io::ErrorKind::NotFound && fs::symlink_metadata(dir).is_err() => {
             let parent = dir.parent().filter(|parent| !parent.as_os_str().is_empty());
             let name = dir.file_name().ok_or(e)?;

@@ -1,4 +1,4 @@
-//! Everything that a profile finds, as it is in JSON.
+//! The profile's data, in its JSON form.
 
 use std::time::Duration;
 
@@ -20,18 +20,18 @@ pub(super) struct Report {
     /// Threads that worked in the first load.
     pub(super) threads: usize,
     pub(super) io: &'static str,
-    /// What was in the page cache before the first load.
+    /// The page cache state before the first load.
     pub(super) cache: &'static str,
     identity: &'static str,
-    /// Instructions that checksums were computed with.
+    /// The CRC implementation.
     crc: &'static str,
-    /// A running broker holds a directory: the result is a picture of no single moment.
+    /// A broker is running, so the result is not a consistent snapshot.
     pub(super) moving: bool,
     lenient: bool,
-    /// Until the last map was published.
+    /// The time until the last map was published.
     #[serde(rename = "seconds", serialize_with = "seconds")]
     pub(super) elapsed: Duration,
-    /// From there until live bytes were counted.
+    /// The additional time to count live bytes.
     #[serde(rename = "decodeSeconds", serialize_with = "seconds")]
     decoding: Duration,
     pub(super) peak_map_bytes: u64,
@@ -79,14 +79,14 @@ pub(super) struct Partition {
     by_state: Vec<(&'static str, u64)>,
     pending_completion: u64,
     map_bytes: u64,
-    /// From the begin of the load until a thread took it up.
+    /// The time from the start of the load until a thread started on this partition.
     #[serde(rename = "waitSeconds", serialize_with = "seconds")]
     pub(super) wait: Duration,
-    /// From there until its map was published.
+    /// The time from then until its map was published.
     #[serde(rename = "seconds", serialize_with = "seconds")]
     pub(super) elapsed: Duration,
     pub(super) phases: Phases,
-    /// A torn tail was forgiven, or a lenient load skipped something.
+    /// A torn tail was tolerated, or a lenient load skipped data.
     #[serde(rename = "damaged")]
     pub(super) is_damaged: bool,
     largest_ids: Vec<LargestId>,
@@ -96,7 +96,7 @@ pub(super) struct Partition {
     ids_error: Option<String>,
 }
 
-/// Where the time of one partition went; with several threads on it, `scan` and `index` are their sum.
+/// The time per phase. `scan` and `index` are summed over the threads.
 #[derive(Clone, Debug, Default, Serialize)]
 pub(super) struct Phases {
     #[serde(serialize_with = "seconds")]
@@ -157,14 +157,14 @@ impl Partition {
         }
     }
 
-    /// From the begin of the load until its map was published.
+    /// The time from the start of the load until its map was published.
     pub(super) fn end(&self) -> Duration {
         self.wait + self.elapsed
     }
 }
 
 impl Report {
-    /// From the first load, and the ids that were found in its partitions, in the same order.
+    /// Builds the report from the first load and each partition's rankings, in the same order.
     pub(super) fn new(load: &Load, ids: Vec<PartitionIds>) -> Self {
         let loaded = &load.loaded;
         let totals = Totals::of(loaded);
@@ -217,7 +217,7 @@ impl Report {
         }
     }
 
-    /// All loads, the first among them.
+    /// Adds the timings of all loads, including the first.
     pub(super) fn set_runs(&mut self, runs: Vec<Run>) {
         self.spreads = spreads(&runs);
         self.runs = runs;

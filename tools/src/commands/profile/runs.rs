@@ -1,4 +1,4 @@
-//! The loads of a profile, and what they took.
+//! The repeated loads of a profile, and their timings.
 
 use std::fs::File;
 use std::io;
@@ -18,7 +18,7 @@ use crate::output::console::Console;
 use crate::output::text::now_ms;
 use crate::progress::Bar;
 
-/// Why a load was made.
+/// The intended page cache state of a load.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) enum RunKind {
@@ -26,7 +26,7 @@ pub(super) enum RunKind {
     AsFound,
     /// Right after another.
     Warm,
-    /// After the kernel was asked to forget the segments.
+    /// After evicting the segments.
     Cold,
 }
 
@@ -48,13 +48,13 @@ pub(super) struct Run {
     /// Threads that worked.
     pub(super) threads: usize,
     pub(super) io: &'static str,
-    /// What was in the page cache before.
+    /// The page cache state before the load.
     #[serde(serialize_with = "cache_name")]
     pub(super) cache: Cache,
-    /// Whether the page cache was as the kind says.
+    /// Whether that state matched `kind`.
     pub(super) valid: bool,
     pub(super) partitions_loaded: usize,
-    /// Its beginning, ms since 1970.
+    /// The start, as Unix time in ms.
     pub(super) begun_ms: i64,
     /// Until the last map was published.
     #[serde(rename = "seconds", serialize_with = "seconds")]
@@ -90,10 +90,8 @@ impl Run {
     }
 }
 
-/// Makes the loads after the first: kinds take turns, so that a machine that gets slower does so for all of them.
-///
-/// # Errors
-/// [`Failure::Engine`]; [`Failure::Interrupted`] by way of it.
+/// Runs the loads after the first. Thread counts alternate, so that changes in machine speed affect both
+/// equally.
 pub(super) fn more_runs(
     runs: &mut Vec<Run>,
     replay: &Replay,
@@ -119,24 +117,24 @@ pub(super) fn more_runs(
             run(RunKind::Warm, &one)?;
         }
     }
-    // Behind the warm ones, which they would make cold.
+    // Cold loads come last, because they would evict the cache of the warm ones.
     if args.cold {
         for _ in 0..args.runs {
-            forget(snapshots)?;
+            evict(snapshots)?;
             run(RunKind::Cold, &replay)?;
         }
     }
     Ok(())
 }
 
-/// Asks the kernel to drop the segments from the page cache. Whether it did is seen in the load that follows.
-fn forget(snapshots: &[Option<LogSnapshot>]) -> Result<(), Failure> {
+/// Asks the kernel to evict the segments from the page cache. The next load checks that it did.
+fn evict(snapshots: &[Option<LogSnapshot>]) -> Result<(), Failure> {
     for segment in snapshots.iter().flatten().flat_map(|snapshot| &snapshot.segments) {
         let failed = |source: io::Error| {
             Failure::Input(format!("cannot drop {} from the page cache: {source}", segment.path.display()))
         };
         let file = File::open(&segment.path).map_err(failed)?;
-        // Pages that are not yet on the disk cannot be dropped.
+        // Dirty pages cannot be evicted.
         file.sync_data().map_err(failed)?;
         posix_fadvise(&file, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED)
             .map_err(|errno| failed(errno.into()))?;
@@ -150,9 +148,8 @@ fn forget(snapshots: &[Option<LogSnapshot>]) -> Result<(), Failure> {
 pub(super) struct Spread {
     pub(super) kind: RunKind,
     pub(super) threads: usize,
-    /// How many.
     pub(super) runs: usize,
-    /// How many of them found the page cache as the kind says.
+    /// The number of runs whose page cache state matched `kind`.
     pub(super) valid_runs: usize,
     #[serde(rename = "medianSeconds", serialize_with = "seconds")]
     pub(super) median: Duration,

@@ -1,4 +1,4 @@
-//! The report for people.
+//! The text output of `redrive profile`.
 
 use std::fmt::Display;
 use std::io::{self, Write};
@@ -15,15 +15,12 @@ use crate::output::text::{count, cut, duration, percent, sanitize, size};
 
 /// Width of the column of names.
 const NAME: usize = 20;
-/// Most partitions that are shown; the rest is in the JSON.
+/// The maximum number of partitions shown. The JSON output has all of them.
 const PARTITIONS_MAX: usize = 10;
 /// Longest id in characters.
 const ID_CHARS_MAX: usize = 60;
 
-/// Writes the report, and where `files` are.
-///
-/// # Errors
-/// What the writer says.
+/// Writes the report and the paths of its output files.
 pub(super) fn write(
     out: &mut dyn Write,
     report: &Report,
@@ -89,7 +86,7 @@ impl Text<'_> {
 
     fn last(&self, out: &mut dyn Write) -> io::Result<()> {
         let Some(last) = &self.report.last else { return self.named(out, "last partition", "none") };
-        let lead = last.lead.map(|lead| format!(", {} behind the one before it", duration(lead)));
+        let lead = last.lead.map(|lead| format!(", {} after the previous one", duration(lead)));
         let text = format!("{} after {}{}", last.partition, duration(last.end), lead.unwrap_or_default());
         self.named(out, "last partition", text)?;
         self.named(out, "", &last.why)
@@ -106,7 +103,7 @@ impl Text<'_> {
                     percent(superseded, report.bytes)
                 )
             }
-            _ => format!("{}, live ones could not be counted", size(report.bytes)),
+            _ => format!("{}, live bytes could not be counted", size(report.bytes)),
         };
         self.named(out, "bytes", text)?;
         let states: Vec<String> = report
@@ -123,12 +120,12 @@ impl Text<'_> {
         self.named(out, "pending completion", pending)?;
         let of = match report.ids {
             0 => String::new(),
-            ids => format!(", {:.1} bytes an id", report.peak_map_bytes as f64 / ids as f64),
+            ids => format!(", {:.1} bytes per id", report.peak_map_bytes as f64 / ids as f64),
         };
         self.named(out, "maps", format!("{} at the peak{of}", size(report.peak_map_bytes)))
     }
 
-    /// What loads took, and how one thread, and the page cache, compare.
+    /// Writes the load times, and the effect of threads and of the page cache.
     fn loads(&self, out: &mut dyn Write) -> io::Result<()> {
         writeln!(out)?;
         let spreads = &self.report.spreads;
@@ -146,7 +143,7 @@ impl Text<'_> {
                 fine(spread.max),
             ]
         });
-        table(out, &["LOADS", "THREADS", "RUNS", "MEDIAN", "LEAST", "MOST"], rows)?;
+        table(out, &["LOADS", "THREADS", "RUNS", "MEDIAN", "MIN", "MAX"], rows)?;
         let find = |kind, is_one: bool| {
             let fits = |spread: &&Spread| spread.kind == kind && (spread.threads == 1) == is_one;
             spreads.iter().find(fits)
@@ -288,7 +285,7 @@ fn table<const N: usize>(
     writeln!(out, " {}", table.trim_fmt().replace('\n', "\n "))
 }
 
-/// A short time in a unit that still tells two of them apart.
+/// Formats a duration with enough precision to compare short ones.
 fn fine(time: Duration) -> String {
     match time.as_micros() {
         0..1000 => format!("{} µs", time.as_micros()),

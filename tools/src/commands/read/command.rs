@@ -14,7 +14,7 @@ use crate::input::values::{LimitFlags, parse_count, parse_offset};
 use crate::output::console::{Console, Style};
 use crate::output::json::{Elements, ErrorJson, write_json, write_line};
 
-/// Wrong transaction indexes that are named one by one.
+/// The maximum number of incorrect transaction indexes that are reported individually.
 const WRONG_INDEXES_MAX: usize = 10;
 
 /// Options of `redrive read`.
@@ -24,12 +24,11 @@ pub struct ReadArgs {
     #[expect(missing_docs, reason = "a doc comment would become the help of the command")]
     pub partition: PartitionArgs,
 
-    /// Which records: all of them, which is also the default of kafka-console-consumer, or none of open and aborted
-    /// transactions
-    #[arg(long, value_enum, value_name = "LEVEL", alias = "isolation-level", default_value_t)]
+    /// Isolation level, as in kafka-console-consumer.sh
+    #[arg(long, value_enum, value_name = "LEVEL", visible_alias = "isolation-level", default_value_t)]
     pub isolation: IsolationArg,
 
-    /// Begin with the record at this offset, or the first one behind it [default: the log start]
+    /// Start at the first record at or after this offset
     #[arg(
         long,
         value_name = "OFFSET",
@@ -38,15 +37,17 @@ pub struct ReadArgs {
     )]
     pub from: Option<i64>,
 
-    /// End after so many records; control records do not count
-    #[arg(long, value_name = "N", alias = "max-messages", value_parser = parse_count::<u64>)]
+    /// Stop after N records, not counting control records
+    #[arg(long, value_name = "N", visible_alias = "max-messages", value_parser = parse_count::<u64>)]
     pub max_records: Option<u64>,
 
-    /// Also show control records, such as the markers that end transactions, which no consumer gets
+    /// Also show control records, such as transaction markers
     #[arg(long)]
     pub show_control: bool,
 
-    /// Form of the output: text cuts what is long; ndjson is a record a line, keys and values in base64
+    /// Output format
+    ///
+    /// text truncates long keys and values. json and ndjson have them in full, in base64.
     #[arg(long, value_enum, default_value_t)]
     pub format: Format,
 }
@@ -81,14 +82,14 @@ fn parse_start(text: &str) -> Result<Start, String> {
     }
 }
 
-/// Which records a consumer gets.
+/// The consumer's isolation level.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
 pub enum IsolationArg {
-    /// All below the high watermark
+    /// All records below the high watermark
     #[default]
     #[value(alias = "read_uncommitted")]
     ReadUncommitted,
-    /// Those below the last stable offset, without the aborted ones
+    /// Records below the last stable offset, except aborted ones
     #[value(alias = "read_committed")]
     ReadCommitted,
 }
@@ -102,11 +103,10 @@ impl From<IsolationArg> for Isolation {
     }
 }
 
-/// Runs the command.
+/// Runs the command. An unreadable batch ends the output and sets the status.
 ///
 /// # Errors
-/// As [`PartitionArgs::open`]; [`Failure::Engine`] for an offset behind the log end; [`Failure::Output`]. A batch that
-/// cannot be read is no failure: the records before it are given, and it shows in the status.
+/// As [`PartitionArgs::open`]; [`Failure::Engine`] for an offset after the log end; [`Failure::Output`].
 pub fn run(args: &ReadArgs, console: &mut Console) -> Result<Status, Failure> {
     run_with(args, &ReadFlags::default(), console)
 }
@@ -138,7 +138,7 @@ pub(crate) fn run_with(args: &ReadArgs, flags: &ReadFlags, console: &mut Console
     };
     let written = written.and_then(|()| out.flush());
     if written.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::BrokenPipe) {
-        // Whoever reads it has seen enough, also of this.
+        // The reader closed the pipe, so skip the summary too.
         return Ok(status);
     }
     console.finish(written, status)?;
@@ -153,7 +153,7 @@ pub(crate) fn run_with(args: &ReadArgs, flags: &ReadFlags, console: &mut Console
     Ok(status)
 }
 
-/// The offset to begin with.
+/// Returns the first offset to read.
 fn start(from: Option<Start>, partition: &OpenPartition, console: &mut Console) -> Result<Offset, Failure> {
     let log = &partition.copy.log;
     let (log_start, log_end) = (log.log_start_offset(), log.log_end_offset());
@@ -167,47 +167,49 @@ fn start(from: Option<Start>, partition: &OpenPartition, console: &mut Console) 
         return Err(Error::OffsetOutOfRange { partition, offset, log_start, log_end }.into());
     }
     if offset < log_start {
-        console.say(Style::Warning, format!("the log starts at {log_start}: what was at {offset} is gone"));
+        console.say(
+            Style::Warning,
+            format!("offset {offset} was deleted; reading from the log start offset, {log_start}"),
+        );
     }
     Ok(offset)
 }
 
-/// Holds the transaction indexes against the log, and says which of them are wrong. What is read next goes by the log.
+/// Checks the transaction indexes against the log and reports incorrect ones. Later reads rely on the log.
 fn check_transaction_indexes(partition: &OpenPartition, from: Offset, console: &mut Console) -> Status {
     let log = &partition.copy.log;
     let wrong = match log.check_transaction_indexes(from) {
         Ok(wrong) => wrong,
         Err(error) => {
-            let sentence =
-                format!("aborted records may be among those that follow, since not all is readable: {error}");
+            let sentence = format!(
+                "the output may include aborted records, because part of the log is unreadable: {error}"
+            );
             console.say(Style::Bad, sentence);
             return Status::FoundWrong;
         }
     };
     for base_offset in wrong.iter().take(WRONG_INDEXES_MAX) {
         let path = segment_path(&log.directory(), *base_offset, SegmentFileKind::TransactionIndex);
-        let what = if path.exists() { "is not right" } else { "is missing" };
-        let sentence =
-            format!("{} {what}: which transactions were aborted is taken from the log", path.display());
+        let what = if path.exists() { "is incorrect" } else { "is missing" };
+        let sentence = format!("{} {what}; using the abort markers in the log instead", path.display());
         console.say(Style::Bad, sentence);
     }
     if let Some(more) = wrong.len().checked_sub(WRONG_INDEXES_MAX).filter(|more| *more > 0) {
-        console.say(Style::Bad, format!("the same is true of {more} more transaction indexes"));
+        console.say(Style::Bad, format!("{more} more transaction indexes are missing or incorrect"));
     }
     if wrong.is_empty() { Status::Fine } else { Status::FoundWrong }
 }
 
-/// The records on their way out.
+/// A read in progress.
 struct Reading {
     records: LogRecords,
-    /// How many may still come.
+    /// The remaining number of records.
     left: u64,
-    /// Why there are no more.
+    /// The error that ended the read.
     error: Option<Error>,
 }
 
 impl Reading {
-    /// Hands over the records one by one.
     fn for_each(&mut self, mut receive: impl FnMut(&ConsumedRecord<'_>) -> io::Result<()>) -> io::Result<()> {
         while self.left > 0 {
             match self.records.next() {

@@ -1,4 +1,4 @@
-//! One record, for programs and for people.
+//! Formats a record as text or JSON.
 
 use std::borrow::Cow;
 use std::io::{self, Write};
@@ -14,7 +14,7 @@ use crate::output::text::{quoted, utc};
 
 /// Longest key or value in text, in characters.
 const CHARS_MAX: usize = 200;
-/// Most headers in text.
+/// The maximum number of headers shown in text.
 const HEADERS_MAX: usize = 10;
 
 /// A record, or a control record.
@@ -44,7 +44,7 @@ pub(super) struct DataJson<'a> {
 struct HeaderJson<'a> {
     /// As Kafka reads it.
     key: Cow<'a, str>,
-    /// The stored bytes; only where the text does not give them back.
+    /// The stored bytes, if they are not valid UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")]
     key_base64: Option<String>,
     value: Option<String>,
@@ -57,7 +57,7 @@ pub(super) struct ControlJson {
     control: &'static str,
     producer_id: i64,
     producer_epoch: i16,
-    /// Of markers only.
+    /// Present for transaction markers.
     #[serde(skip_serializing_if = "Option::is_none")]
     coordinator_epoch: Option<i32>,
 }
@@ -95,8 +95,8 @@ impl<'a> RecordJson<'a> {
     }
 }
 
-/// Kafka's name of a control record, and the coordinator epoch of a marker. One that is malformed is of no kind: consumers
-/// pass over it.
+/// Returns a control record's type and a marker's coordinator epoch. A malformed one is UNKNOWN: consumers skip
+/// it.
 fn control(record: &Record<'_>) -> (&'static str, Option<i32>) {
     match ControlRecord::parse(record) {
         Ok(control) => (control.kind.name(), control.marker.map(|marker| marker.coordinator_epoch)),

@@ -1,4 +1,4 @@
-//! `redrive replay`: loads the transaction log and says what is in it.
+//! `redrive replay`: loads the transaction log and prints a summary.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -19,11 +19,13 @@ mod text;
 /// Options of `redrive replay`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct ReplayArgs {
-    /// Log directories of a broker (entries of log.dirs), or folders of single partitions
+    /// Log directories, partitions or server.properties
     #[arg(value_name = "LOG_DIR", required = true)]
     pub directories: Vec<PathBuf>,
 
-    /// Form of the output: text is a summary, json one document, ndjson one partition a line
+    /// Output format
+    ///
+    /// ndjson has one partition per line.
     #[arg(long, value_enum, default_value_t)]
     pub format: Format,
 
@@ -39,7 +41,7 @@ pub struct ReplayArgs {
 /// Runs the command.
 ///
 /// # Errors
-/// Whatever makes a load impossible.
+/// As [`LoadArgs::load`], or [`Failure::Output`].
 pub fn run(args: &ReplayArgs, console: &mut Console) -> Result<Status, Failure> {
     run_with(args, &QueryFlags::default(), console)
 }
@@ -85,17 +87,17 @@ struct ReplayJson<'a> {
     topic: &'a str,
     threads: usize,
     io: &'static str,
-    /// What was in the page cache before.
+    /// The page cache state before the load.
     cache: &'static str,
     identity: &'static str,
-    /// Instructions that checksums were computed with.
+    /// The CRC implementation.
     crc: &'static str,
-    /// A running broker holds a directory: the result is a picture of no single moment.
+    /// A broker is running, so the result is not a consistent snapshot.
     moving: bool,
     lenient: bool,
-    /// Until the last map was published.
+    /// The time until the last map was published.
     seconds: f64,
-    /// From there until live bytes were counted.
+    /// The additional time to count live bytes.
     decode_seconds: f64,
     peak_map_bytes: u64,
     bytes: u64,
@@ -105,7 +107,7 @@ struct ReplayJson<'a> {
     tombstones: u64,
     by_state: ByState,
     pending_completion: u64,
-    /// Markers that those wait for, by data partition; only where they were looked for.
+    /// The status of their markers by data partition, with `--markers`.
     #[serde(skip_serializing_if = "Option::is_none")]
     markers: Option<Vec<PartitionMarkers<'a>>>,
     partitions_loaded: usize,
@@ -270,11 +272,11 @@ struct LoadedJson {
     wait_seconds: f64,
     seconds: f64,
     phases: PhasesJson,
-    /// The first unknown records, as many as were kept.
+    /// The first few records with unknown versions.
     unknown: Vec<UnknownJson>,
-    /// The torn append at the end that was forgiven.
+    /// A tolerated torn tail.
     tail: Option<TailJson>,
-    /// What a lenient load left out.
+    /// The data that a lenient load skipped.
     skipped: SkippedJson,
 }
 
@@ -380,7 +382,7 @@ struct SkippedJson {
     batches: u64,
     records: u64,
     bytes: u64,
-    /// The first places, as many as were kept.
+    /// The first few corrupt ranges.
     places: Vec<PlaceJson>,
 }
 

@@ -1,4 +1,4 @@
-//! The summary that `redrive replay` prints for people.
+//! The text output of `redrive replay`.
 
 use std::cmp::Reverse;
 use std::fmt::Display;
@@ -12,14 +12,14 @@ use redrive::transaction_log::{TRANSACTION_STATE_TOPIC, TransactionState, decode
 use crate::commands::markers::{MarkerCounts, PartitionMarkers};
 use crate::commands::replay::Totals;
 use crate::input::clock::Clock;
-use crate::input::load::{Load, shown_path};
+use crate::input::load::{Load, RUNNING_BROKER, shown_path};
 use crate::output::console::{Paint, Style};
 use crate::output::shell::CommandLine;
 use crate::output::text::{age, count, cut, duration, percent, sanitize, signed, size};
 
 /// Width of the column of names.
 const NAME: usize = 20;
-/// Most items of a list that are shown; the rest is in the JSON.
+/// The maximum number of items shown per list. The JSON output has all of them.
 const ITEMS_MAX: usize = 10;
 /// Longest id in characters.
 const ID_CHARS_MAX: usize = 60;
@@ -38,7 +38,7 @@ pub(crate) fn write(
 
 struct Summary<'a> {
     load: &'a Load,
-    /// By data partition, if they were looked for.
+    /// Marker counts by data partition, with `--markers`.
     markers: Option<&'a [PartitionMarkers<'a>]>,
     totals: Totals,
     directories: &'a [PathBuf],
@@ -80,9 +80,7 @@ impl Summary<'_> {
             numbered(loaded.threads as u64, "thread", "threads"),
         )?;
         if loaded.is_moving {
-            let text = "a running broker holds the directory: its files changed while they were read, and this is a \
-                        picture of no single moment";
-            writeln!(out, "  {}", self.paint.style(Style::Warning, text))?;
+            writeln!(out, "  {}", self.paint.style(Style::Warning, RUNNING_BROKER))?;
         }
         let style = if totals.refused == 0 { Style::Good } else { Style::Bad };
         let text = format!("loaded {} of {}", count(totals.loaded as u64), count(partitions as u64));
@@ -106,7 +104,7 @@ impl Summary<'_> {
             self.refusal(out, outcome, error)?;
         }
         if self.totals.refused > 0 {
-            writeln!(out, "  {:13}ids of refused partitions are in no figure here", "")?;
+            writeln!(out, "  {:13}these figures exclude refused partitions", "")?;
         }
         Ok(())
     }
@@ -145,7 +143,7 @@ impl Summary<'_> {
             let head = format!("skipped      {}", sanitize(&outcome.topic_partition.to_string()));
             writeln!(
                 out,
-                "  {}  {}, {}, {} in all; ids may be missing or out of date",
+                "  {}  {}, {}, {} in total; ids may be missing or out of date",
                 self.paint.style(Style::Bad, head),
                 numbered(skipped.batches, "batch", "batches"),
                 numbered(skipped.records, "single record", "single records"),
@@ -166,7 +164,7 @@ impl Summary<'_> {
             let head = format!("torn tail    {}", sanitize(&outcome.topic_partition.to_string()));
             writeln!(
                 out,
-                "  {}  {} left out: an append that never finished, which a broker's recovery would cut",
+                "  {}  {} ignored: an incomplete append, which a broker's recovery would truncate",
                 self.paint.style(Style::Warning, head),
                 size(tail.bytes),
             )?;
@@ -214,7 +212,7 @@ impl Summary<'_> {
         }
     }
 
-    /// Which partitions hold up the ids that are being completed.
+    /// Lists the data partitions with the most missing markers.
     fn markers(&self, out: &mut dyn Write) -> io::Result<()> {
         let Some(markers) = self.markers.filter(|markers| !markers.is_empty()) else { return Ok(()) };
         self.named(out, "markers", MarkerCounts::sum(markers))?;
@@ -246,7 +244,7 @@ impl Summary<'_> {
             let id = cut(&entry.id(), ID_CHARS_MAX);
             match age(start_ms, self.clock.now_ms) {
                 Some(age) => text.push_str(&format!(" · oldest {}: {id}", duration(age))),
-                None => text.push_str(&format!(" · the oldest begins in the future by this clock: {id}")),
+                None => text.push_str(&format!(" · the oldest starts after the reference time: {id}")),
             }
         }
         self.named(out, "open", text)?;
@@ -271,13 +269,13 @@ impl Summary<'_> {
             (
                 totals.unknown_records,
                 "unknown records",
-                "of newer key or value versions, skipped as a broker skips them",
+                "with newer key or value versions; skipped, as a broker does",
             ),
-            (totals.control_batches, "control batches", "which do not belong into this log, skipped"),
+            (totals.control_batches, "control batches", "unexpected in this log; skipped"),
             (
                 totals.odd_values,
-                "odd values",
-                "readable, but not as Kafka writes them (redrive describe says what)",
+                "unusual values",
+                "readable, but not as Kafka writes them (redrive describe shows a warning)",
             ),
         ] {
             if number > 0 {
