@@ -62,8 +62,8 @@ impl From<ProducerStateEntry<'_>> for ProducerJson {
 /// As [`PartitionArgs::open`]; [`Failure::Output`].
 pub fn run(args: &DescribeProducersArgs, console: &mut Console) -> Result<Status, Failure> {
     end_on_interrupt()?;
-    let partition = args.partition.open(console)?;
-    let is_damaged = partition.tell_cuts(console);
+    let (partition, is_complete) = args.partition.open_checked(console)?;
+    let is_damaged = partition.tell_cuts(console) || !is_complete;
     let state = partition.copy.log.producer_state();
     let producers = producers(&state, args.open);
     let out = &mut *console.out;

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use redrive::io::Storage;
+use redrive::log_dir::{Notice, NoticeKind};
 use redrive::replay::{Cancel, Identity, IoChoice, Loaded, Order, Replay};
 use redrive::types::TopicPartition;
 use signal_hook::consts::{SIGBUS, SIGINT};
@@ -22,7 +23,7 @@ use crate::progress::Bar;
 
 /// The warning for a directory whose files can change while they are read.
 pub(crate) const RUNNING_BROKER: &str =
-    "a running broker holds the directory, so this is not a consistent snapshot";
+    "a running broker holds the directory: this is not a consistent snapshot";
 
 /// Options of the commands that load the transaction log.
 #[derive(Clone, Debug, clap::Args)]
@@ -273,6 +274,7 @@ impl Load {
 
     /// Reports refused partitions, skipped records, torn tails and replica differences on standard error.
     pub fn warn(&self, console: &mut Console) {
+        warn_about_replicas(self.loaded.partitions.iter().flat_map(|outcome| &outcome.notices), console);
         for outcome in &self.loaded.partitions {
             let name = &outcome.topic_partition;
             if let Some(error) = outcome.error() {
@@ -347,6 +349,28 @@ impl Load {
     /// [`Failure::Interrupted`] if it was pressed.
     pub fn check_interrupt(&self) -> Result<(), Failure> {
         if self.cancel.is_cancelled() { Err(Failure::Interrupted) } else { Ok(()) }
+    }
+}
+
+/// Whether a notice reports a replica with wrong data, as opposed to one that only lags.
+pub(crate) fn is_bad_replica(notice: &Notice) -> bool {
+    matches!(notice.kind, NoticeKind::ReplicaDiverges { .. } | NoticeKind::ReplicaDamaged(_))
+}
+
+/// Reports each divergent or damaged replica. Lag is normal, so it gets one line in total.
+pub(crate) fn warn_about_replicas<'a>(notices: impl IntoIterator<Item = &'a Notice>, console: &mut Console) {
+    let mut lagging = Vec::new();
+    for notice in notices {
+        if is_bad_replica(notice) {
+            console.say(Style::Warning, format!("{}: {}", notice.path.display(), notice.kind));
+        } else if matches!(notice.kind, NoticeKind::ReplicaLags { .. }) {
+            lagging.push(notice);
+        }
+    }
+    if let [first, others @ ..] = &lagging[..] {
+        let total =
+            if others.is_empty() { String::new() } else { format!(" ({} replicas lag)", lagging.len()) };
+        console.say(Style::Dim, format!("{}: {}{total}", first.path.display(), first.kind));
     }
 }
 

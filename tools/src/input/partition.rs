@@ -9,15 +9,15 @@ use redrive::Error;
 use redrive::batch::FrameFault;
 use redrive::io::Storage;
 use redrive::log::{LogOffsets, LogRecovery, SegmentRecovery};
-use redrive::log_dir::{DirectoryName, DirectoryState, LogCopy, LogDir, PartitionDir};
+use redrive::log_dir::{Cluster, DirectoryName, DirectoryState, LogCopy, LogDir, PartitionDir};
 use redrive::segment::{Cut, CutReason, SegmentFileKind, SegmentFileName, SegmentFileState};
 use redrive::types::{Offset, TopicPartition};
 
-use super::paths::{Access, resolve_one};
+use super::paths::{Access, resolve};
 use super::segment::storage_for;
 use super::values::parse_topic_partition;
 use crate::failure::Failure;
-use crate::input::load::end_on_lost_pages;
+use crate::input::load::{end_on_lost_pages, warn_about_replicas};
 use crate::output::console::{Console, Style};
 use crate::output::json::write_json;
 use crate::output::text::counted;
@@ -96,16 +96,37 @@ impl PartitionArgs {
     /// [`Failure::Usage`] if no partition is specified, [`Failure::Damaged`] if a broker could not open the log,
     /// and [`Failure::Input`] or [`Failure::Engine`] if it is missing or unreadable.
     pub fn open(&self, console: &mut Console) -> Result<OpenPartition, Failure> {
-        let path = resolve_one(&self.directory, Access::Records, console)?;
+        self.open_checked(console).map(|(partition, _)| partition)
+    }
+
+    /// Like [`open`](Self::open), and also returns whether the log still has all its segments.
+    pub(crate) fn open_checked(&self, console: &mut Console) -> Result<(OpenPartition, bool), Failure> {
+        let paths = resolve(std::slice::from_ref(&self.directory), Access::Records, console)?;
         let name = self.partition.clone().unwrap_or_else(|| TopicPartition::new("segment", 0));
-        let (storage, paths) = storage_for(&[path], &name, console)?;
-        let dir = LogDir::open(storage, &paths[0])?;
-        let partition = self.find(&dir)?;
+        let (storage, paths) = storage_for(&paths, &name, console)?;
+        let dirs = paths.iter().map(|path| LogDir::open(Arc::clone(&storage), path));
+        let dirs = dirs.collect::<Result<Vec<_>, _>>()?;
+        let cluster = Cluster::new(&dirs)?;
+        let is_partition = storage.resolve(&paths[0]).is_ok_and(|path| path != dirs[0].root());
+        let name = match (&self.partition, &cluster.partitions().collect::<Vec<_>>()[..]) {
+            (Some(name), _) => name,
+            (None, &[only]) if is_partition => only,
+            (None, _) => return Err(self.unspecified()),
+        };
+        let replica = cluster.authoritative(name).map_err(Failure::of_log)?;
+        warn_about_replicas(&replica.notices, console);
+        let (dir, partition) = (replica.dir, replica.partition);
         if dir.is_held() {
             end_on_lost_pages(console)?;
         }
         let copy = dir.open_log(partition).map_err(Failure::of_log)?;
-        Ok(OpenPartition { copy, is_moving: dir.is_held() })
+        let is_complete =
+            dir.check_complete(partition).map_err(|error| console.say(Style::Bad, error)).is_ok();
+        Ok((OpenPartition { copy, is_moving: dir.is_held() }, is_complete))
+    }
+
+    fn unspecified(&self) -> Failure {
+        Failure::Usage(format!("specify a partition of {}, such as orders-0", self.directory.display()))
     }
 
     /// Finds the partition in an opened directory.
@@ -125,10 +146,7 @@ impl PartitionArgs {
             (None, [only]) if fs::canonicalize(&self.directory).is_ok_and(|given| given != dir.root()) => {
                 Ok(only)
             }
-            (None, _) => {
-                let directory = self.directory.display();
-                Err(Failure::Usage(format!("specify a partition of {directory}, such as orders-0")))
-            }
+            (None, _) => Err(self.unspecified()),
         }
     }
 }

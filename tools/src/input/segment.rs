@@ -30,7 +30,8 @@ pub(crate) fn storage_for(
         Style::Warning,
         format!("reading only the given segments, as {partition}; other segments of the log could change the result"),
     );
-    let directory = first.with_file_name(partition.to_string());
+    let directory =
+        FileSystem.resolve(first).unwrap_or_else(|_| first.clone()).with_file_name(partition.to_string());
     Ok((Arc::new(LooseSegments { directory: directory.clone(), files: paths.to_vec() }), vec![directory]))
 }
 

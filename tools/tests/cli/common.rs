@@ -21,7 +21,7 @@ const HANGS_AFTER: Duration = Duration::from_secs(60);
 /// The command with an environment that decides nothing by chance.
 pub(crate) fn command() -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_redrive"));
-    command.env_remove("NO_COLOR").env_remove("RUST_BACKTRACE").stdin(Stdio::null());
+    command.env_remove("NO_COLOR").env_remove("RUST_BACKTRACE").env_remove("RUST_LOG").stdin(Stdio::null());
     command
 }
 

@@ -13,6 +13,7 @@ use crate::input::partition::{OpenPartition, PartitionArgs, segment_path};
 use crate::input::values::{LimitFlags, parse_count, parse_offset};
 use crate::output::console::{Console, Style};
 use crate::output::json::{Elements, ErrorJson, write_json, write_line};
+use crate::output::shell::CommandLine;
 
 /// The maximum number of incorrect transaction indexes that are reported individually.
 const WRONG_INDEXES_MAX: usize = 10;
@@ -113,7 +114,7 @@ pub fn run(args: &ReadArgs, console: &mut Console) -> Result<Status, Failure> {
 
 pub(crate) fn run_with(args: &ReadArgs, flags: &ReadFlags, console: &mut Console) -> Result<Status, Failure> {
     end_on_interrupt()?;
-    let partition = args.partition.open(console)?;
+    let (partition, is_complete) = args.partition.open_checked(console)?;
     let from = if flags.from_beginning { Some(Start::Earliest) } else { flags.offset };
     let start = start(args.from.map(Start::At).or(from), &partition, console)?;
     let isolation = Isolation::from(args.isolation);
@@ -121,6 +122,9 @@ pub(crate) fn run_with(args: &ReadArgs, flags: &ReadFlags, console: &mut Console
         Isolation::ReadCommitted => check_transaction_indexes(&partition, start, console),
         Isolation::ReadUncommitted => Status::Fine,
     };
+    if !is_complete {
+        status = Status::FoundWrong;
+    }
 
     let options = ConsumeOptions {
         control_records: args.show_control,
@@ -145,6 +149,10 @@ pub(crate) fn run_with(args: &ReadArgs, flags: &ReadFlags, console: &mut Console
     if let Some(error) = reading.error.take() {
         let failure = Failure::of_log(error);
         console.say(Style::Bad, &failure);
+        if let Failure::Engine(Error::Unsupported { path, .. }) = &failure {
+            let dump = CommandLine::new("dump").path(path).arg("--print-data-log");
+            console.say(Style::Dim, format!("to inspect the segment, run: {dump}"));
+        }
         status = if failure.code() == 1 { Status::FoundWrong } else { Status::Unreadable };
     } else if reading.left > 0 && partition.tell_cuts(console) {
         status = Status::FoundWrong;

@@ -12,7 +12,7 @@ use redrive::transaction_log::{TRANSACTION_STATE_TOPIC, TransactionState, decode
 use crate::commands::markers::{MarkerCounts, PartitionMarkers};
 use crate::commands::replay::Totals;
 use crate::input::clock::Clock;
-use crate::input::load::{Load, RUNNING_BROKER, shown_path};
+use crate::input::load::{Load, RUNNING_BROKER, is_bad_replica, shown_path};
 use crate::output::console::{Paint, Style};
 use crate::output::shell::CommandLine;
 use crate::output::text::{age, count, cut, duration, percent, sanitize, signed, size};
@@ -102,6 +102,9 @@ impl Summary<'_> {
         for outcome in self.load.loaded.refused() {
             let Some(error) = outcome.error() else { continue };
             self.refusal(out, outcome, error)?;
+            if matches!(error.kind(), "corrupt" | "missing-records" | "not-read") {
+                self.suggest_check(out, outcome)?;
+            }
         }
         if self.totals.refused > 0 {
             writeln!(out, "  {:13}these figures exclude refused partitions", "")?;
@@ -129,6 +132,15 @@ impl Summary<'_> {
         }
     }
 
+    /// Writes a command that examines a partition in detail.
+    fn suggest_check(&self, out: &mut dyn Write, outcome: &PartitionOutcome) -> io::Result<()> {
+        let command = match self.directories.iter().any(|path| path.is_file()) {
+            true => CommandLine::new("dump").paths(self.directories),
+            false => CommandLine::new("verify").path(&outcome.directory),
+        };
+        writeln!(out, "  {:13}{command}", "")
+    }
+
     fn place(&self, out: &mut dyn Write, path: &Path, offset: i64, position: u64) -> io::Result<()> {
         writeln!(out, "  {:13}{}", "", shown_path(path))?;
         writeln!(out, "  {:13}offset {}  byte {}", "", signed(offset), count(position))
@@ -154,6 +166,7 @@ impl Summary<'_> {
                 writeln!(out, "  {:13}{}", "", sanitize(&place.reason))?;
             }
             self.more(out, skipped.places.len())?;
+            self.suggest_check(out, outcome)?;
         }
         Ok(())
     }
@@ -170,6 +183,7 @@ impl Summary<'_> {
             )?;
             self.place(out, &tail.path, tail.offset.0, tail.position)?;
             writeln!(out, "  {:13}{}", "", sanitize(&tail.reason.to_string()))?;
+            self.suggest_check(out, outcome)?;
         }
         Ok(())
     }
@@ -291,12 +305,14 @@ impl Summary<'_> {
 
     fn notices(&self, out: &mut dyn Write) -> io::Result<()> {
         let loaded = &self.load.loaded;
-        let notices: Vec<_> =
+        let mut notices: Vec<_> =
             loaded.notices.iter().chain(loaded.partitions.iter().flat_map(|p| &p.notices)).collect();
+        notices.sort_by_key(|notice| !is_bad_replica(notice));
         for (i, notice) in notices.iter().take(ITEMS_MAX).enumerate() {
             let name = if i == 0 { "notices" } else { "" };
             let text = format!("{}: {}", shown_path(&notice.path), sanitize(&notice.kind.to_string()));
-            self.named(out, name, self.paint.style(Style::Dim, text))?;
+            let style = if is_bad_replica(notice) { Style::Warning } else { Style::Dim };
+            self.named(out, name, self.paint.style(style, text))?;
         }
         self.more(out, notices.len())
     }

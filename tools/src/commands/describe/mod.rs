@@ -1,5 +1,7 @@
 //! `redrive describe`: the state of transactional ids, and their history in the log.
 
+mod locate;
+
 use std::collections::HashSet;
 use std::ffi::OsString;
 use std::fmt::Display;
@@ -16,6 +18,7 @@ use redrive::transaction_log::decode_utf8;
 use crate::commands::history::{HistoryEnd, HistoryRow, Walk};
 use crate::commands::markers::Markers;
 use crate::failure::{Failure, Status};
+use crate::input::clock::Clock;
 use crate::input::load::{Format, Load, LoadArgs, QueryFlags};
 use crate::output::console::{Console, Paint, Style};
 use crate::output::json::{Elements, write_json, write_line};
@@ -91,9 +94,10 @@ pub(crate) fn run_with(
 ) -> Result<Status, Failure> {
     let directories: Vec<PathBuf> = std::iter::once(&args.directory).chain(&args.log_dir).cloned().collect();
     let loader = args.load.open(&directories, &flags.query.load, console)?;
-    let load = loader.run(false, console)?;
-    load.warn(console);
     let ids = unique(&[&args.ids[..], &flags.transactional_id].concat());
+    let load = locate::load(&loader, &args.load, &ids, console)?;
+    load.warn(console);
+    let ids: Vec<_> = ids.into_iter().flat_map(|id| locate::interpret(&load.loaded, id)).collect();
     let markers = Markers::look(&load, |entry| ids.iter().any(|id| *id == entry.id()), console)?;
     let is_all_told = !markers.tell_unreadable(console);
     let mut describe = Describe {
@@ -102,7 +106,7 @@ pub(crate) fn run_with(
         markers: &markers,
         snapshots: if args.history { snapshots(&load, console)? } else { Vec::new() },
         history: args.history,
-        now_ms: loader.clock(flags.query.now)?.now_ms,
+        clock: loader.clock(flags.query.now)?,
         paint: console.paint_out,
         missing: Vec::new(),
         broken: Vec::new(),
@@ -121,10 +125,14 @@ pub(crate) fn run_with(
     // Print the results before the messages about them.
     let ended = console.finish(written, status);
     let is_complete = load.loaded.refused().next().is_none();
+    let count = missing.first().and_then(|_| locate::partition_count(&load.loaded));
     for id in missing {
-        let id = cut(&id, ID_CHARS_MAX);
-        let but = if is_complete { "" } else { ", but partitions were refused that may hold it" };
-        console.say(Style::Bad, format!("there is no transactional id {id}{but}"));
+        let but = match count.and_then(|count| locate::absent_partition(&load.loaded, &id, count)) {
+            Some(advice) => format!(" in the input: {advice}"),
+            None if is_complete => String::new(),
+            None => ", but partitions were refused that may hold it".to_owned(),
+        };
+        console.say(Style::Bad, format!("there is no transactional id {}{but}", cut(&id, ID_CHARS_MAX)));
     }
     for sentence in broken {
         console.say(Style::Bad, sentence);
@@ -173,7 +181,7 @@ struct Describe<'a> {
     markers: &'a Markers,
     snapshots: Vec<(&'a PartitionOutcome, LogSnapshot)>,
     history: bool,
-    now_ms: i64,
+    clock: Clock,
     paint: Paint,
     /// Ids that were not found.
     missing: Vec<String>,
@@ -323,6 +331,7 @@ impl<'a> Describe<'a> {
         self.named(out, "timeout", timeout)?;
         self.named(out, "started", self.moment(fields.transaction_start_timestamp_ms))?;
         self.named(out, "last update", self.moment(fields.transaction_last_update_timestamp_ms))?;
+        self.named(out, "ages as of", self.clock)?;
         let topics = &fields.transaction_partitions;
         if topics.is_empty() {
             self.named(out, "open partitions", "none")?;
@@ -348,7 +357,7 @@ impl<'a> Describe<'a> {
         if ms < 0 {
             return "none".to_owned();
         }
-        match age(ms, self.now_ms) {
+        match age(ms, self.clock.now_ms) {
             Some(age) => format!("{} UTC, {} ago", utc(ms), duration(age)),
             None => format!("{} UTC, after the reference time", utc(ms)),
         }

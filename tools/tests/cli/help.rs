@@ -1,0 +1,38 @@
+//! The help of every command, and logging.
+
+use clap::CommandFactory;
+use redrive_tools::cli::Cli;
+
+use crate::common::{batches, command, finish, redrive, value, write_log};
+
+#[test]
+fn every_help_has_examples_and_the_short_one_fits_a_screen() {
+    let cli = Cli::command();
+    for name in cli.get_subcommands().map(|command| Some(command.get_name())).chain([None]) {
+        let help = |flag| finish(command().args(name).arg(flag).env("COLUMNS", "100")).expect(0);
+        let (short, long) = (help("-h"), help("--help"));
+        let (short, example) = (short.text(), format!("Examples:\n  redrive {}", name.unwrap_or("replay")));
+        assert!(short.contains(&example) && long.text().contains(&example), "{short}");
+        let rows: usize = short.lines().map(|line| line.chars().count().div_ceil(100).max(1)).sum();
+        assert!(rows <= 40, "{rows} rows:\n{short}");
+    }
+}
+
+#[test]
+fn logging_is_off_until_requested() {
+    let root = tempfile::tempdir().unwrap();
+    write_log(root.path(), 0, &batches(&[(b"a", Some(value(1)))]));
+    let plain = redrive(["list", root.path().to_str().unwrap()]).expect(0);
+    let log = |args: &[&str], filter| {
+        let run = finish(command().args(args).arg(root.path()).env("RUST_LOG", filter)).expect(0);
+        assert_eq!(run.stdout, plain.stdout);
+        run.stderr
+    };
+    let event = "resolved the input paths";
+    assert_eq!(log(&["list"], ""), "");
+    assert_eq!(log(&["list"], "another_crate=trace"), "");
+    assert!(!log(&["list", "-v"], "").contains(event));
+    assert!(log(&["-vv", "list"], "").contains(event));
+    assert!(log(&["list"], "redrive_tools::input=debug").contains(event));
+    assert!(log(&["list"], "redrive=loud").contains("ignoring RUST_LOG"));
+}
