@@ -59,7 +59,10 @@ pub use mutable::TimestampType;
 pub(crate) use records::RecordsCursor;
 pub use records::{Header, Headers, Record, RecordDamage, RecordFault, Records, RecordsFault};
 pub use sequence::{decrement_sequence, increment_sequence};
-pub(crate) use single::{SingleRecord, single_header, single_record};
+pub(crate) use single::{
+    SingleRecord, first_key_position, has_valid_crc, short_varint, single_header, single_record,
+    single_record_unverified,
+};
 pub(crate) use varint::{read_varint, read_varlong};
 
 #[doc(hidden)]

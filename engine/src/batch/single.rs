@@ -4,6 +4,8 @@
 //! checked here by a straight line of code. Whatever does not fit is left to [`BatchFrame`](super::BatchFrame) and what
 //! follows it, which know everything and can say what is wrong.
 
+use std::hint::select_unpredictable;
+
 use super::{CRC_START, HEADER_LEN, LOG_OVERHEAD};
 use crate::machine::cpu::{BLOCK, Cpu, is_like};
 
@@ -52,53 +54,73 @@ pub(crate) fn single_header(bytes: &[u8]) -> Option<(usize, i64)> {
     (is_whole && is_like(head, &HEADER.0, &HEADER.1)).then_some((size, offset))
 }
 
-/// Reads the batch at the front of `bytes`, with its checksum. `None` says only that the long way must be taken; so it
-/// does for a batch at the very end of `bytes`, where a few bytes more than it needs are looked at.
+/// Parses the batch at the front of `bytes` and checks its CRC. `None` only means that the slow path must decide. The
+/// parser reads ahead, so that includes a very short batch at the end of `bytes`.
 #[inline(always)]
 pub(crate) fn single_record(bytes: &[u8], cpu: impl Cpu) -> Option<SingleRecord> {
+    let record = single_record_unverified(bytes, cpu)?;
+    has_valid_crc(bytes.get(..record.size)?, cpu).then_some(record)
+}
+
+/// Whether the stored CRC of a whole batch is correct.
+#[inline(always)]
+pub(crate) fn has_valid_crc(batch: &[u8], cpu: impl Cpu) -> bool {
+    let Some((head, covered)) = batch.split_first_chunk::<CRC_START>() else { return false };
+    cpu.crc32c(covered) == be_u32(head, CRC_START - 4)
+}
+
+/// [`single_record`] without the CRC check. No branch depends on the width of a varint.
+#[inline(always)]
+pub(crate) fn single_record_unverified(bytes: &[u8], cpu: impl Cpu) -> Option<SingleRecord> {
     let head = bytes.first_chunk::<80>()?;
     let size = LOG_OVERHEAD + be_u32(head, 8) as usize;
     let batch = bytes.get(..size)?;
-    if !cpu.is_like(head.first_chunk()?, &HEADER.0, &HEADER.1)
-        || cpu.crc32c(batch.get(CRC_START..)?) != be_u32(head, 17)
-    {
+    if !cpu.is_like(head.first_chunk()?, &HEADER.0, &HEADER.1) {
         return None;
     }
-
-    // The record has all bytes behind the header. So its length is known, and must be the one that is stored; it takes
-    // one byte or two. Then come attributes, time stamp and offset relative to the batch, all 0.
-    let len_bytes = if size < HEADER_LEN + 65 { 1 } else { 2 };
-    let zigzag = 2 * size.checked_sub(HEADER_LEN + len_bytes)? as u64;
-    let stored = if len_bytes == 1 { zigzag } else { (zigzag & 0x7f | 0x80) << 8 | zigzag >> 7 };
-    let lead = u64::from_be_bytes(*head[HEADER_LEN..].first_chunk()?);
-    if lead >> (40 - 8 * len_bytes) != stored << 24 || zigzag >= 1 << 14 {
-        return None;
-    }
-
-    let (key_len, key_at) = length(batch, HEADER_LEN + len_bytes + 3)?;
-    let value_at = key_at + key_len;
-    let (value, end) = if *batch.get(value_at)? == 1 {
-        (None, value_at + 1)
-    } else {
-        let (len, at) = length(batch, value_at)?;
-        (Some((at, len)), at + len)
+    // Lengths stay zigzag-encoded: 2n for n bytes, 1 for null.
+    let (record_len, body_at) = short_varint(head, HEADER_LEN)?;
+    let (key_len, key_at) = short_varint(head, body_at + 3)?;
+    let (value_len, value_at) = short_varint(batch, key_at + key_len / 2)?;
+    let end = value_at + value_len / 2;
+    let wrong = (2 * body_at + record_len) ^ (2 * size)
+        // A third varint byte. The key and value are shorter than the record, so they have none either.
+        | record_len >> 14
+        // Attributes, timestamp delta and offset delta.
+        | be_u32(head, body_at) as usize >> 8
+        | key_len & 1
+        // The header count is 0 and ends the batch.
+        | usize::from(*batch.last()?)
+        | (end + 1) ^ size;
+    let value = match value_len {
+        _ if value_len & 1 == 0 => Some((value_at, value_len / 2)),
+        1 => None,
+        _ => return None,
     };
-    // No headers, and nothing behind their number.
-    let is_single = end + 1 == size && batch.get(end) == Some(&0);
     let offset = i64::from_be_bytes(*head.first_chunk()?);
-    is_single.then_some(SingleRecord { size, offset, key: (key_at, key_len), value })
+    (wrong == 0).then_some(SingleRecord { size, offset, key: (key_at, key_len / 2), value })
 }
 
-/// A length of one or two bytes that is not negative, and where what follows it begins.
+/// The position of the first record's key in an uncompressed batch that was validated earlier. `None` if a varint
+/// before the key is unusually wide.
 #[inline(always)]
-fn length(bytes: &[u8], at: usize) -> Option<(usize, usize)> {
-    let [first, second] = *bytes.get(at..)?.first_chunk::<2>()?;
-    let (raw, behind) = if first < 0x80 {
-        (usize::from(first), at + 1)
-    } else {
-        (usize::from(first & 0x7f) | usize::from(second) << 7, at + 2)
-    };
-    (raw & 1 == 0 && raw < 1 << 14).then_some((raw >> 1, behind))
+pub(crate) fn first_key_position(batch: &[u8]) -> Option<usize> {
+    let lead = u64::from_be_bytes(*batch.get(HEADER_LEN..)?.first_chunk()?);
+    // Drop the first byte of a two-byte record length. The rest is: length, attributes, two deltas, key length.
+    let long_record = lead >> 63;
+    let lead = lead << (8 * long_record);
+    let long_key = lead >> 31 & 1;
+    let continued = lead & (0x8000_8080 << 32 | long_key << 23);
+    (continued == 0).then_some(HEADER_LEN + 5 + (long_record + long_key) as usize)
+}
+
+/// An unsigned varint of one or two bytes, and the position after it. A wider one gives at least 2¹⁴.
+#[inline(always)]
+pub(crate) fn short_varint(bytes: &[u8], at: usize) -> Option<(usize, usize)> {
+    let &[first, second] = bytes.get(at..at + 2)? else { return None };
+    let (first, second) = (usize::from(first), usize::from(second));
+    let value = select_unpredictable(first < 0x80, first, (first & 0x7f) | second << 7);
+    Some((value, at + 1 + (first >> 7)))
 }
 
 #[inline(always)]
@@ -125,7 +147,7 @@ mod tests {
     }
 
     /// What the long way finds in a batch with one record and no producer.
-    fn long_way(bytes: &[u8]) -> Option<SingleRecord> {
+    fn slow_path(bytes: &[u8]) -> Option<SingleRecord> {
         let (frame, _) = BatchFrame::parse(bytes).ok()?;
         let batch = frame.verify().ok()?;
         if frame.is_control() || frame.producer_id().0 >= 0 || frame.records_count() != 1 {
@@ -143,9 +165,12 @@ mod tests {
         let kinds = CpuKind::all();
         let found = kinds[0].run(Read(bytes));
         assert!(kinds.iter().all(|cpu| cpu.run(Read(bytes)) == found));
-        assert!(found.is_none() || found == long_way(bytes), "{found:?}: {bytes:02x?}");
+        assert!(found.is_none() || found == slow_path(bytes), "{found:?}: {bytes:02x?}");
         if let Some(SingleRecord { size, offset, .. }) = found {
             assert_eq!(single_header(bytes), Some((size, offset)));
+        }
+        if let (Some(position), Some(record)) = (first_key_position(bytes), slow_path(bytes)) {
+            assert_eq!(position, record.key.0, "{bytes:02x?}");
         }
         found.is_some()
     }

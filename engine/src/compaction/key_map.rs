@@ -11,7 +11,7 @@ use std::io;
 use std::sync::atomic::Ordering::Relaxed;
 
 use crate::error::Error;
-use crate::hash::{HASHED_SHORT, IdHash, IdHasher};
+use crate::hash::{IdHash, IdHasher};
 use crate::machine::cpu::{Cpu, CpuKind};
 use crate::machine::lines::{Line, Lines, WORDS};
 use crate::machine::prefetch::prefetch;
@@ -171,10 +171,7 @@ impl KeyMap {
         number: usize,
         marks: &mut Marks,
     ) -> bool {
-        let hash = match len {
-            ..=HASHED_SHORT => self.hasher.short::<true>(cpu, bytes, len).0,
-            _ => self.hasher.hash(&bytes[..len]),
-        };
+        let (hash, _) = self.hasher.hash_prefix(cpu, bytes, len);
         self.put_hash(words(hash), number, marks)
     }
 

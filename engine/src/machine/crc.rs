@@ -53,25 +53,26 @@ impl Crc {
     pub(crate) fn all() -> Vec<Self> {
         let mut kernels = Vec::with_capacity(4);
         #[cfg(target_arch = "x86_64")]
+        if is_x86_feature_detected!("avx512f")
+            && is_x86_feature_detected!("avx512bw")
+            && is_x86_feature_detected!("vpclmulqdq")
+            && is_x86_feature_detected!("sse4.2")
+            && is_x86_feature_detected!("bmi2")
         {
-            if is_x86_feature_detected!("avx512f")
-                && is_x86_feature_detected!("avx512bw")
-                && is_x86_feature_detected!("vpclmulqdq")
-                && is_x86_feature_detected!("sse4.2")
-                && is_x86_feature_detected!("bmi2")
-            {
-                kernels.push(Self { kernel: x86::avx512, name: "avx512+vpclmulqdq" });
-            }
-            if is_x86_feature_detected!("sse4.2") {
-                kernels.push(Self { kernel: x86::sse42, name: "sse4.2" });
-            }
+            kernels.push(Self { kernel: x86::avx512, name: "avx512+vpclmulqdq" });
         }
-        #[cfg(target_arch = "aarch64")]
-        if std::arch::is_aarch64_feature_detected!("crc") {
-            kernels.push(Self { kernel: arm::crc, name: "aarch64 crc" });
-        }
+        kernels.extend(Self::scalar());
         kernels.push(Self::portable());
         kernels
+    }
+
+    /// The kernel on CRC instructions, if this CPU has them.
+    pub(crate) fn scalar() -> Option<Self> {
+        #[cfg(target_arch = "x86_64")]
+        let (is_supported, name) = (is_x86_feature_detected!("sse4.2"), "sse4.2");
+        #[cfg(target_arch = "aarch64")]
+        let (is_supported, name) = (std::arch::is_aarch64_feature_detected!("crc"), "aarch64 crc");
+        is_supported.then_some(Self { kernel: scalar::kernel, name })
     }
 
     /// The crc32c crate, which chooses for itself and judges the other kernels.
@@ -184,6 +185,7 @@ pub(super) mod x86 {
     };
 
     /// Folds 512 bits at a time, blocks counted from the end of the message.
+    #[inline]
     #[target_feature(enable = "avx512f,avx512bw,vpclmulqdq,sse4.2,bmi2")]
     pub(crate) fn avx512(bytes: &[u8]) -> u32 {
         let (start, length) = (bytes.as_ptr(), bytes.len());
@@ -201,6 +203,7 @@ pub(super) mod x86 {
     ///
     /// # Safety
     /// `odd` bytes from `start` are readable.
+    #[inline]
     #[target_feature(enable = "avx512f,avx512bw,bmi2")]
     unsafe fn head(start: *const u8, odd: usize) -> __m512i {
         let present = !(u64::MAX >> odd);
@@ -212,6 +215,7 @@ pub(super) mod x86 {
 
     /// # Safety
     /// `length` < 64 bytes from `start` are readable.
+    #[inline]
     #[target_feature(enable = "avx512f,avx512bw,vpclmulqdq,sse4.2,bmi2")]
     unsafe fn tiny(start: *const u8, length: usize) -> u32 {
         // SAFETY: the caller's promise, passed on.
@@ -224,6 +228,7 @@ pub(super) mod x86 {
     ///
     /// # Safety
     /// `length` bytes from `start` are readable, 64 to [`SHORT_MAX`].
+    #[inline]
     #[target_feature(enable = "avx512f,avx512bw,vpclmulqdq,sse4.2,bmi2")]
     unsafe fn short(start: *const u8, length: usize) -> u32 {
         let (whole, odd) = (length / 64 - 1, length % 64);
@@ -251,6 +256,7 @@ pub(super) mod x86 {
 
     /// # Safety
     /// `length` >= 256 bytes from `start` are readable.
+    #[inline]
     #[target_feature(enable = "avx512f,avx512bw,vpclmulqdq,sse4.2,bmi2")]
     unsafe fn long(start: *const u8, length: usize) -> u32 {
         const BY_512: [u64; 2] = fold_by(512);
@@ -286,18 +292,21 @@ pub(super) mod x86 {
         }
     }
 
+    #[inline]
     #[target_feature(enable = "avx512f")]
     fn broadcast(factors: [u64; 2]) -> __m512i {
         let [first, last] = factors.map(u64::cast_signed);
         _mm512_set_epi64(last, first, last, first, last, first, last, first)
     }
 
+    #[inline]
     #[target_feature(enable = "avx512f")]
     fn add(a: __m512i, b: __m512i, c: __m512i) -> __m512i {
         _mm512_ternarylogic_epi64::<0x96>(a, b, c)
     }
 
     /// Moves each lane by its own factors.
+    #[inline]
     #[target_feature(enable = "avx512f,vpclmulqdq")]
     fn multiply(block: __m512i, factors: &Block) -> __m512i {
         // SAFETY: a `Block` is 64 bytes, aligned to 64.
@@ -308,6 +317,7 @@ pub(super) mod x86 {
         )
     }
 
+    #[inline]
     #[target_feature(enable = "avx512f,vpclmulqdq")]
     fn fold(block: __m512i, factors: __m512i, next: __m512i) -> __m512i {
         add(
@@ -318,6 +328,7 @@ pub(super) mod x86 {
     }
 
     /// The sum of four lanes that all stand for the last one, times x^32, mod P; in the lower half.
+    #[inline]
     #[target_feature(enable = "avx512f,sse4.2")]
     fn finish(lanes: __m512i) -> u64 {
         let half = _mm256_xor_si256(_mm512_castsi512_si256(lanes), _mm512_extracti64x4_epi64::<1>(lanes));
@@ -326,50 +337,84 @@ pub(super) mod x86 {
         let last = _mm_extract_epi64::<1>(lane).cast_unsigned();
         _mm_crc32_u64(_mm_crc32_u64(0, first), last)
     }
-
-    /// Eight bytes per instruction; from where one chain of them is too slow, the crate.
-    #[target_feature(enable = "sse4.2")]
-    pub(super) fn sse42(bytes: &[u8]) -> u32 {
-        if bytes.len() >= super::INTERLEAVED_MIN {
-            return crc32c::crc32c(bytes);
-        }
-        let Some((odd, words)) = super::odd_first(bytes) else {
-            return !bytes.iter().fold(u32::MAX, |sum, byte| _mm_crc32_u8(sum, *byte));
-        };
-        // The instruction zeroes the upper half.
-        let sum = _mm_crc32_u64(0, odd);
-        !(words.iter().fold(sum, |sum, word| _mm_crc32_u64(sum, super::word(*word))) as u32)
-    }
 }
 
-#[cfg(target_arch = "aarch64")]
-mod arm {
-    use std::arch::aarch64::{__crc32cb, __crc32cd};
+/// The kernel on CRC instructions, eight bytes each.
+pub(super) mod scalar {
+    use std::hint::select_unpredictable;
 
-    /// Eight bytes per instruction; from where one chain of them is too slow, the crate.
-    #[target_feature(enable = "crc")]
-    pub(super) fn crc(bytes: &[u8]) -> u32 {
-        if bytes.len() >= super::INTERLEAVED_MIN {
-            return crc32c::crc32c(bytes);
+    use super::{START, times, word, x_to};
+
+    /// Bytes in each of three interleaved streams. The instruction takes three cycles, and one can start per cycle.
+    const STREAM: usize = 128;
+
+    /// Multiplies a sum by x^(8 · STREAM), with one table per byte.
+    static SKIP: [[u32; 256]; 4] = {
+        let (mut tables, factor) = ([[0; 256]; 4], x_to(8 * STREAM as u32));
+        let mut at = 0;
+        while at < 1024 {
+            tables[at / 256][at % 256] = times((at as u32 % 256) << (at / 256 * 8), factor);
+            at += 1;
         }
-        let Some((odd, words)) = super::odd_first(bytes) else {
-            return !bytes.iter().fold(u32::MAX, |sum, byte| __crc32cb(sum, *byte));
-        };
-        let sum = __crc32cd(0, odd);
-        !words.iter().fold(sum, |sum, word| __crc32cd(sum, super::word(*word)))
+        tables
+    };
+
+    #[inline(always)]
+    fn skip_stream(sum: u64) -> u64 {
+        (0..4).fold(0, |moved, byte| moved ^ SKIP[byte][(sum >> (8 * byte)) as usize % 256]).into()
     }
-}
 
-/// Bytes from which several interleaved sums beat one chain of instructions.
-const INTERLEAVED_MIN: usize = 512;
+    /// # Safety
+    /// The CPU has CRC instructions.
+    #[inline(always)]
+    unsafe fn step(sum: u64, word: u64) -> u64 {
+        // SAFETY: guaranteed by the caller.
+        unsafe {
+            #[cfg(target_arch = "x86_64")]
+            return std::arch::x86_64::_mm_crc32_u64(sum, word);
+            #[cfg(target_arch = "aarch64")]
+            return std::arch::aarch64::__crc32cd(sum as u32, word).into();
+        }
+    }
 
-/// The bytes before the last whole number of words, as a word that begins with zeroes and has the start value in it, and
-/// those words. None where there are not eight bytes.
-#[inline]
-fn odd_first(bytes: &[u8]) -> Option<(u64, &[[u8; 8]])> {
-    let (odd, words) = bytes.as_rchunks::<8>();
-    let moved = word(*bytes.first_chunk()?) << 1 << (63 - 8 * odd.len());
-    Some((moved ^ (u64::from(START[odd.len()]) << 32), words))
+    #[cfg_attr(target_arch = "x86_64", target_feature(enable = "sse4.2"))]
+    #[cfg_attr(target_arch = "aarch64", target_feature(enable = "crc"))]
+    pub(super) fn kernel(bytes: &[u8]) -> u32 {
+        // SAFETY: this function enables the instructions.
+        unsafe { inlined(bytes) }
+    }
+
+    /// The branches depend on `bytes.len() / 16` alone, so a caller can make them predictable by sorting its input.
+    ///
+    /// # Safety
+    /// The CPU has CRC instructions.
+    #[inline(always)]
+    pub(crate) unsafe fn inlined(bytes: &[u8]) -> u32 {
+        let Some(head) = bytes.first_chunk::<16>() else { return crc32c::crc32c(bytes) };
+        let odd = bytes.len() % 8;
+        let (first, second) = (word(head.as_chunks().0[0]), word(head[odd..].as_chunks().0[0]));
+        let mut rest = &bytes[bytes.len() % 16..];
+        // SAFETY: guaranteed by the caller.
+        unsafe {
+            // The odd bytes, zero-padded in front and with the start value added; then the odd word.
+            let mut sum = step(0, (first << 1 << (63 - 8 * odd)) ^ (u64::from(START[odd]) << 32));
+            sum = select_unpredictable(bytes.len() & 8 != 0, step(sum, second), sum);
+            while let Some((streams, after)) = rest.split_first_chunk::<{ 3 * STREAM }>() {
+                let (words, mut sums) = (streams.as_chunks().0, [0; 3]);
+                for at in 0..STREAM / 8 {
+                    sums[0] = step(sums[0], word(words[at]));
+                    sums[1] = step(sums[1], word(words[at + STREAM / 8]));
+                    sums[2] = step(sums[2], word(words[at + STREAM / 4]));
+                }
+                sum = skip_stream(skip_stream(skip_stream(sum) ^ sums[0]) ^ sums[1]) ^ sums[2];
+                rest = after;
+            }
+            for [first, second] in rest.as_chunks().0.as_chunks().0 {
+                sum = step(step(sum, word(*first)), word(*second));
+            }
+            !(sum as u32)
+        }
+    }
 }
 
 /// Eight bytes as the CRC instructions take them: the first in the lowest bits.

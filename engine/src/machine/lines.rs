@@ -57,6 +57,25 @@ impl Lines {
         Ok(Self { mapping: Some(mapping), count })
     }
 
+    /// Like [`zeroed`](Self::zeroed), but faults all pages in with one system call. A page that is first read and then
+    /// written would otherwise fault twice.
+    pub(crate) fn populated(count: usize) -> io::Result<Self> {
+        let lines = Self::zeroed(count)?;
+        #[cfg(not(miri))]
+        if let Some(mapping) = &lines.mapping {
+            // Kernels before 5.14 refuse this, and fault the pages in on use.
+            let _ = mapping.advise(memmap2::Advice::PopulateWrite);
+        }
+        Ok(lines)
+    }
+
+    /// The words of all lines.
+    #[inline(always)]
+    pub(crate) fn flat(&self) -> &[AtomicU64] {
+        // SAFETY: a `Line` is exactly `WORDS` atomic words without padding, and the result borrows from `self`.
+        unsafe { std::slice::from_raw_parts(self.as_ptr().cast(), self.len() * WORDS) }
+    }
+
     /// Makes every line zero again.
     pub(crate) fn clear(&mut self) {
         for line in self.iter_mut() {

@@ -7,13 +7,17 @@ pub(crate) fn prefetch<T>(place: &T) {
     hint(std::ptr::from_ref(place).cast());
 }
 
-/// Asks for the four cache lines from byte `ahead` on, if `bytes` goes on for so long.
+/// Prefetches the cache line of element `at`, which may be past the end of the slice.
+#[inline(always)]
+pub(crate) fn prefetch_at<T>(slice: &[T], at: usize) {
+    hint(slice.as_ptr().wrapping_add(at).cast());
+}
+
+/// Prefetches four cache lines from byte `ahead`.
 #[inline(always)]
 pub(crate) fn prefetch_ahead(bytes: &[u8], ahead: usize) {
-    if let Some(lines) = bytes.get(ahead..ahead + 256) {
-        for line in 0..4 {
-            hint(&lines[64 * line]);
-        }
+    for line in 0..4 {
+        prefetch_at(bytes, ahead + 64 * line);
     }
 }
 

@@ -12,7 +12,7 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use super::table::CONTENT_SHIFT;
-use crate::hash::{SHORT_WORDS, ShortId};
+use crate::machine::cpu::{BLOCK, padded_block, words};
 use crate::machine::lines::{Lines, WORDS};
 
 /// The other bits of a first word.
@@ -52,40 +52,33 @@ impl Arena {
         self.used.load(Ordering::Relaxed) * 8
     }
 
-    /// Makes an entry that no slot points to yet; its address. `words` are the id's, as many as it needs.
+    /// Adds an entry for the first `len` bytes of `id` and returns its address.
     ///
     /// # Errors
-    /// What the system says when there is no memory.
-    pub(crate) fn add(
-        &self,
-        extent: &mut Extent,
-        content: u64,
-        len: usize,
-        words: impl Iterator<Item = u64>,
-    ) -> io::Result<u64> {
+    /// The system has no memory.
+    #[inline(always)]
+    pub(super) fn add(&self, extent: &mut Extent, content: u64, id: &[u8], len: usize) -> io::Result<u64> {
+        // Ids are written and compared in whole blocks, which may extend past the entry but not past the extent.
         let count = 1 + len.div_ceil(8);
-        if extent.end - extent.next < count {
-            *extent = self.take(count.max(EXTENT_WORDS))?;
+        if extent.end - extent.next < count + WORDS {
+            *extent = self.take(EXTENT_WORDS.max(count + WORDS))?;
         }
-        let address = extent.next;
+        let address = extent.next as u64;
         extent.next += count;
-        // An entry lies in one block.
-        let (block, at) = place(address);
-        let Some(lines) = self.blocks[block].get() else { return Err(io::ErrorKind::OutOfMemory.into()) };
-        let first = content << CONTENT_SHIFT | len as u64;
-        for (number, word) in std::iter::once(first).chain(words.take(count - 1)).enumerate() {
-            let number = at + number;
-            lines[number / WORDS].0[number % WORDS].store(word, Ordering::Relaxed);
+        let entry = self.entry(address);
+        entry[0].store(content << CONTENT_SHIFT | len as u64, Ordering::Relaxed);
+        for block in 0..len.div_ceil(BLOCK) {
+            let stored = &entry[1 + block * WORDS..][..WORDS];
+            stored
+                .iter()
+                .zip(id_words(id, len, block))
+                .for_each(|(to, word)| to.store(word, Ordering::Relaxed));
         }
-        Ok(address as u64)
-    }
-
-    /// Gives back the entry that was made last, because another thread was faster with the same id.
-    pub(crate) fn take_back(extent: &mut Extent, address: u64) {
-        extent.next = address as usize;
+        Ok(address)
     }
 
     /// Room for `count` words in one block.
+    #[cold]
     fn take(&self, count: usize) -> io::Result<Extent> {
         loop {
             let next = self.used.fetch_add(count, Ordering::Relaxed);
@@ -107,72 +100,51 @@ impl Arena {
         }
     }
 
-    /// The content of an entry.
+    /// The words from an address that [`add`](Self::add) returned: at least nine.
     #[inline(always)]
-    pub(crate) fn content(&self, address: u64) -> u64 {
-        self.word(address as usize).load(Ordering::Relaxed) >> CONTENT_SHIFT
-    }
-
-    /// Makes the content of an entry at least `content`; says what it was. Plain stores serve where no other thread
-    /// does this.
-    #[inline(always)]
-    pub(crate) fn raise(&self, address: u64, content: u64, is_shared: bool) -> u64 {
-        let first = self.word(address as usize);
-        let word = first.load(Ordering::Relaxed);
-        let raised = content << CONTENT_SHIFT | word & LEN_MASK;
-        if is_shared {
-            return first.fetch_max(raised, Ordering::Relaxed) >> CONTENT_SHIFT;
-        }
-        first.store(word.max(raised), Ordering::Relaxed);
-        word >> CONTENT_SHIFT
-    }
-
-    /// Whether an entry is that of an id of at most 64 bytes.
-    #[inline(always)]
-    pub(crate) fn is_short(&self, address: u64, id: &ShortId) -> bool {
+    pub(super) fn entry(&self, address: u64) -> &[AtomicU64] {
         let (block, at) = place(address as usize);
-        let Some(lines) = self.blocks[block].get() else { return false };
-        let word = |number: usize| {
-            let number = at + number;
-            lines[number / WORDS].0[number % WORDS].load(Ordering::Relaxed)
-        };
-        if word(0) & LEN_MASK != u64::from(id.len) {
-            return false;
-        }
-        let count = usize::from(id.len).div_ceil(8).min(SHORT_WORDS);
-        (0..count).fold(0, |different, number| different | (word(1 + number) ^ id.words[number])) == 0
-    }
-
-    /// Whether an entry is that of an id.
-    pub(crate) fn is(&self, address: u64, id: &[u8]) -> bool {
-        self.len(address) == id.len()
-            && id.chunks(8).enumerate().all(|(number, bytes)| {
-                self.word(address as usize + 1 + number).load(Ordering::Relaxed) == word_of(bytes)
-            })
-    }
-
-    fn len(&self, address: u64) -> usize {
-        (self.word(address as usize).load(Ordering::Relaxed) & LEN_MASK) as usize
-    }
-
-    /// A word; the one at an entry's address is its first.
-    #[inline(always)]
-    pub(crate) fn word(&self, number: usize) -> &AtomicU64 {
-        static NONE: AtomicU64 = AtomicU64::new(0);
-        let (block, at) = place(number);
-        match self.blocks[block].get() {
-            Some(lines) => &lines[at / WORDS].0[at % WORDS],
-            // Addresses come from `add`, so their blocks are there.
-            None => &NONE,
-        }
+        self.blocks[block].get().map_or(&[], |lines| &lines.flat()[at..])
     }
 }
 
-/// Up to eight bytes as a word, the first most significant.
-pub(crate) fn word_of(bytes: &[u8]) -> u64 {
-    let mut word = [0; 8];
-    word[..bytes.len()].copy_from_slice(bytes);
-    u64::from_be_bytes(word)
+/// Raises the content of an entry to at least `content` and returns the previous one.
+#[inline(always)]
+pub(super) fn raise(entry: &[AtomicU64], content: u64, is_shared: bool) -> u64 {
+    let word = entry[0].load(Ordering::Relaxed);
+    let raised = content << CONTENT_SHIFT | word & LEN_MASK;
+    if is_shared {
+        return entry[0].fetch_max(raised, Ordering::Relaxed) >> CONTENT_SHIFT;
+    }
+    entry[0].store(word.max(raised), Ordering::Relaxed);
+    word >> CONTENT_SHIFT
+}
+
+/// Whether an entry's id is the first `len` bytes of `id`.
+#[inline(always)]
+pub(super) fn has_id(entry: &[AtomicU64], id: &[u8], len: usize) -> bool {
+    if entry[0].load(Ordering::Relaxed) & LEN_MASK != len as u64 {
+        return false;
+    }
+    let mut different = 0;
+    for block in 0..len.div_ceil(BLOCK) {
+        let stored = &entry[1 + block * WORDS..][..WORDS];
+        let (id, mask) = (id_words(id, len, block), words(&[0xff; BLOCK], len - block * BLOCK));
+        for at in 0..WORDS {
+            different |= (stored[at].load(Ordering::Relaxed) & mask[at]) ^ id[at];
+        }
+    }
+    different == 0
+}
+
+/// One block of the first `len` bytes of `id`.
+#[inline(always)]
+fn id_words(id: &[u8], len: usize, block: usize) -> [u64; WORDS] {
+    let (rest, len) = (&id[block * BLOCK..], len - block * BLOCK);
+    match rest.first_chunk() {
+        Some(block) => words(block, len),
+        None => words(&padded_block(rest), len),
+    }
 }
 
 /// The block of a word, and its number there.

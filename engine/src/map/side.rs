@@ -1,112 +1,140 @@
-//! What the slots cannot say about records of batches with several records, or with compressed ones.
+//! Side entries: the records of compressed and multi-record batches, which a slot alone cannot locate.
 //!
-//! Such a record has the address of its batch plus its rank among the ids of that batch: no other record of the log has
-//! that address, and addresses still rise in the order of the log. Here lies which record it is.
+//! The address of such a record is the address of its batch plus its rank among the batch's ids. That is unique, and
+//! still increases in log order.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
-use super::Mark;
+use parking_lot::RwLock;
 
-/// One id of a batch, with its last record there.
-#[derive(Clone, Debug, PartialEq, Eq)]
+use super::entry::{Mark, Newest};
+
+/// The last record of one id in a batch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct SideRecord {
-    /// Number of the record in its batch, from 0.
+    /// Index of the record in its batch.
     pub(crate) ordinal: u32,
-    /// State of the transaction, or tombstone.
+    /// The transaction's state, or [`Mark::Tombstone`].
     pub(crate) mark: Mark,
-    /// The id as Kafka reads it.
-    pub(crate) id: Box<[u8]>,
 }
 
 #[derive(Debug)]
 struct SideBatch {
     records: Vec<SideRecord>,
-    /// Records of it that are the newest of their id.
-    newest: usize,
-}
-
-/// Side entries by the address of their batch. A batch goes when none of its records is the newest of its id.
-#[derive(Debug, Default)]
-pub(crate) struct Side {
-    batches: RwLock<BTreeMap<u64, SideBatch>>,
-    bytes: AtomicUsize,
+    /// During the load, the id of each record that is not superseded.
+    ids: Vec<Option<Box<[u8]>>>,
+    /// Number of records that are not superseded.
+    live: usize,
 }
 
 impl SideBatch {
     fn bytes(&self) -> usize {
-        size_of::<Self>()
-            + self.records.iter().map(|record| size_of::<SideRecord>() + record.id.len()).sum::<usize>()
+        let ids: usize = self.ids.iter().flatten().map(|id| id.len()).sum();
+        size_of::<Self>() + size_of_val(&*self.records) + size_of_val(&*self.ids) + ids
     }
 }
 
+/// The side entries of a partition.
+#[derive(Debug, Default)]
+pub(crate) struct Side(RwLock<Batches>);
+
+#[derive(Debug, Default)]
+struct Batches {
+    /// A batch is removed when all its records are superseded.
+    by_address: BTreeMap<u64, SideBatch>,
+    /// Memory use of `by_address`.
+    bytes: usize,
+    /// Addresses of the batches whose records are [`Mark::BatchedTombstone`].
+    tombstones: Vec<u64>,
+}
+
 impl Side {
-    /// Enters the ids of a batch, before any of them enters the index.
-    pub(crate) fn add(&self, batch: u64, records: Vec<SideRecord>) {
-        let entry = SideBatch { newest: records.len(), records };
-        self.bytes.fetch_add(entry.bytes(), Ordering::Relaxed);
-        self.write().insert(batch, entry);
+    /// Adds a batch, before any of its records enters the index. `ids` is empty after the load.
+    pub(crate) fn add(&self, batch: u64, records: Vec<SideRecord>, ids: Vec<Box<[u8]>>) {
+        let entry = SideBatch { live: records.len(), records, ids: ids.into_iter().map(Some).collect() };
+        let mut batches = self.0.write();
+        batches.bytes += entry.bytes();
+        batches.by_address.insert(batch, entry);
     }
 
-    /// The record at an address, and the address of its batch.
-    pub(crate) fn with<T>(&self, address: u64, see: impl FnOnce(u64, &SideRecord) -> T) -> Option<T> {
-        let batches = self.read();
-        let (batch, entry) = batches.range(..=address).next_back()?;
-        let rank = usize::try_from(address - batch).ok()?;
-        entry.records.get(rank).map(|record| see(*batch, record))
+    /// Calls `visit` with the addresses of the tombstone batches, under the lock.
+    pub(crate) fn tombstone_batches<T>(&self, visit: impl FnOnce(&mut Vec<u64>) -> T) -> T {
+        visit(&mut self.0.write().tombstones)
     }
 
-    /// Whether the record at an address is one of this id.
-    pub(crate) fn is(&self, address: u64, id: &[u8]) -> bool {
-        self.with(address, |_, record| *record.id == *id).unwrap_or(false)
+    /// The address of a record's batch, and the record.
+    pub(crate) fn get(&self, address: u64) -> Option<(u64, SideRecord)> {
+        let batches = self.0.read();
+        let (batch, entry) = batches.by_address.range(..=address).next_back()?;
+        Some((*batch, *entry.records.get((address - batch) as usize)?))
     }
 
-    /// A newer record took the place of the one at an address.
-    pub(crate) fn release(&self, address: u64) {
-        let mut batches = self.write();
-        if let Some((&batch, entry)) = batches.range_mut(..=address).next_back() {
-            entry.newest = entry.newest.saturating_sub(1);
-            if entry.newest == 0 {
-                self.bytes.fetch_sub(entry.bytes(), Ordering::Relaxed);
-                batches.remove(&batch);
-            }
+    /// The state of an entry, or a tombstone mark.
+    pub(crate) fn mark(&self, newest: Newest) -> Mark {
+        match newest.mark() {
+            Mark::Side => self.get(newest.address()).map_or(Mark::Tombstone, |(_, record)| record.mark),
+            mark => mark,
         }
     }
 
-    /// What `see` gives for each batch, by rising address.
-    pub(crate) fn map<T>(&self, mut see: impl FnMut(u64, &[SideRecord]) -> T) -> Vec<T> {
-        self.read().iter().map(|(batch, entry)| see(*batch, &entry.records)).collect()
+    /// Whether the record at an address has this id and is not superseded.
+    #[cold]
+    pub(super) fn is(&self, address: u64, id: &[u8]) -> bool {
+        let batches = self.0.read();
+        let found = batches.by_address.range(..=address).next_back();
+        found.and_then(|(batch, entry)| entry.ids.get((address - batch) as usize)?.as_deref()) == Some(id)
     }
 
-    /// Takes out the batches at these addresses.
+    /// Releases the older of two records of one id. Idempotent.
+    #[inline(always)]
+    pub(super) fn supersede(&self, one: Newest, other: Newest) {
+        let older = one.min(other);
+        if older.is_side() && one != other {
+            self.release(older.address());
+        }
+    }
+
+    #[cold]
+    fn release(&self, address: u64) {
+        let Batches { by_address, bytes, .. } = &mut *self.0.write();
+        let Some((&batch, entry)) = by_address.range_mut(..=address).next_back() else { return };
+        let Some(id) = entry.ids.get_mut((address - batch) as usize).and_then(Option::take) else { return };
+        *bytes -= id.len();
+        entry.live -= 1;
+        if entry.live == 0 {
+            *bytes -= entry.bytes();
+            by_address.remove(&batch);
+        }
+    }
+
+    /// Frees the copies of the ids after the load.
+    pub(crate) fn drop_keys(&mut self) {
+        let Batches { by_address, bytes, .. } = self.0.get_mut();
+        by_address.values_mut().for_each(|entry| entry.ids = Vec::new());
+        *bytes = by_address.values().map(SideBatch::bytes).sum();
+    }
+
+    /// Maps each batch, in address order.
+    pub(crate) fn map<T>(&self, mut visit: impl FnMut(u64, &[SideRecord]) -> T) -> Vec<T> {
+        self.0.read().by_address.iter().map(|(batch, entry)| visit(*batch, &entry.records)).collect()
+    }
+
+    /// Removes the batches in a range of addresses.
     pub(crate) fn forget(&self, addresses: Range<u64>) {
-        self.write().retain(|batch, entry| {
-            let stays = !addresses.contains(batch);
-            if !stays {
-                self.bytes.fetch_sub(entry.bytes(), Ordering::Relaxed);
-            }
-            stays
-        });
+        let Batches { by_address, bytes, .. } = &mut *self.0.write();
+        by_address.retain(|batch, _| !addresses.contains(batch));
+        *bytes = by_address.values().map(SideBatch::bytes).sum();
     }
 
-    /// Everything, leaving nothing.
+    /// Moves all entries out.
     pub(crate) fn take(&self) -> Self {
-        let bytes = AtomicUsize::new(self.bytes.swap(0, Ordering::Relaxed));
-        Self { batches: RwLock::new(std::mem::take(&mut *self.write())), bytes }
+        Self(RwLock::new(std::mem::take(&mut *self.0.write())))
     }
 
-    /// Bytes of memory, about.
+    /// Approximate memory use in bytes.
     pub(crate) fn bytes(&self) -> usize {
-        self.bytes.load(Ordering::Relaxed)
-    }
-
-    fn read(&self) -> RwLockReadGuard<'_, BTreeMap<u64, SideBatch>> {
-        self.batches.read().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn write(&self) -> RwLockWriteGuard<'_, BTreeMap<u64, SideBatch>> {
-        self.batches.write().unwrap_or_else(PoisonError::into_inner)
+        let batches = self.0.read();
+        batches.bytes + size_of_val(&*batches.tombstones)
     }
 }

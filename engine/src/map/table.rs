@@ -21,8 +21,9 @@ use std::io;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use crate::hash::IdHash;
+use crate::machine::cpu::{Cpu, CpuKind, Work};
 use crate::machine::lines::{Line, Lines, WORDS};
-use crate::machine::prefetch::prefetch;
+use crate::machine::prefetch::prefetch_at;
 
 /// Bits of a slot that belong to whoever uses the table.
 pub(crate) const CONTENT_BITS: u32 = 44;
@@ -70,7 +71,6 @@ pub(crate) struct Shape<const SLOTS: usize> {
 pub(crate) struct Found {
     line: usize,
     slot: usize,
-    /// 0 where nothing was found.
     word: u64,
 }
 
@@ -80,16 +80,24 @@ impl Found {
     pub(crate) fn content(&self) -> u64 {
         self.word >> CONTENT_SHIFT
     }
+
+    /// Raises the slot's content to at least `content` and returns the previous one.
+    #[inline(always)]
+    pub(crate) fn raise(self, words: &mut impl Words, content: u64) -> u64 {
+        // The displacement and tag of a slot never change.
+        let word = content << CONTENT_SHIFT | self.word & PLACE_MASK;
+        words.raise(self.line, self.slot % WORDS, word) >> CONTENT_SHIFT
+    }
 }
 
-/// The answer to a search that inserts what it does not find.
+/// The result of a search.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Entry {
-    /// The key was there.
+pub(crate) enum Probe {
+    /// The key's slot.
     Found(Found),
-    /// The key is there now.
-    Inserted,
-    /// There is no room in reach of the key's home: the table must grow.
+    /// The key is absent, and belongs in this empty slot.
+    Vacant(Found),
+    /// The key is absent, and all lines in reach of its home are full.
     Full,
 }
 
@@ -125,7 +133,7 @@ pub(crate) trait Words {
     fn raise(&mut self, line: usize, word: usize, value: u64) -> u64;
 
     /// There is an entry more.
-    fn count(&mut self);
+    fn count(&mut self, added: usize);
 
     /// Entries.
     fn len(&self) -> usize;
@@ -158,7 +166,7 @@ impl Words for Alone<'_> {
 
     #[inline(always)]
     fn prefetch(&self, line: usize) {
-        prefetch(&self.lines[line]);
+        prefetch_at(self.lines, line);
     }
 
     #[inline(always)]
@@ -176,8 +184,8 @@ impl Words for Alone<'_> {
     }
 
     #[inline(always)]
-    fn count(&mut self) {
-        *self.entries += 1;
+    fn count(&mut self, added: usize) {
+        *self.entries += added;
     }
 
     #[inline(always)]
@@ -202,7 +210,7 @@ impl Words for Shared<'_> {
 
     #[inline(always)]
     fn prefetch(&self, line: usize) {
-        prefetch(&self.lines[line]);
+        prefetch_at(self.lines, line);
     }
 
     #[inline(always)]
@@ -216,8 +224,8 @@ impl Words for Shared<'_> {
     }
 
     #[inline(always)]
-    fn count(&mut self) {
-        self.entries.fetch_add(1, Ordering::Relaxed);
+    fn count(&mut self, added: usize) {
+        self.entries.fetch_add(added, Ordering::Relaxed);
     }
 
     #[inline(always)]
@@ -236,169 +244,105 @@ impl<const SLOTS: usize> Shape<SLOTS> {
     /// The line where the search for a key begins.
     #[inline(always)]
     pub(crate) fn home(self, hash: IdHash) -> usize {
-        let more =
-            if SLOTS == BY_HASH { hash.identity >> 1 } else { hash.place >> self.first_bits & TAG_MASK };
-        ((hash.place & mask(self.first_bits) | more << self.first_bits) & mask(self.bits)) as usize
+        let bits = match SLOTS {
+            BY_HASH => hash.place & mask(self.first_bits) | hash.identity >> 1 << self.first_bits,
+            // The tag is the bits after the first ones, and a table never outgrows it.
+            _ => hash.place,
+        };
+        (bits & mask(self.bits)) as usize
     }
 
-    /// Displacement and tag of a key's slot.
     #[inline(always)]
-    fn place_of(self, hash: IdHash, displacement: u64) -> u64 {
-        displacement << TAG_BITS | hash.place >> self.first_bits & TAG_MASK
+    fn tag(self, hash: IdHash) -> u64 {
+        hash.place >> self.first_bits & TAG_MASK
     }
 
-    /// Slots of a line that may belong to a key, by what the line says alone: a bit for each.
+    /// Searches from the key's home to the first empty slot. `is_key` decides on each content whose tag matches.
     #[inline(always)]
-    fn may_be(words: &[u64; WORDS], place: u64, hash: IdHash) -> u32 {
-        let mut maybe = 0;
-        for slot in 0..SLOTS {
-            let is = if SLOTS == BY_HASH {
-                words[SLOTS + slot] == hash.identity | 1
-            } else {
-                // An empty slot can look like tag 0 in its home.
-                words[slot] != 0 && (words[slot] ^ place) & PLACE_MASK == 0
-            };
-            maybe |= u32::from(is) << slot;
-        }
-        maybe
-    }
-
-    /// The word of a slot that is claimed first.
-    #[inline(always)]
-    const fn claim_word(slot: usize) -> usize {
-        if SLOTS == BY_HASH { SLOTS + slot } else { slot }
-    }
-
-    /// The first slot of the home line that may be this key's, if there is one.
-    #[inline(always)]
-    pub(crate) fn guess(self, words: &mut impl Words, hash: IdHash) -> Found {
-        let line = self.home(hash);
-        let place = self.place_of(hash, 0);
-        let now = words.line(line);
-        let slot = Self::may_be(&now, place, hash).trailing_zeros() as usize;
-        // Where hashes are compared, the tag and the place count too.
-        let is_there = slot < SLOTS && (now[slot] ^ place) & PLACE_MASK == 0;
-        if is_there { Found { line, slot, word: now[slot] } } else { Found::default() }
-    }
-
-    /// The slot of a key, or a new one whose content `make` gives; it is not asked for a content that it gives twice.
-    /// `is_key` is asked of contents of other keys too, and of those of keys that are being inserted at this moment.
-    #[inline(always)]
-    pub(crate) fn entry(
+    pub(crate) fn probe<W: Words>(
         self,
-        words: &mut impl Words,
+        cpu: impl Cpu,
+        words: &mut W,
         hash: IdHash,
         mut is_key: impl FnMut(u64) -> bool,
-        mut make: impl FnMut() -> u64,
-    ) -> Entry {
-        self.search(words, hash, &mut is_key, |words, line, slot, displacement| {
-            let word = make() << CONTENT_SHIFT | self.place_of(hash, displacement);
-            // The hash, or the slot where there is none, is claimed; whoever comes second looks at it again.
-            let first = if SLOTS == BY_HASH { hash.identity | 1 } else { word };
-            if !words.claim(line, Self::claim_word(slot), first) {
-                return None;
-            }
-            if SLOTS == BY_HASH {
-                words.raise(line, slot, word);
-            }
-            words.count();
-            Some(Entry::Inserted)
-        })
-    }
-
-    /// Makes the content of a slot at least `content`; says what it was before.
-    #[inline(always)]
-    pub(crate) fn raise(self, words: &mut impl Words, found: Found, content: u64) -> u64 {
-        // Displacement and tag are the same in every content that this slot ever holds.
-        let word = content << CONTENT_SHIFT | found.word & PLACE_MASK;
-        words.raise(found.line, found.slot, word) >> CONTENT_SHIFT
-    }
-
-    /// Whether a slot still holds what it held when it was found.
-    #[inline(always)]
-    pub(crate) fn is_still(self, words: &mut impl Words, found: Found) -> bool {
-        found.word != 0 && words.word(found.line, found.slot) == found.word
-    }
-
-    /// Looks at the slots from home on. `empty` is shown the first empty one and says what comes of it: `None` asks to
-    /// look at it again.
-    #[inline(always)]
-    fn search<W: Words>(
-        self,
-        words: &mut W,
-        hash: IdHash,
-        is_key: &mut impl FnMut(u64) -> bool,
-        mut empty: impl FnMut(&mut W, usize, usize, u64) -> Option<Entry>,
-    ) -> Entry {
-        let home = self.home(hash) as u64;
-        for displacement in 0..=DISPLACEMENT_MAX {
-            let line = ((home + displacement) & mask(self.bits)) as usize;
-            let place = self.place_of(hash, displacement);
-            let mut from = 0;
-            loop {
-                let now = words.line(line);
-                let mut maybe = Self::may_be(&now, place, hash) & (!0 << from);
-                while maybe != 0 {
-                    let slot = maybe.trailing_zeros() as usize;
-                    if let Some(found) = Self::settle(words, line, slot, now[slot], place, is_key) {
-                        return Entry::Found(found);
-                    }
-                    maybe &= maybe - 1;
-                }
-                let mut taken = 0u32;
-                for slot in 0..SLOTS {
-                    taken |= u32::from(now[Self::claim_word(slot)] != 0) << slot;
-                }
-                from = taken.trailing_ones() as usize;
-                if from >= SLOTS {
-                    break;
-                }
-                if let Some(entry) = empty(words, line, from, displacement) {
-                    return entry;
-                }
-            }
-        }
-        Entry::Full
-    }
-
-    /// Whether a slot that may belong to a key does.
-    #[inline(always)]
-    fn settle<W: Words>(
-        words: &mut W,
-        line: usize,
-        slot: usize,
-        mut word: u64,
-        place: u64,
-        is_key: &mut impl FnMut(u64) -> bool,
-    ) -> Option<Found> {
+    ) -> Probe {
+        let (mut line, mut place) = (self.home(hash), self.tag(hash));
         loop {
-            if SLOTS == BY_HASH {
-                // The hash is there; the thread that wrote it may not have come to the slot yet.
-                while word == 0 {
-                    std::hint::spin_loop();
-                    word = words.word(line, slot);
+            let (equal, empty) = if SLOTS == BY_HASH {
+                let (equal, empty) = cpu.probe(&words.line(line), u32::MAX, hash.identity as u32 | 1);
+                (equal >> SLOTS, empty >> SLOTS)
+            } else {
+                cpu.probe(&words.line(line), PLACE_MASK as u32, place as u32)
+            };
+            // An empty slot looks like tag 0 in its home.
+            let mut matches = equal & !empty;
+            while matches != 0 {
+                let slot = matches.trailing_zeros() as usize % SLOTS;
+                matches &= matches - 1;
+                let mut word = words.word(line, slot);
+                if SLOTS == BY_HASH {
+                    // The thread that claimed the hash may not have written the slot yet.
+                    while word == 0 {
+                        std::hint::spin_loop();
+                        word = words.word(line, slot);
+                    }
+                    if word & PLACE_MASK != place || words.word(line, SLOTS + slot) != hash.identity | 1 {
+                        continue;
+                    }
                 }
-                return ((word ^ place) & PLACE_MASK == 0).then_some(Found { line, slot, word });
+                loop {
+                    if is_key(word >> CONTENT_SHIFT) {
+                        return Probe::Found(Found { line, slot, word });
+                    }
+                    // Another thread may have superseded the content and released its key.
+                    if !W::IS_SHARED || std::mem::replace(&mut word, words.word(line, slot)) == word {
+                        break;
+                    }
+                }
             }
-            if is_key(word >> CONTENT_SHIFT) {
-                return Some(Found { line, slot, word });
+            if empty != 0 {
+                return Probe::Vacant(Found {
+                    line,
+                    slot: empty.trailing_zeros() as usize % SLOTS,
+                    word: place,
+                });
             }
-            if !W::IS_SHARED {
-                return None;
+            (line, place) = ((line + 1) & mask(self.bits) as usize, place + (1 << TAG_BITS));
+            if place > PLACE_MASK {
+                return Probe::Full;
             }
-            // What the slot held may have been given up for a newer record of the key meanwhile.
-            let now = words.word(line, slot);
-            if now == word {
-                return None;
-            }
-            word = now;
         }
+    }
+
+    /// Fills a vacant slot; false if another thread took it first. The caller counts the entry.
+    #[inline(always)]
+    pub(crate) fn insert(self, words: &mut impl Words, vacant: Found, hash: IdHash, content: u64) -> bool {
+        if SLOTS == EXACT {
+            return words.claim(vacant.line, vacant.slot, content << CONTENT_SHIFT | vacant.word);
+        }
+        let is_claimed = words.claim(vacant.line, SLOTS + vacant.slot, hash.identity | 1);
+        if is_claimed {
+            vacant.raise(words, content);
+        }
+        is_claimed
+    }
+}
+
+struct Find<'t, const SLOTS: usize, F>(&'t Table<SLOTS>, IdHash, F);
+
+impl<const SLOTS: usize, F: FnMut(u64) -> bool> Work for Find<'_, SLOTS, F> {
+    type Output = Probe;
+
+    #[inline(always)]
+    fn run<C: Cpu>(self, cpu: C) -> Probe {
+        let Self(table, hash, is_key) = self;
+        table.shape.probe(cpu, &mut table.shared(), hash, is_key)
     }
 }
 
 impl<const SLOTS: usize> Table<SLOTS> {
     /// A table that begins with room for `entries`.
-    pub(crate) fn with_room_for(
+    pub(crate) fn with_capacity(
         entries: usize,
         allocate: impl FnOnce(usize) -> io::Result<Lines>,
     ) -> Result<Self, GrowFault> {
@@ -413,8 +357,8 @@ impl<const SLOTS: usize> Table<SLOTS> {
     }
 
     /// Lines.
-    pub(crate) fn lines(&self) -> usize {
-        self.lines.len()
+    pub(crate) fn lines(&self) -> &Lines {
+        &self.lines
     }
 
     /// Bytes of memory.
@@ -438,30 +382,27 @@ impl<const SLOTS: usize> Table<SLOTS> {
     }
 
     /// The slot of a key.
-    pub(crate) fn find(&self, hash: IdHash, mut is_key: impl FnMut(u64) -> bool) -> Option<Found> {
-        match self.shape.search(&mut self.shared(), hash, &mut is_key, |_, _, _, _| Some(Entry::Full)) {
-            Entry::Found(found) => Some(found),
-            Entry::Inserted | Entry::Full => None,
+    pub(crate) fn find(&self, cpu: CpuKind, hash: IdHash, is_key: impl FnMut(u64) -> bool) -> Option<Found> {
+        match cpu.run(Find(self, hash, is_key)) {
+            Probe::Found(found) => Some(found),
+            Probe::Vacant(_) | Probe::Full => None,
         }
     }
 
-    /// Calls `see` with every slot, the empty ones too.
+    /// Calls `visit` with the slots of each line.
     #[inline(always)]
-    pub(crate) fn each_slot(&self, mut see: impl FnMut(&AtomicU64)) {
+    pub(crate) fn for_each_line(&self, mut visit: impl FnMut(&[AtomicU64])) {
         for line in self.lines.iter() {
-            for slot in &line.0[..SLOTS] {
-                see(slot);
-            }
+            visit(&line.0[..SLOTS]);
         }
     }
 
-    /// Calls `see` with every content, in no order.
-    #[inline(always)]
-    pub(crate) fn each_content(&self, mut see: impl FnMut(u64)) {
-        self.each_slot(|slot| match slot.load(Ordering::Relaxed) >> CONTENT_SHIFT {
-            0 => {}
-            content => see(content),
-        });
+    /// Moves the entries to the smallest table that holds them, and returns the old lines. This can drop hash bits, so
+    /// the table must not grow afterwards.
+    pub(crate) fn shrink(&mut self, mut allocate: impl FnMut(usize) -> io::Result<Lines>) -> Option<Lines> {
+        let bits = Some(bits_for::<SLOTS>(self.len())).filter(|bits| *bits < self.shape.bits)?;
+        let resized = self.resized(bits, &mut allocate).ok()??;
+        Some(std::mem::replace(self, resized).lines)
     }
 
     /// Lines that a table has which has grown until it has room for `entries`, and at least twice as many as this one.
@@ -486,8 +427,8 @@ impl<const SLOTS: usize> Table<SLOTS> {
         let mut bits = self.bits_to_grow(entries).min(self.shape.first_bits + Self::STORED_BITS);
         while bits > self.shape.bits && bits <= BITS_MAX {
             // An entry that finds no room at once, which hardly ever happens, asks for yet more lines.
-            if let Some(grown) = self.grown(bits, &mut allocate)? {
-                return Ok(std::mem::replace(self, grown).lines);
+            if let Some(resized) = self.resized(bits, &mut allocate)? {
+                return Ok(std::mem::replace(self, resized).lines);
             }
             bits += 1;
             if bits > self.shape.first_bits + Self::STORED_BITS {
@@ -501,16 +442,17 @@ impl<const SLOTS: usize> Table<SLOTS> {
     const STORED_BITS: u32 = if SLOTS == BY_HASH { u64::BITS - 1 } else { TAG_BITS };
 
     /// The same entries in 2^bits lines; `None` if one of them finds no room.
-    fn grown(
+    fn resized(
         &self,
         bits: u32,
         allocate: &mut impl FnMut(usize) -> io::Result<Lines>,
     ) -> Result<Option<Self>, GrowFault> {
         let Shape { bits: old_bits, first_bits } = self.shape;
         let shape = Shape { bits, first_bits };
-        let mut grown = Self { lines: lines(bits, allocate)?, shape, entries: AtomicUsize::new(self.len()) };
+        let mut resized =
+            Self { lines: lines(bits, allocate)?, shape, entries: AtomicUsize::new(self.len()) };
         let mut words = self.shared();
-        let mut into = grown.alone();
+        let mut into = resized.alone();
         for number in 0..self.lines.len() {
             let line = words.line(number);
             for slot in 0..SLOTS {
@@ -528,7 +470,7 @@ impl<const SLOTS: usize> Table<SLOTS> {
                 }
             }
         }
-        Ok(Some(grown))
+        Ok(Some(resized))
     }
 }
 
@@ -542,14 +484,14 @@ fn place<const SLOTS: usize>(
 ) -> bool {
     for displacement in 0..=DISPLACEMENT_MAX {
         let line = into.lines[((home + displacement) & mask(shape.bits)) as usize].words();
-        for slot in 0..SLOTS {
-            if line[slot] == 0 {
-                line[slot] = word & !(DISPLACEMENT_MAX << TAG_BITS) | displacement << TAG_BITS;
-                if SLOTS == BY_HASH {
-                    line[SLOTS + slot] = identity;
-                }
-                return true;
+        // Lines fill from slot 0, so counting finds the first empty slot without a branch.
+        let slot = line[..SLOTS].iter().filter(|word| **word != 0).count();
+        if slot < SLOTS {
+            line[slot] = word & !(DISPLACEMENT_MAX << TAG_BITS) | displacement << TAG_BITS;
+            if SLOTS == BY_HASH {
+                line[SLOTS + slot] = identity;
             }
+            return true;
         }
     }
     false

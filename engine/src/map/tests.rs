@@ -2,12 +2,14 @@
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::thread;
+use std::{io, thread};
 
-use super::table::{BY_HASH, EXACT};
+use super::table::{BY_HASH, EXACT, Probe, Table};
 use super::*;
-use crate::hash::IdHasher;
-use crate::transaction_log::TransactionState::{CompleteCommit, Ongoing};
+use crate::hash::{IdHash, IdHasher};
+use crate::machine::cpu::{CpuKind, CpuPath};
+use crate::machine::lines::Lines;
+use crate::transaction_log::TransactionState::{self, CompleteCommit, Ongoing};
 
 /// A log of ids: an id's address is the number of its record. Keys are compared where they lie.
 struct Log {
@@ -72,13 +74,20 @@ fn newest(log: &Log) -> HashMap<&[u8], u64> {
 
 const FORMS: [Form; 3] = [Form::InLog, Form::Arena, Form::ByHash];
 
+fn get(index: &Index, hasher: &IdHasher, id: &[u8], keys: &impl Keys) -> Option<Newest> {
+    index.find(hasher.cpu(), hasher.hash(id), &mut |entry| keys.is(entry.address(), id))
+}
+
 #[track_caller]
-fn assert_is(index: &Index, log: &Log, hasher: &IdHasher) {
+fn assert_is(index: Index, log: &Log, hasher: &IdHasher) {
     let expected = newest(log);
-    let side = Side::default();
+    let index = &mut index.drop_keys();
+    index.shrink(lines);
+    let most = if hasher.is_identity() { 43 } else { 22 };
+    assert!(index.bytes() <= (most * expected.len()).max(2048), "{} bytes", index.bytes());
     assert_eq!(index.len(), expected.len());
     for (id, address) in &expected {
-        let found = index.get(hasher.hash(id), id, &log, &side).expect("every id is there");
+        let found = get(index, hasher, id, &log).expect("every id is there");
         assert_eq!(found.address(), *address);
         let state = if address % 3 == 0 { Ongoing } else { CompleteCommit };
         assert_eq!(found.mark(), Mark::State(state));
@@ -89,8 +98,14 @@ fn assert_is(index: &Index, log: &Log, hasher: &IdHasher) {
     let mut addresses: Vec<u64> = expected.into_values().collect();
     addresses.sort_unstable();
     assert_eq!(all, addresses);
+    let mut ongoing = index.with_marks([Mark::State(Ongoing)]);
+    sort_by_address(&mut ongoing);
+    assert!(
+        ongoing.iter().map(|entry| entry.address()).eq(all.into_iter().filter(|address| address % 3 == 0))
+    );
+    assert_eq!(index.counts()[Mark::State(Ongoing).code()], ongoing.len());
     for absent in [&b"absent"[..], b"id-", &[0; 91]] {
-        assert!(index.get(hasher.hash(absent), absent, &log, &side).is_none());
+        assert!(get(index, hasher, absent, &log).is_none());
     }
 }
 
@@ -127,7 +142,7 @@ fn the_newest_of_each_id_in_every_form_and_any_order() {
             for expected in [0, ids] {
                 let mut index = Index::new(form, 0, lines).expect("memory");
                 apply_all(&mut index, &candidates, &extra, &log, expected);
-                assert_is(&index, &log, &hasher);
+                assert_is(index, &log, &hasher);
             }
         }
     }
@@ -161,7 +176,7 @@ fn threads_that_insert_the_same_ids_leave_one_entry_each() {
                     });
                 }
             });
-            assert_is(&index, &log, &hasher);
+            assert_is(index, &log, &hasher);
         }
     }
 }
@@ -171,20 +186,21 @@ fn threads_that_insert_the_same_ids_leave_one_entry_each() {
 #[test]
 fn side_entries_are_told_apart_and_let_go() {
     let side = Side::default();
-    let record = |ordinal, id: &[u8]| SideRecord { ordinal, mark: Mark::Tombstone, id: id.into() };
-    side.add(100, vec![record(0, b"a"), record(4, b"b")]);
-    side.add(200, vec![record(9, b"a")]);
+    let record = |ordinal| SideRecord { ordinal, mark: Mark::Tombstone };
+    side.add(100, vec![record(0), record(4)], vec![Box::new(*b"a"), Box::new(*b"b")]);
+    side.add(200, vec![record(9)], vec![Box::new(*b"a")]);
     assert!(side.is(100, b"a") && side.is(101, b"b") && side.is(200, b"a"));
     assert!(!side.is(100, b"b") && !side.is(102, b"a") && !side.is(99, b"a") && !side.is(201, b"a"));
-    assert_eq!(side.with(101, |batch, record| (batch, record.ordinal)), Some((100, 4)));
+    assert_eq!(side.get(101), Some((100, record(4))));
     let bytes = side.bytes();
-    let holds = |side: &Side, batch| side.with(batch, |_, _| ()).is_some();
-    supersede(&side, Newest::new(100, Mark::Side), Newest::new(200, Mark::Side));
+    let holds = |side: &Side, batch| side.get(batch).is_some();
+    side.supersede(Newest::new(100, Mark::Side), Newest::new(200, Mark::Side));
+    side.supersede(Newest::new(200, Mark::Side), Newest::new(100, Mark::Side));
     assert!(side.is(101, b"b"), "one of two is left");
-    supersede(&side, Newest::new(300, Mark::Tombstone), Newest::new(101, Mark::Side));
+    side.supersede(Newest::new(300, Mark::Tombstone), Newest::new(101, Mark::Side));
     assert!(!holds(&side, 100) && holds(&side, 200) && side.bytes() < bytes);
     // The same record twice is no newer one.
-    supersede(&side, Newest::new(200, Mark::Side), Newest::new(200, Mark::Side));
+    side.supersede(Newest::new(200, Mark::Side), Newest::new(200, Mark::Side));
     assert!(holds(&side, 200));
     let taken = side.take();
     assert!(holds(&taken, 200) && !holds(&side, 200));
@@ -193,7 +209,11 @@ fn side_entries_are_told_apart_and_let_go() {
 
 #[test]
 fn newest_keeps_address_and_mark_and_sorts_by_address() {
-    let marks = TransactionState::ALL.map(Mark::State).into_iter().chain([Mark::Tombstone, Mark::Side]);
+    let marks = TransactionState::ALL.map(Mark::State).into_iter().chain([
+        Mark::Tombstone,
+        Mark::BatchedTombstone,
+        Mark::Side,
+    ]);
     let largest = (1 << ADDRESS_BITS) - 1;
     for mark in marks {
         for address in [0, 1, largest] {
@@ -210,22 +230,28 @@ fn newest_keeps_address_and_mark_and_sorts_by_address() {
 #[test]
 fn a_table_grows_until_its_bits_run_out() {
     fn grow<const SLOTS: usize>(doublings: u32) -> Result<(), GrowFault> {
-        let mut table = Table::<SLOTS>::with_room_for(1, lines).expect("memory");
+        let mut table = Table::<SLOTS>::with_capacity(1, lines).expect("memory");
         let mut numbers = Numbers(7);
         let mut number = || (numbers.below(1 << 30) as u64) << 34 | (numbers.below(1 << 30) as u64) << 4;
         let hashes: Vec<IdHash> = (0..40).map(|_| IdHash { place: number(), identity: number() }).collect();
         for (content, hash) in hashes.iter().enumerate() {
             let shape = table.shape();
             let is_key = |found: u64| found == content as u64 + 1;
-            let entry = shape.entry(&mut table.alone(), *hash, is_key, || content as u64 + 1);
-            assert!(matches!(entry, Entry::Inserted));
+            let Ok(CpuKind::Portable(cpu)) = CpuKind::select(CpuPath::Portable) else {
+                panic!("no portable path")
+            };
+            let Probe::Vacant(slot) = shape.probe(cpu, &mut table.alone(), *hash, is_key) else {
+                panic!("no slot")
+            };
+            assert!(shape.insert(&mut table.alone(), slot, *hash, content as u64 + 1));
         }
         for _ in 0..doublings {
             let lines_before = table.bytes();
             table.grow(0, lines)?;
             assert_eq!(table.bytes(), 2 * lines_before);
             for (content, hash) in hashes.iter().enumerate() {
-                let found = table.find(*hash, |found| SLOTS == BY_HASH || found == content as u64 + 1);
+                let found = table
+                    .find(CpuKind::detect(), *hash, |found| SLOTS == BY_HASH || found == content as u64 + 1);
                 assert_eq!(found.expect("still there").content(), content as u64 + 1);
             }
         }
@@ -237,7 +263,7 @@ fn a_table_grows_until_its_bits_run_out() {
     if !cfg!(miri) {
         assert!(matches!(grow::<EXACT>(16), Err(GrowFault::Exhausted(15))));
     }
-    let mut table = Table::<EXACT>::with_room_for(1, lines).expect("memory");
+    let mut table = Table::<EXACT>::with_capacity(1, lines).expect("memory");
     let refuses = |_| Err(io::ErrorKind::OutOfMemory.into());
     assert!(matches!(table.grow(0, refuses), Err(GrowFault::Memory { .. })));
     assert_eq!(table.len(), 0, "as it was");
@@ -260,12 +286,12 @@ fn by_hash_the_tag_counts_too() {
     for candidates in [vec![candidate(0), candidate(1)], vec![candidate(2)], vec![candidate(0), candidate(1)]]
     {
         let (cpu, ids) = (CpuKind::detect(), IdBytes { window: &[], extra: &[] });
-        let with = With { cpu, ids, keys: &(), side: &side, extent: &mut extent };
+        let with = With { cpu, ids, keys: &&Log { ids: Vec::new() }, side: &side, extent: &mut extent };
         assert_eq!(index.apply_alone(&candidates, with).expect("memory"), candidates.len());
     }
     assert_eq!(index.len(), 3);
     for (address, hash) in hashes.into_iter().enumerate() {
-        let found = index.get(hash, b"", &(), &side).expect("each is there");
+        let found = index.find(CpuKind::detect(), hash, &mut |_| true).expect("each is there");
         assert_eq!(found.address(), address as u64);
     }
 }
@@ -293,7 +319,7 @@ fn entries_move_while_newer_records_are_applied() {
         }
         let mut index = Index::new(form, records, lines).expect("memory");
         apply_all(&mut index, &candidates[..records / 2], &extra, &log, ids);
-        let (index, appended) = (&index, &candidates[records / 2..]);
+        let (index, appended) = (&index.drop_keys(), &candidates[records / 2..]);
         let (keys, side) = (&Turns(&log), &Side::default());
         let (extra, left) = (&extra, &AtomicUsize::new(3));
         thread::scope(|scope| {
@@ -322,7 +348,7 @@ fn entries_move_while_newer_records_are_applied() {
         let expected = newest(&log);
         assert_eq!(index.len(), expected.len(), "{form:?}");
         for (id, address) in expected {
-            let found = index.get(hasher.hash(id), id, keys, side).expect("every id is there");
+            let found = get(index, &hasher, id, keys).expect("every id is there");
             assert_eq!(found.address() % TURN, address, "{form:?}");
         }
     }

@@ -2,7 +2,8 @@
 
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use parking_lot::Mutex;
 
 use crate::error::Error;
 use crate::machine::lines::{Line, Lines};
@@ -44,7 +45,7 @@ impl Budget {
     /// Lines of zeros; from `spare`, where some are left that fit.
     fn lines(&self, count: usize) -> io::Result<Lines> {
         let found = {
-            let mut spare = self.spare();
+            let mut spare = self.spare.lock();
             let at = spare.iter().position(|lines| lines.len() == count);
             at.map(|at| spare.swap_remove(at))
         };
@@ -55,7 +56,7 @@ impl Budget {
                 lines.clear();
                 Ok(lines)
             }
-            None => Lines::zeroed(count),
+            None => Lines::populated(count),
         }
     }
 
@@ -66,16 +67,12 @@ impl Budget {
         if self.take(bytes).is_err() {
             return;
         }
-        let mut spare = self.spare();
+        let mut spare = self.spare.lock();
         if spare.len() < SPARE_MAX {
             spare.push(lines);
         } else {
             self.give_back(bytes);
         }
-    }
-
-    fn spare(&self) -> MutexGuard<'_, Vec<Lines>> {
-        self.spare.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Takes bytes; `Err` with what would have been taken in all, if that is too much.
@@ -92,7 +89,7 @@ impl Budget {
         };
         let taken = add().or_else(|_| {
             // What is kept for later goes first.
-            let spare: u64 = self.spare().drain(..).map(|lines| lines.bytes() as u64).sum();
+            let spare: u64 = self.spare.lock().drain(..).map(|lines| lines.bytes() as u64).sum();
             self.give_back(spare);
             add()
         });
@@ -160,7 +157,7 @@ impl<'a> Charge<'a> {
             Ok(old) => {
                 // What was taken is held from now on, in place of the old lines.
                 self.budget.give_back(old.bytes() as u64);
-                let mut held = self.held();
+                let mut held = self.held.lock();
                 *held = (*held + bytes).saturating_sub(old.bytes() as u64);
                 drop(held);
                 self.budget.keep(old);
@@ -173,13 +170,32 @@ impl<'a> Charge<'a> {
         }
     }
 
+    /// Reduces a complete map to what lookups need: no copies of ids, and no spare capacity.
+    ///
+    /// # Errors
+    /// [`Error::Memory`].
+    pub(super) fn trim(&self, index: Index, side: &mut Side) -> Result<Index, Error> {
+        let mut index = index.drop_keys();
+        side.drop_keys();
+        self.set(&index, side)?;
+        let old = index.shrink(|count| {
+            let bytes = (count * size_of::<Line>()) as u64;
+            self.budget.take(bytes).map_err(|_| io::ErrorKind::OutOfMemory)?;
+            *self.held.lock() += bytes;
+            self.budget.lines(count)
+        });
+        self.set(&index, side)?;
+        old.into_iter().for_each(|lines| self.budget.keep(lines));
+        Ok(index)
+    }
+
     /// Holds as much as a map has now.
     ///
     /// # Errors
     /// [`Error::Memory`].
     pub(super) fn set(&self, index: &Index, side: &Side) -> Result<(), Error> {
         let bytes = (index.bytes() + side.bytes()) as u64;
-        let mut held = self.held();
+        let mut held = self.held.lock();
         match bytes.checked_sub(*held) {
             Some(more) => self.budget.take(more).map_err(|needed| self.refused(needed, index.len()))?,
             None => self.budget.give_back(*held - bytes),
@@ -190,11 +206,7 @@ impl<'a> Charge<'a> {
 
     /// Holds nothing any more.
     pub(super) fn release(&self) {
-        self.budget.give_back(std::mem::take(&mut *self.held()));
-    }
-
-    fn held(&self) -> MutexGuard<'_, u64> {
-        self.held.lock().unwrap_or_else(PoisonError::into_inner)
+        self.budget.give_back(std::mem::take(&mut *self.held.lock()));
     }
 
     /// The system gives no more memory.
@@ -234,7 +246,7 @@ mod tests {
         budget.take(640).unwrap();
         budget.give_back(640);
         budget.keep(lines(10));
-        assert_eq!(budget.take(361).map(|()| budget.spare().len()), Ok(0), "the kept ones went");
+        assert_eq!(budget.take(361).map(|()| budget.spare.lock().len()), Ok(0), "the kept ones went");
         assert_eq!(budget.take(640), Err(1001));
         budget.give_back(361);
         assert_eq!((budget.used.load(Ordering::Relaxed), budget.peak()), (0, 640));
@@ -254,7 +266,7 @@ mod tests {
         budget.keep(lines(5));
         budget.take(600).unwrap();
         budget.keep(lines(10));
-        assert_eq!((budget.spare().len(), budget.used.load(Ordering::Relaxed)), (0, 600));
+        assert_eq!((budget.spare.lock().len(), budget.used.load(Ordering::Relaxed)), (0, 600));
     }
 
     #[test]
@@ -268,16 +280,16 @@ mod tests {
         // An expectation that does not fit is given up for what is needed.
         charge.grow(&mut index, 1_000_000).unwrap();
         assert_eq!(index.bytes() as u64, 2 * bytes);
-        assert_eq!(*charge.held(), 2 * bytes);
+        assert_eq!(*charge.held.lock(), 2 * bytes);
         assert_eq!(budget.used.load(Ordering::Relaxed), 3 * bytes, "with the old lines, kept");
         bytes *= 2;
         while let Ok(()) = charge.grow(&mut index, 0) {
             bytes *= 2;
         }
         assert!(bytes <= 100_000 && 3 * bytes > 100_000, "{bytes}: the old and the new table together");
-        assert_eq!((index.bytes() as u64, *charge.held()), (bytes, bytes), "as it was");
+        assert_eq!((index.bytes() as u64, *charge.held.lock()), (bytes, bytes), "as it was");
         drop(charge);
-        let spare: u64 = budget.spare().iter().map(|lines| lines.bytes() as u64).sum();
+        let spare: u64 = budget.spare.lock().iter().map(|lines| lines.bytes() as u64).sum();
         assert_eq!(budget.used.load(Ordering::Relaxed), spare);
         assert!(budget.peak() <= 100_000);
     }

@@ -3,15 +3,15 @@
 use std::io::ErrorKind;
 use std::sync::OnceLock;
 
+use super::buffer::Piece;
 use super::direct::Direct;
 use super::partition::Context;
 use super::report::IoUsed;
 use super::scan::{Ground, Scan, Stop};
 use crate::batch::{FramePrefix, HEADER_LEN, read_varint, read_varlong};
 use crate::error::Error;
-use crate::io::{Region, Storage, StorageFile, read_full_at};
+use crate::io::{Region, Storage};
 use crate::log::{Addresses, LogSnapshot, SegmentInfo};
-use crate::machine::cpu::Cpu;
 use crate::map::{Extent, Keys};
 use crate::segment::{Access, SegmentReader};
 use crate::transaction_log::{Key, decode_utf8};
@@ -54,12 +54,6 @@ impl<'a> Mappings<'a> {
         Ok((reader, region))
     }
 
-    /// Bytes of the batch at an address that was read before, if it is mapped.
-    pub(super) fn batch_size(&self, address: u64) -> Option<u64> {
-        let batch = self.at(address);
-        FramePrefix::parse(batch, batch.len() as u64).ok().map(|prefix| prefix.size)
-    }
-
     /// The log from an address to the end of its segment, if it is mapped.
     #[inline(always)]
     fn at(&self, address: u64) -> &[u8] {
@@ -73,18 +67,6 @@ impl Keys for Mappings<'_> {
     #[inline(always)]
     fn from(&self, address: u64) -> &[u8] {
         self.at(address)
-    }
-
-    /// Where the older batch is as coordinators write it, its key is at a place that the record's length tells: it lies
-    /// behind one or two bytes of that length and three of a byte each. Should these bytes be more, the place lies inside
-    /// them, and what is there cannot be the same: behind its first byte or two a key has two bytes 0, which there could
-    /// only be the end of those numbers and the length of a key that is empty, and such a key was refused.
-    #[inline(always)]
-    fn is_stored(&self, cpu: impl Cpu, address: u64, id: &[u8], stored: &[u8], len: usize) -> bool {
-        let batch = self.at(address);
-        let two = usize::from(batch.get(HEADER_LEN).copied().unwrap_or(0) >> 7);
-        let older = batch.get(HEADER_LEN + 4 + two..).unwrap_or_default();
-        cpu.is_same_start(older, stored, len) || self.is(address, id)
     }
 
     #[cold]
@@ -243,67 +225,34 @@ impl<'a> Source<'a> {
     }
 }
 
-/// A piece of a file in memory, which grows at its end.
-#[derive(Debug, Default)]
-pub(super) struct Piece {
-    /// Byte position of the first byte.
-    pub(super) start: u64,
-    bytes: Vec<u8>,
-    filled: usize,
-}
-
-impl Piece {
-    /// What is there.
-    pub(super) fn bytes(&self) -> &[u8] {
-        &self.bytes[..self.filled]
-    }
-
-    /// Begins anew at a position.
-    pub(super) fn begin(&mut self, start: u64) {
-        (self.start, self.filled) = (start, 0);
-    }
-
-    /// Reads on until there are at least `count` bytes, of which the file should have as many.
-    ///
-    /// # Errors
-    /// What the file says. Fewer bytes than asked for are no error here.
-    pub(super) fn fill(&mut self, file: &dyn StorageFile, count: usize) -> std::io::Result<()> {
-        if self.bytes.len() < count {
-            self.bytes.resize(count, 0);
-        }
-        let from = self.filled.min(count);
-        self.filled = from + read_full_at(file, self.start + from as u64, &mut self.bytes[from..count])?;
-        Ok(())
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::batch::{BatchBuilder, NewRecord};
+    use crate::hash::IdHash;
     use crate::io::MemoryStorage;
     use crate::log::RecoveryState;
-    use crate::machine::cpu::{CpuKind, Work};
+    use crate::machine::cpu::CpuKind;
+    use crate::machine::lines::Lines;
+    use crate::map::{Candidate, Form, IdBytes, IdShape, Index, Mark, Newest, Side, With};
     use crate::transaction_log::encode_key;
     use crate::types::{Offset, TopicPartition};
 
-    /// Whether the record at an address has the key that is stored in a batch.
-    struct IsStored<'a> {
-        mappings: &'a Mappings<'a>,
-        address: u64,
-        batch: &'a [u8],
-    }
-
-    impl Work for IsStored<'_> {
-        type Output = bool;
-
-        #[inline(always)]
-        fn run<C: Cpu>(self, cpu: C) -> bool {
-            let (id, len) = only_id(self.batch).unwrap();
-            let before = if len + 4 < 64 { 5 } else { 6 };
-            let from = id.as_ptr() as usize - self.batch.as_ptr() as usize - before;
-            self.mappings.is_stored(cpu, self.address, &id[..len], &self.batch[from..], before + len)
-        }
+    /// Whether the index takes the record at an address and the one in `batch` for one id when their hashes collide.
+    fn is_same_id(cpu: CpuKind, keys: &Mappings<'_>, address: u64, batch: &[u8]) -> bool {
+        let (window, len) = only_id(batch).unwrap();
+        let candidates = [address, 1 << 30].map(|address| Candidate {
+            hash: IdHash { place: 0, identity: 0 },
+            newest: Newest::new(address, Mark::Tombstone),
+            id_at: 0,
+            id: IdShape::new(len, false),
+        });
+        let mut index = Index::new(Form::InLog, 0, Lines::zeroed).unwrap();
+        let (ids, side) = (IdBytes { window, extra: &[] }, &Side::default());
+        index
+            .apply_alone(&candidates, With { cpu, ids, keys, side, extent: &mut Extent::default() })
+            .unwrap();
+        index.len() == 1
     }
 
     /// Ids that are alike in all but one byte or in their length, in batches whose lengths take one byte or two.
@@ -350,7 +299,7 @@ mod tests {
             let mut address = 0;
             for (older, older_batch) in &batches {
                 for (id, batch) in batches.iter().step_by(step) {
-                    let is = cpu.run(IsStored { mappings: &mappings, address, batch });
+                    let is = is_same_id(cpu, &mappings, address, batch);
                     assert_eq!(is, older == id, "{} and {} bytes", older.len(), id.len());
                     assert_eq!(mappings.is(address, id), older == id);
                 }

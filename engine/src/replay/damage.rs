@@ -1,6 +1,6 @@
 //! What is to be made of a damaged place: forgiven, refused with what a broker would do, or skipped.
 
-use super::report::Tail;
+use super::stats::Tail;
 use super::walk::{Problem, Walk};
 use crate::batch::{FrameFault, HEADER_LEN, LOG_OVERHEAD};
 use crate::error::{BrokerView, Corruption, Error, Reason};

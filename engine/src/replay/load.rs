@@ -14,16 +14,17 @@ use super::bytes::Worker;
 use super::observer::{Cancel, Observer, Progress, Totals};
 use super::partition::{Context, Run};
 use super::reach::{self, IoChoice};
-use super::records::{Cursor, LogRecords};
-use super::report::{Decoded, Identity, Loaded, PartitionOutcome, PartitionStats, SkippedPlace};
+use super::records::LogRecords;
+use super::report::{Decoded, Identity, Loaded, PartitionOutcome};
 use super::scan::Rules;
+use super::stats::{PartitionStats, SkippedPlace};
 use crate::batch::Limits;
 use crate::error::{Error, Reason};
 use crate::hash::IdHasher;
 use crate::io::{Cache, FileSystem, Storage};
 use crate::log::{Addresses, LogSnapshot, SegmentInfo, retry_if_changed};
 use crate::log_dir::{Cluster, LogDir, Notice, PartitionDir};
-use crate::machine::cpu::CpuKind;
+use crate::machine::cpu::{CpuKind, CpuPath};
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 use crate::types::TopicPartition;
 
@@ -32,8 +33,6 @@ use crate::types::TopicPartition;
 const CHUNK_BYTES: usize = 1 << 20;
 /// Smallest such number: a batch header.
 const CHUNK_BYTES_MIN: usize = 61;
-/// Bytes that are read at once to count live bytes where nothing is mapped.
-const DECODE_BYTES: usize = 1 << 20;
 
 /// Which partitions are loaded first.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -73,6 +72,7 @@ pub struct Replay {
     partitions: Option<Vec<i32>>,
     threads: NonZero<usize>,
     io: IoChoice,
+    cpu: CpuPath,
     order: Order,
     identity: Identity,
     memory_budget: Option<u64>,
@@ -109,6 +109,7 @@ impl Replay {
             partitions: None,
             threads: thread::available_parallelism().unwrap_or(NonZero::<usize>::MIN),
             io: IoChoice::Auto,
+            cpu: CpuPath::Auto,
             order: Order::default(),
             identity: Identity::default(),
             memory_budget: None,
@@ -160,6 +161,13 @@ impl Replay {
     /// How to reach the bytes. Default [`IoChoice::Auto`].
     pub fn io(mut self, io: IoChoice) -> Self {
         self.io = io;
+        self
+    }
+
+    /// Sets the CPU path. The load fails with [`Error::Config`] if the CPU does not support it. Default
+    /// [`CpuPath::Auto`].
+    pub fn cpu(mut self, cpu: CpuPath) -> Self {
+        self.cpu = cpu;
         self
     }
 
@@ -242,6 +250,7 @@ impl Replay {
     /// cannot be loaded is no error of the load: see [`Loaded::refused`].
     pub fn run_with(&self, observer: &mut dyn Observer, cancel: &Cancel) -> Result<Loaded, Error> {
         let started = Instant::now();
+        let cpu = CpuKind::select(self.cpu).map_err(|reason| Error::Config { reason })?;
         // A broker may have been started or stopped since the directories were opened.
         let directories = self.directories()?;
         let held = directories.iter().find(|directory| directory.is_held() && !self.is_own);
@@ -259,10 +268,8 @@ impl Replay {
         let is_abandoned = AtomicBool::new(false);
         let totals = Totals::default();
         let budget = Budget::new(self.memory_budget);
-        let cpu = CpuKind::detect();
         let hasher = Arc::new(IdHasher::new(self.identity == Identity::Hash, cpu));
         let rules = Rules { lenient: self.lenient, limits: self.limits.clone(), cpu };
-        let crc = rules.cpu.name();
         let context = Context {
             storage: &*self.storage,
             io,
@@ -368,7 +375,8 @@ impl Replay {
             io,
             cache,
             identity: self.identity,
-            crc,
+            crc: cpu.crc_name(),
+            cpu: cpu.path(),
             peak_map_bytes: budget.peak(),
             is_moving: held.is_some() || !self.is_own && self.directories()?.iter().any(LogDir::is_held),
             lenient: self.lenient,
@@ -709,20 +717,7 @@ impl<'a> Pool<'a> {
             let Some(map) = outcome.map() else { continue };
             let run = number.and_then(|number| self.runs[number].get()?.as_ref());
             let begun = Instant::now();
-            let mut cursor = Cursor::new(DECODE_BYTES);
-            let size = |records: &LogRecords, addresses: &[u64]| {
-                // Somebody may have begun to clean the log.
-                let mappings = run.filter(|_| records.held.get().is_none()).map(|(run, _)| run.mappings());
-                let mut bytes = 0;
-                for &address in addresses {
-                    bytes += match mappings.and_then(|mappings| mappings.batch_size(address)) {
-                        Some(size) => size,
-                        None => records.batch_size(&mut cursor, address)?,
-                    };
-                }
-                Ok(bytes)
-            };
-            let live_bytes = map.live_bytes(size, || self.context.is_stopped());
+            let live_bytes = map.live_bytes(run.map(|(run, _)| run.mappings()), || self.context.is_stopped());
             let _ = outcome.decoded.set(Decoded { live_bytes, elapsed: begun.elapsed() });
         }
     }

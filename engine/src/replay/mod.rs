@@ -22,10 +22,14 @@
 //! control batches are skipped, a failed scan is never served, several threads work.
 
 mod budget;
+mod buffer;
 mod bytes;
 mod damage;
 mod direct;
+mod entry;
+mod fast_path;
 mod follow;
+mod generation;
 mod load;
 mod map;
 mod observer;
@@ -34,18 +38,22 @@ mod reach;
 mod records;
 mod report;
 mod scan;
+mod sorted;
+mod stats;
 #[cfg(test)]
 mod tests;
-mod usual;
 mod walk;
 
+pub use crate::machine::cpu::{CpuPath, ParseCpuPathError};
 pub use crate::machine::memory::memory_limit;
+pub(crate) use entry::canonical;
+pub use entry::{EntryRef, TransactionEntry};
 pub use load::{Order, Replay, replay};
-pub(crate) use map::canonical;
-pub use map::{PartitionMap, TransactionEntry};
+pub use map::PartitionMap;
 pub use observer::{Cancel, Observer, Progress};
 pub use reach::IoChoice;
-pub use report::{
-    Identity, IoUsed, Loaded, PartitionOutcome, PartitionStats, Phases, Skipped, SkippedPlace, StateCounts,
-    Tail, UnknownKind, UnknownRecord,
+pub use report::{Identity, IoUsed, Loaded, PartitionOutcome};
+pub use sorted::SortedEntries;
+pub use stats::{
+    PartitionStats, Phases, Skipped, SkippedPlace, StateCounts, Tail, UnknownKind, UnknownRecord,
 };

@@ -8,15 +8,18 @@
 //! Nothing is decided here about damage. The first problem of the log, in the order of the log, stops the fast way;
 //! [`Walk`] goes on from there, batch by batch, and knows what is to be made of it.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::{Duration, Instant};
+
+use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
 
 use super::budget::{Budget, Charge};
 use super::bytes::{Mappings, Source, Window, Worker};
 use super::observer::{Cancel, Meter, Totals};
-use super::report::{IoUsed, PartitionStats, Phases, SkippedPlace};
+use super::report::IoUsed;
 use super::scan::{Course, Ground, Rules, Scan, Stop};
+use super::stats::{PartitionStats, Phases, SkippedPlace};
 use super::walk::Walk;
 use crate::error::{BrokerView, Corruption, Error, Reason};
 use crate::hash::IdHasher;
@@ -32,6 +35,8 @@ pub(super) const MAPPED_SEGMENTS_MAX: usize = 256;
 const MAPPED_IN_ALL_MAX: usize = 30_000;
 /// Bytes of a log for which the table has room for one id at first.
 const BYTES_PER_ROOM: u64 = 8 << 10;
+/// Bytes that are scanned before they are applied, so that their ids are still in the L2 cache.
+const SLICE_BYTES: u64 = 192 << 10;
 /// Largest offset index that is read for hints; Kafka's default size is 10 MiB.
 const INDEX_BYTES_MAX: usize = 64 << 20;
 /// How many times as many ids as there are a table makes room for at most.
@@ -160,7 +165,7 @@ struct CloseOnPanic<'r, 'a> {
 impl Drop for CloseOnPanic<'_, '_> {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            self.run.state().close(self.segment, End::Failed(Error::Cancelled));
+            self.run.state.lock().close(self.segment, End::Failed(Error::Cancelled));
             self.run.turn.notify_all();
         }
     }
@@ -225,7 +230,7 @@ impl<'a> Run<'a> {
 
     /// Whether there is something left that another worker could do.
     pub(super) fn has_chunks(&self) -> bool {
-        let state = self.state();
+        let state = self.state.lock();
         state.next < state.chunks.len()
     }
 
@@ -260,7 +265,7 @@ impl<'a> Run<'a> {
         self.workers.fetch_add(1, Ordering::AcqRel);
         let mut is_last = {
             // A partition without chunks is finished by whoever comes first.
-            let mut state = self.state();
+            let mut state = self.state.lock();
             let is_empty = state.chunks.is_empty() && state.done == 0;
             state.done += usize::from(is_empty);
             is_empty
@@ -271,7 +276,7 @@ impl<'a> Run<'a> {
             let result = self.chunk(chunk, worker, &mut ahead);
             drop(guard);
             worker.direct.end();
-            let mut state = self.state();
+            let mut state = self.state.lock();
             if let Err(error) = result {
                 // What is wrong with the batches before it comes first.
                 state = self.await_turn(state, chunk);
@@ -290,14 +295,10 @@ impl<'a> Run<'a> {
     }
 
     fn take(&self) -> Option<Chunk> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let chunk = state.chunks.get(state.next).copied();
         state.next += usize::from(chunk.is_some());
         chunk
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Waits until the chunks before this one are applied. They were taken before, by workers that wait for none
@@ -313,17 +314,17 @@ impl<'a> Run<'a> {
             }
             drop(state);
             (0..SPINS).for_each(|_| std::hint::spin_loop());
-            state = self.state();
+            state = self.state.lock();
         }
         while is_waiting(&state) {
-            state = self.turn.wait(state).unwrap_or_else(PoisonError::into_inner);
+            self.turn.wait(&mut state);
         }
         state
     }
 
     /// Scans one chunk and applies it. Where reads are kept in flight, it takes the one after it in time.
     fn chunk(&self, chunk: Chunk, worker: &mut Worker<'_>, ahead: &mut Option<Chunk>) -> Result<(), Error> {
-        if self.state().is_over(chunk.segment) {
+        if self.state.lock().is_over(chunk.segment) {
             return Ok(());
         }
         let ground = self.ground(chunk.segment);
@@ -345,10 +346,13 @@ impl<'a> Run<'a> {
                 }
             }
             let begun = Instant::now();
-            let (window, end, stop) = source.scan(&ground, worker, from, chunk.until)?;
+            // The next chunk waits for the end of this scan, so it is split only if no other worker can be waiting.
+            let is_alone = chunk.until == ground.len || self.workers.load(Ordering::Relaxed) == 1;
+            let until = if is_alone { chunk.until.min(from + SLICE_BYTES) } else { chunk.until };
+            let (window, end, stop) = source.scan(&ground, worker, from, until)?;
             add_nanos(&self.scan_nanos, begun);
 
-            let mut state = self.await_turn(self.state(), chunk);
+            let mut state = self.await_turn(self.state.lock(), chunk);
             if state.is_over(chunk.segment) {
                 return Ok(());
             }
@@ -383,7 +387,7 @@ impl<'a> Run<'a> {
             self.apply(worker, &window)?;
             add_nanos(&self.index_nanos, begun);
             let walked = self.walked.fetch_add(end - from, Ordering::Relaxed) + end - from;
-            self.course_of_ids().push((walked, self.ids()));
+            self.course_of_ids.lock().push((walked, self.ids()));
             self.context.totals.add(end - from, worker.scan.stats.records);
             if stop == Stop::Problem {
                 return Ok(());
@@ -407,18 +411,18 @@ impl<'a> Run<'a> {
         while !left.is_empty() {
             let with = With { cpu, ids, keys: &self.mappings, side: &self.side, extent };
             let (applied, lines) = if self.workers.load(Ordering::Acquire) == 1 {
-                let mut index = self.index.write().unwrap_or_else(PoisonError::into_inner);
+                let mut index = self.index.write();
                 let Some(index) = &mut *index else { return Ok(()) };
                 (index.apply_alone(left, with), index.lines())
             } else {
-                let index = self.index.read().unwrap_or_else(PoisonError::into_inner);
+                let index = self.index.read();
                 let Some(index) = &*index else { return Ok(()) };
                 (index.apply_shared(left, with), index.lines())
             };
             let applied = applied.map_err(|source| self.charge.refused_by_system(self.ids(), &source))?;
             left = &left[applied..];
             if !left.is_empty() {
-                let mut index = self.index.write().unwrap_or_else(PoisonError::into_inner);
+                let mut index = self.index.write();
                 let Some(index) = &mut *index else { return Ok(()) };
                 // Another thread may have been here before.
                 if index.lines() == lines {
@@ -426,7 +430,7 @@ impl<'a> Run<'a> {
                 }
             }
         }
-        let index = self.index.read().unwrap_or_else(PoisonError::into_inner);
+        let index = self.index.read();
         let Some(index) = index.as_ref() else { return Ok(()) };
         self.ids.store(index.len(), Ordering::Relaxed);
         self.charge.set(index, &self.side)
@@ -435,7 +439,7 @@ impl<'a> Run<'a> {
     /// Ids that there will probably be in the end, from how their number grew over the part of the log that was walked.
     fn expected(&self, ids: usize) -> usize {
         let walked = self.walked.load(Ordering::Relaxed);
-        let half = self.course_of_ids().iter().rfind(|(at, _)| *at <= walked / 2).copied();
+        let half = self.course_of_ids.lock().iter().rfind(|(at, _)| *at <= walked / 2).copied();
         let Some((half_at, half_ids)) = half.filter(|(at, _)| *at > 0) else { return 0 };
         // The second half brought fewer new ids than the first where many come again. That goes on.
         let (first, second) = (half_ids as f64, ids.saturating_sub(half_ids) as f64);
@@ -449,10 +453,6 @@ impl<'a> Run<'a> {
         };
         // A log can begin with what is not like the rest of it, so no guess goes too far.
         ids.saturating_add(more as usize).min(ids.saturating_mul(GROWTH_MAX))
-    }
-
-    fn course_of_ids(&self) -> MutexGuard<'_, Vec<(u64, usize)>> {
-        self.course_of_ids.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Puts the segments together. To be called once, when all chunks are done.
@@ -487,7 +487,8 @@ impl<'a> Run<'a> {
         let result = result.map(|Walk { index, side, scan, log_start, .. }| (index, side, scan, log_start));
         // Skipped or not read at all: it is done with.
         context.totals.add(snapshot.bytes().saturating_sub(self.walked.load(Ordering::Relaxed)), 0);
-        let (index, side, scan, log_start) = result?;
+        let (index, mut side, scan, log_start) = result?;
+        let index = self.charge.trim(index, &mut side)?;
         let mut stats = scan.stats;
         stats.log_start_offset = log_start;
         stats.log_end_offset = scan.course.expected;
@@ -503,8 +504,8 @@ impl<'a> Run<'a> {
 
     /// The fast way's result, or what the slow way makes of the first problem.
     fn join_segments(&self) -> Result<Walk<'_>, Error> {
-        let segments = std::mem::take(&mut self.state().segments);
-        let index = self.index.write().unwrap_or_else(PoisonError::into_inner).take();
+        let segments = std::mem::take(&mut self.state.lock().segments);
+        let index = self.index.write().take();
         let Some(index) = index else { return Err(Error::Cancelled) };
         let mut walk = self.walk(index, self.side.take(), self.log_start);
         for (number, segment) in segments.into_iter().enumerate() {

@@ -1,19 +1,27 @@
-//! Winners read back from the log, after the load.
+//! Reading records back from the log after the load.
 
-use std::cell::RefCell;
+use std::fmt::Display;
+use std::ops::ControlFlow;
 use std::sync::{Arc, OnceLock};
 
-use super::bytes::{Piece, only_id};
-use super::follow::Generation;
-use crate::batch::{Batch, BatchFrame, Decompressor, FramePrefix, HEADER_LEN, Limits, Record};
+use super::buffer::Piece;
+use super::entry::EntryRef;
+use crate::batch::{BatchFrame, Decompressor, FramePrefix, HEADER_LEN, Limits, Record, single_record};
 use crate::compaction::LivePosition;
 use crate::error::Error;
 use crate::io::{Storage, StorageFile};
 use crate::log::{Addresses, LogSnapshot};
-use crate::map::Keys;
-use crate::replay::TransactionEntry;
+use crate::machine::cpu::{Cpu, CpuKind, Work};
 use crate::segment::Segment;
-use crate::transaction_log::{Key, TransactionState, decode_utf8, status_code};
+use crate::transaction_log::{Key, TransactionState, status_code};
+use crate::types::Offset;
+
+/// Bytes read for one batch of unknown size.
+const BATCH_BYTES: u64 = 512;
+/// The largest gap between two batches of one read. Copying it costs about as much as a system call.
+const GAP_MAX: u64 = 4 << 10;
+/// The largest read of several batches.
+const READ_BYTES_MAX: u64 = 128 << 10;
 
 /// The segments of a log as they were when it was loaded, or last cleaned, to be read by position.
 #[derive(Debug)]
@@ -30,20 +38,11 @@ pub(super) struct LogRecords {
 }
 
 /// Where a reader is: one open file, and a piece of it.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Cursor {
     file: Option<(usize, Arc<dyn StorageFile>)>,
     piece: Piece,
-    /// Bytes to read at once.
-    piece_bytes: usize,
     decompressor: Decompressor,
-}
-
-impl Cursor {
-    /// One that reads so many bytes at once, or a batch where that is larger.
-    pub(super) fn new(piece_bytes: usize) -> Self {
-        Self { file: None, piece: Piece::default(), piece_bytes, decompressor: Decompressor::new() }
-    }
 }
 
 /// A record to be read: its address, that of its batch, and which of the batch it is.
@@ -73,14 +72,14 @@ impl LogRecords {
     }
 
     /// The batch at an address, checked again: a broker may have been at the log since.
-    fn batch<'c>(&self, cursor: &'c mut Cursor, address: u64) -> Result<&'c [u8], Error> {
+    fn batch<'c>(&self, cursor: &'c mut Cursor, address: u64, next: &[Wanted]) -> Result<&'c [u8], Error> {
         let (number, position) = self.locate(address);
         let segment = &self.snapshot.segments[number];
         // Whoever looks at an entry that is being moved may come here with an address of another generation.
         let left =
             segment.len.checked_sub(position).ok_or_else(|| self.changed(address, "it ends before"))?;
         let is_open = cursor.file.as_ref().is_some_and(|(open, _)| *open == number);
-        let Cursor { file, piece, piece_bytes, .. } = cursor;
+        let Cursor { file, piece, .. } = cursor;
         if !is_open {
             *file = Some((number, self.file(number)?));
             piece.begin(0);
@@ -93,7 +92,14 @@ impl LogRecords {
                 .filter(|skip| skip + want as u64 <= piece.bytes().len() as u64);
             if skip.is_none() {
                 piece.begin(position);
-                let most = (left.min((*piece_bytes).max(want) as u64)) as usize;
+                let mut last = address;
+                for Wanted { batch, .. } in next {
+                    if batch.wrapping_sub(last) > GAP_MAX || batch - address > READ_BYTES_MAX {
+                        break;
+                    }
+                    last = *batch;
+                }
+                let most = left.min((last - address + BATCH_BYTES).max(want as u64)) as usize;
                 piece.fill(&**file, most).map_err(Error::io("read", &segment.path))?;
                 if piece.bytes().len() < want {
                     return Err(self.changed(address, "the file is shorter"));
@@ -101,7 +107,7 @@ impl LogRecords {
             }
             let from = (position - piece.start) as usize;
             let prefix = FramePrefix::parse(&piece.bytes()[from..], left)
-                .map_err(|fault| self.changed(address, &fault.to_string()))?;
+                .map_err(|fault| self.changed(address, fault))?;
             if from + prefix.size as usize <= piece.bytes().len() {
                 return Ok(&cursor.piece.bytes()[from..from + prefix.size as usize]);
             }
@@ -120,98 +126,107 @@ impl LogRecords {
         }
     }
 
-    /// Bytes that the batch at an address takes.
-    pub(super) fn batch_size(&self, cursor: &mut Cursor, address: u64) -> Result<u64, Error> {
-        self.batch(cursor, address).map(|batch| batch.len() as u64)
-    }
-
-    /// Calls `each` with the wanted records of one batch, in the order of the batch. `wanted` rises in ordinals.
+    /// Calls `visit` with the records in `wanted`, which is in log order. Checks the CRC and state of each again.
     pub(super) fn read(
         &self,
+        cpu: CpuKind,
         cursor: &mut Cursor,
         wanted: &[Wanted],
-        mut each: impl FnMut(TransactionEntry),
+        visit: Visitor<'_>,
     ) -> Result<(), Error> {
-        let Some(&Wanted { batch: address, .. }) = wanted.first() else { return Ok(()) };
-        let changed = |reason: &dyn std::fmt::Display| self.changed(address, &reason.to_string());
+        cpu.run(Read { records: self, cursor, wanted, visit })
+    }
+
+    /// Calls `visit` with each record of a batch, its index, and its share of the batch header.
+    pub(super) fn read_batch(
+        &self,
+        cursor: &mut Cursor,
+        address: u64,
+        mut visit: impl FnMut(Record<'_>, u32, usize),
+    ) -> Result<(), Error> {
+        let changed = |reason: &dyn Display| self.changed(address, reason);
         let mut decompressor = std::mem::take(&mut cursor.decompressor);
-        let frame = BatchFrame::new(self.batch(cursor, address)?).map_err(|fault| changed(&fault))?;
-        let batch: Batch<'_> = frame.verify().map_err(|fault| changed(&fault))?;
-        let share = (HEADER_LEN as u32).div_ceil(frame.records_count().unsigned_abs().max(1));
+        let frame = BatchFrame::new(self.batch(cursor, address, &[])?).map_err(|fault| changed(&fault))?;
+        let batch = frame.verify().map_err(|fault| changed(&fault))?;
+        let share = HEADER_LEN.div_ceil(frame.records_count().max(1) as usize);
         let records = batch.records(&mut decompressor, &self.limits).map_err(|fault| changed(&fault))?;
-        let mut left = wanted.iter().peekable();
-        for (ordinal, record) in records.enumerate() {
-            let Some(next) = left.peek() else { break };
-            let record = record.map_err(|fault| changed(&fault))?;
-            if ordinal as u64 == u64::from(next.ordinal) {
-                let entry =
-                    entry(&record, share, next.state).ok_or_else(|| changed(&"the record is another one"))?;
-                each(entry);
-                left.next();
-            }
-        }
-        if left.peek().is_some() {
-            return Err(changed(&"the batch has fewer records"));
+        for (record, ordinal) in records.zip(0..) {
+            visit(record.map_err(|fault| changed(&fault))?, ordinal, share);
         }
         cursor.decompressor = decompressor;
         Ok(())
     }
 
     /// The error for an address at which something is not what it was.
-    pub(super) fn changed(&self, address: u64, reason: &str) -> Error {
+    pub(super) fn changed(&self, address: u64, reason: impl Display) -> Error {
         let (number, position) = self.locate(address);
         Error::Changed {
             path: self.snapshot.segments[number].path.clone(),
             position,
-            reason: reason.to_owned(),
+            reason: reason.to_string(),
         }
     }
 }
 
-fn entry(record: &Record<'_>, share: u32, state: TransactionState) -> Option<TransactionEntry> {
-    let Ok(Key::TransactionalId(id)) = Key::parse(record.key?) else { return None };
-    let value = record.value?;
-    if status_code(value) != Some(state.code()) {
-        return None;
-    }
-    let stored_bytes = share.saturating_add(u32::try_from(record.size).unwrap_or(u32::MAX));
-    Some(TransactionEntry::new(id, value, record.offset, state, stored_bytes))
+pub(super) type Visitor<'a> = &'a mut dyn FnMut(EntryRef<'_>) -> ControlFlow<()>;
+
+/// The reason of an [`Error::Changed`].
+pub(super) const REPLACED: &str = "a different record is at this position";
+
+struct Read<'a> {
+    records: &'a LogRecords,
+    cursor: &'a mut Cursor,
+    wanted: &'a [Wanted],
+    visit: Visitor<'a>,
 }
 
-/// Keys in the files of a log, for a look-up. What goes wrong is kept for whoever looked.
-pub(super) struct FileKeys<'a> {
-    generation: &'a Generation,
-    cursor: RefCell<Cursor>,
-    error: RefCell<Option<Error>>,
-}
+impl Work for Read<'_> {
+    type Output = Result<(), Error>;
 
-impl<'a> FileKeys<'a> {
-    pub(super) fn new(generation: &'a Generation, cursor: Cursor) -> Self {
-        Self { generation, cursor: RefCell::new(cursor), error: RefCell::new(None) }
-    }
-
-    /// The cursor, or what went wrong.
-    pub(super) fn end(self) -> Result<Cursor, Error> {
-        self.error.into_inner().map_or(Ok(self.cursor.into_inner()), Err)
-    }
-}
-
-impl Keys for FileKeys<'_> {
-    fn from(&self, _: u64) -> &[u8] {
-        &[]
-    }
-
-    fn is(&self, address: u64, id: &[u8]) -> bool {
-        let Some(address) = self.generation.batch(address) else { return false };
-        let mut cursor = self.cursor.borrow_mut();
-        match self.generation.records.batch(&mut cursor, address) {
-            Ok(batch) => only_id(batch)
-                .and_then(|(stored, len)| stored.get(..len))
-                .is_some_and(|stored| stored == id || decode_utf8(stored).as_bytes() == id),
-            Err(error) => {
-                self.error.borrow_mut().get_or_insert(error);
-                false
+    #[inline(always)]
+    fn run<C: Cpu>(self, cpu: C) -> Self::Output {
+        let Self { records, cursor, mut wanted, visit } = self;
+        let mut flow = ControlFlow::Continue(());
+        while let Some(&Wanted { batch: address, ordinal, state }) =
+            wanted.first().filter(|_| flow.is_continue())
+        {
+            let batch = records.batch(cursor, address, wanted)?;
+            let part = |(at, len): (usize, usize)| &batch[at..at + len];
+            if let (0, Some(record)) = (ordinal, single_record(batch, cpu))
+                && let (key, value) = (Some(part(record.key)), record.value.map(part))
+                && let Some(entry) = entry(key, value, Offset(record.offset), record.size, state)
+            {
+                (flow, wanted) = (visit(entry), &wanted[1..]);
+                continue;
+            }
+            records.read_batch(cursor, address, |record, ordinal, share| {
+                if let [next, rest @ ..] = wanted
+                    && (next.batch, next.ordinal) == (address, ordinal)
+                    && flow.is_continue()
+                    && let Some(entry) =
+                        entry(record.key, record.value, record.offset, record.size + share, next.state)
+                {
+                    (flow, wanted) = (visit(entry), rest);
+                }
+            })?;
+            if flow.is_continue() && wanted.first().is_some_and(|next| next.batch == address) {
+                return Err(records.changed(address, REPLACED));
             }
         }
+        Ok(())
     }
+}
+
+/// `None` unless the record is a transaction in the expected state.
+#[inline(always)]
+fn entry<'a>(
+    key: Option<&'a [u8]>,
+    value: Option<&'a [u8]>,
+    offset: Offset,
+    size: usize,
+    state: TransactionState,
+) -> Option<EntryRef<'a>> {
+    let Ok(Key::TransactionalId(id)) = Key::parse(key?) else { return None };
+    let value = value.filter(|value| status_code(value) == Some(state.code()))?;
+    Some(EntryRef { offset, state, stored_bytes: u32::try_from(size).unwrap_or(u32::MAX), id, value })
 }

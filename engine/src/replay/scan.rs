@@ -1,22 +1,20 @@
 //! A run of batches of one segment → the records that may be the newest of their ids.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::path::Path;
 
 use super::damage::Fault;
-use super::report::{PartitionStats, Skipped, SkippedPlace, UnknownKind, UnknownRecord};
-use super::usual::{Usual, usual};
+use super::fast_path::{ByClass, Group, Input, ReadGroup, ReadTombstones};
+use super::stats::{PartitionStats, Skipped, SkippedPlace, UnknownKind, UnknownRecord};
 use crate::batch::{Batch, BatchFrame, Compression, Decompressor, FramePrefix, HEADER_LEN, Limits, Record};
 use crate::error::Reason;
-use crate::hash::{HASHED_SHORT, IdHasher};
-use crate::machine::cpu::{Cpu, CpuKind, Work};
-use crate::machine::prefetch::prefetch_ahead;
+use crate::hash::IdHasher;
+use crate::machine::cpu::CpuKind;
 use crate::map::{Candidate, IdBytes, IdShape, Mark, Newest, Side, SideRecord};
 use crate::transaction_log::{Key, Value, decode_utf8};
 use crate::types::Offset;
 
-/// How far ahead of a walk over bytes they are asked for.
-const AHEAD: usize = 2048;
 /// Bytes of ids beside the log after which a scan is applied before it goes on.
 const EXTRA_BYTES_MAX: usize = 4 << 20;
 
@@ -97,6 +95,9 @@ pub(super) type BatchFault = (Fault, Option<Vec<u8>>);
 /// A record that cannot be used, and its id as far as it was read.
 type RecordFault<'r> = (Fault, Option<&'r [u8]>);
 
+/// The address, records and ids of a batch that needs side entries.
+type SideBatch = (u64, Vec<SideRecord>, Vec<Box<[u8]>>);
+
 /// What came of a run of batches.
 #[derive(Debug)]
 pub(super) struct Scan<'a> {
@@ -106,7 +107,9 @@ pub(super) struct Scan<'a> {
     is_walk: bool,
     pub(super) candidates: Vec<Candidate>,
     extra: Vec<u8>,
-    side: Vec<(u64, Vec<SideRecord>)>,
+    side: Vec<SideBatch>,
+    tombstone_batches: Vec<u64>,
+    lists: [ByClass; 2],
     pub(super) stats: PartitionStats,
     pub(super) course: Course,
     decompressor: Decompressor,
@@ -121,6 +124,8 @@ impl<'a> Scan<'a> {
             candidates: Vec::new(),
             extra: Vec::new(),
             side: Vec::new(),
+            tombstone_batches: Vec::new(),
+            lists: Default::default(),
             stats: PartitionStats::default(),
             course: Course::from(Offset(0)),
             decompressor: Decompressor::new(),
@@ -137,6 +142,7 @@ impl<'a> Scan<'a> {
         self.candidates.clear();
         self.extra.clear();
         self.side.clear();
+        self.tombstone_batches.clear();
     }
 
     /// Forgets what was found and counted, keeps the memory for it.
@@ -157,9 +163,10 @@ impl<'a> Scan<'a> {
 
     /// Hands over the side entries, which must be there before their candidates are applied.
     pub(super) fn settle_side(&mut self, side: &Side) {
-        for (batch, records) in self.side.drain(..) {
-            side.add(batch, records);
+        for (batch, records, ids) in self.side.drain(..) {
+            side.add(batch, records, ids);
         }
+        side.tombstone_batches(|batches| batches.append(&mut self.tombstone_batches));
     }
 
     /// Walks `window`, whose first byte is at byte `window_at` of the segment, from `from` until a batch begins at or
@@ -172,15 +179,65 @@ impl<'a> Scan<'a> {
         from: usize,
         until: usize,
     ) -> (usize, Stop) {
-        // A batch takes at least its header.
-        self.candidates.reserve((until - from) / HEADER_LEN + 1);
-        let cpu = self.rules.cpu;
-        cpu.run(Walking { scan: self, ground, window, window_at, at: from, until })
+        let (mut at, mut slow_until) = (from, 0);
+        while at < until {
+            // The slow path takes the first batch, so that the start of the next gap is known.
+            let Course { expected, end, .. } = self.course;
+            if at >= slow_until && end == Some(expected) && expected >= ground.log_start {
+                let group = self.group(ground, window, window_at, at..until);
+                if group.is_corrupt {
+                    slow_until = group.end;
+                } else if group.batches > 0 {
+                    at = group.end;
+                    continue;
+                }
+            }
+            match self.next_batch(ground, window, at, window_at + at as u64) {
+                Ok(size) => at += size,
+                Err(stop) => return (at, stop),
+            }
+            if self.is_full() {
+                return (at, Stop::Full);
+            }
+        }
+        (at, Stop::Border)
     }
 
-    #[cold]
-    #[inline(never)]
-    fn unusual(&mut self, ground: &Ground<'_>, rest: &[u8], position: u64) -> Result<usize, Stop> {
+    /// Reads a group of batches on the fast path and counts them.
+    fn group(
+        &mut self,
+        ground: &Ground<'_>,
+        window: &[u8],
+        window_at: u64,
+        positions: Range<usize>,
+    ) -> Group {
+        let Self { hasher, candidates, stats, course, lists, .. } = self;
+        let input = Input { window, address: ground.address + window_at, hasher, candidates };
+        let offsets = course.expected.0..=ground.base_offset.0.saturating_add(1 << 31) - 1;
+        let group = self.rules.cpu.run(ReadGroup { input, positions, offsets, lists });
+        if group.batches > 0 && !group.is_corrupt {
+            let ([expected, expected_before], batches) =
+                (group.next_offsets.map(Offset), group.batches as u64);
+            stats.batches += batches;
+            stats.records += batches;
+            stats.tombstones += group.tombstones;
+            stats.odd_values += group.odd_values;
+            stats.gaps += group.gaps;
+            stats.gap_offsets += expected.0.abs_diff(course.expected.0) - batches;
+            *course = Course { expected, expected_before, end: Some(expected), ..*course };
+        }
+        group
+    }
+
+    /// Reads the batch at `at` in the window, which is at `position` in the segment, and returns its size.
+    fn next_batch(
+        &mut self,
+        ground: &Ground<'_>,
+        window: &[u8],
+        at: usize,
+        position: u64,
+    ) -> Result<usize, Stop> {
+        let rest = &window[at..];
         let left = ground.len - position;
         if (rest.len() as u64) < left.min(HEADER_LEN as u64) {
             return Err(Stop::NeedsBytes);
@@ -192,7 +249,7 @@ impl<'a> Scan<'a> {
         let size = prefix.size as usize;
         let bytes = rest.get(..size).ok_or(Stop::NeedsBytes)?;
         let frame = BatchFrame::new(bytes).map_err(|_| Stop::Problem)?;
-        self.batch(&frame, ground, position).map_err(|_| Stop::Problem)?;
+        self.batch(&frame, ground, position, Some((window, at))).map_err(|_| Stop::Problem)?;
         Ok(size)
     }
 
@@ -202,6 +259,7 @@ impl<'a> Scan<'a> {
         frame: &BatchFrame<'_>,
         ground: &Ground<'_>,
         position: u64,
+        in_window: Option<(&[u8], usize)>,
     ) -> Result<(), BatchFault> {
         let plain = |reason: Reason| (Fault::Corrupt(reason), None);
         // The CRC first: offsets lie outside it, but in a batch that was torn nothing can be trusted.
@@ -239,6 +297,18 @@ impl<'a> Scan<'a> {
         if frame.records_count() == 0 {
             self.stats.empty_batches += 1;
             return Ok(());
+        }
+        if let Some((window, at)) = in_window.filter(|_| frame.records_count() > 1) {
+            let (address, hasher) = (ground.address + position, self.hasher);
+            let input =
+                Input { window, address: address - at as u64, hasher, candidates: &mut self.candidates };
+            if self.rules.cpu.run(ReadTombstones { input, frame, at }) {
+                let records = u64::from(frame.records_count().unsigned_abs());
+                self.stats.records += records;
+                self.stats.tombstones += records;
+                self.tombstone_batches.push(address);
+                return Ok(());
+            }
         }
         let found = (self.candidates.len(), self.extra.len());
         let applied = self.records(&batch, ground, position);
@@ -333,21 +403,18 @@ impl<'a> Scan<'a> {
             );
             return Err((Fault::Unsupported(reason), None));
         }
-        let mut records = Vec::with_capacity(last.len());
+        let (mut records, mut copies) = (Vec::with_capacity(last.len()), Vec::with_capacity(last.len()));
         for (rank, &number) in last.iter().enumerate() {
             let candidate = self.candidates[number];
             let ordinal = candidate.newest.address().wrapping_sub(number_before) & NUMBER_MASK;
-            records.push(SideRecord {
-                ordinal: ordinal as u32,
-                mark: candidate.newest.mark(),
-                id: ids.id(&candidate).into(),
-            });
+            records.push(SideRecord { ordinal: ordinal as u32, mark: candidate.newest.mark() });
+            copies.push(ids.id(&candidate).into());
             let newest = Newest::new(address + rank as u64, Mark::Side);
             self.candidates[first + rank] = Candidate { newest, ..candidate };
         }
         self.candidates.truncate(first + last.len());
         if !records.is_empty() {
-            self.side.push((address, records));
+            self.side.push((address, records, copies));
         }
         Ok(())
     }
@@ -428,99 +495,6 @@ impl<'a> Scan<'a> {
             self.course.end = Some(found);
         }
         is_plausible
-    }
-}
-
-/// A walk over batches, in the form for a CPU. See [`Scan::run`].
-struct Walking<'w, 'a, 'g> {
-    scan: &'w mut Scan<'a>,
-    ground: &'w Ground<'g>,
-    window: &'w [u8],
-    window_at: u64,
-    /// Where the next batch begins in the window.
-    at: usize,
-    until: usize,
-}
-
-impl Work for Walking<'_, '_, '_> {
-    type Output = (usize, Stop);
-
-    #[inline(always)]
-    fn run<C: Cpu>(mut self, cpu: C) -> Self::Output {
-        let stop =
-            if self.scan.hasher.is_identity() { self.walk::<true>(cpu) } else { self.walk::<false>(cpu) };
-        (self.at, stop)
-    }
-}
-
-impl Walking<'_, '_, '_> {
-    #[inline(always)]
-    fn walk<const IDENTITY: bool>(&mut self, cpu: impl Cpu) -> Stop {
-        loop {
-            // From where a gap before the next batch is measured is known behind the first.
-            if self.scan.course.end == Some(self.scan.course.expected) {
-                self.streak::<IDENTITY>(cpu);
-            }
-            if self.at >= self.until {
-                return Stop::Border;
-            }
-            let position = self.window_at + self.at as u64;
-            match self.scan.unusual(self.ground, &self.window[self.at..], position) {
-                Ok(size) => self.at += size,
-                Err(stop) => return stop,
-            }
-            if self.scan.is_full() {
-                return Stop::Full;
-            }
-        }
-    }
-
-    /// Walks as long as batches are usual.
-    #[inline(always)]
-    fn streak<const IDENTITY: bool>(&mut self, cpu: impl Cpu) {
-        let Self { ground, window, window_at, until, .. } = *self;
-        let scan = &mut *self.scan;
-        // All that changes from batch to batch is kept in registers.
-        let mut at = self.at;
-        let Course { mut expected_before, expected: Offset(mut expected), .. } = scan.course;
-        let (mut batches, mut tombstones, mut gaps, mut gap_offsets) = (0, 0, 0, 0);
-        let largest = ground.base_offset.0.saturating_add(i64::from(i32::MAX));
-        let address = ground.address + window_at;
-        while at < until {
-            let rest = &window[at..];
-            // Where the next batch begins stands in bytes that are waited for, so the processor cannot look ahead by
-            // itself.
-            prefetch_ahead(rest, AHEAD);
-            let Some(Usual { size, base_offset, id_at, id_len, mark }) = usual(rest, cpu) else { break };
-            let least = expected.max(ground.log_start.0);
-            if base_offset < least || base_offset > largest || id_len > HASHED_SHORT {
-                break;
-            }
-            let (hash, is_ascii) = scan.hasher.short::<IDENTITY>(cpu, &rest[id_at..], id_len);
-            if !is_ascii {
-                break;
-            }
-            batches += 1;
-            tombstones += u64::from(mark == Mark::Tombstone);
-            gaps += u64::from(base_offset != expected);
-            gap_offsets += base_offset.abs_diff(expected);
-            (expected_before, expected) = (Offset(expected), base_offset.saturating_add(1));
-            scan.candidates.push(Candidate {
-                hash,
-                newest: Newest::new(address + at as u64, mark),
-                id_at: (at + id_at) as u32,
-                id: IdShape::new(id_len, false),
-            });
-            at += size;
-        }
-        let expected = Offset(expected);
-        scan.course = Course { expected_before, expected, end: Some(expected), ..scan.course };
-        scan.stats.batches += batches;
-        scan.stats.records += batches;
-        scan.stats.tombstones += tombstones;
-        scan.stats.gaps += gaps;
-        scan.stats.gap_offsets += gap_offsets;
-        self.at = at;
     }
 }
 

@@ -7,8 +7,9 @@ use super::bytes::Mappings;
 use super::damage::{Fault, Inspection};
 use super::observer::Meter;
 use super::partition::{Context, ground};
-use super::report::{IoUsed, PartitionStats};
+use super::report::IoUsed;
 use super::scan::{Course, Scan};
+use super::stats::PartitionStats;
 use crate::error::{Error, Reason};
 use crate::log::{Addresses, LogSnapshot};
 use crate::map::{Extent, Index, Side, With};
@@ -105,7 +106,7 @@ impl Walk<'_> {
                 Next::End => break,
                 Next::Frame(FrameAt { frame: Frame::Batch(frame), position, size }) => {
                     let records = self.scan.stats.records;
-                    match self.scan.batch(&frame, &ground, position) {
+                    match self.scan.batch(&frame, &ground, position, None) {
                         Ok(()) => {
                             self.meter.add(size, self.scan.stats.records - records);
                             continue;

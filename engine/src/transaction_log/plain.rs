@@ -1,82 +1,111 @@
-//! A second, shorter way to the state of a value, for the values that coordinators write.
+//! The fast path for validating a value as coordinators write it.
 
 use super::state::TransactionState;
+use crate::batch::short_varint;
 
-/// Most topics, and most tagged fields, that the short way goes through.
-const ELEMENTS_MAX: usize = 32;
+/// The state of a value of a known version, and a number that is equal for values with equally many topics. The rest
+/// of the value is not validated.
+#[inline(always)]
+pub(crate) fn peek_state(value: &[u8]) -> Option<(TransactionState, usize)> {
+    let head = value.first_chunk::<21>()?;
+    let state = TransactionState::from_code(head[16].cast_signed())?;
+    let version = usize::from(u16::from_be_bytes([head[0], head[1]]));
+    (version <= 1).then(|| (state, usize::from(head[20 - 3 * version])))
+}
 
-/// The state of a value in which every byte is as a coordinator writes it: right structure, no null where none may
-/// be, no unknown tags, nothing that a [`Value`](super::Value) would warn of. `None` says only that the long way must
-/// be taken.
-///
-/// Cost: a few nanoseconds, since lengths of one byte are the only ones it follows.
+/// The state of a well-formed value with no unknown tags and nothing that [`Value`](super::Value) would warn about.
+/// `None` only means that the slow path must decide.
 #[inline(always)]
 pub(crate) fn plain_state(value: &[u8]) -> Option<TransactionState> {
-    let (head, rest) = value.split_first_chunk::<17>()?;
+    let head = value.first_chunk::<21>()?;
     let state = TransactionState::from_code(head[16].cast_signed())?;
-    let (tags, is_compact) = match [head[0], head[1]] {
-        [0, 0] => (topics_v0(rest, state)?, false),
-        [0, 1] => (topics_v1(rest, state)?, true),
-        _ => return None,
+    let is_empty = state == TransactionState::Empty;
+    // Two timestamps follow the topics.
+    let is_plain = match u16::from_be_bytes([head[0], head[1]]) {
+        1 => {
+            let tags = value.get(topics_end_v1(value, is_empty)? + 16..)?;
+            is_common_tags(*value.last_chunk()?, tags.len()) || is_known_tags(tags)
+        }
+        0 => skip_topics_v0(&value[17..], is_empty)?.len() == 16,
+        _ => false,
     };
-    // Behind the topics come two time stamps.
-    let tags = tags.get(16..)?;
-    let is_end = if is_compact { is_known_tags(tags) } else { tags.is_empty() };
-    is_end.then_some(state)
+    is_plain.then_some(state)
 }
 
 #[inline(always)]
-fn topics_v0(bytes: &[u8], state: TransactionState) -> Option<&[u8]> {
+fn skip_topics_v0(bytes: &[u8], is_empty: bool) -> Option<&[u8]> {
     let (count, mut rest) = bytes.split_first_chunk::<4>()?;
     let count = i32::from_be_bytes(*count);
-    if state == TransactionState::Empty {
+    if is_empty {
         return (count == -1 || count == 0).then_some(rest);
     }
-    let count = usize::try_from(count).ok().filter(|count| *count <= ELEMENTS_MAX)?;
-    for _ in 0..count {
-        let (length, behind) = rest.split_first_chunk::<2>()?;
+    for _ in 0..usize::try_from(count).ok()? {
+        let (length, after) = rest.split_first_chunk::<2>()?;
         let name = usize::try_from(i16::from_be_bytes(*length)).ok()?;
-        let (ids, behind) = behind.get(name..)?.split_first_chunk::<4>()?;
+        let (ids, after) = after.get(name..)?.split_first_chunk::<4>()?;
         let ids = usize::try_from(i32::from_be_bytes(*ids)).ok()?;
-        rest = behind.get(ids.checked_mul(4)?..)?;
+        rest = after.get(4 * ids..)?;
     }
     Some(rest)
 }
 
 #[inline(always)]
-fn topics_v1(bytes: &[u8], state: TransactionState) -> Option<&[u8]> {
-    // A compact length is one more than the number; 0 is null.
-    let (&count, mut rest) = bytes.split_first()?;
-    if state == TransactionState::Empty {
-        return (count <= 1).then_some(rest);
+fn topics_end_v1(value: &[u8], is_empty: bool) -> Option<usize> {
+    if is_empty {
+        return (*value.get(17)? <= 1).then_some(18);
     }
-    let count = usize::from(count).checked_sub(1).filter(|count| *count <= ELEMENTS_MAX)?;
+    let (count, mut at) = compact_length(value, 17)?;
     for _ in 0..count {
-        let (&length, behind) = rest.split_first()?;
-        let name = usize::from(length).checked_sub(1).filter(|_| length < 0x80)?;
-        let (&ids, behind) = behind.get(name..)?.split_first()?;
-        let ids = usize::from(ids).checked_sub(1).filter(|_| ids < 0x80)?;
-        // A topic's own tagged fields: none.
-        let (&tags, behind) = behind.get(4 * ids..)?.split_first()?;
-        if tags != 0 {
+        let (name, name_at) = compact_length(value, at)?;
+        let (ids, ids_at) = compact_length(value, name_at + name)?;
+        at = ids_at + 4 * ids + 1;
+        // The topic has no tagged fields.
+        if *value.get(at - 1)? != 0 {
             return None;
         }
-        rest = behind;
     }
-    Some(rest)
+    Some(at)
+}
+
+/// A compact length (stored plus one; 0 is null) of one or two bytes, and the position after it.
+#[inline(always)]
+fn compact_length(value: &[u8], at: usize) -> Option<(usize, usize)> {
+    let length = usize::from(*value.get(at)?).wrapping_sub(1);
+    if length < 0x7f {
+        return Some((length, at + 1));
+    }
+    let (stored, after) = short_varint(value, at)?;
+    (1..1 << 14).contains(&stored).then(|| (stored - 1, after))
+}
+
+/// Whether the last `len` bytes of a value are one of the four common sets of tagged fields: with or without the
+/// previous producer id (tag 0), and with or without client transaction version 2 (tag 2). They alternate unpredictably,
+/// so their length selects a pattern instead of a branch.
+#[inline(always)]
+fn is_common_tags(end: [u8; 16], len: usize) -> bool {
+    /// Mask and expected bits. The default matches nothing.
+    static PATTERNS: [(u128, u128); 16] = {
+        let mut patterns = [(0, 1); 16];
+        patterns[1] = (0xff, 0);
+        patterns[5] = (0xff_ffff_ffff, 0x01_0202_0002);
+        patterns[11] = (0xff_ffff << 64, 0x01_0008 << 64);
+        patterns[15] = (0xff_ffff << 96 | 0xffff_ffff, 0x02_0008 << 96 | 0x0202_0002);
+        patterns
+    };
+    PATTERNS.get(len).is_some_and(|(mask, expected)| u128::from_be_bytes(end) & mask == *expected)
 }
 
 /// Whether these are the tagged fields of a value and nothing else, all of them known and in order.
-#[inline(always)]
+#[cold]
 fn is_known_tags(bytes: &[u8]) -> bool {
     let Some((&count, mut rest)) = bytes.split_first() else { return false };
     let mut next_tag = 0;
     for _ in 0..count.min(5) {
-        let [tag, size, behind @ ..] = rest else { return false };
+        let [tag, size, after @ ..] = rest else { return false };
         let fits = match *tag {
             0 | 1 => *size == 8,
             // The version of the client's transactions: 0, 1 or 2.
-            2 => *size == 2 && matches!(behind, [0, 0..=2, ..]),
+            2 => *size == 2 && matches!(after, [0, 0..=2, ..]),
             3 => *size == 2,
             _ => false,
         };
@@ -84,8 +113,8 @@ fn is_known_tags(bytes: &[u8]) -> bool {
             return false;
         }
         next_tag = tag + 1;
-        let Some(behind) = behind.get(usize::from(*size)..) else { return false };
-        rest = behind;
+        let Some(after) = after.get(usize::from(*size)..) else { return false };
+        rest = after;
     }
     count <= 4 && rest.is_empty()
 }
@@ -138,7 +167,7 @@ mod tests {
     }
 
     /// What the long way says of a value that it finds nothing odd about.
-    fn long_way(value: &[u8]) -> Option<TransactionState> {
+    fn slow_path(value: &[u8]) -> Option<TransactionState> {
         let Ok(Value::Known(fields)) = Value::parse(value) else { return None };
         let view = fields.transaction().ok()?;
         (fields.warnings.is_empty()).then_some(view.state())
@@ -147,7 +176,7 @@ mod tests {
     #[test]
     fn what_coordinators_write_is_plain() {
         for value in samples() {
-            assert_eq!(plain_state(&value), long_way(&value));
+            assert_eq!(plain_state(&value), slow_path(&value));
             assert!(plain_state(&value).is_some(), "{value:02x?}");
         }
     }
@@ -159,7 +188,7 @@ mod tests {
         let mut plain = 0;
         let mut judge = |value: &[u8]| {
             if let Some(state) = plain_state(value) {
-                assert_eq!(long_way(value), Some(state), "{value:02x?}");
+                assert_eq!(slow_path(value), Some(state), "{value:02x?}");
                 plain += 1;
             }
         };

@@ -1,0 +1,103 @@
+//! The path for x86-64 with AVX2: Intel since Haswell, AMD since Zen.
+#![expect(unsafe_code, reason = "instructions that the build's baseline lacks")]
+
+use std::arch::x86_64::*;
+use std::mem::transmute;
+
+use super::ops::{BLOCK, Cpu, Work, prefix_mask};
+use crate::machine::crc;
+
+/// Proof that the CPU has the features that [`Avx2::run`] enables.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Avx2(());
+
+impl Avx2 {
+    pub(super) fn detect() -> Option<Self> {
+        let is_supported = is_x86_feature_detected!("avx2")
+            && is_x86_feature_detected!("pclmulqdq")
+            && is_x86_feature_detected!("sse4.2")
+            && is_x86_feature_detected!("popcnt")
+            && is_x86_feature_detected!("lzcnt")
+            && is_x86_feature_detected!("movbe")
+            && is_x86_feature_detected!("bmi1")
+            && is_x86_feature_detected!("bmi2");
+        is_supported.then_some(Self(()))
+    }
+
+    pub(super) fn run<W: Work>(self, work: W) -> W::Output {
+        #[target_feature(enable = "avx2,pclmulqdq,sse4.2,popcnt,lzcnt,movbe,bmi1,bmi2")]
+        fn enabled<W: Work>(cpu: Avx2, work: W) -> W::Output {
+            work.run(cpu)
+        }
+        // SAFETY: `detect` found every feature before it created `self`.
+        unsafe { enabled(self, work) }
+    }
+}
+
+#[inline(always)]
+fn load(block: &[u8; BLOCK]) -> [__m256i; 2] {
+    // SAFETY: both types are 64 bytes, and every bit pattern is valid.
+    unsafe { transmute(*block) }
+}
+
+#[inline(always)]
+fn load_words(words: &[u64; 8]) -> [__m256i; 2] {
+    // SAFETY: both types are 64 bytes, and every bit pattern is valid.
+    unsafe { transmute(*words) }
+}
+
+impl Cpu for Avx2 {
+    #[inline(always)]
+    fn crc32c(self, bytes: &[u8]) -> u32 {
+        // SAFETY: `self` proves SSE4.2.
+        unsafe { crc::scalar::inlined(bytes) }
+    }
+
+    #[inline(always)]
+    fn is_like(self, bytes: &[u8; BLOCK], expected: &[u8; BLOCK], mask: &[u8; BLOCK]) -> bool {
+        let (bytes, expected, mask) = (load(bytes), load(expected), load(mask));
+        // SAFETY: `self` proves AVX2.
+        unsafe {
+            let low = _mm256_and_si256(_mm256_xor_si256(bytes[0], expected[0]), mask[0]);
+            let high = _mm256_and_si256(_mm256_xor_si256(bytes[1], expected[1]), mask[1]);
+            let different = _mm256_or_si256(low, high);
+            _mm256_testz_si256(different, different) != 0
+        }
+    }
+
+    #[inline(always)]
+    fn nh(self, sum: u128, block: &[u8; BLOCK], len: usize, keys: &[u64; 8]) -> (u128, bool) {
+        let (block, mask, keys) = (load(block), load(prefix_mask(len)), load_words(keys));
+        // SAFETY: `self` proves AVX2 and PCLMULQDQ. Every bit pattern of the result is a valid `u128`.
+        unsafe {
+            let (low, high) = (_mm256_and_si256(block[0], mask[0]), _mm256_and_si256(block[1], mask[1]));
+            let is_ascii = _mm256_movemask_epi8(_mm256_or_si256(low, high)) == 0;
+            let (low, high) = (_mm256_xor_si256(low, keys[0]), _mm256_xor_si256(high, keys[1]));
+            let (a, b) = (_mm256_castsi256_si128(low), _mm256_extracti128_si256::<1>(low));
+            let (c, d) = (_mm256_castsi256_si128(high), _mm256_extracti128_si256::<1>(high));
+            let products = _mm_xor_si128(
+                _mm_xor_si128(_mm_clmulepi64_si128::<1>(a, a), _mm_clmulepi64_si128::<1>(b, b)),
+                _mm_xor_si128(_mm_clmulepi64_si128::<1>(c, c), _mm_clmulepi64_si128::<1>(d, d)),
+            );
+            (sum ^ transmute::<__m128i, u128>(products), is_ascii)
+        }
+    }
+
+    #[inline(always)]
+    fn probe(self, words: &[u64; 8], mask: u32, value: u32) -> (u32, u32) {
+        let [low, high] = load_words(words);
+        // SAFETY: `self` proves AVX2.
+        unsafe {
+            // The shuffle gathers the low halves in the order 0 1 4 5 2 3 6 7, and the permutation sorts them.
+            let halves = _mm256_shuffle_ps::<0x88>(_mm256_castsi256_ps(low), _mm256_castsi256_ps(high));
+            let halves = _mm256_permute4x64_epi64::<0xd8>(_mm256_castps_si256(halves));
+            let masked = _mm256_and_si256(halves, _mm256_set1_epi32(mask.cast_signed()));
+            let equal = _mm256_cmpeq_epi32(masked, _mm256_set1_epi32(value.cast_signed()));
+            let zero = _mm256_cmpeq_epi32(halves, _mm256_setzero_si256());
+            (
+                _mm256_movemask_ps(_mm256_castsi256_ps(equal)).cast_unsigned(),
+                _mm256_movemask_ps(_mm256_castsi256_ps(zero)).cast_unsigned(),
+            )
+        }
+    }
+}

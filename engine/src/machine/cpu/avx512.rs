@@ -1,0 +1,85 @@
+//! The path for x86-64 with AVX-512 and VPCLMULQDQ: Intel servers since Ice Lake, AMD since Zen 4.
+#![expect(unsafe_code, reason = "instructions that the build's baseline lacks")]
+
+use std::arch::x86_64::*;
+use std::mem::transmute;
+
+use super::avx2::Avx2;
+use super::ops::{BLOCK, Cpu, Work};
+use crate::machine::crc;
+
+/// Proof that the CPU has the features that [`Avx512::run`] enables.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Avx512(());
+
+impl Avx512 {
+    pub(super) fn detect() -> Option<Self> {
+        let is_supported = Avx2::detect().is_some()
+            && is_x86_feature_detected!("avx512f")
+            && is_x86_feature_detected!("avx512bw")
+            && is_x86_feature_detected!("avx512dq")
+            && is_x86_feature_detected!("avx512vl")
+            && is_x86_feature_detected!("vpclmulqdq");
+        is_supported.then_some(Self(()))
+    }
+
+    pub(super) fn run<W: Work>(self, work: W) -> W::Output {
+        #[target_feature(enable = "avx512f,avx512bw,avx512dq,avx512vl,vpclmulqdq")]
+        #[target_feature(enable = "sse4.2,popcnt,lzcnt,movbe,bmi1,bmi2")]
+        fn enabled<W: Work>(cpu: Avx512, work: W) -> W::Output {
+            work.run(cpu)
+        }
+        // SAFETY: `detect` found every feature before it created `self`.
+        unsafe { enabled(self, work) }
+    }
+}
+
+#[inline(always)]
+fn load(block: &[u8; BLOCK]) -> __m512i {
+    // SAFETY: both types are 64 bytes, and every bit pattern is valid.
+    unsafe { transmute(*block) }
+}
+
+#[inline(always)]
+fn load_words(words: &[u64; 8]) -> __m512i {
+    // SAFETY: both types are 64 bytes, and every bit pattern is valid.
+    unsafe { transmute(*words) }
+}
+
+impl Cpu for Avx512 {
+    #[inline(always)]
+    fn crc32c(self, bytes: &[u8]) -> u32 {
+        // SAFETY: `self` proves every feature of the kernel.
+        unsafe { crc::x86::avx512(bytes) }
+    }
+
+    #[inline(always)]
+    fn is_like(self, bytes: &[u8; BLOCK], expected: &[u8; BLOCK], mask: &[u8; BLOCK]) -> bool {
+        // SAFETY: `self` proves AVX-512F.
+        unsafe { _mm512_test_epi64_mask(_mm512_xor_si512(load(bytes), load(expected)), load(mask)) == 0 }
+    }
+
+    #[inline(always)]
+    fn nh(self, sum: u128, block: &[u8; BLOCK], len: usize, keys: &[u64; 8]) -> (u128, bool) {
+        // SAFETY: `self` proves AVX-512BW, VPCLMULQDQ and BMI2. Every bit pattern of the result is a valid `u128`.
+        unsafe {
+            let block = _mm512_maskz_mov_epi8(_bzhi_u64(u64::MAX, len.min(BLOCK) as u32), load(block));
+            let factors = _mm512_xor_si512(block, load_words(keys));
+            let four = _mm512_clmulepi64_epi128::<1>(factors, factors);
+            let two = _mm256_xor_si256(_mm512_castsi512_si256(four), _mm512_extracti64x4_epi64::<1>(four));
+            let one = _mm_xor_si128(_mm256_castsi256_si128(two), _mm256_extracti128_si256::<1>(two));
+            (sum ^ transmute::<__m128i, u128>(one), _mm512_movepi8_mask(block) == 0)
+        }
+    }
+
+    #[inline(always)]
+    fn probe(self, words: &[u64; 8], mask: u32, value: u32) -> (u32, u32) {
+        let words = load_words(words);
+        // SAFETY: `self` proves AVX-512F.
+        unsafe {
+            let masked = _mm512_and_si512(words, _mm512_set1_epi64(mask.into()));
+            let equal = _mm512_cmpeq_epi64_mask(masked, _mm512_set1_epi64(value.into()));
+            (equal.into(), _mm512_testn_epi64_mask(words, _mm512_set1_epi64(u32::MAX.into())).into())
+        }
+    }
+}

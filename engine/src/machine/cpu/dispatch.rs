@@ -1,0 +1,144 @@
+//! Choosing a CPU path and running a loop on it.
+
+use std::fmt;
+use std::str::FromStr;
+
+#[cfg(target_arch = "aarch64")]
+use super::neon::Neon;
+use super::ops::Work;
+use super::portable::Portable;
+#[cfg(target_arch = "x86_64")]
+use super::{avx2::Avx2, avx512::Avx512};
+use crate::machine::crc::Crc;
+
+/// The instruction set of replay's inner loops. Every path makes the same checks and gives the same result.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum CpuPath {
+    /// The fastest path that this CPU supports.
+    #[default]
+    Auto,
+    /// x86-64 with AVX-512 (F, BW, DQ, VL) and VPCLMULQDQ.
+    Avx512,
+    /// x86-64 with AVX2, BMI2 and PCLMULQDQ.
+    Avx2,
+    /// AArch64 with the CRC and PMULL extensions.
+    Neon,
+    /// Any CPU. The checksum still uses CRC instructions where they exist.
+    Portable,
+}
+
+impl CpuPath {
+    /// Every choice, supported or not.
+    pub const ALL: [Self; 5] = [Self::Auto, Self::Avx512, Self::Avx2, Self::Neon, Self::Portable];
+
+    /// `auto`, `avx512`, `avx2`, `neon` or `portable`.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Auto => "auto",
+            Self::Avx512 => "avx512",
+            Self::Avx2 => "avx2",
+            Self::Neon => "neon",
+            Self::Portable => "portable",
+        }
+    }
+
+    /// Whether this CPU can run the path.
+    pub fn is_supported(self) -> bool {
+        CpuKind::select(self).is_ok()
+    }
+}
+
+impl fmt::Display for CpuPath {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(self.name())
+    }
+}
+
+/// The text is not the name of a [`CpuPath`].
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("unknown CPU path {0:?}; use auto, avx512, avx2, neon or portable")]
+pub struct ParseCpuPathError(String);
+
+impl FromStr for CpuPath {
+    type Err = ParseCpuPathError;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let found = Self::ALL.into_iter().find(|path| path.name().eq_ignore_ascii_case(text));
+        found.ok_or_else(|| ParseCpuPathError(text.to_owned()))
+    }
+}
+
+/// A path that this CPU supports.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum CpuKind {
+    #[cfg(target_arch = "x86_64")]
+    Avx512(Avx512),
+    #[cfg(target_arch = "x86_64")]
+    Avx2(Avx2),
+    #[cfg(target_arch = "aarch64")]
+    Neon(Neon),
+    Portable(Portable),
+}
+
+impl CpuKind {
+    /// The fastest supported path.
+    pub(crate) fn detect() -> Self {
+        Self::all()[0]
+    }
+
+    /// Every supported path, fastest first.
+    pub(crate) fn all() -> Vec<Self> {
+        let kinds = [
+            #[cfg(target_arch = "x86_64")]
+            Avx512::detect().map(Self::Avx512),
+            #[cfg(target_arch = "x86_64")]
+            Avx2::detect().map(Self::Avx2),
+            #[cfg(target_arch = "aarch64")]
+            Neon::detect().map(Self::Neon),
+            Some(Self::Portable(Portable(Crc::scalar().unwrap_or_else(Crc::portable)))),
+        ];
+        kinds.into_iter().flatten().collect()
+    }
+
+    /// The requested path, or a message that lists the supported ones.
+    pub(crate) fn select(path: CpuPath) -> Result<Self, String> {
+        let all = Self::all();
+        all.iter().copied().find(|kind| path == CpuPath::Auto || kind.path() == path).ok_or_else(|| {
+            let names: Vec<_> = all.iter().map(|kind| kind.path().name()).collect();
+            format!("this CPU does not support the {path} path; use {} or auto", names.join(", "))
+        })
+    }
+
+    pub(crate) fn path(self) -> CpuPath {
+        match self {
+            #[cfg(target_arch = "x86_64")]
+            Self::Avx512(_) => CpuPath::Avx512,
+            #[cfg(target_arch = "x86_64")]
+            Self::Avx2(_) => CpuPath::Avx2,
+            #[cfg(target_arch = "aarch64")]
+            Self::Neon(_) => CpuPath::Neon,
+            Self::Portable(_) => CpuPath::Portable,
+        }
+    }
+
+    /// The name of the path's CRC kernel.
+    pub(crate) fn crc_name(self) -> &'static str {
+        let scalar = Crc::scalar().filter(|_| self.path() != CpuPath::Avx512);
+        scalar.unwrap_or_else(Crc::detect).name()
+    }
+
+    /// Runs the version of `work` that was compiled for this path.
+    #[inline]
+    pub(crate) fn run<W: Work>(self, work: W) -> W::Output {
+        match self {
+            #[cfg(target_arch = "x86_64")]
+            Self::Avx512(cpu) => cpu.run(work),
+            #[cfg(target_arch = "x86_64")]
+            Self::Avx2(cpu) => cpu.run(work),
+            #[cfg(target_arch = "aarch64")]
+            Self::Neon(cpu) => cpu.run(work),
+            Self::Portable(cpu) => work.run(cpu),
+        }
+    }
+}

@@ -1,0 +1,21 @@
+//! Run-time selection of CPU-specific code.
+//!
+//! A release runs on any CPU of its architecture. Hot loops are written once, as [`Work`] over the [`Cpu`] trait, and
+//! compiled again for each instruction set. [`CpuKind`] selects the version to run.
+
+#[cfg(target_arch = "x86_64")]
+mod avx2;
+#[cfg(target_arch = "x86_64")]
+mod avx512;
+mod dispatch;
+#[cfg(target_arch = "aarch64")]
+mod neon;
+mod ops;
+mod portable;
+#[cfg(test)]
+mod tests;
+
+pub(crate) use dispatch::CpuKind;
+pub use dispatch::{CpuPath, ParseCpuPathError};
+pub(crate) use ops::{BLOCK, Cpu, Work, padded_block, words};
+pub(crate) use portable::is_like;

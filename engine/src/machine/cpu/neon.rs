@@ -1,0 +1,96 @@
+//! The path for AArch64 with the CRC and PMULL extensions.
+#![expect(unsafe_code, reason = "instructions that the build's baseline lacks")]
+
+use std::arch::aarch64::*;
+use std::arch::is_aarch64_feature_detected;
+use std::mem::transmute;
+
+use super::ops::{BLOCK, Cpu, Work, prefix_mask};
+use crate::machine::crc;
+
+/// Proof that the CPU has the features that [`Neon::run`] enables. Rust's `aes` feature includes PMULL.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Neon(());
+
+impl Neon {
+    pub(super) fn detect() -> Option<Self> {
+        (is_aarch64_feature_detected!("crc") && is_aarch64_feature_detected!("aes")).then_some(Self(()))
+    }
+
+    pub(super) fn run<W: Work>(self, work: W) -> W::Output {
+        #[target_feature(enable = "neon,crc,aes")]
+        fn enabled<W: Work>(cpu: Neon, work: W) -> W::Output {
+            work.run(cpu)
+        }
+        // SAFETY: `detect` found both extensions before it created `self`, and NEON is part of the baseline.
+        unsafe { enabled(self, work) }
+    }
+}
+
+#[inline(always)]
+fn load(block: &[u8; BLOCK]) -> [uint8x16_t; 4] {
+    // SAFETY: both types are 64 bytes, and every bit pattern is valid.
+    unsafe { transmute(*block) }
+}
+
+#[inline(always)]
+fn load_words(words: &[u64; 8]) -> [uint32x4_t; 4] {
+    // SAFETY: both types are 64 bytes, and every bit pattern is valid.
+    unsafe { transmute(*words) }
+}
+
+impl Cpu for Neon {
+    #[inline(always)]
+    fn crc32c(self, bytes: &[u8]) -> u32 {
+        // SAFETY: `self` proves the CRC extension.
+        unsafe { crc::scalar::inlined(bytes) }
+    }
+
+    #[inline(always)]
+    fn is_like(self, bytes: &[u8; BLOCK], expected: &[u8; BLOCK], mask: &[u8; BLOCK]) -> bool {
+        let (bytes, expected, mask) = (load(bytes), load(expected), load(mask));
+        // SAFETY: NEON is part of the baseline.
+        unsafe {
+            let mut different = vdupq_n_u8(0);
+            for at in 0..4 {
+                different = vorrq_u8(different, vandq_u8(veorq_u8(bytes[at], expected[at]), mask[at]));
+            }
+            vmaxvq_u32(vreinterpretq_u32_u8(different)) == 0
+        }
+    }
+
+    #[inline(always)]
+    fn nh(self, mut sum: u128, block: &[u8; BLOCK], len: usize, keys: &[u64; 8]) -> (u128, bool) {
+        let (block, mask, keys) = (load(block), load(prefix_mask(len)), load_words(keys));
+        // SAFETY: `self` proves PMULL.
+        unsafe {
+            let mut all = vdupq_n_u8(0);
+            for at in 0..4 {
+                let bytes = vandq_u8(block[at], mask[at]);
+                let pair = veorq_u64(vreinterpretq_u64_u8(bytes), vreinterpretq_u64_u32(keys[at]));
+                sum ^= vmull_p64(vgetq_lane_u64::<0>(pair), vgetq_lane_u64::<1>(pair));
+                all = vorrq_u8(all, bytes);
+            }
+            (sum, vmaxvq_u8(all) < 0x80)
+        }
+    }
+
+    #[inline(always)]
+    fn probe(self, words: &[u64; 8], mask: u32, value: u32) -> (u32, u32) {
+        let words = load_words(words);
+        // SAFETY: NEON is part of the baseline. Every bit pattern is a valid vector.
+        unsafe {
+            // NEON has no movemask: each lane keeps its own bit, and one horizontal sum gathers both sets.
+            let bits = transmute::<[u32; 8], [uint32x4_t; 2]>([1, 2, 4, 8, 16, 32, 64, 128]);
+            let mut sets = vdupq_n_u32(0);
+            for (at, bits) in bits.into_iter().enumerate() {
+                let halves = vuzp1q_u32(words[2 * at], words[2 * at + 1]);
+                let equal = vceqq_u32(vandq_u32(halves, vdupq_n_u32(mask)), vdupq_n_u32(value));
+                sets = vorrq_u32(sets, vandq_u32(equal, bits));
+                sets = vorrq_u32(sets, vandq_u32(vceqzq_u32(halves), vshlq_n_u32::<8>(bits)));
+            }
+            let sets = vaddvq_u32(sets);
+            (sets & 0xff, sets >> 8)
+        }
+    }
+}

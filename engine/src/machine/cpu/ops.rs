@@ -1,0 +1,74 @@
+//! The operations that each CPU path implements.
+
+/// A loop that is compiled for every CPU path. `run` and everything in its inner loop must be `#[inline(always)]`:
+/// only inlined code gets the path's instructions.
+pub(crate) trait Work {
+    type Output;
+
+    fn run<C: Cpu>(self, cpu: C) -> Self::Output;
+}
+
+/// Size of a block in bytes: one cache line.
+pub(crate) const BLOCK: usize = 64;
+
+/// A CPU path. A value of the type proves that the CPU supports it. A `len` above [`BLOCK`] means the whole block.
+pub(crate) trait Cpu: Copy {
+    /// CRC-32C of `bytes`.
+    fn crc32c(self, bytes: &[u8]) -> u32;
+
+    /// Whether `bytes` has the bits of `expected` where `mask` is set.
+    fn is_like(self, bytes: &[u8; BLOCK], expected: &[u8; BLOCK], mask: &[u8; BLOCK]) -> bool;
+
+    /// Adds the first `len` bytes of a block, zero-padded, to an NH hash, and returns whether they are ASCII.
+    ///
+    /// Each of the eight little-endian words is added to its key, and the products of the four pairs are added to
+    /// `sum`. Vector paths use carry-less arithmetic (CLNH), the portable path integers. With random keys, the results
+    /// for two different blocks have any given difference with probability at most 2⁻⁶⁴.
+    fn nh(self, sum: u128, block: &[u8; BLOCK], len: usize, keys: &[u64; 8]) -> (u128, bool);
+
+    /// Searches the low 32 bits of eight words. Returns two bit sets: the words that equal `value` under `mask`, and
+    /// the words whose low 32 bits are zero.
+    fn probe(self, words: &[u64; 8], mask: u32, value: u32) -> (u32, u32);
+
+    /// Whether two byte strings start with the same `len` bytes. Branches once per block, not per byte.
+    #[inline(always)]
+    fn is_same_start(self, mut one: &[u8], mut other: &[u8], mut len: usize) -> bool {
+        while let (Some(left), Some(right)) = (one.first_chunk(), other.first_chunk()) {
+            if !self.is_like(left, right, prefix_mask(len)) {
+                return false;
+            }
+            if len <= BLOCK {
+                return true;
+            }
+            (one, other, len) = (&one[BLOCK..], &other[BLOCK..], len - BLOCK);
+        }
+        one.get(..len).is_some_and(|one| other.starts_with(one))
+    }
+}
+
+/// A block with 0xff in its first `len` bytes and zero in the others.
+#[inline(always)]
+pub(super) fn prefix_mask(len: usize) -> &'static [u8; BLOCK] {
+    static EDGE: [[u8; BLOCK]; 2] = [[0xff; BLOCK], [0; BLOCK]];
+    EDGE.as_flattened()[BLOCK - len.min(BLOCK)..].first_chunk().unwrap_or(&EDGE[0])
+}
+
+/// A zero-padded copy of the first block of `bytes`, for input that ends too early for a whole vector load.
+#[cold]
+pub(crate) fn padded_block(bytes: &[u8]) -> [u8; BLOCK] {
+    let (mut block, len) = ([0; BLOCK], bytes.len().min(BLOCK));
+    block[..len].copy_from_slice(&bytes[..len]);
+    block
+}
+
+/// The first `len` bytes of a block, zero-padded, as little-endian words.
+#[inline(always)]
+#[expect(clippy::little_endian_bytes, reason = "the order of vector lanes, not a field of a log")]
+pub(crate) fn words(block: &[u8; BLOCK], len: usize) -> [u64; 8] {
+    let (block, mask) = (block.as_chunks().0, prefix_mask(len).as_chunks().0);
+    let mut words = [0; 8];
+    for (at, word) in words.iter_mut().enumerate() {
+        *word = u64::from_le_bytes(block[at]) & u64::from_le_bytes(mask[at]);
+    }
+    words
+}

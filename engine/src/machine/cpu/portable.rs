@@ -1,0 +1,45 @@
+//! The path for any CPU: plain Rust, and an indirect call for the CRC.
+
+use super::ops::{BLOCK, Cpu, words};
+use crate::machine::crc::Crc;
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Portable(pub(super) Crc);
+
+impl Cpu for Portable {
+    #[inline(always)]
+    fn crc32c(self, bytes: &[u8]) -> u32 {
+        self.0.of(bytes)
+    }
+
+    #[inline(always)]
+    fn is_like(self, bytes: &[u8; BLOCK], expected: &[u8; BLOCK], mask: &[u8; BLOCK]) -> bool {
+        is_like(bytes, expected, mask)
+    }
+
+    #[inline(always)]
+    fn nh(self, sum: u128, block: &[u8; BLOCK], len: usize, keys: &[u64; 8]) -> (u128, bool) {
+        let words = words(block, len);
+        let factor = |at: usize| u128::from(words[at].wrapping_add(keys[at]));
+        let sum = (0..4).fold(sum, |sum, pair| sum.wrapping_add(factor(2 * pair) * factor(2 * pair + 1)));
+        (sum, words.iter().fold(0, |all, word| all | word) & 0x8080_8080_8080_8080 == 0)
+    }
+
+    #[inline(always)]
+    fn probe(self, words: &[u64; 8], mask: u32, value: u32) -> (u32, u32) {
+        let (mut equal, mut zero) = (0, 0);
+        for (at, word) in words.iter().enumerate() {
+            equal |= u32::from(*word as u32 & mask == value) << at;
+            zero |= u32::from(*word as u32 == 0) << at;
+        }
+        (equal, zero)
+    }
+}
+
+/// [`Cpu::is_like`] for callers outside a [`Work`](super::ops::Work).
+#[inline(always)]
+pub(crate) fn is_like(bytes: &[u8; BLOCK], expected: &[u8; BLOCK], mask: &[u8; BLOCK]) -> bool {
+    let word = |bytes: &[u8; BLOCK], number: usize| u64::from_be_bytes(bytes.as_chunks().0[number]);
+    let different = |number| (word(bytes, number) ^ word(expected, number)) & word(mask, number);
+    (0..BLOCK / 8).fold(0, |all, number| all | different(number)) == 0
+}

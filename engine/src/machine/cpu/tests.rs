@@ -1,0 +1,85 @@
+//! Every supported path against byte-by-byte reference models.
+
+use super::*;
+
+/// The product of two polynomials over GF(2).
+fn carry_less(a: u64, b: u64) -> u128 {
+    (0..64).filter(|bit| b >> bit & 1 == 1).fold(0, |sum, bit| sum ^ u128::from(a) << bit)
+}
+
+fn nh(path: CpuPath, sum: u128, bytes: &[u8], keys: &[u64; 8]) -> u128 {
+    let byte = |at: usize| u64::from(bytes.get(at).copied().unwrap_or(0));
+    let word = |number: usize| (0..8).map(|at| byte(8 * number + at) << (8 * at)).sum::<u64>();
+    let factor = |at: usize| u128::from(word(at).wrapping_add(keys[at]));
+    (0..8).step_by(2).fold(sum, |sum, at| match path {
+        CpuPath::Portable => sum.wrapping_add(factor(at) * factor(at + 1)),
+        _ => sum ^ carry_less(word(at) ^ keys[at], word(at + 1) ^ keys[at + 1]),
+    })
+}
+
+struct CheckBytes(CpuPath);
+
+impl Work for CheckBytes {
+    type Output = ();
+
+    fn run<C: Cpu>(self, cpu: C) {
+        let keys = std::array::from_fn(|key| 0x9e37_79b9_7f4a_7c15_u64.wrapping_mul(key as u64 + 1));
+        let one: Vec<u8> = (0..330).map(|at| (at * 29 + 3) as u8 & 0x7f).collect();
+        for len in (0..=260_usize).filter(|len| !cfg!(miri) || [0, 9, 40, 64, 65, 257].contains(len)) {
+            assert_eq!(cpu.crc32c(&one[..len]), crc32c::crc32c(&one[..len]), "{len} bytes");
+            for changed in [0, len / 2, len.saturating_sub(1), len, 63] {
+                let what = format!("{}, {len} bytes, byte {changed} changed", self.0);
+                let mut other = one.clone();
+                other[changed] ^= 0x80;
+                assert_eq!(cpu.is_same_start(&one, &other, len), changed >= len, "{what}");
+                assert_eq!(cpu.is_same_start(&one[..len], &other[..len], len), changed >= len, "{what}");
+                assert!(!cpu.is_same_start(&one, &one[..len], len + 1), "{what}");
+                let (block, bytes) = (other.first_chunk().unwrap(), &other[..len.min(BLOCK)]);
+                let mask = std::array::from_fn(|at| if at < len { 0x80 } else { 0x7f });
+                let is_like = cpu.is_like(one.first_chunk().unwrap(), block, &mask);
+                assert_eq!(is_like, changed >= bytes.len(), "{what}");
+                let expected = (nh(self.0, 77, bytes, &keys), bytes.is_ascii());
+                assert_eq!(cpu.nh(77, block, len, &keys), expected, "{what}");
+            }
+        }
+    }
+}
+
+struct CheckProbe;
+
+impl Work for CheckProbe {
+    type Output = ();
+
+    fn run<C: Cpu>(self, cpu: C) {
+        // Every line of words that are equal (0), zero (1) or different (2).
+        for line in (0..3_usize.pow(8)).step_by(if cfg!(miri) { 401 } else { 1 }) {
+            let kind = |at: usize| line / 3_usize.pow(at as u32) % 3;
+            let words = std::array::from_fn(|at| [0x1_8000_0042, 0x42 << 32, 0x42_0000_0100][kind(at)]);
+            let set = |wanted| (0..8).map(|at| u32::from(kind(at) == wanted) << at).sum();
+            assert_eq!(cpu.probe(&words, 0xff, 0x42), (set(0), set(1)), "{words:x?}");
+        }
+    }
+}
+
+#[test]
+fn every_path_equals_the_reference_models() {
+    for kind in CpuKind::all() {
+        println!("checking {}", kind.path());
+        kind.run(CheckBytes(kind.path()));
+        kind.run(CheckProbe);
+    }
+}
+
+#[test]
+fn carry_less_products() {
+    assert_eq!(carry_less(0b101, 0b11), 0b1111);
+    assert_eq!(carry_less(u64::MAX, 1 << 63), u128::from(u64::MAX) << 63);
+}
+
+#[test]
+fn a_path_of_another_architecture_is_refused() {
+    let foreign = if cfg!(target_arch = "x86_64") { CpuPath::Neon } else { CpuPath::Avx2 };
+    assert!(CpuKind::select(foreign).unwrap_err().ends_with("portable or auto"));
+    assert_eq!("AVX2".parse(), Ok(CpuPath::Avx2));
+    assert!("sse".parse::<CpuPath>().is_err());
+}

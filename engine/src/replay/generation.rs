@@ -1,0 +1,233 @@
+//! A map follows a cleaning of its log.
+//!
+//! Addresses are counted anew after each cleaning, in one half of their range and the other by turns: so an address says by
+//! itself whether it is an old one. The upper half of all addresses is left to what is appended after a load, which is
+//! newer than anything that moves.
+
+use std::ops::Range;
+use std::sync::{Arc, OnceLock};
+
+use super::records::LogRecords;
+use crate::compaction::{LivePosition, Moved};
+use crate::error::Error;
+use crate::log::{Addresses, Log, LogSnapshot, SegmentInfo};
+use crate::map::{ADDRESS_BITS, Mark, Newest, Side, SideRecord};
+use crate::segment::{Segment, SegmentFileKind};
+use crate::types::Offset;
+
+/// Addresses that can be given between two cleanings: 256 GiB.
+const TURN: u64 = 1 << (ADDRESS_BITS - 2);
+/// The address of a tombstone that was cleaned away.
+pub(super) const GONE: u64 = 2 * TURN - 1;
+
+/// A log as it is read, and the addresses that lead there.
+#[derive(Debug)]
+pub(super) struct Generation {
+    pub(super) records: Arc<LogRecords>,
+    /// While entries are moved: from where.
+    pub(super) moves: Option<Moves>,
+}
+
+impl Generation {
+    pub(super) fn loaded(records: LogRecords) -> Self {
+        Self { records: Arc::new(records), moves: None }
+    }
+
+    /// An entry as it is once it has moved.
+    pub(super) fn now(&self, newest: Newest) -> Newest {
+        self.moves.as_ref().map_or(newest, |moves| moves.now(newest))
+    }
+
+    /// Where the batch lies by now that has this address, or had it; `None` if it is gone.
+    pub(super) fn batch(&self, address: u64) -> Option<u64> {
+        let moves = self.moves.as_ref().filter(|moves| moves.old.contains(&address));
+        moves.map_or(Some(address), |moves| moves.batch(address)).filter(|address| *address != GONE)
+    }
+}
+
+/// Where everything went in a cleaning.
+#[derive(Debug)]
+pub(super) struct Moves {
+    /// The addresses from before.
+    pub(super) old: Range<u64>,
+    /// By rising address.
+    stretches: Vec<Stretch>,
+    /// Old and new addresses of records that have side entries, by the old one.
+    records: Vec<(u64, u64)>,
+}
+
+/// Batches that lie one behind the other, before and after.
+#[derive(Debug)]
+struct Stretch {
+    from: u64,
+    len: u64,
+    to: u64,
+    /// Whether tombstones are gone; `None` in a segment that stayed, where records keep their numbers.
+    drops_tombstones: Option<bool>,
+}
+
+impl Moves {
+    pub(super) fn new(old: &LogRecords, next: &LogRecords, moved: &[Moved]) -> Self {
+        let mut stretches = Vec::with_capacity(old.snapshot.segments.len() + moved.len());
+        for (number, segment) in old.held().iter().enumerate() {
+            if let Some(same) = next.number_of(segment) {
+                let (from, to) = (old.address(number, 0), next.address(same, 0));
+                let len = old.snapshot.segments[number].len;
+                stretches.push(Stretch { from, len, to, drops_tombstones: None });
+            }
+        }
+        for Moved { from, len, to, drops_tombstones } in moved {
+            if let (Some(before), Some(after)) = (old.number_at(from.0), next.number_at(to.0)) {
+                let (from, to) = (old.address(before, from.1), next.address(after, to.1));
+                let drops_tombstones = Some(*drops_tombstones);
+                stretches.push(Stretch { from, len: (*len).into(), to, drops_tombstones });
+            }
+        }
+        stretches.retain(|stretch| stretch.len > 0);
+        stretches.sort_unstable_by_key(|stretch| stretch.from);
+        Self { old: old.base..old.base + TURN, stretches, records: Vec::new() }
+    }
+
+    /// The side entries as they are afterwards: those of records that were live and are left.
+    pub(super) fn side_entries(
+        &mut self,
+        old: &LogRecords,
+        live: &[LivePosition],
+        side: &Side,
+    ) -> Vec<(u64, Vec<SideRecord>)> {
+        let mut moved = Vec::new();
+        let batches = side.map(|batch, records| {
+            let stretch = self.stretch(batch)?;
+            let to = stretch.to + (batch - stretch.from);
+            let mut left = Vec::new();
+            for (rank, record) in records.iter().enumerate() {
+                let is_live = live.binary_search(&old.position(batch, record.ordinal)).is_ok();
+                let is_dropped = stretch.drops_tombstones == Some(true) && record.mark == Mark::Tombstone;
+                if is_live && !is_dropped {
+                    let number = left.len() as u32;
+                    let ordinal = stretch.drops_tombstones.map_or(record.ordinal, |_| number);
+                    moved.push((batch + rank as u64, to + u64::from(number)));
+                    left.push(SideRecord { ordinal, ..*record });
+                }
+            }
+            (!left.is_empty()).then_some((to, left))
+        });
+        self.records = moved;
+        batches.into_iter().flatten().collect()
+    }
+
+    fn stretch(&self, address: u64) -> Option<&Stretch> {
+        let behind = self.stretches.partition_point(|stretch| stretch.from <= address);
+        let stretch = self.stretches.get(behind.checked_sub(1)?)?;
+        (address - stretch.from < stretch.len).then_some(stretch)
+    }
+
+    fn batch(&self, address: u64) -> Option<u64> {
+        self.stretch(address).map(|stretch| stretch.to + (address - stretch.from))
+    }
+
+    pub(super) fn now(&self, newest: Newest) -> Newest {
+        let address = newest.address();
+        if !self.old.contains(&address) {
+            return newest;
+        }
+        let to = match newest.mark() {
+            Mark::Side => {
+                let found = self.records.binary_search_by_key(&address, |(from, _)| *from);
+                found.ok().map(|number| self.records[number].1)
+            }
+            _ => self.batch(address),
+        };
+        to.map_or(Newest::new(GONE, Mark::Tombstone), |to| Newest::new(to, newest.mark()))
+    }
+}
+
+impl LogRecords {
+    /// Takes hold of the segments of the log that was loaded, so that they stay what they are whatever becomes of their names.
+    /// Gives the offset below which every segment is known as a whole.
+    pub(super) fn hold(&self, log: &Log) -> Result<Offset, Error> {
+        let view = log.snapshot();
+        let (known, segments) = (&self.snapshot.segments, view.segments());
+        self.hold_if(segments, |number, segment| {
+            let len = known[number].len;
+            let has_grown = number + 1 == known.len() && segment.size() > len;
+            (segment.size() == len || has_grown)
+                && self.held.get().is_none_or(|held| Arc::ptr_eq(&held[number], segment))
+        })?;
+        let Some(last) = known.last() else { return Ok(Offset(0)) };
+        let next = segments.get(known.len()).filter(|_| segments[known.len() - 1].size() == last.len);
+        Ok(next.map_or(last.base_offset, |next| next.base_offset()))
+    }
+
+    /// Takes hold of these segments if they are those that were loaded.
+    pub(super) fn hold_if(
+        &self,
+        segments: &[Arc<Segment>],
+        is_same: impl Fn(usize, &Arc<Segment>) -> bool,
+    ) -> Result<(), Error> {
+        let known = &self.snapshot.segments;
+        for (number, info) in known.iter().enumerate() {
+            let found = segments.get(number).filter(|segment| segment.base_offset() == info.base_offset);
+            if !found.is_some_and(|segment| is_same(number, segment)) {
+                return Err(self.changed(self.address(number, 0), "the log has another segment there"));
+            }
+        }
+        self.held.get_or_init(|| segments[..known.len()].to_vec());
+        Ok(())
+    }
+
+    /// The same log after it was cleaned below an offset, with addresses of its own; `None` where nothing was replaced.
+    pub(super) fn cleaned(&self, log: &Log, end: Offset) -> Result<Option<Self>, Error> {
+        let view = log.snapshot();
+        let last = self.snapshot.segments.last().map(|last| last.base_offset);
+        let is_known = |base_offset| base_offset < end || Some(base_offset) == last;
+        let held: Vec<_> =
+            view.segments().iter().take_while(|segment| is_known(segment.base_offset())).cloned().collect();
+        if held.iter().map(Arc::as_ptr).eq(self.held().iter().map(Arc::as_ptr)) {
+            return Ok(None);
+        }
+        let infos = held.iter().map(|segment| SegmentInfo {
+            base_offset: segment.base_offset(),
+            path: segment.path(SegmentFileKind::Log),
+            // What was appended to the last one since is not known here.
+            len: self.number_of(segment).map_or(segment.size(), |same| self.snapshot.segments[same].len),
+            has_index: true,
+        });
+        let snapshot = LogSnapshot { segments: infos.collect(), ..LogSnapshot::clone(&self.snapshot) };
+        check_len(&snapshot)?;
+        Ok(Some(Self {
+            storage: Arc::clone(&self.storage),
+            addresses: Addresses::of(&snapshot)?,
+            snapshot: Arc::new(snapshot),
+            base: self.base ^ TURN,
+            limits: self.limits.clone(),
+            held: OnceLock::from(held),
+        }))
+    }
+
+    fn held(&self) -> &[Arc<Segment>] {
+        self.held.get().map_or(&[], |held| held)
+    }
+
+    /// Number of the segment with a base offset.
+    fn number_at(&self, base_offset: Offset) -> Option<usize> {
+        self.held().binary_search_by_key(&base_offset, |segment| segment.base_offset()).ok()
+    }
+
+    /// Number of a segment, if it is among these.
+    fn number_of(&self, segment: &Arc<Segment>) -> Option<usize> {
+        self.number_at(segment.base_offset()).filter(|number| Arc::ptr_eq(&self.held()[*number], segment))
+    }
+
+    fn address(&self, number: usize, position: u32) -> u64 {
+        self.base + self.addresses.start(number) + u64::from(position)
+    }
+}
+
+/// # Errors
+/// [`Error::LogTooLong`] for a log with more bytes than addresses between two cleanings.
+pub(super) fn check_len(snapshot: &LogSnapshot) -> Result<(), Error> {
+    let (bytes, most) = (snapshot.bytes(), TURN - 1);
+    let partition = || snapshot.topic_partition.clone();
+    if bytes <= most { Ok(()) } else { Err(Error::LogTooLong { partition: partition(), bytes, most }) }
+}
