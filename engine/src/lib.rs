@@ -125,6 +125,8 @@ pub mod replay;
 
 pub mod coordinator;
 
+pub mod inspect;
+
 pub mod testing;
 
 pub use error::Error;

@@ -309,12 +309,12 @@ impl LogDir {
     }
 
     /// Reads the checkpoints again. The result lists no partitions.
-    pub(super) fn reread(&self) -> Result<Self, Error> {
+    pub(crate) fn reread(&self) -> Result<Self, Error> {
         Self::with_root_files(Arc::clone(&self.storage), self.root.clone())
     }
 
     /// Reads a file that only serves as evidence. Reporting damage in it is left to `verify`.
-    pub(super) fn read_optional<T, E>(&self, path: &Path, parse: fn(&[u8]) -> Result<T, E>) -> Option<T> {
+    pub(crate) fn read_optional<T, E>(&self, path: &Path, parse: fn(&[u8]) -> Result<T, E>) -> Option<T> {
         parse(&read_small(&*self.storage, path, SMALL_FILE_BYTES_MAX).ok()?).ok()
     }
 

@@ -19,7 +19,6 @@ mod root;
 mod segments;
 mod stopped;
 mod txn_markers;
-pub mod verify;
 
 pub use crate::error::MissingRecords;
 pub use cluster::{Cluster, Replica};
@@ -31,3 +30,6 @@ pub use pinned::PinnedLog;
 pub use root::{LogRoot, OpenOptions, RootRecovery, check_duplicates};
 pub use stopped::{AddedMarkers, StoppedLog};
 pub use txn_markers::{EndedResult, EndedTransaction, LedLog, MarkerError, WrittenMarker, end_transactions};
+
+#[doc(hidden)]
+pub use crate::inspect::verify;

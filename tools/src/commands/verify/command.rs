@@ -2,8 +2,8 @@ use std::num::NonZero;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use redrive::inspect::verify::{FindingKind, Severity, Verify, VerifyReport};
 use redrive::io::FileSystem;
-use redrive::log_dir::verify::{FindingKind, Severity, Verify, VerifyReport};
 
 use super::progress::Bar;
 use super::transactions::Transactions;

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::path::PathBuf;
 
-use redrive::log_dir::verify::Severity;
+use redrive::inspect::verify::Severity;
 use redrive::types::{Offset, TopicPartition};
 use serde_json::{Map, Value};
 

@@ -2,7 +2,7 @@
 
 use std::io::{self, Write};
 
-use redrive::log_dir::verify::{Finding, FindingKind, LeftOut, PartitionReport, Severity, VerifyCounts};
+use redrive::inspect::verify::{Finding, FindingKind, LeftOut, PartitionReport, Severity, VerifyCounts};
 use serde::Serialize;
 use serde_json::{Map, Value};
 

@@ -2,7 +2,7 @@
 
 use std::num::NonZero;
 
-use redrive::log_dir::verify::Severity;
+use redrive::inspect::verify::Severity;
 use redrive::transaction_log::decode_utf8;
 use redrive::types::TopicPartition;
 use serde_json::json;

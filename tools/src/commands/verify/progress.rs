@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
-use redrive::log_dir::verify::VerifyProgress;
+use redrive::inspect::verify::VerifyProgress;
 
 use crate::output::text::{duration, size};
 

@@ -3,7 +3,7 @@
 use std::fmt::Display;
 use std::io::{self, Write};
 
-use redrive::log_dir::verify::{Finding, LeftOut, Severity};
+use redrive::inspect::verify::{Finding, LeftOut, Severity};
 
 use super::command::Report;
 use super::transactions::Transactions;

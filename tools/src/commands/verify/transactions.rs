@@ -6,9 +6,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::thread;
 
+use redrive::inspect::verify::{LeftOut, Severity};
 use redrive::io::FileSystem;
 use redrive::log_dir::LogDir;
-use redrive::log_dir::verify::{LeftOut, Severity};
 use redrive::replay::Cancel;
 use redrive::transaction_log::{TransactionState, decode_utf8};
 use redrive::types::{Offset, ProducerId, TopicPartition};

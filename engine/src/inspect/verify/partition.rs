@@ -9,7 +9,7 @@ use super::indexes::{Indexes, Presence};
 use super::report::{Findings, PartitionReport, Place, VerifyCounts};
 use super::root::RootOffsets;
 use super::snapshots::Snapshots;
-use super::walk::{LogWalk, SegmentFacts, Shared, kind_of};
+use super::walk::{LogWalk, SegmentFacts, Shared, beside, kind_of};
 use crate::error::Error;
 use crate::io::{EntryKind, Storage, read_small};
 use crate::log::{LeaderEpochCheckpoint, LeaderEpochFileCache, LogSnapshot, RecoveryPoint};
@@ -34,6 +34,9 @@ pub(super) fn verify_partition(
     partition: &PartitionDir,
     offsets: &RootOffsets,
 ) -> Result<PartitionReport, Error> {
+    if shared.is_cancelled() {
+        return Err(Error::Cancelled);
+    }
     let mut findings = Findings::new(Some(partition.topic_partition.clone()));
     let mut report = PartitionReport {
         topic_partition: partition.topic_partition.clone(),
@@ -211,16 +214,6 @@ fn log(
     report.log_end_offset = end;
     report.counts = counts;
     Ok(end)
-}
-
-/// The file of another kind that belongs to the same segment, in the same step of a replacement.
-pub(super) fn beside(log: &Path, kind: SegmentFileKind) -> PathBuf {
-    let name = log.file_name().and_then(|name| name.to_str()).and_then(SegmentFileName::parse);
-    // Segments are found by such names.
-    name.map_or_else(
-        || log.to_path_buf(),
-        |name| log.with_file_name(SegmentFileName { kind, ..name }.to_string()),
-    )
 }
 
 fn leader_epochs(

@@ -2,22 +2,19 @@ use std::collections::BTreeMap;
 use std::num::NonZero;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::mpsc::{RecvTimeoutError, channel};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use super::finding::FindingKind;
 use super::partition::verify_partition;
-use super::report::{Findings, PartitionReport, Place, VerifyReport};
+use super::report::{Findings, Place, VerifyReport};
 use super::root::RootOffsets;
 use super::walk::Shared;
 use crate::error::Error;
+use crate::inspect::pool::parallel_map;
 use crate::io::Storage;
 use crate::log_dir::{LogDir, PartitionDir};
-
-/// How often progress is told.
-const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How far a check is.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -127,60 +124,23 @@ impl Verify {
         }
         let (order, bytes_total) = self.order();
         let bytes = AtomicU64::new(0);
-        let next = AtomicUsize::new(0);
         let shared = Shared { storage: &*self.storage, cancel, bytes: &bytes };
-        let (sender, receiver) = channel::<Result<PartitionReport, Error>>();
-        let work = |sender: &std::sync::mpsc::Sender<_>| {
-            while let Some(&number) = order.get(next.fetch_add(1, Ordering::Relaxed)) {
-                let (dir, partition) = &self.partitions[number];
-                let dir = &self.dirs[*dir];
-                let report = match roots.get(dir.root()) {
-                    Some(offsets) => verify_partition(shared, dir, partition, offsets),
-                    None => verify_partition(shared, dir, partition, &RootOffsets::default()),
-                };
-                // Nobody listens any more once the check was cancelled.
-                if sender.send(report).is_err() {
-                    return;
-                }
-            }
-        };
-        let work = &work;
-        let mut reports: Vec<PartitionReport> = Vec::with_capacity(order.len());
-        let threads = self.threads.get().min(order.len());
-        thread::scope(|scope| {
-            for number in 0..threads {
-                let sender = sender.clone();
-                thread::Builder::new()
-                    .name(format!("redrive-verify-{number}"))
-                    .spawn_scoped(scope, move || work(&sender))
-                    .map_err(|source| {
-                        // Those that run already are not waited for longer than need be.
-                        next.store(order.len(), Ordering::Relaxed);
-                        Error::Threads { threads, source }
-                    })?;
-            }
-            drop(sender);
-            let told = |partitions| VerifyProgress {
-                bytes: bytes.load(Ordering::Relaxed),
+        let report_progress = |partitions| {
+            let (bytes, elapsed) = (bytes.load(Ordering::Relaxed).min(bytes_total), began.elapsed());
+            progress(&VerifyProgress {
+                bytes,
                 bytes_total,
                 partitions,
                 partitions_total: order.len(),
-                elapsed: began.elapsed(),
-            };
-            let mut tell_at = Instant::now() + PROGRESS_INTERVAL;
-            loop {
-                match receiver.recv_timeout(tell_at.saturating_duration_since(Instant::now())) {
-                    Ok(report) => reports.push(report?),
-                    Err(RecvTimeoutError::Timeout) => {
-                        progress(&told(reports.len()));
-                        tell_at = Instant::now() + PROGRESS_INTERVAL;
-                    }
-                    Err(RecvTimeoutError::Disconnected) => break,
-                }
-            }
-            progress(&told(reports.len()));
-            Ok::<_, Error>(())
+                elapsed,
+            });
+        };
+        let reports = parallel_map(&order, self.threads, report_progress, |&number| {
+            let (dir, partition) = &self.partitions[number];
+            let dir = &self.dirs[*dir];
+            verify_partition(shared, dir, partition, &roots[dir.root()])
         })?;
+        let mut reports = reports.into_iter().collect::<Result<Vec<_>, _>>()?;
         if cancel.load(Ordering::Relaxed) {
             return Err(Error::Cancelled);
         }

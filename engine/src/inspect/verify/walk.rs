@@ -7,7 +7,6 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use super::endings::Endings;
 use super::finding::FindingKind;
 use super::indexes::{Indexed, Indexes};
-use super::partition::beside;
 use super::report::{Findings, Place, VerifyCounts};
 use super::snapshots::Snapshots;
 use super::transactions::{self, Walked};
@@ -20,7 +19,8 @@ use crate::error::{Error, Reason};
 use crate::io::{Storage, read_full_at};
 use crate::log::LeaderEpochFileCache;
 use crate::segment::{
-    Access, Frame, Next, SegmentFileKind, SegmentReader, Survivor, crc_of_range, find_survivor, search_budget,
+    Access, Frame, Next, SegmentFileKind, SegmentFileName, SegmentReader, Survivor, crc_of_range,
+    find_survivor, search_budget,
 };
 use crate::types::Offset;
 
@@ -39,7 +39,7 @@ pub(super) struct Shared<'a> {
 }
 
 impl Shared<'_> {
-    fn is_cancelled(&self) -> bool {
+    pub(super) fn is_cancelled(&self) -> bool {
         self.cancel.load(Ordering::Relaxed)
     }
 }
@@ -406,6 +406,16 @@ impl<'a> LogWalk<'a> {
             findings.push(place, FindingKind::EpochMismatch { batch: found, checkpoint });
         }
     }
+}
+
+/// The file of another kind that belongs to the same segment, in the same step of a replacement.
+pub(super) fn beside(log: &Path, kind: SegmentFileKind) -> PathBuf {
+    let name = log.file_name().and_then(|name| name.to_str()).and_then(SegmentFileName::parse);
+    // Segments are found by such names.
+    name.map_or_else(
+        || log.to_path_buf(),
+        |name| log.with_file_name(SegmentFileName { kind, ..name }.to_string()),
+    )
 }
 
 /// What an error of the reader is as a finding.

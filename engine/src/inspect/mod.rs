@@ -1,0 +1,4 @@
+//! Read-only diagnosis of log directories.
+
+mod pool;
+pub mod verify;

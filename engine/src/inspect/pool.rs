@@ -1,0 +1,50 @@
+//! Parallel work on partitions, with progress reported on the calling thread.
+
+use std::num::NonZero;
+use std::time::{Duration, Instant};
+
+use crossbeam::channel::{RecvTimeoutError, unbounded};
+
+use crate::error::Error;
+
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Maps `items` on a private pool, starting them in order. `progress` receives the number of finished items,
+/// periodically and once at the end.
+pub(super) fn parallel_map<'a, I: Sync, T: Send>(
+    items: &'a [I],
+    threads: NonZero<usize>,
+    mut progress: impl FnMut(usize),
+    work: impl Fn(&'a I) -> T + Sync,
+) -> Result<Vec<T>, Error> {
+    let threads = items.len().clamp(1, threads.get());
+    let pool = rayon::ThreadPoolBuilder::new()
+        .num_threads(threads)
+        .thread_name(|number| format!("redrive-inspect-{number}"))
+        .build()
+        .map_err(|error| Error::Threads { threads, source: std::io::Error::other(error) })?;
+    let mut done = Vec::with_capacity(items.len());
+    pool.in_place_scope_fifo(|scope| {
+        let (sender, receiver) = unbounded();
+        for (number, item) in items.iter().enumerate() {
+            let (sender, work) = (sender.clone(), &work);
+            // The receiver is gone only if `progress` panicked.
+            scope.spawn_fifo(move |_| drop(sender.send((number, work(item)))));
+        }
+        drop(sender);
+        let mut deadline = Instant::now() + PROGRESS_INTERVAL;
+        loop {
+            match receiver.recv_deadline(deadline) {
+                Ok(result) => done.push(result),
+                Err(RecvTimeoutError::Timeout) => {
+                    progress(done.len());
+                    deadline = Instant::now() + PROGRESS_INTERVAL;
+                }
+                Err(RecvTimeoutError::Disconnected) => break,
+            }
+        }
+    });
+    progress(done.len());
+    done.sort_unstable_by_key(|(number, _)| *number);
+    Ok(done.into_iter().map(|(_, result)| result).collect())
+}
