@@ -1,7 +1,7 @@
-//! What the transaction index of a segment must have in it, by the records and markers of the log.
+//! Derives the expected transaction index from the batches and markers of the log.
 //!
-//! A log does not always show how an entry came about: a cleaner takes the first records of an aborted transaction, or all of
-//! them, and leaves marker and entry; retention takes the segment in which it began. An entry that may be true is left alone.
+//! The log cannot confirm every entry: compaction removes aborted records before their marker and entry, and
+//! retention deletes the segment in which a transaction began. An entry that may be correct is accepted.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -9,9 +9,7 @@ use crate::batch::{BatchFrame, ControlRecord, Decompressor, EndTransactionMarker
 use crate::producer_state::{AbortedTransaction, CompletedTransaction};
 use crate::types::{Offset, ProducerId};
 
-/// What a walk over a log has seen of transactions, and of the segment that it is in, which of them were aborted.
-///
-/// Memory: some 40 bytes for each producer that had a transaction.
+/// Transactions seen in the log, and the aborts of the current segment. Takes about 40 bytes per producer.
 #[derive(Debug, Default)]
 pub(super) struct Endings {
     producers: HashMap<ProducerId, Producer>,
@@ -34,24 +32,23 @@ struct Abort {
     producer_id: ProducerId,
     /// Where its records begin, if any were seen.
     first_record: Option<Offset>,
-    /// The producer's marker before it: what it ended began behind that.
+    /// The producer's previous marker; the transaction began after it.
     before: Option<Offset>,
-    /// Where the oldest transaction begins that was open then and has records; behind the marker if there is none.
+    /// First offset of the oldest open transaction with records, or the offset after the marker.
     stable: Offset,
-    /// What it ended by the state of the producers.
+    /// The aborted transaction according to producer state.
     transaction: Option<AbortedTransaction>,
     is_exact: bool,
 }
 
-/// What is wrong with a transaction index.
+/// A difference between a transaction index and the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum IndexDifference {
-    /// This is not in it: the records look like committed ones.
+    /// This entry is missing, so the records appear committed.
     Missing(AbortedTransaction),
-    /// The entry of this number is not true of the log: records may look as if they were aborted.
+    /// The entry at this index contradicts the log, so records may appear aborted.
     False(usize),
-    /// The last stable offset in the entry of this number is above this one, which it was: look-ups end before they have
-    /// found all (H-3).
+    /// The entry at this index has a higher last stable offset than the given, correct one.
     StableOffsetTooLarge(usize, Offset),
 }
 
@@ -63,8 +60,8 @@ enum Verdict {
 }
 
 impl Endings {
-    /// Takes in the next batch. `completed` is the transaction that it ended by the state of the producers; `is_exact` says
-    /// that those were known all the time, and that no record is missing since.
+    /// Applies the next batch. `completed` is the transaction it ended; `is_exact` means that producer state
+    /// is known and no records are missing.
     pub(super) fn see(
         &mut self,
         frame: &BatchFrame<'_>,
@@ -98,7 +95,7 @@ impl Endings {
         }
     }
 
-    /// Holds the index of the segment against what was seen since the last call of [`next_segment`](Self::next_segment).
+    /// Compares an index with the aborts seen since [`next_segment`](Self::next_segment).
     pub(super) fn compare(&self, entries: &[AbortedTransaction]) -> Vec<IndexDifference> {
         let mut differences = Vec::new();
         let mut found = BTreeSet::new();
@@ -127,13 +124,13 @@ impl Endings {
         differences
     }
 
-    /// Begins with the markers of another segment.
+    /// Resets the per-segment state.
     pub(super) fn next_segment(&mut self) {
         self.aborts.clear();
     }
 }
 
-/// The marker in a control batch, unless a cleaner took it. What is wrong with one is told where records are looked at.
+/// The marker in a control batch, unless compaction removed it. Malformed markers are reported elsewhere.
 fn marker_of(frame: &BatchFrame<'_>) -> Option<EndTransactionMarker> {
     let mut decompressor = Decompressor::new();
     let mut records = frame.without_crc_check().records(&mut decompressor, &Limits::default()).ok()?;
@@ -142,7 +139,7 @@ fn marker_of(frame: &BatchFrame<'_>) -> Option<EndTransactionMarker> {
 }
 
 impl Abort {
-    /// The entry that it should have; `None` if it ended nothing.
+    /// The expected index entry; `None` if the marker ended no transaction.
     fn expected(&self, marker: Offset) -> Option<AbortedTransaction> {
         let known = self.transaction.as_ref();
         let first = [self.first_record, known.map(|known| known.first_offset)].into_iter().flatten().min()?;
@@ -154,7 +151,7 @@ impl Abort {
         })
     }
 
-    /// Looks at an entry that names this marker.
+    /// Checks an entry that refers to this marker.
     fn judge(&self, entry: &AbortedTransaction) -> Verdict {
         let may_be_true = entry.producer_id == self.producer_id
             && entry.first_offset < entry.last_offset

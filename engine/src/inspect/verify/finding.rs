@@ -7,12 +7,12 @@ use crate::log_dir::checkpoint::IdentityFault;
 use crate::producer_state::SnapshotFault;
 use crate::types::{Offset, ProducerId, TopicPartition};
 
-/// How much a finding matters.
+/// Severity of a finding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Severity {
     /// Data or a file is wrong.
     Error,
-    /// Nothing is wrong, but worth knowing: leftovers, what a crash leaves behind, what could not be compared.
+    /// Informational: leftover files, normal effects of a crash, or a check that was skipped.
     Note,
 }
 
@@ -26,26 +26,26 @@ impl Severity {
     }
 }
 
-/// One thing that was found.
+/// An error or note about one file or directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Finding {
-    /// How much it matters.
+    /// Error or note.
     pub severity: Severity,
-    /// The partition; `None` for what belongs to a root.
+    /// The partition; `None` for a finding about the log directory itself.
     pub topic_partition: Option<TopicPartition>,
-    /// The file or folder.
+    /// The file or directory.
     pub path: PathBuf,
-    /// Byte position in the file: of the batch or the entry.
+    /// Byte position of the batch or entry in the file.
     pub position: Option<u64>,
-    /// The offset it is about: of the batch, the record or the entry.
+    /// Offset of the batch, record or entry.
     pub offset: Option<Offset>,
-    /// Whether a broker's start on these files would put it right by itself, without losing a record that was flushed.
+    /// Whether a broker repairs this at startup without losing a flushed record.
     pub is_repaired_at_start: bool,
-    /// What it is.
+    /// The kind of finding, with details.
     pub kind: FindingKind,
 }
 
-/// The place, then the reason, in one sentence.
+/// Formats the location and the reason on one line.
 impl fmt::Display for Finding {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.path.display())?;
@@ -60,47 +60,47 @@ impl fmt::Display for Finding {
     }
 }
 
-/// What can be found.
+/// The kinds of [`Finding`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum FindingKind {
     // ---- logs ----
-    /// No batch can be read here; the walk went on behind it if a good one follows.
+    /// No batch can be parsed at this position. Verification resumes at the next valid batch, if any.
     #[error("no batch can be read here: {0}")]
     Frame(FrameFault),
     /// The checksum of a batch is wrong.
     #[error(transparent)]
     Crc(CrcMismatch),
-    /// The log ends in an append that was never finished. A broker cuts it.
-    #[error("{bytes} bytes of an append that was not finished, which a broker cuts: {reason}")]
+    /// The log ends with an incomplete write, which a broker truncates at startup.
+    #[error("incomplete write of {bytes} bytes, which a broker truncates at startup: {reason}")]
     TornTail {
         /// Bytes from here to the end of the file.
         bytes: u64,
-        /// What is wrong with the first batch there.
+        /// Why the first of these bytes are not a valid batch.
         reason: String,
     },
-    /// The file is longer than its batches, though the broker was stopped cleanly: then no broker loads it.
-    #[error("{bytes} bytes follow the last batch of a log that was closed cleanly: {fault}")]
+    /// Bytes follow the last batch despite a clean shutdown. A broker cannot load the partition.
+    #[error("{bytes} bytes follow the last batch despite a clean shutdown: {fault}")]
     LongerThanData {
         /// Bytes from here to the end of the file.
         bytes: u64,
-        /// What is wrong with them.
+        /// Why they are not a valid batch.
         fault: FrameFault,
     },
-    /// A header field with a value that no broker writes in a batch like this.
-    #[error("header field {field} is {value}, which does not go with the rest of the header")]
+    /// A header field is inconsistent with the rest of the header.
+    #[error("header field {field} is {value}, which is inconsistent with the rest of the header")]
     HeaderField {
         /// Kafka's name of the field.
         field: &'static str,
         /// Its value.
         value: i64,
     },
-    /// Offsets do not rise from batch to batch, record to record or segment to segment.
-    #[error("offset goes back: {found} where at least {expected} must follow")]
+    /// Offsets do not increase between records, batches or segments.
+    #[error("offset out of order: found {found}, expected at least {expected}")]
     OffsetGoesBack {
-        /// Smallest offset that may come here.
+        /// Minimum valid offset at this position.
         expected: Offset,
-        /// What came.
+        /// Actual offset.
         found: Offset,
     },
     /// A batch begins below the base offset of its segment.
@@ -111,24 +111,24 @@ pub enum FindingKind {
         /// Base offset of the batch.
         found: Offset,
     },
-    /// A batch ends too far above the base offset of its segment.
-    #[error("the batch ends at {found}, out of reach of the base offset {base} of its segment")]
+    /// A batch ends more than `i32::MAX` offsets above the base offset of its segment.
+    #[error("the batch ends at {found}, more than 2147483647 above the segment's base offset {base}")]
     OutOfReach {
         /// Base offset of the segment.
         base: Offset,
         /// Last offset of the batch.
         found: Offset,
     },
-    /// A record lies beyond the last offset of its batch.
-    #[error("a record at offset {found} lies beyond {last}, the last offset of its batch")]
+    /// A record's offset exceeds the last offset of its batch.
+    #[error("record offset {found} exceeds the batch's last offset {last}")]
     RecordBeyondBatch {
-        /// Last offset of the batch by its header.
+        /// Last offset according to the batch header.
         last: Offset,
         /// Offset of the record.
         found: Offset,
     },
-    /// The records of a batch cannot be read, for a reason that is not one record's.
-    #[error("its records cannot be read: {0}")]
+    /// The batch payload as a whole cannot be decoded.
+    #[error("cannot decode the records: {0}")]
     Records(String),
     /// A record is malformed.
     #[error(transparent)]
@@ -136,88 +136,88 @@ pub enum FindingKind {
     /// A control record is malformed.
     #[error("control record: {0}")]
     Control(ControlFault),
-    /// A batch without records has bytes behind its header.
-    #[error("a batch of no records has {bytes} bytes behind its header, which nobody reads")]
+    /// A batch with a record count of 0 has a payload.
+    #[error("the batch has no records but a payload of {bytes} bytes")]
     PayloadOfNoRecords {
-        /// How many.
+        /// The count.
         bytes: u64,
     },
-    /// The header's largest timestamp is not that of the records.
-    #[error("the header says that the largest timestamp is {header}, in the records it is {records}")]
+    /// The header's max timestamp does not match the records.
+    #[error("the max timestamp is {header} in the header but {records} in the records")]
     MaxTimestamp {
-        /// Of the header.
+        /// Max timestamp in the header.
         header: i64,
-        /// Of the records.
+        /// Max timestamp of the records.
         records: i64,
     },
-    /// The records could not be looked at by this build.
-    #[error("its records were not looked at: {0}")]
+    /// The records were skipped: this build lacks the codec, or they exceed the decompression limit.
+    #[error("the records were not checked: {0}")]
     NotChecked(String),
-    /// A log file larger than any segment can be.
-    #[error("{bytes} bytes, more than the 2147483647 that a segment can have")]
+    /// A segment exceeds the maximum of `i32::MAX` bytes.
+    #[error("segment size {bytes} exceeds the maximum of 2147483647 bytes")]
     SegmentTooLarge {
         /// Its size.
         bytes: u64,
     },
-    /// The log ends below where it starts by the checkpoint.
+    /// The log end offset is below the checkpointed log start offset.
     #[error("the log ends at {end}, below its log start offset {start}")]
     EndsBelowLogStart {
-        /// Offset behind the last batch.
+        /// Offset after the last readable batch.
         end: Offset,
         /// Log start offset of the checkpoint.
         start: Offset,
     },
 
     // ---- leader epochs ----
-    /// A batch of an older leader epoch follows one of a newer.
-    #[error("leader epoch goes back: {found} after {last}")]
+    /// The leader epoch decreases from one batch to the next.
+    #[error("the leader epoch decreases from {last} to {found}")]
     EpochGoesBack {
-        /// Epoch before it.
+        /// Epoch of the previous batch.
         last: i32,
         /// Epoch of the batch.
         found: i32,
     },
-    /// The checkpoint names another epoch for this offset than the batch there.
-    #[error("the batch has leader epoch {batch}, {} by the checkpoint", or_none(*checkpoint))]
+    /// A batch's leader epoch differs from `leader-epoch-checkpoint`.
+    #[error("the batch has leader epoch {batch}, but leader-epoch-checkpoint has {}", or_none(*checkpoint))]
     EpochMismatch {
         /// Epoch of the batch.
         batch: i32,
-        /// Epoch for this offset by the checkpoint.
+        /// Checkpointed epoch for this offset.
         checkpoint: Option<i32>,
     },
-    /// Lines of the checkpoint do not go up in both numbers; a broker drops some of them.
-    #[error("{dropped} lines do not go up in epoch and start offset")]
+    /// Entries of `leader-epoch-checkpoint` do not increase in both fields; a broker drops some.
+    #[error("{dropped} entries do not increase in both epoch and start offset")]
     EpochsNotRising {
-        /// How many are dropped in reading.
+        /// Number of dropped entries.
         dropped: usize,
     },
-    /// An epoch begins behind the end of the log.
-    #[error("epoch {epoch} begins at {found}, behind the log end {end}")]
+    /// An epoch starts after the log end offset.
+    #[error("epoch {epoch} starts at {found}, after the log end offset {end}")]
     EpochBeyondLog {
         /// The epoch.
         epoch: i32,
         /// Its start offset.
         found: Offset,
-        /// Offset behind the last batch.
+        /// Offset after the last readable batch.
         end: Offset,
     },
 
     // ---- indexes ----
-    /// The size of an index is no multiple of its entries' size.
-    #[error("{bytes} bytes are not made of entries of {entry_bytes}")]
+    /// The index size is not a multiple of the entry size.
+    #[error("file size {bytes} is not a multiple of the entry size {entry_bytes}")]
     IndexSize {
         /// Size of the file.
         bytes: u64,
         /// Size of an entry.
         entry_bytes: u64,
     },
-    /// An entry does not lie above the one before it, or repeats it.
-    #[error("the entry does not lie above the one before it")]
+    /// An index entry is a duplicate or out of order.
+    #[error("the entry is a duplicate or out of order")]
     IndexOrder,
-    /// An entry's offset lies below the base offset, or its position below 0.
-    #[error("the entry points below the segment")]
+    /// An entry's offset is below the base offset, or its position is negative.
+    #[error("the entry points before the start of the segment")]
     IndexBelowSegment,
-    /// An offset index entry does not name the batch at its position.
+    /// An offset index entry does not match the batch at its position.
     #[error("the entry points at byte {position}, {}", at_position(*found))]
     IndexEntryFalse {
         /// The entry's position.
@@ -225,98 +225,93 @@ pub enum FindingKind {
         /// Last offset of the batch that begins there, if one does.
         found: Option<Offset>,
     },
-    /// An offset index entry names a later batch than the one at its position; look-ups work all the same. Brokers
-    /// before 4.0 write such entries where several batches were appended at once.
-    #[error(
-        "the entry points at byte {position}, where a batch begins that ends at {found}; its own batch follows"
-    )]
+    /// An offset index entry points to an earlier batch than its own; lookups still work. Brokers before 4.0
+    /// write such entries when they append several batches at once.
+    #[error("the entry points at byte {position}, an earlier batch with last offset {found}")]
     IndexEntryEarly {
         /// The entry's position.
         position: u64,
         /// Last offset of the batch there.
         found: Offset,
     },
-    /// An entry leads behind the last batch that can be read.
-    #[error(
-        "the entry points behind the batches that can be read, which end at byte {data_end}, offset {end}"
-    )]
+    /// An entry points past the last readable batch.
+    #[error("the entry points past the last readable batch, which ends at byte {data_end}, offset {end}")]
     IndexBeyondLog {
-        /// Byte position where they end.
+        /// Byte position after the last readable batch.
         data_end: u64,
-        /// Offset behind the last one.
+        /// Offset after the last readable batch.
         end: Offset,
     },
-    /// A time index entry names no batch that has its timestamp first.
-    #[error("the entry says timestamp {timestamp}, {}", at_offset(*found))]
+    /// A time index entry does not point to the first batch with its timestamp.
+    #[error("the entry has timestamp {timestamp}, {}", at_offset(*found))]
     TimeEntryFalse {
         /// The entry's timestamp.
         timestamp: i64,
-        /// Largest timestamp of the log up to and with the batch that holds the offset; `None` if no batch does.
+        /// Max timestamp up to and including the batch with the entry's offset; `None` if there is no such
+        /// batch.
         found: Option<i64>,
     },
-    /// A time index entry is true, and names a record inside of its batch instead of the last one.
-    #[error("the entry names a record inside of its batch, which ends at {last}")]
+    /// A valid time index entry points to a record other than the last of its batch.
+    #[error("the entry points inside a batch with last offset {last}")]
     TimeEntryInside {
         /// Last offset of the batch.
         last: Offset,
     },
-    /// The zeros of a preallocated index, as a running broker or a crash leaves them.
-    #[error("{bytes} bytes of zeros that were preallocated follow its entries")]
+    /// Trailing zeros of a preallocated file, normal under a running broker or after a crash.
+    #[error("the file ends with {bytes} preallocated zero bytes")]
     Preallocated {
-        /// How many.
+        /// The count.
         bytes: u64,
     },
-    /// Zeros behind the entries of an index that a broker uses as it is: it takes them for entries.
-    #[error("{bytes} bytes of zeros follow its entries, and a broker takes them for entries")]
+    /// Trailing zeros in an index that a broker will not rebuild, and so reads as entries.
+    #[error("the index ends with {bytes} zero bytes, which a broker reads as entries")]
     Padding {
-        /// How many.
+        /// The count.
         bytes: u64,
     },
-    /// Segments without an index. A broker makes it anew.
+    /// Segments lack an index file. A broker creates it at startup.
     #[error("{count} segments have no {suffix}")]
     MissingIndexes {
-        /// How many segments.
+        /// Number of segments.
         count: u64,
         /// The suffix of the missing files.
         suffix: &'static str,
     },
 
     // ---- transaction indexes ----
-    /// A segment in which transactions were aborted has no transaction index: their records look like committed ones.
-    #[error("the file is missing, and {count} transactions were aborted that it should name")]
+    /// A segment with aborted transactions has no transaction index, so their records appear committed.
+    #[error("the file is missing, so {count} aborted transactions appear committed")]
     MissingTransactionIndex {
-        /// How many, as far as the log shows them.
+        /// Number of aborted transactions visible in the log.
         count: u64,
     },
     /// An aborted transaction is not in the transaction index: its records look like committed ones.
-    #[error("producer {producer_id} aborted here what it began at {first_offset}, which is not in the index")]
+    #[error("no entry for the aborted transaction of producer {producer_id} from offset {first_offset}")]
     AbortedTransactionMissing {
         /// The producer.
         producer_id: ProducerId,
         /// First offset of the transaction.
         first_offset: Offset,
     },
-    /// An entry of a transaction index names no transaction that was aborted: other records may look as if they were.
-    #[error(
-        "the entry says that producer {producer_id} aborted here what it began at {first_offset}, which is not so"
-    )]
+    /// A transaction index entry matches no aborted transaction, so committed records may be hidden.
+    #[error("the log has no aborted transaction of producer {producer_id} from offset {first_offset}")]
     AbortedTransactionFalse {
-        /// The producer by the entry.
+        /// The entry's producer id.
         producer_id: ProducerId,
-        /// First offset of the transaction by the entry.
+        /// The entry's first offset.
         first_offset: Offset,
     },
-    /// A transaction index says that more was decided than was: look-ups may end before they find all that was aborted.
-    /// Followers write such entries where one fetch brought several transactions of a producer.
-    #[error("the entry says that all below {index} was decided then, by the log it was {log}")]
+    /// An entry's last stable offset is too high, so lookups can miss aborted transactions. Followers write
+    /// such entries when one fetch contains several transactions of a producer.
+    #[error("the entry has last stable offset {index}, but the log shows {log}")]
     StableOffsetTooLarge {
-        /// By the entry.
+        /// Last stable offset in the entry.
         index: Offset,
-        /// By the log.
+        /// Last stable offset computed from the log.
         log: Offset,
     },
-    /// An entry of a transaction index has a version that no broker knows, and with which none starts.
-    #[error("the entry has version {0}, and only 0 is known")]
+    /// A transaction index entry has an unknown version, which Kafka cannot read.
+    #[error("the entry has unknown version {0}, expected 0")]
     TransactionIndexVersion(i16),
 
     // ---- producer snapshots ----
@@ -324,24 +319,24 @@ pub enum FindingKind {
     #[error(transparent)]
     Snapshot(SnapshotFault),
     /// A snapshot holds a producer twice.
-    #[error("producer {0} is in it more than once")]
+    #[error("duplicate entry for producer {0}")]
     RepeatedProducer(ProducerId),
-    /// A snapshot of an offset behind the end of the log.
-    #[error("it is of an offset behind the log end {end}")]
+    /// The snapshot's offset is after the log end offset.
+    #[error("the snapshot is after the log end offset {end}")]
     SnapshotBeyondLog {
-        /// Offset behind the last batch.
+        /// Offset after the last readable batch.
         end: Offset,
     },
-    /// A snapshot of an offset in the middle of a batch.
-    #[error("it is of an offset inside of the batch from {first} to {last}")]
+    /// The snapshot's offset is inside a batch.
+    #[error("the snapshot offset is inside the batch {first} to {last}")]
     SnapshotInsideBatch {
         /// First offset of the batch.
         first: Offset,
         /// Last offset of the batch.
         last: Offset,
     },
-    /// An entry of a snapshot holds a value that cannot be.
-    #[error("{field} of producer {producer_id} is {value}")]
+    /// A snapshot entry has an invalid field.
+    #[error("invalid {field} {value} for producer {producer_id}")]
     SnapshotEntry {
         /// The producer.
         producer_id: ProducerId,
@@ -350,8 +345,8 @@ pub enum FindingKind {
         /// Its value.
         value: i64,
     },
-    /// A producer of a snapshot is another one in the log.
-    #[error("{field} of producer {producer_id} is {snapshot}, by the log it is {log}")]
+    /// A producer's state differs between the snapshot and the log.
+    #[error("{field} of producer {producer_id} is {snapshot}, but the log shows {log}")]
     SnapshotDiffers {
         /// The producer.
         producer_id: ProducerId,
@@ -359,32 +354,32 @@ pub enum FindingKind {
         field: &'static str,
         /// In the snapshot, −1 = none.
         snapshot: i64,
-        /// By a replay of the log, −1 = none.
+        /// Value from replaying the log, −1 = none.
         log: i64,
     },
     /// A producer with an open transaction is missing in a snapshot.
-    #[error("producer {producer_id}, with a transaction open since offset {first_offset}, is not in it")]
+    #[error("no entry for producer {producer_id}, whose transaction is open since offset {first_offset}")]
     OpenTransactionMissing {
         /// The producer.
         producer_id: ProducerId,
         /// First offset of its transaction.
         first_offset: Offset,
     },
-    /// A snapshot has a producer of which nothing lies in the log, though it should.
-    #[error("producer {producer_id}{}, of which the log has nothing", with_batch(*last_offset))]
+    /// A snapshot lists a producer that should appear in the log but does not.
+    #[error("producer {producer_id}{} does not appear in the log", with_batch(*last_offset))]
     ProducerNotInLog {
         /// The producer.
         producer_id: ProducerId,
-        /// Last offset of its newest batch by the snapshot, if it has one.
+        /// Last offset of its latest batch according to the snapshot, if any.
         last_offset: Option<Offset>,
     },
     /// Producers of the log are missing in a snapshot: expired before it was written, or lost.
-    #[error("{count} producers of the log are not in it: expired by then, or lost")]
+    #[error("{count} producers in the log have no entry: they expired or were lost")]
     ProducersMissing {
-        /// How many.
+        /// The count.
         count: u64,
     },
-    /// The log contradicts itself in what a producer did, with which no broker loads the partition.
+    /// A producer's batches are inconsistent. A broker that replays them cannot load the partition.
     #[error("{0}")]
     Producer(String),
 
@@ -395,54 +390,52 @@ pub enum FindingKind {
     /// `meta.properties` or `partition.metadata` cannot be read.
     #[error(transparent)]
     Identity(IdentityFault),
-    /// A checkpoint names a partition more than once; the last line counts.
-    #[error("names {0} more than once")]
+    /// A checkpoint lists a partition more than once; the last entry wins.
+    #[error("duplicate entry for {0}")]
     RepeatedPartition(TopicPartition),
-    /// A checkpoint names an offset behind the end of the log, so what lay there is gone.
-    #[error("says {found} of {partition}, whose log ends at {end}")]
+    /// A checkpointed offset is after the log end offset, so records were lost.
+    #[error("records are missing: {partition} is checkpointed at {found} but its log ends at {end}")]
     CheckpointBeyondLog {
         /// The partition.
         partition: TopicPartition,
         /// Offset of the checkpoint.
         found: Offset,
-        /// Offset behind the last batch.
+        /// Offset after the last readable batch.
         end: Offset,
     },
     /// A checkpoint names a negative offset.
-    #[error("says {found} of {partition}, which is no offset")]
+    #[error("negative offset {found} for {partition}")]
     NegativeOffset {
         /// The partition.
         partition: TopicPartition,
-        /// What it says.
+        /// The checkpointed value.
         found: i64,
     },
-    /// A name that no broker writes.
-    #[error("no name that Kafka writes")]
+    /// A file or directory that Kafka did not create.
+    #[error("not a Kafka file or partition directory")]
     ForeignName,
-    /// A name that no broker writes and that keeps brokers from loading the partition, or is taken for a segment.
-    #[error(
-        "no name that Kafka writes; a broker takes it for a segment file of another number, or fails on it"
-    )]
+    /// A foreign file with a segment suffix. A broker fails on it or mistakes it for a segment file.
+    #[error("not a valid segment file name; a broker fails on it or mistakes it for a segment file")]
     MisleadingName,
-    /// What an interrupted or waiting change left behind: `.deleted`, `.cleaned`, `.swap`, `.tmp`.
-    #[error("left behind by a change that was not finished; a broker tidies it up")]
+    /// A file from an interrupted or pending operation: `.deleted`, `.cleaned`, `.swap` or `.tmp`.
+    #[error("left over from an unfinished deletion, compaction or rewrite")]
     Leftover,
     /// An index file without its log. A broker removes it.
-    #[error("belongs to no segment")]
+    #[error("index file without a segment")]
     NoSegment,
-    /// A folder or file that was passed over.
+    /// A file or directory that was skipped.
     #[error("{0}")]
     PassedOver(String),
-    /// Two folders hold the same partition.
-    #[error("{} holds the same partition; no broker starts on both", other.display())]
+    /// One broker has two directories for the same partition.
+    #[error("duplicate partition: also found in {}", other.display())]
     DuplicatePartition {
-        /// The other folder.
+        /// The other directory.
         other: PathBuf,
     },
-    /// Something cannot be read.
+    /// A file or directory cannot be read.
     #[error("cannot be read: {0}")]
     Unreadable(String),
-    /// The running broker that holds the directory changed or removed the file meanwhile.
+    /// The running broker modified or deleted the file while it was read.
     #[error("changed while it was read: {0}")]
     Changed(String),
 }
@@ -452,12 +445,12 @@ fn or_none(epoch: Option<i32>) -> String {
 }
 
 fn with_batch(last_offset: Option<Offset>) -> String {
-    last_offset.map_or_else(String::new, |offset| format!(" has a batch that ends at {offset}"))
+    last_offset.map_or_else(String::new, |offset| format!(" (last offset {offset})"))
 }
 
 fn at_position(found: Option<Offset>) -> String {
     match found {
-        Some(offset) => format!("where a batch begins that ends at {offset}"),
+        Some(offset) => format!("where the batch has last offset {offset}"),
         None => "where no batch begins".to_owned(),
     }
 }
@@ -465,9 +458,9 @@ fn at_position(found: Option<Offset>) -> String {
 fn at_offset(found: Option<i64>) -> String {
     match found {
         Some(timestamp) => {
-            format!("but the batch there is not the first with it; the largest so far is {timestamp}")
+            format!("but its batch is not the first to reach it; the max timestamp there is {timestamp}")
         }
-        None => "and its offset is in no batch".to_owned(),
+        None => "but no batch contains its offset".to_owned(),
     }
 }
 
@@ -538,7 +531,7 @@ impl FindingKind {
         }
     }
 
-    /// The severity that goes with it, whatever the circumstances.
+    /// The default severity of this kind; see [`Finding::severity`] for the actual one.
     pub fn severity(&self) -> Severity {
         match self {
             Self::TornTail { .. }

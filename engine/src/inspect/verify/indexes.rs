@@ -1,4 +1,4 @@
-//! The entries of one segment's offset and time index, held against the batches as a walk comes by them.
+//! Checks a segment's offset and time indexes against its batches.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -9,10 +9,10 @@ use crate::io::{Storage, read_small};
 use crate::segment::index::{OffsetIndexEntry, TimeIndexEntry};
 use crate::types::Offset;
 
-/// Largest index that is looked at, bytes; Kafka's have 10 MiB unless it is told otherwise.
+/// Maximum index size in bytes. Kafka's default is 10 MiB.
 const INDEX_BYTES_MAX: usize = 256 << 20;
 
-/// A batch as far as an index has to do with it.
+/// The batch fields that indexes refer to.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Indexed {
     pub(super) position: u64,
@@ -22,11 +22,11 @@ pub(super) struct Indexed {
     pub(super) max_timestamp: i64,
 }
 
-/// What is read from an index file: its entries, and how many bytes of zeros follow.
+/// The entries of an index file and the size of its zero padding.
 #[derive(Debug)]
 struct Content<E> {
     path: PathBuf,
-    /// The entries to be held against the log, by where the walk meets them, each with its byte position in the file.
+    /// Entries in scan order, each with its byte position in the index.
     entries: Vec<(E, u64)>,
     met: usize,
     count: u64,
@@ -49,15 +49,14 @@ pub(super) struct Indexes {
     early: Vec<(OffsetIndexEntry, u64, Offset)>,
     largest_timestamp: i64,
     first_batch: Option<Indexed>,
-    /// Whether something could not be read since the batch before.
+    /// Whether corrupt bytes were skipped since the previous batch.
     has_passed_over: bool,
     base_offset: Offset,
     is_repaired_at_start: bool,
 }
 
 impl Indexes {
-    /// Reads both files and looks at each entry by itself and beside the one before it. `is_repaired_at_start`: a
-    /// broker makes the indexes of this segment anew.
+    /// Reads both indexes and checks entry ranges and order. `is_repaired_at_start`: a broker rebuilds them.
     pub(super) fn read(
         storage: &dyn Storage,
         (offset_path, time_path): (&Path, &Path),
@@ -100,8 +99,8 @@ impl Indexes {
         )
     }
 
-    /// Holds the entries against a batch that the walk meets. Batches come by rising position; `is_above` says that this
-    /// one lies above all before it by its offsets as well, without which no time can be found by it.
+    /// Checks the entries against the next batch. The time index is checked only if `is_above`, meaning that
+    /// the batch's offsets exceed all previous ones.
     pub(super) fn see(&mut self, batch: &Indexed, is_above: bool, findings: &mut Findings) {
         self.first_batch.get_or_insert(*batch);
         self.see_offset(batch, findings);
@@ -115,7 +114,7 @@ impl Indexes {
         let path = &index.path;
         let place = |at: u64, offset| Place::at(path, at, offset).repaired_if(self.is_repaired_at_start);
         while let Some(&(entry, at)) = index.entries.get(index.met) {
-            // Positions below 0 are not among them.
+            // Negative positions were filtered out.
             let position = u64::try_from(entry.position).unwrap_or(0);
             if position > batch.position {
                 break;
@@ -172,7 +171,7 @@ impl Indexes {
         self.has_passed_over = false;
     }
 
-    /// Says that the bytes up to here could not be read: what points into them cannot be judged.
+    /// Skips the entries that point into a corrupt range ending at `to`.
     pub(super) fn pass_over(&mut self, to: u64) {
         self.has_passed_over = true;
         if let Some(index) = &mut self.offset {
@@ -181,8 +180,7 @@ impl Indexes {
         }
     }
 
-    /// Says what is left once the walk has ended at this byte position and offset. `is_preallocated`: the zeros behind
-    /// the entries are what is to be expected here.
+    /// Reports the entries that remain after the last batch. `is_preallocated`: trailing zeros are expected.
     pub(super) fn finish(
         mut self,
         data_end: u64,
@@ -210,7 +208,7 @@ impl Indexes {
             for &(entry, at) in &index.entries[index.met..] {
                 findings.push(Place::at(&index.path, at, entry.offset).repaired_if(repaired), beyond.clone());
             }
-            // One entry of zeros alone is true of a first record at the base offset whose timestamp is 0.
+            // A single all-zero entry is valid if the first record has the base offset and timestamp 0.
             let is_epoch = self
                 .first_batch
                 .is_some_and(|first| first.last_offset == self.base_offset && first.max_timestamp == 0);
@@ -232,8 +230,7 @@ impl Indexes {
     }
 }
 
-/// Entries up to the last byte that is not zero, and how many bytes of zeros follow; a size that holds no whole number of
-/// entries is said.
+/// Splits an index into entries and trailing zero bytes, and reports a partial entry.
 fn split<'a, const N: usize>(
     path: &Path,
     bytes: &'a [u8],
@@ -279,7 +276,7 @@ fn offset_entries(
         }
         previous = Some(entry);
     }
-    // As the walk meets them, whatever their order in the file.
+    // Sort into scan order.
     entries.sort_by_key(|(entry, _)| (entry.position, entry.offset));
     Content { path: path.to_path_buf(), entries, met: 0, count: chunks.len() as u64, padding }
 }

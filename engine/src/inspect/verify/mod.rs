@@ -1,19 +1,18 @@
-//! The check of whole log directories (`redrive verify`): every file against its own format, and against the files that
-//! it has to agree with. Read-only; nothing is made, changed or locked, and a running broker may hold the directory.
+//! Verification of log directories: checks each file against its format and against related files.
 //!
-//! | of | is checked |
+//! Nothing is created, modified or locked, so a broker may be running on the directory.
+//!
+//! | File | Checks |
 //! |---|---|
-//! | `.log` | lengths, CRCs, header fields, records, control records; offsets that rise and lie in reach of their segment and inside their batch; leader epochs |
-//! | `.index`, `.timeindex` | every entry against the batch that it names; order; padding told from damage |
-//! | `.txnindex` | every entry against the marker that it names; every transaction whose abort lies in the segment |
-//! | `.snapshot` | form, CRC, entries within the log; the producers against those that a replay of the log gives |
-//! | `leader-epoch-checkpoint` | form, order, against the epochs of the batches |
-//! | `partition.metadata`, `meta.properties`, checkpoints of the root | form; offsets against the logs |
-//! | names | what no broker writes, and what an interrupted change left behind |
+//! | `.log` | lengths, CRCs, header fields, records, control records, leader epochs; offsets increase and fit their batch and segment |
+//! | `.index`, `.timeindex` | each entry matches its batch; entry order; preallocation versus corruption |
+//! | `.txnindex` | each entry matches its marker; each transaction aborted in the segment has an entry |
+//! | `.snapshot` | format, CRC and offset range; producer state matches a replay of the log |
+//! | `leader-epoch-checkpoint` | format and order; epochs match the batches |
+//! | `partition.metadata`, `meta.properties`, offset checkpoints | format; offsets are within the logs |
+//! | file names | unknown names and leftovers of interrupted operations |
 //!
-//! What is not checked: whether an offset or time index has all the entries that it could have.
-//!
-//! A [`Finding`] is an error where data or a file is wrong, else a note.
+//! Offset and time indexes are sparse, so missing entries are not reported.
 
 mod endings;
 mod finding;

@@ -1,4 +1,4 @@
-//! One partition's folder: its names, its small files, and the walk over its log.
+//! Verification of one partition directory.
 
 use std::collections::HashSet;
 use std::io::ErrorKind;
@@ -24,10 +24,7 @@ const PARTITION_METADATA: &str = "partition.metadata";
 const LEADER_EPOCHS_BYTES_MAX: usize = 16 << 20;
 const METADATA_BYTES_MAX: usize = 1 << 20;
 
-/// Looks at everything in a partition's folder.
-///
-/// # Errors
-/// [`Error::Cancelled`] only.
+/// Checks every file of a partition. Fails only with [`Error::Cancelled`].
 pub(super) fn verify_partition(
     shared: Shared<'_>,
     dir: &LogDir,
@@ -67,7 +64,7 @@ pub(super) fn verify_partition(
     Ok(report)
 }
 
-/// Looks at the names in a folder; the snapshots by rising offset.
+/// Checks the file names, and returns the producer snapshots in offset order.
 fn names(
     storage: &dyn Storage,
     folder: &Path,
@@ -121,7 +118,7 @@ fn names(
     snapshots
 }
 
-/// Whether a broker goes by the ending of a name that is not one of its own.
+/// Whether a foreign file has a suffix that a broker acts on.
 fn is_misleading(path: &Path) -> bool {
     let name = path.file_name().unwrap_or_default().as_encoded_bytes();
     [
@@ -135,7 +132,7 @@ fn is_misleading(path: &Path) -> bool {
     .any(|kind| name.ends_with(kind.suffix().as_bytes()))
 }
 
-/// Walks over the log and looks at everything that names a place in it; where it ends.
+/// Scans the log, checks the files that refer to it, and returns the log end offset.
 fn log(
     shared: Shared<'_>,
     dir: &LogDir,
@@ -146,7 +143,7 @@ fn log(
 ) -> Result<Offset, Error> {
     let storage = shared.storage;
     let is_held = dir.is_held();
-    // Read before the log: what is appended meanwhile is then behind all that they name.
+    // Read before the log, so that concurrent appends cannot put an epoch past the log end.
     let epochs = leader_epochs(storage, &log.directory, findings);
     let metadata = log.directory.join(PARTITION_METADATA);
     if let Some(bytes) = read_if_there(storage, &metadata, METADATA_BYTES_MAX, findings)
@@ -160,7 +157,7 @@ fn log(
     let mut walk = LogWalk::new(shared, is_held, log_start, epochs.clone(), snapshots, first_base);
     let (is_clean, recovery_point) = (log.recovery.clean_shutdown, log.recovery.recovery_point.as_broker());
     let flushed_below = match log.recovery.recovery_point {
-        // It says nothing, so nothing is forgiven by it.
+        // Without a usable recovery point, no torn tail is tolerated.
         RecoveryPoint::Unreadable => Offset(i64::MAX),
         point => point.as_broker(),
     };

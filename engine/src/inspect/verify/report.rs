@@ -4,16 +4,16 @@ use std::path::{Path, PathBuf};
 use super::finding::{Finding, FindingKind, Severity};
 use crate::types::{Offset, TopicPartition};
 
-/// Findings that are kept of one file; the others are counted.
+/// Findings listed per file; further ones are only counted.
 const FINDINGS_PER_FILE_MAX: u64 = 20;
 
-/// What was looked at.
+/// Counts of checked items.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct VerifyCounts {
     /// Segments.
     pub segments: u64,
-    /// Bytes of their logs.
+    /// Log bytes.
     pub bytes: u64,
     /// Batches with a good checksum.
     pub batches: u64,
@@ -56,7 +56,7 @@ impl VerifyCounts {
     }
 }
 
-/// Findings of one file beyond those that are kept.
+/// Counts of the findings omitted for one file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LeftOut {
     /// The file.
@@ -67,40 +67,40 @@ pub struct LeftOut {
     pub notes: u64,
 }
 
-/// What was found in one partition.
+/// Verification result for one partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PartitionReport {
-    /// Which partition.
+    /// The partition.
     pub topic_partition: TopicPartition,
-    /// Its folder.
+    /// The partition directory.
     pub path: PathBuf,
     /// Log start offset.
     pub log_start_offset: Offset,
-    /// Offset behind the last batch that can be read.
+    /// Offset after the last readable batch.
     pub log_end_offset: Offset,
-    /// What was looked at.
+    /// Counts of checked items.
     pub counts: VerifyCounts,
-    /// By path and byte position; at most 20 of a file.
+    /// Findings sorted by path and byte position, at most 20 per file.
     pub findings: Vec<Finding>,
-    /// How many more there were.
+    /// Counts of omitted findings.
     pub left_out: Vec<LeftOut>,
 }
 
-/// What was found in all directories.
+/// Verification result for all directories.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct VerifyReport {
-    /// By topic, number and path.
+    /// Results sorted by topic, partition and path.
     pub partitions: Vec<PartitionReport>,
-    /// What belongs to the roots; at most 20 of a file.
+    /// Findings about the log directories themselves, at most 20 per file.
     pub findings: Vec<Finding>,
-    /// How many more of those there were.
+    /// Counts of omitted findings.
     pub left_out: Vec<LeftOut>,
-    /// Whether a running broker holds one of the directories: then the files changed while they were read.
+    /// Whether a broker is running on one of the directories, so the result is not a consistent snapshot.
     pub is_moving: bool,
 }
 
 impl VerifyReport {
-    /// All findings, those of the roots first.
+    /// All findings, starting with those about log directories.
     pub fn all_findings(&self) -> impl Iterator<Item = &Finding> {
         self.findings.iter().chain(self.partitions.iter().flat_map(|partition| &partition.findings))
     }
@@ -110,12 +110,12 @@ impl VerifyReport {
         self.left_out.iter().chain(self.partitions.iter().flat_map(|partition| &partition.left_out))
     }
 
-    /// Errors, also those that are not listed.
+    /// Number of errors, including omitted ones.
     pub fn errors(&self) -> u64 {
         self.of(Severity::Error) + self.all_left_out().map(|more| more.errors).sum::<u64>()
     }
 
-    /// Notes, also those that are not listed.
+    /// Number of notes, including omitted ones.
     pub fn notes(&self) -> u64 {
         self.of(Severity::Note) + self.all_left_out().map(|more| more.notes).sum::<u64>()
     }
@@ -124,7 +124,7 @@ impl VerifyReport {
         self.all_findings().filter(|finding| finding.severity == severity).count() as u64
     }
 
-    /// What was looked at in all partitions.
+    /// Counts summed over all partitions.
     pub fn counts(&self) -> VerifyCounts {
         let mut counts = VerifyCounts::default();
         self.partitions.iter().for_each(|partition| counts.add(&partition.counts));
@@ -132,12 +132,12 @@ impl VerifyReport {
     }
 }
 
-/// Takes findings, and keeps so many of each file.
+/// Collects findings, up to a limit per file.
 #[derive(Debug, Default)]
 pub(super) struct Findings {
     topic_partition: Option<TopicPartition>,
     kept: Vec<Finding>,
-    /// By path: how many findings, and what was not kept.
+    /// Counts per file.
     files: HashMap<PathBuf, Tally>,
 }
 
@@ -148,7 +148,7 @@ struct Tally {
     notes: u64,
 }
 
-/// Where something was found.
+/// Location of a finding.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Place<'a> {
     pub(super) path: &'a Path,
@@ -202,10 +202,10 @@ impl Findings {
         });
     }
 
-    /// The findings by path and position, and how many of which files were not kept.
+    /// Returns the findings sorted by path and position, and the omitted counts.
     pub(super) fn finish(self) -> (Vec<Finding>, Vec<LeftOut>) {
         let Self { mut kept, files, .. } = self;
-        // Stable: what is found at one place stays in the order in which it was found.
+        // A stable sort keeps findings at one position in discovery order.
         kept.sort_by(|a, b| (&a.path, a.position).cmp(&(&b.path, b.position)));
         let mut left_out: Vec<LeftOut> = files
             .into_iter()

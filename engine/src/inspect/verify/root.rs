@@ -1,4 +1,4 @@
-//! The small files of a root.
+//! Checkpoints and identity files of a log directory.
 
 use std::collections::HashMap;
 use std::io::ErrorKind;
@@ -14,18 +14,18 @@ use crate::types::{Offset, TopicPartition};
 
 const META_PROPERTIES: &str = "meta.properties";
 const CLEANER_OFFSETS: &str = "cleaner-offset-checkpoint";
-/// Checkpoints whose offsets cannot lie behind the end of a log. (Where a log starts is looked at with the log.)
+/// Checkpoints whose offsets must not exceed the log end offset. The log start offset is checked separately.
 const BOUNDED: [&str; 3] = [RECOVERY_POINTS, HIGH_WATERMARKS, CLEANER_OFFSETS];
 const META_BYTES_MAX: usize = 1 << 20;
 
-/// What the checkpoints of a root say, by file.
+/// Checkpointed offsets of a log directory, by file name.
 #[derive(Debug, Default)]
 pub(super) struct RootOffsets {
     files: Vec<(&'static str, HashMap<TopicPartition, Offset>)>,
 }
 
 impl RootOffsets {
-    /// Reads the files of a root and looks at each by itself; says what was passed over in it.
+    /// Validates the top-level files of a log directory and reports skipped entries.
     pub(super) fn read(storage: &dyn Storage, dir: &LogDir, findings: &mut Findings) -> Self {
         for notice in dir.notices() {
             let kind = match &notice.kind {
@@ -74,7 +74,7 @@ impl RootOffsets {
         offsets
     }
 
-    /// Holds the offsets of a partition against where its log ends.
+    /// Checks a partition's checkpointed offsets against its log end offset.
     pub(super) fn check(
         &self,
         root: &Path,
@@ -92,7 +92,7 @@ impl RootOffsets {
     }
 }
 
-/// A small file of the root; `None` if it is not there or cannot be read, which is said.
+/// Reads a top-level file. Returns `None` if it is missing, or unreadable (which is reported).
 fn read(
     storage: &dyn Storage,
     root: &Path,
@@ -101,7 +101,7 @@ fn read(
     findings: &mut Findings,
 ) -> Option<Vec<u8>> {
     let bytes = match storage.resolve(path) {
-        // Told among the notices of the directory.
+        // Already reported as a notice.
         Ok(target) if !target.starts_with(root) => return None,
         Ok(_) => read_small(storage, path, bytes_max),
         Err(e) => Err(e),

@@ -16,42 +16,42 @@ use crate::inspect::pool::parallel_map;
 use crate::io::Storage;
 use crate::log_dir::{LogDir, PartitionDir};
 
-/// How far a check is.
+/// Progress of a verification.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct VerifyProgress {
-    /// Bytes of logs that were walked.
+    /// Log bytes checked so far.
     pub bytes: u64,
-    /// Bytes of all logs, as they were when the check began.
+    /// Total log bytes when the verification started.
     pub bytes_total: u64,
     /// Partitions that are done.
     pub partitions: usize,
-    /// Partitions in all.
+    /// Total number of partitions.
     pub partitions_total: usize,
     /// Time since the check began.
     pub elapsed: Duration,
 }
 
-/// A check of log directories, before it is run.
+/// Configures and runs a verification of log directories.
 ///
-/// Cost of a run: every byte of the logs is read once, and every record decompressed and parsed. Memory, for each thread:
-/// a mebibyte, the largest batch decompressed, the indexes of one segment, and the producers of one partition.
+/// A run reads each log byte once, and decompresses and parses each record. Each thread holds a read buffer,
+/// the largest decompressed batch, the indexes of one segment and the producer state of one partition.
 #[derive(Debug)]
 pub struct Verify {
     storage: Arc<dyn Storage>,
     dirs: Vec<LogDir>,
-    /// Partitions to be looked at, each with the number of its directory.
+    /// Selected partitions, each with its index into `dirs`.
     partitions: Vec<(usize, PartitionDir)>,
-    /// The same partition in two folders.
+    /// Partitions that have a second directory, with its path.
     duplicates: Vec<(PartitionDir, PathBuf)>,
     threads: NonZero<usize>,
 }
 
 impl Verify {
-    /// Opens log directories, or single partitions' folders; one that is given twice is looked at once.
+    /// Opens log directories or partition directories. Repeated paths are checked once.
     ///
     /// # Errors
-    /// As [`LogDir::open`].
+    /// See [`LogDir::open`].
     pub fn open<P: AsRef<Path>>(
         storage: Arc<dyn Storage>,
         directories: impl IntoIterator<Item = P>,
@@ -75,35 +75,34 @@ impl Verify {
         Ok(Self { storage, dirs, partitions, duplicates, threads })
     }
 
-    /// Leaves out the partitions of other topics.
+    /// Checks only this topic.
     pub fn topic(mut self, topic: &str) -> Self {
         self.partitions.retain(|(_, partition)| partition.topic_partition.topic == topic);
         self
     }
 
-    /// Leaves out the partitions with other numbers.
+    /// Checks only these partition numbers.
     pub fn partitions(mut self, numbers: &[i32]) -> Self {
         self.partitions.retain(|(_, partition)| numbers.contains(&partition.topic_partition.partition));
         self
     }
 
-    /// At most so many threads, the caller's among them: one partition is looked at by one thread. By default as many as
-    /// there are cores.
+    /// Sets the maximum number of threads; each checks one partition at a time. Default: available cores.
     pub fn threads(mut self, threads: NonZero<usize>) -> Self {
         self.threads = threads;
         self
     }
 
-    /// The partitions that will be looked at.
+    /// The selected partitions.
     pub fn selected(&self) -> impl Iterator<Item = &PartitionDir> {
         self.partitions.iter().map(|(_, partition)| partition)
     }
 
-    /// Looks at everything. `progress` is called on the calling thread, now and then and once at the end.
+    /// Runs the checks. `progress` is called on the calling thread, periodically and once at the end.
     ///
     /// # Errors
-    /// [`Error::Cancelled`] soon after `cancel` was set; [`Error::Threads`]. Whatever is wrong with a file is a finding,
-    /// also that it cannot be read.
+    /// [`Error::Cancelled`] soon after `cancel` is set, or [`Error::Threads`]. Corrupt and unreadable files
+    /// are findings, not errors.
     pub fn run(
         &self,
         cancel: &AtomicBool,
@@ -111,7 +110,7 @@ impl Verify {
     ) -> Result<VerifyReport, Error> {
         let began = Instant::now();
         let mut findings = Findings::new(None);
-        // A folder's root may have been given as well.
+        // A partition directory and its log directory may both have been given.
         let mut roots: BTreeMap<&Path, RootOffsets> = BTreeMap::new();
         for dir in &self.dirs {
             if !roots.contains_key(dir.root()) {
@@ -150,8 +149,7 @@ impl Verify {
         Ok(VerifyReport { partitions: reports, findings, left_out, is_moving })
     }
 
-    /// The partitions, the largest first so that no thread is left alone with it, and the bytes of all of them. One that
-    /// cannot be listed has none.
+    /// Orders the partitions largest first to balance the threads, and sums their sizes.
     fn order(&self) -> (Vec<usize>, u64) {
         let mut sized: Vec<(u64, usize)> = self
             .partitions

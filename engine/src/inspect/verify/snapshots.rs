@@ -1,4 +1,4 @@
-//! Producer snapshots: each by itself, and against the producers that a replay of the log gives at its offset.
+//! Checks producer snapshots against the state obtained by replaying the log to their offsets.
 
 use std::collections::{HashMap, VecDeque};
 use std::io::ErrorKind;
@@ -13,10 +13,10 @@ use crate::producer_state::{
 };
 use crate::types::{Offset, ProducerId};
 
-/// Largest snapshot that is looked at, bytes: 5.8 million producers.
+/// Maximum snapshot size in bytes, about 5.8 million producers.
 const SNAPSHOT_BYTES_MAX: usize = 256 << 20;
 
-/// The snapshots of a partition, met one after the other as a walk over the log comes by their offsets.
+/// A partition's snapshots, each checked when the scan reaches its offset.
 #[derive(Debug)]
 pub(super) struct Snapshots<'a> {
     storage: &'a dyn Storage,
@@ -24,16 +24,15 @@ pub(super) struct Snapshots<'a> {
     log_start: Offset,
     waiting: VecDeque<(Offset, PathBuf)>,
     producers: ProducerStateManager,
-    /// Whether the producers are those at the walk's place: the log was readable since its beginning or the last snapshot
-    /// that was taken over.
+    /// Whether `producers` is current: the log was readable since offset 0 or the last valid snapshot.
     is_known: bool,
-    /// Whether records are missing since then: a cleaner may have taken what a producer did before its newest batch.
+    /// Whether offsets are missing since then, so compaction may have removed a producer's older batches.
     has_gaps: bool,
     next_offset: Offset,
 }
 
 impl<'a> Snapshots<'a> {
-    /// `files` by rising offset; `first_base` is where the log's first segment begins.
+    /// `files` must be in offset order; `first_base` is the base offset of the first segment.
     pub(super) fn new(
         storage: &'a dyn Storage,
         is_held: bool,
@@ -46,7 +45,7 @@ impl<'a> Snapshots<'a> {
             is_held,
             log_start,
             waiting: files.into(),
-            // Nobody expires here: when a broker let a producer go cannot be known.
+            // Disable expiration: the log does not show when the broker expired a producer.
             producers: ProducerStateManager::new(i64::MAX),
             is_known: first_base == Offset(0),
             has_gaps: false,
@@ -54,13 +53,13 @@ impl<'a> Snapshots<'a> {
         }
     }
 
-    /// Says that batches could not be read: nothing is known of the producers until the next snapshot.
+    /// Marks producer state as unknown until the next snapshot.
     pub(super) fn lose_track(&mut self) {
         self.is_known = false;
         self.producers.truncate_fully_and_start_at(self.next_offset);
     }
 
-    /// A batch in which no producers are, of an older format.
+    /// Advances over a batch without updating producer state.
     pub(super) fn pass(
         &mut self,
         first: Offset,
@@ -74,12 +73,12 @@ impl<'a> Snapshots<'a> {
         self.next_offset = last.next();
     }
 
-    /// Whether the producers are known here, with all that they did.
+    /// Whether producer state reflects every batch ever written.
     pub(super) fn is_exact(&self) -> bool {
         self.is_known && !self.has_gaps
     }
 
-    /// Takes in the next batch, after all snapshots up to its first offset; the transaction that ends with it.
+    /// Checks the snapshots before a batch, applies the batch, and returns the transaction it completes.
     pub(super) fn see(
         &mut self,
         frame: &BatchFrame<'_>,
@@ -94,11 +93,11 @@ impl<'a> Snapshots<'a> {
         if !frame.producer_id().is_some() {
             return None;
         }
-        // Also where not all is known: what contradicts a part of the log contradicts the log.
+        // Replay even with partial state: a contradiction within part of the log is still an error.
         match self.producers.replay(frame) {
             Ok(None) => {}
             Ok(completed) => {
-                // What is decided need not be remembered.
+                // Completed transactions need not be tracked.
                 self.producers.on_high_watermark_updated(last.next());
                 return completed;
             }
@@ -112,7 +111,7 @@ impl<'a> Snapshots<'a> {
         None
     }
 
-    /// Looks at what is left once the log has ended.
+    /// Checks the snapshots at or after the log end offset.
     pub(super) fn finish(mut self, end: Offset, counts: &mut VerifyCounts, findings: &mut Findings) {
         self.reach(end, counts, findings);
         while let Some((offset, path)) = self.waiting.pop_front() {
@@ -135,9 +134,8 @@ impl<'a> Snapshots<'a> {
                 counts.snapshots_compared += 1;
                 self.compare(&snapshot, &path, at, findings)
             };
-            // One that is wrong would make the next ones look wrong.
+            // Adopting a wrong snapshot would make later ones look wrong.
             if is_right {
-                // Everybody is younger than for ever.
                 self.producers.load_snapshot(&snapshot, at, 0);
                 (self.is_known, self.has_gaps) = (true, false);
                 self.next_offset = self.next_offset.max(at);
@@ -159,7 +157,7 @@ impl<'a> Snapshots<'a> {
         }
     }
 
-    /// Reads a snapshot and looks at it by itself; `None` if it cannot be used.
+    /// Reads and validates a snapshot; `None` if it is unusable.
     fn read(
         &self,
         offset: Offset,
@@ -182,7 +180,7 @@ impl<'a> Snapshots<'a> {
         let snapshot = match ProducerSnapshot::parse(&bytes) {
             Ok(snapshot) => snapshot,
             Err(fault) => {
-                // A broker removes it and begins with the one before.
+                // A broker deletes it and uses the previous one.
                 findings.push(place.repaired_if(true), FindingKind::Snapshot(fault));
                 return None;
             }
@@ -234,8 +232,8 @@ impl<'a> Snapshots<'a> {
         let mut missing = 0;
         for known in self.producers.entries().filter(|known| !stored.contains_key(&known.producer_id())) {
             match known.current_txn_first_offset() {
-                // A cleaner takes markers whose records are gone, and leaves the producer's last batch, emptied.
-                // What lies below the log start is no part of what a start makes the producers from.
+                // Compaction removes markers without data but keeps the producer's last batch, emptied.
+                // Recovery ignores batches below the log start offset.
                 Some(first_offset) if !self.has_gaps && first_offset >= self.log_start => {
                     let producer_id = known.producer_id();
                     findings.push(place, FindingKind::OpenTransactionMissing { producer_id, first_offset });
@@ -271,8 +269,8 @@ fn impossible_field(entry: &ProducerEntry, offset: Offset) -> Option<(&'static s
         .or_else(|| is_wrong("currentTxnFirstOffset", open, open >= offset.0))
 }
 
-/// The first field in which a producer of a snapshot is not that of the log. Where records are missing only what the log
-/// knows and the snapshot does not is a difference.
+/// The first field that differs between the snapshot and the log. If records are missing, only a snapshot
+/// that is older than the log counts as different.
 fn difference(stored: &ProducerEntry, known: &ProducerEntry, has_gaps: bool) -> Option<FindingKind> {
     let fields = |entry: &ProducerEntry| {
         let batch = entry.last_batch;
@@ -286,7 +284,7 @@ fn difference(stored: &ProducerEntry, known: &ProducerEntry, has_gaps: bool) -> 
             ("currentTxnFirstOffset", entry.current_txn_first_offset.map_or(-1, |first| first.0)),
         ]
     };
-    /// Of the fields above, those that never go down in a log: the epoch, and within it the offset.
+    /// The first fields above never decrease: the epoch, and within an epoch the offset.
     const RISING: usize = 2;
     let pairs = fields(stored).into_iter().zip(fields(known));
     let differs = if has_gaps {

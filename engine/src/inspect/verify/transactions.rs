@@ -1,4 +1,4 @@
-//! The transaction index of one segment, held against the markers that a walk over the segment came by.
+//! Checks a segment's transaction index against its markers.
 
 use std::io::ErrorKind;
 use std::path::Path;
@@ -11,25 +11,25 @@ use crate::producer_state::AbortedTransaction;
 use crate::segment::index::{IndexFault, TransactionIndex};
 use crate::types::Offset;
 
-/// Largest index that is looked at, bytes: some 8 million aborted transactions.
+/// Maximum index size in bytes, about 8 million aborted transactions.
 const INDEX_BYTES_MAX: usize = 256 << 20;
 
-/// What the walk over the segment makes of its index.
+/// Result of scanning the segment.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Walked<'a> {
     pub(super) base_offset: Offset,
     pub(super) endings: &'a Endings,
-    /// Behind the last batch that was seen. Of the index of a running broker what lies behind cannot be judged.
+    /// Entries from this offset on were appended after the scan and are not checked.
     pub(super) end: Offset,
     /// Whether every batch of the segment could be read.
     pub(super) is_whole: bool,
-    /// Where that is missing as well, a copy was made without indexes: that is told of all in one.
+    /// If false, this is a copy without indexes, which is reported once per partition.
     pub(super) has_offset_index: bool,
-    /// A broker makes the index anew at its start.
+    /// A broker rebuilds the index at startup.
     pub(super) is_repaired_at_start: bool,
 }
 
-/// Reads an index, which must not have been read before the batches: a running broker writes those first.
+/// Checks an index. Call it after the scan, because a running broker writes batches before their entries.
 pub(super) fn check(
     storage: &dyn Storage,
     path: &Path,
@@ -75,7 +75,7 @@ pub(super) fn check(
         };
         let marker = entry.last_offset;
         if marker < walked.base_offset {
-            // With this a broker makes it anew whatever else it does.
+            // This fails Kafka's sanity check, which triggers a rebuild.
             findings.push(Place::at(path, at, marker).repaired_if(true), FindingKind::IndexBelowSegment);
         } else if last.is_some_and(|last| marker <= last) {
             findings.push(Place::at(path, at, marker).repaired_if(repaired), FindingKind::IndexOrder);
@@ -90,7 +90,7 @@ pub(super) fn check(
             IndexDifference::Missing(AbortedTransaction {
                 producer_id, first_offset, last_offset, ..
             }) => (None, last_offset, FindingKind::AbortedTransactionMissing { producer_id, first_offset }),
-            // Its marker may be where nothing could be read.
+            // Its marker may be in a corrupt range.
             IndexDifference::False(_) if !walked.is_whole => continue,
             IndexDifference::False(at) => {
                 let AbortedTransaction { producer_id, first_offset, last_offset, .. } = entries[at];

@@ -1,5 +1,4 @@
-//! The walk over a partition's segments: every batch by itself, beside the one before it, and against everything that
-//! names it.
+//! The sequential scan that checks each batch against its predecessor, the indexes and the snapshots.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -24,13 +23,13 @@ use crate::segment::{
 };
 use crate::types::Offset;
 
-/// Bytes that are read at once. Files are never mapped: a running broker may shorten them.
+/// Read buffer size. Files are not mapped, because a running broker may truncate them.
 const BUFFER_BYTES: usize = 1 << 20;
 
-/// Most that a segment may hold, bytes.
+/// Maximum segment size in bytes.
 const SEGMENT_BYTES_MAX: u64 = i32::MAX as u64;
 
-/// What a walk shares with the other threads.
+/// State shared by all threads of a verification.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Shared<'a> {
     pub(super) storage: &'a dyn Storage,
@@ -44,19 +43,19 @@ impl Shared<'_> {
     }
 }
 
-/// One segment and what is to be expected of it.
+/// A segment and how a broker would treat it at startup.
 #[derive(Debug)]
 pub(super) struct SegmentFacts {
     pub(super) path: PathBuf,
     pub(super) base_offset: Offset,
     pub(super) is_last: bool,
-    /// A broker looks at every batch of it at its start, cuts what is torn, and makes the indexes anew.
+    /// Log recovery scans it, truncates a torn tail and rebuilds its indexes.
     pub(super) is_recovered_at_start: bool,
-    /// Without one a broker makes all indexes of the segment anew.
+    /// Without an offset index, a broker rebuilds all indexes of the segment.
     pub(super) has_offset_index: bool,
     /// The broker that wrote it was stopped cleanly.
     pub(super) is_clean: bool,
-    /// What lies below was brought to the device, and no crash can have torn it.
+    /// Offsets below this are durable, so a crash cannot have torn them.
     pub(super) flushed_below: Offset,
 }
 
@@ -65,7 +64,7 @@ pub(super) struct SegmentFacts {
 pub(super) struct LogWalk<'a> {
     shared: Shared<'a>,
     is_held: bool,
-    /// Below it batches need not be covered by the leader epochs.
+    /// The leader epoch checkpoint need not cover batches below this offset.
     log_start: Offset,
     /// `None` if there is no checkpoint that can be read.
     epochs: Option<LeaderEpochFileCache>,
@@ -74,14 +73,14 @@ pub(super) struct LogWalk<'a> {
     decompressor: Decompressor,
     pub(super) counts: VerifyCounts,
     expected: Offset,
-    /// Behind the largest offset so far.
+    /// One past the highest offset seen.
     end: Offset,
     latest_epoch: i32,
-    /// The last pair of epochs that did not agree, so that a run of batches is told of once.
+    /// The last mismatching epochs, so that a run of batches is reported once.
     last_mismatch: Option<(i32, Option<i32>)>,
 }
 
-/// A place where the walk cannot go on batch by batch.
+/// A position without a valid batch.
 #[derive(Debug)]
 struct Bad {
     position: u64,
@@ -121,7 +120,7 @@ impl<'a> LogWalk<'a> {
         }
     }
 
-    /// Looks at what is left once all segments were walked; the offset behind the last batch, and what was counted.
+    /// Checks the remaining snapshots, and returns the log end offset and the counts.
     pub(super) fn finish(mut self, findings: &mut Findings) -> (Offset, VerifyCounts) {
         self.snapshots.finish(self.end, &mut self.counts, findings);
         (self.end, self.counts)
@@ -141,7 +140,7 @@ impl<'a> LogWalk<'a> {
         self.counts.segments += 1;
         self.end = self.end.max(segment.base_offset);
         if self.expected > segment.base_offset {
-            // Told at the first batch that goes back; an empty segment may lie anywhere.
+            // Reported at the first overlapping batch; an empty segment may have any base offset.
             self.snapshots.lose_track();
         }
         let mut reader = match self.open(path, segment.base_offset) {
@@ -159,7 +158,7 @@ impl<'a> LogWalk<'a> {
         self.counts.bytes += len;
         let mut budget = search_budget(len);
         let mut is_whole = true;
-        // Behind the largest offset in this segment.
+        // One past the highest offset in this segment.
         let mut highest = segment.base_offset;
         let data_end = loop {
             if self.shared.is_cancelled() {
@@ -230,7 +229,7 @@ impl<'a> LogWalk<'a> {
     }
 
     fn open(&self, path: &Path, base_offset: Offset) -> Result<SegmentReader, Error> {
-        // Its length now and not that of the listing: what was read before may name batches that came in between.
+        // Use the current length: the indexes may refer to batches appended since the listing.
         let file = self.shared.storage.open(path).map_err(Error::io("open", path))?;
         let len = file.size().map_err(Error::io("look at the length of", path))?;
         let access = Access::Positioned { buffer_bytes: BUFFER_BYTES };
@@ -243,7 +242,7 @@ impl<'a> LogWalk<'a> {
         findings.push(Place::file(path), kind_of(error, self.is_held));
     }
 
-    /// Says what is wrong at a bad place; where to go on, `None` at the end of what can be read.
+    /// Reports an invalid batch, and returns the position to resume at, if any.
     fn bad(
         &self,
         segment: &SegmentFacts,
@@ -261,7 +260,7 @@ impl<'a> LogWalk<'a> {
         if let BadReason::Frame(FrameFault::Field { .. } | FrameFault::Magic { .. }) = reason
             && let Some(sealed) = sealed_size(reader, position).map_err(Error::io("read", path))?
         {
-            // Written as it stands: no broker cuts it.
+            // The CRC matches, so this is not a torn write and recovery keeps it.
             size = Some(sealed);
             may_be_tail = false;
         }
@@ -297,7 +296,7 @@ impl<'a> LogWalk<'a> {
         Ok(next)
     }
 
-    /// Offsets of a batch against those before it and against its segment.
+    /// Checks a batch's offsets against the previous batch and the segment's base offset.
     fn offsets(&mut self, segment: &SegmentFacts, batch: &Indexed, findings: &mut Findings) {
         let place = Place::at(&segment.path, batch.position, batch.base_offset);
         let (base, found) = (segment.base_offset, batch.base_offset);
@@ -408,17 +407,17 @@ impl<'a> LogWalk<'a> {
     }
 }
 
-/// The file of another kind that belongs to the same segment, in the same step of a replacement.
+/// Path of another file of the same segment, with the same state suffix (such as `.swap`).
 pub(super) fn beside(log: &Path, kind: SegmentFileKind) -> PathBuf {
     let name = log.file_name().and_then(|name| name.to_str()).and_then(SegmentFileName::parse);
-    // Segments are found by such names.
+    // Segment names always parse.
     name.map_or_else(
         || log.to_path_buf(),
         |name| log.with_file_name(SegmentFileName { kind, ..name }.to_string()),
     )
 }
 
-/// What an error of the reader is as a finding.
+/// Converts a read error to a finding.
 pub(super) fn kind_of(error: &Error, is_held: bool) -> FindingKind {
     match error {
         Error::Io { source, .. } if is_held && source.kind() == std::io::ErrorKind::NotFound => {
@@ -434,7 +433,7 @@ pub(super) fn kind_of(error: &Error, is_held: bool) -> FindingKind {
     }
 }
 
-/// Bytes of what begins here, if that is whole and has a right checksum at the place where magic 2 has it.
+/// Size of the batch at `position`, if it is complete and has a valid magic 2 checksum.
 fn sealed_size(reader: &SegmentReader, position: u64) -> std::io::Result<Option<u64>> {
     let mut header = [0; HEADER_LEN];
     if read_full_at(reader.file(), position, &mut header)? < HEADER_LEN {
@@ -451,7 +450,7 @@ fn sealed_size(reader: &SegmentReader, position: u64) -> std::io::Result<Option<
     Ok((u32::from_be_bytes([c0, c1, c2, c3]) == computed).then_some(size))
 }
 
-/// Fields that go together, beyond their own ranges.
+/// Checks that header fields are consistent with each other.
 fn check_header(frame: &BatchFrame<'_>, place: Place<'_>, findings: &mut Findings) {
     let mut wrong = |field, value| findings.push(place, FindingKind::HeaderField { field, value });
     let has_producer = frame.producer_id().is_some();
@@ -466,7 +465,7 @@ fn check_header(frame: &BatchFrame<'_>, place: Place<'_>, findings: &mut Finding
     }
 }
 
-/// Reads every record; how many there are.
+/// Parses every record and returns the count.
 fn check_records(
     frame: &BatchFrame<'_>,
     place: Place<'_>,
@@ -480,7 +479,7 @@ fn check_records(
         }
         return 0;
     }
-    // The checksum was looked at before.
+    // The caller has verified the CRC.
     let records = match frame.without_crc_check().records(decompressor, &Limits::default()) {
         Ok(records) => records,
         Err(RecordsFault::Compression(fault @ CompressionFault::Unsupported(_))) => {

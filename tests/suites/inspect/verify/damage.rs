@@ -620,9 +620,7 @@ fn fc_74_transaction_indexes() {
     ]);
     let [first, _] = &with(&|all| all[0].0 = 8).findings_of(TXN_INDEX)[..] else { panic!("two") };
     assert_eq!(first.offset, Some(redrive::types::Offset(2)));
-    assert!(
-        first.to_string().ends_with("producer 7 aborted here what it began at 0, which is not in the index")
-    );
+    assert!(first.to_string().ends_with("no entry for the aborted transaction of producer 7 from offset 0"));
 }
 
 /// Every byte of what real brokers wrote.
