@@ -12,6 +12,7 @@
 //! | choose when appends become durable | [`sync`] |
 //! | compact logs in the background | [`compaction::LogCleaner`] |
 //! | serve transactional requests | [`coordinator::TransactionCoordinator`] |
+//! | verify files, find hanging transactions | [`inspect::Inspector`] |
 //! | encode and decode Kafka's formats | [`batch`], [`transaction_log`], [`segment`], [`producer_state`] |
 //!
 //! # Replay a log directory

@@ -1,4 +1,49 @@
-//! Read-only diagnosis of log directories.
+//! Read-only diagnosis of log directories, whether or not a broker is running on them.
+//!
+//! | Question | Call |
+//! |---|---|
+//! | Which open transactions are hanging? | [`Inspector::open_transactions`] |
+//! | Will a broker start, and do coordinator state and data agree? | [`Inspector::verify`], or [`verify::Verify`] for the files alone |
+//! | Which markers does a prepared transaction wait for? | [`Inspector::markers`] |
+//! | What happened to a transactional id? | [`IdHistory`] |
+//! | Which brokers host a partition? | [`assigned_replicas`] |
+//!
+//! ```
+//! # let log_dirs = ["../tests/fixtures/txn-state-50"];
+//! use std::sync::Arc;
+//! use redrive::inspect::{Inspector, Verdict};
+//! use redrive::io::FileSystem;
+//!
+//! let inspector = Inspector::open(Arc::new(FileSystem), log_dirs)?;
+//! for open in inspector.open_transactions(|_partition| true)?.transactions {
+//!     if open.verdict == Verdict::Hanging {
+//!         println!("{} is blocked at {}", open.partition.topic_partition, open.transaction.first_offset);
+//!     }
+//! }
+//! let (files, _cross_check) = inspector.verify(None, &mut |_progress| {})?;
+//! assert_eq!(files.errors(), 0);
+//! # Ok::<(), redrive::Error>(())
+//! ```
 
+mod assignment;
+mod coordinators;
+mod cross_check;
+mod hanging;
+mod history;
+mod inspector;
+mod markers;
 mod pool;
+mod producers;
+mod scan;
 pub mod verify;
+
+pub use assignment::assigned_replicas;
+pub use coordinators::IdState;
+pub use cross_check::{CrossCheck, Inconsistency, InconsistencyKind};
+pub use hanging::{Diagnosis, Doubt, OpenTransactions, Verdict};
+pub use history::{HistoryRecord, IdHistory};
+pub use inspector::Inspector;
+pub use markers::MarkerState;
+#[doc(hidden)]
+pub use producers::truncations;
+pub use scan::Decision;

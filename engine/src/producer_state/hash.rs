@@ -8,7 +8,7 @@ use std::hash::{BuildHasher, Hasher, RandomState};
 
 /// The keys of one map.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct ProducerHash {
+pub(crate) struct ProducerHash {
     keys: [u128; 2],
 }
 
@@ -31,7 +31,7 @@ impl BuildHasher for ProducerHash {
 
 /// The hash of one id.
 #[derive(Debug)]
-pub(super) struct ProducerHasher {
+pub(crate) struct ProducerHasher {
     hash: u128,
     key: u128,
 }

@@ -45,6 +45,7 @@ pub use committed::{
     CommittedRecords, ConsumeDamage, ConsumeFault, ConsumeOptions, ConsumedRecord, Isolation,
 };
 pub use entry::{BATCHES_RETAINED, CachedBatch, ProducerStateEntry};
+pub(crate) use hash::ProducerHash;
 pub use manager::ProducerStateManager;
 pub(crate) use markers::{MarkerGroup, NotTaken};
 pub use rejection::{ProducerRejection, SequenceRule};

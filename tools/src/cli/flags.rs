@@ -15,7 +15,7 @@ use crate::failure::Failure;
 use crate::input::load::{LoadFlags, QueryFlags};
 use crate::input::partition::PartitionFlags;
 use crate::input::values::{
-    parse_count, parse_millis, parse_offset, parse_time, partition_numbers, topic_partitions,
+    LimitFlags, parse_count, parse_millis, parse_offset, parse_time, partition_numbers, topic_partitions,
 };
 
 /// Options of every command.
@@ -47,6 +47,7 @@ pub(super) fn definition(root: Command) -> Command {
             "read" => add::<ReadFlags>(add::<PartitionFlags>(command)),
             "describe-producers" => add::<PartitionFlags>(command),
             "abort" => add::<PartitionFlags>(command),
+            "verify" | "find-hanging" => add::<LimitFlags>(command),
             "profile" => add::<LoadFlags>(command),
             "dump" => add::<DumpFiles>(command)
                 .mut_arg("files", |files| files.required(false).default_value("").hide_default_value(true)),

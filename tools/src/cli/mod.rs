@@ -77,10 +77,11 @@ pub enum Command {
     /// Show a partition's producers and open transactions
     #[command(after_help = EXIT_STATUS)]
     DescribeProducers(describe_producers::DescribeProducersArgs),
-    /// Find open transactions that nobody will end
+    /// Find hanging transactions that block read_committed consumers
     ///
-    /// An open transaction on any partition hangs if no coordinator is going to end it: consumers that read what is committed
-    /// wait behind it for ever. With parts of __transaction_state missing there may be no saying; then the exit status is 3.
+    /// An open transaction is hanging if no coordinator will complete it. Each finding comes with the
+    /// commands that resolve it. The exit status is 1 if a transaction is hanging or late or a log is
+    /// incomplete, and 3 if the inputs are not enough to decide.
     #[command(after_help = EXIT_STATUS)]
     FindHanging(find_hanging::FindHangingArgs),
     /// Abort a hanging transaction in the directory of a broker that does not run, or say what that would do
@@ -104,13 +105,14 @@ pub enum Command {
     /// superseded, the largest and busiest ids, and the effect of threads and of the page cache.
     #[command(after_help = EXIT_STATUS)]
     Profile(profile::ProfileArgs),
-    /// Check all CRCs, offsets, leader epochs, indexes, snapshots and checkpoints, and the rules between files
+    /// Check whether a broker will start with all its data
     ///
-    /// A line for each finding: an error where data or a file is wrong, else a note. Only an error makes the exit status
-    /// 1. Records are read and decompressed.
+    /// Checks CRCs, records, offsets, leader epochs, indexes, snapshots, checkpoints and identity files,
+    /// compares replicas, and prints a remedy for each error. Notes do not affect the exit status. Nothing is
+    /// modified.
     ///
-    /// Where all partitions are looked at and no broker runs, the transaction log is held against the data as well: open
-    /// transactions that nobody will end, markers that are missing or belong to nobody, ids in the wrong partition.
+    /// If no broker is running and no filter is given, coordinator state is also checked against the data:
+    /// hanging transactions, missing or stray markers, and ids in the wrong partition.
     #[command(after_help = EXIT_STATUS)]
     Verify(verify::VerifyArgs),
     /// Do what a broker's start does after an unclean stop: cut, rebuild, report; or say what it would do
@@ -170,11 +172,11 @@ fn dispatch(mut command: Command, matches: &ArgMatches, console: &mut Console) -
         Command::Read(args) => read::run_with(args, &parsed(matches)?, console),
         Command::Profile(args) => profile::run_with(args, &parsed(matches)?, console),
         Command::DescribeProducers(args) => describe_producers::run(args, console),
-        Command::FindHanging(args) => find_hanging::run(args, console),
+        Command::FindHanging(args) => find_hanging::run_with(args, &parsed(matches)?, console),
         Command::Abort(args) => abort::run(args, console),
         Command::Dump(args) => run_dump(args, console),
         Command::Generate(args) => generate::run(args, console),
-        Command::Verify(args) => verify::run(args, console),
+        Command::Verify(args) => verify::run_with(args, &parsed(matches)?, console),
         Command::Recover(args) => recover::run(args, console),
         Command::Compact(args) => compact::run(args, console),
         Command::Completions(args) => manual::completions(args, console),

@@ -6,11 +6,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use redrive::Error;
-use redrive::batch::FrameFault;
 use redrive::io::Storage;
-use redrive::log::{LogOffsets, LogRecovery, SegmentRecovery};
+use redrive::log::LogOffsets;
 use redrive::log_dir::{Cluster, DirectoryName, DirectoryState, LogCopy, LogDir, PartitionDir};
-use redrive::segment::{Cut, CutReason, SegmentFileKind, SegmentFileName, SegmentFileState};
+use redrive::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};
 use redrive::types::{Offset, TopicPartition};
 
 use super::paths::{Access, resolve};
@@ -20,7 +19,6 @@ use crate::failure::Failure;
 use crate::input::load::{end_on_lost_pages, warn_about_replicas};
 use crate::output::console::{Console, Style};
 use crate::output::json::write_json;
-use crate::output::text::counted;
 
 /// The arguments that select a partition.
 #[derive(Clone, Debug, clap::Args)]
@@ -208,37 +206,7 @@ pub struct LeftOut {
 
 /// What is left out of a log.
 pub fn cuts(copy: &LogCopy) -> Vec<LeftOut> {
-    let LogRecovery { segments, dropped, .. } = &copy.recovery;
-    let folder = copy.log.directory();
-    let snapshot = copy.log.snapshot();
-    let left_out = |segment: &SegmentRecovery| {
-        let cut = segment.cut.as_ref()?;
-        let path = segment_path(&folder, segment.base_offset, SegmentFileKind::Log);
-        let left = snapshot.segments().iter().find(|left| left.base_offset() == segment.base_offset);
-        let end = left.and_then(|left| left.next_offset().ok()).unwrap_or(segment.base_offset);
-        let behind = match dropped.len() {
-            0 => String::new(),
-            later => format!(" and {}", counted(later as u64, "later segment")),
-        };
-        let sentence = format!(
-            "{} at offset {end}, byte {}: {}; a broker's start would cut the last {} bytes of this segment{behind}, and \
-             so they are left out",
-            path.display(),
-            cut.position,
-            cut.reason,
-            cut.bytes,
-        );
-        Some(LeftOut { sentence, is_torn: is_torn(cut) && dropped.is_empty() && !segment.leaves_gap })
-    };
-    segments.iter().filter_map(left_out).collect()
-}
-
-/// Whether nothing is wrong with what was cut but that it was never written to its end.
-fn is_torn(cut: &Cut) -> bool {
-    matches!(
-        cut.reason,
-        CutReason::Frame(FrameFault::Incomplete { .. } | FrameFault::Length { length: 0, .. })
-    )
+    redrive::inspect::truncations(copy).map(|(sentence, is_torn)| LeftOut { sentence, is_torn }).collect()
 }
 
 /// Returns the path of one of a segment's files.

@@ -63,7 +63,7 @@ fn the_finding_is_that_of_kafkas_tool() {
 
     let text = find(&case.data_dirs, &[]).expect(1);
     for part in [
-        "hang-0  committed records can be read up to offset 33, 50 below the high watermark\n",
+        "hang-0  last stable offset 33, 50 below the high watermark\n",
         "producer 8 epoch 0, open since offset 33, last record ",
         "transactional id late is CompleteCommit since 2026-11-30 19:31:53.920 UTC\n",
         "abort --topic hang --partition 0 --start-offset 33\n",
@@ -138,7 +138,7 @@ fn explained_transactions_are_no_finding() {
         }
         let run = find(&case.data_dirs, &["--format", "json"]);
         if run.code == Some(3) {
-            assert!(run.stderr.contains("no partition that was asked for"), "{}: {}", case.name, run.stderr);
+            assert!(run.stderr.contains("nothing was checked"), "{}: {}", case.name, run.stderr);
             continue;
         }
         let document = run.expect(0).json();
@@ -214,7 +214,7 @@ fn fc_33_late_data_hangs_on_internal_topics_as_well() {
         tags: vec![(0, 7_i64.to_be_bytes().to_vec())],
         ..transaction(1, 70, Some(("orders", 0)))
     };
-    assert_eq!(reason(rotated), format!("{since}, with another producer id since"));
+    assert_eq!(reason(rotated), format!("{since}, with a new producer id"));
 }
 
 #[test]
@@ -277,10 +277,10 @@ fn missing_parts_of_the_transaction_log_decide_nothing() {
         assert!(findings[0]["reason"].as_str().is_some_and(|reason| reason.contains(part)), "{}", run.text());
         run
     };
-    undecided("no partition of __transaction_state is there").expect(3);
+    undecided("no readable partition of __transaction_state").expect(3);
     let other = batches(&[(b"b", Some(transaction(4, 8, None)))]);
     write_log(root.path(), 2, &other);
-    undecided("is not there or was refused: 0,1").expect(3);
+    undecided("is missing or was refused: 0,1").expect(3);
     // One that has the producer id tells enough.
     write_log(root.path(), 2, &batches(&[(b"a", Some(transaction(4, 7, None)))]));
     find(&roots, &[]).expect(1);
@@ -293,7 +293,7 @@ fn missing_parts_of_the_transaction_log_decide_nothing() {
     for entry in fs::read_dir(part).unwrap().flatten() {
         fs::copy(entry.path(), copy.join(entry.file_name())).unwrap();
     }
-    undecided("is not there or was refused: 1-49").expect(3);
+    undecided("is missing or was refused: 1-49").expect(3);
     fs::remove_dir_all(copy).unwrap();
 
     // A refused partition is something wrong, and decides nothing either.
@@ -301,7 +301,7 @@ fn missing_parts_of_the_transaction_log_decide_nothing() {
     damaged[0].crc_flip = 1;
     damaged.push(BatchSpec { base_offset: 1, ..other[0].clone() });
     write_log(root.path(), 0, &damaged);
-    let run = undecided("no partition of __transaction_state is there").expect(1);
+    let run = undecided("no readable partition of __transaction_state").expect(1);
     assert!(run.stderr.contains("__transaction_state-0 was refused: "), "{}", run.stderr);
     // Another broker may have a better copy of it.
     let second = tempfile::tempdir().unwrap();
@@ -369,7 +369,7 @@ fn partitions_in_several_directories_are_looked_at_once() {
     }
     let roots = [one.path().to_path_buf(), two.path().to_path_buf(), one.path().join("orders-0")];
     let text = find(&roots, &[]).expect(0);
-    assert!(text.text().ends_with("  1 partition · 0 open transactions · none hangs\n"), "{}", text.text());
+    assert!(text.text().ends_with("  1 partition · 0 open transactions · none hanging\n"), "{}", text.text());
     find(&roots[..1], &[]).expect(1);
     // A copy that cannot be read is made up for by another one.
     let outside = BatchSpec { attributes: 0, base_sequence: 1, ..data(1, 7, &["b"]) };

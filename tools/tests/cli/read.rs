@@ -346,7 +346,7 @@ fn what_a_start_would_cut_is_left_out() {
     assert_eq!(offsets(&run), [0, 1, 3]);
     let said: Vec<_> = run.stderr.lines().collect();
     assert!(
-        said[0].contains(" at offset 5, byte ") && said[0].contains("a broker's start would cut"),
+        said[0].contains(" at offset 5, byte ") && said[0].contains("a broker would truncate"),
         "{said:?}"
     );
     assert_eq!(

@@ -1,4 +1,4 @@
-//! `redrive verify`: what the transaction log knows, held against the data partitions.
+//! `redrive verify`: what the transaction log knows, checked against the data partitions.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -81,7 +81,11 @@ fn a_stray_marker_is_found_at_its_offset() {
         (&json!("hang"), &json!(1), &json!(offset), &json!(987_654))
     );
     let text = redrive(["verify", case.data_dirs[0].to_str().expect("text")]).expect(1);
-    assert!(text.text().contains("  2 open transactions held against the coordinators\n"), "{}", text.text());
+    assert!(
+        text.text().contains("  2 open transactions checked against the coordinators\n"),
+        "{}",
+        text.text()
+    );
     assert!(text.text().ends_with("  2 errors, 1 note\n"), "{}", text.text());
 }
 
@@ -127,7 +131,7 @@ fn fc_15_ids_lie_where_their_hashes_say() {
     assert_eq!(finding["transactionalId"], "txn-0");
     assert_eq!((&finding["expectedPartition"], &finding["partitionCount"]), (&json!(1), &json!(2)));
     let message = finding["message"].as_str().expect("text");
-    assert!(message.contains("partition 1 of 2 (the highest that is here plus one, "), "{message}");
+    assert!(message.contains("partition 1 of 2 (assumed; "), "{message}");
     // A tombstone is no id.
     write_log(root.path(), 0, &batches(&[&misplaced[..], &[(b"txn-0", None)]].concat()));
     verify(&[root.path()], &[]).expect(0);
@@ -136,7 +140,7 @@ fn fc_15_ids_lie_where_their_hashes_say() {
     write_log(root.path(), 1, &batches(&[id(b"b")]));
     verify(&[root.path()], &[]).expect(0);
     let run = verify(&[root.path()], &["--transaction-partitions", "2"]).expect(1);
-    assert!(run.text().contains("partition 1 of 2 (by --transaction-partitions)"), "{}", run.text());
+    assert!(run.text().contains("partition 1 of 2 (set by --transaction-partitions)"), "{}", run.text());
 
     // Two partitions of fifty: by their ids they are.
     let part = tempfile::tempdir().unwrap();
@@ -186,7 +190,7 @@ fn markers_need_a_producer_that_coordinators_know() {
     write_topic(root.path(), "orders-0", &[data(0, 7, &["a"])]);
     let run = redrive(["verify", root.path().to_str().expect("text")]).expect(0);
     assert!(
-        run.text().contains("1 open transaction held against the coordinators, 1 undecided"),
+        run.text().contains("1 open transaction checked against the coordinators, 1 undecided"),
         "{}",
         run.text()
     );
@@ -233,15 +237,15 @@ fn coordinators_are_left_out_where_they_would_mislead() {
     let dir = root.to_str().expect("text");
     let told = |args: &[&str], reason: &str| {
         let run = redrive(["verify", dir].iter().chain(args)).expect(0);
-        let line = format!("  transactions not held against the coordinators: {reason}");
+        let line = format!("  transactions not checked against the coordinators: {reason}");
         assert!(run.text().contains(&line), "{line:?} in {}", run.text());
     };
-    told(&["--topic", "hang"], "only some partitions were asked for\n");
+    told(&["--topic", "hang"], "only some partitions were selected\n");
     let document = redrive(["verify", dir, "--format", "json"]).expect(1).json();
     assert_eq!((&document["openTransactions"], &document["undecidedTransactions"]), (&json!(2), &json!(0)));
     assert_eq!((&document["errors"], document["findings"].as_array().map(Vec::len)), (&json!(2), Some(3)));
     let lock = hold(root);
-    told(&[], "a running broker holds the directory, ");
+    told(&[], "a broker is running; ");
     drop(lock);
     fs::remove_dir_all(root.join("__transaction_state-0")).unwrap();
     told(&[], "no partition of __transaction_state is in these directories\n");

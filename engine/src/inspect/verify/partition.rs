@@ -11,6 +11,7 @@ use super::root::RootOffsets;
 use super::snapshots::Snapshots;
 use super::walk::{LogWalk, SegmentFacts, Shared, beside, kind_of};
 use crate::error::Error;
+use crate::inspect::scan::Scan;
 use crate::io::{EntryKind, Storage, read_small};
 use crate::log::{LeaderEpochCheckpoint, LeaderEpochFileCache, LogSnapshot, RecoveryPoint};
 use crate::log_dir::checkpoint::PartitionMetadata;
@@ -30,6 +31,7 @@ pub(super) fn verify_partition(
     dir: &LogDir,
     partition: &PartitionDir,
     offsets: &RootOffsets,
+    scan: Option<&mut Scan<'_>>,
 ) -> Result<PartitionReport, Error> {
     if shared.is_cancelled() {
         return Err(Error::Cancelled);
@@ -47,7 +49,7 @@ pub(super) fn verify_partition(
     match dir.snapshot(partition) {
         Ok((snapshot, notices)) => {
             let snapshots = names(shared.storage, &partition.path, &notices, &mut findings);
-            let end = log(shared, dir, &snapshot, snapshots, &mut report, &mut findings)?;
+            let end = log(shared, dir, &snapshot, snapshots, scan, &mut report, &mut findings)?;
             if !snapshot.segments.is_empty() {
                 offsets.check(dir.root(), &partition.topic_partition, end, &mut findings);
             }
@@ -138,6 +140,7 @@ fn log(
     dir: &LogDir,
     log: &LogSnapshot,
     snapshots: Vec<(Offset, PathBuf)>,
+    mut scan: Option<&mut Scan<'_>>,
     report: &mut PartitionReport,
     findings: &mut Findings,
 ) -> Result<Offset, Error> {
@@ -184,7 +187,7 @@ fn log(
             is_clean,
             flushed_below,
         };
-        walk.segment(&segment, indexes, findings)?;
+        walk.segment(&segment, indexes, scan.as_deref_mut(), findings)?;
     }
     for (count, kind) in missing.into_iter().zip([SegmentFileKind::OffsetIndex, SegmentFileKind::TimeIndex]) {
         if count > 0 {

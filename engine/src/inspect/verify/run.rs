@@ -11,10 +11,13 @@ use super::partition::verify_partition;
 use super::report::{Findings, Place, VerifyReport};
 use super::root::RootOffsets;
 use super::walk::Shared;
+use crate::batch::Limits;
 use crate::error::Error;
 use crate::inspect::pool::parallel_map;
+use crate::inspect::scan::{Scan, Watch};
 use crate::io::Storage;
 use crate::log_dir::{LogDir, PartitionDir};
+use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 
 /// Progress of a verification.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -38,7 +41,7 @@ pub struct VerifyProgress {
 /// the largest decompressed batch, the indexes of one segment and the producer state of one partition.
 #[derive(Debug)]
 pub struct Verify {
-    storage: Arc<dyn Storage>,
+    limits: Limits,
     dirs: Vec<LogDir>,
     /// Selected partitions, each with its index into `dirs`.
     partitions: Vec<(usize, PartitionDir)>,
@@ -60,6 +63,10 @@ impl Verify {
         for directory in directories {
             dirs.push(LogDir::open(Arc::clone(&storage), directory.as_ref())?);
         }
+        Ok(Self::new(dirs))
+    }
+
+    pub(in crate::inspect) fn new(dirs: Vec<LogDir>) -> Self {
         let mut partitions: Vec<(usize, PartitionDir)> = Vec::new();
         for (number, dir) in dirs.iter().enumerate() {
             partitions.extend(dir.partitions().iter().map(|partition| (number, partition.clone())));
@@ -72,7 +79,7 @@ impl Verify {
             .map(|pair| (pair[1].1.clone(), pair[0].1.path.clone()))
             .collect();
         let threads = thread::available_parallelism().unwrap_or(NonZero::<usize>::MIN);
-        Ok(Self { storage, dirs, partitions, duplicates, threads })
+        Self { limits: Limits::default(), dirs, partitions, duplicates, threads }
     }
 
     /// Checks only this topic.
@@ -93,6 +100,12 @@ impl Verify {
         self
     }
 
+    /// Sets the decompression limits. A batch that exceeds them is reported as [`FindingKind::NotChecked`].
+    pub fn limits(mut self, limits: Limits) -> Self {
+        self.limits = limits;
+        self
+    }
+
     /// The selected partitions.
     pub fn selected(&self) -> impl Iterator<Item = &PartitionDir> {
         self.partitions.iter().map(|(_, partition)| partition)
@@ -108,13 +121,23 @@ impl Verify {
         cancel: &AtomicBool,
         progress: &mut dyn FnMut(&VerifyProgress),
     ) -> Result<VerifyReport, Error> {
+        Ok(self.run_watching(cancel, None, progress)?.0)
+    }
+
+    /// As [`run`](Self::run). With a `watch`, also returns a scan of each `__transaction_state` directory.
+    pub(in crate::inspect) fn run_watching<'w>(
+        &self,
+        cancel: &AtomicBool,
+        watch: Option<&'w Watch<'w>>,
+        progress: &mut dyn FnMut(&VerifyProgress),
+    ) -> Result<(VerifyReport, BTreeMap<PathBuf, Scan<'w>>), Error> {
         let began = Instant::now();
         let mut findings = Findings::new(None);
         // A partition directory and its log directory may both have been given.
         let mut roots: BTreeMap<&Path, RootOffsets> = BTreeMap::new();
         for dir in &self.dirs {
             if !roots.contains_key(dir.root()) {
-                roots.insert(dir.root(), RootOffsets::read(&*self.storage, dir, &mut findings));
+                roots.insert(dir.root(), RootOffsets::read(&**dir.storage(), dir, &mut findings));
             }
         }
         for (partition, other) in &self.duplicates {
@@ -123,7 +146,6 @@ impl Verify {
         }
         let (order, bytes_total) = self.order();
         let bytes = AtomicU64::new(0);
-        let shared = Shared { storage: &*self.storage, cancel, bytes: &bytes };
         let report_progress = |partitions| {
             let (bytes, elapsed) = (bytes.load(Ordering::Relaxed).min(bytes_total), began.elapsed());
             progress(&VerifyProgress {
@@ -137,16 +159,23 @@ impl Verify {
         let reports = parallel_map(&order, self.threads, report_progress, |&number| {
             let (dir, partition) = &self.partitions[number];
             let dir = &self.dirs[*dir];
-            verify_partition(shared, dir, partition, &roots[dir.root()])
+            let shared = Shared { storage: &**dir.storage(), limits: &self.limits, cancel, bytes: &bytes };
+            let name = &partition.topic_partition;
+            let watch = watch.filter(|_| name.topic == TRANSACTION_STATE_TOPIC);
+            let mut scan = watch.map(|watch| Scan::new(watch, name.partition));
+            let report = verify_partition(shared, dir, partition, &roots[dir.root()], scan.as_mut())?;
+            Ok((report, scan.map(|scan| (partition.path.clone(), scan))))
         })?;
-        let mut reports = reports.into_iter().collect::<Result<Vec<_>, _>>()?;
+        let (mut reports, scans): (Vec<_>, Vec<_>) = reports.into_iter().collect::<Result<_, Error>>()?;
         if cancel.load(Ordering::Relaxed) {
             return Err(Error::Cancelled);
         }
         reports.sort_by(|a, b| (&a.topic_partition, &a.path).cmp(&(&b.topic_partition, &b.path)));
         let (findings, left_out) = findings.finish();
         let is_moving = self.dirs.iter().any(LogDir::is_held);
-        Ok(VerifyReport { partitions: reports, findings, left_out, is_moving })
+        let report = VerifyReport { partitions: reports, findings, left_out, is_moving };
+        tracing::info!(bytes = bytes_total, errors = report.errors(), elapsed = ?began.elapsed(), "verified log directories");
+        Ok((report, scans.into_iter().flatten().collect()))
     }
 
     /// Orders the partitions largest first to balance the threads, and sums their sizes.

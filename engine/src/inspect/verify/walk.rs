@@ -15,16 +15,15 @@ use crate::batch::{
     HEADER_LEN, LOG_OVERHEAD, Limits, RecordsFault,
 };
 use crate::error::{Error, Reason};
+use crate::inspect::history::ACCESS;
+use crate::inspect::scan::Scan;
 use crate::io::{Storage, read_full_at};
 use crate::log::LeaderEpochFileCache;
 use crate::segment::{
-    Access, Frame, Next, SegmentFileKind, SegmentFileName, SegmentReader, Survivor, crc_of_range,
-    find_survivor, search_budget,
+    Frame, Next, SegmentFileKind, SegmentFileName, SegmentReader, Survivor, crc_of_range, find_survivor,
+    search_budget,
 };
 use crate::types::Offset;
-
-/// Read buffer size. Files are not mapped, because a running broker may truncate them.
-const BUFFER_BYTES: usize = 1 << 20;
 
 /// Maximum segment size in bytes.
 const SEGMENT_BYTES_MAX: u64 = i32::MAX as u64;
@@ -33,6 +32,7 @@ const SEGMENT_BYTES_MAX: u64 = i32::MAX as u64;
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Shared<'a> {
     pub(super) storage: &'a dyn Storage,
+    pub(super) limits: &'a Limits,
     pub(super) cancel: &'a AtomicBool,
     pub(super) bytes: &'a AtomicU64,
 }
@@ -134,6 +134,7 @@ impl<'a> LogWalk<'a> {
         &mut self,
         segment: &SegmentFacts,
         mut indexes: Indexes,
+        mut scan: Option<&mut Scan<'_>>,
         findings: &mut Findings,
     ) -> Result<(), Error> {
         let path = &segment.path;
@@ -169,7 +170,9 @@ impl<'a> LogWalk<'a> {
                 Ok(Next::End) => break position,
                 Ok(Next::Frame(at)) => {
                     let checked = match &at.frame {
-                        Frame::Batch(frame) => self.batch(segment, frame, position, findings),
+                        Frame::Batch(frame) => {
+                            self.batch(segment, frame, position, scan.as_deref_mut(), findings)
+                        }
                         Frame::Legacy(message) => self.legacy(segment, message, position, findings),
                     };
                     match checked {
@@ -232,8 +235,7 @@ impl<'a> LogWalk<'a> {
         // Use the current length: the indexes may refer to batches appended since the listing.
         let file = self.shared.storage.open(path).map_err(Error::io("open", path))?;
         let len = file.size().map_err(Error::io("look at the length of", path))?;
-        let access = Access::Positioned { buffer_bytes: BUFFER_BYTES };
-        SegmentReader::open(self.shared.storage, path, base_offset, len, access)
+        SegmentReader::open(self.shared.storage, path, base_offset, len, ACCESS)
     }
 
     /// A file that cannot be read to its end.
@@ -319,6 +321,7 @@ impl<'a> LogWalk<'a> {
         segment: &SegmentFacts,
         frame: &BatchFrame<'_>,
         position: u64,
+        scan: Option<&mut Scan<'_>>,
         findings: &mut Findings,
     ) -> Result<Indexed, CrcMismatch> {
         frame.verify()?;
@@ -333,7 +336,8 @@ impl<'a> LogWalk<'a> {
         let place = Place::at(&segment.path, position, batch.base_offset);
         self.leader_epoch(frame, place, findings);
         check_header(frame, place, findings);
-        self.counts.records += check_records(frame, place, &mut self.decompressor, findings);
+        self.counts.records +=
+            check_records(frame, place, &mut self.decompressor, self.shared.limits, scan, findings);
         let completed = self.snapshots.see(frame, &segment.path, position, &mut self.counts, findings);
         self.endings.see(frame, completed.as_ref(), self.snapshots.is_exact());
         Ok(batch)
@@ -352,7 +356,7 @@ impl<'a> LogWalk<'a> {
         let last_offset = message.offset();
         let place = Place::at(&segment.path, position, last_offset);
         let mut base_offset = last_offset;
-        match message.records(&mut self.decompressor, &Limits::default()) {
+        match message.records(&mut self.decompressor, self.shared.limits) {
             Ok(records) => {
                 self.counts.records += records.len() as u64;
                 base_offset = records.first().map_or(last_offset, |record| record.offset);
@@ -470,6 +474,8 @@ fn check_records(
     frame: &BatchFrame<'_>,
     place: Place<'_>,
     decompressor: &mut Decompressor,
+    limits: &Limits,
+    mut scan: Option<&mut Scan<'_>>,
     findings: &mut Findings,
 ) -> u64 {
     let payload = frame.size() - HEADER_LEN;
@@ -480,7 +486,7 @@ fn check_records(
         return 0;
     }
     // The caller has verified the CRC.
-    let records = match frame.without_crc_check().records(decompressor, &Limits::default()) {
+    let records = match frame.without_crc_check().records(decompressor, limits) {
         Ok(records) => records,
         Err(RecordsFault::Compression(fault @ CompressionFault::Unsupported(_))) => {
             findings.push(place, FindingKind::NotChecked(fault.to_string()));
@@ -512,6 +518,9 @@ fn check_records(
             && let Err(fault) = ControlRecord::parse(&record)
         {
             findings.push(at, FindingKind::Control(fault));
+        }
+        if let Some(scan) = scan.as_deref_mut().filter(|_| !frame.is_control()) {
+            scan.record(record.offset, record.timestamp, record.key, record.value);
         }
         expected = record.offset.next();
         max_timestamp = max_timestamp.max(record.timestamp);

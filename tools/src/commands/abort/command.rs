@@ -1,14 +1,12 @@
-use std::collections::BTreeSet;
 use std::fs;
-use std::num::NonZero;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::thread;
 use std::time::SystemTime;
 
 use redrive::Error;
 use redrive::batch::{EndTransactionMarker, TransactionMarker};
+use redrive::inspect::{IdState, Inspector, Verdict, assigned_replicas};
 use redrive::io::{FileSystem, Overlay, Storage};
 use redrive::log::{AppendError, LogOffsets, MarkerRequest};
 use redrive::log_dir::{LogDir, PartitionDir, StoppedLog};
@@ -16,14 +14,14 @@ use redrive::producer_state::OngoingTransaction;
 use redrive::types::{Offset, ProducerId, TopicPartition};
 
 use super::refusal::{Refusal, Wanted};
-use super::replicas::Named;
 use super::{json, text};
-use crate::commands::find_hanging::{Evidence, Judge, Known, Outlook, state_of};
+use crate::commands::find_hanging::{reason, state_of};
 use crate::failure::{Failure, Status};
 use crate::input::load::{Format, end_on_interrupt, end_on_lost_pages};
 use crate::input::partition::PartitionArgs;
 use crate::output::console::{Console, Style};
 use crate::output::text::now_ms;
+use crate::progress::Bar;
 
 /// What the exit status of the command means.
 pub const EXIT_STATUS: &str = "\
@@ -98,7 +96,7 @@ pub(super) struct Aborted {
 #[derive(Debug)]
 pub(super) struct Why {
     /// The transactional id that has its producer id, or had it.
-    pub(super) known: Option<Known>,
+    pub(super) known: Option<Arc<IdState>>,
     pub(super) reason: String,
 }
 
@@ -207,7 +205,7 @@ fn abort(
     }
     let replicas = only_replica(partition, &dirs)?;
     let name = &partition.topic_partition;
-    let why = args.judge(name, &transaction, &paths, &dirs, console.shows_progress)?;
+    let why = args.judge(name, &transaction, &dirs, console.shows_progress)?;
     if replicas.is_none() {
         console.say(
             Style::Warning,
@@ -278,25 +276,26 @@ impl AbortArgs {
         &self,
         name: &TopicPartition,
         transaction: &OngoingTransaction,
-        paths: &[PathBuf],
         dirs: &[LogDir],
         shows_progress: bool,
     ) -> Result<Why, Stop> {
-        let threads = thread::available_parallelism().unwrap_or(NonZero::<usize>::MIN);
-        let wanted = [(transaction.producer_id, BTreeSet::from([name.clone()]))].into();
-        let evidence = Evidence::gather(paths, dirs, &wanted, threads, shows_progress)?;
-        let (partition, transaction) = (name.clone(), *transaction);
-        // Late or not is nothing to go by here.
-        match Judge::new(&evidence, 0, i64::MAX).outlook(name, &transaction, false) {
-            Outlook::Nobody(known, reason) => Ok(Why { known: known.cloned(), reason }),
-            Outlook::Undecided(known, reason) if self.even_if_undecided => {
-                Ok(Why { known: known.cloned(), reason: format!("nothing tells whether it hangs: {reason}") })
+        let bar = Bar::new("abort", shows_progress);
+        let inspector =
+            Inspector::new(dirs.to_vec()).progress(move |done, total| bar.partitions(done, total));
+        let mut open = inspector.open_transactions(|other| other == name)?.transactions.into_iter();
+        let Some(open) = open.find(|open| open.transaction == *transaction) else {
+            return Err(Failure::Input(format!("{name} changed while it was read: run this again")).into());
+        };
+        let (partition, transaction, reason) = (name.clone(), *transaction, reason(&open));
+        match open.verdict {
+            Verdict::Hanging => Ok(Why { known: open.owner, reason }),
+            Verdict::Undecided(_) if self.even_if_undecided => {
+                Ok(Why { known: open.owner, reason: format!("nothing tells whether it hangs: {reason}") })
             }
-            Outlook::Undecided(_, reason) => {
-                Err(Refusal::Undecided { partition, transaction, reason }.into())
-            }
-            Outlook::Coordinated(known) => {
-                Err(Refusal::Coordinated { partition, transaction, state: state_of(known) }.into())
+            Verdict::Undecided(_) => Err(Refusal::Undecided { partition, transaction, reason }.into()),
+            Verdict::Coordinated => {
+                let state = open.owner.as_deref().map_or(reason, state_of);
+                Err(Refusal::Coordinated { partition, transaction, state }.into())
             }
         }
     }
@@ -310,10 +309,9 @@ fn only_replica(partition: &PartitionDir, dirs: &[LogDir]) -> Result<Option<Vec<
     if let Some(other) = others.find(|other| other.topic_partition == *name) {
         return Err(refusal(format!("one of them in {}", other.path.display())).into());
     }
-    let Some(named) = Named::of(&partition.path, name.partition) else { return Ok(None) };
     let mut known = None;
     for dir in dirs {
-        let Some(brokers) = named.replicas(dir.root())? else { continue };
+        let Some(brokers) = assigned_replicas(dir, partition)? else { continue };
         if brokers.len() > 1 {
             let brokers: Vec<_> = brokers.iter().map(ToString::to_string).collect();
             return Err(refusal(format!("on the brokers {}", brokers.join(", "))).into());

@@ -3,7 +3,6 @@
 mod command;
 mod json;
 mod refusal;
-mod replicas;
 mod text;
 
 pub use command::{AbortArgs, EXIT_STATUS, run};

@@ -1,47 +1,50 @@
-//! Findings for programs.
+//! JSON output.
 
 use std::io::{self, Write};
 
+use redrive::inspect::Diagnosis;
+use redrive::log_dir::LogDir;
 use serde::Serialize;
 
-use super::command::Report;
-use super::judge::Finding;
+use super::advice::{Step, advice};
+use super::report::{Kind, Report, reason};
 use crate::output::json::{Elements, ErrorJson, path_text, write_json, write_line};
 use crate::output::row::Id;
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct FindingJson<'a> {
-    kind: &'static str,
+    kind: String,
     path: String,
     topic: &'a str,
     partition: i32,
-    /// Where the transaction begins.
+    /// First offset of the transaction.
     offset: i64,
     producer_id: i64,
     producer_epoch: i16,
     coordinator_epoch: i32,
     start_offset: i64,
     last_timestamp: i64,
-    /// Time since then; none without a timestamp.
-    duration_ms: Option<i64>,
+    /// Time since `last_timestamp`, if there is one.
+    duration_ms: Option<u64>,
     #[serde(flatten)]
     id: Option<Id<'a>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     transaction_status: Option<&'static str>,
     last_stable_offset: i64,
     high_watermark: i64,
-    reason: &'a str,
+    reason: String,
     message: String,
+    remedy: Vec<Step>,
 }
 
-impl<'a> From<&'a Finding<'_>> for FindingJson<'a> {
-    fn from(finding: &'a Finding<'_>) -> Self {
-        let Finding { kind, replica, transaction, known, reason, idle_ms } = finding;
-        let partition = &replica.partition.topic_partition;
+impl<'a> FindingJson<'a> {
+    fn new(report: &Report<'_>, (kind, open): (Kind, &'a Diagnosis)) -> Self {
+        let (partition, transaction, reason) =
+            (&open.partition.topic_partition, open.transaction, reason(open));
         Self {
-            kind: kind.name(),
-            path: path_text(replica.partition.path.as_os_str()),
+            kind: format!("{}-transaction", kind.name()),
+            path: path_text(open.partition.path.as_os_str()),
             topic: &partition.topic,
             partition: partition.partition,
             offset: transaction.first_offset.0,
@@ -50,18 +53,25 @@ impl<'a> From<&'a Finding<'_>> for FindingJson<'a> {
             coordinator_epoch: transaction.coordinator_epoch,
             start_offset: transaction.first_offset.0,
             last_timestamp: transaction.last_timestamp,
-            duration_ms: *idle_ms,
-            id: known.map(|known| Id::new(&known.id)),
-            transaction_status: known.map(|known| known.metadata.state.name()),
-            last_stable_offset: replica.offsets.last_stable_offset.0,
-            high_watermark: replica.offsets.high_watermark.0,
+            duration_ms: report.idle_ms(open),
+            id: open.owner.as_ref().map(|owner| Id::new(&owner.id)),
+            transaction_status: open.owner.as_ref().map(|owner| owner.metadata.state.name()),
+            last_stable_offset: open.offsets.last_stable_offset.0,
+            high_watermark: open.offsets.high_watermark.0,
+            message: format!(
+                "{partition}: the transaction of producer {} epoch {}, open since offset {}, is {}: {reason}",
+                transaction.producer_id,
+                transaction.producer_epoch,
+                transaction.first_offset,
+                kind.name()
+            ),
             reason,
-            message: finding.to_string(),
+            remedy: advice(open, report.dirs),
         }
     }
 }
 
-/// A copy of a partition that was refused.
+/// A partition without a readable replica.
 #[derive(Debug, Serialize)]
 struct RefusedJson<'a> {
     topic: &'a str,
@@ -69,28 +79,29 @@ struct RefusedJson<'a> {
     error: ErrorJson,
 }
 
-/// One document: what was looked at, what could not be, then the findings.
 pub(super) fn write_document(out: &mut dyn Write, report: &Report<'_>) -> io::Result<()> {
     write!(
         out,
         "{{\"moving\":{},\"nowMs\":{},\"partitions\":{},\"openTransactions\":{},\"refused\":",
-        report.is_moving, report.now_ms, report.partitions, report.open
+        report.dirs.iter().any(LogDir::is_held),
+        report.now_ms,
+        report.open.partitions,
+        report.open.transactions.len()
     )?;
-    let refused = report.refused.iter().map(|(partition, error)| RefusedJson {
+    let refused = report.open.refused.iter().map(|(partition, error)| RefusedJson {
         topic: &partition.topic,
         partition: partition.partition,
-        error: ErrorJson::from(*error),
+        error: ErrorJson::from(error),
     });
     write_json(out, &refused.collect::<Vec<_>>())?;
     out.write_all(b",\"findings\":[")?;
     let mut elements = Elements::default();
-    for finding in &report.findings {
-        elements.push(out, &FindingJson::from(finding))?;
+    for finding in report.findings() {
+        elements.push(out, &FindingJson::new(report, finding))?;
     }
     out.write_all(b"]}\n")
 }
 
-/// An object a line for each finding.
 pub(super) fn write_lines(out: &mut dyn Write, report: &Report<'_>) -> io::Result<()> {
-    report.findings.iter().try_for_each(|finding| write_line(out, &FindingJson::from(finding)))
+    report.findings().try_for_each(|finding| write_line(out, &FindingJson::new(report, finding)))
 }

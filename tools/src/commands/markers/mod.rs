@@ -1,5 +1,4 @@
-//! Which partitions have the markers of transactions that are being completed: what ids in PrepareCommit and PrepareAbort
-//! wait for.
+//! The `--markers` option: which markers ids in `PrepareCommit` and `PrepareAbort` are waiting for.
 
 mod look;
 mod shown;

@@ -1,25 +1,26 @@
-//! Markers for people and for programs.
+//! Text and JSON output of markers.
 
 use std::collections::BTreeMap;
 use std::fmt;
 
+use redrive::inspect::MarkerState;
 use redrive::log_dir::{Completion, WrittenMarker};
 use redrive::types::TopicPartition;
 use serde::Serialize;
 
-use super::look::{Found, Marker, Markers};
+use super::look::{Marker, Markers};
 use crate::output::text::{count, cut, sanitize};
 
 /// Longest list of partitions in a summary, in characters.
 const PARTITIONS_CHARS_MAX: usize = 80;
 
-/// Whether a marker is where it belongs.
+/// Whether a marker has been written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 enum Status {
     Written,
     Missing,
-    /// The partition does not tell: it has forgotten the producer, or cannot be read.
+    /// The partition does not know the producer, or is unreadable.
     Unknown,
     /// The partition is in none of the directories.
     Absent,
@@ -28,10 +29,10 @@ enum Status {
 impl Marker {
     fn status(&self) -> Status {
         match &self.found {
-            Found::Looked(Completion::Written(_)) => Status::Written,
-            Found::Looked(Completion::Open(_) | Completion::Missing) => Status::Missing,
-            Found::Looked(Completion::Unknown) | Found::Unreadable(_) => Status::Unknown,
-            Found::Absent => Status::Absent,
+            MarkerState::Checked(Completion::Written(_)) => Status::Written,
+            MarkerState::Checked(Completion::Open(_) | Completion::Missing) => Status::Missing,
+            MarkerState::Checked(Completion::Unknown) | MarkerState::Unreadable(_) => Status::Unknown,
+            MarkerState::Absent => Status::Absent,
         }
     }
 }
@@ -41,12 +42,12 @@ fn control(is_committed: bool) -> &'static str {
     if is_committed { "COMMIT" } else { "ABORT" }
 }
 
-/// The partition, then what it has.
+/// Formats the partition and the state of the marker.
 impl fmt::Display for Marker {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}  ", sanitize(&self.partition.to_string()))?;
         match &self.found {
-            Found::Looked(Completion::Written(Some(WrittenMarker { marker, offset }))) => {
+            MarkerState::Checked(Completion::Written(Some(WrittenMarker { marker, offset }))) => {
                 let (is_committed, epoch) = (marker.end.committed, marker.end.coordinator_epoch);
                 write!(f, "{} at offset {offset}, coordinator epoch {epoch}", control(is_committed))?;
                 match is_committed == self.is_commit {
@@ -54,17 +55,19 @@ impl fmt::Display for Marker {
                     false => f.write_str(", the opposite of what was decided"),
                 }
             }
-            Found::Looked(Completion::Written(None)) => f.write_str("written, and cleaned away since"),
-            Found::Looked(Completion::Open(first)) => write!(f, "missing: open since offset {first}"),
-            Found::Looked(Completion::Missing) => f.write_str("missing, but nothing is open"),
-            Found::Looked(Completion::Unknown) => f.write_str("unknown, but nothing is open"),
-            Found::Absent => f.write_str("not in these directories"),
-            Found::Unreadable(_) => f.write_str("unknown: the log cannot be read"),
+            MarkerState::Checked(Completion::Written(None)) => {
+                f.write_str("written, then removed by compaction or retention")
+            }
+            MarkerState::Checked(Completion::Open(first)) => write!(f, "missing: open since offset {first}"),
+            MarkerState::Checked(Completion::Missing) => f.write_str("missing, but nothing is open"),
+            MarkerState::Checked(Completion::Unknown) => f.write_str("unknown, but nothing is open"),
+            MarkerState::Absent => f.write_str("not in these directories"),
+            MarkerState::Unreadable(_) => f.write_str("unknown: the log cannot be read"),
         }
     }
 }
 
-/// What a transaction waits for, on one line.
+/// Summarises the outstanding markers on one line.
 pub fn summary(markers: &[Marker]) -> String {
     let named = [(Status::Missing, "missing"), (Status::Unknown, "unknown"), (Status::Absent, "elsewhere")];
     let part = |(status, words): (Status, &str)| {
@@ -98,7 +101,7 @@ pub struct MarkerJson<'a> {
 impl<'a> From<&'a Marker> for MarkerJson<'a> {
     fn from(marker: &'a Marker) -> Self {
         let written = match &marker.found {
-            Found::Looked(Completion::Written(written)) => written.as_ref(),
+            MarkerState::Checked(Completion::Written(written)) => written.as_ref(),
             _ => None,
         };
         Self {
@@ -109,44 +112,44 @@ impl<'a> From<&'a Marker> for MarkerJson<'a> {
             control: written.map(|written| control(written.marker.end.committed)),
             coordinator_epoch: written.map(|written| written.marker.end.coordinator_epoch),
             current_txn_start_offset: match &marker.found {
-                Found::Looked(Completion::Open(first)) => Some(first.0),
+                MarkerState::Checked(Completion::Open(first)) => Some(first.0),
                 _ => None,
             },
             reason: match &marker.found {
-                Found::Unreadable(reason) => Some(reason),
+                MarkerState::Unreadable(reason) => Some(reason),
                 _ => None,
             },
         }
     }
 }
 
-/// The markers that belong into one partition.
+/// Marker counts for one partition.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct PartitionMarkers<'a> {
     /// Its topic.
     pub topic: &'a str,
     /// Its number.
     pub partition: i32,
-    /// What became of them.
+    /// Counts by state.
     #[serde(flatten)]
     pub counts: MarkerCounts,
 }
 
-/// How many markers are there, and what became of the others.
+/// Number of markers in each state.
 #[derive(Clone, Copy, Debug, Default, Serialize)]
 pub struct MarkerCounts {
-    /// There.
+    /// Present in the partition.
     pub written: u64,
-    /// Not there.
+    /// Not yet written.
     pub missing: u64,
-    /// The partition does not tell: it has forgotten the producer, or cannot be read.
+    /// The partition does not know the producer, or is unreadable.
     pub unknown: u64,
     /// The partition is in none of the directories.
     pub absent: u64,
 }
 
 impl MarkerCounts {
-    /// Of several partitions together.
+    /// Sums the counts of several partitions.
     pub fn sum<'a>(partitions: impl IntoIterator<Item = &'a PartitionMarkers<'a>>) -> Self {
         partitions.into_iter().fold(Self::default(), |sum, PartitionMarkers { counts, .. }| Self {
             written: sum.written + counts.written,
@@ -157,7 +160,7 @@ impl MarkerCounts {
     }
 }
 
-/// Those that are not 0.
+/// Formats the non-zero counts.
 impl fmt::Display for MarkerCounts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { written, missing, unknown, absent } = *self;
@@ -174,7 +177,7 @@ impl fmt::Display for MarkerCounts {
 }
 
 impl Markers {
-    /// The markers of each partition that a transaction names, by partition.
+    /// Marker counts for each partition of a prepared transaction, sorted by partition.
     pub fn by_partition(&self) -> Vec<PartitionMarkers<'_>> {
         let mut all: BTreeMap<&TopicPartition, MarkerCounts> = BTreeMap::new();
         for marker in self.all() {

@@ -2,41 +2,49 @@ use std::num::NonZero;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use redrive::inspect::verify::{FindingKind, Severity, Verify, VerifyReport};
+use redrive::inspect::Inspector;
+use redrive::inspect::verify::{FindingKind, Verify, VerifyProgress};
 use redrive::io::FileSystem;
 
-use super::progress::Bar;
-use super::transactions::Transactions;
+use super::report::Report;
 use super::{json, text};
+use crate::commands::find_hanging::nothing_checked;
 use crate::failure::{Failure, Status};
 use crate::input::load::{Format, cancel_on_interrupt};
+use crate::input::values::LimitFlags;
 use crate::output::console::{Console, Style};
+use crate::parallel::threads_or_cores;
+use crate::progress::Bar;
 
 /// Options of `redrive verify`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct VerifyArgs {
-    /// Log directories of one broker, or folders of single partitions
+    /// Log directories of one or more brokers, or partitions
     #[arg(value_name = "LOG_DIR", required = true)]
     pub directories: Vec<PathBuf>,
 
-    /// Form of the output: text and ndjson give a line for each finding, json one document with counts by partition
+    /// Output format
+    ///
+    /// text and ndjson list the findings; json adds counts per partition.
     #[arg(long, value_enum, default_value_t)]
     pub format: Format,
 
-    /// Look at this topic only [default: all]
+    /// Check only this topic
     #[arg(long, value_name = "NAME")]
     pub topic: Option<String>,
 
-    /// Look at the partitions of this number only; may be repeated
+    /// Check only these partitions, such as 0,2-4
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(i32).range(0..))]
     pub partition: Vec<i32>,
 
-    /// Number of partitions that __transaction_state has (transaction.state.log.num.partitions), by which ids are held against
-    /// the partition that they lie in [default: the highest that is there plus one]
+    /// Partition count of __transaction_state
+    ///
+    /// The value of transaction.state.log.num.partitions, used to find misplaced ids. Defaults to the highest
+    /// partition number present, plus one.
     #[arg(long, value_name = "N")]
     pub transaction_partitions: Option<NonZero<u32>>,
 
-    /// Threads to check with, a partition each [default: available cores]
+    /// Number of threads [default: available cores]
     #[arg(long, value_name = "N")]
     pub threads: Option<NonZero<usize>>,
 }
@@ -44,46 +52,24 @@ pub struct VerifyArgs {
 /// Runs the command.
 ///
 /// # Errors
-/// [`Failure::Engine`] for what is no log directory; [`Failure::Input`] where no partition is left to look at;
-/// [`Failure::Output`]. What is wrong with a file is no failure, and shows in the status.
+/// [`Failure::Engine`] if the inputs are not log directories of one cluster; [`Failure::Input`] if no
+/// partition is selected; [`Failure::Output`]. Corrupt files are reported in the status.
 pub fn run(args: &VerifyArgs, console: &mut Console) -> Result<Status, Failure> {
-    let cancel = cancel_on_interrupt()?;
-    let mut verify = Verify::open(Arc::new(FileSystem), &args.directories)?;
-    if let Some(topic) = &args.topic {
-        verify = verify.topic(topic);
-    }
-    if !args.partition.is_empty() {
-        verify = verify.partitions(&args.partition);
-    }
-    if let Some(threads) = args.threads {
-        verify = verify.threads(threads);
-    }
-    let is_narrowed = args.topic.is_some() || !args.partition.is_empty();
-    if is_narrowed && verify.selected().next().is_none() {
-        return Err(Failure::Input("no partition of the directories is one that was asked for".to_owned()));
-    }
-    let report = {
-        let mut bar = Bar::new(console.shows_progress);
-        verify.run(&cancel.flag(), &mut |progress| bar.show(progress))?
-    };
-    if report.is_moving {
+    run_with(args, &LimitFlags::default(), console)
+}
+
+pub(crate) fn run_with(
+    args: &VerifyArgs,
+    flags: &LimitFlags,
+    console: &mut Console,
+) -> Result<Status, Failure> {
+    let report = check(args, flags, Bar::new("verify", console.shows_progress))?;
+    if report.files.is_moving {
         console.say(
             Style::Warning,
-            "a running broker holds the directory: the files changed while they were read, and the findings are a \
-             picture of no single moment",
+            "a broker is running on the directory: the result is not a consistent snapshot",
         );
     }
-    let transactions = if is_narrowed {
-        Err("only some partitions were asked for")
-    } else if report.is_moving {
-        // What it does between two looks would seem to be wrong.
-        Err("a running broker holds the directory, and find-hanging is made for that")
-    } else {
-        let (told, threads) = (args.transaction_partitions, args.threads);
-        Transactions::check(&args.directories, told, threads, &cancel, console.shows_progress)?
-            .ok_or("no partition of __transaction_state is in these directories")
-    };
-    let report = Report { files: report, transactions };
     let written = match args.format {
         Format::Text => text::write(&mut *console.out, &report, console.paint_out),
         Format::Json => json::write_document(&mut *console.out, &report),
@@ -92,22 +78,38 @@ pub fn run(args: &VerifyArgs, console: &mut Console) -> Result<Status, Failure> 
     console.finish(written, status(&report))
 }
 
-/// All that was found.
-#[derive(Debug)]
-pub(super) struct Report {
-    pub(super) files: VerifyReport,
-    /// Between the transaction log and the data, or why that was not looked at.
-    pub(super) transactions: Result<Transactions, &'static str>,
-}
-
-impl Report {
-    pub(super) fn errors(&self) -> u64 {
-        self.files.errors() + self.transactions.as_ref().map_or(0, |found| found.count(Severity::Error))
-    }
-
-    pub(super) fn notes(&self) -> u64 {
-        self.files.notes() + self.transactions.as_ref().map_or(0, |found| found.count(Severity::Note))
-    }
+fn check(args: &VerifyArgs, flags: &LimitFlags, bar: Bar) -> Result<Report, Failure> {
+    let (cancel, threads, bar) = (cancel_on_interrupt()?, threads_or_cores(args.threads), Arc::new(bar));
+    let progress = &mut |progress: &VerifyProgress| {
+        bar.bytes(progress.bytes, progress.bytes_total);
+        bar.partitions(progress.partitions, progress.partitions_total);
+    };
+    let inspector = Inspector::open(Arc::new(FileSystem), &args.directories)?;
+    let (files, transactions) = if args.topic.is_none() && args.partition.is_empty() {
+        let skipped = match inspector.is_live() {
+            true => "a broker is running; use find-hanging",
+            false => "no partition of __transaction_state is in these directories",
+        };
+        let bar = Arc::clone(&bar);
+        let inspector = inspector.progress(move |done, total| bar.partitions(done, total));
+        let inspector = inspector.threads(threads).limits(flags.limits()).cancel(cancel);
+        let (files, transactions) = inspector.verify(args.transaction_partitions, progress)?;
+        (files, transactions.ok_or(skipped))
+    } else {
+        let mut verify = Verify::open(Arc::new(FileSystem), &args.directories)?;
+        if let Some(topic) = &args.topic {
+            verify = verify.topic(topic);
+        }
+        if !args.partition.is_empty() {
+            verify = verify.partitions(&args.partition);
+        }
+        if verify.selected().next().is_none() {
+            return Err(nothing_checked("partition", args.topic.as_deref(), &args.partition));
+        }
+        let files = verify.threads(threads).limits(flags.limits()).run(&cancel.flag(), progress)?;
+        (files, Err("only some partitions were selected"))
+    };
+    Ok(Report { files, transactions, has_partition_count: args.transaction_partitions.is_some() })
 }
 
 fn status(report: &Report) -> Status {

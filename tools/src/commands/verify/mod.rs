@@ -1,13 +1,10 @@
-//! `redrive verify`: checks every file of log directories, the rules between them, and what coordinators know against the
-//! data.
+//! `redrive verify`: checks whether a broker will start on its log directories with all its data.
 
 mod command;
-mod finding;
+mod fields;
 mod json;
-mod places;
-mod progress;
-mod skipped;
+mod report;
 mod text;
-mod transactions;
 
+pub(crate) use command::run_with;
 pub use command::{VerifyArgs, run};

@@ -1,28 +1,27 @@
-//! Findings for people.
+//! Text output.
 
-use std::fmt::Display;
 use std::io::{self, Write};
 
-use redrive::inspect::verify::{Finding, LeftOut, Severity};
+use redrive::inspect::CrossCheck;
+use redrive::inspect::verify::{LeftOut, Severity};
 
-use super::command::Report;
-use super::transactions::Transactions;
+use super::report::{Report, Row};
 use crate::input::load::shown_path;
 use crate::output::console::{Paint, Style};
 use crate::output::text::{count, counted, sanitize, size};
 
-/// A line for each finding, then what was looked at.
+/// Writes the findings, then a summary.
 pub(super) fn write(out: &mut dyn Write, report: &Report, paint: Paint) -> io::Result<()> {
-    let Report { files, transactions } = report;
-    write_findings(out, &files.findings, &files.left_out, paint)?;
-    for partition in &files.partitions {
-        write_findings(out, &partition.findings, &partition.left_out, paint)?;
-    }
-    if let Ok(Transactions { findings, left_out, .. }) = transactions {
-        for finding in findings {
-            write_finding(out, (finding.severity, finding.kind), finding, "", paint)?;
-        }
-        left_out.iter().try_for_each(|left_out| write_left_out(out, left_out))?;
+    let Report { files, transactions, .. } = report;
+    report.rows(files.all_findings()).try_for_each(|row| write_row(out, &row, paint))?;
+    for LeftOut { path, errors, notes } in report.left_out(files.all_left_out()) {
+        writeln!(
+            out,
+            "…      {}: {} more errors, {} more notes",
+            shown_path(path),
+            count(*errors),
+            count(*notes)
+        )?;
     }
     let (errors, notes) = (report.errors(), report.notes());
     if errors + notes > 0 {
@@ -40,7 +39,7 @@ pub(super) fn write(out: &mut dyn Write, report: &Report, paint: Paint) -> io::R
     )?;
     writeln!(
         out,
-        "  {} index entries · {} time index entries · {} of aborted transactions",
+        "  {} index entries · {} time index entries · {} transaction index entries",
         count(counts.index_entries),
         count(counts.time_index_entries),
         count(counts.transaction_index_entries),
@@ -52,15 +51,15 @@ pub(super) fn write(out: &mut dyn Write, report: &Report, paint: Paint) -> io::R
         count(counts.snapshots_compared),
     )?;
     match transactions {
-        Ok(Transactions { open, undecided, .. }) => {
+        Ok(CrossCheck { open, undecided, .. }) => {
             let undecided = match undecided {
                 0 => String::new(),
-                some => format!(", {} undecided: redrive find-hanging says why", count(*some as u64)),
+                some => format!(", {} undecided (see redrive find-hanging)", count(*some as u64)),
             };
             let open = counted(*open as u64, "open transaction");
-            writeln!(out, "  {open} held against the coordinators{undecided}")?;
+            writeln!(out, "  {open} checked against the coordinators{undecided}")?;
         }
-        Err(reason) => writeln!(out, "  transactions not held against the coordinators: {reason}")?,
+        Err(reason) => writeln!(out, "  transactions not checked against the coordinators: {reason}")?,
     }
     let verdict = match errors {
         0 => paint.style(Style::Good, "no errors"),
@@ -69,40 +68,19 @@ pub(super) fn write(out: &mut dyn Write, report: &Report, paint: Paint) -> io::R
     writeln!(out, "  {verdict}, {}", counted(notes, "note"))
 }
 
-fn write_findings(
-    out: &mut dyn Write,
-    findings: &[Finding],
-    left_out: &[LeftOut],
-    paint: Paint,
-) -> io::Result<()> {
-    for finding in findings {
-        let repaired = match finding.is_repaired_at_start && finding.severity == Severity::Error {
-            true => "; a broker puts it right at its start",
-            false => "",
-        };
-        write_finding(out, (finding.severity, finding.kind.name()), finding, repaired, paint)?;
+fn write_row(out: &mut dyn Write, row: &Row<'_>, paint: Paint) -> io::Result<()> {
+    let style = if row.severity == Severity::Error { Style::Bad } else { Style::Warning };
+    // Pad first: colour codes have no width.
+    let severity = paint.style(style, format_args!("{:<5}", row.severity.name()));
+    write!(out, "{severity}  {}", shown_path(row.path))?;
+    if let Some(offset) = row.offset {
+        write!(out, " at offset {offset}")?;
     }
-    left_out.iter().try_for_each(|left_out| write_left_out(out, left_out))
-}
-
-fn write_finding(
-    out: &mut dyn Write,
-    (severity, kind): (Severity, &str),
-    sentence: &impl Display,
-    more: &str,
-    paint: Paint,
-) -> io::Result<()> {
-    let style = match severity {
-        Severity::Error => Style::Bad,
-        Severity::Note => Style::Warning,
-    };
-    // Padded before it is painted: the codes have no width.
-    let severity = paint.style(style, format_args!("{:<5}", severity.name()));
-    let kind = paint.style(Style::Dim, format_args!("[{kind}]"));
-    writeln!(out, "{severity}  {}{more} {kind}", sanitize(&sentence.to_string()))
-}
-
-fn write_left_out(out: &mut dyn Write, LeftOut { path, errors, notes }: &LeftOut) -> io::Result<()> {
-    let path = shown_path(path);
-    writeln!(out, "…      {path}: {} more errors, {} more notes", count(*errors), count(*notes))
+    if let Some(position) = row.position {
+        write!(out, "{} byte {position}", if row.offset.is_some() { "," } else { " at" })?;
+    }
+    let is_repaired = row.is_repaired_at_start && row.severity == Severity::Error;
+    let repaired = if is_repaired { "; a broker repairs this at startup" } else { "" };
+    let kind = paint.style(Style::Dim, format_args!("[{}]", row.kind));
+    writeln!(out, ": {}{repaired} {kind}", sanitize(&row.message))
 }

@@ -1,68 +1,61 @@
-//! Which brokers have a replica of a partition. Every broker keeps the cluster's metadata log in one of its log directories, as
-//! `__cluster_metadata-0`, with snapshots of what its first part amounts to (KRaft).
+//! Replica assignments from the KRaft metadata log, `__cluster_metadata-0`, and its snapshots.
 //!
-//! The value of a record is a message: 1, its number and its version as varints, then its fields (MetadataRecordSerde).
+//! A record value starts with three varints: frame version 1, record type and record version (MetadataRecordSerde).
 //!
-//! | message | fields, as far as they are read |
+//! | Record type | Fields that are read |
 //! |---|---|
 //! | 3, PartitionRecord | partition (i32), topic id (16 bytes), replicas |
-//! | 5, PartitionChangeRecord | partition, topic id, tagged fields: their number, and of each tag, length and bytes; 2 are the replicas |
+//! | 5, PartitionChangeRecord | partition, topic id, tagged fields (count, then tag, length and bytes); tag 2 is replicas |
 //!
-//! Replicas are their number plus one as a varint, and an i32 for each: the id of its broker.
+//! Replicas are a compact array: the count plus one as a varint, then one i32 broker id each.
 
-use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 
-use redrive::Error;
-use redrive::batch::{BatchFrame, Decompressor, Limits};
-use redrive::io::FileSystem;
-use redrive::log_dir::LogDir;
-use redrive::log_dir::checkpoint::{PartitionMetadata, Uuid};
-use redrive::producer_state::Isolation;
-use redrive::types::Offset;
+use crate::batch::{BatchFrame, Decompressor, Limits};
+use crate::error::Error;
+use crate::io::{Storage, read_small};
+use crate::log_dir::checkpoint::{PartitionMetadata, Uuid};
+use crate::log_dir::layout::PARTITION_METADATA;
+use crate::log_dir::{LogDir, PartitionDir};
+use crate::producer_state::Isolation;
+use crate::types::Offset;
 
-const METADATA_LOG: &str = "__cluster_metadata-0";
+pub(super) const METADATA_LOG: &str = "__cluster_metadata-0";
 const PARTITION_RECORD: u64 = 3;
 const PARTITION_CHANGE_RECORD: u64 = 5;
 const REPLICAS_TAG: u64 = 2;
 
-/// A partition as the metadata log names it.
+/// Returns the ids of the brokers that host `partition`, according to the metadata log in `dir`.
+///
+/// The result is `None` if `dir` has no metadata log, or the partition's topic id is missing or not in that log.
+///
+/// # Errors
+/// [`Error::Io`] or [`Error::Corrupt`] if the metadata log cannot be read.
+pub fn assigned_replicas(dir: &LogDir, partition: &PartitionDir) -> Result<Option<Vec<i32>>, Error> {
+    let (storage, folder) = (dir.storage(), dir.root().join(METADATA_LOG));
+    let metadata = dir.read_optional(&partition.path.join(PARTITION_METADATA), PartitionMetadata::parse);
+    let (Some(metadata), Ok(_)) = (metadata, storage.resolve(&folder)) else { return Ok(None) };
+    let id = PartitionId { topic_id: metadata.topic_id, partition: partition.topic_partition.partition };
+    let (from, snapshot) = newest_snapshot(&**storage, &folder).unwrap_or_default();
+    let mut replicas = id.in_snapshot(&snapshot);
+    let dir = LogDir::open(Arc::clone(storage), &folder)?;
+    let Some(log) = dir.partitions().first() else { return Ok(replicas) };
+    let mut records = dir.open_log(log)?.log.records(from, Isolation::ReadUncommitted);
+    while let Some(record) = records.next()? {
+        replicas = record.value.and_then(|value| id.in_message(value)).or(replicas);
+    }
+    Ok(replicas)
+}
+
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Named {
+struct PartitionId {
     topic_id: Uuid,
     partition: i32,
 }
 
-impl Named {
-    /// From a partition's folder; `None` where it does not have the id of its topic.
-    pub(super) fn of(folder: &Path, partition: i32) -> Option<Self> {
-        let file = fs::read(folder.join("partition.metadata")).ok()?;
-        Some(Self { topic_id: PartitionMetadata::parse(&file).ok()?.topic_id, partition })
-    }
-
-    /// The brokers that have a replica, by the metadata log of a log directory; `None` where it has none, or that does not
-    /// know the partition.
-    pub(super) fn replicas(self, root: &Path) -> Result<Option<Vec<i32>>, Error> {
-        let folder = root.join(METADATA_LOG);
-        if !folder.is_dir() {
-            return Ok(None);
-        }
-        let (mut from, mut replicas) = (Offset(0), None);
-        if let Some((end, bytes)) = newest_snapshot(&folder) {
-            from = end;
-            replicas = self.in_snapshot(&bytes);
-        }
-        let dir = LogDir::open(Arc::new(FileSystem), &folder)?;
-        let Some(partition) = dir.partitions().first() else { return Ok(replicas) };
-        let mut records = dir.open_log(partition)?.log.records(from, Isolation::ReadUncommitted);
-        while let Some(record) = records.next()? {
-            replicas = record.value.and_then(|value| self.in_message(value)).or(replicas);
-        }
-        Ok(replicas)
-    }
-
-    /// A snapshot is a file of batches. What lies behind one that cannot be read is not known.
+impl PartitionId {
+    /// Reads the batches of a snapshot up to the first corrupt one.
     fn in_snapshot(self, mut bytes: &[u8]) -> Option<Vec<i32>> {
         let (mut replicas, mut decompressor) = (None, Decompressor::new());
         while let Ok((frame, rest)) = BatchFrame::parse(bytes) {
@@ -77,13 +70,13 @@ impl Named {
         replicas
     }
 
-    /// The replicas of the partition, if a message gives it others.
+    /// The partition's new replicas, if this record assigns any.
     fn in_message(self, mut message: &[u8]) -> Option<Vec<i32>> {
         let message = &mut message;
         let [frame, number, _version] = [varint(message)?, varint(message)?, varint(message)?];
         let is_meant = frame == 1
             && [PARTITION_RECORD, PARTITION_CHANGE_RECORD].contains(&number)
-            && number_of(message)? == self.partition
+            && int32(message)? == self.partition
             && message.split_off(..16)? == self.topic_id.0;
         if !is_meant {
             return None;
@@ -102,26 +95,26 @@ impl Named {
     }
 }
 
-/// The offset up to which the newest snapshot goes, and its bytes. Its name has that offset and an epoch.
-fn newest_snapshot(folder: &Path) -> Option<(Offset, Vec<u8>)> {
-    let names = fs::read_dir(folder).ok()?.flatten().filter_map(|entry| entry.file_name().into_string().ok());
+/// End offset and contents of the latest snapshot, named `OFFSET-EPOCH.checkpoint`.
+fn newest_snapshot(storage: &dyn Storage, folder: &Path) -> Option<(Offset, Vec<u8>)> {
+    let names = storage.list(folder).ok()?.into_iter().filter_map(|entry| entry.name.into_string().ok());
     let snapshots = names.filter_map(|name| {
         let (offset, epoch) = name.strip_suffix(".checkpoint")?.split_once('-')?;
         Some((offset.parse::<i64>().ok()?, epoch.parse::<i32>().ok()?, name.clone()))
     });
     let (offset, _, name) = snapshots.max()?;
-    Some((Offset(offset), fs::read(folder.join(name)).ok()?))
+    Some((Offset(offset), read_small(storage, &folder.join(name), i32::MAX as usize).ok()?))
 }
 
 fn brokers(bytes: &mut &[u8]) -> Option<Vec<i32>> {
-    (1..varint(bytes)?).map(|_| number_of(bytes)).collect()
+    (1..varint(bytes)?).map(|_| int32(bytes)).collect()
 }
 
-fn number_of(bytes: &mut &[u8]) -> Option<i32> {
+fn int32(bytes: &mut &[u8]) -> Option<i32> {
     Some(i32::from_be_bytes(bytes.split_off(..4)?.try_into().ok()?))
 }
 
-/// Seven bits a byte, the lowest first; a byte with the highest bit is followed by another.
+/// An unsigned varint.
 fn varint(bytes: &mut &[u8]) -> Option<u64> {
     let mut number = 0;
     for shift in (0..35).step_by(7) {
@@ -147,7 +140,7 @@ mod tests {
     #[test]
     fn messages_of_kafka() {
         let topic_id = Uuid(std::array::from_fn(|at| at as u8 + 1));
-        let named = Named { topic_id, partition: 3 };
+        let named = PartitionId { topic_id, partition: 3 };
         let id = "000000030102030405060708090a0b0c0d0e0f10";
         let cases = [
             // PartitionRecord, versions 0 and 1.
@@ -171,10 +164,10 @@ mod tests {
         for (hex, expected) in cases {
             let message = bytes(&hex);
             assert_eq!(named.in_message(&message), expected, "{hex}");
-            assert_eq!(Named { partition: 4, ..named }.in_message(&message), None);
-            assert_eq!(Named { topic_id: Uuid([1; 16]), ..named }.in_message(&message), None);
+            assert_eq!(PartitionId { partition: 4, ..named }.in_message(&message), None);
+            assert_eq!(PartitionId { topic_id: Uuid([1; 16]), ..named }.in_message(&message), None);
             for len in 0..message.len() {
-                // Cut short it is no other one.
+                // A truncated record must not yield different replicas.
                 let cut = named.in_message(&message[..len]);
                 assert!(cut.is_none() || cut == expected, "{hex}, {len} bytes");
             }

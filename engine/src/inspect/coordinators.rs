@@ -1,0 +1,264 @@
+//! Coordinator state, reduced to the ids that concern some data partitions.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::num::NonZero;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use super::history::IdHistory;
+use super::inspector::{Inspector, ReplicaRead};
+use super::scan::{Evidence, Scan, Watch, gcd, narrow};
+use crate::error::Error;
+use crate::log_dir::{LogDir, Notice, PartitionDir};
+use crate::replay::{Replay, TransactionEntry, memory_limit};
+use crate::transaction_log::{TRANSACTION_STATE_TOPIC, TransactionMetadata, TransactionState, partition_for};
+use crate::types::{Offset, ProducerId, TopicPartition};
+
+/// States in which a coordinator will still write markers.
+const OPEN: [TransactionState; 4] = [
+    TransactionState::Ongoing,
+    TransactionState::PrepareCommit,
+    TransactionState::PrepareAbort,
+    TransactionState::PrepareEpochFence,
+];
+/// Ids needed to infer the partition count. Fewer are likely to give a multiple of it.
+const IDS_MIN: u64 = 8;
+/// Largest partition count that is inferred.
+pub(super) const PARTITIONS_MAX: u32 = 10_000;
+const MISSING_LISTED_MAX: usize = 1000;
+/// Findings of one kind listed per partition; further ones are only counted.
+pub(super) const LISTED_MAX: usize = 20;
+
+/// The latest record of a transactional id.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct IdState {
+    /// The id as stored in the key.
+    pub id: Vec<u8>,
+    /// Offset of the record in its `__transaction_state` partition.
+    pub offset: Offset,
+    /// The decoded value.
+    pub metadata: TransactionMetadata,
+}
+
+impl IdState {
+    /// Whether the id has this producer id but has not reached this epoch.
+    pub(super) fn is_before(&self, producer_id: ProducerId, epoch: i16) -> bool {
+        self.metadata.producer_id == producer_id && self.metadata.producer_epoch < epoch
+    }
+}
+
+pub(super) fn partitions_of(metadata: &TransactionMetadata) -> BTreeSet<TopicPartition> {
+    let topics = metadata.partitions.iter().flatten();
+    topics
+        .flat_map(|topic| topic.partition_ids.iter().map(|id| TopicPartition::new(topic.topic_name(), *id)))
+        .collect()
+}
+
+/// How much of the transaction log to decode.
+#[derive(Clone, Copy)]
+pub(super) enum Depth<'a> {
+    /// Only ids with an open transaction.
+    OpenIds,
+    /// Also scan the log for the watched producers.
+    History,
+    /// Use the scans that verification made. With a partition count, also list the misplaced ids.
+    Scanned(&'a BTreeMap<PathBuf, Scan<'a>>, Option<NonZero<u32>>),
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Coordinators<'a> {
+    pub(super) partitions: BTreeMap<i32, Coordinator<'a>>,
+    pub(super) refused: Vec<(TopicPartition, Error)>,
+    pub(super) notices: Vec<Notice>,
+    /// Partitions that exist but were not loaded. Any producer id may belong to them.
+    pub(super) missing: Vec<i32>,
+    /// Time of the last record, if the data partitions may have been copied later.
+    pub(super) known_until_ms: Option<i64>,
+    /// By current and by previous producer id.
+    by_producer: BTreeMap<ProducerId, Vec<Arc<IdState>>>,
+}
+
+/// One partition of the transaction log.
+#[derive(Debug)]
+pub(super) struct Coordinator<'a> {
+    pub(super) partition: &'a PartitionDir,
+    is_live: bool,
+    end: Offset,
+    /// Whether the log still has every record ever written.
+    pub(super) is_uncompacted: bool,
+    pub(super) ids: u64,
+    pub(super) states: Vec<Arc<IdState>>,
+    pub(super) evidence: Evidence,
+    pub(super) misplaced: u64,
+    pub(super) first_misplaced: Vec<TransactionEntry>,
+}
+
+impl<'a> Coordinators<'a> {
+    /// Read the data partitions first, so that the coordinators know every transaction seen there.
+    pub(super) fn load(
+        inspector: &'a Inspector,
+        watch: &Watch<'_>,
+        depth: Depth<'_>,
+        partition_count: Option<NonZero<u32>>,
+    ) -> Result<Self, Error> {
+        let is_log = |name: &TopicPartition| name.topic == TRANSACTION_STATE_TOPIC;
+        let names = inspector.dirs.iter().flat_map(LogDir::partitions).map(|copy| &copy.topic_partition);
+        let names: BTreeSet<_> = names.filter(|name| is_log(name)).collect();
+        let concurrent = names.len().clamp(1, inspector.threads.get());
+        let budget = memory_limit().map(|bytes| bytes / concurrent as u64);
+        let (reads, notices) = inspector.read_partitions(is_log, |dir, partition| {
+            let replay = Replay::open(Arc::clone(dir.storage()), [&partition.path])?
+                .threads(NonZero::new(inspector.threads.get() / concurrent).unwrap_or(inspector.threads))
+                .memory_budget(budget)
+                .limits(inspector.limits.clone())
+                .counts_live_bytes(false);
+            Coordinator::load(inspector, &replay, dir, partition, watch, depth)
+        })?;
+        let mut all = Self { notices, ..Self::default() };
+        for (name, read) in reads {
+            match read {
+                Ok(coordinator) => drop(all.partitions.insert(name.partition, coordinator)),
+                Err(error) => all.refused.push((name, error)),
+            }
+        }
+        for state in all.partitions.values().flat_map(|coordinator| &coordinator.states) {
+            for id in [state.metadata.producer_id, state.metadata.previous_producer_id] {
+                if watch.producers.contains_key(&id) {
+                    all.by_producer.entry(id).or_default().push(Arc::clone(state));
+                }
+            }
+        }
+        let seen = names.last().map(|last| last.partition.unsigned_abs() + 1);
+        let count = seen.max(all.inferred_count()).max(partition_count.map(NonZero::get)).unwrap_or(0);
+        let numbers = 0..i32::try_from(count).unwrap_or(i32::MAX);
+        all.missing =
+            numbers.filter(|number| !all.partitions.contains_key(number)).take(MISSING_LISTED_MAX).collect();
+        // Several directories are never shut down at the same instant.
+        let is_current = matches!(&inspector.dirs[..], [only] if only.is_clean_shutdown())
+            || all.partitions.values().all(|coordinator| coordinator.is_live);
+        let newest_ms =
+            all.partitions.values().filter_map(|coordinator| coordinator.evidence.newest_ms).max();
+        all.known_until_ms = newest_ms.filter(|_| !is_current);
+        Ok(all)
+    }
+
+    /// The id whose coordinator will complete the producer's transaction in a partition.
+    pub(super) fn completing(&self, producer_id: ProducerId, name: &TopicPartition) -> Option<&Arc<IdState>> {
+        self.by_producer.get(&producer_id)?.iter().find(|state| {
+            let metadata = &state.metadata;
+            let mut topics = metadata.partitions.iter().flatten();
+            metadata.producer_id == producer_id
+                && OPEN.contains(&metadata.state)
+                && topics.any(|topic| {
+                    topic.topic == name.topic.as_bytes() && topic.partition_ids.contains(&name.partition)
+                })
+        })
+    }
+
+    /// The id that has a producer id, or else had it before its last rotation.
+    pub(super) fn owner(&self, producer_id: ProducerId) -> Option<&Arc<IdState>> {
+        let states = self.by_producer.get(&producer_id)?;
+        states.iter().find(|state| state.metadata.producer_id == producer_id).or(states.first())
+    }
+
+    pub(super) fn ids(&self) -> u64 {
+        self.partitions.values().map(|coordinator| coordinator.ids).sum()
+    }
+
+    pub(super) fn divisor(&self) -> u32 {
+        self.partitions.values().map(|coordinator| coordinator.evidence.divisor).fold(0, gcd)
+    }
+
+    /// The partition count that the placement of the ids implies.
+    pub(super) fn inferred_count(&self) -> Option<u32> {
+        Some(self.divisor()).filter(|divisor| self.ids() >= IDS_MIN && *divisor <= PARTITIONS_MAX)
+    }
+}
+
+impl<'a> Coordinator<'a> {
+    fn load(
+        inspector: &Inspector,
+        replay: &Replay,
+        dir: &LogDir,
+        partition: &'a PartitionDir,
+        watch: &Watch<'_>,
+        depth: Depth<'_>,
+    ) -> Result<Self, Error> {
+        let number = partition.topic_partition.partition;
+        let incomplete = || Error::Incomplete { partitions: vec![partition.topic_partition.clone()] };
+        let outcome = replay.run_with(&mut (), &inspector.cancel)?.partitions.pop();
+        let (map, stats) = outcome.and_then(Arc::into_inner).ok_or_else(incomplete)?.result?;
+        let mut evidence = match depth {
+            Depth::OpenIds => Evidence::default(),
+            Depth::Scanned(scans, _) => scans.get(&partition.path).ok_or_else(incomplete)?.evidence.clone(),
+            Depth::History => {
+                let (mut scan, (log, _)) = (Scan::new(watch, number), dir.snapshot(partition)?);
+                let history = IdHistory::new(&**dir.storage(), &log).limits(inspector.limits.clone());
+                match history.cancel(inspector.cancel.clone()).each_record(|record, _, _| {
+                    scan.record(record.offset, record.timestamp, record.key, record.value);
+                    Ok(())
+                }) {
+                    // A torn tail that the load tolerated, or an append in flight.
+                    Err(Error::Corrupt(tail)) if tail.offset >= stats.log_end_offset => {}
+                    result => result?,
+                }
+                scan.evidence
+            }
+        };
+        let watched = evidence.ids.iter().filter_map(|id| map.get(id).transpose());
+        let completed =
+            watched.filter(|entry| !entry.as_ref().is_ok_and(|entry| OPEN.contains(&entry.state())));
+        let topics: BTreeSet<_> = watch.data.keys().map(|name| &name.topic[..]).collect();
+        let mut states = Vec::new();
+        for entry in map.in_states(&OPEN).chain(completed) {
+            let entry = entry?;
+            // The load validated every value.
+            let Ok(view) = entry.view() else { continue };
+            let producers = [view.fields().producer_id, view.fields().previous_producer_id];
+            if producers.iter().any(|id| watch.producers.contains_key(id))
+                || matches!(depth, Depth::Scanned(..))
+                    && view
+                        .partitions()
+                        .into_iter()
+                        .flatten()
+                        .any(|topic| topics.contains(&*topic.topic_name()))
+            {
+                let (id, metadata) = (entry.stored_id().to_vec(), view.to_metadata());
+                states.push(Arc::new(IdState { id, offset: entry.offset(), metadata }));
+            }
+        }
+        let (mut misplaced, mut first_misplaced) = (0, Vec::new());
+        if let Depth::Scanned(_, Some(count)) = depth {
+            // The scan also counted ids that have expired since.
+            evidence.divisor = 0;
+            for entry in map.iter() {
+                let entry = entry?;
+                evidence.divisor = narrow(evidence.divisor, entry.stored_id(), number);
+                if partition_for(entry.stored_id(), count) != number {
+                    misplaced += 1;
+                    first_misplaced.extend((first_misplaced.len() < LISTED_MAX).then_some(entry));
+                }
+            }
+        }
+        let is_uncompacted = stats.log_start_offset == Offset(0) && stats.gaps == 0 && stats.tail.is_none();
+        let (is_live, end, ids) = (dir.is_held(), stats.log_end_offset, map.len() as u64);
+        Ok(Self {
+            partition,
+            is_live,
+            end,
+            is_uncompacted,
+            ids,
+            states,
+            evidence,
+            misplaced,
+            first_misplaced,
+        })
+    }
+}
+
+impl ReplicaRead for Coordinator<'_> {
+    fn extent(&self) -> (Offset, bool) {
+        (self.end, true)
+    }
+}

@@ -1,0 +1,269 @@
+//! Checks coordinator state against the data partitions.
+
+use std::collections::HashSet;
+use std::num::NonZero;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use super::coordinators::{
+    Coordinator, Coordinators, Depth, IdState, LISTED_MAX, PARTITIONS_MAX, partitions_of,
+};
+use super::hanging::{Diagnosis, OpenTransactions, Verdict, diagnose};
+use super::inspector::Inspector;
+use super::scan::{Decision, Watch, gcd};
+use super::verify::{LeftOut, Severity, Verify, VerifyProgress, VerifyReport};
+use crate::error::Error;
+use crate::log_dir::{LogDir, PartitionDir};
+use crate::transaction_log::{TRANSACTION_STATE_TOPIC, TransactionState, partition_for};
+use crate::types::{Offset, ProducerId, TopicPartition};
+
+/// The result of checking coordinator state against the data partitions.
+#[derive(Debug, Default)]
+#[non_exhaustive]
+pub struct CrossCheck {
+    /// Sorted by partition and offset, at most 20 of a kind per partition.
+    pub findings: Vec<Inconsistency>,
+    /// Counts of omitted findings.
+    pub left_out: Vec<LeftOut>,
+    /// Number of open transactions in the data partitions.
+    pub open: usize,
+    /// Number of those that may or may not be hanging.
+    pub undecided: usize,
+}
+
+/// A finding that involves more than one partition.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Inconsistency {
+    /// Error or note.
+    pub severity: Severity,
+    /// The partition directory, or the first log directory.
+    pub path: PathBuf,
+    /// The partition, if the finding is about one.
+    pub topic_partition: Option<TopicPartition>,
+    /// The offset in that partition.
+    pub offset: Option<Offset>,
+    /// The kind of finding, with details.
+    pub kind: InconsistencyKind,
+}
+
+/// The kinds of [`Inconsistency`].
+#[derive(Debug)]
+#[non_exhaustive]
+pub enum InconsistencyKind {
+    /// No coordinator will complete an open transaction.
+    Hanging(Box<Diagnosis>),
+    /// No coordinator issued a marker's producer id or epoch. A note if compaction may have removed the evidence.
+    MarkerWithoutTransaction {
+        /// The marker's producer id.
+        producer_id: ProducerId,
+        /// The marker's producer epoch.
+        producer_epoch: i16,
+        /// The id that has the producer id, with an older epoch.
+        owner: Option<Arc<IdState>>,
+    },
+    /// A transaction was completed without a marker in partitions that have nothing open for it.
+    CompletedWithoutMarker(Decision),
+    /// An ongoing transaction has no data in these partitions, which is normal until its first record arrives.
+    OngoingWithoutData(Arc<IdState>, Vec<TopicPartition>),
+    /// An id is not in the partition that its hash selects.
+    MisplacedId {
+        /// The id as stored.
+        id: Vec<u8>,
+        /// The partition in which a coordinator looks for it.
+        expected: i32,
+        /// The given or assumed partition count.
+        partition_count: u32,
+    },
+    /// Most ids would be misplaced, so the assumed partition count is wrong.
+    PartitionCountUnknown {
+        /// The highest partition number present, plus one.
+        assumed: u32,
+        /// Number of ids that do not fit it.
+        misplaced: u64,
+        /// Number of ids.
+        ids: u64,
+    },
+}
+
+impl Inspector {
+    /// Runs [`Verify`] and, from the same pass, checks coordinator state against the data partitions. The cross-check
+    /// is `None` without a `__transaction_state` partition, and under a running broker.
+    ///
+    /// `partition_count` is `transaction.state.log.num.partitions`; by default it is inferred.
+    ///
+    /// # Errors
+    /// As [`Verify::run`].
+    pub fn verify(
+        &self,
+        partition_count: Option<NonZero<u32>>,
+        progress: &mut dyn FnMut(&VerifyProgress),
+    ) -> Result<(VerifyReport, Option<CrossCheck>), Error> {
+        let verify = Verify::new(self.dirs.clone()).threads(self.threads).limits(self.limits.clone());
+        let names = self.dirs.iter().flat_map(LogDir::partitions).map(|copy| &copy.topic_partition);
+        let last =
+            names.filter(|name| name.topic == TRANSACTION_STATE_TOPIC).max().filter(|_| !self.is_live());
+        let Some(seen) = last.and_then(|last| NonZero::new(last.partition.unsigned_abs() + 1)) else {
+            return Ok((verify.run(&self.cancel.flag(), progress)?, None));
+        };
+        // Unreadable partitions are reported with their files.
+        let data = self.read_data(|_| true, true, &mut OpenTransactions::default())?;
+        let watch = Watch::new(&data);
+        let (files, scans) = verify.run_watching(&self.cancel.flag(), Some(&watch), progress)?;
+
+        // The ids may also fit a higher count than assumed, when the last partitions are on other brokers.
+        let count = partition_count.unwrap_or(seen);
+        let fits = |divisor: u32| {
+            divisor % count == 0 && seen <= count
+                || partition_count.is_none() && (seen.get()..=PARTITIONS_MAX).contains(&divisor)
+        };
+        let is_placed = fits(scans.values().map(|scan| scan.evidence.divisor).fold(0, gcd));
+        let mut check = CrossCheck::default();
+        if data.is_empty() && is_placed && !scans.values().any(|scan| scan.evidence.has_invalid) {
+            // No finding can depend on an id's state.
+            return Ok((files, Some(check)));
+        }
+        let depth = Depth::Scanned(&scans, (!is_placed).then_some(count));
+        let coordinators = Coordinators::load(self, &watch, depth, partition_count)?;
+        let is_complete = coordinators.missing.is_empty()
+            && (partition_count.is_some() || coordinators.inferred_count() == Some(seen.get()));
+        for producers in data.values() {
+            let open = diagnose(producers, &coordinators)
+                .into_iter()
+                .filter(|open| open.verdict != Verdict::Coordinated);
+            let (hanging, undecided): (Vec<_>, Vec<_>) = open
+                .partition(|open| open.verdict == Verdict::Hanging && (open.owner.is_some() || is_complete));
+            check.open += producers.open.len();
+            check.undecided += undecided.len();
+            check.add(
+                producers.partition,
+                hanging.into_iter().map(|open| {
+                    (
+                        Severity::Error,
+                        Some(open.transaction.first_offset),
+                        InconsistencyKind::Hanging(Box::new(open)),
+                    )
+                }),
+            );
+        }
+        check.markers(&watch, &coordinators, is_complete);
+        coordinators.partitions.values().for_each(|coordinator| check.transactions(&watch, coordinator));
+        if !fits(coordinators.divisor()) {
+            check.placement(&self.dirs[0], &coordinators, count, partition_count.is_none());
+        }
+        check.findings.sort_by(|a, b| (&a.topic_partition, a.offset).cmp(&(&b.topic_partition, b.offset)));
+        Ok((files, Some(check)))
+    }
+}
+
+impl CrossCheck {
+    /// Number of findings with a severity, including omitted ones.
+    pub fn count(&self, severity: Severity) -> u64 {
+        let omitted = |more: &LeftOut| if severity == Severity::Error { more.errors } else { more.notes };
+        let listed = self.findings.iter().filter(|finding| finding.severity == severity).count();
+        listed as u64 + self.left_out.iter().map(omitted).sum::<u64>()
+    }
+
+    fn add(
+        &mut self,
+        partition: &PartitionDir,
+        findings: impl IntoIterator<Item = (Severity, Option<Offset>, InconsistencyKind)>,
+    ) {
+        let mut more = LeftOut { path: partition.path.clone(), errors: 0, notes: 0 };
+        for (number, (severity, offset, kind)) in findings.into_iter().enumerate() {
+            if number < LISTED_MAX {
+                let (path, topic_partition) =
+                    (partition.path.clone(), Some(partition.topic_partition.clone()));
+                self.findings.push(Inconsistency { severity, path, topic_partition, offset, kind });
+            } else {
+                *if severity == Severity::Error { &mut more.errors } else { &mut more.notes } += 1;
+            }
+        }
+        self.left_out.extend((more.errors + more.notes > 0).then_some(more));
+    }
+
+    fn markers(&mut self, watch: &Watch<'_>, coordinators: &Coordinators<'_>, is_complete: bool) {
+        let issued: HashSet<_> =
+            coordinators.partitions.values().flat_map(|one| &one.evidence.producers).collect();
+        let is_uncompacted = coordinators.partitions.values().all(|one| one.is_uncompacted);
+        for producers in watch.data.values() {
+            let stray = producers.markers.iter().filter(|&(&id, &(epoch, timestamp))| {
+                let is_unknown = is_complete && !issued.contains(&id);
+                coordinators.known_until_ms.is_none_or(|until| timestamp <= until)
+                    && coordinators.owner(id).map_or(is_unknown, |owner| owner.is_before(id, epoch))
+            });
+            let log = std::cell::LazyCell::new(|| {
+                producers.dir.open_log(producers.partition).map(|log| log.completions())
+            });
+            let findings = stray.enumerate().map(|(number, (&producer_id, &(producer_epoch, _)))| {
+                let log = log.as_ref().ok().filter(|_| number < LISTED_MAX);
+                let offset = log.and_then(|log| Some(log.newest_marker(producer_id).ok()??.offset));
+                let owner = coordinators.owner(producer_id).cloned();
+                let severity =
+                    if is_uncompacted || owner.is_some() { Severity::Error } else { Severity::Note };
+                (
+                    severity,
+                    offset,
+                    InconsistencyKind::MarkerWithoutTransaction { producer_id, producer_epoch, owner },
+                )
+            });
+            self.add(producers.partition, findings);
+        }
+    }
+
+    fn transactions(&mut self, watch: &Watch<'_>, coordinator: &Coordinator<'_>) {
+        let skipped = coordinator.evidence.skipped.iter().map(|(offset, decision)| {
+            (Severity::Note, Some(*offset), InconsistencyKind::CompletedWithoutMarker(decision.clone()))
+        });
+        self.add(coordinator.partition, skipped);
+        let ongoing =
+            coordinator.states.iter().filter(|state| state.metadata.state == TransactionState::Ongoing);
+        let without_data = ongoing.filter_map(|state| {
+            let open = watch.producers.get(&state.metadata.producer_id);
+            let empty: Vec<_> = (partitions_of(&state.metadata).into_iter())
+                .filter(|name| watch.data.get(name).is_some_and(|producers| producers.damage.is_none()))
+                .filter(|name| !open.is_some_and(|open| open.contains(&name)))
+                .collect();
+            let kind = (!empty.is_empty())
+                .then(|| InconsistencyKind::OngoingWithoutData(Arc::clone(state), empty))?;
+            Some((Severity::Note, Some(state.offset), kind))
+        });
+        self.add(coordinator.partition, without_data);
+    }
+
+    fn placement(
+        &mut self,
+        dir: &LogDir,
+        coordinators: &Coordinators<'_>,
+        count: NonZero<u32>,
+        is_assumed: bool,
+    ) {
+        let (ids, misplaced) =
+            (coordinators.ids(), coordinators.partitions.values().map(|one| one.misplaced).sum());
+        if is_assumed && misplaced > ids / 2 {
+            let kind = InconsistencyKind::PartitionCountUnknown { assumed: count.get(), misplaced, ids };
+            let (severity, path) = (Severity::Note, dir.root().to_path_buf());
+            return self.findings.push(Inconsistency {
+                severity,
+                path,
+                topic_partition: None,
+                offset: None,
+                kind,
+            });
+        }
+        for Coordinator { partition, misplaced, first_misplaced, .. } in coordinators.partitions.values() {
+            let findings = first_misplaced.iter().map(|entry| {
+                let (id, expected) = (entry.stored_id().to_vec(), partition_for(entry.stored_id(), count));
+                let kind = InconsistencyKind::MisplacedId { id, expected, partition_count: count.get() };
+                (Severity::Error, Some(entry.offset()), kind)
+            });
+            self.add(partition, findings);
+            let errors = misplaced - first_misplaced.len() as u64;
+            self.left_out.extend((errors > 0).then(|| LeftOut {
+                path: partition.path.clone(),
+                errors,
+                notes: 0,
+            }));
+        }
+    }
+}

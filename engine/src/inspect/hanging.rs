@@ -1,0 +1,190 @@
+//! Detection of hanging transactions (KIP-664).
+
+use std::sync::Arc;
+
+use super::coordinators::{Coordinators, Depth, IdState};
+use super::inspector::Inspector;
+use super::producers::{DataPartitions, Producers};
+use super::scan::Watch;
+use crate::error::Error;
+use crate::log::LogOffsets;
+use crate::log_dir::{Notice, PartitionDir};
+use crate::producer_state::OngoingTransaction;
+use crate::transaction_log::TRANSACTION_STATE_TOPIC;
+use crate::types::TopicPartition;
+
+/// The timeout of a two-phase-commit transaction, which may stay open indefinitely (KIP-939).
+const TWO_PHASE_TIMEOUT_MS: i32 = i32::MAX;
+
+/// The result of [`Inspector::open_transactions`].
+#[derive(Debug, Default)]
+#[non_exhaustive]
+pub struct OpenTransactions {
+    /// Sorted by partition and first offset.
+    pub transactions: Vec<Diagnosis>,
+    /// Number of data partitions read.
+    pub partitions: usize,
+    /// Data and `__transaction_state` partitions without a readable replica.
+    pub refused: Vec<(TopicPartition, Error)>,
+    /// One message for each data partition that could be read only in part.
+    pub damage: Vec<String>,
+    /// Replicas that lag, diverge or are damaged.
+    pub notices: Vec<Notice>,
+}
+
+/// An open transaction in one partition, checked against coordinator state.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Diagnosis {
+    /// The replica that was read.
+    pub partition: PartitionDir,
+    /// The replica's offsets.
+    pub offsets: LogOffsets,
+    /// The transaction according to the partition.
+    pub transaction: OngoingTransaction,
+    /// Whether a coordinator will complete it.
+    pub verdict: Verdict,
+    /// The transactional id that has the producer id, or had it before its last rotation.
+    pub owner: Option<Arc<IdState>>,
+}
+
+/// Whether a coordinator will complete an open transaction.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Verdict {
+    /// A coordinator tracks the transaction and will write the marker.
+    Coordinated,
+    /// No coordinator will write the marker.
+    Hanging,
+    /// The inputs are not enough to decide.
+    Undecided(Doubt),
+}
+
+/// The reason for [`Verdict::Undecided`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Doubt {
+    /// The marker may be in a corrupt or missing part of the data partition.
+    IncompleteLog,
+    /// No `__transaction_state` partition was loaded.
+    NoTransactionLog,
+    /// The owner may be in these `__transaction_state` partitions (at most 1,000 are listed), which were not loaded.
+    MissingPartitions(Vec<i32>),
+    /// The transaction is newer than the transaction log, which ends at this Unix time in ms.
+    NewerThanLog(i64),
+}
+
+impl Inspector {
+    /// Diagnoses the open transactions of the data partitions that `select` accepts.
+    ///
+    /// Reads each partition's producer state and, if a transaction is open, loads `__transaction_state`. That log's
+    /// history is read only if a transaction is not coordinated.
+    ///
+    /// # Errors
+    /// [`Error::ClusterMismatch`], [`Error::Threads`], [`Error::Cancelled`]. Unreadable partitions are part of the result.
+    pub fn open_transactions(
+        &self,
+        select: impl Fn(&TopicPartition) -> bool,
+    ) -> Result<OpenTransactions, Error> {
+        let mut report = OpenTransactions::default();
+        let data = self.read_data(select, false, &mut report)?;
+        (report.partitions, report.damage) =
+            (data.len(), data.values().filter_map(|one| one.damage.clone()).collect());
+        let (watch, mut coordinators) = (Watch::new(&data), Coordinators::default());
+        let mut is_settled = watch.producers.is_empty();
+        for depth in [Depth::OpenIds, Depth::History] {
+            if !is_settled {
+                coordinators = Coordinators::load(self, &watch, depth, None)?;
+                report.transactions =
+                    data.values().flat_map(|producers| diagnose(producers, &coordinators)).collect();
+                self.drop_completed(&data, &mut report)?;
+                is_settled = report.transactions.iter().all(|open| open.verdict == Verdict::Coordinated);
+            }
+        }
+        report.refused.extend(coordinators.refused);
+        report.notices.extend(coordinators.notices);
+        tracing::debug!(
+            partitions = data.len(),
+            open = report.transactions.len(),
+            "checked open transactions"
+        );
+        Ok(report)
+    }
+
+    pub(super) fn read_data(
+        &self,
+        select: impl Fn(&TopicPartition) -> bool,
+        with_markers: bool,
+        report: &mut OpenTransactions,
+    ) -> Result<DataPartitions<'_>, Error> {
+        let select = |name: &TopicPartition| name.topic != TRANSACTION_STATE_TOPIC && select(name);
+        let (reads, notices) =
+            self.read_partitions(select, |dir, partition| Producers::read(dir, partition, with_markers))?;
+        report.notices = notices;
+        let mut data = DataPartitions::new();
+        for (name, read) in reads {
+            match read {
+                Ok(producers) => drop(data.insert(name, producers)),
+                Err(error) => report.refused.push((name, error)),
+            }
+        }
+        Ok(data)
+    }
+
+    /// Drops the transactions that a running broker completed between the reads of the data and of the coordinators.
+    fn drop_completed(&self, data: &DataPartitions<'_>, report: &mut OpenTransactions) -> Result<(), Error> {
+        let is_live = |name: &TopicPartition| {
+            data.get(name).is_some_and(|one| one.dir.is_held() && !one.open.is_empty())
+        };
+        let now = self.read_data(is_live, false, &mut OpenTransactions::default())?;
+        report.transactions.retain_mut(|diagnosis| {
+            let name = &diagnosis.partition.topic_partition;
+            if let Some(now) = now.get(name) {
+                return now.open.iter().any(|open| open.first_offset == diagnosis.transaction.first_offset);
+            }
+            if is_live(name) && diagnosis.verdict == Verdict::Hanging {
+                diagnosis.verdict = Verdict::Undecided(Doubt::IncompleteLog);
+            }
+            true
+        });
+        Ok(())
+    }
+}
+
+impl Diagnosis {
+    /// Whether the transaction has been idle for five minutes longer than `max_timeout_ms`
+    /// (`transaction.max.timeout.ms`). A coordinated two-phase commit is never late.
+    pub fn is_late(&self, now_ms: i64, max_timeout_ms: i64) -> bool {
+        let owner = self.owner.as_ref().filter(|_| self.verdict == Verdict::Coordinated);
+        self.transaction.is_late(now_ms, max_timeout_ms)
+            && owner.is_none_or(|owner| owner.metadata.transaction_timeout_ms != TWO_PHASE_TIMEOUT_MS)
+    }
+}
+
+pub(super) fn diagnose(producers: &Producers<'_>, coordinators: &Coordinators<'_>) -> Vec<Diagnosis> {
+    let diagnose = |&transaction: &OngoingTransaction| {
+        let OngoingTransaction { producer_id, producer_epoch, last_timestamp, .. } = transaction;
+        let completing = coordinators.completing(producer_id, &producers.partition.topic_partition);
+        let owner = completing.or(coordinators.owner(producer_id)).cloned();
+        let has_newer_epoch =
+            owner.as_ref().is_some_and(|owner| owner.is_before(producer_id, producer_epoch));
+        let verdict = match coordinators.known_until_ms {
+            _ if completing.is_some() => Verdict::Coordinated,
+            _ if producers.damage.is_some() => Verdict::Undecided(Doubt::IncompleteLog),
+            _ if coordinators.partitions.is_empty() => Verdict::Undecided(Doubt::NoTransactionLog),
+            _ if owner.is_none() && !coordinators.missing.is_empty() => {
+                Verdict::Undecided(Doubt::MissingPartitions(coordinators.missing.clone()))
+            }
+            Some(until) if last_timestamp > until || has_newer_epoch => {
+                Verdict::Undecided(Doubt::NewerThanLog(until))
+            }
+            _ => Verdict::Hanging,
+        };
+        Diagnosis {
+            partition: producers.partition.clone(),
+            offsets: producers.offsets,
+            transaction,
+            verdict,
+            owner,
+        }
+    };
+    producers.open.iter().map(diagnose).collect()
+}

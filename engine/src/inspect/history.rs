@@ -1,0 +1,182 @@
+//! Sequential reads of a log, and the history of one transactional id.
+
+use std::path::Path;
+
+use crate::batch::{BatchFrame, Decompressor, Limits, Record};
+use crate::error::{BrokerView, Corruption, Error, Reason};
+use crate::io::Storage;
+use crate::log::LogSnapshot;
+use crate::replay::{Cancel, PartitionOutcome};
+use crate::segment::{Access, Frame, Next, SegmentReader};
+use crate::transaction_log::{Key, TransactionView, Value, decode_utf8};
+use crate::types::Offset;
+
+/// Files are not mapped, because a running broker may truncate them. The buffer fits in the L2 cache.
+pub(super) const ACCESS: Access = Access::Positioned { buffer_bytes: 128 << 10 };
+
+/// Reads the records of a transactional id that compaction has not yet removed from a partition.
+///
+/// ```
+/// # let log_dir = "../tests/fixtures/txn-state-50/__transaction_state-4".as_ref();
+/// use redrive::{Error, inspect::IdHistory, io::FileSystem, log_dir::LogDir};
+///
+/// let dir = LogDir::open(std::sync::Arc::new(FileSystem), log_dir)?;
+/// let (log, _) = dir.snapshot(&dir.partitions()[0])?;
+/// let mut states = Vec::new();
+/// IdHistory::new(&FileSystem, &log).for_each("acct-03302", |record| {
+///     states.extend(record.value.map(|value| value.state()));
+///     Ok::<_, Error>(())
+/// })?;
+/// assert!(!states.is_empty());
+/// # Ok::<(), Error>(())
+/// ```
+#[derive(Debug)]
+pub struct IdHistory<'a> {
+    storage: &'a dyn Storage,
+    log: &'a LogSnapshot,
+    /// Segment and byte position at which to stop.
+    end: Option<(&'a Path, u64)>,
+    limits: Limits,
+    cancel: Cancel,
+}
+
+/// One record of a transactional id.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct HistoryRecord<'a> {
+    /// The segment file.
+    pub path: &'a Path,
+    /// Byte position of the batch in the file.
+    pub position: u64,
+    /// Offset of the record.
+    pub offset: Offset,
+    /// Unix time in ms.
+    pub timestamp: i64,
+    /// The id as stored in the key.
+    pub id: &'a [u8],
+    /// Schema version of the value; `None` for a tombstone.
+    pub version: Option<i16>,
+    /// The value, if its version is known.
+    pub value: Option<TransactionView<'a>>,
+}
+
+impl<'a> IdHistory<'a> {
+    /// Reads a `__transaction_state` partition from its log start offset.
+    pub fn new(storage: &'a dyn Storage, log: &'a LogSnapshot) -> Self {
+        Self { storage, log, end: None, limits: Limits::default(), cancel: Cancel::new() }
+    }
+
+    /// Stops without an error where a load of the partition stopped: at a torn tail or at corruption.
+    pub fn until(self, outcome: &'a PartitionOutcome) -> Self {
+        let end = match &outcome.result {
+            Ok((_, stats)) => stats.tail.as_ref().map(|tail| (&*tail.path, tail.position)),
+            Err(Error::Corrupt(corruption)) => Some((&*corruption.path, corruption.position)),
+            Err(Error::Unsupported { path, position, .. }) => Some((&**path, *position)),
+            Err(_) => None,
+        };
+        Self { end, ..self }
+    }
+
+    /// Sets the decompression limits.
+    pub fn limits(self, limits: Limits) -> Self {
+        Self { limits, ..self }
+    }
+
+    /// Makes reads fail with [`Error::Cancelled`] once `cancel` is triggered.
+    pub fn cancel(self, cancel: Cancel) -> Self {
+        Self { cancel, ..self }
+    }
+
+    /// Visits the records of `id` in offset order. Reads the whole log, one batch at a time.
+    ///
+    /// # Errors
+    /// [`Error::Io`], [`Error::Corrupt`], [`Error::Unsupported`], [`Error::Cancelled`], or the error of `visit`.
+    pub fn for_each<E: From<Error>>(
+        &self,
+        id: &str,
+        mut visit: impl FnMut(HistoryRecord<'_>) -> Result<(), E>,
+    ) -> Result<(), E> {
+        self.each_record(|&Record { offset, timestamp, key, value, .. }, path, position| {
+            let corrupt = |reason| corrupt(path, position, offset, reason);
+            let key = Key::parse(key.ok_or_else(|| corrupt(Reason::NullKey(offset)))?);
+            let id = match key.map_err(|fault| corrupt(Reason::Key { offset, fault }))? {
+                Key::TransactionalId(stored) if decode_utf8(stored) == id => stored,
+                _ => return Ok(()),
+            };
+            let invalid = |fault| corrupt(Reason::Value { offset, fault });
+            let (version, value) = match value.map(Value::parse).transpose().map_err(invalid)? {
+                None => (None, None),
+                Some(Value::Unknown { version }) => (Some(version), None),
+                Some(Value::Known(fields)) => {
+                    (Some(fields.version.code()), Some(fields.transaction().map_err(invalid)?))
+                }
+            };
+            visit(HistoryRecord { path, position, offset, timestamp, id, version, value })
+        })
+    }
+
+    /// Visits the records of all ids, each with its segment and the byte position of its batch.
+    pub(super) fn each_record<E: From<Error>>(
+        &self,
+        mut visit: impl FnMut(&Record<'_>, &Path, u64) -> Result<(), E>,
+    ) -> Result<(), E> {
+        let (start, mut decompressor) = (self.log.log_start_offset(), Decompressor::new());
+        each_batch(self.storage, self.log, start, self.end, |frame, path, position| {
+            if self.cancel.is_cancelled() {
+                return Err(Error::Cancelled.into());
+            }
+            if frame.is_control() {
+                return Ok(());
+            }
+            let offset = frame.base_offset();
+            let records = frame.without_crc_check().records(&mut decompressor, &self.limits);
+            let mut records = records.map_err(|fault| match Reason::from_records(fault) {
+                Ok(reason) => corrupt(path, position, offset, reason),
+                Err(reason) => Error::Unsupported { path: path.into(), offset, position, reason },
+            })?;
+            records.try_for_each(|record| {
+                visit(&record.map_err(|fault| corrupt(path, position, offset, fault.into()))?, path, position)
+            })
+        })
+    }
+}
+
+/// Visits the CRC-checked batches from offset `start` up to the segment and byte position `end`.
+pub(super) fn each_batch<E: From<Error>>(
+    storage: &dyn Storage,
+    log: &LogSnapshot,
+    start: Offset,
+    end: Option<(&Path, u64)>,
+    mut visit: impl FnMut(&BatchFrame<'_>, &Path, u64) -> Result<(), E>,
+) -> Result<(), E> {
+    let first = log.segments.partition_point(|segment| segment.base_offset <= start).saturating_sub(1);
+    for segment in &log.segments[first..] {
+        let (path, mut offset) = (&*segment.path, segment.base_offset);
+        let mut reader = SegmentReader::open(storage, path, offset, segment.len, ACCESS)?;
+        loop {
+            let position = reader.position();
+            if end.is_some_and(|end| end.1 == position && end.0 == path) {
+                return Ok(());
+            }
+            let frame = match reader.next()? {
+                Next::End => break,
+                Next::Bad(fault) => Err(Reason::Frame(fault)),
+                Next::Frame(at) => match at.frame {
+                    Frame::Batch(frame) => frame.verify().map(|_| frame).map_err(Reason::Crc),
+                    Frame::Legacy(message) => Err(Reason::LegacyFormat(message.magic())),
+                },
+            };
+            let frame = frame.map_err(|reason| corrupt(path, position, offset, reason))?;
+            offset = frame.last_offset().next();
+            if offset > start {
+                visit(&frame, path, position)?;
+            }
+        }
+    }
+    Ok(())
+}
+
+pub(super) fn corrupt(path: &Path, position: u64, offset: Offset, reason: Reason) -> Error {
+    let (path, broker) = (path.to_path_buf(), BrokerView::Unknown);
+    Error::Corrupt(Box::new(Corruption { path, offset, position, reason, transactional_id: None, broker }))
+}

@@ -1,0 +1,155 @@
+//! The inputs and settings of an inspection, and the choice among replicas.
+
+use std::num::NonZero;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+use std::{fmt, thread};
+
+use super::pool::parallel_map;
+use crate::batch::Limits;
+use crate::error::Error;
+use crate::io::Storage;
+use crate::log_dir::{Cluster, LogDir, Notice, PartitionDir};
+use crate::replay::Cancel;
+use crate::types::{Offset, TopicPartition};
+
+/// Pauses before a partition is read again under a running broker, which updates related files one at a time.
+pub(super) const RETRY_PAUSES: [Duration; 3] =
+    [Duration::from_millis(20), Duration::from_millis(200), Duration::from_millis(1000)];
+
+/// Answers questions about the log directories of one cluster. See the [module documentation](super) for an example.
+pub struct Inspector {
+    pub(super) dirs: Vec<LogDir>,
+    pub(super) threads: NonZero<usize>,
+    pub(super) limits: Limits,
+    pub(super) cancel: Cancel,
+    progress: Box<dyn Fn(usize, usize) + Send + Sync>,
+}
+
+/// The result of reading one replica.
+pub(super) trait ReplicaRead: Send {
+    /// The log end offset, and whether the log is intact.
+    fn extent(&self) -> (Offset, bool);
+}
+
+/// One result per partition, with notices about the replicas that were not used.
+pub(super) type Reads<T> = (Vec<(TopicPartition, Result<T, Error>)>, Vec<Notice>);
+
+impl Inspector {
+    /// Opens log directories or partition directories, of any number of brokers.
+    ///
+    /// # Errors
+    /// See [`LogDir::open`].
+    pub fn open<P: AsRef<Path>>(
+        storage: Arc<dyn Storage>,
+        paths: impl IntoIterator<Item = P>,
+    ) -> Result<Self, Error> {
+        let dirs = paths.into_iter().map(|path| LogDir::open(Arc::clone(&storage), path.as_ref()));
+        dirs.collect::<Result<_, _>>().map(Self::new)
+    }
+
+    /// Inspects directories that are already open.
+    pub fn new(dirs: Vec<LogDir>) -> Self {
+        let threads = thread::available_parallelism().unwrap_or(NonZero::<usize>::MIN);
+        Self {
+            dirs,
+            threads,
+            limits: Limits::default(),
+            cancel: Cancel::new(),
+            progress: Box::new(|_, _| {}),
+        }
+    }
+
+    /// Sets the maximum number of worker threads. Default: available cores.
+    pub fn threads(self, threads: NonZero<usize>) -> Self {
+        Self { threads, ..self }
+    }
+
+    /// Sets the decompression limits.
+    pub fn limits(self, limits: Limits) -> Self {
+        Self { limits, ..self }
+    }
+
+    /// Makes calls fail with [`Error::Cancelled`] once `cancel` is triggered.
+    pub fn cancel(self, cancel: Cancel) -> Self {
+        Self { cancel, ..self }
+    }
+
+    /// Reports the finished and total partitions of each phase, every 100 ms on the calling thread.
+    pub fn progress(self, progress: impl Fn(usize, usize) + Send + Sync + 'static) -> Self {
+        Self { progress: Box::new(progress), ..self }
+    }
+
+    /// The directories, in input order.
+    pub fn directories(&self) -> &[LogDir] {
+        &self.dirs
+    }
+
+    /// Whether a broker is running on any of the directories.
+    pub fn is_live(&self) -> bool {
+        self.dirs.iter().any(LogDir::is_held)
+    }
+
+    /// Reads the best replica of each selected partition, in parallel.
+    pub(super) fn read_partitions<'a, T: ReplicaRead>(
+        &'a self,
+        select: impl Fn(&TopicPartition) -> bool,
+        read: impl Fn(&'a LogDir, &'a PartitionDir) -> Result<T, Error> + Sync,
+    ) -> Result<Reads<T>, Error> {
+        let cluster = Cluster::new(&self.dirs)?;
+        let names: Vec<_> = cluster.partitions().filter(|name| select(name)).collect();
+        let progress = |done| (self.progress)(done, names.len());
+        let reads = parallel_map(&names, self.threads, progress, |&name| {
+            let (mut pauses, mut notices) = (RETRY_PAUSES.iter(), Vec::new());
+            let is_live = cluster.replicas(name).iter().any(|(dir, _)| dir.is_held());
+            while !self.cancel.is_cancelled() {
+                let result = read_best(&cluster, name, &read, &mut notices);
+                match pauses.next().filter(|_| is_live && !is_intact(&result)) {
+                    Some(pause) => thread::sleep(*pause),
+                    None => return Some(((name.clone(), result), notices)),
+                }
+            }
+            None
+        })?;
+        let (reads, notices): (_, Vec<_>) = reads.into_iter().flatten().unzip();
+        if self.cancel.is_cancelled() { Err(Error::Cancelled) } else { Ok((reads, notices.concat())) }
+    }
+}
+
+impl fmt::Debug for Inspector {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Inspector").field("dirs", &self.dirs).finish_non_exhaustive()
+    }
+}
+
+fn is_intact(result: &Result<impl ReplicaRead, Error>) -> bool {
+    result.as_ref().is_ok_and(|read| read.extent().1)
+}
+
+/// Reads the authoritative replica, or an in-sync one if that is damaged. Of copies without distinct node ids, such as
+/// bare `.log` files, the longest wins.
+fn read_best<'a, T: ReplicaRead>(
+    cluster: &Cluster<'a>,
+    name: &TopicPartition,
+    read: impl Fn(&'a LogDir, &'a PartitionDir) -> Result<T, Error>,
+    notices: &mut Vec<Notice>,
+) -> Result<T, Error> {
+    let replicas = cluster.replicas(name).iter();
+    let chosen = match cluster.authoritative(name) {
+        Err(duplicate @ Error::DuplicatePartition { .. }) => {
+            let reads = replicas.rev().map(|(dir, copy)| read(dir, copy));
+            return reads.max_by_key(|read| read.as_ref().ok().map(T::extent)).unwrap_or(Err(duplicate));
+        }
+        chosen => chosen?,
+    };
+    *notices = chosen.notices;
+    let result = read(chosen.dir, chosen.partition);
+    if is_intact(&result) {
+        return result;
+    }
+    let in_sync = replicas.filter(|(_, other)| {
+        *other != chosen.partition && notices.iter().all(|notice| notice.path != other.path)
+    });
+    in_sync.map(|(dir, other)| read(dir, other)).find(is_intact).unwrap_or(result)
+}

@@ -1,0 +1,74 @@
+//! Lookup of the markers that prepared transactions wait for.
+
+use std::collections::BTreeMap;
+
+use super::coordinators::partitions_of;
+use super::inspector::{Inspector, ReplicaRead};
+use super::producers::open_log;
+use crate::error::Error;
+use crate::log_dir::Completion;
+use crate::transaction_log::TransactionMetadata;
+use crate::types::{Offset, TopicPartition};
+
+/// The state of a transaction's marker in one partition.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum MarkerState {
+    /// The partition was read.
+    Checked(Completion),
+    /// The partition is not among the inputs.
+    Absent,
+    /// The partition is unreadable or incomplete, for this reason.
+    Unreadable(String),
+}
+
+impl Inspector {
+    /// Looks up the markers of transactions in `PrepareCommit` or `PrepareAbort`, returning one map per transaction.
+    /// Opens only the partitions that they include, each once.
+    ///
+    /// # Errors
+    /// [`Error::ClusterMismatch`], [`Error::Threads`], [`Error::Cancelled`].
+    pub fn markers(
+        &self,
+        transactions: &[TransactionMetadata],
+    ) -> Result<Vec<BTreeMap<TopicPartition, MarkerState>>, Error> {
+        let mut markers = vec![BTreeMap::new(); transactions.len()];
+        let mut waiting: BTreeMap<_, Vec<usize>> = BTreeMap::new();
+        for (number, transaction) in transactions.iter().enumerate() {
+            for name in partitions_of(transaction) {
+                markers[number].insert(name.clone(), MarkerState::Absent);
+                waiting.entry(name).or_default().push(number);
+            }
+        }
+        let select = |name: &TopicPartition| waiting.contains_key(name);
+        let (reads, _) = self.read_partitions(select, |dir, partition| {
+            let (copy, damage) = open_log(dir, partition)?;
+            let log = copy.completions();
+            let found =
+                waiting[&partition.topic_partition].iter().map(|number| log.of(&transactions[*number]));
+            Ok(Lookup { end: copy.log.log_end_offset(), found: found.collect::<Result<_, _>>()?, damage })
+        })?;
+        for (name, read) in reads {
+            for (index, number) in waiting[&name].iter().enumerate() {
+                let state = match read.as_ref().map(|lookup| (lookup.found[index], &lookup.damage)) {
+                    Ok((found @ Completion::Written(_), _) | (found, None)) => MarkerState::Checked(found),
+                    Ok((_, Some(damage))) => MarkerState::Unreadable(damage.clone()),
+                    Err(error) => MarkerState::Unreadable(error.to_string()),
+                };
+                markers[*number].insert(name.clone(), state);
+            }
+        }
+        Ok(markers)
+    }
+}
+
+struct Lookup {
+    end: Offset,
+    found: Vec<Completion>,
+    damage: Option<String>,
+}
+
+impl ReplicaRead for Lookup {
+    fn extent(&self) -> (Offset, bool) {
+        (self.end, self.damage.is_none())
+    }
+}

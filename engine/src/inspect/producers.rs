@@ -1,0 +1,87 @@
+//! The transactional producers of a data partition.
+
+use std::collections::BTreeMap;
+
+use super::inspector::ReplicaRead;
+use crate::batch::FrameFault;
+use crate::error::Error;
+use crate::log::{LogOffsets, LogRecovery};
+use crate::log_dir::{LogCopy, LogDir, PartitionDir};
+use crate::producer_state::OngoingTransaction;
+use crate::segment::CutReason;
+use crate::types::{Offset, ProducerId, TopicPartition};
+
+pub(super) type DataPartitions<'a> = BTreeMap<TopicPartition, Producers<'a>>;
+
+/// The open transactions and latest markers of one replica.
+#[derive(Debug)]
+pub(super) struct Producers<'a> {
+    pub(super) dir: &'a LogDir,
+    pub(super) partition: &'a PartitionDir,
+    pub(super) offsets: LogOffsets,
+    /// Sorted by first offset.
+    pub(super) open: Vec<OngoingTransaction>,
+    /// Epoch and timestamp of the latest marker of each producer without an open transaction, if requested.
+    pub(super) markers: BTreeMap<ProducerId, (i16, i64)>,
+    pub(super) newest_marker_ms: Option<i64>,
+    /// Why the log is incomplete.
+    pub(super) damage: Option<String>,
+}
+
+impl<'a> Producers<'a> {
+    pub(super) fn read(
+        dir: &'a LogDir,
+        partition: &'a PartitionDir,
+        with_markers: bool,
+    ) -> Result<Self, Error> {
+        let (copy, damage) = open_log(dir, partition)?;
+        let state = with_markers.then(|| copy.log.producer_state());
+        // Only a marker sets the coordinator epoch.
+        let markers: BTreeMap<_, _> = (state.iter().flat_map(|state| state.entries()))
+            .filter(|entry| entry.coordinator_epoch() >= 0 && entry.current_txn_first_offset().is_none())
+            .map(|entry| (entry.producer_id(), (entry.producer_epoch(), entry.last_timestamp())))
+            .collect();
+        let newest_marker_ms = markers.values().map(|(_, timestamp)| *timestamp).max();
+        let (offsets, open) = (copy.log.offsets(), copy.log.ongoing_transactions());
+        Ok(Self { dir, partition, offsets, open, markers, newest_marker_ms, damage })
+    }
+}
+
+impl ReplicaRead for Producers<'_> {
+    fn extent(&self) -> (Offset, bool) {
+        (self.offsets.log_end_offset, self.damage.is_none())
+    }
+}
+
+/// Opens a log, with the reason why it is incomplete, if it is.
+pub(super) fn open_log(dir: &LogDir, partition: &PartitionDir) -> Result<(LogCopy, Option<String>), Error> {
+    let copy = dir.open_log(partition)?;
+    let corrupt = truncations(&copy).find_map(|(message, is_torn)| (!is_torn).then_some(message));
+    Ok((copy, corrupt.or_else(|| Some(dir.check_complete(partition).err()?.to_string()))))
+}
+
+/// Describes each range that log recovery would truncate, and tells whether it is only a torn tail.
+pub fn truncations(copy: &LogCopy) -> impl Iterator<Item = (String, bool)> {
+    let LogRecovery { segments, dropped, .. } = &copy.recovery;
+    segments.iter().filter_map(|segment| {
+        let (cut, log) = (segment.cut.as_ref()?, copy.log.snapshot());
+        let kept = log.segments().iter().find(|kept| kept.base_offset() == segment.base_offset);
+        let later = match dropped.len() {
+            0 => String::new(),
+            1 => " and 1 later segment".to_owned(),
+            count => format!(" and {count} later segments"),
+        };
+        let message = format!(
+            "{}/{:020}.log at offset {}, byte {}: {}; ignoring the last {} bytes of this segment{later}, which a \
+             broker would truncate at startup",
+            copy.log.directory().display(),
+            segment.base_offset.0,
+            kept.and_then(|kept| kept.next_offset().ok()).unwrap_or(segment.base_offset),
+            cut.position,
+            cut.reason,
+            cut.bytes,
+        );
+        let is_torn = matches!(cut.reason, CutReason::Frame(FrameFault::Incomplete { .. } | FrameFault::Length { length: 0, .. }));
+        Some((message, is_torn && dropped.is_empty() && !segment.leaves_gap))
+    })
+}

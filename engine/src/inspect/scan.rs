@@ -1,0 +1,173 @@
+//! Evidence collected in one pass over the records of a `__transaction_state` partition.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+
+use super::producers::DataPartitions;
+use crate::log_dir::EPOCH_FOR_EACH_TRANSACTION;
+use crate::producer_state::ProducerHash;
+use crate::transaction_log::{
+    Key, TransactionState, TransactionView, Value, ValueFields, java_string_hash, plain_state,
+};
+use crate::types::{Offset, ProducerId, TopicPartition};
+
+/// A coordinator's decision to commit or abort.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Decision {
+    /// The transactional id as stored.
+    pub id: Vec<u8>,
+    /// The producer id.
+    pub producer_id: ProducerId,
+    /// The producer epoch of the markers.
+    pub producer_epoch: i16,
+    /// `PrepareCommit` or `PrepareAbort`.
+    pub state: TransactionState,
+    /// The partitions that lack the marker.
+    pub partitions: Vec<TopicPartition>,
+}
+
+/// The data partitions that a scan checks the transaction log against.
+#[derive(Debug)]
+pub(super) struct Watch<'a> {
+    pub(super) data: &'a DataPartitions<'a>,
+    /// Each transactional producer, with the partitions in which it has an open transaction.
+    pub(super) producers: HashMap<ProducerId, Vec<&'a TopicPartition>, ProducerHash>,
+}
+
+impl<'a> Watch<'a> {
+    pub(super) fn new(data: &'a DataPartitions<'a>) -> Self {
+        let ended = data.values().flat_map(|producers| producers.markers.keys());
+        let mut producers: HashMap<_, _, _> = ended.map(|id| (*id, Vec::new())).collect();
+        for (name, partition) in data {
+            partition.open.iter().for_each(|open| producers.entry(open.producer_id).or_default().push(name));
+        }
+        Self { data, producers }
+    }
+
+    /// Whether the producer's latest marker predates a decision. An unknown producer may have expired.
+    fn lacks_marker(&self, name: &TopicPartition, decided: &ValueFields<'_>) -> bool {
+        let intact = self.data.get(name).filter(|producers| producers.damage.is_none());
+        intact.and_then(|producers| producers.markers.get(&decided.producer_id)).is_some_and(
+            |&(epoch, timestamp)| {
+                let is_older = decided.client_transaction_version < EPOCH_FOR_EACH_TRANSACTION
+                    && timestamp < decided.start_timestamp_ms;
+                epoch < decided.producer_epoch || epoch == decided.producer_epoch && is_older
+            },
+        )
+    }
+}
+
+/// Memory grows with the watched producers, not with the log.
+#[derive(Debug)]
+pub(super) struct Scan<'a> {
+    watch: &'a Watch<'a>,
+    pub(super) partition: i32,
+    pub(super) evidence: Evidence,
+    /// Decisions with missing markers that are not completed yet.
+    prepared: BTreeMap<ProducerId, (Offset, Decision)>,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct Evidence {
+    pub(super) newest_ms: Option<i64>,
+    /// A multiple of the topic's partition count; see [`narrow`].
+    pub(super) divisor: u32,
+    /// Whether a key or value cannot be decoded.
+    pub(super) has_invalid: bool,
+    /// The watched producers that appear in any record, and their transactional ids.
+    pub(super) producers: HashSet<ProducerId, ProducerHash>,
+    pub(super) ids: BTreeSet<Vec<u8>>,
+    /// Decisions that were completed although markers are missing.
+    pub(super) skipped: BTreeMap<Offset, Decision>,
+}
+
+impl<'a> Scan<'a> {
+    pub(super) fn new(watch: &'a Watch<'a>, partition: i32) -> Self {
+        Self { watch, partition, evidence: Evidence::default(), prepared: BTreeMap::new() }
+    }
+
+    #[inline(always)]
+    pub(super) fn record(
+        &mut self,
+        offset: Offset,
+        timestamp: i64,
+        key: Option<&[u8]>,
+        value: Option<&[u8]>,
+    ) {
+        let evidence = &mut self.evidence;
+        evidence.newest_ms = evidence.newest_ms.max(Some(timestamp));
+        let id = match key.map(Key::parse) {
+            Some(Ok(Key::TransactionalId(id))) => id,
+            Some(Ok(_)) => return,
+            _ => return evidence.has_invalid = true,
+        };
+        evidence.divisor = narrow(evidence.divisor, id, self.partition);
+        let Some(value) = value else { return };
+        if self.watch.producers.is_empty() && plain_state(value).is_some() {
+            return;
+        }
+        match Value::parse(value) {
+            Ok(Value::Known(fields)) => match fields.transaction() {
+                Ok(value) => self.transaction(offset, timestamp, id, &value),
+                Err(_) => evidence.has_invalid = true,
+            },
+            other => evidence.has_invalid |= other.is_err(),
+        }
+    }
+
+    fn transaction(&mut self, offset: Offset, timestamp: i64, id: &[u8], value: &TransactionView<'_>) {
+        let (fields, watch) = (value.fields(), self.watch);
+        let ValueFields { producer_id, producer_epoch, previous_producer_id, next_producer_id, .. } = *fields;
+        let watched = [producer_id, previous_producer_id, next_producer_id].into_iter();
+        let mut watched = watched.filter(|id| id.is_some() && watch.producers.contains_key(id)).peekable();
+        if watched.peek().is_none() {
+            return;
+        }
+        self.evidence.producers.extend(watched);
+        if !self.evidence.ids.contains(id) {
+            self.evidence.ids.insert(id.to_vec());
+        }
+        match value.state() {
+            state @ (TransactionState::PrepareCommit | TransactionState::PrepareAbort) => {
+                self.prepared.remove(&producer_id);
+                let names = value.partitions().into_iter().flatten().flat_map(|topic| {
+                    topic.partition_ids().map(move |number| TopicPartition::new(topic.topic_name(), number))
+                });
+                let mut partitions: Vec<_> = names.collect();
+                partitions.retain(|name| watch.lacks_marker(name, fields));
+                if !partitions.is_empty() {
+                    let decision =
+                        Decision { id: id.to_vec(), producer_id, producer_epoch, state, partitions };
+                    self.prepared.insert(producer_id, (offset, decision));
+                }
+            }
+            TransactionState::CompleteCommit | TransactionState::CompleteAbort => {
+                // Completion may rotate the producer id.
+                let prepared = [producer_id, previous_producer_id].map(|id| self.prepared.remove(&id));
+                for (offset, mut decision) in prepared.into_iter().flatten() {
+                    // A copy of a partition that is older than this record need not have the marker.
+                    decision.partitions.retain(|name| watch.data[name].newest_marker_ms >= Some(timestamp));
+                    if !decision.partitions.is_empty() {
+                        self.evidence.skipped.insert(offset, decision);
+                    }
+                }
+            }
+            _ => {}
+        }
+    }
+}
+
+/// No file records the topic's partition count, but it divides `hash(id) - partition` for every correctly placed id.
+/// Returns the greatest common divisor of that difference and `divisor`.
+#[inline(always)]
+pub(super) fn narrow(divisor: u32, id: &[u8], partition: i32) -> u32 {
+    gcd(java_string_hash(id).checked_abs().unwrap_or(0).abs_diff(partition), divisor)
+}
+
+#[inline]
+pub(super) fn gcd(mut a: u32, mut b: u32) -> u32 {
+    while b > 0 {
+        (a, b) = (b, a % b);
+    }
+    a
+}

@@ -1,0 +1,97 @@
+//! Remedies for open transactions.
+
+use std::fmt::Display;
+use std::io::{self, Write};
+
+use redrive::inspect::{Diagnosis, Verdict};
+use redrive::log_dir::LogDir;
+use redrive::transaction_log::{TRANSACTION_STATE_TOPIC, decode_utf8};
+use serde::Serialize;
+
+use crate::output::console::shell_word;
+use crate::output::shell::CommandLine;
+use crate::output::text::sanitize;
+
+/// One step of a remedy.
+#[derive(Debug, PartialEq, Eq, Serialize)]
+pub(crate) struct Step {
+    action: String,
+    /// A shell command, with every argument quoted.
+    command: Option<String>,
+}
+
+impl Step {
+    pub(crate) fn new(action: impl Into<String>) -> Self {
+        Self { action: action.into(), command: None }
+    }
+
+    pub(crate) fn run(action: impl Into<String>, command: impl Display) -> Self {
+        Self { action: action.into(), command: Some(command.to_string()) }
+    }
+
+    pub(crate) fn write(&self, out: &mut dyn Write, indent: &str) -> io::Result<()> {
+        let command =
+            self.command.as_ref().map_or_else(String::new, |command| format!(":\n{indent}  {command}"));
+        writeln!(out, "{indent}{}{command}", sanitize(&self.action))
+    }
+}
+
+/// The next steps for a hanging, late or undecided transaction.
+pub(crate) fn advice(open: &Diagnosis, dirs: &[LogDir]) -> Vec<Step> {
+    let Diagnosis { partition, transaction, .. } = open;
+    let (name, root) = (&partition.topic_partition, partition.path.parent().unwrap_or(&partition.path));
+    let has_log = |dir: &&LogDir| {
+        dir.partitions().iter().any(|one| one.topic_partition.topic == TRANSACTION_STATE_TOPIC)
+    };
+    let mut coordinators: Vec<_> = dirs.iter().filter(has_log).map(LogDir::root).collect();
+    coordinators.dedup();
+    let kafka = |subcommand: &str| {
+        let topic = shell_word(name.topic.as_ref());
+        format!(
+            "kafka-transactions.sh --bootstrap-server HOST:PORT {subcommand} --topic {topic} --partition {}",
+            name.partition
+        )
+    };
+    let mut steps = Vec::new();
+    match (&open.verdict, &open.owner) {
+        (Verdict::Hanging, _) => {
+            let abort = format!("{} --start-offset {}", kafka("abort"), transaction.first_offset);
+            steps.push(Step::run(
+                "to unblock consumers and discard its records, abort it on the running cluster",
+                abort,
+            ));
+            // `abort` refuses a partition that is replicated or in use.
+            let mut others =
+                dirs.iter().flat_map(LogDir::partitions).filter(|other| other.path != partition.path);
+            if !others.any(|other| other.topic_partition == *name)
+                && !dirs.iter().any(|dir| dir.root() == root && dir.is_held())
+            {
+                let abort = CommandLine::new("abort").path(root).arg(name.to_string());
+                let abort = abort.option("--producer-id", transaction.producer_id.to_string());
+                let abort = coordinators
+                    .iter()
+                    .filter(|dir| **dir != root)
+                    .fold(abort, |abort, dir| abort.option("--coordinator", dir));
+                steps.push(Step::run(
+                    "or after a clean shutdown of its broker (--in-place writes the marker)",
+                    abort.arg("--dry-run"),
+                ));
+            }
+        }
+        (Verdict::Coordinated, Some(owner)) => {
+            let describe = CommandLine::new("describe").paths(coordinators.first());
+            let describe =
+                coordinators.iter().skip(1).fold(describe, |describe, dir| describe.option("--log-dir", dir));
+            let describe = describe.option("--transactional-id", &*decode_utf8(&owner.id)).arg("--history");
+            steps.push(Step::run(
+                "do not abort it; check that its coordinator is running, and review its history",
+                describe,
+            ));
+        }
+        _ => steps.push(Step::run(
+            "pass intact log directories of all brokers, copied at the same time, or ask the running cluster",
+            kafka("find-hanging"),
+        )),
+    }
+    steps
+}

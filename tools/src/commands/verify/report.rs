@@ -1,0 +1,179 @@
+//! The result of `verify`, with file findings and cross-check findings in one form.
+
+use std::path::Path;
+
+use redrive::inspect::verify::{Finding, LeftOut, Severity, VerifyReport};
+use redrive::inspect::{CrossCheck, Decision, Inconsistency, InconsistencyKind};
+use redrive::types::{Offset, TopicPartition};
+use serde_json::{Value, json};
+
+use super::fields::fields;
+use crate::commands::find_hanging::{reason, shown_id, state_of};
+use crate::output::text::{count, cut};
+
+#[derive(Debug)]
+pub(super) struct Report {
+    pub(super) files: VerifyReport,
+    /// The cross-check, or why it was skipped.
+    pub(super) transactions: Result<CrossCheck, &'static str>,
+    /// Whether the partition count of `__transaction_state` was given.
+    pub(super) has_partition_count: bool,
+}
+
+/// A finding ready for output.
+#[derive(Debug)]
+pub(super) struct Row<'a> {
+    pub(super) kind: &'static str,
+    pub(super) severity: Severity,
+    pub(super) path: &'a Path,
+    pub(super) topic_partition: Option<&'a TopicPartition>,
+    pub(super) offset: Option<Offset>,
+    pub(super) position: Option<u64>,
+    pub(super) is_repaired_at_start: bool,
+    pub(super) message: String,
+    /// A JSON object with the fields of this kind.
+    pub(super) fields: Value,
+    pub(super) id: Option<&'a [u8]>,
+}
+
+impl Report {
+    pub(super) fn errors(&self) -> u64 {
+        self.files.errors() + self.transactions.as_ref().map_or(0, |check| check.count(Severity::Error))
+    }
+
+    pub(super) fn notes(&self) -> u64 {
+        self.files.notes() + self.transactions.as_ref().map_or(0, |check| check.count(Severity::Note))
+    }
+
+    /// The rows of `findings`, followed by those of the cross-check.
+    pub(super) fn rows<'a>(
+        &'a self,
+        findings: impl Iterator<Item = &'a Finding>,
+    ) -> impl Iterator<Item = Row<'a>> {
+        let cross = self.transactions.iter().flat_map(|check| &check.findings);
+        findings.map(|finding| self.file_row(finding)).chain(cross.map(|finding| self.cross_row(finding)))
+    }
+
+    /// `counts`, followed by those of the cross-check.
+    pub(super) fn left_out<'a>(
+        &'a self,
+        counts: impl Iterator<Item = &'a LeftOut>,
+    ) -> impl Iterator<Item = &'a LeftOut> {
+        counts.chain(self.transactions.iter().flat_map(|check| &check.left_out))
+    }
+
+    pub(super) fn file_row<'a>(&self, finding: &'a Finding) -> Row<'a> {
+        let &Finding { severity, ref path, offset, position, is_repaired_at_start, ref kind, .. } = finding;
+        let (topic_partition, message, fields) =
+            (finding.topic_partition.as_ref(), kind.to_string(), fields(kind));
+        Row {
+            kind: kind.name(),
+            severity,
+            path,
+            topic_partition,
+            offset,
+            position,
+            is_repaired_at_start,
+            message,
+            fields,
+            id: None,
+        }
+    }
+
+    fn cross_row<'a>(&self, finding: &'a Inconsistency) -> Row<'a> {
+        let &Inconsistency { severity, ref path, offset, .. } = finding;
+        let names =
+            |partitions: &[TopicPartition]| partitions.iter().map(ToString::to_string).collect::<Vec<_>>();
+        let shown = |partitions| cut(&names(partitions).join(" "), 100);
+        let (kind, id, message, fields) = match &finding.kind {
+            InconsistencyKind::Hanging(open) => {
+                let (id, epoch) = (open.transaction.producer_id.0, open.transaction.producer_epoch);
+                (
+                    "hanging-transaction",
+                    open.owner.as_ref().map(|owner| &owner.id),
+                    format!(
+                        "no coordinator will complete the transaction of producer {id} epoch {epoch}: {}",
+                        reason(open)
+                    ),
+                    json!({ "producerId": id, "producerEpoch": epoch, "startOffset": open.transaction.first_offset.0 }),
+                )
+            }
+            InconsistencyKind::MarkerWithoutTransaction { producer_id: id, producer_epoch: epoch, owner } => {
+                let why = match owner {
+                    Some(owner) => {
+                        &format!("{}, with epoch {}", state_of(owner), owner.metadata.producer_epoch)
+                    }
+                    None if severity == Severity::Error => {
+                        "no transactional id has ever had that producer id"
+                    }
+                    None => "its transactional id expired and was compacted away, or never existed",
+                };
+                (
+                    "marker-without-transaction",
+                    owner.as_ref().map(|owner| &owner.id),
+                    format!("a marker of producer {id} epoch {epoch} matches no known transaction: {why}"),
+                    json!({ "producerId": id.0, "producerEpoch": epoch }),
+                )
+            }
+            InconsistencyKind::CompletedWithoutMarker(decision) => {
+                let Decision { id, producer_id, producer_epoch: epoch, state, partitions, .. } = decision;
+                (
+                    "completed-without-marker",
+                    Some(id),
+                    format!(
+                        "{state} of transactional id {}, producer {producer_id} epoch {epoch}, was completed \
+                         without a marker in {}; no consumer is blocked",
+                        shown_id(id),
+                        shown(partitions),
+                    ),
+                    json!({ "producerId": producer_id.0, "producerEpoch": epoch, "topicPartitions": names(partitions) }),
+                )
+            }
+            InconsistencyKind::OngoingWithoutData(state, partitions) => {
+                let (id, epoch) = (state.metadata.producer_id.0, state.metadata.producer_epoch);
+                (
+                    "ongoing-without-data",
+                    Some(&state.id),
+                    format!("{}, but has no open transaction in {}", state_of(state), shown(partitions)),
+                    json!({ "producerId": id, "producerEpoch": epoch, "topicPartitions": names(partitions) }),
+                )
+            }
+            InconsistencyKind::MisplacedId { id, expected, partition_count } => (
+                "misplaced-id",
+                Some(id),
+                format!(
+                    "transactional id {} belongs in partition {expected} of {partition_count} ({} \
+                     --transaction-partitions), so its coordinator will not find it",
+                    shown_id(id),
+                    if self.has_partition_count { "set by" } else { "assumed; override with" },
+                ),
+                json!({ "expectedPartition": expected, "partitionCount": partition_count }),
+            ),
+            InconsistencyKind::PartitionCountUnknown { assumed, misplaced, ids } => (
+                "partition-count-unknown",
+                None,
+                format!(
+                    "{} of {} transactional ids would be misplaced if __transaction_state had {assumed} \
+                     partitions; pass the real count with --transaction-partitions",
+                    count(*misplaced),
+                    count(*ids),
+                ),
+                json!({ "partitionCount": assumed }),
+            ),
+            other => ("inconsistency", None, format!("{other:?}"), json!({})),
+        };
+        let (topic_partition, id) = (finding.topic_partition.as_ref(), id.map(Vec::as_slice));
+        Row {
+            kind,
+            severity,
+            path,
+            topic_partition,
+            offset,
+            position: None,
+            is_repaired_at_start: false,
+            message,
+            fields,
+            id,
+        }
+    }
+}
