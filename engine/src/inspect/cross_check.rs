@@ -131,8 +131,9 @@ impl Inspector {
             let open = diagnose(producers, &coordinators)
                 .into_iter()
                 .filter(|open| open.verdict != Verdict::Coordinated);
-            let (hanging, undecided): (Vec<_>, Vec<_>) = open
+            let (mut hanging, undecided): (Vec<_>, Vec<_>) = open
                 .partition(|open| open.verdict == Verdict::Hanging && (open.owner.is_some() || is_complete));
+            self.add_contents(producers, &coordinators, &mut hanging);
             check.open += producers.open.len();
             check.undecided += undecided.len();
             check.add(

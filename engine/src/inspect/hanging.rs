@@ -1,7 +1,9 @@
 //! Detection of hanging transactions (KIP-664).
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use super::contents::{CONSUMER_OFFSETS, count_records, was_committed};
 use super::coordinators::{Coordinators, Depth, IdState};
 use super::inspector::Inspector;
 use super::producers::{DataPartitions, Producers};
@@ -46,6 +48,13 @@ pub struct Diagnosis {
     pub verdict: Verdict,
     /// The transactional id that has the producer id, or had it before its last rotation.
     pub owner: Option<Arc<IdState>>,
+    /// The transaction log shows that this transaction was committed, but its marker is missing. Aborting it would
+    /// discard committed records. `false` proves nothing, since compaction may have removed the decision.
+    pub committed: bool,
+    /// Number of its records in this partition, if they were counted. Coordinated transactions usually are not.
+    pub records: Option<u64>,
+    /// In `__consumer_offsets`, up to 20 consumer groups whose offsets it commits.
+    pub groups: BTreeSet<String>,
 }
 
 /// Whether a coordinator will complete an open transaction.
@@ -99,6 +108,9 @@ impl Inspector {
                 is_settled = report.transactions.iter().all(|open| open.verdict == Verdict::Coordinated);
             }
         }
+        for open in report.transactions.chunk_by_mut(|a, b| a.partition == b.partition) {
+            self.add_contents(&data[&open[0].partition.topic_partition], &coordinators, open);
+        }
         report.refused.extend(coordinators.refused);
         report.notices.extend(coordinators.notices);
         tracing::debug!(
@@ -127,6 +139,35 @@ impl Inspector {
             }
         }
         Ok(data)
+    }
+
+    /// Fills in the fields that need the partition's records.
+    pub(super) fn add_contents(
+        &self,
+        producers: &Producers<'_>,
+        coordinators: &Coordinators<'_>,
+        open: &mut [Diagnosis],
+    ) {
+        let name = &producers.partition.topic_partition;
+        let opened = std::cell::LazyCell::new(|| {
+            producers.dir.open_log(producers.partition).ok().map(|copy| (copy.log.producer_state(), copy.log))
+        });
+        for Diagnosis { transaction, verdict, committed, records, groups, .. } in open {
+            if *verdict != Verdict::Coordinated {
+                let log = opened.as_ref().map(|(_, log)| log);
+                *committed = was_committed(name, transaction, coordinators, log, &self.limits);
+            } else if name.topic != CONSUMER_OFFSETS {
+                continue;
+            }
+            *records = opened.as_ref().and_then(|(state, log)| {
+                count_records(
+                    log,
+                    transaction,
+                    state.entry(transaction.producer_id)?.to_snapshot().last_batch?.last_offset,
+                    groups,
+                )
+            });
+        }
     }
 
     /// Drops the transactions that a running broker completed between the reads of the data and of the coordinators.
@@ -184,6 +225,9 @@ pub(super) fn diagnose(producers: &Producers<'_>, coordinators: &Coordinators<'_
             transaction,
             verdict,
             owner,
+            committed: false,
+            records: None,
+            groups: BTreeSet::new(),
         }
     };
     producers.open.iter().map(diagnose).collect()

@@ -116,7 +116,8 @@ impl<'a> IdHistory<'a> {
     }
 
     /// Visits the records of all ids, each with its segment and the byte position of its batch.
-    pub(super) fn each_record<E: From<Error>>(
+    #[doc(hidden)]
+    pub fn each_record<E: From<Error>>(
         &self,
         mut visit: impl FnMut(&Record<'_>, &Path, u64) -> Result<(), E>,
     ) -> Result<(), E> {

@@ -26,6 +26,7 @@
 //! ```
 
 mod assignment;
+mod contents;
 mod coordinators;
 mod cross_check;
 mod hanging;

@@ -44,6 +44,17 @@ impl<'a> Watch<'a> {
         Self { data, producers }
     }
 
+    /// Whether a partition has an open transaction that a decision could apply to.
+    fn is_open(&self, name: &TopicPartition, decided: &ValueFields<'_>) -> bool {
+        let bump = i16::from(decided.client_transaction_version >= EPOCH_FOR_EACH_TRANSACTION);
+        // A transaction that lost its marker absorbs the producer's later records, so its epoch may be newer.
+        self.producers.get(&decided.producer_id).is_some_and(|open| open.contains(&name))
+            && self.data[name].open.iter().any(|open| {
+                open.producer_id == decided.producer_id
+                    && open.producer_epoch >= decided.producer_epoch.saturating_sub(bump)
+            })
+    }
+
     /// Whether the producer's latest marker predates a decision. An unknown producer may have expired.
     fn lacks_marker(&self, name: &TopicPartition, decided: &ValueFields<'_>) -> bool {
         let intact = self.data.get(name).filter(|producers| producers.damage.is_none());
@@ -77,6 +88,8 @@ pub(super) struct Evidence {
     /// The watched producers that appear in any record, and their transactional ids.
     pub(super) producers: HashSet<ProducerId, ProducerHash>,
     pub(super) ids: BTreeSet<Vec<u8>>,
+    /// Time of the latest commit that matches the producer, epoch and partition of an open transaction.
+    pub(super) commits: BTreeMap<(ProducerId, TopicPartition), i64>,
     /// Decisions that were completed although markers are missing.
     pub(super) skipped: BTreeMap<Offset, Decision>,
 }
@@ -134,6 +147,12 @@ impl<'a> Scan<'a> {
                     topic.partition_ids().map(move |number| TopicPartition::new(topic.topic_name(), number))
                 });
                 let mut partitions: Vec<_> = names.collect();
+                let commits = partitions
+                    .iter()
+                    .filter(|name| state == TransactionState::PrepareCommit && watch.is_open(name, fields));
+                self.evidence.commits.extend(
+                    commits.map(|name| ((producer_id, name.clone()), fields.last_update_timestamp_ms)),
+                );
                 partitions.retain(|name| watch.lacks_marker(name, fields));
                 if !partitions.is_empty() {
                     let decision =

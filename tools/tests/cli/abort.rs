@@ -155,7 +155,7 @@ fn without_a_coordinator_nothing_is_decided() {
     };
     let root = make();
     let args = ["orders-0", "--producer-id", "7"];
-    refused(root.path(), &args, "undecided", 3, "no partition of __transaction_state is there to tell");
+    refused(root.path(), &args, "undecided", 3, "no readable partition of __transaction_state");
 
     let (one, two) = (tempfile::tempdir().expect("a folder"), tempfile::tempdir().expect("a folder"));
     let mut others = Vec::new();

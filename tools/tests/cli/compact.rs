@@ -265,6 +265,6 @@ fn torn_appends_are_cut_and_told() {
     for (mode, out) in [("--dry-run", None), ("--out", Some(folder.path().join("out")))] {
         let args: Vec<&str> = [mode].into_iter().chain(out.as_deref().map(text)).collect();
         let run = compact(root, &args).expect(0);
-        assert!(run.stderr.contains("a broker's start would cut the last 70 bytes"), "{}", run.stderr);
+        assert!(run.stderr.contains("ignoring the last 70 bytes"), "{}", run.stderr);
     }
 }

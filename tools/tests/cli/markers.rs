@@ -198,7 +198,7 @@ fn markers_of_other_transactions_do_not_count() {
     fs::write(log.with_file_name("00000000000000000010.snapshot"), snapshot.encode().unwrap()).unwrap();
     fs::rename(&log, log.with_file_name("00000000000000000009.log")).unwrap();
     fs::write(root.path().join(".kafka_cleanshutdown"), "{\"version\":0,\"brokerEpoch\":1}").unwrap();
-    assert_eq!(decided(2, TIME), "orders-0  written, and cleaned away since");
+    assert_eq!(decided(2, TIME), "orders-0  written, then removed by compaction or retention");
 }
 
 #[test]
@@ -215,7 +215,7 @@ fn only_named_partitions_are_opened() {
     write_topic(root.path(), "orders-0", &[data(0, 7, &["a"]), outside]);
     for args in [&["list", "--markers", dir][..], &["replay", "--markers", dir], &["describe", dir, "a"]] {
         let run = redrive(args).expect(1);
-        assert!(run.stderr.contains("orders-0 does not tell which markers it has: "), "{}", run.stderr);
+        assert!(run.stderr.contains("cannot check the markers in orders-0: "), "{}", run.stderr);
         assert!(run.text().contains("unknown"), "{}", run.text());
     }
     redrive(["list", dir]).expect(0);

@@ -10,7 +10,7 @@ use serde::Serialize;
 
 use crate::output::console::shell_word;
 use crate::output::shell::CommandLine;
-use crate::output::text::sanitize;
+use crate::output::text::{counted, cut, sanitize};
 
 /// One step of a remedy.
 #[derive(Debug, PartialEq, Eq, Serialize)]
@@ -36,6 +36,18 @@ impl Step {
     }
 }
 
+/// What an abort would lose, if the transaction is known to be committed.
+pub(crate) fn commit_warning(open: &Diagnosis) -> Option<String> {
+    let records = open.records.map_or_else(|| "records".to_owned(), |records| counted(records, "record"));
+    open.committed.then(|| {
+        format!(
+            "this transaction was committed, but its marker is missing from {}: an abort would lose its {records} \
+             there for read_committed consumers",
+            open.partition.topic_partition
+        )
+    })
+}
+
 /// The next steps for a hanging, late or undecided transaction.
 pub(crate) fn advice(open: &Diagnosis, dirs: &[LogDir]) -> Vec<Step> {
     let Diagnosis { partition, transaction, .. } = open;
@@ -53,13 +65,31 @@ pub(crate) fn advice(open: &Diagnosis, dirs: &[LogDir]) -> Vec<Step> {
         )
     };
     let mut steps = Vec::new();
+    if !open.groups.is_empty() {
+        let groups: Vec<_> = open.groups.iter().map(|group| cut(group, 100)).collect();
+        steps.push(Step::new(format!("it holds up the offsets of consumer group {}", groups.join(", "))));
+    }
+    if let Some(warning) = commit_warning(open) {
+        let read = CommandLine::new("read")
+            .path(&partition.path)
+            .option("--from", transaction.first_offset.to_string());
+        let filter = format!("grep '\"producerId\":{},'", transaction.producer_id);
+        steps.push(Step::new(warning));
+        steps.push(Step::run(
+            "first save its records, so that you can produce them again",
+            format!("{read} --format ndjson | {filter}"),
+        ));
+    }
     match (&open.verdict, &open.owner) {
         (Verdict::Hanging, _) => {
             let abort = format!("{} --start-offset {}", kafka("abort"), transaction.first_offset);
-            steps.push(Step::run(
-                "to unblock consumers and discard its records, abort it on the running cluster",
-                abort,
-            ));
+            let action = match open.committed {
+                true => {
+                    "only if you accept that loss, unblock consumers by aborting it on the running cluster"
+                }
+                false => "to unblock consumers and discard its records, abort it on the running cluster",
+            };
+            steps.push(Step::run(action, abort));
             // `abort` refuses a partition that is replicated or in use.
             let mut others =
                 dirs.iter().flat_map(LogDir::partitions).filter(|other| other.path != partition.path);

@@ -71,6 +71,12 @@ pub(crate) fn run_with(
     console: &mut Console,
 ) -> Result<Status, Failure> {
     end_on_interrupt()?;
+    if let ms @ 1..1000 = args.max_transaction_timeout {
+        let warning = format!(
+            "--max-transaction-timeout is {ms} ms; for minutes, as in kafka-transactions.sh, write {ms}m"
+        );
+        console.say(Style::Warning, warning);
+    }
     let inspector = Inspector::open(Arc::new(FileSystem), &args.directories)?;
     let dirs = &inspector.directories().to_vec();
     if inspector.is_live() {

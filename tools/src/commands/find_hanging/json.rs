@@ -35,6 +35,9 @@ struct FindingJson<'a> {
     high_watermark: i64,
     reason: String,
     message: String,
+    committed: bool,
+    records: Option<u64>,
+    groups: Vec<&'a String>,
     remedy: Vec<Step>,
 }
 
@@ -66,6 +69,9 @@ impl<'a> FindingJson<'a> {
                 kind.name()
             ),
             reason,
+            committed: open.committed,
+            records: open.records,
+            groups: open.groups.iter().collect(),
             remedy: advice(open, report.dirs),
         }
     }

@@ -6,6 +6,7 @@ mod json;
 mod report;
 mod text;
 
+pub(crate) use advice::{Step, advice, commit_warning};
 pub use command::{FindHangingArgs, run};
 pub(crate) use command::{nothing_checked, run_with};
 pub(crate) use report::{reason, shown_id, state_of};

@@ -1,0 +1,90 @@
+//! What an open transaction contains, and whether its producer committed it.
+
+use std::collections::BTreeSet;
+use std::ops::ControlFlow;
+
+use super::coordinators::Coordinators;
+use crate::batch::Limits;
+use crate::error::Error;
+use crate::log::{Log, ReadUpTo};
+use crate::log_dir::EPOCH_FOR_EACH_TRANSACTION;
+use crate::producer_state::{Isolation, OngoingTransaction};
+use crate::segment::Frame;
+use crate::transaction_log::{TransactionState, decode_utf8};
+use crate::types::{Offset, TopicPartition};
+
+pub(super) const CONSUMER_OFFSETS: &str = "__consumer_offsets";
+/// Records that are read for one transaction, including those of other producers in between.
+const READ_MAX: usize = 1_000_000;
+const GROUPS_MAX: usize = 20;
+
+/// Whether a coordinator committed this transaction, as opposed to an earlier one of the same producer.
+pub(super) fn was_committed(
+    name: &TopicPartition,
+    open: &OngoingTransaction,
+    coordinators: &Coordinators<'_>,
+    log: Option<&Log>,
+    limits: &Limits,
+) -> bool {
+    let key = (open.producer_id, name.clone());
+    let commit = coordinators.partitions.values().find_map(|one| one.evidence.commits.get(&key));
+    // Under transaction version 2 the epoch identifies the transaction, even after compaction.
+    let is_completed = coordinators.owner(open.producer_id).is_some_and(|owner| {
+        let metadata = &owner.metadata;
+        metadata.state == TransactionState::CompleteCommit
+            && metadata.client_transaction_version >= EPOCH_FOR_EACH_TRANSACTION
+            && metadata.producer_id == open.producer_id
+            && Some(metadata.producer_epoch) == open.producer_epoch.checked_add(1)
+    });
+    // If the commit's marker is there, these records arrived after it. In doubt, warn.
+    is_completed
+        || commit.is_some_and(|&at_ms| {
+            !log.is_some_and(|log| has_marker(log, open, at_ms, limits).unwrap_or(false))
+        })
+}
+
+/// Whether the producer has a marker between `since_ms` and the start of its open transaction.
+fn has_marker(log: &Log, open: &OngoingTransaction, since_ms: i64, limits: &Limits) -> Result<bool, Error> {
+    let (log, mut found) = (log.snapshot(), false);
+    let Some(first) = log.find_by_timestamp(since_ms, ReadUpTo::LogEnd, limits)? else { return Ok(false) };
+    let earlier = log.segments().partition_point(|segment| segment.base_offset() <= first.offset);
+    for segment in &log.segments()[earlier.saturating_sub(1)..] {
+        segment.visit_from(first.offset, |at| {
+            let Frame::Batch(batch) = &at.frame else { return Ok(ControlFlow::Continue(())) };
+            found |= batch.is_control()
+                && batch.producer_id() == open.producer_id
+                && batch.max_timestamp() >= since_ms;
+            let is_done = found || batch.base_offset() >= open.first_offset;
+            Ok(if is_done { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
+        })?;
+    }
+    Ok(found)
+}
+
+/// Counts a transaction's records up to offset `last`, and collects the consumer groups whose offsets it commits.
+pub(super) fn count_records(
+    log: &Log,
+    open: &OngoingTransaction,
+    last: Offset,
+    groups: &mut BTreeSet<String>,
+) -> Option<u64> {
+    let (mut records, mut count) = (log.records(open.first_offset, Isolation::ReadUncommitted), 0);
+    for _ in 0..READ_MAX {
+        let Some(record) = records.next().ok()?.filter(|record| record.offset <= last) else {
+            return Some(count);
+        };
+        if record.batch.producer_id() != open.producer_id {
+            continue;
+        }
+        count += 1;
+        // OffsetCommitKey: version 0 or 1, then the group as a string.
+        if log.topic_partition().topic == CONSUMER_OFFSETS
+            && groups.len() < GROUPS_MAX
+            && let Some([0, 0 | 1, high, low, rest @ ..]) = record.key
+            && let Some(group) = rest.get(..usize::from(u16::from_be_bytes([*high, *low])))
+        {
+            groups.insert(decode_utf8(group).into_owned());
+        }
+    }
+    None
+}
