@@ -102,6 +102,13 @@ impl SegmentReader {
         Ok(Self { source, position: 0, window })
     }
 
+    /// Uses positioned reads on an open file, which may be larger than a valid segment.
+    #[doc(hidden)]
+    pub fn unbounded(file: Box<dyn StorageFile>, path: &Path, len: u64, read_bytes: usize) -> Self {
+        let source = Source { path: path.to_path_buf(), base_offset: Offset(0), file, len };
+        Self { source, position: 0, window: Window::Buffer(Buffer { read_bytes, ..Buffer::default() }) }
+    }
+
     /// The file.
     pub fn path(&self) -> &Path {
         &self.source.path

@@ -108,6 +108,11 @@ impl DumpArgs {
         }
     }
 
+    /// Whether to behave exactly as kafka-dump-log does, including where it fails.
+    pub(super) fn as_kafka(&self) -> bool {
+        self.format == DumpFormat::Kafka
+    }
+
     /// Whether keys and values are printed.
     pub(super) fn prints_data(&self) -> bool {
         self.print_data_log || self.decoder() != DecoderKind::Plain

@@ -4,8 +4,7 @@ use redrive::log_dir::checkpoint::{
     CleanShutdown, LeaderEpochCheckpoint, MetaProperties, OffsetCheckpoint, PartitionMetadata,
 };
 
-use super::event::FieldValue::{Null, Number, Text};
-use super::event::{Damage, Event, FieldValue, Sink, Stop};
+use super::event::{Damage, Event, Sink, Stop};
 use super::input::read_whole;
 use std::path::Path;
 
@@ -58,10 +57,10 @@ pub(super) fn walk(file: CheckpointFile, path: &Path, sink: &mut dyn Sink) -> Re
         CheckpointFile::Offsets => {
             let checkpoint = OffsetCheckpoint::parse(&bytes).map_err(|fault| whole(&fault))?;
             for (partition, offset) in checkpoint.entries {
-                let fields = vec![
-                    ("topic", Text(partition.topic)),
-                    ("partition", Number(partition.partition.into())),
-                    ("offset", Number(offset.0)),
+                let fields = &[
+                    ("topic", partition.topic.into()),
+                    ("partition", partition.partition.into()),
+                    ("offset", offset.0.into()),
                 ];
                 sink.event(Event::Item("offset", fields))?;
             }
@@ -72,10 +71,7 @@ pub(super) fn walk(file: CheckpointFile, path: &Path, sink: &mut dyn Sink) -> Re
         CheckpointFile::LeaderEpochs => {
             let checkpoint = LeaderEpochCheckpoint::parse(&bytes).map_err(|fault| whole(&fault))?;
             for entry in &checkpoint.entries {
-                let fields = vec![
-                    ("epoch", Number(entry.epoch.into())),
-                    ("startOffset", Number(entry.start_offset.0)),
-                ];
+                let fields = &[("epoch", entry.epoch.into()), ("startOffset", entry.start_offset.0.into())];
                 sink.event(Event::Item("leaderEpoch", fields))?;
             }
             if checkpoint.dropped > 0 {
@@ -84,33 +80,27 @@ pub(super) fn walk(file: CheckpointFile, path: &Path, sink: &mut dyn Sink) -> Re
         }
         CheckpointFile::PartitionMetadata => {
             let metadata = PartitionMetadata::parse(&bytes).map_err(|fault| whole(&fault))?;
-            let fields = vec![
-                ("version", Number(metadata.version.into())),
-                ("topicId", Text(metadata.topic_id.to_string())),
-            ];
+            let fields =
+                &[("version", metadata.version.into()), ("topicId", metadata.topic_id.to_string().into())];
             sink.event(Event::Item("partitionMetadata", fields))?;
         }
         CheckpointFile::MetaProperties => {
             let properties = MetaProperties::parse(&bytes).map_err(|fault| whole(&fault))?;
             let node_id = if properties.version == 0 { "brokerId" } else { "nodeId" };
-            let fields = vec![
-                ("version", Number(properties.version.into())),
-                (node_id, or_null(properties.node_id.map(|id| Number(id.into())))),
-                ("clusterId", or_null(properties.cluster_id.map(Text))),
-                ("directoryId", or_null(properties.directory_id.map(|id| Text(id.to_string())))),
+            let fields = &[
+                ("version", properties.version.into()),
+                (node_id, properties.node_id.into()),
+                ("clusterId", properties.cluster_id.into()),
+                ("directoryId", properties.directory_id.map(|id| id.to_string()).into()),
             ];
             sink.event(Event::Item("metaProperties", fields))?;
         }
         CheckpointFile::CleanShutdown => {
             let epoch = CleanShutdown::parse(&bytes).broker_epoch;
-            sink.event(Event::Item("cleanShutdown", vec![("brokerEpoch", or_null(epoch.map(Number)))]))?;
+            sink.event(Event::Item("cleanShutdown", &[("brokerEpoch", epoch.into())]))?;
         }
     }
     Ok(())
-}
-
-fn or_null(value: Option<FieldValue>) -> FieldValue {
-    value.unwrap_or(Null)
 }
 
 fn problem(reason: String, sink: &mut dyn Sink) -> Result<(), Stop> {

@@ -1,13 +1,12 @@
 //! Keys and values of the internal topics as text (CoordinatorRecordMessageFormatter and the decoders of Kafka's dump
 //! tool).
 
-use std::fmt::Write;
-
-use redrive::transaction_log::{Key, Topics, TransactionState, Value, ValueFields, decode_utf8};
+use redrive::transaction_log::{Key, Value, decode_utf8};
 
 use super::args::DecoderKind;
-use super::json::{self, Dialect};
+use super::json::{Dialect, Style, object};
 use super::{schema, tables};
+use crate::output::json::base64_unless_text;
 
 /// What became of a record.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -105,80 +104,42 @@ fn transaction_log(key: &[u8], value: Option<&[u8]>, dialect: Dialect) -> Result
         Ok(Key::Unknown { version }) => return Err(Skipped::Type(version)),
         Err(fault) => return Err(Skipped::damaged("key", record_type, fault)),
     };
-    let mut key_text = format!(r#"{{"type":"{record_type}","data":{{"#);
-    push_named_utf8(&mut key_text, "transactionalId", "transactionalIdBase64", id, dialect);
-    key_text.push_str("}}");
+    let base64 = |bytes| base64_unless_text(bytes).filter(|_| dialect == Dialect::Safe);
+    let data = object! {
+        transactional_id: decode_utf8(id),
+        #[optional] transactional_id_base64: base64(id),
+    };
+    let key_text = Style::json(dialect).format(object! { r#type: record_type.to_string(), data: data });
     let Some(value) = value else { return Ok((key_text, None)) };
     let (version, _) = split_version(value, "value")?;
-    match Value::parse(value) {
-        Ok(Value::Known(fields)) => {
-            let mut value_text = format!(r#"{{"version":"{version}","data":"#);
-            push_transaction(&mut value_text, &fields, dialect);
-            value_text.push('}');
-            Ok((key_text, Some(value_text)))
-        }
-        Ok(Value::Unknown { version }) => Err(Skipped::Version(version, record_type)),
-        Err(fault) => Err(Skipped::damaged("value", version, fault)),
-    }
-}
-
-fn push_named_utf8(out: &mut String, name: &str, base64_name: &str, bytes: &[u8], dialect: Dialect) {
-    json::push_name(out, name);
-    let text = decode_utf8(bytes);
-    json::push_string(out, &text, dialect);
-    if dialect == Dialect::Safe && text.as_bytes() != bytes {
-        json::push_name(out, base64_name);
-        json::push_base64(out, bytes);
-    }
-}
-
-/// The fields in the order of Kafka's schema; tagged ones only where they differ from their defaults.
-fn push_transaction(out: &mut String, value: &ValueFields<'_>, dialect: Dialect) {
-    let number = |out: &mut String, name: &str, number: i64| {
-        json::push_name(out, name);
-        let _ = write!(out, "{number}");
+    let value = match Value::parse(value).map_err(|fault| Skipped::damaged("value", version, fault))? {
+        Value::Known(fields) => fields,
+        Value::Unknown { version } => return Err(Skipped::Version(version, record_type)),
     };
-    let tagged = |out: &mut String, name: &str, value: i64, default: i64| {
-        if value != default {
-            number(out, name, value);
-        }
+    let topics = value.partitions().map(|topics| {
+        Vec::from_iter(topics.map(|topic| {
+            object! {
+                topic: decode_utf8(topic.topic),
+                #[optional] topic_base64: base64(topic.topic),
+                partition_ids: Vec::from_iter(topic.partition_ids()),
+            }
+        }))
+    });
+    // Kafka's schema order. Tagged fields appear only if they differ from their defaults.
+    let data = object! {
+        producer_id: value.producer_id.0,
+        #[optional] previous_producer_id: Some(value.previous_producer_id.0).filter(|&n| n != -1),
+        #[optional] next_producer_id: Some(value.next_producer_id.0).filter(|&n| n != -1),
+        producer_epoch: value.producer_epoch,
+        #[optional] next_producer_epoch: Some(value.next_producer_epoch).filter(|&n| n != -1),
+        transaction_timeout_ms: value.transaction_timeout_ms,
+        transaction_status: value.state().map_or_else(|| value.status.to_string(), |state| state.name().into()),
+        transaction_partitions: topics,
+        transaction_last_update_timestamp_ms: value.last_update_timestamp_ms,
+        transaction_start_timestamp_ms: value.start_timestamp_ms,
+        #[optional] client_transaction_version: Some(value.client_transaction_version).filter(|&n| n != 0),
     };
-    out.push('{');
-    number(out, "producerId", value.producer_id.0);
-    tagged(out, "previousProducerId", value.previous_producer_id.0, -1);
-    tagged(out, "nextProducerId", value.next_producer_id.0, -1);
-    number(out, "producerEpoch", value.producer_epoch.into());
-    tagged(out, "nextProducerEpoch", value.next_producer_epoch.into(), -1);
-    number(out, "transactionTimeoutMs", value.transaction_timeout_ms.into());
-    json::push_name(out, "transactionStatus");
-    match value.state().map(TransactionState::name) {
-        Some(name) => json::push_string(out, name, dialect),
-        None => json::push_string(out, &value.status.to_string(), dialect),
-    }
-    json::push_name(out, "transactionPartitions");
-    push_topics(out, value.partitions(), dialect);
-    number(out, "transactionLastUpdateTimestampMs", value.last_update_timestamp_ms);
-    number(out, "transactionStartTimestampMs", value.start_timestamp_ms);
-    tagged(out, "clientTransactionVersion", value.client_transaction_version.into(), 0);
-    out.push('}');
-}
-
-fn push_topics(out: &mut String, topics: Option<Topics<'_>>, dialect: Dialect) {
-    let Some(topics) = topics else { return out.push_str("null") };
-    out.push('[');
-    for topic in topics {
-        json::separate(out);
-        out.push('{');
-        push_named_utf8(out, "topic", "topicBase64", topic.topic, dialect);
-        json::push_name(out, "partitionIds");
-        out.push('[');
-        for id in topic.partition_ids() {
-            json::separate(out);
-            let _ = write!(out, "{id}");
-        }
-        out.push_str("]}");
-    }
-    out.push(']');
+    Ok((key_text, Some(Style::json(dialect).format(object! { version: version.to_string(), data: data }))))
 }
 
 /// The message of a KRaft control record (types 2 to 6) as JSON, with the word before it; `None` for other types.

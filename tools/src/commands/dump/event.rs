@@ -2,6 +2,7 @@
 
 use std::io;
 
+use redrive::Error;
 use redrive::batch::BatchFrame;
 use redrive::batch::legacy::LegacyMessage;
 use redrive::producer_state::ProducerEntry;
@@ -53,17 +54,9 @@ pub(super) enum Event<'a> {
     /// An aborted transaction.
     Aborted(&'a AbortedTransaction),
     /// An entry or line of another file, in our own formats only.
-    Item(&'static str, Vec<(&'static str, FieldValue)>),
+    Item(&'static str, &'a [(&'static str, serde_json::Value)]),
     /// Something is wrong here, and the walk goes on.
     Problem(Damage),
-}
-
-/// Value of a field of [`Event::Item`].
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum FieldValue {
-    Number(i64),
-    Text(String),
-    Null,
 }
 
 /// A record of any message format.
@@ -111,6 +104,17 @@ pub(super) enum Stop {
 impl From<io::Error> for Stop {
     fn from(error: io::Error) -> Self {
         Self::Output(error)
+    }
+}
+
+impl From<Error> for Stop {
+    fn from(error: Error) -> Self {
+        match error {
+            Error::Io { path, source, .. } => Self::Unreadable { path, source },
+            // The file was truncated during the read.
+            Error::Corrupt(at) => Self::Unreadable { path: at.path, source: io::Error::other(at.reason) },
+            error => Self::damaged(None, None, error),
+        }
     }
 }
 

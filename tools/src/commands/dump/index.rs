@@ -9,35 +9,23 @@ use redrive::segment::index::{
 };
 use redrive::types::Offset;
 
+use super::args::DumpArgs;
 use super::event::{Damage, Event, Sink, Stop};
 use super::input::{Found, LogFile, read_whole};
-use super::log::{AnyBatch, sort};
-
-/// How an index is gone through.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct IndexOptions {
-    /// No entries are shown.
-    pub(super) verify_only: bool,
-    /// Only the check of the index in itself.
-    pub(super) sanity_check: bool,
-    /// Largest batch that an offset index may lead to, bytes.
-    pub(super) message_bytes_max: u64,
-    /// Fails where Kafka's tool fails, and finds the end of the entries as it does.
-    pub(super) as_kafka: bool,
-}
+use super::log::{AnyBatch, parse_batch};
 
 /// Opens the file beside `path` with another suffix. In our own formats its absence only means that nothing can be
 /// compared.
 fn beside<T>(
     path: &Path,
     suffix: &str,
-    options: IndexOptions,
+    args: &DumpArgs,
     open: impl Fn(&Path) -> Result<T, Stop>,
 ) -> Result<Option<T>, Stop> {
     match open(&path.with_extension(suffix)) {
         Ok(opened) => Ok(Some(opened)),
         Err(Stop::Unreadable { source, .. })
-            if !options.as_kafka && source.kind() == std::io::ErrorKind::NotFound =>
+            if !args.as_kafka() && source.kind() == std::io::ErrorKind::NotFound =>
         {
             Ok(None)
         }
@@ -53,16 +41,16 @@ fn used_bytes(file: &[u8], entry_bytes: usize) -> usize {
 }
 
 /// The check of `--index-sanity-check`, as an event or an error.
-fn sanity(checked: Result<(), IndexFault>, options: IndexOptions, sink: &mut dyn Sink) -> Result<bool, Stop> {
+fn sanity(checked: Result<(), IndexFault>, args: &DumpArgs, sink: &mut dyn Sink) -> Result<bool, Stop> {
     match checked {
         Ok(()) => {
-            if options.sanity_check {
+            if args.index_sanity_check {
                 sink.event(Event::Sane)?;
             }
-            Ok(options.sanity_check)
+            Ok(args.index_sanity_check)
         }
-        Err(fault) if options.sanity_check => Err(Stop::damaged(None, None, fault)),
-        Err(fault) if !options.as_kafka => problem(None, None, fault, sink).map(|()| false),
+        Err(fault) if args.index_sanity_check => Err(Stop::damaged(None, None, fault)),
+        Err(fault) if !args.as_kafka() => problem(None, None, fault, sink).map(|()| false),
         Err(_) => Ok(false),
     }
 }
@@ -81,38 +69,33 @@ fn problem(
 ///
 /// # Errors
 /// [`Stop`].
-pub(super) fn offset_index(
-    path: &Path,
-    base: i64,
-    options: IndexOptions,
-    sink: &mut dyn Sink,
-) -> Result<(), Stop> {
-    let mut log = beside(path, "log", options, LogFile::open)?;
+pub(super) fn offset_index(path: &Path, base: i64, args: &DumpArgs, sink: &mut dyn Sink) -> Result<(), Stop> {
+    let mut log = beside(path, "log", args, LogFile::open)?;
     let mut file = &read_whole(path)?[..];
     if file.len() < OffsetIndexEntry::BYTES {
         sink.event(Event::EmptyIndex)?;
         return Ok(());
     }
     let padding = file.len() - used_bytes(file, OffsetIndexEntry::BYTES);
-    if !options.as_kafka {
+    if !args.as_kafka() {
         file = &file[..file.len() - padding];
     }
     let index = OffsetIndex::new(Offset(base), file);
-    if sanity(index.check(), options, sink)? {
+    if sanity(index.check(), args, sink)? {
         return Ok(());
     }
     let mut previous: Option<OffsetIndexEntry> = None;
     for (number, entry) in index.entries_as_kafka_tool().enumerate() {
         if let Some(log) = &mut log
-            && let Some(log_offset) = compare(log, entry, number, options, sink)?
+            && let Some(log_offset) = compare(log, entry, number, args, sink)?
             && log_offset != entry.offset.0
         {
             sink.event(Event::IndexMismatch { index_offset: entry.offset.0, log_offset })?;
         }
-        if !options.verify_only {
+        if !args.verify_index_only {
             sink.event(Event::OffsetIndexEntry { offset: entry.offset.0, position: entry.position })?;
         }
-        if !options.as_kafka
+        if !args.as_kafka()
             && previous.is_some_and(|last| entry.offset <= last.offset || entry.position <= last.position)
         {
             let at = number * OffsetIndexEntry::BYTES;
@@ -120,18 +103,12 @@ pub(super) fn offset_index(
         }
         previous = Some(entry);
     }
-    rest(index.entries_as_kafka_tool().count() * OffsetIndexEntry::BYTES, file.len(), padding, options, sink)
+    rest(index.entries_as_kafka_tool().count() * OffsetIndexEntry::BYTES, file.len(), padding, args, sink)
 }
 
 /// In our own formats: says what lies behind the entries.
-fn rest(
-    shown: usize,
-    used: usize,
-    padding: usize,
-    options: IndexOptions,
-    sink: &mut dyn Sink,
-) -> Result<(), Stop> {
-    if options.as_kafka {
+fn rest(shown: usize, used: usize, padding: usize, args: &DumpArgs, sink: &mut dyn Sink) -> Result<(), Stop> {
+    if args.as_kafka() {
         return Ok(());
     }
     if shown < used {
@@ -153,13 +130,13 @@ fn compare(
     log: &mut LogFile,
     entry: OffsetIndexEntry,
     number: usize,
-    options: IndexOptions,
+    args: &DumpArgs,
     sink: &mut dyn Sink,
 ) -> Result<Option<i64>, Stop> {
     let at = (number * OffsetIndexEntry::BYTES) as u64;
-    match batch_end(log, entry.position, options.message_bytes_max) {
+    match batch_end(log, entry.position, u64::try_from(args.max_message_size).unwrap_or(0)) {
         Ok(last) => Ok(Some(last)),
-        Err(reason @ Stop::Damaged(_)) if options.as_kafka => Err(reason),
+        Err(reason @ Stop::Damaged(_)) if args.as_kafka() => Err(reason),
         Err(Stop::Damaged(Damage { reason, .. })) => {
             problem(Some(entry.offset.0), Some(at as usize), reason, sink)?;
             Ok(None)
@@ -176,10 +153,7 @@ fn batch_end(log: &mut LogFile, position: i32, bytes_max: u64) -> Result<i64, St
     match log.batch_at(start, start.saturating_add(bytes_max))? {
         Found::Batch { bytes, magic } => {
             let mut bytes = Cow::Borrowed(bytes);
-            match sort(&mut bytes, magic).map_err(|fault| no_batch(fault.to_string()))? {
-                AnyBatch::Current(batch) => Ok(batch.frame().last_offset().0),
-                AnyBatch::Legacy(message) => Ok(message.offset().0),
-            }
+            Ok(parse_batch(&mut bytes, magic).map_err(|fault| no_batch(fault.to_string()))?.last_offset())
         }
         Found::NegativeMagic { offset } => Ok(offset),
         Found::End { left, fault: None } => Err(no_batch(format!("{left} bytes are left"))),
@@ -197,48 +171,43 @@ fn start_in(log: &LogFile, position: i32) -> Result<u64, Stop> {
 ///
 /// # Errors
 /// [`Stop`].
-pub(super) fn time_index(
-    path: &Path,
-    base: i64,
-    options: IndexOptions,
-    sink: &mut dyn Sink,
-) -> Result<(), Stop> {
-    let mut log = beside(path, "log", options, LogFile::open)?;
-    let offsets = beside(path, "index", options, read_whole)?.unwrap_or_default();
+pub(super) fn time_index(path: &Path, base: i64, args: &DumpArgs, sink: &mut dyn Sink) -> Result<(), Stop> {
+    let mut log = beside(path, "log", args, LogFile::open)?;
+    let offsets = beside(path, "index", args, read_whole)?.unwrap_or_default();
     let offsets = Lookup::new(base, &offsets);
     let mut file = &read_whole(path)?[..];
     let padding = file.len() - used_bytes(file, TimeIndexEntry::BYTES);
-    if !options.as_kafka {
+    if !args.as_kafka() {
         file = &file[..file.len() - padding];
     }
     let index = TimeIndex::new(Offset(base), file);
-    if sanity(index.check(), options, sink)? {
+    if sanity(index.check(), args, sink)? {
         return Ok(());
     }
     let mut previous = -1;
     let mut decompressor = Decompressor::new();
     for (number, entry) in index.entries_as_kafka_tool().enumerate() {
         if let Some(log) = &mut log {
-            let found = find(log, offsets.position(entry.offset), entry.offset.0, options, &mut decompressor);
+            let found = find(log, offsets.position(entry.offset), entry.offset.0, args, &mut decompressor);
             match found {
-                Ok(found) => judge(&entry, found, previous, sink)?,
-                Err(Stop::Damaged(Damage { reason, .. })) if !options.as_kafka => {
+                Ok(found) => check_time_entry(&entry, found, previous, sink)?,
+                Err(Stop::Damaged(Damage { reason, .. })) if !args.as_kafka() => {
                     problem(Some(entry.offset.0), Some(number * TimeIndexEntry::BYTES), reason, sink)?;
                 }
                 Err(stop) => return Err(stop),
             }
         }
-        if !options.verify_only {
+        if !args.verify_index_only {
             let (timestamp, offset) = (entry.timestamp, entry.offset.0);
             sink.event(Event::TimeIndexEntry { timestamp, offset })?;
         }
         previous = entry.timestamp;
     }
-    rest(index.entries_as_kafka_tool().count() * TimeIndexEntry::BYTES, file.len(), padding, options, sink)
+    rest(index.entries_as_kafka_tool().count() * TimeIndexEntry::BYTES, file.len(), padding, args, sink)
 }
 
 /// Compares a time index entry with the batch found for it: last offset and largest timestamp.
-fn judge(
+fn check_time_entry(
     entry: &TimeIndexEntry,
     found: Option<(i64, i64)>,
     previous: i64,
@@ -268,7 +237,7 @@ fn find(
     log: &mut LogFile,
     position: i32,
     offset: i64,
-    options: IndexOptions,
+    args: &DumpArgs,
     decompressor: &mut Decompressor,
 ) -> Result<Option<(i64, i64)>, Stop> {
     let mut position = start_in(log, position)?;
@@ -278,13 +247,10 @@ fn find(
                 let size = bytes.len() as u64;
                 let mut bytes = Cow::Borrowed(bytes);
                 let damaged = |fault: String| Stop::damaged(None, Some(position), fault);
-                let batch = sort(&mut bytes, magic).map_err(|fault| damaged(fault.to_string()))?;
-                let last = match &batch {
-                    AnyBatch::Current(batch) => batch.frame().last_offset().0,
-                    AnyBatch::Legacy(message) => message.offset().0,
-                };
+                let batch = parse_batch(&mut bytes, magic).map_err(|fault| damaged(fault.to_string()))?;
+                let last = batch.last_offset();
                 if last == offset {
-                    let largest = largest_timestamp(&batch, options, decompressor).map_err(damaged)?;
+                    let largest = largest_timestamp(&batch, args, decompressor).map_err(damaged)?;
                     return Ok(Some((last, largest)));
                 }
                 if last > offset {
@@ -305,7 +271,7 @@ fn find(
 /// the header, which our own formats compare with.
 fn largest_timestamp(
     batch: &AnyBatch<'_>,
-    options: IndexOptions,
+    args: &DumpArgs,
     decompressor: &mut Decompressor,
 ) -> Result<i64, String> {
     let batch = match batch {
@@ -317,7 +283,7 @@ fn largest_timestamp(
         }
     };
     let frame: &BatchFrame<'_> = batch.frame();
-    if !options.as_kafka {
+    if !args.as_kafka() {
         return Ok(frame.max_timestamp());
     }
     let mut largest = -1;
@@ -359,13 +325,13 @@ impl<'a> Lookup<'a> {
 pub(super) fn transaction_index(
     path: &Path,
     base: i64,
-    options: IndexOptions,
+    args: &DumpArgs,
     sink: &mut dyn Sink,
 ) -> Result<(), Stop> {
     let file = read_whole(path)?;
     let index = TransactionIndex::new(Offset(base), &file);
     // Kafka's tool reads all entries before it prints the first.
-    if options.as_kafka
+    if args.as_kafka()
         && let Some(Err(fault)) = index.entries().find(Result::is_err)
     {
         return Err(Stop::damaged(None, None, fault));
@@ -376,7 +342,7 @@ pub(super) fn transaction_index(
             Err(fault) => problem(None, None, fault, sink)?,
         }
     }
-    if options.as_kafka {
+    if args.as_kafka() {
         return Ok(());
     }
     if let Err(fault @ IndexFault::BelowBase { .. }) = index.check() {

@@ -1,15 +1,16 @@
 //! Reading files piece by piece, always by position: a running broker may hold them, so they are never mapped.
 
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use redrive::batch::{FrameFault, FramePrefix, PREFIX_LEN};
-use redrive::io::{FileSystem, Storage, StorageFile, read_full_at, read_small};
+use redrive::io::{FileSystem, Storage, read_small};
+use redrive::segment::SegmentReader;
 
 use super::event::Stop;
 
 /// Bytes that are read at once; a larger batch makes the window as large as itself.
-const WINDOW_BYTES: u64 = 1 << 20;
+const WINDOW_BYTES: usize = 1 << 20;
 
 /// Largest index, snapshot or checkpoint file, bytes: these are read whole. Kafka's indexes have 10 MiB.
 const WHOLE_BYTES_MAX: usize = 256 << 20;
@@ -28,15 +29,7 @@ fn unreadable(path: &Path, source: io::Error) -> Stop {
 
 /// A log file, read through a window.
 #[derive(Debug)]
-pub(super) struct LogFile {
-    file: Box<dyn StorageFile>,
-    path: PathBuf,
-    /// Bytes when it was opened; what a broker appends later is not looked at.
-    len: u64,
-    window: Vec<u8>,
-    /// Byte position of the window's first byte.
-    start: u64,
-}
+pub(super) struct LogFile(SegmentReader);
 
 /// What stands at a position of a log.
 #[derive(Debug)]
@@ -57,11 +50,11 @@ impl LogFile {
     pub(super) fn open(path: &Path) -> Result<Self, Stop> {
         let file = FileSystem.open(path).map_err(|source| unreadable(path, source))?;
         let len = file.size().map_err(|source| unreadable(path, source))?;
-        Ok(Self { file, path: path.to_path_buf(), len, window: Vec::new(), start: 0 })
+        Ok(Self(SegmentReader::unbounded(file, path, len, WINDOW_BYTES)))
     }
 
     pub(super) fn len(&self) -> u64 {
-        self.len
+        self.0.len()
     }
 
     /// The offset field of the first batch, 0 if there is none. All formats begin with it; in a compressed message
@@ -77,28 +70,6 @@ impl LogFile {
         })
     }
 
-    /// `count` bytes from `position` on; both inside the file.
-    fn bytes(&mut self, position: u64, count: u64) -> Result<&[u8], Stop> {
-        let end = self.start + self.window.len() as u64;
-        if position < self.start || position + count > end {
-            let want = WINDOW_BYTES.max(count).min(self.len - position) as usize;
-            self.window.clear();
-            // A batch far above the usual size is not kept room for once it has been dealt with.
-            self.window.shrink_to(want.max(WINDOW_BYTES as usize));
-            self.window.resize(want, 0);
-            self.start = position;
-            let read = read_full_at(&*self.file, position, &mut self.window)
-                .map_err(|source| unreadable(&self.path, source))?;
-            if read < want {
-                self.window.clear();
-                let reason = format!("it was cut to {} bytes while it was read", position + read as u64);
-                return Err(unreadable(&self.path, io::Error::new(io::ErrorKind::UnexpectedEof, reason)));
-            }
-        }
-        let at = (position - self.start) as usize;
-        Ok(&self.window[at..at + count as usize])
-    }
-
     /// What begins at `position`, as if the file ended at `end`.
     ///
     /// The order of the checks is that of Kafka's FileLogInputStream: too few bytes for a header end the walk, whatever
@@ -107,14 +78,14 @@ impl LogFile {
     /// # Errors
     /// [`Stop::Unreadable`].
     pub(super) fn batch_at(&mut self, position: u64, end: u64) -> Result<Found<'_>, Stop> {
-        let left = end.min(self.len).saturating_sub(position);
+        let left = end.min(self.0.len()).saturating_sub(position);
         if left <= PREFIX_LEN as u64 {
             let missing = PREFIX_LEN as u64 + 1 - left;
             let fault = (left > 0).then_some(FrameFault::Incomplete { left, missing });
             return Ok(Found::End { left, fault });
         }
         let mut prefix = [0; PREFIX_LEN];
-        prefix.copy_from_slice(self.bytes(position, PREFIX_LEN as u64)?);
+        prefix.copy_from_slice(self.0.bytes_at(position, PREFIX_LEN as u64)?);
         let magic = prefix[16].cast_signed();
         // Sizes are the same for every magic that Kafka does not know and takes for 1 or 2.
         prefix[16] = magic.clamp(0, 2).cast_unsigned();
@@ -124,7 +95,7 @@ impl LogFile {
                 Ok(Found::NegativeMagic { offset: i64::from_be_bytes([o0, o1, o2, o3, o4, o5, o6, o7]) })
             }
             Ok(FramePrefix { size, .. }) => {
-                let bytes = self.bytes(position, size)?;
+                let bytes = self.0.bytes_at(position, size)?;
                 Ok(Found::Batch { bytes, magic })
             }
             Err(fault @ FrameFault::Incomplete { .. }) => Ok(Found::End { left, fault: Some(fault) }),

@@ -1,11 +1,12 @@
-//! JSON text, written straight into a string: a value is never held as a tree, so that what a
-//! record takes in memory stays within a small multiple of its bytes.
+//! Serialization for `dump`. Values are streamed into text, so a record needs a small multiple of its size in memory.
 
-use std::fmt::Write;
+use std::io::{self, Write};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use redrive::transaction_log::decode_utf8;
+use serde::{Serialize, Serializer};
+use serde_json::ser::{CharEscape, CompactFormatter, Formatter};
 
 use crate::output::text::is_hostile;
 
@@ -18,27 +19,97 @@ pub(super) enum Dialect {
     Safe,
 }
 
-/// Appends a JSON string.
-pub(super) fn push_string(out: &mut String, text: &str, dialect: Dialect) {
-    out.push('"');
-    for c in text.chars() {
-        match c {
-            '"' => out.push_str("\\\""),
-            '\\' => out.push_str("\\\\"),
-            '\u{8}' => out.push_str("\\b"),
-            '\t' => out.push_str("\\t"),
-            '\n' => out.push_str("\\n"),
-            '\u{c}' => out.push_str("\\f"),
-            '\r' => out.push_str("\\r"),
-            c if c < ' ' || dialect == Dialect::Safe && is_hostile(c) => {
-                for unit in c.encode_utf16(&mut [0; 2]) {
-                    let _ = write!(out, "\\u{unit:04X}");
-                }
-            }
-            c => out.push(c),
+/// Builds an anonymous struct that derives `Serialize`, with camelCase names in the order given. A field may be
+/// marked `#[flatten]`, or `#[optional]` to omit it when `None`.
+macro_rules! object {
+    (@ [$($name:ident ($($serde:tt)*) $type:ty = $value:expr;)*] $(,)?) => {{
+        #[derive(serde::Serialize)]
+        #[serde(rename_all = "camelCase")]
+        #[allow(non_camel_case_types, reason = "each type parameter is named after its field")]
+        struct Object<$($name),*> { $(#[serde($($serde)*)] $name: $type),* }
+        Object { $($name: $value),* }
+    }};
+    (@ [$($done:tt)*] #[optional] $name:ident: $value:expr, $($rest:tt)*) => {
+        object!(@ [$($done)* $name (skip_serializing_if = "Option::is_none") Option<$name> = $value;] $($rest)*)
+    };
+    (@ [$($done:tt)*] $(#[$serde:ident])? $name:ident: $value:expr, $($rest:tt)*) => {
+        object!(@ [$($done)* $name ($($serde)?) $name = $value;] $($rest)*)
+    };
+    ($($fields:tt)*) => { object!(@ [] $($fields)*,) };
+}
+pub(super) use object;
+
+/// Text that is already formatted. [`Style`] writes it verbatim.
+pub(super) struct Raw(pub(super) String);
+
+impl Serialize for Raw {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_bytes(self.0.as_bytes())
+    }
+}
+
+/// Formats JSON, or a flat object as `{ name=value name=value}`.
+pub(super) struct Style {
+    dialect: Dialect,
+    is_text: bool,
+    in_name: bool,
+}
+
+impl Style {
+    pub(super) const TEXT: Self = Self { is_text: true, ..Self::json(Dialect::Safe) };
+
+    pub(super) const fn json(dialect: Dialect) -> Self {
+        Self { dialect, is_text: false, in_name: false }
+    }
+
+    pub(super) fn format(self, value: impl Serialize) -> String {
+        let mut serializer = serde_json::Serializer::with_formatter(Vec::with_capacity(512), self);
+        value.serialize(&mut serializer).expect("all keys are strings");
+        String::from_utf8(serializer.into_inner()).expect("all fragments are UTF-8")
+    }
+}
+
+impl Formatter for Style {
+    fn begin_object_key<W: ?Sized + Write>(&mut self, out: &mut W, first: bool) -> io::Result<()> {
+        self.in_name = self.is_text;
+        if self.is_text { out.write_all(b" ") } else { CompactFormatter.begin_object_key(out, first) }
+    }
+
+    fn begin_object_value<W: ?Sized + Write>(&mut self, out: &mut W) -> io::Result<()> {
+        out.write_all(if std::mem::take(&mut self.in_name) { b"=" } else { b":" })
+    }
+
+    fn begin_string<W: ?Sized + Write>(&mut self, out: &mut W) -> io::Result<()> {
+        if self.in_name { Ok(()) } else { out.write_all(b"\"") }
+    }
+
+    fn end_string<W: ?Sized + Write>(&mut self, out: &mut W) -> io::Result<()> {
+        self.begin_string(out)
+    }
+
+    fn write_byte_array<W: ?Sized + Write>(&mut self, out: &mut W, raw: &[u8]) -> io::Result<()> {
+        out.write_all(raw)
+    }
+
+    fn write_char_escape<W: ?Sized + Write>(&mut self, out: &mut W, escape: CharEscape) -> io::Result<()> {
+        match escape {
+            // Kafka writes upper-case digits.
+            CharEscape::AsciiControl(byte) => write!(out, "\\u{byte:04X}"),
+            escape => CompactFormatter.write_char_escape(out, escape),
         }
     }
-    out.push('"');
+
+    fn write_string_fragment<W: ?Sized + Write>(&mut self, out: &mut W, text: &str) -> io::Result<()> {
+        let mut start = 0;
+        for (at, found) in
+            text.match_indices(|c| !matches!(c, ' '..='~') && self.dialect == Dialect::Safe && is_hostile(c))
+        {
+            out.write_all(&text.as_bytes()[start..at])?;
+            found.encode_utf16().try_for_each(|unit| write!(out, "\\u{unit:04X}"))?;
+            start = at + found.len();
+        }
+        out.write_all(&text.as_bytes()[start..])
+    }
 }
 
 /// Appends bytes as a JSON string in standard base64.
@@ -50,7 +121,7 @@ pub(super) fn push_base64(out: &mut String, bytes: &[u8]) {
 
 /// Appends a JSON string of bytes that should be UTF-8, as Java decodes them.
 pub(super) fn push_utf8(out: &mut String, bytes: &[u8], dialect: Dialect) {
-    push_string(out, &decode_utf8(bytes), dialect);
+    out.push_str(&Style::json(dialect).format(decode_utf8(bytes)));
 }
 
 /// Appends a comma unless `out` ends where a first element stands, then the name of a member.
@@ -70,16 +141,18 @@ pub(super) fn separate(out: &mut String) {
 
 #[cfg(test)]
 mod tests {
+    use std::fmt::Write;
+
     use super::*;
 
     #[test]
     fn strings_of_both_dialects() {
         let text = "a\"\\/\u{8}\t\n\u{c}\r\u{1}\u{1b}\u{7f}\u{202e}é\u{e0041}";
         let mut kafka = String::new();
-        push_string(&mut kafka, text, Dialect::Kafka);
+        push_utf8(&mut kafka, text.as_bytes(), Dialect::Kafka);
         assert_eq!(kafka, "\"a\\\"\\\\/\\b\\t\\n\\f\\r\\u0001\\u001B\u{7f}\u{202e}é\u{e0041}\"");
         let mut safe = String::new();
-        push_string(&mut safe, text, Dialect::Safe);
+        push_utf8(&mut safe, text.as_bytes(), Dialect::Safe);
         assert_eq!(safe, r#""a\"\\/\b\t\n\f\r\u0001\u001B\u007F\u202Eé\uDB40\uDC41""#);
         for json in [kafka, safe] {
             assert_eq!(serde_json::from_str::<String>(&json).unwrap(), text);

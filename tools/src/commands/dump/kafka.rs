@@ -9,26 +9,18 @@ use redrive::batch::{BatchFrame, Compression, ControlRecord, ControlRecordType, 
 use redrive::producer_state::ProducerEntry;
 use redrive::transaction_log::decode_utf8;
 
-use super::args::DecoderKind;
+use super::args::{DecoderKind, DumpArgs};
 use super::decoder::{self, Decoded};
 use super::event::{Event, RecordEvent, RecordFormat, Sink, Stop, timestamp_type};
 use super::json::Dialect;
 use crate::output::text::sanitize;
 
-/// What the options ask of the printed lines.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct KafkaOptions {
-    pub(super) prints_data: bool,
-    pub(super) skip_record_metadata: bool,
-    pub(super) decoder: DecoderKind,
-    /// Hostile characters are escaped: standard output is a terminal.
-    pub(super) escape_control: bool,
-}
-
 /// Writes Kafka's lines and collects what its tool prints at the end on standard error.
 pub(super) struct KafkaSink<'w> {
     out: &'w mut dyn Write,
-    options: KafkaOptions,
+    args: &'w DumpArgs,
+    /// Escape control characters, because standard output is a terminal.
+    escape_control: bool,
     /// Paths as given and absolute of the file under way.
     path: String,
     absolute_path: String,
@@ -69,17 +61,9 @@ macro_rules! push {
 }
 
 impl<'w> KafkaSink<'w> {
-    pub(super) fn new(out: &'w mut dyn Write, options: KafkaOptions) -> Self {
-        let (path, absolute_path) = (String::new(), String::new());
-        Self {
-            out,
-            options,
-            path,
-            absolute_path,
-            problems: Vec::new(),
-            messages: Vec::new(),
-            line: String::new(),
-        }
+    pub(super) fn new(out: &'w mut dyn Write, args: &'w DumpArgs, escape_control: bool) -> Self {
+        let (path, absolute_path, problems, messages, line) = Default::default();
+        Self { out, args, escape_control, path, absolute_path, problems, messages, line }
     }
 
     /// Begins a file.
@@ -106,7 +90,7 @@ impl<'w> KafkaSink<'w> {
 
     /// Writes what is in `line`, without a line end.
     fn write_line(&mut self) -> Result<(), Stop> {
-        if self.options.escape_control {
+        if self.escape_control {
             self.out.write_all(sanitize(&self.line).as_bytes())?;
         } else {
             self.out.write_all(self.line.as_bytes())?;
@@ -138,10 +122,10 @@ impl<'w> KafkaSink<'w> {
             push!(text, "{message}\n");
         }
         // A tool that has failed does not come to its summary.
-        for (path, problems) in self.problems.iter().filter(|_| !ended) {
-            problems.push(path, &mut text);
+        for (path, problems) in self.problems.into_iter().filter(|_| !ended) {
+            problems.push(&path, &mut text);
         }
-        if self.options.escape_control {
+        if self.escape_control {
             for line in text.lines() {
                 writeln!(err, "{}", sanitize(line))?;
             }
@@ -225,8 +209,7 @@ impl<'w> KafkaSink<'w> {
     }
 
     fn record(&mut self, event: &RecordEvent<'_>) -> Result<(), Stop> {
-        let is_control = matches!(event.format, RecordFormat::Current { is_control: true, .. });
-        let with_metadata = !self.options.skip_record_metadata;
+        let with_metadata = !self.args.skip_record_metadata;
         if with_metadata {
             self.record_metadata(event);
         }
@@ -236,11 +219,8 @@ impl<'w> KafkaSink<'w> {
                     self.control(&record, position)?;
                 }
             }
-            _ if self.options.prints_data => {}
-            _ => return self.end_line(),
-        }
-        if self.options.prints_data && !is_control {
-            self.data(event)?;
+            _ if self.args.prints_data() => self.data(event)?,
+            _ => {}
         }
         self.end_line()
     }
@@ -291,7 +271,7 @@ impl<'w> KafkaSink<'w> {
     }
 
     fn data(&mut self, event: &RecordEvent<'_>) -> Result<(), Stop> {
-        if self.options.decoder == DecoderKind::Plain {
+        if self.args.decoder() == DecoderKind::Plain {
             let text = |bytes| decode_utf8(bytes);
             self.key_and_payload(event.key.map(text).as_deref(), event.value.map(text).as_deref());
             return Ok(());
@@ -300,7 +280,7 @@ impl<'w> KafkaSink<'w> {
             self.write_line()?;
             return Err(Stop::damaged(Some(event.offset), None, "the record has no key to decode"));
         };
-        match decoder::decode(self.options.decoder, event.offset, key, event.value, Dialect::Kafka) {
+        match decoder::decode(self.args.decoder(), event.offset, key, event.value, Dialect::Kafka) {
             Decoded::Record { key, value } => {
                 self.key_and_payload(Some(&key), Some(value.as_deref().unwrap_or("<DELETE>")));
             }
@@ -359,48 +339,26 @@ struct BatchEnd {
 }
 
 impl Problems {
-    fn push(&self, path: &str, text: &mut String) {
-        let mut section = |heading: String, lines: &mut dyn Iterator<Item = String>| {
-            let mut lines = lines.peekable();
-            if lines.peek().is_some() {
-                push!(text, "{heading}\n");
-                lines.for_each(|line| push!(text, "{line}\n"));
+    fn push(self, path: &str, text: &mut String) {
+        let mut section = |heading: &str, first: &str, second: &str, pairs: &[(i64, i64)]| {
+            if !pairs.is_empty() {
+                push!(text, "{heading}{path}\n");
             }
+            pairs.iter().for_each(|(a, b)| push!(text, "{first}{a}{second}{b}\n"));
         };
+        let mismatches = Vec::from_iter(self.index_mismatches.into_iter().rev());
+        section("Mismatches in :", "  Index offset: ", ", log offset: ", &mismatches);
+        let timestamp = "  Index timestamp: ";
+        section("Found timestamp mismatch in :", timestamp, ", log timestamp: ", &self.timestamp_mismatches);
+        let heading = "Found out of order timestamp in :";
+        section(heading, timestamp, ", Previously indexed timestamp: ", &self.out_of_order);
+        let heading = "The following indexed offsets are not found in :";
+        section(heading, "Indexed offset: ", ", found log offset: ", &self.not_found);
         section(
-            format!("Mismatches in :{path}"),
-            &mut self
-                .index_mismatches
-                .iter()
-                .rev()
-                .map(|(index, log)| format!("  Index offset: {index}, log offset: {log}")),
-        );
-        section(
-            format!("Found timestamp mismatch in :{path}"),
-            &mut self
-                .timestamp_mismatches
-                .iter()
-                .map(|(index, log)| format!("  Index timestamp: {index}, log timestamp: {log}")),
-        );
-        section(
-            format!("Found out of order timestamp in :{path}"),
-            &mut self.out_of_order.iter().map(|(index, previous)| {
-                format!("  Index timestamp: {index}, Previously indexed timestamp: {previous}")
-            }),
-        );
-        section(
-            format!("The following indexed offsets are not found in :{path}"),
-            &mut self
-                .not_found
-                .iter()
-                .map(|(index, log)| format!("Indexed offset: {index}, found log offset: {log}")),
-        );
-        section(
-            format!("Non-consecutive offsets in {path}"),
-            &mut self
-                .non_consecutive
-                .iter()
-                .map(|(previous, this)| format!("  {previous} is followed by {this}")),
+            "Non-consecutive offsets in ",
+            "  ",
+            " is followed by ",
+            &Vec::from_iter(self.non_consecutive),
         );
     }
 }
@@ -446,31 +404,25 @@ impl Sink for KafkaSink<'_> {
             ),
             Event::NonConsecutive { previous, offset } => {
                 self.problems().non_consecutive.insert(previous, offset);
-                return Ok(());
             }
             Event::IndexMismatch { index_offset, log_offset } => {
                 self.problems().index_mismatches.insert(index_offset, log_offset);
-                return Ok(());
             }
             Event::TimestampMismatch { index_timestamp, log_timestamp } => {
                 self.problems().timestamp_mismatches.push((index_timestamp, log_timestamp));
-                return Ok(());
             }
             Event::TimestampOutOfOrder { timestamp, previous } => {
                 self.problems().out_of_order.push((timestamp, previous));
-                return Ok(());
             }
             Event::OffsetNotFound { index_offset, log_offset } => {
                 self.problems().not_found.push((index_offset, log_offset));
-                return Ok(());
             }
             Event::BadSnapshot { kafka, .. } => {
                 self.messages.push(kafka);
-                return Ok(());
             }
             // Of our own formats only.
-            Event::Padding { .. } | Event::Item(..) | Event::Problem(_) => return Ok(()),
+            Event::Padding { .. } | Event::Item(..) | Event::Problem(_) => {}
         }
-        self.end_line()
+        if self.line.is_empty() { Ok(()) } else { self.end_line() }
     }
 }

@@ -5,19 +5,9 @@ use std::borrow::Cow;
 use redrive::batch::legacy::LegacyMessage;
 use redrive::batch::{Batch, BatchFrame, CrcMismatch, Decompressor, FrameFault, Limits, Record};
 
+use super::args::DumpArgs;
 use super::event::{Damage, Event, RecordEvent, RecordFormat, Sink, Stop, timestamp_type};
 use super::input::{Found, LogFile};
-
-/// How a log is gone through.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct LogOptions {
-    /// Records, too.
-    pub(super) is_deep: bool,
-    /// Only so many bytes of the file.
-    pub(super) bytes_max: Option<u64>,
-    /// Ends where Kafka's tool ends, and where it goes on, goes on.
-    pub(super) as_kafka: bool,
-}
 
 /// A batch of one of the two families of formats.
 pub(super) enum AnyBatch<'a> {
@@ -25,11 +15,20 @@ pub(super) enum AnyBatch<'a> {
     Legacy(LegacyMessage<'a>),
 }
 
+impl AnyBatch<'_> {
+    pub(super) fn last_offset(&self) -> i64 {
+        match self {
+            Self::Current(batch) => batch.frame().last_offset().0,
+            Self::Legacy(message) => message.offset().0,
+        }
+    }
+}
+
 /// Sorts the bytes of a batch by their format. A magic above 2 is read as 2, from a copy.
 ///
 /// # Errors
 /// A [`FrameFault`] of the bytes; none is expected, since their size was checked.
-pub(super) fn sort<'a>(bytes: &'a mut Cow<'_, [u8]>, magic: i8) -> Result<AnyBatch<'a>, FrameFault> {
+pub(super) fn parse_batch<'a>(bytes: &'a mut Cow<'_, [u8]>, magic: i8) -> Result<AnyBatch<'a>, FrameFault> {
     if magic < 2 {
         return LegacyMessage::parse(bytes).map(|(message, _)| AnyBatch::Legacy(message));
     }
@@ -43,21 +42,21 @@ pub(super) fn sort<'a>(bytes: &'a mut Cow<'_, [u8]>, magic: i8) -> Result<AnyBat
 ///
 /// # Errors
 /// [`Stop`]: what Kafka's tool ends with, or what hides everything behind it.
-pub(super) fn walk(log: &mut LogFile, options: LogOptions, sink: &mut dyn Sink) -> Result<(), Stop> {
-    let end = options.bytes_max.unwrap_or(u64::MAX);
-    let mut state = Walk { options, sink, decompressor: Decompressor::new(), previous: -1 };
+pub(super) fn walk(log: &mut LogFile, args: &DumpArgs, sink: &mut dyn Sink) -> Result<(), Stop> {
+    let end = args.log_bytes_max().unwrap_or(u64::MAX);
+    let mut state = Walk { args, sink, decompressor: Decompressor::new(), previous: -1 };
     let mut position = 0;
     let mut previous_last = None;
     loop {
         match log.batch_at(position, end)? {
             Found::Batch { bytes, magic } => {
                 let size = bytes.len() as u64;
-                if magic > 2 && !options.as_kafka {
+                if magic > 2 && !args.as_kafka() {
                     return Err(Stop::damaged(None, Some(position), FrameFault::Magic { magic }));
                 }
                 let mut bytes = Cow::Borrowed(bytes);
-                let batch =
-                    sort(&mut bytes, magic).map_err(|fault| Stop::damaged(None, Some(position), fault))?;
+                let batch = parse_batch(&mut bytes, magic)
+                    .map_err(|fault| Stop::damaged(None, Some(position), fault))?;
                 let last = match &batch {
                     AnyBatch::Current(batch) => state.current(batch, magic, position, previous_last)?,
                     AnyBatch::Legacy(message) => state.legacy(message, position)?,
@@ -68,7 +67,7 @@ pub(super) fn walk(log: &mut LogFile, options: LogOptions, sink: &mut dyn Sink) 
             Found::End { left: 0, .. } => return Ok(()),
             Found::End { left, fault } => {
                 // With a limit, bytes left over say nothing about the file.
-                if options.bytes_max.is_some() {
+                if args.log_bytes_max().is_some() {
                     return Ok(());
                 }
                 state.sink.event(Event::Tail { bytes: left })?;
@@ -88,7 +87,7 @@ pub(super) fn walk(log: &mut LogFile, options: LogOptions, sink: &mut dyn Sink) 
 }
 
 struct Walk<'s> {
-    options: LogOptions,
+    args: &'s DumpArgs,
     sink: &'s mut dyn Sink,
     decompressor: Decompressor,
     /// Offset of the record before; Kafka's tool starts with −1 in every file.
@@ -98,7 +97,7 @@ struct Walk<'s> {
 impl Walk<'_> {
     /// Reports damage that Kafka's tool does not speak of.
     fn problem(&mut self, offset: Option<i64>, position: u64, reason: impl ToString) -> Result<(), Stop> {
-        if self.options.as_kafka {
+        if self.args.as_kafka() {
             return Ok(());
         }
         let reason = reason.to_string();
@@ -107,7 +106,7 @@ impl Walk<'_> {
 
     /// Damage at which Kafka's tool ends, while our own formats go on behind the batch.
     fn fatal(&mut self, offset: i64, position: u64, reason: impl ToString) -> Result<(), Stop> {
-        if self.options.as_kafka {
+        if self.args.as_kafka() {
             return Err(Stop::damaged(Some(offset), Some(position), reason));
         }
         self.problem(Some(offset), position, reason)
@@ -129,15 +128,14 @@ impl Walk<'_> {
         if let Err(fault) = BatchFrame::new(frame.bytes()) {
             self.problem(Some(base), position, fault)?;
         }
-        if previous_last.is_some_and(|last| base <= last) {
-            let last = previous_last.unwrap_or_default();
+        if let Some(last) = previous_last.filter(|last| base <= *last) {
             self.problem(
                 Some(base),
                 position,
                 format!("the offset is not above {last}, the last one before it"),
             )?;
         }
-        if self.options.is_deep {
+        if self.args.is_deep() {
             self.records(batch, magic, position)?;
         } else if let Err(id) = frame.compression() {
             self.problem(Some(base), position, format!("compression codec id {id} is not defined"))?;
@@ -155,24 +153,15 @@ impl Walk<'_> {
         if frame.records_count() < 0 {
             let reason = format!("header field recordsCount is {}", frame.records_count());
             // Already reported as a bad field in our own formats.
-            return if self.options.as_kafka { self.fatal(base, position, reason) } else { Ok(()) };
+            return if self.args.as_kafka() { self.fatal(base, position, reason) } else { Ok(()) };
         }
         // The records borrow the buffer, which the rest of this walk does not touch meanwhile.
         let mut decompressor = std::mem::take(&mut self.decompressor);
         let result = match batch.records(&mut decompressor, &Limits::default()) {
-            Ok(records) => {
-                let mut result = Ok(());
-                for record in records {
-                    result = match record {
-                        Ok(record) => self.record(&record, &frame, magic, position),
-                        Err(fault) => self.fatal(base, position, fault),
-                    };
-                    if result.is_err() {
-                        break;
-                    }
-                }
-                result
-            }
+            Ok(mut records) => records.try_for_each(|record| match record {
+                Ok(record) => self.record(&record, &frame, magic, position),
+                Err(fault) => self.fatal(base, position, fault),
+            }),
             Err(fault) => self.fatal(base, position, fault),
         };
         self.decompressor = decompressor;
@@ -211,7 +200,7 @@ impl Walk<'_> {
         let crc = message.verify().err();
         self.sink.event(Event::Legacy { message: *message, position, is_valid: crc.is_none() })?;
         self.crc_problem(crc, offset, position)?;
-        if self.options.is_deep {
+        if self.args.is_deep() {
             let mut decompressor = std::mem::take(&mut self.decompressor);
             let records = match message.records(&mut decompressor, &Limits::default()) {
                 Ok(records) => records,

@@ -1,197 +1,112 @@
-//! Our own formats: a line of text, or a JSON object, for everything found.
+//! The text, JSON and NDJSON formats: one line or object for each event.
 
 use std::fmt::Write as _;
 use std::io::{self, Write};
 
-use redrive::batch::legacy::LegacyMessage;
-use redrive::batch::{BatchFrame, Compression, ControlRecord, Record};
-use redrive::producer_state::ProducerEntry;
+use redrive::batch::{Compression, ControlRecord, Header, Record};
 use redrive::transaction_log::decode_utf8;
+use serde::{Serialize, Serializer};
+use serde_json::Value;
 
-use super::args::{DecoderKind, DumpFormat};
+use super::args::{DecoderKind, DumpArgs, DumpFormat};
 use super::decoder::{self, Decoded};
-use super::event::{Damage, Event, FieldValue, RecordEvent, RecordFormat, Sink, Stop, timestamp_type};
-use super::json::{self, Dialect};
+use super::event::{Damage, Event, RecordEvent, RecordFormat, Sink, Stop, timestamp_type};
+use super::json::{Dialect, Raw, Style, object};
+use crate::output::json::{base64, base64_unless_text};
 use crate::output::text::sanitize;
 
-/// What the options ask of the output.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct OwnOptions {
-    pub(super) format: DumpFormat,
-    pub(super) prints_data: bool,
-    pub(super) skip_record_metadata: bool,
-    pub(super) decoder: DecoderKind,
-}
+const JSON: Style = Style::json(Dialect::Safe);
 
-/// Writes our own formats; damage goes to standard error as well.
+/// Writes redrive's own formats, and also reports corruption on standard error.
 pub(super) struct OwnSink<'w> {
     out: &'w mut dyn Write,
     err: &'w mut dyn Write,
-    options: OwnOptions,
+    args: &'w DumpArgs,
     path: String,
     files: usize,
     items: usize,
     found_wrong: bool,
 }
 
-/// One line or object under construction.
-struct Item {
-    is_json: bool,
-    text: String,
-}
+struct Fields<'a>(&'a [(&'static str, Value)]);
 
-impl Item {
-    fn new(is_json: bool, kind: &str) -> Self {
-        let mut item = Self { is_json, text: String::new() };
-        if is_json {
-            item.text.push('{');
-            item.word("kind", kind);
-        } else {
-            item.text.push_str(kind);
-        }
-        item
-    }
-
-    fn name(&mut self, name: &str) {
-        if self.is_json {
-            json::push_name(&mut self.text, name);
-        } else {
-            let _ = write!(self.text, " {name}=");
-        }
-    }
-
-    fn number(&mut self, name: &str, value: impl Into<i128>) {
-        self.name(name);
-        let _ = write!(self.text, "{}", value.into());
-    }
-
-    fn number_or_null(&mut self, name: &str, value: Option<i64>) {
-        match value {
-            Some(value) => self.number(name, value),
-            None => self.raw(name, "null"),
-        }
-    }
-
-    fn flag(&mut self, name: &str, value: bool) {
-        self.raw(name, if value { "true" } else { "false" });
-    }
-
-    /// A word of ours: no quotation marks in text.
-    fn word(&mut self, name: &str, word: &str) {
-        if self.is_json { self.string(name, word) } else { self.raw(name, word) }
-    }
-
-    fn string(&mut self, name: &str, text: &str) {
-        self.name(name);
-        json::push_string(&mut self.text, text, Dialect::Safe);
-    }
-
-    /// Bytes: base64 in JSON, escaped text for people.
-    fn bytes(&mut self, name: &str, bytes: Option<&[u8]>) {
-        self.name(name);
-        match bytes {
-            None => self.text.push_str("null"),
-            Some(bytes) if self.is_json => json::push_base64(&mut self.text, bytes),
-            Some(bytes) => json::push_utf8(&mut self.text, bytes, Dialect::Safe),
-        }
-    }
-
-    /// JSON text.
-    fn raw(&mut self, name: &str, json: &str) {
-        self.name(name);
-        self.text.push_str(json);
+impl Serialize for Fields<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_map(self.0.iter().cloned())
     }
 }
 
 impl<'w> OwnSink<'w> {
-    pub(super) fn new(out: &'w mut dyn Write, err: &'w mut dyn Write, options: OwnOptions) -> Self {
-        Self { out, err, options, path: String::new(), files: 0, items: 0, found_wrong: false }
+    pub(super) fn begin(
+        out: &'w mut dyn Write,
+        err: &'w mut dyn Write,
+        args: &'w DumpArgs,
+    ) -> io::Result<Self> {
+        if args.format == DumpFormat::Json {
+            out.write_all(b"{\"files\":[")?;
+        }
+        Ok(Self { out, err, args, path: String::new(), files: 0, items: 0, found_wrong: false })
     }
 
-    fn item(&self, kind: &str) -> Item {
-        Item::new(self.options.format != DumpFormat::Text, kind)
-    }
-
-    /// Begins the output, once.
-    pub(super) fn begin(&mut self) -> io::Result<()> {
-        if self.options.format == DumpFormat::Json { self.out.write_all(b"{\"files\":[") } else { Ok(()) }
-    }
-
-    /// Begins a file of this kind.
     pub(super) fn begin_file(&mut self, path: &str, kind: &str) -> io::Result<()> {
-        path.clone_into(&mut self.path);
-        let mut text = String::new();
-        match self.options.format {
-            DumpFormat::Json => {
-                text.push_str(if self.files > 0 { ",\n{" } else { "\n{" });
-                json::push_name(&mut text, "path");
-                json::push_string(&mut text, path, Dialect::Safe);
-                json::push_name(&mut text, "fileKind");
-                json::push_string(&mut text, kind, Dialect::Safe);
-                json::push_name(&mut text, "items");
-                text.push('[');
-            }
-            _ => {
-                let mut item = self.item("file");
-                item.string("path", path);
-                item.word("fileKind", kind);
-                text = item.text;
-                text.push_str(if item.is_json { "}\n" } else { "\n" });
-            }
+        (self.path, self.files, self.items) = (path.to_owned(), self.files + 1, 0);
+        if self.args.format != DumpFormat::Json {
+            return self.write("file", object! { path: path, file_kind: self.word(kind) });
         }
-        self.files += 1;
-        self.items = 0;
-        self.out.write_all(text.as_bytes())
+        let (comma, path) = (if self.files > 1 { "," } else { "" }, JSON.format(path));
+        write!(self.out, "{comma}\n{{\"path\":{path},\"fileKind\":\"{kind}\",\"items\":[")
     }
 
-    /// Ends a file, with what ended it early.
-    pub(super) fn end_file(&mut self, damage: Option<Damage>) -> Result<(), Stop> {
-        if let Some(damage) = damage {
-            self.problem(&damage)?;
-        }
-        if self.options.format == DumpFormat::Json {
-            self.out.write_all(b"]}")?;
-        }
-        Ok(())
+    /// Ends a file. `damage` is the error that stopped the scan, if any.
+    pub(super) fn end_file(&mut self, damage: Option<Damage>) -> io::Result<()> {
+        damage.map_or(Ok(()), |damage| self.problem(&damage))?;
+        if self.args.format == DumpFormat::Json { self.out.write_all(b"]}") } else { Ok(()) }
     }
 
-    /// Ends the output; whether anything was wrong.
+    /// Ends the output, and returns whether any error was reported.
     pub(super) fn finish(self) -> io::Result<bool> {
-        if self.options.format == DumpFormat::Json {
+        if self.args.format == DumpFormat::Json {
             self.out.write_all(b"\n]}\n")?;
         }
         Ok(self.found_wrong)
     }
 
-    fn write(&mut self, mut item: Item, indent: &str) -> Result<(), Stop> {
-        match self.options.format {
-            DumpFormat::Json => {
-                item.text.insert_str(0, if self.items > 0 { ",\n" } else { "\n" });
-                item.text.push('}');
-            }
-            DumpFormat::Ndjson => item.text.push_str("}\n"),
-            _ => {
-                item.text.insert_str(0, indent);
-                item.text.push('\n');
-            }
-        }
-        self.items += 1;
-        Ok(self.out.write_all(item.text.as_bytes())?)
+    fn is_text(&self) -> bool {
+        self.args.format == DumpFormat::Text
     }
 
-    fn problem(&mut self, damage: &Damage) -> Result<(), Stop> {
+    fn write(&mut self, kind: &str, fields: impl Serialize) -> io::Result<()> {
+        self.items += 1;
+        if self.is_text() {
+            let (indent, fields) = (if kind == "record" { "  " } else { "" }, Style::TEXT.format(fields));
+            return writeln!(self.out, "{indent}{kind}{}", &fields[1..fields.len() - 1]);
+        }
+        let item = JSON.format(object! { kind: kind, #[flatten] fields: fields });
+        match self.args.format {
+            DumpFormat::Json => write!(self.out, "{}\n{item}", if self.items > 1 { "," } else { "" }),
+            _ => writeln!(self.out, "{item}"),
+        }
+    }
+
+    /// A fixed name, which the text format does not quote.
+    fn word(&self, word: &str) -> Raw {
+        Raw(if self.is_text() { word.to_owned() } else { JSON.format(word) })
+    }
+
+    /// Base64 in JSON, decoded in the text format.
+    fn bytes(&self, bytes: Option<&[u8]>) -> Option<String> {
+        bytes.map(|bytes| if self.is_text() { decode_utf8(bytes).into_owned() } else { base64(bytes) })
+    }
+
+    fn codec(&self, compression: Result<Compression, u8>) -> Raw {
+        compression.map_or_else(|id| Raw(id.to_string()), |codec| self.word(codec.name()))
+    }
+
+    fn problem(&mut self, damage: &Damage) -> io::Result<()> {
         self.found_wrong = true;
-        if self.options.format != DumpFormat::Text {
-            let mut item = self.item("error");
-            item.string("path", &self.path);
-            item.number_or_null("offset", damage.offset);
-            item.name("position");
-            match damage.position {
-                Some(position) => push_display(&mut item.text, position),
-                None => item.text.push_str("null"),
-            }
-            item.string("reason", &damage.reason);
-            self.write(item, "")?;
+        if !self.is_text() {
+            let (path, Damage { offset, position, reason }) = (self.path.clone(), damage);
+            self.write("error", object! { path: path, offset: offset, position: position, reason: reason })?;
         }
         // Where both streams lead to the same terminal, the order should be that of the file.
         self.out.flush()?;
@@ -203,246 +118,171 @@ impl<'w> OwnSink<'w> {
             let _ = write!(place, "{} byte {position}", if place.is_empty() { " at" } else { "," });
         }
         let sentence = format!("{}{place}: {}", self.path, damage.reason);
-        Ok(writeln!(self.err, "{}", sanitize(&sentence))?)
+        writeln!(self.err, "{}", sanitize(&sentence))
     }
 
-    fn wrong(&mut self, offset: Option<i64>, position: Option<u64>, reason: String) -> Result<(), Stop> {
+    fn wrong(&mut self, offset: Option<i64>, position: Option<u64>, reason: String) -> io::Result<()> {
         self.problem(&Damage { offset, position, reason })
     }
 
-    fn batch(
-        &mut self,
-        frame: &BatchFrame<'_>,
-        magic: i8,
-        position: u64,
-        is_valid: bool,
-    ) -> Result<(), Stop> {
-        let mut item = self.item("batch");
-        item.number("baseOffset", frame.base_offset().0);
-        item.number("lastOffset", frame.last_offset().0);
-        item.number("count", frame.records_count());
-        item.number("baseSequence", frame.base_sequence());
-        item.number("lastSequence", frame.last_sequence());
-        item.number("producerId", frame.producer_id().0);
-        item.number("producerEpoch", frame.producer_epoch());
-        item.number("partitionLeaderEpoch", frame.partition_leader_epoch());
-        item.flag("isTransactional", frame.is_transactional());
-        item.flag("isControl", frame.is_control());
-        item.number_or_null("deleteHorizonMs", frame.delete_horizon_ms());
-        item.number("position", position);
-        item.word("timestampType", timestamp_type(magic, frame.is_log_append_time()));
-        item.number("maxTimestamp", frame.max_timestamp());
-        item.number("size", frame.size() as u64);
-        item.number("magic", magic);
-        codec(&mut item, frame.compression());
-        item.number("crc", frame.crc());
-        item.flag("isValid", is_valid);
-        self.write(item, "")
-    }
-
-    fn legacy(&mut self, message: &LegacyMessage<'_>, position: u64, is_valid: bool) -> Result<(), Stop> {
-        let mut item = self.item("message");
-        item.number("offset", message.offset().0);
-        item.number("position", position);
-        item.word("timestampType", timestamp_type(message.magic(), message.is_log_append_time()));
-        item.number("timestamp", message.timestamp());
-        item.number("size", message.size() as u64);
-        item.number("magic", message.magic());
-        codec(&mut item, message.compression());
-        item.number("crc", message.crc());
-        item.flag("isValid", is_valid);
-        self.write(item, "")
-    }
-
-    fn record(&mut self, event: &RecordEvent<'_>) -> Result<(), Stop> {
-        let mut item = self.item("record");
-        item.number("offset", event.offset);
-        if !self.options.skip_record_metadata {
-            record_metadata(&mut item, event);
-        }
-        let mut failed = None;
+    fn record(&mut self, event: &RecordEvent<'_>) -> io::Result<()> {
+        let (mut legacy, mut current, mut control, mut failure, mut position) =
+            (None, None, None, None, None);
         match event.format {
-            RecordFormat::Current { record, is_control: true, position } => {
-                failed = control(&mut item, &record).map(|reason| (Some(position), reason));
+            RecordFormat::Legacy { is_valid, crc } => legacy = Some(object! { is_valid: is_valid, crc: crc }),
+            RecordFormat::Current { record, is_control, position: batch_position } => {
+                current = Some(object! { sequence: record.sequence, headers: self.headers(&record) });
+                control = is_control.then(|| self.control(&record, &mut failure));
+                position = is_control.then_some(batch_position);
             }
-            _ if self.options.prints_data => {
-                failed = self.data(&mut item, event).map(|reason| (None, reason));
-            }
-            _ => {}
         }
-        self.write(item, "  ")?;
-        match failed {
-            Some((position, reason)) => self.wrong(Some(event.offset), position, reason),
-            None => Ok(()),
-        }
-    }
-
-    /// Adds key and value, and what the decoder makes of them; why it could not, if that is damage. People get the
-    /// bytes only where there is nothing better.
-    fn data(&self, item: &mut Item, event: &RecordEvent<'_>) -> Option<String> {
-        let decoded = match (self.options.decoder, event.key) {
-            (DecoderKind::Plain, _) => None,
-            (_, None) => Some(Decoded::Failed("the record has no key to decode".to_owned())),
-            (kind, Some(key)) => Some(decoder::decode(kind, event.offset, key, event.value, Dialect::Safe)),
+        let size = |bytes: Option<&[u8]>| bytes.map_or(-1, |bytes| bytes.len() as i64);
+        let fields = object! {
+            offset: event.offset,
+            #[flatten] metadata: (!self.args.skip_record_metadata).then(|| object! {
+                timestamp_type: self.word(event.timestamp_type),
+                timestamp: event.timestamp,
+                key_size: size(event.key),
+                value_size: size(event.value),
+                #[flatten] legacy: legacy,
+                #[flatten] current: current,
+            }),
+            #[flatten] data: (control.is_none() && self.args.prints_data()).then(|| self.data(event, &mut failure)),
+            #[flatten] control: control,
         };
-        if item.is_json || !matches!(decoded, Some(Decoded::Record { .. })) {
-            item.bytes("key", event.key);
-            item.bytes("value", event.value);
+        self.write("record", fields)?;
+        failure.map_or(Ok(()), |reason| self.wrong(Some(event.offset), position, reason))
+    }
+
+    /// Objects in JSON, `key=value` in the text format.
+    fn headers(&self, record: &Record<'_>) -> Raw {
+        let mut list = String::new();
+        for Header { key, value } in record.headers() {
+            let (text, base64, value) = (decode_utf8(key), base64_unless_text(key), self.bytes(value));
+            list += &match self.is_text() {
+                true => format!("{}={},", JSON.format(text), JSON.format(value)),
+                false => {
+                    JSON.format(object! { key: text, #[optional] key_base64: base64, value: value }) + ","
+                }
+            };
         }
-        match decoded? {
-            Decoded::Record { key, value } => {
-                item.raw("decodedKey", &key);
-                item.raw("decodedValue", value.as_deref().unwrap_or("null"));
-                None
-            }
-            Decoded::Unknown(sentence) => {
-                item.string("unknown", &sentence);
-                None
-            }
-            Decoded::Failed(sentence) => Some(sentence),
+        Raw(format!("[{}]", list.trim_end_matches(',')))
+    }
+
+    /// The key and value, raw and decoded. The text format omits the raw bytes of a decoded record.
+    fn data(&self, event: &RecordEvent<'_>, failure: &mut Option<String>) -> impl Serialize + use<> {
+        let (mut decoded, mut unknown) = (None, None);
+        match (self.args.decoder(), event.key) {
+            (DecoderKind::Plain, _) => {}
+            (_, None) => *failure = Some("the record has no key to decode".to_owned()),
+            (kind, Some(key)) => match decoder::decode(kind, event.offset, key, event.value, Dialect::Safe) {
+                Decoded::Record { key, value } => {
+                    decoded = Some(object! { decoded_key: Raw(key), decoded_value: value.map(Raw) })
+                }
+                Decoded::Unknown(message) => unknown = Some(message),
+                Decoded::Failed(message) => *failure = Some(message),
+            },
         }
+        let raw = (!self.is_text() || decoded.is_none())
+            .then(|| object! { key: self.bytes(event.key), value: self.bytes(event.value) });
+        object! { #[flatten] raw: raw, #[flatten] decoded: decoded, #[optional] unknown: unknown }
     }
 
-    fn producer(&mut self, entry: &ProducerEntry) -> Result<(), Stop> {
-        let mut item = self.item("producer");
-        item.number("producerId", entry.producer_id.0);
-        item.number("producerEpoch", entry.producer_epoch);
-        item.number("coordinatorEpoch", entry.coordinator_epoch);
-        item.number_or_null("currentTxnFirstOffset", entry.current_txn_first_offset.map(|offset| offset.0));
-        item.number("lastTimestamp", entry.last_timestamp);
-        if let Some(batch) = entry.last_batch {
-            item.number("firstSequence", batch.first_sequence());
-            item.number("lastSequence", batch.last_sequence);
-            item.number("lastOffset", batch.last_offset.0);
-            item.number("offsetDelta", batch.offset_delta);
-        }
-        self.write(item, "")
+    fn control(&self, record: &Record<'_>, failure: &mut Option<String>) -> Option<impl Serialize + use<>> {
+        let ControlRecord { kind, value, marker } =
+            ControlRecord::parse(record).map_err(|fault| *failure = Some(fault.to_string())).ok()?;
+        let kraft = decoder::kraft_control(kind.code(), value, Dialect::Safe);
+        let kraft = kraft.map(|decoded| decoded.map_err(|reason| *failure = Some(reason)).ok());
+        Some(object! {
+            control_type: self.word(kind.name()),
+            #[optional] coordinator_epoch: marker.map(|marker| marker.coordinator_epoch),
+            #[optional] control_type_id: marker.is_none().then(|| kind.code()),
+            #[optional] value: (marker.is_none() && kraft.is_none()).then(|| self.bytes(value)),
+            #[optional] control_value: kraft.flatten().map(|(_, json)| Raw(json)),
+        })
     }
-
-    fn numbers(&mut self, kind: &str, fields: &[(&str, i64)]) -> Result<(), Stop> {
-        let mut item = self.item(kind);
-        fields.iter().for_each(|&(name, value)| item.number(name, value));
-        self.write(item, "")
-    }
-}
-
-fn push_display(out: &mut String, value: u64) {
-    let _ = write!(out, "{value}");
-}
-
-fn codec(item: &mut Item, compression: Result<Compression, u8>) {
-    match compression {
-        Ok(compression) => item.word("compressionCodec", compression.name()),
-        Err(id) => item.number("compressionCodec", id),
-    }
-}
-
-fn record_metadata(item: &mut Item, event: &RecordEvent<'_>) {
-    let size = |bytes: Option<&[u8]>| bytes.map_or(-1, |bytes| bytes.len() as i64);
-    item.word("timestampType", event.timestamp_type);
-    item.number("timestamp", event.timestamp);
-    item.number("keySize", size(event.key));
-    item.number("valueSize", size(event.value));
-    match event.format {
-        RecordFormat::Legacy { is_valid, crc } => {
-            item.flag("isValid", is_valid);
-            item.number("crc", crc);
-        }
-        RecordFormat::Current { record, .. } => {
-            item.number("sequence", record.sequence);
-            item.name("headers");
-            item.text.push('[');
-            for header in record.headers() {
-                json::separate(&mut item.text);
-                header_fields(&mut item.text, header.key, header.value, item.is_json);
-            }
-            item.text.push(']');
-        }
-    }
-}
-
-/// A header as an object in JSON, as `key=value` for people.
-fn header_fields(out: &mut String, key: &[u8], value: Option<&[u8]>, is_json: bool) {
-    if !is_json {
-        json::push_utf8(out, key, Dialect::Safe);
-        out.push('=');
-        match value {
-            Some(value) => json::push_utf8(out, value, Dialect::Safe),
-            None => out.push_str("null"),
-        }
-        return;
-    }
-    out.push('{');
-    json::push_name(out, "key");
-    let text = decode_utf8(key);
-    json::push_string(out, &text, Dialect::Safe);
-    if text.as_bytes() != key {
-        json::push_name(out, "keyBase64");
-        json::push_base64(out, key);
-    }
-    json::push_name(out, "value");
-    match value {
-        Some(value) => json::push_base64(out, value),
-        None => out.push_str("null"),
-    }
-    out.push('}');
-}
-
-/// Adds what a control record says; why it could not be read.
-fn control(item: &mut Item, record: &Record<'_>) -> Option<String> {
-    let control = match ControlRecord::parse(record) {
-        Ok(control) => control,
-        Err(fault) => return Some(fault.to_string()),
-    };
-    item.word("controlType", control.kind.name());
-    if let Some(marker) = control.marker {
-        item.number("coordinatorEpoch", marker.coordinator_epoch);
-        return None;
-    }
-    item.number("controlTypeId", control.kind.code());
-    match decoder::kraft_control(control.kind.code(), control.value, Dialect::Safe) {
-        Some(Ok((_, json))) => item.raw("controlValue", &json),
-        Some(Err(reason)) => return Some(reason),
-        None => item.bytes("value", control.value),
-    }
-    None
 }
 
 impl Sink for OwnSink<'_> {
     fn event(&mut self, event: Event<'_>) -> Result<(), Stop> {
-        match event {
-            Event::LogStart(base) => self.numbers("log", &[("logStartingOffset", base)]),
+        Ok(match event {
+            Event::LogStart(base) => self.write("log", object! { log_starting_offset: base }),
             Event::SnapshotStart { end_offset, epoch } => {
-                self.numbers("snapshot", &[("endOffset", end_offset), ("epoch", epoch.into())])
+                self.write("snapshot", object! { end_offset: end_offset, epoch: epoch })
             }
-            Event::Batch { frame, magic, position, is_valid } => {
-                self.batch(&frame, magic, position, is_valid)
-            }
-            Event::Legacy { message, position, is_valid } => self.legacy(&message, position, is_valid),
-            Event::Record(record) => self.record(&record),
-            Event::Producer(entry) => self.producer(entry),
-            Event::Aborted(entry) => self.numbers(
-                "abortedTransaction",
-                &[
-                    ("producerId", entry.producer_id.0),
-                    ("firstOffset", entry.first_offset.0),
-                    ("lastOffset", entry.last_offset.0),
-                    ("lastStableOffset", entry.last_stable_offset.0),
-                ],
+            Event::Batch { frame, magic, position, is_valid } => self.write(
+                "batch",
+                object! {
+                    base_offset: frame.base_offset().0,
+                    last_offset: frame.last_offset().0,
+                    count: frame.records_count(),
+                    base_sequence: frame.base_sequence(),
+                    last_sequence: frame.last_sequence(),
+                    producer_id: frame.producer_id().0,
+                    producer_epoch: frame.producer_epoch(),
+                    partition_leader_epoch: frame.partition_leader_epoch(),
+                    is_transactional: frame.is_transactional(),
+                    is_control: frame.is_control(),
+                    delete_horizon_ms: frame.delete_horizon_ms(),
+                    position: position,
+                    timestamp_type: self.word(timestamp_type(magic, frame.is_log_append_time())),
+                    max_timestamp: frame.max_timestamp(),
+                    size: frame.size(),
+                    magic: magic,
+                    compression_codec: self.codec(frame.compression()),
+                    crc: frame.crc(),
+                    is_valid: is_valid,
+                },
             ),
-            Event::Tail { bytes } => {
-                self.numbers("tail", &[("invalidBytes", i64::try_from(bytes).unwrap_or(i64::MAX))])
-            }
-            Event::EmptyIndex => self.numbers("emptyIndex", &[]),
-            Event::Sane => self.numbers("passedSanityCheck", &[]),
-            Event::Padding { bytes } => {
-                self.numbers("padding", &[("bytes", i64::try_from(bytes).unwrap_or(i64::MAX))])
-            }
+            Event::Legacy { message, position, is_valid } => self.write(
+                "message",
+                object! {
+                    offset: message.offset().0,
+                    position: position,
+                    timestamp_type: self.word(timestamp_type(message.magic(), message.is_log_append_time())),
+                    timestamp: message.timestamp(),
+                    size: message.size(),
+                    magic: message.magic(),
+                    compression_codec: self.codec(message.compression()),
+                    crc: message.crc(),
+                    is_valid: is_valid,
+                },
+            ),
+            Event::Record(record) => self.record(&record),
+            Event::Producer(entry) => self.write(
+                "producer",
+                object! {
+                    producer_id: entry.producer_id.0,
+                    producer_epoch: entry.producer_epoch,
+                    coordinator_epoch: entry.coordinator_epoch,
+                    current_txn_first_offset: entry.current_txn_first_offset.map(|offset| offset.0),
+                    last_timestamp: entry.last_timestamp,
+                    #[flatten] last_batch: entry.last_batch.map(|batch| object! {
+                        first_sequence: batch.first_sequence(),
+                        last_sequence: batch.last_sequence,
+                        last_offset: batch.last_offset.0,
+                        offset_delta: batch.offset_delta,
+                    }),
+                },
+            ),
+            Event::Aborted(entry) => self.write(
+                "abortedTransaction",
+                object! {
+                    producer_id: entry.producer_id.0,
+                    first_offset: entry.first_offset.0,
+                    last_offset: entry.last_offset.0,
+                    last_stable_offset: entry.last_stable_offset.0,
+                },
+            ),
+            Event::Tail { bytes } => self.write("tail", object! { invalid_bytes: bytes }),
+            Event::EmptyIndex => self.write("emptyIndex", Fields(&[])),
+            Event::Sane => self.write("passedSanityCheck", Fields(&[])),
+            Event::Padding { bytes } => self.write("padding", object! { bytes: bytes }),
             Event::OffsetIndexEntry { offset, position } => {
-                self.numbers("offsetIndexEntry", &[("offset", offset), ("position", position.into())])
+                self.write("offsetIndexEntry", object! { offset: offset, position: position })
             }
             Event::TimeIndexEntry { timestamp, offset } => {
-                self.numbers("timeIndexEntry", &[("timestamp", timestamp), ("offset", offset)])
+                self.write("timeIndexEntry", object! { timestamp: timestamp, offset: offset })
             }
             Event::NonConsecutive { previous, offset } if offset <= previous => {
                 self.wrong(Some(offset), None, format!("the record follows one with offset {previous}"))
@@ -473,18 +313,8 @@ impl Sink for OwnSink<'_> {
                 format!("no batch ends with the offset of the entry, the next one ends with {log_offset}"),
             ),
             Event::BadSnapshot { reason, .. } => self.wrong(None, None, reason),
-            Event::Item(kind, fields) => {
-                let mut item = self.item(kind);
-                for (name, value) in fields {
-                    match value {
-                        FieldValue::Number(value) => item.number(name, value),
-                        FieldValue::Text(text) => item.string(name, &text),
-                        FieldValue::Null => item.raw(name, "null"),
-                    }
-                }
-                self.write(item, "")
-            }
+            Event::Item(kind, fields) => self.write(kind, Fields(fields)),
             Event::Problem(damage) => self.problem(&damage),
-        }
+        }?)
     }
 }

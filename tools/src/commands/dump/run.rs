@@ -6,11 +6,11 @@ use std::path::Path;
 use super::args::{DumpArgs, DumpFormat};
 use super::checkpoint::{self, CheckpointFile};
 use super::event::{Damage, Event, Sink, Stop};
-use super::index::{self, IndexOptions};
+use super::index;
 use super::input::LogFile;
-use super::kafka::{KafkaOptions, KafkaSink};
-use super::log::{self, LogOptions};
-use super::own::{OwnOptions, OwnSink};
+use super::kafka::KafkaSink;
+use super::log;
+use super::own::OwnSink;
 use super::snapshot;
 use crate::output::text::sanitize;
 
@@ -109,14 +109,8 @@ fn run_kafka(
     out: &mut dyn Write,
     err: &mut dyn Write,
 ) -> io::Result<DumpStatus> {
-    let options = KafkaOptions {
-        prints_data: args.prints_data(),
-        skip_record_metadata: args.skip_record_metadata,
-        decoder: args.decoder(),
-        escape_control,
-    };
     let working_directory = std::env::current_dir().unwrap_or_default();
-    let mut sink = KafkaSink::new(out, options);
+    let mut sink = KafkaSink::new(out, args, escape_control);
     let mut ended = None;
     for path in args.paths() {
         let name = path.to_string_lossy();
@@ -151,15 +145,8 @@ fn run_kafka(
 }
 
 fn run_own(args: &DumpArgs, out: &mut dyn Write, err: &mut dyn Write) -> io::Result<DumpStatus> {
-    let options = OwnOptions {
-        format: args.format,
-        prints_data: args.prints_data(),
-        skip_record_metadata: args.skip_record_metadata,
-        decoder: args.decoder(),
-    };
     let mut unreadable = false;
-    let mut sink = OwnSink::new(out, err, options);
-    sink.begin()?;
+    let mut sink = OwnSink::begin(out, err, args)?;
     for path in args.paths() {
         let kind = FileKind::of(&file_name(path));
         sink.begin_file(&path.to_string_lossy(), kind.name())?;
@@ -177,10 +164,7 @@ fn run_own(args: &DumpArgs, out: &mut dyn Write, err: &mut dyn Write) -> io::Res
                 Some(Damage { offset: None, position: None, reason })
             }
         };
-        // Ending a file reads nothing, so only the output can fail.
-        if let Err(Stop::Output(error)) = sink.end_file(damage) {
-            return Err(error);
-        }
+        sink.end_file(damage)?;
     }
     let found_wrong = sink.finish()?;
     Ok(match (unreadable, found_wrong) {
@@ -228,43 +212,36 @@ fn unusable(path: &Path, reason: &str) -> Stop {
 }
 
 fn dump(kind: FileKind, path: &Path, args: &DumpArgs, sink: &mut dyn Sink) -> Result<(), Stop> {
-    let as_kafka = args.format == DumpFormat::Kafka;
-    let log_options = LogOptions { is_deep: args.is_deep(), bytes_max: args.log_bytes_max(), as_kafka };
-    let index_options = IndexOptions {
-        verify_only: args.verify_index_only,
-        sanity_check: args.index_sanity_check,
-        message_bytes_max: u64::try_from(args.max_message_size).unwrap_or(0),
-        as_kafka,
-    };
+    let as_kafka = args.as_kafka();
     match kind {
         FileKind::Log if as_kafka => {
             sink.event(Event::LogStart(base_offset(path)?))?;
-            log::walk(&mut LogFile::open(path)?, log_options, sink)
+            log::walk(&mut LogFile::open(path)?, args, sink)
         }
         FileKind::Log => {
             let mut log = LogFile::open(path)?;
             let base = base_offset(path).or_else(|_| log.first_offset())?;
             sink.event(Event::LogStart(base))?;
-            log::walk(&mut log, log_options, sink)
+            log::walk(&mut log, args, sink)
         }
         FileKind::KraftSnapshot if as_kafka => {
             let (end_offset, epoch) = snapshot_id(path)?;
             sink.event(Event::SnapshotStart { end_offset, epoch })?;
-            log::walk(&mut LogFile::open(path)?, log_options, sink)
+            log::walk(&mut LogFile::open(path)?, args, sink)
         }
         FileKind::KraftSnapshot => {
             let mut log = LogFile::open(path)?;
             if let Ok((end_offset, epoch)) = snapshot_id(path) {
                 sink.event(Event::SnapshotStart { end_offset, epoch })?;
             }
-            log::walk(&mut log, log_options, sink)
+            log::walk(&mut log, args, sink)
         }
-        FileKind::OffsetIndex => index::offset_index(path, index_base(path, as_kafka)?, index_options, sink),
-        FileKind::TimeIndex => index::time_index(path, index_base(path, as_kafka)?, index_options, sink),
+        FileKind::OffsetIndex => index::offset_index(path, index_base(path, as_kafka)?, args, sink),
+        FileKind::TimeIndex => index::time_index(path, index_base(path, as_kafka)?, args, sink),
         // Its entries are whole offsets; the base only tells which of them are too low.
         FileKind::TransactionIndex => {
             let base = base_offset(path).or_else(|stop| if as_kafka { Err(stop) } else { Ok(0) })?;
-            index::transaction_index(path, base, index_options, sink)
+            index::transaction_index(path, base, args, sink)
         }
         FileKind::ProducerSnapshot => snapshot::walk(path, sink),
         FileKind::Checkpoint(file) => checkpoint::walk(file, path, sink),

@@ -89,8 +89,20 @@ pub(super) struct Message {
     pub(super) fields: &'static [Field],
 }
 
-/// Never flexible.
-pub(super) const NEVER: i16 = i16::MAX;
+/// A message that has only version 0 and is not flexible.
+pub(super) const fn message(fields: &'static [Field]) -> Message {
+    Message { version_max: 0, flexible_since: i16::MAX, fields }
+}
+
+impl Message {
+    pub(super) const fn up_to(self, version_max: i16) -> Self {
+        Self { version_max, ..self }
+    }
+
+    pub(super) const fn flexible_since(self, flexible_since: i16) -> Self {
+        Self { flexible_since, ..self }
+    }
+}
 
 /// Why bytes are not the message they should be.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]

@@ -5,7 +5,7 @@
 use super::schema::Kind::{
     Array, Bytes, Embedded, Int8, Int16, Int32, Int64, ProtocolType, String as Str, Struct, Uint16, Uuid,
 };
-use super::schema::{Field, Message, NEVER, field};
+use super::schema::{Field, Message, field, message};
 
 /// Key and value of a record type of `__consumer_offsets`, which is the version in front of the key; `None` for a type
 /// that Kafka 4.4 does not define.
@@ -126,267 +126,188 @@ const SUBTOPOLOGY: &[Field] = &[
     field("copartitionGroups", Array(&Struct(COPARTITION_GROUP))),
 ];
 
-static CONSUMER_PROTOCOL_ASSIGNMENT: Message = Message {
-    version_max: 3,
-    flexible_since: NEVER,
-    fields: &[
-        field("assignedPartitions", Array(&Struct(TOPIC_PARTITION))),
-        field("userData", Bytes).nullable(),
-    ],
-};
+static CONSUMER_PROTOCOL_ASSIGNMENT: Message = message(&[
+    field("assignedPartitions", Array(&Struct(TOPIC_PARTITION))),
+    field("userData", Bytes).nullable(),
+])
+.up_to(3);
 
-static CONSUMER_PROTOCOL_SUBSCRIPTION: Message = Message {
-    version_max: 3,
-    flexible_since: NEVER,
-    fields: &[
-        field("topics", Array(&Str)),
-        field("userData", Bytes).nullable(),
-        field("ownedPartitions", Array(&Struct(TOPIC_PARTITION))).since(1),
-        field("generationId", Int32).since(2),
-        field("rackId", Str).since(3).nullable(),
-    ],
-};
+static CONSUMER_PROTOCOL_SUBSCRIPTION: Message = message(&[
+    field("topics", Array(&Str)),
+    field("userData", Bytes).nullable(),
+    field("ownedPartitions", Array(&Struct(TOPIC_PARTITION))).since(1),
+    field("generationId", Int32).since(2),
+    field("rackId", Str).since(3).nullable(),
+])
+.up_to(3);
 
-pub(super) static LEADER_CHANGE: Message = Message {
-    version_max: 1,
-    flexible_since: 0,
-    fields: &[
-        field("version", Int16),
-        field("leaderId", Int32),
-        field("voters", Array(&Struct(VOTER))),
-        field("grantingVoters", Array(&Struct(VOTER))),
-    ],
-};
+pub(super) static LEADER_CHANGE: Message = message(&[
+    field("version", Int16),
+    field("leaderId", Int32),
+    field("voters", Array(&Struct(VOTER))),
+    field("grantingVoters", Array(&Struct(VOTER))),
+])
+.up_to(1)
+.flexible_since(0);
 
-pub(super) static SNAPSHOT_HEADER: Message = Message {
-    version_max: 0,
-    flexible_since: 0,
-    fields: &[field("version", Int16), field("lastContainedLogTimestamp", Int64)],
-};
+pub(super) static SNAPSHOT_HEADER: Message =
+    message(&[field("version", Int16), field("lastContainedLogTimestamp", Int64)]).flexible_since(0);
 
-pub(super) static SNAPSHOT_FOOTER: Message =
-    Message { version_max: 0, flexible_since: 0, fields: &[field("version", Int16)] };
+pub(super) static SNAPSHOT_FOOTER: Message = message(&[field("version", Int16)]).flexible_since(0);
 
-pub(super) static KRAFT_VERSION: Message = Message {
-    version_max: 0,
-    flexible_since: 0,
-    fields: &[field("version", Int16), field("kRaftVersion", Int16)],
-};
+pub(super) static KRAFT_VERSION: Message =
+    message(&[field("version", Int16), field("kRaftVersion", Int16)]).flexible_since(0);
 
-pub(super) static VOTERS: Message = Message {
-    version_max: 0,
-    flexible_since: 0,
-    fields: &[field("version", Int16), field("voters", Array(&Struct(VOTER_WITH_ENDPOINTS)))],
-};
+pub(super) static VOTERS: Message =
+    message(&[field("version", Int16), field("voters", Array(&Struct(VOTER_WITH_ENDPOINTS)))])
+        .flexible_since(0);
 
-static OFFSET_COMMIT_KEY: Message = Message {
-    version_max: 0,
-    flexible_since: NEVER,
-    fields: &[field("group", Str), field("topic", Str), field("partition", Int32)],
-};
+static OFFSET_COMMIT_KEY: Message =
+    message(&[field("group", Str), field("topic", Str), field("partition", Int32)]);
 
-static LEGACY_OFFSET_COMMIT_VALUE: Message = Message {
-    version_max: 0,
-    flexible_since: NEVER,
-    fields: &[field("offset", Int64), field("metadata", Str), field("commitTimestamp", Int64)],
-};
+static LEGACY_OFFSET_COMMIT_VALUE: Message =
+    message(&[field("offset", Int64), field("metadata", Str), field("commitTimestamp", Int64)]);
 
-static OFFSET_COMMIT_VALUE: Message = Message {
-    version_max: 4,
-    flexible_since: 4,
-    fields: &[
-        field("offset", Int64),
-        field("leaderEpoch", Int32).since(3),
-        field("metadata", Str),
-        field("commitTimestamp", Int64),
-        field("expireTimestamp", Int64).since(1).until(1),
-        field("topicId", Uuid).tagged(0, "\"AAAAAAAAAAAAAAAAAAAAAA\""),
-    ],
-};
+static OFFSET_COMMIT_VALUE: Message = message(&[
+    field("offset", Int64),
+    field("leaderEpoch", Int32).since(3),
+    field("metadata", Str),
+    field("commitTimestamp", Int64),
+    field("expireTimestamp", Int64).since(1).until(1),
+    field("topicId", Uuid).tagged(0, "\"AAAAAAAAAAAAAAAAAAAAAA\""),
+])
+.up_to(4)
+.flexible_since(4);
 
-static GROUP_METADATA_KEY: Message =
-    Message { version_max: 0, flexible_since: NEVER, fields: &[field("group", Str)] };
+static GROUP_METADATA_KEY: Message = message(&[field("group", Str)]);
 
-static GROUP_METADATA_VALUE: Message = Message {
-    version_max: 4,
-    flexible_since: 4,
-    fields: &[
-        field("protocolType", ProtocolType),
-        field("generation", Int32),
-        field("protocol", Str).nullable(),
-        field("leader", Str).nullable(),
-        field("currentStateTimestamp", Int64).since(2),
-        field("members", Array(&Struct(MEMBER_METADATA))),
-    ],
-};
+static GROUP_METADATA_VALUE: Message = message(&[
+    field("protocolType", ProtocolType),
+    field("generation", Int32),
+    field("protocol", Str).nullable(),
+    field("leader", Str).nullable(),
+    field("currentStateTimestamp", Int64).since(2),
+    field("members", Array(&Struct(MEMBER_METADATA))),
+])
+.up_to(4)
+.flexible_since(4);
 
-static GROUP_ID_KEY: Message =
-    Message { version_max: 0, flexible_since: NEVER, fields: &[field("groupId", Str)] };
+static GROUP_ID_KEY: Message = message(&[field("groupId", Str)]);
 
-static CONSUMER_GROUP_METADATA_VALUE: Message = Message {
-    version_max: 0,
-    flexible_since: 0,
-    fields: &[field("epoch", Int32), field("metadataHash", Int64).tagged(0, "0")],
-};
+static CONSUMER_GROUP_METADATA_VALUE: Message =
+    message(&[field("epoch", Int32), field("metadataHash", Int64).tagged(0, "0")]).flexible_since(0);
 
 static CONSUMER_GROUP_PARTITION_METADATA_VALUE: Message =
-    Message { version_max: 0, flexible_since: 0, fields: &[field("topics", Array(&Struct(TOPIC_METADATA)))] };
+    message(&[field("topics", Array(&Struct(TOPIC_METADATA)))]).flexible_since(0);
 
-static GROUP_AND_MEMBER_KEY: Message = Message {
-    version_max: 0,
-    flexible_since: NEVER,
-    fields: &[field("groupId", Str), field("memberId", Str)],
-};
+static GROUP_AND_MEMBER_KEY: Message = message(&[field("groupId", Str), field("memberId", Str)]);
 
-static CONSUMER_GROUP_MEMBER_METADATA_VALUE: Message = Message {
-    version_max: 0,
-    flexible_since: 0,
-    fields: &[
-        field("instanceId", Str).nullable(),
-        field("rackId", Str).nullable(),
-        field("clientId", Str),
-        field("clientHost", Str),
-        field("subscribedTopicNames", Array(&Str)),
-        field("subscribedTopicRegex", Str).nullable(),
-        field("rebalanceTimeoutMs", Int32),
-        field("serverAssignor", Str).nullable(),
-        field("classicMemberMetadata", Struct(CLASSIC_MEMBER_METADATA))
-            .nullable()
-            .tagged(0, "{\"sessionTimeoutMs\":0,\"supportedProtocols\":[]}"),
-    ],
-};
+static CONSUMER_GROUP_MEMBER_METADATA_VALUE: Message = message(&[
+    field("instanceId", Str).nullable(),
+    field("rackId", Str).nullable(),
+    field("clientId", Str),
+    field("clientHost", Str),
+    field("subscribedTopicNames", Array(&Str)),
+    field("subscribedTopicRegex", Str).nullable(),
+    field("rebalanceTimeoutMs", Int32),
+    field("serverAssignor", Str).nullable(),
+    field("classicMemberMetadata", Struct(CLASSIC_MEMBER_METADATA))
+        .nullable()
+        .tagged(0, "{\"sessionTimeoutMs\":0,\"supportedProtocols\":[]}"),
+])
+.flexible_since(0);
 
-static TARGET_ASSIGNMENT_METADATA_VALUE: Message = Message {
-    version_max: 0,
-    flexible_since: 0,
-    fields: &[field("assignmentEpoch", Int32), field("assignmentTimestamp", Int64).tagged(0, "0")],
-};
+static TARGET_ASSIGNMENT_METADATA_VALUE: Message =
+    message(&[field("assignmentEpoch", Int32), field("assignmentTimestamp", Int64).tagged(0, "0")])
+        .flexible_since(0);
 
-static TARGET_ASSIGNMENT_MEMBER_VALUE: Message = Message {
-    version_max: 0,
-    flexible_since: 0,
-    fields: &[field("topicPartitions", Array(&Struct(ASSIGNED_TOPIC)))],
-};
+static TARGET_ASSIGNMENT_MEMBER_VALUE: Message =
+    message(&[field("topicPartitions", Array(&Struct(ASSIGNED_TOPIC)))]).flexible_since(0);
 
-static CONSUMER_GROUP_CURRENT_MEMBER_ASSIGNMENT_VALUE: Message = Message {
-    version_max: 0,
-    flexible_since: 0,
-    fields: &[
-        field("memberEpoch", Int32),
-        field("previousMemberEpoch", Int32),
-        field("state", Int8),
-        field("assignedPartitions", Array(&Struct(ASSIGNED_TOPIC_WITH_EPOCHS))),
-        field("partitionsPendingRevocation", Array(&Struct(ASSIGNED_TOPIC_WITH_EPOCHS))),
-    ],
-};
+static CONSUMER_GROUP_CURRENT_MEMBER_ASSIGNMENT_VALUE: Message = message(&[
+    field("memberEpoch", Int32),
+    field("previousMemberEpoch", Int32),
+    field("state", Int8),
+    field("assignedPartitions", Array(&Struct(ASSIGNED_TOPIC_WITH_EPOCHS))),
+    field("partitionsPendingRevocation", Array(&Struct(ASSIGNED_TOPIC_WITH_EPOCHS))),
+])
+.flexible_since(0);
 
-static SHARE_GROUP_MEMBER_METADATA_VALUE: Message = Message {
-    version_max: 0,
-    flexible_since: 0,
-    fields: &[
-        field("rackId", Str).nullable(),
-        field("clientId", Str),
-        field("clientHost", Str),
-        field("subscribedTopicNames", Array(&Str)),
-    ],
-};
+static SHARE_GROUP_MEMBER_METADATA_VALUE: Message = message(&[
+    field("rackId", Str).nullable(),
+    field("clientId", Str),
+    field("clientHost", Str),
+    field("subscribedTopicNames", Array(&Str)),
+])
+.flexible_since(0);
 
-static SHARE_GROUP_METADATA_VALUE: Message = Message {
-    version_max: 0,
-    flexible_since: 0,
-    fields: &[field("epoch", Int32), field("metadataHash", Int64)],
-};
+static SHARE_GROUP_METADATA_VALUE: Message =
+    message(&[field("epoch", Int32), field("metadataHash", Int64)]).flexible_since(0);
 
-static SHARE_GROUP_CURRENT_MEMBER_ASSIGNMENT_VALUE: Message = Message {
-    version_max: 0,
-    flexible_since: 0,
-    fields: &[
-        field("memberEpoch", Int32),
-        field("previousMemberEpoch", Int32),
-        field("state", Int8),
-        field("assignedPartitions", Array(&Struct(ASSIGNED_TOPIC))),
-    ],
-};
+static SHARE_GROUP_CURRENT_MEMBER_ASSIGNMENT_VALUE: Message = message(&[
+    field("memberEpoch", Int32),
+    field("previousMemberEpoch", Int32),
+    field("state", Int8),
+    field("assignedPartitions", Array(&Struct(ASSIGNED_TOPIC))),
+])
+.flexible_since(0);
 
-static SHARE_GROUP_STATE_PARTITION_METADATA_VALUE: Message = Message {
-    version_max: 0,
-    flexible_since: 0,
-    fields: &[
-        field("initializingTopics", Array(&Struct(TOPIC_PARTITIONS_INFO))),
-        field("initializedTopics", Array(&Struct(TOPIC_PARTITIONS_INFO))),
-        field("deletingTopics", Array(&Struct(TOPIC_INFO))),
-    ],
-};
+static SHARE_GROUP_STATE_PARTITION_METADATA_VALUE: Message = message(&[
+    field("initializingTopics", Array(&Struct(TOPIC_PARTITIONS_INFO))),
+    field("initializedTopics", Array(&Struct(TOPIC_PARTITIONS_INFO))),
+    field("deletingTopics", Array(&Struct(TOPIC_INFO))),
+])
+.flexible_since(0);
 
-static CONSUMER_GROUP_REGULAR_EXPRESSION_KEY: Message = Message {
-    version_max: 0,
-    flexible_since: NEVER,
-    fields: &[field("groupId", Str), field("regularExpression", Str)],
-};
+static CONSUMER_GROUP_REGULAR_EXPRESSION_KEY: Message =
+    message(&[field("groupId", Str), field("regularExpression", Str)]);
 
-static CONSUMER_GROUP_REGULAR_EXPRESSION_VALUE: Message = Message {
-    version_max: 0,
-    flexible_since: 0,
-    fields: &[field("topics", Array(&Str)), field("version", Int64), field("timestamp", Int64)],
-};
+static CONSUMER_GROUP_REGULAR_EXPRESSION_VALUE: Message =
+    message(&[field("topics", Array(&Str)), field("version", Int64), field("timestamp", Int64)])
+        .flexible_since(0);
 
-static STREAMS_GROUP_METADATA_VALUE: Message = Message {
-    version_max: 0,
-    flexible_since: 0,
-    fields: &[
-        field("epoch", Int32),
-        field("metadataHash", Int64),
-        field("validatedTopologyEpoch", Int32).tagged(0, "-1"),
-        field("lastAssignmentConfigs", Array(&Struct(KEY_VALUE))).nullable().tagged(1, "[]"),
-        field("storedDescriptionTopologyEpoch", Int32).tagged(2, "-1"),
-        field("failedDescriptionTopologyEpoch", Int32).tagged(3, "-1"),
-    ],
-};
+static STREAMS_GROUP_METADATA_VALUE: Message = message(&[
+    field("epoch", Int32),
+    field("metadataHash", Int64),
+    field("validatedTopologyEpoch", Int32).tagged(0, "-1"),
+    field("lastAssignmentConfigs", Array(&Struct(KEY_VALUE))).nullable().tagged(1, "[]"),
+    field("storedDescriptionTopologyEpoch", Int32).tagged(2, "-1"),
+    field("failedDescriptionTopologyEpoch", Int32).tagged(3, "-1"),
+])
+.flexible_since(0);
 
-static STREAMS_GROUP_MEMBER_METADATA_VALUE: Message = Message {
-    version_max: 0,
-    flexible_since: 0,
-    fields: &[
-        field("instanceId", Str).nullable(),
-        field("rackId", Str).nullable(),
-        field("clientId", Str),
-        field("clientHost", Str),
-        field("rebalanceTimeoutMs", Int32),
-        field("topologyEpoch", Int32),
-        field("processId", Str),
-        field("userEndpoint", Struct(USER_ENDPOINT)).nullable(),
-        field("clientTags", Array(&Struct(KEY_VALUE))),
-    ],
-};
+static STREAMS_GROUP_MEMBER_METADATA_VALUE: Message = message(&[
+    field("instanceId", Str).nullable(),
+    field("rackId", Str).nullable(),
+    field("clientId", Str),
+    field("clientHost", Str),
+    field("rebalanceTimeoutMs", Int32),
+    field("topologyEpoch", Int32),
+    field("processId", Str),
+    field("userEndpoint", Struct(USER_ENDPOINT)).nullable(),
+    field("clientTags", Array(&Struct(KEY_VALUE))),
+])
+.flexible_since(0);
 
-static STREAMS_GROUP_TARGET_ASSIGNMENT_MEMBER_VALUE: Message = Message {
-    version_max: 0,
-    flexible_since: 0,
-    fields: &[
-        field("activeTasks", Array(&Struct(TASK_IDS))),
-        field("standbyTasks", Array(&Struct(TASK_IDS))),
-        field("warmupTasks", Array(&Struct(TASK_IDS))),
-    ],
-};
+static STREAMS_GROUP_TARGET_ASSIGNMENT_MEMBER_VALUE: Message = message(&[
+    field("activeTasks", Array(&Struct(TASK_IDS))),
+    field("standbyTasks", Array(&Struct(TASK_IDS))),
+    field("warmupTasks", Array(&Struct(TASK_IDS))),
+])
+.flexible_since(0);
 
-static STREAMS_GROUP_CURRENT_MEMBER_ASSIGNMENT_VALUE: Message = Message {
-    version_max: 0,
-    flexible_since: 0,
-    fields: &[
-        field("memberEpoch", Int32),
-        field("previousMemberEpoch", Int32),
-        field("state", Int8),
-        field("activeTasks", Array(&Struct(TASK_IDS_WITH_EPOCHS))),
-        field("standbyTasks", Array(&Struct(TASK_IDS_WITH_EPOCHS))),
-        field("warmupTasks", Array(&Struct(TASK_IDS_WITH_EPOCHS))),
-        field("activeTasksPendingRevocation", Array(&Struct(TASK_IDS_WITH_EPOCHS))),
-        field("standbyTasksPendingRevocation", Array(&Struct(TASK_IDS_WITH_EPOCHS))),
-        field("warmupTasksPendingRevocation", Array(&Struct(TASK_IDS_WITH_EPOCHS))),
-    ],
-};
+static STREAMS_GROUP_CURRENT_MEMBER_ASSIGNMENT_VALUE: Message = message(&[
+    field("memberEpoch", Int32),
+    field("previousMemberEpoch", Int32),
+    field("state", Int8),
+    field("activeTasks", Array(&Struct(TASK_IDS_WITH_EPOCHS))),
+    field("standbyTasks", Array(&Struct(TASK_IDS_WITH_EPOCHS))),
+    field("warmupTasks", Array(&Struct(TASK_IDS_WITH_EPOCHS))),
+    field("activeTasksPendingRevocation", Array(&Struct(TASK_IDS_WITH_EPOCHS))),
+    field("standbyTasksPendingRevocation", Array(&Struct(TASK_IDS_WITH_EPOCHS))),
+    field("warmupTasksPendingRevocation", Array(&Struct(TASK_IDS_WITH_EPOCHS))),
+])
+.flexible_since(0);
 
-static STREAMS_GROUP_TOPOLOGY_VALUE: Message = Message {
-    version_max: 0,
-    flexible_since: 0,
-    fields: &[field("epoch", Int32), field("subtopologies", Array(&Struct(SUBTOPOLOGY)))],
-};
+static STREAMS_GROUP_TOPOLOGY_VALUE: Message =
+    message(&[field("epoch", Int32), field("subtopologies", Array(&Struct(SUBTOPOLOGY)))]).flexible_since(0);
