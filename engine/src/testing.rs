@@ -1,7 +1,7 @@
 //! Test doubles for code that embeds this crate.
 //!
 //! [`MemoryStorage`] is an in-memory file system with fault injection. [`CrashStorage`] also models the page cache, and
-//! loses unsynced data in a simulated power failure.
+//! loses unsynced data in a simulated power failure. [`ManualClock`] controls a coordinator's time.
 //!
 //! ```
 //! use redrive::{io::Storage, testing::CrashStorage};
@@ -16,5 +16,6 @@
 //! # Ok::<(), std::io::Error>(())
 //! ```
 
+pub use crate::coordinator::services::ManualClock;
 pub use crate::io::crash::{CrashFault, CrashStorage, Sabotage};
 pub use crate::io::memory::{Fault, MemoryStorage, Operation};

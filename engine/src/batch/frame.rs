@@ -142,12 +142,8 @@ impl<'a> BatchFrame<'a> {
     /// # Errors
     /// [`FrameFault`]: not a magic 2 batch, cut short, or a header field outside its range.
     pub fn parse(bytes: &'a [u8]) -> Result<(Self, &'a [u8]), FrameFault> {
-        let prefix = FramePrefix::parse(bytes, bytes.len() as u64)?;
-        if prefix.magic != 2 {
-            return Err(FrameFault::Magic { magic: prefix.magic });
-        }
-        let (batch, rest) = bytes.split_at(prefix.size as usize);
-        Ok((Self::new(batch)?, rest))
+        let frame = Self::new(bytes)?;
+        Ok((frame, &bytes[frame.size()..]))
     }
 
     /// Wraps exactly one batch after its [`FramePrefix`] said magic 2.

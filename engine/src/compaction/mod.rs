@@ -36,7 +36,6 @@ mod types;
 
 pub use choice::LogToClean;
 pub use round::Cleaner;
-pub(crate) use service::panic_message;
 pub use service::{CleanerMetrics, LogCleaner, LogCleanerConfig};
 pub use states::Uncleanable;
 use types::Pace;

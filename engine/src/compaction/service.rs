@@ -1,6 +1,5 @@
 //! The threads that clean (Kafka's LogCleaner and its CleanerThread).
 
-use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
 use std::ops::ControlFlow;
@@ -14,7 +13,7 @@ use parking_lot::Mutex;
 use super::choice::{LogToClean, Turns};
 use super::states::{Busy, States, Throttle, Uncleanable};
 use super::{Cleaner, CleanerConfig, CleaningRange, CleaningReport};
-use crate::error::Error;
+use crate::error::{Error, panic_message};
 use crate::log::Log;
 use crate::log_dir::LogRoot;
 use crate::types::TopicPartition;
@@ -411,10 +410,4 @@ fn look(root: &LogRoot, log: &Log, now_ms: i64) -> Result<Option<(u64, LogToClea
         root.set_cleaner_offset(log, truncations, found.range.first_dirty_offset)?;
     }
     Ok(Some((truncations, found)))
-}
-
-pub(crate) fn panic_message(panic: &(dyn Any + Send)) -> String {
-    let text = panic.downcast_ref::<&str>().copied();
-    let text = text.or_else(|| panic.downcast_ref::<String>().map(String::as_str));
-    text.unwrap_or("no message").to_owned()
 }

@@ -24,7 +24,7 @@ mod markers;
 mod notify;
 mod producer_id_manager;
 mod producer_ids;
-mod services;
+pub(crate) mod services;
 mod shard;
 mod state_machine;
 mod transaction_coordinator;
@@ -39,9 +39,7 @@ pub use markers::{
 };
 pub use producer_id_manager::{BlockResponse, ProducerIdBlocks, ProducerIdManager};
 pub use producer_ids::{ProducerIdFile, ProducerIds};
-pub use services::{
-    Authorizer, Clock, CoordinatorObserver, ManualClock, Replication, SingleReplica, SystemClock,
-};
+pub use services::{Authorizer, Clock, CoordinatorObserver, Replication, SingleReplica, SystemClock};
 pub use shard::{
     Answer, DecidedTransaction, IdleValues, Leadership, ListedTransaction, PendingAnswer, Reply, Shard,
     TransactionFilter, Truncated,
@@ -56,3 +54,6 @@ pub use state_machine::{
     transactional_id,
 };
 pub use transaction_coordinator::{Listing, Services, TransactionCoordinator, TransactionCoordinatorConfig};
+
+#[doc(hidden)]
+pub use services::ManualClock;

@@ -4,8 +4,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use crate::compaction::panic_message;
-use crate::error::Error;
+use crate::error::{Error, panic_message};
 use crate::log::Log;
 use crate::types::Offset;
 

@@ -183,8 +183,7 @@ impl Notification {
     pub(crate) fn notify(self) {
         // A panic must not keep the other waiters from being notified.
         if let Err(panic) = catch_unwind(AssertUnwindSafe(|| self.waiter.notify(self.status))) {
-            let reason = panic.downcast_ref::<String>().map(String::as_str).or(panic.downcast_ref().copied());
-            tracing::error!(reason, "a durability callback panicked");
+            tracing::error!(reason = crate::error::panic_message(&*panic), "a durability callback panicked");
         }
     }
 }

@@ -8,8 +8,8 @@ use std::task::{Context, Poll, Waker};
 
 use parking_lot::Mutex;
 
-use crate::compaction::panic_message;
 use crate::coordinator::state_machine::{CoordinatorError, ProducerIdAndEpoch};
+use crate::error::panic_message;
 
 /// Is told the answer to a request, once: at once where nothing has to be written, else when it is acknowledged.
 pub type Reply = Box<dyn FnOnce(Answer) + Send>;
