@@ -7,6 +7,7 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use crate::batch::legacy::LegacyFault;
 use crate::batch::{CompressionFault, CrcMismatch, FrameFault, RecordFault, RecordsFault};
 use crate::io::{FileChanged, ReplaceFault};
 use crate::transaction_log::{KeyFault, ValueFault, decode_utf8};
@@ -379,6 +380,20 @@ pub struct Corruption {
     pub broker: BrokerView,
 }
 
+impl Corruption {
+    /// Returns [`Error::Corrupt`], or [`Error::Unsupported`] if the cause is a limit or a missing codec.
+    pub(crate) fn into_error(self) -> Error {
+        match self {
+            Self { path, offset, position, reason: Reason::Compression(fault), .. }
+                if fault.is_unsupported() =>
+            {
+                Error::Unsupported { path, offset, position, reason: fault.to_string() }
+            }
+            corruption => Error::Corrupt(Box::new(corruption)),
+        }
+    }
+}
+
 impl fmt::Display for Corruption {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { path, offset, position, reason, .. } = self;
@@ -504,10 +519,20 @@ impl Reason {
     /// Classifies unreadable records. Returns `Err` with a message if they are unsupported rather than
     /// corrupt.
     pub(crate) fn from_records(fault: RecordsFault) -> Result<Self, String> {
+        if fault.is_unsupported() { Err(fault.to_string()) } else { Ok(Self::records(fault)) }
+    }
+
+    pub(crate) fn records(fault: RecordsFault) -> Self {
         match fault {
-            RecordsFault::Compression(fault @ CompressionFault::Unsupported(_)) => Err(fault.to_string()),
-            RecordsFault::Compression(fault) => Ok(Self::Compression(fault)),
-            other => Ok(Self::Records(other.to_string())),
+            RecordsFault::Compression(fault) => Self::Compression(fault),
+            other => Self::Records(other.to_string()),
+        }
+    }
+
+    pub(crate) fn legacy(fault: LegacyFault) -> Self {
+        match fault {
+            LegacyFault::Compression(fault) if fault.is_unsupported() => Self::Compression(fault),
+            other => Self::Records(other.to_string()),
         }
     }
 }

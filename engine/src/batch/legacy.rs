@@ -44,6 +44,13 @@ pub enum LegacyFault {
     Nesting(i8),
 }
 
+impl LegacyFault {
+    /// Returns whether a missing codec or a [limit](Limits) is the cause, rather than corruption.
+    pub fn is_unsupported(&self) -> bool {
+        matches!(self, Self::Compression(fault) if fault.is_unsupported())
+    }
+}
+
 /// One message of magic 0 or 1, borrowed: a record of its own, or a wrapper around compressed ones.
 #[derive(Clone, Copy, Debug)]
 pub struct LegacyMessage<'a> {

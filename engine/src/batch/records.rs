@@ -17,6 +17,13 @@ pub enum RecordsFault {
     Compression(#[from] CompressionFault),
 }
 
+impl RecordsFault {
+    /// Returns whether a missing codec or a [limit](super::Limits) is the cause, rather than corruption.
+    pub fn is_unsupported(&self) -> bool {
+        matches!(self, Self::Compression(fault) if fault.is_unsupported())
+    }
+}
+
 /// Why a record cannot be read. Kafka refuses the whole batch then, and so must the caller.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("record {index} of {count}: {what}")]

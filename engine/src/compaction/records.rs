@@ -6,7 +6,7 @@ use crate::batch::legacy::{LegacyMessage, LegacyRecord};
 use crate::batch::{BatchFrame, BuildFault, Compression, Decompressor, FrameFault, Limits, Record};
 use crate::error::{Error, Reason};
 use crate::log::LogConfig;
-use crate::segment::{Frame, FrameAt, Segment, SegmentFileKind};
+use crate::segment::{Frame, FrameAt, Segment};
 use crate::types::Offset;
 
 use super::filter::{rewrite, rewrite_legacy};
@@ -45,9 +45,7 @@ impl<'a> Batch<'a> {
     /// What it means for its transaction.
     pub(super) fn role(&self, transactions: &mut CleanedTransactions) -> Result<Role, Error> {
         match &self.frame {
-            Frame::Batch(frame) => {
-                transactions.see(frame).map_err(|fault| self.corrupt(Reason::Records(fault)))
-            }
+            Frame::Batch(frame) => transactions.see(frame).map_err(|reason| self.corrupt(reason)),
             // These formats know no transactions.
             Frame::Legacy(_) => Ok(Role::Data),
         }
@@ -103,7 +101,7 @@ pub(super) struct KeyAndValue<'a> {
 #[derive(Debug, Default)]
 pub(super) struct Reader {
     decompressor: Decompressor,
-    limits: Limits,
+    pub(super) limits: Limits,
 }
 
 impl Reader {
@@ -161,15 +159,7 @@ impl Reader {
         read: impl FnOnce(crate::batch::Records<'_>) -> Result<T, Error>,
     ) -> Result<T, Error> {
         let records = frame.without_crc_check().records(&mut self.decompressor, &self.limits);
-        read(records.map_err(|fault| match Reason::from_records(fault) {
-            Ok(reason) => batch.corrupt(reason),
-            Err(reason) => Error::Unsupported {
-                path: batch.segment.path(SegmentFileKind::Log),
-                offset: batch.frame.base_offset(),
-                position: batch.position,
-                reason,
-            },
-        })?)
+        read(records.map_err(|fault| batch.corrupt(Reason::records(fault)))?)
     }
 
     /// The records of a message of magic 0 or 1.
@@ -179,7 +169,7 @@ impl Reader {
         message: &LegacyMessage<'b>,
     ) -> Result<Vec<LegacyRecord<'b>>, Error> {
         let records = message.records(&mut self.decompressor, &self.limits);
-        records.map_err(|fault| batch.corrupt(Reason::Records(fault.to_string())))
+        records.map_err(|fault| batch.corrupt(Reason::legacy(fault)))
     }
 
     /// The batch with those of its records that stay.

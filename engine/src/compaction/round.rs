@@ -103,6 +103,7 @@ impl Cleaner {
         check_positions(log, segments, live)?;
         let count = segments.partition_point(|segment| segment.base_offset() < end);
         let count = count.min(segments.len().saturating_sub(1));
+        self.reader.limits = log.limits();
         let known = ByPositions {
             live,
             reader: &mut self.reader,
@@ -145,6 +146,7 @@ impl Cleaner {
             return Err(Error::Cancelled);
         }
         tracing::debug!(partition = %log.topic_partition(), ?range, "compaction started");
+        self.reader.limits = log.limits();
         let task = Task { log, held: &held, range, now_ms, is_plan };
         let mut pace = Pace { ask: pace, spent: 0 };
         let dirty = self.find_keys(&task, &mut pace).and_then(|dirty| {

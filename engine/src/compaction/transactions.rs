@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 use std::collections::{BinaryHeap, HashMap, HashSet};
 
 use crate::batch::{BatchFrame, ControlRecord, ControlRecordType, Decompressor, Limits};
+use crate::error::Reason;
 use crate::producer_state::AbortedTransaction;
 use crate::types::{Offset, ProducerId};
 
@@ -48,7 +49,7 @@ impl CleanedTransactions {
     ///
     /// # Errors
     /// What is wrong with a control batch, in words.
-    pub(super) fn see(&mut self, frame: &BatchFrame<'_>) -> Result<Role, String> {
+    pub(super) fn see(&mut self, frame: &BatchFrame<'_>) -> Result<Role, Reason> {
         self.reach(frame.last_offset());
         if frame.is_control() {
             return self.see_control(frame);
@@ -79,17 +80,16 @@ impl CleanedTransactions {
         }
     }
 
-    fn see_control(&mut self, frame: &BatchFrame<'_>) -> Result<Role, String> {
+    fn see_control(&mut self, frame: &BatchFrame<'_>) -> Result<Role, Reason> {
         let mut decompressor = Decompressor::new();
         let batch = frame.without_crc_check();
-        let mut records =
-            batch.records(&mut decompressor, &Limits::default()).map_err(|fault| fault.to_string())?;
+        let mut records = batch.records(&mut decompressor, &Limits::default()).map_err(Reason::records)?;
         let Some(record) = records.next() else {
             // Its record was removed before.
             return Ok(Role::MarkerOfNothing);
         };
-        let record = record.map_err(|fault| fault.to_string())?;
-        let control = ControlRecord::parse(&record).map_err(|fault| fault.to_string())?;
+        let record = record.map_err(|fault| Reason::Records(fault.to_string()))?;
+        let control = ControlRecord::parse(&record).map_err(|fault| Reason::Records(fault.to_string()))?;
         let producer_id = frame.producer_id();
         Ok(match control.kind {
             ControlRecordType::Abort => match self.aborted.remove(&producer_id) {

@@ -2,7 +2,7 @@
 
 use std::fmt::Debug;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
@@ -12,6 +12,7 @@ use parking_lot::{Mutex, MutexGuard};
 use super::abort_counts::AbortCounts;
 use super::offsets::{LogOffsets, PublishedOffsets};
 use super::state_files;
+use crate::batch::Limits;
 use crate::error::Error;
 use crate::io::Storage;
 use crate::segment::Segment;
@@ -57,6 +58,7 @@ pub(super) struct Core {
     pub(super) storage: Arc<dyn Storage>,
     pub(super) topic_partition: TopicPartition,
     pub(super) view: ArcSwap<View>,
+    pub(super) decompressed_bytes_max: AtomicUsize,
     /// Changed by whoever has the writer, after the bytes that they tell of.
     pub(super) offsets: PublishedOffsets,
     /// Below it everything is on the device, indexes too.
@@ -125,6 +127,7 @@ impl Core {
         let progress = Progress::new(topic_partition.clone(), durable);
         Self {
             storage,
+            decompressed_bytes_max: Limits::default().decompressed_bytes_max.into(),
             topic_partition,
             view: ArcSwap::from_pointee(view),
             offsets: PublishedOffsets::new(offsets),

@@ -10,6 +10,7 @@ use super::epochs::LeaderEpochFileCache;
 use super::offsets::LogOffsets;
 use super::rebuild::{Extent, check_transaction_indexes, producers_at};
 use super::writer::{Writer, jitter, load_indexes, segment_config};
+use crate::batch::Limits;
 use crate::error::Error;
 use crate::io::Storage;
 use crate::producer_state::{OngoingTransaction, ProducerRejection, ProducerStateManager, VerificationGuard};
@@ -233,6 +234,19 @@ impl Log {
     /// The settings.
     pub fn config(&self) -> LogConfig {
         self.lock().config.clone()
+    }
+
+    /// Returns the decompression limit (`max.decompressed.message.bytes`).
+    pub fn limits(&self) -> Limits {
+        Limits { decompressed_bytes_max: self.core.decompressed_bytes_max.load(Ordering::Relaxed) }
+    }
+
+    /// Sets the decompression limit (`max.decompressed.message.bytes`) for leader appends, [`records`](Self::records),
+    /// compaction and coordinator elections. It is not persisted: set it again after reopening the log.
+    pub fn set_limits(&self, limits: Limits) {
+        let mut writer = self.lock();
+        writer.validator = super::validate::LogValidator::with_limits(limits.clone());
+        self.core.decompressed_bytes_max.store(limits.decompressed_bytes_max, Ordering::Relaxed);
     }
 
     /// Gives the log other settings, which the next append goes by. The room in the indexes of the last segment stays.

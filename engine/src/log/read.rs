@@ -46,6 +46,7 @@ pub struct HeldLog {
     pub(super) offsets: LogOffsets,
     /// Up to where it may be seen.
     visible: Offset,
+    pub(crate) limits: Limits,
 }
 
 impl Log {
@@ -64,7 +65,7 @@ impl Log {
             // been cut in between, others lie at the same offsets now.
             let view = self.core.view.load();
             if Arc::ptr_eq(&before, &view) {
-                return HeldLog { view: before, offsets, visible };
+                return HeldLog { limits: self.limits(), view: before, offsets, visible };
             }
         }
     }

@@ -10,8 +10,8 @@ use crate::batch::BatchFrame;
 use crate::error::{BrokerView, Corruption, Error, Reason};
 use crate::io::Storage;
 use crate::producer_state::{
-    CompletedTransaction, OngoingTransaction, ProducerStateManager, Reload, gets_snapshot_on_rebuild,
-    stray_snapshots,
+    CompletedTransaction, OngoingTransaction, ProducerRejection, ProducerStateManager, Reload,
+    gets_snapshot_on_rebuild, stray_snapshots,
 };
 use crate::segment::index::AbortedTransaction;
 use crate::segment::{Frame, Segment, SegmentFileKind};
@@ -246,14 +246,18 @@ pub(super) fn observe(
     position: u64,
 ) -> Result<Option<CompletedTransaction>, Error> {
     producers.replay(frame).map_err(|rejection| {
-        Error::Corrupt(Box::new(Corruption {
+        Corruption {
             path: path.to_path_buf(),
             offset: frame.base_offset(),
             position,
-            reason: Reason::Producer(rejection.to_string()),
+            reason: match rejection {
+                ProducerRejection::Records(fault) if fault.is_unsupported() => Reason::records(fault),
+                _ => Reason::Producer(rejection.to_string()),
+            },
             transactional_id: None,
             broker: BrokerView::RefusesToLoad,
-        }))
+        }
+        .into_error()
     })
 }
 

@@ -48,7 +48,8 @@ impl HeldLog {
     /// The records from an offset on that a consumer gets; from the log start on for one below it.
     pub fn into_records(self, start: Offset, isolation: Isolation) -> LogRecords {
         let next_offset = start.max(self.offsets().log_start_offset);
-        LogRecords { log: self, isolation, options: ConsumeOptions::default(), next_offset, fetched: None }
+        let options = ConsumeOptions { limits: self.limits.clone(), ..ConsumeOptions::default() };
+        LogRecords { log: self, isolation, options, next_offset, fetched: None }
     }
 }
 
@@ -100,7 +101,7 @@ impl LogRecords {
 fn corrupt(log: &HeldLog, (base_offset, position): (Offset, u64), fault: ConsumeFault) -> Error {
     let name =
         SegmentFileName { offset: base_offset, kind: SegmentFileKind::Log, state: SegmentFileState::Live };
-    Error::Corrupt(Box::new(Corruption {
+    Corruption {
         path: log.view.directory.join(name.to_string()),
         offset: fault.offset,
         position: position + fault.position as u64,
@@ -113,5 +114,6 @@ fn corrupt(log: &HeldLog, (base_offset, position): (Offset, u64), fault: Consume
         },
         transactional_id: None,
         broker: BrokerView::Unknown,
-    }))
+    }
+    .into_error()
 }

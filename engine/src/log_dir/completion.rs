@@ -81,7 +81,7 @@ impl Completions {
     /// A marker is the last that a producer has done, so its time is the producer's.
     fn find(&self, producer: &ProducerStateEntry<'_>) -> Result<Option<WrittenMarker>, Error> {
         let timestamp = producer.last_timestamp();
-        let first = self.log.find_by_timestamp(timestamp, ReadUpTo::LogEnd, &Limits::default())?;
+        let first = self.log.find_by_timestamp(timestamp, ReadUpTo::LogEnd, &self.log.limits)?;
         let Some(first) = first else { return Ok(None) };
         let segments = self.log.segments();
         let holds_first = segments.partition_point(|segment| segment.base_offset() <= first.offset);

@@ -222,7 +222,7 @@ pub(super) fn corrupt(path: PathBuf, position: u64, offset: Offset, reason: Reas
         Reason::SegmentTooLarge(_) => BrokerView::RefusesToLoad,
         _ => BrokerView::Unknown,
     };
-    Error::Corrupt(Box::new(Corruption { path, offset, position, reason, transactional_id: None, broker }))
+    Corruption { path, offset, position, reason, transactional_id: None, broker }.into_error()
 }
 
 impl Window {

@@ -4,7 +4,7 @@ use std::ops::ControlFlow;
 
 use super::Segment;
 use crate::batch::cursor::{Frame, FrameAt};
-use crate::batch::{Decompressor, Limits, RecordsFault};
+use crate::batch::{Decompressor, Limits};
 use crate::error::{Error, Reason};
 use crate::types::Offset;
 
@@ -84,7 +84,7 @@ impl Segment {
                 let epoch = frame.partition_leader_epoch();
                 let batch = frame.verify().map_err(|fault| corrupt(Reason::Crc(fault)))?;
                 let records =
-                    batch.records(decompressor, limits).map_err(|fault| self.records_fault(found, fault))?;
+                    batch.records(decompressor, limits).map_err(|fault| corrupt(Reason::records(fault)))?;
                 for record in records {
                     let record = record.map_err(|fault| corrupt(Reason::Record(fault)))?;
                     if wants(record.timestamp, record.offset) {
@@ -99,25 +99,14 @@ impl Segment {
             }
             Frame::Legacy(message) => {
                 message.verify().map_err(|fault| corrupt(Reason::Crc(fault)))?;
-                let records = message
-                    .records(decompressor, limits)
-                    .map_err(|fault| corrupt(Reason::Records(fault.to_string())))?;
+                let records =
+                    message.records(decompressor, limits).map_err(|fault| corrupt(Reason::legacy(fault)))?;
                 let record = records.iter().find(|record| wants(record.timestamp, record.offset));
                 Ok(record.map(|record| TimestampedRecord {
                     timestamp: record.timestamp,
                     offset: record.offset,
                     leader_epoch: None,
                 }))
-            }
-        }
-    }
-
-    fn records_fault(&self, found: &FrameAt<'_>, fault: RecordsFault) -> Error {
-        let (offset, position) = (found.frame.base_offset(), found.position);
-        match Reason::from_records(fault) {
-            Ok(reason) => self.corrupt(position, offset, reason),
-            Err(reason) => {
-                Error::Unsupported { path: self.path(super::SegmentFileKind::Log), offset, position, reason }
             }
         }
     }

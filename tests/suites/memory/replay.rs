@@ -5,7 +5,6 @@ use std::num::NonZero;
 use crate::judge::{ROOT, Root};
 use redrive::Error;
 use redrive::batch::{CompressionFault, Limits};
-use redrive::error::Reason;
 use redrive::io::MemoryStorage;
 use redrive::replay::{IoChoice, Replay};
 use redrive_tests::logs::{
@@ -155,8 +154,8 @@ fn a_bomb_is_refused_without_unpacking_it() {
         let replay = root.replay().limits(Limits::default().with_decompressed_bytes_max(limit));
         let (outcome, peak) = peak_of(|| crate::judge::run_one(&replay));
         match outcome.error() {
-            Some(Error::Corrupt(corruption)) => {
-                assert_eq!(corruption.reason, Reason::Compression(CompressionFault::TooLarge { limit }));
+            Some(Error::Unsupported { reason, .. }) => {
+                assert_eq!(*reason, CompressionFault::TooLarge { limit }.to_string());
             }
             other => panic!("{codec:?}: {other:?}"),
         }

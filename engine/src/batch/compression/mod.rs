@@ -147,7 +147,7 @@ impl fmt::Display for Compression {
 #[non_exhaustive]
 pub enum CompressionFault {
     /// This build has no support for the codec.
-    #[error("this build cannot read {0} (its feature is switched off)")]
+    #[error("this build cannot read {0}; rebuild it with the `{0}` feature")]
     Unsupported(Compression),
     /// The compressed bytes are damaged.
     #[error("{codec} stream: {reason}")]
@@ -158,11 +158,21 @@ pub enum CompressionFault {
         reason: String,
     },
     /// The records would take more memory than allowed.
-    #[error("records decompress to more than the limit of {limit} bytes")]
+    #[error(
+        "the batch exceeds the decompression limit of {limit} bytes; raise max.decompressed.message.bytes \
+         (--max-decompressed-message-bytes on the command line)"
+    )]
     TooLarge {
         /// [`Limits::decompressed_bytes_max`].
         limit: usize,
     },
+}
+
+impl CompressionFault {
+    /// Returns whether a missing codec or a [limit](Limits) is the cause, rather than corruption.
+    pub fn is_unsupported(&self) -> bool {
+        matches!(self, Self::Unsupported(_) | Self::TooLarge { .. })
+    }
 }
 
 /// A buffer that compressed records are unpacked into, reused from batch to batch.
@@ -244,7 +254,7 @@ fn read_bounded(
     use std::io::Read;
     let room = limits.decompressed_bytes_max.saturating_sub(out.len());
     let read = reader
-        .take(room as u64 + 1)
+        .take((room as u64).saturating_add(1))
         .read_to_end(out)
         .map_err(|e| CompressionFault::Damaged { codec, reason: e.to_string() })?;
     if read > room {

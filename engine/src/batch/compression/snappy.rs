@@ -45,12 +45,12 @@ pub(super) fn decompress(stored: &[u8], out: &mut Vec<u8>, limits: &Limits) -> R
 
 fn raw_block(block: &[u8], out: &mut Vec<u8>, limits: &Limits) -> Result<(), CompressionFault> {
     let promised = snap::raw::decompress_len(block).map_err(damaged)?;
-    if promised > limits.decompressed_bytes_max.saturating_sub(out.len()) {
-        return Err(CompressionFault::TooLarge { limit: limits.decompressed_bytes_max });
-    }
     // The longest copy element makes 64 bytes of three: a larger promise is a lie, and no memory is taken for it.
     if promised / 64 > block.len() {
         return Err(damaged(format!("{} bytes cannot expand to {promised}", block.len())));
+    }
+    if promised > limits.decompressed_bytes_max.saturating_sub(out.len()) {
+        return Err(CompressionFault::TooLarge { limit: limits.decompressed_bytes_max });
     }
     let start = out.len();
     out.resize(start + promised, 0);

@@ -59,7 +59,7 @@ impl Election {
     /// Those of [`Replay::open`].
     pub fn new(log: Arc<Log>, epoch: i32, partition_count: NonZero<u32>) -> Result<Self, Error> {
         let (storage, directory) = (log.storage(), log.directory());
-        let replay = Replay::open(storage, [directory.parent().unwrap_or(&directory)])?;
+        let replay = Replay::open(storage, [directory.parent().unwrap_or(&directory)])?.limits(log.limits());
         Ok(Self { log, leadership: Leadership::new(epoch), partition_count, replay, priority: 0 })
     }
 }

@@ -2,7 +2,7 @@
 
 use std::ops::ControlFlow;
 
-use crate::batch::{Decompressor, Limits};
+use crate::batch::Decompressor;
 use crate::error::{Error, Reason};
 use crate::log::Log;
 use crate::segment::Frame;
@@ -21,7 +21,7 @@ pub(super) fn read_from(
     from: Offset,
     mut see: impl FnMut(Offset, &[u8], Option<TransactionMetadata>),
 ) -> Result<(), Error> {
-    let (mut decompressor, limits) = (Decompressor::new(), Limits::default());
+    let (mut decompressor, limits) = (Decompressor::new(), log.limits());
     let held = log.snapshot();
     let first = held.segments().partition_point(|segment| segment.base_offset() <= from).saturating_sub(1);
     for segment in &held.segments()[first..] {
@@ -35,7 +35,7 @@ pub(super) fn read_from(
             }
             let batch = frame.verify().map_err(|fault| corrupt(fault.into()))?;
             let records = batch.records(&mut decompressor, &limits);
-            for record in records.map_err(|fault| corrupt(Reason::Records(fault.to_string())))? {
+            for record in records.map_err(|fault| corrupt(Reason::records(fault)))? {
                 let record = record.map_err(|fault| corrupt(fault.into()))?;
                 let offset = record.offset;
                 if offset < from {
