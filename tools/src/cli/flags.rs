@@ -9,6 +9,7 @@ use clap::{Arg, ArgMatches, Args, Command, FromArgMatches};
 
 use super::help::with_examples;
 use crate::commands::describe::DescribeFlags;
+use crate::commands::dump::DumpFlags;
 use crate::commands::list::ListFlags;
 use crate::commands::read::ReadFlags;
 use crate::failure::Failure;
@@ -26,14 +27,6 @@ pub(super) struct GlobalFlags {
     pub(super) verbose: u8,
 }
 
-/// The files of `dump` as positional arguments.
-#[derive(Debug, Args)]
-pub(super) struct DumpFiles {
-    /// Files to dump
-    #[arg(value_name = "FILE", required_unless_present = "files")]
-    pub(super) paths: Vec<OsString>,
-}
-
 /// Completes the command line definition that is derived from the public structs.
 pub(super) fn definition(root: Command) -> Command {
     // Global options come last in each command's help.
@@ -49,7 +42,7 @@ pub(super) fn definition(root: Command) -> Command {
             "abort" => add::<PartitionFlags>(command),
             "verify" | "find-hanging" => add::<LimitFlags>(command),
             "profile" => add::<LoadFlags>(command),
-            "dump" => add::<DumpFiles>(command)
+            "dump" => add::<DumpFlags>(command)
                 .mut_arg("files", |files| files.required(false).default_value("").hide_default_value(true)),
             _ => command,
         };

@@ -174,7 +174,7 @@ fn dispatch(mut command: Command, matches: &ArgMatches, console: &mut Console) -
         Command::DescribeProducers(args) => describe_producers::run(args, console),
         Command::FindHanging(args) => find_hanging::run_with(args, &parsed(matches)?, console),
         Command::Abort(args) => abort::run(args, console),
-        Command::Dump(args) => run_dump(args, console),
+        Command::Dump(args) => run_dump(args, parsed(matches)?, console),
         Command::Generate(args) => generate::run(args, console),
         Command::Verify(args) => verify::run_with(args, &parsed(matches)?, console),
         Command::Recover(args) => recover::run(args, console),
@@ -224,9 +224,10 @@ fn explain(error: &clap::Error, color: ColorChoice) -> ExitCode {
     }
 }
 
-fn run_dump(args: &dump::DumpArgs, console: &mut Console) -> Result<Status, Failure> {
+fn run_dump(args: &dump::DumpArgs, flags: dump::DumpFlags, console: &mut Console) -> Result<Status, Failure> {
     end_on_interrupt()?;
-    match dump::run(args, console.out_is_terminal, &mut *console.out, &mut *console.err) {
+    let flags = flags.resolved(console)?;
+    match dump::run_with(args, &flags, console.out_is_terminal, &mut *console.out, &mut *console.err) {
         Ok(status) => {
             let status = match status {
                 DumpStatus::Clean => Status::Fine,

@@ -1,6 +1,5 @@
 //! Replaces each command's path arguments with the directories that they stand for.
 
-use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::{mem, slice};
@@ -8,7 +7,7 @@ use std::{mem, slice};
 use clap::ArgMatches;
 
 use super::Command;
-use super::flags::{DumpFiles, parsed};
+use super::flags::parsed;
 use crate::failure::Failure;
 use crate::input::partition::PartitionFlags;
 use crate::input::paths::{Access, only, resolve, resolve_one, unpack_advice};
@@ -55,10 +54,6 @@ pub(super) fn inputs(
                 args.into.as_ref().map(|into| resolve_one(into, Access::Write, console)).transpose()?;
         }
         Command::Dump(args) => {
-            let mut files = parsed::<DumpFiles>(matches)?.paths;
-            files.insert(0, mem::take(&mut args.files));
-            files.retain(|file| !file.is_empty());
-            args.files = files.join(OsStr::new(","));
             // In a list, the command reports and skips the files that it does not know.
             if let Some(advice) =
                 unpack_advice(Path::new(&args.files)).filter(|_| !args.files.as_bytes().contains(&b','))

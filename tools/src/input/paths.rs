@@ -80,6 +80,42 @@ pub(crate) fn resolve(
     Ok(resolved)
 }
 
+/// Resolves the arguments of `dump`: a file is itself, and a directory or `server.properties` is all its segments.
+pub(crate) fn resolve_files(arguments: &[PathBuf], console: &mut Console) -> Result<Vec<PathBuf>, Failure> {
+    let list = |dir: &Path| children(dir).map_err(|error| unreadable(dir, &error));
+    let is_segment = |file: &PathBuf| file_name(file).ends_with(".log") && is_partition_file(file_name(file));
+    let (paths, mut files) =
+        (Vec::from_iter(arguments.iter().flat_map(|argument| split(argument))), Vec::new());
+    for path in &paths {
+        let is_config = file_name(path).ends_with(".properties") && !is_root_file(file_name(path));
+        if !path.is_dir() && !is_config {
+            // In a list, `dump` reports and skips the files that it does not know.
+            unpack_advice(path).filter(|_| paths.len() == 1).map_or(Ok(()), Err)?;
+            files.push(path.clone());
+            continue;
+        }
+        let before = files.len();
+        let dirs = match path.is_dir() && list(path)?.iter().any(is_segment) {
+            true => vec![path.clone()],
+            false => resolve(std::slice::from_ref(path), Access::Partitions, console)?,
+        };
+        for dir in dirs {
+            for entry in list(&dir)? {
+                let entries =
+                    if entry.is_dir() && has_partition_name(&entry) { list(&entry)? } else { vec![entry] };
+                files.extend(entries.into_iter().filter(is_segment));
+            }
+        }
+        if files.len() == before {
+            return Err(Failure::Input(format!(
+                "found no segments in {}; name the files to dump",
+                path.display()
+            )));
+        }
+    }
+    Ok(files)
+}
+
 /// Resolves the argument of a command that works on one directory.
 pub(crate) fn resolve_one(
     argument: &Path,

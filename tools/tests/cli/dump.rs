@@ -120,3 +120,30 @@ fn an_empty_name_is_bad_usage_except_where_kafka_takes_it() {
         assert_eq!((begun, &*run.stderr), (dumped, stderr), "{files:?}");
     }
 }
+
+#[test]
+fn directories_lists_and_server_properties_expand_to_segments() {
+    let top = tempfile::tempdir().unwrap();
+    let path = |name: &str| top.path().join(name).to_str().unwrap().to_owned();
+    let logs =
+        [0, 1].map(|n| write_log(path("volume/data").as_ref(), n, &batches(&[(b"a", Some(value(1)))])));
+    fs::write(path("server.properties"), format!("log.dirs={}", path("volume/data"))).unwrap();
+    let expected = dump(&format!("{},{}", logs[0].display(), logs[1].display()), "json").expect(0).json();
+    let mixed = format!("{},{}", logs[0].display(), logs[1].parent().unwrap().display());
+    for input in [path("volume"), path("volume/data"), path("server.properties"), mixed] {
+        assert_eq!(
+            redrive(["dump", &input, "--format", "JSON", "--max-bytes", "1M"]).expect(0).json(),
+            expected
+        );
+    }
+    fs::copy(&logs[0], path("a,b.log")).unwrap();
+    assert!(redrive(["dump", &path("a,b.log")]).expect(0).text().contains("batch baseOffset=0"));
+    for decoder in
+        ["--cluster-metadata-decoder", "--remote-log-metadata-decoder", "--share-group-state-decoder"]
+    {
+        assert!(redrive(["dump", &path("volume"), decoder]).expect(2).stderr.contains("use kafka-dump-log"));
+    }
+    logs.iter().for_each(|log| fs::remove_file(log).unwrap());
+    fs::write(path("volume/data/meta.properties"), "version=1").unwrap();
+    assert!(redrive(["dump", &path("volume/data")]).expect(3).stderr.contains("no segments"));
+}

@@ -2,7 +2,12 @@
 
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+
+use crate::failure::Failure;
+use crate::input::paths::resolve_files;
+use crate::input::values::{LimitFlags, parse_size};
+use crate::output::console::Console;
 
 /// Options of `redrive dump`.
 #[derive(Clone, Debug, clap::Args)]
@@ -36,7 +41,7 @@ pub struct DumpArgs {
     pub index_sanity_check: bool,
 
     /// Read no more than the first N bytes of a log
-    #[arg(long, value_name = "N", default_value_t = i32::MAX, value_parser = clap::value_parser!(i32).range(0..))]
+    #[arg(long, value_name = "N", default_value_t = i32::MAX, value_parser = parse_bytes)]
     pub max_bytes: i32,
 
     /// Leave out everything but key and value of records; control records become empty lines
@@ -45,7 +50,7 @@ pub struct DumpArgs {
 
     /// Largest batch that is looked at through an offset index, in bytes
     #[arg(long, value_name = "N", default_value_t = 5 * 1024 * 1024,
-          value_parser = clap::value_parser!(i32).range(0..))]
+          value_parser = parse_bytes)]
     pub max_message_size: i32,
 
     /// Not available: decoder classes are Java code
@@ -59,6 +64,28 @@ pub struct DumpArgs {
     /// Form of the output
     #[arg(long, value_enum, default_value_t = DumpFormat::Text)]
     pub format: DumpFormat,
+}
+
+/// Options that the binary adds to [`DumpArgs`].
+#[derive(Debug, Default, clap::Args)]
+pub(crate) struct DumpFlags {
+    /// Files to dump, or directories for all their segments
+    ///
+    /// Also accepts comma-separated lists and server.properties.
+    #[arg(value_name = "FILE", required_unless_present = "files")]
+    paths: Vec<PathBuf>,
+
+    #[command(flatten)]
+    pub(super) limit: LimitFlags,
+
+    #[arg(long, aliases = ["remote-log-metadata-decoder", "share-group-state-decoder"], hide = true)]
+    cluster_metadata_decoder: bool,
+}
+
+impl DumpFlags {
+    pub(crate) fn resolved(self, console: &mut Console) -> Result<Self, Failure> {
+        Ok(Self { paths: resolve_files(&self.paths, console)?, ..self })
+    }
 }
 
 /// Form of the output of `redrive dump`.
@@ -93,10 +120,12 @@ impl DumpArgs {
 
     /// The files in their order. Kafka takes an empty name for a file, too, but like Java's String.split it leaves
     /// those at the end out, unless there is nothing else but one.
-    pub(super) fn paths(&self) -> impl Iterator<Item = &Path> {
+    pub(super) fn paths<'a>(&'a self, flags: &'a DumpFlags) -> impl Iterator<Item = &'a Path> {
         let last = self.names().enumerate().filter(|(_, name)| !name.is_empty()).last();
-        let count = last.map_or(usize::from(self.files.is_empty()), |(last, _)| last + 1);
-        self.names().take(count).map(|name| Path::new(OsStr::from_bytes(name)))
+        let count =
+            last.map_or(usize::from(self.files.is_empty() && flags.paths.is_empty()), |(last, _)| last + 1);
+        let named = self.names().take(count).map(|name| Path::new(OsStr::from_bytes(name)));
+        named.chain(flags.paths.iter().map(PathBuf::as_path))
     }
 
     /// The decoder; where both are asked for, Kafka's tool takes that of offsets.
@@ -129,15 +158,24 @@ impl DumpArgs {
     }
 
     /// The sentence for an option that is known and not to be had, and, in our own formats, for a file without a name.
-    pub(super) fn refusal(&self) -> Option<&'static str> {
+    pub(super) fn refusal(&self, flags: &DumpFlags) -> Option<&'static str> {
+        let has_list = !self.files.is_empty() || flags.paths.is_empty();
         if self.value_decoder_class.is_some() {
-            Some("--value-decoder-class names a Java class, which redrive cannot run")
+            Some("--value-decoder-class names a Java class, which redrive cannot run; use --print-data-log")
         } else if self.key_decoder_class.is_some() {
-            Some("--key-decoder-class names a Java class, which redrive cannot run")
-        } else if self.format != DumpFormat::Kafka && self.names().any(<[u8]>::is_empty) {
-            Some("--files has an empty name in its list")
+            Some("--key-decoder-class names a Java class, which redrive cannot run; use --print-data-log")
+        } else if flags.cluster_metadata_decoder {
+            Some(
+                "redrive decodes only __transaction_state and __consumer_offsets; omit the decoder, or use kafka-dump-log",
+            )
+        } else if !self.as_kafka() && has_list && self.names().any(<[u8]>::is_empty) {
+            Some("--files has an empty name in its list; remove the extra comma, or name a file")
         } else {
             None
         }
     }
+}
+
+fn parse_bytes(text: &str) -> Result<i32, String> {
+    i32::try_from(parse_size(text)?).map_err(|_| format!("the maximum is {} bytes", i32::MAX))
 }

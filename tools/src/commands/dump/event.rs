@@ -57,6 +57,8 @@ pub(super) enum Event<'a> {
     Item(&'static str, &'a [(&'static str, serde_json::Value)]),
     /// Something is wrong here, and the walk goes on.
     Problem(Damage),
+    /// A batch exceeds the decompression limit or needs a missing codec. The scan continues.
+    Unsupported(Damage),
 }
 
 /// A record of any message format.
@@ -99,6 +101,8 @@ pub(super) enum Stop {
     Unreadable { path: std::path::PathBuf, source: io::Error },
     /// Nothing behind this can be read.
     Damaged(Damage),
+    /// A batch exceeds the decompression limit or needs a missing codec.
+    Unsupported(Damage),
 }
 
 impl From<io::Error> for Stop {

@@ -171,7 +171,13 @@ fn start_in(log: &LogFile, position: i32) -> Result<u64, Stop> {
 ///
 /// # Errors
 /// [`Stop`].
-pub(super) fn time_index(path: &Path, base: i64, args: &DumpArgs, sink: &mut dyn Sink) -> Result<(), Stop> {
+pub(super) fn time_index(
+    path: &Path,
+    base: i64,
+    args: &DumpArgs,
+    limits: &Limits,
+    sink: &mut dyn Sink,
+) -> Result<(), Stop> {
     let mut log = beside(path, "log", args, LogFile::open)?;
     let offsets = beside(path, "index", args, read_whole)?.unwrap_or_default();
     let offsets = Lookup::new(base, &offsets);
@@ -188,7 +194,8 @@ pub(super) fn time_index(path: &Path, base: i64, args: &DumpArgs, sink: &mut dyn
     let mut decompressor = Decompressor::new();
     for (number, entry) in index.entries_as_kafka_tool().enumerate() {
         if let Some(log) = &mut log {
-            let found = find(log, offsets.position(entry.offset), entry.offset.0, args, &mut decompressor);
+            let found =
+                find(log, offsets.position(entry.offset), entry.offset.0, args, limits, &mut decompressor);
             match found {
                 Ok(found) => check_time_entry(&entry, found, previous, sink)?,
                 Err(Stop::Damaged(Damage { reason, .. })) if !args.as_kafka() => {
@@ -238,6 +245,7 @@ fn find(
     position: i32,
     offset: i64,
     args: &DumpArgs,
+    limits: &Limits,
     decompressor: &mut Decompressor,
 ) -> Result<Option<(i64, i64)>, Stop> {
     let mut position = start_in(log, position)?;
@@ -250,7 +258,7 @@ fn find(
                 let batch = parse_batch(&mut bytes, magic).map_err(|fault| damaged(fault.to_string()))?;
                 let last = batch.last_offset();
                 if last == offset {
-                    let largest = largest_timestamp(&batch, args, decompressor).map_err(damaged)?;
+                    let largest = largest_timestamp(&batch, position, args, limits, decompressor)?;
                     return Ok(Some((last, largest)));
                 }
                 if last > offset {
@@ -271,14 +279,21 @@ fn find(
 /// the header, which our own formats compare with.
 fn largest_timestamp(
     batch: &AnyBatch<'_>,
+    position: u64,
     args: &DumpArgs,
+    limits: &Limits,
     decompressor: &mut Decompressor,
-) -> Result<i64, String> {
+) -> Result<i64, Stop> {
+    let stop = |is_unsupported: bool, reason: String| {
+        let at = Damage { offset: None, position: Some(position), reason };
+        if is_unsupported { Stop::Unsupported(at) } else { Stop::Damaged(at) }
+    };
     let batch = match batch {
         AnyBatch::Current(batch) => batch,
         AnyBatch::Legacy(message) => {
-            let records =
-                message.records(decompressor, &Limits::default()).map_err(|fault| fault.to_string())?;
+            let records = message
+                .records(decompressor, limits)
+                .map_err(|fault| stop(fault.is_unsupported(), fault.to_string()))?;
             return Ok(records.iter().map(|record| record.timestamp).fold(-1, i64::max));
         }
     };
@@ -287,8 +302,11 @@ fn largest_timestamp(
         return Ok(frame.max_timestamp());
     }
     let mut largest = -1;
-    for record in batch.records(decompressor, &Limits::default()).map_err(|fault| fault.to_string())? {
-        largest = largest.max(record.map_err(|fault| fault.to_string())?.timestamp);
+    for record in batch
+        .records(decompressor, limits)
+        .map_err(|fault| stop(fault.is_unsupported(), fault.to_string()))?
+    {
+        largest = largest.max(record.map_err(|fault| stop(false, fault.to_string()))?.timestamp);
     }
     Ok(largest)
 }

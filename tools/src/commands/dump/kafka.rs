@@ -378,6 +378,7 @@ impl Sink for KafkaSink<'_> {
                 push!(self.line, "offset: {offset}");
                 return self.write_line();
             }
+            Event::Unsupported(batch) => return Err(Stop::Unsupported(batch)),
             Event::LogStart(base) => push!(self.line, "Log starting offset: {base}"),
             Event::SnapshotStart { end_offset, epoch } => {
                 push!(self.line, "Snapshot end offset: {end_offset}, epoch: {epoch}");

@@ -42,9 +42,14 @@ pub(super) fn parse_batch<'a>(bytes: &'a mut Cow<'_, [u8]>, magic: i8) -> Result
 ///
 /// # Errors
 /// [`Stop`]: what Kafka's tool ends with, or what hides everything behind it.
-pub(super) fn walk(log: &mut LogFile, args: &DumpArgs, sink: &mut dyn Sink) -> Result<(), Stop> {
+pub(super) fn walk(
+    log: &mut LogFile,
+    args: &DumpArgs,
+    limits: &Limits,
+    sink: &mut dyn Sink,
+) -> Result<(), Stop> {
     let end = args.log_bytes_max().unwrap_or(u64::MAX);
-    let mut state = Walk { args, sink, decompressor: Decompressor::new(), previous: -1 };
+    let mut state = Walk { args, limits, sink, decompressor: Decompressor::new(), previous: -1 };
     let mut position = 0;
     let mut previous_last = None;
     loop {
@@ -88,6 +93,7 @@ pub(super) fn walk(log: &mut LogFile, args: &DumpArgs, sink: &mut dyn Sink) -> R
 
 struct Walk<'s> {
     args: &'s DumpArgs,
+    limits: &'s Limits,
     sink: &'s mut dyn Sink,
     decompressor: Decompressor,
     /// Offset of the record before; Kafka's tool starts with −1 in every file.
@@ -143,6 +149,11 @@ impl Walk<'_> {
         Ok(frame.last_offset().0)
     }
 
+    fn unsupported(&mut self, offset: i64, position: u64, reason: impl ToString) -> Result<(), Stop> {
+        let (offset, position) = (Some(offset), Some(position));
+        self.sink.event(Event::Unsupported(Damage { offset, position, reason: reason.to_string() }))
+    }
+
     fn crc_problem(&mut self, crc: Option<CrcMismatch>, offset: i64, position: u64) -> Result<(), Stop> {
         crc.map_or(Ok(()), |crc| self.problem(Some(offset), position, crc))
     }
@@ -157,11 +168,12 @@ impl Walk<'_> {
         }
         // The records borrow the buffer, which the rest of this walk does not touch meanwhile.
         let mut decompressor = std::mem::take(&mut self.decompressor);
-        let result = match batch.records(&mut decompressor, &Limits::default()) {
+        let result = match batch.records(&mut decompressor, self.limits) {
             Ok(mut records) => records.try_for_each(|record| match record {
                 Ok(record) => self.record(&record, &frame, magic, position),
                 Err(fault) => self.fatal(base, position, fault),
             }),
+            Err(fault) if fault.is_unsupported() => self.unsupported(base, position, fault),
             Err(fault) => self.fatal(base, position, fault),
         };
         self.decompressor = decompressor;
@@ -202,8 +214,11 @@ impl Walk<'_> {
         self.crc_problem(crc, offset, position)?;
         if self.args.is_deep() {
             let mut decompressor = std::mem::take(&mut self.decompressor);
-            let records = match message.records(&mut decompressor, &Limits::default()) {
+            let records = match message.records(&mut decompressor, self.limits) {
                 Ok(records) => records,
+                Err(fault) if fault.is_unsupported() => {
+                    return self.unsupported(offset, position, fault).map(|()| offset);
+                }
                 Err(fault) => {
                     self.fatal(offset, position, fault)?;
                     Vec::new()

@@ -34,3 +34,5 @@ mod tables;
 
 pub use args::{DumpArgs, DumpFormat};
 pub use run::{DumpStatus, run};
+
+pub(crate) use {args::DumpFlags, run::run_with};

@@ -26,6 +26,8 @@ pub(super) struct OwnSink<'w> {
     files: usize,
     items: usize,
     found_wrong: bool,
+    /// Whether some input was left unread for a reason other than corruption.
+    pub(super) unreadable: bool,
 }
 
 struct Fields<'a>(&'a [(&'static str, Value)]);
@@ -45,7 +47,16 @@ impl<'w> OwnSink<'w> {
         if args.format == DumpFormat::Json {
             out.write_all(b"{\"files\":[")?;
         }
-        Ok(Self { out, err, args, path: String::new(), files: 0, items: 0, found_wrong: false })
+        Ok(Self {
+            out,
+            err,
+            args,
+            path: String::new(),
+            files: 0,
+            items: 0,
+            found_wrong: false,
+            unreadable: false,
+        })
     }
 
     pub(super) fn begin_file(&mut self, path: &str, kind: &str) -> io::Result<()> {
@@ -314,6 +325,10 @@ impl Sink for OwnSink<'_> {
             ),
             Event::BadSnapshot { reason, .. } => self.wrong(None, None, reason),
             Event::Item(kind, fields) => self.write(kind, Fields(fields)),
+            Event::Unsupported(batch) => {
+                self.unreadable = true;
+                self.problem(&batch)
+            }
             Event::Problem(damage) => self.problem(&damage),
         }?)
     }

@@ -3,7 +3,9 @@
 use std::io::{self, BufWriter, Write};
 use std::path::Path;
 
-use super::args::{DumpArgs, DumpFormat};
+use redrive::batch::Limits;
+
+use super::args::{DumpArgs, DumpFlags, DumpFormat};
 use super::checkpoint::{self, CheckpointFile};
 use super::event::{Damage, Event, Sink, Stop};
 use super::index;
@@ -90,14 +92,24 @@ pub fn run(
     out: &mut dyn Write,
     err: &mut dyn Write,
 ) -> io::Result<DumpStatus> {
-    if let Some(sentence) = args.refusal() {
+    run_with(args, &DumpFlags::default(), escape_control, out, err)
+}
+
+pub(crate) fn run_with(
+    args: &DumpArgs,
+    flags: &DumpFlags,
+    escape_control: bool,
+    out: &mut dyn Write,
+    err: &mut dyn Write,
+) -> io::Result<DumpStatus> {
+    if let Some(sentence) = args.refusal(flags) {
         writeln!(err, "{sentence}")?;
         return Ok(DumpStatus::Usage);
     }
     let mut out = BufWriter::with_capacity(1 << 16, out);
     let status = match args.format {
-        DumpFormat::Kafka => run_kafka(args, escape_control, &mut out, err),
-        _ => run_own(args, &mut out, err),
+        DumpFormat::Kafka => run_kafka(args, flags, escape_control, &mut out, err),
+        _ => run_own(args, flags, &mut out, err),
     }?;
     out.flush()?;
     Ok(status)
@@ -105,6 +117,7 @@ pub fn run(
 
 fn run_kafka(
     args: &DumpArgs,
+    flags: &DumpFlags,
     escape_control: bool,
     out: &mut dyn Write,
     err: &mut dyn Write,
@@ -112,7 +125,7 @@ fn run_kafka(
     let working_directory = std::env::current_dir().unwrap_or_default();
     let mut sink = KafkaSink::new(out, args, escape_control);
     let mut ended = None;
-    for path in args.paths() {
+    for path in args.paths(flags) {
         let name = path.to_string_lossy();
         let result = sink.begin(&name, &working_directory.join(path).to_string_lossy()).and_then(|()| {
             let kind = FileKind::of(&file_name(path));
@@ -120,7 +133,7 @@ fn run_kafka(
                 sink.unknown_file();
                 return Ok(());
             }
-            dump(kind, path, args, &mut sink)
+            dump(kind, path, args, &flags.limit.limits(), &mut sink)
         });
         match result {
             Ok(()) => {}
@@ -135,6 +148,7 @@ fn run_kafka(
     let (sentence, status) = match ended {
         None => return Ok(DumpStatus::Clean),
         Some((path, Stop::Damaged(damage))) => (damage_sentence(&path, &damage), DumpStatus::FoundWrong),
+        Some((path, Stop::Unsupported(batch))) => (damage_sentence(&path, &batch), DumpStatus::Unreadable),
         Some((_, Stop::Unreadable { path, source })) => {
             (format!("cannot read {}: {source}", path.display()), DumpStatus::Unreadable)
         }
@@ -144,18 +158,26 @@ fn run_kafka(
     Ok(status)
 }
 
-fn run_own(args: &DumpArgs, out: &mut dyn Write, err: &mut dyn Write) -> io::Result<DumpStatus> {
-    let mut unreadable = false;
+fn run_own(
+    args: &DumpArgs,
+    flags: &DumpFlags,
+    out: &mut dyn Write,
+    err: &mut dyn Write,
+) -> io::Result<DumpStatus> {
     let mut sink = OwnSink::begin(out, err, args)?;
-    for path in args.paths() {
+    for path in args.paths(flags) {
         let kind = FileKind::of(&file_name(path));
         sink.begin_file(&path.to_string_lossy(), kind.name())?;
-        let damage = match dump(kind, path, args, &mut sink) {
+        let damage = match dump(kind, path, args, &flags.limit.limits(), &mut sink) {
             Ok(()) => None,
             Err(Stop::Output(error)) => return Err(error),
             Err(Stop::Damaged(damage)) => Some(damage),
+            Err(Stop::Unsupported(batch)) => {
+                sink.unreadable = true;
+                Some(batch)
+            }
             Err(Stop::Unreadable { path: unread, source }) => {
-                unreadable = true;
+                sink.unreadable = true;
                 // It may be a file beside the one asked for.
                 let reason = match unread == path {
                     true => format!("cannot be read: {source}"),
@@ -166,8 +188,7 @@ fn run_own(args: &DumpArgs, out: &mut dyn Write, err: &mut dyn Write) -> io::Res
         };
         sink.end_file(damage)?;
     }
-    let found_wrong = sink.finish()?;
-    Ok(match (unreadable, found_wrong) {
+    Ok(match (sink.unreadable, sink.finish()?) {
         (true, _) => DumpStatus::Unreadable,
         (_, true) => DumpStatus::FoundWrong,
         _ => DumpStatus::Clean,
@@ -211,33 +232,39 @@ fn unusable(path: &Path, reason: &str) -> Stop {
     Stop::Unreadable { path: path.to_path_buf(), source: io::Error::new(io::ErrorKind::InvalidInput, reason) }
 }
 
-fn dump(kind: FileKind, path: &Path, args: &DumpArgs, sink: &mut dyn Sink) -> Result<(), Stop> {
+fn dump(
+    kind: FileKind,
+    path: &Path,
+    args: &DumpArgs,
+    limits: &Limits,
+    sink: &mut dyn Sink,
+) -> Result<(), Stop> {
     let as_kafka = args.as_kafka();
     match kind {
         FileKind::Log if as_kafka => {
             sink.event(Event::LogStart(base_offset(path)?))?;
-            log::walk(&mut LogFile::open(path)?, args, sink)
+            log::walk(&mut LogFile::open(path)?, args, limits, sink)
         }
         FileKind::Log => {
             let mut log = LogFile::open(path)?;
             let base = base_offset(path).or_else(|_| log.first_offset())?;
             sink.event(Event::LogStart(base))?;
-            log::walk(&mut log, args, sink)
+            log::walk(&mut log, args, limits, sink)
         }
         FileKind::KraftSnapshot if as_kafka => {
             let (end_offset, epoch) = snapshot_id(path)?;
             sink.event(Event::SnapshotStart { end_offset, epoch })?;
-            log::walk(&mut LogFile::open(path)?, args, sink)
+            log::walk(&mut LogFile::open(path)?, args, limits, sink)
         }
         FileKind::KraftSnapshot => {
             let mut log = LogFile::open(path)?;
             if let Ok((end_offset, epoch)) = snapshot_id(path) {
                 sink.event(Event::SnapshotStart { end_offset, epoch })?;
             }
-            log::walk(&mut log, args, sink)
+            log::walk(&mut log, args, limits, sink)
         }
         FileKind::OffsetIndex => index::offset_index(path, index_base(path, as_kafka)?, args, sink),
-        FileKind::TimeIndex => index::time_index(path, index_base(path, as_kafka)?, args, sink),
+        FileKind::TimeIndex => index::time_index(path, index_base(path, as_kafka)?, args, limits, sink),
         // Its entries are whole offsets; the base only tells which of them are too low.
         FileKind::TransactionIndex => {
             let base = base_offset(path).or_else(|stop| if as_kafka { Err(stop) } else { Ok(0) })?;
