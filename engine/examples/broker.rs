@@ -17,7 +17,7 @@ use redrive::coordinator::{
     TransactionCoordinatorConfig, TransactionVersion,
 };
 use redrive::io::FileSystem;
-use redrive::log::{LeaderRequest, Log, LogConfig};
+use redrive::log::{CleanupPolicy, LeaderRequest, Log, LogConfig};
 use redrive::log_dir::{LedLog, LogRoot, MarkerError, OpenOptions};
 use redrive::producer_state::Isolation;
 use redrive::types::{Offset, ProducerId, TopicPartition};
@@ -37,12 +37,21 @@ impl Broker {
     fn start(path: &Path) -> Result<Self, Box<dyn Error>> {
         let (storage, now_ms) = (Arc::new(FileSystem), SystemClock.now_ms());
         let threads = NonZero::<usize>::MIN;
-        let config = |_: &TopicPartition| LogConfig::default();
+        let config = |partition: &TopicPartition| match &*partition.topic {
+            // Transaction state is compacted. The default policy, `delete`, is for data that may expire.
+            "__transaction_state" => LogConfig {
+                cleanup_policy: CleanupPolicy::COMPACT,
+                segment_bytes: 100 << 20,
+                ..LogConfig::default()
+            },
+            _ => LogConfig::default(),
+        };
         let options = OpenOptions { threads, config: &config, may_reset: false, now_ms, progress: None };
         let (root, _) = LogRoot::open(storage.clone(), path, &options)?;
         for (topic, count) in [("orders", ORDERS), ("__transaction_state", COORDINATORS.get() as i32)] {
             for partition in 0..count {
-                root.create(&TopicPartition::new(topic, partition), None, LogConfig::default(), now_ms)?;
+                let partition = TopicPartition::new(topic, partition);
+                root.create(&partition, None, config(&partition), now_ms)?;
             }
         }
         let logs = root.logs();
