@@ -22,6 +22,7 @@
 mod loading;
 mod markers;
 mod notify;
+mod pattern;
 mod producer_id_manager;
 mod producer_ids;
 pub(crate) mod services;
@@ -37,6 +38,7 @@ pub use markers::{
     LocalMarkers, MarkerChannels, MarkerConfig, MarkerResponse, MarkerSender, MarkerStats, Ownership,
     PartitionLeader,
 };
+pub use pattern::IdPattern;
 pub use producer_id_manager::{BlockResponse, ProducerIdBlocks, ProducerIdManager};
 pub use producer_ids::{ProducerIdFile, ProducerIds};
 pub use services::{Authorizer, Clock, CoordinatorObserver, Replication, SingleReplica, SystemClock};

@@ -7,8 +7,8 @@ use std::thread;
 use crate::broker::{Broker, orders};
 use crate::world::{NOW, value};
 use redrive::coordinator::{
-    Authorizer, CoordinatorError, IdleValues, PartitionLeader, PartitionSet, ProducerIdAndEpoch, Services,
-    TransactionFilter, TransactionVersion,
+    Authorizer, CoordinatorError, IdPattern, IdleValues, PartitionLeader, PartitionSet, ProducerIdAndEpoch,
+    Services, TransactionFilter, TransactionVersion,
 };
 use redrive::transaction_log::TransactionState::{
     self, CompleteAbort, CompleteCommit, Dead, Empty, Ongoing, PrepareAbort, PrepareCommit,
@@ -301,4 +301,43 @@ fn who_may_not_see_an_id_does_not() {
     assert_eq!(coordinator.find_coordinator("ann", b"ann"), Ok(1));
     broker.cluster.lead(0, PartitionLeader::Unknown);
     assert_eq!(coordinator.find_coordinator("ann", b"ann"), Err(CoordinatorError::CoordinatorNotAvailable));
+}
+
+#[test]
+fn patterns_match_what_re2j_matches() {
+    let fixture: serde_json::Value =
+        serde_json::from_str(include_str!("../../fixtures/re2j.json")).expect("JSON");
+    let ids = fixture["ids"].as_array().expect("ids").iter();
+    let values = Vec::from_iter(ids.map(|id| (id.as_str().expect("an id"), value(Empty, &[]))));
+    let broker = served(&values, IdleValues::InLog);
+    let cases = fixture["matches"].as_object().expect("patterns");
+    assert!(cases.len() > 100);
+    for (pattern, expected) in cases {
+        let filter =
+            TransactionFilter { transactional_id_pattern: pattern.clone(), ..TransactionFilter::default() };
+        let found = match broker.coordinator.list("", &filter) {
+            Err(CoordinatorError::InvalidRegularExpression) => serde_json::Value::Null,
+            listing => listing
+                .expect("a list")
+                .transactions
+                .iter()
+                .map(|row| String::from_utf8_lossy(&row.transactional_id))
+                .collect(),
+        };
+        assert_eq!(found, *expected, "{pattern}");
+    }
+}
+
+#[test]
+fn pattern_errors_give_the_position_or_the_bound() {
+    for (pattern, reason) in [
+        ("é|*".to_owned(), "at character 3: nothing to repeat"),
+        ("a".repeat(70_000), "longer than 64 KiB"),
+        ("((a{1000}){1000}){1000}".to_owned(), "too large"),
+        ("(".repeat(1000) + &")".repeat(1000), "too deeply nested"),
+        (r"\p{Lt}".repeat(129), "too many large classes"),
+    ] {
+        let error = pattern.parse::<IdPattern>().expect_err(reason).to_string();
+        assert!(error.contains(reason), "{error}");
+    }
 }

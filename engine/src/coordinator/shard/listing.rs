@@ -2,9 +2,8 @@
 
 use std::sync::Arc;
 
-use regex_lite::Regex;
-
 use super::state::Shard;
+use crate::coordinator::pattern::IdPattern;
 use crate::coordinator::state_machine::{CoordinatorError, Transaction};
 use crate::replay::{PartitionOutcome, canonical};
 use crate::transaction_log::TransactionState::{self, Dead};
@@ -48,7 +47,7 @@ pub struct ListedTransaction {
 pub(crate) struct Selection<'f> {
     filter: &'f TransactionFilter,
     states: Vec<TransactionState>,
-    pattern: Option<Regex>,
+    pattern: Option<IdPattern>,
     now_ms: i64,
 }
 
@@ -59,12 +58,7 @@ impl<'f> Selection<'f> {
         let states = filter.states.iter().filter_map(|name| name.parse().ok());
         let pattern = match &*filter.transactional_id_pattern {
             "" => None,
-            // By itself first: brackets around it may be what a wrong one lacks.
-            pattern => Some(
-                Regex::new(pattern)
-                    .and_then(|_| Regex::new(&format!("^(?:{pattern})$")))
-                    .map_err(|_| CoordinatorError::InvalidRegularExpression)?,
-            ),
+            pattern => Some(pattern.parse().map_err(|_| CoordinatorError::InvalidRegularExpression)?),
         };
         Ok(Self { filter, states: states.collect(), pattern, now_ms })
     }
