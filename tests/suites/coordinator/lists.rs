@@ -341,3 +341,21 @@ fn pattern_errors_give_the_position_or_the_bound() {
         assert!(error.contains(reason), "{error}");
     }
 }
+
+#[test]
+fn a_state_filter_sees_changes_since_the_load() {
+    let ids = Vec::from_iter((0..600).map(|number| format!("id-{number:03}")));
+    let values = Vec::from_iter(ids.iter().rev().map(|id| (&**id, value(CompleteCommit, &[]))));
+    let broker = served(&values, IdleValues::InLog);
+    let _answer = broker.init("id-000");
+    broker.poll();
+    for (state, expected) in [("Empty", &ids[..1]), ("CompleteCommit", &ids[1..])] {
+        let filter = TransactionFilter { states: vec![state.to_owned()], ..TransactionFilter::default() };
+        let rows = broker.coordinator.list("", &filter).expect("a list").transactions;
+        assert!(
+            rows.iter().map(|row| &*row.transactional_id).eq(expected.iter().map(String::as_bytes)),
+            "{state}"
+        );
+    }
+    assert_eq!(broker.shard("id-000").decoded(), 1, "listing keeps idle ids in the log");
+}

@@ -1,13 +1,16 @@
 //! Bytes that an idle transactional id costs in a partition that is served.
 
+use std::num::NonZero;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 
-use redrive::coordinator::{IdleValues, Leadership, ProducerIds, Shard};
+use redrive::coordinator::{
+    Election, IdleValues, Leadership, ProducerIds, Shard, StateManagerConfig, TransactionStateManager,
+};
 use redrive::io::{FileSystem, Storage};
 use redrive::log::{CoordinatorRecord, Log, LogConfig, LogState};
-use redrive::replay::Replay;
+use redrive::replay::{IoChoice, Replay};
 use redrive::transaction_log::{TransactionMetadata, TransactionState, ValueVersion, encode_key};
 use redrive::types::{ProducerId, TopicPartition};
 
@@ -66,6 +69,18 @@ fn an_idle_id_costs_what_is_promised() {
         let log = Log::open(Arc::clone(&storage), &directory, partition, LogConfig::default(), &state);
         let log = Arc::new(log.expect("a log").0);
         write(&log, ids);
+        for io in [IoChoice::Auto, IoChoice::Pread] {
+            let (count, producer_ids) = (NonZero::<u32>::MIN, Arc::new(Counter(AtomicI64::new(1))));
+            let manager = TransactionStateManager::new(count, producer_ids, StateManagerConfig::default());
+            let before = ALLOCATOR.current_usage();
+            let election = Election::new(Arc::clone(&log), 0, count).expect("an election");
+            manager.become_leader(Election { replay: election.replay.io(io), ..election }).expect("elected");
+            let shard = manager.next_load(1).expect("a load").run().expect("loaded").expect("served");
+            let bytes = ALLOCATOR.current_usage().saturating_sub(before) + shard.map_bytes();
+            println!("{ids} ids after an election, {io:?}: {} bytes each", bytes / ids);
+            assert!((8 * ids..=24 * ids).contains(&bytes), "{ids} ids, {io:?}: {bytes} bytes");
+            assert!(shard.describe(format!("{:036}", ids / 2).as_bytes()).expect("the leader").is_some());
+        }
         for (idle_values, most) in [(IdleValues::InLog, 32), (IdleValues::Decoded, 160)] {
             let loaded = Replay::open(Arc::clone(&storage), [folder.path() as &Path]).expect("a root");
             let loaded = Arc::clone(&loaded.run().expect("a load").partitions[0]);

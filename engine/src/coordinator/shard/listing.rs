@@ -2,9 +2,10 @@
 
 use std::sync::Arc;
 
-use super::state::Shard;
+use super::ids::DecodedId;
+use super::state::{ENTRIES_PER_CHUNK, Shard};
 use crate::coordinator::pattern::IdPattern;
-use crate::coordinator::state_machine::{CoordinatorError, Transaction};
+use crate::coordinator::state_machine::CoordinatorError;
 use crate::replay::{PartitionOutcome, canonical};
 use crate::transaction_log::TransactionState::{self, Dead};
 use crate::transaction_log::decode_utf8;
@@ -55,7 +56,11 @@ impl<'f> Selection<'f> {
     /// # Errors
     /// InvalidRegularExpression
     pub(crate) fn new(filter: &'f TransactionFilter, now_ms: i64) -> Result<Self, CoordinatorError> {
-        let states = filter.states.iter().filter_map(|name| name.parse().ok());
+        let named =
+            Vec::from_iter(filter.states.iter().filter_map(|name| name.parse::<TransactionState>().ok()));
+        let states = TransactionState::ALL
+            .into_iter()
+            .filter(|state| *state != Dead && (filter.states.is_empty() || named.contains(state)));
         let pattern = match &*filter.transactional_id_pattern {
             "" => None,
             pattern => Some(pattern.parse().map_err(|_| CoordinatorError::InvalidRegularExpression)?),
@@ -69,20 +74,18 @@ impl<'f> Selection<'f> {
         names.filter(|name| name.parse::<TransactionState>().is_err()).cloned().collect()
     }
 
-    fn add(&self, id: &Arc<[u8]>, transaction: &Transaction, rows: &mut Vec<ListedTransaction>) {
-        if self.has(id, transaction) {
-            let (producer_id, state) = (transaction.producer().producer_id, transaction.state());
+    fn add(&self, DecodedId { id, transaction, .. }: &DecodedId, rows: &mut Vec<ListedTransaction>) {
+        let (producer_id, state) = (transaction.producer().producer_id, transaction.state());
+        if self.states.contains(&state) && self.matches(id, producer_id, transaction.start_timestamp_ms()) {
             rows.push(ListedTransaction { transactional_id: Arc::clone(id), producer_id, state });
         }
     }
 
-    fn has(&self, id: &[u8], transaction: &Transaction) -> bool {
-        let TransactionFilter { producer_ids, states, duration_ms, .. } = self.filter;
-        let age_ms = self.now_ms.saturating_sub(transaction.start_timestamp_ms());
-        transaction.state() != Dead
-            && (producer_ids.is_empty() || producer_ids.contains(&transaction.producer().producer_id))
-            && (states.is_empty() || self.states.contains(&transaction.state()))
-            && (*duration_ms < 0 || age_ms > *duration_ms)
+    /// Applies every filter except the state.
+    fn matches(&self, id: &[u8], producer_id: ProducerId, start_ms: i64) -> bool {
+        let TransactionFilter { producer_ids, duration_ms, .. } = self.filter;
+        (producer_ids.is_empty() || producer_ids.contains(&producer_id))
+            && (*duration_ms < 0 || self.now_ms.saturating_sub(start_ms) > *duration_ms)
             && self.pattern.as_ref().is_none_or(|pattern| pattern.is_match(&decode_utf8(id)))
     }
 }
@@ -107,7 +110,7 @@ impl Shard {
             self.list_loaded(loaded.as_deref(), selection, rows)?;
             for (inner, slots) in self.chunks() {
                 for known in slots.filter_map(|slot| inner.ids.get(slot)) {
-                    selection.add(&known.id, &known.transaction, rows);
+                    selection.add(known, rows);
                 }
             }
             let inner = self.inner.lock();
@@ -128,24 +131,38 @@ impl Shard {
         selection: &Selection<'_>,
         rows: &mut Vec<ListedTransaction>,
     ) -> Result<(), CoordinatorError> {
-        for entry in loaded.and_then(PartitionOutcome::map).into_iter().flat_map(|map| map.iter()) {
-            let entry = entry.map_err(|_| CoordinatorError::CoordinatorNotAvailable)?;
+        let Some(map) = loaded.and_then(PartitionOutcome::map) else { return Ok(()) };
+        // An id that has changed since the load is decoded, so `list` finds it even if its old record is filtered out.
+        let selected = map.select(&selection.states, |entry| {
+            entry.view().map_or(true, |view| {
+                selection.matches(
+                    entry.stored_id(),
+                    view.fields().producer_id,
+                    view.fields().start_timestamp_ms,
+                )
+            })
+        });
+        let selected = selected.map_err(|_| CoordinatorError::CoordinatorNotAvailable)?;
+        rows.reserve(selected.len());
+        for start in (0..selected.len()).step_by(ENTRIES_PER_CHUNK) {
+            self.yield_to_requests();
             let inner = self.inner.lock();
             if inner.has_ended {
                 return Err(CoordinatorError::NotCoordinator);
             }
-            match inner.ids.find(entry.stored_id()) {
-                Ok(slot) => {
+            for entry in selected.range(start..selected.len().min(start + ENTRIES_PER_CHUNK)) {
+                if let Ok(slot) = inner.ids.find(entry.stored_id()) {
                     if let Some(known) = slot.and_then(|slot| inner.ids.get(slot)) {
-                        selection.add(&known.id, &known.transaction, rows);
+                        selection.add(known, rows);
                     }
+                    continue;
                 }
-                Err(_) => {
-                    drop(inner);
-                    let metadata = entry.metadata().map_err(|_| CoordinatorError::CoordinatorNotAvailable)?;
-                    let id = Arc::from(&*canonical(entry.stored_id()));
-                    selection.add(&id, &Transaction::from(&metadata), rows);
-                }
+                let view = entry.view().map_err(|_| CoordinatorError::CoordinatorNotAvailable)?;
+                rows.push(ListedTransaction {
+                    transactional_id: Arc::from(&*canonical(entry.stored_id())),
+                    producer_id: view.fields().producer_id,
+                    state: entry.state(),
+                });
             }
         }
         Ok(())

@@ -560,6 +560,11 @@ impl Shard {
         self.inner.lock().ids.decoded()
     }
 
+    /// Returns the memory used by the map of idle ids, in bytes. [Decoded](Self::decoded) ids are not included.
+    pub fn map_bytes(&self) -> usize {
+        self.inner.lock().ids.loaded().and_then(|loaded| loaded.map()).map_or(0, |map| map.bytes())
+    }
+
     /// How many ids were removed since the partition was loaded, or [left](Self::renew) to a newer load: it may have them still, so
     /// they are remembered.
     pub fn removed(&self) -> usize {
