@@ -1,5 +1,5 @@
-//! A tiny broker in one process: its clients run transactions while another coordinator takes over, and in the end every
-//! committed one is there, whole, and no aborted one.
+//! A minimal in-process broker. Clients run transactions across coordinator elections, and the example checks that
+//! consumers see every committed record and no aborted one.
 //!
 //! `cargo run --example broker`
 
@@ -81,11 +81,11 @@ impl Broker {
         Ok(())
     }
 
-    /// What a client does: asks, and asks again where it is told to.
+    /// Sends a request and retries on retriable errors, as a client does.
     fn ask(&self, id: &str, ask: impl Fn(&Shard, Reply)) -> Answer {
         loop {
             let (reply, answer) = PendingAnswer::new();
-            // Waits for the partition while that is being loaded.
+            // Wait while the partition loads.
             let answer = self.coordinator.hold("client", Some(id.as_bytes())).wait().and_then(|shard| {
                 ask(&shard, reply);
                 answer.wait()
@@ -126,7 +126,7 @@ impl Broker {
                 let request = LeaderRequest::new(0, now_ms());
                 self.log("orders", partition)?.append_as_leader(&mut builder.build()?, &request)?;
             }
-            // Each transaction has an epoch of its own, which is the answer.
+            // The response carries the epoch for the next transaction.
             producer = self.ask(&id, |shard, reply| {
                 shard.end_transaction(id.as_bytes(), producer, committed, V2, now_ms(), reply);
             })?;
@@ -135,7 +135,7 @@ impl Broker {
         Ok(longest)
     }
 
-    /// The records that a consumer gets that reads what is committed.
+    /// Returns the values that a `read_committed` consumer sees.
     fn committed(&self, partition: i32) -> Result<Vec<String>, Box<dyn Error>> {
         let log = self.log("orders", partition)?;
         log.update_high_watermark(log.log_end_offset())?;
@@ -170,7 +170,7 @@ fn main() -> Result<(), Box<dyn Error>> {
             let longest = client.join().map_err(|_| "a client panicked")??;
             println!("billing-{number}: {TRANSACTIONS} transactions, the longest took {longest:.1?}");
         }
-        // The last markers.
+        // Wait for the last markers.
         while coordinator.markers().stats().in_flight > 0 || broker.has_open_transactions()? {
             thread::sleep(Duration::from_millis(1));
         }

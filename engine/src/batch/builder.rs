@@ -1,4 +1,4 @@
-//! The way back: batches as Kafka's writers lay them out (MemoryRecordsBuilder, DefaultRecord).
+//! Batch encoding (Kafka's MemoryRecordsBuilder and DefaultRecord).
 
 use super::varint::{write_varint, write_varlong};
 use super::{CRC_START, Compression, CompressionFault, EndTransactionMarker, HEADER_LEN, LOG_OVERHEAD};
@@ -7,7 +7,7 @@ use crate::types::{Offset, ProducerId};
 /// A record to be written; borrowed.
 #[derive(Clone, Debug, Default)]
 pub struct NewRecord<'a> {
-    /// Milliseconds since the epoch, −1 = none.
+    /// Unix time in ms, or −1 for none.
     pub timestamp: i64,
     /// `None` is a null key.
     pub key: Option<&'a [u8]>,
@@ -17,14 +17,14 @@ pub struct NewRecord<'a> {
     pub headers: &'a [(&'a [u8], Option<&'a [u8]>)],
 }
 
-/// Why a batch cannot be built.
+/// An error from building a batch.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum BuildFault {
     /// The codec is not in this build, or failed.
     #[error(transparent)]
     Compression(#[from] CompressionFault),
-    /// The offset does not rise, or lies more than 2^31 − 1 above the base offset.
+    /// The offset does not increase, or is more than 2^31 − 1 above the base offset.
     #[error("offset {offset} cannot follow offset {previous} in a batch with base offset {base}")]
     Offset {
         /// The record's offset.
@@ -34,18 +34,18 @@ pub enum BuildFault {
         /// The base offset of the batch.
         base: Offset,
     },
-    /// The delete horizon was set when records already referred to another time.
+    /// The delete horizon was set after the first record.
     #[error("a delete horizon must be set before the first record")]
     LateDeleteHorizon,
-    /// The batch or a field of it would be larger than its 31-bit length can say.
+    /// The batch or one of its fields exceeds the 31-bit length limit.
     #[error("a batch cannot hold {0} bytes")]
     TooLarge(usize),
 }
 
-/// Builds one batch of magic 2.
+/// Builds a magic 2 batch.
 ///
-/// The base timestamp is that of the first record, unless a delete horizon takes its place. Without records the
-/// result is a header-only batch as the cleaner leaves behind.
+/// The base timestamp is the first record's, or the delete horizon if one is set. Without records, the result is a
+/// header-only batch like those that compaction leaves.
 ///
 /// ```
 /// use redrive::batch::{BatchBuilder, BatchFrame, Decompressor, Limits, NewRecord};
@@ -76,10 +76,10 @@ pub struct BatchBuilder {
     max_timestamp: Option<i64>,
     last_offset: Option<i64>,
     base_timestamp: i64,
-    /// What the timestamps of the records so far refer to.
+    /// The base of the timestamp deltas written so far.
     reference: Option<i64>,
     records_count: i32,
-    /// Offset the next record gets, and whether there was one before.
+    /// The next record's offset.
     next_offset: i64,
     records: Vec<u8>,
     body: Vec<u8>,
@@ -146,26 +146,26 @@ impl BatchBuilder {
         self
     }
 
-    /// Stores when tombstones and markers may go, in ms, in place of the base timestamp (KIP-534). To be called before
-    /// the first record, whose time refers to it.
+    /// Stores the delete horizon (Unix time in ms) in place of the base timestamp (KIP-534). Call this before adding
+    /// records.
     pub fn delete_horizon(&mut self, horizon_ms: i64) -> &mut Self {
         self.delete_horizon = Some(horizon_ms);
         self
     }
 
-    /// Makes the batch one with append time: every record reads as appended at `time_ms`.
+    /// Uses LogAppendTime: every record has the timestamp `time_ms`.
     pub fn log_append_time(&mut self, time_ms: i64) -> &mut Self {
         self.append_time = Some(time_ms);
         self
     }
 
-    /// Keeps a max timestamp above those of the records left, as in an emptied batch.
+    /// Sets the max timestamp, for example to preserve that of an emptied batch.
     pub fn max_timestamp(&mut self, time_ms: i64) -> &mut Self {
         self.max_timestamp = Some(time_ms);
         self
     }
 
-    /// Keeps a last offset above that of the last record left, as compaction does.
+    /// Sets the last offset, which compaction preserves when it deletes the last record.
     pub fn last_offset(&mut self, offset: Offset) -> &mut Self {
         self.last_offset = Some(offset.0);
         self
@@ -179,10 +179,10 @@ impl BatchBuilder {
         self.push_at(Offset(self.next_offset), record)
     }
 
-    /// Adds a record at a given offset, above all before it.
+    /// Adds a record at an offset above all previous ones.
     ///
     /// # Errors
-    /// [`BuildFault`]: the offset does not rise or is too far away, or too many bytes for one batch.
+    /// [`BuildFault`] if the offset is out of order or range, or the batch would be too large.
     pub fn push_at(&mut self, offset: Offset, record: &NewRecord<'_>) -> Result<&mut Self, BuildFault> {
         let delta = offset
             .0
@@ -212,7 +212,7 @@ impl BatchBuilder {
             write_bytes(value, body)?;
         }
         let body_len = length(body.len())?;
-        // Ten bytes are room for any length field; a record that does not fit must leave nothing behind.
+        // Check before writing, so that a failure changes nothing. A length takes at most ten bytes.
         length(HEADER_LEN + self.records.len() + 10 + body.len())?;
         write_varint(body_len, &mut self.records);
         self.records.extend_from_slice(body);

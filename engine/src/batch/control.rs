@@ -1,4 +1,4 @@
-//! Control records: transaction markers, and what else brokers put into control batches
+//! Control records: transaction markers, and other contents of control batches
 //! (ControlRecordType, EndTransactionMarker).
 //!
 //! Key: version i16, type i16. Value of a marker: version i16, coordinator epoch i32. Longer keys and values
@@ -54,7 +54,7 @@ impl ControlRecordType {
     }
 }
 
-/// Why a control record cannot be read.
+/// An error from decoding a control record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ControlFault {
@@ -84,7 +84,7 @@ pub struct EndTransactionMarker {
 /// A control record, decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ControlRecord<'a> {
-    /// What it says.
+    /// The record's type.
     pub kind: ControlRecordType,
     /// Its value as stored, for the kinds that are not decoded here.
     pub value: Option<&'a [u8]>,

@@ -1,4 +1,4 @@
-//! Many small appends of a coordinator, one batch each, in one buffer.
+//! Encodes many single-record batches into one buffer.
 
 use std::ops::Range;
 
@@ -7,12 +7,11 @@ use super::{BuildFault, CRC_START, HEADER_LEN, LOG_OVERHEAD};
 use crate::machine::crc::Crc;
 use crate::types::Offset;
 
-/// Encodes records as batches of one record each, one behind the other, as Kafka's coordinators append them: no
-/// producer, no compression, create time, no headers.
+/// Encodes consecutive single-record batches as Kafka's coordinators write them: CreateTime, with no producer,
+/// compression or headers.
 ///
-/// The bytes are those of [`BatchBuilder`](super::BatchBuilder). Offsets go up by one from batch to batch. The
-/// buffer is kept from one use to the next, so an append allocates only while it is still growing; its cost is a
-/// header from a template, two copies and the CRC.
+/// The output equals that of [`BatchBuilder`](super::BatchBuilder). The buffer is reused, so a record costs a header
+/// template, two copies and the CRC.
 ///
 /// ```
 /// use redrive::batch::{BatchFrame, CoordinatorBatches};
@@ -29,7 +28,7 @@ use crate::types::Offset;
 /// ```
 #[derive(Clone, Debug)]
 pub struct CoordinatorBatches {
-    /// The batches, and behind them room whose content has no meaning: it is not cleared for each use.
+    /// The batches, followed by stale bytes from earlier use.
     bytes: Vec<u8>,
     /// Where the batches end.
     filled: usize,
@@ -38,7 +37,7 @@ pub struct CoordinatorBatches {
     leader_epoch: i32,
 }
 
-/// The header of every batch but for offset, length, epoch, CRC and times.
+/// The constant header fields.
 const TEMPLATE: [u8; HEADER_LEN] = {
     let mut header = [0; HEADER_LEN];
     header[16] = 2;
@@ -53,7 +52,7 @@ const TEMPLATE: [u8; HEADER_LEN] = {
     header
 };
 
-/// Bytes of a record's body beside key, value and their lengths: attributes, both deltas, header count.
+/// Size of a record's attributes, two deltas and header count.
 const FIXED: usize = 4;
 
 impl CoordinatorBatches {
@@ -62,18 +61,18 @@ impl CoordinatorBatches {
         Self { bytes: Vec::new(), filled: 0, crc: Crc::detect(), next_offset: base_offset, leader_epoch }
     }
 
-    /// Forgets the batches and begins again; the memory is kept.
+    /// Clears the buffer and keeps its capacity.
     pub fn restart(&mut self, base_offset: Offset, leader_epoch: i32) {
         self.filled = 0;
         (self.next_offset, self.leader_epoch) = (base_offset, leader_epoch);
     }
 
-    /// Appends a batch with this record and gives its place in [`bytes`](Self::bytes). `timestamp_ms` is −1 for
-    /// none; without a value the record is a tombstone.
+    /// Appends a batch and returns its range in [`bytes`](Self::bytes). `timestamp_ms` is −1 for none. A `None` value
+    /// is a tombstone.
     ///
     /// # Errors
-    /// [`BuildFault::TooLarge`] beyond the 31 bits of a batch's length, [`BuildFault::Offset`] where no offset is
-    /// left. Nothing is appended then.
+    /// [`BuildFault::TooLarge`] if the length exceeds 31 bits, or [`BuildFault::Offset`] if offsets are exhausted.
+    /// Nothing is appended.
     pub fn push(
         &mut self,
         timestamp_ms: i64,
@@ -134,7 +133,7 @@ impl CoordinatorBatches {
     }
 }
 
-/// Sets a field of the header. A store each, where a copy of a slice would be a call.
+/// Sets a header field with a store instead of a `memcpy` call.
 #[inline(always)]
 fn set<const LEN: usize>(header: &mut [u8; HEADER_LEN], at: usize, field: [u8; LEN]) {
     if let Some(slot) = header[at..].first_chunk_mut() {

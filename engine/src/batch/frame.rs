@@ -1,4 +1,4 @@
-//! From bytes to a batch whose header makes sense, and from there to one whose checksum matches.
+//! Batch framing, header validation and CRC checks.
 
 use super::records::Records;
 use super::{Compression, Decompressor, Limits, RecordsFault};
@@ -15,7 +15,7 @@ pub(crate) const CRC_START: usize = 21;
 /// Smallest legal length field of any message format.
 const LENGTH_MIN: i32 = 14;
 
-/// Why the bytes at a place cannot be a batch.
+/// A batch framing error.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum FrameFault {
@@ -30,7 +30,7 @@ pub enum FrameFault {
         least: i32,
     },
     /// The magic byte names no message format.
-    #[error("magic byte is {magic}, known are 0, 1 and 2")]
+    #[error("magic byte is {magic}, expected 0, 1 or 2")]
     Magic {
         /// The byte as stored.
         magic: i8,
@@ -40,7 +40,7 @@ pub enum FrameFault {
     Incomplete {
         /// Bytes from the start of the batch to the end of the file.
         left: u64,
-        /// How many more bytes the header asks for; with fewer than 17 bytes left, up to those 17.
+        /// Bytes missing from the batch, or from its 17-byte prefix if that is incomplete.
         missing: u64,
     },
     /// A header field holds a value that no writer produces.
@@ -55,7 +55,7 @@ pub enum FrameFault {
 
 fn length_fault(length: i32, magic: i8, least: i32) -> String {
     if length == 0 {
-        // What a file looks like that was made longer and never written.
+        // Typical of a preallocated file.
         "length field is 0: no batch was written here".to_owned()
     } else {
         format!("length field is {length}, a batch of magic {magic} needs at least {least}")
@@ -72,7 +72,7 @@ pub struct CrcMismatch {
     pub computed: u32,
 }
 
-/// Size and format of the batch that begins at a place of a file, from its first 17 bytes.
+/// The size and format of a batch, from its first 17 bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FramePrefix {
     /// Bytes of the whole batch, 12 + length.
@@ -116,7 +116,7 @@ impl FramePrefix {
     }
 }
 
-/// One whole batch of magic 2 whose header is sane; its checksum has not been looked at.
+/// A complete magic 2 batch with a valid header. Its CRC has not been checked.
 #[derive(Clone, Copy, Debug)]
 pub struct BatchFrame<'a> {
     /// Exactly the batch: `12 + length` bytes, at least 61.
@@ -137,10 +137,10 @@ macro_rules! header_field {
 }
 
 impl<'a> BatchFrame<'a> {
-    /// Takes the batch at the front of `bytes`; the second value is what follows it.
+    /// Parses the first batch and returns it with the remaining bytes.
     ///
     /// # Errors
-    /// [`FrameFault`]: not a magic 2 batch, cut short, or a header field outside its range.
+    /// [`FrameFault`] if it is truncated, is not magic 2, or has a header field out of range.
     pub fn parse(bytes: &'a [u8]) -> Result<(Self, &'a [u8]), FrameFault> {
         let frame = Self::new(bytes)?;
         Ok((frame, &bytes[frame.size()..]))
@@ -157,23 +157,21 @@ impl<'a> BatchFrame<'a> {
         Ok(frame)
     }
 
-    /// As [`new`](Self::new), but accepts any value in the header fields behind the magic byte: for tools that
-    /// show what is there.
+    /// Like [`new`](Self::new), but does not validate header fields. For tools that display corrupt data.
     ///
     /// # Errors
-    /// [`FrameFault`] for bytes that are not one whole batch of magic 2.
+    /// [`FrameFault`] unless the bytes start with a complete magic 2 batch.
     pub fn unchecked_fields(bytes: &'a [u8]) -> Result<Self, FrameFault> {
         let left = bytes.len() as u64;
         let prefix = FramePrefix::parse(bytes, left)?;
         if prefix.magic != 2 {
             return Err(FrameFault::Magic { magic: prefix.magic });
         }
-        // Surplus bytes are the caller's mistake in cutting; keep the invariant by dropping them.
+        // Drop any bytes after the batch.
         Ok(Self { bytes: &bytes[..prefix.size as usize] })
     }
 
-    /// The rules of the header's "valid when read" column. One of them fails almost never, so they are tested
-    /// together and told apart only then.
+    /// Checks all field ranges with one branch. The slow path identifies the bad field.
     #[inline]
     fn check_fields(&self) -> Result<(), FrameFault> {
         // A negative number shows in its sign bit; the fields that may be −1 are moved up by one.
@@ -242,7 +240,7 @@ impl<'a> BatchFrame<'a> {
         last_offset_delta: i32 = 23
     }
     header_field! {
-        /// What record timestamps are relative to, in ms; or the delete horizon.
+        /// The base of record timestamps as Unix time in ms, or the delete horizon.
         base_timestamp: i64 = 27
     }
     header_field! {
@@ -250,7 +248,7 @@ impl<'a> BatchFrame<'a> {
         max_timestamp: i64 = 35
     }
     header_field! {
-        /// −1 = none.
+        /// The producer epoch, or −1 for none.
         producer_epoch: i16 = 51
     }
     header_field! {
@@ -258,7 +256,7 @@ impl<'a> BatchFrame<'a> {
         base_sequence: i32 = 53
     }
     header_field! {
-        /// Records that follow; fewer than offsets once the batch was compacted.
+        /// The number of records. After compaction it may be less than the offset range.
         records_count: i32 = 57
     }
 
@@ -312,12 +310,12 @@ impl<'a> BatchFrame<'a> {
         self.attributes() & 0x20 != 0
     }
 
-    /// When tombstones and markers of this batch may go, in ms, if a cleaner has set it (KIP-534).
+    /// The Unix time in ms after which tombstones and markers may be deleted, if compaction has set it (KIP-534).
     pub fn delete_horizon_ms(&self) -> Option<i64> {
         (self.attributes() & 0x40 != 0).then(|| self.base_timestamp())
     }
 
-    /// Whether its records have to be unpacked: a header-only batch has nothing to unpack, whatever its codec bits say.
+    /// Whether the records need decompression. A header-only batch never does.
     #[inline]
     pub(crate) fn is_packed(&self) -> bool {
         self.compression() != Ok(Compression::None) && self.records_count() != 0
@@ -339,7 +337,7 @@ impl<'a> BatchFrame<'a> {
         if stored == computed { Ok(Batch { frame: self }) } else { Err(CrcMismatch { stored, computed }) }
     }
 
-    /// Goes on without a look at the CRC: for tools that show damaged batches as far as they can be read.
+    /// Skips the CRC check. For tools that display corrupt batches.
     pub fn without_crc_check(self) -> Batch<'a> {
         Batch { frame: self }
     }

@@ -12,13 +12,13 @@
 //! | … | 4 + n | value: i32 length (−1 = null), bytes | same |
 //!
 //! A compressed message holds a stream of inner messages as its value. Inner offsets are absolute in magic 0 and
-//! relative to the last inner one in magic 1. These formats know no producers, so they can be no part of a
-//! transaction: the coordinator's log refuses them, other logs step over them by size and CRC.
+//! relative to the last inner one in magic 1. These formats have no producers, so they cannot be part of a
+//! transaction: the coordinator's log refuses them, other logs skip them by size and CRC.
 
 use super::{Compression, CompressionFault, CrcMismatch, Decompressor, FrameFault, FramePrefix, Limits};
 use crate::types::Offset;
 
-/// Why a legacy message cannot be decoded.
+/// An error from decoding a legacy message.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum LegacyFault {
@@ -36,10 +36,10 @@ pub enum LegacyFault {
     /// The wrapped messages do not decompress.
     #[error(transparent)]
     Compression(#[from] CompressionFault),
-    /// The wrapped bytes are no sequence of whole messages.
+    /// The decompressed data is not a sequence of complete messages.
     #[error("inner message: {0}")]
     Frame(#[from] FrameFault),
-    /// A wrapped message has another format than its wrapper, or is itself compressed, or there is none.
+    /// The inner messages are missing, compressed, or of a different magic than the wrapper.
     #[error("a wrapper of magic {0} with inner messages that are nested, absent or of another magic")]
     Nesting(i8),
 }
@@ -64,7 +64,7 @@ type KeyAndValue<'a> = (Option<&'a [u8]>, Option<&'a [u8]>);
 pub struct LegacyRecord<'a> {
     /// Log offset.
     pub offset: Offset,
-    /// Milliseconds since the epoch, −1 = none.
+    /// Unix time in ms, or −1 for none.
     pub timestamp: i64,
     /// `None` is a null key.
     pub key: Option<&'a [u8]>,
@@ -77,10 +77,10 @@ pub struct LegacyRecord<'a> {
 }
 
 impl<'a> LegacyMessage<'a> {
-    /// Takes the message at the front of `bytes`; the second value is what follows it.
+    /// Parses the first message and returns it with the remaining bytes.
     ///
     /// # Errors
-    /// [`FrameFault`]: cut short, or not magic 0 or 1.
+    /// [`FrameFault`] if it is truncated or is not magic 0 or 1.
     pub fn parse(bytes: &'a [u8]) -> Result<(Self, &'a [u8]), FrameFault> {
         let prefix = FramePrefix::parse(bytes, bytes.len() as u64)?;
         if prefix.magic > 1 {

@@ -4,7 +4,7 @@ use super::{CRC_START, EndTransactionMarker};
 use crate::machine::crc::Crc;
 use crate::types::{Offset, ProducerId};
 
-/// What ends a transaction on a partition.
+/// The marker that ends a transaction on a partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TransactionMarker {
     /// Its producer.
@@ -18,11 +18,11 @@ pub struct TransactionMarker {
 /// Bytes of a marker.
 pub const MARKER_LEN: usize = 78;
 
-/// A marker but for what differs: version 2, transactional and control bits, no sequence, one record without headers whose
-/// key and value have version 0.
+/// The constant fields: magic 2, transactional and control bits, no sequence, and one record with a version 0 key and
+/// value.
 const TEMPLATE: [u8; MARKER_LEN] = {
     let mut marker = [0; MARKER_LEN];
-    // Bytes behind the length field.
+    // Bytes after the length field.
     marker[11] = 66;
     marker[16] = 2;
     marker[22] = 0x30;
@@ -39,9 +39,9 @@ const TEMPLATE: [u8; MARKER_LEN] = {
     marker
 };
 
-/// Encodes markers one behind the other, the same bytes as those of [`BatchBuilder`](super::BatchBuilder).
+/// Encodes consecutive markers, with the same output as [`BatchBuilder`](super::BatchBuilder).
 ///
-/// Cost of each: a copy of a template, six stores and the CRC. The buffer is kept from one use to the next.
+/// Each costs a template copy, six stores and the CRC. The buffer is reused.
 #[derive(Clone, Debug)]
 pub struct MarkerBatches {
     markers: Vec<[u8; MARKER_LEN]>,
@@ -56,13 +56,13 @@ impl MarkerBatches {
         Self { markers: Vec::new(), crc: Crc::detect(), next_offset: base_offset, leader_epoch }
     }
 
-    /// Forgets the markers and begins again; the memory is kept.
+    /// Clears the buffer and keeps its capacity.
     pub fn restart(&mut self, base_offset: Offset, leader_epoch: i32) {
         self.markers.clear();
         (self.next_offset, self.leader_epoch) = (base_offset, leader_epoch);
     }
 
-    /// Appends a marker with this time, ms since the epoch; the offset that it got.
+    /// Appends a marker with a Unix time in ms, and returns its offset.
     #[inline]
     pub fn push(&mut self, marker: &TransactionMarker, timestamp_ms: i64) -> Offset {
         let offset = self.next_offset;
@@ -87,12 +87,12 @@ impl MarkerBatches {
         self.markers.as_flattened()
     }
 
-    /// How many there are.
+    /// Returns the number of markers.
     pub fn len(&self) -> usize {
         self.markers.len()
     }
 
-    /// Whether there is none.
+    /// Returns whether there are no markers.
     pub fn is_empty(&self) -> bool {
         self.markers.is_empty()
     }

@@ -1,16 +1,15 @@
-//! Record batches, magic 2 (Kafka's DefaultRecordBatch), as views over bytes that somebody else holds.
+//! Zero-copy views of magic 2 record batches (Kafka's DefaultRecordBatch).
 //!
-//! A `.log` file is a sequence of batches and nothing else. Reading climbs three steps, each of which can be
-//! the last one a caller needs:
+//! A `.log` file is a sequence of batches. Decoding has four stages, and a caller can stop after any of them:
 //!
-//! | step | type | promises |
+//! | Stage | Type | Guarantee |
 //! |---|---|---|
-//! | bytes at a place | [`FramePrefix`] | size and format of what begins there |
-//! | header | [`BatchFrame`] | one whole batch, header fields in range |
-//! | checksum | [`Batch`] | CRC-32C matches; records may be read |
-//! | records | [`Records`] | every record well-formed, and nothing behind the last one |
+//! | prefix | [`FramePrefix`] | the size and format are known |
+//! | header | [`BatchFrame`] | the batch is complete and its header fields are in range |
+//! | checksum | [`Batch`] | the CRC-32C matches |
+//! | records | [`Records`] | each record is well-formed, with no trailing bytes |
 //!
-//! Layout of a batch, all integers big-endian:
+//! Batch layout, with big-endian integers:
 //!
 //! | byte | size | field | | byte | size | field |
 //! |---|---|---|---|---|---|---|
@@ -22,12 +21,10 @@
 //! | 21 | 2 | attributes | | 57 | 4 | records count |
 //! | 23 | 4 | last offset delta | | 61 | … | records, compressed as one block |
 //!
-//! Attributes: bits 0–2 codec, 3 append time, 4 transactional, 5 control, 6 delete horizon set; higher bits
-//! are ignored on reading and kept where bytes are copied.
+//! Attributes: bits 0–2 codec, 3 LogAppendTime, 4 transactional, 5 control, 6 delete horizon. Higher bits are ignored
+//! on read and preserved in copies.
 //!
-//! The way back is [`BatchBuilder`], or [`CoordinatorBatches`] for many batches of one record and [`MarkerBatches`] for markers; what a leader changes in
-//! place is in [`MutableBatch`]. Formats 0 and 1 are in [`legacy`]. Everything here is pure: no files, no
-//! threads, no clock.
+//! [`BatchBuilder`] encodes batches, and [`legacy`] reads magic 0 and 1. This module uses no files, threads or clock.
 
 mod builder;
 mod compression;

@@ -1,13 +1,13 @@
-//! What a leader changes in a batch where it lies (Kafka's MutableRecordBatch).
+//! In-place header updates by a leader (Kafka's MutableRecordBatch).
 
 use super::frame::{BatchFrame, CRC_START, FrameFault};
 use crate::types::Offset;
 
 const APPEND_TIME: i16 = 0x08;
-/// The attribute bits that have a meaning; Kafka drops the others when it writes the field anew.
+/// The defined attribute bits. Kafka clears the others when it rewrites the field.
 const DEFINED: i16 = 0x7f;
 
-/// What the timestamps of records say (Kafka's TimestampType).
+/// The meaning of record timestamps (Kafka's TimestampType).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum TimestampType {
     /// When the producer made the record.
@@ -17,7 +17,7 @@ pub enum TimestampType {
     LogAppendTime,
 }
 
-/// One whole batch of magic 2 in a buffer that may be written to. Nothing here moves or allocates.
+/// A magic 2 batch that is modified in place, without allocation.
 #[derive(Debug)]
 pub struct MutableBatch<'a> {
     /// Exactly the batch.
@@ -46,9 +46,8 @@ impl<'a> MutableBatch<'a> {
         self
     }
 
-    /// Sets the timestamp type and the max timestamp in ms. Where one of them changes, the attribute bits without
-    /// meaning are cleared and the CRC is computed anew, which costs a pass over the bytes; else nothing is written.
-    /// The return value says whether it was.
+    /// Sets the timestamp type and max timestamp in ms, and returns whether either changed. A change clears undefined
+    /// attribute bits and recomputes the CRC.
     pub fn set_max_timestamp(&mut self, timestamp_type: TimestampType, max_timestamp: i64) -> bool {
         let attributes = i16::from_be_bytes([self.bytes[21], self.bytes[22]]);
         let wanted = match timestamp_type {

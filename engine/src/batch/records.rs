@@ -5,7 +5,7 @@ use super::varint::{read_varint, read_varlong};
 use super::{CompressionFault, increment_sequence};
 use crate::types::Offset;
 
-/// Why the records of a batch cannot be read at all.
+/// An error that prevents reading any record of a batch.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum RecordsFault {
@@ -24,15 +24,15 @@ impl RecordsFault {
     }
 }
 
-/// Why a record cannot be read. Kafka refuses the whole batch then, and so must the caller.
+/// A malformed record. The caller must reject the whole batch, as Kafka does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("record {index} of {count}: {what}")]
 pub struct RecordFault {
-    /// Number of the record in its batch, from 0.
+    /// The record's zero-based index in its batch.
     pub index: i32,
-    /// Records the header promises.
+    /// The record count in the header.
     pub count: i32,
-    /// What is wrong with it.
+    /// The defect.
     pub what: RecordDamage,
 }
 
@@ -40,7 +40,7 @@ pub struct RecordFault {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum RecordDamage {
-    /// A variable-length integer has no end within its limit or the bytes run out.
+    /// A varint is too long or truncated.
     #[error("variable-length integer of {0} has no end")]
     Varint(&'static str),
     /// The record's length field is negative or larger than what is left of the batch.
@@ -48,7 +48,7 @@ pub enum RecordDamage {
     Length {
         /// The length field.
         length: i32,
-        /// Bytes of the batch behind it.
+        /// Bytes remaining in the batch.
         left: usize,
     },
     /// A field goes past the end of its record.
@@ -73,7 +73,7 @@ pub enum RecordDamage {
 pub struct Record<'a> {
     /// Log offset.
     pub offset: Offset,
-    /// Milliseconds since the epoch, −1 = none.
+    /// Unix time in ms, or −1 for none.
     pub timestamp: i64,
     /// Sequence number, −1 = none.
     pub sequence: i32,
@@ -121,19 +121,16 @@ impl<'a> Iterator for Headers<'a> {
     }
 }
 
-/// Iterator over the records of a batch; ends after the first error.
+/// An iterator over a batch's records that makes one pass, does not allocate and ends after the first error.
 ///
-/// Offsets are taken as stored: whether they rise and lie inside the batch is for the caller to judge, as in
-/// Kafka.
-///
-/// Cost: one pass over the bytes, nothing allocated.
+/// As in Kafka, the caller must check that offsets increase and are within the batch.
 #[derive(Clone, Debug)]
 pub struct Records<'a> {
     bytes: &'a [u8],
     at: Place,
 }
 
-/// Where an iteration stands, but for the bytes.
+/// Iterator state without the borrowed bytes.
 #[derive(Clone, Copy, Debug)]
 struct Place {
     index: i32,
@@ -158,7 +155,7 @@ impl<'a> Records<'a> {
         Self { bytes, at }
     }
 
-    /// Where it stands, to go on from there later.
+    /// Saves the position.
     pub(crate) fn cursor(&self) -> RecordsCursor {
         RecordsCursor { bytes_left: self.bytes.len(), at: self.at }
     }
@@ -265,8 +262,7 @@ impl Place {
     }
 }
 
-/// Where an iteration over the records of a batch stands, without the bytes: whoever holds them need not borrow them all
-/// the time.
+/// A saved position in a batch's records, which does not borrow them.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RecordsCursor {
     bytes_left: usize,
@@ -274,7 +270,7 @@ pub(crate) struct RecordsCursor {
 }
 
 impl RecordsCursor {
-    /// Goes on with the iteration. `bytes` are those that it began with.
+    /// Resumes the iteration over the same `bytes`.
     pub(crate) fn resume(self, bytes: &[u8]) -> Records<'_> {
         Records { bytes: &bytes[bytes.len().saturating_sub(self.bytes_left)..], at: self.at }
     }

@@ -49,7 +49,7 @@ fn what_was_built_is_read() {
             (7, ProducerId(1000), 5)
         );
         assert_eq!(frame.max_timestamp(), 1_700_000_000_005);
-        // Two sequence numbers are left before the ring begins anew.
+        // Two sequence numbers are left before the ring wraps.
         assert_eq!(frame.last_sequence(), 7);
         let expected = vec![
             (100, Some(b"a".to_vec()), Some(b"1".to_vec())),

@@ -1,4 +1,4 @@
-//! What is left of segments by the keys of their records.
+//! Compaction that finds live records by key.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -20,7 +20,7 @@ use crate::producer_state::AbortedTransaction;
 use crate::segment::{Frame, Segment};
 use crate::types::Offset;
 
-/// Knows the keys of the new part of a log.
+/// Determines liveness from the keys of the dirty range.
 pub(super) struct ByKeys<'a> {
     held: &'a HeldLog,
     range: CleaningRange,
@@ -28,17 +28,17 @@ pub(super) struct ByKeys<'a> {
     map: &'a mut KeyMap,
     reader: &'a mut Reader,
     transactions: CleanedTransactions,
-    /// What was known of them before the group at hand.
+    /// The transaction state at the start of the current group.
     transactions_before: CleanedTransactions,
     legacy_tombstones_from_ms: i64,
 }
 
-/// Batches of a single record each that were gone through.
+/// Totals for a run of single-record batches.
 #[derive(Default)]
 struct Singles {
     bytes: usize,
     records: usize,
-    /// Those that stay.
+    /// Records retained.
     left: usize,
 }
 
@@ -63,7 +63,7 @@ impl<'a> ByKeys<'a> {
         })
     }
 
-    /// Looks which records below the first dirty offset have a successor above it.
+    /// Marks the records below the first dirty offset that the dirty range supersedes.
     fn mark_older(&mut self, segment: &Segment, pace: &mut Pace<'_>) -> Result<Marks, Error> {
         let mut marks = Marks::default();
         if segment.base_offset() >= self.range.first_dirty_offset {
@@ -89,8 +89,8 @@ impl<'a> ByKeys<'a> {
         Ok(marks)
     }
 
-    /// Goes through the batches from a byte position on for as long as each has a single record that goes, or stays and has a
-    /// value: then nothing else decides. `number` is that of the first record in the new part.
+    /// Fast path for consecutive single-record batches that are superseded, or live and not tombstones. `number` is the
+    /// first record's index in the dirty range.
     fn sweep_singles(
         &self,
         sweep: &mut Sweep<'_, '_, '_>,
@@ -131,7 +131,7 @@ impl Liveness for ByKeys<'_> {
     }
 
     fn deleted(&mut self) {
-        // Markers that were not seen end nothing. Whatever goes on behind it is told of again.
+        // Markers may have been skipped. Transactions that continue are added again for the next segment.
         self.transactions = CleanedTransactions::default();
     }
 
@@ -149,7 +149,7 @@ impl Liveness for ByKeys<'_> {
         let is_modified_late = segment.modified_ms()? > self.legacy_tombstones_from_ms;
         let starts = &self.dirty.starts;
         let start = starts.binary_search_by_key(&base_offset, |(base, _)| *base);
-        // The next record below the first dirty offset, and above.
+        // Next record index in the clean range and in the dirty range.
         let (mut old_number, mut number) = (0, start.map_or(0, |start| starts[start].1));
 
         let bytes = segment.bytes()?;
@@ -234,7 +234,7 @@ impl Liveness for ByKeys<'_> {
     }
 }
 
-/// Tombstones of magic 0 and 1 know no delete horizon: they stay in segments that were changed after this time, ms.
+/// Magic 0 and 1 have no delete horizon. Their tombstones are kept in segments modified after this time.
 fn legacy_tombstones_from_ms(
     segments: &[Arc<Segment>],
     range: CleaningRange,

@@ -1,4 +1,4 @@
-//! What is left of segments where somebody knows every live record: only batches that have one are looked at.
+//! Compaction from known live positions. Only batches with a live record are read.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -17,31 +17,31 @@ use crate::machine::prefetch::prefetch;
 use crate::segment::{Frame, FrameAt, Segment, SegmentFileKind};
 use crate::types::Offset;
 
-/// Records whose batches are asked for before they are looked at.
+/// Prefetch distance in records.
 const AHEAD: usize = 16;
 
-/// Knows where the live records are.
+/// Determines liveness from a list of positions.
 pub(super) struct ByPositions<'a> {
-    /// Rising.
+    /// In ascending order.
     pub(super) live: &'a [LivePosition],
     pub(super) reader: &'a mut Reader,
     pub(super) map: &'a KeyMap,
-    /// Told of what has another place, once it has.
+    /// Called for each relocation after the swap.
     pub(super) moved: &'a mut dyn FnMut(Moved),
-    /// The live records of the group at hand.
+    /// Digest of the current group's live records.
     pub(super) expected: Sum,
-    /// What stays of it, in order.
+    /// The group's retained ranges, in order.
     pub(super) places: Vec<Place>,
 }
 
-/// Batches that stay, one behind the other; or one of which some records do.
+/// A run of copied batches, or one rewritten batch.
 #[derive(Debug)]
 pub(super) struct Place {
     /// Base offset of their segment.
     base_offset: Offset,
-    /// Their bytes there.
+    /// Their byte range in that segment.
     range: Range<usize>,
-    /// How many bytes are written for the group before them.
+    /// Their byte position in the group's output.
     written: u64,
     is_copied: bool,
     drops_tombstones: bool,
@@ -107,7 +107,7 @@ impl Liveness for ByPositions<'_> {
             })?;
             if let Some(last) = indexes.last().filter(|last| **last >= index) {
                 let path = segment.path(SegmentFileKind::Log);
-                let reason = format!("there is no record {last} among {index}");
+                let reason = format!("record {last} is missing from a batch of {index} records");
                 return Err(Error::Changed { path, position: found.position, reason });
             }
             let records = BatchMarks { marks: &marks, numbers: 0..index, known_end: usize::MAX };
@@ -168,7 +168,7 @@ impl Liveness for ByPositions<'_> {
         for Place { base_offset, range, written, is_copied, drops_tombstones } in &self.places {
             let (mut done, len) = (0, range.len() as u64);
             while done < len {
-                // What is copied may go on in the next segment.
+                // A copied run may span output segments.
                 let Some(segment) = new.peek() else { return };
                 let left = (start + segment.size()).saturating_sub(written + done);
                 if left == 0 {

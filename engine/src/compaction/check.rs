@@ -1,8 +1,7 @@
-//! A second look before segments are replaced: whether the new ones have the newest record of each key, as it was, and no
-//! other.
+//! Verifies before a swap that the new segments hold exactly the latest record of each key, unchanged.
 //!
-//! It asks the map of keys itself, and reads both sides again from their files, so that it shares neither the marks nor the
-//! rules nor the writing with what it judges. Records are compared by sums of their hashes, which the order does not change.
+//! The check queries the key map directly and rereads both sets of files, so it is independent of the marks, rules and
+//! writer. Records are compared by order-independent sums of hashes.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -17,7 +16,7 @@ use crate::error::Error;
 use crate::segment::{Frame, Segment};
 use crate::types::Offset;
 
-/// What a group of segments is held against.
+/// The inputs of the check.
 pub(super) struct Check<'a> {
     pub(super) range: CleaningRange,
     pub(super) dirty: &'a Dirty,
@@ -27,8 +26,8 @@ pub(super) struct Check<'a> {
 }
 
 impl Check<'_> {
-    /// What is wrong, in words. `transactions` is what was known of them before the group, and `aborted` gives those of a
-    /// segment.
+    /// Describes a mismatch, if any. `transactions` is the state before the group, and `aborted` adds a segment's
+    /// aborted transactions.
     pub(super) fn difference(
         &self,
         group: &[Arc<Segment>],

@@ -1,5 +1,4 @@
-//! What of a log can be cleaned, whether it is worth it, and whose turn it is (Kafka's LogToClean and the choosing part of
-//! LogCleanerManager).
+//! Selects the log and range to compact (Kafka's LogToClean and part of LogCleanerManager).
 //!
 //! ```text
 //! segments   | clean | clean … dirty | dirty | dirty | too young | undecided | last |
@@ -14,33 +13,31 @@ use crate::error::Error;
 use crate::log::{HeldLog, LogConfig, LogOffsets};
 use crate::types::{Offset, TopicPartition};
 
-/// What there is to clean of a log at one moment.
+/// The cleanable range of a log, and its statistics.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct LogToClean {
-    /// Where a cleaning would begin and end. It ends where a segment begins, or where it begins if there is nothing to
-    /// clean.
+    /// The range to compact. It ends at a segment boundary, or is empty.
     pub range: CleaningRange,
-    /// Whether the checkpoint was outside the log, so that the whole log is dirty and the checkpoint is to be corrected.
+    /// Whether the checkpoint is outside the log. If so, the whole log is dirty and the checkpoint must be reset.
     pub is_checkpoint_invalid: bool,
-    /// Bytes of the segments that begin below the first dirty offset; the one that holds it counts here, too.
+    /// Size of the segments whose base offset is below the first dirty offset.
     pub clean_bytes: u64,
-    /// Bytes of the segments that a cleaning would look at for new keys.
+    /// Size of the segments that would be scanned for new keys.
     pub cleanable_bytes: u64,
-    /// For how many ms its oldest dirty records have been due by `max.compaction.lag.ms`; 0 if they are not.
+    /// The time in ms by which the oldest dirty records exceed `max.compaction.lag.ms`, or 0.
     pub compaction_delay_ms: i64,
-    /// Whether it should be cleaned: it is due, or more of it is dirty than `min.cleanable.dirty.ratio`.
+    /// Whether the log exceeds `max.compaction.lag.ms` or `min.cleanable.dirty.ratio`.
     pub is_eligible: bool,
 }
 
 impl LogToClean {
-    /// Looks at a log that was cleaned up to `checkpoint`, if ever. Never cleaned are the last segment, what lies at or above
-    /// the last stable offset, and what is younger than `min.compaction.lag.ms`.
+    /// Examines a log that was compacted up to `checkpoint`. The range excludes the active segment, offsets from the
+    /// last stable offset onward, and records younger than `min.compaction.lag.ms`.
     ///
-    /// Cost: a look at each segment; with a lag among the settings, one at the time index or the first batch of each dirty
-    /// segment.
+    /// Cost: linear in the segments. A lag setting adds a read of each dirty segment's time index or first batch.
     ///
     /// # Errors
-    /// [`Error::Io`] and [`Error::Corrupt`] where a segment's times cannot be read.
+    /// [`Error::Io`] or [`Error::Corrupt`] if a segment's timestamps cannot be read.
     pub fn new(
         log: &HeldLog,
         config: &LogConfig,
@@ -94,24 +91,23 @@ impl LogToClean {
         Ok(found)
     }
 
-    /// Which part of the bytes that were cleaned or can be is cleanable, from 0 to 1; 0 for a log without any.
+    /// Returns cleanable bytes divided by clean plus cleanable bytes, or 0 if there are none.
     pub fn dirty_ratio(&self) -> f64 {
         let bytes = self.clean_bytes + self.cleanable_bytes;
         if bytes == 0 { 0.0 } else { self.cleanable_bytes as f64 / bytes as f64 }
     }
 }
 
-/// Whose turn it is. Logs take their turns in rounds, the dirtiest first, as in Kafka; but who has had his turn waits until
-/// all others that should be cleaned have had theirs. In Kafka a few busy logs keep the others waiting for as long as they
-/// get dirty faster, also those that are due by `max.compaction.lag.ms`.
+/// Schedules logs dirtiest first, as Kafka does, but only once per round. In Kafka, a few busy logs can starve the
+/// others, even those past `max.compaction.lag.ms`.
 #[derive(Debug, Default)]
 pub(super) struct Turns {
-    /// Those that have had their turn in this round.
+    /// Logs already compacted in this round.
     served: BTreeSet<TopicPartition>,
 }
 
 impl Turns {
-    /// Sorts logs by when it is their turn, given the partition and dirty ratio of each.
+    /// Sorts logs into compaction order. `key` returns the partition and dirty ratio.
     pub(super) fn sort<T>(&self, logs: &mut [T], key: impl Fn(&T) -> (&TopicPartition, f64)) {
         logs.sort_by(|a, b| {
             let ((a, a_ratio), (b, b_ratio)) = (key(a), key(b));
@@ -120,7 +116,7 @@ impl Turns {
         });
     }
 
-    /// A log takes its turn. Where it is its second one, nobody else was waiting: a new round begins.
+    /// Records a log's turn. A second turn means that no other log was waiting, and starts a new round.
     pub(super) fn take(&mut self, partition: &TopicPartition) {
         if !self.served.insert(partition.clone()) {
             self.served = BTreeSet::from([partition.clone()]);

@@ -1,5 +1,4 @@
-//! The first look at a log: which keys the part has that was never cleaned, and which of its records have a successor
-//! there (Cleaner.buildOffsetMap).
+//! Scans the dirty range to build the key map and mark superseded records (Kafka's Cleaner.buildOffsetMap).
 
 use std::ops::ControlFlow;
 
@@ -15,26 +14,25 @@ use crate::machine::cpu::{Cpu, Work};
 use crate::machine::prefetch::prefetch_ahead;
 use crate::types::Offset;
 
-/// Bytes of single records that are gone through before anybody is asked again.
+/// Bytes processed on the fast path between throttle checks.
 const RUN: usize = 64 << 10;
 
-/// What is known of the part from the first dirty offset on.
+/// The result of scanning the dirty range.
 #[derive(Debug)]
 pub(super) struct Dirty {
-    /// Of the records of its data batches, from the batch that holds the first dirty offset on.
+    /// Marks for data records, starting at the batch with the first dirty offset.
     pub(super) marks: Marks,
-    /// For each segment its base offset, and the number of its first record here.
+    /// Each segment's base offset and the index of its first record.
     pub(super) starts: Vec<(Offset, usize)>,
-    /// Where the cleaning ends, and the next one begins.
+    /// The offset at which this pass ends and the next starts.
     pub(super) end_offset: Offset,
-    /// Records from this number on lie behind the end: nothing is known of their keys.
+    /// Index of the first record whose key is not in the map.
     pub(super) known_end: usize,
-    /// Records without a key, which nobody can replace.
+    /// Records without a key.
     pub(super) invalid_records: u64,
 }
 
-/// Goes through the part once. The map has its keys afterwards. Where it has no room for them all the part ends early, and
-/// the rest is cleaned the next time.
+/// Adds the dirty range's keys to the map. If the map fills up, the rest is left to the next pass.
 pub(super) fn find_keys(
     log: &HeldLog,
     range: CleaningRange,
@@ -51,7 +49,7 @@ pub(super) fn find_keys(
         invalid_records: 0,
     };
     let mut transactions = CleanedTransactions::default();
-    // Records of the first batch that lie below the first dirty offset: they replace nothing.
+    // Records of the first batch below the first dirty offset supersede nothing.
     let mut early = Vec::new();
     let segments = log.segments();
     let mut is_full = false;
@@ -71,7 +69,7 @@ pub(super) fn find_keys(
             let role = batch.role(&mut transactions)?;
             match role {
                 Role::Marker(_) | Role::MarkerOfNothing => {}
-                // Nobody asks about them, but the header may promise any number.
+                // Count the actual records, because the header's count is not trusted.
                 Role::AbortedData => reader.each(&batch, |_| {
                     dirty.marks.push(false, false);
                 })?,
@@ -104,7 +102,7 @@ pub(super) fn find_keys(
             Ok(ControlFlow::Continue(run))
         })?;
         if !is_full {
-            // Offsets may be missing at its end, and keep nobody.
+            // Skip any offset gap at the end of the segment.
             dirty.end_offset = next.min(first_uncleanable_offset);
         }
     }
@@ -113,13 +111,13 @@ pub(super) fn find_keys(
         map.look_up(&key, number, &mut dirty.marks);
     }
     map.finish_look_ups(&mut dirty.marks);
-    // Records without a key that lie behind the end.
+    // Keep keyless records after the end.
     dirty.marks.revive_from(dirty.known_end);
     Ok(dirty)
 }
 
-/// Goes through batches of a single record each, as coordinators write them, and does what is done with any batch. Ends where
-/// another one comes, or there is no room for a key; says how many bytes these were.
+/// Fast path for single-record batches. Stops at any other batch or when the map is full, and returns the bytes
+/// consumed.
 struct Run<'a> {
     bytes: &'a [u8],
     first_dirty_offset: Offset,

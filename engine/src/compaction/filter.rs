@@ -1,4 +1,4 @@
-//! What becomes of a batch (Cleaner.cleanInto, MemoryRecords.filterTo; KIP-534).
+//! Retention rules for batches (Kafka's Cleaner.cleanInto and MemoryRecords.filterTo; KIP-534).
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -10,28 +10,28 @@ use crate::batch::{BatchBuilder, BatchFrame, BuildFault, Compression, NewRecord,
 use crate::log::{LastRecord, LogConfig};
 use crate::types::{Offset, ProducerId};
 
-/// What decides over batches beside their keys, the same for all of a group of segments.
+/// The inputs, other than keys, that apply to a whole group of segments.
 #[derive(Debug)]
 pub(super) struct Rules<'a> {
     pub(super) now_ms: i64,
     pub(super) config: &'a LogConfig,
     pub(super) high_watermark: Offset,
-    /// Where each producer was seen last.
+    /// Each producer's last record.
     pub(super) last_records: HashMap<ProducerId, LastRecord>,
 }
 
-/// What becomes of a batch.
+/// The action for a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
-    /// It stays, byte for byte.
+    /// Copy it unchanged.
     Keep,
-    /// It goes.
+    /// Delete it.
     Drop,
-    /// Its header stays.
+    /// Keep only its header.
     Empty,
-    /// Some of its records stay, or it gets a delete horizon.
+    /// Remove some records, or set a delete horizon.
     Rewrite {
-        /// When its tombstones or marker may go.
+        /// The time after which its tombstones or marker may be deleted.
         delete_horizon_ms: Option<i64>,
     },
 }
@@ -40,14 +40,14 @@ pub(super) enum Verdict {
 #[derive(Clone, Debug)]
 pub(super) struct BatchMarks<'a> {
     pub(super) marks: &'a Marks,
-    /// Their numbers.
+    /// The records' indexes in `marks`.
     pub(super) numbers: Range<usize>,
-    /// From this number on nothing is known of keys.
+    /// Index of the first record whose key is not in the map.
     pub(super) known_end: usize,
 }
 
 impl BatchMarks<'_> {
-    /// Whether a record of the batch stays, by its number in it. `is_due` is whether its tombstones go.
+    /// Whether the batch's record at `index` is retained. `is_due` means that tombstones have expired.
     pub(super) fn survives(&self, index: usize, is_due: bool) -> bool {
         let number = self.numbers.start + index;
         let goes = self.marks.is_dead(number) || is_due && self.marks.is_tombstone(number);
@@ -60,7 +60,7 @@ impl BatchMarks<'_> {
 }
 
 impl Rules<'_> {
-    /// Whether the delete horizon of a batch has come.
+    /// Whether a batch's delete horizon has passed.
     pub(super) fn is_due(&self, frame: &BatchFrame<'_>) -> bool {
         frame.delete_horizon_ms().is_some_and(|horizon_ms| horizon_ms <= self.now_ms)
     }
@@ -95,8 +95,7 @@ impl Rules<'_> {
         Verdict::Rewrite { delete_horizon_ms: horizon_ms.or_else(|| needs_horizon.then(new_ms)) }
     }
 
-    /// Whether a batch stays without a record: as the last that is known of its producer, or because the log must not end
-    /// below the high watermark.
+    /// Whether an empty batch must be kept: it is its producer's last, or the log would end below the high watermark.
     fn needs_header(&self, frame: &BatchFrame<'_>) -> bool {
         let is_last =
             self.last_records.get(&frame.producer_id()).is_some_and(|last| match last.last_data_offset {
@@ -107,7 +106,7 @@ impl Rules<'_> {
     }
 }
 
-/// A batch anew with those of its records that stay.
+/// Rebuilds a batch from its retained records.
 pub(super) fn rewrite<'r>(
     frame: &BatchFrame<'_>,
     compression: Compression,
@@ -149,7 +148,7 @@ pub(super) fn rewrite<'r>(
     builder.build()
 }
 
-/// A message of magic 0 or 1 as a batch of magic 2, as brokers write them since 4.0.
+/// Converts a magic 0 or 1 message to magic 2, as brokers do since 4.0.
 pub(super) fn rewrite_legacy(
     compression: Compression,
     append_time_ms: Option<i64>,

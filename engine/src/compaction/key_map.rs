@@ -1,11 +1,11 @@
-//! Which keys a stretch of a log has, in bounded memory (Kafka's SkimpyOffsetMap).
+//! A key map with bounded memory (Kafka's SkimpyOffsetMap).
 //!
-//! Three slots lie in a cache line. A slot has 128 bits of a keyed hash, which stands for the key, and the number of the newest
-//! record with it. Two keys of a log are taken for the same with a probability of at most 2⁻¹²⁶ for each pair; the hash has
-//! fresh keys for each cleaner, so nobody can choose such a pair. Kafka's map has 24 bytes and an unkeyed MD5.
+//! A cache line holds three slots. Each has a 128-bit keyed hash and the index of the key's latest record. The
+//! collision probability is at most 2⁻¹²⁶ per pair, and each cleaner has a new hash key, so collisions cannot be
+//! crafted. Kafka uses 24 bytes per entry and unkeyed MD5.
 //!
-//! The table grows with its keys, so that few of them stay in the CPU's caches. Look-ups wait for memory nevertheless. So
-//! they are collected, their slots asked for, and made a few dozen later, in the same order.
+//! The table grows on demand, so a small one stays in cache. Operations are queued, prefetched and then applied in
+//! order.
 
 use std::io;
 use std::sync::atomic::Ordering::Relaxed;
@@ -18,42 +18,41 @@ use crate::machine::prefetch::prefetch;
 
 use super::marks::Marks;
 
-/// Both halves of the hash, the first of which decides the place; and the number of the record plus one, 0 where the slot is free.
+/// The hash, whose first half selects the slot, and the record index plus one (0 if free).
 type Slot = ([u64; 2], u32);
 const FREE: Slot = ([0; 2], 0);
 /// Slots in a line: their hashes, then their numbers.
 const IN_LINE: usize = 3;
 const NUMBERS_AT: usize = 2 * IN_LINE;
 const _: () = assert!(WORDS == NUMBERS_AT + IN_LINE.div_ceil(2));
-/// All numbers of records must be below this; what is known of so many takes 32 MiB.
+/// Upper bound on record indexes. The marks for this many take 32 MiB.
 pub(super) const RECORDS_MAX: usize = 1 << 27;
-/// Requests that are collected.
+/// Operations per prefetch batch.
 const QUEUE: usize = 64;
-/// Slots that a table begins with.
+/// Initial table size.
 const SLOTS_MIN: usize = 4096;
 
 #[derive(Debug)]
 pub(super) struct KeyMap {
     hasher: IdHasher,
     cpu: CpuKind,
-    /// Memory for as many slots as there may be.
+    /// Memory reserved for the largest table.
     lines: Lines,
-    /// Slots that are in use as a table, from the first on.
+    /// Current table size.
     slots: usize,
-    /// As many as there is memory for, and as a configuration allows.
+    /// Slots reserved. `slots_max` is the configured limit.
     slots_there: usize,
     slots_max: usize,
     load_factor: f64,
-    /// Keys that fit into the table as it is.
+    /// Key capacity at the current size.
     usable: usize,
     len: usize,
-    /// Hashes and numbers.
+    /// Queued hashes and record indexes.
     queue: Vec<([u64; 2], usize)>,
 }
 
 impl KeyMap {
-    /// # Errors
-    /// [`Error::Config`] for a map that has no room for a key.
+    /// Fails with [`Error::Config`] if the map could not hold one key.
     pub(super) fn new(bytes: usize, load_factor: f64) -> Result<Self, Error> {
         let cpu = CpuKind::detect();
         let map = Self {
@@ -70,26 +69,27 @@ impl KeyMap {
             queue: Vec::with_capacity(QUEUE),
         };
         if map.keys_in(map.slots_max) == 0 || !(0.0..=1.0).contains(&load_factor) {
-            let reason = format!("a key map of {bytes} bytes filled to {load_factor} has no room for a key");
+            let reason = format!(
+                "a key map of {bytes} bytes with load factor {load_factor} cannot hold a key; raise \
+                 log.cleaner.dedupe.buffer.size and use a load factor in (0, 1]"
+            );
             return Err(Error::Config { reason });
         }
         Ok(map)
     }
 
     fn keys_in(&self, slots: usize) -> usize {
-        // One slot stays free, so that a look-up ends.
+        // One slot stays free, so that probing terminates.
         ((slots as f64 * self.load_factor) as usize).min(slots.saturating_sub(1))
     }
 
-    /// Forgets all keys, and reserves memory for so many at most.
-    ///
-    /// # Errors
-    /// What the system says if it has no memory at all.
+    /// Empties the map and reserves memory for up to `keys_max` keys. Fails only if even a minimal table cannot be
+    /// allocated.
     pub(super) fn clear(&mut self, keys_max: u64) -> io::Result<()> {
         self.release();
         let wanted = (keys_max as f64 / self.load_factor) as usize;
         let mut slots = wanted.saturating_add(2).min(self.slots_max);
-        // Where offsets lie far apart there may be room for more keys than the machine has memory for.
+        // With sparse offsets, the estimate may exceed the machine's memory.
         self.lines = loop {
             match Lines::zeroed(slots.div_ceil(IN_LINE)) {
                 Ok(lines) => break lines,
@@ -103,19 +103,19 @@ impl KeyMap {
         Ok(())
     }
 
-    /// Forgets all keys, and gives the memory back.
+    /// Empties the map and frees its memory.
     pub(super) fn release(&mut self) {
         self.lines = Lines::default();
         (self.slots, self.slots_there, self.usable, self.len) = (0, 0, 0, 0);
         self.queue.clear();
     }
 
-    /// Doubles the table, as far as there is memory, where it lies: a larger one has its keys in nearly the same order.
+    /// Doubles the table in place, up to the reservation. Keys keep nearly the same order.
     fn grow(&mut self) {
         let (before, lines) = (self.slots, &*self.lines);
         self.slots = (2 * before).min(self.slots_there);
         let more = self.slots - before;
-        // Those that found no place before the end of the table lie at its beginning.
+        // Set aside the entries whose probes wrapped around.
         let mut around = Vec::new();
         for at in (0..before).take_while(|at| slot(lines, *at) != FREE) {
             if home(slot(lines, at).0, before) > at {
@@ -124,8 +124,8 @@ impl KeyMap {
         }
         around.iter().for_each(|(at, _)| set(lines, *at, FREE));
 
-        // All move to the end of the new table, and from there one by one to their places. These never reach what has not
-        // been taken yet: a key moves by at most `more` from where it was, and whoever is in its way was there before it.
+        // Shift all entries to the end, then reinsert them in order. An insert never reaches an unprocessed entry: a
+        // key moves by at most `more`, and only earlier keys can displace it.
         for at in (0..before).rev() {
             let own = slot(lines, at);
             set(lines, at, FREE);
@@ -144,24 +144,22 @@ impl KeyMap {
         self.usable = self.keys_in(self.slots);
     }
 
-    /// Keys that it has.
     pub(super) fn len(&self) -> usize {
         self.len
     }
 
-    /// What the hash is best computed with.
+    /// The CPU path used for hashing.
     pub(super) fn cpu(&self) -> CpuKind {
         self.cpu
     }
 
-    /// Says that a record has this key, and kills the one that had it before. False if there is no room for another key:
-    /// then nothing is changed.
+    /// Inserts a key and marks its previous record dead. Returns `false`, changing nothing, if the map is full.
     #[inline]
     pub(super) fn put(&mut self, key: &[u8], number: usize, marks: &mut Marks) -> bool {
         self.put_hash(words(self.hasher.hash(key)), number, marks)
     }
 
-    /// The same for the `len` bytes at the front of `bytes`. `cpu` must be of the kind that [`cpu`](Self::cpu) says.
+    /// Like `put`, for the first `len` bytes. `cpu` must match [`cpu`](Self::cpu).
     #[inline(always)]
     pub(super) fn put_inline(
         &mut self,
@@ -188,7 +186,7 @@ impl KeyMap {
 
     #[inline(always)]
     fn ask(&mut self, own: [u64; 2], number: usize) -> bool {
-        // In a table that is nearly full many lie a line further.
+        // In a nearly full table, many probes reach the next line.
         let line = home(own, self.slots) / IN_LINE;
         self.lines.iter().skip(line).take(2).for_each(prefetch);
         self.queue.push((own, number));
@@ -204,7 +202,7 @@ impl KeyMap {
         self.len < self.usable
     }
 
-    /// Makes the puts that were collected.
+    /// Applies the queued inserts.
     pub(super) fn finish_puts(&mut self, marks: &mut Marks) {
         for (own, number) in &self.queue {
             let at = self.find(*own);
@@ -217,7 +215,7 @@ impl KeyMap {
         self.queue.clear();
     }
 
-    /// Kills an older record if a newer one has its key.
+    /// Marks a record dead if the map has its key.
     #[inline]
     pub(super) fn look_up(&mut self, key: &[u8], number: usize, marks: &mut Marks) {
         if self.ask(words(self.hasher.hash(key)), number) {
@@ -225,7 +223,7 @@ impl KeyMap {
         }
     }
 
-    /// Makes the look-ups that were collected.
+    /// Applies the queued lookups.
     pub(super) fn finish_look_ups(&mut self, marks: &mut Marks) {
         for (own, number) in &self.queue {
             if slot(&self.lines, self.find(*own)) != FREE {
@@ -235,7 +233,7 @@ impl KeyMap {
         self.queue.clear();
     }
 
-    /// The number of the newest record with a key. Cost: one look-up, which waits for memory.
+    /// Returns the index of a key's latest record, without prefetching.
     pub(super) fn newest(&self, key: &[u8]) -> Option<usize> {
         number_of(slot(&self.lines, self.find(words(self.hasher.hash(key)))))
     }
@@ -245,7 +243,7 @@ impl KeyMap {
         self.hasher.hash(bytes).identity
     }
 
-    /// Where this hash is, or the free slot where it belongs.
+    /// Returns the slot with this hash, or the free slot for it.
     #[inline]
     fn find(&self, own: [u64; 2]) -> usize {
         let lines = &*self.lines;
@@ -268,7 +266,7 @@ fn words(hash: IdHash) -> [u64; 2] {
     [hash.place, hash.identity]
 }
 
-/// Where a key belongs in a table of so many slots: the larger its hash, the further behind.
+/// Maps a hash to its first slot, preserving order.
 #[inline(always)]
 fn home(own: [u64; 2], slots: usize) -> usize {
     ((u128::from(own[0]) * slots as u128) >> 64) as usize
@@ -303,7 +301,7 @@ mod tests {
 
     use super::*;
 
-    /// Puts keys, some of them again, until there is no room, and compares with a map of the standard library.
+    /// Fills the map, repeating some keys, and compares it with a `HashMap`.
     fn fill(bytes: usize, load_factor: f64, keys_max: u64) -> usize {
         let mut map = KeyMap::new(bytes, load_factor).expect("a map");
         map.clear(keys_max).expect("memory");

@@ -1,11 +1,11 @@
-//! Two bits for each record of a stretch of a log.
+//! Two bits of state per record.
 
 use std::ops::Range;
 
-/// What is known of records by their number in a stretch, counted over its data batches.
+/// Record flags, indexed by position among the data records of a range.
 #[derive(Debug, Default)]
 pub(super) struct Marks {
-    /// Records that have a successor with their key, or no key.
+    /// Records that are superseded or have no key.
     dead: Vec<u64>,
     /// Records without a value.
     tombstones: Vec<u64>,
@@ -21,7 +21,6 @@ impl Marks {
         self.len = 0;
     }
 
-    /// How many records there are.
     pub(super) fn len(&self) -> usize {
         self.len
     }
@@ -45,7 +44,7 @@ impl Marks {
         self.dead[number / WORD] |= 1 << (number % WORD);
     }
 
-    /// Lets the records from a number on live.
+    /// Marks all records from `number` onward live.
     pub(super) fn revive_from(&mut self, number: usize) {
         for number in number..self.len {
             self.dead[number / WORD] &= !(1 << (number % WORD));
@@ -62,7 +61,7 @@ impl Marks {
         self.tombstones[number / WORD] >> (number % WORD) & 1 == 1
     }
 
-    /// Whether all of them live and have a value.
+    /// Whether all these records are live and none is a tombstone.
     pub(super) fn are_plain(&self, numbers: Range<usize>) -> bool {
         numbers.into_iter().all(|number| !self.is_dead(number) && !self.is_tombstone(number))
     }

@@ -1,19 +1,19 @@
-//! The log cleaner: of all records with the same key the newest stays (Kafka's LogCleaner; KIP-58, KIP-354, KIP-534).
+//! Log compaction: keeps the latest record of each key (Kafka's LogCleaner; KIP-58, KIP-354, KIP-534).
 //!
-//! A log is cleaned in rounds. Each looks at what came since the last one and then sweeps everything before:
+//! [`LogCleaner`] runs compaction in the background. [`Cleaner`] runs one pass, in three steps:
 //!
-//! | step | what | Kafka |
+//! | Step | Work | Kafka |
 //! |---|---|---|
-//! | keys | goes through the new part: its keys into a map, a bit for each record that has a successor | `buildOffsetMap` |
-//! | sweep | goes through all segments up to there, and decides on each batch | `cleanInto`, `filterTo` |
-//! | replace | puts the new segments in the place of the old ones | `replaceSegments` |
+//! | keys | maps the dirty range's keys and marks superseded records | `buildOffsetMap` |
+//! | sweep | filters every batch up to the end of that range | `cleanInto`, `filterTo` |
+//! | replace | swaps the new segments in | `replaceSegments` |
 //!
-//! What has a successor goes. So does what was aborted, and after `delete.retention.ms` tombstones and the markers of
-//! transactions without data. Offsets never change. A batch of which nothing is left stays as a header where it is all
-//! that a restart would know of its producer.
+//! Superseded and aborted records are deleted. Tombstones, and markers of transactions with no remaining data, are
+//! deleted after `delete.retention.ms`. Offsets never change. An emptied batch keeps its header if that is needed to
+//! rebuild producer state.
 //!
-//! Segments in which nothing changes are not written again. Never touched: the last segment, and everything from the last
-//! stable offset on.
+//! Unchanged segments are not rewritten. The active segment and offsets from the last stable offset onward are never
+//! compacted.
 
 mod by_keys;
 mod by_positions;

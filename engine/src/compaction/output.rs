@@ -1,4 +1,4 @@
-//! The segments that take the place of a group.
+//! Writes the segments that replace a group.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -13,25 +13,25 @@ use crate::producer_state::AbortedTransaction;
 use crate::segment::{AppendFault, BatchFacts, Segment, SegmentFileKind, SegmentWriter};
 use crate::types::Offset;
 
-/// Bytes that are written at once.
+/// Bytes per write.
 const PIECE: usize = 1 << 20;
 
-/// Writes batches to new segments: to one, unless that has no room left.
+/// Writes batches to a new segment, rolling when it is full.
 #[derive(Debug)]
 pub(super) struct Output<'a> {
     log: &'a Log,
-    /// The segments whose place they take.
+    /// The segments being replaced.
     group: &'a [Arc<Segment>],
     writer: Option<SegmentWriter>,
     sealed: Vec<Arc<Segment>>,
-    /// Batches that are to be written, where they do not lie behind each other in the old segment.
+    /// Coalesces small runs of batches into larger writes.
     buffer: Vec<u8>,
     facts: Vec<BatchFacts>,
-    /// Entries of the transaction index of the segment that is written to.
+    /// Transaction index entries for the current segment.
     aborted: Vec<AbortedTransaction>,
-    /// Bytes that were handed over.
+    /// Total bytes of output.
     pub(super) bytes: u64,
-    /// Whether nothing is written, only counted.
+    /// Dry run: count without writing.
     is_plan: bool,
     is_begun: bool,
 }
@@ -52,15 +52,15 @@ impl<'a> Output<'a> {
         }
     }
 
-    /// Whether there is anything that is not as it was.
+    /// Whether the output differs from the input.
     pub(super) fn is_begun(&self) -> bool {
         self.is_begun
     }
 
-    /// Begins the first segment, with the base offset of the group.
+    /// Creates the first segment at the group's base offset.
     ///
     /// # Errors
-    /// [`Error::Cancelled`] where the log was cut meanwhile; [`Error::Io`]
+    /// [`Error::Cancelled`] if the log was truncated concurrently, or [`Error::Io`].
     pub(super) fn begin(&mut self) -> Result<(), Error> {
         if std::mem::replace(&mut self.is_begun, true) || self.is_plan {
             return Ok(());
@@ -74,7 +74,7 @@ impl<'a> Output<'a> {
         Ok(())
     }
 
-    /// Writes batches that lie one behind the other.
+    /// Writes contiguous batches.
     pub(super) fn copy(&mut self, batches: &[u8], pace: &mut Pace<'_>) -> Result<(), Error> {
         self.bytes += batches.len() as u64;
         if self.is_plan {
@@ -88,7 +88,7 @@ impl<'a> Output<'a> {
         self.write(batches, pace)
     }
 
-    /// Notes an aborted transaction whose marker was written last.
+    /// Records the aborted transaction whose marker was just written.
     pub(super) fn add_aborted(&mut self, aborted: AbortedTransaction) {
         self.aborted.push(aborted);
     }
@@ -116,7 +116,7 @@ impl<'a> Output<'a> {
             };
             batches = &batches[written..];
             if written < piece {
-                // Repacked batches can take more room than they had, and several segments more offsets than one reaches.
+                // Recompression can grow batches, and merged segments can overflow relative offsets.
                 let base_offset = match BatchFrame::parse(batches) {
                     Ok((frame, _)) => frame.base_offset(),
                     // Of a compressed message of magic 0 or 1 only the last offset is known.
@@ -129,10 +129,10 @@ impl<'a> Output<'a> {
         Ok(())
     }
 
-    /// Ends the segment that is written to. `next` is the base offset of the one that follows.
+    /// Closes the current segment. `next` is the following segment's base offset.
     fn seal(&mut self, next: Option<Offset>) -> Result<(), Error> {
         let Some(mut writer) = self.writer.take() else { return Ok(()) };
-        // First: should the rest fail, it is removed with the others.
+        // Register it first, so that it is discarded if a later step fails.
         self.sealed.push(Arc::clone(writer.segment()));
         let own = self.aborted.partition_point(|aborted| next.is_none_or(|next| aborted.last_offset < next));
         writer.append_aborted(&self.aborted[..own])?;
@@ -141,7 +141,7 @@ impl<'a> Output<'a> {
         Ok(())
     }
 
-    /// Ends the writing; the new segments are on the device then.
+    /// Finishes and syncs the new segments.
     pub(super) fn finish(&mut self, pace: &mut Pace<'_>) -> Result<(), Error> {
         self.write_buffer(pace)?;
         self.seal(None)?;
@@ -160,33 +160,31 @@ impl<'a> Output<'a> {
     /// Removes what was written.
     pub(super) fn discard(mut self) {
         self.sealed.extend(self.writer.take().map(|writer| Arc::clone(writer.segment())));
-        // What cannot be removed now is removed by the next start.
+        // Startup deletes any files that remain.
         let _ = self.log.discard_cleaned(&self.sealed);
     }
 }
 
-/// Goes through the batches of a segment and hands on what stays. Those that lie behind each other are written at once;
-/// and where nothing is missing in the end, nothing is written.
+/// Passes a segment's retained batches to the output in contiguous runs. Writes nothing if the segment is unchanged.
 pub(super) struct Sweep<'s, 'o, 'l> {
     pub(super) bytes: &'s [u8],
-    /// Batches that stay and were not handed on yet.
+    /// The retained run that is not yet written.
     kept: Range<usize>,
-    /// The next batch lies here or above.
+    /// Minimum offset of the next batch.
     pub(super) next_offset: Offset,
     pub(super) output: &'o mut Output<'l>,
 }
 
 impl<'s, 'o, 'l> Sweep<'s, 'o, 'l> {
-    /// Begins with a segment of this base offset.
     pub(super) fn new(base_offset: Offset, bytes: &'s [u8], output: &'o mut Output<'l>) -> Self {
         Self { bytes, kept: 0..0, next_offset: base_offset, output }
     }
 
-    /// Comes to the next batch. No checksum covers its offset; were it wrong, a new segment might begin there, and readers
-    /// not find what lies behind.
+    /// Checks the next batch's offset, which no CRC covers. A wrong one could become a segment's base offset and hide
+    /// later records.
     ///
     /// # Errors
-    /// [`Error::Corrupt`] for one that lies below the end of the one before.
+    /// [`Error::Corrupt`] if it overlaps the previous batch.
     pub(super) fn reach(&mut self, batch: &Batch<'_>) -> Result<(), Error> {
         let (expected, found) = (self.next_offset, batch.frame.base_offset());
         if found < expected {
@@ -196,12 +194,12 @@ impl<'s, 'o, 'l> Sweep<'s, 'o, 'l> {
         Ok(())
     }
 
-    /// How many bytes stay so far, of all segments of the group.
+    /// Returns the bytes retained so far in the whole group.
     pub(super) fn position(&self) -> u64 {
         self.output.bytes + self.kept.len() as u64
     }
 
-    /// The next batch that stays as it is.
+    /// Retains a batch unchanged.
     #[inline]
     pub(super) fn keep(&mut self, batch: Range<usize>, pace: &mut Pace<'_>) -> Result<(), Error> {
         if batch.start != self.kept.end {
@@ -212,15 +210,14 @@ impl<'s, 'o, 'l> Sweep<'s, 'o, 'l> {
         Ok(())
     }
 
-    /// Puts something else in the place of the next batch.
+    /// Replaces a batch.
     pub(super) fn put(&mut self, batch: Range<usize>, new: &[u8], pace: &mut Pace<'_>) -> Result<(), Error> {
         self.hand_on(pace)?;
         self.kept = batch.end..batch.end;
         self.output.copy(new, pace)
     }
 
-    /// Does with the next batch what was decided. `stays` is about its records, by their numbers in it; says how many are
-    /// left.
+    /// Applies a verdict and returns the number of records retained. `stays` takes a record's index in the batch.
     pub(super) fn apply(
         &mut self,
         verdict: Verdict,
@@ -243,7 +240,7 @@ impl<'s, 'o, 'l> Sweep<'s, 'o, 'l> {
         }
     }
 
-    /// There are no more batches.
+    /// Finishes the segment.
     pub(super) fn end(mut self, pace: &mut Pace<'_>) -> Result<(), Error> {
         let is_whole = self.kept == (0..self.bytes.len());
         if is_whole && !self.output.is_begun() { Ok(()) } else { self.hand_on(pace) }
@@ -255,7 +252,7 @@ impl<'s, 'o, 'l> Sweep<'s, 'o, 'l> {
     }
 }
 
-/// As many of the bytes as are whole batches and not much more than a piece.
+/// Returns the length of a prefix of whole batches of about `PIECE` bytes.
 fn whole_batches(batches: &[u8]) -> usize {
     let mut end = 0;
     while end < PIECE
@@ -266,15 +263,15 @@ fn whole_batches(batches: &[u8]) -> usize {
     end
 }
 
-/// How it is known which records stay.
+/// A way to determine which records are retained.
 pub(super) trait Liveness {
-    /// Segments that become one come next.
+    /// Starts a group of segments.
     fn begin_group(&mut self) {}
 
-    /// The log begins behind the group at hand by now, which may not have been gone through to its end.
+    /// Retention deleted the current group, possibly in the middle of its sweep.
     fn deleted(&mut self) {}
 
-    /// Writes what is left of the next segment.
+    /// Writes the retained records of the next segment.
     fn sweep(
         &mut self,
         segment: &Segment,
@@ -284,12 +281,12 @@ pub(super) trait Liveness {
         pace: &mut Pace<'_>,
     ) -> Result<(), Error>;
 
-    /// These segments have taken the place of the group.
+    /// Called after `new` has replaced the group.
     fn replaced(&mut self, new: &[Arc<Segment>]) {
         let _ = new;
     }
 
-    /// What is wrong with the segments that are to take the place of the group, in words.
+    /// Describes how `new` differs from the group's live records, if it does.
     fn difference(
         &mut self,
         group: &[Arc<Segment>],

@@ -1,4 +1,4 @@
-//! The records of checked batches, whatever their format.
+//! Reads and rewrites the records of any message format.
 
 use std::ops::{ControlFlow, Range};
 
@@ -12,10 +12,10 @@ use crate::types::Offset;
 use super::filter::{rewrite, rewrite_legacy};
 use super::transactions::{CleanedTransactions, Role};
 
-/// How far ahead of a walk over single records their bytes are asked for.
+/// Prefetch distance in bytes.
 pub(super) const AHEAD: usize = 2048;
 
-/// A batch whose checksum was found right, and where it lies.
+/// A batch with a verified CRC, and its position.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Batch<'a> {
     segment: &'a Segment,
@@ -24,7 +24,7 @@ pub(super) struct Batch<'a> {
 }
 
 impl<'a> Batch<'a> {
-    /// One that was checked before.
+    /// Wraps a batch that was verified earlier.
     pub(super) fn checked(segment: &'a Segment, found: &FrameAt<'a>) -> Self {
         Self { segment, position: found.position, frame: found.frame }
     }
@@ -42,11 +42,11 @@ impl<'a> Batch<'a> {
         matches!(&self.frame, Frame::Batch(frame) if frame.is_control())
     }
 
-    /// What it means for its transaction.
+    /// Classifies the batch within its transaction.
     pub(super) fn role(&self, transactions: &mut CleanedTransactions) -> Result<Role, Error> {
         match &self.frame {
             Frame::Batch(frame) => transactions.see(frame).map_err(|reason| self.corrupt(reason)),
-            // These formats know no transactions.
+            // Legacy formats have no transactions.
             Frame::Legacy(_) => Ok(Role::Data),
         }
     }
@@ -56,8 +56,8 @@ impl<'a> Batch<'a> {
     }
 }
 
-/// Calls `see` with each batch from the one that holds `from` on, until it breaks off. Batches must go on to the end of the
-/// segment: a cleaner that took one that is cut off for the end would drop it.
+/// Calls `see` for each batch from the one containing `from`, until it breaks. A truncated last batch is an error,
+/// because compaction would otherwise drop it.
 pub(super) fn visit(
     segment: &Segment,
     from: Offset,
@@ -66,7 +66,7 @@ pub(super) fn visit(
     visit_runs(segment, from, |found, _| Ok(see(found)?.map_continue(|()| 0)))
 }
 
-/// The same, where `see` may go through some of the bytes behind its batch by itself, and says how many these were.
+/// Like `visit`, but `see` may consume bytes after its batch and returns how many.
 pub(super) fn visit_runs(
     segment: &Segment,
     from: Offset,
@@ -88,7 +88,7 @@ pub(super) fn visit_runs(
     }
 }
 
-/// What decides over a record.
+/// The record fields that compaction uses.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct KeyAndValue<'a> {
     pub(super) offset: Offset,
@@ -105,7 +105,7 @@ pub(super) struct Reader {
 }
 
 impl Reader {
-    /// Looks at the checksum: a cleaner that did not would give damaged records a right one (H-8).
+    /// Verifies the CRC. Otherwise a rewrite would give corrupt records a valid one.
     pub(super) fn check<'a>(&self, segment: &'a Segment, found: &FrameAt<'a>) -> Result<Batch<'a>, Error> {
         let batch = Batch::checked(segment, found);
         let checked = match &found.frame {
@@ -118,7 +118,7 @@ impl Reader {
         }
     }
 
-    /// How many records it has.
+    /// Returns the batch's record count.
     pub(super) fn count(&mut self, batch: &Batch<'_>) -> Result<usize, Error> {
         match &batch.frame {
             Frame::Batch(frame) => Ok(frame.records_count() as usize),
@@ -172,7 +172,7 @@ impl Reader {
         records.map_err(|fault| batch.corrupt(Reason::legacy(fault)))
     }
 
-    /// The batch with those of its records that stay.
+    /// Rebuilds the batch with its retained records.
     pub(super) fn rewrite(
         &mut self,
         batch: &Batch<'_>,
@@ -195,7 +195,7 @@ impl Reader {
         })
     }
 
-    /// The same for a message of magic 0 or 1; `None` if all of it stays.
+    /// Like `rewrite`, for magic 0 and 1. Returns `None` if all records are retained.
     pub(super) fn rewrite_legacy(
         &mut self,
         batch: &Batch<'_>,

@@ -1,4 +1,4 @@
-//! One cleaning of one log (Kafka's Cleaner).
+//! One compaction pass over one log (Kafka's Cleaner).
 
 use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use crate::types::Offset;
 #[cfg(test)]
 mod tests;
 
-/// Cleans one log at a time; the memory of its map is taken for each and given back.
+/// Compacts one log at a time. The key map is allocated for each pass and freed afterwards.
 #[derive(Debug)]
 pub struct Cleaner {
     map: KeyMap,
@@ -30,26 +30,29 @@ pub struct Cleaner {
 }
 
 impl Cleaner {
+    /// Creates a cleaner.
+    ///
     /// # Errors
-    /// [`Error::Config`] for a map without room for a key: with it no cleaning would get on.
+    /// [`Error::Config`] if the key map could not hold one key.
     pub fn new(config: &CleanerConfig) -> Result<Self, Error> {
         let map = KeyMap::new(config.dedupe_buffer_bytes, config.load_factor)?;
         Ok(Self { map, reader: Reader::default(), checks_all: config.checks_all })
     }
 
-    /// Cleans a log. `pace` is told of bytes that were read or written, 1 MiB at a time or less; it may wait, or break the
-    /// cleaning off. Appends and reads go on meanwhile; nothing else may clean the log.
+    /// Compacts a log, concurrently with appends and reads. Only one cleaner may work on a log. `pace` is called with
+    /// the bytes read or written, about every 1 MiB, and may block or cancel.
     ///
-    /// Segments are replaced in groups. Whatever breaks a cleaning off, each group is as it was or cleaned, and the first
-    /// dirty offset stays what it was.
+    /// Each group of segments is replaced atomically. An interrupted pass does not advance the first dirty offset.
     ///
-    /// Cost: all of the log up to the end of the new part is read once; after that headers, and what is written.
-    /// Memory: the map, 2 bits for each record of the new part, some MiB.
+    /// Cost: one read of the log up to the end of the range, then batch headers and retained data. Memory: the key map,
+    /// 2 bits per dirty record and a few MiB.
     ///
     /// # Errors
-    /// [`Error::Cancelled`] if `pace` broke it off, or the log was cut meanwhile, so also for a range that ends above the last
-    /// stable offset or where no segment begins; [`Error::Corrupt`] for a batch that is damaged: it is not written again with
-    /// a right checksum; [`Error::CleaningDiffers`]; [`Error::Io`]; [`Error::Unsupported`]
+    /// - [`Error::Cancelled`] if `pace` cancels or the log is truncated, or if the range ends above the last stable
+    ///   offset or not at a segment boundary.
+    /// - [`Error::Corrupt`] for a corrupt batch, which is never rewritten with a valid CRC.
+    /// - [`Error::Unsupported`] for a missing codec or a batch over the log's [limits](Log::set_limits).
+    /// - [`Error::CleaningDiffers`] or [`Error::Io`].
     pub fn clean(
         &mut self,
         log: &Log,
@@ -60,10 +63,10 @@ impl Cleaner {
         self.run(log, range, now_ms, pace, false)
     }
 
-    /// Finds out what [`clean`](Self::clean) would do, and writes nothing. Cost: the same but for the writing.
+    /// Runs [`clean`](Self::clean) as a dry run: the same reads, and no writes.
     ///
     /// # Errors
-    /// As there.
+    /// The same as for `clean`.
     pub fn plan(
         &mut self,
         log: &Log,
@@ -74,16 +77,15 @@ impl Cleaner {
         self.run(log, range, now_ms, pace, true)
     }
 
-    /// Cleans a log of which somebody knows all live records, tombstones among them: those of `live`, by rising position, in
-    /// the segments below `end`. Batches without one are not looked at, and segments without anything else are left alone:
-    /// the cost follows what lives. The result is that of [`clean`](Self::clean) over the whole log.
+    /// Compacts the segments below `end`, given the ascending positions of all live records, including tombstones. The
+    /// result equals that of [`clean`](Self::clean) over the whole log, but only batches with live records are read,
+    /// and fully live segments are not rewritten.
     ///
-    /// `moved` is told of every range that has another place, as soon as it has, also where an error follows.
+    /// `moved` is called for each relocated range right after its swap, even if an error follows.
     ///
     /// # Errors
-    /// [`Error::Config`] for a log with producers: their last batches must stay, and the positions do not say where those
-    /// lie; and for positions that do not rise or lead to no segment. [`Error::Changed`] for one that leads to no record; else as
-    /// [`clean`](Self::clean).
+    /// [`Error::Config`] if the log has producers, whose last batches must be kept, or if positions are unsorted or
+    /// name no segment. [`Error::Changed`] if a position has no record. Otherwise as for [`clean`](Self::clean).
     #[doc(hidden)]
     pub fn clean_known(
         &mut self,
@@ -95,7 +97,8 @@ impl Cleaner {
         moved: &mut dyn FnMut(Moved),
     ) -> Result<CleaningReport, Error> {
         if !log.last_records().is_empty() {
-            let reason = format!("{} has producers, and is cleaned by its keys only", log.topic_partition());
+            let reason =
+                format!("{} has producers; compact it by key with Cleaner::clean", log.topic_partition());
             return Err(Error::Config { reason });
         }
         let (held, config) = (log.snapshot(), log.config());
@@ -124,7 +127,7 @@ impl Cleaner {
         let mut pace = Pace { ask: pace, spent: 0 };
         let range = CleaningRange { first_dirty_offset: Offset(0), first_uncleanable_offset: end };
         for group in groups(&segments[..count], range, &config)? {
-            // The newer records may lie in any segment, also in the last one.
+            // Superseding records may be in any segment, including the active one.
             round.clean_group(segments, group, now_ms, &mut pace)?;
         }
         Ok(round.finish())
@@ -142,7 +145,7 @@ impl Cleaner {
         let end = range.first_uncleanable_offset;
         let is_border = held.segments().iter().any(|segment| segment.base_offset() == end);
         if end > held.offsets().last_stable_offset || !is_border {
-            // It was when the range was found out, before the log was cut: what lies there now may be cut as well.
+            // The log was truncated after the range was chosen, and the new records may be truncated too.
             return Err(Error::Cancelled);
         }
         tracing::debug!(partition = %log.topic_partition(), ?range, "compaction started");
@@ -150,7 +153,7 @@ impl Cleaner {
         let task = Task { log, held: &held, range, now_ms, is_plan };
         let mut pace = Pace { ask: pace, spent: 0 };
         let dirty = self.find_keys(&task, &mut pace).and_then(|dirty| {
-            // Older records must not go for newer ones that a power loss takes.
+            // Newer records must be durable before the ones they supersede are deleted.
             if is_plan { Ok(dirty) } else { log.sync().map(|()| dirty) }
         });
         let cleaned = dirty.and_then(|dirty| self.sweep(&task, &dirty, &mut pace));
@@ -158,10 +161,10 @@ impl Cleaner {
         cleaned
     }
 
-    /// Looks at the new part; the map has its keys afterwards.
+    /// Builds the key map for the dirty range.
     fn find_keys(&mut self, task: &Task<'_>, pace: &mut Pace<'_>) -> Result<Dirty, Error> {
         self.map.clear(keys_max(task.held, task.range)).map_err(|source| Error::Io {
-            operation: "take memory for the keys of",
+            operation: "allocate the key map for",
             path: task.log.directory(),
             source,
         })?;
@@ -201,7 +204,7 @@ impl Cleaner {
     }
 }
 
-/// Whether positions can be those of live records: one that is passed over would cost a record.
+/// Validates live positions. Skipping one would lose a record.
 fn check_positions(log: &Log, segments: &[Arc<Segment>], live: &[LivePosition]) -> Result<(), Error> {
     let is_rising = live.is_sorted_by(|one, next| one < next);
     let mut of_segments = live.chunk_by(|one, next| one.base_offset == next.base_offset);
@@ -212,12 +215,14 @@ fn check_positions(log: &Log, segments: &[Arc<Segment>], live: &[LivePosition]) 
     if is_rising && is_there {
         return Ok(());
     }
-    let reason =
-        format!("positions of live records must rise, and lead to segments of {}", log.topic_partition());
+    let reason = format!(
+        "positions of live records must be ascending and within the segments of {}",
+        log.topic_partition()
+    );
     Err(Error::Config { reason })
 }
 
-/// What is to be cleaned, or only planned.
+/// The parameters of a pass.
 struct Task<'a> {
     log: &'a Log,
     held: &'a HeldLog,
@@ -226,7 +231,7 @@ struct Task<'a> {
     is_plan: bool,
 }
 
-/// An upper bound of the keys in the part that is new.
+/// An upper bound on the keys in the dirty range.
 fn keys_max(held: &HeldLog, range: CleaningRange) -> u64 {
     let CleaningRange { first_dirty_offset, first_uncleanable_offset } = range;
     first_uncleanable_offset
@@ -235,7 +240,7 @@ fn keys_max(held: &HeldLog, range: CleaningRange) -> u64 {
         .max(1) as u64
 }
 
-/// Segments that become one, by their numbers (`groupSegmentsBySize`).
+/// Returns the index ranges of segments to merge (Kafka's `groupSegmentsBySize`).
 fn groups(
     segments: &[Arc<Segment>],
     range: CleaningRange,
@@ -249,7 +254,7 @@ fn groups(
         let next = segments.get(number + 1).map_or(range.first_uncleanable_offset, |next| next.base_offset());
         let end = segment.next_offset()?;
         if end > next {
-            // Which record of a key is the newest is not certain then.
+            // With overlapping segments, a key's latest record is ambiguous.
             let reason = Reason::OffsetGoesBack { expected: end, found: next };
             return Err(segment.corrupt(segment.size(), next, reason));
         }
@@ -268,7 +273,7 @@ fn groups(
     Ok(groups)
 }
 
-/// A cleaning once it is known what stays.
+/// The sweep and replace steps of a pass.
 struct Round<'a, L> {
     log: &'a Log,
     config: &'a LogConfig,
@@ -286,8 +291,8 @@ impl<L: Liveness> Round<'_, L> {
         report
     }
 
-    /// Cleans the segments with these numbers. If one of them or a later one is cut meanwhile, newer records may be gone that
-    /// older ones would have to go for: then everything stays from there on.
+    /// Compacts one group. A concurrent truncation of this or a later segment cancels the pass, because it may remove
+    /// superseding records.
     fn clean_group(
         &mut self,
         segments: &[Arc<Segment>],
@@ -299,7 +304,7 @@ impl<L: Liveness> Round<'_, L> {
         let cleaned = self.replace_group(group, behind, now_ms, pace);
         let first = self.log.snapshot().segments().first().map(|segment| segment.base_offset());
         match cleaned {
-            // Deleted meanwhile by retention, all of it: nothing is left to be done.
+            // Retention deleted the whole group concurrently.
             Err(Error::Cancelled) if group.iter().all(|segment| Some(segment.base_offset()) < first) => {
                 self.live.deleted();
                 Ok(())
@@ -356,7 +361,7 @@ impl<L: Liveness> Round<'_, L> {
                 Err(Error::Cancelled)
             }
             Err(error) => {
-                // Where the log is poisoned, its files may be half replaced: the next start puts that right.
+                // A poisoned log may be in the middle of a swap, which startup recovers.
                 if !self.log.is_poisoned() {
                     output.discard();
                 }
@@ -365,7 +370,7 @@ impl<L: Liveness> Round<'_, L> {
         }
     }
 
-    /// Writes what is left of a group. False if that is all there was, in one segment: then nothing was written.
+    /// Writes a group's retained records. Returns `false`, having written nothing, for a single unchanged segment.
     fn write_group(
         &mut self,
         group: &[Arc<Segment>],

@@ -1,4 +1,4 @@
-//! The threads that clean (Kafka's LogCleaner and its CleanerThread).
+//! Background compaction (Kafka's LogCleaner and CleanerThread).
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
@@ -18,20 +18,20 @@ use crate::log::Log;
 use crate::log_dir::LogRoot;
 use crate::types::TopicPartition;
 
-/// Settings of the cleaner of a broker. Defaults are Kafka's, where it has the setting.
+/// Settings of a [`LogCleaner`]. Kafka's settings have Kafka's defaults.
 #[derive(Clone, Debug)]
 pub struct LogCleanerConfig {
-    /// `log.cleaner.threads`. With 0 whoever calls [`LogCleaner::clean_next`] does the work. Default 1.
+    /// `log.cleaner.threads`. With 0, the caller runs [`LogCleaner::clean_next`]. Default 1.
     pub threads: usize,
-    /// `log.cleaner.backoff.ms`: ms until a thread looks again that found nothing to clean. Default 15 000.
+    /// `log.cleaner.backoff.ms`: the sleep when there is nothing to compact. Default 15,000.
     pub backoff_ms: u64,
-    /// `log.cleaner.io.max.bytes.per.second`: bytes that all threads together read and write in a second, above 0.
-    /// Default: no limit.
+    /// `log.cleaner.io.max.bytes.per.second`: the combined read and write throughput of all threads, above 0. Default
+    /// unlimited.
     pub io_max_bytes_per_second: f64,
-    /// ms until a partition is tried again that could not be cleaned, at least 1; twice as many after each failure in a row,
-    /// up to a day. In Kafka it waits for the next start. Default 60 000.
+    /// Backoff in ms after a partition fails, at least 1. It doubles with each consecutive failure, up to a day. Kafka
+    /// does not retry until a restart. Default 60,000.
     pub retry_ms: i64,
-    /// What each thread cleans with.
+    /// The settings of each thread.
     pub cleaner: CleanerConfig,
 }
 
@@ -47,50 +47,50 @@ impl Default for LogCleanerConfig {
     }
 }
 
-/// How the cleaning goes.
+/// Compaction metrics.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct CleanerMetrics {
-    /// `txnlog_cleaner_max_dirty_ratio`: the largest dirty ratio, from 0 to 1, when a log was chosen last.
+    /// `txnlog_cleaner_max_dirty_ratio`: the largest dirty ratio (0 to 1) at the last selection.
     pub max_dirty_ratio: f64,
-    /// `txnlog_cleaner_max_compaction_delay_seconds`: for how long, likewise, records have been due by
-    /// `max.compaction.lag.ms`.
+    /// `txnlog_cleaner_max_compaction_delay_seconds`: the largest delay beyond `max.compaction.lag.ms` at the last
+    /// selection.
     pub max_compaction_delay_seconds: f64,
-    /// `txnlog_cleaner_recopy_ratio`: bytes that the last cleanings, one for each thread, left of those that were there.
+    /// `txnlog_cleaner_recopy_ratio`: the fraction of bytes retained by the latest passes, one per thread.
     pub recopy_ratio: f64,
-    /// Partitions that are worked on now: cleaned, or rid of segments that are too old.
+    /// Partitions with compaction or retention in progress.
     pub in_progress: BTreeSet<TopicPartition>,
-    /// Those that could not be cleaned, and why; `txnlog_cleaner_uncleanable_partitions` is how many there are.
+    /// Partitions whose compaction failed. `txnlog_cleaner_uncleanable_partitions` is their number.
     pub uncleanable: BTreeMap<TopicPartition, Uncleanable>,
-    /// Bytes of them that could be cleaned otherwise: all, where that is not known.
+    /// The cleanable bytes of those partitions, or their full size if that is unknown.
     pub uncleanable_bytes: u64,
 }
 
-/// Cleans the compacted logs of one or several roots, each partition of which lies in one of them only. A log that cannot be
-/// cleaned does not keep the others from it: it is left alone for a while, and then tried again.
+/// Compacts the logs of one or more log directories in the background. Each partition must be in only one directory. A
+/// log that fails is retried with backoff and does not block the others.
 ///
-/// After each cleaning, and each look that found nothing to clean, retention is applied to compacted logs; for the others
-/// whoever has the roots sees to that.
+/// After each pass or idle check, the cleaner applies retention to compacted logs. The caller applies it to all other
+/// logs.
 pub struct LogCleaner {
     shared: Arc<Shared>,
     threads: Mutex<Vec<JoinHandle<()>>>,
 }
 
-/// Told how many bytes were read or written: waits, or breaks off.
+/// The throttle: receives a byte count, and may block or cancel.
 pub(super) type Pace<'p> = &'p dyn Fn(u64) -> ControlFlow<()>;
-/// How a log is cleaned: as [`Cleaner::clean`] does, but in tests.
+/// [`Cleaner::clean`], or a test's substitute.
 pub(super) type Clean<'c> =
     dyn FnMut(&Log, CleaningRange, i64, Pace<'_>) -> Result<CleaningReport, Error> + 'c;
 /// Makes one for each thread.
 type MakeClean = dyn Fn() -> Result<Box<Clean<'static>>, Error> + Send + Sync;
 
 struct Shared {
-    /// None once it has ended.
+    /// Empty after `stop`.
     roots: Mutex<Vec<Arc<LogRoot>>>,
     config: LogCleanerConfig,
     clock: Box<dyn Fn() -> i64 + Send + Sync>,
     states: States,
     throttle: Throttle,
-    /// Held while a log is chosen, so that no two threads choose by the same look.
+    /// Held during selection, so that threads do not choose from the same snapshot.
     turns: Mutex<Turns>,
     figures: Mutex<Figures>,
 }
@@ -99,15 +99,15 @@ struct Shared {
 struct Figures {
     max_dirty_ratio: f64,
     max_compaction_delay_ms: i64,
-    /// Of the last cleanings: bytes before and after.
+    /// Bytes before and after the latest passes.
     sizes: VecDeque<(u64, u64)>,
 }
 
-/// A log whose turn it is.
+/// The log selected for compaction.
 struct Chosen<'s> {
     root: Arc<LogRoot>,
     log: Arc<Log>,
-    /// When it was looked at.
+    /// The truncation count at selection.
     truncations: u64,
     range: CleaningRange,
     busy: Busy<'s>,
@@ -120,10 +120,10 @@ impl fmt::Debug for LogCleaner {
 }
 
 impl LogCleaner {
-    /// Starts the threads. `clock` tells ms since the epoch.
+    /// Starts the cleaner threads. `clock` returns Unix time in ms.
     ///
     /// # Errors
-    /// [`Error::Config`]; [`Error::Threads`]. None is left running then.
+    /// [`Error::Config`] or [`Error::Threads`]. No thread is left running.
     pub fn start(
         roots: Vec<Arc<LogRoot>>,
         config: LogCleanerConfig,
@@ -147,8 +147,7 @@ impl LogCleaner {
     ) -> Result<Self, Error> {
         let has_range = config.io_max_bytes_per_second > 0.0 && config.retry_ms >= 1;
         if !has_range {
-            let reason =
-                "log.cleaner.io.max.bytes.per.second must be above 0, the time until a retry at least 1 ms";
+            let reason = "log.cleaner.io.max.bytes.per.second must be above 0, and retry_ms at least 1";
             return Err(Error::Config { reason: reason.to_owned() });
         }
         let shared = Arc::new(Shared {
@@ -163,7 +162,7 @@ impl LogCleaner {
         let cleaner = Self { shared, threads: Mutex::default() };
         let threads = cleaner.shared.config.threads;
         if threads > 0 {
-            // A setting that nobody can clean with is told of here.
+            // Report invalid settings to the caller.
             drop(make()?);
         }
         for number in 0..threads {
@@ -177,8 +176,8 @@ impl LogCleaner {
         Ok(cleaner)
     }
 
-    /// Cleans the log whose turn it is, in this thread; `None` if there is none. Says which it was and how that went; after
-    /// [`Error::Panicked`] `cleaner` should not be used again.
+    /// Compacts the next eligible log on this thread, and returns its partition and result, or `None` if there is none.
+    /// Do not reuse `cleaner` after [`Error::Panicked`].
     pub fn clean_next(
         &self,
         cleaner: &mut Cleaner,
@@ -193,38 +192,38 @@ impl LogCleaner {
         self.shared.clean_next(clean)
     }
 
-    /// Keeps a partition from being cleaned until it was [resumed](Self::resume) as often as it was paused. A cleaning that
-    /// goes on is broken off, and has ended when this returns. The partition need not be there yet, nor be compacted.
+    /// Pauses compaction of a partition, cancelling and waiting for any pass in progress. Each pause needs its own
+    /// [`resume`](Self::resume). The partition need not exist or be compacted.
     pub fn pause(&self, partition: &TopicPartition) {
         self.shared.states.pause(partition);
     }
 
-    /// Takes back one pause; says whether there was one.
+    /// Undoes one pause, and returns whether there was one.
     pub fn resume(&self, partition: &TopicPartition) -> bool {
         self.shared.states.resume(partition)
     }
 
-    /// How often a partition is paused now.
+    /// Returns a partition's pause count.
     pub fn pauses(&self, partition: &TopicPartition) -> u32 {
         self.shared.states.pauses(partition)
     }
 
-    /// Lets a partition that could not be cleaned be tried again now; says whether it was one.
+    /// Clears a partition's failure backoff, and returns whether it had failed.
     pub fn retry(&self, partition: &TopicPartition) -> bool {
         self.shared.states.retry(partition)
     }
 
-    /// How the cleaning goes. Cost: a look at each partition that could not be cleaned.
+    /// Returns the current metrics. Cost: examines each uncleanable partition.
     pub fn metrics(&self) -> CleanerMetrics {
         self.shared.metrics()
     }
 
-    /// Breaks off what is being cleaned, ends the threads, and lets go of the roots, which can be closed then. A second call
-    /// does nothing; nor does anything else from then on.
+    /// Cancels running passes, joins the threads and releases the log directories so that they can be closed. Later
+    /// calls to the cleaner have no effect.
     pub fn stop(&self) {
         self.shared.states.end();
         for thread in std::mem::take(&mut *self.threads.lock()) {
-            // What it did is told by the state of the logs.
+            // The logs' state already reflects the thread's work.
             let _ = thread.join();
         }
         self.shared.roots.lock().clear();
@@ -242,13 +241,13 @@ impl Shared {
         let mut clean = None;
         while !self.states.is_ending() {
             if clean.is_none() {
-                // It was possible before.
+                // This succeeded at startup.
                 clean = make().ok();
             }
             let releases = self.states.releases();
             let outcome = clean.as_mut().and_then(|clean| self.clean_next(&mut **clean));
             match outcome {
-                // Nobody knows what is left of its buffers.
+                // Its buffers may be inconsistent.
                 Some((_, Err(Error::Panicked { .. }))) => clean = None,
                 Some(_) => {}
                 None => self.states.idle(releases, Duration::from_millis(self.config.backoff_ms)),
@@ -265,16 +264,16 @@ impl Shared {
         outcome
     }
 
-    /// Every open log, with its root.
+    /// Returns every open log with its log directory.
     fn logs(&self) -> Vec<(Arc<LogRoot>, Arc<Log>)> {
         let roots = self.roots.lock().clone();
         let logs = |root: Arc<LogRoot>| root.logs().into_iter().map(move |log| (Arc::clone(&root), log));
         roots.into_iter().flat_map(logs).collect()
     }
 
-    // ---- one cleaning ----
+    // ---- compaction ----
 
-    /// Takes the log whose turn it is.
+    /// Selects and claims the next log.
     fn choose(&self) -> Option<Chosen<'_>> {
         let mut turns = self.turns.lock();
         let now_ms = (self.clock)();
@@ -290,7 +289,7 @@ impl Shared {
                     if found.is_eligible {
                         eligible.push((root, log, truncations, found));
                     } else {
-                        // Whatever could not be cleaned before need not be any more.
+                        // An earlier failure no longer matters.
                         self.states.succeed(log.topic_partition());
                     }
                 }
@@ -302,7 +301,7 @@ impl Shared {
         (figures.max_dirty_ratio, figures.max_compaction_delay_ms) = (dirty_ratio, delay_ms);
         drop(figures);
         turns.sort(&mut eligible, |(_, log, _, found)| (log.topic_partition(), found.dirty_ratio()));
-        // One may have been paused meanwhile.
+        // A log may have been paused concurrently.
         let chosen = eligible.into_iter().find_map(|(root, log, truncations, found)| {
             let busy = self.states.begin(log.topic_partition())?;
             Some(Chosen { root, log, truncations, range: found.range, busy })
@@ -320,9 +319,12 @@ impl Shared {
         });
         let result = result.and_then(|report| {
             if report.end_offset <= range.first_dirty_offset {
-                // It would be its turn again and again.
-                let reason =
-                    format!("{} cannot be cleaned beyond {}", log.topic_partition(), report.end_offset);
+                // Without progress, the log would be selected forever.
+                let reason = format!(
+                    "compaction of {} made no progress at offset {}",
+                    log.topic_partition(),
+                    report.end_offset
+                );
                 return Err(Error::Config { reason });
             }
             root.set_cleaner_offset(&log, truncations, report.end_offset)?;
@@ -336,7 +338,7 @@ impl Shared {
                 let surplus = sizes.len().saturating_sub(self.config.threads.max(1));
                 sizes.drain(..surplus);
             }
-            // Somebody wanted that: who paused it, or truncated the log, or set back its high watermark.
+            // Not a failure: the log was paused or truncated, or its high watermark was lowered.
             Err(Error::Cancelled)
                 if !busy.may_go_on()
                     || log.truncations().ok() != Some(truncations)
@@ -352,9 +354,9 @@ impl Shared {
 
     // ---- retention ----
 
-    /// Deletes what compacted logs no longer have to keep: nobody else does, since it must not happen while they are cleaned.
+    /// Applies retention to compacted logs. The cleaner does this because it must not overlap with compaction.
     fn apply_retention(&self) {
-        // Whoever chose meanwhile would pass over the logs that are held for a moment.
+        // A concurrent selection would skip the logs that are briefly claimed here.
         let _turns = self.turns.lock();
         for (_, log) in self.logs() {
             if log.is_poisoned() || !log.config().cleanup_policy.compact {
@@ -396,8 +398,7 @@ impl Shared {
     }
 }
 
-/// What there is to clean of a compacted log, and how often it had been truncated before that was found out. A checkpoint
-/// outside the log is corrected, whether the log is cleaned or not.
+/// Returns a compacted log's truncation count and cleanable range. Always resets an out-of-range checkpoint.
 fn look(root: &LogRoot, log: &Log, now_ms: i64) -> Result<Option<(u64, LogToClean)>, Error> {
     let config = log.config();
     if !config.cleanup_policy.compact {

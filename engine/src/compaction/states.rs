@@ -1,5 +1,4 @@
-//! Which partitions may be worked on now, and how fast: those that are paused, those that somebody works on, those that could
-//! not be cleaned (the states of Kafka's LogCleanerManager, and its Throttler).
+//! Tracks paused, busy and failed partitions, and throttles I/O (Kafka's LogCleanerManager and Throttler).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -12,29 +11,29 @@ use crate::error::Error;
 use crate::log::Log;
 use crate::types::TopicPartition;
 
-/// Why a partition is not cleaned, and until when.
+/// A partition's compaction failure and retry time.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Uncleanable {
-    /// The last error in one sentence.
+    /// The last error's message.
     pub reason: String,
     /// Its [`Error::kind`].
     pub kind: &'static str,
-    /// How often it failed in a row.
+    /// The number of consecutive failures.
     pub failures: u32,
-    /// When it failed last, ms since the epoch.
+    /// The last failure as Unix time in ms.
     pub failed_ms: i64,
-    /// How many ms after that it is tried again.
+    /// The backoff from that time, in ms.
     pub retry_ms: i64,
 }
 
-/// The longest time until a partition is tried again, in ms: a day.
+/// Maximum backoff: one day.
 const RETRY_MS_MAX: i64 = 24 * 3_600_000;
 
 /// The states of all partitions; a partition without any is free.
 #[derive(Debug, Default)]
 pub(super) struct States {
     inner: Mutex<Inner>,
-    /// Told of every change that somebody may wait for.
+    /// Notified of every change that a thread may wait for.
     changed: Condvar,
 }
 
@@ -42,9 +41,9 @@ pub(super) struct States {
 struct Inner {
     pauses: BTreeMap<TopicPartition, u32>,
     busy: BTreeSet<TopicPartition>,
-    /// With the log that failed: another one of the same name has nothing to do with it.
+    /// Includes the log, so that a recreated partition does not inherit the failure.
     failures: BTreeMap<TopicPartition, (Weak<Log>, Uncleanable)>,
-    /// Counts what may have given an idle thread something to do.
+    /// Counts events that may give an idle thread work.
     releases: u64,
     is_ending: bool,
 }
@@ -55,7 +54,7 @@ impl Inner {
     }
 }
 
-/// Somebody works on this partition until this is dropped.
+/// An exclusive claim on a partition, released on drop.
 #[derive(Debug)]
 pub(super) struct Busy<'s> {
     states: &'s States,
@@ -70,12 +69,12 @@ impl Drop for Busy<'_> {
 }
 
 impl Busy<'_> {
-    /// Whether to go on: not once the partition is paused, or everything ends.
+    /// Returns `false` once the partition is paused or the cleaner stops.
     pub(super) fn may_go_on(&self) -> bool {
         self.states.inner.lock().may_work(&self.partition)
     }
 
-    /// Waits, unless it is time to break off.
+    /// Sleeps, unless cancelled.
     pub(super) fn wait(&self, time: Duration) -> ControlFlow<()> {
         self.states.wait_while(time, |inner| inner.may_work(&self.partition));
         if self.may_go_on() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
@@ -89,7 +88,7 @@ impl States {
         }
     }
 
-    /// Lets something happen to a partition that others may wait for.
+    /// Applies a change and wakes idle threads.
     fn release<T>(&self, change: impl FnOnce(&mut Inner) -> T) -> T {
         let mut inner = self.inner.lock();
         inner.releases += 1;
@@ -99,7 +98,7 @@ impl States {
         result
     }
 
-    /// Lets nobody work on a partition, and waits for whoever does.
+    /// Pauses a partition and waits until it is not busy.
     pub(super) fn pause(&self, partition: &TopicPartition) {
         *self.inner.lock().pauses.entry(partition.clone()).or_default() += 1;
         self.changed.notify_all();
@@ -107,7 +106,7 @@ impl States {
         self.changed.wait_while(&mut self.inner.lock(), is_busy);
     }
 
-    /// Takes back one pause; says whether there was one.
+    /// Undoes one pause, and returns whether there was one.
     pub(super) fn resume(&self, partition: &TopicPartition) -> bool {
         self.release(|inner| {
             let Some(pauses) = inner.pauses.get_mut(partition) else { return false };
@@ -123,7 +122,7 @@ impl States {
         self.inner.lock().pauses.get(partition).copied().unwrap_or(0)
     }
 
-    /// Whether a log may be cleaned: nobody works on it, it is not paused, and if it failed, it is time to try again.
+    /// Whether a log is not busy, paused or backing off.
     pub(super) fn is_free(&self, log: &Arc<Log>, now_ms: i64) -> bool {
         let inner = self.inner.lock();
         let partition = log.topic_partition();
@@ -134,7 +133,7 @@ impl States {
         inner.may_work(partition) && !inner.busy.contains(partition) && !has_to_wait
     }
 
-    /// Takes a partition to work on; `None` if it is paused, or somebody else does.
+    /// Claims a partition, unless it is paused or busy.
     pub(super) fn begin(&self, partition: &TopicPartition) -> Option<Busy<'_>> {
         let mut inner = self.inner.lock();
         let is_taken = inner.may_work(partition) && inner.busy.insert(partition.clone());
@@ -145,8 +144,7 @@ impl States {
         self.inner.lock().busy.clone()
     }
 
-    /// Notes that a log could not be cleaned. It is tried again after `retry_ms`, and after twice the time whenever it
-    /// fails again, up to a day.
+    /// Records a failure. The backoff starts at `retry_ms` and doubles up to a day.
     pub(super) fn fail(&self, log: &Arc<Log>, error: &Error, now_ms: i64, retry_ms: i64) {
         let mut inner = self.inner.lock();
         let before = inner.failures.get(log.topic_partition()).filter(|(failed, _)| is_same(failed, log));
@@ -165,12 +163,12 @@ impl States {
         inner.failures.insert(log.topic_partition().clone(), (Arc::downgrade(log), uncleanable));
     }
 
-    /// Forgets that a partition failed, once it was cleaned or has nothing to be cleaned.
+    /// Clears a failure after a successful or unnecessary pass.
     pub(super) fn succeed(&self, partition: &TopicPartition) {
         self.inner.lock().failures.remove(partition);
     }
 
-    /// Forgets that a partition failed, so that it is tried again; says whether it had.
+    /// Clears a failure for an immediate retry, and returns whether there was one.
     pub(super) fn retry(&self, partition: &TopicPartition) -> bool {
         self.release(|inner| inner.failures.remove(partition).is_some())
     }
@@ -187,7 +185,7 @@ impl States {
         found
     }
 
-    /// Lets nobody begin any more, and waits for all who work.
+    /// Rejects new claims and waits for the current ones.
     pub(super) fn end(&self) {
         self.release(|inner| inner.is_ending = true);
         self.changed.wait_while(&mut self.inner.lock(), |inner| !inner.busy.is_empty());
@@ -197,12 +195,12 @@ impl States {
         self.inner.lock().is_ending
     }
 
-    /// To be given to [`idle`](Self::idle) by whoever looks for something to do in between.
+    /// Returns the token to pass to [`idle`](Self::idle). Read it before looking for work.
     pub(super) fn releases(&self) -> u64 {
         self.inner.lock().releases
     }
 
-    /// Waits so long, or until a partition was released since.
+    /// Sleeps for `time`, or until a partition is released.
     pub(super) fn idle(&self, releases: u64, time: Duration) {
         self.wait_while(time, |inner| !inner.is_ending && inner.releases == releases);
     }
@@ -210,7 +208,7 @@ impl States {
 
 impl Uncleanable {
     fn has_to_wait(&self, now_ms: i64) -> bool {
-        // A clock that was set back makes nobody wait for longer.
+        // A clock that was set back must not extend the backoff.
         (0..self.retry_ms).contains(&now_ms.saturating_sub(self.failed_ms))
     }
 }
@@ -219,17 +217,17 @@ fn is_same(failed: &Weak<Log>, log: &Arc<Log>) -> bool {
     std::ptr::eq(failed.as_ptr(), Arc::as_ptr(log))
 }
 
-/// Holds all threads together to so many bytes per second.
+/// Limits the combined throughput of all threads.
 #[derive(Debug)]
 pub(super) struct Throttle {
     bytes_per_second: f64,
-    /// When what was read and written so far is paid for.
+    /// The time at which the I/O so far is within the rate.
     paid_at: Mutex<Option<Instant>>,
 }
 
-/// What was not used of this time may still be used.
+/// The burst allowance.
 const WINDOW: Duration = Duration::from_millis(300);
-/// Longest time that one piece of work makes wait, in seconds.
+/// Maximum delay that one call adds.
 const WAIT_SECONDS_MAX: f64 = 3600.0;
 
 impl Throttle {
@@ -237,7 +235,7 @@ impl Throttle {
         Self { bytes_per_second, paid_at: Mutex::new(None) }
     }
 
-    /// How long to wait after so many bytes more.
+    /// Accounts for `bytes` and returns how long to sleep.
     pub(super) fn wait_after(&self, bytes: u64, now: Instant) -> Duration {
         let cost = Duration::from_secs_f64((bytes as f64 / self.bytes_per_second).min(WAIT_SECONDS_MAX));
         let mut paid_at = self.paid_at.lock();

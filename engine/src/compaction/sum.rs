@@ -1,4 +1,4 @@
-//! Records of two sets of segments, compared without keeping them.
+//! An order-independent digest of records.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ pub(super) struct Sum {
 }
 
 impl Sum {
-    /// Of all records but control records of some segments, read from their files.
+    /// Digests the data records of segments, read from their files.
     pub(super) fn of(
         segments: &[Arc<Segment>],
         map: &KeyMap,
@@ -40,12 +40,12 @@ impl Sum {
         Ok(sum)
     }
 
-    /// What is different about another one, in words.
+    /// Describes the mismatch, if any.
     pub(super) fn difference(&self, found: &Self) -> Option<String> {
         let [before, after] = [self, found].map(|sum| sum.records);
         (self != found).then(|| match before == after {
-            true => format!("{before} records should stay as they are, and do not"),
-            false => format!("{before} records should stay, and {after} would"),
+            true => format!("the {before} retained records differ from the originals"),
+            false => format!("expected {before} retained records, found {after}"),
         })
     }
 

@@ -1,4 +1,4 @@
-//! The service with a cleaning that does what a test wants.
+//! Tests of the cleaner service with a substituted compaction pass.
 
 use std::collections::BTreeMap;
 use std::num::NonZero;

@@ -1,4 +1,4 @@
-//! What is known of transactions while the batches of a log are gone through (Kafka's CleanedTransactionMetadata).
+//! Tracks transactions during a scan (Kafka's CleanedTransactionMetadata).
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, HashMap, HashSet};
@@ -8,35 +8,35 @@ use crate::error::Reason;
 use crate::producer_state::AbortedTransaction;
 use crate::types::{Offset, ProducerId};
 
-/// First offset, marker, producer, last stable offset: in the order in which they are reached.
+/// First offset, marker offset, producer id and last stable offset, in scan order.
 type Entry = Reverse<(Offset, Offset, ProducerId, Offset)>;
 
-/// Transactions around the batch that was seen last. Every transaction in sight is decided.
+/// The transactions open at the scan position. All of them end later in the log.
 #[derive(Clone, Debug, Default)]
 pub(super) struct CleanedTransactions {
     /// Aborted ones whose first offset was not reached yet.
     ahead: BinaryHeap<Entry>,
-    /// Aborted ones that were reached, and whether data of them is left.
+    /// Open aborted transactions, and whether any of their data was seen.
     aborted: HashMap<ProducerId, (AbortedTransaction, bool)>,
-    /// Producers of committed ones of which data is left.
+    /// Producers with data in an open transaction that commits.
     committed: HashSet<ProducerId>,
 }
 
-/// What a batch means for its transaction.
+/// A batch's role in its transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Role {
-    /// Data, committed or of no transaction.
+    /// Committed or non-transactional data.
     Data,
-    /// Data of an aborted transaction: nobody needs it.
+    /// Aborted data, which is deleted.
     AbortedData,
-    /// A control batch that something depends on; with the entry of the transaction index that belongs to it.
+    /// A control batch that is still needed, with its transaction index entry.
     Marker(Option<AbortedTransaction>),
     /// A control batch of a transaction whose data is gone.
     MarkerOfNothing,
 }
 
 impl CleanedTransactions {
-    /// Tells of the aborted transactions with data or a marker in what comes next. Some may have been told before.
+    /// Adds the aborted transactions that overlap the next range. Duplicates are allowed.
     pub(super) fn add_aborted(&mut self, transactions: impl IntoIterator<Item = AbortedTransaction>) {
         let entry = |aborted: AbortedTransaction| {
             let AbortedTransaction { producer_id, first_offset, last_offset, last_stable_offset } = aborted;
@@ -45,10 +45,7 @@ impl CleanedTransactions {
         self.ahead.extend(transactions.into_iter().map(entry));
     }
 
-    /// Takes the next batch.
-    ///
-    /// # Errors
-    /// What is wrong with a control batch, in words.
+    /// Classifies the next batch. Fails if a control batch cannot be read.
     pub(super) fn see(&mut self, frame: &BatchFrame<'_>) -> Result<Role, Reason> {
         self.reach(frame.last_offset());
         if frame.is_control() {

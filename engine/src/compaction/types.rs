@@ -5,25 +5,25 @@ use std::ops::ControlFlow;
 use crate::error::Error;
 use crate::types::Offset;
 
-/// Where a cleaning begins and ends.
+/// The offset range of a compaction pass.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CleaningRange {
-    /// Everything below was cleaned before (the cleaner's checkpoint).
+    /// The cleaner checkpoint: all lower offsets are already compacted.
     pub first_dirty_offset: Offset,
-    /// Base offset of the first segment that must stay as it is.
+    /// Base offset of the first segment that must not be compacted.
     pub first_uncleanable_offset: Offset,
 }
 
-/// What one cleaning thread may take.
+/// Settings of one cleaner thread.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct CleanerConfig {
-    /// Bytes of the map of keys (`log.cleaner.dedupe.buffer.size` over `log.cleaner.threads`). 64 for three keys;
-    /// default 128 MiB.
+    /// Size of the key map (`log.cleaner.dedupe.buffer.size` divided by `log.cleaner.threads`). Three keys take 64
+    /// bytes. Default 128 MiB.
     pub dedupe_buffer_bytes: usize,
-    /// How full it may become, above 0 and at most 1 (`log.cleaner.io.buffer.load.factor`). Default 0.9.
+    /// `log.cleaner.io.buffer.load.factor`: the map's maximum load, above 0 and at most 1. Default 0.9.
     pub load_factor: f64,
-    /// Whether every replacement is checked before it is made, as those of `__transaction_state` always are: that the newest
-    /// record of each key stays, as it was. Costs another look at everything that is rewritten. Default false.
+    /// Whether to verify before each swap that every key's latest record is intact. `__transaction_state` is always
+    /// verified. This rereads all rewritten data. Default false.
     pub checks_all: bool,
 }
 
@@ -33,62 +33,61 @@ impl Default for CleanerConfig {
     }
 }
 
-/// Where a live record lies.
+/// The position of a live record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LivePosition {
     /// Base offset of its segment.
     pub base_offset: Offset,
-    /// Byte position of its batch there.
+    /// Byte position of its batch in the segment.
     pub position: u32,
-    /// Its number in the batch, from 0.
+    /// Its zero-based index in the batch.
     pub index: u32,
 }
 
-/// Bytes that have another place after a cleaning: whole batches, copied. Where only some records of a batch are left, it is
-/// alone in such a range, and its records are numbered anew in their order.
+/// A range of batches that compaction relocated. A partly retained batch has its own range, and its records are
+/// reindexed in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Moved {
-    /// Base offset of the segment that had them, and the byte position of the first one there.
+    /// The old segment's base offset and the byte position in it.
     pub from: (Offset, u32),
-    /// Bytes that they had.
+    /// The old length in bytes.
     pub len: u32,
-    /// Where they lie now.
+    /// The new segment's base offset and the byte position in it.
     pub to: (Offset, u32),
-    /// Whether tombstones are among the records that are gone from the batch: either all of them are or none.
+    /// Whether the batch's tombstones were deleted. It is always all or none.
     pub drops_tombstones: bool,
 }
 
-/// What a cleaning did.
+/// The result of a compaction pass.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct CleaningReport {
-    /// The first dirty offset from now on. Below the end of what was to be cleaned where the map of keys was full: the rest
-    /// is for the next cleaning.
+    /// The new first dirty offset. It is before the end of the requested range if the key map filled up.
     pub end_offset: Offset,
-    /// Different keys of the part that was new.
+    /// Distinct keys in the dirty range.
     pub keys: usize,
-    /// Segments that were looked at.
+    /// Segments scanned.
     pub segments: usize,
-    /// Segments that were replaced, and by how many.
+    /// Segments replaced.
     pub replaced: usize,
-    /// Segments that took their place.
+    /// Segments written.
     pub written: usize,
-    /// Bytes of the segments that were looked at, before.
+    /// Size of the scanned segments before compaction.
     pub bytes_before: u64,
-    /// Their bytes now.
+    /// Their size after compaction.
     pub bytes_after: u64,
-    /// Records that were looked at, markers among them.
+    /// Records scanned, including markers.
     pub records_before: u64,
-    /// Those that are left.
+    /// Records retained.
     pub records_after: u64,
     /// Records without a key, which are removed.
     pub invalid_records: u64,
 }
 
-/// Bytes after which whoever gives the pace is asked.
+/// Bytes between calls to the throttle.
 const STRIDE: u64 = 1 << 20;
 
-/// Counts bytes, and asks from time to time whether to go on.
+/// Counts I/O bytes and periodically calls the throttle, which may cancel.
 pub(super) struct Pace<'a> {
     pub(super) ask: &'a dyn Fn(u64) -> ControlFlow<()>,
     pub(super) spent: u64,
@@ -103,7 +102,7 @@ impl Pace<'_> {
         if self.spent < STRIDE { Ok(()) } else { self.settle() }
     }
 
-    /// Tells of what was not told yet, however little it is.
+    /// Reports the outstanding bytes now.
     ///
     /// # Errors
     /// [`Error::Cancelled`]

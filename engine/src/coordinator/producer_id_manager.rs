@@ -10,17 +10,17 @@ use super::producer_ids::ProducerIds;
 use super::services::{Clock, catch_panic, has_passed};
 use crate::types::ProducerId;
 
-/// Time after a request that failed in which there is no other, ms.
+/// Backoff after a failed request.
 const RETRY_BACKOFF_MS: i64 = 50;
 
-/// Grants blocks of producer ids that nobody else has: the controller (AllocateProducerIds).
+/// A source of unique producer id blocks: the controller (AllocateProducerIds).
 pub trait ProducerIdBlocks: Send + Sync {
-    /// Asks for a block. `response` may be given it at once, or from any thread; dropped, it says that there was none.
+    /// Requests a block. `response` may be completed immediately or from any thread; dropping it reports a failure.
     fn request(&self, response: BlockResponse);
 }
 
-/// What takes a block of producer ids.
-#[must_use = "without a block it says that there was none"]
+/// The completion handle of a request for producer ids.
+#[must_use = "dropping it reports a failed request"]
 pub struct BlockResponse(Option<Arc<Shared>>);
 
 impl fmt::Debug for BlockResponse {
@@ -30,7 +30,8 @@ impl fmt::Debug for BlockResponse {
 }
 
 impl BlockResponse {
-    /// The block: its first id and how many there are. One that cannot be right, or has ids of the last one, counts as none.
+    /// Grants `count` ids starting at `first`. A block that is invalid or overlaps the previous one counts as a
+    /// failure.
     pub fn grant(mut self, first: i64, count: i32) {
         if let Some(shared) = self.0.take() {
             shared.end_request(Some((first, count)));
@@ -53,7 +54,7 @@ struct Shared {
 
 #[derive(Default)]
 struct State {
-    /// What is left of the block, and how many it had.
+    /// The unused ids of the current block. `count` is its full size.
     current: Range<i64>,
     count: i64,
     next: Option<Range<i64>>,
@@ -62,8 +63,8 @@ struct State {
     failed_ms: Option<i64>,
 }
 
-/// Gives out producer ids of blocks that the controller grants. The next block is asked for when nine tenths of the last are used;
-/// should it be late, clients try again. Nobody ever waits for the controller.
+/// Allocates producer ids from blocks that the controller grants. It prefetches the next block at 90% use and never
+/// blocks: if no id is available, clients retry.
 pub struct ProducerIdManager {
     blocks: Arc<dyn ProducerIdBlocks>,
     shared: Arc<Shared>,
@@ -78,7 +79,7 @@ impl fmt::Debug for ProducerIdManager {
 }
 
 impl ProducerIdManager {
-    /// Asks for the first block at once.
+    /// Creates a manager and requests the first block.
     pub fn new(blocks: Arc<dyn ProducerIdBlocks>, clock: Arc<dyn Clock>) -> Self {
         let manager = Self { blocks, shared: Arc::new(Shared { clock, state: Mutex::default() }) };
         manager.request_if_due();
@@ -96,7 +97,7 @@ impl ProducerIdManager {
         state.is_requested = true;
         drop(state);
         let response = BlockResponse(Some(Arc::clone(&self.shared)));
-        // One that panics has dropped the response.
+        // A panic drops the response, which reports a failure.
         catch_panic("ProducerIdBlocks::request", || self.blocks.request(response));
     }
 }
@@ -121,7 +122,7 @@ impl Shared {
         let now_ms = self.clock.now_ms();
         let mut state = self.state.lock();
         let block = block.and_then(|(first, count)| Some(first..first.checked_add(count.into())?));
-        // Blocks rise: one that does not was granted before.
+        // Blocks must increase, or ids would be reused.
         state.next = block.filter(|block| !block.is_empty() && block.start >= state.current.end.max(0));
         state.failed_ms = state.next.is_none().then_some(now_ms);
         state.is_requested = false;

@@ -1,4 +1,4 @@
-//! Producer ids for a coordinator that has no controller to ask.
+//! Producer id allocation without a controller.
 
 use std::io::ErrorKind;
 use std::ops::Range;
@@ -11,19 +11,18 @@ use crate::error::Error;
 use crate::io::{Storage, read_small, replace_file};
 use crate::types::ProducerId;
 
-/// Gives out producer ids that nobody has had yet.
+/// Allocates unique producer ids.
 pub trait ProducerIds: Send + Sync {
-    /// The next one; `None` where none is at hand: the client tries again.
+    /// Returns the next id, or `None` if none is available, in which case the client retries.
     fn next(&self) -> Option<ProducerId>;
 }
 
-/// How many ids are taken at once, as in Kafka.
+/// Ids reserved at a time, as in Kafka.
 const BLOCK: i64 = 1000;
-/// More than a number has digits.
 const FILE_BYTES_MAX: usize = 64;
 
-/// Producer ids whose end is kept in a file. No id is given out twice, whatever happens to the process or the machine; those
-/// that were left of a block are lost with the process.
+/// Allocates producer ids in blocks that it reserves in a file. No id is reused, even after a power failure. A restart
+/// skips the rest of the current block.
 #[derive(Debug)]
 pub struct ProducerIdFile {
     storage: Arc<dyn Storage>,
@@ -32,16 +31,19 @@ pub struct ProducerIdFile {
 }
 
 impl ProducerIdFile {
-    /// Goes on behind what the file says, or begins with `first` if there is none.
+    /// Continues from the id stored in the file, or from `first` if the file does not exist.
     ///
     /// # Errors
-    /// [`Error::Io`]; [`Error::Checkpoint`] for a file that says something else.
+    /// [`Error::Io`], or [`Error::Checkpoint`] if the file is malformed.
     pub fn open(storage: Arc<dyn Storage>, path: &Path, first: ProducerId) -> Result<Self, Error> {
         let next = match read_small(&*storage, path, FILE_BYTES_MAX) {
             Ok(bytes) => {
                 let text = std::str::from_utf8(&bytes).ok().map(str::trim_end);
                 let next = text.and_then(|text| text.parse::<i64>().ok()).filter(|next| *next >= 0);
-                let reason = || "it must be the next producer id".to_owned();
+                let reason = || {
+                    "expected the next producer id; restore the file, or write a number above every id in use"
+                        .to_owned()
+                };
                 next.ok_or_else(|| Error::Checkpoint { path: path.to_path_buf(), reason: reason() })?
             }
             Err(error) if error.kind() == ErrorKind::NotFound => first.0.max(0),
@@ -52,12 +54,12 @@ impl ProducerIdFile {
 }
 
 impl ProducerIds for ProducerIdFile {
-    /// Cost: one sync for each 1,000 ids. `None` as long as the file cannot be written, or if there are none left.
+    /// Syncs once per 1,000 ids. Returns `None` if the file cannot be written or the ids are exhausted.
     fn next(&self) -> Option<ProducerId> {
         let mut left = self.left.lock();
         if left.is_empty() {
             let end = left.end.checked_add(BLOCK)?;
-            // First, so that a crash loses ids and repeats none.
+            // Persist first, so that a crash skips ids instead of reusing them.
             replace_file(&*self.storage, &self.path, format!("{end}\n").as_bytes())
                 .inspect_err(|error| tracing::warn!(path = ?self.path, ?error, "cannot reserve producer ids"))
                 .ok()?;

@@ -1,4 +1,4 @@
-//! What a coordinator needs of the broker around it.
+//! Interfaces that the embedding broker implements.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -8,19 +8,18 @@ use crate::error::{Error, panic_message};
 use crate::log::Log;
 use crate::types::Offset;
 
-/// Tells the time.
+/// A source of wall-clock time.
 pub trait Clock: Send + Sync {
-    /// Milliseconds since the epoch.
+    /// Returns the Unix time in ms.
     fn now_ms(&self) -> i64;
 }
 
-/// Whether so many ms have passed since a time. They also have if the clock was set back by more than that: nobody is to wait until
-/// it is as late again.
+/// Whether `wait_ms` has elapsed. A clock set back by that much also counts, so that no wait is unbounded.
 pub(super) fn has_passed(since_ms: i64, wait_ms: i64, now_ms: i64) -> bool {
     now_ms.saturating_sub(since_ms).saturating_abs() >= wait_ms
 }
 
-/// The time of the machine.
+/// The system's wall clock.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SystemClock;
 
@@ -31,17 +30,17 @@ impl Clock for SystemClock {
     }
 }
 
-/// A time that stands still until it is changed.
+/// A clock for tests that moves only when it is advanced.
 #[derive(Debug)]
 pub struct ManualClock(AtomicI64);
 
 impl ManualClock {
-    /// Begins at a time, ms since the epoch.
+    /// Creates a clock at a Unix time in ms.
     pub const fn new(now_ms: i64) -> Self {
         Self(AtomicI64::new(now_ms))
     }
 
-    /// Goes on by so many ms.
+    /// Advances the clock by `ms`.
     pub fn advance(&self, ms: i64) {
         self.0.fetch_add(ms, Ordering::Relaxed);
     }
@@ -53,14 +52,14 @@ impl Clock for ManualClock {
     }
 }
 
-/// Knows how far the followers are.
+/// Reports replication progress.
 pub trait Replication: Send + Sync {
-    /// Up to where a log is on as many replicas as it has to be (`min.insync.replicas`): what lies below counts as acknowledged.
-    /// Asked after each append, and whenever the coordinator [is told](super::TransactionCoordinator::wake) to look again.
+    /// Returns the offset below which the log meets `min.insync.replicas` and counts as acknowledged. Called after each
+    /// append and each [`wake`](super::TransactionCoordinator::wake).
     fn replicated(&self, log: &Log) -> Offset;
 }
 
-/// There is one replica: what it has appended is acknowledged, as soon as it is as durable as the mode of the log promises.
+/// No replication: a record is acknowledged once it meets the log's durability mode.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SingleReplica;
 
@@ -70,15 +69,15 @@ impl Replication for SingleReplica {
     }
 }
 
-/// Knows what clients may do. `principal` is whatever the embedder calls them.
+/// Authorizes requests. The embedder defines the format of `principal`.
 pub trait Authorizer: Send + Sync {
-    /// WRITE on a transactional id: to have transactions.
+    /// WRITE on a transactional id: required to run transactions.
     fn may_write(&self, principal: &str, transactional_id: &[u8]) -> bool;
 
-    /// DESCRIBE on a transactional id: to see its state, and to find its coordinator.
+    /// DESCRIBE on a transactional id: required to see its state or find its coordinator.
     fn may_describe(&self, principal: &str, transactional_id: &[u8]) -> bool;
 
-    /// DESCRIBE on a topic: to see its partitions in a transaction.
+    /// DESCRIBE on a topic: required to see its partitions in a transaction.
     fn may_describe_topic(&self, principal: &str, topic: &[u8]) -> bool;
 }
 
@@ -97,20 +96,19 @@ impl Authorizer for () {
     }
 }
 
-/// Is told what happens to the partitions of `__transaction_state`, by the thread to which it happens. What it is called with must
-/// not be called back.
+/// Receives partition events on the thread that causes them. Implementations must not call back into the coordinator.
 pub trait CoordinatorObserver: Send + Sync {
-    /// A partition is served from now on.
+    /// A partition is loaded and serving.
     fn served(&self, partition: i32, epoch: i32) {
         let _ = (partition, epoch);
     }
 
-    /// A partition could not be loaded, or is no longer served as what others left open in it could not be read.
+    /// A partition is unavailable, because loading it or reading its unfinished transactions failed.
     fn refused(&self, partition: i32, error: &Error) {
         let _ = (partition, error);
     }
 
-    /// Ids of a partition that were idle could not be removed, or left to the log.
+    /// Expiring or evicting a partition's idle ids failed.
     fn not_tended(&self, partition: i32, reason: &str) {
         let _ = (partition, reason);
     }

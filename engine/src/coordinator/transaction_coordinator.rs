@@ -1,4 +1,4 @@
-//! A transaction coordinator, whole.
+//! The coordinator's entry point and event loops.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -20,30 +20,30 @@ use crate::error::Error;
 use crate::transaction_log::partition_for;
 use crate::types::TopicPartition;
 
-/// So many ids of a partition that are decoded or gone are not worth a load: they take some ten megabytes.
+/// Fewer decoded or deleted ids than this (about 10 MB) do not justify a reload.
 const KEPT_MAX: usize = 100_000;
-/// Longest time without a look at what is due.
+/// Maximum time between polls.
 const IDLE: Duration = Duration::from_millis(100);
 
-/// What a coordinator needs of the broker around it.
+/// The services that the embedding broker provides.
 #[derive(Clone)]
 pub struct Services {
-    /// Gets markers to the leaders of partitions, and knows those.
+    /// Finds partition leaders and sends markers to them.
     pub markers: Arc<dyn MarkerSender>,
-    /// Gives out producer ids.
+    /// Allocates producer ids.
     pub producer_ids: Arc<dyn ProducerIds>,
-    /// Knows what is replicated.
+    /// Reports replication progress.
     pub replication: Arc<dyn Replication>,
-    /// Knows what clients may do.
+    /// Authorizes requests.
     pub authorizer: Arc<dyn Authorizer>,
-    /// Tells the time.
+    /// A source of wall-clock time.
     pub clock: Arc<dyn Clock>,
-    /// Is told what happens.
+    /// Receives partition events.
     pub observer: Arc<dyn CoordinatorObserver>,
 }
 
 impl Services {
-    /// Those of a broker without replicas, whose clients may do everything.
+    /// Uses a single replica, no authorization, the system clock and no observer.
     pub fn new(markers: Arc<dyn MarkerSender>, producer_ids: Arc<dyn ProducerIds>) -> Self {
         Self {
             markers,
@@ -61,15 +61,15 @@ impl Services {
 pub struct TransactionCoordinatorConfig {
     /// Partitions of `__transaction_state`: `transaction.state.log.num.partitions`.
     pub partition_count: NonZero<u32>,
-    /// Loads and held requests.
+    /// Settings for loads and held requests.
     pub states: StateManagerConfig,
-    /// Markers.
+    /// Settings for marker delivery.
     pub markers: MarkerConfig,
-    /// Time between two looks for transactions that are open for too long, ms:
-    /// `transaction.abort.timed.out.transaction.cleanup.interval.ms`.
+    /// `transaction.abort.timed.out.transaction.cleanup.interval.ms`: the interval between checks for timed-out
+    /// transactions. Default 10 seconds.
     pub abort_interval_ms: i64,
-    /// Time between two looks for ids that were idle for too long, ms:
-    /// `transaction.remove.expired.transaction.cleanup.interval.ms`.
+    /// `transaction.remove.expired.transaction.cleanup.interval.ms`: the interval between checks for expired ids.
+    /// Default 1 hour.
     pub remove_interval_ms: i64,
 }
 
@@ -86,24 +86,24 @@ impl Default for TransactionCoordinatorConfig {
     }
 }
 
-/// A transaction coordinator: serves the partitions of `__transaction_state` that this broker leads, takes over what others left
-/// half done, and has the markers of decided transactions written.
+/// A transaction coordinator. It serves the `__transaction_state` partitions that this broker leads, resumes the
+/// previous coordinator's unfinished transactions and sends markers.
 ///
-/// It has no threads; the caller gives as many as he likes to each of these:
+/// The caller provides the threads:
 ///
-/// | call | does | threads |
+/// | Method | Job | Threads |
 /// |---|---|---|
-/// | [`serve`](Self::serve) | appends records, answers, sends markers | one |
-/// | [`work`](Self::work) | loads partitions, aborts and removes what is due | one at least; more load side by side |
+/// | [`serve`](Self::serve) | appends records, responds, sends markers | one |
+/// | [`work`](Self::work) | loads partitions, handles timeouts and expiration | one, or more for parallel loads |
 ///
-/// Tests, and those who have a loop of their own, call [`poll`](Self::poll), [`load_next`](Self::load_next) and [`tend`](Self::tend)
-/// instead.
+/// With your own event loop, call [`poll`](Self::poll), [`load_next`](Self::load_next) and
+/// [`run_maintenance`](Self::run_maintenance) instead. The [crate documentation](crate) has an example.
 pub struct TransactionCoordinator {
     config: TransactionCoordinatorConfig,
     services: Services,
     states: TransactionStateManager,
     markers: MarkerChannels,
-    /// Rung for whoever serves, and for those who work.
+    /// Wake-ups for `serve` and `work`.
     serving: Notify,
     working: Notify,
     aborted_ms: AtomicI64,
@@ -117,19 +117,19 @@ impl fmt::Debug for TransactionCoordinator {
     }
 }
 
-/// The transactions of a coordinator, as far as it has them.
+/// The result of ListTransactions.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Listing {
-    /// By transactional id.
+    /// The matching transactions, sorted by id.
     pub transactions: Vec<ListedTransaction>,
-    /// Names in the filter that no state has.
+    /// Unrecognized state names in the filter.
     pub unknown_state_filters: Vec<String>,
-    /// Partitions that are not served yet, or cannot be, and why: their ids are missing.
+    /// Partitions whose ids are missing from the result, with the reasons.
     pub missing: BTreeMap<i32, CoordinatorError>,
 }
 
 impl TransactionCoordinator {
-    /// Serves nothing yet.
+    /// Creates a coordinator that leads no partitions.
     pub fn new(config: TransactionCoordinatorConfig, services: Services) -> Self {
         let (serving, producer_ids) = (Notify::new(), Arc::clone(&services.producer_ids));
         let now_ms = services.clock.now_ms();
@@ -146,22 +146,22 @@ impl TransactionCoordinator {
         }
     }
 
-    /// Which partitions there are, and what became of their loads.
+    /// Returns the partitions and their load states.
     pub fn states(&self) -> &TransactionStateManager {
         &self.states
     }
 
-    /// What became of markers.
+    /// Returns the marker queues.
     pub fn markers(&self) -> &MarkerChannels {
         &self.markers
     }
 
     // ---- elections ----
 
-    /// This broker leads a partition from this epoch on: see [`TransactionStateManager::become_leader`].
+    /// Handles an election; see [`TransactionStateManager::become_leader`].
     ///
     /// # Errors
-    /// As there.
+    /// The same as for that method.
     pub fn become_leader(&self, election: Election) -> Result<bool, Error> {
         let is_new = self.states.become_leader(election);
         if self.is_shut_down.load(Ordering::Acquire) {
@@ -171,23 +171,23 @@ impl TransactionCoordinator {
         is_new
     }
 
-    /// Another broker leads it: see [`TransactionStateManager::resign`].
+    /// Gives up a partition; see [`TransactionStateManager::resign`].
     pub fn resign(&self, partition: i32, epoch: Option<i32>) {
         self.states.resign(partition, epoch);
     }
 
     // ---- requests ----
 
-    /// The partition of an id, for one who may have transactions with it: to be asked what the client asks.
+    /// Checks that `principal` may use `id`, and returns the shard that handles its requests.
     ///
     /// # Errors
-    /// TransactionalIdAuthorizationFailed, and those of [`TransactionStateManager::shard`].
+    /// TransactionalIdAuthorizationFailed, or an error from [`TransactionStateManager::shard`].
     pub fn shard(&self, principal: &str, id: Option<&[u8]>) -> Result<Arc<Shard>, CoordinatorError> {
         self.check(id, |id| self.services.authorizer.may_write(principal, id))?;
         self.states.shard(id)
     }
 
-    /// The same, but where that would answer CoordinatorLoadInProgress the request waits for its partition.
+    /// Like [`shard`](Self::shard), but holds the request while the partition loads.
     pub fn hold(&self, principal: &str, id: Option<&[u8]>) -> HeldRequest {
         match self.check(id, |id| self.services.authorizer.may_write(principal, id)) {
             Ok(()) => self.states.hold(id, self.services.clock.now_ms()),
@@ -195,10 +195,10 @@ impl TransactionCoordinator {
         }
     }
 
-    /// The broker that coordinates an id (FindCoordinator), loaded or not.
+    /// Returns the broker that coordinates an id (FindCoordinator), even while it is loading.
     ///
     /// # Errors
-    /// InvalidRequest, TransactionalIdAuthorizationFailed; CoordinatorNotAvailable as long as its partition has no leader.
+    /// InvalidRequest; TransactionalIdAuthorizationFailed; CoordinatorNotAvailable if the partition has no leader.
     pub fn find_coordinator(&self, principal: &str, id: &[u8]) -> Result<i32, CoordinatorError> {
         self.check(Some(id), |id| self.services.authorizer.may_describe(principal, id))?;
         let number = partition_for(id, self.config.partition_count);
@@ -227,11 +227,12 @@ impl TransactionCoordinator {
         Ok(transaction)
     }
 
-    /// The transactions of all partitions that this broker leads (ListTransactions).
+    /// Lists the matching transactions of all partitions that this broker leads (ListTransactions). Only ids in the
+    /// requested states are read from the log.
     ///
     /// # Errors
-    /// CoordinatorNotAvailable after [`shut_down`](Self::shut_down); CoordinatorLoadInProgress while any of them is being loaded, or
-    /// it is not [known](TransactionStateManager::elections_known) which ones there are; InvalidRegularExpression.
+    /// CoordinatorNotAvailable after [`shut_down`](Self::shut_down); CoordinatorLoadInProgress while
+    /// [`is_loading`](TransactionStateManager::is_loading); InvalidRegularExpression.
     pub fn list(&self, principal: &str, filter: &TransactionFilter) -> Result<Listing, CoordinatorError> {
         self.check_running()?;
         if self.states.is_loading() {
@@ -240,10 +241,10 @@ impl TransactionCoordinator {
         self.list_known(principal, filter)
     }
 
-    /// The transactions of the partitions that are served, and which ones are not.
+    /// Like [`list`](Self::list), but returns a partial result during loads. See [`Listing::missing`].
     ///
     /// # Errors
-    /// InvalidRegularExpression
+    /// InvalidRegularExpression.
     pub fn list_known(
         &self,
         principal: &str,
@@ -258,7 +259,7 @@ impl TransactionCoordinator {
         }
         let transactions = &mut listing.transactions;
         transactions.retain(|row| self.services.authorizer.may_describe(principal, &row.transactional_id));
-        // Of two rows of an id the later one counts.
+        // If an id has two rows, keep the later one.
         transactions.reverse();
         transactions.sort_by(|a, b| a.transactional_id.cmp(&b.transactional_id));
         transactions.dedup_by(|a, b| a.transactional_id == b.transactional_id);
@@ -285,19 +286,19 @@ impl TransactionCoordinator {
 
     // ---- work ----
 
-    /// Has whoever serves look again: after requests, and when followers have got further.
+    /// Wakes the serving thread. Call this after requests and when replication advances.
     pub fn wake(&self) {
         self.serving.notify();
     }
 
-    /// Appends what waits, lets go on what is replicated, and has markers sent; says when to do so again if nobody
-    /// [wakes](Self::wake) it before.
+    /// Appends queued records, acknowledges replicated ones and sends markers. Returns the time until the next poll is
+    /// due, unless the coordinator is [woken](Self::wake) first.
     pub fn poll(&self) -> Duration {
         let now_ms = self.services.clock.now_ms();
         let shards: Vec<_> = self.states.served().into_values().collect();
         shards.iter().for_each(|shard| self.append(shard, now_ms));
         let next_ms = self.markers.drive(&shards, now_ms);
-        // The last records of transactions whose markers are written.
+        // Append the final records of transactions whose markers are written.
         shards.iter().for_each(|shard| self.append(shard, now_ms));
         self.states.answer_overdue(now_ms);
         let wait_ms = next_ms.map(|next_ms| u64::try_from(next_ms.saturating_sub(now_ms)).unwrap_or(0));
@@ -308,7 +309,7 @@ impl TransactionCoordinator {
         let appended = shard.append_waiting(now_ms);
         let log = shard.log();
         let replicated = catch_panic("Replication::replicated", || self.services.replication.replicated(log));
-        // One that cannot tell has acknowledged nothing.
+        // After a panic, nothing counts as replicated.
         if replicated.is_some_and(|offset| matches!(log.increment_high_watermark(offset), Ok(Some(_)))) {
             shard.acknowledge(now_ms);
         }
@@ -318,12 +319,12 @@ impl TransactionCoordinator {
         }
     }
 
-    /// Loads the partition that is due next; says which, if there was one.
+    /// Runs the next due load, if any, and returns its partition number.
     pub fn load_next(&self) -> Option<i32> {
         let now_ms = self.services.clock.now_ms();
         let load = self.states.next_due(now_ms);
         let partition = load.map(|load| self.load(load));
-        // Clients are served meanwhile.
+        // This runs concurrently with requests.
         self.states.take_over(now_ms, &mut |partition, error| self.refused(partition, error));
         partition
     }
@@ -346,18 +347,17 @@ impl TransactionCoordinator {
         self.observe(|observer| observer.refused(partition, error));
     }
 
-    /// What is left to do is done whether an observer panics or not.
     fn observe(&self, what: impl FnOnce(&dyn CoordinatorObserver)) {
         catch_panic("CoordinatorObserver", || what(&*self.services.observer));
     }
 
-    /// Aborts transactions that are open for too long, and removes ids that were idle for too long, where it is time for that; leaves
-    /// others to the log that are idle and take much memory. That may take long: partitions that are due meanwhile are loaded.
+    /// Runs the periodic tasks that are due: aborts timed-out transactions, expires ids and evicts idle ids from
+    /// memory. This can be slow, so it also runs any loads that become due.
     pub fn run_maintenance(&self) {
         let now_ms = self.services.clock.now_ms();
         let is_due = |last_ms: &AtomicI64, interval_ms: i64| {
             let last = last_ms.load(Ordering::Relaxed);
-            // A clock that was set back must not keep them from it.
+            // A clock that was set back must not postpone the task.
             !(0..interval_ms).contains(&now_ms.saturating_sub(last))
                 && last_ms.compare_exchange(last, now_ms, Ordering::Relaxed, Ordering::Relaxed).is_ok()
         };
@@ -368,7 +368,7 @@ impl TransactionCoordinator {
         }
         if is_due(&self.removed_ms, self.config.remove_interval_ms) {
             for (partition, shard) in self.states.served() {
-                // Clients wait for these, and it may be the only thread that works.
+                // Loads come first, and this may be the only worker.
                 while self.load_next().is_some() {}
                 let removed = shard.remove_expired(now_ms).map_err(|error| error.to_string());
                 let left = match shard.decoded() + shard.removed() {
@@ -388,18 +388,18 @@ impl TransactionCoordinator {
         self.run_maintenance();
     }
 
-    /// Polls until [`shut_down`](Self::shut_down), whenever there is something to do. An answer that panics ends nothing but
-    /// itself.
+    /// Runs the [`poll`](Self::poll) loop until [`shut_down`](Self::shut_down). A panic in a callback is logged and
+    /// does not stop it.
     pub fn serve(&self) {
         while !self.is_shut_down.load(Ordering::Acquire) {
-            // What is left to do is done at once.
+            // After a panic, poll again immediately.
             let at_most = catch_panic("serve", || self.poll()).unwrap_or_default();
             self.serving.wait(at_most);
         }
     }
 
-    /// Loads partitions and looks after them until [`shut_down`](Self::shut_down). An observer that panics ends nothing but
-    /// that call.
+    /// Runs loads and maintenance until [`shut_down`](Self::shut_down). A panic in an observer is logged and does not
+    /// stop it.
     pub fn work(&self) {
         let work = || match self.load_next() {
             Some(_) => true,
@@ -410,7 +410,7 @@ impl TransactionCoordinator {
         };
         while !self.is_shut_down.load(Ordering::Acquire) {
             match catch_panic("work", work) {
-                // There may be more for the others.
+                // More loads may be queued for other workers.
                 Some(true) => self.working.notify(),
                 Some(false) | None => self.working.wait(IDLE),
             }

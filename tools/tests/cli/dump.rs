@@ -37,7 +37,7 @@ fn a_file_that_is_not_there_is_3_under_any_name() {
     // Kafka's tool fails at the name before it looks for the file.
     let path = root.path().join("nope.log").to_str().unwrap().to_owned();
     let run = dump(&path, "kafka").expect(1);
-    assert!(run.stderr.contains("\"nope\" is no offset"), "{}", run.stderr);
+    assert!(run.stderr.contains("\"nope\" is not an offset"), "{}", run.stderr);
 }
 
 #[test]
@@ -67,7 +67,7 @@ fn a_copied_log_is_dumped_under_any_name() {
     assert_eq!(text.text().lines().filter(|line| line.starts_with("batch ")).count(), 2, "{}", text.text());
 
     let run = dump(copy.to_str().unwrap(), "kafka").expect(1);
-    assert!(run.stderr.contains("\"segment\" is no offset") && !run.text().contains("baseOffset"));
+    assert!(run.stderr.contains("\"segment\" is not an offset") && !run.text().contains("baseOffset"));
 }
 
 #[test]
@@ -79,9 +79,9 @@ fn an_index_without_its_offset_is_not_guessed_at() {
     for name in ["copy.index", "copy.timeindex"] {
         for format in OWN_FORMATS {
             let run = dump(&path(name), format).expect(3);
-            assert!(run.stderr.contains("its name is no offset"), "{}", run.stderr);
+            assert!(run.stderr.contains("its name is not an offset"), "{}", run.stderr);
         }
-        assert!(dump(&path(name), "kafka").expect(1).stderr.contains("\"copy\" is no offset"));
+        assert!(dump(&path(name), "kafka").expect(1).stderr.contains("\"copy\" is not an offset"));
     }
     // Offsets of aborted transactions are whole.
     let entry: Vec<u8> = [&[0, 0][..], &[7_i64, 3, 5, 6].map(i64::to_be_bytes).concat()].concat();

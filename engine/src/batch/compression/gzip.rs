@@ -1,5 +1,5 @@
-//! gzip as `java.util.zip.GZIPInputStream` reads it: members in a row; what follows the last trailer without
-//! being a member is ignored; a wrong trailer or a cut stream is an error.
+//! gzip as `java.util.zip.GZIPInputStream` reads it: concatenated members, with trailing bytes ignored. A bad trailer
+//! or truncated stream is an error.
 
 use flate2::bufread::GzDecoder;
 use flate2::write::GzEncoder;

@@ -9,7 +9,7 @@
 //! | 1 | header checksum: second byte of XXH32 over FLG … content size |
 //! | 4 + n (+ 4) | blocks: length (top bit = stored plain), data, checksum if FLG says so |
 //! | 4 | end mark 0 |
-//! | 0 or 4 | content checksum, which Kafka does not look at |
+//! | 0 or 4 | content checksum, which Kafka does not check |
 //!
 //! Bytes after the end mark are ignored. Kafka refuses linked blocks, and so do we. LZ4's own integers are the
 //! one little-endian thing in a log; they are put together by shifts.
@@ -29,7 +29,7 @@ fn damaged(reason: impl ToString) -> CompressionFault {
 
 fn take<'a>(rest: &mut &'a [u8], count: usize, what: &str) -> Result<&'a [u8], CompressionFault> {
     let (taken, after) =
-        rest.split_at_checked(count).ok_or_else(|| damaged(format!("{what} is cut short")))?;
+        rest.split_at_checked(count).ok_or_else(|| damaged(format!("{what} is truncated")))?;
     *rest = after;
     Ok(taken)
 }
@@ -59,7 +59,7 @@ pub(super) fn decompress(
     }
     let descriptor = rest;
     let &[flg, bd] = take(&mut rest, 2, "the frame descriptor")? else {
-        return Err(damaged("the frame descriptor is cut short"));
+        return Err(damaged("the frame descriptor is truncated"));
     };
     if flg >> 6 != 1 || flg & 0x03 != 0 || bd & 0x8f != 0 || bd >> 4 < 4 {
         return Err(damaged(format!("frame descriptor {flg:02x} {bd:02x}")));

@@ -22,11 +22,15 @@ mod zstd;
 
 use std::fmt;
 
-/// Bounds on what a batch may ask for beyond the bytes it has on disk.
+/// Limits on the memory used to decode a batch.
+///
+/// A stored batch over the limit is reported as [`Error::Unsupported`](crate::Error::Unsupported), never as corruption.
+/// See [`Log::set_limits`](crate::log::Log::set_limits) and [`Replay::limits`](crate::replay::Replay::limits).
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Limits {
-    /// Largest decompressed size of one batch, in bytes. Default 256 MiB.
+    /// `max.decompressed.message.bytes`: the maximum decompressed size of a batch. Default 256 MiB. Kafka applies its
+    /// setting to each record; redrive decompresses whole batches.
     pub decompressed_bytes_max: usize,
 }
 
@@ -37,7 +41,7 @@ impl Default for Limits {
 }
 
 impl Limits {
-    /// These limits with another largest decompressed size, in bytes.
+    /// Sets `max.decompressed.message.bytes`.
     pub fn with_decompressed_bytes_max(mut self, bytes: usize) -> Self {
         self.decompressed_bytes_max = bytes;
         self
@@ -48,15 +52,15 @@ impl Limits {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Compression {
-    /// 0
+    /// No compression.
     None = 0,
-    /// 1
+    /// gzip.
     Gzip = 1,
-    /// 2
+    /// Snappy.
     Snappy = 2,
-    /// 3
+    /// LZ4.
     Lz4 = 3,
-    /// 4
+    /// Zstandard.
     Zstd = 4,
 }
 
@@ -64,10 +68,10 @@ impl Compression {
     /// Every codec, by id.
     pub const ALL: [Self; 5] = [Self::None, Self::Gzip, Self::Snappy, Self::Lz4, Self::Zstd];
 
-    /// The codec with this id.
+    /// Returns the codec with this id.
     ///
     /// # Errors
-    /// The id itself where it is not defined.
+    /// Returns the id if it is undefined.
     pub fn from_id(id: u8) -> Result<Self, u8> {
         Self::ALL.get(usize::from(id)).copied().ok_or(id)
     }
@@ -101,12 +105,11 @@ impl Compression {
         self.compress_at(None, records, out)
     }
 
-    /// Compresses a records block with a level, appending to `out`: 0 to 9 for gzip, −131072 to 22 for zstd; beyond
-    /// its range the nearest in it. `None` is the codec's default, and the only one of lz4 and snappy, whose encoders
-    /// here know no levels.
+    /// Compresses a records block and appends it to `out`. The level is clamped to 0 to 9 for gzip and −131072 to 22
+    /// for zstd, and ignored for lz4 and snappy. `None` is the codec's default.
     ///
     /// # Errors
-    /// [`CompressionFault::Unsupported`] for a codec that was left out of the build.
+    /// [`CompressionFault::Unsupported`] if the build lacks the codec.
     #[cfg_attr(
         not(any(feature = "gzip", feature = "zstd")),
         expect(unused_variables, reason = "the codecs of this build know no levels")
@@ -142,22 +145,22 @@ impl fmt::Display for Compression {
     }
 }
 
-/// Why a records block cannot be decompressed.
+/// A compression or decompression error.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum CompressionFault {
     /// This build has no support for the codec.
     #[error("this build cannot read {0}; rebuild it with the `{0}` feature")]
     Unsupported(Compression),
-    /// The compressed bytes are damaged.
+    /// The compressed data is corrupt.
     #[error("{codec} stream: {reason}")]
     Damaged {
         /// The codec.
         codec: Compression,
-        /// What is wrong, from the decoder.
+        /// The decoder's message.
         reason: String,
     },
-    /// The records would take more memory than allowed.
+    /// The batch exceeds the decompression limit. It may be valid.
     #[error(
         "the batch exceeds the decompression limit of {limit} bytes; raise max.decompressed.message.bytes \
          (--max-decompressed-message-bytes on the command line)"
@@ -175,9 +178,9 @@ impl CompressionFault {
     }
 }
 
-/// A buffer that compressed records are unpacked into, reused from batch to batch.
+/// A reusable decompression buffer.
 ///
-/// It grows with what is really decompressed, never by what a header promises, and never above the limit.
+/// It grows with the actual output, up to the limit, and does not trust sizes in headers.
 #[derive(Debug, Default)]
 pub struct Decompressor {
     buffer: Vec<u8>,
@@ -220,12 +223,12 @@ impl Decompressor {
         Ok(&self.buffer)
     }
 
-    /// What was decompressed last.
+    /// Returns the last output.
     pub(crate) fn decompressed(&self) -> &[u8] {
         &self.buffer
     }
 
-    /// As [`decompress`](Self::decompress) for LZ4, without a look at the frame's header checksum.
+    /// Decompresses LZ4 without checking the frame's header checksum.
     #[cfg_attr(not(feature = "lz4"), expect(unused_variables, reason = "refused before a look at the bytes"))]
     pub(super) fn decompress_lz4_of_magic_0(
         &mut self,

@@ -8,7 +8,7 @@
 //! | 12 | 4 | lowest compatible version |
 //! | 16 | 4 + n | blocks: length i32, raw snappy block |
 //!
-//! A second header may stand where a block would begin; up to three bytes behind the last block are ignored.
+//! A second header may appear where a block would begin; up to three bytes after the last block are ignored.
 
 use super::{Compression, CompressionFault, Limits};
 
@@ -29,14 +29,14 @@ pub(super) fn decompress(stored: &[u8], out: &mut Vec<u8>, limits: &Limits) -> R
     let mut rest = stored;
     while !rest.is_empty() {
         if rest.starts_with(&MAGIC) {
-            rest = rest.get(HEADER_LEN..).ok_or_else(|| damaged("the header is cut short"))?;
+            rest = rest.get(HEADER_LEN..).ok_or_else(|| damaged("the header is truncated"))?;
             continue;
         }
-        // snappy-java takes fewer than four bytes for the end of the stream (asked of the one in Kafka 4.4.0).
+        // snappy-java in Kafka 4.4.0 treats fewer than four bytes as the end of the stream.
         let Some((length, body)) = rest.split_first_chunk() else { break };
         let length = i32::from_be_bytes(*length);
         let length = usize::try_from(length).map_err(|_| damaged(format!("block length {length}")))?;
-        let (block, after) = body.split_at_checked(length).ok_or_else(|| damaged("a block is cut short"))?;
+        let (block, after) = body.split_at_checked(length).ok_or_else(|| damaged("a block is truncated"))?;
         raw_block(block, out, limits)?;
         rest = after;
     }
@@ -45,7 +45,7 @@ pub(super) fn decompress(stored: &[u8], out: &mut Vec<u8>, limits: &Limits) -> R
 
 fn raw_block(block: &[u8], out: &mut Vec<u8>, limits: &Limits) -> Result<(), CompressionFault> {
     let promised = snap::raw::decompress_len(block).map_err(damaged)?;
-    // The longest copy element makes 64 bytes of three: a larger promise is a lie, and no memory is taken for it.
+    // A copy element yields at most 64 bytes, so a larger size is corrupt under any limit.
     if promised / 64 > block.len() {
         return Err(damaged(format!("{} bytes cannot expand to {promised}", block.len())));
     }

@@ -1,4 +1,4 @@
-//! zstd frames in a row; anything behind the last one, and a cut stream, is an error.
+//! Concatenated zstd frames. Trailing bytes or a truncated stream are errors.
 
 use super::{Compression, CompressionFault, Limits, read_bounded};
 

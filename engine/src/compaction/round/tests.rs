@@ -1,4 +1,4 @@
-//! What the check before a replacement finds, if the cleaner is wrong.
+//! Tests that the check before a swap catches cleaner bugs.
 
 use std::path::Path;
 
@@ -35,7 +35,7 @@ fn log(topic: &str) -> Log {
     log
 }
 
-/// Cleans with a mistake in what is known of the records, and says which are left.
+/// Compacts with a planted bug and returns the remaining offsets.
 fn clean(log: &Log, checks_all: bool, mistake: fn(&mut Dirty)) -> Result<Vec<i64>, Error> {
     let mut cleaner = Cleaner::new(&CleanerConfig { checks_all, ..CleanerConfig::default() })?;
     let range =
@@ -78,7 +78,7 @@ fn mistakes_are_found_before_anything_is_replaced() {
             assert!(matches!(cleaned, Err(Error::CleaningDiffers { .. })), "{number}: {cleaned:?}");
             assert_eq!(offsets(&log), [0, 1, 2, 3, 4, 5]);
         }
-        // Nobody would notice.
+        // Without the check, the bug goes unnoticed.
         assert_ne!(clean(&log("t"), false, mistake).expect("a cleaning"), [2, 3, 4, 5]);
     }
 }

@@ -1,9 +1,9 @@
-//! Requests that wait for their partition.
+//! Requests that are held while their partition loads.
 //!
-//! Clients that are told to try again do so after 100 to 500 ms, however short the load was; one whose answer takes longer
-//! notices nothing but that.
+//! A client that gets a retriable error backs off for 100 to 500 ms, however short the load. Holding its request adds
+//! only the load time to its latency.
 //!
-//! This file is compiled a second time by a test that goes through the interleavings.
+//! A loom test also compiles this file.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -18,7 +18,7 @@ use super::{CoordinatorError, Durations, Mutex, Shard, catch_panic, has_passed};
 type Answer = Result<Arc<Shard>, CoordinatorError>;
 type Callback = Box<dyn FnOnce(Answer) + Send>;
 
-/// The requests that wait. Whoever takes one out is the one who answers it.
+/// The held requests. The thread that removes a request must answer it.
 pub(super) struct HoldQueue {
     hold_ms_max: u32,
     held_max: usize,
@@ -28,15 +28,15 @@ pub(super) struct HoldQueue {
 #[derive(Default)]
 struct Waiting {
     next: u64,
-    /// By partition, and in the order in which they came.
+    /// Ordered by partition, then by arrival.
     slots: BTreeMap<Place, Arc<Slot>>,
-    /// For how long those waited that were answered.
+    /// Wait times of the answered requests.
     waited: Durations,
 }
 
 type Place = (i32, u64);
 
-/// Where a request gets its answer.
+/// The state shared by a request and the thread that answers it.
 struct Slot {
     since: Instant,
     held_ms: i64,
@@ -50,14 +50,14 @@ struct Told {
 }
 
 impl Slot {
-    /// Gives the callback back if the answer is there.
+    /// Returns the callback if the request is already answered.
     fn register(&self, callback: Callback) -> Result<(), (Answer, Callback)> {
         let mut told = self.told.lock();
         if let Some(answer) = &told.answer {
             return Err((answer.clone(), callback));
         }
         let before = told.callback.replace(callback);
-        // What it owns goes where nothing is locked.
+        // Drop the previous callback outside the lock.
         drop(told);
         drop(before);
         Ok(())
@@ -69,14 +69,14 @@ impl Slot {
         let callback = told.callback.take();
         drop(told);
         if let Some(callback) = callback {
-            // The others are told all the same.
+            // A panic must not affect the other requests.
             catch_panic("HeldRequest::on_answer", || callback(answer.clone()));
         }
     }
 }
 
-/// Requests that are to be answered once nothing is locked any more.
-#[must_use = "somebody waits for them"]
+/// Requests to answer after all locks are released.
+#[must_use = "requests are waiting for these responses"]
 pub(super) struct Released(Vec<Arc<Slot>>);
 
 impl Released {
@@ -90,7 +90,7 @@ impl HoldQueue {
         Arc::new(Self { hold_ms_max, held_max, waiting: Mutex::default() })
     }
 
-    /// A request for a partition that is being loaded. If too many wait it is told to come again.
+    /// Holds a request, or fails it with a retriable error if the queue is full.
     pub(super) fn hold(self: &Arc<Self>, partition: i32, now_ms: i64) -> HeldRequest {
         let mut waiting = self.waiting.lock();
         if waiting.slots.len() >= self.held_max {
@@ -103,12 +103,12 @@ impl HoldQueue {
         HeldRequest(Held::Waiting { hold_queue: Arc::clone(self), place, slot })
     }
 
-    /// All that wait for a partition.
+    /// Removes all requests for a partition.
     pub(super) fn release(&self, partition: i32) -> Released {
         self.take(|(of, _), _| *of == partition)
     }
 
-    /// All that were held for as long as is allowed.
+    /// Removes all requests that have timed out.
     pub(super) fn release_overdue(&self, now_ms: i64) -> Released {
         self.take(|_, slot| self.is_overdue(slot, now_ms))
     }
@@ -131,7 +131,6 @@ impl HoldQueue {
         Released(taken)
     }
 
-    /// How many wait.
     pub(super) fn count(&self) -> usize {
         self.waiting.lock().slots.len()
     }
@@ -141,18 +140,18 @@ impl HoldQueue {
     }
 }
 
-/// A request that waits until its partition can be asked, or until it is known that it cannot.
+/// A request that is held until its partition is loaded or is known to be unavailable.
 ///
-/// | answer | when |
+/// | Result | Condition |
 /// |---|---|
-/// | the partition | it is served |
-/// | [`NotCoordinator`](CoordinatorError::NotCoordinator) | another broker leads it by now, or it is gone |
-/// | [`CoordinatorNotAvailable`](CoordinatorError::CoordinatorNotAvailable) | it could not be loaded |
-/// | [`CoordinatorLoadInProgress`](CoordinatorError::CoordinatorLoadInProgress) | it was [held](super::StateManagerConfig::hold_ms_max) long enough, or too many were |
+/// | the shard | the partition is served |
+/// | [`NotCoordinator`](CoordinatorError::NotCoordinator) | another broker leads the partition, or it was deleted |
+/// | [`CoordinatorNotAvailable`](CoordinatorError::CoordinatorNotAvailable) | the load failed |
+/// | [`CoordinatorLoadInProgress`](CoordinatorError::CoordinatorLoadInProgress) | the request [timed out](super::StateManagerConfig::hold_ms_max), or too many are held |
 ///
-/// Four ways to learn of it: [`answer`](Self::answer), [`wait`](Self::wait), [`on_answer`](Self::on_answer), and `.await`, as a
-/// [`Future`] under any runtime. Who drops it withdraws the request: nothing is called after that, but for what another thread is
-/// calling just then.
+/// Get the result with [`answer`](Self::answer), [`wait`](Self::wait), [`on_answer`](Self::on_answer), or `.await` on
+/// any runtime. Dropping the request cancels it, although a callback that another thread is already invoking still
+/// runs.
 #[must_use = "dropping it withdraws the request"]
 pub struct HeldRequest(Held);
 
@@ -176,7 +175,7 @@ impl HeldRequest {
         Self(Held::Answered(answer))
     }
 
-    /// The answer, if it is there by now.
+    /// Returns the result without blocking, if it is available.
     pub fn answer(&self, now_ms: i64) -> Option<Result<Arc<Shard>, CoordinatorError>> {
         match &self.0 {
             Held::Answered(answer) => Some(answer.clone()),
@@ -189,7 +188,7 @@ impl HeldRequest {
         }
     }
 
-    /// Waits for the answer, in real time not longer than a request may be held.
+    /// Blocks for the result, for at most the hold time by the system clock.
     ///
     /// # Errors
     /// See [`HeldRequest`].
@@ -204,14 +203,15 @@ impl HeldRequest {
         };
         told.recv_timeout(left).unwrap_or_else(|_| {
             self.give_up();
-            // If another thread was quicker to answer, it is about to.
+            // If another thread removed the request first, its answer is imminent.
             told.recv().unwrap_or(Err(CoordinatorError::CoordinatorLoadInProgress))
         })
     }
 
-    /// Calls this with the answer: now, in this thread, if it is there; else in the thread that ends the load, or that calls
-    /// [`answer_overdue`](super::TransactionStateManager::answer_overdue), where others wait for their turn. It may use the
-    /// manager. A second call takes the place of the first.
+    /// Registers a callback, replacing any earlier one. It runs immediately if the result is available. Otherwise it
+    /// runs on the thread that finishes the load or calls
+    /// [`answer_overdue`](super::TransactionStateManager::answer_overdue), and delays other callbacks. It may use the
+    /// manager.
     pub fn on_answer(
         &mut self,
         callback: impl FnOnce(Result<Arc<Shard>, CoordinatorError>) + Send + 'static,
@@ -226,7 +226,7 @@ impl HeldRequest {
         }
     }
 
-    /// Has the client come again, unless somebody has an answer.
+    /// Times the request out, unless another thread is answering it.
     fn give_up(&self) {
         let Held::Waiting { hold_queue, place, slot } = &self.0 else { return };
         let mut waiting = hold_queue.waiting.lock();
@@ -241,7 +241,8 @@ impl HeldRequest {
 impl Future for HeldRequest {
     type Output = Result<Arc<Shard>, CoordinatorError>;
 
-    /// [`answer_overdue`](super::TransactionStateManager::answer_overdue) has to be called meanwhile.
+    /// The future times out only if [`answer_overdue`](super::TransactionStateManager::answer_overdue) is called
+    /// regularly.
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         match &self.0 {
             Held::Answered(answer) => Poll::Ready(answer.clone()),

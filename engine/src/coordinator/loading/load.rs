@@ -1,4 +1,4 @@
-//! How a partition of `__transaction_state` comes to be served.
+//! Loads a partition of `__transaction_state` and installs its shard.
 
 use std::fmt;
 use std::sync::{Arc, Weak};
@@ -14,19 +14,18 @@ use crate::log::Log;
 use crate::replay::{Cancel, Observer, Progress, Replay};
 
 impl TransactionStateManager {
-    /// The load that is to be run next: of the partition that most requests have asked for since its election, then of that with
-    /// the highest priority, then of the one that was elected first. Those that failed before come last. `None` if no partition
-    /// waits for a thread; what others left in those that are served has been looked for then.
+    /// Claims the next load. The order is fewest failures, most requests since the election, highest priority, then
+    /// earliest election. If no load is due, resumes the served partitions' unfinished transactions and returns `None`.
     pub fn next_load(&self, now_ms: i64) -> Option<PartitionLoad<'_>> {
         let load = self.next_due(now_ms);
         if load.is_none() {
-            // The last load has left it to one that never came, as its partition went.
+            // The last load may have deferred this to a load that was cancelled.
             self.take_over(now_ms, &mut |_, _| {});
         }
         load
     }
 
-    /// The same, but what others left is still to be [looked for](Self::take_over).
+    /// Like `next_load`, but does not [resume](Self::take_over) unfinished transactions.
     pub(crate) fn next_due(&self, now_ms: i64) -> Option<PartitionLoad<'_>> {
         let mut partitions = self.partitions.lock();
         let due = partitions.all().filter(|partition| partition.is_due(now_ms));
@@ -35,7 +34,7 @@ impl TransactionStateManager {
         (next.state, next.progress) = (State::Loading(cancel.clone()), Progress::default());
         Some(PartitionLoad {
             manager: self,
-            // Who served it before appends nothing any more.
+            // The previous shard no longer appends.
             replay: next.replay().own(),
             log: Arc::clone(&next.election.log),
             before: Weak::clone(&next.before),
@@ -46,8 +45,8 @@ impl TransactionStateManager {
         })
     }
 
-    /// Looks for what others left open or half ended in the partitions that are served, unless one waits to be loaded: clients
-    /// wait for that. Tells of each that is refused for it.
+    /// Resumes the unfinished transactions of served partitions, unless a load is due, which has priority. Calls
+    /// `refused` for each partition that fails.
     pub(crate) fn take_over(&self, now_ms: i64, refused: &mut dyn FnMut(i32, &Error)) {
         loop {
             let shard = {
@@ -58,9 +57,8 @@ impl TransactionStateManager {
             };
             let Some(shard) = shard else { return };
             let Err(error) = shard.take_over() else { continue };
-            // It was read a moment ago.
             if let Some(known) = self.partitions.lock().served_by(&shard) {
-                // Nothing is read again before it has ended.
+                // The next load must wait for this shard to resign.
                 (known.read, known.before) = (None, Arc::downgrade(&shard));
                 known.fail(error.to_string(), is_transient(&error), now_ms, &self.config);
             }
@@ -69,12 +67,12 @@ impl TransactionStateManager {
         }
     }
 
-    /// Whether the log of a partition that is served has only grown since it was read. If not, what was read is given up: the next
-    /// election could not use it, and it keeps the room of what a cleaner has taken away.
+    /// Whether a served log has had only appends since its load. If not, drops the cached load, which cannot be reused
+    /// and pins the disk space of compacted segments.
     pub(crate) fn has_only_grown(&self, shard: &Arc<Shard>) -> bool {
         let before = |known: &mut Partition| Some(known.read.as_ref()?.log.clone());
         let Some(before) = self.partitions.lock().served_by(shard).and_then(before) else { return false };
-        // With nothing locked: it may wait for an append. Whose log has failed has to be elected anew.
+        // Unlocked, because this may wait for an append. A failed log needs a new election anyway.
         let has_only_grown = before.is_prefix_of(shard.log()).unwrap_or(true);
         if !has_only_grown && let Some(known) = self.partitions.lock().served_by(shard) {
             known.read = None;
@@ -82,13 +80,13 @@ impl TransactionStateManager {
         has_only_grown
     }
 
-    /// Loads the log of a partition that is served once more, and leaves to it the ids that are decoded and idle: see
-    /// [`Shard::renew`]. Requests go on meanwhile. `false` if nothing was left to it, which may be otherwise the next time.
+    /// Reloads a served partition and evicts its idle decoded ids, concurrently with requests; see [`Shard::renew`].
+    /// Returns `false` if the new map was not adopted; a later call may succeed.
     ///
-    /// Cost: a load, and for its time the memory of a second map.
+    /// Cost: one load, and memory for a second map while it runs.
     ///
     /// # Errors
-    /// Those of the load; the partition is served as before.
+    /// Any load error. The partition is still served.
     pub fn renew(&self, partition: i32, now_ms: i64) -> Result<bool, Error> {
         let served = |known: &mut Partition| {
             let shard = known.shard().ok()?;
@@ -98,7 +96,7 @@ impl TransactionStateManager {
             return Ok(false);
         };
         let read = LoadedLog::new(shard.log(), &replay, &mut (), &Cancel::new())?;
-        // In this order: what is acknowledged is cut no more, so that all that was read is there still when it is left to it.
+        // Order matters: acknowledged records are never truncated, so the second check stays true.
         if !shard.has_acknowledged(&read.outcome)
             || !read.log.is_prefix_of(shard.log())?
             || !shard.renew(&read.outcome, now_ms)
@@ -112,7 +110,7 @@ impl TransactionStateManager {
     }
 }
 
-/// A partition that a thread has taken up. Dropped without having [run](Self::run), it waits for another one.
+/// A claimed partition load. Dropping it without calling [`run`](Self::run) queues it again.
 #[must_use = "clients wait for the partition until it is loaded"]
 pub struct PartitionLoad<'m> {
     manager: &'m TransactionStateManager,
@@ -132,19 +130,19 @@ impl fmt::Debug for PartitionLoad<'_> {
 }
 
 impl PartitionLoad<'_> {
-    /// Which partition.
+    /// Returns the partition number.
     pub fn partition(&self) -> i32 {
         self.log.topic_partition().partition
     }
 
-    /// Loads the partition, and serves it from then on, under the newest epoch that is known by then. `None` if it was resigned
-    /// meanwhile, or its log opened again.
+    /// Loads the partition and serves it under the latest known epoch. Returns `None` if the coordinator resigned or
+    /// the log was reopened during the load.
     ///
-    /// What was read under an older epoch is not read again if the log has only grown since. Transactions that others left
-    /// open or half ended are looked for once no partition waits for a thread any more.
+    /// An earlier epoch's load is reused if the log has only grown. Unfinished transactions are resumed once no other
+    /// load is queued.
     ///
     /// # Errors
-    /// Why it cannot be loaded. It is refused then: clients get CoordinatorNotAvailable, and no marker is sent.
+    /// Any load error. Clients then get CoordinatorNotAvailable, and no markers are sent.
     pub fn run(self) -> Result<Option<Arc<Shard>>, Error> {
         let (manager, now_ms) = (self.manager, self.now_ms);
         let result = self.serve();
@@ -152,7 +150,7 @@ impl PartitionLoad<'_> {
         result
     }
 
-    /// The same, but what others left is still to be [looked for](TransactionStateManager::take_over).
+    /// Like `run`, but does not [resume](TransactionStateManager::take_over) unfinished transactions.
     pub(crate) fn serve(mut self) -> Result<Option<Arc<Shard>>, Error> {
         match self.load() {
             Err(error) if self.refuse(error.to_string(), is_transient(&error)) => Err(error),
@@ -163,14 +161,14 @@ impl PartitionLoad<'_> {
 
     fn load(&mut self) -> Result<Option<Arc<Shard>>, Error> {
         if let Some(before) = self.before.upgrade() {
-            // Waits for whoever appends for it.
+            // This waits for its append in progress.
             before.resign();
         }
         loop {
             let read = match self.read.take() {
                 Some(read) if read.log.is_prefix_of(&self.log)? && read.is_most_of(&self.log) => read,
                 outdated => {
-                    // Two maps may be more than there is memory for.
+                    // There may not be enough memory for two maps.
                     drop(outdated);
                     LoadedLog::new(&self.log, &self.replay, &mut &*self, &self.cancel)?
                 }
@@ -213,12 +211,12 @@ impl PartitionLoad<'_> {
         }
     }
 
-    /// Whoever has another leader's records in his log is no leader any more, and hears of it soon.
+    /// Records from a later leader epoch mean that this election is stale.
     fn check_epochs(&self, epoch: i32) -> Result<(), Error> {
         match self.log.leader_epochs().latest_epoch() {
             Some(written) if written > epoch => Err(Error::Config {
                 reason: format!(
-                    "{} has records of leader epoch {written}, and is led here under epoch {epoch}",
+                    "{} has records of leader epoch {written}, so the election for epoch {epoch} is stale",
                     self.log.topic_partition()
                 ),
             }),
@@ -226,7 +224,7 @@ impl PartitionLoad<'_> {
         }
     }
 
-    /// Whether it was the load of the partition still.
+    /// Records a failure. Returns `false` if this load was superseded.
     fn refuse(&self, reason: String, is_transient: bool) -> bool {
         let mut partitions = self.manager.partitions.lock();
         let Some(partition) = partitions.claimed_by(self) else { return false };
@@ -238,7 +236,7 @@ impl PartitionLoad<'_> {
     }
 }
 
-/// Says how far the load is, for whoever asks meanwhile.
+/// Publishes the load's progress.
 impl Observer for &PartitionLoad<'_> {
     fn progress(&mut self, progress: &Progress) {
         if let Some(partition) = self.manager.partitions.lock().claimed_by(self) {
@@ -260,7 +258,7 @@ impl Drop for PartitionLoad<'_> {
     }
 }
 
-/// Whether what went wrong may go well the next time, without anybody doing something about it.
+/// Whether a retry may succeed without operator action.
 fn is_transient(error: &Error) -> bool {
     match error {
         Error::Io { .. }
@@ -268,14 +266,14 @@ fn is_transient(error: &Error) -> bool {
         | Error::Memory { .. }
         | Error::Threads { .. }
         | Error::IoUnavailable { .. } => true,
-        // It was cut while it was read.
+        // The log was truncated during the read.
         Error::Corrupt(corruption) => matches!(corruption.reason, Reason::Shrunk { .. }),
         _ => false,
     }
 }
 
 impl Partitions {
-    /// The partition of a load, unless it is somebody else's by now.
+    /// Returns a load's partition, unless the load was superseded.
     fn claimed_by(&mut self, load: &PartitionLoad<'_>) -> Option<&mut Partition> {
         self.partition(load.partition()).filter(|partition| {
 matches!(&partition.state, State::Loading(cancel) if Arc::ptr_eq(&cancel.flag(), &load.cancel.flag()))})

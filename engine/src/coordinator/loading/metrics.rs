@@ -1,4 +1,4 @@
-//! For how long partitions could not be asked.
+//! Load window metrics.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -8,21 +8,21 @@ use hdrhistogram::Histogram;
 
 use crate::replay::Progress;
 
-/// Longest time that is told from longer ones: an hour, in µs.
+/// The histogram's upper bound: one hour.
 const LONGEST_US: u64 = 3_600_000_000;
 
-/// Times in which partitions of `__transaction_state` were not served, since the manager was made (Kafka's
-/// `partition-load-time-max` and `-avg`, without what they leave out).
+/// The times for which partitions were unavailable since the manager was created. These extend Kafka's
+/// `partition-load-time-max` and `-avg`.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct Windows {
-    /// From an election until a thread took up the load.
+    /// From the election to the start of the load.
     pub queued: Durations,
-    /// From an election until the partition was served: the wait for a thread is in it.
+    /// From the election until the partition was served, including queue time.
     pub elected: Durations,
-    /// The same as clients saw it: from the first request that was held or refused until one could be answered.
+    /// The window that clients saw: from the first held or rejected request until the partition was served.
     pub asked: Durations,
-    /// For how long each held request waited, but for those that were withdrawn.
+    /// The wait of each held request, excluding cancelled ones.
     pub held: Durations,
     /// The partitions that are not served yet.
     pub open: BTreeMap<i32, OpenWindow>,
@@ -34,11 +34,11 @@ pub struct Windows {
 pub struct OpenWindow {
     /// Time since its election.
     pub elapsed: Duration,
-    /// How far its load is; `None` as long as it waits for a thread, or was refused.
+    /// Load progress, or `None` if the load is queued or has failed.
     pub progress: Option<Progress>,
 }
 
-/// How long something took, each time: to 1 %, and to a microsecond. Takes 26 KiB, however many there are.
+/// A histogram of durations with 1% precision and microsecond resolution. It uses a fixed 26 KiB.
 #[derive(Clone)]
 pub struct Durations(Histogram<u64>);
 
@@ -61,22 +61,22 @@ impl Durations {
         self.0.saturating_record(u64::try_from(duration.as_micros()).unwrap_or(u64::MAX));
     }
 
-    /// How many there are.
+    /// Returns the number of samples.
     pub fn count(&self) -> u64 {
         self.0.len()
     }
 
-    /// `None` as long as there are none.
+    /// Returns the mean, or `None` without samples.
     pub fn mean(&self) -> Option<Duration> {
         (!self.0.is_empty()).then(|| Duration::from_secs_f64(self.0.mean() / 1e6))
     }
 
-    /// The longest; `None` as long as there are none.
+    /// Returns the maximum, or `None` without samples.
     pub fn max(&self) -> Option<Duration> {
         self.quantile(1.0)
     }
 
-    /// What this share of them did not exceed, from 0 to 1; `None` as long as there are none.
+    /// Returns the quantile for `share` (0 to 1), or `None` without samples.
     pub fn quantile(&self, share: f64) -> Option<Duration> {
         (!self.0.is_empty()).then(|| Duration::from_micros(self.0.value_at_quantile(share)))
     }

@@ -17,46 +17,48 @@ use crate::types::TopicPartition;
 /// Settings of a [`TransactionStateManager`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StateManagerConfig {
-    /// Longest time for which a request is held, ms. Should be below the request time-out of every client.
+    /// Maximum time that a request is held, in ms. Keep it below every client's request timeout.
     pub hold_ms_max: u32,
-    /// Most requests that are held at once, for all partitions together.
+    /// Maximum number of held requests across all partitions.
     pub held_max: usize,
-    /// Time from the start of a load that failed until it is tried again, ms: doubled with each failure.
+    /// Initial retry backoff in ms, measured from the start of the failed load and doubled after each failure.
     pub retry_ms_min: u32,
-    /// Most that it becomes.
+    /// Maximum retry backoff in ms.
     pub retry_ms_max: u32,
 }
 
 impl Default for StateManagerConfig {
-    /// 3 s, which is a third of the shortest time-out that clients are known to have; 10,000; 100 ms to 30 s.
+    /// Holds up to 10,000 requests for 3 s, a third of the shortest known client timeout. Backs off from 100 ms to 30
+    /// s.
     fn default() -> Self {
         Self { hold_ms_max: 3_000, held_max: 10_000, retry_ms_min: 100, retry_ms_max: 30_000 }
     }
 }
 
-/// Most offsets behind a load that are read when its partition is led under a newer epoch; with more it is loaded anew.
+/// Maximum offsets appended since a load for a new election to reuse it.
 const APPENDED_MAX: i64 = 50_000;
 
-/// This broker leads a partition of `__transaction_state` from an epoch on.
+/// The election of this broker as leader of a `__transaction_state` partition.
 #[derive(Clone, Debug)]
 pub struct Election {
-    /// The partition.
+    /// The partition's log.
     pub log: Arc<Log>,
-    /// Under what it is served.
+    /// Returns the epoch and settings.
     pub leadership: Leadership,
-    /// How many partitions the topic has by now.
+    /// The topic's current partition count.
     pub partition_count: NonZero<u32>,
-    /// How the log is loaded: from the log directory that has it, with so many threads and so much memory.
+    /// Load options: the log directory, threads and memory budget.
     pub replay: Replay,
-    /// Where equally many requests wait for partitions, the one with the highest is loaded first.
+    /// Among partitions with equally many waiting requests, the highest priority loads first.
     pub priority: i32,
 }
 
 impl Election {
-    /// With Kafka's defaults. The log is read from the directory that has it; see [`Replay`] for how.
+    /// Creates an election with Kafka's defaults and the log's [limits](Log::limits). The log is loaded from its own
+    /// directory.
     ///
     /// # Errors
-    /// Those of [`Replay::open`].
+    /// See [`Replay::open`].
     pub fn new(log: Arc<Log>, epoch: i32, partition_count: NonZero<u32>) -> Result<Self, Error> {
         let (storage, directory) = (log.storage(), log.directory());
         let replay = Replay::open(storage, [directory.parent().unwrap_or(&directory)])?.limits(log.limits());
@@ -66,40 +68,39 @@ impl Election {
 
 /// A partition that this broker leads.
 pub(super) struct Partition {
-    /// The newest.
+    /// The latest election.
     pub(super) election: Election,
     pub(super) state: State,
-    /// Whoever served it before: nothing is read until he has ended.
+    /// The previous shard, which must resign before the log is read.
     pub(super) before: Weak<Shard>,
-    /// What was read of the log, if that is the same one.
+    /// The last load of this log, for reuse.
     pub(super) read: Option<LoadedLog>,
-    /// Rises with each election.
+    /// Sequence number of the election.
     turn: u64,
     pub(super) elected: Instant,
     pub(super) asked: Option<Instant>,
     requests: u64,
     failures: u32,
-    /// Of the load that runs, or ran last.
+    /// Progress of the current or last load.
     pub(super) progress: Progress,
 }
 
 pub(super) enum State {
-    /// Waits for a thread.
+    /// Waiting for a thread.
     Queued,
-    /// A thread is at it.
     Loading(Cancel),
     Served(Arc<Shard>),
     Refused {
         reason: String,
-        /// When that was, and after how long it is tried again, ms; if that can help.
+        /// Failure time and backoff in ms, if the error is transient.
         retry: Option<(i64, i64)>,
     },
 }
 
-/// What a load has found in a log.
+/// The result of a load.
 pub(super) struct LoadedLog {
     pub(super) outcome: Arc<PartitionOutcome>,
-    /// The log as it was before.
+    /// The log's version when the load started.
     pub(super) log: LogVersion,
 }
 
@@ -114,9 +115,9 @@ impl LogVersion {
         Ok(Self { truncations: log.all_truncations()?, held: log.snapshot() })
     }
 
-    /// Whether the log has only grown since: it was neither cut nor cleaned.
+    /// Whether the log has had only appends since this version: no truncation or compaction.
     pub(super) fn is_prefix_of(&self, log: &Log) -> Result<bool, Error> {
-        // Waits for a cleaner that just now gives its files their names.
+        // This waits for a segment swap in progress.
         let now = Self::new(log)?;
         let (before, segments) = (self.held.segments(), now.held.segments());
         let is_there = |(number, segment)| segments.get(number).is_some_and(|now| Arc::ptr_eq(now, segment));
@@ -136,7 +137,7 @@ impl LoadedLog {
             let loaded = replay.run_with(&mut *observer, cancel)?;
             let outcome = loaded.partitions.into_iter().next().ok_or(Error::Cancelled)?;
             if !before.is_prefix_of(log)? {
-                // What was read may be of two logs, and what is wrong with it of neither.
+                // The load may have mixed two versions of the log, so even its errors mean nothing.
                 continue;
             }
             let outcome = match Arc::try_unwrap(outcome) {
@@ -144,13 +145,13 @@ impl LoadedLog {
                 Ok(outcome) => Arc::new(outcome),
                 Err(outcome) => outcome,
             };
-            // Values are read when somebody asks for them: a cleaner may have put other files there by then.
+            // Pin the segments: values are read lazily, possibly after compaction replaced the files.
             outcome.hold(before.held.segments())?;
             return Ok(Self { outcome, log: before });
         }
     }
 
-    /// Whether little was appended since. That is read one by one, which takes longer than a load where it is much.
+    /// Whether so little was appended that decoding it record by record is faster than a reload.
     pub(super) fn is_most_of(&self, log: &Log) -> bool {
         let end = log.log_end_offset().0;
         self.outcome.stats().is_some_and(|stats| end - stats.log_end_offset.0 <= APPENDED_MAX)
@@ -173,8 +174,8 @@ impl Partition {
         }
     }
 
-    /// Whether an election says nothing new. One with the same epoch does if the partition was refused, if its shard had to resign
-    /// by itself, or if its log was opened again.
+    /// Whether an election is stale or a duplicate. The same epoch is accepted again after a failed load, after the
+    /// shard resigned by itself, or for a reopened log.
     pub(super) fn knows(&self, election: &Election) -> bool {
         let (known, epoch) = (self.election.leadership.epoch, election.leadership.epoch);
         let is_over = match &self.state {
@@ -186,12 +187,12 @@ impl Partition {
         known > epoch || known == epoch && !is_tried_again
     }
 
-    /// Gives back the shard that has to end.
+    /// Applies an election and returns the shard that must resign.
     pub(super) fn elect(&mut self, election: Election, turn: u64) -> Option<Arc<Shard>> {
         let is_same_log = Arc::ptr_eq(&self.election.log, &election.log);
         let read = self.read.take().filter(|_| is_same_log);
         match &self.state {
-            // What it reads is served under the new epoch.
+            // The running load will be served under the new epoch.
             State::Loading(_) if is_same_log => self.election = election,
             State::Served(shard) => {
                 let ended = Arc::clone(shard);
@@ -208,7 +209,7 @@ impl Partition {
         None
     }
 
-    /// Who serves it, or did last.
+    /// Returns the current or previous shard.
     pub(super) fn last_shard(&self) -> Weak<Shard> {
         match &self.state {
             State::Served(shard) => Arc::downgrade(shard),
@@ -216,7 +217,7 @@ impl Partition {
         }
     }
 
-    /// Whom a request has to ask.
+    /// Returns the shard for a request, and counts the request if there is none.
     pub(super) fn ask(&mut self) -> Result<Arc<Shard>, CoordinatorError> {
         let shard = self.shard();
         if shard.is_err() {
@@ -228,7 +229,7 @@ impl Partition {
 
     pub(super) fn shard(&self) -> Result<Arc<Shard>, CoordinatorError> {
         match &self.state {
-            // It could only say that another broker is the coordinator.
+            // The shard would wrongly respond with NotCoordinator.
             State::Served(shard) if shard.log().is_poisoned() => {
                 Err(CoordinatorError::CoordinatorNotAvailable)
             }
@@ -238,11 +239,11 @@ impl Partition {
         }
     }
 
-    /// Why it cannot be asked, if that does not pass by itself soon.
+    /// Returns why the partition is unavailable, unless it is merely loading.
     pub(super) fn refusal(&self) -> Option<String> {
         match &self.state {
             State::Refused { reason, .. } => Some(reason.clone()),
-            // After an error of the device: the log has to be opened again.
+            // After an I/O error the log must be reopened.
             State::Served(shard) if shard.log().is_poisoned() => {
                 shard.log().all_truncations().err().map(|error| error.to_string())
             }
@@ -254,7 +255,7 @@ impl Partition {
         matches!(self.state, State::Queued | State::Loading(_))
     }
 
-    /// For how long it is not served, if it is not.
+    /// Returns the current load window, if the partition is not served.
     pub(super) fn open_window(&self) -> Option<OpenWindow> {
         let progress = match self.state {
             State::Served(_) => return None,
@@ -274,19 +275,19 @@ impl Partition {
         }
     }
 
-    /// The highest is loaded first. One that failed must not keep the others from it.
+    /// The highest rank loads first. Failing partitions must not starve the others.
     pub(super) fn rank(&self) -> impl Ord + use<> {
         (Reverse(self.failures), self.requests, self.election.priority, Reverse(self.turn))
     }
 
     pub(super) fn replay(&self) -> Replay {
         let TopicPartition { topic, partition } = self.election.log.topic_partition();
-        // Nothing may be missing, and nobody asks how much of the log lives.
+        // The load must be complete, and live bytes are not needed.
         let replay = self.election.replay.clone().topic(topic).partitions([*partition]).lenient(false);
         replay.counts_live_bytes(false)
     }
 
-    /// Whoever loads it can stop.
+    /// Marks the partition unavailable and cancels its load.
     pub(super) fn refuse(&mut self, reason: String, retry: Option<(i64, i64)>) {
         if let State::Loading(cancel) = &self.state {
             cancel.cancel();
@@ -296,7 +297,7 @@ impl Partition {
         self.state = State::Refused { reason, retry };
     }
 
-    /// It could not be loaded, and is tried again later if that can help.
+    /// Records a failed load, and schedules a retry if the error is transient.
     pub(super) fn fail(
         &mut self,
         reason: String,
@@ -306,12 +307,12 @@ impl Partition {
     ) {
         let wait_ms = i64::from(config.retry_ms_min) << self.failures.min(31);
         self.failures += 1;
-        // Without a pause whoever loads would do nothing else.
+        // A zero backoff would make the loader spin.
         let wait_ms = wait_ms.min(config.retry_ms_max.into()).max(1);
         self.refuse(reason, is_transient.then_some((now_ms, wait_ms)));
     }
 
-    /// Nobody has it any more.
+    /// Cancels the load or resigns the shard.
     pub(super) fn end(self) {
         match self.state {
             State::Loading(cancel) => cancel.cancel(),

@@ -1,4 +1,4 @@
-//! Which partitions of `__transaction_state` are served here (Kafka's TransactionStateManager).
+//! Tracks the partitions that this broker leads (Kafka's TransactionStateManager).
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -16,8 +16,8 @@ use crate::coordinator::state_machine::{CoordinatorError, transactional_id};
 use crate::error::Error;
 use crate::transaction_log::partition_for;
 
-/// The partitions of `__transaction_state` that this coordinator has: loaded, being loaded, or refused. Only a whole partition is
-/// ever served.
+/// Tracks the `__transaction_state` partitions of a coordinator. A partition is served only when it is completely
+/// loaded.
 ///
 /// ```text
 /// become_leader → queued → next_load → run → served → resign
@@ -25,8 +25,8 @@ use crate::transaction_log::partition_for;
 ///                   └─────────────────────────────┘
 /// ```
 ///
-/// It has no threads. After each [`become_leader`](Self::become_leader) one thread, whichever it is, takes up a load and runs it;
-/// so does a timer now and then, which looks after loads that failed, and after requests that were held too long:
+/// The manager has no threads. After each [`become_leader`](Self::become_leader), run a load on any thread. Also run a
+/// timer that retries failed loads and times out held requests:
 ///
 /// ```
 /// # use redrive::coordinator::TransactionStateManager;
@@ -48,7 +48,7 @@ pub struct TransactionStateManager {
     partition_count: NonZero<u32>,
     pub(super) producer_ids: Arc<dyn ProducerIds>,
     pub(super) config: StateManagerConfig,
-    /// Looked at while the partitions are locked, so that nobody comes too late to be told.
+    /// Accessed with `partitions` locked, so that no request misses its wake-up.
     pub(super) hold_queue: Arc<HoldQueue>,
     /// Never held while a callback runs.
     pub(super) partitions: Mutex<Partitions>,
@@ -57,7 +57,7 @@ pub struct TransactionStateManager {
 #[derive(Default)]
 pub(super) struct Partitions {
     led: BTreeMap<i32, Partition>,
-    /// Who served partitions that were resigned since.
+    /// The last shards of resigned partitions.
     ended: BTreeMap<i32, Weak<Shard>>,
     elections: u64,
     are_known: bool,
@@ -69,7 +69,7 @@ impl Partitions {
         self.led.values_mut()
     }
 
-    /// The partition of a shard, unless it is somebody else's by now.
+    /// Returns a shard's partition, unless the shard was superseded.
     pub(super) fn served_by(&mut self, shard: &Arc<Shard>) -> Option<&mut Partition> {
         let is_its = |known: &&mut Partition| matches!(&known.state, State::Served(other) if Arc::ptr_eq(other, shard));
         self.led.get_mut(&shard.partition()).filter(is_its)
@@ -94,7 +94,7 @@ impl fmt::Debug for TransactionStateManager {
 }
 
 impl TransactionStateManager {
-    /// Serves nothing yet. `partition_count` is that of `__transaction_state`, by which ids find their partition.
+    /// Creates a manager that leads no partitions. `partition_count` is that of `__transaction_state`.
     pub fn new(
         partition_count: NonZero<u32>,
         producer_ids: Arc<dyn ProducerIds>,
@@ -106,14 +106,15 @@ impl TransactionStateManager {
 
     // ---- elections ----
 
-    /// This broker leads a partition from this epoch on, and whatever was served under an older one ends. Until the partition is
-    /// loaded clients wait, or are told to try again. `false` if this epoch is known, or a newer one; but a partition that was
-    /// refused is tried again with the same epoch, and so is one whose log was opened again, or was
-    /// [cut](super::Truncated::MustLoad).
+    /// Queues the partition for loading and resigns any shard from an older epoch. Until the load finishes, requests
+    /// are held or get a retriable error.
+    ///
+    /// Returns `false` if this or a newer epoch is already known. The same epoch is accepted again if the load failed,
+    /// or the log was reopened or [truncated](crate::coordinator::Truncated::MustLoad).
     ///
     /// # Errors
-    /// [`Error::NoPartitions`] for a partition that the topic does not have. [`Error::Config`] if the topic has another number of
-    /// partitions than this manager was made for: ids would be looked for in the wrong ones, so it is refused.
+    /// [`Error::NoPartitions`] if the partition number is out of range. [`Error::Config`] if the topic's partition
+    /// count differs from the manager's, which would route ids to the wrong partitions.
     pub fn become_leader(&self, election: Election) -> Result<bool, Error> {
         let topic_partition = election.log.topic_partition().clone();
         let (number, count) = (topic_partition.partition, election.partition_count);
@@ -144,7 +145,7 @@ impl TransactionStateManager {
             && let Some(partition) = partitions.led.get_mut(&number)
         {
             let reason = format!(
-                "{} has {count} partitions, and the coordinator was made for {}",
+                "{} has {count} partitions, but transaction.state.log.num.partitions is {}; make them equal",
                 topic_partition.topic, self.partition_count
             );
             partition.refuse(reason.clone(), None);
@@ -159,8 +160,8 @@ impl TransactionStateManager {
         result
     }
 
-    /// Another broker leads a partition from this epoch on; or, without one, the partition is gone. A resignation that comes after a
-    /// newer election changes nothing (KAFKA-18137).
+    /// Resigns from a partition that another broker leads from `epoch`, or that was deleted (`None`). A resignation
+    /// that arrives after a newer election is ignored (KAFKA-18137).
     pub fn resign(&self, partition: i32, epoch: Option<i32>) {
         let mut partitions = self.partitions.lock();
         let is_over = |known: &Partition| epoch.is_none_or(|epoch| known.election.leadership.epoch < epoch);
@@ -168,7 +169,7 @@ impl TransactionStateManager {
             return;
         }
         let ended = partitions.led.remove(&partition);
-        // Another thread may hear of the next election before he has ended.
+        // Another thread may process the next election before this shard has resigned.
         partitions.ended.extend(ended.iter().map(|known| (partition, known.last_shard())));
         let released = self.hold_queue.release(partition);
         drop(partitions);
@@ -177,30 +178,31 @@ impl TransactionStateManager {
         ended.into_iter().for_each(Partition::end);
     }
 
-    /// Resigns from all partitions. Those that are being loaded are given up.
+    /// Resigns from all partitions and cancels their loads.
     pub fn shut_down(&self) {
         let led: Vec<i32> = self.partitions.lock().led.keys().copied().collect();
         led.into_iter().for_each(|partition| self.resign(partition, None));
     }
 
-    /// Says that [`become_leader`](Self::become_leader) was called for all partitions that this broker leads after its start.
+    /// Declares that [`become_leader`](Self::become_leader) has been called for every partition that this broker leads
+    /// at startup.
     pub fn elections_known(&self) {
         self.partitions.lock().are_known = true;
     }
 
     // ---- requests ----
 
-    /// The partition of an id, to be asked.
+    /// Returns the shard that handles an id.
     ///
     /// # Errors
-    /// InvalidRequest without an id; NotCoordinator; CoordinatorLoadInProgress; CoordinatorNotAvailable for a partition that could
-    /// not be loaded.
+    /// InvalidRequest without an id; NotCoordinator; CoordinatorLoadInProgress; CoordinatorNotAvailable if the load
+    /// failed.
     pub fn shard(&self, id: Option<&[u8]>) -> Result<Arc<Shard>, CoordinatorError> {
         let partition = partition_for(transactional_id(id)?, self.partition_count);
         self.partitions.lock().ask(partition)
     }
 
-    /// As [`shard`](Self::shard), but where that would answer CoordinatorLoadInProgress the request waits.
+    /// Like [`shard`](Self::shard), but holds the request while the partition loads.
     pub fn hold(&self, id: Option<&[u8]>, now_ms: i64) -> HeldRequest {
         let partition = match transactional_id(id) {
             Ok(id) => partition_for(id, self.partition_count),
@@ -213,22 +215,21 @@ impl TransactionStateManager {
         }
     }
 
-    /// Has the clients come again whose requests were held for as long as is allowed. To be called now and then: ten times a second,
-    /// say.
+    /// Fails timed-out held requests with CoordinatorLoadInProgress. Call it about ten times a second.
     pub fn answer_overdue(&self, now_ms: i64) {
         self.hold_queue.release_overdue(now_ms).tell(&Err(CoordinatorError::CoordinatorLoadInProgress));
     }
 
-    // ---- what there is ----
+    // ---- status ----
 
-    /// Whether ids may be missing from what [`served`](Self::served) gives: a partition is being loaded, or it is not
-    /// [known](Self::elections_known) yet which ones there are. ListTransactions answers CoordinatorLoadInProgress then.
+    /// Returns whether a partition is loading or [`elections_known`](Self::elections_known) has not been called.
+    /// ListTransactions then fails with CoordinatorLoadInProgress.
     pub fn is_loading(&self) -> bool {
         let partitions = self.partitions.lock();
         !partitions.are_known || partitions.led.values().any(Partition::is_loading)
     }
 
-    /// Every partition that this broker leads, or why it cannot be asked.
+    /// Returns the shard or error of every partition that this broker leads.
     pub fn partitions(&self) -> BTreeMap<i32, Result<Arc<Shard>, CoordinatorError>> {
         self.partitions.lock().led.iter().map(|(number, partition)| (*number, partition.shard())).collect()
     }
@@ -242,20 +243,20 @@ impl TransactionStateManager {
         self.partitions.lock().led.iter().filter_map(shard).collect()
     }
 
-    /// The partitions that could not be loaded, or whose log has failed since, and why. After a failure open the log again, and call
-    /// [`become_leader`](Self::become_leader) with it.
+    /// Returns the partitions whose load or log has failed, with the reasons. Reopen a failed log and pass it to
+    /// [`become_leader`](Self::become_leader).
     pub fn refused(&self) -> BTreeMap<i32, String> {
         let partitions = self.partitions.lock();
         let refused = partitions.led.iter().filter_map(|(number, known)| Some((*number, known.refusal()?)));
         refused.collect()
     }
 
-    /// How many requests are held.
+    /// Returns the number of held requests.
     pub fn held(&self) -> usize {
         self.hold_queue.count()
     }
 
-    /// For how long partitions were not served.
+    /// Returns the load window metrics.
     pub fn windows(&self) -> Windows {
         let partitions = self.partitions.lock();
         let open = partitions.led.iter();

@@ -1,4 +1,4 @@
-//! Markers on their way to the leaders of partitions (Kafka's TransactionMarkerChannelManager).
+//! Per-broker marker queues (Kafka's TransactionMarkerChannelManager).
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
@@ -15,46 +15,47 @@ use crate::coordinator::state_machine::PartitionSet;
 use crate::log_dir::EndedTransaction;
 use crate::types::TopicPartition;
 
-/// Who leads a partition.
+/// The leader of a partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PartitionLeader {
     /// The broker with this id.
     Broker(i32),
-    /// Nobody that can be reached now. Its markers wait.
+    /// No leader is reachable. Markers are retried.
     Unknown,
-    /// The cluster has no such partition any more. It needs no marker.
+    /// The partition was deleted and needs no marker.
     Deleted,
 }
 
-/// Whether this broker leads a partition of `__transaction_state`, as far as the cluster has told it.
+/// Whether cluster metadata confirms this broker as leader of a `__transaction_state` partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ownership {
-    /// It does, under this epoch.
+    /// This broker leads it under the given epoch.
     Confirmed,
-    /// That is not certain yet: after a restart a broker may know an old state of the cluster only.
+    /// Not yet known: a restarted broker may have stale metadata.
     Unconfirmed,
-    /// Somebody else does, or it does under a newer epoch.
+    /// Another broker leads it, or this one does under a newer epoch.
     Superseded,
 }
 
-/// How markers get to the leaders of partitions. What it is called with must not be called back.
+/// The transport for markers. Implementations must not call back into the coordinator.
 pub trait MarkerSender: Send + Sync {
-    /// Who leads a partition now.
+    /// Returns the current leader of a partition.
     fn leader(&self, partition: &TopicPartition) -> PartitionLeader;
 
-    /// Whether this broker leads a partition of `__transaction_state` under an epoch. No marker is sent before.
+    /// Checks that this broker leads a `__transaction_state` partition under `epoch`. No marker is sent until this is
+    /// confirmed.
     fn ownership(&self, partition: i32, epoch: i32) -> Ownership {
         let _ = (partition, epoch);
         Ownership::Confirmed
     }
 
-    /// Sends markers to a broker: one WriteTxnMarkers request. There is one at a time for each broker. `response` may be answered
-    /// at once, or from any thread; dropped, it says that the broker could not be reached.
+    /// Sends a WriteTxnMarkers request. Each broker has at most one in flight. `response` may be answered immediately
+    /// or from any thread; dropping it reports the broker as unreachable.
     fn send(&self, broker: i32, transactions: &[EndedTransaction], response: MarkerResponse);
 }
 
-/// What takes the answer of a broker.
-#[must_use = "unanswered, it says that the broker could not be reached"]
+/// The completion handle of a WriteTxnMarkers request.
+#[must_use = "dropping it reports the broker as unreachable"]
 pub struct MarkerResponse {
     answers: Arc<Answers>,
     request: Request,
@@ -68,8 +69,8 @@ impl fmt::Debug for MarkerResponse {
 }
 
 impl MarkerResponse {
-    /// The answer: Kafka's error code for each partition of each transaction, both in the order of the request; 0 for a marker that
-    /// is written.
+    /// Completes the request with Kafka's error code for each partition of each transaction, in request order. 0 means
+    /// written.
     pub fn answer(mut self, codes: Vec<Vec<i16>>) {
         self.is_answered = true;
         self.answers.push(self.request, Some(codes));
@@ -87,13 +88,13 @@ impl Drop for MarkerResponse {
 /// Settings of [`MarkerChannels`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MarkerConfig {
-    /// Most markers in a request.
+    /// Maximum markers per request. Default 10,000.
     pub markers_max: NonZero<usize>,
-    /// Time after which a broker counts as not reached, ms: `request.timeout.ms`.
+    /// `request.timeout.ms`: the time after which a broker counts as unreachable. Default 30 seconds.
     pub request_timeout_ms: i64,
-    /// Time until something that failed is tried again, ms; doubled with each time that it fails.
+    /// Initial retry backoff in ms, doubled after each failure. Default 50.
     pub retry_backoff_ms: i64,
-    /// Where that ends, ms.
+    /// Maximum retry backoff in ms. Default 5,000.
     pub retry_backoff_max_ms: i64,
 }
 
@@ -115,32 +116,32 @@ impl MarkerConfig {
     }
 }
 
-/// What became of markers so far, and what waits. Counts are of markers: one for each partition.
+/// Marker counters and queue sizes. A transaction has one marker per partition.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MarkerStats {
     /// Requests that were sent.
     pub requests: u64,
     /// Requests that were not answered.
     pub unanswered: u64,
-    /// Written, or not needed.
+    /// Markers written or no longer needed.
     pub written: u64,
-    /// Refused for now: they are sent again.
+    /// Markers rejected with a retriable error.
     pub retried: u64,
-    /// Refused by a leader that knows a newer producer epoch (INVALID_PRODUCER_EPOCH): something is wrong, and stays so until
-    /// a person looks. They are sent again slowly.
+    /// Markers rejected with INVALID_PRODUCER_EPOCH, which needs an operator's attention. They are retried at the
+    /// maximum backoff.
     pub invalid_producer_epoch: u64,
-    /// Refused by a leader that knows a newer coordinator (TRANSACTION_COORDINATOR_FENCED).
+    /// Markers rejected with TRANSACTION_COORDINATOR_FENCED.
     pub coordinator_fenced: u64,
-    /// Refused with an error that no leader should give, or not answered for. They are sent again slowly.
+    /// Markers with an unexpected or missing error code. They are retried at the maximum backoff.
     pub unexpected: u64,
-    /// In requests that are under way.
+    /// Markers in flight.
     pub in_flight: usize,
-    /// Waiting for a leader (UnknownDestinationQueueSize), or to be sent again.
+    /// Markers waiting for a leader (UnknownDestinationQueueSize) or a retry.
     pub delayed: usize,
 }
 
-/// Sends the markers of decided transactions until they are written, whatever happens to the brokers meanwhile: one request at a
-/// time for each broker, with all that waits for it. What failed is tried again later and later.
+/// Sends the markers of decided transactions, retrying with exponential backoff until they are written. Markers are
+/// batched, with one request in flight per broker.
 pub struct MarkerChannels {
     sender: Arc<dyn MarkerSender>,
     config: MarkerConfig,
@@ -151,9 +152,9 @@ pub struct MarkerChannels {
 #[derive(Default)]
 struct State {
     channels: BTreeMap<i32, Channel>,
-    /// By the time at which they are due.
+    /// Keyed by due time.
     delayed: BTreeMap<(i64, u64), Markers>,
-    /// Leaderships that were confirmed: epochs by partition.
+    /// The confirmed leader epoch of each partition.
     confirmed: HashMap<i32, i32>,
     /// Shards whose partition has another leader.
     superseded: Vec<Arc<Shard>>,
@@ -161,7 +162,7 @@ struct State {
     stats: MarkerStats,
 }
 
-/// What waits for one broker.
+/// The queue of one broker.
 #[derive(Default)]
 struct Channel {
     waiting: Vec<Markers>,
@@ -194,10 +195,10 @@ struct Request {
     number: u64,
 }
 
-/// What a broker said of each partition of each transaction; nothing if it was not reached.
+/// Error codes by transaction and partition, or `None` if the broker was unreachable.
 type Codes = Option<Vec<Vec<i16>>>;
 
-/// Answers that nobody has looked at yet.
+/// Unprocessed responses.
 struct Answers {
     new: SegQueue<(Request, Codes)>,
     wake: Notify,
@@ -217,16 +218,16 @@ impl fmt::Debug for MarkerChannels {
 }
 
 impl MarkerChannels {
-    /// Has nothing to send yet. `bell` is rung for each answer.
+    /// `wake` is notified of each response.
     pub(crate) fn new(sender: Arc<dyn MarkerSender>, config: MarkerConfig, wake: Notify) -> Self {
         let answers = Arc::new(Answers { new: SegQueue::new(), wake });
         Self { sender, config, answers, state: Mutex::default() }
     }
 
-    /// What became of markers so far.
+    /// Returns the current counters.
     pub fn stats(&self) -> MarkerStats {
         let state = self.state.lock();
-        // Those of partitions that others lead by now are dropped when their turn comes.
+        // Markers of resigned shards are dropped lazily.
         let count = |markers: &Markers| match markers.transaction.shard.has_resigned() {
             true => 0,
             false => markers.partitions.len(),
@@ -236,8 +237,8 @@ impl MarkerChannels {
         MarkerStats { in_flight, delayed: state.delayed.values().map(count).sum(), ..state.stats }
     }
 
-    /// Does all that can be done now: takes the answers of brokers, and what these shards have decided, and sends what is due. Says
-    /// when there is something to do again, if no answer and no decision comes before.
+    /// Processes responses, collects decided transactions from `shards` and sends the markers that are due. Returns the
+    /// next deadline as Unix time in ms. Call it earlier after a response or a new decision.
     pub fn drive(&self, shards: &[Arc<Shard>], now_ms: i64) -> Option<i64> {
         let mut state = self.state.lock();
         while let Some((request, codes)) = self.answers.new.pop() {
@@ -252,7 +253,7 @@ impl MarkerChannels {
             self.take_answer(&mut state, request, None, now_ms);
         }
         let mut later = state.delayed.split_off(&(now_ms.saturating_add(1), 0));
-        // As `is_due` has it.
+        // As in `is_due`: a deadline too far ahead means that the clock was set back.
         let farthest_ms = now_ms.saturating_add(self.config.retry_backoff_max_ms);
         let too_late = later.split_off(&(farthest_ms.saturating_add(1), 0));
         for markers in
@@ -284,10 +285,10 @@ impl MarkerChannels {
         drop(state);
         for (request, transactions) in requests {
             let response = MarkerResponse { answers: Arc::clone(&self.answers), request, is_answered: false };
-            // One that panics has dropped the response, which is an answer.
+            // A panic drops the response, which reports a failure.
             catch_panic("MarkerSender::send", || self.sender.send(request.broker, &transactions, response));
         }
-        // One by one: whoever waits for an answer may panic.
+        // One at a time, because a reply callback may panic.
         while let Some(shard) = self.superseded() {
             shard.resign();
         }
@@ -311,7 +312,7 @@ impl MarkerChannels {
             }
             Ownership::Unconfirmed => false,
             Ownership::Superseded => {
-                // Who waits for it is answered once nothing is locked.
+                // Its requests are answered after the lock is released.
                 shard.end();
                 state.superseded.push(Arc::clone(shard));
                 false
@@ -324,7 +325,7 @@ impl MarkerChannels {
         for (topic, id) in decided.partitions.iter() {
             match str::from_utf8(topic) {
                 Ok(topic) => partitions.push(TopicPartition::new(topic, id)),
-                // No topic can have that name, and none gets a marker.
+                // No topic can have this name, so no marker is needed.
                 Err(_) => nameless.push((topic, id)),
             }
         }
@@ -336,7 +337,7 @@ impl MarkerChannels {
         self.route(state, Markers { transaction, partitions, failures: 0 }, now_ms);
     }
 
-    /// Gives markers to the channels of the leaders as they are now.
+    /// Queues markers for their partitions' current leaders.
     fn route(&self, state: &mut State, markers: Markers, now_ms: i64) {
         if markers.transaction.shard.has_resigned() {
             return;
@@ -368,7 +369,7 @@ impl MarkerChannels {
         self.delay(state, Markers { transaction, partitions: waiting, failures }, now_ms, false);
     }
 
-    /// Tries markers again later: much later where a person may have to look first.
+    /// Schedules a retry. `is_slow` selects the maximum backoff.
     fn delay(&self, state: &mut State, markers: Markers, now_ms: i64, is_slow: bool) {
         if markers.partitions.is_empty() {
             return;
@@ -392,14 +393,14 @@ impl MarkerChannels {
 
     fn take_answer(&self, state: &mut State, Request { broker, number }: Request, codes: Codes, now_ms: i64) {
         let channel = state.channels.entry(broker).or_default();
-        // An answer that comes too late is to a request that was given up.
+        // Ignore a response to a request that has timed out.
         let Some(sent) = channel.sent.take_if(|sent| sent.number == number) else { return };
         let Some(codes) = codes else {
             channel.failures += 1;
             channel.not_before_ms = now_ms + self.config.backoff_ms(channel.failures);
             state.stats.unanswered += 1;
             tracing::warn!(broker, failures = channel.failures, "WriteTxnMarkers got no response; retrying");
-            // Another broker may lead them by then, and what waits as well.
+            // Leaders may change, so reroute the queued markers too.
             for markers in sent.markers.into_iter().chain(std::mem::take(&mut channel.waiting)) {
                 let failures = markers.failures + 1;
                 self.delay(state, Markers { failures, ..markers }, now_ms, false);
@@ -430,7 +431,7 @@ impl MarkerChannels {
             state.stats.retried += again.len() as u64;
             self.written(state, &transaction, done, now_ms);
             if is_fenced {
-                // Is it still ours? If not, nothing of it is sent any more.
+                // Recheck leadership, and stop sending if it was lost.
                 state.confirmed.remove(&transaction.shard.partition());
                 self.is_confirmed(state, &transaction.shard);
             }
@@ -442,7 +443,7 @@ impl MarkerChannels {
         }
     }
 
-    /// A request for each broker that takes one.
+    /// Builds a request for each ready broker.
     fn due_requests(&self, state: &mut State, now_ms: i64) -> Vec<(Request, Vec<EndedTransaction>)> {
         let State { channels, confirmed, number, stats, .. } = state;
         let (mut requests, mut unconfirmed) = (Vec::new(), Vec::new());
@@ -483,12 +484,12 @@ impl MarkerChannels {
     }
 }
 
-/// Whether it is time for something that was to wait for so long at most. If it seems to be longer, the clock was set back.
+/// Whether a deadline has passed. One more than `wait_ms_max` ahead also counts, because the clock was set back.
 fn is_due(at_ms: i64, wait_ms_max: i64, now_ms: i64) -> bool {
     !(1..=wait_ms_max).contains(&at_ms.saturating_sub(now_ms))
 }
 
-/// What an error code says of a marker.
+/// The meaning of a marker's error code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Verdict {
     Written,

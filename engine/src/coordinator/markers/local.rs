@@ -11,7 +11,7 @@ use crate::error::error_code;
 use crate::log_dir::{EndedResult, EndedTransaction, LedLog, MarkerError, end_transactions};
 use crate::types::TopicPartition;
 
-/// Writes markers to the logs that this process leads: for a broker that has no others, and for tests.
+/// Writes markers to logs in this process, for single-node brokers and tests.
 pub struct LocalMarkers<L> {
     broker: i32,
     clock: Arc<dyn Clock>,
@@ -25,9 +25,9 @@ impl<L> fmt::Debug for LocalMarkers<L> {
 }
 
 impl<L: Fn(&TopicPartition) -> Result<LedLog, MarkerError> + Send + Sync> LocalMarkers<L> {
-    /// `lead` gives the log of a partition, or why it takes no markers. With
-    /// [`UnknownTopicOrPartition`](MarkerError::UnknownTopicOrPartition) the partition counts as deleted, with anything else the
-    /// markers wait. `broker` is the id of this one.
+    /// Creates a sender for the broker with id `broker`. `lead` returns a partition's log.
+    /// [`UnknownTopicOrPartition`](MarkerError::UnknownTopicOrPartition) means that the partition was deleted; other
+    /// errors are retried.
     pub fn new(broker: i32, clock: Arc<dyn Clock>, lead: L) -> Self {
         Self { broker, clock, lead }
     }
@@ -42,7 +42,7 @@ impl<L: Fn(&TopicPartition) -> Result<LedLog, MarkerError> + Send + Sync> Marker
         }
     }
 
-    /// Answers once the markers are as durable as the modes of their logs promise.
+    /// Responds once the markers meet their logs' durability modes.
     fn send(&self, _: i32, transactions: &[EndedTransaction], response: MarkerResponse) {
         let results = end_transactions(transactions, self.clock.now_ms(), &self.lead, |_, _| {});
         let code = |result: &Result<_, MarkerError>| match result {
@@ -60,7 +60,7 @@ impl<L: Fn(&TopicPartition) -> Result<LedLog, MarkerError> + Send + Sync> Marker
             ticket.on_done(move |result| {
                 let mut waiting = shared.lock();
                 if result.is_err() {
-                    // Which one is not known; to write them again is harmless.
+                    // The failed partition is unknown, and rewriting a marker is harmless.
                     waiting.codes[number].fill(error_code("KAFKA_STORAGE_ERROR"));
                 }
                 waiting.left -= 1;
@@ -72,7 +72,7 @@ impl<L: Fn(&TopicPartition) -> Result<LedLog, MarkerError> + Send + Sync> Marker
     }
 }
 
-/// An answer that waits for the device.
+/// A response that waits for syncs.
 struct Waiting {
     left: usize,
     codes: Vec<Vec<i16>>,

@@ -1,4 +1,4 @@
-//! Records of a shard on their way into the log, and what follows once they are replicated.
+//! Appends a shard's queued records and applies them once they are replicated.
 
 use std::ops::Range;
 
@@ -12,19 +12,19 @@ use crate::log::AppendError;
 use crate::sync::Ticket;
 use crate::types::Offset;
 
-/// Most bytes of keys and values that are appended at once.
+/// Maximum key and value bytes in one append.
 const APPEND_BYTES_MAX: usize = 256 << 10;
-/// Most records that are acknowledged before others get their turn.
+/// Maximum records acknowledged per lock acquisition.
 const ACKNOWLEDGED_AT_ONCE: usize = 512;
 
-/// What a log that was cut means for the shard that serves it.
+/// The effect of a log truncation on its shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[must_use = "a shard that must be loaded again serves nothing"]
 pub enum Truncated {
-    /// Nothing that anybody was told of is gone.
+    /// No acknowledged record was removed. The shard keeps serving.
     Goes,
-    /// Something is gone that was acknowledged or loaded. The shard has resigned: the partition must be loaded again, which the
-    /// same [election](super::TransactionStateManager::become_leader) brings about.
+    /// An acknowledged or loaded record was removed, and the shard has resigned. Repeat the
+    /// [election](crate::coordinator::TransactionStateManager::become_leader) to reload the partition.
     MustLoad,
 }
 
@@ -50,11 +50,11 @@ impl Shard {
         is_queued
     }
 
-    /// Appends the records that wait, many by one write, and [acknowledges](Self::acknowledge) what is replicated by then. Any
-    /// thread may call it; requests go on meanwhile. Those whose record cannot be written are told so.
+    /// Appends the queued records, many per write, and [acknowledges](Self::acknowledge) those already replicated. Any
+    /// thread may call this concurrently with requests. A request whose record cannot be written gets an error.
     ///
-    /// Returns the ticket of the last append, if there was one: where the log's mode is to bring many appends to the device
-    /// together, the high watermark cannot pass them before it is done.
+    /// Returns the ticket of the last append, if any. With group commit, the high watermark cannot pass the records
+    /// until the ticket completes.
     pub fn append_waiting(&self, now_ms: i64) -> Option<Ticket> {
         let mut own = self.appending.lock();
         let mut replies = Replies::default();
@@ -70,7 +70,7 @@ impl Shard {
             let mut outcomes = Vec::new();
             for piece in own.pieces(APPEND_BYTES_MAX) {
                 match self.append(&own, piece.clone(), now_ms, &mut last) {
-                    // One of them may be at fault, and the others not.
+                    // Retry one by one, so that a bad record fails only its own request.
                     Err(_) if piece.len() > 1 && !self.log.is_poisoned() => {
                         let each = |number| self.append(&own, number..number + 1, now_ms, &mut last);
                         outcomes.extend(piece.map(each));
@@ -88,7 +88,7 @@ impl Shard {
                     }
                     Err(failure) => {
                         if let Some(change) = inner.fail(change, failure, &mut replies) {
-                            // The last record of a transaction has to be written.
+                            // The CompleteCommit or CompleteAbort record must be retried.
                             self.enqueue(&mut inner, change, now_ms, &mut replies);
                         }
                     }
@@ -101,7 +101,7 @@ impl Shard {
         last
     }
 
-    /// The offset of the first record.
+    /// Returns the offset of the first record.
     fn append(
         &self,
         waiting: &AppendQueue,
@@ -120,11 +120,11 @@ impl Shard {
         }
     }
 
-    /// Lets the transactions go on whose records lie below the log's high watermark, and answers. Call it whenever that has
-    /// moved.
+    /// Applies the records below the high watermark and responds to their requests. Call this whenever the high
+    /// watermark advances.
     ///
-    /// Who waits for longer than `request.timeout.ms` is told CoordinatorNotAvailable. The record may be replicated later all the
-    /// same: until it is, or the log is cut, the id takes nothing else.
+    /// A request that has waited longer than `request.timeout.ms` gets CoordinatorNotAvailable. Its record may still be
+    /// replicated, so the id stays pending until that happens or the log is truncated.
     pub fn acknowledge(&self, now_ms: i64) {
         loop {
             let (mut inner, mut replies) = (self.inner.lock(), Replies::default());
@@ -195,14 +195,14 @@ impl Shard {
         }
     }
 
-    /// Cuts the log at an offset, as [`Log::truncate_to`](crate::log::Log::truncate_to) does: what was appended there and not
-    /// acknowledged is taken back, and who waits for it is told to try again. A batch that has the offset goes as a whole. A log that
-    /// is served must be cut in no other way.
+    /// Truncates the log like [`Log::truncate_to`](crate::log::Log::truncate_to), including the whole batch that
+    /// contains `offset`. Unacknowledged changes that are removed are rolled back, and their requests get a retriable
+    /// error. A served log must only be truncated through this method.
     ///
     /// # Errors
-    /// Those of cutting the log.
+    /// Any error from truncating the log.
     pub fn truncate_to(&self, offset: Offset, now_ms: i64) -> Result<Truncated, Error> {
-        // Nothing may take the place of what is cut before that is taken back.
+        // The truncated offsets must not be reused before the rollback.
         let appending = self.appending.lock();
         let offset = self.inner.lock().batch_of(offset);
         self.log.truncate_to(offset, now_ms)?;
@@ -238,7 +238,7 @@ impl Shard {
     }
 }
 
-/// What Kafka calls an error of the log.
+/// Maps a log error to Kafka's error.
 fn failure(error: &AppendError) -> AppendFailure {
     let name = error.error_name().unwrap_or("UNKNOWN_SERVER_ERROR");
     AppendFailure { name, code: error_code(name) }

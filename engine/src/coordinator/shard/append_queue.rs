@@ -1,4 +1,4 @@
-//! Records that wait to be appended, many at once.
+//! The queue that batches a shard's appends.
 
 use std::ops::Range;
 
@@ -7,16 +7,15 @@ use crate::coordinator::state_machine::TransitMetadata;
 use crate::log::CoordinatorRecord;
 use crate::transaction_log::{ValueVersion, encode_key};
 
-/// A transaction whose next record is on its way.
+/// A transition whose record is in flight.
 pub(super) struct Change {
-    /// Whose.
     pub(super) slot: usize,
     pub(super) transit: TransitMetadata,
-    /// Who waits for it; nobody for what the coordinator does by itself.
+    /// `None` for changes that the coordinator initiates.
     pub(super) reply: Option<Reply>,
 }
 
-/// Changes with the keys and values of their records, in the order of the log.
+/// Changes with their encoded records, in log order.
 #[derive(Default)]
 pub(super) struct AppendQueue {
     changes: Vec<Change>,
@@ -31,7 +30,7 @@ struct Record {
 }
 
 impl AppendQueue {
-    /// Adds a change with its record; gives it back if that cannot be encoded.
+    /// Queues a change, or returns it if its record cannot be encoded.
     pub(super) fn push(
         &mut self,
         id: &[u8],
@@ -55,7 +54,7 @@ impl AppendQueue {
         self.changes.is_empty()
     }
 
-    /// Numbers of records that can be appended together: some, or one that is larger than that.
+    /// Splits the records into ranges of at most `bytes_max`. A larger record gets its own range.
     pub(super) fn pieces(&self, bytes_max: usize) -> Vec<Range<usize>> {
         let mut pieces: Vec<Range<usize>> = Vec::new();
         let mut start = 0;
@@ -79,7 +78,7 @@ impl AppendQueue {
         })
     }
 
-    /// Takes the changes out, and keeps the memory.
+    /// Removes all changes and keeps the capacity.
     pub(super) fn drain(&mut self) -> impl Iterator<Item = Change> {
         self.records.clear();
         self.bytes.clear();

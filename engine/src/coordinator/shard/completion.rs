@@ -1,4 +1,4 @@
-//! Transactions that are decided: their markers, and their last record.
+//! Tracks the markers of decided transactions and queues their final records.
 
 use std::sync::Arc;
 
@@ -8,22 +8,22 @@ use super::state::{Inner, Shard};
 use crate::batch::TransactionMarker;
 use crate::coordinator::state_machine::{Completion, PartitionSet, TransactionVersion};
 
-/// Markers that are to be written: the same one to each of the partitions.
+/// A committed or aborted transaction whose marker must be written to its partitions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DecidedTransaction {
-    /// Whose transaction it is.
+    /// The transactional id.
     pub transactional_id: Arc<[u8]>,
     /// The marker.
     pub marker: TransactionMarker,
-    /// The version of transactions by which leaders judge it.
+    /// The transaction version with which leaders validate the marker.
     pub transaction_version: TransactionVersion,
-    /// Where it is missing.
+    /// The partitions that still need the marker.
     pub partitions: PartitionSet,
 }
 
 impl Shard {
-    /// Some of the transactions that were decided since the last call: their markers are to be written now, and again until
-    /// [`markers_written`](Self::markers_written) says that they are. None as long as what was loaded may yet be lost.
+    /// Takes up to `count_max` newly decided transactions. The caller must retry their markers until it can call
+    /// [`markers_written`](Self::markers_written). Returns none until the loaded records are replicated.
     pub fn take_decided(&self, count_max: usize) -> Vec<DecidedTransaction> {
         let mut inner = self.inner.lock();
         if inner.has_ended || self.log.high_watermark() < self.elected_at {
@@ -43,19 +43,19 @@ impl Shard {
         decided.into_iter().filter_map(task).collect()
     }
 
-    /// Whether [`take_decided`](Self::take_decided) would give any.
+    /// Returns whether [`take_decided`](Self::take_decided) would return a transaction.
     pub fn has_decided(&self) -> bool {
         let inner = self.inner.lock();
         !inner.has_ended && !inner.decided.is_empty() && self.log.high_watermark() >= self.elected_at
     }
 
-    /// The markers of a transaction are written to these partitions, or are not needed there, as they were deleted. Once none
-    /// is missing the last record of the transaction waits to be appended.
+    /// Records that `partitions` have the marker or were deleted. Queues the transaction's final record once no
+    /// partition remains.
     pub fn markers_written(&self, decided: &DecidedTransaction, partitions: &PartitionSet, now_ms: i64) {
         let mut inner = self.inner.lock();
         let slot = inner.ids.find(&decided.transactional_id).ok().flatten();
         let Some(slot) = slot.filter(|_| !inner.has_ended) else { return };
-        // An answer that comes late may be about another transaction of the id.
+        // A late response may belong to an earlier transaction of the id.
         let is_same = |completion: &Completion| completion.marker(self.leadership.epoch) == decided.marker;
         if !inner.completions.get(&slot).is_some_and(is_same) {
             return;
@@ -66,7 +66,7 @@ impl Shard {
         }
     }
 
-    /// Has the markers of a decided transaction sent. One without a partition waits for none.
+    /// Schedules the markers of a decided transaction, if it has any partitions.
     pub(super) fn begin_completion(
         &self,
         inner: &mut Inner,
@@ -81,7 +81,7 @@ impl Shard {
         }
     }
 
-    /// Has the last record of a decided transaction written if no marker is missing.
+    /// Queues the final record if all markers are written.
     fn try_complete(&self, inner: &mut Inner, slot: usize, now_ms: i64) {
         let (completion, known) = (inner.completions.get(&slot), inner.ids.get(slot));
         let transit =
@@ -89,7 +89,7 @@ impl Shard {
         if let Some(transit) = transit {
             inner.completions.remove(&slot);
             let change = Change { slot, transit, reply: None };
-            // Nobody waits for an answer.
+            // No request waits for this record.
             self.enqueue(inner, change, now_ms, &mut Replies::default());
         }
     }

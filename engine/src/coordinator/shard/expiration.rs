@@ -1,4 +1,4 @@
-//! Ids that were idle for too long are removed by tombstones (Kafka's removeExpiredTransactionalIds).
+//! Expires idle ids with tombstones (Kafka's removeExpiredTransactionalIds).
 
 use std::sync::Arc;
 use std::thread;
@@ -13,9 +13,9 @@ use crate::replay::{PartitionOutcome, TransactionEntry};
 use crate::transaction_log::encode_key;
 use crate::types::Offset;
 
-/// Records that are not replicated, above which no more ids are removed.
+/// Expiration pauses while more records than this are unreplicated.
 const UNACKNOWLEDGED_MAX: usize = 16_384;
-/// Most bytes that a tombstone takes in a batch beside its key.
+/// Maximum size of a tombstone record, excluding the id.
 const TOMBSTONE_BYTES: usize = 32;
 
 /// An id whose tombstone is to be written.
@@ -25,11 +25,11 @@ struct Removal {
     expiry: Expiry,
 }
 
-/// What became of tombstones so far.
+/// The result of the appends so far.
 #[derive(Default)]
 struct Written {
     count: usize,
-    /// Why some were not.
+    /// The first rejection.
     refused: Option<AppendError>,
 }
 
@@ -40,16 +40,14 @@ impl Written {
 }
 
 impl Shard {
-    /// Removes the ids that were idle for longer than `transactional.id.expiration.ms`: writes their tombstones, many in a batch of
-    /// at most `max.message.bytes`. They are gone once those are acknowledged, and take no request until then. Says how many
-    /// tombstones were written.
+    /// Appends tombstones for ids idle longer than `transactional.id.expiration.ms`, in batches of at most
+    /// `max.message.bytes`, and returns their number. Each id is pending until its tombstone is acknowledged.
     ///
-    /// Other requests wait for no more than a thousand ids at a time. Where many tombstones are not replicated yet, it waits for
-    /// them; after `request.timeout.ms` the rest is left to the next call. Cost: a read of the log's newest values.
+    /// The lock is held for about 1,000 ids at a time. If many tombstones are unreplicated, this waits up to
+    /// `request.timeout.ms` and leaves the rest to the next call. Cost: reads the latest value of each idle id.
     ///
     /// # Errors
-    /// Those of reading the log, and of an append: the ids stay then, and the next call finds them again. Ids that the log refuses
-    /// keep no others from it.
+    /// Read and append errors. The affected ids remain for the next call. A rejected batch does not stop the others.
     pub fn remove_expired(&self, now_ms: i64) -> Result<usize, AppendError> {
         let mut written = Written::default();
         for (inner, slots) in self.chunks() {
@@ -67,7 +65,6 @@ impl Shard {
         let mut idle = Vec::new();
         for entry in loaded.map().into_iter().flat_map(|map| map.iter()) {
             let entry = entry?;
-            // The other ids are left as they are.
             let metadata = entry.metadata().ok();
             if metadata.is_some_and(|metadata| self.is_due(&mut Transaction::from(&metadata), now_ms)) {
                 idle.push(entry);
@@ -83,7 +80,7 @@ impl Shard {
         written.result()
     }
 
-    /// Waits until few records are not replicated: each of them takes memory, and its id no request.
+    /// Applies backpressure: each unreplicated tombstone uses memory and blocks its id.
     fn wait_for_replication(&self) -> bool {
         let since = Instant::now();
         self.yield_to_requests();
@@ -107,7 +104,7 @@ impl Shard {
         Some(Removal { slot, id: Arc::clone(&known.id), expiry })
     }
 
-    /// Removes ids of the loaded map that nobody has asked for since.
+    /// Expires ids of the loaded map that have not been decoded since.
     fn remove_loaded(
         &self,
         loaded: &Arc<PartitionOutcome>,
@@ -142,7 +139,7 @@ impl Shard {
         let mut rest = removals;
         while !rest.is_empty() {
             let mut bytes = HEADER_LEN;
-            // The first always goes: one that is too large is refused by the log.
+            // Always take the first; the log rejects it if it is too large.
             let mut fits = |(number, removal): (usize, &Removal)| {
                 bytes += removal.id.len() + TOMBSTONE_BYTES;
                 number == 0 || bytes <= bytes_max
@@ -171,7 +168,7 @@ impl Shard {
         Ok(())
     }
 
-    /// How many tombstones were written: all of them, or none by a shard that has resigned.
+    /// Returns the number of tombstones written: all, or none if the shard has resigned.
     fn append_batch(&self, removals: &[Removal], now_ms: i64) -> Result<usize, AppendError> {
         let (mut builder, mut key) = (BatchBuilder::new(Offset(0)), Vec::new());
         for Removal { id, .. } in removals {
@@ -187,7 +184,7 @@ impl Shard {
             verification_guard: None,
             transaction_version: 0,
         };
-        // Offsets are noted in the order of the log.
+        // Offsets must be recorded in log order.
         let _appending = self.appending.lock();
         if self.has_resigned() {
             return Ok(0);
@@ -201,12 +198,12 @@ impl Shard {
             inner.appended.push_back(Appended { offset, batch, at_ms: now_ms, record });
         }
         drop(inner);
-        // Whoever serves looks whether they are replicated.
+        // Make the serving thread check replication.
         self.notify();
         Ok(removals.len())
     }
 
-    /// A tombstone is acknowledged at an offset, or was not written.
+    /// Ends an expiration. `tombstone` is the acknowledged offset, or `None` if the append failed.
     pub(super) fn end_removal(
         &self,
         inner: &mut Inner,

@@ -14,39 +14,35 @@ use crate::machine::cpu::CpuKind;
 use crate::replay::{PartitionOutcome, TransactionEntry, canonical};
 use crate::types::Offset;
 
-/// An id that is decoded.
 pub(super) struct DecodedId {
-    /// As Kafka would write it.
+    /// Canonical UTF-8, as Kafka would write it.
     pub(super) id: Arc<[u8]>,
     pub(super) transaction: Transaction,
-    /// Where its newest acknowledged record is; −1 where there is none.
+    /// Offset of the latest acknowledged record, or −1.
     pub(super) offset: Offset,
 }
 
-/// The transactional ids of a partition: those that somebody asked for decoded, all others as the loaded map has them, which
-/// leads to their records in the log.
+/// The ids of a partition. Active ids are decoded; the others are read from the log through the loaded map.
 pub(super) struct TransactionalIds {
-    /// What was loaded, and up to where; `None` where every id is decoded.
+    /// The loaded map and its end offset, or `None` if every id is decoded.
     loaded: Option<(Arc<PartitionOutcome>, Offset)>,
     hasher: IdHasher,
-    /// Places of ids, by the hash of the id.
+    /// Indexes into `known`, by hash of the id.
     slots: HashTable<u32>,
     known: Vec<Option<DecodedId>>,
-    /// Places that are not taken.
+    /// Unused slots.
     free: Vec<u32>,
-    /// Ids that are gone though the loaded map has them, with the offset of the tombstone. There may be very many, and nobody is to
-    /// wait while a hash table grows.
+    /// Deleted ids that the loaded map still contains, with their tombstone offsets. A B-tree avoids long rehash
+    /// pauses.
     removed: BTreeMap<Arc<[u8]>, Offset>,
-    /// The last of them that [`leave_removals`](Self::leave_removals) has looked at.
+    /// The position at which [`prune_removed`](Self::prune_removed) resumes.
     removed_at: Option<Arc<[u8]>>,
 }
 
-/// Where an id is looked for that is not decoded: with no lock held, as that may wait for the device.
+/// A lookup in the loaded map. It may block on I/O, so it runs without the lock.
 pub(super) struct LookUp(Arc<PartitionOutcome>);
 
 impl LookUp {
-    /// # Errors
-    /// Those of the read.
     pub(super) fn find(&self, id: &[u8]) -> Result<Option<TransactionEntry>, Error> {
         self.0.map().map_or(Ok(None), |map| map.get(id))
     }
@@ -65,10 +61,7 @@ impl TransactionalIds {
         }
     }
 
-    /// Decodes every id of the loaded map, which is not needed any more then.
-    ///
-    /// # Errors
-    /// Those of reading the log.
+    /// Decodes every id and releases the loaded map.
     pub(super) fn decode_all(&mut self) -> Result<(), Error> {
         let Some((loaded, _)) = self.loaded.take() else { return Ok(()) };
         let Some(map) = loaded.map() else { return Ok(()) };
@@ -86,17 +79,17 @@ impl TransactionalIds {
         Ok(())
     }
 
-    /// What was loaded, if not all of it is decoded.
+    /// Returns the loaded map, unless all ids are decoded.
     pub(super) fn loaded(&self) -> Option<&Arc<PartitionOutcome>> {
         self.loaded.as_ref().map(|(loaded, _)| loaded)
     }
 
-    /// Whether that is still so. What an older load says of an id may be outdated, though nothing is decoded of it.
+    /// Returns whether `loaded` is the current map. An older map may be stale even for ids that are not decoded.
     pub(super) fn is_newest(&self, loaded: &Arc<PartitionOutcome>) -> bool {
         self.loaded().is_some_and(|newest| Arc::ptr_eq(newest, loaded))
     }
 
-    /// Where an id is; `Err` says where else to look.
+    /// Returns the slot of an id, or `Err` if the loaded map must be consulted.
     pub(super) fn find(&self, id: &[u8]) -> Result<Option<usize>, LookUp> {
         let id = &*canonical(id);
         if let Some(slot) = self.slot(id) {
@@ -108,7 +101,7 @@ impl TransactionalIds {
         }
     }
 
-    /// Whether that is still the place to look.
+    /// Returns whether the lookup used the current map.
     pub(super) fn is_current(&self, look_up: &LookUp) -> bool {
         self.is_newest(&look_up.0)
     }
@@ -118,7 +111,7 @@ impl TransactionalIds {
         self.slots.find(self.hasher.hash(id).place, is_same).map(|slot| *slot as usize)
     }
 
-    /// Says what an id is now, whatever it was.
+    /// Inserts or replaces an id and returns its slot.
     pub(super) fn set(&mut self, id: &[u8], transaction: Transaction, offset: Offset) -> usize {
         let id = canonical(id);
         let Self { hasher, known, slots, free, removed, .. } = self;
@@ -168,7 +161,7 @@ impl TransactionalIds {
         }
     }
 
-    /// Forgets what is decoded of an id.
+    /// Drops the decoded state of an id.
     fn evict_one(&mut self, slot: usize) {
         let Some(known) = self.known.get_mut(slot).and_then(Option::take) else { return };
         let hash = self.hasher.hash(&known.id).place;
@@ -194,19 +187,20 @@ impl TransactionalIds {
         self.removed.len()
     }
 
-    /// The places that may be taken.
+    /// Returns the range of all slots, used or not.
     pub(super) fn slots(&self) -> Range<usize> {
         0..self.known.len()
     }
 
-    /// Puts a load in the place of an older one. What it knows as well is left to it by [`leave`](Self::leave).
+    /// Replaces the loaded map with a newer one. [`evict`](Self::evict) then drops the ids that it covers.
     pub(super) fn renew(&mut self, loaded: Arc<PartitionOutcome>, loaded_to: Offset) {
         if self.loaded.as_ref().is_some_and(|(_, known_to)| *known_to <= loaded_to) {
             self.loaded = Some((loaded, loaded_to));
         }
     }
 
-    /// Forgets ids that are gone and that the loaded map does not have: so many at most. Says whether there may be more.
+    /// Checks up to `count_max` deleted ids and drops those whose tombstone the map includes. Returns whether more may
+    /// remain.
     pub(super) fn prune_removed(&mut self, count_max: usize) -> bool {
         let Some((_, loaded_to)) = self.loaded else { return false };
         let after = self.removed_at.take().map_or(Bound::Unbounded, Bound::Excluded);
@@ -219,7 +213,7 @@ impl TransactionalIds {
         self.removed_at.is_some()
     }
 
-    /// Leaves ids to the loaded map whose newest record it has, of those at some places that `is_idle` says may go.
+    /// Evicts the idle ids in `slots` whose latest record is in the loaded map.
     pub(super) fn evict(&mut self, slots: Range<usize>, is_idle: impl Fn(&Transaction) -> bool) {
         let Some((_, loaded_to)) = self.loaded else { return };
         let loaded = Offset(0)..loaded_to;

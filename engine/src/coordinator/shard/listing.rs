@@ -1,4 +1,4 @@
-//! The transactions of a coordinator, for people (ListTransactions).
+//! ListTransactions.
 
 use std::sync::Arc;
 
@@ -11,39 +11,40 @@ use crate::transaction_log::TransactionState::{self, Dead};
 use crate::transaction_log::decode_utf8;
 use crate::types::ProducerId;
 
-/// Which transactions are listed: those that pass each of these.
+/// The filters of a ListTransactions request. A transaction must pass all of them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TransactionFilter {
-    /// Only of these producers, if there are any.
+    /// Producer ids to include. Empty means all.
     pub producer_ids: Vec<ProducerId>,
-    /// Only in states with these names, if there are any.
+    /// Names of the states to include. Empty means all.
     pub states: Vec<String>,
-    /// Only those that began more than so many ms ago, if it is not negative. Ids without a transaction count as ancient.
+    /// Includes only transactions that started more than this many ms ago; negative means all. An id without a
+    /// transaction has start time −1.
     pub duration_ms: i64,
-    /// Only ids that match as a whole, if it is not empty; the syntax is RE2's.
+    /// An [`IdPattern`] (RE2/J syntax) that the whole id must match. Empty means all.
     pub transactional_id_pattern: String,
 }
 
 impl Default for TransactionFilter {
-    /// Lists all.
+    /// Matches every transaction.
     fn default() -> Self {
         let (producer_ids, states) = (Vec::new(), Vec::new());
         Self { producer_ids, states, duration_ms: -1, transactional_id_pattern: String::new() }
     }
 }
 
-/// A row of a list.
+/// One entry of a ListTransactions response.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ListedTransaction {
-    /// The id.
+    /// The transactional id.
     pub transactional_id: Arc<[u8]>,
-    /// Its producer.
+    /// The producer id.
     pub producer_id: ProducerId,
-    /// Its state.
+    /// The transaction state.
     pub state: TransactionState,
 }
 
-/// A filter that was looked through.
+/// A parsed filter.
 #[derive(Debug)]
 pub(crate) struct Selection<'f> {
     filter: &'f TransactionFilter,
@@ -68,7 +69,7 @@ impl<'f> Selection<'f> {
         Ok(Self { filter, states: states.collect(), pattern, now_ms })
     }
 
-    /// The names that no state has.
+    /// Returns the filter's unrecognized state names.
     pub(crate) fn unknown_states(&self) -> Vec<String> {
         let names = self.filter.states.iter();
         names.filter(|name| name.parse::<TransactionState>().is_err()).cloned().collect()
@@ -91,13 +92,11 @@ impl<'f> Selection<'f> {
 }
 
 impl Shard {
-    /// Adds the rows of this partition. Requests go on meanwhile: each row is true, of one moment or another, and an id may have
-    /// two, of which the later one is the newer.
-    ///
-    /// Cost: a read of the newest value of each id that is not decoded.
+    /// Appends this partition's matching rows. Requests run concurrently, so the result is not a consistent snapshot.
+    /// An id may appear twice; the later row is newer.
     ///
     /// # Errors
-    /// NotCoordinator; CoordinatorNotAvailable where the log cannot be read.
+    /// NotCoordinator, or CoordinatorNotAvailable if the log cannot be read.
     pub(crate) fn list(
         &self,
         selection: &Selection<'_>,
@@ -117,14 +116,14 @@ impl Shard {
             if inner.has_ended {
                 return Err(CoordinatorError::NotCoordinator);
             }
-            // Ids that were left to a newer load meanwhile may be missing.
+            // Retry if ids were concurrently evicted to a newer map.
             if loaded.is_none_or(|loaded| inner.ids.is_newest(&loaded)) {
                 return Ok(());
             }
         }
     }
 
-    /// Each id that was loaded, as it is now.
+    /// Lists the ids of the loaded map in their current state.
     fn list_loaded(
         &self,
         loaded: Option<&PartitionOutcome>,

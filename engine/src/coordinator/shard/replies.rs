@@ -1,4 +1,4 @@
-//! Answers to those who asked.
+//! Delivery of responses.
 
 use std::future::Future;
 use std::panic::{AssertUnwindSafe, RefUnwindSafe, catch_unwind, resume_unwind};
@@ -11,15 +11,15 @@ use parking_lot::Mutex;
 use crate::coordinator::state_machine::{CoordinatorError, ProducerIdAndEpoch};
 use crate::error::panic_message;
 
-/// Is told the answer to a request, once: at once where nothing has to be written, else when it is acknowledged.
+/// A callback that receives a request's result once: immediately if nothing is written, otherwise on acknowledgement.
 pub type Reply = Box<dyn FnOnce(Answer) + Send>;
 
-/// What a client gets.
+/// The result of a request.
 pub type Answer = Result<ProducerIdAndEpoch, CoordinatorError>;
 
-/// An answer that is waited for: blocking, or awaited under any runtime.
+/// A request's eventual result. Block on it, or await it on any runtime.
 #[derive(Debug)]
-#[must_use = "somebody waits for it"]
+#[must_use = "the request's result is lost unless it is awaited"]
 pub struct PendingAnswer(Arc<Waited>);
 
 #[derive(Debug, Default)]
@@ -30,7 +30,7 @@ struct Waited {
 
 impl RefUnwindSafe for Waited {}
 
-/// Answers with NotCoordinator if it is dropped: whoever had the request is gone.
+/// Responds with NotCoordinator if it is dropped unanswered.
 struct Answerer(Arc<Waited>);
 
 impl Answerer {
@@ -48,22 +48,22 @@ impl Drop for Answerer {
 }
 
 impl PendingAnswer {
-    /// What to give to a request, and what to wait for.
+    /// Returns a callback to pass with the request, and the handle that receives its result.
     pub fn new() -> (Reply, Self) {
         let waited = Arc::<Waited>::default();
         let answerer = Answerer(Arc::clone(&waited));
         (Box::new(move |answer| answerer.answer(answer)), Self(waited))
     }
 
-    /// The answer, if it is there.
+    /// Returns the result without blocking, if it is available.
     pub fn answer(&self) -> Option<Answer> {
         self.0.answer.get().copied()
     }
 
-    /// Waits for the answer.
+    /// Blocks until the result is available.
     ///
     /// # Errors
-    /// What the request was refused with.
+    /// The request's error.
     pub fn wait(self) -> Answer {
         *self.0.answer.wait()
     }
@@ -79,9 +79,9 @@ impl Future for PendingAnswer {
     }
 }
 
-/// Answers that are due once nothing is locked any more.
+/// Responses to send after all locks are released.
 #[derive(Default)]
-#[must_use = "somebody waits for them"]
+#[must_use = "requests are waiting for these responses"]
 pub(super) struct Replies(Vec<(Reply, Answer)>);
 
 impl Replies {
@@ -89,7 +89,7 @@ impl Replies {
         self.0.extend(reply.map(|reply| (reply, answer)));
     }
 
-    /// Answers all. One that panics does not keep the others from it; the panic goes on afterwards.
+    /// Runs every callback, then propagates the first panic, if any.
     pub(super) fn send(self) {
         let mut panic = None;
         for (reply, answer) in self.0 {

@@ -1,4 +1,4 @@
-//! One partition of `__transaction_state` as its leader serves it.
+//! A shard's state and request handlers.
 
 use std::collections::{HashMap, VecDeque};
 use std::fmt;
@@ -28,39 +28,39 @@ use crate::transaction_log::STRING_BYTES_MAX;
 use crate::transaction_log::TransactionState::{Dead, Ongoing};
 use crate::types::{Offset, ProducerId};
 
-/// Where the values of ids are that nobody asks for.
+/// The storage of idle ids' values.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum IdleValues {
-    /// In the log: an id takes some 20 bytes of memory, and the first request for it may wait for a read.
+    /// In the log. An id needs at most 24 bytes of memory in a large map, and its first request may wait for a read.
     #[default]
     InLog,
-    /// Decoded: an id takes some 130 bytes beside its own, and no request waits for the device.
+    /// Decoded in memory. An id needs about 130 bytes plus its length, and no request waits for a read.
     Decoded,
 }
 
-/// Ids that are looked at before others get their turn.
+/// Ids scanned per lock acquisition.
 const SLOTS_PER_CHUNK: usize = 1024;
 
-/// Longest time for which others give way to requests.
+/// Longest time that background work yields to requests.
 const YIELD_MAX: Duration = Duration::from_millis(1);
-/// Entries that are decoded before others get their turn.
+/// Entries of the loaded map processed per lock acquisition.
 pub(super) const ENTRIES_PER_CHUNK: usize = 256;
 
-/// Under what a partition is served.
+/// The epoch and settings under which a partition is served.
 #[derive(Clone, Copy, Debug)]
 pub struct Leadership {
-    /// Leader epoch of the partition, which is the coordinator's in its markers.
+    /// The partition's leader epoch, which is the coordinator epoch in markers.
     pub epoch: i32,
-    /// The cluster's version of transactions.
+    /// The cluster's transaction version.
     pub transaction_version: TransactionVersion,
-    /// Settings.
+    /// The coordinator's settings.
     pub config: CoordinatorConfig,
-    /// What memory is spent on.
+    /// The trade-off between memory and first-request latency.
     pub idle_values: IdleValues,
 }
 
 impl Leadership {
-    /// Under an epoch, in a cluster with the newest version of transactions and Kafka's defaults.
+    /// Uses the latest transaction version and Kafka's defaults.
     pub fn new(epoch: i32) -> Self {
         let config = CoordinatorConfig::default();
         let idle_values = IdleValues::default();
@@ -68,55 +68,56 @@ impl Leadership {
     }
 }
 
-/// One partition of `__transaction_state` as its leader serves it: the transactional ids that hash to it.
+/// Serves the transactional ids that hash to one partition of `__transaction_state`.
 ///
 /// ```text
-/// request → transaction, pending → record, waiting → appended, many at once → acknowledged → answer
-///                                                                                └ decided: markers → last record
+/// request → pending → record queued → appended → acknowledged → response
+///                                                 └ commit or abort: markers → final record
 /// ```
 ///
-/// Requests only put records into a queue. [`append_waiting`](Self::append_waiting) writes them: call it after each request, or
-/// after all that came together. Once the high watermark has passed them, [`acknowledge`](Self::acknowledge) lets the
-/// transactions go on, and answers. Nobody sees a change before.
+/// Requests only queue records. Call [`append_waiting`](Self::append_waiting) after each request or group of requests
+/// to write them. Once the high watermark passes a record, [`acknowledge`](Self::acknowledge) makes the change visible
+/// and responds.
 ///
-/// Where values of idle ids are is a [setting](IdleValues).
+/// [`IdleValues`] controls memory use.
 pub struct Shard {
     pub(super) log: Arc<Log>,
     pub(super) leadership: Leadership,
-    /// What was in the log when it was taken over lies below. Until it is replicated it may be lost, and nothing may follow from it.
+    /// The log end offset at election. Loaded state may be lost until this is replicated, so no response or marker may
+    /// depend on it.
     pub(super) elected_at: Offset,
     elected_ms: i64,
     producer_ids: Arc<dyn ProducerIds>,
     pub(super) inner: Mutex<Inner>,
-    /// Held while records are appended, so that they are noted in the order of the log.
+    /// Held during appends, so that they are recorded in log order.
     pub(super) appending: Mutex<AppendQueue>,
-    /// Who appends what waits, if he wants to be woken.
+    /// Wakes the serving thread, if there is one.
     wake: OnceLock<Notify>,
-    /// Whether nobody has looked yet for what others left open or half ended.
+    /// Whether unfinished transactions still have to be resumed.
     is_left_over: AtomicBool,
-    /// Requests that wait for their turn.
+    /// The number of requests waiting for the lock.
     asking: AtomicUsize,
 }
 
 pub(super) struct Inner {
     pub(super) ids: TransactionalIds,
     pub(super) waiting: AppendQueue,
-    /// By rising offset.
+    /// In offset order.
     pub(super) appended: VecDeque<Appended>,
-    /// How many of them, from the front, nobody waits for any more.
+    /// The number of leading entries of `appended` whose requests timed out.
     pub(super) late: usize,
-    /// What anybody may have been told of lies below.
+    /// Clients may have observed any record below this offset.
     pub(super) acknowledged_to: Offset,
-    /// Answers that follow from what was loaded.
+    /// Responses that depend on loaded state.
     pub(super) held: Vec<HeldAnswer>,
     /// Transactions that wait for markers.
     pub(super) completions: HashMap<usize, Completion>,
-    /// Those whose markers were not asked for yet.
+    /// Transactions not yet returned by `take_decided`.
     pub(super) decided: VecDeque<usize>,
     pub(super) has_ended: bool,
 }
 
-/// An answer that holds once what was loaded is replicated.
+/// A response that waits until the loaded records are replicated.
 pub(super) struct HeldAnswer {
     pub(super) reply: Reply,
     pub(super) answer: ProducerIdAndEpoch,
@@ -126,7 +127,7 @@ pub(super) struct HeldAnswer {
 /// A record that is not acknowledged yet.
 pub(super) struct Appended {
     pub(super) offset: Offset,
-    /// The first offset of its batch: only whole batches are cut off.
+    /// The batch's base offset: truncation removes whole batches.
     pub(super) batch: Offset,
     pub(super) at_ms: i64,
     pub(super) record: AppendedRecord,
@@ -147,16 +148,15 @@ impl fmt::Debug for Shard {
 }
 
 impl Shard {
-    /// Takes over a partition. What was decided before and has not ended is gone on with.
+    /// Takes over a partition and resumes its unfinished transactions.
     ///
-    /// `loaded` is what was loaded of the log, which must only have grown since; what was appended behind is read here. From now on the
-    /// log may be cleaned: what was loaded is held, and takes room on the device until a newer load has [taken its place](Self::renew).
+    /// `loaded` must be a load of `log`, with only appends since; those records are read here. The log may be compacted
+    /// afterwards: the loaded segments stay pinned, and use disk space until [`renew`](Self::renew).
     ///
-    /// Cost: a read for each transaction that is open or decided, and for each record that was not loaded; of every id where
-    /// [idle values](IdleValues) are to be decoded.
+    /// Cost: one read per open or prepared transaction and per appended record, or per id with [`IdleValues::Decoded`].
     ///
     /// # Errors
-    /// [`Error::Config`] for a partition that was not loaded; those of the reads.
+    /// [`Error::Config`] if the load had failed, or any read error.
     pub fn new(
         log: Arc<Log>,
         loaded: Arc<PartitionOutcome>,
@@ -169,8 +169,8 @@ impl Shard {
         Ok(shard)
     }
 
-    /// The same, but what others left open or half ended is looked for by [`take_over`](Self::take_over). Every id can be asked
-    /// before.
+    /// Like `new`, but leaves unfinished transactions to [`take_over`](Self::take_over). All ids can be served before
+    /// that.
     pub(crate) fn install(
         log: Arc<Log>,
         loaded: Arc<PartitionOutcome>,
@@ -187,7 +187,9 @@ impl Shard {
         let (loaded_to, elected_at) = (stats.log_end_offset, log.log_end_offset());
         if elected_at < loaded_to {
             let partition = log.topic_partition();
-            let reason = format!("{partition} was loaded up to {loaded_to}, and ends at {elected_at}");
+            let reason = format!(
+                "{partition} was loaded up to {loaded_to}, but now ends at {elected_at}; load it again"
+            );
             return Err(Error::Config { reason });
         }
         loaded.hold(log.snapshot().segments())?;
@@ -237,12 +239,11 @@ impl Shard {
         self.is_left_over.load(Ordering::Relaxed)
     }
 
-    /// Looks for the transactions that others left open or half ended. Requests go on meanwhile. Does nothing the second time.
-    ///
-    /// Cost: a read for each of them.
+    /// Resumes open and prepared transactions, with one read each, concurrently with requests. Only the first call has
+    /// an effect.
     ///
     /// # Errors
-    /// Those of the reads: the rest is not found then, and the partition must be loaded again.
+    /// Any read error. The partition must then be reloaded.
     pub(crate) fn take_over(&self) -> Result<(), Error> {
         if !self.is_left_over.swap(false, Ordering::Relaxed) {
             return Ok(());
@@ -260,13 +261,13 @@ impl Shard {
                 return Ok(());
             }
             if !inner.ids.is_newest(&loaded) {
-                // Ids were left to a newer load meanwhile, of which this one may say what they were long ago.
+                // The map was renewed concurrently, so these entries may be stale.
                 drop(inner);
                 self.is_left_over.store(true, Ordering::Relaxed);
                 return self.take_over();
             }
             for entry in &some {
-                // Whoever was asked for is known already, and so is what was appended since.
+                // Skip ids that a request or a later record has already decoded.
                 if inner.ids.find(entry.stored_id()).is_err() {
                     self.load(&mut inner, entry)?;
                 }
@@ -283,7 +284,7 @@ impl Shard {
         Ok(slot)
     }
 
-    /// Goes on with a transaction that is decided, if nobody does: it was loaded, or the log has refused its last record.
+    /// Starts completing a prepared transaction that was loaded, or whose final record was rejected.
     fn resume(&self, inner: &mut Inner, slot: usize, now_ms: i64) {
         let begun = inner.ids.get_mut(slot).map(|known| known.transaction.begin_completion(now_ms));
         if let Some(Ok(completion)) = begun {
@@ -302,7 +303,7 @@ impl Shard {
         })
     }
 
-    /// For requests: those who [give way](Self::give_way) let them go first.
+    /// Locks for a request, ahead of background work.
     fn lock_first(&self) -> MutexGuard<'_, Inner> {
         self.asking.fetch_add(1, Ordering::Relaxed);
         let inner = self.inner.lock();
@@ -310,11 +311,10 @@ impl Shard {
         inner
     }
 
-    /// For whoever takes the lock again and again, each time before: else he would have it back before a request that waits has
-    /// woken up.
+    /// Lets waiting requests run. Without this, a scan would retake the lock before they wake up.
     pub(super) fn yield_to_requests(&self) {
         if self.asking.load(Ordering::Relaxed) > 0 {
-            // There may always be another one.
+            // Bounded, because requests may keep arriving.
             let until = Instant::now() + YIELD_MAX;
             while self.asking.load(Ordering::Relaxed) > 0 && Instant::now() < until {
                 thread::yield_now();
@@ -332,7 +332,7 @@ impl Shard {
         &self.log
     }
 
-    /// Under what it is served.
+    /// Returns the epoch and settings.
     pub fn leadership(&self) -> &Leadership {
         &self.leadership
     }
@@ -342,7 +342,7 @@ impl Shard {
         self.inner.lock().has_ended
     }
 
-    /// Has a bell rung whenever there is something to append.
+    /// Registers the notification for queued work.
     pub(crate) fn set_wake(&self, wake: Notify) {
         let _ = self.wake.set(wake);
     }
@@ -355,7 +355,7 @@ impl Shard {
 
     // ---- requests ----
 
-    /// InitProducerId for an id of this partition. One that is too long for a record gets InvalidRequest.
+    /// Handles InitProducerId. An id that is too long for a record key gets InvalidRequest.
     pub fn init_producer_id(&self, id: &[u8], request: &InitProducerIdRequest, now_ms: i64, reply: Reply) {
         let Leadership { config, transaction_version: server, .. } = &self.leadership;
         let request = match InitProducerId::new(id, request, config) {
@@ -368,7 +368,7 @@ impl Shard {
         });
     }
 
-    /// AddPartitionsToTxn, and AddOffsetsToTxn with a partition of the offsets topic.
+    /// Handles AddPartitionsToTxn, or AddOffsetsToTxn with a partition of the offsets topic.
     pub fn add_partitions(
         &self,
         id: &[u8],
@@ -383,7 +383,7 @@ impl Shard {
         });
     }
 
-    /// EndTxn. The answer says that the decision stands, not that its markers are written.
+    /// Handles EndTxn. Success means that the decision is final; markers are written later.
     pub fn end_transaction(
         &self,
         id: &[u8],
@@ -398,12 +398,12 @@ impl Shard {
         });
     }
 
-    /// AddPartitionsToTxn that only asks (`VerifyOnly`): which of the partitions are not in the open transaction. Those get
-    /// TransactionAbortable.
+    /// Handles AddPartitionsToTxn with `VerifyOnly`. Returns the partitions that are not in the open transaction, which
+    /// get TransactionAbortable.
     ///
     /// # Errors
-    /// For all partitions: those of [`Transaction::verify_partitions`], InvalidProducerIdMapping for an id that is not known,
-    /// CoordinatorLoadInProgress as long as what was loaded may be lost.
+    /// For the whole request: InvalidProducerIdMapping, ProducerFenced, ConcurrentTransactions if the transaction is
+    /// completing, or CoordinatorLoadInProgress until the loaded records are replicated.
     pub fn verify_partitions(
         &self,
         id: &[u8],
@@ -420,10 +420,10 @@ impl Shard {
         Ok(missing)
     }
 
-    /// What is known of an id, as far as it was acknowledged (DescribeTransactions). `None` if it is not known.
+    /// Returns the acknowledged state of an id (DescribeTransactions), or `None` if it is unknown.
     ///
     /// # Errors
-    /// NotCoordinator after [`resign`](Self::resign); CoordinatorNotAvailable where the log cannot be read.
+    /// NotCoordinator after [`resign`](Self::resign); CoordinatorNotAvailable if the log cannot be read.
     pub fn describe(&self, id: &[u8]) -> Result<Option<Transaction>, CoordinatorError> {
         let transaction = |known: &DecodedId| known.transaction.clone();
         let transaction =
@@ -431,8 +431,7 @@ impl Shard {
         Ok(transaction.filter(|transaction| transaction.state() != Dead))
     }
 
-    /// Aborts the transactions that are open for longer than their time-out; says how many. Tries once more to write the last record of
-    /// those that are decided, where the log has refused it.
+    /// Aborts timed-out transactions and returns their number. Also retries final records that the log rejected.
     pub fn abort_timed_out(&self, now_ms: i64) -> usize {
         let server = self.leadership.transaction_version;
         let is_due = |inner: &Inner, slot| {
@@ -458,7 +457,7 @@ impl Shard {
         begun
     }
 
-    /// Looks for an id, and lets `act` have its place; other requests go on while the log is read.
+    /// Calls `act` with the slot of an id. The lock is released while the log is read.
     pub(super) fn with_id<T>(
         &self,
         id: &[u8],
@@ -476,7 +475,7 @@ impl Shard {
             drop(inner);
             let found = look_up.find(id).map_err(|_| CoordinatorError::CoordinatorNotAvailable)?;
             inner = self.lock_first();
-            // Somebody else may have been faster, and have changed it since.
+            // Another request may have decoded and changed the id.
             if inner.has_ended || !inner.ids.is_current(&look_up) || inner.ids.find(id).is_ok() {
                 continue;
             }
@@ -498,7 +497,7 @@ impl Shard {
         let done = transactional_id(Some(id)).and_then(|id| {
             self.with_id(id, |inner, slot| {
                 let slot = match (slot, new) {
-                    // It would be in no record, and be kept for ever: its tombstone could not be written either.
+                    // Neither its record nor its tombstone could be written, so it would leak.
                     (None, Some(_)) if canonical(id).len() > STRING_BYTES_MAX => {
                         return Err(CoordinatorError::InvalidRequest);
                     }
@@ -519,7 +518,7 @@ impl Shard {
         replies.send();
     }
 
-    /// Does what a transaction comes to; says whether a record is on its way.
+    /// Runs a state machine step, and returns whether it queued a record.
     fn step(
         &self,
         inner: &mut Inner,
@@ -542,7 +541,7 @@ impl Shard {
                 let change = Change { slot, transit, reply };
                 return self.enqueue(inner, change, now_ms, replies);
             }
-            // It follows from a record that may yet be lost.
+            // The response depends on a record that may still be lost.
             Ok(Step::Answer(answer)) if self.log.high_watermark() < self.elected_at => {
                 inner.held.extend(reply.map(|reply| HeldAnswer { reply, answer, at_ms: now_ms }));
             }
@@ -555,7 +554,7 @@ impl Shard {
         false
     }
 
-    /// How many ids are decoded.
+    /// Returns the number of ids decoded in memory.
     pub fn decoded(&self) -> usize {
         self.inner.lock().ids.decoded()
     }
@@ -565,18 +564,17 @@ impl Shard {
         self.inner.lock().ids.loaded().and_then(|loaded| loaded.map()).map_or(0, |map| map.bytes())
     }
 
-    /// How many ids were removed since the partition was loaded, or [left](Self::renew) to a newer load: it may have them still, so
-    /// they are remembered.
+    /// Returns the number of ids deleted since the last load or [`renew`](Self::renew). They use memory until the next
+    /// one.
     pub fn removed(&self) -> usize {
         self.inner.lock().ids.removed()
     }
 
-    /// Leaves ids that are decoded and idle to a newer load of the same log, which must only have grown since that began.
-    /// Those with a change in the last `transaction.max.timeout.ms` stay: their clients may ask again for what is in no record.
-    /// Requests go on meanwhile.
+    /// Adopts a newer load of the same log and evicts idle decoded ids, concurrently with requests. The log must have
+    /// had only appends since that load started. Ids changed within `transaction.max.timeout.ms` stay decoded, because
+    /// retries need state that records do not store.
     ///
-    /// `false` if nothing was left to it: because all values are to be decoded, or as part of what was loaded is not acknowledged
-    /// yet, and may be lost. That passes.
+    /// Returns `false` with [`IdleValues::Decoded`], or while some of the loaded records are unacknowledged.
     pub fn renew(&self, loaded: &Arc<PartitionOutcome>, now_ms: i64) -> bool {
         let Some(stats) = loaded.stats().filter(|_| self.leadership.idle_values == IdleValues::InLog) else {
             return false;
@@ -596,21 +594,20 @@ impl Shard {
         true
     }
 
-    /// Whether all that was loaded is acknowledged.
+    /// Whether all loaded records are acknowledged.
     pub(crate) fn has_acknowledged(&self, loaded: &PartitionOutcome) -> bool {
         loaded.stats().is_some_and(|stats| stats.log_end_offset <= self.inner.lock().acknowledged_to)
     }
 
-    /// Takes nothing more. [`resign`](Self::resign) is to follow, which answers those who wait.
+    /// Rejects new requests. The caller must then call [`resign`](Self::resign) to fail the pending ones.
     pub(crate) fn end(&self) {
         self.inner.lock().has_ended = true;
     }
 
-    /// Another one is the leader: everything that is under way is answered with NotCoordinator, and so are all later
-    /// requests. Nothing is appended any more once this returns.
+    /// Gives up leadership. Pending and later requests get NotCoordinator. Nothing is appended after this returns.
     pub fn resign(&self) {
         self.end();
-        // Whoever appends just now notes what he has appended, for the answers below.
+        // Wait for an append in progress, so that its requests are failed too.
         let appending = self.appending.lock();
         let (mut inner, mut replies) = (self.inner.lock(), Replies::default());
         let Inner { waiting, appended, held, .. } = &mut *inner;
@@ -627,14 +624,14 @@ impl Shard {
 }
 
 impl Inner {
-    /// The first offset of the batch that has an offset, if that is not acknowledged; else the same.
+    /// Returns the base offset of the unacknowledged batch that contains `offset`, or else `offset`.
     pub(super) fn batch_of(&self, offset: Offset) -> Offset {
         let slot = self.appended.partition_point(|appended| appended.offset < offset);
         let appended = self.appended.get(slot).filter(|appended| appended.offset == offset);
         appended.map_or(offset, |appended| appended.batch)
     }
 
-    /// Takes a change back whose record was not written; gives it back where it has to be tried again.
+    /// Rolls back a change whose append failed, or returns it if it must be retried.
     pub(super) fn fail(
         &mut self,
         change: Change,

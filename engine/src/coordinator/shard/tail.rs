@@ -1,4 +1,4 @@
-//! What was appended to a log since it was loaded.
+//! Reads the records appended since a load.
 
 use std::ops::ControlFlow;
 
@@ -9,13 +9,11 @@ use crate::segment::Frame;
 use crate::transaction_log::{Key, TransactionMetadata, Value};
 use crate::types::Offset;
 
-/// Calls `see` with each transactional id whose record lies at an offset or above, in the order of the log: its newest state so
-/// far, or `None` for a tombstone. The rules are those of a load.
-///
-/// Cost: every value is decoded, so this is for few records.
+/// Calls `see` in log order for each record at or after `from`, with `None` for a tombstone. Validates as replay does,
+/// but decodes every value, so it suits few records.
 ///
 /// # Errors
-/// [`Error::Corrupt`], [`Error::Unsupported`], [`Error::Io`]; what `see` was told until then is not all there is.
+/// [`Error::Corrupt`], [`Error::Unsupported`] or [`Error::Io`]. The records seen so far are then incomplete.
 pub(super) fn read_from(
     log: &Log,
     from: Offset,

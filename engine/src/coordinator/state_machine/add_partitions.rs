@@ -1,4 +1,4 @@
-//! AddPartitionsToTxn and AddOffsetsToTxn: a transaction begins, or grows.
+//! AddPartitionsToTxn and AddOffsetsToTxn: start or extend a transaction.
 
 use super::{CoordinatorError, PartitionSet, ProducerIdAndEpoch, Step, Transaction, TransactionVersion};
 use crate::transaction_log::TransactionState::{
@@ -7,12 +7,12 @@ use crate::transaction_log::TransactionState::{
 
 #[doc(hidden)]
 impl Transaction {
-    /// Adds partitions to the transaction of `producer`, and begins it where there is none: a partition of the offsets topic
-    /// for AddOffsetsToTxn. `client` is the version of transactions that the producer uses.
+    /// Adds partitions to the transaction of `producer`, starting one if needed. For AddOffsetsToTxn, pass a partition
+    /// of the offsets topic. `client` is the producer's transaction version.
     ///
     /// # Errors
-    /// ConcurrentTransactions while something is under way, else InvalidProducerIdMapping and ProducerFenced where the id has
-    /// another producer.
+    /// ConcurrentTransactions while a transition is pending; otherwise InvalidProducerIdMapping or ProducerFenced if
+    /// the id has another producer.
     pub fn add_partitions(
         &mut self,
         producer: ProducerIdAndEpoch,
@@ -20,7 +20,7 @@ impl Transaction {
         client: TransactionVersion,
         now_ms: i64,
     ) -> Result<Step, CoordinatorError> {
-        // Before who it is: a client may know the producer id that it has only once this transaction is complete.
+        // Checked before the producer: a client may already use the producer id that takes effect on completion.
         if self.pending.is_some() {
             return Err(CoordinatorError::ConcurrentTransactions);
         }
@@ -31,7 +31,7 @@ impl Transaction {
                 return Ok(Step::Answer(ProducerIdAndEpoch::NONE));
             }
             Ongoing => self.start_timestamp_ms,
-            // Those two are in no log; the transition is refused below.
+            // Dead and PrepareEpochFence are never logged; `prepare` rejects them.
             Empty | CompleteCommit | CompleteAbort | Dead | PrepareEpochFence => now_ms,
         };
         let target = Self {
@@ -43,11 +43,12 @@ impl Transaction {
         Ok(Step::Append(self.prepare(target, ProducerIdAndEpoch::NONE)?))
     }
 
-    /// Which of `partitions` are not in the transaction of `producer`: TransactionAbortable is the answer for those. Changes
-    /// nothing, and does not care for what is under way.
+    /// Returns the `partitions` that are not in the transaction of `producer`; these get TransactionAbortable. Ignores
+    /// a pending transition.
     ///
     /// # Errors
-    /// For all partitions: InvalidProducerIdMapping, ProducerFenced, ConcurrentTransactions for a transaction that ends.
+    /// For the whole request: InvalidProducerIdMapping, ProducerFenced, or ConcurrentTransactions if the transaction is
+    /// completing.
     pub fn verify_partitions(
         &self,
         producer: ProducerIdAndEpoch,

@@ -1,4 +1,4 @@
-//! After the decision: markers, the record that says complete, and the end of an id.
+//! Transaction completion (markers, then the final record) and id expiration.
 
 use super::{
     CoordinatorConfig, IllegalTransition, PartitionSet, ProducerIdAndEpoch, Transaction, TransactionVersion,
@@ -9,7 +9,8 @@ use crate::transaction_log::TransactionState::{
     CompleteAbort, CompleteCommit, Dead, PrepareAbort, PrepareCommit,
 };
 
-/// What is left to do for a transaction that is decided: markers for its [partitions](Transaction::partitions), then a record.
+/// The remaining work of a decided transaction: markers for its [partitions](Transaction::partitions), then the final
+/// record.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[must_use = "the transaction is pending until its markers are written and the record is appended"]
 pub struct Completion {
@@ -20,38 +21,38 @@ pub struct Completion {
 }
 
 impl Completion {
-    /// The marker, from the coordinator with this epoch.
+    /// Returns the marker to send under this coordinator epoch.
     pub fn marker(&self, coordinator_epoch: i32) -> TransactionMarker {
         let ProducerIdAndEpoch { producer_id, producer_epoch } = self.producer;
         let end = EndTransactionMarker { committed: self.committed, coordinator_epoch };
         TransactionMarker { producer_id, producer_epoch, end }
     }
 
-    /// The version of transactions by which leaders judge the marker.
+    /// The transaction version with which leaders validate the marker.
     pub fn transaction_version(&self) -> TransactionVersion {
         self.transaction_version
     }
 
-    /// The record that says CompleteCommit or CompleteAbort, once no partition waits for its marker.
+    /// Returns the CompleteCommit or CompleteAbort record once all markers are written.
     pub fn transit(&self, transaction: &Transaction) -> Option<TransitMetadata> {
         transaction.partitions.is_empty().then(|| self.transit.clone())
     }
 }
 
-/// An id whose record is being removed from the log.
+/// An id whose tombstone is in flight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-#[must_use = "the id is pending until it is known what became of its tombstone"]
+#[must_use = "the id is pending until `end_expiry` is called"]
 pub struct Expiry {
     producer: ProducerIdAndEpoch,
 }
 
 #[doc(hidden)]
 impl Transaction {
-    /// Begins to complete a transaction in PrepareCommit or PrepareAbort: after its record was loaded, or once more after the last
-    /// record could not be appended. [`complete`](Self::complete) does it by itself.
+    /// Starts completing a PrepareCommit or PrepareAbort transaction that was loaded, or whose final record could not
+    /// be appended. [`complete`](Self::complete) calls this itself.
     ///
     /// # Errors
-    /// In any other state, or if it has begun before.
+    /// Fails in any other state, or if completion has already started.
     pub fn begin_completion(&mut self, now_ms: i64) -> Result<Completion, IllegalTransition> {
         let committed = match self.state {
             PrepareCommit => true,
@@ -72,10 +73,10 @@ impl Transaction {
         Ok(Completion { producer, committed, transaction_version, transit })
     }
 
-    /// These partitions need no marker any more: it is written, or they were deleted.
+    /// Removes partitions that have their marker or were deleted.
     ///
     /// # Errors
-    /// In any state but PrepareCommit and PrepareAbort.
+    /// Fails unless the state is PrepareCommit or PrepareAbort.
     pub fn remove_partitions(&mut self, done: &PartitionSet) -> Result<(), IllegalTransition> {
         if !self.state.is_pending_completion() {
             return Err(IllegalTransition::NoMarkers { state: self.state });
@@ -84,7 +85,7 @@ impl Transaction {
         Ok(())
     }
 
-    /// Begins to remove the id if it was idle for so long that it is to be forgotten, else `None`: a tombstone is due.
+    /// Starts expiring the id if it has been idle long enough. The caller must then append a tombstone.
     pub fn expire(&mut self, config: &CoordinatorConfig, now_ms: i64) -> Option<Expiry> {
         let expiration_ms = i64::from(config.transactional_id_expiration_ms);
         let is_due = self.last_update_timestamp_ms <= now_ms.saturating_sub(expiration_ms);
@@ -95,7 +96,7 @@ impl Transaction {
         Some(Expiry { producer: self.producer() })
     }
 
-    /// Whether the id is to be forgotten now that its tombstone was `acknowledged`, or not. If not, it stays as it was.
+    /// Ends an expiration and returns whether to remove the id. If not, the id keeps its previous state.
     #[must_use]
     pub fn end_expiry(&mut self, expiry: Expiry, acknowledged: bool) -> bool {
         if self.pending != Some(Dead) {

@@ -1,21 +1,20 @@
-//! What the rules depend on beside the transaction and the request.
+//! Settings of the state machine.
 
 use crate::transaction_log::ValueVersion;
 
-/// The version of transactions that a cluster or a client uses (Kafka's TransactionVersion, the feature
-/// `transaction.version`).
+/// The transaction version of a cluster or client (Kafka's `transaction.version` feature).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum TransactionVersion {
     /// As in Kafka 3.
     V0 = 0,
-    /// Records with tagged fields; else as 0.
+    /// Version 0 with tagged fields in records.
     V1 = 1,
     /// Every transaction has its own producer epoch (KIP-890).
     V2 = 2,
 }
 
 impl TransactionVersion {
-    /// The version with this level; `None` for any but 0, 1 and 2.
+    /// Returns the version for a feature level of 0, 1 or 2.
     pub const fn from_level(level: i16) -> Option<Self> {
         match level {
             0 => Some(Self::V0),
@@ -30,17 +29,18 @@ impl TransactionVersion {
         self as i16
     }
 
-    /// What a client uses that sends this version of EndTxn.
+    /// Returns the client's transaction version for an EndTxn request version.
     pub const fn of_end_txn(request_version: i16) -> Self {
         if request_version < 5 { Self::V0 } else { Self::V2 }
     }
 
-    /// What a client uses for whom this version of AddPartitionsToTxn is sent. With AddOffsetsToTxn it is always 0.
+    /// Returns the client's transaction version for an AddPartitionsToTxn request version. AddOffsetsToTxn always uses
+    /// version 0.
     pub const fn of_add_partitions_to_txn(request_version: i16) -> Self {
         if request_version < 4 { Self::V0 } else { Self::V2 }
     }
 
-    /// The version of values that a cluster at this level writes.
+    /// The record value version that a cluster at this level writes.
     pub const fn value_version(self) -> ValueVersion {
         match self {
             Self::V0 => ValueVersion::V0,
@@ -48,7 +48,7 @@ impl TransactionVersion {
         }
     }
 
-    /// Whether a transaction that ends raises the producer epoch (Kafka's `supportsEpochBump`).
+    /// Whether ending a transaction bumps the producer epoch (Kafka's `supportsEpochBump`).
     pub(super) const fn raises_epoch(self) -> bool {
         matches!(self, Self::V2)
     }
@@ -57,13 +57,13 @@ impl TransactionVersion {
 /// Settings of a coordinator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CoordinatorConfig {
-    /// Longest time-out that a client may ask for, ms: `transaction.max.timeout.ms`.
+    /// `transaction.max.timeout.ms`: the largest timeout that a client may request. Default 15 minutes.
     pub transaction_timeout_ms_max: i32,
-    /// Whether transactions without a time-out are allowed (KIP-939): `transaction.two.phase.commit.enable`.
+    /// `transaction.two.phase.commit.enable`: allows transactions without a timeout (KIP-939). Default false.
     pub two_phase_commit_enable: bool,
-    /// Idle time after which an id is forgotten, ms: `transactional.id.expiration.ms`.
+    /// `transactional.id.expiration.ms`: the idle time after which an id expires. Default 7 days.
     pub transactional_id_expiration_ms: i32,
-    /// Longest time that a client waits for its record to be replicated, ms: `request.timeout.ms`.
+    /// `request.timeout.ms`: how long a request waits for its record to be replicated. Default 30 seconds.
     pub request_timeout_ms: i32,
 }
 

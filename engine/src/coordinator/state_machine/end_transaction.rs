@@ -1,4 +1,4 @@
-//! EndTxn, and the end that a coordinator decides by itself.
+//! EndTxn, and aborts initiated by the coordinator.
 
 use super::transaction::{EPOCH_EXHAUSTED, NO_EPOCH};
 use super::{CoordinatorError, IllegalTransition, ProducerIdAndEpoch, Step, Transaction, TransactionVersion};
@@ -9,15 +9,15 @@ use crate::types::ProducerId;
 
 #[doc(hidden)]
 impl Transaction {
-    /// The producer commits its transaction, or aborts it. `client` is the version of transactions that it uses, which its
-    /// request [says](TransactionVersion::of_end_txn), `fresh` the producer id for which [`Step::AllocateProducerId`] had asked.
+    /// Commits or aborts the transaction of `producer`. `client` is the [request's transaction
+    /// version](TransactionVersion::of_end_txn). `fresh` is the id requested by [`Step::AllocateProducerId`].
     ///
-    /// A client of version 2 gets the producer of its next transaction as the answer, others
-    /// [`ProducerIdAndEpoch::NONE`]. The answer says that the decision stands; markers are written after it.
+    /// A version 2 client receives the producer id and epoch for its next transaction; others receive
+    /// [`ProducerIdAndEpoch::NONE`]. The response means that the decision is final. Markers follow it.
     ///
     /// # Errors
-    /// ConcurrentTransactions while something is under way, InvalidProducerIdMapping and ProducerFenced where the id has another
-    /// producer, InvalidTxnState where the transaction had the other outcome or none was begun.
+    /// ConcurrentTransactions while a transition is pending; InvalidProducerIdMapping or ProducerFenced if the id has
+    /// another producer; InvalidTxnState if the transaction had the opposite outcome or never started.
     pub fn end(
         &mut self,
         producer: ProducerIdAndEpoch,
@@ -33,7 +33,7 @@ impl Transaction {
         }
     }
 
-    /// As clients do that keep their epoch.
+    /// Versions 0 and 1: the producer keeps its epoch.
     fn end_in_epoch(
         &mut self,
         producer: ProducerIdAndEpoch,
@@ -49,7 +49,7 @@ impl Transaction {
                 let target = self.ending(committed, now_ms);
                 Ok(Step::Append(self.prepare(target, ProducerIdAndEpoch::NONE)?))
             }
-            // It has asked before, and has not heard the answer.
+            // A retry after a lost response.
             (CompleteCommit, true) | (CompleteAbort, false) => Ok(Step::Answer(ProducerIdAndEpoch::NONE)),
             (PrepareCommit, true) | (PrepareAbort, false) => Err(CoordinatorError::ConcurrentTransactions),
             (Empty | PrepareCommit | PrepareAbort | CompleteCommit | CompleteAbort, _) => {
@@ -59,7 +59,7 @@ impl Transaction {
         }
     }
 
-    /// As clients do whose every transaction has its own epoch: whoever asks again has the one before.
+    /// Version 2: each transaction bumps the epoch, so a retry carries the previous one.
     fn end_and_raise_epoch(
         &mut self,
         producer: ProducerIdAndEpoch,
@@ -91,11 +91,11 @@ impl Transaction {
             (Ongoing, _) => self.raise_epoch_and_end(committed, fresh, now_ms),
             (PrepareCommit, true) | (PrepareAbort, false) => Err(CoordinatorError::ConcurrentTransactions),
             (CompleteCommit, true) | (CompleteAbort, false) if again => match self.producer_epoch {
-                // The coordinator has fenced the client, with the epoch that none gets.
+                // The coordinator fenced the client with the reserved epoch.
                 i16::MAX => Err(CoordinatorError::ProducerFenced),
                 _ => Ok(Step::Answer(self.producer())),
             },
-            // The coordinator has aborted it before the client came to commit: that is certain, and the client is told so.
+            // The coordinator aborted before the commit arrived, so the outcome is known.
             (CompleteAbort, true) if again => Err(CoordinatorError::ProducerFenced),
             // The client may not know whether anything was added.
             (Empty | CompleteCommit | CompleteAbort, false) if !again => {
@@ -105,11 +105,11 @@ impl Transaction {
         }
     }
 
-    /// The coordinator aborts the transaction: it ran out of time, or another producer takes over the id. `server` is the
-    /// cluster's version of transactions. The producer is fenced, in the same step.
+    /// Atomically fences the producer and aborts its transaction, after a timeout or when a new producer takes the id.
+    /// `server` is the cluster's transaction version.
     ///
     /// # Errors
-    /// ConcurrentTransactions while something is under way, IllegalTransition if no transaction is open.
+    /// ConcurrentTransactions while a transition is pending; IllegalTransition if no transaction is open.
     pub fn abort(
         &mut self,
         server: TransactionVersion,
@@ -132,13 +132,13 @@ impl Transaction {
         };
         let target = Self { producer_epoch, last_producer_epoch: NO_EPOCH, ..self.ending(false, now_ms) };
         let transit = self.prepare(target, ProducerIdAndEpoch::NONE)?;
-        // At once, not with the record: the old client stays fenced even if that cannot be written.
+        // Bump now, so that the old client stays fenced even if the append fails.
         (self.producer_epoch, self.last_producer_epoch) = (producer_epoch, NO_EPOCH);
         Ok(Step::Append(transit.after_early_fence()))
     }
 
-    /// Whether the transaction is open for longer than its time-out, and nothing is under way: [`abort`](Self::abort) it, before
-    /// anything else happens to it.
+    /// Returns whether the transaction has timed out with no transition pending. If so, [`abort`](Self::abort) it
+    /// before any other operation.
     pub fn is_timed_out(&self, now_ms: i64) -> bool {
         self.state == Ongoing
             && self.pending.is_none()
@@ -146,8 +146,8 @@ impl Transaction {
             && self.start_timestamp_ms.saturating_add(i64::from(self.transaction_timeout_ms)) < now_ms
     }
 
-    /// Ends the transaction with the next epoch. The next producer id follows with completion where the epochs are used up;
-    /// markers still have the old one.
+    /// Ends the transaction with an epoch bump. If the epoch is exhausted, the producer id rotates on completion;
+    /// markers still carry the old id.
     fn raise_epoch_and_end(
         &mut self,
         committed: bool,

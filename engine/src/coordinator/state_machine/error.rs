@@ -1,76 +1,76 @@
-//! What requests are refused with.
+//! Coordinator errors.
 
 use crate::transaction_log::TransactionState;
 
-/// Why a request came to nothing. A variant stands for one of Kafka's errors and has its name.
+/// The reason a request failed. Variants are named after Kafka's errors.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum CoordinatorError {
-    /// The partition of the id is being loaded, or no producer id is left until the controller grants more.
-    #[error("the coordinator is loading")]
+    /// The id's partition is loading, or the controller has not yet granted more producer ids.
+    #[error("the coordinator is loading; retry")]
     CoordinatorLoadInProgress,
     /// The record may not have reached enough replicas.
-    #[error("the coordinator cannot write now")]
+    #[error("the coordinator is not available; find the coordinator again and retry")]
     CoordinatorNotAvailable,
     /// Another broker is the coordinator.
-    #[error("another broker is the coordinator")]
+    #[error("this broker is not the coordinator; find the coordinator again")]
     NotCoordinator,
-    /// What is asked for is not built (KIP-939: to keep a prepared transaction).
-    #[error("a prepared transaction cannot be kept")]
+    /// Keeping a prepared transaction (KIP-939) is not supported.
+    #[error("keeping a prepared transaction is not supported")]
     UnsupportedVersion,
-    /// A request that contradicts itself, or has no transactional id.
-    #[error("the request is not valid")]
+    /// The request is inconsistent or has no valid transactional id.
+    #[error("invalid request; check the transactional id, producer id and epoch")]
     InvalidRequest,
-    /// The transaction is in no state in which this can be asked for.
-    #[error("the state of the transaction does not allow this")]
+    /// The transaction's state does not allow the request.
+    #[error("the request is invalid in the transaction's current state")]
     InvalidTxnState,
-    /// The transactional id is not known, or has another producer id.
-    #[error("the transactional id does not have this producer id")]
+    /// The transactional id is unknown or has another producer id.
+    #[error("the transactional id is unknown or has another producer id; initialize the producer again")]
     InvalidProducerIdMapping,
-    /// The time-out is not positive, or too large.
-    #[error("the transaction time-out is not allowed")]
+    /// The timeout is not positive or exceeds `transaction.max.timeout.ms`.
+    #[error("the transaction timeout must be between 1 and transaction.max.timeout.ms")]
     InvalidTransactionTimeout,
-    /// Another operation on the id is not finished: try again.
-    #[error("another operation on the transactional id is not finished")]
+    /// Another operation on the id is in progress. Retry.
+    #[error("another operation on the transactional id is in progress; retry")]
     ConcurrentTransactions,
-    /// The client may not use the id, or two-phase commit.
-    #[error("the client is not allowed to do this with the transactional id")]
+    /// The client is not authorized to use the id or two-phase commit.
+    #[error("transactional id authorization failed; check the ACLs and transaction.two.phase.commit.enable")]
     TransactionalIdAuthorizationFailed,
-    /// No transaction of the id is known (DescribeTransactions).
+    /// The id is unknown (DescribeTransactions).
     #[error("the transactional id is not known")]
     TransactionalIdNotFound,
-    /// A pattern that is no regular expression.
-    #[error("the pattern is no regular expression")]
+    /// The pattern is not a valid [`IdPattern`](crate::coordinator::IdPattern).
+    #[error("the transactional id pattern is not a valid RE2/J regular expression, or is too large")]
     InvalidRegularExpression,
     /// A newer producer has the id.
-    #[error("a newer producer has the transactional id")]
+    #[error("fenced by a newer producer with the same transactional id; close this producer")]
     ProducerFenced,
     /// The partition is not in the transaction, which can only be aborted.
-    #[error("the partition is not in the transaction")]
+    #[error("the partition is not in the transaction; abort the transaction")]
     TransactionAbortable,
-    /// The record is larger than the log takes (UNKNOWN_SERVER_ERROR).
-    #[error("the record of the transaction is too large for the log")]
+    /// The record exceeds the log's size limit (UNKNOWN_SERVER_ERROR).
+    #[error("the transaction's record is too large; use fewer partitions or raise max.message.bytes")]
     RecordTooLarge,
-    /// A fault of the coordinator, not of the client (UNKNOWN_SERVER_ERROR).
+    /// An internal error of the coordinator (UNKNOWN_SERVER_ERROR).
     #[error(transparent)]
     IllegalTransition(#[from] IllegalTransition),
-    /// An error of the log that clients are told as it is.
-    #[error("the log answered {}", .0.name)]
+    /// A log error that is passed to the client unchanged.
+    #[error("the append to the transaction log failed with {}", .0.name)]
     Append(AppendFailure),
 }
 
 impl CoordinatorError {
-    /// Kafka's name of the error.
+    /// Returns Kafka's name for the error.
     pub fn error_name(&self) -> &'static str {
         self.error().0
     }
 
-    /// The code of [`error_name`](Self::error_name) on the wire.
+    /// Returns the protocol error code.
     pub fn error_code(&self) -> i16 {
         self.error().1
     }
 
-    /// The code for a client whose request has this API key and version: PRODUCER_FENCED is newer than some of them, which get
+    /// Returns the error code for a request's API key and version. Versions that predate PRODUCER_FENCED get
     /// INVALID_PRODUCER_EPOCH (KIP-588).
     pub fn error_code_for(&self, api_key: i16, version: i16) -> i16 {
         let fenced_since = match api_key {
@@ -105,17 +105,17 @@ impl CoordinatorError {
     }
 }
 
-/// Kafka's error for an append that failed: its name, and its code on the wire, which decides.
+/// Kafka's error for a failed append. The code determines how it is handled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AppendFailure {
-    /// Such as `NOT_ENOUGH_REPLICAS`.
+    /// The name, such as `NOT_ENOUGH_REPLICAS`.
     pub name: &'static str,
-    /// Such as 19.
+    /// The protocol code, such as 19.
     pub code: i16,
 }
 
 impl From<AppendFailure> for CoordinatorError {
-    /// What a client is told whose record could not be appended (TransactionStateManager.appendTransactionToLog).
+    /// Maps an append error to the client's error, as TransactionStateManager.appendTransactionToLog does.
     fn from(failure: AppendFailure) -> Self {
         match failure.code {
             // UNKNOWN_TOPIC_OR_PARTITION, REQUEST_TIMED_OUT, NOT_ENOUGH_REPLICAS, NOT_ENOUGH_REPLICAS_AFTER_APPEND
@@ -129,52 +129,51 @@ impl From<AppendFailure> for CoordinatorError {
     }
 }
 
-/// A transition that the state of a transaction does not allow: a fault of the coordinator, or of what it had loaded.
-/// Nothing has changed then.
+/// An invalid state transition, caused by a coordinator bug or by bad loaded state. The transaction is unchanged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum IllegalTransition {
-    /// No transaction goes from the one to the other.
-    #[error("a transaction cannot go from {from} to {to}")]
+    /// The state machine has no such transition.
+    #[error("illegal transition from {from} to {to}")]
     State {
-        /// State of the transaction.
+        /// The current state.
         from: TransactionState,
-        /// Where it was to go.
+        /// The target state.
         to: TransactionState,
     },
-    /// Another transition is not finished.
-    #[error("a transaction cannot go to {to}, {pending} is pending")]
+    /// Another transition is pending.
+    #[error("illegal transition to {to} while {pending} is pending")]
     Pending {
-        /// The one that is not finished.
+        /// The pending state.
         pending: TransactionState,
-        /// Where it was to go.
+        /// The target state.
         to: TransactionState,
     },
-    /// What was appended is not what the transaction waits for.
-    #[error("a record says {appended}, which is not pending")]
+    /// The appended record is not the pending one.
+    #[error("a record with state {appended} was appended, but that state is not pending")]
     NotPending {
         /// State in the record.
         appended: TransactionState,
     },
-    /// The record that was appended does not follow from the transaction, which has changed since.
-    #[error("a record that says {appended} does not follow from the transaction as it is")]
+    /// The transaction has changed and no longer matches the appended record.
+    #[error("the appended {appended} record does not match the transaction's current state")]
     Diverged {
         /// State in the record.
         appended: TransactionState,
     },
     /// The producer id or the epoch is negative.
-    #[error("a transaction without a producer cannot go to {to}")]
+    #[error("illegal transition to {to} without a producer id and epoch")]
     NoProducer {
-        /// Where it was to go.
+        /// The target state.
         to: TransactionState,
     },
-    /// The epochs of the producer id are used up, and the client names another one than the last.
-    #[error("the epochs of the producer id are used up")]
+    /// The producer epoch is exhausted, and the client expects an epoch other than the last.
+    #[error("the producer epoch is exhausted; start a new producer")]
     EpochExhausted,
-    /// Markers belong to PrepareCommit and PrepareAbort.
-    #[error("a transaction in {state} waits for no markers")]
+    /// Only PrepareCommit and PrepareAbort transactions have outstanding markers.
+    #[error("a transaction in {state} has no outstanding markers")]
     NoMarkers {
-        /// State of the transaction.
+        /// The current state.
         state: TransactionState,
     },
 }

@@ -1,19 +1,19 @@
-//! The transactional id that a request names.
+//! Validation of a request's transactional id.
 
 use super::CoordinatorError;
 
-/// The id of a request that names one.
+/// Returns the transactional id of a request.
 ///
 /// # Errors
-/// InvalidRequest without an id, or an empty one.
+/// InvalidRequest if it is null or empty.
 pub fn transactional_id(id: Option<&[u8]>) -> Result<&[u8], CoordinatorError> {
     id.filter(|id| !id.is_empty()).ok_or(CoordinatorError::InvalidRequest)
 }
 
-/// The transaction of an id, for all requests but InitProducerId, which begins with [`Transaction::new`](super::Transaction::new).
+/// Requires an existing transaction, as every request except InitProducerId does.
 ///
 /// # Errors
-/// InvalidProducerIdMapping if the id is not known.
+/// InvalidProducerIdMapping if the id is unknown.
 pub fn known<T>(transaction: Option<T>) -> Result<T, CoordinatorError> {
     transaction.ok_or(CoordinatorError::InvalidProducerIdMapping)
 }

@@ -10,24 +10,24 @@ use crate::transaction_log::TransactionState::{
 };
 use crate::types::ProducerId;
 
-/// Time-out of a transaction that takes part in a two-phase commit: none.
+/// Two-phase commit transactions never time out.
 const NO_TIMEOUT: i32 = i32::MAX;
 
 /// The fields of an InitProducerId request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct InitProducerIdRequest {
-    /// Time after which the coordinator may abort a transaction, ms.
+    /// The transaction timeout in ms.
     pub transaction_timeout_ms: i32,
-    /// The producer that the client has been so far; [`ProducerIdAndEpoch::NONE`] for a new one.
+    /// The client's current producer id and epoch, or [`ProducerIdAndEpoch::NONE`] for a new producer.
     pub producer: ProducerIdAndEpoch,
-    /// Whether an outside transaction manager decides (KIP-939).
+    /// Whether an external transaction manager decides the outcome (KIP-939).
     pub enable_two_phase_commit: bool,
-    /// Whether the open transaction stays (KIP-939). Refused up to Kafka 4.4, and so here.
+    /// Whether to keep the open transaction (KIP-939). Rejected, as in Kafka 4.4.
     pub keep_prepared_transaction: bool,
 }
 
 impl InitProducerIdRequest {
-    /// That of a client which begins.
+    /// Creates the request of a new producer.
     pub const fn new(transaction_timeout_ms: i32) -> Self {
         Self {
             transaction_timeout_ms,
@@ -38,7 +38,7 @@ impl InitProducerIdRequest {
     }
 }
 
-/// An InitProducerId request that is allowed, whatever the state of the id.
+/// An InitProducerId request that passed the checks that do not depend on the id's state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct InitProducerId {
     expected: Option<ProducerIdAndEpoch>,
@@ -46,11 +46,12 @@ pub struct InitProducerId {
 }
 
 impl InitProducerId {
-    /// Checks a request for a transactional id.
+    /// Validates a request.
     ///
     /// # Errors
-    /// In this order: InvalidRequest for half a producer or an empty id, TransactionalIdAuthorizationFailed for a two-phase
-    /// commit where it is not enabled, UnsupportedVersion, InvalidTransactionTimeout.
+    /// In order: InvalidRequest for an empty id, or if only one of producer id and epoch is set;
+    /// TransactionalIdAuthorizationFailed if two-phase commit is requested but disabled; UnsupportedVersion;
+    /// InvalidTransactionTimeout.
     pub fn new(
         transactional_id: &[u8],
         request: &InitProducerIdRequest,
@@ -78,8 +79,8 @@ impl InitProducerId {
 
 #[doc(hidden)]
 impl Transaction {
-    /// An id that was not known, with a producer id allocated for it. [`init_producer_id`](Self::init_producer_id) follows at
-    /// once with the same request. It stays known where the first record cannot be written, and keeps its producer id.
+    /// Creates the state of a new id. Call [`init_producer_id`](Self::init_producer_id) next with the same request. The
+    /// id keeps its producer id even if the first append fails.
     pub fn new(producer_id: ProducerId, request: &InitProducerId, now_ms: i64) -> Self {
         Self {
             producer_id,
@@ -98,12 +99,12 @@ impl Transaction {
         }
     }
 
-    /// A producer takes over the id: older ones are fenced, and an open transaction is aborted first. `server` is the
-    /// cluster's version of transactions, `fresh` the producer id for which [`Step::AllocateProducerId`] had asked.
+    /// Assigns the id to a producer, fencing older ones and first aborting any open transaction. `server` is the
+    /// cluster's transaction version. `fresh` is the id requested by [`Step::AllocateProducerId`].
     ///
     /// # Errors
-    /// ConcurrentTransactions while something is under way, ProducerFenced where the client is not the last producer that it
-    /// says it is, IllegalTransition where it names an impossible epoch.
+    /// ConcurrentTransactions while a transition is pending; ProducerFenced if the client is not the latest producer;
+    /// IllegalTransition for an impossible epoch.
     pub fn init_producer_id(
         &mut self,
         request: &InitProducerId,
@@ -119,7 +120,7 @@ impl Transaction {
         }
         match self.state {
             PrepareCommit | PrepareAbort => return Err(CoordinatorError::ConcurrentTransactions),
-            // The client asks again once that is done.
+            // The client retries after the abort.
             Ongoing => return Ok(self.abort(server, fresh, now_ms)?.answering(None)),
             Dead | PrepareEpochFence => {
                 return Err(IllegalTransition::State { from: self.state, to: Empty }.into());
@@ -140,7 +141,7 @@ impl Transaction {
                 Some(expected) if current == NO_EPOCH || expected == current => {
                     (self.producer_id, current + 1, current)
                 }
-                // It has asked before, and has not heard the answer.
+                // A retry after a lost response.
                 Some(expected) if expected == self.last_producer_epoch => {
                     (self.producer_id, current, self.last_producer_epoch)
                 }
@@ -159,7 +160,7 @@ impl Transaction {
         Ok(Step::Append(self.prepare(target, answer)?))
     }
 
-    /// Whether the client may be the last producer of the id: that of now, or of the last epoch before the rotation to it.
+    /// Whether `expected` has the current producer id, or the exhausted one before the last rotation.
     fn may_be(&self, expected: ProducerIdAndEpoch) -> bool {
         self.producer_epoch == NO_EPOCH
             || expected.producer_id == self.producer_id

@@ -1,29 +1,17 @@
-//! What a transaction coordinator decides (Kafka's TransactionCoordinator, TransactionMetadata; KIP-98, KIP-360, KIP-890): the
-//! states of one transactional id, and what requests make of them.
+//! The state machine of one transactional id (Kafka's TransactionMetadata; KIP-98, KIP-360, KIP-890).
 //!
-//! Pure: no log, no clock, no locks. Whoever keeps the transactions appends the records, sends the markers, and lets nothing
-//! else happen to an id while one of these calls runs.
+//! It has no log, clock or locks. The caller appends records, sends markers and serializes the calls for an id.
 //!
-//! | step | call | gives |
+//! | Event | Method | Result |
 //! |---|---|---|
-//! | a request, a time-out | [`init_producer_id`](Transaction::init_producer_id), [`add_partitions`](Transaction::add_partitions), [`end`](Transaction::end), [`abort`](Transaction::abort) | a refusal, or a [`Step`]: answer, or append a record |
-//! | the record is acknowledged, or not | [`complete`](Transaction::complete), [`fail`](Transaction::fail) | the answer, and a [`Completion`] if it is the decision to commit or abort |
-//! | such a record is loaded | [`begin_completion`](Transaction::begin_completion) | the same |
-//! | a marker is written | [`remove_partitions`](Transaction::remove_partitions) | |
-//! | none is missing | [`Completion::transit`] | the last record, to be completed like the others |
-//! | an id is idle | [`expire`](Transaction::expire), [`end_expiry`](Transaction::end_expiry) | whether to forget it |
+//! | request or timeout | `init_producer_id`, `add_partitions`, `end`, `abort` | an error or a [`Step`] |
+//! | append finished | `complete`, `fail` | the response, and a [`Completion`] for a commit or abort |
+//! | prepared transaction loaded | `begin_completion` | a [`Completion`] |
+//! | marker written | `remove_partitions` | |
+//! | all markers written | [`Completion::transit`] | the final record, to append and complete |
+//! | id idle | `expire`, `end_expiry` | whether to remove it |
 //!
-//! While a record is on its way the transaction is *pending*, and whatever is asked gets
-//! [`ConcurrentTransactions`](CoordinatorError::ConcurrentTransactions): the client tries again.
-//!
-//! Where this is not what Kafka 4.4 does:
-//!
-//! | when | Kafka | here | why |
-//! |---|---|---|---|
-//! | the coordinator aborts a transaction | fences its producer, then aborts | one step | a request may come in between |
-//! | a client of version 2 comes to commit after that | INVALID_TXN_STATE | PRODUCER_FENCED | the outcome is certain (KAFKA-20785) |
-//! | it comes to abort, and was fenced with epoch 32767 | gives it that epoch | PRODUCER_FENCED | nothing is left to fence it with |
-//! | a cluster goes back to level 0 while a client of version 2 has markers to be written | cannot write CompleteCommit | leaves the client's version out | nobody reads it any more |
+//! While a record is in flight the transaction is *pending*, and requests get the retriable ConcurrentTransactions.
 //!
 //! ```
 //! use redrive::coordinator::{

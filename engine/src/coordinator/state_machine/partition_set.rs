@@ -1,11 +1,11 @@
-//! The partitions of a transaction, as small as they can be kept.
+//! A compact set of topic partitions.
 
 use std::cmp::Ordering;
 use std::fmt;
 use std::ops::Range;
 use std::sync::Arc;
 
-/// A set of partitions, in one block of memory that copies share; the empty set has none.
+/// A set of topic partitions in one allocation that clones share. The empty set does not allocate.
 ///
 /// | each topic, ascending | bytes |
 /// |---|---|
@@ -14,7 +14,7 @@ use std::sync::Arc;
 /// | number of partitions, u32, not 0 | 4 |
 /// | partition ids, i32, ascending | 4 each |
 ///
-/// All integers are big-endian. The same set is always the same bytes. Every operation costs a walk over them.
+/// Integers are big-endian, and equal sets have equal bytes. Operations take linear time.
 #[derive(Clone, Default, PartialEq, Eq, Hash)]
 pub struct PartitionSet(Option<Arc<[u8]>>);
 
@@ -22,12 +22,12 @@ impl PartitionSet {
     /// The empty set.
     pub const EMPTY: Self = Self(None);
 
-    /// Whether there is no partition.
+    /// Returns whether the set is empty.
     pub const fn is_empty(&self) -> bool {
         self.0.is_none()
     }
 
-    /// All partitions: topic and partition id, ascending.
+    /// Iterates over topics and partition ids in ascending order.
     pub fn iter(&self) -> impl Iterator<Item = (&[u8], i32)> {
         self.topics().flat_map(|(topic, ids)| ids.map(move |id| (topic, id)))
     }
@@ -37,7 +37,7 @@ impl PartitionSet {
         self.stored().map(|(topic, ids)| (topic, ids.iter().map(|id| i32::from_be_bytes(*id))))
     }
 
-    /// Topics and partition ids as they are stored, which is also how records have them.
+    /// Iterates over topics with their ids in the record encoding.
     pub(super) fn stored(&self) -> impl Iterator<Item = (&[u8], &[[u8; 4]])> {
         let mut rest = self.0.as_deref().unwrap_or_default();
         std::iter::from_fn(move || {
@@ -52,12 +52,12 @@ impl PartitionSet {
         self.iter().any(|other| other == (topic, partition))
     }
 
-    /// Whether all partitions of `other` are in this set. Allocates nothing where they are.
+    /// Returns whether `other` is a subset. Does not allocate if it is.
     pub fn includes(&self, other: &Self) -> bool {
         self == other || other.without(self).is_empty()
     }
 
-    /// The partitions of both.
+    /// Returns the union.
     #[must_use]
     pub fn with(&self, other: &Self) -> Self {
         if self.is_empty() { other.clone() } else { self.merged(other, |_, _| true) }
@@ -72,7 +72,7 @@ impl PartitionSet {
         self.merged(other, |here, there| here && !there)
     }
 
-    /// Those partitions of both for which `keep` says so, told whether one is in this set and in the other.
+    /// Merges both sets. `keep` receives whether a partition is in `self` and in `other`.
     fn merged(&self, other: &Self, keep: impl Fn(bool, bool) -> bool) -> Self {
         let mut writer = Writer::default();
         let (mut own, mut others) = (self.iter().peekable(), other.iter().peekable());
@@ -95,7 +95,7 @@ impl PartitionSet {
 }
 
 impl<T: AsRef<[u8]>> FromIterator<(T, i32)> for PartitionSet {
-    /// Of topics and partition ids in any order, repeated or not.
+    /// Accepts any order and duplicates.
     fn from_iter<I: IntoIterator<Item = (T, i32)>>(partitions: I) -> Self {
         let mut partitions: Vec<(T, i32)> = partitions.into_iter().collect();
         partitions.sort_unstable_by(|a, b| (a.0.as_ref(), a.1).cmp(&(b.0.as_ref(), b.1)));
@@ -115,7 +115,7 @@ impl fmt::Debug for PartitionSet {
     }
 }
 
-/// Takes a number from the front and that many elements of `size` bytes.
+/// Consumes a count and that many elements of `size` bytes.
 fn take_counted<'a>(rest: &mut &'a [u8], size: usize) -> Option<&'a [u8]> {
     let (count, behind) = rest.split_first_chunk()?;
     let (elements, behind) = behind.split_at_checked(u32::from_be_bytes(*count) as usize * size)?;
@@ -123,11 +123,11 @@ fn take_counted<'a>(rest: &mut &'a [u8], size: usize) -> Option<&'a [u8]> {
     Some(elements)
 }
 
-/// Writes partitions that come in order.
+/// Encodes sorted partitions.
 #[derive(Default)]
 struct Writer {
     bytes: Vec<u8>,
-    /// Where the name of the last topic is; its number of partitions follows.
+    /// The range of the last topic's name. Its partition count follows.
     topic: Range<usize>,
     count: u32,
 }
@@ -135,7 +135,7 @@ struct Writer {
 impl Writer {
     fn push(&mut self, topic: &[u8], id: i32) {
         if self.count == 0 || self.bytes[self.topic.clone()] != *topic {
-            // Enough for a transaction on one partition, the usual one.
+            // Enough for the common single-partition transaction.
             self.bytes.reserve(3 * size_of::<u32>() + topic.len());
             self.bytes.extend_from_slice(&(topic.len() as u32).to_be_bytes());
             self.topic = self.bytes.len()..self.bytes.len() + topic.len();

@@ -1,4 +1,4 @@
-//! A transaction and its record.
+//! Conversion between a transaction and its record value.
 
 use super::transaction::NO_EPOCH;
 use super::{PartitionSet, Transaction, TransactionVersion};
@@ -8,15 +8,15 @@ use crate::transaction_log::{
 };
 use crate::types::ProducerId;
 
-/// Longest topic name that the short way writes; Kafka allows 249.
+/// Longest topic name on the fast path, which is Kafka's maximum.
 const TOPIC_BYTES_MAX: usize = 249;
 
 impl Transaction {
-    /// Appends the value of this transaction's record to `out`: the same bytes as those of its
-    /// [metadata](Self::to_metadata), a good deal faster, and without an allocation.
+    /// Appends the record value to `out`. This is a faster, allocation-free way to encode
+    /// [`to_metadata`](Self::to_metadata).
     ///
     /// # Errors
-    /// As for the metadata; `out` is unchanged then.
+    /// See [`TransactionMetadata::encode`]. `out` is unchanged on error.
     pub fn encode(&self, version: ValueVersion, out: &mut Vec<u8>) -> Result<(), EncodeFault> {
         let mut count = 0;
         let is_usual = version == ValueVersion::V1
@@ -64,11 +64,11 @@ impl Transaction {
         Ok(())
     }
 
-    /// The fields of the record of this transaction, for a value of this version.
+    /// Returns the record's fields for a value version.
     ///
-    /// Version 0 has no place for the producer ids before and after a rotation, which are left out. The client's version of
-    /// transactions is left out where none is open and it says nothing any more; where one is, the value cannot be
-    /// [encoded](TransactionMetadata::encode): that happens to a client of version 2 after its cluster went back to 0.
+    /// Version 0 omits the previous and next producer ids, and the client's transaction version if no transaction is
+    /// open. An open version 2 transaction cannot be [encoded](TransactionMetadata::encode) as version 0; this can
+    /// arise after a cluster downgrade.
     pub fn to_metadata(&self, version: ValueVersion) -> TransactionMetadata {
         let has_tags = version > ValueVersion::V0;
         let has_ended = matches!(self.state, Empty | CompleteCommit | CompleteAbort);
@@ -99,9 +99,9 @@ impl Transaction {
 }
 
 impl From<&TransactionMetadata> for Transaction {
-    /// The transaction of a loaded record. What no record has is not known: a client that had asked for a producer id before
-    /// and asks again is fenced. Tagged fields that Kafka does not define are dropped, as it does, and so is the reserved next
-    /// epoch. [`begin_completion`](Self::begin_completion) comes next for PrepareCommit and PrepareAbort.
+    /// Restores a transaction from its record. The last producer epoch is not stored, so a retried InitProducerId is
+    /// fenced. Unknown tagged fields are dropped, as in Kafka, and so is the reserved next epoch. A PrepareCommit or
+    /// PrepareAbort transaction must then be completed.
     fn from(metadata: &TransactionMetadata) -> Self {
         let topics = metadata.partitions.iter().flatten();
         let partitions =

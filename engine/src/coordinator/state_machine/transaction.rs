@@ -1,14 +1,12 @@
-//! What a coordinator knows of a transactional id.
+//! The state of a transactional id.
 
 use super::{PartitionSet, TransactionVersion};
 use crate::transaction_log::TransactionState;
 use crate::types::ProducerId;
 
-/// Stands for "no epoch".
 pub(super) const NO_EPOCH: i16 = -1;
 
-/// From this epoch on a producer id is used up. Clients never get the one after it: it is left for the coordinator, which
-/// may have to fence the last client.
+/// The last epoch that a client gets. The next one is reserved for fencing that client.
 pub(super) const EPOCH_EXHAUSTED: i16 = i16::MAX - 1;
 
 /// A producer id and its epoch.
@@ -21,21 +19,18 @@ pub struct ProducerIdAndEpoch {
 }
 
 impl ProducerIdAndEpoch {
-    /// No producer. Also what is answered where the client keeps what it has.
+    /// No producer. In a response, it means that the client keeps its id and epoch.
     pub const NONE: Self = Self { producer_id: ProducerId::NONE, producer_epoch: NO_EPOCH };
 
-    /// A producer id that nobody has had yet. It is also the whole answer to an InitProducerId without a transactional id:
-    /// of such a producer nothing is kept.
+    /// A new producer id at epoch 0. This is also the response to InitProducerId without a transactional id, for which
+    /// no state is kept.
     pub const fn first(producer_id: ProducerId) -> Self {
         Self { producer_id, producer_epoch: 0 }
     }
 }
 
-/// What a coordinator knows of a transactional id (Kafka's TransactionMetadata): what the newest acknowledged record says,
-/// and what is under way. 72 bytes, and one block for the partitions of an open transaction.
-///
-/// Operations are methods. Each looks at the state and comes to a [`Step`](super::Step), which says what to do, or is
-/// refused and changes nothing.
+/// The state of a transactional id (Kafka's TransactionMetadata): its latest acknowledged record and any pending
+/// transition. It takes 72 bytes, plus one allocation for the partitions of an open transaction.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Transaction {
     pub(super) producer_id: ProducerId,
@@ -54,49 +49,48 @@ pub struct Transaction {
 }
 
 impl Transaction {
-    /// State of the transaction.
+    /// The current state.
     pub fn state(&self) -> TransactionState {
         self.state
     }
 
-    /// Where it goes once what is under way is acknowledged. While there is something, clients are told to try again.
+    /// The target of the pending transition, if any. Requests get a retriable error until it is acknowledged.
     pub fn pending_state(&self) -> Option<TransactionState> {
         self.pending
     }
 
-    /// The producer that has the id.
+    /// The current producer id and epoch.
     pub fn producer(&self) -> ProducerIdAndEpoch {
         ProducerIdAndEpoch { producer_id: self.producer_id, producer_epoch: self.producer_epoch }
     }
 
-    /// Epoch of the producer before it was raised last, −1 if not known: a client that asks again is known by it. It is in
-    /// no record.
+    /// The epoch before the last bump, or −1. It identifies retries and is not persisted.
     pub fn last_producer_epoch(&self) -> i16 {
         self.last_producer_epoch
     }
 
-    /// Whether an abort by the coordinator has raised the epoch here and could not be written (KAFKA-9666). The next one
-    /// does not raise it again.
+    /// Whether a coordinator abort bumped the epoch but could not be written (KAFKA-9666). The next attempt does not
+    /// bump it again.
     pub fn has_failed_epoch_fence(&self) -> bool {
         self.has_failed_epoch_fence
     }
 
-    /// Partitions of the transaction; once it ends, those whose marker is missing.
+    /// The transaction's partitions or, during completion, those that still need a marker.
     pub fn partitions(&self) -> &PartitionSet {
         &self.partitions
     }
 
-    /// Time after which the coordinator aborts the transaction, ms; 2^31 − 1 for never.
+    /// The transaction timeout in ms. `i32::MAX` means none.
     pub fn transaction_timeout_ms(&self) -> i32 {
         self.transaction_timeout_ms
     }
 
-    /// Time at which the transaction was started, ms since the epoch; −1 if none was.
+    /// The transaction's start as Unix time in ms, or −1 if none has started.
     pub fn start_timestamp_ms(&self) -> i64 {
         self.start_timestamp_ms
     }
 
-    /// Time of the last change, ms since the epoch.
+    /// The last update as Unix time in ms.
     pub fn last_update_timestamp_ms(&self) -> i64 {
         self.last_update_timestamp_ms
     }

@@ -1,4 +1,4 @@
-//! From one state to the next: prepared, appended, completed.
+//! State transitions: prepare, append, complete.
 
 use super::{
     AppendFailure, Completion, CoordinatorError, IllegalTransition, PartitionSet, ProducerIdAndEpoch,
@@ -9,20 +9,20 @@ use crate::transaction_log::TransactionState::{
 };
 use crate::types::ProducerId;
 
-/// What an operation comes to.
+/// The action that an operation requires.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[must_use = "a transition under way is pending until it is completed or has failed"]
+#[must_use = "a transition is pending until it is completed or has failed"]
 pub enum Step {
-    /// Answer the client with this. Nothing changes, and nothing is written.
+    /// Respond to the client. Nothing is changed or written.
     Answer(ProducerIdAndEpoch),
-    /// Append this record, and tell the transaction what became of it. The client is answered then.
+    /// Append this record, report the result to the transaction, then respond.
     Append(TransitMetadata),
-    /// Allocate a producer id, and ask again with it. Nothing has changed; what was asked for may be refused by then.
+    /// Allocate a producer id and repeat the operation, which may then fail. Nothing has changed.
     AllocateProducerId,
 }
 
 impl Step {
-    /// The same, but the client gets this once the record is acknowledged: nothing if it has to ask again.
+    /// Overrides the response sent on acknowledgement. `None` makes the client retry.
     #[inline]
     pub(super) fn answering(self, answer: Option<ProducerIdAndEpoch>) -> Self {
         match self {
@@ -32,20 +32,20 @@ impl Step {
     }
 }
 
-/// A transaction on its way to the next state (Kafka's TxnTransitMetadata). The transaction is pending until it is given to
+/// A transition in flight (Kafka's TxnTransitMetadata). The transaction is pending until this is passed to
 /// [`complete`](Transaction::complete) or [`fail`](Transaction::fail).
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-#[must_use = "a transition under way is pending until it is completed or has failed"]
+#[must_use = "a transition is pending until it is completed or has failed"]
 pub struct TransitMetadata {
     target: Transaction,
-    /// What the client gets in the end; nothing where it has to try again.
+    /// The response, or `None` if the client must retry.
     answer: Option<ProducerIdAndEpoch>,
-    /// Whether the epoch was raised before the record is written.
+    /// Whether the epoch was bumped before the append.
     is_early_fence: bool,
 }
 
 impl TransitMetadata {
-    /// The transaction as it will be, and as the record says.
+    /// Returns the state that the record stores.
     pub fn target(&self) -> &Transaction {
         &self.target
     }
@@ -55,14 +55,13 @@ impl TransitMetadata {
     }
 }
 
-/// What follows from a record that was acknowledged.
+/// The result of an acknowledged record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[must_use = "a client waits for the answer, and partitions for their markers"]
 pub struct Completed {
-    /// What the client gets: ConcurrentTransactions where another client's transaction had to be aborted first, so that it has
-    /// to ask again.
+    /// The response. It is ConcurrentTransactions if another producer's transaction had to be aborted first.
     pub answer: Result<ProducerIdAndEpoch, CoordinatorError>,
-    /// What is left to do where the record was the decision to commit or abort.
+    /// The remaining work, if the record was PrepareCommit or PrepareAbort.
     pub completion: Option<Completion>,
 }
 
@@ -82,10 +81,10 @@ pub const fn is_valid_transition(from: TransactionState, to: TransactionState) -
 
 #[doc(hidden)]
 impl Transaction {
-    /// The record was appended and acknowledged: the transaction is now what it says.
+    /// Applies an acknowledged record.
     ///
     /// # Errors
-    /// [`IllegalTransition`] where the record does not belong here; nothing has changed then.
+    /// [`IllegalTransition`] if the record does not match the pending transition. Nothing is changed.
     pub fn complete(
         &mut self,
         transit: TransitMetadata,
@@ -98,14 +97,14 @@ impl Transaction {
         Ok(Completed { answer: transit.answer.ok_or(CoordinatorError::ConcurrentTransactions), completion })
     }
 
-    /// The record was not appended: the transaction stays what it is. Returns what the client gets.
+    /// Rolls back a transition whose append failed, and returns the client's error.
     ///
-    /// CompleteCommit and CompleteAbort stay pending where the answer is [`CoordinatorError::CoordinatorNotAvailable`]: the
-    /// record has to be appended again.
+    /// After [`CoordinatorError::CoordinatorNotAvailable`], CompleteCommit and CompleteAbort stay pending and must be
+    /// appended again.
     ///
-    /// The record may be in the log all the same, if an append ran out of time. That does no harm: whatever a client or a
-    /// partition is told of a change stands in a record that was acknowledged, and the next one supersedes the lost one. It must
-    /// not get into the log later than the next one, though: until that is certain, the transaction has to stay pending.
+    /// A timed-out record may still be in the log. That is safe, because only acknowledged records are ever exposed and
+    /// the next record supersedes it. Do not call this while the failed record could still be written after the next
+    /// one.
     pub fn fail(&mut self, transit: &TransitMetadata, failure: AppendFailure) -> CoordinatorError {
         let error = CoordinatorError::from(failure);
         let state = transit.target.state;
@@ -117,7 +116,7 @@ impl Transaction {
         error
     }
 
-    /// The transaction as it will be in another state: without partitions, the rest as it is now.
+    /// Returns a copy in `state`, without partitions.
     #[inline]
     pub(super) fn target(&self, state: TransactionState, now_ms: i64) -> Self {
         Self {
@@ -129,7 +128,7 @@ impl Transaction {
         }
     }
 
-    /// Marks the transaction as pending on its way to `target`, after which the client gets `answer`.
+    /// Marks the transition to `target` as pending. The client gets `answer` when it completes.
     #[inline]
     pub(super) fn prepare(
         &mut self,
@@ -154,7 +153,7 @@ impl Transaction {
         }
     }
 
-    /// Whether a record follows from the transaction as it is (Kafka's `completeTransitionTo`).
+    /// Validates a record against the current state (Kafka's `completeTransitionTo`).
     fn check(&self, target: &Self) -> Result<(), IllegalTransition> {
         let appended = target.state;
         if self.pending != Some(appended) {
@@ -180,7 +179,7 @@ impl Transaction {
                     }
                     false => same_producer,
                 };
-                // Nothing was started where a client aborts what it has not begun.
+                // Aborting without an open transaction sets a new start time.
                 let starts = appended == PrepareAbort && self.state != Ongoing;
                 follows
                     && same_timeout

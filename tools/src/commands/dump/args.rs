@@ -1,4 +1,4 @@
-//! The command line of `redrive dump`: Kafka's flags under Kafka's names.
+//! Options of `redrive dump`, named as in kafka-dump-log.
 
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
@@ -16,7 +16,9 @@ pub struct DumpArgs {
     #[arg(long, value_name = "FILE,…")]
     pub files: OsString,
 
-    /// Print keys and values of records; implies --deep-iteration
+    /// Print record keys and values
+    ///
+    /// Implies --deep-iteration.
     #[arg(long)]
     pub print_data_log: bool,
 
@@ -24,32 +26,38 @@ pub struct DumpArgs {
     #[arg(long)]
     pub deep_iteration: bool,
 
-    /// Read keys and values as those of __transaction_state; implies --print-data-log
+    /// Decode __transaction_state records
+    ///
+    /// Implies --print-data-log.
     #[arg(long)]
     pub transaction_log_decoder: bool,
 
-    /// Read keys and values as those of __consumer_offsets; implies --print-data-log
+    /// Decode __consumer_offsets records
+    ///
+    /// Implies --print-data-log.
     #[arg(long)]
     pub offsets_decoder: bool,
 
-    /// Check index files against their log without printing their entries
+    /// Check indexes against the log; print no entries
     #[arg(long)]
     pub verify_index_only: bool,
 
-    /// Check only whether index files are sane in themselves, as a broker does
+    /// Run only the broker's index sanity check
     #[arg(long)]
     pub index_sanity_check: bool,
 
-    /// Read no more than the first N bytes of a log
-    #[arg(long, value_name = "N", default_value_t = i32::MAX, value_parser = parse_bytes)]
+    /// Read only the first N bytes of each log
+    #[arg(long, value_name = "N", default_value_t = i32::MAX, hide_default_value = true, value_parser = parse_bytes)]
     pub max_bytes: i32,
 
-    /// Leave out everything but key and value of records; control records become empty lines
+    /// Print only the key and value of each record
+    ///
+    /// With --format kafka, control records become empty lines.
     #[arg(long)]
     pub skip_record_metadata: bool,
 
-    /// Largest batch that is looked at through an offset index, in bytes
-    #[arg(long, value_name = "N", default_value_t = 5 * 1024 * 1024,
+    /// Largest batch to read when checking an index
+    #[arg(long, value_name = "N", default_value_t = 5 * 1024 * 1024, hide_short_help = true,
           value_parser = parse_bytes)]
     pub max_message_size: i32,
 
@@ -61,7 +69,7 @@ pub struct DumpArgs {
     #[arg(long, value_name = "CLASS", num_args = 0..=1, hide = true)]
     pub key_decoder_class: Option<Option<String>>,
 
-    /// Form of the output
+    /// Output format
     #[arg(long, value_enum, default_value_t = DumpFormat::Text)]
     pub format: DumpFormat,
 }
@@ -88,12 +96,12 @@ impl DumpFlags {
     }
 }
 
-/// Form of the output of `redrive dump`.
+/// Output format of `redrive dump`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
 pub enum DumpFormat {
-    /// The text of kafka-dump-log of Kafka 4.4, byte by byte
+    /// The exact output of Kafka 4.4's kafka-dump-log
     Kafka,
-    /// One line for people per batch, record or entry
+    /// One line per batch, record or entry
     #[default]
     Text,
     /// One JSON document
@@ -118,8 +126,8 @@ impl DumpArgs {
         self.files.as_bytes().split(|&byte| byte == b',')
     }
 
-    /// The files in their order. Kafka takes an empty name for a file, too, but like Java's String.split it leaves
-    /// those at the end out, unless there is nothing else but one.
+    /// Returns the files in order. As with Java's String.split, trailing empty names are dropped unless the whole list
+    /// is empty.
     pub(super) fn paths<'a>(&'a self, flags: &'a DumpFlags) -> impl Iterator<Item = &'a Path> {
         let last = self.names().enumerate().filter(|(_, name)| !name.is_empty()).last();
         let count =
@@ -128,7 +136,7 @@ impl DumpArgs {
         named.chain(flags.paths.iter().map(PathBuf::as_path))
     }
 
-    /// The decoder; where both are asked for, Kafka's tool takes that of offsets.
+    /// Returns the decoder. As in Kafka, the offsets decoder takes precedence.
     pub(super) fn decoder(&self) -> DecoderKind {
         match (self.offsets_decoder, self.transaction_log_decoder) {
             (true, _) => DecoderKind::Offsets,
@@ -147,7 +155,7 @@ impl DumpArgs {
         self.print_data_log || self.decoder() != DecoderKind::Plain
     }
 
-    /// Whether records are gone through.
+    /// Whether records are iterated.
     pub(super) fn is_deep(&self) -> bool {
         self.deep_iteration || self.prints_data()
     }
@@ -157,7 +165,7 @@ impl DumpArgs {
         u64::try_from(self.max_bytes).ok().filter(|&bytes| bytes != i32::MAX as u64)
     }
 
-    /// The sentence for an option that is known and not to be had, and, in our own formats, for a file without a name.
+    /// Returns the usage error for an unsupported option or an empty file name.
     pub(super) fn refusal(&self, flags: &DumpFlags) -> Option<&'static str> {
         let has_list = !self.files.is_empty() || flags.paths.is_empty();
         if self.value_decoder_class.is_some() {

@@ -1,4 +1,4 @@
-//! The checkpoint and identity files of a log root and of a partition, which Kafka's tool does not know.
+//! Checkpoint and identity files, which kafka-dump-log ignores.
 
 use redrive::log_dir::checkpoint::{
     CleanShutdown, LeaderEpochCheckpoint, MetaProperties, OffsetCheckpoint, PartitionMetadata,
@@ -34,7 +34,7 @@ impl CheckpointFile {
         })
     }
 
-    /// Word for the kind of file.
+    /// The `fileKind` in the output.
     pub(super) fn kind(self) -> &'static str {
         match self {
             Self::Offsets => "offsetCheckpoint",
@@ -65,7 +65,7 @@ pub(super) fn walk(file: CheckpointFile, path: &Path, sink: &mut dyn Sink) -> Re
                 sink.event(Event::Item("offset", fields))?;
             }
             for partition in checkpoint.repeated {
-                problem(format!("{partition} comes more than once; the last offset counts"), sink)?;
+                problem(format!("{partition} is listed more than once; the last offset is used"), sink)?;
             }
         }
         CheckpointFile::LeaderEpochs => {
@@ -75,7 +75,7 @@ pub(super) fn walk(file: CheckpointFile, path: &Path, sink: &mut dyn Sink) -> Re
                 sink.event(Event::Item("leaderEpoch", fields))?;
             }
             if checkpoint.dropped > 0 {
-                problem(format!("{} lines do not go up and do not count", checkpoint.dropped), sink)?;
+                problem(format!("{} lines are out of order and ignored", checkpoint.dropped), sink)?;
             }
         }
         CheckpointFile::PartitionMetadata => {

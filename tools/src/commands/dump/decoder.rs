@@ -8,7 +8,7 @@ use super::json::{Dialect, Style, object};
 use super::{schema, tables};
 use crate::output::json::base64_unless_text;
 
-/// What became of a record.
+/// The result of decoding a record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Decoded {
     /// Key and value are JSON objects.
@@ -18,15 +18,15 @@ pub(super) enum Decoded {
         /// `{"version":"…","data":{…}}`; `None` for a tombstone.
         value: Option<String>,
     },
-    /// A type or version that Kafka 4.4 does not define, in a sentence. That is no damage.
+    /// The message for a type or version that Kafka 4.4 does not define. This is not corruption.
     Unknown(String),
-    /// Bytes that do not follow their schema, in a sentence.
+    /// The message for bytes that violate their schema.
     Failed(String),
 }
 
 /// Reads the record at `offset`.
 ///
-/// [`Dialect::Safe`] also puts ids and topics that are no UTF-8 beside their text, in base64.
+/// [`Dialect::Safe`] also puts ids and topics that are not UTF-8 beside their text, in base64.
 pub(super) fn decode(
     kind: DecoderKind,
     offset: i64,

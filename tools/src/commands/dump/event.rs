@@ -1,4 +1,4 @@
-//! What a walk over a file tells, and how it ends early.
+//! The events and errors of a file scan.
 
 use std::io;
 
@@ -12,7 +12,7 @@ use redrive::segment::index::AbortedTransaction;
 #[derive(Debug)]
 pub(super) enum Event<'a> {
     /// The first line of a log: base offset from the file name; in our own formats that of the first batch, or 0,
-    /// where the name is no offset.
+    /// where the name is not an offset.
     LogStart(i64),
     /// The first line of a KRaft snapshot: end offset and epoch from the file name; in our own formats left out where
     /// the name does not give them.
@@ -27,7 +27,7 @@ pub(super) enum Event<'a> {
     Record(RecordEvent<'a>),
     /// The offset of a record is not that of the record before it plus 1; −1 stands before the first.
     NonConsecutive { previous: i64, offset: i64 },
-    /// Bytes at the end that are no whole batch.
+    /// Trailing bytes that are not a complete batch.
     Tail { bytes: u64 },
     /// An offset index without entries.
     EmptyIndex,
@@ -43,9 +43,9 @@ pub(super) enum Event<'a> {
     TimestampMismatch { index_timestamp: i64, log_timestamp: i64 },
     /// A time index entry is not later than the one before it.
     TimestampOutOfOrder { timestamp: i64, previous: i64 },
-    /// No batch ends with the offset of a time index entry; −1: none ends behind it either.
+    /// No batch ends at a time index entry's offset. `log_offset` is the next batch's end, or −1.
     OffsetNotFound { index_offset: i64, log_offset: i64 },
-    /// Zeros behind the entries of an index.
+    /// Zeros after the entries of an index.
     Padding { bytes: usize },
     /// A producer in a snapshot.
     Producer(&'a ProducerEntry),
@@ -55,7 +55,7 @@ pub(super) enum Event<'a> {
     Aborted(&'a AbortedTransaction),
     /// An entry or line of another file, in our own formats only.
     Item(&'static str, &'a [(&'static str, serde_json::Value)]),
-    /// Something is wrong here, and the walk goes on.
+    /// Corruption after which the scan continues.
     Problem(Damage),
     /// A batch exceeds the decompression limit or needs a missing codec. The scan continues.
     Unsupported(Damage),
@@ -72,7 +72,7 @@ pub(super) struct RecordEvent<'a> {
     pub(super) format: RecordFormat<'a>,
 }
 
-/// What only one message format has.
+/// Fields specific to a message format.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum RecordFormat<'a> {
     /// Magic 0 and 1.
@@ -81,7 +81,7 @@ pub(super) enum RecordFormat<'a> {
     Current { record: redrive::batch::Record<'a>, is_control: bool, position: u64 },
 }
 
-/// Something wrong at a place of a file.
+/// An error and its location in a file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Damage {
     /// Log offset, where one is known.
@@ -92,14 +92,14 @@ pub(super) struct Damage {
     pub(super) reason: String,
 }
 
-/// Why a walk ends before the file does.
+/// An error that ends a scan.
 #[derive(Debug)]
 pub(super) enum Stop {
     /// The output cannot be written.
     Output(io::Error),
     /// A file cannot be opened or read.
     Unreadable { path: std::path::PathBuf, source: io::Error },
-    /// Nothing behind this can be read.
+    /// Nothing after this can be read.
     Damaged(Damage),
     /// A batch exceeds the decompression limit or needs a missing codec.
     Unsupported(Damage),
@@ -138,7 +138,7 @@ pub(super) fn timestamp_type(magic: i8, is_log_append_time: bool) -> &'static st
     }
 }
 
-/// Takes what a walk finds.
+/// Formats the events of a scan.
 pub(super) trait Sink {
     /// Shows one event.
     ///

@@ -1,4 +1,4 @@
-//! The walks over index files. Offset and time indexes are checked against the log beside them.
+//! Scans index files. Offset and time indexes are checked against their segment.
 
 use std::borrow::Cow;
 use std::path::Path;
@@ -99,14 +99,19 @@ pub(super) fn offset_index(path: &Path, base: i64, args: &DumpArgs, sink: &mut d
             && previous.is_some_and(|last| entry.offset <= last.offset || entry.position <= last.position)
         {
             let at = number * OffsetIndexEntry::BYTES;
-            problem(Some(entry.offset.0), Some(at), "the entry does not lie above the one before it", sink)?;
+            problem(
+                Some(entry.offset.0),
+                Some(at),
+                "the entry is not greater than the previous entry",
+                sink,
+            )?;
         }
         previous = Some(entry);
     }
     rest(index.entries_as_kafka_tool().count() * OffsetIndexEntry::BYTES, file.len(), padding, args, sink)
 }
 
-/// In our own formats: says what lies behind the entries.
+/// Reports the bytes after the last entry, except in Kafka's format.
 fn rest(shown: usize, used: usize, padding: usize, args: &DumpArgs, sink: &mut dyn Sink) -> Result<(), Stop> {
     if args.as_kafka() {
         return Ok(());
@@ -115,7 +120,7 @@ fn rest(shown: usize, used: usize, padding: usize, args: &DumpArgs, sink: &mut d
         problem(
             None,
             Some(shown),
-            format!("{} bytes behind the last entry are not zero", used - shown),
+            format!("{} bytes after the last entry are not zero", used - shown),
             sink,
         )?;
     }
@@ -238,7 +243,7 @@ fn check_time_entry(
     }
 }
 
-/// The first batch from `position` on that ends at `offset` or behind it: its last offset, and, if that is `offset`,
+/// The first batch from `position` on that ends at `offset` or after it: its last offset, and, if that is `offset`,
 /// its largest timestamp.
 fn find(
     log: &mut LogFile,
@@ -369,7 +374,7 @@ pub(super) fn transaction_index(
     let trailing = index.trailing_bytes();
     if trailing > 0 {
         let at = file.len() - trailing;
-        problem(None, Some(at), format!("{trailing} bytes behind the last whole entry"), sink)?;
+        problem(None, Some(at), format!("{trailing} bytes after the last whole entry"), sink)?;
     }
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Reading files piece by piece, always by position: a running broker may hold them, so they are never mapped.
+//! File access for `dump`. Files are never mapped, because a running broker may truncate them.
 
 use std::io;
 use std::path::Path;
@@ -31,14 +31,14 @@ fn unreadable(path: &Path, source: io::Error) -> Stop {
 #[derive(Debug)]
 pub(super) struct LogFile(SegmentReader);
 
-/// What stands at a position of a log.
+/// The content at a byte position of a log.
 #[derive(Debug)]
 pub(super) enum Found<'a> {
     /// A whole batch of this magic, 0 or higher. One above 2 has a header like 2.
     Batch { bytes: &'a [u8], magic: i8 },
     /// A whole message with a negative magic and this offset field.
     NegativeMagic { offset: i64 },
-    /// No further batch; so many bytes are left, and why they are none.
+    /// The end of the batches, with any trailing bytes and their framing error.
     End { left: u64, fault: Option<FrameFault> },
     /// Bytes that cannot be a batch.
     Bad(FrameFault),
@@ -70,13 +70,10 @@ impl LogFile {
         })
     }
 
-    /// What begins at `position`, as if the file ended at `end`.
+    /// Reads the batch at `position`, treating `end` as the end of the file.
     ///
-    /// The order of the checks is that of Kafka's FileLogInputStream: too few bytes for a header end the walk, whatever
-    /// they are; a length that is too small is an error; a batch that goes past the end ends the walk.
-    ///
-    /// # Errors
-    /// [`Stop::Unreadable`].
+    /// Checks follow the order of Kafka's FileLogInputStream: a short header ends the scan, a length that is too small
+    /// is an error, and a batch that extends past the end ends the scan.
     pub(super) fn batch_at(&mut self, position: u64, end: u64) -> Result<Found<'_>, Stop> {
         let left = end.min(self.0.len()).saturating_sub(position);
         if left <= PREFIX_LEN as u64 {

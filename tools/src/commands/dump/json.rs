@@ -13,7 +13,7 @@ use crate::output::text::is_hostile;
 /// Which characters of a string are escaped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Dialect {
-    /// As Kafka's tool writes: quotation mark, backslash, and what lies below U+0020.
+    /// As Kafka's tool writes: quotation mark, backslash, and what is below U+0020.
     Kafka,
     /// Also everything that can confuse a terminal or a reader; see [`is_hostile`](crate::output::text::is_hostile).
     Safe,

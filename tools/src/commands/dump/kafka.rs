@@ -21,7 +21,7 @@ pub(super) struct KafkaSink<'w> {
     args: &'w DumpArgs,
     /// Escape control characters, because standard output is a terminal.
     escape_control: bool,
-    /// Paths as given and absolute of the file under way.
+    /// The current file's path, as given and absolute.
     path: String,
     absolute_path: String,
     problems: Vec<(String, Problems)>,
@@ -30,8 +30,7 @@ pub(super) struct KafkaSink<'w> {
     line: String,
 }
 
-/// What is wrong with one file. The order of lines is that of Kafka's tool, whose maps forget all but the last problem
-/// with the same first number.
+/// One file's mismatches, in kafka-dump-log's order. Like its maps, these keep only the last entry for a key.
 #[derive(Default)]
 struct Problems {
     index_mismatches: BTreeMap<i64, i64>,
@@ -121,7 +120,7 @@ impl<'w> KafkaSink<'w> {
         for message in &self.messages {
             push!(text, "{message}\n");
         }
-        // A tool that has failed does not come to its summary.
+        // kafka-dump-log prints no summary after a failure.
         for (path, problems) in self.problems.into_iter().filter(|_| !ended) {
             problems.push(&path, &mut text);
         }

@@ -1,4 +1,4 @@
-//! The walk over a log.
+//! Scans a segment.
 
 use std::borrow::Cow;
 
@@ -24,10 +24,7 @@ impl AnyBatch<'_> {
     }
 }
 
-/// Sorts the bytes of a batch by their format. A magic above 2 is read as 2, from a copy.
-///
-/// # Errors
-/// A [`FrameFault`] of the bytes; none is expected, since their size was checked.
+/// Parses a batch of any format. A magic above 2 is read as 2, from a copy.
 pub(super) fn parse_batch<'a>(bytes: &'a mut Cow<'_, [u8]>, magic: i8) -> Result<AnyBatch<'a>, FrameFault> {
     if magic < 2 {
         return LegacyMessage::parse(bytes).map(|(message, _)| AnyBatch::Legacy(message));
@@ -38,10 +35,10 @@ pub(super) fn parse_batch<'a>(bytes: &'a mut Cow<'_, [u8]>, magic: i8) -> Result
     BatchFrame::unchecked_fields(bytes).map(|frame| AnyBatch::Current(frame.without_crc_check()))
 }
 
-/// Walks a log from its first byte.
+/// Scans a log from its first byte.
 ///
 /// # Errors
-/// [`Stop`]: what Kafka's tool ends with, or what hides everything behind it.
+/// [`Stop`] where kafka-dump-log fails, or where corruption makes the rest unreadable.
 pub(super) fn walk(
     log: &mut LogFile,
     args: &DumpArgs,
@@ -101,7 +98,7 @@ struct Walk<'s> {
 }
 
 impl Walk<'_> {
-    /// Reports damage that Kafka's tool does not speak of.
+    /// Reports corruption that kafka-dump-log ignores.
     fn problem(&mut self, offset: Option<i64>, position: u64, reason: impl ToString) -> Result<(), Stop> {
         if self.args.as_kafka() {
             return Ok(());
@@ -110,7 +107,7 @@ impl Walk<'_> {
         self.sink.event(Event::Problem(Damage { offset, position: Some(position), reason }))
     }
 
-    /// Damage at which Kafka's tool ends, while our own formats go on behind the batch.
+    /// Reports corruption that stops kafka-dump-log. The other formats continue with the next batch.
     fn fatal(&mut self, offset: i64, position: u64, reason: impl ToString) -> Result<(), Stop> {
         if self.args.as_kafka() {
             return Err(Stop::damaged(Some(offset), Some(position), reason));
@@ -138,7 +135,7 @@ impl Walk<'_> {
             self.problem(
                 Some(base),
                 position,
-                format!("the offset is not above {last}, the last one before it"),
+                format!("the offset is not above {last}, the previous batch's last offset"),
             )?;
         }
         if self.args.is_deep() {
@@ -166,7 +163,7 @@ impl Walk<'_> {
             // Already reported as a bad field in our own formats.
             return if self.args.as_kafka() { self.fatal(base, position, reason) } else { Ok(()) };
         }
-        // The records borrow the buffer, which the rest of this walk does not touch meanwhile.
+        // The records borrow the buffer, so move it out of `self`.
         let mut decompressor = std::mem::take(&mut self.decompressor);
         let result = match batch.records(&mut decompressor, self.limits) {
             Ok(mut records) => records.try_for_each(|record| match record {

@@ -1,21 +1,19 @@
-//! `redrive dump`: what lies in a log, an index, a snapshot or a checkpoint file (Kafka's `kafka-dump-log`).
+//! `redrive dump`: prints log, index, snapshot and checkpoint files (Kafka's `kafka-dump-log`).
 //!
-//! With `--format kafka` the text is that of the tool of Kafka 4.4, byte by byte, with its exit status 0 or 1 and its
-//! collected problems on standard error. Where that tool ends with an exception, this one ends with a sentence. It
-//! differs on purpose in these points:
+//! `--format kafka` reproduces Kafka 4.4's output, exit status and summary on standard error, with a message in place
+//! of each exception. The deliberate differences are:
 //!
-//! - It creates no file. Kafka's makes an empty `.index` where a time index lacks one, and then fails.
-//! - A file that cannot be opened gives exit status 3, not 1.
-//! - A `LeaderChange` of version 1 is read as version 1. Kafka's reads it as version 0 and shows garbage.
-//! - A snapshot with bytes behind its last entry is refused. Kafka's reads it if the CRC covers them.
-//! - The reason behind `skipping.` of a record that cannot be decoded is in our own words.
+//! - It creates no files. Kafka creates a time index's missing `.index` and then fails.
+//! - An unreadable file, or a batch over the decompression limit, gives exit status 3.
+//! - A version 1 `LeaderChange` is decoded correctly. Kafka misreads it as version 0.
+//! - A snapshot with trailing bytes is rejected. Kafka accepts it if the CRC covers them.
+//! - The reason after `skipping.` for an undecodable record is worded differently.
 //!
-//! The other formats are ours: every file is gone through to its end, damage is reported with its place, and the exit
-//! status is 1 if there was any. They also know the checkpoint files, which Kafka's tool ignores.
+//! The other formats scan every file to its end, report corruption with its position, and exit with 1 if they found
+//! any. They also decode checkpoint files.
 //!
-//! The way of the data: `run` opens each file and hands it to a walk (`log`, `index`, `snapshot`, `checkpoint`), which
-//! knows nothing of formats and sends events to one of two sinks, `kafka` or `own`. Everything is streamed: a log is read
-//! through a window of 1 MiB or one batch, whichever is larger. Of records, one batch is held at a time.
+//! `run` passes each file to a scanner (`log`, `index`, `snapshot`, `checkpoint`), which streams events to a sink
+//! (`kafka` or `own`). A log needs a buffer of 1 MiB or its largest batch, plus one decompressed batch.
 
 mod args;
 mod checkpoint;

@@ -119,7 +119,7 @@ impl<'w> OwnSink<'w> {
             let (path, Damage { offset, position, reason }) = (self.path.clone(), damage);
             self.write("error", object! { path: path, offset: offset, position: position, reason: reason })?;
         }
-        // Where both streams lead to the same terminal, the order should be that of the file.
+        // Keep both streams in file order on a terminal.
         self.out.flush()?;
         let mut place = String::new();
         if let Some(offset) = damage.offset {
@@ -298,7 +298,7 @@ impl Sink for OwnSink<'_> {
             Event::NonConsecutive { previous, offset } if offset <= previous => {
                 self.wrong(Some(offset), None, format!("the record follows one with offset {previous}"))
             }
-            // Gaps are what compaction leaves, and a message before version 2 shows its magic in the error.
+            // Compaction leaves gaps, and a negative magic is reported by the error that follows.
             Event::NonConsecutive { .. } | Event::NegativeMagic { .. } => Ok(()),
             Event::IndexMismatch { index_offset, log_offset } => self.wrong(
                 Some(index_offset),

@@ -1,4 +1,4 @@
-//! Goes through the files of a command line.
+//! Dispatches each file to its scanner.
 
 use std::io::{self, BufWriter, Write};
 use std::path::Path;
@@ -16,16 +16,16 @@ use super::own::OwnSink;
 use super::snapshot;
 use crate::output::text::sanitize;
 
-/// How a dump ended.
+/// The outcome of a dump.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DumpStatus {
-    /// Everything was shown and nothing was wrong; with `--format kafka` also what Kafka's tool only reports.
+    /// No errors. With `--format kafka`, this includes mismatches that kafka-dump-log only reports.
     Clean,
-    /// Something was wrong with the content of a file.
+    /// A file is corrupt.
     FoundWrong,
-    /// An option cannot be had.
+    /// An option is invalid or unsupported.
     Usage,
-    /// A file could not be read, or is of no kind that this command knows.
+    /// A file is unreadable or of an unknown type, or a batch exceeds the decompression limit.
     Unreadable,
 }
 
@@ -41,7 +41,7 @@ impl DumpStatus {
     }
 }
 
-/// What a file is by its name.
+/// A file's type, from its name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum FileKind {
     Log,
@@ -81,11 +81,11 @@ impl FileKind {
     }
 }
 
-/// Dumps the files of `args` to `out`; errors and warnings go to `err`. `escape_control` says that `out` is a terminal,
-/// where Kafka's text, too, must not carry control characters; our own formats never do.
+/// Dumps files to `out`, with errors and warnings on `err`. Set `escape_control` if `out` is a terminal, to escape
+/// control characters in Kafka's format. The other formats always escape them.
 ///
 /// # Errors
-/// Only what a writer says; a closed pipe comes back as such.
+/// Write errors only, including a closed pipe.
 pub fn run(
     args: &DumpArgs,
     escape_control: bool,
@@ -213,21 +213,23 @@ fn write_sentence(err: &mut dyn Write, sentence: &str) -> io::Result<()> {
 fn base_offset(path: &Path) -> Result<i64, Stop> {
     let name = file_name(path);
     let number = name.split_once('.').map_or("", |(number, _)| number);
-    number.parse().map_err(|_| Stop::damaged(None, None, format!("the file name {number:?} is no offset")))
+    number.parse().map_err(|_| {
+        Stop::damaged(None, None, format!("the file name {number:?} is not an offset; restore its name"))
+    })
 }
 
-/// The base offset that the entries of an index count from. Kafka's tool ends at the name of a file before it looks
-/// whether there is one.
+/// Returns an index's base offset. kafka-dump-log rejects a bad name before it opens the file.
 fn index_base(path: &Path, as_kafka: bool) -> Result<i64, Stop> {
     if as_kafka {
         return base_offset(path);
     }
     LogFile::open(path)?;
-    base_offset(path)
-        .map_err(|_| unusable(path, "its name is no offset, and the entries of an index count from there"))
+    base_offset(path).map_err(|_| {
+        unusable(path, "its name is not an offset, and index entries are relative to it; restore its name")
+    })
 }
 
-/// A file that is there and that nothing can be made of.
+/// The error for a file that exists but cannot be interpreted.
 fn unusable(path: &Path, reason: &str) -> Stop {
     Stop::Unreadable { path: path.to_path_buf(), source: io::Error::new(io::ErrorKind::InvalidInput, reason) }
 }
@@ -265,7 +267,7 @@ fn dump(
         }
         FileKind::OffsetIndex => index::offset_index(path, index_base(path, as_kafka)?, args, sink),
         FileKind::TimeIndex => index::time_index(path, index_base(path, as_kafka)?, args, limits, sink),
-        // Its entries are whole offsets; the base only tells which of them are too low.
+        // Entries hold absolute offsets. The base is only a lower bound.
         FileKind::TransactionIndex => {
             let base = base_offset(path).or_else(|stop| if as_kafka { Err(stop) } else { Ok(0) })?;
             index::transaction_index(path, base, args, sink)
@@ -274,7 +276,7 @@ fn dump(
         FileKind::Checkpoint(file) => checkpoint::walk(file, path, sink),
         FileKind::Unknown => {
             LogFile::open(path)?;
-            Err(unusable(path, "no kind of file that dump knows"))
+            Err(unusable(path, "unknown file type; expected a log, index, snapshot or checkpoint file"))
         }
     }
 }
@@ -285,5 +287,7 @@ fn snapshot_id(path: &Path) -> Result<(i64, i32), Stop> {
     name.split_once('.')
         .and_then(|(name, _)| name.split_once('-'))
         .and_then(|(offset, epoch)| Some((offset.parse().ok()?, epoch.parse().ok()?)))
-        .ok_or_else(|| Stop::damaged(None, None, format!("the file name {name:?} is no offset and epoch")))
+        .ok_or_else(|| {
+            Stop::damaged(None, None, format!("the file name {name:?} is not OFFSET-EPOCH.checkpoint"))
+        })
 }

@@ -2,7 +2,7 @@
 //!
 //! A table says what Kafka's message format says (KIP-482): which fields a version has, in which order, and which of
 //! them are tagged. All integers are big-endian; lengths are fixed-size up to `flexible_since` and unsigned varints of
-//! length + 1 from there on. Reading is as lenient as Kafka's: bytes behind the last field are ignored, the stated
+//! length + 1 from there on. Reading is as lenient as Kafka's: bytes after the last field are ignored, the stated
 //! size of a known tagged field as well, and of a repeated tag the last content counts.
 
 use std::fmt::Write;
@@ -25,7 +25,7 @@ pub(super) enum Kind {
     /// 16 bytes, shown as 22 characters.
     Uuid,
     String,
-    /// A string; `consumer` makes the [`Kind::Embedded`] fields behind it readable.
+    /// A string; `consumer` makes the [`Kind::Embedded`] fields after it readable.
     ProtocolType,
     /// Shown in base64.
     Bytes,
@@ -104,7 +104,7 @@ impl Message {
     }
 }
 
-/// Why bytes are not the message they should be.
+/// A schema violation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum SchemaFault {
     #[error("it ends inside {0}")]

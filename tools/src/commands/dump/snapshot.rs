@@ -1,4 +1,4 @@
-//! The walk over a producer snapshot, and what Kafka's tool says about a bad one.
+//! Scans a producer snapshot, with kafka-dump-log's messages for an invalid one.
 
 use std::path::Path;
 
