@@ -12,6 +12,7 @@ mod explored;
 mod faults;
 mod hazards;
 mod held;
+mod limits;
 mod lists;
 mod manager;
 mod markers;

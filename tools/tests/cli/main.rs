@@ -13,6 +13,7 @@ mod generate;
 mod help;
 mod hostile;
 mod inputs;
+mod limits;
 mod markers;
 mod process;
 mod producers;

@@ -1,0 +1,54 @@
+//! Every command reports the decompression limit as a limit, and lets the user raise it.
+
+use std::fs;
+
+use redrive_tests::logs::Codec;
+
+use crate::common::{batches, redrive, value, write_log};
+
+#[test]
+fn a_batch_over_the_limit_is_not_corruption() {
+    let root = tempfile::tempdir().unwrap();
+    let mut log = batches(&[(b"a", Some(value(0))), (&[b'b'; 2000], Some(value(0)))]);
+    log[1].codec = Codec::Gzip;
+    write_log(root.path(), 0, &log);
+    let mut wrong = Vec::new();
+    for command in [
+        "replay",
+        "replay --lenient",
+        "list",
+        "describe a --history",
+        "read __transaction_state-0",
+        "verify",
+        "compact --dry-run",
+        "dump --deep-iteration",
+        "dump --deep-iteration --format kafka",
+    ] {
+        for limit in ["1K", "4K"] {
+            let mut args = Vec::from_iter(command.split(' '));
+            args.insert(1, root.path().to_str().unwrap());
+            let run = redrive([&args[..], &["--max-decompressed-message-bytes", limit]].concat());
+            let text = format!("{}{}", run.text(), run.stderr).to_lowercase();
+            let is_over = limit == "1K";
+            if text.contains("raise max.decompressed.message.bytes") != is_over
+                || (run.code == Some(0)) == is_over
+                || ["corrupt", "damage", "torn"].iter().any(|word| text.contains(word))
+            {
+                wrong.push(format!("{command}, {limit}: exit {:?}\n{text}", run.code));
+            }
+        }
+    }
+    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+}
+
+#[test]
+fn recovery_keeps_a_batch_over_the_default_limit() {
+    let root = tempfile::tempdir().unwrap();
+    let mut log = batches(&[(b"a", Some(value(0))), (b"b", Some(value(0)))]);
+    // Concatenated frames that decompress to 257 MiB.
+    (log[0].codec, log[0].payload) = (Codec::Zstd, Some(Codec::Zstd.compress(&vec![0; 1 << 20]).repeat(257)));
+    let segment = write_log(root.path(), 0, &log);
+    let before = fs::read(&segment).unwrap();
+    redrive(["recover", root.path().to_str().unwrap(), "--in-place"]).expect(0);
+    assert_eq!(fs::read(&segment).unwrap(), before);
+}
