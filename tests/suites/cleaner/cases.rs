@@ -1,5 +1,5 @@
-//! Rows of the chapter on logs about the records and transactions that a log cleaner leaves, and its worked examples. Logs and
-//! right results are data, in `fixtures/cases/cleaner.json`; what needs other files or settings is in `cleaner_segments`.
+//! The records and transactions that compaction retains. Logs and expected results are in
+//! `fixtures/cases/cleaner.json`; cases that need other files or settings are in `segments`.
 
 use std::ops::ControlFlow;
 

@@ -1,5 +1,4 @@
-//! Rows of the chapter on logs, and fault cases, about which log is cleaned, how much of it, and what is noted of that.
-//! Right results are data, in `fixtures/cases/cleaner_choice.json`.
+//! Log selection, cleanable ranges and checkpoints. Expected results are in `fixtures/cases/cleaner_choice.json`.
 
 use std::sync::atomic::Ordering;
 use std::thread;

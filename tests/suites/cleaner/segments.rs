@@ -1,5 +1,4 @@
-//! Rows of the chapter on logs about the segments that a log cleaner writes: how many, how large, and what becomes of the old
-//! ones. Right results are data, in `fixtures/cases/cleaner.json`.
+//! Segment grouping, sizes and replacement. Expected results are in `fixtures/cases/cleaner.json`.
 
 use std::cell::Cell;
 use std::ops::ControlFlow;

@@ -1,6 +1,5 @@
-//! Rows of the chapter on coordinators about requests for one transactional id, and about what the coordinator ends by itself.
-//! Steps and right results are data, in `fixtures/cases/coordinator.json`, whose `about` says what the steps are; rows about the
-//! states themselves are in `coordinator_transitions`.
+//! Requests and timeouts for one transactional id. Steps and expected results are in
+//! `fixtures/cases/coordinator.json`, whose `about` field explains the format.
 
 use crate::steps::check;
 

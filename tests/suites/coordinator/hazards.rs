@@ -1,5 +1,5 @@
-//! Where a coordinator must not do as Kafka 4.4 does, or where Kafka's way is kept though it has a price: the hazards of the chapter
-//! on coordinators, by number. H-02, H-04 and H-13 are in `coordinator_requests` as well.
+//! Known hazards of Kafka 4.4 that the coordinator avoids or deliberately keeps. `requests` also covers H-02, H-04
+//! and H-13.
 
 use std::io::ErrorKind;
 use std::panic::{AssertUnwindSafe, catch_unwind};

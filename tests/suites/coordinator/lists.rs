@@ -1,4 +1,4 @@
-//! Rows of the chapter on coordinators about what people ask: DescribeTransactions and ListTransactions.
+//! DescribeTransactions and ListTransactions.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -1,4 +1,4 @@
-//! Rows of the chapter on coordinators about which partitions are served, and what a load leaves behind.
+//! Elections, resignations and the state after a load.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{self, Receiver, Sender};

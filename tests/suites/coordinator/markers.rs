@@ -1,4 +1,4 @@
-//! Rows of the chapter on coordinators about markers on their way to the leaders of partitions.
+//! Delivery of markers to partition leaders.
 
 use std::io::ErrorKind;
 use std::sync::atomic::Ordering;

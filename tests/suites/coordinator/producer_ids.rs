@@ -1,4 +1,4 @@
-//! Rows of the chapter on coordinators about producer ids that a controller grants.
+//! Producer id blocks from the controller.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};

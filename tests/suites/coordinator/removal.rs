@@ -1,4 +1,4 @@
-//! Rows of the chapter on coordinators about ids that were idle for too long: many of them, and what goes wrong.
+//! Expiration of idle ids, at scale and with failures.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;

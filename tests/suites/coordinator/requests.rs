@@ -1,5 +1,4 @@
-//! Rows of the chapter on coordinators about requests whose partition changes hands under them, or whose record is not replicated,
-//! and the coordinator under its own threads.
+//! Requests during leader changes and replication failures, and the coordinator on its own threads.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::Ordering;

@@ -1,5 +1,4 @@
-//! Rows of the chapter on coordinators about the states of a transactional id, its records, and its end. Most are data, as in
-//! `cases`.
+//! State transitions, records and expiration of an id. Most cases are data, as in `cases`.
 
 use std::collections::BTreeSet;
 
