@@ -25,7 +25,6 @@ macro_rules! object {
     (@ [$($name:ident ($($serde:tt)*) $type:ty = $value:expr;)*] $(,)?) => {{
         #[derive(serde::Serialize)]
         #[serde(rename_all = "camelCase")]
-        #[allow(non_camel_case_types, reason = "each type parameter is named after its field")]
         struct Object<$($name),*> { $(#[serde($($serde)*)] $name: $type),* }
         Object { $($name: $value),* }
     }};

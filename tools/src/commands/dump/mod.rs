@@ -15,6 +15,8 @@
 //! `run` passes each file to a scanner (`log`, `index`, `snapshot`, `checkpoint`), which streams events to a sink
 //! (`kafka` or `own`). A log needs a buffer of 1 MiB or its largest batch, plus one decompressed batch.
 
+#![allow(non_camel_case_types, reason = "`object!` names each type parameter after its field")]
+
 mod args;
 mod checkpoint;
 mod decoder;
