@@ -282,3 +282,21 @@ fn every_number_has_a_test_or_a_reason() {
         assert!(built.contains(number) && part["without"].is_string(), "{number}");
     }
 }
+
+/// A misspelled key cannot be excused by adding it to `keys.json`.
+#[test]
+fn every_known_key_is_named_by_a_test() {
+    let suites = root().join("tests/suites");
+    let sources = files(&[".rs"]).into_iter().filter(|(path, _)| path.starts_with(&suites));
+    let source: String = sources.map(|(_, text)| text).collect();
+    let quoted: BTreeSet<&str> = source.split('"').collect();
+    let keys: Value = serde_json::from_str(include_str!("../../fixtures/cases/keys.json")).expect("JSON");
+    for (file, paths) in keys.as_object().expect("files").iter().filter(|(file, _)| *file != "about") {
+        rows::all(file);
+        for (path, keys) in paths.as_object().expect("paths") {
+            for key in keys.as_str().expect("keys").split_whitespace() {
+                assert!(key == "*" || quoted.contains(key), "{file}: no test reads {path}{key}");
+            }
+        }
+    }
+}

@@ -10,7 +10,6 @@ use redrive::replay::{IoChoice, Replay};
 use redrive_tests::logs::{
     BatchSpec, Codec, RecordSpec, Rng, SegmentFile, Shape, TransactionValue, encode_key, random_log,
 };
-use serde_json::Value;
 
 use crate::{ALLOCATOR, ran_in_child};
 
@@ -28,9 +27,7 @@ fn fc_13_memory_follows_live_ids() {
     if ran_in_child() {
         return;
     }
-    let case: Value =
-        serde_json::from_str(include_str!("../../fixtures/cases/memory.json")).expect("memory.json is JSON");
-    let case = &case["FC-13"];
+    let case = redrive_tests::rows::row("memory.json", "FC-13");
     let number = |member: &str| case[member].as_u64().unwrap_or_else(|| panic!("{member}"));
     let (records, ids, workers) = (number("records"), number("ids"), number("workers"));
     let (partitions, per_batch) = (number("partitions"), number("recordsPerBatch"));

@@ -37,15 +37,9 @@ const STATES: [&str; 8] = [
     "PrepareEpochFence",
 ];
 
-fn data(file: &str) -> Value {
-    let path = redrive_tests::corpus::fixtures().join("cases").join(file);
-    let text = std::fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
-    serde_json::from_str(&text).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
-}
-
 /// The variants of a case.
 fn variants(number: &str) -> Vec<Value> {
-    let all = data("replay.json");
+    let all = redrive_tests::rows::all("replay.json");
     all[number].as_array().unwrap_or_else(|| panic!("{number} has no data")).clone()
 }
 
@@ -392,7 +386,7 @@ fn fc_14_any_codec_or_batch_shape() {
 /// Partitions of ids by the number of partitions.
 #[track_caller]
 fn check_partitions(number: &str) {
-    let data = data("partitions.json");
+    let data = redrive_tests::rows::all("partitions.json");
     let by_count = data[number].as_object().expect("counts");
     assert_eq!(by_count.len(), 2);
     for (count, ids) in by_count {

@@ -13,8 +13,7 @@ use serde_json::Value;
 static DATA: OnceLock<Value> = OnceLock::new();
 
 fn data() -> &'static Value {
-    let parse = || serde_json::from_str(include_str!("../../../fixtures/cases/validate.json")).expect("JSON");
-    DATA.get_or_init(parse)
+    DATA.get_or_init(|| redrive_tests::rows::all("validate.json"))
 }
 
 pub(crate) fn row(number: &str) -> &'static Value {
