@@ -18,6 +18,8 @@
 pub mod cleaner_twin;
 pub mod committed_twin;
 pub mod corpus;
+#[path = "../../engine/src/machine/kernel_probe.rs"]
+pub mod kernel_probe;
 pub mod logs;
 pub mod naive;
 pub mod producer_twin;

@@ -6,6 +6,8 @@
 
 pub(crate) mod cpu;
 pub(crate) mod crc;
+#[cfg(test)]
+pub(crate) mod kernel_probe;
 pub(crate) mod lines;
 pub(crate) mod mapping;
 pub(crate) mod memory;

@@ -130,13 +130,11 @@ mod tests {
             for advice in [PosixFadviseAdvice::POSIX_FADV_DONTNEED, PosixFadviseAdvice::POSIX_FADV_RANDOM] {
                 posix_fadvise(&self.1, 0, 0, advice).expect("advice");
             }
-            let is_cold = self.look(BYTES) == Cache::Cold;
-            if !is_cold {
-                let required = std::env::var("REDRIVE_REQUIRE").unwrap_or_default();
-                assert!(!required.split(',').any(|name| name == "cold"), "cold files are required");
-                eprintln!("skipped: {} cannot be dropped from the cache", self.0.display());
+            let can_evict = crate::machine::kernel_probe::can_evict();
+            if can_evict {
+                assert_eq!(self.look(BYTES), Cache::Cold);
             }
-            is_cold
+            can_evict
         }
 
         fn look(&self, samples: usize) -> Cache {

@@ -110,7 +110,7 @@ mod tests {
             return;
         }
         if uring::probe(1).is_err() {
-            // Nothing to run short of.
+            assert!(!crate::machine::kernel_probe::has_uring(), "the kernel allows io_uring");
             assert_eq!(chosen(IoChoice::Auto, 1).expect("a choice"), IoUsed::Pread);
             return;
         }

@@ -103,15 +103,17 @@ pub(crate) fn ways() -> impl Iterator<Item = (IoChoice, usize)> {
         .into_iter()
 }
 
-/// Whether the log directory of a file system can be loaded by io_uring. Says so where not, and fails where
-/// `REDRIVE_REQUIRE`, a list of suites, names `io_uring`.
+/// Returns whether the kernel allows io_uring, and direct I/O on the segments under `root`.
 pub(crate) fn has_uring(root: &Path) -> bool {
-    let replay = Replay::open(Arc::new(FileSystem), [root]).expect("a log directory");
-    let Err(error @ Error::IoUnavailable { .. }) = replay.io(IoChoice::Uring).run() else { return true };
-    let required = std::env::var("REDRIVE_REQUIRE").unwrap_or_default();
-    assert!(!required.split(',').any(|name| name == "io_uring"), "io_uring is required: {error}");
-    eprintln!("skipped, no loads by io_uring here: {error}");
-    false
+    use std::os::unix::fs::OpenOptionsExt as _;
+    let list =
+        |path: &Path| std::fs::read_dir(path).into_iter().flatten().flatten().map(|entry| entry.path());
+    let refuses_direct_io =
+        list(root).flat_map(|partition| list(&partition)).find(|path| path.is_file()).is_some_and(|path| {
+            let opened = std::fs::File::options().read(true).custom_flags(nix::libc::O_DIRECT).open(path);
+            opened.is_err_and(|error| error.raw_os_error() == Some(nix::libc::EINVAL))
+        });
+    redrive_tests::kernel_probe::has_uring() && !refuses_direct_io
 }
 
 /// The only partition of a load.

@@ -290,8 +290,6 @@ fn how_the_bytes_were_reached_is_told() {
     } else {
         let run = run.expect(3);
         assert!(run.stderr.contains("cannot use I/O mode uring") && run.stdout.is_empty(), "{}", run.stderr);
-        let required = std::env::var("REDRIVE_REQUIRE").unwrap_or_default();
-        assert!(!required.split(',').any(|name| name == "io_uring"), "{}", run.stderr);
-        eprintln!("skipped, no loads by io_uring here: {}", run.stderr);
+        assert!(!redrive_tests::kernel_probe::has_uring(), "the kernel allows io_uring: {}", run.stderr);
     }
 }

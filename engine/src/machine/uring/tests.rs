@@ -4,20 +4,7 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use super::*;
-
-/// Whether io_uring and direct reads can be had; says so where not.
-fn available() -> bool {
-    let direct = Scratch::new(b"x");
-    let missing = match (probe(1), DirectFile::open(&direct.0)) {
-        (Ok(()), Ok(_)) => return true,
-        (Err(error), _) => error.to_string(),
-        (_, Err(fault)) => fault.to_string(),
-    };
-    let required = std::env::var("REDRIVE_REQUIRE").unwrap_or_default();
-    assert!(!required.split(',').any(|name| name == "io_uring"), "io_uring is required: {missing}");
-    eprintln!("skipped, no direct reads by io_uring here: {missing}");
-    false
-}
+use crate::machine::kernel_probe::has_uring as available;
 
 /// A file that is removed in the end.
 struct Scratch(PathBuf);
