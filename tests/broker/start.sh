@@ -46,7 +46,7 @@ LOGGING
 java=(java "-Xmx${BROKER_HEAP:-512m}" -XX:TieredStopAtLevel=1 -XX:+UseSerialGC
   -cp "$jars/*" "-Dlog4j2.configurationFile=$dir/log4j2.properties")
 if [ ! -e "$dir/data/meta.properties" ]; then
-  # shellcheck disable=SC2086 -- FORMAT_FLAGS is a list of words
+  # shellcheck disable=SC2086 # FORMAT_FLAGS is a list of words
   "${java[@]}" kafka.tools.StorageTool format --cluster-id AAAAAAAAAAAAAAAAAAAAAQ \
     --config "$dir/server.properties" ${FORMAT_FLAGS:-} > "$dir/format.log" 2>&1
 fi

@@ -206,7 +206,7 @@ fn sections(log_file: &Path) -> BTreeMap<TopicPartition, [i64; 2]> {
 /// does.
 #[test]
 fn two_cleaners_go_on_where_the_other_stopped() {
-    let Some(run) = Run::begin() else { return };
+    let Some(run) = Run::begin_deep() else { return };
     let folder = run.folder.path();
     let broker = run.kafka.start(folder, "");
     let log_dir = broker.log_dir();

@@ -149,7 +149,7 @@ impl World {
 /// All states, both versions of clients, fencing, used-up epochs, ids that were removed: whatever a coordinator writes.
 #[test]
 fn a_broker_finds_the_transactions_of_this_coordinator() {
-    let Some(run) = Run::begin() else { return };
+    let Some(run) = Run::begin_deep() else { return };
     let broker = run.kafka.start(run.folder.path(), "");
     let log_dir = broker.log_dir();
     run.kafka.drive(&broker, "topics");

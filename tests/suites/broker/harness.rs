@@ -11,6 +11,8 @@ use std::sync::{LazyLock, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use redrive_tests::scale::is_deep;
+
 /// Oldest Java that the broker runs on.
 const JAVA_VERSION_MIN: u32 = 17;
 const START_LIMIT: Duration = Duration::from_secs(90);
@@ -45,6 +47,18 @@ pub(crate) struct Run {
 }
 
 impl Run {
+    /// Like [`Self::begin`], for a slow scenario that runs only with `REDRIVE_DEEP=1`.
+    pub(crate) fn begin_deep() -> Option<Self> {
+        if !is_deep() {
+            say(&format!(
+                "skipped {}: set REDRIVE_DEEP=1 to run it",
+                thread::current().name().unwrap_or_default()
+            ));
+            return None;
+        }
+        Self::begin()
+    }
+
     /// `None` where this machine cannot run a broker and nobody demands it.
     pub(crate) fn begin() -> Option<Self> {
         let alone = ONE_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner);
@@ -133,7 +147,8 @@ impl Kafka {
             .expect("javac answered a moment ago");
         assert!(compile.status.success(), "the driver: {}", String::from_utf8_lossy(&compile.stderr));
         let kafka = Self { jars, driver, classes: target.join("broker-classes-4.4.0.jsa") };
-        if !kafka.classes.exists() {
+        // The archive costs a broker run, which pays off only over many starts.
+        if is_deep() && !kafka.classes.exists() {
             kafka.keep_classes();
         }
         Ok(kafka)
@@ -151,6 +166,9 @@ impl Kafka {
 
     /// Has a JVM start with them. One of another version loads the jars all the same.
     fn shared_classes(&self) -> String {
+        if !self.classes.exists() {
+            return "-Xshare:auto".to_owned();
+        }
         format!("-XX:SharedArchiveFile={}", self.classes.display())
     }
 

@@ -55,10 +55,8 @@ fn naive_entries(log_dir: &Path) -> Vec<(i32, String, NaiveEntry)> {
 #[test]
 fn the_map_of_a_cleanly_stopped_broker_is_what_its_coordinator_said() {
     let Some(run) = Run::begin() else { return };
-    let broker = run.kafka.start(run.folder.path(), "");
-    let log_dir = broker.log_dir();
-    let described = parse(&run.kafka.drive(&broker, "scenario"));
-    broker.stop();
+    let (log_dir, answers) = crate::shared::workload(&run);
+    let described = parse(&answers.described);
 
     assert!(log_dir.join(".kafka_cleanshutdown").exists(), "the broker did not end in good order");
     assert_scenario_is_rich(&described, &log_dir);
@@ -69,7 +67,7 @@ fn the_map_of_a_cleanly_stopped_broker_is_what_its_coordinator_said() {
 /// is quiet: indexes keep their reserved size and nothing says that the logs are whole.
 #[test]
 fn the_map_of_a_killed_broker_is_what_its_coordinator_said() {
-    let Some(run) = Run::begin() else { return };
+    let Some(run) = Run::begin_deep() else { return };
     let broker = run.kafka.start(run.folder.path(), "--feature transaction.version=0");
     let log_dir = broker.log_dir();
     let described = parse(&run.kafka.drive(&broker, "scenario"));
@@ -85,7 +83,7 @@ fn the_map_of_a_killed_broker_is_what_its_coordinator_said() {
 /// A broker killed in the middle of its work, loaded by us and by itself.
 #[test]
 fn the_map_after_a_crash_is_what_the_restarted_broker_loads() {
-    let Some(run) = Run::begin() else { return };
+    let Some(run) = Run::begin_deep() else { return };
     let broker = run.kafka.start(run.folder.path(), "");
     let log_dir = broker.log_dir();
     run.kafka.crash_in_a_storm(broker);
@@ -116,7 +114,7 @@ fn a_generated_log_is_what_a_broker_takes_it_for() {
     const PARTITIONS: u32 = 50;
     const IDS: u64 = 100_000;
     const SAMPLE: usize = 60;
-    let Some(run) = Run::begin() else { return };
+    let Some(run) = Run::begin_deep() else { return };
     let settings = ["transaction.state.log.num.partitions=50"];
     let partitions = std::ffi::OsStr::new("50");
     let broker = run.kafka.start_with(run.folder.path(), "", &settings);

@@ -8,5 +8,6 @@ mod harness;
 mod loads;
 mod logs;
 mod markers;
+mod shared;
 mod store;
 mod transactions;

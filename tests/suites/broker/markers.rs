@@ -163,7 +163,7 @@ fn end_all(root: &LogRoot, transactions: &[EndedTransaction]) {
 /// Redrive writes the markers; a broker serves what was decided.
 #[test]
 fn what_was_decided_is_carried_out() {
-    let Some(run) = Run::begin() else { return };
+    let Some(run) = Run::begin_deep() else { return };
     let case = corpus::case("txn-state-prepared");
     let partitions = [0, 1, 2].map(|number| TopicPartition::new("orders", number));
     let folder = run.folder.path();
@@ -307,7 +307,7 @@ fn redrive_abort(log_dir: &Path, args: &[&str]) -> Value {
 fn a_hanging_transaction_holds_nothing_back_any_more() {
     const VERSION: &str = "--feature transaction.version=0";
     const SETTINGS: [&str; 1] = ["transaction.state.log.num.partitions=1"];
-    let Some(run) = Run::begin() else { return };
+    let Some(run) = Run::begin_deep() else { return };
     let case = corpus::case("data-hanging");
     let [hang, other] = [0, 1].map(|number| TopicPartition::new("hang", number));
     let [ours, theirs, cut_off] = ["ours", "theirs", "cut-off"].map(|name| run.folder.path().join(name));

@@ -4,17 +4,17 @@
 //! unless the environment variable `REDRIVE_REQUIRE` names the suite `broker`.
 
 use std::collections::BTreeMap;
-use std::ffi::OsStr;
 use std::fs;
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use crate::harness::{self, Driver, Run, say};
+use crate::harness::{Driver, Run, say};
 use crate::logs::{
     self, Partitions, TOPICS, acknowledge, assert_is_rich, assert_same_files, broker_epoch, complaints, copy,
     differences, files_of, find, now_ms, open, strays, tear, told, topic_of,
 };
+use crate::shared::{self, all_topics, arguments, make_topics, written_topics};
 use redrive::batch::{BatchBuilder, BatchFrame, Compression, EndTransactionMarker, NewRecord};
 use redrive::log::validate::AppendOrigin;
 use redrive::log::{AppendInfo, CoordinatorRecord, LeaderRequest, Log};
@@ -200,14 +200,9 @@ impl<'l> Leader<'l> {
 fn broker_and_redrive_go_on_where_the_other_stopped_cleanly() {
     let Some(run) = Run::begin() else { return };
     let folder = run.folder.path();
-    let broker = run.kafka.start(folder, "");
-    let log_dir = broker.log_dir();
-    make_topics(&run, &broker);
-    let written: Vec<_> = TOPICS.iter().filter(|topic| topic.is_brokers).map(|topic| topic.name).collect();
-    run.kafka.drive_by(Driver::Store, &broker, "write", &arguments(&written));
-    let served = told(&run.kafka.drive_by(Driver::Store, &broker, "read", &all_topics()));
-    broker.stop();
-    assert_is_rich(&served, 50, &written);
+    let (log_dir, answers) = shared::workload(&run);
+    let served = told(&answers.served);
+    assert_is_rich(&served, 50, &written_topics());
 
     let broker_epoch = broker_epoch(&log_dir);
     let (root, recovery) = open(&log_dir, now_ms());
@@ -237,12 +232,9 @@ fn broker_and_redrive_go_on_where_the_other_stopped_cleanly() {
 /// Redrive writes whole logs into the empty folders of a stopped broker.
 #[test]
 fn a_broker_goes_on_with_logs_that_redrive_wrote_from_their_first_byte() {
-    let Some(run) = Run::begin() else { return };
+    let Some(run) = Run::begin_deep() else { return };
     let folder = run.folder.path();
-    let broker = run.kafka.start(folder, "");
-    let log_dir = broker.log_dir();
-    make_topics(&run, &broker);
-    broker.stop();
+    let log_dir = shared::empty_topics(&run);
 
     let broker_epoch = broker_epoch(&log_dir);
     let (root, _) = open(&log_dir, now_ms());
@@ -278,12 +270,12 @@ fn a_broker_goes_on_with_logs_that_redrive_wrote_from_their_first_byte() {
 /// a broker recovers a copy: both keep the same bytes, rebuild the same indexes, know the same producers.
 #[test]
 fn redrive_recovers_a_killed_brokers_logs_as_the_broker_does() {
-    let Some(run) = Run::begin() else { return };
+    let Some(run) = Run::begin_deep() else { return };
     let (ours_dir, theirs_dir) = (run.folder.path().join("ours"), run.folder.path().join("theirs"));
     let broker = run.kafka.start(&ours_dir, "");
     let log_dir = broker.log_dir();
     make_topics(&run, &broker);
-    let written: Vec<_> = TOPICS.iter().filter(|topic| topic.is_brokers).map(|topic| topic.name).collect();
+    let written = written_topics();
     run.kafka.drive_by(Driver::Store, &broker, "write", &arguments(&written));
     run.kafka.crash_in_a_storm_of(Driver::Store, broker, &arguments(&written));
     assert!(!log_dir.join(".kafka_cleanshutdown").exists(), "the broker was to be killed");
@@ -332,12 +324,9 @@ fn redrive_recovers_a_killed_brokers_logs_as_the_broker_does() {
 /// Redrive is killed while it appends. A broker recovers its logs, and redrive a copy of them.
 #[test]
 fn a_broker_recovers_a_killed_redrives_logs_as_redrive_does() {
-    let Some(run) = Run::begin() else { return };
-    let (theirs_dir, copy_dir) = (run.folder.path().join("theirs"), run.folder.path().join("copy"));
-    let broker = run.kafka.start(&theirs_dir, "");
-    let log_dir = broker.log_dir();
-    make_topics(&run, &broker);
-    broker.stop();
+    let Some(run) = Run::begin_deep() else { return };
+    let (theirs_dir, copy_dir) = (run.folder.path(), run.folder.path().join("copy"));
+    let log_dir = shared::empty_topics(&run);
 
     let acknowledged = append_until_killed(&log_dir);
     assert!(!log_dir.join(".kafka_cleanshutdown").exists(), "the child was to be killed");
@@ -359,7 +348,7 @@ fn a_broker_recovers_a_killed_redrives_logs_as_redrive_does() {
         let recovered = ours[partition].ends[1];
         assert!(recovered >= *end, "{partition}: {end} was acknowledged, {recovered} recovered");
     }
-    assert_broker_goes_on(&run, &theirs_dir, &ours, How::Recovering(&copy_dir));
+    assert_broker_goes_on(&run, theirs_dir, &ours, How::Recovering(&copy_dir));
 }
 
 /// The other process of the test above: appends to all logs by turns and says how far it is, until it is killed.
@@ -569,18 +558,4 @@ fn ends_when_loaded(log: &str) -> BTreeMap<TopicPartition, i64> {
     let mut ends = logs::ends_when_loaded(log);
     ends.retain(|partition, _| topic_of(partition).is_some());
     ends
-}
-
-fn make_topics(run: &Run, broker: &harness::Broker) {
-    let specs = TOPICS.map(|topic| topic.spec());
-    let specs: Vec<&OsStr> = specs.iter().map(OsStr::new).collect();
-    run.kafka.drive_by(Driver::Store, broker, "topics", &specs);
-}
-
-fn arguments<'a>(names: &[&'a str]) -> Vec<&'a OsStr> {
-    names.iter().map(|name| OsStr::new(*name)).collect()
-}
-
-fn all_topics() -> Vec<&'static OsStr> {
-    arguments(&TOPICS.map(|topic| topic.name))
 }
