@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
-# Runs the engine's unit tests under Miri, which finds undefined behaviour and out-of-bounds reads: the pure modules and
-# loads over the storage in memory. Without codecs, since those of the C library cannot run there. Needs nightly + miri.
+# miri.sh [FILTER...]
+#
+# Runs the engine's unit tests under Miri, without codecs because Miri cannot call C. Needs nightly with miri.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 if ! cargo +nightly miri --version >/dev/null 2>&1; then
@@ -11,11 +12,12 @@ if ! cargo +nightly miri --version >/dev/null 2>&1; then
   echo "miri: skipped, it needs 'rustup toolchain install nightly --component miri'" >&2
   exit 0
 fi
-# Nothing here needs isolation from the clock, which loads look at. Miri runs on one core, so there are two of it.
+# Loads read the clock.
 export MIRIFLAGS="-Zmiri-disable-isolation"
 run=(cargo +nightly miri test -p redrive --no-default-features --lib)
+if [ $# -gt 0 ]; then exec "${run[@]}" -- "$@"; fi
 "${run[@]}" --no-run
-# What is unsafe below cleaner and loads is run by the others; whole logs take too long here.
+# Miri uses one core, so run two halves. Tests of whole logs are too slow here, and other tests cover their unsafe code.
 modules=(producer_state:: segment:: transaction_log::)
 loads=(replay::bytes replay::budget newest_record_of_an_id_counts one_refused_partition_leaves cancelled_load)
 "${run[@]}" -- --skip compaction:: "${modules[@]}" "${loads[@]}" &

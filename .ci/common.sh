@@ -1,0 +1,68 @@
+# shellcheck shell=bash
+# The stage runner and helpers of .ci/run and .ci/deep.
+
+export CARGO_TERM_COLOR=never RUST_BACKTRACE=0 CARGO_INCREMENTAL=0
+# A missing tool fails its stage instead of skipping it.
+export REDRIVE_REQUIRE=broker,miri,fuzz${REDRIVE_REQUIRE:+,$REDRIVE_REQUIRE}
+
+# run_stages "ALL STAGES" [STAGE...]: calls stage_NAME for each chosen stage and prints its minutes.
+run_stages() {
+  local all name begin report=()
+  read -ra all <<<"$1"
+  shift
+  if [ "${1:-}" = --list ]; then
+    printf '%s\n' "${all[@]}"
+    return
+  fi
+  [ $# -gt 0 ] || set -- "${all[@]}"
+  for name; do
+    if ! declare -F "stage_${name//-/_}" >/dev/null; then
+      echo "unknown stage '$name'; choose from: ${all[*]}" >&2
+      exit 2
+    fi
+  done
+  for name; do
+    echo "=== $name"
+    begin=$SECONDS
+    "stage_${name//-/_}"
+    report+=("$(minutes $((SECONDS - begin)))  $name")
+  done
+  printf '%s\n' "=== minutes" "${report[@]}" "$(minutes $SECONDS)  total"
+}
+
+minutes() {
+  awk -v s="$1" 'BEGIN { printf "%5.1f min", s / 60 }'
+}
+
+# need COMMAND PACKAGE...: installs Debian packages if the command is missing.
+need() {
+  if command -v "$1" >/dev/null; then return; fi
+  shift
+  local apt=(apt-get -q)
+  [ "$EUID" -eq 0 ] || apt=(sudo "${apt[@]}")
+  "${apt[@]}" update >/dev/null
+  "${apt[@]}" install -y --no-install-recommends "$@" >/dev/null
+}
+
+need_nightly() {
+  cargo +nightly miri --version >/dev/null 2>&1 || rustup toolchain install nightly --profile minimal --component miri,rust-src
+}
+
+# readme PREFIX [ARGUMENT...]: runs the README's first line that starts with PREFIX.
+readme() {
+  local line
+  line=$(grep -m1 "^$1 " README.md) || { echo "README.md has no '$1' command" >&2; exit 1; }
+  shift
+  echo "$line"
+  bash -c "${line%%#*}"' "$@"' bash "$@"
+}
+
+# Runs `cargo test` under qemu, which has no io_uring.
+aarch64_tests() {
+  need aarch64-linux-gnu-gcc gcc-aarch64-linux-gnu libc6-dev-arm64-cross
+  need qemu-aarch64 qemu-user
+  rustup target add aarch64-unknown-linux-gnu
+  CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER=aarch64-linux-gnu-gcc \
+    CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_RUNNER="qemu-aarch64 -L /usr/aarch64-linux-gnu" \
+    REDRIVE_REQUIRE='' cargo test --target aarch64-unknown-linux-gnu "$@"
+}
