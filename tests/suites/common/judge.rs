@@ -8,8 +8,7 @@ use std::num::NonZero;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use redrive::Error;
-use redrive::io::{FileSystem, MemoryStorage};
+use redrive::io::MemoryStorage;
 use redrive::replay::{
     IoChoice, Loaded, PartitionMap, PartitionOutcome, PartitionStats, Replay, TransactionEntry,
 };

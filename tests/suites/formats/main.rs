@@ -12,6 +12,7 @@ mod naive_corpus;
 mod naive_logs;
 mod naive_vectors;
 mod notice;
+mod properties;
 mod tidy;
 mod transaction_log;
 mod vectors;
