@@ -1,5 +1,5 @@
-//! The steps of a load by themselves, over every batch of the shipped directory: header hop, CRC, records, key and
-//! value. Each next to a plainer way of doing the same.
+//! The steps of a load in isolation, over the fixture's batches: header scan, CRC, records, keys and values. Each is
+//! compared with a simpler implementation.
 
 use std::hint::black_box;
 

@@ -1,5 +1,5 @@
-//! What a transaction costs a coordinator without its log: three records of a client that commits on one partition, and the
-//! plainer way to encode them. `bench coordinator` has the log as well.
+//! The state machine's cost per transaction (three records, one partition), compared with a simpler encoder. `bench
+//! coordinator` includes the log.
 
 use std::hint::black_box;
 

@@ -1,6 +1,6 @@
-//! What a loader found, as one hash: loaders that agree on every id, offset and state have the same.
+//! A digest of a load's result. Loaders that agree on every id, offset and state produce the same digest.
 //!
-//! SHA-256 over all partitions by number and in each over all ids by their bytes:
+//! The digest is SHA-256 over these fields, ordered by partition and then by id bytes:
 //!
 //! | field | |
 //! |---|---|
@@ -20,10 +20,10 @@ use sha2::{Digest, Sha256};
 use crate::data::hex;
 use crate::error::BenchError;
 
-/// What a loader found.
+/// The digest of a load's result.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Answer {
-    /// Ids with a state.
+    /// Live ids.
     pub ids: u64,
     /// See the [module](self); hexadecimal.
     pub sha256: String,
@@ -57,7 +57,7 @@ impl Hasher {
     }
 }
 
-/// What redrive found. Cost: a walk over all values, and the ids of a partition in memory.
+/// Digests a redrive load. Reads every value and holds one partition's ids in memory at a time.
 ///
 /// # Errors
 /// [`BenchError::Load`] if a partition was refused, or its log cannot be read again.
@@ -77,7 +77,7 @@ pub fn of_redrive(loaded: &Loaded) -> Result<Answer, BenchError> {
     Ok(hasher.end())
 }
 
-/// What the naive loader found.
+/// Digests the reference loader's result.
 pub fn of_naive(partitions: &BTreeMap<i32, NaiveMap>) -> Answer {
     let mut hasher = Hasher::new();
     for (partition, map) in partitions {

@@ -1,23 +1,22 @@
-//! A real broker on the same log.
+//! Load times of a real broker on the same log.
 //!
-//! A broker makes its folders and the topic, and ends. `redrive generate --into` puts the scenario's log into them. Then
-//! the broker starts again and loads, and its own lines tell how long that took:
+//! A broker creates the topic and shuts down. `redrive generate --into` writes the scenario's log into its directory.
+//! The broker then restarts and logs each load time:
 //!
 //! ```text
 //! Finished loading 2500125 transaction metadata from __transaction_state-1 in 9342 milliseconds,
 //!     of which 5120 milliseconds was spent in the scheduler.
 //! ```
 //!
-//! One thread of a broker loads all partitions, one after the other; while it is at one, the others wait "in the
-//! scheduler". So the sum of the times without that wait is what the thread worked.
+//! One broker thread loads all partitions in turn while the others wait "in the scheduler". The load time is the sum
+//! of the logged times minus those waits.
 //!
-//! Two figures come of each start. The first load is that of a JVM that has just begun to compile, as after a crash. For
-//! the second the broker is stopped in its tracks until its controller, which sits in the same process, must take it for
-//! dead; when it wakes up it loses its partitions, is elected again and loads once more, with warm code and the heap that
-//! it has.
+//! Each startup gives two figures. The first load runs in a cold JVM, as after a crash. For the second, the process is
+//! suspended until its controller fences the broker. On resuming, the broker loses its partitions, is re-elected and
+//! loads them again with compiled code and a grown heap.
 //!
-//! It has more heap than by default, since ten million ids do not fit into 1 GB, and the collector and the compilers that
-//! Kafka's own start script gives it.
+//! The broker uses the collector and compilers of Kafka's start script, but a larger heap: ten million ids do not fit
+//! in the default 1 GB.
 
 use std::fs;
 use std::net::TcpListener;
@@ -45,15 +44,15 @@ const SERVING: &str = "Kafka Server started";
 const START_LIMIT: Duration = Duration::from_secs(120);
 const STOP_LIMIT: Duration = Duration::from_secs(300);
 const LOAD_LIMIT: Duration = Duration::from_secs(1200);
-/// What the controller says when it takes a broker for dead.
+/// Logged by the controller when it fences a broker.
 const FENCING: &str = "because its session has timed out";
 /// Longer than the session that [`QUIET`] grants.
 const UNCONSCIOUS: Duration = Duration::from_secs(8);
 /// Time in which the controller must have noticed.
 const NOTICED: Duration = Duration::from_secs(3);
-/// Tries to be taken for dead: often the sign of life after waking up comes before the look at the session's age.
+/// Attempts to get fenced. After resuming, a heartbeat often arrives before the session check.
 const TRIES: usize = 20;
-/// What Kafka's start script asks of the JVM, instead of what the suite's script asks for short lives.
+/// The JVM flags of Kafka's start script. They override the test script's fast-startup flags.
 const JVM: &str = "-XX:TieredStopAtLevel=4 -XX:-UseSerialGC -XX:+UseG1GC -XX:MaxGCPauseMillis=20 \
                    -XX:InitiatingHeapOccupancyPercent=35 -XX:+ExplicitGCInvokesConcurrent";
 /// Nothing may change the log: no expiry, no cleaning, no aborting.
@@ -66,12 +65,12 @@ const QUIET: [&str; 6] = [
     "broker.session.timeout.ms=6000",
 ];
 
-/// Measures the first load of a broker of this version, and that after another election, as often as the settings say.
-/// The log that it gets must have this answer, if there is one.
+/// Measures a broker's first load and its load after re-election, once per configured startup. The broker's log must
+/// match `answer`, if given.
 ///
 /// # Errors
-/// [`BenchError::Broker`] where no broker can be run, or it loads another number of ids than were written;
-/// [`BenchError::Generate`], [`BenchError::Io`], [`BenchError::Load`].
+/// [`BenchError::Broker`] if the broker cannot run or loads the wrong number of ids; [`BenchError::Generate`],
+/// [`BenchError::Io`], [`BenchError::Load`].
 pub fn rows(
     version: &str,
     made: &Made,
@@ -80,8 +79,8 @@ pub fn rows(
     says: &mut dyn FnMut(&str),
 ) -> Result<Vec<Row>, BenchError> {
     let jars = jars(version, &settings.data)?;
-    let folder =
-        tempfile::tempdir_in(&settings.data).map_err(BenchError::io("make a folder in", &settings.data))?;
+    let folder = tempfile::tempdir_in(&settings.data)
+        .map_err(BenchError::io("make a directory in", &settings.data))?;
     let partitions = made.data.partitions.get();
     let mut broker = Broker::start(&jars, folder.path(), partitions, &[])?;
     broker.create_topic(&jars, partitions)?;
@@ -108,13 +107,13 @@ pub fn rows(
             if nth > 0 {
                 broker.lose_consciousness()?;
             }
-            let loads = broker.wait_for("it to load", LOAD_LIMIT, |log| {
+            let loads = broker.wait_for("the load", LOAD_LIMIT, |log| {
                 let loads = nth_loads(&loads(log), nth);
                 (loads.len() == partitions as usize).then_some(loads)
             })?;
             let ids: u64 = loads.iter().map(|load| load.ids).sum();
             if ids != made.ids {
-                let reason = format!("it found {ids} ids, but {} were written", made.ids);
+                let reason = format!("loaded {ids} ids, but {} were written", made.ids);
                 return Err(BenchError::Broker(reason));
             }
             let work_ms: u64 = loads.iter().map(|load| load.ms.saturating_sub(load.scheduler_ms)).sum();
@@ -128,15 +127,15 @@ pub fn rows(
     Ok(rows.into())
 }
 
-/// Whether what the broker is about to load is what the others have loaded.
+/// Checks that the broker gets the same log as the other loaders.
 fn check_answer(root: &Path, answer: Option<&Answer>, settings: &Settings) -> Result<(), BenchError> {
     let one = NonZero::<usize>::MIN;
     let work = Work::Redrive { threads: one, identity: IdentityName::Exact, io: IoName::Auto, loads: 1 };
     let found = Job { root: root.to_path_buf(), work, answer: true }.run_in(&settings.program)?.answer;
     match (answer, found) {
-        (Some(answer), Some(found)) if *answer != found => {
-            Err(BenchError::Broker(format!("its log has another answer: {found:?} instead of {answer:?}")))
-        }
+        (Some(answer), Some(found)) if *answer != found => Err(BenchError::Broker(format!(
+            "the log's digest is {found:?}, expected {answer:?}; delete the --data directory to regenerate it"
+        ))),
         _ => Ok(()),
     }
 }
@@ -149,7 +148,9 @@ pub(crate) fn jars(version: &str, cache: &Path) -> Result<PathBuf, BenchError> {
     let output = output.map_err(BenchError::io("start", &script))?;
     if !output.status.success() {
         let said = String::from_utf8_lossy(&output.stderr).trim().to_owned();
-        return Err(BenchError::Broker(format!("its jars could not be fetched: {said}")));
+        return Err(BenchError::Broker(format!(
+            "cannot fetch the jars; check the version and that Maven is installed: {said}"
+        )));
     }
     Ok(jars)
 }
@@ -182,7 +183,7 @@ fn loads(log: &str) -> Vec<Load> {
     log.lines().filter_map(parse).collect()
 }
 
-/// Of each partition the load with this number, from 0, if it has one.
+/// Returns each partition's load with this zero-based index, if any.
 fn nth_loads(loads: &[Load], nth: usize) -> Vec<Load> {
     let earlier = |at: usize| loads[..at].iter().filter(|load| load.partition == loads[at].partition).count();
     (0..loads.len()).filter(|&at| earlier(at) == nth).map(|at| loads[at].clone()).collect()
@@ -204,7 +205,8 @@ impl Broker {
         partitions: u32,
         settings: &[&str],
     ) -> Result<Self, BenchError> {
-        let port = free_port().ok_or_else(|| BenchError::Broker("there are no two free ports".to_owned()))?;
+        let port = free_port()
+            .ok_or_else(|| BenchError::Broker("no pair of adjacent ports is free on 127.0.0.1".to_owned()))?;
         let log = folder.join("broker.log");
         // Lines of the last start would be taken for those of this one.
         fs::write(&log, "").map_err(BenchError::io("write", &log))?;
@@ -222,7 +224,7 @@ impl Broker {
             .spawn()
             .map_err(BenchError::io("start", &script))?;
         let mut broker = Self { child, folder: folder.to_path_buf(), port };
-        broker.wait_for("it to serve", START_LIMIT, |log| log.contains(SERVING).then_some(()))?;
+        broker.wait_for("startup", START_LIMIT, |log| log.contains(SERVING).then_some(()))?;
         Ok(broker)
     }
 
@@ -235,42 +237,42 @@ impl Broker {
     pub(crate) fn processor_time(&self) -> Result<Duration, BenchError> {
         let path = PathBuf::from(format!("/proc/{}/stat", self.child.id()));
         let text = fs::read_to_string(&path).map_err(BenchError::io("read", &path))?;
-        // The name, in parentheses, may have blanks; user and system time are the 12th and 13th field behind it.
+        // The name, in parentheses, may contain spaces. User and system time are the 12th and 13th fields after it.
         let fields = text.rsplit(')').next().unwrap_or_default().split_whitespace();
         let ticks: u64 = fields.skip(11).take(2).filter_map(|field| field.parse::<u64>().ok()).sum();
         Ok(Duration::from_millis(10 * ticks))
     }
 
-    /// Asking for an id that nobody has makes the topic, and writes nothing into it.
+    /// Creates the topic, empty, by describing an unknown id.
     fn create_topic(&mut self, jars: &Path, partitions: u32) -> Result<(), BenchError> {
         let root = self.folder.join("data");
         let is_there =
             |partition: u32| root.join(format!("{TOPIC}-{partition}")).join("partition.metadata").exists();
         let class_path = format!("{}/*", jars.display());
-        // The answer is an error either way; what counts is the folders.
+        // The answer is an error either way; what counts is the directories.
         Command::new("java")
             .args(["-cp", &class_path, "org.apache.kafka.tools.TransactionsCommand"])
             .args(["--bootstrap-server", &self.address(), "describe", "--transactional-id", "nobody"])
             .stdin(Stdio::null())
             .output()
             .map_err(BenchError::io("start", Path::new("java")))?;
-        self.wait_for("its topic", START_LIMIT, |_| (0..partitions).all(is_there).then_some(()))
+        self.wait_for("topic creation", START_LIMIT, |_| (0..partitions).all(is_there).then_some(()))
     }
 
-    /// Asks it to end, and waits until it has.
+    /// Shuts the broker down and waits for it to exit.
     pub(crate) fn stop(&mut self) -> Result<(), BenchError> {
         self.signal(Signal::SIGTERM)?;
         let started = Instant::now();
         while self.ended()?.is_none() {
             if started.elapsed() > STOP_LIMIT {
-                return Err(BenchError::Broker("it does not end".to_owned()));
+                return Err(BenchError::Broker("shutdown timed out".to_owned()));
             }
             thread::sleep(Duration::from_millis(50));
         }
         Ok(())
     }
 
-    /// Stops it in its tracks for so long that its controller takes it for dead.
+    /// Suspends the broker until its controller fences it.
     fn lose_consciousness(&mut self) -> Result<(), BenchError> {
         for _ in 0..TRIES {
             self.signal(Signal::SIGSTOP)?;
@@ -281,7 +283,7 @@ impl Broker {
                 return Ok(());
             }
         }
-        Err(BenchError::Broker(format!("it was not taken for dead in {TRIES} tries")))
+        Err(BenchError::Broker(format!("not fenced after {TRIES} suspensions; run again on an idle machine")))
     }
 
     fn signal(&self, signal: Signal) -> Result<(), BenchError> {
@@ -293,7 +295,7 @@ impl Broker {
         self.child.try_wait().map_err(|e| BenchError::Broker(e.to_string()))
     }
 
-    /// Looks at its log until there is what is looked for.
+    /// Polls the broker's log for a match.
     fn wait_for<T>(
         &mut self,
         what: &str,
@@ -312,7 +314,9 @@ impl Broker {
             if ended.is_some() || started.elapsed() > limit {
                 let last: Vec<&str> = log.lines().rev().take(10).collect();
                 let last = last.into_iter().rev().collect::<Vec<_>>().join("\n");
-                let reason = format!("waited for {what}; it ended: {ended:?}; its last lines:\n{last}");
+                let reason = format!(
+                    "gave up waiting for {what} (exit status: {ended:?}); the log ends with:\n{last}"
+                );
                 return Err(BenchError::Broker(reason));
             }
             thread::sleep(Duration::from_millis(50));

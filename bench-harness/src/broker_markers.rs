@@ -1,23 +1,21 @@
-//! Transactions that end in a real broker, and the same ones here.
+//! Transaction markers written by a real broker, compared with the engine.
 //!
-//! Eight producers have a transaction each on the same fifty partitions, with a record on each of them, and commit. The
-//! broker leaves its markers in the page cache, and so does the engine. Three things are held against it, since a broker
-//! does more for a marker than to write it:
+//! Eight producers each write a record to the same fifty partitions and commit. Neither side syncs its markers. A
+//! broker does more for a marker than write it, so there are three baselines:
 //!
-//! | broker | in its time |
+//! | baseline | time measured |
 //! |---|---|
-//! | transactions | everything from the first record on; producers do not wait for each other |
-//! | their commits | from the first call until consumers of committed records may read everything; opening is not in it |
-//! | bare requests | what its own coordinator sends to have markers written, one request after the other; these end nothing |
+//! | transactions | everything from the first record; producers run independently |
+//! | commits | from the first commit call until `read_committed` consumers can read everything |
+//! | bare requests | sequential WriteTxnMarkers requests that end no transaction |
 //!
-//! The engine's time is that of `end_transactions`, with the making of its list, and of the high watermarks that let
-//! consumers read on. It is taken anew after each figure of the broker, so that both had the same machine.
+//! The engine's time covers building the list, `end_transactions` and advancing the high watermarks. It is measured
+//! again after each broker figure, so both see the same machine conditions.
 //!
-//! Where others work on the machine too, times say little: a broker's many threads get more of the processors than one of
-//! ours. So the processor time of both processes is there as well, without that of the broker's clients. The opening of
-//! transactions is in the broker's.
+//! On a busy machine, wall time favours the broker's many threads, so the CPU time of both processes is reported too.
+//! The broker's includes opening the transactions and excludes its clients.
 //!
-//! `MarkerDriver.java` makes the broker work, and fails if its logs do not grow by the markers that are counted.
+//! `MarkerDriver.java` generates the load, and fails unless the logs grow by the markers it counted.
 
 use std::collections::HashMap;
 use std::fs::{self, File};
@@ -41,29 +39,28 @@ use crate::store::{self, NOW_MS, Row};
 
 const PRODUCERS: usize = 8;
 const PARTITIONS: usize = 50;
-/// A producer whose last markers are still being written is let in by the broker as soon as they are, not 20 ms later.
+/// Admits a producer as soon as its previous markers are written, instead of 20 ms later.
 const EAGER: [&str; 1] = ["add.partitions.to.txn.retry.backoff.ms=1"];
-/// What the driver is asked for, and what the broker's figure is called.
+/// Driver commands and their baseline names.
 const WORKS: [(&str, &str); 3] =
-    [("transactions", "transactions"), ("commits", "their commits"), ("requests", "bare requests")];
+    [("transactions", "transactions"), ("commits", "commits"), ("requests", "bare requests")];
 
-/// How long the broker works.
+/// Durations of the broker's workloads.
 #[derive(Clone, Copy, Debug)]
 pub struct BrokerTimes {
-    /// For nothing, before the first round, at each of the three.
+    /// Warm-up of each workload before the first round.
     pub warm_up: Duration,
-    /// For each figure.
+    /// Duration of each measurement.
     pub figure: Duration,
 }
 
-/// Measures a broker of this version and the engine by turns, in new folders inside of `dir`, which go away again. Its jars
-/// are kept in `cache`.
+/// Measures a broker and the engine alternately, in temporary directories under `dir`. Jars are kept in `cache`.
 ///
 /// # Errors
-/// [`BenchError::Broker`] where no broker can be run, or its logs have other markers than were counted; [`BenchError::Io`].
+/// [`BenchError::Broker`] if the broker cannot run or wrote the wrong number of markers; [`BenchError::Io`].
 ///
 /// # Panics
-/// If a log does not take a marker that it must take.
+/// If a log rejects a valid marker.
 pub fn rows(
     version: &str,
     cache: &Path,
@@ -71,14 +68,14 @@ pub fn rows(
     size: &MarkersSize,
     times: &BrokerTimes,
 ) -> Result<Vec<Row>, BenchError> {
-    let folder = tempfile::tempdir_in(dir).map_err(BenchError::io("create a folder in", dir))?;
+    let folder = tempfile::tempdir_in(dir).map_err(BenchError::io("create a directory in", dir))?;
     let mut driven = Driven::start(&broker::jars(version, cache)?, folder.path())?;
     for (work, _) in WORKS {
         driven.nanos(work, times.warm_up)?;
     }
-    let name = format!("{PRODUCERS} transactions × {PARTITIONS} logs, a marker");
+    let name = format!("{PRODUCERS} transactions × {PARTITIONS} logs, per marker");
     let row = |name: &str, called: &str| Row::new(name, &format!("broker {version}, {called}"));
-    let mut rows = WORKS.map(|(_, called)| [row(&name, called), row("its processor time", called)]);
+    let mut rows = WORKS.map(|(_, called)| [row(&name, called), row("broker CPU time", called)]);
     for _ in 0..size.repeats.get() {
         for (rows, (work, _)) in rows.iter_mut().zip(WORKS) {
             let limits = driven.nanos(work, times.figure)?;
@@ -104,7 +101,7 @@ fn processor_time() -> Duration {
     Duration::from_micros(micros.unsigned_abs())
 }
 
-/// Nanoseconds of a marker of the engine, and those of a processor.
+/// Returns the engine's wall and CPU nanoseconds per marker.
 fn own(place: &Path, count: usize) -> [f64; 2] {
     let partitions: Vec<_> =
         (0..PARTITIONS).map(|number| TopicPartition::new(format!("markers{number}"), 0)).collect();
@@ -171,7 +168,7 @@ impl Driven {
         Ok(Self { driver, answers, said, broker })
     }
 
-    /// Nanoseconds of a marker, and those of a processor, while it does such work for so long.
+    /// Runs a workload and returns the broker's wall and CPU nanoseconds per marker.
     fn nanos(&mut self, work: &str, time: Duration) -> Result<[f64; 2], BenchError> {
         let used = self.broker.processor_time()?;
         let mut answer = String::new();
@@ -181,7 +178,7 @@ impl Driven {
             let said = fs::read(&self.said).unwrap_or_default();
             let said = String::from_utf8_lossy(&said);
             BenchError::Broker(format!(
-                "its driver answered {answer:?} to {work} ({heard:?}) and said:\n{said}"
+                "unexpected driver reply {answer:?} to {work} ({heard:?}); its output:\n{said}"
             ))
         })?;
         let used = self.broker.processor_time()? - used;

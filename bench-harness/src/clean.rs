@@ -1,15 +1,14 @@
-//! The log cleaner, against a plain copy of the files that it cleans.
+//! Compaction throughput, compared with copying the same files.
 //!
 //! | row | log |
 //! |---|---|
-//! | all records live | an id for each record |
-//! | 95 % dead | 20 versions of each id |
-//! | 95 % dead, by known positions | the same, after a load; every segment is checked before it is replaced |
-//! | a load beside a cleaning | that of a log of live records by one thread, while another one cleans; against the load alone |
+//! | all live | one record per id |
+//! | 95 % dead | 20 records per id |
+//! | 95 % dead, by known positions | the same, using a loaded map; each segment is checked before it is replaced |
+//! | load during compaction | one thread loads an all-live log while another compacts; the baseline is the load alone |
 //!
-//! The copy maps each file and writes it by `pwrite`, a MiB at a time. What is cleaned is on the device when it takes the place
-//! of the old segments; so there is also a copy that is brought there. On a folder in memory (`--data /dev/shm`) both are the
-//! same, and the device has no say.
+//! The copy maps each file and writes it with `pwrite` in 1 MiB pieces. Compaction syncs its output before the swap,
+//! so a synced copy is measured too. `--data /dev/shm` takes the disk out of the comparison.
 
 use std::fs::{self, File};
 use std::num::NonZero;
@@ -33,7 +32,7 @@ use crate::store::{self, NOW_MS, Row, StoreResult, spread};
 /// Versions of each key where 95 % are dead.
 const VERSIONS: usize = 20;
 const PIECE: usize = 1 << 20;
-/// Where the logs lie that are cleaned by keys, and those that a load knows.
+/// Directory names of the logs compacted by key and by known position.
 const LOG: &str = "log-0";
 const STATE_LOG: &str = "__transaction_state-0";
 /// Bytes of a transactional id.
@@ -41,7 +40,7 @@ const ID_BYTES: usize = 36;
 /// Records that are appended at once.
 const APPENDED: usize = 4096;
 
-/// How much a run does.
+/// The size of a run.
 #[derive(Clone, Copy, Debug)]
 pub struct CleanSize {
     /// Rounds.
@@ -50,24 +49,24 @@ pub struct CleanSize {
     pub log_bytes: u64,
 }
 
-/// Measures everything, in a new folder inside of `dir`, which goes away again.
+/// Runs the benchmark in a temporary directory under `dir`.
 ///
 /// # Errors
-/// [`BenchError`] where the folder cannot be written to.
+/// [`BenchError`] if the directory is not writable.
 ///
 /// # Panics
 /// If a log cannot be cleaned.
 pub fn run(dir: &Path, size: &CleanSize) -> Result<StoreResult, BenchError> {
-    let folder = tempfile::tempdir_in(dir).map_err(BenchError::io("create a folder in", dir))?;
+    let folder = tempfile::tempdir_in(dir).map_err(BenchError::io("create a directory in", dir))?;
     let place = folder.path();
     let cleanings =
         [(LOG, 1, "all live"), (LOG, VERSIONS, "95 % dead"), (STATE_LOG, VERSIONS, "95 % dead, known")];
     let mut rows = Vec::new();
     for (_, _, name) in cleanings {
-        rows.push(Row::new(format!("cleaning, {name}, a MiB"), "P, a plain copy"));
-        rows.push(Row::new(format!("cleaning, {name}, a MiB"), "P on the device"));
+        rows.push(Row::new(format!("compaction, {name}, per MiB"), "copy throughput"));
+        rows.push(Row::new(format!("compaction, {name}, per MiB"), "synced copy throughput"));
     }
-    let mut beside = Row::new("a load beside a cleaning, a MiB", "the load alone");
+    let mut beside = Row::new("load during compaction, per MiB", "the load alone");
     for _ in 0..size.repeats.get() {
         for (number, (name, versions, _)) in cleanings.into_iter().enumerate() {
             let directory = place.join(name);
@@ -116,7 +115,7 @@ fn write(place: &Path, name: &str, bytes: u64, versions: usize) {
     while log.size() < bytes {
         batches.restart(log.log_end_offset(), 0);
         for _ in 0..APPENDED {
-            // Any of them, so that what is left lies everywhere.
+            // Pick ids at random, so that live records are spread over the log.
             let any = number.wrapping_mul(0x9E37_79B9_7F4A_7C15);
             let any = (any ^ any >> 31).wrapping_mul(0xD6E8_FEB8_6659_FD93) >> 20;
             let id = if versions == 1 { number } else { any % ids };
@@ -132,7 +131,7 @@ fn write(place: &Path, name: &str, bytes: u64, versions: usize) {
     log.close().expect("closed");
 }
 
-/// Seconds of a copy, and with bringing it to the device.
+/// Returns the seconds for a copy, without and with a sync.
 fn copy(log: &Path, place: &Path) -> Result<[f64; 2], BenchError> {
     let (mut files, started) = (Vec::new(), Instant::now());
     for source in segments(log)? {
@@ -162,7 +161,7 @@ fn segments(log: &Path) -> Result<Vec<PathBuf>, BenchError> {
     Ok(paths.filter(|path| path.extension().is_some_and(|ending| ending == "log")).collect())
 }
 
-/// A log that is ready to be cleaned, and what with.
+/// Opens a log and its cleaner.
 fn open(place: &Path, name: &str) -> (Log, Cleaner) {
     let log = store::open(place, name, true);
     log.update_high_watermark(log.log_end_offset()).expect("an offset");

@@ -1,14 +1,14 @@
-//! Reading as consumers do, and looking at headers only: against memory.
+//! Consumer reads and header scans, compared with memory latency and bandwidth.
 //!
-//! | row | held against |
+//! | row | baseline |
 //! |---|---|
-//! | from header to header, batches of 16 KiB | L: a load whose address the load before it gave |
-//! | the same, batches of 200 bytes | R: reading every byte |
-//! | records of a `read_committed` consumer, a tenth of them aborted | those of a `read_uncommitted` one |
-//! | opening a log without producer snapshots: last stable offset and open transactions | R |
+//! | header scan, 16 KiB batches | memory latency: one dependent load |
+//! | header scan, 200-byte batches | read bandwidth |
+//! | `read_committed`, 10 % aborted | `read_uncommitted` |
+//! | rebuilding the last stable offset and open transactions without snapshots | read bandwidth |
 //!
-//! Logs are in the page cache. R and the hops go over mappings that were touched before. Opening a log maps it anew and pays
-//! for that; so it is held against an R that does the same as well.
+//! Logs are in the page cache. Scans and their baseline use mappings that are already faulted in. Opening a log maps
+//! it again, so it is also compared with reading a new mapping.
 
 use std::fs;
 use std::hint::black_box;
@@ -34,45 +34,45 @@ const PRODUCERS: usize = 20;
 const TRANSACTION_BATCHES: usize = 10;
 /// Bytes that are appended at once.
 const APPEND_BYTES: usize = 1 << 20;
-/// Bytes of the memory that is chased through: more than any cache has.
+/// Size of the pointer-chasing buffer, larger than any CPU cache.
 const CHASE_BYTES: usize = 1 << 30;
 const CHASES: usize = 4_000_000;
 
-/// How much a run does.
+/// The size of a run.
 #[derive(Clone, Copy, Debug)]
 pub struct CommittedSize {
     /// Rounds.
     pub repeats: NonZero<u32>,
     /// Bytes of each log.
     pub log_bytes: u64,
-    /// Bytes of the memory that is chased through.
+    /// Size of the pointer-chasing buffer, in bytes.
     pub chase_bytes: usize,
 }
 
 impl CommittedSize {
-    /// So many rounds over logs of so many bytes.
+    /// Sets the rounds and log size, with the default pointer-chasing buffer.
     pub fn new(repeats: NonZero<u32>, log_bytes: u64) -> Self {
         Self { repeats, log_bytes, chase_bytes: CHASE_BYTES }
     }
 }
 
-/// Measures everything, in a new folder inside of `dir`, which goes away again.
+/// Runs the benchmark in a temporary directory under `dir`.
 ///
 /// # Errors
-/// [`BenchError`] where the folder cannot be written to.
+/// [`BenchError`] if the directory is not writable.
 ///
 /// # Panics
-/// If a log does not take or give what it must.
+/// If an append fails or a read returns a wrong result.
 pub fn run(dir: &Path, size: &CommittedSize) -> Result<StoreResult, BenchError> {
-    let folder = tempfile::tempdir_in(dir).map_err(BenchError::io("create a folder in", dir))?;
+    let folder = tempfile::tempdir_in(dir).map_err(BenchError::io("create a directory in", dir))?;
     let mut rows = [
-        Row::new("hop, batches of 16 KiB, a batch", "L"),
-        Row::new("hop, batches of 200 bytes, a batch", "R"),
-        Row::new("read_committed, 10 % aborted, a record", "read_uncommitted"),
-        Row::new("opening without snapshots, 16 KiB, a batch", "R"),
-        Row::new("the same, 200 bytes, a batch", "R"),
-        Row::new("opening without snapshots, 16 KiB, a batch", "R of a new mapping"),
-        Row::new("the same, 200 bytes, a batch", "R of a new mapping"),
+        Row::new("header scan, 16 KiB batches, per batch", "memory latency"),
+        Row::new("header scan, 200 B batches, per batch", "read bandwidth"),
+        Row::new("read_committed, 10 % aborted, per record", "read_uncommitted"),
+        Row::new("open without snapshots, 16 KiB, per batch", "read bandwidth"),
+        Row::new("open without snapshots, 200 B, per batch", "read bandwidth"),
+        Row::new("open without snapshots, 16 KiB, per batch", "read bandwidth, new mapping"),
+        Row::new("open without snapshots, 200 B, per batch", "read bandwidth, new mapping"),
     ];
     let logs = [(16 << 10, "large-0"), (200, "small-0")];
     for (bytes, name) in logs {
@@ -196,7 +196,7 @@ fn hop(log: &Log) -> (f64, f64) {
     (batches as f64, started.elapsed().as_nanos() as f64 / batches as f64)
 }
 
-/// Nanoseconds a record that lies below an offset, whoever gets it.
+/// Returns nanoseconds per record below an offset, counting filtered records too.
 fn consume(log: &Log, isolation: Isolation, end: Offset) -> f64 {
     let mut records = log.records(Offset(0), isolation);
     let (mut sum, started) = (0, Instant::now());

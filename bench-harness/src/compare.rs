@@ -1,39 +1,36 @@
-//! Whether one run was slower than another, or only looks so.
+//! Detects regressions between two runs.
 //!
-//! Each row of both runs is a sample of times, or, where both runs have measured what merely reading costs, of times
-//! as multiples of that in the same round: then a machine that is slower as a whole does not count as a regression.
-//! For each row two questions:
+//! Each row is a sample of times. If both runs measured read bandwidth, times are divided by the read time of the same
+//! round, so that a slower machine is not a regression. Each row gets:
 //!
-//! 1. How much slower is B? The median of all ratios of a time in B to a time in A (the Hodges–Lehmann estimate, on
-//!    logarithms).
-//! 2. Could chance alone have ordered the times so? The exact one-sided Mann–Whitney test, which assumes nothing of
-//!    how times are distributed; its p is multiplied over the rows by Holm's rule, so that many rows give chance no
-//!    more room than one.
+//! 1. A slowdown: the median of all ratios of a time in B to a time in A (the Hodges–Lehmann estimate on logarithms).
+//! 2. A p-value from the exact one-sided Mann–Whitney test, which assumes no distribution, with Holm's correction for
+//!    the number of rows.
 //!
-//! A row is a regression where B is slower by at least 2 %, and p is below 5 %. Few repeats cannot show anything: 4
-//! against 4 are the least for one row, 5 against 5 for up to twelve; the verdict says where that is so.
+//! A regression is a slowdown of at least 2 % with p below 5 %. Detecting one takes at least 4 repeats per run for one
+//! row, and 5 for up to twelve rows. The verdict names rows with too few.
 
 use std::fmt::Write as _;
 
 use crate::result::{Loader, Row, RunResult, Spread};
 
-/// Least slowdown that counts, as a share.
+/// Minimum slowdown that is reported, as a fraction.
 const SLOWDOWN_MIN: f64 = 0.02;
-/// Chance that is accepted to call mere noise a regression, for all rows together.
+/// Accepted false-positive rate over all rows.
 const ERROR_MAX: f64 = 0.05;
 
-/// What became of one row from A to B.
+/// The change in one row from A to B.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Change {
     /// The row.
     pub row: String,
     /// Times of B as a multiple of those of A.
     pub ratio: f64,
-    /// Chance that equal rows come out like this or slower, over all rows.
+    /// Corrected p-value for "B is slower".
     pub p_slower: f64,
-    /// The same for faster.
+    /// Corrected p-value for "B is faster".
     pub p_faster: f64,
-    /// Whether so few repeats could have shown anything.
+    /// Whether there were enough repeats to detect a change.
     pub could_tell: bool,
 }
 
@@ -52,13 +49,13 @@ impl Change {
 /// The comparison of two runs.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Verdict {
-    /// Rows that both have, without those that merely read.
+    /// Rows present in both runs, except the read baselines.
     pub changes: Vec<Change>,
-    /// What stands in the way of comparing them, a sentence each.
+    /// Differences in setup that weaken the comparison.
     pub differences: Vec<String>,
-    /// B found something else than A in the same log, or its loaders do not agree.
+    /// B loaded a different result from the same log, or its loaders disagree.
     pub is_other_answer: bool,
-    /// Times are multiples of what merely reading cost.
+    /// Times are relative to the read baseline.
     pub is_relative: bool,
 }
 
@@ -68,7 +65,7 @@ impl Verdict {
         self.is_other_answer || self.changes.iter().any(Change::is_regression)
     }
 
-    /// For people.
+    /// Formats the result as text.
     pub fn text(&self) -> String {
         let mut out = String::new();
         let width = self.changes.iter().map(|change| change.row.len()).max().unwrap_or(0);
@@ -77,7 +74,7 @@ impl Verdict {
                 _ if change.is_regression() => "SLOWER",
                 _ if change.is_improvement() => "faster",
                 _ if !change.could_tell => "too few repeats to tell",
-                _ => "no difference that noise does not explain",
+                _ => "within noise",
             };
             let (percent, p) = ((change.ratio - 1.0) * 100.0, change.p_slower.min(change.p_faster));
             let _ = writeln!(out, "{:width$}  {percent:+6.1} %  p {p:.3}  {word}", change.row);
@@ -85,12 +82,12 @@ impl Verdict {
         for difference in &self.differences {
             let _ = writeln!(out, "note: {difference}");
         }
-        let what = if self.is_relative { "times over the time of merely reading" } else { "times" };
+        let what = if self.is_relative { "times relative to the read baseline" } else { "times" };
         let slower = self.changes.iter().filter(|change| change.is_regression()).count();
         let silent = self.changes.iter().filter(|change| !change.could_tell).count();
         let verdict = match (self.is_other_answer, slower, self.changes.len()) {
             (true, ..) => "the answers differ".to_owned(),
-            (_, _, 0) => "nothing that both runs measured".to_owned(),
+            (_, _, 0) => "the runs have no row in common".to_owned(),
             (_, 0, _) if silent > 0 => format!("no regression seen, but {silent} rows cannot tell"),
             (_, 0, rows) => format!("no regression in {rows} rows"),
             (_, slower, rows) => format!("regression in {slower} of {rows} rows"),
@@ -149,7 +146,7 @@ pub fn compare(a: &RunResult, b: &RunResult) -> Verdict {
     Verdict { changes, differences, is_other_answer, is_relative }
 }
 
-/// Times of the repeats that count; relative ones where that was measured for this row, too.
+/// Returns the valid times, relative to the read baseline if the row has one.
 fn times(run: &RunResult, row: &Row, is_relative: bool) -> Vec<f64> {
     match run.read_for(&row.key).filter(|_| is_relative) {
         Some(read) => row.times_faster_than(read).into_iter().map(|share| 1.0 / share).collect(),
@@ -163,9 +160,9 @@ fn ratio(before: &[f64], after: &[f64]) -> Option<f64> {
     Spread::of(ratios).map(|spread| spread.median.exp())
 }
 
-/// The chance that `after` is ordered behind `before` as much as it is, or more, if both are the same.
+/// Returns the one-sided p-value that `after` is greater than `before`.
 fn p_greater(before: &[f64], after: &[f64]) -> f64 {
-    // Ties count as half, and are rounded to the side that says less.
+    // Ties count as half, rounded conservatively.
     let halves: usize = before
         .iter()
         .flat_map(|before| {
@@ -177,10 +174,9 @@ fn p_greater(before: &[f64], after: &[f64]) -> f64 {
     orders.iter().skip(halves / 2).sum::<f64>() / all
 }
 
-/// How many orders of m and n values have so many pairs with the value of the second group behind that of the first;
-/// by the number of pairs, from 0 to m × n.
+/// Counts the orderings of m and n values by their U statistic, from 0 to m × n.
 fn orders(m: usize, n: usize) -> Vec<f64> {
-    // The largest value is of the first group, and behind it is nothing; or of the second, and it is behind all m.
+    // The largest value adds 0 to U if it is in the first group, and m if it is in the second.
     let mut shorter = vec![vec![1.0]; m + 1];
     for of_second in 1..=n {
         let mut rows: Vec<Vec<f64>> = vec![vec![1.0]];
@@ -199,7 +195,7 @@ fn orders(m: usize, n: usize) -> Vec<f64> {
     shorter.swap_remove(m)
 }
 
-/// Holm's correction for many questions at once.
+/// Applies Holm's correction for multiple comparisons.
 fn holm(changes: &mut [Change], p: impl Fn(&mut Change) -> &mut f64) {
     let mut all: Vec<&mut f64> = changes.iter_mut().map(p).collect();
     all.sort_by(|x, y| x.total_cmp(y));

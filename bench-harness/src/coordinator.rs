@@ -1,14 +1,13 @@
-//! A transaction coordinator: what its state changes cost, and for how long clients wait for it.
+//! Transaction coordinator throughput and latency.
 //!
-//! | row | what |
+//! | row | measures |
 //! |---|---|
-//! | a state change | one partition, one thread, a thousand ids whose records are appended together, in the page cache |
-//! | a durable commit | from the request to the last record, markers on five partitions that all clients share, 1,000 clients at once, everything on the device; F is a plain `pwrite` with `fdatasync`. The row behind it is a count |
-//! | the window | from the election of 50 partitions until every id can be asked, by two threads; against a load of the directory |
-//! | the longest pause | of requests while the idle ids of their partition are removed; against those of another partition |
+//! | state change | one partition and thread, 1,000 ids appended together, no sync |
+//! | durable commit | request to last synced record, for 1,000 concurrent clients with markers on five shared partitions; the next row counts the syncs |
+//! | load window | election of 50 partitions until every id is served, on two threads; the baseline is a replay |
+//! | longest pause | request latency while the partition's idle ids expire; the baseline expires another partition's |
 //!
-//! Three threads share the machine for the last row, so part of a pause is that a thread has to wait for its turn: that part is in
-//! the other figure as well.
+//! The last row runs three threads, so both its figure and its baseline include scheduling delay.
 
 use std::num::NonZero;
 use std::path::Path;
@@ -40,16 +39,16 @@ const CLIENTS: usize = 1000;
 const SHARED: i32 = 5;
 const PARTITIONS: NonZero<u32> = NonZero::new(50).unwrap();
 
-/// How much a run does.
+/// The size of a run.
 #[derive(Clone, Copy, Debug)]
 pub struct CoordinatorSize {
     /// Rounds.
     pub repeats: NonZero<u32>,
-    /// Transactions of each of the thousand ids, and commits of each client are a hundredth of it.
+    /// Transactions per id. Each client makes a hundredth as many durable commits.
     pub transactions: u32,
-    /// Ids in 50 partitions that are loaded.
+    /// Ids to load, over 50 partitions.
     pub ids: u64,
-    /// Ids in one partition that are removed.
+    /// Ids to expire, in one partition.
     pub idle_ids: u64,
 }
 
@@ -69,21 +68,21 @@ fn request() -> InitProducerIdRequest {
     InitProducerIdRequest::new(60_000)
 }
 
-/// Measures everything, in a new folder inside of `dir`, which goes away again.
+/// Runs the benchmark in a temporary directory under `dir`.
 ///
 /// # Errors
-/// [`BenchError`] where the folder cannot be written to.
+/// [`BenchError`] if the directory is not writable.
 ///
 /// # Panics
-/// If the coordinator does not do what it must.
+/// If the coordinator returns an unexpected result.
 pub fn run(dir: &Path, size: &CoordinatorSize) -> Result<StoreResult, BenchError> {
-    let folder = tempfile::tempdir_in(dir).map_err(BenchError::io("create a folder in", dir))?;
+    let folder = tempfile::tempdir_in(dir).map_err(BenchError::io("create a directory in", dir))?;
     let mut rows = [
-        Row::new("a state change, one partition, page cache", ""),
-        Row::new("a durable commit, 1,000 clients", "F, an fdatasync"),
-        Row::new("the same: fdatasyncs for 1,000 of them", ""),
-        Row::new("the window of 50 partitions, an id", "a load of the directory"),
-        Row::new("the longest pause while ids are removed", "the longest beside another partition's"),
+        Row::new("state change, one partition, page cache", ""),
+        Row::new("durable commit, 1,000 clients", "sync latency"),
+        Row::new("fdatasyncs per 1,000 commits", ""),
+        Row::new("load window, 50 partitions, per id", "a load of the directory"),
+        Row::new("longest pause during id expiry", "expiry in another partition"),
     ];
     let loaded = folder.path().join("loaded");
     generated(&loaded, size.ids, PARTITIONS);
@@ -136,7 +135,7 @@ fn shard(log: &Arc<Log>, place: &Path) -> Shard {
         .expect("a shard")
 }
 
-/// Appends what waits, and has it replicated.
+/// Appends the pending records and marks them replicated.
 fn append(shard: &Shard) {
     shard.append_waiting(NOW_MS);
     shard.log().update_high_watermark(shard.log().log_end_offset()).expect("an offset");
@@ -258,7 +257,7 @@ fn durable_commits(place: &Path, rounds: u32) -> [f64; 2] {
     [commits.as_nanos() as f64 / count, synced as f64 * 1000.0 / count]
 }
 
-/// Nanoseconds an id, of the window and of a load.
+/// Returns nanoseconds per id for the load window and for a replay.
 fn windows(place: &Path, ids: u64) -> [f64; 2] {
     let replay = redrive::replay(place).expect("a log directory");
     let loaded = replay.run().expect("a load");
@@ -291,8 +290,7 @@ fn nobody(_: &TopicPartition) -> Result<LedLog, MarkerError> {
     Err(MarkerError::NotLeaderOrFollower)
 }
 
-/// The longest that a request took while ids of its partition were removed, and while those of another one were, in nanoseconds:
-/// three threads share the machine both times.
+/// Returns the maximum request latency in nanoseconds during expiry in the same partition, and in another.
 fn removal(places: [&Path; 2], ids: u64) -> [f64; 2] {
     let roots = places.map(root);
     let logs = roots.each_ref().map(|root| root.logs().remove(0));

@@ -1,8 +1,7 @@
-//! Whether the processors that the machine shows are cores of their own just now.
+//! Detects whether each virtual CPU currently has its own core.
 //!
-//! Two virtual processors may be the two hyper-threads of one core, or share it with a neighbour, and this changes by
-//! the minute. A loop that keeps a unit of the core busy which both hyper-threads share tells: two threads of it get
-//! twice as much done as one only where they have a core each.
+//! Virtual CPUs may share a core with each other or another tenant, and this changes by the minute. The probe
+//! saturates the multiplier, which hyper-threads share, so its throughput scales only with real cores.
 
 use std::hint::black_box;
 use std::num::NonZero;
@@ -14,12 +13,12 @@ use std::time::{Duration, Instant};
 const CHAINS: usize = 8;
 /// Multiplications in one try.
 const STEPS: u32 = 4_000_000;
-/// Tries; the best counts, since anything that disturbs makes it longer.
+/// Attempts. The best is used, since interference only adds time.
 const TRIES: usize = 3;
-/// Least ratio at which figures of several threads mean what they say, for each thread: 1.9 for two.
+/// Minimum speed-up per thread for valid multi-threaded figures: 1.9 for two threads.
 const RATIO_PER_THREAD_MIN: f64 = 0.95;
 
-/// What so many threads get done, as a multiple of what one does.
+/// Returns the throughput of `threads` threads relative to one.
 pub fn ratio(threads: NonZero<usize>) -> f64 {
     let alone = best(NonZero::<usize>::MIN);
     let together = best(threads);

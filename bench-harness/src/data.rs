@@ -1,8 +1,8 @@
-//! Log directories of scenarios, made once and kept.
+//! Generates and caches the log directories of scenarios.
 //!
 //! ```text
-//! DATA/<writer>-<hash of what was asked for>/logs/       the log directory
-//!                                           made.json    what was asked for, and when
+//! DATA/<writer>-<hash of parameters>/logs/       the log directory
+//! DATA/<writer>-<hash of parameters>/made.json   parameters, creation time and totals
 //! ```
 
 use std::fs;
@@ -18,15 +18,15 @@ use sha2::{Digest, Sha256};
 use crate::error::BenchError;
 use crate::scenario::Data;
 
-/// Oldest data that are used again, in ms: a broker expires ids by their time stamps.
+/// Maximum age of cached data in ms. A broker expires ids by their timestamps.
 const AGE_MAX_MS: i64 = 14 * 86_400_000;
 
-/// A log directory, and what it holds.
+/// Parameters and totals of a generated log directory.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Made {
-    /// What was asked for.
+    /// Generator parameters.
     pub data: Data,
-    /// Moment at which the log ends, ms since 1970.
+    /// Time of the log's end, as Unix time in ms.
     pub now_ms: i64,
     /// Version of the generator's package.
     pub generator: String,
@@ -38,7 +38,7 @@ pub struct Made {
     pub bytes: u64,
 }
 
-/// The parameters of `redrive generate` for this.
+/// Converts a scenario's data to generator parameters.
 pub fn spec(data: &Data, now_ms: i64) -> Spec {
     let mut spec = Spec::new(data.writer.0, data.seed, now_ms);
     spec.volume = Volume::Ids(data.ids);
@@ -49,7 +49,7 @@ pub fn spec(data: &Data, now_ms: i64) -> Spec {
     spec
 }
 
-/// The log directory for this below `cache`, and what it holds. Made if it is not there, or is so old that a broker
+/// Returns the log directory under `cache` and its totals. Generates it if it is missing, or so old that a broker
 /// would soon expire its ids.
 ///
 /// # Errors
@@ -67,7 +67,7 @@ pub fn prepare(data: &Data, cache: &Path) -> Result<(PathBuf, Made), BenchError>
             return Ok((logs, made));
         }
     }
-    // Whatever is there is too old, or half of something.
+    // Any existing data is stale or incomplete.
     if folder.exists() {
         fs::remove_dir_all(&folder).map_err(BenchError::io("remove", &folder))?;
     }
@@ -100,7 +100,7 @@ pub(crate) fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// The segments below a log directory, in the order of folders and base offsets.
+/// Lists the transaction log's segments, sorted by directory name and base offset.
 ///
 /// # Errors
 /// [`BenchError::Io`].

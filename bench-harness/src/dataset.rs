@@ -11,7 +11,7 @@ const TOPIC: &str = "__transaction_state";
 /// Partitions of the shipped directory, numbered from 0.
 const PARTITIONS: usize = 50;
 
-/// Folders of the shipped directory's partitions, by number.
+/// Directories of the shipped directory's partitions, by number.
 fn partition_folders() -> Vec<PathBuf> {
     (0..PARTITIONS).map(|number| corpus::plain_data_dir().join(format!("{TOPIC}-{number}"))).collect()
 }
@@ -27,7 +27,7 @@ fn segment_files(folder: &Path) -> io::Result<Vec<PathBuf>> {
 /// Every batch of the shipped directory, one after the other, in one buffer.
 ///
 /// # Errors
-/// What reading the files gives.
+/// If a file cannot be read.
 pub fn batches() -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     for folder in partition_folders() {
@@ -42,7 +42,7 @@ pub fn batches() -> io::Result<Vec<u8>> {
 /// is one. Only the `.log` files are copied. Removed when dropped.
 ///
 /// # Errors
-/// What copying the files gives.
+/// If a file cannot be copied.
 pub fn repeated(times: usize) -> io::Result<TempDir> {
     let memory = Path::new("/dev/shm");
     let parent = if memory.is_dir() { memory.to_path_buf() } else { std::env::temp_dir() };

@@ -1,8 +1,7 @@
-//! Appends that are to be on the device, against F: one `pwrite` of the same bytes that makes a file longer, and its
-//! `fdatasync`.
+//! Durable appends, compared with sync latency: one extending `pwrite` of the same bytes and its `fdatasync`.
 //!
-//! No log can be faster than its device, but many appends can share a sync, and syncs of several files can run side by
-//! side. Every row is held against the median F of the same round, since devices get slower and faster by the minute.
+//! Group commit lets many appends share a sync, and different files sync in parallel. Each row is compared with the
+//! sync latency of the same round, because device speed drifts.
 
 use std::collections::VecDeque;
 use std::fmt::Write as _;
@@ -24,52 +23,51 @@ use crate::error::BenchError;
 use crate::facts::Facts;
 use crate::store::{self, NOW_MS, RECORD_BYTES, Row, StoreResult};
 
-/// Appends that wait at any time, where a log is given as many as it takes.
+/// Appends in flight in the throughput rows.
 const OUTSTANDING: usize = 1000;
 const THREADS: usize = 4;
-/// How far apart the moments are from which [`record_waits`] counts.
+/// Interval between the arrivals that [`record_waits`] simulates.
 const MOMENTS: Duration = Duration::from_micros(10);
-/// Logs that one append each is made to at once: as many partitions as `__transaction_state` has.
+/// Logs appended to concurrently: the default partition count of `__transaction_state`.
 const LOGS: usize = 50;
-/// As many as 50 logs gain from; a machine has one syncer for logs of every kind.
+/// The most sync threads that 50 logs benefit from. All logs share one syncer.
 const SYNC_THREADS: NonZero<usize> = NonZero::new(8).unwrap();
 
-/// Names, and what each is held against: F is the median of plain syncs, F99 their 99th percentile. In the order in which
-/// [`round`] gives the figures.
+/// Row names and baselines, in the order that [`round`] returns them.
 const ROWS: [(&str, &str); 13] = [
-    ("F: pwrite + fdatasync of a record, median", ""),
-    ("F99: the same, p99", "F"),
-    ("append, 4 threads with 250 tickets each", "F"),
-    ("append, 1,000 threads that wait for each", "F"),
-    ("append in EachAppend, 4 threads", "F"),
-    ("append to each of 50 logs, all durable", "F"),
-    ("the same by pwrite + fdatasync in turn", "F"),
-    ("time between appends at half of the rate of row 3", "F"),
-    ("latency of an append then, median", "F"),
-    ("the same, p99", "F"),
-    ("the same, p99", "F99"),
-    ("a record at any moment, synced by the next plain sync", "F"),
-    ("the same, p99", "F"),
+    ("sync latency (pwrite + fdatasync), median", ""),
+    ("sync latency, p99", "sync latency"),
+    ("append, 4 threads with 250 tickets each", "sync latency"),
+    ("append, 1,000 threads that wait for each", "sync latency"),
+    ("append in EachAppend, 4 threads", "sync latency"),
+    ("append to each of 50 logs, all durable", "sync latency"),
+    ("the same by pwrite + fdatasync in turn", "sync latency"),
+    ("time between appends at half of the rate of row 3", "sync latency"),
+    ("append latency at that rate, median", "sync latency"),
+    ("the same, p99", "sync latency"),
+    ("the same, p99", "p99 sync latency"),
+    ("ideal latency with back-to-back syncs", "sync latency"),
+    ("the same, p99", "sync latency"),
 ];
 
-/// How much a run does.
+/// The size of a run.
 #[derive(Clone, Copy, Debug)]
 pub struct DurableSize {
     /// Rounds.
     pub repeats: NonZero<u32>,
-    /// For how long each row is measured in a round, at least.
+    /// Minimum duration of each row in a round.
     pub row_time: Duration,
 }
 
-/// Measures everything, in a new folder inside of `dir`, which goes away again.
+/// Runs the benchmark in a temporary directory under `dir`.
 ///
 /// # Errors
-/// [`BenchError`] where the folder cannot be written to.
+/// [`BenchError`] if the directory is not writable.
 ///
 /// # Panics
-/// If a log does not take what it must take, or does not bring it to the device.
+/// If an append or a sync fails.
 pub fn run(dir: &Path, size: &DurableSize) -> Result<StoreResult, BenchError> {
-    let folder = tempfile::tempdir_in(dir).map_err(BenchError::io("create a folder in", dir))?;
+    let folder = tempfile::tempdir_in(dir).map_err(BenchError::io("create a directory in", dir))?;
     let facts = Facts::here(dir);
     let mut rows = ROWS.map(|(name, limit)| Row::new(name, limit)).to_vec();
     for round_number in 0..size.repeats.get() {
@@ -78,7 +76,7 @@ pub fn run(dir: &Path, size: &DurableSize) -> Result<StoreResult, BenchError> {
         let nanos = round(&place, size.row_time)?;
         for (row, own) in rows.iter_mut().zip(nanos) {
             row.nanos.push(own);
-            row.limit_nanos.push(if row.limit == "F99" { nanos[1] } else { nanos[0] });
+            row.limit_nanos.push(if row.limit == "p99 sync latency" { nanos[1] } else { nanos[0] });
         }
         fs::remove_dir_all(&place).map_err(BenchError::io("remove", &place))?;
         // Else the next round's first sync has to free what this one wrote.
@@ -88,9 +86,9 @@ pub fn run(dir: &Path, size: &DurableSize) -> Result<StoreResult, BenchError> {
     Ok(StoreResult { facts, rows })
 }
 
-/// For people: how long each thing took, and how many F that is or how many of it fit into one F.
+/// Formats each row's time and its ratio to sync latency.
 pub fn text(result: &StoreResult) -> String {
-    let mut text = format!("{:56} {:>10} {:>22}   {}\n", "", "µs each", "(min … max)", "of F (min … max)");
+    let mut text = format!("{:56} {:>10} {:>22}   {}\n", "", "µs each", "(min … max)", "ratio (min … max)");
     for row in &result.rows {
         let [least, median, most] = store::spread(row.nanos.iter().map(|nanos| nanos / 1e3));
         let range = format!("{least:.1} … {most:.1}");
@@ -103,7 +101,7 @@ pub fn text(result: &StoreResult) -> String {
                 writeln!(text, "   {limit} / {median:.digits$} ({least:.digits$} … {most:.digits$})")
             }
             _ => {
-                writeln!(text, "   {:.1} {limit} ({:.1} … {:.1})", 1.0 / median, 1.0 / most, 1.0 / least)
+                writeln!(text, "   {:.1} × {limit} ({:.1} … {:.1})", 1.0 / median, 1.0 / most, 1.0 / least)
             }
         };
     }
@@ -197,9 +195,8 @@ fn append(log: &Log) -> Ticket {
     appended.expect("an append").expect("a record").ticket
 }
 
-/// What records wait that come at any moment and are on the device with the sync after the one under way: the best that
-/// syncs one after the other allow. A sync that takes long counts for all who come meanwhile, as in [`open_loop`], and not
-/// once, as in the percentiles of syncs.
+/// Records the best latency that back-to-back syncs allow: a record is durable after the sync that follows the one in
+/// flight. A slow sync counts once per arrival during it, as in [`open_loop`].
 fn record_waits(waits: &mut Histogram<u64>, syncs: &[Duration]) {
     for pair in syncs.windows(2) {
         let mut left = pair[0];
@@ -210,12 +207,11 @@ fn record_waits(waits: &mut Histogram<u64>, syncs: &[Duration]) {
     }
 }
 
-/// Appends the bytes of a record to each of some new files, and brings one after the other to the device. How long all of
-/// them took each time.
+/// Times rounds that append a record to each of several new files and sync them in turn.
 pub(crate) fn syncs_in_turn(place: &Path, files: usize, time: Duration) -> Result<Vec<Duration>, BenchError> {
     let mut batch = CoordinatorBatches::new(Offset(0), 0);
     batch.push(NOW_MS, &[b'k'; RECORD_BYTES.0], Some(&[7; RECORD_BYTES.1])).expect("a record");
-    let folder = tempfile::tempdir_in(place).map_err(BenchError::io("create a folder in", place))?;
+    let folder = tempfile::tempdir_in(place).map_err(BenchError::io("create a directory in", place))?;
     let path = |number: usize| folder.path().join(number.to_string());
     let files: Vec<File> = (0..files)
         .map(|number| File::create_new(path(number)).map_err(BenchError::io("create", &path(number))))
@@ -234,7 +230,7 @@ pub(crate) fn syncs_in_turn(place: &Path, files: usize, time: Duration) -> Resul
     Ok(times)
 }
 
-/// Nanoseconds of an append where each thread makes the next one as soon as it has fewer tickets than this.
+/// Returns nanoseconds per append when each thread keeps a fixed number of tickets in flight.
 fn closed_loop(log: &Log, threads: usize, tickets_each: usize, time: Duration) -> f64 {
     let start = Barrier::new(threads + 1);
     let work = || {
@@ -265,15 +261,14 @@ fn closed_loop(log: &Log, threads: usize, tickets_each: usize, time: Duration) -
     })
 }
 
-/// How long appends take that begin at fixed times, whatever became of those before them. Counted from when an append was
-/// to begin, so that one that holds up others counts with all of them.
+/// Measures append latency at a fixed arrival rate, from each scheduled start, to avoid coordinated omission.
 fn open_loop(log: &Log, interval: Duration, time: Duration) -> Histogram<u64> {
     let (tell, told) = mpsc::channel();
     let started = Instant::now();
     let mut due = started;
     while due <= started + time {
         while Instant::now() < due {
-            // Not asleep, which would take too long, and not in the way of whoever syncs.
+            // Sleeping is too coarse, and spinning would starve the sync thread.
             thread::yield_now();
         }
         let tell = tell.clone();
@@ -302,7 +297,7 @@ mod tests {
         assert_eq!(result.rows.len(), ROWS.len());
         for row in &result.rows {
             assert!(row.nanos.len() == 2 && row.nanos.iter().all(|nanos| *nanos > 0.0), "{row:?}");
-            let limit = &result.rows[usize::from(row.limit == "F99")];
+            let limit = &result.rows[usize::from(row.limit == "p99 sync latency")];
             assert_eq!(row.limit_nanos, limit.nanos);
         }
         assert_eq!(fs::read_dir(dir.path()).expect("a folder").count(), 0);
@@ -327,14 +322,14 @@ mod tests {
             ..Row::new(name, limit)
         };
         let rows = vec![
-            row("F", "", [100_000.0; 3]),
-            row("many", "F", [1000.0, 2000.0, 500.0]),
-            row("long", "F", [200_000.0, 300_000.0, 800_000.0]),
+            row("sync latency", "", [100_000.0; 3]),
+            row("many", "sync latency", [1000.0, 2000.0, 500.0]),
+            row("long", "sync latency", [200_000.0, 300_000.0, 800_000.0]),
         ];
         let text = text(&StoreResult { facts: Facts::default(), rows });
         let lines: Vec<&str> = text.lines().map(str::trim_end).collect();
         assert!(lines[1].ends_with("100.0 … 100.0"), "{text}");
-        assert!(lines[2].ends_with("F / 100 (50 … 200)"), "{text}");
-        assert!(lines[3].ends_with("3.0 F (2.0 … 8.0)"), "{text}");
+        assert!(lines[2].ends_with("sync latency / 100 (50 … 200)"), "{text}");
+        assert!(lines[3].ends_with("3.0 × sync latency (2.0 … 8.0)"), "{text}");
     }
 }

@@ -1,40 +1,40 @@
-//! Why a measurement could not be made.
+//! Benchmark errors.
 
 use std::io;
 use std::path::{Path, PathBuf};
 
 use redrive_tools::generate::GenerateError;
 
-/// Why a measurement could not be made.
+/// A failed measurement.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum BenchError {
-    /// The operating system refused something.
+    /// An I/O operation failed.
     #[error("cannot {operation} {path}: {source}")]
     Io {
-        /// A verb.
+        /// The operation, as a verb.
         operation: &'static str,
-        /// What it was done to.
+        /// The file or directory.
         path: PathBuf,
-        /// What was said.
+        /// The underlying error.
         source: io::Error,
     },
-    /// A scenario or a result that is none.
+    /// A scenario, result or log is invalid.
     #[error("{path}: {reason}")]
     Content {
-        /// Where it was read.
+        /// The input's path or name.
         path: String,
-        /// A sentence.
+        /// The cause.
         reason: String,
     },
-    /// The data could not be made.
-    #[error("the data of the scenario: {0}")]
+    /// The log could not be generated.
+    #[error("cannot generate the scenario's log: {0}")]
     Generate(#[from] GenerateError),
-    /// A load failed, or gave what it must not.
+    /// A load failed or returned a wrong result.
     #[error("{0}")]
     Load(String),
     /// A broker could not be measured.
-    #[error("the broker: {0}")]
+    #[error("cannot measure the broker: {0}")]
     Broker(String),
 }
 

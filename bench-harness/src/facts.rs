@@ -1,4 +1,4 @@
-//! The machine, the build and the moment of a measurement.
+//! The hardware and build of a measurement.
 
 use std::fs;
 use std::path::Path;
@@ -7,16 +7,16 @@ use std::thread;
 
 use serde::{Deserialize, Serialize};
 
-/// CPU features that some loop here asks for.
+/// CPU features that the engine or a baseline uses.
 const FLAGS: [&str; 10] =
     ["sse4_2", "pclmulqdq", "avx2", "avx512f", "avx512bw", "avx512vl", "vpclmulqdq", "crc32", "pmull", "sve"];
 
-/// What a figure depends on besides the program. What could not be found out is empty.
+/// The environment of a measurement. Unknown values are empty.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Facts {
     /// Model of the CPU.
     pub cpu: String,
-    /// Its features, as far as anything here uses them.
+    /// CPU features relevant to the benchmarks.
     pub cpu_flags: Vec<String>,
     /// Processors that this process may use.
     pub processors: usize,
@@ -24,7 +24,7 @@ pub struct Facts {
     pub memory_bytes: u64,
     /// Name and release of the kernel.
     pub kernel: String,
-    /// File system of the data, and what it is mounted from.
+    /// File system and device of the data directory.
     pub file_system: String,
     /// `transparent_hugepage/enabled`.
     pub transparent_huge_pages: String,
@@ -39,7 +39,7 @@ pub struct Facts {
 }
 
 impl Facts {
-    /// Of this machine, for data in this folder.
+    /// Describes this machine and the file system of `data`.
     pub fn here(data: &Path) -> Self {
         let cpu = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
         let field = |name: &str| -> String {

@@ -1,7 +1,7 @@
-//! One measurement in a process of its own: what it is told, what it does, and what it answers.
+//! Runs one measurement in its own process.
 //!
-//! A fresh process has fresh memory and no warmed-up allocator. The clock of a load runs from opening the directory
-//! until any id can be answered, ids by state are known and everything that must be completed is listed.
+//! A fresh process has no pre-faulted memory or warm allocator. A load is timed from opening the directory until any
+//! id can be looked up, the counts by state are known and the pending completions are listed.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -28,14 +28,14 @@ const TOPIC: &str = "__transaction_state";
 /// The subcommand under which a program must call [`Job::answer_on_stdout`] with the argument after it.
 pub const SUBCOMMAND: &str = "measure-once";
 
-/// What a process is to do.
+/// A request to a measuring process.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Job {
     /// The log directory.
     pub root: PathBuf,
-    /// What with.
+    /// The operation to time.
     pub work: Work,
-    /// Whether to make the hash of what was found, after the clock was stopped.
+    /// Whether to digest the result, outside the timed section.
     pub answer: bool,
 }
 
@@ -45,44 +45,44 @@ pub struct Job {
 pub enum Work {
     /// Read mapped bytes.
     Read {
-        /// Threads to do so.
+        /// Reader threads.
         threads: NonZero<usize>,
     },
-    /// Read past the page cache.
+    /// Read with direct I/O.
     ReadDirect,
-    /// Load with redrive, several times one after the other; from the second time on memory is used again.
+    /// Load with redrive repeatedly. Loads after the first reuse memory.
     Redrive {
         /// Threads to load with.
         threads: NonZero<usize>,
-        /// What ids are compared by.
+        /// The id comparison mode.
         identity: IdentityName,
-        /// How bytes are to be reached.
+        /// The I/O mode.
         io: IoName,
-        /// How often.
+        /// Number of loads.
         loads: u32,
     },
     /// Load with the naive loader.
     Naive,
 }
 
-/// What a process answers.
+/// The reply of a measuring process.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Measured {
-    /// Each time that the work was done.
+    /// One measurement per repetition.
     pub times: Vec<Once>,
-    /// The hash of what was found.
+    /// The digest of the result.
     pub answer: Option<Answer>,
 }
 
-/// The work done once. What does not apply is zero or empty.
+/// One measurement. Fields that do not apply are zero or empty.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Once {
-    /// By the clock described at the [module](self); for reads, the best of a few passes.
+    /// Elapsed time as defined in the [module docs](self). For reads, the best of several passes.
     pub seconds: f64,
     /// Bytes of the segments.
     pub bytes: u64,
-    /// Ids with a state.
+    /// Live ids.
     pub ids: u64,
     /// Records.
     pub records: u64,
@@ -92,11 +92,11 @@ pub struct Once {
     pub by_state: BTreeMap<String, u64>,
     /// Bytes of redrive's maps when they were published.
     pub map_bytes: u64,
-    /// Most bytes of redrive's maps at any time.
+    /// Peak bytes of redrive's maps.
     pub map_bytes_peak: u64,
-    /// Most memory that the process had so far, mapped files included, bytes.
+    /// Peak resident bytes of the process, including mapped files.
     pub resident_bytes_peak: u64,
-    /// How bytes were reached.
+    /// The I/O mode used.
     pub io: String,
     /// Which checksum kernel was used.
     pub crc: String,
@@ -104,7 +104,7 @@ pub struct Once {
     pub first_touch_seconds: f64,
     /// For reads of mapped bytes: bytes per second that memcpy copied in the same process.
     pub memcpy_bytes_per_second: f64,
-    /// For reads past the page cache: reads in flight.
+    /// For direct I/O: reads in flight.
     pub depth: usize,
 }
 
@@ -127,10 +127,10 @@ impl Job {
         serde_json::from_slice(&output.stdout).map_err(BenchError::content("the answer of a process"))
     }
 
-    /// Does the work of a job that was given as text; what is to be written to stdout.
+    /// Runs a job given as JSON and returns the JSON reply.
     ///
     /// # Errors
-    /// As the work says.
+    /// If the job is invalid or fails.
     pub fn answer_on_stdout(job: &str) -> Result<String, BenchError> {
         let job: Self = serde_json::from_str(job).map_err(BenchError::content("a job"))?;
         serde_json::to_string(&job.run()?).map_err(BenchError::content("an answer"))
@@ -255,7 +255,7 @@ fn naive_once(root: &Path) -> Result<(Once, BTreeMap<i32, NaiveMap>), BenchError
     Ok((once, partitions))
 }
 
-/// What both loaders say; read from the system when the clock has stopped.
+/// Fills the fields common to both loaders, outside the timed section.
 fn found(elapsed: Duration, by_state: BTreeMap<&'static str, u64>, pending: usize) -> Once {
     Once {
         seconds: elapsed.as_secs_f64(),

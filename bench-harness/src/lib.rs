@@ -1,26 +1,19 @@
-//! What the benchmarks measure on, how, and what they print.
+//! The benchmark harness after the `bench` command.
 //!
-//! | module | gives |
+//! | module | purpose |
 //! |---|---|
-//! | [`scenario`] | what is measured, from `scenarios/` |
-//! | [`data`] | its log directory, made once and kept |
-//! | [`page_cache`] | brings files into a cache state, and looks whether they are in it |
-//! | [`mod@read`] | the limit: what it costs merely to touch the bytes |
-//! | [`cores`] | whether processors are cores of their own just now |
-//! | [`answer`] | what a loader found, as one hash |
-//! | [`job`] | one measurement in a process of its own |
-//! | [`broker`] | a real broker on the same log |
-//! | [`facts`] | machine and build |
-//! | [`result`], [`mod@run`] | all of it, several times over |
-//! | [`table`] | the result for people |
-//! | [`store`] | logs that are written to, against plain system calls |
-//! | [`durable`] | appends that are to be on the device, against one sync |
-//! | [`markers`] | transactions that end, against encoding and plain writes |
-//! | [`broker_markers`] | the same transactions in a real broker |
-//! | [`coordinator`] | state changes, commits, and for how long clients wait |
-//! | [`committed`] | headers and records of transactions, against memory |
-//! | [`mod@compare`] | whether a run was slower than another |
-//! | [`dataset`], [`summary`] | for the Criterion benches |
+//! | [`scenario`], [`data`] | load scenarios and their cached log directories |
+//! | [`page_cache`], [`cores`], [`facts`] | control and record the environment |
+//! | [`mod@read`], [`broker`] | baselines: read bandwidth and a real broker |
+//! | [`job`], [`answer`] | one measurement in a fresh process, and its result digest |
+//! | [`mod@run`], [`result`], [`table`] | interleaved rounds and their reports |
+//! | [`store`], [`durable`] | appends, reads, recovery and group commit |
+//! | [`markers`], [`broker_markers`] | transaction markers |
+//! | [`clean`] | compaction |
+//! | [`coordinator`] | state changes, commits and load windows |
+//! | [`committed`] | `read_committed` reads and header scans |
+//! | [`mod@compare`] | regression detection |
+//! | [`dataset`], [`summary`] | support for the Criterion benches |
 
 #![deny(unsafe_code)]
 

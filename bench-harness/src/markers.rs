@@ -1,12 +1,12 @@
-//! Ending transactions: markers encoded, written with their rules on, and made durable.
+//! The cost of encoding, validating, appending and syncing transaction markers.
 //!
-//! | row | held against |
+//! | row | baseline |
 //! |---|---|
-//! | encoding a marker with its checksum | the plain encoder that judges the engine's in tests |
-//! | markers appended 64 and 1,024 at once to each of several logs | encoding, and one `pwrite` for each marker |
-//! | 1,000 transactions that end on 10 partitions each | F: `pwrite` and `fdatasync` of a marker |
+//! | encoding a marker with its checksum | the tests' reference encoder |
+//! | appending 64 or 1,024 markers at once to each of several logs | encoding and one `pwrite` per marker |
+//! | ending 1,000 transactions on 10 partitions each | `pwrite` and `fdatasync` of one marker |
 //!
-//! Each producer has a transaction open when its marker comes, as in a broker: opening it is not in the time.
+//! Each marker ends an open transaction, as in a broker. Opening the transaction is not timed.
 
 use std::collections::VecDeque;
 use std::fs::{self, File};
@@ -34,31 +34,31 @@ const LOGS: usize = 10;
 const TRANSACTIONS: usize = 1000;
 const SYNC_THREADS: NonZero<usize> = NonZero::new(8).unwrap();
 
-/// How much a run does.
+/// The size of a run.
 #[derive(Clone, Copy, Debug)]
 pub struct MarkersSize {
     /// Rounds.
     pub repeats: NonZero<u32>,
-    /// Markers of each row in a round, about.
+    /// Approximate number of markers per row and round.
     pub markers: usize,
 }
 
-/// Measures everything, in a new folder inside of `dir`, which goes away again.
+/// Runs the benchmark in a temporary directory under `dir`.
 ///
 /// # Errors
-/// [`BenchError`] where the folder cannot be written to.
+/// [`BenchError`] if the directory is not writable.
 ///
 /// # Panics
-/// If a log does not take a marker that it must take.
+/// If a log rejects a valid marker.
 pub fn run(dir: &Path, size: &MarkersSize) -> Result<StoreResult, BenchError> {
-    let folder = tempfile::tempdir_in(dir).map_err(BenchError::io("create a folder in", dir))?;
+    let folder = tempfile::tempdir_in(dir).map_err(BenchError::io("create a directory in", dir))?;
     let each = "encoding and a pwrite each";
     let mut rows = [
         Row::new("encoding a marker", "the plain encoder"),
-        Row::new("64 markers at once, a marker", each),
-        Row::new("1,024 markers at once, a marker", each),
-        Row::new("1,024 at once that end nothing, a marker", each),
-        Row::new("1,000 transactions × 10 logs, durable, a marker", "F"),
+        Row::new("64 markers at once, per marker", each),
+        Row::new("1,024 markers at once, per marker", each),
+        Row::new("1,024 at once that end nothing, per marker", each),
+        Row::new("1,000 transactions × 10 logs, durable, per marker", "sync latency"),
     ];
     for round in 0..size.repeats.get() {
         let place = folder.path().join(round.to_string());
@@ -89,7 +89,7 @@ pub(crate) fn marker(producer: usize) -> TransactionMarker {
     }
 }
 
-/// Nanoseconds of each of so many things.
+/// Returns elapsed nanoseconds per operation.
 fn nanos(started: Instant, count: usize) -> f64 {
     started.elapsed().as_nanos() as f64 / count as f64
 }

@@ -1,4 +1,4 @@
-//! Puts files into the page cache or out of it, and looks whether they are.
+//! Warms or evicts files, and verifies their page cache state.
 
 use std::fs::File;
 use std::path::PathBuf;
@@ -13,11 +13,10 @@ use crate::scenario::Cache;
 /// Bytes that `fincore` counts a page as.
 const PAGE_BYTES: u64 = 4096;
 
-/// Times that files are brought into a state before that is given up: on a busy machine pages go as others come.
+/// Attempts to reach a state. A busy machine may evict pages while others are read.
 const TRIES: usize = 3;
 
-/// Brings the files into a state of the page cache, and looks whether they are in it. The inner error says what is wrong
-/// if they are not.
+/// Warms or evicts the files and verifies the result. The inner error describes a mismatch.
 ///
 /// # Errors
 /// [`BenchError::Io`].
@@ -33,7 +32,7 @@ pub fn bring_and_check(files: &[PathBuf], cache: Cache) -> Result<Result<(), Str
     Ok(checked)
 }
 
-/// Brings the files into a state of the page cache. What the machine made of it is said by [`check`].
+/// Warms or evicts the files. Use [`check`] to verify the result.
 ///
 /// # Errors
 /// [`BenchError::Io`].
@@ -55,10 +54,9 @@ pub fn bring(files: &[PathBuf], cache: Cache) -> Result<(), BenchError> {
     Ok(())
 }
 
-/// Looks at every page of the files; says what is wrong if they are not all in this state.
+/// Checks that every page of the files is in the given state.
 ///
-/// The look is `fincore`'s (util-linux), which asks the kernel with mincore: it touches nothing, and for files that
-/// the caller owns it is told the truth.
+/// Uses `fincore` from util-linux. Its `mincore` call touches no page and is accurate for files that the caller owns.
 pub fn check(files: &[PathBuf], cache: Cache) -> Result<(), String> {
     let (present, all) = resident(files)?;
     match cache {
@@ -75,20 +73,20 @@ fn resident(files: &[PathBuf]) -> Result<(u64, u64), String> {
         .args(["--bytes", "--noheadings", "--output", "PAGES,SIZE"])
         .args(files)
         .output()
-        .map_err(|e| format!("the page cache was not looked at: fincore: {e}"))?;
+        .map_err(|e| format!("cannot check the page cache with fincore: {e}; install util-linux"))?;
     let text = String::from_utf8_lossy(&output.stdout);
     let mut lines = 0;
     let (mut present, mut all) = (0, 0);
     for line in text.lines() {
         let numbers: Vec<u64> = line.split_whitespace().filter_map(|word| word.parse().ok()).collect();
-        let [pages, bytes] = numbers[..] else { return Err(format!("fincore said {line:?}")) };
+        let [pages, bytes] = numbers[..] else { return Err(format!("unexpected fincore output {line:?}")) };
         lines += 1;
         present += pages;
         all += bytes.div_ceil(PAGE_BYTES);
     }
     if !output.status.success() || lines != files.len() {
         let said = String::from_utf8_lossy(&output.stderr);
-        return Err(format!("fincore looked at {lines} of {} files: {}", files.len(), said.trim()));
+        return Err(format!("fincore checked only {lines} of {} files: {}", files.len(), said.trim()));
     }
     Ok((present, all))
 }

@@ -1,8 +1,8 @@
-//! The limit: what it costs merely to touch every byte.
+//! Read bandwidth, the upper bound for any loader.
 //!
-//! Warm, the segments are mapped and every byte is taken into a sum by the widest loads that the CPU has, two streams
-//! at a time: one stream of loads leaves a few percent of the memory's speed unused. That is held against memcpy in the
-//! same process. Cold, the files are read past the page cache by several threads, a piece each.
+//! Warm segments are mapped and summed with the CPU's widest loads, in two streams because one leaves a few percent of
+//! memory bandwidth unused. The result is checked against memcpy in the same process. Cold files are read with direct
+//! I/O on several threads.
 
 use std::fs::{File, OpenOptions};
 use std::hint::black_box;
@@ -23,20 +23,20 @@ use crate::error::BenchError;
 
 /// Bytes that are summed at once; two streams of half of it.
 const BLOCK_BYTES: usize = 4 << 20;
-/// Passes over bytes that were touched before. The best of them counts: this is a limit, not a contender.
+/// Passes over faulted-in memory. The best is used, since this is an upper bound.
 const PASSES: usize = 3;
-/// Most bytes that memcpy copies.
+/// Maximum size of the memcpy check.
 const COPY_BYTES_MAX: usize = 1 << 30;
-/// Fewest, so that no cache holds them.
+/// Minimum size of the memcpy check, larger than any CPU cache.
 const COPY_BYTES_MIN: usize = 64 << 20;
-/// Bytes of one read past the page cache.
+/// Bytes per direct read.
 const DIRECT_BYTES: usize = 1 << 20;
 /// Alignment that every device here accepts.
 const DIRECT_ALIGN: usize = 4096;
-/// Reads in flight past the page cache; the best counts.
+/// Queue depths to try for direct I/O. The best is used.
 const DEPTHS: [usize; 3] = [4, 8, 16];
 
-/// What reading warm bytes costs.
+/// The result of a warm read.
 #[derive(Clone, Copy, Debug)]
 pub struct WarmRead {
     /// Bytes touched.
@@ -51,7 +51,7 @@ pub struct WarmRead {
     pub sum: u8,
 }
 
-/// Reads every byte of the files by so many threads, an equal share each.
+/// Reads every byte of the files, split evenly over the threads.
 ///
 /// # Errors
 /// [`BenchError::Io`].
@@ -143,18 +143,18 @@ fn copy(bytes: u64, threads: NonZero<usize>) -> (u64, Duration) {
     (bytes as u64, best)
 }
 
-/// What reading cold bytes costs.
+/// The result of a cold read.
 #[derive(Clone, Copy, Debug)]
 pub struct ColdRead {
     /// Bytes read.
     pub bytes: u64,
     /// Best time.
     pub best: Duration,
-    /// Reads in flight then.
+    /// The queue depth of the best time.
     pub depth: usize,
 }
 
-/// Reads every byte of the files past the page cache, 1 MiB at a time, with 4, 8 and 16 reads in flight.
+/// Reads the files with direct I/O in 1 MiB blocks, at queue depths 4, 8 and 16.
 ///
 /// # Errors
 /// [`BenchError::Io`]; file systems that live in memory refuse such reads.
@@ -213,10 +213,10 @@ fn read_piece(file: &File, start: u64, buffer: &mut [u8]) -> io::Result<u64> {
     }
 }
 
-/// Reads a file through the page cache, which holds it afterwards. Bytes read.
+/// Reads a file into the page cache and returns its size.
 ///
 /// # Errors
-/// Whatever the file system says.
+/// If the file cannot be read.
 pub(crate) fn through_cache(path: &Path) -> io::Result<u64> {
     io::copy(&mut File::open(path)?, &mut Discard(vec![0; BLOCK_BYTES]))
 }

@@ -1,4 +1,4 @@
-//! `result.json`: everything that was measured, every repeat of it.
+//! The format of `result.json`, which holds every sample of a run.
 
 use std::fmt;
 use std::fs;
@@ -24,48 +24,48 @@ const NAME: &str = "result.json";
 pub struct RunResult {
     /// [`FORMAT`].
     pub format: u32,
-    /// When it began, ms since 1970.
+    /// Start of the run, as Unix time in ms.
     pub started_ms: i64,
-    /// What was measured, with what the command line changed.
+    /// The scenario, with command-line overrides applied.
     pub scenario: Scenario,
-    /// On what.
+    /// The generated log.
     pub data: Made,
-    /// Where.
+    /// The hardware and build.
     pub machine: Facts,
-    /// Whether processors were cores of their own, before each round.
+    /// CPU scaling probes, taken before each round.
     pub probes: Vec<Probe>,
-    /// A row for each thing that was measured.
+    /// One row per configuration.
     pub rows: Vec<Row>,
 }
 
-/// What several threads got done, as a multiple of what one did.
+/// The throughput of several threads relative to one.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Probe {
     /// The round, from 0.
     pub round: u32,
     /// The threads.
     pub threads: NonZero<usize>,
-    /// The multiple.
+    /// The speed-up.
     pub ratio: f64,
-    /// Whether figures of so many threads mean what they say.
+    /// Whether each thread had its own core.
     pub is_enough: bool,
 }
 
-/// One thing that was measured.
+/// The samples of one configuration.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Row {
-    /// What.
+    /// The configuration.
     pub key: RowKey,
     /// Each repeat.
     pub samples: Vec<Sample>,
-    /// The hash of what was found.
+    /// The digest of the result.
     pub answer: Option<Answer>,
 }
 
-/// What a row measures: two rows of the same key can be compared.
+/// A configuration. Rows with equal keys are comparable.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RowKey {
-    /// Who.
+    /// The loader.
     pub loader: Loader,
     /// State of the page cache before.
     pub cache: Cache,
@@ -73,19 +73,19 @@ pub struct RowKey {
     pub threads: NonZero<usize>,
 }
 
-/// Who is measured.
+/// The loader being measured.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Loader {
-    /// Nobody: the bytes are merely read.
+    /// The read bandwidth baseline.
     Read,
     /// redrive.
     Redrive {
-        /// What ids are compared by.
+        /// The id comparison mode.
         identity: IdentityName,
-        /// How bytes were to be reached.
+        /// The requested I/O mode.
         io: IoName,
-        /// Memory.
+        /// Fresh or reused memory.
         memory: Memory,
     },
     /// The naive loader, with fresh memory.
@@ -99,13 +99,13 @@ pub enum Loader {
     },
 }
 
-/// What memory a load has.
+/// The memory that a load starts with.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Memory {
     /// A new process.
     Fresh,
-    /// What a load before it in the same process has given back.
+    /// Memory freed by an earlier load in the same process.
     Reused,
 }
 
@@ -115,9 +115,9 @@ impl fmt::Display for RowKey {
             write!(f, ", {} thread{}", self.threads, if self.threads.get() == 1 { "" } else { "s" })
         };
         match &self.loader {
-            Loader::Read if self.cache == Cache::Cold => f.write_str("read past the cache")?,
+            Loader::Read if self.cache == Cache::Cold => f.write_str("direct read")?,
             Loader::Read => {
-                f.write_str("read (limit R)")?;
+                f.write_str("read bandwidth")?;
                 threads(f)?;
             }
             Loader::Redrive { identity, io, memory } => {
@@ -146,11 +146,11 @@ impl fmt::Display for RowKey {
 /// One repeat.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Sample {
-    /// The round, from 0. What was measured in the same round ran within moments.
+    /// The zero-based round. Samples of one round run back to back.
     pub round: u32,
-    /// Why it does not count, if it does not.
+    /// The reason this sample is excluded, if it is.
     pub invalid: Option<String>,
-    /// What was measured.
+    /// The measurement.
     #[serde(flatten)]
     pub once: Once,
 }
@@ -178,12 +178,12 @@ impl Spread {
 }
 
 impl Row {
-    /// The repeats that count.
+    /// Returns the valid samples.
     pub fn valid(&self) -> impl Iterator<Item = &Sample> {
         self.samples.iter().filter(|sample| sample.invalid.is_none())
     }
 
-    /// Seconds of the repeats that count.
+    /// Returns the spread of the valid times, in seconds.
     pub fn seconds(&self) -> Option<Spread> {
         Spread::of(self.valid().map(|sample| sample.once.seconds))
     }
@@ -198,7 +198,7 @@ impl Row {
 }
 
 impl RunResult {
-    /// The row that tells what merely reading costs where `key` was measured.
+    /// Returns the read baseline for `key`.
     pub fn read_for(&self, key: &RowKey) -> Option<&Row> {
         let is_cold = key.cache == Cache::Cold;
         self.rows.iter().find(|row| {
@@ -208,7 +208,7 @@ impl RunResult {
         })
     }
 
-    /// The row of the naive loader where `key` was measured.
+    /// Returns the reference loader's row for `key`.
     pub fn naive_for(&self, key: &RowKey) -> Option<&Row> {
         self.rows.iter().find(|row| row.key.loader == Loader::Naive && row.key.cache == key.cache)
     }
@@ -229,14 +229,14 @@ impl RunResult {
         different
     }
 
-    /// Whether no loader found anything else than another, and than what the scenario knows to be right.
+    /// Returns whether all loaders agree with each other and with the scenario's expected digest.
     pub fn is_right(&self) -> bool {
         let right = self.scenario.answer.as_ref();
         let answers = self.answers();
         answers.len() <= 1 && answers.iter().all(|answer| right.is_none_or(|right| answer.sha256 == *right))
     }
 
-    /// Reads `result.json` in a folder, or the file itself.
+    /// Reads `result.json` in a directory, or the file itself.
     ///
     /// # Errors
     /// [`BenchError::Io`], [`BenchError::Content`].
@@ -246,13 +246,13 @@ impl RunResult {
         let name = path.to_string_lossy().into_owned();
         let result: Self = serde_json::from_slice(&text).map_err(BenchError::content(name.clone()))?;
         if result.format != FORMAT {
-            let reason = format!("format {} is not {FORMAT}", result.format);
+            let reason = format!("unsupported result format {}; this build reads {FORMAT}", result.format);
             return Err(BenchError::Content { path: name, reason });
         }
         Ok(result)
     }
 
-    /// Writes `result.json` into a folder.
+    /// Writes `result.json` into a directory.
     ///
     /// # Errors
     /// [`BenchError::Io`], [`BenchError::Content`].

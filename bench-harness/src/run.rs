@@ -1,4 +1,4 @@
-//! A run: everything once in each round, so that what the machine does to one it does to all.
+//! Runs a scenario in interleaved rounds, so that machine noise affects all rows alike.
 
 use std::fs;
 use std::num::NonZero;
@@ -15,14 +15,14 @@ use crate::page_cache;
 use crate::result::{FORMAT, Loader, Memory, Probe, Row, RowKey, RunResult, Sample};
 use crate::scenario::{Against, Cache, IoName, Scenario};
 
-/// How a run is made, besides what the scenario says.
+/// Run settings that are not part of the scenario.
 #[derive(Clone, Debug)]
 pub struct Settings {
     /// The program that answers to [`SUBCOMMAND`](crate::job::SUBCOMMAND).
     pub program: PathBuf,
     /// Where log directories are kept.
     pub data: PathBuf,
-    /// How often a broker is started, if one is measured.
+    /// Number of broker startups, if a broker is measured.
     pub broker_starts: NonZero<u32>,
 }
 
@@ -34,17 +34,17 @@ struct Step {
     rows: Vec<usize>,
 }
 
-/// Makes the data if need be, and measures. `says` is told what is going on, a line at a time.
+/// Generates the data if needed and runs the scenario. `says` receives progress lines.
 ///
 /// # Errors
-/// [`BenchError`]: a load that fails ends the run. A repeat that was not made as asked for is kept and marked.
+/// A failed load ends the run. A sample taken under the wrong conditions is kept and marked invalid.
 pub fn run(
     scenario: Scenario,
     settings: &Settings,
     says: &mut dyn FnMut(&str),
 ) -> Result<RunResult, BenchError> {
     fs::create_dir_all(&settings.data).map_err(BenchError::io("create", &settings.data))?;
-    says("making the data, if they are not there");
+    says("preparing the log directory");
     let (root, made) = data::prepare(&scenario.data, &settings.data)?;
     let files = data::segments(&root)?;
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
@@ -69,7 +69,7 @@ pub fn run(
             ));
             result.probes.push(Probe { round, threads, ratio, is_enough: cores::is_enough(ratio, threads) });
         }
-        // Every round begins with another one: nobody always runs after the same neighbour.
+        // Rotate the starting step to spread order effects.
         for position in 0..steps.len() {
             let step = &steps[(position + round as usize) % steps.len()];
             let measured = measure(step, round, &root, &files, settings, &result)?;
@@ -87,7 +87,7 @@ pub fn run(
     Ok(result)
 }
 
-/// What is done in each round; its rows are added to the result.
+/// Plans a round and adds its rows to the result.
 fn steps(result: &mut RunResult) -> Vec<Step> {
     let measure = result.scenario.measure.clone();
     let mut steps: Vec<Step> = Vec::new();
@@ -112,7 +112,7 @@ fn steps(result: &mut RunResult) -> Vec<Step> {
                 Cache::Cold => add(Work::ReadDirect, cache, one, vec![Loader::Read]),
             }
         }
-        // A load of cold files takes its own way, and leaves nothing for a second load.
+        // A cold load selects its own I/O mode, and cannot be repeated in the same process.
         let (ios, memories) = match cache {
             Cache::Warm => (&measure.io[..], &[Memory::Fresh, Memory::Reused][..]),
             Cache::Cold => (&[IoName::Auto][..], &[Memory::Fresh][..]),
@@ -134,7 +134,7 @@ fn steps(result: &mut RunResult) -> Vec<Step> {
     steps
 }
 
-/// One process, and why its figures do not count, if they do not.
+/// Runs one process. Also returns the reason its samples are invalid, if any.
 fn measure(
     step: &Step,
     round: u32,
@@ -169,7 +169,7 @@ fn measure(
         }
         let rate = once.bytes as f64 / once.seconds;
         if matches!(step.work, Work::Read { .. }) && rate < once.memcpy_bytes_per_second {
-            reasons.push("reading was slower than memcpy, so it is no limit".to_owned());
+            reasons.push("reading was slower than memcpy, so it is not an upper bound".to_owned());
         }
     }
     if result.machine.build != "release" {

@@ -1,4 +1,4 @@
-//! What is measured, and on what: the files in `scenarios/`, which are part of the program.
+//! Load scenarios. The files in `scenarios/` are compiled into the program.
 
 use std::fmt;
 use std::fs;
@@ -25,17 +25,17 @@ const SHIPPED: [(&str, &str); 4] = [
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Scenario {
-    /// Its name: that of its file, without the ending.
+    /// The file name without its extension.
     #[serde(default)]
     pub name: String,
-    /// What it is for, a sentence.
+    /// A one-sentence description.
     pub about: String,
-    /// SHA-256 of what every loader must find, as [`answer`](crate::answer) makes it, if that is known.
+    /// The expected [digest](crate::answer), if known.
     #[serde(default)]
     pub answer: Option<String>,
     /// The log directory.
     pub data: Data,
-    /// What is done with it.
+    /// The configurations to measure.
     pub measure: Measure,
 }
 
@@ -43,9 +43,9 @@ pub struct Scenario {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Data {
-    /// Who writes, by the name of `redrive generate --scenario`.
+    /// The workload, as named by `redrive generate --scenario`.
     pub writer: Named<Writer>,
-    /// Chooses everything that is left to chance.
+    /// Random seed.
     #[serde(default = "one")]
     pub seed: u64,
     /// Transactional ids.
@@ -54,30 +54,30 @@ pub struct Data {
     pub transactions: NonZero<u32>,
     /// Partitions of the topic.
     pub partitions: NonZero<u32>,
-    /// What ids look like.
+    /// The format of the ids.
     #[serde(default = "prefix")]
     pub id_shape: Named<IdShape>,
 }
 
-/// What is measured. Every list is taken with every other.
+/// The configurations to measure: every combination of the lists.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Measure {
-    /// Repeats of everything, one after the other.
+    /// Number of rounds.
     pub repeats: NonZero<u32>,
     /// Threads to load with.
     #[serde(default = "one_and_two")]
     pub threads: Vec<NonZero<usize>>,
-    /// What ids are compared by.
+    /// The id comparison mode.
     #[serde(default = "identities")]
     pub identities: Vec<IdentityName>,
     /// State of the page cache.
     #[serde(default = "warm")]
     pub caches: Vec<Cache>,
-    /// How bytes are to be reached where the cache is warm; a cold load chooses for itself.
+    /// I/O modes for warm loads. A cold load selects its own.
     #[serde(default = "mapped")]
     pub io: Vec<IoName>,
-    /// What else is measured in the same run.
+    /// Baselines measured in the same run.
     #[serde(default = "against")]
     pub against: Vec<Against>,
 }
@@ -128,18 +128,18 @@ impl<'de, T: ValueEnum> Deserialize<'de> for Named<T> {
         T::from_str(&name, false).map(Self).map_err(|_| {
             let variants = T::value_variants().iter().filter_map(T::to_possible_value);
             let names: Vec<String> = variants.map(|value| value.get_name().to_owned()).collect();
-            serde::de::Error::custom(format!("{name:?} is none of {}", names.join(", ")))
+            serde::de::Error::custom(format!("unknown value {name:?}; use one of {}", names.join(", ")))
         })
     }
 }
 
-/// What ids are compared by.
+/// The id comparison mode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub enum IdentityName {
-    /// Their text
+    /// Compare the full id
     Exact,
-    /// A keyed hash of it
+    /// Compare a keyed hash of the id
     Hash,
 }
 
@@ -152,11 +152,11 @@ impl From<IdentityName> for Identity {
     }
 }
 
-/// How bytes are to be reached.
+/// The I/O mode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub enum IoName {
-    /// As the load chooses
+    /// Select by page cache state
     Auto,
     /// Mapped files
     Mmap,
@@ -165,7 +165,7 @@ pub enum IoName {
 }
 
 impl IoName {
-    /// The name that a load reports when it did so; `None` where it may choose.
+    /// The mode that the load must report, or `None` for any.
     pub(crate) fn reported(self) -> Option<&'static str> {
         match self {
             Self::Auto => None,
@@ -189,16 +189,16 @@ impl From<IoName> for IoChoice {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub enum Cache {
-    /// Every page of every segment is there
+    /// All pages are cached
     Warm,
-    /// None is
+    /// No page is cached
     Cold,
 }
 
-/// What redrive is held against.
+/// A baseline.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Against {
-    /// Merely reading the bytes: from the mapping where the cache is warm, past the cache where it is cold.
+    /// Read bandwidth: mapped for a warm cache, direct I/O for a cold one.
     Read,
     /// The naive loader.
     Naive,
@@ -214,7 +214,7 @@ impl FromStr for Against {
             None if name == "read" => Ok(Self::Read),
             None if name == "naive" => Ok(Self::Naive),
             Some(("broker", version)) if !version.is_empty() => Ok(Self::Broker(version.to_owned())),
-            _ => Err(format!("{name:?} is none of read, naive, broker:VERSION")),
+            _ => Err(format!("unknown value {name:?}; use one of read, naive, broker:VERSION")),
         }
     }
 }

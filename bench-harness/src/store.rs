@@ -1,7 +1,7 @@
-//! Partition logs that are written to, against the system calls that they stand on.
+//! Partition log operations, compared with the underlying system calls.
 //!
-//! Every row is a time and the time of its limit in the same round: an append against a plain `pwrite` of the same bytes
-//! to a file in the same folder, a recovery against reading the log. Rounds are repeated; the files are new in each.
+//! Each row is measured with its baseline in the same round: an append with a `pwrite` of the same bytes in the same
+//! directory, a recovery with reading the log. Every round uses new files.
 
 use std::fmt::Write as _;
 use std::fs::{self, File};
@@ -31,7 +31,7 @@ const READS: [u32; 3] = [16 << 10, 128 << 10, 1 << 20];
 const READS_A_ROUND: u64 = 20_000;
 pub(crate) const NOW_MS: i64 = 1_700_000_000_000;
 
-/// How much a run does.
+/// The size of a run.
 #[derive(Clone, Copy, Debug)]
 pub struct StoreSize {
     /// Rounds.
@@ -42,7 +42,7 @@ pub struct StoreSize {
     pub recovery_bytes: u64,
 }
 
-/// What a run found.
+/// The result of a benchmark.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct StoreResult {
     /// The machine and the build.
@@ -51,16 +51,16 @@ pub struct StoreResult {
     pub rows: Vec<Row>,
 }
 
-/// One thing that was measured.
+/// The samples of one operation.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Row {
-    /// What.
+    /// The operation.
     pub name: String,
-    /// What it is held against.
+    /// The name of its baseline; empty if it has none.
     pub limit: String,
-    /// Nanoseconds for one of it, a number for each round.
+    /// Nanoseconds per operation, for each round.
     pub nanos: Vec<f64>,
-    /// The same of the limit.
+    /// The baseline's nanoseconds, for each round.
     pub limit_nanos: Vec<f64>,
 }
 
@@ -69,13 +69,13 @@ impl Row {
         Self { name: name.into(), limit: limit.to_owned(), nanos: Vec::new(), limit_nanos: Vec::new() }
     }
 
-    /// How much of the limit's speed was reached: least, median, most of the rounds.
+    /// Returns speed relative to the baseline: min, median and max over the rounds.
     pub fn ratios(&self) -> [f64; 3] {
         spread(self.limit_nanos.iter().zip(&self.nanos).map(|(limit, own)| limit / own))
     }
 }
 
-/// Least, median, most.
+/// Returns min, median and max.
 pub(crate) fn spread(values: impl Iterator<Item = f64>) -> [f64; 3] {
     let mut values: Vec<f64> = values.collect();
     values.sort_by(f64::total_cmp);
@@ -87,10 +87,12 @@ pub(crate) fn spread(values: impl Iterator<Item = f64>) -> [f64; 3] {
 }
 
 impl StoreResult {
-    /// For people.
+    /// Formats the result as text.
     pub fn text(&self) -> String {
-        let mut text =
-            format!("{:44} {:>12} {:>24} {:>26}\n", "", "ns each", "(min … max)", "of the limit (min … max)");
+        let mut text = format!(
+            "{:44} {:>12} {:>24} {:>26}\n",
+            "", "ns each", "(min … max)", "relative speed (min … max)"
+        );
         for row in &self.rows {
             let [least, median, most] = spread(row.nanos.iter().copied());
             let _ = write!(text, "{:44} {median:>12.1} {:>24}", row.name, format!("{least:.1} … {most:.1}"));
@@ -105,24 +107,24 @@ impl StoreResult {
     }
 }
 
-/// Measures everything, in a new folder inside of `dir`, which goes away again.
+/// Runs the benchmark in a temporary directory under `dir`.
 ///
 /// # Errors
-/// [`BenchError`] where the folder cannot be written to.
+/// [`BenchError`] if the directory is not writable.
 ///
 /// # Panics
-/// If a log does not take what it must take.
+/// If a log rejects a valid append.
 pub fn run(dir: &Path, size: &StoreSize) -> Result<StoreResult, BenchError> {
-    let folder = tempfile::tempdir_in(dir).map_err(io("create a folder in", dir))?;
+    let folder = tempfile::tempdir_in(dir).map_err(io("create a directory in", dir))?;
     let mut rows = Vec::new();
     let mut appends = [Row::new("append as follower, batches of 16 KiB", "pwrite of each batch")].to_vec();
     for count in [64, 256, 1024] {
-        let name = format!("append of {count} coordinator records at once, a record");
+        let name = format!("append of {count} coordinator records at once, per record");
         appends.push(Row::new(name, "pwrite of the same bytes"));
     }
     let mut reads: Vec<Row> =
         READS.iter().map(|bytes| Row::new(format!("read of {} KiB, warm", bytes >> 10), "")).collect();
-    let mut recovery = Row::new("recovery of an unclean log, a batch of 16 KiB", "reading it, R");
+    let mut recovery = Row::new("recovery of an unclean log, a batch of 16 KiB", "read bandwidth");
     for round in 0..size.repeats.get() {
         let place = folder.path().join(round.to_string());
         fs::create_dir(&place).map_err(io("create", &place))?;
@@ -258,7 +260,7 @@ fn reads_and_recovery(
         black_box(sum);
         row.nanos.push(own);
     }
-    // On the device, so that nothing is written back while the recovery is measured; not closed.
+    // Sync, so that no writeback disturbs the recovery, but do not close.
     log.flush(log.log_end_offset()).expect("flushed");
     drop(log);
     let segment: PathBuf = place.join("recovered-0/00000000000000000000.log");

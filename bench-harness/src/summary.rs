@@ -1,5 +1,4 @@
-//! From what Criterion measured to a table: per benchmark the minimum, median and maximum of a sample, raw samples
-//! as CSV, and the machine they were taken on.
+//! Summarises Criterion results: min, median and max per benchmark, raw samples as CSV, and the environment.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -34,10 +33,10 @@ impl Measured {
     }
 }
 
-/// Every benchmark below Criterion's folder, by name.
+/// Reads every benchmark under Criterion's directory, sorted by name.
 ///
 /// # Errors
-/// What reading the files gives, and `InvalidData` for files that Criterion did not write.
+/// If a file cannot be read; `InvalidData` if it is not in Criterion's format.
 pub fn read(criterion: &Path) -> io::Result<Vec<Measured>> {
     let mut found = Vec::new();
     let mut folders = vec![criterion.to_path_buf()];
@@ -91,8 +90,8 @@ pub fn csv(all: &[Measured]) -> String {
     out
 }
 
-/// A Markdown table. Times in ns per iteration; the rate is that of the median. Within a group, `of slowest` is the
-/// slowest median divided by this one's: what the benchmarks of one run say about each other.
+/// Formats a Markdown table of nanoseconds per iteration and median rates. `of slowest` is the speed-up over the
+/// slowest benchmark of the same group.
 pub fn table(all: &[Measured]) -> String {
     let group = |measured: &Measured| measured.name.split('/').next().unwrap_or_default().to_owned();
     let mut out = String::from(

@@ -1,4 +1,4 @@
-//! What a run shows: the table on stdout, and `percentiles.txt`.
+//! Formats a run's table and `percentiles.txt`.
 
 use std::fmt::Write as _;
 use std::num::NonZero;
@@ -8,7 +8,7 @@ use hdrhistogram::Histogram;
 use crate::result::{Loader, Row, RunResult, Spread};
 use crate::scenario::Cache;
 
-/// The table, a line for each row, and below it what the figures are worth.
+/// Formats one line per row, followed by notes on validity.
 pub fn table(result: &RunResult) -> String {
     let mut out = String::new();
     let broker = result.broker();
@@ -20,7 +20,7 @@ pub fn table(result: &RunResult) -> String {
         "seconds",
         "(min … max)",
         "records/s",
-        "of R (min … max)",
+        "of read (min … max)",
         "× naive (min … max)",
         "B/id (peak)",
         if broker.is_some() { "  × broker" } else { "" }
@@ -38,7 +38,7 @@ pub fn table(result: &RunResult) -> String {
 
 fn line(result: &RunResult, row: &Row, broker: Option<&Row>) -> String {
     let Some(seconds) = row.seconds() else {
-        return "no repeat counts".to_owned();
+        return "no valid sample".to_owned();
     };
     let is_read = row.key.loader == Loader::Read;
     let range = format!("{} … {}", figure(seconds.min), figure(seconds.max));
@@ -49,7 +49,7 @@ fn line(result: &RunResult, row: &Row, broker: Option<&Row>) -> String {
     };
     let of_read = result.read_for(&row.key).and_then(|read| Spread::of(row.times_faster_than(read)));
     let of_naive = match row.key.loader {
-        // The naive loader has fresh memory and one thread; what has more is still told, and labelled so by its row.
+        // The reference loader always has one thread and fresh memory, whatever this row has.
         Loader::Redrive { .. } => {
             result.naive_for(&row.key).and_then(|naive| Spread::of(row.times_faster_than(naive)))
         }
@@ -99,7 +99,7 @@ fn bytes_per_id(row: &Row) -> String {
     }
 }
 
-/// What the figures are worth, a sentence each.
+/// Returns the notes printed below the table.
 fn notes(result: &RunResult) -> Vec<String> {
     let mut notes = Vec::new();
     let answers = result.answers();
@@ -133,7 +133,7 @@ fn notes(result: &RunResult) -> Vec<String> {
     notes
 }
 
-/// What R is, beside memcpy.
+/// Reports read bandwidth and memcpy throughput.
 fn read_note(result: &RunResult) -> Option<String> {
     let is_read = |row: &&Row| row.key.loader == Loader::Read && row.key.cache == Cache::Warm;
     let texts: Vec<String> = result
@@ -148,24 +148,24 @@ fn read_note(result: &RunResult) -> Option<String> {
             let first = of(|once| once.bytes as f64 / once.first_touch_seconds / 1e9)?;
             let copy = of(|once| once.memcpy_bytes_per_second / 1e9)?;
             Some(format!(
-                "{:.1} GB/s by {} (first touch of the mapping {:.1}, memcpy {:.1})",
+                "{:.1} GB/s on {} thread(s) (first touch of the mapping {:.1}, memcpy {:.1})",
                 read.median, row.key.threads, first.median, copy.median
             ))
         })
         .collect();
-    (!texts.is_empty()).then(|| format!("R: {}", texts.join("; ")))
+    (!texts.is_empty()).then(|| format!("read bandwidth: {}", texts.join("; ")))
 }
 
-/// What the device gives.
+/// Reports the device's read bandwidth.
 fn cold_note(result: &RunResult) -> Option<String> {
     let is_read = |row: &&Row| row.key.loader == Loader::Read && row.key.cache == Cache::Cold;
     let row = result.rows.iter().find(is_read)?;
     let rate = Spread::of(row.valid().map(|sample| sample.once.bytes as f64 / sample.once.seconds / 1e9))?;
     let depths: Vec<usize> = row.valid().map(|sample| sample.once.depth).collect();
-    Some(format!("past the cache: {:.2} GB/s, best with {depths:?} reads in flight", rate.median))
+    Some(format!("direct I/O: {:.2} GB/s, best with {depths:?} reads in flight", rate.median))
 }
 
-/// How much of a thread's speed is left when there are several, and whether that means anything.
+/// Reports per-thread efficiency for the rounds in which each thread had a core.
 fn scaling_notes(result: &RunResult, threads: NonZero<usize>) -> Vec<String> {
     if threads.get() == 1 {
         return Vec::new();
@@ -211,7 +211,7 @@ fn scaling_notes(result: &RunResult, threads: NonZero<usize>) -> Vec<String> {
 /// Microseconds of each row at some percentiles, by an HdrHistogram of three digits.
 pub fn percentiles(result: &RunResult) -> String {
     const SHOWN: [f64; 5] = [0.0, 25.0, 50.0, 75.0, 100.0];
-    let mut out = String::from("microseconds at percentiles of the repeats that count\n");
+    let mut out = String::from("microseconds at percentiles of the valid samples\n");
     let _ = write!(out, "{:44}{:>8}", "", "repeats");
     for percentile in SHOWN {
         let _ = write!(out, "{percentile:>12}");

@@ -1,60 +1,59 @@
-//! The slow twin of the log cleaner: all batches in one list, all keys in one map, and for each question a walk through the
-//! list. Nothing is carried from batch to batch, so that nothing can be forgotten or counted twice.
+//! Reference model of the log cleaner. It keeps all batches in one list and scans it for every decision, with no state
+//! carried between batches.
 //!
-//! The rules have the names of the chapter about the cleaner: B which keys are looked at, K which records stay, D which
-//! batches. Sources: Cleaner, CleanedTransactionMetadata, MemoryRecords.filterTo.
+//! Follows Kafka's Cleaner, CleanedTransactionMetadata and MemoryRecords.filterTo.
 
 use std::collections::BTreeMap;
 
 use crate::logs::{BatchSpec, CONTROL, Codec, DELETE_HORIZON, LOG_APPEND_TIME, RecordSpec, TRANSACTIONAL};
 use crate::naive::{Header, next_batch};
 
-/// Most bytes that the records of a batch may have.
+/// Maximum bytes that the records of a batch may have.
 const RECORDS_BYTES_MAX: usize = 1 << 28;
 
 /// An entry of a transaction index: producer, first offset, marker, last stable offset.
 pub type AbortEntry = [i64; 4];
 
-/// What is to be cleaned.
+/// The input of a compaction pass.
 #[derive(Clone, Debug, Default)]
 pub struct Cleaning {
-    /// Base offset of each segment, and its batches one behind the other. All segments of the log, by rising base offset.
+    /// Base offset and content of every segment, in offset order.
     pub segments: Vec<(i64, Vec<u8>)>,
-    /// What the transaction indexes have.
+    /// Entries of the transaction indexes.
     pub aborted: Vec<AbortEntry>,
     /// The cleaner's checkpoint.
     pub first_dirty_offset: i64,
     /// Base offset of the first segment that stays.
     pub first_uncleanable_offset: i64,
-    /// Milliseconds since 1970.
+    /// Unix time in ms.
     pub now_ms: i64,
     /// `delete.retention.ms`
     pub delete_retention_ms: i64,
     /// High watermark.
     pub high_watermark: i64,
-    /// Of each producer that is remembered, the last offset of its newest data batch, if that is known, and its epoch.
+    /// For each active producer, the last offset of its newest data batch (if known) and its epoch.
     pub last_records: BTreeMap<i64, (Option<i64>, i16)>,
-    /// Keys that the map takes.
+    /// Capacity of the offset map.
     pub keys_max: usize,
 }
 
-/// What is left.
+/// The result of a compaction pass.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Cleaned {
     /// The batches of the whole log.
     pub batches: Vec<LeftBatch>,
     /// The next first dirty offset.
     pub end_offset: i64,
-    /// What the transaction indexes have.
+    /// Entries of the transaction indexes.
     pub aborted: Vec<AbortEntry>,
 }
 
-/// A batch that is left.
+/// A retained batch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LeftBatch {
-    /// All of it.
+    /// The encoded batch.
     pub bytes: Vec<u8>,
-    /// Whether its records were compressed anew: another implementation of the codec may write other bytes.
+    /// Whether it was recompressed, in which case another codec implementation may write different bytes.
     pub is_packed_anew: bool,
 }
 
@@ -63,7 +62,7 @@ pub struct LeftBatch {
 pub struct Parsed {
     /// Its header.
     pub header: Header,
-    /// All of it.
+    /// The encoded batch.
     pub bytes: Vec<u8>,
     /// Its records.
     pub records: Vec<ParsedRecord>,
@@ -74,7 +73,7 @@ pub struct Parsed {
 pub struct ParsedRecord {
     /// Log offset.
     pub offset: i64,
-    /// Milliseconds since 1970.
+    /// Unix time in ms.
     pub timestamp: i64,
     /// Key.
     pub key: Option<Vec<u8>>,
@@ -119,7 +118,7 @@ impl Parsed {
         self.header.attributes & attribute != 0
     }
 
-    /// When its tombstones or its marker may go.
+    /// Returns the delete horizon.
     pub fn horizon(&self) -> Option<i64> {
         self.has(DELETE_HORIZON).then_some(self.header.base_timestamp)
     }
@@ -131,7 +130,7 @@ impl Parsed {
     }
 }
 
-/// What a batch means for its transaction (5.8).
+/// A batch's role in its transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
     Data,
@@ -177,7 +176,7 @@ impl Log<'_> {
         if is_needed { Kind::Marker } else { Kind::DiscardableMarker }
     }
 
-    /// Rules B1 to B9: the newest offset of each key of the part that is new, and where that part ends.
+    /// Builds the offset map of the dirty range, and returns it with the range's end.
     fn keys(&self) -> (BTreeMap<Vec<u8>, i64>, i64) {
         let Cleaning { first_dirty_offset, first_uncleanable_offset, .. } = *self.cleaning;
         let (mut keys, mut latest) = (BTreeMap::new(), first_dirty_offset - 1);
@@ -213,7 +212,7 @@ impl Log<'_> {
         (keys, latest + 1)
     }
 
-    /// Rules D1 to D3: whether a batch stays if nothing is left in it.
+    /// Returns whether a batch is retained even when empty.
     fn stays_empty(&self, batch: &Parsed) -> bool {
         let is_last = match self.cleaning.last_records.get(&batch.header.producer_id) {
             Some((Some(offset), _)) => *offset == batch.last_offset(),
@@ -223,7 +222,7 @@ impl Log<'_> {
         batch.header.producer_id >= 0 && is_last || batch.last_offset() + 1 == self.cleaning.high_watermark
     }
 
-    /// What becomes of a batch; `None` if it goes.
+    /// Filters a batch. Returns `None` if it is deleted.
     fn clean(&self, number: usize, keys: &BTreeMap<Vec<u8>, i64>, end_offset: i64) -> Option<LeftBatch> {
         let (batch, kind) = (&self.batches[number], self.kind(number));
         let is_due = batch.horizon().is_some_and(|horizon| self.cleaning.now_ms >= horizon);

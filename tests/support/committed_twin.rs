@@ -1,5 +1,5 @@
-//! The slow twin of reading a log with transactions: a list of all batches, gone through anew for every answer. Nothing is
-//! carried along: no open transactions, no index of aborted ones, no segments. And a cleaner as plain as that.
+//! Reference model of transactional reads, with a simple cleaner. It scans all batches for every answer and has no
+//! segments, transaction index or cached state.
 
 use std::collections::BTreeMap;
 
@@ -12,16 +12,16 @@ pub struct Partition {
     pub batches: Vec<BatchSpec>,
 }
 
-/// What became of the transaction that a batch belongs to.
+/// The outcome of a batch's transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fate {
     /// It belongs to none, or is a control batch.
     None,
     /// There is no marker yet.
     Open,
-    /// There is one, at this offset.
+    /// Committed by the marker at this offset.
     Committed(i64),
-    /// Likewise.
+    /// Aborted by the marker at this offset.
     Aborted(i64),
 }
 
@@ -89,10 +89,10 @@ impl Partition {
         records.filter(|(offset, ..)| *offset >= from).collect()
     }
 
-    /// What a cleaner may make of the batches from `start` to `end`, where every transaction is decided. Of records with the
-    /// same key the newest stays, of aborted ones none. Batches and markers that have nothing left to say may go or stay a
-    /// while, as after one or several rounds. The newest batch of a producer stays, and a marker as long as a batch of its
-    /// transaction, or one below `start`.
+    /// Compacts the batches from `start` to `end`, whose transactions must all be decided. Keeps the newest record of
+    /// each key and no aborted record. Obsolete batches and markers may or may not be deleted, as after one or several
+    /// passes. Keeps each producer's newest batch, and a marker while its transaction has a batch left or one below
+    /// `start`.
     pub fn compact(&mut self, start: i64, end: i64, rng: &mut Rng) {
         let below = self.batches.partition_point(|batch| batch.base_offset < end);
         let fates: Vec<Fate> = (0..below).map(|number| self.fate(number)).collect();

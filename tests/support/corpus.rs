@@ -1,8 +1,7 @@
-//! Log directories written by real brokers, and what Kafka's own tools make of them.
+//! Log directories written by real brokers, with the output of Kafka's own tools for them.
 //!
-//! `tests/fixtures/CORPUS.md` says where they come from and what a case holds. The archive is unpacked once per
-//! version of it into `redrive-corpus/<checksum>` of the target folder. Tests only read there; a test that writes
-//! works on [`Case::copy_to`].
+//! See `tests/fixtures/CORPUS.md`. The archive is unpacked once into `redrive-corpus/<checksum>` in the target
+//! directory. That copy is shared: a test that writes must use [`Case::copy_to`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -20,21 +19,21 @@ use crate::vectors::to_hex;
 /// Topic of the transaction log.
 pub const TRANSACTION_STATE: &str = "__transaction_state";
 
-/// The case whose data lies in the repository as plain files, ready for a new user's first command.
+/// The case whose data is in the repository as plain files, ready for a new user's first command.
 pub const PLAIN_CASE: &str = "txn-state-50";
 
-/// File in the unpacked folder that holds the checksum of the archive it came from.
+/// File in the unpacked directory that holds the checksum of the archive it came from.
 const MARKER: &str = ".archive-sha256";
 
-/// What one run of one or two brokers left behind.
+/// The files from one run of one or two brokers.
 #[derive(Clone, Debug)]
 pub struct Case {
-    /// Name of the case's folder.
+    /// Name of the case's directory.
     pub name: String,
     /// Log directories: that of the broker that led the transaction log, then that of the second broker if there
     /// was one. `oracle/map.jsonl` describes the first: the second broker held no transaction log.
     pub data_dirs: Vec<PathBuf>,
-    /// What Kafka's tools, brokers and clients made of the data.
+    /// Directory with the output of Kafka's tools, brokers and clients.
     pub oracle: PathBuf,
     /// `case.json`: versions, settings, how the broker was stopped, counts.
     pub info: Value,
@@ -69,16 +68,16 @@ pub struct MapEntry {
     pub state: String,
     /// Partitions by topic; `None` where the value has a null array.
     pub partitions: Option<BTreeMap<String, BTreeSet<i32>>>,
-    /// Time of the last update, milliseconds since 1970.
+    /// Time of the last update, Unix time in ms.
     pub last_update_ms: i64,
-    /// Start of the transaction, milliseconds since 1970, -1 for none.
+    /// Start of the transaction, Unix time in ms, -1 for none.
     pub start_ms: i64,
     /// Protocol version of the client, 0 where the value has none.
     pub client_transaction_version: i16,
 }
 
 impl MapEntry {
-    /// What a loader found of an id.
+    /// Converts a reference loader entry.
     pub fn new(partition: i32, id: &str, entry: &NaiveEntry) -> Self {
         Self {
             id: id.to_owned(),
@@ -101,7 +100,7 @@ impl MapEntry {
     }
 }
 
-/// What the slow twin has loaded of each partition, in the words and the order of [`Case::map`].
+/// Converts the reference loader's result to the form and order of [`Case::map`].
 pub fn map_entries(loaded: &BTreeMap<i32, NaiveMap>) -> Vec<MapEntry> {
     let entries = loaded.iter().flat_map(|(partition, map)| {
         map.entries.iter().map(|(id, entry)| MapEntry::new(*partition, id, entry))
@@ -131,12 +130,12 @@ pub fn case(name: &str) -> Case {
     open_case(root, name)
 }
 
-/// The log directory that lies in the repository as plain files: the data of [`PLAIN_CASE`].
+/// The log directory that is in the repository as plain files: the data of [`PLAIN_CASE`].
 pub fn plain_data_dir() -> PathBuf {
     fixtures().join(PLAIN_CASE)
 }
 
-/// Folder of the fixtures.
+/// Directory of the fixtures.
 pub fn fixtures() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures")
 }
@@ -177,20 +176,20 @@ impl Case {
         self.oracle_text(name).map(|text| serde_json::from_str(&text).expect("an oracle file is JSON"))
     }
 
-    /// What loading the transaction log of the first data directory must give, sorted by id in UTF-16 order,
-    /// then partition. `None` for a case without a transaction log.
+    /// Returns the expected load of the first data directory, sorted by id in UTF-16 order and then by partition.
+    /// `None` if the case has no transaction log.
     pub fn map(&self) -> Option<Vec<MapEntry>> {
         self.map_in("map.jsonl")
     }
 
-    /// The same of another file under `oracle/`, that is about another moment.
+    /// Like [`Self::map`], for another file under `oracle/`.
     pub fn map_in(&self, name: &str) -> Option<Vec<MapEntry>> {
         let text = self.oracle_text(name)?;
         let entry = |line| map_entry(&serde_json::from_str(line).expect("a line is JSON"));
         Some(text.lines().map(entry).collect())
     }
 
-    /// Copies the data directories into an existing folder, under their own names, for a test that writes.
+    /// Copies the data directories into an existing directory, under their own names, for a test that writes.
     /// Returns the copies in the order of `data_dirs`. The plain case's is named `data` like the others.
     pub fn copy_to(&self, folder: &Path) -> io::Result<Vec<PathBuf>> {
         let names = ["data", "data-broker-2"];
@@ -259,7 +258,7 @@ fn map_entry(line: &Value) -> MapEntry {
 }
 
 /// The unpacked archive. Test binaries start at once, in threads and processes: each unpacks to a name of its
-/// own, and the first to rename its folder into place wins.
+/// own, and the first to rename its directory into place wins.
 fn root() -> &'static Path {
     static ROOT: OnceLock<PathBuf> = OnceLock::new();
     ROOT.get_or_init(|| {
@@ -272,7 +271,7 @@ fn root() -> &'static Path {
             let temporary = parent.join(format!("{}.{}", &checksum[..16], process::id()));
             unpack(&archive, &temporary, &checksum).expect("the corpus archive can be unpacked");
             if fs::rename(&temporary, &place).is_err() {
-                // Lost the race; an unfinished folder under the final name cannot come from this code.
+                // Lost the race; an unfinished directory under the final name cannot come from this code.
                 fs::remove_dir_all(&temporary).expect("the folder just unpacked can be removed");
                 assert!(is_whole(), "{} is no unpacked corpus: remove it", place.display());
             }
@@ -293,7 +292,7 @@ fn unpack(archive: &Path, to: &Path, checksum: &str) -> io::Result<()> {
     fs::write(to.join(MARKER), checksum)
 }
 
-/// Cargo tells a library neither where its target folder is nor that one was given on the command line; the
+/// Cargo tells a library neither where its target directory is nor that one was given on the command line; the
 /// variable and the usual place are enough, since any place outside the sources would do.
 fn target_dir() -> PathBuf {
     match std::env::var_os("CARGO_TARGET_DIR") {

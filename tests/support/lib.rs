@@ -1,17 +1,16 @@
-//! What the tests of more than one crate stand on.
+//! Fixtures and reference models shared by the workspace's tests.
 //!
-//! - [`corpus`]: log directories written by real brokers, and what Kafka makes of them.
-//! - [`rows`]: the data of rows of Kafka's behaviour.
-//! - [`scale`]: the switch between short and long runs.
-//! - [`vectors`]: small inputs whose result was established with Kafka's own classes.
-//! - [`naive`]: the slow twin, a loader so plain that it can judge the fast one.
-//! - [`producer_twin`]: the slow twin of what a partition remembers of its producers.
-//! - [`committed_twin`]: the slow twin of reading a log with transactions.
-//! - [`cleaner_twin`]: the slow twin of the log cleaner.
-//! - [`logs`]: a writer of batches and of whole random transaction logs.
+//! - [`corpus`]: log directories written by real brokers.
+//! - [`rows`]: data of the numbered cases.
+//! - [`vectors`]: small inputs with results from Kafka's own classes.
+//! - [`naive`]: the reference loader.
+//! - [`producer_twin`], [`committed_twin`], [`cleaner_twin`]: reference models of producer state, transactional reads
+//!   and compaction.
+//! - [`logs`]: an independent writer of batches and random transaction logs.
+//! - [`scale`], [`kernel_probe`]: run sizes and skip conditions.
 //!
-//! Nothing here uses the engine: a fault in it must not hide in what judges it. `naive` and `logs` share no
-//! code with each other either, so that a reader and a writer cannot agree on the same mistake.
+//! Nothing here uses the engine, so a bug in it cannot also hide in the oracle. For the same reason, `naive` and
+//! `logs` share no code with each other.
 
 #![deny(unsafe_code)]
 

@@ -1,8 +1,6 @@
-//! The slow twin of the producer state: it keeps all that ever happened in one list and goes through the whole of it for
-//! every answer. Nothing is bounded, nothing is carried along, and the rules are written down one after the other as
-//! the chapter has them.
+//! Reference model of producer state. It keeps the full history in one unbounded list and scans it for every answer.
 
-/// What a batch holds.
+/// The content of a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     /// Records of a producer.
@@ -18,7 +16,7 @@ pub enum Kind {
     EmptyControl,
 }
 
-/// A batch, as far as producers go.
+/// The producer-related fields of a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Batch {
     /// Producer id.
@@ -35,7 +33,7 @@ pub struct Batch {
     pub time: i64,
     /// The transactional bit.
     pub transactional: bool,
-    /// What is in it.
+    /// The content.
     pub kind: Kind,
 }
 
@@ -53,7 +51,7 @@ fn following(sequence: i32) -> i32 {
     if sequence == i32::MAX { 0 } else { sequence + 1 }
 }
 
-/// Who appends.
+/// The origin of an append.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Origin {
     /// A producer.
@@ -64,7 +62,7 @@ pub enum Origin {
     Replication,
 }
 
-/// What is known of a producer.
+/// A producer's state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
     /// Producer id.
@@ -107,12 +105,12 @@ pub struct Transaction {
     pub marker: Option<(i64, bool)>,
 }
 
-/// What becomes of a batch.
+/// The outcome of an append.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
     /// It is appended.
     Accepted,
-    /// It was, before: first and last offset, time.
+    /// A duplicate of the batch with this first offset, last offset and timestamp.
     Duplicate(i64, i64, i64),
     /// Kafka's name of the error.
     Refused(&'static str),
@@ -144,7 +142,7 @@ enum Event {
     Replicated(i64),
 }
 
-/// All that happened to a partition.
+/// A partition's history.
 #[derive(Clone, Debug)]
 pub struct ProducerTwin {
     events: Vec<Event>,
@@ -158,7 +156,7 @@ const OUT_OF_ORDER: Verdict = Verdict::Refused("OUT_OF_ORDER_SEQUENCE_NUMBER");
 const INVALID_TXN_STATE: Verdict = Verdict::Refused("INVALID_TXN_STATE");
 
 impl ProducerTwin {
-    /// Nothing happened yet.
+    /// Creates an empty history.
     pub fn new(expiration: i64) -> Self {
         Self { events: Vec::new(), expiration, verifies: false }
     }
@@ -238,7 +236,7 @@ impl ProducerTwin {
         (undecided.map(|one| one.first), unstable.map(|one| one.first))
     }
 
-    /// Where everything is decided once the marker at this offset is in the log.
+    /// Returns the last stable offset once the marker at this offset is appended.
     pub fn stable_at_marker(&self, marker: i64) -> i64 {
         let is_open_there =
             |one: &Transaction| one.first < marker && one.marker.is_none_or(|(other, _)| other > marker);
@@ -310,7 +308,7 @@ impl ProducerTwin {
         Ok(entry.map(|entry| entry.guard))
     }
 
-    /// One call with these batches, which is appended if all of them are good; the verdict on the first that is not.
+    /// Appends the batches if all are valid. Otherwise returns the verdict on the first invalid one.
     pub fn append(
         &mut self,
         batches: &[Batch],
@@ -360,7 +358,6 @@ impl ProducerTwin {
         if batch.kind == Kind::EmptyControl {
             return Verdict::Accepted;
         }
-        // P1
         let last_sequence = batch.last_sequence();
         if is_client && installed.epoch == batch.epoch {
             let newest = installed.batches.len().saturating_sub(5);
@@ -370,7 +367,6 @@ impl ProducerTwin {
                 }
             }
         }
-        // P2, P3
         let is_ongoing = known.open.is_some() && known.epoch == batch.epoch;
         if is_checked && batch.transactional && !is_ongoing {
             if known.epoch > batch.epoch {
@@ -381,11 +377,9 @@ impl ProducerTwin {
                 return INVALID_TXN_STATE;
             }
         }
-        // P4
         if is_checked && batch.epoch < known.epoch {
             return FENCED;
         }
-        // P5 to P9
         if is_client {
             let last = known.batches.last();
             if let Some(entry) = verification {
@@ -406,11 +400,10 @@ impl ProducerTwin {
                 return OUT_OF_ORDER;
             }
         }
-        // P10
         if known.open.is_some() && !batch.transactional { INVALID_TXN_STATE } else { Verdict::Accepted }
     }
 
-    /// What a snapshot would hold.
+    /// Returns the entries of a snapshot.
     pub fn snapshot(&self) -> Vec<Entry> {
         let mut entries = self.entries();
         for entry in &mut entries {
@@ -420,7 +413,7 @@ impl ProducerTwin {
         entries
     }
 
-    /// Begins anew with what a snapshot holds.
+    /// Resets the state to a snapshot.
     pub fn load(&mut self, snapshot: &[Entry], now: i64) {
         let mut entries = snapshot.to_vec();
         entries.retain(|entry| entry.open.is_some() || now - entry.time < self.expiration);

@@ -52,10 +52,10 @@ pub fn row(file: &str, name: &str) -> Value {
     case
 }
 
-/// A number.
+/// Reads a number.
 ///
 /// # Panics
-/// Where it is something else; so do the others.
+/// On any other type, as do [`numbers`] and [`lists`].
 pub fn number(value: &Value) -> i64 {
     value.as_i64().unwrap_or_else(|| panic!("{value} is no number"))
 }

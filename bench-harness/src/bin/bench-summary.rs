@@ -1,4 +1,4 @@
-//! Writes what the last `cargo bench` measured into a folder: `environment.txt`, `raw.csv`, `summary.md`.
+//! Writes the results of the last `cargo bench` to `environment.txt`, `raw.csv` and `summary.md`.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -9,7 +9,7 @@ use redrive_bench::summary;
 fn main() -> ExitCode {
     let mut arguments = std::env::args_os().skip(1).map(PathBuf::from);
     let (Some(criterion), Some(out), None) = (arguments.next(), arguments.next(), arguments.next()) else {
-        eprintln!("usage: bench-summary CRITERION_FOLDER OUT_FOLDER (the first is target/criterion)");
+        eprintln!("usage: bench-summary CRITERION_DIR OUT_DIR (the first is target/criterion)");
         return ExitCode::from(2);
     };
     let written = || -> io::Result<String> {

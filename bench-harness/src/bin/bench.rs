@@ -1,5 +1,4 @@
-//! Measures loads: `bench list`, `bench run SCENARIO --out DIR`, `bench compare A B`; and logs that are written to: `bench
-//! store --out DIR`, `bench durable --out DIR`.
+//! The `bench` command. See `bench --help`.
 
 use std::num::NonZero;
 use std::path::{Path, PathBuf};
@@ -24,7 +23,7 @@ use redrive_bench::store::{self, StoreResult, StoreSize};
 use redrive_bench::table;
 use redrive_tools::generate::IdShape;
 
-/// Measure how fast transaction logs are loaded, and against what
+/// Benchmark redrive against hardware baselines and Kafka
 #[derive(Parser)]
 struct Arguments {
     #[command(subcommand)]
@@ -33,19 +32,19 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Name the scenarios
+    /// List the load scenarios
     List,
-    /// Measure one: a table on stdout, and files for machines; exit status 1 if loaders found other than they must
+    /// Run a load scenario; exits with 1 if a loader returns a wrong result
     Run(RunArguments),
     /// Measure appends, reads and recovery of partition logs against plain system calls
     Store(LogArguments),
-    /// Measure appends that are to be on the device against one fdatasync of the same bytes, some 8 seconds a round
+    /// Measure durable appends against fdatasync latency (about 8 s per round)
     Durable(LogArguments),
-    /// Measure the markers of transactions against encoding them and writing each, some 5 seconds a round
+    /// Measure transaction markers against one write per marker (about 5 s per round)
     Markers {
         #[command(flatten)]
         arguments: LogArguments,
-        /// What else to measure: broker:4.4.0, some 10 seconds more a round
+        /// Also measure a broker, such as broker:4.4.0 (about 10 s more per round)
         #[arg(long, value_parser = broker_version)]
         against: Option<String>,
     },
@@ -57,7 +56,7 @@ enum Command {
         #[arg(long, value_name = "N", default_value = "1")]
         gib: NonZero<u32>,
     },
-    /// Measure a transaction coordinator: its state changes, durable commits, and for how long clients wait for it
+    /// Measure coordinator state changes, durable commits and load windows
     Coordinator {
         #[command(flatten)]
         arguments: LogArguments,
@@ -65,7 +64,7 @@ enum Command {
         #[arg(long, value_name = "N", default_value = "10")]
         millions: NonZero<u32>,
     },
-    /// Measure reading by headers and as consumers do against memory
+    /// Measure header scans and read_committed reads against memory speed
     Committed {
         #[command(flatten)]
         arguments: LogArguments,
@@ -73,11 +72,11 @@ enum Command {
         #[arg(long, value_name = "N", default_value = "4")]
         gib: NonZero<u32>,
     },
-    /// Say whether the run in B was slower than that in A; exit status 1 if it was
+    /// Compare two results of `run`; exits with 1 if B is slower or loaded a different result
     Compare {
-        /// A result.json, or its folder
+        /// The baseline: a result.json or its directory
         a: PathBuf,
-        /// The later one
+        /// The result to check
         b: PathBuf,
     },
     /// One measurement of a run, in its process
@@ -88,16 +87,16 @@ enum Command {
     },
 }
 
-/// Of what writes logs and measures them.
+/// Options of the benchmarks that write temporary logs.
 #[derive(clap::Args)]
 struct LogArguments {
-    /// Folder for COMMAND.json and COMMAND.txt; made if it is not there
+    /// Directory for COMMAND.json and COMMAND.txt; created if missing
     #[arg(long, value_name = "DIR")]
     out: Option<PathBuf>,
     /// Rounds
     #[arg(long, default_value = "5")]
     repeats: NonZero<u32>,
-    /// Where logs are written meanwhile: on the device that is to be measured, with two GiB of room or those of --gib twice
+    /// Directory for temporary logs, on the device to measure; needs at least 2 GiB free, or twice --gib
     #[arg(long, visible_alias = "dir", value_name = "DIR", default_value = ".")]
     data: PathBuf,
 }
@@ -106,34 +105,34 @@ struct LogArguments {
 struct RunArguments {
     /// A name that `bench list` shows, or a TOML file
     scenario: String,
-    /// Folder for result.json, percentiles.txt and table.txt; made if it is not there
+    /// Directory for result.json, percentiles.txt and table.txt; created if missing
     #[arg(long, value_name = "DIR")]
     out: Option<PathBuf>,
-    /// Repeats of everything [default: the scenario's]
+    /// Number of rounds [default: the scenario's]
     #[arg(long)]
     repeats: Option<NonZero<u32>>,
-    /// What else to measure: read, naive, broker:4.4.0 [default: the scenario's]
+    /// Baselines: read, naive, broker:4.4.0 [default: the scenario's]
     #[arg(long, value_delimiter = ',')]
     against: Option<Vec<Against>>,
     /// Numbers of threads [default: the scenario's]
     #[arg(long, value_delimiter = ',')]
     threads: Option<Vec<NonZero<usize>>>,
-    /// What ids are compared by [default: the scenario's]
+    /// The id comparison mode [default: the scenario's]
     #[arg(long, value_delimiter = ',')]
     identity: Option<Vec<IdentityName>>,
     /// States of the page cache [default: the scenario's]
     #[arg(long, value_delimiter = ',')]
     cache: Option<Vec<Cache>>,
-    /// How warm bytes are reached [default: the scenario's]
+    /// I/O modes for warm loads [default: the scenario's]
     #[arg(long, value_delimiter = ',')]
     io: Option<Vec<IoName>>,
-    /// What ids look like [default: the scenario's]
+    /// The format of the ids [default: the scenario's]
     #[arg(long)]
     id_shape: Option<IdShape>,
-    /// How often a broker is started, if one is measured
+    /// Number of broker startups, if a broker is measured
     #[arg(long, default_value = "1")]
     broker_starts: NonZero<u32>,
-    /// Where log directories are made and kept [default: bench-data beside this program's folder]
+    /// Cache directory for generated logs [default: target/bench-data]
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
 }
@@ -203,11 +202,11 @@ fn execute(command: Command) -> Result<ExitCode, BenchError> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// The version of `broker:VERSION`, which alone can be held against markers.
+/// Parses `broker:VERSION`, the only optional baseline for markers.
 fn broker_version(name: &str) -> Result<String, String> {
     match name.parse()? {
         Against::Broker(version) => Ok(version),
-        other => Err(format!("{other} writes no markers, broker:VERSION does")),
+        other => Err(format!("{other} writes no markers; use broker:VERSION")),
     }
 }
 
@@ -216,12 +215,12 @@ fn program() -> Result<PathBuf, BenchError> {
     env::current_exe().map_err(io)
 }
 
-/// Where things are kept from run to run, if nothing else is said: beside this program's folder.
+/// Returns the default cache directory, next to this program's directory.
 fn bench_data(program: &Path) -> PathBuf {
     program.parent().and_then(Path::parent).unwrap_or(Path::new(".")).join("bench-data")
 }
 
-/// Prints what was found, and writes it to a folder as `NAME.json` and `NAME.txt`.
+/// Prints a result, and writes it to a directory as `NAME.json` and `NAME.txt`.
 fn measure_writes(
     name: &str,
     out: Option<&Path>,
@@ -263,7 +262,7 @@ fn measure(arguments: RunArguments) -> Result<ExitCode, BenchError> {
     set(&mut measure.caches, arguments.cache);
     set(&mut measure.io, arguments.io);
     if let Some(shape) = arguments.id_shape.map(Named).filter(|shape| *shape != scenario.data.id_shape) {
-        // The same records of other ids: what is right is not known.
+        // The expected digest does not apply to other ids.
         scenario.data.id_shape = shape;
         scenario.answer = None;
     }
@@ -272,7 +271,7 @@ fn measure(arguments: RunArguments) -> Result<ExitCode, BenchError> {
         let path = path.to_path_buf();
         move |source| BenchError::Io { operation, path, source }
     };
-    // A folder that cannot be made is said before anything is measured.
+    // Fail on a bad output directory before measuring.
     if let Some(out) = &arguments.out {
         fs::create_dir_all(out).map_err(io("create", out))?;
     }

@@ -262,20 +262,20 @@ fn every_number_has_a_test_or_a_reason() {
         let strings = value.as_array().expect("a list").iter();
         strings.map(|number| number.as_str().expect("a number").to_owned()).collect()
     };
-    let chapters: BTreeSet<String> =
-        ["FC", "T", "H", "R"].iter().flat_map(|chapter| list(&numbers("chapters")[chapter])).collect();
-    assert_eq!(chapters.len(), 90 + 251 + 17 + 326);
+    let catalogue: BTreeSet<String> =
+        ["FC", "T", "H", "R"].iter().flat_map(|series| list(&numbers("catalogue")[series])).collect();
+    assert_eq!(catalogue.len(), 90 + 251 + 17 + 326);
     let mut reasons = BTreeSet::new();
     for group in numbers("notBuiltYet").as_array().expect("groups") {
         assert!(group["why"].as_str().is_some_and(|why| !why.is_empty()));
         for number in list(&group["cases"]) {
-            assert!(chapters.contains(&number), "{number} is in no chapter");
+            assert!(catalogue.contains(&number), "{number} is not in the catalogue");
             assert!(!built.contains(&number), "{number} has a test: take it off the list");
             assert!(reasons.insert(number.clone()), "{number} is on the list twice");
         }
     }
-    assert!(built.is_subset(&chapters), "{:?}", built.difference(&chapters).collect::<Vec<_>>());
-    let open: Vec<_> = chapters.iter().filter(|n| !built.contains(*n) && !reasons.contains(*n)).collect();
+    assert!(built.is_subset(&catalogue), "{:?}", built.difference(&catalogue).collect::<Vec<_>>());
+    let open: Vec<_> = catalogue.iter().filter(|n| !built.contains(*n) && !reasons.contains(*n)).collect();
     assert!(open.is_empty(), "neither a test nor a reason: {open:?}");
     for part in numbers("builtInPart").as_array().expect("a list") {
         let number = part["case"].as_str().expect("a number");

@@ -1,4 +1,4 @@
-//! Record batches of format 2, from a description that may lie.
+//! Encodes format 2 record batches, valid or deliberately invalid.
 
 use super::codecs::Codec;
 use super::varint::{varint, varlong};
@@ -30,7 +30,7 @@ pub struct BatchSpec {
     pub codec: Codec,
     /// Last offset minus base offset; `None` for that of the last record, or 0.
     pub last_offset_delta: Option<i32>,
-    /// What the records' time deltas refer to, milliseconds since 1970.
+    /// Base of the records' timestamp deltas, Unix time in ms.
     pub base_timestamp: i64,
     /// Largest time of a record; `None` to take it from the records.
     pub max_timestamp: Option<i64>,

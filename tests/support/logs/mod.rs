@@ -1,6 +1,6 @@
-//! A writer of transaction logs for tests, independent of the engine and of the slow twin.
+//! A writer of transaction logs for tests, independent of the engine and of the reference model.
 //!
-//! - [`BatchSpec`]: one batch of any shape, lies included, to bytes.
+//! - [`BatchSpec`]: one batch of any shape, is included, to bytes.
 //! - [`encode_key`], [`TransactionValue`]: keys and values of the transaction log to bytes.
 //! - [`random_log`]: a whole partition by seed, with the map that it must load as.
 //!
@@ -41,7 +41,7 @@ impl SegmentFile {
     }
 }
 
-/// Writes the `.log` files into a folder, which is made if it is missing. Nothing else is written: no index, no
+/// Writes the `.log` files into a directory, which is made if it is missing. Nothing else is written: no index, no
 /// checkpoint, no mark of a clean shutdown.
 pub fn write_partition(dir: &Path, segments: &[SegmentFile]) -> io::Result<()> {
     fs::create_dir_all(dir)?;

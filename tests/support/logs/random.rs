@@ -1,7 +1,6 @@
-//! Random transaction logs by seed, each with the map that it must load as.
+//! Seeded random transaction logs with their expected maps.
 //!
-//! The map is kept while the log is drawn, from the descriptions, never from the bytes: it judges readers without
-//! reading anything itself.
+//! The map is built from the generated descriptions, never from the bytes, so it is independent of every decoder.
 
 use std::collections::BTreeMap;
 
@@ -10,14 +9,14 @@ use super::batch::{BatchSpec, CONTROL, DELETE_HORIZON, LOG_APPEND_TIME, RecordSp
 use super::codecs::Codec;
 use super::transaction_log::{TopicPartitions, TransactionValue, encode_key};
 
-/// What a random log may be made of. Numbers are inclusive bounds.
+/// The features of a random log. Bounds are inclusive.
 #[derive(Clone, Debug)]
 pub struct Shape {
-    /// Most segments; at least one is written.
+    /// Maximum segments; at least one is written.
     pub segments_max: u64,
-    /// Most batches in a segment.
+    /// Maximum batches in a segment.
     pub batches_per_segment_max: u64,
-    /// Most records in a batch; at least one unless the batch was emptied.
+    /// Maximum records in a batch; at least one unless the batch was emptied.
     pub records_per_batch_max: u64,
     /// Number of ordinary transactional ids.
     pub ids: u64,
@@ -28,7 +27,7 @@ pub struct Shape {
     pub odd_ids: bool,
     /// Emptied batches, control batches, delete horizons, append time, producer fields, headers.
     pub odd_batches: bool,
-    /// Unknown tags, tags out of order, unknown client versions, states that are never written, bytes behind the
+    /// Unknown tags, tags out of order, unknown client versions, states that are never written, bytes after the
     /// last field, partitions in state Empty.
     pub odd_values: bool,
     /// Unknown versions of keys and values.
@@ -56,7 +55,7 @@ impl Default for Shape {
 }
 
 impl Shape {
-    /// What brokers write: version 1, one plain record a batch, a few tombstones, no gaps.
+    /// The shape that brokers write: version 1, one uncompressed record per batch, a few tombstones, no gaps.
     pub fn broker_like() -> Self {
         Self {
             records_per_batch_max: 1,
@@ -71,14 +70,14 @@ impl Shape {
     }
 }
 
-/// A log and what must come out of it.
+/// A log and its expected load.
 #[derive(Clone, Debug)]
 pub struct RandomLog {
     /// The files, by ascending base offset.
     pub segments: Vec<SegmentFile>,
     /// Transactional id, as Kafka decodes it, to its last value.
     pub latest: BTreeMap<String, Latest>,
-    /// What a loader must count.
+    /// Expected statistics.
     pub counts: Counts,
     /// Offset after the last batch, or the base offset of the last segment where that is larger.
     pub log_end_offset: i64,
@@ -93,7 +92,7 @@ pub struct Latest {
     pub value: TransactionValue,
 }
 
-/// What was written, by kind.
+/// Counts of the batches and records written.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
     /// Bytes of all batches.

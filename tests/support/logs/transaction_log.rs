@@ -17,13 +17,13 @@ pub struct TransactionValue {
     pub status: i8,
     /// Topics with their partitions; `None` for a null array.
     pub partitions: Option<Vec<TopicPartitions>>,
-    /// Time of the last update, milliseconds since 1970.
+    /// Time of the last update, Unix time in ms.
     pub last_update_timestamp_ms: i64,
-    /// Start of the transaction, milliseconds since 1970, -1 for none.
+    /// Start of the transaction, Unix time in ms, -1 for none.
     pub start_timestamp_ms: i64,
     /// Tagged fields in the order in which they are written; not part of version 0.
     pub tags: Vec<(u32, Vec<u8>)>,
-    /// Bytes behind the last field.
+    /// Bytes after the last field.
     pub trailing: Vec<u8>,
 }
 

@@ -34,7 +34,7 @@ pub struct Header {
     pub attributes: i16,
     /// Last offset minus base offset.
     pub last_offset_delta: i32,
-    /// What the records' time deltas refer to, or the delete horizon.
+    /// Base of the records' timestamp deltas, or the delete horizon.
     pub base_timestamp: i64,
     /// Largest time of a record, or the append time.
     pub max_timestamp: i64,
@@ -98,7 +98,7 @@ pub struct Batch<'a> {
 pub struct Record<'a> {
     /// Log offset.
     pub offset: i64,
-    /// Milliseconds since 1970, -1 for none.
+    /// Unix time in ms, -1 for none.
     pub timestamp: i64,
     /// Key, `None` for null.
     pub key: Option<&'a [u8]>,

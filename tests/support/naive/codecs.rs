@@ -55,7 +55,7 @@ fn read_at_most(stream: &mut impl Read, bytes_max: usize, output: &mut Vec<u8>) 
     if output.len() > bytes_max { Err(too_large(bytes_max)) } else { Ok(()) }
 }
 
-/// Blocks of [length, block] behind a header that may come again, or one bare block without a header.
+/// Blocks of [length, block] after a header that may come again, or one bare block without a header.
 fn snappy(mut input: &[u8], bytes_max: usize) -> Result<Vec<u8>, String> {
     let mut output = Vec::new();
     if !input.starts_with(SNAPPY_MARK) {

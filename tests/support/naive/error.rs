@@ -1,4 +1,4 @@
-//! Why a partition is refused.
+//! Errors of the reference loader.
 
 use std::error::Error;
 use std::fmt;
@@ -8,17 +8,17 @@ use std::path::{Path, PathBuf};
 /// The first thing that could not be read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NaiveError {
-    /// File, or folder where that could not be listed.
+    /// File, or directory where that could not be listed.
     pub path: PathBuf,
     /// Byte position in the file of the batch or read that failed.
     pub position: u64,
     /// Base offset of the batch, where its header could be trusted.
     pub offset: Option<i64>,
-    /// What is wrong.
+    /// The cause.
     pub reason: Reason,
 }
 
-/// What is wrong with a batch.
+/// The reason a batch cannot be read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reason {
     /// The file system failed, or the file got shorter.
@@ -32,9 +32,9 @@ pub enum Reason {
     Header(&'static str),
     /// The checksum differs.
     Crc {
-        /// What the header says.
+        /// The CRC in the header.
         stored: u32,
-        /// What the bytes give.
+        /// The CRC of the bytes.
         computed: u32,
     },
     /// The batch begins below the end of the one before it, or below its segment's base offset.
@@ -53,7 +53,7 @@ pub enum Reason {
 }
 
 impl Reason {
-    /// The kinds of damage that an append leaves when it was interrupted: the batch is not there as it was sent.
+    /// Returns whether an interrupted append can cause this damage.
     pub fn is_bad_batch(&self) -> bool {
         matches!(self, Self::CutShort { .. } | Self::Header(_) | Self::Crc { .. })
     }

@@ -1,15 +1,13 @@
-//! The slow twin: loads a transaction log in the obvious way.
+//! The reference loader for transaction logs.
 //!
-//! This is what a broker does when it becomes coordinator, step by step, with the faults taken out: segments in
-//! order, reads of 5 MiB into one heap buffer, whole batches only, a cut-off last batch read again by the next
-//! read, every record decoded to owned objects, a plain map in which the last one wins. Unlike a broker it checks
-//! every CRC, steps over control batches, and refuses a partition that it cannot read to the end.
+//! It follows a broker's coordinator step by step: segments in order, 5 MiB reads into one heap buffer, a partial last
+//! batch read again, every record decoded to owned objects, and a plain map in which the last record wins. Unlike a
+//! broker, it checks every CRC, skips control batches and refuses a partition that it cannot read completely.
 //!
-//! It judges the fast loader on random logs, and the fast loader's speed is measured against it; so it is plain,
-//! but wastes nothing on purpose. It shares no parsing, hashing or map code with the engine. What judges it in
-//! turn is the corpus and the vectors, that is, Kafka's own classes.
+//! It is both the oracle and the speed baseline for the engine's loader, so it is simple but not deliberately slow. It
+//! shares no parsing, hashing or map code with the engine, and is itself checked against the corpus and the vectors.
 //!
-//! It reads `.log` files under their final names only: leftovers of an interrupted swap are not its subject.
+//! It reads only `.log` files and ignores the leftovers of an interrupted swap.
 //!
 //! Source: TransactionStateManager.loadTransactionMetadata, TransactionLog, DefaultRecordBatch.
 
@@ -35,12 +33,12 @@ pub use transaction_log::{NaiveEntry, read_key, read_value, state_name};
 pub struct NaiveOptions {
     /// Size of a read and of the buffer, in bytes. Kafka: `transaction.state.log.load.buffer.size`.
     pub read_bytes: usize,
-    /// Take what precedes the first bad batch of the last segment, and report that batch in [`NaiveMap::tail`],
-    /// instead of refusing the partition. What a tail must look like to be forgiven is not decided here.
+    /// Load up to the first bad batch of the last segment and report it in [`NaiveMap::tail`], instead of refusing the
+    /// partition. The caller decides whether that tail is tolerable.
     pub readable_prefix: bool,
     /// Batches that end below this offset are not looked into. Kafka: log start offset.
     pub log_start_offset: i64,
-    /// Most bytes that the records of one batch may have when decompressed.
+    /// Maximum bytes that the records of one batch may have when decompressed.
     pub decompressed_bytes_max: usize,
 }
 
@@ -55,7 +53,7 @@ impl Default for NaiveOptions {
     }
 }
 
-/// A partition's transactional ids with their last values, and what was met on the way.
+/// A partition's transactional ids with their latest values, and load statistics.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NaiveMap {
     /// Transactional id to its last value.
@@ -86,7 +84,7 @@ pub struct NaiveMap {
     pub tail: Option<NaiveError>,
 }
 
-/// Loads every partition of a topic that a log directory holds, by partition number. Folders of deleted, stray
+/// Loads every partition of a topic that a log directory holds, by partition number. Directories of deleted, stray
 /// and future replicas are not partitions. The outer error says that the directory itself cannot be read.
 pub fn load_root(
     root: &Path,
@@ -108,7 +106,7 @@ pub fn load_root(
     Ok(partitions)
 }
 
-/// Loads one partition's folder.
+/// Loads one partition's directory.
 pub fn load_partition(dir: &Path, options: &NaiveOptions) -> Result<NaiveMap, NaiveError> {
     let segments = segment_files(dir)?;
     let mut map = NaiveMap::default();
@@ -221,7 +219,7 @@ fn load_record(record: &Record<'_>, map: &mut NaiveMap) -> Result<(), Reason> {
     Ok(())
 }
 
-/// The `.log` files of a folder with their base offsets, ascending.
+/// The `.log` files of a directory with their base offsets, ascending.
 fn segment_files(dir: &Path) -> Result<Vec<(i64, PathBuf)>, NaiveError> {
     let mut segments = Vec::new();
     for name in file_names(dir)? {
@@ -237,7 +235,7 @@ fn segment_files(dir: &Path) -> Result<Vec<(i64, PathBuf)>, NaiveError> {
     Ok(segments)
 }
 
-/// Names in a folder, as far as they are text: no name that Kafka writes is anything else.
+/// Names in a directory, as far as they are text: no name that Kafka writes is anything else.
 fn file_names(dir: &Path) -> Result<Vec<String>, NaiveError> {
     let io = |error| NaiveError::io(dir, &error);
     let mut names = Vec::new();

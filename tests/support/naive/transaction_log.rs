@@ -27,9 +27,9 @@ pub struct NaiveEntry {
     pub state: &'static str,
     /// Partitions by topic, as stored; `None` for a null array.
     pub partitions: Option<BTreeMap<String, BTreeSet<i32>>>,
-    /// Time of the last update, milliseconds since 1970.
+    /// Time of the last update, Unix time in ms.
     pub last_update_timestamp_ms: i64,
-    /// Start of the transaction, milliseconds since 1970, -1 for none.
+    /// Start of the transaction, Unix time in ms, -1 for none.
     pub start_timestamp_ms: i64,
     /// Tag 0: producer id before the last rotation, -1 if absent.
     pub previous_producer_id: i64,
