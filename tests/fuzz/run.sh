@@ -24,7 +24,7 @@ trap 'rm -rf "$seeds"' EXIT
 fuzz=(--fuzz-dir . --codegen-units 16)
 export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-$PWD/target}
 cargo +nightly fuzz build "${fuzz[@]}"
-"$CARGO_TARGET_DIR"/*/release/seeds "$seeds"
+"$CARGO_TARGET_DIR/$(rustc +nightly --print host-tuple)/release/seeds" "$seeds"
 for target in "${targets[@]}"; do
   mkdir -p "corpus/$target"
   log=$seeds/$target.log

@@ -105,11 +105,10 @@ pub(crate) fn ways() -> impl Iterator<Item = (IoChoice, usize)> {
 /// Returns whether the kernel allows io_uring, and direct I/O on the segments under `root`.
 pub(crate) fn has_uring(root: &Path) -> bool {
     use std::os::unix::fs::OpenOptionsExt as _;
-    let list =
-        |path: &Path| std::fs::read_dir(path).into_iter().flatten().flatten().map(|entry| entry.path());
+    let list = |path: &Path| fs::read_dir(path).into_iter().flatten().flatten().map(|entry| entry.path());
     let refuses_direct_io =
         list(root).flat_map(|partition| list(&partition)).find(|path| path.is_file()).is_some_and(|path| {
-            let opened = std::fs::File::options().read(true).custom_flags(nix::libc::O_DIRECT).open(path);
+            let opened = fs::File::options().read(true).custom_flags(nix::libc::O_DIRECT).open(path);
             opened.is_err_and(|error| error.raw_os_error() == Some(nix::libc::EINVAL))
         });
     redrive_tests::kernel_probe::has_uring() && !refuses_direct_io
