@@ -18,6 +18,7 @@ use redrive::log::{CleanupPolicy, Log, LogConfig, LogState};
 use redrive::producer_state::Isolation;
 use redrive::types::Offset;
 use redrive_tests::cleaner_twin::{Parsed, parse};
+use redrive_tests::scale::scaled;
 
 const COMMITTED: Isolation = Isolation::ReadCommitted;
 
@@ -246,7 +247,7 @@ impl Whole {
 
 #[test]
 fn every_change_fails_once() {
-    let (first, seeds) = (setting("REDRIVE_FIRST_SEED", 0), setting("REDRIVE_SEEDS", 3));
+    let (first, seeds) = (setting("REDRIVE_FIRST_SEED", 0), setting("REDRIVE_SEEDS", scaled(1, 3)));
     let (mut runs, mut changes, mut over) = (0, 0, 0);
     for seed in first..first + seeds {
         let whole = Whole::new(seed);
@@ -272,7 +273,7 @@ fn every_change_fails_once() {
 
 #[test]
 fn newer_records_are_on_the_device_before_older_ones_go_for_them() {
-    for seed in 0..20 {
+    for seed in 0..scaled(5, 20) {
         let storage = CrashStorage::new(seed);
         storage.create_dir(Path::new("/d")).expect("a folder");
         storage.sync_directory(Path::new("/")).expect("synced");

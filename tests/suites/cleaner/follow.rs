@@ -18,6 +18,7 @@ use redrive::log::{Log, LogConfig};
 use redrive::replay::{Identity, IoChoice, PartitionOutcome, TransactionEntry};
 use redrive::types::Offset;
 use redrive_tests::logs::{BatchSpec, RandomLog, Rng, Shape, TransactionValue, encode_key, random_log};
+use redrive_tests::scale::scaled;
 
 /// Ids are compared with their keys in the log, or with copies of them.
 const WAYS: [IoChoice; 2] = [IoChoice::Mmap, IoChoice::Pread];
@@ -167,7 +168,7 @@ fn look_ups_and_appends_go_on_during_cleanings() {
     const IDS: u64 = 500;
     let shape = Shape { ids: IDS, segments_max: 200, batches_per_segment_max: 100, ..shape(1) };
     let (looks, mut moves) = (AtomicUsize::new(0), 0);
-    for seed in 0..20 {
+    for seed in 0..scaled(4, 20) {
         let random = random_log(seed, &shape);
         let (storage, log) = open(&random, &compacted());
         let (outcome, latest) = (load(&storage, WAYS[seed as usize % 2], Identity::Exact), latest(&random));
@@ -210,7 +211,7 @@ fn look_ups_and_appends_go_on_during_cleanings() {
         check(outcome, IDS, latest, "in the end");
     }
     let looks = looks.into_inner();
-    assert!(moves > 80 && looks > 2000, "{moves} {looks}");
+    assert!(moves > scaled(12, 80) && looks > scaled(100, 2000), "{moves} {looks}");
 }
 
 /// Nothing that fails on the way costs the map an entry, and where the log can go on it is cleaned by the next attempt.

@@ -18,6 +18,7 @@ use redrive::replay::Replay;
 use redrive::transaction_log::TRANSACTION_STATE_TOPIC;
 use redrive::types::{Offset, TopicPartition};
 use redrive_tests::logs::{Rng, TransactionValue, encode_key};
+use redrive_tests::scale::scaled;
 
 const COMMITTED: Isolation = Isolation::ReadCommitted;
 
@@ -143,8 +144,8 @@ fn appends_go_on() {
 #[test]
 fn a_truncation_ends_a_cleaning_and_nothing_is_lost() {
     let (mut cancelled, mut went_through) = (0, 0);
-    for seed in 0..4 {
-        for moment in 0.. {
+    for seed in 0..scaled(2, 4) {
+        for moment in (0..).step_by(scaled(5, 1)) {
             let (_place, log, writer) = large(seed);
             let (now_ms, writer) = (writer.now_ms, RefCell::new(writer));
             let (asked, after) = (Cell::new(0), RefCell::new(Vec::new()));
@@ -186,7 +187,10 @@ fn a_truncation_ends_a_cleaning_and_nothing_is_lost() {
             assert!(newest(&view(&log, 0, COMMITTED)) == newest(&after), "{place}");
         }
     }
-    assert!(cancelled > 10 && went_through > 0, "{cancelled} cancelled, {went_through} went through");
+    assert!(
+        cancelled > scaled(2, 10) && went_through >= scaled(0, 1),
+        "{cancelled} cancelled, {went_through} went through"
+    );
 }
 
 /// Between the look at a log and its cleaning it can be cut, and written anew: what is not replicated there replaces nothing.

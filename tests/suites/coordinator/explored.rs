@@ -26,6 +26,7 @@ use redrive::producer_state::Isolation;
 use redrive::transaction_log::TransactionState;
 use redrive::types::{Offset, ProducerId, TopicPartition};
 use redrive_tests::logs::Rng;
+use redrive_tests::scale::scaled;
 
 const IDS: [&str; 2] = ["a", "b"];
 const PARTITIONS: i32 = 2;
@@ -496,7 +497,7 @@ fn seeds(default: u64) -> u64 {
 #[test]
 fn what_clients_are_told_is_what_readers_find() {
     let (mut states, mut ended) = (HashSet::new(), 0);
-    let count = seeds(1000);
+    let count = seeds(scaled(80, 1000));
     for seed in 0..count {
         match run(seed, None, &mut states) {
             Ok(told) => ended += told,
@@ -504,7 +505,11 @@ fn what_clients_are_told_is_what_readers_find() {
         }
     }
     println!("{count} runs, {ended} transactions whose end was told, {} states", states.len());
-    assert!(ended as u64 > count && states.len() > 2000, "{ended} transactions, {} states", states.len());
+    assert!(
+        ended as u64 > count && states.len() > scaled(400, 2000),
+        "{ended} transactions, {} states",
+        states.len()
+    );
 }
 
 #[test]
@@ -517,8 +522,13 @@ fn each_rule_finds_a_fault() {
         (Plant::RepeatedProducerIds, &[Broken::Epoch]),
     ];
     for (plant, expected) in plants {
-        let found: HashSet<Broken> =
-            (0..200).filter_map(|seed| run(seed, Some(plant), &mut HashSet::new()).err()).collect();
+        let mut found = HashSet::new();
+        for seed in 0..200 {
+            found.extend(run(seed, Some(plant), &mut HashSet::new()).err());
+            if expected.iter().all(|broken| found.contains(broken)) {
+                break;
+            }
+        }
         assert!(expected.iter().all(|broken| found.contains(broken)), "{plant:?}: {found:?}");
     }
 }

@@ -19,6 +19,7 @@ use redrive::transaction_log::{TransactionMetadata, TransactionState, Value, Val
 use redrive::types::{Offset, ProducerId, TopicPartition};
 use redrive_tests::cleaner_twin::parse;
 use redrive_tests::logs::Rng;
+use redrive_tests::scale::scaled;
 
 const NOW: i64 = 1_700_000_000_000;
 const V2: TransactionVersion = TransactionVersion::V2;
@@ -499,7 +500,7 @@ fn step(
 fn what_is_served_is_what_a_load_finds() {
     for idle_values in [IdleValues::InLog, IdleValues::Decoded] {
         let mut counts = Counts::default();
-        for seed in 0..60 {
+        for seed in 0..scaled(12, 60) {
             let mut rng = Rng::new(seed);
             let mut world = World { idle_values, ..World::new() };
             world.fail_over();
@@ -522,9 +523,15 @@ fn what_is_served_is_what_a_load_finds() {
             );
         }
         let Counts { completed, refused, taken_over, cut, loaded_again, removed, left } = counts;
-        let floors =
-            [completed > 100, refused > 1000, taken_over > 100, cut > 50, loaded_again > 5, removed > 20];
+        let floors = [
+            completed > scaled(20, 100),
+            refused > scaled(200, 1000),
+            taken_over > scaled(20, 100),
+            cut > scaled(10, 50),
+            loaded_again > scaled(0, 5),
+            removed > scaled(3, 20),
+        ];
         assert!(floors.iter().all(|reached| *reached), "{counts:?}");
-        assert_eq!(left > 20, idle_values == IdleValues::InLog, "{counts:?}");
+        assert_eq!(left > scaled(3, 20), idle_values == IdleValues::InLog, "{counts:?}");
     }
 }

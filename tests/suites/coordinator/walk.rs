@@ -15,6 +15,7 @@ use redrive::coordinator::{
 };
 use redrive::transaction_log::TransactionState;
 use redrive::types::ProducerId;
+use redrive_tests::scale::scaled;
 use serde_json::json;
 
 const NOW: i64 = 1000;
@@ -25,6 +26,8 @@ const PRODUCER_IDS_END: i64 = 13;
 /// Epochs between these are left out.
 const EPOCHS_LOW_MAX: i16 = 2;
 const EPOCHS_HIGH_MIN: i16 = 32765;
+/// States that a short run explores.
+const QUICK_WORLDS: usize = 20_000;
 
 /// A mistake of whoever uses the transaction, which one of the rules has to find.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -386,11 +389,13 @@ impl Walk {
         let log = vec![Some(old.clone())];
         let old = World { transaction: Some(old), log, next_producer_id: 11, newest, ..absent.clone() };
 
+        // The search is breadth-first, so a short run covers the shortest histories.
+        let worlds_max = if self.bug.is_some() { usize::MAX } else { scaled(QUICK_WORLDS, usize::MAX) };
         let mut counts = Counts::default();
         let mut seen: HashSet<Rc<World>> = HashSet::new();
         // With the event that led to each, and the one before it.
         let mut worlds = vec![(Rc::new(absent), None), (Rc::new(old), None)];
-        while let Some((world, _)) = worlds.get(counts.worlds) {
+        while let Some((world, _)) = worlds.get(counts.worlds).filter(|_| counts.worlds <= worlds_max) {
             let world = Rc::clone(world);
             for event in self.events(&world) {
                 let next = self.next(&world, event).and_then(|next| match next {
@@ -528,7 +533,7 @@ fn walk(server: TransactionVersion, bug: Option<Bug>) -> Result<Counts, Broken> 
 fn check(server: TransactionVersion, worlds_min: usize) {
     let counts = walk(server, None).expect("a coordinator that keeps its word");
     println!("{server:?}: {counts:?}");
-    assert!(counts.worlds > worlds_min, "{counts:?}");
+    assert!(counts.worlds > scaled(QUICK_WORLDS, worlds_min), "{counts:?}");
 }
 
 #[test]

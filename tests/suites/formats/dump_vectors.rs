@@ -6,6 +6,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use clap::Parser;
+use redrive_tests::scale::scaled;
 use redrive_tests::vectors;
 use redrive_tools::dump::{self, DumpArgs, DumpStatus};
 use serde_json::Value;
@@ -387,7 +388,7 @@ fn damaged_files_of_every_kind_never_panic() {
     let mut dumps = 0;
     for (path, bytes) in samples {
         let place = folder.path().join(&path);
-        let step = if bytes.len() < 400 { 1 } else { 7 };
+        let step = if bytes.len() < 400 { 1 } else { 7 } * scaled(5, 1);
         for at in (0..bytes.len()).step_by(step) {
             fs::write(&place, &bytes[..at]).unwrap();
             dump_in_every_way(&place);
@@ -400,5 +401,5 @@ fn damaged_files_of_every_kind_never_panic() {
         // What follows in the same folder is compared with the file as it was.
         fs::write(&place, &bytes).unwrap();
     }
-    assert!(dumps > 2000, "{dumps} damaged files dumped");
+    assert!(dumps > scaled(400, 2000), "{dumps} damaged files dumped");
 }

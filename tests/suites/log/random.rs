@@ -12,6 +12,7 @@ use redrive::log::validate::AppendOrigin;
 use redrive::log::{CoordinatorRecord, LeaderRequest, Log, LogConfig, LogState};
 use redrive::types::Offset;
 use redrive_tests::logs::{BatchSpec, RecordSpec, Rng};
+use redrive_tests::scale::scaled;
 
 /// Plain producers have these ids, those with transactions the ones from here on.
 const TRANSACTIONAL_FROM: i64 = 10;
@@ -461,7 +462,7 @@ fn run(place: Place, seed: u64, config: &LogConfig, steps: usize, anywhere: bool
 #[test]
 fn logs_of_all_settings_are_like_their_twin() {
     let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
-    for seed in 0..40 {
+    for seed in 0..scaled(8, 40) {
         let mut twins = Vec::new();
         for config in &configs() {
             let run = run(memory().0, seed, config, 150, false);
@@ -471,12 +472,12 @@ fn logs_of_all_settings_are_like_their_twin() {
         assert!(twins.windows(2).all(|pair| pair[0] == pair[1]), "seed {seed}");
     }
     assert_eq!(counts.len(), 15, "{counts:?}");
-    assert!(counts.values().all(|count| *count > 20), "{counts:?}");
+    assert!(counts.values().all(|count| *count > scaled(3, 20)), "{counts:?}");
 }
 
 #[test]
 fn logs_that_are_cut_anywhere_are_like_their_twin() {
-    for seed in 100..130 {
+    for seed in 100..scaled(105, 130) {
         for config in &configs() {
             run(memory().0, seed, config, 150, true);
         }
@@ -485,7 +486,7 @@ fn logs_that_are_cut_anywhere_are_like_their_twin() {
 
 #[test]
 fn logs_on_the_file_system_are_like_their_twin() {
-    for seed in 200..215 {
+    for seed in 200..scaled(202, 215) {
         for config in &configs() {
             run(on_disk(), seed, config, 80, true);
         }

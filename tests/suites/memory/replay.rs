@@ -10,6 +10,7 @@ use redrive::replay::{IoChoice, Replay};
 use redrive_tests::logs::{
     BatchSpec, Codec, RecordSpec, Rng, SegmentFile, Shape, TransactionValue, encode_key, random_log,
 };
+use redrive_tests::scale::scaled;
 
 use crate::{ALLOCATOR, ran_in_child};
 
@@ -82,7 +83,7 @@ fn damage_takes_no_memory_that_the_input_does_not_have() {
     }
     let shape = Shape { ids: 6, odd_ids: false, codecs: true, ..Shape::default() };
     let mut worst = 0;
-    for seed in 0..400 {
+    for seed in 0..scaled(80, 400) {
         let mut rng = Rng::new(seed);
         let mut log = random_log(seed, &shape);
         for segment in &mut log.segments {

@@ -15,6 +15,7 @@ use redrive::Error;
 use redrive::replay::{IoChoice, PartitionStats, Tail};
 use redrive_tests::logs::{Rng, SegmentFile, Shape, random_log};
 use redrive_tests::naive::{NaiveMap, next_batch};
+use redrive_tests::scale::scaled;
 
 /// Logs that are drawn; each is damaged several times.
 const LOGS: u64 = 250;
@@ -243,7 +244,7 @@ struct Seen {
 fn damage_is_refused_or_reported_or_cannot_be_seen() {
     let twin_folder = TwinFolder::new();
     let mut seen = std::collections::BTreeMap::<Kind, Seen>::new();
-    for seed in 0..LOGS {
+    for seed in 0..scaled(LOGS / 3, LOGS) {
         let log = random_log(seed, &shape());
         let twin = twin_folder.load(&log.segments, false).expect("the twin loads what was written");
         let written = bodies(&log.segments);

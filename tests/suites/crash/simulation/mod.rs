@@ -13,6 +13,7 @@ use std::time::Instant;
 
 use model::{Ending, Invariant, Violation};
 use redrive::io::{CrashFault, Sabotage};
+use redrive_tests::scale::scaled;
 use world::{Counts, Course, Plant, Step, durability, run, script};
 
 const STEPS: usize = 40;
@@ -48,7 +49,9 @@ fn described(steps: &[Step], course: &Course, violation: &Violation) -> String {
 
 #[test]
 fn every_change_fails_once() {
-    let (first, seeds) = (setting("REDRIVE_FIRST_SEED", 1), setting("REDRIVE_SEEDS", 8));
+    let (first, seeds) = (setting("REDRIVE_FIRST_SEED", 1), setting("REDRIVE_SEEDS", scaled(4, 8)));
+    // A short run injects one of the faults at each change, in rotation.
+    let stride = if std::env::var_os("REDRIVE_SEEDS").is_some() { 1 } else { scaled(FAULTS.len(), 1) };
     let begin = Instant::now();
     let counts = &mut Counts::default();
     for seed in first..first + seeds {
@@ -65,7 +68,8 @@ fn every_change_fails_once() {
             .unwrap_or_else(|violation| panic!("{}", described(&steps, &whole, &violation)));
         let one = std::env::var("REDRIVE_FAULT").ok().map(|text| text.parse::<usize>().expect("a number"));
         for at in (0..changes).filter(|at| one.is_none_or(|one| one == *at)) {
-            for (number, (fault, ending)) in FAULTS.into_iter().enumerate() {
+            for (number, (fault, ending)) in FAULTS.into_iter().enumerate().skip(at % stride).step_by(stride)
+            {
                 let verifies = (at + number) % 16 == 0;
                 let course = Course { fault: Some((at, fault)), ending, verifies, ..whole };
                 if let Err(violation) = run(&steps, course, counts) {
@@ -82,15 +86,16 @@ fn every_change_fails_once() {
         begin.elapsed().as_secs_f64()
     );
     // A run that gets nowhere proves nothing.
-    assert!(courses > seeds * 500 && appends > seeds * 1000, "{counts:?}");
-    assert!(recovery_crashes > seeds * 20 && rewritten > seeds, "{counts:?}");
+    let at_least = |per_seed: u64| seeds * per_seed / stride as u64;
+    assert!(courses > at_least(500) && appends > at_least(1000), "{counts:?}");
+    assert!(recovery_crashes > at_least(20) && rewritten > at_least(1), "{counts:?}");
 }
 
 /// What goes wrong, and what follows.
 type Fault = (CrashFault, Ending);
 
-/// What a planted bug leads to, within this many seeds.
-fn found(plant: Plant, faults: &[Fault]) -> BTreeSet<Invariant> {
+/// Returns the invariants that a planted bug violates, searching until `wanted` is among them.
+fn found(plant: Plant, faults: &[Fault], wanted: Invariant) -> BTreeSet<Invariant> {
     let mut found = BTreeSet::new();
     let counts = &mut Counts::default();
     for seed in 1..9 {
@@ -111,6 +116,9 @@ fn found(plant: Plant, faults: &[Fault]) -> BTreeSet<Invariant> {
             }
         };
         for at in (0..changes).step_by(3) {
+            if found.contains(&wanted) {
+                return found;
+            }
             for (fault, ending) in faults {
                 let course = Course { fault: Some((at, *fault)), ending: *ending, ..whole };
                 if let Err(violation) = run(&steps, course, counts) {
@@ -144,12 +152,12 @@ fn planted_bugs_are_found() {
     ];
     let mut fired = BTreeSet::new();
     for (plant, faults, invariant) in plants {
-        let found = found(plant, faults);
+        let found = found(plant, faults, invariant);
         println!("{plant:?}: {found:?}");
         assert!(found.contains(&invariant), "{plant:?} led to {found:?}");
         fired.insert(invariant);
     }
-    let found = found(Plant::Lie(Sabotage::KeepsOldBytes(".log")), &FULL);
+    let found = found(Plant::Lie(Sabotage::KeepsOldBytes(".log")), &FULL, Invariant::FailedIsAbsent);
     assert!(found.contains(&Invariant::FailedIsAbsent), "{found:?}");
     fired.insert(Invariant::FailedIsAbsent);
     assert_eq!(fired, BTreeSet::from(Invariant::ALL), "every invariant is seen to fire");

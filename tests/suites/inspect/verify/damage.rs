@@ -11,6 +11,7 @@ use redrive::log_dir::verify::{Finding, FindingKind, Severity, Verify, VerifyRep
 use redrive_tests::corpus;
 use redrive_tests::logs::{BatchSpec, RecordSpec, TRANSACTIONAL, reseal};
 use redrive_tests::naive;
+use redrive_tests::scale::scaled;
 
 const CLEAN: (&str, &[u8]) = (".kafka_cleanshutdown", b"{\"version\":0,\"brokerEpoch\":1}");
 
@@ -635,7 +636,7 @@ fn every_byte_of_a_transaction_index() {
             root.0.keys().filter(|name| name.ends_with(".txnindex")).cloned().collect();
         for name in indexes {
             assert_eq!(root.findings_of(&name), [], "{case} {name}");
-            for at in (0..root.0[&name].len()).step_by(3) {
+            for at in (0..root.0[&name].len()).step_by(scaled(21, 3)) {
                 let mut damaged = root.clone();
                 damaged.0.get_mut(&name).expect("a file")[at] ^= 0x05;
                 assert!(!damaged.findings_of(&name).is_empty(), "{case} {name}, byte {at}");
@@ -648,7 +649,7 @@ fn every_byte_of_a_transaction_index() {
             assert_eq!(kinds, ["missing-transaction-index"], "{case} {name}");
         }
     }
-    assert!(changes > 500, "{changes}");
+    assert!(changes > scaled(70, 500), "{changes}");
 }
 
 #[test]

@@ -12,6 +12,7 @@ use redrive_tests::logs::{BatchSpec, CONTROL, Rng, TRANSACTIONAL};
 use redrive_tests::producer_twin::{
     Batch, Entry, Kind, Origin, ProducerTwin, Remembered, Transaction, Verdict,
 };
+use redrive_tests::scale::scaled;
 
 const SEEDS: u64 = 160;
 const STEPS: usize = 300;
@@ -405,7 +406,7 @@ impl Pair {
 #[test]
 fn a_random_run_is_remembered_as_the_twin_remembers_it() {
     let mut seen: BTreeMap<&str, usize> = BTreeMap::new();
-    for seed in 0..SEEDS {
+    for seed in 0..scaled(SEEDS / 8, SEEDS) {
         let mut pair = Pair::new(seed);
         for step in 0..STEPS {
             let what = format!("seed {seed}, step {step}");
@@ -429,6 +430,6 @@ fn a_random_run_is_remembered_as_the_twin_remembers_it() {
         ("expired", 50),
         ("reloaded", 300),
     ] {
-        assert!(seen.get(what).is_some_and(|&times| times >= least), "{what}: {seen:?}");
+        assert!(seen.get(what).is_some_and(|&times| times >= scaled(least / 10, least)), "{what}: {seen:?}");
     }
 }
