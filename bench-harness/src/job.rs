@@ -11,8 +11,8 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use redrive::io::FileSystem;
-use redrive::replay::{Loaded, Replay};
+use redrive::io::{FileSystem, MemoryStorage};
+use redrive::replay::{CpuPath, Loaded, Replay};
 use redrive_tests::naive::{self, NaiveMap, NaiveOptions};
 use serde::{Deserialize, Serialize};
 
@@ -108,13 +108,42 @@ pub struct Once {
     pub depth: usize,
 }
 
+/// A job or result whose JSON also has a `cpu_path` field.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct OnCpu<T> {
+    cpu_path: Option<String>,
+    #[serde(flatten)]
+    inner: T,
+}
+
+impl<T> OnCpu<T> {
+    /// Labels `inner` with a CPU path.
+    pub fn new(cpu: CpuPath, inner: T) -> Self {
+        Self { cpu_path: Some(cpu.to_string()), inner }
+    }
+}
+
+/// Returns the CPU path that replay uses on this machine when asked for `cpu`.
+///
+/// # Errors
+/// If this machine does not support `cpu`.
+pub fn resolve_cpu(cpu: CpuPath) -> Result<CpuPath, redrive::Error> {
+    let storage = MemoryStorage::new();
+    storage.write(format!("/logs/{TOPIC}-0/{:020}.log", 0), Vec::new());
+    Ok(Replay::open(Arc::new(storage), ["/logs"])?.cpu(cpu).run()?.cpu)
+}
+
 impl Job {
     /// Does the work in a new process of this program.
     ///
     /// # Errors
     /// [`BenchError::Load`] with what the process wrote to stderr.
     pub fn run_in(&self, program: &Path) -> Result<Measured, BenchError> {
-        let job = serde_json::to_string(self).map_err(BenchError::content("a job"))?;
+        self.run_in_on(program, CpuPath::Auto)
+    }
+
+    pub(crate) fn run_in_on(&self, program: &Path, cpu: CpuPath) -> Result<Measured, BenchError> {
+        let job = serde_json::to_string(&OnCpu::new(cpu, self)).map_err(BenchError::content("a job"))?;
         let output = Command::new(program)
             .args([SUBCOMMAND, &job])
             .stdin(Stdio::null())
@@ -132,8 +161,11 @@ impl Job {
     /// # Errors
     /// If the job is invalid or fails.
     pub fn answer_on_stdout(job: &str) -> Result<String, BenchError> {
-        let job: Self = serde_json::from_str(job).map_err(BenchError::content("a job"))?;
-        serde_json::to_string(&job.run()?).map_err(BenchError::content("an answer"))
+        let OnCpu::<Self> { cpu_path, inner: job } =
+            serde_json::from_str(job).map_err(BenchError::content("a job"))?;
+        let cpu =
+            cpu_path.map_or(Ok(CpuPath::Auto), |name| name.parse()).map_err(BenchError::content("a job"))?;
+        serde_json::to_string(&job.run_on(cpu)?).map_err(BenchError::content("an answer"))
     }
 
     /// Does the work in this process.
@@ -141,6 +173,10 @@ impl Job {
     /// # Errors
     /// [`BenchError::Io`], [`BenchError::Load`].
     pub fn run(&self) -> Result<Measured, BenchError> {
+        self.run_on(CpuPath::Auto)
+    }
+
+    fn run_on(&self, cpu: CpuPath) -> Result<Measured, BenchError> {
         match &self.work {
             Work::Read { threads } => {
                 let read = read::warm(&data::segments(&self.root)?, *threads)?;
@@ -169,7 +205,7 @@ impl Job {
             Work::Redrive { threads, identity, io, loads } => {
                 let mut measured = Measured::default();
                 for _ in 0..*loads {
-                    let (once, loaded) = redrive_once(&self.root, *threads, *identity, *io)?;
+                    let (once, loaded) = redrive_once(&self.root, *threads, *identity, *io, cpu)?;
                     measured.times.push(once);
                     if self.answer && measured.times.len() == *loads as usize {
                         measured.answer = Some(answer::of_redrive(&loaded)?);
@@ -191,6 +227,7 @@ fn redrive_once(
     threads: NonZero<usize>,
     identity: IdentityName,
     io: IoName,
+    cpu: CpuPath,
 ) -> Result<(Once, Loaded), BenchError> {
     let failed = |error: redrive::Error| BenchError::Load(format!("redrive: {error}"));
     let started = Instant::now();
@@ -199,6 +236,7 @@ fn redrive_once(
         .threads(threads)
         .identity(identity.into())
         .io(io.into())
+        .cpu(cpu)
         .counts_live_bytes(false)
         .run()
         .map_err(failed)?;
@@ -211,6 +249,9 @@ fn redrive_once(
 
     if let Some(error) = loaded.refused().find_map(|outcome| outcome.error()) {
         return Err(BenchError::Load(format!("redrive refused a partition: {error}")));
+    }
+    if cpu != CpuPath::Auto && loaded.cpu != cpu {
+        return Err(BenchError::Load(format!("redrive used the CPU path {}, not {cpu}", loaded.cpu)));
     }
     let stats = || loaded.partitions.iter().filter_map(|outcome| outcome.stats());
     let once = Once {

@@ -7,6 +7,7 @@
 //! | [`mod@read`], [`broker`] | baselines: read bandwidth and a real broker |
 //! | [`job`], [`answer`] | one measurement in a fresh process, and its result digest |
 //! | [`mod@run`], [`result`], [`table`] | interleaved rounds and their reports |
+//! | [`shapes`], [`queries`] | replay on production log shapes; `list` and `verify` |
 //! | [`store`], [`durable`] | appends, reads, recovery and group commit |
 //! | [`markers`], [`broker_markers`] | transaction markers |
 //! | [`clean`] | compaction |
@@ -33,10 +34,12 @@ pub mod facts;
 pub mod job;
 pub mod markers;
 pub mod page_cache;
+pub mod queries;
 pub mod read;
 pub mod result;
 pub mod run;
 pub mod scenario;
+pub mod shapes;
 pub mod store;
 pub mod summary;
 pub mod table;

@@ -5,6 +5,8 @@ use std::num::NonZero;
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use redrive::replay::CpuPath;
+
 use crate::broker;
 use crate::cores;
 use crate::data;
@@ -43,6 +45,19 @@ pub fn run(
     settings: &Settings,
     says: &mut dyn FnMut(&str),
 ) -> Result<RunResult, BenchError> {
+    run_on(scenario, settings, CpuPath::Auto, says)
+}
+
+/// Like [`run`], on a chosen CPU path.
+///
+/// # Errors
+/// As for [`run`], and if this machine does not support `cpu`.
+pub fn run_on(
+    scenario: Scenario,
+    settings: &Settings,
+    cpu: CpuPath,
+    says: &mut dyn FnMut(&str),
+) -> Result<RunResult, BenchError> {
     fs::create_dir_all(&settings.data).map_err(BenchError::io("create", &settings.data))?;
     says("preparing the log directory");
     let (root, made) = data::prepare(&scenario.data, &settings.data)?;
@@ -72,7 +87,7 @@ pub fn run(
         // Rotate the starting step to spread order effects.
         for position in 0..steps.len() {
             let step = &steps[(position + round as usize) % steps.len()];
-            let measured = measure(step, round, &root, &files, settings, &result)?;
+            let measured = measure(step, round, &root, &files, settings, cpu, &result)?;
             record(&mut result, step, round, measured, says);
         }
     }
@@ -141,12 +156,13 @@ fn measure(
     root: &Path,
     files: &[PathBuf],
     settings: &Settings,
+    cpu: CpuPath,
     result: &RunResult,
 ) -> Result<(Measured, Option<String>), BenchError> {
     let cache = page_cache::bring_and_check(files, step.cache)?;
     // Answers are hashed once: that takes longer than a load.
     let job = Job { root: root.to_path_buf(), work: step.work.clone(), answer: round == 0 };
-    let measured = job.run_in(&settings.program)?;
+    let measured = job.run_in_on(&settings.program, cpu)?;
     if measured.times.len() != step.rows.len() {
         let times = measured.times.len();
         return Err(BenchError::Load(format!("{job:?} was done {times} times, not {}", step.rows.len())));

@@ -6,7 +6,9 @@ use std::fs;
 use std::path::Path;
 use std::process::{Command, Output};
 
+use redrive::replay::CpuPath;
 use redrive_bench::result::{Loader, RunResult};
+use redrive_bench::store::StoreResult;
 use serde_json::Value;
 
 fn bench(arguments: &[&str]) -> Output {
@@ -136,4 +138,51 @@ fn scenarios_are_listed_and_others_are_refused() {
     }
     assert_eq!(bench(&["run", "load/nothing"]).status.code(), Some(3));
     assert_eq!(bench(&["run"]).status.code(), Some(2));
+}
+
+fn json(path: &Path) -> Value {
+    serde_json::from_slice(&fs::read(path).expect("a result")).expect("JSON")
+}
+
+#[test]
+fn each_cpu_path_is_named_in_the_result_or_refused() {
+    let folder = tempfile::tempdir().expect("a directory");
+    for cpu in CpuPath::ALL {
+        let output =
+            run(folder.path(), &["--cpu", cpu.name(), "--repeats=1", "--threads=1", "--identity=exact"]);
+        assert_eq!(
+            output.status.code(),
+            Some(if cpu.is_supported() { 0 } else { 2 }),
+            "{}",
+            text(&output.stderr)
+        );
+        if cpu.is_supported() {
+            let result = json(&folder.path().join("out/result.json"));
+            let named = result["cpu_path"].as_str().expect("a name");
+            assert_eq!(named == cpu.name(), cpu != CpuPath::Auto, "{cpu}: {named}");
+            assert!(text(&output.stdout).contains(&format!("CPU path: {named}")));
+        }
+    }
+}
+
+#[test]
+fn shapes_and_queries_are_compared_with_their_first_row() {
+    let folder = tempfile::tempdir().expect("a directory");
+    let dir = folder.path().to_str().expect("UTF-8");
+    let has_fincore = Command::new("fincore").arg("--version").output().is_ok();
+    for (command, size, count) in [("shapes", "--ids=100", 7), ("queries", "load/smoke", 4)] {
+        let output = bench(&[command, size, "--repeats=2", "--data", dir, "--out", dir]);
+        assert_eq!(output.status.success(), has_fincore, "{}", text(&output.stderr));
+        if !has_fincore {
+            assert!(text(&output.stderr).contains("install util-linux"));
+            continue;
+        }
+        let result: StoreResult =
+            serde_json::from_value(json(&folder.path().join(format!("{command}.json")))).expect("rows");
+        assert_eq!(result.rows.len(), count);
+        for row in &result.rows {
+            assert!(row.nanos.len() == 2 && row.nanos.iter().all(|nanos| *nanos > 0.0), "{row:?}");
+            assert_eq!(row.limit_nanos, result.rows[0].nanos);
+        }
+    }
 }

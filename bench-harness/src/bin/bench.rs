@@ -1,12 +1,14 @@
 //! The `bench` command. See `bench --help`.
 
+use std::ffi::OsString;
 use std::num::NonZero;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 use std::{env, fs};
 
-use clap::{Parser, Subcommand};
+use clap::{Parser, Subcommand, ValueEnum};
+use redrive::replay::CpuPath;
 use redrive_bench::broker_markers::{self, BrokerTimes};
 use redrive_bench::clean::{self, CleanSize};
 use redrive_bench::committed::{self, CommittedSize};
@@ -14,13 +16,14 @@ use redrive_bench::compare::compare;
 use redrive_bench::coordinator::{self, CoordinatorSize};
 use redrive_bench::durable::{self, DurableSize};
 use redrive_bench::error::BenchError;
-use redrive_bench::job::Job;
+use redrive_bench::job::{Job, OnCpu, resolve_cpu};
 use redrive_bench::markers::{self, MarkersSize};
 use redrive_bench::result::RunResult;
-use redrive_bench::run::{Settings, run};
+use redrive_bench::run::{Settings, run_on};
 use redrive_bench::scenario::{Against, Cache, IdentityName, IoName, Named, Scenario};
+use redrive_bench::shapes::{self, ShapesOptions};
 use redrive_bench::store::{self, StoreResult, StoreSize};
-use redrive_bench::table;
+use redrive_bench::{data, queries, table};
 use redrive_tools::generate::IdShape;
 
 /// Benchmark redrive against hardware baselines and Kafka
@@ -32,15 +35,47 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
-    /// List the load scenarios
+    /// List the scenarios of `run` and `shapes`
+    #[command(after_help = "Example:\n  bench list")]
     List,
     /// Run a load scenario; exits with 1 if a loader returns a wrong result
+    #[command(after_help = "Example:\n  bench run load/update-heavy --cpu avx2 --threads 1 --out results")]
     Run(RunArguments),
+    /// Measure replay throughput on production log shapes against the plain shape
+    #[command(after_help = "Example:\n  bench shapes long-ids half-expired --out results")]
+    Shapes {
+        #[command(flatten)]
+        options: ShapesOptions,
+        #[command(flatten)]
+        arguments: LogArguments,
+        /// CPU path for replay: auto, avx512, avx2, neon or portable
+        #[arg(long, default_value = "auto", value_parser = cpu_path)]
+        cpu: CpuPath,
+    },
+    /// Measure `redrive list` and `redrive verify` against `redrive replay`, as whole processes
+    #[command(after_help = "Example:\n  bench queries --repeats 3 --out results")]
+    Queries {
+        /// The scenario whose log is used: a load/ name from `bench list`, or a TOML file
+        #[arg(default_value = "load/distinct")]
+        scenario: String,
+        /// Directory for queries.json and queries.txt; created if missing
+        #[arg(long, value_name = "DIR")]
+        out: Option<PathBuf>,
+        /// Rounds
+        #[arg(long, default_value = "5")]
+        repeats: NonZero<u32>,
+        /// Cache directory for generated logs [default: target/bench-data]
+        #[arg(long, value_name = "DIR")]
+        data: Option<PathBuf>,
+    },
     /// Measure appends, reads and recovery of partition logs against plain system calls
+    #[command(after_help = "Example:\n  bench store --data /mnt/disk --out results")]
     Store(LogArguments),
     /// Measure durable appends against fdatasync latency (about 8 s per round)
+    #[command(after_help = "Example:\n  bench durable --data /mnt/disk --out results")]
     Durable(LogArguments),
     /// Measure transaction markers against one write per marker (about 5 s per round)
+    #[command(after_help = "Example:\n  bench markers --against broker:4.4.0")]
     Markers {
         #[command(flatten)]
         arguments: LogArguments,
@@ -49,6 +84,7 @@ enum Command {
         against: Option<String>,
     },
     /// Measure the log cleaner against a plain copy of the same files
+    #[command(after_help = "Example:\n  bench clean --gib 2 --data /mnt/disk")]
     Clean {
         #[command(flatten)]
         arguments: LogArguments,
@@ -57,6 +93,7 @@ enum Command {
         gib: NonZero<u32>,
     },
     /// Measure coordinator state changes, durable commits and load windows
+    #[command(after_help = "Example:\n  bench coordinator --millions 1")]
     Coordinator {
         #[command(flatten)]
         arguments: LogArguments,
@@ -65,6 +102,7 @@ enum Command {
         millions: NonZero<u32>,
     },
     /// Measure header scans and read_committed reads against memory speed
+    #[command(after_help = "Example:\n  bench committed --gib 1")]
     Committed {
         #[command(flatten)]
         arguments: LogArguments,
@@ -73,6 +111,7 @@ enum Command {
         gib: NonZero<u32>,
     },
     /// Compare two results of `run`; exits with 1 if B is slower or loaded a different result
+    #[command(after_help = "Example:\n  bench compare before after")]
     Compare {
         /// The baseline: a result.json or its directory
         a: PathBuf,
@@ -84,6 +123,12 @@ enum Command {
     MeasureOnce {
         /// What to do, as JSON
         job: String,
+    },
+    /// Run the CLI of this build, for `queries`
+    #[command(hide = true)]
+    Redrive {
+        #[arg(last = true)]
+        arguments: Vec<OsString>,
     },
 }
 
@@ -103,7 +148,7 @@ struct LogArguments {
 
 #[derive(clap::Args)]
 struct RunArguments {
-    /// A name that `bench list` shows, or a TOML file
+    /// A load/ name from `bench list`, or a TOML file
     scenario: String,
     /// Directory for result.json, percentiles.txt and table.txt; created if missing
     #[arg(long, value_name = "DIR")]
@@ -126,6 +171,9 @@ struct RunArguments {
     /// I/O modes for warm loads [default: the scenario's]
     #[arg(long, value_delimiter = ',')]
     io: Option<Vec<IoName>>,
+    /// CPU path for replay: auto, avx512, avx2, neon or portable
+    #[arg(long, default_value = "auto", value_parser = cpu_path)]
+    cpu: CpuPath,
     /// The format of the ids [default: the scenario's]
     #[arg(long)]
     id_shape: Option<IdShape>,
@@ -151,10 +199,31 @@ fn execute(command: Command) -> Result<ExitCode, BenchError> {
     match command {
         Command::List => {
             for scenario in Scenario::shipped()? {
-                println!("{:20} {}", scenario.name, scenario.about);
+                println!("{:25} {}", scenario.name, scenario.about);
+            }
+            for shape in shapes::Shape::value_variants().iter().filter_map(ValueEnum::to_possible_value) {
+                println!("shapes {:18} {}", shape.get_name(), shape.get_help().cloned().unwrap_or_default());
             }
         }
         Command::Run(arguments) => return measure(arguments),
+        Command::Shapes { options, arguments: LogArguments { out, repeats, data }, cpu } => {
+            let run = || shapes::run(&data, &options, repeats, &program()?, cpu);
+            report("shapes", cpu, out.as_deref(), run, StoreResult::text)?;
+        }
+        Command::Queries { scenario, out, repeats, data } => {
+            let program = program()?;
+            let cache = data.unwrap_or_else(|| bench_data(&program));
+            let redrive = || {
+                let mut command = std::process::Command::new(&program);
+                command.args(["redrive", "--", "redrive"]);
+                command
+            };
+            let run = || {
+                queries::run(&data::prepare(&Scenario::find(&scenario)?.data, &cache)?.0, repeats, redrive)
+            };
+            report("queries", CpuPath::Auto, out.as_deref(), run, queries::text)?;
+        }
+        Command::Redrive { arguments } => return Ok(redrive_tools::run(arguments)),
         Command::Compare { a, b } => {
             let verdict = compare(&RunResult::read(&a)?, &RunResult::read(&b)?);
             print!("{}", verdict.text());
@@ -164,11 +233,11 @@ fn execute(command: Command) -> Result<ExitCode, BenchError> {
         }
         Command::Store(LogArguments { out, repeats, data }) => {
             let size = StoreSize { repeats, append_bytes: 512 << 20, recovery_bytes: 1 << 30 };
-            measure_writes("store", out.as_deref(), || store::run(&data, &size), StoreResult::text)?;
+            report("store", CpuPath::Auto, out.as_deref(), || store::run(&data, &size), StoreResult::text)?;
         }
         Command::Durable(LogArguments { out, repeats, data }) => {
             let size = DurableSize { repeats, row_time: Duration::from_secs(1) };
-            measure_writes("durable", out.as_deref(), || durable::run(&data, &size), durable::text)?;
+            report("durable", CpuPath::Auto, out.as_deref(), || durable::run(&data, &size), durable::text)?;
         }
         Command::Markers { arguments: LogArguments { out, repeats, data }, against } => {
             let size = MarkersSize { repeats, markers: 500_000 };
@@ -181,21 +250,27 @@ fn execute(command: Command) -> Result<ExitCode, BenchError> {
                 }
                 Ok(result)
             };
-            measure_writes("markers", out.as_deref(), run, StoreResult::text)?;
+            report("markers", CpuPath::Auto, out.as_deref(), run, StoreResult::text)?;
         }
         Command::Clean { arguments: LogArguments { out, repeats, data }, gib } => {
             let size = CleanSize { repeats, log_bytes: u64::from(gib.get()) << 30 };
-            measure_writes("clean", out.as_deref(), || clean::run(&data, &size), StoreResult::text)?;
+            report("clean", CpuPath::Auto, out.as_deref(), || clean::run(&data, &size), StoreResult::text)?;
         }
         Command::Coordinator { arguments: LogArguments { out, repeats, data }, millions } => {
             let ids = u64::from(millions.get()) * 1_000_000;
             let size = CoordinatorSize { repeats, transactions: 1000, ids, idle_ids: 1_000_000 };
             let run = || coordinator::run(&data, &size);
-            measure_writes("coordinator", out.as_deref(), run, StoreResult::text)?;
+            report("coordinator", CpuPath::Auto, out.as_deref(), run, StoreResult::text)?;
         }
         Command::Committed { arguments: LogArguments { out, repeats, data }, gib } => {
             let size = CommittedSize::new(repeats, u64::from(gib.get()) << 30);
-            measure_writes("committed", out.as_deref(), || committed::run(&data, &size), StoreResult::text)?;
+            report(
+                "committed",
+                CpuPath::Auto,
+                out.as_deref(),
+                || committed::run(&data, &size),
+                StoreResult::text,
+            )?;
         }
         Command::MeasureOnce { job } => println!("{}", Job::answer_on_stdout(&job)?),
     }
@@ -210,6 +285,12 @@ fn broker_version(name: &str) -> Result<String, String> {
     }
 }
 
+/// Parses `--cpu` and resolves `auto`.
+fn cpu_path(name: &str) -> Result<CpuPath, String> {
+    resolve_cpu(name.parse::<CpuPath>().map_err(|error| error.to_string())?)
+        .map_err(|error| error.to_string())
+}
+
 fn program() -> Result<PathBuf, BenchError> {
     let io = |source| BenchError::Io { operation: "find", path: PathBuf::from("this program"), source };
     env::current_exe().map_err(io)
@@ -221,8 +302,9 @@ fn bench_data(program: &Path) -> PathBuf {
 }
 
 /// Prints a result, and writes it to a directory as `NAME.json` and `NAME.txt`.
-fn measure_writes(
+fn report(
     name: &str,
+    cpu: CpuPath,
     out: Option<&Path>,
     run: impl FnOnce() -> Result<StoreResult, BenchError>,
     text: impl Fn(&StoreResult) -> String,
@@ -234,11 +316,12 @@ fn measure_writes(
     if let Some(out) = out {
         fs::create_dir_all(out).map_err(io("create", out))?;
     }
+    let cpu = resolve_cpu(cpu).map_err(|error| BenchError::Load(error.to_string()))?;
     let result = run()?;
-    let text = text(&result);
+    let text = format!("{}CPU path: {cpu}\n", text(&result));
     print!("{text}");
     if let Some(out) = out {
-        let json = serde_json::to_string_pretty(&result).unwrap_or_default();
+        let json = serde_json::to_string_pretty(&OnCpu::new(cpu, result)).unwrap_or_default();
         for (ending, text) in [("json", json), ("txt", text)] {
             let path = out.join(name).with_extension(ending);
             fs::write(&path, text).map_err(io("write", &path))?;
@@ -278,12 +361,16 @@ fn measure(arguments: RunArguments) -> Result<ExitCode, BenchError> {
     let program = program()?;
     let data = arguments.data.unwrap_or_else(|| bench_data(&program));
     let settings = Settings { data, broker_starts: arguments.broker_starts, program };
-    let result = run(scenario, &settings, &mut |line| eprintln!("{line}"))?;
-    let table = table::table(&result);
+    let result = run_on(scenario, &settings, arguments.cpu, &mut |line| eprintln!("{line}"))?;
+    let table = format!("{}CPU path: {}\n", table::table(&result), arguments.cpu);
     print!("{table}");
     if let Some(out) = &arguments.out {
-        result.write(out)?;
-        for (name, text) in [("percentiles.txt", table::percentiles(&result)), ("table.txt", table)] {
+        let json = serde_json::to_string_pretty(&OnCpu::new(arguments.cpu, &result)).unwrap_or_default();
+        for (name, text) in [
+            ("result.json", json + "\n"),
+            ("percentiles.txt", table::percentiles(&result)),
+            ("table.txt", table),
+        ] {
             let path = out.join(name);
             fs::write(&path, text).map_err(io("write", &path))?;
         }

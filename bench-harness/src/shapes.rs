@@ -1,0 +1,273 @@
+//! Replay throughput on log shapes that occur in production, compared with the plain shape.
+//!
+//! Every shape starts as a generated update-heavy log and differs from the plain one in one respect. Logs are written anew
+//! for each run, because the size of the writes determines the page cache's folio size and so the cost of mapping a file.
+
+use std::error::Error;
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher, Hash};
+use std::num::NonZero;
+use std::path::Path;
+use std::sync::Arc;
+use std::{fmt, fs};
+
+use clap::ValueEnum;
+use redrive::batch::{BatchBuilder, BatchFrame, Decompressor, Limits, NewRecord};
+use redrive::io::FileSystem;
+use redrive::log::LogConfig;
+use redrive::log_dir::{LogRoot, OpenOptions};
+use redrive::replay::CpuPath;
+use redrive::transaction_log::{TRANSACTION_STATE_TOPIC, TopicPartitions, Value, encode_key, partition_for};
+use redrive::types::TopicPartition;
+use redrive_tools::generate::{Scenario, Spec, Volume, generate};
+
+use crate::error::BenchError;
+use crate::facts::Facts;
+use crate::job::{Job, Work};
+use crate::scenario::{Cache, IdentityName, IoName};
+use crate::store::{NOW_MS, Row, StoreResult};
+use crate::{data, page_cache};
+
+/// Bytes per append, except for [`Shape::SingleAppends`].
+const APPEND_BYTES: usize = 8 << 20;
+
+/// A shape of transaction log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+#[non_exhaustive]
+pub enum Shape {
+    /// The baseline: update-heavy, 4 partitions, 41-byte ids, small transactions
+    Plain,
+    /// Kafka's default of 50 partitions
+    FiftyPartitions,
+    /// Ids of 80 to 200 bytes, as Kafka Streams and Flink use
+    LongIds,
+    /// Transactions over 200 partitions (a quarter of the ids, for a log of similar size)
+    WideTransactions,
+    /// Transactions over 40 topics (a quarter of the ids, for a log of similar size)
+    ManyTopics,
+    /// Half the ids expired by multi-record tombstone batches
+    HalfExpired,
+    /// Written one batch per append, as a broker writes
+    SingleAppends,
+}
+
+impl fmt::Display for Shape {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.to_possible_value().ok_or(fmt::Error)?.get_name())
+    }
+}
+
+/// Options of a run.
+#[derive(Clone, Debug, clap::Args)]
+pub struct ShapesOptions {
+    /// Shapes to compare with the plain one [default: all]
+    shapes: Vec<Shape>,
+    /// Transactional ids per log; each shape takes about 4 kB of disk and page cache per id
+    #[arg(long, value_name = "N", default_value = "250000")]
+    ids: NonZero<u32>,
+    /// Replay threads
+    #[arg(long, value_name = "N", default_value = "1")]
+    threads: NonZero<usize>,
+    /// Keep the logs in a new directory shapes-XXXXXX under --data
+    #[arg(long)]
+    keep: bool,
+}
+
+/// Writes the logs under `dir`, then loads each once per round, warm, in a fresh process of `program`.
+///
+/// # Errors
+/// If a log cannot be written or cached, or a load does not find the ids and records that were written.
+pub fn run(
+    dir: &Path,
+    options: &ShapesOptions,
+    repeats: NonZero<u32>,
+    program: &Path,
+    cpu: CpuPath,
+) -> Result<StoreResult, BenchError> {
+    let scratch = tempfile::Builder::new().prefix("shapes-").disable_cleanup(options.keep).tempdir_in(dir);
+    let scratch = scratch.map_err(BenchError::io("create a directory in", dir))?;
+    let is_chosen = |shape: &&Shape| {
+        **shape == Shape::Plain || options.shapes.is_empty() || options.shapes.contains(shape)
+    };
+    let (mut logs, mut rows) = (Vec::new(), Vec::new());
+    for &shape in Shape::value_variants().iter().filter(is_chosen) {
+        let root = scratch.path().join(shape.to_string());
+        let written = write(shape, options.ids.get().into(), &root)
+            .map_err(BenchError::content(root.to_string_lossy()))?;
+        let work = Work::Redrive {
+            threads: options.threads,
+            identity: IdentityName::Exact,
+            io: IoName::Auto,
+            loads: 1,
+        };
+        logs.push((Job { root, work, answer: false }, written));
+        rows.push(Row::new(format!("{shape}, threads {}, per kB", options.threads), "the plain shape"));
+    }
+    for round in 0..repeats.get() as usize {
+        for number in (0..logs.len()).map(|number| (number + round) % logs.len()) {
+            let (job, written) = &logs[number];
+            let failed = |reason| BenchError::Load(format!("{}: {reason}", job.root.display()));
+            page_cache::bring_and_check(&data::segments(&job.root)?, Cache::Warm)?.map_err(|reason| {
+                failed(format!("{reason}; if memory is short, use fewer shapes or --ids"))
+            })?;
+            for once in job.run_in_on(program, cpu)?.times {
+                let found = (once.ids, once.records);
+                if found != *written {
+                    return Err(failed(format!("loaded (ids, records) {found:?}, but wrote {written:?}")));
+                }
+                rows[number].nanos.push(once.seconds * 1e12 / once.bytes as f64);
+            }
+        }
+    }
+    let plain = rows[0].nanos.clone();
+    rows.iter_mut().for_each(|row| row.limit_nanos.clone_from(&plain));
+    Ok(StoreResult { facts: Facts::here(dir), rows })
+}
+
+/// Writes a log directory and returns its numbers of live ids and records.
+fn write(shape: Shape, ids: u64, path: &Path) -> Result<(u64, u64), Box<dyn Error>> {
+    let mut spec = Spec::new(Scenario::UpdateHeavy, 1, NOW_MS);
+    (spec.volume, spec.partitions) = (Volume::Ids(ids), 4.try_into()?);
+    match shape {
+        Shape::FiftyPartitions => spec.partitions = 50.try_into()?,
+        Shape::WideTransactions | Shape::ManyTopics => spec.volume = Volume::Ids(ids.div_ceil(4)),
+        Shape::HalfExpired => spec.ends.tombstones = 0.5,
+        Shape::Plain | Shape::LongIds | Shape::SingleAppends => {}
+    }
+    let source = path.with_extension("source");
+    let summary = generate(&spec, &source, &mut ())?;
+    let segments = data::segments(&source)?;
+
+    let config = |_: &TopicPartition| LogConfig { segment_bytes: 100 << 20, ..LogConfig::default() };
+    let options = OpenOptions {
+        threads: NonZero::<usize>::MIN,
+        config: &config,
+        may_reset: false,
+        now_ms: NOW_MS,
+        progress: None,
+    };
+    let (root, _) = LogRoot::open(Arc::new(FileSystem), path, &options)?;
+    for number in summary.partitions.iter().map(|written| written.partition) {
+        let partition = TopicPartition::new(TRANSACTION_STATE_TOPIC, number);
+        let log = root.create(&partition, None, config(&partition), NOW_MS)?;
+        for segment in segments.iter().filter(|file| file.starts_with(source.join(partition.to_string()))) {
+            let bytes = fs::read(segment)?;
+            let (mut rest, mut pending) = (&bytes[..], Vec::new());
+            while !rest.is_empty() {
+                let frame;
+                (frame, rest) = BatchFrame::parse(rest)?;
+                reshape(shape, frame, spec.partitions, &mut pending)?;
+                if shape == Shape::SingleAppends || pending.len() >= APPEND_BYTES || rest.is_empty() {
+                    log.append_as_follower(&pending, i32::MAX, NOW_MS)?;
+                    pending.clear();
+                }
+            }
+        }
+        log.update_high_watermark(log.log_end_offset())?;
+    }
+    fs::remove_dir_all(source)?;
+    root.close(-1)?;
+    let total = summary.total();
+    Ok((total.ids, total.records))
+}
+
+/// Appends the batch to `out`, with the keys and values of `shape`.
+fn reshape(
+    shape: Shape,
+    frame: BatchFrame<'_>,
+    partitions: NonZero<u32>,
+    out: &mut Vec<u8>,
+) -> Result<(), Box<dyn Error>> {
+    if !matches!(shape, Shape::LongIds | Shape::WideTransactions | Shape::ManyTopics) {
+        out.extend_from_slice(frame.bytes());
+        return Ok(());
+    }
+    let mut builder = BatchBuilder::new(frame.base_offset());
+    builder.leader_epoch(frame.partition_leader_epoch());
+    for record in frame.without_crc_check().records(&mut Decompressor::new(), &Limits::default())? {
+        let record = record?;
+        let (mut key, mut value) = (record.key.unwrap_or_default().to_vec(), record.value.map(Vec::from));
+        match (shape, &mut value) {
+            (Shape::LongIds, _) => key = lengthen(&key, partitions)?,
+            (Shape::WideTransactions, Some(value)) => *value = widen(value, 1, 200)?,
+            (Shape::ManyTopics, Some(value)) => *value = widen(value, 40, 1)?,
+            _ => {}
+        }
+        builder.push(&NewRecord {
+            timestamp: record.timestamp,
+            key: Some(&key),
+            value: value.as_deref(),
+            headers: &[],
+        })?;
+    }
+    out.extend(builder.build()?);
+    Ok(())
+}
+
+fn hash(value: impl Hash) -> u64 {
+    BuildHasherDefault::<DefaultHasher>::default().hash_one(value)
+}
+
+/// Gives the id a long common prefix, and a last letter that keeps it in its partition.
+fn lengthen(key: &[u8], partitions: NonZero<u32>) -> Result<Vec<u8>, Box<dyn Error>> {
+    let id = std::str::from_utf8(&key[4..])?;
+    let width = 79 + (hash(id) % 121) as usize;
+    let padded = format!("{id:x>width$}");
+    let long = ('a'..='z')
+        .map(|last| format!("{padded}{last}"))
+        .find(|long| partition_for(long.as_bytes(), partitions) == partition_for(id.as_bytes(), partitions))
+        .ok_or("no long id maps to the same partition")?;
+    let mut key = Vec::new();
+    encode_key(long.as_bytes(), &mut key)?;
+    Ok(key)
+}
+
+/// Replaces a non-empty topic list. The new list derives from the old one, so lists repeat no more often than before.
+fn widen(value: &[u8], topics: usize, partitions: i32) -> Result<Vec<u8>, Box<dyn Error>> {
+    let Value::Known(fields) = Value::parse(value)? else { return Ok(value.to_vec()) };
+    let mut metadata = fields.transaction()?.to_metadata();
+    if let Some(list) = metadata.partitions.as_mut().filter(|list| !list.is_empty()) {
+        let old = hash(list.iter().map(|topic| (&topic.topic, &topic.partition_ids)).collect::<Vec<_>>());
+        let topic = |number| {
+            let first = (hash((old, number)) % 10_000) as i32;
+            TopicPartitions {
+                topic: format!("orders-changelog-{number}").into_bytes(),
+                partition_ids: (first..first + partitions).collect(),
+                unknown_tagged_fields: Vec::new(),
+            }
+        };
+        *list = (0..topics).map(topic).collect();
+    }
+    let mut value = Vec::new();
+    metadata.encode(fields.version, &mut value)?;
+    Ok(value)
+}
+
+#[cfg(test)]
+mod tests {
+    use redrive_tests::naive::{self, NaiveOptions};
+
+    use super::*;
+
+    #[test]
+    fn the_reference_loader_finds_each_shape() {
+        let scratch = tempfile::tempdir().expect("a directory");
+        for &shape in Shape::value_variants() {
+            let root = scratch.path().join(shape.to_string());
+            let (ids, _) = write(shape, 600, &root).expect("written");
+            let maps =
+                naive::load_root(&root, TRANSACTION_STATE_TOPIC, &NaiveOptions::default()).expect("listed");
+            assert_eq!(maps.len(), if shape == Shape::FiftyPartitions { 50 } else { 4 });
+            let entries: Vec<_> = maps.into_values().flat_map(|map| map.expect("loaded").entries).collect();
+            assert_eq!(entries.len() as u64, ids, "{shape}");
+            let mut lists = entries.iter().filter_map(|(_, entry)| entry.partitions.as_ref());
+            let holds = match shape {
+                Shape::LongIds => entries.iter().all(|(id, _)| (80..=200).contains(&id.len())),
+                Shape::WideTransactions => lists.flatten().any(|(_, partitions)| partitions.len() == 200),
+                Shape::ManyTopics => lists.any(|topics| topics.len() == 40),
+                Shape::HalfExpired => (250..350).contains(&ids),
+                _ => ids > 570,
+            };
+            assert!(holds, "{shape}");
+        }
+    }
+}
