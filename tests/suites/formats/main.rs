@@ -13,6 +13,7 @@ mod naive_logs;
 mod naive_vectors;
 mod notice;
 mod properties;
+mod released;
 mod tidy;
 mod transaction_log;
 mod vectors;
