@@ -15,6 +15,7 @@ mod file_system;
 mod identity;
 pub(crate) mod memory;
 mod overlay;
+mod preserving;
 mod region;
 mod storage;
 
@@ -27,6 +28,7 @@ pub use identity::FileId;
 #[doc(hidden)]
 pub use memory::{Fault, MemoryStorage, Operation};
 pub use overlay::Overlay;
+pub use preserving::PreservingFileSystem;
 pub use region::Region;
 pub use storage::{Entry, EntryKind, FileLock, Storage, StorageFile, WritableFile};
 #[doc(hidden)]

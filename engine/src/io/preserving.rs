@@ -1,0 +1,158 @@
+//! A file system whose new files get the owner and mode of the files around them.
+
+use std::collections::{BTreeMap, HashMap};
+use std::ffi::OsString;
+use std::fs::{self, File, Metadata, Permissions};
+use std::io;
+use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+
+use super::{DirectFile, Entry, FileLock, FileSystem, Storage, StorageFile, WritableFile};
+
+/// A [`FileSystem`] for changing another user's log directory, typically as root. A broker cannot start if it cannot
+/// write to its files.
+///
+/// A new file gets the owner, group and mode of the file that it replaces, or else of the largest file in its directory.
+/// A new directory gets those of its parent. Each directory is scanned once, before its first change.
+#[derive(Debug, Default)]
+pub struct PreservingFileSystem {
+    directories: Mutex<HashMap<PathBuf, Directory>>,
+}
+
+#[derive(Debug)]
+struct Directory {
+    files: BTreeMap<OsString, Ownership>,
+    default: Ownership,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Ownership {
+    user: u32,
+    group: u32,
+    mode: u32,
+}
+
+impl Ownership {
+    fn of(metadata: &Metadata) -> Self {
+        Self { user: metadata.uid(), group: metadata.gid(), mode: metadata.mode() & 0o7777 }
+    }
+
+    fn apply(self, file: &File) -> io::Result<()> {
+        let current = Self::of(&file.metadata()?);
+        if current.mode != self.mode {
+            file.set_permissions(Permissions::from_mode(self.mode))?;
+        }
+        match fchown(file, Some(self.user), Some(self.group)) {
+            // Only root can give a file away, or assign a group that the caller is not a member of.
+            Err(_) if current.user == self.user || current.user != 0 => Ok(()),
+            result => result,
+        }
+    }
+}
+
+impl Directory {
+    fn scan(path: &Path) -> io::Result<Self> {
+        let directory = Ownership::of(&fs::metadata(path)?);
+        let for_file = |found: Ownership| Ownership { mode: found.mode & 0o666 | 0o600, ..found };
+        let (mut files, mut largest) = (BTreeMap::new(), (0, for_file(directory)));
+        for entry in fs::read_dir(path)? {
+            let entry = entry?;
+            let metadata = entry.metadata()?;
+            // A root-owned file in a user's directory is an earlier mistake, not a model.
+            if metadata.is_file() && (metadata.uid() != 0 || directory.user == 0) {
+                let found = for_file(Ownership::of(&metadata));
+                files.insert(entry.file_name(), found);
+                if metadata.len() >= largest.0 {
+                    largest = (metadata.len(), found);
+                }
+            }
+        }
+        Ok(Self { files, default: largest.1 })
+    }
+}
+
+impl PreservingFileSystem {
+    fn ownership_for(&self, path: &Path) -> io::Result<Ownership> {
+        let (mut directories, parent) = (self.directories.lock(), parent(path));
+        if !directories.contains_key(parent) {
+            directories.insert(parent.to_path_buf(), Directory::scan(parent)?);
+        }
+        let directory = &directories[parent];
+        // A replacement is first written under the final name plus a suffix.
+        let mut names = [path.file_stem(), path.file_name()].into_iter().flatten();
+        Ok(*names.find_map(|name| directory.files.get(name)).unwrap_or(&directory.default))
+    }
+
+    fn create_empty(&self, path: &Path) -> io::Result<()> {
+        let ownership = self.ownership_for(path)?;
+        ownership.apply(&File::create_new(path)?).inspect_err(|_| drop(fs::remove_file(path)))
+    }
+}
+
+fn parent(path: &Path) -> &Path {
+    path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
+}
+
+impl Storage for PreservingFileSystem {
+    fn create_file(&self, path: &Path) -> io::Result<Arc<dyn WritableFile>> {
+        self.create_empty(path)?;
+        FileSystem.open_writable(path)
+    }
+
+    fn create_dir(&self, path: &Path) -> io::Result<()> {
+        FileSystem.create_dir(path)?;
+        Ownership::of(&fs::metadata(parent(path))?).apply(&File::open(path)?)
+    }
+
+    fn lock_file(&self, path: &Path) -> io::Result<FileLock> {
+        match self.create_empty(path) {
+            Err(e) if e.kind() != io::ErrorKind::AlreadyExists => Err(e),
+            _ => FileSystem.lock_file(path),
+        }
+    }
+
+    fn remove_file(&self, path: &Path) -> io::Result<()> {
+        // Records the ownership, in case the file is recreated.
+        self.ownership_for(path)?;
+        FileSystem.remove_file(path)
+    }
+
+    fn list(&self, directory: &Path) -> io::Result<Vec<Entry>> {
+        FileSystem.list(directory)
+    }
+
+    fn resolve(&self, path: &Path) -> io::Result<PathBuf> {
+        FileSystem.resolve(path)
+    }
+
+    fn open(&self, path: &Path) -> io::Result<Box<dyn StorageFile>> {
+        FileSystem.open(path)
+    }
+
+    fn is_locked(&self, path: &Path) -> io::Result<bool> {
+        FileSystem.is_locked(path)
+    }
+
+    fn open_direct(&self, path: &Path) -> io::Result<DirectFile> {
+        FileSystem.open_direct(path)
+    }
+
+    fn open_writable(&self, path: &Path) -> io::Result<Arc<dyn WritableFile>> {
+        FileSystem.open_writable(path)
+    }
+
+    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        FileSystem.rename(from, to)
+    }
+
+    fn remove_dir(&self, path: &Path) -> io::Result<()> {
+        FileSystem.remove_dir(path)
+    }
+
+    fn sync_directory(&self, path: &Path) -> io::Result<()> {
+        FileSystem.sync_directory(path)
+    }
+}
