@@ -5,7 +5,8 @@ use std::sync::Arc;
 
 use crate::error::Error;
 use crate::io::{EntryKind, Storage, remove_if_there};
-use crate::segment::{Segment, SegmentFileKind, SegmentFileName, SegmentFileState};
+use crate::segment::SegmentFileState::{Cleaned, Deleted, Live, Swap};
+use crate::segment::{Segment, SegmentFileKind, SegmentFileName, resolve_swaps};
 use crate::types::Offset;
 
 /// Removes `.deleted` and `.cleaned` files and lets `.swap` files take the place of what they cover. Returns the names
@@ -15,58 +16,27 @@ use crate::types::Offset;
 /// [`Error::Io`]; [`Error::Corrupt`] for a `.log.swap` file that cannot be walked.
 pub(super) fn tidy_up(storage: &Arc<dyn Storage>, directory: &Path) -> Result<Vec<String>, Error> {
     let mut tidied = Vec::new();
-    let mut files = list(&**storage, directory)?;
-    let mut remove = |names: Vec<String>| -> Result<(), Error> {
-        for name in names {
-            let path = directory.join(&name);
+    let (mut swaps, obsolete) = resolve_swaps(&list(&**storage, directory)?, |swap| {
+        Segment::open(Arc::clone(storage), directory, swap.offset, swap.state)?.end_by_walk()
+    })?;
+    swaps.retain(|name| name.state == Swap);
+    for state in [Deleted, Swap, Cleaned, Live] {
+        for name in obsolete.iter().filter(|name| name.state == state) {
+            let path = directory.join(name.to_string());
             remove_if_there(&**storage, &path).map_err(Error::io("remove", path))?;
-            tidied.push(name);
+            tidied.push(name.to_string());
         }
-        Ok(())
-    };
-    let in_state = |files: &[SegmentFileName], state| -> Vec<SegmentFileName> {
-        files.iter().copied().filter(|name| name.state == state).collect()
-    };
-    let names = |files: &[SegmentFileName]| files.iter().map(ToString::to_string).collect::<Vec<_>>();
-
-    remove(names(&in_state(&files, SegmentFileState::Deleted)))?;
-    let cleaned = in_state(&files, SegmentFileState::Cleaned);
-    let mut swaps = in_state(&files, SegmentFileState::Swap);
-    // A cleaning that did not get as far as renaming all of its files is void, and all of them with it.
-    if let Some(void_from) = cleaned.iter().map(|name| name.offset).min() {
-        let void: Vec<SegmentFileName> = swaps.extract_if(.., |name| name.offset >= void_from).collect();
-        remove(names(&void))?;
-        // Before the files that say so are gone.
-        sync(&**storage, directory)?;
-    }
-    remove(names(&cleaned))?;
-
-    let mut covered: Option<(Offset, Offset)> = None;
-    let logs: Vec<_> = swaps.iter().filter(|name| name.kind == SegmentFileKind::Log).collect();
-    for swap in &logs {
-        let segment = Segment::open(Arc::clone(storage), directory, swap.offset, SegmentFileState::Swap)?;
-        let next = segment.end_by_walk()?;
-        let (low, high) = covered.unwrap_or((swap.offset, next));
-        covered = Some((low.min(swap.offset), high.max(next)));
-    }
-    if let Some((low, high)) = covered {
-        files = list(&**storage, directory)?;
-        let replaced: Vec<SegmentFileName> = files
-            .iter()
-            .copied()
-            .filter(|name| name.state == SegmentFileState::Live)
-            .filter(|name| {
-                // One without any batch covers nothing, and still takes the place of what has its name.
-                (low..high).contains(&name.offset) || logs.iter().any(|log| log.offset == name.offset)
-            })
-            .collect();
-        remove(names(&replaced))?;
-        sync(&**storage, directory)?;
+        // A deletion must be durable before the `.cleaned` or `.swap` name that justifies it disappears.
+        if state == Swap && obsolete.iter().any(|name| name.state == Cleaned)
+            || state == Live && !swaps.is_empty()
+        {
+            sync(&**storage, directory)?;
+        }
     }
     // The log first: should this be cut off, an index without its log is not taken for complete (H-7).
     swaps.sort_by_key(|name| (name.kind != SegmentFileKind::Log, name.offset));
     for swap in &swaps {
-        let live = SegmentFileName { state: SegmentFileState::Live, ..*swap };
+        let live = SegmentFileName { state: Live, ..*swap };
         let from = directory.join(swap.to_string());
         storage.rename(&from, &directory.join(live.to_string())).map_err(Error::io("rename", from))?;
         tidied.push(swap.to_string());
@@ -88,7 +58,7 @@ pub(super) fn remove_left_over(
     needed: &[Offset],
 ) -> Result<(), Error> {
     let mut files = list(storage, directory)?;
-    files.retain(|name| name.state == SegmentFileState::Cleaned && !needed.contains(&name.offset));
+    files.retain(|name| name.state == Cleaned && !needed.contains(&name.offset));
     files.iter().try_for_each(|name| {
         let path = directory.join(name.to_string());
         remove_if_there(storage, &path).map(drop).map_err(Error::io("remove", path))

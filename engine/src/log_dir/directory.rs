@@ -451,6 +451,16 @@ pub(super) fn lock_root(storage: &dyn Storage, root: &Path) -> Result<FileLock, 
     })
 }
 
+/// Refuses to write through a symlink. The lock does not cover its target, which in a copied log directory may be a
+/// running broker's data.
+pub(super) fn refuse_symlink(storage: &dyn Storage, partition: &Path) -> Result<(), Error> {
+    if storage.resolve(partition).map_err(Error::io("open", partition))? == partition {
+        return Ok(());
+    }
+    let reason = "cannot write through a symlink; replace it with the directory or a bind mount".to_owned();
+    Err(Error::NotRead { path: partition.to_path_buf(), reason })
+}
+
 /// Whether a path, links followed, leads to something below the root.
 fn is_within(storage: &dyn Storage, root: &Path, path: &Path) -> bool {
     storage.resolve(path).is_ok_and(|target| target.starts_with(root))

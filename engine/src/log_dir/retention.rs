@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 
 use super::partition_name::{DirectoryName, DirectoryState, deleted_name};
 use super::root::LogRoot;
@@ -43,13 +43,13 @@ impl LogRoot {
     /// # Errors
     /// [`Error::Io`]
     pub fn delete(&self, partition: &TopicPartition, now_ms: i64) -> Result<bool, Error> {
-        let mut logs = self.logs.write().unwrap_or_else(PoisonError::into_inner);
+        let mut logs = self.logs.write();
         let Some(log) = logs.get(partition).cloned() else { return Ok(false) };
         let name = deleted_name(partition);
         let delay_ms = log.config().file_delete_delay_ms;
         let due = (now_ms.saturating_add(delay_ms), delay_ms);
         // First, since one of which nothing is known is removed at once.
-        self.deleted.lock().unwrap_or_else(PoisonError::into_inner).insert(name.clone().into(), due);
+        self.deleted.lock().insert(name.clone().into(), due);
         // Nobody may make one of the same name meanwhile; and where it cannot be renamed it stays.
         log.rename_directory(&self.path.join(&name))?;
         logs.remove(partition);
@@ -71,7 +71,7 @@ impl LogRoot {
         for log in self.logs() {
             result = result.and(log.remove_deleted(now_ms).map(drop));
         }
-        let mut deleted = self.deleted.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut deleted = self.deleted.lock();
         for entry in self.storage.list(&self.path).map_err(Error::io("list", &self.path))? {
             let name = entry.name.to_str().and_then(DirectoryName::parse);
             // A link is not gone through: what lies behind it is not this root's.

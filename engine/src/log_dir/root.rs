@@ -6,11 +6,14 @@ use std::fmt;
 use std::io::ErrorKind;
 use std::num::NonZero;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
+
+use parking_lot::{Mutex, RwLock};
+use rayon::prelude::*;
 
 use super::checkpoint::{CleanShutdown, OffsetCheckpoint, PartitionMetadata, Uuid};
-use super::directory::{LogDir, Notice, PartitionDir, lock_root};
+use super::directory::{LogDir, Notice, PartitionDir, lock_root, refuse_symlink};
 use super::layout::{
     self, CHECKPOINT_BYTES_MAX, CLEAN_SHUTDOWN, CLEANER_OFFSETS, HIGH_WATERMARKS, LOG_STARTS, RECOVERY_POINTS,
 };
@@ -59,12 +62,12 @@ pub struct LogRoot {
     /// What the checkpoints said of partitions that are not open: to be written again.
     kept: Mutex<[BTreeMap<TopicPartition, Offset>; 3]>,
     was_clean: bool,
-    pub(super) points: Arc<Points>,
+    pub(super) points: Arc<Checkpoints>,
 }
 
 /// The checkpoint files as they were written last. Every log holds it, and with it the lock of the root.
 #[derive(Debug)]
-pub(super) struct Points {
+pub(super) struct Checkpoints {
     storage: Arc<dyn Storage>,
     path: PathBuf,
     /// In the order of [`CHECKPOINTS`]. Files are written by one thread at a time.
@@ -74,14 +77,10 @@ pub(super) struct Points {
     _lock: FileLock,
 }
 
-impl Points {
-    fn cleaner_offsets(&self) -> MutexGuard<'_, BTreeMap<TopicPartition, Offset>> {
-        self.cleaner_offsets.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
+impl Checkpoints {
     /// Before or after there is another partition of this name.
     pub(super) fn forget_cleaner_offset(&self, partition: &TopicPartition) -> Result<(), Error> {
-        let mut offsets = self.cleaner_offsets();
+        let mut offsets = self.cleaner_offsets.lock();
         if offsets.remove(partition).is_some() { self.write(CLEANER_OFFSETS, &offsets) } else { Ok(()) }
     }
 
@@ -93,14 +92,14 @@ impl Points {
     }
 }
 
-impl LogOwner for Points {
+impl LogOwner for Checkpoints {
     fn lower_recovery_point(&self, partition: &TopicPartition, offset: Offset) -> Result<(), Error> {
-        let mut files = self.files.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut files = self.files.lock();
         if lower(&mut files[0], partition, offset) { self.write(RECOVERY_POINTS, &files[0]) } else { Ok(()) }
     }
 
     fn lower_cleaner_offset(&self, partition: &TopicPartition, offset: Offset) -> Result<(), Error> {
-        let mut offsets = self.cleaner_offsets();
+        let mut offsets = self.cleaner_offsets.lock();
         if lower(&mut offsets, partition, offset) { self.write(CLEANER_OFFSETS, &offsets) } else { Ok(()) }
     }
 }
@@ -144,13 +143,9 @@ impl LogRoot {
         let path = storage.resolve(path).map_err(Error::io("open", path))?;
         layout::check_level(&*storage, &path, &storage.list(&path).map_err(Error::io("list", &path))?)?;
         let lock = lock_root(&*storage, &path)?;
-        let mut checkpoints = Vec::with_capacity(CHECKPOINTS.len());
-        for name in CHECKPOINTS {
-            checkpoints.push(read_checkpoint(&*storage, &path.join(name))?);
-        }
-        let [recovery_points, log_starts, high_watermarks] =
-            <[BTreeMap<TopicPartition, Offset>; 3]>::try_from(checkpoints).unwrap_or_default();
-        let mut cleaner_offsets = read_checkpoint(&*storage, &path.join(CLEANER_OFFSETS))?;
+        let read = |name| read_checkpoint(&*storage, &path.join(name));
+        let (recovery_points, log_starts) = (read(RECOVERY_POINTS)?, read(LOG_STARTS)?);
+        let (high_watermarks, mut cleaner_offsets) = (read(HIGH_WATERMARKS)?, read(CLEANER_OFFSETS)?);
         let found = LogDir::open_root_for_writing(Arc::clone(&storage), &path)?;
         let was_clean = found.is_clean_shutdown();
         let clean = path.join(CLEAN_SHUTDOWN);
@@ -166,7 +161,11 @@ impl LogRoot {
             may_reset: options.may_reset,
             now_ms: options.now_ms,
         };
-        let opened = open_all(&storage, found.partitions(), &state_of, options)?;
+        let opened = open_all(found.partitions(), options, |partition| {
+            let PartitionDir { topic_partition: name, path } = partition;
+            refuse_symlink(&*storage, path)?;
+            Log::open(Arc::clone(&storage), path, name.clone(), (options.config)(name), &state_of(name))
+        })?;
         let mut recovery = RootRecovery { was_clean, ..RootRecovery::default() };
         let (mut logs, mut failed) = (BTreeMap::new(), BTreeMap::new());
         for (partition, result) in opened {
@@ -197,7 +196,7 @@ impl LogRoot {
             logs.get(partition).is_none_or(|log: &Arc<Log>| *offset <= log.log_end_offset())
         });
         let is_corrected = cleaner_offsets.len() < known;
-        let points = Points {
+        let points = Checkpoints {
             storage: Arc::clone(&storage),
             path: path.clone(),
             files: Mutex::default(),
@@ -205,7 +204,7 @@ impl LogRoot {
             _lock: lock,
         };
         if is_corrected {
-            points.write(CLEANER_OFFSETS, &points.cleaner_offsets())?;
+            points.write(CLEANER_OFFSETS, &points.cleaner_offsets.lock())?;
         }
         let root = Self {
             storage,
@@ -230,12 +229,12 @@ impl LogRoot {
 
     /// The log of a partition, if it is open.
     pub fn log(&self, partition: &TopicPartition) -> Option<Arc<Log>> {
-        self.logs.read().unwrap_or_else(PoisonError::into_inner).get(partition).cloned()
+        self.logs.read().get(partition).cloned()
     }
 
     /// All open logs.
     pub fn logs(&self) -> Vec<Arc<Log>> {
-        self.logs.read().unwrap_or_else(PoisonError::into_inner).values().cloned().collect()
+        self.logs.read().values().cloned().collect()
     }
 
     /// Partitions that could not be opened, and why.
@@ -260,7 +259,7 @@ impl LogRoot {
         config: LogConfig,
         now_ms: i64,
     ) -> Result<Arc<Log>, Error> {
-        let mut logs = self.logs.write().unwrap_or_else(PoisonError::into_inner);
+        let mut logs = self.logs.write();
         if let Some(log) = logs.get(partition) {
             if let Some(topic_id) = topic_id {
                 self.keep_topic_id(&log.directory(), topic_id)?;
@@ -280,7 +279,7 @@ impl LogRoot {
             return Err(Error::NotRead { path, reason });
         }
         let is_known = {
-            let mut kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut kept = self.kept.lock();
             kept.iter_mut().filter_map(|entries| entries.remove(partition)).count() > 0
         };
         if is_known {
@@ -326,7 +325,7 @@ impl LogRoot {
     /// # Errors
     /// [`Error::Io`]
     pub fn checkpoint(&self) -> Result<(), Error> {
-        let logs = self.logs.read().unwrap_or_else(PoisonError::into_inner).clone();
+        let logs = self.logs.read().clone();
         self.write_checkpoints(&logs)
     }
 
@@ -335,8 +334,8 @@ impl LogRoot {
             // A log must not end below its start after a power loss. One that fails tells whoever appends to it.
             let _ = log.flush(log.log_start_offset());
         }
-        let mut written = self.points.files.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut files = self.kept.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let mut written = self.points.files.lock();
+        let mut files = self.kept.lock().clone();
         for (partition, log) in logs {
             files[0].insert(partition.clone(), log.recovery_point());
             let first = log.segment_base_offsets().first().copied().unwrap_or(Offset(0));
@@ -356,7 +355,7 @@ impl LogRoot {
     /// Where the next cleaning of a partition begins, as `cleaner-offset-checkpoint` says; `None` for one that was never
     /// cleaned. The log may begin above it by now.
     pub fn cleaner_offset(&self, partition: &TopicPartition) -> Option<Offset> {
-        self.points.cleaner_offsets().get(partition).copied()
+        self.points.cleaner_offsets.lock().get(partition).copied()
     }
 
     /// Stores where the next cleaning of a log begins, and brings it to the device. Says whether it did: not for a log that was
@@ -371,7 +370,7 @@ impl LogRoot {
         offset: Offset,
     ) -> Result<bool, Error> {
         // Whoever truncates the log after this waits for the file, and lowers what is in it then.
-        let offsets = log.unless_truncated(truncations, || self.points.cleaner_offsets());
+        let offsets = log.unless_truncated(truncations, || self.points.cleaner_offsets.lock());
         let Some(mut offsets) = offsets else { return Ok(false) };
         offsets.insert(log.topic_partition().clone(), offset);
         self.points.write(CLEANER_OFFSETS, &offsets)?;
@@ -434,48 +433,29 @@ fn read_checkpoint(storage: &dyn Storage, path: &Path) -> Result<BTreeMap<TopicP
     }
 }
 
-type Opened = Vec<(TopicPartition, Result<(Log, LogRecovery), Error>)>;
-
-/// Opens partitions, as many at once as there are threads.
-fn open_all(
-    storage: &Arc<dyn Storage>,
+/// Opens the partitions in parallel and reports progress.
+fn open_all<T: Send>(
     partitions: &[PartitionDir],
-    state_of: &(dyn Fn(&TopicPartition) -> LogState + Sync),
     options: &OpenOptions<'_>,
-) -> Result<Opened, Error> {
-    let (next, done) = (AtomicUsize::new(0), AtomicUsize::new(0));
-    let opened = Mutex::new(Vec::with_capacity(partitions.len()));
-    let work = || {
-        while let Some(partition) = partitions.get(next.fetch_add(1, Ordering::Relaxed)) {
-            let PartitionDir { topic_partition, path } = partition;
-            let (config, state) = ((options.config)(topic_partition), state_of(topic_partition));
-            let resolved = storage.resolve(path).map_err(Error::io("open", path));
-            let result = resolved.and_then(|resolved| {
-                if resolved != *path {
-                    // What lies elsewhere is under no lock of ours.
-                    let reason = "a link in place of a partition's folder".to_owned();
-                    return Err(Error::NotRead { path: path.clone(), reason });
-                }
-                Log::open(Arc::clone(storage), path, topic_partition.clone(), config, &state)
-            });
-            opened.lock().unwrap_or_else(PoisonError::into_inner).push((topic_partition.clone(), result));
-            let done = done.fetch_add(1, Ordering::Relaxed) + 1;
-            if let Some(progress) = options.progress {
-                progress(done, partitions.len());
-            }
+    open: impl Fn(&PartitionDir) -> T + Sync,
+) -> Result<Vec<(TopicPartition, T)>, Error> {
+    let done = AtomicUsize::new(0);
+    let open = |partition: &PartitionDir| {
+        let result = open(partition);
+        if let Some(progress) = options.progress {
+            progress(done.fetch_add(1, Ordering::Relaxed) + 1, partitions.len());
         }
+        (partition.topic_partition.clone(), result)
     };
     let threads = options.threads.get().min(partitions.len());
-    std::thread::scope(|scope| {
-        for number in 1..threads {
-            let name = format!("redrive-recover-{number}");
-            std::thread::Builder::new()
-                .name(name)
-                .spawn_scoped(scope, work)
-                .map_err(|source| Error::Threads { threads, source })?;
-        }
-        work();
-        Ok(())
-    })?;
-    Ok(opened.into_inner().unwrap_or_else(PoisonError::into_inner))
+    if threads <= 1 {
+        return Ok(partitions.iter().map(open).collect());
+    }
+    rayon::ThreadPoolBuilder::new()
+        .num_threads(threads)
+        .thread_name(|number| format!("redrive-recover-{number}"))
+        .build_scoped(rayon::ThreadBuilder::run, |pool| {
+            pool.install(|| partitions.par_iter().with_max_len(1).map(open).collect())
+        })
+        .map_err(|error| Error::Threads { threads, source: std::io::Error::other(error) })
 }

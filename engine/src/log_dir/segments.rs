@@ -1,10 +1,4 @@
-//! Which files of a partition's folder are its segments, as a broker would find after tidying up (LogLoader):
-//!
-//! 1. what ends in `.deleted` is gone;
-//! 2. the smallest base offset of `.cleaned` files makes every `.swap` at or above it void;
-//! 3. `.cleaned` files are void;
-//! 4. the `.log.swap` files left cover a range of offsets, and every other file whose number lies in it is void;
-//! 5. they take the place of what they cover.
+//! Finds the segments of a partition, and where they end, without changing any file.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -13,7 +7,7 @@ use crate::error::Error;
 use crate::io::{Storage, read_full_at};
 use crate::log::SegmentInfo;
 use crate::segment::{
-    Access, Frame, Next, SegmentFileKind, SegmentFileName, SegmentFileState, SegmentReader,
+    Access, Frame, Next, SegmentFileKind, SegmentFileName, SegmentFileState, SegmentReader, resolve_swaps,
 };
 use crate::types::Offset;
 
@@ -39,34 +33,17 @@ const BUFFER_BYTES: usize = 32 << 10;
 /// # Errors
 /// [`Error::Io`] for a `.log.swap` file that cannot be read.
 pub(super) fn segments(storage: &dyn Storage, files: &[NamedFile]) -> Result<Vec<SegmentInfo>, Error> {
-    let in_state = |state| files.iter().filter(move |file| file.name.state == state);
-    let void_from = in_state(SegmentFileState::Cleaned).map(|file| file.name.offset).min();
-    let swaps: Vec<&NamedFile> = in_state(SegmentFileState::Swap)
-        .filter(|file| file.name.kind == SegmentFileKind::Log)
-        .filter(|file| void_from.is_none_or(|from| file.name.offset < from))
-        .collect();
-    let mut replaced: Option<(Offset, Offset)> = None;
-    for swap in &swaps {
-        let end = SegmentEnd::scan(&mut open(storage, &swap.info)?, swap.name.offset)?.offset;
-        let (low, high) = replaced.unwrap_or((swap.name.offset, end));
-        replaced = Some((low.min(swap.name.offset), high.max(end)));
-    }
-    let is_swap = |name: SegmentFileName| name.state == SegmentFileState::Swap;
-    let indexes: BTreeSet<(bool, Offset)> = in_state(SegmentFileState::Live)
-        .chain(in_state(SegmentFileState::Swap))
-        .filter(|file| file.name.kind == SegmentFileKind::OffsetIndex)
-        .map(|file| (is_swap(file.name), file.name.offset))
-        .collect();
-    let mut segments: Vec<SegmentInfo> = in_state(SegmentFileState::Live)
-        .filter(|file| file.name.kind == SegmentFileKind::Log)
-        .filter(|file| replaced.is_none_or(|(low, high)| file.name.offset < low || file.name.offset >= high))
-        // Renaming a `.swap` overwrites a file of that name, even where the swap file is empty.
-        .filter(|file| swaps.iter().all(|swap| swap.name.offset != file.name.offset))
-        .chain(swaps.iter().copied())
-        .map(|log| SegmentInfo {
-            has_index: indexes.contains(&(is_swap(log.name), log.name.offset)),
-            ..log.info.clone()
-        })
+    let names: Vec<_> = files.iter().map(|file| file.name).collect();
+    let (kept, _) = resolve_swaps(&names, |swap| {
+        let Some(file) = files.iter().find(|file| file.name == swap) else { return Ok(swap.offset) };
+        Ok(SegmentEnd::scan(&mut open(storage, &file.info)?, swap.offset)?.offset)
+    })?;
+    let key = |name: SegmentFileName, kind| (name.offset, kind, name.state == SegmentFileState::Swap);
+    let kept: BTreeSet<_> = kept.into_iter().map(|name| key(name, name.kind)).collect();
+    let has = |file: &NamedFile, kind| kept.contains(&key(file.name, kind));
+    let logs = files.iter().filter(|file| file.name.is_part_of_log() && has(file, SegmentFileKind::Log));
+    let mut segments: Vec<_> = logs
+        .map(|log| SegmentInfo { has_index: has(log, SegmentFileKind::OffsetIndex), ..log.info.clone() })
         .collect();
     segments.sort_by_key(|segment| segment.base_offset);
     Ok(segments)

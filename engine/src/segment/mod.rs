@@ -26,6 +26,7 @@ mod live;
 mod name;
 mod reader;
 mod recover;
+mod swap;
 mod tail;
 #[cfg(test)]
 mod tests;
@@ -40,6 +41,7 @@ pub use live::{BatchPosition, NeedsRecovery, Segment, SegmentRead, TimestampOffs
 pub use name::{SegmentFileKind, SegmentFileName, SegmentFileState};
 pub use reader::{Access, Next, SegmentReader};
 pub use recover::{Cut, CutReason, Recovered, RecoveryFault};
+pub(crate) use swap::resolve_swaps;
 pub(crate) use tail::{Survivor, crc_of_range, find_survivor, nonzero_end, search_budget};
 pub use time::TimestampedRecord;
 pub(crate) use truncate::RebuildFiles;

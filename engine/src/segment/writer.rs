@@ -137,7 +137,8 @@ impl SegmentWriter {
     ///
     /// # Errors
     /// [`Error::Io`]
-    pub(crate) fn create_cleaned(
+    #[doc(hidden)]
+    pub fn create_cleaned(
         storage: Arc<dyn Storage>,
         directory: &Path,
         base_offset: Offset,

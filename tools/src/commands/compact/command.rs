@@ -24,6 +24,7 @@ use crate::input::partition::open_root;
 use crate::output::console::{Console, Style};
 use crate::output::staging::Target;
 use crate::output::text::parse_size;
+use crate::parallel::{parallel_map, threads_or_cores};
 use crate::progress::Bar;
 
 /// What the exit status of the command means.
@@ -90,13 +91,12 @@ pub fn run(args: &CompactArgs, console: &mut Console) -> Result<Status, Failure>
     if dir.is_held() {
         end_on_lost_pages(console)?;
     }
-    let threads = args.threads.or_else(|| std::thread::available_parallelism().ok());
     let run = Run {
         dir: &dir,
         partitions: args.choose(&dir)?,
         cleaning: Cleaning::new(&args.topic, args.delete_retention_ms, args.dedupe_buffer_size),
         work: Work {
-            threads: threads.unwrap_or(NonZero::<usize>::MIN),
+            threads: threads_or_cores(args.threads),
             cancel: if target.is_some() { clean_up_on_interrupt()? } else { cancel_on_interrupt()? },
             shows_progress: console.shows_progress,
         },
@@ -194,7 +194,9 @@ impl Run<'_> {
     fn plan(&self, console: &mut Console) -> Result<Report, Failure> {
         let sizes = self.partitions.iter().filter_map(|one| Some(self.dir.snapshot(one).ok()?.0.bytes()));
         let step = self.work.step("looking", sizes.sum());
-        let plans = self.work.each(&self.partitions, |one| self.cleaning.plan(self.dir, one, &step));
+        let plans = parallel_map(&self.partitions, self.work.threads, |one| {
+            self.cleaning.plan(self.dir, one, &step)
+        })?;
         drop(step);
         if self.work.cancel.is_cancelled() {
             return Err(Failure::Interrupted);

@@ -13,6 +13,7 @@ use redrive::segment::{SegmentFileName, SegmentFileState};
 
 use super::cleaning::{Cleaned, Cleaning};
 use super::work::Work;
+use crate::parallel::parallel_map;
 
 const CLEAN_SHUTDOWN: &str = ".kafka_cleanshutdown";
 /// Files of a root that are copied as they are.
@@ -129,14 +130,14 @@ impl Copy<'_> {
         let (root, _) = LogRoot::open(Arc::new(FileSystem), self.to, &options)?;
         let step =
             self.work.step("cleaning", self.partitions.iter().map(|(_, plan)| plan.bytes_before).sum());
-        let cleaned = self.work.each(self.partitions, |(partition, plan)| {
+        let cleaned = parallel_map(self.partitions, self.work.threads, |(partition, plan)| {
             let name = &partition.topic_partition;
             let log = root.log(name).ok_or_else(|| {
                 let reason = root.failed().get(name).map(ToString::to_string).unwrap_or_default();
                 Error::NotRead { path: self.to.join(name.to_string()), reason }
             })?;
             cleaning.clean(&log, plan, &step)
-        });
+        })?;
         drop(step);
         let cleaned = cleaned.into_iter().collect::<Result<Vec<_>, Error>>()?;
         root.close(epoch.unwrap_or(-1))?;

@@ -1,16 +1,9 @@
-//! Records to bytes: one batch of one record for a state change, as a coordinator appends it.
-//!
-//! The layouts are those of [`redrive::batch`] and [`redrive::transaction_log`]; this way there copies every field once
-//! and allocates nothing.
+//! Encodes generated records as a coordinator appends them. Partition lists are pre-encoded, so a state change allocates nothing.
 
-use redrive::batch::{BatchBuilder, HEADER_LEN, NewRecord};
+use redrive::batch::{BatchBuilder, CoordinatorBatches, NewRecord};
 use redrive::transaction_log::{TransactionState, ValueVersion, encode_key};
 use redrive::types::Offset;
 
-/// Bytes of the header that come before the length has its end, and are not counted by it.
-const LOG_OVERHEAD: usize = 12;
-/// The checksum covers everything from here.
-const CRC_START: usize = 21;
 const NO_PRODUCER_ID: i64 = -1;
 
 /// What a coordinator stores for an id (Kafka's TxnTransitMetadata).
@@ -62,60 +55,27 @@ impl Image<'_> {
             out.extend_from_slice(&self.client_version.to_be_bytes());
         }
     }
-
-    /// Bytes that [`write`](Self::write) appends.
-    fn len(&self) -> usize {
-        let fixed = 33 + self.partitions.len();
-        match self.version {
-            ValueVersion::V0 => fixed,
-            ValueVersion::V1 => {
-                let ids = [self.previous_producer_id, self.next_producer_id];
-                let ids = ids.into_iter().filter(|&id| id != NO_PRODUCER_ID).count();
-                fixed + 1 + 10 * ids + if self.client_version == 0 { 0 } else { 4 }
-            }
-        }
-    }
 }
 
-/// Appends the batch of one state change to `out`. `key` is the record's key as [`encode_key`] makes it.
-pub(super) fn write_state(
-    out: &mut Vec<u8>,
-    offset: i64,
-    leader_epoch: i32,
-    timestamp_ms: i64,
-    key: &[u8],
-    image: &Image<'_>,
-) {
-    let start = out.len();
-    out.extend_from_slice(&offset.to_be_bytes());
-    out.extend_from_slice(&[0; 4]); // length, below
-    out.extend_from_slice(&leader_epoch.to_be_bytes());
-    out.extend_from_slice(&[2, 0, 0, 0, 0]); // magic; CRC, below
-    out.extend_from_slice(&[0; 6]); // attributes, last offset delta
-    out.extend_from_slice(&timestamp_ms.to_be_bytes());
-    out.extend_from_slice(&timestamp_ms.to_be_bytes());
-    out.extend_from_slice(&[0xff; 14]); // no producer id, epoch, sequence
-    out.extend_from_slice(&1i32.to_be_bytes());
-    debug_assert_eq!(out.len() - start, HEADER_LEN);
+/// Encodes each state change as one batch.
+pub(super) struct StateEncoder {
+    batches: CoordinatorBatches,
+    value: Vec<u8>,
+    pub(super) leader_epoch: i32,
+}
 
-    let value_bytes = image.len();
-    let lengths = varint_len(key.len()) + varint_len(value_bytes);
-    // Attributes, both deltas and the number of headers are one zero byte each.
-    push_varint(out, 4 + lengths + key.len() + value_bytes);
-    out.extend_from_slice(&[0; 3]);
-    push_varint(out, key.len());
-    out.extend_from_slice(key);
-    push_varint(out, value_bytes);
-    let value_start = out.len();
-    image.write(out);
-    debug_assert_eq!(out.len() - value_start, value_bytes);
-    out.push(0);
+impl StateEncoder {
+    pub(super) fn new(leader_epoch: i32) -> Self {
+        Self { batches: CoordinatorBatches::new(Offset(0), leader_epoch), value: Vec::new(), leader_epoch }
+    }
 
-    let batch = &mut out[start..];
-    let length = u32::try_from(batch.len() - LOG_OVERHEAD).expect("ids and topics are short");
-    batch[8..12].copy_from_slice(&length.to_be_bytes());
-    let crc = crc32c::crc32c(&batch[CRC_START..]);
-    batch[17..21].copy_from_slice(&crc.to_be_bytes());
+    pub(super) fn encode(&mut self, offset: i64, timestamp_ms: i64, key: &[u8], image: &Image<'_>) -> &[u8] {
+        self.value.clear();
+        image.write(&mut self.value);
+        self.batches.restart(Offset(offset), self.leader_epoch);
+        self.batches.push(timestamp_ms, key, Some(&self.value)).expect("ids and topics are short");
+        self.batches.bytes()
+    }
 }
 
 /// Appends one batch with a tombstone for each key, at consecutive offsets: what an expiry appends.
@@ -139,25 +99,6 @@ pub(super) fn write_tombstones(
 pub(super) fn set_key(key: &mut Vec<u8>, id: &[u8]) {
     key.clear();
     encode_key(id, key).expect("ids are shorter than 32 KiB");
-}
-
-/// A length as Kafka's signed varint: zigzag, then seven bits a byte, lowest first.
-fn push_varint(out: &mut Vec<u8>, length: usize) {
-    let mut rest = length << 1;
-    while rest > 0x7f {
-        // The lower seven bits.
-        out.push((rest & 0x7f) as u8 | 0x80);
-        rest >>= 7;
-    }
-    out.push(rest as u8);
-}
-
-fn varint_len(length: usize) -> usize {
-    match length {
-        0..=63 => 1,
-        64..=8191 => 2,
-        _ => 3,
-    }
 }
 
 #[cfg(test)]
@@ -213,9 +154,8 @@ mod tests {
                 set_key(&mut key, &vec![b'x'; id_bytes]);
                 (image.previous_producer_id, image.next_producer_id, image.client_version) =
                     (previous, next, client);
-                let mut out = vec![7];
-                write_state(&mut out, 1 << 40, 5, 1_700_000_000_125, &key, &image);
-                assert_eq!(out[1..], by_the_engine(1 << 40, 1_700_000_000_125, &key, &image), "{image:?}");
+                let out = StateEncoder::new(5).encode(1 << 40, 1_700_000_000_125, &key, &image).to_vec();
+                assert_eq!(out, by_the_engine(1 << 40, 1_700_000_000_125, &key, &image), "{image:?}");
             }
         }
         let mut key = Vec::new();
@@ -229,8 +169,7 @@ mod tests {
             client_version: 0,
             ..image
         };
-        let mut out = Vec::new();
-        write_state(&mut out, 0, 5, 3, &key, &Image { next_producer_id: -1, ..image });
+        let out = StateEncoder::new(5).encode(0, 3, &key, &Image { next_producer_id: -1, ..image }).to_vec();
         assert_eq!(out, by_the_engine(0, 3, &key, &Image { next_producer_id: -1, ..image }));
     }
 

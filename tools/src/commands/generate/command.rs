@@ -4,7 +4,6 @@ use std::io::{self, Write};
 use std::num::NonZero;
 use std::ops::ControlFlow;
 use std::path::PathBuf;
-use std::thread;
 use std::time::{Duration, Instant};
 
 use redrive::replay::{self, Cancel, Observer as _};
@@ -23,6 +22,7 @@ use crate::input::load::{Format, cancel_on_interrupt};
 use crate::output::console::{Console, Paint, Style};
 use crate::output::json::write_line;
 use crate::output::text::{count, duration, now_ms, parse_size, size};
+use crate::parallel::threads_or_cores;
 use crate::progress::Bar;
 
 /// Options of `redrive generate`.
@@ -151,8 +151,7 @@ impl GenerateArgs {
         spec.segment_bytes = u32::try_from(size.segment_bytes).map_err(|_| {
             Failure::Usage(format!("segment bytes must be below 2 GiB, not {}", size.segment_bytes))
         })?;
-        let cores = || thread::available_parallelism().unwrap_or(NonZero::<usize>::MIN);
-        spec.threads = size.threads.unwrap_or_else(cores);
+        spec.threads = threads_or_cores(size.threads);
         spec.value_versions = content.value_version;
         fn set<T>(field: &mut T, given: Option<T>) {
             if let Some(given) = given {

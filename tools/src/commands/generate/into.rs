@@ -1,26 +1,22 @@
-//! The folders of a stopped broker.
+//! The directories of a stopped broker.
 //!
-//! A broker only serves folders whose topic id its cluster knows, so the segments go into the folders that it made
+//! A broker only serves directories whose topic id its cluster knows, so the segments go into the directories that it made
 //! itself. The new files are written beside the old ones as `.cleaned`, which every broker removes at its start. Only
 //! when all of them are complete and on disk:
 //!
 //! 1. the mark of a clean stop is taken away;
-//! 2. in every folder the old segments go, the new ones get their names, and what stands beside them is renewed;
+//! 2. in every directory the old segments go, the new ones get their names, and what stands beside them is renewed;
 //! 3. the checkpoints get the new ends: recovery point and high watermark; log start and cleaner forget the topic;
 //! 4. the mark comes back, if it was there.
 //!
 //! Until step 1 everything can be undone, and is. What fails later leaves a root that counts as not stopped cleanly.
 
-use std::fs::{self, File, OpenOptions};
+use std::fs;
 use std::io;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use nix::errno::Errno;
-use nix::fcntl::{FcntlArg, fcntl};
-use nix::libc;
-use redrive::io::FileSystem;
+use redrive::io::{FileSystem, PreservingFileSystem, Storage};
 use redrive::log_dir::checkpoint::{LeaderEpochCheckpoint, OffsetCheckpoint, PartitionMetadata};
 use redrive::log_dir::{LogDir, PartitionDir};
 use redrive::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};
@@ -32,16 +28,14 @@ use super::out::{
 };
 use super::plan::Plan;
 use super::run::{Observer, Written, assign, summarize, write_all};
-use super::segments::{KINDS, Place, replace_file, sync_folder};
+use super::segments::{Destination, KINDS, sync, write_file};
 use super::spec::Spec;
 use super::summary::Summary;
-
-const STAGED: &str = ".cleaned";
 
 /// Replaces the transaction log of a stopped broker: all segments of `__transaction_state` in its log directory.
 ///
 /// [`Spec::partitions`] must be the number of partitions that the broker has. Batches get the newest leader epoch of
-/// their partition; new files belong to the owner of their folder. Other topics are not touched. The broker's lock is
+/// their partition; new files belong to the owner of their directory. Other topics are not touched. The broker's lock is
 /// held meanwhile.
 ///
 /// # Errors
@@ -60,8 +54,12 @@ pub fn generate_into(
     if dir.is_held() {
         return Err(GenerateError::Held { path: broker_dir.to_path_buf() });
     }
-    let _lock = lock(dir.root(), broker_dir)?;
-    let places = places(&dir, spec)?;
+    let storage: Arc<dyn Storage> = Arc::new(PreservingFileSystem::default());
+    let _lock = storage.lock_file(&dir.root().join(".lock")).map_err(|e| match e.kind() {
+        io::ErrorKind::WouldBlock => GenerateError::Held { path: broker_dir.to_path_buf() },
+        _ => GenerateError::io("lock", broker_dir)(e),
+    })?;
+    let places = places(&storage, &dir, spec)?;
     let checkpoints = Checkpoints::read(dir.root())?;
     let assignment = assign(&plan, observer)?;
     let staged = Staged(&places);
@@ -69,9 +67,8 @@ pub fn generate_into(
     let root = dir.root();
     // From here on undoing would make it worse.
     std::mem::forget(staged);
-    exchange(root, &places, &written, checkpoints).map_err(|source| GenerateError::HalfReplaced {
-        path: root.to_path_buf(),
-        source: Box::new(source),
+    exchange(&*storage, root, &places, &written, checkpoints).map_err(|source| {
+        GenerateError::HalfReplaced { path: root.to_path_buf(), source: Box::new(source) }
     })?;
     Ok(summarize(written))
 }
@@ -82,53 +79,34 @@ pub fn generate_into(
 /// [`GenerateError::Engine`].
 pub(super) fn partitions_of(broker_dir: &Path) -> Result<usize, GenerateError> {
     let dir = LogDir::open(Arc::new(FileSystem), broker_dir)?;
-    Ok(dir.partitions().iter().filter(|folder| folder.topic_partition.topic == TOPIC).count())
+    Ok(dir.partitions().iter().filter(|directory| directory.topic_partition.topic == TOPIC).count())
 }
 
-/// Takes the lock that a broker takes, as it takes it: the whole file, exclusively, by `fcntl`. Released when dropped.
-fn lock(root: &Path, given: &Path) -> Result<File, GenerateError> {
-    let path = root.join(".lock");
-    let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(&path);
-    let file = file.map_err(GenerateError::io("open", &path))?;
-    let wanted = libc::flock {
-        l_type: libc::F_WRLCK as libc::c_short,
-        l_whence: libc::SEEK_SET as libc::c_short,
-        l_start: 0,
-        l_len: 0,
-        l_pid: 0,
-    };
-    match fcntl(&file, FcntlArg::F_OFD_SETLK(&wanted)) {
-        Ok(_) => Ok(file),
-        Err(Errno::EAGAIN | Errno::EACCES) => Err(GenerateError::Held { path: given.to_path_buf() }),
-        Err(e) => Err(GenerateError::io("lock", path)(e.into())),
-    }
-}
-
-/// The folders of the topic, by partition.
-fn places(dir: &LogDir, spec: &Spec) -> Result<Vec<Place>, GenerateError> {
+/// The directories of the topic, by partition.
+fn places(storage: &Arc<dyn Storage>, dir: &LogDir, spec: &Spec) -> Result<Vec<Destination>, GenerateError> {
     let unfit = |path: &Path, reason: String| GenerateError::Unfit { path: path.to_path_buf(), reason };
-    let folders: Vec<&PartitionDir> =
-        dir.partitions().iter().filter(|folder| folder.topic_partition.topic == TOPIC).collect();
-    if folders.is_empty() {
+    let directories: Vec<&PartitionDir> =
+        dir.partitions().iter().filter(|directory| directory.topic_partition.topic == TOPIC).collect();
+    if directories.is_empty() {
         return Err(unfit(
             dir.root(),
             format!("it has no partition of {TOPIC}; the broker has to make them first"),
         ));
     }
     let wanted = spec.partitions.get();
-    let numbers = folders.iter().map(|folder| folder.topic_partition.partition.unsigned_abs());
+    let numbers = directories.iter().map(|directory| directory.topic_partition.partition.unsigned_abs());
     if !numbers.eq(0..wanted) {
         let reason = format!(
             "it holds {} partitions of {TOPIC}, and not those from 0 to {}",
-            folders.len(),
+            directories.len(),
             wanted - 1
         );
         return Err(unfit(dir.root(), reason));
     }
     let mut topic_id = None;
     let mut places = Vec::new();
-    for folder in folders {
-        let path = &folder.path;
+    for directory in directories {
+        let path = &directory.path;
         let metadata = fs::symlink_metadata(path).map_err(GenerateError::io("open", path))?;
         if !metadata.is_dir() {
             return Err(unfit(path, "it is a link".to_owned()));
@@ -147,12 +125,10 @@ fn places(dir: &LogDir, spec: &Spec) -> Result<Vec<Place>, GenerateError> {
         }
         let epochs = LeaderEpochCheckpoint::parse(&read(LEADER_EPOCHS)?.unwrap_or_default())
             .map_err(|fault| unfit(path, format!("its {LEADER_EPOCHS} cannot be read: {fault}")))?;
-        let owner = (metadata.uid(), metadata.gid());
-        let own = (nix::unistd::geteuid().as_raw(), nix::unistd::getegid().as_raw());
-        places.push(Place {
-            folder: path.clone(),
-            suffix: STAGED,
-            owner: (owner != own).then_some(owner),
+        places.push(Destination {
+            directory: path.clone(),
+            storage: Arc::clone(storage),
+            is_staged: true,
             leader_epoch: epochs.entries.last().map_or(0, |entry| entry.epoch),
         });
     }
@@ -168,13 +144,13 @@ fn read_if_there(path: &Path) -> Result<Option<Vec<u8>>, GenerateError> {
 }
 
 /// Removes the files of a work that does not come to its end.
-struct Staged<'a>(&'a [Place]);
+struct Staged<'a>(&'a [Destination]);
 
 impl Drop for Staged<'_> {
     fn drop(&mut self) {
         for place in self.0 {
             // What cannot be removed is removed by the broker.
-            for path in segment_files(&place.folder).into_iter().flatten() {
+            for path in segment_files(&place.directory).into_iter().flatten() {
                 if path.0.state == SegmentFileState::Cleaned {
                     let _ = fs::remove_file(path.1);
                 }
@@ -183,11 +159,11 @@ impl Drop for Staged<'_> {
     }
 }
 
-/// Segment files of a folder, of any kind and state.
-fn segment_files(folder: &Path) -> Result<Vec<(SegmentFileName, PathBuf)>, GenerateError> {
-    let failed = |e| GenerateError::io("list", folder)(e);
+/// Segment files of a directory, of any kind and state.
+fn segment_files(directory: &Path) -> Result<Vec<(SegmentFileName, PathBuf)>, GenerateError> {
+    let failed = |e| GenerateError::io("list", directory)(e);
     let mut files = Vec::new();
-    for entry in fs::read_dir(folder).map_err(failed)? {
+    for entry in fs::read_dir(directory).map_err(failed)? {
         let entry = entry.map_err(failed)?;
         if let Some(name) = entry.file_name().to_str().and_then(SegmentFileName::parse) {
             files.push((name, entry.path()));
@@ -221,22 +197,16 @@ impl Checkpoints {
 
 /// Puts the new files in the place of the old ones.
 fn exchange(
+    storage: &dyn Storage,
     root: &Path,
-    places: &[Place],
+    places: &[Destination],
     written: &[Written],
     checkpoints: Checkpoints,
 ) -> Result<(), GenerateError> {
-    let metadata = fs::metadata(root).map_err(GenerateError::io("open", root))?;
-    let place = Place {
-        folder: root.to_path_buf(),
-        suffix: "",
-        owner: places.first().and_then(|place| place.owner).map(|_| (metadata.uid(), metadata.gid())),
-        leader_epoch: 0,
-    };
     let mark = root.join(CLEAN_SHUTDOWN);
     if checkpoints.clean_shutdown.is_some() {
         fs::remove_file(&mark).map_err(GenerateError::io("remove", &mark))?;
-        sync_folder(root)?;
+        sync(root)?;
     }
     for (place, written) in places.iter().zip(written) {
         exchange_segments(place, written)?;
@@ -247,19 +217,17 @@ fn exchange(
         if matches!(name, RECOVERY_POINTS | HIGH_WATERMARKS) {
             checkpoint.entries.extend(end_offsets(written));
         }
-        replace_file(&place, name, checkpoint.encode().as_bytes())?;
+        write_file(storage, &root.join(name), checkpoint.encode())?;
     }
-    sync_folder(root)?;
     if let Some(content) = checkpoints.clean_shutdown {
-        place.write(&mark, &content)?;
-        sync_folder(root)?;
+        write_file(storage, &mark, content)?;
     }
     Ok(())
 }
 
 /// Removes the old segments, with all that a cleaner or a crash has left, and names the new ones.
-fn exchange_segments(place: &Place, written: &Written) -> Result<(), GenerateError> {
-    for (name, path) in segment_files(&place.folder)? {
+fn exchange_segments(place: &Destination, written: &Written) -> Result<(), GenerateError> {
+    for (name, path) in segment_files(&place.directory)? {
         let is_new = name.state == SegmentFileState::Cleaned
             && matches!(
                 name.kind,
@@ -270,10 +238,9 @@ fn exchange_segments(place: &Place, written: &Written) -> Result<(), GenerateErr
             fs::remove_file(&path).map_err(GenerateError::io("remove", path))?;
         }
     }
-    let named = Place { suffix: "", ..place.clone() };
     for &base in &written.bases {
         for kind in KINDS {
-            let path = named.path(base, kind);
+            let path = place.path(base, kind).with_extension("");
             fs::rename(place.path(base, kind), &path).map_err(GenerateError::io("create", path))?;
         }
     }

@@ -2,7 +2,9 @@
 
 use std::fs;
 use std::path::Path;
+use std::sync::Arc;
 
+use redrive::io::FileSystem;
 use redrive::log_dir::checkpoint::{
     CleanShutdown, LeaderEpochCheckpoint, LeaderEpochEntry, OffsetCheckpoint, PartitionMetadata, Uuid,
 };
@@ -12,7 +14,7 @@ use super::error::GenerateError;
 use super::plan::Plan;
 use super::random::Random;
 use super::run::{Observer, Written, assign, summarize, write_all};
-use super::segments::{Place, replace_file, sync_folder, write_snapshots};
+use super::segments::{Destination, write_file, write_snapshots};
 use super::spec::Spec;
 use super::summary::Summary;
 use crate::output::staging::Target;
@@ -30,8 +32,8 @@ const STREAM: u64 = u64::MAX - 1;
 
 /// Makes a log directory, as a broker that was stopped cleanly leaves it, but for `meta.properties`.
 ///
-/// `out` must be absent, in a folder that exists, or an empty directory. It gets its content in one step at the end: the
-/// work is done in a folder beside it, which is removed if it fails. The same [`Spec`] gives the same bytes.
+/// `out` must be absent, in a directory that exists, or an empty directory. It gets its content in one step at the end: the
+/// work is done in a directory beside it, which is removed if it fails. The same [`Spec`] gives the same bytes.
 ///
 /// Cost: on one thread some seconds per GB, mostly of the device; memory is said at the [module](super).
 ///
@@ -47,17 +49,20 @@ pub fn generate(spec: &Spec, out: &Path, observer: &mut dyn Observer) -> Result<
     let topic_id = topic_id(plan.seed);
     let mut places = Vec::new();
     for partition in 0..plan.partitions.get() {
-        let folder = root.join(format!("{TOPIC}-{partition}"));
-        fs::create_dir(&folder).map_err(GenerateError::io("create", &folder))?;
-        let place = Place { folder, suffix: "", owner: None, leader_epoch: 0 };
-        place.write(&place.folder.join("partition.metadata"), topic_id.encode().as_bytes())?;
-        places.push(place);
+        let directory = root.join(format!("{TOPIC}-{partition}"));
+        fs::create_dir(&directory).map_err(GenerateError::io("create", &directory))?;
+        write_file(&FileSystem, &directory.join("partition.metadata"), topic_id.encode())?;
+        places.push(Destination {
+            storage: Arc::new(FileSystem),
+            directory,
+            is_staged: false,
+            leader_epoch: 0,
+        });
     }
     let written = write_all(&plan, &assignment, &places, observer)?;
     for (place, written) in places.iter().zip(&written) {
         finish_partition(place, written)?;
     }
-    let place = Place { folder: root.to_path_buf(), suffix: "", owner: None, leader_epoch: 0 };
     let ends = OffsetCheckpoint { entries: end_offsets(&written).collect(), repeated: Vec::new() };
     for (name, checkpoint) in [
         (RECOVERY_POINTS, &ends),
@@ -65,11 +70,9 @@ pub fn generate(spec: &Spec, out: &Path, observer: &mut dyn Observer) -> Result<
         (LOG_STARTS, &OffsetCheckpoint::default()),
         (CLEANED, &OffsetCheckpoint::default()),
     ] {
-        replace_file(&place, name, checkpoint.encode().as_bytes())?;
+        write_file(&FileSystem, &root.join(name), checkpoint.encode())?;
     }
-    sync_folder(root)?;
-    place.write(&root.join(CLEAN_SHUTDOWN), CleanShutdown::encode(1).as_bytes())?;
-    sync_folder(root)?;
+    write_file(&FileSystem, &root.join(CLEAN_SHUTDOWN), CleanShutdown::encode(1))?;
     staging.publish()?;
     Ok(summarize(written))
 }
@@ -86,12 +89,11 @@ fn topic_id(seed: u64) -> PartitionMetadata {
 ///
 /// # Errors
 /// [`GenerateError::Io`].
-pub(super) fn finish_partition(place: &Place, written: &Written) -> Result<(), GenerateError> {
+pub(super) fn finish_partition(place: &Destination, written: &Written) -> Result<(), GenerateError> {
     write_snapshots(place, &written.bases, written.summary.log_end_offset)?;
     let entry = LeaderEpochEntry { epoch: place.leader_epoch, start_offset: Offset(0) };
     let epochs = LeaderEpochCheckpoint { entries: vec![entry], dropped: 0 };
-    replace_file(place, LEADER_EPOCHS, epochs.encode().as_bytes())?;
-    sync_folder(&place.folder)
+    write_file(&*place.storage, &place.directory.join(LEADER_EPOCHS), epochs.encode())
 }
 
 /// The log end offset of every partition.

@@ -11,7 +11,7 @@ use super::life::End;
 use super::random::{Chance, mix};
 use super::run::Meter;
 use super::schedule::write_partition;
-use super::segments::SegmentWriter;
+use super::segments::LogWriter;
 use super::spec::{DAY_MS, Scenario, Spec, ValueVersions, Volume};
 use super::topics::TopicSets;
 
@@ -202,7 +202,7 @@ fn bytes_per_transaction(spec: &Spec) -> Result<f64, GenerateError> {
     let spec = Spec { partitions: one, segment_bytes: i32::MAX.unsigned_abs(), ..spec.clone() };
     let plan = Plan::with(&spec, u64::from(SAMPLE_IDS), transactions, 0);
     let assignment = plan.assign(|| ControlFlow::Continue(()))?;
-    let mut nowhere = SegmentWriter::new(None, spec.segment_bytes)?;
+    let mut nowhere = LogWriter::new(None, spec.segment_bytes)?;
     let summary = write_partition(&plan, 0, &assignment, &mut nowhere, 0, &Meter::default())?;
     Ok(summary.bytes as f64 / f64::from(SAMPLE_IDS) / f64::from(transactions))
 }

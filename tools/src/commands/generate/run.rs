@@ -1,17 +1,17 @@
 //! All partitions, on threads.
 
+use std::num::NonZero;
 use std::ops::ControlFlow;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError};
-use std::sync::{Mutex, PoisonError};
-use std::thread;
 use std::time::{Duration, Instant};
 
 use super::error::GenerateError;
 use super::plan::{Assignment, Plan};
 use super::schedule::write_partition;
-use super::segments::{Place, SegmentWriter};
+use super::segments::{Destination, LogWriter};
 use super::summary::{PartitionSummary, Summary};
+use crate::parallel::pool;
 
 /// Time between two reports.
 const REPORT_INTERVAL: Duration = Duration::from_millis(100);
@@ -75,6 +75,10 @@ impl Meter {
         self.records.fetch_add(now.records - reported.records, Ordering::Relaxed);
         self.ids.fetch_add(ids(now) - ids(reported), Ordering::Relaxed);
         reported.clone_from(now);
+        self.check()
+    }
+
+    fn check(&self) -> Result<(), GenerateError> {
         if self.stops.load(Ordering::Relaxed) { Err(GenerateError::Cancelled) } else { Ok(()) }
     }
 
@@ -116,16 +120,13 @@ pub(super) fn assign(plan: &Plan, observer: &mut dyn Observer) -> Result<Assignm
 pub(super) fn write_all(
     plan: &Plan,
     assignment: &Assignment,
-    places: &[Place],
+    places: &[Destination],
     observer: &mut dyn Observer,
 ) -> Result<Vec<Written>, GenerateError> {
     let meter = Meter::default();
     let started = Instant::now();
     let mut order: Vec<usize> = (0..places.len()).collect();
     order.sort_by_key(|&partition| std::cmp::Reverse(assignment.partitions[partition].len()));
-    let next = AtomicUsize::new(0);
-    let results: Vec<Mutex<Option<Written>>> = places.iter().map(|_| Mutex::new(None)).collect();
-    let (failed, failures) = mpsc::channel();
     let progress = || Progress {
         bytes: meter.bytes.load(Ordering::Relaxed),
         bytes_total: plan.bytes.max(meter.bytes.load(Ordering::Relaxed)),
@@ -135,60 +136,41 @@ pub(super) fn write_all(
         partitions_total: places.len(),
         elapsed: started.elapsed(),
     };
-    let work = || -> Result<(), GenerateError> {
-        while let Some(&partition) = order.get(next.fetch_add(1, Ordering::Relaxed)) {
-            let place = &places[partition];
-            let mut log = SegmentWriter::new(Some(place.clone()), plan.segment_bytes)?;
-            let number = u32::try_from(partition).expect("fewer than 2^32 partitions");
-            let summary = write_partition(plan, number, assignment, &mut log, place.leader_epoch, &meter)?;
-            let written = Written { summary, bases: log.finish()? };
-            *results[partition].lock().unwrap_or_else(PoisonError::into_inner) = Some(written);
-            meter.partitions.fetch_add(1, Ordering::Relaxed);
-        }
-        Ok(())
+    let write = |partition: usize| -> Result<Written, GenerateError> {
+        meter.check()?;
+        let place = &places[partition];
+        let mut log = LogWriter::new(Some(place.clone()), plan.segment_bytes)?;
+        let summary =
+            write_partition(plan, partition as u32, assignment, &mut log, place.leader_epoch, &meter)?;
+        let bases = log.finish()?;
+        meter.partitions.fetch_add(1, Ordering::Relaxed);
+        Ok(Written { summary, bases })
     };
-    let mut first_failure = None;
-    thread::scope(|scope| {
-        let threads = plan.threads.get().min(places.len());
-        for _ in 0..threads {
-            let (failed, work, meter) = (failed.clone(), &work, &meter);
-            let spawned = thread::Builder::new().spawn_scoped(scope, move || {
-                if let Err(error) = work() {
-                    meter.stop();
-                    // The receiver outlives the threads.
-                    let _ = failed.send(error);
-                }
-            });
-            if let Err(source) = spawned {
-                meter.stop();
-                first_failure = Some(redrive::Error::Threads { threads, source }.into());
-                break;
-            }
+    let (mut written, write) = (Vec::new(), &write);
+    let threads = plan.threads.min(NonZero::new(places.len()).unwrap_or(NonZero::<usize>::MIN));
+    pool(threads)?.in_place_scope_fifo(|scope| {
+        let (sender, results) = mpsc::channel();
+        for (partition, sender) in order.into_iter().zip(std::iter::repeat(sender)) {
+            scope.spawn_fifo(move |_| drop(sender.send(write(partition))));
         }
-        // From here on only the threads hold senders, so the channel ends with them.
-        drop(failed);
+        let mut due = Instant::now() + REPORT_INTERVAL;
         loop {
-            match failures.recv_timeout(REPORT_INTERVAL) {
-                // Whoever was only stopped comes after the one that failed.
-                Ok(error) => first_failure = first_failure.take().or(Some(error)),
-                Err(RecvTimeoutError::Disconnected) => break,
+            match results.recv_timeout(due.saturating_duration_since(Instant::now())) {
+                Ok(result) => written.push(result.inspect_err(|_| meter.stop())?),
+                Err(RecvTimeoutError::Disconnected) => return meter.check(),
                 Err(RecvTimeoutError::Timeout) => {
+                    due = Instant::now() + REPORT_INTERVAL;
                     if observer.progress(&progress()).is_break() {
                         meter.stop();
                     }
                 }
             }
         }
-    });
-    if let Some(error) = first_failure {
-        return Err(error);
-    }
+    })?;
     let end = Progress { bytes_total: meter.bytes.load(Ordering::Relaxed), ..progress() };
     if observer.progress(&end).is_break() {
         return Err(GenerateError::Cancelled);
     }
-    let written =
-        results.into_iter().map(|result| result.into_inner().unwrap_or_else(PoisonError::into_inner));
-    // Every partition was taken by a thread, and none of them failed.
-    Ok(written.map(|written| written.expect("written")).collect())
+    written.sort_by_key(|written| written.summary.partition);
+    Ok(written)
 }

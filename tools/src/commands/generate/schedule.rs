@@ -4,15 +4,17 @@
 //! that has transactions left takes its place, so the updates of an id are spread over the log. Transactions that stay
 //! open begin last, as in a log that is cut off at some moment.
 
+use redrive::segment::BatchFacts;
 use redrive::transaction_log::ValueVersion;
+use redrive::types::Offset;
 
-use super::batch::{set_key, write_state, write_tombstones};
+use super::batch::{StateEncoder, set_key, write_tombstones};
 use super::error::GenerateError;
 use super::life::{Choices, Life, Moment, Progress, Transaction};
 use super::plan::{Assignment, Plan};
 use super::random::{Random, scale};
 use super::run::Meter;
-use super::segments::SegmentWriter;
+use super::segments::LogWriter;
 use super::spec::{Scenario, ValueVersions};
 use super::summary::PartitionSummary;
 use super::topics::{ADDS_MAX, TopicSets};
@@ -36,13 +38,13 @@ pub(super) fn write_partition(
     plan: &Plan,
     partition: u32,
     assignment: &Assignment,
-    log: &mut SegmentWriter,
+    log: &mut LogWriter,
     leader_epoch: i32,
     meter: &Meter,
 ) -> Result<PartitionSummary, GenerateError> {
     let numbers = &assignment.partitions[partition as usize];
-    let mut schedule = Schedule::new(plan, partition, numbers, assignment.numbers_end);
-    let mut writer = Writer { log, leader_epoch, batch: Vec::new(), summary: PartitionSummary::default() };
+    let mut schedule = Schedule::new(plan, partition, numbers, assignment.numbers_end, leader_epoch);
+    let mut writer = Writer { log, summary: PartitionSummary::default() };
     writer.summary.partition = partition.cast_signed();
     schedule.run(&mut writer, meter)?;
     writer.summary.segments = writer.log.segments();
@@ -51,16 +53,19 @@ pub(super) fn write_partition(
 
 /// The log, and what was counted of it.
 struct Writer<'a> {
-    log: &'a mut SegmentWriter,
-    leader_epoch: i32,
-    /// The batch in work.
-    batch: Vec<u8>,
+    log: &'a mut LogWriter,
     summary: PartitionSummary,
 }
 
 impl Writer<'_> {
     /// Appends the batch in work, of `records` records from `offset` on.
-    fn append(&mut self, offset: i64, records: u64, timestamp_ms: i64) -> Result<(), GenerateError> {
+    fn append(
+        &mut self,
+        batch: &[u8],
+        offset: i64,
+        records: u64,
+        timestamp_ms: i64,
+    ) -> Result<(), GenerateError> {
         let summary = &mut self.summary;
         let missing = (offset - summary.log_end_offset).unsigned_abs();
         if missing > 0 && summary.batches > 0 {
@@ -68,12 +73,12 @@ impl Writer<'_> {
             summary.gap_offsets += missing;
         }
         let end_offset = offset + records.cast_signed();
-        self.log.append(&self.batch, offset, end_offset - 1, timestamp_ms)?;
-        summary.bytes += self.batch.len() as u64;
+        let (base_offset, last_offset, size) = (Offset(offset), Offset(end_offset - 1), batch.len() as u32);
+        self.log.append(batch, BatchFacts { size, base_offset, last_offset, max_timestamp: timestamp_ms })?;
+        summary.bytes += batch.len() as u64;
         summary.batches += 1;
         summary.records += records;
         summary.log_end_offset = end_offset;
-        self.batch.clear();
         Ok(())
     }
 }
@@ -81,6 +86,7 @@ impl Writer<'_> {
 struct Schedule<'a> {
     plan: &'a Plan,
     random: Random,
+    encoder: StateEncoder,
     /// Every id of the partition.
     lives: Vec<Life>,
     /// Ids with transactions left that are not under way.
@@ -108,7 +114,7 @@ struct Schedule<'a> {
 }
 
 impl<'a> Schedule<'a> {
-    fn new(plan: &'a Plan, partition: u32, numbers: &[u32], numbers_end: u64) -> Self {
+    fn new(plan: &'a Plan, partition: u32, numbers: &[u32], numbers_end: u64, leader_epoch: i32) -> Self {
         let mut random = Random::new(plan.seed, u64::from(partition));
         let mut numbers = numbers.to_vec();
         let is_in_order = plan.scenario == Scenario::Flink || plan.transactions == 1;
@@ -128,6 +134,7 @@ impl<'a> Schedule<'a> {
         Self {
             plan,
             random,
+            encoder: StateEncoder::new(leader_epoch),
             lives,
             waiting,
             is_in_order,
@@ -225,13 +232,11 @@ impl<'a> Schedule<'a> {
         if !is_newest && !gaps.is_never() && gaps.happens(self.random.next()) {
             return Ok(progress);
         }
-        let epoch = writer.leader_epoch;
-        write_state(&mut writer.batch, offset, epoch, timestamp_ms, &transaction.key, &image);
+        let batch = self.encoder.encode(offset, timestamp_ms, &transaction.key, &image);
         if let Progress::Ended(state) = progress {
-            let bytes = writer.batch.len() as u64;
-            writer.summary.count_state(state, bytes);
+            writer.summary.count_state(state, batch.len() as u64);
         }
-        writer.append(offset, 1, timestamp_ms)?;
+        writer.append(batch, offset, 1, timestamp_ms)?;
         Ok(progress)
     }
 
@@ -308,8 +313,9 @@ impl<'a> Schedule<'a> {
             return Ok(());
         }
         let timestamp_ms = self.now_ms();
-        write_tombstones(&mut writer.batch, self.offset, writer.leader_epoch, timestamp_ms, &self.expired);
-        writer.append(self.offset, count, timestamp_ms)?;
+        let mut batch = Vec::new();
+        write_tombstones(&mut batch, self.offset, self.encoder.leader_epoch, timestamp_ms, &self.expired);
+        writer.append(&batch, self.offset, count, timestamp_ms)?;
         writer.summary.tombstones += count;
         writer.summary.tombstoned_ids += count;
         self.offset += count.cast_signed();

@@ -10,6 +10,7 @@ use super::{json, text};
 use crate::failure::{Failure, Status};
 use crate::input::load::{Format, end_on_interrupt};
 use crate::output::console::{Console, Style};
+use crate::parallel::threads_or_cores;
 
 /// What the exit status of the command means.
 pub const EXIT_STATUS: &str = "\
@@ -79,10 +80,7 @@ pub fn run(args: &RecoverArgs, console: &mut Console) -> Result<Status, Failure>
     let file_system: Arc<dyn Storage> = Arc::new(FileSystem);
     let storage = if args.in_place { file_system } else { Arc::new(Overlay::new(file_system)) };
     let settings = Settings {
-        threads: args
-            .threads
-            .or_else(|| std::thread::available_parallelism().ok())
-            .unwrap_or(NonZero::<usize>::MIN),
+        threads: threads_or_cores(args.threads),
         may_reset: args.reset,
         index_interval_bytes: args.index_interval_bytes,
         segment_index_bytes: args.segment_index_bytes,

@@ -5,7 +5,6 @@ use std::num::NonZero;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use redrive::Error;
 use redrive::io::{Storage, read_small};
 use redrive::log::{Log, LogConfig, LogRecovery};
@@ -18,6 +17,7 @@ use crate::failure::Failure;
 use crate::input::partition::open_root;
 use crate::output::json::ErrorJson;
 use crate::output::text::now_ms;
+use crate::progress::Bar;
 
 /// The file of a root that says that it was cleanly shut down.
 const CLEAN_SHUTDOWN: &str = ".kafka_cleanshutdown";
@@ -158,11 +158,8 @@ pub(super) fn recover(
         file_delete_delay_ms: 0,
         ..LogConfig::default()
     };
-    let bar = progress_bar(shows_progress);
-    let progress = |_, total: usize| {
-        bar.set_length(total as u64);
-        bar.inc(1);
-    };
+    let bar = Bar::new("recovering", shows_progress);
+    let progress = |done, total| bar.partitions(done, total);
     let opened = LogRoot::open(
         Arc::clone(&storage),
         resolved,
@@ -175,7 +172,7 @@ pub(super) fn recover(
             progress: Some(&progress),
         },
     );
-    bar.finish_and_clear();
+    drop(bar);
     let (root, recovery) = opened?;
     let was_clean = recovery.was_clean;
     let mut partitions = Vec::with_capacity(recovery.partitions.len() + root.failed().len());
@@ -224,13 +221,4 @@ fn cut_at(
         }
     }
     Ok(ends)
-}
-
-fn progress_bar(shows: bool) -> ProgressBar {
-    let target = if shows { ProgressDrawTarget::stderr_with_hz(10) } else { ProgressDrawTarget::hidden() };
-    let bar = ProgressBar::with_draw_target(None, target);
-    if let Ok(style) = ProgressStyle::with_template("  {wide_bar} {pos} of {len} partitions · {eta} left") {
-        bar.set_style(style.progress_chars("█▉▊▋▌▍▎▏ "));
-    }
-    bar
 }

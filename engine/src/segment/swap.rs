@@ -1,0 +1,29 @@
+//! The rule for completing or undoing an interrupted segment replacement (Kafka's LogLoader).
+//!
+//! 1. A `.cleaned` file invalidates every `.swap` file at or after its base offset.
+//! 2. The remaining `.log.swap` files cover a range of offsets, and replace every live file in that range.
+
+use super::name::{SegmentFileKind, SegmentFileName, SegmentFileState};
+use crate::error::Error;
+use crate::types::Offset;
+
+/// Splits a partition's files into those that make up the log, live or `.swap`, and those that startup deletes.
+/// `end_of` returns the end offset of a `.log.swap` file.
+pub(crate) fn resolve_swaps(
+    files: &[SegmentFileName],
+    mut end_of: impl FnMut(SegmentFileName) -> Result<Offset, Error>,
+) -> Result<(Vec<SegmentFileName>, Vec<SegmentFileName>), Error> {
+    let cleaned =
+        files.iter().filter(|name| name.state == SegmentFileState::Cleaned).map(|name| name.offset).min();
+    let is_valid = |name: &SegmentFileName| {
+        name.state == SegmentFileState::Swap && cleaned.is_none_or(|from| name.offset < from)
+    };
+    let mut covered = Offset(i64::MAX)..Offset(0);
+    for swap in files.iter().filter(|name| is_valid(name) && name.kind == SegmentFileKind::Log) {
+        // An empty swap file still replaces the segment with its name.
+        covered = covered.start.min(swap.offset)..covered.end.max(end_of(*swap)?).max(swap.offset.next());
+    }
+    Ok(files.iter().partition(|name| {
+        is_valid(name) || name.state == SegmentFileState::Live && !covered.contains(&name.offset)
+    }))
+}
