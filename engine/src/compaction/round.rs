@@ -124,7 +124,9 @@ impl Cleaner {
             is_checked: true,
             report: CleaningReport { end_offset: end, segments: count, ..CleaningReport::default() },
         };
-        let mut pace = Pace { ask: pace, spent: 0 };
+        let _running = log.compaction.enter()?;
+        let ask = |bytes| if log.compaction.is_closed() { ControlFlow::Break(()) } else { pace(bytes) };
+        let mut pace = Pace { ask: &ask, spent: 0 };
         let range = CleaningRange { first_dirty_offset: Offset(0), first_uncleanable_offset: end };
         for group in groups(&segments[..count], range, &config)? {
             // Superseding records may be in any segment, including the active one.
@@ -151,7 +153,9 @@ impl Cleaner {
         tracing::debug!(partition = %log.topic_partition(), ?range, "compaction started");
         self.reader.limits = log.limits();
         let task = Task { log, held: &held, range, now_ms, is_plan };
-        let mut pace = Pace { ask: pace, spent: 0 };
+        let _running = log.compaction.enter()?;
+        let ask = |bytes| if log.compaction.is_closed() { ControlFlow::Break(()) } else { pace(bytes) };
+        let mut pace = Pace { ask: &ask, spent: 0 };
         let dirty = self.find_keys(&task, &mut pace).and_then(|dirty| {
             // Newer records must be durable before the ones they supersede are deleted.
             if is_plan { Ok(dirty) } else { log.sync().map(|()| dirty) }

@@ -312,7 +312,16 @@ impl Shared {
 
     fn clean(&self, chosen: Chosen<'_>, clean: &mut Clean<'_>) -> Result<CleaningReport, Error> {
         let Chosen { root, log, truncations, range, busy } = chosen;
-        let pace = |bytes| busy.wait(self.throttle.wait_after(bytes, Instant::now()));
+        let pace = |bytes| {
+            // Waits in steps, so that the throttle does not hold up a deletion.
+            const STEP: Duration = Duration::from_millis(50);
+            let mut left = self.throttle.wait_after(bytes, Instant::now());
+            while left > STEP && !log.compaction.is_closed() {
+                busy.wait(STEP)?;
+                left -= STEP;
+            }
+            busy.wait(left.min(STEP))
+        };
         let cleaning = AssertUnwindSafe(|| clean(&log, range, (self.clock)(), &pace));
         let result = catch_unwind(cleaning).unwrap_or_else(|panic| {
             Err(Error::Panicked { partition: log.topic_partition().clone(), reason: panic_message(&*panic) })
@@ -341,6 +350,7 @@ impl Shared {
             // Not a failure: the log was paused or truncated, or its high watermark was lowered.
             Err(Error::Cancelled)
                 if !busy.may_go_on()
+                    || log.compaction.is_closed()
                     || log.truncations().ok() != Some(truncations)
                     || log.last_stable_offset() < range.first_uncleanable_offset => {}
             Err(error) => self.fail(&log, error),

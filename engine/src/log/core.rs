@@ -398,6 +398,10 @@ impl Core {
         drop(syncer);
     }
 
+    pub(super) fn syncer(&self) -> Option<Arc<Syncer>> {
+        self.group.lock().syncer.clone()
+    }
+
     pub(super) fn durability(&self) -> Durability {
         self.group.lock().durability
     }

@@ -5,6 +5,7 @@ mod abort_counts;
 mod addresses;
 mod append;
 pub(crate) mod checkpoint;
+mod compaction_gate;
 pub mod config;
 mod core;
 pub mod epochs;

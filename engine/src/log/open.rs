@@ -525,6 +525,9 @@ impl LogLoader {
         let view = View { directory: self.directory, segments: self.segments };
         let dirty = Arc::clone(&self.writer.is_directory_dirty);
         let core = Core::new(self.storage, topic_partition, view, offsets, synced, self.abort_counts, dirty);
-        Ok((Log { core: Arc::new(core), writer: Mutex::new(self.writer) }, self.report))
+        Ok((
+            Log { core: Arc::new(core), writer: Mutex::new(self.writer), compaction: Default::default() },
+            self.report,
+        ))
     }
 }

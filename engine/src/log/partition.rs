@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use super::compaction_gate::CompactionGate;
 use super::config::LogConfig;
 use super::core::{Core, LogOwner, View};
 use super::epochs::LeaderEpochFileCache;
@@ -30,6 +31,7 @@ use crate::types::{Offset, ProducerId, TopicPartition};
 pub struct Log {
     pub(super) core: Arc<Core>,
     pub(super) writer: Mutex<Writer>,
+    pub(crate) compaction: CompactionGate,
 }
 
 impl Log {
@@ -311,9 +313,14 @@ impl Log {
     /// # Errors
     /// [`Error::Io`]
     pub fn rename_directory(&self, to: &Path) -> Result<(), Error> {
+        self.compaction.close();
         let mut writer = self.lock();
         self.core.view.load().segments.iter().for_each(|segment| load_indexes(segment));
-        self.core.storage.rename(&writer.directory, to).map_err(Error::io("rename", &writer.directory))?;
+        self.core
+            .storage
+            .rename(&writer.directory, to)
+            .inspect_err(|_| self.compaction.reopen())
+            .map_err(Error::io("rename", &writer.directory))?;
         writer.active = None;
         // Whoever still holds the log must not hold the lock of the root with it.
         self.core.owner.lock().take();
@@ -525,6 +532,28 @@ impl Log {
             Err(Error::Closed { .. }) => Ok(()),
             other => other,
         }
+    }
+
+    /// Stops a poisoned log from touching its files, so that they can be opened again. Reads keep working.
+    pub(crate) fn retire(&self) {
+        self.compaction.close();
+        let mut writer = self.lock();
+        let syncing = self.core.hold_syncs();
+        self.core.view.load().segments.iter().for_each(|segment| load_indexes(segment));
+        self.core.lose("the log was reopened");
+        writer.active = None;
+        writer.deleted.clear();
+        self.core.owner.lock().take();
+        drop((syncing, writer));
+        self.core.notify();
+    }
+
+    /// Copies the settings that are not part of [`LogConfig`].
+    pub(crate) fn inherit_settings(&self, from: &Self) -> Result<(), Error> {
+        let verifies = from.lock().producers.verifies_transactions;
+        self.set_transaction_verification(verifies);
+        self.set_limits(from.limits());
+        self.set_durability(from.durability(), from.core.syncer())
     }
 }
 

@@ -11,6 +11,7 @@ use super::partition::Log;
 use super::writer::Writer;
 use crate::error::Error;
 use crate::segment::Segment;
+use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 use crate::types::Offset;
 
 /// The segments that went from a log, by the reason for it.
@@ -84,7 +85,8 @@ impl Log {
 
         let below = view.segments.iter().skip(1).take_while(|next| next.base_offset() <= log_start).count();
         let passes = |by_size| Passes { log_start: base_of(below), size: base_of(by_size) };
-        if !writer.config.cleanup_policy.delete {
+        // An old segment may hold the only record of a live transactional id, whatever the policy says.
+        if !writer.config.cleanup_policy.delete || self.topic_partition().topic == TRANSACTION_STATE_TOPIC {
             return Ok(passes(below));
         }
         // An empty last one is what is left of a log in any case.

@@ -63,6 +63,17 @@ pub enum NoticeKind {
     /// A checkpoint file that names a partition more than once; the last line counts.
     #[error("names {0} more than once, the last line counts")]
     RepeatedPartition(TopicPartition),
+    /// A `-future`, `-stray` or `-delete` log was recovered, because a broker loads those too.
+    #[error("inactive replica, included in recovery: ends at offset {end}{}", if *was_truncated { " after truncation" } else { "" })]
+    InactiveRecovered {
+        /// The log end offset after recovery.
+        end: Offset,
+        /// Whether recovery removed records.
+        was_truncated: bool,
+    },
+    /// A `-future`, `-stray` or `-delete` log could not be recovered.
+    #[error("inactive replica cannot be recovered, so the shutdown is not marked as clean: {0}")]
+    InactiveFailed(String),
     /// A replica that is a prefix of the authoritative one.
     #[error("lagging replica: ends at offset {end}; using {}, which ends at {chosen_end}", chosen.display())]
     ReplicaLags {

@@ -43,6 +43,11 @@ impl LogRoot {
     /// # Errors
     /// [`Error::Io`]
     pub fn delete(&self, partition: &TopicPartition, now_ms: i64) -> Result<bool, Error> {
+        // Waits before taking the lock, so that other partitions stay available.
+        if let Some(log) = self.log(partition) {
+            log.compaction.close();
+        }
+        let _reopening = self.reopening.lock();
         let mut logs = self.logs.write();
         let Some(log) = logs.get(partition).cloned() else { return Ok(false) };
         let name = deleted_name(partition);
@@ -53,6 +58,7 @@ impl LogRoot {
         // Nobody may make one of the same name meanwhile; and where it cannot be renamed it stays.
         log.rename_directory(&self.path.join(&name))?;
         logs.remove(partition);
+        self.remote_starts.lock().remove(partition);
         self.points.forget_cleaner_offset(partition)?;
         drop(logs);
         self.storage.sync_directory(&self.path).map_err(Error::sync(&self.path))?;

@@ -9,11 +9,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use parking_lot::{Mutex, RwLock};
+use parking_lot::{Mutex, ReentrantMutex, RwLock};
 use rayon::prelude::*;
 
 use super::checkpoint::{CleanShutdown, OffsetCheckpoint, PartitionMetadata, Uuid};
-use super::directory::{LogDir, Notice, PartitionDir, lock_root, refuse_symlink};
+use super::directory::{LogDir, Notice, NoticeKind, PartitionDir, lock_root, refuse_symlink};
 use super::layout::{
     self, CHECKPOINT_BYTES_MAX, CLEAN_SHUTDOWN, CLEANER_OFFSETS, HIGH_WATERMARKS, LOG_STARTS, RECOVERY_POINTS,
 };
@@ -61,6 +61,11 @@ pub struct LogRoot {
     notices: Vec<Notice>,
     /// What the checkpoints said of partitions that are not open: to be written again.
     kept: Mutex<[BTreeMap<TopicPartition, Offset>; 3]>,
+    /// Checkpointed log start offsets at or below the first local segment, which tiered partitions need. Each is paired
+    /// with the local log start offset at open, and is preserved until that changes.
+    pub(super) remote_starts: Mutex<BTreeMap<TopicPartition, (Offset, Offset)>>,
+    /// Serialises reopening and deleting.
+    pub(super) reopening: ReentrantMutex<()>,
     was_clean: bool,
     pub(super) points: Arc<Checkpoints>,
 }
@@ -135,6 +140,23 @@ impl LogRoot {
         path: &Path,
         options: &OpenOptions<'_>,
     ) -> Result<(Self, RootRecovery), Error> {
+        Self::open_checked(storage, path, options, &|_| Ok(()))
+    }
+
+    /// Like [`open`](Self::open), but calls `check` before opening each partition. A rejected partition is reported in
+    /// [`failed`](Self::failed), and its files and checkpoint entries stay unchanged.
+    ///
+    /// Like a broker, `open` accepts a log that has lost segments and overwrites the evidence. To refuse such a log, pass
+    /// the results of [`LogDir::check_complete`].
+    ///
+    /// # Errors
+    /// As [`open`](Self::open).
+    pub fn open_checked(
+        storage: Arc<dyn Storage>,
+        path: &Path,
+        options: &OpenOptions<'_>,
+        check: &(dyn Fn(&PartitionDir) -> Result<(), Error> + Sync),
+    ) -> Result<(Self, RootRecovery), Error> {
         match storage.create_dir(path) {
             Ok(()) => {}
             Err(e) if e.kind() == ErrorKind::AlreadyExists => {}
@@ -164,23 +186,52 @@ impl LogRoot {
         let opened = open_all(found.partitions(), options, |partition| {
             let PartitionDir { topic_partition: name, path } = partition;
             refuse_symlink(&*storage, path)?;
+            check(partition)?;
             Log::open(Arc::clone(&storage), path, name.clone(), (options.config)(name), &state_of(name))
         })?;
         let mut recovery = RootRecovery { was_clean, ..RootRecovery::default() };
         let (mut logs, mut failed) = (BTreeMap::new(), BTreeMap::new());
+        let mut remote_starts = BTreeMap::new();
         for (partition, result) in opened {
             match result {
                 Ok((log, report)) => {
+                    let (state, end) = (state_of(&partition), log.log_end_offset());
+                    if state.recovery_point > end {
+                        tracing::warn!(%partition, %end, recovery_point = %state.recovery_point, "flushed records are missing");
+                    }
+                    if let Some(start) =
+                        state.log_start_offset.filter(|start| *start <= first_base_offset(&log))
+                    {
+                        remote_starts.insert(partition.clone(), (start, log.log_start_offset()));
+                    }
                     recovery.partitions.insert(partition.clone(), report);
                     logs.insert(partition, Arc::new(log));
                 }
-                Err(error) => drop(failed.insert(partition, error)),
+                Err(error) => {
+                    tracing::error!(%partition, %error, "cannot open partition");
+                    failed.insert(partition, error);
+                }
             }
         }
-        let kept = [recovery_points, log_starts, high_watermarks].map(|mut entries| {
+        let mut kept = [recovery_points, log_starts, high_watermarks].map(|mut entries| {
             entries.retain(|partition, _| !logs.contains_key(partition));
             entries
         });
+        let mut notices = found.notices().to_vec();
+        for notice in notices.iter_mut().filter(|_| !was_clean) {
+            match recover_inactive(&storage, &notice.path, &mut kept, options) {
+                Ok(None) => {}
+                Ok(Some(kind)) => notice.kind = kind,
+                Err(error) => notice.kind = NoticeKind::InactiveFailed(error.to_string()),
+            }
+        }
+        tracing::info!(
+            ?path,
+            was_clean,
+            partitions = logs.len(),
+            failed = failed.len(),
+            "opened log directory"
+        );
         // Deleted before the stop: their time begins anew, as in a broker.
         let mut deleted = BTreeMap::new();
         for entry in storage.list(&path).map_err(Error::io("list", &path))? {
@@ -212,7 +263,9 @@ impl LogRoot {
             logs: RwLock::new(logs),
             deleted: Mutex::new(deleted),
             failed,
-            notices: found.notices().to_vec(),
+            notices,
+            remote_starts: Mutex::new(remote_starts),
+            reopening: ReentrantMutex::default(),
             kept: Mutex::new(kept),
             was_clean,
             points: Arc::new(points),
@@ -259,6 +312,7 @@ impl LogRoot {
         config: LogConfig,
         now_ms: i64,
     ) -> Result<Arc<Log>, Error> {
+        self.reopen(partition, now_ms)?;
         let mut logs = self.logs.write();
         if let Some(log) = logs.get(partition) {
             if let Some(topic_id) = topic_id {
@@ -296,6 +350,45 @@ impl LogRoot {
         let log = Arc::new(log);
         logs.insert(partition.clone(), Arc::clone(&log));
         Ok(log)
+    }
+
+    /// Recovers a [poisoned](Log::is_poisoned) log from its files and returns the new log. Returns a healthy log as it is,
+    /// and `None` for a partition that is not open. Other partitions stay available.
+    ///
+    /// The new log keeps the old one's settings, durability and syncer. The old handle stays poisoned, and its pending
+    /// tickets fail. A coordinator must be elected again with the new log.
+    ///
+    /// # Errors
+    /// As [`Log::open`]. The log then stays poisoned, and the call can be repeated.
+    pub fn reopen(&self, partition: &TopicPartition, now_ms: i64) -> Result<Option<Arc<Log>>, Error> {
+        let old = match self.log(partition) {
+            Some(log) if log.is_poisoned() => log,
+            other => return Ok(other),
+        };
+        old.retire();
+        let _reopening = self.reopening.lock();
+        match self.log(partition) {
+            Some(log) if Arc::ptr_eq(&log, &old) => {}
+            other => return Ok(other),
+        }
+        let start = old.log_start_offset().min(old.recovery_point());
+        let state = LogState {
+            recovery_point: old.recovery_point(),
+            log_start_offset: (start > first_base_offset(&old)).then_some(start),
+            high_watermark: Some(old.high_watermark()),
+            now_ms,
+            ..LogState::default()
+        };
+        let (log, _) =
+            Log::open(Arc::clone(&self.storage), &old.directory(), partition.clone(), old.config(), &state)?;
+        log.inherit_settings(&old)?;
+        log.set_owner(Arc::clone(&self.points) as _);
+        self.points.lower_recovery_point(partition, log.recovery_point())?;
+        self.points.lower_cleaner_offset(partition, log.log_end_offset())?;
+        tracing::info!(%partition, end = %log.log_end_offset(), "reopened poisoned log");
+        let log = Arc::new(log);
+        self.logs.write().insert(partition.clone(), Arc::clone(&log));
+        Ok(Some(log))
     }
 
     /// Writes a topic's id into a partition's folder, or makes sure that it is the one that is there.
@@ -338,10 +431,13 @@ impl LogRoot {
         let mut files = self.kept.lock().clone();
         for (partition, log) in logs {
             files[0].insert(partition.clone(), log.recovery_point());
-            let first = log.segment_base_offsets().first().copied().unwrap_or(Offset(0));
             let log_start = log.log_start_offset().min(log.recovery_point());
-            if log_start > first {
+            if log_start > first_base_offset(log) {
                 files[1].insert(partition.clone(), log_start);
+            } else if let Some(&(start, local_start)) = self.remote_starts.lock().get(partition)
+                && local_start == log.log_start_offset()
+            {
+                files[1].insert(partition.clone(), start);
             }
             files[2].insert(partition.clone(), log.high_watermark());
         }
@@ -390,7 +486,10 @@ impl LogRoot {
         }
         result = result.and(self.checkpoint());
         result?;
-        if self.failed.is_empty() || self.was_clean {
+        let is_unrecovered = |notice: &Notice| {
+            matches!(notice.kind, NoticeKind::InactiveFailed(_)) && self.storage.resolve(&notice.path).is_ok()
+        };
+        if self.failed.is_empty() && !self.notices.iter().any(is_unrecovered) || self.was_clean {
             let path = self.path.join(CLEAN_SHUTDOWN);
             let text = CleanShutdown::encode(broker_epoch);
             replace_file(&*self.storage, &path, text.as_bytes()).map_err(Error::replace(path))?;
@@ -420,6 +519,45 @@ pub fn check_duplicates<'r>(roots: impl IntoIterator<Item = &'r LogRoot>) -> Res
         }
     }
     Ok(())
+}
+
+fn first_base_offset(log: &Log) -> Offset {
+    log.segment_base_offsets().first().copied().unwrap_or_default()
+}
+
+/// Recovers and closes a `-future`, `-stray` or `-delete` log; `None` for any other path. The clean-shutdown marker covers
+/// these logs too: a broker would load a torn future log unchecked, and promote it.
+fn recover_inactive(
+    storage: &Arc<dyn Storage>,
+    path: &Path,
+    [recovery_points, log_starts, high_watermarks]: &mut [BTreeMap<TopicPartition, Offset>; 3],
+    options: &OpenOptions<'_>,
+) -> Result<Option<NoticeKind>, Error> {
+    let Some(name) = path.file_name().and_then(|name| DirectoryName::parse(name.to_str()?)) else {
+        return Ok(None);
+    };
+    refuse_symlink(&**storage, path)?;
+    let (partition, is_future) = (name.topic_partition, name.state == DirectoryState::Future);
+    // Only a future log has checkpoint entries. The others merely have to load, which depends on their last segment.
+    let mut state = LogState {
+        recovery_point: Offset(i64::MAX),
+        may_reset: options.may_reset,
+        now_ms: options.now_ms,
+        ..LogState::default()
+    };
+    if is_future {
+        state.recovery_point = recovery_points.get(&partition).copied().unwrap_or_default().max(Offset(0));
+        state.log_start_offset = log_starts.get(&partition).copied().filter(|start| start.0 >= 0);
+    }
+    let (log, report) =
+        Log::open(Arc::clone(storage), path, partition.clone(), (options.config)(&partition), &state)?;
+    log.close()?;
+    let end = log.log_end_offset();
+    if is_future {
+        lower(recovery_points, &partition, end);
+        lower(high_watermarks, &partition, end);
+    }
+    Ok(Some(NoticeKind::InactiveRecovered { end, was_truncated: report.lost_records() }))
 }
 
 fn read_checkpoint(storage: &dyn Storage, path: &Path) -> Result<BTreeMap<TopicPartition, Offset>, Error> {

@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::copy::LogCopy;
-use super::directory::{LogDir, PartitionDir, lock_root};
+use super::directory::{LogDir, PartitionDir, lock_root, refuse_symlink};
 use super::layout::CLEAN_SHUTDOWN;
 use crate::batch::BatchFrame;
 use crate::error::Error;
@@ -60,6 +60,7 @@ impl LogDir {
     /// end with a whole batch; else as [`open_log`](Self::open_log).
     pub fn open_stopped(&self, partition: &PartitionDir) -> Result<StoppedLog, Error> {
         let storage = Arc::clone(self.storage());
+        refuse_symlink(&*storage, &partition.path)?;
         let lock = lock_root(&*storage, self.root())?;
         // A broker may have run since this directory was looked at.
         let now = Self::open_root_for_writing(Arc::clone(&storage), self.root())?;

@@ -22,7 +22,7 @@ pub struct ProducerStateManager {
     pub(super) verifications: Verifications,
     pub(super) map_end_offset: Offset,
     producer_id_expiration_ms: i64,
-    pub(super) verifies_transactions: bool,
+    pub(crate) verifies_transactions: bool,
 }
 
 impl ProducerStateManager {

@@ -1,5 +1,4 @@
-//! Rows of the chapter on logs, and fault cases, about whole log directories: the clean-shutdown file, checkpoints,
-//! partitions that cannot be opened.
+//! Whole log directories: the clean-shutdown marker, checkpoints, failed partitions, reopening and deletion.
 
 use std::io::ErrorKind;
 use std::num::NonZero;
@@ -8,10 +7,12 @@ use std::sync::Arc;
 
 use crate::log_place::{NOW, lead, range};
 use redrive::Error;
+use redrive::compaction::{Cleaner, CleanerConfig, CleaningRange};
 use redrive::io::{Fault, FileSystem, MemoryStorage, Storage};
-use redrive::log::{CleanupPolicy, Log, LogConfig};
+use redrive::log::{CleanupPolicy, Log, LogConfig, ReadUpTo};
 use redrive::log_dir::checkpoint::Uuid;
 use redrive::log_dir::{LogRoot, OpenOptions, RootRecovery, check_duplicates};
+use redrive::sync::Durability;
 use redrive::types::{Offset, TopicPartition};
 
 const CLEAN: &str = ".kafka_cleanshutdown";
@@ -365,4 +366,81 @@ fn what_was_deleted_goes_from_all_of_a_root() {
     let earlier = NOW - 10 * delay_ms;
     assert_eq!((root.remove_deleted(earlier).expect("nothing yet"), left()), (0, 4));
     assert_eq!((root.remove_deleted(earlier + delay_ms).expect("removed"), left()), (1, 0));
+}
+
+#[test]
+fn a_poisoned_log_is_reopened_with_its_records_and_durability() {
+    let (memory, storage) = memory();
+    let root = filled(&storage, &[3, 5]);
+    let old = create(&root, 0);
+    old.set_durability(Durability::Always, None).unwrap();
+    memory.refuse_from(memory.operations().len(), ErrorKind::StorageFull);
+    assert!(
+        old.append_coordinator_records([(&b"k"[..], Some(&b"v"[..]))], 0, NOW).is_err() && old.is_poisoned()
+    );
+    assert!(root.reopen(&partition(0), NOW).is_err(), "the disk is still full");
+    memory.refuse_from(usize::MAX, ErrorKind::Other);
+
+    let new = root.reopen(&partition(0), NOW).unwrap().unwrap();
+    lead(&new, &range(0, 0));
+    assert_eq!((new.durability(), new.durable_offset()), (Durability::Always, Offset(4)));
+    assert!(Arc::ptr_eq(&new, &create(&root, 0)) && old.roll(NOW).is_err());
+    assert!(root.reopen(&partition(2), NOW).unwrap().is_none());
+    root.close(1).unwrap();
+    let (root, recovery) = opened(&storage);
+    assert_eq!((ends(&root), recovery.was_clean), (vec![4, 5], true));
+}
+
+#[test]
+fn create_reopens_a_poisoned_log_while_a_reader_holds_its_bytes() {
+    let temp = tempfile::tempdir().unwrap();
+    let (root, _) = open(&(Arc::new(FileSystem) as _), temp.path()).unwrap();
+    let old = create(&root, 0);
+    lead(&old, &range(0, 0));
+    let read = |log: &Log| log.read(Offset(0), 1, ReadUpTo::LogEnd, true).unwrap().bytes;
+    let held = read(&old);
+    let obstacle = old.directory().join(format!("{:020}.log", 1));
+    std::fs::create_dir(&obstacle).unwrap();
+    assert!(old.roll(NOW).is_err() && old.is_poisoned());
+    std::fs::remove_dir(obstacle).unwrap();
+    let new = create(&root, 0);
+    lead(&new, &range(0, 0));
+    assert_eq!((ends(&root), &held[..]), (vec![2], &read(&new)[..]));
+}
+
+#[test]
+fn retention_spares_the_transaction_log_under_the_default_policy() {
+    let root = filled(&memory().1, &[]);
+    for (topic, start) in [("__transaction_state", 0), ("t", 1)] {
+        let config = LogConfig { retention_bytes: 0, ..config(&partition(0)) };
+        let log = root.create(&TopicPartition::new(topic, 0), None, config, NOW).unwrap();
+        lead(&log, &range(0, 0));
+        log.update_high_watermark(Offset(1)).unwrap();
+        root.delete_old_segments(i64::MAX / 2);
+        assert_eq!(log.log_start_offset(), Offset(start), "{topic}");
+    }
+}
+
+#[test]
+fn deleting_a_partition_cancels_its_compaction_and_waits() {
+    let root = filled(&memory().1, &[]);
+    let (log, value) = (create(&root, 0), vec![0; 500_000]);
+    for key in [b"a", b"b", b"c"].repeat(8) {
+        log.append_coordinator_records([(&key[..], Some(&value[..]))], 0, NOW).unwrap();
+    }
+    log.roll(NOW).unwrap();
+    let end = log.update_high_watermark(log.log_end_offset()).unwrap();
+    let range = CleaningRange { first_dirty_offset: Offset(0), first_uncleanable_offset: end };
+    let mut cleaner = Cleaner::new(&CleanerConfig::default()).unwrap();
+    std::thread::scope(|scope| {
+        let deletion = std::cell::OnceCell::new();
+        let pace = |_| {
+            deletion.get_or_init(|| scope.spawn(|| root.delete(&partition(0), NOW).unwrap()));
+            std::thread::sleep(std::time::Duration::from_millis(200));
+            assert!(log.directory().ends_with("t-0"), "renamed during compaction");
+            std::ops::ControlFlow::Continue(())
+        };
+        assert!(matches!(cleaner.clean(&log, range, NOW, &pace), Err(Error::Cancelled)));
+        assert!(deletion.into_inner().unwrap().join().unwrap());
+    });
 }

@@ -1,0 +1,38 @@
+//! Synchronises compaction with deleting or reopening a log.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use parking_lot::{ReentrantMutex, ReentrantMutexGuard};
+
+use crate::error::Error;
+
+/// Lets a deletion cancel the running compaction pass and wait for it. The pass would otherwise keep creating files under
+/// the old directory name, which may belong to a new partition by then.
+#[derive(Debug, Default)]
+pub(crate) struct CompactionGate {
+    /// Reentrant, because a pass calls back into code that may delete the partition.
+    running: ReentrantMutex<()>,
+    is_closed: AtomicBool,
+}
+
+impl CompactionGate {
+    /// Returns a guard to hold for the whole pass.
+    pub(crate) fn enter(&self) -> Result<ReentrantMutexGuard<'_, ()>, Error> {
+        let guard = self.running.lock();
+        if self.is_closed() { Err(Error::Cancelled) } else { Ok(guard) }
+    }
+
+    pub(crate) fn is_closed(&self) -> bool {
+        self.is_closed.load(Ordering::Relaxed)
+    }
+
+    /// Cancels the running pass, waits for it, and refuses new ones.
+    pub(crate) fn close(&self) {
+        self.is_closed.store(true, Ordering::Relaxed);
+        drop(self.running.lock());
+    }
+
+    pub(crate) fn reopen(&self) {
+        self.is_closed.store(false, Ordering::Relaxed);
+    }
+}
