@@ -45,6 +45,11 @@ LOGGING
 # Short lives: the first compiler and the smallest collector start fastest.
 java=(java "-Xmx${BROKER_HEAP:-512m}" -XX:TieredStopAtLevel=1 -XX:+UseSerialGC
   -cp "$jars/*" "-Dlog4j2.configurationFile=$dir/log4j2.properties")
+# Started by root, the broker runs as the owner of DIR, who may have no access to JARS.
+if [ "$EUID" = 0 ] && [ ! -O "$dir" ]; then
+  [ -e "$dir/jars" ] || cp -rL "$jars" "$dir/jars"
+  java=(setpriv --reuid "$(stat -c %u "$dir")" --regid "$(stat -c %g "$dir")" --clear-groups "${java[@]}" -cp "$dir/jars/*")
+fi
 if [ ! -e "$dir/data/meta.properties" ]; then
   # shellcheck disable=SC2086 # FORMAT_FLAGS is a list of words
   "${java[@]}" kafka.tools.StorageTool format --cluster-id AAAAAAAAAAAAAAAAAAAAAQ \

@@ -5,6 +5,7 @@
 mod cleaner;
 mod coordinator;
 mod harness;
+mod in_place;
 mod loads;
 mod logs;
 mod markers;

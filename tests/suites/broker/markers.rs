@@ -29,7 +29,7 @@ use serde_json::Value;
 
 /// Puts the files of a partition in place of those that a broker has under the same name. It knows its topic by the id in
 /// `partition.metadata`, which stays: a folder with another one would be put aside.
-fn adopt(from: &Path, log_dir: &Path) {
+pub(crate) fn adopt(from: &Path, log_dir: &Path) {
     let to = log_dir.join(from.file_name().expect("a partition"));
     let is_kept = |name: &OsStr| name == "partition.metadata";
     for entry in fs::read_dir(&to).expect("the broker's folder").flatten() {
@@ -81,7 +81,7 @@ fn served(found: &Partitions, partition: &TopicPartition) -> BTreeMap<i64, bool>
     found[partition].records.iter().map(|record| (record.offset, record.is_committed)).collect()
 }
 
-fn read(run: &Run, broker: &Broker, topic: &str) -> Partitions {
+pub(crate) fn read(run: &Run, broker: &Broker, topic: &str) -> Partitions {
     told(&run.kafka.drive_by(Driver::Store, broker, "read", &[OsStr::new(topic)]))
 }
 

@@ -140,7 +140,12 @@ fn recover_every_way(make: &dyn Fn() -> (TempDir, PathBuf), options: &[&str]) ->
         let options = [options, &["--format", format, "--threads", "2"]].concat();
         let dry = dry_run(&root, &options);
         let real = run(&root, &[&["--in-place"], &options[..]].concat());
-        assert_eq!((&dry.out, dry.status), (&real.out, real.status), "{real:?}");
+        assert_eq!(
+            (&dry.out.replace("would be ", ""), dry.status),
+            (&real.out.replace("would be ", ""), real.status),
+            "{real:?}"
+        );
+        assert_eq!(dry.out != real.out, format == "text");
         assert_eq!(real.err, "");
         assert_eq!(dry.err.contains("nothing was changed"), format == "text");
         let has_refused = real.out.contains("refused:") || real.out.contains("\"outcome\":\"refused\"");
@@ -244,10 +249,10 @@ fn a_cut_is_told_with_its_place() {
     let _no_fork = no_fork();
     let (_folder, root) = copy_of("unclean-torn-data");
     let text = dry_run(&root, &[]);
-    let line = "    cut 00000000000000000000.log at offset 49, byte 289,966, 150,000 bytes: ";
+    let line = "    would be truncated: 00000000000000000000.log at offset 49, byte 289,966, 150,000 bytes: ";
     assert!(text.out.contains("orders-0  offsets 0 to 49\n"), "{}", text.out);
     assert!(text.out.contains(line), "{}", text.out);
-    assert!(text.out.ends_with("  1 cut, 150,000 bytes\n"), "{}", text.out);
+    assert!(text.out.ends_with("  1 segment would be truncated by 150,000 bytes\n"), "{}", text.out);
     let report = json(&dry_run(&root, &["--format", "json"]));
     let segment = &partition(&report, "orders", 0)["segments"][0];
     assert_eq!(segment["why"], "unclean");
@@ -307,8 +312,11 @@ fn segments_behind_a_cut_are_dropped() {
     assert_eq!(last["cut"]["position"].as_u64(), Some(size));
     let (_folder, root) = make();
     let text = dry_run(&root, &[]).out;
-    assert!(text.contains("    dropped the segments behind the cut, by base offset: "), "{text}");
-    assert!(text.contains("1 cut, ") && text.contains(" · 2 segments dropped\n"), "{text}");
+    assert!(text.contains("    later segments would be deleted, by base offset: "), "{text}");
+    assert!(
+        text.contains("1 segment would be truncated") && text.contains(" · 2 segments would be deleted\n"),
+        "{text}"
+    );
 }
 
 /// A log that ends below its log start is refused, or emptied where that is allowed; the others are recovered.
@@ -359,8 +367,8 @@ fn snapshots_and_leftovers() {
     assert_eq!((&events["lostRecords"], &events["changed"]), (&false.into(), &true.into()));
     let (_folder, root) = make();
     let text = dry_run(&root, &[]).out;
-    assert!(text.contains("    leftovers tidied up: "), "{text}");
-    assert!(text.ends_with("\n  recovered, no record lost\n"), "{text}");
+    assert!(text.contains("    leftover files would be cleaned up: "), "{text}");
+    assert!(text.ends_with("\n  would be recovered, no record lost\n"), "{text}");
 }
 
 /// A cleanly closed directory stays as it is, with the epoch of the broker that closed it.

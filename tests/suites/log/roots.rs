@@ -9,7 +9,7 @@ use crate::log_place::{NOW, lead, range};
 use redrive::Error;
 use redrive::compaction::{Cleaner, CleanerConfig, CleaningRange};
 use redrive::io::{Fault, FileSystem, MemoryStorage, Storage};
-use redrive::log::{CleanupPolicy, Log, LogConfig, ReadUpTo};
+use redrive::log::{CleanupPolicy, CoordinatorRecord, Log, LogConfig, ReadUpTo};
 use redrive::log_dir::checkpoint::Uuid;
 use redrive::log_dir::{LogRoot, OpenOptions, RootRecovery, check_duplicates};
 use redrive::sync::Durability;
@@ -373,17 +373,23 @@ fn a_poisoned_log_is_reopened_with_its_records_and_durability() {
     let (memory, storage) = memory();
     let root = filled(&storage, &[3, 5]);
     let old = create(&root, 0);
-    old.set_durability(Durability::Always, None).unwrap();
+    old.set_durability(Durability::EachAppend, None).unwrap();
     memory.refuse_from(memory.operations().len(), ErrorKind::StorageFull);
     assert!(
-        old.append_coordinator_records([(&b"k"[..], Some(&b"v"[..]))], 0, NOW).is_err() && old.is_poisoned()
+        old.append_coordinator_records(
+            [CoordinatorRecord { timestamp_ms: NOW, key: b"k", value: None }],
+            0,
+            NOW
+        )
+        .is_err()
+            && old.is_poisoned()
     );
     assert!(root.reopen(&partition(0), NOW).is_err(), "the disk is still full");
     memory.refuse_from(usize::MAX, ErrorKind::Other);
 
     let new = root.reopen(&partition(0), NOW).unwrap().unwrap();
     lead(&new, &range(0, 0));
-    assert_eq!((new.durability(), new.durable_offset()), (Durability::Always, Offset(4)));
+    assert_eq!((new.durability(), new.durable_offset()), (Durability::EachAppend, Offset(4)));
     assert!(Arc::ptr_eq(&new, &create(&root, 0)) && old.roll(NOW).is_err());
     assert!(root.reopen(&partition(2), NOW).unwrap().is_none());
     root.close(1).unwrap();
@@ -426,7 +432,12 @@ fn deleting_a_partition_cancels_its_compaction_and_waits() {
     let root = filled(&memory().1, &[]);
     let (log, value) = (create(&root, 0), vec![0; 500_000]);
     for key in [b"a", b"b", b"c"].repeat(8) {
-        log.append_coordinator_records([(&key[..], Some(&value[..]))], 0, NOW).unwrap();
+        log.append_coordinator_records(
+            [CoordinatorRecord { timestamp_ms: NOW, key, value: Some(&value) }],
+            0,
+            NOW,
+        )
+        .unwrap();
     }
     log.roll(NOW).unwrap();
     let end = log.update_high_watermark(log.log_end_offset()).unwrap();

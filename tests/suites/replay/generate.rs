@@ -589,9 +589,24 @@ fn the_last_report_is_the_summary() {
     assert_eq!((last.ids, last.partitions), (400, 3));
 }
 
+/// A log directory inside a temporary directory, which also receives the backups.
+struct Broker {
+    path: PathBuf,
+    _parent: TempDir,
+}
+
+impl Broker {
+    fn path(&self) -> &Path {
+        &self.path
+    }
+}
+
 /// A directory as a stopped broker leaves it, with another topic, old segments of every kind, and leader epochs.
-fn broker() -> TempDir {
-    let (root, summary) = made(&Spec { partitions: number(3), ..small(Scenario::Streams, 99) });
+fn broker() -> Broker {
+    let parent = folder();
+    let root = Broker { path: parent.path().join("data"), _parent: parent };
+    let spec = Spec { partitions: number(3), ..small(Scenario::Streams, 99) };
+    let summary = generate(&spec, root.path(), &mut ()).expect("generated");
     let write = |name: &str, content: &str| {
         let path = root.path().join(name);
         fs::create_dir_all(path.parent().expect("a folder")).expect("created");

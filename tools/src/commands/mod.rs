@@ -11,6 +11,7 @@ mod history;
 pub mod list;
 pub mod manual;
 pub mod markers;
+mod preflight;
 pub mod profile;
 pub mod read;
 pub mod recover;

@@ -169,7 +169,7 @@ fn a_keyed_topic_keeps_the_newest_committed_records() {
         let end = &partition["cleanedToOffset"];
         assert_eq!(end != &partition["logEndOffset"], pass < "2", "{partition}");
         let said = compact(root, &["--topic", "table", "--dry-run"]).expect(0);
-        let remark = format!("stays as it is from offset {end} on, where a transaction is open");
+        let remark = format!("from the segment at offset {end}: a transaction is open since offset");
         assert_eq!(said.text().contains(&remark), pass < "2", "{}", said.text());
     }
 }

@@ -13,6 +13,7 @@ mod find_hanging;
 mod generate;
 mod help;
 mod hostile;
+mod in_place;
 mod inputs;
 mod limits;
 mod markers;

@@ -1,6 +1,7 @@
 //! The cleaning of one log, done or only thought through.
 
 use redrive::Error;
+use redrive::batch::Limits;
 use redrive::compaction::{Cleaner, CleanerConfig, CleaningRange, CleaningReport};
 use redrive::log::{CleanupPolicy, Log, LogConfig};
 use redrive::log_dir::{LogDir, PartitionDir};
@@ -20,6 +21,7 @@ pub(super) struct Cleaning {
     pub(super) config: LogConfig,
     pub(super) dedupe_buffer_bytes: usize,
     pub(super) now_ms: i64,
+    pub(super) limits: Limits,
 }
 
 /// What a cleaning did, or would do.
@@ -34,10 +36,16 @@ pub(super) struct Cleaned {
     pub(super) end_offset: Offset,
     pub(super) log_end_offset: Offset,
     pub(super) high_watermark: Offset,
+    pub(super) last_stable_offset: Offset,
 }
 
 impl Cleaning {
-    pub(super) fn new(topic: &str, delete_retention_ms: i64, dedupe_buffer_bytes: u64) -> Self {
+    pub(super) fn new(
+        topic: &str,
+        delete_retention_ms: i64,
+        dedupe_buffer_bytes: u64,
+        limits: Limits,
+    ) -> Self {
         let defaults = LogConfig::default();
         let config = LogConfig {
             cleanup_policy: CleanupPolicy::COMPACT,
@@ -53,7 +61,7 @@ impl Cleaning {
             ..defaults
         };
         let dedupe_buffer_bytes = usize::try_from(dedupe_buffer_bytes).unwrap_or(usize::MAX);
-        Self { config, dedupe_buffer_bytes, now_ms: now_ms() }
+        Self { config, dedupe_buffer_bytes, now_ms: now_ms(), limits }
     }
 
     /// Finds out what would be done to one of the directory's partitions, and changes no file. Says also what is torn at its
@@ -73,6 +81,7 @@ impl Cleaning {
             let (path, reason) = (partition.path.clone(), damage.sentence.clone());
             return Err(Error::NeedsRecovery { path, reason });
         }
+        dir.check_complete(partition)?;
         let configured = copy.log.set_config(self.config.clone());
         configured.map_err(|fault| Error::Config { reason: fault.to_string() })?;
         let cleaned = self.run(&copy.log, copy.log.high_watermark(), true, step)?;
@@ -97,6 +106,7 @@ impl Cleaning {
         is_plan: bool,
         step: &Step<'_>,
     ) -> Result<Cleaned, Error> {
+        log.set_limits(self.limits.clone());
         let (bytes, segments) = (log.size(), log.segments_count());
         // What is not replicated may yet be cut off, and then its predecessors count again.
         let high_watermark = log.update_high_watermark(high_watermark)?;
@@ -135,6 +145,7 @@ impl Cleaning {
             end_offset: end,
             log_end_offset: log.log_end_offset(),
             high_watermark,
+            last_stable_offset: stable,
         })
     }
 }

@@ -21,6 +21,7 @@ use super::{json, text};
 use crate::failure::{Failure, Status};
 use crate::input::load::{Format, cancel_on_interrupt, clean_up_on_interrupt, end_on_lost_pages};
 use crate::input::partition::open_root;
+use crate::input::values::LimitFlags;
 use crate::output::console::{Console, Style};
 use crate::output::staging::Target;
 use crate::output::text::parse_size;
@@ -86,6 +87,14 @@ pub struct CompactArgs {
 /// [`Failure::Engine`] for what is not there or cannot be read or written; [`Failure::Damaged`]; [`Failure::Interrupted`];
 /// [`Failure::Output`]. Partitions that cannot be cleaned are no failure, and show in the status.
 pub fn run(args: &CompactArgs, console: &mut Console) -> Result<Status, Failure> {
+    run_with(args, &LimitFlags::default(), console)
+}
+
+pub(crate) fn run_with(
+    args: &CompactArgs,
+    flags: &LimitFlags,
+    console: &mut Console,
+) -> Result<Status, Failure> {
     let dir = open_root(Arc::new(FileSystem), &args.directory)?;
     let target = args.out.as_deref().map(|out| find_target(out, &dir)).transpose()?;
     if dir.is_held() {
@@ -94,7 +103,12 @@ pub fn run(args: &CompactArgs, console: &mut Console) -> Result<Status, Failure>
     let run = Run {
         dir: &dir,
         partitions: args.choose(&dir)?,
-        cleaning: Cleaning::new(&args.topic, args.delete_retention_ms, args.dedupe_buffer_size),
+        cleaning: Cleaning::new(
+            &args.topic,
+            args.delete_retention_ms,
+            args.dedupe_buffer_size,
+            flags.limits(),
+        ),
         work: Work {
             threads: threads_or_cores(args.threads),
             cancel: if target.is_some() { clean_up_on_interrupt()? } else { cancel_on_interrupt()? },
@@ -265,6 +279,7 @@ impl Run<'_> {
         }
         let replay = redrive::replay(root)?
             .partitions(numbers)
+            .limits(self.cleaning.limits.clone())
             .threads(self.work.threads)
             .memory_budget(memory_limit());
         let mut bar = Bar::new(TRANSACTION_STATE_TOPIC, self.work.shows_progress);

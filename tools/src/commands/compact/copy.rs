@@ -2,6 +2,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -145,7 +146,7 @@ impl Copy<'_> {
         let ends = ends.map(|((one, _), cleaned)| (one.topic_partition.clone(), cleaned.end_offset));
         self.write_checkpoint(CLEANED, &OffsetCheckpoint { entries: ends.collect(), repeated: Vec::new() })?;
         // Only now: most of what was copied is gone again.
-        sync(self.to)?;
+        finish(self.to, self.from)?;
         Ok(cleaned)
     }
 }
@@ -155,17 +156,25 @@ impl Copy<'_> {
 fn belongs_to_log(name: &str) -> bool {
     SegmentFileName::parse(name).is_some_and(|name| name.state != SegmentFileState::Deleted)
         || matches!(name, "partition.metadata" | "leader-epoch-checkpoint")
-        || name.starts_with("redrive-") && !name.ends_with(".tmp")
+        || name.starts_with("redrive-") && !name.ends_with(".tmp") && !name.starts_with("redrive-backup.")
 }
 
-/// Brings a folder to the device with all that is in it.
-fn sync(path: &Path) -> Result<(), Error> {
+/// Gives a tree the owner and mode of the `original`, so that the broker can use a copy made by root, and syncs it.
+fn finish(path: &Path, original: &Path) -> Result<(), Error> {
     if path.is_dir() {
         for entry in fs::read_dir(path).map_err(io("list", path))? {
-            sync(&entry.map_err(io("list", path))?.path())?;
+            let name = entry.map_err(io("list", path))?.file_name();
+            let counterpart = Some(original.join(&name)).filter(|counterpart| counterpart.exists());
+            finish(&path.join(name), counterpart.as_deref().unwrap_or(original))?;
         }
     }
-    File::open(path).and_then(|file| file.sync_all()).map_err(io("bring to the device", path))
+    let model = fs::metadata(original).map_err(io("stat", original))?;
+    let mode = if path.is_dir() { model.mode() | 0o700 } else { model.mode() & 0o666 | 0o600 };
+    let file = File::open(path).map_err(io("open", path))?;
+    // Best effort, as in `cp -p`: only root can give files away, and not every file system has modes.
+    let _ = file.set_permissions(fs::Permissions::from_mode(mode));
+    let _ = fchown(&file, Some(model.uid()), Some(model.gid()));
+    file.sync_all().map_err(io("sync", path))
 }
 
 fn io(operation: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Error {

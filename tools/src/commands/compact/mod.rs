@@ -8,4 +8,5 @@ mod report;
 mod text;
 mod work;
 
+pub(crate) use command::run_with;
 pub use command::{CompactArgs, EXIT_STATUS, run};

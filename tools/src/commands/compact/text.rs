@@ -60,12 +60,14 @@ fn write_remark(out: &mut dyn Write, partition: &PartitionReport, paint: Paint) 
             let refused = paint.style(Style::Bad, "refused");
             writeln!(out, "{name}  {refused}: {}\n", sanitize(&error.to_string()))
         }
-        Ok(Cleaned { end_offset, log_end_offset, high_watermark, .. }) if end_offset < log_end_offset => {
-            let reason = match high_watermark < log_end_offset {
-                true => "not all of it was known to be replicated",
-                false => "a transaction is open",
+        Ok(Cleaned { end_offset, log_end_offset, high_watermark, last_stable_offset, .. })
+            if end_offset < log_end_offset =>
+        {
+            let reason = match last_stable_offset < high_watermark {
+                true => format!("a transaction is open since offset {last_stable_offset}"),
+                false => format!("records from offset {high_watermark} are not known to be replicated"),
             };
-            writeln!(out, "{name}  stays as it is from offset {end_offset} on, where {reason}\n")
+            writeln!(out, "{name}  cannot be compacted from the segment at offset {end_offset}: {reason}\n")
         }
         Ok(_) => Ok(()),
     }

@@ -3,7 +3,7 @@
 use std::io::{self, Write};
 use std::num::NonZero;
 use std::ops::ControlFlow;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use redrive::replay::{self, Cancel, Observer as _};
@@ -186,14 +186,17 @@ pub fn run(args: &GenerateArgs, console: &mut Console) -> Result<Status, Failure
     let cancel = cancel_on_interrupt()?;
     let spec = args.spec()?;
     let started = Instant::now();
-    let summary = {
-        let mut watch = Watch { bar: Bar::new(TOPIC, console.shows_progress), cancel };
-        match (&args.out, &args.into) {
-            (_, Some(broker_dir)) => generate_into(&spec, broker_dir, &mut watch)?,
-            (Some(out), None) => generate(&spec, out, &mut watch)?,
-            (None, None) => return Err(Failure::Usage("give --out or --into".to_owned())),
-        }
+    let mut watch = Watch { bar: Bar::new(TOPIC, console.shows_progress), cancel, backup: None };
+    let result = match (&args.out, &args.into) {
+        (_, Some(broker_dir)) => generate_into(&spec, broker_dir, &mut watch),
+        (Some(out), None) => generate(&spec, out, &mut watch),
+        (None, None) => return Err(Failure::Usage("pass --out or --into".to_owned())),
     };
+    drop(watch.bar);
+    if let Some(backup) = watch.backup {
+        console.say(Style::Warning, format!("backup of the previous transaction log: {}", backup.display()));
+    }
+    let summary = result?;
     let elapsed = started.elapsed();
     let out = &mut *console.out;
     let written = match args.format {
@@ -210,9 +213,14 @@ pub fn run(args: &GenerateArgs, console: &mut Console) -> Result<Status, Failure
 struct Watch {
     bar: Bar,
     cancel: Cancel,
+    backup: Option<PathBuf>,
 }
 
 impl Observer for Watch {
+    fn backed_up(&mut self, backup: &Path) {
+        self.backup = Some(backup.to_path_buf());
+    }
+
     fn progress(&mut self, progress: &Progress) -> ControlFlow<()> {
         let mut shown = replay::Progress::default();
         shown.bytes = progress.bytes;

@@ -16,11 +16,12 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use redrive::io::{FileSystem, PreservingFileSystem, Storage};
+use redrive::io::{FileSystem, Storage};
 use redrive::log_dir::checkpoint::{LeaderEpochCheckpoint, OffsetCheckpoint, PartitionMetadata};
 use redrive::log_dir::{LogDir, PartitionDir};
 use redrive::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};
 
+use super::backup::back_up;
 use super::error::GenerateError;
 use super::out::{
     CLEAN_SHUTDOWN, CLEANED, HIGH_WATERMARKS, LEADER_EPOCHS, LOG_STARTS, RECOVERY_POINTS, TOPIC, end_offsets,
@@ -31,6 +32,7 @@ use super::run::{Observer, Written, assign, summarize, write_all};
 use super::segments::{Destination, KINDS, sync, write_file};
 use super::spec::Spec;
 use super::summary::Summary;
+use crate::commands::preflight::preflight;
 
 /// Replaces the transaction log of a stopped broker: all segments of `__transaction_state` in its log directory.
 ///
@@ -51,20 +53,27 @@ pub fn generate_into(
 ) -> Result<Summary, GenerateError> {
     let plan = Plan::new(spec)?;
     let dir = LogDir::open(Arc::new(FileSystem), broker_dir)?;
-    if dir.is_held() {
-        return Err(GenerateError::Held { path: broker_dir.to_path_buf() });
-    }
-    let storage: Arc<dyn Storage> = Arc::new(PreservingFileSystem::default());
+    let partitions = find_partitions(&dir, spec)?;
+    let held = || GenerateError::Held { path: broker_dir.to_path_buf() };
+    let storage = preflight(&dir, &partitions, false).map_err(|error| match error {
+        redrive::Error::HeldByBroker { .. } => held(),
+        other => other.into(),
+    })?;
     let _lock = storage.lock_file(&dir.root().join(".lock")).map_err(|e| match e.kind() {
-        io::ErrorKind::WouldBlock => GenerateError::Held { path: broker_dir.to_path_buf() },
+        io::ErrorKind::WouldBlock => held(),
         _ => GenerateError::io("lock", broker_dir)(e),
     })?;
-    let places = places(&storage, &dir, spec)?;
+    let places = places(&storage, &partitions)?;
     let checkpoints = Checkpoints::read(dir.root())?;
+    let old_files = partitions.iter().map(|path| Ok((*path, log_files(path)?)));
+    let old_files = old_files.collect::<Result<Vec<_>, GenerateError>>()?;
     let assignment = assign(&plan, observer)?;
     let staged = Staged(&places);
     let written = write_all(&plan, &assignment, &places, observer)?;
     let root = dir.root();
+    let backup = back_up(root, &old_files)?;
+    tracing::info!(?backup, "backed up the transaction log");
+    observer.backed_up(&backup);
     // From here on undoing would make it worse.
     std::mem::forget(staged);
     exchange(&*storage, root, &places, &written, checkpoints).map_err(|source| {
@@ -83,50 +92,70 @@ pub(super) fn partitions_of(broker_dir: &Path) -> Result<usize, GenerateError> {
 }
 
 /// The directories of the topic, by partition.
-fn places(storage: &Arc<dyn Storage>, dir: &LogDir, spec: &Spec) -> Result<Vec<Destination>, GenerateError> {
-    let unfit = |path: &Path, reason: String| GenerateError::Unfit { path: path.to_path_buf(), reason };
+fn find_partitions<'a>(dir: &'a LogDir, spec: &Spec) -> Result<Vec<&'a Path>, GenerateError> {
     let directories: Vec<&PartitionDir> =
         dir.partitions().iter().filter(|directory| directory.topic_partition.topic == TOPIC).collect();
     if directories.is_empty() {
         return Err(unfit(
             dir.root(),
-            format!("it has no partition of {TOPIC}; the broker has to make them first"),
+            format!(
+                "it has no partition of {TOPIC}; run one transaction so that the broker creates the topic"
+            ),
         ));
     }
     let wanted = spec.partitions.get();
     let numbers = directories.iter().map(|directory| directory.topic_partition.partition.unsigned_abs());
     if !numbers.eq(0..wanted) {
         let reason = format!(
-            "it holds {} partitions of {TOPIC}, and not those from 0 to {}",
+            "it holds {} partitions of {TOPIC}, but needs exactly those from 0 to {}",
             directories.len(),
             wanted - 1
         );
         return Err(unfit(dir.root(), reason));
     }
+    Ok(directories.iter().map(|directory| directory.path.as_path()).collect())
+}
+
+fn unfit(path: &Path, reason: String) -> GenerateError {
+    GenerateError::Unfit { path: path.to_path_buf(), reason }
+}
+
+/// The files of a partition that belong in its backup.
+fn log_files(partition: &Path) -> Result<Vec<PathBuf>, GenerateError> {
+    let files =
+        segment_files(partition)?.into_iter().filter(|(name, _)| name.state != SegmentFileState::Deleted);
+    Ok(files
+        .map(|(_, path)| path)
+        .chain(["partition.metadata", LEADER_EPOCHS].map(|name| partition.join(name)))
+        .collect())
+}
+
+fn places(storage: &Arc<dyn Storage>, partitions: &[&Path]) -> Result<Vec<Destination>, GenerateError> {
     let mut topic_id = None;
     let mut places = Vec::new();
-    for directory in directories {
-        let path = &directory.path;
-        let metadata = fs::symlink_metadata(path).map_err(GenerateError::io("open", path))?;
-        if !metadata.is_dir() {
-            return Err(unfit(path, "it is a link".to_owned()));
+    for path in partitions {
+        if path.is_symlink() {
+            return Err(unfit(
+                path,
+                "it is a symlink; replace it with the directory or a bind mount".to_owned(),
+            ));
         }
         let read = |name: &str| read_if_there(&path.join(name));
         let Some(identity) = read("partition.metadata")? else {
             return Err(unfit(
                 path,
-                "it has no partition.metadata, and a broker would not know it".to_owned(),
+                "it has no partition.metadata, so a broker would treat it as a stray partition".to_owned(),
             ));
         };
         let identity = PartitionMetadata::parse(&identity)
             .map_err(|fault| unfit(path, format!("its partition.metadata cannot be read: {fault}")))?;
         if *topic_id.get_or_insert(identity.topic_id) != identity.topic_id {
-            return Err(unfit(path, "its topic id is not that of partition 0".to_owned()));
+            return Err(unfit(path, "its topic id differs from that of partition 0".to_owned()));
         }
         let epochs = LeaderEpochCheckpoint::parse(&read(LEADER_EPOCHS)?.unwrap_or_default())
             .map_err(|fault| unfit(path, format!("its {LEADER_EPOCHS} cannot be read: {fault}")))?;
         places.push(Destination {
-            directory: path.clone(),
+            directory: path.to_path_buf(),
             storage: Arc::clone(storage),
             is_staged: true,
             leader_epoch: epochs.entries.last().map_or(0, |entry| entry.epoch),

@@ -25,6 +25,7 @@
 //! The way from records to bytes is one of its own, made for speed: tests hold what it writes against the engine, the
 //! slow twin and a real broker.
 
+mod backup;
 mod batch;
 mod command;
 mod error;

@@ -2,6 +2,7 @@
 
 use std::num::NonZero;
 use std::ops::ControlFlow;
+use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
@@ -41,6 +42,9 @@ pub trait Observer {
     /// Called ten times a second or so. [`ControlFlow::Break`] ends the work with [`GenerateError::Cancelled`] within
     /// milliseconds, and nothing is left of it.
     fn progress(&mut self, progress: &Progress) -> ControlFlow<()>;
+
+    /// Called by [`generate_into`](super::generate_into) with the backup of the old log, before replacing it.
+    fn backed_up(&mut self, _backup: &Path) {}
 }
 
 /// Observes nothing and lets everything go on.

@@ -1,9 +1,7 @@
 use std::num::NonZero;
 use std::path::PathBuf;
-use std::sync::Arc;
 
 use redrive::Error;
-use redrive::io::{FileSystem, Overlay, Storage};
 
 use super::report::{self, Report, Settings};
 use super::{json, text};
@@ -63,6 +61,15 @@ pub struct RecoverArgs {
     pub segment_index_bytes: u32,
 }
 
+#[derive(Debug, Default, clap::Args)]
+pub(crate) struct RecoverFlags {
+    /// Also recover partitions that have lost segments
+    ///
+    /// Such a partition is refused by default, because recovery overwrites the checkpoints that prove the loss.
+    #[arg(long)]
+    accept_data_loss: bool,
+}
+
 /// Largest value of both settings.
 const MOST: i64 = i32::MAX as i64;
 /// Smallest size of an index file: one entry of a time index, and the one that a close needs.
@@ -75,24 +82,32 @@ const FEWEST: i64 = 24;
 /// [`Failure::Engine`] for what is no log directory or cannot be read or written; [`Failure::Output`]. Partitions that
 /// cannot be opened are no failure, and show in the status.
 pub fn run(args: &RecoverArgs, console: &mut Console) -> Result<Status, Failure> {
+    run_with(args, &RecoverFlags::default(), console)
+}
+
+pub(crate) fn run_with(
+    args: &RecoverArgs,
+    flags: &RecoverFlags,
+    console: &mut Console,
+) -> Result<Status, Failure> {
     // A recovery that is cut off is begun again by the next one.
     end_on_interrupt()?;
-    let file_system: Arc<dyn Storage> = Arc::new(FileSystem);
-    let storage = if args.in_place { file_system } else { Arc::new(Overlay::new(file_system)) };
     let settings = Settings {
         threads: threads_or_cores(args.threads),
         may_reset: args.reset,
+        is_dry_run: !args.in_place,
+        accepts_loss: flags.accept_data_loss,
         index_interval_bytes: args.index_interval_bytes,
         segment_index_bytes: args.segment_index_bytes,
     };
-    let (report, closed) = report::recover(storage, &args.directory, &settings, console.shows_progress)
-        .map_err(|failure| match failure {
-            Failure::Engine(Error::HeldByBroker { path }) => Failure::Input(format!(
-                "a running broker holds {}: it recovers what it opens; stop it first",
-                path.display()
-            )),
+    let (report, closed) = report::recover(&args.directory, &settings, console.shows_progress).map_err(
+        |failure| match failure {
+            Failure::Engine(Error::HeldByBroker { path }) => {
+                Failure::Input(format!("a running broker holds {}: stop the broker first", path.display()))
+            }
             other => other,
-        })?;
+        },
+    )?;
     let written = match args.format {
         Format::Text => text::write(&mut *console.out, &report, console.paint_out),
         Format::Json => json::write_document(&mut *console.out, &report),
@@ -107,7 +122,7 @@ pub fn run(args: &RecoverArgs, console: &mut Console) -> Result<Status, Failure>
 }
 
 fn status(report: &Report) -> Status {
-    if report.partitions.iter().all(|partition| partition.is_fine()) {
+    if report.partitions.iter().all(|partition| partition.is_fine()) && report.inactive_failed() == 0 {
         Status::Fine
     } else {
         Status::FoundWrong

@@ -50,6 +50,8 @@ struct RecoveredJson<'a> {
     /// Whether anything was done.
     changed: bool,
     lost_records: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    missing_records: Option<String>,
     tidied: &'a [String],
     segments: Vec<SegmentJson>,
     dropped: Vec<i64>,
@@ -134,7 +136,8 @@ impl<'a> From<&'a Recovered> for RecoveredJson<'a> {
             log_start_offset: recovered.log_start_offset.0,
             log_end_offset: recovered.log_end_offset.0,
             changed: recovered.is_changed(),
-            lost_records: recovered.recovery.lost_records(),
+            lost_records: recovered.lost_records(),
+            missing_records: recovered.missing.as_ref().map(ToString::to_string),
             tidied,
             segments: segments.iter().map(|segment| SegmentJson::new(segment, cut_at(segment))).collect(),
             dropped: dropped.iter().map(|offset| offset.0).collect(),

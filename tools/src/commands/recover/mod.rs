@@ -6,3 +6,4 @@ mod report;
 mod text;
 
 pub use command::{EXIT_STATUS, RecoverArgs, run};
+pub(crate) use command::{RecoverFlags, run_with};

@@ -6,17 +6,19 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use redrive::Error;
-use redrive::io::{Storage, read_small};
+use redrive::io::{FileSystem, Storage, read_small};
 use redrive::log::{Log, LogConfig, LogRecovery};
 use redrive::log_dir::checkpoint::CleanShutdown;
-use redrive::log_dir::{LogRoot, Notice, OpenOptions};
+use redrive::log_dir::{LogRoot, MissingRecords, Notice, NoticeKind, OpenOptions, PartitionDir};
 use redrive::segment::{Segment, SegmentFileState};
 use redrive::types::{Offset, TopicPartition};
 
+use crate::commands::preflight::preflight;
 use crate::failure::Failure;
 use crate::input::partition::open_root;
 use crate::output::json::ErrorJson;
 use crate::output::text::now_ms;
+use crate::parallel::parallel_map;
 use crate::progress::Bar;
 
 /// The file of a root that says that it was cleanly shut down.
@@ -29,6 +31,8 @@ const CLEAN_SHUTDOWN_BYTES_MAX: usize = 64 << 10;
 pub(super) struct Settings {
     pub(super) threads: NonZero<usize>,
     pub(super) may_reset: bool,
+    pub(super) is_dry_run: bool,
+    pub(super) accepts_loss: bool,
     pub(super) index_interval_bytes: u32,
     pub(super) segment_index_bytes: u32,
 }
@@ -37,6 +41,7 @@ pub(super) struct Settings {
 #[derive(Debug)]
 pub(super) struct Report {
     pub(super) root: PathBuf,
+    pub(super) is_dry_run: bool,
     /// Whether it had been shut down cleanly.
     pub(super) was_clean: bool,
     /// All partitions, sorted.
@@ -55,12 +60,7 @@ pub(super) struct PartitionReport {
 #[derive(Debug)]
 pub(super) enum Outcome {
     Recovered(Recovered),
-    Refused {
-        sentence: String,
-        /// Whether leave to empty the log would help.
-        needs_reset: bool,
-        error: Box<ErrorJson>,
-    },
+    Refused { sentence: String, hint: &'static str, error: Box<ErrorJson> },
 }
 
 /// A partition that is fit for use.
@@ -69,6 +69,8 @@ pub(super) struct Recovered {
     pub(super) log_start_offset: Offset,
     pub(super) log_end_offset: Offset,
     pub(super) recovery: LogRecovery,
+    /// Records that were already lost before recovery.
+    pub(super) missing: Option<MissingRecords>,
     /// Of each segment that was cut, by its base offset: the first offset that went.
     pub(super) cut_at: BTreeMap<Offset, Offset>,
 }
@@ -76,7 +78,7 @@ pub(super) struct Recovered {
 impl PartitionReport {
     /// Whether nothing was lost, nor refused.
     pub(super) fn is_fine(&self) -> bool {
-        self.recovered().is_some_and(|recovered| !recovered.recovery.lost_records())
+        self.recovered().is_some_and(|recovered| !recovered.lost_records())
     }
 
     pub(super) fn recovered(&self) -> Option<&Recovered> {
@@ -88,10 +90,14 @@ impl PartitionReport {
 }
 
 impl Recovered {
+    pub(super) fn lost_records(&self) -> bool {
+        self.recovery.lost_records() || self.missing.is_some()
+    }
+
     /// Whether anything had to be done.
     pub(super) fn is_changed(&self) -> bool {
         let LogRecovery { tidied, segments, producers, epochs_changed, sync_had_failed, .. } = &self.recovery;
-        self.recovery.lost_records()
+        self.lost_records()
             || !(tidied.is_empty() && segments.is_empty() && producers.unusable.is_empty())
             || *epochs_changed
             || *sync_had_failed
@@ -99,6 +105,10 @@ impl Recovered {
 }
 
 impl Report {
+    pub(super) fn inactive_failed(&self) -> usize {
+        self.notices.iter().filter(|notice| matches!(notice.kind, NoticeKind::InactiveFailed(_))).count()
+    }
+
     /// The partitions that are fit for use.
     pub(super) fn recovered(&self) -> impl Iterator<Item = &Recovered> {
         self.partitions.iter().filter_map(PartitionReport::recovered)
@@ -138,13 +148,32 @@ impl Report {
 
 /// Recovers a root and closes it; the second result says how the closing went.
 pub(super) fn recover(
-    storage: Arc<dyn Storage>,
     directory: &Path,
     settings: &Settings,
     shows_progress: bool,
 ) -> Result<(Report, Result<(), Error>), Failure> {
     // What is to be opened for writing is made if it is not there: a slip of the pen must not make a folder.
-    let found = open_root(Arc::clone(&storage), directory)?;
+    let found = open_root(Arc::new(FileSystem), directory)?;
+    let futures =
+        found.notices().iter().filter(|notice| notice.kind == NoticeKind::Future).map(|notice| &*notice.path);
+    let paths: Vec<_> = found.partitions().iter().map(|one| &*one.path).chain(futures).collect();
+    let storage = preflight(&found, &paths, settings.is_dry_run)?;
+    // An unreadable partition is reported when it is opened.
+    let find = |one: &PartitionDir| Some((one.topic_partition.clone(), found.missing_records(one).ok()??));
+    let mut missing: BTreeMap<_, _> =
+        parallel_map(found.partitions(), settings.threads, find)?.into_iter().flatten().collect();
+    let check = |one: &PartitionDir| {
+        let start = found.snapshot(one)?.0.log_start_checkpoint;
+        let is_accepted = |loss: &MissingRecords| {
+            settings.accepts_loss
+                || loss.may_be_unflushed
+                || settings.may_reset && start > Some(loss.offsets.start)
+        };
+        match missing.get(&one.topic_partition) {
+            Some(loss) if !is_accepted(loss) => Err(Error::MissingRecords(Box::new(loss.clone()))),
+            _ => Ok(()),
+        }
+    };
     let resolved = found.root();
     let broker_epoch = read_small(&*storage, &resolved.join(CLEAN_SHUTDOWN), CLEAN_SHUTDOWN_BYTES_MAX)
         .ok()
@@ -160,7 +189,7 @@ pub(super) fn recover(
     };
     let bar = Bar::new("recovering", shows_progress);
     let progress = |done, total| bar.partitions(done, total);
-    let opened = LogRoot::open(
+    let opened = LogRoot::open_checked(
         Arc::clone(&storage),
         resolved,
         &OpenOptions {
@@ -171,6 +200,7 @@ pub(super) fn recover(
             now_ms: 0,
             progress: Some(&progress),
         },
+        &check,
     );
     drop(bar);
     let (root, recovery) = opened?;
@@ -182,6 +212,7 @@ pub(super) fn recover(
         let recovered = Recovered {
             log_start_offset: log.log_start_offset(),
             log_end_offset: log.log_end_offset(),
+            missing: missing.remove(&topic_partition),
             cut_at: cut_at(&storage, &log, &recovery)?,
             recovery,
         };
@@ -191,13 +222,22 @@ pub(super) fn recover(
         topic_partition: topic_partition.clone(),
         outcome: Outcome::Refused {
             sentence: error.to_string(),
-            needs_reset: matches!(error, Error::EndsBelowLogStart { .. }),
+            hint: match error {
+                Error::EndsBelowLogStart { .. } => "; --reset empties it, as a broker would",
+                Error::MissingRecords(_) => "; --accept-data-loss recovers it without them",
+                _ => "",
+            },
             error: Box::new(error.into()),
         },
     }));
     partitions.sort_by(|a, b| a.topic_partition.cmp(&b.topic_partition));
-    let report =
-        Report { root: root.path().to_path_buf(), was_clean, partitions, notices: root.notices().to_vec() };
+    let report = Report {
+        root: root.path().to_path_buf(),
+        is_dry_run: settings.is_dry_run,
+        was_clean,
+        partitions,
+        notices: root.notices().to_vec(),
+    };
     // The epoch of the last run says that nothing it wrote is missing.
     let keeps_epoch = was_clean && report.partitions.iter().all(PartitionReport::is_fine);
     let closed = root.close(broker_epoch.filter(|_| keeps_epoch).unwrap_or(-1));

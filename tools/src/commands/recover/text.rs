@@ -15,11 +15,12 @@ const NAMES_MAX: usize = 6;
 
 /// A paragraph for each partition to which something was done, then the sum.
 pub(super) fn write(out: &mut dyn Write, report: &Report, paint: Paint) -> io::Result<()> {
+    let be = if report.is_dry_run { "would be " } else { "" };
     for partition in &report.partitions {
-        write_partition(out, partition, paint)?;
+        write_partition(out, partition, be, paint)?;
     }
     for notice in &report.notices {
-        writeln!(out, "passed over {}: {}", shown_path(&notice.path), sanitize(&notice.kind.to_string()))?;
+        writeln!(out, "note: {}: {}", shown_path(&notice.path), sanitize(&notice.kind.to_string()))?;
     }
     if report.changed() + report.refused() + report.notices.len() > 0 {
         writeln!(out)?;
@@ -27,7 +28,7 @@ pub(super) fn write(out: &mut dyn Write, report: &Report, paint: Paint) -> io::R
     let before = if report.was_clean { "was cleanly shut down" } else { "was not cleanly shut down" };
     writeln!(
         out,
-        "  {} {before} · {} · {} gone through",
+        "  {} {before} · {} · {} scanned",
         shown_path(&report.root),
         counted(report.partitions.len() as u64, "partition"),
         counted(report.segments() as u64, "segment"),
@@ -35,33 +36,39 @@ pub(super) fn write(out: &mut dyn Write, report: &Report, paint: Paint) -> io::R
     let cuts: Vec<u64> = report.cuts().collect();
     let mut verdict = Vec::new();
     if !cuts.is_empty() {
-        verdict.push(format!("{}, {} bytes", counted(cuts.len() as u64, "cut"), count(cuts.iter().sum())));
+        verdict.push(format!(
+            "{} {be}truncated by {} bytes",
+            counted(cuts.len() as u64, "segment"),
+            count(cuts.iter().sum())
+        ));
     }
-    for (number, what) in [
-        (report.dropped(), "segment dropped"),
-        (report.resets(), "log emptied"),
-        (report.refused(), "partition refused"),
+    for (number, noun, participle) in [
+        (report.dropped(), "segment", "deleted"),
+        (report.resets(), "log", "emptied"),
+        (report.recovered().filter(|one| one.missing.is_some()).count(), "log", "left incomplete"),
+        (report.refused() + report.inactive_failed(), "partition", "refused"),
     ] {
         if number > 0 {
-            // The noun comes first.
-            let (noun, participle) = what.split_once(' ').unwrap_or((what, ""));
-            verdict.push(format!("{} {participle}", counted(number as u64, noun)));
+            verdict.push(format!("{} {be}{participle}", counted(number as u64, noun)));
         }
     }
     let verdict = match (verdict.is_empty(), report.changed()) {
-        (true, 0) => paint.style(Style::Good, "nothing to do"),
-        (true, _) => paint.style(Style::Good, "recovered, no record lost"),
+        (true, 0) if report.was_clean => paint.style(Style::Good, "nothing to do"),
+        (true, _) => paint.style(Style::Good, format!("{be}recovered, no record lost")),
         (false, _) => paint.style(Style::Bad, verdict.join(" · ")),
     };
     writeln!(out, "  {verdict}")
 }
 
-fn write_partition(out: &mut dyn Write, partition: &PartitionReport, paint: Paint) -> io::Result<()> {
+fn write_partition(
+    out: &mut dyn Write,
+    partition: &PartitionReport,
+    be: &str,
+    paint: Paint,
+) -> io::Result<()> {
     let name = sanitize(&partition.topic_partition.to_string());
     match &partition.outcome {
-        Outcome::Refused { sentence, needs_reset, .. } => {
-            let hint =
-                if *needs_reset { "; --reset empties it, as a broker does without asking" } else { "" };
+        Outcome::Refused { sentence, hint, .. } => {
             let refused = paint.style(Style::Bad, "refused");
             writeln!(out, "{}  {refused}: {}{hint}", paint.style(Style::Bold, name), sanitize(sentence))
         }
@@ -73,27 +80,30 @@ fn write_partition(out: &mut dyn Write, partition: &PartitionReport, paint: Pain
                 recovered.log_start_offset,
                 recovered.log_end_offset
             )?;
-            write_recovery(out, recovered, paint)
+            write_recovery(out, recovered, be, paint)
         }
         Outcome::Recovered(_) => Ok(()),
     }
 }
 
-fn write_recovery(out: &mut dyn Write, recovered: &Recovered, paint: Paint) -> io::Result<()> {
+fn write_recovery(out: &mut dyn Write, recovered: &Recovered, be: &str, paint: Paint) -> io::Result<()> {
     let recovery = &recovered.recovery;
+    if let Some(missing) = &recovered.missing {
+        writeln!(out, "    {}", paint.style(Style::Bad, sanitize(&missing.to_string())))?;
+    }
     for segment in &recovery.segments {
         if let Some(sentence) = cut_sentence(recovered, segment) {
-            writeln!(out, "    {} {}", paint.style(Style::Bad, "cut"), sanitize(&sentence))?;
+            writeln!(out, "    {be}{}: {}", paint.style(Style::Bad, "truncated"), sanitize(&sentence))?;
         }
     }
     if recovery.was_reset {
         let emptied = paint.style(Style::Bad, "emptied");
-        writeln!(out, "    {emptied}: the log ended below its log start")?;
+        writeln!(out, "    {be}{emptied}: the log ends before its log start offset")?;
     }
     if !recovery.dropped.is_empty() {
-        let dropped = paint.style(Style::Bad, "dropped");
+        let dropped = paint.style(Style::Bad, "deleted");
         let bases = names(recovery.dropped.iter().map(ToString::to_string));
-        writeln!(out, "    {dropped} the segments behind the cut, by base offset: {bases}")?;
+        writeln!(out, "    later segments {be}{dropped}, by base offset: {bases}")?;
     }
     let mut by_reason: BTreeMap<String, (usize, u64)> = BTreeMap::new();
     for segment in &recovery.segments {
@@ -103,7 +113,7 @@ fn write_recovery(out: &mut dyn Write, recovered: &Recovered, paint: Paint) -> i
     for (reason, (segments, batches)) in by_reason {
         writeln!(
             out,
-            "    indexes made anew of {}, {} batches: {}",
+            "    indexes {be}rebuilt for {}, {} batches: {}",
             counted(segments as u64, "segment"),
             count(batches),
             sanitize(&reason)
@@ -111,18 +121,18 @@ fn write_recovery(out: &mut dyn Write, recovered: &Recovered, paint: Paint) -> i
     }
     for (offset, reason) in &recovery.producers.unusable {
         let unusable = paint.style(Style::Warning, "unusable");
-        writeln!(out, "    producer snapshot {offset} {unusable}, removed: {}", sanitize(reason))?;
+        writeln!(out, "    producer snapshot {offset} {unusable}, {be}deleted: {}", sanitize(reason))?;
     }
     if recovery.sync_had_failed {
-        writeln!(out, "    written again from the recovery point on: a sync had failed before the stop")?;
+        writeln!(out, "    {be}rewritten from the recovery point: a sync failed before the shutdown")?;
     }
     if recovery.epochs_changed {
-        writeln!(out, "    leader epochs put right")?;
+        writeln!(out, "    leader epochs {be}repaired")?;
     }
     if !recovery.tidied.is_empty() {
         writeln!(
             out,
-            "    leftovers tidied up: {}",
+            "    leftover files {be}cleaned up: {}",
             names(recovery.tidied.iter().map(|name| sanitize(name)))
         )?;
     }
@@ -136,8 +146,7 @@ fn cut_sentence(recovered: &Recovered, segment: &SegmentRecovery) -> Option<Stri
         Some(offset) => format!("offset {offset}, "),
         None => String::new(),
     };
-    let gap =
-        if segment.leaves_gap { "; segments behind it are kept, so offsets are missing between" } else { "" };
+    let gap = if segment.leaves_gap { "; later segments are kept, which leaves an offset gap" } else { "" };
     Some(format!(
         "{:020}.log at {offset}byte {}, {} bytes: {}{gap}",
         segment.base_offset.0,

@@ -1,0 +1,69 @@
+//! Backs up the transaction log that `generate --into` replaces.
+//!
+//! A broker does not start with a foreign directory in its log directory, so the backup goes next to it. If that is
+//! read-only or another file system, it goes inside partition 0, where a broker ignores subdirectories. Files are hard
+//! links where possible.
+
+use std::os::unix::fs::{MetadataExt, lchown};
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use super::error::GenerateError;
+use super::out::{CLEAN_SHUTDOWN, CLEANED, HIGH_WATERMARKS, LOG_STARTS, RECOVERY_POINTS};
+use super::segments::sync;
+
+/// Creates a durable log directory with these files of each partition, and returns its path.
+pub(super) fn back_up(root: &Path, partitions: &[(&Path, Vec<PathBuf>)]) -> Result<PathBuf, GenerateError> {
+    let backup = create(root, partitions[0].0).map_err(GenerateError::io("create a backup of", root))?;
+    let fill = || {
+        for (partition, files) in partitions {
+            let to = backup.join(partition.file_name().unwrap_or_default());
+            create_like(&to, partition).map_err(GenerateError::io("create", &to))?;
+            link_all(files, &to)?;
+        }
+        let checkpoints = [RECOVERY_POINTS, HIGH_WATERMARKS, LOG_STARTS, CLEANED, CLEAN_SHUTDOWN];
+        link_all(&checkpoints.map(|name| root.join(name)), &backup)?;
+        sync(backup.parent().unwrap_or(&backup))
+    };
+    fill().inspect_err(|_| drop(fs::remove_dir_all(&backup)))?;
+    Ok(backup)
+}
+
+fn create(root: &Path, first_partition: &Path) -> io::Result<PathBuf> {
+    let numbered = |parent: &Path, name: &str| {
+        let mut paths = (1..=u32::MAX).map(|number| parent.join(format!("{name}.{number}")));
+        let path = paths.find(|path| fs::symlink_metadata(path).is_err()).unwrap_or_default();
+        create_like(&path, root).map(|()| path)
+    };
+    let device = |path: &Path| fs::metadata(path).map(|found| found.dev()).ok();
+    let name = format!("{}.redrive-backup", root.file_name().unwrap_or_default().display());
+    let beside = root.parent().filter(|parent| device(parent) == device(root));
+    beside
+        .and_then(|parent| numbered(parent, &name).ok())
+        .map_or_else(|| numbered(first_partition, "redrive-backup"), Ok)
+}
+
+fn create_like(path: &Path, model: &Path) -> io::Result<()> {
+    fs::create_dir(path)?;
+    copy_ownership(model, path)
+}
+
+/// Keeps a backup that root made usable by the broker.
+fn copy_ownership(from: &Path, to: &Path) -> io::Result<()> {
+    let model = fs::metadata(from)?;
+    fs::set_permissions(to, model.permissions())?;
+    if nix::unistd::geteuid().is_root() { lchown(to, Some(model.uid()), Some(model.gid())) } else { Ok(()) }
+}
+
+fn link_all(files: &[PathBuf], directory: &Path) -> Result<(), GenerateError> {
+    for from in files.iter().filter(|file| file.is_file()) {
+        let to = directory.join(from.file_name().unwrap_or_default());
+        if fs::hard_link(from, &to).is_err() {
+            fs::copy(from, &to)
+                .and_then(|_| copy_ownership(from, &to))
+                .map_err(GenerateError::io("back up", from))?;
+            sync(&to)?;
+        }
+    }
+    sync(directory)
+}

@@ -1,0 +1,44 @@
+//! The checks that every command makes before it changes a log directory in place.
+
+use std::os::unix::fs::{MetadataExt, chown};
+use std::path::Path;
+use std::sync::Arc;
+use std::{fs, io};
+
+use redrive::Error;
+use redrive::io::{FileSystem, Overlay, PreservingFileSystem, Storage};
+use redrive::log_dir::LogDir;
+
+/// Checks that `partitions` can be changed without harming the broker, and returns the storage to write through. It
+/// preserves owner and mode, or for a dry run keeps all changes in memory.
+pub(super) fn preflight(
+    dir: &LogDir,
+    partitions: &[&Path],
+    is_dry_run: bool,
+) -> Result<Arc<dyn Storage>, Error> {
+    if dir.is_held() {
+        return Err(Error::HeldByBroker { path: dir.root().to_path_buf() });
+    }
+    if partitions.iter().all(|path| fs::read_dir(path).is_ok_and(|mut files| files.next().is_none())) {
+        let reason = "no partition in it has any files; pass an entry of the broker's log.dirs";
+        return Err(Error::NotALogDirectory { path: dir.root().to_path_buf(), reason });
+    }
+    if is_dry_run {
+        return Ok(Arc::new(Overlay::new(Arc::new(FileSystem))));
+    }
+    // Symlinked partitions are refused individually when they are opened.
+    for path in partitions.iter().filter(|path| !path.is_symlink()) {
+        check_owner(path).map_err(|source| Error::Io { operation: "write to", path: path.into(), source })?;
+    }
+    Ok(Arc::new(PreservingFileSystem::default()))
+}
+
+fn check_owner(partition: &Path) -> io::Result<()> {
+    let owner = fs::metadata(partition)?.uid();
+    // Setting the current owner changes nothing, but needs the same privilege as giving files to that owner.
+    if owner == nix::unistd::geteuid().as_raw() || chown(partition, Some(owner), None).is_ok() {
+        return Ok(());
+    }
+    let advice = format!("it belongs to the user with id {owner}: run this as that user");
+    Err(io::Error::new(io::ErrorKind::PermissionDenied, advice))
+}
