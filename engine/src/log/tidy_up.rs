@@ -1,4 +1,4 @@
-//! Unfinished work in a partition's folder, finished or undone, as Kafka's LogLoader does it.
+//! Completes or undoes interrupted segment replacements and deletions, as Kafka's LogLoader does.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -9,11 +9,10 @@ use crate::segment::SegmentFileState::{Cleaned, Deleted, Live, Swap};
 use crate::segment::{Segment, SegmentFileKind, SegmentFileName, resolve_swaps};
 use crate::types::Offset;
 
-/// Removes `.deleted` and `.cleaned` files and lets `.swap` files take the place of what they cover. Returns the names
-/// of files that went or were renamed. May be cut off at any point and begun again.
+/// Deletes obsolete files, renames `.swap` files, and returns the affected names. Safe to interrupt and repeat.
 ///
 /// # Errors
-/// [`Error::Io`]; [`Error::Corrupt`] for a `.log.swap` file that cannot be walked.
+/// [`Error::Io`]; [`Error::Corrupt`] for an unreadable `.log.swap` file.
 pub(super) fn tidy_up(storage: &Arc<dyn Storage>, directory: &Path) -> Result<Vec<String>, Error> {
     let mut tidied = Vec::new();
     let (mut swaps, obsolete) = resolve_swaps(&list(&**storage, directory)?, |swap| {
@@ -33,7 +32,7 @@ pub(super) fn tidy_up(storage: &Arc<dyn Storage>, directory: &Path) -> Result<Ve
             sync(&**storage, directory)?;
         }
     }
-    // The log first: should this be cut off, an index without its log is not taken for complete (H-7).
+    // Logs first, so that an interruption never leaves a new index without its log.
     swaps.sort_by_key(|name| (name.kind != SegmentFileKind::Log, name.offset));
     for swap in &swaps {
         let live = SegmentFileName { state: Live, ..*swap };
@@ -47,11 +46,8 @@ pub(super) fn tidy_up(storage: &Arc<dyn Storage>, directory: &Path) -> Result<Ve
     Ok(tidied)
 }
 
-/// Removes `.cleaned` files with other base offsets than these: what a cleaning could not remove when it failed. Were one
-/// still there when a replacement is under way, a start would take that for void, though the old segments are gone.
-///
-/// # Errors
-/// [`Error::Io`]
+/// Deletes the `.cleaned` files of a failed compaction pass, except those in `needed`. A leftover would make startup
+/// discard a later swap whose old segments are already deleted.
 pub(super) fn remove_left_over(
     storage: &dyn Storage,
     directory: &Path,

@@ -1,5 +1,5 @@
-//! The checkpoint files of a log root and of a partition (Kafka's CheckpointFile, OffsetCheckpointFile,
-//! LeaderEpochCheckpointFile): text, one item a line.
+//! The checkpoint files of a log directory and of a partition (Kafka's CheckpointFile, OffsetCheckpointFile,
+//! LeaderEpochCheckpointFile): text, one item per line.
 //!
 //! | line | content |
 //! |---|---|
@@ -12,10 +12,10 @@
 //! | `recovery-point-offset-checkpoint`, `log-start-offset-checkpoint`, `replication-offset-checkpoint`, `cleaner-offset-checkpoint` | topic, partition, offset |
 //! | `leader-epoch-checkpoint` | epoch, start offset |
 //!
-//! A file of no bytes is normal: Kafka creates it before it has anything to store. Reading keeps at most a fixed
+//! An empty file is normal: Kafka creates it before it has anything to store. Reading keeps at most a fixed
 //! multiple of the file's size in memory.
 //!
-//! The small text files that are no checkpoints are here as well: [`CleanShutdown`], [`MetaProperties`],
+//! This module also parses the identity files: [`CleanShutdown`], [`MetaProperties`],
 //! [`PartitionMetadata`].
 
 mod identity;
@@ -29,13 +29,12 @@ use crate::types::{Offset, TopicPartition};
 use std::collections::HashMap;
 use std::fmt::Write;
 
-/// Offsets by partition, from one of the four files of a log root.
+/// Offsets by partition, from one of the four files of a log directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct OffsetCheckpoint {
-    /// Partitions with their offsets, each partition once, in the order in which they first come in the file. The
-    /// order has no meaning. A negative offset is kept as it stands and must not be used.
+    /// One entry per partition, in file order, which has no meaning. A negative offset is kept but must not be used.
     pub entries: Vec<(TopicPartition, Offset)>,
-    /// Partitions that the file names more than once; the last offset counts.
+    /// Partitions that appear more than once. The last entry wins.
     pub repeated: Vec<TopicPartition>,
 }
 
@@ -67,13 +66,13 @@ impl OffsetCheckpoint {
         Ok(Self { entries, repeated })
     }
 
-    /// The offset of one partition. Looks at every entry: collect [`entries`](Self::entries) into a map to ask for
-    /// many.
+    /// Returns the offset of a partition by linear search. For many lookups, collect [`entries`](Self::entries) into a
+    /// map.
     pub fn get(&self, partition: &TopicPartition) -> Option<Offset> {
         self.entries.iter().find(|(named, _)| named == partition).map(|&(_, offset)| offset)
     }
 
-    /// The file as Kafka writes it, entries in their order here.
+    /// Encodes the file in Kafka's format, keeping the order of the entries.
     pub fn encode(&self) -> String {
         let mut file = head(self.entries.len());
         for (TopicPartition { topic, partition }, offset) in &self.entries {

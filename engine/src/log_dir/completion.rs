@@ -1,4 +1,4 @@
-//! How far transactions have got that a coordinator is completing: which partitions have their markers.
+//! Finds which partitions already have the markers of a prepared transaction.
 
 use std::ops::ControlFlow;
 
@@ -11,24 +11,23 @@ use crate::segment::Frame;
 use crate::transaction_log::TransactionMetadata;
 use crate::types::{Offset, ProducerId};
 
-/// The transaction version from which on every transaction of a producer ends with an epoch of its own (KIP-890).
+/// The first transaction version that bumps the producer epoch at the end of every transaction (KIP-890).
 pub const EPOCH_FOR_EACH_TRANSACTION: i16 = 2;
 
-/// What a partition has of the end of a transaction.
+/// The status of a transaction's marker in one partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Completion {
-    /// The marker is there. `None` where its place cannot be told: a cleaner emptied it, or it was deleted with its segment.
+    /// The marker was written. `None` if compaction or retention has removed it since.
     Written(Option<WrittenMarker>),
-    /// The marker is missing: the producer has a transaction open since this offset, and consumers of committed records wait
-    /// there.
+    /// The marker is missing, and the transaction blocks `read_committed` consumers at this offset.
     Open(Offset),
-    /// The marker is missing, and nothing waits for it: no data of the transaction came here.
+    /// The marker is missing but blocks nothing, because the transaction wrote no data here.
     Missing,
-    /// The producer is not known here, so nothing waits: nothing of it ever came, or it has expired since.
+    /// The producer never wrote here or has expired, so nothing is blocked.
     Unknown,
 }
 
-/// Which markers a log has, by what it remembers of its producers.
+/// Looks up a log's markers through its producer state.
 #[derive(Debug)]
 pub struct Completions {
     log: HeldLog,
@@ -36,17 +35,17 @@ pub struct Completions {
 }
 
 impl LogCopy {
-    /// What the log has of the ends of transactions. Cost: a copy of what it remembers of its producers.
+    /// Returns a marker lookup for this log. Copies the producer state.
     pub fn completions(&self) -> Completions {
         Completions { log: self.log.snapshot(), producers: self.log.producer_state() }
     }
 }
 
 impl Completions {
-    /// How far a transaction in PrepareCommit or PrepareAbort has got here; the partition must be one of its own.
+    /// Returns the marker status of a transaction in PrepareCommit or PrepareAbort, which must include this partition.
     ///
-    /// Up to transaction version 1 all transactions of a producer have the same epoch. Then a marker counts if it is not
-    /// older than the start of the transaction, by the clocks of the two brokers that wrote them.
+    /// Up to transaction version 1, a producer's transactions share one epoch. A marker then counts if it is not older
+    /// than the transaction's start time, which compares the clocks of two brokers.
     ///
     /// # Errors
     /// As [`newest_marker`](Self::newest_marker).
@@ -66,19 +65,19 @@ impl Completions {
         Ok(Completion::Written(self.find(&producer)?))
     }
 
-    /// The marker that a producer's last transaction ended with; `None` if one is open, or the marker cannot be told any more.
+    /// Returns the marker of the producer's last transaction, or `None` if one is open or the marker was removed.
     ///
-    /// Cost: a search by time, then a look at the headers from there on.
+    /// Cost: a timestamp lookup, then a scan of batch headers.
     ///
     /// # Errors
-    /// [`Error::Io`], [`Error::Corrupt`] and [`Error::Unsupported`] where a batch on the way cannot be read.
+    /// [`Error::Io`], [`Error::Corrupt`] or [`Error::Unsupported`] if a scanned batch is unreadable.
     pub fn newest_marker(&self, producer_id: ProducerId) -> Result<Option<WrittenMarker>, Error> {
         let ended = self.producers.entry(producer_id);
         let ended = ended.filter(|producer| producer.current_txn_first_offset().is_none());
         ended.map_or(Ok(None), |producer| self.find(&producer))
     }
 
-    /// A marker is the last that a producer has done, so its time is the producer's.
+    /// The marker is the producer's last batch, so it has the producer's last timestamp.
     fn find(&self, producer: &ProducerStateEntry<'_>) -> Result<Option<WrittenMarker>, Error> {
         let timestamp = producer.last_timestamp();
         let first = self.log.find_by_timestamp(timestamp, ReadUpTo::LogEnd, &self.log.limits)?;
@@ -106,7 +105,7 @@ impl Completions {
     }
 }
 
-/// The marker in a control batch; none in one that a cleaner has emptied, or that is damaged.
+/// Decodes a control batch. `None` if it is corrupt or was emptied by compaction.
 fn marker_of(frame: &BatchFrame<'_>) -> Option<WrittenMarker> {
     let mut decompressor = Decompressor::new();
     let batch = frame.verify().ok()?;

@@ -1,4 +1,4 @@
-//! Reading the logs of a directory that nobody writes to, or that somebody else does, without changing it.
+//! Opens logs for reading without changing their files.
 
 use std::io::ErrorKind;
 use std::sync::Arc;
@@ -11,27 +11,27 @@ use crate::io::{Overlay, read_small};
 use crate::log::{Log, LogConfig, LogRecovery, LogSnapshot, LogState, RecoveryPoint, retry_if_changed};
 use crate::types::Offset;
 
-/// A partition's log as it lies in a directory, opened as a broker would open it; what that changes is in memory only.
+/// A partition's log, recovered as a broker would recover it, with all changes kept in memory.
 #[derive(Debug)]
 pub struct LogCopy {
-    /// The log. Whatever is done to it, its files stay as they are.
+    /// The log. No operation on it changes its files.
     pub log: Log,
-    /// What had to be done to it: cut, made anew.
+    /// The truncations and index rebuilds that were needed.
     pub recovery: LogRecovery,
-    /// The high watermark that the checkpoint file has: records from there on were not known to be replicated when it was
-    /// written, up to five seconds before the end.
+    /// The checkpointed high watermark, which may be up to five seconds old. Later records were not known to be
+    /// replicated.
     pub checkpointed_high_watermark: Option<Offset>,
 }
 
 impl LogDir {
-    /// Opens the log of one of the [`partitions`](Self::partitions) for reading. A copy without indexes, snapshots or
-    /// checkpoint files is fine: they are made anew, in memory. Transaction indexes that are missing show only to
-    /// [`Log::check_transaction_indexes`].
+    /// Opens one of the [`partitions`](Self::partitions) for reading. Missing indexes and snapshots are rebuilt in
+    /// memory, and checkpoints are optional. Use [`Log::check_transaction_indexes`] to detect missing transaction
+    /// indexes, and [`check_complete`](Self::check_complete) to detect missing segments.
     ///
-    /// All that is in the log counts as replicated, as it does for a broker that has the only replica.
+    /// The whole log counts as replicated, as it does with a single replica.
     ///
-    /// Cost: as [`Log::open`]; where no recovery point is known, checksums are looked at in the last segment only, and in
-    /// those without an index.
+    /// Cost: as [`Log::open`]. Without a recovery point, CRCs are checked only in the last segment and in segments
+    /// without an index.
     ///
     /// # Errors
     /// As [`Log::open`] and [`snapshot`](Self::snapshot).
@@ -39,8 +39,8 @@ impl LogDir {
         self.open_pinned(partition, None)
     }
 
-    /// The same, but only what lies below the [checkpointed](LogCopy::checkpointed_high_watermark) high watermark counts as
-    /// replicated, if there is one: as a broker starts.
+    /// Like [`open_log`](Self::open_log), but uses the [checkpointed](LogCopy::checkpointed_high_watermark) high
+    /// watermark if there is one, as a starting broker does.
     ///
     /// # Errors
     /// As [`open_log`](Self::open_log).
@@ -85,7 +85,7 @@ impl LogDir {
             log_start_offset: snapshot.log_start_checkpoint,
             high_watermark,
             may_reset: false,
-            // Nobody has expired: the directory may have been written long ago.
+            // Expires no producer: the directory may be old.
             now_ms: 0,
         };
         let storage = Arc::new(changes.clone());
@@ -105,7 +105,7 @@ impl LogDir {
             Err(e) if e.kind() == ErrorKind::NotFound => return Ok(None),
             Err(e) => return Err(Error::io("read", path)(e)),
         };
-        // One that is malformed names nobody, as for a broker.
+        // A broker treats a malformed checkpoint as empty.
         let Ok(checkpoint) = OffsetCheckpoint::parse(&bytes) else { return Ok(None) };
         let own = checkpoint.entries.iter().find(|(named, _)| *named == partition.topic_partition);
         Ok(own.map(|(_, offset)| *offset))

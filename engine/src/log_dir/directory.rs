@@ -19,46 +19,46 @@ use crate::log::{LogSnapshot, RecoveryPoint, RecoveryState};
 use crate::segment::{Listing, SegmentFileName};
 use crate::types::{Offset, TopicPartition};
 
-/// Folders of a root that are not this crate's and not strange either.
-const OTHER_FOLDERS: [&str; 2] = ["remote-log-index-cache", "__cluster_metadata-0"];
+/// Directories that Kafka creates but that are not topic partitions.
+const OTHER_DIRECTORIES: [&str; 2] = ["remote-log-index-cache", "__cluster_metadata-0"];
 /// Size limit for identity files and leader epochs: half a million epochs.
 const SMALL_FILE_BYTES_MAX: usize = 16 << 20;
 /// Limit on repeated listings of a partition that a running broker keeps changing.
 const LISTINGS_MAX: usize = 20;
 
-/// Something in a log directory that was passed over or taken with a grain of salt.
+/// A remark about a file or directory, usually one that was skipped.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Notice {
-    /// The file or folder.
+    /// The file or directory.
     pub path: PathBuf,
-    /// What about it.
+    /// The remark.
     pub kind: NoticeKind,
 }
 
-/// Why something was passed over.
+/// The reason for a [`Notice`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum NoticeKind {
-    /// A partition's folder that waits for deletion.
-    #[error("marked for deletion, no part of the topic")]
+    /// A partition that is scheduled for deletion.
+    #[error("marked for deletion, not part of the topic")]
     DeleteMarked,
-    /// A replica that the cluster does not know here.
-    #[error("stray replica, no part of the topic")]
+    /// A replica that is not assigned to this broker.
+    #[error("stray replica, not part of the topic")]
     Stray,
     /// A replica that is being moved to this directory.
-    #[error("replica that is being moved, no part of the topic")]
+    #[error("future replica that is being moved, not yet part of the topic")]
     Future,
     /// A name that Kafka does not write.
-    #[error("no name that Kafka writes, not read")]
+    #[error("not a Kafka file name, skipped")]
     Foreign,
-    /// A link that leads out of the directory, to a folder, or nowhere.
-    #[error("link that does not lead to a regular file of the same directory, not read")]
+    /// A symlink that is dangling, or points to a directory or outside the log directory.
+    #[error("symlink that does not point to a regular file in the log directory, not read")]
     Link,
-    /// A pipe, socket, device, or a folder with a file's name.
+    /// A pipe, socket, device, or a directory with a file's name.
     #[error("not a regular file, not read")]
     NotAFile,
-    /// A checkpoint file that cannot be read counts as in a broker: as if it named no partition.
-    #[error("unreadable, taken as if it named no partition: {0}")]
+    /// An unreadable checkpoint file. It is treated as empty, as in a broker.
+    #[error("unreadable, treated as empty: {0}")]
     Checkpoint(String),
     /// A checkpoint file that names a partition more than once; the last line counts.
     #[error("names {0} more than once, the last line counts")]
@@ -98,7 +98,6 @@ pub enum NoticeKind {
 }
 
 impl NoticeKind {
-    /// What to say of a folder in this state.
     fn of(state: DirectoryState) -> Option<Self> {
         match state {
             DirectoryState::Live => None,
@@ -109,7 +108,7 @@ impl NoticeKind {
     }
 }
 
-/// A checkpoint file of the root.
+/// A checkpoint file of the log directory.
 #[derive(Clone, Debug)]
 pub(super) enum Checkpoint {
     Absent,
@@ -128,20 +127,20 @@ impl Checkpoint {
     }
 }
 
-/// A partition's folder of a log directory.
+/// A partition directory.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PartitionDir {
-    /// Which partition.
+    /// The topic and partition number.
     pub topic_partition: TopicPartition,
-    /// The folder.
+    /// The directory.
     pub path: PathBuf,
 }
 
-/// A log directory as it is found, read-only.
+/// A read-only view of a log directory.
 #[derive(Clone, Debug)]
 pub struct LogDir {
     storage: Arc<dyn Storage>,
-    /// The root with all links followed; files outside it are not read.
+    /// The canonical path.
     root: PathBuf,
     partitions: Vec<PartitionDir>,
     notices: Vec<Notice>,
@@ -155,13 +154,13 @@ pub struct LogDir {
 }
 
 impl LogDir {
-    /// Opens a log directory, or one partition's folder (`topic-N`), whose parent is then asked for the files of the
-    /// root. A copy without any of those files is fine.
+    /// Opens a log directory or a single partition directory (`topic-N`). For a partition, checkpoints are read from
+    /// its parent. They are optional. Symlinked partitions are followed.
     ///
-    /// Cost: a listing and at most three small files.
+    /// Cost: a listing and up to five small files.
     ///
     /// # Errors
-    /// [`Error::Io`]; [`Error::NotALogDirectory`] for a folder with nothing of Kafka's in it.
+    /// [`Error::Io`]; [`Error::NotALogDirectory`] if the path has no Kafka files or is the parent of a log directory.
     pub fn open(storage: Arc<dyn Storage>, path: &Path) -> Result<Self, Error> {
         let resolved = storage.resolve(path).map_err(Error::io("open", path))?;
         let entries = storage.list(&resolved).map_err(Error::io("list", path))?;
@@ -185,7 +184,7 @@ impl LogDir {
         Self::open_root(storage, path, resolved, entries)
     }
 
-    /// As [`open`](Self::open), of a root that may be empty.
+    /// As [`open`](Self::open), of a log directory that may be empty.
     pub(super) fn open_root_for_writing(storage: Arc<dyn Storage>, root: &Path) -> Result<Self, Error> {
         let entries = storage.list(root).map_err(Error::io("list", root))?;
         let mut dir = Self::with_root_files(storage, root.to_path_buf())?;
@@ -198,7 +197,7 @@ impl LogDir {
         let mut dir = Self::with_root_files(storage, root)?;
         dir.partitions =
             vec![PartitionDir { topic_partition: name.topic_partition, path: path.to_path_buf() }];
-        // Read because it was asked for by name, but not in silence.
+        // An inactive replica is read when it is named explicitly, with a notice.
         dir.notices.extend(NoticeKind::of(name.state).map(|kind| Notice { path: path.to_path_buf(), kind }));
         Ok(dir)
     }
@@ -213,13 +212,13 @@ impl LogDir {
         if !dir.take_entries(entries) {
             return Err(Error::NotALogDirectory {
                 path: given.to_path_buf(),
-                reason: "it has no partition folders (topic-N), no checkpoint files and no meta.properties",
+                reason: "it has no partition directories (topic-N), no checkpoint files and no meta.properties",
             });
         }
         Ok(dir)
     }
 
-    /// Takes up what a root holds; whether there is anything that only a root holds.
+    /// Collects partitions and notices. Returns whether the entries identify a log directory.
     fn take_entries(&mut self, entries: Vec<Entry>) -> bool {
         let dir = self;
         let mut is_root = layout::has_root_files(&entries);
@@ -227,7 +226,7 @@ impl LogDir {
             let path = dir.root.join(&entry.name);
             let partition = entry.name.to_str().and_then(DirectoryName::parse);
             let kind = match (partition, entry.kind) {
-                _ if OTHER_FOLDERS.iter().any(|name| entry.name == *name) => {
+                _ if OTHER_DIRECTORIES.iter().any(|name| entry.name == *name) => {
                     is_root |= entry.kind == EntryKind::Directory;
                     continue;
                 }
@@ -240,8 +239,7 @@ impl LogDir {
                     kind
                 }
                 (None, EntryKind::Directory) => NoticeKind::Foreign,
-                // Plain files that Kafka does not know are ignored by it. What became of the files of the root was told
-                // when they were read.
+                // Kafka ignores unknown files. Symlinked checkpoints were reported when they were read.
                 (None, EntryKind::Link) if ROOT_FILES.iter().any(|name| entry.name == *name) => continue,
                 (None, EntryKind::Link) if !is_within(&*dir.storage, &dir.root, &path) => NoticeKind::Link,
                 _ => continue,
@@ -253,22 +251,20 @@ impl LogDir {
         is_root
     }
 
-    /// A directory without partitions, as the files of its root describe it.
-    ///
-    /// They are asked for one by one: the parent of a copied folder may be one that can be entered and not listed.
+    /// Reads the top-level files by name, because the parent of a copied partition may not be listable.
     fn with_root_files(storage: Arc<dyn Storage>, root: PathBuf) -> Result<Self, Error> {
         let has = |name: &str| -> Result<bool, Error> {
             let path = root.join(name);
             match storage.resolve(&path) {
                 Ok(_) => Ok(true),
                 Err(e) if e.kind() == ErrorKind::NotFound => Ok(false),
-                // Taken for absent, a file that cannot be reached would let a load forgive more than it may.
+                // Treating an inaccessible file as absent would make a load tolerate too much.
                 Err(e) => Err(Error::io("look for", path)(e)),
             }
         };
         let lock = root.join(LOCK);
-        let is_held = has(LOCK)?
-            && storage.is_locked(&lock).map_err(Error::io("look for a lock on", lock.as_path()))?;
+        let is_held =
+            has(LOCK)? && storage.is_locked(&lock).map_err(Error::io("check the lock on", lock.as_path()))?;
         let mut notices = Vec::new();
         let mut checkpoint = |name: &str| -> Result<Checkpoint, Error> {
             if !has(name)? {
@@ -356,38 +352,37 @@ impl LogDir {
         &self.storage
     }
 
-    /// The root, with all links followed.
+    /// The canonical path of the log directory.
     pub fn root(&self) -> &Path {
         &self.root
     }
 
-    /// The partitions, by topic and number. Folders that are stray, being moved or being deleted are not among them.
+    /// The partitions, sorted by topic and number, without `-stray`, `-future` and `-delete` directories.
     pub fn partitions(&self) -> &[PartitionDir] {
         &self.partitions
     }
 
-    /// What was passed over or mistrusted.
+    /// Files and directories that were skipped or are suspect.
     pub fn notices(&self) -> &[Notice] {
         &self.notices
     }
 
-    /// Whether a running broker holds the directory (its lock on `.lock`): then it changes while it is read.
+    /// Whether a running broker holds `.lock`. Files may then change while they are read.
     pub fn is_held(&self) -> bool {
         self.is_held
     }
 
-    /// Whether the last broker closed the directory cleanly.
+    /// Whether the directory has a clean-shutdown marker.
     pub fn is_clean_shutdown(&self) -> bool {
         self.clean_shutdown
     }
 
-    /// The segments of one of the [`partitions`](Self::partitions) as they are now, and what was passed over in its
-    /// folder.
+    /// Lists the current segments of one of the [`partitions`](Self::partitions), with notices for skipped files.
     ///
     /// # Errors
-    /// [`Error::Io`], also for a file of an unfinished replacement that cannot be read; [`Error::NotRead`] if the folder
-    /// is a link, or something with the name of a segment is no regular file of the root: a log without it would not be
-    /// complete.
+    /// [`Error::Io`], also for an unreadable `.swap` file; [`Error::NotRead`] if a segment is neither a regular file
+    /// nor a symlink to one in the log directory; [`Error::NotALogDirectory`] if the partition is itself a log
+    /// directory.
     pub fn snapshot(&self, partition: &PartitionDir) -> Result<(LogSnapshot, Vec<Notice>), Error> {
         self.pin(partition).map(|pinned| (pinned.snapshot, pinned.notices))
     }
@@ -416,7 +411,7 @@ impl LogDir {
                 }
                 (Some(name), EntryKind::Link) if is_within(&*self.storage, &self.root, &path) => {
                     let len = self.storage.open(&path).and_then(|file| file.size());
-                    let len = len.map_err(Error::io("look at the length of", &path))?;
+                    let len = len.map_err(Error::io("stat", &path))?;
                     files.push(NamedFile::new(name, path, len));
                     continue;
                 }
@@ -435,7 +430,7 @@ impl LogDir {
         let recovery_point = match &self.recovery_points {
             Checkpoint::Absent => RecoveryPoint::Absent,
             Checkpoint::Unreadable => RecoveryPoint::Unreadable,
-            // A negative number is no offset; 0 makes a broker look at everything.
+            // A missing or negative recovery point makes a broker recover the whole log.
             Checkpoint::Entries(points) => {
                 RecoveryPoint::At(points.get(&topic_partition).copied().unwrap_or(Offset(0)).max(Offset(0)))
             }
@@ -453,7 +448,7 @@ impl LogDir {
     }
 }
 
-/// Takes the lock of a root, as a broker does that uses it.
+/// Takes the lock that a running broker holds.
 pub(super) fn lock_root(storage: &dyn Storage, root: &Path) -> Result<FileLock, Error> {
     let path = root.join(LOCK);
     storage.lock_file(&path).map_err(|e| match e.kind() {
@@ -472,7 +467,7 @@ pub(super) fn refuse_symlink(storage: &dyn Storage, partition: &Path) -> Result<
     Err(Error::NotRead { path: partition.to_path_buf(), reason })
 }
 
-/// Whether a path, links followed, leads to something below the root.
+/// Whether a path resolves to something inside `root`.
 fn is_within(storage: &dyn Storage, root: &Path, path: &Path) -> bool {
     storage.resolve(path).is_ok_and(|target| target.starts_with(root))
 }

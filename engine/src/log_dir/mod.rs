@@ -1,9 +1,12 @@
-//! A log directory (an entry of Kafka's `log.dirs`): which partitions it holds, and what its own files say.
+//! Log directories, the entries of Kafka's `log.dirs`.
 //!
-//! [`LogDir`] opens one read-only: what a broker would delete, rename or create at its start is computed and left undone.
-//! A [`LogCopy`] is one of its logs, to be read as a consumer reads; [`Completions`] are the markers that it has.
-//! A [`StoppedLog`] takes markers that are to end its transactions while its broker does not run.
-//! [`LogRoot`] opens one to write to it, in a broker's place: it holds the lock, recovers, and keeps the checkpoints.
+//! | type | use |
+//! |---|---|
+//! | [`LogRoot`] | writes to a directory as a broker does: locks it, recovers its logs and maintains its checkpoints |
+//! | [`LogDir`] | a read-only view of the directory as a broker would see it after startup |
+//! | [`Cluster`] | chooses among the replicas in several brokers' directories |
+//! | [`LogCopy`], [`Completions`] | read a partition and its transaction markers without changing files |
+//! | [`StoppedLog`] | appends markers while the broker is stopped |
 
 pub mod checkpoint;
 mod cluster;

@@ -1,11 +1,11 @@
 use crate::types::TopicPartition;
 
-/// What a partition's folder is there for.
+/// The role of a partition directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DirectoryState {
     /// The partition's log.
     Live,
-    /// `-delete`: waits for its removal.
+    /// `-delete`: scheduled for deletion.
     Delete,
     /// `-future`: a replica that is being moved here.
     Future,
@@ -13,10 +13,10 @@ pub enum DirectoryState {
     Stray,
 }
 
-/// The name of a partition's folder, taken apart (LocalLog.parseTopicPartitionName).
+/// A parsed partition directory name (LocalLog.parseTopicPartitionName).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DirectoryName {
-    /// Topic and partition. The topic of a `-delete` or `-stray` folder may have been cut.
+    /// The topic and partition. In a `-delete` or `-stray` name, the topic may be truncated.
     pub topic_partition: TopicPartition,
     /// From the suffix.
     pub state: DirectoryState,
@@ -26,10 +26,10 @@ pub struct DirectoryName {
 const TOPIC_LEN_MAX: usize = 249;
 
 impl DirectoryName {
-    /// Reads a folder's name; `None` for one that is not a partition's.
+    /// Parses a directory name, or returns `None` if it is not a partition's.
     ///
-    /// Stricter than Kafka where Kafka takes what it never writes: a partition is `0|[1-9][0-9]*`, and a topic has
-    /// legal characters only.
+    /// Rejects names that Kafka accepts but never writes: the number must match `0|[1-9][0-9]*`, and the topic must be
+    /// legal.
     pub fn parse(name: &str) -> Option<Self> {
         let (state, base) = [
             ("-delete", DirectoryState::Delete),
@@ -51,11 +51,10 @@ impl DirectoryName {
     }
 }
 
-/// Most characters of a folder's name.
+/// Maximum length of a directory name.
 const NAME_LEN_MAX: usize = 255;
 
-/// A new name for the folder of a partition that waits for its removal (LocalLog.logDeleteDirName): the topic is cut
-/// where the name would be too long.
+/// Returns a unique `-delete` name (LocalLog.logDeleteDirName), truncating the topic if necessary.
 pub(super) fn deleted_name(partition: &TopicPartition) -> String {
     use std::hash::BuildHasher as _;
     // Each of these hashers has keys of its own.

@@ -1,4 +1,4 @@
-//! What goes from a root: old segments of its logs, and partitions that were deleted.
+//! Retention and partition deletion.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -12,13 +12,12 @@ use crate::log::DeletedSegments;
 use crate::types::TopicPartition;
 
 impl LogRoot {
-    /// Lets old segments go, as a broker does every five minutes (LogManager.cleanupLogs): from every log whose policy is
-    /// without `compact`. The others are the cleaner's, who calls [`Log::delete_old_segments`](crate::log::Log::delete_old_segments)
-    /// when he does not work on them. Gives the partitions from which something went, and those where that failed; one
-    /// does not keep the others from it.
+    /// Applies retention to every log whose cleanup policy lacks `compact`, as a broker does every five minutes
+    /// (LogManager.cleanupLogs). The cleaner does this for compacted logs. Time and size limits never apply to
+    /// `__transaction_state`.
     ///
-    /// No checkpoint file has to be written: a start takes the first segment for the log start, unless it was raised
-    /// above that.
+    /// Returns the partitions that had segments deleted or failed. One failure does not stop the others. No checkpoint
+    /// is written, because startup derives the log start offset from the first segment.
     pub fn delete_old_segments(
         &self,
         now_ms: i64,
@@ -27,7 +26,7 @@ impl LogRoot {
         for log in self.logs().iter().filter(|log| !log.config().cleanup_policy.compact) {
             let result = log.delete_old_segments(now_ms);
             let partition = log.topic_partition();
-            // One that was deleted meanwhile has nothing to keep, nor to complain of.
+            // Ignores a partition that was deleted concurrently.
             let is_there = self.log(partition).is_some_and(|current| Arc::ptr_eq(&current, log));
             if is_there && !matches!(&result, Ok(deleted) if deleted.count() == 0) {
                 results.insert(partition.clone(), result);
@@ -36,9 +35,9 @@ impl LogRoot {
         results
     }
 
-    /// Takes a partition out of use: its folder is renamed so that every start takes it for one that waits for its
-    /// removal, which [`remove_deleted`](Self::remove_deleted) does. Says whether there was one. Readers that hold bytes
-    /// of it go on undisturbed.
+    /// Deletes a partition and returns whether it existed. Cancels a running compaction pass, waits for it, and renames
+    /// the directory to `-delete`. [`remove_deleted`](Self::remove_deleted) removes it later. Bytes that readers hold
+    /// stay valid.
     ///
     /// # Errors
     /// [`Error::Io`]
@@ -53,9 +52,9 @@ impl LogRoot {
         let name = deleted_name(partition);
         let delay_ms = log.config().file_delete_delay_ms;
         let due = (now_ms.saturating_add(delay_ms), delay_ms);
-        // First, since one of which nothing is known is removed at once.
+        // Registered first, because an unknown `-delete` directory is removed immediately.
         self.deleted.lock().insert(name.clone().into(), due);
-        // Nobody may make one of the same name meanwhile; and where it cannot be renamed it stays.
+        // The lock keeps the name from being reused. If the rename fails, the log stays open.
         log.rename_directory(&self.path.join(&name))?;
         logs.remove(partition);
         self.remote_starts.lock().remove(partition);
@@ -66,12 +65,11 @@ impl LogRoot {
         Ok(true)
     }
 
-    /// Removes the folders of partitions that were deleted at least `file.delete.delay.ms` ago, or found deleted that long
-    /// ago when the root was opened; says how many. So it does with the deleted segments of all logs
-    /// ([`Log::remove_deleted`](crate::log::Log::remove_deleted)).
+    /// Removes partitions that were deleted, or found deleted at open, at least `file.delete.delay.ms` ago, and returns
+    /// their number. Also calls [`Log::remove_deleted`](crate::log::Log::remove_deleted) on every log.
     ///
     /// # Errors
-    /// The first failure; everything was tried.
+    /// The first failure, after everything was tried.
     pub fn remove_deleted(&self, now_ms: i64) -> Result<usize, Error> {
         let (mut removed, mut result) = (0, Ok(()));
         for log in self.logs() {
@@ -80,16 +78,16 @@ impl LogRoot {
         let mut deleted = self.deleted.lock();
         for entry in self.storage.list(&self.path).map_err(Error::io("list", &self.path))? {
             let name = entry.name.to_str().and_then(DirectoryName::parse);
-            // A link is not gone through: what lies behind it is not this root's.
+            // A symlink's target is not ours to delete.
             if entry.kind == EntryKind::Directory
                 && name.is_some_and(|name| name.state == DirectoryState::Delete)
                 && deleted.get_mut(&entry.name).is_none_or(|(due_ms, delay_ms)| {
-                    // A clock that was set back keeps none for longer.
+                    // Setting the clock back does not extend the delay.
                     *due_ms = now_ms.saturating_add(*delay_ms).min(*due_ms);
                     *due_ms <= now_ms
                 })
             {
-                match self.remove_folder(&self.path.join(&entry.name)) {
+                match self.remove_directory(&self.path.join(&entry.name)) {
                     Ok(()) => {
                         removed += 1;
                         deleted.remove(&entry.name);
@@ -106,11 +104,11 @@ impl LogRoot {
         Ok(removed)
     }
 
-    fn remove_folder(&self, folder: &Path) -> Result<(), Error> {
-        for file in self.storage.list(folder).map_err(Error::io("list", folder))? {
-            let path = folder.join(&file.name);
+    fn remove_directory(&self, directory: &Path) -> Result<(), Error> {
+        for file in self.storage.list(directory).map_err(Error::io("list", directory))? {
+            let path = directory.join(&file.name);
             remove_if_there(&*self.storage, &path).map_err(Error::io("remove", path))?;
         }
-        self.storage.remove_dir(folder).map_err(Error::io("remove", folder))
+        self.storage.remove_dir(directory).map_err(Error::io("remove", directory))
     }
 }

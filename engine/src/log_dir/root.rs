@@ -1,4 +1,4 @@
-//! A log directory that is written to (Kafka's LogManager, one directory of it).
+//! A writable log directory (one directory of Kafka's LogManager).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -23,17 +23,17 @@ use crate::io::{FileLock, Storage, read_small, remove_if_there, replace_file};
 use crate::log::{Log, LogConfig, LogOwner, LogRecovery, LogState};
 use crate::types::{Offset, TopicPartition};
 
-/// How a root is opened.
+/// Options for [`LogRoot::open`].
 pub struct OpenOptions<'a> {
     /// Threads that recover partitions (`num.recovery.threads.per.data.dir`).
     pub threads: NonZero<usize>,
     /// The settings of each partition.
     pub config: &'a (dyn Fn(&TopicPartition) -> LogConfig + Sync),
-    /// Whether a log that ends below its log start may be emptied, as a broker does without asking.
+    /// Whether to empty a log that ends before its log start offset, as a broker does.
     pub may_reset: bool,
-    /// The time, ms since the epoch.
+    /// The current Unix time in ms.
     pub now_ms: i64,
-    /// Told after each partition: how many are done, and of how many.
+    /// Called after each partition with the number done and the total.
     pub progress: Option<&'a (dyn Fn(usize, usize) + Sync)>,
 }
 
@@ -48,18 +48,20 @@ impl fmt::Debug for OpenOptions<'_> {
     }
 }
 
-/// A log directory that this process alone writes to: it holds the lock that a broker would hold. Partitions whose
-/// folders could not be opened do not keep the others from being used.
+/// A log directory that this process writes to exclusively, holding the broker's lock. A partition that fails to open
+/// does not affect the others.
+///
+/// To change another user's directory, open it with [`PreservingFileSystem`](crate::io::PreservingFileSystem).
 #[derive(Debug)]
 pub struct LogRoot {
     pub(super) storage: Arc<dyn Storage>,
     pub(super) path: PathBuf,
     pub(super) logs: RwLock<BTreeMap<TopicPartition, Arc<Log>>>,
-    /// When the folders of deleted partitions may go, and how long after they were deleted that is, by name.
+    /// The due time and delay of each `-delete` directory, in ms.
     pub(super) deleted: Mutex<BTreeMap<OsString, (i64, i64)>>,
     failed: BTreeMap<TopicPartition, Error>,
     notices: Vec<Notice>,
-    /// What the checkpoints said of partitions that are not open: to be written again.
+    /// Checkpoint entries of partitions that are not open, which are written back unchanged.
     kept: Mutex<[BTreeMap<TopicPartition, Offset>; 3]>,
     /// Checkpointed log start offsets at or below the first local segment, which tiered partitions need. Each is paired
     /// with the local log start offset at open, and is preserved until that changes.
@@ -70,20 +72,20 @@ pub struct LogRoot {
     pub(super) points: Arc<Checkpoints>,
 }
 
-/// The checkpoint files as they were written last. Every log holds it, and with it the lock of the root.
+/// The checkpoints as last written. Every log holds a reference, which keeps the directory locked.
 #[derive(Debug)]
 pub(super) struct Checkpoints {
     storage: Arc<dyn Storage>,
     path: PathBuf,
     /// In the order of [`CHECKPOINTS`]. Files are written by one thread at a time.
     files: Mutex<[BTreeMap<TopicPartition, Offset>; 3]>,
-    /// Where the next cleaning of each partition begins, also of those that are not open.
+    /// The first dirty offset of each partition, open or not.
     cleaner_offsets: Mutex<BTreeMap<TopicPartition, Offset>>,
     _lock: FileLock,
 }
 
 impl Checkpoints {
-    /// Before or after there is another partition of this name.
+    /// Keeps a new partition from inheriting the offset of a deleted one.
     pub(super) fn forget_cleaner_offset(&self, partition: &TopicPartition) -> Result<(), Error> {
         let mut offsets = self.cleaner_offsets.lock();
         if offsets.remove(partition).is_some() { self.write(CLEANER_OFFSETS, &offsets) } else { Ok(()) }
@@ -109,32 +111,34 @@ impl LogOwner for Checkpoints {
     }
 }
 
-/// Says whether there was something to lower.
+/// Returns whether the entry changed.
 fn lower(entries: &mut BTreeMap<TopicPartition, Offset>, partition: &TopicPartition, offset: Offset) -> bool {
     entries.get_mut(partition).filter(|entry| **entry > offset).map(|entry| *entry = offset).is_some()
 }
 
-/// What opening a root took.
+/// The recovery that [`LogRoot::open`] performed.
 #[derive(Debug, Default)]
 pub struct RootRecovery {
-    /// Whether the root had been shut down cleanly.
+    /// Whether the previous shutdown was clean.
     pub was_clean: bool,
-    /// What was done to each partition that is open now.
+    /// The recovery of each partition that was opened.
     pub partitions: BTreeMap<TopicPartition, LogRecovery>,
 }
 
-/// Most bytes of `partition.metadata`, which has 43.
+/// Size limit for `partition.metadata`, which normally has 43 bytes.
 const PARTITION_METADATA_BYTES_MAX: usize = 4096;
-/// The checkpoint files of a root, in the order of [`LogRoot::kept`].
+/// The checkpoint files of a log directory, in the order of [`LogRoot::kept`].
 const CHECKPOINTS: [&str; 3] = [RECOVERY_POINTS, LOG_STARTS, HIGH_WATERMARKS];
 
 impl LogRoot {
-    /// Opens a root: takes its lock, removes the clean-shutdown file, so that a crash from here on counts as one, and
-    /// opens and recovers every partition.
+    /// Opens or creates a log directory. Takes the lock, removes the clean-shutdown marker and recovers every
+    /// partition. After an unclean shutdown, `-future`, `-stray` and `-delete` logs are also recovered, but not kept
+    /// open.
     ///
     /// # Errors
-    /// [`Error::HeldByBroker`]; [`Error::Checkpoint`] for a malformed checkpoint file of the root: nothing was changed
-    /// then but the clean-shutdown file is still there; [`Error::Io`]; [`Error::Threads`].
+    /// [`Error::HeldByBroker`]; [`Error::NotALogDirectory`] for the parent of a log directory; [`Error::Checkpoint`]
+    /// for a malformed checkpoint, in which case the logs and the marker are unchanged; [`Error::Io`];
+    /// [`Error::Threads`].
     pub fn open(
         storage: Arc<dyn Storage>,
         path: &Path,
@@ -171,7 +175,7 @@ impl LogRoot {
         let found = LogDir::open_root_for_writing(Arc::clone(&storage), &path)?;
         let was_clean = found.is_clean_shutdown();
         let clean = path.join(CLEAN_SHUTDOWN);
-        // Also where there is none: whoever removed it may not have got as far as this.
+        // Syncs even if the marker is absent: an earlier removal may not be durable.
         remove_if_there(&*storage, &clean).map_err(Error::io("remove", &clean))?;
         storage.sync_directory(&path).map_err(Error::sync(&path))?;
 
@@ -232,7 +236,7 @@ impl LogRoot {
             failed = failed.len(),
             "opened log directory"
         );
-        // Deleted before the stop: their time begins anew, as in a broker.
+        // As in a broker, the deletion delay restarts.
         let mut deleted = BTreeMap::new();
         for entry in storage.list(&path).map_err(Error::io("list", &path))? {
             let name = entry.name.to_str().and_then(DirectoryName::parse);
@@ -241,7 +245,7 @@ impl LogRoot {
                 deleted.insert(entry.name, (options.now_ms.saturating_add(delay_ms), delay_ms));
             }
         }
-        // Where a log was cut below it, it would soon count for new records.
+        // A cleaner offset after the log end would mark new records as compacted.
         let known = cleaner_offsets.len();
         cleaner_offsets.retain(|partition, offset| {
             logs.get(partition).is_none_or(|log: &Arc<Log>| *offset <= log.log_end_offset())
@@ -275,7 +279,7 @@ impl LogRoot {
         Ok((root, recovery))
     }
 
-    /// The root, with all links followed.
+    /// The canonical path of the log directory.
     pub fn path(&self) -> &Path {
         &self.path
     }
@@ -295,16 +299,17 @@ impl LogRoot {
         &self.failed
     }
 
-    /// Folders and files that were passed over.
+    /// Files and directories that were not opened as partitions.
     pub fn notices(&self) -> &[Notice] {
         &self.notices
     }
 
-    /// Makes the log of a new partition, with the id of its topic if there is one; an open one is returned as it is.
+    /// Creates a partition and stores its topic id, if given. If the partition exists, returns its log with its current
+    /// settings, after [reopening](Self::reopen) it if it is poisoned.
     ///
     /// # Errors
-    /// [`Error::Io`]; [`Error::Config`]; [`Error::InconsistentTopicId`]; [`Error::NotRead`] for a partition that could not be opened, or a name that no
-    /// topic can have.
+    /// [`Error::Io`]; [`Error::Config`]; [`Error::InconsistentTopicId`]; [`Error::NotRead`] for an illegal name or a
+    /// partition that failed to open.
     pub fn create(
         &self,
         partition: &TopicPartition,
@@ -328,7 +333,7 @@ impl LogRoot {
         if !is_name || self.failed.contains_key(partition) {
             let reason = match self.failed.get(partition) {
                 Some(error) => error.to_string(),
-                None => "no name that a partition can have".to_owned(),
+                None => "not a legal partition name".to_owned(),
             };
             return Err(Error::NotRead { path, reason });
         }
@@ -337,7 +342,7 @@ impl LogRoot {
             kept.iter_mut().filter_map(|entries| entries.remove(partition)).count() > 0
         };
         if is_known {
-            // What was true of another partition of this name must not come to count for the new one.
+            // Drops the entries of an earlier partition with this name.
             self.write_checkpoints(&logs)?;
         }
         self.points.forget_cleaner_offset(partition)?;
@@ -391,7 +396,7 @@ impl LogRoot {
         Ok(Some(log))
     }
 
-    /// Writes a topic's id into a partition's folder, or makes sure that it is the one that is there.
+    /// Writes `partition.metadata`, or checks the existing one.
     fn keep_topic_id(&self, directory: &Path, topic_id: Uuid) -> Result<(), Error> {
         let path = directory.join("partition.metadata");
         match read_small(&*self.storage, &path, PARTITION_METADATA_BYTES_MAX) {
@@ -412,8 +417,8 @@ impl LogRoot {
         }
     }
 
-    /// Writes the checkpoint files: recovery points, log starts and high watermarks of all partitions, those of partitions
-    /// that could not be opened as they were.
+    /// Checkpoints recovery points, log start offsets and high watermarks. Preserves the entries of partitions that are
+    /// not open, and the log start offsets of tiered partitions.
     ///
     /// # Errors
     /// [`Error::Io`]
@@ -424,7 +429,7 @@ impl LogRoot {
 
     fn write_checkpoints(&self, logs: &BTreeMap<TopicPartition, Arc<Log>>) -> Result<(), Error> {
         for log in logs.values().filter(|log| log.log_start_offset() > log.recovery_point()) {
-            // A log must not end below its start after a power loss. One that fails tells whoever appends to it.
+            // A log must not end before its start after a power failure. A failed flush poisons the log.
             let _ = log.flush(log.log_start_offset());
         }
         let mut written = self.points.files.lock();
@@ -448,24 +453,21 @@ impl LogRoot {
         Ok(())
     }
 
-    /// Where the next cleaning of a partition begins, as `cleaner-offset-checkpoint` says; `None` for one that was never
-    /// cleaned. The log may begin above it by now.
+    /// The first dirty offset in `cleaner-offset-checkpoint`, or `None` if the partition was never compacted. It may be
+    /// below the log start offset.
     pub fn cleaner_offset(&self, partition: &TopicPartition) -> Option<Offset> {
         self.points.cleaner_offsets.lock().get(partition).copied()
     }
 
-    /// Stores where the next cleaning of a log begins, and brings it to the device. Says whether it did: not for a log that was
-    /// truncated since there were so many [truncations](Log::truncations), closed or deleted.
-    ///
-    /// # Errors
-    /// [`Error::Io`]
+    /// Durably stores the first dirty offset. Returns `false` if the log was closed or deleted, or its [truncation
+    /// count](Log::truncations) changed.
     pub(crate) fn set_cleaner_offset(
         &self,
         log: &Log,
         truncations: u64,
         offset: Offset,
     ) -> Result<bool, Error> {
-        // Whoever truncates the log after this waits for the file, and lowers what is in it then.
+        // A later truncation waits for this lock, then lowers the offset.
         let offsets = log.unless_truncated(truncations, || self.points.cleaner_offsets.lock());
         let Some(mut offsets) = offsets else { return Ok(false) };
         offsets.insert(log.topic_partition().clone(), offset);
@@ -473,12 +475,11 @@ impl LogRoot {
         Ok(true)
     }
 
-    /// Brings every log to the device and closes it, writes the checkpoint files and, if all went well, the
-    /// clean-shutdown file last; the lock is given up. Where partitions could not be opened the root stays marked as not
-    /// cleanly shut down, unless it was before.
+    /// Syncs and closes every log, writes the checkpoints and then the clean-shutdown marker, and releases the lock.
+    /// The marker is withheld if a log could not be recovered after an unclean shutdown.
     ///
     /// # Errors
-    /// The first failure; every log was tried. The next start recovers.
+    /// The first failure, after every log was tried. The next startup then runs recovery.
     pub fn close(self, broker_epoch: i64) -> Result<(), Error> {
         let mut result = Ok(());
         for log in self.logs() {
@@ -498,10 +499,10 @@ impl LogRoot {
     }
 }
 
-/// The partitions that several roots hold, each with the folders.
+/// Checks that no partition is in two log directories of one broker, which would keep Kafka from starting.
 ///
 /// # Errors
-/// [`Error::DuplicatePartition`] for one that lies in two of them, with which no broker starts.
+/// [`Error::DuplicatePartition`]
 pub fn check_duplicates<'r>(roots: impl IntoIterator<Item = &'r LogRoot>) -> Result<(), Error> {
     let mut seen: BTreeMap<TopicPartition, PathBuf> = BTreeMap::new();
     for root in roots {

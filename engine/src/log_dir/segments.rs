@@ -11,7 +11,7 @@ use crate::segment::{
 };
 use crate::types::Offset;
 
-/// A regular file of a partition's folder with a segment file's name.
+/// A regular file of a partition's directory with a segment file's name.
 pub(super) struct NamedFile {
     pub(super) name: SegmentFileName,
     pub(super) info: SegmentInfo,
@@ -25,13 +25,7 @@ impl NamedFile {
 
 const BUFFER_BYTES: usize = 32 << 10;
 
-/// The segments by rising base offset.
-///
-/// Cost: nothing beyond the listing, except for a folder with an unfinished replacement, whose `.log.swap` files are
-/// walked by their headers.
-///
-/// # Errors
-/// [`Error::Io`] for a `.log.swap` file that cannot be read.
+/// Returns the segments, sorted by base offset. Reads only `.log.swap` files.
 pub(super) fn segments(storage: &dyn Storage, files: &[NamedFile]) -> Result<Vec<SegmentInfo>, Error> {
     let names: Vec<_> = files.iter().map(|file| file.name).collect();
     let (kept, _) = resolve_swaps(&names, |swap| {

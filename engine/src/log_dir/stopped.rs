@@ -1,14 +1,13 @@
-//! Ending transactions in the directory of a broker that does not run.
+//! Appends transaction markers to a stopped broker's log.
 //!
-//! No batch that is there is touched, nor any file with one. The markers get a segment of their own at the log end, which is
-//! there as a whole or not at all, wherever it is cut off:
+//! No existing batch is changed. The markers go into a new segment, which appears atomically:
 //!
-//! 1. Its files are written as `.cleaned`, which every start removes, and brought to the device.
-//! 2. `.timeindex`, `.txnindex` and `.log` get their names. A start removes indexes that have no `.log`; of a segment
-//!    without an `.index` it makes all indexes anew, also after a clean stop.
-//! 3. `.index` gets its name.
+//! 1. Its files are written as `.cleaned`, which startup deletes, and synced.
+//! 2. `.timeindex`, `.txnindex` and `.log` are renamed. Startup deletes indexes that have no `.log`, and rebuilds all
+//!    indexes of a segment that has no `.index`, even after a clean shutdown.
+//! 3. `.index` is renamed.
 //!
-//! Where the last segment of the log is empty, the new one has its name, and takes its place after its `.index` is gone.
+//! An empty last segment is replaced, after its `.index` is deleted.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -25,12 +24,11 @@ use crate::producer_state::ProducerRejection;
 use crate::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};
 use crate::types::Offset;
 
-/// The log of a partition whose broker does not run, open for markers to be added. Until it is dropped no broker can begin
-/// to use its directory.
+/// A stopped broker's log, open for appending markers. It holds the directory lock until it is dropped.
 #[derive(Debug)]
 pub struct StoppedLog {
     log: Log,
-    /// What is in memory only.
+    /// Changes that exist only in memory.
     changes: Overlay,
     storage: Arc<dyn Storage>,
     _lock: FileLock,
@@ -41,23 +39,22 @@ pub struct StoppedLog {
 pub struct AddedMarkers {
     /// For each marker, in order, its offset or why it was refused.
     pub results: Vec<Result<Offset, ProducerRejection>>,
-    /// The leader epoch that they have: the last one of the log.
+    /// The leader epoch of the markers, which is the log's latest.
     pub leader_epoch: i32,
-    /// The log's offsets, as they are for the leader of a partition without other replicas.
+    /// The log's offsets, assuming a single replica.
     pub offsets: LogOffsets,
-    /// The `.log` file that they lie in; `None` where all were refused.
+    /// The `.log` file with the markers, or `None` if all were rejected.
     pub segment: Option<PathBuf>,
 }
 
 impl LogDir {
-    /// Opens the log of one of the [`partitions`](Self::partitions) to add markers to it. Nothing is written by this but the
-    /// lock file, if there is none.
+    /// Opens one of the [`partitions`](Self::partitions) for appending markers. Creates only the lock file.
     ///
     /// Cost: as [`open_log`](Self::open_log).
     ///
     /// # Errors
-    /// [`Error::HeldByBroker`]; [`Error::NeedsRecovery`] where the directory was not cleanly shut down, or the log does not
-    /// end with a whole batch; else as [`open_log`](Self::open_log).
+    /// [`Error::HeldByBroker`]; [`Error::NeedsRecovery`] after an unclean shutdown or for a torn tail;
+    /// [`Error::NotRead`] for a symlinked partition; otherwise as [`open_log`](Self::open_log).
     pub fn open_stopped(&self, partition: &PartitionDir) -> Result<StoppedLog, Error> {
         let storage = Arc::clone(self.storage());
         refuse_symlink(&*storage, &partition.path)?;
@@ -80,7 +77,7 @@ impl LogDir {
         if recovery.lost_records() {
             return Err(needs_recovery(
                 &partition.path,
-                "its last batches cannot be read, or end below its start",
+                "its last batches cannot be read, or it ends before its log start offset",
             ));
         }
         Ok(StoppedLog { log, changes, storage, _lock: lock })
@@ -88,17 +85,16 @@ impl LogDir {
 }
 
 impl StoppedLog {
-    /// The log as it is.
+    /// The log, for reading.
     pub fn log(&self) -> &Log {
         &self.log
     }
 
-    /// Adds markers, those that the rules allow (see [`Log::append_markers`]). They are on the device when this returns, and
-    /// the directory is as cleanly shut down as before.
+    /// Appends the markers that [`Log::append_markers`] accepts, and syncs them. The clean-shutdown marker stays valid.
     ///
     /// # Errors
-    /// [`AppendError`]. Then none was added, and the files are as they were, unless the storage fails again while that is
-    /// seen to: a start finds all of the markers then, or none.
+    /// [`AppendError`]. The files are then unchanged. If the rollback fails too, startup finds all of the markers or
+    /// none.
     pub fn append_markers(self, markers: &[MarkerRequest], now_ms: i64) -> Result<AddedMarkers, AppendError> {
         let Self { log, changes, storage, _lock } = self;
         log.roll(now_ms)?;
@@ -114,18 +110,18 @@ impl StoppedLog {
             return Ok(added);
         }
         if log.segment_base_offsets().last() != Some(&base_offset) {
-            let reason = format!("{} markers are more than one segment holds", markers.len());
+            let reason = format!("{} markers do not fit in one segment", markers.len());
             return Err(Error::Config { reason }.into());
         }
         log.close()?;
-        let segment = NewSegment { storage: &*storage, folder: log.directory(), base_offset };
+        let segment = NewSegment { storage: &*storage, directory: log.directory(), base_offset };
         segment.take_over(&changes)?;
         added.segment = Some(segment.path(SegmentFileKind::Log, SegmentFileState::Live));
         Ok(added)
     }
 }
 
-/// The leader epoch of the last batch, 0 where there is none: for a log whose file of epochs is gone.
+/// The leader epoch of the last batch, or 0. Used if `leader-epoch-checkpoint` is missing.
 fn last_batch_epoch(log: &Log) -> Result<i32, Error> {
     let last = Offset(log.log_end_offset().0 - 1).max(log.log_start_offset());
     let read = log.read(last, 1, ReadUpTo::LogEnd, true)?;
@@ -133,34 +129,34 @@ fn last_batch_epoch(log: &Log) -> Result<i32, Error> {
     Ok(epoch.max(0))
 }
 
-/// The files of a segment, in the order in which they get their names. Without the last one it is not taken for sound.
+/// A segment's files in rename order. Without the last one, startup recovers the segment.
 const FILES: [SegmentFileKind; 4] = [
     SegmentFileKind::TimeIndex,
     SegmentFileKind::TransactionIndex,
     SegmentFileKind::Log,
     SegmentFileKind::OffsetIndex,
 ];
-/// Most bytes of such a file: far more than the markers of a segment take.
+/// Size limit for one of those files.
 const BYTES_MAX: usize = i32::MAX as usize;
 
-/// A segment that comes to be the last one of a log.
+/// The segment that becomes the active one.
 struct NewSegment<'s> {
     storage: &'s dyn Storage,
-    folder: PathBuf,
+    directory: PathBuf,
     base_offset: Offset,
 }
 
 impl NewSegment<'_> {
     fn path(&self, kind: SegmentFileKind, state: SegmentFileState) -> PathBuf {
-        self.folder.join(SegmentFileName { offset: self.base_offset, kind, state }.to_string())
+        self.directory.join(SegmentFileName { offset: self.base_offset, kind, state }.to_string())
     }
 
-    /// Makes the files that the segment has in an overlay.
+    /// Copies the segment's files from the overlay to storage.
     fn take_over(&self, changes: &Overlay) -> Result<(), Error> {
         let is_new = match self.storage.open(&self.path(SegmentFileKind::Log, SegmentFileState::Live)) {
             Ok(_) => false,
             Err(e) if e.kind() == ErrorKind::NotFound => true,
-            Err(e) => return Err(Error::io("look for a segment in", &self.folder)(e)),
+            Err(e) => return Err(Error::io("look for a segment in", &self.directory)(e)),
         };
         let written = self.write(changes);
         let result = written.and_then(|kinds| self.name(&kinds));
@@ -170,7 +166,7 @@ impl NewSegment<'_> {
         result
     }
 
-    /// Writes the files as `.cleaned`; says which there are.
+    /// Writes the files as `.cleaned`, and returns their kinds.
     fn write(&self, changes: &Overlay) -> Result<Vec<SegmentFileKind>, Error> {
         let mut kinds = Vec::with_capacity(FILES.len());
         for kind in FILES {
@@ -192,7 +188,7 @@ impl NewSegment<'_> {
         Ok(kinds)
     }
 
-    /// Gives the files their names.
+    /// Renames the files to their final names.
     fn name(&self, kinds: &[SegmentFileKind]) -> Result<(), Error> {
         let index = self.path(SegmentFileKind::OffsetIndex, SegmentFileState::Live);
         if remove_if_there(self.storage, &index).map_err(Error::io("remove", &index))? {
@@ -210,11 +206,11 @@ impl NewSegment<'_> {
     }
 
     fn sync_names(&self) -> Result<(), Error> {
-        self.storage.sync_directory(&self.folder).map_err(Error::sync(&self.folder))
+        self.storage.sync_directory(&self.directory).map_err(Error::sync(&self.directory))
     }
 
-    /// After a failure. Where an empty segment was to be replaced, what has a name stays: without an `.index` the next start
-    /// puts it right.
+    /// Rolls back after a failure. Files that replaced an empty segment stay: without an `.index`, startup repairs
+    /// them.
     fn undo(&self, is_new: bool) {
         let states: &[_] = match is_new {
             true => &[SegmentFileState::Live, SegmentFileState::Cleaned],
@@ -222,7 +218,7 @@ impl NewSegment<'_> {
         };
         for state in states {
             for kind in FILES.into_iter().rev() {
-                // What cannot be removed is removed by the next start, or found to be whole.
+                // Startup deletes any leftovers, or finds them complete.
                 let _ = remove_if_there(self.storage, &self.path(kind, *state));
             }
         }

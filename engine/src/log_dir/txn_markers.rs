@@ -1,5 +1,4 @@
-//! The markers of many transactions on many partitions: what the leaders on a broker do with a WriteTxnMarkers request
-//! (KafkaApis.handleWriteTxnMarkersRequest).
+//! Writes the markers of a WriteTxnMarkers request (KafkaApis.handleWriteTxnMarkersRequest).
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -10,18 +9,18 @@ use crate::producer_state::ProducerRejection;
 use crate::sync::{Durability, JoinedTicket, Ticket};
 use crate::types::{Offset, TopicPartition};
 
-/// A transaction that ends: one entry of a request.
+/// One transaction in a WriteTxnMarkers request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EndedTransaction {
-    /// What its markers say.
+    /// The marker to write.
     pub marker: TransactionMarker,
-    /// Version of transactions that the producer uses: 0, 1 or 2.
+    /// The producer's transaction version: 0, 1 or 2.
     pub transaction_version: i16,
-    /// Where it has data.
+    /// The transaction's partitions.
     pub partitions: Vec<TopicPartition>,
 }
 
-/// A log that this broker leads, and its epoch as the leader.
+/// A log that this broker leads, with its leader epoch.
 #[derive(Clone, Debug)]
 pub struct LedLog {
     /// The log.
@@ -43,7 +42,7 @@ pub enum MarkerError {
     /// The group coordinator of an offsets partition is not ready: loading, not available, or elsewhere.
     #[error("the group coordinator of the partition is not ready")]
     GroupCoordinatorNotReady,
-    /// The rules about epochs refuse it.
+    /// The producer or coordinator epoch was rejected.
     #[error(transparent)]
     Producer(#[from] ProducerRejection),
     /// The log could not be written to. The marker may be in it: sending it again is harmless.
@@ -58,11 +57,11 @@ impl From<AppendError> for MarkerError {
 }
 
 impl MarkerError {
-    /// Kafka's name of the error that the coordinator is told.
+    /// The name of the Kafka error to return to the coordinator.
     pub fn error_name(&self) -> &'static str {
         match self {
             Self::UnknownTopicOrPartition => "UNKNOWN_TOPIC_OR_PARTITION",
-            // A transaction coordinator knows the errors of group coordinators only as this one, which it tries again after.
+            // Kafka maps group coordinator errors to this retriable error.
             Self::NotLeaderOrFollower | Self::GroupCoordinatorNotReady => "NOT_LEADER_OR_FOLLOWER",
             Self::Producer(rejection) => rejection.error_name(),
             Self::Log(error) => error.error_name().unwrap_or("UNKNOWN_SERVER_ERROR"),
@@ -73,32 +72,30 @@ impl MarkerError {
 /// A marker that is in a log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WrittenMarker {
-    /// What it says.
+    /// The marker.
     pub marker: TransactionMarker,
     /// Its offset.
     pub offset: Offset,
 }
 
-/// What became of one transaction.
+/// The result for one transaction.
 #[derive(Debug)]
 pub struct EndedResult {
     /// For each of its partitions, in order, the offset of the marker or why there is none.
     pub partitions: Vec<Result<Offset, MarkerError>>,
-    /// Done once all markers that were written are as durable as the modes of their logs promise. A record that says that the
-    /// transaction is complete belongs behind that.
+    /// Completes when all written markers are as durable as their logs' modes promise. Wait for it before recording the
+    /// transaction as complete.
     pub ticket: JoinedTicket,
 }
 
-/// Ends transactions: each partition gets all of its markers by one append, in the order of the transactions.
+/// Writes the markers of `transactions` in order, with one append per partition.
 ///
-/// | argument | what |
-/// |---|---|
-/// | `lead` | the log of a partition if this broker leads it, else why it takes no markers |
-/// | `written` | told of each marker that is in a log, on the device if its mode is to have that at once, partition by partition: a group coordinator commits or drops the offsets that are pending in an offsets partition |
+/// `lead` returns a partition's log if this broker leads it. `written` is called for each appended marker, partition by
+/// partition, after the sync if the log syncs each append. A group coordinator uses it to commit or discard pending
+/// offsets.
 ///
-/// All partitions are written to before the first is brought to the device, where their modes ask for that at once. In the
-/// page-cache mode a power loss can take the markers of a transaction that is known to be complete, as with Kafka, which
-/// leaves that to replicas.
+/// All partitions are written before the first is synced. In page-cache mode, a power failure can lose the markers of a
+/// completed transaction. Kafka relies on replication for that case.
 pub fn end_transactions(
     transactions: &[EndedTransaction],
     now_ms: i64,

@@ -1,4 +1,4 @@
-//! The small text files that say who a log root or a partition is and how it was left: `meta.properties`
+//! The small text files that identify a log directory or partition and record a clean shutdown: `meta.properties`
 //! (Kafka's MetaProperties), `partition.metadata` (PartitionMetadataFile) and `.kafka_cleanshutdown`
 //! (CleanShutdownFileHandler).
 //!
@@ -17,18 +17,18 @@ use std::str::FromStr;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum IdentityFault {
-    /// Bytes that are no UTF-8.
-    #[error("byte {0} is no text")]
+    /// Invalid UTF-8 at this byte position.
+    #[error("invalid UTF-8 at byte {0}")]
     NotText(usize),
     /// A line or key is missing.
     #[error("{0} is missing")]
     Missing(&'static str),
-    /// The content behind a label or key is not what it must be.
-    #[error("{name} is {text:?}")]
+    /// A label or key has an invalid value.
+    #[error("invalid {name}: {text:?}")]
     Invalid {
         /// The label or key.
         name: &'static str,
-        /// What stands there, cut to 100 characters.
+        /// The value, truncated to 100 characters.
         text: String,
     },
 }
@@ -51,13 +51,13 @@ const BASE64_URL: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuv
 impl fmt::Display for Uuid {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let bits = u128::from_be_bytes(self.0);
-        // 21 characters of six bits; the last has two bits and four zeros behind them.
+        // 21 characters of six bits, then one with two bits and four zeros.
         let digits = (0..22).map(|i| if i < 21 { bits >> (122 - 6 * i) } else { bits << 4 } & 63);
         f.pad(&digits.map(|digit| char::from(BASE64_URL[digit as usize])).collect::<String>())
     }
 }
 
-/// A text that is no Uuid.
+/// A string is not a valid [`Uuid`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("not an id of 22 characters of URL-safe base64")]
 pub struct NotAUuid;
@@ -80,18 +80,17 @@ impl FromStr for Uuid {
 /// Content of a partition's `partition.metadata`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PartitionMetadata {
-    /// 0 today; any number from 0 on is read.
+    /// Currently 0. Any non-negative version is accepted.
     pub version: i32,
     /// Id of the partition's topic, not all zero.
     pub topic_id: Uuid,
 }
 
 impl PartitionMetadata {
-    /// Reads a whole file. Lines behind the second are ignored. Unlike Kafka, which takes any, the labels must be
-    /// right.
+    /// Parses the first two lines of the file. Unlike Kafka, checks their labels.
     ///
     /// # Errors
-    /// An [`IdentityFault`]; then the topic id is not known.
+    /// An [`IdentityFault`]; the topic id is then unknown.
     pub fn parse(file: &[u8]) -> Result<Self, IdentityFault> {
         let text = str::from_utf8(file).map_err(|fault| IdentityFault::NotText(fault.valid_up_to()))?;
         let mut lines = lines(text);
@@ -113,7 +112,7 @@ impl PartitionMetadata {
     }
 }
 
-/// What stands behind `label`, a colon and at least one blank.
+/// Returns the text after `label`, a colon and at least one blank.
 fn labelled<'a>(line: Option<&'a str>, label: &'static str) -> Result<&'a str, IdentityFault> {
     let line = line.ok_or(IdentityFault::Missing(label))?;
     let rest = line.strip_prefix(label).and_then(|rest| rest.strip_prefix(':'));
@@ -122,16 +121,15 @@ fn labelled<'a>(line: Option<&'a str>, label: &'static str) -> Result<&'a str, I
     Ok(text.trim_start_matches([' ', '\t']))
 }
 
-/// Content of a log root's `.kafka_cleanshutdown`. That the file exists is what counts.
+/// The content of `.kafka_cleanshutdown`. The file's existence marks a clean shutdown.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CleanShutdown {
-    /// Epoch of the broker that stopped; `None` where the file does not say it in a readable way, as the empty file
-    /// of Kafka up to 3.6.
+    /// The broker epoch at shutdown. `None` if unreadable, as in the empty file of Kafka 3.6 and earlier.
     pub broker_epoch: Option<i64>,
 }
 
 impl CleanShutdown {
-    /// Reads a whole file. Content that cannot be read is no error: the epoch is unknown then.
+    /// Parses the file. Unreadable content gives an unknown epoch.
     pub fn parse(file: &[u8]) -> Self {
         Self { broker_epoch: str::from_utf8(file).ok().and_then(|text| json_integer(text, "brokerEpoch")) }
     }
@@ -195,7 +193,7 @@ fn json_value_bytes(text: &str) -> Option<usize> {
     None
 }
 
-/// Content of a log root's `meta.properties`. Read only: rewriting it would lose the keys not known here.
+/// The content of `meta.properties`. It has no encoder, because rewriting the file would lose unknown keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MetaProperties {
     /// 0 or 1.
@@ -204,16 +202,15 @@ pub struct MetaProperties {
     pub node_id: Option<i32>,
     /// Id of the cluster; version 1 always has it.
     pub cluster_id: Option<String>,
-    /// Id of this log root.
+    /// Id of this log directory.
     pub directory_id: Option<Uuid>,
 }
 
 impl MetaProperties {
-    /// Reads a whole file. Keys not known here are ignored; of a repeated key the last one counts.
+    /// Parses the file. Unknown keys are ignored, and the last of a repeated key wins.
     ///
     /// # Errors
-    /// An [`IdentityFault`] for another version than 0 and 1, a missing key that version 1 demands, or a value that
-    /// is not of its type.
+    /// An [`IdentityFault`] for a version other than 0 or 1, a missing required key, or an invalid value.
     pub fn parse(file: &[u8]) -> Result<Self, IdentityFault> {
         let properties = java_properties(file);
         let get = |key| properties.get(key).map(String::as_str);
@@ -409,7 +406,7 @@ mod tests {
         assert_eq!(parse("version=1\ncluster.id=a"), IdentityFault::Missing("node.id"));
         assert_eq!(parse("version=1\nnode.id=1"), IdentityFault::Missing("cluster.id"));
         assert_eq!(parse("broker.id=4294967296"), IdentityFault::invalid("broker.id", "4294967296"));
-        assert_eq!(parse("directory.id=x").to_string(), "directory.id is \"x\"");
+        assert_eq!(parse("directory.id=x").to_string(), "invalid directory.id: \"x\"");
     }
 
     #[test]
