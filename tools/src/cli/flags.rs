@@ -8,10 +8,12 @@ use std::ffi::OsString;
 use clap::{Arg, ArgMatches, Args, Command, FromArgMatches};
 
 use super::help::with_examples;
+use crate::commands::abort::AbortFlags;
 use crate::commands::describe::DescribeFlags;
 use crate::commands::dump::DumpFlags;
 use crate::commands::list::ListFlags;
 use crate::commands::read::ReadFlags;
+use crate::commands::recover::RecoverFlags;
 use crate::failure::Failure;
 use crate::input::load::{LoadFlags, QueryFlags};
 use crate::input::partition::PartitionFlags;
@@ -39,7 +41,9 @@ pub(super) fn definition(root: Command) -> Command {
                 .mut_arg("ids", |ids| ids.required(false).required_unless_present("transactional_id")),
             "read" => add::<ReadFlags>(add::<PartitionFlags>(command)),
             "describe-producers" => add::<PartitionFlags>(command),
-            "abort" => add::<PartitionFlags>(command),
+            "abort" => add::<AbortFlags>(add::<PartitionFlags>(command)),
+            "recover" => add::<RecoverFlags>(command),
+            "compact" => add::<LimitFlags>(command),
             "verify" | "find-hanging" => add::<LimitFlags>(command),
             "profile" => add::<LoadFlags>(command),
             "dump" => add::<DumpFlags>(command)

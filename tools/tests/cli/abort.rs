@@ -52,12 +52,13 @@ fn a_hanging_transaction_is_aborted() {
     assert!(before == (files(&root), listing(&root)), "a dry run changed something");
 
     let run = abort(&root, &args(&["--in-place"])).expect(0);
-    assert_eq!((run.text(), &run.stderr[..]), (dry.text(), UNKNOWN_REPLICAS));
+    let predicted = run.text().replacen("aborted", "would abort", 1).replace("moved", "would move");
+    assert_eq!((&predicted[..], &run.stderr[..]), (dry.text(), UNKNOWN_REPLICAS));
     for part in [
         "hang-0  aborted the transaction of producer 8 epoch 0, open since offset 33\n",
         "      transactional id late is CompleteCommit since ",
         "  marker at offset 83, coordinator epoch 0, leader epoch 0, in 00000000000000000083.log\n",
-        "  committed records can be read up to offset 34, before up to 33; 1 transaction still open, the first of producer 9\n",
+        "  last stable offset moved from 33 to 34; 1 transaction still open, the first of producer 9\n",
     ] {
         assert!(run.text().contains(part), "{part:?} in {}", run.text());
     }
@@ -280,23 +281,5 @@ fn a_running_brokers_directory_is_refused() {
         abort(&folder.path().join("missing"), &["hang-0", "--producer-id", "8", "--in-place"]).code,
         Some(3)
     );
-    assert!(before == (files(&root), listing(&root)), "something was changed");
-}
-
-/// A broker has to write to the new files. Only root can give folders away.
-#[test]
-fn files_belong_to_the_brokers_user() {
-    let (_folder, root) = hanging();
-    if std::os::unix::fs::chown(root.join("hang-0"), Some(4711), None).is_err() {
-        return;
-    }
-    let before = (files(&root), listing(&root));
-    let run = abort(&root, &["hang-0", "--producer-id", "8", "--in-place"]).expect(3);
-    assert!(
-        run.stderr.ends_with("belongs to the user with id 4711: run this as that user\n"),
-        "{}",
-        run.stderr
-    );
-    abort(&root, &["hang-0", "--producer-id", "8", "--dry-run"]).expect(0);
     assert!(before == (files(&root), listing(&root)), "something was changed");
 }

@@ -1,5 +1,4 @@
 use std::fs;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -15,11 +14,13 @@ use redrive::types::{Offset, ProducerId, TopicPartition};
 
 use super::refusal::{Refusal, Wanted};
 use super::{json, text};
-use crate::commands::find_hanging::{reason, state_of};
+use crate::commands::find_hanging::{commit_warning, reason, state_of};
+use crate::commands::preflight::preflight;
 use crate::failure::{Failure, Status};
 use crate::input::load::{Format, end_on_interrupt, end_on_lost_pages};
 use crate::input::partition::PartitionArgs;
 use crate::output::console::{Console, Style};
+use crate::output::shell::CommandLine;
 use crate::output::text::now_ms;
 use crate::progress::Bar;
 
@@ -73,6 +74,21 @@ pub struct AbortArgs {
     pub format: Format,
 }
 
+#[derive(Debug, Default, clap::Args)]
+pub(crate) struct AbortFlags {
+    /// Abort even if it was committed, losing its records
+    #[arg(long)]
+    even_if_committed: bool,
+
+    /// Refuse unless the transaction has this producer epoch
+    #[arg(long, value_name = "EPOCH", hide_short_help = true)]
+    producer_epoch: Option<i16>,
+
+    /// Refuse unless the transaction has this coordinator epoch
+    #[arg(long, value_name = "EPOCH", hide_short_help = true, allow_negative_numbers = true)]
+    coordinator_epoch: Option<i32>,
+}
+
 /// An aborted transaction.
 #[derive(Debug)]
 pub(super) struct Aborted {
@@ -121,10 +137,7 @@ impl From<Failure> for Stop {
 
 impl From<Error> for Stop {
     fn from(error: Error) -> Self {
-        match error {
-            Error::NeedsRecovery { .. } => Refusal::NeedsRecovery { reason: error.to_string() }.into(),
-            other => Failure::of_log(other).into(),
-        }
+        Failure::of_log(error).into()
     }
 }
 
@@ -144,13 +157,25 @@ impl From<AppendError> for Stop {
 /// [`Failure::Damaged`] for a log that no broker would start with; [`Failure::Engine`] for what is not there, or cannot be
 /// read or written; [`Failure::Output`]. A transaction that is not to be aborted is no failure, and shows in the status.
 pub fn run(args: &AbortArgs, console: &mut Console) -> Result<Status, Failure> {
+    run_with(args, &AbortFlags::default(), console)
+}
+
+pub(crate) fn run_with(
+    args: &AbortArgs,
+    flags: &AbortFlags,
+    console: &mut Console,
+) -> Result<Status, Failure> {
     // Whatever is cut off, the marker is there as a whole or not at all.
     end_on_interrupt()?;
     let found = LogDir::open(Arc::new(FileSystem), &args.place.directory)?;
     let partition = args.place.find(&found)?;
-    let result = abort(args, found.root(), partition, console).map_err(|stop| match stop {
+    let result = abort(args, flags, &found, partition, console).map_err(|stop| match stop {
         Stop::Failed(Failure::Engine(Error::HeldByBroker { path })) => {
-            let offset = args.start_offset.map_or_else(|| "O".to_owned(), |offset| offset.to_string());
+            let first_offset = || {
+let open = found.open_log(partition).ok()?.log.ongoing_transactions();
+Some(open.iter().find(|one| Some(one.producer_id.0) == args.producer_id)?.first_offset.0)
+};
+let offset = args.start_offset.or_else(first_offset).map_or_else(|| "OFFSET".to_owned(), |offset| offset.to_string());
             Stop::Failed(Failure::Input(format!(
                 "a running broker holds {}: it aborts the transaction itself, by kafka-transactions.sh --bootstrap-server \
                  HOST:PORT abort --topic {} --partition {} --start-offset {offset}",
@@ -158,6 +183,10 @@ pub fn run(args: &AbortArgs, console: &mut Console) -> Result<Status, Failure> {
                 partition.topic_partition.topic,
                 partition.topic_partition.partition
             )))
+        }
+        Stop::Failed(Failure::Engine(error @ Error::NeedsRecovery { .. })) => {
+            let command = CommandLine::new("recover").path(found.root()).arg("--in-place").to_string();
+            Refusal::NeedsRecovery { reason: error.to_string(), command }.into()
         }
         other => other,
     });
@@ -168,7 +197,9 @@ pub fn run(args: &AbortArgs, console: &mut Console) -> Result<Status, Failure> {
     };
     let status = result.as_ref().map_or_else(Refusal::status, |_| Status::Fine);
     let written = match (args.format, &result) {
-        (Format::Text, Ok(aborted)) => text::write(&mut *console.out, partition, aborted, console.paint_out),
+        (Format::Text, Ok(aborted)) => {
+            text::write(&mut *console.out, partition, aborted, args.dry_run, console.paint_out)
+        }
         (Format::Text, Err(_)) => Ok(()),
         (Format::Json | Format::Ndjson, result) => {
             json::write(&mut *console.out, partition, args.dry_run, result.as_ref())
@@ -185,18 +216,22 @@ pub fn run(args: &AbortArgs, console: &mut Console) -> Result<Status, Failure> {
 
 fn abort(
     args: &AbortArgs,
-    root: &Path,
+    flags: &AbortFlags,
+    dir: &LogDir,
     partition: &PartitionDir,
     console: &mut Console,
 ) -> Result<Aborted, Stop> {
-    if args.in_place {
-        check_owner(&partition.path)?;
-    }
+    let (root, storage) = (dir.root(), preflight(dir, &[&partition.path], args.dry_run)?);
     let open = |storage: Arc<dyn Storage>| LogDir::open(storage, root)?.open_stopped(partition);
     let stopped_at = last_stop(root);
     // All that may be refused is, before anything is written.
     let dry = open(Arc::new(Overlay::new(Arc::new(FileSystem))))?;
     let transaction = args.choose(partition, &dry)?;
+    if flags.producer_epoch.is_some_and(|epoch| epoch != transaction.producer_epoch)
+        || flags.coordinator_epoch.is_some_and(|epoch| epoch.max(0) != transaction.coordinator_epoch.max(0))
+    {
+        return Err(Refusal::OtherEpoch { partition: partition.topic_partition.clone(), transaction }.into());
+    }
     let paths: Vec<_> = [root.to_path_buf()].into_iter().chain(args.coordinator.iter().cloned()).collect();
     let dirs = paths.iter().map(|path| LogDir::open(Arc::new(FileSystem), path));
     let dirs = dirs.collect::<Result<Vec<_>, _>>()?;
@@ -205,7 +240,7 @@ fn abort(
     }
     let replicas = only_replica(partition, &dirs)?;
     let name = &partition.topic_partition;
-    let why = args.judge(name, &transaction, &dirs, console.shows_progress)?;
+    let why = args.judge(flags, name, &transaction, &dirs, console.shows_progress)?;
     if replicas.is_none() {
         console.say(
             Style::Warning,
@@ -215,7 +250,7 @@ fn abort(
     }
     let stopped = match args.dry_run {
         true => dry,
-        false => open(Arc::new(FileSystem))?,
+        false => open(storage)?,
     };
     let mut open = stopped.log().ongoing_transactions();
     if last_stop(root) != stopped_at || !open.contains(&transaction) {
@@ -241,18 +276,6 @@ fn abort(
     Ok(Aborted { transaction, why, replicas, marker, offset, leader_epoch, segment, before, after, open })
 }
 
-/// New files belong to whoever runs this, and a broker has to write to them.
-fn check_owner(folder: &Path) -> Result<(), Failure> {
-    let owner = fs::metadata(folder).map(|folder| folder.uid());
-    let owner =
-        owner.map_err(|source| Error::Io { operation: "open", path: folder.to_path_buf(), source })?;
-    if owner == nix::unistd::geteuid().as_raw() {
-        return Ok(());
-    }
-    let folder = folder.display();
-    Err(Failure::Input(format!("{folder} belongs to the user with id {owner}: run this as that user")))
-}
-
 /// When the directory was shut down: it changes with every broker that uses it.
 fn last_stop(root: &Path) -> Option<SystemTime> {
     fs::metadata(root.join(CLEAN_SHUTDOWN)).and_then(|file| file.modified()).ok()
@@ -274,6 +297,7 @@ impl AbortArgs {
     /// Why nobody else is going to end a transaction.
     fn judge(
         &self,
+        flags: &AbortFlags,
         name: &TopicPartition,
         transaction: &OngoingTransaction,
         dirs: &[LogDir],
@@ -286,8 +310,12 @@ impl AbortArgs {
         let Some(open) = open.find(|open| open.transaction == *transaction) else {
             return Err(Failure::Input(format!("{name} changed while it was read: run this again")).into());
         };
-        let (partition, transaction, reason) = (name.clone(), *transaction, reason(&open));
+        let (partition, transaction, reason) =
+            (name.clone(), *transaction, commit_warning(&open).unwrap_or_else(|| reason(&open)));
         match open.verdict {
+            Verdict::Hanging | Verdict::Undecided(_) if open.committed && !flags.even_if_committed => {
+                Err(Refusal::Committed { partition, transaction, reason }.into())
+            }
             Verdict::Hanging => Ok(Why { known: open.owner, reason }),
             Verdict::Undecided(_) if self.even_if_undecided => {
                 Ok(Why { known: open.owner, reason: format!("nothing tells whether it hangs: {reason}") })

@@ -6,3 +6,4 @@ mod refusal;
 mod text;
 
 pub use command::{AbortArgs, EXIT_STATUS, run};
+pub(crate) use command::{AbortFlags, run_with};

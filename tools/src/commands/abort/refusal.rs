@@ -51,6 +51,18 @@ pub(super) enum Refusal {
         place(partition, transaction)
     )]
     Undecided { partition: TopicPartition, transaction: OngoingTransaction, reason: String },
+    /// The transaction log shows that it was committed.
+    #[error(
+        "{} was not aborted: {reason}; pass --even-if-committed to accept that loss",
+        place(partition, transaction)
+    )]
+    Committed { partition: TopicPartition, transaction: OngoingTransaction, reason: String },
+    /// An epoch on the command line does not match.
+    #[error(
+        "{} has producer epoch {} and coordinator epoch {}; correct or omit the epoch options",
+        place(partition, transaction), transaction.producer_epoch, transaction.coordinator_epoch
+    )]
+    OtherEpoch { partition: TopicPartition, transaction: OngoingTransaction },
     /// Only a leader may append to a partition that has several replicas.
     #[error(
         "{partition} has other replicas, {place}: a marker that only one has is lost, or makes them differ; let the brokers \
@@ -58,8 +70,8 @@ pub(super) enum Refusal {
     )]
     OtherReplica { partition: TopicPartition, place: String },
     /// Nothing can be added to the log as it is.
-    #[error("{reason}; redrive recover --in-place does that, or a start and a stop of the broker")]
-    NeedsRecovery { reason: String },
+    #[error("{reason}; start and stop the broker, or run: {command}")]
+    NeedsRecovery { reason: String, command: String },
 }
 
 impl Refusal {
@@ -69,6 +81,8 @@ impl Refusal {
             Self::NotOpen { .. } => "not-open",
             Self::Coordinated { .. } => "coordinated",
             Self::Undecided { .. } => "undecided",
+            Self::Committed { .. } => "committed",
+            Self::OtherEpoch { .. } => "other-epoch",
             Self::OtherReplica { .. } => "other-replica",
             Self::NeedsRecovery { .. } => "needs-recovery",
         }

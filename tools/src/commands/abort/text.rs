@@ -13,6 +13,7 @@ pub(super) fn write(
     out: &mut dyn Write,
     partition: &PartitionDir,
     aborted: &Aborted,
+    is_dry_run: bool,
     paint: Paint,
 ) -> io::Result<()> {
     let Aborted { transaction, why, marker, offset, leader_epoch, segment, before, after, open, .. } =
@@ -23,7 +24,7 @@ pub(super) fn write(
         out,
         "{}  {} the transaction of producer {} epoch {}, open since offset {}\n      {}",
         paint.style(Style::Bold, name),
-        paint.style(Style::Good, "aborted"),
+        paint.style(Style::Good, if is_dry_run { "would abort" } else { "aborted" }),
         transaction.producer_id,
         transaction.producer_epoch,
         transaction.first_offset,
@@ -37,8 +38,10 @@ pub(super) fn write(
     )?;
     write!(
         out,
-        "  committed records can be read up to offset {}, before up to {}",
-        after.last_stable_offset, before.last_stable_offset
+        "  last stable offset {} from {} to {}",
+        if is_dry_run { "would move" } else { "moved" },
+        before.last_stable_offset,
+        after.last_stable_offset
     )?;
     if let Some(next) = open.first() {
         let transactions = counted(open.len() as u64, "transaction");

@@ -98,6 +98,7 @@ pub(crate) fn advice(open: &Diagnosis, dirs: &[LogDir]) -> Vec<Step> {
             {
                 let abort = CommandLine::new("abort").path(root).arg(name.to_string());
                 let abort = abort.option("--producer-id", transaction.producer_id.to_string());
+                let abort = if open.committed { abort.arg("--even-if-committed") } else { abort };
                 let abort = coordinators
                     .iter()
                     .filter(|dir| **dir != root)
