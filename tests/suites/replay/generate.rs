@@ -479,14 +479,14 @@ fn what_makes_no_sense_is_refused() {
     let bad: [(&str, Change); 10] = [
         ("number of ids", |spec| spec.volume = Volume::Ids(0)),
         ("number of ids", |spec| spec.volume = Volume::Ids(1 << 32)),
-        ("no bytes", |spec| spec.volume = Volume::Bytes(0)),
+        ("at least 1 byte", |spec| spec.volume = Volume::Bytes(0)),
         ("more ids than", |spec| spec.volume = Volume::Bytes(u64::MAX)),
         ("200 partitions", |spec| spec.partitions = number(201)),
         ("segment bytes", |spec| spec.segment_bytes = 0),
         ("from 0 to 1", |spec| spec.gaps = 1.5),
         ("from 0 to 1", |spec| spec.ends.empty = f64::NAN),
-        ("more than all", |spec| (spec.ends.empty, spec.ends.ongoing) = (0.6, 0.6)),
-        ("no moment", |spec| spec.now_ms = 5),
+        ("more than 1", |spec| (spec.ends.empty, spec.ends.ongoing) = (0.6, 0.6)),
+        ("out of range", |spec| spec.now_ms = 5),
     ];
     for (words, change) in bad {
         let mut spec = good.clone();

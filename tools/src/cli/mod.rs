@@ -84,19 +84,19 @@ pub enum Command {
     /// incomplete, and 3 if the inputs are not enough to decide.
     #[command(after_help = EXIT_STATUS)]
     FindHanging(find_hanging::FindHangingArgs),
-    /// Abort a hanging transaction in the directory of a broker that does not run, or say what that would do
+    /// Abort a hanging transaction on a stopped broker
     ///
-    /// Writes the marker that kafka-transactions.sh abort has a running broker write. Refused where a coordinator is going to
-    /// end the transaction, and where nothing tells. The partition must have no other replica: brokers that run would not learn
-    /// of the marker.
+    /// Writes the same marker as kafka-transactions.sh abort. Refuses if a coordinator will complete the transaction, if
+    /// that is unknown, or if the transaction was committed. The partition must have only one replica, because other
+    /// brokers would not receive the marker.
     #[command(after_help = abort::EXIT_STATUS)]
     Abort(abort::AbortArgs),
     /// Dump log, index, snapshot and checkpoint files, as kafka-dump-log does
     #[command(after_help = EXIT_STATUS)]
     Dump(dump::DumpArgs),
-    /// Make a realistic log directory of any size, the same from the same seed
+    /// Generate a reproducible transaction log of any size
     ///
-    /// Nothing is left behind by what fails or is interrupted.
+    /// With --out, a failed or interrupted run leaves no files.
     #[command(after_help = EXIT_STATUS)]
     Generate(generate::GenerateArgs),
     /// Measure where the load time of the transaction log goes
@@ -115,18 +115,17 @@ pub enum Command {
     /// hanging transactions, missing or stray markers, and ids in the wrong partition.
     #[command(after_help = EXIT_STATUS)]
     Verify(verify::VerifyArgs),
-    /// Do what a broker's start does after an unclean stop: cut, rebuild, report; or say what it would do
+    /// Recover a log directory after an unclean shutdown
     ///
-    /// Logs are cut where the first bad batch begins, segments behind a cut are dropped, indexes and producer snapshots
-    /// are made anew. A directory that a running broker holds is refused.
+    /// Like a starting broker, truncates each log at its first bad batch, deletes later segments, and rebuilds indexes and
+    /// producer snapshots. The broker must be stopped. File owners and modes are preserved.
     #[command(after_help = recover::EXIT_STATUS)]
     Recover(recover::RecoverArgs),
-    /// Say what a log cleaner would take away, and how much faster the log then loads; or make a cleaned copy
+    /// Estimate the gain from compaction, or write a compacted copy
     ///
-    /// Of all records with the same key the newest stays, as in Kafka's own cleaner. That one leaves the last segment alone;
-    /// here a new one is begun first, so that all is cleaned but what an open transaction holds, or was not known to be
-    /// replicated. The copy has the partitions that are cleaned and no others: their folders can take the place of those of
-    /// a stopped broker. LOG_DIR is never written to.
+    /// Keeps the newest record of each key. Unlike Kafka's cleaner, it also compacts the active segment, unless that has an
+    /// open transaction or unreplicated records. The copy has only the selected partitions, whose directories can replace
+    /// those of a stopped broker. LOG_DIR is never changed.
     #[command(after_help = compact::EXIT_STATUS)]
     Compact(compact::CompactArgs),
     /// Print a shell completion script

@@ -1,4 +1,4 @@
-//! A new directory that gets its content in one step.
+//! Creates a directory and its contents atomically.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
@@ -7,11 +7,11 @@ use std::path::{Path, PathBuf};
 
 use crate::failure::Failure;
 
-/// Why there is no new directory. Its text is one sentence.
+/// The directory could not be created.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum StagingError {
-    /// There is something already.
-    #[error("{} is not an empty directory, and nothing is overwritten", path.display())]
+    /// The path is occupied.
+    #[error("{} is not an empty directory: choose a new or empty one", path.display())]
     Occupied {
         /// As given.
         path: PathBuf,
@@ -21,7 +21,7 @@ pub(crate) enum StagingError {
     Io {
         /// What was tried, as a verb.
         operation: &'static str,
-        /// On which file or folder.
+        /// On which file or directory.
         path: PathBuf,
         /// What the system said.
         source: io::Error,
@@ -35,7 +35,7 @@ impl StagingError {
     }
 }
 
-/// Where a new directory goes, links followed: nothing is there, or an empty folder.
+/// The canonical output path, which is absent or an empty directory.
 #[derive(Clone, Debug)]
 pub(crate) struct Target {
     path: PathBuf,
@@ -43,10 +43,7 @@ pub(crate) struct Target {
 }
 
 impl Target {
-    /// Looks at the place; the folder above it must be there.
-    ///
-    /// # Errors
-    /// [`StagingError`]
+    /// Validates the path. Its parent must exist.
     pub(crate) fn find(out: &Path) -> Result<Self, StagingError> {
         let occupied = || StagingError::Occupied { path: out.to_path_buf() };
         let path = match fs::canonicalize(out) {
@@ -59,7 +56,7 @@ impl Target {
                 if entries.next().is_some() {
                     return Err(occupied());
                 }
-                // What is mounted there cannot be replaced, and that would be found out last.
+                // Renaming over a mount point would fail only at the end.
                 let device = |path: &Path| fs::metadata(path).map(|found| found.dev()).ok();
                 if found.parent().is_some_and(|parent| device(parent) != device(&found)) {
                     return Err(StagingError::io("replace the mount point", out)(
@@ -68,7 +65,7 @@ impl Target {
                 }
                 found
             }
-            // A link that leads nowhere is there, too.
+            // A dangling symlink counts as occupied.
             Err(e) if e.kind() == ErrorKind::NotFound && fs::symlink_metadata(out).is_err() => {
                 let parent = out.parent().filter(|parent| !parent.as_os_str().is_empty());
                 let parent = parent.unwrap_or(Path::new("."));
@@ -84,40 +81,34 @@ impl Target {
         }
     }
 
-    /// Makes a folder beside it to work in; its name says what is being done.
-    ///
-    /// # Errors
-    /// [`StagingError::Io`]
+    /// Creates a staging directory next to the target.
     pub(crate) fn stage(self, doing: &str) -> Result<Staging, StagingError> {
         let name = self.path.file_name().unwrap_or_default().to_string_lossy();
-        let folder = self.parent.join(format!(".{name}.{doing}-{}", std::process::id()));
-        fs::create_dir(&folder).map_err(StagingError::io("create", &folder))?;
-        Ok(Staging { folder, target: self, is_published: false })
+        let directory = self.parent.join(format!(".{name}.{doing}-{}", std::process::id()));
+        fs::create_dir(&directory).map_err(StagingError::io("create", &directory))?;
+        Ok(Staging { directory, target: self, is_published: false })
     }
 }
 
-/// A folder that goes away with its content, unless it was published.
+/// A directory that is deleted on drop unless it was published.
 #[derive(Debug)]
 pub(crate) struct Staging {
-    folder: PathBuf,
+    directory: PathBuf,
     target: Target,
     is_published: bool,
 }
 
 impl Staging {
-    /// The folder to work in.
-    pub(crate) fn folder(&self) -> &Path {
-        &self.folder
+    /// The directory to work in.
+    pub(crate) fn directory(&self) -> &Path {
+        &self.directory
     }
 
-    /// Gives the folder its name, and returns that once it is on the device. What is in it must be there already.
-    ///
-    /// # Errors
-    /// [`StagingError::Io`]
+    /// Durably renames the directory to its target. Its contents must already be synced.
     pub(crate) fn publish(mut self) -> Result<PathBuf, StagingError> {
         let Target { path, parent } = self.target.clone();
         // Takes the place of an empty directory, and of nothing else.
-        fs::rename(&self.folder, &path).map_err(StagingError::io("create", &path))?;
+        fs::rename(&self.directory, &path).map_err(StagingError::io("create", &path))?;
         self.is_published = true;
         let synced = File::open(&parent).and_then(|parent| parent.sync_all());
         synced.map_err(StagingError::io("sync", &parent))?;
@@ -128,8 +119,8 @@ impl Staging {
 impl Drop for Staging {
     fn drop(&mut self) {
         if !self.is_published {
-            // There is no better place to say that it could not be removed than the error that led here.
-            let _ = fs::remove_dir_all(&self.folder);
+            // The error that led here is the one to report.
+            let _ = fs::remove_dir_all(&self.directory);
         }
     }
 }

@@ -13,8 +13,8 @@ use crate::common::{Run, batches, data, files, hold, listing, redrive, write_log
 use crate::find_hanging::{late_data, transaction};
 
 /// What is said where no metadata log tells of replicas.
-const UNKNOWN_REPLICAS: &str = "redrive: nothing here tells whether the partition has other replicas: a marker that only one \
-                                has is lost, or makes them differ\n";
+const UNKNOWN_REPLICAS: &str = "redrive: it is unknown whether the partition has other replicas: a marker on only one replica \
+                                is lost, or makes the replicas diverge\n";
 
 fn abort(root: &Path, args: &[&str]) -> Run {
     redrive(["abort", root.to_str().expect("text")].into_iter().chain(args.iter().copied()))
@@ -58,7 +58,7 @@ fn a_hanging_transaction_is_aborted() {
         "hang-0  aborted the transaction of producer 8 epoch 0, open since offset 33\n",
         "      transactional id late is CompleteCommit since ",
         "  marker at offset 83, coordinator epoch 0, leader epoch 0, in 00000000000000000083.log\n",
-        "  last stable offset moved from 33 to 34; 1 transaction still open, the first of producer 9\n",
+        "  last stable offset moved from 33 to 34; 1 transaction still open, the oldest from producer 9\n",
     ] {
         assert!(run.text().contains(part), "{part:?} in {}", run.text());
     }
@@ -98,7 +98,7 @@ fn a_hanging_transaction_is_aborted() {
         &["hang-0", "--producer-id", "8"],
         "not-open",
         1,
-        "open are those of producer 9 since offset 34",
+        "open transactions: producer 9 since offset 34",
     );
 }
 
@@ -130,9 +130,15 @@ fn what_does_not_hang_is_left_alone() {
     refused(&root, &["hang-0", "--producer-id", "9"], "coordinated", 1, honest);
     refused(&root, &["hang-0", "--start-offset", "34", "--even-if-undecided"], "coordinated", 1, honest);
     refused(&root, &["hang-0", "--producer-id", "7"], "not-open", 1, "8 since offset 33, 9 since offset 34");
-    refused(&root, &["hang-0", "--start-offset", "32"], "not-open", 1, "that begins at offset 32; open are");
-    refused(&root, &["hang-1", "--producer-id", "8"], "not-open", 1, "of producer 8; none is open there");
-    refused(&root, &["__transaction_state-0", "--producer-id", "8"], "not-open", 1, "none is open there");
+    refused(
+        &root,
+        &["hang-0", "--start-offset", "32"],
+        "not-open",
+        1,
+        "that begins at offset 32; open transactions",
+    );
+    refused(&root, &["hang-1", "--producer-id", "8"], "not-open", 1, "of producer 8; no transaction is open");
+    refused(&root, &["__transaction_state-0", "--producer-id", "8"], "not-open", 1, "no transaction is open");
 
     // Decided, and its markers are still to be written.
     for status in [2, 3] {
@@ -181,9 +187,7 @@ fn without_a_coordinator_nothing_is_decided() {
         abort(root.path(), &[&args[..], &["--even-if-undecided", "--in-place", "--format", "json"]].concat());
     let document = run.expect(0).json();
     assert!(
-        document["reason"]
-            .as_str()
-            .is_some_and(|reason| reason.starts_with("nothing tells whether it hangs: "))
+        document["reason"].as_str().is_some_and(|reason| reason.starts_with("unknown whether it hangs: "))
     );
     assert_eq!((&document["transactionalId"], &document["lastStableOffset"]), (&Value::Null, &json!(4)));
 }
@@ -236,7 +240,7 @@ fn the_metadata_log_tells_of_other_replicas() {
     let [log, snapshot] = ["00000000000000000000.log", "00000000000000000002-0000000001.checkpoint"];
     let args = ["hang-0", "--producer-id", "8"];
     let is_refused =
-        || refused(&root, &args, "other-replica", 1, "other replicas, on the brokers 1, 2: a marker");
+        || refused(&root, &args, "other-replica", 1, "other replicas, on brokers 1, 2: a marker");
     let is_fine = || {
         let run = abort(&root, &[&args[..], &["--dry-run", "--format", "json"]].concat()).expect(0);
         assert_eq!(run.json()["replicas"], json!([300]));

@@ -240,7 +240,7 @@ fn the_shapes_of_the_output() {
     let out = folder.path().join("out");
     let said = compact(&root, &["--out", text(&out)]).expect(0);
     assert_eq!(said.stderr, "");
-    let copy = format!("  the cleaned copy is {}\n", text(&out.canonicalize().expect("a folder")));
+    let copy = format!("  compacted copy: {}\n", text(&out.canonicalize().expect("a folder")));
     assert!(said.text().ends_with(&copy), "{}", said.text());
 }
 

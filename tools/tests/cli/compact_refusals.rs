@@ -60,7 +60,7 @@ fn no_copy_into_the_directory_nor_over_anything() {
         PathBuf::from("copy"),
         PathBuf::from("/proc/self/cwd/copy"),
     ] {
-        refused(folder.path(), &mut into(&out), 2, "a copy has to be outside of it");
+        refused(folder.path(), &mut into(&out), 2, "choose an --out directory outside it");
     }
     for out in ["full", "full/file", "nowhere", "absent/copy"] {
         refused(folder.path(), &mut into(&path(out)), 3, "redrive: ");
@@ -105,7 +105,7 @@ fn mounts_do_not_lead_into_the_directory() {
     };
     for bound in ["\"$1\" \"$2\"", "\"$1/__transaction_state-0\" \"$2\""] {
         let mut unshare = mounted(&format!("--bind {bound}"), "/copy");
-        refused(folder.path(), &mut unshare, 2, "a copy has to be outside of it");
+        refused(folder.path(), &mut unshare, 2, "choose an --out directory outside it");
     }
     refused(folder.path(), &mut mounted("-t tmpfs none \"$2\"", ""), 3, "cannot replace the mount point");
     finish(&mut mounted("-t tmpfs none \"$2\"", "/copy")).expect(0);
@@ -210,7 +210,7 @@ fn links_are_not_written_through() {
         symlink(path("outside.txt"), path("data").join(name)).expect("a link");
         let mut command = command();
         command.args(["compact", text(&path("data")), "--out", text(&path("new"))]);
-        refused(folder.path(), &mut command, 1, "no regular file");
+        refused(folder.path(), &mut command, 1, "not a regular file");
         fs::remove_file(path("data").join(name)).expect("removed");
     }
     // A link to where the copy is to go is followed.

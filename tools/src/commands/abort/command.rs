@@ -24,16 +24,15 @@ use crate::output::shell::CommandLine;
 use crate::output::text::now_ms;
 use crate::progress::Bar;
 
-/// What the exit status of the command means.
+/// The exit status section of the help.
 pub const EXIT_STATUS: &str = "\
 Exit status:
-  0    the transaction is aborted, or would be
-  1    refused: it is not open there, its coordinator ends it, there is another replica, or the log has to be recovered first
+  0    the transaction was aborted, or would be
+  1    refused: not open, not hanging, committed, replicated, or in need of recovery
   2    bad usage
-  3    nothing tells whether it hangs; or the directory could not be read or written, or a running broker holds it
-  130  interrupted: the marker is there, or nothing was changed";
+  3    unknown whether it hangs, an I/O error, or the broker is running
+  130  interrupted; the marker was written completely or not at all";
 
-/// The file of a root that says that it was cleanly shut down.
 const CLEAN_SHUTDOWN: &str = ".kafka_cleanshutdown";
 
 /// Options of `redrive abort`.
@@ -45,11 +44,11 @@ pub struct AbortArgs {
     #[expect(missing_docs, reason = "a doc comment would become a part of the help")]
     pub place: PartitionArgs,
 
-    /// Producer id of the transaction, as find-hanging says it
+    /// Producer id of the transaction, from find-hanging
     #[arg(long, value_name = "ID", value_parser = clap::value_parser!(i64).range(0..))]
     pub producer_id: Option<i64>,
 
-    /// Or the offset at which the transaction begins in the partition
+    /// First offset of the transaction in the partition
     #[arg(long, value_name = "OFFSET", value_parser = clap::value_parser!(i64).range(0..))]
     pub start_offset: Option<i64>,
 
@@ -57,19 +56,23 @@ pub struct AbortArgs {
     #[arg(long)]
     pub in_place: bool,
 
-    /// Change nothing, and print what --in-place would print
+    /// Show what would be written, and change nothing
     #[arg(long)]
     pub dry_run: bool,
 
-    /// Another directory with partitions of __transaction_state, of this broker or another, running or not; may be repeated
+    /// Another log directory with __transaction_state
+    ///
+    /// It may belong to any broker of the cluster, running or stopped. May be repeated.
     #[arg(long, value_name = "LOG_DIR")]
     pub coordinator: Vec<PathBuf>,
 
-    /// Abort it also where nothing tells whether a coordinator is going to end it
+    /// Abort even if it is unknown whether a coordinator will complete the transaction
     #[arg(long)]
     pub even_if_undecided: bool,
 
-    /// Form of the output: json and ndjson are one object
+    /// Output format
+    ///
+    /// Both json and ndjson print one object.
     #[arg(long, value_enum, default_value_t)]
     pub format: Format,
 }
@@ -93,7 +96,7 @@ pub(crate) struct AbortFlags {
 #[derive(Debug)]
 pub(super) struct Aborted {
     pub(super) transaction: OngoingTransaction,
-    /// Why it is taken to hang.
+    /// The evidence that it hangs.
     pub(super) why: Why,
     /// The broker with the only replica of the partition, if that is known.
     pub(super) replicas: Option<Vec<i32>>,
@@ -104,11 +107,11 @@ pub(super) struct Aborted {
     pub(super) segment: PathBuf,
     pub(super) before: LogOffsets,
     pub(super) after: LogOffsets,
-    /// Those that are still open.
+    /// Transactions that remain open.
     pub(super) open: Vec<OngoingTransaction>,
 }
 
-/// What is known of a transaction that nobody is going to end.
+/// The evidence that no coordinator will complete a transaction.
 #[derive(Debug)]
 pub(super) struct Why {
     /// The transactional id that has its producer id, or had it.
@@ -116,7 +119,7 @@ pub(super) struct Why {
     pub(super) reason: String,
 }
 
-/// Why a command does not get to its end.
+/// An early exit.
 #[derive(Debug)]
 enum Stop {
     Refused(Refusal),
@@ -150,12 +153,11 @@ impl From<AppendError> for Stop {
     }
 }
 
-/// Runs the command.
+/// Runs the command. A refusal to abort is reported in the status.
 ///
 /// # Errors
-/// [`Failure::Usage`] where it is not said which partition; [`Failure::Input`] for a directory that a running broker holds;
-/// [`Failure::Damaged`] for a log that no broker would start with; [`Failure::Engine`] for what is not there, or cannot be
-/// read or written; [`Failure::Output`]. A transaction that is not to be aborted is no failure, and shows in the status.
+/// [`Failure::Usage`] if no partition is named; [`Failure::Input`] if a broker is running; [`Failure::Damaged`] for a
+/// log that a broker could not load; [`Failure::Engine`] for I/O errors; [`Failure::Output`].
 pub fn run(args: &AbortArgs, console: &mut Console) -> Result<Status, Failure> {
     run_with(args, &AbortFlags::default(), console)
 }
@@ -165,19 +167,22 @@ pub(crate) fn run_with(
     flags: &AbortFlags,
     console: &mut Console,
 ) -> Result<Status, Failure> {
-    // Whatever is cut off, the marker is there as a whole or not at all.
+    // The marker is written atomically, so an interruption is safe.
     end_on_interrupt()?;
     let found = LogDir::open(Arc::new(FileSystem), &args.place.directory)?;
     let partition = args.place.find(&found)?;
     let result = abort(args, flags, &found, partition, console).map_err(|stop| match stop {
         Stop::Failed(Failure::Engine(Error::HeldByBroker { path })) => {
             let first_offset = || {
-let open = found.open_log(partition).ok()?.log.ongoing_transactions();
-Some(open.iter().find(|one| Some(one.producer_id.0) == args.producer_id)?.first_offset.0)
-};
-let offset = args.start_offset.or_else(first_offset).map_or_else(|| "OFFSET".to_owned(), |offset| offset.to_string());
+                let open = found.open_log(partition).ok()?.log.ongoing_transactions();
+                Some(open.iter().find(|one| Some(one.producer_id.0) == args.producer_id)?.first_offset.0)
+            };
+            let offset = args
+                .start_offset
+                .or_else(first_offset)
+                .map_or_else(|| "OFFSET".to_owned(), |offset| offset.to_string());
             Stop::Failed(Failure::Input(format!(
-                "a running broker holds {}: it aborts the transaction itself, by kafka-transactions.sh --bootstrap-server \
+                "a running broker holds {}: stop it, or run kafka-transactions.sh --bootstrap-server \
                  HOST:PORT abort --topic {} --partition {} --start-offset {offset}",
                 path.display(),
                 partition.topic_partition.topic,
@@ -224,7 +229,7 @@ fn abort(
     let (root, storage) = (dir.root(), preflight(dir, &[&partition.path], args.dry_run)?);
     let open = |storage: Arc<dyn Storage>| LogDir::open(storage, root)?.open_stopped(partition);
     let stopped_at = last_stop(root);
-    // All that may be refused is, before anything is written.
+    // Every check runs before anything is written.
     let dry = open(Arc::new(Overlay::new(Arc::new(FileSystem))))?;
     let transaction = args.choose(partition, &dry)?;
     if flags.producer_epoch.is_some_and(|epoch| epoch != transaction.producer_epoch)
@@ -244,8 +249,8 @@ fn abort(
     if replicas.is_none() {
         console.say(
             Style::Warning,
-            "nothing here tells whether the partition has other replicas: a marker that only one has is lost, or makes them \
-             differ",
+            "it is unknown whether the partition has other replicas: a marker on only one replica \
+             is lost, or makes the replicas diverge",
         );
     }
     let stopped = match args.dry_run {
@@ -255,11 +260,11 @@ fn abort(
     let mut open = stopped.log().ongoing_transactions();
     if last_stop(root) != stopped_at || !open.contains(&transaction) {
         let path = root.display();
-        return Err(Failure::Input(format!("a broker has used {path} meanwhile: run this again")).into());
+        return Err(Failure::Input(format!("a broker used {path} during the check: run this again")).into());
     }
     open.retain(|one| *one != transaction);
     let before = stopped.log().offsets();
-    // What kafka-transactions.sh sends.
+    // The same marker that kafka-transactions.sh sends.
     let end =
         EndTransactionMarker { committed: false, coordinator_epoch: transaction.coordinator_epoch.max(0) };
     let marker = TransactionMarker {
@@ -270,19 +275,19 @@ fn abort(
     let added = stopped.append_markers(&[MarkerRequest { marker, transaction_version: 0 }], now_ms())?;
     let offset = added.results.into_iter().next().transpose().map_err(AppendError::from)?;
     let (Some(offset), Some(segment)) = (offset, added.segment) else {
-        return Err(Failure::Input("the log took no marker".to_owned()).into());
+        return Err(Failure::Input("the log rejected the marker".to_owned()).into());
     };
     let (leader_epoch, after) = (added.leader_epoch, added.offsets);
     Ok(Aborted { transaction, why, replicas, marker, offset, leader_epoch, segment, before, after, open })
 }
 
-/// When the directory was shut down: it changes with every broker that uses it.
+/// The time of the last clean shutdown, which changes with every broker run.
 fn last_stop(root: &Path) -> Option<SystemTime> {
     fs::metadata(root.join(CLEAN_SHUTDOWN)).and_then(|file| file.modified()).ok()
 }
 
 impl AbortArgs {
-    /// The open transaction that is meant.
+    /// Finds the selected open transaction.
     fn choose(&self, partition: &PartitionDir, stopped: &StoppedLog) -> Result<OngoingTransaction, Refusal> {
         let open = stopped.log().ongoing_transactions();
         let wanted = match (self.producer_id, self.start_offset) {
@@ -294,7 +299,7 @@ impl AbortArgs {
         found.ok_or(Refusal::NotOpen { partition, wanted, open })
     }
 
-    /// Why nobody else is going to end a transaction.
+    /// Checks that no coordinator will complete the transaction.
     fn judge(
         &self,
         flags: &AbortFlags,
@@ -318,7 +323,7 @@ impl AbortArgs {
             }
             Verdict::Hanging => Ok(Why { known: open.owner, reason }),
             Verdict::Undecided(_) if self.even_if_undecided => {
-                Ok(Why { known: open.owner, reason: format!("nothing tells whether it hangs: {reason}") })
+                Ok(Why { known: open.owner, reason: format!("unknown whether it hangs: {reason}") })
             }
             Verdict::Undecided(_) => Err(Refusal::Undecided { partition, transaction, reason }.into()),
             Verdict::Coordinated => {
@@ -329,7 +334,7 @@ impl AbortArgs {
     }
 }
 
-/// The brokers with a replica of the partition, if that is known: no other one may be among them.
+/// Returns the replica assignment if it is known, and refuses a replicated partition.
 fn only_replica(partition: &PartitionDir, dirs: &[LogDir]) -> Result<Option<Vec<i32>>, Stop> {
     let name = &partition.topic_partition;
     let refusal = |place| Refusal::OtherReplica { partition: name.clone(), place };
@@ -342,7 +347,7 @@ fn only_replica(partition: &PartitionDir, dirs: &[LogDir]) -> Result<Option<Vec<
         let Some(brokers) = assigned_replicas(dir, partition)? else { continue };
         if brokers.len() > 1 {
             let brokers: Vec<_> = brokers.iter().map(ToString::to_string).collect();
-            return Err(refusal(format!("on the brokers {}", brokers.join(", "))).into());
+            return Err(refusal(format!("on brokers {}", brokers.join(", "))).into());
         }
         known = Some(brokers);
     }

@@ -1,4 +1,4 @@
-//! What was done, or why not, for programs.
+//! JSON output of `abort`.
 
 use std::io::{self, Write};
 

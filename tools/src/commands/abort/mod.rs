@@ -1,4 +1,4 @@
-//! `redrive abort`: ends a hanging transaction in the directory of a broker that does not run.
+//! `redrive abort`: aborts a hanging transaction in a stopped broker's log directory.
 
 mod command;
 mod json;

@@ -7,10 +7,10 @@ use redrive::types::{Offset, ProducerId, TopicPartition};
 
 use crate::failure::Status;
 
-/// Most transactions that are named in a sentence.
+/// Maximum number of transactions named in a message.
 const NAMED_MAX: usize = 5;
 
-/// Which transaction is meant.
+/// The selected transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Wanted {
     OfProducer(ProducerId),
@@ -38,16 +38,16 @@ impl fmt::Display for Wanted {
 /// Why nothing was written, as a sentence.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Refusal {
-    /// It is not there.
+    /// No such transaction is open.
     #[error("{partition} has no open transaction {wanted}; {}", list(open))]
     NotOpen { partition: TopicPartition, wanted: Wanted, open: Vec<OngoingTransaction> },
     /// Its coordinator is going to end it.
     #[error("{} does not hang: {state}, and has the partition", place(partition, transaction))]
     Coordinated { partition: TopicPartition, transaction: OngoingTransaction, state: String },
-    /// What would tell whether it hangs is not there.
+    /// The inputs do not show whether it hangs.
     #[error(
-        "{} may not hang: {reason}; give the directories that have __transaction_state by --coordinator, or \
-         say --even-if-undecided",
+        "{} may not hang: {reason}; pass the log directories with __transaction_state to --coordinator, or \
+         use --even-if-undecided",
         place(partition, transaction)
     )]
     Undecided { partition: TopicPartition, transaction: OngoingTransaction, reason: String },
@@ -65,17 +65,17 @@ pub(super) enum Refusal {
     OtherEpoch { partition: TopicPartition, transaction: OngoingTransaction },
     /// Only a leader may append to a partition that has several replicas.
     #[error(
-        "{partition} has other replicas, {place}: a marker that only one has is lost, or makes them differ; let the brokers \
-         run, and abort the transaction by kafka-transactions.sh"
+        "{partition} has other replicas, {place}: a marker on only one is lost, or makes them diverge; start the \
+         brokers and use kafka-transactions.sh abort"
     )]
     OtherReplica { partition: TopicPartition, place: String },
-    /// Nothing can be added to the log as it is.
+    /// The log must be recovered first.
     #[error("{reason}; start and stop the broker, or run: {command}")]
     NeedsRecovery { reason: String, command: String },
 }
 
 impl Refusal {
-    /// A word that stays.
+    /// The stable name in JSON output.
     pub(super) fn kind(&self) -> &'static str {
         match self {
             Self::NotOpen { .. } => "not-open",
@@ -104,7 +104,7 @@ fn place(partition: &TopicPartition, transaction: &OngoingTransaction) -> String
 
 fn list(open: &[OngoingTransaction]) -> String {
     if open.is_empty() {
-        return "none is open there".to_owned();
+        return "no transaction is open".to_owned();
     }
     let name = |one: &OngoingTransaction| format!("{} since offset {}", one.producer_id, one.first_offset);
     let named: Vec<_> = open.iter().take(NAMED_MAX).map(name).collect();
@@ -112,5 +112,5 @@ fn list(open: &[OngoingTransaction]) -> String {
         0 => String::new(),
         more => format!(" and {more} more"),
     };
-    format!("open are those of producer {}{more}", named.join(", "))
+    format!("open transactions: producer {}{more}", named.join(", "))
 }

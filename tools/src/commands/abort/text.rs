@@ -1,4 +1,4 @@
-//! What was done, for people. The same words for a dry run.
+//! Text output of `abort`.
 
 use std::io::{self, Write};
 
@@ -45,7 +45,7 @@ pub(super) fn write(
     )?;
     if let Some(next) = open.first() {
         let transactions = counted(open.len() as u64, "transaction");
-        write!(out, "; {transactions} still open, the first of producer {}", next.producer_id)?;
+        write!(out, "; {transactions} still open, the oldest from producer {}", next.producer_id)?;
     }
     writeln!(out)
 }

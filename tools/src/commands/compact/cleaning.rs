@@ -1,4 +1,4 @@
-//! The cleaning of one log, done or only thought through.
+//! Plans or runs the compaction of one log.
 
 use redrive::Error;
 use redrive::batch::Limits;
@@ -15,7 +15,7 @@ use crate::output::text::{count, now_ms};
 /// `transaction.state.log.segment.bytes`
 const TRANSACTION_STATE_SEGMENT_BYTES: u32 = 100 << 20;
 
-/// How logs are cleaned.
+/// Compaction settings.
 #[derive(Debug)]
 pub(super) struct Cleaning {
     pub(super) config: LogConfig,
@@ -24,7 +24,7 @@ pub(super) struct Cleaning {
     pub(super) limits: Limits,
 }
 
-/// What a cleaning did, or would do.
+/// The actual or predicted result of a compaction pass.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Cleaned {
     /// Of the whole log.
@@ -32,7 +32,7 @@ pub(super) struct Cleaned {
     pub(super) bytes_after: u64,
     pub(super) segments: usize,
     pub(super) report: CleaningReport,
-    /// Where cleaning had to end: what lies from here on stays as it is.
+    /// The first offset that could not be compacted.
     pub(super) end_offset: Offset,
     pub(super) log_end_offset: Offset,
     pub(super) high_watermark: Offset,
@@ -54,9 +54,9 @@ impl Cleaning {
                 TRANSACTION_STATE_TOPIC => TRANSACTION_STATE_SEGMENT_BYTES,
                 _ => defaults.segment_bytes,
             },
-            // Nobody reads what is dropped.
+            // There are no concurrent readers.
             file_delete_delay_ms: 0,
-            // Nor does any producer expire: the directory may have been written long ago.
+            // Expires no producer: the directory may be old.
             producer_id_expiration_ms: i64::from(i32::MAX),
             ..defaults
         };
@@ -64,11 +64,7 @@ impl Cleaning {
         Self { config, dedupe_buffer_bytes, now_ms: now_ms(), limits }
     }
 
-    /// Finds out what would be done to one of the directory's partitions, and changes no file. Says also what is torn at its
-    /// end, in sentences.
-    ///
-    /// # Errors
-    /// Why it cannot be cleaned.
+    /// Predicts the result without changing a file. Also returns a message for each torn tail.
     pub(super) fn plan(
         &self,
         dir: &LogDir,
@@ -88,17 +84,14 @@ impl Cleaning {
         Ok((cleaned, cuts.into_iter().map(|cut| cut.sentence).collect()))
     }
 
-    /// Cleans a log as it was planned.
-    ///
-    /// # Errors
-    /// Those of the plan, and what writing gives.
+    /// Compacts a log according to its plan.
     pub(super) fn clean(&self, log: &Log, plan: &Cleaned, step: &Step<'_>) -> Result<Cleaned, Error> {
         let cleaned = self.run(log, plan.high_watermark, false, step)?;
         log.remove_deleted(self.now_ms)?;
         Ok(cleaned)
     }
 
-    /// From the start of a log on, the last segment too: a new one is begun first.
+    /// Rolls the active segment, then compacts from the log start offset.
     fn run(
         &self,
         log: &Log,
@@ -108,7 +101,7 @@ impl Cleaning {
     ) -> Result<Cleaned, Error> {
         log.set_limits(self.limits.clone());
         let (bytes, segments) = (log.size(), log.segments_count());
-        // What is not replicated may yet be cut off, and then its predecessors count again.
+        // Unreplicated records may still be truncated, which makes older values live again.
         let high_watermark = log.update_high_watermark(high_watermark)?;
         log.roll(self.now_ms)?;
         let stable = log.last_stable_offset();

@@ -28,14 +28,14 @@ use crate::output::text::parse_size;
 use crate::parallel::{parallel_map, threads_or_cores};
 use crate::progress::Bar;
 
-/// What the exit status of the command means.
+/// The exit status section of the help.
 pub const EXIT_STATUS: &str = "\
 Exit status:
-  0    the partitions are cleaned, or can be
-  1    a partition cannot be cleaned: damage, records without a key; then no copy is made
+  0    the partitions were compacted, or can be
+  1    a partition is damaged or has records without a key; no copy was made
   2    bad usage
-  3    the directory could not be read, or the copy not written; or a running broker holds the directory
-  130  interrupted: no copy is made";
+  3    an I/O error, or the broker is running
+  130  interrupted; no copy was made";
 
 /// Options of `redrive compact`.
 #[derive(Clone, Debug, clap::Args)]
@@ -45,47 +45,51 @@ pub struct CompactArgs {
     #[arg(value_name = "LOG_DIR")]
     pub directory: PathBuf,
 
-    /// Say what a cleaning would do, and write nothing
+    /// Show what compaction would remove, and write nothing
     #[arg(long)]
     pub dry_run: bool,
 
-    /// Put a cleaned copy of the partitions here: outside of LOG_DIR, where nothing is yet, or an empty directory
+    /// Write a compacted copy of the partitions here
+    ///
+    /// DIR must be outside LOG_DIR, and new or empty.
     #[arg(long, value_name = "DIR")]
     pub out: Option<PathBuf>,
 
-    /// Topic to clean; every record must have a key
+    /// Topic to compact; every record must have a key
     #[arg(long, value_name = "NAME", default_value = TRANSACTION_STATE_TOPIC)]
     pub topic: String,
 
-    /// Clean this partition only; may be repeated
+    /// Compact only these partitions
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(i32).range(0..))]
     pub partition: Vec<i32>,
 
-    /// Form of the output: json is one document, ndjson one partition a line
+    /// Output format
+    ///
+    /// json prints one document, ndjson one partition per line.
     #[arg(long, value_enum, default_value_t)]
     pub format: Format,
 
-    /// Threads to work with, a partition each [default: available cores]
+    /// Partitions to compact in parallel [default: available cores]
     #[arg(long, value_name = "N")]
     pub threads: Option<NonZero<usize>>,
 
-    /// How long tombstones stay that no cleaning has seen before (delete.retention.ms of the topic)
+    /// How long to keep new tombstones (delete.retention.ms)
     #[arg(long, value_name = "MS", default_value_t = 86_400_000, value_parser = clap::value_parser!(i64).range(0..))]
     pub delete_retention_ms: i64,
 
-    /// Most memory for the keys of a partition, 24 bytes each (log.cleaner.dedupe.buffer.size); no more is taken than its
-    /// records can need
+    /// Memory limit for one partition's keys
+    ///
+    /// Kafka's log.cleaner.dedupe.buffer.size. Each key takes 24 bytes, and only as much as needed is allocated.
     #[arg(long, value_name = "SIZE", default_value = "1G", value_parser = parse_size)]
     pub dedupe_buffer_size: u64,
 }
 
-/// Runs the command.
+/// Runs the command. Partitions that cannot be compacted are reported in the status.
 ///
 /// # Errors
-/// [`Failure::Usage`] for the folder of one partition, and a copy that would lie in the directory; [`Failure::Input`] where
-/// there is something already in the place of the copy, and for a directory that a broker uses, where a copy is asked for;
-/// [`Failure::Engine`] for what is not there or cannot be read or written; [`Failure::Damaged`]; [`Failure::Interrupted`];
-/// [`Failure::Output`]. Partitions that cannot be cleaned are no failure, and show in the status.
+/// [`Failure::Usage`] for a partition directory or an output inside the input; [`Failure::Input`] if the output is
+/// occupied or a broker uses the input during a copy; [`Failure::Engine`] for I/O errors; [`Failure::Damaged`];
+/// [`Failure::Interrupted`]; [`Failure::Output`].
 pub fn run(args: &CompactArgs, console: &mut Console) -> Result<Status, Failure> {
     run_with(args, &LimitFlags::default(), console)
 }
@@ -129,7 +133,10 @@ pub(crate) fn run_with(
     let status = console.finish(written, status)?;
     match report.out {
         None if args.out.is_some() => {
-            console.say(Style::Bad, "no copy was made: every partition must be fit to be cleaned");
+            console.say(
+                Style::Bad,
+                "no copy was made: repair the refused partitions, or select others with --partition",
+            );
         }
         None if args.format == Format::Text => {
             console.say(Style::Dim, "this was a dry run: nothing was changed");
@@ -139,46 +146,46 @@ pub(crate) fn run_with(
     Ok(status)
 }
 
-/// Where the copy goes.
+/// Validates the output path.
 fn find_target(out: &Path, dir: &LogDir) -> Result<Target, Failure> {
     let root = dir.root().display();
-    if lies_in(out, dir.root()) {
+    if is_inside(out, dir.root()) {
         return Err(Failure::Usage(format!(
-            "{} lies in {root}: a copy has to be outside of it",
+            "{} is inside {root}: choose an --out directory outside it",
             out.display()
         )));
     }
     if dir.is_held() {
         return Err(Failure::Input(format!(
-            "a running broker holds {root}: what changes cannot be copied as a whole; stop it first, or look at a \
-             --dry-run"
+            "a running broker holds {root}: stop it before making a copy, or use --dry-run"
         )));
     }
     Ok(Target::find(out)?)
 }
 
-/// Whether a path, which need not be there, lies in a log directory or in one of the folders there, whatever links and
-/// mounts lead to it.
-fn lies_in(path: &Path, root: &Path) -> bool {
+/// Whether a path, which need not exist, is inside a log directory or its partitions, through any symlinks and mounts.
+fn is_inside(path: &Path, root: &Path) -> bool {
     let identity = |path: &Path| {
         let found = fs::metadata(path).ok().filter(fs::Metadata::is_dir)?;
         Some((found.dev(), found.ino()))
     };
     let below = fs::read_dir(root).into_iter().flatten().flatten().map(|entry| entry.path());
-    let folders: HashSet<_> =
-        iter::once(root.to_path_buf()).chain(below).filter_map(|folder| identity(&folder)).collect();
+    let directories: HashSet<_> =
+        iter::once(root.to_path_buf()).chain(below).filter_map(|directory| identity(&directory)).collect();
     let path = path::absolute(path).unwrap_or_else(|_| path.to_path_buf());
     let there = path.ancestors().find_map(|above| above.canonicalize().ok());
-    there.is_some_and(|there| there.ancestors().filter_map(identity).any(|folder| folders.contains(&folder)))
+    there.is_some_and(|there| {
+        there.ancestors().filter_map(identity).any(|directory| directories.contains(&directory))
+    })
 }
 
-/// When files of the root were made or replaced last, as every broker does that uses it.
+/// The directory's modification time, which changes with every broker run.
 fn last_use(dir: &LogDir) -> Option<SystemTime> {
     fs::metadata(dir.root()).and_then(|root| root.modified()).ok()
 }
 
 impl CompactArgs {
-    /// The partitions that are meant.
+    /// The selected partitions.
     fn choose(&self, dir: &LogDir) -> Result<Vec<PartitionDir>, Failure> {
         let of_topic = dir.partitions().iter().filter(|one| one.topic_partition.topic == self.topic);
         let mut chosen: Vec<_> = of_topic.cloned().collect();
@@ -195,7 +202,7 @@ impl CompactArgs {
     }
 }
 
-/// A run of the command, once it is known what of.
+/// The resolved inputs of one run.
 struct Run<'a> {
     dir: &'a LogDir,
     partitions: Vec<PartitionDir>,
@@ -207,7 +214,7 @@ impl Run<'_> {
     /// Finds out what would be done to each partition.
     fn plan(&self, console: &mut Console) -> Result<Report, Failure> {
         let sizes = self.partitions.iter().filter_map(|one| Some(self.dir.snapshot(one).ok()?.0.bytes()));
-        let step = self.work.step("looking", sizes.sum());
+        let step = self.work.step("planning", sizes.sum());
         let plans = parallel_map(&self.partitions, self.work.threads, |one| {
             self.cleaning.plan(self.dir, one, &step)
         })?;
@@ -215,7 +222,7 @@ impl Run<'_> {
         if self.work.cancel.is_cancelled() {
             return Err(Failure::Interrupted);
         }
-        // Not before: now the page cache has what it can hold, as it will when the copy is loaded.
+        // Loads after planning, so that the page cache is as warm as it will be for the copy.
         let before = self.load(self.dir.root())?;
         let mut report = Report {
             root: self.dir.root().to_path_buf(),
@@ -226,7 +233,7 @@ impl Run<'_> {
         };
         for (dir, plan) in self.partitions.iter().zip(plans) {
             let cleaned = plan.map(|(cleaned, torn)| {
-                // Of a running broker it is what is being written.
+                // Under a running broker, a torn tail is an append in flight.
                 let torn = torn.iter().filter(|_| !self.dir.is_held());
                 torn.for_each(|sentence| console.say(Style::Warning, sentence));
                 cleaned
@@ -237,20 +244,23 @@ impl Run<'_> {
         Ok(report)
     }
 
-    /// Makes the copy, as it was planned; it is there as a whole or not at all.
+    /// Builds the copy and publishes it atomically.
     fn copy(&self, report: &mut Report, target: Target, used_at: Option<SystemTime>) -> Result<(), Failure> {
         let plans = report.partitions.iter().filter_map(|one| Some((one.dir.clone(), *one.outcome().ok()?)));
         let plans: Vec<(PartitionDir, Cleaned)> = plans.collect();
         let staging = target.stage("compacting")?;
-        let copy = Copy { from: self.dir.root(), to: staging.folder(), partitions: &plans, work: &self.work };
+        let copy =
+            Copy { from: self.dir.root(), to: staging.directory(), partitions: &plans, work: &self.work };
         copy.fill().map_err(Failure::of_log)?;
         let root = self.dir.root();
         if last_use(self.dir) != used_at || LogDir::open(Arc::new(FileSystem), root)?.is_held() {
             let root = root.display();
-            return Err(Failure::Input(format!("{root} was used meanwhile, as by a broker: run this again")));
+            return Err(Failure::Input(format!(
+                "{root} changed during the copy: stop the broker and run this again"
+            )));
         }
         let cleaned = copy.clean(&self.cleaning).map_err(Failure::of_log)?;
-        report.after = self.load(staging.folder())?;
+        report.after = self.load(staging.directory())?;
         for (one, cleaned) in report.partitions.iter_mut().zip(cleaned) {
             one.cleaned = Ok(cleaned);
             one.after = outcome_of(&report.after, &one.dir);
@@ -287,7 +297,7 @@ impl Run<'_> {
     }
 }
 
-/// What became of a partition in a load, if there was one.
+/// A partition's outcome in a load.
 fn outcome_of(load: &Option<Loaded>, dir: &PartitionDir) -> Option<Arc<PartitionOutcome>> {
     let mut outcomes = load.as_ref()?.partitions.iter();
     outcomes.find(|outcome| outcome.topic_partition == dir.topic_partition).cloned()

@@ -1,4 +1,4 @@
-//! A cleaned copy of some partitions, with the files of the root that a broker starts with.
+//! A compacted copy of some partitions, with the checkpoints that a broker needs.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read};
@@ -17,26 +17,25 @@ use super::work::Work;
 use crate::parallel::parallel_map;
 
 const CLEAN_SHUTDOWN: &str = ".kafka_cleanshutdown";
-/// Files of a root that are copied as they are.
+/// Files that are copied unchanged.
 const WHOLE: [&str; 2] = ["meta.properties", CLEAN_SHUTDOWN];
-/// Files of a root of which the lines of the partitions are copied.
+/// Checkpoints from which the selected partitions' entries are copied.
 const CHECKPOINTS: [&str; 3] =
     ["recovery-point-offset-checkpoint", "log-start-offset-checkpoint", "replication-offset-checkpoint"];
-/// From where on the broker's own cleaner goes on.
+/// Where the broker's cleaner resumes.
 const CLEANED: &str = "cleaner-offset-checkpoint";
-/// Most bytes of a checkpoint file.
 const CHECKPOINT_BYTES_MAX: usize = 256 << 20;
-/// Bytes that are copied between two looks at whether to go on.
+/// Bytes copied between cancellation checks.
 const PIECE: u64 = 64 << 20;
 
-/// Partitions of a directory that nobody uses, and where their copy is made.
+/// The source and destination of a copy.
 #[derive(Debug)]
 pub(super) struct Copy<'a> {
     /// With all links followed.
     pub(super) from: &'a Path,
-    /// An empty folder.
+    /// An empty directory.
     pub(super) to: &'a Path,
-    /// Each with what is to be done to it.
+    /// The partitions with their plans.
     pub(super) partitions: &'a [(PartitionDir, Cleaned)],
     pub(super) work: &'a Work,
 }
@@ -56,13 +55,13 @@ impl Copy<'_> {
             self.copy_checkpoint(name)?;
         }
         for (partition, _) in self.partitions {
-            let folder = PathBuf::from(partition.topic_partition.to_string());
-            let copy = self.to.join(&folder);
+            let directory = PathBuf::from(partition.topic_partition.to_string());
+            let copy = self.to.join(&directory);
             fs::create_dir(&copy).map_err(io("create", &copy))?;
             for entry in fs::read_dir(&partition.path).map_err(io("list", &partition.path))? {
                 let name = entry.map_err(io("list", &partition.path))?.file_name();
                 if name.to_str().is_some_and(belongs_to_log) {
-                    self.copy_file(&folder.join(name), &spend)?;
+                    self.copy_file(&directory.join(name), &spend)?;
                 }
             }
         }
@@ -74,9 +73,9 @@ impl Copy<'_> {
         let path = self.from.join(name);
         match fs::symlink_metadata(&path) {
             Ok(found) if found.is_file() => Ok(Some(path)),
-            Ok(_) => Err(Error::NotRead { path, reason: "no regular file".to_owned() }),
+            Ok(_) => Err(Error::NotRead { path, reason: "not a regular file".to_owned() }),
             Err(e) if e.kind() == ErrorKind::NotFound => Ok(None),
-            Err(e) => Err(io("look at", &path)(e)),
+            Err(e) => Err(io("stat", &path)(e)),
         }
     }
 
@@ -92,7 +91,7 @@ impl Copy<'_> {
                 break;
             }
         }
-        // Retention goes by it where records have no time.
+        // Retention uses the modification time for records without timestamps.
         let modified = source.metadata().and_then(|file| file.modified());
         modified.and_then(|time| copy.set_modified(time)).map_err(io("copy the time of", &from))
     }
@@ -114,10 +113,7 @@ impl Copy<'_> {
         written.map_err(|fault| io("write", &path)(fault.source))
     }
 
-    /// Cleans the copy, leaves it as a broker does that was stopped, and brings it to the device.
-    ///
-    /// # Errors
-    /// What kept a partition from being cleaned after all; [`Error::Io`]; [`Error::Cancelled`]
+    /// Compacts the copy, closes it cleanly and syncs it.
     pub(super) fn clean(&self, cleaning: &Cleaning) -> Result<Vec<Cleaned>, Error> {
         let epoch = fs::read(self.to.join(CLEAN_SHUTDOWN)).ok();
         let epoch = epoch.and_then(|bytes| CleanShutdown::parse(&bytes).broker_epoch);
@@ -130,7 +126,7 @@ impl Copy<'_> {
         };
         let (root, _) = LogRoot::open(Arc::new(FileSystem), self.to, &options)?;
         let step =
-            self.work.step("cleaning", self.partitions.iter().map(|(_, plan)| plan.bytes_before).sum());
+            self.work.step("compacting", self.partitions.iter().map(|(_, plan)| plan.bytes_before).sum());
         let cleaned = parallel_map(self.partitions, self.work.threads, |(partition, plan)| {
             let name = &partition.topic_partition;
             let log = root.log(name).ok_or_else(|| {
@@ -145,14 +141,13 @@ impl Copy<'_> {
         let ends = self.partitions.iter().zip(&cleaned);
         let ends = ends.map(|((one, _), cleaned)| (one.topic_partition.clone(), cleaned.end_offset));
         self.write_checkpoint(CLEANED, &OffsetCheckpoint { entries: ends.collect(), repeated: Vec::new() })?;
-        // Only now: most of what was copied is gone again.
+        // Syncs last, when compaction has deleted most of the copied bytes.
         finish(self.to, self.from)?;
         Ok(cleaned)
     }
 }
 
-/// Whether a start looks at a file of this name in a partition's folder. Also an unfinished `.cleaned` file says something:
-/// which `.swap` files do not count.
+/// Whether startup uses this file. A `.cleaned` file counts, because it invalidates `.swap` files.
 fn belongs_to_log(name: &str) -> bool {
     SegmentFileName::parse(name).is_some_and(|name| name.state != SegmentFileState::Deleted)
         || matches!(name, "partition.metadata" | "leader-epoch-checkpoint")

@@ -1,4 +1,4 @@
-//! What was done, or would be, for programs.
+//! JSON output of `compact`.
 
 use std::io::{self, Write};
 
@@ -108,7 +108,7 @@ pub(super) fn write_document(out: &mut dyn Write, report: &Report) -> io::Result
     write_line(out, &document)
 }
 
-/// An object a line for each partition.
+/// Writes one line per partition.
 pub(super) fn write_lines(out: &mut dyn Write, report: &Report) -> io::Result<()> {
     report.partitions.iter().try_for_each(|partition| write_line(out, &PartitionJson::from(partition)))
 }

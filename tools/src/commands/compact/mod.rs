@@ -1,4 +1,4 @@
-//! `redrive compact`: what a log cleaner would take away, and a cleaned copy of a topic's partitions.
+//! `redrive compact`: predicts the effect of compaction, or writes a compacted copy of a topic.
 
 mod cleaning;
 mod command;

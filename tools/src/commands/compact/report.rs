@@ -1,4 +1,4 @@
-//! What is to be told of a cleaning, or of the plan of one.
+//! The report of a compaction or dry run.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -32,7 +32,7 @@ pub(super) struct PartitionReport {
 }
 
 impl PartitionReport {
-    /// What no coordinator could load is not cleaned either.
+    /// A transaction log that does not load is not compacted.
     pub(super) fn outcome(&self) -> Result<&Cleaned, &Error> {
         let unreadable = self.before.as_ref().and_then(|before| before.error());
         unreadable.map_or(self.cleaned.as_ref(), Err)
@@ -43,7 +43,7 @@ impl PartitionReport {
         self.before.as_ref()?.live_bytes()
     }
 
-    /// Time until the partition was ready, and will be.
+    /// Load time before and after compaction.
     pub(super) fn load_times(&self) -> Option<[Duration; 2]> {
         let elapsed = |load: &Option<Arc<PartitionOutcome>>| Some(load.as_ref()?.stats()?.elapsed);
         let before = elapsed(&self.before)?;
@@ -72,7 +72,7 @@ impl Report {
         self.partitions.iter().filter(|one| one.outcome().is_ok()).map(PartitionReport::live_bytes).sum()
     }
 
-    /// Time until the last partition was ready, and will be; none if no partition is cleaned.
+    /// Total load time before and after compaction, or `None` if nothing is compacted.
     pub(super) fn load_times(&self) -> Option<[Duration; 2]> {
         self.cleaned().next()?;
         let before = self.before.as_ref()?.elapsed;
@@ -82,7 +82,7 @@ impl Report {
     }
 }
 
-/// A load goes through all bytes, and most of its time goes there.
+/// Load time is roughly proportional to size.
 fn estimate(before: Duration, bytes_before: u64, bytes_after: u64) -> Duration {
     before.mul_f64(bytes_after as f64 / bytes_before.max(1) as f64)
 }

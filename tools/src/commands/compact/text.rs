@@ -1,4 +1,4 @@
-//! What was done, or would be, for people.
+//! Text output of `compact`.
 
 use std::io::{self, Write};
 
@@ -14,7 +14,7 @@ const COLUMNS: [&str; 7] = ["PARTITION", "SIZE", "LIVE", "DEAD", "AFTER", "SEGME
 /// Longest name of a partition, in characters.
 const NAME_CHARS_MAX: usize = 60;
 
-/// A row for each partition, what is to be said of single ones, then the sum.
+/// Writes a row per partition, remarks and totals.
 pub(super) fn write(out: &mut dyn Write, report: &Report, paint: Paint) -> io::Result<()> {
     let row = |one: &PartitionReport| one.outcome().ok().map(|cleaned| row(one, cleaned));
     let mut table = Table::new();
@@ -52,7 +52,7 @@ fn row(partition: &PartitionReport, cleaned: &Cleaned) -> [String; COLUMNS.len()
     ]
 }
 
-/// Why a partition is not cleaned, or not to its end.
+/// Explains why a partition was not fully compacted.
 fn write_remark(out: &mut dyn Write, partition: &PartitionReport, paint: Paint) -> io::Result<()> {
     let name = paint.style(Style::Bold, sanitize(&partition.dir.topic_partition.to_string()));
     match partition.outcome() {
@@ -85,7 +85,7 @@ fn write_sum(out: &mut dyn Write, report: &Report, paint: Paint) -> io::Result<(
     if let (Some(load), Some([before, after])) = (&report.before, report.load_times()) {
         let how = match &report.after {
             Some(load) => format!("measured, page cache: {}", load.cache.name()),
-            None => "estimated by the bytes that are left".to_owned(),
+            None => "estimated from the remaining size".to_owned(),
         };
         let (before, after, cache) = (duration(before), duration(after), load.cache.name());
         writeln!(out, "  load: {before} before (measured, page cache: {cache}), {after} after ({how})")?;
@@ -95,7 +95,7 @@ fn write_sum(out: &mut dyn Write, report: &Report, paint: Paint) -> io::Result<(
         writeln!(out, "  {}", paint.style(Style::Bad, refused))?;
     }
     match &report.out {
-        Some(path) => writeln!(out, "  the cleaned copy is {}", shown_path(path)),
+        Some(path) => writeln!(out, "  compacted copy: {}", shown_path(path)),
         None => Ok(()),
     }
 }

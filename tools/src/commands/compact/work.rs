@@ -1,4 +1,4 @@
-//! What the steps of the command share: threads, the progress bar, Ctrl-C.
+//! Progress and cancellation for the phases of `compact`.
 
 use std::num::NonZero;
 use std::ops::ControlFlow;
@@ -7,7 +7,6 @@ use redrive::replay::Cancel;
 
 use crate::progress::Bar;
 
-/// How the command works.
 #[derive(Debug)]
 pub(super) struct Work {
     pub(super) threads: NonZero<usize>,
@@ -16,7 +15,7 @@ pub(super) struct Work {
 }
 
 impl Work {
-    /// Begins a step that goes through so many bytes.
+    /// Starts a phase that processes `bytes`.
     pub(super) fn step(&self, name: &'static str, bytes: u64) -> Step<'_> {
         let bar = Bar::new(name, self.shows_progress);
         bar.bytes(0, bytes);
@@ -31,7 +30,7 @@ pub(super) struct Step<'a> {
 }
 
 impl Step<'_> {
-    /// Tells of bytes that are done; says whether to go on.
+    /// Records progress and checks for cancellation.
     pub(super) fn spend(&self, bytes: u64) -> ControlFlow<()> {
         self.bar.add_bytes(bytes);
         if self.cancel.is_cancelled() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }

@@ -109,7 +109,7 @@ mod tests {
 
     use super::*;
 
-    /// The engine's own encoders, which share no code with this file but the key's.
+    /// Encodes the same record through `TransactionMetadata` and `BatchBuilder`.
     fn by_the_engine(offset: i64, timestamp: i64, key: &[u8], image: &Image<'_>) -> Vec<u8> {
         let metadata = TransactionMetadata {
             producer_id: ProducerId(image.producer_id),

@@ -28,20 +28,24 @@ use crate::progress::Bar;
 /// Options of `redrive generate`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct GenerateArgs {
-    /// Who writes the log
+    /// Workload to simulate
     #[arg(value_name = "SPEC", value_enum)]
     pub scenario: Scenario,
 
-    /// Make a new log directory here; must not exist, or be empty
+    /// Create a log directory here; must be new or empty
     #[arg(long, value_name = "DIR", required_unless_present = "into")]
     pub out: Option<PathBuf>,
 
-    /// Replace the transaction log of a stopped broker: an entry of its log.dirs that holds all partitions of
-    /// __transaction_state, whose folders, topic id and leader epochs are kept
+    /// Replace a stopped broker's transaction log, keeping a backup
+    ///
+    /// BROKER_DIR is an entry of log.dirs that has all partitions of __transaction_state. The topic id and the latest
+    /// leader epochs are kept. The path of the backup is printed.
     #[arg(long, value_name = "BROKER_DIR", conflicts_with = "out")]
     pub into: Option<PathBuf>,
 
-    /// Form of the output: text is a summary, json one document, ndjson one partition a line
+    /// Output format
+    ///
+    /// json prints one document, ndjson one partition per line.
     #[arg(long, value_enum, default_value_t)]
     pub format: Format,
 
@@ -54,7 +58,7 @@ pub struct GenerateArgs {
     pub content: ContentArgs,
 }
 
-/// How much.
+/// Size options.
 #[derive(Clone, Debug, clap::Args)]
 #[command(next_help_heading = "Size")]
 pub struct SizeArgs {
@@ -62,80 +66,81 @@ pub struct SizeArgs {
     #[arg(long, value_name = "N", conflicts_with = "bytes")]
     pub ids: Option<u64>,
 
-    /// About that many bytes of log files instead, such as 4G or 512K: by the number of ids, for streams by that
-    /// of transactions
+    /// Approximate log size instead of --ids, such as 4G
+    ///
+    /// Scales the number of ids, or for streams the number of transactions.
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     pub bytes: Option<u64>,
 
-    /// Transactions of each id [default: 5, streams 1000, distinct and flink 1]
+    /// Transactions per id [default: 5, streams 1000, distinct and flink 1]
     #[arg(long, value_name = "N")]
     pub transactions: Option<NonZero<u32>>,
 
-    /// Partitions of the topic, at most 200 [default: 50; with --into as many as the broker has]
+    /// Partitions, at most 200 [default: 50, or the broker's]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=i64::from(PARTITIONS_MAX)))]
     pub partitions: Option<u32>,
 
-    /// Size that a segment is kept below
-    #[arg(long, value_name = "SIZE", value_parser = parse_size, default_value_t = u64::from(SEGMENT_BYTES))]
+    /// Maximum segment size
+    #[arg(long, value_name = "SIZE", value_parser = parse_size, default_value_t = u64::from(SEGMENT_BYTES), hide_short_help = true)]
     pub segment_bytes: u64,
 
     /// Threads to write with [default: available cores]
-    #[arg(long, value_name = "N")]
+    #[arg(long, value_name = "N", hide_short_help = true)]
     pub threads: Option<NonZero<usize>>,
 }
 
-/// What.
+/// Content options.
 #[derive(Clone, Debug, clap::Args)]
 #[command(next_help_heading = "Content")]
 pub struct ContentArgs {
-    /// Chooses everything that is left to chance
+    /// Random seed
     #[arg(long, value_name = "N", default_value_t = 1)]
     pub seed: u64,
 
-    /// Moment at which the log ends, ms since 1970; the same seed gives the same bytes for the same moment only
-    /// [default: now]
+    /// Time at which the log ends [default: now]
+    ///
+    /// Unix time in ms, or an ISO date. The same seed and time give the same bytes.
     #[arg(long, value_name = "MS")]
     pub now: Option<i64>,
 
-    /// Versions of values
-    #[arg(long, value_enum, value_name = "VERSION", default_value_t = ValueVersions::V1)]
+    /// Record value version
+    #[arg(long, value_enum, value_name = "VERSION", default_value_t = ValueVersions::V1, hide_short_help = true)]
     pub value_version: ValueVersions,
 
-    /// What ids look like [default: prefix, streams and flink real]
-    #[arg(long, value_enum, value_name = "SHAPE")]
+    /// Format of the ids [default: prefix, streams and flink real]
+    #[arg(long, value_enum, value_name = "SHAPE", hide_short_help = true)]
     pub id_shape: Option<IdShape>,
 
     /// Transactions open at once [default: 2000, flink 64, streams all ids]
-    #[arg(long, value_name = "N")]
+    #[arg(long, value_name = "N", hide_short_help = true)]
     pub window: Option<NonZero<u32>>,
 
-    /// Share of records with a newer one of the same id that the cleaner has taken away, leaving gaps between offsets
-    /// [default: 0, distinct 1]
-    #[arg(long, value_name = "SHARE")]
+    /// Share of superseded records removed by compaction, leaving offset gaps [default: 0, distinct 1]
+    #[arg(long, value_name = "SHARE", hide_short_help = true)]
     pub gaps: Option<f64>,
 
     /// Share of transactions that are aborted [default: 0.04]
-    #[arg(long, value_name = "SHARE")]
+    #[arg(long, value_name = "SHARE", hide_short_help = true)]
     pub aborts: Option<f64>,
 
     /// Share of ids that end in a tombstone [default: 0.01]
-    #[arg(long, value_name = "SHARE")]
+    #[arg(long, value_name = "SHARE", hide_short_help = true)]
     pub tombstones: Option<f64>,
 
     /// Share of ids that end in Ongoing [default: 0.02]
-    #[arg(long, value_name = "SHARE")]
+    #[arg(long, value_name = "SHARE", hide_short_help = true)]
     pub ongoing: Option<f64>,
 
     /// Share of ids that end in PrepareCommit [default: 0.001]
-    #[arg(long, value_name = "SHARE")]
+    #[arg(long, value_name = "SHARE", hide_short_help = true)]
     pub prepare_commit: Option<f64>,
 
     /// Share of ids that end in PrepareAbort [default: 0.0005]
-    #[arg(long, value_name = "SHARE")]
+    #[arg(long, value_name = "SHARE", hide_short_help = true)]
     pub prepare_abort: Option<f64>,
 
     /// Share of ids that end in Empty [default: 0.01]
-    #[arg(long, value_name = "SHARE")]
+    #[arg(long, value_name = "SHARE", hide_short_help = true)]
     pub empty: Option<f64>,
 }
 
@@ -329,7 +334,7 @@ impl PartitionJson {
     }
 }
 
-/// The words of `replay`, so that both can be compared.
+/// Uses the field names of `replay`, so that the outputs can be compared.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct CountsJson {

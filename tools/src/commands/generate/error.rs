@@ -1,19 +1,19 @@
-//! Why nothing was generated.
+//! Generator errors.
 
 use std::io;
 use std::path::PathBuf;
 
 use crate::output::staging::StagingError;
 
-/// Why nothing was generated. Its text is one sentence. Unless it says otherwise, nothing was changed either.
+/// A generator error. Nothing was changed unless the variant says otherwise.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum GenerateError {
-    /// What was asked for makes no sense.
+    /// The specification is invalid.
     #[error("{0}")]
     Spec(String),
-    /// The output is there already, and not an empty directory.
-    #[error("{} is not an empty directory, and nothing is overwritten", path.display())]
+    /// The output exists and is not an empty directory.
+    #[error("{} is not an empty directory: choose a new or empty one", path.display())]
     Occupied {
         /// The output as given.
         path: PathBuf,
@@ -21,39 +21,39 @@ pub enum GenerateError {
     /// A running broker holds the directory.
     #[error("a running broker holds {}: stop it first", path.display())]
     Held {
-        /// The root.
+        /// The log directory.
         path: PathBuf,
     },
-    /// The directory is not one that can be filled, and why.
-    #[error("{} cannot be filled: {reason}", path.display())]
+    /// The broker's transaction log cannot be replaced.
+    #[error("cannot generate into {}: {reason}", path.display())]
     Unfit {
-        /// A file or folder.
+        /// A file or directory.
         path: PathBuf,
-        /// What is wrong with it.
+        /// The cause.
         reason: String,
     },
-    /// The operating system refused.
+    /// An I/O error.
     #[error("cannot {operation} {}: {source}", path.display())]
     Io {
-        /// What was tried, as a verb.
+        /// The operation, as a verb.
         operation: &'static str,
-        /// On which file or folder.
+        /// The file or directory.
         path: PathBuf,
-        /// What the system said.
+        /// The underlying error.
         source: io::Error,
     },
-    /// Replacing the files of a stopped broker failed half-way: run it again, or the broker finds a mixture.
-    #[error("the files in {} are replaced in part, so run it again before a broker is started: {source}", path.display())]
+    /// The broker's files were only partly replaced. Repeat the call or restore the backup before starting the broker.
+    #[error("the files in {} were only partly replaced; run it again before starting the broker: {source}", path.display())]
     HalfReplaced {
-        /// The root.
+        /// The log directory.
         path: PathBuf,
-        /// What failed.
+        /// The cause.
         source: Box<GenerateError>,
     },
-    /// The directory cannot be read as a log directory.
+    /// The engine could not read or write the log directory.
     #[error(transparent)]
     Engine(#[from] redrive::Error),
-    /// The observer wanted no more.
+    /// The observer cancelled the run.
     #[error("cancelled")]
     Cancelled,
 }

@@ -1,15 +1,14 @@
-//! The directories of a stopped broker.
+//! Replaces the transaction log of a stopped broker.
 //!
-//! A broker only serves directories whose topic id its cluster knows, so the segments go into the directories that it made
-//! itself. The new files are written beside the old ones as `.cleaned`, which every broker removes at its start. Only
-//! when all of them are complete and on disk:
+//! A broker serves only partitions whose topic id the cluster knows, so the segments go into its existing directories. They
+//! are staged as `.cleaned`, which startup deletes. Once they are synced and the old log is backed up:
 //!
-//! 1. the mark of a clean stop is taken away;
-//! 2. in every directory the old segments go, the new ones get their names, and what stands beside them is renewed;
-//! 3. the checkpoints get the new ends: recovery point and high watermark; log start and cleaner forget the topic;
-//! 4. the mark comes back, if it was there.
+//! 1. The clean-shutdown marker is removed.
+//! 2. Each partition's segments, snapshots and leader epochs are replaced.
+//! 3. The topic's recovery points and high watermarks are updated, and its log start and cleaner offsets are dropped.
+//! 4. The marker is restored, if there was one.
 //!
-//! Until step 1 everything can be undone, and is. What fails later leaves a root that counts as not stopped cleanly.
+//! A failure before step 1 is rolled back. A later one leaves the directory marked as unclean.
 
 use std::fs;
 use std::io;
@@ -34,18 +33,19 @@ use super::spec::Spec;
 use super::summary::Summary;
 use crate::commands::preflight::preflight;
 
-/// Replaces the transaction log of a stopped broker: all segments of `__transaction_state` in its log directory.
+/// Replaces all segments of `__transaction_state` in a stopped broker's log directory, holding the broker's lock.
 ///
-/// [`Spec::partitions`] must be the number of partitions that the broker has. Batches get the newest leader epoch of
-/// their partition; new files belong to the owner of their directory. Other topics are not touched. The broker's lock is
-/// held meanwhile.
+/// The old log is kept in `BROKER_DIR.redrive-backup.N`, or in `__transaction_state-0/redrive-backup.N` if the parent
+/// directory is read-only or on another file system. [`Observer::backed_up`] receives the path.
+///
+/// [`Spec::partitions`] must match the broker's partition count. Batches get their partition's latest leader epoch, and
+/// new files get the owner and mode of the old ones. Other topics are unchanged.
 ///
 /// # Errors
-/// [`GenerateError::Held`] for the directory of a running broker; [`GenerateError::Unfit`] if the topic is not there,
-/// not with all its partitions, or some file is not what it should be; [`GenerateError::HalfReplaced`] if the files
-/// could not be exchanged; [`GenerateError::Spec`], [`GenerateError::Io`], [`GenerateError::Engine`],
-/// [`GenerateError::Cancelled`]. After all but `HalfReplaced`, every file is as it was, except that
-/// `.cleaned` files of an earlier crash may be gone.
+/// [`GenerateError::Held`] if the broker is running; [`GenerateError::Unfit`] if a partition is missing or a file is
+/// malformed; [`GenerateError::HalfReplaced`]; [`GenerateError::Spec`]; [`GenerateError::Io`];
+/// [`GenerateError::Engine`]; [`GenerateError::Cancelled`]. Except after `HalfReplaced`, only leftover `.cleaned` files
+/// may have been deleted.
 pub fn generate_into(
     spec: &Spec,
     broker_dir: &Path,
@@ -74,7 +74,7 @@ pub fn generate_into(
     let backup = back_up(root, &old_files)?;
     tracing::info!(?backup, "backed up the transaction log");
     observer.backed_up(&backup);
-    // From here on undoing would make it worse.
+    // The staged files must survive any later failure.
     std::mem::forget(staged);
     exchange(&*storage, root, &places, &written, checkpoints).map_err(|source| {
         GenerateError::HalfReplaced { path: root.to_path_buf(), source: Box::new(source) }
@@ -172,7 +172,7 @@ fn read_if_there(path: &Path) -> Result<Option<Vec<u8>>, GenerateError> {
     }
 }
 
-/// Removes the files of a work that does not come to its end.
+/// Deletes the staged files when dropped.
 struct Staged<'a>(&'a [Destination]);
 
 impl Drop for Staged<'_> {
@@ -224,7 +224,7 @@ impl Checkpoints {
     }
 }
 
-/// Puts the new files in the place of the old ones.
+/// Swaps in the new files.
 fn exchange(
     storage: &dyn Storage,
     root: &Path,
@@ -254,7 +254,7 @@ fn exchange(
     Ok(())
 }
 
-/// Removes the old segments, with all that a cleaner or a crash has left, and names the new ones.
+/// Deletes the old segment files and renames the staged ones.
 fn exchange_segments(place: &Destination, written: &Written) -> Result<(), GenerateError> {
     for (name, path) in segment_files(&place.directory)? {
         let is_new = name.state == SegmentFileState::Cleaned

@@ -26,7 +26,7 @@ const NO_EPOCH: i16 = -1;
 pub(super) struct Life {
     /// Names the id.
     pub(super) number: u32,
-    /// Transactions behind it.
+    /// Completed transactions.
     pub(super) done: u32,
     producer_id: i64,
     last_update_ms: i64,
@@ -72,7 +72,7 @@ enum Step {
     Add(usize),
     Prepare,
     Complete,
-    /// InitProducerId behind the last transaction of an id.
+    /// InitProducerId after the id's last transaction.
     InitAgain,
 }
 
@@ -153,7 +153,7 @@ impl Transaction {
         }
     }
 
-    /// The next record, and what comes behind it. `allocate` gives a producer id that was never used.
+    /// Returns the next record and the resulting progress. `allocate` returns an unused producer id.
     pub(super) fn advance<'a>(
         &mut self,
         life: &mut Life,
@@ -196,7 +196,7 @@ impl Transaction {
                     if life.epoch >= EPOCH_EXHAUSTED {
                         self.next_producer_id = allocate();
                     }
-                    // At most 32766 before: a used-up epoch is left behind when the transaction completes.
+                    // At most 32766 before the bump: an exhausted epoch is replaced when the transaction completes.
                     life.epoch = life.epoch.saturating_add(1);
                 }
                 self.step = Step::Complete;

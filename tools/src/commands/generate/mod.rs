@@ -1,29 +1,11 @@
-//! `redrive generate`: log directories of `__transaction_state` of any size, the same bytes from the same seed.
+//! `redrive generate`: writes reproducible `__transaction_state` logs of any size.
 //!
-//! ```text
-//! Spec ─ Plan ─ ids by partition ─ Schedule (which id goes on) ─ Transaction (what it writes) ─ batch ─ segments
-//! ```
+//! [`generate()`] creates a log directory from a [`Spec`], and [`generate_into`] replaces a stopped broker's
+//! transaction log. Records follow a coordinator's state changes (KIP-98, KIP-890) and are written by the engine's
+//! batch and segment writers.
 //!
-//! | module | gives |
-//! |---|---|
-//! | `spec` | what is asked for, and what makes no sense |
-//! | `plan` | the same in numbers: ids, records, times, and the ids of each partition |
-//! | `ids` | the names |
-//! | `life` | the records of one transaction, as a coordinator writes them (KIP-98, KIP-890) |
-//! | `topics` | the partitions that transactions write to |
-//! | `batch` | records to bytes |
-//! | `segments` | the files of one partition: log, indexes, snapshots |
-//! | `schedule` | one partition: its ids interleaved, expired, cleaned |
-//! | `run` | all partitions, on threads |
-//! | `out`, `into` | a directory of its own, or the folders of a stopped broker |
-//! | `summary` | what was written, counted while it was written |
-//! | `command` | the command line |
-//!
-//! Partitions share nothing but the seed, so the number of threads changes no byte. Memory: some 50 bytes an id of the
-//! partitions in work, 4 bytes an id of the others; nothing grows with the number of records.
-//!
-//! The way from records to bytes is one of its own, made for speed: tests hold what it writes against the engine, the
-//! slow twin and a real broker.
+//! Partitions share only the seed, so the output does not depend on the thread count. Memory is about 50 bytes per id
+//! in the partitions being written and 4 bytes per other id, regardless of the number of records.
 
 mod backup;
 mod batch;

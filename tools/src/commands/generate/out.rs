@@ -1,4 +1,4 @@
-//! A log directory of its own.
+//! Generates a new log directory.
 
 use std::fs;
 use std::path::Path;
@@ -30,21 +30,22 @@ pub(super) const CLEAN_SHUTDOWN: &str = ".kafka_cleanshutdown";
 /// Stream of the seed that makes the topic's id.
 const STREAM: u64 = u64::MAX - 1;
 
-/// Makes a log directory, as a broker that was stopped cleanly leaves it, but for `meta.properties`.
+/// Creates a log directory as a broker leaves it after a clean shutdown, but without `meta.properties`.
 ///
-/// `out` must be absent, in a directory that exists, or an empty directory. It gets its content in one step at the end: the
-/// work is done in a directory beside it, which is removed if it fails. The same [`Spec`] gives the same bytes.
+/// `out` must be an empty directory, or a new one whose parent exists. It appears atomically: the files are staged next
+/// to it and deleted on failure. The same [`Spec`] gives the same bytes.
 ///
-/// Cost: on one thread some seconds per GB, mostly of the device; memory is said at the [module](super).
+/// Cost: a few seconds per GB on one thread, mostly I/O. See the [module](super) for memory.
 ///
 /// # Errors
-/// [`GenerateError::Spec`], [`GenerateError::Occupied`], [`GenerateError::Io`], [`GenerateError::Cancelled`].
+/// [`GenerateError::Spec`], [`GenerateError::Occupied`], [`GenerateError::Io`], [`GenerateError::Engine`],
+/// [`GenerateError::Cancelled`].
 pub fn generate(spec: &Spec, out: &Path, observer: &mut dyn Observer) -> Result<Summary, GenerateError> {
     let plan = Plan::new(spec)?;
     let target = Target::find(out)?;
     let assignment = assign(&plan, observer)?;
     let staging = target.stage("generating")?;
-    let root = staging.folder();
+    let root = staging.directory();
 
     let topic_id = topic_id(plan.seed);
     let mut places = Vec::new();
@@ -85,10 +86,7 @@ fn topic_id(seed: u64) -> PartitionMetadata {
     PartitionMetadata { version: 0, topic_id: Uuid(bits.to_be_bytes()) }
 }
 
-/// Writes what stands beside the segments of a partition.
-///
-/// # Errors
-/// [`GenerateError::Io`].
+/// Writes a partition's snapshots and leader epochs.
 pub(super) fn finish_partition(place: &Destination, written: &Written) -> Result<(), GenerateError> {
     write_snapshots(place, &written.bases, written.summary.log_end_offset)?;
     let entry = LeaderEpochEntry { epoch: place.leader_epoch, start_offset: Offset(0) };

@@ -1,4 +1,4 @@
-//! A specification in numbers: how many ids, records and milliseconds, and which ids lie in which partition.
+//! Derives counts, times and the assignment of ids to partitions from a specification.
 
 use std::num::NonZero;
 use std::ops::ControlFlow;
@@ -21,10 +21,10 @@ const HOT_PARTITION: u32 = 0;
 const HOT_SHARE: f64 = 0.9;
 /// Ids of [`Scenario::Streams`] where a number of bytes was asked for.
 const STREAMS_IDS: u64 = 256;
-/// Ids and transactions of each that are written to nowhere, to learn what they weigh.
+/// Size of the sample that estimates bytes per transaction.
 const SAMPLE_IDS: u32 = 1000;
 const SAMPLE_TRANSACTIONS: u32 = 32;
-/// Ids between two looks at whether to go on.
+/// Ids between cancellation checks.
 const LOOK_EVERY: u64 = 1 << 20;
 /// One id in this many belongs to a client that is not of KIP-890.
 const OLDER_CLIENTS: u64 = 8;
@@ -148,12 +148,8 @@ impl Plan {
         !mix(mix(u64::from(number)) ^ self.seed ^ 0xc11).is_multiple_of(OLDER_CLIENTS)
     }
 
-    /// Finds the partition of every id. Cost: the making of every id, some 40 ns each; many times that in
-    /// [`Scenario::HotPartition`], which passes over most names.
-    ///
-    /// # Errors
-    /// [`GenerateError::Cancelled`] if `look`, called every now and then, says so; [`GenerateError::Spec`] if there are
-    /// not enough names.
+    /// Assigns ids to partitions, polling `look` for cancellation. Takes about 40 ns per id, and much longer for
+    /// [`Scenario::HotPartition`], which skips most names.
     pub(super) fn assign(
         &self,
         mut look: impl FnMut() -> ControlFlow<()>,

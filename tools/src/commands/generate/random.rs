@@ -1,4 +1,4 @@
-//! Chance that is the same everywhere and for ever: files must not change with the version of a crate.
+//! A fixed random number generator, so that output does not change with a dependency's version.
 
 /// A generator of 64-bit numbers (Steele, Lea and Flood's SplitMix64).
 #[derive(Clone, Debug)]

@@ -1,4 +1,4 @@
-//! All partitions, on threads.
+//! Writes partitions in parallel.
 
 use std::num::NonZero;
 use std::ops::ControlFlow;
@@ -17,13 +17,13 @@ use crate::parallel::pool;
 /// Time between two reports.
 const REPORT_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How far the work is.
+/// Progress of a generator run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Progress {
     /// Bytes of log files written.
     pub bytes: u64,
-    /// About how many there will be; at the end exactly.
+    /// Estimated total bytes; exact in the last report.
     pub bytes_total: u64,
     /// Records written.
     pub records: u64,
@@ -31,30 +31,30 @@ pub struct Progress {
     pub ids: u64,
     /// Partitions done.
     pub partitions: usize,
-    /// Partitions in all.
+    /// Total number of partitions.
     pub partitions_total: usize,
     /// Time since the first byte.
     pub elapsed: Duration,
 }
 
-/// Is told how the work goes, on the thread that asked for it, and says whether it is to go on.
+/// Receives progress on the calling thread, and can cancel the run.
 pub trait Observer {
-    /// Called ten times a second or so. [`ControlFlow::Break`] ends the work with [`GenerateError::Cancelled`] within
-    /// milliseconds, and nothing is left of it.
+    /// Called about ten times per second. [`ControlFlow::Break`] stops the run within milliseconds with
+    /// [`GenerateError::Cancelled`], and deletes its files.
     fn progress(&mut self, progress: &Progress) -> ControlFlow<()>;
 
     /// Called by [`generate_into`](super::generate_into) with the backup of the old log, before replacing it.
     fn backed_up(&mut self, _backup: &Path) {}
 }
 
-/// Observes nothing and lets everything go on.
+/// Ignores progress and never cancels.
 impl Observer for () {
     fn progress(&mut self, _progress: &Progress) -> ControlFlow<()> {
         ControlFlow::Continue(())
     }
 }
 
-/// What the threads count together, and whether they are to stop.
+/// Shared counters and the cancellation flag.
 #[derive(Debug, Default)]
 pub(super) struct Meter {
     bytes: AtomicU64,
@@ -65,10 +65,7 @@ pub(super) struct Meter {
 }
 
 impl Meter {
-    /// Hands over what came since `reported`.
-    ///
-    /// # Errors
-    /// [`GenerateError::Cancelled`] if the work is to stop.
+    /// Adds the progress since `reported`, and checks for cancellation.
     pub(super) fn report(
         &self,
         reported: &mut PartitionSummary,

@@ -23,7 +23,7 @@ use super::topics::{ADDS_MAX, TopicSets};
 const RESTARTS: u64 = 64;
 /// One transaction in this many adds partitions once more than the others, which do it twice.
 const THIRD_ADDS: u64 = 4;
-/// Records between two reports, which are also looks at whether to go on.
+/// Records between progress reports and cancellation checks.
 const REPORT_EVERY: u64 = 4096;
 /// Largest batch of tombstones.
 const TOMBSTONES_MAX: usize = 100;
@@ -58,7 +58,7 @@ struct Writer<'a> {
 }
 
 impl Writer<'_> {
-    /// Appends the batch in work, of `records` records from `offset` on.
+    /// Appends a batch with `records` records, starting at `offset`.
     fn append(
         &mut self,
         batch: &[u8],
@@ -109,7 +109,7 @@ struct Schedule<'a> {
     ticks: u64,
     ticks_per_record: u64,
     next_producer_id: i64,
-    /// The id in work.
+    /// Buffer for the current id.
     id: Vec<u8>,
 }
 

@@ -1,18 +1,18 @@
-//! What is to be generated.
+//! The generator's specification.
 
 use std::num::NonZero;
 
 use super::error::GenerateError;
 
-/// Most partitions of the topic.
+/// Maximum number of partitions.
 pub const PARTITIONS_MAX: u32 = 200;
 
-/// Who writes the log. The variants' texts are the command line's help.
+/// The workload to simulate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum Scenario {
     /// Many ids, each with several transactions, 2000 of them open at once
     UpdateHeavy,
-    /// Every id once: a log of which the cleaner has left nothing but the newest records
+    /// One record per id, as in a fully compacted log
     Distinct,
     /// As update-heavy, with nine of ten ids in one partition
     HotPartition,
@@ -35,17 +35,17 @@ impl Scenario {
     }
 }
 
-/// How much.
+/// The size of the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Volume {
-    /// That many transactional ids, 1 … 2^32 − 1.
+    /// A number of transactional ids, from 1 to 2^32 − 1.
     Ids(u64),
-    /// About that many bytes of log files, give or take a few percent where there are more than some thousand
-    /// records: as many ids as that takes or, for [`Scenario::Streams`], as many transactions.
+    /// An approximate size in bytes, accurate to a few percent above a few thousand records. Scales the number of ids,
+    /// or for [`Scenario::Streams`] the number of transactions.
     Bytes(u64),
 }
 
-/// Versions of values.
+/// The version of record values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum ValueVersions {
     /// transaction.version 0: no tagged fields
@@ -56,18 +56,18 @@ pub enum ValueVersions {
     Mixed,
 }
 
-/// What ids look like.
+/// The format of transactional ids.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum IdShape {
     /// One long prefix and 16 hexadecimal digits: 41 bytes
     Prefix,
     /// 32 random hexadecimal digits, grouped as in a UUID: 36 bytes
     Random,
-    /// Names as services, Kafka Streams or Flink give them
+    /// Names like those of services, Kafka Streams or Flink
     Real,
 }
 
-/// Shares of ids by how they end; the rest ends in CompleteCommit or CompleteAbort.
+/// Shares of ids by final state. The rest end in CompleteCommit or CompleteAbort.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct EndShares {
     /// Expired: the last record is a tombstone.
@@ -78,7 +78,7 @@ pub struct EndShares {
     pub prepare_commit: f64,
     /// An abort that was decided and not completed.
     pub prepare_abort: f64,
-    /// A client that started again and did nothing since.
+    /// The client restarted and has been idle since.
     pub empty: f64,
 }
 
@@ -92,37 +92,37 @@ impl EndShares {
     }
 }
 
-/// What is to be generated. The same value gives the same bytes, whatever the number of threads.
+/// The log to generate. Equal values give the same bytes, regardless of the thread count.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Spec {
-    /// Who writes.
+    /// The workload.
     pub scenario: Scenario,
-    /// Chooses everything that is left to chance.
+    /// The random seed.
     pub seed: u64,
-    /// How much.
+    /// The size.
     pub volume: Volume,
     /// Transactions of each id.
     pub transactions: NonZero<u32>,
     /// Partitions of the topic, at most [`PARTITIONS_MAX`].
     pub partitions: NonZero<u32>,
-    /// Size that a segment is kept below, bytes, 1 … 2^31 − 1; a batch larger than that gets a segment of its own.
-    /// Kafka: `transaction.state.log.segment.bytes`.
+    /// Maximum segment size (`transaction.state.log.segment.bytes`), from 1 to 2^31 − 1. A larger batch gets its own
+    /// segment.
     pub segment_bytes: u32,
-    /// Versions of values.
+    /// The version of record values.
     pub value_versions: ValueVersions,
-    /// How ids end.
+    /// The final states of ids.
     pub ends: EndShares,
     /// Share of completed transactions that were aborted.
     pub aborts: f64,
-    /// Share of the records with a newer one of the same id that a cleaner has taken away, their offsets with them.
+    /// Share of superseded records that compaction has removed, leaving offset gaps.
     pub gaps: f64,
-    /// What ids look like.
+    /// The format of ids.
     pub id_shape: IdShape,
     /// Transactions open at once, in all partitions together.
     pub window: NonZero<u32>,
-    /// Moment at which the log ends, ms since 1970.
+    /// Unix time in ms at which the log ends.
     pub now_ms: i64,
-    /// Threads to work with; never more than partitions are used.
+    /// Number of threads; at most one per partition is used.
     pub threads: NonZero<usize>,
 }
 
@@ -134,8 +134,8 @@ const fn some(number: u32) -> NonZero<u32> {
 }
 
 impl Spec {
-    /// The scenario as it is without any options: 100,000 ids in 50 partitions, or for [`Scenario::Streams`] 256 ids
-    /// with 1,000 transactions each; values of version 1; one thread.
+    /// Returns the scenario's defaults: 50 partitions, value version 1, one thread, and 100,000 ids.
+    /// [`Scenario::Streams`] has 256 ids with 1,000 transactions each.
     pub fn new(scenario: Scenario, seed: u64, now_ms: i64) -> Self {
         let (ids, transactions, window, id_shape) = match scenario {
             Scenario::UpdateHeavy | Scenario::HotPartition => (100_000, 5, 2000, IdShape::Prefix),
@@ -175,7 +175,7 @@ impl Spec {
             Volume::Ids(ids) if ids == 0 || ids > u64::from(u32::MAX) => {
                 return refuse(format!("the number of ids must be from 1 to {}, not {ids}", u32::MAX));
             }
-            Volume::Bytes(0) => return refuse("a log of no bytes needs no generator".to_owned()),
+            Volume::Bytes(0) => return refuse("the log size must be at least 1 byte".to_owned()),
             _ => {}
         }
         if self.partitions.get() > PARTITIONS_MAX {
@@ -189,7 +189,7 @@ impl Spec {
             ));
         }
         if self.scenario == Scenario::Flink && self.transactions.get() > 1 {
-            return refuse("an id of Flink has one transaction; more of them are more ids".to_owned());
+            return refuse("a Flink id has one transaction; increase --ids instead".to_owned());
         }
         let is_share = |share: &f64| (0.0..=1.0).contains(share);
         let mut shares = self.ends.all().into_iter().chain([self.aborts, self.gaps]);
@@ -199,11 +199,14 @@ impl Spec {
         let sum: f64 = self.ends.all().iter().sum();
         // Decimal shares that make one whole may miss it by a rounding error.
         if sum > 1.0 + 1e-9 {
-            return refuse(format!("the shares of how ids end make {sum}, which is more than all"));
+            return refuse(format!("the shares of final states add up to {sum}, which is more than 1"));
         }
         // Logs go back by a day at most; the room above keeps sums of times in range.
         if !(DAY_MS * 2..=i64::MAX / 4).contains(&self.now_ms) {
-            return refuse(format!("{} ms since 1970 is no moment at which a log could end", self.now_ms));
+            return refuse(format!(
+                "the end time {} is out of range; pass a Unix time in ms after 1970-01-03",
+                self.now_ms
+            ));
         }
         Ok(())
     }

@@ -1,8 +1,8 @@
-//! What was written, counted while it was written.
+//! Counts of the generated data.
 
 use redrive::transaction_log::TransactionState;
 
-/// What one partition holds: what a complete load of it must find.
+/// Counts for one partition, which a complete load must reproduce.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct PartitionSummary {
@@ -18,11 +18,11 @@ pub struct PartitionSummary {
     pub records: u64,
     /// Records without a value.
     pub tombstones: u64,
-    /// Places between two batches where offsets are missing.
+    /// Offset gaps between batches.
     pub gaps: u64,
-    /// Offsets missing there.
+    /// Total offsets in those gaps.
     pub gap_offsets: u64,
-    /// Ids with a state: those that a load finds.
+    /// Live ids.
     pub ids: u64,
     /// Ids whose last record is a tombstone.
     pub tombstoned_ids: u64,
@@ -49,7 +49,7 @@ impl PartitionSummary {
     }
 }
 
-/// What was written.
+/// Counts for a generated log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Summary {
@@ -58,7 +58,7 @@ pub struct Summary {
 }
 
 impl Summary {
-    /// All partitions as if they were one; its number and offset mean nothing.
+    /// Sums all partitions. The partition number and end offset of the result are meaningless.
     pub fn total(&self) -> PartitionSummary {
         let mut total = PartitionSummary::default();
         for part in &self.partitions {

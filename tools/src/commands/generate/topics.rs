@@ -116,7 +116,7 @@ fn add(topics: &[(&str, usize)], partitions: &mut Vec<TopicPartitions>, random: 
 
 /// Bytes of a value before the field: version, producer id, epoch, time-out, status.
 const BEFORE: usize = 17;
-/// Bytes behind it: two times.
+/// Bytes after the field: two timestamps.
 const TIMES: usize = 16;
 
 impl Field {

@@ -10,48 +10,52 @@ use crate::input::load::{Format, end_on_interrupt};
 use crate::output::console::{Console, Style};
 use crate::parallel::threads_or_cores;
 
-/// What the exit status of the command means.
+/// The exit status section of the help.
 pub const EXIT_STATUS: &str = "\
 Exit status:
-  0    ran, and no record was lost
-  1    ran, and found something wrong: a log that was cut or emptied, segments dropped, a partition refused
+  0    no records were lost
+  1    records were lost or would be, or a partition was refused
   2    bad usage
-  3    the directory could not be read or written, or a running broker holds it
+  3    an I/O error, no logs were found, or the broker is running
   130  interrupted; with --in-place, run it again";
 
 /// Options of `redrive recover`.
 #[derive(Clone, Debug, clap::Args)]
 #[command(group(clap::ArgGroup::new("mode").required(true).args(["in_place", "dry_run"])))]
 pub struct RecoverArgs {
-    /// Log directory of a broker that does not run (an entry of log.dirs)
+    /// Log directory of a stopped broker (an entry of log.dirs)
     #[arg(value_name = "LOG_DIR")]
     pub directory: PathBuf,
 
-    /// Recover, and leave the directory as after a clean stop
+    /// Recover the directory and mark it as cleanly shut down
     #[arg(long)]
     pub in_place: bool,
 
-    /// Change nothing, and print what --in-place would print
+    /// Show what recovery would do, and change nothing
     #[arg(long)]
     pub dry_run: bool,
 
-    /// Empty a log that ends below its log start, as a broker does without asking; else it is refused
+    /// Empty a log that ends before its log start offset
+    ///
+    /// A broker always does this. Without this option, such a log is refused.
     #[arg(long)]
     pub reset: bool,
 
-    /// Form of the output: text names what was done, json is one document, ndjson one partition a line
+    /// Output format
+    ///
+    /// json prints one document, ndjson one partition per line.
     #[arg(long, value_enum, default_value_t)]
     pub format: Format,
 
-    /// Threads to recover with, a partition each [default: available cores]
+    /// Partitions to recover in parallel [default: available cores]
     #[arg(long, value_name = "N")]
     pub threads: Option<NonZero<usize>>,
 
-    /// Bytes of a log between two entries of an index that is made anew (index.interval.bytes of the topic)
+    /// index.interval.bytes for rebuilt indexes
     #[arg(long, value_name = "BYTES", default_value_t = 4096, value_parser = clap::value_parser!(u32).range(..=MOST))]
     pub index_interval_bytes: u32,
 
-    /// Most bytes of an index file (segment.index.bytes of the topic): batches get no entries beyond it
+    /// segment.index.bytes for rebuilt indexes
     #[arg(
         long,
         value_name = "BYTES",
@@ -75,12 +79,11 @@ const MOST: i64 = i32::MAX as i64;
 /// Smallest size of an index file: one entry of a time index, and the one that a close needs.
 const FEWEST: i64 = 24;
 
-/// Runs the command.
+/// Runs the command. Partitions that cannot be recovered are reported in the status.
 ///
 /// # Errors
-/// [`Failure::Usage`] for the folder of one partition; [`Failure::Input`] for a directory that a running broker holds;
-/// [`Failure::Engine`] for what is no log directory or cannot be read or written; [`Failure::Output`]. Partitions that
-/// cannot be opened are no failure, and show in the status.
+/// [`Failure::Usage`] for a partition directory; [`Failure::Input`] if a broker is running; [`Failure::Engine`] for a
+/// path without logs, or an I/O error; [`Failure::Output`].
 pub fn run(args: &RecoverArgs, console: &mut Console) -> Result<Status, Failure> {
     run_with(args, &RecoverFlags::default(), console)
 }
@@ -90,7 +93,7 @@ pub(crate) fn run_with(
     flags: &RecoverFlags,
     console: &mut Console,
 ) -> Result<Status, Failure> {
-    // A recovery that is cut off is begun again by the next one.
+    // An interrupted recovery can be repeated.
     end_on_interrupt()?;
     let settings = Settings {
         threads: threads_or_cores(args.threads),

@@ -1,4 +1,4 @@
-//! What was done, for programs.
+//! JSON output of `recover`.
 
 use std::io::{self, Write};
 
@@ -74,7 +74,7 @@ struct SegmentJson {
 
 #[derive(Debug, Serialize)]
 struct CutJson {
-    /// The first one that went.
+    /// The first offset removed.
     offset: Option<i64>,
     position: u64,
     bytes: u64,
@@ -114,7 +114,7 @@ impl SegmentJson {
     }
 }
 
-/// A word for a reason that does not change with its text.
+/// The stable name of a reason.
 fn word(why: &RecoveryReason) -> &'static str {
     match why {
         RecoveryReason::Unclean => "unclean",
@@ -187,7 +187,7 @@ pub(super) fn write_document(out: &mut dyn Write, report: &Report) -> io::Result
     write_line(out, &document)
 }
 
-/// An object a line for each partition.
+/// Writes one line per partition.
 pub(super) fn write_lines(out: &mut dyn Write, report: &Report) -> io::Result<()> {
     report.partitions.iter().try_for_each(|partition| write_line(out, &PartitionJson::from(partition)))
 }

@@ -1,4 +1,4 @@
-//! `redrive recover`: what a broker's start does to a log directory after an unclean stop, or what it would do.
+//! `redrive recover`: runs or previews a broker's log recovery.
 
 mod command;
 mod json;

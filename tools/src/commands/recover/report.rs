@@ -1,4 +1,4 @@
-//! The recovery itself, and what is to be told of it.
+//! Runs the recovery and collects its report.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZero;
@@ -21,9 +21,7 @@ use crate::output::text::now_ms;
 use crate::parallel::parallel_map;
 use crate::progress::Bar;
 
-/// The file of a root that says that it was cleanly shut down.
 const CLEAN_SHUTDOWN: &str = ".kafka_cleanshutdown";
-/// Most bytes that are read of it.
 const CLEAN_SHUTDOWN_BYTES_MAX: usize = 64 << 10;
 
 /// How to recover.
@@ -37,7 +35,7 @@ pub(super) struct Settings {
     pub(super) segment_index_bytes: u32,
 }
 
-/// What was done to a root.
+/// The result for a log directory.
 #[derive(Debug)]
 pub(super) struct Report {
     pub(super) root: PathBuf,
@@ -46,11 +44,11 @@ pub(super) struct Report {
     pub(super) was_clean: bool,
     /// All partitions, sorted.
     pub(super) partitions: Vec<PartitionReport>,
-    /// Folders and files that were passed over.
+    /// Files and directories that were not opened as partitions.
     pub(super) notices: Vec<Notice>,
 }
 
-/// What became of a partition.
+/// The result for a partition.
 #[derive(Debug)]
 pub(super) struct PartitionReport {
     pub(super) topic_partition: TopicPartition,
@@ -63,7 +61,7 @@ pub(super) enum Outcome {
     Refused { sentence: String, hint: &'static str, error: Box<ErrorJson> },
 }
 
-/// A partition that is fit for use.
+/// A recovered partition.
 #[derive(Debug)]
 pub(super) struct Recovered {
     pub(super) log_start_offset: Offset,
@@ -71,7 +69,7 @@ pub(super) struct Recovered {
     pub(super) recovery: LogRecovery,
     /// Records that were already lost before recovery.
     pub(super) missing: Option<MissingRecords>,
-    /// Of each segment that was cut, by its base offset: the first offset that went.
+    /// The first removed offset of each truncated segment, by base offset.
     pub(super) cut_at: BTreeMap<Offset, Offset>,
 }
 
@@ -109,23 +107,22 @@ impl Report {
         self.notices.iter().filter(|notice| matches!(notice.kind, NoticeKind::InactiveFailed(_))).count()
     }
 
-    /// The partitions that are fit for use.
     pub(super) fn recovered(&self) -> impl Iterator<Item = &Recovered> {
         self.partitions.iter().filter_map(PartitionReport::recovered)
     }
 
-    /// Segments that were gone through.
+    /// Number of scanned segments.
     pub(super) fn segments(&self) -> usize {
         self.recovered().map(|recovered| recovered.recovery.segments.len()).sum()
     }
 
-    /// Bytes that went, by cut.
+    /// Bytes removed by each truncation.
     pub(super) fn cuts(&self) -> impl Iterator<Item = u64> {
         let segments = self.recovered().flat_map(|recovered| &recovered.recovery.segments);
         segments.filter_map(|segment| Some(segment.cut.as_ref()?.bytes))
     }
 
-    /// Segments that went because they lay behind a cut.
+    /// Number of segments deleted after a truncation.
     pub(super) fn dropped(&self) -> usize {
         self.recovered().map(|recovered| recovered.recovery.dropped.len()).sum()
     }
@@ -146,13 +143,13 @@ impl Report {
     }
 }
 
-/// Recovers a root and closes it; the second result says how the closing went.
+/// Recovers and closes a log directory. The second value is the result of closing it.
 pub(super) fn recover(
     directory: &Path,
     settings: &Settings,
     shows_progress: bool,
 ) -> Result<(Report, Result<(), Error>), Failure> {
-    // What is to be opened for writing is made if it is not there: a slip of the pen must not make a folder.
+    // Opens read-only first, so that a mistyped path creates nothing.
     let found = open_root(Arc::new(FileSystem), directory)?;
     let futures =
         found.notices().iter().filter(|notice| notice.kind == NoticeKind::Future).map(|notice| &*notice.path);
@@ -183,7 +180,7 @@ pub(super) fn recover(
     let config = LogConfig {
         index_interval_bytes: settings.index_interval_bytes,
         segment_index_bytes: settings.segment_index_bytes,
-        // Nobody reads what is dropped.
+        // There are no concurrent readers.
         file_delete_delay_ms: 0,
         ..LogConfig::default()
     };
@@ -244,7 +241,7 @@ pub(super) fn recover(
     Ok((report, closed))
 }
 
-/// Where the segments end that were cut and are still there.
+/// The end offsets of the truncated segments.
 fn cut_at(
     storage: &Arc<dyn Storage>,
     log: &Log,

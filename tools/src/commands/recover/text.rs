@@ -1,4 +1,4 @@
-//! What was done, for people. The same words for a recovery and for a dry run of it.
+//! Text output of `recover`.
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};
@@ -10,7 +10,7 @@ use crate::input::load::shown_path;
 use crate::output::console::{Paint, Style};
 use crate::output::text::{count, counted, sanitize};
 
-/// Most names of a list that are shown.
+/// Maximum number of names shown in a list.
 const NAMES_MAX: usize = 6;
 
 /// A paragraph for each partition to which something was done, then the sum.
@@ -139,7 +139,7 @@ fn write_recovery(out: &mut dyn Write, recovered: &Recovered, be: &str, paint: P
     Ok(())
 }
 
-/// Where a segment was cut, and why.
+/// Describes a truncation.
 fn cut_sentence(recovered: &Recovered, segment: &SegmentRecovery) -> Option<String> {
     let cut = segment.cut.as_ref()?;
     let offset = match recovered.cut_at.get(&segment.base_offset) {
