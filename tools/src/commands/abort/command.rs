@@ -19,6 +19,7 @@ use crate::commands::preflight::preflight;
 use crate::failure::{Failure, Status};
 use crate::input::load::{Format, end_on_interrupt, end_on_lost_pages};
 use crate::input::partition::PartitionArgs;
+use crate::input::values::LimitFlags;
 use crate::output::console::{Console, Style};
 use crate::output::shell::CommandLine;
 use crate::output::text::now_ms;
@@ -90,6 +91,9 @@ pub(crate) struct AbortFlags {
     /// Refuse unless the transaction has this coordinator epoch
     #[arg(long, value_name = "EPOCH", hide_short_help = true, allow_negative_numbers = true)]
     coordinator_epoch: Option<i32>,
+
+    #[command(flatten)]
+    limit: LimitFlags,
 }
 
 /// An aborted transaction.
@@ -309,8 +313,9 @@ impl AbortArgs {
         shows_progress: bool,
     ) -> Result<Why, Stop> {
         let bar = Bar::new("abort", shows_progress);
-        let inspector =
-            Inspector::new(dirs.to_vec()).progress(move |done, total| bar.partitions(done, total));
+        let inspector = Inspector::new(dirs.to_vec())
+            .limits(flags.limit.limits())
+            .progress(move |done, total| bar.partitions(done, total));
         let mut open = inspector.open_transactions(|other| other == name)?.transactions.into_iter();
         let Some(open) = open.find(|open| open.transaction == *transaction) else {
             return Err(Failure::Input(format!("{name} changed while it was read: run this again")).into());
