@@ -28,8 +28,7 @@ pub(super) fn inputs(
         }
         Command::Describe(args) => {
             args.log_dir.insert(0, mem::take(&mut args.directory));
-            let access = if args.history { Access::Partitions } else { Access::Records };
-            args.log_dir = resolve(&args.log_dir, access, console)?;
+            args.log_dir = resolve(&args.log_dir, Access::Records, console)?;
             args.directory = args.log_dir.remove(0);
         }
         // These two resolve their path when they choose a replica.

@@ -1,4 +1,4 @@
-//! One module per subcommand. `history` and `markers` implement options of `describe` and `list`.
+//! One module per subcommand. `markers` implements the `--markers` option that several of them have.
 
 pub mod abort;
 pub mod compact;
@@ -7,7 +7,6 @@ pub mod describe_producers;
 pub mod dump;
 pub mod find_hanging;
 pub mod generate;
-mod history;
 pub mod list;
 pub mod manual;
 pub mod markers;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use redrive::io::Storage;
-use redrive::log_dir::{Notice, NoticeKind};
+use redrive::log_dir::{Notice, NoticeKind, PinnedLog};
 use redrive::replay::{Cancel, Identity, IoChoice, Loaded, Order, Replay};
 use redrive::types::TopicPartition;
 use signal_hook::consts::{SIGBUS, SIGINT};
@@ -317,6 +317,18 @@ impl Load {
         if self.loaded.is_moving {
             console.say(Style::Warning, RUNNING_BROKER);
         }
+    }
+
+    /// Lists the segments of each partition again for a second pass, in the order of the load's partitions. Gives
+    /// `None` for a partition that can no longer be listed.
+    pub(crate) fn pin_logs(&self) -> Result<Vec<Option<PinnedLog>>, Failure> {
+        let dirs = self.replay.directories()?;
+        let pin = |path: &PathBuf| {
+            dirs.iter().find_map(|dir| {
+                dir.pin(dir.partitions().iter().find(|partition| partition.path == *path)?).ok()
+            })
+        };
+        Ok(self.loaded.partitions.iter().map(|outcome| pin(&outcome.directory)).collect())
     }
 
     /// Starts a JSON document up to its array of transactions. The caller closes it with `]}`.

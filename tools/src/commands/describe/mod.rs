@@ -1,5 +1,6 @@
 //! `redrive describe`: the state of transactional ids, and their history in the log.
 
+mod history;
 mod locate;
 
 use std::collections::HashSet;
@@ -11,11 +12,12 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use redrive::Error;
-use redrive::log::LogSnapshot;
-use redrive::replay::PartitionOutcome;
+use redrive::batch::Limits;
+use redrive::inspect::IdHistory;
+use redrive::log_dir::PinnedLog;
 use redrive::transaction_log::decode_utf8;
 
-use crate::commands::history::{HistoryEnd, HistoryRow, Walk};
+use self::history::{HistoryEnd, HistoryRow};
 use crate::commands::markers::Markers;
 use crate::failure::{Failure, Status};
 use crate::input::clock::Clock;
@@ -104,7 +106,8 @@ pub(crate) fn run_with(
         load: &load,
         ids,
         markers: &markers,
-        snapshots: if args.history { snapshots(&load, console)? } else { Vec::new() },
+        logs: if args.history { load.pin_logs()? } else { Vec::new() },
+        limits: flags.query.load.limit.limits(),
         history: args.history,
         clock: loader.clock(flags.query.now)?,
         paint: console.paint_out,
@@ -149,37 +152,12 @@ fn unique(ids: &[OsString]) -> Vec<String> {
         .collect()
 }
 
-/// The segments of every partition that can be walked.
-fn snapshots<'a>(
-    load: &'a Load,
-    console: &mut Console,
-) -> Result<Vec<(&'a PartitionOutcome, LogSnapshot)>, Error> {
-    let directories = load.replay.directories()?;
-    let mut found = Vec::new();
-    for outcome in &load.loaded.partitions {
-        if matches!(outcome.error(), Some(Error::DuplicatePartition { .. })) {
-            continue;
-        }
-        let snapshot = directories
-            .iter()
-            .flat_map(|directory| directory.partitions().iter().map(move |partition| (directory, partition)))
-            .find(|(_, partition)| partition.path == outcome.directory)
-            .map(|(directory, partition)| directory.snapshot(partition));
-        match snapshot {
-            Some(Ok((snapshot, _))) => found.push((&**outcome, snapshot)),
-            Some(Err(error)) if outcome.result.is_ok() => console.say(Style::Bad, error),
-            // The load has said why.
-            _ => {}
-        }
-    }
-    Ok(found)
-}
-
 struct Describe<'a> {
     load: &'a Load,
     ids: Vec<String>,
     markers: &'a Markers,
-    snapshots: Vec<(&'a PartitionOutcome, LogSnapshot)>,
+    logs: Vec<Option<PinnedLog>>,
+    limits: Limits,
     history: bool,
     clock: Clock,
     paint: Paint,
@@ -213,22 +191,31 @@ impl<'a> Describe<'a> {
         receive: &mut dyn FnMut(HistoryRow<'_>) -> io::Result<()>,
     ) -> io::Result<u64> {
         let mut records = 0;
-        let mut counted = |row: HistoryRow<'_>| {
-            records += 1;
-            receive(row)
-        };
-        for (outcome, snapshot) in &self.snapshots {
-            match Walk::new(outcome, snapshot, id, &self.load.cancel).run(&mut counted) {
-                Ok(()) => {}
-                Err(HistoryEnd::Receiver(error)) => return Err(error),
-                Err(HistoryEnd::Engine(Error::Cancelled)) => return Err(io::ErrorKind::Interrupted.into()),
-                Err(end) => {
-                    let partition = &outcome.topic_partition;
-                    let sentence = format!("the history in {partition} ends early: {end}");
-                    if !self.broken.contains(&sentence) {
-                        self.broken.push(sentence);
+        for (outcome, log) in self.load.loaded.partitions.iter().zip(&self.logs) {
+            let name = &outcome.topic_partition;
+            let reason = match (log, outcome.error()) {
+                // The load has reported these.
+                (None, Some(_)) | (_, Some(Error::DuplicatePartition { .. })) => continue,
+                (None, None) => "its segments can no longer be listed".to_owned(),
+                (Some(log), _) => {
+                    let history = IdHistory::new(&*log.storage, &log.snapshot).until(outcome);
+                    let history = history.limits(self.limits.clone()).cancel(self.load.cancel.clone());
+                    match history.for_each(id, |record| {
+                        records += 1;
+                        receive(HistoryRow::new(name.partition, &record)).map_err(HistoryEnd::Receiver)
+                    }) {
+                        Ok(()) => continue,
+                        Err(HistoryEnd::Receiver(error)) => return Err(error),
+                        Err(HistoryEnd::Engine(Error::Cancelled)) => {
+                            return Err(io::ErrorKind::Interrupted.into());
+                        }
+                        Err(end) => end.to_string(),
                     }
                 }
+            };
+            let sentence = format!("the history in {name} ends early: {reason}");
+            if !self.broken.contains(&sentence) {
+                self.broken.push(sentence);
             }
         }
         Ok(records)

@@ -75,8 +75,8 @@ pub(crate) fn run_with(
     load.warn(console);
     let mut status = load.status();
     let mut runs = vec![Run::new(RunKind::AsFound, begun_ms, &load.loaded)];
-    let snapshots = ids::snapshots(&load)?;
-    let by_partition = ids::find(&load, &snapshots)?;
+    let logs = load.pin_logs()?;
+    let by_partition = ids::find(&load, &logs, &flags.limit.limits())?;
     for found in by_partition.iter().filter_map(|found| found.error.as_ref()) {
         console.say(Style::Bad, format!("the lists of largest and busiest ids are incomplete: {found}"));
         status = Status::FoundWrong;
@@ -86,7 +86,7 @@ pub(crate) fn run_with(
     let (replay, cancel) = (load.replay, load.cancel);
     let threads = load.loaded.threads;
     drop(load.loaded);
-    more_runs(&mut runs, &replay, &cancel, args, threads, &snapshots, console)?;
+    more_runs(&mut runs, &replay, &cancel, args, threads, &logs, console)?;
     report.set_runs(runs);
     let files = out.map(|out| out.write(&report)).transpose()?;
     let paint = console.paint_out;

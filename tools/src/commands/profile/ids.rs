@@ -1,14 +1,10 @@
 //! The largest and the busiest ids of every partition, read from the log after the load.
 
-use std::fmt::Display;
-use std::path::Path;
-
 use redrive::Error;
-use redrive::batch::{Decompressor, Limits};
-use redrive::io::FileSystem;
-use redrive::log::LogSnapshot;
-use redrive::replay::{Cancel, PartitionMap, PartitionOutcome, PartitionStats, TransactionEntry};
-use redrive::segment::{Access, Frame, Next, SegmentReader};
+use redrive::batch::Limits;
+use redrive::inspect::IdHistory;
+use redrive::log_dir::PinnedLog;
+use redrive::replay::{Cancel, PartitionMap, TransactionEntry};
 use redrive::transaction_log::{Key, decode_utf8};
 use serde::Serialize;
 
@@ -19,8 +15,6 @@ use crate::output::row::Id;
 
 /// The length of each ranking.
 pub(super) const IDS_MAX: usize = 10;
-/// Bytes read at once.
-const BUFFER_BYTES: usize = 1 << 20;
 
 /// An id whose newest record is large.
 #[derive(Clone, Debug, Serialize)]
@@ -62,40 +56,30 @@ pub(super) struct PartitionIds {
     pub(super) error: Option<String>,
 }
 
-/// The segments of every partition of a load, in its order; `None` where the partition was refused or has gone.
-///
-/// # Errors
-/// A directory that can no longer be opened.
-pub(super) fn snapshots(load: &Load) -> Result<Vec<Option<LogSnapshot>>, Failure> {
-    let directories = load.replay.directories()?;
-    let snapshot = |outcome: &PartitionOutcome| {
-        outcome.stats()?;
-        let (directory, partition) = directories
-            .iter()
-            .flat_map(|directory| directory.partitions().iter().map(move |partition| (directory, partition)))
-            .find(|(_, partition)| partition.path == outcome.directory)?;
-        directory.snapshot(partition).ok().map(|(snapshot, _)| snapshot)
-    };
-    Ok(load.loaded.partitions.iter().map(|outcome| snapshot(outcome)).collect())
-}
-
-/// Looks through every loaded partition, in the order of the load. What cannot be read is said in
-/// [`PartitionIds::error`].
+/// Ranks the ids of every partition, in the order of the load. Read errors go to [`PartitionIds::error`].
 ///
 /// Cost: reads every log once, and the newest records once more.
 ///
 /// # Errors
 /// [`Failure::Interrupted`].
-pub(super) fn find(load: &Load, snapshots: &[Option<LogSnapshot>]) -> Result<Vec<PartitionIds>, Failure> {
-    let mut found = Vec::with_capacity(snapshots.len());
-    for (outcome, snapshot) in load.loaded.partitions.iter().zip(snapshots) {
+pub(super) fn find(
+    load: &Load,
+    logs: &[Option<PinnedLog>],
+    limits: &Limits,
+) -> Result<Vec<PartitionIds>, Failure> {
+    let mut found = Vec::with_capacity(logs.len());
+    for (outcome, log) in load.loaded.partitions.iter().zip(logs) {
         let mut ids = PartitionIds::default();
-        if let Ok((map, stats)) = &outcome.result {
+        if let Some(map) = outcome.map() {
             let name = &outcome.topic_partition;
             let partition = name.partition;
             let largest = largest(map, partition, &load.cancel);
-            let busiest = match snapshot {
-                Some(snapshot) => busiest(snapshot, stats, &load.cancel),
+            let busiest = match log {
+                Some(log) => {
+                    let history = IdHistory::new(&*log.storage, &log.snapshot).until(outcome);
+                    busiest(&history.limits(limits.clone()).cancel(load.cancel.clone()))
+                        .map_err(|error| error.to_string())
+                }
                 None => Err("its segments can no longer be listed".to_owned()),
             };
             load.check_interrupt()?;
@@ -151,60 +135,14 @@ fn largest(map: &PartitionMap, partition: i32, cancel: &Cancel) -> Result<Vec<La
     Ok(largest.iter().map(id).collect())
 }
 
-/// Counts the records of every id of one log, up to a forgiven tail.
-///
-/// # Errors
-/// A sentence; also for damage that a lenient load skipped, since records behind it would be missing.
-fn busiest(snapshot: &LogSnapshot, stats: &PartitionStats, cancel: &Cancel) -> Result<Counters, String> {
-    let log_start = snapshot.log_start_offset();
-    let end = stats.tail.as_ref().map(|tail| (&*tail.path, tail.position));
-    let segments = &snapshot.segments;
+/// Counts the records of every id. Fails on a corrupt batch even after a lenient load, since the counts would be wrong.
+fn busiest(history: &IdHistory<'_>) -> Result<Counters, Error> {
     let mut counters = Counters::new();
-    let mut decompressor = Decompressor::new();
-    for (i, segment) in segments.iter().enumerate() {
-        // What lies below the log start offset is deleted, and only waits for its removal.
-        if segments.get(i + 1).is_some_and(|next| next.base_offset <= log_start) {
-            continue;
+    history.each_record(|record, _, _| {
+        if let Some(Ok(Key::TransactionalId(id))) = record.key.map(Key::parse) {
+            counters.add(&decode_utf8(id));
         }
-        let access = Access::Positioned { buffer_bytes: BUFFER_BYTES };
-        let reader =
-            SegmentReader::open(&FileSystem, &segment.path, segment.base_offset, segment.len, access);
-        let mut reader = reader.map_err(|error| error.to_string())?;
-        loop {
-            let position = reader.position();
-            if end == Some((&segment.path, position)) {
-                return Ok(counters);
-            }
-            if cancel.is_cancelled() {
-                return Err(Error::Cancelled.to_string());
-            }
-            let bad = |reason: &dyn Display| at(&segment.path, position, reason);
-            let frame = match reader.next().map_err(|error| error.to_string())? {
-                Next::End => break,
-                Next::Bad(fault) => return Err(bad(&fault)),
-                Next::Frame(found) => match found.frame {
-                    Frame::Batch(frame) => frame,
-                    Frame::Legacy(_) => return Err(bad(&"legacy message format")),
-                },
-            };
-            let batch = frame.verify().map_err(|fault| bad(&fault))?;
-            if frame.is_control() || frame.last_offset() < log_start {
-                continue;
-            }
-            let records =
-                batch.records(&mut decompressor, &Limits::default()).map_err(|fault| bad(&fault))?;
-            for record in records {
-                let record = record.map_err(|fault| bad(&fault))?;
-                let key = record.key.ok_or_else(|| bad(&"record without a key"))?;
-                if let Key::TransactionalId(id) = Key::parse(key).map_err(|fault| bad(&fault))? {
-                    counters.add(&decode_utf8(id));
-                }
-            }
-        }
-    }
+        Ok::<_, Error>(())
+    })?;
     Ok(counters)
-}
-
-fn at(path: &Path, position: u64, reason: &dyn Display) -> String {
-    format!("{} at byte {position}: {reason}", path.display())
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 use redrive::io::Cache;
-use redrive::log::LogSnapshot;
+use redrive::log_dir::PinnedLog;
 use redrive::replay::{Cancel, Loaded, Replay};
 use serde::{Serialize, Serializer};
 
@@ -98,7 +98,7 @@ pub(super) fn more_runs(
     cancel: &Cancel,
     args: &ProfileArgs,
     threads: usize,
-    snapshots: &[Option<LogSnapshot>],
+    logs: &[Option<PinnedLog>],
     console: &Console,
 ) -> Result<(), Failure> {
     // Live bytes are counted after publication and are known by now.
@@ -120,7 +120,7 @@ pub(super) fn more_runs(
     // Cold loads come last, because they would evict the cache of the warm ones.
     if args.cold {
         for _ in 0..args.runs {
-            evict(snapshots)?;
+            evict(logs)?;
             run(RunKind::Cold, &replay)?;
         }
     }
@@ -128,8 +128,8 @@ pub(super) fn more_runs(
 }
 
 /// Asks the kernel to evict the segments from the page cache. The next load checks that it did.
-fn evict(snapshots: &[Option<LogSnapshot>]) -> Result<(), Failure> {
-    for segment in snapshots.iter().flatten().flat_map(|snapshot| &snapshot.segments) {
+fn evict(logs: &[Option<PinnedLog>]) -> Result<(), Failure> {
+    for segment in logs.iter().flatten().flat_map(|log| &log.snapshot.segments) {
         let failed = |source: io::Error| {
             Failure::Input(format!("cannot drop {} from the page cache: {source}", segment.path.display()))
         };
