@@ -36,7 +36,10 @@ pub(super) fn definition(root: Command) -> Command {
     with_examples(root).mut_subcommands(|command| {
         let command = match command.get_name() {
             "replay" => add::<QueryFlags>(command),
-            "list" => add::<ListFlags>(command),
+            // The public field's type cannot hold Kafka's pattern syntax, so ListFlags takes over its option name.
+            "list" => {
+                add::<ListFlags>(command.mut_arg("id_pattern", |arg| arg.long("regex-lite").hide(true)))
+            }
             "describe" => add::<DescribeFlags>(command)
                 .mut_arg("ids", |ids| ids.required(false).required_unless_present("transactional_id")),
             "read" => add::<ReadFlags>(add::<PartitionFlags>(command)),

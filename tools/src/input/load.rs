@@ -6,9 +6,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
+use clap::builder::{PossibleValuesParser, TypedValueParser};
+use rayon::ThreadPool;
+use redrive::Error;
 use redrive::io::Storage;
+use redrive::log::retry_if_changed;
 use redrive::log_dir::{Notice, NoticeKind, PinnedLog};
-use redrive::replay::{Cancel, Identity, IoChoice, Loaded, Order, Replay};
+use redrive::replay::{Cancel, CpuPath, Identity, IoChoice, Loaded, Order, PartitionMap, Replay};
 use redrive::types::TopicPartition;
 use signal_hook::consts::{SIGBUS, SIGINT};
 
@@ -19,6 +23,7 @@ use crate::failure::{Failure, Status};
 use crate::output::console::{Console, Style};
 use crate::output::json::{ErrorJson, RefusedJson, write_json};
 use crate::output::text::sanitize;
+use crate::parallel::{pool, threads_or_cores};
 use crate::progress::Bar;
 
 /// The warning for a directory whose files can change while they are read.
@@ -74,8 +79,21 @@ pub struct LoadArgs {
 #[derive(Clone, Debug, Default, clap::Args)]
 #[command(next_help_heading = "Loading")]
 pub(crate) struct LoadFlags {
+    /// Instruction set of the replay loop [default: auto]
+    #[arg(long, value_name = "PATH")]
+    #[arg(value_parser = PossibleValuesParser::new(CpuPath::ALL.map(CpuPath::name)).try_map(|name| parse_cpu(&name)))]
+    cpu: Option<CpuPath>,
+
     #[command(flatten)]
     pub(crate) limit: LimitFlags,
+}
+
+fn parse_cpu(name: &str) -> Result<CpuPath, String> {
+    name.parse::<CpuPath>().ok().filter(|path| path.is_supported()).ok_or_else(|| {
+        let supported: Vec<_> =
+            CpuPath::ALL.into_iter().filter(|path| path.is_supported()).map(CpuPath::name).collect();
+        format!("this CPU does not support it; choose one of {}", supported.join(", "))
+    })
 }
 
 /// Options of the commands that load the log and show ages.
@@ -170,6 +188,7 @@ impl LoadArgs {
         let partition = TopicPartition::new(&self.topic, self.partition.first().copied().unwrap_or(0));
         let (storage, directories) = storage_for(paths, &partition, console)?;
         let mut replay = Replay::open(Arc::clone(&storage), directories)?
+            .cpu(flags.cpu.unwrap_or(CpuPath::Auto))
             .limits(flags.limit.limits())
             .topic(&self.topic)
             .lenient(self.lenient)
@@ -319,6 +338,29 @@ impl Load {
         }
     }
 
+    /// Returns the number and map of each loaded partition.
+    pub(crate) fn numbered_maps(&self) -> Vec<(i32, &PartitionMap)> {
+        let outcomes = self.loaded.partitions.iter();
+        outcomes.filter_map(|outcome| Some((outcome.topic_partition.partition, outcome.map()?))).collect()
+    }
+
+    /// Reads records through a map. If a broker's cleaner has deleted its segments since the load, which a slow
+    /// reader of the output makes likely, the partition is loaded again.
+    pub(crate) fn read_map<T>(
+        &self,
+        (partition, map): (i32, &PartitionMap),
+        read: impl Fn(&PartitionMap) -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        match read(map) {
+            Err(Error::Changed { .. }) => retry_if_changed(|| {
+                let replay = self.replay.clone().partitions([partition]).threads(NonZero::<usize>::MIN);
+                // If the partition is refused now, the old map repeats its error.
+                read(replay.run_with(&mut (), &self.cancel)?.maps().next().unwrap_or(map))
+            }),
+            result => result,
+        }
+    }
+
     /// Lists the segments of each partition again for a second pass, in the order of the load's partitions. Gives
     /// `None` for a partition that can no longer be listed.
     pub(crate) fn pin_logs(&self) -> Result<Vec<Option<PinnedLog>>, Failure> {
@@ -329,6 +371,11 @@ impl Load {
             })
         };
         Ok(self.loaded.partitions.iter().map(|outcome| pin(&outcome.directory)).collect())
+    }
+
+    /// Starts a pool with as many threads as the load used.
+    pub(crate) fn pool(&self) -> Result<ThreadPool, Error> {
+        pool(threads_or_cores(NonZero::new(self.loaded.threads)))
     }
 
     /// Starts a JSON document up to its array of transactions. The caller closes it with `]}`.

@@ -166,22 +166,27 @@ fn tagged(fields: TaggedFields<'_>) -> Vec<Tagged> {
 /// Formats partition numbers with ranges: `0-2,7`.
 pub fn ranges(ids: &BTreeSet<i32>) -> String {
     let mut text = String::new();
-    let mut ids = ids.iter().copied().peekable();
+    push_ranges(&mut text, ids.iter().copied());
+    text
+}
+
+/// Appends [`ranges`] of ascending numbers.
+pub(crate) fn push_ranges(text: &mut String, ids: impl Iterator<Item = i32>) {
+    let (start, mut ids, mut digits) = (text.len(), ids.peekable(), itoa::Buffer::new());
     while let Some(first) = ids.next() {
         let mut last = first;
         while let Some(next) = ids.next_if(|&next| last.checked_add(1) == Some(next)) {
             last = next;
         }
-        if !text.is_empty() {
+        if text.len() > start {
             text.push(',');
         }
-        text.push_str(&first.to_string());
+        text.push_str(digits.format(first));
         if last > first {
             text.push(if last == first + 1 { ',' } else { '-' });
-            text.push_str(&last.to_string());
+            text.push_str(digits.format(last));
         }
     }
-    text
 }
 
 #[cfg(test)]

@@ -18,6 +18,20 @@ pub fn is_hostile(c: char) -> bool {
             | '\u{2060}'..='\u{206f}' | '\u{feff}' | '\u{fff9}'..='\u{fffb}' | '\u{e0000}'..='\u{e007f}')
 }
 
+/// Whether text is printable ASCII that needs no escaping, on a terminal or in JSON.
+#[inline]
+pub(crate) fn is_plain(text: &[u8]) -> bool {
+    // No early exit, so that the loop is vectorized.
+    text.iter()
+        .fold(true, |plain, byte| plain & matches!(byte, b' '..=b'~') & (*byte != b'"') & (*byte != b'\\'))
+}
+
+fn collected(push: impl FnOnce(&mut String)) -> String {
+    let mut text = String::new();
+    push(&mut text);
+    text
+}
+
 /// Escapes [unsafe](is_hostile) characters as `\u{…}` and doubles backslashes, so different texts stay
 /// different.
 pub fn escape(text: &str) -> String {
@@ -62,6 +76,19 @@ pub fn cut(text: &str, chars_max: usize) -> String {
     shown
 }
 
+/// Appends [`cut`], without allocating for plain text.
+pub(crate) fn push_cut(out: &mut String, text: &str, chars_max: usize) {
+    if text.is_empty() || !is_plain(text.as_bytes()) {
+        return out.push_str(&cut(text, chars_max));
+    }
+    out.push_str(&text[..text.len().min(chars_max)]);
+    if text.len() > chars_max {
+        out.push_str("… (");
+        push_grouped(out, text.len());
+        out.push_str(" bytes)");
+    }
+}
+
 /// Quotes and escapes bytes, with invalid UTF-8 as `\x…`. The result is unambiguous unless it exceeds
 /// `chars_max` characters; then it is truncated and followed by the length.
 pub fn quoted(bytes: &[u8], chars_max: usize) -> String {
@@ -83,15 +110,18 @@ pub fn quoted(bytes: &[u8], chars_max: usize) -> String {
 
 /// Formats a number with thousands separators.
 pub fn count(n: u64) -> String {
-    let digits = n.to_string();
-    let mut grouped = String::with_capacity(digits.len() + digits.len() / 3);
-    for (i, digit) in digits.chars().enumerate() {
-        if i > 0 && (digits.len() - i).is_multiple_of(3) {
-            grouped.push(',');
+    collected(|text| push_grouped(text, n))
+}
+
+/// Appends a number with thousands separators.
+pub(crate) fn push_grouped(text: &mut String, n: impl itoa::Integer) {
+    let mut buffer = itoa::Buffer::new();
+    for (following, digit) in buffer.format(n).bytes().rev().enumerate().rev() {
+        text.push(digit.into());
+        if following > 0 && following.is_multiple_of(3) && digit != b'-' {
+            text.push(',');
         }
-        grouped.push(digit);
     }
-    grouped
 }
 
 /// Formats a number with a noun: `1 partition`, `3 partitions`.
@@ -101,7 +131,7 @@ pub fn counted(number: u64, what: &str) -> String {
 
 /// Formats a signed number with thousands separators.
 pub fn signed(n: i64) -> String {
-    if n < 0 { format!("-{}", count(n.unsigned_abs())) } else { count(n.unsigned_abs()) }
+    collected(|text| push_grouped(text, n))
 }
 
 /// Abbreviates a count: `812`, `43.1 M`.
@@ -131,29 +161,25 @@ pub fn percent(part: u64, whole: u64) -> String {
 
 /// A duration in its one or two largest units: `3 ms`, `6.6 s`, `4 min 50 s`, `6 h 12 min`, `3 d 4 h`.
 pub fn duration(duration: Duration) -> String {
-    let seconds = duration.as_secs();
-    let two = |large: u64, large_unit: &str, small: u64, small_unit: &str| {
-        if small == 0 {
-            format!("{large} {large_unit}")
-        } else {
-            format!("{large} {large_unit} {small} {small_unit}")
-        }
+    collected(|text| push_duration(text, duration))
+}
+
+/// Appends [`duration`]. It rounds down, so that 59.96 s does not become 60 s.
+pub(crate) fn push_duration(text: &mut String, duration: Duration) {
+    let (seconds, ms) = (duration.as_secs(), u64::from(duration.subsec_millis()));
+    let (large, unit, small, small_unit) = match seconds {
+        0 if ms == 0 => return text.push_str("under 1 ms"),
+        0 => (ms, " ms", 0, ""),
+        1..=59 if ms < 100 => (seconds, " s", 0, ""),
+        1..=59 => (seconds, ".", ms / 100, " s"),
+        60..=3599 => (seconds / 60, " min ", seconds % 60, " s"),
+        3600..=86_399 => (seconds / 3600, " h ", seconds / 60 % 60, " min"),
+        _ => (seconds / 86_400, " d ", seconds / 3600 % 24, " h"),
     };
-    match seconds {
-        0 if duration.as_millis() == 0 => "under 1 ms".to_owned(),
-        0 => format!("{} ms", duration.as_millis()),
-        1..=59 => {
-            // Round down, so that 59.96 s does not become 60.0 s.
-            let tenths = duration.as_millis() / 100;
-            if tenths.is_multiple_of(10) {
-                format!("{seconds} s")
-            } else {
-                format!("{}.{} s", tenths / 10, tenths % 10)
-            }
-        }
-        60..=3599 => two(seconds / 60, "min", seconds % 60, "s"),
-        3600..=86_399 => two(seconds / 3600, "h", seconds / 60 % 60, "min"),
-        _ => two(seconds / 86_400, "d", seconds / 3600 % 24, "h"),
+    text.push_str(itoa::Buffer::new().format(large));
+    match small {
+        0 => text.push_str(unit.trim_end()),
+        _ => text.extend([unit, itoa::Buffer::new().format(small), small_unit]),
     }
 }
 
@@ -204,6 +230,9 @@ mod tests {
         assert_eq!(cut("abcd", 3), "abc… (4 bytes)");
         assert_eq!(cut(&"é".repeat(1000), 2), "éé… (2,000 bytes)");
         assert_eq!(cut("\n\n", 4), r"\u{a… (2 bytes)");
+        for text in ["", "abc", "abcd", "a\\", "\u{7f}", "éééé"] {
+            assert_eq!(collected(|out| push_cut(out, text, 3)), cut(text, 3));
+        }
         assert_eq!(cut("", 3), "\"\"");
     }
 

@@ -5,7 +5,7 @@ use std::os::unix::fs::symlink;
 use std::path::PathBuf;
 
 use redrive_tests::corpus;
-use redrive_tests::logs::TransactionValue;
+use redrive_tests::logs::{Codec, TransactionValue};
 
 use crate::common::{
     Run, batches, command, data, files, finish, hold, listing, value, write_log, write_topic,
@@ -151,7 +151,7 @@ fn a_single_segment_is_read() {
         [SEGMENT, &format!("d/__transaction_state-3/{SEGMENT}"), sandbox.path(SEGMENT).to_str().unwrap()]
     {
         assert_eq!(sandbox.ids(&format!("list {segment}")), "a b");
-        assert_eq!(sandbox.ids(&format!("describe {segment} b")), "b");
+        assert_eq!(sandbox.ids(&format!("describe {segment} b --history")), "b");
         assert_eq!(sandbox.run(&format!("read {segment} --format ndjson")).expect(0).lines().len(), 2);
     }
     sandbox.assert_says(&format!("replay {SEGMENT}"), 0, "only the given segments");
@@ -248,6 +248,14 @@ fn replicas_are_one_cluster() {
         identify(3, "second");
         sandbox.assert_says(&format!("{reader} c"), 3, "cluster.id");
     }
+    // A higher leader epoch wins over a longer log.
+    let mut newer = batches(&[(b"a", Some(value(1))), (b"new", Some(value(1)))]);
+    newer[1].partition_leader_epoch = 99;
+    write_log(&sandbox.path("c/b1"), 0, &newer);
+    assert_eq!(sandbox.ids("list c/b1,c/b2"), "a new");
+    for command in ["replay c/b1,c/b2", "list c/b1,c/b2", "read c/b1,c/b2 __transaction_state-0"] {
+        sandbox.assert_says(command, 0, "diverge");
+    }
 }
 
 #[test]
@@ -276,4 +284,41 @@ fn describe_loads_only_the_partition_of_the_id() {
     sandbox.assert_says("describe d b", 1, "refused");
     sandbox.log("d", 48, &["misplaced"]);
     assert_eq!(sandbox.ids("describe d a misplaced"), "a misplaced");
+}
+
+#[test]
+fn the_decompression_limit_is_configurable() {
+    let sandbox = Sandbox::new();
+    let id = "x".repeat(5000);
+    let mut log = batches(&[(id.as_bytes(), Some(value(1)))]);
+    log[0].codec = Codec::Gzip;
+    write_log(&sandbox.path("d"), 0, &log);
+    let describe = format!("describe d {id} --history");
+    for (command, code) in [
+        ("replay d", 1),
+        ("list d", 1),
+        (&describe, 1),
+        ("profile d --runs 0", 1),
+        ("read d __transaction_state-0", 3),
+    ] {
+        sandbox.run(&format!("{command} --max-decompressed-message-bytes 1m")).expect(0);
+        sandbox.assert_says(
+            &format!("{command} --max-decompressed-message-bytes 1k"),
+            code,
+            "max.decompressed.message.bytes",
+        );
+    }
+}
+
+#[test]
+fn read_refers_old_message_formats_to_dump() {
+    let sandbox = Sandbox::new();
+    // Offset, length, CRC, magic 1, attributes, timestamp, null key and null value.
+    let message =
+        [&[0; 8][..], &22_u32.to_be_bytes(), &0xcc2f_79d9_u32.to_be_bytes(), &[1, 0], &[0; 8], &[0xff; 8]];
+    fs::create_dir(sandbox.path("old-0")).unwrap();
+    fs::write(sandbox.path("old-0").join(SEGMENT), message.concat()).unwrap();
+    let said = sandbox.run("read old-0").expect(3).stderr;
+    assert!(said.contains("support"), "{said}");
+    sandbox.run(said.lines().find_map(|line| line.split_once("run: redrive ")).unwrap().1).expect(0);
 }

@@ -16,6 +16,7 @@ mod hostile;
 mod in_place;
 mod inputs;
 mod limits;
+mod list;
 mod markers;
 mod process;
 mod producers;

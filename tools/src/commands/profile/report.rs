@@ -23,6 +23,8 @@ pub(super) struct Report {
     /// The page cache state before the first load.
     pub(super) cache: &'static str,
     identity: &'static str,
+    /// The instruction set of the replay loop.
+    pub(super) cpu: &'static str,
     /// The CRC implementation.
     crc: &'static str,
     /// A broker is running, so the result is not a consistent snapshot.
@@ -191,6 +193,7 @@ impl Report {
             io: loaded.io.name(),
             cache: loaded.cache.name(),
             identity: loaded.identity.name(),
+            cpu: loaded.cpu.name(),
             crc: loaded.crc,
             moving: loaded.is_moving,
             lenient: loaded.lenient,

@@ -62,10 +62,11 @@ impl Text<'_> {
         let partitions = report.partitions_loaded + report.partitions_refused;
         writeln!(
             out,
-            "  {}  {} · {} · page cache: {} · {}, {}",
+            "  {}  {} · {} · cpu: {} · page cache: {} · {}, {}",
             self.paint.style(Style::Bold, sanitize(&report.topic)),
             numbered(partitions, "partition", "partitions"),
             size(report.bytes),
+            report.cpu,
             report.cache,
             report.io,
             numbered(report.threads, "thread", "threads"),

@@ -90,6 +90,8 @@ struct ReplayJson<'a> {
     /// The page cache state before the load.
     cache: &'static str,
     identity: &'static str,
+    /// The instruction set of the replay loop.
+    cpu: &'static str,
     /// The CRC implementation.
     crc: &'static str,
     /// A broker is running, so the result is not a consistent snapshot.
@@ -125,6 +127,7 @@ impl<'a> ReplayJson<'a> {
             io: loaded.io.name(),
             cache: loaded.cache.name(),
             identity: loaded.identity.name(),
+            cpu: loaded.cpu.name(),
             crc: loaded.crc,
             moving: loaded.is_moving,
             lenient: loaded.lenient,

@@ -3,10 +3,12 @@
 use std::cmp::Reverse;
 use std::fmt::Display;
 use std::io::{self, Write};
+use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 
+use rayon::prelude::*;
 use redrive::Error;
-use redrive::replay::{PartitionOutcome, TransactionEntry};
+use redrive::replay::{PartitionMap, PartitionOutcome, TransactionEntry};
 use redrive::transaction_log::{TRANSACTION_STATE_TOPIC, TransactionState, decode_utf8};
 
 use crate::commands::markers::{MarkerCounts, PartitionMarkers};
@@ -71,10 +73,11 @@ impl Summary<'_> {
         let partitions = loaded.partitions.len();
         writeln!(
             out,
-            "  {}  {} · {} · page cache: {} · {}, {}",
+            "  {}  {} · {} · cpu: {} · page cache: {} · {}, {}",
             self.paint.style(Style::Bold, sanitize(&loaded.topic)),
             numbered(partitions as u64, "partition", "partitions"),
             size(totals.bytes),
+            loaded.cpu,
             loaded.cache.name(),
             loaded.io.name(),
             numbered(loaded.threads as u64, "thread", "threads"),
@@ -241,18 +244,7 @@ impl Summary<'_> {
 
     fn open(&self, out: &mut dyn Write) -> io::Result<()> {
         let open = self.totals.count(TransactionState::Ongoing.name());
-        let mut oldest: Option<(i64, TransactionEntry)> = None;
-        for entry in self.load.loaded.maps().flat_map(|map| map.in_states(&[TransactionState::Ongoing])) {
-            let entry = entry.map_err(io::Error::other)?;
-            // Every value was looked at when it was loaded, so none is passed over here.
-            let Ok(start_ms) = entry.view().map(|view| view.fields().start_timestamp_ms) else { continue };
-            let age = |start_ms: i64, entry: &TransactionEntry| (start_ms, entry.offset());
-            if start_ms >= 0
-                && oldest.as_ref().is_none_or(|(before, other)| age(start_ms, &entry) < age(*before, other))
-            {
-                oldest = Some((start_ms, entry));
-            }
-        }
+        let oldest = oldest_open(self.load).map_err(io::Error::other)?;
         let mut text = if open == 0 { "none".to_owned() } else { format!("Ongoing {}", count(open)) };
         if let Some((start_ms, entry)) = oldest {
             let id = cut(&entry.id(), ID_CHARS_MAX);
@@ -325,6 +317,24 @@ impl Summary<'_> {
             }
         }
     }
+}
+
+/// Finds the ongoing transaction that started first, and its start time.
+fn oldest_open(load: &Load) -> Result<Option<(i64, TransactionEntry)>, Error> {
+    let oldest_of = |map: &PartitionMap| {
+        let mut oldest = None;
+        map.for_each(&[TransactionState::Ongoing], |entry| {
+            let start_ms = entry.view().map_or(-1, |view| view.fields().start_timestamp_ms);
+            if start_ms >= 0 && oldest.as_ref().is_none_or(|(oldest_ms, _)| start_ms < *oldest_ms) {
+                oldest = Some((start_ms, entry.to_entry()));
+            }
+            ControlFlow::Continue(())
+        })?;
+        Ok(oldest)
+    };
+    let each = load.numbered_maps().into_par_iter().map(|map| load.read_map(map, oldest_of));
+    let found = load.pool()?.install(|| each.collect::<Result<Vec<_>, Error>>())?;
+    Ok(found.into_iter().flatten().min_by_key(|(start_ms, entry)| (*start_ms, entry.offset())))
 }
 
 fn numbered(number: u64, one: &str, many: &str) -> String {

@@ -1,0 +1,115 @@
+//! `redrive list`: one row per transactional id, like `kafka-transactions.sh list`.
+
+mod filters;
+mod json;
+mod pages;
+mod table;
+mod topics;
+
+use std::io::{self, Write};
+use std::path::PathBuf;
+
+pub use self::filters::Filters;
+use self::filters::{FilterFlags, Selection};
+use crate::commands::markers::{Markers, MarkersArgs};
+use crate::failure::{Failure, Status};
+use crate::input::load::{Format, LoadArgs, QueryFlags};
+use crate::output::console::{Console, Style};
+use crate::output::text::count;
+
+/// Options of `redrive list`.
+#[derive(Clone, Debug, clap::Args)]
+pub struct ListArgs {
+    /// Log directories, partitions or server.properties
+    #[arg(value_name = "LOG_DIR", required = true)]
+    pub directories: Vec<PathBuf>,
+
+    /// Output format
+    ///
+    /// In JSON, ids and topics that are not UTF-8 contain U+FFFD, and their stored bytes are added as
+    /// transactionalIdBase64 and topicBase64.
+    #[arg(long, value_enum, default_value_t)]
+    pub format: Format,
+
+    #[command(flatten)]
+    #[expect(missing_docs, reason = "a doc comment would become the help of the command")]
+    pub filters: Filters,
+
+    #[command(flatten)]
+    #[expect(missing_docs, reason = "a doc comment would become the help of the command")]
+    pub markers: MarkersArgs,
+
+    #[command(flatten)]
+    #[expect(missing_docs, reason = "a doc comment would become the help of the command")]
+    pub load: LoadArgs,
+}
+
+/// Options that are not in [`ListArgs`].
+#[derive(Debug, Default, clap::Args)]
+pub(crate) struct ListFlags {
+    #[command(flatten)]
+    filters: FilterFlags,
+
+    #[command(flatten)]
+    query: QueryFlags,
+}
+
+/// Runs the command.
+///
+/// # Errors
+/// As [`LoadArgs::load`], or [`Failure::Output`].
+pub fn run(args: &ListArgs, console: &mut Console) -> Result<Status, Failure> {
+    run_with(args, &ListFlags::default(), console)
+}
+
+pub(crate) fn run_with(args: &ListArgs, flags: &ListFlags, console: &mut Console) -> Result<Status, Failure> {
+    let loader = args.load.open(&args.directories, &flags.query.load, console)?;
+    let load = loader.run(false, console)?;
+    load.warn(console);
+    let clock = loader.clock(flags.query.now)?;
+    let selection = Selection::new(&args.filters, &flags.filters, &load, clock.now_ms, console)?;
+    let markers = match args.markers.markers {
+        true => Markers::look(
+            &load,
+            |entry| selection.states.contains(&entry.state()) && selection.keeps(entry.as_ref()),
+            console,
+        )?,
+        false => Markers::default(),
+    };
+    let status = if markers.tell_unreadable(console) { Status::FoundWrong } else { load.status() };
+    let pool = load.pool()?;
+    let write_rows = |out: &mut dyn Write| {
+        pages::write(
+            out,
+            &load,
+            &pool,
+            args.filters.limit.unwrap_or(usize::MAX),
+            |map| map.select(selection.states, |entry| selection.keeps(entry)),
+            |page, buffer| match args.format {
+                Format::Text => {
+                    table::format(page, args.markers.markers.then_some(&markers), clock.now_ms, buffer)
+                }
+                format => json::format(page, &markers, format == Format::Ndjson, buffer),
+            },
+        )
+    };
+    let write = |out: &mut dyn Write| -> io::Result<()> {
+        if args.format == Format::Json {
+            load.write_head(out)?;
+        }
+        let (rows, ids) = (write_rows(out)?, load.loaded.maps().map(|map| map.len() as u64).sum());
+        match args.format {
+            Format::Text => writeln!(out, "{} of {} ids", count(rows as u64), count(ids)),
+            Format::Json => writeln!(out, "]}}"),
+            Format::Ndjson => Ok(()),
+        }
+    };
+    let written = write(&mut *console.out);
+    load.check_interrupt()?;
+    let status = console.finish(written, status)?;
+    if selection.older_than.is_some() || args.format == Format::Text && console.out_is_terminal {
+        console.say(Style::Dim, format!("ages are as of {clock}"));
+    }
+    selection.hints.into_inner().iter().for_each(|hint| console.say(Style::Warning, hint));
+    Ok(status)
+}

@@ -1,0 +1,98 @@
+//! Selects rows, formats them in parallel one page at a time, and writes the pages in order.
+//!
+//! Memory is bounded by the selected entries of about one partition per thread, plus a few pages per thread.
+
+use std::collections::VecDeque;
+use std::io::{self, Write};
+use std::mem;
+use std::ops::Range;
+use std::sync::{Arc, mpsc};
+
+use rayon::ThreadPool;
+use rayon::prelude::*;
+use redrive::Error;
+use redrive::replay::{EntryRef, PartitionMap, SortedEntries};
+
+use crate::input::load::Load;
+
+/// The rows of a page. In text output each page is a table with its own column widths.
+const PAGE_ROWS: usize = 1000;
+/// The number of pages per thread that may be formatted ahead of the writer.
+const PAGES_AHEAD: usize = 8;
+
+/// Consecutive rows, possibly from several partitions.
+#[derive(Default)]
+pub(super) struct Page {
+    /// The number of rows on earlier pages.
+    pub(super) first_row: usize,
+    parts: Vec<(i32, Arc<SortedEntries>, Range<usize>)>,
+}
+
+impl Page {
+    /// Returns each row's partition and entry.
+    pub(super) fn rows(&self) -> impl Iterator<Item = (i32, EntryRef<'_>)> {
+        self.parts.iter().flat_map(|(partition, entries, range)| {
+            entries.range(range.clone()).map(|entry| (*partition, entry))
+        })
+    }
+}
+
+/// Writes up to `limit` rows and returns their number. Ctrl-C gives an `Interrupted` error.
+pub(super) fn write(
+    out: &mut dyn Write,
+    load: &Load,
+    pool: &ThreadPool,
+    limit: usize,
+    select: impl Fn(&PartitionMap) -> Result<SortedEntries, Error> + Sync,
+    format: impl Fn(&Page, &mut Vec<u8>) -> io::Result<()> + Sync,
+) -> io::Result<usize> {
+    let (threads, format) = (pool.current_num_threads(), &format);
+    let check_interrupt = || load.check_interrupt().map_err(|_| io::Error::from(io::ErrorKind::Interrupted));
+    // Returns the page's buffer for reuse.
+    let mut write_page = |page: mpsc::Receiver<io::Result<Vec<u8>>>| -> io::Result<Vec<u8>> {
+        check_interrupt()?;
+        let mut buffer = page.recv().map_err(io::Error::other)??;
+        out.write_all(&buffer)?;
+        buffer.clear();
+        Ok(buffer)
+    };
+    pool.in_place_scope_fifo(|scope| {
+        let mut in_flight = VecDeque::new();
+        let mut submit = |page: Page| -> io::Result<()> {
+            let oldest = if in_flight.len() == threads * PAGES_AHEAD { in_flight.pop_front() } else { None };
+            let mut buffer = oldest.map(&mut write_page).transpose()?.unwrap_or_default();
+            let (sender, receiver) = mpsc::sync_channel(1);
+            in_flight.push_back(receiver);
+            // The receiver is gone if a write has failed.
+            scope.spawn_fifo(move |_| drop(sender.send(format(&page, &mut buffer).map(|()| buffer))));
+            Ok(())
+        };
+        let (mut page, mut rows) = (Page::default(), 0);
+        for group in load.numbered_maps().chunks(threads) {
+            check_interrupt()?;
+            if rows == limit {
+                break;
+            }
+            let selected: Vec<_> =
+                pool.install(|| group.par_iter().map(|map| load.read_map(*map, &select)).collect());
+            for ((partition, _), entries) in group.iter().zip(selected) {
+                let entries = Arc::new(entries.map_err(io::Error::other)?);
+                let mut left = 0..entries.len().min(limit - rows);
+                while !left.is_empty() {
+                    let taken = left.len().min(PAGE_ROWS - rows % PAGE_ROWS);
+                    page.parts.push((*partition, Arc::clone(&entries), left.start..left.start + taken));
+                    left.start += taken;
+                    rows += taken;
+                    if rows.is_multiple_of(PAGE_ROWS) {
+                        submit(mem::replace(&mut page, Page { first_row: rows, parts: Vec::new() }))?;
+                    }
+                }
+            }
+        }
+        if !page.parts.is_empty() {
+            submit(page)?;
+        }
+        in_flight.into_iter().try_for_each(|page| write_page(page).map(drop))?;
+        Ok(rows)
+    })
+}

@@ -1,0 +1,26 @@
+//! Sorts a transaction's partitions in buffers that are reused from row to row.
+
+use redrive::transaction_log::{PartitionIds, TransactionView};
+
+#[derive(Default)]
+pub(super) struct TopicSorter<'a> {
+    topics: Vec<(&'a [u8], PartitionIds<'a>)>,
+    ids: Vec<i32>,
+}
+
+impl<'a> TopicSorter<'a> {
+    /// Visits each topic once, by the bytes of its name, with its partition numbers ascending and without duplicates.
+    pub(super) fn for_each(&mut self, view: &TransactionView<'a>, mut visit: impl FnMut(&'a [u8], &[i32])) {
+        let Some(topics) = view.partitions().filter(|topics| topics.len() > 0) else { return };
+        self.topics.clear();
+        self.topics.extend(topics.map(|topic| (topic.topic, topic.partition_ids())));
+        self.topics.sort_unstable_by_key(|(name, _)| *name);
+        for same in self.topics.chunk_by(|a, b| a.0 == b.0) {
+            self.ids.clear();
+            self.ids.extend(same.iter().flat_map(|(_, ids)| *ids));
+            self.ids.sort_unstable();
+            self.ids.dedup();
+            visit(same[0].0, &self.ids);
+        }
+    }
+}

@@ -1,0 +1,148 @@
+//! `list`: its row writer, its parallel pages, and the options that it shares with `replay`.
+
+use std::fs;
+use std::io::{BufRead, BufReader};
+use std::process::Stdio;
+
+use redrive::replay::CpuPath;
+use redrive_tests::corpus;
+use redrive_tests::logs::{TopicPartitions, TransactionValue};
+use redrive_tools::json::write_line;
+use redrive_tools::row::Row;
+
+use crate::common::{batches, command, hold, redrive, value, write_log};
+
+fn topic(name: &[u8], ids: &[i32]) -> TopicPartitions {
+    TopicPartitions { topic: name.to_vec(), partition_ids: ids.to_vec(), tags: Vec::new() }
+}
+
+/// Combines edge cases of each field, which cycle with different periods.
+fn record(n: usize) -> (Vec<u8>, TransactionValue) {
+    let names: [&[u8]; 7] = [b"z", b"a,", b"", b"\"\\", "é\u{202e}".as_bytes(), b"\x7f", b"\xff"];
+    let numbers = [-1, 0, 9, 10, -2, 99, 100_000_000, i64::MIN, i64::MAX, 1_700_000_000_000, 32_767];
+    let number = |step: usize| numbers[n / step % numbers.len()];
+    let ids = [7, 0, 7, i32::MAX, -1];
+    let value = TransactionValue {
+        producer_id: number(1),
+        producer_epoch: number(2) as i16,
+        start_timestamp_ms: number(5),
+        last_update_timestamp_ms: number(6),
+        partitions: Some(
+            (0..n % 5).map(|i| topic(names[(n / 7 + i % 3) % 7], &ids[..(n / 5 + i) % 6])).collect(),
+        ),
+        // The previous and next producer ids, and sometimes an unknown tag.
+        tags: [0, 1, 9][..n % 13 / 4]
+            .iter()
+            .map(|tag| (*tag, number(3 + *tag as usize).to_be_bytes().into()))
+            .collect(),
+        ..value((n % 6) as i8)
+    };
+    ([names[n % 7], n.to_string().as_bytes(), &[b'0' + (n % 3) as u8, (n % 127) as u8]].concat(), value)
+}
+
+#[test]
+fn rows_equal_serdes_across_pages_threads_and_limits() {
+    let root = tempfile::tempdir().unwrap();
+    for (partition, rows) in (0..).zip([0, 999, 1, 8500, 0, 700]) {
+        let records: Vec<_> = (0..rows).map(record).collect();
+        let records: Vec<_> = records.iter().map(|(id, value)| (&id[..], Some(value.clone()))).collect();
+        write_log(root.path(), partition, &batches(&records));
+    }
+    let mut expected = Vec::new();
+    for (partition, map) in (0..).zip(redrive::replay(root.path()).unwrap().run().unwrap().maps()) {
+        let mut entries: Vec<_> = map.iter().map(Result::unwrap).collect();
+        entries.sort_by_cached_key(|entry| entry.id().into_owned());
+        entries
+            .iter()
+            .for_each(|entry| write_line(&mut expected, &Row::new(partition, entry).unwrap()).unwrap());
+    }
+    let expected: Vec<_> = str::from_utf8(&expected).unwrap().lines().collect();
+    assert_eq!(expected.len(), 10_200);
+    for (threads, limit) in [("1", 10_200), ("3", 10_200), ("2", 1000), ("2", 1001), ("2", 0)] {
+        let args = [
+            "list",
+            root.path().to_str().unwrap(),
+            "--threads",
+            threads,
+            "--limit",
+            &limit.to_string(),
+            "--format",
+        ];
+        let list = |format| redrive(args.into_iter().chain([format])).expect(0);
+        let lines = list("ndjson");
+        assert_eq!(lines.text().lines().count(), limit);
+        lines.text().lines().zip(&expected).for_each(|(line, expected)| assert_eq!(line, *expected));
+        assert!(list("json").text().ends_with(&format!(":[{}]}}\n", expected[..limit].join(","))));
+        assert_eq!(list("text").text().lines().count(), limit + 2 * limit.div_ceil(1000) + 1);
+    }
+}
+
+#[test]
+fn a_printed_range_of_partitions_is_a_filter() {
+    let root = tempfile::tempdir().unwrap();
+    let on = |name, ids| Some(TransactionValue { partitions: Some(vec![topic(name, ids)]), ..value(1) });
+    let records = [
+        (&b"a"[..], on(b"t", &[1])),
+        (b"b", on(b"t", &[4])),
+        (b"c", on(b"t", &[7])),
+        (b"d", on(b"t-1", &[5])),
+    ];
+    write_log(root.path(), 0, &batches(&records));
+    for (filter, expected) in [("t-0-2,7", "ac"), ("t-1,3-5", "ab"), ("t-1-5", "d"), ("t-7 t-1-5", "cd")] {
+        let run =
+            redrive(["list", root.path().to_str().unwrap(), "--format=ndjson", "--topic-partition", filter]);
+        let ids: String =
+            run.expect(0).lines().iter().map(|row| row["transactionalId"].as_str().unwrap()).collect();
+        assert_eq!(ids, expected, "{filter}");
+    }
+}
+
+#[test]
+fn a_previous_producer_id_points_to_its_transactional_id() {
+    let case = corpus::case("txn-state-rotation");
+    let run = redrive(["list", case.data_dirs[0].to_str().unwrap(), "--producer-id", "6"]).expect(0);
+    assert!(run.stderr.contains("6 is the previous producer id of rot-commit-done"), "{}", run.stderr);
+}
+
+#[test]
+fn each_cpu_path_is_named_or_refused() {
+    let case = corpus::case("txn-state-prepared");
+    let run = |command, cpu: &str, format| {
+        redrive([command, case.data_dirs[0].to_str().unwrap(), "--cpu", cpu, "--format", format])
+    };
+    let expected = run("list", "AUTO", "json").expect(0).json();
+    for path in CpuPath::ALL.into_iter().filter(|path| *path != CpuPath::Auto) {
+        let name = path.name();
+        if path.is_supported() {
+            assert_eq!(run("list", name, "json").expect(0).json(), expected);
+            assert_eq!(run("replay", name, "json").expect(0).json()["cpu"], name);
+            assert!(run("replay", name, "text").expect(0).text().contains(&format!("cpu: {name}")));
+        } else {
+            assert!(run("replay", name, "text").expect(2).stderr.contains("does not support it"));
+        }
+    }
+}
+
+#[test]
+fn a_partition_that_is_compacted_during_the_output_is_loaded_again() {
+    let root = tempfile::tempdir().unwrap();
+    let ids: Vec<_> = (0..12_000).map(|n| n.to_string()).collect();
+    write_log(
+        root.path(),
+        0,
+        &batches(&ids.iter().map(|id| (id.as_bytes(), Some(value(4)))).collect::<Vec<_>>()),
+    );
+    let log = batches(&[(b"last", Some(value(1))), (b"last", Some(value(4)))]);
+    let segment = write_log(root.path(), 1, &log);
+    let _lock = hold(root.path());
+    let args = ["list", root.path().to_str().unwrap(), "--threads=1", "--format=ndjson"];
+    let mut child = command().args(args).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
+    let mut lines = BufReader::new(child.stdout.take().unwrap()).lines().map(Result::unwrap);
+    // The full pipe now blocks the command in partition 0.
+    lines.next();
+    fs::write(segment.with_extension("log.cleaned"), log[1].encode()).unwrap();
+    fs::rename(segment.with_extension("log.cleaned"), &segment).unwrap();
+    let last = lines.last().unwrap();
+    assert_eq!(child.wait().unwrap().code(), Some(0));
+    assert!(last.starts_with(r#"{"partition":1,"offset":1,"#), "{last}");
+}
