@@ -13,6 +13,7 @@ mod fetch;
 mod markers;
 mod offsets;
 mod open;
+mod overlap;
 mod partition;
 mod read;
 mod rebuild;

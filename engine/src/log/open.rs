@@ -17,6 +17,7 @@ use super::abort_counts::AbortCounts;
 use super::config::LogConfig;
 use super::core::{Core, View};
 use super::offsets::LogOffsets;
+use super::overlap::{self, Repair};
 use super::partition::Log;
 use super::rebuild::{self, Extent, ProducerReport, rebuild_producers};
 use super::split::split;
@@ -111,6 +112,12 @@ pub enum RecoveryReason {
     /// It is a part of one whose offsets went out of reach.
     #[error("it is a part of a segment whose offsets went out of reach of its base offset")]
     Split,
+    /// An index file has entries that the batches contradict, or lacks its last entry.
+    #[error("its {} file does not match its batches", .0.suffix())]
+    IndexMismatch(SegmentFileKind),
+    /// Its offsets reach into the next segment.
+    #[error("it overlaps the next segment")]
+    Overlap,
 }
 
 impl LogRecovery {
@@ -175,6 +182,8 @@ struct LogLoader {
     segments: Vec<Arc<Segment>>,
     /// Segments that cannot be used as they are.
     needs: BTreeMap<Offset, RecoveryReason>,
+    /// End offsets of the segments that were checked or recovered, by base offset.
+    ends: BTreeMap<Offset, Offset>,
     abort_counts: AbortCounts,
     writer: Writer,
 }
@@ -223,6 +232,7 @@ impl LogLoader {
             report,
             segments,
             needs,
+            ends: BTreeMap::new(),
             abort_counts,
             writer,
         })
@@ -282,6 +292,7 @@ impl LogLoader {
                 holds.saturating_sub(1)
             };
             match self.recover_from(first_unclean)? {
+                None if self.repair_overlaps()? => self.load_segments()?,
                 None => return Ok(()),
                 Some(split_at) => {
                     let parts = split(&self.storage, &self.directory, &self.segments[split_at])?;
@@ -294,6 +305,25 @@ impl LogLoader {
         }
     }
 
+    /// Repairs overlapping segments. Returns true if one was deleted or renamed, so that the segments must be loaded again.
+    fn repair_overlaps(&mut self) -> Result<bool, Error> {
+        for number in 1..self.segments.len() {
+            let (earlier, later) = (&self.segments[number - 1], &self.segments[number]);
+            let Some(&end) = self.ends.get(&earlier.base_offset()).filter(|end| **end > later.base_offset())
+            else {
+                continue;
+            };
+            match overlap::repair(&*self.storage, &self.directory, earlier, end, later)? {
+                Repair::Done => {
+                    self.report.tidied.push(format!("{:020}.log", later.base_offset().0));
+                    return Ok(true);
+                }
+                Repair::Truncate => _ = self.recover_segment(number - 1, RecoveryReason::Overlap, false)?,
+            }
+        }
+        Ok(false)
+    }
+
     /// Recovers segments in order; the number of one that has to be split first.
     fn recover_from(&mut self, first_unclean: usize) -> Result<Option<usize>, Error> {
         for number in 0..self.segments.len() {
@@ -302,7 +332,13 @@ impl LogLoader {
             let why = match self.needs.get(&base_offset) {
                 Some(why) => why.clone(),
                 None if is_unclean => RecoveryReason::Unclean,
-                None => continue,
+                None => match self.segments[number].check_indexes()? {
+                    Ok(end) => {
+                        self.ends.insert(base_offset, end);
+                        continue;
+                    }
+                    Err(index) => RecoveryReason::IndexMismatch(index),
+                },
             };
             let Some(cut) = self.recover_segment(number, why, is_unclean)? else { return Ok(Some(number)) };
             self.needs.remove(&base_offset);
@@ -368,7 +404,9 @@ impl LogLoader {
         let epochs = &mut self.writer.epochs;
         let epochs_changed = &mut self.report.epochs_changed;
         let path = segment.path(SegmentFileKind::Log);
-        let walked = segment.scan_for_recovery(&self.segment_config, |frame, position| {
+        let next_base = self.segments.get(number + 1).map(|next| next.base_offset());
+        let limit = next_base.filter(|_| why == RecoveryReason::Overlap);
+        let walked = segment.scan_for_recovery(&self.segment_config, limit, |frame, position| {
             let epoch = frame.partition_leader_epoch();
             if epoch >= 0 && epochs.latest_epoch().is_none_or(|latest| epoch > latest) {
                 *epochs_changed |= epochs.assign(epoch, frame.base_offset()).unwrap_or(false);
@@ -381,6 +419,12 @@ impl LogLoader {
             Err(RecoveryFault::OffsetOverflow { .. }) => return Ok(None),
             Err(RecoveryFault::Other(error)) => return Err(error),
         };
+        if rebuilt.is_cut() && matches!(why, RecoveryReason::IndexMismatch(_)) {
+            // A broker would keep this segment, and a bad index is no reason to lose the records after a corrupt batch.
+            tracing::warn!(?path, reason = %why, "cannot rebuild the indexes of a corrupt segment");
+            segment.skip_rebuild(&rebuilt)?;
+            return Ok(Some(false));
+        }
         if is_unclean && rebuilt.is_cut() {
             // Before the cut: a start after a crash in between would find nothing wrong, and keep them behind a gap.
             self.drop_after(number)?;
@@ -392,6 +436,7 @@ impl LogLoader {
         };
         let recovered = segment.rebuild(rebuilt, files)?;
         self.segments[number] = Arc::clone(&recovered.segment);
+        self.ends.insert(base_offset, recovered.next_offset);
         let is_cut = recovered.cut.is_some();
         tracing::info!(?path, reason = %why, batches = recovered.batches, "recovered segment");
         if let Some(Cut { position, bytes, reason }) = &recovered.cut {
@@ -409,7 +454,7 @@ impl LogLoader {
             base_offset,
             why,
             batches: recovered.batches,
-            leaves_gap: is_cut && !is_unclean && number + 1 < self.segments.len(),
+            leaves_gap: is_cut && !is_unclean && next_base.is_some() && limit != Some(recovered.next_offset),
             cut: recovered.cut,
         });
         Ok(Some(is_cut))

@@ -18,6 +18,7 @@
 mod aborted;
 mod append_only;
 mod batches;
+mod check;
 mod config;
 mod files;
 pub mod index;

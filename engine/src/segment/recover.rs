@@ -38,6 +38,9 @@ pub enum CutReason {
         /// Its base offset.
         found: Offset,
     },
+    /// The batch reaches into the next segment, which has this base offset.
+    #[error("the batch overlaps the segment with base offset {0}; recovery keeps a redrive-overlap-* copy")]
+    Overlap(Offset),
 }
 
 /// What was cut off.
@@ -115,8 +118,16 @@ impl Segment {
         config: &SegmentConfig,
         observe: impl FnMut(&BatchFrame<'_>, u64) -> Result<Option<AbortedTransaction>, Error>,
     ) -> Result<Recovered, RecoveryFault> {
-        let rebuilt = self.scan_for_recovery(config, observe)?;
+        let rebuilt = self.scan_for_recovery(config, None, observe)?;
         Ok(self.rebuild(rebuilt, RebuildFiles::AsNeeded)?)
+    }
+
+    /// Leaves the files as they are, but makes sure that retention sees the newest timestamp that the scan found.
+    pub(crate) fn skip_rebuild(&self, rebuilt: &Rebuilt) -> Result<(), Error> {
+        if rebuilt.max.timestamp > self.max_timestamp_so_far()?.timestamp {
+            self.set_max_timestamp(rebuilt.max);
+        }
+        Ok(())
     }
 
     /// The second half of [`recover`](Self::recover): changes the files.
@@ -156,6 +167,7 @@ impl Segment {
     pub(crate) fn scan_for_recovery(
         &self,
         config: &SegmentConfig,
+        next_base: Option<Offset>,
         mut observe: impl FnMut(&BatchFrame<'_>, u64) -> Result<Option<AbortedTransaction>, Error>,
     ) -> Result<Rebuilt, RecoveryFault> {
         let base_offset = self.base_offset();
@@ -207,6 +219,10 @@ impl Segment {
                 // Both orders would be served otherwise, or the whole segment emptied as by Kafka.
                 let last = Offset(rebuilt.next_offset.0 - 1);
                 rebuilt.reason = Some(CutReason::OffsetGoesBack { last, found: first_offset });
+                break;
+            }
+            if let Some(next_base) = next_base.filter(|next_base| last_offset >= *next_base) {
+                rebuilt.reason = Some(CutReason::Overlap(next_base));
                 break;
             }
             super::index::check_relative_offset(last_offset, base_offset)

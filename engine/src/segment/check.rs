@@ -1,0 +1,90 @@
+//! A cheap check of a segment's index files against its batches, for segments that recovery does not scan.
+//!
+//! Lookups verify each index entry that they use, but the last entries are trusted: they give the end offset and the largest
+//! timestamp, on which retention and timestamp searches depend.
+
+use super::index::{OffsetIndex, OffsetIndexEntry, TimeIndex, TimeIndexEntry};
+use super::live::{Segment, TimestampOffset};
+use super::name::SegmentFileKind;
+use super::reader::{Access, Next, SegmentReader};
+use crate::error::Error;
+use crate::io::read_full_at;
+use crate::types::Offset;
+
+/// Number of entries that are read from the end of each index.
+const TAIL_ENTRIES: u64 = 512;
+const ACCESS: Access = Access::Positioned { buffer_bytes: 8 << 10 };
+
+impl Segment {
+    /// Returns the offset after the last readable batch, or the index that contradicts the batches. Costs a few small reads,
+    /// and neither maps the segment nor loads its offset and time indexes.
+    pub(crate) fn check_indexes(&self) -> Result<Result<Offset, SegmentFileKind>, Error> {
+        let base_offset = self.base_offset();
+        let (bytes, is_whole) = self.index_tail(SegmentFileKind::OffsetIndex, OffsetIndexEntry::BYTES)?;
+        let offsets: Vec<_> = OffsetIndex::new(base_offset, &bytes).entries_used(self.size()).collect();
+        if offsets.len() * OffsetIndexEntry::BYTES != bytes.len() {
+            return Ok(Err(SegmentFileKind::OffsetIndex));
+        }
+        let position = |entry: Option<&OffsetIndexEntry>| entry.map_or(0, |entry| entry.position as u64);
+        let path = self.path(SegmentFileKind::Log);
+        let mut reader = SegmentReader::open(&*self.storage, &path, base_offset, self.size(), ACCESS)?;
+        reader.skip_to(position(offsets.last()));
+        let (mut first, mut end, mut max_timestamp) = (None, base_offset, -1);
+        while let Next::Frame(found) = reader.next()? {
+            first.get_or_insert(found.frame.base_offset());
+            end = end.max(found.frame.last_offset().next());
+            max_timestamp = max_timestamp.max(found.frame.max_timestamp());
+        }
+        // Older brokers index the last offset of an append at the position of its first batch.
+        if offsets.last().is_some_and(|last| !(first.unwrap_or(end)..end).contains(&last.offset)) {
+            return Ok(Err(SegmentFileKind::OffsetIndex));
+        }
+
+        let (bytes, _) = self.index_tail(SegmentFileKind::TimeIndex, TimeIndexEntry::BYTES)?;
+        // One zero entry at the start is a record with timestamp 0.
+        let entries = bytes.strip_prefix(&[0; TimeIndexEntry::BYTES]).unwrap_or(&bytes);
+        let times: Vec<_> = TimeIndex::new(base_offset, entries).entries_used().collect();
+        let none = TimeIndexEntry { timestamp: if bytes.is_empty() { -1 } else { 0 }, offset: base_offset };
+        let TimeIndexEntry { timestamp, offset } = times.last().copied().unwrap_or(none);
+        let mut matches = times.len() * TimeIndexEntry::BYTES == entries.len() && timestamp >= max_timestamp;
+        let start = offsets.iter().rfind(|entry| entry.offset <= offset);
+        if matches && !bytes.is_empty() && (start.is_some() || is_whole) {
+            reader.skip_to(position(start));
+            matches = loop {
+                let Next::Frame(found) = reader.next()? else { break false };
+                if found.frame.last_offset() >= offset {
+                    break found.frame.max_timestamp() == timestamp;
+                }
+            };
+        }
+        if !matches {
+            return Ok(Err(SegmentFileKind::TimeIndex));
+        }
+        if !times.is_empty() {
+            // Loading the index would stop at a corrupt entry before the tail.
+            self.set_max_timestamp(TimestampOffset { timestamp, offset });
+        }
+
+        let mut next = base_offset;
+        for aborted in self.aborted_transactions()? {
+            if !(next..end).contains(&aborted.last_offset) || aborted.first_offset >= aborted.last_offset {
+                return Ok(Err(SegmentFileKind::TransactionIndex));
+            }
+            next = aborted.last_offset.next();
+        }
+        Ok(Ok(end))
+    }
+
+    /// The end of an index file from an entry boundary on, and whether that is the whole file.
+    fn index_tail(&self, kind: SegmentFileKind, entry_bytes: usize) -> Result<(Vec<u8>, bool), Error> {
+        let (path, entry_bytes) = (self.path(kind), entry_bytes as u64);
+        let tail = self.storage.open(&path).and_then(|file| {
+            let len = file.size()?;
+            let start = (len / entry_bytes).saturating_sub(TAIL_ENTRIES) * entry_bytes;
+            let mut bytes = vec![0; (len - start) as usize];
+            read_full_at(&*file, start, &mut bytes)?;
+            Ok((bytes, start == 0))
+        });
+        tail.map_err(Error::io("read", path))
+    }
+}
