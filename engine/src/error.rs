@@ -319,6 +319,16 @@ impl Error {
         }
     }
 
+    /// Whether the failed call cannot have changed a file: descriptors ran out, or an open or a read was denied.
+    pub(crate) fn is_transient(&self) -> bool {
+        let Self::Io { operation, source, .. } = self else { return false };
+        match source.raw_os_error() {
+            Some(nix::libc::EMFILE | nix::libc::ENFILE) => true,
+            Some(nix::libc::EIO) => false,
+            _ => matches!(*operation, "open" | "read" | "map" | "list"),
+        }
+    }
+
     /// Whether a sync failed, in which case the page cache may hold data that never reached the disk.
     pub(crate) fn is_failed_sync(&self) -> bool {
         matches!(self, Self::Io { operation: SYNC, .. })

@@ -324,7 +324,9 @@ impl Log {
     /// [`AppendError::Log`] if that fails; [`AppendError::NotDurable`] if the log was truncated since.
     pub(crate) fn sync_each_append(&self, ticket: &Ticket) -> Result<(), AppendError> {
         if self.core.durability() == Durability::EachAppend {
-            let synced = self.core.sync_to(ticket.offset());
+            // The caller takes the append for failed, so no later sync may make it durable.
+            let synced =
+                self.core.sync_to(ticket.offset()).inspect_err(|error| self.core.lose(error.to_string()));
             self.core.notify();
             synced?;
             // The log may have been truncated meanwhile, and have grown again.
@@ -341,7 +343,7 @@ impl Log {
     pub fn assign_leader_epoch(&self, epoch: i32) -> Result<bool, AppendError> {
         self.change(|writer| {
             let is_new = writer.epochs.assign(epoch, self.log_end_offset())?;
-            if is_new {
+            if is_new || writer.are_epochs_dirty {
                 writer.write_epochs(&*self.core.storage)?;
             }
             Ok(is_new)
@@ -414,7 +416,14 @@ impl Log {
         if writer.active().should_roll(&incoming, now_ms)?.is_some() {
             self.roll_at(writer, first.base_offset.max(self.log_end_offset()), now_ms)?;
         }
-        let mut is_epoch_new = false;
+        if self.core.is_synced()
+            && writer.is_directory_dirty.load(Ordering::Acquire)
+            && self.durable_offset() == self.log_end_offset()
+        {
+            // The sync that this append starts has to open the directory.
+            self.core.check_descriptors(1)?;
+        }
+        let mut is_epoch_new = writer.are_epochs_dirty;
         for batch in &writer.stored {
             is_epoch_new |= match batch.leader_epoch {
                 Some(epoch) => writer.epochs.assign(epoch, batch.base_offset)?,
@@ -423,7 +432,9 @@ impl Log {
             };
         }
         if is_epoch_new {
-            writer.write_epochs(&*self.core.storage)?;
+            writer
+                .write_epochs(&*self.core.storage)
+                .inspect_err(|_| _ = writer.epochs.truncate_from_end(self.log_end_offset().next()))?;
         }
         let Some(active) = &mut writer.active else { return Ok(()) };
         match active.append(bytes, &writer.facts) {
@@ -432,7 +443,13 @@ impl Log {
             Err(AppendFault::Index(IndexRefusal::Full { .. }) | AppendFault::OffsetOverflow(_))
                 if writer.facts.len() > 1 =>
             {
-                self.write_one_by_one(writer, bytes, now_ms)
+                self.write_one_by_one(writer, bytes, now_ms).inspect_err(|error| {
+                    if error.of_storage().is_some_and(Error::is_transient)
+                        && self.log_end_offset() > first.base_offset
+                    {
+                        self.core.poison(error.to_string());
+                    }
+                })
             }
             Err(fault) => Err(self.append_fault(fault).into()),
         }
@@ -450,9 +467,11 @@ impl Log {
         let result = if aborted.is_empty() {
             Ok(())
         } else {
-            // The index may be made by this.
-            writer.is_directory_dirty.store(true, Ordering::Release);
-            writer.active().append_aborted(&aborted)
+            let is_first = writer.active().segment().transactions_count()? == 0;
+            let appended = writer.active().append_aborted(&aborted);
+            // The first entry creates the index file.
+            writer.is_directory_dirty.fetch_or(is_first, Ordering::Release);
+            appended
         };
         if result.is_ok() {
             for transaction in &completed {

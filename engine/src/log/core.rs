@@ -7,6 +7,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use arc_swap::ArcSwap;
+use nix::libc;
 use parking_lot::{Mutex, MutexGuard};
 
 use super::abort_counts::AbortCounts;
@@ -15,7 +16,7 @@ use super::state_files;
 use crate::batch::Limits;
 use crate::error::Error;
 use crate::io::Storage;
-use crate::segment::Segment;
+use crate::segment::{Segment, SegmentFileKind};
 use crate::sync::{Durability, Notification, Progress, SyncTarget, Syncer, Ticket, WhyNotDurable};
 use crate::types::{Offset, TopicPartition};
 
@@ -216,6 +217,30 @@ impl Core {
         self.lose(reason);
     }
 
+    /// Like [`fail`](Self::fail), for an operation that can simply be repeated after a transient error.
+    pub(super) fn fail_unless_transient(&self, error: &Error) {
+        if error.is_transient() {
+            tracing::warn!(partition = %self.topic_partition, reason = error.to_string(), "a log operation failed and can be retried");
+        } else {
+            self.fail(error);
+        }
+    }
+
+    /// Fails if the process has no descriptors for a change that cannot be stopped halfway. Another thread can still take
+    /// them afterwards, and then the change poisons the log.
+    pub(super) fn check_descriptors(&self, count: usize) -> Result<(), Error> {
+        let Some(path) = self.view.load().segments.last().map(|last| last.path(SegmentFileKind::Log)) else {
+            return Ok(());
+        };
+        let files: Result<Vec<_>, _> = (0..count).map(|_| self.storage.open(&path)).collect();
+        match files {
+            Err(e) if matches!(e.raw_os_error(), Some(libc::EMFILE | libc::ENFILE)) => {
+                Err(Error::io("open", path)(e))
+            }
+            _ => Ok(()),
+        }
+    }
+
     /// Lets no more changes be made, and nothing more become durable.
     pub(super) fn lose(&self, reason: impl Into<Arc<str>>) {
         let reason = reason.into();
@@ -259,7 +284,9 @@ impl Core {
         let segments = view.from(durable);
         self.syncs.fetch_add(segments.len() as u64, Ordering::Relaxed);
         let synced = segments.iter().try_for_each(|segment| segment.sync());
-        synced.and_then(|()| self.sync_names(&view)).inspect_err(|error| self.fail(error))?;
+        synced
+            .and_then(|()| self.sync_names(&view))
+            .inspect_err(|error| self.fail_unless_transient(error))?;
         self.set_durable(end);
         Ok(())
     }
@@ -281,7 +308,7 @@ impl Core {
         flushed
             .and_then(|()| self.note_aborts(syncing, &view, from, sealed))
             .and_then(|()| self.sync_names(&view))
-            .inspect_err(|error| self.fail(error))?;
+            .inspect_err(|error| self.fail_unless_transient(error))?;
         self.recovery_point.fetch_max(end.0, Ordering::AcqRel);
         self.set_durable(end);
         Ok(())
@@ -323,7 +350,10 @@ impl Core {
     /// Brings the names of files to the device. For whoever holds syncs.
     pub(super) fn sync_names(&self, view: &View) -> Result<(), Error> {
         if self.is_directory_dirty.swap(false, Ordering::AcqRel) {
-            self.storage.sync_directory(&view.directory).map_err(Error::sync(&view.directory))?;
+            self.storage
+                .sync_directory(&view.directory)
+                .map_err(Error::sync(&view.directory))
+                .inspect_err(|_| self.is_directory_dirty.store(true, Ordering::Release))?;
         }
         Ok(())
     }
@@ -457,7 +487,8 @@ impl Core {
     fn sync_group(&self, has_rolled: bool) -> Result<(), Error> {
         let syncing = self.hold_syncs();
         if self.is_synced() {
-            self.sync_held(&syncing)?;
+            // Nobody would retry, so the tickets must fail.
+            self.sync_held(&syncing).inspect_err(|error| self.lose(error.to_string()))?;
         }
         if has_rolled && !self.is_poisoned() {
             let view = self.view.load();

@@ -208,6 +208,7 @@ impl LogLoader {
             active: None,
             producers: ProducerStateManager::new(expiration_ms),
             epochs,
+            are_epochs_dirty: false,
             validator: LogValidator::default(),
             batches: CoordinatorBatches::new(Offset(0), -1),
             markers: MarkerBuffers::default(),

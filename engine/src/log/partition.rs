@@ -10,7 +10,8 @@ use super::core::{Core, LogOwner, View};
 use super::epochs::LeaderEpochFileCache;
 use super::offsets::LogOffsets;
 use super::rebuild::{Extent, check_transaction_indexes, producers_at};
-use super::writer::{Writer, jitter, load_indexes, segment_config};
+use super::state_files::remove_snapshot;
+use super::writer::{SEGMENT_DESCRIPTORS, Writer, jitter, load_indexes, segment_config};
 use crate::batch::Limits;
 use crate::error::Error;
 use crate::io::Storage;
@@ -286,7 +287,12 @@ impl Log {
         }
         let result = change(&mut writer);
         if let Some(error) = result.as_ref().err().and_then(Failure::of_storage) {
-            self.core.fail(error);
+            // Changes that a transient error leaves half done have poisoned the log themselves.
+            if writer.active.is_some() {
+                self.core.fail_unless_transient(error)
+            } else {
+                self.core.fail(error)
+            }
         }
         drop(writer);
         self.core.notify();
@@ -451,16 +457,34 @@ impl Log {
     }
 
     pub(super) fn roll_at(&self, writer: &mut Writer, base_offset: Offset, now_ms: i64) -> Result<(), Error> {
+        let newest_snapshot = writer.newest_snapshot;
+        let rolled = self.start_segment(writer, base_offset, now_ms);
+        if let Some(active) = &writer.active
+            && rolled.as_ref().is_err_and(Error::is_transient)
+        {
+            // The old segment stays active.
+            active.unseal()?;
+            writer.producers.set_map_end_offset(self.log_end_offset());
+            writer.newest_snapshot = newest_snapshot;
+            if base_offset > self.log_end_offset() {
+                remove_snapshot(&*self.core.storage, &writer.directory, base_offset)?;
+            }
+        }
+        rolled
+    }
+
+    fn start_segment(&self, writer: &mut Writer, base_offset: Offset, now_ms: i64) -> Result<(), Error> {
         let mut segments = self.core.view.load().segments.clone();
         let config = writer.active().config().clone();
-        let Some(active) = writer.active.take() else { return Ok(()) };
+        let active = writer.active();
         if active.base_offset() == base_offset {
             // Only an empty one has the base offset that the next one gets: its indexes have no room at all.
             let empty = Arc::clone(active.segment());
+            writer.active = None;
             segments.pop();
             writer.delete_segments(&*self.core.storage, &[empty], now_ms)?;
         } else {
-            let sealed = active.seal()?;
+            let sealed = active.seal_in_place()?;
             if self.core.recovery_point() >= base_offset {
                 // A start after a crash does not look at it: the end of its indexes has to be on the device as well.
                 let syncing = self.core.hold_syncs();
@@ -515,6 +539,10 @@ impl Log {
         let result = self.change(|writer| {
             let end = self.log_end_offset();
             let syncing = self.core.hold_syncs();
+            self.core.check_descriptors(SEGMENT_DESCRIPTORS)?;
+            if writer.are_epochs_dirty {
+                writer.write_epochs(&*self.core.storage)?;
+            }
             self.core.flush_held(&syncing, end)?;
             if let Some(active) = writer.active.take() {
                 let last = active.close()?;

@@ -98,16 +98,22 @@ impl Log {
         self.change(|writer| {
             let view = self.core.view.load_full();
             let Some(place) = place_of(&view, old, after) else { return Ok(Ok(false)) };
+            self.core.check_descriptors(2)?;
+            let fail = |error: &Error| {
+                if error.is_transient() {
+                    self.core.poison(error.to_string());
+                }
+            };
             let syncing = self.core.hold_syncs();
             if let Err(error) = self.rename_to_swap(&syncing, writer, &view, new) {
-                if error.is_failed_sync() {
+                if error.is_failed_sync() && !error.is_transient() {
                     return Err(error);
                 }
                 // Nothing was replaced yet.
-                self.discard_swaps(writer, new)?;
+                self.discard_swaps(writer, new).inspect_err(fail)?;
                 return Ok(Err(error));
             }
-            self.swap_in(&syncing, writer, &view, place, new, now_ms)?;
+            self.swap_in(&syncing, writer, &view, place, new, now_ms).inspect_err(fail)?;
             Ok::<_, Error>(Ok(true))
         })?
     }

@@ -139,7 +139,10 @@ impl Log {
     /// Brings the names of files to the device.
     fn sync_names(&self) -> Result<(), Error> {
         let syncing = self.core.hold_syncs();
-        let synced = self.core.sync_names(&self.core.view.load()).inspect_err(|error| self.core.fail(error));
+        let synced = self
+            .core
+            .sync_names(&self.core.view.load())
+            .inspect_err(|error| self.core.fail_unless_transient(error));
         drop(syncing);
         self.core.notify();
         synced

@@ -8,7 +8,7 @@ use super::offsets::LogOffsets;
 use super::partition::{Failure, Log, check_offset};
 use super::rebuild::{Extent, rebuild_producers};
 use super::state_files::{list_snapshots, remove_snapshot};
-use super::writer::{Writer, jitter, segment_config};
+use super::writer::{SEGMENT_DESCRIPTORS, Writer, jitter, segment_config};
 use crate::error::Error;
 use crate::segment::{SegmentFileState, SegmentWriter};
 use crate::types::Offset;
@@ -24,77 +24,78 @@ impl Log {
     /// [`Error::NegativeOffset`]; [`Error::Io`]
     pub fn truncate_to(&self, offset: Offset, now_ms: i64) -> Result<bool, Error> {
         check_offset(offset)?;
-        let result = self.change(|writer| {
+        self.change(|writer| {
             let log_end = self.log_end_offset();
             if offset >= log_end {
-                if writer.epochs.truncate_from_end(log_end) {
+                if writer.epochs.truncate_from_end(log_end) || writer.are_epochs_dirty {
                     writer.write_epochs(&*self.core.storage)?;
                 }
                 return Ok(false);
             }
-            writer.all_truncations += 1;
-            let view = self.core.view.load_full();
-            let syncing = self.core.hold_syncs();
-            let Some(last) =
-                view.segments.partition_point(|segment| segment.base_offset() <= offset).checked_sub(1)
-            else {
-                self.restart_held(&syncing, writer, offset, offset, now_ms)?;
-                return Ok(true);
-            };
-            let mut segments = view.segments[..=last].to_vec();
-            let gone = &view.segments[last + 1..];
-            if !gone.is_empty() {
-                // With markers that go, transactions look committed that were aborted: until the producers are known again,
-                // nothing counts as decided.
-                let offsets = self.offsets();
-                let last_stable_offset = offsets.log_start_offset;
-                self.core.offsets.write(LogOffsets { last_stable_offset, ..offsets });
-                // Readers no longer find what is about to go.
-                writer.truncations += 1;
-                self.publish(writer, segments.clone());
-                // A crash before the last segment is cut must leave no gap: from the end.
-                let gone: Vec<_> = gone.iter().rev().cloned().collect();
-                writer.active = None;
-                writer.delete_in_order(&*self.core.storage, &gone, now_ms)?;
-                let config = segment_config(&writer.config, jitter(writer.config.segment_jitter_ms));
-                writer.active = Some(SegmentWriter::resume(Arc::clone(&segments[last]), config, now_ms)?);
-            }
-            self.lower_checkpoints(offset, segments[last].base_offset())?;
-            drop(segments.pop());
-            writer.active().truncate_to(offset, now_ms)?;
-            segments.push(Arc::clone(writer.active().segment()));
-            let log_start = self.log_start_offset().min(offset);
-            let (data_end, _) = writer.active().segment().end()?;
-            self.core.offsets.write(LogOffsets {
-                log_start_offset: log_start,
-                last_stable_offset: log_start,
-                high_watermark: self.high_watermark().min(offset),
-                log_end_offset: offset,
-            });
-            self.publish(writer, segments);
-            if data_end < log_start {
-                // The batch that held the log start is gone. What is left can no longer be read, and a start would find that the
-                // log ends below its start.
-                self.restart_held(&syncing, writer, offset, log_start, now_ms)?;
-                return Ok(true);
-            }
-            self.core.sync_held(&syncing)?;
-            self.core.truncated(&syncing, offset, true);
-
-            if writer.epochs.truncate_from_end(offset) {
-                writer.write_epochs(&*self.core.storage)?;
-            }
-            let view = self.core.view.load_full();
-            let high_watermark = self.high_watermark();
-            // Markers above it are still not replicated.
-            let extent = Extent { log_start, end: offset, snapshot_max: high_watermark };
-            rebuild_producers(&*self.core.storage, writer, &view.segments, extent, now_ms)?;
-            self.store_high_watermark(writer, high_watermark);
+            self.core.check_descriptors(SEGMENT_DESCRIPTORS)?;
+            self.truncate_segments(writer, offset, now_ms).inspect_err(|error| self.lose(error))?;
             Ok(true)
+        })
+    }
+
+    fn truncate_segments(&self, writer: &mut Writer, offset: Offset, now_ms: i64) -> Result<(), Error> {
+        writer.all_truncations += 1;
+        let view = self.core.view.load_full();
+        let syncing = self.core.hold_syncs();
+        let Some(last) =
+            view.segments.partition_point(|segment| segment.base_offset() <= offset).checked_sub(1)
+        else {
+            return self.restart_held(&syncing, writer, offset, offset, now_ms);
+        };
+        let mut segments = view.segments[..=last].to_vec();
+        let gone = &view.segments[last + 1..];
+        if !gone.is_empty() {
+            // With markers that go, transactions look committed that were aborted: until the producers are known again,
+            // nothing counts as decided.
+            let offsets = self.offsets();
+            let last_stable_offset = offsets.log_start_offset;
+            self.core.offsets.write(LogOffsets { last_stable_offset, ..offsets });
+            // Readers no longer find what is about to go.
+            writer.truncations += 1;
+            self.publish(writer, segments.clone());
+            // A crash before the last segment is cut must leave no gap: from the end.
+            let gone: Vec<_> = gone.iter().rev().cloned().collect();
+            writer.active = None;
+            writer.delete_in_order(&*self.core.storage, &gone, now_ms)?;
+            let config = segment_config(&writer.config, jitter(writer.config.segment_jitter_ms));
+            writer.active = Some(SegmentWriter::resume(Arc::clone(&segments[last]), config, now_ms)?);
+        }
+        self.lower_checkpoints(offset, segments[last].base_offset())?;
+        drop(segments.pop());
+        writer.active().truncate_to(offset, now_ms)?;
+        segments.push(Arc::clone(writer.active().segment()));
+        let log_start = self.log_start_offset().min(offset);
+        let (data_end, _) = writer.active().segment().end()?;
+        self.core.offsets.write(LogOffsets {
+            log_start_offset: log_start,
+            last_stable_offset: log_start,
+            high_watermark: self.high_watermark().min(offset),
+            log_end_offset: offset,
         });
-        self.lose_if_failed(&result);
-        self.core.notify();
-        result
+        self.publish(writer, segments);
+        if data_end < log_start {
+            // The batch that held the log start is gone. What is left can no longer be read, and a start would find that the
+            // log ends below its start.
+            return self.restart_held(&syncing, writer, offset, log_start, now_ms);
+        }
+        self.core.sync_held(&syncing)?;
+        self.core.truncated(&syncing, offset, true);
+
+        if writer.epochs.truncate_from_end(offset) {
+            writer.write_epochs(&*self.core.storage)?;
+        }
+        let view = self.core.view.load_full();
+        let high_watermark = self.high_watermark();
+        // Markers above it are still not replicated.
+        let extent = Extent { log_start, end: offset, snapshot_max: high_watermark };
+        rebuild_producers(&*self.core.storage, writer, &view.segments, extent, now_ms)?;
+        self.store_high_watermark(writer, high_watermark);
+        Ok(())
     }
 
     /// Sees to it that nobody takes what is about to be cut off for being on the device, or clean.
@@ -141,8 +142,9 @@ impl Log {
     }
 
     /// What is left of a log whose truncation failed is not known.
-    fn lose_if_failed<T>(&self, result: &Result<T, Error>) {
-        if let Some(error) = result.as_ref().err().and_then(Failure::of_storage) {
+    fn lose(&self, error: &Error) {
+        if let Some(error) = error.of_storage() {
+            self.core.fail(error);
             self.core.lose(error.to_string());
         }
     }
@@ -170,9 +172,9 @@ impl Log {
         log_start: Offset,
         now_ms: i64,
     ) -> Result<(), Error> {
-        let result = self.restart_held(&self.core.hold_syncs(), writer, offset, log_start, now_ms);
-        self.lose_if_failed(&result);
-        result
+        self.core.check_descriptors(SEGMENT_DESCRIPTORS)?;
+        self.restart_held(&self.core.hold_syncs(), writer, offset, log_start, now_ms)
+            .inspect_err(|error| self.lose(error))
     }
 
     fn restart_held(

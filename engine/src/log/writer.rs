@@ -15,6 +15,9 @@ use crate::producer_state::{MarkerGroup, ProducerStateManager};
 use crate::segment::{BatchFacts, Segment, SegmentConfig, SegmentFileState, SegmentWriter};
 use crate::types::Offset;
 
+/// Descriptors needed to rewrite a segment: its four files and a temporary one.
+pub(super) const SEGMENT_DESCRIPTORS: usize = 5;
+
 /// What only the thread that changes the log needs.
 #[derive(Debug)]
 pub(super) struct Writer {
@@ -24,6 +27,8 @@ pub(super) struct Writer {
     pub(super) active: Option<SegmentWriter>,
     pub(super) producers: ProducerStateManager,
     pub(super) epochs: LeaderEpochFileCache,
+    /// Whether the last write of the leader epochs failed.
+    pub(super) are_epochs_dirty: bool,
     pub(super) validator: LogValidator,
     pub(super) batches: CoordinatorBatches,
     pub(super) markers: MarkerBuffers,
@@ -67,8 +72,10 @@ impl Writer {
     }
 
     /// Writes the leader epochs.
-    pub(super) fn write_epochs(&self, storage: &dyn Storage) -> Result<(), Error> {
-        state_files::write_epochs(storage, &self.directory, &self.epochs)
+    pub(super) fn write_epochs(&mut self, storage: &dyn Storage) -> Result<(), Error> {
+        let written = state_files::write_epochs(storage, &self.directory, &self.epochs);
+        self.are_epochs_dirty = written.is_err();
+        written
     }
 
     /// Writes the producers to a snapshot named after the map's end, if there is none.

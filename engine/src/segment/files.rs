@@ -49,6 +49,8 @@ pub(super) struct IndexFiles {
     offset: IndexFile,
     time: IndexFile,
     transactions: Option<Arc<dyn WritableFile>>,
+    /// Transaction index entries that wait for the file to be opened, and the number of the first one.
+    deferred: Option<(usize, Vec<AbortedTransaction>)>,
     buffer: Vec<u8>,
     /// Whether the files belong to another segment now, one that was cut: they must be left alone.
     pub(super) is_detached: bool,
@@ -61,6 +63,7 @@ impl IndexFiles {
             offset: file(SegmentFileKind::OffsetIndex, OffsetIndexEntry::BYTES),
             time: file(SegmentFileKind::TimeIndex, TimeIndexEntry::BYTES),
             transactions: None,
+            deferred: None,
             buffer: Vec::new(),
             is_detached: false,
         }
@@ -86,6 +89,11 @@ impl IndexFiles {
         offset_index: &LiveOffsetIndex,
         time_index: &LiveTimeIndex,
     ) -> Result<(), Error> {
+        if let Some((number, entries)) = self.deferred.clone() {
+            self.write_transactions(storage, location, number, &entries)?;
+            storage.sync_directory(&location.directory).map_err(Error::sync(&location.directory))?;
+            self.deferred = None;
+        }
         self.buffer.clear();
         for entry in time_index.entries().skip(self.time.written) {
             // Every entry of an index lies within reach of its base.
@@ -151,6 +159,25 @@ impl IndexFiles {
         number: usize,
         entries: &[AbortedTransaction],
     ) -> Result<(), Error> {
+        if let Some((_, deferred)) = &mut self.deferred {
+            deferred.extend(entries);
+            return Ok(());
+        }
+        match self.write_transactions(storage, location, number, entries) {
+            // The markers are in the log. Recovery rebuilds their entries until a flush has written them.
+            Err(error) if error.is_transient() => self.deferred = Some((number, entries.to_vec())),
+            written => written?,
+        }
+        Ok(())
+    }
+
+    fn write_transactions(
+        &mut self,
+        storage: &dyn Storage,
+        location: &Location,
+        number: usize,
+        entries: &[AbortedTransaction],
+    ) -> Result<(), Error> {
         let path = || location.path(SegmentFileKind::TransactionIndex);
         let position = (number * AbortedTransaction::BYTES) as u64;
         let file = match &self.transactions {
@@ -180,11 +207,13 @@ impl IndexFiles {
         self.transactions = None;
         if entries.is_empty() {
             remove_if_there(storage, &path).map_err(Error::io("remove", &path))?;
-            return Ok(());
+        } else {
+            self.buffer.clear();
+            entries.iter().for_each(|entry| entry.encode(&mut self.buffer));
+            replace_file(storage, &path, &self.buffer).map_err(Error::replace(&path))?;
         }
-        self.buffer.clear();
-        entries.iter().for_each(|entry| entry.encode(&mut self.buffer));
-        replace_file(storage, &path, &self.buffer).map_err(Error::replace(&path))
+        self.deferred = None;
+        Ok(())
     }
 
     /// The files that are there, in the order in which Kafka brings them to the device.

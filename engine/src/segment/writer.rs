@@ -441,13 +441,23 @@ impl SegmentWriter {
     /// # Errors
     /// [`Error::Io`]
     pub fn seal(self) -> Result<Arc<Segment>, Error> {
+        self.seal_in_place()
+    }
+
+    /// Allows appends again after [`seal_in_place`](Self::seal_in_place), whether or not that succeeded.
+    pub(crate) fn unseal(&self) -> Result<(), Error> {
+        self.segment.begin_transactions()
+    }
+
+    /// Like [`seal`](Self::seal), but keeps the writer in case the next segment cannot be created.
+    pub(crate) fn seal_in_place(&self) -> Result<Arc<Segment>, Error> {
         let segment = &self.segment;
         append_closing_entry(segment)?;
         segment.write_indexes()?;
         segment.files.lock().trim(&*segment.storage, &segment.location())?;
         segment.trim_log()?;
         segment.end_transactions()?;
-        Ok(self.segment)
+        Ok(Arc::clone(segment))
     }
 
     /// Ends the writing, because the log is closed: as [`seal`](Self::seal), and everything is brought to the device.
