@@ -423,7 +423,7 @@ impl LogLoader {
         if rebuilt.is_cut() && matches!(why, RecoveryReason::IndexMismatch(_)) {
             // A broker would keep this segment, and a bad index is no reason to lose the records after a corrupt batch.
             tracing::warn!(?path, reason = %why, "cannot rebuild the indexes of a corrupt segment");
-            segment.skip_rebuild(&rebuilt)?;
+            segment.scan_max_timestamp()?;
             return Ok(Some(false));
         }
         if is_unclean && rebuilt.is_cut() {

@@ -237,6 +237,12 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
         let frame = match found.map(|found| found.frame) {
             Some(Frame::Batch(frame)) => frame,
             Some(Frame::Legacy(message)) => {
+                // A corrupt magic byte must not pass for an old message format.
+                message.verify().map_err(|crc| ConsumeFault {
+                    position,
+                    offset: next_offset,
+                    what: crc.into(),
+                })?;
                 return Err(unreadable(FrameFault::Magic { magic: message.magic() }));
             }
             None => return Ok(false),

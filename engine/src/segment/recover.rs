@@ -122,11 +122,16 @@ impl Segment {
         Ok(self.rebuild(rebuilt, RebuildFiles::AsNeeded)?)
     }
 
-    /// Leaves the files as they are, but makes sure that retention sees the newest timestamp that the scan found.
-    pub(crate) fn skip_rebuild(&self, rebuilt: &Rebuilt) -> Result<(), Error> {
-        if rebuilt.max.timestamp > self.max_timestamp_so_far()?.timestamp {
-            self.set_max_timestamp(rebuilt.max);
+    /// Takes the largest timestamp from the readable batch headers, for a segment whose time index cannot be rebuilt.
+    pub(crate) fn scan_max_timestamp(&self) -> Result<(), Error> {
+        let (bytes, mut max) = (self.bytes()?, self.max_timestamp_so_far()?);
+        let mut cursor = BatchCursor::new(&bytes, 0);
+        while let Ok(Some(FrameAt { frame, .. })) = cursor.next() {
+            if frame.max_timestamp() > max.timestamp {
+                max = TimestampOffset { timestamp: frame.max_timestamp(), offset: frame.last_offset() };
+            }
         }
+        self.set_max_timestamp(max);
         Ok(())
     }
 

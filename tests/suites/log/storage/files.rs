@@ -147,3 +147,79 @@ fn a_small_file_is_replaced_in_one_step() {
         }
     }
 }
+
+#[test]
+fn no_handle_can_change_borrowed_bytes() -> std::io::Result<()> {
+    let directory = tempfile::tempdir()?;
+    let (path, link) = (directory.path().join("file"), directory.path().join("link"));
+    let writer = FileSystem.create_file(&path)?;
+    std::fs::hard_link(&path, &link)?;
+    for lender in 0..3 {
+        writer.write_at(0, &[b'a'; 8192])?;
+        let region = match lender {
+            0 => FileSystem.open(&link)?.map()?,
+            1 => FileSystem.open_writable(&path)?.map()?,
+            _ => writer.region(0..8192)?,
+        };
+        for file in [&writer, &FileSystem.open_writable(&link)?] {
+            for refused in [file.write_at(8191, b"bb"), file.set_len(8191), file.set_len(0)] {
+                assert_eq!(refused.map_err(|e| e.kind()), Err(ErrorKind::InvalidInput));
+            }
+            file.write_at(file.size()?, b"appended")?;
+        }
+        assert_eq!(region[..8192], [b'a'; 8192]);
+    }
+    Ok(())
+}
+
+#[test]
+fn bytes_that_a_file_no_longer_has_cannot_be_borrowed() -> std::io::Result<()> {
+    let (directory, memory) = (tempfile::tempdir()?, memory());
+    for (storage, directory) in
+        [(&memory as &dyn Storage, Path::new(FOLDER)), (&FileSystem, directory.path())]
+    {
+        let file = storage.create_file(&directory.join("file"))?;
+        file.write_at(0, &[1; 8192])?;
+        storage.open_writable(&directory.join("file"))?.set_len(0)?;
+        assert!(file.region(0..8192).is_err());
+    }
+    let file = FileSystem.create_file(&directory.path().join("empty"))?;
+    file.write_at(8192, &[])?;
+    assert!(file.region(0..8192).is_err());
+    Ok(())
+}
+
+#[test]
+fn mapping_preallocated_space_does_not_stop_its_writer() -> std::io::Result<()> {
+    let directory = tempfile::tempdir()?;
+    let path = directory.path().join("file");
+    let file = FileSystem.create_file(&path)?;
+    file.set_len(1 << 20)?;
+    file.write_at(0, b"aa")?;
+    let whole = FileSystem.open(&path)?.map()?;
+    file.write_at(2, b"bb")?;
+    file.set_len(4)?;
+    assert_eq!((&whole[..4], whole[(1 << 20) - 1]), (&b"aa\0\0"[..], 0));
+    Ok(())
+}
+
+#[test]
+fn a_region_that_races_with_writes_and_truncations_never_changes() -> std::io::Result<()> {
+    let directory = tempfile::tempdir()?;
+    let path = directory.path().join("file");
+    let file = FileSystem.create_file(&path)?;
+    let writer = std::thread::spawn(move || {
+        for byte in (0..=255).cycle().take(2000) {
+            let _ = (file.set_len(0), file.write_at(0, &[byte; 8192]));
+        }
+    });
+    loop {
+        let is_finished = writer.is_finished();
+        if let Ok(region) = FileSystem.open(&path)?.map() {
+            assert!(region.iter().all(|byte| *byte == region[0]));
+        }
+        if is_finished {
+            return Ok(());
+        }
+    }
+}

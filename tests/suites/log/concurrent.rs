@@ -1,0 +1,187 @@
+//! Reading a log directory while its owner appends, rolls and compacts.
+
+use std::num::NonZero;
+use std::ops::ControlFlow;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
+
+use redrive::Error;
+use redrive::compaction::{Cleaner, CleanerConfig, CleaningRange};
+use redrive::io::{FileSystem, Overlay, Storage};
+use redrive::log::{CleanupPolicy, CoordinatorRecord, Log, LogConfig, LogState};
+use redrive::log_dir::LogDir;
+use redrive::producer_state::Isolation;
+use redrive::replay::{IoChoice, Loaded, Replay};
+use redrive::segment::{Access, SegmentReader};
+use redrive::testing::{CrashStorage, MemoryStorage};
+use redrive::types::{Offset, TopicPartition};
+use redrive_tests::logs::{TransactionValue, encode_key};
+
+use crate::hooked::hooked;
+
+const NOW: i64 = 1_700_000_000_000;
+
+fn memory() -> Arc<dyn Storage> {
+    let storage = MemoryStorage::new();
+    storage.create_directory("/");
+    Arc::new(storage)
+}
+
+fn open(storage: &Arc<dyn Storage>, root: &Path, preallocate: bool) -> Log {
+    let config = LogConfig {
+        cleanup_policy: CleanupPolicy::COMPACT,
+        segment_bytes: 4 << 20,
+        segment_index_bytes: 1200,
+        preallocate,
+        ..LogConfig::default()
+    };
+    let partition = TopicPartition::new("__transaction_state", 0);
+    Log::open(storage.clone(), &root.join(partition.to_string()), partition, config, &LogState::default())
+        .expect("a log")
+        .0
+}
+
+fn put(log: &Log, id: &str, is_live: bool) {
+    let (key, value) = (encode_key(0, id.as_bytes()), is_live.then(|| TransactionValue::default().encode()));
+    let record = CoordinatorRecord { timestamp_ms: NOW, key: &key, value: value.as_deref() };
+    log.append_coordinator_records([record], 0, NOW).expect("an append");
+}
+
+/// Three segments with one live id each. A delete horizon adds 3 bytes to a tombstone, so with 38 tombstones the compacted
+/// middle segment has a batch boundary at its old length, just before the live id.
+fn three_segments(storage: &Arc<dyn Storage>, root: &Path, tombstones: usize, merges: bool) -> Log {
+    let log = open(storage, root, false);
+    put(&log, "first", true);
+    log.roll(NOW).expect("a roll");
+    (0..tombstones).for_each(|number| put(&log, &format!("gone-{number}"), false));
+    let before = log.size();
+    put(&log, "middle-", true);
+    assert_eq!(log.size() - before, 114);
+    log.roll(NOW).expect("a roll");
+    put(&log, "last", true);
+    if !merges {
+        log.set_config(LogConfig { segment_bytes: before as u32 + 100, ..log.config() }).expect("a size");
+    }
+    log
+}
+
+fn compact(log: &Log, removes_files: bool) {
+    log.update_high_watermark(log.log_end_offset()).expect("an offset");
+    let active = log.segment_base_offsets().pop().expect("a segment");
+    let range = CleaningRange { first_dirty_offset: Offset(0), first_uncleanable_offset: active };
+    let config = CleanerConfig { dedupe_buffer_bytes: 1 << 16, ..CleanerConfig::default() };
+    Cleaner::new(&config)
+        .and_then(|mut cleaner| cleaner.clean(log, range, NOW, &|_| ControlFlow::Continue(())))
+        .expect("a pass");
+    if removes_files {
+        assert!(log.remove_deleted(i64::MAX).expect("a removal") > 0);
+    }
+}
+
+fn load(storage: Arc<dyn Storage>, root: &Path, io: IoChoice) -> Loaded {
+    Replay::open(storage, [root])
+        .and_then(|replay| replay.io(io).threads(NonZero::<usize>::MIN).run())
+        .expect("a load")
+}
+
+/// Runs `read` repeatedly, with a compaction pass and a roll before its first file access, then its second, and so on.
+fn at_every_access(read: impl Fn(Arc<dyn Storage>, usize)) {
+    for (tombstones, merges, removes_files) in
+        [(38, false, true), (38, false, false), (5, false, true), (5, true, true), (5, true, false)]
+    {
+        for at in 0.. {
+            let (storage, accesses) = (memory(), Arc::new(AtomicUsize::new(0)));
+            let (log, counter) =
+                (three_segments(&storage, Path::new("/"), tombstones, merges), accesses.clone());
+            let hook = move || {
+                if counter.fetch_add(1, SeqCst) == at {
+                    compact(&log, removes_files);
+                    log.roll(NOW).expect("a roll");
+                }
+                Ok(())
+            };
+            read(hooked(storage, hook), tombstones);
+            if accesses.load(SeqCst) <= at {
+                assert!(at > 10, "only {at} accesses");
+                break;
+            }
+        }
+    }
+}
+
+#[test]
+fn a_load_that_races_with_compaction_has_every_id() {
+    for io in [IoChoice::Mmap, IoChoice::Pread] {
+        at_every_access(|storage, _| {
+            let outcome = &load(storage, Path::new("/"), io).partitions[0];
+            assert_eq!(outcome.map().map(|map| map.len()), Some(3), "{:?}", outcome.error());
+        });
+    }
+}
+
+#[test]
+fn a_reader_that_races_with_compaction_gets_every_record() {
+    at_every_access(|storage, tombstones| {
+        let dir = LogDir::open(storage, Path::new("/")).expect("a log directory");
+        let copy = dir.open_log(&dir.partitions()[0]).expect("a log");
+        assert!(!copy.recovery.lost_records());
+        assert_eq!(copy.log.check_transaction_indexes(Offset(1)).expect("a check"), []);
+        let mut records = copy.log.records(Offset(0), Isolation::ReadCommitted);
+        assert_eq!(
+            std::iter::from_fn(|| records.next().expect("a record").map(drop)).count(),
+            tombstones + 3
+        );
+    });
+}
+
+#[test]
+fn a_replaced_segment_is_followed_until_it_is_removed() {
+    let (directory, root) = (tempfile::tempdir().expect("a directory"), Path::new("/"));
+    for (storage, root) in [
+        (memory(), root),
+        (Arc::new(Overlay::new(memory())), root),
+        (Arc::new(CrashStorage::new(1)), root),
+        (Arc::new(FileSystem), directory.path()),
+    ] {
+        let log = three_segments(&storage, root, 38, false);
+        let loaded = load(storage.clone(), root, IoChoice::Pread);
+        let dir = LogDir::open(storage, root).expect("a log directory");
+        let pinned = dir.pin(&dir.partitions()[0]).expect("a listing");
+        compact(&log, false);
+        assert_eq!(loaded.get("middle-").expect("a lookup").map(|entry| entry.offset()), Some(Offset(39)));
+        log.remove_deleted(i64::MAX).expect("a removal");
+        let middle = &pinned.snapshot.segments[1];
+        let opened = SegmentReader::open(
+            &*pinned.storage,
+            &middle.path,
+            middle.base_offset,
+            middle.len,
+            Access::Mapped,
+        );
+        assert!(matches!(opened, Err(Error::Changed { .. })), "{opened:?}");
+    }
+}
+
+#[test]
+fn preallocated_space_is_not_part_of_the_log() {
+    let directory = tempfile::tempdir().expect("a directory");
+    for (storage, root) in [(memory(), Path::new("/")), (Arc::new(FileSystem), directory.path())] {
+        let log = open(&storage, root, true);
+        for ids in [0, 100, 200] {
+            let dir = LogDir::open(storage.clone(), root).expect("a log directory");
+            assert_eq!(dir.snapshot(&dir.partitions()[0]).expect("a listing").0.bytes(), log.size());
+            let copy = dir.open_log(&dir.partitions()[0]).expect("a log");
+            assert_eq!((copy.recovery.lost_records(), copy.log.log_end_offset()), (false, Offset(ids)));
+            let outcome = &load(storage.clone(), root, IoChoice::Mmap).partitions[0];
+            assert_eq!(outcome.map().map(|map| map.len()), Some(ids as usize));
+            assert!(outcome.stats().expect("a load").tail.is_none());
+            (ids..ids + 100).for_each(|id| put(&log, &id.to_string(), true));
+            log.flush(log.log_end_offset()).expect("a flush");
+        }
+        // Anything but zeros after the last batch is still reported.
+        let segment = storage.open_writable(&log.directory().join("00000000000000000000.log"));
+        segment.and_then(|segment| segment.write_at(3 << 20, b"x")).expect("a write");
+        assert!(load(storage, root, IoChoice::Pread).partitions[0].stats().expect("a load").tail.is_some());
+    }
+}

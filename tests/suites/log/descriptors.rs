@@ -1,0 +1,113 @@
+//! Logs in a process that runs out of file descriptors.
+
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
+
+use redrive::batch::{BatchBuilder, EndTransactionMarker, NewRecord, TransactionMarker};
+use redrive::io::Storage;
+use redrive::log::{AppendError, LeaderRequest, Log, LogConfig, LogState, MarkerRequest};
+use redrive::producer_state::Isolation;
+use redrive::sync::Durability;
+use redrive::testing::CrashStorage;
+use redrive::types::{Offset, ProducerId, TopicPartition};
+
+use crate::hooked::hooked;
+
+const PLENTY: usize = usize::MAX;
+
+fn open(storage: Arc<dyn Storage>, state: &LogState) -> Log {
+    let config = LogConfig { segment_bytes: 400, index_interval_bytes: 0, ..LogConfig::default() };
+    Log::open(storage, Path::new("/t-0"), TopicPartition::new("t", 0), config, state).expect("a log").0
+}
+
+/// A log, and the number of opens that succeed before all others fail with EMFILE.
+fn limited(storage: &CrashStorage) -> (Log, Arc<AtomicUsize>) {
+    let left = Arc::new(AtomicUsize::new(PLENTY));
+    let shared = Arc::clone(&left);
+    let hook = move || {
+        if shared.load(SeqCst) == 0 {
+            return Err(io::Error::from_raw_os_error(nix::libc::EMFILE));
+        }
+        shared.fetch_sub(1, SeqCst);
+        Ok(())
+    };
+    (open(hooked(Arc::new(storage.clone()), hook), &LogState::default()), left)
+}
+
+/// Even offsets are transactional records and odd ones their markers. Every third transaction commits.
+fn append(log: &Log, offset: i32) -> Result<(), AppendError> {
+    let (producer_id, leader_epoch) = (ProducerId((offset / 2).into()), offset / 7);
+    if offset % 2 == 1 {
+        let end = EndTransactionMarker { committed: producer_id.0 % 3 == 0, coordinator_epoch: 0 };
+        let marker = TransactionMarker { producer_id, producer_epoch: 0, end };
+        return log
+            .append_markers(&[MarkerRequest { marker, transaction_version: 0 }], leader_epoch, 1)
+            .map(drop);
+    }
+    let mut batch = BatchBuilder::new(Offset(0));
+    batch.producer(producer_id, 0, 0).transactional().push(&NewRecord::default())?;
+    log.append_as_leader(&mut batch.build()?, &LeaderRequest::new(leader_epoch, 1)).map(drop)
+}
+
+fn committed(log: &Log) -> Vec<i64> {
+    log.update_high_watermark(log.log_end_offset()).expect("an offset");
+    let mut records = log.records(Offset(0), Isolation::ReadCommitted);
+    std::iter::from_fn(|| Some(records.next().expect("a record")?.offset.0)).collect()
+}
+
+#[test]
+fn appends_rolls_and_flushes_can_be_retried_wherever_descriptors_run_out() {
+    for opens in 0.. {
+        let storage = CrashStorage::new(1);
+        let (log, left) = limited(&storage);
+        left.store(opens, SeqCst);
+        let mut failures = 0;
+        let mut recover = || {
+            failures += 1;
+            left.store(PLENTY, SeqCst);
+        };
+        for offset in 0..16 {
+            if append(&log, offset).is_err() {
+                recover();
+                append(&log, offset).expect("the second attempt");
+            }
+            // This roll is not retried, so the next append goes to the same segment.
+            if offset == 8 && log.roll(1).is_err() {
+                recover();
+            }
+        }
+        if log.flush(Offset(16)).is_err() {
+            recover();
+            log.flush(Offset(16)).expect("the second attempt");
+        }
+        assert_eq!((committed(&log), log.log_end_offset()), (vec![0, 6, 12], Offset(16)), "{opens}");
+        storage.power_loss(opens as u64);
+        let reopened =
+            open(Arc::new(storage), &LogState { recovery_point: Offset(16), ..LogState::default() });
+        assert_eq!(committed(&reopened), [0, 6, 12], "{opens}");
+        assert_eq!(reopened.leader_epochs(), log.leader_epochs(), "{opens}");
+        if failures == 0 {
+            return assert!(opens > 30, "only {opens} opens");
+        }
+    }
+}
+
+#[test]
+fn changes_that_cannot_stop_halfway_fail_before_they_start() {
+    let (log, left) = limited(&CrashStorage::new(1));
+    log.set_durability(Durability::EachAppend, None).expect("a mode");
+    (0..8).for_each(|offset| append(&log, offset).expect("an append"));
+    log.roll(1).expect("a roll");
+    left.store(0, SeqCst);
+    assert!(append(&log, 8).is_err());
+    assert!(log.truncate_to(Offset(2), 1).is_err());
+    assert!(log.truncate_fully_and_start_at(Offset(20), None, 1).is_err());
+    assert!(log.close().is_err());
+    assert_eq!((log.is_poisoned(), log.log_end_offset()), (false, Offset(8)));
+    left.store(PLENTY, SeqCst);
+    log.truncate_to(Offset(2), 1).expect("a truncation");
+    log.close().expect("a clean shutdown");
+    assert_eq!(committed(&log), [0]);
+}
