@@ -3,7 +3,7 @@
 use super::fetch::FetchLimits;
 use super::partition::Log;
 use super::read::HeldLog;
-use crate::batch::RecordsFault;
+use crate::batch::{FrameFault, RecordsFault};
 use crate::error::{BrokerView, Corruption, Error, Reason};
 use crate::io::Region;
 use crate::producer_state::{
@@ -101,10 +101,16 @@ impl LogRecords {
 fn corrupt(log: &HeldLog, (base_offset, position): (Offset, u64), fault: ConsumeFault) -> Error {
     let name =
         SegmentFileName { offset: base_offset, kind: SegmentFileKind::Log, state: SegmentFileState::Live };
+    let path = log.view.directory.join(name.to_string());
+    let (offset, position) = (fault.offset, position + fault.position as u64);
+    if let ConsumeDamage::Frame(FrameFault::Magic { magic: magic @ (0 | 1) }) = fault.what {
+        let reason = format!("message format {magic} is not supported for consuming records");
+        return Error::Unsupported { path, offset, position, reason };
+    }
     Corruption {
-        path: log.view.directory.join(name.to_string()),
-        offset: fault.offset,
-        position: position + fault.position as u64,
+        path,
+        offset,
+        position,
         reason: match fault.what {
             ConsumeDamage::Frame(fault) => Reason::Frame(fault),
             ConsumeDamage::Crc(fault) => Reason::Crc(fault),

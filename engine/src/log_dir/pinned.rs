@@ -49,6 +49,7 @@ impl LogDir {
             let mut is_settled = !listing.has_swaps();
             if let Some(active) = snapshot.segments.last_mut()
                 && !recovery.clean_shutdown
+                && active.len <= i32::MAX as u64
                 && (self.is_held() || active.len >= PREALLOCATED_BYTES_MIN)
             {
                 match written_end(&listing, active, is_live) {

@@ -48,16 +48,19 @@ pub(crate) struct MappedPart {
 
 #[derive(Debug)]
 struct Mapping {
-    _lease: Arc<Lease>,
+    lease: Arc<Lease>,
     raw: MmapRaw,
 }
 
-/// The smallest range that covers everything one handle has lent out. It only grows, under [`Inode::leases`].
+/// The smallest range that covers everything one handle has lent out. It changes under [`Inode::leases`], and shrinks
+/// only when no part is alive.
 #[derive(Debug)]
 struct Lease {
     inode: Arc<Inode>,
     start: AtomicU64,
     end: AtomicU64,
+    /// The number of live [`MappedPart`]s.
+    parts: AtomicU64,
 }
 
 #[derive(Debug)]
@@ -78,7 +81,7 @@ impl MappedFile {
     pub(crate) fn new(file: File) -> io::Result<(Self, Metadata)> {
         let metadata = file.metadata()?;
         let inode = Inode::get((metadata.dev(), metadata.ino()));
-        let lease = Arc::new(Lease { inode, start: u64::MAX.into(), end: 0.into() });
+        let lease = Arc::new(Lease { inode, start: u64::MAX.into(), end: 0.into(), parts: 0.into() });
         Ok((Self { lease, file, maps: Default::default(), first_len: OnceLock::new() }, metadata))
     }
 
@@ -121,9 +124,9 @@ impl MappedFile {
         let _ = self.first_len.set(len.max(FIRST_LEN_MIN));
     }
 
-    /// Whether this handle has lent out any bytes.
+    /// Whether this handle has ever lent out bytes.
     pub(crate) fn is_borrowed(&self) -> bool {
-        self.lease.end.load(Ordering::Acquire) > 0
+        self.maps.iter().any(|map| map.get().is_some())
     }
 
     /// Passes a hint about a mapped range to the kernel, which may ignore it.
@@ -134,7 +137,7 @@ impl MappedFile {
         }
     }
 
-    /// Borrows a non-empty range. It stays immutable until this handle and all its parts are dropped.
+    /// Borrows a non-empty range. It stays immutable while any part of this handle is alive.
     pub(crate) fn part(&self, range: Range<u64>) -> io::Result<MappedPart> {
         let first_len = *self.first_len.get_or_init(|| range.end.max(FIRST_LEN_MIN));
         let lens = (0..).map(|k| first_len.saturating_mul(1 << k));
@@ -143,22 +146,26 @@ impl MappedFile {
         else {
             return Err(io::Error::new(io::ErrorKind::InvalidInput, "the range cannot be mapped"));
         };
-        let Lease { start, end, .. } = &*self.lease;
-        if range.start < start.load(Ordering::Acquire) || range.end > end.load(Ordering::Acquire) {
-            self.extend_lease(&range)?;
-        }
         let mapping = match map.get() {
             Some(mapping) => mapping,
             None => {
                 let raw = MmapOptions::new().len(len as usize).map_raw_read_only(&self.file)?;
-                map.get_or_init(|| Arc::new(Mapping { _lease: Arc::clone(&self.lease), raw }))
+                map.get_or_init(|| Arc::new(Mapping { lease: Arc::clone(&self.lease), raw }))
             }
         };
-        Ok(MappedPart { mapping: Arc::clone(mapping), range: range.start as usize..range.end as usize })
+        // The part is counted before the lease is read; `Lease::try_release` does the reverse.
+        let Lease { start, end, parts, .. } = &*self.lease;
+        parts.fetch_add(1, Ordering::SeqCst);
+        let part =
+            MappedPart { mapping: Arc::clone(mapping), range: range.start as usize..range.end as usize };
+        if range.end > end.load(Ordering::SeqCst) || range.start < start.load(Ordering::Acquire) {
+            self.extend_lease(&range)?;
+        }
+        Ok(part)
     }
 
     fn extend_lease(&self, range: &Range<u64>) -> io::Result<()> {
-        let Lease { inode, start, end } = &*self.lease;
+        let Lease { inode, start, end, .. } = &*self.lease;
         let mut leases = inode.leases.lock();
         if range.end > inode.known_len.load(Ordering::Acquire) {
             let _writer = MutexGuard::unlocked(&mut leases, || inode.writer.lock());
@@ -167,7 +174,7 @@ impl MappedFile {
             }
             inode.known_len.fetch_max(range.end, Ordering::Release);
         }
-        if !self.is_borrowed() {
+        if end.load(Ordering::Relaxed) == 0 {
             leases.retain(|lease| lease.strong_count() > 0);
             leases.push(Arc::downgrade(&self.lease));
         }
@@ -180,11 +187,32 @@ impl MappedFile {
 impl AsRef<[u8]> for MappedPart {
     fn as_ref(&self) -> &[u8] {
         // SAFETY: `part` checked that the range is inside both the mapping and the file, and added it to the lease that
-        // the mapping keeps alive. `write_at` and `set_len` fail for a leased range on every handle to the inode, so the
+        // this part keeps alive. `write_at` and `set_len` fail for a leased range on every handle to the inode, so the
         // bytes neither change nor vanish. See the module documentation for writers outside this crate.
         unsafe {
             std::slice::from_raw_parts(self.mapping.raw.as_ptr().add(self.range.start), self.range.len())
         }
+    }
+}
+
+impl Drop for MappedPart {
+    fn drop(&mut self) {
+        self.mapping.lease.parts.fetch_sub(1, Ordering::Release);
+    }
+}
+
+impl Lease {
+    /// Empties the lease unless a part is alive. A concurrent borrower is either counted here, or sees the empty lease and
+    /// waits for [`Inode::leases`], which the caller holds.
+    fn try_release(&self) -> bool {
+        let end = self.end.swap(0, Ordering::SeqCst);
+        let is_unused = self.parts.load(Ordering::SeqCst) == 0;
+        if is_unused {
+            self.start.store(u64::MAX, Ordering::Release);
+        } else {
+            self.end.store(end, Ordering::SeqCst);
+        }
+        is_unused
     }
 }
 
@@ -201,7 +229,8 @@ impl Inode {
 
     /// Fails if a lease overlaps `range`. Otherwise no lease can grow until the guard is dropped.
     fn lock_unleased(&self, range: Range<u64>) -> io::Result<MutexGuard<'_, Vec<Weak<Lease>>>> {
-        let leases = self.leases.lock();
+        let mut leases = self.leases.lock();
+        leases.retain(|lease| lease.upgrade().is_some_and(|lease| !lease.try_release()));
         let overlaps = |lease: Arc<Lease>| {
             lease.start.load(Ordering::Relaxed) < range.end && range.start < lease.end.load(Ordering::Relaxed)
         };

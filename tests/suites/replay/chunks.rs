@@ -241,6 +241,8 @@ fn a_partition_too_long_to_be_addressed() {
             return;
         }
     }
+    // Otherwise the last segment would count as preallocated.
+    std::fs::write(disk.path().join(".kafka_cleanshutdown"), "").expect("written");
     let loaded = redrive::replay(disk.path()).expect("a log directory").run().expect("a load");
     match loaded.partitions[0].error() {
         Some(Error::LogTooLong { bytes, most, .. }) => {

@@ -544,7 +544,7 @@ fn relative_paths() {
     let (file, folder) = (Path::new("Cargo.toml"), Path::new("suites"));
     let size = fs::metadata(file).expect("there").len();
     assert_eq!(overlay.open(file).and_then(|file| file.size()).expect("open"), size);
-    assert!(overlay.list(folder).expect("a folder").len() > 10);
+    assert_eq!(overlay.list(folder).expect("a folder").len(), fs::read_dir(folder).expect("listed").count());
     assert_eq!(overlay.create_dir(folder).expect_err("there").kind(), ErrorKind::AlreadyExists);
     overlay.rename(file, Path::new("other")).expect("renamed");
     assert_eq!(overlay.open(file).expect_err("gone").kind(), ErrorKind::NotFound);
