@@ -4,12 +4,12 @@ use super::frame::{BatchFrame, CrcMismatch, FrameFault, FramePrefix};
 use super::legacy::LegacyMessage;
 use crate::types::Offset;
 
-/// A batch and where it lies.
+/// A batch and its position.
 #[derive(Clone, Copy, Debug)]
 pub struct FrameAt<'a> {
     /// Byte position of its first byte.
     pub position: u64,
-    /// Bytes of the whole batch.
+    /// Size in bytes of the whole batch.
     pub size: u64,
     /// The batch itself.
     pub frame: Frame<'a>,
@@ -44,7 +44,7 @@ impl<'a> Frame<'a> {
         }
     }
 
-    /// Bytes of the whole batch.
+    /// Size in bytes of the whole batch.
     #[inline]
     pub(crate) fn size(&self) -> u64 {
         match self {

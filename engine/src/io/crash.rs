@@ -13,81 +13,79 @@ use super::storage::not_written;
 use super::{Entry, EntryKind, FileId, FileLock, Operation, Region, Storage, StorageFile, WritableFile};
 use crate::machine::mapping::borrowed_bytes;
 
-/// Bytes that a device writes whole or not at all.
+/// The unit that a device writes atomically, in bytes.
 const SECTOR: usize = 512;
-/// Bytes that the page cache keeps together.
+/// The page cache's page size, in bytes.
 const PAGE: usize = 4096;
 
-/// A file system in memory that crashes: a page cache that reads see, and a device behind it that keeps only what it was
-/// made to keep. The test double for durability; as bad as a file system may legally be, and the same for the same seed.
+/// An in-memory file system that simulates crashes, for durability tests. Reads see a page cache, and only synced
+/// data is certain to survive. It behaves as badly as a file system legally can, deterministically for a given seed.
 ///
-/// - A write changes pages in the cache. [`sync_data`](WritableFile::sync_data) brings the dirty ones to the device, and
-///   the length, but no name.
-/// - A name that was made, changed or removed is on the device after [`sync_directory`](Storage::sync_directory) of its
-///   folder.
-/// - A sync of a file that fails leaves its pages clean: reads go on to show them, and later syncs do not bring them to
-///   the device. A sync of a folder that fails leaves things as they were: file systems with a journal give up altogether
-///   where they cannot write it.
-/// - [`power_loss`](Self::power_loss) leaves what the device has, and of the rest any sectors, any of the lengths that a
-///   file had, and of the changes of names either the first ones or any. What is left out of a file reads as zeros.
-/// - [`kill`](Self::kill) ends the process only: the cache stays.
+/// - A write changes cached pages. [`sync_data`](WritableFile::sync_data) makes the dirty pages and the length
+///   durable, but not the directory entry.
+/// - Creating, renaming or removing an entry is durable after [`sync_directory`](Storage::sync_directory).
+/// - A failed file sync marks its pages clean: reads still see them, but later syncs do not write them. A failed
+///   directory sync changes nothing, because a journaling file system shuts down when it cannot write its journal.
+/// - [`power_loss`](Self::power_loss) keeps durable data, any subset of the unsynced sectors, any length that a file
+///   had, and a prefix or any subset of the directory changes. Lost data reads as zeros.
+/// - [`kill`](Self::kill) ends only the process. The page cache survives.
 ///
-/// Files that were opened before either of them are of no use afterwards. Every change passes one place, where it is
-/// counted and where one of them can be told to fail. Clones share their content.
+/// Both kinds of crash invalidate open files. Every mutating operation is counted and can be made to fail. Clones
+/// share their content.
 #[derive(Clone, Debug)]
 pub struct CrashStorage {
     state: Arc<Mutex<State>>,
     root: Arc<Directory>,
 }
 
-/// What goes wrong with a change.
+/// A fault to inject into a [`CrashStorage`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum CrashFault {
-    /// Everything stops: this change is made in part or not at all, and none after it.
+    /// The process stops: this operation may be partly applied, and no later one is.
     Stop,
-    /// It fails with EIO.
+    /// The operation fails with EIO.
     Io,
-    /// It and all after it fail with EIO.
+    /// This and all later operations fail with EIO.
     IoFromHere,
-    /// A write is made in part and fails with EIO; any other change fails with it.
+    /// The operation fails with EIO. A write is partly applied.
     ShortWrite,
-    /// The device is full from here on: writes are made in part and fail with ENOSPC, no file or folder can be made.
+    /// The disk is full from now on: writes are partial and fail with ENOSPC, and nothing can be created.
     DiskFull,
     /// The file system is read-only from here on.
     ReadOnly,
 }
 
-/// A lie, which shows that a test would notice.
+/// A deliberate storage bug, to prove that a test detects it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Sabotage {
-    /// A sync of a file says that it was made.
+    /// File syncs report success and do nothing.
     NoSync,
-    /// A sync of a folder says that it was made.
+    /// Directory syncs report success and do nothing.
     NoDirectorySync,
-    /// A power loss changes a byte of every file whose name ends in this, on the device or not.
+    /// A power loss corrupts one byte of every file with this suffix, even if it was synced.
     Rot(&'static str),
-    /// A file of this name is not kept by the cache.
+    /// Killing the process loses files with this name.
     Forget(&'static str),
-    /// Of files whose names end in this, bytes that were cut off stay, and so do those of one that was replaced.
+    /// Files with this suffix keep their old bytes when they are truncated or replaced.
     KeepsOldBytes(&'static str),
 }
 
 #[derive(Debug, Default)]
 struct State {
-    /// Which process lives.
+    /// The generation of the running process.
     life: u64,
     operations: Vec<Operation>,
     fault: Option<(usize, CrashFault)>,
     locked: BTreeSet<PathBuf>,
     sabotage: Option<Sabotage>,
-    /// Changes of names that the device does not have yet, oldest first.
+    /// Directory changes that are not durable yet, oldest first.
     pending: Vec<NameChange>,
     random: Random,
 }
 
-/// Made on the device as one.
+/// An atomic change to directory entries.
 #[derive(Debug)]
 struct NameChange {
     names: Vec<(Arc<Directory>, OsString, Option<Node>)>,
@@ -122,7 +120,7 @@ impl Directory {
     }
 }
 
-/// A file, whatever names it has.
+/// A file, independent of its names.
 #[derive(Debug, Default)]
 struct Inode(Mutex<Content>);
 
@@ -133,7 +131,7 @@ struct Content {
     dirty: BTreeSet<usize>,
     /// Lengths since the last sync.
     lengths: Vec<usize>,
-    /// How many of the bytes were shared.
+    /// The end of the bytes that were lent out.
     shared: u64,
 }
 
@@ -149,7 +147,7 @@ impl Content {
             let before = self.cache.len();
             self.cache.resize(len, 0);
             self.lengths.push(len);
-            // What is cut off, or comes as zeros, changes the page in which that begins.
+            // Resizing dirties the page in which the change starts.
             let from = before.min(len);
             self.touch(from..(from + 1).min(len.max(before)));
         }
@@ -164,7 +162,7 @@ impl Content {
         self.touch(position..end);
     }
 
-    /// Brings bytes from the cache to the device, as far as both have them.
+    /// Copies a range from the cache to the device, within the length of both.
     fn store(&mut self, range: Range<usize>) {
         let end = range.end.min(self.cache.len()).min(self.device.len());
         if range.start < end {
@@ -181,7 +179,7 @@ impl Content {
         pages.into_iter().for_each(|page| self.store(page * PAGE..(page + 1) * PAGE));
     }
 
-    /// Brings what is dirty to the device in part, as chance has it; it is clean then.
+    /// Writes a random subset of the dirty sectors, and marks all of them clean.
     fn sync_in_part(&mut self, random: &mut Random, mood: Survival) {
         let pages = std::mem::take(&mut self.dirty);
         let lengths = std::mem::take(&mut self.lengths);
@@ -202,7 +200,7 @@ impl Content {
     }
 }
 
-/// How much of what was not synced the device gets.
+/// How much unsynced data survives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Survival {
     Nothing,
@@ -246,17 +244,17 @@ impl Random {
     }
 }
 
-/// A change that is not made as it should be.
+/// An injected failure.
 struct Refusal {
     error: io::Error,
-    /// Whether it may be made in part, or even whole.
+    /// Whether the operation may still be applied, partly or fully.
     in_part: bool,
-    /// Whether it did not even reach the cache, since there is nobody any more who could ask for it.
+    /// Whether the process has died, so that the operation never reached the cache.
     is_dead: bool,
 }
 
 impl State {
-    /// Every change begins here.
+    /// Records an operation and applies any injected fault.
     fn begin(&mut self, life: u64, operation: Operation) -> Result<(), Refusal> {
         if life != self.life {
             let error = io::Error::other("the process that had this file is gone");
@@ -286,7 +284,7 @@ impl State {
         }
     }
 
-    /// Whether a change of which a part may be made is made.
+    /// Decides whether an operation is applied.
     fn is_made(&mut self, begun: &Result<(), Refusal>) -> bool {
         match begun {
             Ok(()) => true,
@@ -308,7 +306,7 @@ impl State {
         self.pending.push(NameChange { names });
     }
 
-    /// Brings the changes of a folder's names to the device.
+    /// Makes a directory's pending changes durable.
     fn make_pending(&mut self, folder: &Arc<Directory>) {
         let touches =
             |change: &NameChange| change.names.iter().any(|(touched, ..)| Arc::ptr_eq(touched, folder));
@@ -338,38 +336,38 @@ impl std::panic::UnwindSafe for CrashStorage {}
 impl std::panic::RefUnwindSafe for CrashStorage {}
 
 impl CrashStorage {
-    /// An empty one. The seed decides what is left of a change that is made in part.
+    /// Creates an empty storage. The seed determines the outcome of partial operations.
     pub fn new(seed: u64) -> Self {
         let state = State { random: Random(seed), ..State::default() };
         Self { state: Arc::new(Mutex::new(state)), root: Arc::default() }
     }
 
-    /// How many changes were asked for since the last crash, also those that failed.
+    /// The number of mutating operations since the last crash, including failed ones.
     pub fn operations(&self) -> usize {
         self.state.lock().operations.len()
     }
 
-    /// Those changes, oldest first.
+    /// The mutating operations since the last crash, oldest first.
     pub fn trace(&self) -> Vec<Operation> {
         self.state.lock().operations.clone()
     }
 
-    /// Lets the change with this number fail, counted from 0 since the last crash.
+    /// Injects a fault at operation number `at`, counted from 0 since the last crash.
     pub fn set_fault(&self, at: usize, fault: CrashFault) {
         self.state.lock().fault = Some((at, fault));
     }
 
-    /// Nothing fails any more; a full device has room again.
+    /// Removes the injected fault, including a full disk.
     pub fn clear_fault(&self) {
         self.state.lock().fault = None;
     }
 
-    /// Tells lies from now on.
+    /// Enables a deliberate bug.
     pub fn sabotage(&self, sabotage: Sabotage) {
         self.state.lock().sabotage = Some(sabotage);
     }
 
-    /// The process dies. What it had written is in the cache.
+    /// Simulates a process crash. Written data stays in the page cache.
     pub fn kill(&self) {
         let mut state = self.state.lock();
         if let Some(Sabotage::Forget(name)) = state.sabotage {
@@ -378,7 +376,7 @@ impl CrashStorage {
         state.end_life();
     }
 
-    /// The machine dies and is started again. What is left of what was not synced depends on the seed alone.
+    /// Simulates a power failure and reboot. The seed alone determines which unsynced data survives.
     pub fn power_loss(&self, seed: u64) {
         let mut state = self.state.lock();
         let random = &mut Random(seed);
@@ -402,7 +400,7 @@ impl CrashStorage {
         state.end_life();
     }
 
-    /// The content of a file as reads see it, `None` if there is none of that name.
+    /// The content of a file as reads see it, or `None` if it does not exist.
     pub fn content(&self, path: impl AsRef<Path>) -> Option<Vec<u8>> {
         match self.find(path.as_ref()) {
             Some(Node::File(inode)) => Some(inode.0.lock().cache.clone()),
@@ -430,7 +428,7 @@ impl CrashStorage {
         }
     }
 
-    /// The folder in which a name lies, and the name.
+    /// The parent directory and file name of a path.
     fn place<'p>(&self, path: &'p Path) -> io::Result<(Arc<Directory>, &'p OsStr)> {
         match (path.parent(), path.file_name()) {
             (Some(parent), Some(name)) => Ok((self.folder(parent)?, name)),
@@ -505,7 +503,7 @@ fn forget(folder: &Directory, name: &OsStr) {
     }
 }
 
-/// Lets the cache show what the device has.
+/// Reloads the cache from the device.
 fn restart(folder: &Directory, random: &mut Random, rots: Option<&str>) {
     let nodes = {
         let names = &mut folder.names.lock();
@@ -642,7 +640,7 @@ struct CrashFile {
     path: PathBuf,
     inode: Arc<Inode>,
     life: u64,
-    /// Where the bytes end that count as written.
+    /// The end of the written bytes.
     written: AtomicU64,
 }
 

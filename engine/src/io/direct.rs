@@ -3,7 +3,7 @@ use std::path::Path;
 
 use crate::machine::uring;
 
-/// A file of the file system, open for reads past the page cache (`O_DIRECT`).
+/// A file that is open for direct I/O (`O_DIRECT`).
 #[derive(Debug)]
 pub struct DirectFile(uring::DirectFile);
 
@@ -11,7 +11,7 @@ impl DirectFile {
     /// Opens a regular file. Cost: two system calls.
     ///
     /// # Errors
-    /// `Unsupported` where its file system has no such reads; else whatever the file system says.
+    /// `Unsupported` if the file system has no direct I/O, or any I/O error.
     pub fn open(path: &Path) -> io::Result<Self> {
         match uring::DirectFile::open(path) {
             Ok(file) => Ok(Self(file)),

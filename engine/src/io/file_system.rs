@@ -20,7 +20,7 @@ use super::{
 use crate::machine::mapping::{MappedFile, borrowed_bytes};
 use crate::machine::{residency, writeback};
 
-/// The machine's file system. Holds no descriptors of its own.
+/// The operating system's file system. It holds no descriptors.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct FileSystem;
 
@@ -29,7 +29,7 @@ impl Storage for FileSystem {
         let mut entries = Vec::new();
         for entry in fs::read_dir(directory)? {
             let entry = entry?;
-            // A file may be renamed or removed between the listing and the look at it, as brokers do all the time.
+            // A running broker may rename or remove a file between the listing and the `stat`.
             let kind = match entry.metadata() {
                 Ok(metadata) if metadata.is_file() => EntryKind::File { len: metadata.len() },
                 Ok(metadata) if metadata.is_dir() => EntryKind::Directory,
@@ -58,13 +58,13 @@ impl Storage for FileSystem {
             Err(e) => return Err(e),
         };
         if !file.metadata()?.is_file() {
-            // No broker locks a pipe or a folder.
+            // No broker locks a pipe or a directory.
             return Ok(false);
         }
-        // A Java FileChannel lock is a POSIX record lock, which flock(2) does not see. Asking (GETLK) instead of
-        // trying keeps us from standing in the way of a broker that starts at this moment.
+        // A Java FileChannel lock is a POSIX record lock, which flock(2) does not see. Querying it (GETLK) instead of
+        // taking it cannot block a broker that is just starting.
         let mut lock = whole_file(libc::F_RDLCK as libc::c_short);
-        // Elsewhere the crate does not build, and says so in one sentence: this must not add another error to it.
+        // Keeps the build failure on other systems down to one error.
         #[cfg(target_os = "linux")]
         fcntl(&file, FcntlArg::F_OFD_GETLK(&mut lock))?;
         Ok(lock.l_type != libc::F_UNLCK as libc::c_short)
@@ -106,8 +106,8 @@ impl Storage for FileSystem {
 
     fn lock_file(&self, path: &Path) -> io::Result<FileLock> {
         let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path)?;
-        // A lock of the open file, not of the process: it is in the way of a Java FileChannel lock and the other way
-        // round, but does not go when some other descriptor of the same file is closed.
+        // An open file description lock conflicts with a Java FileChannel lock, and unlike a process lock it survives
+        // closing another descriptor of the file.
         let lock = whole_file(libc::F_WRLCK as libc::c_short);
         #[cfg(target_os = "linux")]
         fcntl(&file, FcntlArg::F_OFD_SETLK(&lock)).map_err(|errno| match errno {
@@ -135,7 +135,7 @@ fn whole_file(kind: libc::c_short) -> libc::flock {
     libc::flock { l_type: kind, l_whence: libc::SEEK_SET as libc::c_short, l_start: 0, l_len: 0, l_pid: 0 }
 }
 
-/// Opens for reading. Should the name be a pipe, that must not wait for a writer.
+/// Opens for reading, without blocking if the path is a pipe.
 fn open_at_once(path: &Path) -> io::Result<File> {
     OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK).open(path)
 }

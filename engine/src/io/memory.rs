@@ -11,14 +11,14 @@ use super::storage::not_written;
 use super::{Cache, Entry, EntryKind, FileId, FileLock, Region, Storage, StorageFile, WritableFile};
 use crate::machine::mapping::borrowed_bytes;
 
-/// What goes wrong with a file of a [`MemoryStorage`].
+/// A fault to inject into a file of a [`MemoryStorage`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Fault {
     /// Opening fails with this error kind.
     Open(io::ErrorKind),
-    /// A read that touches this byte position fails with EIO. Mapping the file fails, too: the double cannot raise the
-    /// signal that touching such a page of a real mapping would.
+    /// A read of this byte position fails with EIO. Mapping the file fails too, in place of the SIGBUS that a real
+    /// mapping would raise.
     ReadAt(u64),
     /// The file has this length once it is open, shorter than the listing said.
     ShrinksWhenOpened(u64),
@@ -28,55 +28,55 @@ pub enum Fault {
     ShortReads(usize),
     /// A write that touches this byte position fails with ENOSPC, having written the bytes before it.
     WriteAt(u64),
-    /// Bringing the file to the device fails with EIO.
+    /// Syncing the file fails with EIO.
     Sync,
 }
 
-/// Something that changes a storage. Every change passes one place, where it is counted and may be refused.
+/// A mutating operation, as the test doubles record it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Operation {
-    /// A folder is made.
+    /// A directory is created.
     CreateDir(PathBuf),
-    /// A file is made.
+    /// A file is created.
     CreateFile(PathBuf),
-    /// Bytes are written to a file. A file goes by the name under which it was opened.
+    /// Bytes are written to a file, identified by the path under which it was opened.
     Write {
         /// The file.
         path: PathBuf,
         /// First byte position.
         position: u64,
-        /// How many.
+        /// The count.
         len: u64,
     },
-    /// A file gets another length.
+    /// A file is resized.
     SetLen {
         /// The file.
         path: PathBuf,
         /// The new length.
         len: u64,
     },
-    /// A file is brought to the device.
+    /// A file is synced.
     SyncData(PathBuf),
-    /// A file or folder gets another name.
+    /// A file or directory is renamed.
     Rename {
         /// The old name.
         from: PathBuf,
-        /// The new one.
+        /// The new name.
         to: PathBuf,
     },
     /// A file is removed.
     RemoveFile(PathBuf),
-    /// A folder is removed.
+    /// A directory is removed.
     RemoveDir(PathBuf),
-    /// A folder is brought to the device.
+    /// A directory is synced.
     SyncDirectory(PathBuf),
 }
 
-/// Log directories in memory, with faults on demand: the test double of [`FileSystem`](super::FileSystem).
+/// An in-memory test double for [`FileSystem`](super::FileSystem), with fault injection.
 ///
-/// Clones share their content. Folders exist by having files in them, or by
-/// [`create_directory`](Self::create_directory).
+/// Clones share their content. [`write`](Self::write) and [`create_directory`](Self::create_directory) create parent
+/// directories.
 #[derive(Clone, Debug, Default)]
 pub struct MemoryStorage {
     state: Arc<Mutex<State>>,
@@ -94,7 +94,7 @@ struct State {
 }
 
 impl State {
-    /// Every change of the storage begins here.
+    /// Records an operation and applies any injected fault.
     fn begin(&mut self, operation: Operation) -> io::Result<()> {
         let number = self.operations.len();
         self.operations.push(operation);
@@ -105,7 +105,7 @@ impl State {
     }
 }
 
-/// A file, whatever names it has.
+/// A file, independent of its names.
 #[derive(Debug, Default)]
 struct Inode {
     content: Mutex<Content>,
@@ -114,12 +114,12 @@ struct Inode {
 #[derive(Debug, Default)]
 struct Content {
     bytes: Bytes,
-    /// How many of the bytes were shared.
+    /// The end of the bytes that were lent out.
     shared: u64,
     modified_ms: i64,
 }
 
-/// Bytes that nobody has written to since they were shared, or bytes of our own.
+/// Copy-on-write file content.
 #[derive(Debug)]
 enum Bytes {
     Frozen(Region),
@@ -178,7 +178,7 @@ impl MemoryStorage {
         Self::default()
     }
 
-    /// Puts a file at an absolute path, with the folders above it.
+    /// Creates or replaces a file at an absolute path, creating its parent directories.
     pub fn write(&self, path: impl Into<PathBuf>, bytes: impl Into<Vec<u8>>) {
         let path = path.into();
         let mut state = self.state.lock();
@@ -186,24 +186,24 @@ impl MemoryStorage {
         state.files.insert(path, Arc::new(Inode::frozen(bytes.into())));
     }
 
-    /// The content of a file, `None` if there is none of that name.
+    /// The content of a file, or `None` if it does not exist.
     pub fn content(&self, path: impl AsRef<Path>) -> Option<Vec<u8>> {
         self.state.lock().files.get(path.as_ref()).map(|inode| inode.content.lock().bytes().to_vec())
     }
 
-    /// Says when a file was changed last, ms since the epoch: the storage has no clock, and takes 0.
+    /// Sets a file's modification time, as Unix time in ms. The storage has no clock, so the default is 0.
     pub fn set_modified(&self, path: impl AsRef<Path>, ms: i64) {
         if let Some(inode) = self.state.lock().files.get(path.as_ref()) {
             inode.content.lock().modified_ms = ms;
         }
     }
 
-    /// Every change that was asked for, oldest first, also those that were refused.
+    /// All mutating operations, oldest first, including failed ones.
     pub fn operations(&self) -> Vec<Operation> {
         self.state.lock().operations.clone()
     }
 
-    /// Lets the change with this number, counted from 0, and all after it fail.
+    /// Makes the operation with this number, counted from 0, and all later ones fail.
     pub fn refuse_from(&self, number: usize, kind: io::ErrorKind) {
         self.state.lock().refused_from = Some((number, kind));
     }
@@ -223,7 +223,7 @@ impl MemoryStorage {
         Ok(MemoryFile { storage, path, inode, fault, limit: Mutex::new(limit), written, cache })
     }
 
-    /// Makes an empty folder, with those above it.
+    /// Creates a directory and its parents.
     pub fn create_directory(&self, path: impl AsRef<Path>) {
         self.state.lock().directories.extend(path.as_ref().ancestors().map(Path::to_path_buf));
     }
@@ -233,17 +233,17 @@ impl MemoryStorage {
         self.state.lock().files.remove(path.as_ref());
     }
 
-    /// Lets something go wrong with a file from now on.
+    /// Injects a fault into handles to this file that are opened from now on.
     pub fn inject(&self, path: impl Into<PathBuf>, fault: Fault) {
         self.state.lock().faults.insert(path.into(), fault);
     }
 
-    /// Lets a file appear locked by another process.
+    /// Makes a file appear locked by another process.
     pub fn lock(&self, path: impl Into<PathBuf>) {
         self.state.lock().locked.insert(path.into());
     }
 
-    /// Lets a file say this when it is asked how much of it is in the page cache. Until then it says "mixed".
+    /// Sets the page cache state that a file reports. The default is [`Cache::Mixed`].
     pub fn set_cached(&self, path: impl Into<PathBuf>, cache: Cache) {
         self.state.lock().cached.insert(path.into(), cache);
     }
@@ -367,7 +367,7 @@ impl Storage for MemoryStorage {
 
 impl State {
     /// # Errors
-    /// `NotFound` where the folder of the path is not there.
+    /// `NotFound` if the parent directory does not exist.
     fn parent_of(&self, path: &Path) -> io::Result<()> {
         match path.parent() {
             Some(parent) if !self.directories.contains(parent) => Err(io::ErrorKind::NotFound.into()),
@@ -383,9 +383,9 @@ struct MemoryFile {
     path: PathBuf,
     inode: Arc<Inode>,
     fault: Option<Fault>,
-    /// Where the file seems to end, if it does before its end.
+    /// The apparent length after an injected truncation.
     limit: Mutex<u64>,
-    /// Where the bytes end that count as written.
+    /// The end of the written bytes.
     written: AtomicU64,
     cache: Cache,
 }
@@ -476,7 +476,7 @@ impl WritableFile for MemoryFile {
     fn set_len(&self, len: u64) -> io::Result<()> {
         self.begin(Operation::SetLen { path: self.path.clone(), len })?;
         let mut content = self.inode.content.lock();
-        // The bytes would outlive it here. But nobody may rely on that, so the rule is the same as everywhere.
+        // Regions would survive this here, but the rule is the same for every storage.
         if len < self.written() && content.shared > 0 {
             return Err(borrowed_bytes());
         }

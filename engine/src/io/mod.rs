@@ -1,13 +1,14 @@
-//! Files, behind the one small interface that everything above reads through.
+//! The file interface that all other modules use.
 //!
-//! [`Storage`] lists a folder, opens and changes files; [`StorageFile`] reads at a position or gives the whole file as a
-//! [`Region`]; [`WritableFile`] also writes, and shares what is written without a copy. [`FileSystem`] is the real one,
-//! [`MemoryStorage`] a double with faults on demand, [`CrashStorage`] one that loses what was not synced, and [`Overlay`] keeps the changes of another one in memory. This
-//! module knows nothing of Kafka and returns plain [`std::io::Error`]s: callers add what they were doing.
+//! [`Storage`] lists directories and opens files. [`StorageFile`] offers positioned reads and memory mapping, and
+//! [`WritableFile`] adds writes and zero-copy reads of written bytes. [`FileSystem`] is the real implementation,
+//! [`Overlay`] keeps changes to another storage in memory, and the test doubles are in [`testing`](crate::testing).
+//! This module knows nothing about Kafka and returns plain [`std::io::Error`]s, to which callers add context.
 //!
-//! A region may be held for any time, also while its file is renamed, removed or written to behind it. So no file of
-//! which a region was given out is ever made shorter than that: whoever has to cut one puts a copy of its start
-//! ([`Storage::copy_start`]) in its place. [`WritableFile::set_len`] refuses anything else.
+//! A [`Region`] stays valid and unchanged while its file is renamed, removed or appended to. A write or truncation
+//! that would change it fails, on any handle in the process. To truncate such a file, replace it with a copy of its
+//! prefix ([`Storage::copy_start`]). As with any memory mapping, this cannot cover writers that bypass this module:
+//! if one truncates a mapped file, reading the region raises SIGBUS.
 
 pub(crate) mod crash;
 mod direct;

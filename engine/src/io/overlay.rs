@@ -15,16 +15,15 @@ use super::{
 };
 use crate::machine::mapping::borrowed_bytes;
 
-/// A storage over another one that keeps every change in memory and never touches what lies below: for dry runs.
+/// A storage that keeps all changes to a base storage in memory, for dry runs.
 ///
-/// Clones share their content. Below, files are opened for reading, and asked whether they are locked; nothing else. The
-/// storage below must not change meanwhile. Nothing can be written through a link. Paths are taken as they are: two that
-/// lead to the same file by a link in a folder's place are two files once one of them is changed.
+/// Clones share their content. Base files are only read and checked for locks, and must not change while the overlay
+/// is in use. Symbolic links cannot be written through. Paths are not normalized, so two paths to one file become
+/// separate files once either is changed.
 ///
-/// Memory: some 300 bytes for each file that was opened, made, renamed or removed, and the bytes that were written. A file
-/// that is only cut, lengthened or renamed holds no bytes, however long it is; nor does a copy of its start. Bytes written behind the end of what is
-/// kept of a file take the room from there on; a write into what is kept copies the kept part first. A region of written
-/// bytes is a copy.
+/// Memory: about 300 bytes per file that is opened, created, renamed or removed, plus the bytes written. Truncating,
+/// extending, renaming or copying a prefix stores no content. An append stores only the new bytes, but an overwrite
+/// first copies the base content. A region of written bytes is a copy.
 #[derive(Clone, Debug)]
 pub struct Overlay {
     base: Arc<dyn Storage>,
@@ -37,30 +36,30 @@ struct State {
     locked: BTreeSet<PathBuf>,
 }
 
-/// What a name leads to that is not, or not only, what it is below.
+/// An entry that overrides the base storage.
 #[derive(Debug)]
 enum Node {
-    /// Nothing any more.
+    /// A removed entry.
     Gone,
-    /// A folder that was made or renamed: of the names in it, all are here.
+    /// A created or renamed directory. All its entries are in the overlay.
     Directory,
     /// A regular file that was made, or opened.
     File(Arc<Inode>),
-    /// A renamed link, pipe, socket or device, and its name below.
+    /// A renamed link, pipe, socket or device, with its base path.
     Through(PathBuf, EntryKind),
 }
 
-/// What a path leads to.
+/// The result of a path lookup.
 #[derive(Debug)]
 enum Kind {
     Nothing,
     Directory,
     File(Arc<Inode>),
-    /// Something that is read below, under this name.
+    /// An entry that is read from this base path.
     Through(PathBuf, EntryKind),
 }
 
-/// A file, whatever names it has.
+/// A file, independent of its names.
 #[derive(Debug)]
 struct Inode {
     /// The path and identity of the file in the base storage, if there is one.
@@ -70,7 +69,7 @@ struct Inode {
 
 type BaseFile = (PathBuf, Option<FileId>);
 
-/// Bytes kept from below, then our own, then zeros.
+/// A prefix of the base file, then written bytes, then zeros.
 #[derive(Debug, Default)]
 struct Content {
     kept: u64,
@@ -112,7 +111,7 @@ impl Content {
 }
 
 impl Overlay {
-    /// A storage that begins as `base` is.
+    /// Creates an overlay with no changes.
     pub fn new(base: Arc<dyn Storage>) -> Self {
         Self { base, state: Arc::default() }
     }
@@ -126,7 +125,7 @@ impl Overlay {
         self.state.lock().nodes.values().map(held).sum()
     }
 
-    /// What a path leads to. A regular file that is looked at for the first time is taken up.
+    /// Looks up a path. A regular file is registered on first use.
     fn look(&self, state: &mut State, path: &Path) -> io::Result<Kind> {
         match state.nodes.get(path) {
             Some(Node::Gone) => return Ok(Kind::Nothing),
@@ -163,13 +162,13 @@ impl Overlay {
     }
 
     /// # Errors
-    /// `NotFound` where this is no folder.
+    /// `NotFound` if the path is not a directory.
     fn check_directory(&self, state: &State, path: &Path) -> io::Result<()> {
         match state.nodes.get(path) {
             Some(Node::Directory) => Ok(()),
             Some(_) => Err(io::ErrorKind::NotFound.into()),
             None if state.hides(path) => Err(io::ErrorKind::NotFound.into()),
-            // With the dot it is found only if it is a folder, and need not be listed.
+            // With the dot it is found only if it is a directory, and need not be listed.
             None => self.base.resolve(&path.join(".")).map(drop),
         }
     }
@@ -198,7 +197,7 @@ impl Overlay {
         Ok(entries)
     }
 
-    /// Everything below a folder, by its path from there.
+    /// Everything below a directory, by its path from there.
     fn collect(
         &self,
         state: &mut State,
@@ -283,12 +282,12 @@ impl Overlay {
 }
 
 impl State {
-    /// Whether names above a path keep it from being looked for below.
+    /// Whether an ancestor in the overlay hides the base path.
     fn hides(&self, path: &Path) -> bool {
         path.ancestors().skip(1).any(|above| self.nodes.contains_key(above))
     }
 
-    /// The names in a folder that are known here.
+    /// The names in a directory that are known here.
     fn children(&self, directory: &Path) -> BTreeMap<&OsStr, &Node> {
         let below = self.nodes.range(directory.to_path_buf()..);
         below
@@ -355,7 +354,7 @@ impl Storage for Overlay {
         Ok(Arc::new(self.handle(inode)?))
     }
 
-    /// What is kept from below is not read, and kept in the copy as well.
+    /// Shares the base content without reading it.
     fn copy_start(&self, from: &Path, to: &Path, len: u64) -> io::Result<Arc<dyn WritableFile>> {
         let mut state = self.state.lock();
         match self.look(&mut state, from)? {
@@ -462,7 +461,7 @@ impl Storage for Overlay {
         self.check_directory(&self.state.lock(), path)
     }
 
-    /// The lock keeps out who goes through this storage. Of the file below it is only looked whether somebody has it.
+    /// Excludes only other users of this overlay. The base file's lock is checked but not taken.
     fn lock_file(&self, path: &Path) -> io::Result<FileLock> {
         let mut state = self.state.lock();
         match self.look(&mut state, path)? {
@@ -482,10 +481,10 @@ impl Storage for Overlay {
 #[derive(Debug)]
 struct OverlayFile {
     inode: Arc<Inode>,
-    /// The file below, where anything may be read from it.
+    /// The base file, if any of it is still needed.
     base: Option<Box<dyn StorageFile>>,
     map: OnceLock<Region>,
-    /// Where the bytes end that count as written.
+    /// The end of the written bytes.
     written: AtomicU64,
     /// Whether a region was given out since the file was opened.
     is_shared: AtomicBool,
@@ -493,7 +492,7 @@ struct OverlayFile {
 
 impl OverlayFile {
     /// # Errors
-    /// `UnexpectedEof` where the file below has become shorter.
+    /// `UnexpectedEof` if the base file has shrunk.
     fn base(&self) -> io::Result<&dyn StorageFile> {
         self.base.as_deref().ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
     }
@@ -506,7 +505,7 @@ impl OverlayFile {
         Ok(())
     }
 
-    /// Bytes of the file, which must be there.
+    /// Size in bytes of the file, which must be there.
     fn copy(&self, content: &Content, range: Range<u64>, buffer: &mut [u8]) -> io::Result<()> {
         let part = |end: u64| usize::try_from(end.clamp(range.start, range.end) - range.start);
         let too_long = |_| io::Error::from(io::ErrorKind::FileTooLarge);
@@ -611,7 +610,7 @@ impl WritableFile for OverlayFile {
 
     fn set_len(&self, len: u64) -> io::Result<()> {
         let mut content = self.inode.content.lock();
-        // The bytes would outlive it here. But nobody may rely on that, so the rule is the same as everywhere.
+        // Regions would survive this here, but the rule is the same for every storage.
         if len < self.written() && self.is_shared.load(Ordering::Relaxed) {
             return Err(borrowed_bytes());
         }

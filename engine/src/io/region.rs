@@ -5,7 +5,7 @@ use bytes::Bytes;
 
 /// Immutable bytes that are shared instead of copied: a mapped file, a buffer, or a part of one.
 ///
-/// Cloning and slicing cost a reference count. What lies behind is released when the last region of it goes.
+/// Cloning and slicing only update a reference count. The memory is released when the last region is dropped.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Region(Bytes);
 
@@ -18,7 +18,7 @@ impl Region {
     /// A part of this region, sharing its memory.
     ///
     /// # Panics
-    /// If the range reaches outside, as slicing does.
+    /// If the range is out of bounds.
     pub fn slice(&self, range: impl RangeBounds<usize>) -> Self {
         Self(self.0.slice(range))
     }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use super::{Cache, DirectFile, FileId, Region};
 
-/// What a name in a folder leads to. Links are not followed.
+/// The type of a directory entry. Symbolic links are not followed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum EntryKind {
     /// A regular file and its length in bytes.
@@ -17,7 +17,7 @@ pub enum EntryKind {
         /// Bytes.
         len: u64,
     },
-    /// A folder.
+    /// A directory.
     Directory,
     /// A symbolic link.
     Link,
@@ -25,80 +25,78 @@ pub enum EntryKind {
     Other,
 }
 
-/// A name in a folder.
+/// A directory entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
-    /// The name, without its folder; need not be UTF-8.
+    /// The file name, which need not be UTF-8.
     pub name: OsString,
-    /// What it leads to.
+    /// The type of the entry.
     pub kind: EntryKind,
 }
 
-/// A place where log directories lie. Shared by all threads of a load.
+/// A file system that holds log directories. It is shared between threads.
 pub trait Storage: Debug + Send + Sync {
-    /// The names in a folder, in any order.
+    /// Lists a directory, in any order.
     ///
     /// # Errors
-    /// Whatever the file system says; also for something that is no folder.
+    /// Any I/O error, including a path that is not a directory.
     fn list(&self, directory: &Path) -> io::Result<Vec<Entry>>;
 
-    /// The path with every link in it followed, absolute.
+    /// Returns the absolute path with all symbolic links resolved.
     ///
     /// # Errors
-    /// Whatever the file system says; `NotFound` for a link that leads nowhere.
+    /// `NotFound` for a dangling link, or any I/O error.
     fn resolve(&self, path: &Path) -> io::Result<PathBuf>;
 
     /// Opens a regular file for reading; a descriptor is held until the result is dropped.
     ///
     /// # Errors
-    /// Whatever the file system says, and `InvalidInput` for anything but a regular file.
+    /// `InvalidInput` for anything but a regular file, or any I/O error.
     fn open(&self, path: &Path) -> io::Result<Box<dyn StorageFile>>;
 
-    /// Whether another process holds a lock over the file, as a running broker does over `.lock`. A file that is
-    /// not there is not held.
+    /// Whether another process has locked the file, as a running broker locks `.lock`. A missing file is not locked.
     ///
     /// # Errors
-    /// Whatever the file system says.
+    /// Any I/O error.
     fn is_locked(&self, path: &Path) -> io::Result<bool>;
 
-    /// Opens a regular file for reads past the page cache; a descriptor is held until the result is dropped.
+    /// Opens a regular file for direct I/O. The result holds a descriptor.
     ///
     /// # Errors
-    /// `Unsupported` where the storage or its file system has no such reads, as here by default; else whatever the file
-    /// system says.
+    /// `Unsupported` if the storage has no direct I/O, which is the default, or any I/O error.
     fn open_direct(&self, path: &Path) -> io::Result<DirectFile> {
         let _ = path;
-        Err(io::Error::new(io::ErrorKind::Unsupported, "the storage is no file system"))
+        Err(io::Error::new(io::ErrorKind::Unsupported, "this storage does not support direct I/O"))
     }
 
-    /// Makes a folder; those above it must be there.
+    /// Creates a directory. Its parent must exist.
     ///
     /// # Errors
-    /// `AlreadyExists`, or whatever the file system says. `Unsupported` here and in all that follow where a storage
-    /// is read-only, as by default.
+    /// `AlreadyExists`, or any I/O error. A read-only storage, which is the default, returns `Unsupported` from this
+    /// and all other mutating methods.
     fn create_dir(&self, path: &Path) -> io::Result<()> {
         let _ = path;
         Err(read_only())
     }
 
-    /// Makes a new, empty regular file that is open for reading and writing.
+    /// Creates an empty regular file, open for reading and writing.
     ///
     /// # Errors
-    /// `AlreadyExists`, or whatever the file system says.
+    /// `AlreadyExists`, or any I/O error.
     fn create_file(&self, path: &Path) -> io::Result<Arc<dyn WritableFile>> {
         let _ = path;
         Err(read_only())
     }
 
-    /// Makes a new regular file of the first `len` bytes of another one, open for reading and writing; all of them count
-    /// as written.
+    /// Creates a file from the first `len` bytes of another, open for reading and writing. All its bytes count as
+    /// written.
     ///
-    /// By default they are read and written, in pieces of 1 MiB at most. On the device the files then share nothing, as
-    /// after `copy_file_range` they may: of a file whose sync failed the device need not have what the page cache shows.
+    /// The default copies in chunks of at most 1 MiB. It avoids `copy_file_range`, which may share disk blocks: after
+    /// a failed sync, those can differ from the page cache.
     ///
     /// # Errors
-    /// `UnexpectedEof` where there are fewer bytes; what [`open`](Self::open) and [`create_file`](Self::create_file)
-    /// say; else what reading and writing give, and the new file stays, with less in it.
+    /// `UnexpectedEof` if the source is too short, or the errors of [`open`](Self::open) and
+    /// [`create_file`](Self::create_file). A read or write error leaves a partial copy.
     fn copy_start(&self, from: &Path, to: &Path, len: u64) -> io::Result<Arc<dyn WritableFile>> {
         let from = self.open(from)?;
         if from.size()? < len {
@@ -109,57 +107,56 @@ pub trait Storage: Debug + Send + Sync {
         Ok(copy)
     }
 
-    /// Opens a regular file that is there for reading and writing. All that is in it counts as written.
+    /// Opens an existing regular file for reading and writing. All its bytes count as written.
     ///
     /// # Errors
-    /// `NotFound`, `InvalidInput` for anything but a regular file, or whatever the file system says.
+    /// `NotFound`, `InvalidInput` for anything but a regular file, or any I/O error.
     fn open_writable(&self, path: &Path) -> io::Result<Arc<dyn WritableFile>> {
         let _ = path;
         Err(read_only())
     }
 
-    /// Gives a file or folder another name, in one step that no other process sees half done; a file that has the new
-    /// name is replaced. Files that are open stay what they are.
+    /// Atomically renames a file or directory, replacing any file at `to`. Open files are unaffected.
     ///
     /// # Errors
-    /// Whatever the file system says.
+    /// Any I/O error.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         let _ = (from, to);
         Err(read_only())
     }
 
-    /// Takes a file's name away; its bytes go once nobody holds them any more.
+    /// Unlinks a file. Its space is freed when the last handle and region are dropped.
     ///
     /// # Errors
-    /// `NotFound`, or whatever the file system says.
+    /// `NotFound`, or any I/O error.
     fn remove_file(&self, path: &Path) -> io::Result<()> {
         let _ = path;
         Err(read_only())
     }
 
-    /// Removes an empty folder.
+    /// Removes an empty directory.
     ///
     /// # Errors
-    /// Whatever the file system says.
+    /// Any I/O error.
     fn remove_dir(&self, path: &Path) -> io::Result<()> {
         let _ = path;
         Err(read_only())
     }
 
-    /// Returns once the names in a folder are on the device: files made, renamed and removed.
+    /// Makes the creations, renames and removals in a directory durable.
     ///
     /// # Errors
-    /// Whatever the file system says.
+    /// Any I/O error.
     fn sync_directory(&self, path: &Path) -> io::Result<()> {
         let _ = path;
         Err(read_only())
     }
 
-    /// Takes an exclusive lock over a whole file, which is made if it is not there, as a broker does over `.lock`:
-    /// either of us keeps the other out. The lock is given back when the result is dropped.
+    /// Takes an exclusive lock on a file, creating it if necessary. The lock conflicts with a broker's lock on
+    /// `.lock`, and is released when the result is dropped.
     ///
     /// # Errors
-    /// `WouldBlock` where somebody has it, or whatever the file system says.
+    /// `WouldBlock` if the file is already locked, or any I/O error.
     fn lock_file(&self, path: &Path) -> io::Result<FileLock> {
         let _ = path;
         Err(read_only())
@@ -195,7 +192,7 @@ pub struct FileLock {
 }
 
 impl FileLock {
-    /// The lock that `held` keeps until it is dropped.
+    /// Wraps a guard that releases the lock when dropped.
     pub fn new(held: impl Debug + Send + Sync + 'static) -> Self {
         Self { _held: Box::new(held) }
     }
@@ -222,22 +219,22 @@ impl<F: Fn()> Drop for OnDrop<F> {
 
 /// An open file.
 pub trait StorageFile: Debug + Send + Sync {
-    /// Its length in bytes at this moment.
+    /// The current length in bytes.
     ///
     /// # Errors
-    /// Whatever the file system says.
+    /// Any I/O error.
     fn size(&self) -> io::Result<u64>;
 
     /// Reads up to `buffer.len()` bytes from a byte position; 0 only at or past the end.
     ///
     /// # Errors
-    /// Whatever the file system says.
+    /// Any I/O error.
     fn read_at(&self, position: u64, buffer: &mut [u8]) -> io::Result<usize>;
 
     /// The whole file as shared memory, without copying where the storage can do that.
     ///
     /// # Errors
-    /// Whatever the file system says.
+    /// Any I/O error.
     fn map(&self) -> io::Result<Region>;
 
     /// Like [`map`](Self::map), for at most the first `len` bytes.
@@ -259,86 +256,85 @@ pub trait StorageFile: Debug + Send + Sync {
         None
     }
 
-    /// How much of the first `len` bytes is in the page cache, by a look at `samples` pages, two at least and each at
-    /// most once. [`Cache::Mixed`] where that cannot be found out, as here by default. Changes nothing in the cache.
+    /// Estimates how much of the first `len` bytes is in the page cache by sampling `samples` distinct pages, at
+    /// least two. Returns [`Cache::Mixed`] if that is unknown, which is the default. Does not change the cache.
     fn cached(&self, len: u64, samples: usize) -> Cache {
         let _ = (len, samples);
         Cache::Mixed
     }
 
-    /// When its content was changed last, ms since the epoch.
+    /// The modification time, as Unix time in ms.
     ///
     /// # Errors
-    /// Whatever the file system says; `Unsupported` where a storage has no such times, as by default.
+    /// `Unsupported` if the storage keeps no times, which is the default, or any I/O error.
     fn modified_ms(&self) -> io::Result<i64> {
-        Err(io::Error::new(io::ErrorKind::Unsupported, "the storage has no times"))
+        Err(io::Error::new(io::ErrorKind::Unsupported, "this storage keeps no modification times"))
     }
 }
 
-/// An open file that can be written to, by one thread at a time, while any number of others read.
+/// An open file with one writer at a time and any number of concurrent readers.
 pub trait WritableFile: StorageFile {
-    /// Writes all the bytes at a byte position, which may lie behind the end. Bytes of which regions were given out
-    /// must not be written again: holders of a region take it for immutable.
+    /// Writes all of `bytes` at a position, which may be past the end of the file.
     ///
     /// # Errors
-    /// Whatever the file system says. Some of the bytes may have been written then, but do not count as such.
+    /// `InvalidInput` if the write could change a [`Region`]: everything between the first and last byte that a
+    /// handle has lent out is protected while any of its regions is alive. After any other I/O error some bytes may
+    /// be in the file, but they do not count as written.
     fn write_at(&self, position: u64, bytes: &[u8]) -> io::Result<()>;
 
-    /// Makes the file longer, with zeros that need no room, or shorter.
+    /// Truncates the file, or extends it with a hole.
     ///
     /// # Errors
-    /// `InvalidInput` for a length below [`written`](Self::written) once a region of this file was given out; else
-    /// whatever the file system says.
+    /// `InvalidInput` for a length below [`written`](Self::written) once this handle has lent out a region, or for
+    /// one that would truncate another handle's region. Otherwise any I/O error.
     fn set_len(&self, len: u64) -> io::Result<()>;
 
-    /// Returns once the bytes and the length are on the device (fdatasync).
+    /// Makes the content and length durable (`fdatasync`).
     ///
     /// # Errors
-    /// Whatever the file system says. What was written since the last success must then be taken for lost.
+    /// Any I/O error. Treat everything written since the last successful sync as lost.
     fn sync_data(&self) -> io::Result<()>;
 
-    /// Lets the device begin with the bytes that it does not have yet, and does not wait for it: a wish, after which
-    /// [`sync_data`](Self::sync_data) takes less time.
+    /// A hint to start writing dirty pages without waiting, so that a later [`sync_data`](Self::sync_data) is faster.
     fn start_writeback(&self) {}
 
-    /// Says when its content was changed last, ms since the epoch, as if it had been then: for a file that takes the place
-    /// of an older one. A storage without times ignores it, as by default.
+    /// Sets the modification time, as Unix time in ms, for a file that replaces an older one. The default does
+    /// nothing.
     ///
     /// # Errors
-    /// Whatever the file system says.
+    /// Any I/O error.
     fn set_modified_ms(&self, ms: i64) -> io::Result<()> {
         let _ = ms;
         Ok(())
     }
 
-    /// Where the bytes end that count as written: those that were there when the file was opened and those that were
-    /// written since. Zeros from [`set_len`](Self::set_len) do not count.
+    /// The end of the written bytes: the length when the file was opened, raised by each write. Extending the file
+    /// with [`set_len`](Self::set_len) does not raise it.
     fn written(&self) -> u64;
 
-    /// Written bytes, shared. Cost where the storage has no copy to make: one small allocation; the first one of a
-    /// file, and one each time the file has doubled beyond what [`reserve`](Self::reserve) was told, a system call.
+    /// Borrows written bytes, without copying if the storage supports that. Cost: one small allocation, plus system
+    /// calls for the first region and each time the file doubles beyond the [`reserve`](Self::reserve)d size.
     ///
     /// # Errors
-    /// `InvalidInput` for a range beyond [`written`](Self::written); else what mapping the file gives.
+    /// `InvalidInput` for a range beyond [`written`](Self::written), or any error from mapping the file.
     fn region(&self, range: Range<u64>) -> io::Result<Region>;
 
-    /// Says that a region of these bytes is about to be read from front to back: a wish, which saves page faults. It may
-    /// wait for the device.
+    /// A hint that this range is about to be read sequentially, which saves page faults. It may block on I/O.
     fn populate(&self, range: Range<u64>) {
         let _ = range;
     }
 
-    /// Says how long the file is expected to become, before the first region; costs address space only, and nothing
-    /// before the first region.
+    /// Sets the expected final length. Call it before the first region. It costs only address space, and none until
+    /// then.
     fn reserve(&self, len: u64) {
         let _ = len;
     }
 }
 
-/// Fills `buffer` from a byte position on, as far as the file goes; returns the bytes read.
+/// Fills `buffer` from a position, stopping at the end of the file. Returns the number of bytes read.
 ///
 /// # Errors
-/// What [`StorageFile::read_at`] says, except interruptions, which are tried again.
+/// The errors of [`StorageFile::read_at`]. Interrupted reads are retried.
 pub fn read_full_at(file: &dyn StorageFile, position: u64, buffer: &mut [u8]) -> io::Result<usize> {
     let mut filled = 0;
     while filled < buffer.len() {
@@ -355,14 +351,14 @@ pub fn read_full_at(file: &dyn StorageFile, position: u64, buffer: &mut [u8]) ->
 /// Reads a small file whole.
 ///
 /// # Errors
-/// What the storage says, and `FileTooLarge` for more than `bytes_max` bytes.
+/// `FileTooLarge` for more than `bytes_max` bytes, or any I/O error.
 pub fn read_small(storage: &dyn Storage, path: &Path, bytes_max: usize) -> io::Result<Vec<u8>> {
     let file = storage.open(path)?;
     let len = usize::try_from(file.size()?).unwrap_or(usize::MAX);
     if len > bytes_max {
         return Err(io::Error::new(
             io::ErrorKind::FileTooLarge,
-            format!("{len} bytes, more than the {bytes_max} that such a file may have"),
+            format!("the file has {len} bytes, more than the limit of {bytes_max}"),
         ));
     }
     let mut bytes = vec![0; len];
@@ -371,8 +367,7 @@ pub fn read_small(storage: &dyn Storage, path: &Path, bytes_max: usize) -> io::R
     Ok(bytes)
 }
 
-/// Gives a small file this content in one step: after a crash it has the old or the new one, whole. Writes `path` +
-/// `.tmp`, brings it to the device, renames it over `path` and brings the folder to the device.
+/// Atomically replaces a small file: writes and syncs `path` + `.tmp`, renames it to `path`, and syncs the directory.
 ///
 /// # Errors
 /// [`ReplaceFault`]; `path` may then have either content.
@@ -392,20 +387,20 @@ pub fn replace_file(storage: &dyn Storage, path: &Path, bytes: &[u8]) -> Result<
     }
 }
 
-/// Why a file was not replaced.
+/// The reason why a file was not replaced.
 #[derive(Debug, thiserror::Error)]
 #[error("{source}")]
 pub struct ReplaceFault {
-    /// Whether it was a sync that failed: the page cache may show then what the device never got.
+    /// Whether a sync failed. The page cache may then hold data that never reached the disk.
     pub is_sync: bool,
-    /// What the storage said.
+    /// The underlying error.
     pub source: io::Error,
 }
 
-/// Removes a file that need not be there; says whether it was.
+/// Removes a file if it exists, and returns whether it did.
 ///
 /// # Errors
-/// What the storage says, except `NotFound`.
+/// Any I/O error except `NotFound`.
 pub fn remove_if_there(storage: &dyn Storage, path: &Path) -> io::Result<bool> {
     match storage.remove_file(path) {
         Ok(()) => Ok(true),
@@ -415,7 +410,7 @@ pub fn remove_if_there(storage: &dyn Storage, path: &Path) -> io::Result<bool> {
 }
 
 pub(super) fn not_written() -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidInput, "bytes that were not written")
+    io::Error::new(io::ErrorKind::InvalidInput, "the range extends past the written bytes")
 }
 
 pub(super) fn not_regular() -> io::Error {

@@ -1,7 +1,6 @@
-//! How many entries the transaction indexes of a partition have. A transaction index that is missing, or lost its end,
-//! looks like one of a segment in which fewer transactions were aborted, and records that were aborted like committed ones
-//! (H-17). So the numbers are kept beside them, in a file that brokers pass over. Layout: that of a checkpoint file, a line
-//! for each segment with entries: base offset and number.
+//! The number of entries in each transaction index of a partition. A missing or truncated index looks valid, and
+//! would make aborted records appear committed, so the counts are stored in a file that brokers ignore. It has the
+//! checkpoint format, with one line per segment that has entries: base offset and count.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -14,7 +13,7 @@ use crate::io::{Storage, read_small, replace_file};
 use crate::types::Offset;
 
 const FILE: &str = "redrive-abort-counts";
-/// Most bytes of the file: some hundred thousand segments.
+/// The maximum file size, enough for several hundred thousand segments.
 const BYTES_MAX: usize = 4 << 20;
 
 /// Segments with aborted transactions, as the file has them.
@@ -22,8 +21,7 @@ const BYTES_MAX: usize = 4 << 20;
 pub(super) struct AbortCounts(BTreeMap<Offset, usize>);
 
 impl AbortCounts {
-    /// What was noted; nothing where there is no file, or not one of ours: a segment of which nothing is known is taken as it
-    /// is.
+    /// Reads the counts. A missing or malformed file gives none, and the indexes are then trusted.
     pub(super) fn read(storage: &dyn Storage, directory: &Path) -> Result<Self, Error> {
         let path = directory.join(FILE);
         let bytes = match read_small(storage, &path, BYTES_MAX) {
@@ -42,13 +40,13 @@ impl AbortCounts {
         Ok(Self(read.map_or_else(|_| BTreeMap::new(), |()| counts)))
     }
 
-    /// Entries that a segment's index had; 0 where nothing is known.
+    /// Entries that a segment's index had; 0 if nothing is known.
     pub(super) fn get(&self, base_offset: Offset) -> usize {
         self.0.get(&base_offset).copied().unwrap_or(0)
     }
 
-    /// Takes up what is true of some segments, and forgets those that `is_there` does not know; writes the file if that
-    /// changes anything. On the device when this returns.
+    /// Updates some counts and drops segments for which `is_there` is false. Durably rewrites the file if anything
+    /// changed.
     pub(super) fn update(
         &mut self,
         storage: &dyn Storage,

@@ -1,17 +1,17 @@
-//! Places in a log as single numbers.
+//! Byte addresses across all segments of a log.
 
 use super::LogSnapshot;
 use crate::error::Error;
 
-/// Most bytes that a log can have to be addressed: 1 TiB.
+/// The maximum addressable log size: 1 TiB.
 const LOG_BYTES_MAX: u64 = 1 << 40;
 
-/// The segments of a log, one behind the other: an address is the number of bytes before a place.
+/// Maps addresses to segments. An address is a byte position in the concatenation of all segments.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Addresses {
-    /// Address of the first byte of each segment, rising.
+    /// Address of the first byte of each segment, ascending.
     starts: Vec<u64>,
-    /// For each stretch of `1 << STRETCH_BITS` bytes the last segment that begins at or before its first byte.
+    /// For each block of `1 << BLOCK_BITS` bytes, the last segment that starts at or before its first byte.
     blocks: Vec<u32>,
 }
 

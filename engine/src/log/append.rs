@@ -14,34 +14,34 @@ use crate::producer_state::{
     VerificationGuard,
 };
 use crate::segment::index::IndexRefusal;
-use crate::segment::{AppendFault, BatchFacts, Frame, Incoming};
+use crate::segment::{BatchFacts, Frame, Incoming, SegmentAppendError};
 use crate::sync::{Durability, NotDurable, Ticket, WhyNotDurable};
 use crate::types::Offset;
 
 /// An append by the leader.
 #[derive(Clone, Copy, Debug)]
 pub struct LeaderRequest {
-    /// Who appends.
+    /// The origin of the append.
     pub origin: AppendOrigin,
     /// The leader's epoch, from 0.
     pub leader_epoch: i32,
-    /// The time, ms since the epoch.
+    /// The current Unix time in ms.
     pub now_ms: i64,
-    /// What [`start_verification`](Log::start_verification) gave before a transactional batch of a client.
+    /// The guard from [`start_verification`](Log::start_verification), for a client's transactional batch.
     pub verification_guard: Option<VerificationGuard>,
-    /// Version of transactions that the producer of a marker uses: 0, 1 or 2.
+    /// The transaction version of a marker's producer: 0, 1 or 2.
     pub transaction_version: i16,
 }
 
 impl LeaderRequest {
-    /// That of a client that does not verify its transactions, under the leader's epoch.
+    /// A client request without transaction verification.
     pub const fn new(leader_epoch: i32, now_ms: i64) -> Self {
         let (origin, transaction_version) = (AppendOrigin::Client, 0);
         Self { origin, leader_epoch, now_ms, verification_guard: None, transaction_version }
     }
 }
 
-/// What was appended (Kafka's LogAppendInfo).
+/// The details of an append (Kafka's LogAppendInfo).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AppendInfo {
     /// Offset of the first record.
@@ -50,23 +50,23 @@ pub struct AppendInfo {
     pub last_offset: Offset,
     /// Largest timestamp of the records, −1 = none.
     pub max_timestamp: i64,
-    /// The time of the append where the topic has LogAppendTime; of a duplicate its timestamp.
+    /// The append time if the topic uses LogAppendTime. For a duplicate, the original timestamp.
     pub append_time_ms: Option<i64>,
-    /// The log start.
+    /// The log start offset.
     pub log_start_offset: Offset,
     /// Bytes that were written.
     pub bytes: usize,
-    /// Whether the producer sent the batch before: nothing was written, and offsets and time are those of then.
+    /// Whether the batch is a retry. Nothing was written, and the offsets and timestamp are those of the original.
     pub is_duplicate: bool,
 }
 
-/// What an append returns: what was appended, and the ticket that is done once it is as durable as the log's
-/// [`Durability`] promises. A batch that was sent before has the ticket of then.
+/// The result of an append, with a ticket that completes when it is as durable as the log's [`Durability`] promises.
+/// For a duplicate, the ticket tracks the original batch.
 #[derive(Debug)]
 pub struct Appended {
-    /// What was appended.
+    /// The details of the append.
     pub info: AppendInfo,
-    /// Done once it is durable.
+    /// Completes when the append is durable.
     pub ticket: Ticket,
 }
 
@@ -78,10 +78,10 @@ impl Deref for Appended {
     }
 }
 
-/// One record of a coordinator: its time, key and value; no value is a tombstone.
+/// A record written by a coordinator. A record without a value is a tombstone.
 #[derive(Clone, Copy, Debug)]
 pub struct CoordinatorRecord<'a> {
-    /// Create time, ms since the epoch, −1 = none.
+    /// Create time, Unix time in ms, −1 = none.
     pub timestamp_ms: i64,
     /// The key.
     pub key: &'a [u8],
@@ -89,14 +89,14 @@ pub struct CoordinatorRecord<'a> {
     pub value: Option<&'a [u8]>,
 }
 
-/// Why nothing was appended, or not for good.
+/// A failed append.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum AppendError {
-    /// The bytes break a rule.
+    /// The batch failed validation.
     #[error(transparent)]
     Rejected(#[from] AppendRejection),
-    /// A batch does not fit what is known of its producer.
+    /// The batch conflicts with its producer's state.
     #[error(transparent)]
     Producer(#[from] ProducerRejection),
     /// A record cannot be encoded.
@@ -105,16 +105,16 @@ pub enum AppendError {
     /// The leader epoch is negative.
     #[error(transparent)]
     LeaderEpoch(#[from] NegativeEpoch),
-    /// The log could not be written to, or takes nothing more.
+    /// The write failed, or the log no longer accepts writes.
     #[error(transparent)]
     Log(#[from] Error),
-    /// It was appended, and is gone or may be: another thread truncated the log before it was on the device.
+    /// The batch was appended but may be lost, because another thread truncated the log before the sync.
     #[error(transparent)]
     NotDurable(#[from] NotDurable),
 }
 
 impl AppendError {
-    /// Kafka's name of the error that a client is told; `None` for what stays inside a broker.
+    /// The Kafka error name for the client, or `None` for a broker-internal error.
     pub fn error_name(&self) -> Option<&'static str> {
         match self {
             Self::Rejected(rejection) => rejection.error_name(),
@@ -139,10 +139,10 @@ impl Failure for AppendError {
 }
 
 impl Log {
-    /// Appends one batch as the leader: checks it, stamps offsets, epoch and, if the topic says so, time in `buffer`
-    /// itself, or packs it anew where the topic has another codec. `None` if the buffer holds no whole batch.
+    /// Appends one batch as the leader. Validates it and assigns offsets, the leader epoch and any log append time in
+    /// place, or recompresses it if the topic uses another codec. Returns `None` if `buffer` holds no complete batch.
     ///
-    /// Unlike in Kafka a refused batch leaves nothing behind: no rolled segment and no new leader epoch (H-1).
+    /// Unlike in Kafka, a rejected batch has no side effects: it rolls no segment and starts no leader epoch.
     ///
     /// Cost in the usual case: the checks, one write, no allocation.
     ///
@@ -202,7 +202,8 @@ impl Log {
         })
     }
 
-    /// Appends records as coordinators do, a batch of its own for each, all of them by one write. `None` for no record.
+    /// Appends each record as its own batch, as a coordinator does, in a single write. Returns `None` if there are no
+    /// records.
     ///
     /// Cost: the encoding and one write; no allocation once the log's buffers have grown.
     ///
@@ -275,9 +276,9 @@ impl Log {
         })
     }
 
-    /// Appends what a leader sent, as it is. `None` if there is no whole batch, or none that was written under the epoch
-    /// of the fetch. Where the log is empty and the leader's log start lies inside its first batch, the log begins anew
-    /// with that batch.
+    /// Appends the leader's batches unchanged. Returns `None` if there is no complete batch at or below
+    /// `leader_epoch`. If the log is empty and its start offset is inside the first batch, the log restarts at that
+    /// batch.
     ///
     /// # Errors
     /// [`AppendError`]
@@ -301,7 +302,7 @@ impl Log {
         })
     }
 
-    /// Makes an append, and brings it to the device where the mode is to do that at once.
+    /// Runs an append, and syncs it in `EachAppend` mode.
     fn append(
         &self,
         append: impl FnOnce(&mut Writer) -> Result<Option<AppendInfo>, AppendError>,
@@ -318,7 +319,7 @@ impl Log {
         Ok(appended)
     }
 
-    /// Brings an append to the device where the mode is to do that at once.
+    /// Syncs an append in `EachAppend` mode.
     ///
     /// # Errors
     /// [`AppendError::Log`] if that fails; [`AppendError::NotDurable`] if the log was truncated since.
@@ -329,14 +330,13 @@ impl Log {
                 self.core.sync_to(ticket.offset()).inspect_err(|error| self.core.lose(error.to_string()));
             self.core.notify();
             synced?;
-            // The log may have been truncated meanwhile, and have grown again.
+            // The log may have been truncated concurrently, and have grown again.
             ticket.status().transpose()?;
         }
         Ok(())
     }
 
-    /// Begins a leader epoch at the log end, before anything is appended under it; says whether it is new
-    /// (`assignEpochStartOffset`).
+    /// Starts a leader epoch at the log end offset, and returns whether it is new (`assignEpochStartOffset`).
     ///
     /// # Errors
     /// [`AppendError::LeaderEpoch`]; [`AppendError::Log`]
@@ -390,14 +390,14 @@ impl Log {
         }))
     }
 
-    /// Before anything is changed: what a log cannot take for an epoch.
+    /// Rejects a negative epoch before anything is changed.
     pub(super) fn check_epoch(&self, epoch: i32) -> Result<(), NegativeEpoch> {
         let start_offset = self.log_end_offset();
         if epoch < 0 { Err(NegativeEpoch { epoch, start_offset }) } else { Ok(()) }
     }
 
-    /// Writes batches that were found good: `facts` has them all, `stored` those whose epochs may be new.
-    /// `apply` takes over what they mean for their producers, once they are in the log.
+    /// Writes validated batches. `facts` describes all of them, and `stored` those whose epochs may be new. `apply`
+    /// updates the producer state after the write.
     pub(super) fn write(
         &self,
         writer: &mut Writer,
@@ -439,10 +439,10 @@ impl Log {
         let Some(active) = &mut writer.active else { return Ok(()) };
         match active.append(bytes, &writer.facts) {
             Ok(_) => Ok(self.publish_append(writer, last.last_offset.next(), apply)?),
-            // Nothing was written. One segment after the other takes what its indexes have room for.
-            Err(AppendFault::Index(IndexRefusal::Full { .. }) | AppendFault::OffsetOverflow(_))
-                if writer.facts.len() > 1 =>
-            {
+            // Nothing was written. Spread the batches over as many segments as their index entries need.
+            Err(
+                SegmentAppendError::Index(IndexRefusal::Full { .. }) | SegmentAppendError::OffsetOverflow(_),
+            ) if writer.facts.len() > 1 => {
                 self.write_one_by_one(writer, bytes, now_ms).inspect_err(|error| {
                     if error.of_storage().is_some_and(Error::is_transient)
                         && self.log_end_offset() > first.base_offset
@@ -455,7 +455,7 @@ impl Log {
         }
     }
 
-    /// After batches were written to the last segment: takes over what they mean, and lets readers see them.
+    /// Applies written batches to the producer state and makes them visible to readers.
     fn publish_append(
         &self,
         writer: &mut Writer,
@@ -478,14 +478,14 @@ impl Log {
                 writer.producers.complete(transaction);
             }
         }
-        // Should the index have failed, the marker is in the log all the same, but its transaction is not decided for
-        // readers until the next start has made the index from it.
+        // If the index write failed, the marker is still in the log, but readers see its transaction as undecided
+        // until recovery rebuilds the index.
         self.change_offsets(writer, |offsets| offsets.log_end_offset = log_end);
         result
     }
 
-    /// Each batch is taken in before the next one is written: an aborted transaction belongs into the index of the segment
-    /// that has its marker. Should a write fail, the batches before it are in the log.
+    /// Publishes each batch before writing the next, because an aborted transaction belongs in the index of the
+    /// segment that has its marker. If a write fails, the earlier batches stay in the log.
     fn write_one_by_one(&self, writer: &mut Writer, bytes: &[u8], now_ms: i64) -> Result<(), AppendError> {
         let (mut rest, mut at) = (bytes, 0);
         while let Some(facts) = writer.facts.get(at).copied() {
@@ -496,7 +496,7 @@ impl Log {
             }
             let (batch, after) = rest.split_at((size as usize).min(rest.len()));
             writer.active().append(batch, &[facts]).map_err(|fault| self.append_fault(fault))?;
-            // They were found good for whoever sent them, as they are for a follower then.
+            // The batches are already validated, so the follower rules suffice.
             let mut analysis = writer.producers.begin_append(ProducerAppendOrigin::Replication);
             if let Ok(frame) = BatchFrame::new(batch) {
                 writer.producers.analyze(&mut analysis, &frame, None, 0)?;
@@ -509,10 +509,10 @@ impl Log {
         Ok(())
     }
 
-    fn append_fault(&self, fault: AppendFault) -> Error {
+    fn append_fault(&self, fault: SegmentAppendError) -> Error {
         match fault {
-            AppendFault::Storage(error) => error,
-            // What was checked before cannot be refused here, unless the files are not what they were.
+            SegmentAppendError::Storage(error) => error,
+            // Validated batches are rejected here only if the files have changed.
             other => Error::Index { path: self.directory(), reason: other.to_string() },
         }
     }

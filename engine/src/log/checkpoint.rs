@@ -1,23 +1,23 @@
-//! The text of checkpoint files (Kafka's CheckpointFile), and the one that lies in a partition's folder
-//! (LeaderEpochCheckpointFile). Layout: a line with the version, one with the number of entries, one for each entry.
+//! The checkpoint text format (Kafka's CheckpointFile and LeaderEpochCheckpointFile): a line with the version, a line
+//! with the number of entries, and one line per entry.
 
 use crate::types::Offset;
 use std::fmt::Write;
 
 const VERSION: i32 = 0;
 
-/// Why a checkpoint file cannot be read. What a broker falls back to differs from file to file.
+/// A malformed checkpoint file. A broker's fallback depends on the file.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum CheckpointFault {
-    /// Bytes that are no UTF-8.
-    #[error("byte {0} of the checkpoint file is no text")]
+pub enum CheckpointError {
+    /// The file is not valid UTF-8.
+    #[error("invalid UTF-8 at byte {0} of the checkpoint file")]
     NotText(usize),
     /// The first line is not the number 0.
     #[error("checkpoint version {0:?}, only 0 is defined")]
     Version(String),
-    /// The second line is no number from 0 on.
-    #[error("number of entries {0:?}")]
+    /// The second line is not a non-negative integer.
+    #[error("invalid number of entries {0:?} on line 2")]
     CountNotANumber(String),
     /// More or fewer entries than the second line says.
     #[error("{found} entries where the checkpoint file says {stated}")]
@@ -28,11 +28,11 @@ pub enum CheckpointFault {
         found: usize,
     },
     /// A line does not have the fields of an entry.
-    #[error("line {line} of the checkpoint file is no entry: {text:?}")]
+    #[error("line {line} of the checkpoint file is malformed: {text:?}")]
     Malformed {
         /// Line number, from 1.
         line: usize,
-        /// The line, cut to 100 characters.
+        /// The line, truncated to 100 characters.
         text: String,
     },
     /// A leader epoch or its start offset is negative.
@@ -84,28 +84,28 @@ pub(crate) fn fields<const N: usize>(line: &str) -> Option<[&str; N]> {
 /// that is no entry.
 pub(crate) fn read_entries(
     file: &[u8],
-    mut entry: impl FnMut(usize, &str) -> Option<Result<(), CheckpointFault>>,
-) -> Result<(), CheckpointFault> {
-    let text = str::from_utf8(file).map_err(|fault| CheckpointFault::NotText(fault.valid_up_to()))?;
+    mut entry: impl FnMut(usize, &str) -> Option<Result<(), CheckpointError>>,
+) -> Result<(), CheckpointError> {
+    let text = str::from_utf8(file).map_err(|fault| CheckpointError::NotText(fault.valid_up_to()))?;
     let shown = |line: &str| line.chars().take(100).collect();
     let mut lines = lines(text);
     let Some(version) = lines.next() else { return Ok(()) };
     if version.parse() != Ok(VERSION) {
-        return Err(CheckpointFault::Version(shown(version)));
+        return Err(CheckpointError::Version(shown(version)));
     }
     let Some(count) = lines.next() else { return Ok(()) };
     let stated = match count.parse::<i32>().map(u32::try_from) {
         Ok(Ok(stated)) => stated,
-        _ => return Err(CheckpointFault::CountNotANumber(shown(count))),
+        _ => return Err(CheckpointError::CountNotANumber(shown(count))),
     };
     let mut found = 0;
     for (i, text) in lines.enumerate() {
         let line = i + 3;
-        entry(line, text).unwrap_or_else(|| Err(CheckpointFault::Malformed { line, text: shown(text) }))?;
+        entry(line, text).unwrap_or_else(|| Err(CheckpointError::Malformed { line, text: shown(text) }))?;
         found += 1;
     }
     if usize::try_from(stated) != Ok(found) {
-        return Err(CheckpointFault::Count { stated, found });
+        return Err(CheckpointError::Count { stated, found });
     }
     Ok(())
 }
@@ -115,7 +115,7 @@ pub(crate) fn head(entries: usize) -> String {
     format!("{VERSION}\n{entries}\n")
 }
 
-/// A leader epoch and where it began.
+/// A leader epoch and its start offset.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeaderEpochEntry {
     /// The epoch, from 0.
@@ -129,26 +129,26 @@ pub struct LeaderEpochEntry {
 pub struct LeaderEpochCheckpoint {
     /// Strictly increasing in epoch and in start offset.
     pub entries: Vec<LeaderEpochEntry>,
-    /// Lines of the file that were dropped to make it so; none in a file that Kafka wrote.
+    /// The number of lines dropped to keep that order. Always 0 for a file that Kafka wrote.
     pub dropped: usize,
 }
 
 impl LeaderEpochCheckpoint {
-    /// Reads a whole file. A line that repeats the epoch before it is dropped; any other line that does not go up in
-    /// both numbers drops the earlier ones that are not below it, as Kafka's LeaderEpochFileCache does.
+    /// Parses a file. As in Kafka's LeaderEpochFileCache, a line that repeats the previous epoch is dropped, and any
+    /// other line replaces earlier entries that are not lower in both epoch and offset.
     ///
     /// # Errors
-    /// A [`CheckpointFault`]; then no entry may be used.
-    pub fn parse(file: &[u8]) -> Result<Self, CheckpointFault> {
+    /// A [`CheckpointError`]; then no entry may be used.
+    pub fn parse(file: &[u8]) -> Result<Self, CheckpointError> {
         let mut checkpoint = Self::default();
         read_entries(file, |line, text| {
             let [epoch, start_offset] = fields(text)?;
             let (epoch, start_offset) = (epoch.parse().ok()?, start_offset.parse().ok()?);
             if epoch < 0 || start_offset < 0 {
-                return Some(Err(CheckpointFault::NegativeEpoch { line, epoch, start_offset }));
+                return Some(Err(CheckpointError::NegativeEpoch { line, epoch, start_offset }));
             }
             let entry = LeaderEpochEntry { epoch, start_offset: Offset(start_offset) };
-            // What is not added was there before.
+            // An entry that is not added is a duplicate.
             checkpoint.dropped += assign(&mut checkpoint.entries, entry).unwrap_or(1);
             Some(Ok(()))
         })?;

@@ -2,13 +2,13 @@
 
 use crate::batch::{Compression, TimestampType};
 
-/// How the leader stores what producers send (`compression.type`).
+/// The codec in which the leader stores batches (`compression.type`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum CompressionType {
     /// `producer`: with the codec that the producer chose.
     #[default]
     Producer,
-    /// `uncompressed`, or the name of a codec: a batch with another one is packed anew.
+    /// `uncompressed` or a codec name. Batches in another codec are recompressed.
     Target(Compression),
 }
 
@@ -28,7 +28,7 @@ impl CompressionType {
         std::iter::once(Self::Producer).chain(targets).find(|setting| setting.name() == name)
     }
 
-    /// Codec under which a batch is stored that came with `source`.
+    /// The codec in which a batch that arrived as `source` is stored.
     pub fn target(self, source: Compression) -> Compression {
         match self {
             Self::Producer => source,
@@ -37,12 +37,12 @@ impl CompressionType {
     }
 }
 
-/// What becomes of old records (`cleanup.policy`). With neither, only what lies below the log start goes.
+/// `cleanup.policy`. With neither flag, only segments below the log start offset are deleted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CleanupPolicy {
     /// `compact`: the newest record of each key stays, so every record needs a key.
     pub compact: bool,
-    /// `delete`: old segments go by time and size.
+    /// `delete`: old segments are deleted by age and size.
     pub delete: bool,
 }
 
@@ -54,7 +54,7 @@ impl CleanupPolicy {
     /// `compact,delete`
     pub const COMPACT_AND_DELETE: Self = Self { compact: true, delete: true };
 
-    /// Reads Kafka's list of names; `None` for any other name.
+    /// Parses Kafka's comma-separated list. Returns `None` for an unknown name.
     pub fn from_list(list: &str) -> Option<Self> {
         let mut policy = Self { compact: false, delete: false };
         for name in list.split(',').map(str::trim).filter(|name| !name.is_empty()) {
@@ -69,55 +69,57 @@ impl CleanupPolicy {
 }
 
 /// Settings of one partition's log. Fields have the names of Kafka's topic properties, with `_` for `.`; defaults are
-/// Kafka's. [`check`](Self::check) says whether values are in range.
+/// Kafka's. [`check`](Self::check) checks whether values are in range.
 #[derive(Clone, Debug, PartialEq)]
 pub struct LogConfig {
-    /// `segment.bytes`: most bytes of a segment and of one append; at least 14 (1 MiB for a topic's property since
-    /// Kafka 4.1, which still takes less by `internal.segment.bytes`). Default 1 GiB.
+    /// `segment.bytes`: maximum size of a segment and of one append, at least 14. (Since 4.1, Kafka needs
+    /// `internal.segment.bytes` for less than 1 MiB.) Default 1 GiB.
     pub segment_bytes: u32,
     /// `segment.ms`: age in ms at which a segment is rolled, at least 1. Default 7 days.
     pub segment_ms: i64,
-    /// `segment.jitter.ms`: most ms that a roll by age is brought forward by, at random. Default 0.
+    /// `segment.jitter.ms`: maximum random amount subtracted from `segment.ms`. Default 0.
     pub segment_jitter_ms: i64,
-    /// `segment.index.bytes`: most bytes of an index file, at least 4. Default 10 MiB.
+    /// `segment.index.bytes`: maximum size of an index file, at least 4. Default 10 MiB.
     pub segment_index_bytes: u32,
     /// `index.interval.bytes`: bytes of a log between two index entries. Default 4096.
     pub index_interval_bytes: u32,
-    /// `max.message.bytes`: most bytes of a batch that a leader takes. Default 1 048 588.
+    /// `max.message.bytes`: maximum size of a batch that a leader accepts. Default 1,048,588.
     pub max_message_bytes: u32,
-    /// `preallocate`: whether a new segment gets its full length at once. Default false.
+    /// `preallocate`: whether a new segment file is created at its full size. Default false.
     pub preallocate: bool,
     /// `cleanup.policy`. Default `delete`.
     pub cleanup_policy: CleanupPolicy,
-    /// `retention.ms`: ms after its newest record when a segment may go, −1 for never. Default 7 days.
+    /// `retention.ms`: how long a segment is kept after its newest record, or −1 for no limit. Default 7 days.
     pub retention_ms: i64,
-    /// `retention.bytes`: bytes that stay when old segments go, negative for no limit. Default −1.
+    /// `retention.bytes`: the log size above which old segments are deleted, or negative for no limit. Default −1.
     pub retention_bytes: i64,
-    /// `delete.retention.ms`: ms that tombstones and markers stay once a cleaner has seen them. Default 1 day.
+    /// `delete.retention.ms`: how long tombstones and markers are kept after the cleaner first sees them. Default 1
+    /// day.
     pub delete_retention_ms: i64,
-    /// `min.compaction.lag.ms`: ms that a record stays whatever comes after it. Default 0.
+    /// `min.compaction.lag.ms`: minimum age of a record before it can be compacted. Default 0.
     pub min_compaction_lag_ms: i64,
-    /// `max.compaction.lag.ms`: ms after which a record's segment is cleaned however little there is to gain, at least 1.
-    /// Default 2^63 − 1.
+    /// `max.compaction.lag.ms`: the age at which a record's segment is compacted regardless of the dirty ratio, at
+    /// least 1. Default 2^63 − 1.
     pub max_compaction_lag_ms: i64,
-    /// `min.cleanable.dirty.ratio`: part of the log, from 0 to 1, that must be new before it is cleaned. Default 0.5.
+    /// `min.cleanable.dirty.ratio`: the fraction of the log, 0 to 1, that must be dirty before it is compacted.
+    /// Default 0.5.
     pub min_cleanable_dirty_ratio: f64,
     /// `compression.type`. Default `producer`.
     pub compression_type: CompressionType,
-    /// `compression.gzip.level`: 1 to 9, −1 for the codec's own. Default −1.
+    /// `compression.gzip.level`: 1 to 9, or −1 for the codec's default. Default −1.
     pub compression_gzip_level: i32,
     /// `compression.zstd.level`: −131072 to 22. Default 3.
     pub compression_zstd_level: i32,
     /// `message.timestamp.type`. Default CreateTime.
     pub message_timestamp_type: TimestampType,
-    /// `message.timestamp.before.max.ms`: how far in the past a record's time may lie, in ms. Default 2^63 − 1.
+    /// `message.timestamp.before.max.ms`: how far in the past a record's timestamp may be. Default 2^63 − 1.
     pub message_timestamp_before_max_ms: i64,
-    /// `message.timestamp.after.max.ms`: how far in the future a record's time may lie, in ms. Default 1 hour.
+    /// `message.timestamp.after.max.ms`: how far in the future a record's timestamp may be. Default 1 hour.
     pub message_timestamp_after_max_ms: i64,
     /// `file.delete.delay.ms`: ms between the renaming of a file to `.deleted` and its removal. Default 60 000.
     pub file_delete_delay_ms: i64,
-    /// `producer.id.expiration.ms` (of the broker): ms without a batch after which a producer is forgotten, at least
-    /// 1. Default 1 day.
+    /// `producer.id.expiration.ms` (a broker setting): idle time after which a producer expires, at least 1. Default
+    /// 1 day.
     pub producer_id_expiration_ms: i64,
 }
 
@@ -153,7 +155,7 @@ impl Default for LogConfig {
 /// A setting out of its range.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{property} is {value}, which must be between {least} and {most}")]
-pub struct ConfigFault {
+pub struct ConfigError {
     /// Kafka's name of the property.
     pub property: &'static str,
     /// Its value.
@@ -164,18 +166,18 @@ pub struct ConfigFault {
     pub most: String,
 }
 
-impl ConfigFault {
+impl ConfigError {
     fn new(property: &'static str, value: impl ToString, least: impl ToString, most: impl ToString) -> Self {
         Self { property, value: value.to_string(), least: least.to_string(), most: most.to_string() }
     }
 }
 
 impl LogConfig {
-    /// Says whether every setting is in Kafka's range.
+    /// Checks that every setting is in Kafka's range.
     ///
     /// # Errors
-    /// [`ConfigFault`] for the first that is not.
-    pub fn check(&self) -> Result<(), ConfigFault> {
+    /// [`ConfigError`] for the first that is not.
+    pub fn check(&self) -> Result<(), ConfigError> {
         const INT: i64 = i32::MAX as i64;
         const LONG: i64 = i64::MAX;
         let ranges = [
@@ -197,20 +199,20 @@ impl LogConfig {
             ("producer.id.expiration.ms", self.producer_id_expiration_ms, 1, INT),
         ];
         for (property, value, least, most) in ranges {
-            // Between the two legal parts of gzip's range lies 0.
+            // 0 is not a valid gzip level.
             let is_gap = property == "compression.gzip.level" && value == 0;
             if !(least..=most).contains(&value) || is_gap {
-                return Err(ConfigFault::new(property, value, least, most));
+                return Err(ConfigError::new(property, value, least, most));
             }
         }
         let ratio = self.min_cleanable_dirty_ratio;
         if !(0.0..=1.0).contains(&ratio) {
-            return Err(ConfigFault::new("min.cleanable.dirty.ratio", ratio, 0, 1));
+            return Err(ConfigError::new("min.cleanable.dirty.ratio", ratio, 0, 1));
         }
         Ok(())
     }
 
-    /// Level at which a batch is packed anew with `codec`; `None` is the codec's own.
+    /// The level for recompressing with `codec`, or `None` for the codec's default.
     pub(crate) fn compression_level(&self, codec: Compression) -> Option<i32> {
         match codec {
             Compression::Gzip => Some(self.compression_gzip_level).filter(|level| *level >= 0),
@@ -219,3 +221,6 @@ impl LogConfig {
         }
     }
 }
+
+#[doc(hidden)]
+pub use self::ConfigError as ConfigFault;

@@ -1,4 +1,4 @@
-//! What the threads share that read a log, append to it and bring it to the device.
+//! State shared by a log's reader, writer and sync threads.
 
 use std::fmt::Debug;
 use std::path::PathBuf;
@@ -20,20 +20,20 @@ use crate::segment::{Segment, SegmentFileKind};
 use crate::sync::{Durability, Notification, Progress, SyncTarget, Syncer, Ticket, WhyNotDurable};
 use crate::types::{Offset, TopicPartition};
 
-/// Whoever keeps in files up to where logs are on the device, and up to where they are clean.
+/// The keeper of a log's recovery point and cleaner checkpoints.
 pub trait LogOwner: Debug + Send + Sync {
-    /// Makes sure that no start after a crash takes more than this for being on the device. Called while a log is
-    /// truncated, before anything is appended to it again.
+    /// Durably lowers the checkpointed recovery point to at most `offset`. Called during a truncation, before the
+    /// next append.
     ///
     /// # Errors
-    /// Whatever kept it from that: the truncation fails then.
+    /// Any error fails the truncation.
     fn lower_recovery_point(&self, partition: &TopicPartition, offset: Offset) -> Result<(), Error>;
 
-    /// Makes sure that no cleaning takes more for clean than what lies below this, the base of the last segment that a
-    /// truncation leaves. Called likewise.
+    /// Lowers the cleaner checkpoint to at most `offset`, the base offset of the last remaining segment. Called
+    /// during a truncation, before the next append.
     ///
     /// # Errors
-    /// Likewise.
+    /// Any error fails the truncation.
     fn lower_cleaner_offset(&self, partition: &TopicPartition, offset: Offset) -> Result<(), Error>;
 }
 
@@ -41,7 +41,7 @@ pub trait LogOwner: Debug + Send + Sync {
 #[derive(Clone, Debug)]
 pub(super) struct View {
     pub(super) directory: PathBuf,
-    /// By rising base offset; never empty.
+    /// By ascending base offset; never empty.
     pub(super) segments: Vec<Arc<Segment>>,
 }
 
@@ -53,43 +53,43 @@ impl View {
     }
 }
 
-/// A log but for what only the thread that changes it needs.
+/// The part of a log that is not under the writer lock.
 #[derive(Debug)]
 pub(super) struct Core {
     pub(super) storage: Arc<dyn Storage>,
     pub(super) topic_partition: TopicPartition,
     pub(super) view: ArcSwap<View>,
     pub(super) decompressed_bytes_max: AtomicUsize,
-    /// Changed by whoever has the writer, after the bytes that they tell of.
+    /// Updated under the writer lock, after the bytes are written.
     pub(super) offsets: PublishedOffsets,
-    /// Below it everything is on the device, indexes too.
+    /// Below it everything is durable, indexes too.
     pub(super) recovery_point: AtomicI64,
-    /// Below it all batches are on the device, and no start after a crash cuts them off.
+    /// Batches below this offset are durable, and recovery will not truncate them.
     durable: AtomicI64,
-    /// Whether records count only once they are on the device.
+    /// Whether records become visible only once they are durable.
     is_synced: AtomicBool,
-    /// Files that were brought there.
+    /// The number of file syncs.
     pub(super) syncs: AtomicU64,
-    /// Why no more changes are made.
+    /// The reason why the log no longer accepts writes.
     poison: OnceLock<Arc<str>>,
-    /// Whether nothing more becomes durable, either.
+    /// Whether syncs have stopped too.
     is_lost: AtomicBool,
-    /// Whether files were made or renamed of which the folder on the device may know nothing.
+    /// Whether the directory has unsynced creations or renames.
     pub(super) is_directory_dirty: Arc<AtomicBool>,
-    /// None once nothing is written any more: it may hold the lock of the root.
+    /// Cleared when writing ends, because it may hold the log directory's lock.
     pub(super) owner: Mutex<Option<Arc<dyn LogOwner>>>,
-    /// Held by whoever brings the log to the device: of two who sync a file at once only one would learn of a failure.
-    /// Taken after the writer, never before it.
+    /// Serializes syncs, because only one of two concurrent syncs of a file would see a failure. Taken after the
+    /// writer lock, never before it.
     syncing: Mutex<()>,
     /// Changed while syncs are held.
     abort_counts: Mutex<AbortCounts>,
     progress: ArcSwap<Progress>,
-    /// Those who are to be told something once nothing is locked: see [`tell`](Self::tell).
+    /// Notifications to deliver once no lock is held; see [`notify`](Self::notify).
     notifications: Mutex<Vec<Notification>>,
     group: Mutex<Group>,
 }
 
-/// What waits for a syncer.
+/// Work that is waiting for the syncer.
 #[derive(Debug, Default)]
 struct Group {
     durability: Durability,
@@ -101,7 +101,7 @@ struct Group {
     has_rolled: bool,
 }
 
-/// Where the log is with its syncer.
+/// The log's state in the syncer's queue.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum SyncState {
     #[default]
@@ -112,7 +112,7 @@ enum SyncState {
     Running,
 }
 
-/// Held while nobody may bring the log to the device.
+/// A guard that excludes other syncs.
 pub(super) type Syncing<'c> = MutexGuard<'c, ()>;
 
 impl Core {
@@ -166,12 +166,12 @@ impl Core {
         Offset(self.durable.load(Ordering::Acquire))
     }
 
-    /// Whether records count only once they are on the device.
+    /// Whether records become visible only once they are durable.
     pub(super) fn is_synced(&self) -> bool {
         self.is_synced.load(Ordering::Acquire)
     }
 
-    /// Up to where the log may be seen, given where it ends.
+    /// The offset up to which readers may see the log.
     pub(super) fn visible(&self, log_end: Offset) -> Offset {
         if self.is_synced() { log_end.min(self.durable_offset()) } else { log_end }
     }
@@ -193,7 +193,7 @@ impl Core {
         }
     }
 
-    /// Lets no more changes be made. What is in the log can still become durable.
+    /// Rejects further writes. Existing records can still become durable.
     pub(super) fn poison(&self, reason: impl Into<Arc<str>>) {
         let reason = reason.into();
         if self.poison.set(Arc::clone(&reason)).is_ok() {
@@ -201,8 +201,8 @@ impl Core {
         }
     }
 
-    /// After a failed change, sync or flush. Where a sync failed, the page cache may show what the device never gets:
-    /// nothing more becomes durable, and the next start is told to write everything again.
+    /// Poisons the log. After a failed sync the page cache may hold data that never reaches the disk, so syncs stop
+    /// too, and a marker file makes the next recovery rewrite the data.
     pub(super) fn fail(&self, error: &Error) {
         if !error.is_failed_sync() {
             return self.poison(error.to_string());
@@ -211,7 +211,7 @@ impl Core {
         let directory = self.view.load().directory.clone();
         if let Err(unnoted) = state_files::note_failed_sync(&*self.storage, &directory) {
             reason = format!(
-                "{reason} (and this could not be noted for the next start, so restart the machine first: {unnoted})"
+                "{reason} (the failure could not be recorded for recovery, so restart the machine first: {unnoted})"
             );
         }
         self.lose(reason);
@@ -241,7 +241,7 @@ impl Core {
         }
     }
 
-    /// Lets no more changes be made, and nothing more become durable.
+    /// Rejects further writes and syncs, and fails pending tickets.
     pub(super) fn lose(&self, reason: impl Into<Arc<str>>) {
         let reason = reason.into();
         self.poison(Arc::clone(&reason));
@@ -249,19 +249,19 @@ impl Core {
         self.defer(self.progress.load().end(WhyNotDurable::SyncFailed(reason)));
     }
 
-    // ---- bringing it to the device ----
+    // ---- syncing ----
 
-    /// Keeps everybody from bringing the log to the device.
+    /// Excludes other syncs.
     pub(super) fn hold_syncs(&self) -> Syncing<'_> {
         self.syncing.lock()
     }
 
-    /// Brings the batches below an offset to the device.
+    /// Syncs the batches below an offset.
     ///
     /// # Errors
     /// [`Error::Io`]; [`Error::Poisoned`] after a sync that failed.
     pub(super) fn sync_to(&self, offset: Offset) -> Result<(), Error> {
-        // Whoever waited for another thread's sync often finds that it was his as well.
+        // Another thread's sync often covers this offset too.
         if self.durable_offset() >= offset {
             return Ok(());
         }
@@ -269,12 +269,12 @@ impl Core {
         if self.durable_offset() >= offset { Ok(()) } else { self.sync_held(&syncing) }
     }
 
-    /// Brings all batches to the device.
+    /// Syncs all batches.
     pub(super) fn sync_held(&self, _: &Syncing<'_>) -> Result<(), Error> {
         if self.is_lost.load(Ordering::Acquire) {
             return self.check();
         }
-        // Before the segments: they have all that lies below.
+        // Read before the view, so that the view covers this offset.
         let end = self.log_end_offset();
         let durable = self.durable_offset();
         if end <= durable {
@@ -291,7 +291,7 @@ impl Core {
         Ok(())
     }
 
-    /// Brings the batches and indexes of the segments up to an offset to the device, and the recovery point there.
+    /// Syncs batches and indexes up to an offset, and advances the recovery point to it.
     pub(super) fn flush_held(&self, syncing: &Syncing<'_>, offset: Offset) -> Result<(), Error> {
         if self.is_lost.load(Ordering::Acquire) {
             return self.check();
@@ -314,8 +314,8 @@ impl Core {
         Ok(())
     }
 
-    /// Notes how many transactions were aborted in the segments with offsets from one on, of the first `count` segments: those
-    /// to which nothing is appended any more.
+    /// Records the abort counts of the first `count` segments, which must be sealed, starting with the one that holds
+    /// `from`.
     pub(super) fn note_aborts(
         &self,
         syncing: &Syncing<'_>,
@@ -347,7 +347,7 @@ impl Core {
         self.abort_counts.lock().get(base_offset)
     }
 
-    /// Brings the names of files to the device. For whoever holds syncs.
+    /// Syncs the directory if it is dirty. The caller must hold the sync lock.
     pub(super) fn sync_names(&self, view: &View) -> Result<(), Error> {
         if self.is_directory_dirty.swap(false, Ordering::AcqRel) {
             self.storage
@@ -367,8 +367,8 @@ impl Core {
         self.notifications.lock().extend(notifications);
     }
 
-    /// Tells those who waited. To be called by whoever brought the log to the device, cut or ended it, when he has let go of
-    /// the writer and of syncs: what they do then may take either.
+    /// Delivers pending notifications. Call it after a sync, truncation or close, with the writer and sync locks
+    /// released, because callbacks may take either.
     pub(super) fn notify(&self) {
         let notifications = std::mem::take(&mut *self.notifications.lock());
         notifications.into_iter().for_each(Notification::notify);
@@ -381,7 +381,7 @@ impl Core {
         self.owner.lock().take();
     }
 
-    /// After a truncation: the log ends at `offset`, and what is left of it is on the device.
+    /// After a truncation: the log ends at `offset`, and what is left of it is durable.
     pub(super) fn truncated(&self, _: &Syncing<'_>, offset: Offset, keeps: bool) {
         self.durable.store(offset.0, Ordering::Release);
         let before = self.progress.swap(Progress::new(self.topic_partition.clone(), offset));
@@ -391,14 +391,14 @@ impl Core {
         self.defer(before.end(WhyNotDurable::Truncated(offset)));
     }
 
-    /// Nobody brings it to the device any more.
+    /// Fails pending tickets, because no sync will follow.
     pub(super) fn end(&self) {
         self.defer(self.progress.load().end(WhyNotDurable::Closed));
     }
 
     // ---- tickets ----
 
-    /// The syncer that it had: to be dropped where nothing is locked, since it may wait for what it was asked for.
+    /// Returns the previous syncer. Drop it with no lock held, because that may wait for its pending syncs.
     pub(super) fn set_durability(
         self: &Arc<Self>,
         durability: Durability,
@@ -408,7 +408,7 @@ impl Core {
             let mut group = self.group.lock();
             group.durability = durability;
             let before = std::mem::replace(&mut group.syncer, syncer);
-            // Where it was with the syncer before, or by the bounds before, says nothing any more.
+            // Any earlier scheduling no longer applies.
             if group.place != SyncState::Running {
                 group.place = SyncState::Idle;
                 if group.appends > 0 || group.has_rolled {
@@ -421,10 +421,10 @@ impl Core {
         before
     }
 
-    /// Asks for nothing more. The syncer may hold this, so this must not hold the syncer for ever.
+    /// Releases the syncer, to break the reference cycle through its queue.
     pub(super) fn leave_syncer(&self) {
         let syncer = self.group.lock().syncer.take();
-        // It may be the last one who has it, and wait for what it was asked for.
+        // Dropping the last handle waits for pending syncs, so the lock is released first.
         drop(syncer);
     }
 
@@ -458,7 +458,7 @@ impl Core {
         self.schedule_sync(&mut group);
     }
 
-    /// Sees to it that the syncer comes when it should.
+    /// Schedules a sync according to the group commit thresholds.
     fn schedule_sync(self: &Arc<Self>, group: &mut Group) {
         let Some(syncer) = &group.syncer else { return };
         let target = || Arc::clone(self) as Arc<dyn SyncTarget>;
@@ -479,7 +479,7 @@ impl Core {
                 group.place = SyncState::Queued;
                 syncer.sync_soon(target());
             }
-            // Whoever runs looks again when he is done.
+            // A running sync reschedules when it finishes.
             _ => {}
         }
     }
@@ -517,7 +517,7 @@ impl SyncTarget for Core {
             (group.place, group.appends, group.bytes) = (SyncState::Running, 0, 0);
             let has_rolled = std::mem::take(&mut group.has_rolled);
             drop(group);
-            // A failure is noted, and told to those who wait.
+            // A failure is recorded and reported through the tickets.
             let _ = self.sync_group(has_rolled);
             self.notify();
             group = self.group.lock();
@@ -528,7 +528,7 @@ impl SyncTarget for Core {
             if group.syncer.is_some() {
                 return self.schedule_sync(&mut group);
             }
-            // The log was let go of meanwhile, and nobody else comes for what was appended last.
+            // The log was dropped during the sync, so this thread must sync the last appends.
         }
     }
 }

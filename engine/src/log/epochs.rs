@@ -1,9 +1,9 @@
-//! Which leader epoch began at which offset (Kafka's LeaderEpochFileCache, without its file).
+//! Leader epochs and their start offsets (Kafka's LeaderEpochFileCache, without the file).
 
 use super::checkpoint::{LeaderEpochCheckpoint, LeaderEpochEntry, assign};
 use crate::types::Offset;
 
-/// A leader epoch or its start offset is negative, which Kafka's IllegalArgumentException says.
+/// A negative leader epoch or start offset (IllegalArgumentException in Kafka).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("leader epoch {epoch} cannot begin at offset {start_offset}: neither may be negative")]
 pub struct NegativeEpoch {
@@ -13,27 +13,27 @@ pub struct NegativeEpoch {
     pub start_offset: Offset,
 }
 
-/// Where an epoch ends (Kafka's EpochEndOffset in an answer to OffsetsForLeaderEpoch).
+/// The end of an epoch (Kafka's EpochEndOffset in an OffsetsForLeaderEpoch response).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EpochEndOffset {
     /// The epoch that the offset belongs to: the one asked for, or the largest below it.
     pub epoch: i32,
-    /// Offset behind its last record.
+    /// Offset after its last record.
     pub end_offset: Offset,
 }
 
-/// The leader epochs of one partition. Nothing here writes: each change says whether the file has to be written anew,
-/// and with [`assign`](Self::assign) and [`clear`](Self::clear) Kafka has it on disk before it goes on.
+/// The leader epochs of one partition. This type does no I/O: each change returns whether the file must be rewritten.
+/// Kafka syncs the file immediately after [`assign`](Self::assign) and [`clear`](Self::clear).
 ///
-/// Memory: 16 bytes an epoch. Look-ups take the logarithm of their number.
+/// Memory: 16 bytes per epoch. Lookups are O(log n).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LeaderEpochFileCache {
-    /// Strictly rising in both numbers.
+    /// Strictly ascending in both numbers.
     entries: Vec<LeaderEpochEntry>,
 }
 
 impl LeaderEpochFileCache {
-    /// What a checkpoint file holds.
+    /// Creates a cache from a parsed checkpoint file.
     pub fn from_checkpoint(checkpoint: LeaderEpochCheckpoint) -> Self {
         Self { entries: checkpoint.entries }
     }
@@ -43,13 +43,13 @@ impl LeaderEpochFileCache {
         LeaderEpochCheckpoint { entries: self.entries.clone(), dropped: 0 }.encode()
     }
 
-    /// The epochs, rising in epoch and in start offset.
+    /// The epochs, ascending in epoch and in start offset.
     pub fn entries(&self) -> &[LeaderEpochEntry] {
         &self.entries
     }
 
-    /// Notes that `epoch` has written a batch at `start_offset`. Nothing happens if it is the latest epoch and began
-    /// there or earlier; else the later entries that contradict it go. Returns whether something changed.
+    /// Records that `epoch` wrote a batch at `start_offset`, removing later entries that conflict. Does nothing if it
+    /// is the latest epoch and started at or before that offset. Returns whether anything changed.
     ///
     /// # Errors
     /// [`NegativeEpoch`].
@@ -113,8 +113,8 @@ impl LeaderEpochFileCache {
         changed
     }
 
-    /// Makes the log begin at `start_offset`: of the epochs that began there or below, the last is kept, with that
-    /// start. Returns whether something changed.
+    /// Moves the log start to `start_offset`. Of the epochs that start at or before it, only the last is kept, with
+    /// that start offset. Returns whether anything changed.
     pub fn truncate_from_start(&mut self, start_offset: Offset) -> bool {
         let up_to = self.entries.partition_point(|entry| entry.start_offset <= start_offset);
         let Some(last) = up_to.checked_sub(1) else { return false };

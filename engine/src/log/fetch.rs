@@ -1,4 +1,4 @@
-//! Fetching as consumers do: what they may see, and which transactions in it were aborted.
+//! Consumer fetches: isolation levels and aborted transactions.
 
 use std::ops::Deref;
 
@@ -9,12 +9,13 @@ use crate::io::Region;
 use crate::producer_state::{AbortedTransaction, CommittedRecords, Isolation};
 use crate::types::Offset;
 
-/// How much a fetch may return.
+/// Size limits for a fetch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FetchLimits {
-    /// Most bytes (`max.partition.fetch.bytes`). Default 1 MiB.
+    /// Maximum size in bytes (`max.partition.fetch.bytes`). Default 1 MiB.
     pub bytes_max: u32,
-    /// Whether the first batch comes whole even if it is larger, so that a reader gets on. Default true.
+    /// Whether to return the whole first batch even if it is larger, so that the consumer makes progress. Default
+    /// true.
     pub at_least_one: bool,
 }
 
@@ -24,18 +25,18 @@ impl Default for FetchLimits {
     }
 }
 
-/// What a fetch gives: whole batches as they lie in the log, aborted ones and markers among them, and what a consumer
-/// needs to leave those out.
+/// The result of a fetch: batches as stored, including aborted ones and markers, and the information needed to filter
+/// them.
 #[derive(Clone, Debug)]
 pub struct Fetch {
     /// The bytes, and the offsets that bounded the log.
     pub read: LogRead,
-    /// The offset that was asked for.
+    /// The requested offset.
     pub fetch_offset: Offset,
-    /// Which records were asked for.
+    /// The requested isolation level.
     pub isolation: Isolation,
-    /// Transactions with data in the bytes that were aborted, in the order of their markers; a few more may be among them.
-    /// Empty in [`ReadUncommitted`](Isolation::ReadUncommitted).
+    /// The aborted transactions with data in the fetched bytes, in marker order, and possibly a few more. Empty for
+    /// [`ReadUncommitted`](Isolation::ReadUncommitted).
     pub aborted_transactions: Vec<AbortedTransaction>,
 }
 
@@ -48,7 +49,7 @@ impl Deref for Fetch {
 }
 
 impl Fetch {
-    /// The records that a consumer gets of it.
+    /// The records that a consumer would receive.
     pub fn records(&self) -> CommittedRecords<Region> {
         let aborted =
             self.aborted_transactions.iter().map(|aborted| (aborted.producer_id, aborted.first_offset));
@@ -57,14 +58,14 @@ impl Fetch {
 }
 
 impl Log {
-    /// Reads as a consumer does, from the batch that holds `offset`, or the first one above it, bytes of one segment: below
-    /// the high watermark, or below the last stable offset.
+    /// Fetches from one segment, starting at the first batch that ends at or after `offset`. Stops at the high
+    /// watermark, or at the last stable offset for `ReadCommitted`.
     ///
-    /// Cost: as [`read`](Self::read), and for `ReadCommitted` a search in the transaction index of this segment, and of
-    /// later ones until one says that everything before was decided.
+    /// Cost: that of [`read`](Self::read). `ReadCommitted` also searches the transaction indexes from this segment
+    /// on, until an entry shows that all fetched transactions were decided.
     ///
     /// # Errors
-    /// As [`read`](Self::read); [`Error::Index`] for a transaction index that cannot be read.
+    /// Like [`read`](Self::read); [`Error::Index`] for a transaction index that cannot be read.
     pub fn fetch(&self, offset: Offset, limits: &FetchLimits, isolation: Isolation) -> Result<Fetch, Error> {
         let held = self.snapshot();
         let offsets = held.offsets();
@@ -76,10 +77,10 @@ impl Log {
 }
 
 impl HeldLog {
-    /// As [`Log::fetch`], of this moment.
+    /// Like [`Log::fetch`], on this snapshot.
     ///
     /// # Errors
-    /// As there. An offset outside the log fetches nothing.
+    /// The same errors as the corresponding method of [`Log`], except that an offset outside the log returns no data.
     pub fn fetch(&self, offset: Offset, limits: &FetchLimits, isolation: Isolation) -> Result<Fetch, Error> {
         let up_to = match isolation {
             Isolation::ReadUncommitted => ReadUpTo::HighWatermark,
@@ -129,7 +130,7 @@ impl HeldLog {
         let mut found = Vec::new();
         for segment in &segments[first..] {
             for mut aborted in segment.aborted_transactions_from(start)? {
-                // Brokers that followed may have written more, by transactions that began later (H-3).
+                // A follower may have written a higher value, based on transactions that began later.
                 aborted.last_stable_offset = aborted.last_stable_offset.min(aborted.last_offset.next());
                 if aborted.first_offset < end {
                     found.push(aborted);

@@ -1,4 +1,4 @@
-//! Ending transactions on a partition: what its leader does with the markers of a WriteTxnMarkers request.
+//! The leader's handling of the markers in a WriteTxnMarkers request.
 
 use super::append::AppendError;
 use super::partition::Log;
@@ -10,21 +10,21 @@ use crate::segment::BatchFacts;
 use crate::sync::Ticket;
 use crate::types::Offset;
 
-/// A marker that a coordinator wants to be written.
+/// A marker to write for a coordinator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MarkerRequest {
-    /// What it says.
+    /// The marker.
     pub marker: TransactionMarker,
-    /// Version of transactions that the producer uses: 0, 1 or 2. A request that does not say it means 0.
+    /// The producer's transaction version: 0, 1 or 2. Use 0 if the request has none.
     pub transaction_version: i16,
 }
 
-/// What became of markers.
+/// The result of appending markers.
 #[derive(Debug)]
 pub struct MarkersAppended {
-    /// For each marker, in order, its offset or why it was refused.
+    /// For each marker, in order, its offset or why it was rejected.
     pub results: Vec<Result<Offset, ProducerRejection>>,
-    /// Done once the accepted ones are as durable as the log's mode promises; `None` where there are none.
+    /// Completes when the accepted markers are durable according to the log's mode. `None` if all were rejected.
     pub ticket: Option<Ticket>,
 }
 
@@ -54,16 +54,16 @@ impl MarkerBuffers {
 }
 
 impl Log {
-    /// Appends markers as the leader, those that the rules allow (KIP-98, KIP-1228): one that ends no transaction is
-    /// written all the same, so that whoever sends it again gets the same answer. Markers of several producers are written
-    /// together; where one producer has several, each follows the one before.
+    /// Appends the markers that pass validation (KIP-98, KIP-1228), as the leader. A marker that ends no transaction
+    /// is still written, so a retry gets the same answer. Markers of different producers share a write, and those of
+    /// one producer are written in order.
     ///
-    /// Cost of each: a look-up, 78 bytes encoded, their checksum; of all: one write, and one more for the transaction index
-    /// where some end by ABORT.
+    /// Cost: a lookup and a 78-byte batch per marker, one write in total, and one more for the transaction index if
+    /// any marker is an ABORT.
     ///
     /// # Errors
-    /// [`AppendError`], if the log takes nothing or cannot be written to. Some of the markers may be in it then; sending all of
-    /// them again is harmless.
+    /// [`AppendError`] if the log cannot be written. Some markers may have been appended; retrying all of them is
+    /// safe.
     pub fn append_markers(
         &self,
         markers: &[MarkerRequest],
@@ -77,8 +77,7 @@ impl Log {
         Ok(appended)
     }
 
-    /// As [`append_markers`](Self::append_markers), and leaves it to the caller to bring them to the device where the mode is to
-    /// do that at once.
+    /// Like [`append_markers`](Self::append_markers), but the caller must sync in `EachAppend` mode.
     pub(crate) fn write_markers(
         &self,
         markers: &[MarkerRequest],

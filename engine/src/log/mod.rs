@@ -1,5 +1,4 @@
-//! One partition's log: its settings, what a leader and a follower accept, its leader epochs; and the log itself, seen
-//! at one moment.
+//! The log of one partition: appends, reads, truncation, retention and recovery. Start with [`Log::open`].
 
 mod abort_counts;
 mod addresses;
@@ -35,7 +34,9 @@ pub(crate) use replace::LastRecord;
 
 pub use self::core::LogOwner;
 pub use append::{AppendError, AppendInfo, Appended, CoordinatorRecord, LeaderRequest};
-pub use checkpoint::{CheckpointFault, LeaderEpochCheckpoint, LeaderEpochEntry};
+#[doc(hidden)]
+pub use checkpoint::CheckpointError as CheckpointFault;
+pub use checkpoint::{CheckpointError, LeaderEpochCheckpoint, LeaderEpochEntry};
 pub use config::{CleanupPolicy, LogConfig};
 pub use epochs::LeaderEpochFileCache;
 pub use fetch::{Fetch, FetchLimits};

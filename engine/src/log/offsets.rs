@@ -4,12 +4,12 @@ use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 
 use crate::types::Offset;
 
-/// The offsets that bound a log, all of one moment and in this order.
+/// A consistent set of a log's offsets. The fields are in ascending order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogOffsets {
     /// The smallest offset that may be read.
     pub log_start_offset: Offset,
-    /// Below it every transaction is decided, and its marker replicated.
+    /// Every transaction below this offset is decided, and its marker is replicated.
     pub last_stable_offset: Offset,
     /// Records below it are known to be replicated.
     pub high_watermark: Offset,
@@ -17,7 +17,7 @@ pub struct LogOffsets {
     pub log_end_offset: Offset,
 }
 
-/// They are changed by one thread at a time. Readers take no lock: whoever meets a change looks again.
+/// A sequence lock: one writer at a time, and readers that retry instead of blocking.
 #[derive(Debug)]
 pub(super) struct PublishedOffsets {
     /// Odd while a change is being made.
@@ -28,7 +28,7 @@ pub(super) struct PublishedOffsets {
     log_end: AtomicI64,
 }
 
-/// Looks before a reader lets others go first: the thread that makes the change may need the processor.
+/// Attempts before a reader yields, in case the writer needs the CPU.
 const SPINS: u32 = 64;
 
 impl PublishedOffsets {
@@ -65,7 +65,7 @@ impl PublishedOffsets {
         }
     }
 
-    /// The log end alone; what lies below it can be read.
+    /// The log end offset alone. Everything below it is readable.
     pub(super) fn log_end(&self) -> Offset {
         Offset(self.log_end.load(Ordering::Acquire))
     }

@@ -1,11 +1,12 @@
-//! Opening a log to go on with it, after a clean stop or another one (Kafka's LogLoader).
+//! Opening and recovering a log (Kafka's LogLoader).
 //!
-//! 1. Leftovers are tidied up: `.deleted` and `.cleaned` files go, `.swap` files take the place of what they cover.
-//! 2. A segment without its index files, or with a transaction index of another, is recovered.
-//! 3. After an unclean stop so is every segment from the one that holds the recovery point on. The first one that has to
-//!    be cut is the last of the log.
-//! 4. Leader epochs and producer snapshots beyond the end go; the producer state is made from the newest snapshot and
-//!    the batches behind it.
+//! 1. `.deleted` and `.cleaned` files are removed, and `.swap` files replace the segments that they cover.
+//! 2. A segment is recovered if its index files are missing or contradict its batches.
+//! 3. After an unclean shutdown, so is every segment from the one that holds the recovery point. The first of these
+//!    that must be truncated becomes the last segment.
+//! 4. Overlapping segments are repaired.
+//! 5. Leader epochs and producer snapshots after the log end are removed. The producer state is rebuilt from the
+//!    newest snapshot and the batches after it.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -33,45 +34,45 @@ use crate::error::Error;
 use crate::io::{EntryKind, Storage};
 use crate::producer_state::ProducerStateManager;
 use crate::segment::{
-    Cut, NeedsRecovery, RebuildFiles, RecoveryFault, Segment, SegmentConfig, SegmentFileKind,
+    Cut, NeedsRecovery, RebuildFiles, RecoveryError, Segment, SegmentConfig, SegmentFileKind,
     SegmentFileName, SegmentFileState, SegmentWriter,
 };
 use crate::types::{Offset, TopicPartition};
 
-/// What the root's files say of a partition, and the time.
+/// A partition's entries in the log directory's checkpoint files, and the current time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LogState {
-    /// Whether the root was cleanly shut down.
+    /// Whether the log directory was cleanly shut down.
     pub clean_shutdown: bool,
-    /// The recovery point: 0 where none is known.
+    /// The recovery point: 0 if none is known.
     pub recovery_point: Offset,
     /// The log start, if the checkpoint names the partition.
     pub log_start_offset: Option<Offset>,
     /// The high watermark, if the checkpoint names the partition.
     pub high_watermark: Option<Offset>,
-    /// Whether a log that ends below its log start may be emptied, as a broker does without asking.
+    /// Whether a log that ends below its log start offset may be emptied, as a broker always does.
     pub may_reset: bool,
-    /// The time, ms since the epoch.
+    /// The current Unix time in ms.
     pub now_ms: i64,
 }
 
-/// What opening a log took.
+/// A report of the recovery that opening a log needed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LogRecovery {
-    /// Files of unfinished work that were removed or renamed, by name.
+    /// The names of leftover or redundant files that were removed or renamed.
     pub tidied: Vec<String>,
     /// Segments that were recovered, in order.
     pub segments: Vec<SegmentRecovery>,
-    /// Base offsets of segments that went because they lie behind a cut.
+    /// Base offsets of the segments that were deleted because an earlier one was truncated.
     pub dropped: Vec<Offset>,
     /// Whether the log ended below its log start, and was emptied.
     pub was_reset: bool,
-    /// How the producer state was made.
+    /// How the producer state was rebuilt.
     pub producers: ProducerReport,
     /// Whether leader epochs were changed.
     pub epochs_changed: bool,
-    /// Whether a sync had failed since the log was opened the last time: then everything from the recovery point on was
-    /// written again, since the page cache may have shown what the device never got.
+    /// Whether a sync failed when the log was last open. If so, everything from the recovery point on was rewritten,
+    /// because the page cache may have held data that never reached the disk.
     pub sync_had_failed: bool,
 }
 
@@ -80,22 +81,22 @@ pub struct LogRecovery {
 pub struct SegmentRecovery {
     /// Its base offset.
     pub base_offset: Offset,
-    /// Why it was looked at.
+    /// The reason for the recovery.
     pub why: RecoveryReason,
     /// Batches that were kept.
     pub batches: u64,
-    /// What was cut off.
+    /// A truncation made by recovery.
     pub cut: Option<Cut>,
-    /// Whether segments behind it were kept although it was cut: offsets are missing between them (H-5).
+    /// Whether the segment was truncated but later ones were kept, leaving an offset gap.
     pub leaves_gap: bool,
 }
 
-/// Why a segment was recovered.
+/// The reason why a segment was recovered.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum RecoveryReason {
-    /// It may hold what was never brought to the device.
-    #[error("after an unclean stop it may hold what is not on the device")]
+    /// It may hold unflushed data.
+    #[error("it may hold unflushed data after an unclean shutdown")]
     Unclean,
     /// An index file is missing or cannot be used.
     #[error(transparent)]
@@ -103,14 +104,14 @@ pub enum RecoveryReason {
     /// Its time index is missing, without which a broker finds no timestamps in it.
     #[error("the time index is missing")]
     NoTimeIndex,
-    /// Its last batch is not whole, although the log was closed.
-    #[error("its last batch is not whole, although the log was cleanly closed")]
+    /// Its last batch is incomplete despite a clean shutdown.
+    #[error("its last batch is incomplete despite a clean shutdown")]
     TornTail,
-    /// Its offset index has entries of batches that are not there.
-    #[error("its offset index is not of its batches")]
+    /// Its offset index refers to batches that do not exist.
+    #[error("its offset index does not match its batches")]
     WrongIndex,
-    /// It is a part of one whose offsets went out of reach.
-    #[error("it is a part of a segment whose offsets went out of reach of its base offset")]
+    /// It was split from a segment whose relative offsets overflowed.
+    #[error("it was split from a segment whose relative offsets overflowed")]
     Split,
     /// An index file has entries that the batches contradict, or lacks its last entry.
     #[error("its {} file does not match its batches", .0.suffix())]
@@ -130,14 +131,14 @@ impl LogRecovery {
 }
 
 impl Log {
-    /// Opens a partition's folder, which is made if it is not there, and recovers it as far as it must. Nobody else may
-    /// have it open.
+    /// Opens or creates a partition directory, and recovers the log if necessary. The caller must have exclusive
+    /// access. Index files that contradict their segment are rebuilt, and overlapping segments are repaired.
     ///
-    /// Cost after a clean stop: a look at the headers of the last segment behind its last index entry. Else one pass
-    /// over the segments from the recovery point on.
+    /// Cost: after a clean shutdown, the end of each segment and of its indexes. Otherwise also one pass over the
+    /// segments from the recovery point on.
     ///
     /// # Errors
-    /// [`Error::Config`]; [`Error::Io`]; [`Error::Corrupt`] for what a broker would not start with either;
+    /// [`Error::Config`]; [`Error::Io`]; [`Error::Corrupt`] for corruption that would also stop a broker;
     /// [`Error::Checkpoint`] for malformed leader epochs; [`Error::EndsBelowLogStart`].
     pub fn open(
         storage: Arc<dyn Storage>,
@@ -152,7 +153,7 @@ impl Log {
             Err(e) if e.kind() == ErrorKind::AlreadyExists => false,
             Err(e) => return Err(Error::io("create", directory)(e)),
         };
-        // Whoever made it may not have got as far as this.
+        // The process that created the directory may have crashed before this sync.
         if let Some(root) = directory.parent().filter(|_| is_new || !state.clean_shutdown) {
             storage.sync_directory(root).map_err(Error::sync(root))?;
         }
@@ -164,14 +165,14 @@ impl Log {
         };
         open().inspect_err(|error: &Error| {
             if error.is_failed_sync() {
-                // Should that fail, too, the error at hand is the one to be told.
+                // If this fails too, the original error matters more.
                 let _ = note_failed_sync(&*storage, directory);
             }
         })
     }
 }
 
-/// A log on its way to being open.
+/// The state of a log while it is being opened.
 struct LogLoader {
     storage: Arc<dyn Storage>,
     directory: PathBuf,
@@ -196,7 +197,7 @@ impl LogLoader {
         state: LogState,
     ) -> Result<Self, Error> {
         let sync_had_failed = is_failed_sync_noted(&*storage, directory)?;
-        // Nobody can have closed it in order since.
+        // A failed sync rules out a clean shutdown.
         let state = LogState { clean_shutdown: state.clean_shutdown && !sync_had_failed, ..state };
         let tidied = tidy_up(&storage, directory)?;
         let report = LogRecovery { tidied, sync_had_failed, ..LogRecovery::default() };
@@ -239,7 +240,7 @@ impl LogLoader {
         })
     }
 
-    /// Opens every segment and looks which cannot be used.
+    /// Opens every segment and finds those that need recovery.
     fn load_segments(&mut self) -> Result<(), Error> {
         let entries = self.storage.list(&self.directory).map_err(Error::io("list", &self.directory))?;
         let mut kinds: BTreeMap<Offset, Vec<SegmentFileKind>> = BTreeMap::new();
@@ -248,7 +249,7 @@ impl LogLoader {
             let Some(name) = name.filter(|name| name.state == SegmentFileState::Live) else { continue };
             if !matches!(entry.kind, EntryKind::File { .. }) {
                 // Without it the log would not be complete, and its offsets be given out again.
-                let reason = "no regular file, but with the name of a segment's".to_owned();
+                let reason = "it is named like a segment file but is not a regular file".to_owned();
                 return Err(Error::NotRead { path: self.directory.join(&entry.name), reason });
             }
             kinds.entry(name.offset).or_default().push(name.kind);
@@ -282,7 +283,7 @@ impl LogLoader {
         Ok(())
     }
 
-    /// Recovers what has to be. Where a segment had to be split, begins again with its parts.
+    /// Recovers the segments that need it, starting over after a split or an overlap repair.
     fn recover(&mut self) -> Result<(), Error> {
         let mut unclean_from = self.state.recovery_point;
         loop {
@@ -298,7 +299,7 @@ impl LogLoader {
                 Some(split_at) => {
                     let parts = split(&self.storage, &self.directory, &self.segments[split_at])?;
                     self.needs.extend(parts.iter().map(|base| (*base, RecoveryReason::Split)));
-                    // What was recovered before needs no second look.
+                    // Earlier segments are already recovered.
                     unclean_from = unclean_from.max(self.segments[split_at].base_offset());
                     self.load_segments()?;
                 }
@@ -347,7 +348,7 @@ impl LogLoader {
                 break;
             }
             if cut {
-                // Snapshots behind what was cut hold producers of records that are gone.
+                // Snapshots after what was truncated hold producers of records that are gone.
                 self.remove_snapshots_above(base_offset)?;
             }
         }
@@ -357,7 +358,7 @@ impl LogLoader {
         let segment = &self.segments[last];
         let (end, position) = segment.end()?;
         let index = segment.offset_index()?;
-        // After a clean stop a batch that is not whole is nobody's, and nothing may be appended behind it.
+        // Nothing may be appended after an incomplete batch.
         let why = if position < segment.size() {
             RecoveryReason::TornTail
         } else if segment.is_index_wrong() || !index.is_empty() && index.last_offset() >= end {
@@ -370,7 +371,7 @@ impl LogLoader {
         Ok(whole.map_or(Some(last), |_| None))
     }
 
-    /// Recovers one segment; whether it was cut. `None` if it has to be split.
+    /// Recovers one segment; whether it was truncated. `None` if it has to be split.
     fn recover_segment(
         &mut self,
         number: usize,
@@ -380,7 +381,7 @@ impl LogLoader {
         let segment = Arc::clone(&self.segments[number]);
         let base_offset = segment.base_offset();
         let log_start = self.log_start();
-        // What is known of producers where the segment begins, without touching the snapshots behind.
+        // The producer state at the start of the segment. Later snapshots are left alone.
         let mut producers = ProducerStateManager::new(self.config.producer_id_expiration_ms);
         if self.writer.producers.map_end_offset() == base_offset && number > 0 {
             producers = self.writer.producers.clone();
@@ -399,7 +400,7 @@ impl LogLoader {
             && base_offset > log_start
             && !list_snapshots(&*self.storage, &self.directory)?.contains(&base_offset)
         {
-            // That behind the segment before is of another offset, where offsets are missing in between.
+            // After an offset gap, the previous segment's snapshot has a different offset.
             write_snapshot(&*self.storage, &self.directory, base_offset, &producers.snapshot())?;
         }
         let epochs = &mut self.writer.epochs;
@@ -417,8 +418,8 @@ impl LogLoader {
         });
         let rebuilt = match walked {
             Ok(rebuilt) => rebuilt,
-            Err(RecoveryFault::OffsetOverflow { .. }) => return Ok(None),
-            Err(RecoveryFault::Other(error)) => return Err(error),
+            Err(RecoveryError::OffsetOverflow { .. }) => return Ok(None),
+            Err(RecoveryError::Other(error)) => return Err(error),
         };
         if rebuilt.is_cut() && matches!(why, RecoveryReason::IndexMismatch(_)) {
             // A broker would keep this segment, and a bad index is no reason to lose the records after a corrupt batch.
@@ -427,7 +428,7 @@ impl LogLoader {
             return Ok(Some(false));
         }
         if is_unclean && rebuilt.is_cut() {
-            // Before the cut: a start after a crash in between would find nothing wrong, and keep them behind a gap.
+            // Delete first: after a crash between the two steps, recovery would keep the later segments and a gap.
             self.drop_after(number)?;
         }
         let files = if self.report.sync_had_failed && is_unclean {
@@ -466,7 +467,7 @@ impl LogLoader {
         self.state.log_start_offset.map_or(first, |start| start.max(first))
     }
 
-    /// Lets go of the segments behind one that is cut.
+    /// Deletes the segments after one that is being truncated.
     fn drop_after(&mut self, number: usize) -> Result<(), Error> {
         let gone = self.segments.split_off(number + 1);
         if gone.is_empty() {

@@ -1,4 +1,4 @@
-//! One partition's log as it is written to (Kafka's UnifiedLog and LocalLog).
+//! The writable log of one partition (Kafka's UnifiedLog and LocalLog).
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
@@ -22,12 +22,13 @@ use crate::types::{Offset, ProducerId, TopicPartition};
 
 /// One partition's log, shared by all threads that use it.
 ///
-/// One thread at a time changes it; the others wait their turn. Reading waits for nobody and holds nobody up: a read
-/// goes by a list of segments that is never changed, only replaced, and what it returns are shared bytes of mapped
-/// files.
+/// Writes are serialized by a lock. Reads do not take that lock and are zero-copy: they use an immutable list of
+/// segments and return bytes of mapped files.
 ///
-/// After a failed write or sync the log takes no more changes ([`Error::Poisoned`]) until it is opened again; what was
-/// there before can still be read. What an append promises is set by [`set_durability`](Self::set_durability).
+/// After a failed write or sync, the log rejects changes with [`Error::Poisoned`] until it is reopened, but stays
+/// readable. An operation that fails only because a file cannot be opened, as with EMFILE, can be retried unless it
+/// was already half done; see [`is_poisoned`](Self::is_poisoned). [`set_durability`](Self::set_durability) sets the
+/// guarantee that an append gives.
 #[derive(Debug)]
 pub struct Log {
     pub(super) core: Arc<Core>,
@@ -38,18 +39,20 @@ pub struct Log {
 impl Log {
     // ---- durability ----
 
-    /// Says what an append promises from now on. In the modes that are synced, everything that is in the log is brought to
-    /// the device first. With a syncer, segments that are rolled are flushed in the background, in any mode
-    /// ([`flush`](Self::flush)): the recovery point moves then, and a start after a crash has less to look at.
+    /// Sets the durability of future appends. Switching to a synced mode first syncs the log. With a syncer, rolled
+    /// segments are [flushed](Self::flush) in the background in any mode, which advances the recovery point and
+    /// shortens crash recovery.
     ///
     /// # Errors
     /// [`Error::Config`] for [`Durability::Group`] without a syncer; [`Error::Io`]; [`Error::Poisoned`]
     pub fn set_durability(&self, durability: Durability, syncer: Option<Arc<Syncer>>) -> Result<(), Error> {
         if matches!(durability, Durability::Group(_)) && syncer.is_none() {
-            return Err(Error::Config { reason: "a log in groups needs a syncer".to_owned() });
+            return Err(Error::Config {
+                reason: "Durability::Group needs a Syncer; pass one to set_durability".to_owned(),
+            });
         }
         let before = self.change(|_| {
-            // What was appended under the mode before may be waited for by nobody's sync otherwise.
+            // Otherwise tickets from the previous mode might never complete.
             if durability.is_synced() || self.core.durability().is_synced() {
                 self.core.sync_to(self.log_end_offset())?;
             }
@@ -59,35 +62,34 @@ impl Log {
         Ok(())
     }
 
-    /// What an append promises.
+    /// The durability mode.
     pub fn durability(&self) -> Durability {
         self.core.durability()
     }
 
-    /// Below it all batches are on the device, and a start after a power loss finds them. Never above the log end.
+    /// All batches below this offset survive a power loss. It never exceeds the log end offset.
     pub fn durable_offset(&self) -> Offset {
         self.core.durable_offset()
     }
 
-    /// Brings all batches to the device, which is what tickets wait for. Unlike [`flush`](Self::flush) it leaves the
-    /// indexes to a start after a crash, and the recovery point where it is: one sync in most cases. Appends go on
-    /// meanwhile.
+    /// Syncs all batches and completes their tickets, usually with one `fdatasync`. Unlike [`flush`](Self::flush), it
+    /// neither syncs the indexes nor advances the recovery point. Appends can run concurrently.
     ///
     /// # Errors
-    /// [`Error::Io`]; the log is poisoned then, since nobody knows what the device has. [`Error::Poisoned`]
+    /// [`Error::Io`], which poisons the log if a sync failed; [`Error::Poisoned`].
     pub fn sync(&self) -> Result<(), Error> {
         let synced = self.core.sync_to(self.log_end_offset());
         self.core.notify();
         synced
     }
 
-    /// Lets the device begin with what is not on it yet, without waiting: before several logs are [synced](Self::sync).
+    /// Starts writing dirty pages without waiting. Call it on several logs before [syncing](Self::sync) them.
     pub fn start_writeback(&self) {
         SyncTarget::start_writeback(&*self.core);
     }
 
-    /// Says who keeps its recovery point in a file; the first one that says so counts. Without one, whoever opens the log
-    /// after a crash must not be told of a recovery point above what a truncation left.
+    /// Sets the keeper of this log's checkpoints. Only the first call has an effect. Without an owner, the caller
+    /// must lower any stored recovery point after a truncation.
     pub fn set_owner(&self, owner: Arc<dyn LogOwner>) {
         self.core.owner.lock().get_or_insert(owner);
     }
@@ -97,12 +99,12 @@ impl Log {
         &self.core.topic_partition
     }
 
-    /// Where it is stored.
+    /// The storage that holds the log.
     pub fn storage(&self) -> Arc<dyn Storage> {
         Arc::clone(&self.core.storage)
     }
 
-    /// Its folder.
+    /// The partition directory.
     pub fn directory(&self) -> PathBuf {
         self.core.view.load().directory.clone()
     }
@@ -127,39 +129,38 @@ impl Log {
         self.offsets().high_watermark
     }
 
-    /// Below it every transaction is decided, and its marker replicated: up to here a
-    /// [`ReadCommitted`](crate::producer_state::Isolation::ReadCommitted) reader sees. From the log start to the high
-    /// watermark.
+    /// The limit for [`ReadCommitted`](crate::producer_state::Isolation::ReadCommitted) readers: every transaction
+    /// below it is decided, and its marker is replicated. It is between the log start offset and the high watermark.
     pub fn last_stable_offset(&self) -> Offset {
         self.offsets().last_stable_offset
     }
 
-    /// The open transactions, by rising first offset.
+    /// The open transactions, by ascending first offset.
     pub fn ongoing_transactions(&self) -> Vec<OngoingTransaction> {
         self.lock().producers.ongoing_transactions().collect()
     }
 
-    /// Everything below it is on the device, indexes too.
+    /// All batches and index entries below this offset are durable.
     pub fn recovery_point(&self) -> Offset {
         self.core.recovery_point()
     }
 
-    /// Bytes of all segments.
+    /// The total size of the segments in bytes.
     pub fn size(&self) -> u64 {
         self.core.view.load().segments.iter().map(|segment| segment.size()).sum()
     }
 
-    /// How many segments there are.
+    /// The number of segments.
     pub fn segments_count(&self) -> usize {
         self.core.view.load().segments.len()
     }
 
-    /// Base offsets of the segments, rising.
+    /// Base offsets of the segments, ascending.
     pub fn segment_base_offsets(&self) -> Vec<Offset> {
         self.core.view.load().segments.iter().map(|segment| segment.base_offset()).collect()
     }
 
-    /// Whether a write or a sync failed, so that nothing more is taken.
+    /// Whether the log rejects changes because a write or sync failed.
     pub fn is_poisoned(&self) -> bool {
         self.core.is_poisoned()
     }
@@ -169,25 +170,26 @@ impl Log {
         self.lock().epochs.clone()
     }
 
-    /// A copy of what is known of producers.
+    /// A copy of the producer state.
     pub fn producer_state(&self) -> ProducerStateManager {
         self.lock().producers.clone()
     }
 
-    /// Forgets producers and verifications that have been idle for `producer.id.expiration.ms`; says how many producers. To
-    /// be called every ten minutes or so.
+    /// Removes producers and verifications that have been idle for `producer.id.expiration.ms`, and returns the
+    /// number of producers. Call it about every ten minutes.
     pub fn remove_expired_producers(&self, now_ms: i64) -> usize {
         self.lock().producers.remove_expired(now_ms)
     }
 
-    /// Whether a client's batch that begins a transaction must bring a guard
-    /// (`transaction.partition.verification.enable`). Off at first.
+    /// Sets whether a client batch that starts a transaction needs a verification guard
+    /// (`transaction.partition.verification.enable`). Default false.
     pub fn set_transaction_verification(&self, is_on: bool) {
         self.lock().producers.set_transaction_verification(is_on);
     }
 
-    /// Before a client's batch that begins a transaction: gives the guard that has to come with it once the coordinator
-    /// has said yes; `None` while a transaction of this epoch goes on (`maybeStartTransactionVerification`).
+    /// Starts verifying a client's transaction (`maybeStartTransactionVerification`). Returns the guard to pass with
+    /// the first batch once the coordinator has confirmed, or `None` if a transaction of this epoch is already
+    /// ongoing.
     ///
     /// # Errors
     /// [`ProducerRejection::InvalidProducerEpoch`]
@@ -203,17 +205,16 @@ impl Log {
         producers.start_verification(producer_id, sequence, producer_epoch, supports_epoch_bump, now_ms)
     }
 
-    /// Holds the transaction indexes of the segments from the one that holds `from` on against their batches, by the headers
-    /// alone. Where one would mislead readers, they get the right entries from now on, and the base offset of its segment is
-    /// returned: it lacks entries, or has others. Those that the cleaner left of removed records are no fault. The file of
-    /// the last segment is written anew, since entries may follow; those of others stay as they are until their segments are
-    /// recovered.
+    /// Checks the transaction indexes against the batch headers, starting with the segment that holds `from`. Returns
+    /// the base offsets of segments with missing or wrong entries, and corrects those for readers. Entries for
+    /// records that the cleaner removed are allowed. The active segment's index file is rewritten; the others stay as
+    /// they are until their segments are recovered.
     ///
-    /// For logs that others wrote or copied: an index that is missing looks like a segment without aborted transactions, and
-    /// their records like committed ones.
+    /// Use it on logs that were written or copied by other tools: a missing index makes aborted records appear
+    /// committed.
     ///
     /// # Errors
-    /// [`Error::Io`]; [`Error::Corrupt`] where a batch cannot be read
+    /// [`Error::Io`]; [`Error::Corrupt`] if a batch cannot be read
     pub fn check_transaction_indexes(&self, from: Offset) -> Result<Vec<Offset>, Error> {
         let mut writer = self.lock();
         let view = self.core.view.load_full();
@@ -252,11 +253,11 @@ impl Log {
         self.core.decompressed_bytes_max.store(limits.decompressed_bytes_max, Ordering::Relaxed);
     }
 
-    /// Gives the log other settings, which the next append goes by. The room in the indexes of the last segment stays.
+    /// Changes the settings, starting with the next append. The index capacity of the active segment is unchanged.
     ///
     /// # Errors
-    /// [`ConfigFault`](super::config::ConfigFault) for one that is out of range; nothing changes then.
-    pub fn set_config(&self, config: LogConfig) -> Result<(), super::config::ConfigFault> {
+    /// [`ConfigError`](super::config::ConfigError) for one that is out of range; nothing changes then.
+    pub fn set_config(&self, config: LogConfig) -> Result<(), super::config::ConfigError> {
         config.check()?;
         let mut writer = self.lock();
         if let Some(active) = &mut writer.active {
@@ -268,14 +269,14 @@ impl Log {
     }
 
     pub(super) fn lock(&self) -> MutexGuard<'_, Writer> {
-        // A thread that panicked left the log as after a failed write.
+        // The standard mutex is used for its poisoning: a panic may have left a change half done.
         self.writer.lock().unwrap_or_else(|poisoned| {
             self.core.poison("a thread panicked while it changed the log");
             PoisonError::into_inner(poisoned)
         })
     }
 
-    /// Makes a change. Should it fail because of the storage, no other change is made.
+    /// Runs a change under the writer lock. A storage failure poisons the log unless it is transient.
     pub(super) fn change<T, E: Failure>(
         &self,
         change: impl FnOnce(&mut Writer) -> Result<T, E>,
@@ -299,7 +300,7 @@ impl Log {
         result
     }
 
-    /// Publishes other offsets, and the last stable one by what the writer knows of transactions.
+    /// Publishes new offsets and recomputes the last stable offset.
     pub(super) fn change_offsets(&self, writer: &Writer, change: impl FnOnce(&mut LogOffsets)) {
         let mut offsets = self.offsets();
         change(&mut offsets);
@@ -308,13 +309,12 @@ impl Log {
         self.core.offsets.write(offsets);
     }
 
-    /// Shows other segments to readers.
+    /// Publishes a new segment list to readers.
     pub(super) fn publish(&self, writer: &Writer, segments: Vec<Arc<Segment>>) {
         self.core.view.store(Arc::new(View { directory: writer.directory.clone(), segments }));
     }
 
-    /// Gives the folder another name and takes the log out of use: it is closed without a last flush, since it is about
-    /// to be removed.
+    /// Renames the partition directory ahead of its deletion, and closes the log without flushing.
     ///
     /// # Errors
     /// [`Error::Io`]
@@ -328,7 +328,7 @@ impl Log {
             .inspect_err(|_| self.compaction.reopen())
             .map_err(Error::io("rename", &writer.directory))?;
         writer.active = None;
-        // Whoever still holds the log must not hold the lock of the root with it.
+        // Remaining handles to this log must not keep the log directory locked.
         self.core.owner.lock().take();
         self.core.end();
         writer.directory = to.to_path_buf();
@@ -344,8 +344,8 @@ impl Log {
 
     // ---- high watermark and log start ----
 
-    /// Sets the high watermark, at least the log start and at most the log end, or in the modes that are synced at most
-    /// [`durable_offset`](Self::durable_offset); says what it is now (`updateHighWatermark`).
+    /// Sets and returns the high watermark (`updateHighWatermark`). It is clamped between the log start offset and
+    /// the log end offset, or [`durable_offset`](Self::durable_offset) in the synced modes.
     ///
     /// # Errors
     /// [`Error::NegativeOffset`]
@@ -357,8 +357,9 @@ impl Log {
         Ok(offset)
     }
 
-    /// Raises the high watermark, as a leader does, in the modes that are synced at most to
-    /// [`durable_offset`](Self::durable_offset); says what it was if it changed (`maybeIncrementHighWatermark`).
+    /// Raises the high watermark as a leader does, and returns the old value if it changed
+    /// (`maybeIncrementHighWatermark`). In the synced modes it is limited to
+    /// [`durable_offset`](Self::durable_offset).
     ///
     /// # Errors
     /// [`Error::NegativeOffset`], and [`Error::OffsetOutOfRange`] above the log end.
@@ -390,9 +391,9 @@ impl Log {
         }
     }
 
-    /// Raises the log start: what lies below can no longer be read; says whether it moved. Segments that lie below it
-    /// altogether go with [`delete_old_segments`](Self::delete_old_segments). Nothing is written: a checkpoint
-    /// of the root holds the log start (`maybeIncrementLogStartOffset`).
+    /// Raises the log start offset and returns whether it changed (`maybeIncrementLogStartOffset`). Earlier records
+    /// become unreadable, and [`delete_old_segments`](Self::delete_old_segments) deletes their segments. The new
+    /// offset is persisted by the log directory's checkpoint, not by this call.
     ///
     /// # Errors
     /// [`Error::OffsetOutOfRange`] above the high watermark; [`Error::Io`], where leader epochs cannot be written.
@@ -420,14 +421,14 @@ impl Log {
         Ok(true)
     }
 
-    /// Removes files that were renamed to `.deleted` at least `file.delete.delay.ms` ago; says how many segments went.
-    /// Regions that were read of them stay valid.
+    /// Removes files that were renamed to `.deleted` at least `file.delete.delay.ms` ago, and returns the number of
+    /// segments. Regions of those files stay valid.
     ///
     /// # Errors
     /// [`Error::Io`]: the first failure. Every segment was tried, and those that are left are tried again the next time.
     pub fn remove_deleted(&self, now_ms: i64) -> Result<usize, Error> {
         let mut writer = self.lock();
-        // A clock that was set back keeps no file for longer.
+        // Setting the clock back must not extend the delay.
         let latest_ms = now_ms.saturating_add(writer.config.file_delete_delay_ms);
         let (count, mut result) = (writer.deleted.len(), Ok(()));
         writer.deleted.retain_mut(|(segment, due_ms)| {
@@ -442,7 +443,7 @@ impl Log {
 
     // ---- rolling, flushing, closing ----
 
-    /// Begins a new segment at the log end, unless the last one is empty; says whether it did.
+    /// Starts a new segment at the log end offset unless the active one is empty, and returns whether it did.
     ///
     /// # Errors
     /// [`Error::Io`]
@@ -478,7 +479,7 @@ impl Log {
         let config = writer.active().config().clone();
         let active = writer.active();
         if active.base_offset() == base_offset {
-            // Only an empty one has the base offset that the next one gets: its indexes have no room at all.
+            // The active segment is empty, and its indexes have no capacity.
             let empty = Arc::clone(active.segment());
             writer.active = None;
             segments.pop();
@@ -486,14 +487,13 @@ impl Log {
         } else {
             let sealed = active.seal_in_place()?;
             if self.core.recovery_point() >= base_offset {
-                // A start after a crash does not look at it: the end of its indexes has to be on the device as well.
+                // Recovery will skip this segment, so its closing index entries must be durable.
                 let syncing = self.core.hold_syncs();
                 sealed.flush()?;
                 let view = self.core.view.load();
                 self.core.note_aborts(&syncing, &view, sealed.base_offset(), view.segments.len())?;
             } else if self.core.is_synced() || self.core.durable_offset() >= base_offset {
-                // What is in the new segment must not be on the device before what is in this one: a start after a power
-                // loss would find the one behind a gap in place of the other.
+                // If the new segment became durable before this one, a power loss could leave a gap.
                 let _syncing = self.core.hold_syncs();
                 sealed.sync()?;
             }
@@ -516,11 +516,11 @@ impl Log {
         Ok(())
     }
 
-    /// Brings everything below an offset to the device, indexes too, and the recovery point there. Appends go on
-    /// meanwhile.
+    /// Syncs the batches and indexes below `offset`, and advances the recovery point to it. Appends can run
+    /// concurrently.
     ///
     /// # Errors
-    /// [`Error::Io`]; the log is poisoned then, since nobody knows what the device has. [`Error::Poisoned`]
+    /// [`Error::Io`], which poisons the log if a sync failed; [`Error::Poisoned`].
     pub fn flush(&self, offset: Offset) -> Result<(), Error> {
         self.core.check()?;
         let syncing = self.core.hold_syncs();
@@ -530,11 +530,11 @@ impl Log {
         flushed
     }
 
-    /// Ends the writing: everything is brought to the device, index files are cut to what is in them, the producers are
-    /// written to a snapshot. Reading goes on; a second call does nothing.
+    /// Flushes the log, trims the index files and writes a producer snapshot. The log stays readable. A second call
+    /// does nothing.
     ///
     /// # Errors
-    /// [`Error::Io`]: the root may not be marked as cleanly shut down then. [`Error::Poisoned`]
+    /// [`Error::Io`] or [`Error::Poisoned`]. The caller must then not write the clean shutdown marker.
     pub fn close(&self) -> Result<(), Error> {
         let result = self.change(|writer| {
             let end = self.log_end_offset();
@@ -588,15 +588,15 @@ impl Log {
 impl Drop for Log {
     fn drop(&mut self) {
         if self.core.is_poisoned() {
-            // Whoever opens it again must not find it held: the syncer may have it for a while.
+            // The syncer may keep the core alive, which must not block reopening the log.
             self.core.owner.lock().take();
         }
-        // What waits for the syncer is still brought to the device by it.
+        // The syncer still completes pending syncs.
         self.core.leave_syncer();
     }
 }
 
-/// An error of which some are failures of the storage.
+/// An error type that can wrap a storage failure.
 pub(super) trait Failure: From<Error> {
     /// The error after which the log can no longer be trusted.
     fn of_storage(&self) -> Option<&Error>;

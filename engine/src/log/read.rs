@@ -1,4 +1,4 @@
-//! Reading a log, by any number of threads.
+//! Concurrent reads of a log.
 
 use std::sync::Arc;
 
@@ -11,26 +11,26 @@ use crate::io::Region;
 use crate::segment::{Segment, SegmentRead, TimestampedRecord};
 use crate::types::Offset;
 
-/// Up to where a read goes (Kafka's FetchIsolation).
+/// The upper bound of a read (Kafka's FetchIsolation).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReadUpTo {
-    /// The log end: for followers. In the modes that are synced, what is synced of it.
+    /// The log end offset, for followers. In the synced modes, the durable offset.
     LogEnd,
     /// The high watermark: for consumers.
     HighWatermark,
-    /// The last stable offset: for consumers that read what is committed.
+    /// The last stable offset, for `read_committed` consumers.
     LastStable,
 }
 
-/// What a read gives (Kafka's FetchDataInfo).
+/// The result of a read (Kafka's FetchDataInfo).
 #[derive(Clone, Debug)]
 pub struct LogRead {
-    /// Bytes of one segment from the start of a batch on, shared. That batch may begin below the offset that was asked
-    /// for; the last one may be cut off. None where there is nothing to read.
+    /// Bytes of one segment, not copied, starting at a batch boundary. The first batch may start before the requested
+    /// offset, and the last may be incomplete. Empty if there is nothing to read.
     pub bytes: Region,
-    /// Base offset of the first batch, or the offset that was asked for where there is none.
+    /// The base offset of the first batch, or the requested offset if there is none.
     pub offset: Offset,
-    /// Base offset of its segment, and its byte position there; `None` where there is no batch.
+    /// Base offset of its segment, and its byte position there; `None` if there is no batch.
     pub position: Option<(Offset, u64)>,
     /// Whether the bytes do not hold the whole first batch.
     pub is_first_batch_incomplete: bool,
@@ -38,31 +38,31 @@ pub struct LogRead {
     pub offsets: LogOffsets,
 }
 
-/// A log at one moment: its segments and offsets then. Nothing that happens to the log afterwards changes it: appends,
-/// rolls, truncation, deletion. Holds the descriptors of its segments, and the room of those that are deleted meanwhile.
+/// A snapshot of a log's segments and offsets, unaffected by later appends, rolls, truncation or deletion. It holds
+/// the descriptors of its segments, and so the disk space of those that are deleted.
 #[derive(Clone, Debug)]
 pub struct HeldLog {
     pub(super) view: Arc<View>,
     pub(super) offsets: LogOffsets,
-    /// Up to where it may be seen.
+    /// The offset up to which readers may see the log.
     visible: Offset,
     pub(crate) limits: Limits,
 }
 
 impl Log {
-    /// The offsets that bound the log, all of one moment.
+    /// A consistent set of the log's offsets.
     pub fn offsets(&self) -> LogOffsets {
         self.core.offsets.read()
     }
 
-    /// The log as it is now, for a reader that needs more than one look at it.
+    /// Takes a snapshot, for several consistent reads.
     pub fn snapshot(&self) -> HeldLog {
         loop {
             let before = self.core.view.load_full();
             let offsets = self.offsets();
             let visible = self.core.visible(offsets.log_end_offset);
-            // The segments are replaced after the offsets: where they stayed the same, these are theirs. Should the log have
-            // been cut in between, others lie at the same offsets now.
+            // The view is replaced after the offsets, so an unchanged view matches them. After a truncation the same
+            // offsets could refer to other records.
             let view = self.core.view.load();
             if Arc::ptr_eq(&before, &view) {
                 return HeldLog { limits: self.limits(), view: before, offsets, visible };
@@ -70,14 +70,14 @@ impl Log {
         }
     }
 
-    /// Reads from the batch that holds `start`, or the first one above it, bytes of one segment. At most `bytes_max`
-    /// bytes, or the whole first batch where that is larger and `at_least_one` is set.
+    /// Reads from one segment, starting at the first batch that ends at or after `start`. Returns at most `bytes_max`
+    /// bytes, or the whole first batch if it is larger and `at_least_one` is set.
     ///
-    /// Cost: a search in the offset index and a look at each batch up to the next entry, twice where the limit lies in
-    /// the same segment; no copy, no lock, and no system call but where a segment is read for the first time.
+    /// Cost: an index lookup and a header scan up to the next index entry, twice if the limit is in the same segment.
+    /// It copies nothing, never waits for an append, and makes system calls only on the first read of a segment.
     ///
     /// # Errors
-    /// [`Error::OffsetOutOfRange`] below the log start or above the log end; [`Error::Io`] and [`Error::Corrupt`] where
+    /// [`Error::OffsetOutOfRange`] below the log start or above the log end; [`Error::Io`] and [`Error::Corrupt`] if
     /// a segment cannot be read.
     pub fn read(
         &self,
@@ -93,11 +93,11 @@ impl Log {
         self.snapshot().read(start, bytes_max, up_to, at_least_one)
     }
 
-    /// The first record, by offset, that has this timestamp or a later one, among those that `up_to` allows
-    /// (ListOffsets). Only the first segment that has such a timestamp is looked at, as in Kafka.
+    /// Finds the first record within `up_to` whose timestamp is at least `timestamp` (ListOffsets). As in Kafka, only
+    /// the first segment with such a timestamp is searched.
     ///
     /// # Errors
-    /// [`Error::Io`], [`Error::Corrupt`] and [`Error::Unsupported`] where a batch on the way cannot be read.
+    /// [`Error::Io`], [`Error::Corrupt`] and [`Error::Unsupported`] if a batch cannot be read.
     pub fn find_by_timestamp(
         &self,
         timestamp: i64,
@@ -107,30 +107,30 @@ impl Log {
         self.snapshot().find_by_timestamp(timestamp, up_to, limits)
     }
 
-    /// The record with the largest timestamp, the first of them (ListOffsets −3).
+    /// Finds the first record with the largest timestamp (ListOffsets −3).
     ///
     /// # Errors
-    /// As [`find_by_timestamp`](Self::find_by_timestamp).
+    /// Same as [`find_by_timestamp`](Self::find_by_timestamp).
     pub fn find_max_timestamp(&self, limits: &Limits) -> Result<Option<TimestampedRecord>, Error> {
         self.snapshot().find_max_timestamp(limits)
     }
 }
 
 impl HeldLog {
-    /// The offsets that bound it.
+    /// The log's offsets when the snapshot was taken.
     pub fn offsets(&self) -> LogOffsets {
         self.offsets
     }
 
-    /// Its segments, by rising base offset. The last one may hold more than belongs to this moment.
+    /// The segments, by ascending base offset. The last may have grown since the snapshot.
     pub fn segments(&self) -> &[Arc<Segment>] {
         &self.view.segments
     }
 
-    /// As [`Log::read`], of this moment.
+    /// Like [`Log::read`], on this snapshot.
     ///
     /// # Errors
-    /// [`Error::Io`] and [`Error::Corrupt`] where a segment cannot be read. An offset outside the log reads nothing.
+    /// [`Error::Io`] and [`Error::Corrupt`] if a segment cannot be read. An offset outside the log reads nothing.
     pub fn read(
         &self,
         start: Offset,
@@ -164,7 +164,7 @@ impl HeldLog {
                 segment.find(limit)?.map_or(size, |found| found.position)
             };
             let found = segment.read(start, bytes_max, Some(position_max), at_least_one)?;
-            // What lies behind the limit only is not there.
+            // Batches after the limit are invisible.
             if let Some(found) = found.filter(|found| found.position < position_max) {
                 let SegmentRead { bytes, offset, position, is_first_batch_incomplete } = found;
                 let position = Some((segment.base_offset(), position));
@@ -182,10 +182,10 @@ impl HeldLog {
         }
     }
 
-    /// As [`Log::find_by_timestamp`], of this moment.
+    /// Like [`Log::find_by_timestamp`], on this snapshot.
     ///
     /// # Errors
-    /// As there.
+    /// The same errors as the corresponding method of [`Log`].
     pub fn find_by_timestamp(
         &self,
         timestamp: i64,
@@ -201,10 +201,10 @@ impl HeldLog {
         Ok(None)
     }
 
-    /// As [`Log::find_max_timestamp`], of this moment.
+    /// Like [`Log::find_max_timestamp`], on this snapshot.
     ///
     /// # Errors
-    /// As there.
+    /// The same errors as the corresponding method of [`Log`].
     pub fn find_max_timestamp(&self, limits: &Limits) -> Result<Option<TimestampedRecord>, Error> {
         let mut largest: Option<(i64, &Arc<Segment>)> = None;
         for segment in &self.view.segments {

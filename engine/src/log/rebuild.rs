@@ -17,14 +17,14 @@ use crate::segment::index::AbortedTransaction;
 use crate::segment::{Frame, Segment, SegmentFileKind};
 use crate::types::Offset;
 
-/// How a producer state was made.
+/// A report of how the producer state was rebuilt.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ProducerReport {
-    /// Offset of the snapshot that was begun with.
+    /// The offset of the snapshot that was loaded.
     pub snapshot: Option<Offset>,
     /// Snapshots that could not be used, each with the reason.
     pub unusable: Vec<(Offset, String)>,
-    /// Batches that were gone through after it.
+    /// The number of batches replayed after the snapshot.
     pub replayed_batches: u64,
 }
 
@@ -32,15 +32,14 @@ pub struct ProducerReport {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Extent {
     pub(super) log_start: Offset,
-    /// Where it ends: a border of batches.
+    /// The end offset, at a batch boundary.
     pub(super) end: Offset,
-    /// Snapshots above this are not begun with: of the transactions that they know nothing more of, the markers may
-    /// still be unreplicated (H-13).
+    /// Snapshots above this offset are not loaded, because they omit transactions whose markers may be unreplicated.
     pub(super) snapshot_max: Offset,
 }
 
-/// Makes the producer state for a log, and writes it to a snapshot. Snapshots that are beyond the log, or cannot be used,
-/// are removed.
+/// Rebuilds the producer state for a log, and writes it to a snapshot. Snapshots that are beyond the log, or cannot
+/// be used, are removed.
 pub(super) fn rebuild_producers(
     storage: &dyn Storage,
     writer: &mut Writer,
@@ -72,7 +71,7 @@ pub(super) fn rebuild_producers(
     Ok(report)
 }
 
-/// Makes the producer state for a part of a log, and changes no file.
+/// Rebuilds the producer state for a part of a log, and changes no file.
 pub(super) fn producers_at(
     storage: &dyn Storage,
     directory: &Path,
@@ -87,7 +86,7 @@ pub(super) fn producers_at(
     Ok(())
 }
 
-/// Begins with the newest snapshot that can be read and is not above what the extent allows.
+/// Loads the newest readable snapshot that the extent allows.
 fn load(
     storage: &dyn Storage,
     directory: &Path,
@@ -112,9 +111,9 @@ fn load(
     Ok(report)
 }
 
-/// Forgets open transactions of a snapshot that a cleaner removed. It touches none that is open, so they were ended since; but
-/// once all of a transaction is gone, so may be its marker, and nobody would ever end it again. One whose segments were
-/// deleted stays open, as it does for a broker.
+/// Drops a snapshot's open transactions whose records were compacted away. The cleaner never touches an open
+/// transaction, so these have ended, and their markers may be gone too. A transaction whose segments were deleted
+/// stays open, as in Kafka.
 fn forget_cleaned(producers: &mut ProducerStateManager, segments: &[Arc<Segment>]) -> Result<(), Error> {
     let start = segments.first().map_or(Offset(i64::MAX), |segment| segment.base_offset());
     let end = producers.map_end_offset();
@@ -144,8 +143,8 @@ fn forget_cleaned(producers: &mut ProducerStateManager, segments: &[Arc<Segment>
     Ok(())
 }
 
-/// Goes through the batches behind what was loaded, up to the end; their number. `begin` is told of each segment that is
-/// gone through from its first batch on, with the state before.
+/// Replays the batches after the snapshot and returns their number. Calls `begin` before each segment that is
+/// replayed from its start.
 fn replay(
     producers: &mut ProducerStateManager,
     segments: &[Arc<Segment>],
@@ -180,11 +179,11 @@ fn replay(
     Ok(batches)
 }
 
-/// Holds the transaction indexes of segments against their batches. Where one would mislead readers, `correct` gets the
-/// entries that it should have, and the base offset of the segment is returned. `producers` is the state where the first
-/// of them begins. What lies below the log start counts for nothing, as it does when a log is opened.
+/// Checks transaction indexes against their batches. For each wrong index, passes the right entries to `correct` and
+/// returns the base offset. `producers` is the state at the start of the first segment. Batches below the log start
+/// offset are ignored, as in recovery.
 ///
-/// Entries that are missing cannot be told from transactions that were not aborted otherwise (H-17).
+/// Without this check, a missing entry looks like a committed transaction.
 pub(super) fn check_transaction_indexes(
     producers: &mut ProducerStateManager,
     segments: &[Arc<Segment>],
@@ -235,7 +234,7 @@ fn is_of(entry: &AbortedTransaction, frame: &BatchFrame<'_>) -> bool {
     frame.is_control() && frame.producer_id() == entry.producer_id
 }
 
-/// Takes a batch that is in the log into the producer state; the transaction that it ended.
+/// Applies a stored batch to the producer state, and returns the transaction that it ended.
 ///
 /// # Errors
 /// [`Error::Corrupt`] for a batch that no correct leader writes, with which no broker loads the partition.

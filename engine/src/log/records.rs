@@ -1,4 +1,4 @@
-//! The records of a log, one after the other, as a consumer gets them.
+//! Iteration over a log's records as a consumer sees them.
 
 use super::fetch::FetchLimits;
 use super::partition::Log;
@@ -12,11 +12,11 @@ use crate::producer_state::{
 use crate::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};
 use crate::types::Offset;
 
-/// Bytes that are fetched at once: memory for aborted transactions follows them.
+/// The fetch size, which also bounds the memory for aborted transactions.
 const FETCH_BYTES: u32 = 4 << 20;
 
-/// The records that a consumer gets of a log as it was at one moment, in offset order, each borrowed until the next is
-/// asked for.
+/// The records that a consumer would receive from a snapshot of a log, in offset order. Each is borrowed until the
+/// next call.
 ///
 /// ```no_run
 /// # fn show(log: &redrive::log::Log) -> Result<(), redrive::Error> {
@@ -33,19 +33,20 @@ pub struct LogRecords {
     isolation: Isolation,
     options: ConsumeOptions,
     next_offset: Offset,
-    /// What was fetched last, the segment's base offset and the byte position there.
+    /// The last fetch, with its segment's base offset and its byte position.
     fetched: Option<(CommittedRecords<Region>, (Offset, u64))>,
 }
 
 impl Log {
-    /// The records from an offset on that a consumer gets now; from the log start on for one below it.
+    /// Iterates over the records that a consumer would receive now, from `start` or the log start offset, whichever
+    /// is greater.
     pub fn records(&self, start: Offset, isolation: Isolation) -> LogRecords {
         self.snapshot().into_records(start, isolation)
     }
 }
 
 impl HeldLog {
-    /// The records from an offset on that a consumer gets; from the log start on for one below it.
+    /// Like [`Log::records`], on this snapshot.
     pub fn into_records(self, start: Offset, isolation: Isolation) -> LogRecords {
         let next_offset = start.max(self.offsets().log_start_offset);
         let options = ConsumeOptions { limits: self.limits.clone(), ..ConsumeOptions::default() };
@@ -54,13 +55,13 @@ impl HeldLog {
 }
 
 impl LogRecords {
-    /// The same, read in another way.
+    /// Sets the options.
     pub fn options(mut self, options: ConsumeOptions) -> Self {
         self.options = options;
         self
     }
 
-    /// The log that they are of.
+    /// The snapshot that is being read.
     pub fn log(&self) -> &HeldLog {
         &self.log
     }
@@ -70,10 +71,11 @@ impl LogRecords {
         self.fetched.as_ref().map_or(self.next_offset, |(records, _)| records.next_offset())
     }
 
-    /// The next record; `None` at the end of what the isolation lets see.
+    /// Returns the next record, or `None` at the limit of the isolation level.
     ///
     /// # Errors
-    /// [`Error::Corrupt`] for a batch that cannot be read, with its place; [`Error::Io`]; [`Error::Index`]
+    /// [`Error::Corrupt`] with the position of an unreadable batch; [`Error::Unsupported`]; [`Error::Io`];
+    /// [`Error::Index`].
     #[expect(
         clippy::should_implement_trait,
         reason = "the record borrows from this, which Iterator cannot say"

@@ -1,13 +1,13 @@
-//! Cleaned segments take the place of those that they were made from (LocalLog.replaceSegments).
+//! Replacing segments with their compacted versions (LocalLog.replaceSegments).
 //!
-//! | step | names of the new files | names of the old ones | a start after a crash |
+//! | step | names of the new files | names of the old ones | crash recovery |
 //! |---|---|---|---|
 //! | 1 | `.cleaned` | their own | removes the new ones |
 //! | 2 | some `.swap`, the first ones last | their own | the same |
 //! | 3 | `.swap` | their own, then `.deleted` | goes on with step 4 |
 //! | 4 | their own | `.deleted` | removes the old ones |
 //!
-//! The folder is brought to the device between the steps, so that a power loss does not mix them (H-6).
+//! The directory is synced between the steps, so that a power loss cannot reorder them.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -44,8 +44,7 @@ impl Log {
         last.collect()
     }
 
-    /// Begins a segment that is to take the place of some others, or a part of it. `None` if one of them is no longer in the
-    /// log.
+    /// Creates a `.cleaned` segment to replace all or part of `old`. Returns `None` if `old` is no longer in the log.
     ///
     /// # Errors
     /// [`Error::Io`]
@@ -65,29 +64,28 @@ impl Log {
         SegmentWriter::create_cleaned(storage, &writer.directory, base_offset, config).map(Some)
     }
 
-    /// Whether segments are still in the log, and others behind them: what was found out about them is worth nothing if not.
+    /// Whether `segments`, followed by `after`, are still in the log.
     pub(crate) fn has_segments(&self, segments: &[Arc<Segment>], after: &[Arc<Segment>]) -> bool {
         place_of(&self.core.view.load(), segments, after).is_some()
     }
 
-    /// Removes what a cleaner wrote and nobody needs.
+    /// Removes cleaner output that is not needed.
     ///
     /// # Errors
-    /// [`Error::Io`]; the next start removes it as well.
+    /// [`Error::Io`]; the next recovery removes it as well.
     pub(crate) fn discard_cleaned(&self, new: &[Arc<Segment>]) -> Result<(), Error> {
         let _writer = self.lock();
         new.iter().try_for_each(|segment| segment.delete())
     }
 
-    /// Puts cleaned segments in the place of those that they were made from, which lie one behind the other. The new ones
-    /// are sealed and on the device, by rising base offset, and begin with that of the first old one. Readers that hold old
-    /// segments go on with them; their files are removed after a while.
+    /// Replaces the consecutive segments `old` with `new`, which must be sealed, durable, sorted, and start at the
+    /// same base offset. Readers can keep using the old segments, whose files are removed after a delay.
     ///
-    /// Says whether it did: not if an old one was cut or replaced meanwhile, or one of those that follow it in `behind`, which
-    /// have the newer records. Those that retention deleted are not missed.
+    /// Returns false if a segment of `old`, or of `after`, which hold the newer records, was truncated or replaced
+    /// concurrently. Deletion by retention is tolerated.
     ///
     /// # Errors
-    /// [`Error::Io`]; the log is poisoned if its files are half replaced. The next start then finishes that.
+    /// [`Error::Io`]; the log is poisoned if its files are half replaced. The next recovery then finishes that.
     pub(crate) fn replace_segments(
         &self,
         old: &[Arc<Segment>],
@@ -126,7 +124,8 @@ impl Log {
         view: &View,
         new: &[Arc<Segment>],
     ) -> Result<(), Error> {
-        // Whichever of two segments of the same name a start finds, it must not miss aborted transactions of the other.
+        // Whichever of two segments of the same name recovery finds, it must not miss aborted transactions of the
+        // other.
         let counts = new.iter().map(|segment| {
             let base_offset = segment.base_offset();
             let noted = self.core.noted_aborts(syncing, base_offset);
@@ -140,7 +139,7 @@ impl Log {
         self.sync_directory(writer)
     }
 
-    /// After a failure of step 2. As long as one file is called `.cleaned`, no start takes up the others.
+    /// Undoes a failed step 2. Recovery ignores the `.swap` files as long as one `.cleaned` file exists.
     fn discard_swaps(&self, writer: &Writer, new: &[Arc<Segment>]) -> Result<(), Error> {
         for state in [SegmentFileState::Swap, SegmentFileState::Cleaned] {
             new.iter().rev().try_for_each(|segment| segment.delete_named(state))?;
@@ -172,8 +171,8 @@ impl Log {
                 state_files::remove_snapshot(storage, &writer.directory, segment.base_offset())?;
             }
             if segment.base_offset() >= new_end {
-                // Nothing is left of it, so that a start takes it for one that was not replaced. It must not come back without
-                // those behind it: one of them may have the tombstone of what it has.
+                // No `.swap` file covers this segment, so recovery would keep it. It must not reappear without the
+                // later ones, which may hold tombstones for its records.
                 self.sync_directory(writer)?;
             }
         }
@@ -190,8 +189,8 @@ impl Log {
     }
 }
 
-/// Where segments lie in a log that may have changed since, with those of `behind` behind them. The first ones may have been
-/// deleted, but not all. The last one of a log is never replaced.
+/// The range of `old` in the current view, if `after` still follows it. A proper prefix of `old` may have been
+/// deleted. The active segment is never replaced.
 fn place_of(view: &View, old: &[Arc<Segment>], after: &[Arc<Segment>]) -> Option<Range<usize>> {
     let (_, sealed) = view.segments.split_last()?;
     let first = sealed.first()?.base_offset();

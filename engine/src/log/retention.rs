@@ -1,9 +1,8 @@
-//! Letting go of old segments (UnifiedLog.deleteOldSegments).
+//! Retention (UnifiedLog.deleteOldSegments).
 //!
-//! 1. Three passes find how far the log start rises: over what lies below it already, over what the log is too large
-//!    by, over what is too old.
-//! 2. Segments below it go one by one from the front, each on the device before the next: the names that are there after
-//!    a crash are those of a log without a gap, which at most begins where it did before.
+//! 1. Three passes find the new log start offset: by the current log start offset, by size and by age.
+//! 2. Segments below it are deleted oldest first, and each deletion is synced before the next, so a crash leaves no
+//!    gap.
 
 use std::sync::Arc;
 
@@ -14,10 +13,10 @@ use crate::segment::Segment;
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 use crate::types::Offset;
 
-/// The segments that went from a log, by the reason for it.
+/// The segments that retention deleted, by reason.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DeletedSegments {
-    /// All their records lay below the log start.
+    /// All their records were below the log start offset.
     pub log_start: SegmentsSize,
     /// The log had at least `retention.bytes` without them.
     pub size: SegmentsSize,
@@ -25,39 +24,38 @@ pub struct DeletedSegments {
     pub time: SegmentsSize,
 }
 
-/// So many segments.
+/// A number of segments and their size.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SegmentsSize {
-    /// How many.
+    /// The count.
     pub count: usize,
-    /// Bytes of their batches.
+    /// Size in bytes of their batches.
     pub bytes: u64,
 }
 
 impl DeletedSegments {
-    /// How many segments went, whatever for.
+    /// The total number of deleted segments.
     pub fn count(&self) -> usize {
         [self.log_start, self.size, self.time].iter().map(|segments| segments.count).sum()
     }
 }
 
-/// Where the log began after the pass over what lay below the log start, and after that by size.
+/// The first retained offset after the log start pass and after the size pass.
 struct Passes {
     log_start: Offset,
     size: Offset,
 }
 
 impl Log {
-    /// Lets the segments go that the settings no longer keep: with `delete` among the policies those that the log is too
-    /// large by or that are too old, and with any policy those that lie below the log start, which rises to the first
-    /// segment that stays. None goes that has records above the high watermark. The log end stays where it is.
+    /// Applies retention. Deletes the segments below the log start offset and, if the policy includes `delete`, those
+    /// that exceed the size or age limit. The log start offset advances to the first remaining segment. Segments with
+    /// records above the high watermark are kept, and the log end offset is unchanged.
     ///
-    /// The files are renamed to `.deleted` and removed by [`remove_deleted`](Self::remove_deleted); what readers hold of
-    /// them stays valid. Their new names are on the device when this returns. One sync of the folder for each segment;
-    /// appends go on meanwhile.
+    /// The files are durably renamed to `.deleted`, and [`remove_deleted`](Self::remove_deleted) removes them later.
+    /// Readers are unaffected. Cost: one directory sync per segment, concurrent with appends.
     ///
     /// # Errors
-    /// [`Error::Io`]; what went until then is gone, and the log has no gap. [`Error::Closed`]; [`Error::Poisoned`]
+    /// [`Error::Io`], which keeps earlier deletions and leaves no gap; [`Error::Closed`]; [`Error::Poisoned`].
     pub fn delete_old_segments(&self, now_ms: i64) -> Result<DeletedSegments, Error> {
         let passes = self.change(|writer| self.raise_to_kept(writer, now_ms))?;
         let mut deleted = DeletedSegments::default();
@@ -69,7 +67,7 @@ impl Log {
             };
             reason.count += 1;
             reason.bytes += segment.size();
-            // Here and not with the next one, since nobody waits for the writer now.
+            // Synced here, where the writer lock is not held.
             self.sync_names()?;
         }
         Ok(deleted)
@@ -89,7 +87,7 @@ impl Log {
         if !writer.config.cleanup_policy.delete || self.topic_partition().topic == TRANSACTION_STATE_TOPIC {
             return Ok(passes(below));
         }
-        // An empty last one is what is left of a log in any case.
+        // An empty active segment is never deleted.
         let is_last = |number: usize| number + 1 == view.segments.len();
         let may_go = |number: usize| {
             let segment = view.segments.get(number).filter(|_| end_of(number) <= high_watermark);
@@ -120,14 +118,14 @@ impl Log {
         Ok(passes)
     }
 
-    /// Deletes the first segment, if all of it lies below the log start.
+    /// Deletes the first segment, if all of it is below the log start.
     fn delete_first(&self, writer: &mut Writer, now_ms: i64) -> Result<Option<Arc<Segment>>, Error> {
         let view = self.core.view.load_full();
         let [first, next, ..] = &view.segments[..] else { return Ok(None) };
         if next.base_offset() > self.log_start_offset() {
             return Ok(None);
         }
-        // Nor may it go before the names of newer ones are there. In most cases they are.
+        // The directory entries of newer segments must be durable first. They usually are.
         let syncing = self.core.hold_syncs();
         self.core.sync_names(&view)?;
         drop(syncing);
@@ -136,7 +134,7 @@ impl Log {
         Ok(Some(Arc::clone(first)))
     }
 
-    /// Brings the names of files to the device.
+    /// Syncs the directory if it is dirty.
     fn sync_names(&self) -> Result<(), Error> {
         let syncing = self.core.hold_syncs();
         let synced = self

@@ -4,20 +4,20 @@ use std::time::Duration;
 use crate::error::Error;
 use crate::types::{Offset, TopicPartition};
 
-/// A segment as it was when the partition's folder was listed.
+/// A segment as it was when the partition directory was listed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SegmentInfo {
     /// Base offset, from the name.
     pub base_offset: Offset,
-    /// The `.log` file; still called `.log.swap` where a replacement was not finished.
+    /// The `.log` file; still called `.log.swap` if a replacement was not finished.
     pub path: PathBuf,
     /// Its length in bytes.
     pub len: u64,
-    /// Whether its `.index` is there; a broker recovers a segment without one.
+    /// Whether its `.index` exists; a broker recovers a segment without one.
     pub has_index: bool,
 }
 
-/// What the recovery-point file says of a partition.
+/// A partition's entry in the recovery point checkpoint.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum RecoveryPoint {
     /// There is no such file.
@@ -25,7 +25,7 @@ pub enum RecoveryPoint {
     Absent,
     /// Everything below this offset was flushed; 0 for a partition that the file does not name.
     At(Offset),
-    /// The file cannot be read. A broker takes 0.
+    /// The file is unreadable. A broker uses 0.
     Unreadable,
 }
 
@@ -39,23 +39,24 @@ impl RecoveryPoint {
     }
 }
 
-/// What is known about how the log was last closed.
+/// How the log was last shut down.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RecoveryState {
-    /// Whether the root has a clean-shutdown file: then nothing of the log may be damaged.
+    /// Whether the log directory has a clean shutdown marker. If so, a torn tail is not tolerated.
     pub clean_shutdown: bool,
     /// The recovery point.
     pub recovery_point: RecoveryPoint,
 }
 
-/// The immutable list of segments of a partition that a reader works on.
+/// The segments of a partition when it was listed. To read them while the log may change, use
+/// [`LogDir::pin`](crate::log_dir::LogDir::pin).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogSnapshot {
-    /// Which partition.
+    /// The partition.
     pub topic_partition: TopicPartition,
-    /// Its folder.
+    /// The partition directory.
     pub directory: PathBuf,
-    /// Segments by rising base offset; empty for a folder without any.
+    /// Segments by ascending base offset; empty for a directory without any.
     pub segments: Vec<SegmentInfo>,
     /// Log start offset of the checkpoint file, if it names the partition.
     pub log_start_checkpoint: Option<Offset>,
@@ -70,7 +71,7 @@ impl LogSnapshot {
         self.log_start_checkpoint.map_or(first, |start| start.max(first))
     }
 
-    /// Bytes of all segments.
+    /// The total size of the segments in bytes.
     pub fn bytes(&self) -> u64 {
         self.segments.iter().map(|segment| segment.len).sum()
     }

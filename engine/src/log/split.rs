@@ -1,4 +1,4 @@
-//! A segment whose offsets went out of reach of its base offset becomes several (LogLoader.splitOverflowedSegment).
+//! Splitting a segment whose relative offsets overflow (LogLoader.splitOverflowedSegment).
 
 use std::ops::{ControlFlow, Range};
 use std::path::Path;
@@ -12,12 +12,12 @@ use crate::types::Offset;
 /// Bytes copied at once.
 const COPY_BYTES: u64 = 1 << 20;
 
-/// Makes a segment of every stretch of batches whose offsets are within reach of its first one, and puts them in the place
-/// of the segment: under `.cleaned` names first, then `.swap`, then their own, so that a crash at any point leaves the
-/// old or the new ones. They have no indexes yet. Returns their base offsets.
+/// Replaces a segment with parts whose relative offsets fit in 31 bits, and returns their base offsets. The parts are
+/// renamed from `.cleaned` to `.swap` to `.log`, so a crash leaves either the old or the new files. They have no
+/// indexes yet.
 ///
 /// # Errors
-/// [`Error::Io`]; [`Error::Corrupt`] where a batch cannot be read, or one ends below the base offset.
+/// [`Error::Io`]; [`Error::Corrupt`] if a batch cannot be read, or one ends below the base offset.
 pub(super) fn split(
     storage: &Arc<dyn Storage>,
     directory: &Path,
@@ -58,8 +58,7 @@ pub(super) fn split(
     Ok(parts.into_iter().map(|(base_offset, _)| base_offset).collect())
 }
 
-/// The stretches, each with its base offset and bytes. The first keeps the segment's base offset if that is in reach of
-/// its batches.
+/// The base offset and byte range of each part. The first keeps the segment's base offset if its batches fit.
 fn parts(segment: &Segment) -> Result<Vec<(Offset, Range<u64>)>, Error> {
     let mut parts: Vec<(Offset, Range<u64>)> = Vec::new();
     segment.visit_from(Offset(0), |found| {

@@ -1,4 +1,4 @@
-//! The small files of a partition's folder that a log writes: producer snapshots and leader epochs.
+//! The small files of a partition directory that a log writes: producer snapshots and leader epochs.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -14,9 +14,9 @@ use crate::types::Offset;
 /// Notes that a sync failed.
 const SYNC_FAILED: &str = "redrive-sync-failed";
 const LEADER_EPOCHS: &str = "leader-epoch-checkpoint";
-/// Most bytes of a leader-epoch checkpoint: half a million epochs.
+/// Maximum size of a leader-epoch checkpoint: half a million epochs.
 const LEADER_EPOCHS_BYTES_MAX: usize = 16 << 20;
-/// Most bytes of a producer snapshot: 46 million producers.
+/// Maximum size of a producer snapshot: 46 million producers.
 const SNAPSHOT_BYTES_MAX: usize = i32::MAX as usize;
 
 pub(super) fn snapshot_path(directory: &Path, offset: Offset) -> PathBuf {
@@ -25,9 +25,8 @@ pub(super) fn snapshot_path(directory: &Path, offset: Offset) -> PathBuf {
     directory.join(name)
 }
 
-/// Notes for the next start that a sync failed, so that the page cache may show what the device never got. The note need
-/// not be on the device: should the machine go down before the next start, so does the page cache. It is a name only,
-/// which takes least room; brokers pass it over.
+/// Creates an empty marker file, ignored by brokers, that tells the next recovery that a sync failed. It need not be
+/// durable, because a reboot also clears the page cache.
 pub(super) fn note_failed_sync(storage: &dyn Storage, directory: &Path) -> Result<(), Error> {
     let path = directory.join(SYNC_FAILED);
     match storage.create_file(&path) {
@@ -37,20 +36,20 @@ pub(super) fn note_failed_sync(storage: &dyn Storage, directory: &Path) -> Resul
     }
 }
 
-/// Whether that was noted.
+/// Whether the failed sync marker exists.
 pub(super) fn is_failed_sync_noted(storage: &dyn Storage, directory: &Path) -> Result<bool, Error> {
     let entries = storage.list(directory).map_err(Error::io("list", directory))?;
     Ok(entries.iter().any(|entry| entry.name == SYNC_FAILED))
 }
 
-/// Takes the note away, once everything was written again.
+/// Removes the marker after the data has been rewritten.
 pub(super) fn forget_failed_sync(storage: &dyn Storage, directory: &Path) -> Result<(), Error> {
     let path = directory.join(SYNC_FAILED);
     remove_if_there(storage, &path).map_err(Error::io("remove", path))?;
     Ok(())
 }
 
-/// Writes a snapshot in one step; on the device when this returns.
+/// Writes a snapshot atomically; durable when this returns.
 pub(super) fn write_snapshot(
     storage: &dyn Storage,
     directory: &Path,
@@ -78,7 +77,7 @@ pub(super) fn read_snapshot(
     }
 }
 
-/// Removes a snapshot that need not be there.
+/// Removes a snapshot that may not exist.
 pub(super) fn remove_snapshot(
     storage: &dyn Storage,
     directory: &Path,
@@ -88,7 +87,7 @@ pub(super) fn remove_snapshot(
     remove_if_there(storage, &path).map_err(Error::io("remove", path))
 }
 
-/// Writes the leader epochs in one step; on the device when this returns.
+/// Writes the leader epochs atomically; durable when this returns.
 pub(super) fn write_epochs(
     storage: &dyn Storage,
     directory: &Path,
@@ -114,7 +113,7 @@ pub(super) fn read_epochs(storage: &dyn Storage, directory: &Path) -> Result<Lea
     }
 }
 
-/// Offsets of the snapshots in a folder, rising.
+/// Offsets of the snapshots in a directory, ascending.
 pub(super) fn list_snapshots(storage: &dyn Storage, directory: &Path) -> Result<Vec<Offset>, Error> {
     let entries = storage.list(directory).map_err(Error::io("list", directory))?;
     let mut offsets: Vec<Offset> = entries

@@ -128,7 +128,7 @@ fn truncation_leaves_what_readers_hold() {
     assert_eq!(frame.base_offset(), Offset(12));
 }
 
-/// One append can bring more batches than an index has room for.
+/// One append can bring more batches than an index has capacity for.
 #[test]
 fn an_append_goes_over_as_many_segments_as_its_index_entries_need() {
     // Miri takes its time for each.

@@ -1,4 +1,4 @@
-//! Cutting a log.
+//! Log truncation.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -14,11 +14,11 @@ use crate::segment::{SegmentFileState, SegmentWriter};
 use crate::types::Offset;
 
 impl Log {
-    /// Removes every record at or above an offset, and every batch that holds one of them; says whether something was
-    /// removed. The log then ends at `offset`. Everything is on the device when this returns; the recovery point of the
-    /// root's checkpoint file may be above it until that is written.
+    /// Removes every batch with a record at or after `offset`, which becomes the log end offset, and returns whether
+    /// anything was removed. The truncation is durable on return. Without a [`LogOwner`](super::LogOwner), a stored
+    /// recovery point may still be above it.
     ///
-    /// What readers hold of the log stays valid.
+    /// Bytes that readers already hold stay valid.
     ///
     /// # Errors
     /// [`Error::NegativeOffset`]; [`Error::Io`]
@@ -50,15 +50,15 @@ impl Log {
         let mut segments = view.segments[..=last].to_vec();
         let gone = &view.segments[last + 1..];
         if !gone.is_empty() {
-            // With markers that go, transactions look committed that were aborted: until the producers are known again,
-            // nothing counts as decided.
+            // Removing markers makes aborted transactions look committed, so nothing is stable until the producer
+            // state is rebuilt.
             let offsets = self.offsets();
             let last_stable_offset = offsets.log_start_offset;
             self.core.offsets.write(LogOffsets { last_stable_offset, ..offsets });
             // Readers no longer find what is about to go.
             writer.truncations += 1;
             self.publish(writer, segments.clone());
-            // A crash before the last segment is cut must leave no gap: from the end.
+            // A crash before the last segment is truncated must leave no gap: from the end.
             let gone: Vec<_> = gone.iter().rev().cloned().collect();
             writer.active = None;
             writer.delete_in_order(&*self.core.storage, &gone, now_ms)?;
@@ -79,8 +79,8 @@ impl Log {
         });
         self.publish(writer, segments);
         if data_end < log_start {
-            // The batch that held the log start is gone. What is left can no longer be read, and a start would find that the
-            // log ends below its start.
+            // The batch that held the log start is gone. What is left can no longer be read, and recovery would find
+            // that the log ends below its start.
             return self.restart_held(&syncing, writer, offset, log_start, now_ms);
         }
         self.core.sync_held(&syncing)?;
@@ -98,7 +98,7 @@ impl Log {
         Ok(())
     }
 
-    /// Sees to it that nobody takes what is about to be cut off for being on the device, or clean.
+    /// Lowers the recovery point and cleaner checkpoint before a truncation.
     fn lower_checkpoints(&self, offset: Offset, last_base: Offset) -> Result<(), Error> {
         self.core.set_recovery_point(self.recovery_point().min(offset));
         let owner = self.core.owner.lock().clone();
@@ -107,8 +107,8 @@ impl Log {
         owner.lower_cleaner_offset(&self.core.topic_partition, last_base)
     }
 
-    /// How many truncations removed whole segments since the log was opened: as long as it is the same, all that lies below
-    /// the last segment is what it was, but for what a cleaner or retention removed.
+    /// The number of truncations that removed whole segments since the log was opened. While it is unchanged, only
+    /// compaction and retention have changed the sealed segments.
     ///
     /// Cost: waits for a change that is being made.
     ///
@@ -134,14 +134,14 @@ impl Log {
         }
     }
 
-    /// Does something while the log cannot be truncated, closed or deleted; `None` where it was since there were so many
-    /// [`truncations`](Self::truncations).
+    /// Runs `act` under the writer lock. Returns `None` if the log is closed or [`truncations`](Self::truncations)
+    /// has changed.
     pub(crate) fn unless_truncated<T>(&self, truncations: u64, act: impl FnOnce() -> T) -> Option<T> {
         let writer = self.lock();
         (writer.active.is_some() && writer.truncations == truncations).then(act)
     }
 
-    /// What is left of a log whose truncation failed is not known.
+    /// Poisons the log after a failed truncation, which leaves its content unknown.
     fn lose(&self, error: &Error) {
         if let Some(error) = error.of_storage() {
             self.core.fail(error);
@@ -149,7 +149,8 @@ impl Log {
         }
     }
 
-    /// Removes everything; the log then begins and ends at `offset`, or begins at `log_start` where that is given.
+    /// Removes all records. The log end offset becomes `offset`, and the log start offset `log_start`, which defaults
+    /// to `offset`.
     ///
     /// # Errors
     /// [`Error::NegativeOffset`]; [`Error::Io`]
@@ -202,8 +203,8 @@ impl Log {
             self.core.storage.sync_directory(directory).map_err(Error::sync(directory))?;
             Ok::<_, Error>(active)
         };
-        // First, so that after a crash the log does not begin at 0. But not beside segments that have offsets on both sides of
-        // it, or its name: these have to make room.
+        // Create the new segment first, so that the log does not restart at 0 after a crash, unless it would overlap
+        // an old one.
         let first = view.segments.first().map_or(offset, |segment| segment.base_offset());
         let is_inside = (first..self.log_end_offset()).contains(&offset)
             || view.segments.iter().any(|segment| segment.base_offset() == offset);

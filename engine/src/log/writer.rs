@@ -18,7 +18,7 @@ use crate::types::Offset;
 /// Descriptors needed to rewrite a segment: its four files and a temporary one.
 pub(super) const SEGMENT_DESCRIPTORS: usize = 5;
 
-/// What only the thread that changes the log needs.
+/// State that only the writing thread uses.
 #[derive(Debug)]
 pub(super) struct Writer {
     pub(super) directory: PathBuf,
@@ -34,7 +34,7 @@ pub(super) struct Writer {
     pub(super) markers: MarkerBuffers,
     pub(super) stored: Vec<StoredBatch>,
     pub(super) facts: Vec<BatchFacts>,
-    /// Segments whose files are called `.deleted`, and when they may go.
+    /// Segments renamed to `.deleted`, and when each may be removed.
     pub(super) deleted: Vec<(Arc<Segment>, i64)>,
     /// Offset of the newest producer snapshot, or one up to which none is due.
     pub(super) newest_snapshot: Option<Offset>,
@@ -42,7 +42,7 @@ pub(super) struct Writer {
     pub(super) truncations: u64,
     /// How many removed anything.
     pub(super) all_truncations: u64,
-    /// Whether files were made or renamed of which the folder on the device may know nothing.
+    /// Whether the directory has unsynced creations or renames.
     pub(super) is_directory_dirty: Arc<AtomicBool>,
 }
 
@@ -59,8 +59,7 @@ impl Default for MarkerBuffers {
     }
 }
 
-/// Whoever reads a segment may look into its indexes for the first time after their files are gone. One that cannot be
-/// read now is of no use then either.
+/// Loads the indexes before their files are deleted, for readers that still hold the segment. Errors are ignored.
 pub(super) fn load_indexes(segment: &Segment) {
     let (_, _, _) = (segment.offset_index(), segment.time_index(), segment.aborted_transactions());
 }
@@ -88,8 +87,8 @@ impl Writer {
         Ok(())
     }
 
-    /// As [`delete_segments`](Self::delete_segments), each on the device before the next one: whatever becomes of the names
-    /// of several, a crash leaves no gap.
+    /// Like [`delete_segments`](Self::delete_segments), but syncs each deletion before the next, so that a crash
+    /// leaves no gap.
     pub(super) fn delete_in_order(
         &mut self,
         storage: &dyn Storage,
@@ -121,9 +120,9 @@ impl Writer {
     }
 }
 
-/// What a segment goes by.
+/// The settings that apply to a segment.
 pub(super) fn segment_config(config: &LogConfig, jitter_ms: i64) -> SegmentConfig {
-    // The last segment is never cleaned, so that none of a compacted log may stay the last one for too long.
+    // The active segment is never compacted, so it must roll within `max.compaction.lag.ms`.
     let is_compacted = config.cleanup_policy.compact;
     let lag_ms = if is_compacted { config.max_compaction_lag_ms } else { i64::MAX };
     SegmentConfig {
@@ -136,7 +135,7 @@ pub(super) fn segment_config(config: &LogConfig, jitter_ms: i64) -> SegmentConfi
     }
 }
 
-/// A number from 0 up to `most` and below it, at random; 0 for 0.
+/// A random number in `0..most`, or 0 if that is empty.
 pub(super) fn jitter(most: i64) -> i64 {
     use std::hash::BuildHasher as _;
     // Each of these hashers has keys of its own.

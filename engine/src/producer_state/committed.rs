@@ -1,5 +1,5 @@
-//! What a consumer makes of the batches that it fetched (Kafka's CompletedFetch): the broker sends whole batches, aborted
-//! ones and markers among them, and the consumer leaves those out.
+//! Consumer-side filtering of fetched batches (Kafka's CompletedFetch). The broker sends whole batches, and the
+//! consumer skips aborted ones and markers.
 
 use std::collections::BTreeSet;
 use std::ops::{Deref, Range};
@@ -11,13 +11,13 @@ use crate::batch::{
 };
 use crate::types::{Offset, ProducerId};
 
-/// Which records a reader gets (Kafka's IsolationLevel).
+/// A consumer's isolation level (Kafka's IsolationLevel).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Isolation {
-    /// All below the high watermark, whatever becomes of their transactions.
+    /// All records below the high watermark, regardless of transaction outcome.
     #[default]
     ReadUncommitted,
-    /// Below the last stable offset, those that belong to no aborted transaction.
+    /// The records below the last stable offset, except those of aborted transactions.
     ReadCommitted,
 }
 
@@ -31,14 +31,14 @@ impl Isolation {
     }
 }
 
-/// How records are read, where it is not as most consumers do.
+/// Options for reading records. The defaults match a Kafka consumer.
 #[derive(Clone, Debug)]
 pub struct ConsumeOptions {
-    /// How much a compressed batch may unpack to.
+    /// Decompression limits.
     pub limits: Limits,
-    /// Whether checksums are looked at (`check.crcs`).
+    /// Whether to check CRCs (`check.crcs`).
     pub check_crcs: bool,
-    /// Whether control records are given as well, which no consumer gets; [`BatchFrame::is_control`] tells them apart.
+    /// Whether to also return control records, which consumers never see. [`BatchFrame::is_control`] identifies them.
     pub control_records: bool,
 }
 
@@ -48,7 +48,7 @@ impl Default for ConsumeOptions {
     }
 }
 
-/// Why a consumer does not get further. What lies before was delivered.
+/// A batch that cannot be consumed. All earlier records were returned.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the batch at offset {offset} cannot be consumed: {what}")]
 pub struct ConsumeFault {
@@ -56,7 +56,7 @@ pub struct ConsumeFault {
     pub position: usize,
     /// Base offset of the batch; the next offset where its header cannot be read.
     pub offset: Offset,
-    /// What is wrong with it.
+    /// The problem.
     pub what: ConsumeDamage,
 }
 
@@ -64,19 +64,19 @@ pub struct ConsumeFault {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ConsumeDamage {
-    /// No batch of magic 2 begins there.
+    /// The bytes are not a format 2 batch.
     #[error(transparent)]
     Frame(#[from] FrameFault),
     /// Its checksum does not match.
     #[error(transparent)]
     Crc(#[from] CrcMismatch),
-    /// Its records cannot be unpacked.
+    /// Its records cannot be decompressed.
     #[error(transparent)]
     Records(#[from] RecordsFault),
     /// One of its records cannot be read.
     #[error(transparent)]
     Record(#[from] RecordFault),
-    /// It should be a marker.
+    /// Its control record is malformed.
     #[error(transparent)]
     Control(#[from] ControlFault),
 }
@@ -98,14 +98,14 @@ impl<'r> Deref for ConsumedRecord<'r> {
     }
 }
 
-/// The records of one fetch that a consumer gets, in offset order, each borrowed until the next is asked for.
+/// The records that a consumer receives from one fetch, in offset order. Each is borrowed until the next call.
 ///
-/// An aborted transaction is left out from the batch on that reaches its first offset until its ABORT marker; markers are
-/// left out in either isolation. Batches that hold no record any more move the position all the same. A batch that the
-/// end of the bytes cuts off is left for the next fetch.
+/// An aborted transaction is skipped from its first offset to its ABORT marker. Markers are skipped at both isolation
+/// levels. Batches emptied by compaction still advance the position. An incomplete last batch is left for the next
+/// fetch.
 ///
-/// Cost: a checksum over every batch, no copy but for compressed ones; memory for the largest of these, and for the aborted
-/// transactions that were given.
+/// Cost: one CRC per batch, and no copy except for decompression. Memory: the largest decompressed batch and the list
+/// of aborted transactions.
 #[derive(Debug)]
 pub struct CommittedRecords<B> {
     bytes: B,
@@ -132,8 +132,8 @@ struct Current {
 }
 
 impl<B: AsRef<[u8]>> CommittedRecords<B> {
-    /// Of the bytes of a fetch from `offset` on, with the aborted transactions that came with it, in any order; they count
-    /// only in [`ReadCommitted`](Isolation::ReadCommitted).
+    /// Wraps the bytes of a fetch from `offset`. `aborted` may be in any order, and is used only for
+    /// [`ReadCommitted`](Isolation::ReadCommitted).
     pub fn new(
         bytes: B,
         offset: Offset,
@@ -160,22 +160,21 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
         }
     }
 
-    /// The same, read in another way.
+    /// Sets the options.
     pub fn options(mut self, options: ConsumeOptions) -> Self {
         self.options = options;
         self
     }
 
-    /// The offset that a consumer asks for next: behind the last record that was given, and behind all batches once there
-    /// is none left.
+    /// The next fetch offset: after the last returned record, or after the last batch once the records are exhausted.
     pub fn next_offset(&self) -> Offset {
         self.next_offset
     }
 
-    /// The next record; `None` once all whole batches are through.
+    /// Returns the next record, or `None` after the last complete batch.
     ///
     /// # Errors
-    /// [`ConsumeFault`]: a batch that cannot be read, at which it stays.
+    /// [`ConsumeFault`] for an unreadable batch. The iterator does not advance past it.
     #[expect(
         clippy::should_implement_trait,
         reason = "the record borrows from this, which Iterator cannot say"
@@ -195,10 +194,10 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
         Ok(Some(ConsumedRecord { record, batch: frame }))
     }
 
-    /// Whether there is another record; moves over all that is not given.
+    /// Skips filtered records, and returns whether another record follows.
     ///
     /// # Errors
-    /// As [`next`](Self::next).
+    /// Same as [`next`](Self::next).
     pub fn has_next(&mut self) -> Result<bool, ConsumeFault> {
         loop {
             let Some(current) = &mut self.batch else {
@@ -210,7 +209,7 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
             let batch = &self.bytes.as_ref()[current.bytes.clone()];
             let mut records = resume(current, batch, &self.decompressor);
             match records.peek_offset() {
-                // Asked for was one in the middle of the batch.
+                // The fetch offset is inside the batch.
                 Some(offset) if offset < self.next_offset => {
                     if let Some(Err(fault)) = records.next() {
                         return Err(fault_at(current, fault));
@@ -218,7 +217,7 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
                     current.records = records.cursor();
                 }
                 None if records.is_at_end() => {
-                    // Not the offset behind the last record: that may have been compacted away.
+                    // Not the offset after the last record: that may have been compacted away.
                     self.next_offset = self.next_offset.max(current.last_offset.next());
                     self.batch = None;
                 }

@@ -1,4 +1,4 @@
-//! What is to be made of a damaged place: forgiven, refused with what a broker would do, or skipped.
+//! Handling of corrupt ranges: tolerate a torn tail, refuse the partition, or skip the range.
 
 use super::stats::Tail;
 use super::walk::{Problem, Walk};
@@ -8,7 +8,7 @@ use crate::io::read_full_at;
 use crate::log::RecoveryPoint;
 use crate::segment::{SegmentReader, Survivor, crc_of_range, find_survivor, search_budget};
 
-/// Why a batch or record cannot be used.
+/// The reason why a batch or record cannot be used.
 pub(super) enum Fault {
     Corrupt(Reason),
     Unsupported(String),
@@ -29,8 +29,7 @@ impl std::fmt::Display for Fault {
     }
 }
 
-/// Looks at the bytes of one segment aside from the walk, within a budget of bytes that keeps the cost of any amount of
-/// damage a multiple of the segment's size.
+/// Inspects a segment's corrupt ranges within a byte budget, which keeps the total cost linear in the segment size.
 pub(super) struct Inspection {
     budget: u64,
     /// The last search: where it began, and its answer.
@@ -49,7 +48,7 @@ impl Inspection {
         left.is_some()
     }
 
-    /// The first whole batch behind a position. Asked again for a position before its answer, costs nothing.
+    /// The first whole batch after a position. Asked again for a position before its answer, costs nothing.
     fn survivor(
         &mut self,
         reader: &SegmentReader,
@@ -67,9 +66,9 @@ impl Inspection {
         Ok(survivor)
     }
 
-    /// The bytes at a position as a batch of magic 2, whatever its magic byte and base offset say: both lie outside the
-    /// CRC, so a batch whose CRC is right was damaged in place and not torn. `None` if the CRC is not right, or the
-    /// budget does not suffice to tell.
+    /// The bytes at a position as a batch of magic 2, whatever its magic byte and base offset say: both are outside
+    /// the CRC, so a batch whose CRC is right was damaged in place and not torn. `None` if the CRC is not right, or
+    /// the budget does not suffice to tell.
     fn whole_but_for_magic(&mut self, reader: &SegmentReader, position: u64) -> Result<Option<Whole>, Error> {
         let io = |source| Error::Io { operation: "read", path: reader.path().to_path_buf(), source };
         let mut prefix = [0; 27];
@@ -96,7 +95,7 @@ struct Whole {
 }
 
 impl Walk<'_> {
-    /// The tail, if the log from the problem on is what an append left behind that never finished.
+    /// Returns the torn tail, if everything from the problem on is an unfinished append.
     pub(super) fn forgivable_tail(
         &self,
         inspection: &mut Inspection,
@@ -111,14 +110,14 @@ impl Walk<'_> {
         let is_above_recovery_point = match recovery.recovery_point {
             RecoveryPoint::Absent => true,
             RecoveryPoint::At(point) => self.scan.course.expected >= point,
-            // That it holds cannot be shown.
+            // The tail cannot be shown to be above the recovery point.
             RecoveryPoint::Unreadable => false,
         };
         if recovery.clean_shutdown || index + 1 != self.snapshot.segments.len() || !is_above_recovery_point {
             return Ok(None);
         }
         let whole = inspection.whole_but_for_magic(reader, problem.position)?;
-        // Without a budget nothing was shown, and what is not shown is not forgiven.
+        // With the budget exhausted nothing is proven, so the tail is not tolerated.
         if whole.is_some() || inspection.budget == 0 {
             return Ok(None);
         }
@@ -153,7 +152,7 @@ impl Walk<'_> {
         }
     }
 
-    /// What a broker's own start would do about a bad place (LogLoader.recoverLog, LogSegment.recover).
+    /// Predicts what a broker would do with this corruption at startup (LogLoader.recoverLog, LogSegment.recover).
     fn broker_view(
         &self,
         reader: &SegmentReader,
@@ -200,7 +199,7 @@ impl Walk<'_> {
         })
     }
 
-    /// Moves a lenient walk behind a problem.
+    /// Skips a problem in a lenient load.
     pub(super) fn skip(
         &mut self,
         inspection: &mut Inspection,
@@ -208,7 +207,7 @@ impl Walk<'_> {
         problem: &Problem,
     ) -> Result<(), Error> {
         let len = reader.len();
-        // The batch was looked at once for its CRC: that counts too, or batches that claim the rest of the file would
+        // The batch was checked once for its CRC: that counts too, or batches that claim the rest of the file would
         // each cost as much.
         let has_budget = inspection.spend(problem.size.unwrap_or(0));
         let end = problem.size.map(|size| problem.position + size);

@@ -1,6 +1,6 @@
-//! The slow way through a partition: batch by batch, by one thread, with everything that can be said about damage.
+//! The slow path of a load: single-threaded, one batch at a time, with full diagnostics.
 //!
-//! A load comes here with its first problem, and stays. What is to be made of damage is in `damage`.
+//! A partition switches to it at its first problem. `damage` decides how each problem is handled.
 
 use super::budget::Charge;
 use super::bytes::Mappings;
@@ -41,13 +41,13 @@ pub(super) struct Problem {
     /// Offset of the batch, or the one that should come.
     pub(super) offset: Offset,
     pub(super) position: u64,
-    /// Bytes of the batch, if its header says so credibly.
+    /// Size in bytes of the batch, if its header says so credibly.
     pub(super) size: Option<u64>,
     pub(super) transactional_id: Option<Vec<u8>>,
 }
 
 impl Walk<'_> {
-    /// Takes over what the fast way did in the next segment, whose base offset is not below what may follow.
+    /// Adopts the fast path's progress in the next segment, which must not overlap the previous one.
     pub(super) fn join(&mut self, base_offset: Offset, course: &Course, stats: &PartitionStats) {
         self.scan.course.expected = base_offset;
         // Offsets rise here too: a fast scan takes no batch below the base offset of its segment.
@@ -74,7 +74,7 @@ impl Walk<'_> {
             segment.len,
             access,
         )?;
-        // Further on in the segment its batches have been looked at.
+        // Further on in the segment its batches have been checked.
         if from == 0 && segment.base_offset < self.scan.course.expected {
             let reason =
                 Reason::OffsetGoesBack { expected: self.scan.course.expected, found: segment.base_offset };

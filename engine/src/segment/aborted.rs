@@ -1,11 +1,11 @@
-//! The aborted transactions whose marker lies in a segment, as readers find them.
+//! The aborted transactions whose markers are in a segment.
 
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 
 use super::append_only::{AppendOnlyVec, Slot};
-use super::index::{AbortedTransaction, IndexFault, TransactionIndex};
+use super::index::{AbortedTransaction, IndexError, TransactionIndex};
 use crate::error::Error;
 use crate::io::{Region, Storage, read_full_at};
 use crate::types::{Offset, ProducerId};
@@ -13,14 +13,14 @@ use crate::types::{Offset, ProducerId};
 /// Files up to this length are read: most are a few entries long, and a process has only so many mappings.
 const COPIED_BYTES: u64 = 16 << 10;
 
-/// Of the segment that is written to they are in memory, 32 bytes each; of any other they stay in the mapped file.
+/// The active segment keeps its entries in memory, 32 bytes each. Sealed segments read them from the file.
 #[derive(Debug)]
 #[expect(clippy::large_enum_variant, reason = "there is one for each segment, on the heap")]
 pub(super) enum AbortedTransactions {
     Written(AppendOnlyVec<TransactionSlot>),
     Stored {
         base_offset: Offset,
-        /// Every entry was looked at, and is of a known version.
+        /// Every entry was checked, and is of a known version.
         file: Region,
     },
 }
@@ -42,7 +42,7 @@ impl AbortedTransactions {
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok(Self::written([])),
             Err(e) => return Err(Error::io("open", path)(e)),
         };
-        let len = file.size().map_err(Error::io("look at the length of", path))?;
+        let len = file.size().map_err(Error::io("get the size of", path))?;
         let file = if len > COPIED_BYTES {
             file.map().map_err(Error::io("map", path))?
         } else {
@@ -58,12 +58,11 @@ impl AbortedTransactions {
         }
     }
 
-    /// What is wrong with a file whose entries can be read: a marker that lies below the segment, or an entry that was cut
-    /// off, of which nobody knows what it said.
-    pub(super) fn fault(&self) -> Option<IndexFault> {
+    /// Detects a marker below the base offset, or a partial last entry.
+    pub(super) fn fault(&self) -> Option<IndexError> {
         let Self::Stored { base_offset, file } = self else { return None };
         let index = TransactionIndex::new(*base_offset, file);
-        let cut = IndexFault::Size { bytes: file.len(), entry_bytes: AbortedTransaction::BYTES };
+        let cut = IndexError::Size { bytes: file.len(), entry_bytes: AbortedTransaction::BYTES };
         index.check().err().or_else(|| (index.trailing_bytes() > 0).then_some(cut))
     }
 
@@ -81,7 +80,7 @@ impl AbortedTransactions {
         }
     }
 
-    /// The number of the first one whose marker lies at or above an offset.
+    /// The number of the first one whose marker is at or above an offset.
     pub(super) fn first_from(&self, offset: Offset) -> usize {
         let (mut from, mut to) = (0, self.len());
         while from < to {
@@ -94,7 +93,7 @@ impl AbortedTransactions {
         from
     }
 
-    /// Those that are there now, from a number on, by rising offset of the marker.
+    /// Those that are there now, from a number on, by ascending offset of the marker.
     pub(super) fn iter_from(self: Arc<Self>, first: usize) -> impl Iterator<Item = AbortedTransaction> {
         (first..self.len()).map_while(move |number| self.get(number))
     }

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// A place for a value that is stored once and read by other threads afterwards.
 pub(super) trait Slot: Default {
-    /// What it holds.
+    /// The stored type.
     type Value: Copy;
 
     fn store(&self, value: Self::Value);
@@ -48,7 +48,7 @@ impl<S: Slot> AppendOnlyVec<S> {
         self.len.store(index + 1, Ordering::Release);
     }
 
-    /// The value at an index, `None` at [`len`](Self::len) and behind.
+    /// The value at an index, `None` at [`len`](Self::len) and after.
     pub(super) fn get(&self, index: usize) -> Option<S::Value> {
         if index >= self.len() {
             return None;
@@ -67,7 +67,7 @@ impl<S: Slot> AppendOnlyVec<S> {
         (0..self.len()).map_while(|index| self.get(index))
     }
 
-    /// How many values at the front satisfy a condition that none behind them does.
+    /// How many values at the front satisfy a condition that none after them does.
     pub(super) fn partition_point(&self, is_before: impl Fn(S::Value) -> bool) -> usize {
         let (mut from, mut to) = (0, self.len());
         while from < to {

@@ -1,4 +1,4 @@
-//! Going through the batches of a segment that is open.
+//! Iteration over the batches of an open segment.
 
 use std::ops::ControlFlow;
 
@@ -17,13 +17,13 @@ const SMALL_BATCH_BYTES: u64 = 4096;
 const PREFETCH_BYTES: usize = 1536;
 
 impl Segment {
-    /// Calls `see` with each batch in turn, from the one that holds `from` or the first above it, until it breaks off or
-    /// the bytes end; a batch that they cut off is their end. Checksums are not looked at.
+    /// Calls `see` for each batch, starting at the first that ends at or after `from`, until it breaks or the
+    /// complete batches run out. CRCs are not checked.
     ///
-    /// Cost: only headers are read, a dozen at once.
+    /// Cost: only headers are read, with prefetching.
     ///
     /// # Errors
-    /// [`Error::Io`]; [`Error::Corrupt`] where no batch can be read; what `see` returns.
+    /// [`Error::Io`]; [`Error::Corrupt`] for an unreadable batch; any error from `see`.
     pub fn visit_from(
         &self,
         from: Offset,
@@ -32,8 +32,8 @@ impl Segment {
         self.visit_runs_from(from, |found, _| Ok(see(found)?.map_continue(|()| 0)))
     }
 
-    /// The same for whoever can go through some batches faster: `see` is also given the bytes behind its batch, and says how
-    /// many of them it has gone through. They must be whole batches.
+    /// Like [`visit_from`](Self::visit_from), for callers with a fast path. `see` also gets the bytes after its
+    /// batch, and returns how many it consumed, which must be whole batches.
     pub(crate) fn visit_runs_from(
         &self,
         from: Offset,
@@ -76,8 +76,8 @@ impl Segment {
         Ok(())
     }
 
-    /// The last offset of a batch that begins so many bytes behind a position, or further: all in these bytes lies below it.
-    /// `None` if the offset index knows of none. An entry is held against its batch, as a wrong one may lie too low.
+    /// An upper bound for the offsets in `size` bytes at `position`, if the offset index has one. The entry is
+    /// checked against its batch, because a wrong one could be too low.
     ///
     /// # Errors
     /// [`Error::Io`]
@@ -90,15 +90,15 @@ impl Segment {
         Ok(matches!(found, Ok(Some(found)) if found.frame.last_offset() == offset).then_some(offset))
     }
 
-    /// The offset behind the last whole batch, or the base offset, and the byte position where that batch ends. Cost: a
-    /// walk from the last index entry on.
+    /// The offset and byte position after the last complete batch, or the base offset and 0. Cost: a scan from the
+    /// last index entry.
     ///
     /// # Errors
-    /// As [`next_offset`](Self::next_offset).
+    /// Same as [`next_offset`](Self::next_offset).
     pub fn end(&self) -> Result<(Offset, u64), Error> {
         let index = self.offset_index()?;
         let mut end = (self.base_offset(), 0);
-        // An index may have entries of batches that are not there: then all are gone through.
+        // An index may have entries of batches that do not exist: then all are gone through.
         for from in [index.last_offset(), self.base_offset()] {
             self.visit_from(from, |found| {
                 end = (found.frame.last_offset().next(), found.position + found.size);
@@ -111,10 +111,10 @@ impl Segment {
         Ok(end)
     }
 
-    /// The offset behind the last whole batch that a walk from the first byte meets, without any index.
+    /// The offset after the last whole batch that a scan from the first byte meets, without any index.
     ///
     /// # Errors
-    /// [`Error::Io`]; [`Error::Corrupt`] where no batch can be read.
+    /// [`Error::Io`]; [`Error::Corrupt`] if no batch can be read.
     pub(crate) fn end_by_walk(&self) -> Result<Offset, Error> {
         let bytes = self.bytes()?;
         let mut cursor = BatchCursor::new(&bytes, 0);
@@ -125,7 +125,7 @@ impl Segment {
         Ok(next)
     }
 
-    /// In which step of a replacement its files are.
+    /// The state suffix of the segment's file names.
     pub fn state(&self) -> SegmentFileState {
         self.location().state
     }

@@ -1,4 +1,4 @@
-//! The index files of a segment: where they lie, what of the indexes in memory is in them already, and how long they are.
+//! Reading, writing and resizing a segment's index files.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -12,10 +12,10 @@ use crate::error::Error;
 use crate::io::{FileChanged, Storage, WritableFile, read_small, remove_if_there, replace_file};
 use crate::types::Offset;
 
-/// Entries that may wait in memory before they are written: what an index file lags behind its segment.
+/// The maximum number of index entries that are buffered before they are written.
 pub(super) const PENDING_ENTRIES_MAX: usize = 512;
 
-/// Where the files of a segment lie.
+/// The location of a segment's files.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Location {
     pub(super) directory: PathBuf,
@@ -52,7 +52,7 @@ pub(super) struct IndexFiles {
     /// Transaction index entries that wait for the file to be opened, and the number of the first one.
     deferred: Option<(usize, Vec<AbortedTransaction>)>,
     buffer: Vec<u8>,
-    /// Whether the files belong to another segment now, one that was cut: they must be left alone.
+    /// Whether the files now belong to this segment's truncated replacement, and must not be touched.
     pub(super) is_detached: bool,
 }
 
@@ -81,7 +81,7 @@ impl IndexFiles {
         self.time.written = self.time.written.max(time_entries);
     }
 
-    /// Writes the entries that are not in the files yet. Files that are not there are made, at full length.
+    /// Writes the entries that are not in the files yet. Files that do not exist are made, at full length.
     pub(super) fn write(
         &mut self,
         storage: &dyn Storage,
@@ -96,7 +96,7 @@ impl IndexFiles {
         }
         self.buffer.clear();
         for entry in time_index.entries().skip(self.time.written) {
-            // Every entry of an index lies within reach of its base.
+            // Every entry of an index is within reach of its base.
             let _ = entry.encode(time_index.base_offset(), &mut self.buffer);
         }
         self.time.append(storage, location, &self.buffer, time_index.capacity())?;
@@ -108,8 +108,8 @@ impl IndexFiles {
         self.offset.append(storage, location, &self.buffer, offset_index.capacity())
     }
 
-    /// Makes way for indexes that are written anew: no offset index, and a time index without entries. They are emptied,
-    /// not replaced: nobody maps them.
+    /// Prepares for a rebuild: removes the offset index and empties the time index in place, since it is never
+    /// mapped.
     pub(super) fn reset(&mut self, storage: &dyn Storage, location: &Location) -> Result<(), Error> {
         let path = location.path(SegmentFileKind::OffsetIndex);
         (self.offset.file, self.offset.written, self.time.written) = (None, 0, 0);
@@ -117,7 +117,7 @@ impl IndexFiles {
         self.time.set_entries(storage, location, None)
     }
 
-    /// Cuts both files behind their entries.
+    /// Truncates both files after their last entry.
     pub(super) fn trim(&mut self, storage: &dyn Storage, location: &Location) -> Result<(), Error> {
         self.offset.set_entries(storage, location, None)?;
         self.time.set_entries(storage, location, None)
@@ -150,8 +150,8 @@ impl IndexFiles {
         Ok(())
     }
 
-    /// Writes entries to the transaction index, the first of which gets this number, from 0. Bytes behind it are cut off when
-    /// the file is opened: they belong to no whole entry.
+    /// Writes entries to the transaction index, the first of which gets this number, from 0. Bytes after it are
+    /// truncated when the file is opened: they belong to no whole entry.
     pub(super) fn append_transactions(
         &mut self,
         storage: &dyn Storage,
@@ -184,8 +184,8 @@ impl IndexFiles {
             Some(file) => file,
             None => {
                 let file = open_or_create(storage, &path())?.0;
-                if file.size().map_err(Error::io("look at the length of", path()))? > position {
-                    file.set_len(position).map_err(Error::io("shorten", path()))?;
+                if file.size().map_err(Error::io("get the size of", path()))? > position {
+                    file.set_len(position).map_err(Error::io("truncate", path()))?;
                 }
                 self.transactions.insert(file)
             }
@@ -195,8 +195,8 @@ impl IndexFiles {
         file.write_at(position, &self.buffer).map_err(Error::io("write to", path()))
     }
 
-    /// Gives the transaction index this content in one step, so that a crash leaves the old or the new one: of entries
-    /// that are missing nobody could tell. Without any there is no file.
+    /// Atomically replaces the transaction index, because a partial file would look valid. Removes it if there are no
+    /// entries.
     pub(super) fn replace_transactions(
         &mut self,
         storage: &dyn Storage,
@@ -216,7 +216,7 @@ impl IndexFiles {
         Ok(())
     }
 
-    /// The files that are there, in the order in which Kafka brings them to the device.
+    /// The existing index files, in the order in which Kafka syncs them.
     pub(super) fn open_files(
         &mut self,
         storage: &dyn Storage,
@@ -244,7 +244,7 @@ impl IndexFiles {
 }
 
 impl IndexFile {
-    /// Writes whole entries behind those that are in the file.
+    /// Writes whole entries after those that are in the file.
     fn append(
         &mut self,
         storage: &dyn Storage,
@@ -259,7 +259,7 @@ impl IndexFile {
                 let (file, is_new) = open_or_create(storage, &path())?;
                 if is_new {
                     let bytes = (capacity * self.entry_bytes) as u64;
-                    file.set_len(bytes).map_err(Error::io("lengthen", path()))?;
+                    file.set_len(bytes).map_err(Error::io("extend", path()))?;
                 }
                 self.file.insert(file)
             }
@@ -273,7 +273,7 @@ impl IndexFile {
         Ok(())
     }
 
-    /// Cuts the file behind its entries, then makes it as long as so many.
+    /// Truncates the file after its entries, then makes it as long as so many.
     fn set_entries(
         &mut self,
         storage: &dyn Storage,
@@ -286,9 +286,9 @@ impl IndexFile {
             None => self.file.insert(open_or_create(storage, &location.path(self.kind))?.0),
         };
         let used = (self.written * self.entry_bytes) as u64;
-        file.set_len(used).map_err(Error::io("shorten", path()))?;
+        file.set_len(used).map_err(Error::io("truncate", path()))?;
         match capacity.map(|entries| (entries * self.entry_bytes) as u64) {
-            Some(bytes) if bytes > used => file.set_len(bytes).map_err(Error::io("lengthen", path())),
+            Some(bytes) if bytes > used => file.set_len(bytes).map_err(Error::io("extend", path())),
             _ => Ok(()),
         }
     }

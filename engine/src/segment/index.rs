@@ -1,6 +1,6 @@
-//! The index files of a segment with base offset B: the offset index `B.index` and the time index `B.timeindex`
-//! (Kafka's AbstractIndex, OffsetIndex, TimeIndex), drawn here, and the [`TransactionIndex`] `B.txnindex`. All
-//! integers are big-endian; an offset in the first two is stored less the base offset.
+//! The index files of a segment with base offset B: `B.index` and `B.timeindex` (Kafka's OffsetIndex and TimeIndex),
+//! shown below, and the [`TransactionIndex`] `B.txnindex`. Integers are big-endian, and the first two store offsets
+//! relative to B.
 //!
 //! | `.index`, 8 bytes each | bytes | field |
 //! |---|---|---|
@@ -12,33 +12,36 @@
 //! | 0 | 8 | largest timestamp in the segment so far, i64, ms |
 //! | 8 | 4 | last offset of the batch that has it, relative, i32 |
 //!
-//! A live broker preallocates both files and fills them with zeros, and a crash leaves them so: the file's size says
-//! nothing about the number of entries. There are two ways to find their end, Kafka's dump tool's and ours, which
-//! trusts an entry only where it continues those before it. An entry is a hint: what it points at is still checked.
+//! A running broker preallocates both files with zeros, which a crash leaves in place, so the file size does not give
+//! the number of entries. The end can be found as `kafka-dump-log` does, or by trusting only entries that continue
+//! the sequence. Entries are hints, and are checked against the log when used.
 //!
-//! Those types look at files; [`LiveOffsetIndex`] and [`LiveTimeIndex`] are what a log in use works with.
+//! [`OffsetIndex`] and [`TimeIndex`] parse files. An open log uses [`LiveOffsetIndex`] and [`LiveTimeIndex`].
 
 mod live;
 mod transaction;
 
+#[doc(hidden)]
+pub use self::IndexError as IndexFault;
+#[doc(hidden)]
 pub use live::{IndexRefusal, LiveOffsetIndex, LiveTimeIndex};
 pub use transaction::{AbortedTransaction, TransactionIndex};
 
 use crate::types::Offset;
 
-/// Why an index file is not sane, by the checks that Kafka has.
+/// A failure of Kafka's index sanity checks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum IndexFault {
-    /// The size is no multiple of the entry size.
-    #[error("index of {bytes} bytes is not made of entries of {entry_bytes}")]
+pub enum IndexError {
+    /// The size is not a multiple of the entry size.
+    #[error("index size {bytes} is not a multiple of the entry size {entry_bytes}")]
     Size {
         /// Size of the file, bytes.
         bytes: usize,
         /// Size of an entry, bytes.
         entry_bytes: usize,
     },
-    /// An entry's offset lies below the base offset of the segment.
+    /// An entry's offset is below the base offset of the segment.
     #[error("entry {index} has offset {offset}, below the base offset {base_offset}")]
     BelowBase {
         /// Number of the entry, from 0.
@@ -48,7 +51,7 @@ pub enum IndexFault {
         /// Base offset of the segment.
         base_offset: Offset,
     },
-    /// The last timestamp is below the first. Zeros behind real entries look like that as well.
+    /// The last timestamp is below the first. Zero padding after the entries also causes this.
     #[error("last timestamp {last} is below the first, {first}")]
     TimestampBack {
         /// Timestamp of the first entry.
@@ -56,7 +59,7 @@ pub enum IndexFault {
         /// Timestamp of the last entry.
         last: i64,
     },
-    /// An aborted-transaction entry of another version than 0.
+    /// A transaction index entry has a version other than 0.
     #[error("entry {index} has version {version}, only 0 is defined")]
     Version {
         /// Number of the entry, from 0.
@@ -76,7 +79,7 @@ pub struct OffsetOutOfIndex {
     pub base_offset: Offset,
 }
 
-/// Whether an offset can be said relative to the base of its segment.
+/// Checks that an offset can be stored relative to the base offset.
 pub(super) fn check_relative_offset(offset: Offset, base_offset: Offset) -> Result<(), OffsetOutOfIndex> {
     relative(offset, base_offset).map(drop)
 }
@@ -114,7 +117,7 @@ impl OffsetIndexEntry {
     /// Appends the entry to `out`.
     ///
     /// # Errors
-    /// [`OffsetOutOfIndex`] where the offset cannot be stored; nothing is appended then.
+    /// [`OffsetOutOfIndex`] if the offset cannot be stored; nothing is appended then.
     pub fn encode(&self, base_offset: Offset, out: &mut Vec<u8>) -> Result<(), OffsetOutOfIndex> {
         let relative = relative(self.offset, base_offset)?;
         out.extend_from_slice(&relative.to_be_bytes());
@@ -132,7 +135,7 @@ pub struct OffsetIndex<'a> {
 }
 
 impl<'a> OffsetIndex<'a> {
-    /// The content of `B.index`; `base_offset` is B. Bytes behind the last whole entry are left to
+    /// The content of `B.index`; `base_offset` is B. Bytes after the last whole entry are left to
     /// [`check`](Self::check).
     pub fn new(base_offset: Offset, file: &'a [u8]) -> Self {
         Self { base_offset, file, entries: file.as_chunks().0 }
@@ -153,8 +156,8 @@ impl<'a> OffsetIndex<'a> {
             .map(|(_, e)| e)
     }
 
-    /// The entries to use: up to the first one that is all zero, does not lie above the one before it in offset and
-    /// position, or points at or behind `log_bytes`, the size of the log file. A file of zeros gives none.
+    /// The valid entries. Stops at the first that is all zeros, does not increase in both offset and position, or
+    /// points at or after `log_bytes`, the size of the log file.
     pub fn entries_used(&self, log_bytes: u64) -> impl Iterator<Item = OffsetIndexEntry> + use<'a> {
         let base_offset = self.base_offset;
         let mut previous: Option<OffsetIndexEntry> = None;
@@ -170,21 +173,21 @@ impl<'a> OffsetIndex<'a> {
         })
     }
 
-    /// Kafka's sanity check of an offset index. It passes a file with zeros behind its entries.
+    /// Kafka's sanity check of an offset index. It passes a file with zeros after its entries.
     ///
     /// # Errors
-    /// [`IndexFault::Size`]; [`IndexFault::BelowBase`] for the last entry.
-    pub fn check(&self) -> Result<(), IndexFault> {
+    /// [`IndexError::Size`]; [`IndexError::BelowBase`] for the last entry.
+    pub fn check(&self) -> Result<(), IndexError> {
         check_size(self.file, OffsetIndexEntry::BYTES)?;
         let last = self.entries.last().map(|last| OffsetIndexEntry::read(last, self.base_offset).offset);
         check_last(last, self.entries.len(), self.base_offset)
     }
 }
 
-/// An entry of the time index: every record with a later timestamp lies above the offset.
+/// An entry of the time index: every record with a later timestamp is above the offset.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TimeIndexEntry {
-    /// Largest timestamp in the segment so far, ms since the epoch.
+    /// Largest timestamp in the segment so far, Unix time in ms.
     pub timestamp: i64,
     /// Last offset of the first batch that has it.
     pub offset: Offset,
@@ -205,7 +208,7 @@ impl TimeIndexEntry {
     /// Appends the entry to `out`.
     ///
     /// # Errors
-    /// [`OffsetOutOfIndex`] where the offset cannot be stored; nothing is appended then.
+    /// [`OffsetOutOfIndex`] if the offset cannot be stored; nothing is appended then.
     pub fn encode(&self, base_offset: Offset, out: &mut Vec<u8>) -> Result<(), OffsetOutOfIndex> {
         let relative = relative(self.offset, base_offset)?;
         out.extend_from_slice(&self.timestamp.to_be_bytes());
@@ -223,7 +226,7 @@ pub struct TimeIndex<'a> {
 }
 
 impl<'a> TimeIndex<'a> {
-    /// The content of `B.timeindex`; `base_offset` is B. Bytes behind the last whole entry are left to
+    /// The content of `B.timeindex`; `base_offset` is B. Bytes after the last whole entry are left to
     /// [`check`](Self::check).
     pub fn new(base_offset: Offset, file: &'a [u8]) -> Self {
         Self { base_offset, file, entries: file.as_chunks().0 }
@@ -244,9 +247,8 @@ impl<'a> TimeIndex<'a> {
             .map(|(_, e)| e)
     }
 
-    /// The entries to use: up to the first one that is all zero, that has the base offset without being entry 0,
-    /// whose timestamp is not above the one before it, or whose offset is below the one before it. A file of zeros
-    /// gives none.
+    /// The valid entries. Stops at the first that is all zeros, has the base offset without being entry 0, does not
+    /// increase the timestamp, or decreases the offset.
     pub fn entries_used(&self) -> impl Iterator<Item = TimeIndexEntry> + use<'a> {
         let base_offset = self.base_offset;
         let mut previous: Option<TimeIndexEntry> = None;
@@ -264,17 +266,17 @@ impl<'a> TimeIndex<'a> {
         })
     }
 
-    /// Kafka's sanity check of a time index. It fails a file with zeros behind its entries, which every unclean stop
-    /// leaves behind.
+    /// Kafka's sanity check of a time index. It rejects zero padding after the entries, which every unclean shutdown
+    /// leaves.
     ///
     /// # Errors
-    /// [`IndexFault::Size`]; [`IndexFault::TimestampBack`]; [`IndexFault::BelowBase`] for the last entry.
-    pub fn check(&self) -> Result<(), IndexFault> {
+    /// [`IndexError::Size`]; [`IndexError::TimestampBack`]; [`IndexError::BelowBase`] for the last entry.
+    pub fn check(&self) -> Result<(), IndexError> {
         check_size(self.file, TimeIndexEntry::BYTES)?;
         let read = |entry| TimeIndexEntry::read(entry, self.base_offset);
         if let (Some(first), Some(last)) = (self.entries.first().map(read), self.entries.last().map(read)) {
             if last.timestamp < first.timestamp {
-                return Err(IndexFault::TimestampBack { first: first.timestamp, last: last.timestamp });
+                return Err(IndexError::TimestampBack { first: first.timestamp, last: last.timestamp });
             }
             check_last(Some(last.offset), self.entries.len(), self.base_offset)?;
         }
@@ -282,18 +284,18 @@ impl<'a> TimeIndex<'a> {
     }
 }
 
-fn check_size(file: &[u8], entry_bytes: usize) -> Result<(), IndexFault> {
+fn check_size(file: &[u8], entry_bytes: usize) -> Result<(), IndexError> {
     match file.len() % entry_bytes {
         0 => Ok(()),
-        _ => Err(IndexFault::Size { bytes: file.len(), entry_bytes }),
+        _ => Err(IndexError::Size { bytes: file.len(), entry_bytes }),
     }
 }
 
 /// Kafka looks at the last entry by the file's size, which may be padding.
-fn check_last(last: Option<Offset>, entries: usize, base_offset: Offset) -> Result<(), IndexFault> {
+fn check_last(last: Option<Offset>, entries: usize, base_offset: Offset) -> Result<(), IndexError> {
     match last {
         Some(offset) if offset < base_offset => {
-            Err(IndexFault::BelowBase { index: entries.saturating_sub(1), offset, base_offset })
+            Err(IndexError::BelowBase { index: entries.saturating_sub(1), offset, base_offset })
         }
         _ => Ok(()),
     }
@@ -372,22 +374,22 @@ mod tests {
         let offsets = |entries: &[(i32, i32)]| OffsetIndex::new(BASE, &offset_file(entries)).check();
         assert_eq!(offsets(&[]), Ok(()));
         assert_eq!(offsets(&[(5, 100), (0, 0)]), Ok(()));
-        let below = IndexFault::BelowBase { index: 1, offset: Offset(99), base_offset: BASE };
+        let below = IndexError::BelowBase { index: 1, offset: Offset(99), base_offset: BASE };
         assert_eq!(offsets(&[(5, 100), (-1, 0)]), Err(below));
         assert_eq!(
             OffsetIndex::new(BASE, &[0; 9]).check(),
-            Err(IndexFault::Size { bytes: 9, entry_bytes: 8 })
+            Err(IndexError::Size { bytes: 9, entry_bytes: 8 })
         );
 
         let times = |entries: &[(i64, i32)]| TimeIndex::new(BASE, &time_file(entries)).check();
         assert_eq!(times(&[]), Ok(()));
         assert_eq!(times(&[(0, 0), (0, 0)]), Ok(()));
         assert_eq!(times(&[(5, 1), (7, 9), (5, 3)]), Ok(()));
-        assert_eq!(times(&[(5, 1), (0, 0)]), Err(IndexFault::TimestampBack { first: 5, last: 0 }));
+        assert_eq!(times(&[(5, 1), (0, 0)]), Err(IndexError::TimestampBack { first: 5, last: 0 }));
         assert_eq!(times(&[(5, 1), (6, -1)]), Err(below));
         assert_eq!(
             TimeIndex::new(BASE, &[0; 8]).check(),
-            Err(IndexFault::Size { bytes: 8, entry_bytes: 12 })
+            Err(IndexError::Size { bytes: 8, entry_bytes: 12 })
         );
     }
 

@@ -1,4 +1,4 @@
-//! A segment as it is read: shared by any number of threads, while one may append to it.
+//! The read side of a segment, shared between threads while one of them appends.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
@@ -10,7 +10,7 @@ use parking_lot::{Mutex, RwLock};
 use super::aborted::AbortedTransactions;
 use super::files::{IndexFiles, Location, load_offset_index, load_time_index};
 use super::index::{
-    AbortedTransaction, IndexFault, LiveOffsetIndex, LiveTimeIndex, OffsetIndexEntry, TimeIndexEntry,
+    AbortedTransaction, IndexError, LiveOffsetIndex, LiveTimeIndex, OffsetIndexEntry, TimeIndexEntry,
 };
 use super::{SegmentConfig, SegmentFileKind, SegmentFileState};
 use crate::batch::FrameFault;
@@ -19,11 +19,10 @@ use crate::error::{Error, Reason};
 use crate::io::{Region, Storage, StorageFile, WritableFile, remove_if_there};
 use crate::types::Offset;
 
-/// One segment of a partition, readable by any number of threads that share it (Kafka's LogSegment, as its readers see
-/// it). A [`SegmentWriter`](super::SegmentWriter) appends to the last one of a log meanwhile; neither waits for the other.
+/// One segment of a partition, shared by its readers (Kafka's LogSegment). A [`SegmentWriter`](super::SegmentWriter)
+/// can append concurrently, and neither side waits for the other.
 ///
-/// Holds one descriptor and, once it was read, one mapping. The indexes of a segment that is not written to are loaded
-/// when they are first needed.
+/// It holds one descriptor, and one mapping after the first read. A sealed segment loads its indexes on first use.
 #[derive(Debug)]
 pub struct Segment {
     pub(super) storage: Arc<dyn Storage>,
@@ -53,7 +52,7 @@ const UNKNOWN: i64 = i64::MIN;
 pub struct BatchPosition {
     /// Byte position of its first byte.
     pub position: u64,
-    /// Bytes of the whole batch.
+    /// Size in bytes of the whole batch.
     pub size: u64,
     /// Offset of its first record.
     pub base_offset: Offset,
@@ -61,51 +60,50 @@ pub struct BatchPosition {
     pub last_offset: Offset,
 }
 
-/// What a read gives.
+/// The result of a segment read.
 #[derive(Clone, Debug)]
 pub struct SegmentRead {
-    /// Bytes from the start of a batch on; may end within one, and may be none.
+    /// Bytes starting at a batch boundary. They may be empty or end inside a batch.
     pub bytes: Region,
     /// Base offset of the first batch.
     pub offset: Offset,
     /// Byte position of the first batch.
     pub position: u64,
-    /// Whether the bytes do not hold the whole first batch because it is larger than was asked for.
+    /// Whether the first batch is incomplete because it exceeds the size limit.
     pub is_first_batch_incomplete: bool,
 }
 
 /// A timestamp and an offset that has it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TimestampOffset {
-    /// Milliseconds since the epoch.
+    /// Unix time in ms.
     pub timestamp: i64,
     /// The offset.
     pub offset: Offset,
 }
 
-/// Why a segment has to be recovered before it is used.
+/// The reason why a segment has to be recovered before it is used.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum NeedsRecovery {
-    /// Its offset index is not there.
+    /// Its offset index is missing.
     #[error("the offset index is missing")]
     NoOffsetIndex,
     /// Its transaction index has an entry of another segment, or ends within one.
-    #[error("the transaction index cannot be that of this segment: {0}")]
-    TransactionIndex(IndexFault),
-    /// Its transaction index has fewer entries than it had.
-    #[error("the transaction index has {found} entries, and had {expected}")]
+    #[error("the transaction index does not match the segment: {0}")]
+    TransactionIndex(IndexError),
+    /// Its transaction index has lost entries.
+    #[error("the transaction index has {found} entries, expected {expected}")]
     AbortsMissing {
-        /// Entries.
+        /// The number of entries.
         found: usize,
-        /// Entries that it had.
+        /// The recorded number of entries.
         expected: usize,
     },
 }
 
 impl Segment {
-    /// Makes a new, empty segment whose files have this state. Files that have its names are removed. Index files appear when they are first
-    /// written to.
+    /// Creates an empty segment, removing any files with its names. Index files are created on first write.
     ///
     /// # Errors
     /// [`Error::Io`]
@@ -121,7 +119,7 @@ impl Segment {
         let path = location.path(SegmentFileKind::Log);
         let log = storage.create_file(&path).map_err(Error::io("create", &path))?;
         if config.preallocate {
-            log.set_len(config.segment_bytes_max.into()).map_err(Error::io("lengthen", &path))?;
+            log.set_len(config.segment_bytes_max.into()).map_err(Error::io("extend", &path))?;
         }
         log.reserve(config.segment_bytes_max.into());
         let segment = Self::new(storage, location, log, 0);
@@ -132,10 +130,10 @@ impl Segment {
         Ok(segment)
     }
 
-    /// Opens a segment that is there. Its indexes are looked at when they are needed.
+    /// Opens an existing segment. Its indexes are loaded on first use.
     ///
     /// # Errors
-    /// [`Error::Io`]; [`Error::Corrupt`] for more bytes than a segment can have.
+    /// [`Error::Io`]; [`Error::Corrupt`] for a file of 2 GiB or more.
     pub fn open(
         storage: Arc<dyn Storage>,
         directory: &Path,
@@ -180,34 +178,34 @@ impl Segment {
         self.base_offset
     }
 
-    /// Bytes of its batches now.
+    /// The current size of its batches in bytes.
     pub fn size(&self) -> u64 {
         self.size.load(Ordering::Acquire)
     }
 
-    /// One of its files, whether it is there or not.
+    /// The path of one of its files, which need not exist.
     pub fn path(&self, kind: SegmentFileKind) -> PathBuf {
         self.location().path(kind)
     }
 
-    /// When its bytes were changed last, ms since the epoch.
+    /// The modification time, as Unix time in ms.
     ///
     /// # Errors
     /// [`Error::Io`]
     pub fn modified_ms(&self) -> Result<i64, Error> {
-        self.log.modified_ms().map_err(|e| self.io("look at the times of", e))
+        self.log.modified_ms().map_err(|e| self.io("get the modification time of", e))
     }
 
-    /// Says when its bytes were changed last, as if they had been then.
+    /// Sets the modification time.
     pub(crate) fn set_modified_ms(&self, ms: i64) -> Result<(), Error> {
-        self.log.set_modified_ms(ms).map_err(|e| self.io("set the times of", e))
+        self.log.set_modified_ms(ms).map_err(|e| self.io("set the modification time of", e))
     }
 
     pub(super) fn location(&self) -> Location {
         self.location.read().clone()
     }
 
-    /// All its bytes, shared.
+    /// All its bytes, without copying.
     ///
     /// # Errors
     /// [`Error::Io`]
@@ -253,7 +251,7 @@ impl Segment {
     /// Its offset index.
     ///
     /// # Errors
-    /// [`Error::Io`] where it is read from its file for the first time and cannot be.
+    /// [`Error::Io`] if the index cannot be loaded.
     pub fn offset_index(&self) -> Result<&LiveOffsetIndex, Error> {
         if let Some(index) = self.offset_index.get() {
             return Ok(index);
@@ -266,7 +264,7 @@ impl Segment {
     /// Its time index.
     ///
     /// # Errors
-    /// [`Error::Io`] where it is read from its file for the first time and cannot be.
+    /// [`Error::Io`] if the index cannot be loaded.
     pub fn time_index(&self) -> Result<&LiveTimeIndex, Error> {
         if let Some(index) = self.time_index.get() {
             return Ok(index);
@@ -280,7 +278,7 @@ impl Segment {
         if let Some(transactions) = self.transactions.load_full() {
             return Ok(transactions);
         }
-        // Held: nobody renames the file meanwhile, or begins to write to it.
+        // The lock excludes renames and writes of the file.
         let _files = self.files.lock();
         if let Some(transactions) = self.transactions.load_full() {
             return Ok(transactions);
@@ -306,7 +304,7 @@ impl Segment {
         if entries.len() > 0 {
             let path = self.path(SegmentFileKind::TransactionIndex);
             let stored = AbortedTransactions::stored(&*self.storage, &path, self.base_offset)?;
-            // Should somebody have meddled with the file, what is in memory is right.
+            // If the file was changed from outside, the entries in memory win.
             if stored.len() == entries.len() {
                 self.transactions.store(Some(Arc::new(stored)));
             }
@@ -314,7 +312,7 @@ impl Segment {
         Ok(())
     }
 
-    /// The aborted transactions whose marker lies in it, by rising offset of the marker.
+    /// The aborted transactions whose marker is in it, by ascending offset of the marker.
     ///
     /// # Errors
     /// [`Error::Io`]; [`Error::Index`] for an entry of an unknown version.
@@ -322,10 +320,10 @@ impl Segment {
         Ok(self.transactions()?.iter_from(0))
     }
 
-    /// Those of them whose marker lies at or above an offset. Cost: a search among all.
+    /// The aborted transactions whose markers are at or after `offset`. Cost: a binary search.
     ///
     /// # Errors
-    /// As [`aborted_transactions`](Self::aborted_transactions).
+    /// Same as [`aborted_transactions`](Self::aborted_transactions).
     pub fn aborted_transactions_from(
         &self,
         offset: Offset,
@@ -352,8 +350,8 @@ impl Segment {
         Ok(())
     }
 
-    /// Looks whether the segment can be used as it is, as a broker does with every segment when it starts. `aborted` is how
-    /// many aborted transactions it is known to have at least.
+    /// Checks whether the segment needs recovery, as a broker does at startup. `aborted` is the minimum number of
+    /// entries that its transaction index must have.
     ///
     /// # Errors
     /// [`Error::Io`]; [`Error::Index`] for a transaction index of an unknown version, with which no broker starts.
@@ -382,18 +380,18 @@ impl Segment {
 
     // ---- searches ----
 
-    /// The batch that holds an offset, or the first one above it; `None` if all batches lie below. Cost: a search in
-    /// the index, then a look at each batch up to the next index entry.
+    /// Finds the first batch that ends at or after `target`. Cost: an index lookup and a header scan up to the next
+    /// index entry.
     ///
     /// # Errors
-    /// [`Error::Io`]; [`Error::Corrupt`] where no batch can be read on the way.
+    /// [`Error::Io`]; [`Error::Corrupt`] for an unreadable batch.
     pub fn find(&self, target: Offset) -> Result<Option<BatchPosition>, Error> {
         let start = self.offset_index()?.lookup(target);
         let bytes = self.bytes()?;
         Ok(self.find_in(&bytes, start, target)?.map(|found| found.at))
     }
 
-    /// As [`find`](Self::find), from the index entry `start`.
+    /// Like [`find`](Self::find), from the index entry `start`.
     fn find_in(&self, bytes: &[u8], start: OffsetIndexEntry, target: Offset) -> Result<Option<Found>, Error> {
         let mut cursor = BatchCursor::new(bytes, self.checked_start(bytes, start, target)?);
         while let Some(found) = self.next_batch(&mut cursor)? {
@@ -404,8 +402,8 @@ impl Segment {
         Ok(None)
     }
 
-    /// Where to begin a walk to `target`: what the index says if there really is a batch that does not lie above it,
-    /// else what it should say. Kafka trusts the file, and does not find records that it hides.
+    /// The position from which to scan for `target`. If the index entry does not point at a suitable batch, a rebuilt
+    /// index is used. Kafka trusts the file, and misses the records that a wrong entry hides.
     fn checked_start(&self, bytes: &[u8], start: OffsetIndexEntry, target: Offset) -> Result<u64, Error> {
         let Ok(position) = u64::try_from(start.position) else { return Ok(0) };
         if position == 0 {
@@ -421,7 +419,7 @@ impl Segment {
         Ok(u64::try_from(rebuilt.lookup(target).position).unwrap_or(0))
     }
 
-    /// Whether an entry of the offset index was found to be wrong, so that another one is used in its place.
+    /// Whether a lookup found a wrong offset index entry, so that an index rebuilt in memory is in use.
     pub fn is_index_wrong(&self) -> bool {
         self.rebuilt_index.get().is_some()
     }
@@ -442,13 +440,13 @@ impl Segment {
         index
     }
 
-    /// Reads from the batch that holds `start`, or the first one above it. At most `bytes_max` bytes, or the whole first
-    /// batch where that is larger and `at_least_one` is set, and none at or behind `position_max`; with `None` for a
-    /// limit whose position is not known nothing is read. The result is `None` if all batches lie below `start`.
-    /// Costs no copy, and a system call only where the file was never read.
+    /// Reads from the first batch that ends at or after `start`, or returns `None` if there is none. Returns at most
+    /// `bytes_max` bytes, or the whole first batch if it is larger and `at_least_one` is set. Stops at
+    /// `position_max`, and returns no bytes if that is `None`. It copies nothing, and makes system calls only on the
+    /// first read.
     ///
     /// # Errors
-    /// [`Error::Io`]; [`Error::Corrupt`] where no batch can be read on the way.
+    /// [`Error::Io`]; [`Error::Corrupt`] for an unreadable batch.
     pub fn read(
         &self,
         start: Offset,
@@ -479,11 +477,10 @@ impl Segment {
         }))
     }
 
-    /// The offset behind the last batch, or the base offset. Cost: a walk from the last index entry on.
+    /// The offset after the last batch, or the base offset. Cost: a scan from the last index entry on.
     ///
     /// # Errors
-    /// [`Error::Io`]; [`Error::Corrupt`] where no batch can be read on the way, except one that the end of the file
-    /// cuts off.
+    /// [`Error::Io`]; [`Error::Corrupt`] for an unreadable batch, except an incomplete last one.
     pub fn next_offset(&self) -> Result<Offset, Error> {
         let index = self.offset_index()?;
         let last = index.lookup(index.last_offset());
@@ -520,8 +517,8 @@ impl Segment {
         }
     }
 
-    /// What retention, compaction and searches by time take for the largest timestamp: that of the records, or the
-    /// time of the file where they have none.
+    /// The timestamp that retention, compaction and timestamp searches use: the largest record timestamp, or the
+    /// file's modification time if there is none.
     ///
     /// # Errors
     /// [`Error::Io`]
@@ -530,8 +527,8 @@ impl Segment {
         if timestamp >= 0 { Ok(timestamp) } else { self.modified_ms() }
     }
 
-    /// Largest timestamp of the first batch, which decides when the segment has lasted long enough; `None` while it is
-    /// empty.
+    /// The largest timestamp of the first batch, which determines when the segment rolls. `None` for an empty
+    /// segment.
     ///
     /// # Errors
     /// [`Error::Io`]; [`Error::Corrupt`]
@@ -577,25 +574,23 @@ impl Segment {
         files.write(&*self.storage, &self.location(), offset_index, time_index)
     }
 
-    /// Brings its batches to the device, but not its indexes: a start after a crash makes those anew from the recovery
-    /// point on.
+    /// Syncs the batches but not the indexes, which recovery rebuilds from the recovery point on.
     ///
     /// # Errors
-    /// [`Error::Io`]. What was written since the last success must then be taken for lost.
+    /// [`Error::Io`]. Treat everything written since the last successful sync as lost.
     pub fn sync(&self) -> Result<(), Error> {
         self.log.sync_data().map_err(|e| Error::sync(self.path(SegmentFileKind::Log))(e))
     }
 
-    /// Lets the device begin with its batches, without waiting.
+    /// Starts writing dirty pages without waiting.
     pub(crate) fn start_writeback(&self) {
         self.log.start_writeback();
     }
 
-    /// Brings the segment to the device: its batches, then its indexes. Any thread may do that while another appends;
-    /// what is appended meanwhile may not be included.
+    /// Syncs the batches, then the indexes. Concurrent appends are allowed, but may not be included.
     ///
     /// # Errors
-    /// [`Error::Io`]. What was written since the last success must then be taken for lost.
+    /// [`Error::Io`]. Treat everything written since the last successful sync as lost.
     pub fn flush(&self) -> Result<(), Error> {
         self.sync()?;
         if self.offset_index.get().is_some() && self.time_index.get().is_some() {
@@ -613,13 +608,13 @@ impl Segment {
         Ok(())
     }
 
-    /// Renames its files, those that are there, `.log` first: into `.deleted` before they are removed, for instance.
-    /// Readers go on undisturbed. Does nothing to a segment that was cut and has handed its files over.
+    /// Renames the existing files to another state, such as `.deleted`, starting with the `.log` file. Readers are
+    /// unaffected. Does nothing if a truncation has replaced this segment.
     ///
     /// # Errors
     /// [`Error::Io`]; some of the files may have their new names then.
     pub fn rename(&self, state: SegmentFileState) -> Result<(), Error> {
-        // Held: entries that are written meanwhile would make files of the old names again.
+        // Held: entries that are written concurrently would make files of the old names again.
         let files = self.files.lock();
         if files.is_detached {
             return Ok(());
@@ -637,21 +632,20 @@ impl Segment {
         Ok(())
     }
 
-    /// Says that the folder has another name now.
+    /// Records that the partition directory was renamed.
     pub fn set_directory(&self, directory: &Path) {
         let mut location = self.location.write();
         location.directory = directory.to_path_buf();
     }
 
-    /// Removes its files that have the names of a state, after a renaming that was cut off.
+    /// Removes its files in the given state, after an interrupted rename.
     pub(crate) fn delete_named(&self, state: SegmentFileState) -> Result<(), Error> {
         let location = Location { state, ..self.location() };
         self.files.lock().close();
         remove_files(&*self.storage, &location)
     }
 
-    /// Removes its files. Regions that were read stay valid. Files that are not there are not missed. Does nothing to a
-    /// segment that was cut and has handed its files over.
+    /// Removes the files that exist. Regions stay valid. Does nothing if a truncation has replaced this segment.
     ///
     /// # Errors
     /// [`Error::Io`]

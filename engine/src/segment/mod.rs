@@ -1,4 +1,4 @@
-//! One segment of a partition: the names of its files, its index files, and a walk over its batches.
+//! Log segments: file names, indexes, reading, appending and recovery.
 //!
 //! | name | content |
 //! |---|---|
@@ -9,10 +9,9 @@
 //! | any but snapshots + `.cleaned` | output of a cleaner that did not finish |
 //! | any but snapshots + `.swap` | finished output that is to replace what it covers |
 //!
-//! B and S are log offsets of exactly 20 decimal digits. No record of a segment lies below B, and none above
-//! B + 2^31 − 1.
+//! B and S are offsets of exactly 20 decimal digits. A segment's offsets are between B and B + 2^31 − 1.
 //!
-//! [`SegmentReader`] walks a file that somebody else may own. [`Segment`] is one of ours, shared by its readers, and
+//! [`SegmentReader`] scans a file that another process may own. [`Segment`] is part of an open log, and
 //! [`SegmentWriter`] appends to it.
 
 mod aborted;
@@ -36,14 +35,20 @@ mod truncate;
 mod writer;
 
 pub use crate::batch::cursor::{Frame, FrameAt};
+#[doc(hidden)]
 pub use config::SegmentConfig;
 pub(crate) use listing::Listing;
 pub use live::{BatchPosition, NeedsRecovery, Segment, SegmentRead, TimestampOffset};
 pub use name::{SegmentFileKind, SegmentFileName, SegmentFileState};
 pub use reader::{Access, Next, SegmentReader};
-pub use recover::{Cut, CutReason, Recovered, RecoveryFault};
+#[doc(hidden)]
+pub use recover::RecoveryError as RecoveryFault;
+pub use recover::{Cut, CutReason, Recovered, RecoveryError};
 pub(crate) use swap::resolve_swaps;
 pub(crate) use tail::{Survivor, crc_of_range, find_survivor, nonzero_end, search_budget};
 pub use time::TimestampedRecord;
 pub(crate) use truncate::RebuildFiles;
-pub use writer::{AppendFault, BatchFacts, Incoming, RollReason, SegmentWriter};
+#[doc(hidden)]
+pub use writer::SegmentAppendError as AppendFault;
+#[doc(hidden)]
+pub use writer::{BatchFacts, Incoming, RollReason, SegmentAppendError, SegmentWriter};

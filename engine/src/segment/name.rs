@@ -2,7 +2,7 @@ use std::fmt;
 
 use crate::types::Offset;
 
-/// What a file of a partition's folder holds.
+/// The type of a file in a partition directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum SegmentFileKind {
     /// `.log`
@@ -17,20 +17,20 @@ pub enum SegmentFileKind {
     Snapshot,
 }
 
-/// In which step of a replacement a file is.
+/// A file's stage in a segment replacement or deletion.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SegmentFileState {
     /// In use.
     Live,
     /// `.deleted`: no longer part of the log.
     Deleted,
-    /// `.cleaned`: worthless after a crash.
+    /// `.cleaned`: unfinished, and discarded after a crash.
     Cleaned,
-    /// `.swap`: complete, takes the place of what it covers.
+    /// `.swap`: complete, and about to replace the segments that it covers.
     Swap,
 }
 
-/// The name of a segment file, taken apart (LogFileUtils).
+/// A parsed segment file name (LogFileUtils).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SegmentFileName {
     /// The number in the name: base offset of the segment, or the offset of a snapshot.
@@ -66,7 +66,7 @@ impl SegmentFileState {
     }
 }
 
-/// The name as a file has it.
+/// Formats the file name.
 impl fmt::Display for SegmentFileName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:020}{}{}", self.offset.0, self.kind.suffix(), self.state.suffix())
@@ -74,14 +74,13 @@ impl fmt::Display for SegmentFileName {
 }
 
 impl SegmentFileName {
-    /// Whether records lie in the file: a `.log` that is in use or about to be.
+    /// Whether the file holds log records: a `.log` or `.log.swap` file.
     pub fn is_part_of_log(self) -> bool {
         self.kind == SegmentFileKind::Log
             && matches!(self.state, SegmentFileState::Live | SegmentFileState::Swap)
     }
 
-    /// Reads a file name; `None` for any that is not a segment file's, among them numbers that are not exactly
-    /// 20 digits, which Kafka would take.
+    /// Parses a segment file name. Unlike Kafka, it requires exactly 20 digits.
     pub fn parse(name: &str) -> Option<Self> {
         let (digits, rest) = name.split_at_checked(20)?;
         if !digits.bytes().all(|byte| byte.is_ascii_digit()) {

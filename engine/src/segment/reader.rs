@@ -1,4 +1,4 @@
-//! A walk over the batches of a `.log` file, from a mapping or by positioned reads, with the same answer.
+//! Sequential reading of a `.log` file, by memory mapping or positioned reads.
 
 use std::path::{Path, PathBuf};
 
@@ -8,30 +8,30 @@ use crate::error::{BrokerView, Corruption, Error, Reason};
 use crate::io::{Region, Storage, StorageFile, read_full_at};
 use crate::types::Offset;
 
-/// How the bytes of a segment are reached.
+/// The I/O mode of a [`SegmentReader`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Access {
-    /// Map the file: no copy, but nobody may shorten it meanwhile.
+    /// Memory mapping. It is zero-copy, but the file must not be truncated concurrently.
     Mapped,
-    /// Read it piece by piece into a buffer of this many bytes, which grows for a larger batch.
+    /// Positioned reads into a buffer, which grows for a larger batch.
     Positioned {
-        /// Bytes of the buffer.
+        /// Size in bytes of the buffer.
         buffer_bytes: usize,
     },
 }
 
-/// The next thing in a segment.
+/// The result of [`SegmentReader::next`].
 #[derive(Clone, Debug)]
 pub enum Next<'a> {
-    /// A batch. The walk has moved behind it.
+    /// A batch. The reader has advanced past it.
     Frame(FrameAt<'a>),
     /// The last batch ended exactly at the end of the file.
     End,
-    /// No batch can be read here. The walk stays; [`SegmentReader::skip_to`] moves it.
+    /// The bytes here are not a batch. The reader stays in place until [`SegmentReader::skip_to`].
     Bad(FrameFault),
 }
 
-/// Walks the batches of one segment from its first byte. Holds one descriptor, and one mapping or one buffer.
+/// Reads the batches of one segment in order. It holds one descriptor, and one mapping or buffer.
 #[derive(Debug)]
 pub struct SegmentReader {
     source: Source,
@@ -66,7 +66,7 @@ struct Buffer {
 }
 
 impl SegmentReader {
-    /// Opens a segment that had `len` bytes when it was listed; what was appended since is not looked at.
+    /// Opens a segment that had `len` bytes when it was listed. Later appends are ignored.
     ///
     /// # Errors
     /// [`Error::Io`]; [`Error::Corrupt`] if the file has become shorter, or is larger than any segment can be.
@@ -114,12 +114,12 @@ impl SegmentReader {
         &self.source.path
     }
 
-    /// The open file, for looks aside from the walk.
+    /// The open file, for random access.
     pub fn file(&self) -> &dyn StorageFile {
         &*self.source.file
     }
 
-    /// Bytes that the walk covers.
+    /// The number of bytes that the reader covers.
     pub fn len(&self) -> u64 {
         self.source.len
     }
@@ -129,12 +129,12 @@ impl SegmentReader {
         self.source.len == 0
     }
 
-    /// Byte position of what [`next`](Self::next) will look at.
+    /// The byte position of the next batch.
     pub fn position(&self) -> u64 {
         self.position
     }
 
-    /// The mapped bytes of the segment; `None` where it is read by position.
+    /// The mapped bytes of the segment; `None` if it is read by position.
     pub fn mapped(&self) -> Option<Region> {
         match &self.window {
             // A broker may have appended to the file since it was listed.
@@ -148,7 +148,7 @@ impl SegmentReader {
         self.source.corrupt(self.position, Reason::Shrunk { expected: self.source.len, found })
     }
 
-    /// Moves the walk to a byte position, at most the end.
+    /// Seeks to a byte position, at most the end.
     pub fn skip_to(&mut self, position: u64) {
         self.position = position.min(self.source.len);
     }
@@ -166,7 +166,7 @@ impl SegmentReader {
     /// The next batch. Costs no copy over a mapping, and one copy by positioned reads.
     ///
     /// # Errors
-    /// [`Error::Io`], and [`Error::Corrupt`] if the file shrinks; what is wrong with the bytes is [`Next::Bad`].
+    /// [`Error::Io`], or [`Error::Corrupt`] if the file shrinks. Invalid bytes are reported as [`Next::Bad`].
     #[expect(
         clippy::should_implement_trait,
         reason = "the batch borrows the reader, which Iterator cannot say"
@@ -193,10 +193,10 @@ impl SegmentReader {
         })
     }
 
-    /// Makes sure that what was read was still the file: to be called when the walk is done.
+    /// Checks that the file was not truncated while it was read. Call it after the last batch.
     ///
     /// # Errors
-    /// [`Error::Corrupt`] if the file is now shorter than the walk, [`Error::Io`].
+    /// [`Error::Corrupt`] if the file has shrunk; [`Error::Io`].
     pub fn check_not_shrunk(&self) -> Result<(), Error> {
         self.source.check_not_shrunk(self.position)
     }
@@ -204,7 +204,7 @@ impl SegmentReader {
 
 impl Source {
     fn check_not_shrunk(&self, position: u64) -> Result<(), Error> {
-        let found = self.file.size().map_err(Error::io("look at the length of", &self.path))?;
+        let found = self.file.size().map_err(Error::io("get the size of", &self.path))?;
         if found < self.len {
             return Err(self.corrupt(position, Reason::Shrunk { expected: self.len, found }));
         }
@@ -245,7 +245,7 @@ impl Window {
 impl Buffer {
     /// Makes the buffer begin at `position` and hold at least `count` bytes from there.
     fn refill(&mut self, source: &Source, position: u64, count: u64) -> Result<(), Error> {
-        // What is already there moves to the front.
+        // Buffered bytes move to the front.
         let kept = match position.checked_sub(self.start) {
             Some(skip) if skip < self.filled as u64 => {
                 self.bytes.copy_within(skip as usize..self.filled, 0);

@@ -1,5 +1,5 @@
-//! What a broker does with a segment after an unclean stop: look at every batch, cut where the first bad one begins, and
-//! make the indexes anew.
+//! Segment recovery after an unclean shutdown: check every batch, truncate at the first invalid one, and rebuild the
+//! indexes.
 
 use std::sync::Arc;
 
@@ -20,11 +20,11 @@ const POPULATE_BYTES: u64 = 4 << 20;
 /// Where a range of pages may begin.
 const PAGE_BYTES: u64 = 64 << 10;
 
-/// Why a segment was cut.
+/// The reason why a segment was truncated.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum CutReason {
-    /// No batch can begin there, or it is not whole.
+    /// The batch is incomplete or has an invalid header.
     #[error(transparent)]
     Frame(#[from] FrameFault),
     /// Its checksum is wrong.
@@ -43,37 +43,37 @@ pub enum CutReason {
     Overlap(Offset),
 }
 
-/// What was cut off.
+/// A truncation made by recovery.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Cut {
-    /// Byte position from which nothing is left.
+    /// The new length of the segment in bytes.
     pub position: u64,
-    /// How many bytes went.
+    /// The number of bytes removed.
     pub bytes: u64,
-    /// What is wrong there.
+    /// The problem at that position.
     pub reason: CutReason,
 }
 
 /// A segment that was recovered.
 #[derive(Debug)]
 pub struct Recovered {
-    /// The segment, another one if it was cut.
+    /// The recovered segment, which replaces the original.
     pub segment: Arc<Segment>,
-    /// What was cut off, if anything.
+    /// The truncation, if any.
     pub cut: Option<Cut>,
     /// Batches that were kept.
     pub batches: u64,
-    /// The offset behind the last batch, or the base offset.
+    /// The offset after the last batch, or the base offset.
     pub next_offset: Offset,
-    /// Batches that would have got index entries, had there been room.
+    /// The number of index entries omitted because an index was full.
     pub not_indexed: u64,
 }
 
-/// Why a segment cannot be recovered as it is. Nothing was changed.
+/// The reason why a segment cannot be recovered as it is. Nothing was changed.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
-pub enum RecoveryFault {
-    /// A batch at this byte position has an offset out of reach of the base offset: the segment has to be split.
+pub enum RecoveryError {
+    /// A batch's relative offset overflows, so the segment must be split.
     #[error("at byte {position}: {fault}")]
     OffsetOverflow {
         /// Where the batch begins.
@@ -81,12 +81,12 @@ pub enum RecoveryFault {
         /// Its offset.
         fault: OffsetOutOfIndex,
     },
-    /// Reading or writing failed, or whoever looks at the batches as well refused one.
+    /// An I/O error, or an error from the observer.
     #[error(transparent)]
     Other(#[from] Error),
 }
 
-/// What the walk over a segment makes.
+/// The result of a recovery scan.
 pub(crate) struct Rebuilt {
     offset_index: LiveOffsetIndex,
     time_index: LiveTimeIndex,
@@ -101,23 +101,23 @@ pub(crate) struct Rebuilt {
 }
 
 impl Segment {
-    /// Walks the segment from its first byte and checks size, checksum and offset of every batch. Cuts where the first
-    /// bad one begins; makes the three indexes anew, with their entries where an append of the same batches would have
-    /// put them, and the files trimmed. Everything is on the device when this returns.
+    /// Checks the size, CRC and offsets of every batch, and truncates at the first invalid one. Rebuilds and trims
+    /// the three indexes, with the entries that appending the same batches would produce. The result is durable on
+    /// return.
     ///
-    /// `observe` sees every good batch of magic 2 in turn with its byte position, and says which aborted transaction ends
-    /// with it: producer state and leader epochs are the caller's. It is not called again after an error.
+    /// `observe` gets each valid format 2 batch with its byte position, and returns the aborted transaction that the
+    /// batch ends, if any. The caller tracks producer state and leader epochs. An error stops the scan.
     ///
-    /// Cost: one pass over the bytes and their checksums, no allocation per batch. Where the segment is cut, what is kept
-    /// is copied to a new file.
+    /// Cost: one pass over the bytes, with no allocation per batch. A truncation copies the retained bytes to a new
+    /// file.
     ///
     /// # Errors
-    /// [`RecoveryFault`]
+    /// [`RecoveryError`]
     pub fn recover(
         self: Arc<Self>,
         config: &SegmentConfig,
         observe: impl FnMut(&BatchFrame<'_>, u64) -> Result<Option<AbortedTransaction>, Error>,
-    ) -> Result<Recovered, RecoveryFault> {
+    ) -> Result<Recovered, RecoveryError> {
         let rebuilt = self.scan_for_recovery(config, None, observe)?;
         Ok(self.rebuild(rebuilt, RebuildFiles::AsNeeded)?)
     }
@@ -146,7 +146,7 @@ impl Segment {
         let log = truncate_log_file(&self, rebuilt.kept, files)?;
         let Rebuilt { offset_index, time_index, transactions, max, kept, batches, next_offset, .. } = rebuilt;
 
-        // What is open of the index files was of no use, and is opened again.
+        // The new segment reopens the index files.
         self.files.lock().detach();
         let segment = Self::new(storage, location.clone(), log, kept);
         segment.set_indexes(offset_index, time_index);
@@ -168,13 +168,13 @@ impl Segment {
         Ok(Recovered { segment: Arc::new(segment), cut, batches, next_offset, not_indexed })
     }
 
-    /// The first half of [`recover`](Self::recover): looks, and changes nothing.
+    /// The read-only first half of [`recover`](Self::recover). A batch that reaches `next_base` is invalid.
     pub(crate) fn scan_for_recovery(
         &self,
         config: &SegmentConfig,
         next_base: Option<Offset>,
         mut observe: impl FnMut(&BatchFrame<'_>, u64) -> Result<Option<AbortedTransaction>, Error>,
-    ) -> Result<Rebuilt, RecoveryFault> {
+    ) -> Result<Rebuilt, RecoveryError> {
         let base_offset = self.base_offset();
         let index_bytes = config.index_bytes_max as usize;
         let mut rebuilt = Rebuilt {
@@ -202,13 +202,13 @@ impl Segment {
                 Ok(None) => break,
                 Err(fault) => {
                     let position = cursor.position();
-                    // Whole, with the right checksum, and yet below the base offset: nothing that a cut could mend.
+                    // An intact batch below the base offset, which truncation cannot repair.
                     if let Ok(frame) = BatchFrame::unchecked_fields(&bytes[position as usize..])
                         && frame.last_offset() < base_offset
                         && frame.verify().is_ok()
                     {
                         super::index::check_relative_offset(frame.last_offset(), base_offset)
-                            .map_err(|fault| RecoveryFault::OffsetOverflow { position, fault })?;
+                            .map_err(|fault| RecoveryError::OffsetOverflow { position, fault })?;
                     }
                     rebuilt.reason = Some(fault.into());
                     break;
@@ -231,12 +231,12 @@ impl Segment {
                 break;
             }
             super::index::check_relative_offset(last_offset, base_offset)
-                .map_err(|fault| RecoveryFault::OffsetOverflow { position: found.position, fault })?;
+                .map_err(|fault| RecoveryError::OffsetOverflow { position: found.position, fault })?;
             if found.frame.max_timestamp() > rebuilt.max.timestamp {
                 rebuilt.max = TimestampOffset { timestamp: found.frame.max_timestamp(), offset: last_offset };
             }
             if found.position - last_indexed > config.index_interval_bytes.into() {
-                // Offsets that go back were cut off above.
+                // Offsets that go back were truncated above.
                 rebuilt.index(&found).map_err(|refusal| Error::Index {
                     path: self.path(SegmentFileKind::OffsetIndex),
                     reason: refusal.to_string(),
@@ -255,7 +255,7 @@ impl Segment {
 }
 
 impl Rebuilt {
-    /// Whether something is going to be cut off.
+    /// Whether something is going to be truncated.
     pub(crate) fn is_cut(&self) -> bool {
         self.reason.is_some()
     }

@@ -1,16 +1,15 @@
-//! The search that decides whether a damaged tail may be forgiven: does any whole batch follow it?
+//! The search that decides whether a torn tail can be tolerated: does any intact batch follow it?
 //!
-//! Every byte position is a candidate, because a damaged length field hides where the next batch begins. Most
-//! candidates fail on the magic byte. Those with a sane header get their CRC computed, within a budget that one segment
-//! has for all searches: bytes that were made to look like headers everywhere must not cost their square. When the budget
-//! is spent the answer is "undecided", and the caller must not forgive.
+//! Every byte position is a candidate, because a corrupt length hides the start of the next batch. Most candidates
+//! fail on the magic byte. The CRCs of the rest are computed within a budget per segment, so that crafted input
+//! cannot take quadratic time. When the budget runs out, the result is undecided and the tail must not be tolerated.
 
 use std::io;
 
 use crate::batch::{BatchFrame, CRC_START, HEADER_LEN, LOG_OVERHEAD};
 use crate::io::{StorageFile, read_full_at};
 
-/// What follows a bad place.
+/// The result of searching after a corrupt range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Survivor {
     /// No batch with a sane header and a right CRC.
@@ -21,7 +20,7 @@ pub(crate) enum Survivor {
     Undecided,
 }
 
-/// What the search reads at once: little at first, since a good batch mostly follows soon.
+/// The read size starts small, because an intact batch usually follows soon.
 const WINDOW_BYTES_MIN: usize = 4 << 10;
 const WINDOW_BYTES_MAX: usize = 1 << 20;
 
@@ -30,12 +29,12 @@ pub(crate) fn search_budget(len: u64) -> u64 {
     len.saturating_mul(16).saturating_add(64 << 20)
 }
 
-/// Looks for a whole batch that begins at `from` or behind, and ends by `len`.
+/// Looks for a whole batch that begins at `from` or after, and ends by `len`.
 ///
 /// Cost: one pass over the bytes up to the answer, and CRCs that are taken off `budget`.
 ///
 /// # Errors
-/// What reading the file gives.
+/// Any read error.
 pub(crate) fn find_survivor(
     file: &dyn StorageFile,
     from: u64,
@@ -76,7 +75,7 @@ pub(crate) fn find_survivor(
     Ok(Survivor::None)
 }
 
-/// Bytes of the batch if the 61 bytes are a header that a writer could have made.
+/// Size in bytes of the batch if the 61 bytes are a header that a writer could have made.
 fn sane_size(header: &[u8], left: u64) -> Option<u64> {
     let length = i32::from_be_bytes([header[8], header[9], header[10], header[11]]);
     let size = LOG_OVERHEAD as u64 + u64::try_from(length).ok()?;

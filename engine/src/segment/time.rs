@@ -1,4 +1,4 @@
-//! Finding records by their time.
+//! Timestamp searches.
 
 use std::ops::ControlFlow;
 
@@ -8,10 +8,10 @@ use crate::batch::{Decompressor, Limits};
 use crate::error::{Error, Reason};
 use crate::types::Offset;
 
-/// A record that a search by time found.
+/// The result of a timestamp search.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TimestampedRecord {
-    /// Its timestamp, ms since the epoch.
+    /// Its timestamp, Unix time in ms.
     pub timestamp: i64,
     /// Its offset.
     pub offset: Offset,
@@ -20,11 +20,11 @@ pub struct TimestampedRecord {
 }
 
 impl Segment {
-    /// The first record by offset, from `start` on, that has this timestamp or a later one. Cost: searches in both
-    /// indexes, a look at each batch up to the one with the record, and that batch's records.
+    /// Finds the first record at or after `start` whose timestamp is at least `timestamp`. Cost: a lookup in both
+    /// indexes, a header scan, and decoding one batch.
     ///
     /// # Errors
-    /// [`Error::Io`]; [`Error::Corrupt`] and [`Error::Unsupported`] where a batch on the way cannot be read.
+    /// [`Error::Io`]; [`Error::Corrupt`] and [`Error::Unsupported`] if a batch cannot be read.
     pub fn find_by_timestamp(
         &self,
         timestamp: i64,
@@ -40,10 +40,10 @@ impl Segment {
         )
     }
 
-    /// The first record that has the largest timestamp of the segment; `None` where no record has one.
+    /// The first record that has the largest timestamp of the segment; `None` if no record has one.
     ///
     /// # Errors
-    /// As [`find_by_timestamp`](Self::find_by_timestamp).
+    /// Same as [`find_by_timestamp`](Self::find_by_timestamp).
     pub fn find_max_timestamp(&self, limits: &Limits) -> Result<Option<TimestampedRecord>, Error> {
         let max = self.max_timestamp_so_far()?.timestamp;
         if max < 0 {

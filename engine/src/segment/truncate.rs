@@ -1,4 +1,4 @@
-//! Cutting the last segment of a log.
+//! Truncation of the active segment.
 
 use std::sync::Arc;
 
@@ -13,23 +13,21 @@ use crate::types::Offset;
 /// Which files a recovery writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RebuildFiles {
-    /// The indexes, and the batches where some of them are cut off.
+    /// The indexes, and the batches where some of them are truncated.
     AsNeeded,
-    /// All: what the page cache shows of the batches need not be on the device, even after another sync.
+    /// All files, because after a failed sync even a successful one does not make the cached batches durable.
     All,
 }
 
 impl SegmentWriter {
-    /// Removes the batch that holds `offset`, or the first one above it, and all behind it; entries of the indexes at
-    /// `offset` and above go as well, and what is left of the indexes gets its full length again. Everything is on the
-    /// device when this returns. The number of bytes that were cut off is returned.
+    /// Removes every batch that ends at or after `offset`, with its index entries, and preallocates the indexes
+    /// again. Returns the number of bytes removed. The truncation is durable on return.
     ///
-    /// Readers of the segment as it was go on undisturbed: what is kept is copied to a new file that takes the place of the
-    /// old one, and [`segment`](Self::segment) is another one afterwards. That costs as much time and room as the bytes
-    /// kept.
+    /// Existing readers are unaffected, because the retained bytes are copied to a new file, which costs time and
+    /// disk space in proportion. [`segment`](Self::segment) returns the new segment afterwards.
     ///
     /// # Errors
-    /// [`Error::Io`]; [`Error::Corrupt`] where no batch can be read on the way.
+    /// [`Error::Io`]; [`Error::Corrupt`] for an unreadable batch.
     pub fn truncate_to(&mut self, offset: Offset, now_ms: i64) -> Result<u64, Error> {
         let segment = &self.segment;
         let size = segment.size();
@@ -53,7 +51,7 @@ impl SegmentWriter {
             for (path, file) in files.open_files(&*storage, &location)? {
                 file.sync_data().map_err(Error::sync(path))?;
             }
-            // A flush of the segment as it was must not write the entries again that have just been cut off.
+            // A flush of the segment as it was must not write the entries again that have just been truncated.
             files.is_detached = true;
         }
         let log = truncate_log_file(segment, kept, RebuildFiles::AsNeeded)
@@ -75,7 +73,7 @@ impl SegmentWriter {
     }
 }
 
-/// The largest timestamp by the last entry of the time index and the batches behind it.
+/// The largest timestamp by the last entry of the time index and the batches after it.
 fn largest_of(segment: &Segment) -> Result<TimestampOffset, Error> {
     let TimeIndexEntry { timestamp, offset } = segment.time_index()?.last_entry();
     let mut largest = TimestampOffset { timestamp, offset };
@@ -91,20 +89,20 @@ fn largest_of(segment: &Segment) -> Result<TimestampOffset, Error> {
     Ok(largest)
 }
 
-/// A log file with the first `kept` bytes of the segment's, on the device, under its name: the same one where nothing is
-/// cut off and it need not be another, else a new one.
+/// Durably replaces the `.log` file with a copy of its first `kept` bytes. Keeps the file if nothing is removed and
+/// no rewrite is required.
 pub(super) fn truncate_log_file(
     segment: &Segment,
     kept: u64,
     files: RebuildFiles,
 ) -> Result<Arc<dyn WritableFile>, Error> {
     let path = segment.path(SegmentFileKind::Log);
-    let size = segment.log.size().map_err(Error::io("look at the length of", &path))?;
+    let size = segment.log.size().map_err(Error::io("get the size of", &path))?;
     if kept == size && files == RebuildFiles::AsNeeded {
         return Ok(Arc::clone(&segment.log));
     }
     let location = segment.location();
-    // Worthless under this name, if this ends half-way: every start removes it.
+    // Recovery removes a `.cleaned` file if this is interrupted.
     let copy_path =
         Location { state: SegmentFileState::Cleaned, ..location.clone() }.path(SegmentFileKind::Log);
     let storage = &*segment.storage;
@@ -117,12 +115,12 @@ pub(super) fn truncate_log_file(
 }
 
 impl Segment {
-    /// Cuts off what was preallocated and not used.
+    /// Removes unused preallocated space.
     pub(super) fn trim_log(&self) -> Result<(), Error> {
         let size = self.size();
-        let len = self.log.size().map_err(|e| self.io("look at the length of", e))?;
+        let len = self.log.size().map_err(|e| self.io("get the size of", e))?;
         if len > size {
-            self.log.set_len(size).map_err(|e| self.io("shorten", e))?;
+            self.log.set_len(size).map_err(|e| self.io("truncate", e))?;
         }
         Ok(())
     }

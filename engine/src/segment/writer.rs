@@ -15,10 +15,10 @@ use crate::error::Error;
 use crate::io::Storage;
 use crate::types::Offset;
 
-/// What a segment has to know of a batch that it takes.
+/// The batch metadata that a segment needs for an append.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BatchFacts {
-    /// Bytes of the whole batch.
+    /// Size in bytes of the whole batch.
     pub size: u32,
     /// Offset of its first record.
     pub base_offset: Offset,
@@ -29,7 +29,7 @@ pub struct BatchFacts {
 }
 
 impl BatchFacts {
-    /// The facts of a batch, from its header.
+    /// Reads the metadata from a batch header.
     pub fn of(frame: &BatchFrame<'_>) -> Self {
         Self::of_frame(&Frame::Batch(*frame))
     }
@@ -46,10 +46,10 @@ impl BatchFacts {
     }
 }
 
-/// What is about to be appended, as far as it decides whether a new segment begins (RollParams).
+/// The properties of an append that decide whether the segment rolls (RollParams).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Incoming {
-    /// Bytes of all batches.
+    /// Size in bytes of all batches.
     pub bytes: u64,
     /// Largest timestamp of all records, ms, −1 = none.
     pub max_timestamp: i64,
@@ -57,13 +57,13 @@ pub struct Incoming {
     pub last_offset: Offset,
 }
 
-/// Why a new segment has to begin.
+/// The reason for rolling a segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum RollReason {
     /// The batches would make it larger than `segment.bytes`.
     Size,
-    /// It has lasted longer than `segment.ms` less its jitter.
+    /// It is older than `segment.ms` minus its jitter.
     Time,
     /// The offset index is full.
     OffsetIndexFull,
@@ -73,41 +73,40 @@ pub enum RollReason {
     OffsetOverflow,
 }
 
-/// Why batches were not appended.
+/// The reason why batches were not appended.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
-pub enum AppendFault {
+pub enum SegmentAppendError {
     /// An offset is not within 2^31 − 1 above the base offset (LogSegmentOffsetOverflowException). Nothing was written.
     #[error(transparent)]
     OffsetOverflow(#[from] super::index::OffsetOutOfIndex),
-    /// An index would not take its entries; one that is full asks for a new segment. Nothing was written.
+    /// An index rejected an entry. A full index calls for a roll. Nothing was written.
     #[error(transparent)]
     Index(#[from] IndexRefusal),
     /// The segment would have more bytes than an index can point at. Nothing was written.
-    #[error("{0} bytes are more than the 2147483647 that a segment can have")]
+    #[error("segment size {0} would exceed the maximum of 2147483647 bytes")]
     TooLarge(u64),
-    /// The facts do not describe the bytes. Nothing was written.
-    #[error("batches of {described} bytes are described, and {given} bytes given")]
+    /// The [`BatchFacts`] do not match the bytes. Nothing was written.
+    #[error("the batch metadata describes {described} bytes, but {given} bytes were given")]
     Facts {
-        /// Bytes of the batches that the facts are about.
+        /// The total size according to the metadata.
         described: u64,
         /// Bytes that were given.
         given: u64,
     },
-    /// The bytes could not be written, or not the index entries before them. The bytes are not in the segment as far as
-    /// the storage could be told so, and the segment must be recovered.
+    /// Writing the batches or earlier index entries failed. Any partial write was truncated if possible, and the
+    /// segment must be recovered.
     #[error(transparent)]
     Storage(#[from] Error),
 }
 
-/// The one writer of a segment (Kafka's LogSegment, as the append path sees it). It holds the segment that readers share,
-/// and what only an append needs to know.
+/// The single writer of a segment (the append side of Kafka's LogSegment).
 #[derive(Debug)]
 pub struct SegmentWriter {
     pub(super) segment: Arc<Segment>,
     pub(super) config: SegmentConfig,
     pub(super) created_ms: i64,
-    /// Largest timestamp of the first batch, once it was looked at.
+    /// Largest timestamp of the first batch, once it was checked.
     pub(super) roll_reference: Option<i64>,
     /// Bytes since the batch of the last index entry, that batch included.
     pub(super) bytes_since_entry: u64,
@@ -116,8 +115,7 @@ pub struct SegmentWriter {
 }
 
 impl SegmentWriter {
-    /// Makes a new, empty segment in a partition's folder. Files that have its names are removed; index files appear
-    /// when they are first written to.
+    /// Creates an empty segment, removing any files with its names. Index files are created on first write.
     ///
     /// # Errors
     /// [`Error::Io`]
@@ -132,8 +130,7 @@ impl SegmentWriter {
         Ok(Self::around(Arc::new(segment), config, now_ms))
     }
 
-    /// The same for what a cleaner writes: its files are called `.cleaned`, and worthless until they take the place of
-    /// others.
+    /// Like [`create`](Self::create), with `.cleaned` file names for the cleaner's output.
     ///
     /// # Errors
     /// [`Error::Io`]
@@ -148,23 +145,26 @@ impl SegmentWriter {
         Ok(Self::around(Arc::new(segment), config, 0))
     }
 
-    /// Goes on with a segment that is there and sound. Its indexes get their full length again.
+    /// Resumes appending to an existing, valid segment, and preallocates its indexes again.
     ///
     /// # Errors
-    /// [`Error::Io`]; [`Error::Corrupt`] where the last batches cannot be read; [`Error::Index`] for an offset index that
-    /// does not end with one of them, as no entry could follow: the segment has to be recovered.
+    /// [`Error::Io`]; [`Error::Corrupt`] if the last batches are unreadable; [`Error::Index`] if the last offset
+    /// index entry does not match a batch, in which case the segment must be recovered.
     pub fn resume(segment: Arc<Segment>, config: SegmentConfig, now_ms: i64) -> Result<Self, Error> {
         let (offset_index, time_index) = (segment.offset_index()?, segment.time_index()?);
         let next_offset = segment.next_offset()?;
         if segment.is_index_wrong() || (!offset_index.is_empty() && offset_index.last_offset() >= next_offset)
         {
             let path = segment.path(super::SegmentFileKind::OffsetIndex);
-            return Err(Error::Index { path, reason: "an entry is not that of a batch".to_owned() });
+            return Err(Error::Index {
+                path,
+                reason: "an entry does not match any batch; recover the segment".to_owned(),
+            });
         }
         let bytes = config.index_bytes_max as usize;
         offset_index.resize(bytes);
         time_index.resize(bytes);
-        // What was in memory only is written first: then the files have all there is, and nothing behind it counts.
+        // Write buffered entries first, so that growing the files can discard everything after them.
         let location = segment.location();
         let mut files = segment.files.lock();
         files.write(&*segment.storage, &location, offset_index, time_index)?;
@@ -180,7 +180,7 @@ impl SegmentWriter {
         Self { segment, config, created_ms, roll_reference: None, bytes_since_entry: 0, pending_entries: 0 }
     }
 
-    /// The segment, to be shared with readers. It is another one after [`truncate_to`](Self::truncate_to).
+    /// The segment, to share with readers. [`truncate_to`](Self::truncate_to) replaces it.
     pub fn segment(&self) -> &Arc<Segment> {
         &self.segment
     }
@@ -190,12 +190,12 @@ impl SegmentWriter {
         &self.config
     }
 
-    /// Gives it other settings. The room in its indexes stays as it is.
+    /// Changes the settings. The index capacity is unchanged.
     pub fn set_config(&mut self, config: SegmentConfig) {
         self.config = config;
     }
 
-    /// Bytes of its batches.
+    /// Size in bytes of its batches.
     pub fn size(&self) -> u64 {
         self.segment.size()
     }
@@ -213,11 +213,11 @@ impl SegmentWriter {
         self.segment.time_index()
     }
 
-    /// How long it has lasted, ms: from the first batch's largest timestamp to `max_timestamp`, or from when it was made
-    /// to now where that batch has no timestamp or there is none. Negative where time went back.
+    /// The segment's age in ms: from the first batch's largest timestamp to `max_timestamp`, or from its creation to
+    /// `now_ms` if there is no such timestamp. It can be negative.
     ///
     /// # Errors
-    /// [`Error::Io`]; [`Error::Corrupt`]: the first batch is looked at once.
+    /// [`Error::Io`] or [`Error::Corrupt`] from reading the first batch, which happens once.
     pub fn time_waited_for_roll(&mut self, now_ms: i64, max_timestamp: i64) -> Result<i64, Error> {
         if self.roll_reference.is_none() {
             self.roll_reference = self.segment.first_batch_timestamp()?;
@@ -228,10 +228,10 @@ impl SegmentWriter {
         })
     }
 
-    /// Whether a new segment has to begin before this is appended, and why. Nothing incoming never does that.
+    /// Returns the reason to roll before this append, if any. An empty append never causes a roll.
     ///
     /// # Errors
-    /// As [`time_waited_for_roll`](Self::time_waited_for_roll).
+    /// Same as [`time_waited_for_roll`](Self::time_waited_for_roll).
     pub fn should_roll(&mut self, incoming: &Incoming, now_ms: i64) -> Result<Option<RollReason>, Error> {
         if incoming.bytes == 0 {
             return Ok(None);
@@ -254,16 +254,14 @@ impl SegmentWriter {
         Ok((!is_in_reach).then_some(RollReason::OffsetOverflow))
     }
 
-    /// Appends whole batches whose offsets and epochs are final, `facts` being one for each, in order. One write of all
-    /// bytes; index entries by the rule of Kafka 4.4, as many as the batches ask for. Readers see the batches once this
-    /// returns. The byte position at which they begin is returned.
+    /// Appends complete batches with final offsets and epochs in one write, and returns their byte position. `facts`
+    /// has one element per batch. Index entries follow Kafka 4.4's rule. Readers see the batches on return.
     ///
-    /// Cost: one system call, and one more for every 512 index entries. No allocation but for the indexes, which take
-    /// memory in blocks that double.
+    /// Cost: one system call, plus one per 512 index entries. Only the indexes allocate, in blocks of doubling size.
     ///
     /// # Errors
-    /// [`AppendFault`]
-    pub fn append(&mut self, bytes: &[u8], facts: &[BatchFacts]) -> Result<u64, AppendFault> {
+    /// [`SegmentAppendError`]
+    pub fn append(&mut self, bytes: &[u8], facts: &[BatchFacts]) -> Result<u64, SegmentAppendError> {
         let position = self.size();
         self.check(position, bytes, facts)?;
         if bytes.is_empty() {
@@ -276,7 +274,7 @@ impl SegmentWriter {
         }
         let segment = &self.segment;
         if let Err(e) = segment.log.write_at(position, bytes) {
-            // On a full device some of the bytes may be there, whole batches among them, which a start would find.
+            // A full disk may have taken some complete batches, which recovery would keep.
             let _ = segment.log.set_len(position);
             return Err(segment.io("write to", e).into());
         }
@@ -288,16 +286,16 @@ impl SegmentWriter {
         Ok(position)
     }
 
-    /// Appends as many of some whole batches as the segment has room for, as [`append`](Self::append) does; how many bytes
-    /// that were. `facts` is where their facts are collected.
+    /// Like [`append`](Self::append), for as many batches as fit. Returns the bytes appended. `facts` is scratch
+    /// space.
     ///
     /// # Errors
-    /// [`AppendFault`] if there is no room for the first one.
+    /// [`SegmentAppendError`] if the first batch does not fit.
     pub(crate) fn append_some(
         &mut self,
         bytes: &[u8],
         facts: &mut Vec<BatchFacts>,
-    ) -> Result<usize, AppendFault> {
+    ) -> Result<usize, SegmentAppendError> {
         facts.clear();
         let mut cursor = BatchCursor::new(bytes, 0);
         while let Some(found) =
@@ -307,16 +305,16 @@ impl SegmentWriter {
         }
         match self.append(bytes, facts) {
             Ok(_) => Ok(bytes.len()),
-            Err(AppendFault::Storage(error)) => Err(error.into()),
+            Err(SegmentAppendError::Storage(error)) => Err(error.into()),
             Err(_) => {
-                // Nothing was written. One by one, up to the first one without room.
+                // Nothing was written. Append one at a time until a batch does not fit.
                 let mut written = 0;
                 for batch in facts.iter() {
                     let end = written + batch.size as usize;
                     match self.append(&bytes[written..end], std::slice::from_ref(batch)) {
                         Ok(_) => written = end,
                         Err(fault) if written == 0 => return Err(fault),
-                        Err(AppendFault::Storage(error)) => return Err(error.into()),
+                        Err(SegmentAppendError::Storage(error)) => return Err(error.into()),
                         Err(_) => break,
                     }
                 }
@@ -326,13 +324,13 @@ impl SegmentWriter {
     }
 
     /// Whether all of that can be appended and indexed.
-    fn check(&self, position: u64, bytes: &[u8], facts: &[BatchFacts]) -> Result<(), AppendFault> {
+    fn check(&self, position: u64, bytes: &[u8], facts: &[BatchFacts]) -> Result<(), SegmentAppendError> {
         let (given, described) = (bytes.len() as u64, facts.iter().map(|batch| u64::from(batch.size)).sum());
         if given != described {
-            return Err(AppendFault::Facts { described, given });
+            return Err(SegmentAppendError::Facts { described, given });
         }
         if position + given > i32::MAX as u64 {
-            return Err(AppendFault::TooLarge(position + given));
+            return Err(SegmentAppendError::TooLarge(position + given));
         }
         let base_offset = self.base_offset();
         let (offset_index, time_index) = (self.offset_index()?, self.time_index()?);
@@ -367,7 +365,7 @@ impl SegmentWriter {
     }
 
     /// Indexes batches that were written at a position.
-    fn index(&mut self, mut position: u64, facts: &[BatchFacts]) -> Result<(), AppendFault> {
+    fn index(&mut self, mut position: u64, facts: &[BatchFacts]) -> Result<(), SegmentAppendError> {
         let mut max = self.max_timestamp()?;
         for batch in facts {
             if batch.max_timestamp > max.timestamp {
@@ -392,14 +390,14 @@ impl SegmentWriter {
         self.segment.max_timestamp_so_far()
     }
 
-    /// Appends aborted transactions, whose markers lie in this segment, to the transaction index, by one write. Readers find
-    /// them even if they cannot be written.
+    /// Appends aborted transactions whose markers are in this segment to the transaction index, in one write. Readers
+    /// see them even if the write fails. If the file cannot be opened, the write is deferred to the next flush.
     ///
     /// # Errors
-    /// [`Error::Io`]; [`Error::Index`] for a marker that does not lie above that of the entry before.
+    /// [`Error::Io`]; [`Error::Index`] if the marker offsets do not increase.
     pub fn append_aborted(&mut self, entries: &[AbortedTransaction]) -> Result<(), Error> {
         if entries.is_empty() {
-            // Not even the file comes to be.
+            // Do not create the file.
             return Ok(());
         }
         let segment = &self.segment;
@@ -425,18 +423,18 @@ impl SegmentWriter {
         Ok(())
     }
 
-    /// Brings the segment to the device.
+    /// Syncs the batches and indexes.
     ///
     /// # Errors
-    /// As [`Segment::flush`].
+    /// Same as [`Segment::flush`].
     pub fn flush(&mut self) -> Result<(), Error> {
         self.segment.flush()?;
         self.pending_entries = 0;
         Ok(())
     }
 
-    /// Ends the writing, because another segment follows: closing entry of the time index, files cut to what is in them.
-    /// Nothing is brought to the device yet.
+    /// Finishes the segment before a roll: appends the closing time index entry and trims the files. It does not
+    /// sync.
     ///
     /// # Errors
     /// [`Error::Io`]
@@ -460,7 +458,7 @@ impl SegmentWriter {
         Ok(Arc::clone(segment))
     }
 
-    /// Ends the writing, because the log is closed: as [`seal`](Self::seal), and everything is brought to the device.
+    /// [Seals](Self::seal) and flushes the segment.
     ///
     /// # Errors
     /// [`Error::Io`]
@@ -471,7 +469,7 @@ impl SegmentWriter {
     }
 }
 
-/// The entry that ends a time index, even one without room.
+/// Appends the closing time index entry, even if the index is full.
 pub(super) fn append_closing_entry(segment: &Segment) -> Result<(), Error> {
     let max = segment.max_timestamp_so_far()?;
     let entry = TimeIndexEntry { timestamp: max.timestamp, offset: max.offset };

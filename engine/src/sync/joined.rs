@@ -9,11 +9,12 @@ use parking_lot::Mutex;
 
 use super::{NotDurable, Ticket};
 
-/// Done once all of its tickets are: a transaction that ends on several partitions, for instance. Like a [`Ticket`] it can be
-/// asked, waited on, awaited, or given a callback. One without tickets is done.
+/// A group of tickets that completes when all of them have, for example for a transaction that ends on several
+/// partitions. Like a [`Ticket`], it can be polled, waited on, awaited or given a callback. An empty group is
+/// complete.
 #[derive(Debug, Default)]
 pub struct JoinedTicket {
-    /// Those that are not known to be done.
+    /// The tickets that may still be pending.
     tickets: Vec<Ticket>,
 }
 
@@ -24,8 +25,8 @@ impl FromIterator<Ticket> for JoinedTicket {
 }
 
 impl JoinedTicket {
-    /// Whether all are done, and how that ended: the first failure if there is one, also while others are waited for. `None`
-    /// while some are not done.
+    /// Returns the first failure as soon as there is one, success once all tickets are complete, and otherwise
+    /// `None`.
     pub fn status(&self) -> Option<Result<(), NotDurable>> {
         let mut is_done = true;
         for ticket in &self.tickets {
@@ -46,7 +47,7 @@ impl JoinedTicket {
         self.tickets.iter().try_for_each(Ticket::wait)
     }
 
-    /// Calls this once all are done, with the first failure if there was one: as [`Ticket::on_done`].
+    /// Calls `callback` when all tickets are complete, with the first failure if any. See [`Ticket::on_done`].
     pub fn on_done(self, callback: impl FnOnce(Result<(), NotDurable>) + Send + 'static) {
         if self.tickets.is_empty() {
             return callback(Ok(()));
@@ -62,7 +63,7 @@ impl JoinedTicket {
                     countdown.result = countdown.result.clone().and(result);
                 }
                 let done = waiting.take_if(|countdown| countdown.left == 0);
-                // Nobody's code runs while it is locked.
+                // The callback must run without the lock.
                 drop(waiting);
                 if let Some(Countdown { result, callback, .. }) = done {
                     callback(result);
@@ -72,7 +73,7 @@ impl JoinedTicket {
     }
 }
 
-/// How many are waited for, how it went so far, and who is to be told.
+/// The number of pending tickets, the result so far, and the callback.
 struct Countdown<F> {
     left: usize,
     result: Result<(), NotDurable>,

@@ -1,15 +1,15 @@
-//! When what was appended is on the device, and how those who wait for that are told.
+//! Durability modes, group commit, and tickets that report when an append is durable.
 //!
-//! | [`Durability`] | an append returns | survives the death of the process | survives a power loss |
+//! | [`Durability`] | an append returns | survives a process crash | survives a power loss |
 //! |---|---|---|---|
 //! | `PageCache` | once it is written | yes | what the kernel had written back, or a [`flush`](crate::log::Log::flush) |
 //! | `EachAppend` | once it is synced | yes | yes |
 //! | `Group` | once it is written; its [`Ticket`] is done once it is synced | yes | yes, once the ticket is done |
 //! | `OnFlush` | the same; synced by [`flush`](crate::log::Log::flush) and [`sync`](crate::log::Log::sync) only | yes | yes, once the ticket is done |
 //!
-//! A [`Ticket`] can be waited on, polled, awaited under any runtime, or given a callback. In `Group` a [`Syncer`] brings
-//! logs to the device, with as many threads as it is given: one sync serves everybody who waits for a log, and syncs of
-//! several logs run side by side.
+//! A [`Ticket`] can be waited on, polled, awaited under any runtime, or given a callback. In `Group` mode a
+//! [`Syncer`] syncs the logs on its own threads: one sync serves all waiters of a log, and different logs are synced
+//! in parallel.
 
 mod joined;
 mod syncer;
@@ -24,40 +24,40 @@ pub(crate) use ticket::{Notification, Progress};
 
 use std::time::Duration;
 
-/// What an append to a log promises, and when the log is brought to the device.
+/// The guarantee that an append gives, and when the log is synced.
 ///
-/// In all modes but [`PageCache`](Self::PageCache) readers see, and the high watermark covers, only what is synced: a
-/// record that somebody has seen does not disappear.
+/// In all modes except [`PageCache`](Self::PageCache), reads and the high watermark cover only synced data, so a
+/// record that a reader has seen cannot disappear.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Durability {
-    /// Kafka's default: an append is done once it is in the page cache, and Kafka relies on replicas for the rest.
+    /// Kafka's default: an append is complete once it is in the page cache, and durability comes from replication.
     #[default]
     PageCache,
-    /// An append returns once it is on the device (`flush.messages=1`). Appends by several threads at once share a sync.
+    /// An append returns once it is durable (`flush.messages=1`). Appends by several threads at once share a sync.
     EachAppend,
-    /// A [`Syncer`] brings the log to the device, and many appends share a sync.
+    /// Group commit: a [`Syncer`] syncs the log, and many appends share one sync.
     Group(GroupCommit),
-    /// The log is brought to the device when its owner says so.
+    /// The log is synced only when the caller requests it.
     OnFlush,
 }
 
 impl Durability {
-    /// Whether records count only once they are on the device.
+    /// Whether records become visible only once they are durable.
     pub fn is_synced(self) -> bool {
         self != Self::PageCache
     }
 }
 
-/// When a log of [`Durability::Group`] is to be brought to the device: as soon as one of these is reached, or later if
-/// all threads of the [`Syncer`] are busy. What is appended while a sync is under way waits for the next one, which is
-/// what makes groups; so the default, which asks for a sync at once, is the best for nearly everybody.
+/// The thresholds for [`Durability::Group`]. A sync starts when any of them is reached and a [`Syncer`] thread is
+/// free. Appends that arrive during a sync share the next one, so the default, which requests a sync immediately,
+/// suits almost every workload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct GroupCommit {
-    /// Appends that wait. 0 counts as 1.
+    /// Number of unsynced appends. 0 counts as 1.
     pub appends: u32,
-    /// Bytes that wait.
+    /// Number of unsynced bytes.
     pub bytes: u64,
-    /// Time since the first append that waits.
+    /// Time since the first unsynced append.
     pub interval: Duration,
 }
 

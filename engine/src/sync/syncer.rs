@@ -1,4 +1,4 @@
-//! The threads that bring logs to the device.
+//! The group commit threads.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -15,21 +15,21 @@ use crate::error::Error;
 
 /// A log as its syncer sees it.
 pub(crate) trait SyncTarget: Debug + Send + Sync {
-    /// Lets the device begin with what is not on it yet, without waiting.
+    /// Starts writing dirty pages without waiting.
     fn start_writeback(&self);
 
-    /// Brings what waits to the device and tells those who wait. Failures are the log's to deal with.
+    /// Syncs pending appends and notifies their waiters. The log handles any failure.
     fn sync_waiting(self: Arc<Self>);
 }
 
-/// Brings logs of [`Durability::Group`](super::Durability::Group) to the device. One is enough for a machine: a log is
-/// worked on by one thread at a time, several logs by as many as there are. Where many logs wait, the device begins with
-/// all of them before the first one is waited for.
+/// Syncs logs that use [`Durability::Group`](super::Durability::Group). One syncer is enough for a machine: each log
+/// is synced by one thread at a time, and different logs in parallel. When several logs are due, writeback starts on
+/// all of them before the first sync.
 ///
-/// Dropping the last handle waits until everything that was asked for is done, and ends the threads.
+/// Dropping the last handle completes all requested syncs and stops the threads.
 ///
-/// Threads were measured to do as well here as io_uring: a sync of 50 files that have grown takes 8 to 9 times as long as
-/// one of them either way, against 19 times one after the other (8 threads or rings, ext4).
+/// Threads measured as fast as io_uring here: syncing 50 appended files takes 8 to 9 times the latency of one sync
+/// either way, against 19 times serially (8 threads or rings, ext4).
 #[derive(Debug)]
 pub struct Syncer {
     queue: Arc<Queue>,

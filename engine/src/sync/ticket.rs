@@ -1,4 +1,4 @@
-//! Who waits for a log to be on the device.
+//! Waiting for an append to become durable.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -15,28 +15,27 @@ use parking_lot::Mutex;
 
 use crate::types::{Offset, TopicPartition};
 
-/// Done once everything below an offset is as durable as the log's [`Durability`](super::Durability) promises: at once
-/// in the page-cache mode.
+/// Completes when everything below an offset is as durable as the log's [`Durability`](super::Durability) promises.
+/// In page cache mode it is complete immediately.
 ///
-/// Four ways to learn of it, all of which cost no thread: [`status`](Self::status), [`wait`](Self::wait),
-/// [`on_done`](Self::on_done), and `.await`, as a [`Future`] under any runtime. A ticket that is dropped changes nothing
-/// for the append.
+/// Use [`status`](Self::status), [`wait`](Self::wait), [`on_done`](Self::on_done), or `.await` under any runtime.
+/// None of them starts a thread. Dropping a ticket does not affect the append.
 #[derive(Debug)]
 pub struct Ticket {
     offset: Offset,
     /// None: it is done.
     progress: Option<Arc<Progress>>,
-    /// What [`poll`](Future::poll) left with the progress.
+    /// The id of the waker that [`poll`](Future::poll) registered.
     waiting: Option<u64>,
 }
 
-/// Why records are not durable.
+/// The reason why records are not durable.
 #[derive(Clone, Debug, thiserror::Error)]
-#[error("what lies below offset {offset} of {partition} is not durable: {reason}")]
+#[error("records of {partition} below offset {offset} are not durable: {reason}")]
 pub struct NotDurable {
-    /// Which partition.
+    /// The partition.
     pub partition: TopicPartition,
-    /// What was waited for: the offset behind the last record.
+    /// The offset after the last record of the append.
     pub offset: Offset,
     /// The reason.
     pub reason: WhyNotDurable,
@@ -46,14 +45,14 @@ pub struct NotDurable {
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum WhyNotDurable {
-    /// A sync failed: the device may have some of the records or none. The log takes nothing more.
+    /// A sync failed, so any part of the records may be lost. The log accepts no more writes.
     #[error("{0}")]
     SyncFailed(Arc<str>),
-    /// The log was truncated to this offset meanwhile.
+    /// The log was truncated to this offset before the sync.
     #[error("the log was truncated to offset {0}")]
     Truncated(Offset),
-    /// The log was taken out of use before anybody had synced it.
-    #[error("the log was taken out of use")]
+    /// The log was dropped or deleted before the sync.
+    #[error("the log was dropped or deleted before it was synced")]
     Closed,
 }
 
@@ -66,18 +65,18 @@ impl Ticket {
         Self { offset, progress: Some(Arc::clone(progress)), waiting: None }
     }
 
-    /// It is done once everything below this is durable: the offset behind the last record of its append.
+    /// The offset after the last record of the append.
     pub fn offset(&self) -> Offset {
         self.offset
     }
 
-    /// Whether it is done, and how that ended; `None` while it is not. Cost: an atomic load once it is durable.
+    /// The result, or `None` while the ticket is pending. Cost: one atomic load once the append is durable.
     pub fn status(&self) -> Option<Result<(), NotDurable>> {
         self.progress.as_ref().map_or(Some(Ok(())), |progress| progress.status(self.offset))
     }
 
-    /// Waits until it is done. In [`OnFlush`](super::Durability::OnFlush), and with a [`Syncer`](super::Syncer) without
-    /// threads, somebody else has to bring the log to the device meanwhile.
+    /// Blocks until the ticket is complete. With [`OnFlush`](super::Durability::OnFlush), or a
+    /// [`Syncer`](super::Syncer) without threads, another thread must sync the log.
     ///
     /// # Errors
     /// [`NotDurable`]
@@ -85,7 +84,7 @@ impl Ticket {
         self.wait_until(None).unwrap_or(Ok(()))
     }
 
-    /// Waits until it is done, but not longer than this; `None` if it is not done by then.
+    /// Like [`wait`](Self::wait), but returns `None` after `timeout`.
     pub fn wait_timeout(&self, timeout: Duration) -> Option<Result<(), NotDurable>> {
         self.wait_until(Instant::now().checked_add(timeout))
     }
@@ -101,7 +100,7 @@ impl Ticket {
             Err((status, _)) => return Some(status),
         };
         loop {
-            // Others may unpark a thread for reasons of their own.
+            // Wakeups can be spurious.
             if let Some(status) = progress.status(self.offset) {
                 return Some(status);
             }
@@ -119,9 +118,9 @@ impl Ticket {
         }
     }
 
-    /// Calls this once it is done: now, in this thread, if it is; else in the thread that synced, which serves nobody
-    /// else meanwhile, so it should be short and must not wait for another ticket. It may use the log. Should it panic there,
-    /// the others are told all the same.
+    /// Calls `callback` on completion: immediately if the ticket is complete, and otherwise on the thread that syncs
+    /// the log. The callback may use the log, but should be short and must not wait for another ticket. A panic on
+    /// the sync thread is logged, and the other waiters are still notified.
     pub fn on_done(mut self, callback: impl FnOnce(Result<(), NotDurable>) + Send + 'static) {
         let Some(progress) = self.progress.take() else { return callback(Ok(())) };
         if let Err((status, waiter)) = progress.register(self.offset, Waiter::Callback(Box::new(callback))) {
@@ -172,7 +171,7 @@ impl Wake for Unpark {
     }
 }
 
-/// Somebody who waited, and what he is to be told. That runs his code, so no lock may be held then which he could take.
+/// A result for a waiter. Delivering it runs caller code, so no lock may be held.
 #[derive(Debug)]
 pub(crate) struct Notification {
     waiter: Waiter,
@@ -188,7 +187,7 @@ impl Notification {
     }
 }
 
-/// How far a log is on the device, from its opening or its last truncation to its end or the next one.
+/// The durable offset of a log and its waiters. Each truncation starts a new instance.
 #[derive(Debug)]
 pub(crate) struct Progress {
     partition: TopicPartition,
@@ -257,7 +256,7 @@ impl Progress {
         waiters.ended.as_ref().map(|reason| Err(self.not_durable(offset, reason)))
     }
 
-    /// Lets somebody wait. Given back with the status if there is nothing to wait for.
+    /// Registers a waiter, or returns it with the result if that is already known.
     fn register(&self, offset: Offset, waiter: Waiter) -> Result<u64, (Result<(), NotDurable>, Waiter)> {
         let mut waiters = self.waiters.lock();
         if let Some(status) = self.status_of(&waiters, offset) {
@@ -273,7 +272,7 @@ impl Progress {
         self.waiters.lock().waiting.remove(&(offset, id));
     }
 
-    /// Says that everything below an offset is durable. Those who waited for that are to be [told](Told::tell).
+    /// Marks everything below an offset as durable. The caller must deliver the notifications.
     pub(crate) fn advance(&self, durable: Offset) -> Vec<Notification> {
         let mut waiters = self.waiters.lock();
         self.durable.fetch_max(durable.0, Ordering::AcqRel);
@@ -282,7 +281,8 @@ impl Progress {
         done.into_values().map(|waiter| Notification { waiter, status: Ok(()) }).collect()
     }
 
-    /// Says that nothing more becomes durable. The first reason counts. Those who still wait are to be told.
+    /// Fails all current and future waiters, keeping the first reason given. The caller must deliver the
+    /// notifications.
     pub(crate) fn end(&self, reason: WhyNotDurable) -> Vec<Notification> {
         let mut waiters = self.waiters.lock();
         let reason = waiters.ended.get_or_insert(reason).clone();

@@ -1,4 +1,4 @@
-//! Rows of the chapter on logs about a whole log: reads, high watermark, rolling, followers, epochs, truncation.
+//! Cases about a whole log: reads, high watermark, rolling, followers, epochs, truncation.
 //!
 //! Each runs on the storage in memory and on the file system, unless it needs faults. Right results are data, in
 //! `fixtures/cases/log.json`.

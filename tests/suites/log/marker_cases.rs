@@ -1,4 +1,4 @@
-//! Rows of the chapter on coordinators, and fault cases, about what the leader of a partition makes of markers. Steps and
+//! Cases about what the leader of a partition makes of markers. Steps and
 //! right results are data, in `fixtures/cases/markers.json`, whose `about` says what the steps are. Whatever log a run leaves
 //! is opened again after an unclean stop, and must be the same.
 

@@ -1,4 +1,4 @@
-//! Rows of the chapter on logs about what opening a log does: producer snapshots, unclean stops, unfinished work.
+//! Cases about what opening a log does: producer snapshots, unclean stops, unfinished work.
 //!
 //! Each runs on the storage in memory and on the file system. Right results are data, in `fixtures/cases/log.json`.
 

@@ -1,4 +1,4 @@
-//! What a follower appends: the leader's bytes as they are.
+//! Validation of the leader's batches on a follower.
 
 use super::AppendRejection;
 use crate::batch::cursor::{BatchCursor, Frame};
@@ -6,32 +6,31 @@ use crate::batch::{BatchFrame, FrameFault, LOG_OVERHEAD};
 use crate::log::LogConfig;
 use crate::types::Offset;
 
-/// An append to a follower: what it is checked against.
+/// The context in which a follower append is validated.
 #[derive(Clone, Copy, Debug)]
 pub struct FollowerAppend<'a> {
     /// The log's settings; of the batches' sizes only `segment.bytes` is a limit, as in Kafka 4.4.
     pub config: &'a LogConfig,
-    /// Where the log ends.
+    /// The log end offset.
     pub log_end_offset: Offset,
     /// Leader epoch under which the bytes were fetched.
     pub leader_epoch: i32,
 }
 
-/// A batch as it will stand in the log.
+/// A batch as it will be stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StoredBatch {
     /// Byte position in the append.
     pub position: usize,
-    /// Bytes of the batch.
+    /// Size in bytes of the batch.
     pub size: usize,
-    /// Base offset; of a compressed message of format 0 or 1 the last one.
+    /// The base offset, or the last offset for a compressed message of format 0 or 1.
     pub base_offset: Offset,
     /// Last offset.
     pub last_offset: Offset,
     /// Max timestamp in ms, −1 = none.
     pub max_timestamp: i64,
-    /// Leader epoch that the batch carries, −1 = none. `None` for formats 0 and 1, which know none and empty the
-    /// cache of epochs.
+    /// The batch's leader epoch, or −1. `None` for formats 0 and 1, which have no epochs and clear the epoch cache.
     pub leader_epoch: Option<i32>,
 }
 
@@ -52,21 +51,20 @@ impl StoredBatch {
     }
 }
 
-/// How much of an append a follower takes.
+/// The part of an append that a follower accepts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct FollowerScan {
-    /// Bytes from the front that are to be appended, whole batches; 0 leaves the log untouched.
+    /// The length of the prefix of complete batches to append. 0 leaves the log unchanged.
     pub valid_bytes: usize,
     /// Whether batches were left out because a newer leader wrote them.
     pub skipped_newer_epoch: bool,
 }
 
 impl FollowerAppend<'_> {
-    /// Looks at every batch: size, header and CRC right, offsets rising, the first not below the log end offset. A gap
-    /// above it is accepted. An incomplete batch at the end is left out; so is one that carries a newer leader epoch
-    /// than the fetch's, with all behind it.
+    /// Checks each batch's size, header and CRC, and that offsets increase from the log end offset. Gaps are allowed.
+    /// Stops at an incomplete batch, or at one with a newer leader epoch than the fetch.
     ///
-    /// `batches` is emptied and gets the batches to append. After a refusal its content has no meaning.
+    /// Replaces the content of `batches` with the batches to append. After an error its content is unspecified.
     ///
     /// Cost: one pass over the bytes; `batches` grows to the number of batches once.
     ///

@@ -1,4 +1,4 @@
-//! What a leader appends: one batch, with offsets, epoch and times of its own.
+//! Validation of a batch on the leader, which assigns its offsets, epoch and timestamps.
 
 use super::follower::{check_append_size, next_batch};
 use super::{AppendRejection, InvalidBatch, RECORDS_LISTED_MAX, RecordRejection, RejectedRecord};
@@ -10,7 +10,7 @@ use crate::batch::{
 use crate::log::LogConfig;
 use crate::types::Offset;
 
-/// Who appends to a leader (Kafka's AppendOrigin).
+/// The origin of an append to a leader (Kafka's AppendOrigin).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AppendOrigin {
     /// A produce request.
@@ -19,18 +19,18 @@ pub enum AppendOrigin {
     Coordinator,
 }
 
-/// An append to a leader: what it is checked against and stamped with.
+/// The context in which a leader append is validated.
 #[derive(Clone, Copy, Debug)]
 pub struct LeaderAppend<'a> {
     /// The log's settings.
     pub config: &'a LogConfig,
-    /// Who appends.
+    /// The origin of the append.
     pub origin: AppendOrigin,
     /// The log end offset, which the first record gets.
     pub first_offset: Offset,
     /// The leader's epoch, from 0.
     pub leader_epoch: i32,
-    /// The time, in ms since the epoch.
+    /// The current Unix time in ms.
     pub now_ms: i64,
 }
 
@@ -47,9 +47,9 @@ pub struct ValidatedBatch {
     pub append_time_ms: Option<i64>,
     /// Records in the batch.
     pub records_count: i32,
-    /// Bytes of the batch that came, from the front of the caller's buffer.
+    /// The size of the original batch, at the start of the caller's buffer.
     pub source_size: usize,
-    /// The batch where it had to be packed anew; else it lies stamped where it was.
+    /// The rebuilt batch, or `None` if it was updated in place.
     pub rewritten: Option<Vec<u8>>,
 }
 
@@ -63,13 +63,14 @@ impl ValidatedBatch {
     }
 }
 
-/// Checks appends to a leader and makes them ready to be written (Kafka's LogValidator).
+/// Validates appends to a leader and prepares them for writing (Kafka's LogValidator).
 ///
-/// The usual batch, which stays in its codec, keeps its time and counts its records from 0, is checked in one pass and
-/// stamped where it lies: nothing is copied and, once the decompression buffer has grown, nothing allocated.
+/// On the fast path, a batch keeps its codec and timestamps and has offset deltas from 0. It is validated in one pass
+/// and updated in place, with no copy, and no allocation once the decompression buffer has grown.
 ///
-/// Beyond Kafka's rules, for both origins: a log gets no header that [`BatchFrame::parse`] refuses, no time below −1,
-/// and no batch whose records do not number its range of offsets (Kafka's coordinators make none).
+/// In addition to Kafka's rules, and for both origins, it rejects headers that [`BatchFrame::parse`] rejects,
+/// timestamps below −1, and record counts that differ from the offset range. Kafka's coordinators write none of
+/// these.
 ///
 /// ```
 /// use redrive::batch::{BatchBuilder, BatchFrame, NewRecord};
@@ -101,22 +102,22 @@ pub struct LogValidator {
     limits: Limits,
 }
 
-/// What becomes of a batch that was accepted.
+/// How an accepted batch is stored.
 enum Decision {
     InPlace { max_timestamp: i64 },
     Rewritten { max_timestamp: i64, bytes: Vec<u8> },
 }
 
 impl LogValidator {
-    /// A validator with other bounds on decompressed batches.
+    /// Creates a validator with the given decompression limits.
     pub fn with_limits(limits: Limits) -> Self {
         Self { decompressor: Decompressor::new(), limits }
     }
 
-    /// Checks the append in `buffer` and stamps its batch there, or gives it packed anew. `None` if the buffer holds no
-    /// whole batch: the log stays untouched. Bytes of an incomplete batch at the end are left out.
+    /// Validates the batch in `buffer`, and either updates it in place or rebuilds it. Ignores an incomplete batch at
+    /// the end, and returns `None` if there is no complete one.
     ///
-    /// The CRC is computed anew only if the batch's time or its type changes.
+    /// The CRC is recomputed only if the batch's timestamp or timestamp type changes.
     ///
     /// # Errors
     /// [`AppendRejection`]; the buffer is unchanged.
@@ -165,10 +166,10 @@ impl LogValidator {
         let source = frame.compression().map_err(InvalidBatch::UnknownCodec)?;
         // Control batches keep their form, whatever the topic's codec.
         let target = if frame.is_control() { source } else { append.config.compression_type.target(source) };
-        // A batch that is packed anew gets right offsets by that.
+        // Rebuilding a batch corrects its offsets.
         let is_kept = target == source && (source == Compression::None || frame.is_control());
 
-        // The scan has looked at the CRC.
+        // The scan has checked the CRC.
         let batch = frame.without_crc_check();
         let records = batch.records(&mut self.decompressor, &self.limits).map_err(|fault| match fault {
             RecordsFault::UnknownCodec(id) => InvalidBatch::UnknownCodec(id).into(),
@@ -201,7 +202,7 @@ fn check_batch_size(size: usize, config: &LogConfig) -> Result<(), AppendRejecti
     if size as u64 > u64::from(most) { Err(AppendRejection::BatchTooLarge { size, most }) } else { Ok(()) }
 }
 
-/// Looks at every batch that came and gives the only one.
+/// Checks every batch in the append, and returns the single one that is allowed.
 fn scan<'a>(bytes: &'a [u8], append: &LeaderAppend<'_>) -> Result<Option<BatchFrame<'a>>, AppendRejection> {
     let (mut cursor, mut only, mut batches) = (BatchCursor::unchecked_fields(bytes), None, 0u32);
     while let Some((position, found)) = next_batch(&mut cursor)? {
@@ -281,7 +282,7 @@ impl RecordRules {
         }
     }
 
-    /// The largest time, −1 if there is none, and whether the records count from 0. Every record is looked at before a
+    /// The largest time, −1 if there is none, and whether the records count from 0. Every record is checked before a
     /// refusal.
     fn check(&self, records: Records<'_>) -> Result<(i64, bool), AppendRejection> {
         let (mut max_timestamp, mut is_consecutive) = (-1, true);
@@ -347,7 +348,7 @@ fn rewrite(
     }
     let refuse = |fault| match fault {
         BuildFault::Compression(fault) => refuse_compression(fault),
-        // Offsets were seen to have room, so the records are too many bytes for one batch.
+        // The offsets are known to fit, so the records must be too large for one batch.
         _ => AppendRejection::BatchTooLarge { size: usize::MAX, most: append.config.max_message_bytes },
     };
     let mut headers = Vec::new();

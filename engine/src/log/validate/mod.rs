@@ -1,18 +1,19 @@
-//! What a partition's leader and its followers accept, before anything is written (Kafka's LogValidator and the scan
-//! in UnifiedLog that comes before it). Pure: no files, no clock.
+//! Validation of leader and follower appends (Kafka's LogValidator and the preceding scan in UnifiedLog). It uses no
+//! files and no clock.
 //!
-//! | who | what | result |
+//! | role | checks | result |
 //! |---|---|---|
-//! | leader | [`LogValidator::validate`]: scan, rules for batch and records, offsets, epoch, times, codec | one batch, stamped where it lies or packed anew |
+//! | leader | [`LogValidator::validate`]: scan, rules for batch and records, offsets, epoch, times, codec | one batch, updated in place or rebuilt |
 //! | follower | [`FollowerAppend::scan`]: CRC and order | how much of the bytes to append as they are |
 //!
-//! An append that breaks a rule is an [`AppendRejection`], which knows Kafka's name and code for it; nothing of the
-//! caller's buffer has changed then.
+//! An invalid append gives an [`AppendRejection`] with Kafka's error name and code, and leaves the caller's buffer
+//! unchanged.
 
 mod follower;
 mod leader;
 mod rejection;
 
+#[doc(hidden)]
 pub use follower::{FollowerAppend, FollowerScan, StoredBatch};
 pub use leader::{AppendOrigin, LeaderAppend, LogValidator, ValidatedBatch};
 pub use rejection::{AppendRejection, InvalidBatch, RECORDS_LISTED_MAX, RecordRejection, RejectedRecord};

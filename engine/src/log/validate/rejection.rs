@@ -1,21 +1,21 @@
-//! Why an append is refused.
+//! The reason why an append is rejected.
 
 use crate::batch::{Compression, CompressionFault, CrcMismatch, FrameFault, RecordFault};
 use crate::types::Offset;
 
-/// Most records that [`AppendRejection::Records`] lists; it counts all of them.
+/// The maximum number of records that [`AppendRejection::Records`] lists. It still counts all of them.
 pub const RECORDS_LISTED_MAX: usize = 1 << 16;
 
-/// Why nothing was appended.
+/// The reason why an append was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum AppendRejection {
-    /// No batch can begin here, or its header is one that no writer makes (CorruptRecordException).
+    /// The batch header is invalid (CorruptRecordException).
     #[error("byte {position} of the append: {fault}")]
     Frame {
         /// Byte position of the batch in the append.
         position: usize,
-        /// What is wrong.
+        /// The problem.
         fault: FrameFault,
     },
     /// The checksum of a batch does not match (CorruptRecordException).
@@ -26,39 +26,39 @@ pub enum AppendRejection {
         /// Both checksums.
         mismatch: CrcMismatch,
     },
-    /// A batch is larger than `max.message.bytes`, as it came or after it was packed anew (RecordTooLargeException).
-    #[error("a batch of {size} bytes, where max.message.bytes is {most}")]
+    /// A batch exceeds `max.message.bytes`, before or after recompression (RecordTooLargeException).
+    #[error("a batch of {size} bytes exceeds max.message.bytes ({most})")]
     BatchTooLarge {
-        /// Bytes of the batch.
+        /// Size in bytes of the batch.
         size: usize,
         /// The setting.
         most: u32,
     },
-    /// The records of a compressed batch take more memory than this engine's limit, which Kafka does not have.
+    /// A batch exceeds the decompression limit.
     #[error("{0}")]
     DecompressedTooLarge(CompressionFault),
     /// The append is larger than `segment.bytes` (RecordBatchTooLargeException).
-    #[error("an append of {size} bytes, where segment.bytes is {most}")]
+    #[error("an append of {size} bytes exceeds segment.bytes ({most})")]
     AppendTooLarge {
-        /// Bytes of the append.
+        /// Size in bytes of the append.
         size: usize,
         /// The setting.
         most: u32,
     },
-    /// A rule about the batch as a whole is broken (InvalidRecordException).
+    /// The batch as a whole is invalid (InvalidRecordException).
     #[error("{0}")]
     Batch(#[from] InvalidBatch),
-    /// Records break a rule (RecordValidationException).
+    /// Some records are invalid (RecordValidationException).
     #[error("{failed} records are refused, the first is record {}: {}", first(records).index, first(records).why)]
     Records {
-        /// Records that are refused, by rising index; the first [`RECORDS_LISTED_MAX`] of them.
+        /// The first [`RECORDS_LISTED_MAX`] rejected records, in order.
         records: Vec<RejectedRecord>,
-        /// How many there are.
+        /// The number of rejected records.
         failed: i32,
-        /// Whether the time of one of all of them is refused.
+        /// Whether any record has an invalid timestamp.
         has_invalid_timestamp: bool,
     },
-    /// This build was made without the codec, so it can neither check the records nor store them so.
+    /// This build does not include the codec.
     #[error("this build cannot handle {0} (its feature is switched off)")]
     UnsupportedCompression(Compression),
     /// Offsets of a follower's append do not rise from batch to batch (OffsetsOutOfOrderException).
@@ -78,7 +78,7 @@ pub enum AppendRejection {
         first_offset: Offset,
         /// Last offset of the append.
         last_offset: Offset,
-        /// Where the log ends.
+        /// The log end offset.
         log_end_offset: Offset,
     },
 }
@@ -88,7 +88,7 @@ fn first(records: &[RejectedRecord]) -> RejectedRecord {
 }
 
 impl AppendRejection {
-    /// Kafka's name for what a client is told, `None` for what never leaves the broker.
+    /// The Kafka error name for the client, or `None` for a broker-internal error.
     pub fn error_name(&self) -> Option<&'static str> {
         self.error().map(|(name, _)| name)
     }
@@ -110,9 +110,9 @@ impl AppendRejection {
         })
     }
 
-    /// The offset at which a follower with an empty log begins anew, where that is the way out of an
-    /// [`UnexpectedAppendOffset`](Self::UnexpectedAppendOffset): the leader's log start lies inside the batch that it
-    /// sent. Log end and log start are then set to this offset, and the append is tried again.
+    /// The offset at which a follower with an empty log should restart after an
+    /// [`UnexpectedAppendOffset`](Self::UnexpectedAppendOffset), if the leader's log start offset is inside the
+    /// batch. The caller sets the log start and end offsets to it and retries.
     pub fn restart_offset(&self, log_start_offset: Offset) -> Option<Offset> {
         match *self {
             Self::UnexpectedAppendOffset { first_offset, last_offset, log_end_offset }
@@ -127,7 +127,7 @@ impl AppendRejection {
     }
 }
 
-/// A broken rule about a batch as a whole.
+/// The reason why a batch as a whole is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum InvalidBatch {
@@ -135,19 +135,19 @@ pub enum InvalidBatch {
     #[error("an append to a leader holds exactly one batch, this one has more")]
     SeveralBatches,
     /// A message of format 0 or 1, which no producer of Kafka 4 sends.
-    #[error("a message of format {0}; a leader takes format 2")]
+    #[error("message format {0} is not supported; a leader accepts only format 2")]
     LegacyFormat(i8),
     /// A client's batch whose base offset is not 0.
     #[error("base offset {0} in a producer's batch, which must be 0")]
     BaseOffset(Offset),
     /// The header's range of offsets is empty.
-    #[error("last offset delta {0}")]
+    #[error("invalid last offset delta {0}")]
     LastOffsetDelta(i32),
     /// The header's number of records is not positive.
-    #[error("{0} records")]
+    #[error("invalid record count {0}")]
     RecordsCount(i32),
-    /// The header's range of offsets has another length than its number of records.
-    #[error("last offset delta {last_offset_delta} with {records_count} records")]
+    /// The header's offset range does not match its record count.
+    #[error("last offset delta {last_offset_delta} does not match the record count {records_count}")]
     RangeLength {
         /// Last offset − base offset.
         last_offset_delta: i32,
@@ -160,7 +160,7 @@ pub enum InvalidBatch {
     /// A producer id without a sequence number.
     #[error("base sequence {0} in a batch with a producer id")]
     BaseSequence(i32),
-    /// Another header field that no log may hold.
+    /// Another header field is out of range.
     #[error("header field {field} is {value}")]
     Field {
         /// Kafka's name of the field.
@@ -178,20 +178,20 @@ pub enum InvalidBatch {
     #[error(transparent)]
     Record(#[from] RecordFault),
     /// The log has no offsets left for the records.
-    #[error("no offsets are left behind {0}")]
+    #[error("the log has run out of offsets after {0}")]
     NoOffsetsLeft(Offset),
 }
 
-/// A record that is refused.
+/// A record that is rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RejectedRecord {
     /// Number of the record in its batch, from 0.
     pub index: i32,
-    /// What is wrong with it.
+    /// The problem.
     pub why: RecordRejection,
 }
 
-/// A broken rule about one record.
+/// The reason why a record is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum RecordRejection {
@@ -211,12 +211,12 @@ pub enum RecordRejection {
     /// The producer marks its batch as one with append time (INVALID_TIMESTAMP).
     #[error("a producer may not set the timestamp type to LogAppendTime")]
     TimestampType,
-    /// A time below −1, which no reader of the log would take (INVALID_TIMESTAMP). Kafka's leader lets it pass.
-    #[error("timestamp {0}")]
+    /// A timestamp below −1, which readers would reject (INVALID_TIMESTAMP). A Kafka leader accepts it.
+    #[error("invalid timestamp {0}")]
     NegativeTimestamp(i64),
-    /// The offset delta is not the record's index, in a batch that stays as it is (INVALID_RECORD). Kafka's leader
-    /// looks at it in compressed batches only, which it then packs anew.
-    #[error("offset delta {0}")]
+    /// The offset delta differs from the record's index in a batch that is not rebuilt (INVALID_RECORD). A Kafka
+    /// leader checks this only in compressed batches, and rebuilds them.
+    #[error("offset delta {0} does not match the record's index")]
     OffsetDelta(i64),
 }
 

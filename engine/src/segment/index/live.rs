@@ -1,5 +1,5 @@
-//! The indexes of a segment in memory, as they are used: appended to by the segment's one writer, looked up by any
-//! number of readers meanwhile (Kafka's OffsetIndex and TimeIndex, which lie in mapped files).
+//! In-memory segment indexes with one writer and any number of concurrent readers. Kafka's OffsetIndex and TimeIndex
+//! use mapped files instead.
 
 use std::sync::atomic::{AtomicI32, AtomicI64, AtomicU64, AtomicUsize, Ordering};
 
@@ -7,14 +7,14 @@ use super::{OffsetIndexEntry, OffsetOutOfIndex, TimeIndexEntry, absolute, relati
 use crate::segment::append_only::{AppendOnlyVec, Slot};
 use crate::types::Offset;
 
-/// Why an index does not take an entry. It is as before then.
+/// The reason why an index rejected an entry. The index is unchanged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum IndexRefusal {
-    /// There is no room (IllegalArgumentException).
+    /// The index is full (IllegalArgumentException).
     #[error("the index is full with {entries} entries")]
     Full {
-        /// Entries it has.
+        /// The number of entries.
         entries: usize,
     },
     /// The offset is not above that of the last entry, or below it in a time index (InvalidOffsetException).
@@ -65,7 +65,7 @@ pub struct LiveOffsetIndex {
 }
 
 impl LiveOffsetIndex {
-    /// An empty index with room for `⌊bytes / 8⌋` entries. Takes memory as entries come.
+    /// An empty index with capacity for `⌊bytes / 8⌋` entries. Memory is allocated as it grows.
     pub fn new(base_offset: Offset, bytes: usize) -> Self {
         let capacity = AtomicUsize::new(bytes / OffsetIndexEntry::BYTES);
         Self { base_offset, capacity, entries: AppendOnlyVec::default() }
@@ -76,17 +76,17 @@ impl LiveOffsetIndex {
         self.base_offset
     }
 
-    /// Entries that fit.
+    /// The maximum number of entries.
     pub fn capacity(&self) -> usize {
         self.capacity.load(Ordering::Relaxed)
     }
 
-    /// Gives room for `⌊bytes / 8⌋` entries, or for those it has where that is more.
+    /// Sets the capacity to `⌊bytes / 8⌋` entries, but not below the current length.
     pub fn resize(&self, bytes: usize) {
         self.capacity.store((bytes / OffsetIndexEntry::BYTES).max(self.len()), Ordering::Relaxed);
     }
 
-    /// Entries.
+    /// The number of entries.
     pub fn len(&self) -> usize {
         self.entries.len()
     }
@@ -110,7 +110,7 @@ impl LiveOffsetIndex {
         self.entries.get(index).map(|entry| self.entry(entry))
     }
 
-    /// The entries, by rising offset.
+    /// The entries, by ascending offset.
     pub fn entries(&self) -> impl Iterator<Item = OffsetIndexEntry> {
         self.entries.iter().map(|entry| self.entry(entry))
     }
@@ -136,7 +136,7 @@ impl LiveOffsetIndex {
         Ok(())
     }
 
-    /// Number of the first entry whose batch begins behind a byte position.
+    /// Number of the first entry whose batch begins after a byte position.
     pub(crate) fn first_after(&self, position: u64) -> usize {
         self.entries.partition_point(|(_, at)| u64::try_from(at).is_ok_and(|at| at <= position))
     }
@@ -148,16 +148,15 @@ impl LiveOffsetIndex {
         found.unwrap_or(OffsetIndexEntry { offset: self.base_offset, position: 0 })
     }
 
-    /// Offset of the first entry that lies `size` bytes behind `position` or further; an upper bound of the offsets
-    /// in these bytes. `None` if no entry lies so far.
+    /// An upper bound for the offsets in `size` bytes at `position`: the offset of the first entry after them, if
+    /// any.
     pub fn upper_bound(&self, position: u64, size: u64) -> Option<Offset> {
         let end = i64::try_from(position.saturating_add(size)).unwrap_or(i64::MAX);
         let index = self.entries.partition_point(|(_, position)| i64::from(position) < end);
         self.get(index).map(|entry| entry.offset)
     }
 
-    /// The same index without the entries at `offset` or above, with room for `⌊bytes / 8⌋`. Whoever reads this one
-    /// goes on undisturbed.
+    /// A copy without the entries at or after `offset`, with capacity for `⌊bytes / 8⌋` entries.
     pub fn truncated(&self, offset: Offset, bytes: usize) -> Self {
         let kept = Self::new(self.base_offset, bytes);
         self.entries().take_while(|entry| entry.offset < offset).for_each(|entry| kept.push(entry));
@@ -165,7 +164,7 @@ impl LiveOffsetIndex {
         kept
     }
 
-    /// Takes an entry that is known to follow, whether there is room or not.
+    /// Appends an entry that is known to be in order, ignoring the capacity.
     pub(in crate::segment) fn push(&self, entry: OffsetIndexEntry) {
         if let Ok(relative) = relative(entry.offset, self.base_offset) {
             self.entries.push((relative, entry.position));
@@ -203,7 +202,7 @@ pub struct LiveTimeIndex {
 }
 
 impl LiveTimeIndex {
-    /// An empty index with room for `⌊bytes / 12⌋` entries. Takes memory as entries come.
+    /// An empty index with capacity for `⌊bytes / 12⌋` entries. Memory is allocated as it grows.
     pub fn new(base_offset: Offset, bytes: usize) -> Self {
         let capacity = AtomicUsize::new(bytes / TimeIndexEntry::BYTES);
         Self { base_offset, capacity, entries: AppendOnlyVec::default() }
@@ -214,17 +213,17 @@ impl LiveTimeIndex {
         self.base_offset
     }
 
-    /// Entries that fit, among them the closing one.
+    /// The maximum number of entries, including the closing one.
     pub fn capacity(&self) -> usize {
         self.capacity.load(Ordering::Relaxed)
     }
 
-    /// Gives room for `⌊bytes / 12⌋` entries, or for those it has where that is more.
+    /// Sets the capacity to `⌊bytes / 12⌋` entries, but not below the current length.
     pub fn resize(&self, bytes: usize) {
         self.capacity.store((bytes / TimeIndexEntry::BYTES).max(self.len()), Ordering::Relaxed);
     }
 
-    /// Entries.
+    /// The number of entries.
     pub fn len(&self) -> usize {
         self.entries.len()
     }
@@ -234,7 +233,7 @@ impl LiveTimeIndex {
         self.len() == 0
     }
 
-    /// Whether no further entry fits but the closing one, for which the last place is kept.
+    /// Whether only the slot reserved for the closing entry is left.
     pub fn is_full(&self) -> bool {
         self.len() + 1 >= self.capacity()
     }
@@ -248,7 +247,7 @@ impl LiveTimeIndex {
         self.entries.get(index).map(|entry| self.entry(entry))
     }
 
-    /// The entries, by rising timestamp.
+    /// The entries, by ascending timestamp.
     pub fn entries(&self) -> impl Iterator<Item = TimeIndexEntry> {
         self.entries.iter().map(|entry| self.entry(entry))
     }
@@ -274,7 +273,7 @@ impl LiveTimeIndex {
         self.append_anyway(entry)
     }
 
-    /// Appends the entry that closes the index, for which there is always room.
+    /// Appends the closing entry, ignoring the capacity.
     ///
     /// # Errors
     /// [`IndexRefusal`], but not [`Full`](IndexRefusal::Full)
@@ -302,7 +301,7 @@ impl LiveTimeIndex {
         above.checked_sub(1).and_then(|index| self.get(index)).unwrap_or_else(|| self.none())
     }
 
-    /// The same index without the entries at `offset` or above, with room for `⌊bytes / 12⌋`.
+    /// A copy without the entries at or after `offset`, with capacity for `⌊bytes / 12⌋` entries.
     pub fn truncated(&self, offset: Offset, bytes: usize) -> Self {
         let kept = Self::new(self.base_offset, bytes);
         self.entries().take_while(|entry| entry.offset < offset).for_each(|entry| kept.push(entry));
@@ -310,7 +309,7 @@ impl LiveTimeIndex {
         kept
     }
 
-    /// Takes an entry that is known to follow, whether there is room or not.
+    /// Appends an entry that is known to be in order, ignoring the capacity.
     pub(in crate::segment) fn push(&self, entry: TimeIndexEntry) {
         if let Ok(relative) = relative(entry.offset, self.base_offset) {
             self.entries.push((entry.timestamp, relative));

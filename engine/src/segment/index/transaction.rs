@@ -1,17 +1,17 @@
-//! Entries of the transaction index `B.txnindex`: the aborted transactions whose marker lies in the segment with
-//! base offset B (Kafka's TransactionIndex, AbortedTxn). All integers are big-endian.
+//! Entries of the transaction index `B.txnindex`: the aborted transactions whose marker is in the segment with base
+//! offset B (Kafka's TransactionIndex, AbortedTxn). All integers are big-endian.
 //!
 //! | position | bytes | field |
 //! |---|---|---|
 //! | 0 | 2 | version, i16: 0 |
 //! | 2 | 8 | producer id, i64 |
-//! | 10 | 8 | first offset of the transaction, i64; it may lie in an earlier segment |
+//! | 10 | 8 | first offset of the transaction, i64; it may be in an earlier segment |
 //! | 18 | 8 | offset of its ABORT marker, i64 |
 //! | 26 | 8 | last stable offset once the transaction had ended, i64 |
 //!
 //! The file is not preallocated and does not exist before the first entry.
 
-use super::IndexFault;
+use super::IndexError;
 pub use crate::producer_state::AbortedTransaction;
 use crate::types::{Offset, ProducerId};
 
@@ -60,34 +60,33 @@ impl<'a> TransactionIndex<'a> {
         Self { base_offset, entries, trailing: rest.len() }
     }
 
-    /// The entries in file order. An entry of an unknown version is an error in its place, as
-    /// [`IndexFault::Version`]; what follows it is still given.
-    pub fn entries(&self) -> impl Iterator<Item = Result<AbortedTransaction, IndexFault>> + use<'a> {
+    /// The entries in file order. An unknown version yields [`IndexError::Version`], and iteration continues.
+    pub fn entries(&self) -> impl Iterator<Item = Result<AbortedTransaction, IndexError>> + use<'a> {
         self.entries.iter().enumerate().map(|(index, entry)| {
-            AbortedTransaction::read(entry).map_err(|version| IndexFault::Version { index, version })
+            AbortedTransaction::read(entry).map_err(|version| IndexError::Version { index, version })
         })
     }
 
-    /// The entry with this number, from 0; `None` behind the last one, and for an unknown version.
+    /// The entry with this number, from 0; `None` after the last one, and for an unknown version.
     pub fn get(&self, number: usize) -> Option<AbortedTransaction> {
         AbortedTransaction::read(self.entries.get(number)?).ok()
     }
 
-    /// Bytes behind the last whole entry. Readers ignore them; whoever appends must rebuild the file first, as every
-    /// later entry would be out of step.
+    /// The number of bytes after the last complete entry. Readers ignore them. A writer must rebuild the file first,
+    /// or later entries would be misaligned.
     pub fn trailing_bytes(&self) -> usize {
         self.trailing
     }
 
-    /// Kafka's sanity check of a transaction index, made of every segment at start-up.
+    /// Kafka's sanity check of a transaction index, which it runs on every segment at startup.
     ///
     /// # Errors
-    /// [`IndexFault::Version`]; [`IndexFault::BelowBase`] for an entry whose marker lies below the segment.
-    pub fn check(&self) -> Result<(), IndexFault> {
+    /// [`IndexError::Version`]; [`IndexError::BelowBase`] for an entry whose marker is below the segment.
+    pub fn check(&self) -> Result<(), IndexError> {
         for (index, entry) in self.entries().enumerate() {
             let AbortedTransaction { last_offset: offset, .. } = entry?;
             if offset < self.base_offset {
-                return Err(IndexFault::BelowBase { index, offset, base_offset: self.base_offset });
+                return Err(IndexError::BelowBase { index, offset, base_offset: self.base_offset });
             }
         }
         Ok(())
@@ -133,7 +132,7 @@ mod tests {
     #[test]
     fn a_marker_below_the_segment_is_refused() {
         let bytes = file(&[entry(305), entry(299)]);
-        let fault = IndexFault::BelowBase { index: 1, offset: Offset(299), base_offset: Offset(300) };
+        let fault = IndexError::BelowBase { index: 1, offset: Offset(299), base_offset: Offset(300) };
         assert_eq!(TransactionIndex::new(Offset(300), &bytes).check(), Err(fault));
     }
 
@@ -143,7 +142,7 @@ mod tests {
             let mut bytes = file(&[entry(305), entry(306)]);
             bytes[..2].copy_from_slice(&version.to_be_bytes());
             let index = TransactionIndex::new(Offset(300), &bytes);
-            let fault = IndexFault::Version { index: 0, version };
+            let fault = IndexError::Version { index: 0, version };
             assert_eq!(index.check(), Err(fault));
             assert!(index.entries().eq([Err(fault), Ok(entry(306))]));
         }

@@ -1,4 +1,4 @@
-//! Rows of the chapter on logs about the last stable offset, the transaction index and what consumers get, and its worked
+//! Cases about the last stable offset, the transaction index and what consumers get, and its worked
 //! examples. Logs and right results are data, in `fixtures/cases/committed.json`.
 
 use std::sync::Arc;

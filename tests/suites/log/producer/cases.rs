@@ -1,4 +1,4 @@
-//! Rows of the chapter on logs about producers: idempotence, markers, verification, snapshots, the last stable offset. Each
+//! Cases about producers: idempotence, markers, verification, snapshots, the last stable offset. Each
 //! is a list of steps; steps and right results are data, in `fixtures/cases/producer.json`.
 
 use super::steps::{offsets, row, run};

@@ -1,4 +1,4 @@
-//! Rows of the chapter on logs about one segment: appends, reads, truncation, recovery.
+//! Cases about one segment: appends, reads, truncation, recovery.
 //!
 //! Each runs on the storage in memory and on the file system. Right results are data, in `fixtures/cases/segment.json`.
 

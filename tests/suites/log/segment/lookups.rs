@@ -1,4 +1,4 @@
-//! Rows of the chapter on logs about one segment: its indexes, what is found by offset and time, and when it is rolled.
+//! Cases about one segment: its indexes, what is found by offset and time, and when it is rolled.
 //!
 //! Right results are data, in `fixtures/cases/segment.json`.
 
