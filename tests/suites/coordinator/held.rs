@@ -280,6 +280,8 @@ fn fc_12_a_load_that_is_stuck_says_how_far_it_is_and_keeps_no_other_back() {
     world.logs[0].roll(NOW).expect("a segment");
     world.write(0, PrepareCommit, &wide);
     let (open_gate, gate) = mpsc::channel();
+    // The listing opens each segment once to identify it. The scan is what blocks.
+    open_gate.send(()).expect("a receiver");
     let storage = Blocks {
         inner: world.memory.clone(),
         segment: format!("/logs/__transaction_state-0/{:020}.log", 100).into(),
@@ -295,6 +297,7 @@ fn fc_12_a_load_that_is_stuck_says_how_far_it_is_and_keeps_no_other_back() {
         let stuck = world.manager.next_load(NOW).expect("a load");
         let stuck = scope.spawn(|| stuck.run().expect("a load"));
         let progress = loop {
+            assert!(open()[&0].elapsed < Duration::from_secs(60), "the load reports no progress");
             match open()[&0].progress.filter(|progress| progress.bytes > 0) {
                 Some(progress) => break progress,
                 None => thread::yield_now(),
