@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZero;
+use std::ops::ControlFlow;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -10,7 +11,7 @@ use super::inspector::{Inspector, ReplicaRead};
 use super::scan::{Evidence, Scan, Watch, gcd, narrow};
 use crate::error::Error;
 use crate::log_dir::{LogDir, Notice, PartitionDir};
-use crate::replay::{Replay, TransactionEntry, memory_limit};
+use crate::replay::{EntryRef, Replay, TransactionEntry, memory_limit};
 use crate::transaction_log::{TRANSACTION_STATE_TOPIC, TransactionMetadata, TransactionState, partition_for};
 use crate::types::{Offset, ProducerId, TopicPartition};
 
@@ -206,40 +207,42 @@ impl<'a> Coordinator<'a> {
                 scan.evidence
             }
         };
-        let watched = evidence.ids.iter().filter_map(|id| map.get(id).transpose());
-        let completed =
-            watched.filter(|entry| !entry.as_ref().is_ok_and(|entry| OPEN.contains(&entry.state())));
-        let topics: BTreeSet<_> = watch.data.keys().map(|name| &name.topic[..]).collect();
+        let topics: BTreeSet<_> = watch.data.keys().map(|name| name.topic.as_bytes()).collect();
         let mut states = Vec::new();
-        for entry in map.in_states(&OPEN).chain(completed) {
-            let entry = entry?;
+        let mut keep_if_relevant = |entry: EntryRef<'_>| {
             // The load validated every value.
-            let Ok(view) = entry.view() else { continue };
+            let Ok(view) = entry.view() else { return };
             let producers = [view.fields().producer_id, view.fields().previous_producer_id];
+            let mut included = view.partitions().into_iter().flatten();
             if producers.iter().any(|id| watch.producers.contains_key(id))
                 || matches!(depth, Depth::Scanned(..))
-                    && view
-                        .partitions()
-                        .into_iter()
-                        .flatten()
-                        .any(|topic| topics.contains(&*topic.topic_name()))
+                    && included.any(|topic| topics.contains(topic.topic_name().as_bytes()))
             {
                 let (id, metadata) = (entry.stored_id().to_vec(), view.to_metadata());
                 states.push(Arc::new(IdState { id, offset: entry.offset(), metadata }));
+            }
+        };
+        map.for_each(&OPEN, |entry| {
+            keep_if_relevant(entry);
+            ControlFlow::Continue(())
+        })?;
+        for id in &evidence.ids {
+            if let Some(entry) = map.get(id)?.filter(|entry| !OPEN.contains(&entry.state())) {
+                keep_if_relevant(entry.as_ref());
             }
         }
         let (mut misplaced, mut first_misplaced) = (0, Vec::new());
         if let Depth::Scanned(_, Some(count)) = depth {
             // The scan also counted ids that have expired since.
             evidence.divisor = 0;
-            for entry in map.iter() {
-                let entry = entry?;
+            map.for_each(&TransactionState::ALL, |entry| {
                 evidence.divisor = narrow(evidence.divisor, entry.stored_id(), number);
                 if partition_for(entry.stored_id(), count) != number {
                     misplaced += 1;
-                    first_misplaced.extend((first_misplaced.len() < LISTED_MAX).then_some(entry));
+                    first_misplaced.extend((first_misplaced.len() < LISTED_MAX).then(|| entry.to_entry()));
                 }
-            }
+                ControlFlow::Continue(())
+            })?;
         }
         let is_uncompacted = stats.log_start_offset == Offset(0) && stats.gaps == 0 && stats.tail.is_none();
         let (is_live, end, ids) = (dir.is_held(), stats.log_end_offset, map.len() as u64);

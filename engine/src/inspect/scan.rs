@@ -119,12 +119,16 @@ impl<'a> Scan<'a> {
         if self.watch.producers.is_empty() && plain_state(value).is_some() {
             return;
         }
+        self.value(offset, timestamp, id, value);
+    }
+
+    fn value(&mut self, offset: Offset, timestamp: i64, id: &[u8], value: &[u8]) {
         match Value::parse(value) {
             Ok(Value::Known(fields)) => match fields.transaction() {
                 Ok(value) => self.transaction(offset, timestamp, id, &value),
-                Err(_) => evidence.has_invalid = true,
+                Err(_) => self.evidence.has_invalid = true,
             },
-            other => evidence.has_invalid |= other.is_err(),
+            other => self.evidence.has_invalid |= other.is_err(),
         }
     }
 

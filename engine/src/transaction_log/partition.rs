@@ -5,15 +5,18 @@ use std::num::NonZero;
 
 /// Java's `String.hashCode` of the decoded id. It hashes UTF-16 code units, so a character outside the Basic
 /// Multilingual Plane counts as a surrogate pair.
+#[inline(always)]
 pub fn java_string_hash(id: &[u8]) -> i32 {
-    fn hash(units: impl Iterator<Item = u16>) -> i32 {
-        units.fold(0, |hash: i32, unit| hash.wrapping_mul(31).wrapping_add(i32::from(unit)))
+    let step = |hash: i32, unit: u16| hash.wrapping_mul(31).wrapping_add(i32::from(unit));
+    let steps = |hash, bytes: &[u8]| bytes.iter().map(|&byte| u16::from(byte)).fold(hash, step);
+    if !id.is_ascii() {
+        return decode_utf8(id).encode_utf16().fold(0, step);
     }
-    if id.is_ascii() {
-        hash(id.iter().map(|&byte| u16::from(byte)))
-    } else {
-        hash(decode_utf8(id).encode_utf16())
-    }
+    // Hashing each chunk separately shortens the chain of dependent multiplications.
+    let (chunks, rest) = id.as_chunks::<4>();
+    let join =
+        |hash: i32, chunk: &[u8; 4]| hash.wrapping_mul(31 * 31 * 31 * 31).wrapping_add(steps(0, chunk));
+    steps(chunks.iter().fold(0, join), rest)
 }
 
 /// The partition, 0 … `partition_count` − 1, that holds the records of `id`. `partition_count` is the number of

@@ -109,6 +109,22 @@ impl Indexes {
         }
     }
 
+    /// The byte position and the offset from which batches must be passed to [`see`](Self::see) again.
+    pub(super) fn next_entry(&self) -> (u64, Offset) {
+        let position = self.offset.as_ref().and_then(|index| index.entries.get(index.met));
+        let time = self.time.as_ref().and_then(|index| index.entries.get(index.met));
+        let offsets = self.early.iter().map(|early| early.0.offset).chain(time.map(|next| next.0.offset));
+        (
+            position.map_or(u64::MAX, |next| next.0.position.unsigned_abs().into()),
+            offsets.min().unwrap_or(Offset(i64::MAX)),
+        )
+    }
+
+    /// Accounts for batches before the [next entry](Self::next_entry).
+    pub(super) fn skip(&mut self, max_timestamp: i64) {
+        self.largest_timestamp = self.largest_timestamp.max(max_timestamp);
+    }
+
     fn see_offset(&mut self, batch: &Indexed, findings: &mut Findings) {
         let Some(index) = &mut self.offset else { return };
         let path = &index.path;

@@ -15,6 +15,7 @@
 //! Offset and time indexes are sparse, so missing entries are not reported.
 
 mod endings;
+mod fast;
 mod finding;
 mod indexes;
 mod partition;

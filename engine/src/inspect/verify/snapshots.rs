@@ -73,6 +73,16 @@ impl<'a> Snapshots<'a> {
         self.next_offset = last.next();
     }
 
+    pub(super) fn next_snapshot(&self) -> Offset {
+        self.waiting.front().map_or(Offset(i64::MAX), |(offset, _)| *offset)
+    }
+
+    /// Accounts for records without a producer that precede the next snapshot.
+    pub(super) fn skip(&mut self, records: u64, next_offset: Offset) {
+        self.has_gaps |= next_offset.0.abs_diff(self.next_offset.0) != records;
+        self.next_offset = next_offset;
+    }
+
     /// Whether producer state reflects every batch ever written.
     pub(super) fn is_exact(&self) -> bool {
         self.is_known && !self.has_gaps

@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use super::endings::Endings;
+use super::fast::FastRun;
 use super::finding::FindingKind;
 use super::indexes::{Indexed, Indexes};
 use super::report::{Findings, Place, VerifyCounts};
@@ -19,11 +20,14 @@ use crate::inspect::history::ACCESS;
 use crate::inspect::scan::Scan;
 use crate::io::{Storage, read_full_at};
 use crate::log::LeaderEpochFileCache;
+use crate::machine::cpu::CpuKind;
 use crate::segment::{
     Frame, Next, SegmentFileKind, SegmentFileName, SegmentReader, Survivor, crc_of_range, find_survivor,
     search_budget,
 };
 use crate::types::Offset;
+
+const FAST_RUN_BYTES_MAX: u64 = 8 << 10;
 
 /// Maximum segment size in bytes.
 const SEGMENT_BYTES_MAX: u64 = i32::MAX as u64;
@@ -76,6 +80,9 @@ pub(super) struct LogWalk<'a> {
     /// One past the highest offset seen.
     end: Offset,
     latest_epoch: i32,
+    /// Below this offset, further batches of `latest_epoch` need no epoch check.
+    epoch_end: Offset,
+    cpu: CpuKind,
     /// The last mismatching epochs, so that a run of batches is reported once.
     last_mismatch: Option<(i32, Option<i32>)>,
 }
@@ -116,6 +123,8 @@ impl<'a> LogWalk<'a> {
             expected: Offset(0),
             end: first_base,
             latest_epoch: -1,
+            epoch_end: Offset(0),
+            cpu: CpuKind::detect(),
             last_mismatch: None,
         }
     }
@@ -169,6 +178,7 @@ impl<'a> LogWalk<'a> {
             let bad = match reader.next() {
                 Ok(Next::End) => break position,
                 Ok(Next::Frame(at)) => {
+                    let is_single = matches!(&at.frame, Frame::Batch(frame) if frame.last_offset_delta() == 0 && !frame.producer_id().is_some());
                     let checked = match &at.frame {
                         Frame::Batch(frame) => {
                             self.batch(segment, frame, position, scan.as_deref_mut(), findings)
@@ -182,6 +192,9 @@ impl<'a> LogWalk<'a> {
                             self.end = self.end.max(self.expected);
                             let is_above = batch.base_offset >= highest || batch.position == 0;
                             indexes.see(&batch, is_above, findings);
+                            if is_above && is_single {
+                                self.fast_run(segment, &mut reader, &mut indexes, scan.as_deref_mut());
+                            }
                             highest = highest.max(self.expected);
                             continue;
                         }
@@ -229,6 +242,32 @@ impl<'a> LogWalk<'a> {
         transactions::check(self.shared.storage, &path, walked, &mut self.counts, findings);
         self.endings.next_segment();
         Ok(())
+    }
+
+    /// Advances over the batches that the fast path accepts. The slow path reports read errors.
+    fn fast_run(
+        &mut self,
+        segment: &SegmentFacts,
+        reader: &mut SegmentReader,
+        indexes: &mut Indexes,
+        scan: Option<&mut Scan<'_>>,
+    ) {
+        let (position, (next_position, next_offset)) = (reader.position(), indexes.next_entry());
+        let reach = Offset(segment.base_offset.0.saturating_add(i32::MAX.into()));
+        let end = next_offset.min(self.snapshots.next_snapshot()).min(self.epoch_end).min(reach);
+        let count = next_position.saturating_sub(position).min(FAST_RUN_BYTES_MAX);
+        let Ok(bytes) = reader.bytes_at(position, count) else { return };
+        let offsets = self.expected.max(segment.base_offset)..end;
+        let done = self.cpu.run(FastRun { bytes, offsets, leader_epoch: self.latest_epoch, scan });
+        if done.batches > 0 {
+            reader.skip_to(position + done.bytes as u64);
+            self.shared.bytes.fetch_add(done.bytes as u64, Ordering::Relaxed);
+            self.counts.batches += done.batches;
+            self.counts.records += done.batches;
+            (self.expected, self.end) = (done.next_offset, self.end.max(done.next_offset));
+            self.snapshots.skip(done.batches, done.next_offset);
+            indexes.skip(done.max_timestamp);
+        }
     }
 
     fn open(&self, path: &Path, base_offset: Offset) -> Result<SegmentReader, Error> {
@@ -392,16 +431,20 @@ impl<'a> LogWalk<'a> {
     fn leader_epoch(&mut self, frame: &BatchFrame<'_>, place: Place<'_>, findings: &mut Findings) {
         let found = frame.partition_leader_epoch();
         if found < 0 {
+            self.epoch_end = Offset(0);
             return;
         }
         if found < self.latest_epoch {
             findings.push(place, FindingKind::EpochGoesBack { last: self.latest_epoch, found });
         }
-        self.latest_epoch = found;
+        (self.latest_epoch, self.epoch_end) = (found, Offset(i64::MAX));
         let Some(epochs) = &self.epochs else { return };
         if frame.base_offset() < self.log_start {
+            self.epoch_end = self.log_start;
             return;
         }
+        let next = epochs.entries().partition_point(|entry| entry.start_offset <= frame.base_offset());
+        self.epoch_end = epochs.entries().get(next).map_or(self.epoch_end, |next| next.start_offset);
         let checkpoint = epochs.epoch_for_offset(frame.base_offset());
         if checkpoint == Some(found) {
             self.last_mismatch = None;
