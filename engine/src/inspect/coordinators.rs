@@ -194,8 +194,8 @@ impl<'a> Coordinator<'a> {
             Depth::OpenIds => Evidence::default(),
             Depth::Scanned(scans, _) => scans.get(&partition.path).ok_or_else(incomplete)?.evidence.clone(),
             Depth::History => {
-                let (mut scan, (log, _)) = (Scan::new(watch, number), dir.snapshot(partition)?);
-                let history = IdHistory::new(&**dir.storage(), &log).limits(inspector.limits.clone());
+                let (mut scan, log) = (Scan::new(watch, number), dir.pin(partition)?);
+                let history = IdHistory::new(&*log.storage, &log.snapshot).limits(inspector.limits.clone());
                 match history.cancel(inspector.cancel.clone()).each_record(|record, _, _| {
                     scan.record(record.offset, record.timestamp, record.key, record.value);
                     Ok(())

@@ -11,8 +11,8 @@ use super::coordinators::{
 use super::hanging::{Diagnosis, OpenTransactions, Verdict, diagnose};
 use super::inspector::Inspector;
 use super::scan::{Decision, Watch, gcd};
-use super::verify::{LeftOut, Severity, Verify, VerifyProgress, VerifyReport};
-use crate::error::Error;
+use super::verify::{Finding, FindingKind, LeftOut, Severity, Verify, VerifyProgress, VerifyReport};
+use crate::error::{Error, Reason};
 use crate::log_dir::{LogDir, PartitionDir};
 use crate::transaction_log::{TRANSACTION_STATE_TOPIC, TransactionState, partition_for};
 use crate::types::{Offset, ProducerId, TopicPartition};
@@ -109,7 +109,7 @@ impl Inspector {
         // Unreadable partitions are reported with their files.
         let data = self.read_data(|_| true, true, &mut OpenTransactions::default())?;
         let watch = Watch::new(&data);
-        let (files, scans) = verify.run_watching(&self.cancel.flag(), Some(&watch), progress)?;
+        let (mut files, scans) = verify.run_watching(&self.cancel.flag(), Some(&watch), progress)?;
 
         // The ids may also fit a higher count than assumed, when the last partitions are on other brokers.
         let count = partition_count.unwrap_or(seen);
@@ -125,6 +125,7 @@ impl Inspector {
         }
         let depth = Depth::Scanned(&scans, (!is_placed).then_some(count));
         let coordinators = Coordinators::load(self, &watch, depth, partition_count)?;
+        coordinators.refused.iter().for_each(|(name, error)| report_refusal(&mut files, name, error));
         let is_complete = coordinators.missing.is_empty()
             && (partition_count.is_some() || coordinators.inferred_count() == Some(seen.get()));
         for producers in data.values() {
@@ -154,6 +155,37 @@ impl Inspector {
         }
         check.findings.sort_by(|a, b| (&a.topic_partition, a.offset).cmp(&(&b.topic_partition, b.offset)));
         Ok((files, Some(check)))
+    }
+}
+
+/// Reports why a `__transaction_state` partition cannot be loaded, where the file checks cannot see the cause.
+fn report_refusal(files: &mut VerifyReport, name: &TopicPartition, error: &Error) {
+    for report in files.partitions.iter_mut().filter(|report| report.topic_partition == *name) {
+        let (path, position, offset, kind) = match error {
+            Error::Corrupt(at)
+                if at.path.starts_with(&report.path)
+                    && matches!(
+                        at.reason,
+                        Reason::NullKey(_) | Reason::Key { .. } | Reason::Value { .. }
+                    ) =>
+            {
+                (&at.path, Some(at.position), Some(at.offset), FindingKind::Records(at.reason.to_string()))
+            }
+            Error::Memory { .. } | Error::LogTooLong { .. } => {
+                (&report.path, None, None, FindingKind::NotChecked(error.to_string()))
+            }
+            _ => continue,
+        };
+        let (severity, path, topic_partition) = (kind.severity(), path.clone(), Some(name.clone()));
+        report.findings.push(Finding {
+            severity,
+            topic_partition,
+            path,
+            position,
+            offset,
+            is_repaired_at_start: false,
+            kind,
+        });
     }
 }
 

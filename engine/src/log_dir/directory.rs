@@ -145,6 +145,7 @@ pub struct LogDir {
     partitions: Vec<PartitionDir>,
     notices: Vec<Notice>,
     is_held: bool,
+    is_single_partition: bool,
     clean_shutdown: bool,
     recovery_points: Checkpoint,
     pub(super) log_starts: Checkpoint,
@@ -195,6 +196,7 @@ impl LogDir {
     fn open_partition(storage: Arc<dyn Storage>, path: &Path, name: DirectoryName) -> Result<Self, Error> {
         let root = path.parent().unwrap_or(path).to_path_buf();
         let mut dir = Self::with_root_files(storage, root)?;
+        dir.is_single_partition = true;
         dir.partitions =
             vec![PartitionDir { topic_partition: name.topic_partition, path: path.to_path_buf() }];
         // An inactive replica is read when it is named explicitly, with a notice.
@@ -299,6 +301,7 @@ impl LogDir {
             partitions: Vec::new(),
             notices,
             is_held,
+            is_single_partition: false,
             clean_shutdown,
             recovery_points,
             log_starts,
@@ -346,6 +349,23 @@ impl LogDir {
     /// The broker and cluster identity, or `None` if `meta.properties` is missing or unreadable.
     pub fn meta_properties(&self) -> Option<&MetaProperties> {
         self.meta_properties.as_ref()
+    }
+
+    /// Whether one partition directory was opened, rather than the whole log directory.
+    pub fn is_single_partition(&self) -> bool {
+        self.is_single_partition
+    }
+
+    /// Partitions that have a positive recovery point but no directory, each with that offset.
+    #[doc(hidden)]
+    pub fn absent_partitions(&self) -> Vec<(TopicPartition, Offset)> {
+        let Checkpoint::Entries(mut absent) = self.recovery_points.clone() else { return Vec::new() };
+        let paths =
+            self.partitions.iter().map(|one| &one.path).chain(self.notices.iter().map(|one| &one.path));
+        for name in paths.filter_map(|path| DirectoryName::parse(path.file_name()?.to_str()?)) {
+            absent.remove(&name.topic_partition);
+        }
+        absent.into_iter().filter(|(_, offset)| offset.0 > 0).collect()
     }
 
     pub(crate) fn storage(&self) -> &Arc<dyn Storage> {

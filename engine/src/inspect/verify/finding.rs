@@ -411,7 +411,7 @@ pub enum FindingKind {
         /// The checkpointed value.
         found: i64,
     },
-    /// A file or directory that Kafka did not create.
+    /// A file or directory that Kafka did not create. A directory at the top level stops a broker, so it is an error.
     #[error("not a Kafka file or partition directory")]
     ForeignName,
     /// A foreign file with a segment suffix. A broker fails on it or mistakes it for a segment file.
@@ -438,6 +438,23 @@ pub enum FindingKind {
     /// The running broker modified or deleted the file while it was read.
     #[error("changed while it was read: {0}")]
     Changed(String),
+    /// `meta.properties` is missing, so a broker does not start; or `partition.metadata` is, so it discards the log.
+    #[error("the file is missing, and a KRaft broker needs it")]
+    MissingFile,
+    /// Another file shows that records existed which are no longer in the log.
+    #[error("records are missing between offsets {} and {}, according to {}", offsets.start, offsets.end, evidence.display())]
+    MissingRecords {
+        /// The missing offsets.
+        offsets: std::ops::Range<Offset>,
+        /// The file that refers to them.
+        evidence: PathBuf,
+    },
+    /// A replica is a prefix of the authoritative one.
+    #[error("{0}")]
+    ReplicaLags(String),
+    /// A replica has other records than the authoritative one, or another topic id.
+    #[error("{0}")]
+    ReplicaDiverges(String),
 }
 
 fn or_none(epoch: Option<i32>) -> String {
@@ -528,6 +545,10 @@ impl FindingKind {
             Self::DuplicatePartition { .. } => "duplicate-partition",
             Self::Unreadable(_) => "unreadable",
             Self::Changed(_) => "changed",
+            Self::MissingFile => "missing-file",
+            Self::MissingRecords { .. } => "missing-records",
+            Self::ReplicaLags(_) => "replica-lags",
+            Self::ReplicaDiverges(_) => "replica-diverges",
         }
     }
 
@@ -546,6 +567,7 @@ impl FindingKind {
             | Self::ForeignName
             | Self::Leftover
             | Self::NoSegment
+            | Self::ReplicaLags(_)
             | Self::PassedOver(_)
             | Self::Changed(_) => Severity::Note,
             _ => Severity::Error,

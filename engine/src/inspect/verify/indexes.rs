@@ -68,7 +68,7 @@ impl Indexes {
             Ok(bytes) => (Some(bytes), Presence::There),
             Err(e) if e.kind() == ErrorKind::NotFound => (None, Presence::Missing),
             Err(e) => {
-                findings.push(Place::file(path), FindingKind::Unreadable(e.to_string()));
+                findings.push_io(Place::file(path), &e);
                 (None, Presence::There)
             }
         };
@@ -196,6 +196,13 @@ impl Indexes {
         }
     }
 
+    /// Ignores the remaining entries, which a running broker appended after the segment was listed.
+    pub(super) fn ignore_rest(&mut self) {
+        self.early.clear();
+        self.offset.iter_mut().for_each(|index| index.met = index.entries.len());
+        self.time.iter_mut().for_each(|index| index.met = index.entries.len());
+    }
+
     /// Reports the entries that remain after the last batch. `is_preallocated`: trailing zeros are expected.
     pub(super) fn finish(
         mut self,
@@ -258,8 +265,7 @@ fn split<'a, const N: usize>(
         let kind = FindingKind::IndexSize { bytes: bytes.len() as u64, entry_bytes: N as u64 };
         findings.push(Place::file(path).repaired_if(repaired), kind);
     }
-    let used =
-        entries.iter().rposition(|entry| entry.iter().any(|&byte| byte != 0)).map_or(0, |last| last + 1);
+    let used = entries.iter().rposition(|entry| *entry != [0; N]).map_or(0, |last| last + 1);
     (&entries[..used], ((entries.len() - used) * N) as u64)
 }
 

@@ -10,6 +10,8 @@
 //! | `.snapshot` | format, CRC and offset range; producer state matches a replay of the log |
 //! | `leader-epoch-checkpoint` | format and order; epochs match the batches |
 //! | `partition.metadata`, `meta.properties`, offset checkpoints | format; offsets are within the logs |
+//! | `__cluster_metadata-0` | as any partition, plus the CRCs of its snapshots |
+//! | whole partitions | no segment is missing; replicas agree |
 //! | file names | unknown names and leftovers of interrupted operations |
 //!
 //! Offset and time indexes are sparse, so missing entries are not reported.

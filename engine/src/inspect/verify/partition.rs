@@ -3,30 +3,74 @@
 use std::collections::HashSet;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::AtomicU64;
 
-use super::finding::FindingKind;
+use super::finding::{Finding, FindingKind, Severity};
 use super::indexes::{Indexes, Presence};
 use super::report::{Findings, PartitionReport, Place, VerifyCounts};
 use super::root::RootOffsets;
 use super::snapshots::Snapshots;
 use super::walk::{LogWalk, SegmentFacts, Shared, beside, kind_of};
 use crate::error::Error;
+use crate::inspect::assignment::METADATA_LOG;
+use crate::inspect::history::each_batch;
+use crate::inspect::inspector::RETRY_PAUSES;
 use crate::inspect::scan::Scan;
 use crate::io::{EntryKind, Storage, read_small};
-use crate::log::{LeaderEpochCheckpoint, LeaderEpochFileCache, LogSnapshot, RecoveryPoint};
+use crate::log::{
+    LeaderEpochCheckpoint, LeaderEpochFileCache, LogSnapshot, RecoveryPoint, RecoveryState, SegmentInfo,
+};
 use crate::log_dir::checkpoint::PartitionMetadata;
-use crate::log_dir::{LogDir, Notice, NoticeKind, PartitionDir};
+use crate::log_dir::layout::{LEADER_EPOCHS, PARTITION_METADATA};
+use crate::log_dir::{LogDir, Notice, NoticeKind, PartitionDir, PinnedLog};
 use crate::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};
 use crate::types::Offset;
 
-const LEADER_EPOCHS: &str = "leader-epoch-checkpoint";
-const PARTITION_METADATA: &str = "partition.metadata";
 /// Half a million epochs.
 const LEADER_EPOCHS_BYTES_MAX: usize = 16 << 20;
 const METADATA_BYTES_MAX: usize = 1 << 20;
 
 /// Checks every file of a partition. Fails only with [`Error::Cancelled`].
+///
+/// A running broker updates related files one at a time. There an error counts only if no repeated pass is clean
+/// and the last two both find it. A pass during which a file changed is also repeated.
 pub(super) fn verify_partition(
+    shared: Shared<'_>,
+    dir: &LogDir,
+    partition: &PartitionDir,
+    offsets: &RootOffsets,
+    scan: Option<&mut Scan<'_>>,
+) -> Result<PartitionReport, Error> {
+    let is_alarm = |finding: &Finding| {
+        finding.severity == Severity::Error || matches!(finding.kind, FindingKind::TornTail { .. })
+    };
+    let is_changed = |finding: &Finding| matches!(finding.kind, FindingKind::Changed(_));
+    let key = |finding: &Finding| (finding.path.clone(), finding.position, finding.kind.name());
+    let mut report = verify_once(shared, dir, partition, offsets, scan)?;
+    for pause in RETRY_PAUSES.into_iter().filter(|_| dir.is_held()) {
+        if !report.findings.iter().any(|finding| is_alarm(finding) || is_changed(finding)) {
+            break;
+        }
+        std::thread::sleep(pause);
+        let Ok(dir) = dir.reread() else { break };
+        let offsets = RootOffsets::read(shared.storage, &dir, &mut Findings::default());
+        let earlier: HashSet<_> = report.findings.iter().map(key).collect();
+        report =
+            verify_once(Shared { bytes: &AtomicU64::new(0), ..shared }, &dir, partition, &offsets, None)?;
+        if Some(&pause) == RETRY_PAUSES.last() {
+            for finding in
+                report.findings.iter_mut().filter(|one| is_alarm(one) && !earlier.contains(&key(one)))
+            {
+                (finding.severity, finding.kind) =
+                    (Severity::Note, FindingKind::Changed(finding.kind.to_string()));
+            }
+            report.left_out.retain(|more| more.errors == 0 || report.findings.iter().any(is_alarm));
+        }
+    }
+    Ok(report)
+}
+
+fn verify_once(
     shared: Shared<'_>,
     dir: &LogDir,
     partition: &PartitionDir,
@@ -46,12 +90,25 @@ pub(super) fn verify_partition(
         findings: Vec::new(),
         left_out: Vec::new(),
     };
-    match dir.snapshot(partition) {
-        Ok((snapshot, notices)) => {
+    match dir.pin(partition) {
+        Ok(PinnedLog { mut snapshot, mut notices, storage, .. }) => {
+            let shared = Shared { storage: &*storage, ..shared };
+            let is_metadata = partition.path.ends_with(METADATA_LOG);
+            if is_metadata {
+                // KRaft recovers its log at every startup.
+                snapshot.recovery = RecoveryState::default();
+                notices.retain(|notice| {
+                    !check_raft_file(shared.storage, &snapshot, &notice.path, &mut findings)
+                });
+            }
             let snapshots = names(shared.storage, &partition.path, &notices, &mut findings);
             let end = log(shared, dir, &snapshot, snapshots, scan, &mut report, &mut findings)?;
             if !snapshot.segments.is_empty() {
                 offsets.check(dir.root(), &partition.topic_partition, end, &mut findings);
+            }
+            // The scan has reported any file that cannot be read.
+            if !is_metadata && let Ok(Some(missing)) = dir.missing_records(partition) {
+                findings.push_missing(missing, end);
             }
         }
         Err(error) => {
@@ -64,6 +121,23 @@ pub(super) fn verify_partition(
     }
     (report.findings, report.left_out) = findings.finish();
     Ok(report)
+}
+
+/// Returns whether a file belongs to KRaft, and checks the CRCs if it is a metadata snapshot.
+fn check_raft_file(storage: &dyn Storage, log: &LogSnapshot, path: &Path, findings: &mut Findings) -> bool {
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    if name.ends_with(".checkpoint") {
+        let len = storage.open(path).and_then(|file| file.size()).unwrap_or(0);
+        let segments = vec![SegmentInfo { base_offset: Offset(0), path: path.into(), len, has_index: false }];
+        match each_batch(storage, &LogSnapshot { segments, ..log.clone() }, Offset(0), None, |_, _, _| Ok(()))
+        {
+            Ok(()) => {}
+            Err(Error::Corrupt(at)) => findings
+                .push(Place::at(path, at.position, at.offset), FindingKind::Records(at.reason.to_string())),
+            Err(error) => findings.push(Place::file(path), kind_of(&error, false)),
+        }
+    }
+    name == "quorum-state" || name.contains(".checkpoint")
 }
 
 /// Checks the file names, and returns the producer snapshots in offset order.
@@ -84,7 +158,7 @@ fn names(
     let entries = match storage.list(folder) {
         Ok(entries) => entries,
         Err(e) => {
-            findings.push(Place::file(folder), FindingKind::Unreadable(e.to_string()));
+            findings.push_io(Place::file(folder), &e);
             return Vec::new();
         }
     };
@@ -131,7 +205,9 @@ fn is_misleading(path: &Path) -> bool {
         SegmentFileKind::Snapshot,
     ]
     .iter()
-    .any(|kind| name.ends_with(kind.suffix().as_bytes()))
+    .map(|kind| kind.suffix())
+    .chain([".cleaned", ".swap"])
+    .any(|suffix| name.ends_with(suffix.as_bytes()))
 }
 
 /// Scans the log, checks the files that refer to it, and returns the log end offset.
@@ -146,7 +222,6 @@ fn log(
 ) -> Result<Offset, Error> {
     let storage = shared.storage;
     let is_held = dir.is_held();
-    // Read before the log, so that concurrent appends cannot put an epoch past the log end.
     let epochs = leader_epochs(storage, &log.directory, findings);
     let metadata = log.directory.join(PARTITION_METADATA);
     if let Some(bytes) = read_if_there(storage, &metadata, METADATA_BYTES_MAX, findings)
@@ -154,10 +229,19 @@ fn log(
     {
         findings.push(Place::file(&metadata), FindingKind::Identity(fault));
     }
+    let is_metadata = log.directory.ends_with(METADATA_LOG);
+    let is_kraft = dir.meta_properties().is_some_and(|meta| meta.version == 1);
+    if is_kraft && !is_metadata && log.bytes() > 0 && storage.resolve(&metadata).is_err() {
+        findings.push(Place::file(&metadata), FindingKind::MissingFile);
+    }
     let log_start = log.log_start_offset();
     let first_base = log.segments.first().map_or(Offset(0), |first| first.base_offset);
-    let snapshots = Snapshots::new(storage, is_held, snapshots, first_base, log_start);
-    let mut walk = LogWalk::new(shared, is_held, log_start, epochs.clone(), snapshots, first_base);
+    let snapshots = Snapshots::new(storage, snapshots, first_base, log_start);
+    // The log start offset is checkpointed late under a running broker, and never for the metadata log.
+    let first_epoch =
+        epochs.as_ref().and_then(|epochs| epochs.entries().first()).filter(|_| is_held || is_metadata);
+    let epochs_start = first_epoch.map_or(log_start, |first| first.start_offset.max(log_start));
+    let mut walk = LogWalk::new(shared, is_held, epochs_start, epochs.clone(), snapshots, first_base);
     let (is_clean, recovery_point) = (log.recovery.clean_shutdown, log.recovery.recovery_point.as_broker());
     let flushed_below = match log.recovery.recovery_point {
         // Without a usable recovery point, no torn tail is tolerated.
@@ -181,6 +265,7 @@ fn log(
         let segment = SegmentFacts {
             path: info.path.clone(),
             base_offset: info.base_offset,
+            len: info.len,
             is_last: next_base.is_none(),
             is_recovered_at_start,
             has_offset_index: there[0] == Presence::There,
@@ -248,7 +333,7 @@ fn read_if_there(
         Ok(bytes) => Some(bytes),
         Err(e) => {
             if e.kind() != ErrorKind::NotFound {
-                findings.push(Place::file(path), FindingKind::Unreadable(e.to_string()));
+                findings.push_io(Place::file(path), &e);
             }
             None
         }

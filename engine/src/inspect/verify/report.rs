@@ -2,6 +2,8 @@ use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 
 use super::finding::{Finding, FindingKind, Severity};
+use crate::error::MissingRecords;
+use crate::io::FileChanged;
 use crate::types::{Offset, TopicPartition};
 
 /// Findings listed per file; further ones are only counted.
@@ -178,7 +180,37 @@ impl Findings {
     }
 
     pub(super) fn push(&mut self, place: Place<'_>, kind: FindingKind) {
-        let severity = kind.severity();
+        self.push_as(kind.severity(), place, kind);
+    }
+
+    /// Reports lost records, unless a finding about the end of the log already does.
+    pub(super) fn push_missing(&mut self, missing: MissingRecords, end: Offset) {
+        use FindingKind::{CheckpointBeyondLog, EpochBeyondLog, SnapshotBeyondLog};
+        let mut is_reported = false;
+        for finding in self.kept.iter_mut().filter(|_| missing.offsets.start >= end) {
+            if let CheckpointBeyondLog { .. } | EpochBeyondLog { .. } | SnapshotBeyondLog { .. } =
+                finding.kind
+            {
+                finding.is_repaired_at_start &= missing.may_be_unflushed;
+                is_reported = true;
+            }
+        }
+        if !is_reported {
+            let place = Place { offset: Some(missing.offsets.start), ..Place::file(&missing.directory) };
+            self.push(
+                place,
+                FindingKind::MissingRecords { offsets: missing.offsets, evidence: missing.evidence },
+            );
+        }
+    }
+
+    /// Reports a failed read.
+    pub(super) fn push_io(&mut self, place: Place<'_>, error: &std::io::Error) {
+        let kind = if FileChanged::caused(error) { FindingKind::Changed } else { FindingKind::Unreadable };
+        self.push(place, kind(error.to_string()));
+    }
+
+    pub(super) fn push_as(&mut self, severity: Severity, place: Place<'_>, kind: FindingKind) {
         if !self.files.contains_key(place.path) {
             self.files.insert(place.path.to_path_buf(), Tally::default());
         }

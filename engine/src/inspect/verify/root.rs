@@ -4,16 +4,18 @@ use std::collections::HashMap;
 use std::io::ErrorKind;
 use std::path::Path;
 
-use super::finding::FindingKind;
+use super::finding::{FindingKind, Severity};
 use super::report::{Findings, Place};
+use crate::inspect::assignment::METADATA_LOG;
 use crate::io::{Storage, read_small};
-use crate::log_dir::checkpoint::{MetaProperties, OffsetCheckpoint};
-use crate::log_dir::layout::{CHECKPOINT_BYTES_MAX, HIGH_WATERMARKS, LOG_STARTS, RECOVERY_POINTS};
+use crate::log_dir::checkpoint::{IdentityFault, MetaProperties, OffsetCheckpoint};
+use crate::log_dir::layout::{
+    CHECKPOINT_BYTES_MAX, CLEAN_SHUTDOWN, CLEANER_OFFSETS, HIGH_WATERMARKS, LOG_STARTS, META_PROPERTIES,
+    RECOVERY_POINTS,
+};
 use crate::log_dir::{LogDir, NoticeKind};
 use crate::types::{Offset, TopicPartition};
 
-const META_PROPERTIES: &str = "meta.properties";
-const CLEANER_OFFSETS: &str = "cleaner-offset-checkpoint";
 /// Checkpoints whose offsets must not exceed the log end offset. The log start offset is checked separately.
 const BOUNDED: [&str; 3] = [RECOVERY_POINTS, HIGH_WATERMARKS, CLEANER_OFFSETS];
 const META_BYTES_MAX: usize = 1 << 20;
@@ -27,11 +29,20 @@ pub(super) struct RootOffsets {
 impl RootOffsets {
     /// Validates the top-level files of a log directory and reports skipped entries.
     pub(super) fn read(storage: &dyn Storage, dir: &LogDir, findings: &mut Findings) -> Self {
+        let has = |name: &str| storage.resolve(&dir.root().join(name)).is_ok();
         for notice in dir.notices() {
             let kind = match &notice.kind {
                 // These files are read again here.
                 NoticeKind::Checkpoint(_) | NoticeKind::RepeatedPartition(_) => continue,
-                NoticeKind::Foreign => FindingKind::ForeignName,
+                // A broker parses every subdirectory as a partition name, and follows links.
+                NoticeKind::Foreign | NoticeKind::Link
+                    if notice.kind == NoticeKind::Foreign || storage.list(&notice.path).is_ok() =>
+                {
+                    let is_bare = ![META_PROPERTIES, RECOVERY_POINTS, CLEAN_SHUTDOWN].into_iter().any(has);
+                    let severity = if is_bare { Severity::Note } else { Severity::Error };
+                    findings.push_as(severity, Place::file(&notice.path), FindingKind::ForeignName);
+                    continue;
+                }
                 other => FindingKind::PassedOver(other.to_string()),
             };
             findings.push(Place::file(&notice.path), kind);
@@ -61,15 +72,30 @@ impl RootOffsets {
                     entries.insert(partition, offset);
                 }
             }
-            if BOUNDED.contains(&name) {
+            // A running follower's high watermark stays too high for some seconds after a truncation.
+            if BOUNDED.contains(&name) && !(dir.is_held() && name == HIGH_WATERMARKS) {
                 offsets.files.push((name, entries));
             }
         }
         let path = dir.root().join(META_PROPERTIES);
         if let Some(bytes) = read(storage, dir.root(), &path, META_BYTES_MAX, findings)
             && let Err(fault) = MetaProperties::parse(&bytes)
+                .and_then(|meta| meta.node_id.ok_or(IdentityFault::Missing("node.id")))
         {
             findings.push(Place::file(&path), FindingKind::Identity(fault));
+        }
+        // These files mark a broker's own directory. A copy of selected partitions may lack anything.
+        if !dir.is_single_partition() && (has(METADATA_LOG) || has("bootstrap.checkpoint")) {
+            if !has(META_PROPERTIES) {
+                findings.push(Place::file(&path), FindingKind::MissingFile);
+            }
+            for (name, end) in dir.absent_partitions().into_iter().filter(|_| dir.is_clean_shutdown()) {
+                let kind = FindingKind::MissingRecords {
+                    offsets: Offset(0)..end,
+                    evidence: dir.root().join(RECOVERY_POINTS),
+                };
+                findings.push(Place::file(&dir.root().join(name.to_string())), kind);
+            }
         }
         offsets
     }
@@ -110,7 +136,7 @@ fn read(
         Ok(bytes) => Some(bytes),
         Err(e) => {
             if e.kind() != ErrorKind::NotFound {
-                findings.push(Place::file(path), FindingKind::Unreadable(e.to_string()));
+                findings.push_io(Place::file(path), &e);
             }
             None
         }

@@ -8,16 +8,18 @@ use std::time::{Duration, Instant};
 
 use super::finding::FindingKind;
 use super::partition::verify_partition;
-use super::report::{Findings, Place, VerifyReport};
+use super::report::{Findings, PartitionReport, Place, VerifyReport};
 use super::root::RootOffsets;
 use super::walk::Shared;
 use crate::batch::Limits;
 use crate::error::Error;
+use crate::inspect::assignment::METADATA_LOG;
 use crate::inspect::pool::parallel_map;
 use crate::inspect::scan::{Scan, Watch};
 use crate::io::Storage;
-use crate::log_dir::{LogDir, PartitionDir};
+use crate::log_dir::{Cluster, LogDir, NoticeKind, PartitionDir};
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
+use crate::types::TopicPartition;
 
 /// Progress of a verification.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -45,8 +47,6 @@ pub struct Verify {
     dirs: Vec<LogDir>,
     /// Selected partitions, each with its index into `dirs`.
     partitions: Vec<(usize, PartitionDir)>,
-    /// Partitions that have a second directory, with its path.
-    duplicates: Vec<(PartitionDir, PathBuf)>,
     threads: NonZero<usize>,
 }
 
@@ -70,16 +70,18 @@ impl Verify {
         let mut partitions: Vec<(usize, PartitionDir)> = Vec::new();
         for (number, dir) in dirs.iter().enumerate() {
             partitions.extend(dir.partitions().iter().map(|partition| (number, partition.clone())));
+            let path = dir.root().join(METADATA_LOG);
+            if !dir.is_single_partition() && dir.storage().resolve(&path).is_ok() {
+                partitions.push((
+                    number,
+                    PartitionDir { topic_partition: TopicPartition::new("__cluster_metadata", 0), path },
+                ));
+            }
         }
         partitions.sort_by(|(_, a), (_, b)| a.cmp(b));
         partitions.dedup_by(|(_, a), (_, b)| a.path == b.path);
-        let duplicates = partitions
-            .windows(2)
-            .filter(|pair| pair[0].1.topic_partition == pair[1].1.topic_partition)
-            .map(|pair| (pair[1].1.clone(), pair[0].1.path.clone()))
-            .collect();
         let threads = thread::available_parallelism().unwrap_or(NonZero::<usize>::MIN);
-        Self { limits: Limits::default(), dirs, partitions, duplicates, threads }
+        Self { limits: Limits::default(), dirs, partitions, threads }
     }
 
     /// Checks only this topic.
@@ -114,7 +116,8 @@ impl Verify {
     /// Runs the checks. `progress` is called on the calling thread, periodically and once at the end.
     ///
     /// # Errors
-    /// [`Error::Cancelled`] soon after `cancel` is set, or [`Error::Threads`]. Corrupt and unreadable files
+    /// [`Error::Cancelled`] soon after `cancel` is set, [`Error::ClusterMismatch`] or
+    /// [`Error::Threads`]. Corrupt and unreadable files
     /// are findings, not errors.
     pub fn run(
         &self,
@@ -131,18 +134,15 @@ impl Verify {
         watch: Option<&'w Watch<'w>>,
         progress: &mut dyn FnMut(&VerifyProgress),
     ) -> Result<(VerifyReport, BTreeMap<PathBuf, Scan<'w>>), Error> {
-        let began = Instant::now();
+        let (began, cluster) = (Instant::now(), Cluster::new(&self.dirs)?);
         let mut findings = Findings::new(None);
         // A partition directory and its log directory may both have been given.
         let mut roots: BTreeMap<&Path, RootOffsets> = BTreeMap::new();
-        for dir in &self.dirs {
-            if !roots.contains_key(dir.root()) {
-                roots.insert(dir.root(), RootOffsets::read(&**dir.storage(), dir, &mut findings));
-            }
-        }
-        for (partition, other) in &self.duplicates {
-            let other = other.clone();
-            findings.push(Place::file(&partition.path), FindingKind::DuplicatePartition { other });
+        let (single, whole): (Vec<_>, Vec<_>) = self.dirs.iter().partition(|dir| dir.is_single_partition());
+        for dir in whole.into_iter().chain(single) {
+            roots
+                .entry(dir.root())
+                .or_insert_with(|| RootOffsets::read(&**dir.storage(), dir, &mut findings));
         }
         let (order, bytes_total) = self.order();
         let bytes = AtomicU64::new(0);
@@ -171,6 +171,9 @@ impl Verify {
             return Err(Error::Cancelled);
         }
         reports.sort_by(|a, b| (&a.topic_partition, &a.path).cmp(&(&b.topic_partition, &b.path)));
+        for replicas in reports.chunk_by_mut(|a, b| a.topic_partition == b.topic_partition) {
+            compare_replicas(&cluster, replicas, &mut findings);
+        }
         let (findings, left_out) = findings.finish();
         let is_moving = self.dirs.iter().any(LogDir::is_held);
         let report = VerifyReport { partitions: reports, findings, left_out, is_moving };
@@ -191,5 +194,35 @@ impl Verify {
             .collect();
         sized.sort_by_key(|&(bytes, number)| (std::cmp::Reverse(bytes), number));
         (sized.iter().map(|&(_, number)| number).collect(), sized.iter().map(|&(bytes, _)| bytes).sum())
+    }
+}
+
+/// Reports duplicate, lagging and diverging replicas of one partition. Damage is already in their reports.
+fn compare_replicas(cluster: &Cluster<'_>, reports: &mut [PartitionReport], root: &mut Findings) {
+    let name = reports[0].topic_partition.clone();
+    let mut report = |path: &Path, kind| {
+        if let Some(report) = reports.iter_mut().find(|report| report.path == path) {
+            let mut found = Findings::new(Some(name.clone()));
+            found.push(Place::file(path), kind);
+            report.findings.splice(..0, found.finish().0);
+        }
+    };
+    match &cluster.authoritative(&name) {
+        Ok(chosen) => chosen.notices.iter().for_each(|notice| match &notice.kind {
+            kind @ NoticeKind::ReplicaLags { .. } => {
+                report(&notice.path, FindingKind::ReplicaLags(kind.to_string()))
+            }
+            kind @ NoticeKind::ReplicaDiverges { .. } => {
+                report(&notice.path, FindingKind::ReplicaDiverges(kind.to_string()))
+            }
+            _ => {}
+        }),
+        Err(Error::DuplicatePartition { first, second, .. }) => {
+            root.push(Place::file(second), FindingKind::DuplicatePartition { other: first.clone() });
+        }
+        Err(error @ Error::InconsistentTopicId { path, .. }) => {
+            report(path, FindingKind::ReplicaDiverges(error.to_string()))
+        }
+        Err(_) => {}
     }
 }

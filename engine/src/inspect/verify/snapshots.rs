@@ -1,7 +1,6 @@
 //! Checks producer snapshots against the state obtained by replaying the log to their offsets.
 
 use std::collections::{HashMap, VecDeque};
-use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use super::finding::FindingKind;
@@ -20,7 +19,6 @@ const SNAPSHOT_BYTES_MAX: usize = 256 << 20;
 #[derive(Debug)]
 pub(super) struct Snapshots<'a> {
     storage: &'a dyn Storage,
-    is_held: bool,
     log_start: Offset,
     waiting: VecDeque<(Offset, PathBuf)>,
     producers: ProducerStateManager,
@@ -35,14 +33,12 @@ impl<'a> Snapshots<'a> {
     /// `files` must be in offset order; `first_base` is the base offset of the first segment.
     pub(super) fn new(
         storage: &'a dyn Storage,
-        is_held: bool,
         files: Vec<(Offset, PathBuf)>,
         first_base: Offset,
         log_start: Offset,
     ) -> Self {
         Self {
             storage,
-            is_held,
             log_start,
             waiting: files.into(),
             // Disable expiration: the log does not show when the broker expired a producer.
@@ -139,6 +135,8 @@ impl<'a> Snapshots<'a> {
     /// Compares the snapshots up to an offset.
     fn reach(&mut self, offset: Offset, counts: &mut VerifyCounts, findings: &mut Findings) {
         while let Some((at, path)) = self.next_up_to(offset) {
+            // Compaction may have removed the last batches before the snapshot.
+            self.has_gaps |= at > self.next_offset;
             let Some(snapshot) = self.read(at, &path, counts, findings) else { continue };
             let is_right = !self.is_known || {
                 counts.snapshots_compared += 1;
@@ -178,12 +176,8 @@ impl<'a> Snapshots<'a> {
         let place = Place { offset: Some(offset), ..Place::file(path) };
         let bytes = match read_small(self.storage, path, SNAPSHOT_BYTES_MAX) {
             Ok(bytes) => bytes,
-            Err(e) if self.is_held && e.kind() == ErrorKind::NotFound => {
-                findings.push(place, FindingKind::Changed(e.to_string()));
-                return None;
-            }
             Err(e) => {
-                findings.push(place, FindingKind::Unreadable(e.to_string()));
+                findings.push_io(place, &e);
                 return None;
             }
         };

@@ -48,7 +48,7 @@ pub(super) fn check(
             }
             return;
         }
-        Err(e) => return findings.push(Place::file(path), FindingKind::Unreadable(e.to_string())),
+        Err(e) => return findings.push_io(Place::file(path), &e),
     };
     let index = TransactionIndex::new(walked.base_offset, &bytes);
     if index.trailing_bytes() > 0 {

@@ -29,9 +29,6 @@ use crate::types::Offset;
 
 const FAST_RUN_BYTES_MAX: u64 = 8 << 10;
 
-/// Maximum segment size in bytes.
-const SEGMENT_BYTES_MAX: u64 = i32::MAX as u64;
-
 /// State shared by all threads of a verification.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Shared<'a> {
@@ -52,6 +49,7 @@ impl Shared<'_> {
 pub(super) struct SegmentFacts {
     pub(super) path: PathBuf,
     pub(super) base_offset: Offset,
+    pub(super) len: u64,
     pub(super) is_last: bool,
     /// Log recovery scans it, truncates a torn tail and rebuilds its indexes.
     pub(super) is_recovered_at_start: bool,
@@ -153,17 +151,14 @@ impl<'a> LogWalk<'a> {
             // Reported at the first overlapping batch; an empty segment may have any base offset.
             self.snapshots.lose_track();
         }
-        let mut reader = match self.open(path, segment.base_offset) {
-            Ok(reader) if reader.len() > SEGMENT_BYTES_MAX => {
-                findings.push(Place::file(path), FindingKind::SegmentTooLarge { bytes: reader.len() });
-                return Ok(());
-            }
-            Ok(reader) => reader,
-            Err(error) => {
-                self.failed(path, &error, findings);
-                return Ok(());
-            }
-        };
+        let mut reader =
+            match SegmentReader::open(self.shared.storage, path, segment.base_offset, segment.len, ACCESS) {
+                Ok(reader) => reader,
+                Err(error) => {
+                    self.failed(path, &error, findings);
+                    return Ok(());
+                }
+            };
         let len = reader.len();
         self.counts.bytes += len;
         let mut budget = search_budget(len);
@@ -229,6 +224,9 @@ impl<'a> LogWalk<'a> {
             self.snapshots.lose_track();
         }
         let is_preallocated = segment.is_recovered_at_start || segment.is_last && !segment.is_clean;
+        if self.is_held && segment.is_last {
+            indexes.ignore_rest();
+        }
         indexes.finish(data_end, highest, is_preallocated, findings);
         let walked = Walked {
             base_offset: segment.base_offset,
@@ -268,13 +266,6 @@ impl<'a> LogWalk<'a> {
             self.snapshots.skip(done.batches, done.next_offset);
             indexes.skip(done.max_timestamp);
         }
-    }
-
-    fn open(&self, path: &Path, base_offset: Offset) -> Result<SegmentReader, Error> {
-        // Use the current length: the indexes may refer to batches appended since the listing.
-        let file = self.shared.storage.open(path).map_err(Error::io("open", path))?;
-        let len = file.size().map_err(Error::io("look at the length of", path))?;
-        SegmentReader::open(self.shared.storage, path, base_offset, len, ACCESS)
     }
 
     /// A file that cannot be read to its end.
@@ -417,7 +408,11 @@ impl<'a> LogWalk<'a> {
                     expected = found.next();
                 }
             }
-            Err(fault @ LegacyFault::Compression(CompressionFault::Unsupported(_))) => {
+            Err(
+                fault @ LegacyFault::Compression(
+                    CompressionFault::Unsupported(_) | CompressionFault::TooLarge { .. },
+                ),
+            ) => {
                 findings.push(place, FindingKind::NotChecked(fault.to_string()));
             }
             Err(fault) => findings.push(place, FindingKind::Records(fault.to_string())),
@@ -471,6 +466,7 @@ pub(super) fn kind_of(error: &Error, is_held: bool) -> FindingKind {
             FindingKind::Changed(source.to_string())
         }
         Error::Io { source, .. } => FindingKind::Unreadable(source.to_string()),
+        Error::Changed { reason, .. } => FindingKind::Changed(reason.clone()),
         Error::Corrupt(corruption) => match &corruption.reason {
             reason @ Reason::Shrunk { .. } if is_held => FindingKind::Changed(reason.to_string()),
             &Reason::SegmentTooLarge(bytes) => FindingKind::SegmentTooLarge { bytes },
@@ -531,7 +527,9 @@ fn check_records(
     // The caller has verified the CRC.
     let records = match frame.without_crc_check().records(decompressor, limits) {
         Ok(records) => records,
-        Err(RecordsFault::Compression(fault @ CompressionFault::Unsupported(_))) => {
+        Err(RecordsFault::Compression(
+            fault @ (CompressionFault::Unsupported(_) | CompressionFault::TooLarge { .. }),
+        )) => {
             findings.push(place, FindingKind::NotChecked(fault.to_string()));
             return 0;
         }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use redrive::inspect::Inspector;
 use redrive::io::FileSystem;
 use redrive::transaction_log::TRANSACTION_STATE_TOPIC;
+use redrive::types::TopicPartition;
 
 use super::report::{Kind, Report};
 use super::{json, text};
@@ -82,16 +83,22 @@ pub(crate) fn run_with(
     if inspector.is_live() {
         end_on_lost_pages(console)?;
     }
+    let select = |name: &TopicPartition| {
+        name.topic != TRANSACTION_STATE_TOPIC
+            && args.topic.as_ref().is_none_or(|topic| name.topic == *topic)
+            && (args.partition.is_empty() || args.partition.contains(&name.partition))
+    };
     let bar = Bar::new("find-hanging", console.shows_progress);
     let open = inspector
         .threads(threads_or_cores(args.threads))
         .limits(flags.limits())
         .progress(move |done, total| bar.partitions(done, total))
-        .open_transactions(|name| {
-            args.topic.as_ref().is_none_or(|topic| name.topic == *topic)
-                && (args.partition.is_empty() || args.partition.contains(&name.partition))
-        })?;
-    if open.partitions + open.refused.len() == 0 {
+        .open_transactions(select)?;
+    let has_segments = dirs.iter().any(|dir| {
+        let mut selected = dir.partitions().iter().filter(|one| select(&one.topic_partition));
+        selected.any(|one| !dir.snapshot(one).is_ok_and(|(log, _)| log.segments.is_empty()))
+    });
+    if !has_segments && open.damage.is_empty() {
         return Err(nothing_checked("data partition", args.topic.as_deref(), &args.partition));
     }
     let newest_ms = open.transactions.iter().map(|open| open.transaction.last_timestamp).max();

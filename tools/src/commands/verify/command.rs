@@ -6,11 +6,12 @@ use redrive::inspect::Inspector;
 use redrive::inspect::verify::{FindingKind, Verify, VerifyProgress};
 use redrive::io::FileSystem;
 
+use super::remedy::Startup;
 use super::report::Report;
 use super::{json, text};
 use crate::commands::find_hanging::nothing_checked;
 use crate::failure::{Failure, Status};
-use crate::input::load::{Format, cancel_on_interrupt};
+use crate::input::load::{Format, RUNNING_BROKER, cancel_on_interrupt};
 use crate::input::values::LimitFlags;
 use crate::output::console::{Console, Style};
 use crate::parallel::threads_or_cores;
@@ -65,10 +66,7 @@ pub(crate) fn run_with(
 ) -> Result<Status, Failure> {
     let report = check(args, flags, Bar::new("verify", console.shows_progress))?;
     if report.files.is_moving {
-        console.say(
-            Style::Warning,
-            "a broker is running on the directory: the result is not a consistent snapshot",
-        );
+        console.say(Style::Warning, RUNNING_BROKER);
     }
     let written = match args.format {
         Format::Text => text::write(&mut *console.out, &report, console.paint_out),
@@ -85,7 +83,9 @@ fn check(args: &VerifyArgs, flags: &LimitFlags, bar: Bar) -> Result<Report, Fail
         bar.partitions(progress.partitions, progress.partitions_total);
     };
     let inspector = Inspector::open(Arc::new(FileSystem), &args.directories)?;
-    let (files, transactions) = if args.topic.is_none() && args.partition.is_empty() {
+    let dirs = inspector.directories().to_vec();
+    let is_filtered = args.topic.is_some() || !args.partition.is_empty();
+    let (files, transactions) = if !is_filtered {
         let skipped = match inspector.is_live() {
             true => "a broker is running; use find-hanging",
             false => "no partition of __transaction_state is in these directories",
@@ -109,7 +109,17 @@ fn check(args: &VerifyArgs, flags: &LimitFlags, bar: Bar) -> Result<Report, Fail
         let files = verify.threads(threads).limits(flags.limits()).run(&cancel.flag(), progress)?;
         (files, Err("only some partitions were selected"))
     };
-    Ok(Report { files, transactions, has_partition_count: args.transaction_partitions.is_some() })
+    if files.counts().segments + files.errors() == 0 {
+        return Err(nothing_checked("log segment", args.topic.as_deref(), &[]));
+    }
+    let startup = Startup::of(&files, &dirs, is_filtered);
+    Ok(Report {
+        dirs,
+        startup,
+        files,
+        transactions,
+        has_partition_count: args.transaction_partitions.is_some(),
+    })
 }
 
 fn status(report: &Report) -> Status {

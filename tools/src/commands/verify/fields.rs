@@ -94,6 +94,11 @@ pub(super) fn fields(kind: &Kind) -> Value {
             json!({ "topicPartition": partition.to_string(), "found": found })
         }
         Kind::DuplicatePartition { other } => json!({ "other": path_text(other.as_os_str()) }),
+        Kind::MissingRecords { offsets, evidence } => json!({
+            "startOffset": offsets.start.0,
+            "endOffset": offsets.end.0,
+            "evidence": path_text(evidence.as_os_str()),
+        }),
         _ => json!({}),
     }
 }

@@ -7,6 +7,7 @@ use serde::Serialize;
 use serde_json::Value;
 
 use super::report::{Report, Row};
+use crate::commands::find_hanging::Step;
 use crate::output::json::{Elements, path_text, write_json, write_line};
 use crate::output::row::Id;
 
@@ -22,6 +23,7 @@ struct FindingJson<'a> {
     offset: Option<i64>,
     position: Option<u64>,
     repaired_at_start: bool,
+    remedy: Vec<Step>,
     message: String,
     #[serde(flatten)]
     fields: Value,
@@ -42,6 +44,7 @@ impl<'a> From<Row<'a>> for FindingJson<'a> {
             position: finding.position,
             repaired_at_start: finding.is_repaired_at_start,
             message: finding.message,
+            remedy: finding.remedy,
             fields: finding.fields,
             id: finding.id.map(Id::new),
         }
@@ -145,6 +148,8 @@ pub(super) fn write_document(out: &mut dyn Write, report: &Report) -> io::Result
         report.notes()
     )?;
     write_json(out, &CountsJson::from(&files.counts()))?;
+    out.write_all(b",\"startup\":")?;
+    write_json(out, &report.startup.0)?;
     let open = transactions.as_ref().ok().map(|found| (found.open, found.undecided)).unzip();
     out.write_all(b",\"openTransactions\":")?;
     write_json(out, &open.0)?;

@@ -3,6 +3,7 @@
 mod command;
 mod fields;
 mod json;
+mod remedy;
 mod report;
 mod text;
 

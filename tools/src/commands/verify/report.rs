@@ -4,15 +4,20 @@ use std::path::Path;
 
 use redrive::inspect::verify::{Finding, LeftOut, Severity, VerifyReport};
 use redrive::inspect::{CrossCheck, Decision, Inconsistency, InconsistencyKind};
+use redrive::log_dir::LogDir;
 use redrive::types::{Offset, TopicPartition};
 use serde_json::{Value, json};
 
 use super::fields::fields;
-use crate::commands::find_hanging::{reason, shown_id, state_of};
+use super::remedy::{Startup, remedy};
+use crate::commands::find_hanging::{Step, advice, reason, shown_id, state_of};
+use crate::output::shell::CommandLine;
 use crate::output::text::{count, cut};
 
 #[derive(Debug)]
 pub(super) struct Report {
+    pub(super) dirs: Vec<LogDir>,
+    pub(super) startup: (Startup, String),
     pub(super) files: VerifyReport,
     /// The cross-check, or why it was skipped.
     pub(super) transactions: Result<CrossCheck, &'static str>,
@@ -33,6 +38,7 @@ pub(super) struct Row<'a> {
     pub(super) message: String,
     /// A JSON object with the fields of this kind.
     pub(super) fields: Value,
+    pub(super) remedy: Vec<Step>,
     pub(super) id: Option<&'a [u8]>,
 }
 
@@ -77,6 +83,7 @@ impl Report {
             message,
             fields,
             id: None,
+            remedy: remedy(finding, &self.files, &self.dirs),
         }
     }
 
@@ -162,6 +169,18 @@ impl Report {
             ),
             other => ("inconsistency", None, format!("{other:?}"), json!({})),
         };
+        let remedy = match &finding.kind {
+            InconsistencyKind::Hanging(open) => advice(open, &self.dirs),
+            _ if severity == Severity::Note => Vec::new(),
+            InconsistencyKind::MisplacedId { .. } => vec![Step::run(
+                "the partition count must never change; check this partition for transactions that will now hang",
+                CommandLine::new("list").path(path).option("--state", "Ongoing"),
+            )],
+            _ => vec![Step::run(
+                "no consumer is blocked; find out whether a tool wrote the marker or the transaction log lost records",
+                CommandLine::new("describe-producers").path(path),
+            )],
+        };
         let (topic_partition, id) = (finding.topic_partition.as_ref(), id.map(Vec::as_slice));
         Row {
             kind,
@@ -171,6 +190,7 @@ impl Report {
             offset,
             position: None,
             is_repaired_at_start: false,
+            remedy,
             message,
             fields,
             id,

@@ -13,7 +13,14 @@ use crate::output::text::{count, counted, sanitize, size};
 /// Writes the findings, then a summary.
 pub(super) fn write(out: &mut dyn Write, report: &Report, paint: Paint) -> io::Result<()> {
     let Report { files, transactions, .. } = report;
-    report.rows(files.all_findings()).try_for_each(|row| write_row(out, &row, paint))?;
+    let mut rows = report.rows(files.all_findings()).peekable();
+    while let Some(row) = rows.next() {
+        write_row(out, &row, paint)?;
+        // Consecutive findings with the same remedy share it.
+        if rows.peek().is_none_or(|next| next.remedy != row.remedy) {
+            row.remedy.iter().try_for_each(|step| step.write(out, "       "))?;
+        }
+    }
     for LeftOut { path, errors, notes } in report.left_out(files.all_left_out()) {
         writeln!(
             out,
@@ -61,6 +68,7 @@ pub(super) fn write(out: &mut dyn Write, report: &Report, paint: Paint) -> io::R
         }
         Err(reason) => writeln!(out, "  transactions not checked against the coordinators: {reason}")?,
     }
+    writeln!(out, "  {}", sanitize(&report.startup.1))?;
     let verdict = match errors {
         0 => paint.style(Style::Good, "no errors"),
         errors => paint.style(Style::Bad, counted(errors, "error")),
