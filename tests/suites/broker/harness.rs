@@ -246,7 +246,7 @@ impl Kafka {
     }
 
     /// Runs one of Kafka's tools; what it prints on both streams.
-    fn run_tool(&self, class: &str, args: &[&str]) -> String {
+    pub(crate) fn run_tool(&self, class: &str, args: &[&str]) -> String {
         let output = Command::new("java")
             .args(["-Xmx256m", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", &self.shared_classes(), "-cp"])
             .arg(self.class_path())
@@ -260,7 +260,7 @@ impl Kafka {
     }
 
     /// Starts a driver. `out` appears when it has done what `mode` says.
-    fn spawn_driver(
+    pub(crate) fn spawn_driver(
         &self,
         driver: Driver,
         broker: &Broker,
@@ -328,7 +328,7 @@ impl Kafka {
 pub(crate) struct Broker {
     child: Child,
     dir: PathBuf,
-    port: u16,
+    pub(crate) port: u16,
 }
 
 impl Broker {
@@ -378,7 +378,7 @@ impl Drop for Broker {
 }
 
 /// A child that does not outlive its owner.
-struct Process(Child);
+pub(crate) struct Process(Child);
 
 impl Drop for Process {
     fn drop(&mut self) {
@@ -397,7 +397,7 @@ fn folder() -> PathBuf {
 }
 
 /// A port such that it and the next one are free, below the ephemeral range.
-fn free_port() -> u16 {
+pub(crate) fn free_port() -> u16 {
     const FIRST: u32 = 20_000;
     const PAIRS: u32 = 6_000;
     let free = |port: u16| TcpListener::bind(("127.0.0.1", port)).is_ok();
@@ -420,7 +420,7 @@ fn contains(haystack: &[u8], needle: &[u8]) -> bool {
 }
 
 /// Polls until there is an answer; panics at the limit.
-fn wait_for<T>(what: &str, limit: Duration, mut poll: impl FnMut() -> Option<T>) -> T {
+pub(crate) fn wait_for<T>(what: &str, limit: Duration, mut poll: impl FnMut() -> Option<T>) -> T {
     let started = Instant::now();
     loop {
         if let Some(answer) = poll() {

@@ -6,6 +6,7 @@ mod cleaner;
 mod coordinator;
 mod harness;
 mod in_place;
+mod inspect;
 mod loads;
 mod logs;
 mod markers;

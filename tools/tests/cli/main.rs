@@ -7,6 +7,7 @@ mod commands;
 mod common;
 mod compact;
 mod compact_refusals;
+mod diagnosis;
 mod docs;
 mod dump;
 mod find_hanging;

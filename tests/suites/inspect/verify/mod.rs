@@ -1,4 +1,5 @@
 //! The check of whole log directories.
 
 mod damage;
+mod fast_path;
 mod reports;

@@ -1,0 +1,233 @@
+//! The read-only commands under a busy broker, and the remedies that `verify` prints.
+
+use std::collections::BTreeSet;
+use std::ffi::OsStr;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use clap::Parser;
+use redrive_tools::cli::{Cli, Command};
+use redrive_tools::console::{ColorChoice, Console};
+use redrive_tools::{find_hanging, list, replay, verify};
+use serde_json::Value;
+
+use crate::harness::{Broker, Driver, Run, free_port, say, wait_for};
+
+/// Runs a command, and returns its exit status and both of its output streams.
+fn redrive(command: &str, dir: &Path, format: &str) -> (u8, String) {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let stream = || Box::new(file.as_file().try_clone().unwrap());
+    let console = &mut Console { out: stream(), err: stream(), ..Console::new(ColorChoice::Never, true) };
+    let result =
+        match Cli::parse_from(["redrive", command, dir.to_str().unwrap(), "--format", format]).command {
+            Command::Verify(args) => verify::run(&args, console),
+            Command::Replay(args) => replay::run(&args, console),
+            Command::List(args) => list::run(&args, console),
+            Command::FindHanging(args) => find_hanging::run(&args, console),
+            other => panic!("{other:?}"),
+        };
+    match result {
+        Ok(status) => (status.code(), fs::read_to_string(file.path()).unwrap()),
+        Err(failure) => (failure.code(), failure.to_string()),
+    }
+}
+
+fn drive(run: &Run, broker: &Broker, mode: &str, args: &[&str]) -> String {
+    run.kafka.drive_by(Driver::Store, broker, mode, &args.iter().map(OsStr::new).collect::<Vec<_>>())
+}
+
+#[test]
+fn no_false_alarms_under_a_busy_broker() {
+    no_false_alarms("log.preallocate=false");
+}
+
+#[test]
+fn no_false_alarms_with_preallocation() {
+    no_false_alarms("log.preallocate=true");
+}
+
+fn no_false_alarms(preallocate: &str) {
+    let Some(run) = Run::begin_deep() else { return };
+    let settings = [
+        preallocate,
+        "transaction.state.log.num.partitions=2",
+        "log.roll.ms=700",
+        "log.index.size.max.bytes=65536",
+        "log.cleaner.min.cleanable.ratio=0.01",
+        "log.cleaner.backoff.ms=200",
+        "log.cleaner.dedupe.buffer.size=1048576",
+        "log.segment.delete.delay.ms=500",
+        "log.retention.check.interval.ms=500",
+        "log.initial.task.delay.ms=0",
+        "log.flush.offset.checkpoint.interval.ms=500",
+    ];
+    let broker = run.kafka.start_with(run.folder.path(), "", &settings);
+    let topics =
+        ["money:1:retention.ms=2000", "compact-money:1:cleanup.policy=compact,delete.retention.ms=1000"];
+    drive(&run, &broker, "topics", &topics);
+    let (warm, topics) = (run.folder.path().join("warm"), ["money", "compact-money"].map(OsStr::new));
+    let _load = run.kafka.spawn_driver(Driver::Store, &broker, "storm", &warm, &topics);
+    wait_for("the producers", Duration::from_secs(120), || warm.exists().then_some(()));
+    let events = || {
+        let log = fs::read_to_string(broker.log_file()).unwrap();
+        ["Rolled new log segment", "Swapping in cleaned", "log retention time"]
+            .map(|event| log.matches(event).count())
+    };
+    let (before, mut alarms) = (events(), 0);
+    for command in ["verify", "replay", "list", "find-hanging"].iter().cycle().take(1000) {
+        let (status, output) = redrive(command, &broker.log_dir(), "text");
+        if status != 0 || output.contains("torn") {
+            let lines = output.lines().filter(|line| !line.starts_with("note") || line.contains("torn"));
+            say(&format!("{command} exited with {status}: {:#?}", lines.take(5).collect::<Vec<_>>()));
+            alarms += 1;
+        }
+        // Spreads the runs over many rolls, even on a fast machine.
+        std::thread::sleep(Duration::from_millis(10));
+    }
+    let during: Vec<_> = events().iter().zip(before).map(|(after, before)| after - before).collect();
+    say(&format!("{preallocate}: {alarms} false alarms during {during:?} rolls, swaps and deletions"));
+    assert!(alarms == 0 && during.iter().all(|count| *count >= 5));
+}
+
+/// The files of a directory with this extension, in offset order.
+fn files(dir: &Path, extension: &str) -> Vec<PathBuf> {
+    let paths: BTreeSet<_> = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()).collect();
+    paths.into_iter().filter(|path| path.extension().is_some_and(|own| own == extension)).collect()
+}
+
+fn edit(path: &Path, change: impl FnOnce(&mut Vec<u8>)) {
+    let mut bytes = fs::read(path).unwrap();
+    change(&mut bytes);
+    fs::write(path, bytes).unwrap();
+}
+
+/// Checks that `verify` reports these kinds, and runs the commands that it prints.
+fn apply_remedies(dir: &Path, kinds: &str, variables: &[(&str, &str)]) {
+    let (status, output) = redrive("verify", dir, "ndjson");
+    assert_eq!(status, 1, "{output}");
+    let findings: Vec<Value> = output.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
+    for kind in kinds.split(' ') {
+        assert!(findings.iter().any(|finding| finding["kind"] == kind), "no {kind} in {output}");
+    }
+    let steps = findings.iter().filter_map(|finding| finding["remedy"].as_array()).flatten();
+    let commands: BTreeSet<_> = steps.filter_map(|step| step["command"].as_str()).collect();
+    for command in commands.iter().filter(|command| !command.starts_with("kafka-topics.sh")) {
+        let status =
+            std::process::Command::new("sh").args(["-c", command]).envs(variables.iter().copied()).status();
+        assert!(status.unwrap().success(), "{command}");
+    }
+}
+
+fn assert_healthy(dir: &Path) {
+    let (status, output) = redrive("verify", dir, "text");
+    assert!(status == 0 && output.contains("  a broker will start with all its data\n"), "{output}");
+}
+
+#[test]
+fn remedies_restore_what_a_broker_serves() {
+    let Some(run) = Run::begin_deep() else { return };
+    let broker = run.kafka.start(run.folder.path(), "");
+    let dir = broker.log_dir();
+    drive(&run, &broker, "topics", &["money:18:internal.segment.bytes=8192,index.interval.bytes=200"]);
+    drive(&run, &broker, "write", &["money"]);
+    let served = |broker: &Broker| -> BTreeSet<String> {
+        drive(&run, broker, "read", &["money"]).lines().map(str::to_owned).collect()
+    };
+    let before = served(&broker);
+    broker.stop();
+    assert_healthy(&dir);
+
+    // One kind of damage per partition.
+    let partition = |number: usize| dir.join(format!("money-{number}"));
+    let first = |number, extension| files(&partition(number), extension).remove(0);
+    let last = |number, extension| files(&partition(number), extension).pop().unwrap();
+    let epochs = |number| partition(number).join("leader-epoch-checkpoint");
+    let identity = |number| partition(number).join("partition.metadata");
+    fs::write(epochs(0), "0\n1\n7 3\n").unwrap();
+    fs::write(epochs(1), "0\n2\n0 0\n0 2\n").unwrap();
+    fs::write(epochs(2), "garbage").unwrap();
+    edit(&first(3, "index"), |bytes| bytes[7] ^= 1);
+    edit(&first(4, "timeindex"), |bytes| bytes[3] ^= 1);
+    edit(&last(5, "timeindex"), |bytes| bytes.extend([0; 24]));
+    edit(&first(6, "index"), |bytes| bytes.push(1));
+    fs::remove_file(first(7, "txnindex")).unwrap();
+    edit(&last(8, "txnindex"), |bytes| bytes[1] = 1);
+    edit(&first(9, "txnindex"), |bytes| bytes[8] ^= 1);
+    fs::copy(first(10, "snapshot"), last(10, "snapshot")).unwrap();
+    edit(&last(11, "snapshot"), |bytes| bytes[20] ^= 1);
+    edit(&last(12, "log"), |bytes| bytes.extend([0; 100]));
+    fs::write(partition(13).join("copy.log"), "x").unwrap();
+    fs::remove_file(identity(14)).unwrap();
+    fs::write(identity(15), "").unwrap();
+    fs::remove_file(first(16, "index")).unwrap();
+    fs::write(first(17, "log").with_extension("log.cleaned"), "x").unwrap();
+    fs::create_dir(dir.join("lost+found")).unwrap();
+    for name in ["recovery-point", "log-start", "replication", "cleaner"] {
+        fs::write(dir.join(format!("{name}-offset-checkpoint")), "0\n9\n").unwrap();
+    }
+    fs::write(dir.join("meta.properties"), "").unwrap();
+    let topic = fs::read_to_string(identity(0)).unwrap();
+    apply_remedies(
+        &dir,
+        "epoch-mismatch epochs-not-rising checkpoint index-entry-false time-entry-false padding index-size \
+         missing-transaction-index transaction-index-version aborted-transaction-false open-transaction-missing \
+         snapshot longer-than-data misleading-name missing-file identity missing-indexes leftover foreign-name",
+        &[
+            ("NODE_ID", "1"),
+            ("CLUSTER_ID", "AAAAAAAAAAAAAAAAAAAAAQ"),
+            ("TOPIC_ID", topic.rsplit(' ').next().unwrap()),
+        ],
+    );
+
+    let broker = run.kafka.start(run.folder.path(), "");
+    let after = served(&broker);
+    broker.stop();
+    let differences: Vec<_> = before.symmetric_difference(&after).take(20).collect();
+    assert!(before.len() > 1000 && differences.is_empty(), "{differences:#?}");
+    assert_healthy(&dir);
+    for number in 0..3 {
+        assert_eq!(fs::read_to_string(epochs(number)).unwrap().lines().nth(2), Some("0 0"));
+    }
+}
+
+#[test]
+fn remedies_replace_a_damaged_replica() {
+    let Some(run) = Run::begin_deep() else { return };
+    let leader = run.kafka.start(&run.folder.path().join("leader"), "");
+    let start_follower = || {
+        let listeners = format!("listeners=PLAINTEXT://127.0.0.1:{}", free_port());
+        let voters = format!("controller.quorum.voters=1@127.0.0.1:{}", leader.port + 1);
+        let settings =
+            ["process.roles=broker", "node.id=2", &voters, &listeners, &format!("advertised.{listeners}")];
+        run.kafka.start_with(&run.folder.path().join("follower"), "", &settings)
+    };
+    let follower = start_follower();
+    let dir = follower.log_dir();
+    let create = format!(
+        "--bootstrap-server 127.0.0.1:{} --create --topic plain-money --replica-assignment 1:2,1:2 \
+         --config internal.segment.bytes=16384",
+        leader.port
+    );
+    run.kafka.run_tool("TopicCommand", &create.split(' ').collect::<Vec<_>>());
+    drive(&run, &leader, "write", &["plain-money"]);
+    follower.stop();
+    assert_healthy(&dir);
+
+    for name in ["plain-money-0", "__cluster_metadata-0"] {
+        edit(&files(&dir.join(name), "log")[0], |bytes| bytes[62] ^= 1);
+    }
+    fs::remove_file(&files(&dir.join("plain-money-1"), "log")[1]).unwrap();
+    apply_remedies(&dir, "crc missing-records", &[]);
+    let follower = start_follower();
+    for name in ["plain-money-0", "plain-money-1"] {
+        let log = |root: &Path| {
+            files(&root.join(name), "log").iter().flat_map(fs::read).collect::<Vec<_>>().concat()
+        };
+        wait_for("the follower to catch up", Duration::from_secs(60), || {
+            (dir.join(name).exists() && log(&dir) == log(&leader.log_dir())).then_some(())
+        });
+    }
+    follower.stop();
+    assert_healthy(&dir);
+}

@@ -1,0 +1,225 @@
+//! `verify` and `find-hanging` give no false all-clear and no harmful advice.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use redrive_tests::corpus;
+use redrive_tests::logs::{BatchSpec, TransactionValue, encode_key};
+use serde_json::{Value, json};
+
+use crate::common::{Run, batches, data, finish, hold, redrive, write_log, write_topic};
+use crate::find_hanging::{late_data, transaction};
+
+const TIME: i64 = 1_700_000_000_000;
+
+fn run(command: &str, roots: &[impl AsRef<Path>]) -> Run {
+    redrive(command.split(' ').chain(roots.iter().map(|root| root.as_ref().to_str().unwrap())))
+}
+
+fn copy(case: &str) -> (tempfile::TempDir, PathBuf) {
+    let folder = tempfile::Builder::new().prefix("it's a ").tempdir().unwrap();
+    let root = corpus::case(case).copy_to(folder.path()).unwrap().remove(0);
+    (folder, root)
+}
+
+fn errors(roots: &[impl AsRef<Path>]) -> Vec<Value> {
+    let findings = run("verify --format ndjson", roots).lines().into_iter();
+    findings.filter(|finding| finding["severity"] == "error").collect()
+}
+
+/// Runs the last printed command that starts with `prefix`.
+fn follow(finding: &Value, prefix: &str) -> Run {
+    let mut commands =
+        finding["remedy"].as_array().unwrap().iter().filter_map(|step| step["command"].as_str());
+    let command =
+        commands.rfind(|command| command.starts_with(prefix)).unwrap_or_else(|| panic!("{finding}"));
+    let script = format!("redrive() {{ \"$0\" \"$@\"; }}; {command}");
+    finish(std::process::Command::new("sh").args(["-c", &script, env!("CARGO_BIN_EXE_redrive")])).expect(0)
+}
+
+#[test]
+fn verify_predicts_startup() {
+    let corrupt =
+        [BatchSpec { crc_flip: 1, ..BatchSpec::single(0, vec![], None) }, BatchSpec::single(1, vec![], None)];
+    let corrupt: Vec<u8> = corrupt.iter().flat_map(BatchSpec::encode).collect();
+    let cases: [(&str, Option<&[u8]>, &str, &str); 9] = [
+        ("lost+found/x", Some(b""), "foreign-name", "fails"),
+        ("meta.properties", Some(b""), "identity", "fails"),
+        ("events-0/partition.metadata", Some(b""), "identity", "fails"),
+        ("events-0/partition.metadata", None, "missing-file", "loses-data"),
+        ("events-0/notes.swap", Some(b""), "misleading-name", "fails"),
+        ("events-0/00000000000000000000.log", None, "missing-records", "loses-data"),
+        ("events-0/leader-epoch-checkpoint", Some(b"0\n1\n9 0\n"), "epoch-mismatch", "needs-repair"),
+        ("__cluster_metadata-0/00000000000000000000.log", Some(&corrupt), "crc", "fails"),
+        (
+            "__cluster_metadata-0/00000000000000000002-0000000001.checkpoint",
+            Some(&corrupt),
+            "records",
+            "fails",
+        ),
+    ];
+    for (name, bytes, kind, startup) in cases {
+        let (_folder, root) = copy("data-mixed");
+        let path = root.join(name);
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        bytes.map_or_else(|| fs::remove_file(&path), |bytes| fs::write(&path, bytes)).unwrap();
+        assert_eq!(run("verify --format json", &[&root]).expect(1).json()["startup"], startup, "{name}");
+        let errors = errors(&[&root]);
+        let is_expected = |error: &Value| error["kind"] == kind && error["remedy"][0]["command"].is_string();
+        assert!(errors.iter().any(is_expected), "{name}: {errors:?}");
+    }
+}
+
+#[test]
+fn partial_copies_pass_without_an_all_clear() {
+    let (_folder, root) = copy("txn-state-v0");
+    assert!(
+        run("verify", &[&root]).expect(0).text().contains("checkpointed partitions are absent (6 in total")
+    );
+    fs::remove_file(root.join("meta.properties")).unwrap();
+    assert!(run("verify", &[&root]).expect(0).text().contains("has no meta.properties"));
+    fs::write(root.join("bootstrap.checkpoint"), "").unwrap();
+    let count = |kind: &str| errors(&[&root]).iter().filter(|error| error["kind"] == kind).count();
+    assert_eq!((count("missing-file"), count("missing-records")), (1, 6));
+    run("verify", &[root.join("__transaction_state-0")]).expect(0);
+}
+
+#[test]
+fn checking_nothing_is_a_failure() {
+    let root = tempfile::tempdir().unwrap();
+    fs::write(root.path().join(".lock"), "").unwrap();
+    fs::create_dir(root.path().join("broker-1")).unwrap();
+    for command in ["verify", "find-hanging"] {
+        assert!(run(command, &[&root]).expect(3).stderr.contains("nothing was checked"));
+        assert!(run(&format!("{command} --topic odrers"), &[&root]).expect(3).stderr.contains("odrers"));
+    }
+}
+
+/// An index rebuild would truncate the segment at the corrupt batch.
+#[test]
+fn corruption_is_reported_under_a_broker_and_rules_out_a_rebuild() {
+    let (_folder, root) = copy("txn-state-v0");
+    for (extension, at) in [("log", 70), ("index", 7)] {
+        let path = root.join("__transaction_state-0/00000000000000000000").with_extension(extension);
+        let mut bytes = fs::read(&path).unwrap();
+        bytes[at] ^= 1;
+        fs::write(path, bytes).unwrap();
+    }
+    let (stopped, _lock) = (errors(&[&root]), hold(&root));
+    assert_eq!(errors(&[&root]), stopped);
+    assert_eq!((stopped.len(), &stopped[0]["remedy"]), (2, &stopped[1]["remedy"]));
+    follow(&stopped[0], "mv ");
+    run("verify", &[&root]).expect(0);
+}
+
+#[test]
+fn an_undecodable_transaction_value_is_an_error() {
+    let root = tempfile::tempdir().unwrap();
+    write_log(root.path(), 0, &[BatchSpec::single(0, encode_key(0, b"a"), Some(vec![0; 5]))]);
+    assert_eq!(errors(&[&root])[0]["kind"], "records");
+}
+
+#[test]
+fn replicas_form_one_cluster() {
+    let roots = [(); 3].map(|()| tempfile::tempdir().unwrap());
+    let identify = |number: usize, node: usize, cluster: &str| {
+        fs::write(
+            roots[number].path().join("meta.properties"),
+            format!("broker.id={node}\ncluster.id={cluster}\n"),
+        )
+        .unwrap();
+    };
+    for (number, root) in roots.iter().enumerate() {
+        identify(number, number, "one");
+        write_topic(root.path(), "orders-0", &late_data(7)[..if number == 0 { 1 } else { 2 }]);
+        write_log(root.path(), 0, &batches(&[(b"a", Some(transaction(5, 7, None)))]));
+    }
+    assert!(run("verify", &roots).expect(0).text().contains("[replica-lags]"));
+    run("find-hanging", &roots).expect(0);
+    // The longest replica is a deposed leader. Its extra record will be truncated, so it does not hang.
+    write_topic(roots[0].path(), "orders-0", &late_data(7));
+    fs::write(roots[1].path().join("orders-0/leader-epoch-checkpoint"), "0\n2\n0 0\n1 2\n").unwrap();
+    assert!(run("find-hanging", &roots).expect(0).stderr.contains("diverges at offset 2"));
+    assert_eq!(errors(&roots).iter().map(|error| &error["kind"]).collect::<Vec<_>>(), ["replica-diverges"]);
+    identify(2, 1, "one");
+    assert_eq!(errors(&roots)[0]["kind"], "duplicate-partition");
+    identify(2, 2, "two");
+    for command in ["verify", "find-hanging"] {
+        assert!(run(command, &roots).expect(3).stderr.contains("cluster"));
+    }
+}
+
+#[test]
+fn lost_records_decide_nothing() {
+    for topic in ["orders", "__transaction_state"] {
+        let root = tempfile::tempdir().unwrap();
+        write_topic(root.path(), "orders-0", &late_data(7));
+        write_log(root.path(), 0, &batches(&[(b"a", Some(transaction(5, 7, None)))]));
+        fs::write(root.path().join("recovery-point-offset-checkpoint"), format!("0\n1\n{topic} 0 9\n"))
+            .unwrap();
+        assert!(
+            run("find-hanging", &[&root])
+                .expect(1)
+                .text()
+                .contains("1 undecided, 1 partition not fully checked")
+        );
+        assert!(!run("verify", &[&root]).expect(1).text().contains("hanging-transaction"));
+    }
+}
+
+#[test]
+fn committed_transactions_are_recognised() {
+    let dirs = &corpus::case("txn-state-markers-skipped").data_dirs;
+    let findings = run("find-hanging --format ndjson", dirs).expect(1).lines();
+    for finding in &findings {
+        assert_eq!(finding["committed"], finding["transactionStatus"] == "CompleteCommit", "{finding}");
+    }
+    let committed = findings.iter().find(|finding| finding["committed"] == true).unwrap();
+    assert_eq!(committed["records"], follow(committed, "redrive read").lines().len());
+    assert!(run("verify", dirs).text().contains("this transaction was committed"));
+
+    // Before transaction version 2, only the time of the previous marker tells a lost marker from late data.
+    let root = tempfile::tempdir().unwrap();
+    write_topic(root.path(), "orders-0", &late_data(7));
+    for (status, partition, time, expected) in
+        [(2, 0, TIME + 1, true), (2, 0, TIME, false), (3, 0, TIME + 1, false), (2, 1, TIME + 1, false)]
+    {
+        let decision = TransactionValue {
+            last_update_timestamp_ms: time,
+            ..transaction(status, 7, Some(("orders", partition)))
+        };
+        write_log(root.path(), 0, &batches(&[(b"a", Some(decision)), (b"a", Some(transaction(0, 7, None)))]));
+        assert_eq!(run("find-hanging --format ndjson", &[&root]).expect(1).lines()[0]["committed"], expected);
+    }
+}
+
+#[test]
+fn printed_commands_run() {
+    let ((_one, a), (_two, b)) = (copy("data-hanging"), copy("data-hanging"));
+    for path in [a.join("hang-0"), a.join("hang-1"), b.join("__transaction_state-0")] {
+        fs::remove_dir_all(path).unwrap();
+    }
+    let findings = run("find-hanging --format ndjson --now 2030-01-01T00:00:00Z", &[a, b]).expect(1).lines();
+    assert_eq!(findings[0]["committed"], json!(false), "this record arrived after the commit");
+    follow(&findings[0], "redrive abort");
+    assert!(follow(&findings[1], "redrive describe").text().contains("Ongoing"));
+}
+
+#[test]
+fn blocked_groups_and_the_timeout_unit_are_named() {
+    let dirs = &corpus::case("consumer-offsets-txn").data_dirs;
+    let late = run("find-hanging --now 1798153096000 --max-transaction-timeout 15", dirs).expect(1);
+    assert!(late.text().contains("consumer group grp-") && late.stderr.contains("write 15m"));
+}
+
+#[test]
+fn compaction_just_before_a_snapshot_is_no_error() {
+    let root = tempfile::tempdir().unwrap();
+    let log = [BatchSpec::single(0, b"k".to_vec(), None), data(1, 5, &["a"])];
+    let path = write_topic(root.path(), "kv-0", &log);
+    fs::write(path.with_file_name("00000000000000000002.log"), BatchSpec::marker(2, 5, 0, false, 0).encode())
+        .unwrap();
+    run("recover --in-place", &[&root]).expect(0);
+    fs::write(path, log[0].encode()).unwrap();
+    run("verify", &[&root]).expect(0);
+}
