@@ -128,12 +128,22 @@ impl Inspector {
         coordinators.refused.iter().for_each(|(name, error)| report_refusal(&mut files, name, error));
         let is_complete = coordinators.missing.is_empty()
             && (partition_count.is_some() || coordinators.inferred_count() == Some(seen.get()));
+        // A wrong snapshot or a corrupt batch can make a completed transaction look open.
+        let unreliable: HashSet<_> = (files.all_findings())
+            .filter(|finding| finding.severity == Severity::Error && !finding.is_repaired_at_start)
+            .filter(|finding| {
+                finding.path.extension().is_some_and(|suffix| suffix == "snapshot" || suffix == "log")
+            })
+            .filter_map(|finding| finding.path.parent())
+            .collect();
         for producers in data.values() {
+            let is_reliable = !unreliable.contains(&*producers.partition.path);
             let open = diagnose(producers, &coordinators)
                 .into_iter()
                 .filter(|open| open.verdict != Verdict::Coordinated);
-            let (mut hanging, undecided): (Vec<_>, Vec<_>) = open
-                .partition(|open| open.verdict == Verdict::Hanging && (open.owner.is_some() || is_complete));
+            let (mut hanging, undecided): (Vec<_>, Vec<_>) = open.partition(|open| {
+                is_reliable && open.verdict == Verdict::Hanging && (open.owner.is_some() || is_complete)
+            });
             self.add_contents(producers, &coordinators, &mut hanging);
             check.open += producers.open.len();
             check.undecided += undecided.len();

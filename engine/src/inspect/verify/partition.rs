@@ -90,10 +90,10 @@ fn verify_once(
         findings: Vec::new(),
         left_out: Vec::new(),
     };
+    let is_metadata = partition.path.ends_with(METADATA_LOG);
     match dir.pin(partition) {
         Ok(PinnedLog { mut snapshot, mut notices, storage, .. }) => {
             let shared = Shared { storage: &*storage, ..shared };
-            let is_metadata = partition.path.ends_with(METADATA_LOG);
             if is_metadata {
                 // KRaft recovers its log at every startup.
                 snapshot.recovery = RecoveryState::default();
@@ -120,6 +120,10 @@ fn verify_once(
         }
     }
     (report.findings, report.left_out) = findings.finish();
+    // KRaft leaves its indexes preallocated even after a clean shutdown.
+    report
+        .findings
+        .retain(|finding| !(is_metadata && matches!(finding.kind, FindingKind::Preallocated { .. })));
     Ok(report)
 }
 
@@ -230,7 +234,8 @@ fn log(
         findings.push(Place::file(&metadata), FindingKind::Identity(fault));
     }
     let is_metadata = log.directory.ends_with(METADATA_LOG);
-    let is_kraft = dir.meta_properties().is_some_and(|meta| meta.version == 1);
+    let is_kraft = dir.meta_properties().is_some_and(|meta| meta.version == 1)
+        || storage.resolve(&dir.root().join(METADATA_LOG)).is_ok();
     if is_kraft && !is_metadata && log.bytes() > 0 && storage.resolve(&metadata).is_err() {
         findings.push(Place::file(&metadata), FindingKind::MissingFile);
     }
