@@ -105,7 +105,7 @@ fn edit(path: &Path, change: impl FnOnce(&mut Vec<u8>)) {
 /// Checks that `verify` reports these kinds, and runs the commands that it prints.
 fn apply_remedies(dir: &Path, kinds: &str, variables: &[(&str, &str)]) {
     let (status, output) = redrive("verify", dir, "ndjson");
-    assert_eq!(status, 1, "{output}");
+    assert!(status == 1 && !output.contains("hanging-transaction"), "{output}");
     let findings: Vec<Value> = output.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
     for kind in kinds.split(' ') {
         assert!(findings.iter().any(|finding| finding["kind"] == kind), "no {kind} in {output}");
@@ -212,7 +212,6 @@ fn remedies_replace_a_damaged_replica() {
     run.kafka.run_tool("TopicCommand", &create.split(' ').collect::<Vec<_>>());
     drive(&run, &leader, "write", &["plain-money"]);
     follower.stop();
-    assert_healthy(&dir);
 
     for name in ["plain-money-0", "__cluster_metadata-0"] {
         edit(&files(&dir.join(name), "log")[0], |bytes| bytes[62] ^= 1);
@@ -229,5 +228,8 @@ fn remedies_replace_a_damaged_replica() {
         });
     }
     follower.stop();
+    // A follower that fetches many transactions at once writes wrong last stable offsets.
+    apply_remedies(&dir, "stable-offset-too-large", &[]);
+    start_follower().stop();
     assert_healthy(&dir);
 }

@@ -87,7 +87,7 @@ fn partial_copies_pass_without_an_all_clear() {
 #[test]
 fn checking_nothing_is_a_failure() {
     let root = tempfile::tempdir().unwrap();
-    fs::write(root.path().join(".lock"), "").unwrap();
+    fs::write(root.path().join("meta.properties"), "broker.id=1").unwrap();
     fs::create_dir(root.path().join("broker-1")).unwrap();
     for command in ["verify", "find-hanging"] {
         assert!(run(command, &[&root]).expect(3).stderr.contains("nothing was checked"));
