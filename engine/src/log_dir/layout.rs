@@ -29,14 +29,17 @@ pub(super) fn check_level(storage: &dyn Storage, path: &Path, entries: &[Entry])
         return Ok(());
     }
     let mut result = Ok(());
-    for inner in partition_listings(storage, path, entries) {
+    for entry in entries.iter().filter(|entry| is_named_like_partition(entry)) {
+        let Ok(inner) = storage.list(&path.join(&entry.name)) else { continue };
         if has_log_files(&inner) && !has_root_files(&inner) {
             return Ok(());
         }
         // A misnamed segment is reported when the partition is read.
         let is_foreign =
             |name: &OsStr| !is_partition_file(name) && Path::new(name).extension() != Some("log".as_ref());
-        if inner.iter().any(|entry| is_foreign(&entry.name)) {
+        if is_log_directory(&inner)
+            || entry.kind == EntryKind::Directory && inner.iter().any(|entry| is_foreign(&entry.name))
+        {
             result = Err(too_high(path));
         }
     }
@@ -57,7 +60,7 @@ pub(super) fn is_partition(entries: &[Entry]) -> bool {
 }
 
 pub(super) fn is_log_directory(entries: &[Entry]) -> bool {
-    has_root_files(entries) || subdirectories(entries).any(is_partition_name)
+    has_root_files(entries) || entries.iter().any(is_named_like_partition)
 }
 
 pub(super) fn has_root_files(entries: &[Entry]) -> bool {
@@ -79,20 +82,7 @@ pub(super) fn is_partition_file(name: &OsStr) -> bool {
         || name.starts_with("redrive-")
 }
 
-fn is_partition_name(name: &OsStr) -> bool {
-    name.to_str().and_then(DirectoryName::parse).is_some()
-}
-
-fn subdirectories(entries: &[Entry]) -> impl Iterator<Item = &OsStr> {
-    let is_directory = |entry: &&Entry| matches!(entry.kind, EntryKind::Directory | EntryKind::Link);
-    entries.iter().filter(is_directory).map(|entry| entry.name.as_os_str())
-}
-
-fn partition_listings(
-    storage: &dyn Storage,
-    path: &Path,
-    entries: &[Entry],
-) -> impl Iterator<Item = Vec<Entry>> {
-    let names = subdirectories(entries).filter(|name| is_partition_name(name));
-    names.filter_map(move |name| storage.list(&path.join(name)).ok())
+fn is_named_like_partition(entry: &Entry) -> bool {
+    matches!(entry.kind, EntryKind::Directory | EntryKind::Link)
+        && entry.name.to_str().and_then(DirectoryName::parse).is_some()
 }

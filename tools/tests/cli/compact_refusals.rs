@@ -79,7 +79,7 @@ fn no_copy_into_the_directory_nor_over_anything() {
 
     // A running broker's can be looked at.
     let lock = hold(&root);
-    refused(folder.path(), &mut into(&path("copy")), 3, "stop it first");
+    refused(folder.path(), &mut into(&path("copy")), 3, "stop it before making a copy");
     compact(&root, &["--dry-run"]).expect(0);
     drop(lock);
 }
@@ -267,7 +267,7 @@ fn nothing_is_left_of_a_copy_that_is_broken_off() {
     }] as [&dyn Fn(); 2]
     {
         let (code, said) = broken_off(&|_| starts());
-        assert!(code == Some(3) && said.contains("was used meanwhile"), "{code:?}, {said}");
+        assert!(code == Some(3) && said.contains("changed during the copy"), "{code:?}, {said}");
         drop(held.lock().expect("no panic").take());
     }
 }
