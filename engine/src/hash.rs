@@ -1,13 +1,16 @@
 //! The keyed hash of transactional ids and other record keys.
 //!
-//! Clients choose the ids, so the hash has fresh random keys and a proven collision bound. It has two steps:
+//! Clients choose the ids, so every hasher has fresh random keys.
 //!
-//! 1. [`Cpu::nh`] reduces the length and the id's 64-byte blocks to 128 bits. Two different ids give the same bits with
-//!    probability at most 2⁻⁶³.
+//! Where the ids themselves are compared, a collision only costs time. The hash is then [`Cpu::nh32`] over the id's
+//! 64-byte blocks and its length, followed by a fixed mixing step.
+//!
+//! Where the hash replaces the id, the position and the identity are two stronger hashes with independent keys:
+//!
+//! 1. [`Cpu::nh`] reduces the length and the blocks to 128 bits. Two different ids give the same bits with probability
+//!    at most 2⁻⁶³. The bits depend on the CPU path.
 //! 2. With those bits as words m and 128-bit keys k, the hash is the upper half of `(k₀ + k₁·m₁ + k₂·m₂) mod 2¹²⁸`.
 //!    This is strongly universal: any j bits collide with probability 2⁻ʲ.
-//!
-//! The result depends on the CPU path. The table position and the identity are two such hashes with independent keys.
 
 use std::hash::{BuildHasher, RandomState};
 
@@ -17,7 +20,7 @@ use crate::machine::cpu::{BLOCK, Cpu, CpuKind, Work, padded_block};
 const STORED_BLOCKS: usize = if cfg!(miri) { 2 } else { 16 };
 
 /// The hash of an id.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct IdHash {
     /// Determines the position in a table.
     pub(crate) place: u64,
@@ -41,18 +44,63 @@ impl Keys {
         Self { blocks, last: std::array::from_fn(|at| words[2 * at] << 64 | words[2 * at + 1]), source }
     }
 
+    /// Calls `add` with each block of the first `len` bytes, the length from that block on, and the block's keys.
+    /// Returns whether all calls returned true.
     #[inline(always)]
-    fn hash(&self, cpu: impl Cpu, bytes: &[u8], len: usize) -> (u64, bool) {
-        let (mut sum, mut is_ascii) = add_block(cpu, len as u128, bytes, len, &self.blocks[0]);
-        let mut at = BLOCK;
-        while at < len {
-            let keys = match self.blocks.get(at / BLOCK) {
-                Some(keys) => keys,
-                None => &derive(&self.source, at / BLOCK),
-            };
-            let next = add_block(cpu, sum, bytes.get(at..).unwrap_or_default(), len - at, keys);
-            (sum, is_ascii, at) = (next.0, is_ascii & next.1, at + BLOCK);
+    fn all_blocks(
+        &self,
+        bytes: &[u8],
+        len: usize,
+        mut add: impl FnMut(&[u8; BLOCK], usize, &[u64; 8]) -> bool,
+    ) -> bool {
+        if let (Some(block), ..=BLOCK) = (bytes.first_chunk(), len) {
+            return add(block, len, &self.blocks[0]);
         }
+        let mut all = true;
+        for number in 0..len.div_ceil(BLOCK).max(1) {
+            let keys = match self.blocks.get(number) {
+                Some(keys) => keys,
+                None => &derive(&self.source, number),
+            };
+            let rest = &bytes[number * BLOCK..];
+            let block = match rest.first_chunk() {
+                Some(block) => block,
+                None => &padded_block(rest),
+            };
+            all &= add(block, len - number * BLOCK, keys);
+        }
+        all
+    }
+
+    #[inline(always)]
+    fn quick(&self, cpu: impl Cpu, bytes: &[u8], len: usize) -> (u64, bool) {
+        let mut sum = len as u64;
+        let is_ascii = self.all_blocks(
+            bytes,
+            len,
+            #[inline(always)]
+            |block, len, keys| {
+                let (products, is_ascii) = cpu.nh32(block, len, keys);
+                sum = sum.wrapping_add(products);
+                is_ascii
+            },
+        );
+        (mix(sum), is_ascii)
+    }
+
+    #[inline(always)]
+    fn strong(&self, cpu: impl Cpu, bytes: &[u8], len: usize) -> (u64, bool) {
+        let mut sum = len as u128;
+        let is_ascii = self.all_blocks(
+            bytes,
+            len,
+            #[inline(always)]
+            |block, len, keys| {
+                let (next, is_ascii) = cpu.nh(sum, block, len, keys);
+                sum = next;
+                is_ascii
+            },
+        );
         let [constant, low, high] = self.last;
         let products = low.wrapping_mul(u128::from(sum as u64)).wrapping_add(high.wrapping_mul(sum >> 64));
         ((constant.wrapping_add(products) >> 64) as u64, is_ascii)
@@ -60,12 +108,16 @@ impl Keys {
 }
 
 #[inline(always)]
-fn add_block(cpu: impl Cpu, sum: u128, bytes: &[u8], len: usize, keys: &[u64; 8]) -> (u128, bool) {
-    let block = match bytes.first_chunk() {
-        Some(block) => block,
-        None => &padded_block(bytes),
-    };
-    cpu.nh(sum, block, len, keys)
+fn mix(sum: u64) -> u64 {
+    let product = u128::from(sum) * 0x9e37_79b9_7f4a_7c15;
+    (product >> 64) as u64 ^ product as u64
+}
+
+/// [`IdHasher::hash_prefix`] for an id of at most one block.
+#[inline(always)]
+pub(crate) fn short_hash(cpu: impl Cpu, keys: &[u64; 8], block: &[u8; BLOCK], len: usize) -> (IdHash, bool) {
+    let (sum, is_ascii) = cpu.nh32(block, len, keys);
+    (IdHash { place: mix(sum.wrapping_add(len as u64)), identity: 0 }, is_ascii)
 }
 
 /// The keys of a block, from the standard library's keyed hash of their numbers.
@@ -101,12 +153,16 @@ impl IdHasher {
     /// the hasher's own path.
     #[inline(always)]
     pub(crate) fn hash_prefix(&self, cpu: impl Cpu, bytes: &[u8], len: usize) -> (IdHash, bool) {
-        let (place, is_ascii) = self.place.hash(cpu, bytes, len);
-        let identity = match &self.identity {
-            Some(keys) => keys.hash(cpu, bytes, len).0,
-            None => 0,
+        let ((place, is_ascii), identity) = match &self.identity {
+            Some(keys) => (self.place.strong(cpu, bytes, len), keys.strong(cpu, bytes, len).0),
+            None => (self.place.quick(cpu, bytes, len), 0),
         };
         (IdHash { place, identity }, is_ascii)
+    }
+
+    /// The keys for [`short_hash`], unless the hasher computes identities.
+    pub(crate) fn short_keys(&self) -> Option<&[u64; 8]> {
+        self.identity.is_none().then(|| &self.place.blocks[0])
     }
 
     /// The hash of an id, for callers outside a [`Work`].
@@ -140,7 +196,7 @@ mod tests {
 
     #[test]
     fn the_portable_hash_follows_its_formula() {
-        let hasher = IdHasher::new(false, CpuKind::select(CpuPath::Portable).unwrap());
+        let hasher = IdHasher::new(true, CpuKind::select(CpuPath::Portable).unwrap());
         let Keys { last, source, .. } = &hasher.place;
         for len in LENS {
             let id = id_of(len);
@@ -154,18 +210,19 @@ mod tests {
             let sum = products.fold(len as u128, u128::wrapping_add);
             let terms = [last[0], last[1].wrapping_mul(sum % (1 << 64)), last[2].wrapping_mul(sum >> 64)];
             let place = (terms.into_iter().fold(0, u128::wrapping_add) >> 64) as u64;
-            assert_eq!(hasher.hash(&id), IdHash { place, identity: 0 }, "{len} bytes");
+            assert_eq!(hasher.hash(&id).place, place, "{len} bytes");
         }
     }
 
     #[test]
     fn bytes_after_the_id_do_not_count() {
-        for cpu in CpuKind::all() {
-            let hasher = IdHasher::new(true, cpu);
+        for (cpu, is_identity) in CpuKind::all().into_iter().flat_map(|cpu| [(cpu, false), (cpu, true)]) {
+            let hasher = IdHasher::new(is_identity, cpu);
             for len in LENS {
                 let followed = [id_of(len), vec![0xff; 70]].concat();
                 let hash = hasher.hash(&followed[..len]);
                 assert_eq!(cpu.run(HashPrefix(&hasher, &followed, len)), (hash, true), "{len} bytes");
+                assert_eq!(hash.identity != 0, is_identity);
                 assert!(!cpu.run(HashPrefix(&hasher, &followed, len + 1)).1, "{len} bytes");
             }
         }
@@ -176,10 +233,12 @@ mod tests {
         for cpu in CpuKind::all() {
             let hasher = IdHasher::new(true, cpu);
             let other = IdHasher::new(true, cpu);
+            let exact = IdHasher::new(false, cpu);
             for len in LENS.into_iter().filter(|len| *len < 1000) {
                 let id = id_of(len);
                 let hash = hasher.hash(&id);
                 let differs = |changed: &[u8]| {
+                    assert_ne!(exact.hash(changed), exact.hash(&id));
                     let changed = hasher.hash(changed);
                     changed.place != hash.place && changed.identity != hash.identity
                 };

@@ -57,8 +57,8 @@ pub(crate) use records::RecordsCursor;
 pub use records::{Header, Headers, Record, RecordDamage, RecordFault, Records, RecordsFault};
 pub use sequence::{decrement_sequence, increment_sequence};
 pub(crate) use single::{
-    SingleRecord, first_key_position, has_valid_crc, short_varint, single_header, single_record,
-    single_record_unverified,
+    SINGLE_BYTES_MAX, SINGLE_HEADER, SingleRecord, first_key_position, has_valid_crc, only_record,
+    short_varint, single_header, single_header_on, single_record,
 };
 pub(crate) use varint::{read_varint, read_varlong};
 

@@ -26,7 +26,7 @@ pub(crate) struct SingleRecord {
 ///
 /// The base offset, the leader epoch and the time stamps are not negative; magic 2; no attribute but the type of the
 /// time stamp; last offset delta 0; no producer id, epoch and sequence (−1); one record.
-static HEADER: ([u8; BLOCK], [u8; BLOCK]) = {
+pub(crate) const SINGLE_HEADER: ([u8; BLOCK], [u8; BLOCK]) = {
     let (mut expected, mut mask) = ([0; BLOCK], [0; BLOCK]);
     let mut at = 0;
     while at < BLOCK {
@@ -47,19 +47,39 @@ static HEADER: ([u8; BLOCK], [u8; BLOCK]) = {
 /// Size and offset of the batch at the front of `bytes`, if its header is such a one. For batches that were read before.
 #[inline]
 pub(crate) fn single_header(bytes: &[u8]) -> Option<(usize, i64)> {
-    let head = bytes.first_chunk()?;
+    if is_like(bytes.first_chunk()?, &SINGLE_HEADER.0, &SINGLE_HEADER.1) {
+        size_and_offset(bytes)
+    } else {
+        None
+    }
+}
+
+#[inline(always)]
+fn size_and_offset(bytes: &[u8]) -> Option<(usize, i64)> {
+    let head = bytes.first_chunk::<LOG_OVERHEAD>()?;
     let size = LOG_OVERHEAD + be_u32(head, 8) as usize;
     let is_whole = (HEADER_LEN..=bytes.len()).contains(&size);
     let offset = i64::from_be_bytes(*head.first_chunk()?);
-    (is_whole && is_like(head, &HEADER.0, &HEADER.1)).then_some((size, offset))
+    is_whole.then_some((size, offset))
 }
 
-/// Parses the batch at the front of `bytes` and checks its CRC. `None` only means that the slow path must decide. The
-/// parser reads ahead, so that includes a very short batch at the end of `bytes`.
+/// Parses the batch at the front of `bytes` and checks its CRC. `None` only means that the slow path must decide.
 #[inline(always)]
 pub(crate) fn single_record(bytes: &[u8], cpu: impl Cpu) -> Option<SingleRecord> {
-    let record = single_record_unverified(bytes, cpu)?;
-    has_valid_crc(bytes.get(..record.size)?, cpu).then_some(record)
+    let (size, offset) = single_header_on(bytes, cpu)?;
+    let batch = &bytes[..size];
+    let (key, value) = only_record(batch)?;
+    has_valid_crc(batch, cpu).then_some(SingleRecord { size, offset, key, value })
+}
+
+/// [`single_header`] on a CPU path.
+#[inline(always)]
+pub(crate) fn single_header_on(bytes: &[u8], cpu: impl Cpu) -> Option<(usize, i64)> {
+    if cpu.is_like(bytes.first_chunk()?, &SINGLE_HEADER.0, &SINGLE_HEADER.1) {
+        size_and_offset(bytes)
+    } else {
+        None
+    }
 }
 
 /// Whether the stored CRC of a whole batch is correct.
@@ -69,37 +89,43 @@ pub(crate) fn has_valid_crc(batch: &[u8], cpu: impl Cpu) -> bool {
     cpu.crc32c(covered) == be_u32(head, CRC_START - 4)
 }
 
-/// [`single_record`] without the CRC check. No branch depends on the width of a varint.
+/// A position in a batch, and a length.
+type Span = (usize, usize);
+
+/// The key and value of a whole batch whose header [`single_header`] accepted.
 #[inline(always)]
-pub(crate) fn single_record_unverified(bytes: &[u8], cpu: impl Cpu) -> Option<SingleRecord> {
-    let head = bytes.first_chunk::<80>()?;
-    let size = LOG_OVERHEAD + be_u32(head, 8) as usize;
-    let batch = bytes.get(..size)?;
-    if !cpu.is_like(head.first_chunk()?, &HEADER.0, &HEADER.1) {
+pub(crate) fn only_record(batch: &[u8]) -> Option<(Span, Option<Span>)> {
+    // Lengths stay zigzag-encoded: 2n for n bytes, 1 for null. The record fills the batch, so its length is known and is
+    // compared together with the attributes and both deltas, which are 0.
+    let (head, size) = (batch.first_chunk::<{ HEADER_LEN + 7 }>()?, batch.len());
+    let lead = u64::from_be_bytes(*head.last_chunk()?) as usize;
+    let (key_len, key_at) = if (HEADER_LEN + 66..=SINGLE_BYTES_MAX).contains(&size) {
+        let length = 2 * (size - HEADER_LEN - 2);
+        if lead << 8 >> 24 != (length & 0x7f | 0x80) << 32 | length >> 7 << 24 {
+            return None;
+        }
+        short_varint(head, HEADER_LEN + 5)?
+    } else {
+        if size > HEADER_LEN + 64 || lead << 8 >> 32 != (2 * (size - HEADER_LEN - 1)) << 24 {
+            return None;
+        }
+        short_varint(head, HEADER_LEN + 4)?
+    };
+    // The key and value are shorter than the record, so their lengths have no third byte.
+    let (value_len, value_at) = short_varint(batch, key_at + key_len / 2)?;
+    // The header count is 0 and ends the batch.
+    if key_len & 1 != 0 || value_at + value_len / 2 + 1 != size || batch[size - 1] != 0 {
         return None;
     }
-    // Lengths stay zigzag-encoded: 2n for n bytes, 1 for null.
-    let (record_len, body_at) = short_varint(head, HEADER_LEN)?;
-    let (key_len, key_at) = short_varint(head, body_at + 3)?;
-    let (value_len, value_at) = short_varint(batch, key_at + key_len / 2)?;
-    let end = value_at + value_len / 2;
-    let wrong = (2 * body_at + record_len) ^ (2 * size)
-        // A third varint byte. The key and value are shorter than the record, so they have none either.
-        | record_len >> 14
-        // Attributes, timestamp delta and offset delta.
-        | be_u32(head, body_at) as usize >> 8
-        | key_len & 1
-        // The header count is 0 and ends the batch.
-        | usize::from(*batch.last()?)
-        | (end + 1) ^ size;
-    let value = match value_len {
-        _ if value_len & 1 == 0 => Some((value_at, value_len / 2)),
-        1 => None,
-        _ => return None,
-    };
-    let offset = i64::from_be_bytes(*head.first_chunk()?);
-    (wrong == 0).then_some(SingleRecord { size, offset, key: (key_at, key_len / 2), value })
+    match value_len {
+        _ if value_len & 1 == 0 => Some(((key_at, key_len / 2), Some((value_at, value_len / 2)))),
+        1 => Some(((key_at, key_len / 2), None)),
+        _ => None,
+    }
 }
+
+/// The largest batch whose record length fits in two bytes.
+pub(crate) const SINGLE_BYTES_MAX: usize = HEADER_LEN + 2 + 8191;
 
 /// The position of the first record's key in an uncompressed batch that was validated earlier. `None` if a varint
 /// before the key is unusually wide.

@@ -339,11 +339,14 @@ pub(super) mod x86 {
     }
 }
 
+/// A buffer, and the number of bytes in it before the message: fewer than 32.
+pub(crate) type Padded<'a> = (&'a [u8; 512], usize);
+
 /// The kernel on CRC instructions, eight bytes each.
 pub(super) mod scalar {
     use std::hint::select_unpredictable;
 
-    use super::{START, times, word, x_to};
+    use super::{Padded, START, times, word, x_to};
 
     /// Bytes in each of three interleaved streams. The instruction takes three cycles, and one can start per cycle.
     const STREAM: usize = 128;
@@ -357,6 +360,16 @@ pub(super) mod scalar {
             at += 1;
         }
         tables
+    };
+
+    /// For n odd bytes: the factor that shifts them to the end of a word, and the start value for that word.
+    static PAD: [[u64; 2]; 8] = {
+        let (mut table, mut n) = ([[0; 2]; 8], 0);
+        while n < 8 {
+            table[n] = [2 << (63 - 8 * n), (START[n] as u64) << 32];
+            n += 1;
+        }
+        table
     };
 
     #[inline(always)]
@@ -377,6 +390,59 @@ pub(super) mod scalar {
         }
     }
 
+    /// The sum of the bytes before the whole 16-byte blocks of a message, which has at least one; and those blocks.
+    ///
+    /// # Safety
+    /// The CPU has CRC instructions.
+    #[inline(always)]
+    unsafe fn start(bytes: &[u8]) -> (u64, &[[u8; 16]]) {
+        let (head, odd) = (&bytes[..16], bytes.len() % 8);
+        let (first, second) = (word(head.as_chunks().0[0]), word(head[odd..].as_chunks().0[0]));
+        // SAFETY: guaranteed by the caller.
+        unsafe {
+            // The odd bytes, zero-padded in front and with the start value added; then the odd word.
+            let sum = step(0, first.wrapping_mul(PAD[odd][0]) ^ PAD[odd][1]);
+            (select_unpredictable(bytes.len() & 8 != 0, step(sum, second), sum), bytes.as_rchunks().1)
+        }
+    }
+
+    /// # Safety
+    /// The CPU has CRC instructions.
+    #[inline(always)]
+    unsafe fn add_block(sum: u64, block: &[u8; 16]) -> u64 {
+        // SAFETY: guaranteed by the caller.
+        unsafe { step(step(sum, word(block.as_chunks().0[0])), word(block.as_chunks().0[1])) }
+    }
+
+    /// # Safety
+    /// The CPU has CRC instructions.
+    #[inline(always)]
+    pub(crate) unsafe fn padded(messages: [Padded<'_>; 3], blocks: usize) -> [u32; 3] {
+        static EDGE: [[u8; 32]; 2] = [[0; 32], [0xff; 32]];
+        let mut sums = [0; 3];
+        // SAFETY: guaranteed by the caller.
+        unsafe {
+            // Leading zeros do not change a sum that starts at 0, so the start value is added after the first block.
+            for at in 0..4 {
+                for (sum, (bytes, padding)) in sums.iter_mut().zip(&messages) {
+                    let mask = EDGE.as_flattened()[32 - padding..].as_chunks().0[at];
+                    *sum = step(*sum, word(bytes.as_chunks().0[at]) & word(mask));
+                }
+            }
+            for (sum, (_, padding)) in sums.iter_mut().zip(&messages) {
+                *sum ^= u64::from(START[36 - padding]);
+            }
+            for block in 1..blocks.min(16) {
+                for at in 0..4 {
+                    for (sum, (bytes, _)) in sums.iter_mut().zip(&messages) {
+                        *sum = step(*sum, word(bytes.as_chunks().0[4 * block + at]));
+                    }
+                }
+            }
+        }
+        [!sums[0] as u32, !sums[1] as u32, !sums[2] as u32]
+    }
+
     #[cfg_attr(target_arch = "x86_64", target_feature(enable = "sse4.2"))]
     #[cfg_attr(target_arch = "aarch64", target_feature(enable = "crc"))]
     pub(super) fn kernel(bytes: &[u8]) -> u32 {
@@ -384,33 +450,27 @@ pub(super) mod scalar {
         unsafe { inlined(bytes) }
     }
 
-    /// The branches depend on `bytes.len() / 16` alone, so a caller can make them predictable by sorting its input.
-    ///
     /// # Safety
     /// The CPU has CRC instructions.
     #[inline(always)]
     pub(crate) unsafe fn inlined(bytes: &[u8]) -> u32 {
-        let Some(head) = bytes.first_chunk::<16>() else { return crc32c::crc32c(bytes) };
-        let odd = bytes.len() % 8;
-        let (first, second) = (word(head.as_chunks().0[0]), word(head[odd..].as_chunks().0[0]));
-        let mut rest = &bytes[bytes.len() % 16..];
+        if bytes.len() < 16 {
+            return crc32c::crc32c(bytes);
+        }
         // SAFETY: guaranteed by the caller.
         unsafe {
-            // The odd bytes, zero-padded in front and with the start value added; then the odd word.
-            let mut sum = step(0, (first << 1 << (63 - 8 * odd)) ^ (u64::from(START[odd]) << 32));
-            sum = select_unpredictable(bytes.len() & 8 != 0, step(sum, second), sum);
-            while let Some((streams, after)) = rest.split_first_chunk::<{ 3 * STREAM }>() {
-                let (words, mut sums) = (streams.as_chunks().0, [0; 3]);
-                for at in 0..STREAM / 8 {
-                    sums[0] = step(sums[0], word(words[at]));
-                    sums[1] = step(sums[1], word(words[at + STREAM / 8]));
-                    sums[2] = step(sums[2], word(words[at + STREAM / 4]));
+            let (mut sum, mut rest) = start(bytes);
+            while let Some((blocks, after)) = rest.split_first_chunk::<{ 3 * STREAM / 16 }>() {
+                let (mut x, mut y, mut z) = (0, 0, 0);
+                for at in 0..STREAM / 16 {
+                    x = add_block(x, &blocks[at]);
+                    y = add_block(y, &blocks[at + STREAM / 16]);
+                    z = add_block(z, &blocks[at + STREAM / 8]);
                 }
-                sum = skip_stream(skip_stream(skip_stream(sum) ^ sums[0]) ^ sums[1]) ^ sums[2];
-                rest = after;
+                (sum, rest) = (skip_stream(skip_stream(skip_stream(sum) ^ x) ^ y) ^ z, after);
             }
-            for [first, second] in rest.as_chunks().0.as_chunks().0 {
-                sum = step(step(sum, word(*first)), word(*second));
+            for block in rest {
+                sum = add_block(sum, block);
             }
             !(sum as u32)
         }

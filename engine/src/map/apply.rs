@@ -1,9 +1,9 @@
 //! The loop that applies candidates to a table.
 //!
 //! A plain upsert waits for two cache misses in a row: the table line, then the older key. Order does not matter here,
-//! so each group of candidates takes two passes. The first probes prefetched lines, inserts new ids and prefetches the
-//! key of each matching tag. The second compares those keys and updates the slots. A slot never changes its id, so the
-//! comparison is valid even if the slot was updated in between.
+//! so each group of candidates takes four short passes: prefetch the lines; probe them and insert new ids; prefetch the
+//! key of each matching tag; compare those keys and update the slots. A slot never changes its id, so the comparison is
+//! valid even if the slot was updated in between.
 
 use std::io;
 
@@ -14,8 +14,8 @@ use super::table::{Found, Probe, Shape, Words};
 use crate::machine::cpu::{Cpu, Work};
 
 const GROUP: usize = 64;
-/// Prefetch distance for table lines, in candidates.
-const AHEAD: usize = 24;
+/// A table with no more entries stays in the L2 cache, and needs no prefetching.
+const CACHED_ENTRIES: usize = 8192;
 
 /// Returns how many candidates were applied before the table became full. Some later ones may have been applied too;
 /// applying a candidate twice changes nothing.
@@ -34,40 +34,43 @@ impl<const SLOTS: usize, W: Words, I: Identity> Work for Apply<'_, SLOTS, W, I> 
     fn run<C: Cpu>(mut self, cpu: C) -> io::Result<usize> {
         let Self { shape, candidates, .. } = self;
         let Some(first) = candidates.first() else { return Ok(0) };
-        for candidate in candidates.iter().take(AHEAD) {
-            self.words.prefetch(shape.home(candidate.hash));
-        }
         let mut matches = [(first, Found::default(), I::Place::default()); GROUP];
-        let mut done = 0;
+        let (mut left, mut done) = ([first; GROUP], 0);
         for group in candidates.chunks(GROUP) {
             if shape.is_full(self.words.len() + group.len()) {
                 break;
             }
-            let (mut matched, mut inserted, mut has_room) = (0, 0, true);
-            for (number, candidate) in group.iter().enumerate() {
-                if let Some(next) = candidates.get(done + number + AHEAD) {
-                    self.words.prefetch(shape.home(next.hash));
+            if self.words.len() > CACHED_ENTRIES {
+                for candidate in candidates[done..].iter().take(2 * GROUP).skip(done.min(GROUP)) {
+                    self.words.prefetch(shape.home(candidate.hash));
                 }
+            }
+            let (mut matched, mut deferred) = (0, 0);
+            for candidate in group {
                 match shape.probe(cpu, &mut self.words, candidate.hash, |_| true) {
                     Probe::Found(found) => {
-                        let place = self.identity.locate(found.content(), candidate);
-                        matches[matched % GROUP] = (candidate, found, place);
+                        (matches[matched % GROUP].0, matches[matched % GROUP].1) = (candidate, found);
                         matched += 1;
                     }
-                    Probe::Vacant(slot) if self.insert(slot, candidate)? => inserted += 1,
-                    _ => has_room &= self.upsert(cpu, candidate)?,
+                    Probe::Vacant(slot) if self.insert(slot, candidate)? => {}
+                    _ => (left[deferred % GROUP], deferred) = (candidate, deferred + 1),
                 }
             }
-            self.words.count(inserted);
+            self.words.count(group.len() - matched - deferred);
+            for (candidate, found, place) in &mut matches[..matched] {
+                *place = self.identity.locate(found.content(), candidate);
+            }
             for &(candidate, found, place) in &matches[..matched] {
-                if self.identity.is_key(cpu, candidate, found.content(), place) {
+                if self.identity.is_common_key(cpu, candidate, place) {
                     self.update(candidate, found, place);
                 } else {
-                    has_room &= self.upsert(cpu, candidate)?;
+                    (left[deferred % GROUP], deferred) = (candidate, deferred + 1);
                 }
             }
-            if !has_room {
-                break;
+            for candidate in &left[..deferred] {
+                if !self.upsert(cpu, candidate)? {
+                    return Ok(done);
+                }
             }
             done += group.len();
         }
@@ -89,18 +92,21 @@ impl<const SLOTS: usize, W: Words, I: Identity> Apply<'_, SLOTS, W, I> {
         self.side.supersede(older, candidate.newest);
     }
 
-    /// The plain upsert, after a tag collision or a lost race. False if the table is full.
-    #[cold]
-    #[inline(never)]
+    /// The plain upsert, for an uncommon key, a tag collision or a lost race. False if the table is full.
+    #[inline(always)]
     fn upsert(&mut self, cpu: impl Cpu, candidate: &Candidate) -> io::Result<bool> {
         loop {
-            let (identity, mut place) = (&self.identity, I::Place::default());
-            let is_key = |content| {
-                place = identity.locate(content, candidate);
-                identity.is_key(cpu, candidate, content, place)
-            };
-            match self.shape.probe(cpu, &mut self.words, candidate.hash, is_key) {
-                Probe::Found(found) => self.update(candidate, found, place),
+            let identity = &self.identity;
+            match self.shape.probe(
+                cpu,
+                &mut self.words,
+                candidate.hash,
+                #[inline(always)]
+                |content| identity.is_key(cpu, candidate, content),
+            ) {
+                Probe::Found(found) => {
+                    self.update(candidate, found, identity.locate(found.content(), candidate))
+                }
                 Probe::Vacant(slot) if self.insert(slot, candidate)? => self.words.count(1),
                 Probe::Vacant(_) => continue,
                 Probe::Full => return Ok(false),

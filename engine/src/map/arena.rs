@@ -52,6 +52,11 @@ impl Arena {
         self.used.load(Ordering::Relaxed) * 8
     }
 
+    /// Removes all entries and keeps the memory.
+    pub(crate) fn clear(&mut self) {
+        *self.used.get_mut() = 0;
+    }
+
     /// Adds an entry for the first `len` bytes of `id` and returns its address.
     ///
     /// # Errors

@@ -36,13 +36,19 @@ impl Mark {
 }
 
 /// An address and its mark in 44 bits, never 0. The address is the upper part, so a newer record compares greater.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Newest(pub(super) u64);
 
 impl Newest {
     #[inline(always)]
     pub(crate) fn new(address: u64, mark: Mark) -> Self {
         Self(address << MARK_BITS | mark.code() as u64)
+    }
+
+    /// [`new`](Self::new) for the status byte of a valid value.
+    #[inline(always)]
+    pub(crate) fn with_status(address: u64, status: u8) -> Self {
+        Self(address << MARK_BITS | (u64::from(status) + 1))
     }
 
     #[inline(always)]
@@ -94,7 +100,7 @@ pub(crate) fn sort_by_address(entries: &mut Vec<Newest>) {
 }
 
 /// A record that may be the newest of its id.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Candidate {
     pub(crate) hash: IdHash,
     pub(crate) newest: Newest,
@@ -104,19 +110,19 @@ pub(crate) struct Candidate {
 }
 
 /// The length of an id, and whether it is in [`IdBytes::extra`].
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct IdShape(u32);
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct IdShape(pub(super) u32);
 
 impl IdShape {
     #[inline(always)]
     pub(crate) fn new(len: usize, is_extra: bool) -> Self {
-        Self((len as u32) << 1 | u32::from(is_extra))
+        Self(len as u32 | u32::from(is_extra) << 31)
     }
 
     /// Length in bytes. Replacement characters can make a malformed id three times as long as its key.
     #[inline(always)]
     pub(super) fn len(self) -> usize {
-        (self.0 >> 1) as usize
+        (self.0 << 1 >> 1) as usize
     }
 }
 
@@ -133,7 +139,7 @@ impl<'a> IdBytes<'a> {
     /// The bytes from the start of an id to the end of its buffer.
     #[inline(always)]
     pub(super) fn from(&self, candidate: &Candidate) -> &'a [u8] {
-        let bytes = if candidate.id.0 & 1 == 1 { self.extra } else { self.window };
+        let bytes = if candidate.id.0 >> 31 == 1 { self.extra } else { self.window };
         &bytes[candidate.id_at as usize..]
     }
 

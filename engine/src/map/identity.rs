@@ -8,13 +8,22 @@ use super::entry::{Candidate, IdBytes, Mark, Newest};
 use super::side::Side;
 use super::table::{Found, Words};
 use crate::batch::{HEADER_LEN, first_key_position};
-use crate::machine::cpu::Cpu;
+use crate::machine::cpu::{BLOCK, Cpu, prefix_mask};
 use crate::machine::prefetch::{prefetch, prefetch_at};
+
+/// The start of a batch, including a short id.
+pub(crate) type BatchHead = [u8; HEADER_LEN + 10 + BLOCK];
 
 /// The log, for comparing ids with older records.
 pub(crate) trait Keys {
     /// The log from an address onward, or nothing if it is not in memory.
     fn from(&self, address: u64) -> &[u8];
+
+    /// The first bytes of [`from`](Self::from), if there are enough.
+    #[inline(always)]
+    fn head(&self, address: u64) -> Option<&BatchHead> {
+        self.from(address).first_chunk()
+    }
 
     /// Whether the record at an address has this id, as Kafka decodes it.
     fn is(&self, address: u64, id: &[u8]) -> bool;
@@ -28,8 +37,14 @@ pub(super) trait Identity {
     /// Locates the id of a slot's content and prefetches it.
     fn locate(&self, content: u64, candidate: &Candidate) -> Self::Place;
 
+    /// A fast comparison. True means that the ids are equal; false decides nothing.
+    fn is_common_key(&self, cpu: impl Cpu, candidate: &Candidate, place: Self::Place) -> bool;
+
     /// Whether the content has the candidate's id.
-    fn is_key(&self, cpu: impl Cpu, candidate: &Candidate, content: u64, place: Self::Place) -> bool;
+    #[inline(always)]
+    fn is_key(&self, cpu: impl Cpu, candidate: &Candidate, content: u64) -> bool {
+        self.is_common_key(cpu, candidate, self.locate(content, candidate))
+    }
 
     /// The content of a new slot.
     #[inline(always)]
@@ -51,26 +66,40 @@ pub(super) struct InLog<'a, K> {
 }
 
 impl<'a, K: Keys> Identity for InLog<'a, K> {
-    type Place = &'a [u8];
+    type Place = Option<&'a BatchHead>;
 
     #[inline(always)]
-    fn locate(&self, content: u64, candidate: &Candidate) -> &'a [u8] {
-        let batch = self.keys.from(Newest(content).address());
-        prefetch_at(batch, HEADER_LEN);
-        prefetch_at(batch, HEADER_LEN + 64);
-        prefetch_at(batch, HEADER_LEN + 74);
-        if candidate.id.len() > 64 {
-            (2..5).for_each(|line| prefetch_at(batch, HEADER_LEN + 10 + 64 * line));
+    fn locate(&self, content: u64, candidate: &Candidate) -> Self::Place {
+        let head = self.keys.head(Newest(content).address()).filter(|_| !Newest(content).is_side())?;
+        prefetch_at(head, HEADER_LEN + 2);
+        prefetch_at(head, HEADER_LEN + 66);
+        prefetch_at(head, HEADER_LEN + 74);
+        if candidate.id.0 > 64 {
+            (2..5).for_each(|line| prefetch_at(head, HEADER_LEN + 10 + 64 * line));
         }
-        batch
+        Some(head)
+    }
+
+    /// After a two-byte record length come three zeros, the key length, the key version and the id length. With a record
+    /// length of any other width, these bytes would mean an empty key, which is never loaded.
+    #[inline(always)]
+    fn is_common_key(&self, cpu: impl Cpu, candidate: &Candidate, head: Self::Place) -> bool {
+        let (at, len) = (candidate.id_at as usize, u64::from(candidate.id.0));
+        let (Some(head), ..60, Some(id)) = (head, len, self.ids.window.get(at..at + BLOCK)) else {
+            return false;
+        };
+        let (lead, older) = head[HEADER_LEN + 2..].split_at(8);
+        u64::from_be_bytes(lead.as_chunks().0[0]) == (len + 4) << 33 | len
+            && cpu.is_like(&older.as_chunks().0[0], &id.as_chunks().0[0], prefix_mask(len as usize))
     }
 
     #[inline(always)]
-    fn is_key(&self, cpu: impl Cpu, candidate: &Candidate, content: u64, batch: &[u8]) -> bool {
+    fn is_key(&self, cpu: impl Cpu, candidate: &Candidate, content: u64) -> bool {
         let (older, len) = (Newest(content), candidate.id.len());
         if older.is_side() {
             return self.side.is(older.address(), self.ids.id(candidate));
         }
+        let batch = self.keys.from(older.address());
         // A key is version 0 and the id's length, two bytes each, then the id.
         if let Some(at) = first_key_position(batch)
             && let Some((head, id)) = batch[at..].split_first_chunk()
@@ -102,7 +131,7 @@ impl<'a> Identity for InArena<'a> {
     }
 
     #[inline(always)]
-    fn is_key(&self, _: impl Cpu, candidate: &Candidate, _: u64, entry: Self::Place) -> bool {
+    fn is_common_key(&self, _: impl Cpu, candidate: &Candidate, entry: Self::Place) -> bool {
         arena::has_id(entry, self.ids.from(candidate), candidate.id.len())
     }
 
@@ -129,7 +158,7 @@ impl Identity for ByHash {
     fn locate(&self, _: u64, _: &Candidate) {}
 
     #[inline(always)]
-    fn is_key(&self, _: impl Cpu, _: &Candidate, _: u64, (): ()) -> bool {
+    fn is_common_key(&self, _: impl Cpu, _: &Candidate, (): ()) -> bool {
         true
     }
 }

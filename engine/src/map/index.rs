@@ -141,8 +141,8 @@ impl Index {
         apply!(self, shared, candidates, with)
     }
 
-    /// Moves the newest records from the arena into the slots, and frees the copies of the ids.
-    pub(crate) fn drop_keys(self) -> Self {
+    /// Moves the newest records from the arena into the slots, and passes the arena to `recycle`.
+    pub(crate) fn drop_keys(self, recycle: impl FnOnce(Box<Arena>)) -> Self {
         let Self::Arena(table, arena) = self else { return self };
         let entry = |slot: &AtomicU64| &arena.entry(newest(slot).address())[0];
         for slots in table.lines().flat().chunks(256) {
@@ -158,6 +158,7 @@ impl Index {
                 slot.store(newest(entry(slot)).0 << CONTENT_SHIFT | place, Ordering::Relaxed);
             }
         }
+        recycle(arena);
         Self::InLog(table)
     }
 

@@ -21,16 +21,18 @@ mod entry;
 mod generations;
 mod identity;
 mod index;
+mod recent;
 mod side;
 mod table;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use arena::Extent;
+pub(crate) use arena::{Arena, Extent};
 pub(crate) use entry::{ADDRESS_BITS, Candidate, IdBytes, IdShape, Mark, Newest, sort_by_address};
 pub(crate) use generations::Generations;
-pub(crate) use identity::Keys;
+pub(crate) use identity::{BatchHead, Keys};
 pub(crate) use index::{Form, Index, With};
+pub(crate) use recent::{MergeRecent, RecentIds};
 pub(crate) use side::{Side, SideRecord};
 pub(crate) use table::GrowFault;
 

@@ -69,8 +69,8 @@ pub(crate) struct Shape<const SLOTS: usize> {
 /// A slot with what it held at the moment it was looked at.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Found {
-    line: usize,
-    slot: usize,
+    /// Index of the slot among all words.
+    at: usize,
     word: u64,
 }
 
@@ -86,7 +86,7 @@ impl Found {
     pub(crate) fn raise(self, words: &mut impl Words, content: u64) -> u64 {
         // The displacement and tag of a slot never change.
         let word = content << CONTENT_SHIFT | self.word & PLACE_MASK;
-        words.raise(self.line, self.slot % WORDS, word) >> CONTENT_SHIFT
+        words.raise(self.at / WORDS, self.at % WORDS, word) >> CONTENT_SHIFT
     }
 }
 
@@ -292,7 +292,7 @@ impl<const SLOTS: usize> Shape<SLOTS> {
                 }
                 loop {
                     if is_key(word >> CONTENT_SHIFT) {
-                        return Probe::Found(Found { line, slot, word });
+                        return Probe::Found(Found { at: line * WORDS + slot, word });
                     }
                     // Another thread may have superseded the content and released its key.
                     if !W::IS_SHARED || std::mem::replace(&mut word, words.word(line, slot)) == word {
@@ -302,8 +302,7 @@ impl<const SLOTS: usize> Shape<SLOTS> {
             }
             if empty != 0 {
                 return Probe::Vacant(Found {
-                    line,
-                    slot: empty.trailing_zeros() as usize % SLOTS,
+                    at: line * WORDS + empty.trailing_zeros() as usize % SLOTS,
                     word: place,
                 });
             }
@@ -318,9 +317,9 @@ impl<const SLOTS: usize> Shape<SLOTS> {
     #[inline(always)]
     pub(crate) fn insert(self, words: &mut impl Words, vacant: Found, hash: IdHash, content: u64) -> bool {
         if SLOTS == EXACT {
-            return words.claim(vacant.line, vacant.slot, content << CONTENT_SHIFT | vacant.word);
+            return words.claim(vacant.at / WORDS, vacant.at % WORDS, content << CONTENT_SHIFT | vacant.word);
         }
-        let is_claimed = words.claim(vacant.line, SLOTS + vacant.slot, hash.identity | 1);
+        let is_claimed = words.claim(vacant.at / WORDS, SLOTS + vacant.at % WORDS, hash.identity | 1);
         if is_claimed {
             vacant.raise(words, content);
         }

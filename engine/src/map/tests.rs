@@ -81,7 +81,7 @@ fn get(index: &Index, hasher: &IdHasher, id: &[u8], keys: &impl Keys) -> Option<
 #[track_caller]
 fn assert_is(index: Index, log: &Log, hasher: &IdHasher) {
     let expected = newest(log);
-    let index = &mut index.drop_keys();
+    let index = &mut index.drop_keys(drop);
     index.shrink(lines);
     let most = if hasher.is_identity() { 43 } else { 22 };
     assert!(index.bytes() <= (most * expected.len()).max(2048), "{} bytes", index.bytes());
@@ -319,7 +319,7 @@ fn entries_move_while_newer_records_are_applied() {
         }
         let mut index = Index::new(form, records, lines).expect("memory");
         apply_all(&mut index, &candidates[..records / 2], &extra, &log, ids);
-        let (index, appended) = (&index.drop_keys(), &candidates[records / 2..]);
+        let (index, appended) = (&index.drop_keys(drop), &candidates[records / 2..]);
         let (keys, side) = (&Turns(&log), &Side::default());
         let (extra, left) = (&extra, &AtomicUsize::new(3));
         thread::scope(|scope| {

@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 
 use crate::error::Error;
 use crate::machine::lines::{Line, Lines};
-use crate::map::{Form, GrowFault, Index, Side};
+use crate::map::{Arena, Form, GrowFault, Index, Side};
 use crate::types::TopicPartition;
 
 /// Most tables that are kept for later.
@@ -25,6 +25,8 @@ pub(super) struct Budget {
     used: AtomicU64,
     peak: AtomicU64,
     spare: Mutex<Vec<Lines>>,
+    /// Empty arenas for the next partitions, at most one per thread. They count as buffers, not toward `used`.
+    arenas: Mutex<Vec<Arena>>,
 }
 
 impl Budget {
@@ -34,6 +36,7 @@ impl Budget {
             used: AtomicU64::new(0),
             peak: AtomicU64::new(0),
             spare: Mutex::default(),
+            arenas: Mutex::default(),
         }
     }
 
@@ -128,8 +131,11 @@ impl<'a> Charge<'a> {
     /// [`Error::Memory`].
     pub(super) fn renew(&self, form: Form, room: usize) -> Result<Index, Error> {
         self.release();
-        let index =
+        let mut index =
             Index::new(form, room, |count| self.budget.lines(count)).map_err(|fault| self.fault(0, fault))?;
+        if let Index::Arena(_, arena) = &mut index {
+            **arena = self.budget.arenas.lock().pop().unwrap_or_default();
+        }
         self.set(&index, &Side::default())?;
         Ok(index)
     }
@@ -175,7 +181,12 @@ impl<'a> Charge<'a> {
     /// # Errors
     /// [`Error::Memory`].
     pub(super) fn trim(&self, index: Index, side: &mut Side) -> Result<Index, Error> {
-        let mut index = index.drop_keys();
+        let mut index = index.drop_keys(|mut arena| {
+            if arena.bytes() as u64 <= self.budget.limit / 64 {
+                arena.clear();
+                self.budget.arenas.lock().push(*arena);
+            }
+        });
         side.drop_keys();
         self.set(&index, side)?;
         let old = index.shrink(|count| {

@@ -12,12 +12,14 @@ use crate::batch::{FramePrefix, HEADER_LEN, read_varint, read_varlong};
 use crate::error::Error;
 use crate::io::{Region, Storage};
 use crate::log::{Addresses, LogSnapshot, SegmentInfo};
-use crate::map::{Extent, Keys};
+use crate::map::{BatchHead, Extent, Keys};
 use crate::segment::{Access, SegmentReader};
 use crate::transaction_log::{Key, decode_utf8};
 
 /// For an open file whose own buffer is not used, and so not allocated.
 const UNBUFFERED: Access = Access::Positioned { buffer_bytes: 0 };
+
+const STRIDE: u64 = 1 << 20;
 
 /// Mappings of a partition's segments, each made when it is first asked for.
 #[derive(Debug)]
@@ -27,6 +29,8 @@ pub(super) struct Mappings<'a> {
     addresses: &'a Addresses,
     /// None are kept where keys are not looked at again.
     kept: Vec<OnceLock<Region>>,
+    /// The rest of the segment from every multiple of [`STRIDE`], to resolve most addresses without a search.
+    strides: Vec<OnceLock<Region>>,
 }
 
 impl<'a> Mappings<'a> {
@@ -37,7 +41,9 @@ impl<'a> Mappings<'a> {
         are_kept: bool,
     ) -> Self {
         let kept = snapshot.segments.iter().filter(|_| are_kept).map(|_| OnceLock::new()).collect();
-        Self { storage, snapshot, addresses, kept }
+        let strides =
+            vec![OnceLock::new(); if are_kept { snapshot.bytes().div_ceil(STRIDE) as usize } else { 0 }];
+        Self { storage, snapshot, addresses, kept, strides }
     }
 
     /// An open segment with its bytes, as many as it had when it was listed.
@@ -51,6 +57,11 @@ impl<'a> Mappings<'a> {
         let reader = open(Access::Mapped)?;
         let region = reader.mapped().unwrap_or_else(|| Region::from(Vec::new()));
         let region = kept.map_or_else(|| region.clone(), |kept| kept.get_or_init(|| region.clone()).clone());
+        let start = self.addresses.start(number);
+        for stride in start.div_ceil(STRIDE)..(start + region.len() as u64).div_ceil(STRIDE) {
+            let Some(slot) = self.strides.get(stride as usize) else { break };
+            slot.get_or_init(|| region.slice((stride * STRIDE - start) as usize..));
+        }
         Ok((reader, region))
     }
 
@@ -67,6 +78,15 @@ impl Keys for Mappings<'_> {
     #[inline(always)]
     fn from(&self, address: u64) -> &[u8] {
         self.at(address)
+    }
+
+    #[inline(always)]
+    fn head(&self, address: u64) -> Option<&BatchHead> {
+        let (stride, at) = (self.strides.get((address / STRIDE) as usize)?, (address % STRIDE) as usize);
+        match stride.get().and_then(|bytes| bytes.get(at..at + size_of::<BatchHead>())) {
+            Some(head) => head.first_chunk(),
+            None => self.at(address).first_chunk(),
+        }
     }
 
     #[cold]

@@ -1,30 +1,56 @@
 //! The fast path for the two kinds of batches that coordinators write: one record, or only tombstones.
 //!
-//! Checking one batch after another mispredicts about twice per batch: at the end of the CRC loop and at the end of
-//! the topic loop. So a group of batches that fits the L1 cache is checked in three passes:
+//! Checking one batch after another waits for the CRC instruction's latency and mispredicts the end of the CRC loop.
+//! So a group of batches that fits the L1 cache is checked in three loops:
 //!
-//! 1. framing, offsets and keys, in log order;
-//! 2. checksums, ordered by batch size;
-//! 3. values, ordered by number of topics.
+//! 1. headers and offsets, in log order, which also sorts the batches into size classes;
+//! 2. for each class, the checksums of three batches at a time;
+//! 3. for each class, record framing, keys, hashes and values.
 //!
-//! The fast path reports no errors. It leaves whatever it does not accept to the slow path.
+//! The loops share the prefetching of the next group. They report no errors: whatever they do not accept is left to the
+//! slow path.
 
 use std::ops::{Range, RangeInclusive};
 
 use crate::batch::{
-    BatchFrame, CRC_START, Compression, HEADER_LEN, SingleRecord, has_valid_crc, read_varint, read_varlong,
-    short_varint, single_record_unverified,
+    BatchFrame, CRC_START, Compression, HEADER_LEN, LOG_OVERHEAD, SINGLE_BYTES_MAX, SINGLE_HEADER,
+    has_valid_crc, only_record, read_varint, read_varlong, short_varint, single_header_on,
 };
-use crate::hash::IdHasher;
+use crate::hash::{IdHasher, short_hash};
 use crate::machine::cpu::{Cpu, Work};
 use crate::machine::prefetch::{prefetch_ahead, prefetch_at};
 use crate::map::{Candidate, IdShape, Mark, Newest};
-use crate::transaction_log::{Value, peek_state, plain_state};
+use crate::transaction_log::{Value, is_common_tags, plain_state};
 
-/// Bytes after which a group ends. A batch has at least 72 bytes, so a group has fewer than [`GROUP`] batches.
-const GROUP_BYTES: usize = 24 << 10;
-const GROUP: usize = 512;
-const CLASSES: usize = 32;
+/// Bytes after which a group ends, and the prefetch distance.
+const GROUP_BYTES: usize = 14 << 10;
+/// Upper bounds for the batches and the bytes of a group.
+const BATCHES: usize = (GROUP_BYTES / HEADER_LEN).next_power_of_two();
+const SPAN: usize = (GROUP_BYTES + SINGLE_BYTES_MAX).next_power_of_two();
+/// The size class of a batch is the number of 32-byte blocks under its CRC, at most [`LARGE`].
+const CLASSES: usize = 16;
+const LARGE: usize = CLASSES - 1;
+
+/// Bytes before a group's first batch that the CRC may read as padding.
+const LEAD: usize = 16;
+/// The largest batch of [`common_record`].
+const COMMON_BYTES_MAX: usize = 1024;
+
+/// The bytes of a group. The size is fixed and has slack, so a position below [`SPAN`] plus a few one-byte lengths needs
+/// no bounds check. Lengths are checked against their batch after they were followed.
+type View = [u8; SPAN + size_of::<BatchView>()];
+/// The same for one batch.
+type BatchView = [u8; 2 * COMMON_BYTES_MAX];
+
+#[inline(always)]
+fn bytes<const N: usize>(view: &[u8], at: usize) -> &[u8; N] {
+    &view[at..at + N].as_chunks().0[0]
+}
+
+#[inline(always)]
+fn batch_size(view: &[u8], start: usize) -> usize {
+    LOG_OVERHEAD + u32::from_be_bytes(*bytes(view, start + 8)) as usize
+}
 
 /// Bytes of a segment, and where their records go.
 pub(super) struct Input<'a> {
@@ -35,68 +61,25 @@ pub(super) struct Input<'a> {
     pub(super) candidates: &'a mut Vec<Candidate>,
 }
 
-impl Input<'_> {
-    /// Adds a candidate if the key has version 0 and is exactly one id in valid UTF-8.
-    #[inline(always)]
-    fn push(&mut self, cpu: impl Cpu, key_at: usize, key_len: usize, at: usize, mark: Mark) -> Option<()> {
-        let (head, id) = self.window.get(key_at..)?.split_first_chunk()?;
-        let len = u32::from_be_bytes(*head) as usize;
-        if len + 4 != key_len {
-            return None;
-        }
-        let (hash, is_ascii) = self.hasher.hash_prefix(cpu, id, len);
-        if !is_ascii && !is_utf8(id, len) {
-            return None;
-        }
-        let newest = Newest::new(self.address + at as u64, mark);
-        self.candidates.push(Candidate {
-            hash,
-            newest,
-            id_at: key_at as u32 + 4,
-            id: IdShape::new(len, false),
-        });
-        Some(())
-    }
-}
-
-#[cold]
-fn is_utf8(bytes: &[u8], len: usize) -> bool {
-    bytes.get(..len).is_some_and(|id| str::from_utf8(id).is_ok())
-}
-
-/// Byte ranges sorted into classes, as one linked list per class.
+/// The positions of a group's batches, by size class.
 #[derive(Debug)]
-pub(super) struct ByClass {
-    /// The last item of each class. Items are numbered from 1.
-    heads: [u32; CLASSES],
-    /// Start, end, and the previous item of the class.
-    items: [[u32; 3]; GROUP],
+struct BySize {
+    counts: [usize; CLASSES],
+    /// The extra 32 keep the rows in different cache sets.
+    starts: [[u16; BATCHES + 32]; CLASSES],
 }
 
-impl Default for ByClass {
+/// Memory that is reused from group to group.
+#[derive(Debug)]
+pub(super) struct Scratch {
+    by_size: BySize,
+    /// A copy of the group, if the window does not have a whole [`View`] around it.
+    padded: View,
+}
+
+impl Default for Scratch {
     fn default() -> Self {
-        Self { heads: [0; CLASSES], items: [[0; 3]; GROUP] }
-    }
-}
-
-impl ByClass {
-    #[inline(always)]
-    fn push(&mut self, item: usize, class: usize, start: usize, len: usize) {
-        let previous = std::mem::replace(&mut self.heads[class % CLASSES], item as u32);
-        self.items[item % GROUP] = [start as u32, (start + len) as u32, previous];
-    }
-
-    /// Visits and removes all ranges, class by class.
-    #[inline(always)]
-    fn drain(&mut self, mut visit: impl FnMut(Range<usize>)) {
-        for head in &mut self.heads {
-            let mut item = std::mem::take(head);
-            while item != 0 {
-                let [start, end, previous] = self.items[item as usize % GROUP];
-                visit(start as usize..end as usize);
-                item = previous;
-            }
-        }
+        Self { by_size: BySize { counts: [0; _], starts: [[0; _]; _] }, padded: [0; _] }
     }
 }
 
@@ -107,7 +90,7 @@ pub(super) struct ReadGroup<'a> {
     pub(super) positions: Range<usize>,
     /// The permitted offsets, below `i64::MAX`. Gaps are counted from the start.
     pub(super) offsets: RangeInclusive<i64>,
-    pub(super) lists: &'a mut [ByClass; 2],
+    pub(super) scratch: &'a mut Scratch,
 }
 
 /// The result of [`ReadGroup`].
@@ -115,8 +98,8 @@ pub(super) struct ReadGroup<'a> {
 pub(super) struct Group {
     /// The position after the last batch.
     pub(super) end: usize,
-    /// A checksum or value is wrong. No candidate was added, and the counts do not apply.
-    pub(super) is_corrupt: bool,
+    /// The slow path must read these batches. No candidate was added, and the counts do not apply.
+    pub(super) is_rejected: bool,
     pub(super) batches: usize,
     pub(super) tombstones: u64,
     pub(super) odd_values: u64,
@@ -130,78 +113,256 @@ impl Work for ReadGroup<'_> {
 
     #[inline(always)]
     fn run<C: Cpu>(self, cpu: C) -> Group {
-        let Self { mut input, positions, offsets, lists: [batches, values] } = self;
-        let (window, first) = (input.window, input.candidates.len());
-        let until = positions.end.min(positions.start + GROUP_BYTES);
-        let mut group =
-            Group { end: positions.start, next_offsets: [*offsets.start(); 2], ..Group::default() };
-        while group.end < until {
-            let (at, expected) = (group.end, group.next_offsets[0]);
-            // The next group streams into the cache while this one is checked.
-            prefetch_ahead(window, at + GROUP_BYTES);
-            let Some(record) = single_record_unverified(&window[at..], cpu) else { break };
-            let SingleRecord { size, offset, key: (key_at, key_len), value } = record;
-            if offset < expected || offset > *offsets.end() {
-                break;
-            }
-            let item = group.batches + 1;
-            let mark = match value {
-                None => Mark::Tombstone,
-                Some((value_at, len)) => {
-                    let value = window.get(at + value_at..at + value_at + len);
-                    let Some((state, class)) = value.and_then(peek_state) else { break };
-                    values.push(item, class, at + value_at, len);
-                    Mark::State(state)
-                }
-            };
-            if input.push(cpu, at + key_at, key_len, at, mark).is_none() {
-                // The slow path validates this value.
-                let previous = values.items[item % GROUP][2];
-                values
-                    .heads
-                    .iter_mut()
-                    .filter(|head| **head == item as u32)
-                    .for_each(|head| *head = previous);
-                break;
-            }
-            batches.push(item, (size - CRC_START) / 16, at, size);
-            group.batches = item;
-            group.tombstones += u64::from(mark == Mark::Tombstone);
-            group.gaps += u64::from(offset != expected);
-            group.next_offsets = [offset + 1, expected];
-            group.end += size;
+        let Self { input, positions, offsets, scratch: Scratch { by_size, padded } } = self;
+        let rest = &input.window[positions.start..];
+        if single_header_on(rest, cpu).is_none() {
+            return Group::default();
         }
-        if group.batches == 0 {
-            return group;
+        let (view_at, len) = (positions.start.wrapping_sub(LEAD), rest.len().min(SPAN - LEAD));
+        let view = input.window.get(view_at..).and_then(<[u8]>::first_chunk).unwrap_or_else(|| {
+            padded[LEAD..][..len].copy_from_slice(&rest[..len]);
+            padded
+        });
+        let (until, first_offset) = (LEAD + positions.len(), *offsets.start());
+        let mut group = cpu.call(
+            #[inline(always)]
+            || find_batches(cpu, view, LEAD + len, until, first_offset, by_size),
+        );
+        group.end = group.end.wrapping_add(view_at);
+        group.is_rejected = group.next_offsets[0].wrapping_sub(1) > *offsets.end();
+
+        let first = input.candidates.len();
+        input.candidates.resize(first + group.batches, Candidate::default());
+        let mut candidates = &mut input.candidates[first..];
+        let (address, hasher) = (input.address.wrapping_add(view_at as u64), input.hasher);
+        let reader = Reader { view, view_at, address, hasher };
+        for (class, (starts, count)) in by_size.starts.iter_mut().zip(by_size.counts).enumerate() {
+            if count == 0 {
+                continue;
+            }
+            let (starts, slots) =
+                (&mut starts[..count], candidates.split_off_mut(..count).unwrap_or_default());
+            let left = cpu.call(
+                #[inline(always)]
+                || {
+                    group.is_rejected |= !reader.check_sums(cpu, class, starts);
+                    if class == LARGE { count } else { reader.common_batches(cpu, starts, slots) }
+                },
+            );
+            for (start, slot) in starts[..left].iter().zip(slots.iter_mut().rev()) {
+                match reader.any_batch(cpu, usize::from(*start), &mut group) {
+                    Some(candidate) => *slot = candidate,
+                    None => group.is_rejected = true,
+                }
+            }
         }
-        batches.drain(
-            #[inline(always)]
-            |batch| {
-                let mut line = batch.start + 256;
-                while line < batch.end {
-                    prefetch_at(window, line + GROUP_BYTES);
-                    line += 64;
-                }
-                group.is_corrupt |= !has_valid_crc(&window[batch], cpu);
-            },
-        );
-        values.drain(
-            #[inline(always)]
-            |value| {
-                let value = &window[value];
-                if plain_state(value).is_none() {
-                    match has_warnings(value) {
-                        Some(is_odd) => group.odd_values += u64::from(is_odd),
-                        None => group.is_corrupt = true,
-                    }
-                }
-            },
-        );
-        if group.is_corrupt {
+        if group.is_rejected {
             input.candidates.truncate(first);
         }
         group
     }
+}
+
+/// Checks the headers and offsets of the batches that start before `until` and end within `len` bytes.
+#[inline(always)]
+fn find_batches(
+    cpu: impl Cpu,
+    view: &View,
+    len: usize,
+    until: usize,
+    first_offset: i64,
+    by_size: &mut BySize,
+) -> Group {
+    let (mut start, mut gaps, mut previous) = (LEAD, 0, [first_offset - 1; 2]);
+    by_size.counts = [0; CLASSES];
+    while start < until && start < GROUP_BYTES {
+        prefetch_at(view, start + GROUP_BYTES);
+        let (offset, size) = (i64::from_be_bytes(*bytes(view, start)), batch_size(view, start));
+        if offset <= previous[0]
+            || !(HEADER_LEN..=SINGLE_BYTES_MAX).contains(&size)
+            || start + size > len
+            || !cpu.is_like(bytes(view, start), &SINGLE_HEADER.0, &SINGLE_HEADER.1)
+        {
+            break;
+        }
+        let class = ((size - CRC_START + 31) >> 5).min(LARGE);
+        by_size.starts[class][by_size.counts[class] % BATCHES] = start as u16;
+        by_size.counts[class] += 1;
+        gaps += u64::from(offset != previous[0] + 1);
+        (start, previous) = (start + size, [offset, previous[0]]);
+    }
+    let next_offsets = [previous[0].wrapping_add(1), previous[1] + 1];
+    Group { end: start, batches: by_size.counts.iter().sum(), gaps, next_offsets, ..Group::default() }
+}
+
+/// Turns batches with a valid header into candidates.
+#[derive(Clone, Copy)]
+struct Reader<'a> {
+    view: &'a View,
+    /// The position of the view in the window, and its address. Both wrap below zero.
+    view_at: usize,
+    address: u64,
+    hasher: &'a IdHasher,
+}
+
+impl Reader<'_> {
+    #[inline(always)]
+    fn batch_at(&self, start: u16) -> &BatchView {
+        bytes(self.view, usize::from(start) % SPAN)
+    }
+
+    /// Whether the batches of one size class have correct CRCs.
+    #[inline(always)]
+    fn check_sums(self, cpu: impl Cpu, blocks: usize, starts: &[u16]) -> bool {
+        let mut wrong = 0;
+        if blocks >= LARGE {
+            for &start in starts {
+                let batch = &self.view[start.into()..][..batch_size(self.view, start.into())];
+                (0..batch.len()).step_by(256).for_each(|line| prefetch_ahead(batch, GROUP_BYTES + 64 + line));
+                wrong |= u32::from(!has_valid_crc(batch, cpu));
+            }
+            return wrong == 0;
+        }
+        let message = |start: u16| {
+            let lead = self.batch_at(start - LEAD as u16);
+            prefetch_at(lead, LEAD + GROUP_BYTES + 64);
+            prefetch_at(lead, LEAD + GROUP_BYTES + 192);
+            if blocks > 7 {
+                prefetch_ahead(lead, LEAD + GROUP_BYTES + 256);
+            }
+            let padding = CRC_START.wrapping_sub(batch_size(lead, LEAD)) % 32;
+            (
+                (bytes(lead, LEAD + CRC_START - padding), padding),
+                u32::from_be_bytes(*bytes(lead, LEAD + CRC_START - 4)),
+            )
+        };
+        for three in starts.chunks(3) {
+            // A last, shorter chunk repeats a batch.
+            let (a, b, c) =
+                (message(three[0]), message(three[three.len() / 2]), message(three[three.len() - 1]));
+            let sums = cpu.crc32c_padded([a.0, b.0, c.0], blocks);
+            wrong |= (sums[0] ^ a.1) | (sums[1] ^ b.1) | (sums[2] ^ c.1);
+        }
+        wrong == 0
+    }
+
+    /// Fills `slots` from the front. Moves the batches that it does not accept to the front of `starts`, and returns
+    /// their number.
+    #[inline(always)]
+    fn common_batches(self, cpu: impl Cpu, starts: &mut [u16], slots: &mut [Candidate]) -> usize {
+        let Some(&keys) = self.hasher.short_keys() else { return starts.len() };
+        let mut left = 0;
+        for number in 0..starts.len() {
+            let (start, batch) = (starts[number], self.batch_at(starts[number]));
+            prefetch_at(batch, GROUP_BYTES + 128);
+            if let Some((id_len, value_at, end)) = common_record(batch)
+                && let (hash, true) = short_hash(cpu, &keys, bytes(batch, ID_AT), id_len)
+                && is_common_value(batch, value_at, end)
+            {
+                let address = self.address.wrapping_add(start.into());
+                let newest = Newest::with_status(address, batch[value_at + 16]);
+                let id_at = self.view_at.wrapping_add(usize::from(start) + ID_AT) as u32;
+                slots[number - left] = Candidate { hash, newest, id_at, id: IdShape::new(id_len, false) };
+            } else {
+                starts[left] = start;
+                left += 1;
+            }
+        }
+        left
+    }
+
+    /// Reads a batch with a long id, a wide transaction, a tombstone or anything else that is less common.
+    #[inline(always)]
+    fn any_batch(self, cpu: impl Cpu, start: usize, group: &mut Group) -> Option<Candidate> {
+        let batch = &self.view[start..][..batch_size(self.view, start)];
+        let ((key_at, key_len), value) = only_record(batch)?;
+        let address = self.address.wrapping_add(start as u64);
+        let newest = if let Some((at, len)) = value {
+            let value = &batch[at..at + len];
+            if plain_state(value).is_none() {
+                group.odd_values += u64::from(has_warnings(value)?);
+            }
+            Newest::with_status(address, value[16])
+        } else {
+            group.tombstones += 1;
+            Newest::new(address, Mark::Tombstone)
+        };
+        let (id_at, len) = (start + key_at + 4, id_len(batch, key_at, key_len)?);
+        candidate(cpu, self.hasher, &self.view[id_at..], self.view_at.wrapping_add(id_at), len, newest)
+    }
+}
+
+/// The position of the id in a common record.
+const ID_AT: usize = HEADER_LEN + 10;
+
+/// Checks the framing of the most common record: a length of two bytes, zero attributes and deltas, a key length of one
+/// byte, key version 0, a value and no headers. Returns the length of the id, and the start and end of the value.
+#[inline(always)]
+fn common_record(batch: &BatchView) -> Option<(usize, usize, usize)> {
+    let (end, id_len) = ((batch_size(batch, 0) - 1) % COMMON_BYTES_MAX, usize::from(batch[ID_AT - 1]));
+    // Varints stay zigzag-encoded: 2n for n bytes.
+    let record_len = (usize::from(batch[HEADER_LEN]) ^ 0x80) + (usize::from(batch[HEADER_LEN + 1]) << 7);
+    if id_len >= 60
+        || u64::from_be_bytes(*bytes(batch, HEADER_LEN + 2)) as usize != (id_len + 4) << 33 | id_len
+        || batch[HEADER_LEN] < 0x80
+        || record_len + 2 * (HEADER_LEN + 1) != 2 * end
+    {
+        return None;
+    }
+    let (value_len, value_at) = short_varint(batch, ID_AT + id_len)?;
+    (2 * value_at + value_len == 2 * end && batch[end] == 0).then_some((id_len, value_at, end))
+}
+
+/// [`plain_state`], with fewer instructions for version 1 with one-byte lengths and the common tags.
+#[inline(always)]
+fn is_common_value(batch: &BatchView, at: usize, end: usize) -> bool {
+    // A compact length is stored plus one.
+    let is_short = |length: u8| length.cast_signed() > 0;
+    if *bytes(batch, at) != [0, 1] || !(1..8).contains(&batch[at + 16]) || !is_short(batch[at + 17]) {
+        return plain_state(&batch[at..end]).is_some();
+    }
+    // The last byte that was read: the topic count, then each topic's count of tagged fields.
+    let mut last = at + 17;
+    for _ in 1..batch[last] {
+        let name = batch[last + 1];
+        let ids = batch[last + 1 + usize::from(name)];
+        last += usize::from(name) + 4 * usize::from(ids);
+        if !is_short(name) || !is_short(ids) || last - 2 >= COMMON_BYTES_MAX || batch[last - 2] != 0 {
+            return false;
+        }
+        last -= 2;
+    }
+    is_common_tags(*bytes(batch, (end - 16) % COMMON_BYTES_MAX), end.wrapping_sub(last + 17))
+}
+
+/// The length of the id in a key that has version 0 and nothing after the id.
+#[inline(always)]
+fn id_len(bytes: &[u8], key_at: usize, key_len: usize) -> Option<usize> {
+    let len = u32::from_be_bytes(*bytes.get(key_at..key_at + 4)?.first_chunk()?) as usize;
+    (len + 4 == key_len).then_some(len)
+}
+
+/// The candidate for the id at the front of `bytes`, which is at `at` in the window. `None` for invalid UTF-8.
+#[inline(always)]
+fn candidate(
+    cpu: impl Cpu,
+    hasher: &IdHasher,
+    bytes: &[u8],
+    at: usize,
+    len: usize,
+    newest: Newest,
+) -> Option<Candidate> {
+    #[cold]
+    fn is_utf8(bytes: &[u8], len: usize) -> bool {
+        str::from_utf8(&bytes[..len]).is_ok()
+    }
+    let (hash, is_ascii) = hasher.hash_prefix(cpu, bytes, len);
+    (is_ascii || is_utf8(bytes, len)).then_some(Candidate {
+        hash,
+        newest,
+        id_at: at as u32,
+        id: IdShape::new(len, false),
+    })
 }
 
 /// Validates an uncommon value with the full parser. `None` if it is invalid.
@@ -226,7 +387,7 @@ impl Work for ReadTombstones<'_> {
     #[inline(always)]
     fn run<C: Cpu>(mut self, cpu: C) -> bool {
         let first = self.input.candidates.len();
-        let is_read = self.frame.compression() == Ok(Compression::None) && self.read(cpu).is_some();
+        let is_read = self.frame.compression() == Ok(Compression::None) && self.records(cpu).is_some();
         if !is_read {
             self.input.candidates.truncate(first);
         }
@@ -236,12 +397,12 @@ impl Work for ReadTombstones<'_> {
 
 impl ReadTombstones<'_> {
     #[inline(always)]
-    fn read(&mut self, cpu: impl Cpu) -> Option<()> {
+    fn records(&mut self, cpu: impl Cpu) -> Option<()> {
         let bytes = self.input.window.get(..self.at + self.frame.size())?;
         let last_delta = self.frame.last_offset().0.checked_sub(self.frame.base_offset().0)?;
         let (mut at, mut next_delta) = (self.at + HEADER_LEN, 0);
         for _ in 0..self.frame.records_count() {
-            prefetch_at(bytes, at + GROUP_BYTES);
+            prefetch_at(bytes, at + self.frame.size());
             let (record_len, body_at) = short_varint(bytes, at)?;
             // Any attributes and timestamp delta are valid.
             let mut rest = bytes.get(body_at + 1..)?;
@@ -256,7 +417,9 @@ impl ReadTombstones<'_> {
             {
                 return None;
             }
-            self.input.push(cpu, key_at, key_len / 2, at - HEADER_LEN, Mark::BatchedTombstone)?;
+            let newest = Newest::new(self.input.address + (at - HEADER_LEN) as u64, Mark::BatchedTombstone);
+            let (id, len) = (self.input.window.get(key_at + 4..)?, id_len(bytes, key_at, key_len / 2)?);
+            self.input.candidates.push(candidate(cpu, self.input.hasher, id, key_at + 4, len, newest)?);
             (at, next_delta) = (end, delta + 1);
         }
         (at == bytes.len()).then_some(())
@@ -277,10 +440,11 @@ mod tests {
     /// The id and mark of each record, the size of the batch, and whether a value has warnings.
     type Parsed = (Vec<(Vec<u8>, Mark)>, usize, bool);
 
-    fn fast_path(hasher: &IdHasher, lists: &mut [ByClass; 2], window: &[u8]) -> Option<Parsed> {
+    fn fast_path(hasher: &IdHasher, scratch: &mut Scratch, window: &[u8]) -> Option<Parsed> {
         let mut candidates = Vec::new();
         let input = Input { window, address: 0, hasher, candidates: &mut candidates };
-        let group = hasher.cpu().run(ReadGroup { input, positions: 0..1, offsets: 0..=i64::MAX - 1, lists });
+        let group =
+            hasher.cpu().run(ReadGroup { input, positions: 0..1, offsets: 0..=i64::MAX - 1, scratch });
         let mut size = group.end;
         if candidates.is_empty() {
             let frame = &BatchFrame::parse(window).ok()?.0;
@@ -291,6 +455,7 @@ mod tests {
             assert_eq!(group.next_offsets, [i64::from_be_bytes(*window.first_chunk()?) + 1, 0]);
         }
         let ids = IdBytes { window, extra: &[] };
+        assert!(candidates.iter().all(|found| found.hash == hasher.hash(ids.id(found))));
         let records = candidates.iter().map(|found| (ids.id(found).to_vec(), found.newest.mark()));
         Some((records.collect(), size, group.odd_values > 0))
     }
@@ -389,11 +554,11 @@ mod tests {
     /// Returns whether the fast path accepts a batch. If so, it must agree with the slow path.
     fn oracle() -> impl FnMut(&[u8]) -> bool {
         let hashers: Vec<_> = CpuKind::all().into_iter().map(|cpu| IdHasher::new(false, cpu)).collect();
-        let mut lists = Default::default();
+        let mut scratch = Scratch::default();
         move |bytes| {
-            let found = fast_path(&hashers[0], &mut lists, bytes);
+            let found = fast_path(&hashers[0], &mut scratch, bytes);
             assert!(found.is_none() || found == slow_path(bytes), "{found:?}: {bytes:02x?}");
-            assert!(hashers[1..].iter().all(|hasher| fast_path(hasher, &mut lists, bytes) == found));
+            assert!(hashers[1..].iter().all(|hasher| fast_path(hasher, &mut scratch, bytes) == found));
             found.is_some()
         }
     }

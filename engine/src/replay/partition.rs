@@ -35,8 +35,6 @@ pub(super) const MAPPED_SEGMENTS_MAX: usize = 256;
 const MAPPED_IN_ALL_MAX: usize = 30_000;
 /// Bytes of a log for which the table has room for one id at first.
 const BYTES_PER_ROOM: u64 = 8 << 10;
-/// Bytes that are scanned before they are applied, so that their ids are still in the L2 cache.
-const SLICE_BYTES: u64 = 192 << 10;
 /// Largest offset index that is read for hints; Kafka's default size is 10 MiB.
 const INDEX_BYTES_MAX: usize = 64 << 20;
 /// How many times as many ids as there are a table makes room for at most.
@@ -346,10 +344,7 @@ impl<'a> Run<'a> {
                 }
             }
             let begun = Instant::now();
-            // The next chunk waits for the end of this scan, so it is split only if no other worker can be waiting.
-            let is_alone = chunk.until == ground.len || self.workers.load(Ordering::Relaxed) == 1;
-            let until = if is_alone { chunk.until.min(from + SLICE_BYTES) } else { chunk.until };
-            let (window, end, stop) = source.scan(&ground, worker, from, until)?;
+            let (window, end, stop) = source.scan(&ground, worker, from, chunk.until)?;
             add_nanos(&self.scan_nanos, begun);
 
             let mut state = self.await_turn(self.state.lock(), chunk);
@@ -439,6 +434,10 @@ impl<'a> Run<'a> {
     /// Ids that there will probably be in the end, from how their number grew over the part of the log that was walked.
     fn expected(&self, ids: usize) -> usize {
         let walked = self.walked.load(Ordering::Relaxed);
+        // With several records per id, doubling costs little next to the scan, and a guess is usually too high.
+        if walked / 512 > ids as u64 {
+            return 0;
+        }
         let half = self.course_of_ids.lock().iter().rfind(|(at, _)| *at <= walked / 2).copied();
         let Some((half_at, half_ids)) = half.filter(|(at, _)| *at > 0) else { return 0 };
         // The second half brought fewer new ids than the first where many come again. That goes on.

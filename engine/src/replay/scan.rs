@@ -5,13 +5,13 @@ use std::ops::Range;
 use std::path::Path;
 
 use super::damage::Fault;
-use super::fast_path::{ByClass, Group, Input, ReadGroup, ReadTombstones};
+use super::fast_path::{Group, Input, ReadGroup, ReadTombstones, Scratch};
 use super::stats::{PartitionStats, Skipped, SkippedPlace, UnknownKind, UnknownRecord};
 use crate::batch::{Batch, BatchFrame, Compression, Decompressor, FramePrefix, HEADER_LEN, Limits, Record};
 use crate::error::Reason;
 use crate::hash::IdHasher;
 use crate::machine::cpu::CpuKind;
-use crate::map::{Candidate, IdBytes, IdShape, Mark, Newest, Side, SideRecord};
+use crate::map::{Candidate, IdBytes, IdShape, Mark, MergeRecent, Newest, RecentIds, Side, SideRecord};
 use crate::transaction_log::{Key, Value, decode_utf8};
 use crate::types::Offset;
 
@@ -109,7 +109,8 @@ pub(super) struct Scan<'a> {
     extra: Vec<u8>,
     side: Vec<SideBatch>,
     tombstone_batches: Vec<u64>,
-    lists: [ByClass; 2],
+    scratch: Box<Scratch>,
+    recent: Box<RecentIds>,
     pub(super) stats: PartitionStats,
     pub(super) course: Course,
     decompressor: Decompressor,
@@ -125,7 +126,8 @@ impl<'a> Scan<'a> {
             extra: Vec::new(),
             side: Vec::new(),
             tombstone_batches: Vec::new(),
-            lists: Default::default(),
+            scratch: Box::default(),
+            recent: Box::default(),
             stats: PartitionStats::default(),
             course: Course::from(Offset(0)),
             decompressor: Decompressor::new(),
@@ -183,9 +185,9 @@ impl<'a> Scan<'a> {
         while at < until {
             // The slow path takes the first batch, so that the start of the next gap is known.
             let Course { expected, end, .. } = self.course;
-            if at >= slow_until && end == Some(expected) && expected >= ground.log_start {
+            if at >= slow_until && end == Some(expected) && expected >= ground.log_start.max(Offset(0)) {
                 let group = self.group(ground, window, window_at, at..until);
-                if group.is_corrupt {
+                if group.is_rejected {
                     slow_until = group.end;
                 } else if group.batches > 0 {
                     at = group.end;
@@ -211,13 +213,15 @@ impl<'a> Scan<'a> {
         window_at: u64,
         positions: Range<usize>,
     ) -> Group {
-        let Self { hasher, candidates, stats, course, lists, .. } = self;
+        let Self { hasher, candidates, stats, course, scratch, recent, .. } = self;
+        let first = candidates.len();
         let input = Input { window, address: ground.address + window_at, hasher, candidates };
         let offsets = course.expected.0..=ground.base_offset.0.saturating_add(1 << 31) - 1;
-        let group = self.rules.cpu.run(ReadGroup { input, positions, offsets, lists });
-        if group.batches > 0 && !group.is_corrupt {
+        let group = self.rules.cpu.run(ReadGroup { input, positions, offsets, scratch });
+        if group.batches > 0 && !group.is_rejected {
             let ([expected, expected_before], batches) =
                 (group.next_offsets.map(Offset), group.batches as u64);
+            self.rules.cpu.run(MergeRecent { recent, window, candidates, first });
             stats.batches += batches;
             stats.records += batches;
             stats.tombstones += group.tombstones;

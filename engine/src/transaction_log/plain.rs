@@ -3,16 +3,6 @@
 use super::state::TransactionState;
 use crate::batch::short_varint;
 
-/// The state of a value of a known version, and a number that is equal for values with equally many topics. The rest
-/// of the value is not validated.
-#[inline(always)]
-pub(crate) fn peek_state(value: &[u8]) -> Option<(TransactionState, usize)> {
-    let head = value.first_chunk::<21>()?;
-    let state = TransactionState::from_code(head[16].cast_signed())?;
-    let version = usize::from(u16::from_be_bytes([head[0], head[1]]));
-    (version <= 1).then(|| (state, usize::from(head[20 - 3 * version])))
-}
-
 /// The state of a well-formed value with no unknown tags and nothing that [`Value`](super::Value) would warn about.
 /// `None` only means that the slow path must decide.
 #[inline(always)]
@@ -82,7 +72,7 @@ fn compact_length(value: &[u8], at: usize) -> Option<(usize, usize)> {
 /// previous producer id (tag 0), and with or without client transaction version 2 (tag 2). They alternate unpredictably,
 /// so their length selects a pattern instead of a branch.
 #[inline(always)]
-fn is_common_tags(end: [u8; 16], len: usize) -> bool {
+pub(crate) fn is_common_tags(end: [u8; 16], len: usize) -> bool {
     /// Mask and expected bits. The default matches nothing.
     static PATTERNS: [(u128, u128); 16] = {
         let mut patterns = [(0, 1); 16];

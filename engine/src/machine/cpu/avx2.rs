@@ -4,10 +4,10 @@
 use std::arch::x86_64::*;
 use std::mem::transmute;
 
-use super::ops::{BLOCK, Cpu, Work, prefix_mask};
-use crate::machine::crc;
+use super::ops::{BLOCK, Cpu, prefix_mask};
+use crate::machine::crc::{self, Padded};
 
-/// Proof that the CPU has the features that [`Avx2::run`] enables.
+/// Proof that the CPU has the features that [`Avx2::call`] enables.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Avx2(());
 
@@ -22,15 +22,6 @@ impl Avx2 {
             && is_x86_feature_detected!("bmi1")
             && is_x86_feature_detected!("bmi2");
         is_supported.then_some(Self(()))
-    }
-
-    pub(super) fn run<W: Work>(self, work: W) -> W::Output {
-        #[target_feature(enable = "avx2,pclmulqdq,sse4.2,popcnt,lzcnt,movbe,bmi1,bmi2")]
-        fn enabled<W: Work>(cpu: Avx2, work: W) -> W::Output {
-            work.run(cpu)
-        }
-        // SAFETY: `detect` found every feature before it created `self`.
-        unsafe { enabled(self, work) }
     }
 }
 
@@ -47,10 +38,26 @@ fn load_words(words: &[u64; 8]) -> [__m256i; 2] {
 }
 
 impl Cpu for Avx2 {
+    #[inline(never)]
+    fn call<T>(self, inner: impl FnOnce() -> T) -> T {
+        #[target_feature(enable = "avx2,pclmulqdq,sse4.2,popcnt,lzcnt,movbe,bmi1,bmi2")]
+        fn enabled<T>(inner: impl FnOnce() -> T) -> T {
+            inner()
+        }
+        // SAFETY: `detect` found every feature before it created `self`.
+        unsafe { enabled(inner) }
+    }
+
     #[inline(always)]
     fn crc32c(self, bytes: &[u8]) -> u32 {
         // SAFETY: `self` proves SSE4.2.
         unsafe { crc::scalar::inlined(bytes) }
+    }
+
+    #[inline(always)]
+    fn crc32c_padded(self, messages: [Padded<'_>; 3], blocks: usize) -> [u32; 3] {
+        // SAFETY: `self` proves SSE4.2.
+        unsafe { crc::scalar::padded(messages, blocks) }
     }
 
     #[inline(always)]
@@ -80,6 +87,23 @@ impl Cpu for Avx2 {
                 _mm_xor_si128(_mm_clmulepi64_si128::<1>(c, c), _mm_clmulepi64_si128::<1>(d, d)),
             );
             (sum ^ transmute::<__m128i, u128>(products), is_ascii)
+        }
+    }
+
+    #[inline(always)]
+    fn nh32(self, block: &[u8; BLOCK], len: usize, keys: &[u64; 8]) -> (u64, bool) {
+        let (block, mask, keys) = (load(block), load(prefix_mask(len)), load_words(keys));
+        // SAFETY: `self` proves AVX2.
+        unsafe {
+            let (low, high) = (_mm256_and_si256(block[0], mask[0]), _mm256_and_si256(block[1], mask[1]));
+            let is_ascii = _mm256_movemask_epi8(_mm256_or_si256(low, high)) == 0;
+            let (low, high) = (_mm256_add_epi32(low, keys[0]), _mm256_add_epi32(high, keys[1]));
+            let four = _mm256_add_epi64(
+                _mm256_mul_epu32(low, _mm256_srli_epi64::<32>(low)),
+                _mm256_mul_epu32(high, _mm256_srli_epi64::<32>(high)),
+            );
+            let two = _mm_add_epi64(_mm256_castsi256_si128(four), _mm256_extracti128_si256::<1>(four));
+            (_mm_cvtsi128_si64(_mm_add_epi64(two, _mm_unpackhi_epi64(two, two))).cast_unsigned(), is_ascii)
         }
     }
 

@@ -5,10 +5,10 @@ use std::arch::x86_64::*;
 use std::mem::transmute;
 
 use super::avx2::Avx2;
-use super::ops::{BLOCK, Cpu, Work};
+use super::ops::{BLOCK, Cpu};
 use crate::machine::crc;
 
-/// Proof that the CPU has the features that [`Avx512::run`] enables.
+/// Proof that the CPU has the features that [`Avx512::call`] enables.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Avx512(());
 
@@ -21,16 +21,6 @@ impl Avx512 {
             && is_x86_feature_detected!("avx512vl")
             && is_x86_feature_detected!("vpclmulqdq");
         is_supported.then_some(Self(()))
-    }
-
-    pub(super) fn run<W: Work>(self, work: W) -> W::Output {
-        #[target_feature(enable = "avx512f,avx512bw,avx512dq,avx512vl,vpclmulqdq")]
-        #[target_feature(enable = "sse4.2,popcnt,lzcnt,movbe,bmi1,bmi2")]
-        fn enabled<W: Work>(cpu: Avx512, work: W) -> W::Output {
-            work.run(cpu)
-        }
-        // SAFETY: `detect` found every feature before it created `self`.
-        unsafe { enabled(self, work) }
     }
 }
 
@@ -47,6 +37,17 @@ fn load_words(words: &[u64; 8]) -> __m512i {
 }
 
 impl Cpu for Avx512 {
+    #[inline(never)]
+    fn call<T>(self, inner: impl FnOnce() -> T) -> T {
+        #[target_feature(enable = "avx512f,avx512bw,avx512dq,avx512vl,vpclmulqdq")]
+        #[target_feature(enable = "sse4.2,popcnt,lzcnt,movbe,bmi1,bmi2")]
+        fn enabled<T>(inner: impl FnOnce() -> T) -> T {
+            inner()
+        }
+        // SAFETY: `detect` found every feature before it created `self`.
+        unsafe { enabled(inner) }
+    }
+
     #[inline(always)]
     fn crc32c(self, bytes: &[u8]) -> u32 {
         // SAFETY: `self` proves every feature of the kernel.
@@ -69,6 +70,17 @@ impl Cpu for Avx512 {
             let two = _mm256_xor_si256(_mm512_castsi512_si256(four), _mm512_extracti64x4_epi64::<1>(four));
             let one = _mm_xor_si128(_mm256_castsi256_si128(two), _mm256_extracti128_si256::<1>(two));
             (sum ^ transmute::<__m128i, u128>(one), _mm512_movepi8_mask(block) == 0)
+        }
+    }
+
+    #[inline(always)]
+    fn nh32(self, block: &[u8; BLOCK], len: usize, keys: &[u64; 8]) -> (u64, bool) {
+        // SAFETY: `self` proves AVX-512BW and BMI2.
+        unsafe {
+            let block = _mm512_maskz_mov_epi8(_bzhi_u64(u64::MAX, len.min(BLOCK) as u32), load(block));
+            let factors = _mm512_add_epi32(block, load_words(keys));
+            let sum = _mm512_reduce_add_epi64(_mm512_mul_epu32(factors, _mm512_srli_epi64::<32>(factors)));
+            (sum.cast_unsigned(), _mm512_movepi8_mask(block) == 0)
         }
     }
 

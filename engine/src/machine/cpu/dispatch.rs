@@ -5,7 +5,7 @@ use std::str::FromStr;
 
 #[cfg(target_arch = "aarch64")]
 use super::neon::Neon;
-use super::ops::Work;
+use super::ops::{Cpu, Work};
 use super::portable::Portable;
 #[cfg(target_arch = "x86_64")]
 use super::{avx2::Avx2, avx512::Avx512};
@@ -131,14 +131,20 @@ impl CpuKind {
     /// Runs the version of `work` that was compiled for this path.
     #[inline]
     pub(crate) fn run<W: Work>(self, work: W) -> W::Output {
+        fn on<W: Work>(cpu: impl Cpu, work: W) -> W::Output {
+            cpu.call(
+                #[inline(always)]
+                || work.run(cpu),
+            )
+        }
         match self {
             #[cfg(target_arch = "x86_64")]
-            Self::Avx512(cpu) => cpu.run(work),
+            Self::Avx512(cpu) => on(cpu, work),
             #[cfg(target_arch = "x86_64")]
-            Self::Avx2(cpu) => cpu.run(work),
+            Self::Avx2(cpu) => on(cpu, work),
             #[cfg(target_arch = "aarch64")]
-            Self::Neon(cpu) => cpu.run(work),
-            Self::Portable(cpu) => work.run(cpu),
+            Self::Neon(cpu) => on(cpu, work),
+            Self::Portable(cpu) => on(cpu, work),
         }
     }
 }

@@ -17,5 +17,5 @@ mod tests;
 
 pub(crate) use dispatch::CpuKind;
 pub use dispatch::{CpuPath, ParseCpuPathError};
-pub(crate) use ops::{BLOCK, Cpu, Work, padded_block, words};
+pub(crate) use ops::{BLOCK, Cpu, Work, padded_block, prefix_mask, words};
 pub(crate) use portable::is_like;

@@ -5,25 +5,16 @@ use std::arch::aarch64::*;
 use std::arch::is_aarch64_feature_detected;
 use std::mem::transmute;
 
-use super::ops::{BLOCK, Cpu, Work, prefix_mask};
-use crate::machine::crc;
+use super::ops::{BLOCK, Cpu, prefix_mask};
+use crate::machine::crc::{self, Padded};
 
-/// Proof that the CPU has the features that [`Neon::run`] enables. Rust's `aes` feature includes PMULL.
+/// Proof that the CPU has the features that [`Neon::call`] enables. Rust's `aes` feature includes PMULL.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Neon(());
 
 impl Neon {
     pub(super) fn detect() -> Option<Self> {
         (is_aarch64_feature_detected!("crc") && is_aarch64_feature_detected!("aes")).then_some(Self(()))
-    }
-
-    pub(super) fn run<W: Work>(self, work: W) -> W::Output {
-        #[target_feature(enable = "neon,crc,aes")]
-        fn enabled<W: Work>(cpu: Neon, work: W) -> W::Output {
-            work.run(cpu)
-        }
-        // SAFETY: `detect` found both extensions before it created `self`, and NEON is part of the baseline.
-        unsafe { enabled(self, work) }
     }
 }
 
@@ -40,10 +31,26 @@ fn load_words(words: &[u64; 8]) -> [uint32x4_t; 4] {
 }
 
 impl Cpu for Neon {
+    #[inline(never)]
+    fn call<T>(self, inner: impl FnOnce() -> T) -> T {
+        #[target_feature(enable = "neon,crc,aes")]
+        fn enabled<T>(inner: impl FnOnce() -> T) -> T {
+            inner()
+        }
+        // SAFETY: `detect` found both extensions before it created `self`, and NEON is part of the baseline.
+        unsafe { enabled(inner) }
+    }
+
     #[inline(always)]
     fn crc32c(self, bytes: &[u8]) -> u32 {
         // SAFETY: `self` proves the CRC extension.
         unsafe { crc::scalar::inlined(bytes) }
+    }
+
+    #[inline(always)]
+    fn crc32c_padded(self, messages: [Padded<'_>; 3], blocks: usize) -> [u32; 3] {
+        // SAFETY: `self` proves the CRC extension.
+        unsafe { crc::scalar::padded(messages, blocks) }
     }
 
     #[inline(always)]
@@ -72,6 +79,22 @@ impl Cpu for Neon {
                 all = vorrq_u8(all, bytes);
             }
             (sum, vmaxvq_u8(all) < 0x80)
+        }
+    }
+
+    #[inline(always)]
+    fn nh32(self, block: &[u8; BLOCK], len: usize, keys: &[u64; 8]) -> (u64, bool) {
+        let (block, mask, keys) = (load(block), load(prefix_mask(len)), load_words(keys));
+        // SAFETY: NEON is part of the baseline.
+        unsafe {
+            let (mut sums, mut all) = (vdupq_n_u64(0), vdupq_n_u8(0));
+            for at in 0..4 {
+                let bytes = vandq_u8(block[at], mask[at]);
+                let factors = vreinterpretq_u64_u32(vaddq_u32(vreinterpretq_u32_u8(bytes), keys[at]));
+                sums = vmlal_u32(sums, vmovn_u64(factors), vshrn_n_u64::<32>(factors));
+                all = vorrq_u8(all, bytes);
+            }
+            (vaddvq_u64(sums), vmaxvq_u8(all) < 0x80)
         }
     }
 

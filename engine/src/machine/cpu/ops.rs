@@ -1,5 +1,7 @@
 //! The operations that each CPU path implements.
 
+use crate::machine::crc::Padded;
+
 /// A loop that is compiled for every CPU path. `run` and everything in its inner loop must be `#[inline(always)]`:
 /// only inlined code gets the path's instructions.
 pub(crate) trait Work {
@@ -13,8 +15,23 @@ pub(crate) const BLOCK: usize = 64;
 
 /// A CPU path. A value of the type proves that the CPU supports it. A `len` above [`BLOCK`] means the whole block.
 pub(crate) trait Cpu: Copy {
+    /// Runs `inner`, which must be `#[inline(always)]`, in a function of its own that is compiled for this path. A loop
+    /// in it gets all registers.
+    fn call<T>(self, inner: impl FnOnce() -> T) -> T;
+
     /// CRC-32C of `bytes`.
     fn crc32c(self, bytes: &[u8]) -> u32;
+
+    /// CRC-32C of three messages that each end after `blocks` 32-byte blocks, 1 to 16. The branches depend
+    /// only on the number of blocks, so a caller can make them predictable by sorting its input.
+    #[inline(always)]
+    fn crc32c_padded(self, messages: [Padded<'_>; 3], blocks: usize) -> [u32; 3] {
+        let mut sums = [0; 3];
+        for (sum, (bytes, padding)) in sums.iter_mut().zip(messages) {
+            *sum = self.crc32c(&bytes[padding..32 * blocks]);
+        }
+        sums
+    }
 
     /// Whether `bytes` has the bits of `expected` where `mask` is set.
     fn is_like(self, bytes: &[u8; BLOCK], expected: &[u8; BLOCK], mask: &[u8; BLOCK]) -> bool;
@@ -25,6 +42,18 @@ pub(crate) trait Cpu: Copy {
     /// `sum`. Vector paths use carry-less arithmetic (CLNH), the portable path integers. With random keys, the results
     /// for two different blocks have any given difference with probability at most 2⁻⁶⁴.
     fn nh(self, sum: u128, block: &[u8; BLOCK], len: usize, keys: &[u64; 8]) -> (u128, bool);
+
+    /// A cheaper NH hash, the same on every path: it multiplies the 32-bit halves of each word, after adding the halves
+    /// of its key. The bound is 2⁻³².
+    #[inline(always)]
+    fn nh32(self, block: &[u8; BLOCK], len: usize, keys: &[u64; 8]) -> (u64, bool) {
+        let (mut sum, mut all) = (0_u64, 0);
+        for (word, key) in words(block, len).into_iter().zip(keys) {
+            let half = |shift: u32| u64::from(((word >> shift) as u32).wrapping_add((key >> shift) as u32));
+            (sum, all) = (sum.wrapping_add(half(0) * half(32)), all | word);
+        }
+        (sum, all & 0x8080_8080_8080_8080 == 0)
+    }
 
     /// Searches the low 32 bits of eight words. Returns two bit sets: the words that equal `value` under `mask`, and
     /// the words whose low 32 bits are zero.
@@ -48,7 +77,7 @@ pub(crate) trait Cpu: Copy {
 
 /// A block with 0xff in its first `len` bytes and zero in the others.
 #[inline(always)]
-pub(super) fn prefix_mask(len: usize) -> &'static [u8; BLOCK] {
+pub(crate) fn prefix_mask(len: usize) -> &'static [u8; BLOCK] {
     static EDGE: [[u8; BLOCK]; 2] = [[0xff; BLOCK], [0; BLOCK]];
     EDGE.as_flattened()[BLOCK - len.min(BLOCK)..].first_chunk().unwrap_or(&EDGE[0])
 }

@@ -7,6 +7,11 @@ use crate::machine::crc::Crc;
 pub(crate) struct Portable(pub(super) Crc);
 
 impl Cpu for Portable {
+    #[inline(never)]
+    fn call<T>(self, inner: impl FnOnce() -> T) -> T {
+        inner()
+    }
+
     #[inline(always)]
     fn crc32c(self, bytes: &[u8]) -> u32 {
         self.0.of(bytes)

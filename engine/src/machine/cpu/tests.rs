@@ -17,6 +17,13 @@ fn nh(path: CpuPath, sum: u128, bytes: &[u8], keys: &[u64; 8]) -> u128 {
     })
 }
 
+fn nh32(bytes: &[u8], keys: &[u64; 8]) -> u64 {
+    let byte = |at: usize| u32::from(bytes.get(at).copied().unwrap_or(0));
+    let half = |number: usize| (0..4).map(|at| byte(4 * number + at) << (8 * at)).sum::<u32>();
+    let factor = |at: usize| u64::from(half(at).wrapping_add((keys[at / 2] >> (at % 2 * 32)) as u32));
+    (0..8).map(|pair| factor(2 * pair) * factor(2 * pair + 1)).fold(0, u64::wrapping_add)
+}
+
 struct CheckBytes(CpuPath);
 
 impl Work for CheckBytes {
@@ -24,9 +31,14 @@ impl Work for CheckBytes {
 
     fn run<C: Cpu>(self, cpu: C) {
         let keys = std::array::from_fn(|key| 0x9e37_79b9_7f4a_7c15_u64.wrapping_mul(key as u64 + 1));
-        let one: Vec<u8> = (0..330).map(|at| (at * 29 + 3) as u8 & 0x7f).collect();
+        let one: Vec<u8> = (0..530).map(|at| (at * 29 + 3) as u8 & 0x7f).collect();
         for len in (0..=260_usize).filter(|len| !cfg!(miri) || [0, 9, 40, 64, 65, 257].contains(len)) {
             assert_eq!(cpu.crc32c(&one[..len]), crc32c::crc32c(&one[..len]), "{len} bytes");
+            let (three, blocks) =
+                ([0, 5, 18].map(|at| (one[at..].first_chunk().unwrap(), (len + at) % 32)), 1 + len / 17);
+            let expected =
+                three.map(|(bytes, padding): (&[u8; 512], _)| crc32c::crc32c(&bytes[padding..32 * blocks]));
+            assert_eq!(cpu.crc32c_padded(three, blocks), expected, "{blocks} blocks");
             for changed in [0, len / 2, len.saturating_sub(1), len, 63] {
                 let what = format!("{}, {len} bytes, byte {changed} changed", self.0);
                 let mut other = one.clone();
@@ -38,6 +50,7 @@ impl Work for CheckBytes {
                 let mask = std::array::from_fn(|at| if at < len { 0x80 } else { 0x7f });
                 let is_like = cpu.is_like(one.first_chunk().unwrap(), block, &mask);
                 assert_eq!(is_like, changed >= bytes.len(), "{what}");
+                assert_eq!(cpu.nh32(block, len, &keys), (nh32(bytes, &keys), bytes.is_ascii()), "{what}");
                 let expected = (nh(self.0, 77, bytes, &keys), bytes.is_ascii());
                 assert_eq!(cpu.nh(77, block, len, &keys), expected, "{what}");
             }
