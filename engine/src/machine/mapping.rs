@@ -254,9 +254,3 @@ pub(crate) fn borrowed_bytes() -> io::Error {
         "bytes that were lent out as a region cannot be overwritten or truncated; replace the file instead";
     io::Error::new(io::ErrorKind::InvalidInput, reason)
 }
-
-/// Maps a whole file without a lease, to query its pages. The caller must not read the bytes.
-pub(super) fn map(file: &File) -> io::Result<memmap2::Mmap> {
-    // SAFETY: the mapping is read-only, and only its addresses are used.
-    unsafe { memmap2::Mmap::map(file) }
-}

@@ -7,12 +7,15 @@ use std::path::{Path, PathBuf};
 const RESERVE_MIN: u64 = 128 << 20;
 
 /// Bytes that the maps of a load may take if the process is not to be killed for it: the limit of its control group,
-/// or of one around it, less a reserve of an eighth, at least 128 MiB. `None` where there is no limit, or none that can
+/// or of one around it, less a reserve of an eighth, at least 128 MiB and at most half. `None` where there is no limit, or none that can
 /// be read.
 pub fn memory_limit() -> Option<u64> {
     let groups = fs::read_to_string("/proc/self/cgroup").ok()?;
-    group_limit(&groups, Path::new("/sys/fs/cgroup"))
-        .map(|limit| limit - (limit / 8).max(RESERVE_MIN).min(limit))
+    group_limit(&groups, Path::new("/sys/fs/cgroup")).map(without_reserve)
+}
+
+fn without_reserve(limit: u64) -> u64 {
+    limit - (limit / 8).max(RESERVE_MIN).min(limit / 2)
 }
 
 /// The smallest limit of the groups that a process is in, as `/proc/self/cgroup` lists them.
@@ -46,6 +49,12 @@ fn limit(file: PathBuf) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_small_limit_leaves_a_budget() {
+        let mib = [32, 128, 256, 512, 8192].map(|limit| without_reserve(limit << 20) >> 20);
+        assert_eq!(mib, [16, 64, 128, 384, 7168]);
+    }
 
     #[test]
     #[cfg_attr(miri, ignore = "Miri has no file system here")]

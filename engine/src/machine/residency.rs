@@ -1,16 +1,13 @@
 //! Whether a file lies in the page cache, found out by asking for some of its pages.
-#![expect(unsafe_code, reason = "mincore and geteuid have no safe form here")]
+#![expect(unsafe_code, reason = "mincore and sysconf have no safe form here")]
 
 use std::collections::hash_map::RandomState;
 use std::fs::File;
 use std::hash::BuildHasher;
 use std::io;
-use std::os::unix::fs::MetadataExt;
 
-use memmap2::Mmap;
+use memmap2::{MmapOptions, MmapRaw};
 use nix::libc;
-
-use super::mapping;
 
 /// How much of a file is in the page cache, as far as samples tell.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -53,14 +50,14 @@ pub(crate) fn residency(file: &File, len: u64, samples: usize) -> Cache {
 
 /// How many pages are there, of how many.
 fn present(file: &File, len: u64, samples: u64) -> io::Result<(usize, usize)> {
-    let metadata = file.metadata()?;
-    // SAFETY: it only returns a number.
-    let user = unsafe { libc::geteuid() };
-    if user != 0 && user != metadata.uid() {
-        // The kernel then says of every page that it is there.
+    // A caller that neither owns the file nor may write it is told that every page is cached. That depends on capabilities
+    // and user namespaces, so ask about a page that cannot be cached: one far past the end.
+    let file_len = file.metadata()?.len();
+    let past_end = (file_len + (1 << 30)).next_multiple_of(1 << 30);
+    if is_present(&MmapOptions::new().offset(past_end).len(1).map_raw_read_only(file)?, 0)? {
         return Err(io::ErrorKind::PermissionDenied.into());
     }
-    let mapping = mapping::map(file)?;
+    let mapping = MmapOptions::new().map_raw_read_only(file)?;
     if (mapping.len() as u64) < len {
         return Err(io::ErrorKind::UnexpectedEof.into());
     }
@@ -75,9 +72,9 @@ fn present(file: &File, len: u64, samples: u64) -> io::Result<(usize, usize)> {
 }
 
 /// Whether the page is there that begins at this byte of a mapping.
-fn is_present(mapping: &Mmap, position: usize) -> io::Result<bool> {
+fn is_present(mapping: &MmapRaw, position: usize) -> io::Result<bool> {
     let mut state = 0_u8;
-    let page = mapping[position..].as_ptr().cast_mut().cast();
+    let page = mapping.as_mut_ptr().wrapping_add(position).cast();
     // SAFETY: one byte of a page is asked for, and one byte returned for it; no byte of the mapping is touched.
     if unsafe { libc::mincore(page, 1, &raw mut state) } != 0 {
         return Err(io::Error::last_os_error());
@@ -188,6 +185,23 @@ mod tests {
         assert_eq!(residency(&file.1, 0, 64), Cache::Warm);
         let (reader, _writer) = io::pipe().expect("a pipe");
         assert_eq!(residency(&File::from(std::os::fd::OwnedFd::from(reader)), 10, 64), Cache::Mixed);
+    }
+
+    /// A file-system user id drops root's file capabilities for one thread, and leaves the effective id 0.
+    #[test]
+    #[cfg_attr(miri, ignore = "no page cache there")]
+    fn root_without_capabilities_gets_no_false_answer() {
+        let file = Scratch::new("capabilities");
+        if !nix::unistd::geteuid().is_root() || !file.cool() {
+            return eprintln!("skipped: needs root and a page cache that can be dropped");
+        }
+        let look = move || {
+            nix::unistd::setfsuid(65_534.into());
+            let cache = file.look(64);
+            nix::unistd::setfsuid(0.into());
+            cache
+        };
+        assert_ne!(std::thread::spawn(look).join().unwrap(), Cache::Warm);
     }
 
     #[test]
