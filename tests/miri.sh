@@ -19,7 +19,7 @@ if [ $# -gt 0 ]; then exec "${run[@]}" -- "$@"; fi
 "${run[@]}" --no-run
 # Miri uses one core, so run two halves. Tests of whole logs are too slow here, and other tests cover their unsafe code.
 modules=(producer_state:: segment:: transaction_log::)
-loads=(replay::bytes replay::budget newest_record_of_an_id_counts one_refused_partition_leaves cancelled_load)
+loads=(replay::source replay::budget newest_record_of_an_id_counts one_refused_partition_leaves cancelled_load)
 "${run[@]}" -- --skip compaction:: "${modules[@]}" "${loads[@]}" &
 skips=(--skip compaction:: --skip replay::)
 for module in "${modules[@]}"; do skips+=(--skip "$module"); done

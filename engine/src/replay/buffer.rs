@@ -2,16 +2,16 @@
 
 use crate::io::{StorageFile, read_full_at};
 
-/// A piece of a file in memory, which grows at its end.
+/// A buffer of a file in memory, which grows at its end.
 #[derive(Debug, Default)]
-pub(super) struct Piece {
+pub(super) struct ReadBuffer {
     /// Byte position of the first byte.
     pub(super) start: u64,
     bytes: Vec<u8>,
     filled: usize,
 }
 
-impl Piece {
+impl ReadBuffer {
     /// What is there.
     pub(super) fn bytes(&self) -> &[u8] {
         &self.bytes[..self.filled]

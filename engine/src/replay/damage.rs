@@ -1,102 +1,17 @@
 //! Handling of corrupt ranges: tolerate a torn tail, refuse the partition, or skip the range.
 
+use super::fault::Fault;
+use super::inspection::Inspection;
+use super::slow_path::{Problem, SlowPath};
 use super::stats::Tail;
-use super::walk::{Problem, Walk};
-use crate::batch::{FrameFault, HEADER_LEN, LOG_OVERHEAD};
+use crate::batch::FrameFault;
 use crate::error::{BrokerView, Corruption, Error, Reason};
-use crate::io::read_full_at;
 use crate::log::RecoveryPoint;
-use crate::segment::{SegmentReader, Survivor, crc_of_range, find_survivor, search_budget};
+use crate::segment::{SegmentReader, Survivor};
 
-/// The reason why a batch or record cannot be used.
-pub(super) enum Fault {
-    Corrupt(Reason),
-    Unsupported(String),
-}
-
-impl<R: Into<Reason>> From<R> for Fault {
-    fn from(reason: R) -> Self {
-        Self::Corrupt(reason.into())
-    }
-}
-
-impl std::fmt::Display for Fault {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Self::Corrupt(reason) => reason.fmt(f),
-            Self::Unsupported(reason) => f.write_str(reason),
-        }
-    }
-}
-
-/// Inspects a segment's corrupt ranges within a byte budget, which keeps the total cost linear in the segment size.
-pub(super) struct Inspection {
-    budget: u64,
-    /// The last search: where it began, and its answer.
-    found: Option<(u64, Survivor)>,
-}
-
-impl Inspection {
-    pub(super) fn new(len: u64) -> Self {
-        Self { budget: search_budget(len), found: None }
-    }
-
-    /// Takes bytes off the budget; false if there are not enough left.
-    fn spend(&mut self, bytes: u64) -> bool {
-        let left = self.budget.checked_sub(bytes);
-        self.budget = left.unwrap_or(0);
-        left.is_some()
-    }
-
-    /// The first whole batch after a position. Asked again for a position before its answer, costs nothing.
-    fn survivor(
-        &mut self,
-        reader: &SegmentReader,
-        from: u64,
-        is_stopped: &dyn Fn() -> bool,
-    ) -> Result<Survivor, Error> {
-        match self.found {
-            Some((begun, Survivor::At(at))) if begun <= from && from <= at => return Ok(Survivor::At(at)),
-            Some((begun, Survivor::None)) if begun <= from => return Ok(Survivor::None),
-            _ => {}
-        }
-        let survivor = find_survivor(reader.file(), from, reader.len(), &mut self.budget, is_stopped)
-            .map_err(Error::io("read", reader.path()))?;
-        self.found = Some((from, survivor));
-        Ok(survivor)
-    }
-
-    /// The bytes at a position as a batch of magic 2, whatever its magic byte and base offset say: both are outside
-    /// the CRC, so a batch whose CRC is right was damaged in place and not torn. `None` if the CRC is not right, or
-    /// the budget does not suffice to tell.
-    fn whole_but_for_magic(&mut self, reader: &SegmentReader, position: u64) -> Result<Option<Whole>, Error> {
-        let io = |source| Error::Io { operation: "read", path: reader.path().to_path_buf(), source };
-        let mut prefix = [0; 27];
-        let read = read_full_at(reader.file(), position, &mut prefix).map_err(io)?;
-        let Some(left) = reader.len().checked_sub(position).filter(|_| read == prefix.len()) else {
-            return Ok(None);
-        };
-        let int = |at: usize| i32::from_be_bytes(std::array::from_fn(|i| prefix[at + i]));
-        let size = LOG_OVERHEAD as u64 + int(8).max(0) as u64;
-        if size < HEADER_LEN as u64 || size > left || !self.spend(size) {
-            return Ok(None);
-        }
-        let crc_start = position + crate::batch::CRC_START as u64;
-        let computed = crc_of_range(reader.file(), crc_start, position + size).map_err(io)?;
-        let base = i64::from_be_bytes(std::array::from_fn(|i| prefix[i]));
-        let (crc, delta) = (int(17).cast_unsigned(), int(23));
-        Ok((computed == crc).then_some(Whole { last_offset: base.wrapping_add(i64::from(delta)) }))
-    }
-}
-
-/// A batch whose CRC is right.
-struct Whole {
-    last_offset: i64,
-}
-
-impl Walk<'_> {
+impl SlowPath<'_> {
     /// Returns the torn tail, if everything from the problem on is an unfinished append.
-    pub(super) fn forgivable_tail(
+    pub(super) fn tolerable_tail(
         &self,
         inspection: &mut Inspection,
         reader: &SegmentReader,
@@ -109,7 +24,7 @@ impl Walk<'_> {
         let recovery = self.snapshot.recovery;
         let is_above_recovery_point = match recovery.recovery_point {
             RecoveryPoint::Absent => true,
-            RecoveryPoint::At(point) => self.scan.course.expected >= point,
+            RecoveryPoint::At(point) => self.scan.tracker.expected >= point,
             // The tail cannot be shown to be above the recovery point.
             RecoveryPoint::Unreadable => false,
         };
@@ -127,7 +42,7 @@ impl Walk<'_> {
             path: reader.path().to_path_buf(),
             position: problem.position,
             bytes: reader.len() - problem.position,
-            offset: self.scan.course.expected,
+            offset: self.scan.tracker.expected,
             reason: reason.clone(),
         }))
     }

@@ -2,8 +2,8 @@
 
 use std::io;
 
-use super::reach::unavailable;
-use super::scan::{Ground, Scan, Stop};
+use super::io_mode::unavailable;
+use super::scan::{Scan, SegmentContext, Stop};
 use crate::error::Error;
 use crate::io::Storage;
 use crate::log::SegmentInfo;
@@ -104,7 +104,7 @@ impl Direct {
     pub(super) fn scan(
         &mut self,
         scan: &mut Scan<'_>,
-        ground: &Ground<'_>,
+        segment: &SegmentContext<'_>,
         from: u64,
         until: u64,
     ) -> Result<(u64, Stop), ReadFault> {
@@ -115,8 +115,8 @@ impl Direct {
                 keep = (end - from) as usize;
                 if keep > 0 {
                     let at = bytes.len() - keep;
-                    let border = (until.min(end) - position) as usize;
-                    let (stopped, stop) = scan.run(ground, bytes, position, at, border);
+                    let boundary = (until.min(end) - position) as usize;
+                    let (stopped, stop) = scan.run(segment, bytes, position, at, boundary);
                     match stop {
                         Stop::NeedsBytes if stopped > at => {
                             return Ok((position + stopped as u64, Stop::Full));

@@ -51,14 +51,14 @@ pub(super) struct Moves {
     /// The addresses from before.
     pub(super) old: Range<u64>,
     /// By rising address.
-    stretches: Vec<Stretch>,
+    stretches: Vec<MovedRange>,
     /// Old and new addresses of records that have side entries, by the old one.
     records: Vec<(u64, u64)>,
 }
 
 /// Batches that lie one behind the other, before and after.
 #[derive(Debug)]
-struct Stretch {
+struct MovedRange {
     from: u64,
     len: u64,
     to: u64,
@@ -73,14 +73,14 @@ impl Moves {
             if let Some(same) = next.number_of(segment) {
                 let (from, to) = (old.address(number, 0), next.address(same, 0));
                 let len = old.snapshot.segments[number].len;
-                stretches.push(Stretch { from, len, to, drops_tombstones: None });
+                stretches.push(MovedRange { from, len, to, drops_tombstones: None });
             }
         }
         for Moved { from, len, to, drops_tombstones } in moved {
             if let (Some(before), Some(after)) = (old.number_at(from.0), next.number_at(to.0)) {
                 let (from, to) = (old.address(before, from.1), next.address(after, to.1));
                 let drops_tombstones = Some(*drops_tombstones);
-                stretches.push(Stretch { from, len: (*len).into(), to, drops_tombstones });
+                stretches.push(MovedRange { from, len: (*len).into(), to, drops_tombstones });
             }
         }
         stretches.retain(|stretch| stretch.len > 0);
@@ -116,7 +116,7 @@ impl Moves {
         batches.into_iter().flatten().collect()
     }
 
-    fn stretch(&self, address: u64) -> Option<&Stretch> {
+    fn stretch(&self, address: u64) -> Option<&MovedRange> {
         let behind = self.stretches.partition_point(|stretch| stretch.from <= address);
         let stretch = self.stretches.get(behind.checked_sub(1)?)?;
         (address - stretch.from < stretch.len).then_some(stretch)

@@ -118,7 +118,7 @@ mod tests {
         let output = std::process::Command::new("sh")
             .args(["-c", r#"ulimit -n 40 && exec "$@""#, "sh"])
             .arg(this)
-            .args(["--exact", "replay::reach::tests::threads_without_a_ring_of_their_own_read_by_position"])
+            .args(["--exact", "replay::io_mode::tests::threads_without_a_ring_of_their_own_read_by_position"])
             .env(CHILD, "1")
             .output()
             .expect("a shell");

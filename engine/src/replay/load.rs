@@ -1,29 +1,29 @@
 use std::collections::BTreeSet;
 use std::num::NonZero;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, OnceLock, mpsc};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
+use crossbeam::channel::{self, RecvTimeoutError};
+use rayon::prelude::*;
+use rayon::{ThreadBuilder, ThreadPool, ThreadPoolBuilder};
 
-use super::PartitionMap;
 use super::budget::Budget;
-use super::bytes::Worker;
+use super::context::Context;
+use super::io_mode::{self, IoChoice};
+use super::job::Job;
 use super::observer::{Cancel, Observer, Progress, Totals};
-use super::partition::{Context, Run};
-use super::reach::{self, IoChoice};
-use super::records::LogRecords;
-use super::report::{Decoded, Identity, Loaded, PartitionOutcome};
+use super::report::{Identity, Loaded, PartitionOutcome};
 use super::scan::Rules;
-use super::stats::{PartitionStats, SkippedPlace};
+use super::scheduler::Scheduler;
 use crate::batch::Limits;
-use crate::error::{Error, Reason};
+use crate::error::Error;
 use crate::hash::IdHasher;
 use crate::io::{Cache, FileSystem, Storage};
-use crate::log::{Addresses, LogSnapshot, SegmentInfo, retry_if_changed};
-use crate::log_dir::{Cluster, LogDir, Notice, PartitionDir};
+use crate::log::SegmentInfo;
+use crate::log_dir::{Cluster, LogDir};
 use crate::machine::cpu::{CpuKind, CpuPath};
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 use crate::types::TopicPartition;
@@ -264,7 +264,7 @@ impl Replay {
         let chunks = usize::try_from(bytes_total / self.chunk_bytes as u64).unwrap_or(usize::MAX);
         let threads = self.threads.get().min(chunks.saturating_add(jobs.len()));
         let paths = jobs.iter().flat_map(Job::segments).map(|segment| segment.path.as_path());
-        let io = reach::choose(self.io, cache, held.is_some(), &*self.storage, paths, threads)?;
+        let io = io_mode::choose(self.io, cache, held.is_some(), &*self.storage, paths, threads)?;
         let is_abandoned = AtomicBool::new(false);
         let totals = Totals::default();
         let budget = Budget::new(self.memory_budget);
@@ -284,22 +284,13 @@ impl Replay {
             totals: &totals,
         };
         let contexts: Vec<_> = jobs.iter().map(|job| job.context(&context)).collect();
-        let pool = Pool {
-            jobs: &jobs,
-            runs: jobs.iter().map(|_| OnceLock::new()).collect(),
-            next: AtomicUsize::new(0),
-            context: &context,
-            contexts: &contexts,
-            hasher: &hasher,
-            started,
-            published: Mutex::new(Vec::new()),
-            next_decoded: AtomicUsize::new(0),
-        };
+        let scheduler = Scheduler::new(&jobs, &context, &contexts, &hasher, started);
+        tracing::info!(partitions = jobs.len(), bytes = bytes_total, threads, io = io.name(), cpu = %cpu.path(), "loading");
         let progress = |done: usize| Progress {
             bytes: totals.bytes.load(Ordering::Relaxed),
             bytes_total,
             records: totals.records.load(Ordering::Relaxed),
-            ids: pool.ids(),
+            ids: scheduler.ids(),
             partitions: done,
             partitions_total: jobs.len(),
             elapsed: started.elapsed(),
@@ -307,65 +298,52 @@ impl Replay {
         };
         let mut partitions = Vec::with_capacity(jobs.len());
         let mut elapsed = Duration::ZERO;
-        thread::scope(|scope| -> Result<(), Error> {
-            // However this ends, also by a panic of the observer: nobody waits for the threads' results then.
-            let _abandon = SetOnDrop(&is_abandoned);
-            let (outcomes, published) = mpsc::channel();
-            for number in 0..threads {
-                let outcomes = outcomes.clone();
-                let pool = &pool;
-                let work = move || {
-                    pool.load(&outcomes);
-                    // The channel closes when the last map is out; live bytes do not keep anybody waiting.
-                    drop(outcomes);
-                };
-                thread::Builder::new()
-                    .name(format!("redrive-load-{number}"))
-                    .spawn_scoped(scope, work)
-                    .map_err(|source| Error::Threads { threads, source })?;
-            }
-            drop(outcomes);
-            let mut reported = Instant::now();
-            loop {
-                let wait = self.progress_interval.saturating_sub(reported.elapsed());
-                match published.recv_timeout(wait) {
-                    Ok(outcome) => {
-                        elapsed = started.elapsed();
-                        if !cancel.is_cancelled() {
-                            observer.partition(&outcome);
+        let run = |workers: &ThreadPool| {
+            workers.in_place_scope(|scope| {
+                // If the observer panics, the workers stop early.
+                let _abandon = SetOnDrop(&is_abandoned);
+                // The channel closes when the last worker is done.
+                let ((outcomes, published), scheduler) = (channel::unbounded(), &scheduler);
+                for outcomes in std::iter::repeat_n(outcomes, threads) {
+                    scope.spawn(move |_| scheduler.load(&outcomes));
+                }
+                let mut reported = Instant::now();
+                loop {
+                    match published.recv_timeout(self.progress_interval.saturating_sub(reported.elapsed())) {
+                        Ok(outcome) => {
+                            elapsed = started.elapsed();
+                            if !cancel.is_cancelled() {
+                                log_outcome(&outcome);
+                                observer.partition(&outcome);
+                            }
+                            partitions.push(outcome);
                         }
-                        partitions.push(outcome);
+                        Err(RecvTimeoutError::Timeout) => {
+                            observer.progress(&progress(partitions.len()));
+                            reported = Instant::now();
+                        }
+                        Err(RecvTimeoutError::Disconnected) => break,
                     }
-                    Err(mpsc::RecvTimeoutError::Timeout) => {
-                        observer.progress(&progress(partitions.len()));
-                        reported = Instant::now();
-                    }
-                    Err(mpsc::RecvTimeoutError::Disconnected) => break,
                 }
-            }
-            Ok(())
-        })?;
-        if cancel.is_cancelled() {
-            return Err(Error::Cancelled);
-        }
-        observer.progress(&progress(partitions.len()));
-        if self.counts_live_bytes {
-            // That the loading came to its end is no reason to leave this.
-            is_abandoned.store(false, Ordering::Relaxed);
-            thread::scope(|scope| -> Result<(), Error> {
-                for number in 0..threads.min(partitions.len()) {
-                    thread::Builder::new()
-                        .name(format!("redrive-decode-{number}"))
-                        .spawn_scoped(scope, || pool.decode())
-                        .map_err(|source| Error::Threads { threads, source })?;
-                }
-                Ok(())
-            })?;
+            });
             if cancel.is_cancelled() {
                 return Err(Error::Cancelled);
             }
-        }
-        drop(pool);
+            observer.progress(&progress(partitions.len()));
+            if self.counts_live_bytes {
+                workers.install(|| scheduler.count_live_bytes());
+                if cancel.is_cancelled() {
+                    return Err(Error::Cancelled);
+                }
+            }
+            Ok(())
+        };
+        let builder = ThreadPoolBuilder::new()
+            .num_threads(threads)
+            .thread_name(|number| format!("redrive-load-{number}"));
+        let no_threads = |error| Error::Threads { threads, source: std::io::Error::other(error) };
+        builder.build_scoped(ThreadBuilder::run, run).map_err(no_threads)??;
+        drop(scheduler);
         partitions.sort_by(|a, b| a.topic_partition.cmp(&b.topic_partition));
         Ok(Loaded {
             topic: self.topic.clone(),
@@ -400,11 +378,11 @@ impl Replay {
             .enumerate()
             .flat_map(|(number, job)| job.segments().map(move |segment| (number, segment.clone())))
             .collect();
-        let (numbers, samples) = reach::samples(files.len());
+        let (numbers, samples) = io_mode::samples(files.len());
         let mut found = None;
         for (number, segment) in numbers.map(|number| &files[number]) {
             let begun = Instant::now();
-            let cache = reach::look(&*self.storage, &segment.path, segment.len, samples);
+            let cache = io_mode::look(&*self.storage, &segment.path, segment.len, samples);
             jobs[*number].open += begun.elapsed();
             if cache == Cache::Mixed || found.is_some_and(|found| found != cache) {
                 return Cache::Mixed;
@@ -446,284 +424,21 @@ impl Replay {
     }
 }
 
+fn log_outcome(outcome: &PartitionOutcome) {
+    let partition = &outcome.topic_partition;
+    match &outcome.result {
+        Ok((map, stats)) => {
+            tracing::info!(%partition, ids = map.len(), stats.records, ?stats.elapsed, "loaded")
+        }
+        Err(error) => tracing::warn!(%partition, %error, "refused"),
+    }
+}
+
 /// Sets a flag when it goes.
 struct SetOnDrop<'a>(&'a AtomicBool);
 
 impl Drop for SetOnDrop<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
-    }
-}
-
-/// One partition to be loaded.
-struct Job<'a> {
-    log_dir: &'a LogDir,
-    /// Whether this process has the log open.
-    is_own: bool,
-    /// Opens only the files that were listed.
-    storage: Arc<dyn Storage>,
-    topic_partition: TopicPartition,
-    directory: PathBuf,
-    notices: Vec<Notice>,
-    /// The segments, unless the partition is refused before any of them is looked at.
-    snapshot: Option<Arc<LogSnapshot>>,
-    addresses: Addresses,
-    /// Taken out when it is told.
-    refusal: Mutex<Option<Error>>,
-    /// Time that the look at the folder took.
-    open: Duration,
-}
-
-impl<'a> Job<'a> {
-    fn new(cluster: &Cluster<'a>, topic_partition: &TopicPartition, is_own: bool) -> Self {
-        let begun = Instant::now();
-        let (place, notices) = match cluster.authoritative(topic_partition) {
-            Ok(replica) => ((replica.dir, replica.partition), Ok(replica.notices)),
-            Err(error) => (cluster.replicas(topic_partition)[0], Err(error)),
-        };
-        Self::list(place, notices, is_own, begun)
-    }
-
-    /// Lists the segments of the chosen replica, unless choosing one failed.
-    fn list(
-        (log_dir, partition): (&'a LogDir, &PartitionDir),
-        notices: Result<Vec<Notice>, Error>,
-        is_own: bool,
-        begun: Instant,
-    ) -> Self {
-        let mut storage = Arc::clone(log_dir.storage());
-        let listed = notices.and_then(|notices| {
-            let pinned = log_dir.pin_with(partition, log_dir.is_held() && !is_own)?;
-            storage = pinned.storage;
-            Ok((pinned.snapshot, [notices, pinned.notices].concat()))
-        });
-        let addressed = listed.and_then(|(snapshot, notices)| {
-            let addresses = Addresses::of(&snapshot)?;
-            Ok((Arc::new(snapshot), addresses, notices))
-        });
-        let (snapshot, addresses, notices, refusal) = match addressed {
-            Ok((snapshot, addresses, notices)) => (Some(snapshot), addresses, notices, None),
-            Err(error) => (None, Addresses::default(), Vec::new(), Some(error)),
-        };
-        Self {
-            log_dir,
-            is_own,
-            storage,
-            topic_partition: partition.topic_partition.clone(),
-            directory: partition.path.clone(),
-            notices,
-            snapshot,
-            addresses,
-            refusal: Mutex::new(refusal),
-            open: begun.elapsed(),
-        }
-    }
-
-    fn context<'c>(&'c self, shared: &Context<'c>) -> Context<'c> {
-        Context { storage: &*self.storage, rules: shared.rules.clone(), ..*shared }
-    }
-
-    fn start<'c>(&'c self, context: &'c Context<'c>) -> Result<Run<'c>, Error> {
-        match &self.snapshot {
-            Some(_) if context.is_stopped() => Err(Error::Cancelled),
-            Some(snapshot) => Run::new(snapshot, context, &self.addresses),
-            None => Err(self.refusal.lock().take().unwrap_or(Error::Cancelled)),
-        }
-    }
-
-    /// Whether a load failed because the log was compacted, or truncated by a running broker, after it was listed.
-    fn is_outdated(&self, error: &Error) -> bool {
-        match error {
-            Error::Corrupt(found) => self.log_dir.is_held() && matches!(found.reason, Reason::Shrunk { .. }),
-            _ => matches!(error, Error::Changed { .. }),
-        }
-    }
-
-    /// Refuses a log that has lost segments. A lenient load records the loss instead.
-    fn check_complete(
-        &self,
-        log: &LogSnapshot,
-        stats: &mut PartitionStats,
-        lenient: bool,
-    ) -> Result<(), Error> {
-        if self.is_own {
-            return Ok(());
-        }
-        let Some(missing) = self.log_dir.missing_after_scan(log, stats.log_end_offset, stats.gaps > 0)?
-        else {
-            return Ok(());
-        };
-        if !lenient {
-            return Err(Error::MissingRecords(Box::new(missing)));
-        }
-        let (offset, reason) = (missing.offsets.start, missing.to_string());
-        stats.skipped.places.truncate(super::Skipped::PLACES_MAX - 1);
-        stats.skipped.places.push(SkippedPlace { path: missing.directory, offset, position: 0, reason });
-        Ok(())
-    }
-
-    /// Segments with bytes in them.
-    fn segments(&self) -> impl Iterator<Item = &SegmentInfo> {
-        let snapshot = self.snapshot.as_ref();
-        snapshot.into_iter().flat_map(|snapshot| &snapshot.segments).filter(|segment| segment.len > 0)
-    }
-
-    fn outcome(&self, result: Result<(PartitionMap, PartitionStats), Error>) -> Arc<PartitionOutcome> {
-        Arc::new(PartitionOutcome {
-            topic_partition: self.topic_partition.clone(),
-            directory: self.directory.clone(),
-            notices: self.notices.clone(),
-            result,
-            decoded: OnceLock::new(),
-        })
-    }
-}
-
-type Outcomes = mpsc::Sender<Arc<PartitionOutcome>>;
-
-/// The work of a load, from which its threads help themselves.
-struct Pool<'a> {
-    jobs: &'a [Job<'a>],
-    /// Partitions that were taken up, with the time that was.
-    runs: Vec<OnceLock<Option<(Run<'a>, Instant)>>>,
-    next: AtomicUsize,
-    context: &'a Context<'a>,
-    /// The context of each job.
-    contexts: &'a [Context<'a>],
-    hasher: &'a Arc<IdHasher>,
-    started: Instant,
-    /// Outcomes with a map, and the numbers of their runs unless they were reloaded.
-    published: Mutex<Vec<(Option<usize>, Arc<PartitionOutcome>)>>,
-    next_decoded: AtomicUsize,
-}
-
-impl<'a> Pool<'a> {
-    /// One thread's part: partitions that nobody has taken up, then those that others are at.
-    fn load(&self, outcomes: &Outcomes) {
-        let mut worker = Worker::new(self.context);
-        loop {
-            let number = self.next.fetch_add(1, Ordering::Relaxed);
-            let Some(job) = self.jobs.get(number) else { break };
-            self.take_up(job, number, &mut worker, outcomes);
-        }
-        // The one that was taken up last has most left.
-        for (number, job) in self.jobs.iter().enumerate().rev() {
-            // Whoever took it up may still be opening it.
-            if let Some((run, begun)) = self.opened(job, number, outcomes)
-                && run.has_chunks()
-                && run.work(&mut worker)
-            {
-                self.publish(job, run, *begun, outcomes);
-            }
-        }
-    }
-
-    fn take_up(&self, job: &'a Job<'a>, number: usize, worker: &mut Worker<'_>, outcomes: &Outcomes) {
-        if let Some((run, begun)) = self.opened(job, number, outcomes)
-            && run.work(worker)
-        {
-            self.publish(job, run, *begun, outcomes);
-        }
-    }
-
-    /// A partition that is ready to be worked on; one that is not is refused by whoever opens it.
-    fn opened(&self, job: &'a Job<'a>, number: usize, outcomes: &Outcomes) -> Option<&(Run<'a>, Instant)> {
-        let open = || {
-            let begun = Instant::now();
-            job.start(&self.contexts[number])
-                .map(|run| (run, begun))
-                .map_err(|error| {
-                    // Nobody may be waiting any more.
-                    let _ = outcomes.send(job.outcome(Err(error)));
-                })
-                .ok()
-        };
-        self.runs[number].get_or_init(open).as_ref()
-    }
-
-    /// Makes the map of a partition whose last chunk is done, and hands it out.
-    fn publish(&self, job: &Job<'a>, run: &Run<'_>, begun: Instant, outcomes: &Outcomes) {
-        let mut result = self.finish(job, run, begun);
-        let is_outdated = result.as_ref().is_err_and(|error| job.is_outdated(error));
-        if is_outdated {
-            result = retry_if_changed(|| self.reload(job, begun));
-        }
-        let outcome = job.outcome(result);
-        if let Some(map) = outcome.map() {
-            run.published(map.len());
-            let number = self.jobs.iter().position(|other| std::ptr::eq(other, job)).filter(|_| !is_outdated);
-            self.published.lock().push((number, outcome.clone()));
-        }
-        let _ = outcomes.send(outcome);
-    }
-
-    fn finish(
-        &self,
-        job: &Job<'_>,
-        run: &Run<'_>,
-        begun: Instant,
-    ) -> Result<(PartitionMap, PartitionStats), Error> {
-        let finishing = Instant::now();
-        let finished = run.finish().and_then(|mut finished| {
-            job.check_complete(run.snapshot(), &mut finished.stats, self.context.rules.lenient)?;
-            Ok(finished)
-        });
-        let publishing = Instant::now();
-        finished.inspect_err(|_| run.refused()).map(|finished| {
-            let records = LogRecords {
-                storage: job.storage.clone(),
-                snapshot: run.snapshot().clone(),
-                base: 0,
-                addresses: job.addresses.clone(),
-                limits: self.context.rules.limits.clone(),
-                held: OnceLock::new(),
-            };
-            let map = PartitionMap::new(finished.index, finished.side, self.hasher.clone(), records);
-            let mut stats = finished.stats;
-            stats.by_state = map.by_state();
-            stats.map_bytes = map.bytes() as u64;
-            stats.wait = begun.saturating_duration_since(self.started);
-            stats.elapsed = begun.elapsed();
-            stats.phases.open += job.open;
-            stats.phases.finish = publishing - finishing;
-            stats.phases.publish = publishing.elapsed();
-            (map, stats)
-        })
-    }
-
-    /// Lists a partition again and loads it on this thread.
-    fn reload(&self, job: &Job<'_>, begun: Instant) -> Result<(PartitionMap, PartitionStats), Error> {
-        tracing::info!(partition = %job.topic_partition, "the log changed during the load; reloading it");
-        let partition =
-            PartitionDir { topic_partition: job.topic_partition.clone(), path: job.directory.clone() };
-        let job = Job::list((job.log_dir, &partition), Ok(Vec::new()), job.is_own, Instant::now());
-        // The first attempt has already counted as progress.
-        let totals = Totals::default();
-        let context = Context { totals: &totals, threads: 1, ..job.context(self.context) };
-        let run = job.start(&context)?;
-        run.work(&mut Worker::new(&context));
-        self.finish(&job, &run, begun)
-    }
-
-    /// One thread's part of counting live bytes.
-    fn decode(&self) {
-        loop {
-            let number = self.next_decoded.fetch_add(1, Ordering::Relaxed);
-            let taken = {
-                let published = self.published.lock();
-                published.get(number).cloned()
-            };
-            let Some((number, outcome)) = taken else { break };
-            let Some(map) = outcome.map() else { continue };
-            let run = number.and_then(|number| self.runs[number].get()?.as_ref());
-            let begun = Instant::now();
-            let live_bytes = map.live_bytes(run.map(|(run, _)| run.mappings()), || self.context.is_stopped());
-            let _ = outcome.decoded.set(Decoded { live_bytes, elapsed: begun.elapsed() });
-        }
-    }
-
-    /// Ids of all maps so far.
-    fn ids(&self) -> u64 {
-        self.runs.iter().filter_map(|run| Some(run.get()?.as_ref()?.0.ids() as u64)).sum()
     }
 }

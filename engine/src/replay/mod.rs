@@ -3,7 +3,7 @@
 //! ```text
 //! load       which partitions, by which threads; maps are published as they are ready, then live bytes are counted
 //! reach      how bytes are reached: mapped, by position, past the page cache
-//! partition  a partition in chunks: scanned early, applied when the border before them is proven
+//! partition  a partition in chunks: scanned early, applied when the boundary before them is proven
 //!   bytes, direct   a chunk's bytes
 //!   scan ─ usual    bytes → candidates: hash, address and state of each record; the batch that coordinators write
 //!                   takes a short way
@@ -23,35 +23,40 @@
 
 mod budget;
 mod buffer;
-mod bytes;
+mod context;
 mod damage;
 mod direct;
 mod entry;
 mod fast_path;
+mod fault;
 mod follow;
 mod generation;
+mod inspection;
+mod io_mode;
+mod job;
 mod load;
 mod map;
 mod observer;
 mod partition;
-mod reach;
 mod records;
 mod report;
 mod scan;
+mod scheduler;
+mod slow_path;
 mod sorted;
+mod source;
 mod stats;
 #[cfg(test)]
 mod tests;
-mod walk;
 
 pub use crate::machine::cpu::{CpuPath, ParseCpuPathError};
 pub use crate::machine::memory::memory_limit;
 pub(crate) use entry::canonical;
 pub use entry::{EntryRef, TransactionEntry};
+pub use io_mode::IoChoice;
 pub use load::{Order, Replay, replay};
 pub use map::PartitionMap;
 pub use observer::{Cancel, Observer, Progress};
-pub use reach::IoChoice;
 pub use report::{Identity, IoUsed, Loaded, PartitionOutcome};
 pub use sorted::SortedEntries;
 pub use stats::{

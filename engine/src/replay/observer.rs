@@ -2,7 +2,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use super::PartitionOutcome;
+use super::report::PartitionOutcome;
 use crate::io::Cache;
 
 /// How far a load is.

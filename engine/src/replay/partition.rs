@@ -6,23 +6,23 @@
 //! they may be applied in any order: what is newest is a matter of addresses.
 //!
 //! Nothing is decided here about damage. The first problem of the log, in the order of the log, stops the fast way;
-//! [`Walk`] goes on from there, batch by batch, and knows what is to be made of it.
+//! [`SlowPath`] goes on from there, batch by batch, and knows what is to be made of it.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
 
-use super::budget::{Budget, Charge};
-use super::bytes::{Mappings, Source, Window, Worker};
-use super::observer::{Cancel, Meter, Totals};
+use super::budget::Charge;
+use super::context::Context;
+use super::observer::Meter;
 use super::report::IoUsed;
-use super::scan::{Course, Ground, Rules, Scan, Stop};
+use super::scan::{OffsetTracker, Scan, SegmentContext, Stop};
+use super::slow_path::SlowPath;
+use super::source::{Mappings, Source, Window, Worker};
 use super::stats::{PartitionStats, Phases, SkippedPlace};
-use super::walk::Walk;
 use crate::error::{BrokerView, Corruption, Error, Reason};
-use crate::hash::IdHasher;
 use crate::io::{Storage, read_small};
 use crate::log::{Addresses, LogSnapshot, SegmentInfo};
 use crate::map::{Extent, Form, Index, Side, With};
@@ -34,7 +34,7 @@ pub(super) const MAPPED_SEGMENTS_MAX: usize = 256;
 /// Most segments of a load of which mappings are kept: Linux allows a process 65,530 mappings by default.
 const MAPPED_IN_ALL_MAX: usize = 30_000;
 /// Bytes of a log for which the table has room for one id at first.
-const BYTES_PER_ROOM: u64 = 8 << 10;
+const BYTES_PER_INITIAL_ID: u64 = 8 << 10;
 /// Largest offset index that is read for hints; Kafka's default size is 10 MiB.
 const INDEX_BYTES_MAX: usize = 64 << 20;
 /// How many times as many ids as there are a table makes room for at most.
@@ -42,33 +42,6 @@ const GROWTH_MAX: usize = 8;
 /// Looks at the chunk before, and turns of an idle loop between two of them, until a thread goes to sleep: some 50 µs.
 const LOOKS: usize = if cfg!(miri) { 1 } else { 100 };
 const SPINS: usize = 50;
-
-/// What all partitions of a load share.
-#[derive(Debug)]
-pub(super) struct Context<'a> {
-    pub(super) storage: &'a dyn Storage,
-    /// How segments are read.
-    pub(super) io: IoUsed,
-    pub(super) rules: Rules,
-    pub(super) hasher: &'a IdHasher,
-    /// Threads that may work on one partition.
-    pub(super) threads: usize,
-    /// Segments of all partitions.
-    pub(super) segments: usize,
-    /// Bytes that are scanned before they are applied.
-    pub(super) chunk_bytes: usize,
-    pub(super) budget: &'a Budget,
-    pub(super) cancel: &'a Cancel,
-    /// Set when nobody waits for the result any more.
-    pub(super) is_abandoned: &'a AtomicBool,
-    pub(super) totals: &'a Totals,
-}
-
-impl Context<'_> {
-    pub(super) fn is_stopped(&self) -> bool {
-        self.cancel.is_cancelled() || self.is_abandoned.load(Ordering::Relaxed)
-    }
-}
 
 /// A partition while it is loaded.
 #[derive(Debug)]
@@ -88,7 +61,7 @@ pub(super) struct Run<'a> {
     /// Bytes that progress has been told of.
     walked: AtomicU64,
     /// Ids after so many bytes.
-    course_of_ids: Mutex<Vec<(u64, usize)>>,
+    id_counts: Mutex<Vec<(u64, usize)>>,
     state: Mutex<State>,
     /// Told when a segment gets further.
     turn: Condvar,
@@ -124,7 +97,7 @@ struct Segment {
     turn: usize,
     /// Where the applied batches end.
     proven: u64,
-    course: Course,
+    tracker: OffsetTracker,
     stats: PartitionStats,
     end: End,
 }
@@ -190,13 +163,13 @@ impl<'a> Run<'a> {
         let log_start = snapshot.log_start_offset();
         let mut state = State { last_needed: snapshot.segments.len(), ..State::default() };
         for (number, segment) in snapshot.segments.iter().enumerate() {
-            let (stats, course) = (PartitionStats::default(), Course::from(segment.base_offset));
-            state.segments.push(Segment { turn: 0, proven: 0, course, stats, end: End::Open });
+            let (stats, tracker) = (PartitionStats::default(), OffsetTracker::from(segment.base_offset));
+            state.segments.push(Segment { turn: 0, proven: 0, tracker, stats, end: End::Open });
             if !is_below(snapshot, number, log_start) {
-                let borders = borders(segment, context);
-                let untils = borders.iter().copied().skip(1).chain([segment.len]);
+                let boundaries = boundaries(segment, context);
+                let untils = boundaries.iter().copied().skip(1).chain([segment.len]);
                 state.chunks.extend(
-                    borders.iter().zip(untils).enumerate().map(|(chunk, (&from, until))| Chunk {
+                    boundaries.iter().zip(untils).enumerate().map(|(chunk, (&from, until))| Chunk {
                         segment: number,
                         number: chunk,
                         from,
@@ -217,7 +190,7 @@ impl<'a> Run<'a> {
             workers: AtomicUsize::new(0),
             ids: AtomicUsize::new(0),
             walked: AtomicU64::new(0),
-            course_of_ids: Mutex::default(),
+            id_counts: Mutex::default(),
             state: Mutex::new(state),
             turn: Condvar::new(),
             open: begun.elapsed(),
@@ -325,12 +298,13 @@ impl<'a> Run<'a> {
         if self.state.lock().is_over(chunk.segment) {
             return Ok(());
         }
-        let ground = self.ground(chunk.segment);
+        let segment_context =
+            SegmentContext::new(self.snapshot, self.addresses, chunk.segment, self.log_start);
         let mut source = Source::open(self.context, &self.mappings, self.snapshot, chunk.segment, worker)?;
         let mut from = chunk.from;
-        // Byte 0 of a segment is where a batch begins. Any other border is to be shown first.
+        // Byte 0 of a segment is where a batch begins. Any other boundary is to be shown first.
         let mut is_proven = chunk.number == 0;
-        worker.scan.course = Course::from(ground.base_offset);
+        worker.scan.tracker = OffsetTracker::from(segment_context.base_offset);
         while from < chunk.until || !is_proven {
             if self.context.is_stopped() {
                 return Err(Error::Cancelled);
@@ -344,7 +318,7 @@ impl<'a> Run<'a> {
                 }
             }
             let begun = Instant::now();
-            let (window, end, stop) = source.scan(&ground, worker, from, chunk.until)?;
+            let (window, end, stop) = source.scan(&segment_context, worker, from, chunk.until)?;
             add_nanos(&self.scan_nanos, begun);
 
             let mut state = self.await_turn(self.state.lock(), chunk);
@@ -353,19 +327,19 @@ impl<'a> Run<'a> {
             }
             let segment = &mut state.segments[chunk.segment];
             if !is_proven && segment.proven != from {
-                // The index lied, or a batch goes over the border: again, from where the batches before it end.
-                (from, worker.scan.course) = (segment.proven, segment.course);
+                // The index lied, or a batch goes over the boundary: again, from where the batches before it end.
+                (from, worker.scan.tracker) = (segment.proven, segment.tracker);
                 is_proven = true;
                 continue;
             }
             if is_proven {
-                segment.course = worker.scan.course;
-            } else if !segment.course.join(&worker.scan.course, &mut segment.stats) {
+                segment.tracker = worker.scan.tracker;
+            } else if !segment.tracker.join(&worker.scan.tracker, &mut segment.stats) {
                 state.close(chunk.segment, End::Problem);
                 return Ok(());
             }
             is_proven = true;
-            worker.scan.course = segment.course;
+            worker.scan.tracker = segment.tracker;
             segment.stats.add(&worker.scan.stats);
             segment.proven = end;
             if end >= chunk.until {
@@ -382,25 +356,21 @@ impl<'a> Run<'a> {
             self.apply(worker, &window)?;
             add_nanos(&self.index_nanos, begun);
             let walked = self.walked.fetch_add(end - from, Ordering::Relaxed) + end - from;
-            self.course_of_ids.lock().push((walked, self.ids()));
+            self.id_counts.lock().push((walked, self.ids()));
             self.context.totals.add(end - from, worker.scan.stats.records);
             if stop == Stop::Problem {
                 return Ok(());
             }
             from = end;
         }
-        if chunk.until == ground.len { source.check_not_shrunk() } else { Ok(()) }
-    }
-
-    fn ground(&self, number: usize) -> Ground<'a> {
-        ground(self.snapshot, self.addresses, number, self.log_start)
+        if chunk.until == segment_context.len { source.check_not_shrunk() } else { Ok(()) }
     }
 
     /// Applies what a scan found. The table grows as it must.
     fn apply(&self, worker: &mut Worker<'_>, window: &Window) -> Result<(), Error> {
-        let Worker { scan, piece, direct, extent } = worker;
+        let Worker { scan, buffer, direct, extent } = worker;
         scan.settle_side(&self.side);
-        let ids = scan.ids(window.bytes(piece, direct));
+        let ids = scan.ids(window.bytes(buffer, direct));
         let mut left = &scan.candidates[..];
         let cpu = self.context.rules.cpu;
         while !left.is_empty() {
@@ -438,7 +408,7 @@ impl<'a> Run<'a> {
         if walked / 512 > ids as u64 {
             return 0;
         }
-        let half = self.course_of_ids.lock().iter().rfind(|(at, _)| *at <= walked / 2).copied();
+        let half = self.id_counts.lock().iter().rfind(|(at, _)| *at <= walked / 2).copied();
         let Some((half_at, half_ids)) = half.filter(|(at, _)| *at > 0) else { return 0 };
         // The second half brought fewer new ids than the first where many come again. That goes on.
         let (first, second) = (half_ids as f64, ids.saturating_sub(half_ids) as f64);
@@ -461,7 +431,7 @@ impl<'a> Run<'a> {
     pub(super) fn finish(&self) -> Result<Finished, Error> {
         let Self { snapshot, context, .. } = *self;
         let result = self.join_segments().and_then(|walk| {
-            let end = walk.scan.course.expected;
+            let end = walk.scan.tracker.expected;
             let below = snapshot.log_start_checkpoint.filter(|start| *start > end);
             let (Some(start), Some(last)) = (below, snapshot.segments.last()) else { return Ok(walk) };
             let reason = Reason::EndsBelowStart { end, start };
@@ -483,14 +453,15 @@ impl<'a> Run<'a> {
                 broker: BrokerView::DropsLog,
             })))
         });
-        let result = result.map(|Walk { index, side, scan, log_start, .. }| (index, side, scan, log_start));
+        let result =
+            result.map(|SlowPath { index, side, scan, log_start, .. }| (index, side, scan, log_start));
         // Skipped or not read at all: it is done with.
         context.totals.add(snapshot.bytes().saturating_sub(self.walked.load(Ordering::Relaxed)), 0);
         let (index, mut side, scan, log_start) = result?;
         let index = self.charge.trim(index, &mut side)?;
         let mut stats = scan.stats;
         stats.log_start_offset = log_start;
-        stats.log_end_offset = scan.course.expected;
+        stats.log_end_offset = scan.tracker.expected;
         stats.segments = snapshot.segments.len();
         stats.phases = Phases {
             open: self.open,
@@ -502,7 +473,7 @@ impl<'a> Run<'a> {
     }
 
     /// The fast way's result, or what the slow way makes of the first problem.
-    fn join_segments(&self) -> Result<Walk<'_>, Error> {
+    fn join_segments(&self) -> Result<SlowPath<'_>, Error> {
         let segments = std::mem::take(&mut self.state.lock().segments);
         let index = self.index.write().take();
         let Some(index) = index else { return Err(Error::Cancelled) };
@@ -510,15 +481,15 @@ impl<'a> Run<'a> {
         for (number, segment) in segments.into_iter().enumerate() {
             let info = &self.snapshot.segments[number];
             if is_below(self.snapshot, number, self.log_start) {
-                walk.scan.course.expected = self.snapshot.segments[number + 1].base_offset;
+                walk.scan.tracker.expected = self.snapshot.segments[number + 1].base_offset;
                 continue;
             }
-            let is_behind = info.base_offset >= walk.scan.course.expected;
+            let is_behind = info.base_offset >= walk.scan.tracker.expected;
             // Cancelled ones among them: whatever failed first in the log counts.
             match segment.end {
                 End::Failed(error) if is_behind || self.context.rules.lenient => return Err(error),
                 End::Open if is_behind => {
-                    walk.join(info.base_offset, &segment.course, &segment.stats);
+                    walk.join(info.base_offset, &segment.tracker, &segment.stats);
                     walk.scan.stats.bytes += info.len;
                     continue;
                 }
@@ -530,7 +501,7 @@ impl<'a> Run<'a> {
                 return self.walk_all(self.log_start);
             }
             if is_behind {
-                walk.join(info.base_offset, &segment.course, &segment.stats);
+                walk.join(info.base_offset, &segment.tracker, &segment.stats);
                 walk.segment(number, segment.proven)?;
             } else {
                 walk.segment(number, 0)?;
@@ -546,13 +517,13 @@ impl<'a> Run<'a> {
     }
 
     /// The whole partition the slow way, batch by batch.
-    fn walk_all(&self, log_start: Offset) -> Result<Walk<'_>, Error> {
+    fn walk_all(&self, log_start: Offset) -> Result<SlowPath<'_>, Error> {
         let index = self.charge.renew(form(self.snapshot, self.context), room(self.snapshot))?;
         self.context.totals.take_back(self.walked.swap(0, Ordering::Relaxed));
         let mut walk = self.walk(index, Side::default(), log_start);
         for number in 0..self.snapshot.segments.len() {
             if is_below(self.snapshot, number, log_start) {
-                walk.scan.course.expected = self.snapshot.segments[number + 1].base_offset;
+                walk.scan.tracker.expected = self.snapshot.segments[number + 1].base_offset;
             } else {
                 walk.segment(number, 0)?;
             }
@@ -561,9 +532,9 @@ impl<'a> Run<'a> {
         Ok(walk)
     }
 
-    fn walk(&self, index: Index, side: Side, log_start: Offset) -> Walk<'_> {
+    fn walk(&self, index: Index, side: Side, log_start: Offset) -> SlowPath<'_> {
         let first = self.snapshot.segments.first().map_or(log_start, |segment| segment.base_offset);
-        Walk {
+        SlowPath {
             snapshot: self.snapshot,
             context: self.context,
             addresses: self.addresses,
@@ -577,16 +548,6 @@ impl<'a> Run<'a> {
             meter: Meter::new(self.context.totals, &self.walked),
         }
     }
-}
-
-pub(super) fn ground<'a>(
-    snapshot: &'a LogSnapshot,
-    addresses: &Addresses,
-    number: usize,
-    log_start: Offset,
-) -> Ground<'a> {
-    let SegmentInfo { path, base_offset, len, .. } = &snapshot.segments[number];
-    Ground { path, base_offset: *base_offset, address: addresses.start(number), len: *len, log_start }
 }
 
 /// Whether a segment ends below the log start offset: it waits for its deletion.
@@ -610,30 +571,30 @@ fn form(snapshot: &LogSnapshot, context: &Context<'_>) -> Form {
 
 /// Ids that a map has room for at first: so few that a log of one version an id makes it grow several times.
 fn room(snapshot: &LogSnapshot) -> usize {
-    usize::try_from(snapshot.bytes() / BYTES_PER_ROOM).unwrap_or(usize::MAX)
+    usize::try_from(snapshot.bytes() / BYTES_PER_INITIAL_ID).unwrap_or(usize::MAX)
 }
 
 /// Where the chunks of a segment begin, the first at 0.
-fn borders(segment: &SegmentInfo, context: &Context<'_>) -> Vec<u64> {
-    let mut borders = vec![0];
+fn boundaries(segment: &SegmentInfo, context: &Context<'_>) -> Vec<u64> {
+    let mut boundaries = vec![0];
     let chunk_bytes = context.chunk_bytes as u64;
     // Blocks past the page cache come in order.
     let is_whole = context.io == IoUsed::Uring || context.threads == 1;
     if is_whole || segment.len < 2 * chunk_bytes || !segment.has_index {
-        return borders;
+        return boundaries;
     }
     // An index that cannot be read gives no hints.
     let path = segment.path.with_extension("index");
-    let Ok(file) = read_small(context.storage, &path, INDEX_BYTES_MAX) else { return borders };
+    let Ok(file) = read_small(context.storage, &path, INDEX_BYTES_MAX) else { return boundaries };
     for entry in OffsetIndex::new(segment.base_offset, &file).entries_used(segment.len) {
-        let last = borders.last().copied().unwrap_or(0);
+        let last = boundaries.last().copied().unwrap_or(0);
         if let Ok(position) = u64::try_from(entry.position)
             && position >= last.saturating_add(chunk_bytes)
         {
-            borders.push(position);
+            boundaries.push(position);
         }
     }
-    borders
+    boundaries
 }
 
 fn add_nanos(total: &AtomicU64, since: Instant) {

@@ -4,7 +4,7 @@ use std::fmt::Display;
 use std::ops::ControlFlow;
 use std::sync::{Arc, OnceLock};
 
-use super::buffer::Piece;
+use super::buffer::ReadBuffer;
 use super::entry::EntryRef;
 use crate::batch::{BatchFrame, Decompressor, FramePrefix, HEADER_LEN, Limits, Record, single_record};
 use crate::compaction::LivePosition;
@@ -37,11 +37,11 @@ pub(super) struct LogRecords {
     pub(super) held: OnceLock<Vec<Arc<Segment>>>,
 }
 
-/// Where a reader is: one open file, and a piece of it.
+/// Where a reader is: one open file, and a buffer of it.
 #[derive(Debug, Default)]
 pub(super) struct Cursor {
     file: Option<(usize, Arc<dyn StorageFile>)>,
-    piece: Piece,
+    buffer: ReadBuffer,
     decompressor: Decompressor,
 }
 
@@ -79,19 +79,19 @@ impl LogRecords {
         let left =
             segment.len.checked_sub(position).ok_or_else(|| self.changed(address, "it ends before"))?;
         let is_open = cursor.file.as_ref().is_some_and(|(open, _)| *open == number);
-        let Cursor { file, piece, .. } = cursor;
+        let Cursor { file, buffer, .. } = cursor;
         if !is_open {
             *file = Some((number, self.file(number)?));
-            piece.begin(0);
+            buffer.begin(0);
         }
         let Some((_, file)) = file else { return Err(self.changed(address, "it cannot be opened")) };
         let mut want = (left.min(HEADER_LEN as u64)) as usize;
         loop {
             let skip = position
-                .checked_sub(piece.start)
-                .filter(|skip| skip + want as u64 <= piece.bytes().len() as u64);
+                .checked_sub(buffer.start)
+                .filter(|skip| skip + want as u64 <= buffer.bytes().len() as u64);
             if skip.is_none() {
-                piece.begin(position);
+                buffer.begin(position);
                 let mut last = address;
                 for Wanted { batch, .. } in next {
                     if batch.wrapping_sub(last) > GAP_MAX || batch - address > READ_BYTES_MAX {
@@ -100,16 +100,16 @@ impl LogRecords {
                     last = *batch;
                 }
                 let most = left.min((last - address + BATCH_BYTES).max(want as u64)) as usize;
-                piece.fill(&**file, most).map_err(Error::io("read", &segment.path))?;
-                if piece.bytes().len() < want {
+                buffer.fill(&**file, most).map_err(Error::io("read", &segment.path))?;
+                if buffer.bytes().len() < want {
                     return Err(self.changed(address, "the file is shorter"));
                 }
             }
-            let from = (position - piece.start) as usize;
-            let prefix = FramePrefix::parse(&piece.bytes()[from..], left)
+            let from = (position - buffer.start) as usize;
+            let prefix = FramePrefix::parse(&buffer.bytes()[from..], left)
                 .map_err(|fault| self.changed(address, fault))?;
-            if from + prefix.size as usize <= piece.bytes().len() {
-                return Ok(&cursor.piece.bytes()[from..from + prefix.size as usize]);
+            if from + prefix.size as usize <= buffer.bytes().len() {
+                return Ok(&cursor.buffer.bytes()[from..from + prefix.size as usize]);
             }
             want = prefix.size as usize;
         }

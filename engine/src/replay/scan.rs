@@ -4,12 +4,13 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::Path;
 
-use super::damage::Fault;
 use super::fast_path::{Group, Input, ReadGroup, ReadTombstones, Scratch};
+use super::fault::Fault;
 use super::stats::{PartitionStats, Skipped, SkippedPlace, UnknownKind, UnknownRecord};
 use crate::batch::{Batch, BatchFrame, Compression, Decompressor, FramePrefix, HEADER_LEN, Limits, Record};
 use crate::error::Reason;
 use crate::hash::IdHasher;
+use crate::log::{Addresses, LogSnapshot, SegmentInfo};
 use crate::machine::cpu::CpuKind;
 use crate::map::{Candidate, IdBytes, IdShape, Mark, MergeRecent, Newest, RecentIds, Side, SideRecord};
 use crate::transaction_log::{Key, Value, decode_utf8};
@@ -28,7 +29,7 @@ pub(super) struct Rules {
 
 /// The segment that a scan goes through.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Ground<'a> {
+pub(super) struct SegmentContext<'a> {
     pub(super) path: &'a Path,
     pub(super) base_offset: Offset,
     /// Address of its first byte.
@@ -39,9 +40,21 @@ pub(super) struct Ground<'a> {
     pub(super) log_start: Offset,
 }
 
+impl<'a> SegmentContext<'a> {
+    pub(super) fn new(
+        snapshot: &'a LogSnapshot,
+        addresses: &Addresses,
+        number: usize,
+        log_start: Offset,
+    ) -> Self {
+        let SegmentInfo { path, base_offset, len, .. } = &snapshot.segments[number];
+        Self { path, base_offset: *base_offset, address: addresses.start(number), len: *len, log_start }
+    }
+}
+
 /// How the offsets of a log went so far.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Course {
+pub(super) struct OffsetTracker {
     /// Base offset of the first batch.
     pub(super) first: Option<Offset>,
     /// The smallest offset that may come next.
@@ -52,7 +65,7 @@ pub(super) struct Course {
     pub(super) end: Option<Offset>,
 }
 
-impl Course {
+impl OffsetTracker {
     pub(super) fn from(expected: Offset) -> Self {
         Self { first: None, expected, expected_before: Offset(0), end: None }
     }
@@ -79,8 +92,8 @@ fn count_gap(end: Option<Offset>, next: Offset, stats: &mut PartitionStats) {
 /// Why a scan stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Stop {
-    /// The next batch begins at the border or behind it.
-    Border,
+    /// The next batch begins at the boundary or behind it.
+    Boundary,
     /// The next batch is not whole in the bytes that were given, of which the segment has more.
     NeedsBytes,
     /// What was found is to be applied before the scan goes on.
@@ -112,7 +125,7 @@ pub(super) struct Scan<'a> {
     scratch: Box<Scratch>,
     recent: Box<RecentIds>,
     pub(super) stats: PartitionStats,
-    pub(super) course: Course,
+    pub(super) tracker: OffsetTracker,
     decompressor: Decompressor,
 }
 
@@ -129,14 +142,14 @@ impl<'a> Scan<'a> {
             scratch: Box::default(),
             recent: Box::default(),
             stats: PartitionStats::default(),
-            course: Course::from(Offset(0)),
+            tracker: OffsetTracker::from(Offset(0)),
             decompressor: Decompressor::new(),
         }
     }
 
     /// One for a walk from the beginning, where an offset is expected.
     pub(super) fn of_walk(rules: &'a Rules, hasher: &'a IdHasher, expected: Offset) -> Self {
-        Self { course: Course::from(expected), is_walk: true, ..Self::new(rules, hasher) }
+        Self { tracker: OffsetTracker::from(expected), is_walk: true, ..Self::new(rules, hasher) }
     }
 
     /// Forgets what was found, keeps the memory for it, and counts on.
@@ -175,7 +188,7 @@ impl<'a> Scan<'a> {
     /// behind `until`. Returns where it stopped, and why.
     pub(super) fn run(
         &mut self,
-        ground: &Ground<'_>,
+        segment: &SegmentContext<'_>,
         window: &[u8],
         window_at: u64,
         from: usize,
@@ -184,9 +197,9 @@ impl<'a> Scan<'a> {
         let (mut at, mut slow_until) = (from, 0);
         while at < until {
             // The slow path takes the first batch, so that the start of the next gap is known.
-            let Course { expected, end, .. } = self.course;
-            if at >= slow_until && end == Some(expected) && expected >= ground.log_start.max(Offset(0)) {
-                let group = self.group(ground, window, window_at, at..until);
+            let OffsetTracker { expected, end, .. } = self.tracker;
+            if at >= slow_until && end == Some(expected) && expected >= segment.log_start.max(Offset(0)) {
+                let group = self.group(segment, window, window_at, at..until);
                 if group.is_rejected {
                     slow_until = group.end;
                 } else if group.batches > 0 {
@@ -194,7 +207,7 @@ impl<'a> Scan<'a> {
                     continue;
                 }
             }
-            match self.next_batch(ground, window, at, window_at + at as u64) {
+            match self.next_batch(segment, window, at, window_at + at as u64) {
                 Ok(size) => at += size,
                 Err(stop) => return (at, stop),
             }
@@ -202,21 +215,21 @@ impl<'a> Scan<'a> {
                 return (at, Stop::Full);
             }
         }
-        (at, Stop::Border)
+        (at, Stop::Boundary)
     }
 
     /// Reads a group of batches on the fast path and counts them.
     fn group(
         &mut self,
-        ground: &Ground<'_>,
+        segment: &SegmentContext<'_>,
         window: &[u8],
         window_at: u64,
         positions: Range<usize>,
     ) -> Group {
-        let Self { hasher, candidates, stats, course, scratch, recent, .. } = self;
+        let Self { hasher, candidates, stats, tracker, scratch, recent, .. } = self;
         let first = candidates.len();
-        let input = Input { window, address: ground.address + window_at, hasher, candidates };
-        let offsets = course.expected.0..=ground.base_offset.0.saturating_add(1 << 31) - 1;
+        let input = Input { window, address: segment.address + window_at, hasher, candidates };
+        let offsets = tracker.expected.0..=segment.base_offset.0.saturating_add(1 << 31) - 1;
         let group = self.rules.cpu.run(ReadGroup { input, positions, offsets, scratch });
         if group.batches > 0 && !group.is_rejected {
             let ([expected, expected_before], batches) =
@@ -227,8 +240,8 @@ impl<'a> Scan<'a> {
             stats.tombstones += group.tombstones;
             stats.odd_values += group.odd_values;
             stats.gaps += group.gaps;
-            stats.gap_offsets += expected.0.abs_diff(course.expected.0) - batches;
-            *course = Course { expected, expected_before, end: Some(expected), ..*course };
+            stats.gap_offsets += expected.0.abs_diff(tracker.expected.0) - batches;
+            *tracker = OffsetTracker { expected, expected_before, end: Some(expected), ..*tracker };
         }
         group
     }
@@ -236,13 +249,13 @@ impl<'a> Scan<'a> {
     /// Reads the batch at `at` in the window, which is at `position` in the segment, and returns its size.
     fn next_batch(
         &mut self,
-        ground: &Ground<'_>,
+        segment: &SegmentContext<'_>,
         window: &[u8],
         at: usize,
         position: u64,
     ) -> Result<usize, Stop> {
         let rest = &window[at..];
-        let left = ground.len - position;
+        let left = segment.len - position;
         if (rest.len() as u64) < left.min(HEADER_LEN as u64) {
             return Err(Stop::NeedsBytes);
         }
@@ -253,7 +266,7 @@ impl<'a> Scan<'a> {
         let size = prefix.size as usize;
         let bytes = rest.get(..size).ok_or(Stop::NeedsBytes)?;
         let frame = BatchFrame::new(bytes).map_err(|_| Stop::Problem)?;
-        self.batch(&frame, ground, position, Some((window, at))).map_err(|_| Stop::Problem)?;
+        self.batch(&frame, segment, position, Some((window, at))).map_err(|_| Stop::Problem)?;
         Ok(size)
     }
 
@@ -261,7 +274,7 @@ impl<'a> Scan<'a> {
     pub(super) fn batch(
         &mut self,
         frame: &BatchFrame<'_>,
-        ground: &Ground<'_>,
+        segment: &SegmentContext<'_>,
         position: u64,
         in_window: Option<(&[u8], usize)>,
     ) -> Result<(), BatchFault> {
@@ -272,26 +285,26 @@ impl<'a> Scan<'a> {
             Err(mismatch) => return Err((mismatch.into(), self.first_id(frame))),
         };
         let (base, last) = (frame.base_offset(), frame.last_offset());
-        if base < self.course.expected {
-            let reason = Reason::OffsetGoesBack { expected: self.course.expected, found: base };
+        if base < self.tracker.expected {
+            let reason = Reason::OffsetGoesBack { expected: self.tracker.expected, found: base };
             if !self.is_walk || !self.rules.lenient || !self.distrust_last_offset(base) {
                 return Err(plain(reason));
             }
-            self.note_place(ground.path, base, position, reason.to_string());
+            self.note_place(segment.path, base, position, reason.to_string());
         }
-        let largest = Offset(ground.base_offset.0.saturating_add(i64::from(i32::MAX)));
+        let largest = Offset(segment.base_offset.0.saturating_add(i64::from(i32::MAX)));
         if last > largest {
             return Err(plain(Reason::OffsetTooLarge { found: last, last: largest }));
         }
 
-        let before = (self.course, self.stats.gaps, self.stats.gap_offsets);
+        let before = (self.tracker, self.stats.gaps, self.stats.gap_offsets);
         self.stats.batches += 1;
-        count_gap(self.course.end, base, &mut self.stats);
-        self.course.first.get_or_insert(base);
-        self.course.expected_before = self.course.expected;
-        self.course.expected = last.next();
-        self.course.end = Some(self.course.expected);
-        if last < ground.log_start {
+        count_gap(self.tracker.end, base, &mut self.stats);
+        self.tracker.first.get_or_insert(base);
+        self.tracker.expected_before = self.tracker.expected;
+        self.tracker.expected = last.next();
+        self.tracker.end = Some(self.tracker.expected);
+        if last < segment.log_start {
             return Ok(());
         }
         if frame.is_control() {
@@ -303,7 +316,7 @@ impl<'a> Scan<'a> {
             return Ok(());
         }
         if let Some((window, at)) = in_window.filter(|_| frame.records_count() > 1) {
-            let (address, hasher) = (ground.address + position, self.hasher);
+            let (address, hasher) = (segment.address + position, self.hasher);
             let input =
                 Input { window, address: address - at as u64, hasher, candidates: &mut self.candidates };
             if self.rules.cpu.run(ReadTombstones { input, frame, at }) {
@@ -315,18 +328,23 @@ impl<'a> Scan<'a> {
             }
         }
         let found = (self.candidates.len(), self.extra.len());
-        let applied = self.records(&batch, ground, position);
+        let applied = self.records(&batch, segment, position);
         if applied.is_err() {
             // The batch is refused or skipped whole: its offsets may come again.
             self.candidates.truncate(found.0);
             self.extra.truncate(found.1);
-            (self.course, self.stats.gaps, self.stats.gap_offsets) = before;
+            (self.tracker, self.stats.gaps, self.stats.gap_offsets) = before;
             self.stats.batches -= 1;
         }
         applied
     }
 
-    fn records(&mut self, batch: &Batch<'_>, ground: &Ground<'_>, position: u64) -> Result<(), BatchFault> {
+    fn records(
+        &mut self,
+        batch: &Batch<'_>,
+        segment: &SegmentContext<'_>,
+        position: u64,
+    ) -> Result<(), BatchFault> {
         let frame = *batch.frame();
         // Taken out while records borrow from it.
         let mut decompressor = std::mem::take(&mut self.decompressor);
@@ -346,7 +364,7 @@ impl<'a> Scan<'a> {
                     expected = record.offset.next();
                 }
             }
-            let address = ground.address + position;
+            let address = segment.address + position;
             for record in records {
                 let record = record.map_err(|fault| (fault.into(), None))?;
                 check_offset(&record, frame.base_offset(), frame.last_offset())
@@ -365,7 +383,7 @@ impl<'a> Scan<'a> {
                             return Err((fault, id));
                         }
                         self.stats.skipped.records += 1;
-                        self.note_place(ground.path, record.offset, position, fault.to_string());
+                        self.note_place(segment.path, record.offset, position, fault.to_string());
                     }
                 }
             }
@@ -493,10 +511,10 @@ impl<'a> Scan<'a> {
     /// Where a lenient walk meets an offset that goes back: whether it could follow what came before the last batch.
     /// Then that batch's own offset must be the wrong one (it lies outside the CRC), and what follows is as it was.
     pub(super) fn distrust_last_offset(&mut self, found: Offset) -> bool {
-        let is_plausible = found >= self.course.expected_before;
+        let is_plausible = found >= self.tracker.expected_before;
         if is_plausible {
-            self.course.expected = found;
-            self.course.end = Some(found);
+            self.tracker.expected = found;
+            self.tracker.end = Some(found);
         }
         is_plausible
     }

@@ -3,12 +3,13 @@
 //! A partition switches to it at its first problem. `damage` decides how each problem is handled.
 
 use super::budget::Charge;
-use super::bytes::Mappings;
-use super::damage::{Fault, Inspection};
+use super::context::Context;
+use super::fault::Fault;
+use super::inspection::Inspection;
 use super::observer::Meter;
-use super::partition::{Context, ground};
 use super::report::IoUsed;
-use super::scan::{Course, Scan};
+use super::scan::{OffsetTracker, Scan, SegmentContext};
+use super::source::Mappings;
 use super::stats::PartitionStats;
 use crate::error::{Error, Reason};
 use crate::log::{Addresses, LogSnapshot};
@@ -20,7 +21,7 @@ use crate::types::Offset;
 const CANDIDATES_MAX: usize = 1024;
 
 /// A load of one partition under way.
-pub(super) struct Walk<'a> {
+pub(super) struct SlowPath<'a> {
     pub(super) snapshot: &'a LogSnapshot,
     pub(super) context: &'a Context<'a>,
     pub(super) addresses: &'a Addresses,
@@ -46,12 +47,12 @@ pub(super) struct Problem {
     pub(super) transactional_id: Option<Vec<u8>>,
 }
 
-impl Walk<'_> {
+impl SlowPath<'_> {
     /// Adopts the fast path's progress in the next segment, which must not overlap the previous one.
-    pub(super) fn join(&mut self, base_offset: Offset, course: &Course, stats: &PartitionStats) {
-        self.scan.course.expected = base_offset;
+    pub(super) fn join(&mut self, base_offset: Offset, tracker: &OffsetTracker, stats: &PartitionStats) {
+        self.scan.tracker.expected = base_offset;
         // Offsets rise here too: a fast scan takes no batch below the base offset of its segment.
-        let is_joined = self.scan.course.join(course, &mut self.scan.stats);
+        let is_joined = self.scan.tracker.join(tracker, &mut self.scan.stats);
         debug_assert!(is_joined, "a batch below the base offset of its segment");
         self.scan.stats.add(stats);
     }
@@ -59,7 +60,7 @@ impl Walk<'_> {
     /// Walks a segment from a byte position on, where a batch begins.
     pub(super) fn segment(&mut self, index: usize, from: u64) -> Result<(), Error> {
         let segment = &self.snapshot.segments[index];
-        let ground = ground(self.snapshot, self.addresses, index, self.log_start);
+        let segment_context = SegmentContext::new(self.snapshot, self.addresses, index, self.log_start);
         let access = if self.context.io == IoUsed::Mmap {
             // Keys of this segment may be compared with later.
             self.mappings.open(index)?;
@@ -75,9 +76,9 @@ impl Walk<'_> {
             access,
         )?;
         // Further on in the segment its batches have been checked.
-        if from == 0 && segment.base_offset < self.scan.course.expected {
+        if from == 0 && segment.base_offset < self.scan.tracker.expected {
             let reason =
-                Reason::OffsetGoesBack { expected: self.scan.course.expected, found: segment.base_offset };
+                Reason::OffsetGoesBack { expected: self.scan.tracker.expected, found: segment.base_offset };
             let problem = Problem {
                 fault: reason.into(),
                 offset: segment.base_offset,
@@ -91,7 +92,7 @@ impl Walk<'_> {
             self.scan.note_place(&segment.path, problem.offset, 0, problem.fault.to_string());
             self.scan.distrust_last_offset(segment.base_offset);
         }
-        self.scan.course.expected = self.scan.course.expected.max(segment.base_offset);
+        self.scan.tracker.expected = self.scan.tracker.expected.max(segment.base_offset);
         reader.skip_to(from);
         let mut inspection = Inspection::new(segment.len);
         loop {
@@ -106,7 +107,7 @@ impl Walk<'_> {
                 Next::End => break,
                 Next::Frame(FrameAt { frame: Frame::Batch(frame), position, size }) => {
                     let records = self.scan.stats.records;
-                    match self.scan.batch(&frame, &ground, position, None) {
+                    match self.scan.batch(&frame, &segment_context, position, None) {
                         Ok(()) => {
                             self.meter.add(size, self.scan.stats.records - records);
                             continue;
@@ -130,13 +131,13 @@ impl Walk<'_> {
                 }
                 Next::Bad(fault) => Problem {
                     fault: fault.into(),
-                    offset: self.scan.course.expected,
+                    offset: self.scan.tracker.expected,
                     position,
                     size: None,
                     transactional_id: None,
                 },
             };
-            if let Some(tail) = self.forgivable_tail(&mut inspection, &reader, index, &problem)? {
+            if let Some(tail) = self.tolerable_tail(&mut inspection, &reader, index, &problem)? {
                 self.scan.stats.tail = Some(tail);
                 break;
             }

@@ -3,11 +3,11 @@
 use std::io::ErrorKind;
 use std::sync::OnceLock;
 
-use super::buffer::Piece;
+use super::buffer::ReadBuffer;
+use super::context::Context;
 use super::direct::Direct;
-use super::partition::Context;
 use super::report::IoUsed;
-use super::scan::{Ground, Scan, Stop};
+use super::scan::{Scan, SegmentContext, Stop};
 use crate::batch::{FramePrefix, HEADER_LEN, read_varint, read_varlong};
 use crate::error::Error;
 use crate::io::{Region, Storage};
@@ -116,7 +116,7 @@ pub(super) fn only_id(batch: &[u8]) -> Option<(&[u8], usize)> {
 #[derive(Debug)]
 pub(super) struct Worker<'a> {
     pub(super) scan: Scan<'a>,
-    pub(super) piece: Piece,
+    pub(super) buffer: ReadBuffer,
     pub(super) direct: Direct,
     pub(super) extent: Extent,
 }
@@ -125,7 +125,7 @@ impl<'a> Worker<'a> {
     pub(super) fn new(context: &'a Context<'a>) -> Self {
         let scan = Scan::new(&context.rules, context.hasher);
         let direct = Direct::new(context.chunk_bytes);
-        Self { scan, piece: Piece::default(), direct, extent: Extent::default() }
+        Self { scan, buffer: ReadBuffer::default(), direct, extent: Extent::default() }
     }
 
     /// Ends the work on a partition: the rest of what was taken from its arena, and what is in flight, is no other's.
@@ -140,17 +140,17 @@ impl<'a> Worker<'a> {
 pub(super) enum Window {
     /// A mapped segment.
     Mapped(Region),
-    /// The worker's piece.
-    Piece,
+    /// The worker's buffer.
+    ReadBuffer,
     /// The worker's block.
     Direct,
 }
 
 impl Window {
-    pub(super) fn bytes<'w>(&'w self, piece: &'w Piece, direct: &'w Direct) -> &'w [u8] {
+    pub(super) fn bytes<'w>(&'w self, buffer: &'w ReadBuffer, direct: &'w Direct) -> &'w [u8] {
         match self {
             Self::Mapped(region) => region,
-            Self::Piece => piece.bytes(),
+            Self::ReadBuffer => buffer.bytes(),
             Self::Direct => direct.bytes(),
         }
     }
@@ -194,47 +194,48 @@ impl<'a> Source<'a> {
     /// where the bytes are, where the scan ended, and why.
     pub(super) fn scan(
         &mut self,
-        ground: &Ground<'_>,
+        segment: &SegmentContext<'_>,
         worker: &mut Worker<'_>,
         from: u64,
         until: u64,
     ) -> Result<(Window, u64, Stop), Error> {
-        let Worker { scan, piece, direct, .. } = worker;
+        let Worker { scan, buffer, direct, .. } = worker;
         scan.clear();
         let until = until.min(from.saturating_add(self.chunk_bytes as u64)).max(from);
         if let Some(region) = &self.region {
-            let (end, stop) = scan.run(ground, region, 0, from as usize, until as usize);
+            let (end, stop) = scan.run(segment, region, 0, from as usize, until as usize);
             return Ok((Window::Mapped(region.clone()), end as u64, stop));
         }
         if self.is_direct {
-            let scanned = direct.scan(scan, ground, from, until).map_err(|fault| match fault.source.kind() {
-                ErrorKind::UnexpectedEof => self.reader.shrunk(fault.position),
-                _ => Error::io("read", &self.segment.path)(fault.source),
-            });
+            let scanned =
+                direct.scan(scan, segment, from, until).map_err(|fault| match fault.source.kind() {
+                    ErrorKind::UnexpectedEof => self.reader.shrunk(fault.position),
+                    _ => Error::io("read", &self.segment.path)(fault.source),
+                });
             return scanned.map(|(end, stop)| (Window::Direct, end, stop));
         }
-        piece.begin(from);
+        buffer.begin(from);
         let mut wanted = (until - from) as usize;
         loop {
-            piece.fill(self.reader.file(), wanted).map_err(Error::io("read", &self.segment.path))?;
-            if piece.bytes().len() < wanted {
-                return Err(self.reader.shrunk(from + piece.bytes().len() as u64));
+            buffer.fill(self.reader.file(), wanted).map_err(Error::io("read", &self.segment.path))?;
+            if buffer.bytes().len() < wanted {
+                return Err(self.reader.shrunk(from + buffer.bytes().len() as u64));
             }
-            let (end, stop) = scan.run(ground, piece.bytes(), from, 0, (until - from) as usize);
+            let (end, stop) = scan.run(segment, buffer.bytes(), from, 0, (until - from) as usize);
             if stop != Stop::NeedsBytes {
-                return Ok((Window::Piece, from + end as u64, stop));
+                return Ok((Window::ReadBuffer, from + end as u64, stop));
             }
             if end > 0 {
-                // The batch at the end of the piece begins the next one.
-                return Ok((Window::Piece, from + end as u64, Stop::Full));
+                // The batch at the end of the buffer begins the next one.
+                return Ok((Window::ReadBuffer, from + end as u64, Stop::Full));
             }
-            // A batch larger than a piece.
-            let left = ground.len - from;
+            // A batch larger than a buffer.
+            let left = segment.len - from;
             let least = left.min(HEADER_LEN as u64);
-            let size = FramePrefix::parse(piece.bytes(), left).map_or(least, |prefix| prefix.size);
+            let size = FramePrefix::parse(buffer.bytes(), left).map_or(least, |prefix| prefix.size);
             wanted = size.clamp(wanted as u64 + 1, left.max(wanted as u64 + 1)) as usize;
             if wanted as u64 > left {
-                return Ok((Window::Piece, from, Stop::Problem));
+                return Ok((Window::ReadBuffer, from, Stop::Problem));
             }
         }
     }

@@ -8,6 +8,7 @@ mod judge;
 mod cases;
 mod chunks;
 mod corpus;
+mod cpu_paths;
 mod damage;
 mod generate;
 mod inputs;
