@@ -242,13 +242,13 @@ mod tests {
                     let changed = hasher.hash(changed);
                     changed.place != hash.place && changed.identity != hash.identity
                 };
-                // Miri takes its time.
+                // Fewer cases under Miri.
                 for at in (0..len).step_by(if cfg!(miri) { 13 } else { 1 }) {
                     let mut changed = id.clone();
                     changed[at] ^= 1 << (at % 8);
                     assert!(differs(&changed), "byte {at} of {len}");
                 }
-                // Zeros count, and so does what ends a block.
+                // A trailing byte that looks like padding changes the hash too.
                 for more in [0, 0x80] {
                     assert!(differs(&[&id[..], &[more]].concat()), "{len} bytes and {more}");
                 }

@@ -1,31 +1,31 @@
-//! A batch of one record with nothing odd about it, told from every other one at once.
+//! The fast path for parsing a single-record batch.
 //!
-//! Nearly every batch that a coordinator writes has one record, no compression, no headers and no producer. Such a batch is
-//! checked here by a straight line of code. Whatever does not fit is left to [`BatchFrame`](super::BatchFrame) and what
-//! follows it, which know everything and can say what is wrong.
+//! Nearly every batch that a coordinator writes has one record, no compression, no headers and no producer id.
+//! Straight-line code checks such a batch. All others go to [`BatchFrame`](super::BatchFrame), which handles every form
+//! and reports errors.
 
 use std::hint::select_unpredictable;
 
 use super::{CRC_START, HEADER_LEN, LOG_OVERHEAD};
 use crate::machine::cpu::{BLOCK, Cpu, is_like};
 
-/// Where everything is in such a batch.
+/// The layout of a single-record batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct SingleRecord {
-    /// Bytes of the batch.
+    /// Size of the batch in bytes.
     pub(crate) size: usize,
     /// Offset of the record.
     pub(crate) offset: i64,
-    /// Where its key begins in the batch, and how long it is.
+    /// Position in the batch and length of the key.
     pub(crate) key: (usize, usize),
-    /// The same of its value.
+    /// The same for the value.
     pub(crate) value: Option<(usize, usize)>,
 }
 
-/// What the header of such a batch has, byte by byte, and which bits of it must be so.
+/// The expected bits of the header, and their mask.
 ///
-/// The base offset, the leader epoch and the time stamps are not negative; magic 2; no attribute but the type of the
-/// time stamp; last offset delta 0; no producer id, epoch and sequence (−1); one record.
+/// The base offset, leader epoch and timestamps are not negative; magic 2; no attribute except the timestamp type; last
+/// offset delta 0; producer id, epoch and sequence −1; one record.
 pub(crate) const SINGLE_HEADER: ([u8; BLOCK], [u8; BLOCK]) = {
     let (mut expected, mut mask) = ([0; BLOCK], [0; BLOCK]);
     let mut at = 0;
@@ -44,7 +44,7 @@ pub(crate) const SINGLE_HEADER: ([u8; BLOCK], [u8; BLOCK]) = {
     (expected, mask)
 };
 
-/// Size and offset of the batch at the front of `bytes`, if its header is such a one. For batches that were read before.
+/// Size and offset of the batch at the front of `bytes`, if it matches [`SINGLE_HEADER`]. Does not check the CRC.
 #[inline]
 pub(crate) fn single_header(bytes: &[u8]) -> Option<(usize, i64)> {
     if is_like(bytes.first_chunk()?, &SINGLE_HEADER.0, &SINGLE_HEADER.1) {
@@ -172,7 +172,7 @@ mod tests {
         }
     }
 
-    /// What the long way finds in a batch with one record and no producer.
+    /// The full parser's result for a batch with one record and no producer id.
     fn slow_path(bytes: &[u8]) -> Option<SingleRecord> {
         let (frame, _) = BatchFrame::parse(bytes).ok()?;
         let batch = frame.verify().ok()?;
@@ -186,8 +186,8 @@ mod tests {
         Some(SingleRecord { size: frame.size(), offset: record.offset.0, key, value })
     }
 
-    /// Whether a batch takes the short way, which must find the same.
-    fn judge(bytes: &[u8]) -> bool {
+    /// Whether the fast path accepts a batch. If so, it must agree with the slow path.
+    fn check(bytes: &[u8]) -> bool {
         let kinds = CpuKind::all();
         let found = kinds[0].run(Read(bytes));
         assert!(kinds.iter().all(|cpu| cpu.run(Read(bytes)) == found));
@@ -201,7 +201,7 @@ mod tests {
         found.is_some()
     }
 
-    /// Every byte of every sample changed under a right checksum, and every cut.
+    /// Mutates every byte of every sample under a valid CRC, and truncates at every byte.
     #[test]
     fn what_is_taken_for_a_single_record_is_one() {
         let (step, every) = if cfg!(miri) { (101, 17) } else { (1, 1) };
@@ -211,11 +211,11 @@ mod tests {
             let mut builder = BatchBuilder::new(Offset(77));
             builder.push(&record).unwrap();
             let batch = builder.leader_epoch(3).build().unwrap();
-            // As bytes lie in a log: more follows.
+            // In a log, more bytes follow.
             let sample = [&batch[..], &[0x5a; 100]].concat();
-            assert!(judge(&sample), "{sample:02x?}");
+            assert!(check(&sample), "{sample:02x?}");
             for at in (0..batch.len()).step_by(every) {
-                judge(&batch[..at]);
+                check(&batch[..at]);
                 for byte in (0..=255).step_by(step) {
                     let mut changed = sample.clone();
                     changed[at] = byte;
@@ -223,7 +223,7 @@ mod tests {
                         let crc = crc32c::crc32c(&changed[CRC_START..batch.len()]);
                         changed[17..CRC_START].copy_from_slice(&crc.to_be_bytes());
                     }
-                    judge(&changed);
+                    check(&changed);
                 }
             }
         }

@@ -15,8 +15,8 @@ impl DirectFile {
     pub fn open(path: &Path) -> io::Result<Self> {
         match uring::DirectFile::open(path) {
             Ok(file) => Ok(Self(file)),
-            Err(uring::OpenFault::Io(error)) => Err(error),
-            Err(refused @ uring::OpenFault::Refused) => {
+            Err(uring::OpenError::Io(error)) => Err(error),
+            Err(refused @ uring::OpenError::Refused) => {
                 Err(io::Error::new(io::ErrorKind::Unsupported, refused))
             }
         }

@@ -1,7 +1,7 @@
-//! CRC-32C by what this CPU has: carry-less multiplication, CRC instructions, or the portable crate.
+//! CRC-32C kernels: carry-less multiplication, CRC instructions, or the portable crate.
 //!
-//! The bytes that a log asks for are 100 to 400 long, of a length that no branch predictor can guess, and already in
-//! the cache. There a loop costs one wrong guess per message, which is more than the sum itself. So the fastest
+//! Typical messages have an unpredictable length of 100 to 400 bytes, and are already in
+//! the cache. A loop then costs one branch misprediction per message, more than the CRC itself. So the fastest
 //! kernel has no branch on the length from 64 to 319 bytes: it always works on five blocks of 64, where those that the
 //! message does not have read as zero.
 //!
@@ -25,17 +25,16 @@ use std::sync::OnceLock;
 /// P without its x^32, reflected: bit 31 is x^0.
 const POLYNOMIAL: u32 = 0x82F6_3B78;
 
-/// CRC-32C of `bytes` by the fastest kernel of this CPU, as the batch header's field has it: start value and result
-/// inverted.
+/// CRC-32C of `bytes` as a batch header stores it, with the fastest kernel of this CPU.
 ///
-/// Costs one atomic load and an indirect call over the sum; a hot loop holds a [`Crc`] instead.
+/// Dispatch costs an atomic load and an indirect call. A hot loop holds a [`Crc`] instead.
 #[inline]
 pub(crate) fn crc32c(bytes: &[u8]) -> u32 {
     static KERNEL: OnceLock<Crc> = OnceLock::new();
     KERNEL.get_or_init(Crc::detect).of(bytes)
 }
 
-/// A way of computing CRC-32C that this CPU can run. All give the same sums.
+/// A CRC-32C kernel that this CPU supports. All give the same result.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Crc {
     /// Invariant: this CPU has every feature that the function enables.
@@ -44,7 +43,7 @@ pub(crate) struct Crc {
 }
 
 impl Crc {
-    /// The fastest kernel of this CPU. Looks at the CPU's features, which the standard library remembers.
+    /// The fastest supported kernel. The standard library caches feature detection.
     pub(crate) fn detect() -> Self {
         Self::all()[0]
     }
@@ -75,20 +74,19 @@ impl Crc {
         is_supported.then_some(Self { kernel: scalar::kernel, name })
     }
 
-    /// The crc32c crate, which chooses for itself and judges the other kernels.
+    /// The crc32c crate, which has its own dispatch and is the oracle in tests.
     pub(crate) fn portable() -> Self {
         Self { kernel: crc32c::crc32c, name: "crc32c crate" }
     }
 
-    /// CRC-32C of `bytes`: one indirect call, no look at the CPU.
+    /// CRC-32C of `bytes`, by one indirect call.
     #[inline]
     pub(crate) fn of(self, bytes: &[u8]) -> u32 {
-        // SAFETY: all that a kernel asks for is a CPU that has its features. `all` looked before it built this value,
-        // and the only other function that builds one, `portable`, has a kernel that needs none.
+        // SAFETY: a kernel only requires its CPU features. `all` and `scalar` detect them, and `portable` needs none.
         unsafe { (self.kernel)(bytes) }
     }
 
-    /// The CPU features used, for people.
+    /// The kernel's display name.
     pub(crate) fn name(self) -> &'static str {
         self.name
     }
@@ -136,7 +134,7 @@ const fn fold_by(bits: u32) -> [u64; 2] {
     [(times(last, x_to(64)) as u64) << 32, (last as u64) << 32]
 }
 
-/// Most bytes that the kernel without branches takes.
+/// The longest input of the branchless kernel.
 const SHORT_MAX: usize = 319;
 
 /// `START[n]` is `ones · x^(8n - 32) mod P`: what the start value adds to the *block* that ends after n bytes; and
@@ -172,8 +170,8 @@ pub(super) mod x86 {
     #[repr(align(64))]
     struct Block([[u64; 2]; 4]);
 
-    /// `LAST[k]` moves every lane of the block that has k blocks behind it onto the very last lane. Even that lane is
-    /// multiplied (by x^0), so that all are treated alike.
+    /// `LAST[k]` folds each lane of the block that is followed by k blocks onto the last lane. That lane is multiplied
+    /// too (by x^0), so that all are treated alike.
     static LAST: [Block; 4] = {
         let mut blocks = [const { Block([[0; 2]; 4]) }; 4];
         let mut k = 0;
@@ -218,7 +216,7 @@ pub(super) mod x86 {
     #[inline]
     #[target_feature(enable = "avx512f,avx512bw,vpclmulqdq,sse4.2,bmi2")]
     unsafe fn tiny(start: *const u8, length: usize) -> u32 {
-        // SAFETY: the caller's promise, passed on.
+        // SAFETY: guaranteed by the caller.
         let block = unsafe { head(start, length) };
         !(finish(multiply(block, &LAST[0])) as u32 ^ START[length + 4])
     }
@@ -488,7 +486,7 @@ fn word(bytes: [u8; 8]) -> u64 {
 mod tests {
     use super::*;
 
-    /// Bytes without a pattern, the same in every run.
+    /// Seeded random bytes.
     fn noise(length: usize) -> Vec<u8> {
         let mut state = 0x9E37_79B9_7F4A_7C15_u64;
         (0..length)
@@ -501,7 +499,7 @@ mod tests {
             .collect()
     }
 
-    /// Compares all kernels on `length` bytes that lie `shift` bytes behind a multiple of 64.
+    /// Compares all kernels on `length` bytes that start `shift` bytes after a 64-byte boundary.
     fn compare(noise: &[u8], shift: usize, length: usize) {
         let start = noise.as_ptr().align_offset(64) + shift;
         let bytes = &noise[start..start + length];
@@ -555,7 +553,7 @@ mod tests {
         }
     }
 
-    /// A load beyond either end of the slice would meet a page that cannot be read.
+    /// A load past either end of the slice would hit a guard page.
     #[test]
     #[cfg_attr(miri, ignore = "no guard pages there")]
     fn nothing_is_read_outside_of_the_slice() {

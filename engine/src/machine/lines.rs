@@ -1,4 +1,4 @@
-//! Zeroed memory in cache lines, on huge pages where the system gives them.
+//! Zeroed memory in cache lines, on huge pages where available.
 #![expect(unsafe_code, reason = "a mapping is bytes; seeing it as words takes a cast")]
 
 use std::io;
@@ -16,7 +16,7 @@ pub(crate) const WORDS: usize = 8;
 pub(crate) struct Line(pub(crate) [AtomicU64; WORDS]);
 
 impl Line {
-    /// The words, of a line that no other thread can reach.
+    /// Non-atomic access to the words.
     #[inline(always)]
     pub(crate) fn words(&mut self) -> &mut [u64; WORDS] {
         // SAFETY: `AtomicU64` has the size and here also the alignment of `u64`, every bit pattern is valid for both, and
@@ -25,24 +25,24 @@ impl Line {
     }
 }
 
-/// A fixed number of lines, zero at first. Memory that is never touched is never taken.
+/// A fixed number of lines, initially zero.
 #[derive(Debug, Default)]
 pub(crate) struct Lines {
-    /// `None` for no lines: nothing cannot be mapped. Raw, since a pointer that came from a reference to bytes may not be
-    /// written through behind that reference's back.
+    /// `None` for zero lines, which cannot be mapped. Raw, since a pointer derived from a shared reference to bytes
+    /// must not be written through.
     mapping: Option<MmapRaw>,
     count: usize,
 }
 
 #[cfg(not(miri))]
-/// From this size on huge pages are asked for: a smaller piece cannot hold one.
+/// The smallest allocation that can hold a huge page.
 const HUGE_FROM: usize = 2 << 20;
 
 impl Lines {
-    /// Reserves `count` lines.
+    /// Allocates `count` lines. Pages become resident on first use.
     ///
     /// # Errors
-    /// What the system says when there is no room for them.
+    /// The allocation failed.
     pub(crate) fn zeroed(count: usize) -> io::Result<Self> {
         let bytes = count.checked_mul(size_of::<Line>()).ok_or(io::ErrorKind::OutOfMemory)?;
         if bytes == 0 {
@@ -51,7 +51,7 @@ impl Lines {
         let mapping = MmapRaw::from(MmapMut::map_anon(bytes)?);
         #[cfg(not(miri))]
         if bytes >= HUGE_FROM {
-            // A wish: without huge pages everything works, with more page faults and misses of the TLB.
+            // Only a hint: without huge pages there are more page faults and TLB misses.
             let _ = mapping.advise(memmap2::Advice::HugePage);
         }
         Ok(Self { mapping: Some(mapping), count })

@@ -1,14 +1,14 @@
-//! How much memory this process may have.
+//! The memory limit of this process.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// What a process needs beside its maps: an eighth, and at least so many bytes.
+/// The minimum reserve for everything except the maps.
 const RESERVE_MIN: u64 = 128 << 20;
 
-/// Bytes that the maps of a load may take if the process is not to be killed for it: the limit of its control group,
-/// or of one around it, less a reserve of an eighth, at least 128 MiB and at most half. `None` where there is no limit, or none that can
-/// be read.
+/// A memory budget for a load's maps, in bytes: the smallest limit of the process's cgroup and its ancestors, minus a
+/// reserve. The reserve is an eighth, at least 128 MiB, but at most half of the limit. `None` if no limit is set or
+/// readable.
 pub fn memory_limit() -> Option<u64> {
     let groups = fs::read_to_string("/proc/self/cgroup").ok()?;
     group_limit(&groups, Path::new("/sys/fs/cgroup")).map(without_reserve)
@@ -42,7 +42,7 @@ fn group_limit(groups: &str, mount: &Path) -> Option<u64> {
 }
 
 fn limit(file: PathBuf) -> Option<u64> {
-    // "max" in version 2; in version 1 a number that no machine has.
+    // No limit is "max" in version 2, and a huge number in version 1.
     fs::read_to_string(file).ok()?.trim().parse().ok().filter(|limit| *limit < 1 << 60)
 }
 

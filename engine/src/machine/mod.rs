@@ -1,8 +1,7 @@
-//! What the machine offers beyond plain Rust: checksum instructions, prefetching, huge pages, mapped files, reads past
-//! the page cache.
+//! CPU and kernel features: SIMD, CRC instructions, prefetching, huge pages, mmap and direct I/O.
 //!
-//! Everything `unsafe` of the crate lies here, behind safe functions, each block with the argument why it is sound.
-//! This module knows nothing of Kafka.
+//! All `unsafe` code of the crate is here, wrapped in safe functions, with a safety argument for each block. Nothing
+//! here is specific to Kafka.
 
 pub(crate) mod cpu;
 pub(crate) mod crc;

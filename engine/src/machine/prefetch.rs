@@ -1,7 +1,7 @@
-//! Hints that memory will be read soon. They change nothing but the time a later read takes.
+//! Prefetch hints. They affect only timing.
 #![cfg_attr(not(miri), expect(unsafe_code, reason = "the instructions are intrinsics that take pointers"))]
 
-/// Asks for the cache line that holds `place`, for reading or writing soon.
+/// Prefetches the cache line of `place`.
 #[inline(always)]
 pub(crate) fn prefetch<T>(place: &T) {
     hint(std::ptr::from_ref(place).cast());

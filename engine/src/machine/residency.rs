@@ -1,4 +1,4 @@
-//! Whether a file lies in the page cache, found out by asking for some of its pages.
+//! Sampling the page cache residency of a file.
 #![expect(unsafe_code, reason = "mincore and sysconf have no safe form here")]
 
 use std::collections::hash_map::RandomState;
@@ -9,14 +9,14 @@ use std::io;
 use memmap2::{MmapOptions, MmapRaw};
 use nix::libc;
 
-/// How much of a file is in the page cache, as far as samples tell.
+/// The sampled page cache residency of a file.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Cache {
-    /// All of the pages looked at.
+    /// Every sampled page is cached.
     Warm,
-    /// None of them.
+    /// No sampled page is cached.
     Cold,
-    /// Some of them; or nobody can tell.
+    /// Some are cached, or residency is unknown.
     #[default]
     Mixed,
 }
@@ -32,11 +32,11 @@ impl Cache {
     }
 }
 
-/// Looks at `samples` pages of the first `len` bytes of a file, at least two: one in each of as many equal stretches,
-/// the first and the last page always among them. An empty file is warm; one about which the kernel gives no clear
-/// answer (no mapping, a file shorter than `len`, somebody else's file) is mixed. Nothing changes in the cache.
+/// Samples pages of the first `len` bytes of a file: one in each of `samples` equal ranges (at least two), including
+/// the first and last page. An empty file is warm. The result is mixed if the file cannot be mapped, is shorter than
+/// `len`, or the kernel hides its residency. The cache is not changed.
 ///
-/// Costs a mapping, which reads nothing, and a system call for each page.
+/// Cost: two mappings, no reads, and a system call per page.
 pub(crate) fn residency(file: &File, len: u64, samples: usize) -> Cache {
     if len == 0 {
         return Cache::Warm;
@@ -48,7 +48,7 @@ pub(crate) fn residency(file: &File, len: u64, samples: usize) -> Cache {
     }
 }
 
-/// How many pages are there, of how many.
+/// The numbers of cached and sampled pages.
 fn present(file: &File, len: u64, samples: u64) -> io::Result<(usize, usize)> {
     // A caller that neither owns the file nor may write it is told that every page is cached. That depends on capabilities
     // and user namespaces, so ask about a page that cannot be cached: one far past the end.
@@ -71,7 +71,7 @@ fn present(file: &File, len: u64, samples: u64) -> io::Result<(usize, usize)> {
     Ok((present, pages.len()))
 }
 
-/// Whether the page is there that begins at this byte of a mapping.
+/// Whether the page that starts at this byte of a mapping is cached.
 fn is_present(mapping: &MmapRaw, position: usize) -> io::Result<bool> {
     let mut state = 0_u8;
     let page = mapping.as_mut_ptr().wrapping_add(position).cast();
@@ -82,7 +82,7 @@ fn is_present(mapping: &MmapRaw, position: usize) -> io::Result<bool> {
     Ok(state & 1 == 1)
 }
 
-/// The pages to look at, in order, each once.
+/// The pages to sample, in order and without duplicates.
 fn sampled(pages: u64, samples: u64) -> Vec<u64> {
     let count = samples.min(pages);
     let chance = RandomState::new();
@@ -110,7 +110,7 @@ mod tests {
 
     const BYTES: usize = 8 << 20;
 
-    /// A file that is on the disk, and is removed in the end.
+    /// A file on disk, deleted on drop.
     struct Scratch(PathBuf, File);
 
     impl Scratch {
@@ -122,7 +122,7 @@ mod tests {
             Self(path, file)
         }
 
-        /// Drops the file from the cache, and lets reads bring no more than they ask for; false where it cannot be dropped.
+        /// Evicts the file from the page cache and disables readahead. False if eviction is unsupported.
         fn cool(&self) -> bool {
             for advice in [PosixFadviseAdvice::POSIX_FADV_DONTNEED, PosixFadviseAdvice::POSIX_FADV_RANDOM] {
                 posix_fadvise(&self.1, 0, 0, advice).expect("advice");

@@ -1,26 +1,23 @@
-//! Cold files: sequential reads past the page cache, several in flight, by io_uring.
+//! Sequential direct I/O through io_uring, for uncached files.
 //!
-//! A disk gives its full speed only when it always has something to do, and the page cache costs more time for pages
-//! that are used once than the copy itself. So a [`DirectReader`] asks for blocks of some 1 MiB with `O_DIRECT`, a few
-//! at a time, into buffers that it uses again and again, and gives them to its caller in order. There is no thread:
-//! the kernel is asked, and its answers are taken, when the caller comes for its next block.
+//! A disk reaches its bandwidth only with requests queued, and caching a page that is read once costs more than copying
+//! it. So [`DirectReader`] keeps several `O_DIRECT` reads of about 1 MiB in flight, reuses its buffers, and returns the
+//! blocks in order. It has no thread: it submits reads and reaps completions when the caller asks for a block.
 //!
-//! # What lies across a border
+//! # Block boundaries
 //!
-//! The caller walks over items that do not care for blocks, and needs each in one piece. It says with
-//! [`DirectReader::next`] how many bytes at the end of its block it could not use yet. They are copied into room that
-//! every buffer has in front of its block:
+//! The caller needs each item contiguous, even if it spans blocks. It tells [`DirectReader::next`] how many bytes to
+//! keep from the end of the current block. They are copied into the headroom before the next block:
 //!
 //! ```text
-//! buffer k        [ room ][ block ......................| kept ]
+//! buffer k        [ headroom ][ block ..................| kept ]
 //! buffer k + 1             [ .. | kept ][ block ................ ]
-//!                                └─ bytes of the next answer ───┘
+//!                                └─ bytes of the next result ───┘
 //! ```
 //!
-//! An item is a few hundred bytes, so this copies next to nothing, and buffer k is free for the next read at once; in
-//! one ring-shaped arena it would have to wait until the caller had gone over the border, and the border at the end of
-//! the arena would remain. What does not fit into the room goes a slower way: kept bytes and block are put together in
-//! memory of their own, of whatever size it takes.
+//! An item is a few hundred bytes, so the copy is cheap and buffer k can be reused at once. A ring buffer would delay
+//! that reuse and still have a boundary where it wraps. If the kept bytes exceed the headroom, they are joined with the
+//! block in a spill buffer that grows as needed.
 #![expect(unsafe_code, reason = "the kernel writes into our buffers while we do other things")]
 
 use std::collections::VecDeque;
@@ -35,15 +32,15 @@ use std::path::Path;
 use io_uring::{IoUring, Probe, opcode, types};
 use nix::libc;
 
-use buffers::{Buffers, ROOM};
+use buffers::{Buffers, HEADROOM};
 
 mod buffers;
 
-/// Whether so many readers can use io_uring here at once, found out by using it: containers often forbid it (`EPERM`),
-/// kernels may lack it (`ENOSYS`) or have it switched off, and each takes a descriptor.
+/// Checks that this many rings can be used at once. Containers often forbid io_uring (`EPERM`), kernels may lack
+/// (`ENOSYS`) or disable it, and each ring needs a descriptor.
 ///
 /// # Errors
-/// What the kernel answers; `Unsupported` where it has io_uring but not this kind of read (before Linux 5.6).
+/// The kernel's error; `Unsupported` if io_uring lacks the read operation (before Linux 5.6).
 pub(crate) fn probe(readers: usize) -> io::Result<()> {
     let mut ring = IoUring::new(2)?;
     let _others: Vec<IoUring> = (1..readers).map(|_| IoUring::new(2)).collect::<io::Result<_>>()?;
@@ -64,14 +61,14 @@ pub(crate) fn probe(readers: usize) -> io::Result<()> {
 
 /// Why a file cannot be opened for direct reads.
 #[derive(Debug)]
-pub(crate) enum OpenFault {
-    /// Its file system has no direct reads, or none that our buffers are aligned for: read it in another way.
+pub(crate) enum OpenError {
+    /// The file system lacks direct I/O or needs a larger alignment. Use another I/O mode.
     Refused,
-    /// It cannot be opened at all, or not looked at.
+    /// Opening or querying the file failed.
     Io(io::Error),
 }
 
-impl fmt::Display for OpenFault {
+impl fmt::Display for OpenError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Refused => f.write_str("the file system does not support direct reads"),
@@ -80,7 +77,7 @@ impl fmt::Display for OpenFault {
     }
 }
 
-impl std::error::Error for OpenFault {}
+impl std::error::Error for OpenError {}
 
 /// A file opened for direct reads.
 #[derive(Debug)]
@@ -90,7 +87,7 @@ pub(crate) struct DirectFile {
     alignment: u64,
 }
 
-/// Buffers begin at multiples of this: the smallest page there is.
+/// Buffer alignment: the smallest page size.
 const BUFFER_ALIGNMENT: usize = 4096;
 
 impl DirectFile {
@@ -98,14 +95,14 @@ impl DirectFile {
     /// that and for file systems that do not say, 4096 bytes, which is enough for all common ones).
     ///
     /// # Errors
-    /// See [`OpenFault`].
-    pub(crate) fn open(path: &Path) -> Result<Self, OpenFault> {
+    /// See [`OpenError`].
+    pub(crate) fn open(path: &Path) -> Result<Self, OpenError> {
         let file =
             OpenOptions::new().read(true).custom_flags(libc::O_DIRECT).open(path).map_err(|error| {
                 if error.raw_os_error() == Some(libc::EINVAL) {
-                    OpenFault::Refused
+                    OpenError::Refused
                 } else {
-                    OpenFault::Io(error)
+                    OpenError::Io(error)
                 }
             })?;
         // SAFETY: the structure is integers, for which zeroes are values; the empty path is a C string; the
@@ -119,32 +116,32 @@ impl DirectFile {
         let known = status == 0 && facts.stx_mask & libc::STATX_DIOALIGN != 0;
         let (memory, offset) =
             if known { (facts.stx_dio_mem_align, facts.stx_dio_offset_align) } else { (4096, 4096) };
-        // Zero says that this very file has no direct reads (it is encrypted, or its data lies in the inode).
+        // Zero means that this file does not support direct I/O (it is encrypted, or its data is inline).
         if !memory.is_power_of_two() || !offset.is_power_of_two() || memory as usize > BUFFER_ALIGNMENT {
-            return Err(OpenFault::Refused);
+            return Err(OpenError::Refused);
         }
         Ok(Self { file, alignment: u64::from(memory.max(offset)) })
     }
 }
 
-/// A read that failed. The reader stays where it is: asked again, it says the same.
+/// A failed read. The reader does not advance, and returns the same error again.
 #[derive(Debug)]
-pub(crate) struct ReadFault {
+pub(crate) struct ReadError {
     /// The file's number, as [`DirectReader::push`] gave it.
     pub(crate) file: usize,
     /// The first byte of the file that could not be read.
     pub(crate) position: u64,
-    /// Why; `UnexpectedEof` where the file is shorter than it was said to be.
+    /// The cause; `UnexpectedEof` if the file ends before its range.
     pub(crate) source: io::Error,
 }
 
-impl fmt::Display for ReadFault {
+impl fmt::Display for ReadError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "a direct read failed at byte {} of file {}: {}", self.position, self.file, self.source)
     }
 }
 
-impl std::error::Error for ReadFault {
+impl std::error::Error for ReadError {
     fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
         Some(&self.source)
     }
@@ -157,33 +154,33 @@ pub(crate) struct Block<'a> {
     pub(crate) file: usize,
     /// Where in the file `bytes` begin. Kept bytes are part of them.
     pub(crate) position: u64,
-    /// What was kept of the last block, and then what follows.
+    /// The bytes kept from the previous block, then the new ones.
     pub(crate) bytes: &'a [u8],
     /// Whether these are the last bytes of the file's range. Every file has exactly one such block, which is empty where
     /// the range is; nothing can be kept of it.
     pub(crate) last: bool,
 }
 
-/// Reads ranges of files in sequence, the next ones while the caller works. See the module's text.
+/// Reads ranges of files in order, with readahead.
 pub(crate) struct DirectReader {
     ring: IoUring,
     buffers: Buffers,
-    /// What is, or was, read into each buffer. Block n of all is in slot n modulo their number.
+    /// The read of each buffer. Block n uses slot n modulo the number of slots.
     slots: Vec<Slot>,
-    /// The files that are not done with, in order.
+    /// The unfinished files, in order.
     sources: VecDeque<Source>,
     /// The number of the first of them.
     first_source: usize,
-    /// Blocks that the caller has been given, and blocks that were asked for.
+    /// Numbers of blocks returned and requested.
     given: usize,
     asked: usize,
-    /// Buffers whose blocks, or the rest of them, the kernel is to be asked for.
+    /// Buffers whose read must be submitted or resubmitted.
     to_read: VecDeque<usize>,
-    /// Reads that the kernel was asked for and has not answered.
+    /// Submitted reads that have not completed.
     in_flight: usize,
-    /// The block that the caller was given last, unless it has been dealt with.
+    /// The last returned block, until it is released.
     lent: Option<Lent>,
-    /// Kept bytes that are too many for the room, and the block behind them.
+    /// Kept bytes that exceed the headroom, followed by the next block.
     spill: Vec<u8>,
 }
 
@@ -198,11 +195,11 @@ struct Source {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
-    /// The kernel has been asked, or will be.
+    /// The read is queued or in flight.
     Reading,
-    /// The block is there.
+    /// The read is complete.
     Ready,
-    /// It will not come; the error's number, or none for an end of the file that came too early.
+    /// The read failed with this errno, or `None` for an early end of file.
     Failed(Option<i32>),
 }
 
@@ -211,9 +208,9 @@ struct Slot {
     file: usize,
     /// Where in the file the buffer's block begins.
     position: u64,
-    /// Bytes at its beginning that were not asked for.
+    /// Leading bytes that were read only for alignment.
     skip: usize,
-    /// Bytes that it must have, with those, and bytes that it has.
+    /// Bytes needed, including the skipped ones, and bytes read.
     needed: usize,
     present: usize,
     last: bool,
@@ -222,27 +219,27 @@ struct Slot {
 }
 
 struct Lent {
-    /// The buffer that it is in; `spill` where none is named.
+    /// The buffer that holds it; `None` for `spill`.
     buffer: Option<usize>,
-    /// Where in there.
+    /// Its range in that buffer.
     bytes: Range<usize>,
     position: u64,
     last: bool,
 }
 
-/// How often a read that the kernel puts off (`EINTR`, `EAGAIN`) is tried again before it counts as failed.
+/// Maximum retries of a read after `EINTR` or `EAGAIN`.
 const RETRIES_MAX: u32 = 1000;
 
-/// Most bytes of a block, and most blocks in flight: far more than any device gains from.
+/// Maximum block size and queue depth, far above what any disk benefits from.
 const BLOCK_BYTES_MAX: usize = 64 << 20;
 const DEPTH_MAX: usize = 256;
 
 impl DirectReader {
-    /// A reader that has up to `depth` reads of up to `block_bytes` in flight while its caller works, 1 to 256 and 4 KiB
-    /// to 64 MiB (a multiple of 4 KiB). Takes memory for one block more, and 64 KiB for each.
+    /// A reader with up to `depth` reads (1 to 256) of `block_bytes` (a multiple of 4 KiB, up to 64 MiB) in flight.
+    /// Allocates `depth + 1` buffers, each with 64 KiB of headroom.
     ///
     /// # Errors
-    /// `InvalidInput` for other numbers; what the kernel says where it refuses io_uring or memory.
+    /// `InvalidInput` for other values; the kernel's error if it refuses io_uring or memory.
     pub(crate) fn new(depth: usize, block_bytes: usize) -> io::Result<Self> {
         if !(1..=DEPTH_MAX).contains(&depth)
             || !(BUFFER_ALIGNMENT..=BLOCK_BYTES_MAX).contains(&block_bytes)
@@ -276,11 +273,11 @@ impl DirectReader {
         })
     }
 
-    /// Puts a range of a file at the end of what is to be read, and returns the file's number: 0, 1, 2 and so on.
-    /// Nothing is read before [`Self::next`]. The file stays open until its last block has been dealt with.
+    /// Queues a range of a file and returns the file's number, counted from 0. Reading starts in [`Self::next`]. The
+    /// file stays open until its last block is released.
     ///
     /// # Errors
-    /// `InvalidInput` where the range runs backwards, or where the blocks are no multiple of what the file system wants.
+    /// `InvalidInput` if the range is reversed or the block size is not a multiple of the file's alignment.
     pub(crate) fn push(&mut self, direct: DirectFile, range: Range<u64>) -> io::Result<usize> {
         let skip = range.start % direct.alignment;
         if range.start > range.end || !(self.buffers.block_bytes() as u64).is_multiple_of(direct.alignment) {
@@ -293,18 +290,18 @@ impl DirectReader {
         Ok(self.first_source + self.sources.len() - 1)
     }
 
-    /// The next block, with the last `keep` bytes of the block before in front of it; `None` when all ranges have been
-    /// given. Waits for the device unless the block is there. One system call.
+    /// The next block, preceded by the last `keep` bytes of the previous one; `None` after the last range. Blocks until
+    /// the read completes. One system call.
     ///
     /// # Errors
-    /// A read that failed, or a file that is shorter than its range. `InvalidInput` where `keep` is more than the last
-    /// block had, or not zero after the last block of a file; that changes nothing.
-    pub(crate) fn next(&mut self, keep: usize) -> Result<Option<Block<'_>>, ReadFault> {
+    /// A read failed, or a file is shorter than its range. `InvalidInput`, with no effect, if `keep` exceeds the
+    /// previous block or is not zero after the last block of a file.
+    pub(crate) fn next(&mut self, keep: usize) -> Result<Option<Block<'_>>, ReadError> {
         let may_keep = self.lent.as_ref().filter(|lent| !lent.last).map_or(0, |lent| lent.bytes.len());
         if keep > may_keep {
             let position = self.lent.as_ref().map_or(0, |lent| lent.position);
             let source = io::ErrorKind::InvalidInput.into();
-            return Err(ReadFault { file: self.first_source, position, source });
+            return Err(ReadError { file: self.first_source, position, source });
         }
         let index = self.given % self.slots.len();
         self.keep(keep, index);
@@ -315,8 +312,8 @@ impl DirectReader {
         self.wait(index)?;
 
         let Slot { position, skip, needed, last, .. } = self.slots[index];
-        let block = ROOM + skip..ROOM + needed;
-        let (buffer, bytes) = if keep <= ROOM {
+        let block = HEADROOM + skip..HEADROOM + needed;
+        let (buffer, bytes) = if keep <= HEADROOM {
             (Some(index), block.start - keep..block.end)
         } else {
             self.spill.extend_from_slice(self.buffers.bytes(index, block));
@@ -329,24 +326,24 @@ impl DirectReader {
         Ok(self.current())
     }
 
-    /// The block that [`Self::next`] gave last, unless that was a fault or the end.
+    /// The block from the last call of [`Self::next`], if it returned one.
     pub(crate) fn current(&self) -> Option<Block<'_>> {
         let Lent { buffer, ref bytes, position, last } = *self.lent.as_ref()?;
         let bytes = match buffer {
             Some(index) => self.buffers.bytes(index, bytes.clone()),
             None => &self.spill[bytes.clone()],
         };
-        // A source goes when its last block has been dealt with.
+        // A source is dropped when its last block is released.
         Some(Block { file: self.first_source, position, bytes, last })
     }
 
-    /// Whether the kernel was asked for everything, so that buffers will lie idle unless another range is pushed.
-    pub(crate) fn is_all_asked(&self) -> bool {
+    /// Whether every block was requested, so buffers will go idle unless another range is pushed.
+    pub(crate) fn is_all_requested(&self) -> bool {
         self.sources.back().is_none_or(|source| source.next.is_none())
     }
 
-    /// Copies the last `keep` bytes of the block that the caller had to where the block of buffer `index` follows on
-    /// them, which may still be on its way; and gives that block up.
+    /// Releases the current block, after copying its last `keep` bytes in front of the block of buffer `index`, whose
+    /// read may still be in flight.
     fn keep(&mut self, keep: usize, index: usize) {
         let Some(lent) = self.lent.take() else { return };
         if lent.last {
@@ -354,7 +351,7 @@ impl DirectReader {
             self.first_source += 1;
         }
         let kept = lent.bytes.end - keep..lent.bytes.end;
-        match (lent.buffer, keep <= ROOM) {
+        match (lent.buffer, keep <= HEADROOM) {
             (Some(buffer), true) => self.buffers.carry(buffer, kept, index),
             (None, true) => self.buffers.put_before(index, &self.spill[kept]),
             (Some(buffer), false) => {
@@ -365,7 +362,7 @@ impl DirectReader {
         }
     }
 
-    /// Asks for as many blocks as there are free buffers.
+    /// Requests a block for each free buffer.
     fn fill(&mut self) {
         let mut sources = self.sources.iter_mut().zip(self.first_source..);
         let mut source = sources.next();
@@ -391,20 +388,20 @@ impl DirectReader {
         }
     }
 
-    /// Hands the kernel the reads that are due.
-    fn hand_over(&mut self) {
+    /// Pushes the pending reads onto the submission queue.
+    fn push_pending(&mut self) {
         while let Some(index) = self.to_read.pop_front() {
             let slot = self.slots[index];
             let direct = &self.sources[slot.file - self.first_source].direct;
             // The alignment divides the bytes of a block, of which `present` ones end at a multiple of it.
             let length = (slot.needed - slot.present).next_multiple_of(direct.alignment as usize);
             let descriptor = types::Fd(direct.file.as_raw_fd());
-            let (to, length) = self.buffers.give_away(index, slot.present, length);
+            let (to, length) = self.buffers.lend(index, slot.present, length);
             let read = opcode::Read::new(descriptor, to, length)
                 .offset(slot.position + slot.present as u64)
                 .build()
                 .user_data(index as u64);
-            // SAFETY: the memory is the kernel's until its answer comes: `give_away` says so to `buffers`, which
+            // SAFETY: the memory is the kernel's until the read completes: `lend` says so to `buffers`, which
             // gives it to nobody else and is not freed before. The descriptor is open: its source is dropped after
             // the last of its blocks was given to the caller, and with the reader.
             let pushed = unsafe { self.ring.submission().push(&read) };
@@ -414,18 +411,18 @@ impl DirectReader {
         }
     }
 
-    /// Waits for the block of a buffer, and hands over what is due meanwhile.
-    fn wait(&mut self, index: usize) -> Result<(), ReadFault> {
+    /// Waits for the block of a buffer, and submits pending reads while it waits.
+    fn wait(&mut self, index: usize) -> Result<(), ReadError> {
         loop {
             self.take_answers();
-            self.hand_over();
+            self.push_pending();
             let slot = self.slots[index];
             let reading = slot.state == State::Reading;
             if let State::Failed(error) = slot.state {
                 let source =
                     error.map_or_else(|| io::ErrorKind::UnexpectedEof.into(), io::Error::from_raw_os_error);
                 let position = slot.position + slot.present as u64;
-                return Err(ReadFault { file: slot.file, position, source });
+                return Err(ReadError { file: slot.file, position, source });
             }
             let due = reading || !self.ring.submission().is_empty();
             if due && let Err(error) = enter(&self.ring, usize::from(reading)) {
@@ -437,13 +434,13 @@ impl DirectReader {
         }
     }
 
-    /// Takes the answers that have come.
+    /// Reaps completions.
     fn take_answers(&mut self) {
         while let Some(answer) = self.ring.completion().next() {
-            // It is an index that `hand_over` gave.
+            // It is an index that `push_pending` gave.
             let index = answer.user_data() as usize;
             self.in_flight -= 1;
-            // SAFETY: this is the answer to the read of that buffer, which had one only.
+            // SAFETY: this completes the only read of that buffer.
             unsafe { self.buffers.take_back(index) };
             let slot = &mut self.slots[index];
             if slot.state != State::Reading {
@@ -469,21 +466,21 @@ impl Drop for DirectReader {
     fn drop(&mut self) {
         while self.in_flight > 0 {
             if enter(&self.ring, 1).is_err() {
-                // No way to know when the kernel is done: the memory stays its own.
+                // The reads may never be seen to complete, so the buffers are leaked.
                 return;
             }
             while let Some(_answer) = self.ring.completion().next() {
                 self.in_flight -= 1;
             }
         }
-        // SAFETY: every read was answered, and the reader is not used after this.
+        // SAFETY: every read has completed, and the reader is not used after this.
         unsafe { self.buffers.free() };
     }
 }
 
 impl Slot {
-    /// What an answer of the kernel makes of a read: the number of bytes, or an error's number, negative. Still
-    /// [`State::Reading`] afterwards: the rest is to be asked for.
+    /// Applies a completion: a byte count or a negative errno. If the state is still [`State::Reading`], the rest must
+    /// be resubmitted.
     fn answered(&mut self, result: i32, alignment: u64) {
         let Ok(bytes) = usize::try_from(result) else {
             self.retries += 1;
@@ -497,20 +494,20 @@ impl Slot {
         if self.present >= self.needed {
             self.state = State::Ready;
         } else if bytes == 0 || !(self.present as u64).is_multiple_of(alignment) {
-            // Only the end of the file cuts a read short at a place where no read can begin.
+            // A short read ends unaligned only at the end of the file.
             self.state = State::Failed(None);
         }
     }
 }
 
-/// Hands over what was pushed and waits for so many answers.
+/// Submits the queued reads and waits for this many completions.
 fn enter(ring: &IoUring, answers: usize) -> io::Result<()> {
     let mut retries = 0;
     loop {
         match ring.submit_and_wait(answers) {
             Ok(_) => return Ok(()),
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-            // For lack of memory, or of room for answers.
+            // The kernel is out of memory, or the completion queue is full.
             Err(error) if matches!(error.raw_os_error(), Some(libc::EAGAIN | libc::EBUSY)) => {
                 retries += 1;
                 if retries > RETRIES_MAX {

@@ -1,4 +1,4 @@
-//! Telling the device to begin with what a file has in the page cache only.
+//! Starting the writeback of a file's dirty pages.
 #![expect(unsafe_code, reason = "sync_file_range has no safe form here")]
 
 use std::fs::File;
@@ -8,7 +8,7 @@ use nix::libc;
 
 /// Starts to write back the dirty pages of a file, and does not wait. Failures are left to the sync that follows.
 pub(crate) fn start(file: &File) {
-    // Elsewhere the crate does not build, and says so in one sentence: this must not add another error to it.
+    // Other systems get one clear compile error from the crate root. This must not add another.
     #[cfg(target_os = "linux")]
     // SAFETY: the descriptor is open while the file is borrowed, and no memory is passed.
     unsafe {

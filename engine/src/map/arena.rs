@@ -1,11 +1,11 @@
-//! Keys kept beside the table, for loads whose input is gone once it was read.
+//! Copies of ids, for loads that do not keep the log mapped.
 //!
 //! ```text
-//! entry: │ content 44 bits │ bytes of the id 20 │ id, 8 bytes a word, zeros behind its end │ …
+//! entry: │ content 44 bits │ id length 20 │ id, zero-padded to 8-byte words │ …
 //! ```
 //!
-//! The first word rises; the others never change after their slot was published. Entries are addressed by the number
-//! of their first word. Blocks double in size, so that an address tells its block without a search.
+//! The first word only increases; the others are immutable once their slot is published. An entry's address is the
+//! index of its first word. Blocks double in size, so an address gives its block without a search.
 
 use std::io;
 use std::sync::OnceLock;
@@ -15,7 +15,7 @@ use super::table::CONTENT_SHIFT;
 use crate::machine::cpu::{BLOCK, padded_block, words};
 use crate::machine::lines::{Lines, WORDS};
 
-/// The other bits of a first word.
+/// The id length in an entry's first word.
 const LEN_MASK: u64 = (1 << CONTENT_SHIFT) - 1;
 
 /// Words of the first block: 64 KiB.
@@ -25,15 +25,15 @@ const BLOCKS: usize = 28;
 /// Words that a worker takes at once.
 const EXTENT_WORDS: usize = 1 << 10;
 
-/// Ids and the contents that belong to them.
+/// Ids with their newest records.
 #[derive(Debug)]
 pub(crate) struct Arena {
     blocks: [OnceLock<Lines>; BLOCKS],
-    /// Words given out.
+    /// Words allocated.
     used: AtomicUsize,
 }
 
-/// What a worker took from an arena and has not used yet.
+/// The unused part of a worker's allocation.
 #[derive(Debug, Default)]
 pub(crate) struct Extent {
     next: usize,
@@ -47,7 +47,7 @@ impl Default for Arena {
 }
 
 impl Arena {
-    /// Bytes of memory that are reserved. Pages that no entry has reached yet are not taken.
+    /// Bytes allocated to extents. The rest of a new block is untouched and not resident.
     pub(crate) fn bytes(&self) -> usize {
         self.used.load(Ordering::Relaxed) * 8
     }
@@ -82,7 +82,7 @@ impl Arena {
         Ok(address)
     }
 
-    /// Room for `count` words in one block.
+    /// Allocates `count` words in one block.
     #[cold]
     fn take(&self, count: usize) -> io::Result<Extent> {
         loop {
@@ -94,11 +94,11 @@ impl Arena {
             for (block, number) in blocks.iter().zip(first..) {
                 if block.get().is_none() {
                     let lines = Lines::zeroed((FIRST_WORDS << number) / WORDS)?;
-                    // Should another thread have been faster, its block stays.
+                    // If another thread won the race, its block is used.
                     let _ = block.set(lines);
                 }
             }
-            // An entry never crosses from block to block; what is left of the first is lost.
+            // An extent must not span two blocks, so one that does is discarded.
             if first == last {
                 return Ok(Extent { next, end: next + count });
             }

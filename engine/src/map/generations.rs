@@ -1,23 +1,22 @@
-//! Entries that move while others look at them.
+//! Relocating entries under concurrent readers.
 //!
-//! An entry is a place, and a generation knows what lies there. When things get other places, the entries follow one by
-//! one:
+//! An entry is an address, and a generation resolves addresses. Relocation has three steps:
 //!
-//! | | published | entries |
+//! | | published generation | entries |
 //! |---|---|---|
-//! | 1 | a generation that knows the old places and the new ones | old |
-//! | 2 | | moved by compare-and-set, but for those that became something newer |
-//! | 3 | one that knows the new places only | new |
+//! | 1 | resolves old and new addresses | old |
+//! | 2 | | moved by compare-and-swap, unless superseded |
+//! | 3 | resolves new addresses only | new |
 //!
-//! So whoever finds that a generation was current all the while he looked at entries knows that it knows them. He keeps
-//! it for as long as he needs what he saw; nothing waits for him. Once nobody is left who holds a generation, what it
-//! held goes, and its places may be given out again.
+//! So a generation that was current throughout a read resolves every entry that the read saw. The reader can keep it
+//! without blocking the writer. When its last reference is dropped, its resources are freed and its addresses can be
+//! reused.
 //!
-//! This file is compiled a second time by a test that goes through the interleavings.
+//! A loom test compiles this file again and explores its interleavings.
 
 use super::primitives::{Arc, ArcSwap, AtomicU64, Ordering, fence};
 
-/// The generation at hand.
+/// Holds the current generation.
 #[derive(Debug)]
 pub(crate) struct Generations<G> {
     current: ArcSwap<G>,
@@ -28,18 +27,18 @@ impl<G> Generations<G> {
         Self { current: ArcSwap::from_pointee(first) }
     }
 
-    /// The one that is current now.
+    /// The current generation.
     pub(crate) fn current(&self) -> Arc<G> {
         self.current.load_full()
     }
 
-    /// What `see` gives for the entries, and the generation that knows them. `see` is shown a generation and may meet
-    /// entries that this one does not know, or takes for others: then it is asked again.
+    /// Returns the result of `see` and the generation that it is valid for. `see` may find entries that its generation
+    /// resolves wrongly or not at all; it is then called again.
     pub(crate) fn look<T>(&self, mut see: impl FnMut(&G) -> T) -> (Arc<G>, T) {
         let mut generation = self.current();
         loop {
             let seen = see(&generation);
-            // Whoever saw an entry that was moved also sees the generation that was published before.
+            // A reader that saw a moved entry also sees the generation published before the move.
             fence(Ordering::Acquire);
             let now = self.current();
             if Arc::ptr_eq(&now, &generation) {
@@ -49,8 +48,8 @@ impl<G> Generations<G> {
         }
     }
 
-    /// Lets another generation take over. `both` knows the places of the current one and those of `next`; `move_all` must
-    /// [`renew`] every entry. For one thread at a time.
+    /// Switches to `next`. `both` resolves the current and the next addresses, and `move_all` must [`renew`] every
+    /// entry. Only one thread may call this at a time.
     pub(crate) fn advance(&self, both: G, next: G, move_all: impl FnOnce(&G)) {
         let both = Arc::new(both);
         self.current.store(Arc::clone(&both));
@@ -59,7 +58,7 @@ impl<G> Generations<G> {
     }
 }
 
-/// Makes of an entry what `next` says, also where it becomes another one meanwhile: then `next` is asked about that.
+/// Atomically replaces an entry with `next(entry)`, and retries if it changes concurrently.
 pub(crate) fn renew(entry: &AtomicU64, next: impl Fn(u64) -> u64) {
     let mut old = entry.load(Ordering::Acquire);
     loop {

@@ -9,7 +9,7 @@ use super::entry::{Candidate, IdBytes, Mark, Newest};
 use super::generations::renew;
 use super::identity::{ByHash, InArena, InLog, Keys};
 use super::side::Side;
-use super::table::{BY_HASH, CONTENT_SHIFT, EXACT, GrowFault, PLACE_MASK, Table};
+use super::table::{BY_HASH, CONTENT_SHIFT, EXACT, GrowError, PLACE_MASK, Table};
 use crate::hash::IdHash;
 use crate::machine::cpu::CpuKind;
 use crate::machine::lines::Lines;
@@ -32,7 +32,7 @@ pub(crate) enum Index {
 }
 
 /// The context for applying candidates.
-pub(crate) struct With<'a, K> {
+pub(crate) struct ApplyContext<'a, K> {
     pub(crate) cpu: CpuKind,
     pub(crate) ids: IdBytes<'a>,
     pub(crate) keys: &'a K,
@@ -50,10 +50,10 @@ macro_rules! on_table {
     };
 }
 
-/// Applies candidates through `Table::alone` or `Table::shared`.
+/// Applies candidates through `Table::exclusive` or `Table::shared`.
 macro_rules! apply {
     ($index:expr, $access:ident, $candidates:ident, $with:expr) => {{
-        let (With { cpu, ids, keys, side, extent }, candidates) = ($with, $candidates);
+        let (ApplyContext { cpu, ids, keys, side, extent }, candidates) = ($with, $candidates);
         match $index {
             Index::InLog(table) => {
                 let identity = InLog { ids, keys, side };
@@ -77,7 +77,7 @@ impl Index {
         form: Form,
         capacity: usize,
         allocate: impl FnOnce(usize) -> io::Result<Lines>,
-    ) -> Result<Self, GrowFault> {
+    ) -> Result<Self, GrowError> {
         Ok(match form {
             Form::InLog => Self::InLog(Table::with_capacity(capacity, allocate)?),
             Form::Arena => Self::Arena(Table::with_capacity(capacity, allocate)?, Box::default()),
@@ -111,7 +111,7 @@ impl Index {
         &mut self,
         ids: usize,
         allocate: impl FnMut(usize) -> io::Result<Lines>,
-    ) -> Result<Lines, GrowFault> {
+    ) -> Result<Lines, GrowError> {
         on_table!(self, table => table.grow(ids, allocate))
     }
 
@@ -124,19 +124,19 @@ impl Index {
     ///
     /// # Errors
     /// The system has no memory for a copy of an id.
-    pub(crate) fn apply_alone(
+    pub(crate) fn apply_exclusive(
         &mut self,
         candidates: &[Candidate],
-        with: With<'_, impl Keys>,
+        with: ApplyContext<'_, impl Keys>,
     ) -> io::Result<usize> {
-        apply!(self, alone, candidates, with)
+        apply!(self, exclusive, candidates, with)
     }
 
-    /// [`apply_alone`](Self::apply_alone) for one of several concurrent threads.
+    /// [`apply_exclusive`](Self::apply_exclusive) for one of several concurrent threads.
     pub(crate) fn apply_shared(
         &self,
         candidates: &[Candidate],
-        with: With<'_, impl Keys>,
+        with: ApplyContext<'_, impl Keys>,
     ) -> io::Result<usize> {
         apply!(self, shared, candidates, with)
     }

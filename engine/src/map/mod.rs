@@ -31,10 +31,10 @@ pub(crate) use arena::{Arena, Extent};
 pub(crate) use entry::{ADDRESS_BITS, Candidate, IdBytes, IdShape, Mark, Newest, sort_by_address};
 pub(crate) use generations::Generations;
 pub(crate) use identity::{BatchHead, Keys};
-pub(crate) use index::{Form, Index, With};
+pub(crate) use index::{ApplyContext, Form, Index};
 pub(crate) use recent::{MergeRecent, RecentIds};
 pub(crate) use side::{Side, SideRecord};
-pub(crate) use table::GrowFault;
+pub(crate) use table::GrowError;
 
 /// The primitives of [`generations`]. A test replaces them with loom's.
 mod primitives {

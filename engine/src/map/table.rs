@@ -1,4 +1,4 @@
-//! The hash table under the map: cache lines of slots, entries that are never removed, growth from stored bits alone.
+//! The hash table of the index: cache-line buckets, no removal, and growth without rehashing keys.
 //!
 //! ```text
 //! line, exact:     │ slot 0 │ slot 1 │ … │ slot 7 │               8 × 8 bytes
@@ -6,16 +6,16 @@
 //! slot:            │ content 44 bits │ displacement 5 │ tag 15 │  0 = empty; content is never 0
 //! ```
 //!
-//! An entry lies in the line that its hash names, its home, or in one of the 31 behind it; the displacement says in
-//! which. Lines fill from slot 0 on and nothing is ever removed, so a search ends at the first empty slot, and two
-//! threads that insert the same id meet in that slot: one of them wins and the other finds it there.
+//! An entry is in its home line, which the hash selects, or is displaced to one of the next 31. Lines fill from slot 0
+//! and nothing is removed, so a probe ends at the first empty slot. Two threads that insert the same id race for that
+//! slot, and the loser finds the winner's entry. A probe tests only the low 32 bits for emptiness, so the low 12 bits
+//! of a content must not all be 0.
 //!
-//! A table of 2^b lines takes the home from b bits of the hash. The lowest, as many as the table had at first, can be
-//! told from where an entry lies and its displacement. Each doubling asks for one more, which comes from the tag, or
-//! from the stored hash. So growing reads the table from front to back and nothing else.
+//! A table of 2^b lines takes the home from b hash bits. The bits that the initial table used follow from an entry's
+//! position and displacement. Each doubling takes one more from the tag or the stored hash, so growth is one sequential
+//! pass over the table.
 //!
-//! One thread that has the table for itself works on plain words, which the compiler compares all at once ([`Alone`]);
-//! several on atomic ones ([`Shared`]). The search is the same.
+//! The same probe runs on plain words for a single thread ([`Exclusive`]) and on atomics for several ([`Shared`]).
 
 use std::io;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -25,7 +25,7 @@ use crate::machine::cpu::{Cpu, CpuKind, Work};
 use crate::machine::lines::{Line, Lines, WORDS};
 use crate::machine::prefetch::prefetch_at;
 
-/// Bits of a slot that belong to whoever uses the table.
+/// Payload bits of a slot.
 pub(crate) const CONTENT_BITS: u32 = 44;
 
 const TAG_BITS: u32 = 15;
@@ -38,15 +38,15 @@ pub(super) const PLACE_MASK: u64 = (1 << CONTENT_SHIFT) - 1;
 
 /// Slots of a line in a table whose entries are compared by their keys.
 pub(crate) const EXACT: usize = 8;
-/// Slots of a line in a table that takes a hash for the key.
+/// Slots of a line in a table whose entries are compared by hash.
 pub(crate) const BY_HASH: usize = 4;
 
-/// Fewest lines, as a power of two: an entry can be displaced through all of them.
+/// Log2 of the minimum number of lines: enough for the largest displacement.
 const BITS_MIN: u32 = DISPLACEMENT_BITS;
-/// Most lines, as a power of two: 64 TiB.
+/// Log2 of the maximum number of lines: 64 TiB.
 const BITS_MAX: u32 = 40;
 
-/// How full a table gets before it grows, in eighths.
+/// The maximum load factor, in eighths.
 const FULL_EIGHTHS: usize = 6;
 
 /// A table with `SLOTS` slots a line: [`EXACT`] or [`BY_HASH`].
@@ -57,16 +57,16 @@ pub(crate) struct Table<const SLOTS: usize> {
     entries: AtomicUsize,
 }
 
-/// Where entries belong.
+/// Maps hashes to lines and tags.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Shape<const SLOTS: usize> {
     /// The table has 2^bits lines.
     bits: u32,
-    /// What `bits` was at first.
+    /// The initial value of `bits`.
     first_bits: u32,
 }
 
-/// A slot with what it held at the moment it was looked at.
+/// A slot and the value that a probe read from it.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Found {
     /// Index of the slot among all words.
@@ -75,7 +75,7 @@ pub(crate) struct Found {
 }
 
 impl Found {
-    /// What the slot held; 0 for nothing.
+    /// The slot's content; 0 if it was empty.
     #[inline(always)]
     pub(crate) fn content(&self) -> u64 {
         self.word >> CONTENT_SHIFT
@@ -103,55 +103,55 @@ pub(crate) enum Probe {
 
 /// Why a table cannot grow.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum GrowFault {
-    /// The machine gives no more memory.
-    #[error("{bytes} bytes cannot be had: {source}")]
+pub(crate) enum GrowError {
+    /// The allocation failed.
+    #[error("cannot allocate {bytes} bytes: {source}; load fewer partitions")]
     Memory { bytes: usize, source: io::Error },
-    /// The stored bits do not tell the entries apart any further.
-    #[error("the table has grown {0} times, and no stored bits are left to grow by")]
+    /// All stored hash bits are in use.
+    #[error("the table has reached its limit of {0} doublings")]
     Exhausted(u32),
 }
 
-/// The lines of a table, as they may be used.
+/// Exclusive or shared access to the lines of a table.
 pub(crate) trait Words {
     /// Whether other threads may be writing.
     const IS_SHARED: bool;
 
-    /// A line as it is at this moment.
+    /// Loads a line.
     fn line(&mut self, line: usize) -> [u64; WORDS];
 
-    /// One word of it.
+    /// Loads a word.
     fn word(&mut self, line: usize, word: usize) -> u64;
 
-    /// Asks for a line.
+    /// Prefetches a line.
     fn prefetch(&self, line: usize);
 
-    /// Writes a word where 0 was; false if it is not 0 any more.
+    /// Writes an empty word; false if it is no longer empty.
     fn claim(&mut self, line: usize, word: usize, value: u64) -> bool;
 
-    /// Makes a word at least `value`; says what it was.
+    /// Raises a word to at least `value` and returns the previous value.
     fn raise(&mut self, line: usize, word: usize, value: u64) -> u64;
 
-    /// There is an entry more.
+    /// Adds to the number of entries.
     fn count(&mut self, added: usize);
 
-    /// Entries.
+    /// Number of entries.
     fn len(&self) -> usize;
 }
 
-/// The lines for one thread that has them for itself.
-pub(crate) struct Alone<'t> {
+/// Exclusive access.
+pub(crate) struct Exclusive<'t> {
     lines: &'t mut [Line],
     entries: &'t mut usize,
 }
 
-/// The lines for any number of threads.
+/// Concurrent access.
 pub(crate) struct Shared<'t> {
     lines: &'t [Line],
     entries: &'t AtomicUsize,
 }
 
-impl Words for Alone<'_> {
+impl Words for Exclusive<'_> {
     const IS_SHARED: bool = false;
 
     #[inline(always)]
@@ -235,7 +235,7 @@ impl Words for Shared<'_> {
 }
 
 impl<const SLOTS: usize> Shape<SLOTS> {
-    /// Whether `entries` would make the table fuller than is good for it.
+    /// Whether `entries` would exceed the maximum load factor.
     #[inline(always)]
     pub(crate) fn is_full(self, entries: usize) -> bool {
         entries > ((1usize << self.bits) * SLOTS / 8) * FULL_EIGHTHS
@@ -340,17 +340,17 @@ impl<const SLOTS: usize, F: FnMut(u64) -> bool> Work for Find<'_, SLOTS, F> {
 }
 
 impl<const SLOTS: usize> Table<SLOTS> {
-    /// A table that begins with room for `entries`.
+    /// An empty table with capacity for `entries`.
     pub(crate) fn with_capacity(
         entries: usize,
         allocate: impl FnOnce(usize) -> io::Result<Lines>,
-    ) -> Result<Self, GrowFault> {
+    ) -> Result<Self, GrowError> {
         let bits = bits_for::<SLOTS>(entries);
         let shape = Shape { bits, first_bits: bits };
         Ok(Self { lines: lines(bits, allocate)?, shape, entries: AtomicUsize::new(0) })
     }
 
-    /// Entries.
+    /// Number of entries.
     pub(crate) fn len(&self) -> usize {
         self.entries.load(Ordering::Relaxed)
     }
@@ -360,22 +360,22 @@ impl<const SLOTS: usize> Table<SLOTS> {
         &self.lines
     }
 
-    /// Bytes of memory.
+    /// Memory use in bytes.
     pub(crate) fn bytes(&self) -> usize {
         self.lines.bytes()
     }
 
-    /// Where entries belong.
+    /// The mapping from hashes to lines.
     pub(crate) fn shape(&self) -> Shape<SLOTS> {
         self.shape
     }
 
-    /// The lines for the only thread.
-    pub(crate) fn alone(&mut self) -> Alone<'_> {
-        Alone { lines: &mut self.lines, entries: self.entries.get_mut() }
+    /// Exclusive access.
+    pub(crate) fn exclusive(&mut self) -> Exclusive<'_> {
+        Exclusive { lines: &mut self.lines, entries: self.entries.get_mut() }
     }
 
-    /// The lines for one thread among several.
+    /// Concurrent access.
     pub(crate) fn shared(&self) -> Shared<'_> {
         Shared { lines: &self.lines, entries: &self.entries }
     }
@@ -404,7 +404,7 @@ impl<const SLOTS: usize> Table<SLOTS> {
         Some(std::mem::replace(self, resized).lines)
     }
 
-    /// Lines that a table has which has grown until it has room for `entries`, and at least twice as many as this one.
+    /// Number of lines that [`grow`](Self::grow) would allocate.
     pub(crate) fn lines_to_grow(&self, entries: usize) -> usize {
         1 << self.bits_to_grow(entries)
     }
@@ -413,19 +413,18 @@ impl<const SLOTS: usize> Table<SLOTS> {
         bits_for::<SLOTS>(entries).max(self.shape.bits + 1).min(BITS_MAX)
     }
 
-    /// Makes room for `entries`, at least twice as much as there is. Cost: one pass over the old lines, which are given
-    /// back.
+    /// Grows to hold `entries`, and at least doubles, in one pass. Returns the old lines.
     ///
     /// # Errors
-    /// [`GrowFault`]; the table is then as it was.
+    /// [`GrowError`]. The table is then unchanged.
     pub(crate) fn grow(
         &mut self,
         entries: usize,
         mut allocate: impl FnMut(usize) -> io::Result<Lines>,
-    ) -> Result<Lines, GrowFault> {
+    ) -> Result<Lines, GrowError> {
         let mut bits = self.bits_to_grow(entries).min(self.shape.first_bits + Self::STORED_BITS);
         while bits > self.shape.bits && bits <= BITS_MAX {
-            // An entry that finds no room at once, which hardly ever happens, asks for yet more lines.
+            // Very rarely an entry exceeds the maximum displacement, and the table must double again.
             if let Some(resized) = self.resized(bits, &mut allocate)? {
                 return Ok(std::mem::replace(self, resized).lines);
             }
@@ -434,24 +433,24 @@ impl<const SLOTS: usize> Table<SLOTS> {
                 break;
             }
         }
-        Err(GrowFault::Exhausted(self.shape.bits - self.shape.first_bits))
+        Err(GrowError::Exhausted(self.shape.bits - self.shape.first_bits))
     }
 
-    /// Bits beyond the first that say where an entry belongs.
+    /// Hash bits available for growth.
     const STORED_BITS: u32 = if SLOTS == BY_HASH { u64::BITS - 1 } else { TAG_BITS };
 
-    /// The same entries in 2^bits lines; `None` if one of them finds no room.
+    /// The same entries in 2^bits lines; `None` if one exceeds the maximum displacement.
     fn resized(
         &self,
         bits: u32,
         allocate: &mut impl FnMut(usize) -> io::Result<Lines>,
-    ) -> Result<Option<Self>, GrowFault> {
+    ) -> Result<Option<Self>, GrowError> {
         let Shape { bits: old_bits, first_bits } = self.shape;
         let shape = Shape { bits, first_bits };
         let mut resized =
             Self { lines: lines(bits, allocate)?, shape, entries: AtomicUsize::new(self.len()) };
         let mut words = self.shared();
-        let mut into = resized.alone();
+        let mut into = resized.exclusive();
         for number in 0..self.lines.len() {
             let line = words.line(number);
             for slot in 0..SLOTS {
@@ -475,7 +474,7 @@ impl<const SLOTS: usize> Table<SLOTS> {
 
 /// Puts a word into the first empty slot from a line on.
 fn place<const SLOTS: usize>(
-    into: &mut Alone<'_>,
+    into: &mut Exclusive<'_>,
     shape: Shape<SLOTS>,
     home: u64,
     word: u64,
@@ -500,14 +499,14 @@ const fn mask(bits: u32) -> u64 {
     (1 << bits) - 1
 }
 
-/// Lines that hold `entries` without being too full, as a power of two.
+/// Log2 of the number of lines needed for `entries`.
 fn bits_for<const SLOTS: usize>(entries: usize) -> u32 {
     let lines = entries.div_ceil(SLOTS * FULL_EIGHTHS / 8).next_power_of_two();
     lines.trailing_zeros().clamp(BITS_MIN, BITS_MAX)
 }
 
-fn lines(bits: u32, allocate: impl FnOnce(usize) -> io::Result<Lines>) -> Result<Lines, GrowFault> {
+fn lines(bits: u32, allocate: impl FnOnce(usize) -> io::Result<Lines>) -> Result<Lines, GrowError> {
     let count = 1usize << bits;
-    let memory = |source| GrowFault::Memory { bytes: count.saturating_mul(size_of::<Line>()), source };
+    let memory = |source| GrowError::Memory { bytes: count.saturating_mul(size_of::<Line>()), source };
     allocate(count).map_err(memory)
 }

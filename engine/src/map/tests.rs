@@ -1,4 +1,4 @@
-//! The map against a plain one, in every form, alone and by several threads.
+//! Every form of the index against a reference model, on one thread and on several.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -11,7 +11,7 @@ use crate::machine::cpu::{CpuKind, CpuPath};
 use crate::machine::lines::Lines;
 use crate::transaction_log::TransactionState::{self, CompleteCommit, Ongoing};
 
-/// A log of ids: an id's address is the number of its record. Keys are compared where they lie.
+/// A log of ids, in which an address is a record number.
 struct Log {
     ids: Vec<Vec<u8>>,
 }
@@ -30,7 +30,7 @@ fn lines(count: usize) -> io::Result<Lines> {
     Lines::zeroed(count)
 }
 
-/// A small generator of numbers, the same for the same seed.
+/// A seeded random number generator.
 struct Numbers(u64);
 
 impl Numbers {
@@ -51,7 +51,7 @@ fn log(records: usize, ids: usize, seed: u64) -> Log {
     Log { ids: (0..records).map(|_| id(numbers.below(ids))).collect() }
 }
 
-/// Every record as a candidate whose id lies among the extra bytes.
+/// Every record as a candidate whose id is in the extra buffer.
 fn candidates(log: &Log, hasher: &IdHasher) -> (Vec<Candidate>, Vec<u8>) {
     let mut extra = Vec::new();
     let candidates = log.ids.iter().enumerate().map(|(address, id)| {
@@ -115,8 +115,8 @@ fn apply_all(index: &mut Index, candidates: &[Candidate], extra: &[u8], log: &Lo
     while !left.is_empty() {
         let ids = IdBytes { window: &[], extra };
         let cpu = CpuKind::detect();
-        let with = With { cpu, ids, keys: &log, side: &side, extent: &mut extent };
-        let applied = index.apply_alone(left, with).expect("memory");
+        let with = ApplyContext { cpu, ids, keys: &log, side: &side, extent: &mut extent };
+        let applied = index.apply_exclusive(left, with).expect("memory");
         left = &left[applied..];
         if !left.is_empty() {
             index.grow(expected, lines).expect("room");
@@ -157,7 +157,7 @@ fn threads_that_insert_the_same_ids_leave_one_entry_each() {
             let hasher = IdHasher::new(form == Form::ByHash, CpuKind::detect());
             let log = log(records, ids, round);
             let (candidates, extra) = candidates(&log, &hasher);
-            // Room for all, so that nobody has to stop for it.
+            // Enough capacity that the table never grows.
             let index = Index::new(form, 2 * ids, lines).expect("memory");
             let side = Side::default();
             let next = AtomicUsize::new(0);
@@ -169,7 +169,8 @@ fn threads_that_insert_the_same_ids_leave_one_entry_each() {
                         while let Some(chunk) = chunks.get(next.fetch_add(1, Ordering::Relaxed)) {
                             let ids = IdBytes { window: &[], extra: &extra };
                             let cpu = CpuKind::detect();
-                            let with = With { cpu, ids, keys: &&log, side: &side, extent: &mut extent };
+                            let with =
+                                ApplyContext { cpu, ids, keys: &&log, side: &side, extent: &mut extent };
                             let applied = index.apply_shared(chunk, with).expect("memory");
                             assert_eq!(applied, chunk.len());
                         }
@@ -181,10 +182,9 @@ fn threads_that_insert_the_same_ids_leave_one_entry_each() {
     }
 }
 
-/// Records of one batch that is compressed or has several: their slots lead to side entries, which go with the last of
-/// them that is the newest of its id.
+/// The side entries of a compressed or multi-record batch are freed when its last record is superseded.
 #[test]
-fn side_entries_are_told_apart_and_let_go() {
+fn side_entries_are_distinguished_and_freed() {
     let side = Side::default();
     let record = |ordinal| SideRecord { ordinal, mark: Mark::Tombstone };
     side.add(100, vec![record(0), record(4)], vec![Box::new(*b"a"), Box::new(*b"b")]);
@@ -199,7 +199,7 @@ fn side_entries_are_told_apart_and_let_go() {
     assert!(side.is(101, b"b"), "one of two is left");
     side.supersede(Newest::new(300, Mark::Tombstone), Newest::new(101, Mark::Side));
     assert!(!holds(&side, 100) && holds(&side, 200) && side.bytes() < bytes);
-    // The same record twice is no newer one.
+    // A record does not supersede itself.
     side.supersede(Newest::new(200, Mark::Side), Newest::new(200, Mark::Side));
     assert!(holds(&side, 200));
     let taken = side.take();
@@ -226,10 +226,10 @@ fn newest_keeps_address_and_mark_and_sorts_by_address() {
     }
 }
 
-/// Tags and places by hand: what a table does when its bits run out, and that entries survive each doubling.
+/// With chosen hashes: entries survive each doubling, and growth fails when the stored bits run out.
 #[test]
 fn a_table_grows_until_its_bits_run_out() {
-    fn grow<const SLOTS: usize>(doublings: u32) -> Result<(), GrowFault> {
+    fn grow<const SLOTS: usize>(doublings: u32) -> Result<(), GrowError> {
         let mut table = Table::<SLOTS>::with_capacity(1, lines).expect("memory");
         let mut numbers = Numbers(7);
         let mut number = || (numbers.below(1 << 30) as u64) << 34 | (numbers.below(1 << 30) as u64) << 4;
@@ -240,10 +240,10 @@ fn a_table_grows_until_its_bits_run_out() {
             let Ok(CpuKind::Portable(cpu)) = CpuKind::select(CpuPath::Portable) else {
                 panic!("no portable path")
             };
-            let Probe::Vacant(slot) = shape.probe(cpu, &mut table.alone(), *hash, is_key) else {
+            let Probe::Vacant(slot) = shape.probe(cpu, &mut table.exclusive(), *hash, is_key) else {
                 panic!("no slot")
             };
-            assert!(shape.insert(&mut table.alone(), slot, *hash, content as u64 + 1));
+            assert!(shape.insert(&mut table.exclusive(), slot, *hash, content as u64 + 1));
         }
         for _ in 0..doublings {
             let lines_before = table.bytes();
@@ -261,15 +261,15 @@ fn a_table_grows_until_its_bits_run_out() {
     grow::<EXACT>(doublings).expect("bits are left");
     grow::<BY_HASH>(doublings).expect("bits are left");
     if !cfg!(miri) {
-        assert!(matches!(grow::<EXACT>(16), Err(GrowFault::Exhausted(15))));
+        assert!(matches!(grow::<EXACT>(16), Err(GrowError::Exhausted(15))));
     }
     let mut table = Table::<EXACT>::with_capacity(1, lines).expect("memory");
     let refuses = |_| Err(io::ErrorKind::OutOfMemory.into());
-    assert!(matches!(table.grow(0, refuses), Err(GrowFault::Memory { .. })));
+    assert!(matches!(table.grow(0, refuses), Err(GrowError::Memory { .. })));
     assert_eq!(table.len(), 0, "as it was");
 }
 
-/// Two ids whose hashes agree but for the tag are two, whether the second is met beside the first or later.
+/// Hashes that differ only in the tag are different ids, whether they are applied together or separately.
 #[test]
 fn by_hash_the_tag_counts_too() {
     let hash = |tag: u64| IdHash { place: tag << 40 | 3, identity: 77 };
@@ -286,8 +286,9 @@ fn by_hash_the_tag_counts_too() {
     for candidates in [vec![candidate(0), candidate(1)], vec![candidate(2)], vec![candidate(0), candidate(1)]]
     {
         let (cpu, ids) = (CpuKind::detect(), IdBytes { window: &[], extra: &[] });
-        let with = With { cpu, ids, keys: &&Log { ids: Vec::new() }, side: &side, extent: &mut extent };
-        assert_eq!(index.apply_alone(&candidates, with).expect("memory"), candidates.len());
+        let with =
+            ApplyContext { cpu, ids, keys: &&Log { ids: Vec::new() }, side: &side, extent: &mut extent };
+        assert_eq!(index.apply_exclusive(&candidates, with).expect("memory"), candidates.len());
     }
     assert_eq!(index.len(), 3);
     for (address, hash) in hashes.into_iter().enumerate() {
@@ -298,7 +299,7 @@ fn by_hash_the_tag_counts_too() {
 
 #[test]
 fn entries_move_while_newer_records_are_applied() {
-    /// Addresses in two turns, and those of what is appended.
+    /// Addresses of two generations, and of appended records.
     const TURN: u64 = 1 << (ADDRESS_BITS - 2);
     let (records, ids, rounds) = if cfg!(miri) { (60, 20, 3) } else { (40_000, 6_000, 200) };
     struct Turns<'l>(&'l Log);
@@ -328,7 +329,8 @@ fn entries_move_while_newer_records_are_applied() {
                     let mut extent = Extent::default();
                     for some in appended.chunks(50).skip(first).step_by(3) {
                         let ids = IdBytes { window: &[], extra };
-                        let with = With { cpu: CpuKind::detect(), ids, keys, side, extent: &mut extent };
+                        let with =
+                            ApplyContext { cpu: CpuKind::detect(), ids, keys, side, extent: &mut extent };
                         assert_eq!(index.apply_shared(some, with).expect("memory"), some.len());
                     }
                     left.fetch_sub(1, Ordering::Relaxed);

@@ -1,4 +1,4 @@
-//! How much memory the maps of a load may take.
+//! The memory budget for the maps of a load.
 
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -7,25 +7,25 @@ use parking_lot::Mutex;
 
 use crate::error::Error;
 use crate::machine::lines::{Line, Lines};
-use crate::map::{Arena, Form, GrowFault, Index, Side};
+use crate::map::{Arena, Form, GrowError, Index, Side};
 use crate::types::TopicPartition;
 
-/// Most tables that are kept for later.
+/// Maximum number of tables kept for reuse.
 const SPARE_MAX: usize = 64;
 
 /// The memory of all partitions' maps together.
 ///
-/// Memory that was used once is worth more than fresh memory, which the system has to find and to clear: the lines of a
-/// table that grew are kept for the next that asks for as many.
+/// Fresh memory costs page faults, so an outgrown table is kept for the next request of the same size.
 #[derive(Debug)]
 pub(super) struct Budget {
     /// Bytes; `u64::MAX` for no limit.
     limit: u64,
-    /// Also what lies in `spare`.
+    /// Includes `spare`.
     used: AtomicU64,
     peak: AtomicU64,
     spare: Mutex<Vec<Lines>>,
-    /// Empty arenas for the next partitions, at most one per thread. They count as buffers, not toward `used`.
+    /// Empty arenas for the next partitions: at most one per thread, each up to 1/64 of the limit. They count as
+    /// buffers, not toward `used`.
     arenas: Mutex<Vec<Arena>>,
 }
 
@@ -40,12 +40,12 @@ impl Budget {
         }
     }
 
-    /// Most bytes that were taken at once.
+    /// Peak memory use in bytes.
     pub(super) fn peak(&self) -> u64 {
         self.peak.load(Ordering::Relaxed)
     }
 
-    /// Lines of zeros; from `spare`, where some are left that fit.
+    /// Zeroed lines, from `spare` if possible.
     fn lines(&self, count: usize) -> io::Result<Lines> {
         let found = {
             let mut spare = self.spare.lock();
@@ -54,8 +54,8 @@ impl Budget {
         };
         match found {
             Some(mut lines) => {
-                // They are charged for by whoever takes them.
-                self.give_back(lines.bytes() as u64);
+                // The caller is charged for them.
+                self.release(lines.bytes() as u64);
                 lines.clear();
                 Ok(lines)
             }
@@ -63,10 +63,10 @@ impl Budget {
         }
     }
 
-    /// Keeps lines for later.
+    /// Keeps lines for reuse.
     fn keep(&self, lines: Lines) {
         let bytes = lines.bytes() as u64;
-        // Not under the lock: it may have to empty what is kept.
+        // Outside the lock, since `take` may empty `spare`.
         if self.take(bytes).is_err() {
             return;
         }
@@ -74,11 +74,11 @@ impl Budget {
         if spare.len() < SPARE_MAX {
             spare.push(lines);
         } else {
-            self.give_back(bytes);
+            self.release(bytes);
         }
     }
 
-    /// Takes bytes; `Err` with what would have been taken in all, if that is too much.
+    /// Reserves bytes. The error is the total that would exceed the limit.
     fn take(&self, bytes: u64) -> Result<(), u64> {
         let add = || {
             let mut used = self.used.load(Ordering::Relaxed);
@@ -91,9 +91,9 @@ impl Budget {
             }
         };
         let taken = add().or_else(|_| {
-            // What is kept for later goes first.
+            // Free the spare tables and retry.
             let spare: u64 = self.spare.lock().drain(..).map(|lines| lines.bytes() as u64).sum();
-            self.give_back(spare);
+            self.release(spare);
             add()
         });
         let used = taken.map_err(|used: u64| used.saturating_add(bytes))?;
@@ -101,12 +101,12 @@ impl Budget {
         Ok(())
     }
 
-    fn give_back(&self, bytes: u64) {
+    fn release(&self, bytes: u64) {
         self.used.fetch_sub(bytes, Ordering::Relaxed);
     }
 }
 
-/// One partition's share of a budget, given back when it goes.
+/// One partition's share of a budget, released on drop.
 #[derive(Debug)]
 pub(super) struct Charge<'a> {
     budget: &'a Budget,
@@ -125,14 +125,14 @@ impl<'a> Charge<'a> {
         Self { budget, partition, held: Mutex::new(0) }
     }
 
-    /// A new map in place of what was held.
+    /// Releases the current share and allocates an empty index.
     ///
     /// # Errors
     /// [`Error::Memory`].
-    pub(super) fn renew(&self, form: Form, room: usize) -> Result<Index, Error> {
+    pub(super) fn renew(&self, form: Form, capacity: usize) -> Result<Index, Error> {
         self.release();
-        let mut index =
-            Index::new(form, room, |count| self.budget.lines(count)).map_err(|fault| self.fault(0, fault))?;
+        let mut index = Index::new(form, capacity, |count| self.budget.lines(count))
+            .map_err(|fault| self.fault(0, fault))?;
         if let Index::Arena(_, arena) = &mut index {
             **arena = self.budget.arenas.lock().pop().unwrap_or_default();
         }
@@ -140,12 +140,12 @@ impl<'a> Charge<'a> {
         Ok(index)
     }
 
-    /// Makes room in a map for so many ids, and for twice as many as it has.
+    /// Grows an index to hold `ids`, and at least doubles it.
     ///
     /// # Errors
-    /// [`Error::Memory`]; the map is then as it was.
+    /// [`Error::Memory`]. The index is then unchanged.
     pub(super) fn grow(&self, index: &mut Index, ids: usize) -> Result<(), Error> {
-        // What is expected may cost too much where what is needed does not.
+        // If the estimate exceeds the budget, only double.
         let mut result = Ok(());
         for ids in [ids, 0] {
             result = self.grow_to(index, ids);
@@ -161,8 +161,8 @@ impl<'a> Charge<'a> {
         self.budget.take(bytes).map_err(|needed| self.refused(needed, index.len()))?;
         match index.grow(ids, |count| self.budget.lines(count)) {
             Ok(old) => {
-                // What was taken is held from now on, in place of the old lines.
-                self.budget.give_back(old.bytes() as u64);
+                // The new lines replace the old ones in the share.
+                self.budget.release(old.bytes() as u64);
                 let mut held = self.held.lock();
                 *held = (*held + bytes).saturating_sub(old.bytes() as u64);
                 drop(held);
@@ -170,7 +170,7 @@ impl<'a> Charge<'a> {
                 Ok(())
             }
             Err(fault) => {
-                self.budget.give_back(bytes);
+                self.budget.release(bytes);
                 Err(self.fault(index.len(), fault))
             }
         }
@@ -200,7 +200,7 @@ impl<'a> Charge<'a> {
         Ok(index)
     }
 
-    /// Holds as much as a map has now.
+    /// Sets the share to the map's current size.
     ///
     /// # Errors
     /// [`Error::Memory`].
@@ -209,32 +209,32 @@ impl<'a> Charge<'a> {
         let mut held = self.held.lock();
         match bytes.checked_sub(*held) {
             Some(more) => self.budget.take(more).map_err(|needed| self.refused(needed, index.len()))?,
-            None => self.budget.give_back(*held - bytes),
+            None => self.budget.release(*held - bytes),
         }
         *held = bytes;
         Ok(())
     }
 
-    /// Holds nothing any more.
+    /// Releases the share.
     pub(super) fn release(&self) {
-        self.budget.give_back(std::mem::take(&mut *self.held.lock()));
+        self.budget.release(std::mem::take(&mut *self.held.lock()));
     }
 
-    /// The system gives no more memory.
-    pub(super) fn refused_by_system(&self, ids: usize, source: &io::Error) -> Error {
+    /// The error for a failed allocation.
+    pub(super) fn allocation_failed(&self, ids: usize, source: &io::Error) -> Error {
         let needed = self.budget.used.load(Ordering::Relaxed);
-        self.error(needed, ids, format!("the system gives no more: {source}"))
+        self.error(needed, ids, format!("allocation failed: {source}; load fewer partitions"))
     }
 
     fn refused(&self, needed: u64, ids: usize) -> Error {
         self.error(
             needed,
             ids,
-            format!("the budget is {} bytes for all partitions together", self.budget.limit),
+            format!("the budget is {} bytes for all partitions; raise it or load fewer", self.budget.limit),
         )
     }
 
-    fn fault(&self, ids: usize, fault: GrowFault) -> Error {
+    fn fault(&self, ids: usize, fault: GrowError) -> Error {
         self.error(self.budget.used.load(Ordering::Relaxed), ids, fault.to_string())
     }
 
@@ -252,14 +252,14 @@ mod tests {
     }
 
     #[test]
-    fn what_is_kept_for_later_goes_before_anything_is_refused() {
+    fn spare_tables_are_freed_before_a_refusal() {
         let budget = Budget::new(Some(1000));
         budget.take(640).unwrap();
-        budget.give_back(640);
+        budget.release(640);
         budget.keep(lines(10));
         assert_eq!(budget.take(361).map(|()| budget.spare.lock().len()), Ok(0), "the kept ones went");
         assert_eq!(budget.take(640), Err(1001));
-        budget.give_back(361);
+        budget.release(361);
         assert_eq!((budget.used.load(Ordering::Relaxed), budget.peak()), (0, 640));
         budget.keep(lines(10));
         let again = budget.lines(10).unwrap();
@@ -270,7 +270,7 @@ mod tests {
         );
     }
 
-    /// There is no room for the lines, and others are kept: to look for room is to empty those.
+    /// Trying to keep lines that exceed the budget frees the other spare tables.
     #[test]
     fn lines_that_do_not_fit_are_let_go() {
         let budget = Budget::new(Some(1000));
@@ -288,7 +288,7 @@ mod tests {
         let mut index = charge.renew(Form::ByHash, 1).unwrap();
         let mut bytes = index.bytes() as u64;
         assert_eq!(budget.used.load(Ordering::Relaxed), bytes);
-        // An expectation that does not fit is given up for what is needed.
+        // An estimate above the budget falls back to doubling.
         charge.grow(&mut index, 1_000_000).unwrap();
         assert_eq!(index.bytes() as u64, 2 * bytes);
         assert_eq!(*charge.held.lock(), 2 * bytes);

@@ -2,7 +2,7 @@
 
 use crate::io::{StorageFile, read_full_at};
 
-/// A buffer of a file in memory, which grows at its end.
+/// A buffered range of a file, which grows at its end.
 #[derive(Debug, Default)]
 pub(super) struct ReadBuffer {
     /// Byte position of the first byte.
@@ -12,20 +12,20 @@ pub(super) struct ReadBuffer {
 }
 
 impl ReadBuffer {
-    /// What is there.
+    /// The buffered bytes.
     pub(super) fn bytes(&self) -> &[u8] {
         &self.bytes[..self.filled]
     }
 
-    /// Begins anew at a position.
+    /// Empties the buffer and moves it to a position.
     pub(super) fn begin(&mut self, start: u64) {
         (self.start, self.filled) = (start, 0);
     }
 
-    /// Reads on until there are at least `count` bytes, of which the file should have as many.
+    /// Reads until the buffer has `count` bytes or the file ends.
     ///
     /// # Errors
-    /// What the file says. Fewer bytes than asked for are no error here.
+    /// Any read error. An early end of file is not one.
     pub(super) fn fill(&mut self, file: &dyn StorageFile, count: usize) -> std::io::Result<()> {
         if self.bytes.len() < count {
             self.bytes.resize(count, 0);

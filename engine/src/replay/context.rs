@@ -5,17 +5,17 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use super::budget::Budget;
 use super::observer::{Cancel, Totals};
 use super::report::IoUsed;
-use super::scan::Rules;
+use super::scan::ScanConfig;
 use crate::hash::IdHasher;
 use crate::io::Storage;
 
-/// What all partitions of a load share.
+/// State shared by all partitions of a load.
 #[derive(Debug)]
 pub(super) struct Context<'a> {
     pub(super) storage: &'a dyn Storage,
     /// How segments are read.
     pub(super) io: IoUsed,
-    pub(super) rules: Rules,
+    pub(super) rules: ScanConfig,
     pub(super) hasher: &'a IdHasher,
     /// Threads that may work on one partition.
     pub(super) threads: usize,
@@ -25,7 +25,7 @@ pub(super) struct Context<'a> {
     pub(super) chunk_bytes: usize,
     pub(super) budget: &'a Budget,
     pub(super) cancel: &'a Cancel,
-    /// Set when nobody waits for the result any more.
+    /// Set when the caller no longer waits for the result.
     pub(super) is_abandoned: &'a AtomicBool,
     pub(super) totals: &'a Totals,
 }

@@ -31,7 +31,7 @@ impl SlowPath<'_> {
         if recovery.clean_shutdown || index + 1 != self.snapshot.segments.len() || !is_above_recovery_point {
             return Ok(None);
         }
-        let whole = inspection.whole_but_for_magic(reader, problem.position)?;
+        let whole = inspection.check_ignoring_magic(reader, problem.position)?;
         // With the budget exhausted nothing is proven, so the tail is not tolerated.
         if whole.is_some() || inspection.budget == 0 {
             return Ok(None);
@@ -84,21 +84,21 @@ impl SlowPath<'_> {
         let is_log_recovered =
             !recovery.clean_shutdown && later.first().is_none_or(|next| next.base_offset > point);
         if !is_log_recovered && segment.has_index {
-            // The end of a log that was closed cleanly is looked for by walking its last segment.
+            // After a clean shutdown, the broker scans the last segment to find the log end offset.
             let is_walked = recovery.clean_shutdown && later.is_empty();
             return Ok(match reason {
                 Reason::Frame(FrameFault::Length { .. }) if is_walked => BrokerView::RefusesToLoad,
                 _ => BrokerView::Serves,
             });
         }
-        let whole = Inspection::new(reader.len()).whole_but_for_magic(reader, position)?;
-        let is_cut = match reason {
-            // A magic below 2 is taken for a legacy message, whose CRC is another; one above for 2.
+        let whole = Inspection::new(reader.len()).check_ignoring_magic(reader, position)?;
+        let is_truncated = match reason {
+            // Kafka reads a magic below 2 as a legacy message, with a different CRC, and a magic above 2 as 2.
             Reason::Crc(_) | Reason::Frame(FrameFault::Magic { magic: ..0 }) => true,
             Reason::Frame(_) => whole.is_none(),
             _ => false,
         };
-        if is_cut {
+        if is_truncated {
             let later = if is_log_recovered { later } else { &[] };
             return Ok(BrokerView::Cuts {
                 bytes: reader.len() - position,
@@ -122,14 +122,14 @@ impl SlowPath<'_> {
         problem: &Problem,
     ) -> Result<(), Error> {
         let len = reader.len();
-        // The batch was checked once for its CRC: that counts too, or batches that claim the rest of the file would
-        // each cost as much.
+        // Charge the failed CRC check too. Otherwise batches that each claim the rest of the file would take quadratic
+        // time.
         let has_budget = inspection.spend(problem.size.unwrap_or(0));
         let end = problem.size.map(|size| problem.position + size);
-        let behind = match end {
+        let resume_at = match end {
             _ if !has_budget => len,
-            // A batch is skipped by its length if that leads to a batch or to the end; else the length may lie.
-            Some(end) if end == len || inspection.whole_but_for_magic(reader, end)?.is_some() => {
+            // Trust the batch's length only if it leads to another batch or to the end of the file.
+            Some(end) if end == len || inspection.check_ignoring_magic(reader, end)?.is_some() => {
                 self.scan.stats.skipped.batches += 1;
                 end
             }
@@ -141,10 +141,10 @@ impl SlowPath<'_> {
                 }
             }
         };
-        self.scan.stats.skipped.bytes += behind - problem.position;
-        self.meter.add(behind - problem.position, 0);
-        self.scan.note_place(reader.path(), problem.offset, problem.position, problem.fault.to_string());
-        reader.skip_to(behind);
+        self.scan.stats.skipped.bytes += resume_at - problem.position;
+        self.meter.add(resume_at - problem.position, 0);
+        self.scan.record_skip(reader.path(), problem.offset, problem.position, problem.fault.to_string());
+        reader.skip_to(resume_at);
         Ok(())
     }
 }

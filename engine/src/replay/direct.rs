@@ -1,4 +1,4 @@
-//! Segments as a worker gets them past the page cache: block by block, each gone when the next one comes.
+//! Scanning segments by direct I/O. Each block is valid until the next is read.
 
 use std::io;
 
@@ -7,41 +7,41 @@ use super::scan::{Scan, SegmentContext, Stop};
 use crate::error::Error;
 use crate::io::Storage;
 use crate::log::SegmentInfo;
-use crate::machine::uring::{Block, DirectReader, ReadFault};
+use crate::machine::uring::{Block, DirectReader, ReadError};
 
 /// Reads in flight.
 const DEPTH: usize = 4;
-/// Blocks have four times the bytes of a chunk, in these bounds and a multiple of the smaller.
+/// A block is four chunks, clamped to these bounds and rounded up to a multiple of the minimum.
 const BLOCK_BYTES_MIN: usize = 4 << 10;
 const BLOCK_BYTES_MAX: usize = 1 << 20;
 
-/// One worker's reads: of the segment that it is at, and towards its end of the one that it takes next.
+/// One worker's reads: of its current segment and, near the end, of its next.
 #[derive(Debug)]
 pub(super) struct Direct {
     chunk_bytes: usize,
-    /// Made for the first segment, and anew behind one that was left before its end.
+    /// Created on first use, and again after a segment is abandoned.
     reader: Option<DirectReader>,
-    /// The reader's number of the segment that the worker is at.
+    /// The reader's file number for the current segment.
     file: Option<usize>,
-    /// The segment after it, with the reader's number.
+    /// The next segment and its file number.
     queued: Option<(usize, usize)>,
 }
 
 impl Direct {
-    /// For scans of so many bytes. Takes no memory yet.
+    /// Allocates nothing until the first read.
     pub(super) fn new(chunk_bytes: usize) -> Self {
         Self { chunk_bytes, reader: None, file: None, queued: None }
     }
 
-    /// Whether the device will have nothing to do unless [`Self::queue`] names the next segment.
-    pub(super) fn is_running_dry(&self) -> bool {
-        self.queued.is_none() && self.reader.as_ref().is_none_or(DirectReader::is_all_asked)
+    /// Whether the disk will go idle unless [`Self::queue`] adds a segment.
+    pub(super) fn needs_next_segment(&self) -> bool {
+        self.queued.is_none() && self.reader.as_ref().is_none_or(DirectReader::is_all_requested)
     }
 
-    /// Names the segment, by its number in the partition, that is read after the one under way.
+    /// Queues the next segment, by its number in the partition.
     ///
     /// # Errors
-    /// [`Error::Io`], [`Error::IoUnavailable`]. Then nothing is queued, and [`Self::begin`] will say it again.
+    /// [`Error::Io`], [`Error::IoUnavailable`]. Nothing is queued, and [`Self::begin`] tries again.
     pub(super) fn queue(
         &mut self,
         storage: &dyn Storage,
@@ -52,7 +52,7 @@ impl Direct {
         Ok(())
     }
 
-    /// Begins with a segment.
+    /// Starts a segment.
     ///
     /// # Errors
     /// As [`Self::queue`].
@@ -88,26 +88,26 @@ impl Direct {
         reader.push(direct.into_inner(), 0..segment.len).map_err(|source| unavailable(Some(path), source))
     }
 
-    /// The segment's bytes that are there.
+    /// The current block, if it belongs to the current segment.
     fn block(&self) -> Option<Block<'_>> {
         let block = self.reader.as_ref()?.current()?;
         (Some(block.file) == self.file).then_some(block)
     }
 
-    /// The bytes that the last scan went over.
+    /// The window of the last scan.
     pub(super) fn bytes(&self) -> &[u8] {
         self.block().map_or(&[], |block| block.bytes)
     }
 
-    /// Scans on from byte `from` of the segment, which is where the last scan ended, until a batch begins at or behind
-    /// `until` or the bytes that are there end. Returns where the scan ended, and why.
+    /// Scans from byte `from`, where the last scan stopped, until a batch starts at or after `until` or the block ends.
+    /// Returns where it stopped, and why.
     pub(super) fn scan(
         &mut self,
         scan: &mut Scan<'_>,
         segment: &SegmentContext<'_>,
         from: u64,
         until: u64,
-    ) -> Result<(u64, Stop), ReadFault> {
+    ) -> Result<(u64, Stop), ReadError> {
         loop {
             let mut keep = 0;
             if let Some(Block { position, bytes, last, .. }) = self.block() {
@@ -134,7 +134,7 @@ impl Direct {
         }
     }
 
-    /// Ends with a segment. What is left of it, if anything, is not read.
+    /// Ends the current segment and discards its unread part.
     pub(super) fn end(&mut self) {
         let is_whole = self.block().is_some_and(|block| block.last);
         if self.file.take().is_some() && !is_whole {
@@ -142,7 +142,7 @@ impl Direct {
         }
     }
 
-    /// Ends with a partition.
+    /// Ends the current partition.
     pub(super) fn leave(&mut self) {
         self.end();
         if self.queued.take().is_some() {

@@ -546,7 +546,7 @@ mod tests {
         samples
     }
 
-    /// As bytes lie in a log: more follows.
+    /// Appends filler, as more bytes follow a batch in a log.
     fn followed(batch: &[u8]) -> Vec<u8> {
         [batch, &[0x5a; 100]].concat()
     }
@@ -568,12 +568,12 @@ mod tests {
         let mut accepts = oracle();
         for sample in samples() {
             assert!(accepts(&followed(&sample)), "{sample:02x?}");
-            // Where nothing follows, the long way is taken.
+            // At the very end of the input, either path may be taken.
             accepts(&sample);
         }
     }
 
-    /// Every byte of every sample changed under a right checksum, and every cut.
+    /// Mutates every byte of every sample under a valid CRC, and truncates at every byte.
     #[test]
     fn whatever_is_accepted_equals_the_slow_path() {
         let mut accepts = oracle();

@@ -14,10 +14,10 @@ use crate::map::Mark;
 use crate::segment::Segment;
 
 impl PartitionMap {
-    /// Gives every entry the address that its record has after a cleaning.
+    /// Updates every entry to its record's address after a compaction pass.
     ///
     /// # Errors
-    /// [`Error::Changed`] where a record is gone; the map is then as it was.
+    /// [`Error::Changed`] if a live record is missing. The map is then unchanged.
     fn follow(
         &self,
         old: &LogRecords,
@@ -35,7 +35,7 @@ impl PartitionMap {
             }
         });
         if let Some(address) = lost {
-            return Err(old.changed(address, "the log does not have it any more"));
+            return Err(old.changed(address, "a live record is missing after compaction"));
         }
         side_entries.into_iter().for_each(|(batch, records)| self.side.add(batch, records, Vec::new()));
         let (old, records) = (moves.old.clone(), Arc::new(next));
@@ -48,11 +48,11 @@ impl PartitionMap {
 }
 
 impl PartitionOutcome {
-    /// Takes hold of the segments that the map leads to, unless it has: it can be asked then whatever a cleaner puts in their place,
-    /// and keeps their room on the device. `segments` are those of the log, which must have had them all since the load began.
+    /// Pins the map's segments, unless they are pinned already. Queries then survive compaction, and the disk space
+    /// stays in use. `segments` are the log's; none may have been replaced since the load began.
     ///
     /// # Errors
-    /// [`Error::Changed`] if they are others.
+    /// [`Error::Changed`] if they are not the loaded segments.
     pub(crate) fn hold(&self, segments: &[Arc<Segment>]) -> Result<(), Error> {
         let Some(map) = self.map() else { return Ok(()) };
         let records = Arc::clone(&map.generations.current().records);
@@ -62,18 +62,18 @@ impl PartitionOutcome {
         }
     }
 
-    /// Cleans the log that was loaded by what its map knows, as [`Cleaner::clean_known`] does, and lets the map follow: it
-    /// gives the same entries as before, and does so all the while to any number of threads. `log` must be the one that
-    /// was loaded. What was appended to it since stays, and so do the segments that have any of it; the map does not know it.
+    /// Compacts the loaded log with [`Cleaner::clean_known`] and updates the map. Queries on any thread return the same
+    /// entries before, during and after the pass. `log` must be the log that was loaded. Segments with records appended
+    /// after the load are not compacted, and the map does not include those records.
     ///
-    /// Cost: a sync of the log, the cleaning, and three walks over the table; 16 bytes of memory an id, and 72 for each run
-    /// of batches that moved. From then on the map holds the segments that it leads to, with their descriptors and their room
-    /// on the device; those that were replaced go when nobody is left who began to read them.
+    /// Cost: a sync of the log, the compaction pass, and three table scans; 16 bytes of memory per id, and 72 per range
+    /// of moved batches. Afterwards the map pins its segments, with their descriptors and disk space. Replaced segments
+    /// are released when their last reader finishes.
     ///
     /// # Errors
-    /// Those of [`live_positions`](Self::live_positions) and [`Cleaner::clean_known`]; [`Error::Config`] also while not all
-    /// that was loaded is below the last stable offset; [`Error::Changed`] where somebody else cleaned or cut the log;
-    /// [`Error::LogTooLong`] above 256 GiB. The map can be used as before after any of them.
+    /// Those of [`live_positions`](Self::live_positions) and [`Cleaner::clean_known`]; [`Error::Config`] if a loaded
+    /// record is at or above the last stable offset; [`Error::Changed`] if the log was otherwise compacted or
+    /// truncated; [`Error::LogTooLong`] above 256 GiB. The map stays usable after any of them.
     pub fn clean(
         &self,
         cleaner: &mut Cleaner,
@@ -86,19 +86,22 @@ impl PartitionOutcome {
         let live = self.live_positions()?;
         let (stable, loaded) = (log.last_stable_offset(), stats.log_end_offset);
         if stable < loaded {
-            // What has a successor must stay as long as that may be cut off again.
+            // A superseded record must stay while its successor can still be truncated.
             let partition = &self.topic_partition;
-            let reason = format!("{partition} was loaded up to {loaded}, and is stable up to {stable}");
+            let reason = format!(
+                "cannot compact {partition}: it was loaded up to offset {loaded}, but its last stable offset is \
+                 {stable}; retry when that has caught up"
+            );
             return Err(Error::Config { reason });
         }
         let records = Arc::clone(&map.generations.current().records);
         check_len(&records.snapshot)?;
         let end = records.hold(log)?;
-        // The successor may be in a segment that is not cleaned. A power loss must not take it when the older record is gone.
+        // A successor may be in a segment that is not compacted. It must be durable before the older record is deleted.
         log.sync()?;
         let mut moved = Vec::new();
         let cleaned = cleaner.clean_known(log, end, &live, now_ms, pace, &mut |range| moved.push(range));
-        // Whatever was replaced before an error has moved, too.
+        // A failed pass may have replaced some segments already.
         let followed = records.cleaned(log, end).and_then(|next| match next {
             Some(next) => map.follow(&records, next, &live, &moved),
             None => Ok(()),

@@ -1,8 +1,7 @@
-//! A map follows a cleaning of its log.
+//! Translating a map's addresses across a compaction pass.
 //!
-//! Addresses are counted anew after each cleaning, in one half of their range and the other by turns: so an address says by
-//! itself whether it is an old one. The upper half of all addresses is left to what is appended after a load, which is
-//! newer than anything that moves.
+//! Successive generations alternate between the first two quarters of the address space, so an address identifies its
+//! generation. The upper half is reserved for records appended after the load, which are newer than any that move.
 
 use std::ops::Range;
 use std::sync::{Arc, OnceLock};
@@ -15,16 +14,16 @@ use crate::map::{ADDRESS_BITS, Mark, Newest, Side, SideRecord};
 use crate::segment::{Segment, SegmentFileKind};
 use crate::types::Offset;
 
-/// Addresses that can be given between two cleanings: 256 GiB.
-const TURN: u64 = 1 << (ADDRESS_BITS - 2);
-/// The address of a tombstone that was cleaned away.
-pub(super) const GONE: u64 = 2 * TURN - 1;
+/// The address range of one generation: 256 GiB.
+const GENERATION_BYTES: u64 = 1 << (ADDRESS_BITS - 2);
+/// The address of a tombstone that compaction deleted.
+pub(super) const GONE: u64 = 2 * GENERATION_BYTES - 1;
 
-/// A log as it is read, and the addresses that lead there.
+/// The segments that a map's addresses refer to.
 #[derive(Debug)]
 pub(super) struct Generation {
     pub(super) records: Arc<LogRecords>,
-    /// While entries are moved: from where.
+    /// Translates old addresses while the entries are updated.
     pub(super) moves: Option<Moves>,
 }
 
@@ -33,62 +32,62 @@ impl Generation {
         Self { records: Arc::new(records), moves: None }
     }
 
-    /// An entry as it is once it has moved.
+    /// Translates an entry to this generation.
     pub(super) fn now(&self, newest: Newest) -> Newest {
         self.moves.as_ref().map_or(newest, |moves| moves.now(newest))
     }
 
-    /// Where the batch lies by now that has this address, or had it; `None` if it is gone.
+    /// The current address of a batch; `None` if it was deleted.
     pub(super) fn batch(&self, address: u64) -> Option<u64> {
         let moves = self.moves.as_ref().filter(|moves| moves.old.contains(&address));
         moves.map_or(Some(address), |moves| moves.batch(address)).filter(|address| *address != GONE)
     }
 }
 
-/// Where everything went in a cleaning.
+/// The address changes of one compaction pass.
 #[derive(Debug)]
 pub(super) struct Moves {
-    /// The addresses from before.
+    /// The previous generation's addresses.
     pub(super) old: Range<u64>,
-    /// By rising address.
-    stretches: Vec<MovedRange>,
+    /// Sorted by old address.
+    ranges: Vec<MovedRange>,
     /// Old and new addresses of records that have side entries, by the old one.
     records: Vec<(u64, u64)>,
 }
 
-/// Batches that lie one behind the other, before and after.
+/// Batches that are contiguous both before and after the pass.
 #[derive(Debug)]
 struct MovedRange {
     from: u64,
     len: u64,
     to: u64,
-    /// Whether tombstones are gone; `None` in a segment that stayed, where records keep their numbers.
+    /// Whether tombstones were deleted; `None` in an unchanged segment, where records keep their indexes.
     drops_tombstones: Option<bool>,
 }
 
 impl Moves {
     pub(super) fn new(old: &LogRecords, next: &LogRecords, moved: &[Moved]) -> Self {
-        let mut stretches = Vec::with_capacity(old.snapshot.segments.len() + moved.len());
+        let mut ranges = Vec::with_capacity(old.snapshot.segments.len() + moved.len());
         for (number, segment) in old.held().iter().enumerate() {
             if let Some(same) = next.number_of(segment) {
                 let (from, to) = (old.address(number, 0), next.address(same, 0));
                 let len = old.snapshot.segments[number].len;
-                stretches.push(MovedRange { from, len, to, drops_tombstones: None });
+                ranges.push(MovedRange { from, len, to, drops_tombstones: None });
             }
         }
         for Moved { from, len, to, drops_tombstones } in moved {
             if let (Some(before), Some(after)) = (old.number_at(from.0), next.number_at(to.0)) {
                 let (from, to) = (old.address(before, from.1), next.address(after, to.1));
                 let drops_tombstones = Some(*drops_tombstones);
-                stretches.push(MovedRange { from, len: (*len).into(), to, drops_tombstones });
+                ranges.push(MovedRange { from, len: (*len).into(), to, drops_tombstones });
             }
         }
-        stretches.retain(|stretch| stretch.len > 0);
-        stretches.sort_unstable_by_key(|stretch| stretch.from);
-        Self { old: old.base..old.base + TURN, stretches, records: Vec::new() }
+        ranges.retain(|range| range.len > 0);
+        ranges.sort_unstable_by_key(|range| range.from);
+        Self { old: old.base..old.base + GENERATION_BYTES, ranges, records: Vec::new() }
     }
 
-    /// The side entries as they are afterwards: those of records that were live and are left.
+    /// The side entries of the live records that survive the pass.
     pub(super) fn side_entries(
         &mut self,
         old: &LogRecords,
@@ -97,15 +96,15 @@ impl Moves {
     ) -> Vec<(u64, Vec<SideRecord>)> {
         let mut moved = Vec::new();
         let batches = side.map(|batch, records| {
-            let stretch = self.stretch(batch)?;
-            let to = stretch.to + (batch - stretch.from);
+            let range = self.range(batch)?;
+            let to = range.to + (batch - range.from);
             let mut left = Vec::new();
             for (rank, record) in records.iter().enumerate() {
                 let is_live = live.binary_search(&old.position(batch, record.ordinal)).is_ok();
-                let is_dropped = stretch.drops_tombstones == Some(true) && record.mark == Mark::Tombstone;
+                let is_dropped = range.drops_tombstones == Some(true) && record.mark == Mark::Tombstone;
                 if is_live && !is_dropped {
                     let number = left.len() as u32;
-                    let ordinal = stretch.drops_tombstones.map_or(record.ordinal, |_| number);
+                    let ordinal = range.drops_tombstones.map_or(record.ordinal, |_| number);
                     moved.push((batch + rank as u64, to + u64::from(number)));
                     left.push(SideRecord { ordinal, ..*record });
                 }
@@ -116,14 +115,14 @@ impl Moves {
         batches.into_iter().flatten().collect()
     }
 
-    fn stretch(&self, address: u64) -> Option<&MovedRange> {
-        let behind = self.stretches.partition_point(|stretch| stretch.from <= address);
-        let stretch = self.stretches.get(behind.checked_sub(1)?)?;
-        (address - stretch.from < stretch.len).then_some(stretch)
+    fn range(&self, address: u64) -> Option<&MovedRange> {
+        let after = self.ranges.partition_point(|range| range.from <= address);
+        let range = self.ranges.get(after.checked_sub(1)?)?;
+        (address - range.from < range.len).then_some(range)
     }
 
     fn batch(&self, address: u64) -> Option<u64> {
-        self.stretch(address).map(|stretch| stretch.to + (address - stretch.from))
+        self.range(address).map(|range| range.to + (address - range.from))
     }
 
     pub(super) fn now(&self, newest: Newest) -> Newest {
@@ -143,8 +142,8 @@ impl Moves {
 }
 
 impl LogRecords {
-    /// Takes hold of the segments of the log that was loaded, so that they stay what they are whatever becomes of their names.
-    /// Gives the offset below which every segment is known as a whole.
+    /// Pins the loaded segments, so that they stay readable when their files are replaced. Returns the offset below
+    /// which every segment was loaded completely.
     pub(super) fn hold(&self, log: &Log) -> Result<Offset, Error> {
         let view = log.snapshot();
         let (known, segments) = (&self.snapshot.segments, view.segments());
@@ -159,7 +158,7 @@ impl LogRecords {
         Ok(next.map_or(last.base_offset, |next| next.base_offset()))
     }
 
-    /// Takes hold of these segments if they are those that were loaded.
+    /// Pins `segments` if they are the loaded ones.
     pub(super) fn hold_if(
         &self,
         segments: &[Arc<Segment>],
@@ -169,14 +168,14 @@ impl LogRecords {
         for (number, info) in known.iter().enumerate() {
             let found = segments.get(number).filter(|segment| segment.base_offset() == info.base_offset);
             if !found.is_some_and(|segment| is_same(number, segment)) {
-                return Err(self.changed(self.address(number, 0), "the log has another segment there"));
+                return Err(self.changed(self.address(number, 0), "another segment has replaced it"));
             }
         }
         self.held.get_or_init(|| segments[..known.len()].to_vec());
         Ok(())
     }
 
-    /// The same log after it was cleaned below an offset, with addresses of its own; `None` where nothing was replaced.
+    /// The next generation, after compaction below `end`; `None` if no segment was replaced.
     pub(super) fn cleaned(&self, log: &Log, end: Offset) -> Result<Option<Self>, Error> {
         let view = log.snapshot();
         let last = self.snapshot.segments.last().map(|last| last.base_offset);
@@ -189,7 +188,7 @@ impl LogRecords {
         let infos = held.iter().map(|segment| SegmentInfo {
             base_offset: segment.base_offset(),
             path: segment.path(SegmentFileKind::Log),
-            // What was appended to the last one since is not known here.
+            // The map does not cover bytes appended after the load.
             len: self.number_of(segment).map_or(segment.size(), |same| self.snapshot.segments[same].len),
             has_index: true,
         });
@@ -199,7 +198,7 @@ impl LogRecords {
             storage: Arc::clone(&self.storage),
             addresses: Addresses::of(&snapshot)?,
             snapshot: Arc::new(snapshot),
-            base: self.base ^ TURN,
+            base: self.base ^ GENERATION_BYTES,
             limits: self.limits.clone(),
             held: OnceLock::from(held),
         }))
@@ -225,9 +224,9 @@ impl LogRecords {
 }
 
 /// # Errors
-/// [`Error::LogTooLong`] for a log with more bytes than addresses between two cleanings.
+/// [`Error::LogTooLong`] if the log exceeds the address range of a generation.
 pub(super) fn check_len(snapshot: &LogSnapshot) -> Result<(), Error> {
-    let (bytes, most) = (snapshot.bytes(), TURN - 1);
+    let (bytes, most) = (snapshot.bytes(), GENERATION_BYTES - 1);
     let partition = || snapshot.topic_partition.clone();
     if bytes <= most { Ok(()) } else { Err(Error::LogTooLong { partition: partition(), bytes, most }) }
 }

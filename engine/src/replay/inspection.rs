@@ -5,11 +5,10 @@ use crate::error::Error;
 use crate::io::read_full_at;
 use crate::segment::{SegmentReader, Survivor, crc_of_range, find_survivor, search_budget};
 
-/// Looks at the bytes of one segment aside from the walk, within a budget of bytes that keeps the cost of any amount of
-/// damage a multiple of the segment's size.
+/// Inspects a segment's corrupt ranges within a byte budget, which keeps the total cost linear in the segment size.
 pub(super) struct Inspection {
     pub(super) budget: u64,
-    /// The last search: where it began, and its answer.
+    /// The start and result of the last search.
     found: Option<(u64, Survivor)>,
 }
 
@@ -25,7 +24,7 @@ impl Inspection {
         left.is_some()
     }
 
-    /// The first whole batch behind a position. Asked again for a position before its answer, costs nothing.
+    /// The first valid batch at or after a position. Reuses the last result if it applies.
     pub(super) fn survivor(
         &mut self,
         reader: &SegmentReader,
@@ -43,10 +42,10 @@ impl Inspection {
         Ok(survivor)
     }
 
-    /// The bytes at a position as a batch of magic 2, whatever its magic byte and base offset say: both lie outside the
-    /// CRC, so a batch whose CRC is right was damaged in place and not torn. `None` if the CRC is not right, or the
-    /// budget does not suffice to tell.
-    pub(super) fn whole_but_for_magic(
+    /// Checks the CRC of the bytes at a position as a magic 2 batch. The CRC covers neither the magic byte nor the base
+    /// offset, so a match means corruption in place, not a torn write. `None` on a mismatch or if the budget is too
+    /// small.
+    pub(super) fn check_ignoring_magic(
         &mut self,
         reader: &SegmentReader,
         position: u64,
@@ -70,7 +69,7 @@ impl Inspection {
     }
 }
 
-/// A batch whose CRC is right.
+/// A batch with a valid CRC.
 pub(super) struct Whole {
     pub(super) last_offset: i64,
 }

@@ -1,4 +1,4 @@
-//! How the bytes of a log are reached: the choice, and what it goes by.
+//! Choosing the I/O mode of a load.
 
 use std::io;
 use std::path::Path;
@@ -8,50 +8,48 @@ use crate::error::Error;
 use crate::io::{Cache, Storage};
 use crate::machine::uring;
 
-/// How the bytes of segments are to be reached. A way that cannot be used here is an error and not replaced by another.
+/// The requested I/O mode. An explicit mode that is unavailable is an error; there is no fallback.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum IoChoice {
-    /// By what the page cache holds, which is found out with samples: mapped if all of them are there, io_uring if none
-    /// is and it can be used for every segment, else positioned reads. A directory that a broker holds, and a storage
-    /// that cannot say what is cached, is read by position. An empty log counts as cached.
+    /// Samples the page cache. Uses mmap if every sample is cached, io_uring if none is and every segment supports it,
+    /// and positioned reads otherwise. A directory locked by a broker, or a storage that cannot report residency, gets
+    /// positioned reads. An empty log counts as cached.
     ///
-    /// So this maps files, and what [`Mmap`](Self::Mmap) asks for it asks for too: that nobody shortens them during the
-    /// load. A broker is seen by its lock; for anything else choose [`Pread`](Self::Pread).
+    /// As with [`Mmap`](Self::Mmap), files must not be truncated during the load. A broker is detected by its lock. If
+    /// another process may write to the files, choose [`Pread`](Self::Pread).
     #[default]
     Auto,
-    /// Map the files: best if they are in the page cache. A sector that cannot be read, or a file that somebody shortens
-    /// meanwhile, then ends the process with SIGBUS instead of refusing a partition; so this is for files that nobody
-    /// writes, on a disk that is trusted.
+    /// Memory-mapped, zero-copy reads: fastest for cached files. An unreadable sector or a concurrent truncation kills
+    /// the process with SIGBUS, so use it for unchanging files on a healthy disk.
     Mmap,
-    /// Positioned reads: whatever goes wrong with a file is an error.
+    /// Positioned reads. Every I/O failure is returned as an error.
     Pread,
-    /// Reads past the page cache (`O_DIRECT`) by io_uring, some of them in flight: best if nothing is in the page cache,
-    /// which stays as it is. Whatever goes wrong with a file is an error. Containers often forbid io_uring, and not every
-    /// file system has such reads.
+    /// Direct I/O (`O_DIRECT`) through io_uring, with several reads in flight: fastest for uncached files, and leaves
+    /// the page cache unchanged. Every I/O failure is returned as an error. Containers often forbid io_uring, and some
+    /// file systems lack direct I/O.
     Uring,
 }
 
-/// Most pages that are looked at, and most files.
+/// Maximum pages and files to sample.
 const SAMPLES_MAX: usize = 256;
 const FILES_MAX: usize = 64;
 
-/// Which of so many files to look at, and how many pages of each: spread, the first and the last always among them.
+/// The files to sample, evenly spread and including the first and last, and the number of pages per file.
 pub(super) fn samples(files: usize) -> (impl Iterator<Item = usize>, usize) {
     let looked = files.min(FILES_MAX);
     let number = move |nth: usize| nth * (files - 1) / (looked - 1).max(1);
     ((0..looked).map(number), SAMPLES_MAX / looked.max(1))
 }
 
-/// How much of the first `len` bytes of a file is in the page cache. A file that cannot be opened will be told of by
-/// whoever reads it.
-pub(super) fn look(storage: &dyn Storage, path: &Path, len: u64, samples: usize) -> Cache {
+/// The page cache residency of the first `len` bytes of a file. An open error is left for the scan to report.
+pub(super) fn residency(storage: &dyn Storage, path: &Path, len: u64, samples: usize) -> Cache {
     storage.open(path).map_or(Cache::Mixed, |file| file.cached(len, samples))
 }
 
-/// The way in which segments with bytes at these paths are read, by so many threads.
+/// The I/O mode for reading the non-empty segments at `paths` on `threads` threads.
 ///
 /// # Errors
-/// [`Error::IoUnavailable`] for a choice that cannot be followed.
+/// [`Error::IoUnavailable`] if the requested mode is unavailable.
 pub(super) fn choose<'a>(
     choice: IoChoice,
     cache: Cache,
@@ -72,8 +70,7 @@ pub(super) fn choose<'a>(
     }
 }
 
-/// Whether io_uring can be used, and every segment be read by it. One that cannot be opened for another reason does not
-/// count: its partition will be refused.
+/// Checks that io_uring works and every segment supports direct I/O. Other open errors refuse their partition later.
 fn check_uring<'a>(
     storage: &dyn Storage,
     mut paths: impl Iterator<Item = &'a Path>,
@@ -86,7 +83,7 @@ fn check_uring<'a>(
     })
 }
 
-/// That io_uring cannot be used: at all, or for a file.
+/// The error for io_uring being unavailable, in general or for one file.
 pub(super) fn unavailable(path: Option<&Path>, source: io::Error) -> Error {
     Error::IoUnavailable { io: IoUsed::Uring.name(), path: path.map(Path::to_path_buf), source }
 }
@@ -95,7 +92,7 @@ pub(super) fn unavailable(path: Option<&Path>, source: io::Error) -> Error {
 mod tests {
     use super::*;
 
-    /// Each thread takes a descriptor for its ring. Where those run short, that is known before the load.
+    /// Each thread's ring needs a descriptor. A shortage is detected before the load.
     #[test]
     #[cfg_attr(miri, ignore = "starts a process")]
     fn threads_without_a_ring_of_their_own_read_by_position() {

@@ -29,12 +29,12 @@ pub(super) struct Job<'a> {
     pub(super) topic_partition: TopicPartition,
     pub(super) directory: PathBuf,
     pub(super) notices: Vec<Notice>,
-    /// The segments, unless the partition is refused before any of them is looked at.
+    /// The segments, unless the partition was refused before the scan.
     pub(super) snapshot: Option<Arc<LogSnapshot>>,
     pub(super) addresses: Addresses,
-    /// Taken out when it is told.
+    /// Taken when it is reported.
     pub(super) refusal: Mutex<Option<Error>>,
-    /// Time that the look at the folder took.
+    /// Time spent listing the directory and sampling the page cache.
     pub(super) open: Duration,
 }
 
@@ -126,7 +126,7 @@ impl<'a> Job<'a> {
         Ok(())
     }
 
-    /// Segments with bytes in them.
+    /// The non-empty segments.
     pub(super) fn segments(&self) -> impl Iterator<Item = &SegmentInfo> {
         let snapshot = self.snapshot.as_ref();
         snapshot.into_iter().flat_map(|snapshot| &snapshot.segments).filter(|segment| segment.len > 0)

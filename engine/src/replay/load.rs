@@ -16,7 +16,7 @@ use super::io_mode::{self, IoChoice};
 use super::job::Job;
 use super::observer::{Cancel, Observer, Progress, Totals};
 use super::report::{Identity, Loaded, PartitionOutcome};
-use super::scan::Rules;
+use super::scan::ScanConfig;
 use super::scheduler::Scheduler;
 use crate::batch::Limits;
 use crate::error::Error;
@@ -28,25 +28,24 @@ use crate::machine::cpu::{CpuKind, CpuPath};
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 use crate::types::TopicPartition;
 
-/// Bytes that a thread scans before it applies what it found, and reads at once by position; Kafka's
-/// `transaction.state.log.load.buffer.size` is 5 MiB.
+/// The default chunk size. Kafka's `transaction.state.log.load.buffer.size` is 5 MiB.
 const CHUNK_BYTES: usize = 1 << 20;
-/// Smallest such number: a batch header.
+/// The minimum chunk size: a batch header.
 const CHUNK_BYTES_MIN: usize = 61;
 
-/// Which partitions are loaded first.
+/// The order in which partitions are loaded.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Order {
-    /// The largest: threads that are done early help with what is left, which is then little.
+    /// Largest first, which balances the threads best.
     #[default]
     LargestFirst,
-    /// The smallest: many partitions can be answered for early.
+    /// Smallest first, which makes many partitions available early.
     SmallestFirst,
-    /// As [`Replay::partitions`] names them, else by number.
+    /// In the order given to [`Replay::partitions`], or else by number.
     AsGiven,
 }
 
-/// A load that is about to begin: where from, what of it, and how.
+/// A builder for a load: its log directories, partitions and settings.
 ///
 /// ```no_run
 /// let loaded = redrive::replay("/var/lib/kafka/data")?.run()?;
@@ -68,7 +67,7 @@ pub struct Replay {
     /// Each directory once.
     paths: Vec<PathBuf>,
     topic: String,
-    /// In the order in which they were asked for.
+    /// In the requested order.
     partitions: Option<Vec<i32>>,
     threads: NonZero<usize>,
     io: IoChoice,
@@ -84,7 +83,7 @@ pub struct Replay {
     progress_interval: Duration,
 }
 
-/// Opens a log directory (an entry of `log.dirs`), or one partition's folder, to load its transaction state.
+/// Opens a log directory (an entry of `log.dirs`) or a partition directory, to load its transaction state.
 ///
 /// # Errors
 /// [`Error::Io`], [`Error::NotALogDirectory`].
@@ -97,7 +96,7 @@ impl Replay {
     /// partition, its [authoritative replica](Cluster::authoritative) is loaded.
     ///
     /// # Errors
-    /// [`Error::Io`], [`Error::NotALogDirectory`]: one bad directory fails the whole.
+    /// [`Error::Io`], [`Error::NotALogDirectory`]: one bad directory fails the call.
     pub fn open<P: AsRef<Path>>(
         storage: Arc<dyn Storage>,
         paths: impl IntoIterator<Item = P>,
@@ -125,7 +124,7 @@ impl Replay {
             let path = path.as_ref();
             let resolved = opened.storage.resolve(path).map_err(Error::io("open", path))?;
             if seen.insert(resolved) {
-                // What is wrong with a directory is said now. What is in it is looked at when the load begins.
+                // Report a bad directory now. Its contents are listed again when the load starts.
                 LogDir::open(opened.storage.clone(), path)?;
                 opened.paths.push(path.to_path_buf());
             }
@@ -139,7 +138,7 @@ impl Replay {
         self
     }
 
-    /// Loads these partitions only, all of which must be there. Default: all that are.
+    /// Loads only these partitions, which must all exist. Default: every partition found.
     pub fn partitions(mut self, partitions: impl IntoIterator<Item = i32>) -> Self {
         let mut given = Vec::new();
         for partition in partitions {
@@ -151,14 +150,14 @@ impl Replay {
         self
     }
 
-    /// Threads to work with, each on a partition of its own while there are some, then together on those that are left.
-    /// Default: the cores that this process may use.
+    /// Sets the number of threads. Each takes its own partitions, then helps with the remaining ones. Default: the
+    /// cores available to the process.
     pub fn threads(mut self, threads: NonZero<usize>) -> Self {
         self.threads = threads;
         self
     }
 
-    /// How to reach the bytes. Default [`IoChoice::Auto`].
+    /// Sets the I/O mode. Default [`IoChoice::Auto`].
     pub fn io(mut self, io: IoChoice) -> Self {
         self.io = io;
         self
@@ -171,66 +170,69 @@ impl Replay {
         self
     }
 
-    /// The logs are those of this process, which appends nothing to them during the load: so they can be mapped though the
-    /// directory is held. A [`Log`](crate::log::Log) never shortens a file that has readers.
+    /// Declares that this process owns the logs and does not append during the load, so they can be mapped although the
+    /// directory is locked. A [`Log`](crate::log::Log) never shortens a file that has readers.
     pub(crate) fn own(mut self) -> Self {
         self.is_own = true;
         self
     }
 
-    /// Skips and counts what would refuse a partition. The map may then be wrong in either direction: a skipped
-    /// record may have been the newest of its id.
+    /// Skips and counts corrupt data instead of refusing the partition. Ids may then be missing, stale or undeleted,
+    /// since a skipped record may have been the newest of its id.
     pub fn lenient(mut self, lenient: bool) -> Self {
         self.lenient = lenient;
         self
     }
 
-    /// Bounds on decompression. Default [`Limits::default`].
+    /// Sets the decompression limits. Default [`Limits::default`].
     pub fn limits(mut self, limits: Limits) -> Self {
         self.limits = limits;
         self
     }
 
-    /// Which partitions come first. Default [`Order::LargestFirst`].
+    /// Sets the order of partitions. Default [`Order::LargestFirst`].
     pub fn order(mut self, order: Order) -> Self {
         self.order = order;
         self
     }
 
-    /// What makes two ids the same. Default [`Identity::Exact`].
+    /// Sets how ids are compared. Default [`Identity::Exact`].
     pub fn identity(mut self, identity: Identity) -> Self {
         self.identity = identity;
         self
     }
 
-    /// Most bytes of memory that the maps of all partitions may take together, growing tables counted twice. A partition
-    /// that would need more is refused with [`Error::Memory`]. Buffers come on top: a few MiB a thread, or one batch,
-    /// decompressed, where that is larger. Default: no limit.
+    /// Limits the memory of all maps together, in bytes. While a table grows, the old and the new one both count. A
+    /// partition that needs more is refused with [`Error::Memory`]. Default: no limit.
+    ///
+    /// Each thread's buffers are extra: a few MiB or one decompressed batch, whichever is larger, and up to 1/64 of the
+    /// budget for reusable key storage.
     pub fn memory_budget(mut self, bytes: Option<u64>) -> Self {
         self.memory_budget = bytes;
         self
     }
 
-    /// Whether [`PartitionOutcome::live_bytes`] is found out, after all maps were published. Default: yes.
+    /// Sets whether [`PartitionOutcome::live_bytes`] is computed after all maps are published. Default true.
     pub fn counts_live_bytes(mut self, counts: bool) -> Self {
         self.counts_live_bytes = counts;
         self
     }
 
-    /// Bytes that each thread scans before it applies what it found, and reads at once by position; at least 61. A larger
-    /// batch makes its buffer grow. By io_uring it reads four times as many at once, 4 KiB to 1 MiB. Default 1 MiB.
+    /// Sets the bytes that a thread scans between table updates, which is also the size of a positioned read; at least
+    /// 61. The buffer grows for a larger batch. An io_uring read is four times as large, from 4 KiB to 1 MiB. Default 1
+    /// MiB.
     pub fn chunk_bytes(mut self, bytes: usize) -> Self {
         self.chunk_bytes = bytes.max(CHUNK_BYTES_MIN);
         self
     }
 
-    /// How often an observer hears of progress, at least a millisecond apart. Default 100 ms.
+    /// Sets the interval of [`Observer::progress`] calls, at least 1 ms. Default 100 ms.
     pub fn progress_interval(mut self, interval: Duration) -> Self {
         self.progress_interval = interval.max(Duration::from_millis(1));
         self
     }
 
-    /// Loads.
+    /// Runs the load.
     ///
     /// # Errors
     /// As [`run_with`](Self::run_with).
@@ -238,16 +240,20 @@ impl Replay {
         self.run_with(&mut (), &Cancel::new())
     }
 
-    /// Loads, with an observer and a way to stop.
+    /// Runs the load with an observer and a cancellation flag.
     ///
-    /// Memory: 11 to 21 bytes an id, and a copy of the id where the log is not mapped; per thread 10 MiB or so, or a
-    /// buffer that holds the largest batch. At most two descriptors a thread, four by io_uring, and 256 mappings a
-    /// partition that is being loaded.
+    /// A published map takes 11 to 21 bytes per id, deleted ids included, in every I/O mode; twice that with
+    /// [`Identity::Hash`]. A compressed or multi-record batch with a live record adds about 56 bytes, and 8 per id; an
+    /// uncompressed batch of tombstones only 8. While a partition loads without mmap, or has more than 256 segments,
+    /// each id also takes 8 bytes and a copy.
+    ///
+    /// Each thread uses about 10 MiB, or enough for the largest batch, and at most two descriptors (four with
+    /// io_uring). Each partition keeps at most 256 mappings until the load ends.
     ///
     /// # Errors
-    /// [`Error::NoPartitions`], [`Error::HeldByBroker`], [`Error::IoUnavailable`], [`Error::Threads`],
-    /// [`Error::Cancelled`]. A partition that
-    /// cannot be loaded is no error of the load: see [`Loaded::refused`].
+    /// [`Error::NoPartitions`], [`Error::ClusterMismatch`], [`Error::HeldByBroker`], [`Error::IoUnavailable`],
+    /// [`Error::Config`], [`Error::Threads`], [`Error::Cancelled`], and those of [`open`](Self::open). A refused
+    /// partition does not fail the load: see [`Loaded::refused`].
     pub fn run_with(&self, observer: &mut dyn Observer, cancel: &Cancel) -> Result<Loaded, Error> {
         let started = Instant::now();
         let cpu = CpuKind::select(self.cpu).map_err(|reason| Error::Config { reason })?;
@@ -260,7 +266,7 @@ impl Replay {
         let mut jobs = self.jobs(&directories)?;
         let cache = self.cache(&mut jobs);
         let bytes_total = jobs.iter().filter_map(|job| Some(job.snapshot.as_ref()?.bytes())).sum();
-        // No more than there can be chunks.
+        // At most one thread per chunk.
         let chunks = usize::try_from(bytes_total / self.chunk_bytes as u64).unwrap_or(usize::MAX);
         let threads = self.threads.get().min(chunks.saturating_add(jobs.len()));
         let paths = jobs.iter().flat_map(Job::segments).map(|segment| segment.path.as_path());
@@ -269,7 +275,7 @@ impl Replay {
         let totals = Totals::default();
         let budget = Budget::new(self.memory_budget);
         let hasher = Arc::new(IdHasher::new(self.identity == Identity::Hash, cpu));
-        let rules = Rules { lenient: self.lenient, limits: self.limits.clone(), cpu };
+        let rules = ScanConfig { lenient: self.lenient, limits: self.limits.clone(), cpu };
         let context = Context {
             storage: &*self.storage,
             io,
@@ -363,7 +369,7 @@ impl Replay {
         })
     }
 
-    /// The directories as they are now.
+    /// Lists the log directories again.
     ///
     /// # Errors
     /// As [`open`](Self::open).
@@ -371,7 +377,7 @@ impl Replay {
         self.paths.iter().map(|path| LogDir::open(self.storage.clone(), path)).collect()
     }
 
-    /// How much of what is to be loaded is in the page cache. Counts as time of the partitions that were looked at.
+    /// Samples page cache residency, and charges the time to the sampled partitions.
     fn cache(&self, jobs: &mut [Job<'_>]) -> Cache {
         let files: Vec<(usize, SegmentInfo)> = jobs
             .iter()
@@ -382,7 +388,7 @@ impl Replay {
         let mut found = None;
         for (number, segment) in numbers.map(|number| &files[number]) {
             let begun = Instant::now();
-            let cache = io_mode::look(&*self.storage, &segment.path, segment.len, samples);
+            let cache = io_mode::residency(&*self.storage, &segment.path, segment.len, samples);
             jobs[*number].open += begun.elapsed();
             if cache == Cache::Mixed || found.is_some_and(|found| found != cache) {
                 return Cache::Mixed;
@@ -392,7 +398,7 @@ impl Replay {
         found.unwrap_or(Cache::Warm)
     }
 
-    /// What is to be loaded, in the order in which it is.
+    /// The partitions to load, in order.
     fn jobs<'a>(&self, directories: &'a [LogDir]) -> Result<Vec<Job<'a>>, Error> {
         let cluster = Cluster::new(directories)?;
         let is_wanted = |TopicPartition { topic, partition }: &&TopicPartition| {
@@ -434,7 +440,7 @@ fn log_outcome(outcome: &PartitionOutcome) {
     }
 }
 
-/// Sets a flag when it goes.
+/// Sets a flag on drop.
 struct SetOnDrop<'a>(&'a AtomicBool);
 
 impl Drop for SetOnDrop<'_> {

@@ -1,25 +1,27 @@
-//! The load of `__transaction_state`: from log directories to a map of every transactional id's newest state.
+//! Replay of `__transaction_state`: from log directories to a map of every transactional id's newest state.
+//!
+//! Partitions load in parallel on the load's own thread pool, and each is published as soon as it is ready. Idle
+//! threads then help with the remaining partitions.
+//!
+//! A partition is loaded completely or refused. A wrong CRC, an undecodable key or value, or a decreasing offset
+//! refuses it with the location and cause; the others still load. Only a torn [`Tail`] is tolerated, and it is
+//! reported.
+//!
+//! Unlike Kafka's `TransactionStateManager.loadTransactionMetadata`, replay checks CRCs, skips control batches, never
+//! serves a failed scan, and uses several threads.
+//!
+//! # Source files
 //!
 //! ```text
-//! load       which partitions, by which threads; maps are published as they are ready, then live bytes are counted
-//! reach      how bytes are reached: mapped, by position, past the page cache
-//! partition  a partition in chunks: scanned early, applied when the boundary before them is proven
-//!   bytes, direct   a chunk's bytes
-//!   scan ─ usual    bytes → candidates: hash, address and state of each record; the batch that coordinators write
-//!                   takes a short way
-//!   map (crate)     candidates → the newest of each id
-//!   walk ─ damage   the slow way, from the first problem on, and what is to be made of it
-//! records    values read back from the log, for PartitionMap
-//! follow     a log is cleaned, and its map goes with it
+//! load, job, scheduler, context          settings, listing, and the distribution of partitions over threads
+//! partition, budget                      one partition in speculative chunks, within the memory budget
+//! io_mode, source, buffer, direct        the bytes of a chunk: mmap, pread or io_uring
+//! scan, fast_path                        bytes → candidates (hash, address, state) for the index in crate::map
+//! slow_path, damage, inspection, fault   handling of corruption, from the first problem on
+//! report, stats, observer                results and progress
+//! map, records, entry, sorted            queries, which read values back from the log
+//! follow, generation                     compaction that keeps the map valid
 //! ```
-//!
-//! Partitions are loaded side by side on threads of the load's own, and each is published as soon as it is ready;
-//! threads without a partition of their own help with those that are left. A partition is complete or refused: a bad checksum, an undecodable key or value or an offset that
-//! goes back refuses it with the place and the reason, and the others load. Only the torn tail that a crash leaves
-//! is forgiven, under the conditions of [`Tail`], and then it is reported.
-//!
-//! Differences from Kafka's TransactionStateManager.loadTransactionMetadata, all on purpose: CRCs are checked,
-//! control batches are skipped, a failed scan is never served, several threads work.
 
 mod budget;
 mod buffer;

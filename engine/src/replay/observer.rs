@@ -5,13 +5,13 @@ use std::time::Duration;
 use super::report::PartitionOutcome;
 use crate::io::Cache;
 
-/// How far a load is.
+/// The progress of a load.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Progress {
-    /// Bytes walked.
+    /// Bytes scanned.
     pub bytes: u64,
-    /// Bytes of all segments to be walked.
+    /// Total size of the segments in bytes.
     pub bytes_total: u64,
     /// Records read.
     pub records: u64,
@@ -19,7 +19,7 @@ pub struct Progress {
     pub ids: u64,
     /// Partitions loaded or refused.
     pub partitions: usize,
-    /// Partitions in all.
+    /// Total number of partitions.
     pub partitions_total: usize,
     /// Time since the load began.
     pub elapsed: Duration,
@@ -27,14 +27,14 @@ pub struct Progress {
     pub cache: Cache,
 }
 
-/// Is told how a load goes, always on the thread that called [`Replay::run_with`](super::Replay::run_with).
+/// Receives the events of a load, always on the thread that called [`Replay::run_with`](super::Replay::run_with).
 pub trait Observer {
-    /// Called at the interval that was asked for, and once at the end.
+    /// Called at the progress interval, and once at the end.
     fn progress(&mut self, progress: &Progress) {
         let _ = progress;
     }
 
-    /// A partition is ready: from now on every id in it can be answered, while others still load.
+    /// Called when a partition is loaded or refused. Its map can be queried while others still load.
     fn partition(&mut self, outcome: &Arc<PartitionOutcome>) {
         let _ = outcome;
     }
@@ -53,8 +53,8 @@ impl Cancel {
         Self::default()
     }
 
-    /// Lets the load end with [`Error::Cancelled`](crate::Error::Cancelled) as soon as its threads look, which they do
-    /// after every chunk, by default a mebibyte, and inside a search for batches behind damage.
+    /// Makes the load fail with [`Error::Cancelled`](crate::Error::Cancelled). Threads check after every chunk (1 MiB
+    /// by default) and while searching a corrupt range.
     pub fn cancel(&self) {
         self.0.store(true, Ordering::Relaxed);
     }
@@ -70,7 +70,7 @@ impl Cancel {
     }
 }
 
-/// What the threads of a load count together.
+/// Progress counters shared by all threads.
 #[derive(Debug, Default)]
 pub(super) struct Totals {
     pub(super) bytes: AtomicU64,
@@ -83,13 +83,13 @@ impl Totals {
         self.records.fetch_add(records, Ordering::Relaxed);
     }
 
-    /// Bytes that will be walked again.
+    /// Subtracts bytes that will be scanned again.
     pub(super) fn take_back(&self, bytes: u64) {
         self.bytes.fetch_sub(bytes, Ordering::Relaxed);
     }
 }
 
-/// What one thread has not told of yet: told now and then, so that threads do not fight for the same cache line.
+/// One thread's unreported progress, flushed in batches to avoid cache line contention.
 #[derive(Debug)]
 pub(super) struct Meter<'a> {
     totals: &'a Totals,
@@ -99,7 +99,7 @@ pub(super) struct Meter<'a> {
     records: u64,
 }
 
-const HAND_OVER_BYTES: u64 = 256 << 10;
+const FLUSH_BYTES: u64 = 256 << 10;
 
 impl<'a> Meter<'a> {
     pub(super) fn new(totals: &'a Totals, walked: &'a AtomicU64) -> Self {
@@ -109,12 +109,12 @@ impl<'a> Meter<'a> {
     pub(super) fn add(&mut self, bytes: u64, records: u64) {
         self.bytes += bytes;
         self.records += records;
-        if self.bytes >= HAND_OVER_BYTES {
-            self.hand_over();
+        if self.bytes >= FLUSH_BYTES {
+            self.flush();
         }
     }
 
-    fn hand_over(&mut self) {
+    fn flush(&mut self) {
         self.walked.fetch_add(self.bytes, Ordering::Relaxed);
         self.totals.add(self.bytes, self.records);
         (self.bytes, self.records) = (0, 0);
@@ -123,6 +123,6 @@ impl<'a> Meter<'a> {
 
 impl Drop for Meter<'_> {
     fn drop(&mut self) {
-        self.hand_over();
+        self.flush();
     }
 }

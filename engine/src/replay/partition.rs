@@ -1,12 +1,11 @@
-//! One partition, by any number of threads.
+//! Loading one partition on any number of threads.
 //!
-//! A segment is cut into chunks at entries of its offset index, which are hints and no more: a chunk may be scanned
-//! early, but its records enter the map only when the chunks before it have been walked and end exactly where it
-//! begins. If they end elsewhere, it is scanned again from there. Segments begin at byte 0, which needs no proof, so
-//! they may be applied in any order: what is newest is a matter of addresses.
+//! A segment is split into chunks at entries of its offset index, which are only hints. A chunk is scanned
+//! speculatively, and applied only once the previous chunk is known to end exactly at its start. Otherwise it is
+//! scanned again from the true boundary. Segments can be applied in any order, since addresses decide which record is
+//! newest.
 //!
-//! Nothing is decided here about damage. The first problem of the log, in the order of the log, stops the fast way;
-//! [`SlowPath`] goes on from there, batch by batch, and knows what is to be made of it.
+//! The parallel scan stops at the first problem in log order. [`SlowPath`] continues from there and handles it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -25,22 +24,22 @@ use super::stats::{PartitionStats, Phases, SkippedPlace};
 use crate::error::{BrokerView, Corruption, Error, Reason};
 use crate::io::{Storage, read_small};
 use crate::log::{Addresses, LogSnapshot, SegmentInfo};
-use crate::map::{Extent, Form, Index, Side, With};
+use crate::map::{ApplyContext, Extent, Form, Index, Side};
 use crate::segment::index::OffsetIndex;
 use crate::types::Offset;
 
-/// Most segments of a partition that are mapped at once so that keys can be compared where they lie.
+/// Maximum segments of a partition that stay mapped, so that keys can be compared in the log.
 pub(super) const MAPPED_SEGMENTS_MAX: usize = 256;
-/// Most segments of a load of which mappings are kept: Linux allows a process 65,530 mappings by default.
-const MAPPED_IN_ALL_MAX: usize = 30_000;
-/// Bytes of a log for which the table has room for one id at first.
+/// The same for a whole load. Linux allows a process 65,530 mappings by default.
+const MAPPED_TOTAL_MAX: usize = 30_000;
+/// The initial table has capacity for one id per this many bytes of log.
 const BYTES_PER_INITIAL_ID: u64 = 8 << 10;
 /// Largest offset index that is read for hints; Kafka's default size is 10 MiB.
 const INDEX_BYTES_MAX: usize = 64 << 20;
-/// How many times as many ids as there are a table makes room for at most.
+/// Maximum ratio of the estimated to the current number of ids.
 const GROWTH_MAX: usize = 8;
-/// Looks at the chunk before, and turns of an idle loop between two of them, until a thread goes to sleep: some 50 µs.
-const LOOKS: usize = if cfg!(miri) { 1 } else { 100 };
+/// Polls of the previous chunk, and spins between them, before a thread sleeps: about 50 µs.
+const POLLS: usize = if cfg!(miri) { 1 } else { 100 };
 const SPINS: usize = 50;
 
 /// A partition while it is loaded.
@@ -55,15 +54,15 @@ pub(super) struct Run<'a> {
     side: Side,
     charge: Charge<'a>,
     log_start: Offset,
-    /// Workers that are on it: while there is one, it need not share.
+    /// Active workers. A single one updates the table without atomics.
     workers: AtomicUsize,
     ids: AtomicUsize,
-    /// Bytes that progress has been told of.
+    /// Bytes reported as progress.
     walked: AtomicU64,
-    /// Ids after so many bytes.
+    /// Samples of the bytes scanned and the ids found.
     id_counts: Mutex<Vec<(u64, usize)>>,
     state: Mutex<State>,
-    /// Told when a segment gets further.
+    /// Notified when a segment advances.
     turn: Condvar,
     open: Duration,
     scan_nanos: AtomicU64,
@@ -76,7 +75,7 @@ struct State {
     next: usize,
     done: usize,
     segments: Vec<Segment>,
-    /// The first segment with a problem: those behind it need not be read.
+    /// The first segment with a problem. Later ones need not be read.
     last_needed: usize,
 }
 
@@ -104,7 +103,7 @@ struct Segment {
 
 #[derive(Debug)]
 enum End {
-    /// More is to come, or all went well.
+    /// In progress, or completed without a problem.
     Open,
     /// A batch cannot be used.
     Problem,
@@ -119,7 +118,7 @@ impl State {
 
     fn close(&mut self, segment: usize, end: End) {
         let before = &mut self.segments[segment].end;
-        // What could not be applied lies before the problem, and must not be lost behind it.
+        // A failed apply precedes the problem in the log, so it takes priority.
         if matches!(before, End::Open) || matches!((&*before, &end), (End::Problem, End::Failed(_))) {
             *before = end;
         }
@@ -127,7 +126,7 @@ impl State {
     }
 }
 
-/// Lets nobody wait for a chunk whose worker panicked; the panic itself goes on to whoever runs the load.
+/// Wakes the threads that wait for a chunk whose worker panicked. The panic propagates to the caller.
 struct CloseOnPanic<'r, 'a> {
     run: &'r Run<'a>,
     segment: usize,
@@ -142,7 +141,7 @@ impl Drop for CloseOnPanic<'_, '_> {
     }
 }
 
-/// What a loaded partition consists of.
+/// A loaded partition.
 #[derive(Debug)]
 pub(super) struct Finished {
     pub(super) index: Index,
@@ -159,7 +158,7 @@ impl<'a> Run<'a> {
         let begun = Instant::now();
         let form = form(snapshot, context);
         let charge = Charge::new(context.budget, &snapshot.topic_partition);
-        let index = charge.renew(form, room(snapshot))?;
+        let index = charge.renew(form, initial_capacity(snapshot))?;
         let log_start = snapshot.log_start_offset();
         let mut state = State { last_needed: snapshot.segments.len(), ..State::default() };
         for (number, segment) in snapshot.segments.iter().enumerate() {
@@ -199,7 +198,7 @@ impl<'a> Run<'a> {
         })
     }
 
-    /// Whether there is something left that another worker could do.
+    /// Whether any chunk is unclaimed.
     pub(super) fn has_chunks(&self) -> bool {
         let state = self.state.lock();
         state.next < state.chunks.len()
@@ -210,12 +209,12 @@ impl<'a> Run<'a> {
         self.ids.load(Ordering::Relaxed)
     }
 
-    /// The map is out, with so many ids.
+    /// Records the size of the published map.
     pub(super) fn published(&self, ids: usize) {
         self.ids.store(ids, Ordering::Relaxed);
     }
 
-    /// There is no map: what was held for it is free.
+    /// Releases the memory budget of a refused partition.
     pub(super) fn refused(&self) {
         self.ids.store(0, Ordering::Relaxed);
         self.charge.release();
@@ -231,11 +230,12 @@ impl<'a> Run<'a> {
         &self.mappings
     }
 
-    /// Takes chunks until none is left; true if this worker did the last of them and is to [`finish`](Self::finish).
+    /// Processes chunks until none is left. True if this worker completed the last and must call
+    /// [`finish`](Self::finish).
     pub(super) fn work(&self, worker: &mut Worker<'_>) -> bool {
         self.workers.fetch_add(1, Ordering::AcqRel);
         let mut is_last = {
-            // A partition without chunks is finished by whoever comes first.
+            // The first worker finishes a partition without chunks.
             let mut state = self.state.lock();
             let is_empty = state.chunks.is_empty() && state.done == 0;
             state.done += usize::from(is_empty);
@@ -249,7 +249,7 @@ impl<'a> Run<'a> {
             worker.direct.end();
             let mut state = self.state.lock();
             if let Err(error) = result {
-                // What is wrong with the batches before it comes first.
+                // Errors in earlier chunks take priority.
                 state = self.await_turn(state, chunk);
                 state.close(chunk.segment, End::Failed(error));
             }
@@ -272,14 +272,14 @@ impl<'a> Run<'a> {
         chunk
     }
 
-    /// Waits until the chunks before this one are applied. They were taken before, by workers that wait for none
-    /// behind them.
+    /// Waits for the earlier chunks of the segment. They were claimed first and never wait for later ones, so this
+    /// cannot deadlock.
     fn await_turn<'g>(&'g self, mut state: MutexGuard<'g, State>, chunk: Chunk) -> MutexGuard<'g, State> {
         let is_waiting = |state: &State| {
             state.segments[chunk.segment].turn < chunk.number && !state.is_over(chunk.segment)
         };
-        // The chunk before is nearly done as a rule: going to sleep and being woken takes longer than that.
-        for _ in 0..LOOKS {
+        // The previous chunk is usually almost done, so spinning is faster than sleeping.
+        for _ in 0..POLLS {
             if !is_waiting(&state) {
                 return state;
             }
@@ -293,7 +293,7 @@ impl<'a> Run<'a> {
         state
     }
 
-    /// Scans one chunk and applies it. Where reads are kept in flight, it takes the one after it in time.
+    /// Scans and applies one chunk. With io_uring, it claims the next chunk early to keep reads in flight.
     fn chunk(&self, chunk: Chunk, worker: &mut Worker<'_>, ahead: &mut Option<Chunk>) -> Result<(), Error> {
         if self.state.lock().is_over(chunk.segment) {
             return Ok(());
@@ -302,18 +302,18 @@ impl<'a> Run<'a> {
             SegmentContext::new(self.snapshot, self.addresses, chunk.segment, self.log_start);
         let mut source = Source::open(self.context, &self.mappings, self.snapshot, chunk.segment, worker)?;
         let mut from = chunk.from;
-        // Byte 0 of a segment is where a batch begins. Any other boundary is to be shown first.
+        // A batch starts at byte 0. Every other boundary must be verified.
         let mut is_proven = chunk.number == 0;
         worker.scan.tracker = OffsetTracker::from(segment_context.base_offset);
         while from < chunk.until || !is_proven {
             if self.context.is_stopped() {
                 return Err(Error::Cancelled);
             }
-            if self.context.io == IoUsed::Uring && ahead.is_none() && worker.direct.is_running_dry() {
+            if self.context.io == IoUsed::Uring && ahead.is_none() && worker.direct.needs_next_segment() {
                 *ahead = self.take();
                 let segment = ahead.map(|next| (next, &self.snapshot.segments[next.segment]));
                 if let Some((next, segment)) = segment.filter(|(_, segment)| segment.len > 0) {
-                    // What is wrong with that segment is told when its turn has come.
+                    // An error recurs, and is reported, when that segment is scanned.
                     let _ = worker.direct.queue(self.context.storage, next.segment, segment);
                 }
             }
@@ -327,7 +327,7 @@ impl<'a> Run<'a> {
             }
             let segment = &mut state.segments[chunk.segment];
             if !is_proven && segment.proven != from {
-                // The index lied, or a batch goes over the boundary: again, from where the batches before it end.
+                // The index entry was wrong. Scan again from the end of the previous batch.
                 (from, worker.scan.tracker) = (segment.proven, segment.tracker);
                 is_proven = true;
                 continue;
@@ -343,7 +343,7 @@ impl<'a> Run<'a> {
             segment.stats.add(&worker.scan.stats);
             segment.proven = end;
             if end >= chunk.until {
-                // Whoever has the next chunk need not wait until this one is applied.
+                // The next chunk need not wait until this one is applied.
                 segment.turn = segment.turn.max(chunk.number + 1);
                 self.turn.notify_all();
             }
@@ -366,30 +366,30 @@ impl<'a> Run<'a> {
         if chunk.until == segment_context.len { source.check_not_shrunk() } else { Ok(()) }
     }
 
-    /// Applies what a scan found. The table grows as it must.
+    /// Applies a scan's candidates, and grows the table as needed.
     fn apply(&self, worker: &mut Worker<'_>, window: &Window) -> Result<(), Error> {
         let Worker { scan, buffer, direct, extent } = worker;
-        scan.settle_side(&self.side);
+        scan.flush_side_entries(&self.side);
         let ids = scan.ids(window.bytes(buffer, direct));
         let mut left = &scan.candidates[..];
         let cpu = self.context.rules.cpu;
         while !left.is_empty() {
-            let with = With { cpu, ids, keys: &self.mappings, side: &self.side, extent };
+            let with = ApplyContext { cpu, ids, keys: &self.mappings, side: &self.side, extent };
             let (applied, lines) = if self.workers.load(Ordering::Acquire) == 1 {
                 let mut index = self.index.write();
                 let Some(index) = &mut *index else { return Ok(()) };
-                (index.apply_alone(left, with), index.lines())
+                (index.apply_exclusive(left, with), index.lines())
             } else {
                 let index = self.index.read();
                 let Some(index) = &*index else { return Ok(()) };
                 (index.apply_shared(left, with), index.lines())
             };
-            let applied = applied.map_err(|source| self.charge.refused_by_system(self.ids(), &source))?;
+            let applied = applied.map_err(|source| self.charge.allocation_failed(self.ids(), &source))?;
             left = &left[applied..];
             if !left.is_empty() {
                 let mut index = self.index.write();
                 let Some(index) = &mut *index else { return Ok(()) };
-                // Another thread may have been here before.
+                // Another thread may have grown the table already.
                 if index.lines() == lines {
                     self.charge.grow(index, self.expected(index.len()))?;
                 }
@@ -401,7 +401,7 @@ impl<'a> Run<'a> {
         self.charge.set(index, &self.side)
     }
 
-    /// Ids that there will probably be in the end, from how their number grew over the part of the log that was walked.
+    /// Estimates the final number of ids from their growth so far.
     fn expected(&self, ids: usize) -> usize {
         let walked = self.walked.load(Ordering::Relaxed);
         // With several records per id, doubling costs little next to the scan, and a guess is usually too high.
@@ -410,39 +410,38 @@ impl<'a> Run<'a> {
         }
         let half = self.id_counts.lock().iter().rfind(|(at, _)| *at <= walked / 2).copied();
         let Some((half_at, half_ids)) = half.filter(|(at, _)| *at > 0) else { return 0 };
-        // The second half brought fewer new ids than the first where many come again. That goes on.
+        // If ids repeat, the second half added fewer than the first. Extrapolate that decline.
         let (first, second) = (half_ids as f64, ids.saturating_sub(half_ids) as f64);
         let decline = (second / first.max(1.0)).min(1.0);
-        let stretches =
-            self.snapshot.bytes().saturating_sub(walked) as f64 / (walked - half_at).max(1) as f64;
+        let periods = self.snapshot.bytes().saturating_sub(walked) as f64 / (walked - half_at).max(1) as f64;
         let more = if decline < 0.99 {
-            second * decline * (1.0 - decline.powf(stretches)) / (1.0 - decline)
+            second * decline * (1.0 - decline.powf(periods)) / (1.0 - decline)
         } else {
-            second * stretches
+            second * periods
         };
-        // A log can begin with what is not like the rest of it, so no guess goes too far.
+        // The start of a log may be atypical, so the estimate is capped.
         ids.saturating_add(more as usize).min(ids.saturating_mul(GROWTH_MAX))
     }
 
-    /// Puts the segments together. To be called once, when all chunks are done.
+    /// Combines the results of the segments. Call it once, after all chunks are done.
     ///
     /// # Errors
-    /// Why the partition is refused.
+    /// The reason for refusing the partition.
     pub(super) fn finish(&self) -> Result<Finished, Error> {
         let Self { snapshot, context, .. } = *self;
-        let result = self.join_segments().and_then(|walk| {
-            let end = walk.scan.tracker.expected;
+        let result = self.join_segments().and_then(|slow_path| {
+            let end = slow_path.scan.tracker.expected;
             let below = snapshot.log_start_checkpoint.filter(|start| *start > end);
-            let (Some(start), Some(last)) = (below, snapshot.segments.last()) else { return Ok(walk) };
+            let (Some(start), Some(last)) = (below, snapshot.segments.last()) else { return Ok(slow_path) };
             let reason = Reason::EndsBelowStart { end, start };
             let (path, offset, position) = (last.path.clone(), end, last.len);
             if context.rules.lenient {
-                // The checkpoint is what is skipped: read again as if it did not name the partition.
-                drop(walk);
-                let mut walk = self.walk_all(snapshot.segments[0].base_offset)?;
+                // Ignore the checkpoint and read the log again.
+                drop(slow_path);
+                let mut slow_path = self.rescan(snapshot.segments[0].base_offset)?;
                 let place = SkippedPlace { path, offset, position, reason: reason.to_string() };
-                walk.scan.stats.skipped.places.push(place);
-                return Ok(walk);
+                slow_path.scan.stats.skipped.places.push(place);
+                return Ok(slow_path);
             }
             Err(Error::Corrupt(Box::new(Corruption {
                 path,
@@ -455,7 +454,7 @@ impl<'a> Run<'a> {
         });
         let result =
             result.map(|SlowPath { index, side, scan, log_start, .. }| (index, side, scan, log_start));
-        // Skipped or not read at all: it is done with.
+        // Skipped and unread bytes count as progress too.
         context.totals.add(snapshot.bytes().saturating_sub(self.walked.load(Ordering::Relaxed)), 0);
         let (index, mut side, scan, log_start) = result?;
         let index = self.charge.trim(index, &mut side)?;
@@ -472,67 +471,67 @@ impl<'a> Run<'a> {
         Ok(Finished { index, side, stats })
     }
 
-    /// The fast way's result, or what the slow way makes of the first problem.
+    /// Joins the segments in order, and switches to the slow path at the first problem.
     fn join_segments(&self) -> Result<SlowPath<'_>, Error> {
         let segments = std::mem::take(&mut self.state.lock().segments);
         let index = self.index.write().take();
         let Some(index) = index else { return Err(Error::Cancelled) };
-        let mut walk = self.walk(index, self.side.take(), self.log_start);
+        let mut slow_path = self.slow_path(index, self.side.take(), self.log_start);
         for (number, segment) in segments.into_iter().enumerate() {
             let info = &self.snapshot.segments[number];
             if is_below(self.snapshot, number, self.log_start) {
-                walk.scan.tracker.expected = self.snapshot.segments[number + 1].base_offset;
+                slow_path.scan.tracker.expected = self.snapshot.segments[number + 1].base_offset;
                 continue;
             }
-            let is_behind = info.base_offset >= walk.scan.tracker.expected;
-            // Cancelled ones among them: whatever failed first in the log counts.
+            let is_in_order = info.base_offset >= slow_path.scan.tracker.expected;
+            // The first failure in log order is reported, including cancellation.
             match segment.end {
-                End::Failed(error) if is_behind || self.context.rules.lenient => return Err(error),
-                End::Open if is_behind => {
-                    walk.join(info.base_offset, &segment.tracker, &segment.stats);
-                    walk.scan.stats.bytes += info.len;
+                End::Failed(error) if is_in_order || self.context.rules.lenient => return Err(error),
+                End::Open if is_in_order => {
+                    slow_path.join(info.base_offset, &segment.tracker, &segment.stats);
+                    slow_path.scan.stats.bytes += info.len;
                     continue;
                 }
                 _ => {}
             }
             if self.context.rules.lenient {
-                // What may be skipped depends on all that came before: the slow way, from the beginning.
-                drop(walk);
-                return self.walk_all(self.log_start);
+                // Skipping depends on all earlier batches, so restart on the slow path.
+                drop(slow_path);
+                return self.rescan(self.log_start);
             }
-            if is_behind {
-                walk.join(info.base_offset, &segment.tracker, &segment.stats);
-                walk.segment(number, segment.proven)?;
+            if is_in_order {
+                slow_path.join(info.base_offset, &segment.tracker, &segment.stats);
+                slow_path.segment(number, segment.proven)?;
             } else {
-                walk.segment(number, 0)?;
+                slow_path.segment(number, 0)?;
             }
             if number + 1 < self.snapshot.segments.len() {
-                // The bytes were not the same the second time, and what lies behind was not read for the first's sake.
-                drop(walk);
-                return self.walk_all(self.log_start);
+                // The problem vanished on the second read, but the later segments were not scanned.
+                drop(slow_path);
+                return self.rescan(self.log_start);
             }
         }
-        walk.apply()?;
-        Ok(walk)
+        slow_path.apply()?;
+        Ok(slow_path)
     }
 
-    /// The whole partition the slow way, batch by batch.
-    fn walk_all(&self, log_start: Offset) -> Result<SlowPath<'_>, Error> {
-        let index = self.charge.renew(form(self.snapshot, self.context), room(self.snapshot))?;
+    /// Loads the whole partition on the slow path.
+    fn rescan(&self, log_start: Offset) -> Result<SlowPath<'_>, Error> {
+        let index = self.charge.renew(form(self.snapshot, self.context), initial_capacity(self.snapshot))?;
         self.context.totals.take_back(self.walked.swap(0, Ordering::Relaxed));
-        let mut walk = self.walk(index, Side::default(), log_start);
+        let mut slow_path = self.slow_path(index, Side::default(), log_start);
         for number in 0..self.snapshot.segments.len() {
             if is_below(self.snapshot, number, log_start) {
-                walk.scan.tracker.expected = self.snapshot.segments[number + 1].base_offset;
+                slow_path.scan.tracker.expected = self.snapshot.segments[number + 1].base_offset;
             } else {
-                walk.segment(number, 0)?;
+                slow_path.segment(number, 0)?;
             }
         }
-        walk.apply()?;
-        Ok(walk)
+        slow_path.apply()?;
+        Ok(slow_path)
     }
 
-    fn walk(&self, index: Index, side: Side, log_start: Offset) -> SlowPath<'_> {
+    fn slow_path(&self, index: Index, side: Side, log_start: Offset) -> SlowPath<'_> {
         let first = self.snapshot.segments.first().map_or(log_start, |segment| segment.base_offset);
         SlowPath {
             snapshot: self.snapshot,
@@ -542,7 +541,7 @@ impl<'a> Run<'a> {
             charge: &self.charge,
             index,
             side,
-            scan: Scan::of_walk(&self.context.rules, self.context.hasher, first),
+            scan: Scan::sequential(&self.context.rules, self.context.hasher, first),
             extent: Extent::default(),
             log_start,
             meter: Meter::new(self.context.totals, &self.walked),
@@ -550,18 +549,18 @@ impl<'a> Run<'a> {
     }
 }
 
-/// Whether a segment ends below the log start offset: it waits for its deletion.
+/// Whether a segment ends below the log start offset and only awaits deletion.
 fn is_below(snapshot: &LogSnapshot, number: usize, log_start: Offset) -> bool {
     snapshot.segments.get(number + 1).is_some_and(|next| next.base_offset <= log_start)
 }
 
-/// What ids of a partition are compared with.
+/// Chooses how the partition's ids are compared.
 fn form(snapshot: &LogSnapshot, context: &Context<'_>) -> Form {
     if context.hasher.is_identity() {
         Form::ByHash
     } else if context.io == IoUsed::Mmap
         && snapshot.segments.len() <= MAPPED_SEGMENTS_MAX
-        && context.segments <= MAPPED_IN_ALL_MAX
+        && context.segments <= MAPPED_TOTAL_MAX
     {
         Form::InLog
     } else {
@@ -569,8 +568,8 @@ fn form(snapshot: &LogSnapshot, context: &Context<'_>) -> Form {
     }
 }
 
-/// Ids that a map has room for at first: so few that a log of one version an id makes it grow several times.
-fn room(snapshot: &LogSnapshot) -> usize {
+/// The initial capacity in ids. It is low: a fully compacted log grows the table several times.
+fn initial_capacity(snapshot: &LogSnapshot) -> usize {
     usize::try_from(snapshot.bytes() / BYTES_PER_INITIAL_ID).unwrap_or(usize::MAX)
 }
 
@@ -578,7 +577,7 @@ fn room(snapshot: &LogSnapshot) -> usize {
 fn boundaries(segment: &SegmentInfo, context: &Context<'_>) -> Vec<u64> {
     let mut boundaries = vec![0];
     let chunk_bytes = context.chunk_bytes as u64;
-    // Blocks past the page cache come in order.
+    // Direct I/O reads a segment sequentially.
     let is_whole = context.io == IoUsed::Uring || context.threads == 1;
     if is_whole || segment.len < 2 * chunk_bytes || !segment.has_index {
         return boundaries;

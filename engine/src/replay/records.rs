@@ -23,21 +23,21 @@ const GAP_MAX: u64 = 4 << 10;
 /// The largest read of several batches.
 const READ_BYTES_MAX: u64 = 128 << 10;
 
-/// The segments of a log as they were when it was loaded, or last cleaned, to be read by position.
+/// The segments of a log as of the load or the last compaction pass.
 #[derive(Debug)]
 pub(super) struct LogRecords {
     pub(super) storage: Arc<dyn Storage>,
     pub(super) snapshot: Arc<LogSnapshot>,
-    /// Address of the first byte: what `addresses` are counted from.
+    /// Address of the first byte. `addresses` are relative to it.
     pub(super) base: u64,
     pub(super) addresses: Addresses,
     pub(super) limits: Limits,
-    /// The segments themselves, held since before the log was cleaned for the first time: from then on a name may be that of
-    /// another file. No descriptor is held until then.
+    /// The open segments, pinned before the first compaction pass because it reuses file names. No descriptor is held
+    /// until then.
     pub(super) held: OnceLock<Vec<Arc<Segment>>>,
 }
 
-/// Where a reader is: one open file, and a buffer of it.
+/// A reader's open file and buffers.
 #[derive(Debug, Default)]
 pub(super) struct Cursor {
     file: Option<(usize, Arc<dyn StorageFile>)>,
@@ -45,7 +45,7 @@ pub(super) struct Cursor {
     decompressor: Decompressor,
 }
 
-/// A record to be read: its address, that of its batch, and which of the batch it is.
+/// A record to read: the address of its batch, its index there, and its expected state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Wanted {
     pub(super) batch: u64,
@@ -62,7 +62,7 @@ impl LogRecords {
         }
         let path = &self.snapshot.segments[number].path;
         let opened = self.storage.open(path);
-        // As long as they are not held, the names are still theirs.
+        // If the segments are still not pinned, no compaction pass has replaced the file.
         held().map_or_else(|| opened.map(Arc::from).map_err(Error::io("open", path)), Ok)
     }
 
@@ -71,13 +71,16 @@ impl LogRecords {
         self.addresses.locate(address.wrapping_sub(self.base))
     }
 
-    /// The batch at an address, checked again: a broker may have been at the log since.
+    /// Reads the batch at an address, and reads ahead for `next`. Checks the length again, since a broker may have
+    /// changed the log.
     fn batch<'c>(&self, cursor: &'c mut Cursor, address: u64, next: &[Wanted]) -> Result<&'c [u8], Error> {
         let (number, position) = self.locate(address);
         let segment = &self.snapshot.segments[number];
-        // Whoever looks at an entry that is being moved may come here with an address of another generation.
-        let left =
-            segment.len.checked_sub(position).ok_or_else(|| self.changed(address, "it ends before"))?;
+        // A lookup during compaction may pass an address of another generation.
+        let left = segment
+            .len
+            .checked_sub(position)
+            .ok_or_else(|| self.changed(address, "the position is past the end"))?;
         let is_open = cursor.file.as_ref().is_some_and(|(open, _)| *open == number);
         let Cursor { file, buffer, .. } = cursor;
         if !is_open {
@@ -102,7 +105,7 @@ impl LogRecords {
                 let most = left.min((last - address + BATCH_BYTES).max(want as u64)) as usize;
                 buffer.fill(&**file, most).map_err(Error::io("read", &segment.path))?;
                 if buffer.bytes().len() < want {
-                    return Err(self.changed(address, "the file is shorter"));
+                    return Err(self.changed(address, "the file was truncated"));
                 }
             }
             let from = (position - buffer.start) as usize;
@@ -115,7 +118,7 @@ impl LogRecords {
         }
     }
 
-    /// Where a record lies, by the address of its batch and its number there.
+    /// The position of a record, from the address of its batch and its index there.
     pub(super) fn position(&self, batch: u64, index: u32) -> LivePosition {
         let (number, position) = self.locate(batch);
         // No segment has 2^31 bytes.
@@ -157,7 +160,7 @@ impl LogRecords {
         Ok(())
     }
 
-    /// The error for an address at which something is not what it was.
+    /// The error for a log that has changed at an address.
     pub(super) fn changed(&self, address: u64, reason: impl Display) -> Error {
         let (number, position) = self.locate(address);
         Error::Changed {

@@ -13,22 +13,22 @@ use crate::machine::cpu::CpuPath;
 use crate::map::Index;
 use crate::types::TopicPartition;
 
-/// What became of one partition.
+/// The result of loading one partition.
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct PartitionOutcome {
-    /// Which partition.
+    /// The partition.
     pub topic_partition: TopicPartition,
-    /// Its folder.
+    /// Its directory.
     pub directory: PathBuf,
-    /// Names in the folder that were passed over.
+    /// Ignored files in the directory, and notices about other replicas.
     pub notices: Vec<Notice>,
-    /// The map, complete; or why there is none.
+    /// The complete map, or the reason for refusing the partition.
     pub result: Result<(PartitionMap, PartitionStats), Error>,
     pub(super) decoded: OnceLock<Decoded>,
 }
 
-/// What is found out about a partition after its map was published.
+/// Figures computed after the map was published.
 #[derive(Debug)]
 pub(super) struct Decoded {
     pub(super) live_bytes: Result<u64, Error>,
@@ -41,53 +41,55 @@ impl PartitionOutcome {
         self.result.as_ref().ok().map(|(map, _)| map)
     }
 
-    /// The counts, if the partition was loaded.
+    /// The statistics, if the partition was loaded.
     pub fn stats(&self) -> Option<&PartitionStats> {
         self.result.as_ref().ok().map(|(_, stats)| stats)
     }
 
-    /// Bytes of the newest records: what a perfect compaction would keep. Known when the load has ended, not yet when the
-    /// map is published; `None` too for a refused partition, for a load that was told to leave it, and where the log
-    /// could not be read again.
+    /// Total size of the newest records: the bytes that a perfect compaction would keep. `None` until the whole load
+    /// has ended, for a refused partition, if [`Replay::counts_live_bytes`](super::Replay::counts_live_bytes) is off,
+    /// or if the log could not be read again.
     pub fn live_bytes(&self) -> Option<u64> {
         self.decoded.get().and_then(|decoded| decoded.live_bytes.as_ref().ok().copied())
     }
 
-    /// Where the newest record of each id lies, tombstones among them, in the order of the log: what
-    /// [`Cleaner::clean_known`](crate::compaction::Cleaner::clean_known) goes by. Cost: a walk over the table and a sort;
-    /// 16 bytes an id.
+    /// The position of each id's newest record, including tombstones, in log order: the input of
+    /// [`Cleaner::clean_known`](crate::compaction::Cleaner::clean_known). Cost: a table scan, a sort, and 16 bytes per
+    /// id. The first call also reads the multi-record tombstone batches.
     ///
     /// # Errors
-    /// [`Error::Config`] where the map does not know every record that must stay: ids were compared by hashes, or records
-    /// were skipped; in words why.
+    /// [`Error::Config`] if the map may lack a live record, because ids were compared by hash or records were skipped;
+    /// [`Error::Io`] or [`Error::Changed`] if a tombstone batch cannot be read again.
     pub fn live_positions(&self) -> Result<Vec<LivePosition>, Error> {
         let (map, _) = self.complete()?;
         match map.index {
-            Index::ByHash(_) => Err(self.unknown("ids were compared by their hashes")),
+            Index::ByHash(_) => {
+                Err(self.unknown("ids were compared by their hashes; load with exact identity"))
+            }
             _ => map.live_positions(),
         }
     }
 
-    /// The map, if it was made of every record.
+    /// The map, if it covers every record.
     pub(super) fn complete(&self) -> Result<(&PartitionMap, &PartitionStats), Error> {
         let Ok((map, stats)) = &self.result else { return Err(self.unknown("it was not loaded")) };
         if stats.unknown_records + stats.control_batches > 0 || stats.skipped.any() || stats.tail.is_some() {
-            return Err(self.unknown("records of other kinds were passed over"));
+            return Err(self.unknown("the load skipped records or a torn tail; use the regular cleaner"));
         }
         Ok((map, stats))
     }
 
     fn unknown(&self, reason: &str) -> Error {
         let partition = &self.topic_partition;
-        Error::Config { reason: format!("not every live record of {partition} is known: {reason}") }
+        Error::Config { reason: format!("cannot determine the live records of {partition}: {reason}") }
     }
 
-    /// Time that finding out [`live_bytes`](Self::live_bytes) took, after publication.
+    /// Time spent computing [`live_bytes`](Self::live_bytes), after publication.
     pub fn decode_time(&self) -> Option<Duration> {
         self.decoded.get().map(|decoded| decoded.elapsed)
     }
 
-    /// Why [`live_bytes`](Self::live_bytes) could not be found out, if that is so.
+    /// The error from computing [`live_bytes`](Self::live_bytes), if any.
     pub fn decode_error(&self) -> Option<&Error> {
         self.decoded.get().and_then(|decoded| decoded.live_bytes.as_ref().err())
     }
@@ -98,14 +100,14 @@ impl PartitionOutcome {
     }
 }
 
-/// How the bytes were reached.
+/// The I/O mode that a load used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum IoUsed {
     /// Mapped files.
     Mmap,
     /// Positioned reads.
     Pread,
-    /// Reads past the page cache by io_uring.
+    /// Direct I/O through io_uring.
     Uring,
 }
 
@@ -120,7 +122,7 @@ impl IoUsed {
     }
 }
 
-/// The result of a load: an outcome for every partition that was asked for.
+/// The result of a load: an outcome for every requested partition.
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct Loaded {
@@ -128,42 +130,40 @@ pub struct Loaded {
     pub topic: String,
     /// Outcomes by partition number.
     pub partitions: Vec<Arc<PartitionOutcome>>,
-    /// What was passed over in the directories themselves.
+    /// Notices about the log directories, such as ignored entries.
     pub notices: Vec<Notice>,
-    /// Threads that worked.
+    /// Number of worker threads.
     pub threads: usize,
-    /// How bytes were reached.
+    /// The I/O mode.
     pub io: IoUsed,
-    /// How much of the log was in the page cache before it was read, by samples; [`Cache::Mixed`] also where the storage
-    /// cannot tell.
+    /// Sampled page cache residency before the load; [`Cache::Mixed`] if the storage cannot report it.
     pub cache: Cache,
-    /// What an id was compared by.
+    /// How ids were compared.
     pub identity: Identity,
-    /// The way in which checksums were computed: a set of instructions, or the portable one.
+    /// The name of the CRC implementation.
     pub crc: &'static str,
     /// The CPU path that was used; never [`CpuPath::Auto`].
     pub cpu: CpuPath,
-    /// Most bytes of memory that the maps took at once, with tables that were growing.
+    /// Peak memory use of the maps in bytes, including growing tables and temporary copies of ids.
     pub peak_map_bytes: u64,
-    /// A running broker holds one of the directories: the files changed while they were read, and the result is a
-    /// picture of no single moment.
+    /// A running broker has locked one of the directories, so the result is not a consistent snapshot.
     pub is_moving: bool,
-    /// Damaged places were skipped instead of refusing their partitions.
+    /// Whether the load skips corrupt ranges instead of refusing their partitions.
     pub lenient: bool,
-    /// Time from opening the first folder until the last map was published: from then on any id can be answered.
+    /// Time from opening the first directory until the last map was published and every id could be queried.
     pub elapsed: Duration,
-    /// Time from there to the end of the load, in which live bytes were counted.
+    /// Time spent after that, counting live bytes.
     pub decoding: Duration,
 }
 
-/// What makes two ids the same.
+/// How ids are compared.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Identity {
-    /// Their text.
+    /// By their text.
     #[default]
     Exact,
-    /// 78 bits of a hash with keys that are fresh for each load, and their place in the table: two ids of a partition
-    /// are taken for one with a probability of at most 2⁻⁸² for each pair. It spares the look at the older record.
+    /// By 78 bits of a hash with fresh keys for each load, and the table position. This avoids reading the older
+    /// record. Two ids of a partition collide with probability at most 2⁻⁸².
     Hash,
 }
 
@@ -178,12 +178,11 @@ impl Identity {
 }
 
 impl Loaded {
-    /// The entry of an id, wherever it lies. Cost: a look-up in each partition, since a copy may hold only some of
-    /// the topic's partitions and the number of them is not written anywhere. An id that lies in several partitions,
-    /// which no broker writes, gives the entry of the lowest.
+    /// Looks up an id in every partition, since the files do not record the topic's partition count. If several
+    /// partitions have the id, which no broker writes, the lowest-numbered one wins.
     ///
     /// # Errors
-    /// [`Error::Incomplete`] if the id was not found and a partition was refused; as [`PartitionMap::get`].
+    /// [`Error::Incomplete`] if the id was not found and a partition was refused; those of [`PartitionMap::get`].
     pub fn get(&self, id: impl AsRef<[u8]>) -> Result<Option<TransactionEntry>, Error> {
         let id = id.as_ref();
         for map in self.maps() {

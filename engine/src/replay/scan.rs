@@ -1,4 +1,4 @@
-//! A run of batches of one segment → the records that may be the newest of their ids.
+//! Scans the batches of a segment into candidates: the records that may be the newest of their ids.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -16,27 +16,27 @@ use crate::map::{Candidate, IdBytes, IdShape, Mark, MergeRecent, Newest, RecentI
 use crate::transaction_log::{Key, Value, decode_utf8};
 use crate::types::Offset;
 
-/// Bytes of ids beside the log after which a scan is applied before it goes on.
+/// Bytes of copied ids after which the candidates must be applied.
 const EXTRA_BYTES_MAX: usize = 4 << 20;
 
-/// What every scan of a load goes by.
+/// The settings that all scans of a load share.
 #[derive(Clone, Debug)]
-pub(super) struct Rules {
+pub(super) struct ScanConfig {
     pub(super) lenient: bool,
     pub(super) limits: Limits,
     pub(super) cpu: CpuKind,
 }
 
-/// The segment that a scan goes through.
+/// The segment being scanned.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct SegmentContext<'a> {
     pub(super) path: &'a Path,
     pub(super) base_offset: Offset,
     /// Address of its first byte.
     pub(super) address: u64,
-    /// Its bytes.
+    /// Its size in bytes.
     pub(super) len: u64,
-    /// Offsets below this one do not count.
+    /// Batches that end below this offset are ignored.
     pub(super) log_start: Offset,
 }
 
@@ -52,16 +52,16 @@ impl<'a> SegmentContext<'a> {
     }
 }
 
-/// How the offsets of a log went so far.
+/// Tracks offsets, to check their order and count gaps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct OffsetTracker {
     /// Base offset of the first batch.
     pub(super) first: Option<Offset>,
     /// The smallest offset that may come next.
     pub(super) expected: Offset,
-    /// What `expected` was before the last batch: where that batch's offset is a lie, this is the last truth.
+    /// `expected` before the last batch: the fallback if that batch's offset turns out to be corrupt.
     pub(super) expected_before: Offset,
-    /// The offset behind the last batch, from which gaps are measured.
+    /// The offset after the last batch, from which gaps are measured.
     pub(super) end: Option<Offset>,
 }
 
@@ -70,7 +70,7 @@ impl OffsetTracker {
         Self { first: None, expected, expected_before: Offset(0), end: None }
     }
 
-    /// Goes on as `next`, which was walked by itself; false if that begins below where this ends.
+    /// Appends a range that was scanned separately. False if the offsets overlap.
     pub(super) fn join(&mut self, next: &Self, stats: &mut PartitionStats) -> bool {
         let Some(first) = next.first else { return true };
         if first < self.expected {
@@ -92,32 +92,32 @@ fn count_gap(end: Option<Offset>, next: Offset, stats: &mut PartitionStats) {
 /// Why a scan stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Stop {
-    /// The next batch begins at the boundary or behind it.
+    /// The next batch starts at or after the boundary.
     Boundary,
-    /// The next batch is not whole in the bytes that were given, of which the segment has more.
+    /// The next batch extends past the window, and the segment has more bytes.
     NeedsBytes,
-    /// What was found is to be applied before the scan goes on.
+    /// The candidates must be applied before the scan continues.
     Full,
     /// The next batch cannot be used.
     Problem,
 }
 
 /// A batch that cannot be used, and the id of the record in question.
-pub(super) type BatchFault = (Fault, Option<Vec<u8>>);
+pub(super) type BatchError = (Fault, Option<Vec<u8>>);
 
 /// A record that cannot be used, and its id as far as it was read.
-type RecordFault<'r> = (Fault, Option<&'r [u8]>);
+type RecordError<'r> = (Fault, Option<&'r [u8]>);
 
 /// The address, records and ids of a batch that needs side entries.
 type SideBatch = (u64, Vec<SideRecord>, Vec<Box<[u8]>>);
 
-/// What came of a run of batches.
+/// A scanner with its candidates and statistics.
 #[derive(Debug)]
 pub(super) struct Scan<'a> {
-    pub(super) rules: &'a Rules,
+    pub(super) rules: &'a ScanConfig,
     pub(super) hasher: &'a IdHasher,
-    /// Whether this goes on from all that came before, which what is put up with depends on.
-    is_walk: bool,
+    /// Whether the scan has seen all earlier batches. Only then can it tolerate a corrupt offset.
+    is_sequential: bool,
     pub(super) candidates: Vec<Candidate>,
     extra: Vec<u8>,
     side: Vec<SideBatch>,
@@ -130,11 +130,11 @@ pub(super) struct Scan<'a> {
 }
 
 impl<'a> Scan<'a> {
-    pub(super) fn new(rules: &'a Rules, hasher: &'a IdHasher) -> Self {
+    pub(super) fn new(rules: &'a ScanConfig, hasher: &'a IdHasher) -> Self {
         Self {
             rules,
             hasher,
-            is_walk: false,
+            is_sequential: false,
             candidates: Vec::new(),
             extra: Vec::new(),
             side: Vec::new(),
@@ -147,45 +147,45 @@ impl<'a> Scan<'a> {
         }
     }
 
-    /// One for a walk from the beginning, where an offset is expected.
-    pub(super) fn of_walk(rules: &'a Rules, hasher: &'a IdHasher, expected: Offset) -> Self {
-        Self { tracker: OffsetTracker::from(expected), is_walk: true, ..Self::new(rules, hasher) }
+    /// A scan of the whole log, which starts at `expected`.
+    pub(super) fn sequential(rules: &'a ScanConfig, hasher: &'a IdHasher, expected: Offset) -> Self {
+        Self { tracker: OffsetTracker::from(expected), is_sequential: true, ..Self::new(rules, hasher) }
     }
 
-    /// Forgets what was found, keeps the memory for it, and counts on.
-    pub(super) fn clear_found(&mut self) {
+    /// Clears the candidates. Keeps the buffers and statistics.
+    pub(super) fn clear_candidates(&mut self) {
         self.candidates.clear();
         self.extra.clear();
         self.side.clear();
         self.tombstone_batches.clear();
     }
 
-    /// Forgets what was found and counted, keeps the memory for it.
+    /// Clears the candidates and statistics. Keeps the buffers.
     pub(super) fn clear(&mut self) {
-        self.clear_found();
+        self.clear_candidates();
         self.stats = PartitionStats::default();
     }
 
-    /// Whether what was found should be applied before more comes.
+    /// Whether the candidates should be applied now.
     pub(super) fn is_full(&self) -> bool {
         self.extra.len() >= EXTRA_BYTES_MAX
     }
 
-    /// The bytes that the ids of the candidates lie in.
+    /// The buffers that hold the candidates' ids.
     pub(super) fn ids<'b>(&'b self, window: &'b [u8]) -> IdBytes<'b> {
         IdBytes { window, extra: &self.extra }
     }
 
-    /// Hands over the side entries, which must be there before their candidates are applied.
-    pub(super) fn settle_side(&mut self, side: &Side) {
+    /// Moves the side entries to `side`. Call it before applying their candidates.
+    pub(super) fn flush_side_entries(&mut self, side: &Side) {
         for (batch, records, ids) in self.side.drain(..) {
             side.add(batch, records, ids);
         }
         side.tombstone_batches(|batches| batches.append(&mut self.tombstone_batches));
     }
 
-    /// Walks `window`, whose first byte is at byte `window_at` of the segment, from `from` until a batch begins at or
-    /// behind `until`. Returns where it stopped, and why.
+    /// Scans `window`, which starts at byte `window_at` of the segment, from `from` until a batch starts at or after
+    /// `until`. Returns where it stopped, and why.
     pub(super) fn run(
         &mut self,
         segment: &SegmentContext<'_>,
@@ -270,16 +270,16 @@ impl<'a> Scan<'a> {
         Ok(size)
     }
 
-    /// One batch with a sane header: its checks, then its records.
+    /// Validates a batch with a well-formed header, and reads its records.
     pub(super) fn batch(
         &mut self,
         frame: &BatchFrame<'_>,
         segment: &SegmentContext<'_>,
         position: u64,
         in_window: Option<(&[u8], usize)>,
-    ) -> Result<(), BatchFault> {
+    ) -> Result<(), BatchError> {
         let plain = |reason: Reason| (Fault::Corrupt(reason), None);
-        // The CRC first: offsets lie outside it, but in a batch that was torn nothing can be trusted.
+        // The CRC comes first. It does not cover the base offset, but no field of a torn batch can be trusted.
         let batch = match frame.verify() {
             Ok(batch) => batch,
             Err(mismatch) => return Err((mismatch.into(), self.first_id(frame))),
@@ -287,10 +287,10 @@ impl<'a> Scan<'a> {
         let (base, last) = (frame.base_offset(), frame.last_offset());
         if base < self.tracker.expected {
             let reason = Reason::OffsetGoesBack { expected: self.tracker.expected, found: base };
-            if !self.is_walk || !self.rules.lenient || !self.distrust_last_offset(base) {
+            if !self.is_sequential || !self.rules.lenient || !self.distrust_last_offset(base) {
                 return Err(plain(reason));
             }
-            self.note_place(segment.path, base, position, reason.to_string());
+            self.record_skip(segment.path, base, position, reason.to_string());
         }
         let largest = Offset(segment.base_offset.0.saturating_add(i64::from(i32::MAX)));
         if last > largest {
@@ -344,7 +344,7 @@ impl<'a> Scan<'a> {
         batch: &Batch<'_>,
         segment: &SegmentContext<'_>,
         position: u64,
-    ) -> Result<(), BatchFault> {
+    ) -> Result<(), BatchError> {
         let frame = *batch.frame();
         // Taken out while records borrow from it.
         let mut decompressor = std::mem::take(&mut self.decompressor);
@@ -353,8 +353,7 @@ impl<'a> Scan<'a> {
             let records = batch.records(&mut decompressor, &self.rules.limits).map_err(|fault| {
                 (Reason::from_records(fault).map_or_else(Fault::Unsupported, Fault::Corrupt), None)
             })?;
-            // A batch whose records cannot all be read is not read at all, as in Kafka: look before the first is
-            // applied. With one record, the usual case here, looking and applying are the same.
+            // As in Kafka, one malformed record invalidates its batch, so check the framing of all records first.
             if frame.records_count() > 1 {
                 let mut expected = frame.base_offset();
                 for record in records.clone() {
@@ -383,28 +382,28 @@ impl<'a> Scan<'a> {
                             return Err((fault, id));
                         }
                         self.stats.skipped.records += 1;
-                        self.note_place(segment.path, record.offset, position, fault.to_string());
+                        self.record_skip(segment.path, record.offset, position, fault.to_string());
                     }
                 }
             }
             let records_before =
                 (self.stats.records - u64::from(frame.records_count().unsigned_abs())) & NUMBER_MASK;
             let is_alone = frame.records_count() == 1 && frame.compression() == Ok(Compression::None);
-            self.give_addresses(first, address, records_before, is_alone, frame.size())
+            self.assign_addresses(first, address, records_before, is_alone, frame.size())
         })();
         self.decompressor = decompressor;
         result
     }
 
-    /// Takes the numbers of a batch's records for their addresses. Of several records with one id the last counts.
-    fn give_addresses(
+    /// Replaces the record numbers of a batch's candidates with addresses. Keeps only the last record of each id.
+    fn assign_addresses(
         &mut self,
         first: usize,
         address: u64,
         number_before: u64,
         is_alone: bool,
         size: usize,
-    ) -> Result<(), BatchFault> {
+    ) -> Result<(), BatchError> {
         if is_alone {
             for candidate in &mut self.candidates[first..] {
                 candidate.newest = Newest::new(address, candidate.newest.mark());
@@ -420,7 +419,7 @@ impl<'a> Scan<'a> {
         last.sort_unstable();
         if last.len() > size {
             let reason = format!(
-                "{} ids in a batch of {size} bytes, more than places in it can be numbered by",
+                "the batch has {} ids in {size} bytes; at most one id per stored byte is supported",
                 last.len()
             );
             return Err((Fault::Unsupported(reason), None));
@@ -441,8 +440,8 @@ impl<'a> Scan<'a> {
         Ok(())
     }
 
-    /// The id of a record, and what became of it; `None` for one of an unknown version.
-    fn record<'r>(&mut self, record: &Record<'r>) -> Result<Option<(&'r [u8], Mark)>, RecordFault<'r>> {
+    /// The id and mark of a record; `None` for an unknown version.
+    fn record<'r>(&mut self, record: &Record<'r>) -> Result<Option<(&'r [u8], Mark)>, RecordError<'r>> {
         let offset = record.offset;
         let key = record.key.ok_or((Reason::NullKey(offset).into(), None))?;
         let id = match Key::parse(key) {
@@ -471,8 +470,8 @@ impl<'a> Scan<'a> {
         }
     }
 
-    /// Adds a candidate whose id is copied, as Kafka reads it.
-    fn push(&mut self, id: &[u8], newest: Newest) -> Result<(), BatchFault> {
+    /// Adds a candidate with a copy of its id, decoded as Kafka does.
+    fn push(&mut self, id: &[u8], newest: Newest) -> Result<(), BatchError> {
         let text = decode_utf8(id);
         let id_at = u32::try_from(self.extra.len()).map_err(|_| {
             (Fault::Unsupported("more than 4 GiB of transactional ids in one batch".to_owned()), None)
@@ -491,7 +490,7 @@ impl<'a> Scan<'a> {
         }
     }
 
-    /// The id of the first record of a batch whose CRC is wrong, as far as it can be read: a hint for people.
+    /// The id of the first record of a batch with a wrong CRC, if readable. It is a hint for the error message.
     fn first_id(&mut self, frame: &BatchFrame<'_>) -> Option<Vec<u8>> {
         let batch = frame.without_crc_check();
         let record = batch.records(&mut self.decompressor, &self.rules.limits).ok()?.next()?.ok()?;
@@ -501,15 +500,15 @@ impl<'a> Scan<'a> {
         }
     }
 
-    pub(super) fn note_place(&mut self, path: &Path, offset: Offset, position: u64, reason: String) {
+    pub(super) fn record_skip(&mut self, path: &Path, offset: Offset, position: u64, reason: String) {
         if self.stats.skipped.places.len() < Skipped::PLACES_MAX {
             let path = path.to_path_buf();
             self.stats.skipped.places.push(SkippedPlace { path, offset, position, reason });
         }
     }
 
-    /// Where a lenient walk meets an offset that goes back: whether it could follow what came before the last batch.
-    /// Then that batch's own offset must be the wrong one (it lies outside the CRC), and what follows is as it was.
+    /// Handles a decreasing offset in a lenient load. If it fits after the batch before the last, the last batch's
+    /// offset (which the CRC does not cover) is taken to be corrupt, and this returns true.
     pub(super) fn distrust_last_offset(&mut self, found: Offset) -> bool {
         let is_plausible = found >= self.tracker.expected_before;
         if is_plausible {
@@ -520,7 +519,7 @@ impl<'a> Scan<'a> {
     }
 }
 
-/// Bits in which records are numbered until their batch is done.
+/// The range of the temporary record numbers.
 const NUMBER_MASK: u64 = (1 << 33) - 1;
 
 fn check_offset(record: &Record<'_>, expected: Offset, last: Offset) -> Result<(), Reason> {

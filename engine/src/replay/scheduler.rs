@@ -25,10 +25,10 @@ use crate::log_dir::PartitionDir;
 
 type Outcomes = Sender<Arc<PartitionOutcome>>;
 
-/// The work of a load, from which its threads help themselves.
+/// The work queue of a load.
 pub(super) struct Scheduler<'a> {
     jobs: &'a [Job<'a>],
-    /// Partitions that were taken up, with the time that was.
+    /// The started partitions, with their start times.
     runs: Vec<OnceLock<Option<(Run<'a>, Instant)>>>,
     next: AtomicUsize,
     context: &'a Context<'a>,
@@ -61,17 +61,17 @@ impl<'a> Scheduler<'a> {
         }
     }
 
-    /// One thread's part: partitions that nobody has taken up, then those that others are at.
+    /// One thread's loop: loads unclaimed partitions, then helps with the others.
     pub(super) fn load(&self, outcomes: &Outcomes) {
         let mut worker = Worker::new(self.context);
         loop {
             let number = self.next.fetch_add(1, Ordering::Relaxed);
             let Some(job) = self.jobs.get(number) else { break };
-            self.take_up(job, number, &mut worker, outcomes);
+            self.start(job, number, &mut worker, outcomes);
         }
-        // The one that was taken up last has most left.
+        // The partition that started last has the most work left.
         for (number, job) in self.jobs.iter().enumerate().rev() {
-            // Whoever took it up may still be opening it.
+            // This waits if another thread is still opening it.
             if let Some((run, begun)) = self.opened(job, number, outcomes)
                 && run.has_chunks()
                 && run.work(&mut worker)
@@ -81,7 +81,7 @@ impl<'a> Scheduler<'a> {
         }
     }
 
-    fn take_up(&self, job: &'a Job<'a>, number: usize, worker: &mut Worker<'_>, outcomes: &Outcomes) {
+    fn start(&self, job: &'a Job<'a>, number: usize, worker: &mut Worker<'_>, outcomes: &Outcomes) {
         if let Some((run, begun)) = self.opened(job, number, outcomes)
             && run.work(worker)
         {
@@ -89,14 +89,14 @@ impl<'a> Scheduler<'a> {
         }
     }
 
-    /// A partition that is ready to be worked on; one that is not is refused by whoever opens it.
+    /// Opens a partition once. If that fails, the opening thread reports the refusal.
     fn opened(&self, job: &'a Job<'a>, number: usize, outcomes: &Outcomes) -> Option<&(Run<'a>, Instant)> {
         let open = || {
             let begun = Instant::now();
             job.start(&self.contexts[number])
                 .map(|run| (run, begun))
                 .map_err(|error| {
-                    // Nobody may be waiting any more.
+                    // The receiver may be gone.
                     let _ = outcomes.send(job.outcome(Err(error)));
                 })
                 .ok()
@@ -104,7 +104,7 @@ impl<'a> Scheduler<'a> {
         self.runs[number].get_or_init(open).as_ref()
     }
 
-    /// Makes the map of a partition whose last chunk is done, and hands it out.
+    /// Builds and publishes the map of a partition whose last chunk is done.
     fn publish(&self, job: &Job<'a>, run: &Run<'_>, begun: Instant, outcomes: &Outcomes) {
         let mut result = self.finish(job, run, begun);
         let is_outdated = result.as_ref().is_err_and(|error| job.is_outdated(error));

@@ -13,14 +13,14 @@ use super::source::Mappings;
 use super::stats::PartitionStats;
 use crate::error::{Error, Reason};
 use crate::log::{Addresses, LogSnapshot};
-use crate::map::{Extent, Index, Side, With};
+use crate::map::{ApplyContext, Extent, Index, Side};
 use crate::segment::{Access, Frame, FrameAt, Next, SegmentReader};
 use crate::types::Offset;
 
-/// Records that are found before they are applied.
+/// Candidates that are collected before they are applied.
 const CANDIDATES_MAX: usize = 1024;
 
-/// A load of one partition under way.
+/// The state of one partition's load.
 pub(super) struct SlowPath<'a> {
     pub(super) snapshot: &'a LogSnapshot,
     pub(super) context: &'a Context<'a>,
@@ -29,7 +29,7 @@ pub(super) struct SlowPath<'a> {
     pub(super) charge: &'a Charge<'a>,
     pub(super) index: Index,
     pub(super) side: Side,
-    /// Also what was counted so far.
+    /// Includes the statistics so far.
     pub(super) scan: Scan<'a>,
     pub(super) extent: Extent,
     pub(super) log_start: Offset,
@@ -39,10 +39,10 @@ pub(super) struct SlowPath<'a> {
 /// A batch or record that cannot be used, and what is known about it.
 pub(super) struct Problem {
     pub(super) fault: Fault,
-    /// Offset of the batch, or the one that should come.
+    /// Offset of the batch, or the expected offset.
     pub(super) offset: Offset,
     pub(super) position: u64,
-    /// Size in bytes of the batch, if its header says so credibly.
+    /// Size of the batch in bytes, if its length field is plausible.
     pub(super) size: Option<u64>,
     pub(super) transactional_id: Option<Vec<u8>>,
 }
@@ -57,7 +57,7 @@ impl SlowPath<'_> {
         self.scan.stats.add(stats);
     }
 
-    /// Walks a segment from a byte position on, where a batch begins.
+    /// Scans a segment from the start of a batch.
     pub(super) fn segment(&mut self, index: usize, from: u64) -> Result<(), Error> {
         let segment = &self.snapshot.segments[index];
         let segment_context = SegmentContext::new(self.snapshot, self.addresses, index, self.log_start);
@@ -89,7 +89,7 @@ impl SlowPath<'_> {
             if !self.context.rules.lenient {
                 return Err(self.refusal(&reader, index, problem));
             }
-            self.scan.note_place(&segment.path, problem.offset, 0, problem.fault.to_string());
+            self.scan.record_skip(&segment.path, problem.offset, 0, problem.fault.to_string());
             self.scan.distrust_last_offset(segment.base_offset);
         }
         self.scan.tracker.expected = self.scan.tracker.expected.max(segment.base_offset);
@@ -150,21 +150,22 @@ impl SlowPath<'_> {
         reader.check_not_shrunk()
     }
 
-    /// Applies what was found.
+    /// Applies the candidates.
     pub(super) fn apply(&mut self) -> Result<(), Error> {
-        self.scan.settle_side(&self.side);
+        self.scan.flush_side_entries(&self.side);
         let mut done = 0;
         loop {
             let (cpu, ids) = (self.context.rules.cpu, self.scan.ids(&[]));
-            let with = With { cpu, ids, keys: self.mappings, side: &self.side, extent: &mut self.extent };
-            let applied = self.index.apply_alone(&self.scan.candidates[done..], with);
-            done += applied.map_err(|source| self.charge.refused_by_system(self.index.len(), &source))?;
+            let with =
+                ApplyContext { cpu, ids, keys: self.mappings, side: &self.side, extent: &mut self.extent };
+            let applied = self.index.apply_exclusive(&self.scan.candidates[done..], with);
+            done += applied.map_err(|source| self.charge.allocation_failed(self.index.len(), &source))?;
             if done == self.scan.candidates.len() {
                 break;
             }
             self.charge.grow(&mut self.index, 0)?;
         }
-        self.scan.clear_found();
+        self.scan.clear_candidates();
         self.charge.set(&self.index, &self.side)
     }
 }

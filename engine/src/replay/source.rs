@@ -21,13 +21,13 @@ const UNBUFFERED: Access = Access::Positioned { buffer_bytes: 0 };
 
 const STRIDE: u64 = 1 << 20;
 
-/// Mappings of a partition's segments, each made when it is first asked for.
+/// A partition's segments, each mapped on first use.
 #[derive(Debug)]
 pub(super) struct Mappings<'a> {
     storage: &'a dyn Storage,
     snapshot: &'a LogSnapshot,
     addresses: &'a Addresses,
-    /// None are kept where keys are not looked at again.
+    /// Empty unless keys are compared in the log.
     kept: Vec<OnceLock<Region>>,
     /// The rest of the segment from every multiple of [`STRIDE`], to resolve most addresses without a search.
     strides: Vec<OnceLock<Region>>,
@@ -46,7 +46,7 @@ impl<'a> Mappings<'a> {
         Self { storage, snapshot, addresses, kept, strides }
     }
 
-    /// An open segment with its bytes, as many as it had when it was listed.
+    /// Opens a segment and maps its listed length.
     pub(super) fn open(&self, number: usize) -> Result<(SegmentReader, Region), Error> {
         let SegmentInfo { path, base_offset, len, .. } = &self.snapshot.segments[number];
         let open = |access| SegmentReader::open(self.storage, path, *base_offset, *len, access);
@@ -96,7 +96,7 @@ impl Keys for Mappings<'_> {
     }
 }
 
-/// The id in a batch with one uncompressed record that was read before: what begins with the id, and its length.
+/// The bytes from the id of the first record of a validated, uncompressed batch, and the id's length.
 #[inline(always)]
 pub(super) fn only_id(batch: &[u8]) -> Option<(&[u8], usize)> {
     let mut rest = batch.get(HEADER_LEN..)?;
@@ -112,7 +112,7 @@ pub(super) fn only_id(batch: &[u8]) -> Option<(&[u8], usize)> {
     }
 }
 
-/// What a worker keeps from chunk to chunk.
+/// A worker's buffers, reused from chunk to chunk.
 #[derive(Debug)]
 pub(super) struct Worker<'a> {
     pub(super) scan: Scan<'a>,
@@ -128,7 +128,7 @@ impl<'a> Worker<'a> {
         Self { scan, buffer: ReadBuffer::default(), direct, extent: Extent::default() }
     }
 
-    /// Ends the work on a partition: the rest of what was taken from its arena, and what is in flight, is no other's.
+    /// Drops the arena extent and pending reads, which belong to the current partition.
     pub(super) fn leave(&mut self) {
         self.extent = Extent::default();
         self.direct.leave();
@@ -162,7 +162,7 @@ pub(super) struct Source<'a> {
     chunk_bytes: usize,
     reader: SegmentReader,
     region: Option<Region>,
-    /// Whether the bytes come by way of the worker's reads past the page cache.
+    /// Whether the worker reads by direct I/O.
     is_direct: bool,
     segment: &'a SegmentInfo,
 }
@@ -190,8 +190,8 @@ impl<'a> Source<'a> {
         Ok(Self { chunk_bytes: context.chunk_bytes, reader, region, is_direct, segment })
     }
 
-    /// Scans on from a byte position, until a batch begins at or behind `until` or a chunk's worth is done. Returns
-    /// where the bytes are, where the scan ended, and why.
+    /// Scans from a byte position until a batch starts at or after `until`, or for one chunk. Returns the window, where
+    /// the scan stopped, and why.
     pub(super) fn scan(
         &mut self,
         segment: &SegmentContext<'_>,
@@ -240,7 +240,7 @@ impl<'a> Source<'a> {
         }
     }
 
-    /// Makes sure that what was read was still the file.
+    /// Checks that the file was not truncated during the scan.
     pub(super) fn check_not_shrunk(&self) -> Result<(), Error> {
         self.reader.check_not_shrunk()
     }
@@ -255,11 +255,11 @@ mod tests {
     use crate::log::RecoveryState;
     use crate::machine::cpu::CpuKind;
     use crate::machine::lines::Lines;
-    use crate::map::{Candidate, Form, IdBytes, IdShape, Index, Mark, Newest, Side, With};
+    use crate::map::{ApplyContext, Candidate, Form, IdBytes, IdShape, Index, Mark, Newest, Side};
     use crate::transaction_log::encode_key;
     use crate::types::{Offset, TopicPartition};
 
-    /// Whether the index takes the record at an address and the one in `batch` for one id when their hashes collide.
+    /// Whether the index finds the ids at `address` and in `batch` equal when their hashes collide.
     fn is_same_id(cpu: CpuKind, keys: &Mappings<'_>, address: u64, batch: &[u8]) -> bool {
         let (window, len) = only_id(batch).unwrap();
         let candidates = [address, 1 << 30].map(|address| Candidate {
@@ -271,7 +271,10 @@ mod tests {
         let mut index = Index::new(Form::InLog, 0, Lines::zeroed).unwrap();
         let (ids, side) = (IdBytes { window, extra: &[] }, &Side::default());
         index
-            .apply_alone(&candidates, With { cpu, ids, keys, side, extent: &mut Extent::default() })
+            .apply_exclusive(
+                &candidates,
+                ApplyContext { cpu, ids, keys, side, extent: &mut Extent::default() },
+            )
             .unwrap();
         index.len() == 1
     }

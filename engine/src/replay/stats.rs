@@ -28,13 +28,13 @@ impl StateCounts {
     }
 }
 
-/// Bytes at the end of a log that an append never finished, and that a broker's recovery would cut.
+/// A torn tail: an unfinished append at the end of a log, which a broker's recovery would truncate.
 ///
-/// Forgiven only if all of this holds, and reported then:
+/// A load tolerates and reports it only if:
 /// - there is no clean-shutdown file;
-/// - the place is in the last segment and, where there is a recovery-point file, at or above the recovery point;
-/// - no batch with a sane header and a right CRC begins at any byte behind it, and it is itself none but for its
-///   magic.
+/// - it is in the last segment, and at or above the recovery point if there is a recovery-point file;
+/// - no batch with a valid header and CRC starts at any later byte;
+/// - it is not itself a batch with a valid CRC and a wrong magic byte.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Tail {
@@ -42,11 +42,11 @@ pub struct Tail {
     pub path: PathBuf,
     /// Byte position at which the log ends.
     pub position: u64,
-    /// Bytes behind it.
+    /// Size of the tail in bytes.
     pub bytes: u64,
     /// Offset at which the log ends.
     pub offset: Offset,
-    /// What is wrong there.
+    /// Why the tail is invalid.
     pub reason: Reason,
 }
 
@@ -64,61 +64,61 @@ pub enum UnknownKind {
 pub struct UnknownRecord {
     /// Its offset.
     pub offset: Offset,
-    /// What is unknown.
+    /// The unknown version.
     pub kind: UnknownKind,
 }
 
-/// A place that a lenient load skipped.
+/// A corrupt range or record that a lenient load skipped.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct SkippedPlace {
     /// The segment.
     pub path: PathBuf,
-    /// Base offset of the batch, or the offset that should have come.
+    /// Base offset of the batch, or the expected offset.
     pub offset: Offset,
     /// Byte position of the batch.
     pub position: u64,
-    /// What is wrong there; a sentence, since codecs that this build lacks are among it.
+    /// A description of the problem: corruption, or something this build does not support, such as a codec.
     pub reason: String,
 }
 
-/// What a lenient load skipped.
+/// The data that a lenient load skipped.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Skipped {
     /// Whole batches.
     pub batches: u64,
-    /// Single records of batches that were read otherwise.
+    /// Individual records in otherwise readable batches.
     pub records: u64,
-    /// Bytes in which no batch could be told apart, and those of skipped batches.
+    /// Bytes of skipped batches and of ranges without a recognizable batch.
     pub bytes: u64,
-    /// The first places, at most [`Skipped::PLACES_MAX`].
+    /// The first locations, at most [`Skipped::PLACES_MAX`].
     pub places: Vec<SkippedPlace>,
 }
 
 impl Skipped {
-    /// Most places that are kept; the counts go on.
+    /// Maximum number of recorded locations. The counts are not limited.
     pub const PLACES_MAX: usize = 100;
 
-    /// Whether anything was skipped, or put up with: an offset that lies is noted as a place, and no more.
+    /// Whether anything was skipped or tolerated. A corrupt offset appears only in `places`.
     pub fn any(&self) -> bool {
         self.batches + self.records + self.bytes > 0 || !self.places.is_empty()
     }
 }
 
-/// Counts of one partition's load.
+/// The statistics of one partition's load.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct PartitionStats {
-    /// Smallest offset that was applied or could have been.
+    /// The offset from which records were applied.
     pub log_start_offset: Offset,
     /// The offset after the last batch, or the base offset of an empty last segment.
     pub log_end_offset: Offset,
-    /// Segments of the log, also those below the log start offset.
+    /// Number of segments, including those below the log start offset.
     pub segments: usize,
-    /// Bytes walked.
+    /// Bytes scanned.
     pub bytes: u64,
-    /// Batches walked, all kinds together.
+    /// Batches scanned, of any kind.
     pub batches: u64,
     /// Records of data batches at or above the log start offset.
     pub records: u64,
@@ -128,61 +128,61 @@ pub struct PartitionStats {
     pub unknown_records: u64,
     /// The first of them, at most [`PartitionStats::UNKNOWN_KEPT_MAX`].
     pub unknown: Vec<UnknownRecord>,
-    /// Header-only batches as the cleaner leaves them behind.
+    /// Header-only batches left by the cleaner.
     pub empty_batches: u64,
-    /// Control batches, which do not belong here.
+    /// Control batches, which a transaction log should not contain.
     pub control_batches: u64,
-    /// Values with something odd about them: trailing bytes, partitions of an Empty transaction, a repeated tag, an
-    /// undefined client transaction version.
+    /// Values with a warning: trailing bytes, partitions in an Empty transaction, a repeated tag, or an undefined
+    /// client transaction version.
     pub odd_values: u64,
-    /// Places where offsets are missing between two batches, as compaction leaves them.
+    /// Offset gaps between batches, as compaction leaves them.
     pub gaps: u64,
     /// Offsets missing in them.
     pub gap_offsets: u64,
     /// Ids by state.
     pub by_state: StateCounts,
-    /// The tail that was forgiven.
+    /// The torn tail, if one was tolerated.
     pub tail: Option<Tail>,
-    /// What a lenient load skipped.
+    /// The data that a lenient load skipped.
     pub skipped: Skipped,
-    /// Bytes of memory that the map takes.
+    /// Memory use of the published map in bytes.
     pub map_bytes: u64,
-    /// Time from the begin of the load until a thread took up this partition.
+    /// Time from the start of the load until a thread started this partition.
     pub wait: Duration,
-    /// Time from there until its map was published.
+    /// Time from then until its map was published.
     pub elapsed: Duration,
-    /// Where that time went.
+    /// The time by phase.
     pub phases: Phases,
 }
 
-/// Where the time of one partition's load went. With several threads on it, `scan` and `index` are their sum.
+/// The load time of one partition by phase. `scan` and `index` are summed over threads.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Phases {
-    /// Looking at the folder and the index files, and getting the first memory.
+    /// Listing the directory, reading offset indexes and allocating the table.
     pub open: Duration,
     /// Reading batches: lengths, checksums, keys, values.
     pub scan: Duration,
-    /// Finding out which records are the newest of their ids.
+    /// Updating the table with the newest record of each id.
     pub index: Duration,
-    /// Putting segments together, and the slow way through damage.
+    /// Joining segments, handling corruption on the slow path, and trimming the map.
     pub finish: Duration,
-    /// Counting states, and handing the map out.
+    /// Counting states and publishing the map.
     pub publish: Duration,
 }
 
 impl PartitionStats {
-    /// Most unknown records that are kept with their offsets.
+    /// Maximum number of unknown records that are listed with their offsets.
     pub const UNKNOWN_KEPT_MAX: usize = 100;
 
-    /// Adds what was counted in a part of the log behind this one.
+    /// Adds the statistics of a later part of the log.
     pub(super) fn add(&mut self, part: &Self) {
         self.batches += part.batches;
         self.records += part.records;
         self.tombstones += part.tombstones;
         self.unknown_records += part.unknown_records;
-        let room = Self::UNKNOWN_KEPT_MAX - self.unknown.len();
-        self.unknown.extend(part.unknown.iter().take(room));
+        let capacity = Self::UNKNOWN_KEPT_MAX - self.unknown.len();
+        self.unknown.extend(part.unknown.iter().take(capacity));
         self.empty_batches += part.empty_batches;
         self.control_batches += part.control_batches;
         self.odd_values += part.odd_values;
@@ -191,7 +191,7 @@ impl PartitionStats {
         self.skipped.batches += part.skipped.batches;
         self.skipped.records += part.skipped.records;
         self.skipped.bytes += part.skipped.bytes;
-        let room = Skipped::PLACES_MAX.saturating_sub(self.skipped.places.len());
-        self.skipped.places.extend(part.skipped.places.iter().take(room).cloned());
+        let capacity = Skipped::PLACES_MAX.saturating_sub(self.skipped.places.len());
+        self.skipped.places.extend(part.skipped.places.iter().take(capacity).cloned());
     }
 }

@@ -1,5 +1,4 @@
-//! Loads over the storage in memory, small enough for Miri. Random logs against the slow twin, the corpus and the fault
-//! cases are in the test crate.
+//! Loads from in-memory storage, small enough for Miri. Random logs, the corpus and fault cases are in the test crate.
 
 use std::num::NonZero;
 use std::sync::Arc;
@@ -127,7 +126,7 @@ fn one_refused_partition_leaves_the_others_and_makes_absence_unknown() {
 }
 
 #[test]
-fn a_torn_tail_is_forgiven_only_where_an_append_can_have_torn() {
+fn a_torn_tail_is_tolerated_only_where_an_append_can_have_torn() {
     let whole = batch(0, &[("a", Some(Empty))]);
     let torn = batch(1, &[("a", Some(Ongoing))]);
     let cut = torn[..torn.len() - 1].to_vec();
@@ -158,7 +157,7 @@ fn a_torn_tail_is_forgiven_only_where_an_append_can_have_torn() {
 }
 
 #[test]
-fn a_good_batch_behind_a_bad_one_refuses() {
+fn a_good_batch_after_a_bad_one_refuses() {
     let mut bad = batch(1, &[("a", Some(Ongoing))]);
     bad[70] ^= 1;
     let storage = MemoryStorage::new();
@@ -209,7 +208,7 @@ fn offsets_end_where_numbers_do() {
     assert_eq!(reason, Reason::OffsetGoesBack { expected: Offset(last), found: Offset(last - 1) });
 }
 
-/// An offset of a later segment's first batch that lies is skipped by a lenient load, however fast the load began.
+/// A lenient load skips a corrupt offset in the first batch of a later segment, at any chunk size.
 #[test]
 fn a_lenient_load_judges_offsets_by_all_that_came_before() {
     let storage = MemoryStorage::new();
@@ -280,7 +279,7 @@ fn a_name_of_the_log_that_is_not_read_refuses() {
 }
 
 #[test]
-fn a_checkpoint_above_the_log_is_refused_or_passed_over_aloud() {
+fn a_checkpoint_above_the_log_is_refused_or_skipped_and_reported() {
     let storage = MemoryStorage::new();
     segment(&storage, 0, 0, &[batch(0, &[("a", Some(Empty))])]);
     storage.write(format!("{ROOT}/log-start-offset-checkpoint"), *b"0\n1\n__transaction_state 0 9\n");
@@ -295,7 +294,7 @@ fn a_checkpoint_above_the_log_is_refused_or_passed_over_aloud() {
 }
 
 #[test]
-fn an_unreadable_recovery_point_forgives_nothing() {
+fn an_unreadable_recovery_point_tolerates_no_tail() {
     let whole = batch(0, &[("a", Some(Empty))]);
     let storage = MemoryStorage::new();
     segment(&storage, 0, 0, &[whole.clone(), whole[..40].to_vec()]);

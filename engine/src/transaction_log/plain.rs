@@ -94,7 +94,7 @@ fn is_known_tags(bytes: &[u8]) -> bool {
         let [tag, size, after @ ..] = rest else { return false };
         let fits = match *tag {
             0 | 1 => *size == 8,
-            // The version of the client's transactions: 0, 1 or 2.
+            // The client transaction version: 0, 1 or 2.
             2 => *size == 2 && matches!(after, [0, 0..=2, ..]),
             3 => *size == 2,
             _ => false,
@@ -156,7 +156,7 @@ mod tests {
         samples
     }
 
-    /// What the long way says of a value that it finds nothing odd about.
+    /// The full parser's result for a value without warnings.
     fn slow_path(value: &[u8]) -> Option<TransactionState> {
         let Ok(Value::Known(fields)) = Value::parse(value) else { return None };
         let view = fields.transaction().ok()?;
@@ -171,12 +171,12 @@ mod tests {
         }
     }
 
-    /// Whatever is plain is right: every byte of every sample changed, every cut, and every two samples put together.
+    /// The fast path agrees with the slow path on every mutation, truncation and one-byte extension of the samples.
     #[test]
     fn nothing_else_is_taken_for_plain() {
         let step = if cfg!(miri) { 101 } else { 1 };
         let mut plain = 0;
-        let mut judge = |value: &[u8]| {
+        let mut check = |value: &[u8]| {
             if let Some(state) = plain_state(value) {
                 assert_eq!(slow_path(value), Some(state), "{value:02x?}");
                 plain += 1;
@@ -184,13 +184,13 @@ mod tests {
         };
         for sample in samples().iter().step_by(step.min(11)) {
             for at in 0..sample.len() {
-                judge(&sample[..at]);
+                check(&sample[..at]);
                 for byte in (0..=255).step_by(step) {
                     let mut changed = sample.clone();
                     changed[at] = byte;
-                    judge(&changed);
+                    check(&changed);
                     changed.push(byte);
-                    judge(&changed);
+                    check(&changed);
                 }
             }
         }

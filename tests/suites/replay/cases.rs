@@ -1,8 +1,7 @@
-//! Numbered fault cases and behaviour rows about the load of a transaction log.
+//! Numbered fault and behaviour cases for replay.
 //!
-//! Inputs and right results are data, in `fixtures/cases`; here they are built and compared. Each input is loaded
-//! by every way of reading, once as after a clean stop and once as after an unclean one, and the result must be the
-//! same. FC-13 is in `replay_memory`, which measures the allocator.
+//! Inputs and expected results are in `fixtures/cases`. Each input must give the same result in every I/O mode, after
+//! both a clean and an unclean shutdown. FC-13 is in the memory suite, which measures the allocator.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -270,7 +269,7 @@ fn fc_06_unreadable_value() {
         assert!(loaded.partitions[0].error().is_some());
         assert_outcome(&loaded.partitions[1], &variants("T-202")[0]["expect"], "the other partition");
         assert!(!loaded.is_complete());
-        // An id that is not found may lie in the refused partition; one that is found is found.
+        // An id that is not found may be in the refused partition; one that is found is found.
         assert!(matches!(loaded.get("txn-a"), Err(Error::Incomplete { .. })));
         assert!(loaded.get("x").expect("found").is_some());
     }

@@ -1,4 +1,4 @@
-//! One partition split over threads: whatever an index says, the map is the twin's.
+//! One partition on several threads: the map equals the reference model's, whatever the offset index holds.
 
 use std::io;
 use std::num::NonZero;
@@ -95,7 +95,7 @@ fn an_index_that_names_every_batch() {
 }
 
 #[test]
-fn an_index_that_lies() {
+fn a_corrupt_index() {
     let folder = TwinFolder::new();
     for seed in 100..114 {
         let log = random(seed);
@@ -150,10 +150,9 @@ fn a_batch_inside_a_value_is_no_batch() {
     }
 }
 
-/// A cut in each chunk: the same tail as without an index, whatever the threads were at behind it. And the same refusal
-/// where it is none.
+/// A truncation in each chunk gives the same torn tail or refusal as without an index.
 #[test]
-fn a_cut_in_each_chunk() {
+fn a_truncation_in_each_chunk() {
     let folder = TwinFolder::new();
     for seed in 200..204 {
         let log = random(seed);
@@ -261,7 +260,7 @@ fn a_budget_refuses_what_does_not_fit() {
     };
     let many = SegmentFile { base_offset: 0, bytes: (0..5000).flat_map(batch).collect() };
     let few = SegmentFile { base_offset: 0, bytes: (0..3).flat_map(batch).collect() };
-    // A torn tail behind what did not fit does not make it fit.
+    // A later torn tail does not hide the memory error.
     let torn = SegmentFile { base_offset: 0, bytes: [&many.bytes[..], &[7; 30]].concat() };
     for io in [IoChoice::Mmap, IoChoice::Pread] {
         let outcome = judge::run_one(
@@ -295,7 +294,7 @@ fn a_budget_refuses_what_does_not_fit() {
     }
 }
 
-/// A log that begins with many ids in few bytes and goes on with one: what was so at first is not taken for the whole.
+/// A log with many ids at its start and only one after that does not inflate the size estimate.
 #[test]
 fn a_forecast_from_an_odd_beginning_has_a_bound() {
     let value = || Some(TransactionValue::default().encode());
@@ -394,8 +393,7 @@ fn tricky(root: &Root, trick: impl Fn(&Path, u64, &mut [u8], usize) + Send + Syn
     Replay::open(Arc::new(storage), [judge::ROOT]).expect("a log directory").io(IoChoice::Pread)
 }
 
-/// Bytes that are wrong the first time they are read, and right from then on: whatever was left out for the first's sake
-/// is read after all.
+/// If bytes are corrupt only on the first read, the segments after them are still loaded.
 #[test]
 fn bytes_that_are_not_the_same_twice() {
     let folder = TwinFolder::new();
@@ -420,7 +418,7 @@ fn bytes_that_are_not_the_same_twice() {
     assert!(longer > 3, "{longer} logs of several segments");
 }
 
-/// A worker that panics lets nobody wait for what it was at. The panic reaches whoever asked for the load.
+/// A worker's panic blocks no other worker, and reaches the caller.
 #[test]
 fn a_panic_of_a_worker_ends_the_load() {
     let batch = |offset: i64| {

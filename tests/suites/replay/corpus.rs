@@ -57,7 +57,7 @@ fn cases_with_map() -> Vec<(Case, Vec<MapEntry>)> {
 }
 
 #[test]
-fn every_map_equals_kafkas_for_every_number_of_threads_and_every_way_of_reading() {
+fn every_map_equals_kafkas_for_every_number_of_threads_and_every_io_mode() {
     for (case, expected) in cases_with_map() {
         for io in [IoChoice::Mmap, IoChoice::Pread, IoChoice::Uring] {
             if io == IoChoice::Uring && !judge::has_uring(&case.data_dirs[0]) {
@@ -106,7 +106,7 @@ fn every_map_equals_kafkas_when_lenient() {
 }
 
 #[test]
-fn counts_equal_the_twins() {
+fn counts_equal_the_reference_model() {
     let mut tails = 0;
     for (case, _) in cases_with_map() {
         let options = NaiveOptions { readable_prefix: case.name == TORN, ..NaiveOptions::default() };
@@ -119,7 +119,7 @@ fn counts_equal_the_twins() {
             let stats = outcome.stats().expect("loaded");
             judge::assert_same_entries(&judge::entries(outcome.map().expect("loaded")), &twin.entries, &what);
             if let Some(tail) = &stats.tail {
-                // The walk has touched the tail, the twin has not.
+                // The walk has touched the tail, the reference model has not.
                 let twin_tail = twin.tail.as_ref().expect("a tail");
                 assert_eq!((&tail.path, tail.position), (&twin_tail.path, twin_tail.position));
                 assert!(matches!(tail.reason, Reason::Frame(_)), "{:?}", tail.reason);
@@ -136,7 +136,7 @@ fn counts_equal_the_twins() {
 
 /// Every case has the folders of all partitions of its transaction log, so their number is known.
 #[test]
-fn ids_lie_where_the_hash_says() {
+fn ids_are_where_the_hash_says() {
     let mut counts = BTreeSet::new();
     for (case, expected) in cases_with_map() {
         let loaded = open(&case.data_dirs[0], 2, IoChoice::Auto).run().expect("a load");
@@ -184,7 +184,7 @@ fn pending_completions_are_the_prepared_ids() {
     assert!(met > 50, "{met} prepared ids in the corpus");
 }
 
-/// A partition's folder given by itself loads like the partition in its root, and a choice of partitions is kept.
+/// A partition's directory given by itself loads like the partition in its root, and a choice of partitions is kept.
 #[test]
 fn one_partition_alone() {
     let case = corpus::case("txn-state-small-v1");

@@ -1,12 +1,12 @@
 //! Random damage to random logs: what a load then gives is the truth, or says that it is not.
 //!
-//! Every log is loaded by the slow twin as it was and as it was left. A strict load of what was left must
+//! Every log is loaded by the reference model as it was and as it was left. A strict load of what was left must
 //! - refuse the partition; or
-//! - report a tail, and then only where one may be forgiven, with the map of what precedes it; or
-//! - give the twin's map, and then the bytes could not show that anything is missing: their batches are a selection
+//! - report a tail, and then only where one may be tolerated, with the map of what precedes it; or
+//! - give the reference model's map, and then the bytes could not show that anything is missing: their batches are a selection
 //!   of those that were written, in the same order, each unchanged as far as its checksum reaches.
 //!
-//! A lenient load must give a map, with every id in it whose newest record lies in a batch that was not touched.
+//! A lenient load must give a map, with every id in it whose newest record is in a batch that was not touched.
 
 use std::ops::Range;
 
@@ -167,7 +167,7 @@ fn damage(rng: &mut Rng, original: &[SegmentFile]) -> Option<Damaged> {
     Some(Damaged { kind, segments, others, touched })
 }
 
-/// A whole batch: where it lies and its log offsets.
+/// A whole batch: where it is and its log offsets.
 struct Written {
     range: Range<usize>,
     offsets: Range<i64>,
@@ -209,7 +209,7 @@ struct Closed {
     recovery_point: Option<i64>,
 }
 
-/// The conditions under which a tail may be forgiven, looked at one by one in the plainest way.
+/// The conditions under which a tail may be tolerated, looked at one by one in the plainest way.
 #[track_caller]
 fn assert_forgivable(tail: &Tail, damaged: &Damaged, closed: Closed, twin: &NaiveMap, what: &str) {
     assert!(!closed.clean, "{what}: a tail after a clean stop");
@@ -359,7 +359,7 @@ fn assert_lenient(
     ids
 }
 
-/// What is skipped is counted, and what is counted is told.
+/// Skipped data is counted and reported.
 #[track_caller]
 fn assert_counted(stats: &PartitionStats, what: &str) {
     let skipped = &stats.skipped;

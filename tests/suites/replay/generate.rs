@@ -1,5 +1,4 @@
-//! `redrive generate` against those who read what it writes: the engine, the slow twin, and the rules of brokers and
-//! coordinators written down once more here.
+//! The output of `redrive generate` against the engine, the reference model, and the rules of brokers and coordinators.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fs::{self, File, OpenOptions};
@@ -44,21 +43,21 @@ fn small(scenario: Scenario, seed: u64) -> Spec {
     spec
 }
 
-/// A folder in memory, where there is such a thing: every file that is generated is brought to its disk.
+/// A directory in memory if possible, since every generated file is synced.
 fn folder() -> TempDir {
     let memory = Path::new("/dev/shm");
     let made = if memory.is_dir() { tempfile::tempdir_in(memory) } else { tempfile::tempdir() };
     made.expect("a temporary folder")
 }
 
-/// Generates into a folder of its own.
+/// Generates into a directory of its own.
 fn made(spec: &Spec) -> (TempDir, Summary) {
     let out = folder();
     let summary = generate(spec, out.path(), &mut ()).unwrap_or_else(|error| panic!("{spec:?}: {error}"));
     (out, summary)
 }
 
-/// Every file below a folder, by its path there.
+/// Every file below a directory, by its path there.
 fn tree(root: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let mut files = BTreeMap::new();
     let mut folders = vec![root.to_path_buf()];
@@ -118,7 +117,7 @@ fn partition(root: &Path, number: impl std::fmt::Display) -> PathBuf {
     root.join(format!("{TOPIC}-{number}"))
 }
 
-/// Gives every batch of a log file with its position, as the twin reads them.
+/// Gives every batch of a log file with its position, as the reference model reads them.
 fn batches<'a>(bytes: &'a [u8]) -> impl Iterator<Item = (usize, Batch<'a>)> + 'a {
     let mut position = 0;
     std::iter::from_fn(move || {
@@ -173,7 +172,7 @@ fn the_default_of_every_scenario_loads() {
 }
 
 #[test]
-fn the_twin_finds_the_same() {
+fn the_reference_model_finds_the_same() {
     for (seed, scenario) in (10..).zip(SCENARIOS) {
         let mut spec = small(scenario, seed);
         spec.value_versions = ValueVersions::Mixed;
@@ -218,7 +217,7 @@ fn partition_of(id: &str, partitions: i32) -> i32 {
 }
 
 #[test]
-fn ids_lie_where_kafka_looks_for_them() {
+fn ids_are_where_kafka_looks_for_them() {
     for scenario in SCENARIOS {
         for partitions in [1, 7, 200] {
             let mut spec = small(scenario, 1);
@@ -530,7 +529,7 @@ fn nothing_is_overwritten() {
     assert_eq!(names, ["absent", "full", "link"]);
 }
 
-/// Has enough after some calls.
+/// Cancels after some calls.
 struct Impatient(u32);
 
 impl Observer for Impatient {
@@ -540,7 +539,7 @@ impl Observer for Impatient {
     }
 }
 
-/// Notes what it is told.
+/// Records the progress calls.
 #[derive(Default)]
 struct Notes(Vec<Progress>);
 
@@ -553,7 +552,7 @@ impl Observer for Notes {
 
 #[test]
 fn what_is_cancelled_leaves_nothing_behind() {
-    // The first call comes before anything is written, the last one behind it; between them it depends.
+    // The first call precedes all writes, and the last follows them.
     for calls in [1, 2] {
         let parent = folder();
         let out = parent.path().join("out");
@@ -638,7 +637,7 @@ fn broker() -> Broker {
 }
 
 #[test]
-fn a_stopped_brokers_folders_are_filled() {
+fn a_stopped_brokers_directories_are_filled() {
     let root = broker();
     let before = tree(root.path());
     let spec = small(Scenario::UpdateHeavy, 12);
@@ -681,7 +680,7 @@ fn a_stopped_brokers_folders_are_filled() {
             assert!(batches(&bytes).all(|(_, batch)| batch.header.partition_leader_epoch == epoch));
         }
     }
-    // Once more, now that its own files are the old ones, and without a clean stop.
+    // Once more, now that its own files are the old ones, and without a clean shutdown.
     fs::remove_file(root.path().join(".kafka_cleanshutdown")).expect("removed");
     let again = generate_into(&small(Scenario::Flink, 13), root.path(), &mut ()).expect("filled again");
     assert_loads_as(root.path(), &again, "filled again");
@@ -730,7 +729,7 @@ fn a_broker_directory_that_is_not_fit_is_left_alone() {
 }
 
 #[test]
-fn what_fails_half_way_is_told_and_counts_as_no_clean_stop() {
+fn what_fails_half_way_is_reported_and_counts_as_no_clean_stop() {
     let root = broker();
     let obstacle = root.path().join("recovery-point-offset-checkpoint.tmp");
     fs::create_dir(&obstacle).expect("created");

@@ -1,5 +1,4 @@
-//! How a load reaches the bytes: the choice by what is in the page cache, what cannot be forced, and io_uring on files
-//! that are large, damaged, or change while they are read.
+//! I/O modes: selection by page cache residency, unavailable modes, and io_uring on large, damaged or changing files.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -53,7 +52,7 @@ fn told(outcome: &PartitionOutcome) -> String {
     }
 }
 
-/// Fails unless io_uring tells what positioned reads tell.
+/// Asserts that io_uring and positioned reads give the same result.
 #[track_caller]
 fn assert_told_alike(root: &Path, lenient: bool, what: &str) {
     let run = |io, threads, chunk_bytes, identity| {
@@ -76,7 +75,7 @@ fn assert_told_alike(root: &Path, lenient: bool, what: &str) {
 }
 
 #[test]
-fn batches_of_all_sizes_across_the_borders_of_blocks() {
+fn batches_of_all_sizes_across_block_boundaries() {
     let disk = tempfile::tempdir().expect("a temporary folder");
     let twin_folder = TwinFolder::new();
     let mut rng = Rng::new(5);
@@ -113,7 +112,7 @@ fn batches_of_all_sizes_across_the_borders_of_blocks() {
 }
 
 #[test]
-fn damage_is_told_alike() {
+fn damage_is_reported_alike() {
     let disk = tempfile::tempdir().expect("a temporary folder");
     Root::of(&[segment(0, 3)]).on_disk(disk.path());
     if !judge::has_uring(disk.path()) {
@@ -143,8 +142,8 @@ fn damage_is_told_alike() {
     assert!((10..40).contains(&refused), "{refused} refused");
 }
 
-/// A file system in which something happens to one segment when it is opened past the page cache for the second time:
-/// first the load looks whether that is possible, then it reads.
+/// A file system that injects a fault when a segment is opened for direct I/O the second time. The first is the load's
+/// probe.
 #[derive(Debug)]
 struct Changing {
     path: PathBuf,
@@ -201,8 +200,7 @@ impl Storage for Changing {
     }
 }
 
-/// A segment that gets shorter behind the look at its length is refused with both lengths; what it gets longer by is not
-/// looked at.
+/// A segment that shrinks after it was listed is refused with both lengths. Appended bytes are ignored.
 #[test]
 fn a_file_that_changes_while_it_is_read() {
     let disk = tempfile::tempdir().expect("a temporary folder");
@@ -213,7 +211,7 @@ fn a_file_that_changes_while_it_is_read() {
         return;
     }
     let whole = told(&replay(FileSystem, disk.path(), 1).run().expect("a load").partitions[0]);
-    // Behind the last one the next partition follows.
+    // The next partition follows the last one.
     for (threads, lenient, changed) in
         [(1, false, 300), (1, true, 600), (3, false, 600), (3, true, 300), (1, false, 0)]
     {

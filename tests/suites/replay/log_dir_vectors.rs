@@ -67,7 +67,7 @@ fn directory_names() {
     assert_eq!(refused, 11);
 }
 
-/// The offset behind the last batch of a segment, or what is wrong with it.
+/// The offset after the last batch of a segment, or the error.
 fn end_offset(storage: &MemoryStorage, segment: &redrive::log::SegmentInfo) -> Result<Offset, String> {
     let access = Access::Positioned { buffer_bytes: 100 };
     let mut reader = SegmentReader::open(storage, &segment.path, segment.base_offset, segment.len, access)
@@ -85,7 +85,7 @@ fn end_offset(storage: &MemoryStorage, segment: &redrive::log::SegmentInfo) -> R
     }
 }
 
-/// The read-only view of a folder after a crash in a replacement has the segments that a broker is left with.
+/// The read-only view of a directory after a crash in a replacement has the segments that a broker is left with.
 #[test]
 fn directory_cases() {
     let mut loaded = 0;
@@ -172,9 +172,9 @@ fn unfinished_replacements_are_loaded_as_a_broker_would() {
     assert_eq!(load(&swapped.file(&file(0, ".cleaned"), merged)), (3, 5));
 }
 
-/// Folders that are no live partitions are told and not read.
+/// Directories that are not live partitions are reported and not read.
 #[test]
-fn stray_and_deleted_folders_are_reported() {
+fn stray_and_deleted_directories_are_reported() {
     let log = [segment(0, &[batch(0, "a")])];
     let other = [segment(0, &[batch(0, "elsewhere")])];
     let hex = "0123456789abcdef0123456789abcdef";
@@ -202,7 +202,7 @@ fn stray_and_deleted_folders_are_reported() {
     );
 }
 
-/// Foreign names in a partition's folder are told; names of ours, of Kafka and unfinished rewrites are not.
+/// Unknown files in a partition directory are reported. Files of redrive, Kafka and unfinished rewrites are not.
 #[test]
 fn names_in_a_partition() {
     let log = segment(7, &[batch(7, "a")]);
@@ -251,7 +251,7 @@ fn log_start_checkpoint() {
     assert_eq!(load(""), (4, 0, quiet.clone()));
     assert_eq!(load("0\n0\n"), (4, 0, quiet.clone()));
     assert_eq!(load(&line(0)), (4, 0, quiet.clone()));
-    // A batch that ends below is not applied; a segment that lies below is not read.
+    // A batch that ends below is not applied; a segment that is below is not read.
     assert_eq!(load(&line(1)), (3, 1, quiet.clone()));
     assert_eq!(load(&line(2)), (2, 2, quiet.clone()));
     assert_eq!(load(&line(4)), (0, 4, quiet.clone()));
@@ -295,7 +295,7 @@ fn batch_over_the_log_start() {
     assert_eq!((outcome.map().expect("loaded").len(), outcome.stats().expect("loaded").records), (3, 3));
 }
 
-/// A folder without any segment, and a root without the topic.
+/// A directory without any segment, and a root without the topic.
 #[test]
 fn nothing_to_load() {
     let root = Root::default().file("meta.properties", "version=1\n");

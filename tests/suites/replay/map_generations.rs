@@ -1,7 +1,7 @@
-//! The engine's protocol for entries that move, in every order that its steps can have on processors that reorder them.
+//! Checks the engine's entry relocation in every interleaving, under a weak memory model.
 //!
-//! The file under test is the engine's own, compiled with atomics that loom watches. In the place of `arc_swap` stands a
-//! number that is stored with release and loaded with acquire, which promises no more than that crate does.
+//! The engine's own source file is compiled with loom's atomics. `arc_swap` is replaced by an index with release stores
+//! and acquire loads, which guarantees no more than that crate.
 
 #[path = "../../../engine/src/map/generations.rs"]
 mod generations;
@@ -47,10 +47,10 @@ mod primitives {
     }
 }
 
-/// From here on places are those of appended records, which never move here.
+/// Addresses from here on belong to appended records, which do not move.
 const APPENDED: u64 = 100;
 
-/// What lies where, and where it lay before.
+/// The current and previous addresses of records.
 #[derive(Clone, Debug)]
 struct Places {
     lies: &'static [(u64, &'static str)],
@@ -89,7 +89,7 @@ const RIGHT: Steps = Steps {
     },
 };
 
-/// Looks, a cleaning after the other, and an append if there is one, all at once.
+/// Runs lookups, successive compaction passes and an optional append concurrently.
 fn run(steps: Steps, appends: bool) {
     let mut builder = Builder::new();
     // More take minutes.

@@ -1,4 +1,4 @@
-//! The load of random logs of every batch shape against the slow twin.
+//! The load of random logs of every batch shape against the reference model.
 
 use std::num::NonZero;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ fn shape(seed: u64) -> Shape {
 }
 
 #[test]
-fn random_logs_load_as_the_twin_loads_them() {
+fn random_logs_load_as_the_reference_model_loads_them() {
     let twin_folder = TwinFolder::new();
     let mut ids = 0;
     for seed in 0..SEEDS {

@@ -1,4 +1,4 @@
-//! When the end of a log is forgiven, and what is said where it is not.
+//! When a torn tail is tolerated, and the error when it is not.
 
 use crate::judge::{self, Root, run_one};
 use redrive::Error;
@@ -29,7 +29,7 @@ fn torn() -> Vec<SegmentFile> {
     ]
 }
 
-/// A load by every way of reading; the outcomes must agree.
+/// A load in every I/O mode; the outcomes must agree.
 #[track_caller]
 fn run_every_way(root: &Root) -> std::sync::Arc<PartitionOutcome> {
     let outcomes: Vec<_> =
@@ -62,7 +62,7 @@ fn refusal_of(root: &Root) -> Corruption {
 }
 
 #[test]
-fn a_torn_tail_is_forgiven_and_reported() {
+fn a_torn_tail_is_tolerated_and_reported() {
     for root in [
         Root::of(&torn()),
         Root::of(&torn()).recovery_point(0),
@@ -110,7 +110,7 @@ fn every_kind_of_bad_end_is_a_tail() {
     }
 }
 
-/// Whatever lies outside the CRC of a batch that is whole was not torn, so it is no tail.
+/// Corruption outside the CRC of a complete batch is not a torn tail.
 #[test]
 fn a_whole_batch_with_a_changed_magic_or_offset_is_no_tail() {
     let whole = [batch(3, "a"), batch(4, "b")].concat();
@@ -140,7 +140,7 @@ fn a_whole_batch_with_a_changed_magic_or_offset_is_no_tail() {
     }
 }
 
-/// Each condition for forgiving, taken away alone, refuses the partition.
+/// Violating any one condition for a torn tail refuses the partition.
 #[test]
 fn each_condition_is_needed() {
     assert!(tail_of(&Root::of(&torn()).recovery_point(5)).bytes > 0, "all of them hold");
@@ -149,7 +149,7 @@ fn each_condition_is_needed() {
     let garbage = Root::of(&torn()).file("recovery-point-offset-checkpoint", "garbage");
     assert!(matches!(refusal_of(&garbage).reason, Reason::Frame(_)));
 
-    // A clean stop.
+    // A clean shutdown.
     let refusal = refusal_of(&Root::of(&torn()).recovery_point(5).clean());
     assert_eq!((refusal.offset, refusal.position), (Offset(5), batch(4, "e").len() as u64));
 
@@ -233,7 +233,7 @@ fn refusals_say_what_a_broker_would_do() {
     assert!(cuts.to_string().contains("transactional id \"d\""), "{cuts}");
     assert_eq!(cuts.transactional_id.as_deref(), Some(&b"d"[..]));
 
-    // Recovery begins with the segment that holds the recovery point: 3 lies in this segment, 4 in the next.
+    // Recovery begins with the segment that holds the recovery point: 3 is in this segment, 4 in the next.
     assert_eq!(refusal_of(&Root::of(&middle).recovery_point(3)).broker, expected);
     let serves = refusal_of(&Root::of(&middle).indexed().recovery_point(4));
     assert_eq!(serves.broker, BrokerView::Serves);
@@ -326,15 +326,15 @@ fn a_batch_inside_a_value_is_no_batch() {
         (2, true, true)
     );
     assert_eq!((stats.skipped.batches, stats.skipped.bytes), (1, carrier(1).len() as u64));
-    // At the end of the log what it holds looks like a batch that survived: not forgiven.
+    // At the end of the log what it holds looks like a batch that survived: not tolerated.
     bytes.truncate(carrier_at + carrier(1).len());
     let refusal = refusal_of(&Root::of(&[SegmentFile { base_offset: 0, bytes }]));
     assert_eq!(refusal.position, carrier_at as u64);
 }
 
-/// An offset that lies on its own, since it is outside the CRC, costs no other batch in a lenient load.
+/// A corrupt base offset, which the CRC does not cover, costs a lenient load no other batch.
 #[test]
-fn lenient_steps_over_an_offset_that_lies() {
+fn lenient_skips_a_corrupt_offset() {
     let whole: Vec<Vec<u8>> = (0..6).map(|n| batch(n, &format!("id-{n}"))).collect();
     for (at, to) in [(2, 0x01), (5, 0x01), (7, 0xff), (6, 0x10)] {
         for last_of_first in [false, true] {

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use super::*;
 use crate::machine::kernel_probe::has_uring as available;
 
-/// A file that is removed in the end.
+/// A file that is deleted on drop.
 struct Scratch(PathBuf);
 
 impl Scratch {
@@ -29,7 +29,7 @@ impl Drop for Scratch {
     }
 }
 
-/// Numbers without a pattern, the same in every run.
+/// Seeded random numbers.
 struct Noise(u64);
 
 impl Noise {
@@ -116,7 +116,7 @@ fn any_range_and_any_part_kept_equal_plain_reads() {
         }
         let expected: Vec<_> = ranges.iter().map(|range| &content[range.clone()]).collect();
         let starts: Vec<_> = ranges.iter().map(|range| range.start as u64).collect();
-        // All, next to nothing, and anything: more than the room among them.
+        // Keep everything, a few bytes, or a random amount that may exceed the headroom.
         compare(&mut reader, &expected, &starts, |length| match noise.below(3) {
             0 => length,
             1 => noise.below(length.min(100) + 1),
@@ -205,9 +205,9 @@ fn a_reader_can_be_dropped_at_any_moment() {
         for block in 0..blocks {
             reader.next(usize::from(block > 0)).expect("a readable file");
         }
-        // Without a look at the answers that have come, so that it is known how many are awaited.
+        // Completions are not reaped, so the number in flight is known.
         reader.fill();
-        reader.hand_over();
+        reader.push_pending();
         assert!(blocks > 0 || reader.in_flight == 9);
     }
 }
@@ -240,9 +240,9 @@ fn impossible_wishes_are_refused_and_change_nothing() {
 #[cfg_attr(miri, ignore = "no such files there")]
 fn a_file_system_that_refuses_is_told_from_a_file_that_cannot_be_opened() {
     // Files of procfs are made while they are read. This one an emulator of another CPU leaves as it is.
-    assert!(matches!(DirectFile::open(Path::new("/proc/version")), Err(OpenFault::Refused)));
+    assert!(matches!(DirectFile::open(Path::new("/proc/version")), Err(OpenError::Refused)));
     let missing = DirectFile::open(Path::new("/proc/self/no such file"));
-    assert!(matches!(missing, Err(OpenFault::Io(error)) if error.kind() == io::ErrorKind::NotFound));
+    assert!(matches!(missing, Err(OpenError::Io(error)) if error.kind() == io::ErrorKind::NotFound));
 }
 
 #[test]
