@@ -15,7 +15,7 @@
 //! 2. Zeroes before a message do not change M. So blocks are counted from its end, and the odd bytes are at its
 //!    start, in a block filled up with zeroes on the left.
 //! 3. A block may be replaced by any other that is congruent. `H · x^64 + L`, moved D bits to the left, is congruent
-//!    to `H · (x^(64 + D) mod P) + L · (x^D mod P)`: two multiplications, of at most 96 bits each ([`fold_by`]).
+//!    to `H · (x^(64 + D) mod P) + L · (x^D mod P)`: two multiplications, of at most 96 bits each (`fold_by`).
 //! 4. A carry-less product of two reflected registers has its bits one place too low, so each factor is a power less.
 //! 5. Everything is moved onto one last 128-bit lane; two `crc32` instructions there give `lane · x^32 mod P`.
 #![expect(unsafe_code, reason = "CPU instructions that the build's baseline lacks, and loads from pointers")]
@@ -129,6 +129,7 @@ const fn x_to(n: u32) -> u32 {
 
 /// The factors that move a 128-bit lane `bits` to the left: for its first and its last eight bytes, each as the upper
 /// half of a reflected 64-bit register, and a power less (see 3 and 4 above).
+#[cfg(target_arch = "x86_64")]
 const fn fold_by(bits: u32) -> [u64; 2] {
     let last = over_x(x_to(bits));
     [(times(last, x_to(64)) as u64) << 32, (last as u64) << 32]

@@ -131,8 +131,16 @@ impl<'a> Charge<'a> {
     /// [`Error::Memory`].
     pub(super) fn renew(&self, form: Form, capacity: usize) -> Result<Index, Error> {
         self.release();
-        let mut index = Index::new(form, capacity, |count| self.budget.lines(count))
-            .map_err(|fault| self.fault(0, fault))?;
+        // Populating a table above the budget could get the process killed before `set` refuses it.
+        let allocate = |count: usize| {
+            let free = self.budget.limit.saturating_sub(self.budget.used.load(Ordering::Relaxed));
+            if (count * size_of::<Line>()) as u64 > free {
+                Lines::zeroed(count)
+            } else {
+                self.budget.lines(count)
+            }
+        };
+        let mut index = Index::new(form, capacity, allocate).map_err(|fault| self.fault(0, fault))?;
         if let Index::Arena(_, arena) = &mut index {
             **arena = self.budget.arenas.lock().pop().unwrap_or_default();
         }
@@ -303,5 +311,17 @@ mod tests {
         let spare: u64 = budget.spare.lock().iter().map(|lines| lines.bytes() as u64).sum();
         assert_eq!(budget.used.load(Ordering::Relaxed), spare);
         assert!(budget.peak() <= 100_000);
+    }
+
+    #[test]
+    #[cfg_attr(miri, ignore = "reads /proc")]
+    fn a_first_table_above_the_budget_is_never_resident() {
+        let partition = TopicPartition { topic: "t".to_owned(), partition: 0 };
+        let budget = Budget::new(Some(1000));
+        let refused = Charge::new(&budget, &partition).renew(Form::InLog, 100_000_000).map(drop);
+        assert!(matches!(refused, Err(Error::Memory { needed: 0x4000_0000, .. })), "{refused:?}");
+        let status = std::fs::read_to_string("/proc/self/status").unwrap();
+        let peak_kib = status.split_whitespace().skip_while(|word| *word != "VmHWM:").nth(1).unwrap();
+        assert!(peak_kib.parse::<u64>().unwrap() < 1 << 20, "{peak_kib} KiB");
     }
 }

@@ -17,7 +17,9 @@ use redrive::io::{MemoryStorage, Operation};
 use redrive::log::{Log, LogConfig};
 use redrive::replay::{Identity, IoChoice, PartitionOutcome, TransactionEntry};
 use redrive::types::Offset;
-use redrive_tests::logs::{BatchSpec, RandomLog, Rng, Shape, TransactionValue, encode_key, random_log};
+use redrive_tests::logs::{
+    BatchSpec, RandomLog, RecordSpec, Rng, Shape, TransactionValue, encode_key, random_log,
+};
 use redrive_tests::scale::scaled;
 
 /// Ids are compared with their keys in the log, or with copies of them.
@@ -81,6 +83,47 @@ fn segments(log: &Log) -> Vec<(Offset, Vec<u8>)> {
     let held = log.snapshot();
     let segments = held.segments().iter();
     segments.map(|segment| (segment.base_offset(), segment.bytes().expect("bytes").to_vec())).collect()
+}
+
+/// Id expiry writes batches of tombstones. Some records here repeat an id, and some are superseded later.
+#[test]
+fn tombstone_batches_are_compacted_as_by_keys() {
+    const IDS: u64 = 40;
+    for seed in 0..8 {
+        let (random, mut rng) = (random_log(seed, &Shape { ids: IDS, ..shape(seed) }), Rng::new(seed));
+        let (by_keys, (storage, by_map)) = (open(&random, &compacted()).1, open(&random, &compacted()));
+        let mut latest = latest(&random);
+        for count in [2, 30, 9] {
+            let tombstones = (0..count).map(|delta| {
+                let id = format!("txn-{}", rng.below(IDS));
+                latest.remove(&id);
+                RecordSpec::new(delta, encode_key(0, id.as_bytes()), None)
+            });
+            let (base_offset, records) = (by_map.log_end_offset().0, tombstones.collect());
+            let batch = [BatchSpec { base_offset, base_timestamp: NOW, records, ..BatchSpec::default() }];
+            for log in [&by_keys, &by_map] {
+                follow(log, &batch).expect("an append");
+            }
+            for _ in 0..6 {
+                append(&by_keys, &mut rng.clone(), IDS, None);
+                append(&by_map, &mut rng, IDS, Some(&mut latest));
+            }
+            for log in [&by_keys, &by_map] {
+                log.roll(NOW).expect("a roll");
+            }
+        }
+        let outcome = load(&storage, WAYS[seed as usize % 2], Identity::Exact);
+        for (now_ms, has_tombstones) in [(NOW, true), (NOW + 1, true), (NOW + 100_000, false)] {
+            let what = format!("seed {seed} at {now_ms}");
+            clean(&by_keys, &room_for(1000), 0, now_ms).expect("a pass by keys");
+            clean_by_map(&outcome, &by_map, now_ms).expect("a pass by the map");
+            assert!(batches(&by_map) == batches(&by_keys), "{what}");
+            check(&outcome, IDS, &latest, &what);
+            let live = load(&storage, IoChoice::Auto, Identity::Exact).live_positions().expect("all");
+            assert_eq!(outcome.live_positions().expect("all"), live, "{what}");
+            assert_eq!(live.len() > latest.len(), has_tombstones, "{what}");
+        }
+    }
 }
 
 #[test]
