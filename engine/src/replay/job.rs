@@ -5,11 +5,9 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use rayon::prelude::*;
 
 use super::context::Context;
 use super::map::PartitionMap;
-use super::observer::Observer;
 use super::partition::Run;
 use super::report::PartitionOutcome;
 use super::stats::{PartitionStats, Skipped, SkippedPlace};

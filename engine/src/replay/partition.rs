@@ -22,7 +22,7 @@ use super::slow_path::SlowPath;
 use super::source::{Mappings, Source, Window, Worker};
 use super::stats::{PartitionStats, Phases, SkippedPlace};
 use crate::error::{BrokerView, Corruption, Error, Reason};
-use crate::io::{Storage, read_small};
+use crate::io::read_small;
 use crate::log::{Addresses, LogSnapshot, SegmentInfo};
 use crate::map::{ApplyContext, Extent, Form, Index, Side};
 use crate::segment::index::OffsetIndex;

@@ -19,7 +19,6 @@ use super::source::Worker;
 use super::stats::PartitionStats;
 use crate::error::Error;
 use crate::hash::IdHasher;
-use crate::io::Storage;
 use crate::log::retry_if_changed;
 use crate::log_dir::PartitionDir;
 

@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    #[should_panic(expected = "away")]
+    #[should_panic(expected = "the kernel owns the block")]
     fn what_the_kernel_has_cannot_be_seen() {
         let mut buffers = Buffers::new(2, 8192).expect("memory");
         let _ = buffers.lend(1, 0, 4096);
