@@ -125,13 +125,13 @@ proptest! {
     fn every_path_equals_the_reference_model(
         batches in vec(batch(), 2..700),
         chunk_bytes in prop_oneof![61..50_000_usize, Just(1 << 20)],
-        damages in vec((any::<Index>(), any::<Index>(), 0..8, any::<bool>()), 4),
+        damages in vec((any::<Index>(), any::<Index>(), 0..8_u8, any::<bool>()), 4),
     ) {
         check(&encode(&batches, |_, _| {}), chunk_bytes);
         for (batch, byte, bit, has_valid_crc) in damages {
             let damage = |number: usize, bytes: &mut [u8]| {
                 if number == batch.index(batches.len()) {
-                    bytes[61 + byte.index(bytes.len() - 61)] ^= 1 << bit;
+                    bytes[61 + byte.index(bytes.len() - 61)] ^= 1_u8 << bit;
                     if has_valid_crc {
                         reseal(bytes);
                     }
