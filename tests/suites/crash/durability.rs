@@ -525,7 +525,7 @@ fn child_without_descriptors() {
             Ok(_) => println!("appended"),
             Err(AppendError::Log(Error::Io { source, .. })) => {
                 assert_eq!(source.raw_os_error(), Some(nix::libc::EMFILE), "{source}");
-                assert!(log.is_poisoned());
+                assert!(!log.is_poisoned(), "nothing was written");
                 println!("refused with EMFILE");
                 return;
             }
