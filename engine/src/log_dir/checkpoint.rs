@@ -20,7 +20,9 @@
 
 mod identity;
 
-pub use identity::{CleanShutdown, IdentityFault, MetaProperties, NotAUuid, PartitionMetadata, Uuid};
+pub use identity::{
+    CleanShutdown, IdentityFault, MetaProperties, NotAUuid, PartitionMetadata, Uuid, java_properties,
+};
 
 pub use crate::log::{CheckpointFault, LeaderEpochCheckpoint, LeaderEpochEntry};
 

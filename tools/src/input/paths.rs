@@ -10,7 +10,7 @@
 //! | a segment on its own | itself, for the commands that can read one |
 //! | an archive, or anything else | an error with advice |
 
-use std::collections::{BTreeMap, HashSet, VecDeque};
+use std::collections::{HashSet, VecDeque};
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
@@ -18,6 +18,7 @@ use std::{fs, io};
 
 use redrive::io::{FileSystem, read_small};
 use redrive::log_dir::DirectoryName;
+use redrive::log_dir::checkpoint::java_properties;
 use redrive::segment::SegmentFileName;
 
 use crate::failure::Failure;
@@ -175,7 +176,7 @@ fn configured_dirs(path: &Path) -> Result<Vec<PathBuf>, Failure> {
     }
     fs::File::open(path).map_err(|error| unreadable(path, &error))?;
     let bytes = read_small(&FileSystem, path, PROPERTIES_BYTES_MAX).unwrap_or_default();
-    let settings = properties(&String::from_utf8_lossy(&bytes));
+    let settings = java_properties(&bytes);
     let list = settings.get("log.dirs").or(settings.get("log.dir")).map_or("", String::as_str);
     let dirs: Vec<PathBuf> =
         list.split(',').map(str::trim).filter(|dir| !dir.is_empty()).map(Into::into).collect();
@@ -187,26 +188,6 @@ fn configured_dirs(path: &Path) -> Result<Vec<PathBuf>, Failure> {
             missing.display()
         ))),
     }
-}
-
-/// Parses Java properties: comments, all three separators, continuation lines and escaped punctuation.
-fn properties(text: &str) -> BTreeMap<String, String> {
-    let mut settings = BTreeMap::new();
-    let mut lines = text.trim_start_matches('\u{feff}').lines().map(str::trim_start);
-    while let Some(first) = lines.find(|line| !line.starts_with(['#', '!'])) {
-        let (mut line, mut chars) = (String::new(), first.chars());
-        while let Some(c) = chars.next() {
-            match if c == '\\' { chars.next() } else { Some(c) } {
-                Some(c) => line.push(c),
-                None => chars = lines.next().unwrap_or_default().chars(),
-            }
-        }
-        const SEPARATORS: [char; 4] = ['=', ':', ' ', '\t'];
-        if let Some((key, value)) = line.split_once(SEPARATORS) {
-            settings.insert(key.to_owned(), value.trim_start_matches(SEPARATORS).to_owned());
-        }
-    }
-    settings
 }
 
 /// Returns an error that says how to unpack `path`, if it is named like an archive.

@@ -244,7 +244,8 @@ impl MetaProperties {
 }
 
 /// Reads Java properties: Latin-1 text, comments, escapes, and lines that go on after a backslash.
-fn java_properties(file: &[u8]) -> HashMap<String, String> {
+#[doc(hidden)]
+pub fn java_properties(file: &[u8]) -> HashMap<String, String> {
     const BLANKS: [char; 3] = [' ', '\t', '\x0c'];
     let text: String = file.iter().map(|&byte| char::from(byte)).collect();
     let mut properties = HashMap::new();
