@@ -157,6 +157,9 @@ fn a_single_segment_is_read() {
     sandbox.assert_says(&format!("replay {SEGMENT}"), 0, "only the given segments");
     sandbox.assert_says(&format!("replay {SEGMENT} d"), 2, "cannot combine");
     sandbox.assert_says(&format!("find-hanging {SEGMENT}"), 3, "redrive dump");
+    let second = "d/__transaction_state-3/00000000000000000002.log";
+    fs::write(sandbox.path(second), data(2, 7, &["v"]).encode()).unwrap();
+    assert_eq!(sandbox.run(&format!("read {second} --format ndjson")).expect(0).json()["offset"], 2);
 }
 
 #[test]

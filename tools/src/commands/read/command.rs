@@ -3,7 +3,7 @@ use std::io::{self, Write};
 use redrive::Error;
 use redrive::log::LogRecords;
 use redrive::producer_state::{ConsumeOptions, ConsumedRecord, Isolation};
-use redrive::segment::SegmentFileKind;
+use redrive::segment::{SegmentFileKind, SegmentFileName};
 use redrive::types::Offset;
 
 use super::record::{RecordJson, write_text};
@@ -116,6 +116,10 @@ pub(crate) fn run_with(args: &ReadArgs, flags: &ReadFlags, console: &mut Console
     end_on_interrupt()?;
     let (partition, is_complete) = args.partition.open_checked(console)?;
     let from = if flags.from_beginning { Some(Start::Earliest) } else { flags.offset };
+    // Given one segment of a partition, start there.
+    let segment =
+        args.partition.directory.file_name().and_then(|name| SegmentFileName::parse(name.to_str()?));
+    let from = from.or(segment.map(|segment| Start::At(segment.offset.0)));
     let start = start(args.from.map(Start::At).or(from), &partition, console)?;
     let isolation = Isolation::from(args.isolation);
     let mut status = match isolation {
