@@ -67,7 +67,7 @@ pub struct ShapesOptions {
     /// Replay threads
     #[arg(long, value_name = "N", default_value = "1")]
     threads: NonZero<usize>,
-    /// Keep the logs in a new directory shapes-XXXXXX under --data
+    /// Keep the logs in a new `shapes-*` directory under --data
     #[arg(long)]
     keep: bool,
 }

@@ -188,7 +188,7 @@ fn a_truncation_ends_a_cleaning_and_nothing_is_lost() {
         }
     }
     assert!(
-        cancelled > scaled(2, 10) && went_through >= scaled(0, 1),
+        cancelled > scaled(2, 10) && went_through > 0,
         "{cancelled} cancelled, {went_through} went through"
     );
 }
