@@ -14,6 +14,7 @@ use redrive::log::{CleanupPolicy, DeletedSegments, Log, LogConfig, LogState, Rea
 use redrive::types::Offset;
 use redrive_tests::logs::Rng;
 use redrive_tests::rows::{self, lists, number, numbers};
+use redrive_tests::scale::scaled;
 use serde_json::Value;
 
 fn row(name: &str) -> Value {
@@ -465,7 +466,7 @@ fn crash(seed: u64, case: Case, at: usize, sabotage: Option<Sabotage>) -> Result
 fn a_crash_at_any_change_leaves_no_gap() {
     for case in CASES {
         let is_whole = |at: usize| {
-            let found = (0..48).map(|seed| {
+            let found = (0..scaled(8, 48)).map(|seed| {
                 crash(seed, case, at, None)
                     .unwrap_or_else(|what| panic!("{case:?}, change {at}, seed {seed}: {what}"))
             });

@@ -22,6 +22,7 @@ use redrive::types::Offset;
 use redrive_tests::logs::{
     BatchSpec, Codec, RecordSpec, Rng, SegmentFile, TopicPartitions, TransactionValue, encode_key,
 };
+use redrive_tests::scale::scaled;
 use redrive_tests::vectors::{hex, to_hex};
 use serde_json::{Value, json};
 
@@ -328,7 +329,7 @@ fn fc_08_ids_spread_over_work_units() {
     }
     let storage = Arc::new(Slow { inner: root.in_memory(), state: AtomicU64::new(1) });
     let mut dumps = BTreeSet::new();
-    for repetition in 0..200 {
+    for repetition in 0..scaled(20, 200) {
         for workers in [1, 2, 4, 8] {
             let replay = Replay::open(storage.clone(), [ROOT]).expect("a log directory");
             let replay = replay.threads(NonZero::new(workers).expect("workers"));

@@ -16,6 +16,7 @@ use redrive_tests::logs::{
     BatchSpec, Codec, RandomLog, RecordSpec, Rng, SegmentFile, Shape, TopicPartitions, TransactionValue,
     encode_key, random_log,
 };
+use redrive_tests::scale::scaled;
 
 /// Byte positions at which batches of a segment begin, with their last offsets.
 fn batches(segment: &SegmentFile) -> Vec<(u64, i64)> {
@@ -157,7 +158,7 @@ fn a_truncation_in_each_chunk() {
     for seed in 200..204 {
         let log = random(seed);
         let Some((last, earlier)) = log.segments.split_last() else { continue };
-        for (at, _) in batches(last) {
+        for (at, _) in batches(last).into_iter().step_by(scaled(23, 1)) {
             for cut in [at + 1, at + 20, at + 60] {
                 let cut = (cut as usize).min(last.bytes.len().saturating_sub(1));
                 let bytes = last.bytes[..cut].to_vec();
@@ -187,7 +188,7 @@ fn damage_in_each_chunk() {
         let log = random(seed);
         let mut rng = Rng::new(seed);
         for number in 0..log.segments.len() {
-            for (at, _) in batches(&log.segments[number]) {
+            for (at, _) in batches(&log.segments[number]).into_iter().step_by(scaled(7, 1)) {
                 let mut segments = log.segments.clone();
                 let within = rng.below(61) as usize;
                 segments[number].bytes[at as usize + within] ^= 1 << rng.below(8);

@@ -12,6 +12,7 @@ use redrive::replay::{Identity, IoChoice, Loaded, Order, Replay};
 use redrive::transaction_log::{TransactionState, partition_for};
 use redrive_tests::corpus::{self, Case, MapEntry, TRANSACTION_STATE};
 use redrive_tests::naive::{self, NaiveOptions};
+use redrive_tests::scale::scaled;
 
 /// The one case whose transaction log ends within a batch.
 const TORN: &str = "unclean-torn-txn-state";
@@ -58,12 +59,13 @@ fn cases_with_map() -> Vec<(Case, Vec<MapEntry>)> {
 
 #[test]
 fn every_map_equals_kafkas_for_every_number_of_threads_and_every_io_mode() {
-    for (case, expected) in cases_with_map() {
+    for (number, (case, expected)) in cases_with_map().into_iter().enumerate() {
         for io in [IoChoice::Mmap, IoChoice::Pread, IoChoice::Uring] {
             if io == IoChoice::Uring && !judge::has_uring(&case.data_dirs[0]) {
                 continue;
             }
-            for threads in [1, 2, 3, 8] {
+            // A short run rotates the thread counts over the cases.
+            for threads in [1, 2, 3, 8].into_iter().skip(scaled(number % 4, 0)).step_by(scaled(4, 1)) {
                 for (identity, order, chunk_bytes) in [
                     (Identity::Exact, Order::LargestFirst, 256 << 10),
                     (Identity::Exact, Order::SmallestFirst, 61),

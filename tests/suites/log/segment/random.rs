@@ -21,6 +21,7 @@ use redrive::segment::{
 };
 use redrive::types::{Offset, ProducerId};
 use redrive_tests::logs::{BatchSpec, RecordSpec, Rng};
+use redrive_tests::scale::scaled;
 
 /// A batch and what is needed to judge searches for it.
 #[derive(Clone, Debug)]
@@ -135,7 +136,7 @@ fn judge(segment: &Segment, known: &[Known], rng: &mut Rng) {
 
 #[test]
 fn searches_do_not_depend_on_the_index_interval() {
-    for seed in 0..12 {
+    for seed in 0..scaled(3, 12) {
         let mut rng = Rng::new(seed);
         let known = random_batches(&mut rng, 100, 80);
         for interval in [0, 1, 150, 700, 4096, u32::MAX] {
@@ -323,7 +324,7 @@ fn a_cut_makes_a_new_file_also_where_nobody_reads() {
 
 #[test]
 fn a_wrong_index_hides_nothing() {
-    for seed in 0..30 {
+    for seed in 0..scaled(6, 30) {
         let mut rng = Rng::new(seed);
         let known = random_batches(&mut rng, 0, 60);
         let config = SegmentConfig { index_interval_bytes: 300, ..SegmentConfig::default() };

@@ -14,6 +14,7 @@ use redrive::io::{
 use redrive::log::{Log, LogConfig, LogState, ReadUpTo};
 use redrive::types::{Offset, TopicPartition};
 use redrive_tests::logs::{BatchSpec, Rng};
+use redrive_tests::scale::scaled;
 
 const NAMES: [&str; 9] = ["a", "b", "d", "e", "d/a", "d/b", "d/f", "e/a", "d/f/a"];
 
@@ -316,7 +317,10 @@ const STEPS: [&str; 14] = [
 
 fn assert_all_seen(done: &BTreeMap<&'static str, usize>) {
     for step in STEPS {
-        assert!(done.get(step).is_some_and(|&times| times > 20), "{step} was hardly seen: {done:?}");
+        assert!(
+            done.get(step).is_some_and(|&times| times > scaled(5, 20)),
+            "{step} was hardly seen: {done:?}"
+        );
     }
 }
 
@@ -338,7 +342,7 @@ fn as_the_storage_in_memory() {
         memory
     };
     let mut sum = BTreeMap::new();
-    for seed in 0..400 {
+    for seed in 0..scaled(100, 400) {
         let (base, theirs) = (filled(), filled());
         let root = PathBuf::from("/logs");
         let ours = Place { storage: Arc::new(Overlay::new(Arc::new(base.clone()))), root: root.clone() };
@@ -374,7 +378,7 @@ fn snapshot(folder: &Path) -> BTreeSet<(PathBuf, Option<Vec<u8>>, SystemTime)> {
 #[test]
 fn as_the_file_system() {
     let mut sum = BTreeMap::new();
-    for seed in 0..120 {
+    for seed in 0..scaled(40, 120) {
         let filled = || {
             let folder = tempfile::tempdir().expect("a folder");
             for directory in ["d/f", "e"] {

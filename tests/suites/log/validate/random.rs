@@ -10,6 +10,7 @@ use redrive_tests::logs::{
     BatchSpec, CONTROL, Codec, DELETE_HORIZON, LOG_APPEND_TIME, RecordSpec, Rng, TRANSACTIONAL, encode_record,
 };
 use redrive_tests::naive;
+use redrive_tests::scale::scaled;
 
 const NOW: i64 = 1_700_000_000_000;
 const NAMES: [&str; 5] = ["none", "gzip", "snappy", "lz4", "zstd"];
@@ -221,7 +222,7 @@ fn random_config(rng: &mut Rng) -> LogConfig {
 
 #[test]
 fn as_the_slow_twin_decides() {
-    let rounds = if cfg!(debug_assertions) { 60_000 } else { 400_000 };
+    let rounds = scaled(15_000, 400_000);
     let mut rng = Rng::new(0x10_6a11);
     let mut validator = LogValidator::default();
     let mut seen = std::collections::BTreeMap::<&str, u32>::new();
