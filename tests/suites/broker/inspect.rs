@@ -56,7 +56,7 @@ fn no_false_alarms(preallocate: &str) {
         "log.index.size.max.bytes=65536",
         "log.cleaner.min.cleanable.ratio=0.01",
         "log.cleaner.backoff.ms=200",
-        "log.cleaner.dedupe.buffer.size=1048576",
+        "log.cleaner.dedupe.buffer.size=4194304",
         "log.segment.delete.delay.ms=500",
         "log.retention.check.interval.ms=500",
         "log.initial.task.delay.ms=0",
