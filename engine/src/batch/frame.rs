@@ -1,7 +1,6 @@
 //! Batch framing, header validation and CRC checks.
 
-use super::records::Records;
-use super::{Compression, Decompressor, Limits, RecordsFault};
+use super::Compression;
 use crate::types::{Offset, ProducerId};
 
 /// Bytes of base offset and length field, which every message format shares; `length` counts what follows.
@@ -354,29 +353,5 @@ impl<'a> Batch<'a> {
     #[inline]
     pub fn frame(&self) -> &BatchFrame<'a> {
         &self.frame
-    }
-
-    /// The records in stored order, decompressed into `decompressor`'s buffer where needed.
-    ///
-    /// # Errors
-    /// [`RecordsFault`]: unknown or left-out codec, or bytes that do not decompress within the limits. Records
-    /// themselves are checked as they are iterated.
-    #[inline]
-    pub fn records<'b>(
-        &self,
-        decompressor: &'b mut Decompressor,
-        limits: &Limits,
-    ) -> Result<Records<'b>, RecordsFault>
-    where
-        'a: 'b,
-    {
-        let stored = &self.frame.bytes[HEADER_LEN..];
-        let compression = self.frame.compression().map_err(RecordsFault::UnknownCodec)?;
-        let bytes: &'b [u8] = if self.frame.is_packed() {
-            decompressor.decompress(compression, stored, limits)?
-        } else {
-            stored
-        };
-        Ok(Records::new(&self.frame, bytes))
     }
 }

@@ -1,8 +1,8 @@
 //! Records inside a batch, one borrowed view at a time.
 
-use super::frame::BatchFrame;
+use super::frame::{Batch, BatchFrame, HEADER_LEN};
 use super::varint::{read_varint, read_varlong};
-use super::{CompressionFault, increment_sequence};
+use super::{CompressionFault, Decompressor, Limits, increment_sequence};
 use crate::types::Offset;
 
 /// An error that prevents reading any record of a batch.
@@ -18,7 +18,7 @@ pub enum RecordsFault {
 }
 
 impl RecordsFault {
-    /// Returns whether a missing codec or a [limit](super::Limits) is the cause, rather than corruption.
+    /// Returns whether a missing codec or a [limit](Limits) is the cause, rather than corruption.
     pub fn is_unsupported(&self) -> bool {
         matches!(self, Self::Compression(fault) if fault.is_unsupported())
     }
@@ -142,8 +142,34 @@ struct Place {
     append_time: Option<i64>,
 }
 
+impl<'a> Batch<'a> {
+    /// The records in stored order, decompressed into `decompressor`'s buffer where needed.
+    ///
+    /// # Errors
+    /// [`RecordsFault`]: unknown or left-out codec, or bytes that do not decompress within the limits. Records
+    /// themselves are checked as they are iterated.
+    #[inline]
+    pub fn records<'b>(
+        &self,
+        decompressor: &'b mut Decompressor,
+        limits: &Limits,
+    ) -> Result<Records<'b>, RecordsFault>
+    where
+        'a: 'b,
+    {
+        let stored = &self.frame().bytes()[HEADER_LEN..];
+        let compression = self.frame().compression().map_err(RecordsFault::UnknownCodec)?;
+        let bytes: &'b [u8] = if self.frame().is_packed() {
+            decompressor.decompress(compression, stored, limits)?
+        } else {
+            stored
+        };
+        Ok(Records::new(self.frame(), bytes))
+    }
+}
+
 impl<'a> Records<'a> {
-    pub(super) fn new(frame: &BatchFrame<'_>, bytes: &'a [u8]) -> Self {
+    fn new(frame: &BatchFrame<'_>, bytes: &'a [u8]) -> Self {
         let at = Place {
             index: 0,
             count: frame.records_count(),
