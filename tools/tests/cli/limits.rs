@@ -30,8 +30,14 @@ fn a_batch_over_the_limit_is_not_corruption() {
             let run = redrive([&args[..], &["--max-decompressed-message-bytes", limit]].concat());
             let text = format!("{}{}", run.text(), run.stderr).to_lowercase();
             let is_over = limit == "1K";
+            // `verify` reports unchecked batches as notes, and withholds its verdict.
+            let is_incomplete = match command {
+                "verify" => run.code == Some(0) && text.contains("batches were not checked"),
+                _ => run.code != Some(0),
+            };
             if text.contains("raise max.decompressed.message.bytes") != is_over
-                || (run.code == Some(0)) == is_over
+                || is_incomplete != is_over
+                || !is_over && run.code != Some(0)
                 || ["corrupt", "damage", "torn"].iter().any(|word| text.contains(word))
             {
                 wrong.push(format!("{command}, {limit}: exit {:?}\n{text}", run.code));

@@ -213,11 +213,10 @@ impl<'w> KafkaSink<'w> {
             self.record_metadata(event);
         }
         match event.format {
-            RecordFormat::Current { record, is_control: true, position } => {
-                if with_metadata {
-                    self.control(&record, position)?;
-                }
+            RecordFormat::Current { record, is_control: true, position } if with_metadata => {
+                self.control(&record, position)?
             }
+            RecordFormat::Current { is_control: true, .. } => {}
             _ if self.args.prints_data() => self.data(event)?,
             _ => {}
         }
