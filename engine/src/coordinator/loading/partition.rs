@@ -14,7 +14,7 @@ use crate::log::{HeldLog, Log};
 use crate::replay::{Cancel, Observer, PartitionOutcome, Progress, Replay};
 use crate::types::TopicPartition;
 
-/// Settings of a [`TransactionStateManager`].
+/// Settings of a [`TransactionStateManager`](super::TransactionStateManager).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StateManagerConfig {
     /// Maximum time that a request is held, in ms. Keep it below every client's request timeout.
