@@ -18,7 +18,12 @@ use crate::hooked::hooked;
 const PLENTY: usize = usize::MAX;
 
 fn open(storage: Arc<dyn Storage>, state: &LogState) -> Log {
-    let config = LogConfig { segment_bytes: 400, index_interval_bytes: 0, ..LogConfig::default() };
+    let config = LogConfig {
+        segment_bytes: 400,
+        segment_index_bytes: 1200,
+        index_interval_bytes: 0,
+        ..LogConfig::default()
+    };
     Log::open(storage, Path::new("/t-0"), TopicPartition::new("t", 0), config, state).expect("a log").0
 }
 
