@@ -6,7 +6,7 @@ use super::producers::DataPartitions;
 use crate::log_dir::EPOCH_FOR_EACH_TRANSACTION;
 use crate::producer_state::ProducerHash;
 use crate::transaction_log::{
-    Key, TransactionState, TransactionView, Value, ValueFields, java_string_hash, plain_state,
+    Key, TransactionState, TransactionView, Value, ValueFields, java_string_hash, plain_producers,
 };
 use crate::types::{Offset, ProducerId, TopicPartition};
 
@@ -116,7 +116,10 @@ impl<'a> Scan<'a> {
         };
         evidence.divisor = narrow(evidence.divisor, id, self.partition);
         let Some(value) = value else { return };
-        if self.watch.producers.is_empty() && plain_state(value).is_some() {
+        let is_watched = |id| id >= 0 && self.watch.producers.contains_key(&ProducerId(id));
+        if plain_producers(value)
+            .is_some_and(|[current, previous]| !is_watched(current) && !is_watched(previous))
+        {
             return;
         }
         self.value(offset, timestamp, id, value);

@@ -69,7 +69,7 @@ pub(crate) use key::STRING_BYTES_MAX;
 pub use key::{IdTooLong, Key, KeyFault, encode_key};
 pub use metadata::{EncodeFault, TopicPartitions, TransactionMetadata};
 pub use partition::{java_string_hash, partition_for};
-pub(crate) use plain::{is_common_tags, plain_state};
+pub(crate) use plain::{is_common_tags, plain_producers, plain_state};
 pub(crate) use reader::write_unsigned_varint;
 pub use state::{TransactionState, UnknownStateName};
 pub use tagged::{TaggedField, TaggedFieldView, TaggedFields};

@@ -8,15 +8,33 @@ use std::num::NonZero;
 #[inline(always)]
 pub fn java_string_hash(id: &[u8]) -> i32 {
     let step = |hash: i32, unit: u16| hash.wrapping_mul(31).wrapping_add(i32::from(unit));
-    let steps = |hash, bytes: &[u8]| bytes.iter().map(|&byte| u16::from(byte)).fold(hash, step);
     if !id.is_ascii() {
         return decode_utf8(id).encode_utf16().fold(0, step);
     }
-    // Hashing each chunk separately shortens the chain of dependent multiplications.
-    let (chunks, rest) = id.as_chunks::<4>();
-    let join =
-        |hash: i32, chunk: &[u8; 4]| hash.wrapping_mul(31 * 31 * 31 * 31).wrapping_add(steps(0, chunk));
-    steps(chunks.iter().fold(0, join), rest)
+    let Some(first) = id.first_chunk() else { return id.iter().map(|&byte| byte.into()).fold(0, step) };
+    // The hash is a polynomial in 31, so 16 bytes are one dot product, which the compiler vectorises.
+    let (head, chunks) = id.as_rchunks::<16>();
+    let mut hash = dot(first, head.len());
+    for chunk in chunks {
+        hash = hash.wrapping_mul(const { 31_i32.wrapping_pow(16) }).wrapping_add(dot(chunk, 16));
+    }
+    hash
+}
+
+/// The hash of the first `len` bytes.
+#[inline(always)]
+fn dot(bytes: &[u8; 16], len: usize) -> i32 {
+    /// 31¹⁵ down to 31⁰, then zeros for the bytes after `len`.
+    static POWERS: [i32; 32] = {
+        let (mut powers, mut exponent) = ([0; 32], 0);
+        while exponent < 16 {
+            powers[15 - exponent as usize] = 31_i32.wrapping_pow(exponent);
+            exponent += 1;
+        }
+        powers
+    };
+    let terms = bytes.iter().zip(&POWERS[16 - len..][..16]);
+    terms.fold(0, |sum, (&byte, power)| sum.wrapping_add(power.wrapping_mul(byte.into())))
 }
 
 /// The partition, 0 … `partition_count` − 1, that holds the records of `id`. `partition_count` is the number of
@@ -32,6 +50,16 @@ pub fn partition_for(id: &[u8], partition_count: NonZero<u32>) -> i32 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn every_length_hashes_like_the_plain_loop() {
+        let (mut id, mut expected) = (Vec::new(), 0_i32);
+        for byte in (0..128_u8).rev() {
+            id.push(byte);
+            expected = expected.wrapping_mul(31).wrapping_add(byte.into());
+            assert_eq!(java_string_hash(&id), expected);
+        }
+    }
 
     #[test]
     fn ids_with_a_known_hash() {

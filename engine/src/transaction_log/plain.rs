@@ -109,11 +109,35 @@ fn is_known_tags(bytes: &[u8]) -> bool {
     count <= 4 && rest.is_empty()
 }
 
+/// The current and previous producer id (-1 for none) of a valid value that has no next producer id.
+#[inline(always)]
+pub(crate) fn plain_producers(value: &[u8]) -> Option<[i64; 2]> {
+    let is_empty = plain_state(value)? == TransactionState::Empty;
+    let id = |at: usize| Some(i64::from_be_bytes(*value.get(at..)?.first_chunk()?));
+    if value[1] == 0 {
+        return Some([id(2)?, -1]);
+    }
+    let tags = topics_end_v1(value, is_empty)? + 16;
+    is_common_tags(*value.last_chunk()?, value.len() - tags).then_some([id(2)?, id(tags + 3).unwrap_or(-1)])
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::transaction_log::{TopicPartitions, TransactionMetadata, Value, ValueVersion};
     use crate::types::ProducerId;
+
+    #[test]
+    fn producer_ids_match_the_full_parser() {
+        let plain = samples().into_iter().filter_map(|value| Some((plain_producers(&value)?, value)));
+        let plain: Vec<_> = plain.collect();
+        assert!(!plain.is_empty());
+        for ([current, previous], value) in plain {
+            let Ok(Value::Known(fields)) = Value::parse(&value) else { panic!("{value:?}") };
+            let expected = [fields.producer_id, fields.previous_producer_id, fields.next_producer_id];
+            assert_eq!([current, previous, -1].map(ProducerId), expected);
+        }
+    }
 
     fn samples() -> Vec<Vec<u8>> {
         let topics = |names: &[&str]| {
