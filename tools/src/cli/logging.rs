@@ -29,7 +29,11 @@ pub(super) fn start(verbosity: u8, console: &mut Console) {
     };
     // The bar would overwrite log lines.
     console.shows_progress = false;
-    let layer = tracing_subscriber::fmt::layer().with_writer(|| SanitizedLines).log_internal_errors(false);
+    // Any crate in the build can enable the `ansi` feature, whose colour codes would be escaped.
+    let layer = tracing_subscriber::fmt::layer()
+        .with_ansi(false)
+        .with_writer(|| SanitizedLines)
+        .log_internal_errors(false);
     // A program that calls `run` keeps the subscriber that it has installed.
     let _ = tracing_subscriber::registry().with(layer).with(targets).try_init();
 }

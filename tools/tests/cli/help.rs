@@ -26,6 +26,7 @@ fn logging_is_off_until_requested() {
     let log = |args: &[&str], filter| {
         let run = finish(command().args(args).arg(root.path()).env("RUST_LOG", filter)).expect(0);
         assert_eq!(run.stdout, plain.stdout);
+        assert!(!run.stderr.contains("[0m"), "colour codes in {}", run.stderr);
         run.stderr
     };
     let event = "resolved the input paths";
