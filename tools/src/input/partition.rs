@@ -204,7 +204,7 @@ pub struct LeftOut {
     pub is_torn: bool,
 }
 
-/// What is left out of a log.
+/// Returns the parts of a log that are omitted when it is read.
 pub fn cuts(copy: &LogCopy) -> Vec<LeftOut> {
     redrive::inspect::truncations(copy).map(|(sentence, is_torn)| LeftOut { sentence, is_torn }).collect()
 }

@@ -19,11 +19,11 @@ pub(crate) enum StagingError {
     /// The operating system refused.
     #[error("cannot {operation} {}: {source}", path.display())]
     Io {
-        /// What was tried, as a verb.
+        /// The failed operation, as a verb.
         operation: &'static str,
         /// On which file or directory.
         path: PathBuf,
-        /// What the system said.
+        /// The operating system error.
         source: io::Error,
     },
 }

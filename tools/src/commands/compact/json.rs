@@ -19,7 +19,7 @@ struct ReportJson<'a> {
     bytes_after: u64,
     load_seconds_before: Option<f64>,
     load_seconds_after: Option<f64>,
-    /// What the page cache had before each load.
+    /// Page cache state before each load.
     cache_before: Option<&'static str>,
     cache_after: Option<&'static str>,
     partitions: Vec<PartitionJson<'a>>,

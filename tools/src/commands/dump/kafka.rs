@@ -114,7 +114,7 @@ impl<'w> KafkaSink<'w> {
     /// Everything for standard error, after the last file or the failure.
     ///
     /// # Errors
-    /// What the writer says.
+    /// Any error from the writer.
     pub(super) fn finish(self, ended: bool, err: &mut dyn Write) -> io::Result<()> {
         let mut text = String::new();
         for message in &self.messages {

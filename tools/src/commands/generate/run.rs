@@ -117,7 +117,7 @@ pub(super) fn assign(plan: &Plan, observer: &mut dyn Observer) -> Result<Assignm
 /// Writes every partition into its place, largest first. All files are on disk when this returns.
 ///
 /// # Errors
-/// What the first partition that failed failed with; [`GenerateError::Cancelled`].
+/// The error of the first failed partition; [`GenerateError::Cancelled`].
 pub(super) fn write_all(
     plan: &Plan,
     assignment: &Assignment,

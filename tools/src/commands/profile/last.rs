@@ -5,7 +5,7 @@ use std::time::Duration;
 use serde::Serialize;
 
 use super::report::{Partition, seconds};
-use crate::output::text::{count, duration, percent, size};
+use crate::output::text::{count, counted, duration, percent, size};
 
 /// The partition whose map was published last: the end of the load window.
 #[derive(Clone, Debug, PartialEq, Serialize)]
@@ -84,10 +84,10 @@ fn why(last: &Partition, all: &[Partition], threads: usize) -> (Cause, String) {
         return (
             Cause::Queue,
             format!(
-                "it started after {} and loaded in {}; until then {threads_text} {verb} busy with {} others",
+                "it started after {} and loaded in {}; until then {threads_text} {verb} busy with {}",
                 duration(last.wait),
                 duration(last.elapsed),
-                count(before),
+                counted(before, "other"),
             ),
         );
     }
