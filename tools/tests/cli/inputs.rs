@@ -220,9 +220,14 @@ fn ages_count_from_the_last_write_unless_a_broker_runs() {
         sandbox.assert_says(command, 0, " 2 h");
         sandbox.assert_says(&format!("{command} --now 2023-11-17T22:13:20Z"), 0, " 3 d");
     }
-    assert_eq!(sandbox.ids("list d --partition 0 --older-than 1d"), "");
+    assert_eq!(sandbox.ids("list d --partition 0 --older-than 1d --now 1700007200000"), "");
+    for filter in ["--older-than 1d", "--duration-filter 86400000"] {
+        assert_eq!(sandbox.ids(&format!("list d --partition 0 {filter}")), "b");
+        sandbox.assert_says(&format!("list d {filter}"), 0, "the current time");
+    }
     assert_eq!(sandbox.ids("list d --partition 0 --older-than 1d --now now"), "b");
     let _lock = hold(&sandbox.path("d"));
+    sandbox.assert_says("replay d", 0, "the current time");
     assert_eq!(sandbox.ids("list d --partition 0 --older-than 1d"), "b");
 }
 

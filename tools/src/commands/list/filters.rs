@@ -43,6 +43,8 @@ pub struct Filters {
     pub topic_partition: Vec<(String, i32)>,
 
     /// Only ids whose AGE exceeds this, such as 90s or 1d12h
+    ///
+    /// With this filter, --now defaults to the current time, even for a stopped broker.
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     pub older_than: Option<Duration>,
 
@@ -65,6 +67,13 @@ pub(super) struct FilterFlags {
     #[arg(long, value_name = "MS", value_parser = parse_millis, conflicts_with = "older_than")]
     #[arg(help_heading = "Filters", hide_short_help = true)]
     duration_filter: Option<i64>,
+}
+
+impl FilterFlags {
+    /// The value of `--older-than` or `--duration-filter`.
+    pub(super) fn min_age(&self, filters: &Filters) -> Option<Duration> {
+        filters.older_than.or(self.duration_filter.map(|ms| Duration::from_millis(ms.unsigned_abs())))
+    }
 }
 
 #[derive(Clone, Debug)]
@@ -124,9 +133,7 @@ impl<'a> Selection<'a> {
     ) -> Result<Self, Failure> {
         Ok(Self {
             states: if filters.state.is_empty() { &TransactionState::ALL } else { &filters.state },
-            older_than: filters
-                .older_than
-                .or(flags.duration_filter.map(|ms| Duration::from_millis(ms.unsigned_abs()))),
+            older_than: flags.min_age(filters),
             patterns: filters
                 .id_pattern
                 .iter()

@@ -13,6 +13,7 @@ pub use self::filters::Filters;
 use self::filters::{FilterFlags, Selection};
 use crate::commands::markers::{Markers, MarkersArgs};
 use crate::failure::{Failure, Status};
+use crate::input::clock::Clock;
 use crate::input::load::{Format, LoadArgs, QueryFlags};
 use crate::output::console::{Console, Style};
 use crate::output::text::count;
@@ -66,7 +67,11 @@ pub(crate) fn run_with(args: &ListArgs, flags: &ListFlags, console: &mut Console
     let loader = args.load.open(&args.directories, &flags.query.load, console)?;
     let load = loader.run(false, console)?;
     load.warn(console);
-    let clock = loader.clock(flags.query.now)?;
+    // An age filter asks what is overdue today, as in Kafka, including the time for which the broker has been down.
+    let clock = match flags.query.now {
+        None if flags.filters.min_age(&args.filters).is_some() => Clock::wall(),
+        now => loader.clock(now)?,
+    };
     let selection = Selection::new(&args.filters, &flags.filters, &load, clock.now_ms, console)?;
     let markers = match args.markers.markers {
         true => Markers::look(
