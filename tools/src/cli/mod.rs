@@ -108,8 +108,8 @@ pub enum Command {
     /// Check whether a broker will start with all its data
     ///
     /// Checks CRCs, records, offsets, leader epochs, indexes, snapshots, checkpoints and identity files,
-    /// compares replicas, and prints a remedy for each error. Notes do not affect the exit status. Nothing is
-    /// modified.
+    /// compares replicas, and prints a remedy for each error. Notes do not affect the exit status, except that
+    /// records that could not be checked give status 3. Nothing is modified.
     ///
     /// If no broker is running and no filter is given, coordinator state is also checked against the data:
     /// hanging transactions, missing or stray markers, and ids in the wrong partition.

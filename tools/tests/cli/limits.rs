@@ -32,7 +32,11 @@ fn a_batch_over_the_limit_is_not_corruption() {
             let is_over = limit == "1K";
             // `verify` reports unchecked batches as notes, and withholds its verdict.
             let is_incomplete = match command {
-                "verify" => run.code == Some(0) && text.contains("batches were not checked"),
+                "verify" => {
+                    run.code == Some(3)
+                        && text.contains("batches were not checked")
+                        && !text.contains("no errors")
+                }
                 _ => run.code != Some(0),
             };
             if text.contains("raise max.decompressed.message.bytes") != is_over

@@ -127,6 +127,8 @@ fn status(report: &Report) -> Status {
         Status::Unreadable
     } else if report.errors() > 0 {
         Status::FoundWrong
+    } else if report.has_unchecked_records() {
+        Status::Unreadable
     } else {
         Status::Fine
     }

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use redrive::inspect::verify::{Finding, LeftOut, Severity, VerifyReport};
+use redrive::inspect::verify::{Finding, FindingKind, LeftOut, Severity, VerifyReport};
 use redrive::inspect::{CrossCheck, Decision, Inconsistency, InconsistencyKind};
 use redrive::log_dir::LogDir;
 use redrive::types::{Offset, TopicPartition};
@@ -49,6 +49,11 @@ impl Report {
 
     pub(super) fn notes(&self) -> u64 {
         self.files.notes() + self.transactions.as_ref().map_or(0, |check| check.count(Severity::Note))
+    }
+
+    /// Whether a limit or a missing codec kept some records from being checked.
+    pub(super) fn has_unchecked_records(&self) -> bool {
+        self.files.all_findings().any(|finding| matches!(finding.kind, FindingKind::NotChecked(_)))
     }
 
     /// The rows of `findings`, followed by those of the cross-check.

@@ -70,6 +70,7 @@ pub(super) fn write(out: &mut dyn Write, report: &Report, paint: Paint) -> io::R
     }
     writeln!(out, "  {}", sanitize(&report.startup.1))?;
     let verdict = match errors {
+        0 if report.has_unchecked_records() => paint.style(Style::Warning, "not fully checked"),
         0 => paint.style(Style::Good, "no errors"),
         errors => paint.style(Style::Bad, counted(errors, "error")),
     };
