@@ -288,8 +288,10 @@ fn search(top: &Path) -> Result<Vec<PathBuf>, Failure> {
             hint.get_or_insert(not_a_log_dir(&path, advice));
         }
         for entry in entries {
-            // Hidden directories include file system snapshots, which hold old copies of the same logs.
-            let is_skipped = file_name(&entry) == "lost+found" || file_name(&entry).starts_with('.');
+            // Hidden directories include file system snapshots, which hold old copies of the same logs, as backups do.
+            let name = file_name(&entry);
+            let is_skipped =
+                name == "lost+found" || name.starts_with('.') || name.contains(".redrive-backup.");
             if !entry.is_dir() {
                 hint = hint.or_else(|| unpack_advice(&entry).filter(|_| depth == 0));
             } else if depth < DEPTH_MAX && !is_skipped && seen.insert(canonical(&entry)) {

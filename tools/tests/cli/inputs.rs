@@ -81,6 +81,8 @@ fn lists_volumes_and_configuration_files_resolve() {
     sandbox.log("pod/data-0/kafka-log0", 0, &["a"]);
     sandbox.log("pod/data-1/kafka-log0", 1, &["b"]);
     sandbox.log("pod/.snapshot/old", 1, &["old"]);
+    sandbox.log("pod/data-0/kafka-log0.redrive-backup.1", 0, &["saved"]);
+    assert_eq!(sandbox.ids("list pod/data-0/kafka-log0.redrive-backup.1"), "saved");
     symlink("..", sandbox.path("pod/data-0/loop")).unwrap();
     sandbox.write(
         "server.properties",
