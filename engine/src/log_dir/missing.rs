@@ -175,13 +175,21 @@ impl<'a> Evidence<'a> {
     /// Checks the boundary before each segment, starting at segment number `first`.
     fn lost_middle(&self, log: &LogSnapshot, first: usize) -> Result<Option<MissingRecords>, Error> {
         // The cleaner checkpoint is stale during a compaction pass.
-        let is_current = self.dir.cleaner_offsets.is_readable()
-            && !self.dir.is_held()
-            && self.files.iter().all(|name| name.state == SegmentFileState::Live);
+        let is_current =
+            !self.dir.is_held() && self.files.iter().all(|name| name.state == SegmentFileState::Live);
+        let has_checkpoint = self.dir.cleaner_offsets.is_readable();
         let first_dirty = self.dir.cleaner_offsets.get(&log.topic_partition).unwrap_or_default();
         let snapshots: Vec<_> = self.live(SegmentFileKind::Snapshot).collect();
         for (number, next) in log.segments.iter().enumerate().skip(first) {
             if !is_current || next.base_offset <= first_dirty.max(log.log_start_offset()) {
+                continue;
+            }
+            // Without a cleaner checkpoint, only the snapshot that was taken when the lost segment began is evidence.
+            let previous = &log.segments[number - 1];
+            let later = snapshots.partition_point(|name| name.offset < next.base_offset);
+            let inner = &snapshots
+                [snapshots.partition_point(|name| name.offset <= previous.base_offset).min(later)..later];
+            if !has_checkpoint && inner.is_empty() {
                 continue;
             }
             let Some(end) = self.end_before(log, number)?.filter(|end| *end < next.base_offset) else {
@@ -189,11 +197,15 @@ impl<'a> Evidence<'a> {
             };
             let gap = end.max(first_dirty)..next.base_offset;
             // The cleaner deletes the snapshot of each segment that it merges into an earlier one.
-            let previous = &log.segments[number - 1];
             let is_orphan = gap.start == first_dirty && first_dirty > previous.base_offset;
             if let Some(snapshot) = snapshots.iter().find(|name| is_orphan && name.offset == first_dirty) {
                 return Ok(Some(self.missing(log, gap, self.path(snapshot))));
             }
+            let evidence = match inner.iter().find(|name| name.offset == end) {
+                _ if has_checkpoint => self.dir.root().join(CLEANER_OFFSETS),
+                Some(snapshot) => self.path(snapshot),
+                None => continue,
+            };
             if previous.base_offset.0.abs_diff(end.0) >= CONTIGUOUS_RECORDS_MIN && gap.start.next() < gap.end
             {
                 for segment in log.segments[number - 1..].iter().filter(|segment| segment.len > 0) {
@@ -201,7 +213,7 @@ impl<'a> Evidence<'a> {
                         return Ok(None);
                     }
                 }
-                return Ok(Some(self.missing(log, gap, self.dir.root().join(CLEANER_OFFSETS))));
+                return Ok(Some(self.missing(log, gap, evidence)));
             }
         }
         Ok(None)
