@@ -15,6 +15,7 @@ use redrive::log::{AppendError, Log, LogConfig, LogOffsets, MarkerRequest};
 use redrive::log_dir::{AddedMarkers, LogDir, LogRoot, OpenOptions, RootRecovery};
 use redrive::producer_state::{AbortedTransaction, ProducerEntry};
 use redrive::types::{Offset, ProducerId, TopicPartition};
+use redrive_tests::scale::scaled;
 
 const ROOT: &str = "/d";
 const FOLDER: &str = "/d/t-0";
@@ -24,8 +25,13 @@ fn partition() -> TopicPartition {
     TopicPartition::new("t", 0)
 }
 
+/// Every simulated crash copies the preallocated indexes, so a short run uses small ones.
+fn config() -> LogConfig {
+    LogConfig { segment_index_bytes: scaled(4096, 10 << 20), ..LogConfig::default() }
+}
+
 fn open_root(storage: &CrashStorage) -> Result<(LogRoot, RootRecovery), Error> {
-    let config = LogConfig { producer_id_expiration_ms: i64::from(i32::MAX), ..LogConfig::default() };
+    let config = LogConfig { producer_id_expiration_ms: i64::from(i32::MAX), ..config() };
     let options = OpenOptions {
         threads: NonZero::<usize>::MIN,
         config: &|_| config.clone(),
@@ -42,7 +48,7 @@ fn stopped(seed: u64, ends_empty: bool) -> CrashStorage {
     storage.create_dir(Path::new(ROOT)).expect("a folder");
     storage.sync_directory(Path::new("/")).expect("synced");
     let (root, _) = open_root(&storage).expect("a root");
-    let log = root.create(&partition(), None, LogConfig::default(), NOW).expect("a log");
+    let log = root.create(&partition(), None, config(), NOW).expect("a log");
     lead(&log, &timed(0, &[NOW, NOW]));
     lead(&log, &transactional(produced(0, 2, 7, 3, 0)));
     lead(&log, &transactional(produced(0, 1, 8, 0, 0)));

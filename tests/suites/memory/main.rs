@@ -13,7 +13,8 @@ mod segment;
 mod validate;
 
 use std::process::Command;
-use std::{env, thread};
+use std::time::Duration;
+use std::{env, fs, thread};
 
 use peak_alloc::PeakAlloc;
 
@@ -26,6 +27,12 @@ static ALLOCATOR: PeakAlloc = PeakAlloc;
 fn ran_in_child() -> bool {
     const CHILD: &str = "REDRIVE_MEMORY_CHILD";
     if env::var_os(CHILD).is_some() {
+        // The harness's main thread allocates until it blocks to wait for this test.
+        let is_asleep = |_| {
+            thread::sleep(Duration::from_millis(1));
+            fs::read_to_string("/proc/self/stat").expect("procfs").contains(") S ")
+        };
+        while !(0..3).all(is_asleep) {}
         return false;
     }
     let output = Command::new(env::current_exe().expect("the test binary"))

@@ -24,8 +24,8 @@ fn shape(seed: u64) -> Shape {
 #[test]
 fn random_logs_load_as_the_reference_model_loads_them() {
     let twin_folder = TwinFolder::new();
-    let mut ids = 0;
-    for seed in 0..SEEDS {
+    let (seeds, mut ids) = (scaled(SEEDS / 3, SEEDS), 0);
+    for seed in 0..seeds {
         let log = random_log(seed, &shape(seed));
         let twin = twin_folder.load(&log.segments, false);
         let twin = twin.unwrap_or_else(|error| panic!("seed {seed}: {error}"));
@@ -41,7 +41,7 @@ fn random_logs_load_as_the_reference_model_loads_them() {
         }
         ids += twin.entries.len();
     }
-    assert!(ids > 5 * SEEDS as usize, "{ids} ids met");
+    assert!(ids > 5 * seeds as usize, "{ids} ids met");
 }
 
 #[test]

@@ -13,7 +13,6 @@ use redrive::log::{Fetch, FetchLimits, LogConfig};
 use redrive::producer_state::{ConsumeOptions, Isolation};
 use redrive::types::Offset;
 use redrive_tests::committed_twin::Shown;
-use redrive_tests::scale::scaled;
 
 /// What holds after every step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -202,7 +201,7 @@ fn setting(name: &str, default: u64) -> u64 {
 
 #[test]
 fn readers_get_what_the_twin_says() {
-    let (first, seeds) = (setting("REDRIVE_FIRST_SEED", 0), setting("REDRIVE_SEEDS", scaled(5, 12)));
+    let (first, seeds) = (setting("REDRIVE_FIRST_SEED", 0), setting("REDRIVE_SEEDS", 12));
     let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
     for seed in first..first + seeds {
         for config in &configs() {
