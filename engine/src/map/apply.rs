@@ -61,7 +61,9 @@ impl<const SLOTS: usize, W: Words, I: Identity> Work for Apply<'_, SLOTS, W, I> 
                 *place = self.identity.locate(found.content(), candidate);
             }
             for &(candidate, found, place) in &matches[..matched] {
-                if self.identity.is_common_key(cpu, candidate, place) {
+                if self.identity.is_common_key(cpu, candidate, place)
+                    || self.identity.is_key(cpu, candidate, found.content())
+                {
                     self.update(candidate, found, place);
                 } else {
                     (left[deferred % GROUP], deferred) = (candidate, deferred + 1);
@@ -92,7 +94,7 @@ impl<const SLOTS: usize, W: Words, I: Identity> Apply<'_, SLOTS, W, I> {
         self.side.supersede(older, candidate.newest);
     }
 
-    /// The plain upsert, for an uncommon key, a tag collision or a lost race. False if the table is full.
+    /// The plain upsert, for a tag collision or a lost race. False if the table is full.
     #[inline(always)]
     fn upsert(&mut self, cpu: impl Cpu, candidate: &Candidate) -> io::Result<bool> {
         loop {

@@ -17,7 +17,7 @@ use crate::batch::{
     has_valid_crc, only_record, read_varint, read_varlong, short_varint, single_header_on,
 };
 use crate::hash::{IdHasher, short_hash};
-use crate::machine::cpu::{Cpu, Work};
+use crate::machine::cpu::{BLOCK, Cpu, Work};
 use crate::machine::prefetch::{prefetch_ahead, prefetch_at};
 use crate::map::{Candidate, IdShape, Mark, Newest};
 use crate::transaction_log::{Value, is_common_tags, plain_state};
@@ -177,6 +177,8 @@ fn find_batches(
     by_size.counts = [0; CLASSES];
     while start < until && start < GROUP_BYTES {
         prefetch_at(view, start + GROUP_BYTES);
+        // From L2 to L1: each length is needed to find the next one.
+        prefetch_ahead(view, start + 768);
         let (offset, size) = (i64::from_be_bytes(*bytes(view, start)), batch_size(view, start));
         if offset <= previous[0]
             || !(HEADER_LEN..=SINGLE_BYTES_MAX).contains(&size)
@@ -255,13 +257,13 @@ impl Reader<'_> {
         for number in 0..starts.len() {
             let (start, batch) = (starts[number], self.batch_at(starts[number]));
             prefetch_at(batch, GROUP_BYTES + 128);
-            if let Some((id_len, value_at, end)) = common_record(batch)
-                && let (hash, true) = short_hash(cpu, &keys, bytes(batch, ID_AT), id_len)
+            if let Some((id_at, id_len, value_at, end)) = common_record(batch)
+                && let (hash, true) = short_hash(cpu, &keys, bytes(batch, id_at), id_len)
                 && is_common_value(batch, value_at, end)
             {
                 let address = self.address.wrapping_add(start.into());
                 let newest = Newest::with_status(address, batch[value_at + 16]);
-                let id_at = self.view_at.wrapping_add(usize::from(start) + ID_AT) as u32;
+                let id_at = self.view_at.wrapping_add(usize::from(start) + id_at) as u32;
                 slots[number - left] = Candidate { hash, newest, id_at, id: IdShape::new(id_len, false) };
             } else {
                 starts[left] = start;
@@ -292,25 +294,35 @@ impl Reader<'_> {
     }
 }
 
-/// The position of the id in a common record.
-const ID_AT: usize = HEADER_LEN + 10;
+/// The eight bytes after a record's length, by id length: zero attributes and deltas, the key length, key version 0 and
+/// as much of the id length as fits.
+static KEY_PREFIXES: [[u8; 8]; BLOCK + 1] = {
+    let (mut prefixes, mut len) = ([[0; 8]; _], 0);
+    while len <= BLOCK as u8 {
+        let key = 2 * (len + 4);
+        prefixes[len as usize] =
+            if key < 0x80 { [0, 0, 0, key, 0, 0, 0, len] } else { [0, 0, 0, key, 1, 0, 0, 0] };
+        len += 1;
+    }
+    prefixes
+};
 
-/// Checks the framing of the most common record: a length of two bytes, zero attributes and deltas, a key length of one
-/// byte, key version 0, a value and no headers. Returns the length of the id, and the start and end of the value.
+/// Checks the framing of the most common record: a length of two bytes, an id of at most one block, a value and no
+/// headers. Returns the position and length of the id, and the start and end of the value.
 #[inline(always)]
-fn common_record(batch: &BatchView) -> Option<(usize, usize, usize)> {
-    let (end, id_len) = ((batch_size(batch, 0) - 1) % COMMON_BYTES_MAX, usize::from(batch[ID_AT - 1]));
+fn common_record(batch: &BatchView) -> Option<(usize, usize, usize, usize)> {
+    let id_at = HEADER_LEN + 10 + usize::from(batch[HEADER_LEN + 5] >> 7);
+    let (end, id_len) = ((batch_size(batch, 0) - 1) % COMMON_BYTES_MAX, usize::from(batch[id_at - 1]));
     // Varints stay zigzag-encoded: 2n for n bytes.
     let record_len = (usize::from(batch[HEADER_LEN]) ^ 0x80) + (usize::from(batch[HEADER_LEN + 1]) << 7);
-    if id_len >= 60
-        || u64::from_be_bytes(*bytes(batch, HEADER_LEN + 2)) as usize != (id_len + 4) << 33 | id_len
+    if KEY_PREFIXES.get(id_len)? != bytes(batch, HEADER_LEN + 2)
         || batch[HEADER_LEN] < 0x80
         || record_len + 2 * (HEADER_LEN + 1) != 2 * end
     {
         return None;
     }
-    let (value_len, value_at) = short_varint(batch, ID_AT + id_len)?;
-    (2 * value_at + value_len == 2 * end && batch[end] == 0).then_some((id_len, value_at, end))
+    let (value_len, value_at) = short_varint(batch, id_at + id_len)?;
+    (2 * value_at + value_len == 2 * end && batch[end] == 0).then_some((id_at, id_len, value_at, end))
 }
 
 /// [`plain_state`], with fewer instructions for version 1 with one-byte lengths and the common tags.

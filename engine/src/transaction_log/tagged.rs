@@ -66,6 +66,7 @@ impl<'a> Iterator for TaggedFields<'a> {
     }
 }
 
+#[inline(always)]
 fn read_field<'a>(reader: &mut Reader<'a>) -> Result<TaggedFieldView<'a>, ValueFault> {
     let tag = reader.unsigned_varint("tag of a tagged field")?;
     let size = reader.unsigned_varint("size of a tagged field")?;
@@ -75,6 +76,7 @@ fn read_field<'a>(reader: &mut Reader<'a>) -> Result<TaggedFieldView<'a>, ValueF
 
 /// Reads a tagged-field section, calling `known` with each field below `unknown_from` and its end position.
 /// Returns the unknown fields and whether any tag is repeated.
+#[inline]
 pub(super) fn read_tagged_fields<'a>(
     reader: &mut Reader<'a>,
     unknown_from: u32,
@@ -97,6 +99,7 @@ pub(super) fn read_tagged_fields<'a>(
 
 /// Runs only for values with unsorted tags, which Kafka never writes, so it may allocate. Sorting avoids
 /// quadratic time on a value with very many tags.
+#[cold]
 fn has_repeated_tag(section: TaggedFields<'_>) -> bool {
     let mut tags: Vec<u32> = TaggedFields { unknown_from: 0, ..section }.map(|field| field.tag).collect();
     tags.sort_unstable();
