@@ -121,7 +121,7 @@ impl IdShape {
 
     /// Length in bytes. Replacement characters can make a malformed id three times as long as its key.
     #[inline(always)]
-    pub(super) fn len(self) -> usize {
+    pub(crate) fn len(self) -> usize {
         (self.0 << 1 >> 1) as usize
     }
 }

@@ -16,8 +16,8 @@ const PAUSE: usize = 32 * SAMPLE;
 
 #[derive(Debug)]
 pub(crate) struct RecentIds {
-    /// The index of a candidate, by the top bits of its hash. A stale index is only a miss.
-    slots: [u16; 1 << SLOT_BITS],
+    /// By the top bits of a hash: 16 more of its bits, and the index of its candidate. A stale index is only a miss.
+    slots: [u32; 1 << SLOT_BITS],
     sampled: usize,
     hits: usize,
     paused_for: usize,
@@ -29,7 +29,8 @@ impl Default for RecentIds {
     }
 }
 
-/// Merges the candidates from `first` onward, whose ids are in `window`, into earlier ones with the same id.
+/// Merges the candidates from `first` onward, whose ids are in `window`, into earlier ones with the same id. Their
+/// hashes only suggest which ids to compare.
 pub(crate) struct MergeRecent<'a> {
     pub(crate) recent: &'a mut RecentIds,
     pub(crate) window: &'a [u8],
@@ -46,6 +47,9 @@ impl Work for MergeRecent<'_> {
         if recent.paused_for > 0 {
             recent.paused_for = recent.paused_for.saturating_sub(candidates.len() - first);
             return;
+        }
+        if first <= 1 {
+            recent.slots.fill(0);
         }
         let all = &mut candidates[..];
         // One sample decides, since the loop for short ids has half the instructions.
@@ -67,7 +71,7 @@ impl Work for MergeRecent<'_> {
 #[inline(always)]
 fn merge<const LONG: bool>(
     cpu: impl Cpu,
-    slots: &mut [u16; 1 << SLOT_BITS],
+    slots: &mut [u32; 1 << SLOT_BITS],
     window: &[u8],
     all: &mut [Candidate],
     first: usize,
@@ -77,10 +81,11 @@ fn merge<const LONG: bool>(
         all[kept] = all[number];
         let Candidate { hash, newest, id_at, id } = all[number];
         let slot = &mut slots[(hash.place >> (u64::BITS - SLOT_BITS)) as usize];
-        let at = usize::from(*slot).min(kept);
+        let tag = (hash.place >> 20) as u32 & 0xffff_0000;
+        let at = (*slot ^ tag) as usize;
         // Hits are unpredictable, so a miss is merged with itself. Only a hash collision takes a branch.
-        let at = select_unpredictable(all[at].hash.place == hash.place, at, kept);
-        *slot = at as u16;
+        let at = select_unpredictable(at < kept, at, kept);
+        *slot = tag ^ at as u32;
         let old = &mut all[at];
         let (one, other, len) = (old.id_at as usize, id_at as usize, id.0 as usize);
         // Equal shapes also mean that both ids are in the window.
@@ -98,6 +103,7 @@ fn merge<const LONG: bool>(
             (old.newest, old.id_at) = (old.newest.max(newest), id_at);
             kept += usize::from(at == kept);
         } else {
+            *slot = tag ^ kept as u32;
             kept += 1;
         }
     }

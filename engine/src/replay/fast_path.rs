@@ -1,11 +1,13 @@
 //! The fast path for the two kinds of batches that coordinators write: one record, or only tombstones.
 //!
 //! Checking one batch after another waits for the CRC instruction's latency and mispredicts the end of the CRC loop.
-//! So a group of batches that fits the L1 cache is checked in three loops:
+//! So a group of batches that fits the L1 cache is checked in five loops:
 //!
 //! 1. headers and offsets, in log order, which also sorts the batches into size classes;
 //! 2. for each class, the checksums of three batches at a time;
-//! 3. for each class, record framing, keys, hashes and values.
+//! 3. for each class, record framing, keys and values;
+//! 4. merging the records of recent ids;
+//! 5. hashing the ids that are left.
 //!
 //! The loops share the prefetching of the next group. They report no errors: whatever they do not accept is left to the
 //! slow path.
@@ -16,14 +18,14 @@ use crate::batch::{
     BatchFrame, CRC_START, Compression, HEADER_LEN, LOG_OVERHEAD, SINGLE_BYTES_MAX, SINGLE_HEADER,
     has_valid_crc, only_record, read_varint, read_varlong, short_varint, single_header_on,
 };
-use crate::hash::{IdHasher, short_hash};
+use crate::hash::{IdHash, IdHasher, short_hash};
 use crate::machine::cpu::{BLOCK, Cpu, Work};
 use crate::machine::prefetch::{prefetch_ahead, prefetch_at};
-use crate::map::{Candidate, IdShape, Mark, Newest};
+use crate::map::{Candidate, IdShape, Mark, MergeRecent, Newest, RecentIds};
 use crate::transaction_log::{Value, is_common_tags, plain_state};
 
 /// Bytes after which a group ends, and the prefetch distance.
-const GROUP_BYTES: usize = 14 << 10;
+const GROUP_BYTES: usize = 18 << 10;
 /// Upper bounds for the batches and the bytes of a group.
 const BATCHES: usize = (GROUP_BYTES / HEADER_LEN).next_power_of_two();
 const SPAN: usize = (GROUP_BYTES + SINGLE_BYTES_MAX).next_power_of_two();
@@ -75,11 +77,16 @@ pub(super) struct Scratch {
     by_size: BySize,
     /// A copy of the group, if the window does not have a whole [`View`] around it.
     padded: View,
+    recent: RecentIds,
 }
 
 impl Default for Scratch {
     fn default() -> Self {
-        Self { by_size: BySize { counts: [0; _], starts: [[0; _]; _] }, padded: [0; _] }
+        Self {
+            by_size: BySize { counts: [0; _], starts: [[0; _]; _] },
+            padded: [0; _],
+            recent: RecentIds::default(),
+        }
     }
 }
 
@@ -113,7 +120,7 @@ impl Work for ReadGroup<'_> {
 
     #[inline(always)]
     fn run<C: Cpu>(self, cpu: C) -> Group {
-        let Self { input, positions, offsets, scratch: Scratch { by_size, padded } } = self;
+        let Self { input, positions, offsets, scratch: Scratch { by_size, padded, recent } } = self;
         let rest = &input.window[positions.start..];
         if single_header_on(rest, cpu).is_none() {
             return Group::default();
@@ -135,7 +142,7 @@ impl Work for ReadGroup<'_> {
         input.candidates.resize(first + group.batches, Candidate::default());
         let mut candidates = &mut input.candidates[first..];
         let (address, hasher) = (input.address.wrapping_add(view_at as u64), input.hasher);
-        let reader = Reader { view, view_at, address, hasher };
+        let reader = Reader { view, view_at, address };
         for (class, (starts, count)) in by_size.starts.iter_mut().zip(by_size.counts).enumerate() {
             if count == 0 {
                 continue;
@@ -146,15 +153,27 @@ impl Work for ReadGroup<'_> {
                 #[inline(always)]
                 || {
                     group.is_rejected |= !reader.check_sums(cpu, class, starts);
-                    if class == LARGE { count } else { reader.common_batches(cpu, starts, slots) }
+                    if class == LARGE { count } else { reader.common_batches(starts, slots) }
                 },
             );
             for (start, slot) in starts[..left].iter().zip(slots.iter_mut().rev()) {
-                match reader.any_batch(cpu, usize::from(*start), &mut group) {
+                match reader.any_batch(usize::from(*start), &mut group) {
                     Some(candidate) => *slot = candidate,
                     None => group.is_rejected = true,
                 }
             }
+        }
+        if !group.is_rejected {
+            // Every batch is valid by now. If an id is not UTF-8, the slow path adds the merged records again, to no effect.
+            let merge = MergeRecent { recent, window: input.window, candidates: input.candidates, first };
+            cpu.call(
+                #[inline(always)]
+                || merge.run(cpu),
+            );
+            group.is_rejected = !cpu.call(
+                #[inline(always)]
+                || reader.hash(cpu, hasher, &mut input.candidates[first..]),
+            );
         }
         if group.is_rejected {
             input.candidates.truncate(first);
@@ -204,7 +223,6 @@ struct Reader<'a> {
     /// The position of the view in the window, and its address. Both wrap below zero.
     view_at: usize,
     address: u64,
-    hasher: &'a IdHasher,
 }
 
 impl Reader<'_> {
@@ -251,19 +269,18 @@ impl Reader<'_> {
     /// Fills `slots` from the front. Moves the batches that it does not accept to the front of `starts`, and returns
     /// their number.
     #[inline(always)]
-    fn common_batches(self, cpu: impl Cpu, starts: &mut [u16], slots: &mut [Candidate]) -> usize {
-        let Some(&keys) = self.hasher.short_keys() else { return starts.len() };
+    fn common_batches(self, starts: &mut [u16], slots: &mut [Candidate]) -> usize {
         let mut left = 0;
         for number in 0..starts.len() {
             let (start, batch) = (starts[number], self.batch_at(starts[number]));
             prefetch_at(batch, GROUP_BYTES + 128);
             if let Some((id_at, id_len, value_at, end)) = common_record(batch)
-                && let (hash, true) = short_hash(cpu, &keys, bytes(batch, id_at), id_len)
                 && is_common_value(batch, value_at, end)
             {
                 let address = self.address.wrapping_add(start.into());
                 let newest = Newest::with_status(address, batch[value_at + 16]);
                 let id_at = self.view_at.wrapping_add(usize::from(start) + id_at) as u32;
+                let hash = provisional_hash(batch, value_at);
                 slots[number - left] = Candidate { hash, newest, id_at, id: IdShape::new(id_len, false) };
             } else {
                 starts[left] = start;
@@ -273,9 +290,29 @@ impl Reader<'_> {
         left
     }
 
+    /// Replaces the provisional hashes. False if an id is not valid UTF-8.
+    #[inline(always)]
+    fn hash(self, cpu: impl Cpu, hasher: &IdHasher, candidates: &mut [Candidate]) -> bool {
+        let short_keys = hasher.short_keys().copied();
+        for slot in candidates {
+            let (at, len) = (slot.id_at as usize, slot.id.len());
+            let id = &self.view[at.wrapping_sub(self.view_at) % SPAN..];
+            if let (Some(keys), ..=BLOCK) = (&short_keys, len)
+                && let (hash, true) = short_hash(cpu, keys, bytes(id, 0), len)
+            {
+                slot.hash = hash;
+            } else if let Some(hashed) = candidate(cpu, hasher, id, at, len, slot.newest) {
+                *slot = hashed;
+            } else {
+                return false;
+            }
+        }
+        true
+    }
+
     /// Reads a batch with a long id, a wide transaction, a tombstone or anything else that is less common.
     #[inline(always)]
-    fn any_batch(self, cpu: impl Cpu, start: usize, group: &mut Group) -> Option<Candidate> {
+    fn any_batch(self, start: usize, group: &mut Group) -> Option<Candidate> {
         let batch = &self.view[start..][..batch_size(self.view, start)];
         let ((key_at, key_len), value) = only_record(batch)?;
         let address = self.address.wrapping_add(start as u64);
@@ -290,7 +327,22 @@ impl Reader<'_> {
             Newest::new(address, Mark::Tombstone)
         };
         let (id_at, len) = (start + key_at + 4, id_len(batch, key_at, key_len)?);
-        candidate(cpu, self.hasher, &self.view[id_at..], self.view_at.wrapping_add(id_at), len, newest)
+        let hash = provisional_hash(batch, value.map_or(0, |(at, _)| at));
+        Some(Candidate {
+            hash,
+            newest,
+            id_at: self.view_at.wrapping_add(id_at) as u32,
+            id: IdShape::new(len, false),
+        })
+    }
+}
+
+/// A hash of the value's producer id. Records of one transaction share it, which is enough for [`MergeRecent`].
+#[inline(always)]
+fn provisional_hash(batch: &[u8], value_at: usize) -> IdHash {
+    IdHash {
+        place: u64::from_be_bytes(*bytes(batch, value_at + 2)).wrapping_mul(0x9e37_79b9_7f4a_7c15),
+        identity: 0,
     }
 }
 

@@ -12,7 +12,7 @@ use crate::error::Reason;
 use crate::hash::IdHasher;
 use crate::log::{Addresses, LogSnapshot, SegmentInfo};
 use crate::machine::cpu::CpuKind;
-use crate::map::{Candidate, IdBytes, IdShape, Mark, MergeRecent, Newest, RecentIds, Side, SideRecord};
+use crate::map::{Candidate, IdBytes, IdShape, Mark, Newest, Side, SideRecord};
 use crate::transaction_log::{Key, Value, decode_utf8};
 use crate::types::Offset;
 
@@ -123,7 +123,6 @@ pub(super) struct Scan<'a> {
     side: Vec<SideBatch>,
     tombstone_batches: Vec<u64>,
     scratch: Box<Scratch>,
-    recent: Box<RecentIds>,
     pub(super) stats: PartitionStats,
     pub(super) tracker: OffsetTracker,
     decompressor: Decompressor,
@@ -140,7 +139,6 @@ impl<'a> Scan<'a> {
             side: Vec::new(),
             tombstone_batches: Vec::new(),
             scratch: Box::default(),
-            recent: Box::default(),
             stats: PartitionStats::default(),
             tracker: OffsetTracker::from(Offset(0)),
             decompressor: Decompressor::new(),
@@ -226,15 +224,13 @@ impl<'a> Scan<'a> {
         window_at: u64,
         positions: Range<usize>,
     ) -> Group {
-        let Self { hasher, candidates, stats, tracker, scratch, recent, .. } = self;
-        let first = candidates.len();
+        let Self { hasher, candidates, stats, tracker, scratch, .. } = self;
         let input = Input { window, address: segment.address + window_at, hasher, candidates };
         let offsets = tracker.expected.0..=segment.base_offset.0.saturating_add(1 << 31) - 1;
         let group = self.rules.cpu.run(ReadGroup { input, positions, offsets, scratch });
         if group.batches > 0 && !group.is_rejected {
             let ([expected, expected_before], batches) =
                 (group.next_offsets.map(Offset), group.batches as u64);
-            self.rules.cpu.run(MergeRecent { recent, window, candidates, first });
             stats.batches += batches;
             stats.records += batches;
             stats.tombstones += group.tombstones;
