@@ -164,6 +164,11 @@ impl<'a> Charge<'a> {
         result
     }
 
+    /// Leaves the bytes charged until the load ends, since a published map can outlive its charge.
+    pub(super) fn detach(&self) {
+        *self.held.lock() = 0;
+    }
+
     fn grow_to(&self, index: &mut Index, ids: usize) -> Result<(), Error> {
         let bytes = (index.lines_to_grow(ids) * size_of::<Line>()) as u64;
         self.budget.take(bytes).map_err(|needed| self.refused(needed, index.len()))?;
@@ -254,6 +259,16 @@ impl<'a> Charge<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_published_map_stays_charged() {
+        let (partition, budget) = (TopicPartition::new("t", 0), Budget::new(None));
+        let charge = Charge::new(&budget, &partition);
+        let index = charge.renew(Form::InLog, 1).unwrap();
+        charge.detach();
+        drop(charge);
+        assert_eq!(budget.used.load(Ordering::Relaxed), index.bytes() as u64);
+    }
 
     fn lines(count: usize) -> Lines {
         Lines::zeroed(count).unwrap()

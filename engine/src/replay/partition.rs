@@ -211,6 +211,7 @@ impl<'a> Run<'a> {
 
     /// Records the size of the published map.
     pub(super) fn published(&self, ids: usize) {
+        self.charge.detach();
         self.ids.store(ids, Ordering::Relaxed);
     }
 

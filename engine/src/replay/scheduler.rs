@@ -164,7 +164,7 @@ impl<'a> Scheduler<'a> {
         let context = Context { totals: &totals, threads: 1, ..job.context(self.context) };
         let run = job.start(&context)?;
         run.work(&mut Worker::new(&context));
-        self.finish(&job, &run, begun)
+        self.finish(&job, &run, begun).inspect(|(map, _)| run.published(map.len()))
     }
 
     /// Counts the live bytes of every published partition, on the current rayon pool.
