@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
 # record.sh SCENARIO LABEL LOG_DIR [THREADS] [IDENTITY]
 #
-# Profiles one load of LOG_DIR, as `bench` makes it, and writes flamegraphs/SCENARIO-COMMIT-LABEL.svg and, beside it in
-# text, the functions that took most. SCENARIO and LABEL are only names; THREADS is 1 and IDENTITY exact (or hash) unless
-# given. The log directories of scenarios lie below bench's --data folder.
+# Profiles one load of LOG_DIR, as `bench` runs it. Writes flamegraphs/SCENARIO-COMMIT-LABEL.svg and a text file of
+# the hottest functions. SCENARIO and LABEL are only names. THREADS defaults to 1 and IDENTITY (exact or hash) to
+# exact. The scenarios' log directories are under bench's --data directory.
 #
 # Needs perf, and inferno: cargo install inferno --locked. The clock of the CPU is sampled, not its cycles: virtual
 # machines have no counters. Frame pointers are kept, which costs a percent or two: take times from bench, not from here.

@@ -120,7 +120,7 @@ fn round(place: &Path, time: Duration) -> Result<[f64; ROWS.len()], BenchError> 
     };
     let group = Durability::Group(GroupCommit::default());
 
-    // Between the others, so that whatever slows the device down meanwhile is in it.
+    // Measured between the other variants, so that it sees the same disk noise.
     let (mut plain, mut waits) = (histogram(), histogram());
     let mut measure_plain = || {
         let syncs = syncs_in_turn(place, 1, time / 4)?;

@@ -1,7 +1,8 @@
 //! Replay throughput on log shapes that occur in production, compared with the plain shape.
 //!
-//! Every shape starts as a generated update-heavy log and differs from the plain one in one respect. Logs are written anew
-//! for each run, because the size of the writes determines the page cache's folio size and so the cost of mapping a file.
+//! Every shape starts as a generated update-heavy log and differs from the plain one in one respect. Logs are
+//! rewritten for each run, because the size of the writes determines the page cache's folio size and so the cost of
+//! mapping a file.
 
 use std::error::Error;
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher, Hash};

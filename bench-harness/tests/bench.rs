@@ -19,7 +19,7 @@ fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
-/// Runs the smallest scenario into a folder of its own.
+/// Runs the smallest scenario into a directory of its own.
 fn run(folder: &Path, more: &[&str]) -> Output {
     let path = |name: &str| folder.join(name).to_string_lossy().into_owned();
     let (out, data) = (path("out"), path("data"));

@@ -1,9 +1,8 @@
 #!/usr/bin/env bash
 # fetch-jars.sh [DIR]
 #
-# Copies the broker's jars into DIR (default: broker-jars-4.4.0 in cargo's target directory) and prints DIR.
-# Does nothing when they are there. The folder appears by one rename, so a folder that exists is a whole one.
-# KAFKA_VERSION chooses another release.
+# Copies the broker's jars into DIR (default: broker-jars-4.4.0 in cargo's target directory) unless it exists, and
+# prints DIR. The directory is created atomically. KAFKA_VERSION selects another release.
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
 version=${KAFKA_VERSION:-4.4.0}

@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
 # start.sh JARS DIR PORT [property=value ...]
 #
-# Becomes a single-node broker (KRaft, plaintext) on 127.0.0.1:PORT, its controller on PORT+1, its logs in DIR/data.
-# The first start formats DIR/data. The broker replaces this shell, so whoever started the script has the broker as
-# its child: SIGTERM stops it cleanly, SIGKILL crashes it. It serves once DIR/broker.log has "Kafka Server started".
+# Runs a single-node broker (KRaft, plaintext) on 127.0.0.1:PORT, with its controller on PORT+1 and its logs in
+# DIR/data, which the first start formats. The broker replaces this shell, so the caller can stop it with SIGTERM or
+# crash it with SIGKILL. It is ready once DIR/broker.log has "Kafka Server started".
 #
 # PORT and PORT+1 should lie below the ephemeral range (32768): a client that polls for a broker on an ephemeral
 # port can be given that very port for its own end and then talk to itself.

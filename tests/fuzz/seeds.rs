@@ -1,5 +1,4 @@
-//! Writes what the fuzzers start from: `seeds FOLDER` makes a folder per target with files from the vectors and from
-//! the slow writer of random logs.
+//! `seeds DIR` writes a seed corpus for each fuzz target, from the test vectors and random logs.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -60,7 +60,7 @@ pub struct MapEntry {
     pub producer_epoch: i16,
     /// Reserved for two-phase commit, -1 where the value has none.
     pub next_producer_epoch: i16,
-    /// Transaction time-out in milliseconds.
+    /// Transaction timeout in milliseconds.
     pub timeout_ms: i32,
     /// Number of the state.
     pub status: i8,

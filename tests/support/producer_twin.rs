@@ -116,7 +116,7 @@ pub enum Verdict {
     Refused(&'static str),
 }
 
-/// A verification under way.
+/// A verification in flight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Verification {
     /// Of which producer.
@@ -250,7 +250,7 @@ impl ProducerTwin {
         time > 0 && now - time > timeout + 300_000
     }
 
-    /// Verifications under way, by producer id.
+    /// Verifications in flight, by producer id.
     pub fn verifications(&self) -> Vec<Verification> {
         let mut entries: Vec<Verification> = Vec::new();
         for (number, event) in self.events.iter().enumerate() {

@@ -47,7 +47,7 @@ fn now_ms() -> i64 {
     SystemClock.now_ms()
 }
 
-/// Runs a broker until whoever started it closes its standard input.
+/// Runs a broker until its standard input is closed.
 pub(crate) fn run(id: i32, folder: &Path) -> Result<(), Fault> {
     // Not even one that stands still outlives him.
     set_pdeathsig(Signal::SIGKILL)?;
@@ -95,7 +95,7 @@ pub(crate) fn run(id: i32, folder: &Path) -> Result<(), Fault> {
             if broker.is_stopped() {
                 break;
             }
-            // Whoever asked may be gone.
+            // The requester may have disconnected.
             let Ok(mut stream) = stream else { continue };
             scope.spawn(move || {
                 let Ok(request) = read(&mut stream) else { return };
@@ -268,7 +268,7 @@ impl Broker {
         Ok(())
     }
 
-    /// A follower asks for what comes behind its log end, and with that says what it has.
+    /// A follower fetches from its log end offset, which also reports its progress.
     fn fetch(&self, mut words: Words<'_>) -> Result<Message, Fault> {
         let partition = TopicPartition::new(words.word()?, words.number()?);
         let (epoch, follower) = (words.number::<i32>()?, words.number()?);
@@ -298,7 +298,7 @@ impl Broker {
         self.cluster.wait_while(FETCH_WAIT, || log.log_end_offset() <= offset && !self.is_stopped());
         let read = log.read(offset, FETCH_BYTES, ReadUpTo::LogEnd, true);
         if self.cluster.metadata().get(&partition).is_none_or(|known| known.epoch != epoch) {
-            // It may have been cut meanwhile.
+            // The log may have been truncated concurrently.
             return Ok("FENCED_LEADER_EPOCH".into());
         }
         let read = read?;

@@ -136,7 +136,7 @@ impl Client<'_> {
                 (Err(_), _) => Outcome::Unknown,
             };
             self.seen().outcomes.push(outcome);
-            // Fenced, it begins anew.
+            // A fenced producer reinitializes.
             producer = ended.ok();
         }
     }
@@ -191,7 +191,7 @@ impl Client<'_> {
         Ok(ProducerIdAndEpoch { producer_id: ProducerId(words.number()?), producer_epoch: words.number()? })
     }
 
-    /// Asks whoever leads, and asks again where that may help.
+    /// Sends a request to the leader, retrying on retriable errors.
     fn ask(&self, what: &str, leader: &str, request: &Message) -> Result<Message, Fault> {
         let (begin, mut trouble) = (Instant::now(), None);
         loop {

@@ -20,7 +20,7 @@ pub(crate) const REPLICAS_MIN: usize = 2;
 /// Who leads a partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Leadership {
-    /// −1 while there is nobody who may.
+    /// −1 if no broker is eligible.
     pub(crate) leader: i32,
     pub(crate) epoch: i32,
     /// The replicas that have all that was acknowledged, the leader among them: one of them may lead next.

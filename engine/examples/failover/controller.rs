@@ -44,7 +44,7 @@ struct Broker {
     is_paused: bool,
 }
 
-/// No process is left behind, whatever happens here.
+/// Never leak a child process.
 impl Drop for Broker {
     fn drop(&mut self) {
         if let Some(mut process) = self.process.take() {
@@ -62,7 +62,7 @@ impl Controller {
             let next = AtomicI64::new(0);
             for mut stream in listener.incoming().flatten() {
                 let first = next.fetch_add(BLOCK, Ordering::Relaxed);
-                // Whoever does not get his answer has lost a block.
+                // If the response is lost, so is the block.
                 let answer = format!("{first} {}", first + BLOCK).into();
                 let _ = read(&mut stream).and_then(|_| write(&mut stream, &answer));
             }
@@ -178,7 +178,7 @@ impl Controller {
         self.announce()
     }
 
-    /// Has a broker back, started anew if it was killed: it copies what it lacks, and may lead again after that.
+    /// Brings a broker back, restarting it if it was killed. It may lead again once it has caught up.
     pub(crate) fn take_back(&mut self, broker: i32) -> Result<(), Fault> {
         self.broker(broker).is_paused = false;
         if self.broker(broker).process.is_none() {

@@ -1,7 +1,7 @@
 //! Three brokers, each a process with a log directory of its own, copy each other's logs while clients have transactions. The
 //! coordinator of those is killed between two steps of a commit: another one takes over, and finishes what was decided.
 //!
-//! `cargo run --example failover [SCENARIO [SEED [FOLDER]]]`
+//! `cargo run --example failover [SCENARIO [SEED [DIR]]]`
 //!
 //! | scenario | what happens |
 //! |---|---|
@@ -11,7 +11,7 @@
 //! | `unclean` | all who have the newest transactions fall, and one who lacks them takes over |
 //! | `one-after-the-other` | brokers are killed whenever and whichever, by the seed |
 //!
-//! What each client saw of it is printed. With a folder, the logs and what the clients were told (`outcomes`) stay there.
+//! Prints what each client observed. With DIR, keeps the logs and the clients' results (`outcomes`) there.
 //!
 //! | module | what |
 //! |---|---|

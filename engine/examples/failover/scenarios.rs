@@ -205,7 +205,7 @@ impl Story<'_> {
         Ok(())
     }
 
-    /// Nobody is left who has all that was acknowledged.
+    /// No surviving replica has all acknowledged records.
     fn unclean(&mut self) -> Result<(), Fault> {
         self.controller.kill(2);
         self.controller.fail_over(2, 1)?;

@@ -1,5 +1,4 @@
-//! What the engine's coordinator asks of a broker that has others beside it: which records are replicated, how markers get to
-//! the leaders of partitions, and producer ids that nobody else has.
+//! Coordinator services for a multi-broker cluster: replication progress, marker delivery and unique producer ids.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -28,7 +27,7 @@ pub(crate) struct Cluster {
     pub(crate) id: i32,
     pub(crate) folder: PathBuf,
     pub(crate) steps: Steps,
-    /// Whoever appends holds it for reading, so that nothing is appended under an epoch that is over.
+    /// Appends hold the read lock, so that none runs under a stale epoch.
     pub(crate) metadata: RwLock<Metadata>,
     progress: Mutex<Progress>,
     changed: Condvar,
@@ -92,7 +91,7 @@ impl Cluster {
     }
 
     pub(crate) fn wake(&self) {
-        // Nobody may be between his look and his sleep.
+        // Prevents a lost wakeup between a waiter's check and its sleep.
         drop(self.progress());
         self.changed.notify_all();
     }

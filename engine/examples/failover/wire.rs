@@ -65,7 +65,7 @@ pub(crate) fn listen(address: &Path) -> io::Result<UnixListener> {
     }
 }
 
-/// Asks a process. An answer that does not come in time is an error like any other: nobody knows what became of the request.
+/// Sends a request to a process. A timeout is an error that leaves the outcome unknown.
 pub(crate) fn call(address: &Path, request: &Message, at_most: Duration) -> io::Result<Message> {
     let mut stream = UnixStream::connect(address)?;
     stream.set_read_timeout(Some(at_most))?;

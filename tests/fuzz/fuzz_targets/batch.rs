@@ -1,4 +1,4 @@
-//! Bytes as batches: nothing may panic, and what can be read must be what the slow twin reads.
+//! Bytes as batches: nothing may panic, and what can be read must be what the reference model reads.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

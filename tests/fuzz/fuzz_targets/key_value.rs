@@ -1,4 +1,4 @@
-//! Bytes as keys and values of the transaction log: nothing may panic, and the slow twin must agree.
+//! Bytes as keys and values of the transaction log: nothing may panic, and the reference model must agree.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

@@ -1,5 +1,4 @@
-//! Bytes as segments of a partition: a load must end, complete or refused, by mapping as by positioned reads, and a
-//! complete one must be what the slow twin makes of the same files.
+//! Fuzzes replay with mmap and pread. A load must terminate, and a complete one must match the reference model.
 //!
 //! The first byte says how: bit 0 clean shutdown, bit 1 lenient, bit 2 two segments (cut in the middle), bit 3 repair
 //! the checksum of every batch, so that random changes get past it, bit 4 compare ids by their hash.

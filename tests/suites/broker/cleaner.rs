@@ -63,8 +63,8 @@ fn config_of(partition: &TopicPartition) -> LogConfig {
 fn open(log_dir: &Path) -> LogRoot {
     let (root, recovery) = open_with(log_dir, &config_of, now_ms());
     assert!(recovery.was_clean);
-    // A broker's cleaner leaves out of a transaction index what has no data any more. Redrive had counted more entries, and
-    // makes that index anew.
+    // Kafka's cleaner drops transaction index entries whose data is gone. Redrive recorded a higher count, so it
+    // rebuilds the index.
     let of_index =
         |why: &RecoveryReason| matches!(why, RecoveryReason::Files(NeedsRecovery::AbortsMissing { .. }));
     let recovered = recovery.partitions.values().flat_map(|done| &done.segments);
@@ -119,7 +119,7 @@ fn newest(found: &Found) -> BTreeMap<&str, &FoundRecord> {
     newest
 }
 
-/// Everything that a cleaning must not have done, a sentence each: older records may be gone, and nothing else.
+/// Lists violations of the rule that compaction removes only superseded records.
 fn losses(before: &Partitions, after: &Partitions) -> Vec<String> {
     let mut losses = Vec::new();
     if !before.keys().eq(after.keys()) {
@@ -223,7 +223,7 @@ fn two_cleaners_go_on_where_the_other_stopped() {
     let known = describe(&broker);
     broker.stop();
 
-    // The broker's consumer offsets lie in one segment.
+    // The broker's consumer offsets are in one segment.
     let epoch = broker_epoch(&log_dir);
     let root = open(&log_dir);
     roll(&root, |topic| topic == "__consumer_offsets");

@@ -39,7 +39,7 @@ static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
 /// Jars and drivers, made ready once, or why they cannot be.
 static KAFKA: LazyLock<Result<Kafka, String>> = LazyLock::new(Kafka::prepare);
 
-/// One broker test: Kafka at hand, a folder of its own, no other broker beside it.
+/// The environment of one broker test: Kafka's jars, a private directory, and no concurrent broker.
 pub(crate) struct Run {
     pub(crate) kafka: &'static Kafka,
     pub(crate) folder: tempfile::TempDir,
@@ -59,7 +59,7 @@ impl Run {
         Self::begin()
     }
 
-    /// `None` where this machine cannot run a broker and nobody demands it.
+    /// `None` if this machine cannot run a broker and the suite is not required.
     pub(crate) fn begin() -> Option<Self> {
         let alone = ONE_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner);
         match &*KAFKA {
@@ -100,7 +100,7 @@ pub(crate) enum Driver {
 pub(crate) struct Kafka {
     jars: PathBuf,
     driver: PathBuf,
-    /// A broker's classes as they lie in memory: whoever starts with them does so in half the time.
+    /// A class data sharing archive, which halves the broker's startup time.
     classes: PathBuf,
 }
 
@@ -154,7 +154,7 @@ impl Kafka {
         Ok(kafka)
     }
 
-    /// Has a broker leave its classes behind. They appear whole: a JVM dies of half a file.
+    /// Has a broker write the class archive. It is published atomically, because a partial file crashes the JVM.
     fn keep_classes(&self) {
         let target = self.classes.parent().expect("a file in cargo's target directory");
         let folder = tempfile::tempdir_in(target).expect("a temporary folder");
@@ -298,7 +298,7 @@ impl Kafka {
     /// Runs a driver to its end and returns what it wrote.
     pub(crate) fn drive_by(&self, driver: Driver, broker: &Broker, mode: &str, more: &[&OsStr]) -> String {
         let out = broker.dir.join(format!("{mode}.answer"));
-        // There is one already where the driver ran in this folder before.
+        // There is one already where the driver ran in this directory before.
         let _ = fs::remove_file(&out);
         let mut driver = self.spawn_driver(driver, broker, mode, &out, more);
         let status = wait_for("the driver to end", DRIVER_LIMIT, || driver.0.try_wait().expect("our child"));

@@ -1,4 +1,4 @@
-//! What a real broker wrote, loaded and held against what its transaction coordinator had answered.
+//! What a real broker wrote, loaded and checked against what its transaction coordinator had answered.
 //!
 //! `tests/broker/README.md` says what runs here and what it needs. Where that is missing the tests pass and say so,
 //! unless the environment variable `REDRIVE_REQUIRE` names this suite.
@@ -17,7 +17,7 @@ use serde_json::Value;
 /// Reads every partition of `__transaction_state` under a log directory into one list, ids in any order.
 type Loader = fn(&Path) -> Vec<Transaction>;
 
-/// Whoever can load a log directory is judged by the coordinator's answer.
+/// Checks a loader against the real coordinator's response.
 const LOADERS: [(&str, Loader); 2] = [("redrive", load_redrive), ("the naive loader", load_naive)];
 
 fn load_naive(log_dir: &Path) -> Vec<Transaction> {

@@ -421,7 +421,7 @@ pub(crate) fn ends_when_loaded(log: &str) -> BTreeMap<TopicPartition, i64> {
     ends
 }
 
-/// Folders of a root that a broker put aside.
+/// Partition directories that the broker renamed as unusable.
 pub(crate) fn strays(log_dir: &Path) -> Vec<String> {
     let names =
         fs::read_dir(log_dir).expect("a log directory").map(|entry| entry.expect("a name").file_name());
@@ -429,7 +429,7 @@ pub(crate) fn strays(log_dir: &Path) -> Vec<String> {
     names.filter(|name| ["-stray", "-delete", "-future"].iter().any(|end| name.ends_with(end))).collect()
 }
 
-/// The broker has loaded each log up to this end, has put no folder aside, and does not complain.
+/// Asserts that the broker loaded each log to this end offset, renamed no directory and logged no error.
 pub(crate) fn assert_opened(log_file: &Path, log_dir: &Path, ends: &BTreeMap<TopicPartition, i64>) {
     let text = fs::read(log_file).expect("the broker's log");
     let loaded = ends_when_loaded(&String::from_utf8_lossy(&text));
@@ -523,7 +523,7 @@ pub(crate) fn assert_same_files(ours: &Path, theirs: &Path, gone_on: impl Fn(&To
     assert!(compared > 80, "{compared} files were compared");
 }
 
-/// Epochs with their start offsets, as the lines of the file behind its version and count.
+/// Epochs with their start offsets, as the lines of the file after its version and count.
 fn epochs(file: &[u8]) -> Vec<String> {
     String::from_utf8_lossy(file).lines().skip(2).map(str::to_owned).collect()
 }
@@ -535,7 +535,7 @@ fn producers(file: &[u8]) -> Vec<ProducerEntry> {
     entries
 }
 
-/// Copies a folder with all that is in it.
+/// Copies a directory with all that is in it.
 pub(crate) fn copy(from: &Path, to: &Path) {
     fs::create_dir_all(to).expect("a folder");
     for entry in fs::read_dir(from).expect("a folder") {

@@ -27,8 +27,8 @@ use serde_json::Value;
 
 // ---- logs of other brokers ----
 
-/// Puts the files of a partition in place of those that a broker has under the same name. It knows its topic by the id in
-/// `partition.metadata`, which stays: a folder with another one would be put aside.
+/// Replaces the files of a broker's partition. Keeps `partition.metadata`, because the broker would treat a directory
+/// with another topic id as stray.
 pub(crate) fn adopt(from: &Path, log_dir: &Path) {
     let to = log_dir.join(from.file_name().expect("a partition"));
     let is_kept = |name: &OsStr| name == "partition.metadata";
@@ -94,7 +94,7 @@ fn masked(marker: &[u8]) -> [u8; MARKER_LEN] {
     marker
 }
 
-/// All segments of a partition, one behind the other.
+/// All segments of a partition, concatenated.
 fn segments(folder: &Path) -> Vec<u8> {
     let paths = fs::read_dir(folder).expect("a partition's folder").flatten().map(|entry| entry.path());
     let mut paths: Vec<_> = paths.filter(|path| path.extension() == Some(OsStr::new("log"))).collect();
@@ -300,9 +300,8 @@ fn redrive_abort(log_dir: &Path, args: &[&str]) -> Value {
     serde_json::from_slice(&fs::read(file.path()).expect("the file")).expect("JSON")
 }
 
-/// Records that came after their transaction had ended hold back everything behind them. Redrive aborts that transaction; a
-/// broker serves what lies behind, and its coordinator ends the honest one beside it. Kafka's own tool has a running broker
-/// write the same marker.
+/// Records that arrived after their marker block the last stable offset. Once redrive aborts them, a broker serves
+/// the later records and completes the other open transaction. Kafka's own tool writes the same marker.
 #[test]
 fn a_hanging_transaction_holds_nothing_back_any_more() {
     const VERSION: &str = "--feature transaction.version=0";

@@ -229,7 +229,7 @@ fn broker_and_redrive_go_on_where_the_other_stopped_cleanly() {
     assert_broker_goes_on(&run, folder, &ours, How::Cleanly);
 }
 
-/// Redrive writes whole logs into the empty folders of a stopped broker.
+/// Redrive writes whole logs into the empty directories of a stopped broker.
 #[test]
 fn a_broker_goes_on_with_logs_that_redrive_wrote_from_their_first_byte() {
     let Some(run) = Run::begin_deep() else { return };
@@ -408,7 +408,7 @@ fn append_until_killed(log_dir: &Path) -> BTreeMap<TopicPartition, i64> {
         ends.insert(partition, end.parse().expect("an offset"));
         count += 1;
         if count == LINES_MIN {
-            // What it still says meanwhile is read to the end of the pipe.
+            // Drain the remaining output from the pipe.
             child.kill().expect("it runs until it is killed");
         }
     }

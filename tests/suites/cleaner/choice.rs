@@ -309,7 +309,7 @@ fn c03_r232_a_truncation_lowers_the_checkpoint() {
 #[test]
 fn c03_r325_truncated_while_it_is_cleaned() {
     let row = row("c03_r325");
-    // A cleaning takes this long; longer, should it have been over too soon.
+    // Duration of a compaction pass; increased if the pass finishes too early.
     for seconds in [0.1, 1.0, 10.0, 100.0] {
         let root = Root::cleaned(&[numbers(&row["segments"])], &[number(&row["checkpoint"])]);
         let log = root.log(0);

@@ -1,4 +1,4 @@
-//! Logs that real brokers wrote and cleaned: our cleaner makes the same of them, and so does the twin that judges it.
+//! The cleaner and its reference model must reproduce real brokers' compacted logs.
 //!
 //! Of each pair of cases the second is the first one after rounds of the broker's cleaner. Before the first round nothing
 //! else happened: all of the log must be the same. Between the later ones clients went on to write, and what they wrote is
@@ -77,7 +77,7 @@ fn clean(log: &Log, from: i64, to: i64, now_ms: i64) {
     assert_eq!(report.end_offset.0, to);
 }
 
-/// Batches as the twin has them: one with a codec may have been packed by another implementation of it.
+/// Batches as the reference model has them: one with a codec may have been packed by another implementation of it.
 fn left(batches: &[Parsed]) -> Vec<LeftBatch> {
     let left = |batch: &Parsed| LeftBatch {
         bytes: batch.bytes.clone(),
@@ -172,8 +172,8 @@ fn later_rounds_leave_what_a_broker_left() {
         for batches in [&mut found, &mut expected] {
             batches.retain(|batch| batch.header.base_offset < end);
         }
-        // The first of two rounds had newer records at hand, which the second one removed. What they replaced goes in the
-        // second round here, so that the markers behind it get their horizon in a third.
+        // The first of two rounds had newer records at hand, which the second one removed. What they replaced goes in
+        // the second round here, so that the markers after it get their horizon in a third.
         let last_horizon = rounds.last().map(|now_ms| now_ms + RETENTION);
         let mut late = 0;
         for (own, of_broker) in found.iter().zip(&mut expected) {

@@ -1,5 +1,5 @@
-//! A cleaning that is broken off by a crash, by a storage that fails, at each of its changes in turn. Of each group of
-//! segments the log has what it had or what the cleaner made of it; the next cleaning makes up for the rest.
+//! Injects a crash or I/O error at each storage operation of a compaction pass. Each segment group must be either
+//! unchanged or compacted, and the next pass finishes the rest.
 //!
 //! The normal run is bounded. A long one: `REDRIVE_SEEDS=500 REDRIVE_FIRST_SEED=100 cargo test --release -p redrive-tests
 //! --test cleaner crashes:: -- --nocapture`.
@@ -62,7 +62,7 @@ struct World {
 }
 
 impl World {
-    /// The same log for the same seed, all of it on the device.
+    /// The same log for the same seed, all of it durable.
     fn new(seed: u64) -> Self {
         let storage = CrashStorage::new(seed);
         storage.create_dir(Path::new("/d")).expect("a folder");
@@ -86,7 +86,7 @@ impl World {
         log.flush(log.log_end_offset()).expect("flushed");
         log.remove_deleted(writer.now_ms).expect("removed");
         if seed % 2 == 1 {
-            // Of a cleaning that failed, and could not remove what it had made.
+            // Leftovers of a failed pass that could not delete its output.
             place.put("00000000000000000001.log.cleaned", b"");
         }
         storage.sync_directory(&place.directory).expect("synced");
@@ -124,8 +124,8 @@ fn between(segments: &Bytes, start: i64, end: i64) -> Vec<u8> {
     inside.flat_map(|(_, bytes)| bytes.clone()).collect()
 }
 
-/// Whether each group is as it was or cleaned. Old segments behind the last batch of a cleaned group may have come back:
-/// a start that goes on with a replacement does not know that they were part of it.
+/// Whether each group is unchanged or compacted. Old segments after a compacted group's last batch may reappear,
+/// because swap recovery cannot tell that they belonged to it.
 fn check_groups(found: &Bytes, before: &Bytes, cleaned: &Bytes) -> Result<usize, String> {
     let mut count = 0;
     for (number, (start, new)) in cleaned.iter().enumerate() {
@@ -219,7 +219,7 @@ fn run(seed: u64, at: usize, fault: CrashFault, ending: Ending, whole: &Whole) -
     Ok(is_over)
 }
 
-/// A cleaning that nothing happened to.
+/// A pass without faults.
 struct Whole {
     changes: usize,
     cleaned: Bytes,

@@ -232,7 +232,7 @@ fn a_map_larger_than_the_machine() {
 
 const LOG: &str = "p1 a b; n c; n a; A1; n x | n b; n c; p2 d; n y | C2; n e; n d; p1 f; n -x | A1; n -y; p2 a; C2; n g | n g";
 
-/// Settings under which a cleaning has more than one group.
+/// Settings under which a compaction pass has more than one group.
 fn config() -> LogConfig {
     LogConfig { segment_bytes: 800, ..compacted() }
 }
@@ -245,7 +245,7 @@ fn open(storage: &CrashStorage, state: &LogState) -> Log {
     log
 }
 
-/// A log that is on the device, and can be cleaned.
+/// A log that is durable, and can be cleaned.
 fn prepared(seed: u64) -> (CrashStorage, Log) {
     let storage = CrashStorage::new(seed);
     storage.create_dir(Path::new("/log")).expect("a folder");
@@ -331,7 +331,7 @@ fn fc_64_the_device_is_full() {
     assert!(failed > 6, "{failed} of {changes}");
 }
 
-/// Lets the process or the machine die at each change of the storage that a cleaning makes.
+/// Lets the process or the machine die at each change of the storage that a compaction pass makes.
 fn check_crashes(prepare: impl Fn(&CrashStorage)) {
     let (left, expected, changes) = undisturbed();
     for at in 0..changes {
@@ -360,7 +360,7 @@ fn fc_65_a_crash_at_any_point() {
     check_crashes(|_| {});
 }
 
-/// To a start after a crash, a file called `.cleaned` says that the new segments behind it are not complete.
+/// To a start after a crash, a file called `.cleaned` says that the new segments after it are not complete.
 #[test]
 fn what_a_failed_cleaning_left_does_not_undo_a_later_one() {
     check_crashes(|storage| {

@@ -195,7 +195,7 @@ fn a_successor_may_lie_in_the_segment_that_is_written_to() {
             check(&outcome, shape.ids, &latest, &what);
         }
         dropped += before - offsets(&by_map.1, end).len();
-        // The successors are on the device before anything goes for them.
+        // Newer records must be durable before the records they supersede are deleted.
         let changes = by_map.0.operations().split_off(begun);
         let is_last = |path: &Path| path.ends_with(log_name(end.0));
         let synced = changes.iter().position(|it| matches!(it, Operation::SyncData(path) if is_last(path)));

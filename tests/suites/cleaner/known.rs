@@ -1,4 +1,4 @@
-//! Cleaning by known positions, held against cleaning by keys.
+//! Cleaning by known positions, checked against cleaning by keys.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;

@@ -226,7 +226,7 @@ pub(crate) fn aborted(log: &Log) -> Vec<Vec<i64>> {
 
 // ---- rows ----
 
-/// Carries out a row: as it stands, and with an unclean stop after each cleaning.
+/// Carries out a row: as it stands, and with an unclean shutdown after each cleaning.
 pub(crate) fn check(name: &str) {
     for (place, codec, restarts) in
         [(memory().0, Codec::None, false), (memory().0, Codec::None, true), (on_disk(), Codec::Zstd, true)]

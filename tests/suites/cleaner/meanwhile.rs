@@ -22,7 +22,7 @@ use redrive_tests::scale::scaled;
 
 const COMMITTED: Isolation = Isolation::ReadCommitted;
 
-/// A log of some MiB: whoever gives the pace is asked after each of them.
+/// A log of several MiB, because the throttle is called once per MiB.
 fn large(seed: u64) -> (Place, Log, Writer) {
     let mut writer = Writer::new(seed);
     let config =
@@ -140,7 +140,7 @@ fn appends_go_on() {
     }
 }
 
-/// A truncation in the middle of a cleaning, at each of the moments when the pace is asked for, and appends behind it.
+/// Truncates and appends during a pass, at each call of the throttle.
 #[test]
 fn a_truncation_ends_a_cleaning_and_nothing_is_lost() {
     let (mut cancelled, mut went_through) = (0, 0);
@@ -193,7 +193,8 @@ fn a_truncation_ends_a_cleaning_and_nothing_is_lost() {
     );
 }
 
-/// Between the look at a log and its cleaning it can be cut, and written anew: what is not replicated there replaces nothing.
+/// The log may be truncated and rewritten between selection and compaction. Unreplicated records must not supersede
+/// anything.
 #[test]
 fn a_range_from_before_a_truncation_is_not_cleaned() {
     let log = memory().0.open(&logs::compacted());
@@ -209,7 +210,7 @@ fn a_range_from_before_a_truncation_is_not_cleaned() {
     assert_eq!(logs::records(&log), [0, 1, 2]);
 }
 
-/// The same where the border of what was to be cleaned lies in the middle of a segment now, which has more behind it.
+/// The same, with the cleanable range now ending in the middle of a segment.
 #[test]
 fn a_range_that_ends_within_a_segment_is_not_cleaned() {
     let log = memory().0.open(&logs::compacted());
@@ -225,7 +226,7 @@ fn a_range_that_ends_within_a_segment_is_not_cleaned() {
     assert_eq!(logs::records(&log), [0, 1, 2, 3]);
 }
 
-/// Whoever gives the pace is also told of the second look, which reads as much again.
+/// The throttle also counts the second scan, which reads as many bytes again.
 #[test]
 fn the_check_before_a_replacement_keeps_the_pace() {
     let [unchecked, checked] = [false, true].map(|checks_all| {

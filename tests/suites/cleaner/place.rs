@@ -73,7 +73,7 @@ impl Root {
         root.reopened(&compacted(), checkpoints)
     }
 
-    /// After a clean stop, with another checkpoint of the cleaner.
+    /// After a clean shutdown, with another checkpoint of the cleaner.
     pub(crate) fn reopened(self, config: &LogConfig, checkpoints: &[i64]) -> Self {
         let Self { memory, path, root } = self;
         Arc::into_inner(root).expect("the only one").close(1).expect("closed");

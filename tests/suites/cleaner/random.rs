@@ -1,5 +1,5 @@
-//! The log cleaner against a twin that is a list of batches and the rules of Kafka's: random logs, random settings, several
-//! rounds. After each the log is what the twin says, and what no rule may change is unchanged.
+//! Compares the cleaner with a reference model of Kafka's rules on random logs and settings, checking the log and its
+//! invariants after each pass.
 //!
 //! The normal run is bounded. A long one: `REDRIVE_SEEDS=20000 REDRIVE_FIRST_SEED=1000 cargo test --release -p redrive-tests
 //! --test cleaner random:: -- --nocapture`.
@@ -23,7 +23,7 @@ fn setting(name: &str, default: u64) -> u64 {
     std::env::var(name).map_or(default, |text| text.parse().expect("a number"))
 }
 
-/// What is true of a log whoever cleans it.
+/// Invariants that any cleaner must preserve.
 struct Before {
     offsets: [i64; 4],
     epochs: Vec<Vec<i64>>,
@@ -99,7 +99,7 @@ impl Before {
         let from = LogState {
             log_start_offset: Some(log.log_start_offset()),
             high_watermark: Some(log.high_watermark()),
-            // Nobody expires, though the newest record or marker of a producer may be gone, and with it its time.
+            // No producer expires, even if its latest record or marker, and so its timestamp, was removed.
             now_ms: 0,
             ..state(false)
         };
@@ -114,7 +114,7 @@ impl Before {
         let rebuilt = producers(&rebuilt);
         for (id, known) in &self.producers {
             let is_found = match known.1 {
-                // Of what lies below the log start nobody has to know.
+                // State below the log start offset may be dropped.
                 Some((_, last)) => last >= self.offsets[0],
                 // A marker without its record says nothing of its epoch (a weakness of the format, Kafka's too).
                 None => batches.iter().rfind(|batch| batch.header.producer_id == *id).is_some_and(|batch| {

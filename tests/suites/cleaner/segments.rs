@@ -255,7 +255,7 @@ fn fc_54_a_batch_larger_than_the_limit_or_than_its_file() {
     });
 }
 
-/// Nobody needs the records of an aborted batch, but what is set aside for them goes by their number.
+/// An aborted batch's records are unused, but its record count still determines an allocation.
 #[test]
 fn an_aborted_batch_with_fewer_records_than_it_says() {
     let place = memory().0;
@@ -301,7 +301,8 @@ fn segments_whose_offsets_overlap_are_not_cleaned() {
     assert_eq!(records(&log), [0, 10, 5]);
 }
 
-/// No checksum covers the offset of a batch. What is out of place must not begin a segment, or all behind it is hard to find.
+/// The CRC does not cover the base offset. A misplaced batch must not start a segment, or later batches become hard
+/// to find.
 #[test]
 fn batches_whose_offsets_go_back_are_not_cleaned() {
     // Of the first, a middle and the last batch of a segment: a bit less, more, and more than a segment reaches.
@@ -310,7 +311,7 @@ fn batches_whose_offsets_go_back_are_not_cleaned() {
     }
 }
 
-// ---- what goes on meanwhile ----
+// ---- concurrent operations ----
 
 #[test]
 fn c03_r264_a_cleaning_that_is_broken_off() {

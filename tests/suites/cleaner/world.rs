@@ -243,7 +243,7 @@ pub(crate) fn aborted(log: &Log) -> Vec<AbortEntry> {
     fields.collect()
 }
 
-/// What the twin has to know.
+/// What the reference model has to know.
 pub(crate) fn cleaning(log: &Log, range: CleaningRange, now_ms: i64, keys_max: usize) -> Cleaning {
     let producers = log.producer_state();
     let last_records = producers.entries().map(|entry| {

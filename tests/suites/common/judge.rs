@@ -1,5 +1,4 @@
-//! What several suites of the engine's load share: log directories in memory and on disk, and the comparison of a
-//! loaded map with the slow twin's.
+//! Shared replay helpers: log directories in memory and on disk, and comparison with the reference model.
 #![allow(dead_code, reason = "each test binary uses its part of this file")]
 
 use std::collections::{BTreeMap, HashMap};
@@ -15,11 +14,11 @@ use redrive::replay::{
 use redrive_tests::logs::SegmentFile;
 use redrive_tests::naive::{self, NaiveEntry, NaiveMap, NaiveOptions};
 
-/// Where roots lie in memory.
+/// Location of in-memory log directories.
 pub(crate) const ROOT: &str = "/logs";
 /// The partition that single-partition tests use.
 pub(crate) const PARTITION: &str = "__transaction_state-0";
-/// A file that marks a clean stop.
+/// A file that marks a clean shutdown.
 pub(crate) const CLEAN_SHUTDOWN: (&str, &[u8]) =
     (".kafka_cleanshutdown", b"{\"version\":0,\"brokerEpoch\":7}");
 
@@ -47,7 +46,7 @@ impl Root {
         self
     }
 
-    /// Adds the mark of a clean stop.
+    /// Adds the mark of a clean shutdown.
     pub(crate) fn clean(self) -> Self {
         self.file(CLEAN_SHUTDOWN.0, CLEAN_SHUTDOWN.1)
     }
@@ -76,7 +75,7 @@ impl Root {
         storage
     }
 
-    /// On disk, in a folder that exists.
+    /// On disk, in a directory that exists.
     pub(crate) fn on_disk(&self, folder: &Path) {
         for (name, bytes) in &self.0 {
             let path = folder.join(name);
@@ -125,7 +124,7 @@ pub(crate) fn run_one(replay: &Replay) -> Arc<PartitionOutcome> {
     only(&replay.run().expect("a load")).clone()
 }
 
-/// An entry in the twin's words.
+/// Converts an entry to the reference model's form.
 pub(crate) fn as_naive(entry: &TransactionEntry) -> NaiveEntry {
     let view = entry.view().expect("a loaded value decodes");
     let fields = view.fields();
@@ -155,7 +154,7 @@ pub(crate) fn as_naive(entry: &TransactionEntry) -> NaiveEntry {
     }
 }
 
-/// A whole map in the twin's words.
+/// Converts a map to the reference model's form.
 pub(crate) fn entries(map: &PartitionMap) -> HashMap<String, NaiveEntry> {
     let entries: HashMap<_, _> = map
         .iter()
@@ -183,7 +182,7 @@ pub(crate) fn assert_same_entries(
     panic!("{what}: surplus ids {surplus:?}");
 }
 
-/// Fails unless the counts of a whole log are the twin's.
+/// Fails unless the counts of a whole log are the reference model's.
 #[track_caller]
 pub(crate) fn assert_same_counts(stats: &PartitionStats, twin: &NaiveMap, what: &str) {
     assert_eq!(stats.segments as u64, twin.segments, "{what}: segments");
@@ -201,7 +200,7 @@ pub(crate) fn assert_same_counts(stats: &PartitionStats, twin: &NaiveMap, what: 
     assert_eq!(states, twin.entries.len() as u64, "{what}: ids by state");
 }
 
-/// A folder for the twin, which reads real files only.
+/// A directory for the reference model, which reads real files only.
 #[derive(Debug)]
 pub(crate) struct TwinFolder(tempfile::TempDir);
 
@@ -214,7 +213,7 @@ impl TwinFolder {
         self.0.path().join(PARTITION)
     }
 
-    /// What the twin makes of these segments; with `readable_prefix` as far as it can read.
+    /// What the reference model makes of these segments; with `readable_prefix` as far as it can read.
     pub(crate) fn load(
         &self,
         segments: &[SegmentFile],

@@ -76,13 +76,13 @@ pub(crate) fn singles(offsets: std::ops::Range<i64>) -> Vec<(i64, i64)> {
     offsets.map(|offset| (offset, offset)).collect()
 }
 
-/// After a clean stop, or another one.
+/// After a clean or unclean shutdown.
 pub(crate) fn state(clean_shutdown: bool) -> LogState {
     LogState { clean_shutdown, now_ms: NOW, ..LogState::default() }
 }
 
 impl Place {
-    /// A folder of another storage.
+    /// A directory of another storage.
     pub(crate) fn on(storage: Arc<dyn Storage>, directory: impl Into<PathBuf>) -> Self {
         Self { storage, directory: directory.into(), _temporary: None }
     }
@@ -104,7 +104,7 @@ impl Place {
         self.open_as(config, &state(false))
     }
 
-    /// Names in the partition's folder, sorted.
+    /// Names in the partition's directory, sorted.
     pub(crate) fn names(&self) -> Vec<String> {
         let list = self.storage.list(&self.directory).expect("a folder");
         let mut names: Vec<_> = list.into_iter().map(|e| e.name.into_string().expect("ASCII")).collect();
@@ -151,7 +151,7 @@ impl Place {
         self.put(name, &bytes);
     }
 
-    /// Every file of the folder, by name.
+    /// Every file of the directory, by name.
     pub(crate) fn files(&self) -> std::collections::BTreeMap<String, Vec<u8>> {
         self.names().into_iter().map(|name| (name.clone(), self.file(&name))).collect()
     }
@@ -296,7 +296,7 @@ pub(crate) fn producers(log: &Log) -> Vec<redrive::producer_state::ProducerEntry
     entries
 }
 
-/// Offsets of the producer snapshots in the folder.
+/// Offsets of the producer snapshots in the directory.
 pub(crate) fn snapshots(place: &Place) -> Vec<i64> {
     place.with_suffix(".snapshot").iter().map(|name| name[..20].parse().expect("an offset")).collect()
 }

@@ -1,10 +1,10 @@
 //! Transactions that real brokers had decided and not completed. A coordinator of ours takes them over, and comes to what the
 //! brokers came to after their restart.
 //!
-//! All that the corpus has of that is compared, but for what cannot be the same: times, the order in which the last records of
-//! transactions were written, and markers behind the first one of a transaction, with the epoch of their coordinator. The brokers
-//! loaded each partition twice, under an old epoch first, in which they sent some markers once more, and took topics without a
-//! leader for deleted.
+//! All that the corpus has of that is compared, but for what cannot be the same: times, the order in which the last
+//! records of transactions were written, and markers after the first one of a transaction, with the epoch of their
+//! coordinator. The brokers loaded each partition twice, under an old epoch first, in which they sent some markers
+//! once more, and took topics without a leader for deleted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZero;
@@ -380,7 +380,7 @@ fn markers_wait_for_a_leader_where_a_broker_skipped_them() {
     assert!(hanging.is_superset(&ongoing) && hanging.len() > ongoing.len() + 10, "{hanging:?}");
 }
 
-/// Transactions of two-phase commit have no time-out: they wait for their clients.
+/// Transactions of two-phase commit have no timeout: they wait for their clients.
 #[test]
 fn transactions_in_two_phase_commit_wait_for_their_clients() {
     let case = corpus::case("txn-state-2pc");

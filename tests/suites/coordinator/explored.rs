@@ -116,7 +116,7 @@ enum Client {
     Ending(ProducerIdAndEpoch, usize, bool),
 }
 
-/// What is known of a transaction by whoever began it.
+/// The client's view of a transaction.
 #[derive(Clone, Debug, Default)]
 struct Known {
     partitions: Vec<i32>,
@@ -393,7 +393,7 @@ impl World {
             .is_ok()
     }
 
-    /// Everybody can be reached, and nobody dies any more: all comes to its end.
+    /// Stops injecting failures and runs to completion.
     fn settle(&mut self) -> Result<(), Broken> {
         self.clock.advance(70_000);
         for _ in 0..60 {

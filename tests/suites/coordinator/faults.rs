@@ -381,7 +381,7 @@ struct Stop {
 impl Stop {
     fn tell(&self, what: String) {
         self.told.lock().expect("no panic").send(what).expect("somebody listens");
-        // Once nobody is there any more to say so, it always may.
+        // Always allowed once there is no one left to confirm it.
         let _ = self.go_on.lock().expect("no panic").recv();
     }
 }
@@ -516,7 +516,7 @@ fn a_last_record_that_is_refused_is_written_later() {
     assert!(broker.cluster.requests().is_empty(), "its marker is written");
 }
 
-/// Whoever looks for the coordinator again would be sent back here.
+/// FindCoordinator would send the client back here.
 #[test]
 fn a_log_that_fails_while_it_is_served() {
     let mut broker = Broker::new(1);

@@ -58,7 +58,7 @@ fn c02_h01_the_client_is_answered_at_the_decision_and_its_id_is_free_soon() {
     assert!(answer.try_recv().expect("an answer").is_ok());
 }
 
-/// A decision, and behind it the end of its transaction: who has read the first part only would carry it out once more.
+/// A decision followed by its completion. A partial load would send the markers again.
 fn ended() -> Broker {
     let broker = Broker::idle(1, |services| services);
     for (state, partitions) in [(Ongoing, &[1][..]), (PrepareCommit, &[1]), (CompleteCommit, &[])] {
@@ -183,7 +183,7 @@ fn c02_h06_a_partition_without_a_leader_is_not_a_deleted_one() {
     assert!(broker.cluster.requests().is_empty());
 }
 
-/// Fence and abort are one step: whatever the old client asks meanwhile comes before both or after both.
+/// Fence and abort are atomic: a concurrent request from the old client comes before both or after both.
 #[test]
 fn c02_h07_nothing_comes_between_a_fence_and_its_abort() {
     for committed in [true, false] {
@@ -213,7 +213,7 @@ fn c02_h08_who_is_told_to_be_outdated_finds_out() {
     let ids = [0, 1].map(|partition| broker.id(partition));
     decide_together(&broker, &ids);
     let request = broker.cluster.request();
-    // It is outdated: it resigns, and answers whoever waits.
+    // The stale coordinator resigns and answers the waiting requests.
     let waiting = broker.init("another");
     broker.cluster.own(Ownership::Superseded);
     request.answer(|_| 52);
@@ -342,7 +342,7 @@ fn c02_h11_tombstones_belong_to_the_epoch_that_wrote_them() {
     assert_eq!((broker.state(&id), broker.records(&id).last()), (None, Some(&(2, None))));
 }
 
-/// One transaction gets an answer that makes no sense, and the client of another one panics: nobody else notices.
+/// An invalid response for one transaction and a panic in another's callback do not affect the rest.
 #[test]
 fn c02_h12_a_fault_stays_with_its_transaction() {
     let broker = Broker::new(1);
@@ -402,7 +402,7 @@ fn c02_h15_damage_is_noticed_wherever_it_is() {
     let (mut start, mut damaged) = (0, 0);
     for batch in broker.batches(0) {
         let end = start + batch.bytes.len();
-        // The checksum lies at 17, and covers what is behind it.
+        // The CRC is at byte 17 and covers the bytes after it.
         for (at, byte) in whole.iter().enumerate().take(end).skip(start + 17) {
             write(at, byte ^ 1 << (at % 8));
             broker.coordinator.become_leader(broker.election(0, damaged)).expect("a partition");

@@ -66,7 +66,7 @@ fn all_learn_that_their_partition_is_served() {
         Poll::Ready(answer) => is_it(answer),
         Poll::Pending => panic!("it is served"),
     }
-    // Nobody waits for what is served.
+    // Requests for a served partition are not held.
     is_it(hold(&world, 0).wait());
     hold(&world, 0).on_answer(move |answer| assert!(answer.is_ok()));
     let windows = world.manager.windows();
@@ -116,7 +116,7 @@ fn nobody_waits_too_long() {
     let polled = hold(&world, 0);
     world.manager.answer_overdue(NOW + 19);
     assert_eq!((told(&polled, NOW + 19), called.try_recv().is_err()), (None, true));
-    // Who looks by himself needs nobody else.
+    // A request that is polled needs no other thread.
     assert_eq!((told(&polled, NOW + 20), world.manager.held()), (later, 1));
     world.manager.answer_overdue(NOW + 20);
     assert_eq!((called.try_recv().ok(), world.manager.held()), (later, 0));
@@ -345,7 +345,7 @@ fn a_log_that_was_opened_again_is_loaded_in_the_same_epoch() {
     world.write(0, Ongoing, &[1]);
     let old = world.load(0, 0);
     world.logs[0].close().expect("a log that is open");
-    // With a log that takes nothing more nobody is served, and time does not help.
+    // A log that rejects writes cannot be served, and waiting does not help.
     assert!(matches!(world.take_up(0, 1).run(), Err(Error::Closed { .. })));
     assert!(world.manager.next_load(i64::MAX).is_none());
     world.open_again(0);

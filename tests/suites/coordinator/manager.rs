@@ -40,7 +40,7 @@ fn c02_t003_served_and_loading_again() {
     let old = world.load(0, 3);
     let _load = world.take_up(0, 4);
     assert_eq!(world.error(0), Some(CoordinatorError::CoordinatorLoadInProgress));
-    // Whoever still has it gets nothing any more.
+    // A stale handle rejects further requests.
     assert_eq!(old.describe(world.id(0).as_bytes()), Err(CoordinatorError::NotCoordinator));
 }
 
@@ -339,7 +339,7 @@ fn fc_09_elected_again_when_the_log_is_another() {
     assert!(world.manager.windows().open.is_empty());
 }
 
-/// Tells that it was asked, and has nothing before it is told to go on. The shard that asks is locked meanwhile.
+/// Signals the call, then blocks until released. The calling shard stays locked.
 struct Slow(Sender<()>, Mutex<Receiver<()>>);
 
 impl ProducerIds for Slow {
@@ -479,7 +479,7 @@ fn what_others_left_is_found_when_the_partition_that_was_waited_for_goes() {
     let world = World::new();
     world.write(0, PrepareCommit, &[1]);
     let load = world.take_up(0, 0);
-    // Clients wait for this one, so nobody looks for what is left in the other.
+    // Clients are waiting for this partition, so the other's remaining work is deferred.
     assert!(world.elect(1, 0));
     let shard = load.run().expect("a load").expect("it is served");
     world.manager.resign(1, Some(1));

@@ -123,7 +123,7 @@ fn c02_t245_markers_wait_for_a_leader_as_long_as_it_takes() {
     assert_eq!(broker.state(&id), Some(CompleteCommit));
 }
 
-/// A request is under way; behind it markers of two partitions of the transaction log wait for the same broker.
+/// One request is in flight, and markers from two shards are queued for the same broker.
 fn waiting() -> (Broker, [String; 2], Request) {
     let broker = Broker::new(3);
     let _ = broker.decide(&broker.id(2), &[7]);

@@ -195,7 +195,7 @@ fn c02_h02_a_record_that_is_replicated_late_counts() {
     assert_eq!(broker.state("a"), Some(PrepareCommit));
     broker.cluster.request().written();
     broker.poll();
-    // Nobody was told of the new epoch but who asks again.
+    // Only a client that retries learns the new epoch.
     let again = broker.end("a", producer, true, V2);
     assert_eq!(again.try_recv(), Ok(Ok(ProducerIdAndEpoch { producer_epoch: 1, ..producer })));
     assert!(answer.try_recv().is_err() && answer_to_end.try_recv().is_err(), "one answer each");
@@ -227,7 +227,7 @@ fn c02_h13_a_record_that_is_cut_off_never_was() {
     drop(ask_in_vain(&broker, producer, || broker.add("a", producer, &[2], V2)));
     cut();
     assert_eq!(*broker.transaction("a").expect("it is known").partitions(), orders(&[1]));
-    // The other outcome is still possible, and gets the epoch that nobody has heard of.
+    // The other outcome is still possible, and uses the epoch that no client has seen.
     let answer = broker.end("a", producer, false, V2);
     broker.poll();
     assert_eq!(answer.try_recv(), Ok(Ok(ProducerIdAndEpoch { producer_epoch: 1, ..producer })));
@@ -291,7 +291,7 @@ fn c02_h04_an_answer_from_a_record_that_may_be_lost_waits_no_longer_than_others(
 
 // ---- threads ----
 
-/// Asks until there is an answer that is not to ask again. If nobody answers any more, that shows.
+/// Retries until the response is final. Fails if responses stop.
 fn insist(mut ask: impl FnMut() -> Receiver<Answer>) -> ProducerIdAndEpoch {
     loop {
         match ask().recv_timeout(Duration::from_secs(100)).expect("somebody answers") {

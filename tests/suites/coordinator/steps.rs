@@ -1,7 +1,7 @@
 //! Runs steps of `fixtures/cases/coordinator.json` on the states of one transactional id, as a coordinator would that has a
 //! log, leaders of partitions and a clock.
 //!
-//! Records are read by the slow twin, and those that a run begins with are written by the writer of test logs.
+//! Records are read by the reference model, and those that a run begins with are written by the writer of test logs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZero;
@@ -24,7 +24,7 @@ const OFFSETS_PARTITIONS: NonZero<u32> = NonZero::new(50).unwrap();
 /// What an operation gives the client.
 type Answer = Result<ProducerIdAndEpoch, CoordinatorError>;
 
-/// A record on its way into the log.
+/// A record that is being appended.
 enum InFlight {
     Transit(TransitMetadata),
     Tombstone(Expiry),

@@ -83,7 +83,7 @@ fn c02_t152_one_transition_at_a_time() {
     let (pending, to) = (TransactionState::CompleteCommit, TransactionState::CompleteCommit);
     assert_eq!(transaction.begin_completion(NOW).err(), Some(IllegalTransition::Pending { pending, to }));
     assert_eq!(transaction, before);
-    // An idle id whose record is on its way is not forgotten.
+    // An idle id whose record is in flight is not forgotten.
     let mut transaction = loaded(json!({ "state": "Empty" }));
     let _transit = adding(&mut transaction, 0);
     let before = transaction.clone();
@@ -372,7 +372,7 @@ fn c02_t196_every_state_comes_back() {
             assert_eq!(transaction.partitions().topics().count(), count);
         }
     }
-    // Names that Kafka does not allow are written the long way, and those that no record can hold not at all.
+    // Names that Kafka forbids take the slow path; names too long for a record are rejected.
     for length in [249, 250, 32_767, 32_768] {
         let partitions: PartitionSet = [("t".repeat(length), 0)].into_iter().collect();
         let mut transaction = loaded(json!({ "state": "Empty" }));

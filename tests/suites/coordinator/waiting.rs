@@ -68,7 +68,7 @@ const RIGHT: Hold = |gate| {
     (!*is_served).then(|| gate.room.hold(0, 0))
 };
 
-/// One whose request waits too long meanwhile, or who goes, beside one who stays until he is answered.
+/// One request times out or is cancelled while another waits for its response.
 fn run(hold: Hold, goes: bool) {
     loom::model(move || {
         let gate = Arc::new(Gate { is_served: Mutex::default(), room: HoldQueue::new(1, 2) });

@@ -29,7 +29,7 @@ const EPOCHS_HIGH_MIN: i16 = 32765;
 /// States that a short run explores.
 const QUICK_WORLDS: usize = 20_000;
 
-/// A mistake of whoever uses the transaction, which one of the rules has to find.
+/// A planted bug in the state machine's caller, which an invariant must catch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Bug {
     /// Markers are sent before the decision is acknowledged.
@@ -38,9 +38,9 @@ enum Bug {
     LostRecord,
     /// The client gets the producer that is stored, not the answer.
     StoredProducer,
-    /// Nobody tells the transaction that an append has failed.
+    /// A failed append is not reported to the state machine.
     ForgottenFailure,
-    /// Partitions are added for whoever has the id, not for the client that asks.
+    /// Partitions are added for the id's current producer instead of the requester.
     AnyProducer,
     /// A record is acknowledged twice.
     Twice,
@@ -57,7 +57,7 @@ enum Broken {
     Fenced,
     /// A client got the epoch that is left for the coordinator.
     LastEpoch,
-    /// Something is pending, and nothing is under way.
+    /// Something is pending, and nothing is in flight.
     Pending,
     /// A state followed that must not, or a fault of the coordinator came up.
     Transition,
@@ -83,7 +83,7 @@ struct World {
     transaction: Option<Transaction>,
     completion: Option<Completion>,
     flight: Option<Flight>,
-    /// The newest acknowledged record, and those behind it that may or may not be there for the next coordinator.
+    /// The newest acknowledged record, and those after it that may or may not be there for the next coordinator.
     log: Vec<Option<Transaction>>,
     next_producer_id: i64,
     /// What is known of the last transaction outside: committed or aborted.

@@ -40,7 +40,7 @@ fn done(appended: &Appended) -> Option<bool> {
     appended.ticket.status().map(|status| status.is_ok())
 }
 
-/// How often a file was brought to the device.
+/// The number of syncs of a file.
 fn syncs(storage: &MemoryStorage, suffix: &str) -> usize {
     let is_sync = |operation: &Operation| match operation {
         Operation::SyncData(path) => path.to_string_lossy().ends_with(suffix),
@@ -367,7 +367,7 @@ fn a_sync_that_fails_ends_all_tickets_and_the_next_start_writes_everything_again
     }
 }
 
-/// On the device after a power loss, whatever is lost.
+/// The durable content after a power loss.
 fn after_power_losses(storage: &CrashStorage, look: impl Fn(Log, LogRecovery)) {
     for seed in 0..64 {
         storage.power_loss(seed);
@@ -482,7 +482,7 @@ fn errors_say_what_the_system_said() {
         assert_eq!((source.kind(), path.extension().is_some()), (kind, true));
         assert_eq!(bounds(&log), [(0, 0)]);
     }
-    // A folder that vanishes under an open log.
+    // A directory that vanishes under an open log.
     let place = crate::log_place::on_disk();
     let log = place.open(&config());
     log.set_durability(Durability::EachAppend, None).expect("set");
@@ -581,7 +581,7 @@ fn fc_89_names_reach_the_device() {
         assert_eq!(bounds(&log), [(0, 0), (1, 1)]);
         assert_eq!(log.segment_base_offsets(), [Offset(0), Offset(1)]);
     });
-    // Without the sync of the folder it need not be.
+    // Without the sync of the directory it need not be.
     let storage = crashing();
     let log = open(&storage, &state(true)).0;
     storage.sabotage(Sabotage::NoDirectorySync);
@@ -611,8 +611,8 @@ fn partition() -> TopicPartition {
     TopicPartition::new("t", 0)
 }
 
-/// (a) and (d): a crash in the middle of a start, wherever it is, makes the next start an unclean one; nothing is taken
-/// for being on the device that need not be.
+/// (a), (d): after a crash at any point of startup, the next startup is unclean and assumes no unsynced data is
+/// durable.
 #[test]
 fn fc_76_over_a_crash_at_every_change_of_a_start() {
     for (is_clean, is_power_loss) in [(true, true), (true, false), (false, true), (false, false)] {
@@ -649,8 +649,8 @@ fn fc_76_over_a_crash_at_every_change_of_a_start() {
     }
 }
 
-/// (b): a start that fails before a directory was recovered leaves no sign of a clean stop. (c): a recovery point above
-/// the end counts as the end.
+/// (b): a start that fails before a directory was recovered leaves no sign of a clean shutdown. (c): a recovery point
+/// above the end counts as the end.
 #[test]
 fn fc_76_over_a_start_that_fails() {
     let storage = crashing();
@@ -690,7 +690,7 @@ fn fc_78_over_a_crash() {
         storage.power_loss(seed);
         let (log, recovery) = open(&storage, &state(false));
         assert_eq!(producers(&log), before, "{seed}: {:?}", recovery.producers);
-        // A recovery point never moves past a snapshot that is not on the device.
+        // A recovery point never moves past a snapshot that is not durable.
         log.flush(Offset(6)).expect("flushed");
         assert_eq!(log.recovery_point(), Offset(6));
     }

@@ -1,5 +1,5 @@
-//! The example `failover`: three processes that copy each other's logs, one of which is killed or stopped in the middle of a
-//! commit. What lies in their directories afterwards is held against what the clients were told, without the engine.
+//! Runs the `failover` example: three replicating processes, one of which is killed or paused during a commit. Their
+//! directories are checked against the clients' results without using the engine.
 //!
 //! The normal run has one seed. A long one: `REDRIVE_FAILOVERS=50 cargo test -p redrive-tests --test crash failover::`.
 
@@ -75,7 +75,7 @@ enum Wrong {
     Unfinished,
     /// A transaction is visible, but not once in each partition.
     Half,
-    /// One is visible that was aborted, or that nobody had.
+    /// An aborted or unknown transaction is visible.
     Unwanted,
 }
 
@@ -189,7 +189,7 @@ fn a_coordinator_that_stood_still_is_fenced() {
     for seed in seeds() {
         let said = check("paused", seed);
         assert!(said.contains("TRANSACTION_COORDINATOR_FENCED"), "{said}");
-        // That record is nobody's transaction: were it visible, the check would say so.
+        // The record belongs to no transaction, so the check would fail if it were visible.
         assert!(said.contains("which nobody copies: REQUEST_TIMED_OUT"), "{said}");
         assert!(said.contains("broker 0 cuts orders-0"), "{said}");
     }

@@ -1,5 +1,5 @@
-//! `redrive recover`: real directories after an unclean stop, against what a broker's start made of them; dry runs,
-//! which change nothing and say the same; a recovery that is killed.
+//! `redrive recover`: real directories after an unclean shutdown, against what a broker's start made of them; dry
+//! runs, which change nothing and say the same; a recovery that is killed.
 
 use std::collections::BTreeMap;
 use std::env;
@@ -84,7 +84,7 @@ fn json(run: &Run) -> Value {
     serde_json::from_str(&run.out).unwrap_or_else(|error| panic!("{error}: {run:?}"))
 }
 
-/// Every file below a folder, by its path from there, with its bytes.
+/// Every file below a directory, by its path from there, with its bytes.
 fn files(folder: &Path) -> BTreeMap<String, Vec<u8>> {
     fn walk(root: &Path, folder: &Path, found: &mut BTreeMap<String, Vec<u8>>) {
         for entry in fs::read_dir(folder).expect("a readable folder") {
@@ -106,7 +106,7 @@ fn files(folder: &Path) -> BTreeMap<String, Vec<u8>> {
     found
 }
 
-/// When each file and folder was changed last.
+/// When each file and directory was changed last.
 fn times(folder: &Path) -> BTreeMap<PathBuf, SystemTime> {
     let mut found = BTreeMap::new();
     let modified = |path: &Path| fs::metadata(path).and_then(|file| file.modified()).expect("a time");
@@ -269,7 +269,7 @@ fn a_cut_is_told_with_its_place() {
     assert_eq!(Value::from(lines), report["partitions"]);
 }
 
-/// The `.log` files of a folder, by base offset.
+/// The `.log` files of a directory, by base offset.
 fn logs(folder: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(folder).expect("a readable folder");
     let mut paths: Vec<_> = entries.map(|entry| entry.expect("a readable folder").path()).collect();
@@ -282,7 +282,7 @@ fn base_offset(path: &Path) -> i64 {
     path.file_stem().and_then(|stem| stem.to_str()).and_then(|stem| stem.parse().ok()).expect("an offset")
 }
 
-/// Behind a cut nothing stays; the same damage after a clean stop is not looked for.
+/// Everything after a truncation is deleted. After a clean shutdown the same corruption is not scanned for.
 #[test]
 fn segments_behind_a_cut_are_dropped() {
     let _no_fork = no_fork();
@@ -435,7 +435,7 @@ fn torn_log(root: &Path) -> PathBuf {
     longest.expect("a log")
 }
 
-/// The interval of index entries is that of the broker's settings: offline nobody knows it.
+/// The index interval is a broker setting, which is unknown offline.
 #[test]
 fn index_settings_are_taken() {
     let _no_fork = no_fork();

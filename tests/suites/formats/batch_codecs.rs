@@ -54,7 +54,7 @@ fn every_codec_comes_back() {
                 records.map(|record| record.expect("a record").value.expect("a value")).collect();
             assert!(read.iter().eq(values.iter()), "{compression}");
 
-            // The slow twin reads the same.
+            // The reference model reads the same.
             let twin = naive::next_batch(&bytes, bytes.len() as u64).expect("valid").expect("a batch");
             let payload = twin.decompress(64 << 20).expect("decompressed");
             let twin_read: Vec<_> =

@@ -208,7 +208,7 @@ fn invalid_batches_are_refused() {
             for (count, outcome) in counts.iter().zip(&expected) {
                 assert!(outcome.ends_with(count), "{what}, Kafka {kafka:?}");
             }
-            // What Kafka neither reads nor reaches is refused, not passed over.
+            // What Kafka neither reads nor reaches is refused, not skipped.
             let is_whole = batches.iter().all(Result::is_ok) && end.is_none();
             assert_eq!(
                 is_whole,
@@ -289,7 +289,7 @@ fn legacy_messages_are_read() {
         });
         assert_eq!(read, *decoded, "{}", name(vector));
 
-        // No batch of magic 2, and every changed byte behind the CRC is noticed.
+        // No batch of magic 2, and every changed byte after the CRC is noticed.
         assert!(matches!(BatchFrame::parse(&bytes), Err(FrameFault::Magic { magic: 0 | 1 })));
         for at in 17..bytes.len() {
             let mut changed = bytes.clone();
@@ -306,7 +306,7 @@ fn crc32c_of_known_bytes() {
     for vector in vectors::list("crc32c") {
         let data = vectors::bytes(vector, "data_hex").expect("hex");
         let expected = vector["crc"].as_u64().expect("a checksum") as u32;
-        // A batch's CRC begins at its attributes: give the bytes behind a header and take the header out again.
+        // A batch's CRC begins at its attributes: give the bytes after a header and take the header out again.
         let header_only = BatchBuilder::new(Offset(0)).build().expect("built");
         let mut batch = [&header_only[..], &data].concat();
         let length = (batch.len() - LOG_OVERHEAD) as i32;

@@ -32,7 +32,7 @@ fn dump(path: &Path, options: &[&str]) -> Answer {
     Answer { status, out: text(out), err: text(err) }
 }
 
-/// A file of a partition, with the folder of its answers by Kafka's tool.
+/// A file of a partition, with the directory of its answers by Kafka's tool.
 struct Dumped {
     path: PathBuf,
     /// Log directory as this test and as Kafka's tool saw it.

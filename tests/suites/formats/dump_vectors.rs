@@ -398,7 +398,7 @@ fn damaged_files_of_every_kind_never_panic() {
             dump_in_every_way(&place);
             dumps += 2;
         }
-        // What follows in the same folder is compared with the file as it was.
+        // What follows in the same directory is compared with the file as it was.
         fs::write(&place, &bytes).unwrap();
     }
     assert!(dumps > scaled(400, 2000), "{dumps} damaged files dumped");

@@ -1,4 +1,4 @@
-//! The slow twin against the logs of real brokers, and the corpus against its own checksums.
+//! The reference model against the logs of real brokers, and the corpus against its own checksums.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

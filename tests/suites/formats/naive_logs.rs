@@ -1,4 +1,4 @@
-//! The slow twin on random logs: what was written comes back, and nothing else.
+//! The reference model on random logs: what was written comes back, and nothing else.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

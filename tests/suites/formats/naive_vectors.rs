@@ -1,4 +1,4 @@
-//! The slow twin and the writer of test logs against bytes whose meaning Kafka's own classes established.
+//! The reference model and the writer of test logs against bytes whose meaning Kafka's own classes established.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -286,7 +286,7 @@ fn values_are_read_and_written() {
         let partitions = topics.is_some().then(|| partitions.collect::<BTreeMap<_, _>>());
         assert_eq!(entry.partitions, partitions, "{}", vector["name"]);
 
-        // Kafka's own form of the same value: tags in order, those of default value left out, nothing behind.
+        // Kafka's own form of the same value: tags in order, those of default value left out, nothing after.
         let mut tags = vec![
             (0, entry.previous_producer_id.to_be_bytes().to_vec(), entry.previous_producer_id == -1),
             (1, entry.next_producer_id.to_be_bytes().to_vec(), entry.next_producer_id == -1),

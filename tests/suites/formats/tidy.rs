@@ -185,7 +185,7 @@ fn no_path_of_a_machine() {
     }
 }
 
-/// Cargo looks for tests in another folder, and a module that is not declared is not even compiled.
+/// Cargo looks for tests in another directory, and a module that is not declared is not even compiled.
 #[test]
 fn every_suite_is_declared() {
     let folder = root().join("tests");

@@ -139,7 +139,7 @@ fn a_held_directory_is_read_by_position_and_said_to_move() {
         let loaded = replay(&[folder.path()]).io(io).run().expect("a load");
         assert_eq!((loaded.io, loaded.is_moving, ids(&loaded).len()), (used, true, 2));
     }
-    // A partition's folder by itself is held with its root.
+    // A partition's directory by itself is held with its root.
     let loaded = replay(&[&folder.path().join(PARTITION)]).run().expect("a load");
     assert_eq!((loaded.io, loaded.is_moving), (IoUsed::Pread, true));
     match replay(&[folder.path()]).io(IoChoice::Mmap).run() {
@@ -213,13 +213,13 @@ fn what_is_no_log_directory() {
     let error = open(folder.path());
     assert!(matches!(error, Error::NotALogDirectory { .. }), "{error}");
     assert!(error.to_string().contains(&folder.path().display().to_string()));
-    // A partition's folder by itself is one, and so is an empty root of a broker.
+    // A partition's directory by itself is one, and so is an empty root of a broker.
     Root::of(&log(&["a"])).on_disk(folder.path());
     assert_eq!(ids(&replay(&[&folder.path().join(PARTITION)]).run().expect("a load")), ["a"]);
 }
 
-/// Links that lead to regular files of the same root are read. A segment's name that leads elsewhere, to a pipe or to a
-/// folder belongs to the log, which is not complete without it; none of them is waited for.
+/// Links that lead to regular files of the same root are read. A segment's name that leads elsewhere, to a pipe or to
+/// a directory belongs to the log, which is not complete without it; none of them is waited for.
 #[test]
 fn links_and_pipes() {
     let (folder, outside) = (tempfile::tempdir().expect("a folder"), tempfile::tempdir().expect("a folder"));
@@ -230,7 +230,7 @@ fn links_and_pipes() {
     let partition = root.join(PARTITION);
     fs::write(root.join("elsewhere"), batch(1, "inside")).expect("written");
     symlink(root.join("elsewhere"), partition.join(name(1))).expect("a link");
-    // Names without records in them are told and passed over.
+    // Files that hold no records are reported and skipped.
     symlink(outside.path(), partition.join("00000000000000000001.index")).expect("a link");
     symlink(outside.path(), root.join("lost+found")).expect("a link");
     fs::write(outside.path().join("points"), "0\n1\n__transaction_state 0 99\n").expect("written");
@@ -265,7 +265,7 @@ fn links_and_pipes() {
         assert!(matches!(error, Error::NotRead { .. } | Error::Io { .. }), "{what}: {error}");
         fs::remove_file(&bad).or_else(|_| fs::remove_dir(&bad)).expect("removed");
     }
-    // A link in place of a partition's folder.
+    // A link in place of a partition's directory.
     Root::default().partition("__transaction_state-9", &log(&["z"])).on_disk(outside.path());
     symlink(outside.path().join("__transaction_state-9"), root.join("__transaction_state-9"))
         .expect("a link");

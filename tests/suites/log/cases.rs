@@ -457,7 +457,7 @@ fn c03_r067_a_preallocated_segment_is_cut_when_it_is_full() {
         assert_eq!(log.size(), used);
         fill(&log, 1);
         drop(log);
-        // The zeros behind the last batch are no batches.
+        // The zeros after the last batch are no batches.
         let (log, report) = place.open_unclean(&config);
         assert_eq!(log.log_end_offset(), Offset(3), "{report:?}");
         assert_eq!(bounds(&log), [(0, 0), (1, 1), (2, 2)]);

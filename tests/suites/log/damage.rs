@@ -20,7 +20,8 @@ fn check_lookups(log: &Log, end: i64, why: &str) {
     }
 }
 
-/// Three batches of a producer; the files after an unclean stop before the third, and the bytes of the log with it.
+/// Three batches of a producer; the files after an unclean shutdown before the third, and the bytes of the log with
+/// it.
 fn three_batches(place: &Place) -> (Vec<u8>, usize) {
     let log = place.open(&every_batch());
     (0..2).for_each(|at| {
@@ -164,7 +165,8 @@ fn fc_72_index_entries_that_are_wrong() {
                 assert!(!report.lost_records(), "{why}");
                 log.close().expect("closed");
                 drop(log);
-                // After a clean stop another index is used in its place, and the file stays for `verify` to tell of.
+                // After a clean shutdown another index is used in its place, and the file stays for `verify` to tell
+                // of.
                 if !is_clean {
                     assert_eq!(place.file(index_name(0)), right, "{why}");
                 }
@@ -215,7 +217,7 @@ fn aborted_log(place: &Place) {
     log.close().expect("closed");
 }
 
-/// What readers of committed records get meanwhile is in `committed_faults`.
+/// The tests in `committed` cover what `read_committed` readers see.
 #[test]
 fn fc_74_transaction_indexes_that_are_missing_or_damaged() {
     let name = format!("{:020}.txnindex", 0);
@@ -510,7 +512,7 @@ fn fc_83_positions_near_2_gib() {
     file.write_at(END, &torn).expect("written");
     drop(file);
     let config = LogConfig { segment_bytes: i32::MAX as u32, ..every_batch() };
-    // A tail that is not whole, at a position that has all bits of an i32: after a clean stop it is cut off.
+    // A tail that is not whole, at a position that has all bits of an i32: after a clean shutdown it is truncated.
     let (log, report) = place.open_as(&config, &state(true));
     let cut = report.segments.first().and_then(|segment| segment.cut.clone());
     assert!(cut.is_some(), "{report:?}");
@@ -550,7 +552,7 @@ fn fc_85_attributes_are_kept_as_they_are() {
         let mut batches = Vec::new();
         for (offset, bits) in (0..).zip([0x08i16, 0x10, 0x20, 0x40, 0x78, 0x7f80 | 0x10]) {
             let spec = BatchSpec { attributes: bits, ..produced(offset, 1, 9, 0, offset as i32) };
-            // Control bits without a marker's record are of nobody.
+            // A control batch without a marker record ends no transaction.
             let is_control = bits & 0x20 != 0;
             let spec = BatchSpec { producer_id: if is_control { -1 } else { 9 }, ..spec };
             let spec = if is_control {

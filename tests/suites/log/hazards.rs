@@ -122,7 +122,7 @@ fn checkpoints_of_partitions_that_are_nowhere_do_not_count_for_new_ones() {
     let open = || root(Arc::new(storage.clone()), Path::new("/r"));
     let first = open();
     let log = create(&first);
-    // The file is right before there is a folder.
+    // The file is right before there is a directory.
     let point = storage.content("/r/recovery-point-offset-checkpoint").expect("a file");
     assert_eq!(String::from_utf8(point).expect("text"), "0\n0\n");
     lead(&log, 0..10);

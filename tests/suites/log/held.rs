@@ -29,7 +29,7 @@ impl Held {
         let mut regions: Vec<Region> =
             held.segments().iter().map(|segment| segment.bytes().expect("bytes")).collect();
         let start = held.offsets().log_start_offset.0;
-        // The log may end behind its last batch.
+        // The log may end after its last batch.
         let end = bounds(log).last().map_or(start, |(_, last)| last + 1);
         for offset in start..end {
             for limit in [1, 200, 1 << 20] {
@@ -131,7 +131,7 @@ fn held_bytes_outlive_a_recovery_that_cuts() {
         fill(&log, 30);
         let held = Held::of(&log);
         drop(log);
-        // Damage that nobody holds: behind the last batch, and a whole segment behind it.
+        // Corruption outside any borrowed region: after the last batch, and a whole later segment.
         let last = place.with_suffix(".log").last().expect("a segment").clone();
         place
             .storage
@@ -153,7 +153,7 @@ fn held_bytes_outlive_a_recovery_that_cuts() {
     }
 }
 
-/// A closed log of one segment, opened anew: nothing of its indexes has been looked at.
+/// A reopened log of one segment, whose indexes are not loaded yet.
 fn fresh(place: &Place, config: &LogConfig) -> Log {
     let log = place.open(config);
     fill(&log, 200);
@@ -265,7 +265,7 @@ fn readers_beside_a_writer_see_whole_prefixes() {
     assert!(log.segments_count() > 50);
 }
 
-/// An unclean start while a former log of the folder is still read: two logs, one folder, as in a fail-over.
+/// An unclean start while a former log of the directory is still read: two logs, one directory, as in a fail-over.
 #[test]
 fn held_logs_outlive_the_log() {
     for place in places() {
@@ -277,7 +277,7 @@ fn held_logs_outlive_the_log() {
         let from = LogState { recovery_point: Offset(0), ..state(false) };
         let (log, report): (Log, LogRecovery) = place.open_as(&config(500), &from);
         assert!(!report.lost_records());
-        // This log gave nobody anything, but the former one of the same files did.
+        // This log has lent no regions, but an earlier log on the same files has.
         assert!(log.truncate_to(Offset(21), NOW).expect("truncated"));
         held.check("the folder has another log, which was cut");
         log.truncate_fully_and_start_at(Offset(3), None, NOW).expect("emptied");

@@ -1,6 +1,6 @@
-//! Cases about what the leader of a partition makes of markers. Steps and
-//! right results are data, in `fixtures/cases/markers.json`, whose `about` says what the steps are. Whatever log a run leaves
-//! is opened again after an unclean stop, and must be the same.
+//! Cases about what the leader of a partition makes of markers. Steps and right results are data, in
+//! `fixtures/cases/markers.json`, whose `about` says what the steps are. Whatever log a run leaves is opened again
+//! after an unclean shutdown, and must be the same.
 
 use std::sync::Arc;
 
@@ -338,7 +338,7 @@ fn c02_t280_a_partition_that_is_not_here() {
     });
 }
 
-/// Whoever leads an offsets partition asks its group coordinator, and says what these answers mean.
+/// The leader of an offsets partition calls its group coordinator and maps the responses.
 #[test]
 fn c02_t281_a_group_coordinator_that_is_not_ready() {
     let row = rows::row("markers.json", "c02_t281");

@@ -18,7 +18,7 @@ fn config() -> LogConfig {
     }
 }
 
-/// The slow twin: an append each.
+/// The reference model: one append per marker.
 fn one_by_one(log: &Log, markers: &[MarkerRequest]) -> Vec<Result<Offset, ProducerRejection>> {
     let append = |MarkerRequest { marker, transaction_version }: &MarkerRequest| {
         let TransactionMarker { producer_id, producer_epoch, end } = *marker;

@@ -1,6 +1,5 @@
-//! A log against a twin of it that is as plain as can be: a list of batches. Long random runs of everything that
-//! changes a log, under settings that cut it into segments and index it in different ways; after each step both have the
-//! same batches, offsets, epochs and producers, and so have logs of all settings.
+//! Compares a log with a reference model, a plain list of batches, on random operations under different segment and
+//! index settings. Batches, offsets, epochs and producers must match after each step.
 
 use std::collections::BTreeMap;
 
@@ -29,7 +28,7 @@ struct Producer {
     since: i64,
 }
 
-/// The twin.
+/// The reference model.
 #[derive(Clone, Debug, Default)]
 struct Twin {
     /// All batches, also those below the log start.
@@ -321,7 +320,7 @@ impl Run {
         batches.iter().for_each(|batch| self.twin.append(batch));
     }
 
-    /// An offset behind a batch that can be read, the log start, or the end.
+    /// An offset after a batch that can be read, the log start, or the end.
     fn border(&mut self) -> i64 {
         let Twin { batches, start, end, .. } = &self.twin;
         let (start, end) = (*start, *end);
@@ -458,7 +457,7 @@ fn run(place: Place, seed: u64, config: &LogConfig, steps: usize, anywhere: bool
     run
 }
 
-/// All logs of a seed are like its twin, which knows nothing of segments: so they are like each other.
+/// The reference model has no segments, so logs that match it also match each other.
 #[test]
 fn logs_of_all_settings_are_like_their_twin() {
     let mut counts: BTreeMap<&str, usize> = BTreeMap::new();

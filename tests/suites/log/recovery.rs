@@ -330,7 +330,7 @@ fn c03_r283_a_closed_log_is_not_gone_through() {
         fill(&log, 10);
         log.close().expect("closed");
         drop(log);
-        // A broken batch in the first segment stays what it is: nobody looks.
+        // A corrupt batch in the first segment is not scanned, so it stays.
         place.edit(log_name(0), |bytes| bytes[75] ^= 1);
         let (log, report) = place.open_as(&segments_of(4), &state(true));
         assert_eq!((report.segments, log.log_end_offset()), (vec![], Offset(10)));
@@ -480,7 +480,7 @@ fn c03_r291_a_log_that_ends_below_its_start() {
         place.edit(log_name(1), |bytes| bytes.fill(0xff));
         let start = Offset(number(&row["logStart"]));
         let from = LogState { log_start_offset: Some(start), ..state(false) };
-        // Nobody's records are thrown away unasked.
+        // Records are never discarded without permission.
         let refused = place.try_open(&segments_of(1), &from);
         assert!(matches!(refused, Err(Error::EndsBelowLogStart { .. })), "{refused:?}");
         let (log, report) = place.open_as(&segments_of(1), &LogState { may_reset: true, ..from });

@@ -1,4 +1,4 @@
-//! Old segments that go: Kafka's rows, a twin that takes the passes word for word, and crashes at every change.
+//! Retention: Kafka's cases, a reference model, and a crash at every storage operation.
 //!
 //! Right results of the rows are data, in `fixtures/cases/retention.json`.
 
@@ -286,7 +286,7 @@ fn records_without_a_time_are_as_old_as_their_file() {
     assert_eq!(log.delete_old_segments(now_ms + 7_200_000).expect("a run").time.count, 2);
 }
 
-// ---- the twin ----
+// ---- the reference model ----
 
 #[derive(Clone, Debug)]
 struct TwinSegment {
@@ -295,7 +295,7 @@ struct TwinSegment {
     newest: i64,
 }
 
-/// What is known of a log, and Kafka's three passes over it, each as it is told.
+/// A literal model of Kafka's three retention passes.
 #[derive(Clone, Debug)]
 struct Twin {
     segments: Vec<TwinSegment>,
@@ -428,7 +428,7 @@ fn crash(seed: u64, case: Case, at: usize, sabotage: Option<Sabotage>) -> Result
     log.update_high_watermark(Offset(records)).expect("an offset");
     let start_after = records - kept;
     if seed % 4 < 2 {
-        // A run that raises it writes leader epochs, and brings names to the device by that.
+        // Raising it writes the leader epochs, which also syncs the directory.
         raise_log_start(&log, start_after);
     }
     log.flush(Offset(records)).expect("flushed");

@@ -125,7 +125,7 @@ fn c03_r306_one_partition_in_two_directories() {
     assert!(first.starts_with(roots[0].path()) && second.starts_with(roots[1].path()));
 }
 
-/// (a), and (b): a start that failed says nothing of a clean stop.
+/// (a), and (b): a start that failed says nothing of a clean shutdown.
 #[test]
 fn fc_76_clean_shutdown_marker() {
     let (memory, storage) = memory();
@@ -167,7 +167,7 @@ fn fc_76_recovery_points_that_were_written() {
     let (root, _) = opened(&storage);
     let log = root.log(&partition(0)).expect("a log");
     assert_eq!((log.recovery_point(), log.log_end_offset()), (Offset(4), Offset(4)));
-    // What was recovered is not thought to be on the device: the point stays where it was.
+    // What was recovered is not thought to be durable: the point stays where it was.
     drop((log, root));
     memory.write(&file, "0\n1\nt 0 2\n");
     drop(opened(&storage));
@@ -325,7 +325,7 @@ fn deleted_partitions_stay_for_a_while() {
     assert_eq!((root.remove_deleted(NOW + delay_ms - 1).expect("nothing yet"), folders()), (0, 1));
     assert_eq!((root.remove_deleted(NOW + delay_ms).expect("removed"), folders()), (1, 0));
 
-    // Found by a start, they wait anew.
+    // Their deletion delay restarts at startup.
     assert!(root.delete(&partition(1), NOW - delay_ms).expect("deleted"));
     drop(root);
     let (root, _) = opened(&storage);
@@ -334,7 +334,7 @@ fn deleted_partitions_stay_for_a_while() {
     assert_eq!((root.remove_deleted(NOW + delay_ms).expect("removed"), folders()), (1, 0));
 }
 
-/// Somebody may still read a partition that was deleted: that keeps nobody from opening the directory.
+/// A remaining reader of a deleted partition does not prevent reopening the directory.
 #[test]
 fn a_deleted_log_does_not_hold_the_directory() {
     let (_, storage) = memory();

@@ -1,5 +1,5 @@
-//! Opening folders that are not as a clean stop leaves them, against what Kafka's own classes and brokers made of the
-//! same files.
+//! Opening directories that are not as a clean shutdown leaves them, against what Kafka's own classes and brokers
+//! made of the same files.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -77,7 +77,7 @@ fn a_segment_is_recovered_to_the_files_that_kafkas_classes_leave() {
         let opened = place.try_open(&config(), &state(false));
         if case["loads"] == false {
             assert!(opened.is_err(), "{name} opens");
-            // Also where a broker cuts the file on its way to the error.
+            // Even where a broker truncates the file before it fails.
             assert_eq!(place.file(file), bytes, "{name} is left as it was");
             refused.push(name);
             continue;
@@ -143,7 +143,7 @@ fn a_folder_is_tidied_up_to_the_files_that_kafkas_classes_leave() {
             .collect();
         expected.retain(|name, size| name != EPOCHS || *size > 0);
         if name == "missing_timeindex" {
-            // Ours is made anew by a recovery of the segment, which finds its epochs as well.
+            // Ours is rebuilt by a recovery of the segment, which finds its epochs as well.
             expected.insert(EPOCHS.to_owned(), 8);
         }
         if name == "swap_complete" {
@@ -325,7 +325,7 @@ fn partitions(root: &Path) -> BTreeMap<String, BTreeMap<String, u64>> {
         .collect()
 }
 
-/// What stands in a folder after a clean stop is taken as it stands.
+/// After a clean shutdown the files are trusted.
 #[test]
 fn logs_of_brokers_that_were_stopped_need_no_recovery() {
     for case in corpus::cases() {
@@ -347,7 +347,7 @@ fn logs_of_brokers_that_were_stopped_need_no_recovery() {
         let after = partitions(&roots[0]);
         for (partition, files) in before {
             let logs = |files: &BTreeMap<String, u64>| -> Vec<(String, u64)> {
-                // Snapshots are made anew, and an epoch that began at the log end is forgotten.
+                // Snapshots are rebuilt, and an epoch that began at the log end is forgotten.
                 let indexes =
                     files.iter().filter(|(name, _)| !name.ends_with(".snapshot") && *name != EPOCHS);
                 indexes.map(|(name, size)| (name.clone(), *size)).collect()

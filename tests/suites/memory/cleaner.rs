@@ -1,4 +1,4 @@
-//! What a cleaning allocates beside its map of keys.
+//! What a compaction pass allocates beside its map of keys.
 //!
 //! `REDRIVE_MIB` makes the log longer, up to any length: 10,240 for the 10 GiB that the bound is promised for.
 
@@ -12,7 +12,7 @@ use redrive::types::Offset;
 
 use crate::{ALLOCATOR, ran_in_child};
 
-/// Bytes that a cleaning may have beside the map.
+/// Bytes that a compaction pass may have beside the map.
 const BESIDE_MAX: usize = 64 << 20;
 const APPENDED: u64 = 4096;
 

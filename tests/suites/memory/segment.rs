@@ -47,7 +47,7 @@ fn appends_allocate_nothing() {
     };
 
     let mut writer = create(u32::MAX);
-    // What the harness itself allocates meanwhile, it does once.
+    // The test harness makes its concurrent allocations only once.
     let least = (0..4).map(|_| peak_of(|| append(&mut writer, 50))).min();
     assert_eq!(least, Some(0), "without index entries");
     // With them, what the indexes need: 8 bytes an entry of the one, 16 of the other, in blocks that double.

@@ -136,7 +136,7 @@ fn counts_equal_the_reference_model() {
     assert_eq!(tails, 1, "the torn case");
 }
 
-/// Every case has the folders of all partitions of its transaction log, so their number is known.
+/// Every case has the directories of all partitions of its transaction log, so their number is known.
 #[test]
 fn ids_are_where_the_hash_says() {
     let mut counts = BTreeSet::new();

@@ -271,7 +271,7 @@ fn log_start_checkpoint() {
         assert_eq!((ids, start), (4, 0), "{malformed:?}");
         assert!(matches!(told[..], [NoticeKind::Checkpoint(_)]), "{malformed:?}: {told:?}");
     }
-    // A log that ends below its start: a broker would begin anew there, and the ids would be gone.
+    // A broker would empty a log that ends before its log start offset, losing its ids.
     let outcome = run_one(&root.clone().file(name, line(5)).replay());
     let Some(Error::Corrupt(corruption)) = outcome.error() else { panic!("loaded") };
     assert_eq!(corruption.reason, Reason::EndsBelowStart { end: Offset(4), start: Offset(5) });

@@ -11,7 +11,7 @@ pub struct TransactionValue {
     pub producer_id: i64,
     /// Producer epoch.
     pub producer_epoch: i16,
-    /// Transaction time-out in milliseconds.
+    /// Transaction timeout in milliseconds.
     pub transaction_timeout_ms: i32,
     /// Number of the state.
     pub status: i8,

@@ -19,7 +19,7 @@ pub struct NaiveEntry {
     pub producer_id: i64,
     /// Producer epoch.
     pub producer_epoch: i16,
-    /// Transaction time-out in milliseconds.
+    /// Transaction timeout in milliseconds.
     pub transaction_timeout_ms: i32,
     /// Number of the state, 0 to 7.
     pub status: i8,

@@ -151,7 +151,7 @@ fn what_does_not_hang_is_left_alone() {
     }
 }
 
-/// The coordinators of other directories are heard, and nobody is taken to be absent who was not asked.
+/// Coordinators in other directories count, and a missing directory proves nothing.
 #[test]
 fn without_a_coordinator_nothing_is_decided() {
     let make = || {

@@ -169,7 +169,7 @@ pub(crate) fn write_topic(root: &Path, name: &str, batches: &[BatchSpec]) -> Pat
     folder.join(segment.file_name())
 }
 
-/// Every file below a folder with length and time of the last change.
+/// Every file below a directory with length and time of the last change.
 pub(crate) fn listing(folder: &Path) -> Vec<(PathBuf, u64, std::time::SystemTime)> {
     let mut found = Vec::new();
     let mut folders = vec![folder.to_path_buf()];
@@ -187,8 +187,8 @@ pub(crate) fn listing(folder: &Path) -> Vec<(PathBuf, u64, std::time::SystemTime
     found
 }
 
-/// Every file below a folder with its bytes. The lock file is left out, which is empty: closing it would give up a lock that
-/// this process has.
+/// Every file below a directory with its bytes. The lock file is left out, which is empty: closing it would give up a
+/// lock that this process has.
 pub(crate) fn files(folder: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let paths = listing(folder).into_iter().map(|(path, ..)| path);
     let paths = paths.filter(|path| path.is_file() && !path.ends_with(".lock"));

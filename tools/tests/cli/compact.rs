@@ -20,7 +20,7 @@ pub(crate) fn compact(root: &Path, args: &[&str]) -> Run {
     redrive(["compact", text(root)].iter().chain(args))
 }
 
-/// All that can be seen of a folder.
+/// All that can be seen of a directory.
 pub(crate) type State = (Vec<(PathBuf, u64, SystemTime)>, BTreeMap<PathBuf, Vec<u8>>);
 
 pub(crate) fn state(folder: &Path) -> State {

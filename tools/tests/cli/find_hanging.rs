@@ -124,7 +124,7 @@ fn markers_that_were_skipped_leave_transactions_open() {
     find(&case.data_dirs, &["--topic", "local"]).expect(0);
     find(&case.data_dirs, &["--topic", "nothing"]).expect(3);
 
-    // The second broker has no transaction log: nobody is accused.
+    // The second broker has no transaction log, so nothing is reported as hanging.
     let run = find(&case.data_dirs[1..], &["--format", "ndjson"]).expect(3);
     assert_eq!((found(&run, "undecided-transaction").len(), run.lines().len()), (23, 23));
 }
@@ -263,7 +263,7 @@ fn fc_34_only_what_is_past_the_limit_is_late() {
     }
 }
 
-/// An id that is not there may lie where nobody could look.
+/// A missing id may be in a partition that could not be read.
 #[test]
 fn missing_parts_of_the_transaction_log_decide_nothing() {
     let root = tempfile::tempdir().unwrap();
@@ -285,7 +285,7 @@ fn missing_parts_of_the_transaction_log_decide_nothing() {
     write_log(root.path(), 2, &batches(&[(b"a", Some(transaction(4, 7, None)))]));
     find(&roots, &[]).expect(1);
 
-    // Ids lie where their hashes say: by them there are 50 partitions, whatever folders there are.
+    // The ids' hashes imply 50 partitions, whichever directories are present.
     fs::remove_dir_all(root.path().join("__transaction_state-2")).unwrap();
     let part = corpus::plain_data_dir().join("__transaction_state-0");
     let copy = root.path().join("__transaction_state-0");
@@ -344,7 +344,7 @@ fn what_is_newer_than_the_transaction_log_is_undecided() {
     find(&roots, &[]).expect(3);
 }
 
-/// What lies behind a bad batch may end what is open before it.
+/// The marker may come after the corrupt batch.
 #[test]
 fn a_damaged_log_decides_nothing() {
     let root = tempfile::tempdir().unwrap();

@@ -39,7 +39,7 @@ fn what_is_said_is_what_replay_finds() {
             assert_eq!(said[field], found[field], "{field}");
         }
     }
-    // Into the same folders, whose number is found out.
+    // Into the same directories, whose number is found out.
     let into = ["generate", "flink", "--into", out, "--ids", "50", "--seed", "9", "--format", "ndjson"];
     let lines = redrive(into).expect(0).lines();
     assert_eq!(lines.len(), 4);

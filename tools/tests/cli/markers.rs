@@ -1,4 +1,4 @@
-//! What ids in PrepareCommit and PrepareAbort wait for, held against what Kafka's dump tool says of the data.
+//! What ids in PrepareCommit and PrepareAbort wait for, checked against what Kafka's dump tool says of the data.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -59,7 +59,7 @@ fn dumped(case: &Case, partition: &str) -> Option<BTreeMap<i64, Dumped>> {
     Some(producers)
 }
 
-/// The members of a marker behind its partition.
+/// The members of a marker after its partition.
 fn expected(entry: &MapEntry, dumped: Option<&BTreeMap<i64, Dumped>>) -> Value {
     let Some(dumped) = dumped else { return json!({ "marker": "absent" }) };
     let Some(producer) = dumped.get(&entry.producer_id) else { return json!({ "marker": "unknown" }) };
@@ -219,7 +219,7 @@ fn only_named_partitions_are_opened() {
         assert!(run.text().contains("unknown"), "{}", run.text());
     }
     redrive(["list", dir]).expect(0);
-    // What lies behind damage may be the marker.
+    // The marker may come after the corruption.
     let mut damaged = [data(0, 7, &["a"]), BatchSpec::marker(1, 7, 0, true, 0)];
     damaged[1].crc_flip = 1;
     let behind = BatchSpec { base_offset: 2, ..data(2, 8, &["b"]) };

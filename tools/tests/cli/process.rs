@@ -113,7 +113,7 @@ fn terminal() -> (OwnedFd, mpsc::Receiver<Vec<u8>>) {
     let (sender, receiver) = mpsc::channel();
     std::thread::spawn(move || {
         let mut piece = [0; 4096];
-        // Reading fails once nobody holds the other end.
+        // Reading fails once the other end is closed.
         while let Ok(read) = master.read(&mut piece) {
             if read == 0 || sender.send(piece[..read].to_vec()).is_err() {
                 break;

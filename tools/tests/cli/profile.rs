@@ -189,13 +189,13 @@ fn nothing_is_written_into_a_log_directory_or_over_a_file() {
         assert!(run.stdout.is_empty() && run.stderr.lines().count() == 1, "{out:?}: {}", run.stderr);
         assert_eq!(listing(root.path()), before, "{out:?}");
     }
-    // A folder that was made for a load that fails goes again.
+    // A failed load removes the output directory that it created.
     let out = root.path().join("out");
     let absent = root.path().join("no-logs");
     let args = ["profile".as_ref(), absent.as_os_str(), "--out".as_ref(), out.as_os_str()];
     redrive(args).expect(3);
     assert_eq!(listing(root.path()), before);
-    // A folder that is there is used, once.
+    // A directory that is there is used, once.
     fs::create_dir(&out).unwrap();
     let args = ["profile".as_ref(), logs.as_os_str(), "--runs".as_ref(), "0".as_ref(), "--out".as_ref()];
     let run = redrive(args.into_iter().chain([out.as_os_str()])).expect(0);
@@ -220,7 +220,7 @@ fn damage_is_in_the_exit_status() {
     assert_eq!(found["partitions"].as_array().unwrap().len(), 1);
     assert_eq!(found["last"]["cause"], "only");
     assert!(refused.stderr.contains("__transaction_state-3 was refused"), "{}", refused.stderr);
-    // Behind a place that was skipped records are not counted, and that is said.
+    // Records after a skipped range are not counted, and the report says so.
     let lenient = redrive(args.into_iter().chain(["--lenient"])).expect(1);
     let partition = &lenient.json()["partitions"][0];
     assert_eq!((&partition["damaged"], &partition["busiestIds"]), (&json!(true), &json!([])));

@@ -327,7 +327,7 @@ fn a_bad_batch_ends_the_records() {
         (&error["kind"], &error["offset"], &error["position"]),
         (&json!("corrupt"), &json!(3), &json!(bad))
     );
-    // What lies behind it can be read, and what was asked for before it is fine.
+    // Reads that start after it or end before it succeed.
     assert_eq!(
         offsets(&read(root.path(), &["orders-0", "--format", "ndjson", "--from", "5"]).expect(0)),
         [5, 6, 7, 8]

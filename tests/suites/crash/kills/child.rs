@@ -131,8 +131,7 @@ fn say(lines: &str) {
 
 struct Child {
     logs: Vec<Arc<Log>>,
-    /// Whoever cuts a log has it for himself: of an append whose line comes after that of the cut nobody could say
-    /// whether it was cut off.
+    /// Truncation is exclusive. Otherwise an append reported after it might or might not have been truncated.
     cuts: [RwLock<()>; PARTITIONS],
     next_id: AtomicI64,
     life: i64,

@@ -150,7 +150,7 @@ impl World {
         self.left = files(&self.root());
     }
 
-    /// The start after a kill. Then by turns a clean stop and another start; or what clients do who have no answer.
+    /// Restarts after a kill, then alternates between a clean restart and retrying unacknowledged appends.
     fn look(&mut self, seed: u64, counts: &mut Counts) -> Checked {
         let (root, recovery) = open(&self.root(), self.life).map_err(shut)?;
         counts.torn += recovery.partitions.values().filter(|log| log.lost_records()).count() as u64;
@@ -293,7 +293,7 @@ const PLANTS: [(Wrong, Plant); 11] = [
     }),
     (Wrong::Changed, |world| {
         world.edit("log", |log| {
-            // Behind it is only the number of headers.
+            // After it is only the number of headers.
             let (last, byte) = (last_batch(log), log.len() - 2);
             log[byte] ^= 1;
             reseal(&mut log[last..]);

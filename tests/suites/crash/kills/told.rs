@@ -1,4 +1,4 @@
-//! What the killed process said of its logs, and how a log is held against that.
+//! What the killed process said of its logs, and how a log is checked against that.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
@@ -21,19 +21,19 @@ pub(crate) enum Wrong {
     Shut,
     /// Something is missing that was acknowledged, by an append or by a ticket.
     Lost,
-    /// A batch that nobody announced, or one that was cut off.
+    /// An unannounced or truncated batch.
     Unknown,
     /// A batch with other bytes than those announced.
     Changed,
     /// A batch in another place, or in two.
     Misplaced,
-    /// Offsets that nobody has.
+    /// An offset gap.
     Gap,
     /// Producers that are not those of the batches.
     Producers,
     /// Something that the check of all files finds.
     Files,
-    /// A start after a clean stop that had something to do.
+    /// Recovery did work after a clean shutdown.
     Restarted,
 }
 
@@ -54,7 +54,7 @@ pub(crate) struct Told {
     pub(crate) batches: BTreeMap<i64, (Batch, Option<i64>)>,
     /// Below it everything is durable, by the tickets.
     durable: i64,
-    /// Where the log was cut: inside of a batch that leaves offsets which nobody has.
+    /// Truncation points. One inside a batch leaves an offset gap.
     cuts: BTreeSet<i64>,
     /// The cut that was being made.
     cutting: Option<i64>,
@@ -137,7 +137,7 @@ impl Told {
         self.check_producers(log)
     }
 
-    /// Producers and aborted transactions against those of a log that is made anew from the `.log` files alone.
+    /// Producers and aborted transactions against those of a log that is rebuilt from the `.log` files alone.
     fn check_producers(&self, log: &Log) -> Checked {
         let (memory, bare) = (MemoryStorage::new(), Path::new("/bare/t-0"));
         let is_log = |(name, _): &(PathBuf, Vec<u8>)| name.extension().is_some_and(|kind| kind == "log");
@@ -167,7 +167,7 @@ impl Told {
     }
 }
 
-/// Every file below a folder.
+/// Every file below a directory.
 pub(crate) fn files(folder: &Path) -> Files {
     let mut files = BTreeMap::new();
     for entry in fs::read_dir(folder).expect("a folder") {

@@ -19,7 +19,7 @@ pub(crate) enum Invariant {
     Producers,
     /// What a reader saw in a synced mode is there.
     Seen,
-    /// What the log says is on the device is there after the power went.
+    /// Data reported as durable survives a power loss.
     Durable,
     /// An append that failed on a full device is not there.
     FailedIsAbsent,
@@ -59,7 +59,7 @@ pub(crate) fn violated<T>(invariant: Invariant, what: impl Into<String>) -> Resu
 /// How a batch is known again.
 #[derive(Clone, Debug)]
 pub(crate) enum Mark {
-    /// Its bytes behind the offset and the leader epoch, which the log fills in.
+    /// Its bytes after the offset and the leader epoch, which the log fills in.
     Bytes(Vec<u8>),
     /// The value of its record, which no other one has.
     Value(Vec<u8>),
@@ -86,7 +86,7 @@ impl Batch {
         let frame = BatchFrame::new(found).expect("a batch that was read");
         let is_same = match &self.mark {
             Mark::Bytes(bytes) => found[16..] == bytes[16..],
-            // Behind the value of the last record lies its number of headers.
+            // The header count follows the last record's value.
             Mark::Value(value) => found[..found.len() - 1].ends_with(value),
         };
         is_same && (frame.base_offset().0, frame.last_offset().0) == (self.base, self.last)
@@ -121,7 +121,7 @@ pub(crate) struct Model {
     pub(crate) promised: i64,
     /// Up to where a reader saw it in a synced mode.
     pub(crate) seen: i64,
-    /// Below it the log itself said that everything is on the device.
+    /// The durable offset that the log reported.
     pub(crate) durable: i64,
     pub(crate) pending: Pending,
 }
@@ -261,7 +261,7 @@ impl Model {
             return violated(Invariant::NothingElse, format!("a batch at {:?}", frames[0]));
         };
         let start = log.log_start_offset().0;
-        // A segment may be on the device, and not the end of the one before it, where nobody had it synced.
+        // Without a sync, a segment may survive while the tail of the previous one is lost.
         let may_skip = ending == Ending::PowerLoss && !log.durability().is_synced();
         let is_anew = unsafe_from == i64::MIN;
         if !is_anew && (first_found > first_needed && !may_skip || start > deleted) {
@@ -285,7 +285,7 @@ impl Model {
             }
         }
         let last = frames.last().map_or(end, |(_, last)| last + 1);
-        // Behind the last batch offsets are missing only where the log was begun anew in the middle of a change.
+        // A gap after the last batch is allowed only if a full truncation was interrupted.
         let next = known.get(first_found + found.len()).map_or(self.end, |next| next.base);
         if last != end && end != next && !is_anew && !may_skip {
             let what = format!("the last batch ends at {last}, the log at {end}");

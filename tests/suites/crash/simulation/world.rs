@@ -67,7 +67,7 @@ pub(crate) enum Step {
     },
     RemoveDeleted(usize),
     NewEpoch(usize),
-    /// A clean stop and a start.
+    /// A clean shutdown and a start.
     Restarted,
 }
 
@@ -113,7 +113,7 @@ pub(crate) enum Plant {
     PromisesEarly,
     /// A checkpoint file is damaged before the start.
     DamagedCheckpoint,
-    /// A clean stop does not say that it was one.
+    /// A clean shutdown does not write its marker.
     NoCleanShutdown,
     /// A producer snapshot knows of other producers.
     WrongSnapshot,
@@ -294,7 +294,7 @@ impl World<'_> {
         let promises = self.course.durability.is_synced() && self.course.plant != Some(Plant::ShowsUnsynced);
         for (partition, ticket) in &self.tickets {
             let model = &mut self.models[*partition];
-            // Those of records that were cut off meanwhile promise nothing any more.
+            // Tickets of truncated records no longer guarantee anything.
             if promises && done(ticket) && ticket.offset().0 <= model.end {
                 model.promised = model.promised.max(ticket.offset().0);
             }
@@ -661,7 +661,7 @@ impl World<'_> {
         Ok(())
     }
 
-    /// A clean stop, a start, and the same again: nothing to do, nothing changed.
+    /// A clean shutdown, a start, and the same again: nothing to do, nothing changed.
     fn stop_and_start(&mut self) -> Result<(), Violation> {
         let mut before = None;
         for round in 0..2 {

@@ -58,8 +58,8 @@ fn partition_of(case: &str, partition: &str) -> Root {
     root
 }
 
-/// What the slow twin knows of a segment: batches by first byte, and those that were the first with the largest timestamp
-/// so far.
+/// What the reference model knows of a segment: batches by first byte, and those that were the first with the largest
+/// timestamp so far.
 struct Twin {
     batches: BTreeMap<u64, i64>,
     largest: BTreeSet<(i64, i64)>,
@@ -99,7 +99,7 @@ impl Twin {
     }
 }
 
-/// Every byte of every index file, changed in several ways: the check sees it exactly where the twin does.
+/// Every byte of every index file, changed in several ways: the check sees it exactly where the reference model does.
 #[test]
 fn every_byte_of_an_index() {
     let (mut changes, mut harmless) = (0, 0);
@@ -133,7 +133,7 @@ fn every_byte_of_an_index() {
                     harmless += usize::from(is_true);
                 }
             }
-            // Cut inside an entry, and with zeros behind it.
+            // Cut inside an entry, and with zeros after it.
             let mut cut = root.clone();
             let len = root.0[&name].len();
             if len > 0 {
@@ -448,7 +448,7 @@ fn contradictions_in_batches() {
         (
             "a marker with half a value",
             with_batch(1, |batch| batch.records[0].value = Some(vec![0; 3])),
-            // The batch behind it has moved.
+            // The batch after it has moved.
             vec![(INDEX, "index-entry-false"), (LOG, "control-record"), (LOG, "producer")],
         ),
         (

@@ -17,7 +17,7 @@ fn run(storage: Arc<dyn Storage>, root: &Path) -> VerifyReport {
     verify.run(&AtomicBool::new(false), &mut |_| {}).expect("a report")
 }
 
-/// File name, with the partition's folder, and kind of each finding.
+/// File name, with the partition's directory, and kind of each finding.
 fn found(report: &VerifyReport) -> Vec<(String, &'static str)> {
     report
         .all_findings()
@@ -51,8 +51,7 @@ fn is_padded(path: &Path, bytes: &[u8]) -> bool {
     bytes.len() >= entry && bytes[bytes.len() - entry..].iter().all(|&byte| byte == 0)
 }
 
-/// What brokers that were stopped cleanly left behind has nothing wrong in it, nor anything to remark; those that were
-/// not left preallocated indexes, and two of them a torn append.
+/// Cleanly stopped brokers have no findings. Crashed ones have preallocated indexes, and two have a torn tail.
 #[test]
 fn directories_of_real_brokers() {
     let (mut clean, mut unclean, mut torn) = (0, 0, 0);
@@ -245,7 +244,7 @@ fn recovery_cases() {
     assert!(wrong.is_empty(), "{wrong:#?}");
 }
 
-/// Folders after a crash in a replacement, and with names of all kinds.
+/// Directories after a crash in a replacement, and with names of all kinds.
 #[test]
 fn directory_cases() {
     let expected: BTreeMap<&str, &[(&str, &str)]> = [
@@ -334,7 +333,7 @@ fn golden_directory() {
     assert!(padded > 0);
     let kinds = |report: &VerifyReport| found(report).into_iter().map(|(_, kind)| kind).collect::<Vec<_>>();
     assert_eq!(kinds(&run(storage(&open, false), Path::new("/logs"))), vec!["preallocated"; padded]);
-    // After a clean stop a broker would take the zeros for entries.
+    // After a clean shutdown a broker would take the zeros for entries.
     assert_eq!(kinds(&run(storage(&open, true), Path::new("/logs"))), vec!["padding"; padded]);
 }
 

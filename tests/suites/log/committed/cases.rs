@@ -156,7 +156,7 @@ fn c03_r192_an_aborted_transaction_after_an_unclean_restart() {
 
 // ---- transaction index ----
 
-/// The entry behind is found by a search that was not complete before, and only by that.
+/// Only a search that was still incomplete finds the later entry.
 #[test]
 fn c03_r193_searches_for_ranges() {
     let row = row("c03_r193");
@@ -197,9 +197,9 @@ fn entry(fields: &[i64]) -> AbortedTransaction {
     }
 }
 
-/// A segment on its own, in the folder of a log.
+/// A segment on its own, in the directory of a log.
 fn new_segment(place: &Place, base: i64) -> SegmentWriter {
-    // The folder is there once something is in it.
+    // The directory is there once something is in it.
     place.put("partition.metadata", b"");
     let config = SegmentConfig { index_interval_bytes: 0, ..SegmentConfig::default() };
     SegmentWriter::create(Arc::clone(&place.storage), &place.directory, Offset(base), config, NOW)
@@ -444,7 +444,7 @@ fn c03_r211_a_position_inside_a_batch() {
     check("c03_r211");
 }
 
-/// How far a consumer is behind: what it reports is the distance to where its isolation lets it get.
+/// Consumer lag is measured to the last offset that its isolation level allows.
 #[test]
 fn c03_r212_the_lag_is_against_the_last_stable_offset() {
     let row = row("c03_r212");

@@ -11,7 +11,7 @@ use redrive::producer_state::Isolation;
 use redrive::types::TopicPartition;
 use redrive_tests::corpus::{self, Case};
 
-/// The logs of a case for which the broker's answers are there, with a folder of these.
+/// The logs of a case for which the broker's answers are there, with a directory of these.
 fn logs(case: &Case) -> Vec<(LogCopy, &Path)> {
     let Some(dir) = case.data_dirs.first() else { return Vec::new() };
     let dir = LogDir::open(Arc::new(FileSystem), dir).expect("a log directory");

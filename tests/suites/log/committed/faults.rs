@@ -20,7 +20,7 @@ use redrive_tests::corpus;
 use redrive_tests::logs::{BatchSpec, Codec, RecordSpec};
 use redrive_tests::rows::{lists, number, numbers};
 
-/// The log's part: whoever lists hanging transactions finds this one. That its coordinator has ended it is not known here.
+/// The log lists the transaction as open; it cannot know that the coordinator has ended it.
 #[test]
 fn fc_33_data_behind_the_end_of_its_transaction() {
     check("fc_33");
@@ -196,7 +196,7 @@ fn fc_47_a_log_start_inside_a_transaction_and_inside_a_batch() {
     let row = row("fc_47");
     let (start, stable) = (number(&row["start"]), numbers(&row["stable"]));
     for place in places() {
-        // One batch that the log start lies in, or a batch for each record.
+        // One batch that contains the log start offset, or one batch per record.
         for text in [row["open"].as_str().expect("a log").to_owned(), "p1 0..9".to_owned()] {
             let log = place.open(&every_batch());
             append(&log, &text, By::Leader, |_| {});
@@ -226,7 +226,7 @@ fn fc_47_a_log_start_inside_a_transaction_and_inside_a_batch() {
             for isolation in [COMMITTED, UNCOMMITTED] {
                 assert_eq!(consumed(&log, start, isolation), served);
             }
-            // Whoever holds the log is not told, but gets nothing below it either.
+            // An existing reader gets no error, but no records below it either.
             log.increment_log_start_offset(Offset(start)).expect("moved");
             let below = log
                 .snapshot()
@@ -361,8 +361,8 @@ fn c03_h13_markers_above_the_high_watermark() {
     }
 }
 
-/// Consumers pass over a producer until they see its ABORT marker, so none may be lost before its records are: wherever the
-/// log begins.
+/// Consumers skip a producer until they see its ABORT marker, so none may be lost before its records are: wherever
+/// the log begins.
 #[test]
 fn c03_h16_committed_records_behind_aborted_ones() {
     let row = row("c03_h16");

@@ -267,7 +267,7 @@ pub(crate) fn restart(
 
 // ---- what it has ----
 
-/// All entries of the transaction indexes: producer, first offset, marker, last stable offset. Each lies in the segment
+/// All entries of the transaction indexes: producer, first offset, marker, last stable offset. Each is in the segment
 /// that has the marker.
 pub(crate) fn index(log: &Log) -> Vec<Vec<i64>> {
     let held = log.snapshot();
@@ -291,7 +291,7 @@ pub(crate) fn index_file(entries: &[Vec<i64>]) -> Vec<u8> {
     entries.iter().flat_map(|entry| [vec![0, 0], fields(entry)].concat()).collect()
 }
 
-/// All transaction indexes of a folder, one behind the other.
+/// All transaction indexes of a directory, concatenated.
 pub(crate) fn index_files(place: &Place) -> Vec<u8> {
     place.with_suffix(".txnindex").iter().flat_map(|name| place.file(name)).collect()
 }

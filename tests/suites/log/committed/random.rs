@@ -1,6 +1,6 @@
-//! Readers of a log with transactions against a twin that is a list of batches and nothing else. Long random runs of two
-//! dozen producers: data, markers, repetitions, fenced epochs, followers, rolls, truncations, a cleaner, restarts with files
-//! that are lost. After each step what is stable, and what readers get from every offset, is what the twin says.
+//! Compares transactional reads with a reference model, a plain list of batches. Random runs of two dozen producers
+//! cover markers, duplicates, fencing, followers, rolls, truncation, compaction and restarts with lost files. After
+//! each step, the last stable offset and reads from every offset must match.
 //!
 //! The normal run is bounded. A long one: `REDRIVE_SEEDS=2000 REDRIVE_FIRST_SEED=100 cargo test --release -p redrive-tests
 //! --test log committed::random::readers -- --nocapture`.
@@ -17,7 +17,7 @@ use redrive_tests::committed_twin::Shown;
 /// What holds after every step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Invariant {
-    /// The last stable offset is where the twin has it.
+    /// The last stable offset is where the reference model has it.
     Stable,
     /// No batch comes that reaches the limit of the reader's isolation.
     Limit,
@@ -27,7 +27,7 @@ enum Invariant {
     NothingElse,
     /// Every record is shown that is there for this reader.
     Complete,
-    /// A reader goes on behind the last batch that came.
+    /// A reader goes on after the last batch that came.
     Position,
     /// Indexes that are right are not found to be wrong.
     NoAlarm,

@@ -1,5 +1,4 @@
-//! Random runs of all that changes a log with transactions, for `random`: what two dozen producers send, and what
-//! becomes of the log meanwhile. The twin is told of each step.
+//! Random operations on a transactional log, for `random`. Each step is also applied to the reference model.
 
 use std::collections::BTreeMap;
 
@@ -29,13 +28,13 @@ pub(crate) enum Plant {
     EarlyMarkers,
     /// Whatever isolation is asked for, the high watermark is the limit.
     NoStableOffset,
-    /// A reader goes on behind the last record.
+    /// A reader goes on after the last record.
     LastRecord,
     /// Markers are shown.
     Markers,
     /// Fetches begin one batch too late.
     SkipsBatch,
-    /// A transaction index is lost, and nobody looks.
+    /// A transaction index is lost and not checked.
     LostIndex,
     /// A transaction index has an entry of a producer that never was: no reader notices.
     ForeignEntry,
@@ -163,7 +162,7 @@ impl Run {
             // The log may remember an epoch of which a cleaner and a truncation left nothing.
             batch.producer_epoch = batch.producer_epoch.max(known.producer_epoch());
             if !is_marker {
-                // What lay below the log start may be forgotten, and its producer has to begin anew.
+                // State below the log start offset may be dropped, so its producer must restart.
                 let next = known.last_batch().map_or(0, |last| last.metadata.last_sequence + 1);
                 batch.base_sequence = if known.producer_epoch() == batch.producer_epoch { next } else { 0 };
             }
@@ -309,7 +308,7 @@ impl Run {
         }
     }
 
-    /// Cuts the log behind one of its last batches.
+    /// Truncates the log after one of its last batches.
     fn truncate(&mut self) -> Option<&'static str> {
         let ends = self.twin.batches.iter().rev().take(12).map(|batch| batch.last_offset() + 1);
         let ends: Vec<i64> = ends.filter(|end| *end >= self.start).collect();
@@ -348,7 +347,7 @@ impl Run {
         let (log, report) = self.place.open_as(&self.config, &from);
         assert!(!report.lost_records(), "{report:?}");
         assert_eq!((log.log_end_offset().0, log.high_watermark().0), (self.end, self.high_watermark));
-        // After a crash those behind the recovery point are made anew.
+        // After a crash those after the recovery point are rebuilt.
         self.lacks_indexes &= is_clean || recovery_point > Offset(0);
         self.known_from = self.start;
         self.log = Some(log);
@@ -398,7 +397,7 @@ impl Run {
             self.place.put(log_name(*base), &inside.clone().flat_map(BatchSpec::encode).collect::<Vec<u8>>());
             for suffix in &SIDE_FILES[..2] {
                 let name = format!("{base:020}{suffix}");
-                // Without them the segment is recovered; without entries searches take the long way.
+                // Without them the segment is recovered; without entries searches take the slow path.
                 if makes_indexes { self.place.put(name, b"") } else { self.place.remove(name) }
             }
             // An entry stays as long as its marker does.

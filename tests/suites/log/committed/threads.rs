@@ -115,7 +115,7 @@ fn follow(log: &Log, seed: u64, is_over: &AtomicBool, moments_seen: &AtomicUsize
     let (mut seen, mut rng, mut at) = (Seen::default(), Rng::new(seed), 0);
     loop {
         let was_over = is_over.load(Ordering::Acquire);
-        // Somebody else reads far behind, of another isolation.
+        // Another reader lags far back, at the other isolation level.
         let limits = FetchLimits { bytes_max: rng.below(3000) as u32, at_least_one: true };
         let other =
             log.fetch(Offset(rng.below(at as u64 + 1).cast_signed()), &limits, UNCOMMITTED).expect("a fetch");
@@ -196,7 +196,7 @@ fn c03_r200_reads_while_the_high_watermark_moves() {
     }
 }
 
-/// A marker goes and comes back, in another segment than its records: nobody takes these for committed meanwhile.
+/// A marker is truncated and rewritten in a different segment from its records, which must never appear committed.
 #[test]
 fn aborted_records_stay_hidden_while_their_marker_is_cut_off() {
     for (place, rounds) in [(memory().0, 300), (on_disk(), 60)] {
@@ -236,7 +236,7 @@ fn aborted_records_stay_hidden_while_their_marker_is_cut_off() {
     }
 }
 
-/// A log begins anew while a transaction is open, above a log start that stays: nobody ever sees a record of it.
+/// A full truncation during an open transaction, with the log start offset unchanged, must never expose its records.
 #[test]
 fn open_transactions_that_are_thrown_away_were_never_seen() {
     let log = memory().0.open(&every_batch());

@@ -13,9 +13,9 @@ use redrive::segment::index::{AbortedTransaction, TransactionIndex};
 use redrive::types::{Offset, ProducerId};
 use redrive_tests::corpus::{self, Case};
 
-/// One partition folder.
+/// One partition directory.
 struct Partition {
-    /// Case and folder.
+    /// Case and directory.
     name: String,
     topic_partition: String,
     /// Base offsets and bytes of the segments.
@@ -189,7 +189,7 @@ fn every_transaction_index_comes_out_of_its_markers() {
     assert!(files >= 30 && entries >= 300);
 }
 
-/// The state at the end, by the newest snapshot and the batches behind it, as a restarted broker makes it.
+/// The state at the end, by the newest snapshot and the batches after it, as a restarted broker makes it.
 fn at_end(partition: &Partition) -> ProducerStateManager {
     let newest = partition.snapshots.last_key_value().map(|(&offset, snapshot)| (offset, snapshot));
     let (mut state, _) = partition.replay(newest, i64::MAX);
@@ -260,8 +260,8 @@ fn producers_are_those_that_brokers_described() {
     assert!(partitions_compared >= 15 && producers >= 1500);
 }
 
-/// What a broker said that it deleted when it started again after a clean stop. After another one each segment that it
-/// recovers takes more with it.
+/// What a broker said that it deleted when it started again after a clean shutdown. After another one each segment
+/// that it recovers takes more with it.
 fn deleted_snapshots(case: &Case) -> Option<BTreeMap<String, BTreeSet<i64>>> {
     let log = case.oracle_text("restart-log.txt").filter(|_| case.info["stop"] == "clean")?;
     let mut deleted: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();

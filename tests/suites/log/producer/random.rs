@@ -1,5 +1,5 @@
-//! What a partition remembers of its producers, against the slow twin on long random runs: appends of every origin,
-//! markers, repetitions, calls of many batches, truncations, snapshots, expiry, verification.
+//! What a partition remembers of its producers, against the reference model on long random runs: appends of every
+//! origin, markers, repetitions, calls of many batches, truncations, snapshots, expiry, verification.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -42,7 +42,7 @@ fn encode(batch: &Batch) -> Vec<u8> {
     spec.encode()
 }
 
-/// The engine's state and the twin of it, with the log that both are about.
+/// The engine's state, the reference model and the log they describe.
 struct Pair {
     state: ProducerStateManager,
     twin: ProducerTwin,

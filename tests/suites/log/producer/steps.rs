@@ -36,7 +36,7 @@ pub(crate) fn offsets(value: &Value) -> Vec<Offset> {
     list.iter().map(|offset| Offset(offset.as_i64().expect("an offset"))).collect()
 }
 
-/// The members of a step. One that nobody asks for is a mistake in the data.
+/// The fields of a step. An unused field is an error in the fixture.
 struct Fields<'a> {
     value: &'a Value,
     used: RefCell<BTreeSet<&'a str>>,

@@ -123,7 +123,7 @@ fn restart(case: &Case, data: &Path, partition: &str) -> Option<i64> {
     if !matches!(&case.name[..], "unclean-stop" | "unclean-stop-small-index") {
         return None;
     }
-    // The case says so: the recovery points are those of the clean stop in between.
+    // The case says so: the recovery points are those of the clean shutdown in between.
     let text = fs::read_to_string(data.join("recovery-point-offset-checkpoint")).expect("a checkpoint");
     let (topic, number) = partition.rsplit_once('-').expect("a partition");
     let line = text.lines().find_map(|line| line.strip_prefix(&format!("{topic} {number} ")));

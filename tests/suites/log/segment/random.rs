@@ -207,7 +207,7 @@ fn judge_without_end(segment: &Segment, known: &[Known], rng: &mut Rng) {
     }
 }
 
-/// A folder of the file system with a segment in it.
+/// A directory of the file system with a segment in it.
 struct OnDisk {
     folder: tempfile::TempDir,
     config: SegmentConfig,

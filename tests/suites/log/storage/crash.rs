@@ -85,7 +85,7 @@ fn a_write_over_what_is_synced_may_be_there_by_sectors() {
     assert_eq!(found, BTreeSet::from([bytes(1, 1), bytes(1, 2), bytes(2, 1), bytes(2, 2)]));
 }
 
-/// A rename is made or not; of two in one folder any.
+/// Each rename is atomic, and any subset of those in a directory may survive.
 #[test]
 fn names_change_one_by_one_and_in_any_order() {
     let mut found = BTreeSet::new();

@@ -60,7 +60,7 @@ impl Place {
         Ok(named)
     }
 
-    /// Every file and folder below a folder, files with their bytes.
+    /// Every file and directory below a directory, files with their bytes.
     fn tree(&self, name: &str, found: &mut BTreeMap<String, Option<Vec<u8>>>) {
         for (child, kind) in self.list(name).expect("a folder") {
             let child = if name.is_empty() { child } else { format!("{name}/{child}") };
@@ -99,11 +99,11 @@ fn same<T: PartialEq + std::fmt::Debug>(
     }
 }
 
-/// What a twin cannot do as a file system does it.
+/// What a reference model cannot do as a file system does it.
 #[derive(Clone, Copy, PartialEq)]
 enum Twin {
     FileSystem,
-    /// A file of which a region was given out stays as long as it is, whoever has it open.
+    /// A file with a borrowed region cannot be truncated through any handle.
     Memory {
         shares: bool,
     },
@@ -152,7 +152,7 @@ fn walk(seed: u64, steps: usize, ours: &Place, theirs: &Place, twin: Twin) -> BT
             3 => {
                 let (found, expected) =
                     (ours.storage.remove_file(&our_path), theirs.storage.remove_file(&their_path));
-                // Which error a folder gives is left open.
+                // Which error a directory gives is left open.
                 match theirs.is_directory(name) {
                     true => assert!(found.is_err() && expected.is_err()),
                     false => count("remove_file", same(name, found, expected).is_some()),
@@ -199,7 +199,7 @@ fn walk(seed: u64, steps: usize, ours: &Place, theirs: &Place, twin: Twin) -> BT
                     let name = other.to_owned();
                     open.push(Handles { name, ours: Arc::clone(ours), theirs: Arc::clone(theirs) });
                 }
-                // Which error a folder gives is left open.
+                // Which error a directory gives is left open.
                 match theirs.is_directory(name) {
                     true => assert!(both.0.is_err() && both.1.is_err()),
                     false => {
@@ -254,7 +254,7 @@ fn step_file(
         0 | 1 => {
             let position = if rng.once_in(2) { size } else { rng.below(size + 50) };
             let bytes: Vec<u8> = (0..rng.below(200)).map(|_| rng.below(256) as u8).collect();
-            // Of nothing that is written behind the end they make something else.
+            // They treat an empty write past the end differently.
             if !bytes.is_empty() {
                 let both = (ours.write_at(position, &bytes), theirs.write_at(position, &bytes));
                 count("write_at", same(name, both.0, both.1).is_some());
@@ -359,7 +359,7 @@ fn as_the_storage_in_memory() {
     assert_all_seen(&sum);
 }
 
-/// Names, bytes and times below a folder.
+/// Names, bytes and times below a directory.
 fn snapshot(folder: &Path) -> BTreeSet<(PathBuf, Option<Vec<u8>>, SystemTime)> {
     let mut found = BTreeSet::new();
     for entry in fs::read_dir(folder).expect("a readable folder") {
@@ -478,7 +478,7 @@ fn a_recovery_holds_nothing_of_a_log_that_is_cut() {
     assert_eq!(memory.operations(), []);
 }
 
-/// A lock below keeps us out, and one of ours keeps out nobody below.
+/// A lock in the underlying storage blocks the overlay, but not the reverse.
 #[test]
 fn locks() {
     let memory = MemoryStorage::new();
@@ -541,7 +541,7 @@ fn links() {
     assert!(root.join("link").is_symlink() && root.join("file").is_file());
 }
 
-/// A name without a folder is one of the working folder, here that of the package.
+/// A name without a directory is one of the working directory, here that of the package.
 #[test]
 fn relative_paths() {
     let overlay = Overlay::new(Arc::new(FileSystem));

@@ -275,7 +275,7 @@ fn c03_r087_another_level_of_the_same_codec() {
     assert_eq!(stored[16..], bytes[16..]);
 }
 
-/// The level is used where a batch is packed anew: more effort makes fewer bytes.
+/// The level applies to recompression: a higher one gives fewer bytes.
 #[test]
 fn levels_of_recompression() {
     let records: Vec<_> = (0..2000)

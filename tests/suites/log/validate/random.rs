@@ -1,5 +1,6 @@
-//! A leader's validator against a slow twin on random appends: the twin knows what each batch was made from, applies the
-//! rules one by one to that, and writes the batch that must come out with the independent writer.
+//! A leader's validator against a reference model on random appends: the reference model knows what each batch was
+//! made from, applies the rules one by one to that, and writes the batch that must come out with the independent
+//! writer.
 
 use redrive::batch::{Compression, TimestampType};
 use redrive::log::config::CompressionType;
@@ -274,7 +275,7 @@ fn as_the_slow_twin_decides() {
                 assert!(batch.bytes(&buffer) == stamped, "{}", what());
                 "in place"
             }
-            // What a codec makes of the records is its own affair, so the size limits behind it are looked at here.
+            // Compressed size depends on the codec, so the limits after compression are checked here.
             (Verdict::Rewritten(spec), Ok(Some(batch))) => {
                 let stored = batch.rewritten.as_deref().unwrap_or_else(|| panic!("{}", what()));
                 let most = config.max_message_bytes.min(config.segment_bytes) as usize;
@@ -285,7 +286,7 @@ fn as_the_slow_twin_decides() {
                 }
                 let read = naive::next_batch(stored, stored.len() as u64).expect("a batch").expect("whole");
                 assert_eq!(read.decompress(1 << 20).expect("records"), plain, "{}", what());
-                // Apart from length and CRC the header is the one of the twin's batch.
+                // Apart from length and CRC the header is the one of the reference model's batch.
                 let twins = spec.encode();
                 for place in [0..8, 12..17, 21..61] {
                     assert_eq!(stored[place.clone()], twins[place], "{}", what());

@@ -13,7 +13,7 @@ use redrive::types::Offset;
 use redrive_tests::logs::{BatchSpec, Codec, RecordSpec, Rng, reseal};
 use redrive_tests::vectors::{self, hex};
 
-/// H-2: what a leader of Kafka lets into its log, and what it packs anew.
+/// H-2: the batches that a Kafka leader accepts, and those it recompresses.
 #[test]
 fn offset_deltas_that_do_not_count_up() {
     let mut records = some(3);

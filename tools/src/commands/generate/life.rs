@@ -89,7 +89,7 @@ pub(super) enum Progress {
     Expires,
 }
 
-/// One transaction under way.
+/// One transaction in flight.
 #[derive(Clone, Debug)]
 pub(super) struct Transaction {
     /// The record key of the id.

@@ -89,7 +89,7 @@ struct Schedule<'a> {
     encoder: StateEncoder,
     /// Every id of the partition.
     lives: Vec<Life>,
-    /// Ids with transactions left that are not under way.
+    /// Ids with transactions left that are not in flight.
     waiting: Vec<usize>,
     /// The last of them is the next, not any.
     is_in_order: bool,

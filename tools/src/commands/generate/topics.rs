@@ -114,7 +114,7 @@ fn add(topics: &[(&str, usize)], partitions: &mut Vec<TopicPartitions>, random: 
     }
 }
 
-/// Bytes of a value before the field: version, producer id, epoch, time-out, status.
+/// Bytes of a value before the field: version, producer id, epoch, timeout, status.
 const BEFORE: usize = 17;
 /// Bytes after the field: two timestamps.
 const TIMES: usize = 16;
