@@ -2,8 +2,9 @@
 
 use std::cell::Cell;
 use std::ops::ControlFlow;
+use std::os::unix::fs::FileExt;
 
-use crate::log_place::{NOW, Place, bases, log_name, memory, places, snapshots, transactional};
+use crate::log_place::{NOW, Place, bases, log_name, memory, on_disk, places, snapshots, transactional};
 use crate::logs::{
     Writing, aborted, append, batches, check_files, clean, committed, compacted, last_offsets, range,
     records, room_for, set_limits, stop_and_check,
@@ -218,21 +219,35 @@ fn c03_r262_a_batch_larger_than_the_limit() {
 /// A damaged batch ends the cleaning, and nothing is changed.
 fn check_damaged(damage: impl Fn(&mut Vec<u8>)) {
     for place in places() {
-        let log = place.open(&compacted());
-        Writing::default().append(&log, "n a; n a; n a; n a | n b; n b |");
-        log.close().expect("closed");
-        drop(log);
+        write_two_segments(&place);
         place.edit(log_name(0), &damage);
-        let log = place.open(&compacted());
-        log.update_high_watermark(log.log_end_offset()).expect("an offset");
-        let before = place.files();
-        for _ in 0..2 {
-            let failed = clean_all(&log).expect_err("a damaged batch");
-            assert!(matches!(failed, Error::Corrupt { .. }), "{failed}");
-            assert!(place.files() == before, "{failed}");
-        }
-        assert!(!log.is_poisoned());
+        check_refused(&place, &place.open(&compacted()));
     }
+}
+
+fn write_two_segments(place: &Place) {
+    let log = place.open(&compacted());
+    Writing::default().append(&log, "n a; n a; n a; n a | n b; n b |");
+    log.close().expect("closed");
+}
+
+fn check_refused(place: &Place, log: &Log) {
+    log.update_high_watermark(log.log_end_offset()).expect("an offset");
+    let before = place.files();
+    for _ in 0..2 {
+        let failed = clean_all(log).expect_err("a damaged batch");
+        assert!(matches!(failed, Error::Corrupt { .. }), "{failed}");
+        assert!(place.files() == before, "{failed}");
+    }
+    assert!(!log.is_poisoned());
+}
+
+/// Flips bits in the first segment of an open log. Opening would repair an overlap before the cleaner sees it.
+fn flip_while_open(place: &Place, position: usize, bits: u8) {
+    let path = place.path(log_name(0));
+    let byte = std::fs::read(&path).expect("a segment")[position] ^ bits;
+    let file = std::fs::File::options().write(true).open(path).expect("a segment");
+    file.write_all_at(&[byte], position as u64).expect("written");
 }
 
 const BATCH: usize = 61 + 9;
@@ -288,14 +303,15 @@ fn a_batch_with_a_wrong_checksum_is_not_written_again() {
 /// Which of their records is the newest is not certain.
 #[test]
 fn segments_whose_offsets_overlap_are_not_cleaned() {
-    let place = memory().0;
-    for (base, offsets) in [(0, &[0, 10][..]), (5, &[5])] {
+    let place = on_disk();
+    for (base, offsets) in [(0, &[0, 2][..]), (5, &[5])] {
         let batches = offsets.iter().map(|offset| BatchSpec::single(*offset, b"a".to_vec(), Some(vec![])));
         place.put(log_name(base), &batches.flat_map(|batch| batch.encode()).collect::<Vec<u8>>());
     }
     let log = place.open_unclean(&compacted()).0;
     log.roll(NOW).expect("a roll");
     log.update_high_watermark(log.log_end_offset()).expect("an offset");
+    flip_while_open(&place, BATCH - 1 + 7, 8);
     let failed = clean_all(&log).expect_err("offsets that go back");
     assert!(failed.to_string().contains("offset out of order: found 5, expected at least 11"), "{failed}");
     assert_eq!(records(&log), [0, 10, 5]);
@@ -307,7 +323,11 @@ fn segments_whose_offsets_overlap_are_not_cleaned() {
 fn batches_whose_offsets_go_back_are_not_cleaned() {
     // Of the first, a middle and the last batch of a segment: a bit less, more, and more than a segment reaches.
     for (batch, byte, bit) in [(1, 7, 1), (1, 6, 1), (1, 3, 1), (3, 7, 2), (3, 6, 1), (3, 2, 1)] {
-        check_damaged(|bytes| bytes[batch * BATCH + byte] ^= bit);
+        let place = on_disk();
+        write_two_segments(&place);
+        let log = place.open(&compacted());
+        flip_while_open(&place, batch * BATCH + byte, bit);
+        check_refused(&place, &log);
     }
 }
 
