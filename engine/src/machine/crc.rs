@@ -371,6 +371,14 @@ pub(super) mod scalar {
         table
     };
 
+    /// The intrinsic can only be inlined into a function that enables its feature.
+    #[cfg(target_arch = "aarch64")]
+    #[inline]
+    #[target_feature(enable = "crc")]
+    fn arm_step(sum: u32, word: u64) -> u32 {
+        std::arch::aarch64::__crc32cd(sum, word)
+    }
+
     #[inline(always)]
     fn skip_stream(sum: u64) -> u64 {
         (0..4).fold(0, |moved, byte| moved ^ SKIP[byte][(sum >> (8 * byte)) as usize % 256]).into()
@@ -385,7 +393,7 @@ pub(super) mod scalar {
             #[cfg(target_arch = "x86_64")]
             return std::arch::x86_64::_mm_crc32_u64(sum, word);
             #[cfg(target_arch = "aarch64")]
-            return std::arch::aarch64::__crc32cd(sum as u32, word).into();
+            return arm_step(sum as u32, word).into();
         }
     }
 

@@ -30,6 +30,13 @@ fn load_words(words: &[u64; 8]) -> [uint32x4_t; 4] {
     unsafe { transmute(*words) }
 }
 
+/// The intrinsic can only be inlined into a function that enables its feature.
+#[inline]
+#[target_feature(enable = "neon,aes")]
+fn multiply_halves(pair: uint64x2_t) -> u128 {
+    vmull_p64(vgetq_lane_u64::<0>(pair), vgetq_lane_u64::<1>(pair))
+}
+
 impl Cpu for Neon {
     #[inline(never)]
     fn call<T>(self, inner: impl FnOnce() -> T) -> T {
@@ -75,7 +82,7 @@ impl Cpu for Neon {
             for at in 0..4 {
                 let bytes = vandq_u8(block[at], mask[at]);
                 let pair = veorq_u64(vreinterpretq_u64_u8(bytes), vreinterpretq_u64_u32(keys[at]));
-                sum ^= vmull_p64(vgetq_lane_u64::<0>(pair), vgetq_lane_u64::<1>(pair));
+                sum ^= multiply_halves(pair);
                 all = vorrq_u8(all, bytes);
             }
             (sum, vmaxvq_u8(all) < 0x80)
