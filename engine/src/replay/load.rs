@@ -7,6 +7,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use crossbeam::channel::{self, RecvTimeoutError};
+use rayon::prelude::*;
 use rayon::{ThreadBuilder, ThreadPool, ThreadPoolBuilder};
 
 use super::budget::Budget;
@@ -343,11 +344,7 @@ impl Replay {
             }
             Ok(())
         };
-        let builder = ThreadPoolBuilder::new()
-            .num_threads(threads)
-            .thread_name(|number| format!("redrive-load-{number}"));
-        let no_threads = |error| Error::Threads { threads, source: std::io::Error::other(error) };
-        builder.build_scoped(ThreadBuilder::run, run).map_err(no_threads)??;
+        with_pool(threads, run)??;
         drop(scheduler);
         partitions.sort_by(|a, b| a.topic_partition.cmp(&b.topic_partition));
         Ok(Loaded {
@@ -415,8 +412,12 @@ impl Replay {
                 paths: self.paths.clone(),
             });
         }
-        let mut jobs: Vec<_> =
-            found.into_iter().map(|partition| Job::new(&cluster, partition, self.is_own)).collect();
+        let list = |partition| Job::new(&cluster, partition, self.is_own);
+        // Listing dominates the load of many small partitions, but a few do not pay for a thread.
+        let mut jobs: Vec<_> = match self.threads.get().min(found.len() / 8) {
+            0 | 1 => found.into_iter().map(list).collect(),
+            threads => with_pool(threads, |pool| pool.install(|| found.into_par_iter().map(list).collect()))?,
+        };
         let bytes = |job: &Job<'_>| job.snapshot.as_ref().map_or(0, |snapshot| snapshot.bytes());
         match (self.order, &self.partitions) {
             (Order::LargestFirst, _) => jobs.sort_by_key(|job| std::cmp::Reverse(bytes(job))),
@@ -427,6 +428,15 @@ impl Replay {
         }
         Ok(jobs)
     }
+}
+
+/// Calls `run` with a pool whose threads end before this returns.
+fn with_pool<T>(threads: usize, run: impl FnOnce(&ThreadPool) -> T) -> Result<T, Error> {
+    ThreadPoolBuilder::new()
+        .num_threads(threads)
+        .thread_name(|number| format!("redrive-load-{number}"))
+        .build_scoped(ThreadBuilder::run, run)
+        .map_err(|error| Error::Threads { threads, source: std::io::Error::other(error) })
 }
 
 fn log_outcome(outcome: &PartitionOutcome) {
