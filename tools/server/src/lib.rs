@@ -1,0 +1,1 @@
+//! A small replicated Kafka endpoint for transactional clients, built on redrive.
