@@ -1,1 +1,12 @@
 //! Bounded decoding of Kafka protocol messages.
+//!
+//! A frame is a big-endian 32-bit size, a header and a message. The encoders write the size. The decoders take
+//! the bytes after it.
+
+mod decode;
+mod error;
+mod frame;
+
+pub use decode::decode;
+pub use error::WireError;
+pub use frame::{decode_response, encode_request, encode_response, frame_size};
