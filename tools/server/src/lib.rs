@@ -1,1 +1,3 @@
 //! A small replicated Kafka endpoint for transactional clients, built on redrive.
+
+mod listener;

@@ -1,0 +1,31 @@
+//! Listening sockets.
+
+use std::io;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use tokio::net::{TcpListener, TcpStream};
+
+/// Binds a listener. There is no authentication, so an address other than loopback needs `allow_remote`.
+pub(crate) async fn bind(address: SocketAddr, allow_remote: bool) -> io::Result<TcpListener> {
+    if !allow_remote && !address.ip().to_canonical().is_loopback() {
+        return Err(io::Error::other(format!(
+            "refusing to listen on {address}: there is no authentication; use a loopback address, or pass \
+             --allow-remote on a trusted network"
+        )));
+    }
+    TcpListener::bind(address).await.map_err(|error| {
+        io::Error::new(error.kind(), format!("cannot listen on {address}: {error}; choose another address"))
+    })
+}
+
+/// Waits for a connection, and retries after errors such as running out of file descriptors.
+pub(crate) async fn accept(listener: &TcpListener) -> (TcpStream, SocketAddr) {
+    loop {
+        match listener.accept().await {
+            Ok(accepted) => return accepted,
+            Err(error) => tracing::warn!(%error, "cannot accept a connection"),
+        }
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+}
