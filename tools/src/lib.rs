@@ -32,4 +32,6 @@ pub use commands::{
     profile, read, recover, replay, verify,
 };
 pub use input::{load, partition};
+#[doc(hidden)]
+pub use output::html;
 pub use output::{console, json, row, text};

@@ -1,6 +1,7 @@
 //! Output shared by the commands: the console, text and JSON formatting, and output directories.
 
 pub mod console;
+pub mod html;
 pub mod json;
 pub mod row;
 pub(crate) mod shell;

@@ -1,0 +1,153 @@
+//! Chart axes: units, ranges and ticks.
+
+use std::ops::Range;
+
+use plotters::coord::ranged1d::{KeyPointHint, NoDefaultFormatting, Ranged, ValueFormatter};
+use plotters::coord::types::RangedCoordf64;
+
+use crate::output::text::sanitize;
+
+/// The unit of a chart's values.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Unit {
+    /// `250 ms`
+    Seconds,
+    /// `1.5 GB`
+    Bytes,
+    /// `10 M`
+    Count,
+    /// `2.5×`
+    Ratio,
+}
+
+impl Unit {
+    /// Formats a value with three significant digits.
+    pub fn format(self, value: f64) -> String {
+        let steps: &[(f64, &str)] = match self {
+            _ if value == 0.0 => return "0".to_owned(),
+            Self::Seconds => &[(1e-9, " ns"), (1e-6, " µs"), (1e-3, " ms"), (1.0, " s")],
+            Self::Bytes => &[(1.0, " B"), (1e3, " kB"), (1e6, " MB"), (1e9, " GB"), (1e12, " TB")],
+            Self::Count => &[(1.0, ""), (1e3, " k"), (1e6, " M"), (1e9, " G")],
+            Self::Ratio => &[(1.0, "×")],
+        };
+        let (step, suffix) = steps.iter().rfind(|(step, _)| value >= step * 0.9995).unwrap_or(&steps[0]);
+        let scaled = value / step;
+        let decimals = (2.0 - scaled.abs().log10().floor()).clamp(0.0, 6.0) as usize;
+        let text = format!("{scaled:.decimals$}");
+        format!(
+            "{}{suffix}",
+            if decimals > 0 { text.trim_end_matches('0').trim_end_matches('.') } else { &text }
+        )
+    }
+}
+
+/// An axis for non-negative values. Its range follows the data.
+#[derive(Clone, Debug)]
+pub struct Axis {
+    pub(super) unit: Unit,
+    pub(super) title: String,
+    is_log: bool,
+}
+
+impl Axis {
+    /// A linear axis that starts at zero.
+    pub fn new(unit: Unit) -> Self {
+        Self { unit, title: String::new(), is_log: false }
+    }
+
+    /// Makes the axis logarithmic.
+    #[must_use]
+    pub fn log(self) -> Self {
+        Self { is_log: true, ..self }
+    }
+
+    /// Sets the caption.
+    #[must_use]
+    pub fn title(self, title: &str) -> Self {
+        Self { title: sanitize(title), ..self }
+    }
+
+    /// The pixels that the ticks and the caption need below a chart.
+    pub(super) fn height(&self) -> i32 {
+        if self.title.is_empty() { 24 } else { 44 }
+    }
+
+    /// Chooses a range that covers the values.
+    pub(super) fn fit(&self, values: impl Iterator<Item = f64>) -> Scale {
+        let usable = values.filter(|value| (1e-12..1e30).contains(value)).map(|value| (value, value));
+        let (min, max) = usable.reduce(|a, b| (a.0.min(b.0), a.1.max(b.1))).unwrap_or((1.0, 1.0));
+        let range = if self.is_log { min / 1.6..max * 1.6 } else { 0.0..max * 1.02 };
+        Scale { axis: self.clone(), range }
+    }
+}
+
+/// An axis with its range. Values outside the range are drawn at its nearer end.
+pub(super) struct Scale {
+    axis: Axis,
+    range: Range<f64>,
+}
+
+impl Ranged for Scale {
+    type FormatOption = NoDefaultFormatting;
+    type ValueType = f64;
+
+    fn map(&self, value: &f64, (from, to): (i32, i32)) -> i32 {
+        let Range { start, end } = self.range;
+        let value = value.clamp(start, end);
+        let share = if self.axis.is_log { (value / start).log(end / start) } else { value / end };
+        from + (share * f64::from(to - from)).round() as i32
+    }
+
+    fn key_points<Hint: KeyPointHint>(&self, hint: Hint) -> Vec<f64> {
+        let max = hint.max_num_points();
+        if !self.axis.is_log || max == 0 {
+            let mut ticks = RangedCoordf64::from(self.range()).key_points(max);
+            let is_whole = matches!(self.axis.unit, Unit::Count | Unit::Bytes) && self.range.end >= 1.0;
+            ticks.retain(|tick| !is_whole || (tick - tick.round()).abs() < 1e-6);
+            return ticks;
+        }
+        let ticks = |factors: &[f64]| -> Vec<f64> {
+            let all =
+                (-12..=30).flat_map(|power| factors.iter().map(move |factor| factor * 10f64.powi(power)));
+            all.filter(|tick| self.range.contains(tick)).collect()
+        };
+        let (fine, decades) = (ticks(&[1.0, 2.0, 5.0]), ticks(&[1.0]));
+        let step = decades.len().div_ceil(max).max(1);
+        if fine.len() <= max || decades.len() < 2 {
+            fine
+        } else {
+            decades.into_iter().step_by(step).collect()
+        }
+    }
+
+    fn range(&self) -> Range<f64> {
+        self.range.clone()
+    }
+}
+
+impl ValueFormatter<f64> for Scale {
+    fn format_ext(&self, value: &f64) -> String {
+        self.axis.unit.format(*value)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn values_have_three_digits() {
+        let seconds = [0.0, 0.25, 0.99996, 12.34, 1200.0].map(|value| Unit::Seconds.format(value));
+        assert_eq!(seconds, ["0", "250 ms", "1 s", "12.3 s", "1200 s"]);
+        assert_eq!([Unit::Count.format(1e7), Unit::Ratio.format(0.05)], ["10 M", "0.05×"]);
+    }
+
+    #[test]
+    fn a_log_axis_ignores_values_that_it_cannot_show() {
+        let scale =
+            Axis::new(Unit::Count).log().fit([0.0, f64::NAN, 10.0, 1000.0, f64::INFINITY].into_iter());
+        assert_eq!(scale.key_points(5_usize), [10.0, 100.0, 1000.0]);
+        assert_eq!([0.0, f64::NAN, 100.0, f64::INFINITY].map(|x| scale.map(&x, (0, 80))), [0, 0, 40, 80]);
+    }
+}

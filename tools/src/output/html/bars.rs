@@ -1,0 +1,144 @@
+//! Horizontal bar charts, stacked bars and timelines.
+
+use std::io;
+
+use plotters::prelude::{ChartBuilder, Color as _, PathElement, RGBColor, Rectangle};
+use plotters::style::text_anchor::HPos;
+
+use super::axis::{Axis, Unit};
+use super::chart::{Canvas, Chart, Color, Drawn, GRID, INK, Legend, aligned, font, text_width, truncated};
+use crate::output::text::sanitize;
+
+/// A chart with one labelled row for each bar or set of spans.
+#[derive(Clone, Debug)]
+pub struct Bars {
+    axis: Axis,
+    legend: Legend,
+    rows: Vec<Row>,
+    reference: Option<f64>,
+}
+
+#[derive(Clone, Debug)]
+struct Row {
+    label: String,
+    spans: Vec<(RGBColor, f64, f64)>,
+    spread: Option<(f64, f64)>,
+    note: String,
+}
+
+/// Sizes in pixels.
+struct Layout {
+    width: i32,
+    /// The width of the label column, or `None` if the labels are so long that they go above their bars.
+    labels: Option<i32>,
+    notes: i32,
+    bar: i32,
+    row: i32,
+}
+
+impl Bars {
+    /// An empty chart.
+    pub fn new(axis: Axis) -> Self {
+        Self { axis, legend: Legend::default(), rows: Vec::new(), reference: None }
+    }
+
+    /// Fixes a series' colour and place in the legend, before its first use. The series `""` is not in the legend.
+    pub fn series(&mut self, name: &str, color: Color) -> &mut Self {
+        self.legend.color(name, Some(color));
+        self
+    }
+
+    /// Adds a row with one bar, and optionally whiskers from a min to a max.
+    pub fn bar(&mut self, label: &str, series: &str, value: f64, spread: Option<(f64, f64)>) -> &mut Self {
+        let spans = vec![(self.legend.color(series, None), 0.0, value)];
+        self.rows.push(Row { label: sanitize(label), spans, spread, note: self.axis.unit.format(value) });
+        self
+    }
+
+    /// Adds a row of `(series, start, end)` spans, with a note at its right. Later spans cover earlier ones.
+    pub fn spans<'a>(
+        &mut self,
+        label: &str,
+        spans: impl IntoIterator<Item = (&'a str, f64, f64)>,
+        note: &str,
+    ) -> &mut Self {
+        let spans =
+            spans.into_iter().map(|(name, from, to)| (self.legend.color(name, None), from, to)).collect();
+        self.rows.push(Row { label: sanitize(label), spans, spread: None, note: sanitize(note) });
+        self
+    }
+
+    /// Draws a vertical line at a value.
+    pub fn reference(&mut self, value: f64) -> &mut Self {
+        self.reference = Some(value);
+        self
+    }
+
+    fn layout(&self, width: i32) -> Layout {
+        let widest =
+            |text: fn(&Row) -> &str| self.rows.iter().map(|row| text_width(text(row))).max().unwrap_or(0);
+        let labels = Some(widest(|row| &row.label) + 14).filter(|labels| labels * 5 <= width * 2);
+        let (bar, row) = if self.rows.len() > 20 { (10, 14) } else { (14, 22) };
+        let notes = (widest(|row| &row.note) + 14).max(24).min(width * 2 / 5);
+        Layout { width, labels, notes, bar, row: if labels.is_some() { row } else { bar + 24 } }
+    }
+
+    fn plot(&self, canvas: &Canvas<'_>, layout: &Layout) -> Drawn {
+        let ends =
+            self.rows.iter().flat_map(|row| row.spans.iter().map(|span| (span.1, span.2)).chain(row.spread));
+        let scale = self.axis.fit(ends.flat_map(<[f64; 2]>::from).chain(self.reference));
+        let left = layout.labels.unwrap_or(12);
+        let mut chart = ChartBuilder::on(canvas)
+            .margin_left(left)
+            .margin_right(layout.notes)
+            .x_label_area_size(self.axis.height())
+            .build_cartesian_2d(scale, Axis::new(Unit::Count).fit(std::iter::empty()))?;
+        chart
+            .configure_mesh()
+            .disable_y_mesh()
+            .max_light_lines(0)
+            .x_labels(((layout.width - left - layout.notes) / 56).max(4) as usize)
+            .bold_line_style(GRID)
+            .axis_style(GRID)
+            .label_style(font())
+            .x_desc(&self.axis.title)
+            .draw()?;
+        let x = |value: f64| chart.backend_coord(&(value, 0.0)).0;
+        for (row, number) in self.rows.iter().zip(1..) {
+            row.draw(canvas, layout, &x, number * layout.row - layout.bar / 2 - 2)?;
+        }
+        if let Some(x) = self.reference.map(x) {
+            canvas.draw(&PathElement::new([(x, 0), (x, self.rows.len() as i32 * layout.row + 4)], INK))?;
+        }
+        Ok(())
+    }
+}
+
+impl Row {
+    fn draw(&self, canvas: &Canvas<'_>, layout: &Layout, x: &dyn Fn(f64) -> i32, y: i32) -> Drawn {
+        let half = layout.bar / 2;
+        for &(color, from, to) in self.spans.iter().filter(|(_, from, to)| to > from) {
+            // Even the shortest span stays visible.
+            let corners = [(x(from), y - half), (x(to).max(x(from) + 2), y + half)];
+            canvas.draw(&Rectangle::new(corners, color.filled()))?;
+        }
+        if let Some((min, max)) = self.spread.map(|(min, max)| (x(min), x(max))) {
+            let whiskers = [(min, y - 4), (min, y + 4), (min, y), (max, y), (max, y - 4), (max, y + 4)];
+            canvas.draw(&PathElement::new(whiskers, INK))?;
+        }
+        let (side, at) = match layout.labels {
+            Some(labels) => (HPos::Right, (labels - 8, y)),
+            None => (HPos::Left, (x(0.0), y - half - 9)),
+        };
+        canvas.draw_text(&truncated(&self.label, layout.width - 12), &aligned(side), at)?;
+        canvas.draw_text(&truncated(&self.note, layout.notes), &aligned(HPos::Right), (layout.width - 2, y))
+    }
+}
+
+impl Chart for Bars {
+    fn svg(&self, width: u32) -> io::Result<String> {
+        let layout = self.layout(width as i32);
+        let height = self.rows.len() as i32 * layout.row + 4 + self.axis.height();
+        self.legend.above(width, height, &|canvas| self.plot(canvas, &layout))
+    }
+}

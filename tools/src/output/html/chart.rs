@@ -1,0 +1,116 @@
+//! The parts that all charts share: canvas, colours, text and legend.
+
+use std::io;
+
+use plotters::coord::Shift;
+use plotters::prelude::{
+    Color as _, DrawingArea, DrawingAreaErrorKind, IntoDrawingArea, IntoFont, RGBColor, Rectangle,
+    SVGBackend, TextStyle, WHITE,
+};
+use plotters::style::text_anchor::{HPos, Pos, VPos};
+use unicode_width::UnicodeWidthStr;
+
+use crate::output::text::sanitize;
+
+pub(super) const INK: RGBColor = RGBColor(0x37, 0x41, 0x51);
+pub(super) const GRID: RGBColor = RGBColor(0xe5, 0xe7, 0xeb);
+const LEGEND_LINE: i32 = 20;
+
+pub(super) type Canvas<'a> = DrawingArea<SVGBackend<'a>, Shift>;
+pub(super) type Drawn = Result<(), DrawingAreaErrorKind<io::Error>>;
+
+/// A chart that can be laid out at any width.
+pub trait Chart {
+    /// Draws a standalone SVG document, `width` pixels wide.
+    ///
+    /// # Errors
+    /// The charting library failed.
+    fn svg(&self, width: u32) -> io::Result<String>;
+}
+
+/// The colour of a series.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+#[expect(missing_docs, reason = "colour names")]
+pub enum Color {
+    Blue = 0x2563c9,
+    Orange = 0xe07b18,
+    Green = 0x1a9470,
+    Red = 0xc8374d,
+    Purple = 0x8456c4,
+    Gray = 0xb9c0cb,
+    PaleBlue = 0xbcd2f5,
+    PaleOrange = 0xf9dfc2,
+}
+
+/// The names and colours of a chart's series.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Legend(Vec<(String, RGBColor)>);
+
+impl Legend {
+    /// Returns the colour of a series. A new series gets `color`, or the next one of the palette.
+    pub(super) fn color(&mut self, name: &str, color: Option<Color>) -> RGBColor {
+        use Color::{Blue, Gray, Green, Orange, PaleBlue, PaleOrange, Purple, Red};
+        let name = sanitize(name);
+        if let Some((_, color)) = self.0.iter().find(|(other, _)| *other == name) {
+            return *color;
+        }
+        let palette = [Blue, Orange, Green, Purple, Red, Gray, PaleBlue, PaleOrange];
+        let [_, r, g, b] = (color.unwrap_or(palette[self.0.len() % palette.len()]) as u32).to_be_bytes();
+        self.0.push((name, RGBColor(r, g, b)));
+        RGBColor(r, g, b)
+    }
+
+    /// Draws the legend, and below it a plot that is `height` pixels high.
+    pub(super) fn above(
+        &self,
+        width: u32,
+        height: i32,
+        plot: &dyn Fn(&Canvas<'_>) -> Drawn,
+    ) -> io::Result<String> {
+        let (mut entries, mut x, mut y) = (Vec::new(), 2, LEGEND_LINE / 2);
+        for (name, color) in self.0.iter().filter(|(name, _)| !name.is_empty()) {
+            if x > 2 && x + 16 + text_width(name) > width as i32 {
+                (x, y) = (2, y + LEGEND_LINE);
+            }
+            entries.push((name, color, x, y));
+            x += 28 + text_width(name);
+        }
+        let top = if entries.is_empty() { 0 } else { y + LEGEND_LINE };
+        let draw = |canvas: Canvas<'_>| {
+            canvas.fill(&WHITE)?;
+            for (name, color, x, y) in entries {
+                canvas.draw(&Rectangle::new([(x, y - 5), (x + 10, y + 5)], color.filled()))?;
+                canvas.draw_text(name, &aligned(HPos::Left), (x + 16, y))?;
+            }
+            plot(&canvas.margin(top, 0, 0, 0))?;
+            canvas.present()
+        };
+        let mut svg = String::new();
+        draw(SVGBackend::with_string(&mut svg, (width, (top + height) as u32)).into_drawing_area())
+            .map_err(io::Error::other)?;
+        Ok(svg)
+    }
+}
+
+/// Text of 12 pixels.
+pub(super) fn font() -> TextStyle<'static> {
+    ("Helvetica, Arial, sans-serif", 12.0 * 1.24).into_font().color(&INK)
+}
+
+pub(super) fn aligned(side: HPos) -> TextStyle<'static> {
+    font().pos(Pos::new(side, VPos::Center))
+}
+
+/// Estimates the pixels that text in [`font`] needs.
+pub(super) fn text_width(text: &str) -> i32 {
+    (text.width().min(10_000) * 13 / 2) as i32
+}
+
+/// Truncates text to about `pixels`.
+pub(super) fn truncated(text: &str, pixels: i32) -> String {
+    match text.char_indices().find(|&(at, _)| text_width(&text[..at]) + 13 > pixels) {
+        Some((at, _)) if text_width(text) > pixels => format!("{}…", &text[..at]),
+        _ => text.to_owned(),
+    }
+}

@@ -1,0 +1,16 @@
+//! Self-contained HTML reports: one file with inline SVG charts, and no scripts or external resources.
+//!
+//! All text is escaped, so callers pass ids and paths as they are. This module is public only for the benchmark harness,
+//! and its API is not stable.
+
+mod axis;
+mod bars;
+mod chart;
+mod lines;
+mod page;
+
+pub use axis::{Axis, Unit};
+pub use bars::Bars;
+pub use chart::{Chart, Color};
+pub use lines::Lines;
+pub use page::{Page, Tone};
