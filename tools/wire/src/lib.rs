@@ -1,12 +1,14 @@
-//! Bounded decoding of Kafka protocol messages.
+//! Bounded decoding of Kafka protocol messages, and a blocking client connection.
 //!
 //! A frame is a big-endian 32-bit size, a header and a message. The encoders write the size. The decoders take
 //! the bytes after it.
 
+mod client;
 mod decode;
 mod error;
 mod frame;
 
+pub use client::{ClientError, Connection, connect_tcp};
 pub use decode::decode;
 pub use error::WireError;
 pub use frame::{decode_response, encode_request, encode_response, frame_size};

@@ -1,0 +1,142 @@
+//! A blocking connection to one broker.
+
+use std::io::{self, ErrorKind, Read, Write};
+use std::net::{TcpStream, ToSocketAddrs};
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+use bytes::BytesMut;
+use kafka_protocol::messages::api_versions_response::ApiVersion;
+use kafka_protocol::messages::{ApiKey, ApiVersionsRequest};
+use kafka_protocol::protocol::Request;
+
+use crate::error::WireError;
+use crate::frame::{decode_response, encode_request, frame_size};
+
+/// Above the largest batch that a broker accepts by default (`socket.request.max.bytes`).
+const RESPONSE_BYTES_MAX: usize = 128 << 20;
+const RESPONSE_FIELDS_MAX: usize = 1 << 20;
+/// The limit for the first response. A peer that speaks another protocol exceeds it.
+const HANDSHAKE_BYTES_MAX: usize = 64 << 10;
+
+/// A failed request. Except after `Unsupported`, the connection must be dropped.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum ClientError {
+    /// The stream failed, timed out or ended.
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    /// The request cannot be encoded, or the response is malformed or too large.
+    #[error(transparent)]
+    Wire(#[from] WireError),
+    /// Client and broker have no version of this API in common.
+    #[error("the broker supports no usable version of {0}")]
+    Unsupported(String),
+}
+
+/// Sends one request at a time and waits for its response, of at most 128 MiB. Timeouts are the stream's.
+#[derive(Debug)]
+pub struct Connection<S = TcpStream> {
+    stream: S,
+    client_id: String,
+    correlation_id: i32,
+    versions: Vec<ApiVersion>,
+    /// Its allocation is reused once the previous response is dropped.
+    buffer: BytesMut,
+}
+
+impl Connection {
+    /// Opens a plaintext connection. `timeout` applies to connecting, and to each read and write.
+    ///
+    /// # Errors
+    /// As [`connect_tcp`] and [`Self::new`].
+    pub fn connect(address: impl ToSocketAddrs, timeout: Duration) -> Result<Self, ClientError> {
+        Self::new(connect_tcp(address, timeout)?)
+    }
+}
+
+impl<S: Read + Write> Connection<S> {
+    /// Asks the broker for its API versions, with the client id `redrive`.
+    ///
+    /// # Errors
+    /// As [`Self::call_at`].
+    pub fn new(stream: S) -> Result<Self, ClientError> {
+        Self::with_client_id(stream, "redrive")
+    }
+
+    /// Like [`Self::new`], with another client id.
+    ///
+    /// # Errors
+    /// As [`Self::call_at`].
+    pub fn with_client_id(stream: S, client_id: &str) -> Result<Self, ClientError> {
+        let client_id = client_id.to_owned();
+        let mut connection =
+            Self { stream, client_id, correlation_id: 0, versions: Vec::new(), buffer: BytesMut::new() };
+        connection.versions = connection.call_at(&ApiVersionsRequest::default(), 0)?.api_keys;
+        Ok(connection)
+    }
+
+    /// The underlying stream.
+    pub fn stream_mut(&mut self) -> &mut S {
+        &mut self.stream
+    }
+
+    /// Returns the highest version in `wanted` that both sides support.
+    ///
+    /// # Errors
+    /// [`ClientError::Unsupported`] if there is none.
+    pub fn version<R: Request>(&self, wanted: RangeInclusive<i16>) -> Result<i16, ClientError> {
+        let offered = self.versions.iter().find(|api| api.api_key == R::KEY);
+        let is_offered =
+            |version| offered.is_some_and(|api| (api.min_version..=api.max_version).contains(&version));
+        let common = (R::VERSIONS.min..=R::VERSIONS.max)
+            .rfind(|version| wanted.contains(version) && is_offered(*version));
+        let name = || ApiKey::try_from(R::KEY).map_or_else(|()| R::KEY.to_string(), |key| format!("{key:?}"));
+        common.ok_or_else(|| ClientError::Unsupported(name()))
+    }
+
+    /// Sends a request at the highest common version.
+    ///
+    /// # Errors
+    /// As [`Self::version`] and [`Self::call_at`].
+    pub fn call<R: Request>(&mut self, request: &R) -> Result<R::Response, ClientError> {
+        self.call_at(request, self.version::<R>(0..=i16::MAX)?)
+    }
+
+    /// Sends a request at the given version. The caller checks the error codes in the response.
+    ///
+    /// # Errors
+    /// [`ClientError::Io`], [`ClientError::Wire`].
+    pub fn call_at<R: Request>(&mut self, request: &R, version: i16) -> Result<R::Response, ClientError> {
+        self.correlation_id = self.correlation_id.wrapping_add(1);
+        self.stream.write_all(&encode_request(request, version, self.correlation_id, &self.client_id)?)?;
+        self.stream.flush()?;
+        let mut prefix = [0; 4];
+        self.stream.read_exact(&mut prefix)?;
+        let limit = if self.versions.is_empty() { HANDSHAKE_BYTES_MAX } else { RESPONSE_BYTES_MAX };
+        self.buffer.resize(frame_size(prefix, limit)?, 0);
+        self.stream.read_exact(&mut self.buffer)?;
+        Ok(decode_response::<R>(
+            self.buffer.split().freeze(),
+            version,
+            self.correlation_id,
+            RESPONSE_FIELDS_MAX,
+        )?)
+    }
+}
+
+/// Connects to the first reachable address of a host, and sets `TCP_NODELAY` and the read and write timeouts.
+///
+/// # Errors
+/// That of the name lookup or of the last address.
+pub fn connect_tcp(address: impl ToSocketAddrs, timeout: Duration) -> io::Result<TcpStream> {
+    let mut stream = Err(ErrorKind::AddrNotAvailable.into());
+    for address in address.to_socket_addrs()? {
+        stream = stream.or_else(|_: io::Error| TcpStream::connect_timeout(&address, timeout));
+    }
+    let stream = stream?;
+    stream.set_nodelay(true)?;
+    stream.set_read_timeout(Some(timeout))?;
+    stream.set_write_timeout(Some(timeout))?;
+    Ok(stream)
+}
