@@ -12,7 +12,7 @@ use redrive_tools::console::{ColorChoice, Console};
 use redrive_tools::{find_hanging, list, replay, verify};
 use serde_json::Value;
 
-use crate::harness::{Broker, Driver, Run, free_port, say, wait_for};
+use crate::harness::{Broker, Driver, Run, say, wait_for};
 
 /// Runs a command, and returns its exit status and both of its output streams.
 fn redrive(command: &str, dir: &Path, format: &str) -> (u8, String) {
@@ -196,7 +196,7 @@ fn remedies_replace_a_damaged_replica() {
     let Some(run) = Run::begin_deep() else { return };
     let leader = run.kafka.start(&run.folder.path().join("leader"), "");
     let start_follower = || {
-        let listeners = format!("listeners=PLAINTEXT://127.0.0.1:{}", free_port());
+        let listeners = format!("listeners=PLAINTEXT://127.0.0.1:{}", redrive_kafka::free_port().unwrap());
         let voters = format!("controller.quorum.voters=1@127.0.0.1:{}", leader.port + 1);
         let settings =
             ["process.roles=broker", "node.id=2", &voters, &listeners, &format!("advertised.{listeners}")];

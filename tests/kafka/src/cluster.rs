@@ -1,0 +1,181 @@
+//! Several brokers on loopback.
+
+use std::path::Path;
+use std::time::Duration;
+use std::{fs, io};
+
+use kafka_protocol::messages::metadata_response::MetadataResponsePartition;
+use kafka_protocol::messages::{FindCoordinatorRequest, MetadataRequest};
+use kafka_protocol::protocol::Request;
+use redrive_wire::Connection;
+
+use crate::broker::{Broker, WAIT_LIMIT};
+use crate::kafka::Kafka;
+use crate::process::{free_port, wait_for};
+
+const TOPIC: &str = "__transaction_state";
+
+/// The nodes that form the controller quorum.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Controllers {
+    /// Broker 1 alone. There are no elections while it is down.
+    First,
+    /// Every broker.
+    Each,
+    /// One more process, with the node id after the last broker's.
+    Dedicated,
+}
+
+/// Brokers with node ids from 1. Each has a replica of every partition, and `min.insync.replicas` is a majority.
+#[derive(Debug)]
+pub struct Cluster {
+    nodes: Vec<Broker>,
+    brokers: usize,
+}
+
+impl Cluster {
+    /// Starts the nodes in `dir/broker-N` and waits until all serve.
+    ///
+    /// `settings` returns extra `property=value` lines for a node id. `listeners+=NAME://host:port` adds and
+    /// advertises a listener.
+    pub fn start(
+        kafka: &Kafka,
+        dir: &Path,
+        brokers: usize,
+        controllers: Controllers,
+        mut settings: impl FnMut(i32) -> Vec<String>,
+    ) -> io::Result<Self> {
+        let voters = match controllers {
+            Controllers::First => 0..1,
+            Controllers::Each => 0..brokers,
+            Controllers::Dedicated => brokers..brokers + 1,
+        };
+        let ports = (0..brokers.max(voters.end)).map(|_| free_port()).collect::<io::Result<Vec<_>>>()?;
+        let quorum: Vec<_> =
+            voters.clone().map(|i| format!("{}@127.0.0.1:{}", i + 1, ports[i] + 1)).collect();
+        let mut nodes = Vec::new();
+        for ((index, &port), id) in ports.iter().enumerate().zip(1..) {
+            let mut all =
+                vec![format!("node.id={id}"), format!("controller.quorum.voters={}", quorum.join(","))];
+            all.extend(
+                ["default", "offsets.topic", "transaction.state.log"]
+                    .map(|of| format!("{of}.replication.factor={brokers}")),
+            );
+            all.extend(
+                ["min.insync.replicas", "transaction.state.log.min.isr"]
+                    .map(|key| format!("{key}={}", brokers / 2 + 1)),
+            );
+            all.extend(node_settings(port, index < brokers, voters.contains(&index), settings(id)));
+            let dir = dir.join(format!("broker-{id}"));
+            nodes.push(Broker::spawn(kafka.server(&dir, port, &all), &dir, port)?);
+        }
+        nodes.iter_mut().try_for_each(Broker::wait_until_started)?;
+        Ok(Self { nodes, brokers })
+    }
+
+    /// The brokers' plaintext addresses, separated by commas.
+    pub fn bootstrap(&self) -> String {
+        self.nodes[..self.brokers].iter().map(Broker::address).collect::<Vec<_>>().join(",")
+    }
+
+    /// Returns a node.
+    ///
+    /// # Panics
+    /// If there is none with this id.
+    pub fn broker(&mut self, node_id: i32) -> &mut Broker {
+        &mut self.nodes[node_id as usize - 1]
+    }
+
+    /// Creates `__transaction_state` and [waits](Self::wait_in_sync) for it. The coordinators may still be loading.
+    ///
+    /// Every replica starts as a copy of its partition in the log directory `contents`, because a broker adopts the
+    /// segments that it finds when it creates a log. They must have leader epoch 0, as those of `redrive generate`
+    /// do, and `transaction.state.log.num.partitions` must match.
+    pub fn create_transaction_log(&self, contents: Option<&Path>) -> io::Result<()> {
+        if let Some(contents) = contents {
+            self.nodes[..self.brokers]
+                .iter()
+                .try_for_each(|broker| copy_partitions(contents, &broker.log_dir()))?;
+        }
+        let request =
+            FindCoordinatorRequest::default().with_key_type(1).with_coordinator_keys(vec!["any".into()]);
+        wait_for("topic creation", WAIT_LIMIT, || {
+            Ok(self.call(&request)?.coordinators.iter().any(|found| found.error_code == 0).then_some(()))
+        })?;
+        self.wait_in_sync()
+    }
+
+    /// Returns the leader's node id, or -1, for each partition of `__transaction_state`.
+    pub fn leaders(&self) -> io::Result<Vec<i32>> {
+        Ok(self.partitions()?.iter().map(|partition| partition.leader_id.0).collect())
+    }
+
+    /// Waits until every partition of `__transaction_state` has a leader and a full ISR.
+    pub fn wait_in_sync(&self) -> io::Result<()> {
+        wait_for("a full ISR", WAIT_LIMIT, || {
+            let partitions = self.partitions()?;
+            let in_sync =
+                partitions.iter().all(|p| p.leader_id.0 >= 0 && p.isr_nodes.len() == p.replica_nodes.len());
+            Ok((in_sync && !partitions.is_empty()).then_some(()))
+        })
+    }
+
+    /// Sends a request to the first broker that answers.
+    pub fn call<R: Request>(&self, request: &R) -> io::Result<R::Response> {
+        let mut errors = Vec::new();
+        for broker in &self.nodes[..self.brokers] {
+            match Connection::connect(broker.address(), Duration::from_secs(30))
+                .and_then(|mut to| to.call(request))
+            {
+                Ok(response) => return Ok(response),
+                Err(error) => errors.push(error.to_string()),
+            }
+        }
+        Err(io::Error::other(format!("no broker answered: {}", errors.join("; "))))
+    }
+
+    fn partitions(&self) -> io::Result<Vec<MetadataResponsePartition>> {
+        let topics = self.call(&MetadataRequest::default().with_topics(None))?.topics;
+        let topic =
+            topics.into_iter().find(|topic| topic.name.as_ref().is_some_and(|name| name.as_str() == TOPIC));
+        let mut partitions = topic.map(|topic| topic.partitions).unwrap_or_default();
+        partitions.sort_by_key(|partition| partition.partition_index);
+        Ok(partitions)
+    }
+}
+
+/// Returns a node's roles and listeners, followed by the caller's settings.
+fn node_settings(port: u16, is_broker: bool, is_controller: bool, mut extra: Vec<String>) -> Vec<String> {
+    let (mut roles, mut listeners) = (Vec::new(), Vec::new());
+    if is_broker {
+        roles.push("broker");
+        listeners.push(format!("PLAINTEXT://127.0.0.1:{port}"));
+        listeners.extend(extra.iter().filter_map(|line| line.strip_prefix("listeners+=")).map(str::to_owned));
+    }
+    if is_controller {
+        roles.push("controller");
+        listeners.push(format!("CONTROLLER://127.0.0.1:{}", port + 1));
+    }
+    extra.retain(|line| !line.starts_with("listeners+="));
+    let listeners = format!("listeners={}", listeners.join(","));
+    [vec![format!("process.roles={}", roles.join(",")), format!("advertised.{listeners}"), listeners], extra]
+        .concat()
+}
+
+fn copy_partitions(from: &Path, to: &Path) -> io::Result<()> {
+    for partition in fs::read_dir(from)? {
+        let name = partition?.file_name();
+        if !name.to_string_lossy().starts_with(TOPIC) {
+            continue;
+        }
+        fs::create_dir(to.join(&name))?;
+        for file in fs::read_dir(from.join(&name))? {
+            let file = file?;
+            // The cluster assigns its own topic id.
+            if file.file_name() != "partition.metadata" {
+                fs::copy(file.path(), to.join(&name).join(file.file_name()))?;
+            }
+        }
+    }
+    Ok(())
+}
