@@ -124,6 +124,18 @@ pub fn segments(root: &Path) -> Result<Vec<PathBuf>, BenchError> {
     Ok(found)
 }
 
+/// Lists the files below a directory, at any depth.
+pub(crate) fn files_below(dir: &Path) -> Result<Vec<PathBuf>, BenchError> {
+    let mut files = Vec::new();
+    for entry in fs::read_dir(dir).map_err(BenchError::io("list", dir))? {
+        let entry = entry.map_err(BenchError::io("list", dir))?;
+        let is_dir = entry.file_type().is_ok_and(|kind| kind.is_dir());
+        files.extend(if is_dir { files_below(&entry.path())? } else { vec![entry.path()] });
+    }
+    files.sort();
+    Ok(files)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -49,3 +49,6 @@ impl BenchError {
         move |reason| Self::Content { path: path.into(), reason: reason.to_string() }
     }
 }
+
+/// The result of a scenario or of one of its steps.
+pub type Outcome<T = ()> = Result<T, Box<dyn std::error::Error + Send + Sync>>;

@@ -30,7 +30,7 @@ pub struct Facts {
     pub transparent_huge_pages: String,
     /// Average load before the run.
     pub load_before: String,
-    /// Commit of the repository, with `+` if files differ from it.
+    /// Commit of the repository, with `+` if sources differ from it.
     pub commit: String,
     /// Version of the compiler on the path.
     pub rustc: String,
@@ -76,15 +76,36 @@ impl Facts {
 
 /// Memory of the machine, bytes.
 pub(crate) fn memory_bytes() -> u64 {
-    let memory = fs::read_to_string("/proc/meminfo").unwrap_or_default();
-    let kilobytes = memory.split_whitespace().nth(1).and_then(|number| number.parse::<u64>().ok());
-    kilobytes.unwrap_or(0) * 1024
+    meminfo("MemTotal:")
+}
+
+/// Memory that is free or reclaimable, bytes.
+pub(crate) fn available_memory_bytes() -> u64 {
+    meminfo("MemAvailable:")
+}
+
+/// Reads a field of `/proc/meminfo`, capped by the container's limit.
+fn meminfo(field: &str) -> u64 {
+    let number = |path, after| {
+        fs::read_to_string(path)
+            .ok()?
+            .split_once::<&str>(after)?
+            .1
+            .split_whitespace()
+            .next()?
+            .parse::<u64>()
+            .ok()
+    };
+    (number("/proc/meminfo", field).unwrap_or(0) * 1024)
+        .min(number("/sys/fs/cgroup/memory.max", "").unwrap_or(u64::MAX))
 }
 
 fn commit() -> String {
     let here = env!("CARGO_MANIFEST_DIR");
     let head = said("git", &["-C", here, "rev-parse", "HEAD"]);
-    let differs = !said("git", &["-C", here, "status", "--porcelain"]).is_empty();
+    let differs =
+        !said("git", &["-C", here, "status", "--porcelain", "--", ":/*.rs", ":/*.toml", ":/*.lock"])
+            .is_empty();
     if differs { head + "+" } else { head }
 }
 

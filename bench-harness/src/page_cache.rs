@@ -58,7 +58,12 @@ pub fn bring(files: &[PathBuf], cache: Cache) -> Result<(), BenchError> {
 ///
 /// Uses `fincore` from util-linux. Its `mincore` call touches no page and is accurate for files that the caller owns.
 pub fn check(files: &[PathBuf], cache: Cache) -> Result<(), String> {
-    let (present, all) = resident(files)?;
+    let (mut present, mut all) = (0, 0);
+    // A command line has a limited length.
+    for files in files.chunks(1000) {
+        let pages = resident(files)?;
+        (present, all) = (present + pages.0, all + pages.1);
+    }
     match cache {
         Cache::Warm if present == all => Ok(()),
         Cache::Cold if present == 0 => Ok(()),

@@ -1,5 +1,7 @@
 //! The `bench` command. See `bench --help`.
 
+mod all;
+
 use std::ffi::OsString;
 use std::num::NonZero;
 use std::path::{Path, PathBuf};
@@ -23,7 +25,8 @@ use redrive_bench::run::{Settings, run_on};
 use redrive_bench::scenario::{Against, Cache, IdentityName, IoName, Named, Scenario};
 use redrive_bench::shapes::{self, ShapesOptions};
 use redrive_bench::store::{self, StoreResult, StoreSize};
-use redrive_bench::{data, queries, table};
+use redrive_bench::suite::{self, Outcome};
+use redrive_bench::{data, queries, scenarios, table};
 use redrive_tools::generate::IdShape;
 
 /// Benchmark redrive against hardware baselines and Kafka
@@ -35,7 +38,31 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
-    /// List the scenarios of `run` and `shapes`
+    /// Run every scenario and write a report; exits with 1 if a scenario fails
+    #[command(
+        after_help = "Examples:\n  bench all --out results\n  bench all --full --only replay,markers --out results\n  \
+                            bench all --log-dir /backup/kafka-data --out results"
+    )]
+    All {
+        #[command(flatten)]
+        flags: all::SuiteFlags,
+        #[command(flatten)]
+        selection: all::Selection,
+    },
+    /// Kill the leader of three nodes and print the timeline that a client saw
+    #[command(after_help = "Examples:\n  bench failover --smoke\n  bench failover --against broker:4.4.0")]
+    Failover(all::SuiteFlags),
+    /// Run one scenario of `all` in this process
+    #[command(hide = true)]
+    Scenario { name: String, options: String },
+    /// Run a scenario's child function
+    #[command(hide = true)]
+    Child {
+        name: String,
+        #[arg(last = true)]
+        arguments: Vec<String>,
+    },
+    /// List the scenarios of `all`, `run` and `shapes`
     #[command(after_help = "Example:\n  bench list")]
     List,
     /// Run a load scenario; exits with 1 if a loader returns a wrong result
@@ -195,9 +222,21 @@ fn main() -> ExitCode {
     }
 }
 
-fn execute(command: Command) -> Result<ExitCode, BenchError> {
+fn execute(command: Command) -> Outcome<ExitCode> {
     match command {
+        Command::All { flags, selection } => {
+            return all::run(flags, selection, "broker:4.4.0", target(&program()?));
+        }
+        Command::Failover(flags) => {
+            let selection = all::Selection { only: vec![all::find("failover")?], ..Default::default() };
+            return all::run(flags, selection, "none", target(&program()?));
+        }
+        Command::Scenario { name, options } => suite::run_scenario_process(all::find(&name)?, &options)?,
+        Command::Child { name, arguments } => all::find(&name)?.run_child(&arguments)?,
         Command::List => {
+            for benchmark in scenarios::ALL {
+                println!("{:25} {}", benchmark.name, benchmark.title);
+            }
             for scenario in Scenario::shipped()? {
                 println!("{:25} {}", scenario.name, scenario.about);
             }
@@ -205,7 +244,7 @@ fn execute(command: Command) -> Result<ExitCode, BenchError> {
                 println!("shapes {:18} {}", shape.get_name(), shape.get_help().cloned().unwrap_or_default());
             }
         }
-        Command::Run(arguments) => return measure(arguments),
+        Command::Run(arguments) => return Ok(measure(arguments)?),
         Command::Shapes { options, arguments: LogArguments { out, repeats, data }, cpu } => {
             let run = || shapes::run(&data, &options, repeats, &program()?, cpu);
             report("shapes", cpu, out.as_deref(), run, StoreResult::text)?;
@@ -298,7 +337,12 @@ fn program() -> Result<PathBuf, BenchError> {
 
 /// Returns the default cache directory, next to this program's directory.
 fn bench_data(program: &Path) -> PathBuf {
-    program.parent().and_then(Path::parent).unwrap_or(Path::new(".")).join("bench-data")
+    target(program).join("bench-data")
+}
+
+/// Returns cargo's target directory.
+fn target(program: &Path) -> &Path {
+    program.parent().and_then(Path::parent).unwrap_or(Path::new("."))
 }
 
 /// Prints a result, and writes it to a directory as `NAME.json` and `NAME.txt`.

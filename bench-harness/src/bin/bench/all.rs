@@ -1,0 +1,156 @@
+//! `bench all`.
+
+use std::fs;
+use std::io::{IsTerminal, stderr};
+use std::num::NonZero;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::time::Duration;
+
+use clap::builder::{PossibleValuesParser, TypedValueParser};
+use redrive_bench::report;
+use redrive_bench::scenarios::ALL;
+use redrive_bench::suite::{Benchmark, Options, Outcome, Results, Runner, Size};
+
+/// Flags of a run of scenarios.
+#[derive(clap::Args)]
+pub(crate) struct SuiteFlags {
+    /// Directory for SCENARIO.json and report.html; a rerun replaces only its own scenarios
+    #[arg(long, value_name = "DIR")]
+    out: Option<PathBuf>,
+    /// Tiny sizes that only test the scenarios
+    #[arg(long, conflicts_with = "full")]
+    smoke: bool,
+    /// The sizes of the published figures
+    #[arg(long)]
+    full: bool,
+    /// Rounds [default: 3; 1 with --smoke, 5 with --full]
+    #[arg(long, visible_alias = "repeats", value_name = "N")]
+    rounds: Option<NonZero<u32>>,
+    /// The Kafka to compare with: broker:VERSION or none [default: broker:4.4.0 for `all` without --smoke]
+    #[arg(long, value_name = "PEER", value_parser = peer)]
+    against: Option<String>,
+    /// Directory for temporary logs, on the disk to measure [default: target/bench-data]
+    #[arg(long, value_name = "DIR")]
+    data: Option<PathBuf>,
+    /// Keep generated datasets under --data, and reuse those that are there
+    #[arg(long)]
+    keep_data: bool,
+    /// Time limit of each scenario
+    #[arg(long, value_name = "SECONDS", default_value = "1800")]
+    timeout: u64,
+}
+
+/// Flags that select scenarios.
+#[derive(clap::Args, Default)]
+pub(crate) struct Selection {
+    /// Run only these scenarios
+    #[arg(long, value_name = "SCENARIO", value_delimiter = ',', value_parser = scenario())]
+    pub(crate) only: Vec<&'static Benchmark>,
+    /// Do not run these scenarios
+    #[arg(long, value_name = "SCENARIO", value_delimiter = ',', value_parser = scenario(), hide_possible_values = true)]
+    pub(crate) skip: Vec<&'static Benchmark>,
+    /// Run only the replay comparison, on this log directory of a stopped broker, a copy or a mirror; it is only read
+    #[arg(long, value_name = "DIR", conflicts_with_all = ["only", "skip"])]
+    pub(crate) log_dir: Option<PathBuf>,
+}
+
+pub(crate) fn find(name: &str) -> Outcome<&'static Benchmark> {
+    Ok(ALL.iter().find(|benchmark| benchmark.name == name).ok_or("unknown scenario; see `bench list`")?)
+}
+
+fn scenario() -> impl TypedValueParser<Value = &'static Benchmark> {
+    PossibleValuesParser::new(ALL.iter().map(|benchmark| benchmark.name)).try_map(|name| find(&name))
+}
+
+fn peer(name: &str) -> Result<String, &'static str> {
+    let is_valid = name == "none" || name.strip_prefix("broker:").is_some_and(|version| !version.is_empty());
+    is_valid.then(|| name.to_owned()).ok_or("use broker:VERSION or none")
+}
+
+/// Runs the selected scenarios. `cache` is cargo's target directory.
+pub(crate) fn run(
+    flags: SuiteFlags,
+    selection: Selection,
+    default_peer: &str,
+    cache: &Path,
+) -> Outcome<ExitCode> {
+    let data = flags.data.clone().unwrap_or_else(|| cache.join("bench-data"));
+    let peer = flags.against.as_deref().unwrap_or(if flags.smoke { "none" } else { default_peer });
+    let mut options = Options::default();
+    options.size = if flags.smoke {
+        Size::Smoke
+    } else if flags.full {
+        Size::Full
+    } else {
+        Size::Default
+    };
+    options.rounds = flags.rounds;
+    options.kafka = peer.strip_prefix("broker:").map(str::to_owned);
+    options.program = std::env::current_exe()?;
+    options.cache = cache.to_owned();
+    let mut chosen = if selection.only.is_empty() { ALL.iter().collect() } else { selection.only };
+    chosen.retain(|benchmark| selection.skip.iter().all(|skipped| skipped.name != benchmark.name));
+    if let Some(log_dir) = &selection.log_dir {
+        options.log_dir = Some(read_only(log_dir, flags.out.iter().chain([&data]))?);
+        chosen = vec![find("replay")?];
+    }
+    if let Some(out) = &flags.out {
+        let writable = fs::create_dir_all(out).and_then(|()| tempfile::tempfile_in(out));
+        writable
+            .map_err(|error| format!("cannot write to {}: {error}; choose another --out", out.display()))?;
+    }
+    let runner = Runner::new(options, &data, flags.keep_data)?;
+    let shortages: Vec<_> =
+        chosen.iter().filter_map(|one| Some(runner.check(one).err()?.to_string())).collect();
+    if !shortages.is_empty() {
+        return Err(shortages.join("\n").into());
+    }
+    measure(&runner, &chosen, &flags)
+}
+
+fn measure(runner: &Runner, chosen: &[&Benchmark], flags: &SuiteFlags) -> Outcome<ExitCode> {
+    let mut all = Vec::new();
+    for benchmark in chosen {
+        eprintln!("[{}/{}] {}", all.len() + 1, chosen.len(), benchmark.title);
+        let results = runner.run(benchmark, Duration::from_secs(flags.timeout), |elapsed| {
+            if stderr().is_terminal() {
+                eprint!("{} s\r", elapsed.as_secs());
+            }
+        })?;
+        if let Some(out) = &flags.out {
+            save(&results, out)?;
+        }
+        println!("{}", report::text(&results));
+        all.push(results);
+    }
+    let times: Vec<_> =
+        all.iter().map(|results| format!("{} {:.0}", results.scenario, results.seconds)).collect();
+    println!("Took {:.0} s: {}.", all.iter().map(|results| results.seconds).sum::<f64>(), times.join(", "));
+    report::summary(&all).iter().for_each(|line| println!("{line}"));
+    Ok(ExitCode::from(u8::from(all.iter().any(|results| results.error.is_some()))))
+}
+
+fn save(results: &Results, out: &Path) -> Outcome {
+    let path = out.join(&results.scenario).with_extension("json");
+    if results.error.is_some() && Results::read(&path).is_ok_and(|earlier| earlier.error.is_none()) {
+        eprintln!("keeping the earlier {}", path.display());
+        return Ok(());
+    }
+    results.write(&path)
+}
+
+/// Resolves `--log-dir`, and refuses outputs inside it.
+fn read_only<'a>(log_dir: &Path, outputs: impl Iterator<Item = &'a PathBuf>) -> Outcome<PathBuf> {
+    redrive::replay(log_dir)?;
+    let log_dir = log_dir.canonicalize()?;
+    for output in outputs {
+        let existing = std::path::absolute(output)?.ancestors().find_map(|path| path.canonicalize().ok());
+        if existing.is_some_and(|path| path.starts_with(&log_dir)) {
+            return Err(
+                format!("{} is inside --log-dir; put --out and --data elsewhere", output.display()).into()
+            );
+        }
+    }
+    Ok(log_dir)
+}

@@ -1,0 +1,263 @@
+//! The context in which a scenario measures.
+
+use std::collections::BTreeMap;
+use std::fmt::{Debug, Display};
+use std::num::NonZero;
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
+
+use hdrhistogram::Histogram;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use tempfile::TempDir;
+
+use super::results::{Case, Latency, Ratio, Results, Unit};
+use crate::error::{BenchError, Outcome};
+use crate::facts::Facts;
+
+/// The size of a run.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum Size {
+    /// Tests the scenarios. The figures are meaningless.
+    Smoke,
+    /// Indicative figures.
+    #[default]
+    Default,
+    /// Figures to publish.
+    Full,
+}
+
+impl Size {
+    pub(crate) fn pick<T>(self, smoke: T, default: T, full: T) -> T {
+        match self {
+            Self::Smoke => smoke,
+            Self::Default => default,
+            Self::Full => full,
+        }
+    }
+}
+
+/// The settings of a run.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Options {
+    /// The size.
+    pub size: Size,
+    /// Overrides the size's number of rounds.
+    pub rounds: Option<NonZero<u32>>,
+    /// The Kafka version to compare with.
+    pub kafka: Option<String>,
+    /// A log directory to replay instead of generated ones.
+    pub log_dir: Option<PathBuf>,
+    /// The `bench` executable.
+    pub program: PathBuf,
+    /// The directory for downloads and builds of peers.
+    pub cache: PathBuf,
+    /// The directory for generated datasets.
+    pub(crate) datasets: PathBuf,
+    /// The directory for measurements that the scenarios of a run share.
+    pub(crate) shared: PathBuf,
+    /// The directory for this scenario's temporary files.
+    pub(crate) scratch: PathBuf,
+}
+
+/// Collects the samples of one scenario.
+#[derive(Debug)]
+pub struct Bench {
+    pub(crate) options: Options,
+    results: Results,
+    histograms: BTreeMap<String, Histogram<u64>>,
+    /// The reason that the next sample is invalid.
+    pub(crate) invalid: Option<String>,
+}
+
+/// Returns the result of `work` and its wall time in seconds.
+pub fn timed<T>(work: impl FnOnce() -> T) -> (T, f64) {
+    let started = Instant::now();
+    (work(), started.elapsed().as_secs_f64())
+}
+
+impl Bench {
+    pub(crate) fn new(scenario: &str, options: Options) -> Self {
+        let mut results = Results::new(scenario);
+        results.size = options.size.pick("smoke", "default", "full").to_owned();
+        results.machine = Facts::here(&options.scratch);
+        Self { options, results, histograms: BTreeMap::new(), invalid: None }
+    }
+
+    /// Picks a value by the size of the run.
+    pub fn size<T>(&self, smoke: T, default: T, full: T) -> T {
+        self.options.size.pick(smoke, default, full)
+    }
+
+    /// Returns the rounds to run.
+    pub fn rounds(&self) -> Range<u32> {
+        0..self.options.rounds.map_or(self.size(1, 3, 5), NonZero::get)
+    }
+
+    /// Returns at most `max` rounds, for slow cases.
+    pub fn rounds_up_to(&self, max: u32) -> Range<u32> {
+        0..self.rounds().end.min(max)
+    }
+
+    /// Returns the number of available processors.
+    pub fn threads(&self) -> NonZero<usize> {
+        std::thread::available_parallelism().unwrap_or(NonZero::<usize>::MIN)
+    }
+
+    /// Creates a temporary directory on the measured disk.
+    pub fn temp_dir(&self) -> Outcome<TempDir> {
+        let parent = &self.options.scratch;
+        Ok(tempfile::tempdir_in(parent).map_err(BenchError::io("create a directory in", parent))?)
+    }
+
+    /// Adds the next round's sample to a case.
+    pub fn record(&mut self, case: impl Display, unit: Unit, value: f64) -> &mut Case {
+        let (name, cases) = (case.to_string(), &mut self.results.cases);
+        let index = cases.iter().position(|case| case.name == name).unwrap_or(cases.len());
+        if index == cases.len() {
+            cases.push(Case { name, unit, samples: Vec::new(), invalid: BTreeMap::new(), point: None });
+        }
+        let case = &mut cases[index];
+        let invalid =
+            self.invalid.take().or_else(|| (!value.is_finite()).then(|| format!("measured {value}")));
+        case.invalid.extend(invalid.map(|reason| (case.samples.len(), reason)));
+        case.samples.push(if value.is_finite() { value } else { 0.0 });
+        case
+    }
+
+    /// Adds a round's latencies to a histogram, and records the cases `NAME, p50` and `NAME, p99`.
+    pub fn latencies(&mut self, name: impl Display, latencies: impl IntoIterator<Item = Duration>) {
+        let empty = || Histogram::<u64>::new_with_max(1 << 42, 3).expect("the bounds are valid");
+        let mut round = empty();
+        latencies.into_iter().for_each(|latency| round.saturating_record(latency.as_nanos() as u64));
+        let invalid = self.invalid.take().or_else(|| round.is_empty().then(|| "no operation ran".to_owned()));
+        for percentile in [50.0, 99.0] {
+            self.invalid.clone_from(&invalid);
+            let seconds = round.value_at_percentile(percentile) as f64 / 1e9;
+            self.record(format!("{name}, p{percentile}"), Unit::Seconds, seconds);
+        }
+        if invalid.is_none() {
+            *self.histograms.entry(name.to_string()).or_insert_with(empty) += round;
+        }
+    }
+
+    /// Reports how many times better `case` is than `baseline`. Dropped if either is never recorded.
+    pub fn speedup(&mut self, case: impl Display, baseline: impl Display) -> &mut Ratio {
+        let (case, baseline, ratios) = (case.to_string(), baseline.to_string(), &mut self.results.ratios);
+        ratios.push(Ratio { case, baseline, is_cost: false, required: None, goal: None });
+        ratios.last_mut().expect("it was just pushed")
+    }
+
+    /// Reports `case` as a multiple of `baseline`, where less is better.
+    pub fn cost(&mut self, case: impl Display, baseline: impl Display) -> &mut Ratio {
+        let ratio = self.speedup(case, baseline);
+        ratio.is_cost = true;
+        ratio
+    }
+
+    /// Adds a sentence under the scenario's table.
+    pub fn note(&mut self, text: impl Display) {
+        let text = text.to_string();
+        if !self.results.notes.contains(&text) {
+            self.results.notes.push(text);
+        }
+    }
+
+    /// Reports a peer that cannot be measured.
+    pub fn skip(&mut self, peer: impl Display, reason: impl Display) {
+        self.results.skipped.insert(peer.to_string(), reason.to_string());
+    }
+
+    /// Fails unless two answers are equal.
+    pub fn same_answer<T: PartialEq + Debug>(&self, what: impl Display, a: T, b: T) -> Outcome {
+        if a == b { Ok(()) } else { Err(format!("the answers differ in {what}: {a:?} and {b:?}").into()) }
+    }
+
+    /// Returns a command for this build's `redrive` CLI.
+    pub fn redrive(&self) -> Command {
+        let mut command = Command::new(&self.options.program);
+        command.args(["redrive", "--", "redrive"]).stdin(Stdio::null());
+        command
+    }
+
+    /// Returns a command that runs the scenario's [child function](super::Benchmark::child).
+    pub fn child(&self, arguments: &[&str]) -> Command {
+        let mut command = Command::new(&self.options.program);
+        command.args(["child", &self.results.scenario, "--"]).args(arguments).stdin(Stdio::null());
+        command
+    }
+
+    /// Runs the child function and parses its output as JSON.
+    pub fn in_child<T: DeserializeOwned>(&self, arguments: &[&str]) -> Outcome<T> {
+        Ok(serde_json::from_slice(&stdout_of(&mut self.child(arguments))?)?)
+    }
+
+    pub(crate) fn finish(self) -> Results {
+        let mut results = self.results;
+        let mut ratios = std::mem::take(&mut results.ratios);
+        ratios.retain(|ratio| results.case(&ratio.case).and(results.case(&ratio.baseline)).is_some());
+        results.ratios = ratios;
+        results.latencies.extend(self.histograms.into_iter().map(|(name, histogram)| Latency {
+            name,
+            count: histogram.len(),
+            seconds: Latency::PERCENTILES.map(|at| histogram.value_at_percentile(at) as f64 / 1e9),
+        }));
+        results
+    }
+}
+
+/// Runs a command to its end. A failure carries its standard error.
+pub(crate) fn stdout_of(command: &mut Command) -> Outcome<Vec<u8>> {
+    let output = command.output().map_err(BenchError::io("start", Path::new(command.get_program())))?;
+    if !output.status.success() {
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        return Err(format!("{command:?} failed ({}): {}", output.status, stderr.trim()).into());
+    }
+    Ok(output.stdout)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::suite::Status;
+
+    #[test]
+    fn ratios_pair_valid_rounds_and_follow_the_unit() {
+        let mut b = Bench::new("test", Options::default());
+        for (own, base) in [(1.0, 4.0), (2.0, f64::NAN), (4.0, 8.0)] {
+            b.record("time", Unit::Seconds, own);
+            b.record("base", Unit::Seconds, base);
+            b.record("rate", Unit::PerSecond, own);
+        }
+        b.record("once", Unit::PerSecond, 2.0);
+        b.speedup("time", "base").required(2.0).goal(4.0);
+        b.cost("time", "base").required(2.0).goal(1.0);
+        b.speedup("rate", "once");
+        b.speedup("time", "a skipped peer");
+        let results = b.finish();
+        let ratios: Vec<_> = results.ratios.iter().map(|ratio| results.ratio_by_round(ratio)).collect();
+        assert_eq!(ratios, [vec![4.0, 2.0], vec![0.25, 0.5], vec![0.5, 1.0, 2.0]]);
+        let status = |index: usize| [1.0, 2.0, 4.0].map(|value| results.ratios[index].status(value));
+        assert_eq!(status(0), [Status::Missed, Status::Met, Status::Goal].map(Some));
+        assert_eq!(status(1), [Status::Goal, Status::Met, Status::Missed].map(Some));
+        assert_eq!(status(2), [None; 3]);
+
+        let file = tempfile::NamedTempFile::new().expect("a file");
+        results.write(file.path()).expect("written");
+        assert_eq!(Results::read(file.path()).expect("read"), results);
+    }
+
+    #[test]
+    fn latencies_are_kept_per_round_and_merged() {
+        let mut b = Bench::new("test", Options::default());
+        b.latencies("x", (1..=100).map(Duration::from_nanos));
+        b.latencies("x", (101..=200).map(Duration::from_nanos));
+        let results = b.finish();
+        assert_eq!(results.case("x, p99").expect("a case").samples, [99e-9, 199e-9]);
+        assert_eq!((results.latencies[0].count, results.latencies[0].seconds[0]), (200, 100e-9));
+    }
+}

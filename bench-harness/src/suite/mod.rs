@@ -1,0 +1,20 @@
+//! The scenario model, its runner and its result format.
+//!
+//! A scenario is a [`Benchmark`]: a function that records one sample of each case per round on a [`Bench`], and then
+//! declares ratios between cases. [`Runner`] runs each scenario in its own process and returns its [`Results`].
+
+mod bench;
+mod benchmark;
+mod results;
+mod runner;
+mod shared;
+
+pub use bench::{Bench, Options, Size, timed};
+pub use benchmark::Benchmark;
+pub use redrive_tools::generate::Scenario as Writer;
+pub use results::{Case, Latency, Point, Ratio, Results, Status, Unit};
+pub use runner::{Runner, run_scenario_process};
+pub use shared::{Dataset, KafkaLoad};
+
+pub use crate::error::Outcome;
+pub use crate::scenario::Cache;

@@ -1,0 +1,242 @@
+//! The result format: one `SCENARIO.json` per scenario, with every sample.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::Path;
+
+use serde::{Deserialize, Serialize};
+
+use crate::error::{BenchError, Outcome};
+use crate::facts::Facts;
+use crate::result::Spread;
+
+/// Format 1 is [`RunResult`](crate::result::RunResult).
+const FORMAT: u32 = 2;
+
+/// The measurements of one scenario.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Results {
+    format: u32,
+    /// The scenario's name.
+    pub scenario: String,
+    /// `smoke`, `default` or `full`.
+    pub size: String,
+    /// The hardware and build.
+    pub machine: Facts,
+    /// The CPU path of replay.
+    pub cpu_path: String,
+    /// Wall time of the scenario with its setup, in seconds.
+    pub seconds: f64,
+    /// The cause, if the scenario failed.
+    pub error: Option<String>,
+    /// Sizes and settings.
+    pub notes: Vec<String>,
+    /// Peers that were skipped, with the reason.
+    pub skipped: BTreeMap<String, String>,
+    /// Measured cases, in the order of their first sample.
+    pub cases: Vec<Case>,
+    /// Comparisons between cases.
+    pub ratios: Vec<Ratio>,
+    /// Latency distributions over all rounds.
+    pub latencies: Vec<Latency>,
+}
+
+/// The unit of a case.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+#[non_exhaustive]
+pub enum Unit {
+    /// A duration.
+    Seconds,
+    /// Operations per second.
+    PerSecond,
+    /// A size.
+    Bytes,
+    /// Throughput.
+    BytesPerSecond,
+    /// A plain number.
+    Count,
+}
+
+impl Unit {
+    /// Whether larger values are better.
+    pub fn is_rate(self) -> bool {
+        matches!(self, Self::PerSecond | Self::BytesPerSecond)
+    }
+}
+
+/// The samples of one operation.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Case {
+    /// The operation.
+    pub name: String,
+    /// The unit of the samples.
+    pub unit: Unit,
+    /// One value per round.
+    pub samples: Vec<f64>,
+    /// Rounds measured under the wrong conditions, with the reason.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub invalid: BTreeMap<usize, String>,
+    /// The case's position in a line chart.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub point: Option<Point>,
+}
+
+/// A position in a line chart.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Point {
+    /// The chart's title.
+    pub chart: String,
+    /// The label of the x axis.
+    pub x_label: String,
+    /// The line's name.
+    pub line: String,
+    /// The x value.
+    pub x: f64,
+}
+
+impl Case {
+    /// Draws the median of this case at `x` on a line of a chart.
+    pub fn plot(&mut self, chart: &str, x_label: &str, line: &str, x: f64) {
+        self.point = Some(Point { chart: chart.into(), x_label: x_label.into(), line: line.into(), x });
+    }
+
+    /// Returns the valid samples with their rounds.
+    pub fn valid(&self) -> impl Iterator<Item = (usize, f64)> {
+        self.samples.iter().copied().enumerate().filter(|(round, _)| !self.invalid.contains_key(round))
+    }
+
+    /// Returns the spread of the valid samples.
+    pub fn spread(&self) -> Option<Spread> {
+        Spread::of(self.valid().map(|(_, value)| value))
+    }
+}
+
+/// A comparison of a case with its baseline.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Ratio {
+    /// The case's name.
+    pub case: String,
+    /// The baseline's name.
+    pub baseline: String,
+    /// A cost is case / baseline, and its targets are maximums. A speedup's targets are minimums.
+    pub is_cost: bool,
+    /// The target that must be met.
+    pub required: Option<f64>,
+    /// The target to aim for.
+    pub goal: Option<f64>,
+}
+
+/// The position of a ratio relative to its targets.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Status {
+    /// The required target is missed.
+    Missed,
+    /// The required target is met.
+    Met,
+    /// The goal is met.
+    Goal,
+}
+
+impl Ratio {
+    /// Sets the target that must be met.
+    pub fn required(&mut self, target: f64) -> &mut Self {
+        self.required = Some(target);
+        self
+    }
+
+    /// Sets the target to aim for.
+    pub fn goal(&mut self, target: f64) -> &mut Self {
+        self.goal = Some(target);
+        self
+    }
+
+    /// Checks a measured ratio against the targets.
+    pub fn status(&self, value: f64) -> Option<Status> {
+        let meets = |target: f64| if self.is_cost { value <= target } else { value >= target };
+        if self.goal.is_some_and(meets) {
+            return Some(Status::Goal);
+        }
+        self.required.map(|target| if meets(target) { Status::Met } else { Status::Missed })
+    }
+}
+
+/// Percentiles of an HDR histogram with three significant digits.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Latency {
+    /// The operation.
+    pub name: String,
+    /// Number of operations.
+    pub count: u64,
+    /// Seconds at each of [`Self::PERCENTILES`].
+    pub seconds: [f64; 6],
+}
+
+impl Latency {
+    /// The stored percentiles.
+    pub const PERCENTILES: [f64; 6] = [50.0, 90.0, 99.0, 99.9, 99.99, 100.0];
+}
+
+impl Results {
+    pub(crate) fn new(scenario: &str) -> Self {
+        Self { format: FORMAT, scenario: scenario.to_owned(), ..Self::default() }
+    }
+
+    /// Finds a case by name.
+    pub fn case(&self, name: &str) -> Option<&Case> {
+        self.cases.iter().find(|case| case.name == name)
+    }
+
+    /// Returns a ratio in each valid round. A baseline with another number of rounds counts with its median.
+    pub fn ratio_by_round(&self, ratio: &Ratio) -> Vec<f64> {
+        let (Some(case), Some(baseline)) = (self.case(&ratio.case), self.case(&ratio.baseline)) else {
+            return Vec::new();
+        };
+        let of_round = |(round, value)| {
+            let base = match case.samples.len() == baseline.samples.len() {
+                true => baseline.valid().find(|(other, _)| *other == round)?.1,
+                false => baseline.spread()?.median,
+            };
+            Some(if ratio.is_cost || case.unit.is_rate() { value / base } else { base / value })
+        };
+        case.valid().filter_map(of_round).filter(|ratio: &f64| ratio.is_finite()).collect()
+    }
+
+    /// Returns the spread of a ratio over the valid rounds.
+    pub fn spread(&self, ratio: &Ratio) -> Option<Spread> {
+        Spread::of(self.ratio_by_round(ratio))
+    }
+
+    /// Reads a result file.
+    pub fn read(path: &Path) -> Outcome<Self> {
+        let name = path.to_string_lossy();
+        let bytes = fs::read(path).map_err(BenchError::io("read", path))?;
+        let json: serde_json::Value = serde_json::from_slice(&bytes).map_err(BenchError::content(&*name))?;
+        if json["format"] != FORMAT {
+            return Err(format!(
+                "{name} is not in result format {FORMAT}; measure it again with `bench all`"
+            )
+            .into());
+        }
+        Ok(serde_json::from_value(json).map_err(BenchError::content(name))?)
+    }
+
+    /// Replaces a result file atomically.
+    pub fn write(&self, path: &Path) -> Outcome {
+        // One line per case keeps diffs readable.
+        let text = serde_json::to_string(self)?
+            .replace("{\"name\":", "\n{\"name\":")
+            .replace("{\"case\":", "\n{\"case\":");
+        let staged = path.with_extension("part");
+        fs::write(&staged, text + "\n")
+            .and_then(|()| fs::rename(&staged, path))
+            .map_err(BenchError::io("write", path))?;
+        Ok(())
+    }
+}
