@@ -122,6 +122,8 @@ pub mod log_dir;
 
 pub mod compaction;
 
+pub(crate) mod checkpoint;
+
 pub mod replay;
 
 pub mod coordinator;

@@ -24,6 +24,13 @@ impl FileId {
         Self(Kind::Memory(Arc::<T>::downgrade(inode)))
     }
 
+    /// The inode number and the birth time in ns, if known. Unlike the device number, they survive a reboot.
+    pub(crate) fn persistent(&self) -> Option<[u64; 2]> {
+        let Kind::Inode((_, inode, Some(born))) = self.0 else { return None };
+        let nanos = born.duration_since(SystemTime::UNIX_EPOCH).ok()?.as_nanos() as u64;
+        (nanos > 0).then_some([inode, nanos])
+    }
+
     /// Whether a later file cannot have the same identity.
     pub(crate) fn is_unique(&self) -> bool {
         !matches!(self.0, Kind::Inode((_, _, None)))

@@ -351,6 +351,13 @@ impl LogDir {
         self.meta_properties.as_ref()
     }
 
+    /// The offset below which a partition is both flushed and replicated, if the checkpoint files limit it.
+    pub(crate) fn durable_offset(&self, log: &LogSnapshot) -> Option<Offset> {
+        let point = log.recovery.recovery_point;
+        let flushed = (!self.clean_shutdown && point != RecoveryPoint::Absent).then(|| point.as_broker());
+        flushed.into_iter().chain(self.high_watermarks.get(&log.topic_partition)).min()
+    }
+
     /// Whether one partition directory was opened, rather than the whole log directory.
     pub fn is_single_partition(&self) -> bool {
         self.is_single_partition

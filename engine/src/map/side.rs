@@ -70,6 +70,18 @@ impl Side {
         Some((*batch, *entry.records.get((address - batch) as usize)?))
     }
 
+    /// The address of an entry's batch, after the load.
+    pub(crate) fn batch(&self, newest: Newest) -> Option<u64> {
+        match newest.mark() {
+            Mark::Side => self.get(newest.address()).map(|(batch, _)| batch),
+            Mark::BatchedTombstone => {
+                let batches = &self.0.read().tombstones;
+                batches[..batches.partition_point(|batch| *batch <= newest.address())].last().copied()
+            }
+            Mark::State(_) | Mark::Tombstone => Some(newest.address()),
+        }
+    }
+
     /// The state of an entry, or a tombstone mark.
     pub(crate) fn mark(&self, newest: Newest) -> Mark {
         match newest.mark() {
@@ -108,9 +120,10 @@ impl Side {
         }
     }
 
-    /// Frees the copies of the ids after the load.
+    /// Frees the copies of the ids after the load, and sorts the tombstone batches.
     pub(crate) fn drop_keys(&mut self) {
-        let Batches { by_address, bytes, .. } = self.0.get_mut();
+        let Batches { by_address, bytes, tombstones } = self.0.get_mut();
+        tombstones.sort_unstable();
         by_address.values_mut().for_each(|entry| entry.ids = Vec::new());
         *bytes = by_address.values().map(SideBatch::bytes).sum();
     }

@@ -40,6 +40,11 @@ impl Budget {
         }
     }
 
+    /// The limit in bytes.
+    pub(super) fn limit(&self) -> Option<u64> {
+        Some(self.limit).filter(|limit| *limit < u64::MAX)
+    }
+
     /// Peak memory use in bytes.
     pub(super) fn peak(&self) -> u64 {
         self.peak.load(Ordering::Relaxed)

@@ -3,8 +3,8 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::budget::Budget;
+use super::io_mode::IoUsed;
 use super::observer::{Cancel, Totals};
-use super::report::IoUsed;
 use super::scan::ScanConfig;
 use crate::hash::IdHasher;
 use crate::io::Storage;

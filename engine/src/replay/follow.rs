@@ -4,7 +4,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use super::generation::{GONE, Generation, Moves, check_len};
-use super::map::PartitionMap;
+use super::layer::Layer;
 use super::records::LogRecords;
 use super::report::PartitionOutcome;
 use crate::compaction::{Cleaner, CleaningReport, LivePosition, Moved};
@@ -13,7 +13,7 @@ use crate::log::Log;
 use crate::map::Mark;
 use crate::segment::Segment;
 
-impl PartitionMap {
+impl Layer {
     /// Updates every entry to its record's address after a compaction pass.
     ///
     /// # Errors
@@ -39,10 +39,11 @@ impl PartitionMap {
         }
         side_entries.into_iter().for_each(|(batch, records)| self.side.add(batch, records, Vec::new()));
         let (old, records) = (moves.old.clone(), Arc::new(next));
-        let both = Generation { records: Arc::clone(&records), moves: Some(moves) };
-        let next = Generation { records, moves: None };
+        let both = Generation::new(Arc::clone(&records), Some(moves));
+        let next = Generation::new(records, None);
         self.generations.advance(both, next, |both| self.index.renew_all(|newest| both.now(newest)));
         self.side.forget(old);
+        self.remember_unfinished();
         Ok(())
     }
 }
@@ -55,7 +56,7 @@ impl PartitionOutcome {
     /// [`Error::Changed`] if they are not the loaded segments.
     pub(crate) fn hold(&self, segments: &[Arc<Segment>]) -> Result<(), Error> {
         let Some(map) = self.map() else { return Ok(()) };
-        let records = Arc::clone(&map.generations.current().records);
+        let records = map.stack.newest().records();
         match records.held.get() {
             Some(_) => Ok(()),
             None => records.hold_if(segments, |_, _| true),
@@ -94,7 +95,7 @@ impl PartitionOutcome {
             );
             return Err(Error::Config { reason });
         }
-        let records = Arc::clone(&map.generations.current().records);
+        let records = map.records();
         check_len(&records.snapshot)?;
         let end = records.hold(log)?;
         // A successor may be in a segment that is not compacted. It must be durable before the older record is deleted.

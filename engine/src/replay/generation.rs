@@ -7,6 +7,7 @@ use std::ops::Range;
 use std::sync::{Arc, OnceLock};
 
 use super::records::LogRecords;
+use crate::checkpoint::Location;
 use crate::compaction::{LivePosition, Moved};
 use crate::error::Error;
 use crate::log::{Addresses, Log, LogSnapshot, SegmentInfo};
@@ -25,11 +26,13 @@ pub(super) struct Generation {
     pub(super) records: Arc<LogRecords>,
     /// Translates old addresses while the entries are updated.
     pub(super) moves: Option<Moves>,
+    /// The records in non-final states, so that an election needs no table scan.
+    pub(super) unfinished: OnceLock<Vec<Location>>,
 }
 
 impl Generation {
-    pub(super) fn loaded(records: LogRecords) -> Self {
-        Self { records: Arc::new(records), moves: None }
+    pub(super) fn new(records: Arc<LogRecords>, moves: Option<Moves>) -> Self {
+        Self { records, moves, unfinished: OnceLock::new() }
     }
 
     /// Translates an entry to this generation.
@@ -204,7 +207,7 @@ impl LogRecords {
         }))
     }
 
-    fn held(&self) -> &[Arc<Segment>] {
+    pub(super) fn held(&self) -> &[Arc<Segment>] {
         self.held.get().map_or(&[], |held| held)
     }
 

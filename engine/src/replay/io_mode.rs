@@ -3,7 +3,6 @@
 use std::io;
 use std::path::Path;
 
-use super::report::IoUsed;
 use crate::error::Error;
 use crate::io::{Cache, Storage};
 use crate::machine::uring;
@@ -28,6 +27,28 @@ pub enum IoChoice {
     /// the page cache unchanged. Every I/O failure is returned as an error. Containers often forbid io_uring, and some
     /// file systems lack direct I/O.
     Uring,
+}
+
+/// The I/O mode that a load used.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum IoUsed {
+    /// Mapped files.
+    Mmap,
+    /// Positioned reads.
+    Pread,
+    /// Direct I/O through io_uring.
+    Uring,
+}
+
+impl IoUsed {
+    /// `mmap`, `pread` or `uring`.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Mmap => "mmap",
+            Self::Pread => "pread",
+            Self::Uring => "uring",
+        }
+    }
 }
 
 /// Maximum pages and files to sample.

@@ -6,24 +6,44 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
+use super::checkpoints::{Checkpoints, OpenCheckpoint};
 use super::context::Context;
+use super::io_mode::IoUsed;
 use super::map::PartitionMap;
+use super::open_log::OpenLog;
 use super::partition::Run;
+use super::records::LogRecords;
 use super::report::PartitionOutcome;
+use super::stack::Base;
+use super::start::Start;
 use super::stats::{PartitionStats, Skipped, SkippedPlace};
+use crate::batch::Limits;
+use crate::checkpoint::{Image, Mismatch, Pace};
 use crate::error::{Error, Reason};
 use crate::io::Storage;
 use crate::log::{Addresses, LogSnapshot, SegmentInfo};
-use crate::log_dir::{Cluster, LogDir, Notice, PartitionDir};
-use crate::types::TopicPartition;
+use crate::log_dir::{LogDir, Notice, PartitionDir};
+use crate::segment::{Access, Next, SegmentReader};
+use crate::types::{Offset, TopicPartition};
+
+/// Where a partition's segments come from.
+#[derive(Clone, Copy)]
+pub(super) enum Origin<'a> {
+    Directory {
+        log_dir: &'a LogDir,
+        /// Whether this process has the log open.
+        is_own: bool,
+        durable_only: bool,
+    },
+    Open(&'a OpenLog),
+}
 
 /// One partition to be loaded.
 pub(super) struct Job<'a> {
-    pub(super) log_dir: &'a LogDir,
-    /// Whether this process has the log open.
-    pub(super) is_own: bool,
+    pub(super) origin: Origin<'a>,
     /// Opens only the files that were listed.
-    pub(super) storage: Arc<dyn Storage>,
+    storage: Arc<dyn Storage>,
+    pub(super) base: Base,
     pub(super) topic_partition: TopicPartition,
     pub(super) directory: PathBuf,
     pub(super) notices: Vec<Notice>,
@@ -36,28 +56,37 @@ pub(super) struct Job<'a> {
     pub(super) open: Duration,
 }
 
-impl<'a> Job<'a> {
-    pub(super) fn new(cluster: &Cluster<'a>, topic_partition: &TopicPartition, is_own: bool) -> Self {
-        let begun = Instant::now();
-        let (place, notices) = match cluster.authoritative(topic_partition) {
-            Ok(replica) => ((replica.dir, replica.partition), Ok(replica.notices)),
-            Err(error) => (cluster.replicas(topic_partition)[0], Err(error)),
-        };
-        Self::list(place, notices, is_own, begun)
+impl Origin<'_> {
+    fn storage(self) -> Arc<dyn Storage> {
+        match self {
+            Self::Directory { log_dir, .. } => Arc::clone(log_dir.storage()),
+            Self::Open(log) => Arc::clone(&log.files.storage),
+        }
     }
+}
 
+impl<'a> Job<'a> {
     /// Lists the segments of the chosen replica, unless choosing one failed.
     pub(super) fn list(
-        (log_dir, partition): (&'a LogDir, &PartitionDir),
+        origin: Origin<'a>,
+        partition: &PartitionDir,
         notices: Result<Vec<Notice>, Error>,
-        is_own: bool,
         begun: Instant,
     ) -> Self {
-        let mut storage = Arc::clone(log_dir.storage());
-        let listed = notices.and_then(|notices| {
-            let pinned = log_dir.pin_with(partition, log_dir.is_held() && !is_own)?;
-            storage = pinned.storage;
-            Ok((pinned.snapshot, [notices, pinned.notices].concat()))
+        let mut storage = origin.storage();
+        let listed = notices.and_then(|notices| match origin {
+            Origin::Directory { log_dir, is_own, durable_only } => {
+                let mut pinned = log_dir.pin_with(partition, log_dir.is_held() && !is_own)?;
+                storage = pinned.storage;
+                if let Some(end) = log_dir.durable_offset(&pinned.snapshot).filter(|_| durable_only) {
+                    truncate(&*storage, &mut pinned.snapshot, end)?;
+                }
+                Ok((pinned.snapshot, [notices, pinned.notices].concat()))
+            }
+            Origin::Open(log) => {
+                storage = Arc::new(log.files.clone());
+                Ok((log.wanted()?, notices))
+            }
         });
         let addressed = listed.and_then(|(snapshot, notices)| {
             let addresses = Addresses::of(&snapshot)?;
@@ -68,9 +97,9 @@ impl<'a> Job<'a> {
             Err(error) => (None, Addresses::default(), Vec::new(), Some(error)),
         };
         Self {
-            log_dir,
-            is_own,
+            origin,
             storage,
+            base: Base::default(),
             topic_partition: partition.topic_partition.clone(),
             directory: partition.path.clone(),
             notices,
@@ -81,22 +110,82 @@ impl<'a> Job<'a> {
         }
     }
 
+    /// Continues from an earlier map of the same open log. False if its segments have been replaced.
+    pub(super) fn resume_after(&mut self, earlier: &PartitionMap) -> bool {
+        let (Origin::Open(open), Some(log)) = (self.origin, &self.snapshot) else { return false };
+        let _no_compaction = earlier.stack.newest().cleaning.lock();
+        let known = earlier.stack.newest().records();
+        let current = open.files.segments.iter().take(known.snapshot.segments.len());
+        let is_prefix = known.held().iter().map(Arc::as_ptr).eq(current.map(Arc::as_ptr))
+            && known.snapshot.log_start_offset() == log.log_start_offset();
+        is_prefix && earlier.stack.base_for(log).map(|base| self.base = base).is_some()
+    }
+
+    /// Continues from the partition's checkpoint if it matches the log, and records the reason otherwise.
+    pub(super) fn resume_checkpoint(
+        &mut self,
+        place: &Checkpoints,
+        may_map: bool,
+        lenient: bool,
+        pace: Pace<'_>,
+    ) {
+        let Some((log, path)) = self.snapshot.as_ref().and_then(|log| Some((log, place.path(log)?))) else {
+            return;
+        };
+        let begun = Instant::now();
+        let image = match lenient {
+            true => Err(Mismatch::Unsuitable("a lenient load reads the whole log")),
+            false => Image::open(&*self.origin.storage(), &path, may_map),
+        };
+        match image.and_then(|image| OpenCheckpoint::new(image, &*self.storage, log, pace)) {
+            Ok(checkpoint) => {
+                self.base.end = Start::after(&checkpoint.image.header);
+                self.base.checkpoint = Some(Arc::new(checkpoint));
+            }
+            Err(reason) => {
+                if !matches!(reason, Mismatch::Absent) {
+                    tracing::warn!(?path, %reason, "cannot use the checkpoint; replaying the log");
+                }
+                self.base.rejected = Some(reason.to_string());
+            }
+        }
+        self.open += begun.elapsed();
+    }
+
+    /// The bytes to replay.
+    pub(super) fn bytes(&self) -> u64 {
+        self.snapshot.as_ref().map_or(0, |log| self.base.end.remaining(log))
+    }
+
+    /// The reader of the loaded records.
+    pub(super) fn records(&self, snapshot: &Arc<LogSnapshot>, limits: Limits) -> LogRecords {
+        let (storage, held) = match self.origin {
+            Origin::Directory { .. } => (Arc::clone(&self.storage), OnceLock::new()),
+            Origin::Open(log) => (self.origin.storage(), OnceLock::from(log.files.segments.clone())),
+        };
+        let (snapshot, addresses) = (Arc::clone(snapshot), self.addresses.clone());
+        LogRecords { storage, snapshot, base: 0, addresses, limits, held }
+    }
+
     pub(super) fn context<'c>(&'c self, shared: &Context<'c>) -> Context<'c> {
-        Context { storage: &*self.storage, rules: shared.rules.clone(), ..*shared }
+        // Mapping and direct I/O pay off only for whole segments.
+        let io = if self.base.end.is_resumed() { IoUsed::Pread } else { shared.io };
+        Context { storage: &*self.storage, io, rules: shared.rules.clone(), ..*shared }
     }
 
     pub(super) fn start<'c>(&'c self, context: &'c Context<'c>) -> Result<Run<'c>, Error> {
         match &self.snapshot {
             Some(_) if context.is_stopped() => Err(Error::Cancelled),
-            Some(snapshot) => Run::new(snapshot, context, &self.addresses),
+            Some(snapshot) => Run::new(snapshot, context, &self.addresses, &self.base.end),
             None => Err(self.refusal.lock().take().unwrap_or(Error::Cancelled)),
         }
     }
 
     /// Whether a load failed because the log was compacted, or truncated by a running broker, after it was listed.
     pub(super) fn is_outdated(&self, error: &Error) -> bool {
+        let Origin::Directory { log_dir, .. } = self.origin else { return false };
         match error {
-            Error::Corrupt(found) => self.log_dir.is_held() && matches!(found.reason, Reason::Shrunk { .. }),
+            Error::Corrupt(found) => log_dir.is_held() && matches!(found.reason, Reason::Shrunk { .. }),
             _ => matches!(error, Error::Changed { .. }),
         }
     }
@@ -108,11 +197,8 @@ impl<'a> Job<'a> {
         stats: &mut PartitionStats,
         lenient: bool,
     ) -> Result<(), Error> {
-        if self.is_own {
-            return Ok(());
-        }
-        let Some(missing) = self.log_dir.missing_after_scan(log, stats.log_end_offset, stats.gaps > 0)?
-        else {
+        let Origin::Directory { log_dir, is_own: false, .. } = self.origin else { return Ok(()) };
+        let Some(missing) = log_dir.missing_after_scan(log, stats.log_end_offset, stats.gaps > 0)? else {
             return Ok(());
         };
         if !lenient {
@@ -124,9 +210,9 @@ impl<'a> Job<'a> {
         Ok(())
     }
 
-    /// The non-empty segments.
+    /// The non-empty segments, if all of them are read.
     pub(super) fn segments(&self) -> impl Iterator<Item = &SegmentInfo> {
-        let snapshot = self.snapshot.as_ref();
+        let snapshot = self.snapshot.as_ref().filter(|_| !self.base.end.is_resumed());
         snapshot.into_iter().flat_map(|snapshot| &snapshot.segments).filter(|segment| segment.len > 0)
     }
 
@@ -140,6 +226,23 @@ impl<'a> Job<'a> {
             notices: self.notices.clone(),
             result,
             decoded: OnceLock::new(),
+            storage: self.origin.storage(),
         })
     }
+}
+
+/// Drops the batches that reach `end` from a listing. Corruption is left for the scan to report.
+fn truncate(storage: &dyn Storage, log: &mut LogSnapshot, end: Offset) -> Result<(), Error> {
+    let end = end.max(log.log_start_offset());
+    log.segments.retain(|segment| segment.base_offset <= end);
+    let Some(last) = log.segments.last_mut() else { return Ok(()) };
+    let access = Access::Positioned { buffer_bytes: 256 << 10 };
+    let mut reader = SegmentReader::open(storage, &last.path, last.base_offset, last.len, access)?;
+    while let Next::Frame(found) = reader.next()? {
+        if found.frame.last_offset() >= end {
+            last.len = found.position;
+            break;
+        }
+    }
+    Ok(())
 }

@@ -1,5 +1,6 @@
 use std::collections::BTreeSet;
 use std::num::NonZero;
+use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,10 +12,12 @@ use rayon::prelude::*;
 use rayon::{ThreadBuilder, ThreadPool, ThreadPoolBuilder};
 
 use super::budget::Budget;
+use super::checkpoints::Checkpoints;
 use super::context::Context;
 use super::io_mode::{self, IoChoice};
-use super::job::Job;
+use super::job::{Job, Origin};
 use super::observer::{Cancel, Observer, Progress, Totals};
+use super::open_log::OpenLog;
 use super::report::{Identity, Loaded, PartitionOutcome};
 use super::scan::ScanConfig;
 use super::scheduler::Scheduler;
@@ -22,11 +25,11 @@ use crate::batch::Limits;
 use crate::error::Error;
 use crate::hash::IdHasher;
 use crate::io::{Cache, FileSystem, Storage};
-use crate::log::SegmentInfo;
-use crate::log_dir::{Cluster, LogDir};
+use crate::log::{Log, LogSnapshot, SegmentInfo};
+use crate::log_dir::{Cluster, LogDir, PartitionDir};
 use crate::machine::cpu::{CpuKind, CpuPath};
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
-use crate::types::TopicPartition;
+use crate::types::{Offset, TopicPartition};
 
 /// The default chunk size. Kafka's `transaction.state.log.load.buffer.size` is 5 MiB.
 const CHUNK_BYTES: usize = 1 << 20;
@@ -80,7 +83,13 @@ pub struct Replay {
     limits: Limits,
     chunk_bytes: usize,
     counts_live_bytes: bool,
+    counts_states: bool,
     progress_interval: Duration,
+    checkpoints: Checkpoints,
+    durable_only: bool,
+    /// Replaces `paths`.
+    open_log: Option<Arc<OpenLog>>,
+    earlier: Option<Arc<PartitionOutcome>>,
 }
 
 /// Opens a log directory (an entry of `log.dirs`) or a partition directory, to load its transaction state.
@@ -117,7 +126,12 @@ impl Replay {
             limits: Limits::default(),
             chunk_bytes: CHUNK_BYTES,
             counts_live_bytes: true,
+            counts_states: true,
             progress_interval: Duration::from_millis(100),
+            checkpoints: Checkpoints::Off,
+            durable_only: false,
+            open_log: None,
+            earlier: None,
         };
         let mut seen = BTreeSet::new();
         for path in paths {
@@ -174,6 +188,41 @@ impl Replay {
     /// directory is locked. A [`Log`](crate::log::Log) never shortens a file that has readers.
     pub(crate) fn own(mut self) -> Self {
         self.is_own = true;
+        self
+    }
+
+    /// Loads an open log as it is now, instead of listing directories; with `until`, only the batches below that offset.
+    /// Pins its segments, and defers all counts.
+    pub(crate) fn of_log(mut self, log: &Log, until: Option<Offset>) -> Self {
+        (self.open_log, self.paths) = (Some(Arc::new(OpenLog::new(log, until))), Vec::new());
+        self.own().counts_live_bytes(false).counts_states(false)
+    }
+
+    /// With [`of_log`](Self::of_log): shares the layers of an earlier load, and replays only what was appended since
+    /// (amortized). The log must not have been truncated. If its segments were replaced, this has no effect.
+    pub(crate) fn after(mut self, earlier: Arc<PartitionOutcome>) -> Self {
+        self.earlier = Some(earlier);
+        self
+    }
+
+    /// Sets where to look for checkpoints. Default [`Checkpoints::Off`]. A load never writes one. The records after a
+    /// checkpoint are read with `pread` in every I/O mode.
+    pub fn checkpoints(mut self, place: Checkpoints) -> Self {
+        self.checkpoints = place;
+        self
+    }
+
+    /// Sets whether a load from a checkpoint counts the ids by state before it publishes a map, which costs a lookup
+    /// for each id after the checkpoint. If not, the map counts them on first use. Default true.
+    pub fn counts_states(mut self, counts: bool) -> Self {
+        self.counts_states = counts;
+        self
+    }
+
+    /// Loads only the records below the high watermark and the recovery point, as far as the directory records them.
+    /// Default false.
+    pub fn durable_only(mut self, durable_only: bool) -> Self {
+        self.durable_only = durable_only;
         self
     }
 
@@ -263,14 +312,24 @@ impl Replay {
         if let (IoChoice::Mmap, Some(held)) = (self.io, held) {
             return Err(Error::HeldByBroker { path: held.root().to_path_buf() });
         }
-        let mut jobs = self.jobs(&directories)?;
+        let mut jobs = match &self.open_log {
+            Some(log) => {
+                let LogSnapshot { topic_partition, directory, .. } = log.whole();
+                let partition =
+                    PartitionDir { topic_partition: topic_partition.clone(), path: directory.clone() };
+                vec![self.resume(Job::list(Origin::Open(log), &partition, Ok(Vec::new()), started), cancel)]
+            }
+            None => self.jobs(&directories, cancel)?,
+        };
         let cache = self.cache(&mut jobs);
         let bytes_total = jobs.iter().filter_map(|job| Some(job.snapshot.as_ref()?.bytes())).sum();
         // At most one thread per chunk.
-        let chunks = usize::try_from(bytes_total / self.chunk_bytes as u64).unwrap_or(usize::MAX);
+        let chunks = usize::try_from(jobs.iter().map(Job::bytes).sum::<u64>() / self.chunk_bytes as u64)
+            .unwrap_or(usize::MAX);
         let threads = self.threads.get().min(chunks.saturating_add(jobs.len()));
+        let storage: &dyn Storage = self.open_log.as_ref().map_or(&*self.storage, |log| &log.files);
         let paths = jobs.iter().flat_map(Job::segments).map(|segment| segment.path.as_path());
-        let io = io_mode::choose(self.io, cache, held.is_some(), &*self.storage, paths, threads)?;
+        let io = io_mode::choose(self.io, cache, held.is_some(), storage, paths, threads)?;
         let is_abandoned = AtomicBool::new(false);
         let totals = Totals::default();
         let budget = Budget::new(self.memory_budget);
@@ -290,8 +349,10 @@ impl Replay {
             totals: &totals,
         };
         let contexts: Vec<_> = jobs.iter().map(|job| job.context(&context)).collect();
-        let scheduler = Scheduler::new(&jobs, &context, &contexts, &hasher, started);
-        tracing::info!(partitions = jobs.len(), bytes = bytes_total, threads, io = io.name(), cpu = %cpu.path(), "loading");
+        let scheduler = Scheduler::new(&jobs, &context, &contexts, &hasher, started, self.counts_states);
+        if self.open_log.is_none() {
+            tracing::info!(partitions = jobs.len(), bytes = bytes_total, threads, io = io.name(), cpu = %cpu.path(), "loading");
+        }
         let progress = |done: usize| Progress {
             bytes: totals.bytes.load(Ordering::Relaxed),
             bytes_total,
@@ -344,7 +405,19 @@ impl Replay {
             }
             Ok(())
         };
-        with_pool(threads, run)??;
+        // Starting a thread takes longer than a short tail.
+        if self.open_log.is_some() && threads == 1 {
+            let (outcomes, published) = channel::unbounded();
+            scheduler.load(&outcomes);
+            if cancel.is_cancelled() {
+                return Err(Error::Cancelled);
+            }
+            elapsed = started.elapsed();
+            partitions.extend(published.try_iter().inspect(|outcome| observer.partition(outcome)));
+            observer.progress(&progress(1));
+        } else {
+            with_pool(threads, run)??;
+        }
         drop(scheduler);
         partitions.sort_by(|a, b| a.topic_partition.cmp(&b.topic_partition));
         Ok(Loaded {
@@ -391,11 +464,26 @@ impl Replay {
             }
             found = Some(cache);
         }
-        found.unwrap_or(Cache::Warm)
+        found.unwrap_or(if jobs.iter().any(|job| job.base.end.is_resumed()) {
+            Cache::Mixed
+        } else {
+            Cache::Warm
+        })
+    }
+
+    /// Lets a job skip what an earlier load or a checkpoint covers.
+    fn resume<'a>(&self, mut job: Job<'a>, cancel: &Cancel) -> Job<'a> {
+        if !self.earlier.as_ref().and_then(|earlier| earlier.map()).is_some_and(|map| job.resume_after(map)) {
+            let pace =
+                |_| if cancel.is_cancelled() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) };
+            let may_map = matches!(self.io, IoChoice::Auto | IoChoice::Mmap);
+            job.resume_checkpoint(&self.checkpoints, may_map, self.lenient, &pace);
+        }
+        job
     }
 
     /// The partitions to load, in order.
-    fn jobs<'a>(&self, directories: &'a [LogDir]) -> Result<Vec<Job<'a>>, Error> {
+    fn jobs<'a>(&self, directories: &'a [LogDir], cancel: &Cancel) -> Result<Vec<Job<'a>>, Error> {
         let cluster = Cluster::new(directories)?;
         let is_wanted = |TopicPartition { topic, partition }: &&TopicPartition| {
             *topic == self.topic && self.partitions.as_ref().is_none_or(|some| some.contains(partition))
@@ -412,16 +500,23 @@ impl Replay {
                 paths: self.paths.clone(),
             });
         }
-        let list = |partition| Job::new(&cluster, partition, self.is_own);
+        let list = |name| {
+            let begun = Instant::now();
+            let ((log_dir, partition), notices) = match cluster.authoritative(name) {
+                Ok(replica) => ((replica.dir, replica.partition), Ok(replica.notices)),
+                Err(error) => (cluster.replicas(name)[0], Err(error)),
+            };
+            let origin = Origin::Directory { log_dir, is_own: self.is_own, durable_only: self.durable_only };
+            self.resume(Job::list(origin, partition, notices, begun), cancel)
+        };
         // Listing dominates the load of many small partitions, but a few do not pay for a thread.
         let mut jobs: Vec<_> = match self.threads.get().min(found.len() / 8) {
             0 | 1 => found.into_iter().map(list).collect(),
             threads => with_pool(threads, |pool| pool.install(|| found.into_par_iter().map(list).collect()))?,
         };
-        let bytes = |job: &Job<'_>| job.snapshot.as_ref().map_or(0, |snapshot| snapshot.bytes());
         match (self.order, &self.partitions) {
-            (Order::LargestFirst, _) => jobs.sort_by_key(|job| std::cmp::Reverse(bytes(job))),
-            (Order::SmallestFirst, _) => jobs.sort_by_key(bytes),
+            (Order::LargestFirst, _) => jobs.sort_by_key(|job| std::cmp::Reverse(job.bytes())),
+            (Order::SmallestFirst, _) => jobs.sort_by_key(Job::bytes),
             (Order::AsGiven, Some(given)) => jobs
                 .sort_by_key(|job| given.iter().position(|number| *number == job.topic_partition.partition)),
             (Order::AsGiven, None) => {}
@@ -442,8 +537,8 @@ fn with_pool<T>(threads: usize, run: impl FnOnce(&ThreadPool) -> T) -> Result<T,
 fn log_outcome(outcome: &PartitionOutcome) {
     let partition = &outcome.topic_partition;
     match &outcome.result {
-        Ok((map, stats)) => {
-            tracing::info!(%partition, ids = map.len(), stats.records, ?stats.elapsed, "loaded")
+        Ok((_, stats)) => {
+            tracing::info!(%partition, ids = stats.by_state.total(), stats.records, ?stats.elapsed, "loaded")
         }
         Err(error) => tracing::warn!(%partition, %error, "refused"),
     }

@@ -19,12 +19,14 @@
 //! scan, fast_path                        bytes → candidates (hash, address, state) for the index in crate::map
 //! slow_path, damage, inspection, fault   handling of corruption, from the first problem on
 //! report, stats, observer                results and progress
-//! map, records, entry, sorted            queries, which read values back from the log
+//! map, layer, records, entry, sorted     queries, which read values back from the log
+//! stack, checkpoints, start, open_log    loads that continue from a checkpoint or an earlier load
 //! follow, generation                     compaction that keeps the map valid
 //! ```
 
 mod budget;
 mod buffer;
+mod checkpoints;
 mod context;
 mod damage;
 mod direct;
@@ -36,9 +38,11 @@ mod generation;
 mod inspection;
 mod io_mode;
 mod job;
+mod layer;
 mod load;
 mod map;
 mod observer;
+mod open_log;
 mod partition;
 mod records;
 mod report;
@@ -47,19 +51,22 @@ mod scheduler;
 mod slow_path;
 mod sorted;
 mod source;
+mod stack;
+mod start;
 mod stats;
 #[cfg(test)]
 mod tests;
 
 pub use crate::machine::cpu::{CpuPath, ParseCpuPathError};
 pub use crate::machine::memory::memory_limit;
+pub use checkpoints::{CheckpointStatus, Checkpoints};
 pub(crate) use entry::canonical;
 pub use entry::{EntryRef, TransactionEntry};
-pub use io_mode::IoChoice;
+pub use io_mode::{IoChoice, IoUsed};
 pub use load::{Order, Replay, replay};
 pub use map::PartitionMap;
 pub use observer::{Cancel, Observer, Progress};
-pub use report::{Identity, IoUsed, Loaded, PartitionOutcome};
+pub use report::{Identity, Loaded, PartitionOutcome};
 pub use sorted::SortedEntries;
 pub use stats::{
     PartitionStats, Phases, Skipped, SkippedPlace, StateCounts, Tail, UnknownKind, UnknownRecord,

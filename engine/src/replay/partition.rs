@@ -15,11 +15,12 @@ use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
 
 use super::budget::Charge;
 use super::context::Context;
+use super::io_mode::IoUsed;
 use super::observer::Meter;
-use super::report::IoUsed;
 use super::scan::{OffsetTracker, Scan, SegmentContext, Stop};
 use super::slow_path::SlowPath;
 use super::source::{Mappings, Source, Window, Worker};
+use super::start::Start;
 use super::stats::{PartitionStats, Phases, SkippedPlace};
 use crate::error::{BrokerView, Corruption, Error, Reason};
 use crate::io::read_small;
@@ -48,6 +49,7 @@ pub(super) struct Run<'a> {
     snapshot: &'a Arc<LogSnapshot>,
     context: &'a Context<'a>,
     addresses: &'a Addresses,
+    start: &'a Start,
     mappings: Mappings<'a>,
     /// Taken out at the end.
     index: RwLock<Option<Index>>,
@@ -147,6 +149,7 @@ pub(super) struct Finished {
     pub(super) index: Index,
     pub(super) side: Side,
     pub(super) stats: PartitionStats,
+    pub(super) last_batch_end: Option<Offset>,
 }
 
 impl<'a> Run<'a> {
@@ -154,18 +157,21 @@ impl<'a> Run<'a> {
         snapshot: &'a Arc<LogSnapshot>,
         context: &'a Context<'a>,
         addresses: &'a Addresses,
+        start: &'a Start,
     ) -> Result<Self, Error> {
         let begun = Instant::now();
         let form = form(snapshot, context);
         let charge = Charge::new(context.budget, &snapshot.topic_partition);
-        let index = charge.renew(form, initial_capacity(snapshot))?;
+        let index = charge.renew(form, initial_capacity(snapshot, start))?;
         let log_start = snapshot.log_start_offset();
         let mut state = State { last_needed: snapshot.segments.len(), ..State::default() };
         for (number, segment) in snapshot.segments.iter().enumerate() {
-            let (stats, tracker) = (PartitionStats::default(), OffsetTracker::from(segment.base_offset));
-            state.segments.push(Segment { turn: 0, proven: 0, tracker, stats, end: End::Open });
-            if !is_below(snapshot, number, log_start) {
-                let boundaries = boundaries(segment, context);
+            let (proven, offset) = start.entry(snapshot, number);
+            let (stats, tracker) = (PartitionStats::default(), OffsetTracker::from(offset));
+            state.segments.push(Segment { turn: 0, proven, tracker, stats, end: End::Open });
+            let is_covered = number < start.segment || proven > 0 && proven == segment.len;
+            if !is_covered && !is_below(snapshot, number, log_start) {
+                let boundaries = boundaries(segment, proven, context);
                 let untils = boundaries.iter().copied().skip(1).chain([segment.len]);
                 state.chunks.extend(
                     boundaries.iter().zip(untils).enumerate().map(|(chunk, (&from, until))| Chunk {
@@ -181,6 +187,7 @@ impl<'a> Run<'a> {
             snapshot,
             context,
             addresses,
+            start,
             mappings: Mappings::new(context.storage, snapshot, addresses, form == Form::InLog),
             index: RwLock::new(Some(index)),
             side: Side::default(),
@@ -303,9 +310,9 @@ impl<'a> Run<'a> {
             SegmentContext::new(self.snapshot, self.addresses, chunk.segment, self.log_start);
         let mut source = Source::open(self.context, &self.mappings, self.snapshot, chunk.segment, worker)?;
         let mut from = chunk.from;
-        // A batch starts at byte 0. Every other boundary must be verified.
+        // The first chunk starts with a batch. Every other boundary must be verified.
         let mut is_proven = chunk.number == 0;
-        worker.scan.tracker = OffsetTracker::from(segment_context.base_offset);
+        worker.scan.tracker = OffsetTracker::from(self.start.entry(self.snapshot, chunk.segment).1);
         while from < chunk.until || !is_proven {
             if self.context.is_stopped() {
                 return Err(Error::Cancelled);
@@ -414,7 +421,8 @@ impl<'a> Run<'a> {
         // If ids repeat, the second half added fewer than the first. Extrapolate that decline.
         let (first, second) = (half_ids as f64, ids.saturating_sub(half_ids) as f64);
         let decline = (second / first.max(1.0)).min(1.0);
-        let periods = self.snapshot.bytes().saturating_sub(walked) as f64 / (walked - half_at).max(1) as f64;
+        let periods = self.start.remaining(self.snapshot).saturating_sub(walked) as f64
+            / (walked - half_at).max(1) as f64;
         let more = if decline < 0.99 {
             second * decline * (1.0 - decline.powf(periods)) / (1.0 - decline)
         } else {
@@ -469,7 +477,7 @@ impl<'a> Run<'a> {
             index: Duration::from_nanos(self.index_nanos.load(Ordering::Relaxed)),
             ..Phases::default()
         };
-        Ok(Finished { index, side, stats })
+        Ok(Finished { index, side, stats, last_batch_end: scan.tracker.end })
     }
 
     /// Joins the segments in order, and switches to the slow path at the first problem.
@@ -484,12 +492,17 @@ impl<'a> Run<'a> {
                 slow_path.scan.tracker.expected = self.snapshot.segments[number + 1].base_offset;
                 continue;
             }
+            if number < self.start.segment {
+                slow_path.scan.stats.bytes += info.len;
+                continue;
+            }
+            let (_, first_offset) = self.start.entry(self.snapshot, number);
             let is_in_order = info.base_offset >= slow_path.scan.tracker.expected;
             // The first failure in log order is reported, including cancellation.
             match segment.end {
                 End::Failed(error) if is_in_order || self.context.rules.lenient => return Err(error),
                 End::Open if is_in_order => {
-                    slow_path.join(info.base_offset, &segment.tracker, &segment.stats);
+                    slow_path.join(first_offset, &segment.tracker, &segment.stats);
                     slow_path.scan.stats.bytes += info.len;
                     continue;
                 }
@@ -501,7 +514,7 @@ impl<'a> Run<'a> {
                 return self.rescan(self.log_start);
             }
             if is_in_order {
-                slow_path.join(info.base_offset, &segment.tracker, &segment.stats);
+                slow_path.join(first_offset, &segment.tracker, &segment.stats);
                 slow_path.segment(number, segment.proven)?;
             } else {
                 slow_path.segment(number, 0)?;
@@ -516,16 +529,24 @@ impl<'a> Run<'a> {
         Ok(slow_path)
     }
 
-    /// Loads the whole partition on the slow path.
+    /// Repeats the whole scan on the slow path.
     fn rescan(&self, log_start: Offset) -> Result<SlowPath<'_>, Error> {
-        let index = self.charge.renew(form(self.snapshot, self.context), initial_capacity(self.snapshot))?;
+        let index = self
+            .charge
+            .renew(form(self.snapshot, self.context), initial_capacity(self.snapshot, self.start))?;
         self.context.totals.take_back(self.walked.swap(0, Ordering::Relaxed));
         let mut slow_path = self.slow_path(index, Side::default(), log_start);
         for number in 0..self.snapshot.segments.len() {
             if is_below(self.snapshot, number, log_start) {
                 slow_path.scan.tracker.expected = self.snapshot.segments[number + 1].base_offset;
+            } else if number < self.start.segment {
+                slow_path.scan.stats.bytes += self.snapshot.segments[number].len;
             } else {
-                slow_path.segment(number, 0)?;
+                let (position, offset) = self.start.entry(self.snapshot, number);
+                if position > 0 {
+                    slow_path.scan.tracker.expected = offset;
+                }
+                slow_path.segment(number, position)?;
             }
         }
         slow_path.apply()?;
@@ -534,6 +555,9 @@ impl<'a> Run<'a> {
 
     fn slow_path(&self, index: Index, side: Side, log_start: Offset) -> SlowPath<'_> {
         let first = self.snapshot.segments.first().map_or(log_start, |segment| segment.base_offset);
+        let mut scan = Scan::sequential(&self.context.rules, self.context.hasher, first);
+        scan.stats.add(&self.start.stats);
+        scan.tracker.end = self.start.last_batch_end;
         SlowPath {
             snapshot: self.snapshot,
             context: self.context,
@@ -542,7 +566,7 @@ impl<'a> Run<'a> {
             charge: &self.charge,
             index,
             side,
-            scan: Scan::sequential(&self.context.rules, self.context.hasher, first),
+            scan,
             extent: Extent::default(),
             log_start,
             meter: Meter::new(self.context.totals, &self.walked),
@@ -570,17 +594,20 @@ fn form(snapshot: &LogSnapshot, context: &Context<'_>) -> Form {
 }
 
 /// The initial capacity in ids. It is low: a fully compacted log grows the table several times.
-fn initial_capacity(snapshot: &LogSnapshot) -> usize {
-    usize::try_from(snapshot.bytes() / BYTES_PER_INITIAL_ID).unwrap_or(usize::MAX)
+fn initial_capacity(snapshot: &LogSnapshot, start: &Start) -> usize {
+    let bytes = start.remaining(snapshot);
+    // For a short tail, the system calls of growing would cost more than the scan.
+    let short = if start.is_resumed() { bytes.min(4 << 20) / 192 } else { 0 };
+    usize::try_from(short.max(bytes / BYTES_PER_INITIAL_ID)).unwrap_or(usize::MAX)
 }
 
-/// Where the chunks of a segment begin, the first at 0.
-fn boundaries(segment: &SegmentInfo, context: &Context<'_>) -> Vec<u64> {
-    let mut boundaries = vec![0];
+/// Where the chunks of a segment begin, the first at `from`.
+fn boundaries(segment: &SegmentInfo, from: u64, context: &Context<'_>) -> Vec<u64> {
+    let mut boundaries = vec![from];
     let chunk_bytes = context.chunk_bytes as u64;
     // Direct I/O reads a segment sequentially.
     let is_whole = context.io == IoUsed::Uring || context.threads == 1;
-    if is_whole || segment.len < 2 * chunk_bytes || !segment.has_index {
+    if is_whole || segment.len - from < 2 * chunk_bytes || !segment.has_index {
         return boundaries;
     }
     // An index that cannot be read gives no hints.

@@ -5,8 +5,10 @@ use std::ops::ControlFlow;
 use std::sync::{Arc, OnceLock};
 
 use super::buffer::ReadBuffer;
-use super::entry::EntryRef;
+use super::entry::{EntryRef, TransactionEntry};
+use super::open_log::HeldFiles;
 use crate::batch::{BatchFrame, Decompressor, FramePrefix, HEADER_LEN, Limits, Record, single_record};
+use crate::checkpoint::Location;
 use crate::compaction::LivePosition;
 use crate::error::Error;
 use crate::io::{Storage, StorageFile};
@@ -24,7 +26,7 @@ const GAP_MAX: u64 = 4 << 10;
 const READ_BYTES_MAX: u64 = 128 << 10;
 
 /// The segments of a log as of the load or the last compaction pass.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct LogRecords {
     pub(super) storage: Arc<dyn Storage>,
     pub(super) snapshot: Arc<LogSnapshot>,
@@ -40,20 +42,22 @@ pub(super) struct LogRecords {
 /// A reader's open file and buffers.
 #[derive(Debug, Default)]
 pub(super) struct Cursor {
-    file: Option<(usize, Arc<dyn StorageFile>)>,
+    /// With the log that it belongs to, and its number there.
+    file: Option<(Arc<LogSnapshot>, usize, Arc<dyn StorageFile>)>,
     buffer: ReadBuffer,
     decompressor: Decompressor,
 }
 
-/// A record to read: the address of its batch, its index there, and its expected state.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Wanted {
-    pub(super) batch: u64,
-    pub(super) ordinal: u32,
-    pub(super) state: TransactionState,
-}
-
 impl LogRecords {
+    /// A storage in which the paths of `snapshot` lead to the loaded segments.
+    pub(super) fn files(&self) -> Arc<dyn Storage> {
+        let storage = Arc::clone(&self.storage);
+        match self.held.get() {
+            Some(held) => Arc::new(HeldFiles { storage, segments: held.clone() }),
+            None => storage,
+        }
+    }
+
     /// The file of a segment.
     fn file(&self, number: usize) -> Result<Arc<dyn StorageFile>, Error> {
         let held = || self.held.get().and_then(|held| held.get(number)).map(|segment| segment.file());
@@ -73,7 +77,7 @@ impl LogRecords {
 
     /// Reads the batch at an address, and reads ahead for `next`. Checks the length again, since a broker may have
     /// changed the log.
-    fn batch<'c>(&self, cursor: &'c mut Cursor, address: u64, next: &[Wanted]) -> Result<&'c [u8], Error> {
+    fn batch<'c>(&self, cursor: &'c mut Cursor, address: u64, next: &[Location]) -> Result<&'c [u8], Error> {
         let (number, position) = self.locate(address);
         let segment = &self.snapshot.segments[number];
         // A lookup during compaction may pass an address of another generation.
@@ -81,13 +85,16 @@ impl LogRecords {
             .len
             .checked_sub(position)
             .ok_or_else(|| self.changed(address, "the position is past the end"))?;
-        let is_open = cursor.file.as_ref().is_some_and(|(open, _)| *open == number);
+        let is_open = cursor
+            .file
+            .as_ref()
+            .is_some_and(|(log, open, _)| *open == number && Arc::ptr_eq(log, &self.snapshot));
         let Cursor { file, buffer, .. } = cursor;
         if !is_open {
-            *file = Some((number, self.file(number)?));
+            *file = Some((Arc::clone(&self.snapshot), number, self.file(number)?));
             buffer.begin(0);
         }
-        let Some((_, file)) = file else { return Err(self.changed(address, "it cannot be opened")) };
+        let Some((.., file)) = file else { return Err(self.changed(address, "it cannot be opened")) };
         let mut want = (left.min(HEADER_LEN as u64)) as usize;
         loop {
             let skip = position
@@ -96,7 +103,7 @@ impl LogRecords {
             if skip.is_none() {
                 buffer.begin(position);
                 let mut last = address;
-                for Wanted { batch, .. } in next {
+                for Location { batch, .. } in next {
                     if batch.wrapping_sub(last) > GAP_MAX || batch - address > READ_BYTES_MAX {
                         break;
                     }
@@ -134,10 +141,25 @@ impl LogRecords {
         &self,
         cpu: CpuKind,
         cursor: &mut Cursor,
-        wanted: &[Wanted],
+        wanted: &[Location],
         visit: Visitor<'_>,
     ) -> Result<(), Error> {
         cpu.run(Read { records: self, cursor, wanted, visit })
+    }
+
+    /// Reads one record.
+    pub(super) fn entry(
+        &self,
+        cpu: CpuKind,
+        cursor: &mut Cursor,
+        at: Location,
+    ) -> Result<TransactionEntry, Error> {
+        let mut found = None;
+        self.read(cpu, cursor, &[at], &mut |entry| {
+            found = Some(entry.to_entry());
+            ControlFlow::Break(())
+        })?;
+        found.ok_or_else(|| self.changed(at.batch, REPLACED))
     }
 
     /// Calls `visit` with each record of a batch, its index, and its share of the batch header.
@@ -179,7 +201,7 @@ pub(super) const REPLACED: &str = "a different record is at this position";
 struct Read<'a> {
     records: &'a LogRecords,
     cursor: &'a mut Cursor,
-    wanted: &'a [Wanted],
+    wanted: &'a [Location],
     visit: Visitor<'a>,
 }
 
@@ -190,7 +212,7 @@ impl Work for Read<'_> {
     fn run<C: Cpu>(self, cpu: C) -> Self::Output {
         let Self { records, cursor, mut wanted, visit } = self;
         let mut flow = ControlFlow::Continue(());
-        while let Some(&Wanted { batch: address, ordinal, state }) =
+        while let Some(&Location { batch: address, ordinal, state }) =
             wanted.first().filter(|_| flow.is_continue())
         {
             let batch = records.batch(cursor, address, wanted)?;

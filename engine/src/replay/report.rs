@@ -1,13 +1,17 @@
+use std::ops::ControlFlow;
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use super::checkpoints::{self, CheckpointStatus, Checkpoints};
 use super::entry::TransactionEntry;
+use super::io_mode::IoUsed;
+use super::layer::Layer;
 use super::map::PartitionMap;
 use super::stats::PartitionStats;
 use crate::compaction::LivePosition;
 use crate::error::Error;
-use crate::io::Cache;
+use crate::io::{Cache, Storage};
 use crate::log_dir::Notice;
 use crate::machine::cpu::CpuPath;
 use crate::map::Index;
@@ -26,6 +30,8 @@ pub struct PartitionOutcome {
     /// The complete map, or the reason for refusing the partition.
     pub result: Result<(PartitionMap, PartitionStats), Error>,
     pub(super) decoded: OnceLock<Decoded>,
+    /// Where checkpoints are written.
+    pub(super) storage: Arc<dyn Storage>,
 }
 
 /// Figures computed after the map was published.
@@ -70,13 +76,47 @@ impl PartitionOutcome {
         }
     }
 
+    /// Whether a checkpoint was used, and whether the part of the log that it covers has been checked.
+    pub fn checkpoint(&self) -> CheckpointStatus {
+        self.map().map(|map| map.stack.status()).unwrap_or_default()
+    }
+
+    /// Atomically writes a checkpoint of the loaded records and returns its size: 9.5 bytes per id, plus copies of the
+    /// records in non-final states. Load with [`Replay::durable_only`](super::Replay::durable_only), or a truncation
+    /// may outdate it.
+    ///
+    /// Cost: two reads of the log, and about 50 bytes of memory per id. `pace` gets the bytes read since its last call,
+    /// and may sleep or cancel.
+    ///
+    /// # Errors
+    /// [`Error::Config`] if the partition was refused or the map may lack a record; [`Error::Io`], [`Error::Changed`],
+    /// [`Error::Cancelled`].
+    pub fn write_checkpoint(
+        &self,
+        place: &Checkpoints,
+        pace: &dyn Fn(u64) -> ControlFlow<()>,
+    ) -> Result<u64, Error> {
+        let map = self.map().ok_or_else(|| self.unknown("it was not loaded"))?;
+        checkpoints::write(map.stack.whole()?, &*self.storage, place, pace)
+    }
+
+    /// Checks the checksums of the checkpoint and of the segments that it let the load skip, concurrently with queries.
+    /// Replays the log after a mismatch. `pace` is as in [`write_checkpoint`](Self::write_checkpoint).
+    ///
+    /// # Errors
+    /// [`Error::Corrupt`] if a full load would have refused the partition; all queries then fail too.
+    /// [`Error::Io`], [`Error::Changed`], [`Error::Cancelled`].
+    pub fn verify_skipped(&self, pace: &dyn Fn(u64) -> ControlFlow<()>) -> Result<(), Error> {
+        self.map().map_or(Ok(()), |map| map.stack.verify(pace))
+    }
+
     /// The map, if it covers every record.
-    pub(super) fn complete(&self) -> Result<(&PartitionMap, &PartitionStats), Error> {
+    pub(super) fn complete(&self) -> Result<(&Layer, &PartitionStats), Error> {
         let Ok((map, stats)) = &self.result else { return Err(self.unknown("it was not loaded")) };
         if stats.unknown_records + stats.control_batches > 0 || stats.skipped.any() || stats.tail.is_some() {
             return Err(self.unknown("the load skipped records or a torn tail; use the regular cleaner"));
         }
-        Ok((map, stats))
+        Ok((map.stack.whole()?, stats))
     }
 
     fn unknown(&self, reason: &str) -> Error {
@@ -97,28 +137,6 @@ impl PartitionOutcome {
     /// Why the partition was refused, if it was.
     pub fn error(&self) -> Option<&Error> {
         self.result.as_ref().err()
-    }
-}
-
-/// The I/O mode that a load used.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum IoUsed {
-    /// Mapped files.
-    Mmap,
-    /// Positioned reads.
-    Pread,
-    /// Direct I/O through io_uring.
-    Uring,
-}
-
-impl IoUsed {
-    /// `mmap`, `pread` or `uring`.
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Mmap => "mmap",
-            Self::Pread => "pread",
-            Self::Uring => "uring",
-        }
     }
 }
 

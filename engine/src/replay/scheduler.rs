@@ -9,13 +9,14 @@ use parking_lot::Mutex;
 use rayon::prelude::*;
 
 use super::context::Context;
-use super::job::Job;
+use super::job::{Job, Origin};
+use super::layer::Layer;
 use super::map::PartitionMap;
 use super::observer::Totals;
 use super::partition::Run;
-use super::records::LogRecords;
 use super::report::{Decoded, PartitionOutcome};
 use super::source::Worker;
+use super::stack::Stack;
 use super::stats::PartitionStats;
 use crate::error::Error;
 use crate::hash::IdHasher;
@@ -35,6 +36,7 @@ pub(super) struct Scheduler<'a> {
     contexts: &'a [Context<'a>],
     hasher: &'a Arc<IdHasher>,
     started: Instant,
+    counts_states: bool,
     /// Outcomes with a map, and the numbers of their runs unless they were reloaded.
     published: Mutex<Vec<(Option<usize>, Arc<PartitionOutcome>)>>,
 }
@@ -46,6 +48,7 @@ impl<'a> Scheduler<'a> {
         contexts: &'a [Context<'a>],
         hasher: &'a Arc<IdHasher>,
         started: Instant,
+        counts_states: bool,
     ) -> Self {
         let runs = jobs.iter().map(|_| OnceLock::new()).collect();
         Self {
@@ -56,6 +59,7 @@ impl<'a> Scheduler<'a> {
             contexts,
             hasher,
             started,
+            counts_states,
             published: Mutex::default(),
         }
     }
@@ -106,13 +110,16 @@ impl<'a> Scheduler<'a> {
     /// Builds and publishes the map of a partition whose last chunk is done.
     fn publish(&self, job: &Job<'a>, run: &Run<'_>, begun: Instant, outcomes: &Outcomes) {
         let mut result = self.finish(job, run, begun);
-        let is_outdated = result.as_ref().is_err_and(|error| job.is_outdated(error));
-        if is_outdated {
-            result = retry_if_changed(|| self.reload(job, begun));
+        // Corruption in a tail may only mean that the checkpoint is stale, and may not be the first in the log.
+        let is_doubtful = |error: &Error| job.base.end.is_resumed() && matches!(error, Error::Corrupt(_));
+        let reason = result.as_ref().err().filter(|error| job.is_outdated(error) || is_doubtful(error));
+        let is_outdated = reason.is_some();
+        if let Some(reason) = reason.map(Error::to_string) {
+            result = retry_if_changed(|| self.reload(job, &reason, begun));
         }
         let outcome = job.outcome(result);
-        if let Some(map) = outcome.map() {
-            run.published(map.len());
+        if let Some(stats) = outcome.stats() {
+            run.published(stats.by_state.total());
             let number = self.jobs.iter().position(|other| std::ptr::eq(other, job)).filter(|_| !is_outdated);
             self.published.lock().push((number, outcome.clone()));
         }
@@ -131,34 +138,42 @@ impl<'a> Scheduler<'a> {
             Ok(finished)
         });
         let publishing = Instant::now();
-        finished.inspect_err(|_| run.refused()).map(|finished| {
-            let records = LogRecords {
-                storage: job.storage.clone(),
-                snapshot: run.snapshot().clone(),
-                base: 0,
-                addresses: job.addresses.clone(),
-                limits: self.context.rules.limits.clone(),
-                held: OnceLock::new(),
-            };
-            let map = PartitionMap::new(finished.index, finished.side, self.hasher.clone(), records);
-            let mut stats = finished.stats;
-            stats.by_state = map.by_state();
+        let built = finished.and_then(|finished| {
+            let mut stats = finished.stats.clone();
+            let records = job.records(run.snapshot(), self.context.rules.limits.clone());
+            let layer = Layer::new(finished, job.base.end.clone(), self.hasher.clone(), records);
+            if matches!(job.origin, Origin::Open(_)) {
+                layer.remember_unfinished();
+            }
+            let map =
+                PartitionMap { stack: Stack::new(job.base.clone(), layer, self.context.budget.limit()) };
+            if self.counts_states || !job.base.end.is_resumed() {
+                stats.by_state = map.try_by_state()?;
+            }
             stats.map_bytes = map.bytes() as u64;
             stats.wait = begun.saturating_duration_since(self.started);
             stats.elapsed = begun.elapsed();
             stats.phases.open += job.open;
             stats.phases.finish = publishing - finishing;
             stats.phases.publish = publishing.elapsed();
-            (map, stats)
-        })
+            Ok((map, stats))
+        });
+        built.inspect_err(|_| run.refused())
     }
 
     /// Lists a partition again and loads it on this thread.
-    fn reload(&self, job: &Job<'_>, begun: Instant) -> Result<(PartitionMap, PartitionStats), Error> {
-        tracing::info!(partition = %job.topic_partition, "the log changed during the load; reloading it");
+    fn reload(
+        &self,
+        job: &Job<'_>,
+        reason: &str,
+        begun: Instant,
+    ) -> Result<(PartitionMap, PartitionStats), Error> {
+        tracing::info!(partition = %job.topic_partition, reason, "reloading the whole log");
         let partition =
             PartitionDir { topic_partition: job.topic_partition.clone(), path: job.directory.clone() };
-        let job = Job::list((job.log_dir, &partition), Ok(Vec::new()), job.is_own, Instant::now());
+        let rejected = job.base.checkpoint.as_ref().map(|_| reason.to_owned()).or(job.base.rejected.clone());
+        let mut job = Job::list(job.origin, &partition, Ok(Vec::new()), Instant::now());
+        job.base.rejected = rejected;
         // The first attempt has already counted as progress.
         let totals = Totals::default();
         let context = Context { totals: &totals, threads: 1, ..job.context(self.context) };
@@ -173,7 +188,10 @@ impl<'a> Scheduler<'a> {
             let Some(map) = outcome.map() else { return };
             let mapped = number.and_then(|number| Some(self.runs[number].get()?.as_ref()?.0.mappings()));
             let begun = Instant::now();
-            let live_bytes = map.live_bytes(mapped, || self.context.cancel.is_cancelled());
+            let live_bytes = map.stack.summary().and_then(|summary| match summary.live_bytes {
+                Some(bytes) => Ok(bytes),
+                None => map.stack.whole()?.live_bytes(mapped, || self.context.cancel.is_cancelled()),
+            });
             let _ = outcome.decoded.set(Decoded { live_bytes, elapsed: begun.elapsed() });
         });
     }

@@ -6,7 +6,7 @@ use std::sync::OnceLock;
 use super::buffer::ReadBuffer;
 use super::context::Context;
 use super::direct::Direct;
-use super::report::IoUsed;
+use super::io_mode::IoUsed;
 use super::scan::{Scan, SegmentContext, Stop};
 use crate::batch::{FramePrefix, HEADER_LEN, read_varint, read_varlong};
 use crate::error::Error;

@@ -22,6 +22,10 @@ impl StateCounts {
         TransactionState::ALL.into_iter().map(|state| (state, self.count(state)))
     }
 
+    pub(super) fn total(&self) -> usize {
+        self.0.iter().sum::<u64>() as usize
+    }
+
     /// Ids in PrepareCommit or PrepareAbort.
     pub fn pending_completion(&self) -> u64 {
         self.iter().filter(|(state, _)| state.is_pending_completion()).map(|(_, count)| count).sum()
@@ -116,7 +120,7 @@ pub struct PartitionStats {
     pub log_end_offset: Offset,
     /// Number of segments, including those below the log start offset.
     pub segments: usize,
-    /// Bytes scanned.
+    /// Bytes scanned. This and the following counts include the part of the log that a checkpoint covers.
     pub bytes: u64,
     /// Batches scanned, of any kind.
     pub batches: u64,
@@ -139,7 +143,7 @@ pub struct PartitionStats {
     pub gaps: u64,
     /// Offsets missing in them.
     pub gap_offsets: u64,
-    /// Ids by state.
+    /// Ids by state; all 0 if [`Replay::counts_states`](super::Replay::counts_states) deferred them.
     pub by_state: StateCounts,
     /// The torn tail, if one was tolerated.
     pub tail: Option<Tail>,
@@ -174,6 +178,21 @@ pub struct Phases {
 impl PartitionStats {
     /// Maximum number of unknown records that are listed with their offsets.
     pub const UNKNOWN_KEPT_MAX: usize = 100;
+
+    /// The counters that a checkpoint stores, in its order.
+    pub(super) fn counters(&mut self) -> [&mut u64; 8] {
+        let Self { batches, records, tombstones, empty_batches, control_batches, odd_values, .. } = self;
+        [
+            batches,
+            records,
+            tombstones,
+            empty_batches,
+            control_batches,
+            odd_values,
+            &mut self.gaps,
+            &mut self.gap_offsets,
+        ]
+    }
 
     /// Adds the statistics of a later part of the log.
     pub(super) fn add(&mut self, part: &Self) {

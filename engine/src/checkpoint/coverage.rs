@@ -1,0 +1,145 @@
+//! Deciding whether a segment still holds the bytes that a checkpoint was built from.
+//!
+//! Kafka's cleaner keeps a segment's name and modification time, and may keep its size, but it always writes a new
+//! file. So the same inode and birth time rule out compaction. Truncation keeps the inode; it shows in the modification
+//! time of a sealed segment, and in the last covered batches of the active one. Any other file is compared by content.
+//!
+//! The checksums here are CRC-32 (IEEE), which is independent of the CRC-32C values inside the batches.
+
+use std::ops::{ControlFlow, Range};
+
+use super::mismatch::Mismatch;
+use crate::error::Error;
+use crate::io::{Storage, StorageFile, read_full_at};
+use crate::log::SegmentInfo;
+use crate::segment::{Access, Frame, Next, SegmentReader};
+use crate::types::Offset;
+
+/// Called with the bytes processed since the last call. It may sleep, or break to cancel the work.
+pub(crate) type Pace<'a> = &'a dyn Fn(u64) -> ControlFlow<()>;
+
+/// Bytes read at once.
+const READ_BYTES: u64 = 128 << 10;
+/// The minimum length of the range that `end_crc` covers.
+const END_BYTES: u64 = 4 << 10;
+/// Position of the leader epoch in a batch.
+const EPOCH_AT: u64 = 12;
+
+/// The identity of the first `len` bytes of a segment.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct CoveredSegment {
+    pub(crate) base_offset: Offset,
+    pub(crate) len: u64,
+    /// Inode number and birth time in ns; zeros if the storage has none.
+    pub(super) inode: [u64; 2],
+    pub(super) modified_ms: i64,
+    /// Position and leader epoch of the last batch.
+    pub(super) last_batch: u64,
+    pub(super) leader_epoch: i32,
+    /// Covers the last batch, and at least [`END_BYTES`].
+    pub(super) end_crc: u32,
+    pub(super) crc: u32,
+}
+
+impl CoveredSegment {
+    /// Identifies a segment that was just replayed. Checks its CRCs again, so that new damage is not recorded as valid.
+    pub(crate) fn read(storage: &dyn Storage, info: &SegmentInfo, pace: Pace<'_>) -> Result<Self, Error> {
+        let SegmentInfo { base_offset, len, ref path, .. } = *info;
+        let access = Access::Positioned { buffer_bytes: READ_BYTES as usize };
+        let mut reader = SegmentReader::open(storage, path, base_offset, len, access)?;
+        let (inode, modified_ms) = stamp(reader.file());
+        let mut covered = Self { base_offset, len, inode, modified_ms, leader_epoch: -1, ..Self::default() };
+        let (mut crc, mut end, mut paced) = (crc32fast::Hasher::new(), 0, 0);
+        while let Next::Frame(found) = reader.next()?
+            && let Frame::Batch(batch) = found.frame
+            && batch.verify().is_ok()
+        {
+            crc.update(batch.bytes());
+            (covered.last_batch, covered.leader_epoch) = (found.position, batch.partition_leader_epoch());
+            end = found.position + found.size;
+            if end - paced >= READ_BYTES && pace(end - std::mem::replace(&mut paced, end)).is_break() {
+                return Err(Error::Cancelled);
+            }
+        }
+        if end != len {
+            let reason = "the batch is not valid".to_owned();
+            return Err(Error::Changed { path: path.clone(), position: end, reason });
+        }
+        let end_crc = crc_of(reader.file(), info, covered.end_range(), pace)?;
+        Ok(Self { end_crc, crc: crc.finalize(), ..covered })
+    }
+
+    /// Compares with the segment as it is now. Only the last covered segment may have grown. Returns whether the whole
+    /// content was compared.
+    pub(super) fn check(
+        &self,
+        storage: &dyn Storage,
+        info: &SegmentInfo,
+        is_last: bool,
+        pace: Pace<'_>,
+    ) -> Result<bool, Mismatch> {
+        self.ensure(info.base_offset == self.base_offset, "was compacted or deleted")?;
+        self.ensure(info.len == self.len || is_last && info.len > self.len, "was compacted or truncated")?;
+        if self.len == 0 {
+            return Ok(true);
+        }
+        let file = storage.open(&info.path).map_err(Error::io("open", &info.path))?;
+        if is_last {
+            let mut epoch = [0; 4];
+            read_full_at(&*file, self.last_batch + EPOCH_AT, &mut epoch)
+                .map_err(Error::io("read", &info.path))?;
+            self.ensure(
+                i32::from_be_bytes(epoch) == self.leader_epoch,
+                "has batches of another leader epoch",
+            )?;
+            self.ensure(crc_of(&*file, info, self.end_range(), pace)? == self.end_crc, "was rewritten")?;
+        }
+        let (inode, modified_ms) = stamp(&*file);
+        if inode != [0; 2] && inode == self.inode && (is_last || modified_ms == self.modified_ms) {
+            return Ok(false);
+        }
+        self.check_content(storage, info, pace).map(|()| true)
+    }
+
+    /// Compares every covered byte.
+    pub(crate) fn check_content(
+        &self,
+        storage: &dyn Storage,
+        info: &SegmentInfo,
+        pace: Pace<'_>,
+    ) -> Result<(), Mismatch> {
+        let file = storage.open(&info.path).map_err(Error::io("open", &info.path))?;
+        self.ensure(crc_of(&*file, info, 0..self.len, pace)? == self.crc, "has different content")
+    }
+
+    fn end_range(&self) -> Range<u64> {
+        self.len.saturating_sub(END_BYTES).min(self.last_batch)..self.len
+    }
+
+    fn ensure(&self, holds: bool, otherwise: &'static str) -> Result<(), Mismatch> {
+        if holds { Ok(()) } else { Err(Mismatch::Segment(self.base_offset, otherwise)) }
+    }
+}
+
+fn stamp(file: &dyn StorageFile) -> ([u64; 2], i64) {
+    file.id().and_then(|id| id.persistent()).zip(file.modified_ms().ok()).unwrap_or_default()
+}
+
+fn crc_of(
+    file: &dyn StorageFile,
+    info: &SegmentInfo,
+    range: Range<u64>,
+    pace: Pace<'_>,
+) -> Result<u32, Error> {
+    let mut crc = crc32fast::Hasher::new();
+    let mut buffer = vec![0; (range.end - range.start).min(READ_BYTES) as usize];
+    for position in range.clone().step_by(READ_BYTES as usize) {
+        let part = &mut buffer[..(range.end - position).min(READ_BYTES) as usize];
+        let read = read_full_at(file, position, part).map_err(Error::io("read", &info.path))?;
+        crc.update(&part[..read]);
+        if pace(read as u64).is_break() {
+            return Err(Error::Cancelled);
+        }
+    }
+    Ok(crc.finalize())
+}

@@ -1,0 +1,155 @@
+//! An open checkpoint file.
+//!
+//! ```text
+//! stored record   offset i64 │ size in the log u32 │ id length u32 │ value length u32 │ id │ value
+//! ```
+
+use std::io::ErrorKind;
+use std::path::Path;
+use std::sync::OnceLock;
+
+use bytes::{Buf, BufMut};
+
+use super::coverage::Pace;
+use super::header::{Header, PREFIX_LEN};
+use super::mismatch::Mismatch;
+use super::table::{BLOCK_LEN, Block, Location};
+use crate::error::Error;
+use crate::io::{Region, Storage, StorageFile, read_full_at};
+use crate::log::LogSnapshot;
+use crate::machine::crc::crc32c;
+use crate::transaction_log::TransactionState;
+use crate::types::Offset;
+
+const TRUNCATED: Mismatch = Mismatch::Corrupt("it has the wrong length");
+
+/// A copy of a record in a non-final state. It saves a new coordinator a random read of the log.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct StoredRecord<'a> {
+    pub(crate) offset: Offset,
+    pub(crate) stored_bytes: u32,
+    pub(crate) id: &'a [u8],
+    pub(crate) value: &'a [u8],
+}
+
+impl<'a> StoredRecord<'a> {
+    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+        out.put_i64(self.offset.0);
+        out.put_u32(self.stored_bytes);
+        out.put_u32(self.id.len() as u32);
+        out.put_u32(self.value.len() as u32);
+        out.put_slice(self.id);
+        out.put_slice(self.value);
+    }
+
+    fn parse(rest: &mut &'a [u8]) -> Result<Self, Mismatch> {
+        let (offset, stored_bytes) = (Offset(rest.try_get_i64()?), rest.try_get_u32()?);
+        let [id, value] = [rest.try_get_u32()?, rest.try_get_u32()?]
+            .map(|len| rest.split_off(..len as usize).ok_or(Mismatch::Corrupt("a record is truncated")));
+        Ok(Self { offset, stored_bytes, id: id?, value: value? })
+    }
+}
+
+/// A checkpoint whose header is valid. The other parts are checked when they are read.
+#[derive(Debug)]
+pub(crate) struct Image {
+    pub(crate) header: Header,
+    file: Box<dyn StorageFile>,
+    /// Mapped by the first lookup; `None` to use positioned reads.
+    mapping: OnceLock<Option<Region>>,
+    sections_at: u64,
+    table_at: u64,
+}
+
+impl Image {
+    pub(crate) fn open(storage: &dyn Storage, path: &Path, may_map: bool) -> Result<Self, Mismatch> {
+        let file = match storage.open(path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Err(Mismatch::Absent),
+            file => file?,
+        };
+        let (len, crc) = Header::parse_prefix(&read(&*file, 0, PREFIX_LEN)?)?;
+        let header = Header::parse(&checked(read(&*file, PREFIX_LEN, len)?, crc)?)?;
+        let sections_at = PREFIX_LEN + len;
+        let sections: u64 = header.sections.iter().map(|(len, _)| len).sum();
+        let table_at = (sections_at + sections).next_multiple_of(BLOCK_LEN as u64);
+        let mapping = if may_map { OnceLock::new() } else { OnceLock::from(None) };
+        let image = Self { header, file, mapping, sections_at, table_at };
+        if image.file.size()? == image.bytes() { Ok(image) } else { Err(TRUNCATED) }
+    }
+
+    /// The size of the file.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.table_at + self.header.layout.bytes()
+    }
+
+    /// Checks that the log starts with the covered bytes. Returns whether all of them were compared.
+    pub(crate) fn check(
+        &self,
+        storage: &dyn Storage,
+        log: &LogSnapshot,
+        pace: Pace<'_>,
+    ) -> Result<bool, Mismatch> {
+        let Header { log_start_offset, ref segments, .. } = self.header;
+        if log_start_offset != log.log_start_offset() {
+            return Err(Mismatch::LogStart(log_start_offset, log.log_start_offset()));
+        }
+        let mut is_compared = true;
+        for (number, covered) in segments.iter().enumerate() {
+            let info = log.segments.get(number).ok_or(Mismatch::Segment(covered.base_offset, "is gone"))?;
+            is_compared &= covered.check(storage, info, number + 1 == segments.len(), pace)?;
+        }
+        Ok(is_compared)
+    }
+
+    /// The records that may be the newest of a canonical id.
+    pub(crate) fn candidates(&self, id: &[u8]) -> Result<Vec<Location>, Mismatch> {
+        self.header.layout.candidates(id, |number| self.block(number))
+    }
+
+    /// Visits the records of a non-final state, in log order.
+    pub(crate) fn stored(
+        &self,
+        state: TransactionState,
+        visit: &mut dyn FnMut(StoredRecord<'_>),
+    ) -> Result<(), Mismatch> {
+        let sections = &self.header.sections;
+        let before: u64 = sections[..state as usize].iter().map(|(len, _)| len).sum();
+        let (len, crc) = sections[state as usize];
+        let mut rest = &checked(read(&*self.file, self.sections_at + before, len)?, crc)?[..];
+        while !rest.is_empty() {
+            visit(StoredRecord::parse(&mut rest)?);
+        }
+        Ok(())
+    }
+
+    /// Checks every checksum of the file.
+    pub(crate) fn verify(&self, pace: Pace<'_>) -> Result<(), Mismatch> {
+        for number in 0..self.header.layout.blocks {
+            self.header.layout.slots(number, &self.block(number)?)?;
+            if number % 256 == 255 && pace(256 * BLOCK_LEN as u64).is_break() {
+                return Err(Error::Cancelled.into());
+            }
+        }
+        TransactionState::ALL.into_iter().try_for_each(|state| self.stored(state, &mut |_| {}))
+    }
+
+    fn block(&self, number: u32) -> Result<Block, Mismatch> {
+        let position = self.table_at + u64::from(number) * BLOCK_LEN as u64;
+        let block = match self.mapping.get_or_init(|| self.file.map().ok()) {
+            Some(mapping) => mapping.get(position as usize..).and_then(<[u8]>::first_chunk).copied(),
+            None => read(&*self.file, position, BLOCK_LEN as u64)?.first_chunk().copied(),
+        };
+        block.ok_or(TRUNCATED)
+    }
+}
+
+fn read(file: &dyn StorageFile, position: u64, len: u64) -> Result<Vec<u8>, Mismatch> {
+    let mut bytes = Vec::new();
+    bytes.try_reserve_exact(len as usize).map_err(std::io::Error::from)?;
+    bytes.resize(len as usize, 0);
+    if read_full_at(file, position, &mut bytes)? == bytes.len() { Ok(bytes) } else { Err(TRUNCATED) }
+}
+
+fn checked(bytes: Vec<u8>, crc: u32) -> Result<Vec<u8>, Mismatch> {
+    if crc32c(&bytes) == crc { Ok(bytes) } else { Err(Mismatch::Corrupt("a checksum is wrong")) }
+}

@@ -1,0 +1,44 @@
+//! Building a checkpoint file in memory.
+
+use super::header::{Header, is_final};
+use super::image::StoredRecord;
+use super::table::{BLOCK_LEN, Block, Layout, Location};
+use crate::machine::crc::crc32c;
+
+/// Collects the newest record of each id.
+pub(crate) struct ImageWriter {
+    /// The caller fills in the offsets, counters and segments.
+    pub(crate) header: Header,
+    sections: [Vec<u8>; 8],
+    table: Vec<Block>,
+}
+
+impl ImageWriter {
+    /// Prepares for these records; `None` if the format cannot address them.
+    pub(crate) fn new(locations: &[Location]) -> Option<Self> {
+        let layout = Layout::new(locations)?;
+        let table = vec![[0; BLOCK_LEN]; layout.blocks as usize];
+        Some(Self { header: Header { layout, ..Header::default() }, sections: Default::default(), table })
+    }
+
+    /// Adds the next record in log order, under its canonical id.
+    pub(crate) fn push(&mut self, id: &[u8], location: Location, record: StoredRecord<'_>) {
+        self.header.layout.insert(&mut self.table, id, location);
+        self.header.ids[location.state as usize] += 1;
+        self.header.live_bytes += u64::from(record.stored_bytes);
+        if !is_final(location.state) {
+            record.encode(&mut self.sections[location.state as usize]);
+        }
+    }
+
+    pub(crate) fn finish(self) -> Vec<u8> {
+        let Self { mut header, sections, mut table } = self;
+        header.sections = sections.each_ref().map(|section| (section.len() as u64, crc32c(section)));
+        header.layout.seal(&mut table);
+        let mut file = header.encode();
+        sections.into_iter().for_each(|section| file.extend(section));
+        file.resize(file.len().next_multiple_of(BLOCK_LEN), 0);
+        file.extend_from_slice(table.as_flattened());
+        file
+    }
+}

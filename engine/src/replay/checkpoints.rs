@@ -1,0 +1,167 @@
+//! Where checkpoints are kept, and opening and writing them.
+
+use std::ops::ControlFlow;
+use std::path::PathBuf;
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use super::entry::{EntryRef, canonical};
+use super::layer::Layer;
+use super::records::Cursor;
+use crate::checkpoint::{CoveredSegment, Image, ImageWriter, Location, Mismatch, Pace, StoredRecord};
+use crate::error::Error;
+use crate::io::{Storage, replace_file};
+use crate::log::{LogSnapshot, SegmentInfo};
+use crate::types::Offset;
+
+/// Records that the writer reads between two calls of its pace.
+const RECORDS_PER_STEP: usize = 1024;
+
+/// Where index checkpoints are kept.
+///
+/// A load that finds a valid checkpoint replays only the records after it. A checkpoint is a cache: if it is missing,
+/// corrupt or outdated, the whole log is replayed, and [`CheckpointStatus::rejected`] gives the reason.
+///
+/// ```
+/// # use std::ops::ControlFlow;
+/// # use redrive::replay::Checkpoints;
+/// # let (log_dir, cache) = ("../tests/fixtures/txn-state-50", tempfile::tempdir()?);
+/// let place = Checkpoints::In(cache.path().into());
+/// for partition in redrive::replay(log_dir)?.durable_only(true).run()?.partitions {
+///     partition.write_checkpoint(&place, &|_bytes| ControlFlow::Continue(()))?;
+/// }
+/// let loaded = redrive::replay(log_dir)?.checkpoints(place).run()?;
+/// assert!(loaded.partitions[0].checkpoint().is_used);
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Checkpoints {
+    /// No checkpoints.
+    #[default]
+    Off,
+    /// The file `redrive-checkpoint` in each partition directory. Kafka ignores it.
+    Auto,
+    /// Files named `TOPIC-N.checkpoint` in this directory.
+    In(PathBuf),
+}
+
+impl Checkpoints {
+    pub(super) fn path(&self, log: &LogSnapshot) -> Option<PathBuf> {
+        match self {
+            Self::Off => None,
+            Self::Auto => Some(log.directory.join("redrive-checkpoint")),
+            Self::In(directory) => Some(directory.join(format!("{}.checkpoint", log.topic_partition))),
+        }
+    }
+}
+
+/// Whether a partition was loaded from a checkpoint, and how far it has been checked.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct CheckpointStatus {
+    /// Whether a checkpoint was loaded and no mismatch has been found since. If not, the numbers are 0.
+    pub is_used: bool,
+    /// Why the whole log was replayed although checkpoints are on.
+    pub rejected: Option<String>,
+    /// The size of the checkpoint file.
+    pub bytes: u64,
+    /// The bytes of the log that it covers.
+    pub covered_bytes: u64,
+    /// The offset after the last record that it covers.
+    pub end_offset: Offset,
+    /// Whether every byte of the log has been checked, by a replay or by
+    /// [`verify_skipped`](super::PartitionOutcome::verify_skipped).
+    pub is_verified: bool,
+}
+
+/// A checkpoint that matched the log when it was opened.
+#[derive(Debug)]
+pub(super) struct OpenCheckpoint {
+    pub(super) image: Image,
+    pub(super) is_verified: AtomicBool,
+    /// The first mismatch found since.
+    pub(super) rejected: OnceLock<String>,
+}
+
+impl OpenCheckpoint {
+    pub(super) fn new(
+        image: Image,
+        storage: &dyn Storage,
+        log: &LogSnapshot,
+        pace: Pace<'_>,
+    ) -> Result<Self, Mismatch> {
+        let is_verified = image.check(storage, log, pace)?.into();
+        Ok(Self { image, is_verified, rejected: OnceLock::new() })
+    }
+
+    pub(super) fn status(&self) -> CheckpointStatus {
+        let (header, is_verified) = (&self.image.header, self.is_verified.load(Ordering::Relaxed));
+        match self.rejected.get().cloned() {
+            None => CheckpointStatus {
+                is_used: true,
+                rejected: None,
+                bytes: self.image.bytes(),
+                covered_bytes: header.segments.iter().map(|segment| segment.len).sum(),
+                end_offset: header.end_offset,
+                is_verified,
+            },
+            rejected => CheckpointStatus { rejected, is_verified, ..CheckpointStatus::default() },
+        }
+    }
+}
+
+/// Writes the checkpoint of a layer that starts with the log, and returns its size.
+pub(super) fn write(
+    layer: &Layer,
+    storage: &dyn Storage,
+    place: &Checkpoints,
+    pace: Pace<'_>,
+) -> Result<u64, Error> {
+    let _no_compaction = layer.cleaning.lock();
+    let (records, locations) = layer.locate(&|_| true);
+    let (log, mut end) = (&records.snapshot, layer.end());
+    let refuse =
+        |reason| Error::Config { reason: format!("cannot checkpoint {}: {reason}", log.topic_partition) };
+    let path = place.path(log).ok_or_else(|| refuse("checkpoints are off; choose where to keep them"))?;
+    if end.stats.skipped.any() || layer.is_by_hash() {
+        return Err(refuse("the map may lack records; load it with exact identity and without lenient mode"));
+    }
+    // A later release may understand them, and would then get a different map from a replay.
+    if end.stats.unknown_records > 0 {
+        return Err(refuse("it has records of unknown versions; use a newer release of redrive"));
+    }
+    let relative: Vec<_> =
+        locations.iter().map(|at| Location { batch: at.batch - records.base, ..*at }).collect();
+    let mut writer =
+        ImageWriter::new(&relative).ok_or_else(|| refuse("it is too large; compact it first"))?;
+    let (mut relative, mut cursor) = (relative.into_iter(), Cursor::default());
+    for step in locations.chunks(RECORDS_PER_STEP) {
+        let before = writer.header.live_bytes;
+        records.read(
+            layer.cpu(),
+            &mut cursor,
+            step,
+            &mut |EntryRef { offset, stored_bytes, id, value, .. }| {
+                if let Some(location) = relative.next() {
+                    writer.push(&canonical(id), location, StoredRecord { offset, stored_bytes, id, value });
+                }
+                ControlFlow::Continue(())
+            },
+        )?;
+        if pace(writer.header.live_bytes - before).is_break() {
+            return Err(Error::Cancelled);
+        }
+    }
+    let (header, files) = (&mut writer.header, records.files());
+    for (number, info) in log.segments.iter().enumerate() {
+        let len = if number == end.segment { end.position } else { info.len };
+        header.segments.push(CoveredSegment::read(&*files, &SegmentInfo { len, ..info.clone() }, pace)?);
+    }
+    (header.log_start_offset, header.end_offset) = (log.log_start_offset(), end.stats.log_end_offset);
+    (header.last_batch_end, header.counters) = (end.last_batch_end, end.stats.counters().map(|count| *count));
+    let file = writer.finish();
+    replace_file(storage, &path, &file).map_err(|fault| Error::io("write", &path)(fault.source))?;
+    tracing::info!(partition = %log.topic_partition, bytes = file.len(), "wrote a checkpoint");
+    Ok(file.len() as u64)
+}
