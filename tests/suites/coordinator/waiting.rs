@@ -9,6 +9,7 @@ mod held;
 use std::panic::catch_unwind;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::mpsc::sync_channel as bounded;
 use std::time::Duration;
 
 use held::{HeldRequest, HoldQueue};

@@ -9,11 +9,11 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::future::Future;
 use std::pin::Pin;
-use std::sync::{Arc, mpsc};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
-use super::{CoordinatorError, Durations, Mutex, Shard, catch_panic, has_passed};
+use super::{CoordinatorError, Durations, Mutex, Shard, bounded, catch_panic, has_passed};
 
 type Answer = Result<Arc<Shard>, CoordinatorError>;
 type Callback = Box<dyn FnOnce(Answer) + Send>;
@@ -193,7 +193,7 @@ impl HeldRequest {
     /// # Errors
     /// See [`HeldRequest`].
     pub fn wait(mut self) -> Result<Arc<Shard>, CoordinatorError> {
-        let (tell, told) = mpsc::sync_channel(1);
+        let (tell, told) = bounded(1);
         self.on_answer(move |answer| drop(tell.send(answer)));
         let left = match &self.0 {
             Held::Answered(_) => Duration::ZERO,
