@@ -108,7 +108,7 @@ impl Keys {
 }
 
 #[inline(always)]
-fn mix(sum: u64) -> u64 {
+pub(crate) fn mix(sum: u64) -> u64 {
     let product = u128::from(sum) * 0x9e37_79b9_7f4a_7c15;
     (product >> 64) as u64 ^ product as u64
 }

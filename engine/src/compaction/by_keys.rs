@@ -10,6 +10,7 @@ use super::key_map::KeyMap;
 use super::marks::Marks;
 use super::output::{Liveness, Output, Sweep};
 use super::records::{AHEAD, Batch, KeyAndValue, Reader, visit, visit_runs};
+use super::sum::Sum;
 use super::transactions::{CleanedTransactions, Role};
 use super::{CleaningRange, CleaningReport, Pace};
 use crate::batch::single_header;
@@ -147,10 +148,8 @@ impl Liveness for ByKeys<'_> {
         self.transactions.add_aborted(aborted_in(self.held, self.range, segment)?);
         let older = self.mark_older(segment, pace)?;
         let is_modified_late = segment.modified_ms()? > self.legacy_tombstones_from_ms;
-        let starts = &self.dirty.starts;
-        let start = starts.binary_search_by_key(&base_offset, |(base, _)| *base);
         // Next record index in the clean range and in the dirty range.
-        let (mut old_number, mut number) = (0, start.map_or(0, |start| starts[start].1));
+        let (mut old_number, mut number) = (0, self.dirty.first_number(base_offset));
 
         let bytes = segment.bytes()?;
         let mut sweep = Sweep::new(base_offset, &bytes, output);
@@ -210,27 +209,19 @@ impl Liveness for ByKeys<'_> {
         sweep.end(pace)
     }
 
-    fn difference(
-        &mut self,
-        group: &[Arc<Segment>],
-        new: &[Arc<Segment>],
-        rules: &Rules<'_>,
-        pace: &mut Pace<'_>,
-    ) -> Result<Option<String>, Error> {
+    fn expected(&mut self, group: &[Arc<Segment>], now_ms: i64, pace: &mut Pace<'_>) -> Result<Sum, Error> {
         let Self { held, range, dirty, legacy_tombstones_from_ms, .. } = *self;
-        let check = Check { range, dirty, map: self.map, now_ms: rules.now_ms, legacy_tombstones_from_ms };
-        let aborted = |segment: &Segment, transactions: &mut CleanedTransactions| {
+        let check = Check { range, dirty, map: self.map, now_ms, legacy_tombstones_from_ms };
+        let (mut transactions, mut sum) = (std::mem::take(&mut self.transactions_before), Sum::default());
+        for segment in group {
             transactions.add_aborted(aborted_in(held, range, segment)?);
-            Ok(())
-        };
-        check.difference(
-            group,
-            new,
-            std::mem::take(&mut self.transactions_before),
-            aborted,
-            self.reader,
-            pace,
-        )
+            check.add_newest(segment, &mut transactions, self.reader, &mut sum, pace)?;
+        }
+        Ok(sum)
+    }
+
+    fn reader(&mut self) -> &mut Reader {
+        self.reader
     }
 }
 

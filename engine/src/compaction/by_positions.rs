@@ -4,7 +4,6 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use super::filter::{BatchMarks, Rules, Verdict};
-use super::key_map::KeyMap;
 use super::marks::Marks;
 use super::output::{Liveness, Output, Sweep};
 use super::records::{Reader, header};
@@ -25,7 +24,6 @@ pub(super) struct ByPositions<'a> {
     /// In ascending order.
     pub(super) live: &'a [LivePosition],
     pub(super) reader: &'a mut Reader,
-    pub(super) map: &'a KeyMap,
     /// Called for each relocation after the swap.
     pub(super) moved: &'a mut dyn FnMut(Moved),
     /// Digest of the current group's live records.
@@ -101,7 +99,7 @@ impl Liveness for ByPositions<'_> {
                 let is_live = indexes.binary_search(&index).is_ok();
                 marks.push(!is_live, record.value.is_none());
                 if is_live && !(is_due && record.value.is_none()) {
-                    self.expected.add(self.map, &record);
+                    self.expected.add(&record);
                 }
                 index += 1;
             })?;
@@ -153,14 +151,12 @@ impl Liveness for ByPositions<'_> {
         sweep.end(pace)
     }
 
-    fn difference(
-        &mut self,
-        _: &[Arc<Segment>],
-        new: &[Arc<Segment>],
-        _: &Rules<'_>,
-        pace: &mut Pace<'_>,
-    ) -> Result<Option<String>, Error> {
-        Ok(self.expected.difference(&Sum::of(new, self.map, self.reader, pace)?))
+    fn expected(&mut self, _: &[Arc<Segment>], _: i64, _: &mut Pace<'_>) -> Result<Sum, Error> {
+        Ok(self.expected)
+    }
+
+    fn reader(&mut self) -> &mut Reader {
+        self.reader
     }
 
     fn replaced(&mut self, new: &[Arc<Segment>]) {

@@ -4,7 +4,6 @@
 //! writer. Records are compared by order-independent sums of hashes.
 
 use std::ops::ControlFlow;
-use std::sync::Arc;
 
 use super::dirty::Dirty;
 use super::key_map::KeyMap;
@@ -26,26 +25,8 @@ pub(super) struct Check<'a> {
 }
 
 impl Check<'_> {
-    /// Describes a mismatch, if any. `transactions` is the state before the group, and `aborted` adds a segment's
-    /// aborted transactions.
-    pub(super) fn difference(
-        &self,
-        group: &[Arc<Segment>],
-        new: &[Arc<Segment>],
-        mut transactions: CleanedTransactions,
-        aborted: impl Fn(&Segment, &mut CleanedTransactions) -> Result<(), Error>,
-        reader: &mut Reader,
-        pace: &mut Pace<'_>,
-    ) -> Result<Option<String>, Error> {
-        let mut expected = Sum::default();
-        for segment in group {
-            aborted(segment, &mut transactions)?;
-            self.add_newest(segment, &mut transactions, reader, &mut expected, pace)?;
-        }
-        Ok(expected.difference(&Sum::of(new, self.map, reader, pace)?))
-    }
-
-    fn add_newest(
+    /// Adds the records of `segment` that must be retained. `transactions` is the state at its start.
+    pub(super) fn add_newest(
         &self,
         segment: &Segment,
         transactions: &mut CleanedTransactions,
@@ -53,9 +34,7 @@ impl Check<'_> {
         sum: &mut Sum,
         pace: &mut Pace<'_>,
     ) -> Result<(), Error> {
-        let starts = &self.dirty.starts;
-        let start = starts.binary_search_by_key(&segment.base_offset(), |(base, _)| *base);
-        let mut number = start.map_or(0, |start| starts[start].1);
+        let mut number = self.dirty.first_number(segment.base_offset());
         let is_modified_late = segment.modified_ms()? > self.legacy_tombstones_from_ms;
         visit(segment, Offset(0), |at| {
             pace.spend(at.size)?;
@@ -80,7 +59,7 @@ impl Check<'_> {
                 let stays =
                     is_behind || record.key.is_some_and(is_newest) && !(record.value.is_none() && is_due);
                 if stays && role == Role::Data {
-                    sum.add(self.map, &record);
+                    sum.add(&record);
                 }
             })?;
             Ok(ControlFlow::Continue(()))

@@ -23,13 +23,20 @@ pub(super) struct Dirty {
     /// Marks for data records, starting at the batch with the first dirty offset.
     pub(super) marks: Marks,
     /// Each segment's base offset and the index of its first record.
-    pub(super) starts: Vec<(Offset, usize)>,
+    starts: Vec<(Offset, usize)>,
     /// The offset at which this pass ends and the next starts.
     pub(super) end_offset: Offset,
     /// Index of the first record whose key is not in the map.
     pub(super) known_end: usize,
     /// Records without a key.
     pub(super) invalid_records: u64,
+}
+
+impl Dirty {
+    /// The index of a segment's first dirty record.
+    pub(super) fn first_number(&self, base_offset: Offset) -> usize {
+        self.starts.binary_search_by_key(&base_offset, |(base, _)| *base).map_or(0, |at| self.starts[at].1)
+    }
 }
 
 /// Adds the dirty range's keys to the map. If the map fills up, the rest is left to the next pass.

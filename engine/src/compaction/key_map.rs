@@ -238,11 +238,6 @@ impl KeyMap {
         number_of(slot(&self.lines, self.find(words(self.hasher.hash(key)))))
     }
 
-    /// A keyed hash of some bytes.
-    pub(super) fn hash(&self, bytes: &[u8]) -> u64 {
-        self.hasher.hash(bytes).identity
-    }
-
     /// Returns the slot with this hash, or the free slot for it.
     #[inline]
     fn find(&self, own: [u64; 2]) -> usize {

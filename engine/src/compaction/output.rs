@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use super::filter::{Rules, Verdict};
 use super::records::{Batch, Reader, header};
+use super::sum::Sum;
 use super::{CleaningReport, Pace};
 use crate::batch::BatchFrame;
 use crate::error::{Error, Reason};
@@ -286,12 +287,8 @@ pub(super) trait Liveness {
         let _ = new;
     }
 
-    /// Describes how `new` differs from the group's live records, if it does.
-    fn difference(
-        &mut self,
-        group: &[Arc<Segment>],
-        new: &[Arc<Segment>],
-        rules: &Rules<'_>,
-        pace: &mut Pace<'_>,
-    ) -> Result<Option<String>, Error>;
+    /// Returns the digest that the group's output must have.
+    fn expected(&mut self, group: &[Arc<Segment>], now_ms: i64, pace: &mut Pace<'_>) -> Result<Sum, Error>;
+
+    fn reader(&mut self) -> &mut Reader;
 }

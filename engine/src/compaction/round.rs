@@ -110,7 +110,6 @@ impl Cleaner {
         let known = ByPositions {
             live,
             reader: &mut self.reader,
-            map: &self.map,
             moved,
             expected: Sum::default(),
             places: Vec::new(),
@@ -392,11 +391,11 @@ impl<L: Liveness> Round<'_, L> {
         pace.settle()?;
         if output.is_begun() && !self.is_plan {
             output.finish(pace)?;
-            let difference = match self.is_checked {
-                true => self.live.difference(group, output.sealed(), rules, pace)?,
-                false => None,
-            };
-            if let Some(reason) = difference {
+            if self.is_checked
+                && let expected = self.live.expected(group, rules.now_ms, pace)?
+                && let Some(reason) =
+                    expected.difference(&Sum::of(output.sealed(), self.live.reader(), pace)?)
+            {
                 let partition = self.log.topic_partition().clone();
                 return Err(Error::CleaningDiffers { partition, reason });
             }

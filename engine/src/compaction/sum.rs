@@ -4,9 +4,9 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use super::Pace;
-use super::key_map::KeyMap;
 use super::records::{KeyAndValue, Reader, visit};
 use crate::error::Error;
+use crate::hash::mix;
 use crate::machine::crc::crc32c;
 use crate::segment::Segment;
 use crate::types::Offset;
@@ -22,7 +22,6 @@ impl Sum {
     /// Digests the data records of segments, read from their files.
     pub(super) fn of(
         segments: &[Arc<Segment>],
-        map: &KeyMap,
         reader: &mut Reader,
         pace: &mut Pace<'_>,
     ) -> Result<Self, Error> {
@@ -32,7 +31,7 @@ impl Sum {
                 pace.spend(at.size)?;
                 let batch = reader.check(segment, at)?;
                 if !batch.is_control() {
-                    reader.each(&batch, |record| sum.add(map, &record))?;
+                    reader.each(&batch, |record| sum.add(&record))?;
                 }
                 Ok(ControlFlow::Continue(()))
             })?;
@@ -49,16 +48,13 @@ impl Sum {
         })
     }
 
-    pub(super) fn add(&mut self, map: &KeyMap, record: &KeyAndValue<'_>) {
+    #[inline]
+    pub(super) fn add(&mut self, record: &KeyAndValue<'_>) {
         let KeyAndValue { offset, timestamp, key, value } = *record;
-        let bytes =
-            |bytes: Option<&[u8]>| bytes.map_or([0; 2], |b| [u64::from(crc32c(b)) + 1, b.len() as u64]);
-        let facts = [bytes(key), bytes(value), [offset.0.cast_unsigned(), timestamp.cast_unsigned()]];
-        let mut whole = [0; 48];
-        for (to, fact) in whole.chunks_exact_mut(8).zip(facts.concat()) {
-            to.copy_from_slice(&fact.to_be_bytes());
-        }
+        let digest =
+            |bytes: Option<&[u8]>| bytes.map_or(u64::MAX, |b| u64::from(crc32c(b)) << 32 | b.len() as u64);
+        let fields = [offset.0.cast_unsigned(), timestamp.cast_unsigned(), digest(key), digest(value)];
         self.records += 1;
-        self.hashes = self.hashes.wrapping_add(map.hash(&whole));
+        self.hashes = self.hashes.wrapping_add(fields.into_iter().fold(1, |hash, field| mix(hash ^ field)));
     }
 }
