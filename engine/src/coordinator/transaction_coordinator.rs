@@ -369,8 +369,10 @@ impl TransactionCoordinator {
         if is_due(&self.removed_ms, self.config.remove_interval_ms) {
             for (partition, shard) in self.states.served() {
                 // Loads come first, and this may be the only worker.
-                while self.load_next().is_some() {}
-                let removed = shard.remove_expired(now_ms).map_err(|error| error.to_string());
+                let run_loads = || while self.load_next().is_some() {};
+                run_loads();
+                let removed =
+                    shard.remove_expired_with(now_ms, &run_loads).map_err(|error| error.to_string());
                 let left = match shard.decoded() + shard.removed() {
                     0..KEPT_MAX if self.states.has_only_grown(&shard) => Ok(false),
                     _ => self.states.renew(partition, now_ms).map_err(|error| error.to_string()),

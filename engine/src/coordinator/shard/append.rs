@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use super::append_queue::{AppendQueue, Change};
 use super::replies::Replies;
-use super::state::{Appended, AppendedRecord, HeldAnswer, Inner, Shard};
+use super::state::{Appended, AppendedRecord, DELETIONS_PER_CHUNK, HeldAnswer, Inner, Shard};
 use crate::coordinator::services::has_passed;
 use crate::coordinator::state_machine::{AppendFailure, Completed, CoordinatorError};
 use crate::error::{Error, error_code};
@@ -144,8 +144,11 @@ impl Shard {
             {
                 inner.late = inner.late.saturating_sub(1);
                 inner.acknowledged_to = appended.offset.next();
+                count += match appended.record {
+                    AppendedRecord::Change(_) => 1,
+                    AppendedRecord::Tombstone { .. } => ACKNOWLEDGED_AT_ONCE / DELETIONS_PER_CHUNK,
+                };
                 self.complete(&mut inner, appended, now_ms, &mut replies);
-                count += 1;
             }
             if count < ACKNOWLEDGED_AT_ONCE {
                 self.answer_late(&mut inner, now_ms, &mut replies);

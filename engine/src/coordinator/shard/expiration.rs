@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use super::state::{Appended, AppendedRecord, ENTRIES_PER_CHUNK, Inner, Shard};
+use super::state::{Appended, AppendedRecord, DELETIONS_PER_CHUNK, ENTRIES_PER_CHUNK, Inner, Shard};
 use crate::batch::{BatchBuilder, BuildFault, HEADER_LEN, NewRecord};
 use crate::coordinator::state_machine::{Expiry, Transaction};
 use crate::log::validate::AppendOrigin;
@@ -49,9 +49,19 @@ impl Shard {
     /// # Errors
     /// Read and append errors. The affected ids remain for the next call. A rejected batch does not stop the others.
     pub fn remove_expired(&self, now_ms: i64) -> Result<usize, AppendError> {
+        self.remove_expired_with(now_ms, &|| {})
+    }
+
+    /// Like `remove_expired`, and regularly calls `interrupt` with no lock held.
+    pub(crate) fn remove_expired_with(
+        &self,
+        now_ms: i64,
+        interrupt: &dyn Fn(),
+    ) -> Result<usize, AppendError> {
         let mut written = Written::default();
         for (inner, slots) in self.chunks() {
             drop(inner);
+            interrupt();
             if !self.wait_for_replication() {
                 return written.result();
             }
@@ -63,11 +73,19 @@ impl Shard {
         let loaded = self.inner.lock().ids.loaded().cloned();
         let Some(loaded) = loaded.filter(|_| !self.has_resigned()) else { return written.result() };
         let mut idle = Vec::new();
-        for entry in loaded.map().into_iter().flat_map(|map| map.iter()) {
+        for (number, entry) in loaded.map().into_iter().flat_map(|map| map.iter()).enumerate() {
+            if number.is_multiple_of(ENTRIES_PER_CHUNK) {
+                interrupt();
+                if self.has_resigned() {
+                    return written.result();
+                }
+            }
+            self.yield_to_requests();
             let entry = entry?;
-            let metadata = entry.metadata().ok();
-            if metadata.is_some_and(|metadata| self.is_due(&mut Transaction::from(&metadata), now_ms)) {
-                idle.push(entry);
+            if let Ok(mut transaction) = entry.metadata().map(|metadata| Transaction::from(&metadata))
+                && let Some(expiry) = transaction.expire(&self.leadership.config, now_ms)
+            {
+                idle.push((entry, transaction, expiry));
             }
             if idle.len() == ENTRIES_PER_CHUNK {
                 if !self.wait_for_replication() {
@@ -94,10 +112,6 @@ impl Shard {
         true
     }
 
-    fn is_due(&self, transaction: &mut Transaction, now_ms: i64) -> bool {
-        transaction.expire(&self.leadership.config, now_ms).is_some()
-    }
-
     fn expire(&self, inner: &mut Inner, slot: usize, now_ms: i64) -> Option<Removal> {
         let known = inner.ids.get_mut(slot)?;
         let expiry = known.transaction.expire(&self.leadership.config, now_ms)?;
@@ -108,23 +122,29 @@ impl Shard {
     fn remove_loaded(
         &self,
         loaded: &Arc<PartitionOutcome>,
-        idle: &mut Vec<TransactionEntry>,
+        idle: &mut Vec<(TransactionEntry, Transaction, Expiry)>,
         now_ms: i64,
         written: &mut Written,
     ) -> Result<(), AppendError> {
         let mut removals = Vec::with_capacity(idle.len());
-        let mut inner = self.inner.lock();
-        if inner.has_ended || !inner.ids.is_newest(loaded) {
-            idle.clear();
-            return Ok(());
-        }
-        for entry in idle.drain(..) {
-            if inner.ids.find(entry.stored_id()).is_err() {
-                let slot = inner.ids.load(&entry)?;
-                removals.extend(self.expire(&mut inner, slot, now_ms));
+        let mut idle = idle.drain(..).peekable();
+        while idle.peek().is_some() {
+            self.yield_to_requests();
+            let mut inner = self.inner.lock();
+            if inner.has_ended || !inner.ids.is_newest(loaded) {
+                break;
+            }
+            for (entry, transaction, expiry) in idle.by_ref().take(DELETIONS_PER_CHUNK) {
+                if inner.ids.find(entry.stored_id()).is_err() {
+                    let slot = inner.ids.set(entry.stored_id(), transaction, entry.offset());
+                    removals.extend(inner.ids.get(slot).map(|known| Removal {
+                        slot,
+                        id: Arc::clone(&known.id),
+                        expiry,
+                    }));
+                }
             }
         }
-        drop(inner);
         self.append_tombstones(removals, now_ms, written)
     }
 

@@ -27,8 +27,8 @@ pub(super) struct TransactionalIds {
     /// The loaded map and its end offset, or `None` if every id is decoded.
     loaded: Option<(Arc<PartitionOutcome>, Offset)>,
     hasher: IdHasher,
-    /// Indexes into `known`, by hash of the id.
-    slots: HashTable<u32>,
+    /// Indexes into `known`, with the hashes of their ids, so that growing the table reads no id.
+    slots: HashTable<(u32, u32)>,
     known: Vec<Option<DecodedId>>,
     /// Unused slots.
     free: Vec<u32>,
@@ -66,8 +66,7 @@ impl TransactionalIds {
         let Some((loaded, _)) = self.loaded.take() else { return Ok(()) };
         let Some(map) = loaded.map() else { return Ok(()) };
         self.known.reserve_exact(map.len());
-        let Self { hasher, known, slots, .. } = self;
-        slots.reserve(map.len(), |slot| hash(hasher, known, *slot));
+        self.slots.reserve(map.len(), |(_, hash)| spread(*hash));
         for entry in map.iter() {
             let entry = entry?;
             let is_known = matches!(self.find(entry.stored_id()), Ok(Some(_)));
@@ -106,23 +105,29 @@ impl TransactionalIds {
         self.is_newest(&look_up.0)
     }
 
+    fn hash(&self, id: &[u8]) -> u32 {
+        self.hasher.hash(id).place as u32
+    }
+
     fn slot(&self, id: &[u8]) -> Option<usize> {
-        let is_same = |slot: &u32| self.get(*slot as usize).is_some_and(|known| *known.id == *id);
-        self.slots.find(self.hasher.hash(id).place, is_same).map(|slot| *slot as usize)
+        let is_same = |(slot, _): &(u32, u32)| self.get(*slot as usize).is_some_and(|known| *known.id == *id);
+        self.slots.find(spread(self.hash(id)), is_same).map(|(slot, _)| *slot as usize)
     }
 
     /// Inserts or replaces an id and returns its slot.
     pub(super) fn set(&mut self, id: &[u8], transaction: Transaction, offset: Offset) -> usize {
         let id = canonical(id);
-        let Self { hasher, known, slots, free, removed, .. } = self;
+        let hash = self.hash(&id);
+        let Self { known, slots, free, removed, .. } = self;
         if !removed.is_empty() {
             removed.remove(&*id);
         }
-        let is_same = |slot: &u32| known[*slot as usize].as_ref().is_some_and(|known| *known.id == *id);
-        let entry = slots.entry(hasher.hash(&id).place, is_same, |slot| hash(hasher, known, *slot));
+        let is_same =
+            |(slot, _): &(u32, u32)| known[*slot as usize].as_ref().is_some_and(|known| *known.id == *id);
+        let entry = slots.entry(spread(hash), is_same, |(_, hash)| spread(*hash));
         let entry = match entry {
             Entry::Occupied(slot) => {
-                let slot = *slot.get() as usize;
+                let slot = slot.get().0 as usize;
                 if let Some(known) = &mut known[slot] {
                     (known.transaction, known.offset) = (transaction, offset);
                 }
@@ -131,7 +136,7 @@ impl TransactionalIds {
             Entry::Vacant(entry) => entry,
         };
         let slot = free.pop().unwrap_or(known.len() as u32);
-        entry.insert(slot);
+        entry.insert((slot, hash));
         let new = Some(DecodedId { id: Arc::from(&*id), transaction, offset });
         match known.get_mut(slot as usize) {
             Some(known) => *known = new,
@@ -164,8 +169,8 @@ impl TransactionalIds {
     /// Drops the decoded state of an id.
     fn evict_one(&mut self, slot: usize) {
         let Some(known) = self.known.get_mut(slot).and_then(Option::take) else { return };
-        let hash = self.hasher.hash(&known.id).place;
-        if let Ok(entry) = self.slots.find_entry(hash, |other| *other as usize == slot) {
+        let hash = spread(self.hash(&known.id));
+        if let Ok(entry) = self.slots.find_entry(hash, |(other, _)| *other as usize == slot) {
             entry.remove();
             self.free.push(slot as u32);
         }
@@ -192,11 +197,15 @@ impl TransactionalIds {
         0..self.known.len()
     }
 
-    /// Replaces the loaded map with a newer one. [`evict`](Self::evict) then drops the ids that it covers.
-    pub(super) fn renew(&mut self, loaded: Arc<PartitionOutcome>, loaded_to: Offset) {
-        if self.loaded.as_ref().is_some_and(|(_, known_to)| *known_to <= loaded_to) {
-            self.loaded = Some((loaded, loaded_to));
-        }
+    /// Replaces the loaded map with a newer one, and returns the old one. [`evict`](Self::evict) then drops the ids that
+    /// the new one covers.
+    pub(super) fn renew(
+        &mut self,
+        loaded: Arc<PartitionOutcome>,
+        loaded_to: Offset,
+    ) -> Option<Arc<PartitionOutcome>> {
+        let current = self.loaded.as_mut().filter(|(_, known_to)| *known_to <= loaded_to)?;
+        Some(std::mem::replace(current, (loaded, loaded_to)).0)
     }
 
     /// Checks up to `count_max` deleted ids and drops those whose tombstone the map includes. Returns whether more may
@@ -226,6 +235,7 @@ impl TransactionalIds {
     }
 }
 
-fn hash(hasher: &IdHasher, known: &[Option<DecodedId>], slot: u32) -> u64 {
-    known.get(slot as usize).and_then(Option::as_ref).map_or(0, |known| hasher.hash(&known.id).place)
+/// The table uses both the lowest and the highest bits of a hash.
+fn spread(hash: u32) -> u64 {
+    u64::from(hash) << 32 | u64::from(hash)
 }

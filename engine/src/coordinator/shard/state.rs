@@ -5,10 +5,9 @@ use std::fmt;
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::append_queue::{AppendQueue, Change};
 use super::ids::{DecodedId, TransactionalIds};
@@ -34,7 +33,7 @@ pub enum IdleValues {
     /// In the log. An id needs at most 24 bytes of memory in a large map, and its first request may wait for a read.
     #[default]
     InLog,
-    /// Decoded in memory. An id needs about 130 bytes plus its length, and no request waits for a read.
+    /// Decoded in memory. An id needs about 135 bytes plus its length, and no request waits for a read.
     Decoded,
 }
 
@@ -45,6 +44,8 @@ const SLOTS_PER_CHUNK: usize = 1024;
 const YIELD_MAX: Duration = Duration::from_millis(1);
 /// Entries of the loaded map processed per lock acquisition.
 pub(super) const ENTRIES_PER_CHUNK: usize = 256;
+/// Expiring ids processed per lock acquisition. Each costs a search among the deleted ids.
+pub(super) const DELETIONS_PER_CHUNK: usize = 32;
 
 /// The epoch and settings under which a partition is served.
 #[derive(Clone, Copy, Debug)]
@@ -97,6 +98,8 @@ pub struct Shard {
     is_left_over: AtomicBool,
     /// The number of requests waiting for the lock.
     asking: AtomicUsize,
+    /// Notified when that number falls to 0.
+    uncontended: Condvar,
 }
 
 pub(super) struct Inner {
@@ -225,6 +228,7 @@ impl Shard {
             wake: OnceLock::new(),
             is_left_over: AtomicBool::new(true),
             asking: AtomicUsize::new(0),
+            uncontended: Condvar::new(),
         };
         let mut inner = shard.inner.lock();
         for slot in inner.ids.slots() {
@@ -305,20 +309,26 @@ impl Shard {
 
     /// Locks for a request, ahead of background work.
     fn lock_first(&self) -> MutexGuard<'_, Inner> {
-        self.asking.fetch_add(1, Ordering::Relaxed);
-        let inner = self.inner.lock();
-        self.asking.fetch_sub(1, Ordering::Relaxed);
-        inner
+        self.inner.try_lock().unwrap_or_else(|| {
+            self.asking.fetch_add(1, Ordering::Relaxed);
+            let inner = self.inner.lock();
+            if self.asking.fetch_sub(1, Ordering::Relaxed) == 1 {
+                self.uncontended.notify_all();
+            }
+            inner
+        })
     }
 
-    /// Lets waiting requests run. Without this, a scan would retake the lock before they wake up.
+    /// Lets waiting requests run. Without this, a scan would retake the lock before they wake up. It blocks, because a
+    /// thread that only yields may keep the core that the request needs for a whole time slice.
     pub(super) fn yield_to_requests(&self) {
-        if self.asking.load(Ordering::Relaxed) > 0 {
+        let is_contended = || self.asking.load(Ordering::Relaxed) > 0;
+        if is_contended()
+            && let mut inner = self.inner.lock()
+            && is_contended()
+        {
             // Bounded, because requests may keep arriving.
-            let until = Instant::now() + YIELD_MAX;
-            while self.asking.load(Ordering::Relaxed) > 0 && Instant::now() < until {
-                thread::yield_now();
-            }
+            self.uncontended.wait_for(&mut inner, YIELD_MAX);
         }
     }
 
@@ -588,8 +598,12 @@ impl Shard {
                 && is_valid_transition(transaction.state(), Dead)
                 && transaction.last_update_timestamp_ms() < since
         };
-        self.inner.lock().ids.renew(Arc::clone(loaded), stats.log_end_offset);
-        while self.inner.lock().ids.prune_removed(SLOTS_PER_CHUNK) {}
+        let outdated = self.inner.lock().ids.renew(Arc::clone(loaded), stats.log_end_offset);
+        // Unmapping it is too slow to do under the lock.
+        drop(outdated);
+        while self.inner.lock().ids.prune_removed(DELETIONS_PER_CHUNK) {
+            self.yield_to_requests();
+        }
         self.chunks().for_each(|(mut inner, slots)| inner.ids.evict(slots, is_idle));
         true
     }
