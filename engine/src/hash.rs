@@ -167,7 +167,9 @@ impl IdHasher {
 
     /// The hash of an id, for callers outside a [`Work`].
     pub(crate) fn hash(&self, id: &[u8]) -> IdHash {
-        self.cpu.run(HashPrefix(self, id, id.len())).0
+        // Padding once keeps a short id off the multi-block path.
+        let bytes = if id.len() < BLOCK { &padded_block(id) } else { id };
+        self.cpu.run(HashPrefix(self, bytes, id.len())).0
     }
 }
 

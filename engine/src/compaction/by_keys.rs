@@ -1,6 +1,6 @@
 //! Compaction that finds live records by key.
 
-use std::ops::ControlFlow;
+use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
 
 use super::check::Check;
@@ -32,6 +32,8 @@ pub(super) struct ByKeys<'a> {
     /// The transaction state at the start of the current group.
     transactions_before: CleanedTransactions,
     legacy_tombstones_from_ms: i64,
+    /// Byte ranges that are prefetched and not yet retained.
+    live_ranges: Vec<Range<usize>>,
 }
 
 /// Totals for a run of single-record batches.
@@ -61,6 +63,7 @@ impl<'a> ByKeys<'a> {
             transactions: CleanedTransactions::default(),
             transactions_before: CleanedTransactions::default(),
             legacy_tombstones_from_ms: legacy_tombstones_from_ms(held.segments(), range, config)?,
+            live_ranges: Vec::new(),
         })
     }
 
@@ -93,7 +96,7 @@ impl<'a> ByKeys<'a> {
     /// Fast path for consecutive single-record batches that are superseded, or live and not tombstones. `number` is the
     /// first record's index in the dirty range.
     fn sweep_singles(
-        &self,
+        &mut self,
         sweep: &mut Sweep<'_, '_, '_>,
         position: usize,
         number: usize,
@@ -120,9 +123,32 @@ impl<'a> ByKeys<'a> {
             sweep.next_offset = Offset(offset).next();
             singles.records += 1;
             singles.bytes += size;
+            self.skip_sized(sweep.bytes, position, number + 1, &mut singles);
+            self.live_ranges.drain(..).try_for_each(|range| sweep.keep(range, pace))?;
             prefetch_ahead(bytes, singles.bytes + AHEAD);
         }
         Ok(singles)
+    }
+
+    /// Extends `singles` over the batches of known size from record `number` on. Collects and prefetches the live ones.
+    fn skip_sized(&mut self, bytes: &[u8], position: usize, number: usize, singles: &mut Singles) {
+        let Dirty { marks, sizes, .. } = self.dirty;
+        let sizes = sizes.get(number..).unwrap_or_default().iter().take_while(|size| **size > 0);
+        for (size, number) in sizes.zip(number..) {
+            let (start, size) = (position + singles.bytes, usize::from(*size));
+            if !marks.is_dead(number) {
+                singles.left += 1;
+                match self.live_ranges.last_mut().filter(|last| last.end == start) {
+                    Some(last) => last.end += size,
+                    None => {
+                        prefetch_ahead(bytes, start);
+                        self.live_ranges.push(start..start + size);
+                    }
+                }
+            }
+            singles.records += 1;
+            singles.bytes += size;
+        }
     }
 }
 

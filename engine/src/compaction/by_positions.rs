@@ -6,13 +6,13 @@ use std::sync::Arc;
 use super::filter::{BatchMarks, Rules, Verdict};
 use super::marks::Marks;
 use super::output::{Liveness, Output, Sweep};
-use super::records::{Reader, header};
+use super::records::{Reader, header, read_single};
 use super::sum::Sum;
 use super::transactions::Role;
 use super::{CleaningReport, LivePosition, Moved, Pace};
 use crate::batch::BatchFrame;
 use crate::error::{Error, Reason};
-use crate::machine::prefetch::prefetch;
+use crate::machine::prefetch::prefetch_ahead;
 use crate::segment::{Frame, FrameAt, Segment, SegmentFileKind};
 use crate::types::Offset;
 
@@ -45,13 +45,71 @@ pub(super) struct Place {
     drops_tombstones: bool,
 }
 
-impl ByPositions<'_> {
+impl<'a> ByPositions<'a> {
     /// The live records of a segment.
-    fn in_segment(&self, segment: &Segment) -> &[LivePosition] {
+    fn in_segment(&self, segment: &Segment) -> &'a [LivePosition] {
         let base_offset = segment.base_offset();
         let from = self.live.partition_point(|live| live.base_offset < base_offset);
         let to = self.live.partition_point(|live| live.base_offset <= base_offset);
         &self.live[from..to]
+    }
+
+    /// Slow path: filters the batch that holds the records `live`. Returns where it went, or would have.
+    fn filter_batch(
+        &mut self,
+        segment: &Segment,
+        live: &[LivePosition],
+        rules: &Rules<'_>,
+        sweep: &mut Sweep<'_, '_, '_>,
+        report: &mut CleaningReport,
+        pace: &mut Pace<'_>,
+    ) -> Result<Place, Error> {
+        let (base_offset, position) = (segment.base_offset(), u64::from(live[0].position));
+        let (frame, _) = BatchFrame::parse(sweep.bytes.get(position as usize..).unwrap_or_default())
+            .map_err(|fault| segment.corrupt(position, base_offset, Reason::Frame(fault)))?;
+        let found = FrameAt { position, size: frame.size() as u64, frame: Frame::Batch(frame) };
+        let batch = self.reader.check(segment, &found)?;
+        sweep.reach(&batch)?;
+
+        let (mut marks, mut live, is_due) = (Marks::default(), live.iter().peekable(), rules.is_due(&frame));
+        self.reader.each(&batch, |record| {
+            let is_live = live.next_if(|live| live.index as usize == marks.len()).is_some();
+            marks.push(!is_live, record.value.is_none());
+            if is_live && !(is_due && record.value.is_none()) {
+                self.expected.add(&record);
+            }
+        })?;
+        if let Some(last) = live.next_back() {
+            let reason = format!("record {} is missing from a batch of {} records", last.index, marks.len());
+            return Err(Error::Changed { path: segment.path(SegmentFileKind::Log), position, reason });
+        }
+        let records = BatchMarks { marks: &marks, numbers: 0..marks.len(), known_end: usize::MAX };
+        let (written, verdict) = (sweep.position(), rules.judge(&frame, Role::Data, &records));
+        let stays = |index| records.survives(index, is_due);
+        let left = sweep.apply(verdict, &batch, &frame, stays, (self.reader, rules.config), pace)?;
+        report.records_before += marks.len() as u64;
+        report.records_after += left as u64;
+        let is_copied = verdict == Verdict::Keep;
+        Ok(Place {
+            base_offset,
+            range: batch.place(),
+            written,
+            is_copied,
+            drops_tombstones: is_due && !is_copied,
+        })
+    }
+
+    /// Records a retained batch, and merges adjacent copies.
+    #[inline]
+    fn add_place(&mut self, place: Place) {
+        let is_adjacent =
+            |last: &Place| (last.base_offset, last.range.end) == (place.base_offset, place.range.start);
+        match self.places.last_mut() {
+            Some(last) if last.is_copied && place.is_copied && is_adjacent(last) => {
+                last.range.end = place.range.end
+            }
+            _ => self.places.push(place),
+        }
     }
 }
 
@@ -70,66 +128,34 @@ impl Liveness for ByPositions<'_> {
         pace: &mut Pace<'_>,
     ) -> Result<(), Error> {
         let bytes = segment.bytes()?;
-        let live = self.in_segment(segment).to_vec();
-        let mut sweep = Sweep::new(segment.base_offset(), &bytes, output);
-        let mut marks = Marks::default();
+        let (live, base_offset) = (self.in_segment(segment), segment.base_offset());
+        let mut sweep = Sweep::new(base_offset, &bytes, output);
         let (mut at, mut end) = (0, 0);
-        while let Some(first) = live.get(at) {
-            if let Some(soon) = live.get(at + AHEAD).and_then(|soon| bytes.get(soon.position as usize..)) {
-                soon.chunks(64).take(4).for_each(|line| prefetch(&line[0]));
+        for of_batch in live.chunk_by(|one, next| one.position == next.position) {
+            at += of_batch.len();
+            if let Some(soon) = live.get(at + AHEAD) {
+                prefetch_ahead(&bytes, soon.position as usize);
             }
-            let of_batch = live[at..].iter().take_while(|other| other.position == first.position);
-            let indexes: Vec<usize> = of_batch.map(|live| live.index as usize).collect();
-            at += indexes.len();
-            let place = first.position as usize;
-            let rest = bytes.get(place..).unwrap_or_default();
-            let frame = BatchFrame::parse(rest)
-                .map_err(|fault| segment.corrupt(place as u64, segment.base_offset(), Reason::Frame(fault)))?
-                .0;
-            let found =
-                FrameAt { position: place as u64, size: frame.size() as u64, frame: Frame::Batch(frame) };
-            let (batch, place) = (self.reader.check(segment, &found)?, place..place + frame.size());
-            pace.spend(found.size)?;
-            sweep.reach(&batch)?;
-            end = place.end;
-
-            marks.clear();
-            let (mut index, is_due) = (0, rules.is_due(&frame));
-            self.reader.each(&batch, |record| {
-                let is_live = indexes.binary_search(&index).is_ok();
-                marks.push(!is_live, record.value.is_none());
-                if is_live && !(is_due && record.value.is_none()) {
-                    self.expected.add(&record);
-                }
-                index += 1;
-            })?;
-            if let Some(last) = indexes.last().filter(|last| **last >= index) {
-                let path = segment.path(SegmentFileKind::Log);
-                let reason = format!("record {last} is missing from a batch of {index} records");
-                return Err(Error::Changed { path, position: found.position, reason });
-            }
-            let records = BatchMarks { marks: &marks, numbers: 0..index, known_end: usize::MAX };
-            report.records_before += index as u64;
-            let written = sweep.position();
-            let verdict = rules.judge(&frame, Role::Data, &records);
-            let is_copied = verdict == Verdict::Keep;
-            let stays = |index| records.survives(index, is_due);
-            let left = sweep.apply(verdict, &batch, &frame, stays, (self.reader, rules.config), pace)?;
-            report.records_after += left as u64;
-            if left == 0 {
-                continue;
-            }
-            let base_offset = segment.base_offset();
-            let goes_on = |last: &&mut Place| {
-                last.base_offset == base_offset && last.range.end == place.start && last.is_copied
+            let (start, retained) = (of_batch[0].position as usize, report.records_after);
+            let place = if let [LivePosition { index: 0, .. }] = of_batch
+                && let Some((size, record)) = bytes.get(start..).and_then(read_single)
+                && record.value.is_some()
+                && record.offset >= sweep.next_offset
+            {
+                let (range, written) = (start..start + size, sweep.position());
+                self.expected.add(&record);
+                sweep.next_offset = record.offset.next();
+                sweep.keep(range.clone(), pace)?;
+                report.records_before += 1;
+                report.records_after += 1;
+                Place { base_offset, range, written, is_copied: true, drops_tombstones: false }
+            } else {
+                self.filter_batch(segment, of_batch, rules, &mut sweep, report, pace)?
             };
-            match self.places.last_mut().filter(|_| is_copied).filter(goes_on) {
-                Some(last) => last.range.end = place.end,
-                None => {
-                    let drops_tombstones = is_due && !is_copied;
-                    let place = Place { base_offset, range: place, written, is_copied, drops_tombstones };
-                    self.places.push(place);
-                }
+            pace.spend(place.range.len() as u64)?;
+            end = place.range.end;
+            if report.records_after > retained {
+                self.add_place(place);
             }
         }
         // The log must not end below the high watermark.

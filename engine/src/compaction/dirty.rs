@@ -16,12 +16,17 @@ use crate::types::Offset;
 
 /// Bytes processed on the fast path between throttle checks.
 const RUN: usize = 64 << 10;
+/// The number of records whose batch sizes are kept, in 16 MiB.
+const SIZES_MAX: usize = 1 << 23;
 
 /// The result of scanning the dirty range.
 #[derive(Debug)]
 pub(super) struct Dirty {
     /// Marks for data records, starting at the batch with the first dirty offset.
     pub(super) marks: Marks,
+    /// By record index, the sizes of the batches that the sweep need not read, and 0 for the others. Such a batch has one
+    /// record, which is no tombstone, and lies between two single-record batches in offset order.
+    pub(super) sizes: Vec<u16>,
     /// Each segment's base offset and the index of its first record.
     starts: Vec<(Offset, usize)>,
     /// The offset at which this pass ends and the next starts.
@@ -50,6 +55,7 @@ pub(super) fn find_keys(
     let CleaningRange { first_dirty_offset, first_uncleanable_offset } = range;
     let mut dirty = Dirty {
         marks: Marks::default(),
+        sizes: Vec::new(),
         starts: Vec::new(),
         end_offset: first_dirty_offset,
         known_end: 0,
@@ -104,7 +110,7 @@ pub(super) fn find_keys(
                 return Ok(ControlFlow::Continue(0));
             }
             let cpu = map.cpu();
-            let run = cpu.run(Run { bytes: behind, first_dirty_offset, map, dirty: &mut dirty });
+            let run = cpu.run(Run { bytes: behind, map, dirty: &mut dirty });
             pace.spend(run as u64)?;
             Ok(ControlFlow::Continue(run))
         })?;
@@ -127,7 +133,6 @@ pub(super) fn find_keys(
 /// consumed.
 struct Run<'a> {
     bytes: &'a [u8],
-    first_dirty_offset: Offset,
     map: &'a mut KeyMap,
     dirty: &'a mut Dirty,
 }
@@ -137,14 +142,14 @@ impl Work for Run<'_> {
 
     #[inline(always)]
     fn run<C: Cpu>(self, cpu: C) -> usize {
-        let Self { bytes, first_dirty_offset, map, dirty } = self;
-        let mut at = 0;
+        let Self { bytes, map, dirty } = self;
+        let (mut at, mut previous_size) = (0, 0);
         while at < bytes.len().min(RUN) {
             let rest = &bytes[at..];
             prefetch_ahead(rest, AHEAD);
             let Some(SingleRecord { size, offset, key, value }) = single_record(rest, cpu) else { break };
             let number = dirty.marks.len();
-            if offset < first_dirty_offset.0
+            if offset < dirty.end_offset.0
                 || number >= RECORDS_MAX
                 || !map.put_inline(cpu, &rest[key.0..], key.1, number, &mut dirty.marks)
             {
@@ -152,6 +157,13 @@ impl Work for Run<'_> {
             }
             dirty.marks.push(false, value.is_none());
             (dirty.end_offset, dirty.known_end) = (Offset(offset).next(), number + 1);
+            if previous_size > 0 && number <= SIZES_MAX {
+                if dirty.sizes.len() < number - 1 {
+                    dirty.sizes.resize(number - 1, 0);
+                }
+                dirty.sizes.push(previous_size);
+            }
+            previous_size = u16::try_from(size).ok().filter(|_| at > 0 && value.is_some()).unwrap_or(0);
             at += size;
         }
         at

@@ -14,11 +14,11 @@ use crate::error::Error;
 use crate::hash::{IdHash, IdHasher};
 use crate::machine::cpu::{Cpu, CpuKind};
 use crate::machine::lines::{Line, Lines, WORDS};
-use crate::machine::prefetch::prefetch;
+use crate::machine::prefetch::prefetch_at;
 
 use super::marks::Marks;
 
-/// The hash, whose first half selects the slot, and the record index plus one (0 if free).
+/// The hash, whose first half selects the line, and the record index plus one (0 if free).
 type Slot = ([u64; 2], u32);
 const FREE: Slot = ([0; 2], 0);
 /// Slots in a line: their hashes, then their numbers.
@@ -31,6 +31,8 @@ pub(super) const RECORDS_MAX: usize = 1 << 27;
 const QUEUE: usize = 64;
 /// Initial table size.
 const SLOTS_MIN: usize = 4096;
+/// The table grows at this load while memory allows, because probes get long above it.
+const GROWTH_LOAD: f64 = 0.7;
 
 #[derive(Debug)]
 pub(super) struct KeyMap {
@@ -87,7 +89,7 @@ impl KeyMap {
     /// allocated.
     pub(super) fn clear(&mut self, keys_max: u64) -> io::Result<()> {
         self.release();
-        let wanted = (keys_max as f64 / self.load_factor) as usize;
+        let wanted = (keys_max as f64 / self.load_factor.min(GROWTH_LOAD)) as usize;
         let mut slots = wanted.saturating_add(2).min(self.slots_max);
         // With sparse offsets, the estimate may exceed the machine's memory.
         self.lines = loop {
@@ -98,9 +100,20 @@ impl KeyMap {
             }
         };
         self.slots_there = slots;
-        self.slots = slots.min(SLOTS_MIN);
-        self.usable = self.keys_in(self.slots);
+        self.resize(SLOTS_MIN);
         Ok(())
+    }
+
+    fn resize(&mut self, slots: usize) {
+        self.slots = slots.min(self.slots_there);
+        self.usable = self.keys_in(self.slots);
+        if self.slots < self.slots_there {
+            self.usable = self.usable.min((self.slots as f64 * GROWTH_LOAD) as usize);
+        }
+    }
+
+    fn lines_used(&self) -> &[Line] {
+        &self.lines[..self.slots.div_ceil(IN_LINE)]
     }
 
     /// Empties the map and frees its memory.
@@ -110,15 +123,16 @@ impl KeyMap {
         self.queue.clear();
     }
 
-    /// Doubles the table in place, up to the reservation. Keys keep nearly the same order.
-    fn grow(&mut self) {
-        let (before, lines) = (self.slots, &*self.lines);
-        self.slots = (2 * before).min(self.slots_there);
-        let more = self.slots - before;
+    /// Grows the table in place, up to the reservation. Keys keep nearly the same order.
+    fn grow(&mut self, factor: usize) {
+        let before = self.lines_used().len() * IN_LINE;
+        self.resize(factor * self.slots);
+        let lines = self.lines_used();
+        let more = lines.len() * IN_LINE - before;
         // Set aside the entries whose probes wrapped around.
         let mut around = Vec::new();
         for at in (0..before).take_while(|at| slot(lines, *at) != FREE) {
-            if home(slot(lines, at).0, before) > at {
+            if home(slot(lines, at).0, before / IN_LINE) > at / IN_LINE {
                 around.push((at, slot(lines, at)));
             }
         }
@@ -131,17 +145,16 @@ impl KeyMap {
             set(lines, at, FREE);
             set(lines, at + more, own);
         }
-        for at in more..self.slots {
+        for at in more..more + before {
             let own = slot(lines, at);
             if own != FREE {
                 set(lines, at, FREE);
-                set(lines, self.find(own.0), own);
+                set(lines, find(lines, own.0), own);
             }
         }
         for (_, own) in around {
-            set(lines, self.find(own.0), own);
+            set(lines, find(lines, own.0), own);
         }
-        self.usable = self.keys_in(self.slots);
     }
 
     pub(super) fn len(&self) -> usize {
@@ -186,9 +199,10 @@ impl KeyMap {
 
     #[inline(always)]
     fn ask(&mut self, own: [u64; 2], number: usize) -> bool {
+        let line = home(own, self.slots.div_ceil(IN_LINE));
+        prefetch_at(&self.lines, line);
         // In a nearly full table, many probes reach the next line.
-        let line = home(own, self.slots) / IN_LINE;
-        self.lines.iter().skip(line).take(2).for_each(prefetch);
+        prefetch_at(&self.lines, line + 1);
         self.queue.push((own, number));
         self.queue.len() == QUEUE
     }
@@ -197,21 +211,24 @@ impl KeyMap {
     fn make_room(&mut self, marks: &mut Marks) -> bool {
         self.finish_puts(marks);
         if self.len + QUEUE > self.usable && self.slots < self.slots_there {
-            self.grow();
+            // While nearly every key is new, small steps would mostly move entries.
+            self.grow(if self.len >= marks.len() / 16 * 15 { 8 } else { 2 });
         }
         self.len < self.usable
     }
 
     /// Applies the queued inserts.
     pub(super) fn finish_puts(&mut self, marks: &mut Marks) {
+        let (lines, mut added) = (self.lines_used(), 0);
         for (own, number) in &self.queue {
-            let at = self.find(*own);
-            match number_of(slot(&self.lines, at)) {
-                None => self.len += 1,
+            let at = find(lines, *own);
+            match number_of(slot(lines, at)) {
+                None => added += 1,
                 Some(before) => marks.kill(before),
             }
-            set(&self.lines, at, (*own, *number as u32 + 1));
+            set(lines, at, (*own, *number as u32 + 1));
         }
+        self.len += added;
         self.queue.clear();
     }
 
@@ -226,7 +243,7 @@ impl KeyMap {
     /// Applies the queued lookups.
     pub(super) fn finish_look_ups(&mut self, marks: &mut Marks) {
         for (own, number) in &self.queue {
-            if slot(&self.lines, self.find(*own)) != FREE {
+            if slot(&self.lines, find(self.lines_used(), *own)) != FREE {
                 marks.kill(*number);
             }
         }
@@ -235,24 +252,24 @@ impl KeyMap {
 
     /// Returns the index of a key's latest record, without prefetching.
     pub(super) fn newest(&self, key: &[u8]) -> Option<usize> {
-        number_of(slot(&self.lines, self.find(words(self.hasher.hash(key)))))
+        number_of(slot(&self.lines, find(self.lines_used(), words(self.hasher.hash(key)))))
     }
+}
 
-    /// Returns the slot with this hash, or the free slot for it.
-    #[inline]
-    fn find(&self, own: [u64; 2]) -> usize {
-        let lines = &*self.lines;
-        let mut at = home(own, self.slots);
-        loop {
-            let (hash, number) = slot(lines, at);
-            if number == 0 || hash == own {
-                return at;
-            }
-            at += 1;
-            if at == self.slots {
-                at = 0;
-            }
+/// Returns the slot with this hash, or the free slot for it. It branches once per line, which predicts well.
+#[inline(always)]
+fn find(lines: &[Line], own: [u64; 2]) -> usize {
+    let mut line = home(own, lines.len());
+    loop {
+        let ends_probe = |at: usize| {
+            let (hash, number) = slot(std::slice::from_ref(&lines[line]), at);
+            u32::from((number == 0) | ((hash[0] ^ own[0]) | (hash[1] ^ own[1]) == 0)) << at
+        };
+        let found = ends_probe(0) | ends_probe(1) | ends_probe(2);
+        if found != 0 {
+            return line * IN_LINE + found.trailing_zeros() as usize;
         }
+        line = if line + 1 == lines.len() { 0 } else { line + 1 };
     }
 }
 
@@ -261,10 +278,10 @@ fn words(hash: IdHash) -> [u64; 2] {
     [hash.place, hash.identity]
 }
 
-/// Maps a hash to its first slot, preserving order.
+/// Maps a hash to its first line, preserving order.
 #[inline(always)]
-fn home(own: [u64; 2], slots: usize) -> usize {
-    ((u128::from(own[0]) * slots as u128) >> 64) as usize
+fn home(own: [u64; 2], lines: usize) -> usize {
+    ((u128::from(own[0]) * lines as u128) >> 64) as usize
 }
 
 /// The number of the record, if there is one.

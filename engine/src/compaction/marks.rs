@@ -15,12 +15,6 @@ pub(super) struct Marks {
 const WORD: usize = u64::BITS as usize;
 
 impl Marks {
-    pub(super) fn clear(&mut self) {
-        self.dead.clear();
-        self.tombstones.clear();
-        self.len = 0;
-    }
-
     pub(super) fn len(&self) -> usize {
         self.len
     }

@@ -3,7 +3,9 @@
 use std::ops::{ControlFlow, Range};
 
 use crate::batch::legacy::{LegacyMessage, LegacyRecord};
-use crate::batch::{BatchFrame, BuildFault, Compression, Decompressor, FrameFault, Limits, Record};
+use crate::batch::{
+    BatchFrame, BuildFault, Compression, Decompressor, FrameFault, Limits, Record, only_record, single_header,
+};
 use crate::error::{Error, Reason};
 use crate::log::LogConfig;
 use crate::segment::{Frame, FrameAt, Segment};
@@ -95,6 +97,22 @@ pub(super) struct KeyAndValue<'a> {
     pub(super) timestamp: i64,
     pub(super) key: Option<&'a [u8]>,
     pub(super) value: Option<&'a [u8]>,
+}
+
+/// Fast path: verifies the single-record batch at the front of `bytes`, and returns its size and record. `None` means
+/// that the slow path must decide.
+#[inline]
+pub(super) fn read_single(bytes: &[u8]) -> Option<(usize, KeyAndValue<'_>)> {
+    let (size, offset) = single_header(bytes)?;
+    let (key, value) = only_record(&bytes[..size])?;
+    let (frame, _) = BatchFrame::parse(bytes).ok()?;
+    frame.verify().ok()?;
+    let timestamp = if frame.is_log_append_time() { frame.max_timestamp() } else { frame.base_timestamp() };
+    let part = |(at, len): (usize, usize)| &bytes[at..at + len];
+    Some((
+        size,
+        KeyAndValue { offset: Offset(offset), timestamp, key: Some(part(key)), value: value.map(part) },
+    ))
 }
 
 /// Reads records, with a buffer for those that are compressed.

@@ -45,7 +45,7 @@ impl Cleaner {
     /// Each group of segments is replaced atomically. An interrupted pass does not advance the first dirty offset.
     ///
     /// Cost: one read of the log up to the end of the range, then batch headers and retained data. Memory: the key map,
-    /// 2 bits per dirty record and a few MiB.
+    /// 2 bits per dirty record and up to 20 MiB.
     ///
     /// # Errors
     /// - [`Error::Cancelled`] if `pace` cancels or the log is truncated, or if the range ends above the last stable

@@ -4,10 +4,11 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use super::Pace;
-use super::records::{KeyAndValue, Reader, visit};
+use super::records::{AHEAD, KeyAndValue, Reader, read_single, visit_runs};
 use crate::error::Error;
 use crate::hash::mix;
 use crate::machine::crc::crc32c;
+use crate::machine::prefetch::prefetch_ahead;
 use crate::segment::Segment;
 use crate::types::Offset;
 
@@ -27,13 +28,20 @@ impl Sum {
     ) -> Result<Self, Error> {
         let mut sum = Self::default();
         for segment in segments {
-            visit(segment, Offset(0), |at| {
+            visit_runs(segment, Offset(0), |at, rest| {
                 pace.spend(at.size)?;
                 let batch = reader.check(segment, at)?;
                 if !batch.is_control() {
                     reader.each(&batch, |record| sum.add(&record))?;
                 }
-                Ok(ControlFlow::Continue(()))
+                let mut consumed = 0;
+                while let Some((size, record)) = read_single(&rest[consumed..]) {
+                    prefetch_ahead(rest, consumed + AHEAD);
+                    sum.add(&record);
+                    pace.spend(size as u64)?;
+                    consumed += size;
+                }
+                Ok(ControlFlow::Continue(consumed))
             })?;
         }
         Ok(sum)
