@@ -7,8 +7,12 @@ mod client;
 mod decode;
 mod error;
 mod frame;
+mod producer;
+mod routing;
 
 pub use client::{ClientError, Connection, connect_tcp};
 pub use decode::decode;
 pub use error::WireError;
 pub use frame::{decode_response, encode_request, encode_response, frame_size};
+pub use producer::{Producer, Protocol};
+pub use routing::{Client, RequestError};

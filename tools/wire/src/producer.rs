@@ -1,0 +1,158 @@
+//! A blocking transactional producer for tests and benchmarks.
+
+use std::collections::{HashMap, HashSet};
+use std::time::UNIX_EPOCH;
+
+use bytes::{Bytes, BytesMut};
+use kafka_protocol::ResponseError;
+use kafka_protocol::messages::add_partitions_to_txn_request::AddPartitionsToTxnTopic;
+use kafka_protocol::messages::produce_request::{PartitionProduceData, TopicProduceData};
+use kafka_protocol::messages::{
+    AddPartitionsToTxnRequest, EndTxnRequest, InitProducerIdRequest, ProduceRequest, ProducerId,
+    TransactionalId,
+};
+use kafka_protocol::records::{Compression, Record, RecordBatchEncoder, RecordEncodeOptions, TimestampType};
+
+use crate::routing::{Client, RequestError, check, first, text, unanswered};
+
+/// The transaction protocol (KIP-890).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Protocol {
+    /// The client adds partitions explicitly.
+    V1,
+    /// Produce adds partitions, and every transaction bumps the epoch.
+    V2,
+}
+
+/// A transactional producer with `acks=all`. After an error, repeat the same call or create a new producer.
+pub struct Producer {
+    /// The client that sends its requests.
+    pub client: Client,
+    id: TransactionalId,
+    protocol: Protocol,
+    producer_id: ProducerId,
+    epoch: i16,
+    sequences: HashMap<(String, i32), i32>,
+    added: HashSet<(String, i32)>,
+}
+
+impl Producer {
+    /// Obtains a producer id and fences earlier producers of `id`. Transactions time out after 10 minutes.
+    pub fn init(mut client: Client, id: &str, protocol: Protocol) -> Result<Self, RequestError> {
+        let id = TransactionalId(text(id));
+        let request = InitProducerIdRequest::default()
+            .with_transactional_id(Some(id.clone()))
+            .with_transaction_timeout_ms(600_000);
+        let (producer_id, epoch) = client.retry(|client| {
+            let response = client.call_coordinator(&id, &request, 4)?;
+            check(response.error_code).map(|()| (response.producer_id, response.producer_epoch))
+        })?;
+        Ok(Self {
+            client,
+            id,
+            protocol,
+            producer_id,
+            epoch,
+            sequences: HashMap::new(),
+            added: HashSet::new(),
+        })
+    }
+
+    /// The current producer id.
+    pub fn producer_id(&self) -> i64 {
+        self.producer_id.0
+    }
+
+    /// Writes a record to each partition, with one request per leader. Begins a transaction if none is open.
+    pub fn send(&mut self, topic: &str, partitions: &[i32], value: &[u8]) -> Result<(), RequestError> {
+        let keys = || partitions.iter().map(|partition| (topic.to_owned(), *partition));
+        if self.protocol == Protocol::V1 && keys().any(|key| !self.added.contains(&key)) {
+            self.add_partitions(topic, partitions)?;
+            self.added.extend(keys());
+        }
+        let mut pending = keys().map(|key| self.batch(&key, value)).collect::<Result<Vec<_>, _>>()?;
+        let version = if self.protocol == Protocol::V1 { 9 } else { 12 };
+        while !pending.is_empty() {
+            pending = self.client.retry(|client| {
+                let leader = client.leader(topic, pending[0].index)?;
+                let (batches, others) = pending
+                    .iter()
+                    .cloned()
+                    .partition(|batch| client.leader(topic, batch.index) == Ok(leader));
+                let data =
+                    TopicProduceData::default().with_name(text(topic).into()).with_partition_data(batches);
+                let request = ProduceRequest::default()
+                    .with_transactional_id(Some(self.id.clone()))
+                    .with_acks(-1)
+                    .with_timeout_ms(30_000)
+                    .with_topic_data(vec![data]);
+                let results = first(client.call(leader, &request, version)?.responses)?.partition_responses;
+                results.iter().try_for_each(|result| check(result.error_code)).map(|()| others)
+            })?;
+        }
+        keys().for_each(|key| *self.sequences.entry(key).or_default() += 1);
+        Ok(())
+    }
+
+    /// Commits or aborts the open transaction.
+    pub fn end(&mut self, commit: bool) -> Result<(), RequestError> {
+        let request = EndTxnRequest::default()
+            .with_transactional_id(self.id.clone())
+            .with_producer_id(self.producer_id)
+            .with_producer_epoch(self.epoch)
+            .with_committed(commit);
+        let version = if self.protocol == Protocol::V1 { 3 } else { 5 };
+        let response = self.client.retry(|client| {
+            let response = client.call_coordinator(&self.id, &request, version)?;
+            check(response.error_code).map(|()| response)
+        })?;
+        self.added.clear();
+        if self.protocol == Protocol::V2 {
+            (self.producer_id, self.epoch) = (response.producer_id, response.producer_epoch);
+            self.sequences.clear();
+        }
+        Ok(())
+    }
+
+    fn add_partitions(&mut self, topic: &str, partitions: &[i32]) -> Result<(), RequestError> {
+        let added = AddPartitionsToTxnTopic::default()
+            .with_name(text(topic).into())
+            .with_partitions(partitions.to_vec());
+        let request = AddPartitionsToTxnRequest::default()
+            .with_v3_and_below_transactional_id(self.id.clone())
+            .with_v3_and_below_producer_id(self.producer_id)
+            .with_v3_and_below_producer_epoch(self.epoch)
+            .with_v3_and_below_topics(vec![added]);
+        self.client.retry(|client| {
+            // Fetching metadata auto-creates the topic.
+            client.leader(topic, partitions[0])?;
+            let response = client.call_coordinator(&self.id, &request, 3)?;
+            let results = first(response.results_by_topic_v3_and_below)?.results_by_partition;
+            let codes = results.iter().map(|result| result.partition_error_code);
+            codes.filter(|code| *code != ResponseError::OperationNotAttempted.code()).try_for_each(check)
+        })
+    }
+
+    fn batch(&self, key: &(String, i32), value: &[u8]) -> Result<PartitionProduceData, RequestError> {
+        let record = Record {
+            transactional: true,
+            control: false,
+            delete_horizon: false,
+            partition_leader_epoch: -1,
+            producer_id: self.producer_id.0,
+            producer_epoch: self.epoch,
+            timestamp_type: TimestampType::Creation,
+            offset: 0,
+            sequence: self.sequences.get(key).copied().unwrap_or(0),
+            timestamp: UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as i64,
+            key: None,
+            value: Some(Bytes::copy_from_slice(value)),
+            headers: Default::default(),
+        };
+        let mut bytes = BytesMut::new();
+        let options = RecordEncodeOptions { version: 2, compression: Compression::None };
+        RecordBatchEncoder::encode(&mut bytes, [&record], &options).map_err(unanswered)?;
+        Ok(PartitionProduceData::default().with_index(key.1).with_records(Some(bytes.freeze())))
+    }
+}

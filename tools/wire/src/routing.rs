@@ -1,0 +1,264 @@
+//! A blocking client that finds leaders and coordinators, and retries across failovers.
+
+use std::collections::{HashMap, HashSet, hash_map::Entry};
+use std::net::{SocketAddr, ToSocketAddrs};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use kafka_protocol::ResponseError;
+use kafka_protocol::messages::create_topics_request::{CreatableTopic, CreatableTopicConfig};
+use kafka_protocol::messages::fetch_request::{FetchPartition, FetchTopic};
+use kafka_protocol::messages::fetch_response::PartitionData;
+use kafka_protocol::messages::metadata_request::MetadataRequestTopic;
+use kafka_protocol::messages::{
+    CreateTopicsRequest, DescribeTransactionsRequest, FetchRequest, FindCoordinatorRequest, MetadataRequest,
+};
+use kafka_protocol::protocol::{Request, StrBytes};
+use kafka_protocol::records::RecordBatchDecoder;
+
+use crate::client::Connection;
+
+/// A request that failed permanently, or whose retries ran out.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum RequestError {
+    /// The broker answered with an error code.
+    #[error("the broker answered {0}")]
+    Rejected(ResponseError),
+    /// No usable response arrived, so the request may or may not have taken effect.
+    #[error("no usable response: {0}")]
+    Unanswered(String),
+}
+
+/// A minimal client for tests and benchmarks. It trusts the brokers, and has one request in flight.
+pub struct Client {
+    /// How long to wait for one response on a new connection. Default 10 s.
+    pub request_timeout: Duration,
+    /// How long to retry a request. Default 120 s.
+    pub retry_timeout: Duration,
+    /// The pause before a retry. Default 2 ms.
+    pub retry_backoff: Duration,
+    bootstrap: Vec<SocketAddr>,
+    failures: usize,
+    connections: HashMap<SocketAddr, Connection>,
+    coordinators: HashMap<String, SocketAddr>,
+    leaders: HashMap<String, HashMap<i32, SocketAddr>>,
+}
+
+impl Client {
+    /// Creates a client, which connects on first use.
+    pub fn new(bootstrap: &[SocketAddr]) -> Self {
+        Self {
+            request_timeout: Duration::from_secs(10),
+            retry_timeout: Duration::from_secs(120),
+            retry_backoff: Duration::from_millis(2),
+            bootstrap: bootstrap.to_vec(),
+            failures: 0,
+            connections: HashMap::new(),
+            coordinators: HashMap::new(),
+            leaders: HashMap::new(),
+        }
+    }
+
+    /// Creates a topic unless it exists.
+    pub fn create_topic(
+        &mut self,
+        name: &str,
+        partitions: i32,
+        replicas: i16,
+        properties: &[(&str, &str)],
+    ) -> Result<(), RequestError> {
+        let configs = properties.iter().map(|(key, value)| {
+            CreatableTopicConfig::default().with_name(text(key)).with_value(Some(text(value)))
+        });
+        let topic = CreatableTopic::default()
+            .with_name(text(name).into())
+            .with_num_partitions(partitions)
+            .with_replication_factor(replicas)
+            .with_configs(configs.collect());
+        let request = CreateTopicsRequest::default().with_topics(vec![topic]);
+        self.retry(|client| match check(first(client.call_any(&request, 4)?.topics)?.error_code) {
+            Err(RequestError::Rejected(ResponseError::TopicAlreadyExists)) => Ok(()),
+            other => other,
+        })
+    }
+
+    /// Returns the address of a transactional id's coordinator, bypassing the cache.
+    pub fn find_coordinator(&mut self, id: &str) -> Result<SocketAddr, RequestError> {
+        self.coordinators.remove(id);
+        self.retry(|client| client.coordinator(id))
+    }
+
+    /// Returns the state of a transactional id, such as `CompleteCommit`.
+    pub fn transaction_state(&mut self, id: &str) -> Result<String, RequestError> {
+        let request = DescribeTransactionsRequest::default().with_transactional_ids(vec![text(id).into()]);
+        self.retry(|client| {
+            let state = first(client.call_coordinator(id, &request, 0)?.transaction_states)?;
+            check(state.error_code).map(|()| state.transaction_state.to_string())
+        })
+    }
+
+    /// Returns the committed values of an uncompressed partition that starts at offset 0. Retries while a transaction
+    /// is open, and finally fails with `OffsetNotAvailable`.
+    pub fn read_committed(&mut self, topic: &str, partition: i32) -> Result<Vec<Bytes>, RequestError> {
+        let (mut offset, mut values) = (0, Vec::new());
+        loop {
+            let data = self.retry(|client| client.fetch(topic, partition, offset))?;
+            if offset >= data.high_watermark {
+                return Ok(values);
+            }
+            offset = filter_committed(data, &mut values)?;
+        }
+    }
+
+    fn fetch(&mut self, topic: &str, partition: i32, offset: i64) -> Result<PartitionData, RequestError> {
+        let leader = self.leader(topic, partition)?;
+        let partition = FetchPartition::default()
+            .with_partition(partition)
+            .with_fetch_offset(offset)
+            .with_partition_max_bytes(1 << 20);
+        let topic = FetchTopic::default().with_topic(text(topic).into()).with_partitions(vec![partition]);
+        let request = FetchRequest::default().with_isolation_level(1).with_topics(vec![topic]);
+        let data = first(first(self.call(leader, &request, 11)?.responses)?.partitions)?;
+        check(data.error_code)?;
+        if (data.last_stable_offset..data.high_watermark).contains(&offset) {
+            return Err(RequestError::Rejected(ResponseError::OffsetNotAvailable));
+        }
+        Ok(data)
+    }
+
+    pub(crate) fn retry<T>(
+        &mut self,
+        mut attempt: impl FnMut(&mut Self) -> Result<T, RequestError>,
+    ) -> Result<T, RequestError> {
+        use ResponseError::{ConcurrentTransactions, CoordinatorLoadInProgress};
+        let start = Instant::now();
+        loop {
+            let error = match attempt(self) {
+                Ok(value) => return Ok(value),
+                Err(error) => error,
+            };
+            match error {
+                RequestError::Rejected(ConcurrentTransactions | CoordinatorLoadInProgress) => {}
+                RequestError::Rejected(code) if !code.is_retriable() => return Err(error),
+                _ => {
+                    self.failures += 1;
+                    self.coordinators.clear();
+                    self.leaders.clear();
+                }
+            }
+            if start.elapsed() >= self.retry_timeout {
+                return Err(error);
+            }
+            std::thread::sleep(self.retry_backoff);
+        }
+    }
+
+    pub(crate) fn call<R: Request>(
+        &mut self,
+        to: SocketAddr,
+        request: &R,
+        version: i16,
+    ) -> Result<R::Response, RequestError> {
+        let connection = match self.connections.entry(to) {
+            Entry::Occupied(entry) => entry.into_mut(),
+            Entry::Vacant(entry) => {
+                entry.insert(Connection::connect(to, self.request_timeout).map_err(unanswered)?)
+            }
+        };
+        connection
+            .call_at(request, version)
+            .map_err(unanswered)
+            .inspect_err(|_| _ = self.connections.remove(&to))
+    }
+
+    fn call_any<R: Request>(&mut self, request: &R, version: i16) -> Result<R::Response, RequestError> {
+        let next = self.failures.checked_rem(self.bootstrap.len());
+        self.call(self.bootstrap[next.ok_or_else(|| unanswered("no bootstrap address"))?], request, version)
+    }
+
+    pub(crate) fn call_coordinator<R: Request>(
+        &mut self,
+        id: &str,
+        request: &R,
+        version: i16,
+    ) -> Result<R::Response, RequestError> {
+        let coordinator = self.coordinator(id)?;
+        self.call(coordinator, request, version)
+    }
+
+    fn coordinator(&mut self, id: &str) -> Result<SocketAddr, RequestError> {
+        if let Some(address) = self.coordinators.get(id) {
+            return Ok(*address);
+        }
+        let found =
+            self.call_any(&FindCoordinatorRequest::default().with_key(text(id)).with_key_type(1), 2)?;
+        check(found.error_code)?;
+        let address = resolve(&found.host, found.port)?;
+        self.coordinators.insert(id.to_owned(), address);
+        Ok(address)
+    }
+
+    pub(crate) fn leader(&mut self, topic: &str, partition: i32) -> Result<SocketAddr, RequestError> {
+        if !self.leaders.contains_key(topic) {
+            let topics = vec![MetadataRequestTopic::default().with_name(Some(text(topic).into()))];
+            let metadata = self.call_any(&MetadataRequest::default().with_topics(Some(topics)), 9)?;
+            let found = first(metadata.topics)?;
+            check(found.error_code)?;
+            let mut leaders = HashMap::new();
+            for broker in &metadata.brokers {
+                let address = resolve(&broker.host, broker.port)?;
+                let led = found.partitions.iter().filter(|partition| partition.leader_id == broker.node_id);
+                leaders.extend(led.map(|partition| (partition.partition_index, address)));
+            }
+            self.leaders.insert(topic.to_owned(), leaders);
+        }
+        self.leaders[topic]
+            .get(&partition)
+            .copied()
+            .ok_or(RequestError::Rejected(ResponseError::LeaderNotAvailable))
+    }
+}
+
+/// Appends the values that a `read_committed` consumer returns, and returns the next offset to fetch.
+fn filter_committed(data: PartitionData, values: &mut Vec<Bytes>) -> Result<i64, RequestError> {
+    let mut bytes = data.records.unwrap_or_default();
+    let mut aborted = data.aborted_transactions.unwrap_or_default();
+    aborted.sort_by_key(|transaction| -transaction.first_offset);
+    let (mut aborting, mut next) = (HashSet::new(), None);
+    // The last batch may be incomplete. A corrupt one is first in the next fetch, and fails it.
+    while let Ok(batch) = RecordBatchDecoder::decode(&mut bytes) {
+        for record in batch.records {
+            while let Some(transaction) = aborted.pop_if(|next| next.first_offset <= record.offset) {
+                aborting.insert(transaction.producer_id.0);
+            }
+            next = Some(record.offset + 1);
+            if record.control {
+                aborting.remove(&record.producer_id);
+            } else if !aborting.contains(&record.producer_id) {
+                values.push(record.value.unwrap_or_default());
+            }
+        }
+    }
+    next.ok_or_else(|| unanswered("a fetch returned no readable record"))
+}
+
+fn resolve(host: &str, port: i32) -> Result<SocketAddr, RequestError> {
+    first((host, u16::try_from(port).map_err(unanswered)?).to_socket_addrs().map_err(unanswered)?)
+}
+
+pub(crate) fn first<T>(items: impl IntoIterator<Item = T>) -> Result<T, RequestError> {
+    items.into_iter().next().ok_or_else(|| unanswered("a required list is empty"))
+}
+
+pub(crate) fn check(code: i16) -> Result<(), RequestError> {
+    ResponseError::try_from_code(code).map_or(Ok(()), |error| Err(RequestError::Rejected(error)))
+}
+
+pub(crate) fn text(text: &str) -> StrBytes {
+    StrBytes::from_string(text.to_owned())
+}
+
+pub(crate) fn unanswered(reason: impl ToString) -> RequestError {
+    RequestError::Unanswered(reason.to_string())
+}
