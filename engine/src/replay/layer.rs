@@ -218,9 +218,12 @@ impl Layer {
     pub(super) fn live_positions(&self) -> Result<Vec<LivePosition>, Error> {
         self.expand_tombstones()?;
         let (_, mut live) = self.generations.look(|generation| {
-            let mut live = Vec::with_capacity(self.index.len());
-            self.index.for_each(|newest| {
-                let newest = generation.now(newest);
+            let mut entries = Vec::with_capacity(self.index.len());
+            self.index.for_each(|newest| entries.push(generation.now(newest)));
+            // After this radix sort, the final sort is one pass.
+            sort_by_address(&mut entries);
+            let mut live = Vec::with_capacity(entries.len());
+            for newest in entries {
                 let place = match newest.mark() {
                     Mark::Side => {
                         self.side.get(newest.address()).map(|(batch, record)| (batch, record.ordinal))
@@ -228,7 +231,7 @@ impl Layer {
                     _ => generation.batch(newest.address()).map(|batch| (batch, 0)),
                 };
                 live.extend(place.map(|(batch, index)| generation.records.position(batch, index)));
-            });
+            }
             live
         });
         live.sort_unstable();
