@@ -80,6 +80,8 @@ pub(super) type Pace<'p> = &'p dyn Fn(u64) -> ControlFlow<()>;
 /// [`Cleaner::clean`], or a test's substitute.
 pub(super) type Clean<'c> =
     dyn FnMut(&Log, CleaningRange, i64, Pace<'_>) -> Result<CleaningReport, Error> + 'c;
+/// A method of [`Cleaner`] that runs one pass.
+type Method = fn(&mut Cleaner, &Log, CleaningRange, i64, Pace<'_>) -> Result<CleaningReport, Error>;
 /// Makes one for each thread.
 type MakeClean = dyn Fn() -> Result<Box<Clean<'static>>, Error> + Send + Sync;
 
@@ -129,14 +131,23 @@ impl LogCleaner {
         config: LogCleanerConfig,
         clock: impl Fn() -> i64 + Send + Sync + 'static,
     ) -> Result<Self, Error> {
+        Self::start_method(roots, config, Box::new(clock), Cleaner::clean)
+    }
+
+    pub(crate) fn start_method(
+        roots: Vec<Arc<LogRoot>>,
+        config: LogCleanerConfig,
+        clock: Box<dyn Fn() -> i64 + Send + Sync>,
+        method: Method,
+    ) -> Result<Self, Error> {
         let settings = config.cleaner;
         let make = move || {
             let mut cleaner = Cleaner::new(&settings)?;
             let clean: Box<Clean<'static>> =
-                Box::new(move |log, range, now, pace| cleaner.clean(log, range, now, pace));
+                Box::new(move |log, range, now, pace| method(&mut cleaner, log, range, now, pace));
             Ok(clean)
         };
-        Self::start_with(roots, config, Box::new(clock), Arc::new(make))
+        Self::start_with(roots, config, clock, Arc::new(make))
     }
 
     pub(super) fn start_with(
@@ -185,7 +196,7 @@ impl LogCleaner {
         self.clean_next_with(&mut |log, range, now, pace| cleaner.clean(log, range, now, pace))
     }
 
-    pub(super) fn clean_next_with(
+    pub(crate) fn clean_next_with(
         &self,
         clean: &mut Clean<'_>,
     ) -> Option<(TopicPartition, Result<CleaningReport, Error>)> {

@@ -8,6 +8,7 @@
 //! | state machine | [`Transaction`] | state transitions of one transactional id, without I/O |
 //! | shard | [`Shard`] | serves requests for one partition of `__transaction_state` |
 //! | loading | [`TransactionStateManager`] | loads a partition after an election and holds its requests |
+//! | standby | [`StandbyConfig`] | keeps indexes and checkpoints current, so that elections read only a tail |
 //! | markers | [`MarkerChannels`] | sends transaction markers to partition leaders, with retries |
 //!
 //! # Differences from Kafka 4.4
@@ -19,6 +20,7 @@
 //! | The client aborts after being fenced with epoch 32767 | returns that epoch | PRODUCER_FENCED | no epoch would be left to fence it with |
 //! | The cluster is downgraded to level 0 while a version 2 transaction awaits markers | cannot write CompleteCommit | omits the client's version | it is no longer read |
 
+mod indexed_compaction;
 mod loading;
 mod markers;
 mod notify;
@@ -27,12 +29,13 @@ mod producer_id_manager;
 mod producer_ids;
 pub(crate) mod services;
 mod shard;
+mod standby;
 mod state_machine;
 mod transaction_coordinator;
 
 pub use loading::{
-    Durations, Election, HeldRequest, OpenWindow, PartitionLoad, StateManagerConfig, TransactionStateManager,
-    Windows,
+    Durations, Election, HeldRequest, OpenWindow, PartitionLoad, StandbyConfig, StandbyStatus,
+    StateManagerConfig, TransactionStateManager, Windows,
 };
 pub use markers::{
     LocalMarkers, MarkerChannels, MarkerConfig, MarkerResponse, MarkerSender, MarkerStats, Ownership,

@@ -23,7 +23,7 @@ use crate::types::TopicPartition;
 /// Fewer decoded or deleted ids than this (about 10 MB) do not justify a reload.
 const KEPT_MAX: usize = 100_000;
 /// Maximum time between polls.
-const IDLE: Duration = Duration::from_millis(100);
+pub(super) const IDLE: Duration = Duration::from_millis(100);
 
 /// The services that the embedding broker provides.
 #[derive(Clone)]
@@ -95,17 +95,19 @@ impl Default for TransactionCoordinatorConfig {
 /// |---|---|---|
 /// | [`serve`](Self::serve) | appends records, responds, sends markers | one |
 /// | [`work`](Self::work) | loads partitions, handles timeouts and expiration | one, or more for parallel loads |
+/// | [`run_standby`](Self::run_standby) | updates indexes, writes checkpoints | one, if logs are [followed](Self::follow) |
 ///
 /// With your own event loop, call [`poll`](Self::poll), [`load_next`](Self::load_next) and
 /// [`run_maintenance`](Self::run_maintenance) instead. The [crate documentation](crate) has an example.
 pub struct TransactionCoordinator {
-    config: TransactionCoordinatorConfig,
-    services: Services,
+    pub(super) config: TransactionCoordinatorConfig,
+    pub(super) services: Services,
     states: TransactionStateManager,
     markers: MarkerChannels,
-    /// Wake-ups for `serve` and `work`.
+    /// Wake-ups for `serve`, `work` and `run_standby`.
     serving: Notify,
     working: Notify,
+    pub(super) following: Notify,
     aborted_ms: AtomicI64,
     removed_ms: AtomicI64,
     is_shut_down: AtomicBool,
@@ -140,6 +142,7 @@ impl TransactionCoordinator {
             services,
             serving,
             working: Notify::new(),
+            following: Notify::new(),
             aborted_ms: AtomicI64::new(now_ms),
             removed_ms: AtomicI64::new(now_ms),
             is_shut_down: AtomicBool::new(false),
@@ -266,7 +269,7 @@ impl TransactionCoordinator {
         Ok(listing)
     }
 
-    fn check_running(&self) -> Result<(), CoordinatorError> {
+    pub(super) fn check_running(&self) -> Result<(), CoordinatorError> {
         match self.is_shut_down.load(Ordering::Acquire) {
             true => Err(CoordinatorError::CoordinatorNotAvailable),
             false => Ok(()),
@@ -343,7 +346,7 @@ impl TransactionCoordinator {
         partition
     }
 
-    fn refused(&self, partition: i32, error: &Error) {
+    pub(super) fn refused(&self, partition: i32, error: &Error) {
         self.observe(|observer| observer.refused(partition, error));
     }
 
@@ -352,7 +355,8 @@ impl TransactionCoordinator {
     }
 
     /// Runs the periodic tasks that are due: aborts timed-out transactions, expires ids and evicts idle ids from
-    /// memory. This can be slow, so it also runs any loads that become due.
+    /// memory. This can be slow, so it also runs any loads that become due. A [followed](Self::follow) log with an
+    /// empty `cleanup.policy` keeps its ids.
     pub fn run_maintenance(&self) {
         let now_ms = self.services.clock.now_ms();
         let is_due = |last_ms: &AtomicI64, interval_ms: i64| {
@@ -371,8 +375,14 @@ impl TransactionCoordinator {
                 // Loads come first, and this may be the only worker.
                 let run_loads = || while self.load_next().is_some() {};
                 run_loads();
-                let removed =
-                    shard.remove_expired_with(now_ms, &run_loads).map_err(|error| error.to_string());
+                let policy = shard.log().config().cleanup_policy;
+                let removed = match policy.compact
+                    || policy.delete
+                    || self.states.followed(shard.log()).is_none()
+                {
+                    true => shard.remove_expired_with(now_ms, &run_loads).map_err(|error| error.to_string()),
+                    false => Ok(0),
+                };
                 let left = match shard.decoded() + shard.removed() {
                     0..KEPT_MAX if self.states.has_only_grown(&shard) => Ok(false),
                     _ => self.states.renew(partition, now_ms).map_err(|error| error.to_string()),
@@ -420,10 +430,13 @@ impl TransactionCoordinator {
         self.working.notify();
     }
 
-    /// Resigns from all partitions, and ends [`serve`](Self::serve) and [`work`](Self::work).
+    /// Resigns from all partitions, and ends [`serve`](Self::serve), [`work`](Self::work) and
+    /// [`run_standby`](Self::run_standby).
     pub fn shut_down(&self) {
         self.is_shut_down.store(true, Ordering::Release);
         self.states.shut_down();
+        self.states.all_followed().iter().for_each(|followed| followed.cancel.cancel());
+        self.following.notify();
         self.serving.notify();
         self.working.notify();
     }

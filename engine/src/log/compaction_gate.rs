@@ -22,6 +22,11 @@ impl CompactionGate {
         if self.is_closed() { Err(Error::Cancelled) } else { Ok(guard) }
     }
 
+    /// Like `enter`, but does not wait for a running pass.
+    pub(crate) fn try_enter(&self) -> Option<ReentrantMutexGuard<'_, ()>> {
+        self.running.try_lock().filter(|_| !self.is_closed())
+    }
+
     pub(crate) fn is_closed(&self) -> bool {
         self.is_closed.load(Ordering::Relaxed)
     }

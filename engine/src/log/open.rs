@@ -219,6 +219,7 @@ impl LogLoader {
             newest_snapshot: None,
             truncations: 0,
             all_truncations: 0,
+            truncated_to: Default::default(),
             is_directory_dirty: Arc::new(AtomicBool::new(true)),
         };
         let segment_config = segment_config(&config, jitter(config.segment_jitter_ms));

@@ -39,7 +39,7 @@ impl Log {
     }
 
     fn truncate_segments(&self, writer: &mut Writer, offset: Offset, now_ms: i64) -> Result<(), Error> {
-        writer.all_truncations += 1;
+        count_truncation(writer, offset);
         let view = self.core.view.load_full();
         let syncing = self.core.hold_syncs();
         let Some(last) =
@@ -125,6 +125,13 @@ impl Log {
         self.count(|writer| writer.all_truncations)
     }
 
+    /// A lower bound on the offsets truncated to since [`all_truncations`](Self::all_truncations) was `count`.
+    pub(crate) fn lowest_truncation_since(&self, count: u64) -> Option<Offset> {
+        let writer = self.lock();
+        let recent = writer.truncated_to.get(..(writer.all_truncations - count) as usize);
+        recent.map_or(Some(Offset(0)), |offsets| offsets.iter().min().copied())
+    }
+
     fn count(&self, count: impl FnOnce(&Writer) -> u64) -> Result<u64, Error> {
         let writer = self.lock();
         self.core.check()?;
@@ -188,7 +195,7 @@ impl Log {
     ) -> Result<(), Error> {
         let view = self.core.view.load_full();
         writer.truncations += 1;
-        writer.all_truncations += 1;
+        count_truncation(writer, Offset(0));
         self.lower_checkpoints(offset, offset)?;
         writer.active = None;
         let config = segment_config(&writer.config, jitter(writer.config.segment_jitter_ms));
@@ -241,4 +248,10 @@ impl Log {
         self.core.truncated(syncing, offset, false);
         Ok(())
     }
+}
+
+fn count_truncation(writer: &mut Writer, offset: Offset) {
+    writer.all_truncations += 1;
+    writer.truncated_to.rotate_right(1);
+    writer.truncated_to[0] = offset;
 }

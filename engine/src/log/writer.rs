@@ -42,6 +42,8 @@ pub(super) struct Writer {
     pub(super) truncations: u64,
     /// How many removed anything.
     pub(super) all_truncations: u64,
+    /// The offsets of the latest of those, newest first.
+    pub(super) truncated_to: [Offset; 16],
     /// Whether the directory has unsynced creations or renames.
     pub(super) is_directory_dirty: Arc<AtomicBool>,
 }

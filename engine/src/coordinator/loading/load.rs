@@ -5,7 +5,8 @@ use std::sync::{Arc, Weak};
 use std::thread;
 use std::time::Instant;
 
-use super::partition::{LoadedLog, Partition, State};
+use super::loaded_log::{LoadedLog, LogVersion};
+use super::partition::{Partition, State};
 use super::state_manager::{Partitions, TransactionStateManager};
 use crate::coordinator::shard::{IdleValues, Shard};
 use crate::coordinator::state_machine::CoordinatorError;
@@ -95,7 +96,11 @@ impl TransactionStateManager {
         let Some((shard, replay)) = self.partitions.lock().partition(partition).and_then(served) else {
             return Ok(false);
         };
-        let read = LoadedLog::new(shard.log(), &replay, &mut (), &Cancel::new())?;
+        if let Some(followed) = self.followed(shard.log()) {
+            followed.advance(1)?;
+            return Ok(followed.renew(&shard, now_ms));
+        }
+        let read = LoadedLog::new(shard.log(), &|| replay.clone(), &mut (), &Cancel::new())?;
         // Order matters: acknowledged records are never truncated, so the second check stays true.
         if !shard.has_acknowledged(&read.outcome)
             || !read.log.is_prefix_of(shard.log())?
@@ -164,13 +169,16 @@ impl PartitionLoad<'_> {
             // This waits for its append in progress.
             before.resign();
         }
+        let followed = self.manager.followed(&self.log);
         loop {
-            let read = match self.read.take() {
-                Some(read) if read.log.is_prefix_of(&self.log)? && read.is_most_of(&self.log) => read,
-                outdated => {
+            let version = LogVersion::new(&self.log)?;
+            let read = match (self.read.take(), &followed) {
+                (_, Some(followed)) => followed.for_election(&self.replay, &mut &*self, &self.cancel)?,
+                (Some(read), _) if read.log.is_prefix_of(&self.log)? && read.is_most_of(&self.log) => read,
+                (outdated, _) => {
                     // There may not be enough memory for two maps.
                     drop(outdated);
-                    LoadedLog::new(&self.log, &self.replay, &mut &*self, &self.cancel)?
+                    LoadedLog::new(&self.log, &|| self.replay.clone(), &mut &*self, &self.cancel)?
                 }
             };
             let newest = self
@@ -188,11 +196,11 @@ impl PartitionLoad<'_> {
                 self.now_ms,
             )?);
             self.check_epochs(leadership.epoch)?;
-            if read.log.is_prefix_of(&self.log)? {
+            if version.is_prefix_of(&self.log)? {
                 let mut partitions = self.manager.partitions.lock();
                 let Some(partition) = partitions.claimed_by(self) else { return Ok(None) };
                 if partition.election.leadership.epoch == leadership.epoch {
-                    partition.read = Some(read);
+                    partition.read = followed.is_none().then_some(read);
                     partition.state = State::Served(Arc::clone(&shard));
                     let (elected, asked) = (partition.elected, partition.asked);
                     let released = self.manager.hold_queue.release(self.partition());

@@ -5,13 +5,14 @@ use std::num::NonZero;
 use std::sync::{Arc, Weak};
 use std::time::Instant;
 
+use super::loaded_log::LoadedLog;
 use super::metrics::OpenWindow;
 use crate::coordinator::services::has_passed;
 use crate::coordinator::shard::{Leadership, Shard};
 use crate::coordinator::state_machine::CoordinatorError;
 use crate::error::Error;
-use crate::log::{HeldLog, Log};
-use crate::replay::{Cancel, Observer, PartitionOutcome, Progress, Replay};
+use crate::log::Log;
+use crate::replay::{Cancel, Progress, Replay};
 use crate::types::TopicPartition;
 
 /// Settings of a [`TransactionStateManager`](super::TransactionStateManager).
@@ -34,9 +35,6 @@ impl Default for StateManagerConfig {
         Self { hold_ms_max: 3_000, held_max: 10_000, retry_ms_min: 100, retry_ms_max: 30_000 }
     }
 }
-
-/// Maximum offsets appended since a load for a new election to reuse it.
-const APPENDED_MAX: i64 = 50_000;
 
 /// The election of this broker as leader of a `__transaction_state` partition.
 #[derive(Clone, Debug)]
@@ -95,67 +93,6 @@ pub(super) enum State {
         /// Failure time and backoff in ms, if the error is transient.
         retry: Option<(i64, i64)>,
     },
-}
-
-/// The result of a load.
-pub(super) struct LoadedLog {
-    pub(super) outcome: Arc<PartitionOutcome>,
-    /// The log's version when the load started.
-    pub(super) log: LogVersion,
-}
-
-#[derive(Clone)]
-pub(super) struct LogVersion {
-    held: HeldLog,
-    truncations: u64,
-}
-
-impl LogVersion {
-    pub(super) fn new(log: &Log) -> Result<Self, Error> {
-        Ok(Self { truncations: log.all_truncations()?, held: log.snapshot() })
-    }
-
-    /// Whether the log has had only appends since this version: no truncation or compaction.
-    pub(super) fn is_prefix_of(&self, log: &Log) -> Result<bool, Error> {
-        // This waits for a segment swap in progress.
-        let now = Self::new(log)?;
-        let (before, segments) = (self.held.segments(), now.held.segments());
-        let is_there = |(number, segment)| segments.get(number).is_some_and(|now| Arc::ptr_eq(now, segment));
-        Ok(self.truncations == now.truncations && before.iter().enumerate().all(is_there))
-    }
-}
-
-impl LoadedLog {
-    pub(super) fn new(
-        log: &Log,
-        replay: &Replay,
-        observer: &mut dyn Observer,
-        cancel: &Cancel,
-    ) -> Result<Self, Error> {
-        loop {
-            let before = LogVersion::new(log)?;
-            let loaded = replay.run_with(&mut *observer, cancel)?;
-            let outcome = loaded.partitions.into_iter().next().ok_or(Error::Cancelled)?;
-            if !before.is_prefix_of(log)? {
-                // The load may have mixed two versions of the log, so even its errors mean nothing.
-                continue;
-            }
-            let outcome = match Arc::try_unwrap(outcome) {
-                Ok(PartitionOutcome { result: Err(error), .. }) => return Err(error),
-                Ok(outcome) => Arc::new(outcome),
-                Err(outcome) => outcome,
-            };
-            // Pin the segments: values are read lazily, possibly after compaction replaced the files.
-            outcome.hold(before.held.segments())?;
-            return Ok(Self { outcome, log: before });
-        }
-    }
-
-    /// Whether so little was appended that decoding it record by record is faster than a reload.
-    pub(super) fn is_most_of(&self, log: &Log) -> bool {
-        let end = log.log_end_offset().0;
-        self.outcome.stats().is_some_and(|stats| end - stats.log_end_offset.0 <= APPENDED_MAX)
-    }
 }
 
 impl Partition {

@@ -7,6 +7,7 @@ use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
 
+use super::followed::FollowedLog;
 use super::held::{HeldRequest, HoldQueue};
 use super::metrics::Windows;
 use super::partition::{Election, Partition, State, StateManagerConfig};
@@ -14,6 +15,7 @@ use crate::coordinator::producer_ids::ProducerIds;
 use crate::coordinator::shard::Shard;
 use crate::coordinator::state_machine::{CoordinatorError, transactional_id};
 use crate::error::Error;
+use crate::log::Log;
 use crate::transaction_log::partition_for;
 
 /// Tracks the `__transaction_state` partitions of a coordinator. A partition is served only when it is completely
@@ -52,6 +54,7 @@ pub struct TransactionStateManager {
     pub(super) hold_queue: Arc<HoldQueue>,
     /// Never held while a callback runs.
     pub(super) partitions: Mutex<Partitions>,
+    pub(crate) followed: Mutex<BTreeMap<i32, Arc<FollowedLog>>>,
 }
 
 #[derive(Default)]
@@ -79,6 +82,10 @@ impl Partitions {
         self.led.get_mut(&number)
     }
 
+    fn of_log(&mut self, log: &Arc<Log>) -> Option<&mut Partition> {
+        self.partition(log.topic_partition().partition).filter(|known| Arc::ptr_eq(&known.election.log, log))
+    }
+
     fn ask(&mut self, partition: i32) -> Result<Arc<Shard>, CoordinatorError> {
         self.led.get_mut(&partition).map_or(Err(CoordinatorError::NotCoordinator), Partition::ask)
     }
@@ -101,7 +108,14 @@ impl TransactionStateManager {
         config: StateManagerConfig,
     ) -> Self {
         let hold_queue = HoldQueue::new(config.hold_ms_max, config.held_max);
-        Self { partition_count, producer_ids, config, hold_queue, partitions: Mutex::default() }
+        Self {
+            partition_count,
+            producer_ids,
+            config,
+            hold_queue,
+            partitions: Mutex::default(),
+            followed: Mutex::default(),
+        }
     }
 
     // ---- elections ----
@@ -188,6 +202,37 @@ impl TransactionStateManager {
     /// at startup.
     pub fn elections_known(&self) {
         self.partitions.lock().are_known = true;
+    }
+
+    // ---- followed logs ----
+
+    pub(crate) fn followed(&self, log: &Arc<Log>) -> Option<Arc<FollowedLog>> {
+        let all = self.followed.lock();
+        all.get(&log.topic_partition().partition).filter(|followed| Arc::ptr_eq(&followed.log, log)).cloned()
+    }
+
+    pub(crate) fn all_followed(&self) -> Vec<Arc<FollowedLog>> {
+        self.followed.lock().values().cloned().collect()
+    }
+
+    pub(crate) fn shard_of(&self, log: &Arc<Log>) -> Result<Arc<Shard>, CoordinatorError> {
+        self.partitions
+            .lock()
+            .of_log(log)
+            .map_or(Err(CoordinatorError::NotCoordinator), |known| known.shard())
+    }
+
+    /// Stops serving or loading a corrupt log, until the next election.
+    pub(crate) fn refuse(&self, log: &Arc<Log>, error: &Error) {
+        let mut partitions = self.partitions.lock();
+        let Some(known) = partitions.of_log(log) else { return };
+        (known.read, known.before) = (None, known.last_shard());
+        let shard = known.before.upgrade();
+        known.refuse(error.to_string(), None);
+        let released = self.hold_queue.release(log.topic_partition().partition);
+        drop(partitions);
+        released.tell(&Err(CoordinatorError::CoordinatorNotAvailable));
+        shard.inspect(|shard| shard.resign());
     }
 
     // ---- requests ----

@@ -608,6 +608,11 @@ impl Shard {
         true
     }
 
+    /// The offset after the last record of the map of idle ids, if there is one.
+    pub(crate) fn loaded_to(&self) -> Option<Offset> {
+        Some(self.inner.lock().ids.loaded()?.stats()?.log_end_offset)
+    }
+
     /// Whether all loaded records are acknowledged.
     pub(crate) fn has_acknowledged(&self, loaded: &PartitionOutcome) -> bool {
         loaded.stats().is_some_and(|stats| stats.log_end_offset <= self.inner.lock().acknowledged_to)

@@ -1,0 +1,84 @@
+//! Compaction of `__transaction_state` from a replayed index instead of a key map.
+
+use std::num::NonZero;
+use std::ops::ControlFlow;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use super::loading::LoadedLog;
+use crate::compaction::{Cleaner, CleaningRange, CleaningReport, LogCleaner, LogCleanerConfig};
+use crate::error::Error;
+use crate::log::Log;
+use crate::log_dir::LogRoot;
+use crate::replay::{Cancel, Replay};
+use crate::transaction_log::TRANSACTION_STATE_TOPIC;
+use crate::types::TopicPartition;
+
+impl LogCleaner {
+    /// Like [`start`](Self::start), with [`Cleaner::clean_indexed`].
+    ///
+    /// # Errors
+    /// The same as for `start`.
+    pub fn start_indexed(
+        roots: Vec<Arc<LogRoot>>,
+        config: LogCleanerConfig,
+        clock: impl Fn() -> i64 + Send + Sync + 'static,
+    ) -> Result<Self, Error> {
+        Self::start_method(roots, config, Box::new(clock), Cleaner::clean_indexed)
+    }
+
+    /// Like [`clean_next`](Self::clean_next), with [`Cleaner::clean_indexed`].
+    pub fn clean_next_indexed(
+        &self,
+        cleaner: &mut Cleaner,
+    ) -> Option<(TopicPartition, Result<CleaningReport, Error>)> {
+        self.clean_next_with(&mut |log, range, now, pace| cleaner.clean_indexed(log, range, now, pace))
+    }
+}
+
+impl Cleaner {
+    /// Like [`clean`](Self::clean), but finds the live records of `__transaction_state` by replaying it to the end of
+    /// the range. That is faster, compares ids exactly and always takes one pass. It needs up to 45 bytes per id
+    /// instead of the key map. The log may be served or followed concurrently.
+    ///
+    /// Other topics, and logs with records that replay skips or refuses, are compacted by key.
+    ///
+    /// # Errors
+    /// The same as for `clean`.
+    pub fn clean_indexed(
+        &mut self,
+        log: &Log,
+        range: CleaningRange,
+        now_ms: i64,
+        pace: &dyn Fn(u64) -> ControlFlow<()>,
+    ) -> Result<CleaningReport, Error> {
+        let (_gate, end) = (log.compaction.enter()?, range.first_uncleanable_offset);
+        let is_suitable =
+            log.topic_partition().topic == TRANSACTION_STATE_TOPIC && log.last_records().is_empty();
+        if is_suitable
+            && let replay = Replay::open(log.storage(), Vec::<PathBuf>::new())?
+            && let replay = replay.limits(log.limits()).threads(NonZero::<usize>::MIN)
+            // A serving index is newer. Its records must not supersede any, because they may still be truncated.
+            && let Ok(index) = LoadedLog::new(log, &|| replay.clone().of_log(log, Some(end)), &mut (), &Cancel::new())
+            && let Ok(live) = index.outcome.live_positions()
+            && index.end() == end
+            && end <= log.last_stable_offset()
+            && log.segment_base_offsets().contains(&end)
+        {
+            if pace(index.bytes()).is_break() {
+                return Err(Error::Cancelled);
+            }
+            // Newer records must be durable before the ones they supersede are deleted.
+            log.sync()?;
+            // This runs before every swap.
+            let pace = |bytes| if index.is_valid(log) { pace(bytes) } else { ControlFlow::Break(()) };
+            let truncations = log.all_truncations()?;
+            match self.clean_known(log, end, &live, now_ms, &pace, &mut |_| {}) {
+                // A pass by key tolerates truncation of the active segment, and a new log start offset.
+                Err(_) if !index.is_valid(log) || log.all_truncations().ok() != Some(truncations) => {}
+                result => return result,
+            }
+        }
+        self.clean(log, range, now_ms, pace)
+    }
+}

@@ -1,0 +1,120 @@
+//! A load of a live log, and whether it still describes that log.
+
+use std::ops::ControlFlow;
+use std::sync::Arc;
+
+use crate::error::Error;
+use crate::log::{HeldLog, Log};
+use crate::replay::{Cancel, Observer, PartitionOutcome, Replay};
+use crate::segment::Frame;
+use crate::types::Offset;
+
+/// Maximum offsets appended since a load for a new election to reuse it.
+const APPENDED_MAX: i64 = 50_000;
+
+/// The result of a load.
+#[derive(Clone)]
+pub(crate) struct LoadedLog {
+    pub(crate) outcome: Arc<PartitionOutcome>,
+    /// The log's version when the load started.
+    pub(super) log: LogVersion,
+}
+
+#[derive(Clone)]
+pub(super) struct LogVersion {
+    held: HeldLog,
+    truncations: u64,
+}
+
+impl LogVersion {
+    pub(super) fn new(log: &Log) -> Result<Self, Error> {
+        Ok(Self { truncations: log.all_truncations()?, held: log.snapshot() })
+    }
+
+    /// Whether the log has had only appends since this version: no truncation or compaction.
+    pub(super) fn is_prefix_of(&self, log: &Log) -> Result<bool, Error> {
+        // This waits for a segment swap in progress.
+        let now = Self::new(log)?;
+        let (before, segments) = (self.held.segments(), now.held.segments());
+        let is_there = |(number, segment)| segments.get(number).is_some_and(|now| Arc::ptr_eq(now, segment));
+        Ok(self.truncations == now.truncations && before.iter().enumerate().all(is_there))
+    }
+}
+
+impl LoadedLog {
+    /// Runs `replay` until the log has had only appends during one run.
+    pub(crate) fn new(
+        log: &Log,
+        replay: &dyn Fn() -> Replay,
+        observer: &mut dyn Observer,
+        cancel: &Cancel,
+    ) -> Result<Self, Error> {
+        loop {
+            let before = LogVersion::new(log)?;
+            let loaded = replay().run_with(&mut *observer, cancel)?;
+            let outcome = loaded.partitions.into_iter().next().ok_or(Error::Cancelled)?;
+            if !before.is_prefix_of(log)? {
+                // The load may have mixed two versions of the log, so even its errors mean nothing.
+                continue;
+            }
+            let outcome = match Arc::try_unwrap(outcome) {
+                Ok(PartitionOutcome { result: Err(error), .. }) => return Err(error),
+                Ok(outcome) => Arc::new(outcome),
+                Err(outcome) => outcome,
+            };
+            // Pin the segments: values are read lazily, possibly after compaction replaced the files.
+            outcome.hold(before.held.segments())?;
+            return Ok(Self { outcome, log: before });
+        }
+    }
+
+    /// The offset after the last loaded record.
+    pub(crate) fn end(&self) -> Offset {
+        self.outcome.stats().map_or(Offset(0), |stats| stats.log_end_offset)
+    }
+
+    /// The log bytes that the map covers.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.outcome.stats().map_or(0, |stats| stats.bytes)
+    }
+
+    /// Whether so little was appended that decoding it record by record is faster than a reload.
+    pub(super) fn is_most_of(&self, log: &Log) -> bool {
+        log.log_end_offset().0 - self.end().0 <= APPENDED_MAX
+    }
+
+    /// Whether the map is still the state as of its [end](Self::end). That survives compaction, and truncation of later
+    /// records, because the map reads the segments that it has pinned.
+    pub(crate) fn is_valid(&self, log: &Log) -> bool {
+        log.lowest_truncation_since(self.log.truncations).is_none_or(|offset| offset >= self.end())
+            && self.log.held.offsets().log_start_offset == log.log_start_offset()
+    }
+
+    /// Whether an incremental load can build on this one.
+    pub(super) fn is_extensible(&self, log: &Log) -> bool {
+        self.log.is_prefix_of(log).unwrap_or(false) && self.is_valid(log)
+    }
+
+    /// Whether the map and a short tail of the log give the current state.
+    pub(super) fn can_serve(&self, log: &Log) -> Result<bool, Error> {
+        Ok(self.is_valid(log)
+            && self.is_most_of(log)
+            && (self.log.is_prefix_of(log)? || has_every_offset(log, self.end())?))
+    }
+}
+
+/// Whether no record from `from` on is missing. A missing one may have been a tombstone that compaction deleted.
+fn has_every_offset(log: &Log, from: Offset) -> Result<bool, Error> {
+    let (held, mut next) = (log.snapshot(), from);
+    let first = held.segments().partition_point(|segment| segment.base_offset() <= from).saturating_sub(1);
+    for segment in &held.segments()[first..] {
+        segment.visit_from(from, |found| match found.frame {
+            Frame::Batch(batch) if batch.base_offset() == next => {
+                next.0 += i64::from(batch.records_count());
+                Ok(ControlFlow::Continue(()))
+            }
+            _ => Ok(ControlFlow::Break(())),
+        })?;
+    }
+    Ok(next >= held.offsets().log_end_offset)
+}

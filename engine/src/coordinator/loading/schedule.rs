@@ -1,0 +1,87 @@
+//! Decides when a partition's checkpoint is worth writing.
+
+use crate::replay::CheckpointStatus;
+use crate::types::Offset;
+
+/// Log bytes that must be appended for each checkpoint byte.
+const LOG_BYTES_PER_BYTE: u64 = 8;
+/// Writing a checkpoint reads the whole log, so it waits until the log has grown by one part in this many.
+const GROWTH_DIVISOR: u64 = 8;
+/// The same at shutdown.
+const SHUTDOWN_GROWTH_DIVISOR: u64 = 128;
+
+/// A checkpoint file that matches the log.
+#[derive(Clone, Copy, Debug)]
+struct Current {
+    end_offset: Offset,
+    covered_bytes: u64,
+    /// Whether the index was loaded from it.
+    is_loaded: bool,
+    /// Whether every load must compare the whole log with it, because the segments were copied.
+    is_slow: bool,
+}
+
+/// One partition's checkpoint and write budget.
+#[derive(Debug, Default)]
+pub(super) struct CheckpointSchedule {
+    current: Option<Current>,
+    /// The log bytes that pay for the latest checkpoint.
+    cost: u64,
+    /// The log bytes still to be appended to pay for all checkpoints.
+    debt: u64,
+    log_bytes: u64,
+    pub(super) bytes_written: u64,
+}
+
+impl CheckpointSchedule {
+    pub(super) fn end_offset(&self) -> Option<Offset> {
+        self.current.map(|current| current.end_offset)
+    }
+
+    /// Credits the log's growth since the last call.
+    pub(super) fn set_log_bytes(&mut self, bytes: u64) {
+        self.debt = self.debt.saturating_sub(bytes.saturating_sub(self.log_bytes));
+        self.log_bytes = bytes;
+    }
+
+    /// Records what a load found on disk.
+    pub(super) fn loaded(&mut self, status: &CheckpointStatus) {
+        let CheckpointStatus { end_offset, covered_bytes, is_verified: is_slow, .. } = *status;
+        self.current =
+            status.is_used.then_some(Current { end_offset, covered_bytes, is_loaded: true, is_slow });
+        if status.is_used {
+            self.cost = LOG_BYTES_PER_BYTE * status.bytes;
+        }
+    }
+
+    /// Records that the index no longer uses the checkpoint that it was loaded from.
+    pub(super) fn abandoned(&mut self) {
+        self.current.take_if(|current| current.is_loaded);
+    }
+
+    /// Records a write. `covered` is its end offset and log bytes, unless it is already outdated.
+    pub(super) fn wrote(&mut self, bytes: u64, covered: Option<(Offset, u64)>) {
+        self.current = covered.map(|(end_offset, covered_bytes)| Current {
+            end_offset,
+            covered_bytes,
+            is_loaded: false,
+            is_slow: false,
+        });
+        self.cost = LOG_BYTES_PER_BYTE * bytes;
+        self.debt += self.cost;
+        self.bytes_written += bytes;
+    }
+
+    /// Whether to write a checkpoint that would cover `bytes` of the log.
+    pub(super) fn is_due(&self, bytes: u64, bytes_min: u64, is_shutdown: bool) -> bool {
+        let Some(Current { covered_bytes, is_slow: false, .. }) = self.current else {
+            // A replacement is urgent, so it may be written one checkpoint ahead of the budget.
+            return bytes >= bytes_min.max(1) && (is_shutdown || self.debt <= self.cost);
+        };
+        let tail = bytes.saturating_sub(covered_bytes);
+        match is_shutdown {
+            true => tail > covered_bytes / SHUTDOWN_GROWTH_DIVISOR,
+            false => self.debt == 0 && tail >= bytes_min.max(self.cost).max(covered_bytes / GROWTH_DIVISOR),
+        }
+    }
+}

@@ -1,0 +1,193 @@
+//! Warm standby: the coordinator's interface to followed logs, and their background loop.
+
+use std::cell::Cell;
+use std::collections::BTreeMap;
+use std::ops::ControlFlow;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use super::loading::{Election, FollowedLog, StandbyConfig, StandbyStatus, Task};
+use super::services::catch_panic;
+use super::shard::Leadership;
+use super::state_machine::CoordinatorError;
+use super::transaction_coordinator::{IDLE, TransactionCoordinator};
+use crate::error::Error;
+use crate::log::Log;
+use crate::replay::Replay;
+
+/// The shortest and longest sleep of the throttle.
+const SLEEP_MIN: Duration = Duration::from_millis(1);
+const SLEEP_MAX: Duration = Duration::from_millis(10);
+
+impl TransactionCoordinator {
+    /// Keeps an index of a `__transaction_state` log current, as follower and as leader, so that an election reads only
+    /// the records that the index lacks. The index follows the high watermark and starts from a checkpoint if there is
+    /// one. [`run_standby`](Self::run_standby) does the work.
+    ///
+    /// Call this again after reopening the log. For a log that is already followed, it has no effect.
+    ///
+    /// ```
+    /// # use std::sync::Arc;
+    /// # use redrive::{Error, coordinator::*, log::Log};
+    /// fn take_over(coordinator: &TransactionCoordinator, log: Arc<Log>, epoch: i32) -> Result<(), Error> {
+    ///     let partition = log.topic_partition().partition;
+    ///     coordinator.follow(log, &StandbyConfig::default())?;
+    ///     coordinator.catch_up();
+    ///     println!("lag: {}", coordinator.standby_status()[&partition].lag);
+    ///     coordinator.promote(partition, Leadership::new(epoch))?;
+    ///     coordinator.load_next();
+    ///     Ok(())
+    /// }
+    /// ```
+    ///
+    /// # Errors
+    /// [`Error::Config`] for a setting out of range.
+    pub fn follow(&self, log: Arc<Log>, config: &StandbyConfig) -> Result<(), Error> {
+        let rate = config.io_max_bytes_per_second;
+        if rate.is_nan() || rate < 1.0 {
+            let reason = format!("the standby's io_max_bytes_per_second is {rate}; set it to at least 1");
+            return Err(Error::Config { reason });
+        }
+        let mut all = self.states().followed.lock();
+        let partition = log.topic_partition().partition;
+        if all.get(&partition).is_some_and(|followed| Arc::ptr_eq(&followed.log, &log)) {
+            return Ok(());
+        }
+        // Counting the available cores takes longer than a warm election, so do it once.
+        let replay = match all.values().next() {
+            Some(other) => other.replay(),
+            None => Replay::open(log.storage(), Vec::<PathBuf>::new())?,
+        };
+        let replaced = all.insert(partition, Arc::new(FollowedLog::new(log, config.clone(), replay)));
+        drop(all);
+        replaced.inspect(|replaced| replaced.cancel.cancel());
+        Ok(())
+    }
+
+    /// Resigns from a partition and releases its log and index. Call this before deleting the log.
+    pub fn unfollow(&self, partition: i32) {
+        self.resign(partition, None);
+        let removed = self.states().followed.lock().remove(&partition);
+        removed.inspect(|removed| removed.cancel.cancel());
+    }
+
+    /// Like [`become_leader`](Self::become_leader), for a [followed](Self::follow) log. It does no I/O.
+    ///
+    /// # Errors
+    /// [`Error::Config`] if the partition is not followed, and those of `become_leader`.
+    pub fn promote(&self, partition: i32, leadership: Leadership) -> Result<bool, Error> {
+        let followed =
+            self.states().followed.lock().get(&partition).cloned().ok_or_else(|| Error::Config {
+                reason: format!(
+                    "cannot promote partition {partition}: it is not followed; call follow first"
+                ),
+            })?;
+        let (log, partition_count) = (Arc::clone(&followed.log), self.config.partition_count);
+        self.become_leader(Election {
+            log,
+            leadership,
+            partition_count,
+            replay: followed.replay(),
+            priority: 0,
+        })
+    }
+
+    /// Returns the lag and checkpoint state of every followed partition.
+    pub fn standby_status(&self) -> BTreeMap<i32, StandbyStatus> {
+        self.states()
+            .all_followed()
+            .iter()
+            .map(|followed| (followed.partition(), followed.status()))
+            .collect()
+    }
+
+    /// Advances every followed log's index to its high watermark, and rebuilds it after a compaction or truncation.
+    /// The index of a served partition may stay up to 1,024 offsets behind. This writes nothing.
+    pub fn catch_up(&self) {
+        let now_ms = self.services.clock.now_ms();
+        for followed in self.states().all_followed() {
+            let shard = self.states().shard_of(&followed.log);
+            // An election loads the index itself, on more threads.
+            if !matches!(shard, Err(CoordinatorError::CoordinatorLoadInProgress)) {
+                self.attempt(&followed, Task::CatchUp, || followed.catch_up(shard.as_deref().ok(), now_ms));
+            }
+        }
+    }
+
+    /// Runs [`catch_up`](Self::catch_up), checks the CRCs of segments that checkpoints let loads skip, and writes the
+    /// checkpoints that are due. The last two are throttled, so this can be slow; it keeps catching up meanwhile.
+    ///
+    /// A corrupt partition is refused. Other failures are retried after 10 s; see [`StandbyStatus::error`].
+    pub fn maintain_standby(&self) {
+        self.catch_up();
+        let throttle =
+            Throttle { coordinator: self, owed: Cell::default(), caught_up: Cell::new(Instant::now()) };
+        for followed in self.states().all_followed() {
+            self.attempt(&followed, Task::Verify, || {
+                followed.verify(&|bytes| throttle.pace(&followed, bytes))
+            });
+        }
+        for followed in self.states().all_followed() {
+            self.attempt(&followed, Task::Checkpoint, || {
+                followed.checkpoint(&|bytes| throttle.pace(&followed, bytes))
+            });
+        }
+    }
+
+    fn attempt(&self, followed: &FollowedLog, task: Task, run: impl FnOnce() -> Result<(), Error>) {
+        if let Err(error) = followed.attempt(task, self.services.clock.now_ms(), run) {
+            self.states().refuse(&followed.log, &error);
+            self.refused(followed.partition(), &error);
+        }
+    }
+
+    /// Runs [`maintain_standby`](Self::maintain_standby) ten times a second until [`shut_down`](Self::shut_down). Give
+    /// it one thread.
+    pub fn run_standby(&self) {
+        while self.check_running().is_ok() {
+            // Waiting first leaves the cores to the elections at startup.
+            self.following.wait(IDLE);
+            catch_panic("run_standby", || self.maintain_standby());
+        }
+    }
+
+    /// Writes a checkpoint, unthrottled, for each followed log that has none or has grown by more than 1/128 since.
+    /// Returns the bytes written. For a clean shutdown, call it after [`shut_down`](Self::shut_down) and before closing
+    /// the logs. It waits for running compaction passes.
+    ///
+    /// # Errors
+    /// The first error, after all partitions were tried. The next load is then slower, but nothing is lost.
+    pub fn write_checkpoints(&self) -> Result<u64, Error> {
+        let results: Vec<_> =
+            self.states().all_followed().iter().map(|followed| followed.checkpoint_now()).collect();
+        results.into_iter().sum()
+    }
+}
+
+/// Slows down background reads, and keeps the indexes current during them.
+struct Throttle<'a> {
+    coordinator: &'a TransactionCoordinator,
+    owed: Cell<Duration>,
+    caught_up: Cell<Instant>,
+}
+
+impl Throttle<'_> {
+    fn pace(&self, followed: &FollowedLog, bytes: u64) -> ControlFlow<()> {
+        let mut owed = self.owed.take()
+            + Duration::from_secs_f64(bytes as f64 / followed.config.io_max_bytes_per_second);
+        while !followed.cancel.is_cancelled() && !followed.log.compaction.is_closed() {
+            if self.caught_up.get().elapsed() >= IDLE {
+                self.coordinator.catch_up();
+                self.caught_up.set(Instant::now());
+            }
+            if owed < SLEEP_MIN {
+                self.owed.set(owed);
+                return ControlFlow::Continue(());
+            }
+            std::thread::sleep(owed.min(SLEEP_MAX));
+            owed = owed.saturating_sub(SLEEP_MAX);
+        }
+        ControlFlow::Break(())
+    }
+}
