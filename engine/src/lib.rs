@@ -130,7 +130,10 @@ pub mod coordinator;
 
 pub mod inspect;
 
+pub mod store;
+
 pub mod testing;
 
 pub use error::Error;
 pub use replay::replay;
+pub use store::{Store, StoreError, TopicConfig};

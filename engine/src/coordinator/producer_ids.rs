@@ -51,20 +51,23 @@ impl ProducerIdFile {
         };
         Ok(Self { storage, path: path.to_path_buf(), left: Mutex::new(next..next) })
     }
+
+    pub(crate) fn try_next(&self) -> Result<Option<ProducerId>, Error> {
+        let mut left = self.left.lock();
+        if left.is_empty() {
+            let Some(end) = left.end.checked_add(BLOCK) else { return Ok(None) };
+            // Persist first, so that a crash skips ids instead of reusing them.
+            replace_file(&*self.storage, &self.path, format!("{end}\n").as_bytes())
+                .map_err(Error::replace(&self.path))?;
+            left.end = end;
+        }
+        Ok(left.next().map(ProducerId))
+    }
 }
 
 impl ProducerIds for ProducerIdFile {
     /// Syncs once per 1,000 ids. Returns `None` if the file cannot be written or the ids are exhausted.
     fn next(&self) -> Option<ProducerId> {
-        let mut left = self.left.lock();
-        if left.is_empty() {
-            let end = left.end.checked_add(BLOCK)?;
-            // Persist first, so that a crash skips ids instead of reusing them.
-            replace_file(&*self.storage, &self.path, format!("{end}\n").as_bytes())
-                .inspect_err(|error| tracing::warn!(path = ?self.path, ?error, "cannot reserve producer ids"))
-                .ok()?;
-            left.end = end;
-        }
-        left.next().map(ProducerId)
+        self.try_next().inspect_err(|error| tracing::warn!(%error, "cannot reserve producer ids")).ok()?
     }
 }

@@ -562,6 +562,11 @@ impl Log {
         }
     }
 
+    /// Releases the syncer of a closed log.
+    pub(crate) fn leave_syncer(&self) {
+        self.core.leave_syncer();
+    }
+
     /// Stops a poisoned log from touching its files, so that they can be opened again. Reads keep working.
     pub(crate) fn retire(&self) {
         self.compaction.close();

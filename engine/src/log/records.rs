@@ -81,6 +81,15 @@ impl LogRecords {
         reason = "the record borrows from this, which Iterator cannot say"
     )]
     pub fn next(&mut self) -> Result<Option<ConsumedRecord<'_>>, Error> {
+        self.next_region()?;
+        let Some((records, place)) = &mut self.fetched else { return Ok(None) };
+        let (log, place) = (&self.log, *place);
+        records.next().map_err(|fault| corrupt(log, place, fault))
+    }
+
+    /// Returns the fetched bytes that hold the next record.
+    #[inline]
+    pub(crate) fn next_region(&mut self) -> Result<Option<&Region>, Error> {
         loop {
             if let Some((records, place)) = &mut self.fetched {
                 if records.has_next().map_err(|fault| corrupt(&self.log, *place, fault))? {
@@ -94,9 +103,7 @@ impl LogRecords {
             let Some(place) = fetch.position else { return Ok(None) };
             self.fetched = Some((fetch.records().options(self.options.clone()), place));
         }
-        let Some((records, place)) = &mut self.fetched else { return Ok(None) };
-        let (log, place) = (&self.log, *place);
-        records.next().map_err(|fault| corrupt(log, place, fault))
+        Ok(self.fetched.as_ref().map(|(records, _)| records.bytes()))
     }
 }
 

@@ -299,6 +299,11 @@ impl LogRoot {
         &self.failed
     }
 
+    /// Fails with the error of the first partition that could not be opened.
+    pub(crate) fn into_complete(mut self) -> Result<Self, Error> {
+        self.failed.pop_first().map_or(Ok(self), |(_, error)| Err(error))
+    }
+
     /// Files and directories that were not opened as partitions.
     pub fn notices(&self) -> &[Notice] {
         &self.notices

@@ -160,6 +160,10 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
         }
     }
 
+    pub(crate) fn bytes(&self) -> &B {
+        &self.bytes
+    }
+
     /// Sets the options.
     pub fn options(mut self, options: ConsumeOptions) -> Self {
         self.options = options;

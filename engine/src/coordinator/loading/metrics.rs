@@ -57,13 +57,17 @@ impl fmt::Debug for Durations {
 
 impl Durations {
     /// More than an hour counts as an hour.
-    pub(super) fn record(&mut self, duration: Duration) {
+    pub(crate) fn record(&mut self, duration: Duration) {
         self.0.saturating_record(u64::try_from(duration.as_micros()).unwrap_or(u64::MAX));
     }
 
     /// Returns the number of samples.
     pub fn count(&self) -> u64 {
         self.0.len()
+    }
+
+    pub(crate) fn count_up_to(&self, bound: Duration) -> u64 {
+        self.0.count_between(0, u64::try_from(bound.as_micros()).unwrap_or(u64::MAX))
     }
 
     /// Returns the mean, or `None` without samples.

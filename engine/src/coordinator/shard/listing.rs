@@ -92,6 +92,19 @@ impl<'f> Selection<'f> {
 }
 
 impl Shard {
+    /// Returns this partition's matching rows, one per id and without authorization.
+    pub(crate) fn list_matching(
+        &self,
+        filter: &TransactionFilter,
+        now_ms: i64,
+    ) -> Result<Vec<ListedTransaction>, CoordinatorError> {
+        let mut rows = Vec::new();
+        self.list(&Selection::new(filter, now_ms)?, &mut rows)?;
+        rows.sort();
+        rows.dedup_by(|a, b| a.transactional_id == b.transactional_id);
+        Ok(rows)
+    }
+
     /// Appends this partition's matching rows. Requests run concurrently, so the result is not a consistent snapshot.
     /// An id may appear twice; the later row is newer.
     ///

@@ -1,0 +1,112 @@
+//! `redrive-store.conf`, in the log directory. Brokers ignore it. It is replaced atomically.
+//!
+//! ```text
+//! version=1
+//! transactional.id.expiration.ms=3600000     store properties
+//!
+//! [orders]                                   one section per topic
+//! partitions=2
+//! id=AAECAwQFBgcICQoLDA0ODw                  optional
+//! cleanup.policy=compact                     topic properties
+//! ```
+
+use std::collections::BTreeMap;
+use std::io::ErrorKind;
+use std::path::Path;
+
+use super::config::{Properties, Settings, TopicConfig};
+use super::error::{Result, StoreError};
+use crate::error::Error;
+use crate::io::{Storage, read_small, replace_file};
+
+pub(super) const NAME: &str = "redrive-store.conf";
+const HEADER: &str = "version=1";
+const BYTES_MAX: usize = 256 << 20;
+
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(super) struct ConfigFile {
+    pub(super) properties: Properties,
+    pub(super) topics: BTreeMap<String, TopicConfig>,
+}
+
+impl ConfigFile {
+    /// A missing file is empty.
+    pub(super) fn read(storage: &dyn Storage, directory: &Path) -> Result<Self> {
+        let path = directory.join(NAME);
+        match read_small(storage, &path, BYTES_MAX) {
+            Ok(bytes) => Self::parse(&String::from_utf8_lossy(&bytes)).map_err(|reason| {
+                let remedy = "repair the file, or remove it to open without retention and compaction";
+                StoreError::InvalidConfig(format!("{}: {reason}; {remedy}", path.display()))
+            }),
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(Self::default()),
+            Err(error) => Err(Error::io("read", path)(error).into()),
+        }
+    }
+
+    fn parse(text: &str) -> Result<Self, String> {
+        if text.lines().next() != Some(HEADER) {
+            return Err(format!("line 1 is not {HEADER}, so it is damaged or needs a newer release"));
+        }
+        // A truncated number could shorten a retention time.
+        if !text.ends_with('\n') {
+            return Err("the last line is incomplete".to_owned());
+        }
+        let (mut file, mut topic) = (Self::default(), None);
+        for (number, line) in (1..).zip(text.lines()).skip(1).filter(|(_, line)| !line.is_empty()) {
+            let parsed = match line.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
+                Some(name) => {
+                    topic = Some(name);
+                    file.topics.insert(name.to_owned(), TopicConfig::partitions(0)).is_none()
+                }
+                None => file.parse_property(topic, line).is_some(),
+            };
+            if !parsed {
+                return Err(format!("line {number} is neither a new [topic] nor a valid name=value"));
+            }
+        }
+        Settings::parse(&file.properties)
+            .and_then(|_| file.topics.iter().try_for_each(|(name, config)| config.validate(name)))
+            .map_err(|error| error.to_string())?;
+        Ok(file)
+    }
+
+    fn parse_property(&mut self, topic: Option<&str>, line: &str) -> Option<()> {
+        let (name, value) = line.split_once('=')?;
+        match (topic.and_then(|topic| self.topics.get_mut(topic)), name) {
+            (Some(topic), "partitions") => topic.partitions = value.parse().ok()?,
+            (Some(topic), "id") => topic.id = Some(value.parse().ok()?),
+            (Some(topic), _) => _ = topic.properties.insert(name.to_owned(), value.to_owned()),
+            (None, _) => _ = self.properties.insert(name.to_owned(), value.to_owned()),
+        }
+        Some(())
+    }
+
+    /// Applies a change, unless it cannot be stored.
+    pub(super) fn update(
+        &mut self,
+        storage: &dyn Storage,
+        directory: &Path,
+        change: impl FnOnce(&mut Self),
+    ) -> Result<()> {
+        let mut changed = self.clone();
+        change(&mut changed);
+        if changed != *self {
+            let path = directory.join(NAME);
+            replace_file(storage, &path, changed.encode().as_bytes()).map_err(Error::replace(path))?;
+            *self = changed;
+        }
+        Ok(())
+    }
+
+    fn encode(&self) -> String {
+        let line = |(name, value)| format!("{name}={value}\n");
+        let mut text = format!("{HEADER}\n");
+        text.extend(self.properties.iter().map(line));
+        for (name, topic) in &self.topics {
+            text += &format!("\n[{name}]\npartitions={}\n", topic.partitions);
+            text.extend(topic.id.map(|id| format!("id={id}\n")));
+            text.extend(topic.properties.iter().map(line));
+        }
+        text
+    }
+}

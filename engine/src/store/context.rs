@@ -1,0 +1,95 @@
+//! State shared by all parts of a store.
+
+use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
+
+use parking_lot::{Mutex, RwLock};
+
+use super::config::Settings;
+use super::error::{Result, StoreError};
+use super::options::StoreOptions;
+use super::task::{Executor, Promise};
+use crate::coordinator::{Durations, TransactionCoordinator};
+use crate::log::Log;
+
+pub(super) struct Context {
+    pub(super) options: StoreOptions,
+    pub(super) settings: Settings,
+    pub(super) executor: Executor,
+    /// Weak, because the coordinator's services refer to this context.
+    pub(super) coordinator: OnceLock<Weak<TransactionCoordinator>>,
+    /// Shared by writes and exclusive for role changes, so that no write overlaps one.
+    pub(super) roles: RwLock<()>,
+    /// The reason why the store no longer accepts writes.
+    pub(super) stopped: Promise<StoreError>,
+    /// Background tasks whose last run failed.
+    pub(super) failures: Mutex<BTreeMap<&'static str, String>>,
+    /// The number of commits in flight.
+    pub(super) commits: AtomicUsize,
+    /// Whether new transactions are refused, so that those in flight can drain.
+    pub(super) is_closing: AtomicBool,
+    pub(super) marker_appends: Mutex<Durations>,
+    pub(super) state_appends: Mutex<Durations>,
+}
+
+impl Context {
+    pub(super) fn new(options: StoreOptions, settings: Settings, executor: Executor) -> Self {
+        Self {
+            options,
+            settings,
+            executor,
+            coordinator: OnceLock::new(),
+            roles: RwLock::default(),
+            stopped: Promise::new(),
+            failures: Mutex::default(),
+            commits: AtomicUsize::new(0),
+            is_closing: AtomicBool::new(false),
+            marker_appends: Mutex::default(),
+            state_appends: Mutex::default(),
+        }
+    }
+
+    pub(super) fn now_ms(&self) -> i64 {
+        self.options.clock.now_ms()
+    }
+
+    pub(super) fn request_timeout(&self) -> Duration {
+        Duration::from_millis(self.settings.leadership.config.request_timeout_ms.unsigned_abs().into())
+    }
+
+    pub(super) fn coordinator(&self) -> Result<Arc<TransactionCoordinator>> {
+        self.coordinator.get().and_then(Weak::upgrade).ok_or(StoreError::Closed)
+    }
+
+    pub(super) fn check(&self) -> Result<()> {
+        self.stopped.get().map_or(Ok(()), Err)
+    }
+
+    pub(super) fn check_accepting(&self) -> Result<()> {
+        self.check()?;
+        if self.is_closing.load(Ordering::Acquire) { Err(StoreError::Closed) } else { Ok(()) }
+    }
+
+    /// Stops the store if `log` has failed, because its transactions could never complete.
+    pub(super) fn watch(&self, log: &Log) {
+        if log.is_poisoned()
+            && let Err(error) = log.truncations()
+        {
+            self.stopped.set(error.into());
+        }
+    }
+
+    /// Records the result of a background task that is retried.
+    pub(super) fn report(&self, task: &'static str, result: Result<(), impl Display>) {
+        match result.map_err(|error| error.to_string()) {
+            Ok(()) => _ = self.failures.lock().remove(task),
+            Err(reason) => {
+                tracing::warn!(task, reason, "background task failed");
+                self.failures.lock().insert(task, reason);
+            }
+        }
+    }
+}

@@ -1,0 +1,244 @@
+//! Starts and stops the parts of a store.
+
+use std::fmt;
+use std::num::NonZero;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, OnceLock};
+use std::thread::{self, JoinHandle};
+use std::time::{Duration, Instant};
+
+use parking_lot::{Mutex, RwLock};
+
+use super::catalog::{Catalog, Directory};
+use super::config::{Settings, TopicConfig};
+use super::config_file::ConfigFile;
+use super::context::Context;
+use super::error::{Result, StoreError};
+use super::options::StoreOptions;
+use super::requests::Requests;
+use super::services::services;
+use super::task::Executor;
+use super::{maintenance, recovery};
+use crate::compaction::LogCleaner;
+use crate::coordinator::{ProducerIds, TransactionCoordinator};
+use crate::error::{Error, panic_message};
+use crate::sync::{Durability, Syncer};
+use crate::transaction_log::TRANSACTION_STATE_TOPIC;
+
+/// Owned by the public handles only, so that dropping the last one closes the store.
+pub(super) struct Engine {
+    pub(super) path: PathBuf,
+    pub(super) requests: Requests,
+    pub(super) producer_ids: Arc<dyn ProducerIds>,
+    pub(super) cleaner: Arc<LogCleaner>,
+    threads: Mutex<Vec<JoinHandle<()>>>,
+    closed: OnceLock<Result<()>>,
+}
+
+impl fmt::Debug for Engine {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.path.fmt(f)
+    }
+}
+
+impl Engine {
+    pub(super) fn open(path: &Path, options: StoreOptions) -> Result<Self> {
+        check_options(&options)?;
+        let storage = Arc::clone(&options.storage);
+        let path = std::path::absolute(path).map_err(Error::io("open", path))?;
+        recovery::create_directory(&*storage, &path)?;
+        let mut file = ConfigFile::read(&*storage, &path)?;
+        let mut wanted = file.clone();
+        wanted.properties.extend(options.properties.clone());
+        let mut settings = Settings::parse(&wanted.properties)?;
+        let root = Arc::new(recovery::open_root(&path, &options, &settings, &wanted)?);
+        // The first read was made without the directory's lock.
+        if ConfigFile::read(&*storage, &path)? != file {
+            return Err(StoreError::Locked(path));
+        }
+        let mut topics = recovery::find_topics(&root, &settings, &mut wanted)?;
+        let (count, is_new) = recovery::state_partitions(&mut topics, &settings, &wanted)?;
+        settings.coordinator.partition_count =
+            NonZero::new(count.unsigned_abs()).unwrap_or(NonZero::<u32>::MIN);
+
+        let syncer = Syncer::start(settings.sync_threads)?;
+        let (executor, run_tasks) = Executor::new();
+        file.update(&*storage, &path, |file| *file = wanted)?;
+        let directory = Directory { root, file, syncer: Arc::clone(&syncer), has_deleted: false };
+        let engine = Self::new(Context::new(options, settings, executor), directory)?;
+        for (name, (config, logs)) in topics {
+            engine.catalog().publish(&name, config, logs, &syncer)?;
+        }
+        if is_new {
+            engine.catalog().configure(
+                TRANSACTION_STATE_TOPIC,
+                TopicConfig::partitions(count).compacted(),
+                false,
+            )?;
+        }
+        engine.spawn("commit", move |_| run_tasks())?;
+        engine.start()?;
+        Ok(engine)
+    }
+
+    fn new(context: Context, directory: Directory) -> Result<Self> {
+        let (context, root) = (Arc::new(context), Arc::clone(&directory.root));
+        let (path, directory) = (root.path().to_owned(), Mutex::new(Some(directory)));
+        let catalog =
+            Arc::new(Catalog { context: Arc::clone(&context), topics: RwLock::default(), directory });
+        let services = services(&catalog, &path)?;
+        let (producer_ids, clock) = (Arc::clone(&services.producer_ids), Arc::clone(&services.clock));
+        let coordinator = Arc::new(TransactionCoordinator::new(context.settings.coordinator, services));
+        let _ = context.coordinator.set(Arc::downgrade(&coordinator));
+        let cleaner =
+            LogCleaner::start(vec![root], context.settings.cleaner.clone(), move || clock.now_ms())?;
+        Ok(Self {
+            path,
+            requests: Requests {
+                catalog,
+                coordinator,
+                principal: "".into(),
+                patience: context.request_timeout(),
+            },
+            producer_ids,
+            cleaner: Arc::new(cleaner),
+            threads: Mutex::default(),
+            closed: OnceLock::new(),
+        })
+    }
+
+    fn start(&self) -> Result<()> {
+        self.requests.coordinator.states().elections_known();
+        self.spawn("maintain", |requests| maintenance::run(&requests.catalog))?;
+        self.spawn("serve", |requests| requests.coordinator.serve())?;
+        // One worker can load while the other waits for tombstones to replicate.
+        for _ in 0..2 {
+            self.spawn("load", |requests| requests.coordinator.work())?;
+        }
+        #[cfg(feature = "metrics")]
+        {
+            let (cleaner, path) = (Arc::clone(&self.cleaner), self.path.clone());
+            self.spawn("metrics", move |requests| super::metrics::publish(requests, &cleaner, &path))?;
+        }
+        match self.context().options.keeps_open_transactions {
+            true => Ok(()),
+            false => recovery::finish_transactions(&self.requests),
+        }
+    }
+
+    /// A panic stops the store, and `run` is called once more to release its waiters.
+    fn spawn(&self, task: &'static str, run: impl Fn(&Requests) + Send + 'static) -> Result<()> {
+        let requests = self.requests.clone();
+        let body = move || {
+            if let Err(panic) = catch_unwind(AssertUnwindSafe(|| run(&requests))) {
+                requests
+                    .catalog
+                    .context
+                    .stopped
+                    .set(StoreError::Background { task, reason: panic_message(&*panic) });
+                run(&requests);
+            }
+        };
+        let thread = thread::Builder::new().name(format!("redrive-{task}")).spawn(body);
+        self.threads.lock().push(thread.map_err(|source| Error::Threads { threads: 1, source })?);
+        Ok(())
+    }
+
+    pub(super) fn catalog(&self) -> &Catalog {
+        &self.requests.catalog
+    }
+
+    pub(super) fn context(&self) -> &Arc<Context> {
+        &self.catalog().context
+    }
+
+    pub(super) fn check(&self) -> Result<()> {
+        let context = self.context();
+        self.catalog().partitions().iter().for_each(|partition| context.watch(partition.log()));
+        context.check()?;
+        if let Some((_, reason)) = self.requests.coordinator.states().refused().pop_first() {
+            return Err(StoreError::Unavailable(reason));
+        }
+        let uncleanable = self.cleaner.metrics().uncleanable.pop_first();
+        let compaction =
+            uncleanable.map(|(partition, why)| ("compaction", format!("{partition}: {}", why.reason)));
+        let failure = context.failures.lock().pop_first().or(compaction);
+        failure.map_or(Ok(()), |(task, reason)| Err(StoreError::Background { task, reason }))
+    }
+
+    pub(super) fn close(&self) -> Result<()> {
+        self.closed.get_or_init(|| self.shut_down()).clone()
+    }
+
+    fn shut_down(&self) -> Result<()> {
+        let context = self.context();
+        self.drain();
+        let health = self.check();
+        context.stopped.set(StoreError::Closed);
+        self.requests.coordinator.shut_down();
+        context.executor.close();
+        self.cleaner.stop();
+        for thread in self.threads.lock().drain(..) {
+            // A callback may have dropped the last handle.
+            if thread.thread().id() != thread::current().id() {
+                let _ = thread.join();
+            }
+        }
+        let Directory { root, .. } = self.catalog().directory.lock().take().ok_or(StoreError::Closed)?;
+        // Waits for the appends in progress.
+        drop(context.roles.write());
+        let logs = root.logs();
+        let closed = Arc::into_inner(root).map_or(Ok(()), |root| root.close(-1));
+        // Handles may outlive the store, and must not keep the directory locked or the sync threads alive.
+        for log in logs {
+            if closed.is_err() {
+                log.retire();
+            }
+            log.leave_syncer();
+        }
+        health.and(closed.map_err(StoreError::from))
+    }
+
+    /// Waits for the commits in flight and, without replicas, for their final records.
+    fn drain(&self) {
+        let (context, started) = (self.context(), Instant::now());
+        let (coordinator, is_local) =
+            (&self.requests.coordinator, !context.options.is_replicated && context.options.markers.is_none());
+        while context.check().is_ok()
+            && started.elapsed() < context.request_timeout()
+            && (context.commits.load(Ordering::Acquire) > 0
+                || is_local && coordinator.markers().stats().in_flight > 0)
+        {
+            context.is_closing.store(true, Ordering::Release);
+            thread::sleep(Duration::from_micros(200));
+        }
+        if is_local && context.check().is_ok() {
+            coordinator
+                .states()
+                .served()
+                .values()
+                .for_each(|shard| _ = shard.append_waiting(context.now_ms()));
+        }
+    }
+}
+
+impl Drop for Engine {
+    fn drop(&mut self) {
+        if self.closed.get().is_none()
+            && let Err(error) = self.shut_down()
+        {
+            tracing::error!(path = ?self.path, %error, "the store closed with an error");
+        }
+    }
+}
+
+/// Rejects bad options before the directory is touched.
+fn check_options(options: &StoreOptions) -> Result<()> {
+    if options.durability == Durability::OnFlush && !options.is_replicated {
+        let reason = "commits would never return with Durability::OnFlush; use Group or PageCache";
+        return Err(StoreError::InvalidConfig(reason.to_owned()));
+    }
+    Settings::parse(&options.properties).map(drop)
+}

@@ -1,0 +1,151 @@
+//! The errors of a store.
+
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use nix::libc;
+
+use crate::coordinator::CoordinatorError;
+use crate::error::{Error, error_code};
+use crate::log::AppendError;
+use crate::types::TopicPartition;
+
+pub(super) type Result<T, E = StoreError> = std::result::Result<T, E>;
+
+/// An error from a [`Store`](super::Store) or one of its handles.
+#[derive(Clone, Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum StoreError {
+    /// A topic name or transactional id is not allowed.
+    #[error("invalid name {name:?}: {reason}")]
+    InvalidName {
+        /// The first 256 characters of the name.
+        name: String,
+        /// The rule that it breaks.
+        reason: &'static str,
+    },
+    /// A property is unknown, out of range or in conflict with the log directory.
+    #[error("{0}")]
+    InvalidConfig(String),
+    /// The topic already exists.
+    #[error("topic {0:?} already exists")]
+    TopicExists(String),
+    /// The store has no such partition.
+    #[error("this store has no partition {} of topic {:?}; create or grow the topic", .0.partition, .0.topic)]
+    UnknownPartition(TopicPartition),
+    /// A record or transaction exceeds a limit. The record was not added.
+    #[error("{bytes} bytes for {partition} exceed the limit of {limit}; send less or raise {property}")]
+    TooLarge {
+        /// The record's partition.
+        partition: TopicPartition,
+        /// The size in bytes, including the maximum framing overhead.
+        bytes: usize,
+        /// The limit in bytes.
+        limit: usize,
+        /// The property that sets the limit.
+        property: &'static str,
+    },
+    /// The log rejected a batch and is unchanged.
+    #[error(transparent)]
+    Rejected(Arc<AppendError>),
+    /// The coordinator rejected a request, for example from a [fenced](Self::is_fenced) producer.
+    #[error(transparent)]
+    Coordinator(#[from] CoordinatorError),
+    /// A partition of `__transaction_state` cannot be served, for the given reason.
+    #[error("the coordinator is not available: {0}")]
+    Unavailable(String),
+    /// The partition is a follower, or its role changed during the call.
+    #[error("this store does not lead {0}; find the leader and retry")]
+    NotLeader(TopicPartition),
+    /// The call is allowed only on a follower.
+    #[error("this store leads {0}; call become_follower first")]
+    NotFollower(TopicPartition),
+    /// Another store or a broker has the log directory open.
+    #[error("{} is already open in a store or broker; close that first, or clone its Store", .0.display())]
+    Locked(PathBuf),
+    /// The disk or quota is full. Acknowledged commits are intact.
+    #[error("the disk is full; free some space and reopen the store ({0})")]
+    DiskFull(Arc<Error>),
+    /// Reading or writing failed. After a failed write or sync, reopen the store.
+    #[error(transparent)]
+    Storage(Arc<Error>),
+    /// A background task failed.
+    #[error("{task} failed in the background: {reason}")]
+    Background {
+        /// The task, such as `compaction`.
+        task: &'static str,
+        /// The cause.
+        reason: String,
+    },
+    /// The store was closed.
+    #[error("the store is closed")]
+    Closed,
+}
+
+impl StoreError {
+    /// Whether a newer producer has taken over the transactional id.
+    pub fn is_fenced(&self) -> bool {
+        matches!(self, Self::Coordinator(CoordinatorError::ProducerFenced))
+    }
+
+    /// Returns Kafka's protocol error code.
+    pub fn error_code(&self) -> i16 {
+        match self {
+            Self::Storage(error) if matches!(**error, Error::OffsetOutOfRange { .. }) => 1,
+            Self::UnknownPartition(_) => 3,
+            Self::NotLeader(_) | Self::NotFollower(_) | Self::Closed => 6,
+            Self::TooLarge { .. } => 10,
+            Self::Unavailable(_) => 15,
+            Self::InvalidName { .. } => 17,
+            Self::TopicExists(_) => 36,
+            Self::InvalidConfig(_) => 40,
+            Self::Locked(_) | Self::DiskFull(_) | Self::Storage(_) | Self::Background { .. } => 56,
+            Self::Rejected(error) => error.error_name().map_or(-1, error_code),
+            Self::Coordinator(error) => error.error_code(),
+        }
+    }
+
+    /// Returns the error code that a client expects for a request's API key and version.
+    pub fn error_code_for(&self, api_key: i16, version: i16) -> i16 {
+        match (self, api_key, self.error_code()) {
+            (Self::Coordinator(error), ..) => error.error_code_for(api_key, version),
+            // Coordinator requests report a stopped broker as NOT_COORDINATOR.
+            (_, 22 | 24..=26 | 65, 6 | 56) => 16,
+            (.., code) => code,
+        }
+    }
+
+    pub(super) fn invalid_name(name: &str, reason: &'static str) -> Self {
+        Self::InvalidName { name: name.chars().take(256).collect(), reason }
+    }
+}
+
+impl From<Error> for StoreError {
+    fn from(error: Error) -> Self {
+        match error {
+            Error::HeldByBroker { path } => Self::Locked(path),
+            Error::Config { reason } => Self::InvalidConfig(reason),
+            error if is_disk_full(&error) => Self::DiskFull(Arc::new(error)),
+            error => Self::Storage(Arc::new(error)),
+        }
+    }
+}
+
+impl From<AppendError> for StoreError {
+    fn from(error: AppendError) -> Self {
+        match error {
+            AppendError::Log(error) => error.into(),
+            error => Self::Rejected(Arc::new(error)),
+        }
+    }
+}
+
+fn is_disk_full(error: &Error) -> bool {
+    [libc::ENOSPC, libc::EDQUOT].map(io::Error::from_raw_os_error).iter().any(|full| match error {
+        Error::Io { source, .. } => source.kind() == full.kind(),
+        // A poisoned log keeps only the text of its failure.
+        Error::Poisoned { reason, .. } => reason.contains(&full.to_string()),
+        _ => false,
+    })
+}

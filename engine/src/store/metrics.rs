@@ -1,0 +1,193 @@
+//! A store's metrics.
+
+use std::fmt;
+use std::time::Duration;
+
+use super::recovery::unfinished;
+use super::requests::Requests;
+use crate::compaction::{CleanerMetrics, LogCleaner};
+use crate::coordinator::{CoordinatorError, Durations, Shard};
+use crate::transaction_log::TransactionState::{Ongoing, PrepareAbort, PrepareCommit};
+
+/// Upper bounds of the histogram buckets, in seconds.
+const BUCKETS: [f64; 13] = [0.0001, 0.0003, 0.001, 0.003, 0.01, 0.03, 0.1, 0.3, 1.0, 3.0, 10.0, 30.0, 100.0];
+
+/// A snapshot of a store's metrics. It displays in Prometheus's text format. No label holds a transactional id.
+///
+/// With the `metrics` feature, a store also publishes these through the `metrics` crate when it opens and every ten
+/// seconds, with a `log_dir` label.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct Metrics {
+    /// `txnlog_partition_load_seconds`: from an election until the partition is served.
+    pub partition_load: Durations,
+    /// `txnlog_load_queue_wait_seconds`: from an election until its load starts.
+    pub load_queue_wait: Durations,
+    /// `txnlog_partition_state{state="loading"}`: led partitions of `__transaction_state` that are loading.
+    pub partitions_loading: u64,
+    /// `txnlog_partition_state{state="ready"}`: those that are served.
+    pub partitions_ready: u64,
+    /// `txnlog_partition_state{state="refused"}`: those whose load or log failed.
+    pub partitions_refused: u64,
+    /// `txnlog_map_bytes`: the memory of the served partitions' indexes.
+    pub map_bytes: u64,
+    /// `txnlog_open_transactions{state="Ongoing"}`
+    pub ongoing: u64,
+    /// `txnlog_open_transactions{state="PrepareCommit"}`
+    pub prepare_commit: u64,
+    /// `txnlog_open_transactions{state="PrepareAbort"}`
+    pub prepare_abort: u64,
+    /// `txnlog_late_transactions`: partitions with a transaction that has been idle for five minutes longer than
+    /// `transaction.max.timeout.ms` (Kafka's PartitionsWithLateTransactionsCount).
+    pub late_transactions: u64,
+    /// `txnlog_oldest_open_transaction_seconds`: the age of the oldest unfinished transaction.
+    pub oldest_open_transaction: Duration,
+    /// `txnlog_last_stable_offset_lag`: the largest distance from a last stable offset to its high watermark.
+    pub last_stable_offset_lag: u64,
+    /// The `txnlog_cleaner_` metrics.
+    pub cleaner: CleanerMetrics,
+    /// `txnlog_marker_append_seconds`: from writing a group of markers until it is acknowledged.
+    pub marker_append: Durations,
+    /// `txnlog_state_append_seconds`: from a request until its state record is acknowledged.
+    pub state_append: Durations,
+}
+
+/// A metric's name without the prefix, its type and its samples.
+struct Family(&'static str, &'static str, Vec<Sample>);
+
+/// A name suffix, a label and a value.
+struct Sample(&'static str, Option<(&'static str, String)>, f64);
+
+impl Metrics {
+    pub(super) fn collect(requests: &Requests, cleaner: &LogCleaner) -> Self {
+        let (context, states) = (&requests.catalog.context, requests.coordinator.states());
+        let (windows, now_ms) = (states.windows(), context.now_ms());
+        let mut metrics = Self {
+            partition_load: windows.elected,
+            load_queue_wait: windows.queued,
+            cleaner: cleaner.metrics(),
+            marker_append: context.marker_appends.lock().clone(),
+            state_append: context.state_appends.lock().clone(),
+            ..Self::default()
+        };
+        for shard in states.partitions().into_values() {
+            match shard.and_then(|shard| metrics.add_shard(&shard, now_ms)) {
+                Ok(()) => metrics.partitions_ready += 1,
+                Err(CoordinatorError::CoordinatorLoadInProgress) => metrics.partitions_loading += 1,
+                Err(CoordinatorError::NotCoordinator) => {}
+                Err(_) => metrics.partitions_refused += 1,
+            }
+        }
+        let timeout_ms = context.settings.leadership.config.transaction_timeout_ms_max.into();
+        for partition in requests.catalog.partitions() {
+            let (offsets, open) = (partition.offsets(), partition.log().ongoing_transactions());
+            let lag = offsets.high_watermark.0.abs_diff(offsets.last_stable_offset.0);
+            metrics.last_stable_offset_lag = metrics.last_stable_offset_lag.max(lag);
+            metrics.late_transactions += u64::from(open.iter().any(|open| open.is_late(now_ms, timeout_ms)));
+        }
+        metrics
+    }
+
+    fn add_shard(&mut self, shard: &Shard, now_ms: i64) -> Result<(), CoordinatorError> {
+        self.map_bytes += shard.map_bytes() as u64;
+        for row in shard.list_matching(&unfinished(), now_ms)? {
+            let Some(transaction) = shard.describe(&row.transactional_id)? else { continue };
+            match transaction.state() {
+                Ongoing => self.ongoing += 1,
+                PrepareCommit => self.prepare_commit += 1,
+                PrepareAbort => self.prepare_abort += 1,
+                _ => continue,
+            }
+            let age_ms = now_ms.saturating_sub(transaction.start_timestamp_ms()).max(0).unsigned_abs();
+            self.oldest_open_transaction = self.oldest_open_transaction.max(Duration::from_millis(age_ms));
+        }
+        Ok(())
+    }
+
+    fn families(&self) -> Vec<Family> {
+        let gauge = |name, value| Family(name, "gauge", vec![Sample("", None, value)]);
+        let by_state = |name, counts: [(&str, u64); 3]| {
+            Family(
+                name,
+                "gauge",
+                counts
+                    .map(|(state, count)| Sample("", Some(("state", state.to_owned())), count as f64))
+                    .into(),
+            )
+        };
+        vec![
+            histogram("partition_load_seconds", &self.partition_load),
+            histogram("load_queue_wait_seconds", &self.load_queue_wait),
+            by_state(
+                "partition_state",
+                [
+                    ("loading", self.partitions_loading),
+                    ("ready", self.partitions_ready),
+                    ("refused", self.partitions_refused),
+                ],
+            ),
+            gauge("map_bytes", self.map_bytes as f64),
+            by_state(
+                "open_transactions",
+                [
+                    ("Ongoing", self.ongoing),
+                    ("PrepareCommit", self.prepare_commit),
+                    ("PrepareAbort", self.prepare_abort),
+                ],
+            ),
+            gauge("late_transactions", self.late_transactions as f64),
+            gauge("oldest_open_transaction_seconds", self.oldest_open_transaction.as_secs_f64()),
+            gauge("last_stable_offset_lag", self.last_stable_offset_lag as f64),
+            gauge("cleaner_max_dirty_ratio", self.cleaner.max_dirty_ratio),
+            gauge("cleaner_uncleanable_partitions", self.cleaner.uncleanable.len() as f64),
+            gauge("cleaner_max_compaction_delay_seconds", self.cleaner.max_compaction_delay_seconds),
+            gauge("cleaner_recopy_ratio", self.cleaner.recopy_ratio),
+            histogram("marker_append_seconds", &self.marker_append),
+            histogram("state_append_seconds", &self.state_append),
+        ]
+    }
+}
+
+fn histogram(name: &'static str, durations: &Durations) -> Family {
+    let bucket = |bound, count| Sample("_bucket", Some(("le", bound)), count);
+    let below =
+        |bound: f64| bucket(bound.to_string(), durations.count_up_to(Duration::from_secs_f64(bound)) as f64);
+    let count = durations.count() as f64;
+    let sum = durations.mean().unwrap_or_default().as_secs_f64() * count;
+    let totals = [bucket("+Inf".to_owned(), count), Sample("_sum", None, sum), Sample("_count", None, count)];
+    Family(name, "histogram", BUCKETS.into_iter().map(below).chain(totals).collect())
+}
+
+impl fmt::Display for Metrics {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for Family(name, kind, samples) in self.families() {
+            writeln!(f, "# TYPE txnlog_{name} {kind}")?;
+            for Sample(suffix, label, value) in samples {
+                let label = label.map(|(key, value)| format!("{{{key}=\"{value}\"}}")).unwrap_or_default();
+                writeln!(f, "txnlog_{name}{suffix}{label} {value}")?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Publishes to the global recorder until the store stops. Histograms are already aggregated, so their buckets are
+/// published as counters.
+#[cfg(feature = "metrics")]
+pub(super) fn publish(requests: &Requests, cleaner: &LogCleaner, directory: &std::path::Path) {
+    let mut pause = Duration::ZERO;
+    while super::task::block_for(requests.catalog.context.stopped.wait(), pause).is_none() {
+        pause = Duration::from_secs(10);
+        for Family(name, kind, samples) in Metrics::collect(requests, cleaner).families() {
+            for Sample(suffix, label, value) in samples {
+                let name = format!("txnlog_{name}{suffix}");
+                let labels: Vec<_> =
+                    label.into_iter().chain([("log_dir", directory.display().to_string())]).collect();
+                match kind == "gauge" || suffix == "_sum" {
+                    true => ::metrics::gauge!(name, &labels).set(value),
+                    false => ::metrics::counter!(name, &labels).absolute(value as u64),
+                }
+            }
+        }
+    }
+}

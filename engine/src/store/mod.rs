@@ -1,0 +1,52 @@
+//! The whole engine behind one type, [`Store`], with safe defaults.
+//!
+//! | level | types | use |
+//! |---|---|---|
+//! | application | [`Topic`], [`Producer`], [`Transaction`] | commit and read records |
+//! | broker | [`Broker`], [`Partition`] | serve Kafka's requests and replicate logs |
+//!
+//! Futures work under any runtime, and [`block_on`] runs one without a runtime.
+//!
+//! # Crash safety
+//!
+//! A transaction spans several logs that are synced independently. Each step therefore starts only when the high
+//! watermark has passed the previous one, and concurrent transactions share the syncs.
+//!
+//! | step | log | after a crash |
+//! |---|---|---|
+//! | Ongoing, with all partitions | `__transaction_state` | aborted |
+//! | records | each partition, in parallel | aborted |
+//! | PrepareCommit | `__transaction_state` | committed; the markers are written |
+//! | markers, then the commit returns | each partition, in parallel | committed; the markers are rewritten |
+//! | CompleteCommit | `__transaction_state` | committed |
+
+mod broker;
+mod catalog;
+mod commit;
+mod config;
+mod config_file;
+mod context;
+mod engine;
+mod error;
+mod handle;
+mod maintenance;
+mod metrics;
+mod options;
+mod partition;
+mod producer;
+mod recovery;
+mod requests;
+mod services;
+mod task;
+mod topic;
+
+pub use self::metrics::Metrics;
+pub use broker::Broker;
+pub use config::TopicConfig;
+pub use error::StoreError;
+pub use handle::Store;
+pub use options::StoreOptions;
+pub use partition::{Ack, Partition};
+pub use producer::{Producer, Transaction};
+pub use task::block_on;
+pub use topic::{Record, Records, Topic};

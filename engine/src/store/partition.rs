@@ -1,0 +1,376 @@
+//! One replica: its role, high watermark and waiters (Kafka's Partition).
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, AtomicUsize, Ordering};
+
+use event_listener::Event;
+use parking_lot::Mutex;
+
+use super::context::Context;
+use super::error::{Result, StoreError};
+use super::task::{BoxFuture, until};
+use crate::batch::BatchFrame;
+use crate::coordinator::{CoordinatorError, Election, Leadership};
+use crate::log::validate::AppendRejection;
+use crate::log::{AppendError, AppendInfo, Fetch, FetchLimits, LeaderRequest, Log, LogOffsets};
+use crate::producer_state::{Isolation, VerificationGuard};
+use crate::sync::Ticket;
+use crate::transaction_log::TRANSACTION_STATE_TOPIC;
+use crate::types::{Offset, TopicPartition};
+
+/// A partition as a broker sees it. Unlike the other handles, it does not keep its store open.
+///
+/// Changing the role or the high watermark needs a [replicated](super::StoreOptions::replicated) store, and fails
+/// with [`StoreError::InvalidConfig`] otherwise. Every change fails once the store has stopped.
+#[derive(Clone)]
+pub struct Partition(pub(super) Arc<Replica>);
+
+pub(super) struct Replica {
+    pub(super) context: Arc<Context>,
+    log: Arc<Log>,
+    role: Mutex<Role>,
+    /// The offset that the high watermark advances to, as far as the log is durable.
+    replicated: Mutex<Offset>,
+    /// Notified when the high watermark or role changes, and when the store stops.
+    pub(super) changed: Event,
+    /// The log end offset at the last `on_append` call.
+    announced: AtomicI64,
+    /// The first offsets of the [`Producer`](super::Producer) commits in flight.
+    pub(super) committing: Mutex<BTreeSet<Offset>>,
+    /// A copy of the batch size limit, to read without the log's lock.
+    pub(super) batch_bytes_max: AtomicUsize,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Role {
+    pub(super) leader_epoch: Option<i32>,
+    /// Distinguishes two leaderships with the same epoch, between which offsets may have been reused.
+    changes: u64,
+}
+
+/// An append that is written but not yet acknowledged. Await it to wait until the high watermark has passed it.
+/// That fails with [`StoreError::NotLeader`] if the partition's role has changed.
+#[derive(Debug)]
+#[must_use = "the batch can be lost until this has been awaited"]
+pub struct Ack {
+    /// The assigned offsets and timestamp.
+    pub info: AppendInfo,
+    partition: Partition,
+    role: Role,
+}
+
+impl IntoFuture for Ack {
+    type Output = Result<AppendInfo>;
+    type IntoFuture = BoxFuture<Self::Output>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        let Self { info, partition, role } = self;
+        Box::pin(async move { partition.acknowledged(role, info.last_offset).await.map(|()| info) })
+    }
+}
+
+impl fmt::Debug for Partition {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Partition({})", self.topic_partition())
+    }
+}
+
+impl Partition {
+    /// The topic and partition number.
+    pub fn topic_partition(&self) -> &TopicPartition {
+        self.log().topic_partition()
+    }
+
+    /// The leader epoch, or `None` on a follower.
+    pub fn leader_epoch(&self) -> Option<i32> {
+        self.role().leader_epoch
+    }
+
+    /// A consistent set of the log's offsets.
+    pub fn offsets(&self) -> LogOffsets {
+        self.log().offsets()
+    }
+
+    /// The log, for timestamp lookups, producer state and replica reads. Do not write to it directly.
+    pub fn log(&self) -> &Arc<Log> {
+        &self.0.log
+    }
+
+    /// Fetches raw batches without copying, in either role.
+    ///
+    /// # Errors
+    /// Those of [`Log::fetch`].
+    pub fn fetch(&self, offset: Offset, limits: &FetchLimits, isolation: Isolation) -> Result<Fetch> {
+        Ok(self.log().fetch(offset, limits, isolation)?)
+    }
+
+    /// Waits until `offset` can be fetched, for long polling. Drop the future to cancel the wait.
+    ///
+    /// # Errors
+    /// [`StoreError::NotLeader`] if the role changes.
+    pub async fn wait_for(&self, offset: Offset, isolation: Isolation) -> Result<()> {
+        self.wait_until(self.role(), |offsets| match isolation {
+            Isolation::ReadCommitted => offsets.last_stable_offset > offset,
+            Isolation::ReadUncommitted => offsets.high_watermark > offset,
+        })
+        .await
+    }
+
+    /// Appends a client's batch whose transaction the caller has [verified](Log::start_verification) with another
+    /// broker's coordinator. With a local coordinator, use [`Broker::append`](super::Broker::append).
+    ///
+    /// # Errors
+    /// [`StoreError::NotLeader`]; [`StoreError::Rejected`], also if the batch starts a transaction without a guard.
+    pub fn append(&self, batch: &mut [u8], guard: Option<VerificationGuard>) -> Result<Ack> {
+        let context = &self.0.context;
+        let _roles = context.roles.read();
+        let (role, epoch) = (self.role(), self.check_writable()?);
+        let request =
+            LeaderRequest { verification_guard: guard, ..LeaderRequest::new(epoch, context.now_ms()) };
+        let Some(appended) = self.watch(self.log().append_as_leader(batch, &request))? else {
+            return Err(match BatchFrame::parse(batch) {
+                Err(fault) => AppendError::from(AppendRejection::Frame { position: 0, fault }).into(),
+                Ok(_) => CoordinatorError::InvalidRequest.into(),
+            });
+        };
+        self.announce();
+        self.advance_after(appended.ticket);
+        Ok(Ack { info: appended.info, partition: self.clone(), role })
+    }
+
+    /// Starts leading, without I/O. On `__transaction_state` this elects the coordinator.
+    ///
+    /// # Errors
+    /// [`StoreError::InvalidConfig`] if the epoch is negative or older than the partition's.
+    pub fn become_leader(&self, epoch: i32) -> Result<()> {
+        self.check_replicated()?;
+        self.lead(epoch)
+    }
+
+    /// Stops leading. Pending acknowledgements fail, and no leader append happens after this returns.
+    pub fn become_follower(&self) -> Result<()> {
+        self.check_replicated()?;
+        self.resign();
+        Ok(())
+    }
+
+    /// Raises the high watermark in either role, at most to the log end offset, and wakes everything that waits for
+    /// it. In the synced durability modes it takes effect as the records become durable.
+    pub fn set_high_watermark(&self, offset: Offset) -> Result<()> {
+        self.check_replicated()?;
+        let mut replicated = self.0.replicated.lock();
+        *replicated = offset.min(self.log().log_end_offset()).max(*replicated);
+        drop(replicated);
+        self.advance();
+        Ok(())
+    }
+
+    /// Appends the leader's batches unchanged. An incomplete last batch is ignored.
+    ///
+    /// # Errors
+    /// [`StoreError::NotFollower`], or those of [`Log::append_as_follower`].
+    pub fn append_as_follower(&self, batches: &[u8]) -> Result<()> {
+        if let Some(appended) =
+            self.follow(|log, now_ms| log.append_as_follower(batches, i32::MAX, now_ms))?
+        {
+            self.advance_after(appended.ticket);
+        }
+        Ok(())
+    }
+
+    /// Removes every batch with a record at or after `offset`.
+    ///
+    /// # Errors
+    /// [`StoreError::NotFollower`], or those of [`Log::truncate_to`].
+    pub fn truncate_to(&self, offset: Offset) -> Result<()> {
+        self.follow(|log, now_ms| {
+            self.limit_replicated(offset);
+            log.truncate_to(offset, now_ms).map(drop)
+        })
+    }
+
+    /// Removes all records and restarts the log at `start`.
+    ///
+    /// # Errors
+    /// [`StoreError::NotFollower`], or those of [`Log::truncate_fully_and_start_at`].
+    pub fn reset(&self, start: Offset) -> Result<()> {
+        self.follow(|log, now_ms| {
+            self.limit_replicated(start);
+            log.truncate_fully_and_start_at(start, None, now_ms)
+        })
+    }
+
+    /// Creates a follower.
+    pub(super) fn new(context: Arc<Context>, log: Arc<Log>) -> Self {
+        let replicated = Offset(if context.options.is_replicated { 0 } else { i64::MAX });
+        let partition = Self(Arc::new(Replica {
+            context,
+            log,
+            role: Mutex::default(),
+            replicated: Mutex::new(replicated),
+            changed: Event::new(),
+            announced: AtomicI64::new(0),
+            committing: Mutex::default(),
+            batch_bytes_max: AtomicUsize::new(0),
+        }));
+        partition.config_changed();
+        partition.advance();
+        partition
+    }
+
+    pub(super) fn config_changed(&self) {
+        let config = self.log().config();
+        let limit = config.max_message_bytes.min(config.segment_bytes);
+        self.0.batch_bytes_max.store(limit as usize, Ordering::Relaxed);
+    }
+
+    pub(super) fn is_state(&self) -> bool {
+        self.topic_partition().topic == TRANSACTION_STATE_TOPIC
+    }
+
+    pub(super) fn role(&self) -> Role {
+        *self.0.role.lock()
+    }
+
+    pub(super) fn latest_epoch(&self) -> i32 {
+        self.log().leader_epochs().latest_epoch().max(self.leader_epoch()).unwrap_or(0)
+    }
+
+    pub(super) fn lead(&self, epoch: i32) -> Result<()> {
+        let context = &self.0.context;
+        let _roles = context.roles.write();
+        let (name, latest) = (self.topic_partition(), self.latest_epoch());
+        if epoch < latest {
+            return Err(StoreError::InvalidConfig(format!(
+                "leader epoch {epoch} of {name} is stale; use {latest} or more"
+            )));
+        }
+        self.set_role(Some(epoch));
+        if self.is_state() {
+            let leadership = Leadership { epoch, ..context.settings.leadership };
+            let election =
+                Election::new(Arc::clone(self.log()), epoch, context.settings.coordinator.partition_count)?;
+            context.coordinator()?.become_leader(Election { leadership, ..election })?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn resign(&self) {
+        let _roles = self.0.context.roles.write();
+        if self.is_state()
+            && let Ok(coordinator) = self.0.context.coordinator()
+        {
+            coordinator.resign(self.topic_partition().partition, None);
+        }
+        self.set_role(None);
+    }
+
+    fn set_role(&self, leader_epoch: Option<i32>) {
+        let mut role = self.0.role.lock();
+        if role.leader_epoch != leader_epoch {
+            *role = Role { leader_epoch, changes: role.changes + 1 };
+            self.0.announced.store(-1, Ordering::Relaxed);
+        }
+        drop(role);
+        self.notify();
+    }
+
+    /// Returns the leader epoch if clients may append.
+    pub(super) fn check_writable(&self) -> Result<i32> {
+        self.0.context.check()?;
+        if self.is_state() {
+            return Err(StoreError::invalid_name(
+                TRANSACTION_STATE_TOPIC,
+                "only the coordinator writes to this topic",
+            ));
+        }
+        self.leader_epoch().ok_or_else(|| StoreError::NotLeader(self.topic_partition().clone()))
+    }
+
+    fn check_replicated(&self) -> Result<()> {
+        if !self.0.context.options.is_replicated {
+            let reason =
+                "the store controls leadership and high watermarks; open it with StoreOptions::replicated";
+            return Err(StoreError::InvalidConfig(reason.to_owned()));
+        }
+        self.0.context.check()
+    }
+
+    fn follow<T, E: Into<StoreError>>(&self, change: impl FnOnce(&Log, i64) -> Result<T, E>) -> Result<T> {
+        let _roles = self.0.context.roles.read();
+        self.check_replicated()?;
+        if self.leader_epoch().is_some() {
+            return Err(StoreError::NotFollower(self.topic_partition().clone()));
+        }
+        self.watch(change(self.log(), self.0.context.now_ms()))
+    }
+
+    fn limit_replicated(&self, offset: Offset) {
+        let mut replicated = self.0.replicated.lock();
+        *replicated = offset.min(*replicated);
+    }
+
+    pub(super) fn watch<T>(&self, result: Result<T, impl Into<StoreError>>) -> Result<T> {
+        self.0.context.watch(self.log());
+        result.map_err(Into::into)
+    }
+
+    /// Calls `on_append` if the log has grown.
+    pub(super) fn announce(&self) {
+        if let Some(on_append) = &self.0.context.options.on_append {
+            let end = self.log().log_end_offset().0;
+            if self.0.announced.swap(end, Ordering::AcqRel) != end {
+                on_append(self.topic_partition());
+            }
+        }
+    }
+
+    pub(super) fn advance_after(&self, ticket: Ticket) {
+        let partition = self.clone();
+        ticket.on_done(move |_| partition.advance());
+    }
+
+    /// Raises the high watermark over the records that are both durable and replicated.
+    pub(super) fn advance(&self) {
+        let Replica { context, log, .. } = &*self.0;
+        context.watch(log);
+        let end =
+            if context.options.durability.is_synced() { log.durable_offset() } else { log.log_end_offset() };
+        if end <= log.high_watermark() {
+            return;
+        }
+        let replicated = self.0.replicated.lock();
+        let target = end.min(*replicated);
+        if target > log.high_watermark() && matches!(log.increment_high_watermark(target), Ok(Some(_))) {
+            drop(replicated);
+            self.notify();
+            if self.is_state()
+                && let Ok(coordinator) = context.coordinator()
+            {
+                coordinator.wake();
+            }
+        }
+    }
+
+    pub(super) fn notify(&self) {
+        self.0.changed.notify(usize::MAX);
+    }
+
+    pub(super) async fn acknowledged(&self, role: Role, offset: Offset) -> Result<()> {
+        self.wait_until(role, |offsets| offsets.high_watermark > offset).await
+    }
+
+    pub(super) async fn wait_until(&self, role: Role, is_done: impl Fn(LogOffsets) -> bool) -> Result<()> {
+        until(&self.0.changed, || {
+            // Read first: the offsets count only if the role is still the same afterwards.
+            let is_done = is_done(self.offsets());
+            if self.role() != role {
+                return Some(Err(StoreError::NotLeader(self.topic_partition().clone())));
+            }
+            if is_done { Some(Ok(())) } else { self.0.context.stopped.get().map(Err) }
+        })
+        .await
+    }
+}

@@ -1,0 +1,120 @@
+//! Awaitable coordinator requests.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use super::catalog::Catalog;
+use super::error::{Result, StoreError};
+use crate::coordinator::CoordinatorError::{
+    ConcurrentTransactions, CoordinatorLoadInProgress, CoordinatorNotAvailable, NotCoordinator,
+};
+use crate::coordinator::{
+    CoordinatorError, InitProducerIdRequest, PartitionSet, PendingAnswer, ProducerIdAndEpoch, Reply, Shard,
+    TransactionCoordinator, TransactionVersion,
+};
+use crate::transaction_log::{TRANSACTION_STATE_TOPIC, partition_for};
+
+#[derive(Clone)]
+pub(super) struct Requests {
+    pub(super) catalog: Arc<Catalog>,
+    pub(super) coordinator: Arc<TransactionCoordinator>,
+    pub(super) principal: Arc<str>,
+    /// How long a request is retried while its id is busy or loading.
+    pub(super) patience: Duration,
+}
+
+impl Requests {
+    pub(super) async fn init(
+        &self,
+        id: &[u8],
+        request: &InitProducerIdRequest,
+    ) -> Result<ProducerIdAndEpoch> {
+        self.change(id, |shard, now_ms, reply| shard.init_producer_id(id, request, now_ms, reply)).await
+    }
+
+    pub(super) async fn add(
+        &self,
+        id: &[u8],
+        producer: ProducerIdAndEpoch,
+        partitions: &PartitionSet,
+        version: TransactionVersion,
+    ) -> Result<()> {
+        let add = |shard: &Shard, now_ms, reply| {
+            shard.add_partitions(id, producer, partitions, version, now_ms, reply)
+        };
+        self.change(id, add).await.map(drop)
+    }
+
+    pub(super) async fn end(
+        &self,
+        id: &[u8],
+        producer: ProducerIdAndEpoch,
+        committed: bool,
+        version: TransactionVersion,
+    ) -> Result<ProducerIdAndEpoch> {
+        self.change(id, |shard, now_ms, reply| {
+            shard.end_transaction(id, producer, committed, version, now_ms, reply)
+        })
+        .await
+    }
+
+    async fn change(&self, id: &[u8], send: impl Fn(&Shard, i64, Reply)) -> Result<ProducerIdAndEpoch> {
+        let context = &self.catalog.context;
+        self.retry(id, |shard| {
+            let ((reply, pending), started) = (PendingAnswer::new(), Instant::now());
+            send(shard, context.now_ms(), reply);
+            async move {
+                match pending.answer() {
+                    Some(answer) => answer,
+                    None => pending.await.inspect(|_| context.state_appends.lock().record(started.elapsed())),
+                }
+            }
+        })
+        .await
+    }
+
+    /// Repeats a request each time the id's partition makes progress, which is faster than any backoff.
+    pub(super) async fn retry<T, F>(&self, id: &[u8], attempt: impl Fn(&Shard) -> F) -> Result<T>
+    where
+        F: Future<Output = Result<T, CoordinatorError>>,
+    {
+        let (context, started) = (&self.catalog.context, Instant::now());
+        let number = partition_for(id, context.settings.coordinator.partition_count);
+        let mut progress = None;
+        loop {
+            context.check()?;
+            let result = match self.coordinator.hold(&self.principal, Some(id)).await {
+                Ok(shard) => {
+                    if progress.is_some() {
+                        // The notification can arrive before the coordinator's thread has seen the high watermark.
+                        shard.acknowledge(context.now_ms());
+                    }
+                    attempt(&shard).await
+                }
+                Err(error) => Err(error),
+            };
+            match result {
+                Err(ConcurrentTransactions | CoordinatorLoadInProgress)
+                    if started.elapsed() < self.patience => {}
+                result => return result.map_err(|error| self.explain(number, error)),
+            }
+            if let Some(progress) = progress.take() {
+                progress.await;
+            }
+            progress = Some(self.catalog.partition(TRANSACTION_STATE_TOPIC, number)?.0.changed.listen());
+        }
+    }
+
+    /// Replaces a generic error with its cause.
+    pub(super) fn explain(&self, number: i32, error: CoordinatorError) -> StoreError {
+        if !matches!(error, NotCoordinator | CoordinatorNotAvailable) {
+            return error.into();
+        }
+        let context = &self.catalog.context;
+        if let Ok(partition) = self.catalog.partition(TRANSACTION_STATE_TOPIC, number) {
+            context.watch(partition.log());
+        }
+        let refusal = || self.coordinator.states().refused().remove(&number).map(StoreError::Unavailable);
+        context.stopped.get().or_else(refusal).unwrap_or(error.into())
+    }
+}

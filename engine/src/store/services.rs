@@ -1,0 +1,189 @@
+//! Connects the coordinator to a store's partitions.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Instant;
+
+use super::catalog::Catalog;
+use super::context::Context;
+use super::error::{Result, StoreError};
+use super::partition::{Partition, Role};
+use crate::coordinator::{
+    CoordinatorObserver, MarkerResponse, MarkerSender, PartitionLeader, ProducerIdFile, ProducerIds,
+    Replication, Services,
+};
+use crate::error::{Error, error_code};
+use crate::log::{Log, MarkerRequest};
+use crate::log_dir::EndedTransaction;
+use crate::producer_state::ProducerRejection;
+use crate::transaction_log::TRANSACTION_STATE_TOPIC;
+use crate::types::{Offset, ProducerId, TopicPartition};
+
+/// The coordinator keeps one marker request in flight per broker id. Rotating through several ids lets new markers
+/// join the next sync instead of waiting for the previous request.
+const MARKER_CHANNELS: u32 = 8;
+
+pub(super) fn services(catalog: &Arc<Catalog>, directory: &Path) -> Result<Services> {
+    let (context, options) = (&catalog.context, catalog.context.options.clone());
+    let local = Arc::new(Local { catalog: Arc::clone(catalog), requests: AtomicU32::new(0) });
+    let producer_ids = match options.producer_ids {
+        Some(producer_ids) => producer_ids,
+        None => {
+            // Far above the ids of a Kafka controller, which counts from 0, and above those of a lost file.
+            let first = ProducerId(context.now_ms().clamp(1 << 30, 1 << 50) << 10);
+            let file = ProducerIdFile::open(options.storage, &directory.join("redrive-producer-ids"), first)?;
+            Arc::new(LocalProducerIds(file, Arc::clone(context)))
+        }
+    };
+    Ok(Services {
+        markers: options.markers.unwrap_or_else(|| local.clone()),
+        producer_ids,
+        replication: local.clone(),
+        authorizer: options.authorizer,
+        clock: options.clock,
+        observer: local,
+    })
+}
+
+struct LocalProducerIds(ProducerIdFile, Arc<Context>);
+
+impl ProducerIds for LocalProducerIds {
+    fn next(&self) -> Option<ProducerId> {
+        self.0.try_next().unwrap_or_else(|error| {
+            if !error.is_transient() {
+                self.1.stopped.set(error.into());
+            }
+            None
+        })
+    }
+}
+
+struct Local {
+    catalog: Arc<Catalog>,
+    requests: AtomicU32,
+}
+
+impl Replication for Local {
+    fn replicated(&self, log: &Log) -> Offset {
+        if (log.high_watermark() < log.log_end_offset() || log.is_poisoned())
+            && let Ok(partition) =
+                self.catalog.partition(TRANSACTION_STATE_TOPIC, log.topic_partition().partition)
+        {
+            partition.announce();
+            partition.advance();
+        }
+        // Only the partition moves its high watermark, because a follower may be truncating the log by now.
+        Offset(0)
+    }
+}
+
+impl CoordinatorObserver for Local {
+    fn served(&self, partition: i32, epoch: i32) {
+        self.catalog.context.options.observer.served(partition, epoch);
+    }
+
+    fn refused(&self, partition: i32, error: &Error) {
+        self.catalog.context.options.observer.refused(partition, error);
+    }
+
+    fn not_tended(&self, partition: i32, reason: &str) {
+        let context = &self.catalog.context;
+        if context.check().is_ok() {
+            context.report("id expiration", Err(reason));
+        }
+        context.options.observer.not_tended(partition, reason);
+    }
+}
+
+impl MarkerSender for Local {
+    fn leader(&self, name: &TopicPartition) -> PartitionLeader {
+        match self.catalog.partition(&name.topic, name.partition) {
+            Err(_) => PartitionLeader::Deleted,
+            Ok(partition) if partition.leader_epoch().is_none() => PartitionLeader::Unknown,
+            Ok(partition) if partition.is_state() => PartitionLeader::Broker(0),
+            Ok(_) => {
+                PartitionLeader::Broker((self.requests.load(Ordering::Relaxed) % MARKER_CHANNELS) as i32)
+            }
+        }
+    }
+
+    fn send(&self, _: i32, transactions: &[EndedTransaction], response: MarkerResponse) {
+        self.requests.fetch_add(1, Ordering::Relaxed);
+        let written = write_markers(&self.catalog, transactions);
+        self.catalog.context.executor.spawn(async move { response.answer(written.await) });
+    }
+}
+
+/// Appends markers now, with one write per partition. The future returns their error codes once they are acknowledged.
+pub(super) fn write_markers(
+    catalog: &Catalog,
+    transactions: &[EndedTransaction],
+) -> impl Future<Output = Vec<Vec<i16>>> + use<> {
+    let (context, started) = (Arc::clone(&catalog.context), Instant::now());
+    let mut by_partition: BTreeMap<_, (Vec<_>, Vec<_>)> = BTreeMap::new();
+    for (row, ended) in transactions.iter().enumerate() {
+        for (column, name) in ended.partitions.iter().enumerate() {
+            let (places, markers) = by_partition.entry(name).or_default();
+            places.push((row, column));
+            markers
+                .push(MarkerRequest { marker: ended.marker, transaction_version: ended.transaction_version });
+        }
+    }
+    let appends = by_partition
+        .into_iter()
+        .map(|(name, (places, markers))| (places, append_markers(catalog, name, &markers)));
+    let appends: Vec<_> = appends.collect();
+    let mut codes: Vec<_> = transactions.iter().map(|ended| vec![0; ended.partitions.len()]).collect();
+    async move {
+        for (places, appended) in appends {
+            for (index, (row, column)) in places.into_iter().enumerate() {
+                codes[row][column] = match &appended {
+                    Ok(appended) => appended.code(index).await,
+                    Err(error) => error.error_code(),
+                };
+            }
+        }
+        context.marker_appends.lock().record(started.elapsed());
+        codes
+    }
+}
+
+struct AppendedMarkers {
+    partition: Partition,
+    role: Role,
+    results: Vec<Result<Offset, ProducerRejection>>,
+}
+
+impl AppendedMarkers {
+    async fn code(&self, index: usize) -> i16 {
+        match &self.results[index] {
+            Ok(offset) => self
+                .partition
+                .acknowledged(self.role, *offset)
+                .await
+                .as_ref()
+                .err()
+                .map_or(0, StoreError::error_code),
+            Err(rejection) => error_code(rejection.error_name()),
+        }
+    }
+}
+
+fn append_markers(
+    catalog: &Catalog,
+    name: &TopicPartition,
+    markers: &[MarkerRequest],
+) -> Result<AppendedMarkers> {
+    let partition = catalog.partition(&name.topic, name.partition)?;
+    let _roles = catalog.context.roles.read();
+    let (role, epoch) = (partition.role(), partition.check_writable()?);
+    let appended =
+        partition.watch(partition.log().append_markers(markers, epoch, catalog.context.now_ms()))?;
+    if let Some(ticket) = appended.ticket {
+        partition.announce();
+        partition.advance_after(ticket);
+    }
+    Ok(AppendedMarkers { partition, role, results: appended.results })
+}

@@ -1,0 +1,128 @@
+//! Runs futures without an async runtime.
+
+use std::pin::{Pin, pin};
+use std::sync::{Arc, OnceLock};
+use std::task::{Context, Poll, Wake, Waker};
+use std::thread::{self, Thread};
+use std::time::{Duration, Instant};
+
+use crossbeam::channel::{self, Sender};
+use event_listener::Event;
+use parking_lot::{Mutex, RwLock};
+
+pub(super) type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
+
+/// Blocks the calling thread until a future of this crate is ready.
+pub fn block_on<F: IntoFuture>(future: F) -> F::Output {
+    block_for(future, Duration::MAX).expect("an unlimited wait does not time out")
+}
+
+/// Like [`block_on`], but returns `None` after `timeout`.
+pub(super) fn block_for<F: IntoFuture>(future: F, timeout: Duration) -> Option<F::Output> {
+    let deadline = Instant::now().checked_add(timeout);
+    let waker = Waker::from(Arc::new(Unpark(thread::current())));
+    let mut future = pin!(future.into_future());
+    loop {
+        if let Poll::Ready(output) = future.as_mut().poll(&mut Context::from_waker(&waker)) {
+            return Some(output);
+        }
+        match deadline {
+            Some(deadline) => thread::park_timeout(deadline.checked_duration_since(Instant::now())?),
+            None => thread::park(),
+        }
+    }
+}
+
+struct Unpark(Thread);
+
+impl Wake for Unpark {
+    fn wake(self: Arc<Self>) {
+        self.0.unpark();
+    }
+}
+
+/// Waits until `check` returns a value. It runs again after each notification of `event`.
+pub(super) async fn until<T>(event: &Event, mut check: impl FnMut() -> Option<T>) -> T {
+    let mut listener = None;
+    loop {
+        if let Some(value) = check() {
+            return value;
+        }
+        match listener.take() {
+            None => listener = Some(event.listen()),
+            Some(listener) => listener.await,
+        }
+    }
+}
+
+/// A value that is set once and can be awaited.
+#[derive(Debug)]
+pub(super) struct Promise<T> {
+    value: OnceLock<T>,
+    event: Event,
+}
+
+impl<T: Clone> Promise<T> {
+    pub(super) fn new() -> Self {
+        Self { value: OnceLock::new(), event: Event::new() }
+    }
+
+    /// Only the first call has an effect.
+    pub(super) fn set(&self, value: T) {
+        let _ = self.value.set(value);
+        self.event.notify(usize::MAX);
+    }
+
+    pub(super) fn get(&self) -> Option<T> {
+        self.value.get().cloned()
+    }
+
+    pub(super) async fn wait(&self) -> T {
+        until(&self.event, || self.get()).await
+    }
+}
+
+/// Runs futures to completion on one thread, so that they do not depend on a caller polling them.
+pub(super) struct Executor(RwLock<Option<Sender<Arc<Task>>>>);
+
+struct Task {
+    future: Mutex<Option<BoxFuture<()>>>,
+    queue: Sender<Arc<Task>>,
+}
+
+impl Wake for Task {
+    fn wake(self: Arc<Self>) {
+        let _ = self.queue.send(Arc::clone(&self));
+    }
+}
+
+impl Executor {
+    /// Also returns the thread's loop, which ends after [`close`](Self::close) when no task is left. After a panic,
+    /// the loop can be run again.
+    pub(super) fn new() -> (Self, impl Fn() + Send + 'static) {
+        let (queue, woken) = channel::unbounded::<Arc<Task>>();
+        let run = move || {
+            for task in &woken {
+                let waker = Waker::from(Arc::clone(&task));
+                let mut slot = task.future.lock();
+                if let Some(mut future) = slot.take()
+                    && future.as_mut().poll(&mut Context::from_waker(&waker)).is_pending()
+                {
+                    *slot = Some(future);
+                }
+            }
+        };
+        (Self(RwLock::new(Some(queue))), run)
+    }
+
+    /// Drops the future if the executor is closed.
+    pub(super) fn spawn(&self, future: impl Future<Output = ()> + Send + 'static) {
+        if let Some(queue) = self.0.read().clone() {
+            Arc::new(Task { future: Mutex::new(Some(Box::pin(future))), queue }).wake();
+        }
+    }
+
+    pub(super) fn close(&self) {
+        self.0.write().take();
+    }
+}

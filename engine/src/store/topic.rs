@@ -1,0 +1,203 @@
+//! Topics and their committed records.
+
+use std::fmt;
+use std::ops::{Bound, Range, RangeBounds};
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::catalog::TopicState;
+use super::config::TopicConfig;
+use super::engine::Engine;
+use super::error::{Result, StoreError};
+use super::partition::Partition;
+use super::task::block_for;
+use crate::io::Region;
+use crate::log::LogRecords;
+use crate::log_dir::checkpoint::Uuid;
+use crate::producer_state::Isolation::ReadCommitted;
+use crate::types::Offset;
+
+/// A topic, from [`Store::topic`](super::Store::topic).
+///
+/// ```no_run
+/// # fn follow(orders: &redrive::store::Topic) -> Result<(), redrive::StoreError> {
+/// let mut next = 0;
+/// while orders.wait(0, next, std::time::Duration::from_secs(60))? {
+///     for record in orders.read_committed(0, next..)? {
+///         next = record?.offset() + 1;
+///     }
+/// }
+/// # Ok(()) }
+/// ```
+#[derive(Clone, Debug)]
+pub struct Topic {
+    pub(super) engine: Arc<Engine>,
+    pub(super) state: Arc<TopicState>,
+}
+
+impl Topic {
+    /// The name.
+    pub fn name(&self) -> &str {
+        &self.state.name
+    }
+
+    /// The topic id, if its partitions have one.
+    pub fn id(&self) -> Option<Uuid> {
+        self.state.config.read().id
+    }
+
+    /// The number of partitions. A directory from a cluster may hold only some of them.
+    pub fn partition_count(&self) -> i32 {
+        self.state.config.read().partitions
+    }
+
+    /// The current settings.
+    pub fn config(&self) -> TopicConfig {
+        self.state.config.read().clone()
+    }
+
+    /// Returns a partition, or [`StoreError::UnknownPartition`].
+    pub fn partition(&self, partition: i32) -> Result<Partition> {
+        self.state.partition(partition)
+    }
+
+    /// Iterates over a snapshot of a partition's committed records in a range of offsets. Offsets have gaps for
+    /// markers, aborted records and records that were compacted or deleted.
+    ///
+    /// # Errors
+    /// [`StoreError::UnknownPartition`] or [`StoreError::Closed`].
+    pub fn read_committed(&self, partition: i32, offsets: impl RangeBounds<i64>) -> Result<Records> {
+        if let Err(StoreError::Closed) = self.engine.context().check() {
+            return Err(StoreError::Closed);
+        }
+        let start = match offsets.start_bound() {
+            Bound::Included(start) => *start,
+            Bound::Excluded(start) => start.saturating_add(1),
+            Bound::Unbounded => 0,
+        };
+        let records = self.partition(partition)?.log().records(Offset(start), ReadCommitted);
+        Ok(Records { records: Some(records), end: offsets.end_bound().cloned() })
+    }
+
+    /// Blocks until a partition has a committed record at or after `offset`. Returns `false` after `timeout`.
+    ///
+    /// # Errors
+    /// [`StoreError::UnknownPartition`], or the error that stopped the store.
+    pub fn wait(&self, partition: i32, offset: i64, timeout: Duration) -> Result<bool> {
+        Ok(block_for(self.wait_async(partition, offset), timeout).transpose()?.is_some())
+    }
+
+    /// Like [`wait`](Self::wait), as a future without a timeout. Drop it to cancel the wait.
+    pub async fn wait_async(&self, partition: i32, offset: i64) -> Result<()> {
+        let (partition, mut offset) = (self.partition(partition)?, Offset(offset));
+        loop {
+            partition.wait_for(offset, ReadCommitted).await?;
+            let mut records = partition.log().records(offset, ReadCommitted);
+            if records.next()?.is_some() {
+                return Ok(());
+            }
+            offset = records.log().offsets().last_stable_offset.max(offset);
+        }
+    }
+}
+
+/// An iterator over committed records. It checks each batch's CRC, and ends after an error.
+#[derive(Debug)]
+pub struct Records {
+    records: Option<LogRecords>,
+    end: Bound<i64>,
+}
+
+impl Iterator for Records {
+    type Item = Result<Record>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        let is_in_range = |record: &Record| (Bound::Unbounded, self.end).contains(&record.offset);
+        let next = Record::read(self.records.as_mut()?).map(|record| record.filter(is_in_range)).transpose();
+        if !matches!(next, Some(Ok(_))) {
+            self.records = None;
+        }
+        next
+    }
+}
+
+/// A committed record. It refers to the mapped segment without copying, unless its batch is compressed, and stays
+/// valid after compaction, retention and closing.
+#[derive(Clone)]
+pub struct Record {
+    offset: i64,
+    timestamp: i64,
+    bytes: Region,
+    key: Option<Range<usize>>,
+    value: Option<Range<usize>>,
+    headers: Vec<(Range<usize>, Option<Range<usize>>)>,
+}
+
+impl Record {
+    /// The offset in its partition.
+    pub fn offset(&self) -> i64 {
+        self.offset
+    }
+
+    /// The Unix time in ms.
+    pub fn timestamp(&self) -> i64 {
+        self.timestamp
+    }
+
+    /// The key, unless it is null.
+    pub fn key(&self) -> Option<&[u8]> {
+        self.field(&self.key)
+    }
+
+    /// The value, or `None` for a tombstone.
+    pub fn value(&self) -> Option<&[u8]> {
+        self.field(&self.value)
+    }
+
+    /// The names and values of the headers.
+    pub fn headers(&self) -> impl Iterator<Item = (&[u8], Option<&[u8]>)> {
+        self.headers.iter().map(|(name, value)| (&self.bytes[name.clone()], self.field(value)))
+    }
+
+    fn field(&self, range: &Option<Range<usize>>) -> Option<&[u8]> {
+        range.clone().map(|range| &self.bytes[range])
+    }
+
+    fn read(records: &mut LogRecords) -> Result<Option<Self>> {
+        let Some(fetched) = records.next_region()?.cloned() else { return Ok(None) };
+        let Some(record) = records.next()? else { return Ok(None) };
+        let mut copy = record.batch.is_packed().then(|| Vec::with_capacity(record.size));
+        let mut locate = |field: &[u8]| {
+            let start = match &mut copy {
+                _ if field.is_empty() => 0,
+                None => field.as_ptr().addr() - fetched.as_ptr().addr(),
+                Some(copy) => {
+                    copy.extend_from_slice(field);
+                    copy.len() - field.len()
+                }
+            };
+            start..start + field.len()
+        };
+        Ok(Some(Self {
+            offset: record.offset.0,
+            timestamp: record.timestamp,
+            key: record.key.map(&mut locate),
+            value: record.value.map(&mut locate),
+            headers: record
+                .headers()
+                .map(|header| (locate(header.key), header.value.map(&mut locate)))
+                .collect(),
+            bytes: copy.map_or(fetched, Region::from),
+        }))
+    }
+}
+
+impl fmt::Debug for Record {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Record")
+            .field("offset", &self.offset)
+            .field("key", &self.key().map(String::from_utf8_lossy))
+            .field("value", &self.value().map(String::from_utf8_lossy))
+            .finish_non_exhaustive()
+    }
+}
