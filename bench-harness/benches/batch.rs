@@ -7,7 +7,7 @@ use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 use redrive::batch::{BatchFrame, Decompressor, FramePrefix, Limits};
 use redrive::transaction_log::{Key, Value, status_code};
 use redrive_bench::dataset;
-use redrive_tests::naive;
+use redrive_naive as naive;
 
 fn frames(mut bytes: &[u8]) -> Vec<BatchFrame<'_>> {
     let mut frames = Vec::new();

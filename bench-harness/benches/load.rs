@@ -9,7 +9,7 @@ use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 use redrive::io::FileSystem;
 use redrive::replay::{IoChoice, Replay};
 use redrive_bench::dataset;
-use redrive_tests::naive::{self, NaiveOptions};
+use redrive_naive::{self as naive, NaiveOptions};
 
 /// 500 partitions, 54 MB, 50,000 ids.
 const TIMES: usize = 10;

@@ -13,7 +13,7 @@
 use std::collections::BTreeMap;
 
 use redrive::replay::Loaded;
-use redrive_tests::naive::NaiveMap;
+use redrive_naive::NaiveMap;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 

@@ -1,7 +1,6 @@
 //! Load times of a real broker on the same log.
 //!
-//! A broker creates the topic and shuts down. `redrive generate --into` writes the scenario's log into its directory.
-//! The broker then restarts and logs each load time:
+//! A new broker adopts a copy of the log when it creates the topic, and logs each load time:
 //!
 //! ```text
 //! Finished loading 2500125 transaction metadata from __transaction_state-1 in 9342 milliseconds,
@@ -18,52 +17,103 @@
 //! The broker uses the collector and compilers of Kafka's start script, but a larger heap: ten million ids do not fit
 //! in the default 1 GB.
 
-use std::fs;
-use std::net::TcpListener;
+use std::collections::BTreeSet;
 use std::num::NonZero;
-use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitStatus, Stdio};
-use std::thread;
-use std::time::{Duration, Instant};
+use std::path::Path;
+use std::time::Duration;
 
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
-use redrive_tools::generate::generate_into;
+use kafka_protocol::messages::ListTransactionsRequest;
+use redrive::transaction_log::TransactionState;
+use redrive_kafka::{Cluster, Controllers, Jvm, Kafka, QUIET, Signal, wait_for};
 
 use crate::answer::Answer;
 use crate::data::{self, Made};
-use crate::error::BenchError;
+use crate::error::{BenchError, Outcome};
 use crate::job::{Job, Once, Work};
 use crate::page_cache;
 use crate::result::{Loader, Memory, Row, RowKey, Sample};
 use crate::run::Settings;
 use crate::scenario::{Cache, IdentityName, IoName};
 
-const TOPIC: &str = "__transaction_state";
-const SERVING: &str = "Kafka Server started";
-const START_LIMIT: Duration = Duration::from_secs(120);
-const STOP_LIMIT: Duration = Duration::from_secs(300);
 const LOAD_LIMIT: Duration = Duration::from_secs(1200);
 /// Logged by the controller when it fences a broker.
 const FENCING: &str = "because its session has timed out";
-/// Longer than the session that [`QUIET`] grants.
-const UNCONSCIOUS: Duration = Duration::from_secs(8);
-/// Time in which the controller must have noticed.
-const NOTICED: Duration = Duration::from_secs(3);
-/// Attempts to get fenced. After resuming, a heartbeat often arrives before the session check.
-const TRIES: usize = 20;
-/// The JVM flags of Kafka's start script. They override the test script's fast-startup flags.
-const JVM: &str = "-XX:TieredStopAtLevel=4 -XX:-UseSerialGC -XX:+UseG1GC -XX:MaxGCPauseMillis=20 \
-                   -XX:InitiatingHeapOccupancyPercent=35 -XX:+ExplicitGCInvokesConcurrent";
-/// Nothing may change the log: no expiry, no cleaning, no aborting.
-const QUIET: [&str; 6] = [
-    "transaction.abort.timed.out.transaction.cleanup.interval.ms=86400000",
-    "transaction.remove.expired.transaction.cleanup.interval.ms=86400000",
-    "transactional.id.expiration.ms=2147483647",
-    "log.cleaner.enable=false",
-    "log.retention.ms=-1",
-    "broker.session.timeout.ms=6000",
-];
+const BROKER: i32 = 1;
+const CONTROLLER: i32 = 2;
+
+/// Finds or downloads Kafka. Its heap may grow to half the memory; the other half caches the log.
+pub(crate) fn fetch(version: &str, cache: &Path) -> Result<Kafka, BenchError> {
+    let kafka = Kafka::fetch(version, cache)
+        .map_err(|error| BenchError::Broker(format!("{error}; it needs JDK 17 and Maven")))?;
+    Ok(kafka.with_jvm(Jvm::Production { heap_mib: crate::facts::memory_bytes() >> 21 }))
+}
+
+/// Runs a broker in `dir` on a copy of `root`, and checks its answers against a replay. Returns the seconds of both
+/// loads, and the reason if the page cache was not warm.
+pub(crate) fn load(kafka: &Kafka, root: &Path, dir: &Path) -> Outcome<([f64; 2], Option<String>)> {
+    let expected = Expected::of(root)?;
+    let count = format!("transaction.state.log.num.partitions={}", expected.partitions);
+    let settings = [&QUIET[..], &[&count, "log.cleaner.enable=false"]].concat();
+    let settings = |_| settings.iter().map(ToString::to_string).collect();
+    let mut cluster = Cluster::start(kafka, dir, 1, Controllers::Dedicated, settings)?;
+    let (copy, mut files) = (cluster.broker(BROKER).log_dir(), data::partition_files(root)?);
+    // The new cluster has its own topic id and leader epochs.
+    files.retain(|file| !file.ends_with("partition.metadata") && !file.ends_with("leader-epoch-checkpoint"));
+    data::copy(&files, root, &copy)?;
+    let warm_up = || page_cache::bring_and_check(&data::segments(&copy)?, Cache::Warm);
+
+    let cached = warm_up()?;
+    cluster.create_transaction_log(None)?;
+    let first = expected.wait_for_load(&mut cluster, 0)?;
+    cluster.broker(BROKER).signal(Signal::SIGSTOP)?;
+    cluster.broker(CONTROLLER).wait_for("fencing", LOAD_LIMIT, |log| log.contains(FENCING).then_some(()))?;
+    let cached = cached.and(warm_up()?);
+    cluster.broker(BROKER).signal(Signal::SIGCONT)?;
+    Ok(([first, expected.wait_for_load(&mut cluster, 1)?], cached.err()))
+}
+
+/// The state that a broker must load.
+struct Expected {
+    partitions: usize,
+    ids: u64,
+    ongoing: BTreeSet<String>,
+}
+
+impl Expected {
+    fn of(root: &Path) -> Outcome<Self> {
+        let loaded = redrive::replay(root)?.run()?;
+        let end =
+            loaded.partitions.iter().map(|one| one.topic_partition.partition as usize + 1).max().unwrap_or(0);
+        let ongoing = loaded.maps().flat_map(|map| map.in_states(&[TransactionState::Ongoing]));
+        Ok(Self {
+            // One broker of a cluster may hold only some partitions. Kafka's default count is 50.
+            partitions: if end == loaded.partitions.len() { end } else { end.max(50) },
+            ids: loaded.maps().map(|map| map.len() as u64).sum(),
+            ongoing: ongoing.map(|entry| Ok(entry?.id().into_owned())).collect::<Outcome<_>>()?,
+        })
+    }
+
+    /// Returns the seconds of the broker's load with this zero-based index.
+    fn wait_for_load(&self, cluster: &mut Cluster, nth: usize) -> Outcome<f64> {
+        let finished =
+            |log: &str| Some(nth_loads(&loads(log), nth)).filter(|loads| loads.len() == self.partitions);
+        let loads = cluster.broker(BROKER).wait_for("the load", LOAD_LIMIT, finished)?;
+        let ids: u64 = loads.iter().map(|load| load.ids).sum();
+        if ids != self.ids {
+            return Err(format!("Kafka loaded {ids} ids, but redrive loaded {}", self.ids).into());
+        }
+        let request = ListTransactionsRequest::default().with_state_filters(vec!["Ongoing".into()]);
+        let list = wait_for("ListTransactions", LOAD_LIMIT, || {
+            Ok(Some(cluster.call(&request)?).filter(|list| list.error_code == 0))
+        })?;
+        let ongoing =
+            list.transaction_states.iter().map(|state| state.transactional_id.to_string()).collect();
+        if let Some(id) = self.ongoing.symmetric_difference(&ongoing).next() {
+            return Err(format!("Kafka and redrive disagree on whether {id:?} is Ongoing").into());
+        }
+        Ok(loads.iter().map(|load| load.ms.saturating_sub(load.scheduler_ms)).sum::<u64>() as f64 / 1e3)
+    }
+}
 
 /// Measures a broker's first load and its load after re-election, once per configured startup. The broker's log must
 /// match `answer`, if given.
@@ -78,15 +128,9 @@ pub fn rows(
     settings: &Settings,
     says: &mut dyn FnMut(&str),
 ) -> Result<Vec<Row>, BenchError> {
-    let jars = jars(version, &settings.data)?;
-    let folder = tempfile::tempdir_in(&settings.data)
-        .map_err(BenchError::io("make a directory in", &settings.data))?;
-    let partitions = made.data.partitions.get();
-    let mut broker = Broker::start(&jars, folder.path(), partitions, &[])?;
-    broker.create_topic(&jars, partitions)?;
-    broker.stop()?;
-
-    let root = folder.path().join("data");
+    let kafka = fetch(version, &settings.data)?;
+    let (root, _) = data::prepare(&made.data, &settings.data)?;
+    check_answer(&root, answer, settings)?;
     let mut rows = [Memory::Fresh, Memory::Reused].map(|memory| Row {
         key: RowKey {
             loader: Loader::Broker { version: version.to_owned(), memory },
@@ -97,32 +141,16 @@ pub fn rows(
         answer: None,
     });
     for round in 0..settings.broker_starts.get() {
-        // The last start has appended to it.
-        generate_into(&data::spec(&made.data, made.now_ms), &root, &mut ())?;
-        check_answer(&root, answer, settings)?;
-        let files = data::segments(&root)?;
-        let invalid = page_cache::bring_and_check(&files, Cache::Warm)?.err();
-        let mut broker = Broker::start(&jars, folder.path(), partitions, &[])?;
-        for (nth, row) in rows.iter_mut().enumerate() {
-            if nth > 0 {
-                broker.lose_consciousness()?;
-            }
-            let loads = broker.wait_for("the load", LOAD_LIMIT, |log| {
-                let loads = nth_loads(&loads(log), nth);
-                (loads.len() == partitions as usize).then_some(loads)
-            })?;
-            let ids: u64 = loads.iter().map(|load| load.ids).sum();
-            if ids != made.ids {
-                let reason = format!("loaded {ids} ids, but {} were written", made.ids);
-                return Err(BenchError::Broker(reason));
-            }
-            let work_ms: u64 = loads.iter().map(|load| load.ms.saturating_sub(load.scheduler_ms)).sum();
-            let seconds = Duration::from_millis(work_ms).as_secs_f64();
+        let dir = tempfile::tempdir_in(&settings.data)
+            .map_err(BenchError::io("create a directory in", &settings.data))?;
+        let (times, invalid) =
+            load(&kafka, &root, dir.path()).map_err(|error| BenchError::Broker(error.to_string()))?;
+        for (row, seconds) in rows.iter_mut().zip(times) {
             says(&format!("  {}: {seconds:.3} s", row.key));
-            let once = Once { seconds, bytes: made.bytes, ids, records: made.records, ..Once::default() };
+            let once =
+                Once { seconds, bytes: made.bytes, ids: made.ids, records: made.records, ..Once::default() };
             row.samples.push(Sample { round, invalid: invalid.clone(), once });
         }
-        broker.stop()?;
     }
     Ok(rows.into())
 }
@@ -138,26 +166,6 @@ fn check_answer(root: &Path, answer: Option<&Answer>, settings: &Settings) -> Re
         ))),
         _ => Ok(()),
     }
-}
-
-/// Kafka's jars, fetched where they are missing.
-pub(crate) fn jars(version: &str, cache: &Path) -> Result<PathBuf, BenchError> {
-    let jars = cache.join(format!("broker-jars-{version}"));
-    let script = scripts().join("fetch-jars.sh");
-    let output = Command::new("bash").arg(&script).arg(&jars).env("KAFKA_VERSION", version).output();
-    let output = output.map_err(BenchError::io("start", &script))?;
-    if !output.status.success() {
-        let said = String::from_utf8_lossy(&output.stderr).trim().to_owned();
-        return Err(BenchError::Broker(format!(
-            "cannot fetch the jars; check the version and that Maven is installed: {said}"
-        )));
-    }
-    Ok(jars)
-}
-
-/// Where the scripts and drivers are.
-pub(crate) fn scripts() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/broker")
 }
 
 /// One line about a load.
@@ -187,160 +195,6 @@ fn loads(log: &str) -> Vec<Load> {
 fn nth_loads(loads: &[Load], nth: usize) -> Vec<Load> {
     let earlier = |at: usize| loads[..at].iter().filter(|load| load.partition == loads[at].partition).count();
     (0..loads.len()).filter(|&at| earlier(at) == nth).map(|at| loads[at].clone()).collect()
-}
-
-/// A running broker; killed when it goes out of scope.
-pub(crate) struct Broker {
-    child: Child,
-    folder: PathBuf,
-    port: u16,
-}
-
-impl Broker {
-    /// Starts one and waits until it serves. Its `__transaction_state` has so many partitions; `settings` are added to those
-    /// that all have.
-    pub(crate) fn start(
-        jars: &Path,
-        folder: &Path,
-        partitions: u32,
-        settings: &[&str],
-    ) -> Result<Self, BenchError> {
-        let port = free_port()
-            .ok_or_else(|| BenchError::Broker("no pair of adjacent ports is free on 127.0.0.1".to_owned()))?;
-        let log = folder.join("broker.log");
-        // Lines of the last start would be taken for those of this one.
-        fs::write(&log, "").map_err(BenchError::io("write", &log))?;
-        let script = scripts().join("start.sh");
-        let child = Command::new("bash")
-            .arg(&script)
-            .args([jars.as_os_str(), folder.as_os_str()])
-            .arg(port.to_string())
-            .args(QUIET)
-            .args(settings)
-            .arg(format!("transaction.state.log.num.partitions={partitions}"))
-            .env("_JAVA_OPTIONS", JVM)
-            .env("BROKER_HEAP", format!("{}m", heap_mebibytes()))
-            .stdin(Stdio::null())
-            .spawn()
-            .map_err(BenchError::io("start", &script))?;
-        let mut broker = Self { child, folder: folder.to_path_buf(), port };
-        broker.wait_for("startup", START_LIMIT, |log| log.contains(SERVING).then_some(()))?;
-        Ok(broker)
-    }
-
-    /// Where clients reach it.
-    pub(crate) fn address(&self) -> String {
-        format!("127.0.0.1:{}", self.port)
-    }
-
-    /// Processor time that it has used, in steps of 10 ms.
-    pub(crate) fn processor_time(&self) -> Result<Duration, BenchError> {
-        let path = PathBuf::from(format!("/proc/{}/stat", self.child.id()));
-        let text = fs::read_to_string(&path).map_err(BenchError::io("read", &path))?;
-        // The name, in parentheses, may contain spaces. User and system time are the 12th and 13th fields after it.
-        let fields = text.rsplit(')').next().unwrap_or_default().split_whitespace();
-        let ticks: u64 = fields.skip(11).take(2).filter_map(|field| field.parse::<u64>().ok()).sum();
-        Ok(Duration::from_millis(10 * ticks))
-    }
-
-    /// Creates the topic, empty, by describing an unknown id.
-    fn create_topic(&mut self, jars: &Path, partitions: u32) -> Result<(), BenchError> {
-        let root = self.folder.join("data");
-        let is_there =
-            |partition: u32| root.join(format!("{TOPIC}-{partition}")).join("partition.metadata").exists();
-        let class_path = format!("{}/*", jars.display());
-        // The answer is an error either way; what counts is the directories.
-        Command::new("java")
-            .args(["-cp", &class_path, "org.apache.kafka.tools.TransactionsCommand"])
-            .args(["--bootstrap-server", &self.address(), "describe", "--transactional-id", "nobody"])
-            .stdin(Stdio::null())
-            .output()
-            .map_err(BenchError::io("start", Path::new("java")))?;
-        self.wait_for("topic creation", START_LIMIT, |_| (0..partitions).all(is_there).then_some(()))
-    }
-
-    /// Shuts the broker down and waits for it to exit.
-    pub(crate) fn stop(&mut self) -> Result<(), BenchError> {
-        self.signal(Signal::SIGTERM)?;
-        let started = Instant::now();
-        while self.ended()?.is_none() {
-            if started.elapsed() > STOP_LIMIT {
-                return Err(BenchError::Broker("shutdown timed out".to_owned()));
-            }
-            thread::sleep(Duration::from_millis(50));
-        }
-        Ok(())
-    }
-
-    /// Suspends the broker until its controller fences it.
-    fn lose_consciousness(&mut self) -> Result<(), BenchError> {
-        for _ in 0..TRIES {
-            self.signal(Signal::SIGSTOP)?;
-            thread::sleep(UNCONSCIOUS);
-            self.signal(Signal::SIGCONT)?;
-            thread::sleep(NOTICED);
-            if self.wait_for("its log", NOTICED, |log| Some(log.contains(FENCING)))? {
-                return Ok(());
-            }
-        }
-        Err(BenchError::Broker(format!("not fenced after {TRIES} suspensions; run again on an idle machine")))
-    }
-
-    fn signal(&self, signal: Signal) -> Result<(), BenchError> {
-        let pid = i32::try_from(self.child.id()).map_err(|e| BenchError::Broker(e.to_string()))?;
-        kill(Pid::from_raw(pid), signal).map_err(|e| BenchError::Broker(format!("{signal}: {e}")))
-    }
-
-    fn ended(&mut self) -> Result<Option<ExitStatus>, BenchError> {
-        self.child.try_wait().map_err(|e| BenchError::Broker(e.to_string()))
-    }
-
-    /// Polls the broker's log for a match.
-    fn wait_for<T>(
-        &mut self,
-        what: &str,
-        limit: Duration,
-        look: impl Fn(&str) -> Option<T>,
-    ) -> Result<T, BenchError> {
-        let path = self.folder.join("broker.log");
-        let started = Instant::now();
-        loop {
-            let log = fs::read(&path).map_err(BenchError::io("read", &path))?;
-            let log = String::from_utf8_lossy(&log);
-            if let Some(found) = look(&log) {
-                return Ok(found);
-            }
-            let ended = self.ended()?;
-            if ended.is_some() || started.elapsed() > limit {
-                let last: Vec<&str> = log.lines().rev().take(10).collect();
-                let last = last.into_iter().rev().collect::<Vec<_>>().join("\n");
-                let reason = format!(
-                    "gave up waiting for {what} (exit status: {ended:?}); the log ends with:\n{last}"
-                );
-                return Err(BenchError::Broker(reason));
-            }
-            thread::sleep(Duration::from_millis(50));
-        }
-    }
-}
-
-impl Drop for Broker {
-    fn drop(&mut self) {
-        // Both fail only for one that has ended and been waited for.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
-}
-
-/// Half of the machine's memory: the other half holds the log.
-fn heap_mebibytes() -> u64 {
-    crate::facts::memory_bytes() / 2 / (1 << 20)
-}
-
-/// A port such that it and the next one are free, below the ephemeral range.
-fn free_port() -> Option<u16> {
-    let free = |port: u16| TcpListener::bind(("127.0.0.1", port)).is_ok();
-    (21_000..32_000).step_by(2).find(|&port| free(port) && free(port + 1))
 }
 
 #[cfg(test)]

@@ -15,7 +15,7 @@ use redrive_tools::generate::{Spec, Volume, generate};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use crate::error::BenchError;
+use crate::error::{BenchError, Outcome};
 use crate::scenario::Data;
 
 /// Maximum age of cached data in ms. A broker expires ids by their timestamps.
@@ -105,23 +105,42 @@ pub(crate) fn hex(bytes: &[u8]) -> String {
 /// # Errors
 /// [`BenchError::Io`].
 pub fn segments(root: &Path) -> Result<Vec<PathBuf>, BenchError> {
-    let list = |folder: &Path| -> Result<Vec<PathBuf>, BenchError> {
-        let entries = fs::read_dir(folder).map_err(BenchError::io("list", folder))?;
-        let paths: Result<Vec<_>, _> = entries.map(|entry| entry.map(|entry| entry.path())).collect();
-        let mut paths = paths.map_err(BenchError::io("list", folder))?;
-        paths.sort();
-        Ok(paths)
-    };
-    let mut found = Vec::new();
-    for folder in list(root)? {
-        let is_ours =
-            folder.file_name().is_some_and(|name| name.to_string_lossy().starts_with("__transaction_state-"));
-        if is_ours {
-            let files = list(&folder)?;
-            found.extend(files.into_iter().filter(|file| file.extension().is_some_and(|e| e == "log")));
+    let mut files = partition_files(root)?;
+    files.retain(|file| file.extension().is_some_and(|extension| extension == "log"));
+    Ok(files)
+}
+
+/// Lists the files of the transaction log's partitions, without deleted, stray or future replicas.
+pub(crate) fn partition_files(root: &Path) -> Result<Vec<PathBuf>, BenchError> {
+    let mut files = Vec::new();
+    for entry in fs::read_dir(root).map_err(BenchError::io("list", root))? {
+        let name = entry.map_err(BenchError::io("list", root))?.file_name();
+        let suffix = name.to_str().and_then(|name| name.strip_prefix("__transaction_state-"));
+        if suffix.is_some_and(|suffix| suffix.parse::<u32>().is_ok()) {
+            files.extend(files_below(&root.join(name))?);
         }
     }
-    Ok(found)
+    files.sort();
+    Ok(files)
+}
+
+/// Copies files below `from` to the same paths below `to`. Syncs large ones, so that no writeback disturbs a measurement.
+pub(crate) fn copy(files: &[PathBuf], from: &Path, to: &Path) -> Outcome {
+    for file in files {
+        let path = to.join(file.strip_prefix(from)?);
+        let write = || {
+            fs::create_dir_all(path.parent().unwrap_or(to))?;
+            // Unlike `fs::copy`, this gives a writable copy of a read-only file.
+            let mut copy = fs::File::create(&path)?;
+            if std::io::copy(&mut fs::File::open(file)?, &mut copy)? > 1 << 20 {
+                copy.sync_data()
+            } else {
+                Ok(())
+            }
+        };
+        write().map_err(BenchError::io("copy to", &path))?;
+    }
+    Ok(())
 }
 
 /// Lists the files below a directory, at any depth.

@@ -4,16 +4,16 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use redrive_tests::corpus;
 use tempfile::TempDir;
 
+const SHIPPED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/fixtures/txn-state-50");
 const TOPIC: &str = "__transaction_state";
 /// Partitions of the shipped directory, numbered from 0.
 const PARTITIONS: usize = 50;
 
 /// Directories of the shipped directory's partitions, by number.
 fn partition_folders() -> Vec<PathBuf> {
-    (0..PARTITIONS).map(|number| corpus::plain_data_dir().join(format!("{TOPIC}-{number}"))).collect()
+    (0..PARTITIONS).map(|number| Path::new(SHIPPED).join(format!("{TOPIC}-{number}"))).collect()
 }
 
 fn segment_files(folder: &Path) -> io::Result<Vec<PathBuf>> {

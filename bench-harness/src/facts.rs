@@ -84,6 +84,11 @@ pub(crate) fn available_memory_bytes() -> u64 {
     meminfo("MemAvailable:")
 }
 
+/// Free space of the file system that holds `dir`, bytes.
+pub(crate) fn free_bytes(dir: &Path) -> u64 {
+    nix::sys::statvfs::statvfs(dir).map_or(0, |disk| disk.blocks_available() * disk.fragment_size())
+}
+
 /// Reads a field of `/proc/meminfo`, capped by the container's limit.
 fn meminfo(field: &str) -> u64 {
     let number = |path, after| {

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use redrive::io::{FileSystem, MemoryStorage};
 use redrive::replay::{CpuPath, Loaded, Replay};
-use redrive_tests::naive::{self, NaiveMap, NaiveOptions};
+use redrive_naive::{self as naive, NaiveMap, NaiveOptions};
 use serde::{Deserialize, Serialize};
 
 use crate::answer::{self, Answer};

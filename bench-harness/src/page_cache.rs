@@ -21,13 +21,13 @@ const TRIES: usize = 3;
 /// # Errors
 /// [`BenchError::Io`].
 pub fn bring_and_check(files: &[PathBuf], cache: Cache) -> Result<Result<(), String>, BenchError> {
-    let mut checked = Ok(());
+    let mut checked = check(files, cache);
     for _ in 0..TRIES {
-        bring(files, cache)?;
-        checked = check(files, cache);
         if checked.is_ok() {
             break;
         }
+        bring(files, cache)?;
+        checked = check(files, cache);
     }
     Ok(checked)
 }

@@ -56,6 +56,24 @@ pub struct WarmRead {
 /// # Errors
 /// [`BenchError::Io`].
 pub fn warm(files: &[PathBuf], threads: NonZero<usize>) -> Result<WarmRead, BenchError> {
+    let (blocks, sum, first) = first_pass(files, threads)?;
+    let best = best_of(|| _ = black_box(sum_blocks(&blocks, threads)));
+    let bytes = blocks.iter().map(|block| block.len() as u64).sum();
+    Ok(WarmRead { bytes, first, best, copied: copy(bytes, threads), sum })
+}
+
+/// Returns the seconds of a first read through a fresh mapping: the limit for a load, which pays the same faults.
+pub(crate) fn first(files: &[PathBuf], threads: NonZero<usize>) -> Result<f64, BenchError> {
+    Ok(first_pass(files, threads)?.2.as_secs_f64())
+}
+
+/// Returns the seconds of the [`first`] read and of the best later one.
+pub(crate) fn first_and_best(files: &[PathBuf], threads: NonZero<usize>) -> Result<[f64; 2], BenchError> {
+    let (blocks, _, first) = first_pass(files, threads)?;
+    Ok([first, best_of(|| _ = black_box(sum_blocks(&blocks, threads)))].map(|time| time.as_secs_f64()))
+}
+
+fn first_pass(files: &[PathBuf], threads: NonZero<usize>) -> Result<(Vec<Region>, u8, Duration), BenchError> {
     let started = Instant::now();
     let mut blocks = Vec::new();
     for path in files {
@@ -68,13 +86,8 @@ pub fn warm(files: &[PathBuf], threads: NonZero<usize>) -> Result<WarmRead, Benc
             at = end;
         }
     }
-    let sum = sum_blocks(&blocks, threads);
-    let first = started.elapsed();
-    let best = best_of(|| {
-        black_box(sum_blocks(&blocks, threads));
-    });
-    let bytes = blocks.iter().map(|block| block.len() as u64).sum();
-    Ok(WarmRead { bytes, first, best, copied: copy(bytes, threads), sum })
+    let sum = black_box(sum_blocks(&blocks, threads));
+    Ok((blocks, sum, started.elapsed()))
 }
 
 fn best_of(mut work: impl FnMut()) -> Duration {

@@ -177,6 +177,11 @@ impl Spread {
     }
 }
 
+/// Returns the median, or NaN for no values.
+pub(crate) fn median(values: impl IntoIterator<Item = f64>) -> f64 {
+    Spread::of(values).map_or(f64::NAN, |spread| spread.median)
+}
+
 impl Row {
     /// Returns the valid samples.
     pub fn valid(&self) -> impl Iterator<Item = &Sample> {

@@ -20,7 +20,7 @@ pub mod corpus;
 #[path = "../../engine/src/machine/kernel_probe.rs"]
 pub mod kernel_probe;
 pub mod logs;
-pub mod naive;
+pub use redrive_naive as naive;
 pub mod producer_twin;
 pub mod rows;
 pub mod scale;

@@ -2,5 +2,5 @@
 
 mod tables;
 
-pub(crate) use tables::count;
+pub(crate) use crate::suite::count;
 pub use tables::{summary, text};

@@ -3,40 +3,10 @@
 use std::collections::BTreeSet;
 
 use crate::result::Spread;
-use crate::suite::{Case, Latency, Ratio, Results, Status, Unit};
+use crate::suite::{Case, Latency, Ratio, Results, Status, Unit, count, figure, quantity, scale};
 
 /// Rows of cells. The first row is the header.
 pub(super) type Table = Vec<Vec<String>>;
-
-/// Formats a number with at least three significant digits, without trailing zeros.
-pub(super) fn figure(value: f64) -> String {
-    let decimals = (2.0 - value.abs().log10().floor()).clamp(0.0, 6.0) as usize;
-    let text = format!("{value:.decimals$}");
-    if decimals == 0 { text } else { text.trim_end_matches('0').trim_end_matches('.').to_owned() }
-}
-
-/// Returns the divisor and suffix that suit a value.
-fn scale(value: f64, unit: Unit) -> (f64, &'static str) {
-    let (smallest, suffixes) = match unit {
-        Unit::Seconds => (-3, [" ns", " µs", " ms", " s"]),
-        Unit::PerSecond => (0, ["/s", " k/s", " M/s", " G/s"]),
-        Unit::Bytes => (0, [" B", " kB", " MB", " GB"]),
-        Unit::BytesPerSecond => (0, [" B/s", " kB/s", " MB/s", " GB/s"]),
-        Unit::Count => (0, ["", " k", " M", " G"]),
-    };
-    let divisor = |step: usize| 1e3_f64.powi(smallest + step as i32);
-    let step = (0..suffixes.len()).rfind(|&step| value >= 0.9995 * divisor(step)).unwrap_or(0);
-    (divisor(step), suffixes[step])
-}
-
-pub(crate) fn quantity(value: f64, unit: Unit) -> String {
-    let (divisor, suffix) = scale(value, unit);
-    figure(value / divisor) + suffix
-}
-
-pub(crate) fn count(value: f64) -> String {
-    quantity(value, Unit::Count)
-}
 
 fn with_range(spread: Spread, (divisor, suffix): (f64, &str)) -> String {
     let [min, median, max] = [spread.min, spread.median, spread.max].map(|value| figure(value / divisor));
@@ -149,17 +119,4 @@ pub fn summary<'a>(all: impl IntoIterator<Item = &'a Results>) -> Vec<String> {
     }
     let targets = (required > 0).then(|| format!("{met} of {required} required targets are met."));
     targets.into_iter().chain(lines).chain(caveats).collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn quantities_have_three_digits_and_a_fitting_unit() {
-        let times =
-            [0.0, 2.5e-10, 0.001, 0.012_34, 0.999_9, 1200.0].map(|value| quantity(value, Unit::Seconds));
-        assert_eq!(times, ["0 ns", "0.25 ns", "1 ms", "12.3 ms", "1 s", "1200 s"]);
-        assert_eq!([100.0, 1e5, 1e8].map(count), ["100", "100 k", "100 M"]);
-    }
 }

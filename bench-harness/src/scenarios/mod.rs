@@ -1,6 +1,18 @@
 //! The scenarios of `bench all`. To add one, declare its module and list it in `registry!`.
 
+pub(crate) mod append;
+pub(crate) mod committed;
+pub(crate) mod compaction;
+pub(crate) mod coordinator;
+pub(crate) mod durable;
+pub(crate) mod kafka_markers;
+mod krabka;
+pub(crate) mod markers;
+pub(crate) mod queries;
+mod replay;
 mod scaling;
+pub(crate) mod shapes;
+mod updates;
 
 macro_rules! registry {
     ($($module:ident,)*) => {
@@ -10,5 +22,17 @@ macro_rules! registry {
 }
 
 registry! {
+    replay,
+    updates,
     scaling,
+    shapes,
+    queries,
+    append,
+    durable,
+    markers,
+    kafka_markers,
+    committed,
+    compaction,
+    coordinator,
+    krabka,
 }

@@ -13,9 +13,10 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tempfile::TempDir;
 
-use super::results::{Case, Latency, Ratio, Results, Unit};
+use super::results::{Case, Latency, Ratio, Results};
+use super::unit::Unit;
 use crate::error::{BenchError, Outcome};
-use crate::facts::Facts;
+use crate::facts::{Facts, free_bytes};
 
 /// The size of a run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -62,6 +63,8 @@ pub struct Options {
     pub(crate) shared: PathBuf,
     /// The directory for this scenario's temporary files.
     pub(crate) scratch: PathBuf,
+    /// The same in tmpfs.
+    pub(crate) memory: Option<PathBuf>,
 }
 
 /// Collects the samples of one scenario.
@@ -88,6 +91,14 @@ impl Bench {
         Self { options, results, histograms: BTreeMap::new(), invalid: None }
     }
 
+    /// Creates a context without a runner, which keeps all its files in `dir`.
+    pub(crate) fn standalone(dir: &Path, rounds: NonZero<u32>) -> Self {
+        Self::new(
+            "",
+            Options { rounds: Some(rounds), scratch: dir.into(), datasets: dir.into(), ..Options::default() },
+        )
+    }
+
     /// Picks a value by the size of the run.
     pub fn size<T>(&self, smoke: T, default: T, full: T) -> T {
         self.options.size.pick(smoke, default, full)
@@ -112,6 +123,18 @@ impl Bench {
     pub fn temp_dir(&self) -> Outcome<TempDir> {
         let parent = &self.options.scratch;
         Ok(tempfile::tempdir_in(parent).map_err(BenchError::io("create a directory in", parent))?)
+    }
+
+    /// Returns a temporary directory in tmpfs, if one has `bytes` free.
+    pub fn memory_dir(&self, bytes: u64) -> Option<PathBuf> {
+        self.options.memory.clone().filter(|dir| free_bytes(dir) >= bytes)
+    }
+
+    /// Records a sample of a case and of its baseline, and reports their [speedup](Self::speedup).
+    pub fn pair(&mut self, [case, baseline]: [impl Display; 2], unit: Unit, values: [f64; 2]) -> &mut Ratio {
+        self.record(&case, unit, values[0]);
+        self.record(&baseline, unit, values[1]);
+        self.speedup(case, baseline)
     }
 
     /// Adds the next round's sample to a case.
@@ -148,8 +171,14 @@ impl Bench {
     /// Reports how many times better `case` is than `baseline`. Dropped if either is never recorded.
     pub fn speedup(&mut self, case: impl Display, baseline: impl Display) -> &mut Ratio {
         let (case, baseline, ratios) = (case.to_string(), baseline.to_string(), &mut self.results.ratios);
-        ratios.push(Ratio { case, baseline, is_cost: false, required: None, goal: None });
-        ratios.last_mut().expect("it was just pushed")
+        let index = ratios
+            .iter()
+            .position(|ratio| ratio.case == case && ratio.baseline == baseline)
+            .unwrap_or(ratios.len());
+        if index == ratios.len() {
+            ratios.push(Ratio { case, baseline, is_cost: false, required: None, goal: None });
+        }
+        &mut ratios[index]
     }
 
     /// Reports `case` as a multiple of `baseline`, where less is better.
@@ -235,7 +264,7 @@ mod tests {
         }
         b.record("once", Unit::PerSecond, 2.0);
         b.speedup("time", "base").required(2.0).goal(4.0);
-        b.cost("time", "base").required(2.0).goal(1.0);
+        b.cost("rate", "base").required(2.0).goal(1.0);
         b.speedup("rate", "once");
         b.speedup("time", "a skipped peer");
         let results = b.finish();

@@ -8,13 +8,17 @@ mod benchmark;
 mod results;
 mod runner;
 mod shared;
+mod unit;
 
+pub(crate) use bench::stdout_of;
 pub use bench::{Bench, Options, Size, timed};
 pub use benchmark::Benchmark;
 pub use redrive_tools::generate::Scenario as Writer;
-pub use results::{Case, Latency, Point, Ratio, Results, Status, Unit};
+pub use results::{Case, Latency, Point, Ratio, Results, Status};
 pub use runner::{Runner, run_scenario_process};
 pub use shared::{Dataset, KafkaLoad};
+pub use unit::Unit;
+pub(crate) use unit::{count, figure, quantity, scale};
 
 pub use crate::error::Outcome;
 pub use crate::scenario::Cache;

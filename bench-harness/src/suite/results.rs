@@ -6,6 +6,7 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
+use super::unit::Unit;
 use crate::error::{BenchError, Outcome};
 use crate::facts::Facts;
 use crate::result::Spread;
@@ -40,30 +41,6 @@ pub struct Results {
     pub ratios: Vec<Ratio>,
     /// Latency distributions over all rounds.
     pub latencies: Vec<Latency>,
-}
-
-/// The unit of a case.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-#[non_exhaustive]
-pub enum Unit {
-    /// A duration.
-    Seconds,
-    /// Operations per second.
-    PerSecond,
-    /// A size.
-    Bytes,
-    /// Throughput.
-    BytesPerSecond,
-    /// A plain number.
-    Count,
-}
-
-impl Unit {
-    /// Whether larger values are better.
-    pub fn is_rate(self) -> bool {
-        matches!(self, Self::PerSecond | Self::BytesPerSecond)
-    }
 }
 
 /// The samples of one operation.

@@ -8,7 +8,6 @@ use std::time::{Duration, Instant};
 use std::{fs, io, thread};
 
 use nix::sys::signal::{SigSet, Signal, killpg};
-use nix::sys::statvfs::statvfs;
 use nix::unistd::Pid;
 use redrive::replay::CpuPath;
 use tempfile::TempDir;
@@ -51,10 +50,9 @@ impl Runner {
 
     /// Checks that there is enough free disk space and memory for a scenario.
     pub fn check(&self, benchmark: &Benchmark) -> Outcome {
-        let disk = statvfs(self.root.path())?;
         let kept = crate::data::files_below(&self.options.datasets).unwrap_or_default();
         let kept = kept.iter().filter(|file| !file.starts_with(&self.root)).flat_map(fs::metadata);
-        let disk = disk.blocks_available() * disk.fragment_size() + kept.map(|file| file.len()).sum::<u64>();
+        let disk = facts::free_bytes(self.root.path()) + kept.map(|file| file.len()).sum::<u64>();
         let free = [("disk space under --data", disk), ("memory", facts::available_memory_bytes())];
         for (needed, (resource, free)) in benchmark.needs(self.options.size).into_iter().zip(free) {
             if needed > free {
@@ -83,7 +81,9 @@ impl Runner {
             let _ = fs::remove_dir_all(self.root.path().join("datasets"));
         }
         let scratch = TempDir::with_prefix_in(benchmark.name, &self.root)?;
-        let options = Options { scratch: scratch.path().to_owned(), ..self.options.clone() };
+        let tmpfs = TempDir::with_prefix_in("redrive-bench-", "/dev/shm").ok();
+        let memory = tmpfs.as_ref().map(|dir| dir.path().to_owned());
+        let options = Options { memory, scratch: scratch.path().to_owned(), ..self.options.clone() };
         let started = Instant::now();
         let mut child = Command::new(&options.program)
             .args(["scenario", benchmark.name, &serde_json::to_string(&options)?])

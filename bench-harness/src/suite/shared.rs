@@ -1,19 +1,20 @@
 //! Datasets and measurements that scenarios share.
 
-use std::fs;
 use std::num::NonZero;
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::{fmt, fs};
 
+use redrive_kafka::Kafka;
 use redrive_tools::generate::{IdShape, Scenario as Writer};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use super::bench::{Bench, stdout_of};
+use super::bench::Bench;
+use super::unit::{Unit, count, quantity};
 use crate::error::{BenchError, Outcome};
 use crate::job::{Job, Once, Work};
 use crate::scenario::{Cache, Data, IdentityName, IoName, Named};
-use crate::{broker, data, page_cache};
+use crate::{broker, data, facts, page_cache};
 
 /// A log directory that must not be modified.
 #[derive(Clone, Debug)]
@@ -32,13 +33,18 @@ pub struct Dataset {
 impl Dataset {
     /// Copies the log directory to `target`, which is created if missing.
     pub fn copy_to(&self, target: impl AsRef<Path>) -> Outcome {
-        for file in data::files_below(&self.root)? {
-            let copy = target.as_ref().join(file.strip_prefix(&self.root)?);
-            fs::create_dir_all(copy.parent().unwrap_or(&copy))
-                .and_then(|()| fs::copy(&file, &copy))
-                .map_err(BenchError::io("write", &copy))?;
-        }
-        Ok(())
+        data::copy(&data::files_below(&self.root)?, &self.root, target.as_ref())
+    }
+}
+
+impl fmt::Display for Dataset {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (ids, records) = (count(self.ids as f64), count(self.records as f64));
+        write!(
+            f,
+            "The log has {ids} live ids in {records} records and {}.",
+            quantity(self.bytes as f64, Unit::Bytes)
+        )
     }
 }
 
@@ -89,30 +95,41 @@ impl Bench {
         Ok(once)
     }
 
-    /// Returns the directory of Kafka's jars, or reports Kafka as skipped.
+    /// Returns Kafka with the JVM flags of its start scripts, or reports it as skipped.
+    pub fn kafka(&mut self) -> Option<Kafka> {
+        let version = self
+            .options
+            .kafka
+            .clone()
+            .ok_or_else(|| self.skip("Kafka", "add --against broker:4.4.0"))
+            .ok()?;
+        let kafka =
+            broker::fetch(&version, &self.options.cache).map_err(|reason| self.skip("Kafka", reason)).ok()?;
+        self.note(format!("Kafka is version {version}."));
+        Some(kafka)
+    }
+
+    /// Returns the directory of the jars of [`Self::kafka`].
     pub fn kafka_jars(&mut self) -> Option<PathBuf> {
-        let fetch = || -> Outcome<PathBuf> {
-            let version = self.options.kafka.as_ref().ok_or("add --against broker:4.4.0")?;
-            stdout_of(Command::new("java").arg("-version"))
-                .map_err(|_| "install JDK 17 or later, and Maven")?;
-            Ok(broker::jars(version, &self.options.cache)?)
-        };
-        fetch().map_err(|reason| self.skip("Kafka", reason)).ok()
+        self.kafka().map(|kafka| kafka.jars().to_owned())
     }
 
     /// Returns Kafka's load times for a dataset, which are measured once per run.
     pub fn kafka_load(&mut self, data: &Dataset) -> Outcome<Option<KafkaLoad>> {
-        let (Some(_), Some(version)) = (self.kafka_jars(), &self.options.kafka) else { return Ok(None) };
+        let Some(kafka) = self.kafka() else { return Ok(None) };
         let path =
             self.options.shared.join(data::hex(&Sha256::digest(data.root.as_os_str().as_encoded_bytes())));
         if let Ok(json) = fs::read(&path) {
             return Ok(serde_json::from_slice(&json)?);
         }
-        let made = serde_json::from_slice(&fs::read(data.root.with_file_name("made.json"))?)?;
-        let (program, data) = (self.options.program.clone(), self.options.cache.clone());
-        let settings = crate::run::Settings { program, data, broker_starts: NonZero::<u32>::MIN };
-        let rows = broker::rows(version, &made, None, &settings, &mut |_| {})?;
-        let [first, warm] = [0, 1].map(|row| rows[row].samples[0].once.seconds);
+        if facts::free_bytes(&self.options.scratch) < data.bytes + data.bytes / 10 {
+            self.skip("Kafka", "there is no disk space under --data for its copy of the log");
+            return Ok(None);
+        }
+        let ([first, warm], uncached) = broker::load(&kafka, &data.root, self.temp_dir()?.path())?;
+        if let Some(reason) = uncached {
+            self.note(format!("Kafka's page cache was not fully warm: {reason}."));
+        }
         let load = KafkaLoad { first, warm: Some(warm) };
         fs::write(&path, serde_json::to_vec(&load)?).map_err(BenchError::io("write", &path))?;
         Ok(Some(load))

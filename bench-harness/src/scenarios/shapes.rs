@@ -4,29 +4,27 @@
 //! rewritten for each run, because the size of the writes determines the page cache's folio size and so the cost of
 //! mapping a file.
 
-use std::error::Error;
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher, Hash};
 use std::num::NonZero;
 use std::path::Path;
-use std::sync::Arc;
 use std::{fmt, fs};
 
 use clap::ValueEnum;
 use redrive::batch::{BatchBuilder, BatchFrame, Decompressor, Limits, NewRecord};
-use redrive::io::FileSystem;
 use redrive::log::LogConfig;
-use redrive::log_dir::{LogRoot, OpenOptions};
 use redrive::replay::CpuPath;
 use redrive::transaction_log::{TRANSACTION_STATE_TOPIC, TopicPartitions, Value, encode_key, partition_for};
 use redrive::types::TopicPartition;
 use redrive_tools::generate::{Scenario, Spec, Volume, generate};
 
-use crate::error::BenchError;
-use crate::facts::Facts;
+use crate::data;
 use crate::job::{Job, Work};
-use crate::scenario::{Cache, IdentityName, IoName};
-use crate::store::{NOW_MS, Row, StoreResult};
-use crate::{data, page_cache};
+use crate::logs::{self, NOW_MS, ONE_THREAD};
+use crate::scenario::{IdentityName, IoName};
+use crate::suite::{Bench, Benchmark, Cache, Outcome, Unit};
+
+pub(super) const BENCHMARK: Benchmark = Benchmark::new("shapes", "Log shapes", "Replay throughput on one thread. Each shape differs from a plain update-heavy log in one respect: 50 \
+     partitions, ids of 80 to 200 bytes, transactions over 200 partitions or 40 topics, expired ids, or small writes.", run).gib([2, 4], [2, 4]);
 
 /// Bytes per append, except for [`Shape::SingleAppends`].
 const APPEND_BYTES: usize = 8 << 20;
@@ -73,59 +71,48 @@ pub struct ShapesOptions {
     keep: bool,
 }
 
+fn run(b: &mut Bench) -> Outcome {
+    let ids = b.size(40, 30_000, 100_000).try_into()?;
+    b.note(format!("The plain log has {ids} ids."));
+    for shape in &Shape::value_variants()[1..] {
+        b.speedup(shape, Shape::Plain).required(0.7).goal(0.9);
+    }
+    let (run, options) =
+        (b.options.clone(), ShapesOptions { shapes: Vec::new(), ids, threads: ONE_THREAD, keep: false });
+    measure(b, &run.scratch, &options, &run.program, CpuPath::Auto)
+}
+
 /// Writes the logs under `dir`, then loads each once per round, warm, in a fresh process of `program`.
-///
-/// # Errors
-/// If a log cannot be written or cached, or a load does not find the ids and records that were written.
-pub fn run(
+pub(crate) fn measure(
+    b: &mut Bench,
     dir: &Path,
     options: &ShapesOptions,
-    repeats: NonZero<u32>,
     program: &Path,
     cpu: CpuPath,
-) -> Result<StoreResult, BenchError> {
-    let scratch = tempfile::Builder::new().prefix("shapes-").disable_cleanup(options.keep).tempdir_in(dir);
-    let scratch = scratch.map_err(BenchError::io("create a directory in", dir))?;
-    let is_chosen = |shape: &&Shape| {
-        **shape == Shape::Plain || options.shapes.is_empty() || options.shapes.contains(shape)
-    };
-    let (mut logs, mut rows) = (Vec::new(), Vec::new());
-    for &shape in Shape::value_variants().iter().filter(is_chosen) {
-        let root = scratch.path().join(shape.to_string());
-        let written = write(shape, options.ids.get().into(), &root)
-            .map_err(BenchError::content(root.to_string_lossy()))?;
-        let work = Work::Redrive {
-            threads: options.threads,
-            identity: IdentityName::Exact,
-            io: IoName::Auto,
-            loads: 1,
-        };
-        logs.push((Job { root, work, answer: false }, written));
-        rows.push(Row::new(format!("{shape}, threads {}, per kB", options.threads), "the plain shape"));
-    }
-    for round in 0..repeats.get() as usize {
-        for number in (0..logs.len()).map(|number| (number + round) % logs.len()) {
-            let (job, written) = &logs[number];
-            let failed = |reason| BenchError::Load(format!("{}: {reason}", job.root.display()));
-            page_cache::bring_and_check(&data::segments(&job.root)?, Cache::Warm)?.map_err(|reason| {
-                failed(format!("{reason}; if memory is short, use fewer shapes or --ids"))
-            })?;
-            for once in job.run_in_on(program, cpu)?.times {
-                let found = (once.ids, once.records);
-                if found != *written {
-                    return Err(failed(format!("loaded (ids, records) {found:?}, but wrote {written:?}")));
-                }
-                rows[number].nanos.push(once.seconds * 1e12 / once.bytes as f64);
-            }
+) -> Outcome {
+    let ShapesOptions { ref shapes, ids, threads, keep } = *options;
+    let scratch = tempfile::Builder::new().prefix("shapes-").disable_cleanup(keep).tempdir_in(dir)?;
+    let mut logs = Vec::new();
+    for &shape in Shape::value_variants() {
+        if shape == Shape::Plain || shapes.is_empty() || shapes.contains(&shape) {
+            let root = scratch.path().join(shape.to_string());
+            let work = Work::Redrive { threads, identity: IdentityName::Exact, io: IoName::Auto, loads: 1 };
+            logs.push((shape, write(shape, ids.get().into(), &root)?, Job { root, work, answer: false }));
         }
     }
-    let plain = rows[0].nanos.clone();
-    rows.iter_mut().for_each(|row| row.limit_nanos.clone_from(&plain));
-    Ok(StoreResult { facts: Facts::here(dir), rows })
+    for round in b.rounds() {
+        for (shape, written, job) in logs.iter().cycle().skip(round as usize).take(logs.len()) {
+            b.cache(&job.root, Cache::Warm)?;
+            let once = job.run_in_on(program, cpu)?.times.remove(0);
+            b.same_answer(format!("the ids and records of {shape}"), (once.ids, once.records), *written)?;
+            b.record(shape, Unit::BytesPerSecond, once.bytes as f64 / once.seconds);
+        }
+    }
+    Ok(())
 }
 
 /// Writes a log directory and returns its numbers of live ids and records.
-fn write(shape: Shape, ids: u64, path: &Path) -> Result<(u64, u64), Box<dyn Error>> {
+fn write(shape: Shape, ids: u64, path: &Path) -> Outcome<(u64, u64)> {
     let mut spec = Spec::new(Scenario::UpdateHeavy, 1, NOW_MS);
     (spec.volume, spec.partitions) = (Volume::Ids(ids), 4.try_into()?);
     match shape {
@@ -138,18 +125,11 @@ fn write(shape: Shape, ids: u64, path: &Path) -> Result<(u64, u64), Box<dyn Erro
     let summary = generate(&spec, &source, &mut ())?;
     let segments = data::segments(&source)?;
 
-    let config = |_: &TopicPartition| LogConfig { segment_bytes: 100 << 20, ..LogConfig::default() };
-    let options = OpenOptions {
-        threads: NonZero::<usize>::MIN,
-        config: &config,
-        may_reset: false,
-        now_ms: NOW_MS,
-        progress: None,
-    };
-    let (root, _) = LogRoot::open(Arc::new(FileSystem), path, &options)?;
+    let (root, config) =
+        (logs::root(path), || LogConfig { segment_bytes: 100 << 20, ..LogConfig::default() });
     for number in summary.partitions.iter().map(|written| written.partition) {
         let partition = TopicPartition::new(TRANSACTION_STATE_TOPIC, number);
-        let log = root.create(&partition, None, config(&partition), NOW_MS)?;
+        let log = root.create(&partition, None, config(), NOW_MS)?;
         for segment in segments.iter().filter(|file| file.starts_with(source.join(partition.to_string()))) {
             let bytes = fs::read(segment)?;
             let (mut rest, mut pending) = (&bytes[..], Vec::new());
@@ -172,12 +152,7 @@ fn write(shape: Shape, ids: u64, path: &Path) -> Result<(u64, u64), Box<dyn Erro
 }
 
 /// Appends the batch to `out`, with the keys and values of `shape`.
-fn reshape(
-    shape: Shape,
-    frame: BatchFrame<'_>,
-    partitions: NonZero<u32>,
-    out: &mut Vec<u8>,
-) -> Result<(), Box<dyn Error>> {
+fn reshape(shape: Shape, frame: BatchFrame<'_>, partitions: NonZero<u32>, out: &mut Vec<u8>) -> Outcome {
     if !matches!(shape, Shape::LongIds | Shape::WideTransactions | Shape::ManyTopics) {
         out.extend_from_slice(frame.bytes());
         return Ok(());
@@ -209,7 +184,7 @@ fn hash(value: impl Hash) -> u64 {
 }
 
 /// Gives the id a long common prefix, and a last letter that keeps it in its partition.
-fn lengthen(key: &[u8], partitions: NonZero<u32>) -> Result<Vec<u8>, Box<dyn Error>> {
+fn lengthen(key: &[u8], partitions: NonZero<u32>) -> Outcome<Vec<u8>> {
     let id = std::str::from_utf8(&key[4..])?;
     let width = 79 + (hash(id) % 121) as usize;
     let padded = format!("{id:x>width$}");
@@ -223,7 +198,7 @@ fn lengthen(key: &[u8], partitions: NonZero<u32>) -> Result<Vec<u8>, Box<dyn Err
 }
 
 /// Replaces a non-empty topic list. The new list derives from the old one, so lists repeat no more often than before.
-fn widen(value: &[u8], topics: usize, partitions: i32) -> Result<Vec<u8>, Box<dyn Error>> {
+fn widen(value: &[u8], topics: usize, partitions: i32) -> Outcome<Vec<u8>> {
     let Value::Known(fields) = Value::parse(value)? else { return Ok(value.to_vec()) };
     let mut metadata = fields.transaction()?.to_metadata();
     if let Some(list) = metadata.partitions.as_mut().filter(|list| !list.is_empty()) {
@@ -245,7 +220,7 @@ fn widen(value: &[u8], topics: usize, partitions: i32) -> Result<Vec<u8>, Box<dy
 
 #[cfg(test)]
 mod tests {
-    use redrive_tests::naive::{self, NaiveOptions};
+    use redrive_naive::{self as naive, NaiveOptions};
 
     use super::*;
 

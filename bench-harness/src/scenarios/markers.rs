@@ -1,15 +1,7 @@
 //! The cost of encoding, validating, appending and syncing transaction markers.
-//!
-//! | row | baseline |
-//! |---|---|
-//! | encoding a marker with its checksum | the tests' reference encoder |
-//! | appending 64 or 1,024 markers at once to each of several logs | encoding and one `pwrite` per marker |
-//! | ending 1,000 transactions on 10 partitions each | `pwrite` and `fdatasync` of one marker |
-//!
-//! Each marker ends an open transaction, as in a broker. Opening the transaction is not timed.
 
 use std::collections::VecDeque;
-use std::fs::{self, File};
+use std::fs::File;
 use std::hint::black_box;
 use std::num::NonZero;
 use std::os::unix::fs::FileExt;
@@ -22,11 +14,18 @@ use redrive::log::{Log, MarkerRequest};
 use redrive::log_dir::{EndedTransaction, LedLog, MarkerError, end_transactions};
 use redrive::sync::{Durability, GroupCommit, Syncer};
 use redrive::types::{Offset, ProducerId, TopicPartition};
-use redrive_tests::logs::BatchSpec;
 
-use crate::error::BenchError;
-use crate::facts::Facts;
-use crate::store::{self, NOW_MS, Row, StoreResult};
+use crate::logs::{self, NOW_MS};
+use crate::result::median;
+use crate::suite::{Bench, Benchmark, Outcome, Unit, timed};
+
+pub(super) const BENCHMARK: Benchmark = Benchmark::new(
+    "markers",
+    "Transaction markers",
+    "Times are per marker, on 10 logs in turn. Each appended marker ends an open transaction unless stated; \
+     opening it is not timed.",
+    |b| measure(b, b.size(1000, 500_000, 500_000)),
+);
 
 /// Logs that take turns.
 const LOGS: usize = 10;
@@ -34,51 +33,26 @@ const LOGS: usize = 10;
 const TRANSACTIONS: usize = 1000;
 const SYNC_THREADS: NonZero<usize> = NonZero::new(8).unwrap();
 
-/// The size of a run.
-#[derive(Clone, Copy, Debug)]
-pub struct MarkersSize {
-    /// Rounds.
-    pub repeats: NonZero<u32>,
-    /// Approximate number of markers per row and round.
-    pub markers: usize,
-}
-
-/// Runs the benchmark in a temporary directory under `dir`.
-///
-/// # Errors
-/// [`BenchError`] if the directory is not writable.
-///
-/// # Panics
-/// If a log rejects a valid marker.
-pub fn run(dir: &Path, size: &MarkersSize) -> Result<StoreResult, BenchError> {
-    let folder = tempfile::tempdir_in(dir).map_err(BenchError::io("create a directory in", dir))?;
-    let each = "encoding and a pwrite each";
-    let mut rows = [
-        Row::new("encoding a marker", "the plain encoder"),
-        Row::new("64 markers at once, per marker", each),
-        Row::new("1,024 markers at once, per marker", each),
-        Row::new("1,024 at once that end nothing, per marker", each),
-        Row::new("1,000 transactions × 10 logs, durable, per marker", "sync latency"),
-    ];
-    for round in 0..size.repeats.get() {
-        let place = folder.path().join(round.to_string());
-        fs::create_dir(&place).map_err(BenchError::io("create", &place))?;
-        let [encoded, plain] = encode(size.markers);
-        let (written, synced) = one_by_one(&place, size.markers)?;
-        let figures = [
-            (encoded, plain),
-            (at_once(&place, 64, size.markers, true), written),
-            (at_once(&place, 1024, size.markers, true), written),
-            (at_once(&place, 1024, size.markers, false), written),
-            (durable(&place, size.markers), synced),
-        ];
-        for (row, (nanos, limit)) in rows.iter_mut().zip(figures) {
-            row.nanos.push(nanos);
-            row.limit_nanos.push(limit);
+pub(crate) fn measure(b: &mut Bench, markers: usize) -> Outcome {
+    const EACH: &str = "one pwrite each";
+    for _ in b.rounds() {
+        let dir = b.temp_dir()?;
+        b.pair(["encoding", "the general batch builder"], Unit::Seconds, encode(markers));
+        let (written, synced) = one_by_one(dir.path(), markers)?;
+        b.record(EACH, Unit::Seconds, written);
+        for (case, group, ends) in [
+            ("64 at once", 64, true),
+            ("1,024 at once", 1024, true),
+            ("1,024 at once that end nothing", 1024, false),
+        ] {
+            b.record(case, Unit::Seconds, at_once(dir.path(), group, markers, ends));
+            b.speedup(case, EACH);
         }
-        fs::remove_dir_all(&place).map_err(BenchError::io("remove", &place))?;
+        let names = ["durable, 1,000 transactions outstanding", "one fdatasync each"];
+        b.pair(names, Unit::Seconds, [durable(dir.path(), markers), synced]);
     }
-    Ok(StoreResult { facts: Facts::here(dir), rows: rows.to_vec() })
+    b.speedup("1,024 at once", EACH).required(9.0).goal(14.0);
+    Ok(())
 }
 
 pub(crate) fn marker(producer: usize) -> TransactionMarker {
@@ -89,12 +63,12 @@ pub(crate) fn marker(producer: usize) -> TransactionMarker {
     }
 }
 
-/// Returns elapsed nanoseconds per operation.
-fn nanos(started: Instant, count: usize) -> f64 {
-    started.elapsed().as_nanos() as f64 / count as f64
+/// Returns elapsed seconds per operation.
+fn seconds(started: Instant, count: usize) -> f64 {
+    started.elapsed().as_secs_f64() / count as f64
 }
 
-/// The engine's encoder and the plain one.
+/// Times the marker encoder and the general batch builder.
 fn encode(count: usize) -> [f64; 2] {
     let mut batches = MarkerBatches::new(Offset(0), 0);
     let started = Instant::now();
@@ -104,42 +78,40 @@ fn encode(count: usize) -> [f64; 2] {
         }
         black_box(batches.push(&marker(producer), NOW_MS));
     }
-    let own = nanos(started, count);
+    let own = seconds(started, count);
     let started = Instant::now();
     for producer in 0..count {
         let TransactionMarker { producer_id, producer_epoch, end } = marker(producer);
-        let EndTransactionMarker { committed, coordinator_epoch } = end;
-        let spec =
-            BatchSpec::marker(producer as i64, producer_id.0, producer_epoch, committed, coordinator_epoch);
-        black_box(spec.encode());
+        let mut builder = BatchBuilder::new(Offset(producer as i64));
+        builder.producer(producer_id, producer_epoch, -1).transactional().control();
+        black_box(builder.push_marker(NOW_MS, end).expect("a marker").build().expect("a batch"));
     }
-    [own, nanos(started, count)]
+    [own, seconds(started, count)]
 }
 
-/// Nanoseconds of a marker that is encoded and written by itself, and of one that is synced as well.
-fn one_by_one(place: &Path, count: usize) -> Result<(f64, f64), BenchError> {
-    let path = place.join("plain");
-    let file = File::create_new(&path).map_err(BenchError::io("create", &path))?;
+/// Seconds of a marker that is encoded and written by itself, and of one that is synced as well.
+fn one_by_one(dir: &Path, count: usize) -> Outcome<(f64, f64)> {
+    let path = dir.join("plain");
+    let file = File::create_new(&path)?;
     let mut batches = MarkerBatches::new(Offset(0), 0);
     let mut write = |number: usize| {
         batches.restart(Offset(number as i64), 0);
         batches.push(&marker(number), NOW_MS);
         let bytes = batches.bytes();
-        file.write_all_at(bytes, (number * bytes.len()) as u64).map_err(BenchError::io("write to", &path))
+        file.write_all_at(bytes, (number * bytes.len()) as u64)
     };
     let started = Instant::now();
     (0..count).try_for_each(&mut write)?;
-    let written = nanos(started, count);
+    let written = seconds(started, count);
     let syncs = (count / 1000).clamp(3, 300);
     let mut times = Vec::with_capacity(syncs);
     for number in count..count + syncs {
         let started = Instant::now();
         write(number)?;
-        file.sync_data().map_err(BenchError::io("sync", &path))?;
-        times.push(nanos(started, 1));
+        file.sync_data()?;
+        times.push(seconds(started, 1));
     }
-    let [_, median, _] = store::spread(times.into_iter());
-    Ok((written, median))
+    Ok((written, median(times)))
 }
 
 /// A batch of a transaction for each producer.
@@ -158,9 +130,9 @@ pub(crate) fn open_transactions(log: &Log, producers: std::ops::Range<usize>) {
 }
 
 /// So many markers at once, to several logs in turn.
-fn at_once(place: &Path, group: usize, count: usize, ends: bool) -> f64 {
+pub(crate) fn at_once(dir: &Path, group: usize, count: usize, ends: bool) -> f64 {
     let name = |number: usize| format!("group{group}{ends}{number}-0");
-    let logs: Vec<Log> = (0..LOGS).map(|number| store::open(place, &name(number), true)).collect();
+    let logs: Vec<Log> = (0..LOGS).map(|number| logs::open(dir, &name(number), true)).collect();
     let markers: Vec<_> = (0..group)
         .map(|producer| MarkerRequest { marker: marker(producer), transaction_version: 0 })
         .collect();
@@ -170,9 +142,8 @@ fn at_once(place: &Path, group: usize, count: usize, ends: bool) -> f64 {
             if ends {
                 open_transactions(log, 0..group);
             }
-            let started = Instant::now();
-            let appended = log.append_markers(&markers, 0, NOW_MS).expect("an append");
-            taken += started.elapsed().as_nanos() as f64;
+            let (appended, seconds) = timed(|| log.append_markers(&markers, 0, NOW_MS).expect("an append"));
+            taken += seconds;
             assert!(appended.results.iter().all(Result::is_ok));
             log.update_high_watermark(log.log_end_offset()).expect("an offset");
             written += group;
@@ -182,14 +153,14 @@ fn at_once(place: &Path, group: usize, count: usize, ends: bool) -> f64 {
 }
 
 /// Transactions on all logs, as many outstanding as there may be, each replaced when it has ended durably.
-fn durable(place: &Path, count: usize) -> f64 {
+fn durable(dir: &Path, count: usize) -> f64 {
     let syncer = Syncer::start(SYNC_THREADS).expect("threads");
     let partitions: Vec<_> =
         (0..LOGS).map(|number| TopicPartition::new(format!("durable{number}"), 0)).collect();
     let logs: Vec<Arc<Log>> = partitions
         .iter()
         .map(|partition| {
-            let log = store::open(place, &partition.to_string(), true);
+            let log = logs::open(dir, &partition.to_string(), true);
             open_transactions(&log, 0..TRANSACTIONS);
             log.set_durability(Durability::Group(GroupCommit::default()), Some(Arc::clone(&syncer)))
                 .expect("a mode");
@@ -221,22 +192,5 @@ fn durable(place: &Path, count: usize) -> f64 {
             done += 1;
         }
     }
-    nanos(started, transactions * LOGS)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_small_run_has_every_row() {
-        let dir = tempfile::tempdir().expect("a folder");
-        let result = run(dir.path(), &MarkersSize { repeats: NonZero::new(2).unwrap(), markers: 2000 });
-        let result = result.expect("a run");
-        assert_eq!(result.rows.len(), 5);
-        for row in &result.rows {
-            let are_there = |nanos: &[f64]| nanos.len() == 2 && nanos.iter().all(|nanos| *nanos > 0.0);
-            assert!(are_there(&row.nanos) && are_there(&row.limit_nanos), "{row:?}");
-        }
-    }
+    seconds(started, transactions * LOGS)
 }

@@ -7,7 +7,7 @@
 //! |---|---|
 //! | transactions | everything from the first record; producers run independently |
 //! | commits | from the first commit call until `read_committed` consumers can read everything |
-//! | bare requests | sequential WriteTxnMarkers requests that end no transaction |
+//! | requests | sequential WriteTxnMarkers requests that end no transaction |
 //!
 //! The engine's time covers building the list, `end_transactions` and advancing the high watermarks. It is measured
 //! again after each broker figure, so both see the same machine conditions.
@@ -21,7 +21,7 @@ use std::collections::HashMap;
 use std::fs::{self, File};
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::path::{Path, PathBuf};
-use std::process::{Child, ChildStdout, Command, Stdio};
+use std::process::{ChildStdout, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -31,67 +31,56 @@ use redrive::log::Log;
 use redrive::log_dir::{EndedTransaction, LedLog, MarkerError, end_transactions};
 use redrive::sync::Durability;
 use redrive::types::TopicPartition;
+use redrive_kafka::{Broker, Kafka, Process, QUIET};
 
-use crate::broker::{self, Broker};
-use crate::error::BenchError;
-use crate::markers::{MarkersSize, marker, open_transactions};
-use crate::store::{self, NOW_MS, Row};
+use super::markers::{marker, open_transactions};
+use crate::logs::{self, NOW_MS};
+use crate::suite::{Bench, Benchmark, Outcome, Unit};
+
+pub(super) const BENCHMARK: Benchmark = Benchmark::new(
+    "kafka-markers",
+    "Transaction markers against Kafka",
+    "Time per marker for 8 transactions on 50 partitions, without syncs. Kafka's time includes a loopback \
+     WriteTxnMarkers request, while redrive is called in process.",
+    run,
+)
+.gib([1, 1], [2, 2]);
 
 const PRODUCERS: usize = 8;
 const PARTITIONS: usize = 50;
 /// Admits a producer as soon as its previous markers are written, instead of 20 ms later.
 const EAGER: [&str; 1] = ["add.partitions.to.txn.retry.backoff.ms=1"];
-/// Driver commands and their baseline names.
-const WORKS: [(&str, &str); 3] =
-    [("transactions", "transactions"), ("commits", "commits"), ("requests", "bare requests")];
+/// The driver's commands.
+pub(crate) const WORKS: [&str; 3] = ["transactions", "commits", "requests"];
 
-/// Durations of the broker's workloads.
-#[derive(Clone, Copy, Debug)]
-pub struct BrokerTimes {
-    /// Warm-up of each workload before the first round.
-    pub warm_up: Duration,
-    /// Duration of each measurement.
-    pub figure: Duration,
+fn run(b: &mut Bench) -> Outcome {
+    let Some(kafka) = b.kafka() else { return Ok(()) };
+    let times = b.size([1, 1], [10, 1], [15, 2]).map(Duration::from_secs);
+    // The other two include work that the engine does not do here.
+    measure(b, &kafka, &["requests"], b.size(1000, 200_000, 200_000), times)
 }
 
-/// Measures a broker and the engine alternately, in temporary directories under `dir`. Jars are kept in `cache`.
-///
-/// # Errors
-/// [`BenchError::Broker`] if the broker cannot run or wrote the wrong number of markers; [`BenchError::Io`].
-///
-/// # Panics
-/// If a log rejects a valid marker.
-pub fn rows(
-    version: &str,
-    cache: &Path,
-    dir: &Path,
-    size: &MarkersSize,
-    times: &BrokerTimes,
-) -> Result<Vec<Row>, BenchError> {
-    let folder = tempfile::tempdir_in(dir).map_err(BenchError::io("create a directory in", dir))?;
-    let mut driven = Driven::start(&broker::jars(version, cache)?, folder.path())?;
-    for (work, _) in WORKS {
-        driven.nanos(work, times.warm_up)?;
-    }
-    let name = format!("{PRODUCERS} transactions × {PARTITIONS} logs, per marker");
-    let row = |name: &str, called: &str| Row::new(name, &format!("broker {version}, {called}"));
-    let mut rows = WORKS.map(|(_, called)| [row(&name, called), row("broker CPU time", called)]);
-    for _ in 0..size.repeats.get() {
-        for (rows, (work, _)) in rows.iter_mut().zip(WORKS) {
-            let limits = driven.nanos(work, times.figure)?;
-            let place = folder.path().join("own");
-            fs::create_dir(&place).map_err(BenchError::io("create", &place))?;
-            for (row, (nanos, limit)) in
-                rows.iter_mut().zip(own(&place, size.markers).into_iter().zip(limits))
-            {
-                row.nanos.push(nanos);
-                row.limit_nanos.push(limit);
-            }
-            fs::remove_dir_all(&place).map_err(BenchError::io("remove", &place))?;
+pub(crate) fn measure(
+    b: &mut Bench,
+    kafka: &Kafka,
+    works: &[&str],
+    markers: usize,
+    [warm_up, time]: [Duration; 2],
+) -> Outcome {
+    let dir = b.temp_dir()?;
+    let mut driven = Driven::start(kafka, dir.path())?;
+    works.iter().try_for_each(|work| driven.seconds(work, warm_up).map(drop))?;
+    for work in b.rounds().flat_map(|_| works) {
+        let (other, own) = (driven.seconds(work, time)?, own(b.temp_dir()?.path(), markers));
+        for (index, clock) in ["wall time", "CPU time"].iter().enumerate() {
+            b.pair(
+                ["redrive", "Kafka"].map(|side| format!("{side}, {work}, {clock}")),
+                Unit::Seconds,
+                [own[index], other[index]],
+            );
         }
     }
-    driven.broker.stop()?;
-    Ok(rows.into_iter().flatten().collect())
+    Ok(())
 }
 
 /// Processor time of this process.
@@ -101,11 +90,11 @@ fn processor_time() -> Duration {
     Duration::from_micros(micros.unsigned_abs())
 }
 
-/// Returns the engine's wall and CPU nanoseconds per marker.
-fn own(place: &Path, count: usize) -> [f64; 2] {
+/// Returns the engine's wall and CPU seconds per marker.
+fn own(dir: &Path, count: usize) -> [f64; 2] {
     let partitions: Vec<_> =
         (0..PARTITIONS).map(|number| TopicPartition::new(format!("markers{number}"), 0)).collect();
-    let open = |partition: &TopicPartition| Arc::new(store::open(place, &partition.to_string(), true));
+    let open = |partition: &TopicPartition| Arc::new(logs::open(dir, &partition.to_string(), true));
     let logs: HashMap<TopicPartition, Arc<Log>> =
         partitions.iter().map(|partition| (partition.clone(), open(partition))).collect();
     assert!(logs.values().all(|log| log.durability() == Durability::PageCache));
@@ -138,59 +127,48 @@ fn own(place: &Path, count: usize) -> [f64; 2] {
         let entries = (2 * rounds * PRODUCERS) as i64;
         assert_eq!([log.log_end_offset().0, log.last_stable_offset().0], [entries; 2]);
     }
-    taken.map(|taken| taken.as_nanos() as f64 / (rounds * PRODUCERS * PARTITIONS) as f64)
+    taken.map(|taken| taken.as_secs_f64() / (rounds * PRODUCERS * PARTITIONS) as f64)
 }
 
 /// A broker and the program that makes it write markers; both are killed when they go out of scope.
 struct Driven {
-    driver: Child,
+    driver: Process,
     answers: BufReader<ChildStdout>,
-    said: PathBuf,
+    log_file: PathBuf,
     broker: Broker,
 }
 
 impl Driven {
-    fn start(jars: &Path, folder: &Path) -> Result<Self, BenchError> {
-        let broker = Broker::start(jars, folder, PARTITIONS as u32, &EAGER)?;
-        let said = folder.join("driver.log");
-        let log = File::create(&said).map_err(BenchError::io("create", &said))?;
-        let java = Path::new("java");
-        let mut driver = Command::new(java)
-            .args(["-Xmx512m", "-cp", &format!("{}/*", jars.display())])
-            .arg(broker::scripts().join("MarkerDriver.java"))
+    fn start(kafka: &Kafka, dir: &Path) -> Outcome<Self> {
+        let broker = kafka.start(dir, &[&QUIET[..], &EAGER].concat())?;
+        let log_file = dir.join("driver.log");
+        let log = File::create(&log_file)?;
+        let mut driver = kafka
+            .java(&[])
+            .arg(concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/broker/MarkerDriver.java"))
             .args([broker.address(), PRODUCERS.to_string(), PARTITIONS.to_string()])
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(log)
-            .spawn()
-            .map_err(BenchError::io("start", java))?;
+            .spawn()?;
         let answers = BufReader::new(driver.stdout.take().expect("it is piped"));
-        Ok(Self { driver, answers, said, broker })
+        Ok(Self { driver: Process(driver), answers, log_file, broker })
     }
 
-    /// Runs a workload and returns the broker's wall and CPU nanoseconds per marker.
-    fn nanos(&mut self, work: &str, time: Duration) -> Result<[f64; 2], BenchError> {
-        let used = self.broker.processor_time()?;
+    /// Runs a workload and returns the broker's wall and CPU seconds per marker.
+    fn seconds(&mut self, work: &str, time: Duration) -> Outcome<[f64; 2]> {
+        let used = self.broker.cpu_time()?;
         let mut answer = String::new();
-        let asked = writeln!(self.driver.stdin.as_ref().expect("it is piped"), "{work} {}", time.as_millis());
+        let asked =
+            writeln!(self.driver.0.stdin.as_ref().expect("it is piped"), "{work} {}", time.as_millis());
         let heard = asked.and_then(|()| self.answers.read_line(&mut answer));
         let (markers, nanos) = parse(&answer).ok_or_else(|| {
-            let said = fs::read(&self.said).unwrap_or_default();
-            let said = String::from_utf8_lossy(&said);
-            BenchError::Broker(format!(
-                "unexpected driver reply {answer:?} to {work} ({heard:?}); its output:\n{said}"
-            ))
+            let log_file = fs::read(&self.log_file).unwrap_or_default();
+            let log_file = String::from_utf8_lossy(&log_file);
+            format!("unexpected driver reply {answer:?} to {work} ({heard:?}); its output:\n{log_file}")
         })?;
-        let used = self.broker.processor_time()? - used;
-        Ok([nanos, used.as_nanos() as f64].map(|nanos| nanos / markers))
-    }
-}
-
-impl Drop for Driven {
-    fn drop(&mut self) {
-        // Both fail only for one that has ended and been waited for.
-        let _ = self.driver.kill();
-        let _ = self.driver.wait();
+        let used = self.broker.cpu_time()? - used;
+        Ok([nanos, used.as_nanos() as f64].map(|nanos| nanos / 1e9 / markers))
     }
 }
 

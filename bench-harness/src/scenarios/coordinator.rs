@@ -1,13 +1,4 @@
 //! Transaction coordinator throughput and latency.
-//!
-//! | row | measures |
-//! |---|---|
-//! | state change | one partition and thread, 1,000 ids appended together, no sync |
-//! | durable commit | request to last synced record, for 1,000 concurrent clients with markers on five shared partitions; the next row counts the syncs |
-//! | load window | election of 50 partitions until every id is served, on two threads; the baseline is a replay |
-//! | longest pause | request latency while the partition's idle ids expire; the baseline expires another partition's |
-//!
-//! The last row runs three threads, so both its figure and its baseline include scheduling delay.
 
 use std::num::NonZero;
 use std::path::Path;
@@ -21,36 +12,25 @@ use redrive::coordinator::{
     ProducerIdAndEpoch, ProducerIds, Reply, Services, Shard, SystemClock, TransactionCoordinator,
     TransactionCoordinatorConfig, TransactionVersion,
 };
-use redrive::io::FileSystem;
 use redrive::log::{Log, LogConfig};
-use redrive::log_dir::{LedLog, LogRoot, MarkerError, OpenOptions};
+use redrive::log_dir::{LedLog, MarkerError};
 use redrive::sync::{Durability, GroupCommit, Syncer};
 use redrive::types::{ProducerId, TopicPartition};
 use redrive_tools::generate::{Scenario, Spec, Volume, generate};
 
-use crate::durable::syncs_in_turn;
-use crate::error::BenchError;
-use crate::facts::Facts;
-use crate::store::{self, NOW_MS, Row, StoreResult, spread};
+use super::durable::syncs_in_turn;
+use crate::logs::{self, NOW_MS, root};
+use crate::result::median;
+use crate::suite::{Bench, Benchmark, Cache, Outcome, Unit, count};
+
+pub(super) const BENCHMARK: Benchmark = Benchmark::new("coordinator", "Coordinator", "State changes run on one partition and thread without syncs. Durable commits come from 1,000 clients, with \
+     markers on 5 partitions. The pause and its baseline both include scheduling delay.", run).gib([2, 5], [2, 5]);
 
 const V2: TransactionVersion = TransactionVersion::V2;
 const CLIENTS: usize = 1000;
 /// Partitions on which every transaction has data.
 const SHARED: i32 = 5;
 const PARTITIONS: NonZero<u32> = NonZero::new(50).unwrap();
-
-/// The size of a run.
-#[derive(Clone, Copy, Debug)]
-pub struct CoordinatorSize {
-    /// Rounds.
-    pub repeats: NonZero<u32>,
-    /// Transactions per id. Each client makes a hundredth as many durable commits.
-    pub transactions: u32,
-    /// Ids to load, over 50 partitions.
-    pub ids: u64,
-    /// Ids to expire, in one partition.
-    pub idle_ids: u64,
-}
 
 struct Counter(AtomicI64);
 
@@ -68,68 +48,43 @@ fn request() -> InitProducerIdRequest {
     InitProducerIdRequest::new(60_000)
 }
 
-/// Runs the benchmark in a temporary directory under `dir`.
-///
-/// # Errors
-/// [`BenchError`] if the directory is not writable.
-///
-/// # Panics
-/// If the coordinator returns an unexpected result.
-pub fn run(dir: &Path, size: &CoordinatorSize) -> Result<StoreResult, BenchError> {
-    let folder = tempfile::tempdir_in(dir).map_err(BenchError::io("create a directory in", dir))?;
-    let mut rows = [
-        Row::new("state change, one partition, page cache", ""),
-        Row::new("durable commit, 1,000 clients", "sync latency"),
-        Row::new("fdatasyncs per 1,000 commits", ""),
-        Row::new("load window, 50 partitions, per id", "a load of the directory"),
-        Row::new("longest pause during id expiry", "expiry in another partition"),
-    ];
-    let loaded = folder.path().join("loaded");
-    generated(&loaded, size.ids, PARTITIONS);
-    for round in 0..size.repeats.get() {
-        let place = folder.path().join(round.to_string());
-        std::fs::create_dir(&place).map_err(BenchError::io("create", &place))?;
-        rows[0].nanos.push(state_changes(&place, size.transactions));
-        let syncs = syncs_in_turn(&place, 1, Duration::from_millis(300))?;
-        let [commit, syncs_for_1000] =
-            durable_commits(&place.join("durable"), size.transactions.div_ceil(100));
-        rows[1].nanos.push(commit);
-        rows[2].nanos.push(syncs_for_1000);
-        rows[1].limit_nanos.push(spread(syncs.iter().map(|sync| sync.as_nanos() as f64))[1]);
-        let [own, limit] = windows(&loaded, size.ids);
-        rows[3].nanos.push(own);
-        rows[3].limit_nanos.push(limit);
-        let idle = ["idle", "others"].map(|name| place.join(name));
-        idle.iter().for_each(|idle| generated(idle, size.idle_ids, NonZero::<u32>::MIN));
-        let [own, limit] = removal([&idle[0], &idle[1]], size.idle_ids);
-        rows[4].nanos.push(own);
-        rows[4].limit_nanos.push(limit);
-        std::fs::remove_dir_all(&place).map_err(BenchError::io("remove", &place))?;
+fn run(b: &mut Bench) -> Outcome {
+    measure(b, b.size(1, 300, 500), b.size(5_000, 2_000_000, 10_000_000), b.size(2000, 1_000_000, 1_000_000))
+}
+
+pub(crate) fn measure(b: &mut Bench, transactions: u32, ids: u64, idle_ids: u64) -> Outcome {
+    b.note(format!(
+        "The election loads {} ids in 50 partitions, and {} ids expire in one.",
+        count(ids as f64),
+        count(idle_ids as f64)
+    ));
+    let loaded = b.temp_dir()?;
+    b.dataset(Scenario::Distinct, ids, PARTITIONS.get())?.copy_to(&loaded)?;
+    for _ in b.rounds() {
+        let dir = b.temp_dir()?;
+        b.record("state change", Unit::Seconds, state_changes(dir.path(), transactions));
+        let syncs = syncs_in_turn(dir.path(), 1, Duration::from_millis(b.size(5, 300, 300)))?;
+        let [commit, syncs_per_1000] =
+            durable_commits(&dir.path().join("durable"), transactions.div_ceil(100));
+        let sync = median(syncs.iter().map(Duration::as_secs_f64));
+        b.pair(["durable commit, amortized", "one fdatasync"], Unit::Seconds, [commit, sync]);
+        b.record("fdatasyncs per 1,000 commits", Unit::Count, syncs_per_1000);
+        b.cache(&loaded, Cache::Warm)?;
+        b.pair(["election, per id", "plain replay, per id"], Unit::Seconds, windows(loaded.path(), ids));
+
+        let idle = ["idle", "others"].map(|name| dir.path().join(name));
+        let mut spec = Spec::new(Scenario::Distinct, 1, NOW_MS);
+        (spec.volume, spec.partitions) = (Volume::Ids(idle_ids), NonZero::<u32>::MIN);
+        idle.iter().try_for_each(|idle| generate(&spec, idle, &mut ()).map(drop))?;
+        let names = ["longest request pause during expiry", "longest pause on a partition without expiry"];
+        b.pair(names, Unit::Seconds, removal([&idle[0], &idle[1]], idle_ids));
+        b.cost(names[0], names[1]).required(20.0).goal(3.0);
     }
-    Ok(StoreResult { facts: Facts::here(dir), rows: rows.to_vec() })
+    Ok(())
 }
 
-/// Every id once, as a cleaner leaves them.
-fn generated(place: &Path, ids: u64, partitions: NonZero<u32>) {
-    let mut spec = Spec::new(Scenario::Distinct, 1, NOW_MS);
-    (spec.volume, spec.partitions) = (Volume::Ids(ids), partitions);
-    generate(&spec, place, &mut ()).expect("a log directory");
-}
-
-fn root(place: &Path) -> LogRoot {
-    let config = |_: &TopicPartition| LogConfig::default();
-    let options = OpenOptions {
-        threads: NonZero::<usize>::MIN,
-        config: &config,
-        may_reset: false,
-        now_ms: NOW_MS,
-        progress: None,
-    };
-    LogRoot::open(Arc::new(FileSystem), place, &options).expect("a root").0
-}
-
-fn shard(log: &Arc<Log>, place: &Path) -> Shard {
-    let loaded = redrive::replay(place).expect("a log directory").run().expect("a load");
+fn shard(log: &Arc<Log>, dir: &Path) -> Shard {
+    let loaded = redrive::replay(dir).expect("a log directory").run().expect("a load");
     log.update_high_watermark(log.log_end_offset()).expect("an offset");
     Shard::new(Arc::clone(log), Arc::clone(&loaded.partitions[0]), Leadership::new(0), counter(), NOW_MS)
         .expect("a shard")
@@ -146,10 +101,10 @@ fn accepted() -> Reply {
     Box::new(|answer: Answer| _ = answer.expect("it is accepted"))
 }
 
-/// Nanoseconds of a change of one id's state: three for each transaction.
-fn state_changes(place: &Path, transactions: u32) -> f64 {
-    let log = Arc::new(store::open(place, "__transaction_state-0", true));
-    let shard = shard(&log, place);
+/// Seconds of a change of one id's state: three for each transaction.
+fn state_changes(dir: &Path, transactions: u32) -> f64 {
+    let log = Arc::new(logs::open(dir, "__transaction_state-0", true));
+    let shard = shard(&log, dir);
     let ids: Vec<String> = (0..CLIENTS).map(|id| format!("billing-{id:028}")).collect();
     ids.iter().for_each(|id| shard.init_producer_id(id.as_bytes(), &request(), NOW_MS, accepted()));
     append(&shard);
@@ -173,14 +128,14 @@ fn state_changes(place: &Path, transactions: u32) -> f64 {
         append(&shard);
     }
     let changes = 3 * CLIENTS as u64 * u64::from(transactions);
-    let nanos = started.elapsed().as_nanos() as f64 / changes as f64;
+    let seconds = started.elapsed().as_secs_f64() / changes as f64;
     assert_eq!(log.log_end_offset().0 as u64, CLIENTS as u64 + changes);
-    nanos
+    seconds
 }
 
-/// Nanoseconds of a commit, and how many `fdatasync`s there were for a thousand.
-fn durable_commits(place: &Path, rounds: u32) -> [f64; 2] {
-    let (root, syncer) = (root(place), Syncer::start(const { NonZero::new(8).unwrap() }).expect("threads"));
+/// Seconds of a commit, and how many `fdatasync`s there were for a thousand.
+fn durable_commits(dir: &Path, rounds: u32) -> [f64; 2] {
+    let (root, syncer) = (root(dir), Syncer::start(const { NonZero::new(8).unwrap() }).expect("threads"));
     let open = |topic: &str, number| {
         let log = root.create(&TopicPartition::new(topic, number), None, LogConfig::default(), NOW_MS);
         let log = log.expect("a log");
@@ -254,18 +209,18 @@ fn durable_commits(place: &Path, rounds: u32) -> [f64; 2] {
         coordinator.shut_down();
     });
     let count = f64::from(rounds) * CLIENTS as f64;
-    [commits.as_nanos() as f64 / count, synced as f64 * 1000.0 / count]
+    [commits.as_secs_f64() / count, synced as f64 * 1000.0 / count]
 }
 
-/// Returns nanoseconds per id for the load window and for a replay.
-fn windows(place: &Path, ids: u64) -> [f64; 2] {
-    let replay = redrive::replay(place).expect("a log directory");
+/// Returns seconds per id for the load window and for a replay.
+fn windows(dir: &Path, ids: u64) -> [f64; 2] {
+    let replay = redrive::replay(dir).expect("a log directory");
     let loaded = replay.run().expect("a load");
     let limit = loaded.elapsed;
     // Some have a tombstone.
     assert!(loaded.maps().map(|map| map.len() as u64).sum::<u64>() >= ids * 9 / 10);
     drop(loaded);
-    let root = root(place);
+    let root = root(dir);
     let services = Services::new(Arc::new(LocalMarkers::new(0, Arc::new(SystemClock), nobody)), counter());
     let coordinator = TransactionCoordinator::new(TransactionCoordinatorConfig::default(), services);
     for log in root.logs() {
@@ -283,22 +238,22 @@ fn windows(place: &Path, ids: u64) -> [f64; 2] {
     assert_eq!(coordinator.states().served().len(), PARTITIONS.get() as usize);
     // Threads go on then with what others left half ended.
     let own = coordinator.states().windows().elected.max().expect("loads");
-    [own, limit].map(|time| time.as_nanos() as f64 / ids as f64)
+    [own, limit].map(|time| time.as_secs_f64() / ids as f64)
 }
 
 fn nobody(_: &TopicPartition) -> Result<LedLog, MarkerError> {
     Err(MarkerError::NotLeaderOrFollower)
 }
 
-/// Returns the maximum request latency in nanoseconds during expiry in the same partition, and in another.
-fn removal(places: [&Path; 2], ids: u64) -> [f64; 2] {
-    let roots = places.map(root);
+/// Returns the maximum request latency in seconds during expiry in the same partition, and in another.
+fn removal(dirs: [&Path; 2], ids: u64) -> [f64; 2] {
+    let roots = dirs.map(root);
     let logs = roots.each_ref().map(|root| root.logs().remove(0));
-    let [own, other] = [0, 1].map(|number| shard(&logs[number], places[number]));
+    let [own, other] = [0, 1].map(|number| shard(&logs[number], dirs[number]));
     own.init_producer_id(b"probe", &request(), NOW_MS, accepted());
     append(&own);
     let beside = longest_pause(&own, &other, ids);
-    [longest_pause(&own, &own, ids), beside].map(|pause| pause.as_nanos() as f64)
+    [longest_pause(&own, &own, ids), beside].map(|pause| pause.as_secs_f64())
 }
 
 fn longest_pause(asked: &Shard, removed: &Shard, ids: u64) -> Duration {
@@ -327,22 +282,4 @@ fn longest_pause(asked: &Shard, removed: &Shard, ids: u64) -> Duration {
         }
         longest
     })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_small_run_has_every_row() {
-        let dir = tempfile::tempdir().expect("a folder");
-        let size =
-            CoordinatorSize { repeats: NonZero::new(2).unwrap(), transactions: 3, ids: 5000, idle_ids: 5000 };
-        let result = run(dir.path(), &size).expect("a run");
-        assert_eq!(result.rows.len(), 5);
-        for row in &result.rows {
-            assert!(row.nanos.len() == 2 && row.nanos.iter().all(|nanos| *nanos > 0.0), "{row:?}");
-        }
-        assert_eq!(std::fs::read_dir(dir.path()).expect("a folder").count(), 0);
-    }
 }

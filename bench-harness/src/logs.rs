@@ -1,0 +1,58 @@
+//! Logs and batches that several scenarios use.
+
+use std::num::NonZero;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use redrive::batch::{BatchBuilder, NewRecord};
+use redrive::io::FileSystem;
+use redrive::log::{CoordinatorRecord, Log, LogConfig, LogState};
+use redrive::log_dir::{LogRoot, OpenOptions};
+use redrive::types::{Offset, TopicPartition};
+
+use crate::error::Outcome;
+
+pub(crate) const NOW_MS: i64 = 1_700_000_000_000;
+pub(crate) const ONE_THREAD: NonZero<usize> = NonZero::<usize>::MIN;
+/// A coordinator record that takes about 200 bytes with its batch.
+pub(crate) const RECORD: CoordinatorRecord<'static> =
+    CoordinatorRecord { timestamp_ms: NOW_MS, key: &[b'k'; 40], value: Some(&[7; 85]) };
+
+/// Opens or creates the partition directory `name` in `dir`.
+pub(crate) fn open(dir: &Path, name: &str, clean_shutdown: bool) -> Log {
+    let partition = TopicPartition::new(name.split('-').next().unwrap_or(name), 0);
+    let state = LogState { clean_shutdown, now_ms: NOW_MS, ..LogState::default() };
+    let opened = Log::open(Arc::new(FileSystem), &dir.join(name), partition, LogConfig::default(), &state);
+    opened.expect("the log opens").0
+}
+
+/// Opens or creates a log directory.
+pub(crate) fn root(dir: &Path) -> LogRoot {
+    let config = &|_: &TopicPartition| LogConfig::default();
+    let options =
+        OpenOptions { threads: ONE_THREAD, config, may_reset: false, now_ms: NOW_MS, progress: None };
+    LogRoot::open(Arc::new(FileSystem), dir, &options).expect("the log directory opens").0
+}
+
+/// Builds a batch of one record and about `bytes` bytes.
+pub(crate) fn batch(bytes: usize) -> Outcome<Vec<u8>> {
+    let value: Vec<u8> = (0..bytes - 75).map(|i| (i * 31 % 251) as u8).collect();
+    let mut builder = BatchBuilder::new(Offset(0));
+    builder
+        .push(&NewRecord { timestamp: NOW_MS, key: Some(b"k"), value: Some(&value), headers: &[] })?
+        .leader_epoch(0);
+    Ok(builder.build()?)
+}
+
+/// Sets the batch's base offset and appends it as a follower.
+pub(crate) fn append_at(log: &Log, batch: &mut [u8], offset: i64) {
+    batch[..8].copy_from_slice(&offset.to_be_bytes());
+    log.append_as_follower(batch, 0, NOW_MS).expect("an append");
+}
+
+/// Lists the files below `dir` with an extension.
+pub(crate) fn files(dir: &Path, extension: &str) -> Outcome<Vec<PathBuf>> {
+    let mut files = crate::data::files_below(dir)?;
+    files.retain(|file| file.extension().is_some_and(|own| own == extension));
+    Ok(files)
+}

@@ -1,0 +1,104 @@
+//! Partition log operations, compared with the underlying system calls.
+
+use std::hint::black_box;
+use std::iter::repeat_n;
+use std::os::unix::fs::FileExt;
+
+use redrive::batch::CoordinatorBatches;
+use redrive::log::ReadUpTo;
+use redrive::types::Offset;
+
+use crate::logs::{self, NOW_MS, ONE_THREAD, RECORD};
+use crate::read;
+use crate::suite::{Bench, Benchmark, Outcome, Unit, timed};
+
+pub(super) const BENCHMARK: Benchmark = Benchmark::new(
+    "append",
+    "Appends, reads and segment recovery",
+    "One partition in the page cache, with 16 KiB batches or 200-byte coordinator records. The 16 KiB read runs first \
+     and pays the mapping's page faults.",
+    |b| measure(b, b.size(1, 128, 256) << 20, b.size(1, 256, 512) << 20),
+);
+
+const BATCH_BYTES: usize = 16 << 10;
+
+pub(crate) fn measure(b: &mut Bench, append_bytes: u64, recovery_bytes: u64) -> Outcome {
+    for _ in b.rounds() {
+        follower(b, append_bytes)?;
+        [64, 256, 1024].into_iter().try_for_each(|count| coordinator(b, append_bytes, count))?;
+        reads_and_recovery(b, recovery_bytes)?;
+    }
+    Ok(())
+}
+
+/// Returns the seconds for writing `bytes` to a new file `count` times.
+fn pwrite(b: &Bench, bytes: &[u8], count: u64) -> Outcome<f64> {
+    let file = tempfile::tempfile_in(b.temp_dir()?)?;
+    let (written, seconds) =
+        timed(|| (0..count).try_for_each(|n| file.write_all_at(bytes, n * bytes.len() as u64)));
+    Ok(written.map(|()| seconds)?)
+}
+
+fn follower(b: &mut Bench, bytes: u64) -> Outcome {
+    let (dir, mut batch) = (b.temp_dir()?, logs::batch(BATCH_BYTES)?);
+    let count = bytes / batch.len() as u64;
+    let plain = pwrite(b, &batch, count)?;
+    let log = logs::open(dir.path(), "follower-0", true);
+    let ((), own) = timed(|| (0..count as i64).for_each(|offset| logs::append_at(&log, &mut batch, offset)));
+    assert_eq!(log.log_end_offset(), Offset(count as i64));
+    b.pair(
+        ["follower append, per batch", "pwrite, per batch"],
+        Unit::Seconds,
+        [own, plain].map(|all| all / count as f64),
+    );
+    Ok(())
+}
+
+fn coordinator(b: &mut Bench, bytes: u64, count: usize) -> Outcome {
+    let (dir, mut batches) = (b.temp_dir()?, CoordinatorBatches::new(Offset(0), 0));
+    for _ in 0..count {
+        batches.push(NOW_MS, RECORD.key, RECORD.value)?;
+    }
+    let appends = bytes / batches.bytes().len() as u64;
+    let plain = pwrite(b, batches.bytes(), appends)?;
+    let log = logs::open(dir.path(), "coordinator-0", true);
+    let append = |_| log.append_coordinator_records(repeat_n(RECORD, count), 0, NOW_MS).map(drop);
+    let (appended, own) = timed(|| (0..appends).try_for_each(append));
+    appended?;
+    let records = appends * count as u64;
+    assert_eq!(log.log_end_offset(), Offset(records as i64));
+    let names = ["append", "pwrite"].map(|name| format!("{name} of {count} records, per record"));
+    b.pair(names, Unit::Seconds, [own, plain].map(|all| all / records as f64));
+    Ok(())
+}
+
+fn reads_and_recovery(b: &mut Bench, bytes: u64) -> Outcome {
+    let (dir, mut batch) = (b.temp_dir()?, logs::batch(BATCH_BYTES)?);
+    // At most one segment.
+    let count = (bytes.min(1 << 30) / batch.len() as u64) as i64;
+    let log = logs::open(dir.path(), "recovered-0", true);
+    (0..count).for_each(|offset| logs::append_at(&log, &mut batch, offset));
+    let reads = b.size(100_u64, 20_000, 20_000);
+    for kib in [16, 128, 1024] {
+        let ((), seconds) = timed(|| {
+            for number in 0..reads {
+                // An order that no prefetcher follows.
+                let offset = Offset((number.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 20) as i64 % count);
+                black_box(log.read(offset, kib << 10, ReadUpTo::LogEnd, true).expect("a read"));
+            }
+        });
+        b.record(format!("zero-copy read of {kib} KiB"), Unit::Seconds, seconds / reads as f64);
+    }
+    // Sync, so that no writeback disturbs the recovery, but do not close.
+    log.flush(log.log_end_offset())?;
+    drop(log);
+    let limit = read::first(&logs::files(dir.path(), "log")?, ONE_THREAD)?;
+    let (log, own) = timed(|| logs::open(dir.path(), "recovered-0", false));
+    assert_eq!(log.log_end_offset(), Offset(count));
+    b.pair(
+        ["crash recovery, per batch", "first read, per batch"],
+        Unit::Seconds,
+        [own, limit].map(|all| all / count as f64),
+    );
+    Ok(())
+}

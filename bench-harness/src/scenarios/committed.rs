@@ -1,0 +1,168 @@
+//! Consumer reads and header scans, compared with memory latency and bandwidth.
+
+use std::fs;
+use std::hint::black_box;
+use std::ops::ControlFlow;
+use std::path::Path;
+use std::time::Instant;
+
+use redrive::batch::{BatchBuilder, EndTransactionMarker, NewRecord};
+use redrive::log::Log;
+use redrive::producer_state::Isolation;
+use redrive::segment::Frame;
+use redrive::types::{Offset, ProducerId};
+
+use crate::logs::{self, NOW_MS, ONE_THREAD};
+use crate::read;
+use crate::suite::{Bench, Benchmark, Outcome, Unit, timed};
+
+pub(super) const BENCHMARK: Benchmark = Benchmark::new(
+    "committed",
+    "Committed reads",
+    "Warm logs of 20 interleaved producers, with 10% of the transactions aborted. Times are per batch of one \
+     record. Opening without producer snapshots rebuilds the open transactions from batch headers.",
+    |b| measure(b, b.size(1, 256, 1024) << 20, b.size(1, 256, 512) << 20),
+)
+.gib([1, 3], [2, 5]);
+
+/// Producers whose transactions are open at once.
+const PRODUCERS: usize = 20;
+/// Batches of a transaction.
+const TRANSACTION_BATCHES: usize = 10;
+/// Bytes that are appended at once.
+const APPEND_BYTES: usize = 1 << 20;
+
+/// `chase_bytes` is the size of the buffer for memory latency, and should exceed every CPU cache.
+pub(crate) fn measure(b: &mut Bench, log_bytes: u64, chase_bytes: usize) -> Outcome {
+    let (dir, chain) = (b.temp_dir()?, Chain::new(chase_bytes));
+    write(dir.path(), "large-0", 16 << 10, log_bytes);
+    write(dir.path(), "small-0", 200, log_bytes);
+    for (size, name) in b.rounds().flat_map(|_| [("16 KiB", "large-0"), ("200 B", "small-0")]) {
+        logs::files(&dir.path().join(name), "snapshot")?.iter().try_for_each(fs::remove_file)?;
+        let (log, opened) = timed(|| logs::open(dir.path(), name, true));
+        assert!(log.last_stable_offset() <= log.log_end_offset() && !log.ongoing_transactions().is_empty());
+        let (batches, hop) = (0..3).map(|_| hop(&log)).min_by(|a, b| a.1.total_cmp(&b.1)).unwrap_or_default();
+        let [first, repeated] =
+            read::first_and_best(&logs::files(&dir.path().join(name), "log")?, ONE_THREAD)?;
+        let [scan, open, first_read, reread] =
+            ["header scan", "open", "first read", "repeated read"].map(|case| format!("{case}, {size}"));
+        b.record(&scan, Unit::Seconds, hop);
+        b.pair([&open, &reread], Unit::Seconds, [opened / batches, repeated / batches]);
+        b.record(&first_read, Unit::Seconds, first / batches);
+        b.speedup(open, first_read);
+        if name == "large-0" {
+            b.record("memory latency", Unit::Seconds, chain.chase());
+            b.speedup(scan, "memory latency");
+        } else {
+            b.speedup(scan, reread);
+            let times = [Isolation::ReadCommitted, Isolation::ReadUncommitted]
+                .map(|isolation| consume(&log, isolation));
+            b.pair(["read_committed, 200 B", "read_uncommitted, 200 B"], Unit::Seconds, times);
+        }
+        log.close()?;
+    }
+    Ok(())
+}
+
+/// A log of transactions of several producers that take turns, a tenth of them aborted, the last ones open.
+pub(crate) fn write(dir: &Path, name: &str, batch_bytes: usize, log_bytes: u64) {
+    let log = logs::open(dir, name, true);
+    let value: Vec<u8> = (0..batch_bytes - 75).map(|i| (i * 31 % 251) as u8).collect();
+    let mut data: Vec<Vec<u8>> = (0..PRODUCERS).map(|producer| batch(producer, Some(&value), true)).collect();
+    let mut markers: Vec<Vec<u8>> =
+        (0..2 * PRODUCERS).map(|number| batch(number / 2, None, number % 2 == 0)).collect();
+    let (mut next, mut steps, mut bytes) = (0_i64, 0_usize, Vec::with_capacity(2 * APPEND_BYTES));
+    while log.size() < log_bytes {
+        bytes.clear();
+        while bytes.len() < APPEND_BYTES {
+            let (producer, turn) = (steps % PRODUCERS, steps / PRODUCERS);
+            // Each ends when it is its turn, one after the other.
+            let is_marker = (turn + producer) % (TRANSACTION_BATCHES + 1) == TRANSACTION_BATCHES;
+            let is_committed = !steps.is_multiple_of(10);
+            let batch = match is_marker {
+                true => &mut markers[2 * producer + usize::from(!is_committed)],
+                false => &mut data[producer],
+            };
+            batch[..8].copy_from_slice(&next.to_be_bytes());
+            bytes.extend_from_slice(batch);
+            (next, steps) = (next + 1, steps + 1);
+        }
+        log.append_as_follower(&bytes, 0, NOW_MS).expect("an append");
+    }
+    log.close().expect("closed");
+}
+
+/// A batch of one record, or a marker; offsets are stamped into it.
+fn batch(producer: usize, value: Option<&[u8]>, committed: bool) -> Vec<u8> {
+    let mut builder = BatchBuilder::new(Offset(0));
+    builder.producer(ProducerId(producer as i64), 0, if value.is_some() { 0 } else { -1 }).transactional();
+    match value {
+        Some(_) => builder.push(&NewRecord { timestamp: NOW_MS, key: Some(b"k"), value, headers: &[] }),
+        None => {
+            builder.control().push_marker(NOW_MS, EndTransactionMarker { committed, coordinator_epoch: 0 })
+        }
+    }
+    .expect("a record")
+    .leader_epoch(0);
+    builder.build().expect("a batch")
+}
+
+/// How many batches, and seconds for each.
+fn hop(log: &Log) -> (f64, f64) {
+    let held = log.snapshot();
+    let (mut batches, mut sum) = (0_u64, 0);
+    let started = Instant::now();
+    for segment in held.segments() {
+        let visited = segment.visit_from(segment.base_offset(), |found| {
+            batches += 1;
+            if let Frame::Batch(frame) = &found.frame {
+                sum ^= frame.producer_id().0 ^ i64::from(frame.attributes());
+            }
+            Ok(ControlFlow::Continue(()))
+        });
+        visited.expect("a sound segment");
+    }
+    black_box(sum);
+    (batches as f64, started.elapsed().as_secs_f64() / batches as f64)
+}
+
+/// Returns seconds per record below the last stable offset, counting filtered records too.
+pub(crate) fn consume(log: &Log, isolation: Isolation) -> f64 {
+    log.update_high_watermark(log.log_end_offset()).expect("an offset");
+    let (mut records, end) = (log.records(Offset(0), isolation), log.last_stable_offset());
+    let ((), seconds) = timed(|| {
+        while let Some(record) = records.next().expect("a record")
+            && record.offset < end
+        {
+            black_box(record.value);
+        }
+    });
+    seconds / end.0 as f64
+}
+
+/// Cache lines each of which names the next.
+struct Chain(Vec<[u32; 16]>);
+
+impl Chain {
+    fn new(bytes: usize) -> Self {
+        let count = bytes / 64;
+        let mut order: Vec<u32> = (0..count as u32).collect();
+        let mut random = 1_u64;
+        // Sattolo's shuffle: one cycle through all.
+        for last in (1..count).rev() {
+            random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+            order.swap(last, (random >> 33) as usize % last);
+        }
+        Self(order.into_iter().map(|next| [next; 16]).collect())
+    }
+
+    /// Seconds of each load.
+    fn chase(&self) -> f64 {
+        let (loads, mut at, started) = (self.0.len().min(2_000_000), 0_u32, Instant::now());
+        for _ in 0..loads {
+            at = self.0[at as usize][0];
+        }
+        black_box(at);
+        started.elapsed().as_secs_f64() / loads as f64
+    }
+}

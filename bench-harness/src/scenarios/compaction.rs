@@ -1,0 +1,213 @@
+//! Compaction throughput, compared with copying the same files.
+//!
+//! The copy maps each file and writes it with `pwrite` in 1 MiB pieces.
+
+use std::fs::{self, File};
+use std::ops::ControlFlow;
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Instant;
+
+use redrive::batch::CoordinatorBatches;
+use redrive::compaction::{Cleaner, CleanerConfig, CleaningRange, CleaningReport};
+use redrive::io::{FileSystem, Storage};
+use redrive::log::Log;
+use redrive::transaction_log::{TransactionMetadata, TransactionState, ValueVersion, encode_key};
+use redrive::types::{Offset, ProducerId};
+
+use crate::logs::{self, NOW_MS, ONE_THREAD};
+use crate::result::median;
+use crate::suite::{Bench, Benchmark, Outcome, Unit, timed};
+
+pub(super) const BENCHMARK: Benchmark = Benchmark::new("compaction", "Compaction", "Log bytes compacted per second, against a plain copy of the same files. An index-driven pass takes the live \
+     positions from a loaded map.", run).gib([2, 4], [3, 5]);
+
+/// Versions of each key where 95 % are dead.
+pub(crate) const VERSIONS: usize = 20;
+const PIECE: usize = 1 << 20;
+/// Directory names of the logs compacted by key and by known position.
+pub(crate) const LOG: &str = "log-0";
+const STATE_LOG: &str = "__transaction_state-0";
+/// Bytes of a transactional id.
+const ID_BYTES: usize = 36;
+/// Records that are appended at once.
+const APPENDED: usize = 4096;
+
+fn run(b: &mut Bench) -> Outcome {
+    let mib = b.size(1, 256, 512);
+    let memory = b.memory_dir((7 * mib) << 20);
+    let medium = if memory.is_some() { "in memory (tmpfs)" } else { "on disk, since /dev/shm is too small" };
+    b.note(format!("Each log has {mib} MiB and is {medium}."));
+    let dir = memory.clone().unwrap_or_else(|| b.options.scratch.clone());
+    measure(b, &dir, mib << 20, memory.is_none())
+}
+
+/// Compaction syncs its output, so on a disk it is also compared with a synced copy.
+pub(crate) fn measure(b: &mut Bench, parent: &Path, bytes: u64, is_disk: bool) -> Outcome {
+    for _ in b.rounds() {
+        for (case, name, versions, required, goal) in [
+            ("all live", LOG, 1, 0.45, 0.8),
+            ("95% superseded", LOG, VERSIONS, 1.1, 2.0),
+            ("95% superseded, index-driven", STATE_LOG, VERSIONS, 4.0, 8.0),
+        ] {
+            let dir = tempfile::tempdir_in(parent)?;
+            let dir = dir.path();
+            write(dir, name, bytes, versions);
+            // The first copy pays for memory that a hypervisor has not yet backed, and compaction would not.
+            copy(&dir.join(name), dir)?;
+            let [copied, synced] = copy(&dir.join(name), dir)?;
+            let (seconds, bytes) = if name == LOG { clean(dir, name, versions) } else { clean_known(dir) };
+            let rates = [bytes / seconds, bytes / copied];
+            b.pair([case, &format!("copy, {case}")], Unit::BytesPerSecond, rates)
+                .required(required)
+                .goal(goal);
+            if is_disk {
+                b.record(format!("synced copy, {case}"), Unit::BytesPerSecond, bytes / synced);
+                b.speedup(case, format!("synced copy, {case}"));
+            }
+        }
+        let rates = load_beside_cleaning(tempfile::tempdir_in(parent)?.path(), bytes)
+            .map(|seconds| bytes as f64 / seconds);
+        b.pair(["replay during compaction", "replay alone"], Unit::BytesPerSecond, rates);
+    }
+    Ok(())
+}
+
+/// A log of single records as a coordinator writes them.
+pub(crate) fn write(dir: &Path, name: &str, bytes: u64, versions: usize) {
+    let log = logs::open(dir, name, true);
+    let metadata = TransactionMetadata {
+        producer_id: ProducerId(4000),
+        producer_epoch: 7,
+        transaction_timeout_ms: 60_000,
+        state: TransactionState::CompleteCommit,
+        partitions: Some(Vec::new()),
+        last_update_timestamp_ms: NOW_MS,
+        start_timestamp_ms: NOW_MS,
+        previous_producer_id: ProducerId(4000),
+        next_producer_id: ProducerId(-1),
+        next_producer_epoch: -1,
+        client_transaction_version: 2,
+        unknown_tagged_fields: Vec::new(),
+    };
+    let (mut key, mut value) = (Vec::new(), Vec::new());
+    metadata.encode(ValueVersion::V1, &mut value).expect("a value");
+    let record_bytes = (ID_BYTES + value.len() + 75) as u64;
+    let ids = (bytes / record_bytes / versions as u64).max(1);
+    let mut batches = CoordinatorBatches::new(Offset(0), 0);
+    let mut number = 0_u64;
+    while log.size() < bytes {
+        batches.restart(log.log_end_offset(), 0);
+        for _ in 0..APPENDED {
+            // Pick ids at random, so that live records are spread over the log.
+            let any = number.wrapping_mul(0x9E37_79B9_7F4A_7C15);
+            let any = (any ^ any >> 31).wrapping_mul(0xD6E8_FEB8_6659_FD93) >> 20;
+            let id = if versions == 1 { number } else { any % ids };
+            key.clear();
+            encode_key(format!("{id:0ID_BYTES$}").as_bytes(), &mut key).expect("an id");
+            batches.push(NOW_MS, &key, Some(&value)).expect("a record");
+            number += 1;
+        }
+        log.append_as_follower(batches.bytes(), 0, NOW_MS).expect("an append");
+    }
+    log.roll(NOW_MS).expect("a roll");
+    log.update_high_watermark(log.log_end_offset()).expect("an offset");
+    log.close().expect("closed");
+}
+
+/// Returns the seconds for a copy, without and with a sync.
+fn copy(log: &Path, dir: &Path) -> Outcome<[f64; 2]> {
+    let (mut files, started) = (Vec::new(), Instant::now());
+    for source in logs::files(log, "log")? {
+        let bytes = FileSystem.open(&source).and_then(|file| file.map())?;
+        let path = dir.join("copy").with_extension(files.len().to_string());
+        let file = File::create_new(&path)?;
+        for (number, piece) in bytes.chunks(PIECE).enumerate() {
+            file.write_all_at(piece, (number * PIECE) as u64)?;
+        }
+        files.push((file, path));
+    }
+    let written = started.elapsed().as_secs_f64();
+    for (file, _) in &files {
+        file.sync_data()?;
+    }
+    let synced = started.elapsed().as_secs_f64();
+    for (_, path) in &files {
+        fs::remove_file(path)?;
+    }
+    Ok([written, synced])
+}
+
+/// Opens a log and its cleaner.
+fn open(dir: &Path, name: &str) -> (Log, Cleaner) {
+    let log = logs::open(dir, name, true);
+    log.update_high_watermark(log.log_end_offset()).expect("an offset");
+    let config = CleanerConfig { dedupe_buffer_bytes: 1 << 30, ..CleanerConfig::default() };
+    (log, Cleaner::new(&config).expect("a cleaner"))
+}
+
+/// Seconds, and bytes that were cleaned.
+pub(crate) fn clean(dir: &Path, name: &str, versions: usize) -> (f64, f64) {
+    let (log, mut cleaner) = open(dir, name);
+    let end = *log.segment_base_offsets().last().expect("a segment");
+    let range = CleaningRange { first_dirty_offset: Offset(0), first_uncleanable_offset: end };
+    let (report, seconds) =
+        timed(|| cleaner.clean(&log, range, NOW_MS, &|_| ControlFlow::Continue(())).expect("a pass"));
+    assert_eq!(report.end_offset, end);
+    (seconds, bytes_before(&report, versions))
+}
+
+/// The same with a map that was loaded before.
+fn clean_known(dir: &Path) -> (f64, f64) {
+    let loaded = redrive::replay(dir).expect("a log directory").run().expect("a load");
+    let (log, mut cleaner) = open(dir, STATE_LOG);
+    let end = *log.segment_base_offsets().last().expect("a segment");
+    let started = Instant::now();
+    let live = loaded.partitions[0].live_positions().expect("a map that knows them");
+    let report = cleaner
+        .clean_known(&log, end, &live, NOW_MS, &|_| ControlFlow::Continue(()), &mut |_| {})
+        .expect("a cleaning");
+    (started.elapsed().as_secs_f64(), bytes_before(&report, VERSIONS))
+}
+
+fn bytes_before(report: &CleaningReport, versions: usize) -> f64 {
+    assert!(versions == 1 || report.bytes_after * 10 < report.bytes_before, "{report:?}");
+    report.bytes_before as f64
+}
+
+/// Returns the seconds of a replay while other logs are compacted, and alone.
+fn load_beside_cleaning(dir: &Path, bytes: u64) -> [f64; 2] {
+    write(dir, STATE_LOG, bytes, 1);
+    let replay = redrive::replay(dir).expect("a log directory").threads(ONE_THREAD);
+    let load = || {
+        let started = Instant::now();
+        let loaded = replay.run().expect("a load");
+        assert!(loaded.is_complete());
+        started.elapsed().as_secs_f64()
+    };
+    // Other files, so that only the machine is shared.
+    let dirty = [LOG, "log-1", "log-2", "log-3"];
+    for name in dirty {
+        write(dir, name, bytes, VERSIONS);
+    }
+    load();
+    let (alone, is_over) = ([load(), load(), load()], AtomicBool::new(false));
+    let beside = std::thread::scope(|scope| {
+        scope.spawn(|| {
+            for name in dirty {
+                clean(dir, name, VERSIONS);
+            }
+            is_over.store(true, Ordering::Release);
+        });
+        let mut beside = vec![load()];
+        loop {
+            let time = load();
+            if is_over.load(Ordering::Acquire) {
+                return beside;
+            }
+            beside.push(time);
+        }
+    });
+    [median(beside), median(alone)]
+}

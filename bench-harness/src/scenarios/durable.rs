@@ -1,0 +1,219 @@
+//! Durable appends, compared with sync latency: one extending `pwrite` of the same bytes and its `fdatasync`.
+//!
+//! Group commit lets many appends share a sync, and different files sync in parallel. Each row is compared with the
+//! sync latency of the same round, because device speed drifts.
+
+use std::collections::VecDeque;
+use std::fs::File;
+use std::num::NonZero;
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+use std::sync::{Arc, Barrier, mpsc};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use redrive::batch::CoordinatorBatches;
+use redrive::log::Log;
+use redrive::sync::{Durability, GroupCommit, Syncer, Ticket};
+use redrive::types::Offset;
+
+use crate::logs::{self, NOW_MS, RECORD};
+use crate::result::median;
+use crate::suite::{Bench, Benchmark, Outcome, Unit};
+
+pub(super) const BENCHMARK: Benchmark = Benchmark::new(
+    "durable",
+    "Group commit",
+    "Time per durable append of a 200-byte record. Latency is measured from each scheduled arrival, at half the \
+     peak rate. The ideal is the wait for the sync in flight and the next one.",
+    |b| measure(b, Duration::from_millis(b.size(5, 500, 600))),
+);
+
+/// Appends in flight in the throughput rows.
+const OUTSTANDING: usize = 1000;
+const THREADS: usize = 4;
+/// Interval between the arrivals that [`ideal_waits`] simulates.
+const MOMENTS: Duration = Duration::from_micros(10);
+/// Logs appended to concurrently: the default partition count of `__transaction_state`.
+const LOGS: usize = 50;
+/// The most sync threads that 50 logs benefit from. All logs share one syncer.
+const SYNC_THREADS: NonZero<usize> = NonZero::new(8).unwrap();
+
+pub(crate) const SYNC: [&str; 2] = ["pwrite and fdatasync, p50", "pwrite and fdatasync, p99"];
+/// The other cases, in the order of `bench durable`.
+pub(crate) const CASES: [&str; 11] = [
+    SYNC[1],
+    "4 threads, 1,000 outstanding",
+    "1,000 blocking threads",
+    "4 threads, EachAppend",
+    "one append to each of 50 logs",
+    "50 files synced in turn",
+    "arrival interval",
+    "durable append, p50",
+    "durable append, p99",
+    "ideal, p50",
+    "ideal, p99",
+];
+
+/// Runs each case for at least `time` per round.
+pub(crate) fn measure(b: &mut Bench, time: Duration) -> Outcome {
+    for _ in b.rounds() {
+        let dir = b.temp_dir()?;
+        // Otherwise the first sync would pay for deleting the last round's files.
+        File::open(&b.options.scratch)?.sync_all()?;
+        round(b, dir.path(), time)?;
+    }
+    let [_, outstanding, blocking, each, at_once, in_turn, _, _, p99, _, ideal_p99] = CASES;
+    b.speedup(outstanding, SYNC[0]).required(200.0).goal(500.0);
+    b.speedup(blocking, SYNC[0]);
+    b.speedup(each, SYNC[0]);
+    b.speedup(at_once, in_turn);
+    b.cost(p99, ideal_p99);
+    Ok(())
+}
+
+fn round(b: &mut Bench, dir: &Path, time: Duration) -> Outcome {
+    let syncer = Syncer::start(SYNC_THREADS)?;
+    let open = |name: &str, durability| {
+        let log = logs::open(dir, name, true);
+        log.set_durability(durability, Some(Arc::clone(&syncer))).expect("a mode");
+        // The first append also checkpoints its leader epoch.
+        append(&log).wait().expect("durable");
+        log
+    };
+    let group = Durability::Group(GroupCommit::default());
+
+    // The baseline runs between the other cases, so that it sees the same disk noise.
+    let mut syncs = Vec::new();
+    let mut baseline = || syncs_in_turn(dir, 1, time / 4).map(|more| syncs.extend(more));
+    baseline()?;
+    let log = open("group-0", group);
+    let outstanding = closed_loop(&log, THREADS, OUTSTANDING / THREADS, time);
+    baseline()?;
+    let interval = outstanding * 2.0;
+    let latencies = open_loop(&log, Duration::from_secs_f64(interval), time);
+    baseline()?;
+    let blocking = closed_loop(&log, OUTSTANDING, 1, time);
+    let each = closed_loop(&open("each-0", Durability::EachAppend), THREADS, 1, time);
+    let logs: Vec<Log> = (0..LOGS).map(|number| open(&format!("log{number}-0"), group)).collect();
+    let at_once = repeat_for(time, || {
+        let tickets: Vec<Ticket> = logs.iter().map(append).collect();
+        Ok(tickets.iter().try_for_each(Ticket::wait)?)
+    })?;
+    baseline()?;
+    let [at_once, in_turn] = [at_once, syncs_in_turn(dir, LOGS, time)?]
+        .map(|times| median(times.iter().map(Duration::as_secs_f64)));
+
+    for (case, seconds) in CASES[1..].iter().zip([outstanding, blocking, each, at_once, in_turn, interval]) {
+        b.record(case, Unit::Seconds, seconds);
+    }
+    b.latencies("durable append", latencies);
+    b.latencies("ideal", ideal_waits(&syncs));
+    b.latencies("pwrite and fdatasync", syncs);
+    Ok(())
+}
+
+/// Repeats `work` for `time`, at least once, and returns each duration.
+fn repeat_for(time: Duration, mut work: impl FnMut() -> Outcome) -> Outcome<Vec<Duration>> {
+    let (mut times, end) = (Vec::new(), Instant::now() + time);
+    while times.is_empty() || Instant::now() < end {
+        let started = Instant::now();
+        work()?;
+        times.push(started.elapsed());
+    }
+    Ok(times)
+}
+
+fn append(log: &Log) -> Ticket {
+    log.append_coordinator_records([RECORD], 0, NOW_MS).expect("an append").expect("a record").ticket
+}
+
+/// Returns the best latencies that back-to-back syncs allow: a record is durable after the sync that follows the one
+/// in flight. A slow sync counts once per arrival during it, as in [`open_loop`].
+fn ideal_waits(syncs: &[Duration]) -> impl Iterator<Item = Duration> {
+    syncs.windows(2).flat_map(|pair| {
+        let arrivals = (0_u32..).map(|number| MOMENTS * number).take_while(|arrival| *arrival < pair[0]);
+        arrivals.map(|arrival| pair[0] - arrival + pair[1])
+    })
+}
+
+/// Times rounds that append a record to each of several new files and sync them in turn.
+pub(super) fn syncs_in_turn(parent: &Path, files: usize, time: Duration) -> Outcome<Vec<Duration>> {
+    let mut batch = CoordinatorBatches::new(Offset(0), 0);
+    batch.push(NOW_MS, RECORD.key, RECORD.value)?;
+    let files = (0..files).map(|_| tempfile::NamedTempFile::new_in(parent)).collect::<Result<Vec<_>, _>>()?;
+    let mut position = 0;
+    repeat_for(time, || {
+        for file in &files {
+            file.as_file().write_all_at(batch.bytes(), position)?;
+            file.as_file().sync_data()?;
+        }
+        position += batch.bytes().len() as u64;
+        Ok(())
+    })
+}
+
+/// Returns seconds per append when each thread keeps a fixed number of tickets in flight.
+fn closed_loop(log: &Log, threads: usize, tickets_each: usize, time: Duration) -> f64 {
+    let start = Barrier::new(threads + 1);
+    let work = || {
+        let mut tickets = VecDeque::with_capacity(tickets_each);
+        let mut count = 0;
+        start.wait();
+        let started = Instant::now();
+        while started.elapsed() < time || count == 0 {
+            while tickets.len() < tickets_each {
+                tickets.push_back(append(log));
+                count += 1;
+            }
+            // The oldest is done first, and others with it.
+            tickets[0].wait().expect("durable");
+            while tickets.front().is_some_and(|ticket| ticket.status().is_some()) {
+                tickets.pop_front();
+            }
+        }
+        tickets.iter().for_each(|ticket| ticket.wait().expect("durable"));
+        count
+    };
+    thread::scope(|scope| {
+        let workers: Vec<_> = (0..threads).map(|_| scope.spawn(work)).collect();
+        start.wait();
+        let started = Instant::now();
+        let count: u64 = workers.into_iter().map(|worker| worker.join().expect("its appends")).sum();
+        started.elapsed().as_secs_f64() / count as f64
+    })
+}
+
+/// Measures append latency at a fixed arrival rate, from each scheduled start, to avoid coordinated omission.
+fn open_loop(log: &Log, interval: Duration, time: Duration) -> Vec<Duration> {
+    let (tell, told) = mpsc::channel();
+    let started = Instant::now();
+    let mut due = started;
+    while due <= started + time {
+        while Instant::now() < due {
+            // Sleeping is too coarse, and spinning would starve the sync thread.
+            thread::yield_now();
+        }
+        let tell = tell.clone();
+        append(log).on_done(move |done| {
+            done.expect("durable");
+            let _ = tell.send(due.elapsed());
+        });
+        due += interval;
+    }
+    drop(tell);
+    told.iter().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_slow_sync_counts_for_every_arrival_during_it() {
+        let mut waits: Vec<_> = ideal_waits(&[10, 10, 980, 10].map(Duration::from_micros)).collect();
+        waits.sort();
+        // One arrival in each short sync, and 98 in the long one.
+        assert_eq!((waits.len(), waits[0].as_micros(), waits[49].as_micros()), (100, 20, 500));
+    }
+}

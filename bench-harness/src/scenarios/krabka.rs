@@ -1,0 +1,118 @@
+//! The comparison with the krabka-log crate, whose side is the package in `bench-harness/krabka`.
+
+#[path = "../../krabka/src/workload.rs"]
+mod workload;
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use redrive::log::{Log, ReadUpTo};
+use redrive::types::Offset;
+
+use crate::logs::{self, ONE_THREAD};
+use crate::suite::{Bench, Benchmark, Cache, Outcome, Unit, Writer, stdout_of};
+
+pub(super) const BENCHMARK: Benchmark = Benchmark::new(
+    "krabka",
+    "Against krabka-log",
+    "krabka-log 1.0.8 is another Rust implementation of Kafka's log format. Both sides use one thread and the page \
+     cache, check CRCs on append and replay, and touch every cache line that they read. krabka-log has no loader, so \
+     its replay feeds its borrowing decoder into a HashMap, without parsing values or counting the time to open logs.",
+    run,
+)
+.gib([2, 2], [2, 2]);
+
+struct Redrive(Log, Vec<u8>);
+
+impl workload::Subject for Redrive {
+    fn append(&mut self, offset: i64) {
+        logs::append_at(&self.0, &mut self.1, offset);
+    }
+
+    fn read(&self, offset: i64, bytes: u32) -> u64 {
+        workload::digest(&self.0.read(Offset(offset), bytes, ReadUpTo::LogEnd, true).expect("a read").bytes)
+    }
+}
+
+fn run(b: &mut Bench) -> Outcome {
+    let Ok(peer) = peer(&b.options.cache).map_err(|reason| b.skip("krabka-log", reason)) else {
+        return Ok(());
+    };
+    replay(b, &peer)?;
+    for _ in b.rounds() {
+        log(b, &peer, "200 B", logs::batch(200)?, b.size(1000, 100_000, 200_000))?;
+        log(b, &peer, "16 KiB", logs::batch(16 << 10)?, b.size(100, 8_000, 16_000))?;
+    }
+    Ok(())
+}
+
+/// Returns the peer's executable. Only the `krabka` feature builds it.
+fn peer(cache: &Path) -> Outcome<PathBuf> {
+    let target = cache.join("krabka");
+    if cfg!(feature = "krabka") {
+        let mut cargo = Command::new("cargo");
+        // The package names its own toolchain.
+        cargo.current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/krabka")).env_remove("RUSTUP_TOOLCHAIN");
+        stdout_of(cargo.args(["build", "--quiet", "--release", "--locked", "--target-dir"]).arg(&target))?;
+    }
+    Ok(target
+        .join("release/krabka-peer")
+        .canonicalize()
+        .map_err(|_| "add --features krabka to the cargo command")?)
+}
+
+fn record(b: &mut Bench, case: &str, seconds: [f64; 2]) {
+    b.pair([case, &format!("krabka-log, {case}")], Unit::Seconds, seconds).required(1.0).goal(3.0);
+}
+
+fn replay(b: &mut Bench, peer: &Path) -> Outcome {
+    let data = b.dataset(Writer::Distinct, b.size(1000, 1_000_000, 1_000_000), 50)?;
+    b.note(&data);
+    // krabka-log writes to the directories that it opens.
+    let copy = b.temp_dir()?;
+    data.copy_to(&copy)?;
+    let loaded = redrive::replay(&data.root)?.run()?;
+    let partitions: Vec<_> =
+        loaded.partitions.iter().map(|one| copy.path().join(one.topic_partition.to_string())).collect();
+    let offsets: Outcome<i64> =
+        loaded.maps().flat_map(|map| map.iter()).map(|entry| Ok(entry?.offset().0)).sum();
+    let expected = (data.ids, offsets?);
+    for _ in b.rounds() {
+        let own = b.replay(&data, ONE_THREAD, Cache::Warm)?.seconds;
+        b.cache(&copy, Cache::Warm)?;
+        let (other, answer) =
+            serde_json::from_slice(&stdout_of(Command::new(peer).arg("replay").args(&partitions))?)?;
+        b.same_answer("the number of ids and the sum of their offsets", expected, answer)?;
+        record(b, "replay", [own, other]);
+    }
+    Ok(())
+}
+
+fn log(b: &mut Bench, peer: &Path, size: &str, batch: Vec<u8>, count: i64) -> Outcome {
+    let dir = b.temp_dir()?;
+    let (log_dir, batch_file) = (dir.path().join("log-0"), dir.path().join("batch"));
+    fs::write(&batch_file, &batch)?;
+    // Each side starts on pages that the run before it has just freed.
+    let take_checksum = || -> Outcome<u32> {
+        let segment = fs::read(log_dir.join("00000000000000000000.log"))?;
+        fs::remove_dir_all(&log_dir)?;
+        Ok(crc32c::crc32c(&segment))
+    };
+    let run = || {
+        workload::run(
+            &mut Redrive(logs::open(dir.path(), "log-0", true), batch.clone()),
+            batch.len() as u32,
+            count,
+        )
+    };
+    let expected = (run().1, take_checksum()?);
+    let output =
+        stdout_of(Command::new(peer).arg("log").args([&log_dir, &batch_file]).arg(count.to_string()))?;
+    let (other, digest): ([f64; 3], u64) = serde_json::from_slice(&output)?;
+    b.same_answer("the bytes read and written", expected, (digest, take_checksum()?))?;
+    for ((phase, own), other) in ["append", "scan", "random read"].iter().zip(run().0).zip(other) {
+        record(b, &format!("{phase}, per {size} batch"), [own, other].map(|seconds| seconds / count as f64));
+    }
+    Ok(())
+}

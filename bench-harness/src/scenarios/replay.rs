@@ -1,0 +1,129 @@
+//! A full replay, compared with Kafka, a plain loader and the read limit.
+
+use std::num::NonZero;
+use std::path::PathBuf;
+
+use crate::job::{Job, Once, Work};
+use crate::logs::ONE_THREAD;
+use crate::scenario::{IdentityName, IoName};
+use crate::suite::{Bench, Benchmark, Cache, Dataset, Outcome, Unit};
+use crate::{cores, data, read};
+
+pub(super) const BENCHMARK: Benchmark = Benchmark::new(
+    "replay",
+    "Replay",
+    "A full load with CRC checks in a fresh process, until any id can be answered and pending completions are known. \
+     The page cache is warm unless stated. Kafka and the HashMap loader use one thread.",
+    run,
+)
+.gib([1, 5], [4, 14]);
+
+pub(super) const SINGLE: &str = "redrive, 1 thread";
+pub(super) const KAFKA: &str = "Kafka, first load";
+const KAFKA_WARM: &str = "Kafka, warm JVM";
+const PLAIN: &str = "HashMap loader";
+
+fn run(b: &mut Bench) -> Outcome {
+    if let Some(root) = b.options.log_dir.clone() {
+        return compare(b, &survey(root)?);
+    }
+    let data = b.standard_dataset()?;
+    b.note("The log is compacted and has 50 partitions.");
+    b.speedup(SINGLE, KAFKA).required(40.0).goal(80.0);
+    compare(b, &data)?;
+    io_modes(b, &data)
+}
+
+fn load(threads: NonZero<usize>, io: IoName) -> Work {
+    Work::Redrive { threads, identity: IdentityName::Exact, io, loads: 1 }
+}
+
+/// Counts the contents of the user's log directory.
+fn survey(root: PathBuf) -> Outcome<Dataset> {
+    let job = Job { root, work: load(ONE_THREAD, IoName::Auto), answer: false };
+    let Once { ids, records, bytes, .. } = job.run()?.times.remove(0);
+    if records == 0 || data::segments(&job.root)?.is_empty() {
+        let root = job.root.display();
+        return Err(format!(
+            "{root} has no __transaction_state-N directory with records; pass one of log.dirs"
+        )
+        .into());
+    }
+    Ok(Dataset { root: job.root, ids, records, bytes })
+}
+
+pub(super) fn compare(b: &mut Bench, data: &Dataset) -> Outcome {
+    b.note(data);
+    for peer in [KAFKA, KAFKA_WARM, PLAIN] {
+        b.speedup(SINGLE, peer);
+    }
+    b.rounds().try_for_each(|_| thread_scaling(b, data))?;
+
+    let job = |work| Job { root: data.root.clone(), work, answer: true }.run_in(&b.options.program);
+    let own = job(load(b.threads(), IoName::Auto))?;
+    match job(Work::Naive) {
+        Ok(plain) => {
+            b.same_answer("the maps of redrive and the HashMap loader", own.answer, plain.answer)?;
+            b.record(PLAIN, Unit::Seconds, plain.times[0].seconds);
+        }
+        // Unlike redrive, it refuses a torn tail.
+        Err(error) if b.options.log_dir.is_some() => b.skip(PLAIN, error),
+        Err(error) => return Err(error.into()),
+    }
+    if let Some(kafka) = b.kafka_load(data)? {
+        b.record(KAFKA, Unit::Seconds, kafka.first);
+        b.record(KAFKA_WARM, Unit::Seconds, kafka.warm.unwrap_or(f64::NAN));
+    }
+    Ok(())
+}
+
+/// Runs one round on each power of two of threads, and on all.
+fn thread_scaling(b: &mut Bench, data: &Dataset) -> Outcome {
+    let (all, files) = (b.threads(), data::segments(&data.root)?);
+    if !cores::is_enough(cores::ratio(all), all) {
+        b.note("In at least one round, the processors did not each have a core of their own.");
+    }
+    for threads in (1..all.get()).filter(|n| n.is_power_of_two()).filter_map(NonZero::new).chain([all]) {
+        let name = |line| format!("{line}, {threads} thread{}", if threads == ONE_THREAD { "" } else { "s" });
+        let own = b.replay(data, threads, Cache::Warm)?.seconds;
+        for (line, seconds) in [("redrive", own), ("first read", read::first(&files, threads)?)] {
+            b.record(name(line), Unit::Seconds, seconds).plot(
+                "Load time",
+                "threads",
+                line,
+                threads.get() as f64,
+            );
+        }
+        b.speedup(name("redrive"), name("first read"));
+    }
+    Ok(())
+}
+
+/// Measures time and memory without a mapping, and with a cold cache.
+fn io_modes(b: &mut Bench, data: &Dataset) -> Outcome {
+    let mut loads = vec![("mmap", b.replay(data, b.threads(), Cache::Warm)?)];
+    for _ in b.rounds_up_to(3) {
+        let job = Job { root: data.root.clone(), work: load(b.threads(), IoName::Pread), answer: false };
+        let once = job.run_in(&b.options.program)?.times.remove(0);
+        b.same_answer("ids by state", &once.by_state, &loads[0].1.by_state)?;
+        b.record("redrive with pread, all threads", Unit::Seconds, once.seconds);
+        loads.push(("pread", once));
+    }
+    for _ in b.rounds_up_to(2) {
+        let once = b.replay(data, b.threads(), Cache::Cold)?;
+        b.record("redrive, cold, all threads", Unit::Seconds, once.seconds);
+        loads.push(("cold", once));
+        match read::cold(&data::segments(&data.root)?) {
+            Ok(read) => _ = b.record("direct read", Unit::Seconds, read.best.as_secs_f64()),
+            Err(error) => b.skip("direct read", error),
+        }
+    }
+    b.speedup("redrive, cold, all threads", "direct read");
+    for (mode, once) in loads {
+        let [loaded, peak] =
+            [once.map_bytes, once.map_bytes_peak].map(|bytes| bytes as f64 / data.ids as f64);
+        b.record("memory per id after the load, any mode", Unit::Bytes, loaded);
+        b.record(format!("peak memory per id, {mode}"), Unit::Bytes, peak);
+    }
+    Ok(())
+}

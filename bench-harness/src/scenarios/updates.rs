@@ -1,0 +1,18 @@
+//! The replay comparison on a log that is not compacted.
+
+use super::replay;
+use crate::suite::{Bench, Benchmark, Outcome, Writer};
+
+pub(super) const BENCHMARK: Benchmark = Benchmark::new(
+    "updates",
+    "Replay of an update-heavy log",
+    "The same comparison on an uncompacted log of 4 partitions, in which most records are superseded.",
+    run,
+)
+.gib([2, 10], [4, 14]);
+
+fn run(b: &mut Bench) -> Outcome {
+    let data = b.dataset(Writer::UpdateHeavy, b.size(300, 200_000, 1_000_000), 4)?;
+    b.speedup(replay::SINGLE, replay::KAFKA).required(24.0).goal(50.0);
+    replay::compare(b, &data)
+}
