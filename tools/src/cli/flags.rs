@@ -46,6 +46,10 @@ pub(super) fn definition(root: Command) -> Command {
             "describe-producers" => add::<PartitionFlags>(command),
             "abort" => add::<AbortFlags>(add::<PartitionFlags>(command)),
             "recover" => add::<RecoverFlags>(command),
+            // A checkpoint needs an exact replay of the whole log.
+            "checkpoint" => ["lenient", "identity", "checkpoint"]
+                .into_iter()
+                .fold(command, |command, id| command.mut_arg(id, |arg| arg.hide(true))),
             "compact" => add::<LimitFlags>(command),
             "verify" | "find-hanging" => add::<LimitFlags>(command),
             "profile" => add::<LoadFlags>(command),

@@ -17,6 +17,7 @@ list /var/lib/kafka/data --state Ongoing --older-than 15m
 list /var/lib/kafka/data --topic-partition orders-0 --format ndjson
 describe /var/lib/kafka/data billing-118
 describe broker-1,broker-2,broker-3 billing-118 --history
+checkpoint /var/lib/kafka/data --out checkpoints
 read /var/lib/kafka/data orders-0 --isolation read-committed
 read /var/lib/kafka/data/orders-0 --from 1074 --max-records 10 --show-control
 describe-producers /var/lib/kafka/data orders-0 --open

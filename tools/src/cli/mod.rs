@@ -10,15 +10,15 @@ use std::io::{self, IsTerminal, Write};
 use std::process::ExitCode;
 
 use clap::error::ErrorKind;
-use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
+use clap::{ArgMatches, CommandFactory, Parser, Subcommand};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
 use self::flags::{GlobalFlags, parsed};
 use self::help::EXIT_STATUS;
 use crate::commands::dump::DumpStatus;
 use crate::commands::{
-    abort, compact, describe, describe_producers, dump, find_hanging, generate, list, manual, profile, read,
-    recover, replay, verify,
+    abort, checkpoint, compact, describe, describe_producers, dump, find_hanging, generate, list, manual,
+    profile, read, recover, replay, verify,
 };
 use crate::failure::{Failure, Status};
 use crate::input::load::end_on_interrupt;
@@ -134,23 +134,29 @@ pub enum Command {
     Man(manual::ManArgs),
 }
 
+// Subcommands that are not in `Command`, which programs may match exhaustively.
+#[derive(Debug, Subcommand)]
+enum Added {
+    #[command(after_help = EXIT_STATUS)]
+    Checkpoint(checkpoint::CheckpointArgs),
+}
+
 /// Returns the complete definition of the command line.
 pub(crate) fn definition() -> clap::Command {
-    flags::definition(Cli::command())
+    flags::definition(Added::augment_subcommands(Cli::command()))
 }
 
 /// Runs a command line and returns the exit status. A failure is reported in one line on standard error.
 pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     let args = flags::expand_lists(args);
-    let matches = definition().try_get_matches_from(&args);
-    let (cli, matches) = match matches.and_then(|matches| Ok((Cli::from_arg_matches(&matches)?, matches))) {
-        Ok(parsed) => parsed,
+    let matches = match definition().try_get_matches_from(&args) {
+        Ok(matches) => matches,
         Err(error) => return explain(&error, ColorChoice::guess(&args)),
     };
     allow_files();
-    let mut console = Console::new(cli.color, cli.quiet);
-    let matches = matches.subcommand().map_or(&matches, |(_, matches)| matches);
-    match dispatch(cli.command, matches, &mut console) {
+    let color = matches.get_one("color").copied().unwrap_or_default();
+    let mut console = Console::new(color, matches.get_flag("quiet"));
+    match dispatch(&matches, &mut console) {
         Ok(status) => ExitCode::from(status.code()),
         Err(failure) => {
             // Keep the output that preceded the failure.
@@ -161,8 +167,15 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     }
 }
 
-fn dispatch(mut command: Command, matches: &ArgMatches, console: &mut Console) -> Result<Status, Failure> {
+fn dispatch(root: &ArgMatches, console: &mut Console) -> Result<Status, Failure> {
+    let (name, matches) = root.subcommand().unwrap_or(("", root));
     logging::start(parsed::<GlobalFlags>(matches)?.verbose, console);
+    if Added::has_subcommand(name) {
+        return match parsed(root)? {
+            Added::Checkpoint(args) => checkpoint::run(&args, console),
+        };
+    }
+    let mut command = parsed(root)?;
     resolve::inputs(&mut command, matches, console)?;
     match &command {
         Command::Replay(args) => replay::run_with(args, &parsed(matches)?, console),

@@ -1,6 +1,7 @@
 //! One module per subcommand. `markers` implements the `--markers` option that several of them have.
 
 pub mod abort;
+pub(crate) mod checkpoint;
 pub mod compact;
 pub mod describe;
 pub mod describe_producers;

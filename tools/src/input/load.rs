@@ -6,13 +6,15 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
-use clap::builder::{PossibleValuesParser, TypedValueParser};
+use clap::builder::{PathBufValueParser, PossibleValuesParser, TypedValueParser};
 use rayon::ThreadPool;
 use redrive::Error;
 use redrive::io::Storage;
 use redrive::log::retry_if_changed;
 use redrive::log_dir::{Notice, NoticeKind, PinnedLog};
-use redrive::replay::{Cancel, CpuPath, Identity, IoChoice, Loaded, Order, PartitionMap, Replay};
+use redrive::replay::{
+    Cancel, Checkpoints, CpuPath, Identity, IoChoice, Loaded, Order, PartitionMap, Replay,
+};
 use redrive::types::TopicPartition;
 use signal_hook::consts::{SIGBUS, SIGINT};
 
@@ -22,7 +24,7 @@ use super::values::{LimitFlags, parse_size, parse_time};
 use crate::failure::{Failure, Status};
 use crate::output::console::{Console, Style};
 use crate::output::json::{ErrorJson, RefusedJson, write_json};
-use crate::output::text::sanitize;
+use crate::output::text::{sanitize, size};
 use crate::parallel::{pool, threads_or_cores};
 use crate::progress::Bar;
 
@@ -84,8 +86,25 @@ pub(crate) struct LoadFlags {
     #[arg(value_parser = PossibleValuesParser::new(CpuPath::ALL.map(CpuPath::name)).try_map(|name| parse_cpu(&name)))]
     cpu: Option<CpuPath>,
 
+    /// Start from index checkpoints
+    ///
+    /// DIR is the output of `redrive checkpoint`; auto uses the files that an embedded store keeps beside its logs. A
+    /// partition without a matching checkpoint is replayed in full. Nothing is written.
+    #[arg(long, value_name = "off|auto|DIR", default_value = "off", hide_short_help = true)]
+    #[arg(value_parser = PathBufValueParser::new().try_map(parse_checkpoints))]
+    checkpoint: Checkpoints,
+
     #[command(flatten)]
     pub(crate) limit: LimitFlags,
+}
+
+fn parse_checkpoints(path: PathBuf) -> Result<Checkpoints, &'static str> {
+    match path.to_str().map(str::to_ascii_lowercase).as_deref() {
+        Some("off") => Ok(Checkpoints::Off),
+        Some("auto") => Ok(Checkpoints::Auto),
+        _ if path.is_dir() => Ok(Checkpoints::In(path)),
+        _ => Err("there is no such directory; create it with `redrive checkpoint LOG_DIR --out DIR`"),
+    }
 }
 
 fn parse_cpu(name: &str) -> Result<CpuPath, String> {
@@ -189,6 +208,7 @@ impl LoadArgs {
         let (storage, directories) = storage_for(paths, &partition, console)?;
         let mut replay = Replay::open(Arc::clone(&storage), directories)?
             .cpu(flags.cpu.unwrap_or(CpuPath::Auto))
+            .checkpoints(flags.checkpoint.clone())
             .limits(flags.limit.limits())
             .topic(&self.topic)
             .lenient(self.lenient)
@@ -336,6 +356,29 @@ impl Load {
         if self.loaded.is_moving {
             console.say(Style::Warning, RUNNING_BROKER);
         }
+        self.checkpoint_notes().iter().for_each(|note| console.say(Style::Dim, note));
+    }
+
+    /// Describes the use of checkpoints, if they are on: a summary, and the first few rejections.
+    pub(crate) fn checkpoint_notes(&self) -> Vec<String> {
+        let (mut used, mut unchecked, mut notes) = (0, 0, Vec::new());
+        for outcome in &self.loaded.partitions {
+            let (name, status) = (&outcome.topic_partition, outcome.checkpoint());
+            used += usize::from(status.is_used);
+            unchecked += if status.is_verified { 0 } else { status.covered_bytes };
+            notes.extend(
+                status.rejected.map(|reason| format!("did not use a checkpoint for {name}: {reason}")),
+            );
+        }
+        let checked = match unchecked {
+            0 => "the whole log was checked".to_owned(),
+            bytes => format!("skipped {} of log without checking its CRCs", size(bytes)),
+        };
+        if let total @ 1.. = used + notes.len() {
+            notes.insert(0, format!("used {used} of {total} checkpoints; {checked}"));
+        }
+        notes.truncate(4);
+        notes
     }
 
     /// Returns the number and map of each loaded partition.

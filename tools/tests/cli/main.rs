@@ -3,6 +3,7 @@
 #![deny(unsafe_code)]
 
 mod abort;
+mod checkpoint;
 mod commands;
 mod common;
 mod compact;

@@ -1,9 +1,6 @@
-use std::collections::HashSet;
 use std::fs;
-use std::iter;
 use std::num::NonZero;
-use std::os::unix::fs::MetadataExt;
-use std::path::{self, Path, PathBuf};
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
 
@@ -21,6 +18,7 @@ use super::{json, text};
 use crate::failure::{Failure, Status};
 use crate::input::load::{Format, cancel_on_interrupt, clean_up_on_interrupt, end_on_lost_pages};
 use crate::input::partition::open_root;
+use crate::input::paths::is_inside;
 use crate::input::values::LimitFlags;
 use crate::output::console::{Console, Style};
 use crate::output::staging::Target;
@@ -161,22 +159,6 @@ fn find_target(out: &Path, dir: &LogDir) -> Result<Target, Failure> {
         )));
     }
     Ok(Target::find(out)?)
-}
-
-/// Whether a path, which need not exist, is inside a log directory or its partitions, through any symlinks and mounts.
-fn is_inside(path: &Path, root: &Path) -> bool {
-    let identity = |path: &Path| {
-        let found = fs::metadata(path).ok().filter(fs::Metadata::is_dir)?;
-        Some((found.dev(), found.ino()))
-    };
-    let below = fs::read_dir(root).into_iter().flatten().flatten().map(|entry| entry.path());
-    let directories: HashSet<_> =
-        iter::once(root.to_path_buf()).chain(below).filter_map(|directory| identity(&directory)).collect();
-    let path = path::absolute(path).unwrap_or_else(|_| path.to_path_buf());
-    let there = path.ancestors().find_map(|above| above.canonicalize().ok());
-    there.is_some_and(|there| {
-        there.ancestors().filter_map(identity).any(|directory| directories.contains(&directory))
-    })
 }
 
 /// The directory's modification time, which changes with every broker run.

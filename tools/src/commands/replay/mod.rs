@@ -4,7 +4,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use redrive::replay::{
-    Loaded, PartitionOutcome, PartitionStats, Phases, Skipped, StateCounts, Tail, UnknownKind, UnknownRecord,
+    CheckpointStatus, Loaded, PartitionOutcome, PartitionStats, Phases, Skipped, StateCounts, Tail,
+    UnknownKind, UnknownRecord,
 };
 use serde::Serialize;
 
@@ -281,6 +282,39 @@ struct LoadedJson {
     tail: Option<TailJson>,
     /// The data that a lenient load skipped.
     skipped: SkippedJson,
+    /// Present with `--checkpoint`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    checkpoint: Option<CheckpointJson>,
+}
+
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+struct CheckpointJson {
+    used: bool,
+    rejected: Option<String>,
+    end_offset: i64,
+    covered_bytes: u64,
+    verified: bool,
+}
+
+impl CheckpointJson {
+    fn new(status: CheckpointStatus) -> Option<Self> {
+        let CheckpointStatus {
+            is_used: used,
+            rejected,
+            end_offset,
+            covered_bytes,
+            is_verified: verified,
+            ..
+        } = status;
+        (used || rejected.is_some()).then_some(Self {
+            used,
+            rejected,
+            end_offset: end_offset.0,
+            covered_bytes,
+            verified,
+        })
+    }
 }
 
 impl LoadedJson {
@@ -310,6 +344,7 @@ impl LoadedJson {
             unknown: stats.unknown.iter().map(UnknownJson::from).collect(),
             tail: stats.tail.as_ref().map(TailJson::from),
             skipped: SkippedJson::from(&stats.skipped),
+            checkpoint: CheckpointJson::new(outcome.checkpoint()),
         }
     }
 }

@@ -51,6 +51,9 @@ struct Summary<'a> {
 impl Summary<'_> {
     fn write(&self, out: &mut dyn Write) -> io::Result<()> {
         self.head(out)?;
+        for note in self.load.checkpoint_notes() {
+            writeln!(out, "  {}", sanitize(&note))?;
+        }
         self.refused(out)?;
         self.skipped(out)?;
         self.tails(out)?;

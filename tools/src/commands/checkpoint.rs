@@ -1,0 +1,125 @@
+//! `redrive checkpoint`: writes an index checkpoint for each partition of the transaction log.
+
+use std::io::{self, Write};
+use std::ops::ControlFlow;
+use std::path::PathBuf;
+
+use rayon::prelude::*;
+use redrive::replay::{Checkpoints, PartitionOutcome};
+use serde::Serialize;
+
+use crate::failure::{Failure, Status};
+use crate::input::load::{Format, IdentityArg, LoadArgs, LoadFlags, shown_path};
+use crate::input::paths::{Access, is_inside, resolve};
+use crate::output::console::{Console, Style};
+use crate::output::json::{ErrorJson, RefusedJson, path_text, write_line};
+use crate::output::text::{counted, size};
+
+/// Write index checkpoints, so that later loads replay only new records
+///
+/// Writes one file per partition and replaces older ones atomically. Pass the directory to --checkpoint. Only flushed
+/// records below the high watermark are covered. LOG_DIR is never changed.
+#[derive(Debug, clap::Args)]
+pub(crate) struct CheckpointArgs {
+    /// Log directories, partitions or server.properties
+    #[arg(value_name = "LOG_DIR", required = true)]
+    directories: Vec<PathBuf>,
+
+    /// Directory for the checkpoints, outside LOG_DIR; created if missing
+    #[arg(long, value_name = "DIR")]
+    out: PathBuf,
+
+    /// Output format
+    #[arg(long, value_enum, default_value_t)]
+    format: Format,
+
+    #[command(flatten)]
+    load: LoadArgs,
+
+    #[command(flatten)]
+    flags: LoadFlags,
+}
+
+#[derive(Serialize)]
+struct Report {
+    out: String,
+    partitions: Vec<Written>,
+    refused: Vec<RefusedJson>,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct Written {
+    partition: i32,
+    ids: u64,
+    end_offset: i64,
+    covered_bytes: u64,
+    bytes: u64,
+}
+
+pub(crate) fn run(args: &CheckpointArgs, console: &mut Console) -> Result<Status, Failure> {
+    if args.load.lenient || args.load.identity == IdentityArg::Hash {
+        return Err(Failure::Usage(
+            "a checkpoint must be exact; remove --lenient and --identity hash".to_owned(),
+        ));
+    }
+    let directories = resolve(&args.directories, Access::Partitions, console)?;
+    let mut loader = args.load.open(&directories, &args.flags, console)?;
+    let out = shown_path(&args.out);
+    // A broker refuses to start if its log directory has an unknown subdirectory.
+    if let Some(dir) = loader.replay.directories()?.iter().find(|dir| is_inside(&args.out, dir.root())) {
+        let root = shown_path(dir.root());
+        return Err(Failure::Usage(format!("{out} is inside {root}: choose an --out directory outside it")));
+    }
+    loader.replay = loader.replay.durable_only(true);
+    let load = loader.run(false, console)?;
+    load.warn(console);
+    std::fs::create_dir_all(&args.out).map_err(|source| Failure::Output { to: out, source })?;
+
+    let place = Checkpoints::In(args.out.clone());
+    let pace =
+        |_| if load.cancel.is_cancelled() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) };
+    let write = |outcome: &PartitionOutcome| {
+        let ((map, stats), partition) = (outcome.result.as_ref().ok()?, outcome.topic_partition.partition);
+        let (ids, end_offset, covered_bytes) = (map.len() as u64, stats.log_end_offset.0, stats.bytes);
+        let bytes = outcome.write_checkpoint(&place, &pace);
+        Some((partition, bytes.map(|bytes| Written { partition, ids, end_offset, covered_bytes, bytes })))
+    };
+    let results: Vec<_> =
+        load.pool()?.install(|| load.loaded.partitions.par_iter().filter_map(|one| write(one)).collect());
+    load.check_interrupt()?;
+
+    let mut report =
+        Report { out: path_text(args.out.as_os_str()), partitions: Vec::new(), refused: load.refused_json() };
+    for (partition, result) in results {
+        match result {
+            Ok(written) => report.partitions.push(written),
+            Err(error @ redrive::Error::Io { .. }) => return Err(error.into()),
+            Err(error) => {
+                console.say(Style::Bad, &error);
+                report.refused.push(RefusedJson { partition, error: ErrorJson::from(&error) });
+            }
+        }
+    }
+    let written = report.write(args, &mut *console.out);
+    console.finish(written, if report.refused.is_empty() { Status::Fine } else { Status::FoundWrong })
+}
+
+impl Report {
+    fn write(&self, args: &CheckpointArgs, out: &mut dyn Write) -> io::Result<()> {
+        let sum = |field: fn(&Written) -> u64| self.partitions.iter().map(field).sum();
+        match args.format {
+            Format::Json => write_line(out, self),
+            Format::Ndjson => self.partitions.iter().try_for_each(|written| write_line(out, written)),
+            Format::Text => writeln!(
+                out,
+                "wrote {} ({}) to {}, covering {} and {} of log",
+                counted(self.partitions.len() as u64, "checkpoint"),
+                size(sum(|written| written.bytes)),
+                shown_path(&args.out),
+                counted(sum(|written| written.ids), "id"),
+                size(sum(|written| written.covered_bytes)),
+            ),
+        }
+    }
+}
