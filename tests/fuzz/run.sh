@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# run.sh EXECUTIONS [TARGET...]: gives each fuzz target that many inputs (`load`, which starts threads and writes files,
+# run.sh EXECUTIONS [TARGET...]: gives each fuzz target that many inputs (`load` and `checkpoint`, which start threads,
 # a twentieth of them) and says how many were run. Needs the nightly toolchain and cargo-fuzz. A crash ends it with a
 # failure and the input under tests/fuzz/artifacts.
 set -euo pipefail
@@ -15,7 +15,7 @@ if ! cargo +nightly fuzz --version >/dev/null 2>&1; then
   exit 0
 fi
 targets=("$@")
-if [ ${#targets[@]} -eq 0 ]; then targets=(batch key_value files load); fi
+if [ ${#targets[@]} -eq 0 ]; then targets=(batch checkpoint key_value files load); fi
 # Memory is bounded by what the engine may take for inputs of this size; a target that needs more has found a fault.
 flags=(-max_len=32768 -rss_limit_mb=1024 -timeout=20 -verbosity=0 -print_final_stats=1)
 seeds=$(mktemp -d)
@@ -30,7 +30,7 @@ for target in "${targets[@]}"; do
   log=$seeds/$target.log
   runs=$executions
   leaks=1
-  if [ "$target" = load ]; then
+  if [ "$target" = load ] || [ "$target" = checkpoint ]; then
     runs=$((executions / 20))
     # The checks for leaks run while threads of the last load are still being torn down, and take their memory for lost.
     leaks=0

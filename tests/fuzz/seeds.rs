@@ -15,6 +15,10 @@ fn main() {
         fs::write(target.join(format!("seed-{count}")), bytes).expect("a seed");
         count += 1;
     };
+    for position in (0..1024_u16).step_by(3) {
+        let [high, low] = position.to_be_bytes();
+        seed("checkpoint", &[u8::from(position % 4 > 0), high, low, 0x81]);
+    }
     for group in ["record_batches", "invalid_batches", "compressed_variants", "legacy_messages"] {
         for vector in vectors::list(group) {
             let bytes = vectors::hex(vector["hex"].as_str().expect("hex"));

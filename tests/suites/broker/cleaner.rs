@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::fs;
+use std::ops::ControlFlow;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -18,6 +19,7 @@ use crate::transactions;
 use redrive::compaction::{Cleaner, CleanerConfig, CleaningReport, LogCleaner, LogCleanerConfig};
 use redrive::log::{CleanupPolicy, LogConfig, RecoveryReason};
 use redrive::log_dir::LogRoot;
+use redrive::replay::Checkpoints;
 use redrive::segment::NeedsRecovery;
 use redrive::types::TopicPartition;
 
@@ -179,6 +181,23 @@ fn drive(run: &Run, broker: &Broker, mode: &str) -> String {
     run.kafka.drive_by(Driver::Store, broker, mode, &names)
 }
 
+/// After the broker has appended and compacted, a load from the old checkpoints agrees with its coordinator.
+fn assert_checkpoints_are_harmless(
+    log_dir: &Path,
+    known: &[transactions::Transaction],
+    compacted: &BTreeMap<TopicPartition, [i64; 2]>,
+) {
+    let loaded = redrive::replay(log_dir).unwrap().checkpoints(Checkpoints::Auto).run().unwrap();
+    for expected in known {
+        let found = loaded.get(&expected.transactional_id).unwrap().unwrap().metadata().unwrap();
+        assert_eq!((found.state.name(), found.producer_epoch), (&*expected.state, expected.producer_epoch));
+    }
+    assert_eq!(loaded.maps().map(|map| map.len()).sum::<usize>(), known.len());
+    let rejected: Vec<_> = loaded.partitions.iter().filter(|one| !one.checkpoint().is_used).collect();
+    assert!(rejected.iter().all(|one| compacted.contains_key(&one.topic_partition)));
+    say(&format!("the broker's cleaner outdated {} of {STATE_PARTITIONS} checkpoints", rejected.len()));
+}
+
 /// Where the segment begins that is appended to, and not cleaned.
 fn active_segment(log_dir: &Path, partition: &TopicPartition) -> i64 {
     let files = fs::read_dir(log_dir.join(partition.to_string())).expect("a partition");
@@ -241,6 +260,9 @@ fn two_cleaners_go_on_where_the_other_stopped() {
         assert!(cleaned.count() >= count, "{topic}: {reports:?}");
     }
 
+    for outcome in redrive::replay(&log_dir).unwrap().durable_only(true).run().unwrap().partitions {
+        outcome.write_checkpoint(&Checkpoints::Auto, &|_| ControlFlow::Continue(())).unwrap();
+    }
     let broker = run.kafka.start_with(folder, "", &["log.cleaner.backoff.ms=100"]);
     let log_file = broker.log_file();
     let served = told(&drive(&run, &broker, "read"));
@@ -263,6 +285,7 @@ fn two_cleaners_go_on_where_the_other_stopped() {
     broker.stop();
     assert_opened(&log_file, &log_dir, &ends);
     let sections = sections(&log_file);
+    assert_checkpoints_are_harmless(&log_dir, &known, &sections);
     for (partition, [begin, _]) in &sections {
         assert_eq!(Some(begin), clean_to.get(partition), "{partition}: where the broker's cleaner begins");
     }

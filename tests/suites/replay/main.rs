@@ -6,6 +6,7 @@
 mod judge;
 
 mod cases;
+mod checkpoints;
 mod chunks;
 mod corpus;
 mod cpu_paths;

@@ -1,0 +1,278 @@
+//! A load from a checkpoint always equals a full replay.
+
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::num::NonZero;
+use std::ops::ControlFlow;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use redrive::Error;
+use redrive::io::{FileSystem, Storage};
+use redrive::replay::{Checkpoints, CpuPath, Identity, IoChoice, PartitionOutcome, Replay};
+use redrive::transaction_log::TransactionState::{Ongoing, PrepareAbort, PrepareCommit};
+use redrive_tests::logs::{
+    BatchSpec, RecordSpec, Rng, SegmentFile, Shape, TransactionValue, encode_key, random_log,
+};
+use redrive_tests::scale::scaled;
+
+use crate::judge::{self, PARTITION, ROOT, Root, run_one};
+
+const FILE: &str = "__transaction_state-0/redrive-checkpoint";
+
+fn unpaced(_: u64) -> ControlFlow<()> {
+    ControlFlow::Continue(())
+}
+
+fn write(replay: &Replay) {
+    run_one(replay).write_checkpoint(&Checkpoints::Auto, &unpaced).unwrap();
+}
+
+fn resumed(replay: &Replay) -> Arc<PartitionOutcome> {
+    run_one(&replay.clone().checkpoints(Checkpoints::Auto).counts_states(false).counts_live_bytes(false))
+}
+
+/// Compares the queries that the layers answer themselves. `others` are more ids to look up.
+#[track_caller]
+fn assert_same(found: &PartitionOutcome, full: &PartitionOutcome, others: &BTreeSet<String>) {
+    assert_eq!(found.error().map(Error::to_string), full.error().map(Error::to_string));
+    let (Ok((map, stats)), Ok((expected, full_stats))) = (&found.result, &full.result) else { return };
+    for id in judge::entries(expected).keys().chain(others) {
+        assert_eq!(map.get(id).unwrap(), expected.get(id).unwrap(), "{id:?}");
+    }
+    let states = [PrepareAbort, Ongoing, PrepareCommit];
+    assert!(map.in_states(&states).map(Result::unwrap).eq(expected.in_states(&states).map(Result::unwrap)));
+    let [open, expected_open] =
+        [map, expected].map(|map| map.select(&states, |one| one.offset().0 % 2 == 0).unwrap());
+    assert!(open.range(0..usize::MAX).eq(expected_open.range(0..usize::MAX)));
+    let mut stats = stats.clone();
+    (stats.wait, stats.elapsed, stats.phases) = (full_stats.wait, full_stats.elapsed, full_stats.phases);
+    (stats.map_bytes, stats.by_state) = (full_stats.map_bytes, map.try_by_state().unwrap());
+    assert_eq!(&stats, full_stats);
+}
+
+/// The log up to a random batch boundary.
+fn prefix(segments: &[SegmentFile], rng: &mut Rng) -> Vec<SegmentFile> {
+    let mut segments = segments[..=rng.below(segments.len() as u64) as usize].to_vec();
+    let (bytes, mut boundaries) = (&mut segments.last_mut().unwrap().bytes, vec![0]);
+    while let Some(length) = bytes.get(boundaries[0] + 8..).and_then(<[u8]>::first_chunk) {
+        boundaries.insert(0, boundaries[0] + 12 + u32::from_be_bytes(*length) as usize);
+    }
+    bytes.truncate(*rng.pick(&boundaries));
+    segments
+}
+
+fn checkpoint_of(segments: &[SegmentFile]) -> Vec<u8> {
+    let storage = Root::of(segments).in_memory();
+    write(&judge::open(storage.clone()));
+    storage.open(&Path::new(ROOT).join(FILE)).unwrap().map().unwrap().to_vec()
+}
+
+#[test]
+fn a_checkpoint_of_any_prefix_gives_the_map_of_a_full_replay() {
+    let cpus: Vec<_> = CpuPath::ALL.into_iter().filter(|cpu| cpu.is_supported()).collect();
+    let mut refused = 0;
+    for seed in 0..scaled(60, 3000) {
+        let shape = if seed % 2 == 0 { Shape::broker_like() } else { Shape::default() };
+        let (mut log, rng) =
+            (random_log(seed, &Shape { unknown_versions: false, ..shape }), &mut Rng::new(seed));
+        let covered = prefix(&log.segments, rng);
+        let ids = judge::entries(run_one(&Root::of(&covered).replay()).map().unwrap()).into_keys().collect();
+        if rng.once_in(4) {
+            log.segments.last_mut().unwrap().bytes.extend([7; 30]);
+        }
+        let root = Root::of(&log.segments).file(FILE, checkpoint_of(&covered));
+        let replay = if rng.once_in(2) { root.clean() } else { root }.replay().cpu(*rng.pick(&cpus));
+        let replay = replay.io(*rng.pick(&[IoChoice::Mmap, IoChoice::Pread])).chunk_bytes(1 << rng.below(16));
+        let replay = replay.threads(NonZero::new(1 + seed as usize % 3).unwrap());
+        let (found, full) = (resumed(&replay), run_one(&replay));
+        assert_same(&found, &full, &ids);
+        let Some(map) = found.map() else {
+            refused += 1;
+            continue;
+        };
+        assert!(found.checkpoint().is_used, "seed {seed}: {:?}", found.checkpoint());
+        assert_eq!(map.sorted().unwrap(), full.map().unwrap().sorted().unwrap());
+        assert_eq!(map.tombstones(), full.map().unwrap().tombstones());
+        let counted = run_one(&replay.checkpoints(Checkpoints::Auto));
+        assert_eq!(
+            (counted.live_bytes(), counted.stats().unwrap().by_state),
+            (full.live_bytes(), map.by_state())
+        );
+    }
+    assert!(refused > 0, "a torn tail after a clean shutdown is refused");
+}
+
+/// One record for each of `ids`, in all states by turn.
+fn segment(base_offset: i64, ids: std::ops::Range<i64>, partition_leader_epoch: i32) -> SegmentFile {
+    let batches = ids.zip(base_offset..).flat_map(|(id, offset)| {
+        let status = 1 + (offset % 5) as i8;
+        let value = TransactionValue { status, partitions: Some(Vec::new()), ..TransactionValue::default() };
+        let key = encode_key(0, format!("{id:04}").as_bytes());
+        BatchSpec { partition_leader_epoch, ..BatchSpec::single(offset, key, Some(value.encode())) }.encode()
+    });
+    SegmentFile { base_offset, bytes: batches.collect() }
+}
+
+fn ids() -> BTreeSet<String> {
+    (0..200).map(|id| format!("{id:04}")).collect()
+}
+
+#[test]
+fn batched_tombstones_in_the_tail_hide_covered_ids() {
+    let mut log = [segment(0, 0..40, 0), SegmentFile { base_offset: 40, bytes: Vec::new() }];
+    let file = checkpoint_of(&log);
+    for first in [0, 10] {
+        let key = |delta| encode_key(0, format!("{:04}", first + delta).as_bytes());
+        let records = (0..10).map(|delta| RecordSpec::new(delta, key(delta), None)).collect();
+        log[1].bytes.extend(
+            BatchSpec { base_offset: 40 + i64::from(first), records, ..BatchSpec::default() }.encode(),
+        );
+    }
+    log[1].bytes.extend(segment(60, 8..12, 0).bytes);
+    let replay = Root::of(&log).file(FILE, file).replay();
+    let found = resumed(&replay);
+    assert_same(&found, &run_one(&replay), &ids());
+    assert_eq!((found.map().unwrap().len(), found.checkpoint().is_used), (24, true));
+}
+
+#[test]
+fn damage_anywhere_in_the_file_is_reported_and_changes_no_answer() {
+    let log = [segment(0, 0..10, 0), segment(10, 5..12, 0)];
+    let (file, full) = (checkpoint_of(&log[..1]), run_one(&Root::of(&log).replay()));
+    let mut while_serving = 0;
+    for at in (0..file.len()).step_by(scaled(13, 1)) {
+        let mut flipped = file.clone();
+        flipped[at] ^= 1 << (at % 8);
+        let is_padding =
+            file.get(at..file.len() - 512).is_some_and(|rest| rest.iter().all(|byte| *byte == 0));
+        for damaged in [&flipped[..], &file[..at]] {
+            let found = resumed(&Root::of(&log).file(FILE, damaged).replay());
+            while_serving += u32::from(found.checkpoint().is_used && !is_padding);
+            assert_same(&found, &full, &BTreeSet::new());
+            assert!(found.checkpoint().rejected.is_some() || is_padding, "byte {at}");
+        }
+    }
+    assert!(while_serving > 30, "{while_serving}");
+}
+
+/// Two segments of 100 ids on disk, with a checkpoint.
+fn on_disk() -> (tempfile::TempDir, Replay, [PathBuf; 2]) {
+    let (dir, log) = (tempfile::tempdir().unwrap(), [segment(0, 0..100, 1), segment(100, 100..200, 1)]);
+    Root::of(&log).clean().on_disk(dir.path());
+    let replay = redrive::replay(dir.path()).unwrap();
+    write(&replay);
+    let paths = log.map(|segment| dir.path().join(PARTITION).join(segment.file_name()));
+    (dir, replay, paths)
+}
+
+/// Replaces a file as Kafka's cleaner does, keeping its name and modification time.
+fn swap(path: &Path, bytes: &[u8]) {
+    let new = path.with_extension("new");
+    fs::write(&new, bytes).unwrap();
+    File::open(&new).unwrap().set_modified(path.metadata().unwrap().modified().unwrap()).unwrap();
+    fs::rename(new, path).unwrap();
+}
+
+#[test]
+fn a_stale_checkpoint_is_rejected_with_the_reason() {
+    type Change = fn(&Path, &[PathBuf; 2]);
+    let changes: [(&str, Change); 8] = [
+        ("0 has different content", |_, paths| swap(&paths[0], &segment(0, 300..400, 1).bytes)),
+        ("0 has different content", |_, paths| {
+            fs::write(&paths[0], segment(0, 300..400, 1).bytes).unwrap();
+            File::open(&paths[0]).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
+        }),
+        ("0 was compacted or truncated", |_, paths| swap(&paths[0], &segment(0, 0..99, 1).bytes)),
+        ("100 was compacted or truncated", |_, paths| fs::write(&paths[1], "").unwrap()),
+        ("another leader epoch", |_, paths| fs::write(&paths[1], segment(100, 100..210, 2).bytes).unwrap()),
+        ("100 was rewritten", |_, paths| fs::write(&paths[1], segment(100, 300..410, 1).bytes).unwrap()),
+        ("100 is gone", |_, paths| fs::remove_file(&paths[1]).unwrap()),
+        ("moved from 0 to 7", |root, _| {
+            fs::write(root.join("log-start-offset-checkpoint"), "0\n1\n__transaction_state 0 7\n").unwrap();
+        }),
+    ];
+    for (reason, change) in changes {
+        let (dir, replay, paths) = on_disk();
+        change(dir.path(), &paths);
+        let found = resumed(&replay);
+        assert!(
+            found.checkpoint().rejected.unwrap_or_default().contains(reason),
+            "{reason}: {:?}",
+            found.checkpoint()
+        );
+        assert_same(&found, &run_one(&replay), &ids());
+    }
+}
+
+#[test]
+fn a_copy_is_verified_by_content() {
+    let (_dir, replay, paths) = on_disk();
+    paths.iter().for_each(|path| swap(path, &fs::read(path).unwrap()));
+    let status = resumed(&replay).checkpoint();
+    assert_eq!((status.is_used, status.is_verified, status.end_offset.0), (true, true, 200));
+}
+
+#[test]
+fn corruption_in_a_skipped_segment_refuses_the_partition_once_it_is_read() {
+    let (_dir, replay, paths) = on_disk();
+    if paths[0].metadata().unwrap().created().is_err() {
+        return assert!(resumed(&replay).checkpoint().is_verified, "without birth times nothing is skipped");
+    }
+    let intact = resumed(&replay);
+    assert_same(&intact, &run_one(&replay), &ids());
+    assert!(matches!(intact.verify_skipped(&|_| ControlFlow::Break(())), Err(Error::Cancelled)));
+    assert!(!intact.checkpoint().is_verified, "these queries need no replay");
+    intact.verify_skipped(&unpaced).unwrap();
+    assert!(intact.checkpoint().is_verified && intact.checkpoint().is_used);
+
+    let (earlier, file) = (run_one(&replay), File::options().write(true).open(&paths[0]).unwrap());
+    let modified = file.metadata().unwrap().modified().unwrap();
+    file.write_all_at(b"rot", 80).and_then(|()| file.set_modified(modified)).unwrap();
+    assert!(matches!(earlier.write_checkpoint(&Checkpoints::Auto, &unpaced), Err(Error::Changed { .. })));
+    let expected = run_one(&replay).error().unwrap().to_string();
+    for by_lookup in [true, false] {
+        let found = resumed(&replay);
+        let map = found.map().unwrap();
+        assert!(map.get("0150").unwrap().is_some());
+        let error = if by_lookup { map.get("0000").map(drop) } else { found.verify_skipped(&unpaced) };
+        assert_eq!(error.unwrap_err().to_string(), expected);
+        assert!(map.get("0150").is_err() && map.try_by_state().is_err());
+        assert!(map.pending_completion().next().unwrap().is_err() && !found.checkpoint().is_verified);
+    }
+}
+
+#[test]
+fn only_exact_maps_and_durable_records_are_written() {
+    let mut log = [segment(0, 0..10, 0), segment(10, 10..20, 0)];
+    let replicated = Root::of(&log).file("replication-offset-checkpoint", "0\n1\n__transaction_state 0 15\n");
+    let flushed = replicated.clone().recovery_point(7);
+    for (root, end) in [(Root::of(&log), 20), (replicated, 15), (flushed.clone(), 7), (flushed.clean(), 15)] {
+        let replay = root.replay();
+        write(&replay.clone().durable_only(true));
+        assert_eq!(
+            (resumed(&replay).checkpoint().end_offset.0, resumed(&replay).map().unwrap().len()),
+            (end, 20)
+        );
+    }
+    let by_hash = Root::of(&log).replay().identity(Identity::Hash);
+    let unknown =
+        SegmentFile { base_offset: 0, bytes: BatchSpec::single(0, encode_key(9, b"a"), None).encode() };
+    log[0].bytes[80] ^= 1;
+    for replay in [by_hash, Root::of(&[unknown]).replay(), Root::of(&log).replay().lenient(true)] {
+        assert!(matches!(
+            run_one(&replay).write_checkpoint(&Checkpoints::Auto, &unpaced),
+            Err(Error::Config { .. })
+        ));
+    }
+}
+
+#[test]
+fn the_fixture_of_format_version_1_opens() {
+    let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures");
+    let replay = Replay::open(Arc::new(FileSystem), [fixtures.join("txn-state-50")]).unwrap().partitions([1]);
+    let found = run_one(&replay.clone().checkpoints(Checkpoints::In(fixtures.join("checkpoint-v1"))));
+    assert_same(&found, &run_one(&replay), &ids());
+    assert!(found.checkpoint().is_used && !found.map().unwrap().is_empty());
+}
