@@ -10,6 +10,7 @@ mod krabka;
 pub(crate) mod markers;
 pub(crate) mod queries;
 mod replay;
+mod checkpoints;
 mod scaling;
 pub(crate) mod shapes;
 mod updates;
@@ -35,4 +36,5 @@ registry! {
     compaction,
     coordinator,
     krabka,
+    checkpoints,
 }

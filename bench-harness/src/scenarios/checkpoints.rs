@@ -1,0 +1,165 @@
+//! Loads from index checkpoints.
+
+use std::fs;
+use std::ops::ControlFlow;
+use std::path::Path;
+
+use redrive::batch::CoordinatorBatches;
+use redrive::replay::{Checkpoints, PartitionOutcome, TransactionEntry};
+use redrive::transaction_log::TransactionState::{Ongoing, PrepareAbort, PrepareCommit};
+use redrive::transaction_log::encode_key;
+use tempfile::TempDir;
+
+use crate::report::count;
+use crate::suite::{Bench, Benchmark, Cache, Dataset, Outcome, Unit, Writer, timed};
+
+pub(super) const BENCHMARK: Benchmark = Benchmark::new(
+    "checkpoints",
+    "Load from checkpoints",
+    "Time in a fresh process until any id of 50 partitions can be answered and the pending completions are read. A \
+     tail has new records for existing ids. As in an election, the counts by state are computed later.",
+    run,
+)
+.gib([1, 23], [2, 4])
+.child(load);
+
+/// Unfinished transactions and tail records per partition, where logs of different sizes are compared.
+const UNFINISHED: usize = 100;
+const TAIL: usize = 200;
+
+/// The pending completions' number and sum of offsets, and the number of records.
+type Answer = (usize, i64, u64);
+
+fn partitions(b: &Bench) -> u32 {
+    b.size(2, 50, 50)
+}
+
+fn run(b: &mut Bench) -> Outcome {
+    let data = b.dataset(Writer::Distinct, b.size(1_000, 2_000_000, 10_000_000), partitions(b))?;
+    let one_percent = (data.records / 100 / u64::from(partitions(b))) as usize;
+    let dir = prepare(b, &data, None, 0)?;
+    for (name, tail, required, goal) in [("no tail", 0, 20.0, 100.0), ("1 % tail", one_percent, 10.0, 40.0)] {
+        for outcome in redrive::replay(dir.path())?.counts_live_bytes(false).run()?.partitions {
+            append_tail(&outcome, tail)?;
+        }
+        for (cache, state) in [(Cache::Warm, "warm"), (Cache::Cold, "cold")] {
+            let cases = ["checkpoints", "full replay"].map(|how| format!("{name}, {state}, {how}"));
+            for _ in b.rounds_up_to(if cache == Cache::Cold { 3 } else { u32::MAX }) {
+                b.cache(dir.path(), cache)?;
+                let answer = measure(b, &cases[0], dir.path(), "auto")?;
+                b.cache(dir.path(), cache)?;
+                let expected = measure(b, &cases[1], dir.path(), "off")?;
+                b.same_answer("pending completions and records", answer, expected)?;
+            }
+            b.speedup(&cases[0], &cases[1]).required(required).goal(goal);
+        }
+    }
+    if let Some(kafka) = b.kafka_load(&data)? {
+        b.record("Kafka, no tail", Unit::Seconds, kafka.first);
+    }
+    b.speedup("1 % tail, warm, checkpoints", "Kafka, no tail").required(500.0).goal(3000.0);
+    b.note(format!("{} ids, unless a case says otherwise.", count(data.ids as f64)));
+    by_size(b)
+}
+
+fn by_size(b: &mut Bench) -> Outcome {
+    let sizes = b.size([100, 1_000], [100_000, 2_000_000], [1_000_000, 100_000_000]);
+    let cases = sizes.map(|ids| format!("{} ids", count(ids as f64)));
+    let mut dirs = Vec::new();
+    for ids in sizes {
+        dirs.push(prepare(b, &b.dataset(Writer::Distinct, ids, partitions(b))?, Some(UNFINISHED), TAIL)?);
+    }
+    for _ in b.rounds() {
+        for (case, dir) in cases.iter().zip(&dirs) {
+            // The larger log may not fit in the page cache. This caches the pages that a load reads.
+            b.in_child::<(Answer, f64)>(&[&dir.path().to_string_lossy(), "auto"])?;
+            measure(b, case, dir.path(), "auto")?;
+        }
+    }
+    b.cost(&cases[1], &cases[0]).required(3.0).goal(1.2);
+    b.note(format!(
+        "Those are warm, with at most {UNFINISHED} open transactions and {TAIL} tail records per partition."
+    ));
+    Ok(())
+}
+
+fn measure(b: &mut Bench, case: &str, root: &Path, checkpoints: &str) -> Outcome<Answer> {
+    let (answer, seconds) = b.in_child(&[&root.to_string_lossy(), checkpoints])?;
+    b.record(case, Unit::Seconds, seconds);
+    Ok(answer)
+}
+
+/// The measured process.
+fn load(arguments: &[String]) -> Outcome {
+    let [root, mode] = arguments else { return Err("expected a log directory, and auto or off".into()) };
+    let place = if mode == "auto" { Checkpoints::Auto } else { Checkpoints::Off };
+    let (result, seconds) = timed(|| -> Outcome<_> {
+        let loaded =
+            redrive::replay(root)?.checkpoints(place).counts_states(false).counts_live_bytes(false).run()?;
+        let pending =
+            loaded.pending_completion().map(|entry| Ok(entry?.offset().0)).collect::<Outcome<Vec<_>>>()?;
+        Ok((loaded, pending))
+    });
+    let (loaded, pending) = result?;
+    let problem = |one: &PartitionOutcome| one.error().map(ToString::to_string).or(one.checkpoint().rejected);
+    if let Some(problem) = loaded.partitions.iter().find_map(|one| problem(one)) {
+        return Err(problem.into());
+    }
+    let records = loaded.partitions.iter().filter_map(|one| Some(one.stats()?.records)).sum();
+    let answer: Answer = (pending.len(), pending.iter().sum(), records);
+    Ok(serde_json::to_writer(std::io::stdout(), &(answer, seconds))?)
+}
+
+/// Links the dataset into a new directory, and adds checkpoints and then a tail. With `unfinished`, first deletes the
+/// unfinished transactions beyond that many per partition.
+fn prepare(b: &Bench, data: &Dataset, unfinished: Option<usize>, tail: usize) -> Outcome<TempDir> {
+    let dir = b.temp_dir()?;
+    for file in crate::data::files_below(&data.root)? {
+        let link = dir.path().join(file.strip_prefix(&data.root)?);
+        link.parent().map(fs::create_dir_all).transpose()?;
+        fs::hard_link(&file, link)?;
+    }
+    // Buffered reads of one partition at a time fetch it from the disk only once.
+    let replay = redrive::replay(dir.path())?.counts_live_bytes(false).io(redrive::replay::IoChoice::Mmap);
+    for partition in 0..partitions(b) as i32 {
+        let load =
+            || replay.clone().partitions([partition]).run().map(|mut loaded| loaded.partitions.remove(0));
+        if let Some(kept) = unfinished {
+            let outcome = load()?;
+            let open = outcome
+                .map()
+                .into_iter()
+                .flat_map(|map| map.in_states(&[Ongoing, PrepareCommit, PrepareAbort]));
+            append(&outcome, open.skip(kept), false)?;
+        }
+        let outcome = load()?;
+        outcome.write_checkpoint(&Checkpoints::Auto, &|_| ControlFlow::Continue(()))?;
+        append_tail(&outcome, tail)?;
+    }
+    Ok(dir)
+}
+
+fn append_tail(outcome: &PartitionOutcome, records: usize) -> Outcome {
+    append(outcome, outcome.map().into_iter().flat_map(|map| map.iter()).take(records), true)
+}
+
+/// Adds a segment with a copy of each entry, or with its tombstone.
+fn append(
+    outcome: &PartitionOutcome,
+    entries: impl Iterator<Item = Result<TransactionEntry, redrive::Error>>,
+    has_values: bool,
+) -> Outcome {
+    let end = outcome.stats().ok_or("the partition was refused")?.log_end_offset;
+    let mut batches = CoordinatorBatches::new(end, 0);
+    for entry in entries {
+        let (entry, mut key) = (entry?, Vec::new());
+        encode_key(entry.stored_id(), &mut key)?;
+        batches.push(0, &key, has_values.then(|| entry.value()))?;
+    }
+    if !batches.bytes().is_empty() {
+        // An empty segment of this name would be a link into the shared dataset.
+        let path = outcome.directory.join(format!("{:020}.log", end.0));
+        redrive::io::replace_file(&redrive::io::FileSystem, &path, batches.bytes())?;
+    }
+    Ok(())
+}
