@@ -12,10 +12,11 @@ use crate::commands::abort::AbortFlags;
 use crate::commands::describe::DescribeFlags;
 use crate::commands::dump::DumpFlags;
 use crate::commands::list::ListFlags;
+use crate::commands::profile::ProfileFlags;
 use crate::commands::read::ReadFlags;
 use crate::commands::recover::RecoverFlags;
 use crate::failure::Failure;
-use crate::input::load::{LoadFlags, QueryFlags};
+use crate::input::load::QueryFlags;
 use crate::input::partition::PartitionFlags;
 use crate::input::values::{
     LimitFlags, parse_count, parse_millis, parse_offset, parse_time, partition_numbers, topic_partitions,
@@ -52,7 +53,8 @@ pub(super) fn definition(root: Command) -> Command {
                 .fold(command, |command, id| command.mut_arg(id, |arg| arg.hide(true))),
             "compact" => add::<LimitFlags>(command),
             "verify" | "find-hanging" => add::<LimitFlags>(command),
-            "profile" => add::<LoadFlags>(command),
+            "profile" => add::<ProfileFlags>(command)
+                .mut_arg("directories", |dirs| dirs.required(false).required_unless_present("broker_log")),
             "dump" => add::<DumpFlags>(command)
                 .mut_arg("files", |files| files.required(false).default_value("").hide_default_value(true)),
             _ => command,

@@ -99,10 +99,10 @@ pub enum Command {
     /// With --out, a failed or interrupted run leaves no files.
     #[command(after_help = EXIT_STATUS)]
     Generate(generate::GenerateArgs),
-    /// Measure where the load time of the transaction log goes
+    /// Estimate and explain Kafka's coordinator load window
     ///
-    /// Loads the log several times. Reports which partition finished last and why, how much of the log is
-    /// superseded, the largest and busiest ids, and the effect of threads and of the page cache.
+    /// Estimates how long each broker answers COORDINATOR_LOAD_IN_PROGRESS after an election, and ranks the causes
+    /// with a fix for each. Also times redrive on the same log, and lists the largest and busiest ids.
     #[command(after_help = EXIT_STATUS)]
     Profile(profile::ProfileArgs),
     /// Check whether a broker will start with all its data
@@ -182,7 +182,11 @@ fn dispatch(root: &ArgMatches, console: &mut Console) -> Result<Status, Failure>
         Command::List(args) => list::run_with(args, &parsed(matches)?, console),
         Command::Describe(args) => describe::run_with(args, &parsed(matches)?, console),
         Command::Read(args) => read::run_with(args, &parsed(matches)?, console),
-        Command::Profile(args) => profile::run_with(args, &parsed(matches)?, console),
+        Command::Profile(args) => profile::run_with(
+            args,
+            &parsed::<profile::ProfileFlags>(matches)?.with_defaults(matches),
+            console,
+        ),
         Command::DescribeProducers(args) => describe_producers::run(args, console),
         Command::FindHanging(args) => find_hanging::run_with(args, &parsed(matches)?, console),
         Command::Dump(args) => run_dump(args, parsed(matches)?, console),

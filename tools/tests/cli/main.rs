@@ -23,6 +23,7 @@ mod markers;
 mod process;
 mod producers;
 mod profile;
+mod profile_kafka;
 mod read;
 mod refusals;
 mod verify;

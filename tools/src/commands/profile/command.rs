@@ -1,101 +1,123 @@
-//! `redrive profile` on the command line.
+//! Runs `redrive profile`.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
+use redrive::replay::Checkpoints;
+
+use super::analysis::{Analysis, Cluster};
+use super::args::{ProfileArgs, ProfileFlags};
+use super::broker_log::{self, Window};
+use super::latest::Context;
 use super::out::Out;
 use super::report::Report;
 use super::runs::{Run, RunKind, more_runs};
-use super::{ids, text};
+use super::scan::Scanner;
+use super::text;
+use super::verdict::Profile;
 use crate::failure::{Failure, Status};
-use crate::input::load::{Format, LoadArgs, LoadFlags};
+use crate::input::load::Format;
 use crate::output::console::{Console, Style};
 use crate::output::json::write_line;
 use crate::output::text::now_ms;
 
-/// Options of `redrive profile`.
-#[derive(Clone, Debug, clap::Args)]
-pub struct ProfileArgs {
-    /// Log directories, partitions or server.properties
-    #[arg(value_name = "LOG_DIR", required = true)]
-    pub directories: Vec<PathBuf>,
-
-    /// Write profile.json and load.hlog into this directory
-    ///
-    /// It is created if its parent exists. It must be outside any log directory and must not contain either
-    /// file.
-    #[arg(long, value_name = "DIR")]
-    pub out: Option<PathBuf>,
-
-    /// Repetitions of each kind of load
-    ///
-    /// After the first load, the log is loaded N times with all threads, with one thread and, with --cold, from
-    /// a cold cache. Medians are reported.
-    #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(0..=1000))]
-    pub runs: u32,
-
-    /// Also measure loads from a cold page cache
-    ///
-    /// Evicts the segments from the page cache, which affects other programs that read them. Refused under a
-    /// running broker.
-    #[arg(long)]
-    pub cold: bool,
-
-    /// Output format
-    ///
-    /// json is the content of profile.json. ndjson has one partition per line.
-    #[arg(long, value_enum, default_value_t)]
-    pub format: Format,
-
-    #[command(flatten)]
-    #[expect(missing_docs, reason = "a doc comment would become the help of the command")]
-    pub load: LoadArgs,
-}
+/// The default of `transactional.id.expiration.ms`.
+const ID_EXPIRATION: Duration = Duration::from_secs(7 * 86_400);
+/// Above this size, repeated loads would dominate the command's time.
+const REPEATED_BYTES_MAX: u64 = 256_000_000;
+const NO_LOADS: &str = "the broker log has no \"Finished loading N transaction metadata\" line; pass a server.log, \
+                        plain or gzip, that covers a startup or leader change at INFO level";
 
 /// Runs the command.
 ///
 /// # Errors
-/// As [`LoadArgs::load`], or an unusable output directory.
+/// As [`LoadArgs::load`](crate::load::LoadArgs::load), or an unusable output directory.
 pub fn run(args: &ProfileArgs, console: &mut Console) -> Result<Status, Failure> {
-    run_with(args, &LoadFlags::default(), console)
+    run_with(args, &ProfileFlags::default(), console)
 }
 
 pub(crate) fn run_with(
     args: &ProfileArgs,
-    flags: &LoadFlags,
+    flags: &ProfileFlags,
     console: &mut Console,
 ) -> Result<Status, Failure> {
     let out = args.out.as_ref().map(|dir| Out::prepare(dir, &args.directories)).transpose()?;
+    let observed = broker_log::read(&flags.broker_log)?;
+    let report = if args.directories.is_empty() && !flags.broker_log.is_empty() {
+        None
+    } else {
+        Some(measure(&args.directories, args, flags, &observed, console)?)
+    };
+    if observed.is_empty() && !flags.broker_log.is_empty() {
+        match report {
+            Some(_) => console.say(Style::Warning, NO_LOADS),
+            None => return Err(Failure::Input(NO_LOADS.to_owned())),
+        }
+    }
+    let profile = Profile::new(report, observed, flags.max_window);
+    let files = out.map(|out| out.write(&profile)).transpose()?.unwrap_or_default();
+    let (paint, out) = (console.paint_out, &mut *console.out);
+    let written = match (args.format, &profile.report) {
+        (Format::Text, _) => text::write(out, &profile, &files, paint),
+        (Format::Json, _) => write_line(out, &profile),
+        (Format::Ndjson, Some(report)) => report.partitions.iter().try_for_each(|row| write_line(out, row)),
+        (Format::Ndjson, None) => profile.observed_windows.iter().try_for_each(|row| write_line(out, row)),
+    };
+    let verdict = &profile.verdict;
+    let status = console.finish(written, if verdict.is_bad() { Status::FoundWrong } else { Status::Fine })?;
+    if verdict.max_window_exceeded {
+        console.say(Style::Bad, format!("--max-window is exceeded: {}", verdict.headline));
+    }
+    Ok(status)
+}
+
+/// Loads and analyses the log, then times further loads.
+fn measure(
+    directories: &[PathBuf],
+    args: &ProfileArgs,
+    flags: &ProfileFlags,
+    observed: &[Window],
+    console: &mut Console,
+) -> Result<Report, Failure> {
     let begun_ms = now_ms();
-    let load = args.load.open(&args.directories, flags, console)?.run(true, console)?;
+    let mut loader = args.load.open(directories, &flags.load, console)?;
+    // Kafka reads every record, so only the later loads may start from a checkpoint.
+    let replay = loader.replay.clone();
+    loader.replay = loader.replay.checkpoints(Checkpoints::Off);
+    let load = loader.run(true, console)?;
     if args.cold && load.loaded.is_moving {
         return Err(Failure::Usage(
             "--cold would evict a running broker's page cache; profile a copy, or omit the option".to_owned(),
         ));
     }
     load.warn(console);
-    let mut status = load.status();
-    let mut runs = vec![Run::new(RunKind::AsFound, begun_ms, &load.loaded)];
-    let logs = load.pin_logs()?;
-    let by_partition = ids::find(&load, &logs, &flags.limit.limits())?;
-    for found in by_partition.iter().filter_map(|found| found.error.as_ref()) {
-        console.say(Style::Bad, format!("the lists of largest and busiest ids are incomplete: {found}"));
-        status = Status::FoundWrong;
-    }
-    let mut report = Report::new(&load, by_partition);
-    // Free the maps before the next load.
-    let (replay, cancel) = (load.replay, load.cancel);
-    let threads = load.loaded.threads;
-    drop(load.loaded);
-    more_runs(&mut runs, &replay, &cancel, args, threads, &logs, console)?;
-    report.set_runs(runs);
-    let files = out.map(|out| out.write(&report)).transpose()?;
-    let paint = console.paint_out;
-    let written = match args.format {
-        Format::Text => text::write(&mut *console.out, &report, files.as_deref(), paint),
-        Format::Json => write_line(&mut *console.out, &report),
-        Format::Ndjson => {
-            report.partitions.iter().try_for_each(|partition| write_line(&mut *console.out, partition))
-        }
+    let (logs, dirs) = (load.pin_logs()?, load.replay.directories()?);
+    let leaders = None;
+    let cluster = Cluster {
+        dirs: &dirs,
+        topic: &args.load.topic,
+        leaders: leaders.as_ref(),
+        observed,
+        heap: flags.broker_heap,
+        id_expiration: flags.id_expiration.unwrap_or(ID_EXPIRATION),
+        max_window: flags.max_window,
+        clock: loader.clock(flags.now)?,
     };
-    console.finish(written, status)
+    let context =
+        Context { now_ms: cluster.clock.now_ms, id_expiration: cluster.id_expiration, cancel: &load.cancel };
+    let scanner =
+        Scanner { load: &load, context, limits: flags.load.limit.limits(), is_mirror: leaders.is_some() };
+    let scans = scanner.run(&logs)?;
+    for error in scans.iter().filter_map(|scan| scan.error.as_ref()) {
+        console.say(Style::Bad, format!("the estimate and the lists of ids are incomplete: {error}"));
+    }
+    let mut report = Report::new(&load, Analysis::new(&scans, &cluster), scans);
+    let mut runs = vec![Run::new(RunKind::AsFound, begun_ms, &load.loaded)];
+    // Free the maps before the next load.
+    drop(load.loaded);
+    let is_brief = flags.has_default_runs && report.bytes > REPEATED_BYTES_MAX;
+    let args = ProfileArgs { runs: if is_brief { 1 } else { args.runs }, ..args.clone() };
+    more_runs(&mut runs, &replay, &load.cancel, &args, report.threads > 1 && !is_brief, &logs, console)?;
+    report.set_runs(runs);
+    Ok(report)
 }

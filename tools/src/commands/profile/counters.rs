@@ -1,6 +1,6 @@
 //! Counts records per id in bounded memory.
 
-use std::collections::HashMap;
+use hashbrown::HashMap;
 
 /// The maximum number of counters.
 const IDS_MAX: usize = 1 << 20;
@@ -42,6 +42,17 @@ impl Counters {
         while self.counts.len() > self.ids_max || self.id_bytes > self.id_bytes_max {
             self.make_room();
         }
+    }
+
+    /// Removes the counter of an id and returns its value.
+    #[inline]
+    pub(super) fn take(&mut self, id: &str) -> u64 {
+        self.counts.remove(id).inspect(|_| self.id_bytes -= id.len()).unwrap_or(0)
+    }
+
+    /// The number of counters.
+    pub(super) fn len(&self) -> usize {
+        self.counts.len()
     }
 
     fn make_room(&mut self) {

@@ -1,21 +1,36 @@
-//! `redrive profile`: loads the transaction log several times and reports where the time goes.
+//! `redrive profile`: estimates Kafka's load window, explains it, and times redrive on the same log.
 //!
-//! The first load runs with the page cache as it is found, and supplies the figures for partitions and ids.
-//! Warm, single-threaded and cold loads follow. All figures are measured; none is an estimate of a broker's load
-//! time.
-//!
-//! Each load's maps are freed before the next, so peak memory is that of one load plus up to about 150 MiB for
-//! counting records per id.
+//! | step | modules |
+//! |---|---|
+//! | load and scan the log | `scan`, `latest`, `history`, `groups`, `ids`, `counters` |
+//! | estimate and explain Kafka's window | `analysis`, `model`, `estimate`, `broker_log`, `calibration`, `diagnosis` |
+//! | time further loads | `runs`, `last` |
+//! | present | `report`, `verdict`, `text`, `html`, `histograms`, `out` |
 
+mod analysis;
+mod args;
+mod broker_log;
+mod calibration;
 mod command;
 mod counters;
+mod diagnosis;
+mod estimate;
+mod groups;
 mod histograms;
+mod history;
+mod html;
 mod ids;
 mod last;
+mod latest;
+mod model;
 mod out;
 mod report;
 mod runs;
+mod scan;
 mod text;
+mod verdict;
 
+pub use args::ProfileArgs;
+pub(crate) use args::ProfileFlags;
+pub use command::run;
 pub(crate) use command::run_with;
-pub use command::{ProfileArgs, run};

@@ -1,14 +1,15 @@
 //! The output directory of a profile.
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, File};
 use std::io::{self, BufWriter, Write};
 use std::path::{Path, PathBuf};
 
-use super::histograms;
-use super::report::Report;
+use super::verdict::Profile;
+use super::{histograms, html};
 use crate::failure::Failure;
 use crate::output::json::write_line;
 
+const HTML: &str = "report.html";
 const PROFILE: &str = "profile.json";
 const HISTOGRAMS: &str = "load.hlog";
 /// Identifies a log directory. A broker does not start if that contains a directory other than a partition.
@@ -21,6 +22,8 @@ pub(super) struct Out {
     shown: PathBuf,
     directory: PathBuf,
     is_new: bool,
+    /// The files to remove unless all are written.
+    created: Vec<&'static str>,
 }
 
 impl Out {
@@ -42,7 +45,7 @@ impl Out {
                 )));
             }
         }
-        for name in [PROFILE, HISTOGRAMS] {
+        for name in [HTML, PROFILE, HISTOGRAMS] {
             let path = directory.join(name);
             // A link counts, wherever it leads.
             if fs::symlink_metadata(&path).is_ok() {
@@ -54,43 +57,38 @@ impl Out {
             Err(e) if e.kind() == io::ErrorKind::AlreadyExists && directory.is_dir() => false,
             Err(e) => return Err(failed(dir)(e)),
         };
-        Ok(Self { shown: dir.to_path_buf(), directory, is_new })
+        Ok(Self { shown: dir.to_path_buf(), directory, is_new, created: Vec::new() })
     }
 
-    /// Writes both files and returns their paths. Never overwrites a file, and removes partial output on
-    /// failure.
-    pub(super) fn write(mut self, report: &Report) -> Result<Vec<PathBuf>, Failure> {
-        self.file(PROFILE, |out| write_line(out, report))?;
-        if let Err(failure) = self.file(HISTOGRAMS, |out| histograms::write(out, &report.runs)) {
-            let _ = fs::remove_file(self.directory.join(PROFILE));
-            return Err(failure);
+    /// Writes the files and returns their paths. Never overwrites a file, and removes partial output on failure.
+    pub(super) fn write(mut self, profile: &Profile) -> Result<Vec<PathBuf>, Failure> {
+        self.file(HTML, |out| out.write_all(html::render(profile)?.as_bytes()))?;
+        self.file(PROFILE, |out| write_line(out, profile))?;
+        if let Some(report) = &profile.report {
+            self.file(HISTOGRAMS, |out| histograms::write(out, &report.runs))?;
         }
         self.is_new = false;
-        Ok([PROFILE, HISTOGRAMS].map(|name| self.shown.join(name)).into())
+        Ok(self.created.drain(..).map(|name| self.shown.join(name)).collect())
     }
 
-    fn file(&self, name: &str, fill: impl FnOnce(&mut dyn Write) -> io::Result<()>) -> Result<(), Failure> {
+    fn file(
+        &mut self,
+        name: &'static str,
+        fill: impl FnOnce(&mut dyn Write) -> io::Result<()>,
+    ) -> Result<(), Failure> {
         let path = self.directory.join(name);
         let failed = failed(&self.shown.join(name));
-        let file = match OpenOptions::new().write(true).create_new(true).open(&path) {
-            Ok(file) => file,
-            Err(e) => return Err(failed(e)),
-        };
-        let fill = |file: File| -> io::Result<()> {
-            let mut out = BufWriter::new(file);
-            fill(&mut out)?;
-            out.flush()
-        };
-        fill(file).map_err(|e| {
-            // The write error is the one to report.
-            let _ = fs::remove_file(&path);
-            failed(e)
-        })
+        let mut out = BufWriter::new(File::create_new(path).map_err(&failed)?);
+        self.created.push(name);
+        fill(&mut out).and_then(|()| out.flush()).map_err(failed)
     }
 }
 
 impl Drop for Out {
     fn drop(&mut self) {
+        for name in &self.created {
+            let _ = fs::remove_file(self.directory.join(name));
+        }
         if self.is_new {
             // Removes it only while it is empty.
             let _ = fs::remove_dir(&self.directory);

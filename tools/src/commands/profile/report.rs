@@ -5,14 +5,16 @@ use std::time::Duration;
 use redrive::replay::{PartitionOutcome, PartitionStats};
 use serde::{Serialize, Serializer};
 
-use super::ids::{BusiestId, IDS_MAX, LargestId, PartitionIds};
+use super::analysis::Analysis;
+use super::ids::{BusiestId, LargestId, top};
 use super::last::Last;
 use super::runs::{Run, Spread, spreads};
+use super::scan::Scan;
 use crate::commands::replay::Totals;
 use crate::input::load::Load;
 use crate::output::json::RefusedJson;
 
-/// The whole document. Figures of partitions are those of the first load.
+/// The results for a log. Figures of partitions are those of the first load.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Report {
@@ -59,6 +61,14 @@ pub(super) struct Report {
     pub(super) busiest_ids: Vec<BusiestId>,
     pub(super) partitions: Vec<Partition>,
     refused: Vec<RefusedJson>,
+    #[serde(flatten)]
+    pub(super) analysis: Analysis,
+    /// Whether every record was loaded and scanned.
+    #[serde(skip)]
+    pub(super) is_complete: bool,
+    /// The errors of refused partitions and failed scans.
+    #[serde(skip)]
+    pub(super) errors: Vec<String>,
 }
 
 /// One loaded partition.
@@ -125,7 +135,7 @@ fn by_state<S: Serializer>(counts: &[(&'static str, u64)], serializer: S) -> Res
 }
 
 impl Partition {
-    fn new(outcome: &PartitionOutcome, ids: usize, stats: &PartitionStats, found: PartitionIds) -> Self {
+    fn new(outcome: &PartitionOutcome, ids: usize, stats: &PartitionStats, found: Scan) -> Self {
         let live_bytes = outcome.live_bytes();
         let phases = &stats.phases;
         Self {
@@ -153,8 +163,8 @@ impl Partition {
                 decode: outcome.decode_time().unwrap_or_default(),
             },
             is_damaged: stats.tail.is_some() || stats.skipped.any(),
-            largest_ids: found.largest,
-            busiest_ids: found.busiest,
+            largest_ids: found.latest.largest,
+            busiest_ids: found.history.busiest,
             ids_error: found.error,
         }
     }
@@ -166,27 +176,24 @@ impl Partition {
 }
 
 impl Report {
-    /// Builds the report from the first load and each partition's rankings, in the same order.
-    pub(super) fn new(load: &Load, ids: Vec<PartitionIds>) -> Self {
+    /// Builds the report from the first load and the scan of each loaded partition, in the same order.
+    pub(super) fn new(load: &Load, analysis: Analysis, scans: Vec<Scan>) -> Self {
         let loaded = &load.loaded;
         let totals = Totals::of(loaded);
+        let refusals =
+            loaded.partitions.iter().filter_map(|outcome| outcome.error().map(ToString::to_string));
+        let errors: Vec<_> = refusals.chain(scans.iter().filter_map(|scan| scan.error.clone())).collect();
         let partitions: Vec<Partition> = loaded
             .partitions
             .iter()
-            .zip(ids)
-            .filter_map(|(outcome, found)| {
-                let (map, stats) = outcome.result.as_ref().ok()?;
-                Some(Partition::new(outcome, map.len(), stats, found))
-            })
+            .filter_map(|outcome| Some((outcome, outcome.result.as_ref().ok()?)))
+            .zip(scans)
+            .map(|((outcome, (map, stats)), scan)| Partition::new(outcome, map.len(), stats, scan))
             .collect();
-        let mut largest_ids: Vec<LargestId> =
-            partitions.iter().flat_map(|partition| &partition.largest_ids).cloned().collect();
-        largest_ids.sort_by_key(|id| std::cmp::Reverse(id.bytes));
-        largest_ids.truncate(IDS_MAX);
-        let mut busiest_ids: Vec<BusiestId> =
-            partitions.iter().flat_map(|partition| &partition.busiest_ids).cloned().collect();
-        busiest_ids.sort_by_key(|id| std::cmp::Reverse(id.records));
-        busiest_ids.truncate(IDS_MAX);
+        let largest_ids =
+            top(partitions.iter().flat_map(|partition| &partition.largest_ids), |id| id.bytes.into());
+        let busiest_ids =
+            top(partitions.iter().flat_map(|partition| &partition.busiest_ids), |id| id.records);
         Self {
             topic: loaded.topic.clone(),
             threads: loaded.threads,
@@ -217,6 +224,9 @@ impl Report {
             busiest_ids,
             partitions,
             refused: load.refused_json(),
+            analysis,
+            is_complete: loaded.is_complete() && errors.is_empty(),
+            errors,
         }
     }
 

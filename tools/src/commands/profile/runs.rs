@@ -11,7 +11,7 @@ use redrive::log_dir::PinnedLog;
 use redrive::replay::{Cancel, Loaded, Replay};
 use serde::{Serialize, Serializer};
 
-use super::ProfileArgs;
+use super::args::ProfileArgs;
 use super::report::seconds;
 use crate::failure::Failure;
 use crate::output::console::Console;
@@ -97,7 +97,7 @@ pub(super) fn more_runs(
     replay: &Replay,
     cancel: &Cancel,
     args: &ProfileArgs,
-    threads: usize,
+    compares_threads: bool,
     logs: &[Option<PinnedLog>],
     console: &Console,
 ) -> Result<(), Failure> {
@@ -113,7 +113,7 @@ pub(super) fn more_runs(
     };
     for _ in 0..args.runs {
         run(RunKind::Warm, &replay)?;
-        if threads > 1 {
+        if compares_threads {
             run(RunKind::Warm, &one)?;
         }
     }

@@ -7,10 +7,14 @@ use std::time::Duration;
 
 use comfy_table::{CellAlignment, ContentArrangement, Table, presets};
 
+use super::analysis::Analysis;
+use super::broker_log::longest;
 use super::report::{Partition, Report};
 use super::runs::{RunKind, Spread};
+use super::verdict::{Profile, ROWS_MAX, assumptions, broker_row, group_row, saving, time, window_row};
 use crate::input::load::shown_path;
 use crate::output::console::{Paint, Style};
+use crate::output::html::Tone;
 use crate::output::text::{count, cut, duration, percent, sanitize, size};
 
 /// Width of the column of names.
@@ -20,14 +24,83 @@ const PARTITIONS_MAX: usize = 10;
 /// Longest id in characters.
 const ID_CHARS_MAX: usize = 60;
 
-/// Writes the report and the paths of its output files.
+/// The width at which sentences are wrapped.
+const LINE_CHARS_MAX: usize = 100;
+
+/// Writes the profile and the paths of its output files.
 pub(super) fn write(
     out: &mut dyn Write,
-    report: &Report,
-    files: Option<&[PathBuf]>,
+    profile: &Profile,
+    files: &[PathBuf],
     paint: Paint,
 ) -> io::Result<()> {
-    Text { report, paint }.write(out, files)
+    let Profile { verdict, report, observed_windows } = profile;
+    let style = match verdict.level {
+        Tone::Good => Style::Good,
+        Tone::Warning => Style::Warning,
+        Tone::Bad => Style::Bad,
+    };
+    writeln!(out, "  {}", paint.style(style, &verdict.headline))?;
+    paragraph(out, 2, &verdict.detail)?;
+    if let Some(report) = report {
+        kafka(out, &report.analysis, paint)?;
+    }
+    if !observed_windows.is_empty() {
+        writeln!(out)?;
+        let names = ["OBSERVED", "BROKER", "WINDOW", "PARTITIONS", "IDS", "SLOWEST PARTITION"];
+        table(out, &names, longest(observed_windows, ROWS_MAX).into_iter().map(window_row))?;
+        if let more @ 1.. = observed_windows.len().saturating_sub(ROWS_MAX) {
+            writeln!(out, "  and {} shorter: --format json lists them", count(more as u64))?;
+        }
+    }
+    if let Some(report) = report {
+        writeln!(out)?;
+        Text { report, paint }.write(out)?;
+    }
+    for (i, path) in files.iter().enumerate() {
+        let (gap, name) = if i == 0 { ("\n", "written") } else { ("", "") };
+        writeln!(
+            out,
+            "{gap}  {}{}",
+            paint.style(Style::Bold, format_args!("{name:<NAME$}")),
+            shown_path(path)
+        )?;
+    }
+    Ok(())
+}
+
+/// Writes the causes and the estimate of each broker.
+fn kafka(out: &mut dyn Write, analysis: &Analysis, paint: Paint) -> io::Result<()> {
+    for (finding, rank) in analysis.findings.iter().zip(1..) {
+        writeln!(
+            out,
+            "\n  {rank}. {} (the fix {})",
+            paint.style(Style::Bold, finding.title),
+            saving(finding)
+        )?;
+        paragraph(out, 5, &finding.evidence)?;
+        paragraph(out, 5, &format!("Action: {}", finding.action))?;
+    }
+    writeln!(out)?;
+    let names = ["BROKER", "WINDOW", "RANGE", "PARTITIONS", "IDS", "LIVE HEAP"];
+    table(out, &names, analysis.kafka.brokers.iter().map(broker_row))?;
+    if let Some(slowest) = analysis.kafka.brokers.first() {
+        let mut partitions: Vec<_> = slowest.partitions.iter().collect();
+        partitions.sort_by(|a, b| b.load.seconds.total_cmp(&a.load.seconds));
+        let loads = partitions.iter().take(5).map(|p| format!("{} ({})", p.partition, time(p.load.seconds)));
+        writeln!(out, "  Slowest partitions: {}", loads.collect::<Vec<_>>().join(", "))?;
+    }
+    assumptions(&analysis.kafka).iter().try_for_each(|sentence| paragraph(out, 2, sentence))
+}
+
+fn paragraph(out: &mut dyn Write, indent: usize, mut text: &str) -> io::Result<()> {
+    while let Some((end, _)) = text.char_indices().nth(LINE_CHARS_MAX - indent)
+        && let Some(space) = text[..end].rfind(' ').or_else(|| text.find(' '))
+    {
+        writeln!(out, "{:indent$}{}", "", &text[..space])?;
+        text = &text[space + 1..];
+    }
+    writeln!(out, "{:indent$}{text}", "")
 }
 
 struct Text<'a> {
@@ -36,20 +109,13 @@ struct Text<'a> {
 }
 
 impl Text<'_> {
-    fn write(&self, out: &mut dyn Write, files: Option<&[PathBuf]>) -> io::Result<()> {
+    fn write(&self, out: &mut dyn Write) -> io::Result<()> {
         self.head(out)?;
         self.last(out)?;
         self.content(out)?;
         self.loads(out)?;
         self.partitions(out)?;
-        self.ids(out)?;
-        for (i, path) in files.unwrap_or_default().iter().enumerate() {
-            if i == 0 {
-                writeln!(out)?;
-            }
-            self.named(out, if i == 0 { "written" } else { "" }, shown_path(path))?;
-        }
-        Ok(())
+        self.ids(out)
     }
 
     fn named(&self, out: &mut dyn Write, name: &str, text: impl Display) -> io::Result<()> {
@@ -72,8 +138,11 @@ impl Text<'_> {
             numbered(report.threads, "thread", "threads"),
         )?;
         let style = if report.partitions_refused == 0 { Style::Good } else { Style::Bad };
-        let loaded =
-            format!("loaded {} of {}", count(report.partitions_loaded as u64), count(partitions as u64));
+        let loaded = format!(
+            "redrive loaded {} of {}",
+            count(report.partitions_loaded as u64),
+            count(partitions as u64)
+        );
         writeln!(
             out,
             "\n  {} {} in {}    ids {}    records {}\n",
@@ -238,6 +307,11 @@ impl Text<'_> {
 
     fn ids(&self, out: &mut dyn Write) -> io::Result<()> {
         let report = self.report;
+        let groups = report.analysis.id_groups.iter().filter(|group| group.ids > 1).take(ROWS_MAX);
+        if groups.clone().next().is_some() {
+            writeln!(out)?;
+            table(out, &["ID GROUP", "IDS", "RECORDS", "LIVE"], groups.map(group_row))?;
+        }
         if !report.largest_ids.is_empty() {
             writeln!(out)?;
             let rows = report.largest_ids.iter().map(|id| {
@@ -277,7 +351,7 @@ fn table<const N: usize>(
     table.set_header(names);
     table.add_rows(rows);
     for (column, name) in names.iter().enumerate() {
-        if !matches!(*name, "LOADS" | "STATE" | "ID" | "BUSIEST ID")
+        if !matches!(*name, "LOADS" | "STATE" | "ID" | "BUSIEST ID" | "ID GROUP" | "OBSERVED")
             && let Some(column) = table.column_mut(column)
         {
             column.set_cell_alignment(CellAlignment::Right);

@@ -1,0 +1,86 @@
+//! The conclusions about a log: Kafka's window, its causes, id groups and open transactions.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use redrive::log_dir::LogDir;
+use serde::Serialize;
+
+use super::broker_log::Window;
+use super::calibration::Calibration;
+use super::diagnosis::{Diagnosis, Finding};
+use super::estimate::{Brokers, Estimate};
+use super::groups::{Group, merge};
+use super::ids::{OpenTransaction, top};
+use super::latest::AGES;
+use super::model::Model;
+use super::scan::Scan;
+use crate::input::clock::Clock;
+
+/// A shorter window needs no tuning, unless it exceeds `--max-window`.
+const LONG_WINDOW: Duration = Duration::from_secs(2);
+const GROUPS_MAX: usize = 100;
+
+/// Facts about the cluster, besides the content of its log.
+pub(super) struct Cluster<'a> {
+    pub(super) dirs: &'a [LogDir],
+    pub(super) topic: &'a str,
+    pub(super) leaders: Option<&'a BTreeMap<i32, i32>>,
+    pub(super) observed: &'a [Window],
+    pub(super) heap: Option<u64>,
+    pub(super) id_expiration: Duration,
+    pub(super) max_window: Option<Duration>,
+    pub(super) clock: Clock,
+}
+
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct Analysis {
+    pub(super) kafka: Estimate,
+    pub(super) findings: Vec<Finding>,
+    /// Largest first.
+    pub(super) id_groups: Vec<Group>,
+    pub(super) open_by_age: Vec<AgeClass>,
+    pub(super) oldest_open: Vec<OpenTransaction>,
+    now_ms: i64,
+    #[serde(skip)]
+    pub(super) clock: Clock,
+    #[serde(skip)]
+    pub(super) is_long: bool,
+}
+
+#[derive(Debug, Serialize)]
+pub(super) struct AgeClass {
+    pub(super) age: &'static str,
+    pub(super) transactions: u64,
+}
+
+/// Whether a window is worth shortening.
+pub(super) fn is_long(seconds: f64, max_window: Option<Duration>) -> bool {
+    seconds > max_window.unwrap_or(LONG_WINDOW).min(LONG_WINDOW).as_secs_f64()
+}
+
+impl Analysis {
+    pub(super) fn new(scans: &[Scan], cluster: &Cluster<'_>) -> Self {
+        let &Cluster { observed, heap, id_expiration, clock, .. } = cluster;
+        let mut model = Model { factor: 1.0, heap };
+        let calibration =
+            (!observed.is_empty()).then(|| Calibration::new(model, scans, observed, clock.now_ms));
+        model.factor = calibration.as_ref().and_then(|found| found.factor).unwrap_or(1.0);
+        let brokers = Brokers::new(model, scans, (cluster.dirs, cluster.topic), cluster.leaders);
+        let kafka = brokers.estimate(calibration);
+        let mut id_groups = merge(scans.iter().flat_map(|scan| &scan.latest.groups.all));
+        let is_long = is_long(kafka.window.seconds, cluster.max_window);
+        let diagnosis =
+            Diagnosis { scans, brokers: &brokers, estimate: &kafka, groups: &id_groups, id_expiration };
+        let findings = diagnosis.findings(is_long);
+        id_groups.truncate(GROUPS_MAX);
+        let class = |class: usize| AgeClass {
+            age: AGES[class].0,
+            transactions: scans.iter().map(|scan| scan.latest.open_by_age[class]).sum(),
+        };
+        let open_by_age = (0..AGES.len()).map(class).collect();
+        let oldest_open = top(scans.iter().flat_map(|scan| &scan.latest.oldest), |open| open.age_ms);
+        Self { kafka, findings, id_groups, open_by_age, oldest_open, now_ms: clock.now_ms, clock, is_long }
+    }
+}

@@ -1,0 +1,97 @@
+//! The options of `redrive profile`.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::parser::ValueSource;
+
+use crate::input::load::{Format, LoadArgs, LoadFlags};
+use crate::input::values::{parse_duration, parse_size, parse_time};
+
+/// Options of `redrive profile`.
+#[derive(Clone, Debug, clap::Args)]
+pub struct ProfileArgs {
+    /// Log directories, partitions or server.properties
+    #[arg(value_name = "LOG_DIR", required = true)]
+    pub directories: Vec<PathBuf>,
+
+    /// Write report.html, profile.json and load.hlog here
+    ///
+    /// The directory is created if its parent exists. It must be outside any log directory and must not contain
+    /// these files.
+    #[arg(long, value_name = "DIR")]
+    pub out: Option<PathBuf>,
+
+    /// Repetitions of each kind of load
+    ///
+    /// After the first load, the log is loaded N times with all threads, with one thread and, with --cold, from
+    /// a cold cache. Medians are reported. Without this option, a log over 256 MB gets one repetition and no
+    /// single-threaded load.
+    #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(0..=1000))]
+    pub runs: u32,
+
+    /// Also measure loads from a cold page cache
+    ///
+    /// Evicts the segments from the page cache, which affects other programs that read them. Refused under a
+    /// running broker.
+    #[arg(long)]
+    pub cold: bool,
+
+    /// Output format
+    ///
+    /// json is the content of profile.json. ndjson has one partition per line, or with only --broker-log one
+    /// window.
+    #[arg(long, value_enum, default_value_t)]
+    pub format: Format,
+
+    #[command(flatten)]
+    #[expect(missing_docs, reason = "a doc comment would become the help of the command")]
+    pub load: LoadArgs,
+}
+
+/// Options that are not in [`ProfileArgs`].
+#[derive(Clone, Debug, Default, clap::Args)]
+pub(crate) struct ProfileFlags {
+    /// Show and calibrate to the loads in a server.log
+    ///
+    /// The file may be plain or gzip, from Kafka 3.x or 4.x. Repeat the option for rotated files or several brokers.
+    /// LOG_DIR is optional with it.
+    #[arg(long, value_name = "FILE")]
+    pub(super) broker_log: Vec<PathBuf>,
+
+    /// Exit with 1 if Kafka's window is longer, such as 30s
+    ///
+    /// Applies to the slowest broker's estimate, or with only --broker-log to the longest observed window.
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    pub(super) max_window: Option<Duration>,
+
+    /// The brokers' maximum heap (-Xmx), such as 6G
+    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
+    pub(super) broker_heap: Option<u64>,
+
+    /// The brokers' transactional.id.expiration.ms [default: 7d]
+    ///
+    /// Pass a shorter time to see what lowering the setting would save.
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration, hide_short_help = true)]
+    pub(super) id_expiration: Option<Duration>,
+
+    /// Count ages from this date, Unix time in ms, or "now"
+    ///
+    /// The default is the current time if a broker is running, and otherwise the last write to the transaction log.
+    #[arg(long, value_name = "TIME", value_parser = parse_time, hide_short_help = true)]
+    pub(super) now: Option<i64>,
+
+    #[command(flatten)]
+    pub(super) load: LoadFlags,
+
+    /// Whether `--runs` was omitted.
+    #[arg(skip)]
+    pub(super) has_default_runs: bool,
+}
+
+impl ProfileFlags {
+    /// Records which options of [`ProfileArgs`] were omitted.
+    pub(crate) fn with_defaults(self, matches: &clap::ArgMatches) -> Self {
+        Self { has_default_runs: matches.value_source("runs") == Some(ValueSource::DefaultValue), ..self }
+    }
+}

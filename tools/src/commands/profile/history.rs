@@ -1,0 +1,159 @@
+//! The second pass over a loaded partition: superseded records, and whether Kafka's cleaner could remove them.
+//!
+//! An id needs a counter only from its first record to its latest, so a compacted log needs almost none.
+
+use std::mem;
+
+use redrive::Error;
+use redrive::batch::{HEADER_LEN, Record};
+use redrive::inspect::IdHistory;
+use redrive::log::SegmentInfo;
+use redrive::transaction_log::{Key, Value, decode_utf8};
+use redrive::types::Offset;
+
+use super::counters::Counters;
+use super::ids::{BusiestId, IDS_MAX, rank};
+use super::latest::{Latest, Wide};
+use super::model::Work;
+
+/// The parts of a log.
+pub(super) struct Layout<'a> {
+    pub(super) segments: &'a [SegmentInfo],
+    /// The number of bytes before the broker's active segment.
+    pub(super) closed_bytes: u64,
+    /// The end of the load. A running broker may have appended more.
+    pub(super) end: Offset,
+}
+
+/// Statistics of the records that are not live.
+#[derive(Debug, Default)]
+pub(super) struct History {
+    /// The superseded records that a compaction pass would remove.
+    pub(super) cleanable: Work,
+    /// The superseded records that it could remove only after the active segment has rolled.
+    pub(super) active: Work,
+    /// The offset after the last gap. Only compaction leaves gaps, so it has come at least this far.
+    pub(super) last_gap: i64,
+    /// The first timestamp of each segment that has records.
+    pub(super) first_ms: Vec<Option<i64>>,
+    pub(super) wide: Wide,
+    pub(super) busiest: Vec<BusiestId>,
+}
+
+impl History {
+    /// Reads the log, and adds the superseded records to the groups of `latest`. Fails on a corrupt batch even after a
+    /// lenient load, since the counts would be wrong.
+    pub(super) fn read(
+        partition: i32,
+        log: &IdHistory<'_>,
+        layout: &Layout<'_>,
+        latest: &mut Latest,
+    ) -> Result<Self, Error> {
+        let (offsets, groups) = mem::take(&mut latest.offsets);
+        let mut live = offsets.into_iter().zip(groups).peekable();
+        let mut pass = Pass::new(partition, layout);
+        log.each_record(|record, _, position| {
+            if record.offset >= layout.end {
+                return Ok(());
+            }
+            pass.advance(record, position);
+            let Some(Ok(Key::TransactionalId(id))) = record.key.map(Key::parse) else { return Ok(()) };
+            let id = decode_utf8(id);
+            // A running broker's cleaner may have removed records since the first pass.
+            while live.next_if(|(offset, _)| *offset < record.offset).is_some() {}
+            if let Some((_, group)) = live.next_if(|(offset, _)| *offset == record.offset) {
+                let superseded = pass.counters.take(&id);
+                latest.groups.all[usize::from(group)].records += superseded;
+                pass.rank(&id, superseded + 1);
+            } else {
+                pass.add_superseded(&id, record);
+            }
+            Ok::<_, Error>(())
+        })?;
+        Ok(pass.finish())
+    }
+}
+
+struct Pass<'a> {
+    partition: i32,
+    layout: &'a Layout<'a>,
+    history: History,
+    counters: Counters,
+    segment: usize,
+    /// The size of the segments before `segment`.
+    bytes_before: u64,
+    next_offset: Offset,
+    tombstones: u64,
+    is_in_active: bool,
+}
+
+impl<'a> Pass<'a> {
+    fn new(partition: i32, layout: &'a Layout<'a>) -> Self {
+        Self {
+            partition,
+            layout,
+            history: History { first_ms: vec![None; layout.segments.len()], ..History::default() },
+            counters: Counters::new(),
+            segment: 0,
+            bytes_before: 0,
+            next_offset: Offset(0),
+            tombstones: 0,
+            is_in_active: false,
+        }
+    }
+
+    #[inline]
+    fn advance(&mut self, record: &Record<'_>, position: u64) {
+        let (segments, history) = (self.layout.segments, &mut self.history);
+        while segments.get(self.segment + 1).is_some_and(|next| next.base_offset <= record.offset) {
+            self.bytes_before += segments[self.segment].len;
+            self.segment += 1;
+        }
+        history.first_ms[self.segment].get_or_insert(record.timestamp);
+        if mem::replace(&mut self.next_offset, record.offset.next()) != record.offset {
+            history.last_gap = record.offset.0;
+        }
+        if !self.is_in_active && self.bytes_before + position >= self.layout.closed_bytes {
+            self.is_in_active = true;
+            // The cleaner does not read the active segment, so it keeps one record of each id that continues there.
+            let kept = (self.counters.len() as u64).saturating_sub(self.tombstones);
+            history.active = history.cleanable.scaled(kept as f64 / history.cleanable.records.max(1) as f64);
+            history.cleanable = history.cleanable - history.active;
+        }
+    }
+
+    fn add_superseded(&mut self, id: &str, record: &Record<'_>) {
+        self.counters.add(id);
+        let history = &mut self.history;
+        let topic_partitions = match &record.value.map(Value::parse) {
+            None => return self.tombstones += 1,
+            Some(Ok(Value::Known(fields))) => history.wide.measure(id.as_bytes(), fields.partitions(), false),
+            Some(_) => 0,
+        };
+        // Coordinators write each value in its own batch.
+        let bytes = (HEADER_LEN + record.size) as u64;
+        let total = if self.is_in_active { &mut history.active } else { &mut history.cleanable };
+        *total += Work { records: 1, bytes, topic_partitions, ..Work::default() };
+    }
+
+    #[inline]
+    fn rank(&mut self, id: &str, records: u64) {
+        let stays_ahead = |other: &BusiestId| (other.records, id) > (records, &other.transactional_id);
+        let busy = || BusiestId {
+            partition: self.partition,
+            transactional_id: id.into(),
+            records,
+            records_error: 0,
+        };
+        rank(&mut self.history.busiest, stays_ahead, busy);
+    }
+
+    fn finish(mut self) -> History {
+        // The remaining counters belong to expired ids.
+        let counters = mem::replace(&mut self.counters, Counters::new());
+        let error = counters.error();
+        counters.top(IDS_MAX).iter().for_each(|(id, records)| self.rank(id, *records));
+        self.history.busiest.iter_mut().for_each(|id| id.records_error = error);
+        self.history
+    }
+}

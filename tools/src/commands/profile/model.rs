@@ -1,0 +1,138 @@
+//! A model of the time and heap that Kafka's `TransactionStateManager` needs to load a log.
+//!
+//! Kafka decodes every record into objects, with one more for each partition of the transaction. Superseded objects die
+//! young, while the collector has to copy the live ones. The time is therefore close to linear in five counts. The
+//! `kafka-model` benchmark fits the coefficients, and checks them on other logs.
+
+use std::iter::Sum;
+use std::ops::{Add, AddAssign, Sub};
+
+use serde::Serialize;
+
+/// Nanoseconds for each field of [`Work`], in order, for Kafka 4.4 on JDK 17 with G1.
+const NANOSECONDS: [f64; 5] = [900.0, 1.0, 120.0, 2800.0, 200.0];
+/// The time for an empty partition.
+const PARTITION_SECONDS: f64 = 0.003;
+/// Until the JIT compiler has caught up, a load runs at half speed. It loses at most this time.
+const WARM_UP_SECONDS: f64 = 0.8;
+
+/// Heap sizes from a class histogram, with compressed object pointers.
+const IDLE_HEAP_BYTES: u64 = 50_000_000;
+const ID_HEAP_BYTES: u64 = 280;
+const PARTITION_HEAP_BYTES: u64 = 70;
+/// Up to this share of the heap, live data does not slow a load.
+pub(super) const EASY_OCCUPANCY: f64 = 0.6;
+/// The slowdown just before the heap is full.
+const FULL_HEAP_SLOWDOWN: f64 = 2.0;
+
+/// The counts that determine Kafka's cost for a set of records.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct Work {
+    pub(super) records: u64,
+    pub(super) bytes: u64,
+    /// The topic partitions that the records list.
+    pub(super) topic_partitions: u64,
+    /// The records that stay in the map.
+    pub(super) ids: u64,
+    /// The topic partitions that those records list.
+    pub(super) live_topic_partitions: u64,
+    /// The total length of their ids.
+    pub(super) id_bytes: u64,
+}
+
+impl Work {
+    /// The time that the records take in a warm JVM with enough heap.
+    pub(super) fn seconds(self) -> f64 {
+        let counts = [self.records, self.bytes, self.topic_partitions, self.ids, self.live_topic_partitions];
+        counts.iter().zip(NANOSECONDS).map(|(count, nanos)| *count as f64 * nanos).sum::<f64>() / 1e9
+    }
+
+    /// The live heap of an otherwise idle broker after the load.
+    pub(super) fn heap_bytes(self) -> u64 {
+        IDLE_HEAP_BYTES
+            + self.ids * ID_HEAP_BYTES
+            + self.id_bytes
+            + self.live_topic_partitions * PARTITION_HEAP_BYTES
+    }
+
+    pub(super) fn scaled(self, factor: f64) -> Self {
+        self.zip(self, |count, _| (count as f64 * factor) as u64)
+    }
+
+    #[inline]
+    fn zip(self, other: Self, f: impl Fn(u64, u64) -> u64) -> Self {
+        Self {
+            records: f(self.records, other.records),
+            bytes: f(self.bytes, other.bytes),
+            topic_partitions: f(self.topic_partitions, other.topic_partitions),
+            ids: f(self.ids, other.ids),
+            live_topic_partitions: f(self.live_topic_partitions, other.live_topic_partitions),
+            id_bytes: f(self.id_bytes, other.id_bytes),
+        }
+    }
+}
+
+impl Add for Work {
+    type Output = Self;
+
+    #[inline]
+    fn add(self, other: Self) -> Self {
+        self.zip(other, u64::add)
+    }
+}
+
+impl AddAssign for Work {
+    #[inline]
+    fn add_assign(&mut self, other: Self) {
+        *self = *self + other;
+    }
+}
+
+impl Sub for Work {
+    type Output = Self;
+
+    fn sub(self, other: Self) -> Self {
+        self.zip(other, u64::saturating_sub)
+    }
+}
+
+impl Sum for Work {
+    fn sum<I: Iterator<Item = Self>>(parts: I) -> Self {
+        parts.fold(Self::default(), Add::add)
+    }
+}
+
+/// The model for one kind of broker.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Model {
+    /// Load time relative to the reference machine.
+    pub(super) factor: f64,
+    /// The maximum heap in bytes. If it is unknown, it is assumed to be large enough.
+    pub(super) heap: Option<u64>,
+}
+
+impl Model {
+    /// Returns the seconds for each partition, when a newly started broker loads them in this order.
+    pub(super) fn loads(self, partitions: impl Iterator<Item = Work>) -> impl Iterator<Item = f64> {
+        partitions.scan(Work::default(), move |loaded, work| {
+            let before = *loaded;
+            *loaded += work;
+            let warm_up = loaded.seconds().min(WARM_UP_SECONDS) - before.seconds().min(WARM_UP_SECONDS);
+            // The heap fills during the load.
+            let slowdowns = [0.1, 0.3, 0.5, 0.7, 0.9].map(|done| self.slowdown(before + work.scaled(done)));
+            let slowdown = slowdowns.iter().sum::<f64>() / slowdowns.len() as f64;
+            Some(self.factor * (PARTITION_SECONDS + warm_up + work.seconds() * slowdown))
+        })
+    }
+
+    /// The share of the heap that is live. From 1, the load does not finish.
+    pub(super) fn occupancy(self, loaded: Work) -> f64 {
+        self.heap.map_or(0.0, |heap| loaded.heap_bytes() as f64 / heap as f64)
+    }
+
+    fn slowdown(self, loaded: Work) -> f64 {
+        let pressure = (self.occupancy(loaded) - EASY_OCCUPANCY) / (1.0 - EASY_OCCUPANCY);
+        1.0 + (FULL_HEAP_SLOWDOWN - 1.0) * pressure.clamp(0.0, 1.0)
+    }
+}
