@@ -6,8 +6,10 @@ pub(crate) mod compaction;
 pub(crate) mod coordinator;
 pub(crate) mod durable;
 pub(crate) mod kafka_markers;
+mod kafka_model;
 mod krabka;
 pub(crate) mod markers;
+mod profile;
 pub(crate) mod queries;
 mod replay;
 mod checkpoints;
@@ -37,4 +39,6 @@ registry! {
     coordinator,
     krabka,
     checkpoints,
+    profile,
+    kafka_model,
 }

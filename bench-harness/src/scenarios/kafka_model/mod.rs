@@ -1,0 +1,7 @@
+//! Checks `redrive profile`'s model of Kafka's load time against a broker, and at the full size fits it again.
+
+mod fit;
+mod scenario;
+mod shapes;
+
+pub(super) use scenario::BENCHMARK;

@@ -1,0 +1,141 @@
+//! Runs the broker and compares its load times with the estimates.
+
+use std::ffi::OsStr;
+use std::path::Path;
+use std::time::Duration;
+
+use redrive_kafka::{Cluster, Controllers, Jvm, Kafka, QUIET};
+use serde::Deserialize;
+use serde_json::Value;
+use tempfile::TempDir;
+
+use super::fit::fit;
+use super::shapes::{self, Shape};
+use crate::suite::{Bench, Benchmark, Outcome, Unit, stdout_of};
+
+pub(in crate::scenarios) const BENCHMARK: Benchmark = Benchmark::new(
+    "kafka-model",
+    "Estimate of Kafka's load time",
+    "The uncalibrated estimates of `redrive profile` against a broker, on five log shapes that were not used to fit \
+     the model. Each ratio is the longer time over the shorter.",
+    run,
+)
+.gib([3, 4], [6, 8]);
+
+const HEAP_MIB: u64 = 6144;
+/// The validation logs fill nine tenths of this heap.
+const SMALL_HEAP_MIB: u64 = 500;
+/// The model's terms, as fields of `work`.
+const TERMS: [&str; 5] = ["records", "bytes", "topicPartitions", "ids", "liveTopicPartitions"];
+
+/// An estimated or observed load in `profile.json`.
+#[derive(Deserialize)]
+struct Load {
+    partition: usize,
+    seconds: f64,
+    ids: Option<u64>,
+    #[serde(default)]
+    work: Value,
+}
+
+fn run(b: &mut Bench) -> Outcome {
+    let (shapes, is_full) = (shapes::for_validation(), b.size(false, false, true));
+    let logs = write(b, &shapes)?;
+    let estimates = estimate(b, logs.path(), HEAP_MIB)?;
+    for ((name, _), estimate) in shapes.iter().zip(&estimates) {
+        b.record(format!("{name}, estimate"), Unit::Seconds, estimate.seconds);
+    }
+    let Some(kafka) = b.kafka() else { return Ok(()) };
+    let mut times = vec![Vec::new(); shapes.len()];
+    for _ in b.rounds_up_to(b.size(1, 1, 3)) {
+        for load in observe(b, &kafka, logs.path(), HEAP_MIB, &estimates)? {
+            times[load.partition].push(load.seconds);
+        }
+    }
+    for (((name, _), estimate), times) in shapes.iter().zip(&estimates).zip(times) {
+        compare(b, name, estimate.seconds, times);
+    }
+    b.note(format!("Each shape is one partition of a newly started broker with a heap of {HEAP_MIB} MiB."));
+    if !is_full {
+        return Ok(());
+    }
+    let name = format!("all five in {SMALL_HEAP_MIB} MiB");
+    let total = |loads: Vec<Load>| loads.iter().map(|load| load.seconds).sum();
+    let estimated = total(estimate(b, logs.path(), SMALL_HEAP_MIB)?);
+    let observed = total(observe(b, &kafka, logs.path(), SMALL_HEAP_MIB, &estimates)?);
+    b.record(format!("{name}, estimate"), Unit::Seconds, estimated);
+    compare(b, &name, estimated, vec![observed]);
+    drop(logs);
+    refit(b, &kafka)
+}
+
+fn compare(b: &mut Bench, name: &str, estimate: f64, times: Vec<f64>) {
+    let [estimated, observed] = ["estimate", "Kafka"].map(|side| format!("{name}, {side}"));
+    for seconds in &times {
+        b.record(&observed, Unit::Seconds, *seconds);
+    }
+    let is_low = 2 * times.iter().filter(|seconds| **seconds > estimate).count() > times.len();
+    let ratio = if is_low { b.cost(observed, estimated) } else { b.cost(estimated, observed) };
+    ratio.required(2.0).goal(1.25);
+}
+
+/// Measures the fitting shapes, and notes the coefficients for this machine.
+fn refit(b: &mut Bench, kafka: &Kafka) -> Outcome {
+    let shapes = shapes::for_fitting();
+    let logs = write(b, &shapes)?;
+    let (estimates, mut samples) = (estimate(b, logs.path(), HEAP_MIB)?, Vec::new());
+    for _ in b.rounds_up_to(b.options.rounds.map_or(1, Into::into)) {
+        for (order, load) in observe(b, kafka, logs.path(), HEAP_MIB, &estimates)?.iter().enumerate() {
+            b.record(format!("fitting: {}", shapes[load.partition].0), Unit::Seconds, load.seconds);
+            // The last term is the JVM's warm-up, which the first load pays.
+            let mut terms = [f64::from(order == 0); TERMS.len() + 1];
+            for (term, name) in terms.iter_mut().zip(TERMS) {
+                *term = estimates[load.partition].work[name].as_f64().ok_or(name)? / 1e9;
+            }
+            samples.push((terms, load.seconds));
+        }
+    }
+    let [nanos @ .., warm_up] = fit(&samples);
+    let terms: Vec<_> = TERMS.iter().zip(nanos).map(|(name, nanos)| format!("`{name}` {nanos:.1}")).collect();
+    b.note(format!("A fit to this run gives {warm_up:.2} s of warm-up, and in ns: {}.", terms.join(", ")));
+    Ok(())
+}
+
+fn write(b: &Bench, shapes: &[(&str, Shape)]) -> Outcome<TempDir> {
+    let dir = b.temp_dir()?;
+    for (partition, (_, shape)) in shapes.iter().enumerate() {
+        shape.write(&dir.path().join(format!("__transaction_state-{partition}")), b.size(1000, 1, 1))?;
+    }
+    Ok(dir)
+}
+
+/// Runs `redrive profile` and returns the loads at a JSON pointer.
+fn profile(b: &Bench, args: [&OsStr; 2], pointer: &str) -> Outcome<Vec<Load>> {
+    let stdout = stdout_of(b.redrive().args(["profile", "--runs=0", "--format=json"]).args(args))?;
+    Ok(Vec::deserialize(serde_json::from_slice::<Value>(&stdout)?.pointer(pointer).ok_or(pointer)?)?)
+}
+
+fn estimate(b: &Bench, logs: &Path, heap_mib: u64) -> Outcome<Vec<Load>> {
+    profile(b, [format!("--broker-heap={heap_mib}M").as_ref(), logs.as_ref()], "/kafka/brokers/0/partitions")
+}
+
+/// Has a new broker load a copy of the logs. Returns the loads in the order in which they ran.
+fn observe(b: &Bench, kafka: &Kafka, logs: &Path, heap_mib: u64, expected: &[Load]) -> Outcome<Vec<Load>> {
+    let (dir, kafka) = (b.temp_dir()?, kafka.clone().with_jvm(Jvm::Production { heap_mib }));
+    let mut settings = QUIET.map(String::from).to_vec();
+    settings.push(format!("transaction.state.log.num.partitions={}", expected.len()));
+    let mut cluster = Cluster::start(&kafka, dir.path(), 1, Controllers::First, |_| settings.clone())?;
+    cluster.create_transaction_log(Some(logs))?;
+    let broker = cluster.broker(1);
+    broker.wait_for("the load", Duration::from_secs(300), |log| {
+        (log.matches("Completed loading transaction metadata").count() >= expected.len()).then_some(())
+    })?;
+    broker.kill();
+    let loads =
+        profile(b, ["--broker-log".as_ref(), broker.log_file().as_ref()], "/observedWindows/0/partitions")?;
+    b.same_answer("partitions", loads.len(), expected.len())?;
+    for load in &loads {
+        b.same_answer("ids", load.ids, expected[load.partition].work["ids"].as_u64())?;
+    }
+    Ok(loads)
+}
