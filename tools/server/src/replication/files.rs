@@ -1,0 +1,131 @@
+//! The framing of the replication files. They are plain files because a Kafka broker rejects unknown directories.
+//!
+//! ```text
+//! file  = "RDRAFT" version:u16 frame*
+//! frame = length:u32 body_crc:u32 header_crc:u32 body
+//! ```
+//! Integers are big-endian and bodies are postcard. `header_crc` is the CRC-32C of the two fields before it, seeded
+//! with the frame's position, so that a frame inside a user's record is not mistaken for a real one.
+
+use std::fs::{self, File};
+use std::io::{self, ErrorKind, Read, Write};
+use std::path::Path;
+
+use crc32c::{crc32c, crc32c_append};
+use serde::{Serialize, de::DeserializeOwned};
+
+use super::error::{Error, Result};
+
+pub(super) const LOG: &str = "redrive-raft-log";
+pub(super) const STATE: &str = "redrive-raft-state";
+/// A complete snapshot that is being installed.
+pub(super) const SNAPSHOT: &str = "redrive-raft-snapshot";
+/// The prefix of snapshots that are still being received.
+pub(super) const DOWNLOAD: &str = "redrive-raft-download-";
+
+pub(super) const MAGIC: &[u8; 8] = b"RDRAFT\0\x01";
+const HEADER_BYTES: usize = 12;
+
+pub(super) struct FrameWriter {
+    pub file: File,
+    pub position: u64,
+}
+
+impl FrameWriter {
+    pub(super) fn new(mut file: File) -> io::Result<Self> {
+        file.write_all(MAGIC)?;
+        Ok(Self { file, position: MAGIC.len() as u64 })
+    }
+
+    pub(super) fn write(&mut self, value: &impl Serialize) -> io::Result<()> {
+        let mut frame = postcard::to_io(value, vec![0; HEADER_BYTES]).map_err(io::Error::other)?;
+        let (header, body) = frame.split_at_mut(HEADER_BYTES);
+        header[..4].copy_from_slice(&u32::try_from(body.len()).map_err(io::Error::other)?.to_be_bytes());
+        header[4..8].copy_from_slice(&crc32c(body).to_be_bytes());
+        let crc = crc32c_append(self.position as u32, &header[..8]);
+        header[8..].copy_from_slice(&crc.to_be_bytes());
+        self.position += frame.len() as u64;
+        self.file.write_all(&frame)
+    }
+}
+
+pub(super) struct FrameReader<R> {
+    input: R,
+    /// The end of the last valid frame.
+    pub position: u64,
+}
+
+impl<R: Read> FrameReader<R> {
+    pub(super) fn new(mut input: R) -> io::Result<Self> {
+        if read_up_to(&mut input, MAGIC.len())? != MAGIC {
+            return Err(io::Error::other("not a version 1 replication file; use the release that wrote it"));
+        }
+        Ok(Self { input, position: MAGIC.len() as u64 })
+    }
+
+    /// Returns `None` at the end of the file, or at an invalid frame.
+    pub(super) fn next<T: DeserializeOwned>(&mut self) -> io::Result<Option<T>> {
+        let header = read_up_to(&mut self.input, HEADER_BYTES)?;
+        let Some((length, crc)) = parse_header(&header, self.position) else { return Ok(None) };
+        let body = read_up_to(&mut self.input, length)?;
+        if body.len() < length || crc32c(&body) != crc {
+            return Ok(None);
+        }
+        let value = postcard::from_bytes(&body).map_err(|_| corrupt(self.position))?;
+        self.position += (HEADER_BYTES + length) as u64;
+        Ok(Some(value))
+    }
+
+    pub(super) fn require<T: DeserializeOwned>(&mut self) -> io::Result<T> {
+        self.next()?.ok_or_else(|| corrupt(self.position))
+    }
+}
+
+/// Fails if a frame follows the invalid one at `position`. Frames are synced one by one, so only the last can be torn.
+pub(super) fn check_tail(file: &[u8], position: u64) -> io::Result<()> {
+    let is_frame = |at: usize| {
+        parse_header(&file[at..], at as u64)
+            .is_some_and(|(length, crc)| file[at + HEADER_BYTES..].get(..length).map(crc32c) == Some(crc))
+    };
+    let end = file.iter().rposition(|byte| *byte != 0).unwrap_or(0);
+    if (position as usize..end).any(is_frame) { Err(corrupt(position)) } else { Ok(()) }
+}
+
+/// Atomically and durably replaces a file with one frame.
+pub(super) fn replace(path: &Path, value: &impl Serialize) -> io::Result<FrameWriter> {
+    let temporary = path.with_extension("tmp");
+    let mut writer = FrameWriter::new(File::create(&temporary)?)?;
+    writer.write(value)?;
+    writer.file.sync_data()?;
+    fs::rename(temporary, path)?;
+    sync_parent(path)?;
+    Ok(writer)
+}
+
+/// Reads the first frame of a file, if the file exists.
+pub(super) fn read<T: DeserializeOwned>(path: &Path) -> Result<Option<T>> {
+    match File::open(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        file => file.and_then(|file| FrameReader::new(file)?.require()).map(Some).map_err(Error::file(path)),
+    }
+}
+
+pub(super) fn sync_parent(path: &Path) -> io::Result<()> {
+    File::open(path.with_file_name("."))?.sync_all()
+}
+
+fn parse_header(bytes: &[u8], position: u64) -> Option<(usize, u32)> {
+    let [length, crc, header_crc] = bytes.as_chunks().0.first_chunk()?.map(u32::from_be_bytes);
+    (length > 0 && crc32c_append(position as u32, &bytes[..8]) == header_crc)
+        .then_some((length as usize, crc))
+}
+
+fn read_up_to(input: impl Read, length: usize) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    input.take(length as u64).read_to_end(&mut bytes)?;
+    Ok(bytes)
+}
+
+fn corrupt(position: u64) -> io::Error {
+    io::Error::other(format!("corrupt at byte {position}; see \"Replacing a node\" in docs/replication.md"))
+}

@@ -1,0 +1,26 @@
+//! Replicates a [`Store`](redrive::Store) through one openraft group. A single node is a group with one voter.
+//!
+//! The leader appends to its partitions without syncing, and proposes their new batches as one Raft entry. Applying
+//! the entry appends the batches on followers and raises the high watermarks, which acknowledges the writes. Only the
+//! Raft log is synced on that path. See `docs/replication.md`.
+
+mod batches;
+mod error;
+mod files;
+mod leader;
+mod node;
+mod options;
+mod raft_log;
+mod replica;
+mod seed;
+mod service;
+mod snapshot;
+mod state_machine;
+#[cfg(test)]
+mod tests;
+mod transport;
+mod types;
+
+pub(crate) use error::Error;
+pub(crate) use node::{Node, View};
+pub(crate) use options::Options;

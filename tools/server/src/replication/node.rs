@@ -1,0 +1,326 @@
+//! A running node: its store, its Raft instance and their background tasks.
+
+use std::collections::BTreeSet;
+use std::hash::{BuildHasher, RandomState};
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::OptionFuture;
+use parking_lot::Mutex;
+use redrive::Store;
+use redrive::coordinator::{BlockResponse, ProducerIdBlocks, ProducerIdManager, StandbyStatus, SystemClock};
+use redrive::log_dir::checkpoint::Uuid;
+use redrive::store::StoreOptions;
+use redrive::sync::Durability;
+use tokio::sync::{Notify, mpsc, watch};
+use tokio::task::{JoinSet, block_in_place};
+use tokio::time::{sleep, timeout};
+
+use super::error::{Error, Result};
+use super::leader::{Leadership, RETRY_BACKOFF, until};
+use super::options::Options;
+use super::raft_log::RaftLog;
+use super::service::Service;
+use super::state_machine::{Raft, StateMachine, Status};
+use super::transport::{Peers, Request};
+use super::types::{Command, PRODUCER_ID_BLOCK, Reply, TopicSpec};
+
+const CREATE_TOPIC_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// The cluster as one node sees it. One node leads all partitions and coordinators.
+pub(crate) struct View {
+    pub leader: Option<i32>,
+    pub epoch: i32,
+    pub voters: Vec<i32>,
+    /// The id, host and port of each node that has registered.
+    pub brokers: Vec<(i32, String, u16)>,
+    pub cluster_id: String,
+}
+
+#[derive(Clone)]
+pub(crate) struct Node(Arc<Shared>);
+
+struct Shared {
+    raft: Raft,
+    machine: Arc<StateMachine>,
+    peers: Arc<Peers>,
+    tasks: Mutex<JoinSet<()>>,
+    failure: watch::Sender<Option<String>>,
+}
+
+impl Node {
+    /// Opens the store and joins the cluster. A single node is leading when this returns.
+    pub(crate) async fn start(
+        options: &Options,
+        log_dir: &Path,
+        store: StoreOptions,
+        advertised: (String, u16),
+        allow_remote: bool,
+    ) -> Result<Self> {
+        let voters = options.voters()?;
+        let own = options.peers.iter().find(|peer| peer.0 == options.node_id);
+        let listener = OptionFuture::from(own.map(|peer| crate::listener::bind(peer.1, allow_remote)))
+            .await
+            .transpose()?;
+        let (appended, (requests, blocks)) = (Arc::new(Notify::new()), mpsc::unbounded_channel());
+        let notify = appended.clone();
+        let producer_ids = ProducerIdManager::new(Arc::new(BlockRequests(requests)), Arc::new(SystemClock));
+        let store = store
+            .replicated()
+            .durability(Durability::PageCache)
+            .on_append(move |_| notify.notify_one())
+            .producer_ids(Arc::new(producer_ids));
+        let (machine, log) =
+            block_in_place(|| StateMachine::open(store.open(log_dir)?, log_dir, options.node_id, voters))?;
+        let node = Self::new(options, machine.clone(), log.clone()).await?;
+
+        let Shared { raft, peers, .. } = &*node.0;
+        if let Some(listener) = listener {
+            node.spawn(
+                Service { raft: raft.clone(), machine: machine.clone(), peers: peers.clone() }.run(listener),
+            );
+        }
+        node.spawn(Leadership { raft: raft.clone(), machine, options: options.clone(), appended }.run());
+        node.spawn(purge(raft.clone(), log, options.raft_log_bytes));
+        node.spawn(check_peers(peers.clone()));
+        node.spawn(report_warm(node.store().clone()));
+        node.spawn(node.clone().register_and_allocate(advertised.clone(), blocks));
+        if peers.seed.voters.len() == 1 {
+            let is_ready =
+                |status: &Status| status.leader.and_then(|id| status.brokers.get(&id)) == Some(&advertised);
+            tokio::select! {
+                () = node.until_status(is_ready) => {}
+                error = node.failed() => return Err(error),
+            }
+        }
+        Ok(node)
+    }
+
+    async fn new(options: &Options, machine: Arc<StateMachine>, log: RaftLog) -> Result<Self> {
+        let peers = Arc::new(Peers {
+            node_id: options.node_id,
+            seed: machine.seed.clone(),
+            addresses: options.peers.iter().copied().collect(),
+            timeout: options.election_timeout() * 4,
+            mismatched: watch::Sender::new(BTreeSet::new()),
+        });
+        let config = Arc::new(options.raft_config()?);
+        let raft = Raft::new(options.node_id, config, peers.clone(), log, machine.clone())
+            .await
+            .map_err(Error::stopped)?;
+        if !raft.is_initialized().await.map_err(Error::stopped)? {
+            raft.initialize(machine.seed.voters.clone()).await.map_err(Error::stopped)?;
+        }
+        Ok(Self(Arc::new(Shared {
+            raft,
+            machine,
+            peers,
+            tasks: Mutex::default(),
+            failure: watch::Sender::new(None),
+        })))
+    }
+
+    pub(crate) fn store(&self) -> &Store {
+        &self.0.machine.store
+    }
+
+    pub(crate) fn id(&self) -> i32 {
+        self.0.peers.node_id as i32
+    }
+
+    pub(crate) fn is_leader(&self) -> bool {
+        self.0.machine.status.borrow().leader == Some(self.0.peers.node_id)
+    }
+
+    pub(crate) fn view(&self) -> View {
+        let (status, seed) = (self.0.machine.status.borrow(), &self.0.machine.seed);
+        View {
+            leader: status.leader.filter(|id| status.brokers.contains_key(id)).map(|id| id as i32),
+            epoch: seed.epoch(status.term).unwrap_or(i32::MAX),
+            voters: seed.voters.iter().map(|id| *id as i32).collect(),
+            brokers: status
+                .brokers
+                .iter()
+                .map(|(id, (host, port))| (*id as i32, host.clone(), *port))
+                .collect(),
+            cluster_id: Uuid(u128::from(seed.fingerprint).to_be_bytes()).to_string(),
+        }
+    }
+
+    /// Waits until the view has a leader.
+    pub(crate) async fn leader_known(&self) {
+        self.until_status(|status| status.leader.is_some_and(|id| status.brokers.contains_key(&id))).await;
+    }
+
+    /// Creates a topic through the leader, and waits until this node has it. Returns false if it already existed.
+    pub(crate) async fn create_topic(
+        &self,
+        name: &str,
+        partitions: i32,
+        properties: Vec<(String, String)>,
+    ) -> Result<bool> {
+        let random = RandomState::new();
+        let id = std::array::from_fn(|index| random.hash_one(index) as u8);
+        let topic = TopicSpec {
+            name: name.to_owned(),
+            id: Some(id),
+            partitions,
+            properties: properties.into_iter().collect(),
+        };
+        let create = async {
+            if let Reply::Refused(reason) = self.submit(Command::CreateTopic(topic)).await {
+                return Err(Error::Invalid(reason));
+            }
+            self.until_status(|_| self.store().get_topic(name).is_some()).await;
+            // The reply cannot tell, because the command may have been submitted twice.
+            Ok(self.store().topic_by_id(Uuid(id)).is_some())
+        };
+        timeout(CREATE_TOPIC_TIMEOUT, create).await.map_err(|_| Error::NoLeader)?
+    }
+
+    /// Waits for an error after which the node must exit.
+    pub(crate) async fn failed(&self) -> Error {
+        let mut failure = self.0.failure.subscribe();
+        tokio::select! {
+            error = self.store().failed() => error.into(),
+            reason = failure.wait_for(Option::is_some) => {
+                Error::Stopped(reason.ok().and_then(|reason| reason.clone()).unwrap_or_default())
+            }
+        }
+    }
+
+    /// Hands over leadership, stops replicating and closes the store.
+    pub(crate) async fn shutdown(&self) -> Result {
+        // If the handover fails, the followers hold an ordinary election.
+        if self.is_leader() && !matches!(timeout(self.0.peers.timeout, self.hand_over()).await, Ok(Ok(()))) {
+            tracing::warn!("stopping without a handover");
+        }
+        let mut tasks = std::mem::take(&mut *self.0.tasks.lock());
+        tasks.shutdown().await;
+        self.0.raft.shutdown().await.map_err(Error::stopped)?;
+        block_in_place(|| self.0.machine.close())
+    }
+
+    async fn hand_over(&self) -> Result {
+        let Shared { raft, machine, .. } = &*self.0;
+        // Acknowledged commits still need their markers, which takes a few more entries.
+        while self.is_leader()
+            && (self.store().broker().coordinator().markers().stats().in_flight > 0
+                || !block_in_place(|| machine.replica.lock().uncommitted(1))?.is_empty())
+        {
+            sleep(RETRY_BACKOFF).await;
+        }
+        let successor = until(raft, |metrics| {
+            let followers = metrics.heartbeat.iter().flatten().filter(|(id, _)| **id != metrics.id);
+            let matched = |id| metrics.replication.as_ref()?.get(id).copied();
+            Some(followers.max_by_key(|(id, seen)| (matched(*id), seen.map(|at| *at))).map(|(id, _)| *id))
+        });
+        if let Some(successor) = successor.await? {
+            raft.trigger().transfer_leader(successor).await.map_err(Error::stopped)?;
+            self.until_status(|status| status.leader != Some(self.0.peers.node_id)).await;
+        }
+        Ok(())
+    }
+
+    /// Followers get a block of producer ids too, so that a new leader does not have to wait for one.
+    async fn register_and_allocate(
+        self,
+        address: (String, u16),
+        mut blocks: mpsc::UnboundedReceiver<BlockResponse>,
+    ) -> Result {
+        let mut registration = Some(Command::Register(self.0.peers.node_id, address));
+        while let Some(response) = blocks.recv().await {
+            if let Reply::ProducerIds(first) = self.submit(Command::AllocateProducerIds).await {
+                response.grant(first, PRODUCER_ID_BLOCK);
+            }
+            // Clients find this node only once it has its first block.
+            if let Some(command) = registration.take() {
+                self.submit(command).await;
+            }
+        }
+        Ok(())
+    }
+
+    /// Retries until a leader has applied the command, which may happen more than once.
+    async fn submit(&self, command: Command) -> Reply {
+        let Shared { raft, peers, .. } = &*self.0;
+        loop {
+            let reply = match until(raft, |metrics| metrics.current_leader).await {
+                Ok(leader) if leader != peers.node_id => {
+                    peers.client(leader).call(Request::Forward(command.clone())).await.ok()
+                }
+                _ => raft.client_write(command.clone()).await.ok().map(|written| written.data),
+            };
+            match reply {
+                Some(reply) => return reply,
+                None => sleep(RETRY_BACKOFF).await,
+            }
+        }
+    }
+
+    async fn until_status(&self, check: impl FnMut(&Status) -> bool) {
+        // This cannot fail, because `self` owns the sender.
+        drop(self.0.machine.status.subscribe().wait_for(check).await);
+    }
+
+    fn spawn(&self, task: impl Future<Output = Result> + Send + 'static) {
+        let failure = self.0.failure.clone();
+        self.0.tasks.lock().spawn(async move {
+            let reason = match task.await {
+                Ok(()) => return,
+                Err(Error::Stopped(reason)) => reason,
+                Err(error) => error.to_string(),
+            };
+            failure.send_modify(|first| _ = first.get_or_insert(reason));
+        });
+    }
+}
+
+/// The manager has at most one request outstanding.
+struct BlockRequests(mpsc::UnboundedSender<BlockResponse>);
+
+impl ProducerIdBlocks for BlockRequests {
+    fn request(&self, response: BlockResponse) {
+        // A dropped response reports the failure.
+        drop(self.0.send(response));
+    }
+}
+
+/// Bounds the Raft log. Raft purges only what a snapshot covers, and taking a snapshot syncs the store.
+async fn purge(raft: Raft, log: RaftLog, limit: u64) -> Result {
+    loop {
+        sleep(Duration::from_millis(50)).await;
+        let Some(target) = log.purge_target(limit) else { continue };
+        let (applied, snapshot) =
+            until(&raft, |metrics| Some((metrics.last_applied, metrics.snapshot))).await?;
+        if applied > snapshot && snapshot.is_none_or(|id| id.index < target) {
+            raft.trigger().snapshot().await.map_err(Error::stopped)?;
+            until(&raft, |metrics| (metrics.snapshot > snapshot).then_some(())).await?;
+        }
+        raft.trigger().purge_log(target).await.map_err(Error::stopped)?;
+    }
+}
+
+/// Tells the operator when this node can take over without loading a log.
+async fn report_warm(store: Store) -> Result {
+    let broker = store.broker();
+    let is_warm = |status: &StandbyStatus| status.indexed_offset.is_some() && status.is_verified;
+    while !block_in_place(|| broker.coordinator().standby_status()).values().all(is_warm) {
+        sleep(Duration::from_millis(100)).await;
+    }
+    tracing::info!("the standby is warm");
+    Ok(())
+}
+
+/// Fails once so many peers differ from this node that it cannot be part of a majority.
+async fn check_peers(peers: Arc<Peers>) -> Result {
+    let mut mismatched = peers.mismatched.subscribe();
+    let ids =
+        mismatched.wait_for(|ids| ids.len() * 2 >= peers.seed.voters.len()).await.map_err(Error::stopped)?;
+    Err(Error::Invalid(format!(
+        "nodes {:?} belong to another cluster; give all nodes the same --peers and settings, and start them from \
+         empty directories or from copies of one directory",
+        *ids
+    )))
+}

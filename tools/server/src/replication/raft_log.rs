@@ -1,0 +1,244 @@
+//! The Raft log and vote: held in memory, and journalled to one file that each purge rewrites.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{self, Seek, SeekFrom};
+use std::ops::RangeBounds;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, mpsc};
+
+use openraft::storage::{IOFlushed, RaftLogStorage};
+use openraft::type_config::TypeConfigExt;
+use openraft::{LogIdOptionExt, LogState, RaftLogReader};
+use parking_lot::Mutex;
+use postcard::ser_flavors::Size;
+use serde::{Deserialize, Serialize};
+
+use super::error::{Error, Result};
+use super::files::{self, FrameReader, FrameWriter};
+use super::types::{Entry, LogId, Types, Vote};
+
+/// Zeros are written this far ahead, so that most syncs change no file metadata.
+const PREALLOCATION_BYTES: usize = 256 << 10;
+/// The target size of an AppendEntries request.
+const REQUEST_BYTES: u64 = 1 << 20;
+
+/// A frame holds the list of records that shared a sync.
+#[derive(Clone, Serialize, Deserialize)]
+enum Record {
+    Vote(Vote),
+    Entry(Entry),
+    TruncateAfter(Option<LogId>),
+    Purge(LogId),
+}
+
+#[derive(Clone)]
+pub(super) struct RaftLog {
+    contents: Arc<Mutex<Contents>>,
+    jobs: mpsc::Sender<Job>,
+}
+
+impl RaftLog {
+    pub(super) fn create(dir: &Path) -> Result {
+        let path = dir.join(files::LOG);
+        files::replace(&path, &Vec::<Record>::new()).map(drop).map_err(Error::file(&path))
+    }
+
+    pub(super) fn open(dir: &Path) -> Result<Self> {
+        let path = dir.join(files::LOG);
+        let (contents, writer) = recover(&path).map_err(Error::file(&path))?;
+        let (jobs, queue) = mpsc::channel();
+        let journal = Journal { path, allocated: writer.position, writer };
+        std::thread::Builder::new().name("raft-log".into()).spawn(move || journal.run(&queue))?;
+        Ok(Self { contents: Arc::new(Mutex::new(contents)), jobs })
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        let contents = self.contents.lock();
+        contents.entries.is_empty() && contents.purged.is_none()
+    }
+
+    /// If the log exceeds `limit` bytes, returns the index up to which a purge leaves an eighth of that.
+    pub(super) fn purge_target(&self, limit: u64) -> Option<u64> {
+        let contents = self.contents.lock();
+        if contents.bytes <= limit {
+            return None;
+        }
+        let mut kept = 0;
+        contents.entries.iter().rev().find_map(|(index, entry)| {
+            kept += size(entry);
+            (kept > limit / 8).then_some(*index)
+        })
+    }
+
+    fn submit(&self, records: Vec<Record>, done: IOFlushed<Types>) -> io::Result<()> {
+        let mut contents = self.contents.lock();
+        records.iter().for_each(|record| contents.apply(record.clone()));
+        let replaces = matches!(records[..], [Record::Purge(_)]);
+        let records = if replaces { contents.records() } else { records };
+        self.jobs
+            .send(Job { records, replaces, done })
+            .map_err(|_| io::Error::other("the Raft log is closed"))
+    }
+
+    async fn write(&self, record: Record) -> io::Result<()> {
+        let (done, result) = Types::oneshot();
+        self.submit(vec![record], IOFlushed::signal(done))?;
+        result.await.map_err(io::Error::other)?
+    }
+}
+
+impl RaftLogReader<Types> for RaftLog {
+    async fn try_get_log_entries<R: RangeBounds<u64>>(&mut self, range: R) -> io::Result<Vec<Entry>> {
+        let contents = self.contents.lock();
+        // `BTreeMap::range` panics on an inverted range.
+        let entries = contents.entries.range((range.start_bound(), std::ops::Bound::Unbounded));
+        Ok(entries.take_while(|(index, _)| range.contains(*index)).map(|(_, entry)| entry.clone()).collect())
+    }
+
+    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
+        let (mut entries, mut bytes) = (self.try_get_log_entries(start..end).await?, 0);
+        entries.retain(|entry| {
+            let fits = bytes < REQUEST_BYTES;
+            bytes += size(entry);
+            fits
+        });
+        Ok(entries)
+    }
+
+    async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
+        Ok(self.contents.lock().vote)
+    }
+}
+
+impl RaftLogStorage<Types> for RaftLog {
+    type LogReader = Self;
+
+    async fn get_log_state(&mut self) -> io::Result<LogState<Types>> {
+        let contents = self.contents.lock();
+        let last = contents.entries.last_key_value().map(|(_, entry)| entry.log_id);
+        Ok(LogState { last_purged_log_id: contents.purged, last_log_id: last.or(contents.purged) })
+    }
+
+    async fn get_log_reader(&mut self) -> Self {
+        self.clone()
+    }
+
+    async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
+        let event = if vote.committed { "leader elected" } else { "election started" };
+        tracing::info!(term = vote.leader_id.term, node = vote.leader_id.voted_for, "{event}");
+        self.write(Record::Vote(*vote)).await
+    }
+
+    async fn append<I: IntoIterator<Item = Entry>>(
+        &mut self,
+        entries: I,
+        done: IOFlushed<Types>,
+    ) -> io::Result<()> {
+        self.submit(entries.into_iter().map(Record::Entry).collect(), done)
+    }
+
+    async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
+        self.write(Record::TruncateAfter(last)).await
+    }
+
+    async fn purge(&mut self, last: LogId) -> io::Result<()> {
+        self.write(Record::Purge(last)).await
+    }
+}
+
+#[derive(Default)]
+struct Contents {
+    vote: Option<Vote>,
+    purged: Option<LogId>,
+    entries: BTreeMap<u64, Entry>,
+    bytes: u64,
+}
+
+impl Contents {
+    fn apply(&mut self, record: Record) {
+        match record {
+            Record::Vote(vote) => self.vote = Some(vote),
+            Record::Entry(entry) => {
+                self.bytes += size(&entry);
+                self.entries.insert(entry.log_id.index, entry);
+            }
+            Record::TruncateAfter(last) => {
+                self.bytes -= self.entries.split_off(&last.next_index()).values().map(size).sum::<u64>();
+            }
+            Record::Purge(last) => {
+                self.purged = Some(last);
+                self.entries = self.entries.split_off(&self.purged.next_index());
+                self.bytes = self.entries.values().map(size).sum();
+            }
+        }
+    }
+
+    fn records(&self) -> Vec<Record> {
+        let head = self.vote.map(Record::Vote).into_iter().chain(self.purged.map(Record::Purge));
+        head.chain(self.entries.values().cloned().map(Record::Entry)).collect()
+    }
+}
+
+fn size(entry: &Entry) -> u64 {
+    (size_of::<Entry>() + postcard::serialize_with_flavor(entry, Size::default()).unwrap_or(0)) as u64
+}
+
+fn recover(path: &Path) -> io::Result<(Contents, FrameWriter)> {
+    let bytes = fs::read(path)?;
+    let (mut reader, mut contents) = (FrameReader::new(&bytes[..])?, Contents::default());
+    // The first frame was written atomically, so it cannot be torn.
+    let mut frame: Option<Vec<Record>> = Some(reader.require()?);
+    while let Some(records) = frame {
+        records.into_iter().for_each(|record| contents.apply(record));
+        frame = reader.next()?;
+    }
+    files::check_tail(&bytes, reader.position)?;
+    let mut file = File::options().write(true).open(path)?;
+    file.set_len(reader.position)?;
+    file.sync_all()?;
+    let position = file.seek(SeekFrom::End(0))?;
+    Ok((contents, FrameWriter { file, position }))
+}
+
+struct Job {
+    records: Vec<Record>,
+    /// Whether the records supersede the whole file.
+    replaces: bool,
+    done: IOFlushed<Types>,
+}
+
+struct Journal {
+    path: PathBuf,
+    writer: FrameWriter,
+    allocated: u64,
+}
+
+impl Journal {
+    /// Writes all queued jobs with one sync. After a failure, every later job fails too.
+    fn run(mut self, queue: &mpsc::Receiver<Job>) {
+        let mut status = Ok(());
+        while let Ok(first) = queue.recv() {
+            let jobs: Vec<_> = std::iter::once(first).chain(queue.try_iter()).collect();
+            status =
+                status.and_then(|()| self.write(&jobs).map_err(|error| format!("{:?}: {error}", self.path)));
+            jobs.into_iter().for_each(|job| job.done.io_completed(status.clone().map_err(io::Error::other)));
+        }
+    }
+
+    fn write(&mut self, jobs: &[Job]) -> io::Result<()> {
+        let replacement = jobs.iter().rposition(|job| job.replaces);
+        let records: Vec<_> = jobs[replacement.unwrap_or(0)..].iter().flat_map(|job| &job.records).collect();
+        if replacement.is_some() {
+            (self.writer, self.allocated) = (files::replace(&self.path, &records)?, 0);
+            return Ok(());
+        }
+        self.writer.write(&records)?;
+        if self.writer.position > self.allocated {
+            self.writer.file.write_all_at(&vec![0; PREALLOCATION_BYTES], self.writer.position)?;
+            self.allocated = self.writer.position + PREALLOCATION_BYTES as u64;
+        }
+        self.writer.file.sync_data()
+    }
+}

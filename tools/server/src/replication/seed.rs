@@ -1,0 +1,123 @@
+//! Startup: adopts a directory as the initial state of a cluster, or checks that it still belongs to one.
+
+use std::collections::BTreeSet;
+use std::hash::Hasher;
+use std::path::Path;
+
+use redrive::Store;
+use redrive::log::Log;
+use redrive::producer_state::Isolation;
+use redrive::transaction_log::{TRANSACTION_STATE_TOPIC, Value};
+use twox_hash::XxHash64;
+
+use super::error::{Error, Result};
+use super::raft_log::RaftLog;
+use super::types::{NodeId, Saved, Seed, State, TopicSpec};
+use super::{batches, files};
+
+/// Left unused for the directory's previous writer, which may return and continue from its own counter.
+const PRODUCER_ID_GAP: i64 = 1 << 32;
+
+pub(super) fn load(store: &Store, dir: &Path, node_id: NodeId, voters: BTreeSet<NodeId>) -> Result<Saved> {
+    let Some(saved) = files::read::<Saved>(&dir.join(files::STATE))? else {
+        if dir.join(files::LOG).exists() && !RaftLog::open(dir)?.is_empty() {
+            return Err(refusal(dir, &format!("has a Raft log but no {}; restore that file", files::STATE)));
+        }
+        return create(store, dir, node_id, voters, 0);
+    };
+    let is_same_node = saved.node_id == node_id && saved.seed.voters == voters;
+    if is_same_node && (!saved.is_clean || is_unchanged(store, &saved.state)) {
+        Ok(saved)
+    } else if saved.is_clean && saved.seed.voters.len() == 1 {
+        // No other replica can disagree, so other programs may use the directory between runs.
+        create(store, dir, node_id, voters, saved.state.next_producer_id)
+    } else if is_same_node {
+        Err(refusal(dir, "was modified while the node was stopped; undo the change"))
+    } else {
+        let (id, voters) = (saved.node_id, saved.seed.voters);
+        Err(refusal(
+            dir,
+            &format!("belongs to node {id} of {voters:?}; pass the same --node-id and --peers ids"),
+        ))
+    }
+}
+
+fn refusal(dir: &Path, reason: &str) -> Error {
+    Error::Invalid(format!("{dir:?} {reason}, or see \"Replacing a node\" in docs/replication.md"))
+}
+
+pub(super) fn is_unchanged(store: &Store, state: &State) -> bool {
+    let broker = store.broker();
+    let names = state.topics.iter().flat_map(|topic| (0..topic.partitions).map(|index| (&topic.name, index)));
+    let ends = names
+        .filter_map(|(topic, index)| Some(broker.partition(topic, index).ok()?.offsets().log_end_offset.0));
+    broker.partitions().len() == state.ends.len() && ends.eq(state.ends.iter().copied())
+}
+
+fn create(
+    store: &Store,
+    dir: &Path,
+    node_id: NodeId,
+    voters: BTreeSet<NodeId>,
+    next_producer_id: i64,
+) -> Result<Saved> {
+    let mut state = State { next_producer_id, ..State::default() };
+    let (mut hash, mut base_epoch) = (XxHash64::with_seed(0), 0);
+    let mut topics = store.topics();
+    topics.sort_by(|a, b| a.name().cmp(b.name()));
+    for topic in topics {
+        for index in 0..topic.partition_count() {
+            let partition = topic.partition(index).map_err(|_| {
+                let name = topic.name();
+                Error::Invalid(format!(
+                    "{dir:?} lacks {name}-{index}; a node needs every partition, so copy it there"
+                ))
+            })?;
+            let log = partition.log();
+            let range = log.log_start_offset().0..log.log_end_offset().0;
+            state.ends.push(range.end);
+            partition.set_high_watermark(log.log_end_offset())?;
+            if let used @ 0.. = max_producer_id(log)? {
+                state.next_producer_id = state.next_producer_id.max(used.saturating_add(PRODUCER_ID_GAP));
+            }
+            base_epoch = base_epoch.max(max_epoch(log));
+            if voters.len() > 1 {
+                batches::for_each(&log.snapshot(), range, |frame| hash.write(frame.bytes()))?;
+            }
+        }
+        state.topics.push(TopicSpec {
+            name: topic.name().to_owned(),
+            id: topic.id().map(|id| id.0),
+            partitions: topic.partition_count(),
+            properties: topic.config().properties().clone(),
+        });
+    }
+    hash.write(&postcard::to_stdvec(&state).map_err(Error::stopped)?);
+    store.sync()?;
+    RaftLog::create(dir)?;
+    Ok(Saved {
+        node_id,
+        seed: Seed { voters, fingerprint: hash.finish(), base_epoch },
+        state,
+        is_clean: false,
+    })
+}
+
+fn max_epoch(log: &Log) -> i32 {
+    let coordinator = log.producer_state().entries().map(|entry| entry.coordinator_epoch()).max();
+    coordinator.max(log.leader_epochs().latest_epoch()).unwrap_or(0)
+}
+
+fn max_producer_id(log: &Log) -> Result<i64> {
+    let mut max = log.producer_state().entries().map(|entry| entry.producer_id().0).max().unwrap_or(-1);
+    if log.topic_partition().topic == TRANSACTION_STATE_TOPIC {
+        let mut records = log.records(log.log_start_offset(), Isolation::ReadUncommitted);
+        while let Some(record) = records.next()? {
+            // The coordinator reports values that it cannot parse.
+            if let Some(Ok(Value::Known(fields))) = record.value.map(Value::parse) {
+                max = max.max(fields.producer_id.0).max(fields.next_producer_id.0);
+            }
+        }
+    }
+    Ok(max)
+}

@@ -1,0 +1,99 @@
+//! Serves the peer protocol.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::Serialize;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::task::{JoinSet, block_in_place, spawn_blocking};
+use tokio::time::timeout;
+
+use super::error::Result;
+use super::snapshot::{Download, Piece, Snapshot, SnapshotData};
+use super::state_machine::{Raft, StateMachine};
+use super::transport::{Channel, MAX_FRAME_BYTES, Peers, Request};
+use super::types::{Command, State, Vote};
+
+const MAX_CONNECTIONS: usize = 256;
+/// Long enough for the leader to scan a partition between two pieces of a snapshot.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
+
+#[derive(Clone)]
+pub(super) struct Service {
+    pub raft: Raft,
+    pub machine: Arc<StateMachine>,
+    pub peers: Arc<Peers>,
+}
+
+impl Service {
+    pub(super) async fn run(self, listener: TcpListener) -> Result {
+        let mut connections = JoinSet::new();
+        loop {
+            tokio::select! {
+                Some(result) = connections.join_next() => tracing::debug!(?result, "a peer connection ended"),
+                (stream, _) = crate::listener::accept(&listener), if connections.len() < MAX_CONNECTIONS => {
+                    connections.spawn(self.clone().serve(stream));
+                }
+            }
+        }
+    }
+
+    async fn serve(self, stream: TcpStream) -> io::Result<()> {
+        let (mut channel, hello) = timeout(self.peers.timeout, Channel::open(stream, &self.peers)).await??;
+        if hello.seed != self.peers.seed {
+            return Err(io::Error::other("the peer belongs to another cluster"));
+        }
+        let (channel, raft) = (&mut channel, &self.raft);
+        loop {
+            match timeout(IDLE_TIMEOUT, channel.receive(MAX_FRAME_BYTES)).await?? {
+                Request::Append(request) => respond(channel, raft.append_entries(request).await).await,
+                Request::PreVote(request) => respond(channel, raft.pre_vote(request).await).await,
+                Request::Vote(request) => respond(channel, raft.vote(request).await).await,
+                Request::TransferLeader(request) => {
+                    respond(channel, raft.handle_transfer_leader(request).await).await
+                }
+                Request::Snapshot(vote, state) => self.receive_snapshot(channel, vote, state).await,
+                Request::Forward(Command::Append { .. }) => Err(io::Error::other("only the leader appends")),
+                Request::Forward(command) => {
+                    let written = timeout(self.peers.timeout, raft.client_write(command)).await?;
+                    respond(channel, written.map(|written| written.data)).await
+                }
+            }?;
+        }
+    }
+
+    async fn receive_snapshot(&self, channel: &mut Channel, vote: Vote, state: State) -> io::Result<()> {
+        let log_failure = |error: &io::Error| tracing::error!(%error, "cannot store a snapshot");
+        let mut download =
+            block_in_place(|| Download::new(&self.machine.dir, &state)).inspect_err(log_failure)?;
+        channel.send(&block_in_place(|| self.machine.replica.lock().state.ends.clone())).await?;
+        loop {
+            let piece = timeout(IDLE_TIMEOUT, channel.receive(MAX_FRAME_BYTES)).await??;
+            block_in_place(|| download.writer.write(&piece)).inspect_err(log_failure)?;
+            if matches!(piece, Piece::End) {
+                break;
+            }
+        }
+        let mut install = std::pin::pin!(async {
+            let file = spawn_blocking(|| download.finish()).await?.inspect_err(log_failure)?;
+            let snapshot = Snapshot { meta: state.meta, snapshot: SnapshotData::Received(file) };
+            self.raft.install_full_snapshot(vote, snapshot).await.map_err(io::Error::other)
+        });
+        loop {
+            let response = timeout(self.peers.timeout / 4, &mut install).await.ok().transpose()?;
+            channel.send(&response).await?;
+            if response.is_some() {
+                return Ok(());
+            }
+        }
+    }
+}
+
+async fn respond(
+    channel: &mut Channel,
+    result: std::result::Result<impl Serialize, impl ToString>,
+) -> io::Result<()> {
+    let response = result.map_err(|error| io::Error::other(error.to_string()))?;
+    channel.send(&response).await
+}

@@ -1,0 +1,120 @@
+//! Snapshot transfer. A snapshot is a [`State`] plus the partitions up to its offsets, so taking one copies nothing.
+//!
+//! The leader streams the batches that the follower lacks. The follower spools them to a file, whose frames are the
+//! state and then [`Piece`]s. It installs from that file, and repeats the installation after a crash.
+
+use std::fs::File;
+use std::io;
+use std::path::Path;
+
+use bytes::Bytes;
+use redrive::Store;
+use redrive::log::HeldLog;
+use redrive::store::Partition;
+use redrive::types::Offset;
+use serde::{Deserialize, Serialize};
+use tempfile::TempPath;
+
+use super::batches::{self, CHUNK_BYTES};
+use super::error::{Error, Result};
+use super::files::{self, FrameReader, FrameWriter};
+use super::replica::Replica;
+use super::types::State;
+
+pub(super) type Snapshot = openraft::type_config::alias::SnapshotOf<super::types::Types, SnapshotData>;
+
+pub(super) enum SnapshotData {
+    Local(Box<Source>),
+    Received(TempPath),
+}
+
+/// Partitions are identified by their index in [`State::ends`].
+#[derive(Serialize, Deserialize)]
+pub(super) enum Piece {
+    /// Keeps the partition up to an offset.
+    Keep(usize, i64),
+    /// Empties the partition, and restarts it at an offset.
+    Reset(usize, i64),
+    Batches(usize, Bytes),
+    End,
+}
+
+pub(super) struct Source {
+    pub state: State,
+    pub partitions: Vec<Partition>,
+}
+
+impl Source {
+    /// Emits the pieces for a follower whose partitions are committed up to `follower_ends`.
+    pub(super) fn stream(
+        &self,
+        follower_ends: &[i64],
+        mut emit: impl FnMut(Piece) -> io::Result<()>,
+    ) -> Result {
+        for (index, (partition, &end)) in self.partitions.iter().zip(&self.state.ends).enumerate() {
+            let log = partition.log().snapshot();
+            let mut range = follower_ends.get(index).map_or(0, |known| end.min(*known).max(0))..end;
+            if is_intact(&log, range.start, end)? {
+                emit(Piece::Keep(index, range.start))?;
+            } else {
+                range.start = log.offsets().log_start_offset.0.min(end);
+                emit(Piece::Reset(index, range.start))?;
+            }
+            while let Some(bytes) = batches::read(&log, &mut range, CHUNK_BYTES)? {
+                emit(Piece::Batches(index, bytes))?;
+            }
+        }
+        Ok(emit(Piece::End)?)
+    }
+}
+
+/// Whether no record was removed. A follower that missed a removed marker or tombstone must drop its older records too.
+fn is_intact(log: &HeldLog, start: i64, end: i64) -> Result<bool> {
+    let mut records = 0;
+    batches::for_each(log, start..end, |frame| records += i64::from(frame.records_count()))?;
+    Ok(records == end - start)
+}
+
+/// A snapshot that is being received. Dropping it deletes the file.
+pub(super) struct Download {
+    pub writer: FrameWriter,
+    path: TempPath,
+}
+
+impl Download {
+    pub(super) fn new(dir: &Path, state: &State) -> io::Result<Self> {
+        let (file, path) = tempfile::NamedTempFile::with_prefix_in(files::DOWNLOAD, dir)?.into_parts();
+        let mut writer = FrameWriter::new(file)?;
+        writer.write(state)?;
+        Ok(Self { writer, path })
+    }
+
+    pub(super) fn finish(self) -> io::Result<TempPath> {
+        self.writer.file.sync_data().map(|()| self.path)
+    }
+}
+
+/// Brings a following store to the snapshot in a file. Repeating it after an interruption gives the same result.
+pub(super) fn install(store: &Store, path: &Path) -> Result<Replica> {
+    let mut reader = File::open(path).and_then(FrameReader::new).map_err(Error::file(path))?;
+    let replica = Replica::new(store, reader.require().map_err(Error::file(path))?)?;
+    let partition = |index: usize| {
+        replica.partitions.get(index).ok_or_else(|| Error::stopped("a snapshot names an unknown partition"))
+    };
+    loop {
+        match reader.require().map_err(Error::file(path))? {
+            Piece::Keep(index, end) => batches::rewind(partition(index)?, end)?,
+            Piece::Reset(index, start) => partition(index)?.reset(Offset(start))?,
+            Piece::Batches(index, bytes) => partition(index)?.append_as_follower(&bytes)?,
+            Piece::End => break,
+        }
+    }
+    replica
+        .partitions
+        .iter()
+        .zip(&replica.state.ends)
+        .try_for_each(|(partition, end)| batches::pad(partition, *end))?;
+    replica.rewind()?;
+    tracing::info!(bytes = reader.position, "installed a snapshot");
+    Ok(replica)
+}

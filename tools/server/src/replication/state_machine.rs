@@ -1,0 +1,214 @@
+//! Connects the replica to openraft, and persists its state.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::{fs, io};
+
+use futures_util::{Stream, TryStreamExt};
+use openraft::storage::{EntryResponder, RaftStateMachine};
+use openraft::type_config::alias::{SnapshotMetaOf, StoredMembershipOf};
+use openraft::{EntryPayload, RaftSnapshotBuilder};
+use parking_lot::Mutex;
+use redrive::Store;
+use tokio::sync::watch;
+use tokio::task::block_in_place;
+
+use super::error::{Error, Result};
+use super::raft_log::RaftLog;
+use super::replica::Replica;
+use super::snapshot::{self, Download, Snapshot, SnapshotData, Source};
+use super::types::{Command, Entry, LogId, NodeId, Reply, Saved, Seed, State, Types};
+use super::{files, seed};
+
+pub(super) type Raft = openraft::Raft<Types, Arc<StateMachine>>;
+
+/// The cluster as clients should see it.
+#[derive(Default)]
+pub(super) struct Status {
+    /// This node appears here only while its store is leading.
+    pub leader: Option<NodeId>,
+    pub term: u64,
+    pub brokers: BTreeMap<NodeId, (String, u16)>,
+}
+
+pub(super) struct StateMachine {
+    pub store: Store,
+    pub dir: PathBuf,
+    pub seed: Seed,
+    /// Held during I/O, so tasks that could wait for it use `block_in_place`.
+    pub replica: Mutex<Replica>,
+    /// Also signals new topics.
+    pub status: watch::Sender<Status>,
+    /// Locked before `replica`.
+    saved: Mutex<Saved>,
+}
+
+impl StateMachine {
+    /// Restores the last snapshot. Raft then applies the later entries again.
+    pub(super) fn open(
+        store: Store,
+        dir: &Path,
+        node_id: NodeId,
+        voters: BTreeSet<NodeId>,
+    ) -> Result<(Arc<Self>, RaftLog)> {
+        let mut saved = seed::load(&store, dir, node_id, voters)?;
+        // Nothing is truncated unless the entries that restore it are readable.
+        let log = RaftLog::open(dir)?;
+        remove_downloads(dir).map_err(Error::file(dir))?;
+        let pending = dir.join(files::SNAPSHOT);
+        let replica = if pending.exists() {
+            finish_install(&store, dir, &mut saved)?
+        } else {
+            let state = saved.state.clone();
+            save(dir, &mut saved, state.clone(), false)?;
+            Replica::new(&store, state)?
+        };
+        replica.rewind()?;
+        let status =
+            watch::Sender::new(Status { brokers: replica.state.brokers.clone(), ..Status::default() });
+        let (dir, seed) = (dir.to_owned(), saved.seed.clone());
+        Ok((Arc::new(Self { store, dir, seed, replica: replica.into(), status, saved: saved.into() }), log))
+    }
+
+    /// Closes the store, and records that nothing needs to be replayed.
+    pub(super) fn close(&self) -> Result {
+        let (mut saved, mut replica) = (self.saved.lock(), self.replica.lock());
+        replica.follow()?;
+        // After a crash, the store can hold topics whose entries have not been replayed yet.
+        let is_clean =
+            seed::is_unchanged(&self.store, &replica.state) && !self.dir.join(files::SNAPSHOT).exists();
+        self.store.close()?;
+        save(&self.dir, &mut saved, replica.state.clone(), is_clean)
+    }
+
+    fn apply_entry(&self, entry: Entry) -> Result<Reply> {
+        let is_append = matches!(entry.payload, EntryPayload::Normal(Command::Append { .. }));
+        // A leader only raises high watermarks, which is too quick to be worth leaving the runtime for.
+        if is_append
+            && let Some(mut replica) = self.replica.try_lock()
+            && replica.leader_epoch.is_some()
+        {
+            return replica.apply(entry);
+        }
+        block_in_place(|| {
+            let mut replica = self.replica.lock();
+            let reply = replica.apply(entry)?;
+            if !is_append {
+                self.publish(&replica);
+            }
+            Ok(reply)
+        })
+    }
+
+    fn publish(&self, replica: &Replica) {
+        self.status.send_modify(|status| status.brokers.clone_from(&replica.state.brokers));
+    }
+
+    fn snapshot(&self, saved: &Saved) -> Snapshot {
+        let source =
+            Source { state: saved.state.clone(), partitions: self.replica.lock().partitions.clone() };
+        Snapshot { meta: saved.state.meta.clone(), snapshot: SnapshotData::Local(Box::new(source)) }
+    }
+
+    fn install(&self, data: SnapshotData) -> Result {
+        let (mut saved, mut replica) = (self.saved.lock(), self.replica.lock());
+        let file = match data {
+            SnapshotData::Received(file) => file,
+            SnapshotData::Local(source) => {
+                let mut download = Download::new(&self.dir, &source.state)?;
+                source.stream(&replica.state.ends, |piece| download.writer.write(&piece))?;
+                download.finish()?
+            }
+        };
+        replica.follow()?;
+        // The snapshot builds on what this node already has.
+        self.store.sync()?;
+        let path = self.dir.join(files::SNAPSHOT);
+        file.persist(&path)
+            .map_err(io::Error::from)
+            .and_then(|()| files::sync_parent(&path))
+            .map_err(Error::file(&path))?;
+        *replica = finish_install(&self.store, &self.dir, &mut saved)?;
+        self.publish(&replica);
+        Ok(())
+    }
+}
+
+impl RaftStateMachine<Types> for Arc<StateMachine> {
+    type SnapshotData = SnapshotData;
+    type SnapshotBuilder = Self;
+
+    async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembershipOf<Types>)> {
+        let meta = self.replica.lock().state.meta.clone();
+        Ok((meta.last_log_id, meta.last_membership))
+    }
+
+    async fn apply<S>(&mut self, mut entries: S) -> io::Result<()>
+    where
+        S: Stream<Item = io::Result<EntryResponder<Types>>> + Unpin + Send,
+    {
+        while let Some((entry, responder)) = entries.try_next().await? {
+            let reply = self.apply_entry(entry)?;
+            if let Some(responder) = responder {
+                responder.send(reply);
+            }
+        }
+        Ok(())
+    }
+
+    async fn get_snapshot_builder(&mut self) -> Self {
+        self.clone()
+    }
+
+    async fn install_snapshot(&mut self, _: &SnapshotMetaOf<Types>, data: SnapshotData) -> io::Result<()> {
+        Ok(block_in_place(|| self.install(data))?)
+    }
+
+    async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
+        let snapshot = block_in_place(|| self.snapshot(&self.saved.lock()));
+        Ok(snapshot.meta.last_log_id.is_some().then_some(snapshot))
+    }
+}
+
+impl RaftSnapshotBuilder<Types> for Arc<StateMachine> {
+    type SnapshotData = SnapshotData;
+
+    async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
+        block_in_place(|| {
+            let state = self.replica.lock().state.clone();
+            self.store.sync().map_err(Error::from)?;
+            let mut saved = self.saved.lock();
+            // A newer snapshot may have been installed during the sync.
+            if state.meta.last_log_id > saved.state.meta.last_log_id {
+                save(&self.dir, &mut saved, state, false)?;
+            }
+            Ok(self.snapshot(&saved))
+        })
+    }
+}
+
+fn save(dir: &Path, saved: &mut Saved, state: State, is_clean: bool) -> Result {
+    (saved.state, saved.is_clean) = (state, is_clean);
+    let path = dir.join(files::STATE);
+    files::replace(&path, saved).map(drop).map_err(Error::file(&path))
+}
+
+fn finish_install(store: &Store, dir: &Path, saved: &mut Saved) -> Result<Replica> {
+    let path = dir.join(files::SNAPSHOT);
+    let replica = snapshot::install(store, &path)?;
+    store.sync()?;
+    save(dir, saved, replica.state.clone(), false)?;
+    fs::remove_file(&path).and_then(|()| files::sync_parent(&path)).map_err(Error::file(&path))?;
+    Ok(replica)
+}
+
+fn remove_downloads(dir: &Path) -> io::Result<()> {
+    for entry in fs::read_dir(dir)? {
+        let entry = entry?;
+        if entry.file_name().to_string_lossy().starts_with(files::DOWNLOAD) {
+            fs::remove_file(entry.path())?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,231 @@
+//! Storage tests. The tests of whole clusters are in `tests/server/failover`.
+
+use std::fs;
+use std::path::Path;
+use std::sync::Arc;
+
+use openraft::storage::{RaftLogStorage, RaftLogStorageExt, RaftStateMachine};
+use openraft::testing::log::{StoreBuilder, Suite};
+use openraft::{EntryPayload, RaftLogReader, RaftSnapshotBuilder, StorageError};
+use redrive::Store;
+use redrive::batch::{BatchBuilder, NewRecord};
+use redrive::producer_state::Isolation;
+use redrive::sync::Durability;
+use redrive::types::Offset;
+use tempfile::{TempDir, tempdir};
+
+use super::error::Result;
+use super::files;
+use super::raft_log::RaftLog;
+use super::snapshot::{Download, SnapshotData};
+use super::state_machine::StateMachine;
+use super::types::{Chunk, Command, Entry, Reply, TopicSpec, Types, Vote};
+
+type Machine = Arc<StateMachine>;
+
+fn store(dir: &Path) -> Store {
+    Store::options()
+        .replicated()
+        .keep_open_transactions()
+        .durability(Durability::PageCache)
+        .open(dir)
+        .unwrap()
+}
+
+fn open(dir: &Path) -> Result<(Machine, RaftLog)> {
+    StateMachine::open(store(dir), dir, 0, [0, 1, 2].into())
+}
+
+fn entry(term: u64, index: u64, command: Command) -> Entry {
+    Entry {
+        log_id: openraft::testing::log_id::<Types>(term, 0, index),
+        payload: EntryPayload::Normal(command),
+    }
+}
+
+fn create_topic() -> Command {
+    let properties = [("retention.ms".into(), "-1".into())].into();
+    Command::CreateTopic(TopicSpec { name: "t".into(), id: Some([7; 16]), partitions: 1, properties })
+}
+
+fn batch(offset: i64) -> Vec<u8> {
+    let record = NewRecord { timestamp: 1, value: Some(b"v"), ..NewRecord::default() };
+    BatchBuilder::new(Offset(offset)).leader_epoch(1).push(&record).unwrap().build().unwrap()
+}
+
+/// Only the last offset has a record, as if the others had been compacted.
+fn append(start: i64, end: i64) -> Command {
+    Command::Append {
+        term: 1,
+        chunks: vec![Chunk { partition: 1, start, end, batches: batch(end - 1).into() }],
+    }
+}
+
+fn filled(dir: &Path, ends: &[i64]) -> Machine {
+    let machine = open(dir).unwrap().0;
+    let appends = [0].iter().chain(ends).zip(ends).map(|(start, end)| append(*start, *end));
+    for (command, index) in [create_topic()].into_iter().chain(appends).zip(0..) {
+        machine.replica.lock().apply(entry(1, index, command)).unwrap();
+    }
+    machine
+}
+
+/// The offsets of the visible records, and the log end offset.
+fn contents(machine: &Machine) -> (Vec<i64>, i64) {
+    let log = machine.store.broker().partition("t", 0).unwrap().log().clone();
+    let mut records = log.records(log.log_start_offset(), Isolation::ReadCommitted);
+    (
+        std::iter::from_fn(|| records.next().unwrap().map(|record| record.offset.0)).collect(),
+        log.log_end_offset().0,
+    )
+}
+
+struct Builder;
+
+impl StoreBuilder<Types, RaftLog, Machine, TempDir> for Builder {
+    async fn build(&self) -> std::result::Result<(TempDir, RaftLog, Machine), StorageError<Types>> {
+        let dir = tempdir().unwrap();
+        let (machine, log) = open(dir.path()).unwrap();
+        Ok((dir, log, machine))
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn openraft_storage_suite() {
+    Suite::test_all(Builder).await.unwrap();
+}
+
+/// Writes every kind of record and command, and leaves entries 1 to 3 and a vote in term 2.
+async fn write_log(dir: &Path) {
+    RaftLog::create(dir).unwrap();
+    let mut log = RaftLog::open(dir).unwrap();
+    let commands = [append(0, 1), create_topic(), append(0, 1), Command::Register(2, ("host".into(), 9092))];
+    let entries: Vec<_> =
+        commands.into_iter().zip(0..).map(|(command, index)| entry(1, index, command)).collect();
+    log.save_vote(&Vote::new(2, 1)).await.unwrap();
+    log.blocking_append(entries.clone()).await.unwrap();
+    log.purge(entries[0].log_id).await.unwrap();
+    log.truncate_after(Some(entries[2].log_id)).await.unwrap();
+    log.blocking_append([entry(2, 3, Command::AllocateProducerIds)]).await.unwrap();
+}
+
+async fn terms(log: &mut RaftLog) -> Vec<u64> {
+    assert_eq!(log.read_vote().await.unwrap(), Some(Vote::new(2, 1)));
+    log.try_get_log_entries(..).await.unwrap().iter().map(|entry| entry.log_id.leader_id.term).collect()
+}
+
+#[tokio::test]
+async fn only_the_last_frame_of_the_log_may_be_damaged() {
+    const LAST_FRAME_BYTES: usize = 18;
+    let dir = tempdir().unwrap();
+    write_log(dir.path()).await;
+    assert_eq!(terms(&mut RaftLog::open(dir.path()).unwrap()).await, [1, 1, 2]);
+    let path = dir.path().join(files::LOG);
+    let bytes = fs::read(&path).unwrap();
+    for position in 0..bytes.len() {
+        let mut damaged = bytes.clone();
+        damaged[position] ^= 0x10;
+        fs::write(&path, &damaged).unwrap();
+        let opened = RaftLog::open(dir.path());
+        assert_eq!(opened.is_ok(), position >= bytes.len() - LAST_FRAME_BYTES, "byte {position}");
+        match opened {
+            Ok(mut log) => assert_eq!(terms(&mut log).await, [1, 1]),
+            Err(_) => assert_eq!(fs::read(&path).unwrap(), damaged),
+        }
+    }
+}
+
+#[test]
+fn a_new_term_discards_the_old_leaders_tail_and_proposals() {
+    let dir = tempdir().unwrap();
+    let machine = filled(dir.path(), &[1]);
+    let mut replica = machine.replica.lock();
+    replica.lead(1).unwrap();
+    let ack = replica.partitions[1].append(&mut batch(0), None).unwrap();
+    let chunks = replica.uncommitted(1).unwrap();
+    assert_eq!((chunks.len(), contents(&machine)), (1, (vec![0], 2)));
+    assert_eq!(replica.apply(entry(2, 2, Command::Append { term: 1, chunks })).unwrap(), Reply::Ignored);
+    assert_eq!(contents(&machine), (vec![0], 1));
+    assert!(redrive::store::block_on(ack.into_future()).is_err());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_snapshot_replaces_a_partition_only_if_records_were_removed() {
+    // The leader has compacted offset 0 away. In the second case, the follower has also missed the removed offset 2.
+    for (leader, expected) in [(&[2, 3, 4][..], vec![0, 1, 2, 3]), (&[2, 4], vec![1, 3])] {
+        let (from, to) = (tempdir().unwrap(), tempdir().unwrap());
+        let (mut leader, mut follower) = (filled(from.path(), leader), filled(to.path(), &[1, 2]));
+        let snapshot = leader.build_snapshot().await.unwrap();
+        follower.install_snapshot(&snapshot.meta, snapshot.snapshot).await.unwrap();
+        drop(follower);
+        assert_eq!(contents(&open(to.path()).unwrap().0), (expected, 4));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_snapshot_may_end_in_a_compacted_range() {
+    let (from, to) = (tempdir().unwrap(), tempdir().unwrap());
+    let (mut leader, mut follower) = (filled(from.path(), &[1, 9]), open(to.path()).unwrap().0);
+    leader.replica.lock().state.ends[1] = 5;
+    let snapshot = leader.build_snapshot().await.unwrap();
+    follower.install_snapshot(&snapshot.meta, snapshot.snapshot).await.unwrap();
+    drop((leader, follower));
+    for dir in [&from, &from, &to] {
+        assert_eq!(contents(&open(dir.path()).unwrap().0), (vec![0], 5));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn version_1_files_are_stable_and_resume_an_interrupted_install() {
+    let (from, to) = (tempdir().unwrap(), tempdir().unwrap());
+    let mut leader = filled(from.path(), &[1, 3]);
+    let SnapshotData::Local(source) = leader.build_snapshot().await.unwrap().snapshot else {
+        panic!("not local")
+    };
+    drop(filled(to.path(), &[1]));
+    let mut download = Download::new(to.path(), &source.state).unwrap();
+    source.stream(&[], |piece| download.writer.write(&piece)).unwrap();
+    download.finish().unwrap().persist(to.path().join(files::SNAPSHOT)).unwrap();
+    write_log(to.path()).await;
+    RaftLog::open(to.path()).unwrap();
+    for name in [files::LOG, files::STATE, files::SNAPSHOT] {
+        let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/raft-v1").join(name);
+        assert_eq!(fs::read(to.path().join(name)).unwrap(), fs::read(fixture).unwrap(), "{name}");
+    }
+    assert_eq!(contents(&open(to.path()).unwrap().0), (vec![0, 2], 3));
+    assert!(!to.path().join(files::SNAPSHOT).exists());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_directory_that_contradicts_its_state_is_refused() {
+    let dir = tempdir().unwrap();
+    let dir = dir.path();
+    let refusal =
+        |node| StateMachine::open(store(dir), dir, node, [0, 1, 2].into()).err().unwrap().to_string();
+    let truncate = |end| store(dir).broker().partition("t", 0).unwrap().truncate_to(Offset(end)).unwrap();
+    filled(dir, &[1, 2]).close().unwrap();
+    assert!(refusal(1).contains("belongs to node 0 of {0, 1, 2}"));
+    store(dir).broker().partition("t", 0).unwrap().append_as_follower(&batch(2)).unwrap();
+    assert!(refusal(0).contains("was modified"));
+    truncate(2);
+    drop(open(dir).unwrap());
+    truncate(1);
+    assert!(refusal(0).contains("t-0 ends at offset 1, but was durable up to 2"));
+    fs::remove_file(dir.join(files::LOG)).unwrap();
+    assert!(refusal(0).contains(files::LOG));
+    write_log(dir).await;
+    fs::remove_file(dir.join(files::STATE)).unwrap();
+    assert!(refusal(0).contains("restore that file"));
+}
+
+#[test]
+fn a_single_node_keeps_what_was_written_while_it_was_stopped() {
+    let dir = tempdir().unwrap();
+    let open = || StateMachine::open(store(dir.path()), dir.path(), 0, [0].into()).unwrap().0;
+    let machine = open();
+    machine.replica.lock().apply(entry(1, 0, create_topic())).unwrap();
+    machine.close().unwrap();
+    store(dir.path()).broker().partition("t", 0).unwrap().append_as_follower(&batch(0)).unwrap();
+    let machine = open();
+    assert_eq!((contents(&machine), machine.seed.epoch(1)), ((vec![0], 1), Some(2)));
+}

@@ -1,0 +1,221 @@
+//! The peer protocol and its client. A frame is a big-endian 32-bit size and a postcard message.
+//!
+//! Both sides first send a [`Hello`]. Then the caller sends one [`Request`] at a time, whose variant determines the
+//! type of the response. Any failure closes the connection.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
+use openraft::network::RPCOption;
+use openraft::raft::{
+    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
+    TransferLeaderResponse, VoteRequest, VoteResponse,
+};
+use openraft::{EmptyNode, RaftNetworkFactory, RaftNetworkV2};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::net::TcpStream;
+use tokio::sync::{mpsc, watch};
+use tokio::time::timeout;
+
+use super::files::MAGIC;
+use super::snapshot::{Snapshot, SnapshotData, Source};
+use super::types::{Command, NodeId, Seed, State, Types, Vote};
+
+/// Fits the largest entry plus one batch as large as a client's request.
+pub(super) const MAX_FRAME_BYTES: u32 = 128 << 20;
+const MAX_HELLO_BYTES: u32 = 4096;
+
+#[derive(Serialize, Deserialize)]
+pub(super) enum Request {
+    Append(AppendEntriesRequest<Types>),
+    PreVote(VoteRequest<Types>),
+    Vote(VoteRequest<Types>),
+    TransferLeader(TransferLeaderRequest<Types>),
+    /// Answered with the follower's end offsets. The pieces follow, and then the final response.
+    Snapshot(Vote, State),
+    Forward(Command),
+}
+
+#[derive(Serialize, Deserialize)]
+pub(super) struct Hello {
+    magic: [u8; 8],
+    pub node_id: NodeId,
+    pub seed: Seed,
+}
+
+pub(super) struct Channel(BufReader<TcpStream>);
+
+impl Channel {
+    pub(super) async fn open(stream: TcpStream, peers: &Peers) -> io::Result<(Self, Hello)> {
+        stream.set_nodelay(true)?;
+        let mut channel = Self(BufReader::new(stream));
+        channel.send(&Hello { magic: *MAGIC, node_id: peers.node_id, seed: peers.seed.clone() }).await?;
+        let hello: Hello = channel.receive(MAX_HELLO_BYTES).await?;
+        if hello.magic == *MAGIC {
+            Ok((channel, hello))
+        } else {
+            Err(io::Error::other("unknown peer protocol"))
+        }
+    }
+
+    pub(super) async fn send(&mut self, message: &impl Serialize) -> io::Result<()> {
+        let mut frame = postcard::to_io(message, vec![0; 4]).map_err(io::Error::other)?;
+        let size = u32::try_from(frame.len() - 4).map_err(io::Error::other)?;
+        frame[..4].copy_from_slice(&size.to_be_bytes());
+        self.0.write_all(&frame).await
+    }
+
+    pub(super) async fn receive<T: DeserializeOwned>(&mut self, max_bytes: u32) -> io::Result<T> {
+        let size = self.0.read_u32().await?;
+        if size > max_bytes {
+            return Err(io::Error::other(format!(
+                "a frame of {size} bytes exceeds the limit of {max_bytes}"
+            )));
+        }
+        let mut frame = Vec::with_capacity(size.min(1 << 20) as usize);
+        (&mut self.0).take(size.into()).read_to_end(&mut frame).await?;
+        postcard::from_bytes(&frame).map_err(io::Error::other)
+    }
+}
+
+pub(super) struct Peers {
+    pub node_id: NodeId,
+    pub seed: Seed,
+    pub addresses: BTreeMap<NodeId, SocketAddr>,
+    pub timeout: Duration,
+    /// The peers whose last hello had an unexpected id or seed.
+    pub mismatched: watch::Sender<BTreeSet<NodeId>>,
+}
+
+impl Peers {
+    pub(super) fn client(self: &Arc<Self>, target: NodeId) -> PeerClient {
+        PeerClient { peers: self.clone(), target, channel: None }
+    }
+
+    async fn connect(&self, target: NodeId) -> io::Result<Channel> {
+        let address = self.addresses.get(&target).ok_or(io::ErrorKind::NotFound)?;
+        let (channel, hello) = Channel::open(TcpStream::connect(address).await?, self).await?;
+        if hello.node_id == target && hello.seed == self.seed {
+            self.mismatched.send_if_modified(|peers| peers.remove(&target));
+            return Ok(channel);
+        }
+        if self.mismatched.send_if_modified(|peers| peers.insert(target)) {
+            let (expected, found) = ((target, &self.seed), (hello.node_id, hello.seed));
+            tracing::error!(%address, ?expected, ?found, "refusing a peer with another id, --peers or initial directory");
+        }
+        Err(io::Error::other("the peer belongs to another cluster"))
+    }
+}
+
+impl RaftNetworkFactory<Types> for Arc<Peers> {
+    type Network = PeerClient;
+
+    async fn new_client(&mut self, target: NodeId, _: &EmptyNode) -> PeerClient {
+        self.client(target)
+    }
+}
+
+pub(super) struct PeerClient {
+    peers: Arc<Peers>,
+    target: NodeId,
+    /// Taken during a call, so that cancelling the call closes the connection.
+    channel: Option<Channel>,
+}
+
+type RpcResult<T> = Result<T, RPCError<Types>>;
+
+impl PeerClient {
+    pub(super) async fn call<T: DeserializeOwned>(&mut self, request: Request) -> io::Result<T> {
+        timeout(self.peers.timeout, async {
+            let mut channel = match self.channel.take() {
+                Some(channel) => channel,
+                None => self.peers.connect(self.target).await?,
+            };
+            channel.send(&request).await?;
+            let response = channel.receive(MAX_FRAME_BYTES).await?;
+            self.channel = Some(channel);
+            Ok(response)
+        })
+        .await?
+    }
+
+    async fn rpc<T: DeserializeOwned>(&mut self, request: Request) -> RpcResult<T> {
+        self.call(request).await.map_err(|error| Unreachable::new(&error).into())
+    }
+
+    async fn send_snapshot(
+        &mut self,
+        vote: Vote,
+        source: Box<Source>,
+    ) -> io::Result<SnapshotResponse<Types>> {
+        let ends: Vec<i64> = self.call(Request::Snapshot(vote, source.state.clone())).await?;
+        let mut channel = self.channel.take().ok_or(io::ErrorKind::NotConnected)?;
+        let (sender, mut pieces) = mpsc::channel(2);
+        let reader = tokio::task::spawn_blocking(move || {
+            source.stream(&ends, |piece| sender.blocking_send(piece).map_err(io::Error::other))
+        });
+        while let Some(piece) = pieces.recv().await {
+            timeout(self.peers.timeout, channel.send(&piece)).await??;
+        }
+        reader.await?.inspect_err(|error| tracing::error!(%error, "cannot read a snapshot"))?;
+        // The follower sends `None` as a keep-alive while it installs.
+        loop {
+            if let Some(response) = timeout(self.peers.timeout, channel.receive(MAX_FRAME_BYTES)).await?? {
+                return Ok(response);
+            }
+        }
+    }
+}
+
+impl RaftNetworkV2<Types> for PeerClient {
+    type SnapshotData = SnapshotData;
+
+    async fn append_entries(
+        &mut self,
+        request: AppendEntriesRequest<Types>,
+        _: RPCOption,
+    ) -> RpcResult<AppendEntriesResponse<Types>> {
+        self.rpc(Request::Append(request)).await
+    }
+
+    async fn pre_vote(
+        &mut self,
+        request: VoteRequest<Types>,
+        _: RPCOption,
+    ) -> RpcResult<VoteResponse<Types>> {
+        self.rpc(Request::PreVote(request)).await
+    }
+
+    async fn vote(&mut self, request: VoteRequest<Types>, _: RPCOption) -> RpcResult<VoteResponse<Types>> {
+        self.rpc(Request::Vote(request)).await
+    }
+
+    async fn transfer_leader(
+        &mut self,
+        request: TransferLeaderRequest<Types>,
+        _: RPCOption,
+    ) -> RpcResult<TransferLeaderResponse<Types>> {
+        self.rpc(Request::TransferLeader(request)).await
+    }
+
+    async fn full_snapshot(
+        &mut self,
+        vote: Vote,
+        snapshot: Snapshot,
+        cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
+        _: RPCOption,
+    ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
+        let SnapshotData::Local(source) = snapshot.snapshot else {
+            return Err(Unreachable::new(&io::Error::other("the snapshot is not installed")).into());
+        };
+        tokio::select! {
+            closed = cancel => Err(closed.into()),
+            sent = self.send_snapshot(vote, source) => sent.map_err(|error| Unreachable::new(&error).into()),
+        }
+    }
+}
