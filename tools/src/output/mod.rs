@@ -1,6 +1,7 @@
 //! Output shared by the commands: the console, text and JSON formatting, and output directories.
 
 pub mod console;
+pub(crate) mod hlog;
 pub mod html;
 pub mod json;
 pub mod row;

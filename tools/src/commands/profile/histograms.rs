@@ -4,59 +4,31 @@
 //! significant digits. The format is version 1.3 of Java's HistogramLogWriter.
 
 use std::io::{self, Write};
-use std::time::{Duration, UNIX_EPOCH};
-
-use hdrhistogram::Histogram;
-use hdrhistogram::serialization::V2DeflateSerializer;
-use hdrhistogram::serialization::interval_log::{IntervalLogWriterBuilder, IntervalLogWriterError, Tag};
 
 use super::runs::Run;
-
-/// Significant digits.
-const DIGITS: u8 = 3;
-/// Readers show the largest value of an interval in milliseconds.
-const MICROS_PER_MILLI: f64 = 1000.0;
+use crate::output::hlog::{self, Interval};
 
 /// Writes the interval log.
-pub(super) fn write(mut out: &mut dyn Write, runs: &[Run]) -> io::Result<()> {
-    let begun_ms = runs.first().map_or(0, |run| run.begun_ms);
-    let begun = UNIX_EPOCH + Duration::from_millis(u64::try_from(begun_ms).unwrap_or(0));
-    let mut serializer = V2DeflateSerializer::new();
-    let mut log = IntervalLogWriterBuilder::new()
-        .add_comment("[Histogram log format version 1.3]")
-        .add_comment("[redrive profile: microseconds a partition, an interval for each load]")
-        .with_start_time(begun)
-        .with_base_time(begun)
-        .with_max_value_divisor(MICROS_PER_MILLI)
-        .begin_log_with(&mut out, &mut serializer)?;
-    for run in runs {
+pub(super) fn write(out: &mut dyn Write, runs: &[Run]) -> io::Result<()> {
+    let intervals = runs.iter().map(|run| {
         let threads = if run.threads == 1 { "thread" } else { "threads" };
-        log.write_comment(&format!("[{}, {} {threads}, {}]", run.kind.name(), run.threads, run.io))?;
-        let since = u64::try_from(run.begun_ms.saturating_sub(begun_ms)).unwrap_or(0);
-        let waits = histogram(run.partitions.iter().map(|(wait, _)| *wait))?;
-        let loads = histogram(run.partitions.iter().map(|(_, load)| *load))?;
-        for (tag, histogram) in [("wait", waits), ("load", loads)] {
-            log.write_histogram(&histogram, Duration::from_millis(since), run.elapsed, Tag::new(tag))
-                .map_err(|error| match error {
-                    IntervalLogWriterError::IoError(error) => error,
-                    IntervalLogWriterError::SerializeError(error) => io::Error::other(error.to_string()),
-                })?;
+        let (waits, loads) = run.partitions.iter().copied().unzip();
+        Interval {
+            comment: format!("{}, {} {threads}, {}", run.kind.name(), run.threads, run.io),
+            start_ms: run.begun_ms,
+            length: run.elapsed,
+            histograms: vec![("wait", waits), ("load", loads)],
         }
-    }
-    Ok(())
-}
-
-fn histogram(times: impl Iterator<Item = Duration>) -> io::Result<Histogram<u64>> {
-    let mut histogram = Histogram::new(DIGITS).map_err(|error| io::Error::other(error.to_string()))?;
-    for time in times {
-        let micros = u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
-        histogram.record(micros).map_err(|error| io::Error::other(error.to_string()))?;
-    }
-    Ok(histogram)
+    });
+    let title = "redrive profile: microseconds a partition, an interval for each load";
+    hlog::write(out, title, &intervals.collect::<Vec<_>>())
 }
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
+    use hdrhistogram::Histogram;
     use hdrhistogram::serialization::Deserializer;
     use hdrhistogram::serialization::interval_log::{IntervalLogIterator, LogEntry};
     use redrive::io::Cache;
