@@ -19,6 +19,7 @@
 #![deny(unsafe_code)]
 
 pub mod cli;
+mod cluster;
 mod commands;
 pub mod failure;
 mod input;

@@ -285,7 +285,7 @@ pub(crate) fn end_on_lost_pages(console: &mut Console) -> Result<(), Failure> {
     signal_hook::flag::register_conditional_shutdown(SIGBUS, status, always).map(drop).map_err(no_signals)
 }
 
-fn no_signals(source: io::Error) -> Failure {
+pub(crate) fn no_signals(source: io::Error) -> Failure {
     Failure::Input(format!("cannot install a signal handler: {source}"))
 }
 

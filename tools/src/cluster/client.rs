@@ -1,0 +1,154 @@
+//! Authenticated connections that reopen on demand.
+
+use std::io::{Read, Write};
+use std::num::NonZero;
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use kafka_protocol::protocol::Request;
+use redrive::replay::Cancel;
+use redrive_wire::Connection;
+use rustls::pki_types::ServerName;
+use rustls::{ClientConfig, ClientConnection, StreamOwned};
+
+use super::error::ClusterError;
+use super::properties::Properties;
+use super::sasl::Sasl;
+use super::socket::{CANCEL_INTERVAL, Socket};
+use super::tls;
+
+trait Stream: Read + Write + Send {}
+
+impl<S: Read + Write + Send> Stream for S {}
+
+/// The settings shared by all connections to a cluster.
+pub(crate) struct Client {
+    pub(crate) bootstrap: Vec<String>,
+    /// Ends all reads and sleeps.
+    pub(crate) cancel: Cancel,
+    pub(crate) request_timeout: Duration,
+    id: String,
+    protocol: &'static str,
+    tls: Option<Arc<ClientConfig>>,
+    sasl: Option<Sasl>,
+}
+
+/// A connection to one broker. It is opened by the first request, and again after a failure.
+pub(crate) struct Broker<'a> {
+    client: &'a Client,
+    address: String,
+    session: Option<Session>,
+    has_answered: bool,
+}
+
+struct Session {
+    connection: Connection<Box<dyn Stream>>,
+    opened: Instant,
+    lifetime: Duration,
+}
+
+impl Client {
+    pub(super) fn new(
+        bootstrap: Vec<String>,
+        properties: &mut Properties,
+        cancel: Cancel,
+    ) -> Result<Self, String> {
+        let protocol = properties
+            .take_choice("security.protocol", &["PLAINTEXT", "SSL", "SASL_PLAINTEXT", "SASL_SSL"])?;
+        let timeout_ms = properties.take("request.timeout.ms").map(|text| text.parse::<NonZero<u32>>());
+        let timeout_ms =
+            timeout_ms.transpose().map_err(|_| "request.timeout.ms must be a positive number")?;
+        Ok(Self {
+            bootstrap,
+            cancel,
+            request_timeout: Duration::from_millis(timeout_ms.map_or(10_000, NonZero::get).into()),
+            id: properties.take("client.id").unwrap_or_else(|| "redrive".to_owned()),
+            protocol,
+            sasl: protocol.starts_with("SASL").then(|| Sasl::new(properties)).transpose()?,
+            tls: protocol.ends_with("SSL").then(|| tls::config(properties)).transpose()?,
+        })
+    }
+
+    pub(crate) fn broker(&self, address: &str) -> Broker<'_> {
+        Broker { client: self, address: address.to_owned(), session: None, has_answered: false }
+    }
+
+    /// Sleeps, or returns early if the client is cancelled.
+    pub(crate) fn sleep(&self, time: Duration) {
+        let started = Instant::now();
+        while let Some(left) = time.checked_sub(started.elapsed()).filter(|_| !self.cancel.is_cancelled()) {
+            thread::sleep(left.min(CANCEL_INTERVAL));
+        }
+    }
+
+    fn open(&self, address: &str) -> Result<Session, ClusterError> {
+        tracing::debug!(?address, self.protocol, "connecting");
+        let opened = Instant::now();
+        let socket =
+            Socket::connect(address, self.request_timeout, self.cancel.clone()).map_err(|error| {
+                ClusterError::Retriable(format!(
+                    "cannot connect: {error}; check the address and that the broker is running"
+                ))
+            })?;
+        let stream: Box<dyn Stream> = match &self.tls {
+            None => Box::new(socket),
+            Some(config) => {
+                let host =
+                    address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);
+                let name = ServerName::try_from(host.to_owned())
+                    .map_err(|error| ClusterError::Fatal(error.to_string()))?;
+                let tls = ClientConnection::new(Arc::clone(config), name);
+                Box::new(StreamOwned::new(
+                    tls.map_err(|error| ClusterError::Fatal(error.to_string()))?,
+                    socket,
+                ))
+            }
+        };
+        let mut connection = Connection::with_client_id(stream, &self.id)?;
+        let lifetime = self.sasl.as_ref().map(|sasl| sasl.authenticate(&mut connection)).transpose()?;
+        Ok(Session { connection, opened, lifetime: lifetime.flatten().unwrap_or(Duration::MAX) })
+    }
+}
+
+impl Broker<'_> {
+    pub(crate) fn address(&self) -> &str {
+        &self.address
+    }
+
+    /// Sends a request at the highest of `versions` that the broker supports.
+    pub(crate) fn call<R: Request>(
+        &mut self,
+        request: &R,
+        versions: RangeInclusive<i16>,
+    ) -> Result<R::Response, ClusterError> {
+        self.try_call(request, versions).map_err(|error| {
+            error.map(|mut text| {
+                // A listener with another protocol drops the connection without saying why.
+                let has_remedy = text.contains("; ") || text.contains("authentication");
+                if !self.has_answered && !has_remedy {
+                    text += &format!(
+                        "; check that security.protocol={} matches the listener (--command-config)",
+                        self.client.protocol
+                    );
+                }
+                format!("{}: {text}", self.address)
+            })
+        })
+    }
+
+    fn try_call<R: Request>(
+        &mut self,
+        request: &R,
+        versions: RangeInclusive<i16>,
+    ) -> Result<R::Response, ClusterError> {
+        // The broker drops a connection that is used after its SASL session has expired.
+        let current = self.session.take().filter(|session| session.opened.elapsed() < session.lifetime / 2);
+        let mut session = current.map_or_else(|| self.client.open(&self.address), Ok)?;
+        let version = session.connection.version::<R>(versions)?;
+        let response = session.connection.call_at(request, version)?;
+        (self.session, self.has_answered) = (Some(session), true);
+        Ok(response)
+    }
+}

@@ -1,0 +1,85 @@
+//! Errors from a live cluster.
+
+use std::io::ErrorKind;
+
+use kafka_protocol::ResponseError;
+use redrive_wire::ClientError;
+use rustls::CertificateError;
+
+use crate::failure::Failure;
+
+#[derive(Clone, Debug, thiserror::Error)]
+pub(crate) enum ClusterError {
+    /// A retry with fresh metadata may succeed.
+    #[error("{0}")]
+    Retriable(String),
+    #[error("{0}")]
+    Fatal(String),
+}
+
+impl ClusterError {
+    /// Converts the error code of a response.
+    pub(crate) fn check(code: i16) -> Result<(), Self> {
+        let Some(error) = ResponseError::try_from_code(code) else { return Ok(()) };
+        let text = format!("error {code} ({error})");
+        Err(match error {
+            ResponseError::TopicAuthorizationFailed => Self::Fatal(format!(
+                "{text}; add an ACL on the topic __transaction_state: READ to copy it, or DESCRIBE to probe it"
+            )),
+            ResponseError::TransactionalIdAuthorizationFailed => Self::Fatal(format!(
+                "{text}; add a prefixed DESCRIBE ACL on these transactional ids, or pass another --id-prefix"
+            )),
+            _ if error.is_retriable() => Self::Retriable(text),
+            _ => Self::Fatal(text),
+        })
+    }
+
+    /// Rewrites the message.
+    pub(crate) fn map(self, rewrite: impl FnOnce(String) -> String) -> Self {
+        match self {
+            Self::Retriable(text) => Self::Retriable(rewrite(text)),
+            Self::Fatal(text) => Self::Fatal(rewrite(text)),
+        }
+    }
+}
+
+impl From<ClientError> for ClusterError {
+    fn from(error: ClientError) -> Self {
+        match error {
+            ClientError::Io(error) => match error.downcast::<rustls::Error>() {
+                Ok(error) => Self::Fatal(format!("TLS failed: {error}; {}", tls_remedy(&error))),
+                Err(error) if error.kind() == ErrorKind::UnexpectedEof => {
+                    Self::Retriable("the broker closed the connection".to_owned())
+                }
+                Err(error) => Self::Retriable(error.to_string()),
+            },
+            ClientError::Unsupported(_) => {
+                Self::Fatal(format!("{error}; connect to a broker listener of Kafka 3.0 or newer"))
+            }
+            _ => Self::Fatal(format!("invalid response: {error}")),
+        }
+    }
+}
+
+impl From<ClusterError> for Failure {
+    fn from(error: ClusterError) -> Self {
+        Self::Input(error.to_string())
+    }
+}
+
+fn tls_remedy(error: &rustls::Error) -> &'static str {
+    use CertificateError::{BadSignature, NotValidForName, NotValidForNameContext, UnknownIssuer};
+    match error {
+        rustls::Error::InvalidCertificate(UnknownIssuer | BadSignature) => {
+            "set ssl.truststore.location to a file with the broker's CA"
+        }
+        rustls::Error::InvalidCertificate(NotValidForName | NotValidForNameContext { .. }) => {
+            "connect by a subject alternative name of the certificate (ssl.endpoint.identification.algorithm)"
+        }
+        rustls::Error::InvalidCertificate(_) => "the broker needs a current X.509 v3 certificate",
+        rustls::Error::AlertReceived(_) => {
+            "check ssl.enabled.protocols, and the client certificate in ssl.keystore.location"
+        }
+        _ => "check that security.protocol matches the listener",
+    }
+}

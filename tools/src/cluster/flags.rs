@@ -1,0 +1,70 @@
+//! The options that select a cluster.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use signal_hook::consts::SIGTERM;
+
+use super::client::Client;
+use super::properties::Properties;
+use crate::failure::Failure;
+use crate::input::load::{cancel_on_interrupt, no_signals};
+use crate::input::values::parse_duration;
+use crate::output::console::{Console, Style};
+
+#[derive(Clone, Debug, Default, clap::Args)]
+pub(crate) struct ClusterFlags {
+    /// Brokers of a live cluster, separated by commas
+    #[arg(long, alias = "bootstrap-servers", value_name = "HOST:PORT")]
+    pub(crate) bootstrap_server: Option<String>,
+
+    /// Kafka client properties with TLS and SASL settings
+    #[arg(long, value_name = "FILE", requires = "bootstrap_server")]
+    command_config: Option<PathBuf>,
+
+    /// How long to wait for an unavailable leader [default: 30s]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration, requires = "bootstrap_server", hide_short_help = true)]
+    timeout: Option<Duration>,
+}
+
+impl ClusterFlags {
+    /// Reads the settings, without connecting. Ctrl-C cancels the client.
+    pub(crate) fn client(&self, console: &mut Console) -> Result<Client, Failure> {
+        let servers = self.bootstrap_server.as_deref().unwrap_or_default().trim_end_matches(',');
+        let bootstrap = servers.split(',').map(address).collect::<Result<_, _>>()?;
+        let path = self.command_config.as_deref();
+        let mut properties =
+            path.map(Properties::read).transpose().map_err(Failure::Input)?.unwrap_or_default();
+        let in_file = |text: String| format!("{}: {text}", path.unwrap_or(Path::new("")).display());
+        let invalid = |text| Failure::Usage(in_file(text));
+        properties.check_supported().map_err(invalid)?;
+        let client = Client::new(bootstrap, &mut properties, cancel_on_interrupt()?).map_err(invalid)?;
+        if let Some(unused) = properties.unused() {
+            console
+                .say(Style::Warning, in_file(format!("ignoring unsupported or unused settings: {unused}")));
+        }
+        Ok(client)
+    }
+
+    /// Like [`Self::client`], for a command that may run as a service: SIGTERM also cancels the client.
+    pub(crate) fn service_client(&self, console: &mut Console) -> Result<Client, Failure> {
+        let client = self.client(console)?;
+        signal_hook::flag::register(SIGTERM, client.cancel.flag()).map_err(no_signals)?;
+        Ok(client)
+    }
+
+    pub(crate) fn timeout(&self) -> Duration {
+        self.timeout.unwrap_or(Duration::from_secs(30))
+    }
+}
+
+/// Checks `host:port`, and drops a listener name such as `SSL://`. The error does not quote it: a URL may hold a password.
+fn address(text: &str) -> Result<String, Failure> {
+    let address = text.split_once("://").map_or(text, |(_, address)| address).trim();
+    match address.rsplit_once(':') {
+        Some((host, port)) if !host.is_empty() && !host.contains('@') && port.parse::<u16>().is_ok() => {
+            Ok(address.to_owned())
+        }
+        _ => Err(Failure::Usage("write --bootstrap-server like kafka-1:9092,kafka-2:9092".to_owned())),
+    }
+}

@@ -1,0 +1,19 @@
+//! A blocking, read-only client for a live Kafka cluster.
+//!
+//! It never sends FindCoordinator, which would create `__transaction_state`. A coordinator is the leader of its
+//! partition, so Metadata is enough.
+
+mod client;
+mod error;
+mod flags;
+mod keystore;
+mod properties;
+mod sasl;
+mod socket;
+mod tls;
+mod topology;
+
+pub(crate) use client::{Broker, Client};
+pub(crate) use error::ClusterError;
+pub(crate) use flags::ClusterFlags;
+pub(crate) use topology::{Bootstrap, Leader, Topology, topic_name};

@@ -1,0 +1,138 @@
+//! The brokers of a cluster and the leaders of `__transaction_state`.
+
+use std::collections::BTreeMap;
+
+use kafka_protocol::ResponseError;
+use kafka_protocol::messages::describe_configs_request::DescribeConfigsResource;
+use kafka_protocol::messages::metadata_request::MetadataRequestTopic;
+use kafka_protocol::messages::{DescribeConfigsRequest, MetadataRequest, MetadataResponse, TopicName};
+use redrive::log_dir::checkpoint::Uuid;
+use redrive::transaction_log::TRANSACTION_STATE_TOPIC as TOPIC;
+
+use super::client::{Broker, Client};
+use super::error::ClusterError;
+use crate::failure::Failure;
+
+/// Each partition costs open files, and each broker may cost a thread.
+const PARTITIONS_MAX: usize = 10_000;
+const BROKERS_MAX: usize = 2_000;
+const TOPIC_RESOURCE: i8 = 2;
+
+#[derive(Clone, Debug)]
+pub(crate) struct Topology {
+    pub(crate) cluster_id: String,
+    pub(crate) topic_id: Uuid,
+    /// The `host:port` of each live broker, by node id.
+    pub(crate) brokers: BTreeMap<i32, String>,
+    /// By partition. Never empty.
+    pub(crate) leaders: Vec<Leader>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Leader {
+    /// The node id, or -1 if the partition is offline.
+    pub(crate) id: i32,
+    pub(crate) epoch: i32,
+}
+
+/// A connection to any broker of the cluster.
+pub(crate) struct Bootstrap<'a> {
+    client: &'a Client,
+    /// The one that answered last is first.
+    brokers: Vec<Broker<'a>>,
+}
+
+pub(crate) fn topic_name() -> TopicName {
+    TopicName(TOPIC.into())
+}
+
+impl Topology {
+    pub(crate) fn fetch(broker: &mut Broker<'_>) -> Result<Self, ClusterError> {
+        let topic = MetadataRequestTopic::default().with_name(Some(topic_name()));
+        let request =
+            MetadataRequest::default().with_topics(Some(vec![topic])).with_allow_auto_topic_creation(false);
+        let response = broker.call(&request, 9..=12)?;
+        Self::parse(response).map_err(|error| error.map(|text| format!("{}: {text}", broker.address())))
+    }
+
+    fn parse(mut response: MetadataResponse) -> Result<Self, ClusterError> {
+        let exists = |code| code != ResponseError::UnknownTopicOrPartition.code();
+        let mut topic = response.topics.pop().filter(|topic| exists(topic.error_code)).ok_or_else(|| {
+            ClusterError::Retriable(format!(
+                "the cluster has no {TOPIC}; Kafka creates it for the first transactional producer"
+            ))
+        })?;
+        ClusterError::check(topic.error_code)?;
+        topic.partitions.sort_by_key(|partition| partition.partition_index);
+        let is_numbered =
+            topic.partitions.iter().zip(0..).all(|(partition, index)| partition.partition_index == index);
+        if !is_numbered
+            || !(1..=PARTITIONS_MAX).contains(&topic.partitions.len())
+            || response.brokers.len() > BROKERS_MAX
+        {
+            return Err(ClusterError::Fatal(format!(
+                "invalid metadata: expected 1 to {PARTITIONS_MAX} partitions numbered from 0, and at most {BROKERS_MAX} brokers"
+            )));
+        }
+        let brokers = response.brokers.iter().map(|broker| match broker.host.contains(':') {
+            true => (broker.node_id.0, format!("[{}]:{}", broker.host, broker.port)),
+            false => (broker.node_id.0, format!("{}:{}", broker.host, broker.port)),
+        });
+        Ok(Self {
+            cluster_id: response.cluster_id.unwrap_or_default().to_string(),
+            topic_id: Uuid(topic.topic_id.into_bytes()),
+            brokers: brokers.collect(),
+            leaders: topic
+                .partitions
+                .iter()
+                .map(|p| Leader { id: p.leader_id.0, epoch: p.leader_epoch })
+                .collect(),
+        })
+    }
+}
+
+impl<'a> Bootstrap<'a> {
+    /// Tries each bootstrap server once.
+    pub(crate) fn connect(client: &'a Client) -> Result<(Self, Topology), Failure> {
+        let brokers = client.bootstrap.iter().map(|address| client.broker(address)).collect();
+        let mut bootstrap = Self { client, brokers };
+        match bootstrap.topology() {
+            Err(_) if client.cancel.is_cancelled() => Err(Failure::Interrupted),
+            topology => Ok((bootstrap, topology?)),
+        }
+    }
+
+    /// Asks the known brokers in turn until one answers.
+    pub(crate) fn topology(&mut self) -> Result<Topology, ClusterError> {
+        let mut errors = Vec::new();
+        while errors.len() < self.brokers.len() {
+            match Topology::fetch(&mut self.brokers[0]) {
+                Err(ClusterError::Retriable(error)) => errors.push(error),
+                result => return result.inspect(|topology| self.add_brokers(topology)),
+            }
+            self.brokers.rotate_left(1);
+        }
+        errors.truncate(3);
+        Err(ClusterError::Retriable(errors.join(". ")))
+    }
+
+    /// Reads a numeric setting of the topic. `None` usually means that the user lacks DESCRIBE_CONFIGS.
+    pub(crate) fn topic_config(&mut self, key: &'static str) -> Option<i64> {
+        let resource = DescribeConfigsResource::default()
+            .with_resource_type(TOPIC_RESOURCE)
+            .with_resource_name(TOPIC.into())
+            .with_configuration_keys(Some(vec![key.into()]));
+        let request = DescribeConfigsRequest::default().with_resources(vec![resource]);
+        let configs = self.brokers[0].call(&request, 1..=4).ok()?.results.pop()?.configs;
+        configs.into_iter().find(|config| config.name.as_str() == key)?.value?.parse().ok()
+    }
+
+    fn add_brokers(&mut self, topology: &Topology) {
+        for address in topology.brokers.values() {
+            if self.brokers.len() < BROKERS_MAX && self.brokers.iter().all(|known| known.address() != address)
+            {
+                self.brokers.push(self.client.broker(address));
+            }
+        }
+    }
+}
