@@ -9,6 +9,14 @@ Exit status:
   3    the input could not be read, or the output could not be written
   130  interrupted";
 
+pub(super) const CLUSTER_EXIT_STATUS: &str = "\
+Exit status:
+  0    finished, or stopped by a signal with a complete result
+  1    probe only: a window was longer than --max-window
+  2    invalid usage or client properties
+  3    the cluster could not be read, or the output could not be written
+  130  interrupted before there was a complete result";
+
 /// Example command lines, without the program name. The first for each command is its most common use.
 const EXAMPLES: &str = "\
 replay /var/lib/kafka/data
@@ -38,6 +46,10 @@ recover /var/lib/kafka/data --dry-run
 recover /var/lib/kafka/data --in-place
 compact /var/lib/kafka/data --dry-run
 compact /var/lib/kafka/data --topic __consumer_offsets --out compacted
+mirror --bootstrap-server kafka-1:9092 --out cluster
+mirror --bootstrap-server kafka-1:9093 --command-config client.properties --out cluster -f
+probe --bootstrap-server kafka-1:9092 --out restart
+probe --bootstrap-server kafka-1:9092 --duration 10m --max-window 30s --format ndjson
 completions bash > ~/.local/share/bash-completion/completions/redrive
 man list | man -l -
 man --out ~/.local/share/man/man1";

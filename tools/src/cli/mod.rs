@@ -18,14 +18,14 @@ use self::help::EXIT_STATUS;
 use crate::commands::dump::DumpStatus;
 use crate::commands::{
     abort, checkpoint, compact, describe, describe_producers, dump, find_hanging, generate, list, manual,
-    profile, read, recover, replay, verify,
+    mirror, probe, profile, read, recover, replay, verify,
 };
 use crate::failure::{Failure, Status};
 use crate::input::load::end_on_interrupt;
 use crate::output::console::{ColorChoice, Console, Style};
 use crate::output::text::{is_hostile, sanitize};
 
-/// Load, inspect and repair Kafka's transaction logs offline
+/// Load, inspect and repair Kafka's transaction logs
 ///
 /// LOG_DIR is an entry of a broker's log.dirs, or a copy of one; checkpoint and index files are optional. It can also be
 /// a partition directory, a segment, server.properties, a comma-separated list, or a directory with log directories below
@@ -134,16 +134,31 @@ pub enum Command {
     Man(manual::ManArgs),
 }
 
-// Subcommands that are not in `Command`, which programs may match exhaustively.
+// Programs may match on `Command` exhaustively, so further subcommands go here.
 #[derive(Debug, Subcommand)]
-enum Added {
+enum AddedCommand {
     #[command(after_help = EXIT_STATUS)]
     Checkpoint(checkpoint::CheckpointArgs),
+    /// Copy the transaction log from a live cluster
+    ///
+    /// Fetches the raw batches of __transaction_state from each leader into a log directory that the other commands
+    /// can read. Run it again to resume or update the copy. It needs READ on the topic, and never changes the cluster.
+    #[command(after_help = help::CLUSTER_EXIT_STATUS)]
+    Mirror(mirror::MirrorArgs),
+    /// Record when a live cluster's coordinators are unavailable
+    ///
+    /// Describes an unused transactional id on each partition, and records each window of errors 14, 15 and 16, lost
+    /// connections and missing responses. It needs DESCRIBE on __transaction_state and on those ids, and never changes
+    /// the cluster.
+    #[command(after_help = help::CLUSTER_EXIT_STATUS)]
+    Probe(probe::ProbeArgs),
 }
 
 /// Returns the complete definition of the command line.
 pub(crate) fn definition() -> clap::Command {
-    flags::definition(Added::augment_subcommands(Cli::command()))
+    let root = AddedCommand::augment_subcommands(Cli::command());
+    let last = |command: clap::Command| command.display_order(900);
+    flags::definition(root.mut_subcommand("completions", last).mut_subcommand("man", last))
 }
 
 /// Runs a command line and returns the exit status. A failure is reported in one line on standard error.
@@ -170,9 +185,11 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
 fn dispatch(root: &ArgMatches, console: &mut Console) -> Result<Status, Failure> {
     let (name, matches) = root.subcommand().unwrap_or(("", root));
     logging::start(parsed::<GlobalFlags>(matches)?.verbose, console);
-    if Added::has_subcommand(name) {
+    if AddedCommand::has_subcommand(name) {
         return match parsed(root)? {
-            Added::Checkpoint(args) => checkpoint::run(&args, console),
+            AddedCommand::Checkpoint(args) => checkpoint::run(&args, console),
+            AddedCommand::Mirror(args) => mirror::run(&args, console),
+            AddedCommand::Probe(args) => probe::run(&args, console),
         };
     }
     let mut command = parsed(root)?;
@@ -223,9 +240,11 @@ fn explain(error: &clap::Error, color: ColorChoice) -> ExitCode {
     } else {
         plain
     };
-    if is_wrong && text.contains("--bootstrap-server") {
+    if error.kind() == ErrorKind::UnknownArgument
+        && text.lines().take(1).any(|line| line.contains("--bootstrap-server"))
+    {
         text.push_str(
-            "redrive reads files and does not connect to a broker; pass the broker's log directory.\n",
+            "This command does not connect to a broker; pass a log directory, or make one with `redrive mirror`.\n",
         );
     }
     // A closed pipe is not an error here.

@@ -2,6 +2,7 @@
 
 pub(crate) mod clock;
 pub mod load;
+pub(crate) mod manifest;
 pub mod partition;
 pub(crate) mod paths;
 mod segment;

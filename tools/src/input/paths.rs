@@ -23,6 +23,7 @@ use redrive::log_dir::checkpoint::java_properties;
 use redrive::segment::SegmentFileName;
 
 use crate::failure::Failure;
+use crate::input::manifest::check_complete;
 use crate::output::console::{Console, Style};
 use crate::output::shell::{CommandLine, shell_word};
 
@@ -78,6 +79,7 @@ pub(crate) fn resolve(
     }
     let mut seen = HashSet::new();
     resolved.retain(|path| seen.insert(canonical(path)));
+    resolved.iter().try_for_each(|path| check_complete(&canonical(path)))?;
     tracing::debug!(?arguments, ?resolved, "resolved the input paths");
     Ok(resolved)
 }

@@ -130,3 +130,33 @@ impl From<StagingError> for Failure {
         Self::Input(error.to_string())
     }
 }
+
+/// Prepares an `--out` directory that is filled in place. It must be new or empty, and outside a broker's log directory.
+pub(crate) fn create_empty_directory(out: &Path) -> Result<(), Failure> {
+    let absolute = std::path::absolute(out).map_err(StagingError::io("open", out))?;
+    let existing = absolute.ancestors().find_map(|path| fs::canonicalize(path).ok()).unwrap_or_default();
+    check_outside_log_directories(out, &existing, &[])?;
+    fs::create_dir_all(out).map_err(StagingError::io("create", out))?;
+    let mut entries = fs::read_dir(out).map_err(StagingError::io("list", out))?;
+    match entries.next() {
+        Some(_) => Err(StagingError::Occupied { path: out.to_path_buf() }.into()),
+        None => Ok(()),
+    }
+}
+
+/// Refuses an `--out` whose `canonical` path is in one of `inputs` or in a broker's log directory. A broker does not
+/// start if that contains a directory other than a partition.
+pub(crate) fn check_outside_log_directories(
+    out: &Path,
+    canonical: &Path,
+    inputs: &[PathBuf],
+) -> Result<(), Failure> {
+    let is_log_directory =
+        |dir: &&Path| inputs.iter().any(|input| input == dir) || dir.join("meta.properties").exists();
+    canonical.ancestors().find(is_log_directory).map_or(Ok(()), |dir| {
+        let (out, dir) = (out.display(), dir.display());
+        Err(Failure::Usage(format!(
+            "--out {out} is inside the log directory {dir}; choose a path outside it"
+        )))
+    })
+}

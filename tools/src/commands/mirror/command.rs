@@ -1,0 +1,100 @@
+//! `redrive mirror` on the command line.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use serde::Serialize;
+
+use super::rounds::{CopyFlags, Mirror};
+use crate::cluster::{Client, ClusterFlags};
+use crate::failure::{Failure, Status};
+use crate::input::load::Format;
+use crate::input::manifest::{Manifest, PartitionState};
+use crate::output::console::Console;
+use crate::output::json::write_line;
+use crate::output::text::{counted, duration, sanitize, size};
+
+#[derive(Debug, clap::Args)]
+#[command(mut_arg("bootstrap_server", |arg| arg.required(true)))]
+pub(crate) struct MirrorArgs {
+    #[command(flatten)]
+    cluster: ClusterFlags,
+
+    /// A new or empty directory, or an earlier mirror to resume
+    #[arg(long, value_name = "DIR")]
+    out: PathBuf,
+
+    #[command(flatten)]
+    copy: CopyFlags,
+
+    /// Output format
+    #[arg(long, value_enum, default_value_t)]
+    format: Format,
+}
+
+/// A finished copy.
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Mirrored {
+    cluster_id: String,
+    bytes: u64,
+    /// The bytes appended in this run.
+    fetched_bytes: u64,
+    elapsed_ms: u64,
+    pub(crate) partitions: Vec<PartitionState>,
+}
+
+pub(crate) fn run(args: &MirrorArgs, console: &mut Console) -> Result<Status, Failure> {
+    let client = args.cluster.service_client(console)?;
+    let done = mirror(&client, args.cluster.timeout(), &args.out, args.copy, console)?;
+    let out = &mut *console.out;
+    let written = match args.format {
+        Format::Text => writeln!(
+            out,
+            "mirrored {} to {}: {} · fetched {} in {}",
+            counted(done.partitions.len() as u64, "partition"),
+            sanitize(&args.out.to_string_lossy()),
+            size(done.bytes),
+            size(done.fetched_bytes),
+            duration(Duration::from_millis(done.elapsed_ms)),
+        ),
+        Format::Json => write_line(out, &done),
+        Format::Ndjson => done.partitions.iter().try_for_each(|partition| write_line(out, partition)),
+    };
+    console.finish(written, Status::Fine)
+}
+
+/// Copies the topic up to its current end.
+pub(crate) fn copy(cluster: &ClusterFlags, out: &Path, console: &mut Console) -> Result<Mirrored, Failure> {
+    mirror(&cluster.client(console)?, cluster.timeout(), out, CopyFlags::default(), console)
+}
+
+/// Returns the leader of each partition, if `dir` is a mirror.
+pub(crate) fn leaders(dir: &Path) -> Option<BTreeMap<i32, i32>> {
+    Some(Manifest::read(dir).ok()??.partitions.iter().map(|state| (state.partition, state.leader)).collect())
+}
+
+fn mirror(
+    client: &Client,
+    timeout: Duration,
+    out: &Path,
+    flags: CopyFlags,
+    console: &mut Console,
+) -> Result<Mirrored, Failure> {
+    let started = Instant::now();
+    let mut mirror = Mirror::open(client, out, flags, console)?;
+    let result = mirror.run(timeout, console);
+    let replicas = &mirror.directory.replicas;
+    let bytes = replicas.iter().map(|replica| replica.log.size()).sum();
+    let fetched_bytes = replicas.iter().map(|replica| replica.fetched_bytes).sum();
+    // A failed run also keeps its progress.
+    let Manifest { cluster_id, partitions, .. } = result.and(mirror.directory.close())?;
+    Ok(Mirrored {
+        cluster_id,
+        bytes,
+        fetched_bytes,
+        elapsed_ms: started.elapsed().as_millis() as u64,
+        partitions,
+    })
+}

@@ -1,0 +1,210 @@
+//! The local copy of one partition, and the rules that keep it equivalent to the leader's log.
+//!
+//! A copy that may be wrong is fetched again from the start. Truncating it would not be enough: the cleaner may have
+//! removed older records in favour of those that the new leader has lost.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use kafka_protocol::ResponseError;
+use kafka_protocol::messages::fetch_response::PartitionData;
+use redrive::batch::BatchFrame;
+use redrive::log::{AppendError, Log};
+use redrive::types::Offset;
+
+use crate::cluster::{ClusterError, Leader};
+use crate::failure::Failure;
+use crate::input::manifest::PartitionState;
+use crate::output::text::now_ms;
+
+/// The limit on restarts without catching up in between.
+const RESTARTS_MAX: u32 = 5;
+
+pub(super) struct Replica {
+    pub(super) log: Arc<Log>,
+    pub(super) state: PartitionState,
+    pub(super) leader_epoch: i32,
+    /// The offset to reach, and the Unix time in ms at which it was the high watermark.
+    pub(super) target: Option<(i64, i64)>,
+    /// Whether a target was reached in this run.
+    pub(super) has_caught_up: bool,
+    /// The reason why the copy must restart.
+    pub(super) invalid: Option<&'static str>,
+    /// The time of the first of consecutive errors, and the latest error.
+    pub(super) failing: Option<(Instant, String)>,
+    pub(super) fetched_bytes: u64,
+    restarts: u32,
+}
+
+/// The circumstances of a Fetch response.
+pub(super) struct FetchContext {
+    pub(super) sent_ms: i64,
+    pub(super) delete_retention_ms: i64,
+    /// No partition has records, so none was left out for lack of space.
+    pub(super) is_empty: bool,
+}
+
+impl Replica {
+    pub(super) fn new(log: Arc<Log>, state: PartitionState, is_damaged: bool) -> Self {
+        let invalid = (is_damaged || log.log_end_offset().0 < state.end_offset)
+            .then_some("the local copy has lost records");
+        Self {
+            log,
+            state,
+            leader_epoch: -1,
+            target: None,
+            has_caught_up: false,
+            invalid,
+            failing: None,
+            fetched_bytes: 0,
+            restarts: 0,
+        }
+    }
+
+    /// Returns whether the leader is another broker than before.
+    pub(super) fn set_leader(&mut self, leader: Leader) -> bool {
+        let has_moved = leader.id != self.state.leader;
+        if has_moved && !self.state.complete {
+            // Replicas are cleaned independently. This one may long since have dropped tombstones that the other had.
+            self.state.as_of_ms = 0;
+        }
+        if has_moved || leader.epoch != self.leader_epoch {
+            self.target = None;
+        }
+        (self.state.leader, self.leader_epoch) = (leader.id, leader.epoch);
+        has_moved
+    }
+
+    /// Follows the leader's log start offset.
+    pub(super) fn set_log_start(&mut self, start: Offset) -> Result<(), Failure> {
+        if start.0 < 0 || start == self.log.log_start_offset() {
+            return Ok(());
+        }
+        if self.log.size() == 0 {
+            self.log.truncate_fully_and_start_at(start, None, now_ms())?;
+        } else if (self.log.log_start_offset()..=self.log.high_watermark()).contains(&start) {
+            self.log.increment_log_start_offset(start)?;
+        } else {
+            self.invalidate("the leader's log starts outside the copy");
+        }
+        Ok(())
+    }
+
+    /// Applies this partition's part of a Fetch response.
+    pub(super) fn apply(&mut self, data: &PartitionData, context: &FetchContext) -> Result<(), Failure> {
+        if data.diverging_epoch.end_offset >= 0 || data.error_code == ResponseError::OffsetOutOfRange.code() {
+            self.invalidate("the leader's log was truncated");
+            return Ok(());
+        }
+        if let Err(error) = ClusterError::check(data.error_code) {
+            return self.fail(error);
+        }
+        let (records, position) = (data.records.as_deref().unwrap_or_default(), self.log.log_end_offset().0);
+        // The cleaner may have removed every record up to the high watermark.
+        let ends_in_gap = context.is_empty && position < data.high_watermark;
+        if self.log.size() == 0 {
+            self.state.as_of_ms = if self.state.complete { self.state.as_of_ms } else { context.sent_ms };
+        } else if self.is_stale(context.delete_retention_ms) && (ends_in_gap || has_gap(records, position)) {
+            self.invalidate(
+                "the cleaner may have removed tombstones that were not copied yet (delete.retention.ms)",
+            );
+            return Ok(());
+        }
+        self.append(records)?;
+        let reached = if ends_in_gap { data.high_watermark } else { self.log.log_end_offset().0 };
+        let latest = (data.high_watermark, context.sent_ms);
+        match self.target {
+            Some((offset, as_of_ms)) if reached >= offset => {
+                self.state.as_of_ms = if reached >= latest.0 { latest.1 } else { as_of_ms };
+                (self.state.complete, self.has_caught_up, self.restarts, self.target) =
+                    (true, true, 0, Some(latest));
+            }
+            _ if context.is_empty => {
+                return self.fail(ClusterError::Retriable(format!(
+                    "the leader returns no records at offset {position}"
+                )));
+            }
+            _ => {}
+        }
+        self.failing = None;
+        self.set_log_start(Offset(data.log_start_offset))
+    }
+
+    /// Records a retriable error, or returns a fatal one.
+    pub(super) fn fail(&mut self, error: ClusterError) -> Result<(), Failure> {
+        let ClusterError::Retriable(text) = error else { return Err(self.failure(&error.to_string())) };
+        tracing::debug!(partition = self.state.partition, error = ?text, "retrying");
+        self.failing = Some((self.failing.take().map_or_else(Instant::now, |(since, _)| since), text));
+        Ok(())
+    }
+
+    /// The state to save. An invalid copy is saved as incomplete and stale before it is emptied.
+    pub(super) fn saved_state(&self) -> PartitionState {
+        let end_offset = self.log.log_end_offset().0;
+        match self.invalid {
+            Some(_) => PartitionState { end_offset: 0, complete: false, as_of_ms: 0, ..self.state },
+            None => PartitionState { end_offset, ..self.state },
+        }
+    }
+
+    pub(super) fn restart(&mut self, reason: &str) -> Result<(), Failure> {
+        if self.restarts == RESTARTS_MAX {
+            return Err(self.failure(&format!(
+                "gave up after {RESTARTS_MAX} restarts because {reason}; retry on a stable cluster, with a higher --max-rate or delete.retention.ms"
+            )));
+        }
+        self.log.truncate_fully_and_start_at(Offset(0), None, now_ms())?;
+        self.log.remove_deleted(now_ms())?;
+        self.state = self.saved_state();
+        (self.invalid, self.target, self.restarts) = (None, None, self.restarts + 1);
+        Ok(())
+    }
+
+    pub(super) fn failure(&self, reason: &str) -> Failure {
+        Failure::Input(format!("cannot copy {}: {reason}", self.log.topic_partition()))
+    }
+
+    fn invalidate(&mut self, reason: &'static str) {
+        (self.invalid, self.has_caught_up) = (Some(reason), false);
+    }
+
+    /// Whether a tombstone that the copy needs can have expired. Half the retention is a margin for long cleaner passes.
+    fn is_stale(&self, delete_retention_ms: i64) -> bool {
+        self.state.as_of_ms == 0
+            || !(0..=delete_retention_ms / 2).contains(&now_ms().saturating_sub(self.state.as_of_ms))
+    }
+
+    fn append(&mut self, records: &[u8]) -> Result<(), Failure> {
+        if records.is_empty() {
+            return Ok(());
+        }
+        // The request was fenced by its leader epoch, and a consumer sees only committed batches.
+        let appended =
+            self.log.append_as_follower(records, i32::MAX, now_ms()).map_err(|error| {
+                match error {
+            AppendError::Log(error) => Failure::Engine(error),
+            error => self.failure(&format!(
+                "broker {} sent an invalid batch for offset {}: {error}; run `redrive verify` on that broker",
+                self.state.leader,
+                self.log.log_end_offset()
+            )),
+        }
+            })?;
+        self.fetched_bytes += appended.map_or(0, |appended| appended.info.bytes as u64);
+        self.log.update_high_watermark(self.log.log_end_offset())?;
+        self.log.start_writeback();
+        Ok(())
+    }
+}
+
+/// Whether an offset from `next` up to the last whole batch has no record.
+fn has_gap(mut records: &[u8], mut next: i64) -> bool {
+    while let Ok((batch, rest)) = BatchFrame::parse(records) {
+        next = next.saturating_add(batch.records_count().into());
+        if batch.last_offset().0 >= next {
+            return true;
+        }
+        records = rest;
+    }
+    false
+}

@@ -1,0 +1,183 @@
+//! The main loop of a mirror.
+
+use std::collections::BTreeMap;
+use std::num::NonZero;
+use std::time::{Duration, Instant};
+use std::{panic, thread};
+
+use parking_lot::Mutex;
+
+use super::directory::Directory;
+use super::fetcher::Fetcher;
+use crate::cluster::{Bootstrap, Broker, Client, ClusterError, Topology};
+use crate::failure::Failure;
+use crate::input::values::parse_size;
+use crate::output::console::{Console, Style};
+use crate::output::text::duration;
+use crate::progress::Bar;
+
+const RETRY_BACKOFF: Duration = Duration::from_millis(200);
+/// The interval between saves, and between metadata requests while nothing fails.
+const SAVE_INTERVAL: Duration = Duration::from_secs(30);
+const DEFAULT_DELETE_RETENTION_MS: i64 = 86_400_000;
+
+#[derive(Clone, Copy, Debug, Default, clap::Args)]
+pub(super) struct CopyFlags {
+    /// Keep copying new records until Ctrl-C or SIGTERM
+    #[arg(long, short)]
+    follow: bool,
+
+    /// Bytes to fetch per second from all brokers together, such as 20M
+    #[arg(long, alias = "rate-limit", value_name = "SIZE", value_parser = parse_rate)]
+    max_rate: Option<NonZero<u64>>,
+
+    /// The topic's delete.retention.ms [default: the cluster's, or 1 day without DESCRIBE_CONFIGS]
+    #[arg(long, value_name = "MS", hide_short_help = true)]
+    delete_retention_ms: Option<i64>,
+}
+
+pub(super) struct Mirror<'a> {
+    pub(super) directory: Directory,
+    flags: CopyFlags,
+    fetcher: Fetcher<'a>,
+    bootstrap: Bootstrap<'a>,
+    topology: Topology,
+    /// By address.
+    connections: BTreeMap<String, Broker<'a>>,
+}
+
+impl<'a> Mirror<'a> {
+    pub(super) fn open(
+        client: &'a Client,
+        out: &std::path::Path,
+        flags: CopyFlags,
+        console: &Console,
+    ) -> Result<Self, Failure> {
+        let (bootstrap, topology) = Bootstrap::connect(client)?;
+        let fetcher = Fetcher {
+            client,
+            follow: flags.follow,
+            delete_retention_ms: DEFAULT_DELETE_RETENTION_MS,
+            max_rate: flags.max_rate,
+            next_fetch: Mutex::new(Instant::now()),
+            bar: Bar::new("mirroring", console.shows_progress),
+        };
+        let directory = Directory::open(out, &topology)?;
+        Ok(Self { directory, flags, fetcher, bootstrap, topology, connections: BTreeMap::new() })
+    }
+
+    /// Copies until every partition has caught up or, when following, until the client is cancelled.
+    pub(super) fn run(&mut self, timeout: Duration, console: &mut Console) -> Result<(), Failure> {
+        let (mut saved, mut is_following, mut was_stalled) = (Instant::now(), false, false);
+        self.read_retention();
+        loop {
+            self.prepare_round(console)?;
+            self.round()?;
+            let (replicas, client) = (&self.directory.replicas, self.fetcher.client);
+            let done = replicas.iter().filter(|replica| replica.has_caught_up).count();
+            let is_done = done == replicas.len();
+            self.fetcher.bar.partitions(done, replicas.len());
+            if client.cancel.is_cancelled() || is_done && !self.flags.follow {
+                return if is_done { Ok(()) } else { Err(Failure::Interrupted) };
+            }
+            let stalled = self.stalled(timeout);
+            match (std::mem::replace(&mut was_stalled, stalled.is_some()), stalled) {
+                (_, Some(failure)) if !is_following => return Err(failure),
+                (false, Some(failure)) => console.say(Style::Warning, format!("{failure}; still retrying")),
+                _ => {}
+            }
+            let is_due = saved.elapsed() >= SAVE_INTERVAL;
+            if is_due || replicas.iter().any(|replica| replica.failing.is_some() || replica.invalid.is_some())
+            {
+                client.sleep(RETRY_BACKOFF);
+                self.refresh()?;
+            }
+            if is_due || is_done && self.directory.has_unsaved_completion() {
+                self.directory.save()?;
+                self.read_retention();
+                saved = Instant::now();
+            }
+            if is_done && !is_following {
+                (is_following, self.fetcher.bar) = (true, Bar::new("", false));
+                console.say(Style::Good, "caught up; following until Ctrl-C");
+            }
+        }
+    }
+
+    /// Applies leader changes and restarts. Both are saved first, so that a crash cannot hide them.
+    fn prepare_round(&mut self, console: &mut Console) -> Result<(), Failure> {
+        let mut has_changed = false;
+        for (replica, &leader) in self.directory.replicas.iter_mut().zip(&self.topology.leaders) {
+            has_changed |= leader.id >= 0 && replica.set_leader(leader) || replica.invalid.is_some();
+        }
+        if has_changed {
+            self.directory.save()?;
+        }
+        for replica in &mut self.directory.replicas {
+            if let Some(reason) = replica.invalid {
+                replica.restart(reason)?;
+                console.say(
+                    Style::Warning,
+                    format!("copying {} again: {reason}", replica.log.topic_partition()),
+                );
+            }
+        }
+        Ok(())
+    }
+
+    fn round(&mut self) -> Result<(), Failure> {
+        let Self { directory, fetcher, topology, connections, .. } = self;
+        let mut by_leader = BTreeMap::<&String, Vec<_>>::new();
+        for (replica, leader) in directory.replicas.iter_mut().zip(&topology.leaders) {
+            match topology.brokers.get(&leader.id) {
+                _ if !fetcher.needs(replica) => {}
+                Some(address) => by_leader.entry(address).or_default().push(replica),
+                None => replica.fail(ClusterError::Retriable(
+                    "it has no leader; start one of its replicas".to_owned(),
+                ))?,
+            }
+        }
+        connections.retain(|address, _| by_leader.contains_key(address));
+        for &address in by_leader.keys() {
+            connections.entry(address.clone()).or_insert_with(|| fetcher.client.broker(address));
+        }
+        thread::scope(|scope| {
+            let work = connections.values_mut().zip(by_leader.into_values());
+            let fetcher = &*fetcher;
+            let threads: Vec<_> =
+                work.map(|(broker, replicas)| scope.spawn(move || fetcher.round(broker, replicas))).collect();
+            threads
+                .into_iter()
+                .try_for_each(|thread| thread.join().unwrap_or_else(|panic| panic::resume_unwind(panic)))
+        })
+    }
+
+    /// Returns the error of a partition that has been failing for `timeout`.
+    fn stalled(&self, timeout: Duration) -> Option<Failure> {
+        self.directory.replicas.iter().find_map(|replica| {
+            let (_, error) = replica.failing.as_ref().filter(|(since, _)| since.elapsed() >= timeout)?;
+            Some(replica.failure(&format!("unavailable for {} (--timeout): {error}", duration(timeout))))
+        })
+    }
+
+    fn refresh(&mut self) -> Result<(), Failure> {
+        match self.bootstrap.topology() {
+            Err(ClusterError::Retriable(error)) => tracing::info!(?error, "cannot refresh the metadata"),
+            topology => self.topology = topology?,
+        }
+        self.directory.check_origin(&self.topology)
+    }
+
+    fn read_retention(&mut self) {
+        match self.flags.delete_retention_ms.or_else(|| self.bootstrap.topic_config("delete.retention.ms")) {
+            Some(ms) => self.fetcher.delete_retention_ms = ms,
+            None => {
+                tracing::info!(assumed = self.fetcher.delete_retention_ms, "cannot read delete.retention.ms")
+            }
+        }
+    }
+}
+
+fn parse_rate(text: &str) -> Result<NonZero<u64>, String> {
+    NonZero::new(parse_size(text.trim_end_matches("/s"))?).ok_or_else(|| "must be above 0".to_owned())
+}

@@ -1,0 +1,150 @@
+//! A probe's results as text, OpenMetrics, an HdrHistogram log and HTML.
+
+use std::cmp::Reverse;
+use std::io::{self, Write};
+use std::time::Duration;
+
+use super::windows::{Cause, Partition, Report, Window};
+use crate::output::hlog::{self, Interval};
+use crate::output::html::{Axis, Bars, Color, Page, Tone, Unit};
+use crate::output::text::{counted, duration, utc};
+
+const TABLE_ROWS_MAX: usize = 100;
+
+pub(super) fn window_line(window: &Window) -> String {
+    let [start, partition, length, brokers, causes] = cells(window);
+    format!("{start} UTC  partition {partition} unavailable for {length}, broker {brokers}: {causes}")
+}
+
+pub(super) fn summary(report: &Report) -> String {
+    let all = counted(report.partitions.len() as u64, "partition");
+    let period = time(report.end_ms - report.start_ms);
+    let affected = report.partitions.iter().filter(|partition| partition.windows > 0).count();
+    match report.partitions.iter().map(|partition| partition.windows).sum() {
+        0 => format!("{all} stayed available for {period}"),
+        windows => format!(
+            "{} on {affected} of {all} in {period}; the longest lasted {}",
+            counted(windows, "window"),
+            time(report.longest_ms())
+        ),
+    }
+}
+
+pub(super) fn open_metrics(out: &mut dyn Write, report: &Report) -> io::Result<()> {
+    let mut family =
+        |name: &str, kind: &str, help: &str, samples: &dyn Fn(&Partition) -> Vec<(String, f64)>| {
+            let (name, suffix) =
+                (format!("redrive_probe_{name}"), if kind == "counter" { "_total" } else { "" });
+            writeln!(out, "# TYPE {name} {kind}\n# HELP {name} {help}")?;
+            for partition in &report.partitions {
+                for (labels, value) in samples(partition) {
+                    writeln!(out, "{name}{suffix}{{partition=\"{}\"{labels}}} {value}", partition.partition)?;
+                }
+            }
+            io::Result::Ok(())
+        };
+    let one = |value| vec![(String::new(), value)];
+    family("available", "gauge", "Whether the coordinator answered the last probe.", &|p| {
+        one((p.open.is_none() && p.coordinator.is_some()).into())
+    })?;
+    family("windows", "counter", "Windows of unavailability.", &|p| one(p.windows as f64))?;
+    family("longest_window_seconds", "gauge", "The longest window.", &|p| one(seconds(p.longest_ms)))?;
+    family("unavailable_seconds", "counter", "Time in windows, by cause.", &|p| {
+        Cause::ALL
+            .map(|cause| (format!(",cause=\"{}\"", cause.name()), seconds(p.unavailable_ms[cause as usize])))
+            .into()
+    })?;
+    writeln!(out, "# EOF")
+}
+
+pub(super) fn histograms(out: &mut dyn Write, report: &Report) -> io::Result<()> {
+    let times = |of: &dyn Fn(&Window) -> Option<u64>| {
+        report.windows.iter().filter_map(of).map(Duration::from_millis).collect()
+    };
+    let mut histograms = vec![("window", times(&|window| Some(window.duration_ms)))];
+    histograms.extend(Cause::ALL.map(|cause| (cause.name(), times(&|window| window.time_ms(cause)))));
+    let interval = Interval {
+        comment: format!("probed every {} ms", report.interval_ms),
+        start_ms: report.start_ms.cast_signed(),
+        length: Duration::from_millis(report.end_ms - report.start_ms),
+        histograms,
+    };
+    hlog::write(out, "redrive probe: microseconds per window, in total and by cause", &[interval])
+}
+
+pub(super) fn html(out: &mut dyn Write, report: &Report) -> io::Result<()> {
+    let subtitle = format!("Cluster {}, from {} UTC", report.cluster_id, utc(report.start_ms.cast_signed()));
+    let mut page = Page::new("Transaction coordinator availability", &subtitle);
+    let tone = match report.windows.back() {
+        None => Tone::Good,
+        Some(last) => last.to_broker.map_or(Tone::Bad, |_| Tone::Warning),
+    };
+    let detail = format!(
+        "Each partition was probed every {}. A window runs from the first failed probe to the next successful one.",
+        time(report.interval_ms)
+    );
+    page.verdict(tone, &summary(report), &detail);
+    if let Some(first_ms) = report.windows.iter().map(|window| window.start_ms).min() {
+        let mut longest: Vec<_> = report.windows.iter().collect();
+        longest.sort_by_key(|window| Reverse(window.duration_ms));
+        page.heading("Timeline")
+            .text(&format!("From the first window, at {} UTC.", utc(first_ms.cast_signed())))
+            .chart("Windows by partition and cause", &timeline(report, first_ms))
+            .heading("Longest windows")
+            .table(
+                &["Start (UTC)", ">Partition", ">Length", "Broker", "Causes"],
+                longest.into_iter().take(TABLE_ROWS_MAX).map(cells),
+            );
+    }
+    out.write_all(page.render()?.as_bytes())
+}
+
+fn timeline(report: &Report, origin_ms: u64) -> Bars {
+    // Indexed by cause. Kafka's names are too long for a narrow screen.
+    const SERIES: [(&str, Color); Cause::ALL.len()] = [
+        ("disconnected", Color::Gray),
+        ("no response", Color::Purple),
+        ("not available (15)", Color::Red),
+        ("not coordinator (16)", Color::Blue),
+        ("loading (14)", Color::Orange),
+    ];
+    let mut bars = Bars::new(Axis::new(Unit::Seconds));
+    for (name, color) in SERIES {
+        bars.series(name, color);
+    }
+    for partition in report.partitions.iter().filter(|partition| partition.windows > 0) {
+        let windows = report.windows.iter().filter(|window| window.partition == partition.partition);
+        let spans = windows.flat_map(|window| &window.phases).map(|phase| {
+            let start_ms = phase.start_ms - origin_ms;
+            (SERIES[phase.cause as usize].0, seconds(start_ms), seconds(start_ms + phase.duration_ms))
+        });
+        bars.spans(
+            &format!("partition {}", partition.partition),
+            spans,
+            &time(partition.unavailable_ms.iter().sum()),
+        );
+    }
+    bars
+}
+
+fn cells(window: &Window) -> [String; 5] {
+    let brokers = [window.from_broker, window.to_broker];
+    let causes = Cause::ALL
+        .iter()
+        .filter_map(|&cause| Some(format!("{} {}", cause.name(), time(window.time_ms(cause)?))));
+    [
+        utc(window.start_ms.cast_signed()),
+        window.partition.to_string(),
+        format!("{}{}", if brokers.contains(&None) { "at least " } else { "" }, time(window.duration_ms)),
+        brokers.map(|broker| broker.map_or("?".to_owned(), |id| id.to_string())).join(" → "),
+        causes.collect::<Vec<_>>().join(", "),
+    ]
+}
+
+fn time(ms: u64) -> String {
+    duration(Duration::from_millis(ms))
+}
+
+fn seconds(ms: u64) -> f64 {
+    ms as f64 / 1000.0
+}

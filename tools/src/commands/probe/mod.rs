@@ -1,0 +1,8 @@
+//! `redrive probe`: records when the transaction coordinators of a live cluster are unavailable.
+
+mod command;
+mod formats;
+mod poller;
+mod windows;
+
+pub(crate) use command::{ProbeArgs, run};

@@ -1,0 +1,217 @@
+//! Turns probe results into windows of unavailability.
+
+use std::collections::VecDeque;
+
+use serde::{Serialize, Serializer};
+
+/// Older windows remain only in the totals.
+const WINDOWS_MAX: usize = 10_000;
+/// After this many changes of cause, the last phase of a window absorbs the rest.
+const PHASES_MAX: usize = 64;
+
+/// The reason why a client cannot use a coordinator.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Cause {
+    Disconnected,
+    NoResponse,
+    NotAvailable,
+    NotCoordinator,
+    Loading,
+}
+
+/// Everything observed so far. Times are Unix time in ms.
+#[derive(Clone, Debug, Default, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct Report {
+    pub(super) cluster_id: String,
+    pub(super) start_ms: u64,
+    pub(super) end_ms: u64,
+    pub(super) interval_ms: u64,
+    pub(super) partitions: Vec<Partition>,
+    /// In the order in which they ended.
+    pub(super) windows: VecDeque<Window>,
+    pub(super) dropped_windows: usize,
+}
+
+#[derive(Clone, Debug, Default, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct Partition {
+    pub(super) partition: usize,
+    /// The broker that last answered without an error.
+    pub(super) coordinator: Option<i32>,
+    pub(super) windows: u64,
+    pub(super) longest_ms: u64,
+    /// Indexed by [`Cause`].
+    #[serde(serialize_with = "by_cause")]
+    pub(super) unavailable_ms: [u64; Cause::ALL.len()],
+    #[serde(skip)]
+    pub(super) open: Option<Window>,
+}
+
+/// The time from a partition's first failed probe to its next successful one.
+#[derive(Clone, Debug, Default, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct Window {
+    pub(super) partition: usize,
+    pub(super) start_ms: u64,
+    pub(super) duration_ms: u64,
+    /// `None` if the window began before the probe.
+    pub(super) from_broker: Option<i32>,
+    /// `None` if the window has not ended.
+    pub(super) to_broker: Option<i32>,
+    pub(super) phases: Vec<Phase>,
+}
+
+#[derive(Clone, Copy, Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct Phase {
+    pub(super) cause: Cause,
+    pub(super) start_ms: u64,
+    pub(super) duration_ms: u64,
+}
+
+impl Cause {
+    pub(super) const ALL: [Self; 5] =
+        [Self::Disconnected, Self::NoResponse, Self::NotAvailable, Self::NotCoordinator, Self::Loading];
+
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Self::Disconnected => "DISCONNECTED",
+            Self::NoResponse => "NO_RESPONSE",
+            Self::NotAvailable => "COORDINATOR_NOT_AVAILABLE",
+            Self::NotCoordinator => "NOT_COORDINATOR",
+            Self::Loading => "COORDINATOR_LOAD_IN_PROGRESS",
+        }
+    }
+}
+
+impl Serialize for Cause {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(self.name())
+    }
+}
+
+impl Report {
+    /// Records that a broker answered for a partition, or why none did.
+    pub(super) fn observe(&mut self, partition: usize, at_ms: u64, result: Result<i32, Cause>) {
+        let state = &mut self.partitions[partition];
+        state.extend_to(at_ms);
+        match result {
+            Ok(broker) => {
+                state.coordinator = Some(broker);
+                self.windows.extend(state.open.take().map(|open| Window { to_broker: Some(broker), ..open }));
+                if self.windows.len() > WINDOWS_MAX {
+                    self.windows.pop_front();
+                    self.dropped_windows += 1;
+                }
+            }
+            Err(cause) => {
+                state.windows += u64::from(state.open.is_none());
+                let new = Window {
+                    partition,
+                    start_ms: at_ms,
+                    from_broker: state.coordinator,
+                    ..Window::default()
+                };
+                let Window { phases, start_ms, duration_ms, .. } = state.open.get_or_insert(new);
+                if phases.len() < PHASES_MAX && phases.last().is_none_or(|last| last.cause != cause) {
+                    phases.push(Phase { cause, start_ms: *start_ms + *duration_ms, duration_ms: 0 });
+                }
+            }
+        }
+    }
+
+    /// Returns the report up to `end_ms`, with the open windows last.
+    pub(super) fn snapshot(&mut self, end_ms: u64) -> Self {
+        self.partitions.iter_mut().for_each(|partition| partition.extend_to(end_ms));
+        let mut report = Self { end_ms, ..self.clone() };
+        report.windows.extend(self.partitions.iter().filter_map(|partition| partition.open.clone()));
+        report
+    }
+
+    /// Returns the windows after the first `seen`, and advances that count.
+    pub(super) fn unseen(&self, seen: &mut usize) -> Vec<Window> {
+        let before = std::mem::replace(seen, self.dropped_windows + self.windows.len());
+        self.windows.iter().skip(before.saturating_sub(self.dropped_windows)).cloned().collect()
+    }
+
+    /// Whether every partition has been probed.
+    pub(super) fn covers_all(&self) -> bool {
+        self.partitions.iter().all(|partition| partition.coordinator.is_some() || partition.windows > 0)
+    }
+
+    /// Whether any coordinator was found serving or loading.
+    pub(super) fn has_answers(&self) -> bool {
+        let is_loading = |open: &Window| open.time_ms(Cause::Loading).is_some();
+        self.partitions
+            .iter()
+            .any(|partition| partition.coordinator.is_some() || partition.open.iter().any(is_loading))
+    }
+
+    pub(super) fn longest_ms(&self) -> u64 {
+        self.partitions.iter().map(|partition| partition.longest_ms).max().unwrap_or(0)
+    }
+}
+
+impl Partition {
+    fn extend_to(&mut self, at_ms: u64) {
+        let Some(Window { phases, start_ms, duration_ms, .. }) = &mut self.open else { return };
+        let Some(phase) = phases.last_mut() else { return };
+        let more = at_ms.saturating_sub(*start_ms + *duration_ms);
+        *duration_ms += more;
+        phase.duration_ms += more;
+        self.unavailable_ms[phase.cause as usize] += more;
+        self.longest_ms = self.longest_ms.max(*duration_ms);
+    }
+}
+
+impl Window {
+    /// The total length of the phases with this cause, if there are any.
+    pub(super) fn time_ms(&self, cause: Cause) -> Option<u64> {
+        self.phases
+            .iter()
+            .filter(|phase| phase.cause == cause)
+            .map(|phase| phase.duration_ms)
+            .reduce(|a, b| a + b)
+    }
+}
+
+fn by_cause<S: Serializer>(times: &[u64; Cause::ALL.len()], serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.collect_map(Cause::ALL.iter().zip(times))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Cause::{Disconnected, Loading, NoResponse};
+    use super::*;
+
+    fn report(results: impl IntoIterator<Item = (u64, Result<i32, Cause>)>) -> Report {
+        let mut report = Report { partitions: vec![Partition::default()], ..Report::default() };
+        results.into_iter().for_each(|(at_ms, result)| report.observe(0, at_ms, result));
+        report
+    }
+
+    #[test]
+    fn a_window_runs_from_the_first_failure_to_the_next_success() {
+        let results = [Ok(1), Err(Disconnected), Err(Loading), Err(Loading), Ok(2), Err(NoResponse)];
+        let report = report([0, 10, 30, 25, 100, 200].into_iter().zip(results)).snapshot(205);
+        let windows: Vec<_> =
+            report.windows.iter().map(|w| (w.start_ms, w.duration_ms, w.from_broker, w.to_broker)).collect();
+        assert_eq!(windows, [(10, 90, Some(1), Some(2)), (200, 5, Some(2), None)]);
+        assert_eq!(report.windows[0].time_ms(Loading), Some(70));
+        assert_eq!((report.partitions[0].unavailable_ms, report.longest_ms()), ([20, 5, 0, 0, 70], 90));
+    }
+
+    #[test]
+    fn memory_is_bounded_and_totals_stay_exact() {
+        let many = report((0..30_000).zip([Err(Loading), Ok(1)].into_iter().cycle()));
+        assert_eq!(
+            (many.windows.len(), many.dropped_windows, many.partitions[0].windows),
+            (10_000, 5000, 15_000)
+        );
+        assert_eq!(many.unseen(&mut 14_998).len(), 2);
+        let long =
+            report((0..1000).zip([Err(Loading), Err(Disconnected)].into_iter().cycle())).snapshot(1000);
+        assert_eq!((long.windows[0].phases.len(), long.longest_ms()), (64, 1000));
+    }
+}
