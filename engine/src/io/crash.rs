@@ -133,6 +133,8 @@ struct Content {
     lengths: Vec<usize>,
     /// The end of the bytes that were lent out.
     shared: u64,
+    /// Cloned by each handle, to count them.
+    handles: Arc<()>,
 }
 
 impl Content {
@@ -437,8 +439,9 @@ impl CrashStorage {
     }
 
     fn handle(&self, path: &Path, inode: Arc<Inode>, life: u64) -> CrashFile {
+        let handles = Arc::clone(&inode.0.lock().handles);
         let written = AtomicU64::new(inode.0.lock().cache.len() as u64);
-        CrashFile { state: Arc::clone(&self.state), path: path.to_path_buf(), inode, life, written }
+        CrashFile { state: Arc::clone(&self.state), path: path.to_path_buf(), inode, life, written, handles }
     }
 
     fn open_file(&self, path: &Path) -> io::Result<CrashFile> {
@@ -642,6 +645,7 @@ struct CrashFile {
     life: u64,
     /// The end of the written bytes.
     written: AtomicU64,
+    handles: Arc<()>,
 }
 
 impl StorageFile for CrashFile {
@@ -701,6 +705,19 @@ impl WritableFile for CrashFile {
             self.written.fetch_min(len, Ordering::Release);
         }
         done(begun)
+    }
+
+    fn try_truncate(&self, len: u64) -> io::Result<bool> {
+        // The inode and this handle. Regions never see a change here.
+        if Arc::strong_count(&self.handles) > 2 {
+            return Ok(false);
+        }
+        self.inode.0.lock().shared = 0;
+        self.set_len(len).map(|()| true)
+    }
+
+    fn set_written(&self, len: u64) {
+        self.written.fetch_min(len, Ordering::Release);
     }
 
     fn sync_data(&self) -> io::Result<()> {

@@ -242,6 +242,22 @@ impl WritableFile for OpenFile {
         self.mapped.set_len(len, &self.written)
     }
 
+    fn try_truncate(&self, len: u64) -> io::Result<bool> {
+        if !self.mapped.is_only_handle() {
+            return Ok(false);
+        }
+        match self.mapped.set_len(len, &self.written) {
+            Err(e) if e.kind() == io::ErrorKind::InvalidInput => Ok(false),
+            result => result.map(|()| true),
+        }
+    }
+
+    fn set_written(&self, len: u64) {
+        if self.written.fetch_min(len, Ordering::Release) > len {
+            self.mapped.set_preallocated(Some(&self.written));
+        }
+    }
+
     fn sync_data(&self) -> io::Result<()> {
         self.mapped.file().sync_data()
     }

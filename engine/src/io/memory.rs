@@ -116,6 +116,8 @@ struct Content {
     bytes: Bytes,
     /// The end of the bytes that were lent out.
     shared: u64,
+    /// Cloned by each handle, to count them.
+    handles: Arc<()>,
     modified_ms: i64,
 }
 
@@ -219,8 +221,9 @@ impl MemoryStorage {
         let cache = state.cached.get(path).copied().unwrap_or_default();
         let storage = Arc::clone(&self.state);
         let path = path.to_path_buf();
+        let handles = Arc::clone(&inode.content.lock().handles);
         let written = AtomicU64::new(inode.content.lock().len());
-        Ok(MemoryFile { storage, path, inode, fault, limit: Mutex::new(limit), written, cache })
+        Ok(MemoryFile { storage, path, inode, fault, limit: Mutex::new(limit), written, handles, cache })
     }
 
     /// Creates a directory and its parents.
@@ -387,6 +390,7 @@ struct MemoryFile {
     limit: Mutex<u64>,
     /// The end of the written bytes.
     written: AtomicU64,
+    handles: Arc<()>,
     cache: Cache,
 }
 
@@ -483,6 +487,19 @@ impl WritableFile for MemoryFile {
         self.written.fetch_min(len, Ordering::Release);
         content.bytes_mut().resize(len as usize, 0);
         Ok(())
+    }
+
+    fn try_truncate(&self, len: u64) -> io::Result<bool> {
+        // The inode and this handle. Regions never see a change here.
+        if Arc::strong_count(&self.handles) > 2 {
+            return Ok(false);
+        }
+        self.inode.content.lock().shared = 0;
+        self.set_len(len).map(|()| true)
+    }
+
+    fn set_written(&self, len: u64) {
+        self.written.fetch_min(len, Ordering::Release);
     }
 
     fn sync_data(&self) -> io::Result<()> {

@@ -2,7 +2,8 @@
 //!
 //! [`Storage`] lists directories and opens files. [`StorageFile`] offers positioned reads and memory mapping, and
 //! [`WritableFile`] adds writes and zero-copy reads of written bytes. [`FileSystem`] is the real implementation,
-//! [`Overlay`] keeps changes to another storage in memory, and the test doubles are in [`testing`](crate::testing).
+//! [`FileCache`] bounds the descriptors of another storage, [`Overlay`] keeps changes to one in memory, and the test
+//! doubles are in [`testing`](crate::testing).
 //! This module knows nothing about Kafka and returns plain [`std::io::Error`]s, to which callers add context.
 //!
 //! A [`Region`] stays valid and unchanged while its file is renamed, removed or appended to. A write or truncation
@@ -12,6 +13,7 @@
 
 pub(crate) mod crash;
 mod direct;
+mod file_cache;
 mod file_system;
 mod identity;
 pub(crate) mod memory;
@@ -23,6 +25,8 @@ mod storage;
 #[doc(hidden)]
 pub use crash::{CrashFault, CrashStorage, Sabotage};
 pub use direct::DirectFile;
+pub use file_cache::FileCache;
+pub(crate) use file_cache::SYNC_FAILED;
 pub use file_system::FileSystem;
 pub(crate) use identity::FileChanged;
 pub use identity::FileId;
@@ -31,6 +35,7 @@ pub use memory::{Fault, MemoryStorage, Operation};
 pub use overlay::Overlay;
 pub use preserving::PreservingFileSystem;
 pub use region::Region;
+pub(crate) use storage::clone_error;
 pub use storage::{Entry, EntryKind, FileLock, Storage, StorageFile, WritableFile};
 #[doc(hidden)]
 pub use storage::{ReplaceFault, read_full_at, read_small, remove_if_there, replace_file};

@@ -619,6 +619,10 @@ impl WritableFile for OverlayFile {
         Ok(())
     }
 
+    fn set_written(&self, len: u64) {
+        self.written.fetch_min(len, Ordering::Release);
+    }
+
     fn sync_data(&self) -> io::Result<()> {
         Ok(())
     }

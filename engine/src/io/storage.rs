@@ -289,6 +289,22 @@ pub trait WritableFile: StorageFile {
     /// one that would truncate another handle's region. Otherwise any I/O error.
     fn set_len(&self, len: u64) -> io::Result<()>;
 
+    /// Truncates the file if no reader can notice: this is its only handle, and no live [`Region`] covers the removed
+    /// bytes. Returns whether it did. The default never does, and callers then replace the file with a copy.
+    ///
+    /// # Errors
+    /// Any I/O error.
+    fn try_truncate(&self, len: u64) -> io::Result<bool> {
+        let _ = len;
+        Ok(false)
+    }
+
+    /// Declares the bytes from `len` on to be preallocated space, by lowering [`written`](Self::written). Call it before
+    /// the first region. The default does nothing.
+    fn set_written(&self, len: u64) {
+        let _ = len;
+    }
+
     /// Makes the content and length durable (`fdatasync`).
     ///
     /// # Errors
@@ -415,4 +431,11 @@ pub(super) fn not_written() -> io::Error {
 
 pub(super) fn not_regular() -> io::Error {
     io::Error::new(io::ErrorKind::InvalidInput, "not a regular file")
+}
+
+/// Copies an error that is reported more than once.
+pub(crate) fn clone_error(error: &io::Error) -> io::Error {
+    error
+        .raw_os_error()
+        .map_or_else(|| io::Error::new(error.kind(), error.to_string()), io::Error::from_raw_os_error)
 }

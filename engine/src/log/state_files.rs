@@ -6,13 +6,11 @@ use std::path::{Path, PathBuf};
 use super::checkpoint::LeaderEpochCheckpoint;
 use super::epochs::LeaderEpochFileCache;
 use crate::error::Error;
-use crate::io::{EntryKind, FileChanged, Storage, read_small, remove_if_there, replace_file};
+use crate::io::{EntryKind, FileChanged, SYNC_FAILED, Storage, read_small, remove_if_there, replace_file};
 use crate::producer_state::ProducerSnapshot;
 use crate::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};
 use crate::types::Offset;
 
-/// Notes that a sync failed.
-const SYNC_FAILED: &str = "redrive-sync-failed";
 const LEADER_EPOCHS: &str = "leader-epoch-checkpoint";
 /// Maximum size of a leader-epoch checkpoint: half a million epochs.
 const LEADER_EPOCHS_BYTES_MAX: usize = 16 << 20;

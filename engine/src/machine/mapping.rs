@@ -110,8 +110,18 @@ impl MappedFile {
         let _leases = inode.lock_unleased(len..u64::MAX)?;
         inode.known_len.fetch_min(len, Ordering::Release);
         let is_preallocated = written.fetch_min(len, Ordering::Release) < len;
-        *inode.unwritten.lock() = if is_preallocated { Arc::downgrade(written) } else { Weak::new() };
+        self.set_preallocated(is_preallocated.then_some(written));
         self.file.set_len(len)
+    }
+
+    /// Tells other handles where the preallocated space starts, if there is any.
+    pub(crate) fn set_preallocated(&self, written: Option<&Arc<AtomicU64>>) {
+        *self.lease.inode.unwritten.lock() = written.map_or_else(Weak::new, Arc::downgrade);
+    }
+
+    /// Whether the file has no other handle, and no part of another handle is alive.
+    pub(crate) fn is_only_handle(&self) -> bool {
+        Arc::strong_count(&self.lease.inode) == 1
     }
 
     /// The start of the space that an open handle has preallocated. Borrowing it would make that handle's appends fail.

@@ -1,0 +1,164 @@
+//! A file handle that reopens its file on demand.
+
+use std::fmt;
+use std::io::{self, Read};
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use super::pool::{Backing, OpenFile, Pool, Slot};
+use crate::io::storage::not_written;
+use crate::io::{Cache, FileId, Region, StorageFile, WritableFile, clone_error};
+
+pub(super) struct CachedFile {
+    pub(super) pool: Arc<Pool>,
+    pub(super) slot: Arc<Slot>,
+}
+
+impl CachedFile {
+    fn backing(&self) -> io::Result<Backing> {
+        self.pool.acquire(&self.slot)
+    }
+
+    fn file(&self) -> io::Result<Arc<OpenFile>> {
+        match self.backing()? {
+            Backing::Open(file) => Ok(file),
+            Backing::Mapped { .. } => Err(io::Error::new(io::ErrorKind::NotFound, "the file was deleted")),
+        }
+    }
+}
+
+impl StorageFile for CachedFile {
+    fn size(&self) -> io::Result<u64> {
+        match self.backing()? {
+            Backing::Open(file) => file.size(),
+            Backing::Mapped { bytes, .. } => Ok(bytes.len() as u64),
+        }
+    }
+
+    fn read_at(&self, position: u64, buffer: &mut [u8]) -> io::Result<usize> {
+        match self.backing()? {
+            Backing::Open(file) => file.read_at(position, buffer),
+            Backing::Mapped { bytes, .. } => bytes.get(position as usize..).unwrap_or_default().read(buffer),
+        }
+    }
+
+    fn map(&self) -> io::Result<Region> {
+        self.map_prefix(u64::MAX)
+    }
+
+    fn map_prefix(&self, len: u64) -> io::Result<Region> {
+        self.region(0..len.min(self.written()))
+    }
+
+    fn data_end(&self) -> Option<u64> {
+        self.file().ok()?.data_end()
+    }
+
+    fn id(&self) -> Option<FileId> {
+        self.slot.id.clone()
+    }
+
+    fn cached(&self, len: u64, samples: usize) -> Cache {
+        self.file().map_or(Cache::Mixed, |file| file.cached(len, samples))
+    }
+
+    fn modified_ms(&self) -> io::Result<i64> {
+        match self.backing()? {
+            Backing::Open(file) => file.modified_ms(),
+            Backing::Mapped { modified_ms, .. } => Ok(modified_ms),
+        }
+    }
+}
+
+// The slot is updated while the file is held, so that it cannot be closed in between.
+impl WritableFile for CachedFile {
+    fn write_at(&self, position: u64, bytes: &[u8]) -> io::Result<()> {
+        let file = self.file()?;
+        file.write_at(position, bytes)?;
+        self.slot.is_dirty.store(true, Ordering::Release);
+        self.slot.written.fetch_max(position.saturating_add(bytes.len() as u64), Ordering::Release);
+        Ok(())
+    }
+
+    fn set_len(&self, len: u64) -> io::Result<()> {
+        let file = self.file()?;
+        file.set_len(len)?;
+        self.slot.written.fetch_min(len, Ordering::Release);
+        Ok(())
+    }
+
+    fn try_truncate(&self, len: u64) -> io::Result<bool> {
+        let file = self.file()?;
+        let is_truncated = self.pool.is_only_handle(&self.slot) && file.try_truncate(len)?;
+        if is_truncated {
+            self.slot.is_dirty.store(true, Ordering::Release);
+            self.slot.written.fetch_min(len, Ordering::Release);
+        }
+        Ok(is_truncated)
+    }
+
+    fn set_written(&self, len: u64) {
+        if self.slot.written.fetch_min(len, Ordering::Release) > len
+            && let Ok(file) = self.file()
+        {
+            file.set_written(len);
+        }
+    }
+
+    fn sync_data(&self) -> io::Result<()> {
+        if let Backing::Open(file) = self.backing()? {
+            self.slot.is_dirty.swap(false, Ordering::AcqRel);
+            file.sync_data()?;
+        }
+        self.slot.sync_error.get().map_or(Ok(()), |error| Err(clone_error(error)))
+    }
+
+    fn start_writeback(&self) {
+        if self.slot.is_dirty.load(Ordering::Acquire)
+            && let Ok(file) = self.file()
+        {
+            file.start_writeback();
+        }
+    }
+
+    fn set_modified_ms(&self, ms: i64) -> io::Result<()> {
+        self.file()?.set_modified_ms(ms)
+    }
+
+    fn written(&self) -> u64 {
+        self.slot.written.load(Ordering::Acquire)
+    }
+
+    fn region(&self, range: Range<u64>) -> io::Result<Region> {
+        if range.start > range.end || range.end > self.written() {
+            return Err(not_written());
+        }
+        match self.backing()? {
+            Backing::Open(file) => file.region(range),
+            Backing::Mapped { bytes, .. } => Ok(bytes.slice(range.start as usize..range.end as usize)),
+        }
+    }
+
+    fn populate(&self, range: Range<u64>) {
+        if let Ok(file) = self.file() {
+            file.populate(range);
+        }
+    }
+
+    fn reserve(&self, len: u64) {
+        self.slot.reserve(len);
+    }
+}
+
+impl Drop for CachedFile {
+    fn drop(&mut self) {
+        self.pool.forget(&self.slot);
+    }
+}
+
+impl fmt::Debug for CachedFile {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.slot.fmt(f)
+    }
+}

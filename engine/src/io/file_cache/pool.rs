@@ -1,0 +1,262 @@
+//! Closing and reopening files, with CLOCK eviction.
+//!
+//! Lock order: a slot's `state`, then `names`, then a slot's `path`. Nothing is locked under `clock`, and eviction only
+//! tries a slot's lock, so it can run under another slot's.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::ops::{Bound, Deref};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+
+use nix::libc;
+use parking_lot::{Mutex, RwLock};
+
+use crate::io::{FileChanged, FileId, Region, Storage, WritableFile};
+
+/// An empty file that tells recovery that a sync failed in its directory.
+pub(crate) const SYNC_FAILED: &str = "redrive-sync-failed";
+/// Turns of the clock that an unused file with unsynced writes survives. Closing it costs a sync. Others survive one.
+const DIRTY_TURNS: u8 = 4;
+
+pub(super) struct Pool {
+    pub(super) storage: Arc<dyn Storage>,
+    pub(super) limit: usize,
+    next_number: AtomicU64,
+    /// The slots of each path. Write-locked while one of these files is renamed or removed.
+    names: RwLock<BTreeMap<PathBuf, Vec<Arc<Slot>>>>,
+    clock: Mutex<Clock>,
+}
+
+#[derive(Default)]
+struct Clock {
+    open: BTreeMap<u64, Arc<Slot>>,
+    hand: u64,
+}
+
+/// The state of a handle that outlives its descriptor.
+#[derive(Debug, Default)]
+pub(super) struct Slot {
+    number: u64,
+    pub(super) id: Option<FileId>,
+    /// `None` once the file is unlinked.
+    path: Mutex<Option<PathBuf>>,
+    /// `None` while the file is closed.
+    state: Mutex<Option<Backing>>,
+    idle_turns: AtomicU8,
+    pub(super) written: AtomicU64,
+    reserved: OnceLock<u64>,
+    pub(super) is_dirty: AtomicBool,
+    /// The error of the sync before a close. The kernel would not report it to a new descriptor.
+    pub(super) sync_error: OnceLock<io::Error>,
+}
+
+/// The means of reaching a file's bytes.
+#[derive(Clone, Debug)]
+pub(super) enum Backing {
+    /// The file stays open while a clone is alive.
+    Open(Arc<OpenFile>),
+    /// An unlinked file cannot be reopened, so a mapping keeps it alive.
+    Mapped { bytes: Region, modified_ms: i64 },
+}
+
+#[derive(Debug)]
+pub(super) struct OpenFile(Arc<dyn WritableFile>);
+
+impl Deref for OpenFile {
+    type Target = dyn WritableFile;
+
+    fn deref(&self) -> &Self::Target {
+        &*self.0
+    }
+}
+
+impl Slot {
+    pub(super) fn reserve(&self, len: u64) {
+        if self.reserved.set(len).is_ok()
+            && let Some(Backing::Open(file)) = &*self.state.lock()
+        {
+            file.reserve(len);
+        }
+    }
+}
+
+impl Pool {
+    pub(super) fn new(storage: Arc<dyn Storage>, limit: usize) -> Self {
+        let (next_number, names, clock) = Default::default();
+        Self { storage, limit, next_number, names, clock }
+    }
+
+    pub(super) fn open_files(&self) -> usize {
+        self.clock.lock().open.len()
+    }
+
+    /// Runs an operation that needs a descriptor, closing files for as long as the process has none.
+    pub(super) fn retry<T>(&self, operation: impl Fn() -> io::Result<T>) -> io::Result<T> {
+        loop {
+            match operation() {
+                Err(e) if is_out_of_descriptors(&e) && self.evict() => {}
+                result => return result,
+            }
+        }
+    }
+
+    /// Opens a file and starts tracking its name.
+    pub(super) fn add(
+        &self,
+        path: &Path,
+        is_dirty: bool,
+        open: impl Fn() -> io::Result<Arc<dyn WritableFile>>,
+    ) -> io::Result<Arc<Slot>> {
+        self.make_space();
+        let file = self.retry(open)?;
+        let slot = Arc::new(Slot {
+            number: self.next_number.fetch_add(1, Ordering::Relaxed),
+            id: file.id(),
+            path: Mutex::new(Some(path.to_path_buf())),
+            written: file.written().into(),
+            is_dirty: is_dirty.into(),
+            state: Mutex::new(Some(Backing::Open(Arc::new(OpenFile(file))))),
+            ..Slot::default()
+        });
+        self.names.write().entry(path.to_path_buf()).or_default().push(Arc::clone(&slot));
+        self.clock.lock().open.insert(slot.number, Arc::clone(&slot));
+        Ok(slot)
+    }
+
+    /// Closes the file of a dropped handle.
+    pub(super) fn forget(&self, slot: &Slot) {
+        let mut state = slot.state.lock();
+        *state = None;
+        self.clock.lock().open.remove(&slot.number);
+        let mut names = self.names.write();
+        if let Some(path) = slot.path.lock().take()
+            && let Some(slots) = names.get_mut(&path)
+        {
+            slots.retain(|other| other.number != slot.number);
+            if slots.is_empty() {
+                names.remove(&path);
+            }
+        }
+    }
+
+    /// Whether the file has no other handle, open or closed.
+    pub(super) fn is_only_handle(&self, slot: &Slot) -> bool {
+        let names = self.names.read();
+        slot.path.lock().as_ref().and_then(|path| names.get(path)).is_some_and(|slots| slots.len() == 1)
+    }
+
+    /// Reopens the file if it is closed.
+    pub(super) fn acquire(&self, slot: &Arc<Slot>) -> io::Result<Backing> {
+        slot.idle_turns.store(0, Ordering::Relaxed);
+        let mut state = slot.state.lock();
+        if let Some(backing) = &*state {
+            return Ok(backing.clone());
+        }
+        self.make_space();
+        let file = self.retry(|| {
+            let _names = self.names.read();
+            self.storage.open_writable(slot.path.lock().as_ref().ok_or_else(FileChanged::error)?)
+        })?;
+        if file.id() != slot.id {
+            return Err(io::Error::other("another program replaced the file; reopen the log"));
+        }
+        file.set_written(slot.written.load(Ordering::Acquire));
+        if let Some(len) = slot.reserved.get() {
+            file.reserve(*len);
+        }
+        self.clock.lock().open.insert(slot.number, Arc::clone(slot));
+        Ok(state.insert(Backing::Open(Arc::new(OpenFile(file)))).clone())
+    }
+
+    pub(super) fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        let _replaced = self.keep_open(to)?;
+        let mut names = self.names.write();
+        self.storage.rename(from, to)?;
+        let below = names.range::<Path, _>((Bound::Included(from), Bound::Unbounded));
+        let paths: Vec<_> =
+            below.map(|(path, _)| path.clone()).take_while(|path| path.starts_with(from)).collect();
+        let moved: Vec<_> = paths.iter().filter_map(|path| names.remove_entry(path)).collect();
+        set_paths(&names.remove(to).unwrap_or_default(), None);
+        for (path, slots) in moved {
+            let path: PathBuf = to.iter().chain(path.iter().skip(from.iter().count())).collect();
+            set_paths(&slots, Some(&path));
+            names.insert(path, slots);
+        }
+        Ok(())
+    }
+
+    pub(super) fn remove_file(&self, path: &Path) -> io::Result<()> {
+        let removed = self.keep_open(path)?;
+        // Freeing a large file is slow, and happens here only if it has no handle.
+        let names = (!removed.is_empty()).then(|| self.names.write());
+        self.storage.remove_file(path)?;
+        set_paths(&names.and_then(|mut names| names.remove(path)).unwrap_or_default(), None);
+        Ok(())
+    }
+
+    /// Opens the handles of a file that is about to lose its name.
+    fn keep_open(&self, path: &Path) -> io::Result<Vec<Backing>> {
+        let slots = self.names.read().get(path).cloned().unwrap_or_default();
+        // After any other error the handle is unusable already.
+        let acquired = slots.iter().map(|slot| self.acquire(slot));
+        acquired.filter(|result| result.as_ref().err().is_none_or(is_out_of_descriptors)).collect()
+    }
+
+    fn make_space(&self) {
+        while self.open_files() >= self.limit && self.evict() {}
+    }
+
+    /// Closes one file. Returns false if all are in use.
+    fn evict(&self) -> bool {
+        let turn = self.open_files();
+        let patient_steps = turn * usize::from(DIRTY_TURNS);
+        (0..patient_steps + turn).any(|step| {
+            let Some(slot) = self.clock.lock().advance() else { return false };
+            let turns = if slot.is_dirty.load(Ordering::Relaxed) { DIRTY_TURNS } else { 1 };
+            let is_idle = slot.idle_turns.fetch_add(1, Ordering::Relaxed) >= turns;
+            (is_idle || step >= patient_steps) && self.try_close(&slot)
+        })
+    }
+
+    fn try_close(&self, slot: &Slot) -> bool {
+        let Some(mut state) = slot.state.try_lock() else { return false };
+        let Some(Backing::Open(file)) = &mut *state else { return false };
+        let Some(file) = Arc::get_mut(file) else { return false };
+        let path = slot.path.lock().clone();
+        if let Some(path) = path {
+            let synced = if slot.is_dirty.swap(false, Ordering::AcqRel) { file.sync_data() } else { Ok(()) };
+            *state = None;
+            if let Err(error) = synced {
+                tracing::error!(?path, %error, "cannot sync a file before closing it");
+                // The process may end before the file's owner syncs it, which also reports a failure here.
+                let _ = self.storage.create_file(&path.with_file_name(SYNC_FAILED));
+                let _ = slot.sync_error.set(error);
+            }
+        } else {
+            let Ok(bytes) = file.region(0..slot.written.load(Ordering::Acquire)) else { return false };
+            *state = Some(Backing::Mapped { bytes, modified_ms: file.modified_ms().unwrap_or(0) });
+        }
+        self.clock.lock().open.remove(&slot.number);
+        true
+    }
+}
+
+impl Clock {
+    fn advance(&mut self) -> Option<Arc<Slot>> {
+        let (number, slot) = self.open.range(self.hand..).next().or_else(|| self.open.first_key_value())?;
+        self.hand = number + 1;
+        Some(Arc::clone(slot))
+    }
+}
+
+fn set_paths(slots: &[Arc<Slot>], path: Option<&Path>) {
+    for slot in slots {
+        *slot.path.lock() = path.map(Path::to_path_buf);
+    }
+}
+
+fn is_out_of_descriptors(error: &io::Error) -> bool {
+    matches!(error.raw_os_error(), Some(libc::EMFILE | libc::ENFILE))
+}

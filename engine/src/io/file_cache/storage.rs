@@ -1,0 +1,126 @@
+//! The [`Storage`] interface of the file cache.
+
+use std::num::NonZero;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::{fmt, io};
+
+use nix::sys::resource::{Resource, getrlimit};
+
+use super::handle::CachedFile;
+use super::pool::{Pool, Slot};
+use crate::io::{DirectFile, Entry, FileLock, Storage, StorageFile, WritableFile};
+
+/// A quarter of Linux's default `vm.max_map_count`, because an open file may be mapped too.
+const DEFAULT_LIMIT_MAX: u64 = 16_384;
+
+/// A [`Storage`] that bounds the descriptors and mappings of open logs, by closing idle files and reopening them on demand.
+///
+/// - The limit covers writable files: segments and their indexes. It is exceeded only by files that are in use at that
+///   instant. Locks and read-only handles are not counted.
+/// - If the process runs out of descriptors, the cache closes a file and repeats the operation.
+/// - A file with unsynced writes is synced before it is closed, and a failure is returned by all its later syncs. Set
+///   the limit above the number of partitions that are written to at once, to avoid these syncs.
+/// - Handles follow renames. After a removal they stay readable, but may reject writes. Make both changes through this
+///   cache, and spell the path as it was opened.
+///
+/// ```
+/// use std::sync::Arc;
+/// use redrive::io::{FileCache, FileSystem};
+///
+/// let storage = FileCache::new(Arc::new(FileSystem), FileCache::default_limit());
+/// assert_eq!(storage.open_files(), 0);
+/// ```
+#[derive(Clone)]
+pub struct FileCache {
+    pool: Arc<Pool>,
+}
+
+impl FileCache {
+    /// Keeps at most `max_open` writable files of `storage` open. Clones share the limit.
+    pub fn new(storage: Arc<dyn Storage>, max_open: NonZero<usize>) -> Self {
+        Self { pool: Arc::new(Pool::new(storage, max_open.get())) }
+    }
+
+    /// Half of the process's descriptor limit (`ulimit -n`), and at most 16,384.
+    pub fn default_limit() -> NonZero<usize> {
+        let descriptors = getrlimit(Resource::RLIMIT_NOFILE).map_or(1024, |(soft, _)| soft);
+        NonZero::new((descriptors / 2).min(DEFAULT_LIMIT_MAX) as usize).unwrap_or(NonZero::<usize>::MIN)
+    }
+
+    /// The number of writable files that are open now.
+    pub fn open_files(&self) -> usize {
+        self.pool.open_files()
+    }
+
+    fn handle(&self, slot: Arc<Slot>) -> Arc<dyn WritableFile> {
+        Arc::new(CachedFile { pool: Arc::clone(&self.pool), slot })
+    }
+}
+
+impl Storage for FileCache {
+    fn create_file(&self, path: &Path) -> io::Result<Arc<dyn WritableFile>> {
+        Ok(self.handle(self.pool.add(path, false, || self.pool.storage.create_file(path))?))
+    }
+
+    fn open_writable(&self, path: &Path) -> io::Result<Arc<dyn WritableFile>> {
+        Ok(self.handle(self.pool.add(path, false, || self.pool.storage.open_writable(path))?))
+    }
+
+    fn copy_start(&self, from: &Path, to: &Path, len: u64) -> io::Result<Arc<dyn WritableFile>> {
+        Ok(self.handle(self.pool.add(to, true, || self.pool.storage.copy_start(from, to, len))?))
+    }
+
+    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        self.pool.rename(from, to)
+    }
+
+    fn remove_file(&self, path: &Path) -> io::Result<()> {
+        self.pool.remove_file(path)
+    }
+
+    fn list(&self, path: &Path) -> io::Result<Vec<Entry>> {
+        self.pool.retry(|| self.pool.storage.list(path))
+    }
+
+    fn open(&self, path: &Path) -> io::Result<Box<dyn StorageFile>> {
+        self.pool.retry(|| self.pool.storage.open(path))
+    }
+
+    fn open_direct(&self, path: &Path) -> io::Result<DirectFile> {
+        self.pool.retry(|| self.pool.storage.open_direct(path))
+    }
+
+    fn is_locked(&self, path: &Path) -> io::Result<bool> {
+        self.pool.retry(|| self.pool.storage.is_locked(path))
+    }
+
+    fn lock_file(&self, path: &Path) -> io::Result<FileLock> {
+        self.pool.retry(|| self.pool.storage.lock_file(path))
+    }
+
+    fn sync_directory(&self, path: &Path) -> io::Result<()> {
+        self.pool.retry(|| self.pool.storage.sync_directory(path))
+    }
+
+    fn resolve(&self, path: &Path) -> io::Result<PathBuf> {
+        self.pool.storage.resolve(path)
+    }
+
+    fn create_dir(&self, path: &Path) -> io::Result<()> {
+        self.pool.storage.create_dir(path)
+    }
+
+    fn remove_dir(&self, path: &Path) -> io::Result<()> {
+        self.pool.storage.remove_dir(path)
+    }
+}
+
+impl fmt::Debug for FileCache {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("FileCache")
+            .field("storage", &self.pool.storage)
+            .field("limit", &self.pool.limit)
+            .finish()
+    }
+}
