@@ -15,7 +15,7 @@ use crate::producer_state::{
 };
 use crate::segment::index::IndexRefusal;
 use crate::segment::{BatchFacts, Frame, Incoming, SegmentAppendError};
-use crate::sync::{Durability, NotDurable, Ticket, WhyNotDurable};
+use crate::sync::{NotDurable, Ticket, WhyNotDurable};
 use crate::types::Offset;
 
 /// An append by the leader.
@@ -60,7 +60,7 @@ pub struct AppendInfo {
     pub is_duplicate: bool,
 }
 
-/// The result of an append, with a ticket that completes when it is as durable as the log's [`Durability`] promises.
+/// The result of an append, with a ticket that completes when it is as durable as the log's [durability](Log::durability) promises.
 /// For a duplicate, the ticket tracks the original batch.
 #[derive(Debug)]
 pub struct Appended {
@@ -324,7 +324,7 @@ impl Log {
     /// # Errors
     /// [`AppendError::Log`] if that fails; [`AppendError::NotDurable`] if the log was truncated since.
     pub(crate) fn sync_each_append(&self, ticket: &Ticket) -> Result<(), AppendError> {
-        if self.core.durability() == Durability::EachAppend {
+        if self.core.syncs_each_append() {
             // The caller takes the append for failed, so no later sync may make it durable.
             let synced =
                 self.core.sync_to(ticket.offset()).inspect_err(|error| self.core.lose(error.to_string()));
@@ -437,6 +437,7 @@ impl Log {
                 .inspect_err(|_| _ = writer.epochs.truncate_from_end(self.log_end_offset().next()))?;
         }
         let Some(active) = &mut writer.active else { return Ok(()) };
+        active.coalesces = writer.coalesces && self.core.is_synced() && !self.core.syncs_each_append();
         match active.append(bytes, &writer.facts) {
             Ok(_) => Ok(self.publish_append(writer, last.last_offset.next(), apply)?),
             // Nothing was written. Spread the batches over as many segments as their index entries need.

@@ -48,7 +48,8 @@ pub(super) struct View {
 impl View {
     /// The segments that hold offsets at or above this one: the last one always counts.
     fn from(&self, offset: Offset) -> &[Arc<Segment>] {
-        let below = self.segments.iter().skip(1).take_while(|next| next.base_offset() <= offset).count();
+        let below =
+            self.segments.partition_point(|segment| segment.base_offset() <= offset).saturating_sub(1);
         &self.segments[below..]
     }
 }
@@ -68,6 +69,7 @@ pub(super) struct Core {
     durable: AtomicI64,
     /// Whether records become visible only once they are durable.
     is_synced: AtomicBool,
+    syncs_each_append: AtomicBool,
     /// The number of file syncs.
     pub(super) syncs: AtomicU64,
     /// The reason why the log no longer accepts writes.
@@ -86,6 +88,8 @@ pub(super) struct Core {
     progress: ArcSwap<Progress>,
     /// Notifications to deliver once no lock is held; see [`notify`](Self::notify).
     notifications: Mutex<Vec<Notification>>,
+    /// Whether there are any, so that an append need not lock them.
+    has_notifications: AtomicBool,
     group: Mutex<Group>,
 }
 
@@ -135,6 +139,7 @@ impl Core {
             recovery_point: AtomicI64::new(recovery_point.0),
             durable: AtomicI64::new(durable.0),
             is_synced: AtomicBool::new(false),
+            syncs_each_append: AtomicBool::new(false),
             syncs: AtomicU64::new(0),
             poison: OnceLock::new(),
             is_lost: AtomicBool::new(false),
@@ -144,6 +149,7 @@ impl Core {
             abort_counts: Mutex::new(abort_counts),
             progress: ArcSwap::new(progress),
             notifications: Mutex::default(),
+            has_notifications: AtomicBool::new(false),
             group: Mutex::default(),
         }
     }
@@ -169,6 +175,10 @@ impl Core {
     /// Whether records become visible only once they are durable.
     pub(super) fn is_synced(&self) -> bool {
         self.is_synced.load(Ordering::Acquire)
+    }
+
+    pub(super) fn syncs_each_append(&self) -> bool {
+        self.syncs_each_append.load(Ordering::Acquire)
     }
 
     /// The offset up to which readers may see the log.
@@ -281,6 +291,7 @@ impl Core {
             return Ok(());
         }
         let view = self.view.load_full();
+        self.write_buffered(&view)?;
         let segments = view.from(durable);
         self.syncs.fetch_add(segments.len() as u64, Ordering::Relaxed);
         let synced = segments.iter().try_for_each(|segment| segment.sync());
@@ -289,6 +300,12 @@ impl Core {
             .inspect_err(|error| self.fail_unless_transient(error))?;
         self.set_durable(end);
         Ok(())
+    }
+
+    /// Writes the coalesced appends, or fails their tickets.
+    fn write_buffered(&self, view: &View) -> Result<(), Error> {
+        let written = view.segments.last().map_or(Ok(()), |active| active.write_buffered());
+        written.inspect_err(|error| self.lose(error.to_string()))
     }
 
     /// Syncs batches and indexes up to an offset, and advances the recovery point to it.
@@ -302,6 +319,7 @@ impl Core {
             return Ok(());
         }
         let view = self.view.load_full();
+        self.write_buffered(&view)?;
         let mut segments = view.from(from).iter().take_while(|segment| segment.base_offset() < end);
         let flushed = segments.try_for_each(|segment| segment.flush());
         let sealed = view.segments.len().saturating_sub(1);
@@ -365,11 +383,17 @@ impl Core {
 
     fn defer(&self, notifications: Vec<Notification>) {
         self.notifications.lock().extend(notifications);
+        self.has_notifications.store(true, Ordering::Release);
     }
 
     /// Delivers pending notifications. Call it after a sync, truncation or close, with the writer and sync locks
     /// released, because callbacks may take either.
     pub(super) fn notify(&self) {
+        if !self.has_notifications.load(Ordering::Acquire)
+            || !self.has_notifications.swap(false, Ordering::AcqRel)
+        {
+            return;
+        }
         let notifications = std::mem::take(&mut *self.notifications.lock());
         notifications.into_iter().for_each(Notification::notify);
     }
@@ -417,6 +441,7 @@ impl Core {
             }
             before
         };
+        self.syncs_each_append.store(durability == Durability::EachAppend, Ordering::Release);
         self.is_synced.store(durability.is_synced(), Ordering::Release);
         before
     }

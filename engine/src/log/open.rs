@@ -207,6 +207,7 @@ impl LogLoader {
             directory: directory.to_path_buf(),
             config: config.clone(),
             active: None,
+            coalesces: false,
             producers: ProducerStateManager::new(expiration_ms),
             epochs,
             are_epochs_dirty: false,

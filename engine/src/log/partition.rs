@@ -62,6 +62,15 @@ impl Log {
         Ok(())
     }
 
+    /// Sets whether appends of up to 16 KiB share one write, in the `Group` and `OnFlush` modes. Default false.
+    ///
+    /// They then wait in a buffer of at most 1 MiB until the next sync or read. A completed ticket guarantees the same as
+    /// without coalescing. However, a process crash can lose appends whose tickets are pending, and a failed write, as on
+    /// a full disk, fails all pending tickets instead of one append.
+    pub fn set_write_coalescing(&self, is_on: bool) {
+        self.lock().coalesces = is_on;
+    }
+
     /// The durability mode.
     pub fn durability(&self) -> Durability {
         self.core.durability()
@@ -573,6 +582,8 @@ impl Log {
         let mut writer = self.lock();
         let syncing = self.core.hold_syncs();
         self.core.view.load().segments.iter().for_each(|segment| load_indexes(segment));
+        // Otherwise a reader of this log would write them into the reopened one.
+        let _ = writer.write_buffered();
         self.core.lose("the log was reopened");
         writer.active = None;
         writer.deleted.clear();
@@ -586,12 +597,15 @@ impl Log {
         let verifies = from.lock().producers.verifies_transactions;
         self.set_transaction_verification(verifies);
         self.set_limits(from.limits());
+        self.set_write_coalescing(from.lock().coalesces);
         self.set_durability(from.durability(), from.core.syncer())
     }
 }
 
 impl Drop for Log {
     fn drop(&mut self) {
+        // A snapshot that outlives the log must have nothing left to write.
+        let _ = self.lock().write_buffered();
         if self.core.is_poisoned() {
             // The syncer may keep the core alive, which must not block reopening the log.
             self.core.owner.lock().take();

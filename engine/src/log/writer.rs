@@ -25,6 +25,8 @@ pub(super) struct Writer {
     pub(super) config: LogConfig,
     /// The last segment; none once the log is closed.
     pub(super) active: Option<SegmentWriter>,
+    /// Whether write coalescing is enabled.
+    pub(super) coalesces: bool,
     pub(super) producers: ProducerStateManager,
     pub(super) epochs: LeaderEpochFileCache,
     /// Whether the last write of the leader epochs failed.
@@ -72,9 +74,17 @@ impl Writer {
         self.active.as_mut().expect("a log that is not closed has a last segment")
     }
 
+    /// Writes the coalesced appends.
+    pub(super) fn write_buffered(&self) -> Result<(), Error> {
+        self.active.as_ref().map_or(Ok(()), |active| active.segment().write_buffered())
+    }
+
     /// Writes the leader epochs.
     pub(super) fn write_epochs(&mut self, storage: &dyn Storage) -> Result<(), Error> {
-        let written = state_files::write_epochs(storage, &self.directory, &self.epochs);
+        // An epoch that starts after the end of the file would look like lost records.
+        let written = self
+            .write_buffered()
+            .and_then(|()| state_files::write_epochs(storage, &self.directory, &self.epochs));
         self.are_epochs_dirty = written.is_err();
         written
     }

@@ -30,8 +30,7 @@ const POLYNOMIAL: u32 = 0x82F6_3B78;
 /// Dispatch costs an atomic load and an indirect call. A hot loop holds a [`Crc`] instead.
 #[inline]
 pub(crate) fn crc32c(bytes: &[u8]) -> u32 {
-    static KERNEL: OnceLock<Crc> = OnceLock::new();
-    KERNEL.get_or_init(Crc::detect).of(bytes)
+    Crc::detect().of(bytes)
 }
 
 /// A CRC-32C kernel that this CPU supports. All give the same result.
@@ -43,9 +42,11 @@ pub(crate) struct Crc {
 }
 
 impl Crc {
-    /// The fastest supported kernel. The standard library caches feature detection.
+    /// The fastest supported kernel.
+    #[inline]
     pub(crate) fn detect() -> Self {
-        Self::all()[0]
+        static KERNEL: OnceLock<Crc> = OnceLock::new();
+        *KERNEL.get_or_init(|| Self::all()[0])
     }
 
     /// Every kernel that this CPU can run, the fastest first and the portable one last.

@@ -95,14 +95,14 @@ impl IndexFiles {
             self.deferred = None;
         }
         self.buffer.clear();
-        for entry in time_index.entries().skip(self.time.written) {
+        for entry in (self.time.written..time_index.len()).map_while(|number| time_index.get(number)) {
             // Every entry of an index is within reach of its base.
             let _ = entry.encode(time_index.base_offset(), &mut self.buffer);
         }
         self.time.append(storage, location, &self.buffer, time_index.capacity())?;
         self.buffer.clear();
         // Last, since without it a segment is not taken for sound.
-        for entry in offset_index.entries().skip(self.offset.written) {
+        for entry in (self.offset.written..offset_index.len()).map_while(|number| offset_index.get(number)) {
             let _ = entry.encode(offset_index.base_offset(), &mut self.buffer);
         }
         self.offset.append(storage, location, &self.buffer, offset_index.capacity())

@@ -1,13 +1,14 @@
 //! The read side of a segment, shared between threads while one of them appends.
 
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use arc_swap::ArcSwapOption;
 use parking_lot::{Mutex, RwLock};
 
 use super::aborted::AbortedTransactions;
+use super::buffer::WriteBuffer;
 use super::files::{IndexFiles, Location, load_offset_index, load_time_index};
 use super::index::{
     AbortedTransaction, IndexError, LiveOffsetIndex, LiveTimeIndex, OffsetIndexEntry, TimeIndexEntry,
@@ -30,8 +31,7 @@ pub struct Segment {
     /// Changes when the files are renamed.
     location: RwLock<Location>,
     pub(super) log: Arc<dyn WritableFile>,
-    /// Bytes of whole batches.
-    size: AtomicU64,
+    pub(super) buffer: WriteBuffer,
     /// The largest timestamp so far, and the last offset of the batch that has it.
     max_timestamp: AtomicI64,
     max_timestamp_offset: AtomicI64,
@@ -162,7 +162,7 @@ impl Segment {
             base_offset: location.base_offset,
             location: RwLock::new(location),
             log,
-            size: AtomicU64::new(size),
+            buffer: WriteBuffer::new(size),
             max_timestamp: AtomicI64::new(UNKNOWN),
             max_timestamp_offset: AtomicI64::new(0),
             offset_index: OnceLock::new(),
@@ -178,9 +178,16 @@ impl Segment {
         self.base_offset
     }
 
-    /// The current size of its batches in bytes.
+    /// The current size of its batches in bytes. Coalesced appends are written first, so that all of it can be read.
     pub fn size(&self) -> u64 {
-        self.size.load(Ordering::Acquire)
+        // The next sync reports a failure.
+        let _ = self.buffer.write_out(&*self.log);
+        self.buffer.written()
+    }
+
+    /// Writes the coalesced appends. Once this has failed, it always does.
+    pub(crate) fn write_buffered(&self) -> Result<(), Error> {
+        self.buffer.write_out(&*self.log).map_err(|e| self.io("write to", e))
     }
 
     /// The path of one of its files, which need not exist.
@@ -560,12 +567,9 @@ impl Segment {
 
     // ---- changes that readers do not see ----
 
-    pub(super) fn set_size(&self, size: u64) {
-        self.size.store(size, Ordering::Release);
-    }
-
     /// Writes the index entries that are only in memory yet.
     pub(super) fn write_indexes(&self) -> Result<(), Error> {
+        self.write_buffered()?;
         let (offset_index, time_index) = (self.offset_index()?, self.time_index()?);
         let mut files = self.files.lock();
         if files.is_detached {
@@ -579,12 +583,15 @@ impl Segment {
     /// # Errors
     /// [`Error::Io`]. Treat everything written since the last successful sync as lost.
     pub fn sync(&self) -> Result<(), Error> {
+        self.write_buffered()?;
         self.log.sync_data().map_err(|e| Error::sync(self.path(SegmentFileKind::Log))(e))
     }
 
     /// Starts writing dirty pages without waiting.
     pub(crate) fn start_writeback(&self) {
-        self.log.start_writeback();
+        if self.write_buffered().is_ok() {
+            self.log.start_writeback();
+        }
     }
 
     /// Syncs the batches, then the indexes. Concurrent appends are allowed, but may not be included.

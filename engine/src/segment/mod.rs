@@ -17,6 +17,7 @@
 mod aborted;
 mod append_only;
 mod batches;
+mod buffer;
 mod check;
 mod config;
 mod files;

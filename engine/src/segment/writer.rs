@@ -112,6 +112,8 @@ pub struct SegmentWriter {
     pub(super) bytes_since_entry: u64,
     /// Index entries that are in memory only.
     pub(super) pending_entries: usize,
+    /// Whether appends may wait in memory until the next sync or read.
+    pub(crate) coalesces: bool,
 }
 
 impl SegmentWriter {
@@ -177,7 +179,15 @@ impl SegmentWriter {
     }
 
     fn around(segment: Arc<Segment>, config: SegmentConfig, created_ms: i64) -> Self {
-        Self { segment, config, created_ms, roll_reference: None, bytes_since_entry: 0, pending_entries: 0 }
+        Self {
+            segment,
+            config,
+            created_ms,
+            roll_reference: None,
+            bytes_since_entry: 0,
+            pending_entries: 0,
+            coalesces: false,
+        }
     }
 
     /// The segment, to share with readers. [`truncate_to`](Self::truncate_to) replaces it.
@@ -197,7 +207,7 @@ impl SegmentWriter {
 
     /// Size in bytes of its batches.
     pub fn size(&self) -> u64 {
-        self.segment.size()
+        self.segment.buffer.appended()
     }
 
     /// Smallest offset that it may hold.
@@ -273,12 +283,7 @@ impl SegmentWriter {
             self.pending_entries = 0;
         }
         let segment = &self.segment;
-        if let Err(e) = segment.log.write_at(position, bytes) {
-            // A full disk may have taken some complete batches, which recovery would keep.
-            let _ = segment.log.set_len(position);
-            return Err(segment.io("write to", e).into());
-        }
-        segment.set_size(position + bytes.len() as u64);
+        segment.buffer.append(&*segment.log, bytes, self.coalesces).map_err(|e| segment.io("write to", e))?;
         if position == 0 {
             self.roll_reference = facts.first().map(|first| first.max_timestamp);
         }
@@ -412,6 +417,7 @@ impl SegmentWriter {
         }
         let number = segment.transactions_count()?;
         entries.iter().try_for_each(|entry| segment.push_transaction(*entry))?;
+        segment.write_buffered()?;
         segment.files.lock().append_transactions(&*segment.storage, &segment.location(), number, entries)
     }
 

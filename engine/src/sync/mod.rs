@@ -9,7 +9,8 @@
 //!
 //! A [`Ticket`] can be waited on, polled, awaited under any runtime, or given a callback. In `Group` mode a
 //! [`Syncer`] syncs the logs on its own threads: one sync serves all waiters of a log, and different logs are synced
-//! in parallel.
+//! in parallel. With [write coalescing](crate::log::Log::set_write_coalescing), appends share a write too, and survive
+//! a process crash only once their ticket is done.
 
 mod joined;
 mod syncer;

@@ -1,0 +1,87 @@
+//! Write coalescing: appends that wait in memory for the next sync or read.
+
+use std::io;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use parking_lot::Mutex;
+
+use crate::io::{WritableFile, clone_error};
+
+/// Larger appends gain nothing from sharing a system call.
+const APPEND_BYTES_MAX: usize = 16 << 10;
+const BUFFER_BYTES_MAX: usize = 1 << 20;
+
+/// The end of a `.log` file. One thread appends, and any thread may write the buffer out.
+#[derive(Debug)]
+pub(super) struct WriteBuffer {
+    /// Bytes of whole batches in the file.
+    written: AtomicU64,
+    /// The same, plus the buffered bytes.
+    appended: AtomicU64,
+    bytes: Mutex<Vec<u8>>,
+    /// Locked while the buffer is written out. A failure leaves a gap, so nothing is written after it.
+    failure: Mutex<Option<io::Error>>,
+}
+
+impl WriteBuffer {
+    pub(super) fn new(size: u64) -> Self {
+        Self {
+            written: size.into(),
+            appended: size.into(),
+            bytes: Mutex::default(),
+            failure: Mutex::default(),
+        }
+    }
+
+    #[inline]
+    pub(super) fn written(&self) -> u64 {
+        self.written.load(Ordering::Acquire)
+    }
+
+    #[inline]
+    pub(super) fn appended(&self) -> u64 {
+        self.appended.load(Ordering::Acquire)
+    }
+
+    /// Appends whole batches. Unless `may_buffer` is set, they are in the file on return.
+    pub(super) fn append(&self, file: &dyn WritableFile, bytes: &[u8], may_buffer: bool) -> io::Result<()> {
+        if !(may_buffer && self.try_buffer(bytes)) {
+            self.write_out(file)?;
+            self.write(file, bytes)?;
+        }
+        self.appended.store(self.appended() + bytes.len() as u64, Ordering::Release);
+        Ok(())
+    }
+
+    /// Writes everything that was appended before this call. Appends continue during the write.
+    #[inline]
+    pub(super) fn write_out(&self, file: &dyn WritableFile) -> io::Result<()> {
+        if self.appended() <= self.written() { Ok(()) } else { self.write_buffered(file) }
+    }
+
+    fn write_buffered(&self, file: &dyn WritableFile) -> io::Result<()> {
+        let mut failure = self.failure.lock();
+        let bytes = std::mem::take(&mut *self.bytes.lock());
+        if failure.is_none() && !bytes.is_empty() {
+            *failure = self.write(file, &bytes).err();
+        }
+        failure.as_ref().map_or(Ok(()), |error| Err(clone_error(error)))
+    }
+
+    fn try_buffer(&self, bytes: &[u8]) -> bool {
+        let mut buffer = self.bytes.lock();
+        let fits = bytes.len() <= APPEND_BYTES_MAX && buffer.len() + bytes.len() <= BUFFER_BYTES_MAX;
+        if fits {
+            buffer.extend_from_slice(bytes);
+        }
+        fits
+    }
+
+    fn write(&self, file: &dyn WritableFile, bytes: &[u8]) -> io::Result<()> {
+        let position = self.written();
+        // A full disk may have taken some complete batches, which recovery would keep.
+        file.write_at(position, bytes).inspect_err(|_| _ = file.set_len(position))?;
+        self.written.store(position + bytes.len() as u64, Ordering::Release);
+        Ok(())
+    }
+}
