@@ -437,6 +437,7 @@ impl Log {
                 .inspect_err(|_| _ = writer.epochs.truncate_from_end(self.log_end_offset().next()))?;
         }
         let Some(active) = &mut writer.active else { return Ok(()) };
+        writer.savepoints.before_append(&writer.producers, bytes.len());
         active.coalesces = writer.coalesces && self.core.is_synced() && !self.core.syncs_each_append();
         match active.append(bytes, &writer.facts) {
             Ok(_) => Ok(self.publish_append(writer, last.last_offset.next(), apply)?),

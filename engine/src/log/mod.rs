@@ -19,6 +19,7 @@ mod rebuild;
 mod records;
 mod replace;
 mod retention;
+mod savepoints;
 mod snapshot;
 mod split;
 mod state_files;

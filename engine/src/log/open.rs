@@ -209,6 +209,7 @@ impl LogLoader {
             active: None,
             coalesces: false,
             producers: ProducerStateManager::new(expiration_ms),
+            savepoints: Default::default(),
             epochs,
             are_epochs_dirty: false,
             validator: LogValidator::default(),

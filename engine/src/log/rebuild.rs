@@ -47,12 +47,18 @@ pub(super) fn rebuild_producers(
     extent: Extent,
     now_ms: i64,
 ) -> Result<ProducerReport, Error> {
-    let Writer { directory, producers, newest_snapshot, .. } = writer;
+    let Writer { directory, producers, newest_snapshot, savepoints, .. } = writer;
     let reload = producers.begin_reload(&list_snapshots(storage, directory)?, extent.log_start, extent.end);
     for offset in &reload.outside {
         remove_snapshot(storage, directory, *offset)?;
     }
     let mut report = load(storage, directory, producers, segments, &reload, extent, now_ms)?;
+    if let Some(savepoint) = savepoints.newest()
+        && (producers.map_end_offset().next()..=extent.end).contains(&savepoint.map_end_offset())
+    {
+        producers.restore(savepoint);
+        forget_cleaned(producers, segments)?;
+    }
     for (offset, _) in &report.unusable {
         remove_snapshot(storage, directory, *offset)?;
     }

@@ -18,7 +18,8 @@ impl Log {
     /// anything was removed. The truncation is durable on return. Without a [`LogOwner`](super::LogOwner), a stored
     /// recovery point may still be above it.
     ///
-    /// Bytes that readers already hold stay valid.
+    /// Bytes that readers already hold stay valid: the last remaining segment is copied if a snapshot, region or loaded
+    /// map holds it, and otherwise truncated in place.
     ///
     /// # Errors
     /// [`Error::NegativeOffset`]; [`Error::Io`]
@@ -47,6 +48,9 @@ impl Log {
         else {
             return self.restart_held(&syncing, writer, offset, offset, now_ms);
         };
+        if let Some(active) = view.segments.last() {
+            writer.savepoints.before_truncation(&writer.producers, active, offset);
+        }
         let mut segments = view.segments[..=last].to_vec();
         let gone = &view.segments[last + 1..];
         if !gone.is_empty() {
@@ -66,9 +70,9 @@ impl Log {
             writer.active = Some(SegmentWriter::resume(Arc::clone(&segments[last]), config, now_ms)?);
         }
         self.lower_checkpoints(offset, segments[last].base_offset())?;
-        drop(segments.pop());
-        writer.active().truncate_to(offset, now_ms)?;
-        segments.push(Arc::clone(writer.active().segment()));
+        drop(view);
+        writer.active().truncate_indexes(offset, now_ms)?;
+        segments[last] = Arc::clone(writer.active().segment());
         let log_start = self.log_start_offset().min(offset);
         let (data_end, _) = writer.active().segment().end()?;
         self.core.offsets.write(LogOffsets {
@@ -77,6 +81,10 @@ impl Log {
             high_watermark: self.high_watermark().min(offset),
             log_end_offset: offset,
         });
+        // Published first, so that no new reader can take the old segment.
+        self.publish(writer, segments.clone());
+        writer.active().truncate_file()?;
+        segments[last] = Arc::clone(writer.active().segment());
         self.publish(writer, segments);
         if data_end < log_start {
             // The batch that held the log start is gone. What is left can no longer be read, and recovery would find
@@ -223,6 +231,7 @@ impl Log {
             remove_snapshot(&*self.core.storage, &writer.directory, snapshot)?;
         }
         writer.newest_snapshot = None;
+        writer.savepoints.clear();
         if writer.epochs.clear() {
             writer.write_epochs(&*self.core.storage)?;
         }

@@ -158,6 +158,13 @@ impl ProducerStateManager {
         self.map_end_offset = offset;
     }
 
+    /// Returns to an earlier copy of the state. Keeps the settings and pending verifications.
+    pub(crate) fn restore(&mut self, earlier: &Self) {
+        self.producers.clone_from(&earlier.producers);
+        self.transactions.clone_from(&earlier.transactions);
+        self.map_end_offset = earlier.map_end_offset;
+    }
+
     /// Takes a snapshot, sorted by producer id, with only the latest batch of each producer. Its file is
     /// named after [`map_end_offset`](Self::map_end_offset).
     pub fn snapshot(&self) -> ProducerSnapshot {

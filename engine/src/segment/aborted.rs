@@ -93,6 +93,15 @@ impl AbortedTransactions {
         from
     }
 
+    /// A copy without the entries whose marker is at or after `offset`.
+    pub(super) fn truncated(&self, offset: Offset) -> Self {
+        let len = self.first_from(offset);
+        match self {
+            Self::Written(entries) => Self::Written(entries.prefix(len)),
+            Self::Stored { .. } => Self::written((0..len).map_while(|number| self.get(number))),
+        }
+    }
+
     /// Those that are there now, from a number on, by ascending offset of the marker.
     pub(super) fn iter_from(self: Arc<Self>, first: usize) -> impl Iterator<Item = AbortedTransaction> {
         (first..self.len()).map_while(move |number| self.get(number))

@@ -1,7 +1,7 @@
 //! An array that one thread appends to while any number of threads read, without a lock on either side.
 
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 
 /// A place for a value that is stored once and read by other threads afterwards.
 pub(super) trait Slot: Default {
@@ -14,14 +14,18 @@ pub(super) trait Slot: Default {
 }
 
 /// Values in the order in which they were pushed. Memory is taken in blocks, each twice as large as the one before, and
-/// never moved.
+/// never moved. Large blocks consist of chunks, which a [prefix](Self::prefix) shares.
 #[derive(Debug)]
 pub(super) struct AppendOnlyVec<S> {
-    blocks: [OnceLock<Box<[S]>>; BLOCKS],
+    blocks: [OnceLock<Box<[Chunk<S>]>>; BLOCKS],
     /// Raised after the value below it was stored.
     len: AtomicUsize,
 }
 
+type Chunk<S> = OnceLock<Arc<[S]>>;
+
+/// Maximum slots of a chunk.
+const CHUNK: usize = 4096;
 /// Slots of the first block.
 const FIRST_BLOCK: usize = 64;
 /// Enough for 2^30 values.
@@ -42,9 +46,8 @@ impl<S: Slot> AppendOnlyVec<S> {
     pub(super) fn push(&self, value: S::Value) {
         let index = self.len.load(Ordering::Relaxed);
         let (block, at) = place(index);
-        let block =
-            self.blocks[block].get_or_init(|| (0..FIRST_BLOCK << block).map(|_| S::default()).collect());
-        block[at].store(value);
+        let slots = || (0..CHUNK.min(FIRST_BLOCK << block)).map(|_| S::default()).collect();
+        self.cell(index).get_or_init(slots)[at % CHUNK].store(value);
         self.len.store(index + 1, Ordering::Release);
     }
 
@@ -53,8 +56,35 @@ impl<S: Slot> AppendOnlyVec<S> {
         if index >= self.len() {
             return None;
         }
+        let (start, chunk) = self.chunk(index)?;
+        Some(chunk.get(index - start)?.load())
+    }
+
+    /// A copy of the first `len` values. It copies less than one chunk, because full chunks never change.
+    pub(super) fn prefix(&self, len: usize) -> Self {
+        let (prefix, len) = (Self::default(), len.min(self.len()));
+        while let Some((start, chunk)) = self.chunk(prefix.len())
+            && start + chunk.len() <= len
+        {
+            prefix.cell(start).get_or_init(|| Arc::clone(chunk));
+            prefix.len.store(start + chunk.len(), Ordering::Relaxed);
+        }
+        (prefix.len()..len).map_while(|index| self.get(index)).for_each(|value| prefix.push(value));
+        prefix
+    }
+
+    /// The chunk that holds an index, and the index of its first slot.
+    #[inline]
+    fn chunk(&self, index: usize) -> Option<(usize, &Arc<[S]>)> {
         let (block, at) = place(index);
-        Some(self.blocks[block].get()?.get(at)?.load())
+        Some((index - at % CHUNK, self.blocks[block].get()?.get(at / CHUNK)?.get()?))
+    }
+
+    /// The cell for the chunk of an index, after allocating its block.
+    fn cell(&self, index: usize) -> &Chunk<S> {
+        let (block, at) = place(index);
+        let cells = || (0..(FIRST_BLOCK << block).div_ceil(CHUNK)).map(|_| OnceLock::new()).collect();
+        &self.blocks[block].get_or_init(cells)[at / CHUNK]
     }
 
     /// The last value.
@@ -70,11 +100,16 @@ impl<S: Slot> AppendOnlyVec<S> {
     /// How many values at the front satisfy a condition that none after them does.
     pub(super) fn partition_point(&self, is_before: impl Fn(S::Value) -> bool) -> usize {
         let (mut from, mut to) = (0, self.len());
-        while from < to {
-            let middle = from + (to - from) / 2;
-            match self.get(middle) {
-                Some(value) if is_before(value) => from = middle + 1,
-                _ => to = middle,
+        while from < to
+            && let Some((start, chunk)) = self.chunk(from.midpoint(to))
+        {
+            let slots = &chunk[..chunk.len().min(to - start)];
+            if is_before(slots[slots.len() - 1].load()) {
+                from = start + slots.len();
+            } else if is_before(slots[0].load()) {
+                return start + slots.partition_point(|slot| is_before(slot.load()));
+            } else {
+                to = start;
             }
         }
         from
@@ -133,6 +168,20 @@ mod tests {
             let expected = (0..many).filter(|other| other * 3 < value).count();
             assert_eq!(array.partition_point(|other| other < value), expected, "{value}");
         }
+    }
+
+    #[test]
+    fn a_prefix_and_its_source_grow_independently() {
+        let many = if cfg!(miri) { 200 } else { 13_000 };
+        let array = AppendOnlyVec::<AtomicU64>::default();
+        (0..many).for_each(|value| array.push(value));
+        for len in [0, 1, 63, 64, 65, 8127, 8128, 12_224, 12_225, many].map(|len| len.min(many)) {
+            let prefix = array.prefix(len as usize);
+            prefix.push(u64::MAX);
+            assert!(prefix.iter().eq((0..len).chain([u64::MAX])), "{len}");
+            assert_eq!(array.partition_point(|value| value < len), len as usize);
+        }
+        assert!(array.iter().eq(0..many));
     }
 
     #[test]

@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use super::aborted::AbortedTransactions;
 use super::index::{
     AbortedTransaction, LiveOffsetIndex, LiveTimeIndex, OffsetIndex, OffsetIndexEntry, TimeIndex,
     TimeIndexEntry,
@@ -193,6 +194,25 @@ impl IndexFiles {
         self.buffer.clear();
         entries.iter().for_each(|entry| entry.encode(&mut self.buffer));
         file.write_at(position, &self.buffer).map_err(Error::io("write to", path()))
+    }
+
+    /// Leaves only `kept`, a prefix of its entries, in the transaction index.
+    pub(super) fn keep_transactions(
+        &mut self,
+        storage: &dyn Storage,
+        location: &Location,
+        kept: Arc<AbortedTransactions>,
+    ) -> Result<(), Error> {
+        let path = location.path(SegmentFileKind::TransactionIndex);
+        let len = (kept.len() * AbortedTransaction::BYTES) as u64;
+        // A file that lacks entries or is mapped by a reader is replaced.
+        if let Some(file) = self.transactions.as_ref().filter(|file| (1..=file.written()).contains(&len))
+            && self.deferred.is_none()
+            && file.try_truncate(len).map_err(Error::io("truncate", path))?
+        {
+            return Ok(());
+        }
+        self.replace_transactions(storage, location, &kept.iter_from(0).collect::<Vec<_>>())
     }
 
     /// Atomically replaces the transaction index, because a partial file would look valid. Removes it if there are no

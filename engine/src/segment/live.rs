@@ -39,7 +39,7 @@ pub struct Segment {
     time_index: OnceLock<LiveTimeIndex>,
     /// The offset index as it should be, made when an entry of the other was found to be wrong.
     rebuilt_index: OnceLock<LiveOffsetIndex>,
-    transactions: ArcSwapOption<AbortedTransactions>,
+    pub(super) transactions: ArcSwapOption<AbortedTransactions>,
     /// Not locked by readers.
     pub(super) files: Mutex<IndexFiles>,
 }

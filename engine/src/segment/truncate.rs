@@ -1,6 +1,7 @@
 //! Truncation of the active segment.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::files::Location;
 use super::index::TimeIndexEntry;
@@ -9,6 +10,10 @@ use crate::batch::cursor::BatchCursor;
 use crate::error::Error;
 use crate::io::{WritableFile, remove_if_there};
 use crate::types::Offset;
+
+/// Before it copies a held segment, a truncation waits for its readers for 1 ms per this many bytes, a small fraction of
+/// the time that the copy takes.
+const BYTES_PER_WAIT: u64 = 16 << 20;
 
 /// Which files a recovery writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,46 +28,45 @@ impl SegmentWriter {
     /// Removes every batch that ends at or after `offset`, with its index entries, and preallocates the indexes
     /// again. Returns the number of bytes removed. The truncation is durable on return.
     ///
-    /// Existing readers are unaffected, because the retained bytes are copied to a new file, which costs time and
-    /// disk space in proportion. [`segment`](Self::segment) returns the new segment afterwards.
+    /// Existing readers are unaffected: if one holds the segment, the retained bytes are copied to a new file, which costs
+    /// time and disk space in proportion. [`segment`](Self::segment) returns a new segment afterwards.
     ///
     /// # Errors
     /// [`Error::Io`]; [`Error::Corrupt`] for an unreadable batch.
     pub fn truncate_to(&mut self, offset: Offset, now_ms: i64) -> Result<u64, Error> {
+        let removed = self.truncate_indexes(offset, now_ms)?;
+        self.truncate_file()?;
+        Ok(removed)
+    }
+
+    /// The first half of [`truncate_to`](Self::truncate_to): replaces the segment with one that ends before `offset`.
+    pub(crate) fn truncate_indexes(&mut self, offset: Offset, now_ms: i64) -> Result<u64, Error> {
         let segment = &self.segment;
+        segment.write_buffered()?;
         let size = segment.size();
         let kept = segment.find(offset)?.map_or(size, |found| found.position);
-        let index_bytes = self.config.index_bytes_max as usize;
-        let offset_index = segment.offset_index()?.truncated(offset, index_bytes);
-        let time_index = segment.time_index()?.truncated(offset, index_bytes);
-        let transactions: Vec<_> =
-            segment.aborted_transactions()?.take_while(|entry| entry.last_offset < offset).collect();
-        let max_before = segment.max_timestamp_so_far()?;
+        let (storage, location) = (&*segment.storage, segment.location());
+        let log = if segment.file_size()? == kept {
+            Arc::clone(&segment.log)
+        } else {
+            // With a handle of its own, the storage can tell whether readers still have the old segment.
+            storage.open_writable(&location.path(SegmentFileKind::Log)).map_err(|e| segment.io("open", e))?
+        };
+        let prefix = self.prefix(log, offset, kept)?;
+        let (offset_index, time_index) = (prefix.offset_index()?, prefix.time_index()?);
 
         // The indexes first: shorter than they could be, they are still right if this ends half-way.
-        let (storage, location) = (Arc::clone(&segment.storage), segment.location());
-        {
-            let mut files = segment.files.lock();
-            files.keep(&*storage, &location, offset_index.len(), time_index.len())?;
-            files.write(&*storage, &location, &offset_index, &time_index)?;
-            // Readers may have mapped it.
-            files.replace_transactions(&*storage, &location, &transactions)?;
-            files.grow(&*storage, &location, offset_index.capacity(), time_index.capacity())?;
-            for (path, file) in files.open_files(&*storage, &location)? {
-                file.sync_data().map_err(Error::sync(path))?;
-            }
-            // A flush of the segment as it was must not write the entries again that have just been truncated.
-            files.is_detached = true;
+        let mut files = segment.files.lock();
+        files.keep(storage, &location, offset_index.len(), time_index.len())?;
+        files.write(storage, &location, offset_index, time_index)?;
+        files.keep_transactions(storage, &location, prefix.transactions()?)?;
+        files.grow(storage, &location, offset_index.capacity(), time_index.capacity())?;
+        for (path, file) in files.open_files(storage, &location)? {
+            file.sync_data().map_err(Error::sync(path))?;
         }
-        let log = truncate_log_file(segment, kept, RebuildFiles::AsNeeded)
-            .inspect_err(|_| segment.files.lock().is_detached = false)?;
-        let cut = Segment::new(storage, location, log, kept);
-        cut.log.reserve(self.config.segment_bytes_max.into());
-        cut.set_indexes(offset_index, time_index);
-        cut.set_transactions(transactions);
-        *cut.files.lock() = segment.files.lock().detach();
-        cut.set_max_timestamp(if max_before.timestamp >= 0 { largest_of(&cut)? } else { max_before });
-        self.segment = Arc::new(cut);
+        *prefix.files.lock() = files.detach();
+        drop(files);
+        self.segment = Arc::new(prefix);
         self.bytes_since_entry = 0;
         self.pending_entries = 0;
         if kept == 0 {
@@ -71,6 +75,39 @@ impl SegmentWriter {
         }
         Ok(size - kept)
     }
+
+    /// The second half: removes the bytes after the segment's batches. Release the old segment first, or this has to copy
+    /// the file and replace the segment again.
+    pub(crate) fn truncate_file(&mut self) -> Result<(), Error> {
+        let (segment, kept) = (&self.segment, self.size());
+        if segment.file_size()? == kept || segment.truncate_in_place(kept)? {
+            return Ok(());
+        }
+        let log = truncate_log_file(segment, kept, RebuildFiles::AsNeeded)?;
+        let copy = self.prefix(log, Offset(i64::MAX), kept)?;
+        *copy.files.lock() = segment.files.lock().detach();
+        self.segment = Arc::new(copy);
+        Ok(())
+    }
+
+    /// A segment over the first `size` bytes of `log`, with the index entries below `offset`.
+    fn prefix(&self, log: Arc<dyn WritableFile>, offset: Offset, size: u64) -> Result<Segment, Error> {
+        let (segment, index_bytes) = (&self.segment, self.config.index_bytes_max as usize);
+        log.reserve(self.config.segment_bytes_max.into());
+        let prefix = Segment::new(Arc::clone(&segment.storage), segment.location(), log, size);
+        prefix.set_indexes(
+            segment.offset_index()?.truncated(offset, index_bytes),
+            segment.time_index()?.truncated(offset, index_bytes),
+        );
+        prefix.transactions.store(Some(Arc::new(segment.transactions()?.truncated(offset))));
+        let max = segment.max_timestamp_so_far()?;
+        prefix.set_max_timestamp(if max.timestamp < 0 || max.offset < offset {
+            max
+        } else {
+            largest_of(&prefix)?
+        });
+        Ok(prefix)
+    }
 }
 
 /// The largest timestamp by the last entry of the time index and the batches after it.
@@ -78,7 +115,9 @@ fn largest_of(segment: &Segment) -> Result<TimestampOffset, Error> {
     let TimeIndexEntry { timestamp, offset } = segment.time_index()?.last_entry();
     let mut largest = TimestampOffset { timestamp, offset };
     let bytes = segment.bytes()?;
-    let position = segment.offset_index()?.lookup(offset).position;
+    // Each offset index entry comes with a time index entry, unless the largest timestamp is unchanged.
+    let index = segment.offset_index()?;
+    let position = index.lookup(if timestamp < 0 { offset } else { index.last_offset() }).position;
     let mut cursor = BatchCursor::new(&bytes, u64::try_from(position).unwrap_or(0));
     while let Some(found) = segment.next_batch(&mut cursor)? {
         if found.frame.max_timestamp() > largest.timestamp {
@@ -97,8 +136,7 @@ pub(super) fn truncate_log_file(
     files: RebuildFiles,
 ) -> Result<Arc<dyn WritableFile>, Error> {
     let path = segment.path(SegmentFileKind::Log);
-    let size = segment.log.size().map_err(Error::io("get the size of", &path))?;
-    if kept == size && files == RebuildFiles::AsNeeded {
+    if kept == segment.file_size()? && files == RebuildFiles::AsNeeded {
         return Ok(Arc::clone(&segment.log));
     }
     let location = segment.location();
@@ -115,11 +153,26 @@ pub(super) fn truncate_log_file(
 }
 
 impl Segment {
+    /// Durably truncates the `.log` file unless a reader holds it, and returns whether it did.
+    pub(super) fn truncate_in_place(&self, len: u64) -> Result<bool, Error> {
+        let mut waits = 0..len / BYTES_PER_WAIT;
+        while !self.log.try_truncate(len).map_err(|e| self.io("truncate", e))? {
+            if waits.next().is_none() {
+                return Ok(false);
+            }
+            std::thread::sleep(Duration::from_millis(1));
+        }
+        self.sync().map(|()| true)
+    }
+
+    fn file_size(&self) -> Result<u64, Error> {
+        self.log.size().map_err(|e| self.io("get the size of", e))
+    }
+
     /// Removes unused preallocated space.
     pub(super) fn trim_log(&self) -> Result<(), Error> {
         let size = self.size();
-        let len = self.log.size().map_err(|e| self.io("get the size of", e))?;
-        if len > size {
+        if self.file_size()? > size {
             self.log.set_len(size).map_err(|e| self.io("truncate", e))?;
         }
         Ok(())

@@ -158,8 +158,8 @@ impl LiveOffsetIndex {
 
     /// A copy without the entries at or after `offset`, with capacity for `⌊bytes / 8⌋` entries.
     pub fn truncated(&self, offset: Offset, bytes: usize) -> Self {
-        let kept = Self::new(self.base_offset, bytes);
-        self.entries().take_while(|entry| entry.offset < offset).for_each(|entry| kept.push(entry));
+        let len = self.entries.partition_point(|entry| self.entry(entry).offset < offset);
+        let kept = Self { entries: self.entries.prefix(len), ..Self::new(self.base_offset, bytes) };
         kept.resize(bytes);
         kept
     }
@@ -303,8 +303,8 @@ impl LiveTimeIndex {
 
     /// A copy without the entries at or after `offset`, with capacity for `⌊bytes / 12⌋` entries.
     pub fn truncated(&self, offset: Offset, bytes: usize) -> Self {
-        let kept = Self::new(self.base_offset, bytes);
-        self.entries().take_while(|entry| entry.offset < offset).for_each(|entry| kept.push(entry));
+        let len = self.entries.partition_point(|entry| self.entry(entry).offset < offset);
+        let kept = Self { entries: self.entries.prefix(len), ..Self::new(self.base_offset, bytes) };
         kept.resize(bytes);
         kept
     }

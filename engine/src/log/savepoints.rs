@@ -1,0 +1,77 @@
+//! Recent copies of the producer state, so that a truncation replays a few batches instead of the whole active segment.
+
+use std::collections::VecDeque;
+use std::ops::ControlFlow;
+
+use crate::error::Error;
+use crate::producer_state::ProducerStateManager;
+use crate::segment::{Frame, Segment};
+use crate::types::Offset;
+
+/// Minimum bytes of log between two savepoints.
+const INTERVAL_BYTES: usize = 1 << 20;
+/// The interval grows with the state, so that copying it stays a small part of the cost of appending.
+const INTERVAL_BYTES_PER_PRODUCER: usize = 16 << 10;
+/// With two, one is always at least an interval before the log end.
+const KEPT: usize = 2;
+
+#[derive(Debug, Default)]
+pub(super) struct Savepoints {
+    /// By ascending end offset.
+    states: VecDeque<ProducerStateManager>,
+    bytes_since: usize,
+}
+
+impl Savepoints {
+    /// Call it with the state before each append.
+    #[inline]
+    pub(super) fn before_append(&mut self, producers: &ProducerStateManager, bytes: usize) {
+        if self.bytes_since >= INTERVAL_BYTES.max(producers.len() * INTERVAL_BYTES_PER_PRODUCER) {
+            self.push(producers.clone());
+        }
+        self.bytes_since += bytes;
+    }
+
+    /// Drops the savepoints after `offset`. If the batches to be removed from the `active` segment have no producer, the
+    /// current state is also the state at `offset`.
+    pub(super) fn before_truncation(
+        &mut self,
+        producers: &ProducerStateManager,
+        active: &Segment,
+        offset: Offset,
+    ) {
+        self.states.retain(|state| state.map_end_offset() <= offset);
+        let is_worthwhile = active.base_offset() < offset && active.size() >= INTERVAL_BYTES as u64;
+        // The removed batches may be corrupt.
+        if is_worthwhile && matches!(has_producers(active, offset), Ok(false)) {
+            let mut state = producers.clone();
+            state.set_map_end_offset(offset);
+            self.push(state);
+        }
+    }
+
+    pub(super) fn push(&mut self, state: ProducerStateManager) {
+        if self.states.len() == KEPT {
+            self.states.pop_front();
+        }
+        self.states.push_back(state);
+        self.bytes_since = 0;
+    }
+
+    pub(super) fn newest(&self) -> Option<&ProducerStateManager> {
+        self.states.back()
+    }
+
+    pub(super) fn clear(&mut self) {
+        self.states.clear();
+    }
+}
+
+fn has_producers(segment: &Segment, from: Offset) -> Result<bool, Error> {
+    let mut is_found = false;
+    segment.visit_from(from, |found| {
+        is_found = matches!(found.frame, Frame::Batch(frame) if frame.producer_id().is_some());
+        Ok(if is_found { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
+    })?;
+    Ok(is_found)
+}
