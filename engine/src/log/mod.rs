@@ -17,6 +17,7 @@ mod partition;
 mod read;
 mod rebuild;
 mod records;
+mod recovery_checkpoint;
 mod replace;
 mod retention;
 mod savepoints;

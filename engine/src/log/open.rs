@@ -3,7 +3,7 @@
 //! 1. `.deleted` and `.cleaned` files are removed, and `.swap` files replace the segments that they cover.
 //! 2. A segment is recovered if its index files are missing or contradict its batches.
 //! 3. After an unclean shutdown, so is every segment from the one that holds the recovery point. The first of these
-//!    that must be truncated becomes the last segment.
+//!    that must be truncated becomes the last segment. A resuming open starts at the recovery checkpoint instead.
 //! 4. Overlapping segments are repaired.
 //! 5. Leader epochs and producer snapshots after the log end are removed. The producer state is rebuilt from the
 //!    newest snapshot and the batches after it.
@@ -21,6 +21,7 @@ use super::offsets::LogOffsets;
 use super::overlap::{self, Repair};
 use super::partition::Log;
 use super::rebuild::{self, Extent, ProducerReport, rebuild_producers};
+use super::recovery_checkpoint::{self, CheckpointFile, RecoveryCheckpoint};
 use super::split::split;
 use super::state_files::{
     forget_failed_sync, is_failed_sync_noted, list_snapshots, note_failed_sync, read_epochs, remove_snapshot,
@@ -34,7 +35,7 @@ use crate::error::Error;
 use crate::io::{EntryKind, Storage};
 use crate::producer_state::ProducerStateManager;
 use crate::segment::{
-    Cut, NeedsRecovery, RebuildFiles, RecoveryError, Segment, SegmentConfig, SegmentFileKind,
+    Cut, NeedsRecovery, RebuildFiles, RecoveryError, ResumePoint, Segment, SegmentConfig, SegmentFileKind,
     SegmentFileName, SegmentFileState, SegmentWriter,
 };
 use crate::types::{Offset, TopicPartition};
@@ -147,6 +148,18 @@ impl Log {
         config: LogConfig,
         state: &LogState,
     ) -> Result<(Self, LogRecovery), Error> {
+        Self::open_with(storage, directory, topic_partition, config, state, false)
+    }
+
+    /// With `resumes`, recovery starts at the recovery checkpoint, and the caller must have synced the log directory.
+    pub(crate) fn open_with(
+        storage: Arc<dyn Storage>,
+        directory: &Path,
+        topic_partition: TopicPartition,
+        config: LogConfig,
+        state: &LogState,
+        resumes: bool,
+    ) -> Result<(Self, LogRecovery), Error> {
         config.check().map_err(|fault| Error::Config { reason: fault.to_string() })?;
         let is_new = match storage.create_dir(directory) {
             Ok(()) => true,
@@ -154,12 +167,15 @@ impl Log {
             Err(e) => return Err(Error::io("create", directory)(e)),
         };
         // The process that created the directory may have crashed before this sync.
-        if let Some(root) = directory.parent().filter(|_| is_new || !state.clean_shutdown) {
+        if let Some(root) = directory.parent().filter(|_| is_new || !(state.clean_shutdown || resumes)) {
             storage.sync_directory(root).map_err(Error::sync(root))?;
         }
         let open = || {
             let mut opening = LogLoader::new(Arc::clone(&storage), directory, config, *state)?;
             opening.load_segments()?;
+            if resumes {
+                opening.load_recovery_checkpoint()?;
+            }
             opening.recover()?;
             opening.finish(topic_partition)
         };
@@ -186,6 +202,10 @@ struct LogLoader {
     /// End offsets of the segments that were checked or recovered, by base offset.
     ends: BTreeMap<Offset, Offset>,
     abort_counts: AbortCounts,
+    /// The point at which the scan of its segment starts. The writer's savepoint has the producer state there.
+    resume: Option<ResumePoint>,
+    /// Whether the scan of the active segment was resumed. It is then unflushed, and needs no producer snapshot.
+    is_resumed: bool,
     writer: Writer,
 }
 
@@ -210,6 +230,7 @@ impl LogLoader {
             coalesces: false,
             producers: ProducerStateManager::new(expiration_ms),
             savepoints: Default::default(),
+            recovery_checkpoint: CheckpointFile::Absent,
             epochs,
             are_epochs_dirty: false,
             validator: LogValidator::default(),
@@ -239,6 +260,8 @@ impl LogLoader {
             needs,
             ends: BTreeMap::new(),
             abort_counts,
+            resume: None,
+            is_resumed: false,
             writer,
         })
     }
@@ -258,6 +281,11 @@ impl LogLoader {
             kinds.entry(name.offset).or_default().push(name.kind);
         }
         self.segments.clear();
+        // After a split or an overlap repair, the checkpoint no longer applies.
+        self.forget_recovery_checkpoint();
+        if entries.iter().any(|entry| entry.name == recovery_checkpoint::FILE) {
+            self.writer.recovery_checkpoint = CheckpointFile::Unchecked;
+        }
         for (base_offset, kinds) in kinds {
             if !kinds.contains(&SegmentFileKind::Log) {
                 // Snapshots stand for themselves; an index without its log means nothing.
@@ -284,6 +312,33 @@ impl LogLoader {
             self.segments.push(Arc::new(segment));
         }
         Ok(())
+    }
+
+    /// Adopts the recovery checkpoint if it matches the log.
+    fn load_recovery_checkpoint(&mut self) -> Result<(), Error> {
+        if self.report.sync_had_failed || matches!(self.writer.recovery_checkpoint, CheckpointFile::Absent) {
+            return Ok(());
+        }
+        if let Some(checkpoint @ RecoveryCheckpoint { point, .. }) =
+            RecoveryCheckpoint::read(&*self.storage, &self.directory)
+            && let Some(segment) =
+                self.segments.iter().rfind(|segment| segment.base_offset() == point.base_offset)
+            && segment.matches(&point)?
+        {
+            let expiration_ms = self.config.producer_id_expiration_ms;
+            self.writer.savepoints.push(checkpoint.into_producers(expiration_ms, self.state.now_ms));
+            self.writer.recovery_checkpoint = CheckpointFile::At(point);
+            self.state.recovery_point = self.state.recovery_point.max(point.next_offset);
+            self.resume = Some(point);
+        } else {
+            tracing::info!(path = ?self.directory, "ignoring a stale or damaged recovery checkpoint");
+        }
+        Ok(())
+    }
+
+    fn forget_recovery_checkpoint(&mut self) {
+        self.resume = None;
+        self.writer.savepoints.clear();
     }
 
     /// Recovers the segments that need it, starting over after a split or an overlap repair.
@@ -374,17 +429,9 @@ impl LogLoader {
         Ok(whole.map_or(Some(last), |_| None))
     }
 
-    /// Recovers one segment; whether it was truncated. `None` if it has to be split.
-    fn recover_segment(
-        &mut self,
-        number: usize,
-        why: RecoveryReason,
-        is_unclean: bool,
-    ) -> Result<Option<bool>, Error> {
-        let segment = Arc::clone(&self.segments[number]);
-        let base_offset = segment.base_offset();
-        let log_start = self.log_start();
-        // The producer state at the start of the segment. Later snapshots are left alone.
+    /// The producer state at the start of a segment. Later snapshots are left alone.
+    fn producers_before(&self, number: usize, is_unclean: bool) -> Result<ProducerStateManager, Error> {
+        let (base_offset, log_start) = (self.segments[number].base_offset(), self.log_start());
         let mut producers = ProducerStateManager::new(self.config.producer_id_expiration_ms);
         if self.writer.producers.map_end_offset() == base_offset && number > 0 {
             producers = self.writer.producers.clone();
@@ -406,12 +453,33 @@ impl LogLoader {
             // After an offset gap, the previous segment's snapshot has a different offset.
             write_snapshot(&*self.storage, &self.directory, base_offset, &producers.snapshot())?;
         }
+        Ok(producers)
+    }
+
+    /// Recovers one segment; whether it was truncated. `None` if it has to be split.
+    fn recover_segment(
+        &mut self,
+        number: usize,
+        why: RecoveryReason,
+        is_unclean: bool,
+    ) -> Result<Option<bool>, Error> {
+        let segment = Arc::clone(&self.segments[number]);
+        let base_offset = segment.base_offset();
+        let (resume, scanned, mut producers) = if why == RecoveryReason::Unclean
+            && let Some(point) = self.resume.filter(|point| point.base_offset == base_offset)
+            && let Some(producers) = self.writer.savepoints.newest()
+            && let Some(scanned) = segment.scanned_to(&point, &self.segment_config)?
+        {
+            (Some(point), scanned, producers.clone())
+        } else {
+            (None, segment.unscanned(&self.segment_config), self.producers_before(number, is_unclean)?)
+        };
         let epochs = &mut self.writer.epochs;
         let epochs_changed = &mut self.report.epochs_changed;
         let path = segment.path(SegmentFileKind::Log);
         let next_base = self.segments.get(number + 1).map(|next| next.base_offset());
         let limit = next_base.filter(|_| why == RecoveryReason::Overlap);
-        let walked = segment.scan_for_recovery(&self.segment_config, limit, |frame, position| {
+        let walked = segment.scan_for_recovery(scanned, &self.segment_config, limit, |frame, position| {
             let epoch = frame.partition_leader_epoch();
             if epoch >= 0 && epochs.latest_epoch().is_none_or(|latest| epoch > latest) {
                 *epochs_changed |= epochs.assign(epoch, frame.base_offset()).unwrap_or(false);
@@ -430,6 +498,13 @@ impl LogLoader {
             segment.scan_max_timestamp()?;
             return Ok(Some(false));
         }
+        if rebuilt.is_cut()
+            && resume.is_none()
+            && self.resume.is_none_or(|point| point.base_offset >= base_offset)
+        {
+            self.forget_recovery_checkpoint();
+            self.writer.recovery_checkpoint.truncate(&*self.storage, &self.directory, base_offset)?;
+        }
         if is_unclean && rebuilt.is_cut() {
             // Delete first: after a crash between the two steps, recovery would keep the later segments and a gap.
             self.drop_after(number)?;
@@ -439,7 +514,11 @@ impl LogLoader {
         } else {
             RebuildFiles::AsNeeded
         };
-        let recovered = segment.rebuild(rebuilt, files)?;
+        self.is_resumed = resume.is_some() && number + 1 == self.segments.len();
+        let recovered = match resume {
+            Some(point) => segment.rebuild_from(&point, rebuilt, self.is_resumed)?,
+            None => segment.rebuild(rebuilt, files)?,
+        };
         self.segments[number] = Arc::clone(&recovered.segment);
         self.ends.insert(base_offset, recovered.next_offset);
         let is_cut = recovered.cut.is_some();
@@ -447,11 +526,13 @@ impl LogLoader {
         if let Some(Cut { position, bytes, reason }) = &recovered.cut {
             tracing::warn!(?path, position, bytes, %reason, "recovery truncated the segment");
         }
-        if is_unclean {
-            producers.set_map_end_offset(recovered.next_offset);
+        producers.set_map_end_offset(recovered.next_offset);
+        if self.is_resumed {
+            self.writer.savepoints.push(producers);
+        } else if is_unclean {
             self.writer.producers = producers;
             // Where the log begins there is nothing to keep.
-            self.writer.newest_snapshot = Some(log_start);
+            self.writer.newest_snapshot = Some(self.log_start());
             self.remove_snapshots_above(recovered.next_offset)?;
             self.writer.take_snapshot(&*self.storage)?;
         }
@@ -489,7 +570,9 @@ impl LogLoader {
 
     /// Segments that were recovered may have other numbers of aborted transactions than were noted.
     fn note_aborts(&mut self) -> Result<(), Error> {
+        let unflushed = self.segments.last().filter(|_| self.is_resumed).map(|active| active.base_offset());
         let recovered = self.report.segments.iter().map(|segment| segment.base_offset);
+        let recovered = recovered.filter(|base| Some(*base) != unflushed);
         let find = |base: Offset| self.segments.binary_search_by_key(&base, |s| s.base_offset()).ok();
         let counts = recovered
             .filter_map(|base| Some((base, find(base)?)))
@@ -521,6 +604,7 @@ impl LogLoader {
             self.writer.delete_segments(&*self.storage, &gone, self.state.now_ms)?;
             self.report.epochs_changed |= self.writer.epochs.clear();
             self.remove_snapshots_above(Offset(-1))?;
+            self.forget_recovery_checkpoint();
             (self.report.was_reset, end) = (true, log_start);
         }
         let (storage, now_ms) = (Arc::clone(&self.storage), self.state.now_ms);
@@ -550,6 +634,9 @@ impl LogLoader {
             Extent { log_start, end, snapshot_max: high_watermark },
             now_ms,
         )?;
+        if !self.is_resumed {
+            self.writer.take_snapshot(&*self.storage)?;
+        }
         let recovery_point =
             if self.state.clean_shutdown { end } else { self.state.recovery_point.min(end).max(log_start) };
         let high_watermark = self.state.high_watermark.map_or(log_start, |_| high_watermark);

@@ -10,6 +10,7 @@ use super::core::{Core, LogOwner, View};
 use super::epochs::LeaderEpochFileCache;
 use super::offsets::LogOffsets;
 use super::rebuild::{Extent, check_transaction_indexes, producers_at};
+use super::recovery_checkpoint::{CheckpointFile, RecoveryCheckpoint};
 use super::state_files::remove_snapshot;
 use super::writer::{SEGMENT_DESCRIPTORS, Writer, jitter, load_indexes, segment_config};
 use crate::batch::Limits;
@@ -285,16 +286,22 @@ impl Log {
         })
     }
 
+    /// Fails if the log is poisoned or closed.
+    pub(super) fn check_writable(&self, writer: &Writer) -> Result<(), Error> {
+        self.core.check()?;
+        match writer.active {
+            Some(_) => Ok(()),
+            None => Err(Error::Closed { partition: self.core.topic_partition.clone() }),
+        }
+    }
+
     /// Runs a change under the writer lock. A storage failure poisons the log unless it is transient.
     pub(super) fn change<T, E: Failure>(
         &self,
         change: impl FnOnce(&mut Writer) -> Result<T, E>,
     ) -> Result<T, E> {
         let mut writer = self.lock();
-        self.core.check()?;
-        if writer.active.is_none() {
-            return Err(E::from(Error::Closed { partition: self.core.topic_partition.clone() }));
-        }
+        self.check_writable(&writer)?;
         let result = change(&mut writer);
         if let Some(error) = result.as_ref().err().and_then(Failure::of_storage) {
             // Changes that a transient error leaves half done have poisoned the log themselves.
@@ -330,6 +337,8 @@ impl Log {
     pub fn rename_directory(&self, to: &Path) -> Result<(), Error> {
         self.compaction.close();
         let mut writer = self.lock();
+        // Waits for a recovery checkpoint, which is written under the old name.
+        drop(self.core.hold_syncs());
         self.core.view.load().segments.iter().for_each(|segment| load_indexes(segment));
         self.core
             .storage
@@ -537,6 +546,42 @@ impl Log {
         drop(syncing);
         self.core.notify();
         flushed
+    }
+
+    /// Flushes the log and records its end and producer state, so that
+    /// [`LogRoot::open_resuming`](crate::log_dir::LogRoot::open_resuming) scans only later batches after a crash. Does
+    /// nothing, and returns false, unless the active segment has grown by `min_bytes` since the last checkpoint.
+    ///
+    /// Cost: up to seven syncs, which delay tickets, and 46 bytes per producer. Appends can run concurrently.
+    ///
+    /// # Errors
+    /// As [`flush`](Self::flush), and [`Error::Closed`]. Failing to write the checkpoint file does not poison the log.
+    pub fn checkpoint_recovery(&self, min_bytes: u64) -> Result<bool, Error> {
+        let mut writer = self.lock();
+        self.check_writable(&writer)?;
+        let segment = Arc::clone(writer.active().segment());
+        let covered = match writer.recovery_checkpoint {
+            CheckpointFile::At(point) if point.base_offset == segment.base_offset() => point.position.into(),
+            _ => 0,
+        };
+        if writer.active().size().saturating_sub(covered) < min_bytes.max(1) {
+            return Ok(false);
+        }
+        let checkpoint = RecoveryCheckpoint::new(segment.resume_point()?, &writer.producers);
+        segment.write_buffered()?;
+        writer.recovery_checkpoint = CheckpointFile::At(checkpoint.point);
+        // Keeps truncations out until the file is written.
+        let syncing = self.core.hold_syncs();
+        drop(writer);
+        let flushed = self.core.check().and_then(|()| match checkpoint.point.next_offset {
+            end if end > self.recovery_point() => self.core.flush_held(&syncing, end),
+            // A resumed recovery leaves its index entries unflushed.
+            _ => segment.flush().inspect_err(|error| self.core.fail_unless_transient(error)),
+        });
+        let written = flushed.and_then(|()| checkpoint.write(&*self.core.storage, &self.directory()));
+        drop((segment, syncing));
+        self.core.notify();
+        written.map(|()| true).inspect_err(|_| self.lock().recovery_checkpoint = CheckpointFile::Unchecked)
     }
 
     /// Flushes the log, trims the index files and writes a producer snapshot. The log stays readable. A second call

@@ -38,8 +38,7 @@ pub(super) struct Extent {
     pub(super) snapshot_max: Offset,
 }
 
-/// Rebuilds the producer state for a log, and writes it to a snapshot. Snapshots that are beyond the log, or cannot
-/// be used, are removed.
+/// Rebuilds the producer state for a log. Snapshots that are beyond the log, or cannot be used, are removed.
 pub(super) fn rebuild_producers(
     storage: &dyn Storage,
     writer: &mut Writer,
@@ -73,7 +72,6 @@ pub(super) fn rebuild_producers(
         }
         Ok(())
     })?;
-    writer.take_snapshot(storage)?;
     Ok(report)
 }
 

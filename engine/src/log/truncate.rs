@@ -48,6 +48,7 @@ impl Log {
         else {
             return self.restart_held(&syncing, writer, offset, offset, now_ms);
         };
+        writer.recovery_checkpoint.truncate(&*self.core.storage, &writer.directory, offset)?;
         if let Some(active) = view.segments.last() {
             writer.savepoints.before_truncation(&writer.producers, active, offset);
         }
@@ -102,6 +103,7 @@ impl Log {
         // Markers above it are still not replicated.
         let extent = Extent { log_start, end: offset, snapshot_max: high_watermark };
         rebuild_producers(&*self.core.storage, writer, &view.segments, extent, now_ms)?;
+        writer.take_snapshot(&*self.core.storage)?;
         self.store_high_watermark(writer, high_watermark);
         Ok(())
     }
@@ -142,11 +144,7 @@ impl Log {
 
     fn count(&self, count: impl FnOnce(&Writer) -> u64) -> Result<u64, Error> {
         let writer = self.lock();
-        self.core.check()?;
-        match writer.active {
-            Some(_) => Ok(count(&writer)),
-            None => Err(Error::Closed { partition: self.core.topic_partition.clone() }),
-        }
+        self.check_writable(&writer).map(|()| count(&writer))
     }
 
     /// Runs `act` under the writer lock. Returns `None` if the log is closed or [`truncations`](Self::truncations)
@@ -205,6 +203,7 @@ impl Log {
         writer.truncations += 1;
         count_truncation(writer, Offset(0));
         self.lower_checkpoints(offset, offset)?;
+        writer.recovery_checkpoint.truncate(&*self.core.storage, &writer.directory, Offset(0))?;
         writer.active = None;
         let config = segment_config(&writer.config, jitter(writer.config.segment_jitter_ms));
         let create = |directory: &Path| {

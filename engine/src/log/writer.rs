@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::config::LogConfig;
 use super::epochs::LeaderEpochFileCache;
+use super::recovery_checkpoint::CheckpointFile;
 use super::savepoints::Savepoints;
 use super::state_files;
 use super::validate::{LogValidator, StoredBatch};
@@ -30,6 +31,7 @@ pub(super) struct Writer {
     pub(super) coalesces: bool,
     pub(super) producers: ProducerStateManager,
     pub(super) savepoints: Savepoints,
+    pub(super) recovery_checkpoint: CheckpointFile,
     pub(super) epochs: LeaderEpochFileCache,
     /// Whether the last write of the leader epochs failed.
     pub(super) are_epochs_dirty: bool,

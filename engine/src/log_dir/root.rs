@@ -161,6 +161,31 @@ impl LogRoot {
         options: &OpenOptions<'_>,
         check: &(dyn Fn(&PartitionDir) -> Result<(), Error> + Sync),
     ) -> Result<(Self, RootRecovery), Error> {
+        Self::open_with(storage, path, options, check, false)
+    }
+
+    /// Like [`open_checked`](Self::open_checked), but crash recovery scans only the batches after each log's last
+    /// [recovery checkpoint](Log::checkpoint_recovery). Earlier batches are trusted, as those in flushed segments always
+    /// are. A log without a matching checkpoint is recovered as usual.
+    ///
+    /// # Errors
+    /// As [`open`](Self::open).
+    pub fn open_resuming(
+        storage: Arc<dyn Storage>,
+        path: &Path,
+        options: &OpenOptions<'_>,
+        check: &(dyn Fn(&PartitionDir) -> Result<(), Error> + Sync),
+    ) -> Result<(Self, RootRecovery), Error> {
+        Self::open_with(storage, path, options, check, true)
+    }
+
+    fn open_with(
+        storage: Arc<dyn Storage>,
+        path: &Path,
+        options: &OpenOptions<'_>,
+        check: &(dyn Fn(&PartitionDir) -> Result<(), Error> + Sync),
+        resumes: bool,
+    ) -> Result<(Self, RootRecovery), Error> {
         match storage.create_dir(path) {
             Ok(()) => {}
             Err(e) if e.kind() == ErrorKind::AlreadyExists => {}
@@ -191,7 +216,8 @@ impl LogRoot {
             let PartitionDir { topic_partition: name, path } = partition;
             refuse_symlink(&*storage, path)?;
             check(partition)?;
-            Log::open(Arc::clone(&storage), path, name.clone(), (options.config)(name), &state_of(name))
+            let config = (options.config)(name);
+            Log::open_with(Arc::clone(&storage), path, name.clone(), config, &state_of(name), resumes)
         })?;
         let mut recovery = RootRecovery { was_clean, ..RootRecovery::default() };
         let (mut logs, mut failed) = (BTreeMap::new(), BTreeMap::new());

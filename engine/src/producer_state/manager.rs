@@ -158,6 +158,16 @@ impl ProducerStateManager {
         self.map_end_offset = offset;
     }
 
+    /// The marker offset and first offset of the ended transactions that hold back the last stable offset. A snapshot
+    /// omits them.
+    pub(crate) fn unreplicated(&self) -> Vec<(Offset, Offset)> {
+        self.transactions.unreplicated.iter().copied().collect()
+    }
+
+    pub(crate) fn set_unreplicated(&mut self, transactions: Vec<(Offset, Offset)>) {
+        self.transactions.unreplicated = transactions.into();
+    }
+
     /// Returns to an earlier copy of the state. Keeps the settings and pending verifications.
     pub(crate) fn restore(&mut self, earlier: &Self) {
         self.producers.clone_from(&earlier.producers);

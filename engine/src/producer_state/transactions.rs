@@ -83,7 +83,7 @@ pub(super) struct Transactions {
     ended: VecDeque<Offset>,
     /// Marker offset and first offset of unreplicated transactions, in marker order. A transaction nested
     /// inside another cannot affect the last stable offset and is dropped, so first offsets ascend too.
-    unreplicated: VecDeque<(Offset, Offset)>,
+    pub(super) unreplicated: VecDeque<(Offset, Offset)>,
 }
 
 impl Transactions {

@@ -10,7 +10,9 @@ use super::index::{
 };
 use super::{SegmentFileKind, SegmentFileName, SegmentFileState};
 use crate::error::Error;
-use crate::io::{FileChanged, Storage, WritableFile, read_small, remove_if_there, replace_file};
+use crate::io::{
+    FileChanged, Storage, WritableFile, read_full_at, read_small, remove_if_there, replace_file,
+};
 use crate::types::Offset;
 
 /// The maximum number of index entries that are buffered before they are written.
@@ -332,8 +334,14 @@ fn open_if_there(storage: &dyn Storage, path: &Path) -> Result<Option<Arc<dyn Wr
 /// Bytes that an index file may have: its entries point at bytes of a segment, which has 2 GiB at most.
 const INDEX_BYTES_MAX: usize = 1 << 30;
 
-fn read_index(storage: &dyn Storage, path: &Path) -> Result<Vec<u8>, Error> {
-    match read_small(storage, path, INDEX_BYTES_MAX) {
+/// Reads an index file, or at most its first `prefix` bytes.
+fn read_index(storage: &dyn Storage, path: &Path, prefix: Option<usize>) -> Result<Vec<u8>, Error> {
+    let read_prefix = |len: usize| {
+        let file = storage.open(path)?;
+        let mut bytes = vec![0; len.min(file.size()? as usize).min(INDEX_BYTES_MAX)];
+        read_full_at(&*file, 0, &mut bytes).map(|_| bytes)
+    };
+    match prefix.map_or_else(|| read_small(storage, path, INDEX_BYTES_MAX), read_prefix) {
         // An open segment stays readable without its indexes after a running broker has replaced it.
         Err(e) if e.kind() == std::io::ErrorKind::NotFound || FileChanged::caused(&e) => Ok(Vec::new()),
         other => other.map_err(Error::io("read", path)),
@@ -345,8 +353,9 @@ pub(super) fn load_offset_index(
     storage: &dyn Storage,
     location: &Location,
     log_bytes: u64,
+    prefix: Option<usize>,
 ) -> Result<LiveOffsetIndex, Error> {
-    let bytes = read_index(storage, &location.path(SegmentFileKind::OffsetIndex))?;
+    let bytes = read_index(storage, &location.path(SegmentFileKind::OffsetIndex), prefix)?;
     let index = LiveOffsetIndex::new(location.base_offset, bytes.len());
     OffsetIndex::new(location.base_offset, &bytes)
         .entries_used(log_bytes)
@@ -355,8 +364,12 @@ pub(super) fn load_offset_index(
 }
 
 /// The time index of a segment, likewise.
-pub(super) fn load_time_index(storage: &dyn Storage, location: &Location) -> Result<LiveTimeIndex, Error> {
-    let bytes = read_index(storage, &location.path(SegmentFileKind::TimeIndex))?;
+pub(super) fn load_time_index(
+    storage: &dyn Storage,
+    location: &Location,
+    prefix: Option<usize>,
+) -> Result<LiveTimeIndex, Error> {
+    let bytes = read_index(storage, &location.path(SegmentFileKind::TimeIndex), prefix)?;
     let index = LiveTimeIndex::new(location.base_offset, bytes.len());
     TimeIndex::new(location.base_offset, &bytes).entries_used().for_each(|entry| index.push(entry));
     Ok(index)

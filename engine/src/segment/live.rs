@@ -263,7 +263,7 @@ impl Segment {
         if let Some(index) = self.offset_index.get() {
             return Ok(index);
         }
-        let index = load_offset_index(&*self.storage, &self.location(), self.size())?;
+        let index = load_offset_index(&*self.storage, &self.location(), self.size(), None)?;
         self.files.lock().loaded(index.len(), 0);
         Ok(self.offset_index.get_or_init(|| index))
     }
@@ -276,7 +276,7 @@ impl Segment {
         if let Some(index) = self.time_index.get() {
             return Ok(index);
         }
-        let index = load_time_index(&*self.storage, &self.location())?;
+        let index = load_time_index(&*self.storage, &self.location(), None)?;
         self.files.lock().loaded(0, index.len());
         Ok(self.time_index.get_or_init(|| index))
     }

@@ -27,6 +27,7 @@ mod live;
 mod name;
 mod reader;
 mod recover;
+mod resume;
 mod swap;
 mod tail;
 #[cfg(test)]
@@ -45,6 +46,7 @@ pub use reader::{Access, Next, SegmentReader};
 #[doc(hidden)]
 pub use recover::RecoveryError as RecoveryFault;
 pub use recover::{Cut, CutReason, Recovered, RecoveryError};
+pub(crate) use resume::ResumePoint;
 pub(crate) use swap::resolve_swaps;
 pub(crate) use tail::{Survivor, crc_of_range, find_survivor, nonzero_end, search_budget};
 pub use time::TimestampedRecord;

@@ -13,6 +13,7 @@ use super::{Segment, SegmentConfig, SegmentFileKind, TimestampOffset};
 use crate::batch::cursor::{BatchCursor, Frame, FrameAt};
 use crate::batch::{BatchFrame, CrcMismatch, FrameFault};
 use crate::error::Error;
+use crate::io::WritableFile;
 use crate::types::Offset;
 
 /// Bytes whose pages are mapped at once before they are walked over.
@@ -88,16 +89,16 @@ pub enum RecoveryError {
 
 /// The result of a recovery scan.
 pub(crate) struct Rebuilt {
-    offset_index: LiveOffsetIndex,
-    time_index: LiveTimeIndex,
-    transactions: Vec<AbortedTransaction>,
-    max: TimestampOffset,
+    pub(super) offset_index: LiveOffsetIndex,
+    pub(super) time_index: LiveTimeIndex,
+    pub(super) transactions: Vec<AbortedTransaction>,
+    pub(super) max: TimestampOffset,
     /// Bytes of good batches.
-    kept: u64,
-    reason: Option<CutReason>,
-    batches: u64,
-    next_offset: Offset,
-    not_indexed: u64,
+    pub(super) kept: u64,
+    pub(super) reason: Option<CutReason>,
+    pub(super) batches: u64,
+    pub(super) next_offset: Offset,
+    pub(super) not_indexed: u64,
 }
 
 impl Segment {
@@ -118,7 +119,7 @@ impl Segment {
         config: &SegmentConfig,
         observe: impl FnMut(&BatchFrame<'_>, u64) -> Result<Option<AbortedTransaction>, Error>,
     ) -> Result<Recovered, RecoveryError> {
-        let rebuilt = self.scan_for_recovery(config, None, observe)?;
+        let rebuilt = self.scan_for_recovery(self.unscanned(config), config, None, observe)?;
         Ok(self.rebuild(rebuilt, RebuildFiles::AsNeeded)?)
     }
 
@@ -138,20 +139,14 @@ impl Segment {
     /// The second half of [`recover`](Self::recover): changes the files.
     pub(crate) fn rebuild(
         self: Arc<Self>,
-        rebuilt: Rebuilt,
+        mut rebuilt: Rebuilt,
         files: RebuildFiles,
     ) -> Result<Recovered, Error> {
-        let size = self.size();
-        let (storage, location) = (Arc::clone(&self.storage), self.location());
         let log = truncate_log_file(&self, rebuilt.kept, files)?;
-        let Rebuilt { offset_index, time_index, transactions, max, kept, batches, next_offset, .. } = rebuilt;
-
-        // The new segment reopens the index files.
-        self.files.lock().detach();
-        let segment = Self::new(storage, location.clone(), log, kept);
-        segment.set_indexes(offset_index, time_index);
-        segment.set_max_timestamp(max);
-        append_closing_entry(&segment)?;
+        let transactions = std::mem::take(&mut rebuilt.transactions);
+        let recovered = self.replace_with(log, rebuilt);
+        let (segment, location) = (&recovered.segment, self.location());
+        append_closing_entry(segment)?;
         {
             // Should this end half-way, the transaction index is right at any moment, and the offset index is missing until
             // the time index is whole.
@@ -163,21 +158,26 @@ impl Segment {
         segment.write_indexes()?;
         segment.files.lock().trim(&*segment.storage, &location)?;
         segment.flush()?;
-        let cut = rebuilt.reason.map(|reason| Cut { position: kept, bytes: size - kept, reason });
-        let not_indexed = rebuilt.not_indexed;
-        Ok(Recovered { segment: Arc::new(segment), cut, batches, next_offset, not_indexed })
+        Ok(recovered)
     }
 
-    /// The read-only first half of [`recover`](Self::recover). A batch that reaches `next_base` is invalid.
-    pub(crate) fn scan_for_recovery(
-        &self,
-        config: &SegmentConfig,
-        next_base: Option<Offset>,
-        mut observe: impl FnMut(&BatchFrame<'_>, u64) -> Result<Option<AbortedTransaction>, Error>,
-    ) -> Result<Rebuilt, RecoveryError> {
+    /// Creates the segment that takes over from this one, with the scan's offset and time indexes.
+    pub(super) fn replace_with(&self, log: Arc<dyn WritableFile>, rebuilt: Rebuilt) -> Recovered {
+        let Rebuilt { kept, batches, next_offset, not_indexed, .. } = rebuilt;
+        // The new segment reopens the index files.
+        self.files.lock().detach();
+        let segment = Arc::new(Self::new(Arc::clone(&self.storage), self.location(), log, kept));
+        segment.set_indexes(rebuilt.offset_index, rebuilt.time_index);
+        segment.set_max_timestamp(rebuilt.max);
+        let cut = rebuilt.reason.map(|reason| Cut { position: kept, bytes: self.size() - kept, reason });
+        Recovered { segment, cut, batches, next_offset, not_indexed }
+    }
+
+    /// The state of a scan at the first byte.
+    pub(crate) fn unscanned(&self, config: &SegmentConfig) -> Rebuilt {
         let base_offset = self.base_offset();
         let index_bytes = config.index_bytes_max as usize;
-        let mut rebuilt = Rebuilt {
+        Rebuilt {
             offset_index: LiveOffsetIndex::new(base_offset, index_bytes),
             time_index: LiveTimeIndex::new(base_offset, index_bytes),
             transactions: Vec::new(),
@@ -187,10 +187,23 @@ impl Segment {
             batches: 0,
             next_offset: base_offset,
             not_indexed: 0,
-        };
-        let bytes = self.bytes()?;
-        let mut cursor = BatchCursor::new(&bytes, 0);
-        let (mut last_indexed, mut populated) = (0, 0);
+        }
+    }
+
+    /// The read-only first half of [`recover`](Self::recover), which continues the scan `rebuilt`. A batch that reaches
+    /// `next_base` is invalid.
+    pub(crate) fn scan_for_recovery(
+        &self,
+        mut rebuilt: Rebuilt,
+        config: &SegmentConfig,
+        next_base: Option<Offset>,
+        mut observe: impl FnMut(&BatchFrame<'_>, u64) -> Result<Option<AbortedTransaction>, Error>,
+    ) -> Result<Rebuilt, RecoveryError> {
+        let (base_offset, bytes) = (self.base_offset(), self.bytes()?);
+        let mut cursor = BatchCursor::new(&bytes, rebuilt.kept);
+        let mut last_indexed =
+            u64::try_from(rebuilt.offset_index.lookup(rebuilt.next_offset).position).unwrap_or(0);
+        let mut populated = 0;
         loop {
             if cursor.position() >= populated {
                 let from = cursor.position() - cursor.position() % PAGE_BYTES;
@@ -220,7 +233,7 @@ impl Segment {
             }
             let last_offset = found.frame.last_offset();
             let first_offset = found.frame.base_offset();
-            if rebuilt.batches > 0 && first_offset < rebuilt.next_offset {
+            if rebuilt.kept > 0 && first_offset < rebuilt.next_offset {
                 // Both orders would be served otherwise, or the whole segment emptied as by Kafka.
                 let last = Offset(rebuilt.next_offset.0 - 1);
                 rebuilt.reason = Some(CutReason::OffsetGoesBack { last, found: first_offset });

@@ -455,13 +455,7 @@ impl SegmentWriter {
 
     /// Like [`seal`](Self::seal), but keeps the writer in case the next segment cannot be created.
     pub(crate) fn seal_in_place(&self) -> Result<Arc<Segment>, Error> {
-        let segment = &self.segment;
-        append_closing_entry(segment)?;
-        segment.write_indexes()?;
-        segment.files.lock().trim(&*segment.storage, &segment.location())?;
-        segment.trim_log()?;
-        segment.end_transactions()?;
-        Ok(Arc::clone(segment))
+        seal(&self.segment).map(|()| Arc::clone(&self.segment))
     }
 
     /// [Seals](Self::seal) and flushes the segment.
@@ -473,6 +467,15 @@ impl SegmentWriter {
         segment.flush()?;
         Ok(segment)
     }
+}
+
+/// Completes the indexes and trims the files.
+pub(super) fn seal(segment: &Segment) -> Result<(), Error> {
+    append_closing_entry(segment)?;
+    segment.write_indexes()?;
+    segment.files.lock().trim(&*segment.storage, &segment.location())?;
+    segment.trim_log()?;
+    segment.end_transactions()
 }
 
 /// Appends the closing time index entry, even if the index is full.

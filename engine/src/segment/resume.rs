@@ -1,0 +1,120 @@
+//! Points in a segment from which recovery can resume.
+
+use std::sync::Arc;
+
+use super::files::{load_offset_index, load_time_index};
+use super::index::{OffsetIndexEntry, TimeIndexEntry};
+use super::live::{Segment, TimestampOffset};
+use super::recover::{Rebuilt, Recovered};
+use super::truncate::RebuildFiles;
+use super::{SegmentConfig, writer};
+use crate::error::Error;
+use crate::machine::crc::crc32c;
+use crate::types::Offset;
+
+/// A batch boundary, with what a recovery scan would know on reaching it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct ResumePoint {
+    pub(crate) base_offset: Offset,
+    pub(crate) next_offset: Offset,
+    pub(crate) max: TimestampOffset,
+    pub(crate) position: u32,
+    /// The position in the last offset index entry, or 0.
+    pub(crate) last_indexed: u32,
+    /// CRC-32C of the bytes from `last_indexed` to `position`, which include offsets and leader epochs.
+    pub(crate) tail_crc: u32,
+    /// Entries in the offset, time and transaction indexes.
+    pub(crate) entries: [u32; 3],
+}
+
+impl Segment {
+    /// The current end. The caller must exclude appends.
+    pub(crate) fn resume_point(&self) -> Result<ResumePoint, Error> {
+        let (index, bytes) = (self.offset_index()?, self.bytes()?);
+        let last_indexed = index.lookup(index.last_offset()).position.cast_unsigned();
+        Ok(ResumePoint {
+            base_offset: self.base_offset(),
+            next_offset: self.next_offset()?,
+            max: self.max_timestamp_so_far()?,
+            position: bytes.len() as u32,
+            last_indexed,
+            tail_crc: crc32c(bytes.get(last_indexed as usize..).unwrap_or_default()),
+            entries: [index.len(), self.time_index()?.len(), self.transactions_count()?]
+                .map(|len| len as u32),
+        })
+    }
+
+    /// Whether the batches just before `point` are still the same, and at the same position.
+    pub(crate) fn matches(&self, point: &ResumePoint) -> Result<bool, Error> {
+        let bytes = self.bytes()?;
+        let tail = bytes.get(point.last_indexed as usize..point.position as usize);
+        Ok(tail.is_some_and(|tail| !tail.is_empty() && crc32c(tail) == point.tail_crc))
+    }
+
+    /// The state of a scan at `point`, from the index files. Returns `None` if they no longer have its entries.
+    pub(crate) fn scanned_to(
+        &self,
+        point: &ResumePoint,
+        config: &SegmentConfig,
+    ) -> Result<Option<Rebuilt>, Error> {
+        let entries @ [offsets, times, aborts] = point.entries.map(|count| count as usize);
+        let (storage, location, kept) = (&*self.storage, self.location(), point.position.into());
+        let offset_index =
+            load_offset_index(storage, &location, kept, Some(offsets * OffsetIndexEntry::BYTES))?;
+        let time_index = load_time_index(storage, &location, Some(times * TimeIndexEntry::BYTES))?;
+        let transactions: Vec<_> = self.aborted_transactions()?.take(aborts).collect();
+        let (last, last_time) = (offset_index.lookup(offset_index.last_offset()), time_index.last_entry());
+        let is_intact = [offset_index.len(), time_index.len(), transactions.len()] == entries
+            && last.position.cast_unsigned() == point.last_indexed
+            && last.offset < point.next_offset
+            && last_time.timestamp <= point.max.timestamp
+            && last_time.offset <= point.max.offset
+            && transactions
+                .iter()
+                .map(|entry| entry.last_offset)
+                .chain([point.next_offset])
+                .is_sorted_by(|a, b| a < b);
+        offset_index.resize(config.index_bytes_max as usize);
+        time_index.resize(config.index_bytes_max as usize);
+        let (max, next_offset, empty) = (point.max, point.next_offset, self.unscanned(config));
+        Ok(is_intact.then_some(Rebuilt {
+            offset_index,
+            time_index,
+            transactions,
+            max,
+            kept,
+            next_offset,
+            ..empty
+        }))
+    }
+
+    /// Like [`rebuild`](Self::rebuild) after a scan from `point`, but keeps the start of each file. An `active` segment is
+    /// left unsealed and unflushed.
+    pub(crate) fn rebuild_from(
+        self: Arc<Self>,
+        point: &ResumePoint,
+        mut rebuilt: Rebuilt,
+        is_active: bool,
+    ) -> Result<Recovered, Error> {
+        if rebuilt.is_cut() && !self.truncate_in_place(rebuilt.kept)? {
+            return self.rebuild(rebuilt, RebuildFiles::AsNeeded);
+        }
+        let transactions = std::mem::take(&mut rebuilt.transactions);
+        let has_same_aborts = self.aborted_transactions()?.eq(transactions.iter().copied());
+        let recovered = self.replace_with(Arc::clone(&self.log), rebuilt);
+        let (segment, location) = (&recovered.segment, self.location());
+        let [offsets, times, _] = point.entries.map(|count| count as usize);
+        let mut files = segment.files.lock();
+        files.loaded(offsets, times);
+        if !has_same_aborts {
+            files.replace_transactions(&*self.storage, &location, &transactions)?;
+        }
+        drop(files);
+        segment.set_transactions(transactions);
+        if !is_active {
+            writer::seal(segment)?;
+            segment.flush()?;
+        }
+        Ok(recovered)
+    }
+}
