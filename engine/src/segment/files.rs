@@ -259,6 +259,12 @@ impl IndexFiles {
         Ok(files)
     }
 
+    /// Makes the next truncation replace the transaction index. A sealed segment's entries may have been corrected in
+    /// memory only.
+    pub(super) fn close_transactions(&mut self) {
+        self.transactions = None;
+    }
+
     /// Forgets the open files; they are opened again when they are needed.
     pub(super) fn close(&mut self) {
         (self.offset.file, self.time.file, self.transactions) = (None, None, None);

@@ -89,7 +89,7 @@ impl Segment {
     }
 
     /// Like [`rebuild`](Self::rebuild) after a scan from `point`, but keeps the start of each file. An `active` segment is
-    /// left unsealed and unflushed.
+    /// left unsealed, with unflushed indexes.
     pub(crate) fn rebuild_from(
         self: Arc<Self>,
         point: &ResumePoint,
@@ -111,7 +111,9 @@ impl Segment {
         }
         drop(files);
         segment.set_transactions(transactions);
-        if !is_active {
+        if is_active {
+            segment.sync()?;
+        } else {
             writer::seal(segment)?;
             segment.flush()?;
         }

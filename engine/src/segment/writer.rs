@@ -169,6 +169,7 @@ impl SegmentWriter {
         // Write buffered entries first, so that growing the files can discard everything after them.
         let location = segment.location();
         let mut files = segment.files.lock();
+        files.close_transactions();
         files.write(&*segment.storage, &location, offset_index, time_index)?;
         files.grow(&*segment.storage, &location, offset_index.capacity(), time_index.capacity())?;
         drop(files);
