@@ -5,6 +5,7 @@
 //! redrive-tests --test crash -- --nocapture every_change`. A seed that fails is run alone by `REDRIVE_SEEDS=1`.
 
 mod model;
+mod script;
 mod world;
 
 use std::collections::BTreeSet;
@@ -14,7 +15,8 @@ use std::time::Instant;
 use model::{Ending, Invariant, Violation};
 use redrive::io::{CrashFault, Sabotage};
 use redrive_tests::scale::scaled;
-use world::{Counts, Course, Plant, Step, durability, run, script};
+use script::{Step, script, script_with_checkpoints};
+use world::{Counts, Course, Plant, durability, run};
 
 const STEPS: usize = 40;
 
@@ -49,19 +51,30 @@ fn described(steps: &[Step], course: &Course, violation: &Violation) -> String {
 
 #[test]
 fn every_change_fails_once() {
+    fail_every_change(false);
+}
+
+#[test]
+fn every_change_fails_once_with_file_cache_coalescing_and_resumed_recovery() {
+    fail_every_change(true);
+}
+
+fn fail_every_change(is_tuned: bool) {
     let (first, seeds) = (setting("REDRIVE_FIRST_SEED", 1), setting("REDRIVE_SEEDS", scaled(4, 8)));
     // A short run injects one of the faults at each change, in rotation.
     let stride = if std::env::var_os("REDRIVE_SEEDS").is_some() { 1 } else { scaled(FAULTS.len(), 1) };
     let begin = Instant::now();
     let counts = &mut Counts::default();
     for seed in first..first + seeds {
-        let steps = script(seed, STEPS);
+        let steps =
+            if is_tuned { script_with_checkpoints(seed, scaled(18, STEPS)) } else { script(seed, STEPS) };
         let whole = Course {
             seed,
             durability: durability(seed),
             fault: None,
             ending: Ending::Kill,
             plant: None,
+            is_tuned,
             verifies: true,
         };
         let changes = run(&steps, whole, counts)
@@ -106,6 +119,7 @@ fn found(plant: Plant, faults: &[Fault], wanted: Invariant) -> BTreeSet<Invarian
             fault: None,
             ending: Ending::Kill,
             plant: Some(plant),
+            is_tuned: false,
             verifies: true,
         };
         let changes = match run(&steps, whole, counts) {

@@ -6,7 +6,9 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use redrive::Error;
-use redrive::io::{CrashFault, CrashStorage, MemoryStorage, Operation, Sabotage, Storage, WritableFile};
+use redrive::io::{
+    CrashFault, CrashStorage, FileCache, MemoryStorage, Operation, Sabotage, Storage, WritableFile,
+};
 use redrive::log::validate::AppendOrigin;
 use redrive::log::{AppendError, Appended, CoordinatorRecord, LeaderRequest, Log, LogConfig, LogState};
 use redrive::log_dir::verify::{Finding, Severity, Verify};
@@ -18,92 +20,12 @@ use redrive::types::{Offset, ProducerId, TopicPartition};
 use redrive_tests::logs::{BatchSpec, RecordSpec, Rng, TRANSACTIONAL};
 
 use super::model::{Batch, Ending, Invariant, Mark, Model, Pending, Violation, read_all, violated};
+use super::script::Step;
 
 const NOW: i64 = 1_700_000_000_000;
 const ROOT: &str = "/d";
 const PRODUCER: i64 = 7;
 const TRANSACTIONAL_PRODUCER: i64 = 8;
-
-/// Something that is done. Numbers of partitions are 0 for that of a coordinator, 1 for that of producers.
-#[derive(Clone, Copy, Debug)]
-pub(crate) enum Step {
-    /// That many batches of a coordinator by one append, or one batch of a producer of so many records.
-    Append {
-        partition: usize,
-        count: usize,
-        bytes: usize,
-    },
-    /// A batch within a transaction.
-    InTransaction,
-    /// The marker that ends it.
-    Marker {
-        is_commit: bool,
-    },
-    Roll(usize),
-    /// Everything but so many offsets.
-    Flush {
-        partition: usize,
-        but: i64,
-    },
-    Sync(usize),
-    /// What the syncer's threads do.
-    SyncWaiting,
-    Checkpoint,
-    RaiseHighWatermark(usize),
-    /// So many offsets off the end.
-    Truncate {
-        partition: usize,
-        off: i64,
-    },
-    /// A new beginning, so far above the end.
-    Restart {
-        partition: usize,
-        above: i64,
-    },
-    /// What lies below the high watermark less so many offsets.
-    Delete {
-        partition: usize,
-        but: i64,
-    },
-    RemoveDeleted(usize),
-    NewEpoch(usize),
-    /// A clean shutdown and a start.
-    Restarted,
-}
-
-pub(crate) fn script(seed: u64, steps: usize) -> Vec<Step> {
-    let rng = &mut Rng::new(seed);
-    let below = |rng: &mut Rng, bound: u64| rng.below(bound) as usize;
-    (0..steps)
-        .map(|_| {
-            let partition = below(rng, 2);
-            match rng.below(40) {
-                // Without deletions a log has all that its producer state is made from.
-                34 | 35 if (seed / 4).is_multiple_of(2) => Step::SyncWaiting,
-                0..13 => Step::Append {
-                    partition,
-                    count: 1 + below(rng, 3),
-                    bytes: [10, 80, 200, 400][below(rng, 4)],
-                },
-                13..16 => Step::InTransaction,
-                16..18 => Step::Marker { is_commit: rng.once_in(2) },
-                18..20 => Step::Roll(partition),
-                20..23 => Step::Flush { partition, but: rng.below(4) as i64 },
-                23..25 => Step::Sync(partition),
-                25..29 => Step::SyncWaiting,
-                29..31 => Step::Checkpoint,
-                31..33 => Step::RaiseHighWatermark(partition),
-                33 => Step::Truncate { partition, off: 1 + rng.below(12) as i64 },
-                34 if rng.once_in(4) => Step::Restart { partition, above: rng.below(20) as i64 },
-                34 | 35 => Step::Delete { partition, but: rng.below(6) as i64 },
-                36 => Step::RemoveDeleted(partition),
-                37 => Step::NewEpoch(partition),
-                38 => Step::Restarted,
-                _ => Step::SyncWaiting,
-            }
-        })
-        .collect()
-}
 
 /// A bug that is planted, to see whether it is found.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -136,6 +58,8 @@ pub(crate) struct Course {
     pub(crate) plant: Option<Plant>,
     /// Whether all files are checked in the end, which takes longest.
     pub(crate) verifies: bool,
+    /// Whether to use a file cache, write coalescing and resumed recovery.
+    pub(crate) is_tuned: bool,
 }
 
 /// What was gone through.
@@ -248,6 +172,10 @@ impl World<'_> {
         root.log(&partitions()[partition]).expect("an open log")
     }
 
+    fn coalesces(&self) -> bool {
+        self.course.is_tuned && matches!(self.course.durability, Durability::Group(_) | Durability::OnFlush)
+    }
+
     fn try_open(&mut self) -> Result<RootRecovery, Error> {
         let options = OpenOptions {
             threads: NonZero::<usize>::MIN,
@@ -259,7 +187,14 @@ impl World<'_> {
         self.syncer = Syncer::without_threads();
         self.tickets.clear();
         self.counts.starts += 1;
-        let (root, recovery) = LogRoot::open(Arc::new(self.storage.clone()), Path::new(ROOT), &options)?;
+        let storage = Arc::new(self.storage.clone());
+        let (root, recovery) = if self.course.is_tuned {
+            let cache =
+                FileCache::new(storage, NonZero::new(1 + self.course.seed as usize % 5).expect("not 0"));
+            LogRoot::open_resuming(Arc::new(cache), Path::new(ROOT), &options, &|_| Ok(()))?
+        } else {
+            LogRoot::open(storage, Path::new(ROOT), &options)?
+        };
         if let Some((partition, error)) = root.failed().first_key_value() {
             return Err(Error::NotRead { path: partition.to_string().into(), reason: error.to_string() });
         }
@@ -269,6 +204,7 @@ impl World<'_> {
                 Some(Plant::ShowsUnsynced) => Durability::PageCache,
                 _ => self.course.durability,
             };
+            log.set_write_coalescing(self.course.is_tuned);
             log.set_durability(durability, Some(Arc::clone(&self.syncer)))?;
         }
         self.root = Some(root);
@@ -280,7 +216,10 @@ impl World<'_> {
         self.note()?;
         for step in script {
             self.take(*step)?;
-            self.note()?;
+            // A read would write the coalesced appends.
+            if !(self.coalesces() && matches!(step, Step::Append { .. } | Step::InTransaction)) {
+                self.note()?;
+            }
             if (0..2).any(|partition| self.log(partition).is_poisoned()) {
                 return Err(Stopped::Failed);
             }
@@ -355,6 +294,7 @@ impl World<'_> {
                 Ok(())
             }
             Step::Checkpoint => failed(self.root.as_ref().expect("an open root").checkpoint()),
+            Step::CheckpointRecovery(partition) => failed(self.log(partition).checkpoint_recovery(0)),
             Step::RaiseHighWatermark(partition) => {
                 let log = self.log(partition);
                 failed(log.increment_high_watermark(log.log_end_offset()))
@@ -507,7 +447,10 @@ impl World<'_> {
         let is_alive = self.course.fault.is_some_and(|(_, fault)| fault != CrashFault::Stop);
         for (number, partition) in partitions().iter().enumerate() {
             let Some(log) = root.log(partition) else { continue };
-            read_all(&log)?;
+            // A dead process cannot reopen files: its last rename may have taken effect without returning.
+            if is_alive || !self.course.is_tuned {
+                read_all(&log)?;
+            }
             if log.is_poisoned() && is_alive {
                 let again = log.append_coordinator_records(
                     [CoordinatorRecord { timestamp_ms: NOW, key: b"id", value: None }],
@@ -567,6 +510,11 @@ impl World<'_> {
     fn crash(&mut self, ending: Ending) {
         self.counts.crashes += 1;
         self.lives.push(self.storage.trace());
+        if self.course.is_tuned && ending != Ending::Reopen {
+            // Dropped after the crash, a log would reopen its file and write its buffer.
+            self.storage.set_fault(0, CrashFault::Stop);
+            self.root = None;
+        }
         match ending {
             Ending::PowerLoss => {
                 let at = self.course.fault.map_or(0, |(at, _)| at as u64);
@@ -590,6 +538,8 @@ impl World<'_> {
         };
         let rewritten = recovery.partitions.values().filter(|log| log.sync_had_failed).count();
         self.counts.rewritten += rewritten as u64;
+        // With coalescing, only a completed ticket guarantees anything.
+        let owed_as = if self.coalesces() { Ending::PowerLoss } else { ending };
         let full = matches!(self.course.fault, Some((_, CrashFault::DiskFull))) && is_first;
         for partition in 0..2 {
             let log = self.log(partition);
@@ -603,7 +553,7 @@ impl World<'_> {
                 let what = format!("ends at {}, not {}", log.log_end_offset(), model.end);
                 return violated(Invariant::FailedIsAbsent, what);
             }
-            model.check(&log, ending)?;
+            model.check(&log, owed_as)?;
             let is_deleted = model.deleted > 0;
             self.check_producers(&log, is_deleted)?;
         }

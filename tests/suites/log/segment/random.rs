@@ -300,7 +300,7 @@ fn writer_of(disk: &OnDisk) -> SegmentWriter {
 }
 
 #[test]
-fn a_cut_makes_a_new_file_also_where_nobody_reads() {
+fn a_truncation_makes_a_new_file_only_for_a_reader() {
     let disk = OnDisk::new();
     let known = random_batches(&mut Rng::new(3), 0, 50);
     let mut writer = disk.create();
@@ -312,11 +312,12 @@ fn a_cut_makes_a_new_file_also_where_nobody_reads() {
     assert_eq!(writer.truncate_to(Offset(known[49].last + 1), 0).expect("nothing to cut"), 0);
     assert_eq!(inode(), before);
     writer.truncate_to(Offset(known[40].records[0].0), 0).expect("a cut");
-    assert_ne!(inode(), before);
+    assert_eq!(inode(), before);
     assert_eq!(writer.size(), known[40].position);
     let held = writer.segment().bytes().expect("bytes");
     let bytes: Vec<u8> = known[..40].iter().flat_map(|batch| batch.bytes.clone()).collect();
     writer.truncate_to(Offset(known[30].records[0].0), 0).expect("a cut");
+    assert_ne!(inode(), before);
     assert!(*held == *bytes);
     known[30..].iter().for_each(|batch| append(&mut writer, &batch.bytes));
     judge(writer.segment(), &known, &mut Rng::new(1));
@@ -584,7 +585,7 @@ fn everything_is_brought_to_the_device_before_a_cut_is_done() {
     let mut writer = create(&storage, 0, &SegmentConfig::default());
     known.iter().for_each(|batch| append(&mut writer, &batch.bytes));
     let from = storage.operations().len();
-    let _held = writer.segment().bytes().expect("bytes");
+    let _held = Arc::clone(writer.segment());
     writer.truncate_to(Offset(known[20].last), 0).expect("a cut");
     let log = path(0, SegmentFileKind::Log);
     let copy = Path::new(FOLDER).join("00000000000000000000.log.cleaned");
