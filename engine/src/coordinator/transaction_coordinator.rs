@@ -367,6 +367,8 @@ impl TransactionCoordinator {
         };
         if is_due(&self.aborted_ms, self.config.abort_interval_ms) {
             for shard in self.states.served().into_values() {
+                // The first check of a shard may read all its open transactions.
+                while self.states.followed(shard.log()).is_some() && self.load_next().is_some() {}
                 shard.abort_timed_out(now_ms);
             }
         }

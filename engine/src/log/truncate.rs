@@ -40,7 +40,8 @@ impl Log {
     }
 
     fn truncate_segments(&self, writer: &mut Writer, offset: Offset, now_ms: i64) -> Result<(), Error> {
-        count_truncation(writer, offset);
+        // Below the high watermark, compaction may have deleted earlier records in favour of the truncated ones.
+        count_truncation(writer, if offset < self.high_watermark() { Offset(0) } else { offset });
         let view = self.core.view.load_full();
         let syncing = self.core.hold_syncs();
         let Some(last) =
@@ -135,7 +136,7 @@ impl Log {
         self.count(|writer| writer.all_truncations)
     }
 
-    /// A lower bound on the offsets truncated to since [`all_truncations`](Self::all_truncations) was `count`.
+    /// A lower bound on the offsets that truncations have affected since [`all_truncations`](Self::all_truncations) was `count`.
     pub(crate) fn lowest_truncation_since(&self, count: u64) -> Option<Offset> {
         let writer = self.lock();
         let recent = writer.truncated_to.get(..(writer.all_truncations - count) as usize);

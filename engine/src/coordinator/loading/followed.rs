@@ -161,8 +161,8 @@ impl FollowedLog {
     /// Advances the index to the high watermark if that is at least `step` offsets ahead, or rebuilds it.
     pub(super) fn advance(&self, step: i64) -> Result<(), Error> {
         let Some(_loading) = self.loading.try_lock() else { return Ok(()) };
-        let high_watermark = self.log.high_watermark();
-        let until = match self.index() {
+        let (high_watermark, earlier) = (self.log.high_watermark(), self.index());
+        let until = match &earlier {
             Some(index) if high_watermark.0 - index.end().0 < step && index.is_extensible(&self.log) => {
                 return Ok(());
             }
@@ -170,7 +170,10 @@ impl FollowedLog {
             // After a restart, the high watermark may be far below the checkpoint.
             _ => None,
         };
-        self.load(&self.replay().threads(NonZero::<usize>::MIN), until, &mut (), &self.cancel).map(drop)
+        let index = self.load(&self.replay().threads(NonZero::<usize>::MIN), until, &mut (), &self.cancel)?;
+        let prepared = Some(Arc::new(index.find_prepared(&self.log, earlier.as_ref())?));
+        self.state.lock().index = Some(LoadedLog { prepared, ..index });
+        Ok(())
     }
 
     /// The caller holds `loading`.

@@ -195,6 +195,9 @@ impl PartitionLoad<'_> {
                 Arc::clone(&self.manager.producer_ids),
                 self.now_ms,
             )?);
+            if followed.is_some() {
+                shard.shorten_take_over(read.prepared.clone());
+            }
             self.check_epochs(leadership.epoch)?;
             if version.is_prefix_of(&self.log)? {
                 let mut partitions = self.manager.partitions.lock();

@@ -3,6 +3,7 @@
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
+use crate::coordinator::shard::PreparedTransactions;
 use crate::error::Error;
 use crate::log::{HeldLog, Log};
 use crate::replay::{Cancel, Observer, PartitionOutcome, Replay};
@@ -18,6 +19,8 @@ pub(crate) struct LoadedLog {
     pub(crate) outcome: Arc<PartitionOutcome>,
     /// The log's version when the load started.
     pub(super) log: LogVersion,
+    /// Known only after a background load.
+    pub(super) prepared: Option<Arc<PreparedTransactions>>,
 }
 
 #[derive(Clone)]
@@ -64,8 +67,24 @@ impl LoadedLog {
             };
             // Pin the segments: values are read lazily, possibly after compaction replaced the files.
             outcome.hold(before.held.segments())?;
-            return Ok(Self { outcome, log: before });
+            return Ok(Self { outcome, log: before, prepared: None });
         }
+    }
+
+    /// Finds the prepared transactions: from those of an earlier load if possible, which spares their reads.
+    pub(super) fn find_prepared(
+        &self,
+        log: &Log,
+        earlier: Option<&Self>,
+    ) -> Result<PreparedTransactions, Error> {
+        if let Some(earlier) =
+            earlier.filter(|earlier| earlier.is_most_of(log) && earlier.end() <= self.end())
+            && let Some(Ok(prepared)) = earlier.prepared.as_ref().map(|known| known.advanced(log, self.end()))
+            && earlier.is_extensible(log)
+        {
+            return Ok(prepared);
+        }
+        PreparedTransactions::read(&self.outcome, self.end())
     }
 
     /// The offset after the last loaded record.

@@ -83,6 +83,10 @@ impl TransactionalIds {
         self.loaded.as_ref().map(|(loaded, _)| loaded)
     }
 
+    pub(super) fn loaded_to(&self) -> Option<Offset> {
+        self.loaded.as_ref().map(|(_, end)| *end)
+    }
+
     /// Returns whether `loaded` is the current map. An older map may be stale even for ids that are not decoded.
     pub(super) fn is_newest(&self, loaded: &Arc<PartitionOutcome>) -> bool {
         self.loaded().is_some_and(|newest| Arc::ptr_eq(newest, loaded))

@@ -11,6 +11,7 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::append_queue::{AppendQueue, Change};
 use super::ids::{DecodedId, TransactionalIds};
+use super::prepared::PreparedTransactions;
 use super::replies::{Replies, Reply};
 use super::tail::read_from;
 use crate::coordinator::notify::Notify;
@@ -24,7 +25,7 @@ use crate::error::Error;
 use crate::log::Log;
 use crate::replay::{PartitionOutcome, TransactionEntry, canonical};
 use crate::transaction_log::STRING_BYTES_MAX;
-use crate::transaction_log::TransactionState::{Dead, Ongoing};
+use crate::transaction_log::TransactionState::{self, Dead, Ongoing};
 use crate::types::{Offset, ProducerId};
 
 /// The storage of idle ids' values.
@@ -96,6 +97,10 @@ pub struct Shard {
     wake: OnceLock<Notify>,
     /// Whether unfinished transactions still have to be resumed.
     is_left_over: AtomicBool,
+    /// The transactions to complete, if a standby knew them.
+    prepared: Mutex<Option<Arc<PreparedTransactions>>>,
+    /// Whether open transactions are left to the first timeout check, which is all that needs them.
+    defers_ongoing: AtomicBool,
     /// The number of requests waiting for the lock.
     asking: AtomicUsize,
     /// Notified when that number falls to 0.
@@ -227,6 +232,8 @@ impl Shard {
             appending: Mutex::default(),
             wake: OnceLock::new(),
             is_left_over: AtomicBool::new(true),
+            prepared: Mutex::default(),
+            defers_ongoing: AtomicBool::new(false),
             asking: AtomicUsize::new(0),
             uncontended: Condvar::new(),
         };
@@ -236,6 +243,12 @@ impl Shard {
         }
         drop(inner);
         Ok(shard)
+    }
+
+    /// Limits [`take_over`](Self::take_over) to the prepared transactions, and supplies them if they are known.
+    pub(crate) fn shorten_take_over(&self, prepared: Option<Arc<PreparedTransactions>>) {
+        *self.prepared.lock() = prepared;
+        self.defers_ongoing.store(true, Ordering::Relaxed);
     }
 
     /// Whether [`take_over`](Self::take_over) is still to be called.
@@ -252,9 +265,39 @@ impl Shard {
         if !self.is_left_over.swap(false, Ordering::Relaxed) {
             return Ok(());
         }
+        let prepared = self.prepared.lock().take();
+        if !self.defers_ongoing.load(Ordering::Relaxed) {
+            self.resume_loaded(|state| state == Ongoing || state.is_pending_completion())
+        } else if prepared.is_some_and(|prepared| self.resume_prepared(&prepared)) {
+            Ok(())
+        } else {
+            self.resume_loaded(TransactionState::is_pending_completion)
+        }
+    }
+
+    /// Returns `false` if the map was renewed, which outdates `prepared`.
+    fn resume_prepared(&self, prepared: &PreparedTransactions) -> bool {
+        let mut entries = prepared.by_id.iter();
+        while entries.len() > 0 {
+            self.yield_to_requests();
+            let mut inner = self.inner.lock();
+            if inner.has_ended || inner.ids.loaded_to() != Some(prepared.end) {
+                return inner.has_ended;
+            }
+            for (id, (transaction, offset)) in entries.by_ref().take(ENTRIES_PER_CHUNK) {
+                if inner.ids.find(id).is_err() {
+                    let slot = inner.ids.set(id, transaction.clone(), *offset);
+                    self.resume(&mut inner, slot, self.elected_ms);
+                }
+            }
+        }
+        true
+    }
+
+    fn resume_loaded(&self, is_wanted: fn(TransactionState) -> bool) -> Result<(), Error> {
         let Some(loaded) = self.inner.lock().ids.loaded().cloned() else { return Ok(()) };
         let Some(map) = loaded.map() else { return Ok(()) };
-        let mut entries = map.entries(|state| state == Ongoing || state.is_pending_completion());
+        let mut entries = map.entries(is_wanted);
         loop {
             let some = entries.by_ref().take(ENTRIES_PER_CHUNK).collect::<Result<Vec<_>, _>>()?;
             if some.is_empty() {
@@ -267,8 +310,7 @@ impl Shard {
             if !inner.ids.is_newest(&loaded) {
                 // The map was renewed concurrently, so these entries may be stale.
                 drop(inner);
-                self.is_left_over.store(true, Ordering::Relaxed);
-                return self.take_over();
+                return self.resume_loaded(is_wanted);
             }
             for entry in &some {
                 // Skip ids that a request or a later record has already decoded.
@@ -443,6 +485,12 @@ impl Shard {
 
     /// Aborts timed-out transactions and returns their number. Also retries final records that the log rejected.
     pub fn abort_timed_out(&self, now_ms: i64) -> usize {
+        if self.defers_ongoing.swap(false, Ordering::Relaxed)
+            && self.resume_loaded(|state| state == Ongoing).is_err()
+        {
+            // The state manager tries again, and refuses the partition if that fails.
+            self.is_left_over.store(true, Ordering::Relaxed);
+        }
         let server = self.leadership.transaction_version;
         let is_due = |inner: &Inner, slot| {
             inner.ids.get(slot).is_some_and(|known| known.transaction.is_timed_out(now_ms))
@@ -610,7 +658,7 @@ impl Shard {
 
     /// The offset after the last record of the map of idle ids, if there is one.
     pub(crate) fn loaded_to(&self) -> Option<Offset> {
-        Some(self.inner.lock().ids.loaded()?.stats()?.log_end_offset)
+        self.inner.lock().ids.loaded_to()
     }
 
     /// Whether all loaded records are acknowledged.
