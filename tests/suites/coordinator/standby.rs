@@ -1,0 +1,299 @@
+//! Warm standby, background checkpoints and index-driven compaction.
+
+use std::fs::File;
+use std::os::unix::fs::FileExt;
+use std::sync::Arc;
+use std::thread;
+
+use redrive::Error;
+use redrive::coordinator::{Clock, CoordinatorError, InitProducerIdRequest, Leadership, StandbyConfig};
+use redrive::io::FileSystem;
+use redrive::log::CoordinatorRecord;
+use redrive::replay::Checkpoints;
+use redrive::transaction_log::TransactionState::{Ongoing, PrepareCommit};
+use redrive::types::Offset;
+use tempfile::TempDir;
+
+use crate::replica::{DAY_MS, Replica, eager, id};
+use crate::world::NOW;
+
+/// A follower with 100 indexed ids.
+fn warm() -> Replica {
+    let replica = Replica::in_memory(&eager());
+    replica.commit((0..100).chain(0..100));
+    replica.coordinator.catch_up();
+    replica
+}
+
+fn on_disk() -> (TempDir, Replica) {
+    let directory = tempfile::tempdir().expect("a directory");
+    let replica = Replica::open(Arc::new(FileSystem), directory.path(), &eager(), NOW, false);
+    replica.commit((0..200).chain(0..200));
+    (directory, replica)
+}
+
+#[test]
+fn the_index_follows_the_high_watermark() {
+    let replica = warm();
+    replica.append(0..7, Some(Ongoing));
+    replica.coordinator.catch_up();
+    assert_eq!((replica.status().lag, replica.status().indexed_offset), (7, Some(Offset(200))));
+    replica.replicate();
+    replica.coordinator.catch_up();
+    assert_eq!((replica.status().lag, replica.status().bytes_replayed), (0, replica.log.size()));
+}
+
+#[test]
+fn elections_stay_warm_through_resignation_truncation_and_compaction() {
+    let mut replica = warm();
+    let replayed = replica.status().bytes_replayed;
+    let changes: [fn(&Replica); 3] = [
+        |replica| replica.append(3..9, None),
+        |replica| assert!(replica.log.truncate_to(replica.log.high_watermark(), NOW).expect("a truncation")),
+        |replica| {
+            replica.replicate();
+            assert_eq!(replica.compact(true).records_after, 100);
+        },
+    ];
+    for (number, change) in (50..).zip(changes) {
+        change(&replica);
+        replica.append([number], Some(Ongoing));
+        replica.promote();
+        replica.check(0..100, &[]);
+        assert_eq!(replica.status().bytes_replayed, replayed);
+        replica.resign();
+    }
+}
+
+#[test]
+fn a_tombstone_compacted_away_before_it_was_indexed_still_deletes() {
+    let mut replica = warm();
+    replica.append([5], None);
+    replica.commit([6]);
+    for _ in 0..2 {
+        replica.clock.advance(2 * DAY_MS);
+        replica.compact(true);
+    }
+    replica.promote();
+    assert_eq!(replica.coordinator.describe("", b"id-5"), Err(CoordinatorError::TransactionalIdNotFound));
+}
+
+#[test]
+fn a_restart_replays_nothing_and_redrives_markers() {
+    let (_directory, replica) = on_disk();
+    replica.append([3], Some(PrepareCommit));
+    replica.replicate();
+    let mut replica = replica.restart(true, || {});
+    replica.promote();
+    let status = replica.status();
+    assert_eq!(
+        (status.bytes_replayed, status.checkpoint_offset, status.is_verified),
+        (0, Some(Offset(401)), false)
+    );
+    replica.coordinator.poll();
+    assert_eq!(replica.cluster.request().partitions(), [[1]]);
+    replica.coordinator.maintain_standby();
+    assert!(replica.status().is_verified);
+    assert_eq!(replica.coordinator.write_checkpoints().expect("no error"), 0);
+    replica.check(0..200, &[]);
+}
+
+#[test]
+fn the_crc_pass_refuses_a_corrupt_partition() {
+    let (_directory, replica) = on_disk();
+    let segment = replica.log.directory().join("00000000000000000000.log");
+    let mut replica = replica.restart(true, || {
+        File::options()
+            .write(true)
+            .open(&segment)
+            .and_then(|file| file.write_all_at(b"#", 71))
+            .expect("a write");
+    });
+    replica.promote();
+    let shard = replica.shard().expect("the checkpoint skips the corrupt batch");
+    replica.coordinator.maintain_standby();
+    assert!(shard.has_resigned());
+    assert!(replica.status().error.is_some_and(|error| error.contains("00000000000000000000.log")));
+    assert_eq!(replica.cluster.notes.lock().expect("no panic").len(), 1);
+    for _ in 0..2 {
+        assert_eq!(replica.coordinator.describe("", b"id-9"), Err(CoordinatorError::CoordinatorNotAvailable));
+        replica.promote();
+    }
+}
+
+#[test]
+fn a_checkpoint_found_corrupt_while_serving_is_replaced() {
+    let (_directory, replica) = on_disk();
+    let path = replica.checkpoint_path();
+    let mut replica = replica.restart(true, || {
+        let mut bytes = std::fs::read(&path).expect("a checkpoint");
+        *bytes.last_mut().expect("a table") ^= 1;
+        std::fs::write(&path, bytes).expect("a write");
+    });
+    replica.promote();
+    replica.replicate();
+    replica.coordinator.maintain_standby();
+    assert!(replica.status().checkpoint_bytes_written > 0);
+    replica.check(0..200, &[]);
+}
+
+#[test]
+fn checkpoints_end_at_the_high_watermark_and_follow_compaction() {
+    let replica = warm();
+    replica.append(0..10, None);
+    replica.coordinator.maintain_standby();
+    assert_eq!(replica.status().checkpoint_offset, Some(Offset(200)));
+    assert!(replica.log.durable_offset() >= Offset(200));
+    replica.replicate();
+    replica.compact(true);
+    replica.coordinator.maintain_standby();
+    let replica = replica.restart(false, || {});
+    replica.coordinator.catch_up();
+    assert_eq!((replica.status().checkpoint_offset, replica.status().bytes_replayed), (Some(Offset(210)), 0));
+}
+
+#[test]
+fn checkpoint_bytes_stay_below_a_quarter_of_the_appended_bytes() {
+    for (ids, compacts) in [(u64::MAX, false), (500, false), (500, true)] {
+        let (replica, mut appended) = (Replica::in_memory(&eager()), 0);
+        for round in 0..30 {
+            let before = replica.log.size();
+            replica.commit((100 * round..100 * (round + 1)).map(|number| number % ids));
+            appended += replica.log.size() - before;
+            replica.coordinator.maintain_standby();
+            if compacts {
+                replica.compact(true);
+                replica.coordinator.maintain_standby();
+            }
+        }
+        let written = replica.status().checkpoint_bytes_written;
+        assert!((appended / 20..appended / 4).contains(&written), "{written} of {appended}");
+    }
+}
+
+#[test]
+fn no_checkpoint_is_written_for_a_small_log_or_when_off() {
+    let mut off = eager();
+    off.checkpoints = Checkpoints::Off;
+    for config in [StandbyConfig::default(), off] {
+        let replica = Replica::in_memory(&config);
+        replica.commit(0..100);
+        replica.coordinator.maintain_standby();
+        assert_eq!(replica.coordinator.write_checkpoints().expect("no error"), 0);
+        assert!(replica.log.storage().open(&replica.checkpoint_path()).is_err());
+    }
+}
+
+#[test]
+fn a_failed_checkpoint_is_reported_and_retried() {
+    let mut config = eager();
+    config.checkpoints = Checkpoints::In("/cache".into());
+    let mut replica = Replica::in_memory(&config);
+    replica.commit(0..100);
+    replica.promote();
+    replica.coordinator.maintain_standby();
+    assert!(replica.status().error.is_some_and(|error| error.contains("/cache")));
+    replica.check(0..100, &[]);
+    replica.log.storage().create_dir("/cache".as_ref()).expect("a directory");
+    replica.clock.advance(10_000);
+    replica.coordinator.maintain_standby();
+    assert_eq!((replica.status().error, replica.status().checkpoint_offset), (None, Some(Offset(100))));
+}
+
+#[test]
+fn a_throttled_checkpoint_blocks_neither_catching_up_nor_shutdown() {
+    let mut config = eager();
+    config.io_max_bytes_per_second = 1.0;
+    let replica = Replica::in_memory(&config);
+    thread::scope(|scope| {
+        scope.spawn(|| replica.coordinator.run_standby());
+        for _ in 0..3 {
+            replica.commit(0..100);
+            while replica.status().lag > 0 {
+                thread::sleep(std::time::Duration::from_millis(5));
+            }
+        }
+        replica.coordinator.shut_down();
+    });
+    assert_eq!((replica.status().checkpoint_offset, replica.status().error), (None, None));
+}
+
+#[test]
+fn misuse_is_rejected_and_unfollow_releases_the_log() {
+    let mut replica = warm();
+    let mut config = eager();
+    for rate in [0.0, -1.0, f64::NAN] {
+        config.io_max_bytes_per_second = rate;
+        assert!(matches!(
+            replica.coordinator.follow(Arc::clone(&replica.log), &config),
+            Err(Error::Config { .. })
+        ));
+    }
+    replica.promote();
+    replica.coordinator.unfollow(0);
+    assert_eq!(Arc::strong_count(&replica.log), 1);
+    assert!(matches!(replica.coordinator.promote(0, Leadership::new(9)), Err(Error::Config { .. })));
+}
+
+#[test]
+fn indexed_compaction_writes_the_same_bytes_as_compaction_by_key() {
+    for has_unknown_record in [false, true] {
+        let [by_key, indexed] = [false, true].map(|is_indexed| {
+            let replica = warm();
+            replica.append(20..30, None);
+            if has_unknown_record {
+                let record = CoordinatorRecord { timestamp_ms: NOW, key: &[0, 99, 1], value: Some(b"new") };
+                replica.log.append_coordinator_records([record], 0, NOW).expect("an append");
+            }
+            replica.commit(25..40);
+            replica.log.roll(NOW).expect("a roll");
+            replica.append(0..50, Some(Ongoing));
+            let has_key_map = replica.compact(is_indexed).keys > 0;
+            assert_eq!(has_key_map, !is_indexed || has_unknown_record);
+            Vec::from_iter(
+                replica.log.snapshot().segments().iter().map(|segment| segment.bytes().expect("bytes")),
+            )
+        });
+        assert_eq!(by_key, indexed);
+    }
+}
+
+#[test]
+fn memory_stays_flat_while_ids_are_created_and_expire() {
+    const IDS: u64 = 600;
+    let mut replica = Replica::in_memory(&eager());
+    replica.promote();
+    let (shard, request) = (replica.shard().expect("a shard"), InitProducerIdRequest::new(60_000));
+    let sizes = Vec::from_iter((0..10).map(|turnover| {
+        for number in (0..IDS).map(|number| 10_000 + turnover * IDS + number) {
+            shard.init_producer_id(id(number).as_bytes(), &request, replica.clock.now_ms(), Box::new(|_| {}));
+        }
+        replica.coordinator.poll();
+        replica.clock.advance(8 * DAY_MS);
+        replica.coordinator.run_maintenance();
+        replica.coordinator.poll();
+        assert_eq!(shard.removed() as u64, IDS);
+        replica.compact(true);
+        replica.coordinator.maintain_standby();
+        assert_eq!((shard.decoded(), shard.removed()), (0, 0));
+        (shard.map_bytes(), replica.log.size())
+    }));
+    assert!(sizes.iter().all(|size| size.0 <= 2 * sizes[1].0 && size.1 <= 2 * sizes[1].1), "{sizes:?}");
+}
+
+#[test]
+fn a_promoted_standby_completes_prepared_transactions_and_aborts_timed_out_ones() {
+    let mut replica = warm();
+    replica.append(0..3, Some(PrepareCommit));
+    replica.append(10..15, Some(Ongoing));
+    replica.commit([0]);
+    replica.coordinator.catch_up();
+    replica.append([10], Some(PrepareCommit));
+    replica.commit([1]);
+    replica.promote();
+    let shard = replica.shard().expect("a shard");
+    assert_eq!(shard.decoded(), 3, "open transactions are read later");
+    let decided = shard.take_decided(usize::MAX);
+    assert_eq!(Vec::from_iter(decided.iter().map(|one| &*one.transactional_id)), [&b"id-10"[..], b"id-2"]);
+    assert_eq!(shard.abort_timed_out(NOW + DAY_MS), 4);
+}
