@@ -77,22 +77,7 @@ pub(crate) fn measure(b: &mut Bench, parent: &Path, bytes: u64, is_disk: bool) -
 /// A log of single records as a coordinator writes them.
 pub(crate) fn write(dir: &Path, name: &str, bytes: u64, versions: usize) {
     let log = logs::open(dir, name, true);
-    let metadata = TransactionMetadata {
-        producer_id: ProducerId(4000),
-        producer_epoch: 7,
-        transaction_timeout_ms: 60_000,
-        state: TransactionState::CompleteCommit,
-        partitions: Some(Vec::new()),
-        last_update_timestamp_ms: NOW_MS,
-        start_timestamp_ms: NOW_MS,
-        previous_producer_id: ProducerId(4000),
-        next_producer_id: ProducerId(-1),
-        next_producer_epoch: -1,
-        client_transaction_version: 2,
-        unknown_tagged_fields: Vec::new(),
-    };
-    let (mut key, mut value) = (Vec::new(), Vec::new());
-    metadata.encode(ValueVersion::V1, &mut value).expect("a value");
+    let (mut key, value) = (Vec::new(), completed_value());
     let record_bytes = (ID_BYTES + value.len() + 75) as u64;
     let ids = (bytes / record_bytes / versions as u64).max(1);
     let mut batches = CoordinatorBatches::new(Offset(0), 0);
@@ -210,4 +195,25 @@ fn load_beside_cleaning(dir: &Path, bytes: u64) -> [f64; 2] {
         }
     });
     [median(beside), median(alone)]
+}
+
+/// The record value of a committed transaction.
+pub(super) fn completed_value() -> Vec<u8> {
+    let metadata = TransactionMetadata {
+        producer_id: ProducerId(4000),
+        producer_epoch: 7,
+        transaction_timeout_ms: 60_000,
+        state: TransactionState::CompleteCommit,
+        partitions: Some(Vec::new()),
+        last_update_timestamp_ms: NOW_MS,
+        start_timestamp_ms: NOW_MS,
+        previous_producer_id: ProducerId(4000),
+        next_producer_id: ProducerId(-1),
+        next_producer_epoch: -1,
+        client_transaction_version: 2,
+        unknown_tagged_fields: Vec::new(),
+    };
+    let mut value = Vec::new();
+    metadata.encode(ValueVersion::V1, &mut value).expect("a value");
+    value
 }

@@ -40,7 +40,7 @@ impl ProducerIds for Counter {
     }
 }
 
-fn counter() -> Arc<Counter> {
+pub(super) fn counter() -> Arc<dyn ProducerIds> {
     Arc::new(Counter(AtomicI64::new(1 << 40)))
 }
 
@@ -241,7 +241,7 @@ fn windows(dir: &Path, ids: u64) -> [f64; 2] {
     [own, limit].map(|time| time.as_secs_f64() / ids as f64)
 }
 
-fn nobody(_: &TopicPartition) -> Result<LedLog, MarkerError> {
+pub(super) fn nobody(_: &TopicPartition) -> Result<LedLog, MarkerError> {
     Err(MarkerError::NotLeaderOrFollower)
 }
 

@@ -15,6 +15,7 @@ mod replay;
 mod checkpoints;
 mod scaling;
 pub(crate) mod shapes;
+mod standby;
 mod updates;
 
 macro_rules! registry {
@@ -37,6 +38,7 @@ registry! {
     committed,
     compaction,
     coordinator,
+    standby,
     krabka,
     checkpoints,
     profile,
