@@ -309,14 +309,15 @@ impl TransactionCoordinator {
     }
 
     fn append(&self, shard: &Shard, now_ms: i64) {
-        let appended = shard.append_waiting(now_ms);
+        // Checked before the high watermark is raised: a sync that ends in between must cause another poll.
+        let pending = shard.append_waiting(now_ms).filter(|ticket| ticket.status().is_none());
         let log = shard.log();
         let replicated = catch_panic("Replication::replicated", || self.services.replication.replicated(log));
         // After a panic, nothing counts as replicated.
         if replicated.is_some_and(|offset| matches!(log.increment_high_watermark(offset), Ok(Some(_)))) {
             shard.acknowledge(now_ms);
         }
-        if let Some(ticket) = appended.filter(|ticket| ticket.status().is_none()) {
+        if let Some(ticket) = pending {
             let serving = self.serving.clone();
             ticket.on_done(move |_| serving.notify());
         }
