@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use super::entry::{EntryRef, canonical};
 use super::layer::Layer;
 use super::records::Cursor;
+use super::start::Start;
 use crate::checkpoint::{CoveredSegment, Image, ImageWriter, Location, Mismatch, Pace, StoredRecord};
 use crate::error::Error;
 use crate::io::{Storage, replace_file};
@@ -68,6 +69,8 @@ pub struct CheckpointStatus {
     pub bytes: u64,
     /// The bytes of the log that it covers.
     pub covered_bytes: u64,
+    /// The number of records that it covers.
+    pub covered_records: u64,
     /// The offset after the last record that it covers.
     pub end_offset: Offset,
     /// Whether every byte of the log has been checked, by a replay or by
@@ -103,6 +106,7 @@ impl OpenCheckpoint {
                 rejected: None,
                 bytes: self.image.bytes(),
                 covered_bytes: header.segments.iter().map(|segment| segment.len).sum(),
+                covered_records: Start::after(header).stats.records,
                 end_offset: header.end_offset,
                 is_verified,
             },

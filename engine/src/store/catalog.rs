@@ -144,6 +144,11 @@ impl Catalog {
             log.set_durability(self.context.options.durability, Some(Arc::clone(syncer)))?;
             log.set_transaction_verification(true);
             let partition = Partition::new(Arc::clone(&self.context), log);
+            if partition.is_state() {
+                self.context
+                    .coordinator()?
+                    .follow(Arc::clone(partition.log()), &self.context.settings.standby)?;
+            }
             if !self.context.options.is_replicated {
                 partition.lead(partition.latest_epoch())?;
             }

@@ -8,11 +8,12 @@ use std::str::FromStr;
 use super::error::{Result, StoreError};
 use crate::batch::TimestampType;
 use crate::compaction::LogCleanerConfig;
-use crate::coordinator::{Leadership, TransactionCoordinatorConfig, TransactionVersion};
+use crate::coordinator::{Leadership, StandbyConfig, TransactionCoordinatorConfig, TransactionVersion};
 use crate::log::config::CompressionType;
 use crate::log::{CleanupPolicy, LogConfig};
 use crate::log_dir::DirectoryName;
 use crate::log_dir::checkpoint::Uuid;
+use crate::replay::Checkpoints;
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 
 pub(super) type Properties = BTreeMap<String, String>;
@@ -142,6 +143,7 @@ pub(super) struct Settings {
     pub(super) leadership: Leadership,
     pub(super) coordinator: TransactionCoordinatorConfig,
     pub(super) cleaner: LogCleanerConfig,
+    pub(super) standby: StandbyConfig,
     pub(super) retention_interval_ms: i64,
     pub(super) checkpoint_interval_ms: i64,
     pub(super) transaction_bytes_max: usize,
@@ -158,6 +160,7 @@ impl Default for Settings {
             leadership: Leadership::new(0),
             coordinator: TransactionCoordinatorConfig::default(),
             cleaner: LogCleanerConfig::default(),
+            standby: StandbyConfig::default(),
             retention_interval_ms: 300_000,
             checkpoint_interval_ms: 60_000,
             transaction_bytes_max: 256 << 20,
@@ -180,7 +183,7 @@ impl Settings {
     fn set(&mut self, property: &str, value: &str) -> Result<(), String> {
         let (int, long) = (|| within(value, 1, i32::MAX), || within(value, 1, i64::MAX));
         let threads = || within(value, 1, 256).and_then(|_| parse(value));
-        let Self { leadership, coordinator, cleaner, .. } = self;
+        let Self { leadership, coordinator, cleaner, standby, .. } = self;
         match property {
             "transaction.state.log.num.partitions" => {
                 self.state_partitions = Some(within(value, 1, PARTITIONS_MAX)?)
@@ -221,6 +224,13 @@ impl Settings {
             "num.recovery.threads.per.data.dir" => self.recovery_threads = threads()?,
             "num.io.threads" => self.sync_threads = threads()?,
             "buffer.memory" => self.transaction_bytes_max = within(value, 1, usize::MAX)?,
+            "redrive.checkpoint.enable" => {
+                standby.checkpoints = if parse(value)? { Checkpoints::Auto } else { Checkpoints::Off }
+            }
+            "redrive.checkpoint.min.bytes" => standby.checkpoint_bytes_min = long()?.unsigned_abs(),
+            "redrive.checkpoint.io.max.bytes.per.second" => {
+                standby.io_max_bytes_per_second = within(value, 1.0, f64::INFINITY)?
+            }
             "redrive.hold.max.ms" => coordinator.states.hold_ms_max = parse(value)?,
             _ => return Err(UNKNOWN.to_owned()),
         }

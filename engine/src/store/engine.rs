@@ -93,7 +93,7 @@ impl Engine {
         let coordinator = Arc::new(TransactionCoordinator::new(context.settings.coordinator, services));
         let _ = context.coordinator.set(Arc::downgrade(&coordinator));
         let cleaner =
-            LogCleaner::start(vec![root], context.settings.cleaner.clone(), move || clock.now_ms())?;
+            LogCleaner::start_indexed(vec![root], context.settings.cleaner.clone(), move || clock.now_ms())?;
         Ok(Self {
             path,
             requests: Requests {
@@ -113,6 +113,7 @@ impl Engine {
         self.requests.coordinator.states().elections_known();
         self.spawn("maintain", |requests| maintenance::run(&requests.catalog))?;
         self.spawn("serve", |requests| requests.coordinator.serve())?;
+        self.spawn("standby", |requests| requests.coordinator.run_standby())?;
         // One worker can load while the other waits for tombstones to replicate.
         for _ in 0..2 {
             self.spawn("load", |requests| requests.coordinator.work())?;
@@ -164,7 +165,10 @@ impl Engine {
         let uncleanable = self.cleaner.metrics().uncleanable.pop_first();
         let compaction =
             uncleanable.map(|(partition, why)| ("compaction", format!("{partition}: {}", why.reason)));
-        let failure = context.failures.lock().pop_first().or(compaction);
+        let standby =
+            self.requests.coordinator.standby_status().into_values().find_map(|status| status.error);
+        let standby = standby.map(|reason| ("index maintenance", reason));
+        let failure = context.failures.lock().pop_first().or(compaction).or(standby);
         failure.map_or(Ok(()), |(task, reason)| Err(StoreError::Background { task, reason }))
     }
 
@@ -189,6 +193,11 @@ impl Engine {
         let Directory { root, .. } = self.catalog().directory.lock().take().ok_or(StoreError::Closed)?;
         // Waits for the appends in progress.
         drop(context.roles.write());
+        if health.is_ok()
+            && let Err(error) = self.write_checkpoints()
+        {
+            tracing::warn!(%error, "cannot write checkpoints; the next start will be slower");
+        }
         let logs = root.logs();
         let closed = Arc::into_inner(root).map_or(Ok(()), |root| root.close(-1));
         // Handles may outlive the store, and must not keep the directory locked or the sync threads alive.
@@ -199,6 +208,15 @@ impl Engine {
             log.leave_syncer();
         }
         health.and(closed.map_err(StoreError::from))
+    }
+
+    fn write_checkpoints(&self) -> Result<()> {
+        for partition in self.catalog().state_partitions() {
+            partition.log().sync()?;
+            partition.advance();
+        }
+        self.requests.coordinator.write_checkpoints()?;
+        Ok(())
     }
 
     /// Waits for the commits in flight and, without replicas, for their final records.

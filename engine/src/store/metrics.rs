@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::recovery::unfinished;
 use super::requests::Requests;
 use crate::compaction::{CleanerMetrics, LogCleaner};
-use crate::coordinator::{CoordinatorError, Durations, Shard};
+use crate::coordinator::{CoordinatorError, Durations, Shard, StandbyStatus};
 use crate::transaction_log::TransactionState::{Ongoing, PrepareAbort, PrepareCommit};
 
 /// Upper bounds of the histogram buckets, in seconds.
@@ -29,7 +29,19 @@ pub struct Metrics {
     pub partitions_ready: u64,
     /// `txnlog_partition_state{state="refused"}`: those whose load or log failed.
     pub partitions_refused: u64,
-    /// `txnlog_map_bytes`: the memory of the served partitions' indexes.
+    /// `txnlog_load_records_total`: records replayed by loads and standbys, excluding those that checkpoints cover.
+    pub load_records: u64,
+    /// `txnlog_load_bytes_total`: the size of those records' batches.
+    pub load_bytes: u64,
+    /// `txnlog_standby_lag`: the most offsets that electing one of the followers would have to read.
+    pub standby_lag: u64,
+    /// `txnlog_checkpoint_bytes_total`: the size of the index checkpoints written.
+    pub checkpoint_bytes: u64,
+    /// `txnlog_unverified_partitions`: partitions of `__transaction_state` whose CRCs are not all checked yet.
+    pub partitions_unverified: u64,
+    /// `txnlog_ids`: the transactional ids of leaders and followers.
+    pub ids: u64,
+    /// `txnlog_map_bytes`: the memory of their indexes.
     pub map_bytes: u64,
     /// `txnlog_open_transactions{state="Ongoing"}`
     pub ongoing: u64,
@@ -70,7 +82,12 @@ impl Metrics {
             state_append: context.state_appends.lock().clone(),
             ..Self::default()
         };
-        for shard in states.partitions().into_values() {
+        let led = states.partitions();
+        for followed in states.all_followed() {
+            metrics.ids += followed.ids() as u64;
+            metrics.add_index(&followed.status(), led.contains_key(&followed.partition()));
+        }
+        for shard in led.into_values() {
             match shard.and_then(|shard| metrics.add_shard(&shard, now_ms)) {
                 Ok(()) => metrics.partitions_ready += 1,
                 Err(CoordinatorError::CoordinatorLoadInProgress) => metrics.partitions_loading += 1,
@@ -88,8 +105,18 @@ impl Metrics {
         metrics
     }
 
+    fn add_index(&mut self, status: &StandbyStatus, is_leader: bool) {
+        self.load_records += status.records_replayed;
+        self.load_bytes += status.bytes_replayed;
+        self.map_bytes += status.index_bytes as u64;
+        self.checkpoint_bytes += status.checkpoint_bytes_written;
+        self.partitions_unverified += u64::from(!status.is_verified);
+        if !is_leader {
+            self.standby_lag = self.standby_lag.max(status.lag);
+        }
+    }
+
     fn add_shard(&mut self, shard: &Shard, now_ms: i64) -> Result<(), CoordinatorError> {
-        self.map_bytes += shard.map_bytes() as u64;
         for row in shard.list_matching(&unfinished(), now_ms)? {
             let Some(transaction) = shard.describe(&row.transactional_id)? else { continue };
             match transaction.state() {
@@ -106,6 +133,7 @@ impl Metrics {
 
     fn families(&self) -> Vec<Family> {
         let gauge = |name, value| Family(name, "gauge", vec![Sample("", None, value)]);
+        let counter = |name, count: u64| Family(name, "counter", vec![Sample("", None, count as f64)]);
         let by_state = |name, counts: [(&str, u64); 3]| {
             Family(
                 name,
@@ -126,6 +154,12 @@ impl Metrics {
                     ("refused", self.partitions_refused),
                 ],
             ),
+            counter("load_records_total", self.load_records),
+            counter("load_bytes_total", self.load_bytes),
+            gauge("standby_lag", self.standby_lag as f64),
+            counter("checkpoint_bytes_total", self.checkpoint_bytes),
+            gauge("unverified_partitions", self.partitions_unverified as f64),
+            gauge("ids", self.ids as f64),
             gauge("map_bytes", self.map_bytes as f64),
             by_state(
                 "open_transactions",

@@ -12,7 +12,7 @@ use super::context::Context;
 use super::error::{Result, StoreError};
 use super::task::{BoxFuture, until};
 use crate::batch::BatchFrame;
-use crate::coordinator::{CoordinatorError, Election, Leadership};
+use crate::coordinator::{CoordinatorError, Leadership};
 use crate::log::validate::AppendRejection;
 use crate::log::{AppendError, AppendInfo, Fetch, FetchLimits, LeaderRequest, Log, LogOffsets};
 use crate::producer_state::{Isolation, VerificationGuard};
@@ -250,9 +250,7 @@ impl Partition {
         self.set_role(Some(epoch));
         if self.is_state() {
             let leadership = Leadership { epoch, ..context.settings.leadership };
-            let election =
-                Election::new(Arc::clone(self.log()), epoch, context.settings.coordinator.partition_count)?;
-            context.coordinator()?.become_leader(Election { leadership, ..election })?;
+            context.coordinator()?.promote(name.partition, leadership)?;
         }
         Ok(())
     }

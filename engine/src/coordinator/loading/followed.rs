@@ -61,6 +61,8 @@ pub struct StandbyStatus {
     pub index_bytes: usize,
     /// The log bytes that were replayed to build and extend the index.
     pub bytes_replayed: u64,
+    /// The number of records in those bytes.
+    pub records_replayed: u64,
     /// The failure of a background task, until it succeeds.
     pub error: Option<String>,
 }
@@ -96,6 +98,7 @@ struct State {
     failures: [Option<(i64, String)>; 3],
     schedule: CheckpointSchedule,
     bytes_replayed: u64,
+    records_replayed: u64,
 }
 
 impl FollowedLog {
@@ -136,8 +139,18 @@ impl FollowedLog {
             is_verified: index.as_ref().is_some_and(|index| index.outcome.checkpoint().is_verified),
             index_bytes: index.as_ref().and_then(|index| index.outcome.map()).map_or(0, |map| map.bytes()),
             bytes_replayed: state.bytes_replayed,
+            records_replayed: state.records_replayed,
             error: state.failures.iter().flatten().next().map(|(_, reason)| reason.clone()),
         }
+    }
+
+    /// Counts the ids below the high watermark, or those of an older index while a new one is due.
+    pub(crate) fn ids(&self) -> usize {
+        if self.index().is_some_and(|index| index.is_extensible(&self.log)) {
+            // The background task reports failures.
+            let _ = self.advance(1);
+        }
+        self.index().and_then(|index| Some(index.outcome.map()?.len())).unwrap_or(0)
     }
 
     // ---- loads ----
@@ -201,6 +214,9 @@ impl FollowedLog {
         let (mut state, checkpoint) = (self.state.lock(), index.outcome.checkpoint());
         state.bytes_replayed +=
             index.bytes().saturating_sub(base_bytes.get().unwrap_or(checkpoint.covered_bytes));
+        let records = |index: &LoadedLog| index.outcome.stats().map_or(0, |stats| stats.records);
+        let skipped = base_bytes.get().and(earlier.as_ref()).map_or(checkpoint.covered_records, records);
+        state.records_replayed += records(&index).saturating_sub(skipped);
         if base_bytes.get().is_none() {
             tracing::debug!(partition = self.partition(), ?checkpoint, "built the standby index");
             state.schedule.loaded(&checkpoint);
