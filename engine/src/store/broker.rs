@@ -65,6 +65,16 @@ impl Broker {
         &self.requests.coordinator
     }
 
+    /// Returns the `transaction.version` to advertise in ApiVersions.
+    pub fn transaction_version(&self) -> TransactionVersion {
+        self.engine.context().settings.leadership.transaction_version
+    }
+
+    /// Returns `redrive.hold.max.ms`, for requests that the caller holds itself.
+    pub fn max_hold(&self) -> Duration {
+        self.requests.patience
+    }
+
     /// Handles InitProducerId. An idempotent producer has no transactional id.
     pub async fn init_producer_id(
         &self,
