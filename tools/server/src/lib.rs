@@ -1,4 +1,18 @@
 //! A small replicated Kafka endpoint for transactional clients, built on redrive.
+//!
+//! It is a reference for embedding [`redrive::Store`] in a broker. [`run`] is the whole program, and [`Server`] runs
+//! it inside another one. See `docs/server.md`.
 
+mod api;
+mod budget;
+mod config;
+mod connection;
 mod listener;
+mod metrics;
+mod program;
 mod replication;
+mod server;
+
+pub use config::Config;
+pub use program::run;
+pub use server::Server;

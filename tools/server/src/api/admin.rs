@@ -1,0 +1,171 @@
+//! The requests of `kafka-transactions.sh` (KIP-664). A repeated id or partition is described once, so that a small
+//! request cannot multiply a large response.
+
+use std::collections::HashSet;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use kafka_protocol::ResponseError::CoordinatorNotAvailable;
+use kafka_protocol::messages::describe_producers_response::{
+    PartitionResponse, ProducerState, TopicResponse,
+};
+use kafka_protocol::messages::describe_transactions_response::{TopicData, TransactionState as Described};
+use kafka_protocol::messages::list_transactions_response::TransactionState as Listed;
+use kafka_protocol::messages::write_txn_markers_request::WritableTxnMarker;
+use kafka_protocol::messages::write_txn_markers_response::{
+    WritableTxnMarkerPartitionResult, WritableTxnMarkerResult, WritableTxnMarkerTopicResult,
+};
+use kafka_protocol::messages::{
+    ApiKey, DescribeProducersRequest, DescribeProducersResponse, DescribeTransactionsRequest,
+    DescribeTransactionsResponse, ListTransactionsRequest, ListTransactionsResponse, TransactionalId,
+    WriteTxnMarkersRequest, WriteTxnMarkersResponse,
+};
+use redrive::batch::{EndTransactionMarker, TransactionMarker};
+use redrive::coordinator::TransactionFilter;
+use redrive::log_dir::EndedTransaction;
+use redrive::producer_state::ProducerStateEntry;
+use redrive::types::{ProducerId, TopicPartition};
+use tokio::task::block_in_place;
+use tokio::time::{sleep, timeout};
+
+use super::context::{Context, lookup_name, text};
+
+pub(super) async fn hold_during_loads(context: &Context) {
+    let loaded = async {
+        context.node.leader_known().await;
+        while context.broker.coordinator().states().is_loading() {
+            sleep(Duration::from_millis(2)).await;
+        }
+    };
+    let _ = timeout(context.broker.max_hold(), loaded).await;
+}
+
+pub(super) fn list_transactions(
+    context: &Context,
+    request: ListTransactionsRequest,
+) -> ListTransactionsResponse {
+    let filter = TransactionFilter {
+        producer_ids: request.producer_id_filters.iter().map(|id| ProducerId(id.0)).collect(),
+        states: request.state_filters.iter().map(ToString::to_string).collect(),
+        duration_ms: request.duration_filter,
+        transactional_id_pattern: request.transactional_id_pattern.unwrap_or_default().to_string(),
+    };
+    let response = ListTransactionsResponse::default();
+    block_in_place(|| match context.broker.list_transactions(&filter) {
+        Ok(listing) if listing.missing.is_empty() && context.node.view().leader.is_some() => {
+            let rows = listing.transactions.into_iter().map(|row| {
+                Listed::default()
+                    .with_transactional_id(text(row.transactional_id).into())
+                    .with_producer_id(row.producer_id.0.into())
+                    .with_transaction_state(row.state.name().into())
+            });
+            response
+                .with_transaction_states(rows.collect())
+                .with_unknown_state_filters(listing.unknown_state_filters.iter().map(text).collect())
+        }
+        // The response cannot say that it is incomplete.
+        Ok(_) => response.with_error_code(CoordinatorNotAvailable.code()),
+        Err(error) => response.with_error_code(error.error_code()),
+    })
+}
+
+pub(super) async fn describe_transactions(
+    context: &Context,
+    request: DescribeTransactionsRequest,
+) -> DescribeTransactionsResponse {
+    let (mut ids, mut seen) = (request.transactional_ids, HashSet::new());
+    ids.retain(|id| seen.insert(id.clone()));
+    let states = join_all(ids.into_iter().map(|id| describe_transaction(context, id))).await;
+    DescribeTransactionsResponse::default().with_transaction_states(states)
+}
+
+async fn describe_transaction(context: &Context, id: TransactionalId) -> Described {
+    let described = context.broker.describe_transaction(id.as_bytes()).await;
+    let entry = Described::default().with_transactional_id(id);
+    let transaction = match described {
+        Ok(transaction) => transaction,
+        Err(error) => {
+            return entry.with_error_code(error.error_code_for(ApiKey::DescribeTransactions as i16, 0));
+        }
+    };
+    let topics = transaction.partitions().topics().map(|(topic, partitions)| {
+        TopicData::default().with_topic(text(topic).into()).with_partitions(partitions.collect())
+    });
+    entry
+        .with_transaction_state(transaction.state().name().into())
+        .with_transaction_timeout_ms(transaction.transaction_timeout_ms())
+        .with_transaction_start_time_ms(transaction.start_timestamp_ms())
+        .with_producer_id(transaction.producer().producer_id.0.into())
+        .with_producer_epoch(transaction.producer().producer_epoch)
+        .with_topics(topics.collect())
+}
+
+pub(super) fn describe_producers(
+    context: &Context,
+    request: DescribeProducersRequest,
+) -> DescribeProducersResponse {
+    let mut seen = HashSet::new();
+    let topics = request.topics.iter().map(|topic| {
+        let indexes =
+            topic.partition_indexes.iter().filter(|index| seen.insert((lookup_name(&topic.name), **index)));
+        let partitions = indexes.map(|&index| {
+            let response = PartitionResponse::default().with_partition_index(index);
+            // Followers answer too, which lets `--broker-id` compare replicas.
+            match context.broker.partition(lookup_name(&topic.name), index) {
+                Ok(partition) => response.with_active_producers(
+                    partition.log().producer_state().entries().map(producer_state).collect(),
+                ),
+                Err(error) => response.with_error_code(error.error_code()),
+            }
+        });
+        TopicResponse::default().with_name(topic.name.clone()).with_partitions(partitions.collect())
+    });
+    DescribeProducersResponse::default().with_topics(block_in_place(|| topics.collect()))
+}
+
+fn producer_state(entry: ProducerStateEntry<'_>) -> ProducerState {
+    ProducerState::default()
+        .with_producer_id(entry.producer_id().0.into())
+        .with_producer_epoch(entry.producer_epoch().into())
+        .with_last_sequence(entry.last_batch().map_or(-1, |batch| batch.metadata.last_sequence))
+        .with_last_timestamp(entry.last_timestamp())
+        .with_coordinator_epoch(entry.coordinator_epoch())
+        .with_current_txn_start_offset(entry.current_txn_first_offset().map_or(-1, |offset| offset.0))
+}
+
+pub(super) async fn write_markers(
+    context: &Context,
+    request: WriteTxnMarkersRequest,
+) -> WriteTxnMarkersResponse {
+    let transactions: Vec<_> = request.markers.iter().map(ended_transaction).collect();
+    let codes = context.broker.write_markers(&transactions).await;
+    let results = request.markers.into_iter().zip(codes).map(|(marker, codes)| {
+        let mut codes = codes.into_iter();
+        let topics = marker.topics.into_iter().map(|topic| {
+            let partitions = topic.partition_indexes.into_iter().zip(&mut codes).map(|(index, code)| {
+                WritableTxnMarkerPartitionResult::default().with_partition_index(index).with_error_code(code)
+            });
+            WritableTxnMarkerTopicResult::default()
+                .with_name(topic.name)
+                .with_partitions(partitions.collect())
+        });
+        WritableTxnMarkerResult::default().with_producer_id(marker.producer_id).with_topics(topics.collect())
+    });
+    WriteTxnMarkersResponse::default().with_markers(results.collect())
+}
+
+fn ended_transaction(request: &WritableTxnMarker) -> EndedTransaction {
+    let end = EndTransactionMarker {
+        committed: request.transaction_result,
+        coordinator_epoch: request.coordinator_epoch,
+    };
+    let marker = TransactionMarker {
+        producer_id: ProducerId(request.producer_id.0),
+        producer_epoch: request.producer_epoch,
+        end,
+    };
+    let partitions = request.topics.iter().flat_map(|topic| {
+        topic.partition_indexes.iter().map(|index| TopicPartition::new(lookup_name(&topic.name), *index))
+    });
+    EndedTransaction { marker, transaction_version: 0, partitions: partitions.collect() }
+}

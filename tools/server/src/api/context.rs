@@ -1,0 +1,133 @@
+//! State and checks that the request handlers share.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use kafka_protocol::ResponseError;
+use kafka_protocol::protocol::StrBytes;
+use redrive::StoreError;
+use redrive::producer_state::Isolation;
+use redrive::store::{Broker, Partition};
+use tokio::sync::{Mutex, watch};
+use tokio::time::timeout;
+
+use crate::budget::Budget;
+use crate::config::Config;
+use crate::metrics::Metrics;
+use crate::replication::{Node, View};
+
+pub(crate) struct Context {
+    pub(crate) config: Config,
+    pub(crate) node: Node,
+    pub(crate) metrics: Arc<Metrics>,
+    pub(crate) requests: Budget,
+    pub(super) responses: Budget,
+    pub(super) broker: Broker,
+    /// Held from checking the partition limit until the topic exists.
+    pub(super) creating_topic: Mutex<()>,
+    /// Held while a response that grows with the store is not yet covered by the budget.
+    pub(super) listing: Mutex<()>,
+    is_stopped: watch::Sender<bool>,
+}
+
+impl Context {
+    pub(crate) fn new(config: Config, node: Node) -> Self {
+        Self {
+            metrics: Arc::default(),
+            requests: Budget::new(config.limits.max_in_flight_bytes),
+            responses: Budget::new(config.limits.max_in_flight_bytes),
+            broker: node.store().broker(),
+            creating_topic: Mutex::default(),
+            listing: Mutex::default(),
+            is_stopped: watch::Sender::new(false),
+            config,
+            node,
+        }
+    }
+
+    /// Ends long polls, and closes each connection after its current request.
+    pub(crate) fn stop(&self) {
+        self.is_stopped.send_replace(true);
+    }
+
+    pub(crate) async fn stopped(&self) {
+        drop(self.is_stopped.subscribe().wait_for(|is_stopped| *is_stopped).await);
+    }
+
+    /// Holds the request during an election, which ends sooner than a client's backoff.
+    pub(super) async fn view(&self) -> View {
+        let _ = timeout(self.broker.max_hold(), self.node.leader_known()).await;
+        self.node.view()
+    }
+
+    /// Returns a partition if this node leads it in `client_epoch`. A negative epoch matches any (KIP-320).
+    pub(super) fn led_partition(
+        &self,
+        topic: &str,
+        index: i32,
+        client_epoch: i32,
+    ) -> Result<Partition, ApiError> {
+        let partition = self
+            .broker
+            .partition(lookup_name(topic), index)
+            .map_err(|_| ResponseError::UnknownTopicOrPartition)?;
+        match partition.leader_epoch() {
+            None => Err(ResponseError::NotLeaderOrFollower.into()),
+            Some(epoch) if client_epoch > epoch => Err(ResponseError::UnknownLeaderEpoch.into()),
+            Some(epoch) if (0..epoch).contains(&client_epoch) => Err(ResponseError::FencedLeaderEpoch.into()),
+            Some(_) => Ok(partition),
+        }
+    }
+}
+
+/// An error for one entry of a response.
+#[derive(Clone)]
+pub(super) struct ApiError {
+    pub(super) code: i16,
+    pub(super) message: Option<StrBytes>,
+}
+
+impl ApiError {
+    pub(super) fn new(error: ResponseError, message: impl ToString) -> Self {
+        // A message may quote the request, and must fit a 16-bit length.
+        let message: String = message.to_string().chars().take(500).collect();
+        Self { code: error.code(), message: Some(message.into()) }
+    }
+}
+
+impl From<ResponseError> for ApiError {
+    fn from(error: ResponseError) -> Self {
+        Self { code: error.code(), message: None }
+    }
+}
+
+impl From<StoreError> for ApiError {
+    fn from(error: StoreError) -> Self {
+        if error.error_code() == ResponseError::KafkaStorageError.code() {
+            tracing::error!(%error, "a request failed");
+        }
+        Self::new(ResponseError::Unknown(error.error_code()), error)
+    }
+}
+
+/// Converts a client's timeout. The cap bounds how long a request keeps its memory.
+pub(super) fn wait_limit(ms: i32) -> Duration {
+    Duration::from_millis(ms.clamp(0, 30_000) as u64)
+}
+
+pub(super) fn isolation(level: i8) -> Result<Isolation, ResponseError> {
+    match level {
+        0 => Ok(Isolation::ReadUncommitted),
+        1 => Ok(Isolation::ReadCommitted),
+        _ => Err(ResponseError::InvalidRequest),
+    }
+}
+
+pub(super) fn text(bytes: impl AsRef<[u8]>) -> StrBytes {
+    String::from_utf8_lossy(bytes.as_ref()).into_owned().into()
+}
+
+/// Replaces a topic name that is too long to exist, so that it is not hashed or copied for each of its partitions.
+pub(super) fn lookup_name(topic: &str) -> &str {
+    if topic.len() > 249 { "" } else { topic }
+}

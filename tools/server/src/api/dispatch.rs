@@ -1,0 +1,131 @@
+//! Decodes a request, runs its handler and encodes the response.
+
+use std::io;
+use std::time::Instant;
+
+use bytes::{Buf, Bytes};
+use kafka_protocol::messages::{ApiKey, ProduceRequest, RequestHeader};
+use kafka_protocol::protocol::{Decodable, Encodable, HeaderVersion};
+
+use super::context::Context;
+use super::{admin, fetch, list_offsets, metadata, produce, topics, transactions, versions};
+use crate::budget::Reservation;
+
+/// Enough to fetch from 4,000 partitions at once.
+const FIELDS_MAX: usize = 1 << 15;
+const HEADER_FIELDS_MAX: usize = 64;
+const BYTES_PER_FIELD_MAX: usize = 200;
+
+#[derive(Default)]
+pub(crate) struct Response<'a> {
+    /// Empty if the client expects no response.
+    pub(crate) frame: Bytes,
+    _reservation: Reservation<'a>,
+}
+
+/// The most memory that a request takes besides its frame: its fields, and a copy of its records.
+pub(crate) fn decoded_bytes_max(frame_bytes: usize) -> usize {
+    frame_bytes.min(FIELDS_MAX) * BYTES_PER_FIELD_MAX + frame_bytes
+}
+
+/// Handles a request. After an error, the connection must be closed.
+pub(crate) async fn respond(context: &Context, frame: Bytes) -> io::Result<Response<'_>> {
+    let mut header =
+        frame.get(..8).ok_or_else(|| invalid("the request is shorter than a header".to_owned()))?;
+    let (key, version, correlation_id) = (header.get_i16(), header.get_i16(), header.get_i32());
+    let call = Call { context, frame, key, version, correlation_id };
+    match versions::supported(key, version) {
+        Some(api) => {
+            let started = Instant::now();
+            call.handle(api).await.inspect(|_| context.metrics.record_request(api, started.elapsed()))
+        }
+        None if key == ApiKey::ApiVersions as i16 => {
+            Call { version: 0, ..call }.reply(versions::downgrade()).await
+        }
+        None => Err(call.invalid("not supported")),
+    }
+}
+
+struct Call<'a> {
+    context: &'a Context,
+    frame: Bytes,
+    key: i16,
+    version: i16,
+    correlation_id: i32,
+}
+
+impl<'a> Call<'a> {
+    async fn handle(&self, api: ApiKey) -> io::Result<Response<'a>> {
+        let Self { context, version, .. } = *self;
+        match api {
+            ApiKey::Produce => self.produce(self.decode()?).await,
+            ApiKey::Fetch => self.reply(fetch::fetch(context, self.decode()?).await).await,
+            ApiKey::ListOffsets => self.reply(list_offsets::list(context, self.decode()?, version)).await,
+            ApiKey::Metadata => self.reply(metadata::metadata(context, self.decode()?, version).await).await,
+            ApiKey::FindCoordinator => {
+                self.reply(metadata::find_coordinator(context, self.decode()?, version).await).await
+            }
+            ApiKey::ApiVersions => self.reply(versions::api_versions(context, self.decode()?, version)).await,
+            ApiKey::CreateTopics => self.reply(topics::create_topics(context, self.decode()?).await).await,
+            ApiKey::InitProducerId => {
+                self.reply(transactions::init(context, self.decode()?, version).await).await
+            }
+            ApiKey::AddPartitionsToTxn => {
+                self.reply(transactions::add_partitions(context, self.decode()?, version).await).await
+            }
+            ApiKey::EndTxn => self.reply(transactions::end(context, self.decode()?, version).await).await,
+            ApiKey::WriteTxnMarkers => self.reply(admin::write_markers(context, self.decode()?).await).await,
+            ApiKey::DescribeTransactions => {
+                self.reply(admin::describe_transactions(context, self.decode()?).await).await
+            }
+            ApiKey::DescribeProducers => {
+                let _listing = context.listing.lock().await;
+                self.reply(admin::describe_producers(context, self.decode()?)).await
+            }
+            ApiKey::ListTransactions => {
+                let request = self.decode()?;
+                admin::hold_during_loads(context).await;
+                let _listing = context.listing.lock().await;
+                self.reply(admin::list_transactions(context, request)).await
+            }
+            _ => Err(self.invalid("not supported")),
+        }
+    }
+
+    async fn produce(&self, request: ProduceRequest) -> io::Result<Response<'a>> {
+        let response = produce::produce(self.context, &request, self.version).await;
+        if request.acks != 0 {
+            return self.reply(response).await;
+        }
+        // Closing the connection is the only way to make this client refresh its metadata.
+        let mut results = response.responses.iter().flat_map(|topic| &topic.partition_responses);
+        match results.find(|result| result.error_code != 0) {
+            Some(failed) => Err(self.invalid(&format!("error {} with acks=0", failed.error_code))),
+            None => Ok(Response::default()),
+        }
+    }
+
+    fn decode<M: Decodable + HeaderVersion>(&self) -> io::Result<M> {
+        let mut input = self.frame.clone();
+        redrive_wire::decode::<RequestHeader>(&mut input, M::header_version(self.version), HEADER_FIELDS_MAX)
+            .and_then(|_| redrive_wire::decode(&mut input, self.version, FIELDS_MAX))
+            .map_err(|error| self.invalid(&error.to_string()))
+    }
+
+    async fn reply(&self, message: impl Encodable + HeaderVersion) -> io::Result<Response<'a>> {
+        let size = message.compute_size(self.version).map_err(io::Error::other)?;
+        let _reservation = self.context.responses.reserve(size, 0).await;
+        let frame = redrive_wire::encode_response(&message, self.version, self.correlation_id);
+        Ok(Response { frame: frame.map_err(io::Error::other)?, _reservation })
+    }
+
+    fn invalid(&self, reason: &str) -> io::Error {
+        let api = ApiKey::try_from(self.key)
+            .map_or_else(|()| format!("API {}", self.key), |api| format!("{api:?}"));
+        invalid(format!("{api} v{}: {reason}", self.version))
+    }
+}
+
+fn invalid(reason: String) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, reason)
+}

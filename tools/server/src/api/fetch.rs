@@ -1,0 +1,128 @@
+//! Fetch with long polling. It never creates a session (KIP-227), so clients send full requests.
+
+use bytes::Bytes;
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use kafka_protocol::ResponseError;
+use kafka_protocol::messages::fetch_request::FetchPartition;
+use kafka_protocol::messages::fetch_response::{AbortedTransaction, FetchableTopicResponse, PartitionData};
+use kafka_protocol::messages::{FetchRequest, FetchResponse};
+use redrive::log::{Fetch, FetchLimits};
+use redrive::producer_state::Isolation;
+use redrive::store::Partition;
+use redrive::types::Offset;
+use tokio::time::{Instant, sleep_until};
+
+use super::context::{ApiError, Context, isolation, wait_limit};
+
+/// The broker's `fetch.max.bytes`.
+const FETCH_BYTES_MAX: usize = 16 << 20;
+
+pub(super) async fn fetch(context: &Context, request: FetchRequest) -> FetchResponse {
+    if request.session_id != 0 && request.session_epoch > 0 {
+        return FetchResponse::default().with_error_code(ResponseError::FetchSessionIdNotFound.code());
+    }
+    let mut deadline = Instant::now() + wait_limit(request.max_wait_ms);
+    loop {
+        let limit =
+            (request.max_bytes.max(0) as usize).min(FETCH_BYTES_MAX).min(context.responses.available());
+        let mut pass = Pass { context, limit, bytes: 0, is_final: false, ends: Vec::new() };
+        let response = pass.read(&request);
+        let wanted = (request.min_bytes.max(0) as usize).min(limit.max(1));
+        if pass.is_final || pass.bytes >= wanted || pass.ends.is_empty() || Instant::now() >= deadline {
+            return response;
+        }
+        drop(response);
+        let mut appends = FuturesUnordered::new();
+        for (partition, end, isolation) in &pass.ends {
+            appends.push(partition.wait_for(*end, *isolation));
+        }
+        let has_grown = tokio::select! {
+            appended = appends.next() => matches!(appended, Some(Ok(()))),
+            () = sleep_until(deadline) => false,
+            () = context.stopped() => false,
+        };
+        if !has_grown {
+            deadline = Instant::now();
+        }
+    }
+}
+
+/// One read of all requested partitions.
+struct Pass<'a> {
+    context: &'a Context,
+    limit: usize,
+    bytes: usize,
+    /// Whether to respond even with less than `min_bytes`.
+    is_final: bool,
+    /// The first offset of each partition that was not yet readable.
+    ends: Vec<(Partition, Offset, Isolation)>,
+}
+
+impl Pass<'_> {
+    fn read(&mut self, request: &FetchRequest) -> FetchResponse {
+        let topics = request.topics.iter().map(|topic| {
+            let partitions = topic.partitions.iter().map(|wanted| {
+                let read = self.read_partition(&topic.topic, wanted, request.isolation_level);
+                self.is_final |= read.is_err();
+                read.unwrap_or_else(|error| {
+                    PartitionData::default().with_error_code(error.code).with_high_watermark(-1)
+                })
+                .with_partition_index(wanted.partition)
+            });
+            FetchableTopicResponse::default()
+                .with_topic(topic.topic.clone())
+                .with_partitions(partitions.collect())
+        });
+        FetchResponse::default().with_responses(topics.collect())
+    }
+
+    fn read_partition(
+        &mut self,
+        topic: &str,
+        wanted: &FetchPartition,
+        level: i8,
+    ) -> Result<PartitionData, ApiError> {
+        let partition = self.context.led_partition(topic, wanted.partition, wanted.current_leader_epoch)?;
+        let bytes_max =
+            (wanted.partition_max_bytes.max(0) as u32).min(self.limit.saturating_sub(self.bytes) as u32);
+        let limits = FetchLimits { bytes_max, at_least_one: self.bytes == 0 };
+        let fetch = partition.fetch(Offset(wanted.fetch_offset), &limits, isolation(level)?)?;
+        // A read stops at the end of a segment, and only the active one grows.
+        if let Some((base_offset, _)) = fetch.position {
+            self.is_final |= partition
+                .log()
+                .snapshot()
+                .segments()
+                .last()
+                .is_some_and(|active| active.base_offset() > base_offset);
+        }
+        let end = match fetch.isolation {
+            Isolation::ReadCommitted => fetch.offsets.last_stable_offset,
+            Isolation::ReadUncommitted => fetch.offsets.high_watermark,
+        };
+        self.ends.push((partition, end, fetch.isolation));
+        let data = partition_data(fetch);
+        self.bytes += data.records.as_ref().map_or(0, Bytes::len);
+        Ok(data)
+    }
+}
+
+fn partition_data(mut fetch: Fetch) -> PartitionData {
+    let data = PartitionData::default()
+        .with_high_watermark(fetch.offsets.high_watermark.0)
+        .with_last_stable_offset(fetch.offsets.last_stable_offset.0)
+        .with_log_start_offset(fetch.offsets.log_start_offset.0);
+    // Clients take a partial first batch to mean that it can never be fetched.
+    if fetch.is_first_batch_incomplete {
+        return data;
+    }
+    fetch.aborted_transactions.sort_by_key(|aborted| aborted.first_offset);
+    let aborted = fetch.aborted_transactions.iter().map(|aborted| {
+        AbortedTransaction::default()
+            .with_producer_id(aborted.producer_id.0.into())
+            .with_first_offset(aborted.first_offset.0)
+    });
+    data.with_aborted_transactions((fetch.isolation == Isolation::ReadCommitted).then(|| aborted.collect()))
+        .with_records(Some(Bytes::from_owner(fetch.read.bytes)))
+}

@@ -1,0 +1,92 @@
+//! InitProducerId, AddPartitionsToTxn and EndTxn. The store holds them while the coordinator loads.
+
+use kafka_protocol::ResponseError::{OperationNotAttempted, UnknownTopicOrPartition};
+use kafka_protocol::messages::add_partitions_to_txn_response::{
+    AddPartitionsToTxnPartitionResult, AddPartitionsToTxnTopicResult,
+};
+use kafka_protocol::messages::{
+    AddPartitionsToTxnRequest, AddPartitionsToTxnResponse, ApiKey, EndTxnRequest, EndTxnResponse,
+    InitProducerIdRequest, InitProducerIdResponse,
+};
+use redrive::StoreError;
+use redrive::coordinator::{self, PartitionSet, ProducerIdAndEpoch, TransactionVersion};
+use redrive::types::ProducerId;
+
+use super::context::{Context, lookup_name};
+
+pub(super) async fn init(
+    context: &Context,
+    request: InitProducerIdRequest,
+    version: i16,
+) -> InitProducerIdResponse {
+    let id = request.transactional_id.as_ref().map(|id| id.as_bytes());
+    let fields = coordinator::InitProducerIdRequest {
+        producer: producer(request.producer_id.0, request.producer_epoch),
+        ..coordinator::InitProducerIdRequest::new(request.transaction_timeout_ms)
+    };
+    let (code, next) =
+        outcome(context.broker.init_producer_id(id, &fields).await, ApiKey::InitProducerId, version);
+    InitProducerIdResponse::default()
+        .with_error_code(code)
+        .with_producer_id(next.producer_id.0.into())
+        .with_producer_epoch(next.producer_epoch)
+}
+
+pub(super) async fn add_partitions(
+    context: &Context,
+    request: AddPartitionsToTxnRequest,
+    version: i16,
+) -> AddPartitionsToTxnResponse {
+    let (id, topics) = (request.v3_and_below_transactional_id.as_bytes(), &request.v3_and_below_topics);
+    let producer = producer(request.v3_and_below_producer_id.0, request.v3_and_below_producer_epoch);
+    let names =
+        || topics.iter().flat_map(|topic| topic.partitions.iter().map(|index| (topic.name.as_str(), *index)));
+    let exists = |(topic, index): (&str, i32)| context.broker.partition(lookup_name(topic), index).is_ok();
+    let partitions: Option<PartitionSet> = names().all(exists).then(|| names().collect());
+    let code = match partitions {
+        Some(partitions) => {
+            let protocol = TransactionVersion::of_add_partitions_to_txn(version);
+            let added = context.broker.add_partitions(id, producer, &partitions, protocol).await;
+            added.err().map_or(0, |error| error.error_code_for(ApiKey::AddPartitionsToTxn as i16, version))
+        }
+        None => OperationNotAttempted.code(),
+    };
+    let results = topics.iter().map(|topic| {
+        let results = topic.partitions.iter().map(|&index| {
+            let code = if exists((&topic.name, index)) { code } else { UnknownTopicOrPartition.code() };
+            AddPartitionsToTxnPartitionResult::default()
+                .with_partition_index(index)
+                .with_partition_error_code(code)
+        });
+        AddPartitionsToTxnTopicResult::default()
+            .with_name(topic.name.clone())
+            .with_results_by_partition(results.collect())
+    });
+    AddPartitionsToTxnResponse::default().with_results_by_topic_v3_and_below(results.collect())
+}
+
+pub(super) async fn end(context: &Context, request: EndTxnRequest, version: i16) -> EndTxnResponse {
+    let (id, protocol) = (request.transactional_id.as_bytes(), TransactionVersion::of_end_txn(version));
+    let producer = producer(request.producer_id.0, request.producer_epoch);
+    let ended = context.broker.end_transaction(id, producer, request.committed, protocol).await;
+    let (code, next) = outcome(ended, ApiKey::EndTxn, version);
+    EndTxnResponse::default()
+        .with_error_code(code)
+        .with_producer_id(next.producer_id.0.into())
+        .with_producer_epoch(next.producer_epoch)
+}
+
+fn producer(id: i64, producer_epoch: i16) -> ProducerIdAndEpoch {
+    ProducerIdAndEpoch { producer_id: ProducerId(id), producer_epoch }
+}
+
+fn outcome(
+    result: Result<ProducerIdAndEpoch, StoreError>,
+    api: ApiKey,
+    version: i16,
+) -> (i16, ProducerIdAndEpoch) {
+    match result {
+        Ok(producer) => (0, producer),
+        Err(error) => (error.error_code_for(api as i16, version), ProducerIdAndEpoch::NONE),
+    }
+}

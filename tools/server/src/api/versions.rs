@@ -1,0 +1,84 @@
+//! ApiVersions.
+
+use std::ops::RangeInclusive;
+
+use kafka_protocol::ResponseError;
+use kafka_protocol::messages::api_versions_response::{ApiVersion, FinalizedFeatureKey, SupportedFeatureKey};
+use kafka_protocol::messages::{ApiKey, ApiVersionsRequest, ApiVersionsResponse};
+
+use super::context::Context;
+
+const TRANSACTION_VERSION: &str = "transaction.version";
+
+/// Each range starts where Kafka 4's does. Later versions add topic ids, tiered storage or inter-broker requests.
+static APIS: [(ApiKey, RangeInclusive<i16>); 14] = [
+    (ApiKey::Produce, 3..=12),
+    (ApiKey::Fetch, 4..=12),
+    (ApiKey::ListOffsets, 1..=7),
+    (ApiKey::Metadata, 0..=9),
+    (ApiKey::FindCoordinator, 0..=5),
+    (ApiKey::ApiVersions, 0..=4),
+    (ApiKey::CreateTopics, 2..=6),
+    (ApiKey::InitProducerId, 0..=5),
+    (ApiKey::AddPartitionsToTxn, 0..=3),
+    (ApiKey::EndTxn, 0..=5),
+    (ApiKey::WriteTxnMarkers, 1..=1),
+    (ApiKey::DescribeProducers, 0..=0),
+    (ApiKey::DescribeTransactions, 0..=0),
+    (ApiKey::ListTransactions, 0..=2),
+];
+
+pub(super) fn supported(key: i16, version: i16) -> Option<ApiKey> {
+    APIS.iter().find(|(api, versions)| *api as i16 == key && versions.contains(&version)).map(|(api, _)| *api)
+}
+
+pub(super) fn api_versions(
+    context: &Context,
+    request: ApiVersionsRequest,
+    version: i16,
+) -> ApiVersionsResponse {
+    if version >= 3
+        && !(is_valid(&request.client_software_name) && is_valid(&request.client_software_version))
+    {
+        return ApiVersionsResponse::default().with_error_code(ResponseError::InvalidRequest.code());
+    }
+    let level = context.broker.transaction_version().level();
+    // Clients before version 4 reject a minimum of 0 (KAFKA-17011).
+    let supported = SupportedFeatureKey::default()
+        .with_name(TRANSACTION_VERSION.into())
+        .with_min_version((version < 4).into())
+        .with_max_version(2);
+    let finalized = FinalizedFeatureKey::default()
+        .with_name(TRANSACTION_VERSION.into())
+        .with_min_version_level(level)
+        .with_max_version_level(level);
+    let response = ApiVersionsResponse::default()
+        .with_api_keys(APIS.iter().map(advertised).collect())
+        .with_supported_features(vec![supported]);
+    match level {
+        0 => response,
+        _ => response.with_finalized_features(vec![finalized]).with_finalized_features_epoch(0),
+    }
+}
+
+/// Tells a newer client which version of ApiVersions to retry with. It must be encoded as version 0.
+pub(super) fn downgrade() -> ApiVersionsResponse {
+    let own = APIS.iter().filter(|(api, _)| *api == ApiKey::ApiVersions).map(advertised).collect();
+    ApiVersionsResponse::default()
+        .with_error_code(ResponseError::UnsupportedVersion.code())
+        .with_api_keys(own)
+}
+
+fn advertised((api, versions): &(ApiKey, RangeInclusive<i16>)) -> ApiVersion {
+    // Like Kafka, list Produce from 0: older librdkafka does not compress otherwise.
+    let min = if *api == ApiKey::Produce { 0 } else { *versions.start() };
+    ApiVersion::default().with_api_key(*api as i16).with_min_version(min).with_max_version(*versions.end())
+}
+
+/// Kafka's rule for a client's software name and version (KIP-511).
+fn is_valid(label: &str) -> bool {
+    let is_alphanumeric = |c: char| c.is_ascii_alphanumeric();
+    label.starts_with(is_alphanumeric)
+        && label.ends_with(is_alphanumeric)
+        && label.chars().all(|c| is_alphanumeric(c) || c == '.' || c == '-')
+}

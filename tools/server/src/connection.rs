@@ -1,0 +1,75 @@
+//! A client connection. Like Kafka, it handles one request at a time, which keeps the responses in order.
+
+use std::io::{self, ErrorKind};
+use std::net::SocketAddr;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use kafka_protocol::messages::ApiKey;
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+
+use crate::api::{self, Context};
+
+/// Kafka's `connections.max.idle.ms`.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
+/// Longer than any wait in a handler, and than clients' default request timeouts.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
+
+pub(crate) async fn serve(context: Arc<Context>, stream: TcpStream, peer: SocketAddr) {
+    let mut stream = BufReader::new(stream);
+    if let Err(error) = serve_requests(&context, &mut stream).await
+        && !matches!(
+            error.kind(),
+            ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset | ErrorKind::BrokenPipe
+        )
+    {
+        context.metrics.connection_errors.fetch_add(1, Relaxed);
+        tracing::warn!(%peer, %error, "closing the connection");
+    }
+}
+
+async fn serve_requests(context: &Context, stream: &mut BufReader<TcpStream>) -> io::Result<()> {
+    stream.get_ref().set_nodelay(true)?;
+    let mut stopped = pin!(context.stopped());
+    loop {
+        let mut prefix = [0; 4];
+        let read = tokio::select! {
+            biased;
+            () = &mut stopped => return Ok(()),
+            read = timeout(IDLE_TIMEOUT, stream.read_exact(&mut prefix)) => read,
+        };
+        let Ok(read) = read else { return Ok(()) };
+        read?;
+        let size = redrive_wire::frame_size(prefix, context.config.limits.max_request_bytes as usize);
+        serve_request(context, stream, size.map_err(io::Error::other)?).await?;
+    }
+}
+
+async fn serve_request(context: &Context, stream: &mut BufReader<TcpStream>, size: usize) -> io::Result<()> {
+    let transfer_timeout = Duration::from_millis(context.config.limits.transfer_timeout_ms.into());
+    let reservation = context.requests.reserve(size, api::decoded_bytes_max(size)).await;
+    let mut request = vec![0; size];
+    within(transfer_timeout, "receiving a request", stream.read_exact(&mut request)).await?;
+    // A producer with acks=0 may disconnect as soon as it has sent its records.
+    let is_produce = request.starts_with(&(ApiKey::Produce as i16).to_be_bytes());
+    let response = tokio::select! {
+        biased;
+        response = within(REQUEST_TIMEOUT, "handling a request", api::respond(context, request.into())) => response?,
+        Ok([]) | Err(_) = stream.fill_buf(), if !is_produce => return Err(ErrorKind::UnexpectedEof.into()),
+    };
+    drop(reservation);
+    within(transfer_timeout, "sending a response", stream.write_all(&response.frame)).await
+}
+
+async fn within<T>(
+    limit: Duration,
+    action: &str,
+    future: impl Future<Output = io::Result<T>>,
+) -> io::Result<T> {
+    let timed_out = |_| io::Error::new(ErrorKind::TimedOut, format!("{action} took more than {limit:?}"));
+    timeout(limit, future).await.map_err(timed_out)?
+}

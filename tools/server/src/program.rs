@@ -1,0 +1,64 @@
+//! Flags, logging, signals and the exit status.
+
+use std::ffi::OsString;
+use std::io::{self, Write};
+use std::process::ExitCode;
+
+use clap::Parser;
+use redrive::Store;
+use tokio::runtime::Runtime;
+use tokio::signal::unix::{SignalKind, signal};
+use tracing::level_filters::LevelFilter;
+use tracing_subscriber::filter::Targets;
+use tracing_subscriber::prelude::*;
+
+use crate::config::Config;
+use crate::server::Server;
+
+/// Runs `redrive-server` until SIGTERM or SIGINT. `args` starts with the program's name.
+///
+/// The status is 0 after a clean shutdown, 1 after a failure and 2 for bad flags.
+pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
+    let config = match Config::try_parse_from(args) {
+        Ok(config) => config,
+        Err(error) => {
+            let _ = error.print();
+            return ExitCode::from(error.exit_code() as u8);
+        }
+    };
+    start_logging(config.log_level);
+    match Runtime::new().and_then(|runtime| runtime.block_on(serve(config))) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            let _ = writeln!(io::stderr(), "error: {error}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+async fn serve(config: Config) -> io::Result<()> {
+    // A signal during recovery takes effect once the store is open.
+    let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+    let server = Server::start(config, Store::options()).await?;
+    // A closed standard output is no reason to stop serving.
+    let _ = writeln!(io::stdout(), "listening on {}", server.address());
+    if let Some(address) = server.metrics_address() {
+        let _ = writeln!(io::stdout(), "metrics on http://{address}/metrics");
+    }
+    let stop = async {
+        tokio::select! {
+            _ = terminate.recv() => {}
+            _ = interrupt.recv() => {}
+        }
+    };
+    server.run(stop).await
+}
+
+fn start_logging(level: LevelFilter) {
+    // openraft logs an error for every heartbeat that a stopped peer misses.
+    let raft = if level >= LevelFilter::DEBUG { LevelFilter::INFO } else { LevelFilter::OFF };
+    let filter = Targets::new().with_default(level).with_target("openraft", raft);
+    let format = tracing_subscriber::fmt::layer().with_target(false).with_writer(io::stderr);
+    // The caller's own subscriber takes precedence.
+    let _ = tracing_subscriber::registry().with(format).with(filter).try_init();
+}

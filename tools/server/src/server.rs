@@ -1,0 +1,115 @@
+//! Startup, the accept loop and shutdown.
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use bytes::Bytes;
+use redrive::store::StoreOptions;
+use tokio::net::TcpListener;
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+
+use crate::api::{self, Context};
+use crate::config::Config;
+use crate::listener::{accept, bind};
+use crate::replication::Node;
+use crate::{connection, metrics};
+
+/// How long a shutdown waits for the requests in flight.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// One node. It needs a multi-threaded tokio runtime.
+pub struct Server {
+    context: Arc<Context>,
+    address: SocketAddr,
+    listener: TcpListener,
+    metrics_listener: Option<TcpListener>,
+}
+
+impl Server {
+    /// Binds the listeners, opens the log directory and joins the cluster. `store` supplies the options that have no
+    /// flag, such as the clock.
+    ///
+    /// # Errors
+    /// An address or setting is not usable, or the log directory cannot be opened.
+    pub async fn start(config: Config, store: StoreOptions) -> io::Result<Self> {
+        if config.allow_remote && config.listen.ip().is_unspecified() && config.advertise.is_none() {
+            return Err(io::Error::other(format!(
+                "clients cannot connect to {}; add --advertise HOST:PORT",
+                config.listen
+            )));
+        }
+        let listener = bind(config.listen, config.allow_remote).await?;
+        let metrics_listener = match config.metrics_listen {
+            Some(address) => Some(bind(address, config.allow_remote).await?),
+            None => None,
+        };
+        let address = listener.local_addr()?;
+        let advertised = config.advertise.clone().unwrap_or((address.ip().to_string(), address.port()));
+        let store =
+            config.properties.iter().fold(store, |store, (property, value)| store.set(property, value));
+        let node = Node::start(&config.replication, &config.log_dir, store, advertised, config.allow_remote);
+        let node = node.await.map_err(io::Error::other)?;
+        Ok(Self { context: Arc::new(Context::new(config, node)), address, listener, metrics_listener })
+    }
+
+    /// The address for Kafka clients.
+    pub fn address(&self) -> SocketAddr {
+        self.address
+    }
+
+    /// The address of the Prometheus endpoint, if there is one.
+    pub fn metrics_address(&self) -> Option<SocketAddr> {
+        self.metrics_listener.as_ref()?.local_addr().ok()
+    }
+
+    /// Handles one request without a socket. `request` excludes the size prefix, and the response includes it. The
+    /// response to a Produce with `acks=0` is empty.
+    ///
+    /// # Errors
+    /// Any for which the server closes a connection. [`io::ErrorKind::InvalidData`] means that the request is at fault.
+    pub async fn respond(&self, request: Bytes) -> io::Result<Bytes> {
+        Ok(api::respond(&self.context, request).await?.frame)
+    }
+
+    /// Serves clients until `stop` completes, then finishes the requests in flight and closes the store.
+    ///
+    /// # Errors
+    /// Storage or replication failed.
+    pub async fn run(self, stop: impl Future<Output = ()>) -> io::Result<()> {
+        let Self { context, listener, metrics_listener, .. } = self;
+        let mut connections = JoinSet::new();
+        let outcome = tokio::select! {
+            () = stop => Ok(()),
+            error = context.node.failed() => Err(error),
+            never = accept_clients(listener, &context, &mut connections) => never,
+            never = metrics::serve(metrics_listener, &context.node, &context.metrics) => never,
+        };
+        tracing::info!("shutting down");
+        context.stop();
+        let _ = timeout(DRAIN_TIMEOUT, async { while connections.join_next().await.is_some() {} }).await;
+        connections.shutdown().await;
+        outcome.and(context.node.shutdown().await).map_err(io::Error::other)
+    }
+}
+
+async fn accept_clients(listener: TcpListener, context: &Arc<Context>, connections: &mut JoinSet<()>) -> ! {
+    loop {
+        tokio::select! {
+            biased;
+            Some(_) = connections.join_next() => {}
+            (stream, peer) = accept(&listener) => {
+                if connections.len() < context.config.limits.max_connections as usize {
+                    connections.spawn(connection::serve(Arc::clone(context), stream, peer));
+                } else {
+                    context.metrics.connections_refused.fetch_add(1, Relaxed);
+                    tracing::warn!(%peer, "too many connections; raise --max-connections");
+                }
+            }
+        }
+        context.metrics.connections.store(connections.len() as u64, Relaxed);
+    }
+}
