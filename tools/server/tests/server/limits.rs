@@ -1,0 +1,118 @@
+//! Malformed requests and resource limits.
+
+use std::io::{ErrorKind, Write};
+use std::time::Duration;
+
+use kafka_protocol::messages::ProduceRequest;
+use redrive::Store;
+use redrive_server::Server;
+use redrive_tests::logs::Rng;
+use redrive_tests::scale::scaled;
+
+use crate::harness::{TestServer, config, eventually};
+use crate::requests::*;
+
+#[test]
+fn a_bad_request_closes_only_its_connection() {
+    let server = TestServer::start(&["--max-request-bytes=100000"]);
+    let mut bystander = server.connect();
+    let cases: [(&str, &[u8]); 8] = [
+        ("negative size", b"\xff\xff\xff\xff"),
+        ("size above the limit", &100_001_u32.to_be_bytes()),
+        ("no header", b"\0\0\0\0"),
+        ("unknown API", b"\0\0\0\x0a\x03\xe7\0\0\0\0\0\0\0\0"),
+        ("unsupported version", &frame(&metadata(&[]), 10)),
+        ("no body", b"\0\0\0\x0a\0\x03\0\x01\0\0\0\0\0\0"),
+        ("huge array", b"\0\0\0\x0e\0\x03\0\x01\0\0\0\0\0\0\x7f\xff\xff\xff"),
+        ("too many fields", &frame(&metadata(&vec![""; 20_000]), 1)),
+    ];
+    for (offset, (name, bytes)) in (0..).zip(cases) {
+        let mut socket = server.connect();
+        socket.0.write_all(bytes).unwrap();
+        assert_eq!(socket.receive_frame(), None, "{name}");
+        assert_eq!(bystander.produce(&produce(None, b""), 12), Ok(offset), "{name}");
+    }
+}
+
+#[test]
+fn a_stalled_request_times_out() {
+    let server = TestServer::start(&["--transfer-timeout-ms=20"]);
+    let mut socket = server.connect();
+    socket.0.write_all(&frame(&fetch(0), 12)[..20]).unwrap();
+    assert_eq!(socket.receive_frame(), None);
+}
+
+#[test]
+fn connections_are_limited() {
+    let server = TestServer::start(&["--max-connections=1"]);
+    let mut first = server.connect();
+    assert!(first.is_waiting());
+    assert_eq!(server.connect().receive_frame(), None);
+    drop(first);
+    eventually("a free connection", || {
+        let mut socket = server.connect();
+        socket.send(&fetch(0), 12);
+        socket.receive_frame().is_some()
+    });
+}
+
+#[test]
+fn large_requests_wait_for_memory_while_small_ones_pass() {
+    let server = TestServer::start(&["--max-in-flight-bytes=10000", "--transfer-timeout-ms=600000"]);
+    let (mut stalled, mut waiting, large) = (server.connect(), server.connect(), produce(None, &[0; 20_000]));
+    stalled.0.write_all(&frame(&large, 12)[..20]).unwrap();
+    eventually("the budget to run out", || {
+        waiting.send(&large, 12);
+        waiting.is_waiting() || waiting.receive_frame().is_none()
+    });
+    assert!(server.connect().produce(&produce(None, b"small"), 12).is_ok());
+    drop(stalled);
+    let result = &waiting.receive::<ProduceRequest>(12).responses[0].partition_responses[0];
+    let fetched = waiting.call(&fetch(result.base_offset), 12);
+    assert!(fetched.responses[0].partitions[0].records.as_ref().unwrap().len() > 20_000);
+}
+
+fn mutate(rng: &mut Rng, request: &mut Vec<u8>) {
+    const EXTREMES: [&[u8]; 5] =
+        [&[0; 4], &[0xff; 8], b"\x7f\xff\xff\xff\xff\xff\xff\xff", b"\x80\0\0\0", b"\xff\xff\xff\xff\x0f"];
+    let position = rng.below(request.len() as u64) as usize;
+    match rng.below(8) {
+        0 => request.truncate(position + 1),
+        1 => request.insert(position, rng.draw() as u8),
+        2..5 => request[position] ^= 1 << rng.below(8),
+        _ => request[position..]
+            .iter_mut()
+            .zip(*rng.pick(&EXTREMES))
+            .take(1 << rng.below(4))
+            .for_each(|(byte, new)| *byte = *new),
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn mutated_requests_are_answered_or_refused() {
+    let dir = tempfile::tempdir().unwrap();
+    let server = Server::start(config(&dir, &["--max-partitions=8"]), Store::options()).await.unwrap();
+    let (samples, mut rng, mut answered, mut refused) = (samples(), Rng::new(1), 0, 0);
+    for sample in &samples {
+        server.respond(sample.clone()).await.unwrap();
+    }
+    for _ in 0..scaled(4000, 200_000) {
+        let mut request = rng.pick(&samples).to_vec();
+        (0..=rng.below(3)).for_each(|_| mutate(&mut rng, &mut request));
+        // The timeout ends long polls.
+        match tokio::time::timeout(Duration::from_millis(10), server.respond(request.clone().into())).await {
+            Ok(Ok(response)) => {
+                assert!(response.is_empty() || response[4..8] == request[4..8], "{request:?}");
+                answered += 1;
+            }
+            Ok(Err(error)) => {
+                assert_eq!(error.kind(), ErrorKind::InvalidData, "{error}: {request:?}");
+                refused += 1;
+            }
+            Err(_) => {}
+        }
+    }
+    assert!(answered > 300 && refused > 300, "{answered} answered, {refused} refused");
+    server.run(async {}).await.unwrap();
+    Server::start(config(&dir, &[]), Store::options()).await.unwrap().run(async {}).await.unwrap();
+}

@@ -1,0 +1,102 @@
+//! The executable: flags, signals, restarts and metrics.
+
+use std::io::{BufRead, BufReader, Write, read_to_string};
+use std::net::SocketAddr;
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::sync::Arc;
+
+use redrive::inspect::Inspector;
+use redrive::io::FileSystem;
+use redrive_kafka::{Process, Signal};
+use redrive_wire::Client;
+
+use crate::harness::{Socket, send_signal};
+use crate::requests::*;
+
+fn command(dir: &Path) -> Command {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_redrive-server"));
+    command.args(["--log-level=error", "--log-dir"]).arg(dir);
+    command
+}
+
+/// Returns the process with its client and metrics addresses.
+fn start(dir: &Path) -> (Process, [SocketAddr; 2]) {
+    let flags = ["--listen=127.0.0.1:0", "--metrics-listen=127.0.0.1:0", "--set=redrive.hold.max.ms=60000"];
+    let mut process = Process(command(dir).args(flags).stdout(Stdio::piped()).spawn().unwrap());
+    let mut lines = BufReader::new(process.0.stdout.take().unwrap()).lines().map(Result::unwrap);
+    let addresses = ["listening on ", "metrics on http://"].map(|prefix| {
+        lines.next().unwrap().strip_prefix(prefix).unwrap().trim_end_matches("/metrics").parse().unwrap()
+    });
+    (process, addresses)
+}
+
+#[test]
+fn an_open_transaction_survives_a_restart() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut process, [mut address, _]) = start(dir.path());
+    Client::new(&[address]).create_topic("orders", 1, 1, &[]).unwrap();
+    for signal in [Signal::SIGTERM, Signal::SIGKILL] {
+        let mut socket = Socket::connect(address);
+        let producer = socket.init(5);
+        let offset = socket.produce(&produce(Some(producer), signal.as_str().as_bytes()), 12).unwrap();
+        socket.send(&fetch(offset + 1).with_max_wait_ms(30_000), 12);
+        send_signal(&process, signal);
+        assert_eq!(process.0.wait().unwrap().success(), signal == Signal::SIGTERM);
+        assert_eq!(dir.path().join(".kafka_cleanshutdown").exists(), signal == Signal::SIGTERM);
+        (process, [address, _]) = start(dir.path());
+        assert_eq!(Socket::connect(address).call(&commit(producer), 5).error_code, 0);
+    }
+    assert_eq!(Client::new(&[address]).read_committed("orders", 0).unwrap(), ["SIGTERM", "SIGKILL"]);
+    send_signal(&process, Signal::SIGINT);
+    assert!(process.0.wait().unwrap().success());
+    let (report, _) =
+        Inspector::open(Arc::new(FileSystem), [dir.path()]).unwrap().verify(None, &mut |_| {}).unwrap();
+    assert_eq!(report.errors(), 0, "{report:?}");
+}
+
+#[test]
+fn metrics_cover_the_server_and_the_store() {
+    let dir = tempfile::tempdir().unwrap();
+    let (_process, [address, metrics]) = start(dir.path());
+    let mut socket = Socket::connect(address);
+    socket.call(&create_topic("orders", 1, 1, ("retention.ms", "-1")), 6);
+    let producer = socket.init(5);
+    socket.produce(&produce(Some(producer), b""), 12).unwrap();
+    let get = |path: &str| {
+        let Socket(mut stream) = Socket::connect(metrics);
+        write!(stream, "GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n").unwrap();
+        read_to_string(stream).unwrap()
+    };
+    let page = get("/metrics");
+    for line in [
+        "HTTP/1.1 200 OK",
+        "redrive_server_leader 1",
+        "redrive_server_connections 1",
+        "redrive_server_request_seconds_count{api=\"Produce\"} 1",
+        "txnlog_open_transactions{state=\"Ongoing\"} 1",
+    ] {
+        assert!(page.lines().any(|found| found == line), "{line} is missing from {page}");
+    }
+    assert!((0..20).all(|_| get("/").starts_with("HTTP/1.1 404")));
+}
+
+#[test]
+fn startup_errors_name_the_remedy() {
+    let dir = tempfile::tempdir().unwrap();
+    // This process locks the directory, so none of the cases can start serving.
+    let (_process, [address, _]) = start(dir.path());
+    for (flags, code, message) in [
+        ("--listen=0.0.0.0:0", 1, "pass --allow-remote"),
+        ("--listen=127.0.0.1:0 --metrics-listen=[::]:0", 1, "pass --allow-remote"),
+        ("--listen=0.0.0.0:0 --allow-remote", 1, "add --advertise"),
+        (&format!("--listen={address}"), 1, "choose another address"),
+        ("--listen=127.0.0.1:0", 1, "already open"),
+        ("--listen=127.0.0.1:0 --set=nonsense=1", 1, "unknown property"),
+        ("--listen=127.0.0.1:0 --advertise=localhost", 2, "expected HOST:PORT"),
+    ] {
+        let output = command(dir.path()).args(flags.split(' ')).output().unwrap();
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.code() == Some(code) && stderr.contains(message), "{flags}: {stderr}");
+    }
+}

@@ -1,0 +1,145 @@
+//! Valid requests for the topic `orders`. The fuzz target uses them as seeds.
+
+use bytes::Bytes;
+use kafka_protocol::messages::*;
+use kafka_protocol::protocol::{Request, StrBytes};
+use redrive::batch::{BatchBuilder, NewRecord};
+use redrive::types::{self, Offset};
+
+/// A producer id and epoch of the transactional id `billing`.
+pub(crate) type Identity = (ProducerId, i16);
+
+pub(crate) fn text<T: From<StrBytes>>(text: &str) -> T {
+    StrBytes::from(text.to_owned()).into()
+}
+
+pub(crate) fn metadata(topics: &[&str]) -> MetadataRequest {
+    let topics = topics
+        .iter()
+        .map(|name| metadata_request::MetadataRequestTopic::default().with_name(Some(text(name))));
+    MetadataRequest::default().with_topics(Some(topics.collect()))
+}
+
+pub(crate) fn create_topic(
+    name: &str,
+    partitions: i32,
+    replicas: i16,
+    (key, value): (&str, &str),
+) -> CreateTopicsRequest {
+    let config = create_topics_request::CreatableTopicConfig::default()
+        .with_name(text(key))
+        .with_value(Some(text(value)));
+    let topic =
+        create_topics_request::CreatableTopic::default().with_name(text(name)).with_configs(vec![config]);
+    CreateTopicsRequest::default()
+        .with_topics(vec![topic.with_num_partitions(partitions).with_replication_factor(replicas)])
+}
+
+pub(crate) fn init(id: &str) -> InitProducerIdRequest {
+    InitProducerIdRequest::default()
+        .with_transactional_id(Some(text(id)))
+        .with_transaction_timeout_ms(600_000)
+}
+
+pub(crate) fn add_partitions((id, epoch): Identity, partitions: &[i32]) -> AddPartitionsToTxnRequest {
+    let topic = add_partitions_to_txn_request::AddPartitionsToTxnTopic::default().with_name(text("orders"));
+    AddPartitionsToTxnRequest::default()
+        .with_v3_and_below_transactional_id(text("billing"))
+        .with_v3_and_below_producer_id(id)
+        .with_v3_and_below_producer_epoch(epoch)
+        .with_v3_and_below_topics(vec![topic.with_partitions(partitions.to_vec())])
+}
+
+pub(crate) fn commit((id, epoch): Identity) -> EndTxnRequest {
+    EndTxnRequest::default()
+        .with_transactional_id(text("billing"))
+        .with_producer_id(id)
+        .with_producer_epoch(epoch)
+        .with_committed(true)
+}
+
+/// One record with timestamp 1000 for partition 0.
+pub(crate) fn produce(transactional: Option<Identity>, value: &[u8]) -> ProduceRequest {
+    let mut batch = BatchBuilder::new(Offset(0));
+    if let Some((id, epoch)) = transactional {
+        batch.producer(types::ProducerId(id.0), epoch, 0).transactional();
+    }
+    batch.push(&NewRecord { timestamp: 1000, value: Some(value), ..NewRecord::default() }).unwrap();
+    let data =
+        produce_request::PartitionProduceData::default().with_records(Some(batch.build().unwrap().into()));
+    let topic = produce_request::TopicProduceData::default()
+        .with_name(text("orders"))
+        .with_partition_data(vec![data]);
+    ProduceRequest::default()
+        .with_transactional_id(transactional.map(|_| text("billing")))
+        .with_acks(-1)
+        .with_timeout_ms(30_000)
+        .with_topic_data(vec![topic])
+}
+
+pub(crate) fn fetch(offset: i64) -> FetchRequest {
+    let partition =
+        fetch_request::FetchPartition::default().with_fetch_offset(offset).with_partition_max_bytes(1 << 20);
+    let topic =
+        fetch_request::FetchTopic::default().with_topic(text("orders")).with_partitions(vec![partition]);
+    FetchRequest::default().with_min_bytes(1).with_topics(vec![topic])
+}
+
+pub(crate) fn list_offsets(timestamp: i64) -> ListOffsetsRequest {
+    let partition = list_offsets_request::ListOffsetsPartition::default().with_timestamp(timestamp);
+    let topic = list_offsets_request::ListOffsetsTopic::default().with_name(text("orders"));
+    ListOffsetsRequest::default().with_topics(vec![topic.with_partitions(vec![partition])])
+}
+
+pub(crate) fn describe(id: &str) -> DescribeTransactionsRequest {
+    DescribeTransactionsRequest::default().with_transactional_ids(vec![text(id)])
+}
+
+pub(crate) fn frame<R: Request>(request: &R, version: i16) -> Bytes {
+    redrive_wire::encode_request(request, version, R::KEY.into(), "test").unwrap()
+}
+
+/// A request for each served API and version, without its size prefix.
+pub(crate) fn samples() -> Vec<Bytes> {
+    fn up_to<R: Request>(max: i16, request: R) -> Vec<Bytes> {
+        (R::VERSIONS.min..=max).map(|version| frame(&request, version).slice(4..)).collect()
+    }
+    let producer = (ProducerId(0), 0);
+    let marked = write_txn_markers_request::WritableTxnMarkerTopic::default()
+        .with_name(text("orders"))
+        .with_partition_indexes(vec![0]);
+    let marker = write_txn_markers_request::WritableTxnMarker::default()
+        .with_producer_id(ProducerId(7))
+        .with_topics(vec![marked]);
+    let described = describe_producers_request::TopicRequest::default()
+        .with_name(text("orders"))
+        .with_partition_indexes(vec![0]);
+    let find =
+        FindCoordinatorRequest::default().with_key_type(1).with_coordinator_keys(vec![text("billing")]);
+    let list = ListTransactionsRequest::default().with_state_filters(vec![text("Ongoing")]);
+    [
+        up_to(
+            4,
+            ApiVersionsRequest::default()
+                .with_client_software_name(text("test"))
+                .with_client_software_version(text("1")),
+        ),
+        up_to(6, create_topic("orders", 1, 1, ("segment.bytes", "1048576"))),
+        up_to(9, metadata(&["orders"])),
+        up_to(3, FindCoordinatorRequest::default().with_key(text("billing"))),
+        vec![frame(&find, 4).slice(4..), frame(&find, 5).slice(4..)],
+        up_to(5, init("billing")),
+        up_to(3, add_partitions(producer, &[0])),
+        up_to(12, produce(Some(producer), b"apples")),
+        up_to(12, produce(None, b"pears")),
+        up_to(5, commit(producer)),
+        up_to(12, fetch(0).with_isolation_level(1)),
+        up_to(7, list_offsets(1000)),
+        up_to(1, WriteTxnMarkersRequest::default().with_markers(vec![marker])),
+        up_to(0, DescribeProducersRequest::default().with_topics(vec![described])),
+        up_to(0, describe("billing")),
+        up_to(1, list.clone()),
+        vec![frame(&list.with_transactional_id_pattern(Some(text("b[a-z]{2}l.*"))), 2).slice(4..)],
+    ]
+    .concat()
+}
