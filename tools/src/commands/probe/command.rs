@@ -132,7 +132,7 @@ impl Probe<'_> {
             let (warnings, report) = (mem::take(&mut state.warnings), &mut state.report);
             let (windows, count) = (report.unseen(printed), report.partitions.len() as u64);
             let was_ready = mem::replace(&mut is_ready, report.covers_all());
-            let limits = [args.duration, (!report.has_answers()).then(|| args.cluster.timeout())];
+            let limit = if report.has_answers() { args.duration } else { Some(args.cluster.timeout()) };
             let due = args.out.as_ref().filter(|_| saved.elapsed() >= SAVE_INTERVAL);
             let due = due.map(|dir| (dir, report.snapshot(poller.now_ms())));
             drop(state);
@@ -149,7 +149,7 @@ impl Probe<'_> {
                 save(dir, &report)?;
                 saved = Instant::now();
             }
-            if is_ready && limits.into_iter().flatten().any(|limit| started.elapsed() >= limit) {
+            if is_ready && limit.is_some_and(|limit| started.elapsed() >= limit) {
                 break;
             }
             client.sleep(TICK);
