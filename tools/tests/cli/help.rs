@@ -8,7 +8,8 @@ use crate::common::{batches, command, finish, redrive, value, write_log};
 #[test]
 fn every_help_has_examples_and_the_short_one_fits_a_screen() {
     let cli = Cli::command();
-    for name in cli.get_subcommands().map(|command| Some(command.get_name())).chain([None]) {
+    let names = cli.get_subcommands().map(clap::Command::get_name).chain(["checkpoint", "mirror", "probe"]);
+    for name in names.map(Some).chain([None]) {
         let help = |flag| finish(command().args(name).arg(flag).env("COLUMNS", "100")).expect(0);
         let (short, long) = (help("-h"), help("--help"));
         let (short, example) = (short.text(), format!("Examples:\n  redrive {}", name.unwrap_or("replay")));

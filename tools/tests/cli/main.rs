@@ -4,6 +4,7 @@
 
 mod abort;
 mod checkpoint;
+mod cluster;
 mod commands;
 mod common;
 mod compact;

@@ -1,0 +1,205 @@
+//! Copying, resuming and restarting.
+
+use std::fs;
+
+use kafka_protocol::messages::ApiKey;
+use nix::sys::signal::Signal;
+
+use super::mock::{Mock, Partition};
+use super::session::Session;
+use crate::common::{files, wait_for};
+
+const MIRROR: &str = "mirror @ --out copy --format json";
+const SEGMENT: &str = "copy/__transaction_state-0/00000000000000000000.log";
+
+fn is_identical(mock: &Mock, session: &Session) -> bool {
+    mock.state().partitions.iter().zip(0..).all(|(partition, index)| {
+        let path = session.path(&format!("copy/__transaction_state-{index}/{:020}.log", partition.start));
+        fs::read(path).is_ok_and(|bytes| bytes == partition.bytes_from(partition.start))
+    })
+}
+
+fn mirrored() -> (Mock, Session) {
+    let (mock, session) = Mock::start();
+    assert_eq!(session.run(MIRROR).expect(0).stderr, "");
+    assert!(is_identical(&mock, &session));
+    (mock, session)
+}
+
+fn ids(session: &Session) -> usize {
+    session.run("list copy --format ndjson").expect(0).lines().len()
+}
+
+/// Leaves the log as it is once the cleaner has removed the first id and its tombstone.
+fn expire_first_id(partition: &mut Partition) {
+    partition.batches.remove(0);
+    partition.end += 1;
+}
+
+#[test]
+fn a_second_run_fetches_only_new_batches() {
+    let (mock, session) = mirrored();
+    assert_eq!(ids(&session), 40);
+    mock.state().partitions[1].elect(0);
+    mock.state().partitions[1].append("id-1-3", None);
+    mock.state().throttled = 2;
+    let json = session.run(MIRROR).expect(0).json();
+    assert_eq!(json["fetchedBytes"], mock.state().partitions[1].bytes_from(20).len());
+    assert_eq!([&json["partitions"][1]["leader"], &json["partitions"][1]["endOffset"]], [0, 21]);
+    assert!(is_identical(&mock, &session));
+    assert_eq!(ids(&session), 39);
+}
+
+#[test]
+fn an_unfinished_mirror_is_refused_until_it_is_resumed() {
+    for (signal, code) in [(Signal::SIGINT, Some(130)), (Signal::SIGKILL, None)] {
+        let (mock, session) = Mock::start();
+        mock.state().partitions[0].stops_at = Some(12);
+        let running = session.spawn(MIRROR);
+        wait_for("the first part", || is_identical(&mock, &session));
+        session.says(MIRROR, 3, "another process is writing");
+        assert_eq!(running.stop(signal).code, code);
+        session.says("list copy", 3, "incomplete mirror");
+        session.says("replay copy/__transaction_state-0", 3, "incomplete mirror");
+        mock.state().partitions[0].stops_at = None;
+        assert_eq!(
+            session.run(MIRROR).expect(0).json()["fetchedBytes"],
+            mock.state().partitions[0].bytes_from(12).len()
+        );
+        assert_eq!(ids(&session), 40);
+    }
+}
+
+#[test]
+fn following_survives_the_loss_of_the_bootstrap_broker() {
+    let (mock, session) = Mock::start();
+    let mut running = session.spawn("mirror @ --out copy --follow --timeout 0s");
+    running.wait_for("caught up");
+    assert_eq!(ids(&session), 40);
+    mock.state().down = Some(0);
+    running.wait_for("still retrying");
+    mock.state().partitions[0].elect(1);
+    mock.state().partitions[0].append("new", Some(1));
+    wait_for("the new record", || is_identical(&mock, &session));
+    assert!(running.stop(Signal::SIGTERM).expect(0).text().starts_with("mirrored 2 partitions to copy"));
+    assert_eq!(ids(&session), 41);
+}
+
+#[test]
+fn truncated_records_are_dropped() {
+    for rewritten in [0, 5, 9] {
+        let (mock, session) = mirrored();
+        {
+            let partition = &mut mock.state().partitions[0];
+            partition.elect(1);
+            partition.batches.truncate(15);
+            partition.end = 15;
+            (0..rewritten).for_each(|n| partition.append(&format!("new-{n}"), Some(1)));
+        }
+        session.says(MIRROR, 0, "__transaction_state-0 again: the leader's log was truncated");
+        assert!(is_identical(&mock, &session));
+        assert_eq!(ids(&session), 35 + rewritten);
+    }
+}
+
+#[test]
+fn a_gap_after_the_tombstone_retention_restarts_the_partition() {
+    for has_later_record in [true, false] {
+        let (mock, session) = mirrored();
+        // A manifest in format 1, from long ago.
+        let fixture = redrive_tests::corpus::fixtures().join("redrive-mirror-v1.json");
+        fs::copy(fixture, session.path("copy/redrive-mirror.json")).unwrap();
+        expire_first_id(&mut mock.state().partitions[0]);
+        mock.state().partitions[usize::from(!has_later_record)].append("new", Some(1));
+        let stderr = session.run(MIRROR).expect(0).stderr;
+        assert!(stderr.contains("state-0 again: the cleaner") && !stderr.contains("state-1"), "{stderr}");
+        assert!(is_identical(&mock, &session));
+        session.run("describe copy id-0-0").expect(1);
+    }
+}
+
+#[test]
+fn the_retention_comes_from_the_flag_or_the_cluster() {
+    let (mock, session) = mirrored();
+    mock.state().delete_retention_ms = Some("-2");
+    mock.state().partitions[0].end += 5;
+    assert_eq!(session.run("mirror @ --out copy --delete-retention-ms 3600000").expect(0).stderr, "");
+    session.says(MIRROR, 3, "gave up after 5 restarts");
+    session.says("list copy", 3, "incomplete mirror");
+}
+
+#[test]
+fn a_first_copy_does_not_mix_differently_cleaned_replicas() {
+    let (mock, session) = Mock::start();
+    mock.state().partitions[0].stops_at = Some(12);
+    session.says("mirror @ --out copy --timeout 0s", 3, "error 6");
+    expire_first_id(&mut mock.state().partitions[0]);
+    mock.state().partitions[0].elect(1);
+    session.says(MIRROR, 0, "tombstones");
+    assert_eq!(ids(&session), 39);
+}
+
+#[test]
+fn the_log_start_offset_is_followed() {
+    let (mock, session) = mirrored();
+    mock.state().partitions[0].start = 5;
+    session.run(MIRROR).expect(0);
+    assert_eq!(ids(&session), 35);
+    (0..5).for_each(|n| mock.state().partitions[0].append(&format!("new-{n}"), Some(1)));
+    mock.state().partitions[0].start = 23;
+    session.says(MIRROR, 0, "starts outside the copy");
+    assert_eq!(ids(&session), 22);
+}
+
+#[test]
+fn local_losses_are_repaired() {
+    let (mock, session) = mirrored();
+    fs::File::options().write(true).open(session.path(SEGMENT)).unwrap().set_len(500).unwrap();
+    fs::remove_dir_all(session.path("copy/__transaction_state-1")).unwrap();
+    session.says(MIRROR, 0, "the local copy has lost records");
+    assert!(is_identical(&mock, &session));
+}
+
+#[test]
+fn the_rate_limit_covers_all_brokers() {
+    let (mock, session) = Mock::start();
+    let json = session.run("mirror @ --out copy --format json --max-rate 5000/s").expect(0).json();
+    // A lower bound holds on any machine.
+    assert!(json["elapsedMs"].as_u64().unwrap() >= json["bytes"].as_u64().unwrap() / 5, "{json}");
+    assert!(mock.requests(0, ApiKey::Fetch) >= 5 && is_identical(&mock, &session));
+    session.says("mirror @ --out copy --max-rate 0", 2, "must be above 0");
+}
+
+#[test]
+fn a_corrupt_batch_is_not_stored() {
+    let (mock, session) = mirrored();
+    mock.state().partitions[0].append("new", Some(1));
+    mock.state().partitions[0].batches[20].crc_flip = 1;
+    session.says(MIRROR, 3, "broker 0 sent an invalid batch for offset 20");
+    mock.state().partitions[0].batches[20].payload = Some(vec![0; 2000]);
+    session.says(MIRROR, 3, "sent no complete batch");
+    assert_eq!(ids(&session), 40);
+}
+
+#[test]
+fn other_directories_are_left_unchanged() {
+    let (mock, session) = mirrored();
+    let refused = |line, code, message| {
+        let before = files(&session.path(""));
+        session.says(line, code, message);
+        assert_eq!(files(&session.path("")), before);
+    };
+    mock.state().partitions.push(Partition::default());
+    refused(MIRROR, 3, "partition count 2, but the cluster has 3");
+    mock.state().cluster_id = "other\x1b[2J";
+    refused(MIRROR, 3, "cluster id mock, but the cluster has other\\u{1b}");
+    let manifest = session.path("copy/redrive-mirror.json");
+    fs::write(&manifest, fs::read_to_string(&manifest).unwrap().replace("\"version\":1", "\"version\":2"))
+        .unwrap();
+    refused(MIRROR, 3, "version 2 is not supported");
+    fs::remove_file(manifest).unwrap();
+    refused(MIRROR, 3, "not an empty directory");
+    fs::write(session.path("copy/meta.properties"), "").unwrap();
+    refused("mirror @ --out copy/a/b", 2, "inside the log directory");
+    refused("probe @ --out copy/a", 2, "inside the log directory");
+}

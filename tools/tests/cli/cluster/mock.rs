@@ -1,0 +1,304 @@
+//! Two mock brokers, with node ids 0 and 1, whose state a test can change at any time.
+
+use std::io::{self, Read, Write};
+use std::net::TcpListener;
+use std::num::NonZero;
+use std::sync::Arc;
+use std::thread;
+use std::time::Duration;
+
+use bytes::Bytes;
+use kafka_protocol::messages::api_versions_response::ApiVersion;
+use kafka_protocol::messages::describe_configs_response::{
+    DescribeConfigsResourceResult, DescribeConfigsResult,
+};
+use kafka_protocol::messages::describe_transactions_response::TransactionState;
+use kafka_protocol::messages::fetch_response::{FetchableTopicResponse, PartitionData};
+use kafka_protocol::messages::list_offsets_response::{
+    ListOffsetsPartitionResponse, ListOffsetsTopicResponse,
+};
+use kafka_protocol::messages::metadata_response::{
+    MetadataResponseBroker, MetadataResponsePartition, MetadataResponseTopic,
+};
+use kafka_protocol::messages::*;
+use kafka_protocol::protocol::{Request, decode_request_header_from_buffer};
+use parking_lot::{Mutex, MutexGuard};
+use redrive::transaction_log::partition_for;
+use redrive_tests::logs::{BatchSpec, encode_key};
+use rustls::{ServerConfig, ServerConnection, StreamOwned};
+
+use super::session::Session;
+use crate::common::{value, wait_for};
+
+pub(super) struct Mock(Arc<Mutex<State>>);
+
+#[derive(Default)]
+pub(super) struct State {
+    pub(super) cluster_id: &'static str,
+    pub(super) ports: [u16; 2],
+    pub(super) partitions: Vec<Partition>,
+    pub(super) topic_error: i16,
+    pub(super) delete_retention_ms: Option<&'static str>,
+    /// The number of fetches to answer with only a throttle time.
+    pub(super) throttled: u32,
+    /// This broker closes every connection.
+    pub(super) down: Option<i32>,
+    /// This broker delays its responses.
+    pub(super) frozen: Option<i32>,
+    /// Edits each response frame of an API.
+    pub(super) tamper: Option<(ApiKey, Tamper)>,
+    pub(super) tls: Option<Arc<ServerConfig>>,
+    /// The expected SASL PLAIN message.
+    pub(super) credentials: &'static [u8],
+    pub(super) session_lifetime_ms: i64,
+    requests: Vec<(i32, ApiKey)>,
+}
+
+pub(super) type Tamper = fn(&mut Vec<u8>);
+
+#[derive(Default)]
+pub(super) struct Partition {
+    pub(super) leader: i32,
+    pub(super) epoch: i32,
+    pub(super) start: i64,
+    pub(super) end: i64,
+    /// One record each.
+    pub(super) batches: Vec<BatchSpec>,
+    pub(super) error: i16,
+    /// Fetches fail from this offset on.
+    pub(super) stops_at: Option<i64>,
+}
+
+impl Mock {
+    /// Broker N leads partition N, which has 20 ids.
+    pub(super) fn start() -> (Self, Session) {
+        let listeners = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
+        let ports = listeners.each_ref().map(|listener| listener.local_addr().unwrap().port());
+        let state = Arc::new(Mutex::new(State { cluster_id: "mock", ports, ..State::default() }));
+        for (listener, id) in listeners.into_iter().zip(0..) {
+            let mut partition = Partition { leader: id, ..Partition::default() };
+            (0..20).for_each(|n| partition.append(&format!("id-{id}-{n}"), Some(4)));
+            state.lock().partitions.push(partition);
+            let state = Arc::clone(&state);
+            thread::spawn(move || {
+                for stream in listener.incoming().flatten() {
+                    let (state, tls) = (Arc::clone(&state), state.lock().tls.clone());
+                    thread::spawn(move || match tls {
+                        Some(tls) => {
+                            serve(&state, id, StreamOwned::new(ServerConnection::new(tls).unwrap(), stream))
+                        }
+                        None => serve(&state, id, stream),
+                    });
+                }
+            });
+        }
+        (Self(state), Session::new(format!("127.0.0.1:{}", ports[0])))
+    }
+
+    pub(super) fn state(&self) -> MutexGuard<'_, State> {
+        self.0.lock()
+    }
+
+    pub(super) fn requests(&self, broker: i32, key: ApiKey) -> usize {
+        self.state().requests.iter().filter(|request| **request == (broker, key)).count()
+    }
+
+    /// Waits for two more requests, by which time the client has handled the response to the first.
+    pub(super) fn wait_for(&self, broker: i32, key: ApiKey) {
+        let before = self.requests(broker, key);
+        wait_for("two requests", || self.requests(broker, key) >= before + 2);
+    }
+}
+
+impl Partition {
+    pub(super) fn append(&mut self, id: &str, status: Option<i8>) {
+        let batch = BatchSpec::single(
+            self.end,
+            encode_key(0, id.as_bytes()),
+            status.map(|status| value(status).encode()),
+        );
+        self.batches.push(BatchSpec { partition_leader_epoch: self.epoch, ..batch });
+        self.end += 1;
+    }
+
+    pub(super) fn elect(&mut self, leader: i32) {
+        (self.leader, self.epoch, self.stops_at) = (leader, self.epoch + 1, None);
+    }
+
+    pub(super) fn bytes_from(&self, offset: i64) -> Vec<u8> {
+        let range = offset..self.stops_at.unwrap_or(self.end);
+        self.batches
+            .iter()
+            .filter(|batch| range.contains(&batch.base_offset))
+            .flat_map(BatchSpec::encode)
+            .collect()
+    }
+
+    fn error_for(&self, broker: i32, epoch: i32) -> i16 {
+        match (broker == self.leader, epoch == self.epoch) {
+            (false, _) => 6,
+            (_, false) => 74,
+            _ => self.error,
+        }
+    }
+}
+
+fn serve(state: &Mutex<State>, id: i32, mut stream: impl Read + Write) -> io::Result<()> {
+    loop {
+        let mut prefix = [0; 4];
+        stream.read_exact(&mut prefix)?;
+        let mut frame = vec![0; redrive_wire::frame_size(prefix, 1 << 20).map_err(io::Error::other)?];
+        stream.read_exact(&mut frame)?;
+        while state.lock().frozen == Some(id) {
+            thread::sleep(Duration::from_millis(10));
+        }
+        let response = state.lock().respond(id, frame.into()).ok_or(io::ErrorKind::ConnectionAborted)?;
+        stream.write_all(&response)?;
+    }
+}
+
+fn answer<R: Request>(
+    header: &RequestHeader,
+    mut body: Bytes,
+    handle: impl FnOnce(R) -> R::Response,
+) -> Vec<u8> {
+    let response = handle(R::decode(&mut body, header.request_api_version).unwrap());
+    redrive_wire::encode_response(&response, header.request_api_version, header.correlation_id)
+        .unwrap()
+        .into()
+}
+
+impl State {
+    fn respond(&mut self, id: i32, mut body: Bytes) -> Option<Vec<u8>> {
+        let header = &decode_request_header_from_buffer(&mut body).unwrap();
+        let key = ApiKey::try_from(header.request_api_key).unwrap();
+        self.requests.push((id, key));
+        let mut response = match key {
+            _ if self.down == Some(id) => return None,
+            ApiKey::ApiVersions => answer(header, body, |_: ApiVersionsRequest| {
+                let keys = (0..70).map(|key| ApiVersion::default().with_api_key(key).with_max_version(20));
+                ApiVersionsResponse::default().with_api_keys(keys.collect())
+            }),
+            ApiKey::SaslHandshake => answer(header, body, |request: SaslHandshakeRequest| {
+                let error = if request.mechanism.ends_with("512") { 33 } else { 0 };
+                SaslHandshakeResponse::default().with_error_code(error).with_mechanisms(vec!["PLAIN".into()])
+            }),
+            ApiKey::SaslAuthenticate => answer(header, body, |request| self.authenticate(&request)),
+            ApiKey::Metadata => answer(header, body, |request| self.metadata(&request)),
+            ApiKey::DescribeConfigs => answer(header, body, |_: DescribeConfigsRequest| self.configs()),
+            ApiKey::ListOffsets => answer(header, body, |request| self.list_offsets(id, &request)),
+            ApiKey::Fetch => answer(header, body, |request| self.fetch(id, &request)),
+            ApiKey::DescribeTransactions => answer(header, body, |request| self.describe(id, request)),
+            _ => panic!("{key:?} is not known to be read-only"),
+        };
+        if let Some((_, tamper)) = self.tamper.filter(|(tampered, _)| *tampered == key) {
+            tamper(&mut response);
+        }
+        Some(response)
+    }
+
+    fn authenticate(&self, request: &SaslAuthenticateRequest) -> SaslAuthenticateResponse {
+        let text = String::from_utf8_lossy(&request.auth_bytes).into_owned();
+        let response = SaslAuthenticateResponse::default().with_session_lifetime_ms(self.session_lifetime_ms);
+        match text.split_once(",r=") {
+            Some((_, nonce)) => {
+                response.with_auth_bytes(format!("r={nonce}x,s=c2FsdA==,i=4000000000").into())
+            }
+            None if request.auth_bytes == self.credentials => response,
+            None => response.with_error_code(58).with_error_message(Some(text.into())),
+        }
+    }
+
+    fn metadata(&self, request: &MetadataRequest) -> MetadataResponse {
+        assert!(!request.allow_auto_topic_creation);
+        let brokers = self.ports.iter().zip(0..).map(|(&port, id)| {
+            MetadataResponseBroker::default()
+                .with_node_id(BrokerId(id))
+                .with_host("127.0.0.1".into())
+                .with_port(port.into())
+        });
+        let partitions = self.partitions.iter().zip(0..).map(|(partition, index)| {
+            let found = MetadataResponsePartition::default().with_partition_index(index);
+            found.with_leader_id(partition.leader.into()).with_leader_epoch(partition.epoch)
+        });
+        let topic = MetadataResponseTopic::default()
+            .with_error_code(self.topic_error)
+            .with_partitions(partitions.collect());
+        MetadataResponse::default()
+            .with_cluster_id(Some(self.cluster_id.into()))
+            .with_brokers(brokers.collect())
+            .with_topics(vec![topic])
+    }
+
+    fn configs(&self) -> DescribeConfigsResponse {
+        let config = DescribeConfigsResourceResult::default().with_name("delete.retention.ms".into());
+        DescribeConfigsResponse::default().with_results(vec![match self.delete_retention_ms {
+            Some(ms) => {
+                DescribeConfigsResult::default().with_configs(vec![config.with_value(Some(ms.into()))])
+            }
+            None => DescribeConfigsResult::default().with_error_code(29),
+        }])
+    }
+
+    fn list_offsets(&self, id: i32, request: &ListOffsetsRequest) -> ListOffsetsResponse {
+        let partitions = request.topics[0].partitions.iter().map(|asked| {
+            let partition = &self.partitions[asked.partition_index as usize];
+            ListOffsetsPartitionResponse::default()
+                .with_partition_index(asked.partition_index)
+                .with_error_code(partition.error_for(id, asked.current_leader_epoch))
+                .with_offset(if asked.timestamp == -2 { partition.start } else { partition.end })
+        });
+        ListOffsetsResponse::default()
+            .with_topics(vec![ListOffsetsTopicResponse::default().with_partitions(partitions.collect())])
+    }
+
+    /// Returns at most 1,000 bytes, and like Kafka cuts the last batch short.
+    fn fetch(&mut self, id: i32, request: &FetchRequest) -> FetchResponse {
+        assert_eq!(request.replica_id.0, -1, "a follower's fetch would move the high watermark");
+        if self.throttled > 0 {
+            self.throttled -= 1;
+            return FetchResponse::default().with_throttle_time_ms(10);
+        }
+        let mut space = request.max_bytes.clamp(200, 1000) as usize;
+        let partitions = request.topics[0].partitions.iter().map(|asked| {
+            let partition = &self.partitions[asked.partition as usize];
+            let mut data = PartitionData::default().with_partition_index(asked.partition);
+            let newer = partition
+                .batches
+                .iter()
+                .find(|batch| batch.partition_leader_epoch > asked.last_fetched_epoch);
+            let epoch_end = newer
+                .filter(|_| asked.last_fetched_epoch >= 0)
+                .map_or(partition.end, |batch| batch.base_offset);
+            match partition.error_for(id, asked.current_leader_epoch) {
+                0 if !(partition.start..=partition.end).contains(&asked.fetch_offset) => data.error_code = 1,
+                0 if partition.stops_at == Some(asked.fetch_offset) => data.error_code = 6,
+                0 if epoch_end < asked.fetch_offset => data.diverging_epoch.end_offset = epoch_end,
+                0 => {
+                    let mut records = partition.bytes_from(asked.fetch_offset);
+                    records.truncate(space);
+                    space -= records.len();
+                    data.records = Some(records.into());
+                }
+                error => data.error_code = error,
+            }
+            data.with_high_watermark(partition.end).with_log_start_offset(partition.start)
+        });
+        FetchResponse::default()
+            .with_responses(vec![FetchableTopicResponse::default().with_partitions(partitions.collect())])
+    }
+
+    fn describe(&self, broker: i32, request: DescribeTransactionsRequest) -> DescribeTransactionsResponse {
+        let states = request.transactional_ids.into_iter().map(|id| {
+            let partition = &self.partitions[partition_for(id.as_bytes(), NonZero::new(2).unwrap()) as usize];
+            let error = match partition.error {
+                _ if !id.starts_with("redrive-") => 53,
+                _ if partition.leader != broker => 16,
+                0 => 105,
+                error => error,
+            };
+            TransactionState::default().with_transactional_id(id).with_error_code(error)
+        });
+        DescribeTransactionsResponse::default().with_transaction_states(states.collect())
+    }
+}

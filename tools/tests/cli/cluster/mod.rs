@@ -1,0 +1,8 @@
+//! `mirror` and `probe`, against mock brokers and, in deep runs, three real ones.
+
+mod connect;
+mod kafka;
+mod mirror;
+mod mock;
+mod probe;
+mod session;

@@ -1,0 +1,130 @@
+//! Runs commands against a cluster, in a temporary directory.
+
+use std::fs::{self, File};
+use std::path::PathBuf;
+use std::process::Command;
+
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use redrive_kafka::{Process, output};
+
+use crate::common::{Run, command, finish, wait_for};
+
+/// Part of every password in these tests.
+pub(super) const SECRET: &str = "hunter2";
+
+pub(super) struct Session {
+    dir: tempfile::TempDir,
+    pub(super) bootstrap: String,
+}
+
+pub(super) struct Background {
+    process: Process,
+    stdout: PathBuf,
+    stderr: PathBuf,
+}
+
+impl Session {
+    pub(super) fn new(bootstrap: String) -> Self {
+        Self { dir: tempfile::tempdir().unwrap(), bootstrap }
+    }
+
+    pub(super) fn path(&self, name: &str) -> PathBuf {
+        self.dir.path().join(name)
+    }
+
+    pub(super) fn read(&self, name: &str) -> String {
+        fs::read_to_string(self.path(name)).unwrap()
+    }
+
+    /// Sets the client properties of later commands.
+    pub(super) fn configure(&self, lines: &[&str]) {
+        fs::write(self.path("client.properties"), lines.join("\n")).unwrap();
+    }
+
+    /// Runs a command line, in which `@` stands for the connection options.
+    pub(super) fn run(&self, line: &str) -> Run {
+        let run = finish(&mut self.command(line));
+        assert!(!run.stderr.contains(SECRET) && !run.text().contains(SECRET), "{}", run.stderr);
+        run
+    }
+
+    #[track_caller]
+    pub(super) fn says(&self, line: &str, code: i32, message: &str) {
+        let run = self.run(line);
+        assert!(
+            run.code == Some(code) && run.stderr.contains(message),
+            "no {message:?} in {:?}: {}",
+            run.code,
+            run.stderr
+        );
+    }
+
+    pub(super) fn spawn(&self, line: &str) -> Background {
+        let [stdout, stderr] = ["out", "err"].map(|stream| self.path(&format!("{}.{stream}", &line[..5])));
+        let mut command = self.command(line);
+        command.stdout(File::create(&stdout).unwrap()).stderr(File::create(&stderr).unwrap());
+        Background { process: Process(command.spawn().unwrap()), stdout, stderr }
+    }
+
+    /// Runs another program.
+    pub(super) fn tool(&self, line: &str) {
+        let (program, args) = line.split_once(' ').unwrap();
+        output(Command::new(program).args(args.split_whitespace()).current_dir(&self.dir)).unwrap();
+    }
+
+    /// Creates the CAs `ca` and `other`, and `node`, a certificate from `ca` for 127.0.0.1.
+    pub(super) fn create_certificates(&self) {
+        let leaf =
+            "-CA ca.pem -CAkey ca.key -addext basicConstraints=CA:FALSE -addext subjectAltName=IP:127.0.0.1";
+        for (name, flags) in [("ca", ""), ("other", ""), ("node", leaf)] {
+            self.tool(&format!(
+                "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN={name} \
+                 -keyout {name}.key -out {name}.pem {flags}"
+            ));
+        }
+        self.tool("openssl pkcs12 -export -in node.pem -inkey node.key -out node.p12 -passout pass:hunter2");
+    }
+
+    fn command(&self, line: &str) -> Command {
+        let config =
+            if self.path("client.properties").exists() { "--command-config client.properties" } else { "" };
+        let line = line.replace('@', &format!("--bootstrap-server {} {config}", self.bootstrap));
+        let mut command = command();
+        command.args(line.split_whitespace()).current_dir(&self.dir);
+        command
+    }
+}
+
+impl Background {
+    /// Waits for a text on either stream.
+    pub(super) fn wait_for(&mut self, text: &str) {
+        wait_for(text, || {
+            let status = self.process.0.try_wait().unwrap();
+            let output = [&self.stdout, &self.stderr].map(|path| fs::read_to_string(path).unwrap()).concat();
+            assert!(status.is_none() || output.contains(text), "{status:?}: {output}");
+            output.contains(text)
+        });
+    }
+
+    pub(super) fn signal(&self, signal: Signal) {
+        kill(Pid::from_raw(self.process.0.id().cast_signed()), signal).unwrap();
+    }
+
+    pub(super) fn stop(self, signal: Signal) -> Run {
+        self.signal(signal);
+        self.finish()
+    }
+
+    pub(super) fn finish(mut self) -> Run {
+        wait_for("the exit", || self.process.0.try_wait().unwrap().is_some());
+        let code = self.process.0.wait().unwrap().code();
+        Run { code, stdout: fs::read(self.stdout).unwrap(), stderr: fs::read_to_string(self.stderr).unwrap() }
+    }
+}
+
+pub(super) fn jaas(mechanism: &str, user: &str, password: &str) -> String {
+    format!(
+        "sasl.mechanism={mechanism}\nsasl.jaas.config=a.LoginModule required \\\n  username='{user}' password=\"{password}\";"
+    )
+}
