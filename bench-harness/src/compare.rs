@@ -12,7 +12,9 @@
 
 use std::fmt::Write as _;
 
+use crate::facts::Facts;
 use crate::result::{Loader, Row, RunResult, Spread};
+use crate::suite::{Case, Results};
 
 /// Minimum slowdown that is reported, as a fraction.
 const SLOWDOWN_MIN: f64 = 0.02;
@@ -100,18 +102,8 @@ impl Verdict {
 /// Compares run `b` with run `a`, which came before.
 pub fn compare(a: &RunResult, b: &RunResult) -> Verdict {
     let is_same_log = a.data.data == b.data.data && a.data.now_ms == b.data.now_ms;
-    let mut differences = Vec::new();
-    let mut differ = |what: &str, a: &dyn std::fmt::Debug, b: &dyn std::fmt::Debug| {
-        let (a, b) = (format!("{a:?}"), format!("{b:?}"));
-        if a != b {
-            differences.push(format!("{what} differs: {a}, then {b}"));
-        }
-    };
-    differ("the log", &(&a.data.data, a.data.now_ms), &(&b.data.data, b.data.now_ms));
-    differ("the CPU", &a.machine.cpu, &b.machine.cpu);
-    differ("the number of processors", &a.machine.processors, &b.machine.processors);
-    differ("the kernel", &a.machine.kernel, &b.machine.kernel);
-    differ("the build", &a.machine.build, &b.machine.build);
+    let mut differences = differences(&a.machine, &b.machine);
+    differences.extend(differ("the log", (&a.data.data, a.data.now_ms), (&b.data.data, b.data.now_ms)));
     for (name, run) in [("the first", a), ("the second", b)] {
         let bad = run.rows.iter().flat_map(|row| &row.samples).filter(|s| s.invalid.is_some()).count();
         if bad > 0 {
@@ -119,31 +111,57 @@ pub fn compare(a: &RunResult, b: &RunResult) -> Verdict {
         }
     }
     let is_relative = [a, b].iter().all(|run| run.rows.iter().any(|row| row.key.loader == Loader::Read));
-    let (mut changes, mut p_least) = (Vec::new(), Vec::new());
-    for row in b.rows.iter().filter(|row| row.key.loader != Loader::Read) {
-        let Some(before) = a.rows.iter().find(|before| before.key == row.key) else { continue };
-        let (before, after) = (times(a, before, is_relative), times(b, row, is_relative));
-        if let Some(ratio) = ratio(&before, &after) {
-            p_least.push(1.0 / orders(before.len(), after.len()).iter().sum::<f64>());
-            changes.push(Change {
-                row: row.key.to_string(),
-                ratio,
-                p_slower: p_greater(&before, &after),
-                p_faster: p_greater(&after, &before),
-                could_tell: true,
-            });
-        }
-    }
-    let count = changes.len() as f64;
-    for (change, p_least) in changes.iter_mut().zip(p_least) {
-        change.could_tell = p_least * count < ERROR_MAX;
-    }
-    holm(&mut changes, |change| &mut change.p_slower);
-    holm(&mut changes, |change| &mut change.p_faster);
+    let changes = changes(b.rows.iter().filter(|row| row.key.loader != Loader::Read).filter_map(|row| {
+        let before = a.rows.iter().find(|before| before.key == row.key)?;
+        Some((row.key.to_string(), times(a, before, is_relative), times(b, row, is_relative)))
+    }));
     let (found_a, found_b) = (a.answers(), b.answers());
     let is_same_answer = found_a.is_empty() || found_b.is_empty() || found_a == found_b;
     let is_other_answer = found_b.len() > 1 || is_same_log && !is_same_answer;
     Verdict { changes, differences, is_other_answer, is_relative }
+}
+
+/// Compares two results of one scenario of `bench all`. A failure of `b` counts as a different answer.
+pub fn compare_results(a: &Results, b: &Results) -> Verdict {
+    let mut differences = differences(&a.machine, &b.machine);
+    differences.extend(differ("the size", &a.size, &b.size).into_iter().chain(b.error.clone()));
+    let costs = |case: &Case| {
+        let values = case.valid().map(|(_, value)| value).filter(|value| *value > 0.0);
+        values.map(|value| if case.unit.is_rate() { value.recip() } else { value }).collect()
+    };
+    let rows =
+        b.cases.iter().filter_map(|case| Some((case.name.clone(), costs(a.case(&case.name)?), costs(case))));
+    Verdict { changes: changes(rows), differences, is_other_answer: b.error.is_some(), is_relative: false }
+}
+
+fn differ<T: PartialEq + std::fmt::Debug>(what: &str, a: T, b: T) -> Option<String> {
+    (a != b).then(|| format!("{what} differs: {a:?}, then {b:?}"))
+}
+
+fn differences(a: &Facts, b: &Facts) -> Vec<String> {
+    let all = [
+        differ("the CPU", &a.cpu, &b.cpu),
+        differ("the number of processors", a.processors, b.processors),
+        differ("the kernel", &a.kernel, &b.kernel),
+        differ("the build", &a.build, &b.build),
+    ];
+    all.into_iter().flatten().collect()
+}
+
+/// Tests each row, given as its name and its times before and after.
+fn changes(rows: impl Iterator<Item = (String, Vec<f64>, Vec<f64>)>) -> Vec<Change> {
+    let rows: Vec<_> = rows.filter_map(|row| Some((ratio(&row.1, &row.2)?, row))).collect();
+    let count = rows.len() as f64;
+    let mut changes = Vec::from_iter(rows.into_iter().map(|(ratio, (row, before, after))| Change {
+        row,
+        ratio,
+        p_slower: p_greater(&before, &after),
+        p_faster: p_greater(&after, &before),
+        could_tell: count / orders(before.len(), after.len()).iter().sum::<f64>() < ERROR_MAX,
+    }));
+    holm(&mut changes, |change| &mut change.p_slower);
+    holm(&mut changes, |change| &mut change.p_faster);
+    changes
 }
 
 /// Returns the valid times, relative to the read baseline if the row has one.
@@ -213,7 +231,6 @@ pub(crate) mod tests {
     use super::*;
     use crate::answer::Answer;
     use crate::data::Made;
-    use crate::facts::Facts;
     use crate::job::Once;
     use crate::result::{FORMAT, Memory, RowKey, Sample};
     use crate::scenario::{Cache, IdentityName, IoName, Scenario};

@@ -40,7 +40,7 @@ pub enum BenchError {
 
 impl BenchError {
     /// For `map_err`: adds what was being done.
-    pub(crate) fn io(operation: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
+    pub fn io(operation: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
         move |source| Self::Io { operation, path: path.to_path_buf(), source }
     }
 

@@ -39,6 +39,10 @@ pub struct Facts {
 }
 
 impl Facts {
+    pub(crate) fn short_commit(&self) -> String {
+        format!("{:.7}{}", self.commit, if self.commit.ends_with('+') { "+" } else { "" })
+    }
+
     /// Describes this machine and the file system of `data`.
     pub fn here(data: &Path) -> Self {
         let cpu = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();

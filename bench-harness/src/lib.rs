@@ -5,6 +5,7 @@
 //! | [`suite`] | the scenario model, runner and result format |
 //! | [`scenarios`] | one file per scenario |
 //! | [`report`], [`mod@compare`] | tables, `report.html`, generated docs, and regressions between two runs |
+//! | [`hot`] | flamegraphs and the instruction count gate |
 //! | [`data`], [`page_cache`], [`cores`], [`facts`] | datasets and the environment |
 //! | [`job`], [`answer`], [`mod@read`], [`broker`] | one load in a fresh process, its digest and its baselines |
 //! | [`scenario`], [`mod@run`], [`result`], [`table`] | `bench run`: a matrix of replay settings |
@@ -21,6 +22,7 @@ pub mod data;
 pub mod dataset;
 pub mod error;
 pub mod facts;
+pub mod hot;
 pub mod job;
 mod logs;
 pub mod page_cache;

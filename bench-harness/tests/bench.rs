@@ -8,7 +8,9 @@ use std::process::{Command, Output};
 
 use redrive::replay::CpuPath;
 use redrive_bench::result::{Loader, RunResult};
+use redrive_bench::scenarios;
 use redrive_bench::store::StoreResult;
+use redrive_bench::suite::Results;
 use serde_json::Value;
 
 fn bench(arguments: &[&str]) -> Output {
@@ -185,4 +187,89 @@ fn shapes_and_queries_are_compared_with_their_first_row() {
             assert_eq!(row.limit_nanos, result.rows[0].nanos);
         }
     }
+}
+
+fn in_harness(path: &str) -> String {
+    format!("{}/{path}", env!("CARGO_MANIFEST_DIR"))
+}
+
+/// Runs `bench all --smoke` with `dir/out` and `dir/data`, and checks that it cleans up.
+fn smoke(dir: &Path, more: &[&str]) -> (Option<i32>, String) {
+    let [out, data] = ["out", "data"].map(|name| format!("--{name}={}/{name}", dir.display()));
+    let output = bench(&[&["all", "--smoke", &out, &data], more].concat());
+    assert_eq!(fs::read_dir(dir.join("data")).map_or(0, Iterator::count), 0);
+    (output.status.code(), text(&[output.stdout, output.stderr].concat()))
+}
+
+#[test]
+fn every_scenario_runs_at_smoke_size() {
+    // Syncs would take most of the time on a disk.
+    let dir = tempfile::tempdir_in("/dev/shm").ok().filter(|dir| {
+        nix::sys::statvfs::statvfs(dir.path())
+            .is_ok_and(|fs| fs.blocks_available() * fs.fragment_size() > 1 << 30)
+    });
+    let dir = dir.unwrap_or_else(|| tempfile::tempdir().expect("a directory"));
+    let (code, output) = smoke(dir.path(), &[]);
+    assert!(code == Some(0) && output.contains("Skipped Kafka"), "{output}");
+    let html = fs::read_to_string(dir.path().join("out/report.html")).expect("a report");
+    assert!(html.matches("<svg").count() > scenarios::ALL.len() && !html.contains("NaN"));
+    for benchmark in scenarios::ALL {
+        let file = format!("{}.json", benchmark.name);
+        let results = Results::read(&dir.path().join("out").join(&file)).expect("a result");
+        assert!(html.contains(&file) && results.cases.len() + results.skipped.len() > 0, "{results:?}");
+    }
+}
+
+#[test]
+fn a_failed_scenario_loses_no_result() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let read = |name: &str| Results::read(&dir.path().join(format!("out/{name}.json"))).expect("a result");
+    assert_eq!(smoke(dir.path(), &["--only=append", "--rounds=2"]).0, Some(0));
+    let first = read("append");
+    assert_eq!(first.cases[0].samples.len(), 2);
+
+    let (code, output) = smoke(dir.path(), &["--only=append,markers", "--rounds=1000000", "--timeout=0"]);
+    assert!(code == Some(1) && output.contains("0 of 2 scenarios"), "{output}");
+    assert_eq!(read("append"), first);
+    assert!(read("markers").error.is_some_and(|error| error.contains("--timeout")));
+
+    assert_eq!(smoke(dir.path(), &["--only=markers"]).0, Some(0));
+    assert_eq!((read("markers").error, read("append")), (None, first));
+}
+
+#[test]
+fn a_given_log_directory_is_only_read() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let logs = dir.path().join("logs");
+    let copied =
+        Command::new("cp").args(["-r", &in_harness("../tests/fixtures/txn-state-50")]).arg(&logs).status();
+    assert!(copied.expect("cp").success());
+    let listing = || Command::new("ls").args(["-lRA", "--full-time"]).arg(&logs).output().expect("ls").stdout;
+    let (before, flag) = (listing(), format!("--log-dir={}", logs.display()));
+    let (code, output) = smoke(dir.path(), &[&flag]);
+    assert!(
+        code == Some(0) && output.contains("5 k live ids") && !output.contains("Skipped HashMap"),
+        "{output}"
+    );
+    let (code, output) = smoke(&logs, &[&flag]);
+    assert!(code == Some(3) && output.contains("inside --log-dir"), "{output}");
+    assert_eq!(listing(), before);
+}
+
+#[test]
+fn compare_reads_both_stored_formats() {
+    let [old, new] = [1, 2].map(|format| in_harness(&format!("tests/fixtures/format-{format}.json")));
+    let status = |a: &str, b: &str| bench(&["compare", a, b]).status.code().expect("an exit code");
+    assert_eq!([status(&old, &old), status(&new, &new), status(&new, &old)], [0, 0, 3]);
+
+    // The cases are throughputs, so less is slower.
+    let dir = tempfile::tempdir().expect("a directory");
+    let [fast, slow] = [1000, 950].map(|rate| {
+        let mut results = Results::read(Path::new(&new)).expect("a result");
+        results.cases[0].samples = (rate..rate + 9).map(f64::from).collect();
+        let path = format!("{}/{rate}.json", dir.path().display());
+        results.write(Path::new(&path)).expect("written");
+        path
+    });
+    assert_eq!([status(&fast, &slow), status(&slow, &fast)], [1, 0]);
 }

@@ -1,6 +1,11 @@
-//! Presents results as text, Markdown and HTML.
+//! Presents results as text, HTML and the generated parts of the docs.
 
+mod docs;
+mod html;
+mod set;
 mod tables;
 
-pub(crate) use crate::suite::count;
+pub use docs::generated_files;
+pub use html::write_html;
+pub use set::ResultSet;
 pub use tables::{summary, text};

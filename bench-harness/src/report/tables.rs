@@ -23,14 +23,21 @@ fn comparison(results: &Results, ratio: &Ratio) -> [String; 3] {
     let (kind, bound) = if ratio.is_cost { ("× the cost", "≤") } else { ("×", "≥") };
     let required = ratio.required.map(|target| format!("{bound} {target}"));
     let targets: Vec<_> = required.into_iter().chain(ratio.goal.map(|goal| format!("goal {goal}"))).collect();
-    let status = match spread.and_then(|spread| ratio.status(spread.median)) {
-        Some(Status::Missed) => ": MISSED",
-        Some(Status::Met) => ": met",
-        Some(Status::Goal) => ": goal met",
-        None => "",
-    };
+    let status =
+        match spread.filter(|_| results.is_meaningful()).and_then(|spread| ratio.status(spread.median)) {
+            Some(Status::Missed) => ": MISSED",
+            Some(Status::Met) => ": met",
+            Some(Status::Goal) => ": goal met",
+            None => "",
+        };
+    let baseline =
+        results.case(&ratio.baseline).and_then(|case| Some(quantity(case.spread()?.median, case.unit)));
     let value = spread.map_or("invalid".to_owned(), |spread| with_range(spread, (1.0, kind)));
-    [ratio.baseline.clone(), value, targets.join(", ") + status]
+    [
+        format!("{}: {}", ratio.baseline, baseline.as_deref().unwrap_or("invalid")),
+        value,
+        targets.join(", ") + status,
+    ]
 }
 
 /// Returns the table of cases and the table of latencies, without empty columns.
@@ -42,7 +49,11 @@ pub(super) fn tables(results: &Results) -> Vec<Table> {
             cases.push([&std::mem::take(&mut own)[..], &comparison(results, ratio)].concat());
         }
         let operation = case.name.strip_suffix(", p50").or(case.name.strip_suffix(", p99"));
-        if !own[0].is_empty() && !results.latencies.iter().any(|latency| Some(&*latency.name) == operation) {
+        let is_baseline = results.ratios.iter().any(|ratio| ratio.baseline == case.name);
+        if !own[0].is_empty()
+            && !is_baseline
+            && !results.latencies.iter().any(|latency| Some(&*latency.name) == operation)
+        {
             cases.push(own.to_vec());
         }
     }
@@ -93,14 +104,16 @@ pub fn text(results: &Results) -> String {
 /// Returns one line on the targets, then one for each missed target, failed scenario and skipped peer.
 pub fn summary<'a>(all: impl IntoIterator<Item = &'a Results>) -> Vec<String> {
     let (mut lines, mut caveats, mut required, mut met) = (Vec::new(), BTreeSet::new(), 0, 0);
+    let mut scenarios = [0, 0];
     for results in all {
+        scenarios[usize::from(results.error.is_some())] += 1;
         let name = &results.scenario;
         lines.extend(results.error.iter().map(|error| format!("Failed: {name}: {error}")));
         caveats.extend(results.skipped.iter().map(|(peer, reason)| format!("Skipped {peer}: {reason}.")));
-        if results.size == "smoke" || results.machine.build != "release" {
+        if !results.is_meaningful() {
             caveats.insert("Figures of a smoke run or a debug build are meaningless.".to_owned());
             continue;
-        } else if results.size != "full" {
+        } else if results.size == "default" {
             caveats.insert("Targets are set for the sizes of --full.".to_owned());
         }
         for ratio in results.ratios.iter().filter(|ratio| ratio.required.is_some()) {
@@ -109,7 +122,7 @@ pub fn summary<'a>(all: impl IntoIterator<Item = &'a Results>) -> Vec<String> {
             {
                 met += 1;
             } else {
-                let [baseline, value, _] = comparison(results, ratio);
+                let ([_, value, _], baseline) = (comparison(results, ratio), &ratio.baseline);
                 let (case, target) = (&ratio.case, ratio.required.unwrap_or_default());
                 lines.push(format!(
                     "Missed in {name}: \"{case}\" against \"{baseline}\" is {value}; the target is {target}×."
@@ -117,6 +130,12 @@ pub fn summary<'a>(all: impl IntoIterator<Item = &'a Results>) -> Vec<String> {
             }
         }
     }
-    let targets = (required > 0).then(|| format!("{met} of {required} required targets are met."));
-    targets.into_iter().chain(lines).chain(caveats).collect()
+    let targets = if required > 0 {
+        format!(", and {met} of {required} required targets are met")
+    } else {
+        String::new()
+    };
+    let headline =
+        format!("{} of {} scenarios completed{targets}.", scenarios[0], scenarios[0] + scenarios[1]);
+    [headline].into_iter().chain(lines).chain(caveats).collect()
 }

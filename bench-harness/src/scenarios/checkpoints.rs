@@ -10,8 +10,7 @@ use redrive::transaction_log::TransactionState::{Ongoing, PrepareAbort, PrepareC
 use redrive::transaction_log::encode_key;
 use tempfile::TempDir;
 
-use crate::report::count;
-use crate::suite::{Bench, Benchmark, Cache, Dataset, Outcome, Unit, Writer, timed};
+use crate::suite::{Bench, Benchmark, Cache, Dataset, Outcome, Unit, Writer, count, timed};
 
 pub(super) const BENCHMARK: Benchmark = Benchmark::new(
     "checkpoints",
@@ -139,7 +138,7 @@ fn prepare(b: &Bench, data: &Dataset, unfinished: Option<usize>, tail: usize) ->
     Ok(dir)
 }
 
-fn append_tail(outcome: &PartitionOutcome, records: usize) -> Outcome {
+pub(crate) fn append_tail(outcome: &PartitionOutcome, records: usize) -> Outcome {
     append(outcome, outcome.map().into_iter().flat_map(|map| map.iter()).take(records), true)
 }
 

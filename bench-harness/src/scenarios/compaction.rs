@@ -125,7 +125,7 @@ fn copy(log: &Path, dir: &Path) -> Outcome<[f64; 2]> {
 }
 
 /// Opens a log and its cleaner.
-fn open(dir: &Path, name: &str) -> (Log, Cleaner) {
+pub(crate) fn open(dir: &Path, name: &str) -> (Log, Cleaner) {
     let log = logs::open(dir, name, true);
     log.update_high_watermark(log.log_end_offset()).expect("an offset");
     let config = CleanerConfig { dedupe_buffer_bytes: 1 << 30, ..CleanerConfig::default() };
@@ -133,12 +133,16 @@ fn open(dir: &Path, name: &str) -> (Log, Cleaner) {
 }
 
 /// Seconds, and bytes that were cleaned.
-pub(crate) fn clean(dir: &Path, name: &str, versions: usize) -> (f64, f64) {
+fn clean(dir: &Path, name: &str, versions: usize) -> (f64, f64) {
     let (log, mut cleaner) = open(dir, name);
+    pass(&log, &mut cleaner, versions)
+}
+
+pub(crate) fn pass(log: &Log, cleaner: &mut Cleaner, versions: usize) -> (f64, f64) {
     let end = *log.segment_base_offsets().last().expect("a segment");
     let range = CleaningRange { first_dirty_offset: Offset(0), first_uncleanable_offset: end };
     let (report, seconds) =
-        timed(|| cleaner.clean(&log, range, NOW_MS, &|_| ControlFlow::Continue(())).expect("a pass"));
+        timed(|| cleaner.clean(log, range, NOW_MS, &|_| ControlFlow::Continue(())).expect("a pass"));
     assert_eq!(report.end_offset, end);
     (seconds, bytes_before(&report, versions))
 }

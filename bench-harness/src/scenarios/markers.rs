@@ -130,7 +130,7 @@ pub(crate) fn open_transactions(log: &Log, producers: std::ops::Range<usize>) {
 }
 
 /// So many markers at once, to several logs in turn.
-pub(crate) fn at_once(dir: &Path, group: usize, count: usize, ends: bool) -> f64 {
+fn at_once(dir: &Path, group: usize, count: usize, ends: bool) -> f64 {
     let name = |number: usize| format!("group{group}{ends}{number}-0");
     let logs: Vec<Log> = (0..LOGS).map(|number| logs::open(dir, &name(number), true)).collect();
     let markers: Vec<_> = (0..group)

@@ -1,6 +1,7 @@
 //! The scenarios of `bench all`. To add one, declare its module and list it in `registry!`.
 
 pub(crate) mod append;
+pub(crate) mod checkpoints;
 pub(crate) mod committed;
 pub(crate) mod compaction;
 pub(crate) mod coordinator;
@@ -12,7 +13,6 @@ pub(crate) mod markers;
 mod profile;
 pub(crate) mod queries;
 mod replay;
-mod checkpoints;
 mod scaling;
 pub(crate) mod shapes;
 mod standby;

@@ -1,7 +1,6 @@
 //! Replay time and memory by number of ids.
 
-use crate::report::count;
-use crate::suite::{Bench, Benchmark, Cache, Outcome, Unit, Writer};
+use crate::suite::{Bench, Benchmark, Cache, Outcome, Unit, Writer, count};
 
 pub(super) const BENCHMARK: Benchmark = Benchmark::new(
     "scaling",

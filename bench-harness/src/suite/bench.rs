@@ -86,7 +86,8 @@ pub fn timed<T>(work: impl FnOnce() -> T) -> (T, f64) {
 impl Bench {
     pub(crate) fn new(scenario: &str, options: Options) -> Self {
         let mut results = Results::new(scenario);
-        results.size = options.size.pick("smoke", "default", "full").to_owned();
+        let size = options.size.pick("smoke", "default", "full");
+        results.size = if options.log_dir.is_some() { "custom" } else { size }.to_owned();
         results.machine = Facts::here(&options.scratch);
         Self { options, results, histograms: BTreeMap::new(), invalid: None }
     }

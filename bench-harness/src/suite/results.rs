@@ -21,7 +21,7 @@ pub struct Results {
     format: u32,
     /// The scenario's name.
     pub scenario: String,
-    /// `smoke`, `default` or `full`.
+    /// `smoke`, `default`, `full`, or `custom` for `--log-dir`.
     pub size: String,
     /// The hardware and build.
     pub machine: Facts,
@@ -163,6 +163,11 @@ impl Latency {
 impl Results {
     pub(crate) fn new(scenario: &str) -> Self {
         Self { format: FORMAT, scenario: scenario.to_owned(), ..Self::default() }
+    }
+
+    /// Whether the size and build give figures that can be checked against targets.
+    pub fn is_meaningful(&self) -> bool {
+        self.size != "smoke" && self.machine.build == "release"
     }
 
     /// Finds a case by name.

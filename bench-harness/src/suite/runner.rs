@@ -110,6 +110,7 @@ impl Runner {
             failed.error = Some(ending);
             failed
         });
+        results.cpu_path = job::resolve_cpu(CpuPath::Auto)?.to_string();
         results.seconds = started.elapsed().as_secs_f64();
         Ok(results)
     }
@@ -130,6 +131,5 @@ pub fn run_scenario_process(benchmark: &Benchmark, options: &str) -> Outcome {
     let outcome = (benchmark.run)(&mut bench);
     let mut results = bench.finish();
     results.error = outcome.err().map(|error| error.to_string());
-    results.cpu_path = job::resolve_cpu(CpuPath::Auto)?.to_string();
     results.write(&path)
 }

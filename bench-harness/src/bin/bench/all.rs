@@ -120,6 +120,8 @@ fn measure(runner: &Runner, chosen: &[&Benchmark], flags: &SuiteFlags) -> Outcom
         })?;
         if let Some(out) = &flags.out {
             save(&results, out)?;
+            // Another scenario's damaged file must not end the run. It is reported at the end.
+            let _ = report::write_html(out);
         }
         println!("{}", report::text(&results));
         all.push(results);
@@ -128,6 +130,9 @@ fn measure(runner: &Runner, chosen: &[&Benchmark], flags: &SuiteFlags) -> Outcom
         all.iter().map(|results| format!("{} {:.0}", results.scenario, results.seconds)).collect();
     println!("Took {:.0} s: {}.", all.iter().map(|results| results.seconds).sum::<f64>(), times.join(", "));
     report::summary(&all).iter().for_each(|line| println!("{line}"));
+    if let Some(out) = &flags.out {
+        println!("Report: {}", report::write_html(out)?.display());
+    }
     Ok(ExitCode::from(u8::from(all.iter().any(|results| results.error.is_some()))))
 }
 

@@ -1,6 +1,7 @@
 //! The `bench` command. See `bench --help`.
 
 mod all;
+mod analysis;
 
 use std::ffi::OsString;
 use std::num::NonZero;
@@ -14,13 +15,11 @@ use redrive::replay::CpuPath;
 use redrive_bench::broker_markers::{self, BrokerTimes};
 use redrive_bench::clean::{self, CleanSize};
 use redrive_bench::committed::{self, CommittedSize};
-use redrive_bench::compare::compare;
 use redrive_bench::coordinator::{self, CoordinatorSize};
 use redrive_bench::durable::{self, DurableSize};
 use redrive_bench::error::BenchError;
 use redrive_bench::job::{Job, OnCpu, resolve_cpu};
 use redrive_bench::markers::{self, MarkersSize};
-use redrive_bench::result::RunResult;
 use redrive_bench::run::{Settings, run_on};
 use redrive_bench::scenario::{Against, Cache, IdentityName, IoName, Named, Scenario};
 use redrive_bench::shapes::{self, ShapesOptions};
@@ -52,6 +51,8 @@ enum Command {
     /// Kill the leader of three nodes and print the timeline that a client saw
     #[command(after_help = "Examples:\n  bench failover --smoke\n  bench failover --against broker:4.4.0")]
     Failover(all::SuiteFlags),
+    #[command(flatten)]
+    Analysis(analysis::Command),
     /// Run one scenario of `all` in this process
     #[command(hide = true)]
     Scenario { name: String, options: String },
@@ -136,14 +137,6 @@ enum Command {
         /// GiB of each of the two logs; they should fit the page cache together
         #[arg(long, value_name = "N", default_value = "4")]
         gib: NonZero<u32>,
-    },
-    /// Compare two results of `run`; exits with 1 if B is slower or loaded a different result
-    #[command(after_help = "Example:\n  bench compare before after")]
-    Compare {
-        /// The baseline: a result.json or its directory
-        a: PathBuf,
-        /// The result to check
-        b: PathBuf,
     },
     /// One measurement of a run, in its process
     #[command(name = redrive_bench::job::SUBCOMMAND, hide = true)]
@@ -263,12 +256,8 @@ fn execute(command: Command) -> Outcome<ExitCode> {
             report("queries", CpuPath::Auto, out.as_deref(), run, queries::text)?;
         }
         Command::Redrive { arguments } => return Ok(redrive_tools::run(arguments)),
-        Command::Compare { a, b } => {
-            let verdict = compare(&RunResult::read(&a)?, &RunResult::read(&b)?);
-            print!("{}", verdict.text());
-            if verdict.is_worse() {
-                return Ok(ExitCode::FAILURE);
-            }
+        Command::Analysis(command) => {
+            return Ok(ExitCode::from(u8::from(!command.run(&bench_data(&program()?))?)));
         }
         Command::Store(LogArguments { out, repeats, data }) => {
             let size = StoreSize { repeats, append_bytes: 512 << 20, recovery_bytes: 1 << 30 };
@@ -331,8 +320,7 @@ fn cpu_path(name: &str) -> Result<CpuPath, String> {
 }
 
 fn program() -> Result<PathBuf, BenchError> {
-    let io = |source| BenchError::Io { operation: "find", path: PathBuf::from("this program"), source };
-    env::current_exe().map_err(io)
+    env::current_exe().map_err(BenchError::io("find", Path::new("this program")))
 }
 
 /// Returns the default cache directory, next to this program's directory.
@@ -353,12 +341,8 @@ fn report(
     run: impl FnOnce() -> Result<StoreResult, BenchError>,
     text: impl Fn(&StoreResult) -> String,
 ) -> Result<(), BenchError> {
-    let io = |operation, path: &Path| {
-        let path = path.to_path_buf();
-        move |source| BenchError::Io { operation, path, source }
-    };
     if let Some(out) = out {
-        fs::create_dir_all(out).map_err(io("create", out))?;
+        fs::create_dir_all(out).map_err(BenchError::io("create", out))?;
     }
     let cpu = resolve_cpu(cpu).map_err(|error| BenchError::Load(error.to_string()))?;
     let result = run()?;
@@ -368,7 +352,7 @@ fn report(
         let json = serde_json::to_string_pretty(&OnCpu::new(cpu, result)).unwrap_or_default();
         for (ending, text) in [("json", json), ("txt", text)] {
             let path = out.join(name).with_extension(ending);
-            fs::write(&path, text).map_err(io("write", &path))?;
+            fs::write(&path, text).map_err(BenchError::io("write", &path))?;
         }
     }
     Ok(())
@@ -394,13 +378,9 @@ fn measure(arguments: RunArguments) -> Result<ExitCode, BenchError> {
         scenario.answer = None;
     }
 
-    let io = |operation, path: &Path| {
-        let path = path.to_path_buf();
-        move |source| BenchError::Io { operation, path, source }
-    };
     // Fail on a bad output directory before measuring.
     if let Some(out) = &arguments.out {
-        fs::create_dir_all(out).map_err(io("create", out))?;
+        fs::create_dir_all(out).map_err(BenchError::io("create", out))?;
     }
     let program = program()?;
     let data = arguments.data.unwrap_or_else(|| bench_data(&program));
@@ -416,7 +396,7 @@ fn measure(arguments: RunArguments) -> Result<ExitCode, BenchError> {
             ("table.txt", table),
         ] {
             let path = out.join(name);
-            fs::write(&path, text).map_err(io("write", &path))?;
+            fs::write(&path, text).map_err(BenchError::io("write", &path))?;
         }
     }
     // A run whose loaders find different things, or the wrong one, has measured nothing.

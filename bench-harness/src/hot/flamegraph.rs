@@ -1,0 +1,104 @@
+//! `bench flamegraph`: samples with perf and draws with inferno.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::process::Command;
+use std::{env, fs};
+
+use clap::ValueEnum;
+use inferno::collapse::Collapse;
+use inferno::collapse::perf::Folder;
+
+use super::paths::HotPath;
+use super::section::Section;
+use crate::error::{BenchError, Outcome};
+use crate::facts::Facts;
+use crate::suite::stdout_of;
+
+/// Writes `out/NAME.svg` and returns a list of the hottest functions.
+///
+/// `name` is a [`HotPath`], which is profiled without its setup, or any other scenario, which is profiled whole.
+pub fn run(name: &str, out: &Path, scratch: &Path) -> Outcome<String> {
+    let stacks = record(name, scratch)?;
+    let facts = Facts::here(scratch);
+    let mut options = inferno::flamegraph::Options::default();
+    options.title = format!("bench flamegraph {name}");
+    options.subtitle = Some(format!("commit {}, {} build, {}", facts.short_commit(), facts.build, facts.cpu));
+    (options.deterministic, options.min_width) = (true, 0.15);
+    let (mut svg, path) = (Vec::new(), out.join(name).with_extension("svg"));
+    inferno::flamegraph::from_lines(&mut options, stacks.lines(), &mut svg)?;
+    fs::write(&path, svg).map_err(BenchError::io("write", &path))?;
+    Ok(format!("{}\n{}", path.display(), hottest(&stacks)))
+}
+
+/// Returns folded stacks.
+fn record(name: &str, scratch: &Path) -> Outcome<String> {
+    let samples = scratch.join("perf.data");
+    let perf = |hertz: &str| {
+        let mut perf = Command::new("perf");
+        // Virtual machines often have no cycle counter. DWARF unwinding needs no special build.
+        perf.args("record -B -N -e cpu-clock -k CLOCK_REALTIME --call-graph dwarf,32768 -F".split(' '));
+        perf.args([hertz, "-o"]).arg(&samples).arg("--");
+        perf
+    };
+    stdout_of(perf("99").arg("true"))
+        .map_err(|error| format!("{error}; install perf and set kernel.perf_event_paranoid to 1"))?;
+    let sections = if let Ok(path) = HotPath::from_str(name, false) {
+        let (input, mut perf) = (path.prepare(scratch, 4_000_000)?, perf("997"));
+        let is_short = matches!(path, HotPath::CheckpointLoad | HotPath::MarkerAppend);
+        path.under(&mut perf, input.path(), if is_short { 300 } else { 5 })?;
+        serde_json::from_slice(&stdout_of(&mut perf)?)?
+    } else {
+        let arguments = ["all", "--only", name, "--rounds=1", "--against=none", "--data"];
+        stdout_of(perf("199").arg(env::current_exe()?).args(arguments).arg(scratch))?;
+        vec![[0.0, f64::MAX]]
+    };
+    let script = ["script", "--no-inline", "-F", "comm,tid,time,event,ip,sym,dso", "-i"];
+    let script = stdout_of(Command::new("perf").args(script).arg(&samples))?;
+    let (mut options, mut folded) = (inferno::collapse::perf::Options::default(), Vec::new());
+    options.annotate_kernel = true;
+    Folder::from(options)
+        .collapse(within(&String::from_utf8_lossy(&script), &sections).as_bytes(), &mut folded)?;
+    Ok(String::from_utf8(folded)?)
+}
+
+/// Keeps the samples of `perf script` that were taken during the sections.
+fn within(script: &str, sections: &[Section]) -> String {
+    let is_inside = |sample: &&str| {
+        let time = sample.split_whitespace().find_map(|word| word.strip_suffix(':')?.parse::<f64>().ok());
+        time.is_some_and(|time| sections.iter().any(|&[start, end]| (start..end).contains(&time)))
+    };
+    script.split_inclusive("\n\n").filter(is_inside).collect()
+}
+
+/// Lists the functions with the most self time. Kernel time is grouped by system call or fault.
+fn hottest(stacks: &str) -> String {
+    let mut functions = BTreeMap::new();
+    for (stack, samples) in stacks.lines().filter_map(|line| line.rsplit_once(' ')) {
+        let kernel = stack.split(';').filter(|frame| frame.ends_with("_[k]"));
+        let entry = kernel.clone().find(|frame| frame.contains("_sys_")).or(kernel.clone().next());
+        let function = entry.or(stack.rsplit(';').next()).unwrap_or_default();
+        *functions.entry(function).or_insert(0.0) += samples.parse().unwrap_or(0.0);
+    }
+    let total: f64 = functions.values().sum();
+    let mut functions: Vec<(&str, f64)> = functions.into_iter().collect();
+    functions.sort_by(|a, b| b.1.total_cmp(&a.1));
+    functions
+        .iter()
+        .take(12)
+        .map(|(name, samples)| format!("{:5.1}%  {name}\n", 100.0 * samples / total))
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn setup_is_left_out_and_kernel_time_is_grouped() {
+        let samples = ["1.5", "2.5", "3.5"].map(|time| format!("bench 7 {time}: cpu-clock:\n\t1 f (x)\n\n"));
+        assert_eq!(within(&samples.concat(), &[[2.0, 3.0]]), samples[1]);
+        let stacks = "main;f 1\nmain;f;fault_[k];a_[k] 1\nmain;g;fault_[k];b_[k] 2\n";
+        assert_eq!(hottest(stacks), " 75.0%  fault_[k]\n 25.0%  f\n");
+    }
+}

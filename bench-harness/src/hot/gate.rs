@@ -1,0 +1,122 @@
+//! `bench gate`: compares callgrind's instruction counts with a baseline.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+use clap::ValueEnum;
+use serde::{Deserialize, Serialize};
+
+use super::paths::HotPath;
+use super::section::{BEGIN, END};
+use crate::error::{BenchError, Outcome};
+use crate::facts::Facts;
+use crate::suite::stdout_of;
+
+/// The accepted change in either direction. An unrecorded gain would hide a later loss.
+const TOLERANCE: f64 = 0.03;
+const REPEATS: u32 = 10;
+const RECORDS: u64 = 100_000;
+
+/// The action of [`run`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Mode {
+    /// Compare with the baseline.
+    Check,
+    /// Replace the baseline.
+    Update,
+    /// Give each path 10% more work, and pass only if each is reported as slower.
+    SelfTest,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Baseline {
+    format: u32,
+    /// Counts depend on the compiler, the architecture and the profile.
+    build: String,
+    instructions: BTreeMap<String, u64>,
+}
+
+/// Prints a line for each hot path and returns whether all passed. Inputs are written below `scratch`.
+pub fn run(file: &Path, mode: Mode, scratch: &Path) -> Outcome<bool> {
+    stdout_of(Command::new("valgrind").arg("--version"))
+        .map_err(|error| format!("{error}; install valgrind"))?;
+    let facts = Facts::here(scratch);
+    let build = format!("{}, {}, {}", facts.rustc, std::env::consts::ARCH, facts.build);
+    let mut baseline = match mode {
+        Mode::Update => Baseline { format: 1, build: build.clone(), instructions: BTreeMap::new() },
+        _ => serde_json::from_slice(&fs::read(file).map_err(BenchError::io("read", file))?)
+            .map_err(BenchError::content(file.to_string_lossy()))?,
+    };
+    if (baseline.format, &baseline.build) != (1, &build) {
+        let problem = format!("{} is for {}, but this is {build}", file.display(), baseline.build);
+        return Err(
+            format!("{problem}; use that build, or record your own with --update --baseline FILE").into()
+        );
+    }
+    let (repeats, expected) = if mode == Mode::SelfTest { (REPEATS + 1, SLOWER) } else { (REPEATS, OK) };
+    let mut has_passed = true;
+    for &path in HotPath::value_variants() {
+        let (name, counted) = (path.to_string(), count(path, repeats, scratch)?);
+        if mode == Mode::Update {
+            baseline.instructions.insert(name.clone(), counted);
+        }
+        let before =
+            baseline.instructions.get(&name).ok_or(format!("{name} has no baseline; run with --update"))?;
+        let change = counted as f64 / *before as f64 - 1.0;
+        println!("{name:20} {counted:>12} instructions {:+6.2}%  {}", change * 100.0, verdict(change));
+        has_passed &= verdict(change) == expected;
+    }
+    if mode == Mode::Update {
+        fs::write(file, serde_json::to_string_pretty(&baseline)? + "\n")
+            .map_err(BenchError::io("write", file))?;
+    }
+    Ok(has_passed)
+}
+
+const OK: &str = "ok";
+const SLOWER: &str = "SLOWER";
+
+fn verdict(change: f64) -> &'static str {
+    match change {
+        _ if change < -TOLERANCE => "FASTER: record it with --update",
+        ..=TOLERANCE => OK,
+        _ => SLOWER,
+    }
+}
+
+/// Counts the instructions of all threads during the path's sections.
+fn count(path: HotPath, repeats: u32, scratch: &Path) -> Outcome<u64> {
+    let (input, dumps) = (path.prepare(scratch, RECORDS)?, tempfile::tempdir_in(scratch)?);
+    let mut valgrind = Command::new("valgrind");
+    valgrind.current_dir(&dumps).args([
+        "--quiet",
+        "--tool=callgrind",
+        "--callgrind-out-file=out",
+        "--combine-dumps=yes",
+    ]);
+    valgrind.args([format!("--zero-before={BEGIN}"), format!("--dump-before={END}")]);
+    path.under(&mut valgrind, input.path(), repeats)?;
+    let sections: Vec<serde_json::Value> = serde_json::from_slice(&stdout_of(&mut valgrind)?)?;
+    let text = fs::read_to_string(dumps.path().join("out"))?;
+    let totals: Vec<u64> =
+        text.lines().filter_map(|line| line.strip_prefix("totals: ")?.trim().parse().ok()).collect();
+    // The last dump is that of the exit.
+    if totals.len() != sections.len() + 1 {
+        return Err(format!("callgrind did not find the sections of {path}; use an unstripped build").into());
+    }
+    Ok(totals[..sections.len()].iter().sum())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_small_changes_pass() {
+        assert_eq!([-0.02, 0.0, 0.02, 0.04, f64::NAN].map(verdict), [OK, OK, OK, SLOWER, SLOWER]);
+        assert!(verdict(-0.04).starts_with("FASTER"));
+    }
+}

@@ -1,0 +1,134 @@
+//! The workloads that are profiled and counted.
+
+use std::ops::ControlFlow;
+use std::path::Path;
+use std::process::Command;
+use std::{env, fmt};
+
+use clap::ValueEnum;
+use redrive::log::MarkerRequest;
+use redrive::producer_state::Isolation;
+use redrive::replay::{Checkpoints, IoChoice};
+use redrive_tools::generate::{Spec, Volume, generate};
+use tempfile::TempDir;
+
+use super::section::{Section, section};
+use crate::data;
+use crate::logs::{self, NOW_MS, ONE_THREAD};
+use crate::scenarios::{checkpoints, committed, compaction, markers};
+use crate::suite::{Outcome, Writer};
+
+const LOG: &str = compaction::LOG;
+
+/// A single-threaded workload on a warm log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+#[non_exhaustive]
+pub enum HotPath {
+    /// Replay of a compacted log
+    ReplayDistinct,
+    /// Replay of a log with about 22 records per id
+    ReplayUpdateHeavy,
+    /// A load from checkpoints with a 1% tail
+    CheckpointLoad,
+    /// Appends of 1,024 markers that each end a transaction
+    MarkerAppend,
+    /// A read_committed scan of 200-byte batches, 10% aborted
+    ReadCommitted,
+    /// Compaction by key of a log that is 95% superseded
+    Compaction,
+}
+
+impl fmt::Display for HotPath {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.to_possible_value().ok_or(fmt::Error)?.get_name())
+    }
+}
+
+impl HotPath {
+    /// Writes an input of about `records` records into a new directory below `parent`.
+    pub(super) fn prepare(self, parent: &Path, records: u64) -> Outcome<TempDir> {
+        let dir = tempfile::tempdir_in(parent)?;
+        let generated = |writer, ids| -> Outcome {
+            let mut spec = Spec::new(writer, 1, NOW_MS);
+            // The partition size of 10 M ids in 50 partitions.
+            (spec.volume, spec.partitions) =
+                (Volume::Ids(ids), u32::try_from(ids.div_ceil(200_000))?.try_into()?);
+            Ok(generate(&spec, dir.path(), &mut ()).map(drop)?)
+        };
+        match self {
+            Self::ReplayDistinct => generated(Writer::Distinct, records)?,
+            Self::ReplayUpdateHeavy => generated(Writer::UpdateHeavy, records / 22)?,
+            Self::CheckpointLoad => {
+                generated(Writer::Distinct, records)?;
+                let partitions = redrive::replay(&dir)?.run()?.partitions;
+                for outcome in &partitions {
+                    outcome.write_checkpoint(&Checkpoints::Auto, &|_| ControlFlow::Continue(()))?;
+                    checkpoints::append_tail(outcome, records as usize / 100 / partitions.len())?;
+                }
+            }
+            Self::MarkerAppend => {}
+            Self::ReadCommitted => committed::write(dir.path(), LOG, 200, records * 200),
+            Self::Compaction => compaction::write(dir.path(), LOG, records * 160, compaction::VERSIONS),
+        }
+        Ok(dir)
+    }
+
+    /// Adds the command that calls [`Self::run`] to a profiler's command line.
+    pub(super) fn under(self, profiler: &mut Command, dir: &Path, repeats: u32) -> Outcome {
+        profiler
+            .arg(env::current_exe()?)
+            .args(["hot-path", &self.to_string(), &repeats.to_string()])
+            .arg(dir);
+        Ok(())
+    }
+
+    /// Repeats the workload on a prepared directory, and returns its measured sections as JSON.
+    pub fn run(self, dir: &Path, repeats: u32) -> Outcome<String> {
+        let mut sections = Vec::new();
+        (0..repeats).try_for_each(|_| self.once(dir, &mut sections))?;
+        Ok(serde_json::to_string(&sections)?)
+    }
+
+    fn once(self, dir: &Path, sections: &mut Vec<Section>) -> Outcome {
+        match self {
+            Self::ReplayDistinct | Self::ReplayUpdateHeavy => load(dir, Checkpoints::Off, sections)?,
+            Self::CheckpointLoad => load(dir, Checkpoints::Auto, sections)?,
+            Self::MarkerAppend => {
+                let dir = tempfile::tempdir_in(dir)?;
+                let log = logs::open(dir.path(), LOG, true);
+                let request =
+                    |producer| MarkerRequest { marker: markers::marker(producer), transaction_version: 0 };
+                let requests: Vec<_> = (0..1024).map(request).collect();
+                for _ in 0..20 {
+                    markers::open_transactions(&log, 0..requests.len());
+                    let appended = section(sections, || log.append_markers(&requests, 0, NOW_MS))?;
+                    assert!(appended.results.iter().all(Result::is_ok));
+                    log.update_high_watermark(log.log_end_offset())?;
+                }
+            }
+            Self::ReadCommitted => {
+                let log = logs::open(dir, LOG, true);
+                section(sections, || committed::consume(&log, Isolation::ReadCommitted));
+                log.close()?;
+            }
+            Self::Compaction => {
+                let (files, copy) = (data::files_below(dir)?, tempfile::tempdir_in(dir)?);
+                data::copy(&files, dir, copy.path())?;
+                let (log, mut cleaner) = compaction::open(copy.path(), LOG);
+                section(sections, || compaction::pass(&log, &mut cleaner, compaction::VERSIONS));
+            }
+        }
+        Ok(())
+    }
+}
+
+fn load(dir: &Path, checkpoints: Checkpoints, sections: &mut Vec<Section>) -> Outcome {
+    let loaded = section(sections, || {
+        let replay = redrive::replay(dir)?.threads(ONE_THREAD).io(IoChoice::Mmap).checkpoints(checkpoints);
+        let loaded = replay.counts_states(false).counts_live_bytes(false).run()?;
+        loaded.pending_completion().try_for_each(|entry| entry.map(drop))?;
+        Outcome::Ok(loaded)
+    })?;
+    assert!(loaded.is_complete() && loaded.partitions.iter().all(|one| one.checkpoint().rejected.is_none()));
+    Ok(())
+}

@@ -1,0 +1,32 @@
+//! Marks the measured sections of a process, so that profilers can leave out its setup.
+
+use std::hint::black_box;
+use std::time::SystemTime;
+
+/// The start and end of a section, in seconds of Unix time.
+pub(crate) type Section = [f64; 2];
+
+/// Runs `work` as a section. perf's samples are selected by time, and callgrind watches for the two markers.
+pub(crate) fn section<T>(sections: &mut Vec<Section>, work: impl FnOnce() -> T) -> T {
+    let now = || SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs_f64();
+    let start = now();
+    begin();
+    let result = work();
+    end();
+    sections.push([start, now()]);
+    result
+}
+
+pub(crate) const BEGIN: &str = concat!(module_path!(), "::begin");
+pub(crate) const END: &str = concat!(module_path!(), "::end");
+
+// The bodies differ so that the compiler does not merge the markers.
+#[inline(never)]
+fn begin() {
+    black_box(BEGIN);
+}
+
+#[inline(never)]
+fn end() {
+    black_box(END);
+}

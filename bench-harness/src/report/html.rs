@@ -1,0 +1,94 @@
+//! `report.html`.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use redrive_tools::html::{self, Axis, Bars, Color, Lines, Page, Tone};
+
+use super::set::ResultSet;
+use super::tables::{notes, summary, tables};
+use crate::error::{BenchError, Outcome};
+use crate::result::Spread;
+use crate::suite::{Results, Unit};
+
+/// Writes `report.html` from the results in `dir`, and returns its path.
+pub fn write_html(dir: &Path) -> Outcome<PathBuf> {
+    let set = ResultSet::read(dir)?;
+    let mut page = Page::new("redrive benchmarks", &set.conditions());
+    let lines = summary(set.iter());
+    let tone = match lines.len() {
+        _ if set.iter().any(|results| results.error.is_some()) => Tone::Bad,
+        1 => Tone::Good,
+        _ => Tone::Warning,
+    };
+    page.verdict(
+        tone,
+        &lines[0],
+        "Figures are medians, with min–max over the rounds. Ratios are taken within a round.",
+    );
+    lines[1..].iter().for_each(|line| _ = page.text(line));
+    if set.get("replay").is_some_and(|replay| !replay.cases.is_empty()) {
+        page.heading("Load window").chart("Load times on the same log", &set.load_chart());
+    }
+    for (benchmark, results) in &set.0 {
+        page.heading(benchmark.title).text(benchmark.about);
+        ratio_chart(&mut page, results);
+        line_charts(&mut page, results);
+        for table in tables(results) {
+            page.table(&table[0].iter().map(String::as_str).collect::<Vec<_>>(), table[1..].iter().cloned());
+        }
+        page.text(&notes(results).join(" ")).link("All samples", &format!("{}.json", benchmark.name));
+    }
+    let path = dir.join("report.html");
+    fs::write(&path, page.render()?).map_err(BenchError::io("write", &path))?;
+    Ok(path)
+}
+
+fn ratio_chart(page: &mut Page, results: &Results) {
+    for (is_cost, title) in [(false, "speedup (more is better)"), (true, "cost (less is better)")] {
+        let ratios = results.ratios.iter().filter(|ratio| ratio.is_cost == is_cost);
+        let ratios: Vec<_> = ratios.filter_map(|ratio| Some((ratio, results.spread(ratio)?))).collect();
+        let mut bars = Bars::new(Axis::new(html::Unit::Ratio).log().title(title));
+        for &(ratio, Spread { min, median, max }) in &ratios {
+            let is_better = (median >= 1.0) != is_cost;
+            let (series, color) =
+                if is_better { ("better than the baseline", Color::Blue) } else { ("worse", Color::Orange) };
+            let is_ambiguous = ratios.iter().filter(|(other, _)| other.case == ratio.case).count() > 1;
+            let label = if is_ambiguous {
+                format!("{} vs {}", ratio.case, ratio.baseline)
+            } else {
+                ratio.case.clone()
+            };
+            bars.series(series, color).bar(&label, series, median, Some((min, max)));
+        }
+        if !ratios.is_empty() {
+            page.chart(title, bars.reference(1.0));
+        }
+    }
+}
+
+fn line_charts(page: &mut Page, results: &Results) {
+    let mut charts = BTreeMap::new();
+    for case in &results.cases {
+        if let (Some(point), Some(spread)) = (&case.point, case.spread()) {
+            let (_, lines) =
+                charts.entry((&point.chart, &point.x_label)).or_insert((case.unit, BTreeMap::new()));
+            lines.entry(&point.line).or_insert_with(Vec::new).push((point.x, spread.median));
+        }
+    }
+    for ((title, x_label), (unit, lines)) in charts {
+        let unit = match unit {
+            Unit::Seconds => html::Unit::Seconds,
+            Unit::Bytes | Unit::BytesPerSecond => html::Unit::Bytes,
+            Unit::PerSecond | Unit::Count => html::Unit::Count,
+        };
+        let is_wide = Spread::of(lines.values().flatten().map(|point| point.0))
+            .is_some_and(|x| x.min > 0.0 && x.max > 20.0 * x.min);
+        let axes = [Axis::new(html::Unit::Count).title(x_label), Axis::new(unit).title(title)];
+        let [x, y] = if is_wide { axes.map(Axis::log) } else { axes };
+        let mut chart = Lines::new(x, y);
+        lines.into_iter().for_each(|(name, points)| _ = chart.line(name, points));
+        page.chart(&format!("{title} by {x_label}"), &chart);
+    }
+}
