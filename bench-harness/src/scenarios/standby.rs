@@ -17,8 +17,7 @@ use redrive::transaction_log::encode_key;
 use super::compaction::completed_value;
 use super::coordinator::{counter, nobody};
 use crate::logs::{self, NOW_MS};
-use crate::report::count;
-use crate::suite::{Bench, Benchmark, Cache, Outcome, Unit};
+use crate::suite::{Bench, Benchmark, Cache, Outcome, Unit, count};
 
 pub(super) const BENCHMARK: Benchmark = Benchmark::new(
     "standby",
