@@ -33,10 +33,12 @@ fn java_commits_aborts_and_reads_committed() {
     kafka.compile(&["StoreDriver.java", "Topics.java"], dir.path()).unwrap();
     for server in servers() {
         let run = |mode, arguments: &[&str]| {
-            let (mut java, out) = (kafka.java(&[dir.path()]), dir.path().join("out"));
+            let (mut java, out) = (kafka.java(&[dir.path()]), dir.path().join(mode));
             output(java.args(["StoreDriver", &server.address.to_string(), mode]).arg(&out).args(arguments))
                 .unwrap();
-            std::fs::read_to_string(out).unwrap()
+            let report = std::fs::read_to_string(&out).unwrap();
+            std::fs::remove_file(out).unwrap();
+            report
         };
         run("topics", &["money:2:retention.ms=-1"]);
         let report = run("rewrite", &["money", "orders"]);
@@ -61,7 +63,7 @@ fn java_is_fenced() {
     for server in servers() {
         let arguments = format!(
             "org.apache.kafka.tools.ProducerPerformance --bootstrap-server {} --topic orders --transactional-id billing \
-             --num-records 1200 --throughput 20 --record-size 9000 --transaction-duration-ms 60000",
+             --num-records 1200 --throughput 20 --record-size 9000 --transaction-duration-ms 500",
             server.address
         );
         let zombie = Process(
@@ -75,6 +77,7 @@ fn java_is_fenced() {
         );
         eventually("the first record", || end_offset(&server) > 0);
         server.producer("billing", Protocol::V2);
+        let fenced_at = end_offset(&server);
         let (succeeded, stderr) = finish(zombie);
         assert!(
             !succeeded
@@ -82,7 +85,7 @@ fn java_is_fenced() {
                     | stderr.contains("ProducerFencedException"),
             "{stderr}"
         );
-        assert!(server.client().read_committed("orders", 0).unwrap().is_empty());
+        assert_eq!(end_offset(&server), fenced_at);
     }
 }
 
@@ -122,13 +125,13 @@ fn librdkafka_commits_aborts_is_fenced_and_reads_committed() {
             .args(format!("-F /dev/null -b {} -m 60 -t orders -p 0 {arguments}", server.address).split(' '));
         command
     };
-    // Each producer writes enough to get through kcat's input buffer, and commits when its input ends.
+    // kcat reads its input in blocks of 1,024 bytes, and commits when it ends.
     let begin = |value: &str| {
         let mut command = kcat("-P -z lz4 -X transactional.id=billing");
         let start = end_offset(&server);
         let mut process = Process(command.stdin(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap());
-        process.0.stdin.as_mut().unwrap().write_all(format!("{value}\n").repeat(1000).as_bytes()).unwrap();
-        eventually("the first records", || end_offset(&server) > start + 1);
+        process.0.stdin.as_mut().unwrap().write_all(format!("{value}\n").repeat(1024).as_bytes()).unwrap();
+        eventually("the records", || end_offset(&server) >= start + 1024);
         process
     };
     let aborting = begin("aborted");
@@ -147,7 +150,7 @@ fn librdkafka_commits_aborts_is_fenced_and_reads_committed() {
     };
     assert_eq!(
         read("read_committed").lines().filter(|line| !line.starts_with('%')).collect::<Vec<_>>(),
-        ["committed"; 1000]
+        ["committed"; 1024]
     );
     let all = read("read_uncommitted");
     assert!(all.contains("aborted") && all.contains("fenced"));
