@@ -14,6 +14,7 @@ mod profile;
 pub(crate) mod queries;
 mod replay;
 mod scaling;
+mod server;
 pub(crate) mod shapes;
 mod standby;
 mod updates;
@@ -39,6 +40,7 @@ registry! {
     compaction,
     coordinator,
     standby,
+    server,
     krabka,
     checkpoints,
     profile,
