@@ -40,7 +40,7 @@ mod sequence;
 mod single;
 #[cfg(test)]
 mod tests;
-mod varint;
+pub(crate) mod varint;
 
 pub use builder::{BatchBuilder, BuildFault, NewRecord};
 pub use compression::{Compression, CompressionFault, Decompressor, Limits};

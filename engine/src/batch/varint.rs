@@ -71,7 +71,7 @@ pub(crate) fn write_varlong(value: i64, out: &mut Vec<u8>) {
     write_unsigned(((value << 1) ^ (value >> 63)) as u64, out);
 }
 
-fn write_unsigned(mut value: u64, out: &mut Vec<u8>) {
+pub(crate) fn write_unsigned(mut value: u64, out: &mut Vec<u8>) {
     while value >= 0x80 {
         out.push(value as u8 | 0x80);
         value >>= 7;

@@ -14,7 +14,7 @@ use crate::producer_state::{
     VerificationGuard,
 };
 use crate::segment::index::IndexRefusal;
-use crate::segment::{BatchFacts, Frame, Incoming, SegmentAppendError};
+use crate::segment::{BatchFacts, Incoming, SegmentAppendError};
 use crate::sync::{NotDurable, Ticket, WhyNotDurable};
 use crate::types::Offset;
 
@@ -187,8 +187,7 @@ impl Log {
             }
             writer.facts.clear();
             writer.facts.push(BatchFacts::of(&frame));
-            writer.stored.clear();
-            writer.stored.push(StoredBatch::of(&Frame::Batch(frame), 0));
+            writer.set_append_epoch(leader_epoch);
             self.write(writer, bytes, now_ms, |producers, log_end| producers.apply(analysis, log_end))?;
             Ok(Some(AppendInfo {
                 first_offset: batch.first_offset,
@@ -225,12 +224,10 @@ impl Log {
             );
             batches.restart(first_offset, leader_epoch);
             writer.facts.clear();
-            writer.stored.clear();
             let mut max_timestamp = -1;
             for record in records {
                 let base_offset = batches.next_offset();
-                let place = batches.push(record.timestamp_ms, record.key, record.value)?;
-                let size = place.len();
+                let size = batches.push(record.timestamp_ms, record.key, record.value)?.len();
                 if size > writer.config.max_message_bytes as usize {
                     let most = writer.config.max_message_bytes;
                     return Err(AppendRejection::BatchTooLarge { size, most }.into());
@@ -238,19 +235,8 @@ impl Log {
                 max_timestamp = max_timestamp.max(record.timestamp_ms);
                 let (last_offset, max_timestamp) = (base_offset, record.timestamp_ms);
                 writer.facts.push(BatchFacts { size: size as u32, base_offset, last_offset, max_timestamp });
-                if writer.stored.is_empty() {
-                    let leader_epoch = Some(leader_epoch);
-                    let position = place.start;
-                    writer.stored.push(StoredBatch {
-                        position,
-                        size,
-                        base_offset,
-                        last_offset,
-                        max_timestamp,
-                        leader_epoch,
-                    });
-                }
             }
+            writer.set_append_epoch(leader_epoch);
             let bytes = batches.bytes();
             if bytes.is_empty() {
                 writer.batches = batches;

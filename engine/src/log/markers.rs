@@ -2,7 +2,6 @@
 
 use super::append::AppendError;
 use super::partition::Log;
-use super::validate::StoredBatch;
 use super::writer::{MarkerBuffers, Writer};
 use crate::batch::{MARKER_LEN, TransactionMarker};
 use crate::producer_state::{NotTaken, ProducerRejection};
@@ -123,15 +122,7 @@ impl Log {
             last_offset: offset,
             max_timestamp: now_ms,
         }));
-        writer.stored.clear();
-        writer.stored.push(StoredBatch {
-            position: 0,
-            size: MARKER_LEN,
-            base_offset: Offset(first),
-            last_offset: Offset(first),
-            max_timestamp: now_ms,
-            leader_epoch: Some(leader_epoch),
-        });
+        writer.set_append_epoch(leader_epoch);
         self.write(writer, bytes, now_ms, |producers, log_end| producers.apply_markers(group, log_end))?;
         Ok(bytes.len())
     }

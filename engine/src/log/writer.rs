@@ -78,6 +78,16 @@ impl Writer {
         self.active.as_mut().expect("a log that is not closed has a last segment")
     }
 
+    /// Fills `stored` for an append in which all the batches of `facts` have one leader epoch.
+    pub(super) fn set_append_epoch(&mut self, epoch: i32) {
+        self.stored.clear();
+        if let Some(&BatchFacts { size, base_offset, last_offset, max_timestamp }) = self.facts.first() {
+            let (position, size, leader_epoch) = (0, size as usize, Some(epoch));
+            let first = StoredBatch { position, size, base_offset, last_offset, max_timestamp, leader_epoch };
+            self.stored.push(first);
+        }
+    }
+
     /// Writes the coalesced appends.
     pub(super) fn write_buffered(&self) -> Result<(), Error> {
         self.active.as_ref().map_or(Ok(()), |active| active.segment().write_buffered())

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::batch::cursor::{Frame, FrameAt};
+use crate::batch::cursor::{BatchCursor, FrameAt};
 use crate::batch::{FrameFault, FramePrefix, HEADER_LEN};
 use crate::error::{BrokerView, Corruption, Error, Reason};
 use crate::io::{Region, Storage, StorageFile, read_full_at};
@@ -184,11 +184,9 @@ impl SegmentReader {
             Err(fault) => return Ok(Next::Bad(fault)),
         };
         let bytes = self.window.bytes(&self.source, position, size)?;
-        Ok(match Frame::parse(bytes, true) {
-            Ok(frame) => {
-                self.position = position + size;
-                Next::Frame(FrameAt { position, size, frame })
-            }
+        let found = BatchCursor::new(bytes, 0).next().inspect(|_| self.position += size);
+        Ok(match found {
+            Ok(found) => found.map_or(Next::End, |found| Next::Frame(FrameAt { position, ..found })),
             Err(fault) => Next::Bad(fault),
         })
     }

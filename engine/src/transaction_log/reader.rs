@@ -94,12 +94,8 @@ impl<'a> Reader<'a> {
 }
 
 /// Appends the shortest unsigned varint.
-pub(crate) fn write_unsigned_varint(mut value: u32, out: &mut Vec<u8>) {
-    while value >= 0x80 {
-        out.push(value as u8 | 0x80);
-        value >>= 7;
-    }
-    out.push(value as u8);
+pub(crate) fn write_unsigned_varint(value: u32, out: &mut Vec<u8>) {
+    crate::batch::varint::write_unsigned(value.into(), out);
 }
 
 #[cfg(test)]

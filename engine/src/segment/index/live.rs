@@ -38,6 +38,60 @@ pub enum IndexRefusal {
     Range(#[from] OffsetOutOfIndex),
 }
 
+/// The methods that both indexes have.
+macro_rules! common_methods {
+    ($entry:ident) => {
+        /// An empty index with capacity for the entries that fit in `bytes`. Memory is allocated as it grows.
+        pub fn new(base_offset: Offset, bytes: usize) -> Self {
+            let capacity = AtomicUsize::new(bytes / $entry::BYTES);
+            Self { base_offset, capacity, entries: AppendOnlyVec::default() }
+        }
+
+        /// Base offset of the segment.
+        pub fn base_offset(&self) -> Offset {
+            self.base_offset
+        }
+
+        /// The maximum number of entries, including a time index's closing entry.
+        pub fn capacity(&self) -> usize {
+            self.capacity.load(Ordering::Relaxed)
+        }
+
+        /// Sets the capacity to the entries that fit in `bytes`, but not below the current length.
+        pub fn resize(&self, bytes: usize) {
+            self.capacity.store((bytes / $entry::BYTES).max(self.len()), Ordering::Relaxed);
+        }
+
+        /// The number of entries.
+        pub fn len(&self) -> usize {
+            self.entries.len()
+        }
+
+        /// Whether it has no entry.
+        pub fn is_empty(&self) -> bool {
+            self.len() == 0
+        }
+
+        /// The entry with this number, from 0.
+        pub fn get(&self, index: usize) -> Option<$entry> {
+            self.entries.get(index).map(|entry| self.entry(entry))
+        }
+
+        /// The entries, by ascending offset.
+        pub fn entries(&self) -> impl Iterator<Item = $entry> {
+            self.entries.iter().map(|entry| self.entry(entry))
+        }
+
+        /// A copy without the entries at or after `offset`, with capacity for the entries that fit in `bytes`.
+        pub fn truncated(&self, offset: Offset, bytes: usize) -> Self {
+            let len = self.entries.partition_point(|entry| self.entry(entry).offset < offset);
+            let kept = Self { entries: self.entries.prefix(len), ..Self::new(self.base_offset, bytes) };
+            kept.resize(bytes);
+            kept
+        }
+    };
+}
+
 #[derive(Debug, Default)]
 struct OffsetSlot(AtomicU64);
 
@@ -65,36 +119,7 @@ pub struct LiveOffsetIndex {
 }
 
 impl LiveOffsetIndex {
-    /// An empty index with capacity for `⌊bytes / 8⌋` entries. Memory is allocated as it grows.
-    pub fn new(base_offset: Offset, bytes: usize) -> Self {
-        let capacity = AtomicUsize::new(bytes / OffsetIndexEntry::BYTES);
-        Self { base_offset, capacity, entries: AppendOnlyVec::default() }
-    }
-
-    /// Base offset of the segment.
-    pub fn base_offset(&self) -> Offset {
-        self.base_offset
-    }
-
-    /// The maximum number of entries.
-    pub fn capacity(&self) -> usize {
-        self.capacity.load(Ordering::Relaxed)
-    }
-
-    /// Sets the capacity to `⌊bytes / 8⌋` entries, but not below the current length.
-    pub fn resize(&self, bytes: usize) {
-        self.capacity.store((bytes / OffsetIndexEntry::BYTES).max(self.len()), Ordering::Relaxed);
-    }
-
-    /// The number of entries.
-    pub fn len(&self) -> usize {
-        self.entries.len()
-    }
-
-    /// Whether it has no entry.
-    pub fn is_empty(&self) -> bool {
-        self.len() == 0
-    }
+    common_methods!(OffsetIndexEntry);
 
     /// Whether no further entry fits.
     pub fn is_full(&self) -> bool {
@@ -103,16 +128,6 @@ impl LiveOffsetIndex {
 
     fn entry(&self, (relative, position): (i32, i32)) -> OffsetIndexEntry {
         OffsetIndexEntry { offset: absolute(relative, self.base_offset), position }
-    }
-
-    /// The entry with this number, from 0.
-    pub fn get(&self, index: usize) -> Option<OffsetIndexEntry> {
-        self.entries.get(index).map(|entry| self.entry(entry))
-    }
-
-    /// The entries, by ascending offset.
-    pub fn entries(&self) -> impl Iterator<Item = OffsetIndexEntry> {
-        self.entries.iter().map(|entry| self.entry(entry))
     }
 
     /// Offset of the last entry, or the base offset.
@@ -156,14 +171,6 @@ impl LiveOffsetIndex {
         self.get(index).map(|entry| entry.offset)
     }
 
-    /// A copy without the entries at or after `offset`, with capacity for `⌊bytes / 8⌋` entries.
-    pub fn truncated(&self, offset: Offset, bytes: usize) -> Self {
-        let len = self.entries.partition_point(|entry| self.entry(entry).offset < offset);
-        let kept = Self { entries: self.entries.prefix(len), ..Self::new(self.base_offset, bytes) };
-        kept.resize(bytes);
-        kept
-    }
-
     /// Appends an entry that is known to be in order, ignoring the capacity.
     pub(in crate::segment) fn push(&self, entry: OffsetIndexEntry) {
         if let Ok(relative) = relative(entry.offset, self.base_offset) {
@@ -202,36 +209,7 @@ pub struct LiveTimeIndex {
 }
 
 impl LiveTimeIndex {
-    /// An empty index with capacity for `⌊bytes / 12⌋` entries. Memory is allocated as it grows.
-    pub fn new(base_offset: Offset, bytes: usize) -> Self {
-        let capacity = AtomicUsize::new(bytes / TimeIndexEntry::BYTES);
-        Self { base_offset, capacity, entries: AppendOnlyVec::default() }
-    }
-
-    /// Base offset of the segment.
-    pub fn base_offset(&self) -> Offset {
-        self.base_offset
-    }
-
-    /// The maximum number of entries, including the closing one.
-    pub fn capacity(&self) -> usize {
-        self.capacity.load(Ordering::Relaxed)
-    }
-
-    /// Sets the capacity to `⌊bytes / 12⌋` entries, but not below the current length.
-    pub fn resize(&self, bytes: usize) {
-        self.capacity.store((bytes / TimeIndexEntry::BYTES).max(self.len()), Ordering::Relaxed);
-    }
-
-    /// The number of entries.
-    pub fn len(&self) -> usize {
-        self.entries.len()
-    }
-
-    /// Whether it has no entry.
-    pub fn is_empty(&self) -> bool {
-        self.len() == 0
-    }
+    common_methods!(TimeIndexEntry);
 
     /// Whether only the slot reserved for the closing entry is left.
     pub fn is_full(&self) -> bool {
@@ -240,16 +218,6 @@ impl LiveTimeIndex {
 
     fn entry(&self, (timestamp, relative): (i64, i32)) -> TimeIndexEntry {
         TimeIndexEntry { timestamp, offset: absolute(relative, self.base_offset) }
-    }
-
-    /// The entry with this number, from 0.
-    pub fn get(&self, index: usize) -> Option<TimeIndexEntry> {
-        self.entries.get(index).map(|entry| self.entry(entry))
-    }
-
-    /// The entries, by ascending timestamp.
-    pub fn entries(&self) -> impl Iterator<Item = TimeIndexEntry> {
-        self.entries.iter().map(|entry| self.entry(entry))
     }
 
     /// The last entry, or (−1, base offset).
@@ -270,7 +238,7 @@ impl LiveTimeIndex {
         if self.is_full() {
             return Err(IndexRefusal::Full { entries: self.len() });
         }
-        self.append_anyway(entry)
+        self.append_closing(entry)
     }
 
     /// Appends the closing entry, ignoring the capacity.
@@ -278,10 +246,6 @@ impl LiveTimeIndex {
     /// # Errors
     /// [`IndexRefusal`], but not [`Full`](IndexRefusal::Full)
     pub fn append_closing(&self, entry: TimeIndexEntry) -> Result<(), IndexRefusal> {
-        self.append_anyway(entry)
-    }
-
-    fn append_anyway(&self, entry: TimeIndexEntry) -> Result<(), IndexRefusal> {
         let last = self.last_entry();
         if !self.is_empty() && entry.offset < last.offset {
             return Err(IndexRefusal::OffsetBack { last: last.offset, offset: entry.offset });
@@ -299,14 +263,6 @@ impl LiveTimeIndex {
     pub fn lookup(&self, timestamp: i64) -> TimeIndexEntry {
         let above = self.entries.partition_point(|(other, _)| other <= timestamp);
         above.checked_sub(1).and_then(|index| self.get(index)).unwrap_or_else(|| self.none())
-    }
-
-    /// A copy without the entries at or after `offset`, with capacity for `⌊bytes / 12⌋` entries.
-    pub fn truncated(&self, offset: Offset, bytes: usize) -> Self {
-        let len = self.entries.partition_point(|entry| self.entry(entry).offset < offset);
-        let kept = Self { entries: self.entries.prefix(len), ..Self::new(self.base_offset, bytes) };
-        kept.resize(bytes);
-        kept
     }
 
     /// Appends an entry that is known to be in order, ignoring the capacity.
