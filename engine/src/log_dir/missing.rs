@@ -18,7 +18,7 @@ use super::directory::{LogDir, PartitionDir};
 use super::layout::{CLEANER_OFFSETS, HIGH_WATERMARKS, LEADER_EPOCHS, RECOVERY_POINTS};
 use super::segments::{SegmentEnd, is_contiguous};
 use crate::error::{Error, MissingRecords};
-use crate::io::read_full_at;
+use crate::io::{Storage, read_full_at};
 use crate::log::{LeaderEpochEntry, LogSnapshot};
 use crate::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
@@ -61,16 +61,17 @@ impl LogDir {
     }
 
     /// As [`missing_records`](Self::missing_records) for a log that was just scanned up to `end`. Reads no segment of a
-    /// healthy log without gaps.
+    /// healthy log without gaps, and takes the listing from the scan's `pinned` storage.
     pub(crate) fn missing_after_scan(
         &self,
+        pinned: &dyn Storage,
         log: &LogSnapshot,
         end: Offset,
         has_gaps: bool,
     ) -> Result<Option<MissingRecords>, Error> {
         let partition =
             PartitionDir { topic_partition: log.topic_partition.clone(), path: log.directory.clone() };
-        match Evidence::read(self, &partition)?.check(log, Some(end), has_gaps) {
+        match Evidence::read(self, pinned, &partition)?.check(log, Some(end), has_gaps) {
             Ok(None) => Ok(None),
             // The log may have changed since the scan.
             _ => self.missing_records(&partition),
@@ -79,7 +80,7 @@ impl LogDir {
 
     fn find_missing(&self, partition: &PartitionDir) -> Result<Option<MissingRecords>, Error> {
         // Read first, so that concurrent appends cannot put the evidence ahead of the log.
-        let evidence = Evidence::read(self, partition)?;
+        let evidence = Evidence::read(self, &**self.storage(), partition)?;
         let (log, _) = self.snapshot(partition)?;
         let end = evidence.end_before(&log, log.segments.len())?;
         evidence.check(&log, end, true)
@@ -95,8 +96,8 @@ struct Evidence<'a> {
 }
 
 impl<'a> Evidence<'a> {
-    fn read(dir: &'a LogDir, partition: &'a PartitionDir) -> Result<Self, Error> {
-        let entries = dir.list(&partition.path)?;
+    fn read(dir: &'a LogDir, storage: &dyn Storage, partition: &'a PartitionDir) -> Result<Self, Error> {
+        let entries = storage.list(&partition.path).map_err(Error::io("list", &partition.path))?;
         let mut files: Vec<_> =
             entries.iter().filter_map(|entry| SegmentFileName::parse(entry.name.to_str()?)).collect();
         files.sort_by_key(|name| (name.offset, name.kind));

@@ -198,7 +198,9 @@ impl<'a> Job<'a> {
         lenient: bool,
     ) -> Result<(), Error> {
         let Origin::Directory { log_dir, is_own: false, .. } = self.origin else { return Ok(()) };
-        let Some(missing) = log_dir.missing_after_scan(log, stats.log_end_offset, stats.gaps > 0)? else {
+        let Some(missing) =
+            log_dir.missing_after_scan(&*self.storage, log, stats.log_end_offset, stats.gaps > 0)?
+        else {
             return Ok(());
         };
         if !lenient {
