@@ -65,8 +65,18 @@ impl MarkerBatches {
     /// Appends a marker with a Unix time in ms, and returns its offset.
     #[inline]
     pub fn push(&mut self, marker: &TransactionMarker, timestamp_ms: i64) -> Offset {
-        let offset = self.next_offset;
-        let mut bytes = TEMPLATE;
+        let offset = self.push_without_crc(marker, timestamp_ms);
+        self.set_crcs(self.markers.len() - 1);
+        offset
+    }
+
+    /// Like [`push`](Self::push), for a caller that finishes with [`set_crcs`](Self::set_crcs). Reading the fields back
+    /// right after storing them would stall the CPU's store forwarding.
+    #[inline]
+    pub(crate) fn push_without_crc(&mut self, marker: &TransactionMarker, timestamp_ms: i64) -> Offset {
+        let (offset, number) = (self.next_offset, self.markers.len());
+        self.markers.push(TEMPLATE);
+        let bytes = &mut self.markers[number];
         bytes[..8].copy_from_slice(&offset.0.to_be_bytes());
         bytes[12..16].copy_from_slice(&self.leader_epoch.to_be_bytes());
         bytes[27..35].copy_from_slice(&timestamp_ms.to_be_bytes());
@@ -75,11 +85,17 @@ impl MarkerBatches {
         bytes[51..53].copy_from_slice(&marker.producer_epoch.to_be_bytes());
         bytes[69] = u8::from(marker.end.committed);
         bytes[73..77].copy_from_slice(&marker.end.coordinator_epoch.to_be_bytes());
-        let crc = self.crc.of(&bytes[CRC_START..]);
-        bytes[17..CRC_START].copy_from_slice(&crc.to_be_bytes());
-        self.markers.push(bytes);
         self.next_offset = offset.next();
         offset
+    }
+
+    /// Computes the CRCs of the markers from number `first` on.
+    #[inline]
+    pub(crate) fn set_crcs(&mut self, first: usize) {
+        for bytes in &mut self.markers[first..] {
+            let crc = self.crc.of(&bytes[CRC_START..]);
+            bytes[17..CRC_START].copy_from_slice(&crc.to_be_bytes());
+        }
     }
 
     /// All markers, ready to be written.

@@ -44,7 +44,7 @@ impl MarkerBuffers {
             }
             let (group, offset) = (&mut self.group, self.batches.next_offset());
             match writer.producers.check_marker(group, marker, *transaction_version, offset, now_ms) {
-                Ok(()) => results.push(Ok(self.batches.push(marker, now_ms))),
+                Ok(()) => results.push(Ok(self.batches.push_without_crc(marker, now_ms))),
                 Err(NotTaken::Rejected(rejection)) => results.push(Err(rejection)),
                 Err(NotTaken::IsThere) => return,
             }
@@ -93,6 +93,7 @@ impl Log {
                 buffers.batches.restart(self.log_end_offset(), leader_epoch);
                 buffers.group.clear();
                 buffers.take(writer, &markers[results.len()..], now_ms, &mut results);
+                buffers.batches.set_crcs(0);
                 bytes += self.write_group(writer, &buffers, leader_epoch, now_ms)?;
             }
             writer.markers = buffers;

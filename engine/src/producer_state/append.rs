@@ -159,6 +159,7 @@ impl ProducerStateManager {
     }
 
     /// Applies a marker to the producer in slot `number`.
+    #[inline]
     pub(super) fn apply_marker(
         &mut self,
         producer_id: ProducerId,
@@ -180,6 +181,7 @@ impl ProducerStateManager {
     /// Completes a transaction returned by [`apply`](Self::apply). An aborted one must already be in the
     /// transaction index. It stays unstable until its marker is replicated. Returns false if it was not
     /// awaiting completion.
+    #[inline]
     pub fn complete(&mut self, transaction: &CompletedTransaction) -> bool {
         self.transactions.complete(transaction)
     }

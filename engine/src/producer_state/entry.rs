@@ -72,6 +72,7 @@ impl Entry {
     }
 
     /// Sets the epoch. A change clears the cached batches, which can no longer be retried.
+    #[inline]
     pub(super) fn set_producer_epoch(&mut self, epoch: i16) {
         if self.producer_epoch != epoch {
             self.producer_epoch = epoch;
@@ -195,14 +196,17 @@ impl Table {
     }
 
     /// The producer's slot number, which is stable until any entry is removed.
+    #[inline]
     pub(super) fn number(&self, producer_id: ProducerId) -> Option<u32> {
         self.numbers.get(&producer_id).copied()
     }
 
+    #[inline]
     pub(super) fn at(&self, number: u32) -> &Entry {
         &self.slots[number as usize]
     }
 
+    #[inline]
     pub(super) fn at_mut(&mut self, number: u32) -> &mut Entry {
         &mut self.slots[number as usize]
     }

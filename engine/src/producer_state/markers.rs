@@ -39,6 +39,7 @@ impl MarkerGroup {
         self.unknown.clear();
     }
 
+    #[inline]
     fn has(&self, producer_id: ProducerId, number: Option<u32>) -> bool {
         match number {
             Some(number) => {
@@ -49,6 +50,7 @@ impl MarkerGroup {
         }
     }
 
+    #[inline]
     fn push(&mut self, producer_id: ProducerId, number: Option<u32>, marker: Marker) {
         match number {
             Some(number) => {
@@ -67,6 +69,7 @@ impl MarkerGroup {
 impl ProducerStateManager {
     /// Validates a marker for `offset` and adds it to the group. `transaction_version` is the producer's: 0,
     /// 1 or 2. Costs one hash lookup.
+    #[inline]
     pub(crate) fn check_marker(
         &self,
         group: &mut MarkerGroup,
@@ -101,10 +104,12 @@ impl ProducerStateManager {
         group: &MarkerGroup,
         log_end_offset: Offset,
     ) -> Vec<CompletedTransaction> {
-        let mut completed = Vec::new();
+        let mut completed = Vec::with_capacity(group.markers.len());
         for (producer_id, number, marker) in &group.markers {
             let number = number.unwrap_or_else(|| self.producers.insert(*producer_id));
-            completed.extend(self.apply_marker(*producer_id, number, marker));
+            if let Some(ended) = self.apply_marker(*producer_id, number, marker) {
+                completed.push(ended);
+            }
         }
         self.map_end_offset = log_end_offset;
         completed

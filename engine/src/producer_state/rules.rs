@@ -208,6 +208,7 @@ fn check_sequence(
 }
 
 /// Checks the epochs of a marker on the leader (KIP-1228). `transaction_version` is the producer's.
+#[inline]
 pub(super) fn check_marker(
     producer_id: ProducerId,
     marker: &Marker,

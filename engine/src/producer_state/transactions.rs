@@ -97,6 +97,7 @@ impl Transactions {
     }
 
     /// Records a transaction's marker. Transactions that start after the marker must not be registered yet.
+    #[inline]
     pub(super) fn end(
         &mut self,
         producer_id: ProducerId,
@@ -116,11 +117,16 @@ impl Transactions {
     }
 
     /// False if it did not end before, or was completed already.
+    #[inline]
     pub(super) fn complete(&mut self, transaction: &CompletedTransaction) -> bool {
         let CompletedTransaction { first_offset, last_offset, .. } = *transaction;
-        // Nearly always the first.
-        let Some(number) = self.ended.iter().position(|ended| *ended == first_offset) else { return false };
-        self.ended.remove(number);
+        if self.ended.front() == Some(&first_offset) {
+            self.ended.pop_front();
+        } else if let Some(number) = self.ended.iter().position(|ended| *ended == first_offset) {
+            self.ended.remove(number);
+        } else {
+            return false;
+        }
         while self.unreplicated.back().is_some_and(|(_, first)| *first > first_offset) {
             self.unreplicated.pop_back();
         }
@@ -177,7 +183,16 @@ impl OpenTransactions {
         self.queue.insert(place, (first_offset, Some(producer_id)));
     }
 
+    #[inline]
     fn end(&mut self, first_offset: Offset) {
+        if self.gaps == 0 && self.first_offset() == Some(first_offset) {
+            self.queue.pop_front();
+        } else {
+            self.end_out_of_order(first_offset);
+        }
+    }
+
+    fn end_out_of_order(&mut self, first_offset: Offset) {
         let place = match self.queue.front() {
             Some((first, _)) if *first == first_offset => 0,
             _ => self.queue.partition_point(|(first, _)| *first < first_offset),

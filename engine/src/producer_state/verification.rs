@@ -72,6 +72,7 @@ impl Verifications {
 
     /// Clears the entry after a transactional batch is appended. With transaction version 2, a marker with
     /// the entry's epoch ends the previous transaction, so the entry is kept for the next one.
+    #[inline]
     pub(super) fn on_transactional_batch(&mut self, producer_id: ProducerId, epoch: i16, is_marker: bool) {
         if self.entries.is_empty() {
             return;

@@ -195,7 +195,7 @@ impl IndexFiles {
         };
         self.buffer.clear();
         entries.iter().for_each(|entry| entry.encode(&mut self.buffer));
-        file.write_at(position, &self.buffer).map_err(Error::io("write to", path()))
+        file.write_at(position, &self.buffer).map_err(|e| Error::io("write to", path())(e))
     }
 
     /// Leaves only `kept`, a prefix of its entries, in the transaction index.

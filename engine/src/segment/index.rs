@@ -80,10 +80,12 @@ pub struct OffsetOutOfIndex {
 }
 
 /// Checks that an offset can be stored relative to the base offset.
+#[inline]
 pub(super) fn check_relative_offset(offset: Offset, base_offset: Offset) -> Result<(), OffsetOutOfIndex> {
     relative(offset, base_offset).map(drop)
 }
 
+#[inline]
 fn relative(offset: Offset, base_offset: Offset) -> Result<i32, OffsetOutOfIndex> {
     let relative = offset.0.checked_sub(base_offset.0).and_then(|difference| i32::try_from(difference).ok());
     relative.filter(|&relative| relative >= 0).ok_or(OffsetOutOfIndex { offset, base_offset })
