@@ -73,7 +73,7 @@ impl Log {
     /// Reads from one segment, starting at the first batch that ends at or after `start`. Returns at most `bytes_max`
     /// bytes, or the whole first batch if it is larger and `at_least_one` is set.
     ///
-    /// Cost: an index lookup and a header scan up to the next index entry, twice if the limit is in the same segment.
+    /// Cost: an index lookup and a header scan up to the next index entry, twice if the limit has moved.
     /// It copies nothing, never waits for an append, and makes system calls only on the first read of a segment.
     ///
     /// # Errors
@@ -157,12 +157,8 @@ impl HeldLog {
         // The segment that holds the limit. All before it are read whole.
         let last = segments.partition_point(|segment| segment.base_offset() <= limit).saturating_sub(1);
         for (number, segment) in segments.iter().enumerate().take(last + 1).skip(first) {
-            let position_max = if number < last {
-                segment.size()
-            } else {
-                let size = segment.size();
-                segment.find(limit)?.map_or(size, |found| found.position)
-            };
+            let position_max =
+                if number < last { segment.size() } else { segment.position_of_limit(limit)? };
             let found = segment.read(start, bytes_max, Some(position_max), at_least_one)?;
             // Batches after the limit are invisible.
             if let Some(found) = found.filter(|found| found.position < position_max) {

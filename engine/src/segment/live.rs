@@ -1,7 +1,7 @@
 //! The read side of a segment, shared between threads while one of them appends.
 
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use arc_swap::ArcSwapOption;
@@ -35,6 +35,8 @@ pub struct Segment {
     /// The largest timestamp so far, and the last offset of the batch that has it.
     max_timestamp: AtomicI64,
     max_timestamp_offset: AtomicI64,
+    /// The last read limit, as its relative offset in the upper half and its byte position in the lower.
+    read_limit: AtomicU64,
     offset_index: OnceLock<LiveOffsetIndex>,
     time_index: OnceLock<LiveTimeIndex>,
     /// The offset index as it should be, made when an entry of the other was found to be wrong.
@@ -165,6 +167,7 @@ impl Segment {
             buffer: WriteBuffer::new(size),
             max_timestamp: AtomicI64::new(UNKNOWN),
             max_timestamp_offset: AtomicI64::new(0),
+            read_limit: AtomicU64::new(0),
             offset_index: OnceLock::new(),
             time_index: OnceLock::new(),
             rebuilt_index: OnceLock::new(),
@@ -396,6 +399,22 @@ impl Segment {
         let start = self.offset_index()?.lookup(target);
         let bytes = self.bytes()?;
         Ok(self.find_in(&bytes, start, target)?.map(|found| found.at))
+    }
+
+    /// The position after the batches that end below `limit`, which must not exceed the log end offset. Appends cannot
+    /// change it, and consecutive reads usually share it, so the last result is cached.
+    pub(crate) fn position_of_limit(&self, limit: Offset) -> Result<u64, Error> {
+        let (relative, cached) =
+            (limit.0.abs_diff(self.base_offset.0), self.read_limit.load(Ordering::Relaxed));
+        if cached >> 32 == relative {
+            return Ok(cached & u64::from(u32::MAX));
+        }
+        let size = self.size();
+        let position = self.find(limit)?.map_or(size, |found| found.position);
+        if relative >> 32 == 0 {
+            self.read_limit.store(relative << 32 | position, Ordering::Relaxed);
+        }
+        Ok(position)
     }
 
     /// Like [`find`](Self::find), from the index entry `start`.
