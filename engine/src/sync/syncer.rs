@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::num::NonZero;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::Instant;
 
-use crossbeam::channel::{self, Receiver, Sender};
 use crossbeam::queue::SegQueue;
-use parking_lot::Mutex;
+use parking_lot::{Condvar, Mutex};
 
 use crate::error::Error;
 
@@ -33,8 +33,6 @@ pub(crate) trait SyncTarget: Debug + Send + Sync {
 #[derive(Debug)]
 pub struct Syncer {
     queue: Arc<Queue>,
-    /// Wakes an idle thread. Dropping it stops all threads.
-    wake: Option<Sender<()>>,
     threads: Vec<JoinHandle<()>>,
 }
 
@@ -44,6 +42,9 @@ struct Queue {
     /// The due logs whose writeback has not been started.
     unstarted: SegQueue<Arc<dyn SyncTarget>>,
     scheduled: Mutex<BTreeMap<Instant, Vec<Arc<dyn SyncTarget>>>>,
+    /// Waited on under `scheduled`. A channel would let idle threads spin, on the cores that appends need.
+    wake: Condvar,
+    is_stopped: AtomicBool,
 }
 
 impl std::panic::UnwindSafe for Syncer {}
@@ -52,7 +53,7 @@ impl std::panic::RefUnwindSafe for Syncer {}
 impl Syncer {
     /// Creates a syncer with no threads. The caller drives it with [`sync_waiting`](Self::sync_waiting).
     pub fn without_threads() -> Arc<Self> {
-        Arc::new(Self { queue: Arc::default(), wake: None, threads: Vec::new() })
+        Arc::new(Self { queue: Arc::default(), threads: Vec::new() })
     }
 
     /// Starts the sync threads. One log needs only one, because its syncs are serial; 50 logs benefit from up to 8.
@@ -60,13 +61,12 @@ impl Syncer {
     /// # Errors
     /// [`Error::Threads`]. No thread is left running.
     pub fn start(threads: NonZero<usize>) -> Result<Arc<Self>, Error> {
-        let (wake, woken) = channel::unbounded();
-        let mut syncer = Self { queue: Arc::default(), wake: Some(wake), threads: Vec::new() };
+        let mut syncer = Self { queue: Arc::default(), threads: Vec::new() };
         for number in 0..threads.get() {
-            let (queue, woken) = (Arc::clone(&syncer.queue), woken.clone());
+            let queue = Arc::clone(&syncer.queue);
             let thread = std::thread::Builder::new()
                 .name(format!("redrive-sync-{number}"))
-                .spawn(move || queue.work(&woken))
+                .spawn(move || queue.work())
                 .map_err(|source| Error::Threads { threads: threads.get(), source })?;
             syncer.threads.push(thread);
         }
@@ -91,9 +91,9 @@ impl Syncer {
     }
 
     fn wake_one(&self) {
-        if let Some(wake) = self.wake.as_ref().filter(|wake| wake.len() < self.threads.len()) {
-            let _ = wake.send(());
-        }
+        // Waits for a thread that has found the queue empty to fall asleep.
+        drop(self.queue.scheduled.lock());
+        self.queue.wake.notify_one();
     }
 }
 
@@ -111,9 +111,8 @@ impl Queue {
             first.remove().into_iter().for_each(|target| self.push(target));
         }
         let Some(next) = self.due.pop() else { return false };
-        let is_alone = self.due.is_empty();
         while let Some(target) = self.unstarted.pop() {
-            if !is_alone {
+            if !(Arc::ptr_eq(&target, &next) && self.due.is_empty()) {
                 target.start_writeback();
             }
         }
@@ -125,16 +124,18 @@ impl Queue {
         while self.sync_next(None) {}
     }
 
-    fn work(&self, woken: &Receiver<()>) {
+    fn work(&self) {
         loop {
             while self.sync_next(Some(Instant::now())) {}
-            let deadline = self.scheduled.lock().keys().next().copied();
-            let is_stopped = match deadline {
-                Some(deadline) => woken.recv_deadline(deadline).is_err_and(|e| e.is_disconnected()),
-                None => woken.recv().is_err(),
-            };
-            if is_stopped {
+            let mut scheduled = self.scheduled.lock();
+            if self.is_stopped.load(Ordering::Acquire) {
+                drop(scheduled);
                 return self.drain();
+            }
+            match scheduled.keys().next().copied() {
+                _ if !self.due.is_empty() => {}
+                Some(deadline) => _ = self.wake.wait_until(&mut scheduled, deadline),
+                None => self.wake.wait(&mut scheduled),
             }
         }
     }
@@ -142,7 +143,9 @@ impl Queue {
 
 impl Drop for Syncer {
     fn drop(&mut self) {
-        self.wake = None;
+        self.queue.is_stopped.store(true, Ordering::Release);
+        drop(self.queue.scheduled.lock());
+        self.queue.wake.notify_all();
         for thread in self.threads.drain(..) {
             // A callback on a sync thread may drop the last handle.
             if thread.thread().id() != std::thread::current().id() {
