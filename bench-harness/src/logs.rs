@@ -8,7 +8,7 @@ use redrive::batch::{BatchBuilder, NewRecord};
 use redrive::io::FileSystem;
 use redrive::log::{CoordinatorRecord, Log, LogConfig, LogState};
 use redrive::log_dir::{LogRoot, OpenOptions};
-use redrive::types::{Offset, TopicPartition};
+use redrive::types::{Offset, ProducerId, TopicPartition};
 
 use crate::error::Outcome;
 
@@ -28,10 +28,13 @@ pub(crate) fn open(dir: &Path, name: &str, clean_shutdown: bool) -> Log {
 
 /// Opens or creates a log directory.
 pub(crate) fn root(dir: &Path) -> LogRoot {
+    LogRoot::open(Arc::new(FileSystem), dir, &options()).expect("the log directory opens").0
+}
+
+/// Default settings, with one recovery thread.
+pub(crate) fn options() -> OpenOptions<'static> {
     let config = &|_: &TopicPartition| LogConfig::default();
-    let options =
-        OpenOptions { threads: ONE_THREAD, config, may_reset: false, now_ms: NOW_MS, progress: None };
-    LogRoot::open(Arc::new(FileSystem), dir, &options).expect("the log directory opens").0
+    OpenOptions { threads: ONE_THREAD, config, may_reset: false, now_ms: NOW_MS, progress: None }
 }
 
 /// Builds a batch of one record and about `bytes` bytes.
@@ -55,4 +58,21 @@ pub(crate) fn files(dir: &Path, extension: &str) -> Outcome<Vec<PathBuf>> {
     let mut files = crate::data::files_below(dir)?;
     files.retain(|file| file.extension().is_some_and(|own| own == extension));
     Ok(files)
+}
+
+/// Appends about `bytes` of 1 KiB batches from 16 idempotent producers, with rising timestamps.
+pub(crate) fn fill(log: &Log, bytes: u64) -> Outcome {
+    let end = log.size() + bytes;
+    while log.size() < end {
+        let mut batches = Vec::new();
+        for offset in (log.log_end_offset().0..).take(64) {
+            let record =
+                NewRecord { timestamp: NOW_MS + offset, value: Some(&[7; 954]), ..NewRecord::default() };
+            let mut builder = BatchBuilder::new(Offset(offset));
+            builder.producer(ProducerId(offset % 16), 0, (offset / 16) as i32).push(&record)?.leader_epoch(0);
+            batches.extend(builder.build()?);
+        }
+        log.append_as_follower(&batches, 0, NOW_MS)?;
+    }
+    Ok(())
 }

@@ -2,6 +2,7 @@
 
 pub(crate) mod append;
 pub(crate) mod checkpoints;
+mod checkpoints;
 pub(crate) mod committed;
 pub(crate) mod compaction;
 pub(crate) mod coordinator;
@@ -10,13 +11,16 @@ pub(crate) mod kafka_markers;
 mod kafka_model;
 mod krabka;
 pub(crate) mod markers;
+mod partitions;
 mod profile;
 pub(crate) mod queries;
+mod recovery;
 mod replay;
 mod scaling;
 mod server;
 pub(crate) mod shapes;
 mod standby;
+mod truncation;
 mod updates;
 
 macro_rules! registry {
@@ -37,6 +41,9 @@ registry! {
     markers,
     kafka_markers,
     committed,
+    partitions,
+    truncation,
+    recovery,
     compaction,
     coordinator,
     standby,
