@@ -18,7 +18,7 @@ use super::directory::{LogDir, PartitionDir};
 use super::layout::{CLEANER_OFFSETS, HIGH_WATERMARKS, LEADER_EPOCHS, RECOVERY_POINTS};
 use super::segments::{SegmentEnd, is_contiguous};
 use crate::error::{Error, MissingRecords};
-use crate::io::{Storage, read_full_at};
+use crate::io::{Entry, Storage, read_full_at};
 use crate::log::{LeaderEpochEntry, LogSnapshot};
 use crate::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
@@ -71,7 +71,8 @@ impl LogDir {
     ) -> Result<Option<MissingRecords>, Error> {
         let partition =
             PartitionDir { topic_partition: log.topic_partition.clone(), path: log.directory.clone() };
-        match Evidence::read(self, pinned, &partition)?.check(log, Some(end), has_gaps) {
+        let entries = pinned.list(&partition.path).map_err(Error::io("list", &partition.path))?;
+        match Evidence::read(self, &partition, &entries).check(log, Some(end), has_gaps) {
             Ok(None) => Ok(None),
             // The log may have changed since the scan.
             _ => self.missing_records(&partition),
@@ -80,7 +81,7 @@ impl LogDir {
 
     fn find_missing(&self, partition: &PartitionDir) -> Result<Option<MissingRecords>, Error> {
         // Read first, so that concurrent appends cannot put the evidence ahead of the log.
-        let evidence = Evidence::read(self, &**self.storage(), partition)?;
+        let evidence = Evidence::read(self, partition, &self.list(&partition.path)?);
         let (log, _) = self.snapshot(partition)?;
         let end = evidence.end_before(&log, log.segments.len())?;
         evidence.check(&log, end, true)
@@ -96,12 +97,11 @@ struct Evidence<'a> {
 }
 
 impl<'a> Evidence<'a> {
-    fn read(dir: &'a LogDir, storage: &dyn Storage, partition: &'a PartitionDir) -> Result<Self, Error> {
-        let entries = storage.list(&partition.path).map_err(Error::io("list", &partition.path))?;
+    fn read(dir: &'a LogDir, partition: &'a PartitionDir, entries: &[Entry]) -> Self {
         let mut files: Vec<_> =
             entries.iter().filter_map(|entry| SegmentFileName::parse(entry.name.to_str()?)).collect();
         files.sort_by_key(|name| (name.offset, name.kind));
-        Ok(Self { dir, partition, files, epochs: dir.leader_epochs(partition) })
+        Self { dir, partition, files, epochs: dir.leader_epochs(partition) }
     }
 
     fn check(
