@@ -32,6 +32,7 @@ impl Leadership {
             tokio::select! {
                 result = self.lead(term, last_term.replace(term) == Some(term)) => result?,
                 result = self.until_deposed(term) => result?,
+                result = self.unregister_silent_nodes() => result?,
             }
             self.publish(None, term);
             block_in_place(|| self.machine.replica.lock().follow())?;
@@ -94,6 +95,24 @@ impl Leadership {
             } else if self.raft.client_write(Command::Append { term, chunks }).await.is_err() {
                 // Either the lease lapsed and nothing was written, or the term is over and a repeat is ignored.
                 sleep(RETRY_BACKOFF).await;
+            }
+        }
+    }
+
+    /// Admin clients wait for every broker in the metadata, so dead nodes must leave it.
+    async fn unregister_silent_nodes(&self) -> Result {
+        let limit = self.options.election_timeout() * 2;
+        loop {
+            sleep(limit).await;
+            let heartbeats = self.raft.metrics().borrow_watched().heartbeat.clone();
+            for (node, seen) in heartbeats.into_iter().flatten() {
+                let is_silent = node != self.options.node_id && seen.is_none_or(|at| at.elapsed() > limit);
+                if is_silent
+                    && self.machine.status.borrow().brokers.contains_key(&node)
+                    && self.raft.client_write(Command::Unregister(node)).await.is_ok()
+                {
+                    tracing::warn!(node, "a follower is not responding");
+                }
             }
         }
     }

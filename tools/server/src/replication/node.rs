@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::OptionFuture;
+use futures_util::future::{OptionFuture, join};
 use parking_lot::Mutex;
 use redrive::Store;
 use redrive::coordinator::{BlockResponse, ProducerIdBlocks, ProducerIdManager, StandbyStatus, SystemClock};
@@ -33,7 +33,7 @@ pub(crate) struct View {
     pub leader: Option<i32>,
     pub epoch: i32,
     pub voters: Vec<i32>,
-    /// The id, host and port of each node that has registered.
+    /// The id, host and port of each live node.
     pub brokers: Vec<(i32, String, u16)>,
     pub cluster_id: String,
 }
@@ -85,12 +85,14 @@ impl Node {
         node.spawn(purge(raft.clone(), log, options.raft_log_bytes));
         node.spawn(check_peers(peers.clone()));
         node.spawn(report_warm(node.store().clone()));
-        node.spawn(node.clone().register_and_allocate(advertised.clone(), blocks));
+        node.spawn(node.clone().stay_registered(advertised.clone()));
+        let granted = Arc::new(Notify::new());
+        node.spawn(node.clone().allocate_producer_ids(blocks, granted.clone()));
         if peers.seed.voters.len() == 1 {
             let is_ready =
                 |status: &Status| status.leader.and_then(|id| status.brokers.get(&id)) == Some(&advertised);
             tokio::select! {
-                () = node.until_status(is_ready) => {}
+                _ = join(node.until_status(is_ready), granted.notified()) => {}
                 error = node.failed() => return Err(error),
             }
         }
@@ -224,22 +226,28 @@ impl Node {
     }
 
     /// Followers get a block of producer ids too, so that a new leader does not have to wait for one.
-    async fn register_and_allocate(
+    async fn allocate_producer_ids(
         self,
-        address: (String, u16),
         mut blocks: mpsc::UnboundedReceiver<BlockResponse>,
+        granted: Arc<Notify>,
     ) -> Result {
-        let mut registration = Some(Command::Register(self.0.peers.node_id, address));
         while let Some(response) = blocks.recv().await {
             if let Reply::ProducerIds(first) = self.submit(Command::AllocateProducerIds).await {
                 response.grant(first, PRODUCER_ID_BLOCK);
-            }
-            // Clients find this node only once it has its first block.
-            if let Some(command) = registration.take() {
-                self.submit(command).await;
+                granted.notify_one();
             }
         }
         Ok(())
+    }
+
+    async fn stay_registered(self, address: (String, u16)) -> Result {
+        let id = self.0.peers.node_id;
+        loop {
+            self.until_status(|status| status.brokers.get(&id) != Some(&address)).await;
+            self.submit(Command::Register(id, address.clone())).await;
+            // A follower applies the entry later than the leader.
+            sleep(self.0.peers.timeout / 4).await;
+        }
     }
 
     /// Retries until a leader has applied the command, which may happen more than once.

@@ -109,6 +109,10 @@ impl Replica {
                 self.state.next_producer_id = first.saturating_add(PRODUCER_ID_BLOCK.into());
                 Ok(Reply::ProducerIds(first))
             }
+            Command::Unregister(node) => {
+                self.state.brokers.remove(&node);
+                Ok(Reply::Applied)
+            }
             Command::Register(node, address) => {
                 self.state.brokers.insert(node, address);
                 Ok(Reply::Applied)

@@ -34,6 +34,8 @@ pub(super) enum Command {
     AllocateProducerIds,
     /// Publishes the host and port at which a node serves clients.
     Register(NodeId, (String, u16)),
+    /// Hides a silent node from clients. It remains a voter.
+    Unregister(NodeId),
 }
 
 impl fmt::Display for Command {
