@@ -127,10 +127,6 @@ impl Node {
         &self.0.machine.store
     }
 
-    pub(crate) fn id(&self) -> i32 {
-        self.0.peers.node_id as i32
-    }
-
     pub(crate) fn is_leader(&self) -> bool {
         self.0.machine.status.borrow().leader == Some(self.0.peers.node_id)
     }

@@ -1,0 +1,196 @@
+//! Starts, signals and disconnects the nodes.
+
+use std::fs::{self, File};
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::process::{Child, Command, ExitStatus, Stdio};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use kafka_protocol::messages::MetadataRequest;
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use redrive_wire::Client;
+use tempfile::TempDir;
+
+use super::proxy::{Link, Proxy};
+
+pub(super) const NODES: [usize; 3] = [0, 1, 2];
+pub(super) const TOPIC: &str = "orders";
+pub(super) const PARTITIONS: [i32; 3] = [0, 1, 2];
+pub(super) const LOGS: [&str; 5] =
+    ["orders-0", "orders-1", "orders-2", "__transaction_state-0", "__transaction_state-1"];
+const WAIT_LIMIT: Duration = Duration::from_secs(60);
+
+pub(super) struct Cluster {
+    pub addresses: [SocketAddr; 3],
+    pub peer_addresses: [SocketAddr; 3],
+    /// Indexed by caller, then callee.
+    proxies: [[Proxy; 3]; 3],
+    processes: [Option<Child>; 3],
+    flags: &'static [&'static str],
+    root: TempDir,
+}
+
+impl Cluster {
+    pub(super) fn new(flags: &'static [&'static str]) -> Self {
+        let reserve =
+            || NODES.map(|_| SocketAddr::from(([127, 0, 0, 1], redrive_kafka::free_port().unwrap())));
+        let (addresses, peer_addresses) = (reserve(), reserve());
+        let proxies = NODES.map(|_| peer_addresses.map(Proxy::start));
+        Self {
+            addresses,
+            peer_addresses,
+            proxies,
+            processes: Default::default(),
+            flags,
+            root: TempDir::new().unwrap(),
+        }
+    }
+
+    pub(super) fn running(flags: &'static [&'static str]) -> Self {
+        let mut cluster = Self::new(flags);
+        cluster.heal();
+        for address in cluster.addresses {
+            client(&[address]).create_topic(TOPIC, 3, 3, &[]).unwrap();
+        }
+        cluster
+    }
+
+    pub(super) fn start(&mut self, node: usize) {
+        let address = |peer: usize| {
+            if peer == node { self.peer_addresses[node] } else { self.proxies[node][peer].address }
+        };
+        let peers = NODES.map(|peer| format!("{peer}={}", address(peer))).join(",");
+        let output =
+            File::options().create(true).append(true).open(self.dir(node).with_extension("out")).unwrap();
+        let mut command = Command::new(env!("CARGO_BIN_EXE_redrive-server"));
+        command.arg("--log-dir").arg(self.dir(node)).args(["--listen", &self.addresses[node].to_string()]);
+        command.args(["--node-id", &node.to_string(), "--peers", &peers]).args(self.flags);
+        command.args(["--election-timeout-ms=500", "--set=transaction.state.log.num.partitions=2"]);
+        self.processes[node] = Some(command.stdout(Stdio::null()).stderr(output).spawn().unwrap());
+    }
+
+    pub(super) fn signal(&mut self, node: usize, signal: Signal) {
+        let process = self.processes[node].as_mut().unwrap();
+        assert_eq!(process.try_wait().unwrap(), None, "node {node} exited by itself");
+        kill(Pid::from_raw(process.id().cast_signed()), signal).unwrap();
+    }
+
+    pub(super) fn wait(&mut self, node: usize) -> ExitStatus {
+        until("a node exits", || self.processes[node].as_mut().unwrap().try_wait().unwrap().is_some());
+        self.processes[node].take().unwrap().wait().unwrap()
+    }
+
+    pub(super) fn kill(&mut self, node: usize) {
+        self.signal(node, Signal::SIGKILL);
+        self.wait(node);
+    }
+
+    pub(super) fn stop(&mut self, node: usize) {
+        // A node that answers has installed its signal handler.
+        until("a node answers", || {
+            redrive_wire::Connection::connect(self.addresses[node], WAIT_LIMIT).is_ok()
+        });
+        self.signal(node, Signal::SIGTERM);
+        assert!(self.wait(node).success());
+    }
+
+    pub(super) fn link(&self, from: usize, to: usize) -> parking_lot::MutexGuard<'_, Link> {
+        self.proxies[from][to].link.lock()
+    }
+
+    pub(super) fn isolate(&self, node: usize) {
+        for other in others(node) {
+            *self.link(node, other) = Link::Cut;
+            *self.link(other, node) = Link::Cut;
+        }
+    }
+
+    pub(super) fn reconnect(&self) {
+        self.proxies.iter().flatten().for_each(|proxy| *proxy.link.lock() = Link::Open);
+    }
+
+    /// Opens all links, and starts or resumes all nodes.
+    pub(super) fn heal(&mut self) {
+        self.reconnect();
+        for node in NODES {
+            if self.processes[node].is_some() { self.signal(node, Signal::SIGCONT) } else { self.start(node) }
+        }
+    }
+
+    /// Waits until all nodes name the same leader.
+    pub(super) fn leader(&self) -> usize {
+        let mut named = self.addresses;
+        until("the nodes agree on a leader", || {
+            named = self.addresses.map(|address| client(&[address]).find_coordinator("any").unwrap());
+            named == [named[0]; 3]
+        });
+        self.addresses.iter().position(|address| *address == named[0]).unwrap()
+    }
+
+    /// Waits until a node's metadata lists that many brokers.
+    pub(super) fn until_brokers(&self, node: usize, count: usize) {
+        let mut connection = redrive_wire::Connection::connect(self.addresses[node], WAIT_LIMIT).unwrap();
+        until("the metadata is current", || {
+            connection.call(&MetadataRequest::default()).unwrap().brokers.len() == count
+        });
+    }
+
+    pub(super) fn until_in_sync(&self) {
+        until("the replicas are equal", || others(0).iter().all(|node| self.logs(*node) == self.logs(0)));
+    }
+
+    pub(super) fn dir(&self, node: usize) -> PathBuf {
+        self.root.path().join(node.to_string())
+    }
+
+    pub(super) fn logs(&self, node: usize) -> [Vec<u8>; 5] {
+        LOGS.map(|name| {
+            fs::read(self.dir(node).join(name).join("00000000000000000000.log")).unwrap_or_default()
+        })
+    }
+
+    pub(super) fn output(&self, node: usize) -> String {
+        fs::read_to_string(self.dir(node).with_extension("out")).unwrap_or_default()
+    }
+
+    /// Counts a message in the output of all nodes.
+    pub(super) fn count(&self, message: &str) -> usize {
+        NODES.iter().map(|node| self.output(*node).matches(message).count()).sum()
+    }
+}
+
+impl Drop for Cluster {
+    fn drop(&mut self) {
+        self.reconnect();
+        for process in self.processes.iter_mut().flatten() {
+            drop(process.kill().and(process.wait()));
+        }
+        if thread::panicking() {
+            self.root.disable_cleanup(true);
+            eprintln!("the nodes' directories and output are kept in {:?}", self.root.path());
+        }
+    }
+}
+
+pub(super) fn others(node: usize) -> [usize; 2] {
+    [(node + 1) % 3, (node + 2) % 3]
+}
+
+pub(super) fn client(bootstrap: &[SocketAddr]) -> Client {
+    let mut client = Client::new(bootstrap);
+    client.request_timeout = Duration::from_secs(1);
+    client.retry_timeout = WAIT_LIMIT;
+    client.retry_backoff = Duration::from_millis(20);
+    client
+}
+
+#[track_caller]
+pub(super) fn until(what: &str, mut is_done: impl FnMut() -> bool) {
+    let start = Instant::now();
+    while !is_done() {
+        assert!(start.elapsed() < WAIT_LIMIT, "timed out waiting until {what}");
+        thread::sleep(Duration::from_millis(10));
+    }
+}

@@ -1,0 +1,7 @@
+//! Three server processes under kills, pauses and network partitions.
+
+mod checker;
+mod cluster;
+mod proxy;
+mod scenarios;
+mod workload;

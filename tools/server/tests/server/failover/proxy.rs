@@ -1,0 +1,72 @@
+//! A loopback proxy for the requests of one node to another.
+
+use std::io::{self, Read, Write};
+use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::sync::Arc;
+use std::thread;
+
+use parking_lot::Mutex;
+
+/// A batch header alone is larger than any request that carries no entry.
+const BATCH_HEADER_BYTES: u32 = 61;
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) enum Link {
+    Open,
+    /// Requests vanish, as in a real partition. A connection that lost one closes once the link is open again.
+    Cut,
+    /// Forwards this many requests with batches, and is cut by the next.
+    CutAfter(usize),
+}
+
+pub(super) struct Proxy {
+    pub address: SocketAddr,
+    pub link: Arc<Mutex<Link>>,
+}
+
+impl Proxy {
+    pub(super) fn start(target: SocketAddr) -> Self {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let proxy = Self { address: listener.local_addr().unwrap(), link: Arc::new(Mutex::new(Link::Open)) };
+        let link = proxy.link.clone();
+        thread::spawn(move || {
+            for caller in listener.incoming().flatten() {
+                let link = link.clone();
+                thread::spawn(move || relay(&caller, target, &link));
+            }
+        });
+        proxy
+    }
+}
+
+fn relay(caller: &TcpStream, target: SocketAddr, link: &Mutex<Link>) -> io::Result<()> {
+    let callee = &TcpStream::connect(target)?;
+    caller.set_nodelay(true).and(callee.set_nodelay(true))?;
+    thread::scope(|scope| {
+        scope.spawn(|| io::copy(&mut &*callee, &mut &*caller).and(caller.shutdown(Shutdown::Both)));
+        forward(caller, callee, link).and(callee.shutdown(Shutdown::Both))
+    })
+}
+
+fn forward(mut caller: &TcpStream, mut callee: &TcpStream, link: &Mutex<Link>) -> io::Result<()> {
+    loop {
+        let mut prefix = [0; 4];
+        caller.read_exact(&mut prefix)?;
+        let (size, mut frame) = (u32::from_be_bytes(prefix), prefix.to_vec());
+        caller.take(size.into()).read_to_end(&mut frame)?;
+        if !admit(&mut link.lock(), size) {
+            while *link.lock() == Link::Cut {
+                thread::sleep(std::time::Duration::from_millis(50));
+            }
+            return Ok(());
+        }
+        callee.write_all(&frame)?;
+    }
+}
+
+fn admit(link: &mut Link, size: u32) -> bool {
+    if let (Link::CutAfter(left), BATCH_HEADER_BYTES..) = (*link, size) {
+        *link = left.checked_sub(1).map_or(Link::Cut, Link::CutAfter);
+    }
+    *link != Link::Cut
+}
