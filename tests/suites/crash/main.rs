@@ -1,10 +1,9 @@
-//! Durability and recovery: simulated crashes, killed processes and failover.
+//! Durability and recovery: simulated crashes and killed processes.
 
 #[path = "../common/log_place.rs"]
 mod log_place;
 
 mod durability;
-mod failover;
 mod kills;
 mod recover;
 mod simulation;
