@@ -12,6 +12,7 @@ mod kafka_model;
 mod krabka;
 pub(crate) mod markers;
 mod partitions;
+mod mirror;
 mod profile;
 pub(crate) mod queries;
 mod recovery;
@@ -48,6 +49,7 @@ registry! {
     coordinator,
     standby,
     server,
+    mirror,
     krabka,
     checkpoints,
     profile,
