@@ -46,5 +46,7 @@ pub use history::{HistoryRecord, IdHistory};
 pub use inspector::Inspector;
 pub use markers::MarkerState;
 #[doc(hidden)]
+pub use pool::{parallel_map, pool};
+#[doc(hidden)]
 pub use producers::truncations;
 pub use scan::Decision;

@@ -9,20 +9,23 @@ use crate::error::Error;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 
+/// Starts a private thread pool.
+pub fn pool(threads: NonZero<usize>) -> Result<rayon::ThreadPool, Error> {
+    let threads = threads.get();
+    let builder =
+        rayon::ThreadPoolBuilder::new().num_threads(threads).thread_name(|n| format!("redrive-work-{n}"));
+    builder.build().map_err(|error| Error::Threads { threads, source: std::io::Error::other(error) })
+}
+
 /// Maps `items` on a private pool, starting them in order. `progress` receives the number of finished items,
 /// periodically and once at the end.
-pub(super) fn parallel_map<'a, I: Sync, T: Send>(
+pub fn parallel_map<'a, I: Sync, T: Send>(
     items: &'a [I],
     threads: NonZero<usize>,
     mut progress: impl FnMut(usize),
     work: impl Fn(&'a I) -> T + Sync,
 ) -> Result<Vec<T>, Error> {
-    let threads = items.len().clamp(1, threads.get());
-    let pool = rayon::ThreadPoolBuilder::new()
-        .num_threads(threads)
-        .thread_name(|number| format!("redrive-inspect-{number}"))
-        .build()
-        .map_err(|error| Error::Threads { threads, source: std::io::Error::other(error) })?;
+    let pool = pool(threads.min(NonZero::new(items.len()).unwrap_or(NonZero::<usize>::MIN)))?;
     let mut done = Vec::with_capacity(items.len());
     pool.in_place_scope_fifo(|scope| {
         let (sender, receiver) = unbounded();

@@ -1,21 +1,17 @@
 //! Writes partitions in parallel.
 
-use std::num::NonZero;
 use std::ops::ControlFlow;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
+
+use redrive::inspect::parallel_map;
 
 use super::error::GenerateError;
 use super::plan::{Assignment, Plan};
 use super::schedule::write_partition;
 use super::segments::{Destination, LogWriter};
 use super::summary::{PartitionSummary, Summary};
-use crate::parallel::pool;
-
-/// Time between two reports.
-const REPORT_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Progress of a generator run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -147,27 +143,17 @@ pub(super) fn write_all(
         meter.partitions.fetch_add(1, Ordering::Relaxed);
         Ok(Written { summary, bases })
     };
-    let (mut written, write) = (Vec::new(), &write);
-    let threads = plan.threads.min(NonZero::new(places.len()).unwrap_or(NonZero::<usize>::MIN));
-    pool(threads)?.in_place_scope_fifo(|scope| {
-        let (sender, results) = mpsc::channel();
-        for (partition, sender) in order.into_iter().zip(std::iter::repeat(sender)) {
-            scope.spawn_fifo(move |_| drop(sender.send(write(partition))));
+    let report = |done| {
+        if done < places.len() && observer.progress(&progress()).is_break() {
+            meter.stop();
         }
-        let mut due = Instant::now() + REPORT_INTERVAL;
-        loop {
-            match results.recv_timeout(due.saturating_duration_since(Instant::now())) {
-                Ok(result) => written.push(result.inspect_err(|_| meter.stop())?),
-                Err(RecvTimeoutError::Disconnected) => return meter.check(),
-                Err(RecvTimeoutError::Timeout) => {
-                    due = Instant::now() + REPORT_INTERVAL;
-                    if observer.progress(&progress()).is_break() {
-                        meter.stop();
-                    }
-                }
-            }
-        }
-    })?;
+    };
+    let mut results =
+        parallel_map(&order, plan.threads, report, |&n| write(n).inspect_err(|_| meter.stop()))?;
+    // A failure cancels the other partitions, and is the error to return.
+    results.sort_by_key(|result| matches!(result, Err(GenerateError::Cancelled)));
+    let mut written = results.into_iter().collect::<Result<Vec<_>, _>>()?;
+    meter.check()?;
     let end = Progress { bytes_total: meter.bytes.load(Ordering::Relaxed), ..progress() };
     if observer.progress(&end).is_break() {
         return Err(GenerateError::Cancelled);

@@ -6,8 +6,9 @@ use std::collections::VecDeque;
 use std::io::{self, Write};
 use std::mem;
 use std::ops::Range;
-use std::sync::{Arc, mpsc};
+use std::sync::Arc;
 
+use crossbeam::channel::{Receiver, bounded};
 use rayon::ThreadPool;
 use rayon::prelude::*;
 use redrive::Error;
@@ -49,7 +50,7 @@ pub(super) fn write(
     let (threads, format) = (pool.current_num_threads(), &format);
     let check_interrupt = || load.check_interrupt().map_err(|_| io::Error::from(io::ErrorKind::Interrupted));
     // Returns the page's buffer for reuse.
-    let mut write_page = |page: mpsc::Receiver<io::Result<Vec<u8>>>| -> io::Result<Vec<u8>> {
+    let mut write_page = |page: Receiver<io::Result<Vec<u8>>>| -> io::Result<Vec<u8>> {
         check_interrupt()?;
         let mut buffer = page.recv().map_err(io::Error::other)??;
         out.write_all(&buffer)?;
@@ -61,7 +62,7 @@ pub(super) fn write(
         let mut submit = |page: Page| -> io::Result<()> {
             let oldest = if in_flight.len() == threads * PAGES_AHEAD { in_flight.pop_front() } else { None };
             let mut buffer = oldest.map(&mut write_page).transpose()?.unwrap_or_default();
-            let (sender, receiver) = mpsc::sync_channel(1);
+            let (sender, receiver) = bounded(1);
             in_flight.push_back(receiver);
             // The receiver is gone if a write has failed.
             scope.spawn_fifo(move |_| drop(sender.send(format(&page, &mut buffer).map(|()| buffer))));
