@@ -2,7 +2,6 @@
 
 use std::io::{self, Write};
 
-use comfy_table::{CellAlignment, ContentArrangement, Table, presets};
 use redrive::producer_state::{ProducerStateEntry, ProducerStateManager};
 use serde::Serialize;
 
@@ -11,7 +10,7 @@ use crate::input::load::{Format, end_on_interrupt};
 use crate::input::partition::{OpenPartition, PartitionArgs};
 use crate::output::console::Console;
 use crate::output::json::{Elements, write_line};
-use crate::output::text::{count, utc};
+use crate::output::text::{aligned, count, utc};
 
 /// Options of `redrive describe-producers`.
 #[derive(Clone, Debug, clap::Args)]
@@ -102,15 +101,7 @@ const TIMESTAMP: usize = 4;
 
 fn write_table(out: &mut dyn Write, producers: &[ProducerJson], of: usize) -> io::Result<()> {
     if !producers.is_empty() {
-        let mut table = Table::new();
-        table.load_style(presets::NOTHING).set_content_arrangement(ContentArrangement::Disabled);
-        table.set_header(COLUMNS).add_rows(producers.iter().map(cells));
-        for column in (0..COLUMNS.len()).filter(|column| *column != TIMESTAMP) {
-            if let Some(column) = table.column_mut(column) {
-                column.set_cell_alignment(CellAlignment::Right);
-            }
-        }
-        writeln!(out, "{}\n", table.trim_fmt())?;
+        writeln!(out, "{}\n", aligned(&COLUMNS, &[COLUMNS[TIMESTAMP]], producers.iter().map(cells)))?;
     }
     writeln!(out, "{} of {} producers", count(producers.len() as u64), count(of as u64))
 }

@@ -4,6 +4,7 @@ use std::fmt::Write;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytesize::ByteSize;
+use comfy_table::{CellAlignment, ContentArrangement, Table, presets};
 use jiff::SignedDuration;
 use jiff::civil::date;
 
@@ -181,6 +182,21 @@ pub(crate) fn push_duration(text: &mut String, duration: Duration) {
         0 => text.push_str(unit.trim_end()),
         _ => text.extend([unit, itoa::Buffer::new().format(small), small_unit]),
     }
+}
+
+/// Formats a table with one line per row. Columns are right-aligned, except those named in `left`.
+pub(crate) fn aligned<const N: usize>(
+    names: &[&str; N],
+    left: &[&str],
+    rows: impl Iterator<Item = [String; N]>,
+) -> String {
+    let mut table = Table::new();
+    table.load_style(presets::NOTHING).set_content_arrangement(ContentArrangement::Disabled);
+    table.set_header(names).add_rows(rows);
+    for (column, _) in table.column_iter_mut().zip(names).filter(|(_, name)| !left.contains(name)) {
+        column.set_cell_alignment(CellAlignment::Right);
+    }
+    table.trim_fmt()
 }
 
 /// Returns the current Unix time in ms.

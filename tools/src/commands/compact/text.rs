@@ -2,13 +2,11 @@
 
 use std::io::{self, Write};
 
-use comfy_table::{CellAlignment, ContentArrangement, Table, presets};
-
 use super::cleaning::Cleaned;
 use super::report::{PartitionReport, Report};
 use crate::input::load::shown_path;
 use crate::output::console::{Paint, Style};
-use crate::output::text::{counted, cut, duration, percent, sanitize, size};
+use crate::output::text::{aligned, counted, cut, duration, percent, sanitize, size};
 
 const COLUMNS: [&str; 7] = ["PARTITION", "SIZE", "LIVE", "DEAD", "AFTER", "SEGMENTS", "LOAD"];
 /// Longest name of a partition, in characters.
@@ -17,15 +15,8 @@ const NAME_CHARS_MAX: usize = 60;
 /// Writes a row per partition, remarks and totals.
 pub(super) fn write(out: &mut dyn Write, report: &Report, paint: Paint) -> io::Result<()> {
     let row = |one: &PartitionReport| one.outcome().ok().map(|cleaned| row(one, cleaned));
-    let mut table = Table::new();
-    table.load_style(presets::NOTHING).set_content_arrangement(ContentArrangement::Disabled);
-    table.set_header(COLUMNS);
-    table.add_rows(report.partitions.iter().filter_map(row));
-    for column in table.column_iter_mut().skip(1) {
-        column.set_cell_alignment(CellAlignment::Right);
-    }
     if report.cleaned().next().is_some() {
-        writeln!(out, "{}\n", table.trim_fmt())?;
+        writeln!(out, "{}\n", aligned(&COLUMNS, &COLUMNS[..1], report.partitions.iter().filter_map(row)))?;
     }
     for partition in &report.partitions {
         write_remark(out, partition, paint)?;

@@ -5,8 +5,6 @@ use std::io::{self, Write};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use comfy_table::{CellAlignment, ContentArrangement, Table, presets};
-
 use super::analysis::Analysis;
 use super::broker_log::longest;
 use super::report::{Partition, Report};
@@ -15,7 +13,7 @@ use super::verdict::{Profile, ROWS_MAX, assumptions, broker_row, group_row, savi
 use crate::input::load::shown_path;
 use crate::output::console::{Paint, Style};
 use crate::output::html::Tone;
-use crate::output::text::{count, cut, duration, percent, sanitize, size};
+use crate::output::text::{aligned, count, cut, duration, percent, sanitize, size};
 
 /// Width of the column of names.
 const NAME: usize = 20;
@@ -345,19 +343,8 @@ fn table<const N: usize>(
     names: &[&str; N],
     rows: impl Iterator<Item = [String; N]>,
 ) -> io::Result<()> {
-    let mut table = Table::new();
-    // Rows are never broken: a line is a row, also in a pipe.
-    table.load_style(presets::NOTHING).set_content_arrangement(ContentArrangement::Disabled);
-    table.set_header(names);
-    table.add_rows(rows);
-    for (column, name) in names.iter().enumerate() {
-        if !matches!(*name, "LOADS" | "STATE" | "ID" | "BUSIEST ID" | "ID GROUP" | "OBSERVED")
-            && let Some(column) = table.column_mut(column)
-        {
-            column.set_cell_alignment(CellAlignment::Right);
-        }
-    }
-    writeln!(out, " {}", table.trim_fmt().replace('\n', "\n "))
+    let left = ["LOADS", "STATE", "ID", "BUSIEST ID", "ID GROUP", "OBSERVED"];
+    writeln!(out, " {}", aligned(names, &left, rows).replace('\n', "\n "))
 }
 
 /// Formats a duration with enough precision to compare short ones.
