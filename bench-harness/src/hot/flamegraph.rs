@@ -59,7 +59,21 @@ fn record(name: &str, scratch: &Path) -> Outcome<String> {
     options.annotate_kernel = true;
     Folder::from(options)
         .collapse(within(&String::from_utf8_lossy(&script), &sections).as_bytes(), &mut folded)?;
-    Ok(String::from_utf8(folded)?)
+    Ok(String::from_utf8(folded)?.lines().filter_map(shorten).collect())
+}
+
+/// Removes type arguments and the frames of thread startup from a folded stack.
+fn shorten(line: &str) -> Option<String> {
+    let (stack, samples) = line.rsplit_once(' ')?;
+    let frames: Vec<_> = stack.split(';').map(without_type_arguments).collect();
+    let first =
+        frames.iter().skip(1).position(|frame| frame.contains("redrive")).map_or(0, |index| index + 1);
+    Some(format!("{} {samples}\n", frames[first..].join(";")))
+}
+
+fn without_type_arguments(frame: &str) -> &str {
+    let arguments = frame.match_indices("::<").find(|(at, _)| !frame[*at..].starts_with("::<impl "));
+    arguments.map_or(frame, |(at, _)| &frame[..at])
 }
 
 /// Keeps the samples of `perf script` that were taken during the sections.
@@ -98,6 +112,10 @@ mod tests {
     fn setup_is_left_out_and_kernel_time_is_grouped() {
         let samples = ["1.5", "2.5", "3.5"].map(|time| format!("bench 7 {time}: cpu-clock:\n\t1 f (x)\n\n"));
         assert_eq!(within(&samples.concat(), &[[2.0, 3.0]]), samples[1]);
+        assert_eq!(
+            shorten("bench;main;redrive::f::<u8>;a::<impl B>::c 2").expect("a stack"),
+            "redrive::f;a::<impl B>::c 2\n"
+        );
         let stacks = "main;f 1\nmain;f;fault_[k];a_[k] 1\nmain;g;fault_[k];b_[k] 2\n";
         assert_eq!(hottest(stacks), " 75.0%  fault_[k]\n 25.0%  f\n");
     }

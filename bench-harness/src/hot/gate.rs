@@ -44,7 +44,9 @@ pub fn run(file: &Path, mode: Mode, scratch: &Path) -> Outcome<bool> {
     stdout_of(Command::new("valgrind").arg("--version"))
         .map_err(|error| format!("{error}; install valgrind"))?;
     let facts = Facts::here(scratch);
-    let build = format!("{}, {}, {}", facts.rustc, std::env::consts::ARCH, facts.build);
+    let lto =
+        option_env!("CARGO_PROFILE_RELEASE_LTO").map(|lto| format!(" with lto={lto}")).unwrap_or_default();
+    let build = format!("{}, {}, {}{lto}", facts.rustc, std::env::consts::ARCH, facts.build);
     let mut baseline = match mode {
         Mode::Update => Baseline { format: 1, build: build.clone(), instructions: BTreeMap::new() },
         _ => serde_json::from_slice(&fs::read(file).map_err(BenchError::io("read", file))?)
