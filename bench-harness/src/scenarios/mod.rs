@@ -35,6 +35,7 @@ registry! {
     replay,
     updates,
     scaling,
+    checkpoints,
     shapes,
     queries,
     append,
@@ -51,7 +52,6 @@ registry! {
     server,
     mirror,
     krabka,
-    checkpoints,
     profile,
     kafka_model,
 }

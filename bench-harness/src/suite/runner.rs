@@ -16,7 +16,7 @@ use super::bench::{Bench, Options};
 use super::benchmark::Benchmark;
 use super::results::Results;
 use crate::error::{BenchError, Outcome};
-use crate::{facts, job};
+use crate::{data, facts, job};
 
 const RESULT_FILE: &str = "results.json";
 
@@ -50,11 +50,12 @@ impl Runner {
 
     /// Checks that there is enough free disk space and memory for a scenario.
     pub fn check(&self, benchmark: &Benchmark) -> Outcome {
-        let kept = crate::data::files_below(&self.options.datasets).unwrap_or_default();
-        let kept = kept.iter().filter(|file| !file.starts_with(&self.root)).flat_map(fs::metadata);
-        let disk = facts::free_bytes(self.root.path()) + kept.map(|file| file.len()).sum::<u64>();
+        let needs = benchmark.needs(self.options.size);
+        // A scenario that declares space for the largest existing dataset is assumed to reuse it.
+        let reused = Some(self.largest_dataset_bytes()).filter(|bytes| *bytes < needs[0]);
+        let disk = facts::free_bytes(self.root.path()) + reused.unwrap_or(0);
         let free = [("disk space under --data", disk), ("memory", facts::available_memory_bytes())];
-        for (needed, (resource, free)) in benchmark.needs(self.options.size).into_iter().zip(free) {
+        for (needed, (resource, free)) in needs.into_iter().zip(free) {
             if needed > free {
                 let (name, [needed, free]) =
                     (benchmark.name, [needed, free].map(|bytes| bytes as f64 / f64::from(1 << 30)));
@@ -64,6 +65,14 @@ impl Runner {
             }
         }
         Ok(())
+    }
+
+    fn largest_dataset_bytes(&self) -> u64 {
+        let bytes = |dir: fs::DirEntry| -> u64 {
+            let files = data::files_below(&dir.path().join("logs")).unwrap_or_default();
+            files.iter().flat_map(fs::metadata).map(|file| file.len()).sum()
+        };
+        fs::read_dir(&self.options.datasets).into_iter().flatten().flatten().map(bytes).max().unwrap_or(0)
     }
 
     /// Runs a scenario, whose failure is reported in [`Results::error`]. Calls `progress` with the elapsed time.
