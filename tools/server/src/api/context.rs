@@ -24,7 +24,7 @@ pub(crate) struct Context {
     pub(super) responses: Budget,
     pub(super) broker: Broker,
     /// Held from checking the partition limit until the topic exists.
-    pub(super) creating_topic: Mutex<()>,
+    pub(super) creating_topic: Arc<Mutex<()>>,
     /// Held while a response that grows with the store is not yet covered by the budget.
     pub(super) listing: Mutex<()>,
     is_stopped: watch::Sender<bool>,
@@ -37,7 +37,7 @@ impl Context {
             requests: Budget::new(config.limits.max_in_flight_bytes),
             responses: Budget::new(config.limits.max_in_flight_bytes),
             broker: node.store().broker(),
-            creating_topic: Mutex::default(),
+            creating_topic: Arc::default(),
             listing: Mutex::default(),
             is_stopped: watch::Sender::new(false),
             config,

@@ -6,6 +6,7 @@ use std::time::Instant;
 use bytes::{Buf, Bytes};
 use kafka_protocol::messages::{ApiKey, ProduceRequest, RequestHeader};
 use kafka_protocol::protocol::{Decodable, Encodable, HeaderVersion};
+use tokio::task::block_in_place;
 
 use super::context::Context;
 use super::{admin, fetch, list_offsets, metadata, produce, topics, transactions, versions};
@@ -15,6 +16,8 @@ use crate::budget::Reservation;
 const FIELDS_MAX: usize = 1 << 15;
 const HEADER_FIELDS_MAX: usize = 64;
 const BYTES_PER_FIELD_MAX: usize = 200;
+/// Copying more may read a mapped segment from disk, which must not delay other connections.
+const INLINE_RESPONSE_BYTES: usize = 256 << 10;
 
 #[derive(Default)]
 pub(crate) struct Response<'a> {
@@ -115,7 +118,8 @@ impl<'a> Call<'a> {
     async fn reply(&self, message: impl Encodable + HeaderVersion) -> io::Result<Response<'a>> {
         let size = message.compute_size(self.version).map_err(io::Error::other)?;
         let _reservation = self.context.responses.reserve(size, 0).await;
-        let frame = redrive_wire::encode_response(&message, self.version, self.correlation_id);
+        let encode = || redrive_wire::encode_response(&message, self.version, self.correlation_id);
+        let frame = if size > INLINE_RESPONSE_BYTES { block_in_place(encode) } else { encode() };
         Ok(Response { frame: frame.map_err(io::Error::other)?, _reservation })
     }
 

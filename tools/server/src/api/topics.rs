@@ -95,7 +95,7 @@ async fn create(
     validate_only: bool,
 ) -> Result<(), ApiError> {
     let exists = || StoreError::TopicExists(name.to_owned()).into();
-    let _creating = context.creating_topic.lock().await;
+    let creating = context.creating_topic.clone().lock_owned().await;
     if context.node.store().get_topic(name).is_some() {
         return Err(exists());
     }
@@ -107,7 +107,13 @@ async fn create(
     if validate_only {
         return Ok(());
     }
-    match context.node.create_topic(name, count, properties).await {
+    // A proposal outlives a cancelled request, so the lock must too.
+    let (node, owned_name) = (context.node.clone(), name.to_owned());
+    let created = tokio::spawn(async move {
+        let _creating = creating;
+        node.create_topic(&owned_name, count, properties).await
+    });
+    match created.await.map_err(|_| UnknownServerError)? {
         Ok(true) => Ok(()),
         Ok(false) => Err(exists()),
         Err(error @ replication::Error::NoLeader) => Err(ApiError::new(RequestTimedOut, error)),

@@ -72,6 +72,18 @@ fn large_requests_wait_for_memory_while_small_ones_pass() {
     assert!(fetched.responses[0].partitions[0].records.as_ref().unwrap().len() > 20_000);
 }
 
+#[test]
+fn abandoned_requests_cannot_exceed_the_partition_limit() {
+    let server = TestServer::start(&["--max-partitions=7"]);
+    let create = |name: u8| create_topic(&name.to_string(), 4, 1, ("retention.ms", "-1"));
+    (0..10).for_each(|name| server.connect().send(&create(name), 6));
+    let mut socket = server.connect();
+    socket.call(&create(10), 6);
+    // Once this write is acknowledged, all earlier proposals are applied.
+    assert_eq!(socket.produce(&produce(None, b""), 12), Ok(0));
+    assert_eq!(socket.call(&metadata(&[]), 0).topics.len(), 3);
+}
+
 fn mutate(rng: &mut Rng, request: &mut Vec<u8>) {
     const EXTREMES: [&[u8]; 5] =
         [&[0; 4], &[0xff; 8], b"\x7f\xff\xff\xff\xff\xff\xff\xff", b"\x80\0\0\0", b"\xff\xff\xff\xff\x0f"];
