@@ -143,6 +143,7 @@ impl Catalog {
             }
             log.set_durability(self.context.options.durability, Some(Arc::clone(syncer)))?;
             log.set_transaction_verification(true);
+            log.set_write_coalescing(true);
             let partition = Partition::new(Arc::clone(&self.context), log);
             if partition.is_state() {
                 self.context

@@ -9,6 +9,7 @@ use super::error::{Result, StoreError};
 use crate::batch::TimestampType;
 use crate::compaction::LogCleanerConfig;
 use crate::coordinator::{Leadership, StandbyConfig, TransactionCoordinatorConfig, TransactionVersion};
+use crate::io::FileCache;
 use crate::log::config::CompressionType;
 use crate::log::{CleanupPolicy, LogConfig};
 use crate::log_dir::DirectoryName;
@@ -149,6 +150,7 @@ pub(super) struct Settings {
     pub(super) transaction_bytes_max: usize,
     pub(super) recovery_threads: NonZero<usize>,
     pub(super) sync_threads: NonZero<usize>,
+    pub(super) open_files_max: NonZero<usize>,
 }
 
 impl Default for Settings {
@@ -162,7 +164,8 @@ impl Default for Settings {
             cleaner: LogCleanerConfig::default(),
             standby: StandbyConfig::default(),
             retention_interval_ms: 300_000,
-            checkpoint_interval_ms: 60_000,
+            checkpoint_interval_ms: 5_000,
+            open_files_max: FileCache::default_limit(),
             transaction_bytes_max: 256 << 20,
             recovery_threads: const { NonZero::new(8).unwrap() },
             sync_threads: const { NonZero::new(8).unwrap() },
@@ -231,10 +234,15 @@ impl Settings {
             "redrive.checkpoint.io.max.bytes.per.second" => {
                 standby.io_max_bytes_per_second = within(value, 1.0, f64::INFINITY)?
             }
+            "redrive.max.open.files" => self.open_files_max = parse(value)?,
             "redrive.hold.max.ms" => coordinator.states.hold_ms_max = parse(value)?,
             _ => return Err(UNKNOWN.to_owned()),
         }
         Ok(())
+    }
+
+    pub(super) fn has_checkpoints(&self) -> bool {
+        self.standby.checkpoints != Checkpoints::Off
     }
 
     /// The settings of a topic without a stored policy: nothing is compacted, deleted or expired.

@@ -118,15 +118,15 @@ impl Engine {
         for _ in 0..2 {
             self.spawn("load", |requests| requests.coordinator.work())?;
         }
+        if !self.context().options.keeps_open_transactions {
+            recovery::finish_transactions(&self.requests)?;
+        }
         #[cfg(feature = "metrics")]
         {
             let (cleaner, path) = (Arc::clone(&self.cleaner), self.path.clone());
             self.spawn("metrics", move |requests| super::metrics::publish(requests, &cleaner, &path))?;
         }
-        match self.context().options.keeps_open_transactions {
-            true => Ok(()),
-            false => recovery::finish_transactions(&self.requests),
-        }
+        Ok(())
     }
 
     /// A panic stops the store, and `run` is called once more to release its waiters.
@@ -216,7 +216,7 @@ impl Engine {
             partition.advance();
         }
         self.requests.coordinator.write_checkpoints()?;
-        Ok(())
+        maintenance::checkpoint_logs(self.catalog(), true)
     }
 
     /// Waits for the commits in flight and, without replicas, for their final records.

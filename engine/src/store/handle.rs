@@ -114,7 +114,8 @@ impl Store {
         Broker::new(Arc::clone(&self.0))
     }
 
-    /// Returns the current metrics. Cost: visits every partition, unfinished transaction and recently used id.
+    /// Returns the current metrics. Cost: visits every partition, unfinished transaction and recently used id, and
+    /// may read the tail of the transaction log.
     pub fn metrics(&self) -> Metrics {
         Metrics::collect(&self.0.requests, &self.0.cleaner)
     }

@@ -6,26 +6,33 @@ use super::catalog::Catalog;
 use super::error::Result;
 use super::partition::Partition;
 use super::task::block_for;
+use crate::error::Error;
+use crate::log::LogOffsets;
+use crate::types::Offset;
 
 const TICK: Duration = Duration::from_millis(100);
+/// A recovery checkpoint delays commits by several syncs, so a running store waits for this multiple of the minimum.
+const RECOVERY_STEP: u64 = 4;
 
 /// Runs until the store stops, then fails everything that still waits.
 pub(super) fn run(catalog: &Catalog) {
     let (context, settings) = (&catalog.context, &catalog.context.settings);
     let [mut watched, mut retained, mut checkpointed] = [i64::MIN, i64::MIN, context.now_ms()];
+    let mut saved = Vec::new();
     let tick = TICK.min(Duration::from_millis(settings.retention_interval_ms.unsigned_abs()));
     while block_for(context.stopped.wait(), tick).is_none() {
         // Lets waiting requests check their deadlines.
         catalog.state_partitions().iter().for_each(Partition::notify);
         let now_ms = context.now_ms();
-        if is_due(&mut watched, 1000, now_ms) {
+        if is_due(&mut watched, settings.checkpoint_interval_ms.min(1000), now_ms) {
             catalog.partitions().iter().for_each(|partition| context.watch(partition.log()));
+            context.report("writing recovery checkpoints", checkpoint_logs(catalog, false));
         }
         if is_due(&mut retained, settings.retention_interval_ms, now_ms) {
             context.report("retention", apply_retention(catalog, now_ms));
         }
         if is_due(&mut checkpointed, settings.checkpoint_interval_ms, now_ms) {
-            context.report("checkpointing offsets", checkpoint(catalog));
+            context.report("checkpointing offsets", checkpoint_if_changed(catalog, &mut saved));
         }
     }
     if let Ok(coordinator) = context.coordinator() {
@@ -59,6 +66,37 @@ fn apply_retention(catalog: &Catalog, now_ms: i64) -> Result<()> {
         result = result.and(directory.root.remove_deleted(now_ms).map(drop));
     }
     Ok(result?)
+}
+
+/// Bounds the bytes that crash recovery has to scan.
+pub(super) fn checkpoint_logs(catalog: &Catalog, is_closing: bool) -> Result<()> {
+    let settings = &catalog.context.settings;
+    let bytes_min =
+        settings.standby.checkpoint_bytes_min.saturating_mul(if is_closing { 1 } else { RECOVERY_STEP });
+    let mut result = Ok(());
+    for partition in catalog.partitions() {
+        if !settings.has_checkpoints() || !is_closing && catalog.context.check().is_err() {
+            break;
+        }
+        match partition.log().checkpoint_recovery(bytes_min) {
+            // A closed log belongs to a topic that is being deleted.
+            Ok(_) | Err(Error::Closed { .. }) => {}
+            Err(error) => result = Err(error.into()),
+        }
+    }
+    result
+}
+
+/// An idle store writes nothing.
+fn checkpoint_if_changed(catalog: &Catalog, saved: &mut Vec<(LogOffsets, Offset)>) -> Result<()> {
+    let current = Vec::from_iter(
+        catalog.partitions().iter().map(|partition| (partition.offsets(), partition.log().recovery_point())),
+    );
+    if current != *saved {
+        checkpoint(catalog)?;
+        *saved = current;
+    }
+    Ok(())
 }
 
 pub(super) fn checkpoint(catalog: &Catalog) -> Result<()> {

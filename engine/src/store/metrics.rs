@@ -225,3 +225,52 @@ pub(super) fn publish(requests: &Requests, cleaner: &LogCleaner, directory: &std
         }
     }
 }
+
+#[cfg(all(test, feature = "metrics"))]
+mod tests {
+    use std::collections::HashMap;
+    use std::sync::Arc;
+    use std::sync::atomic::{AtomicU64, Ordering};
+    use std::time::Duration;
+
+    use ::metrics::{Counter, Gauge, Histogram, Key, KeyName, Metadata, Recorder, SharedString, Unit};
+    use parking_lot::Mutex;
+
+    #[derive(Default)]
+    struct Values(Mutex<HashMap<String, Arc<AtomicU64>>>);
+
+    impl Values {
+        fn get(&self, name: &str) -> Arc<AtomicU64> {
+            Arc::clone(self.0.lock().entry(name.to_owned()).or_default())
+        }
+    }
+
+    impl Recorder for Values {
+        fn describe_counter(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
+        fn describe_gauge(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
+        fn describe_histogram(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
+        fn register_counter(&self, key: &Key, _: &Metadata<'_>) -> Counter {
+            Counter::from_arc(self.get(key.name()))
+        }
+        fn register_gauge(&self, key: &Key, _: &Metadata<'_>) -> Gauge {
+            Gauge::from_arc(self.get(key.name()))
+        }
+        fn register_histogram(&self, _: &Key, _: &Metadata<'_>) -> Histogram {
+            Histogram::noop()
+        }
+    }
+
+    #[test]
+    fn an_open_store_publishes_to_the_global_recorder() -> Result<(), Box<dyn std::error::Error>> {
+        let (dir, values) = (tempfile::tempdir()?, Arc::new(Values::default()));
+        crate::Store::open(&dir)?.producer("p")?;
+        ::metrics::set_global_recorder(Arc::clone(&values))?;
+        let _store = crate::Store::open(&dir)?;
+        assert!((0..6000).any(|_| {
+            std::thread::sleep(Duration::from_millis(10));
+            let read = |name| values.get(name).load(Ordering::Relaxed);
+            (read("txnlog_ids"), read("txnlog_load_records_total")) == (1.0_f64.to_bits(), 1)
+        }));
+        Ok(())
+    }
+}

@@ -13,7 +13,7 @@ use super::options::StoreOptions;
 use super::requests::Requests;
 use crate::coordinator::{Shard, TransactionFilter};
 use crate::error::Error;
-use crate::io::{Storage, read_small};
+use crate::io::{FileCache, Storage, read_small};
 use crate::log::Log;
 use crate::log_dir::checkpoint::{PartitionMetadata, Uuid};
 use crate::log_dir::layout::PARTITION_METADATA;
@@ -63,7 +63,9 @@ pub(super) fn open_root(
         now_ms: options.clock.now_ms(),
         progress: None,
     };
-    let (root, _) = LogRoot::open_checked(Arc::clone(&options.storage), path, &open, &check)?;
+    let storage = Arc::new(FileCache::new(Arc::clone(&options.storage), settings.open_files_max));
+    let recover = if settings.has_checkpoints() { LogRoot::open_resuming } else { LogRoot::open_checked };
+    let (root, _) = recover(storage, path, &open, &check)?;
     Ok(root.into_complete()?)
 }
 
