@@ -7,3 +7,4 @@ mod durability;
 mod kills;
 mod recover;
 mod simulation;
+mod store;

@@ -1,0 +1,192 @@
+//! The broker level, and metrics.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use redrive::coordinator::PartitionSet;
+use redrive::coordinator::TransactionVersion::{V0, V2};
+use redrive::log::ReadUpTo;
+use redrive::producer_state::Isolation::ReadCommitted;
+use redrive::store::{Partition, Store, StoreError, block_on};
+use redrive::sync::Durability;
+use redrive::testing::CrashStorage;
+use redrive::types::Offset;
+
+use super::support::{
+    DAY_MS, DIR, Outcome, batch, clock, commit, eventually, in_memory, init, on, values, with_orders,
+};
+
+fn code<T>(result: Result<T, StoreError>) -> i16 {
+    result.err().map_or(0, |error| error.error_code())
+}
+
+fn lead(store: &Store, epoch: i32) -> Outcome<Vec<Partition>> {
+    let partitions = store.broker().partitions();
+    partitions.iter().try_for_each(|partition| partition.become_leader(epoch))?;
+    Ok(partitions)
+}
+
+fn acknowledge(partition: &Partition) {
+    partition.set_high_watermark(Offset(i64::MAX)).expect("a replicated store");
+}
+
+/// Acknowledges everything while `work` runs.
+fn replicating<T: Send>(store: &Store, work: impl FnOnce() -> T + Send) -> T {
+    std::thread::scope(|scope| {
+        let thread = scope.spawn(work);
+        eventually(|| {
+            store.broker().partitions().iter().for_each(acknowledge);
+            thread.is_finished()
+        });
+        thread.join().expect("no panic")
+    })
+}
+
+#[test]
+fn appends_are_verified_in_both_protocols() -> Outcome {
+    for version in [V0, V2] {
+        let (store, orders) = with_orders(in_memory())?;
+        let (broker, partition) = (store.broker(), orders.partition(0)?);
+        let producer = init(&broker, b"p")?;
+        let append = |id| {
+            block_on(async { broker.append(&partition, &mut batch(producer, "k", "v"), id).await?.await })
+        };
+        let add = |number| {
+            block_on(broker.add_partitions(
+                b"p",
+                producer,
+                &PartitionSet::from_iter([("orders", number)]),
+                version,
+            ))
+        };
+        let id = Some((&b"p"[..], version));
+        assert_eq!((code(append(None)), code(add(9)), code(partition.append(&mut [0; 5], None))), (48, 3, 2));
+        if version == V0 {
+            assert_eq!(code(append(id)), 120);
+            add(0)?;
+        }
+        assert_eq!((append(id)?.is_duplicate, append(id)?.is_duplicate), (false, true));
+        // An application's commit does not wait for this open transaction.
+        commit(&store.producer("other")?, &orders, "second")?;
+        assert!(values(&orders, 0).is_empty());
+        block_on(broker.end_transaction(b"p", producer, true, version))?;
+        block_on(partition.wait_for(Offset(1), ReadCommitted))?;
+        assert_eq!(values(&orders, 0), ["v", "second"]);
+        assert_eq!(code(append(id)), if version == V0 { 120 } else { 47 }, "a late batch");
+        assert!(matches!(partition.become_follower(), Err(StoreError::InvalidConfig(_))));
+    }
+    Ok(())
+}
+
+#[test]
+fn each_step_of_a_commit_waits_for_the_previous_one() -> Outcome {
+    let announced = Arc::new(Mutex::new(BTreeSet::new()));
+    let sink = announced.clone();
+    let (store, orders) = with_orders(
+        in_memory().replicated().on_append(move |name| _ = sink.lock().expect("a lock").insert(name.clone())),
+    )?;
+    let partitions = lead(&store, 3)?;
+    let producer = replicating(&store, || store.producer("p"))?;
+    announced.lock().expect("a lock").clear();
+    let committing = std::thread::spawn(move || commit(&producer, &orders, "v"));
+    let ends = || Vec::from_iter(partitions.iter().map(|partition| partition.offsets().log_end_offset.0));
+    // The end offsets of orders-0, orders-1 and the state log, and the partition that is acknowledged next.
+    for (expected, next) in
+        [([0, 0, 2], 2), ([1, 1, 2], 0), ([1, 1, 2], 1), ([1, 1, 3], 2), ([2, 2, 3], 0), ([2, 2, 3], 1)]
+    {
+        eventually(|| ends() == expected);
+        eventually(|| announced.lock().expect("a lock").remove(partitions[next].topic_partition()));
+        std::thread::sleep(Duration::from_millis(10));
+        assert_eq!((ends(), committing.is_finished()), (expected.to_vec(), false));
+        acknowledge(&partitions[next]);
+    }
+    committing.join().expect("no panic")?;
+    eventually(|| ends() == [2, 2, 4]);
+    Ok(())
+}
+
+#[test]
+fn a_warm_follower_completes_a_prepared_commit() -> Outcome {
+    let open = || with_orders(in_memory().replicated().durability(Durability::PageCache));
+    let ((old, orders), (new, copy)) = (open()?, open()?);
+    let (broker, partitions) = (old.broker(), lead(&old, 1)?);
+    let append = |number, producer| {
+        block_on(broker.append(&orders.partition(number)?, &mut batch(producer, "k", "v"), Some((b"p", V2))))
+    };
+    let producer = replicating(&old, || init(&broker, b"p"))?;
+    replicating(&old, || append(0, producer).and_then(block_on))?;
+    let pending = replicating(&old, || append(1, producer))?;
+    assert!(matches!(partitions[1].truncate_to(Offset(0)), Err(StoreError::NotFollower(_))));
+    partitions[..2].iter().try_for_each(Partition::become_follower)?;
+    partitions[1].truncate_to(Offset(0))?;
+    assert_eq!(
+        (code(block_on(pending)), code(append(0, producer)), code(partitions[0].become_leader(0))),
+        (6, 6, 40)
+    );
+    replicating(&old, || block_on(broker.end_transaction(b"p", producer, true, V2)))?;
+
+    for (from, to) in partitions.iter().zip(new.broker().partitions()) {
+        to.reset(Offset(0))?;
+        to.append_as_follower(&from.log().read(Offset(0), 1 << 20, ReadUpTo::LogEnd, true)?.bytes)?;
+        acknowledge(&to);
+    }
+    eventually(|| new.metrics().standby_lag == 0);
+    assert_eq!((new.metrics().ids, code(init(&new.broker(), b"p")), values(&copy, 0).len()), (1, 16, 0));
+    lead(&new, 2)?;
+    assert!(replicating(&new, || copy.wait(0, 0, Duration::from_secs(60)))?);
+    assert_eq!(values(&copy, 0), ["v"]);
+    Ok(())
+}
+
+#[test]
+fn metrics_describe_an_open_transaction_until_recovery_aborts_it() -> Outcome {
+    let (storage, clock) = (CrashStorage::new(0), clock());
+    let options = || {
+        on(&storage)
+            .clock(clock.clone())
+            .set("transaction.abort.timed.out.transaction.cleanup.interval.ms", 9 * DAY_MS)
+    };
+    let (store, orders) = with_orders(options())?;
+    let (broker, partition) = (store.broker(), orders.partition(0)?);
+    let mut open = batch(init(&broker, b"secret")?, "k", "open");
+    block_on(block_on(broker.append(&partition, &mut open, Some((b"secret", V2))))?)?;
+    commit(&store.producer("p")?, &orders, "committed")?;
+    eventually(|| store.metrics().marker_append.count() == 1);
+    store.close()?;
+
+    clock.advance(2500);
+    let store = options().keep_open_transactions().open(DIR)?;
+    eventually(|| store.metrics().partitions_ready == 1);
+    let text = store.metrics().to_string();
+    for line in [
+        "ids 2",
+        "load_records_total 6",
+        "partition_load_seconds_count 1",
+        "partition_load_seconds_bucket{le=\"100\"} 1",
+        "open_transactions{state=\"Ongoing\"} 1",
+        "oldest_open_transaction_seconds 2.5",
+        "last_stable_offset_lag 3",
+        "late_transactions 1",
+    ] {
+        assert!(text.contains(&format!("\ntxnlog_{line}\n")) && !text.contains("secret"), "{line}\n{text}");
+    }
+    store.close()?;
+    let (store, orders) = with_orders(options())?;
+    assert_eq!((store.metrics().ongoing, values(&orders, 0)), (0, vec!["committed".to_owned()]));
+    Ok(())
+}
+
+#[test]
+fn a_restart_loads_from_the_checkpoint_unless_it_is_disabled() -> Outcome {
+    let storage = CrashStorage::new(0);
+    let store = on(&storage).set("redrive.checkpoint.min.bytes", 1).open(DIR)?;
+    (0..20).try_for_each(|id| store.producer(&id.to_string()).map(drop))?;
+    store.close()?;
+    for (options, replayed) in [(on(&storage), 0), (on(&storage).set("redrive.checkpoint.enable", false), 20)]
+    {
+        let metrics = options.open(DIR)?.metrics();
+        assert_eq!((metrics.ids, metrics.load_records, metrics.load_bytes > 0), (20, replayed, replayed > 0));
+    }
+    Ok(())
+}

@@ -1,0 +1,8 @@
+//! `Store`: both API levels, stored configuration, and a bank under power loss and SIGKILL.
+
+mod api;
+mod bank;
+mod broker;
+mod config;
+mod crashes;
+mod support;

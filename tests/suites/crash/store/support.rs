@@ -1,0 +1,83 @@
+//! Helpers for the `Store` tests.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use redrive::batch::{BatchBuilder, NewRecord};
+use redrive::coordinator::{InitProducerIdRequest, ProducerIdAndEpoch};
+use redrive::store::{Broker, Producer, Store, StoreError, StoreOptions, Topic, TopicConfig, block_on};
+use redrive::testing::{CrashStorage, ManualClock};
+use redrive::types::Offset;
+
+pub(super) type Outcome<T = ()> = Result<T, Box<dyn std::error::Error>>;
+
+pub(super) const DIR: &str = "/data/store";
+pub(super) const STATE: &str = "__transaction_state";
+pub(super) const START_MS: i64 = 1_900_000_000_000;
+pub(super) const DAY_MS: i64 = 86_400_000;
+
+pub(super) fn clock() -> Arc<ManualClock> {
+    Arc::new(ManualClock::new(START_MS))
+}
+
+/// Few threads, and background tasks that run as often as they can.
+pub(super) fn eager() -> StoreOptions {
+    Store::options()
+        .set("num.io.threads", 2)
+        .set("num.recovery.threads.per.data.dir", 1)
+        .set("log.cleaner.dedupe.buffer.size", 1 << 16)
+        .set("log.cleaner.backoff.ms", 2)
+        .set("log.retention.check.interval.ms", 5)
+}
+
+pub(super) fn on(storage: &CrashStorage) -> StoreOptions {
+    eager().storage(Arc::new(storage.clone()))
+}
+
+pub(super) fn in_memory() -> StoreOptions {
+    on(&CrashStorage::new(0))
+}
+
+pub(super) fn with_orders(options: StoreOptions) -> Outcome<(Store, Topic)> {
+    let store = options.open(DIR)?;
+    let orders = store.topic("orders", TopicConfig::partitions(2))?;
+    Ok((store, orders))
+}
+
+/// Commits a value to every partition.
+pub(super) fn commit(producer: &Producer, topic: &Topic, value: &str) -> Result<(), StoreError> {
+    let mut txn = producer.begin()?;
+    (0..topic.partition_count()).try_for_each(|partition| txn.send(topic, partition, "key", value))?;
+    txn.commit()
+}
+
+pub(super) fn text(bytes: Option<&[u8]>) -> String {
+    String::from_utf8_lossy(bytes.unwrap_or_default()).into_owned()
+}
+
+pub(super) fn values(topic: &Topic, partition: i32) -> Vec<String> {
+    let records = topic.read_committed(partition, ..).expect("a partition");
+    records.map(|record| text(record.expect("a record").value())).collect()
+}
+
+pub(super) fn init(broker: &Broker, id: &[u8]) -> Result<ProducerIdAndEpoch, StoreError> {
+    block_on(broker.init_producer_id(Some(id), &InitProducerIdRequest::new(60_000)))
+}
+
+/// A transaction's first batch.
+pub(super) fn batch(producer: ProducerIdAndEpoch, key: &str, value: &str) -> Vec<u8> {
+    let mut batch = BatchBuilder::new(Offset(0));
+    batch.producer(producer.producer_id, producer.producer_epoch, 0).transactional();
+    let record =
+        NewRecord { timestamp: 1, key: Some(key.as_bytes()), value: Some(value.as_bytes()), headers: &[] };
+    batch.push(&record).and_then(|batch| batch.build()).expect("a batch")
+}
+
+#[track_caller]
+pub(super) fn eventually(mut is_true: impl FnMut() -> bool) {
+    let started = Instant::now();
+    while !is_true() {
+        assert!(started.elapsed() < Duration::from_secs(60), "the condition never became true");
+        std::thread::sleep(Duration::from_millis(1));
+    }
+}
