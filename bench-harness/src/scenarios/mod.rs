@@ -7,6 +7,7 @@ pub(crate) mod committed;
 pub(crate) mod compaction;
 pub(crate) mod coordinator;
 pub(crate) mod durable;
+mod embedding;
 pub(crate) mod kafka_markers;
 mod kafka_model;
 mod krabka;
@@ -17,11 +18,13 @@ mod profile;
 pub(crate) mod queries;
 mod recovery;
 mod replay;
+mod restart;
 mod scaling;
 mod server;
 pub(crate) mod shapes;
 mod standby;
 mod truncation;
+mod turnover;
 mod updates;
 
 macro_rules! registry {
@@ -48,6 +51,9 @@ registry! {
     recovery,
     compaction,
     coordinator,
+    embedding,
+    restart,
+    turnover,
     standby,
     server,
     mirror,

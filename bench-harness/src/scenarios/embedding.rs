@@ -1,0 +1,179 @@
+//! Transactions through `Store`, against the same parts wired by hand.
+
+use std::num::NonZero;
+use std::path::Path;
+use std::sync::Arc;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use redrive::batch::{BatchBuilder, NewRecord};
+use redrive::coordinator::TransactionVersion::V2;
+use redrive::coordinator::{
+    Answer, Clock, CoordinatorError, Election, InitProducerIdRequest, LocalMarkers, PartitionSet,
+    PendingAnswer, ProducerIdFile, Reply, Services, Shard, SystemClock, TransactionCoordinator,
+    TransactionCoordinatorConfig,
+};
+use redrive::io::FileSystem;
+use redrive::log::{LeaderRequest, Log, LogConfig};
+use redrive::log_dir::{LedLog, LogRoot, OpenOptions};
+use redrive::producer_state::Isolation;
+use redrive::sync::{Durability, GroupCommit, Syncer};
+use redrive::types::{Offset, ProducerId, TopicPartition};
+use redrive::{Store, TopicConfig};
+
+use crate::suite::{Bench, Benchmark, Outcome, Unit};
+
+pub(super) const BENCHMARK: Benchmark = Benchmark::new(
+    "embedding",
+    "Store against hand-wired parts",
+    "Transactions a second, each with a 100-byte record on two partitions and one thread per producer. The hand-wired \
+     program uses the same logs, syncer and coordinator, but neither verifies transactions nor waits for visibility.",
+    run,
+);
+
+const VALUE: [u8; 100] = [7; 100];
+
+#[derive(Clone, Copy)]
+struct Load {
+    durability: Durability,
+    producers: usize,
+    time: Duration,
+}
+
+fn run(b: &mut Bench) -> Outcome {
+    let (group, time) =
+        (Durability::Group(GroupCommit::default()), Duration::from_millis(b.size(20, 400, 500)));
+    for (name, durability, producers) in [
+        ("1 producer, durable", group, 1),
+        ("64 producers, durable", group, 64),
+        ("64 producers, page cache", Durability::PageCache, 64),
+    ] {
+        let load = Load { durability, producers, time };
+        let (store, parts) = (format!("Store, {name}"), format!("hand-wired, {name}"));
+        for _ in b.rounds() {
+            let rates = (through_store(b.temp_dir()?.path(), load)?, hand_wired(b.temp_dir()?.path(), load)?);
+            b.record(&store, Unit::PerSecond, rates.0);
+            b.record(&parts, Unit::PerSecond, rates.1);
+        }
+        b.speedup(store, parts).required(0.9).goal(1.0);
+    }
+    Ok(())
+}
+
+/// Repeats each client's transaction on its own thread, checks that `log` has them all, and returns the rate.
+fn measure<C: FnMut() -> Outcome + Send>(
+    load: Load,
+    log: &Log,
+    client: impl Fn(String) -> Outcome<C>,
+) -> Outcome<f64> {
+    let clients =
+        (0..load.producers).map(|number| client(format!("p-{number}"))).collect::<Outcome<Vec<_>>>()?;
+    let started = Instant::now();
+    let repeat = |mut client: C| -> Outcome<u32> {
+        let mut count = 0;
+        while count == 0 || started.elapsed() < load.time {
+            client()?;
+            count += 1;
+        }
+        Ok(count)
+    };
+    let count = thread::scope(|scope| {
+        let threads: Vec<_> = clients.into_iter().map(|client| scope.spawn(move || repeat(client))).collect();
+        threads
+            .into_iter()
+            .map(|thread| thread.join().map_err(|_| "a client panicked")?)
+            .sum::<Outcome<u32>>()
+    })?;
+    while log.last_stable_offset() < log.log_end_offset() && started.elapsed() < Duration::from_secs(60) {
+        log.update_high_watermark(log.log_end_offset())?;
+        thread::yield_now();
+    }
+    let rate = f64::from(count) / started.elapsed().as_secs_f64();
+    let (mut records, mut found) = (log.records(Offset(0), Isolation::ReadCommitted), 0);
+    while records.next()?.is_some() {
+        found += 1;
+    }
+    if found == count { Ok(rate) } else { Err(format!("{count} commits, but {found} records").into()) }
+}
+
+fn through_store(dir: &Path, load: Load) -> Outcome<f64> {
+    let store = Store::options().durability(load.durability).open(dir)?;
+    let orders = &store.topic("orders", TopicConfig::partitions(2))?;
+    measure(load, orders.partition(0)?.log(), |id| {
+        let producer = store.producer(&id)?;
+        Ok(move || {
+            let mut txn = producer.begin()?;
+            (0..2).try_for_each(|partition| txn.send(orders, partition, &id, VALUE))?;
+            Ok(txn.commit()?)
+        })
+    })
+}
+
+fn hand_wired(dir: &Path, load: Load) -> Outcome<f64> {
+    let (storage, threads, now_ms) =
+        (Arc::new(FileSystem), NonZero::try_from(8_usize)?, SystemClock.now_ms());
+    let options =
+        OpenOptions { threads, config: &|_| LogConfig::default(), may_reset: false, now_ms, progress: None };
+    let ((root, _), syncer) = (LogRoot::open(storage.clone(), dir, &options)?, Syncer::start(threads)?);
+    let create = |topic: &str, partition| -> Outcome<Arc<Log>> {
+        let log = root.create(&TopicPartition::new(topic, partition), None, LogConfig::default(), now_ms)?;
+        log.set_durability(load.durability, Some(syncer.clone()))?;
+        log.set_write_coalescing(true);
+        Ok(log)
+    };
+    let logs = [create("orders", 0)?, create("orders", 1)?];
+    let led = logs.clone().map(|log| LedLog { log, leader_epoch: 0 });
+    let markers = LocalMarkers::new(0, Arc::new(SystemClock), move |name: &TopicPartition| {
+        Ok(led[name.partition as usize].clone())
+    });
+    let ids = ProducerIdFile::open(storage, &dir.join("producer-ids"), ProducerId(0))?;
+    let config = TransactionCoordinatorConfig { partition_count: NonZero::<u32>::MIN, ..Default::default() };
+    let coordinator = TransactionCoordinator::new(config, Services::new(Arc::new(markers), Arc::new(ids)));
+    coordinator.become_leader(Election::new(
+        create("__transaction_state", 0)?,
+        0,
+        config.partition_count,
+    )?)?;
+    coordinator.load_next();
+    thread::scope(|scope| {
+        scope.spawn(|| coordinator.serve());
+        let rate = measure(load, &logs[0], |id| client(&coordinator, &logs, id.into_bytes()));
+        coordinator.shut_down();
+        rate
+    })
+}
+
+fn client(
+    coordinator: &TransactionCoordinator,
+    logs: &[Arc<Log>],
+    id: Vec<u8>,
+) -> Outcome<impl FnMut() -> Outcome + Send> {
+    let shard: Arc<Shard> = coordinator.shard("", Some(&id))?;
+    let partitions = PartitionSet::from_iter([("orders", 0), ("orders", 1)]);
+    let mut producer =
+        ask(|now_ms, reply| shard.init_producer_id(&id, &InitProducerIdRequest::new(60_000), now_ms, reply))?;
+    Ok(move || {
+        ask(|now_ms, reply| shard.add_partitions(&id, producer, &partitions, V2, now_ms, reply))?;
+        let (timestamp, mut appends) = (SystemClock.now_ms(), Vec::new());
+        for log in logs {
+            let mut batch = BatchBuilder::new(Offset(0));
+            batch.producer(producer.producer_id, producer.producer_epoch, 0).transactional();
+            batch.push(&NewRecord { timestamp, key: Some(&id), value: Some(&VALUE), headers: &[] })?;
+            appends.extend(log.append_as_leader(&mut batch.build()?, &LeaderRequest::new(0, timestamp))?);
+        }
+        appends.iter().try_for_each(|appended| appended.ticket.wait())?;
+        producer = ask(|now_ms, reply| shard.end_transaction(&id, producer, true, V2, now_ms, reply))?;
+        Ok(())
+    })
+}
+
+fn ask(send: impl Fn(i64, Reply)) -> Answer {
+    loop {
+        let (reply, answer) = PendingAnswer::new();
+        send(SystemClock.now_ms(), reply);
+        match answer.wait() {
+            Err(CoordinatorError::ConcurrentTransactions) => thread::sleep(Duration::from_micros(50)),
+            answer => return answer,
+        }
+    }
+}

@@ -1,0 +1,80 @@
+//! From `Store::open` to the first commit, after SIGKILL.
+
+use std::io::{BufRead, BufReader};
+use std::process::Stdio;
+use std::time::Instant;
+
+use redrive::{Store, TopicConfig};
+
+use crate::suite::{Bench, Benchmark, Cache, Outcome, Unit, Writer};
+
+pub(super) const BENCHMARK: Benchmark = Benchmark::new(
+    "restart",
+    "Restart after SIGKILL",
+    "The time in a new process from `Store::open` to its first durable commit, after the previous process was killed \
+     while committing. It includes log recovery, loading every id and ending unfinished transactions. The cache is warm.",
+    run,
+)
+.gib([2, 6], [2, 4])
+.child(child);
+
+const PRODUCERS: usize = 16;
+
+fn run(b: &mut Bench) -> Outcome {
+    let (ids, partitions) = (b.size(5_000, 2_000_000, 10_000_000), b.size(2, 50, 50));
+    for (size, ids) in [("small log", ids / 100), ("large log", ids)] {
+        let dir = b.temp_dir()?;
+        let path = dir.path().join("logs");
+        b.dataset(Writer::Distinct, ids, partitions)?.copy_to(&path)?;
+        // Closing writes the first checkpoints.
+        Store::open(&path)?.close()?;
+        let path = path.to_str().ok_or("the data directory's path is not UTF-8")?;
+        let mut committed = live_and_die(b, path, "true", 0)?.1;
+        for (suffix, checkpoints) in [("", "true"), (", no checkpoints", "false")] {
+            for _ in b.rounds_up_to(3) {
+                b.cache(path, Cache::Warm)?;
+                let seconds;
+                (seconds, committed) = live_and_die(b, path, checkpoints, committed)?;
+                b.record(format!("{size}{suffix}"), Unit::Seconds, seconds);
+            }
+        }
+    }
+    b.speedup("large log", "large log, no checkpoints");
+    b.cost("large log", "small log");
+    b.note(format!("{} and {ids} ids in {partitions} partitions.", ids / 100));
+    Ok(())
+}
+
+/// Returns a child's time to its first commit, and the number of commits acknowledged so far.
+fn live_and_die(b: &Bench, path: &str, checkpoints: &str, committed: usize) -> Outcome<(f64, usize)> {
+    let mut child = b.child(&[path, checkpoints, &committed.to_string()]).stdout(Stdio::piped()).spawn()?;
+    let line = child.stdout.take().and_then(|pipe| BufReader::new(pipe).lines().next());
+    child.kill()?;
+    child.wait()?;
+    Ok(serde_json::from_str(&line.ok_or("the store failed to restart")??)?)
+}
+
+fn child(arguments: &[String]) -> Outcome {
+    let [path, checkpoints, committed] = arguments else { return Err("expected three arguments".into()) };
+    let started = Instant::now();
+    let store = Store::options().set("redrive.checkpoint.enable", checkpoints).open(path)?;
+    let topic = store.topic("restarts", TopicConfig::partitions(1))?;
+    let commit = |id: usize| -> Outcome {
+        let mut txn = store.producer(&format!("restart-{id}"))?.begin()?;
+        txn.send(&topic, 0, "key", [7; 100])?;
+        Ok(txn.commit()?)
+    };
+    commit(0)?;
+    let (seconds, found) = (started.elapsed().as_secs_f64(), topic.read_committed(0, ..)?.count());
+    if found <= committed.parse()? {
+        return Err("acknowledged commits were lost".into());
+    }
+    std::thread::scope(|scope| {
+        for id in 1..PRODUCERS {
+            scope.spawn(move || while commit(id).is_ok() {});
+        }
+        (0..3).try_for_each(|_| commit(0))?;
+        println!("{}", serde_json::to_string(&(seconds, topic.read_committed(0, ..)?.count()))?);
+        Ok(())
+    })
+}
