@@ -105,11 +105,9 @@ fn estimated_timeline(broker: &BrokerEstimate, report: &Report) -> Bars {
         let own = report.partitions.iter().find(|own| own.partition == kafka.partition);
         let own = own.map_or(0.0, |own| own.end().as_secs_f64());
         let (start, end) = (kafka.wait_seconds, kafka.wait_seconds + kafka.load.seconds);
-        let mut spans = [(QUEUED, 0.0, start), (LOADING, start, end), (REDRIVE, 0.0, own)];
-        // The shorter bar is drawn on top.
-        spans.rotate_right(usize::from(own > end));
+        let spans = [(QUEUED, 0.0, start), (LOADING, start, end)];
         let note = format!("{} vs {}", Unit::Seconds.format(end), Unit::Seconds.format(own));
-        bars.spans(&kafka.partition.to_string(), spans, &note);
+        bars.spans(&kafka.partition.to_string(), spans, &note).beside(REDRIVE, own);
     }
     bars
 }

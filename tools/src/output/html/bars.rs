@@ -22,6 +22,8 @@ pub struct Bars {
 struct Row {
     label: String,
     spans: Vec<(RGBColor, f64, f64)>,
+    /// A second bar, below the spans.
+    beside: Option<(RGBColor, f64, f64)>,
     spread: Option<(f64, f64)>,
     note: String,
 }
@@ -51,7 +53,13 @@ impl Bars {
     /// Adds a row with one bar, and optionally whiskers from a min to a max.
     pub fn bar(&mut self, label: &str, series: &str, value: f64, spread: Option<(f64, f64)>) -> &mut Self {
         let spans = vec![(self.legend.color(series, None), 0.0, value)];
-        self.rows.push(Row { label: sanitize(label), spans, spread, note: self.axis.unit.format(value) });
+        self.rows.push(Row {
+            label: sanitize(label),
+            spans,
+            beside: None,
+            spread,
+            note: self.axis.unit.format(value),
+        });
         self
     }
 
@@ -64,7 +72,21 @@ impl Bars {
     ) -> &mut Self {
         let spans =
             spans.into_iter().map(|(name, from, to)| (self.legend.color(name, None), from, to)).collect();
-        self.rows.push(Row { label: sanitize(label), spans, spread: None, note: sanitize(note) });
+        self.rows.push(Row {
+            label: sanitize(label),
+            spans,
+            beside: None,
+            spread: None,
+            note: sanitize(note),
+        });
+        self
+    }
+
+    /// Adds a thinner bar to the last row, for comparison.
+    pub fn beside(&mut self, series: &str, value: f64) -> &mut Self {
+        if let Some(row) = self.rows.last_mut() {
+            row.beside = Some((self.legend.color(series, None), 0.0, value));
+        }
         self
     }
 
@@ -84,8 +106,9 @@ impl Bars {
     }
 
     fn plot(&self, canvas: &Canvas<'_>, layout: &Layout) -> Drawn {
-        let ends =
-            self.rows.iter().flat_map(|row| row.spans.iter().map(|span| (span.1, span.2)).chain(row.spread));
+        let ends = self.rows.iter().flat_map(|row| {
+            row.spans.iter().chain(&row.beside).map(|span| (span.1, span.2)).chain(row.spread)
+        });
         let scale = self.axis.fit(ends.flat_map(<[f64; 2]>::from).chain(self.reference));
         let left = layout.labels.unwrap_or(12);
         let mut chart = ChartBuilder::on(canvas)
@@ -117,9 +140,12 @@ impl Bars {
 impl Row {
     fn draw(&self, canvas: &Canvas<'_>, layout: &Layout, x: &dyn Fn(f64) -> i32, y: i32) -> Drawn {
         let half = layout.bar / 2;
-        for &(color, from, to) in self.spans.iter().filter(|(_, from, to)| to > from) {
+        let split = if self.beside.is_some() { y + 1 } else { y + half };
+        let upper = self.spans.iter().map(|span| (*span, y - half, split));
+        let all = upper.chain(self.beside.map(|span| (span, split + 1, y + half + 1)));
+        for ((color, from, to), top, bottom) in all.filter(|((_, from, to), ..)| to > from) {
             // Even the shortest span stays visible.
-            let corners = [(x(from), y - half), (x(to).max(x(from) + 2), y + half)];
+            let corners = [(x(from), top), (x(to).max(x(from) + 2), bottom)];
             canvas.draw(&Rectangle::new(corners, color.filled()))?;
         }
         if let Some((min, max)) = self.spread.map(|(min, max)| (x(min), x(max))) {
