@@ -53,8 +53,11 @@ pub(super) fn definition(root: Command) -> Command {
                 .fold(command, |command, id| command.mut_arg(id, |arg| arg.hide(true))),
             "compact" => add::<LimitFlags>(command),
             "verify" | "find-hanging" => add::<LimitFlags>(command),
-            "profile" => add::<ProfileFlags>(command)
-                .mut_arg("directories", |dirs| dirs.required(false).required_unless_present("broker_log")),
+            "profile" => add::<ProfileFlags>(command).mut_arg("directories", |dirs| {
+                dirs.required(false)
+                    .required_unless_present_any(["broker_log", "bootstrap_server"])
+                    .conflicts_with("bootstrap_server")
+            }),
             "dump" => add::<DumpFlags>(command)
                 .mut_arg("files", |files| files.required(false).default_value("").hide_default_value(true)),
             _ => command,

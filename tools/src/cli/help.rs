@@ -39,7 +39,7 @@ dump --files 00000000000000000000.log --transaction-log-decoder --format kafka
 generate update-heavy --ids 1,000,000 --out sample
 generate flink --bytes 4G --seed 7 --now 2026-12-01 --out sample
 profile /var/lib/kafka/data --broker-log server.log --out report
-profile /var/lib/kafka/data --broker-heap 6G --max-window 30s
+profile --bootstrap-server localhost:9092 --broker-heap 6G --max-window 30s
 verify /etc/kafka/server.properties
 verify /var/lib/kafka/data --topic orders --partition 0-2,7
 recover /var/lib/kafka/data --dry-run

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use clap::parser::ValueSource;
 
+use crate::cluster::ClusterFlags;
 use crate::input::load::{Format, LoadArgs, LoadFlags};
 use crate::input::values::{parse_duration, parse_size, parse_time};
 
@@ -52,6 +53,9 @@ pub struct ProfileArgs {
 /// Options that are not in [`ProfileArgs`].
 #[derive(Clone, Debug, Default, clap::Args)]
 pub(crate) struct ProfileFlags {
+    #[command(flatten)]
+    pub(super) cluster: ClusterFlags,
+
     /// Show and calibrate to the loads in a server.log
     ///
     /// The file may be plain or gzip, from Kafka 3.x or 4.x. Repeat the option for rotated files or several brokers.

@@ -15,7 +15,9 @@ use super::runs::{Run, RunKind, more_runs};
 use super::scan::Scanner;
 use super::text;
 use super::verdict::Profile;
+use crate::commands::mirror;
 use crate::failure::{Failure, Status};
+use crate::input::clock::Clock;
 use crate::input::load::Format;
 use crate::output::console::{Console, Style};
 use crate::output::json::write_line;
@@ -43,7 +45,15 @@ pub(crate) fn run_with(
 ) -> Result<Status, Failure> {
     let out = args.out.as_ref().map(|dir| Out::prepare(dir, &args.directories)).transpose()?;
     let observed = broker_log::read(&flags.broker_log)?;
-    let report = if args.directories.is_empty() && !flags.broker_log.is_empty() {
+    let report = if flags.cluster.bootstrap_server.is_some() {
+        let dir = tempfile::tempdir().map_err(|source| Failure::Output {
+            to: "a temporary mirror (set TMPDIR to choose its place)".to_owned(),
+            source,
+        })?;
+        let copy = dir.path().join("mirror");
+        mirror::copy(&flags.cluster, &copy, console)?;
+        Some(measure(&[copy], args, flags, &observed, console)?)
+    } else if args.directories.is_empty() && !flags.broker_log.is_empty() {
         None
     } else {
         Some(measure(&args.directories, args, flags, &observed, console)?)
@@ -92,7 +102,7 @@ fn measure(
     }
     load.warn(console);
     let (logs, dirs) = (load.pin_logs()?, load.replay.directories()?);
-    let leaders = None;
+    let leaders = dirs.iter().find_map(|dir| mirror::leaders(dir.root()));
     let cluster = Cluster {
         dirs: &dirs,
         topic: &args.load.topic,
@@ -101,7 +111,10 @@ fn measure(
         heap: flags.broker_heap,
         id_expiration: flags.id_expiration.unwrap_or(ID_EXPIRATION),
         max_window: flags.max_window,
-        clock: loader.clock(flags.now)?,
+        clock: match (flags.now, &flags.cluster.bootstrap_server) {
+            (None, Some(_)) => Clock::wall(),
+            (now, _) => loader.clock(now)?,
+        },
     };
     let context =
         Context { now_ms: cluster.clock.now_ms, id_expiration: cluster.id_expiration, cancel: &load.cancel };

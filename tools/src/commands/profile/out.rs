@@ -8,12 +8,11 @@ use super::verdict::Profile;
 use super::{histograms, html};
 use crate::failure::Failure;
 use crate::output::json::write_line;
+use crate::output::staging::check_outside_log_directories;
 
 const HTML: &str = "report.html";
 const PROFILE: &str = "profile.json";
 const HISTOGRAMS: &str = "load.hlog";
-/// Identifies a log directory. A broker does not start if that contains a directory other than a partition.
-const META_PROPERTIES: &str = "meta.properties";
 
 /// An output directory. If it was created here and nothing is written, it is removed again.
 #[derive(Debug)]
@@ -36,15 +35,7 @@ impl Out {
         let directory = resolve(dir).map_err(failed(dir))?;
         // The load reports missing inputs.
         let inputs: Vec<PathBuf> = inputs.iter().filter_map(|input| fs::canonicalize(input).ok()).collect();
-        for above in directory.ancestors() {
-            if inputs.iter().any(|input| input == above) || above.join(META_PROPERTIES).exists() {
-                return Err(Failure::Usage(format!(
-                    "--out {} is inside the log directory {}; choose a path outside it",
-                    dir.display(),
-                    above.display()
-                )));
-            }
-        }
+        check_outside_log_directories(dir, &directory, &inputs)?;
         for name in [HTML, PROFILE, HISTOGRAMS] {
             let path = directory.join(name);
             // A link counts, wherever it leads.
