@@ -98,7 +98,7 @@ fn limits_set_the_exit_status() {
     let text = profile(dir.path(), ". --max-window=30s --broker-heap=1G").expect(0);
     assert!(text.text().contains("within --max-window (30 s). The log is healthy"), "{}", text.text());
     assert!(profile(dir.path(), ". --max-window=1ms").expect(1).stderr.contains("--max-window is exceeded"));
-    let tight = profile(dir.path(), ". --broker-heap=60M --format=json").expect(0).json();
+    let tight = profile(dir.path(), ". --broker-heap=200M --format=json").expect(0).json();
     assert_eq!(column(&tight["findings"], "cause"), json!(["heap"]));
     assert!(tight["findings"][0]["savingSeconds"].as_f64() > Some(0.0));
     let full = profile(dir.path(), ". --max-window=1h --broker-heap=10M").expect(1);
@@ -161,6 +161,13 @@ fn logs_of_real_brokers_are_read_plain_or_gzipped() {
     {
         assert!(profile(dir.path(), &format!("--broker-log={name}")).expect(3).stderr.contains(error));
     }
+    let error = "ERROR [Transaction State Manager 1]: Error loading transactions from transaction log \
+                 __transaction_state-0\njava.lang.OutOfMemoryError: Java heap space\n";
+    fs::write(dir.path().join("failed"), format!("{error}{new}")).unwrap();
+    let found = profile(dir.path(), "--broker-log=failed --format=json").expect(0).json();
+    assert_eq!(column(&found["observedWindows"][0]["partitions"], "failed"), json!([true, false]));
+    assert_eq!(found["verdict"]["level"], "warning");
+    profile(dir.path(), "--broker-log=/dev/zero").expect(3);
     profile(dir.path(), "--max-window=1s").expect(2);
 }
 

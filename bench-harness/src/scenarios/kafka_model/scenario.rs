@@ -23,8 +23,8 @@ pub(in crate::scenarios) const BENCHMARK: Benchmark = Benchmark::new(
 .gib([3, 4], [6, 8]);
 
 const HEAP_MIB: u64 = 6144;
-/// The validation logs fill nine tenths of this heap.
-const SMALL_HEAP_MIB: u64 = 500;
+/// The validation logs fill almost nine tenths of this heap.
+const SMALL_HEAP_MIB: u64 = 660;
 /// The model's terms, as fields of `work`.
 const TERMS: [&str; 5] = ["records", "bytes", "topicPartitions", "ids", "liveTopicPartitions"];
 
@@ -69,12 +69,13 @@ fn run(b: &mut Bench) -> Outcome {
     refit(b, &kafka)
 }
 
-fn compare(b: &mut Bench, name: &str, estimate: f64, times: Vec<f64>) {
+fn compare(b: &mut Bench, name: &str, estimate: f64, mut times: Vec<f64>) {
     let [estimated, observed] = ["estimate", "Kafka"].map(|side| format!("{name}, {side}"));
     for seconds in &times {
         b.record(&observed, Unit::Seconds, *seconds);
     }
-    let is_low = 2 * times.iter().filter(|seconds| **seconds > estimate).count() > times.len();
+    times.sort_by(f64::total_cmp);
+    let is_low = estimate < times[(times.len() - 1) / 2].midpoint(times[times.len() / 2]);
     let ratio = if is_low { b.cost(observed, estimated) } else { b.cost(estimated, observed) };
     ratio.required(2.0).goal(1.25);
 }
@@ -128,8 +129,11 @@ fn observe(b: &Bench, kafka: &Kafka, logs: &Path, heap_mib: u64, expected: &[Loa
     cluster.create_transaction_log(Some(logs))?;
     let broker = cluster.broker(1);
     broker.wait_for("the load", Duration::from_secs(300), |log| {
-        (log.matches("Completed loading transaction metadata").count() >= expected.len()).then_some(())
-    })?;
+        if log.contains("OutOfMemoryError") {
+            return Some(Err(format!("Kafka ran out of its {heap_mib} MiB of heap")));
+        }
+        (log.matches("Completed loading transaction metadata").count() >= expected.len()).then_some(Ok(()))
+    })??;
     broker.kill();
     let loads =
         profile(b, ["--broker-log".as_ref(), broker.log_file().as_ref()], "/observedWindows/0/partitions")?;

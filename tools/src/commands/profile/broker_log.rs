@@ -12,6 +12,7 @@
 use std::collections::HashSet;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read};
+use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 
 use flate2::bufread::MultiGzDecoder;
@@ -21,6 +22,8 @@ use serde::Serialize;
 use crate::failure::Failure;
 use crate::output::text::utc;
 
+/// Kafka logs this and then reports the load as finished, with the ids that it has read so far.
+pub(super) const FAILURE: &str = "Error loading transactions from transaction log";
 /// Longer lines are read in pieces.
 const LINE_BYTES_MAX: u64 = 1 << 20;
 const LOADS_MAX: usize = 1_000_000;
@@ -53,6 +56,7 @@ pub(super) struct ObservedLoad {
     pub(super) wait_seconds: f64,
     /// The time to read the log and install the map.
     pub(super) seconds: f64,
+    pub(super) failed: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -64,6 +68,7 @@ struct Line {
     ids: u32,
     total_ms: i64,
     wait_ms: i64,
+    failed: bool,
 }
 
 /// Reads plain or gzip files in any order, and returns their windows by start time.
@@ -83,18 +88,26 @@ pub(super) fn read(paths: &[PathBuf]) -> Result<Vec<Window>, Failure> {
 }
 
 fn open(path: &Path) -> io::Result<Box<dyn BufRead>> {
+    if path.metadata()?.file_type().is_char_device() {
+        return Err(io::Error::other("it is a device"));
+    }
     let mut file = BufReader::new(File::open(path)?);
     let is_gzip = file.fill_buf()?.starts_with(&[0x1f, 0x8b]);
     Ok(if is_gzip { Box::new(BufReader::new(MultiGzDecoder::new(file))) } else { Box::new(file) })
 }
 
 fn read_lines(input: &mut dyn BufRead, lines: &mut Vec<Line>) -> io::Result<()> {
-    let mut bytes = Vec::new();
+    let (mut bytes, mut failing) = (Vec::new(), None);
     while input.take(LINE_BYTES_MAX).read_until(b'\n', &mut bytes)? > 0 {
         let text = String::from_utf8_lossy(&bytes);
-        if text.contains(" transaction metadata from ") {
+        if text.contains(FAILURE) {
+            failing = Some(broker(&text));
+        } else if text.contains(" transaction metadata from ") {
             match finished(&text) {
-                Some(line) => lines.push(line),
+                Some(line) => lines.push(Line {
+                    failed: failing.take_if(|broker| *broker == line.broker).is_some(),
+                    ..line
+                }),
                 None => _ = add_install_time(&text, lines),
             }
         }
@@ -120,6 +133,7 @@ fn finished(text: &str) -> Option<Line> {
         ids: ids.parse().ok()?,
         total_ms,
         wait_ms: wait_ms.min(total_ms),
+        failed: false,
     })
 }
 
@@ -172,6 +186,7 @@ fn window(lines: &[Line]) -> Window {
         start_seconds: seconds(delay(line)),
         wait_seconds: seconds(line.wait_ms),
         seconds: seconds(line.total_ms - line.wait_ms),
+        failed: line.failed,
     };
     Window {
         broker: lines[0].broker,

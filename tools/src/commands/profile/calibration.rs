@@ -36,7 +36,9 @@ impl Calibration {
             let recent = window.start_ms.is_some_and(|ms| ms.abs_diff(now_ms) <= RECENT_MS);
             let known = window.partitions.iter().filter_map(|load| Some((load, scans.get(&load.partition)?)));
             let similar = known.filter(|(load, scan)| {
-                load.ids.abs_diff(scan.work.ids) <= scan.work.ids / 4 && (recent || scan.stalled.is_none())
+                !load.failed
+                    && load.ids.abs_diff(scan.work.ids) <= scan.work.ids / 4
+                    && (recent || scan.stalled.is_none())
             });
             for ((load, _), modelled) in similar.clone().zip(model.loads(similar.map(|(_, scan)| scan.work)))
             {
@@ -86,8 +88,14 @@ mod tests {
         ] {
             let scan = Scan { work, stalled: is_stalled.then(Default::default), ..Scan::default() };
             let seconds = times * modelled;
-            let partitions =
-                vec![ObservedLoad { partition: 0, ids, start_seconds: 0.0, wait_seconds: 9.0, seconds }];
+            let partitions = vec![ObservedLoad {
+                partition: 0,
+                ids,
+                start_seconds: 0.0,
+                wait_seconds: 9.0,
+                seconds,
+                failed: false,
+            }];
             let window = Window { broker: None, start: None, start_ms: Some(0), seconds, ids, partitions };
             let found = Calibration::new(model, &[scan], &[window], days * 86_400_000);
             assert_eq!(found.factor, expected, "{found:?}");

@@ -6,7 +6,7 @@ use redrive::log_dir::LogDir;
 use serde::Serialize;
 
 use super::calibration::Calibration;
-use super::model::{Model, Work};
+use super::model::{FULL_OCCUPANCY, Model, Work};
 use super::scan::Scan;
 
 /// The range is the estimate divided and multiplied by this.
@@ -75,7 +75,8 @@ impl<'a> Brokers<'a> {
                 }
             });
             let (partitions, total) = (partitions.collect(), works.sum::<Work>());
-            let (heap_bytes, heap_exceeded) = (total.heap_bytes(), self.model.occupancy(total) >= 1.0);
+            let (heap_bytes, heap_exceeded) =
+                (total.heap_bytes(), self.model.occupancy(total) >= FULL_OCCUPANCY);
             BrokerEstimate {
                 broker,
                 window: time(end),

@@ -16,12 +16,14 @@ const PARTITION_SECONDS: f64 = 0.003;
 /// Until the JIT compiler has caught up, a load runs at half speed. It loses at most this time.
 const WARM_UP_SECONDS: f64 = 0.8;
 
-/// Heap sizes from a class histogram, with compressed object pointers.
-const IDLE_HEAP_BYTES: u64 = 50_000_000;
+/// Heap sizes from a class histogram, with compressed object pointers. An idle broker's is mostly the cleaner's buffer.
+const IDLE_HEAP_BYTES: u64 = 185_000_000;
 const ID_HEAP_BYTES: u64 = 280;
 const PARTITION_HEAP_BYTES: u64 = 70;
 /// Up to this share of the heap, live data does not slow a load.
 pub(super) const EASY_OCCUPANCY: f64 = 0.6;
+/// From this share, the collector has no space to work in, and the load fails.
+pub(super) const FULL_OCCUPANCY: f64 = 0.95;
 /// The slowdown just before the heap is full.
 const FULL_HEAP_SLOWDOWN: f64 = 2.0;
 
@@ -126,13 +128,13 @@ impl Model {
         })
     }
 
-    /// The share of the heap that is live. From 1, the load does not finish.
+    /// The share of the heap that is live.
     pub(super) fn occupancy(self, loaded: Work) -> f64 {
         self.heap.map_or(0.0, |heap| loaded.heap_bytes() as f64 / heap as f64)
     }
 
     fn slowdown(self, loaded: Work) -> f64 {
-        let pressure = (self.occupancy(loaded) - EASY_OCCUPANCY) / (1.0 - EASY_OCCUPANCY);
+        let pressure = (self.occupancy(loaded) - EASY_OCCUPANCY) / (FULL_OCCUPANCY - EASY_OCCUPANCY);
         1.0 + (FULL_HEAP_SLOWDOWN - 1.0) * pressure.clamp(0.0, 1.0)
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use serde::Serialize;
 
 use super::analysis::is_long;
-use super::broker_log::{Window, longest};
+use super::broker_log::{FAILURE, Window, longest};
 use super::diagnosis::Finding;
 use super::estimate::{BrokerEstimate, Estimate, Time};
 use super::groups::Group;
@@ -53,6 +53,17 @@ impl Profile {
             Some(report) => estimated(report),
             None => observed(&observed_windows, max_window),
         };
+        if let (Some(_), Some(window)) = (&report, longest(&observed_windows, 1).first()) {
+            detail += &format!(" The longest window in the broker log was {}.", time(window.seconds));
+        }
+        let failed = observed_windows.iter().flat_map(|window| &window.partitions).filter(|load| load.failed);
+        if let failed @ 1.. = failed.count() as u64 {
+            level = if level == Tone::Good { Tone::Warning } else { level };
+            detail += &format!(
+                " In the broker log, {} failed: search it for \"{FAILURE}\".",
+                counted(failed, "load")
+            );
+        }
         let max_window_exceeded = max_window.is_some_and(|max| seconds > max.as_secs_f64());
         match max_window.map(duration) {
             Some(max) if max_window_exceeded => {
@@ -71,7 +82,10 @@ impl Profile {
 fn estimated(report: &Report) -> (f64, Tone, String, String) {
     let (analysis, window) = (&report.analysis, report.analysis.kafka.window);
     if analysis.kafka.is_heap_exceeded() {
-        let detail = format!("The broker needs at least {} of heap.", size(analysis.kafka.heap_bytes()));
+        let detail = format!(
+            "About {} would be live. A broker that runs out of heap can go on to serve with ids missing.",
+            size(analysis.kafka.heap_bytes())
+        );
         return (
             f64::INFINITY,
             Tone::Bad,
@@ -94,7 +108,7 @@ fn estimated(report: &Report) -> (f64, Tone, String, String) {
                 "The log is healthy: no cause stands out. More brokers would each load fewer partitions.";
             (Tone::Good, detail.to_owned())
         }
-        None => (Tone::Good, "The log is healthy, and no action is needed.".to_owned()),
+        None => (Tone::Good, "The log is healthy.".to_owned()),
     };
     let headline = format!("Kafka's load window is about {} ({})", time(window.seconds), range(window));
     (window.seconds, level, headline, detail)
@@ -113,7 +127,7 @@ fn observed(windows: &[Window], max_window: Option<Duration>) -> (f64, Tone, Str
 /// The assumptions of an estimate, as sentences.
 pub(super) fn assumptions(estimate: &Estimate) -> Vec<&str> {
     let leaders = match estimate.leaders_known {
-        true => "Each broker loads the partitions that it leads now.",
+        true => "Each broker is assumed to load the partitions that it led when the log was mirrored.",
         false => {
             "Each broker is assumed to lead all its replicas, the worst case; select fewer with --partition."
         }
