@@ -8,6 +8,7 @@ pub(crate) mod compaction;
 pub(crate) mod coordinator;
 pub(crate) mod durable;
 mod embedding;
+mod failover;
 pub(crate) mod kafka_markers;
 mod kafka_model;
 mod krabka;
@@ -55,6 +56,7 @@ registry! {
     restart,
     turnover,
     standby,
+    failover,
     server,
     mirror,
     krabka,

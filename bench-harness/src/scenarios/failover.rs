@@ -1,0 +1,284 @@
+//! Kills the coordinator of a three-node cluster, and times each phase until clients commit again.
+
+use std::fs::{self, File};
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::sync::{OnceLock, mpsc};
+use std::thread;
+use std::time::{Duration, UNIX_EPOCH};
+
+use redrive_kafka::{Cluster, Controllers, Jvm, Kafka, Process, QUIET, free_port, output, wait_for};
+use redrive_wire::{Client, Producer, Protocol};
+
+use crate::suite::{Bench, Benchmark, Outcome, Unit};
+
+pub(super) const BENCHMARK: Benchmark = Benchmark::new(
+    "failover",
+    "Failover",
+    "Three nodes run on loopback, and the coordinator of eight producers is killed while they commit. Detection and \
+     election come from the servers' logs. The later phases are those of the median producer: until the coordinator \
+     answers, until the interrupted transaction is complete, and until a new one is committed.",
+    run,
+)
+.gib([5, 5], [10, 10])
+.child(super::server::serve);
+
+const PRODUCERS: usize = 8;
+const PARTITIONS: [i32; 3] = [0, 1, 2];
+const WAIT_LIMIT: Duration = Duration::from_secs(300);
+const PHASES: [&str; 5] = ["detection", "election", "load", "re-drive", "next transaction"];
+const WINDOW: &str = "election to first commit";
+const SMALL: &str = "redrive with 1,000 ids";
+
+/// The end of each phase, in seconds after the kill.
+type Timeline = [f64; 5];
+
+fn run(b: &mut Bench) -> Outcome {
+    let (ids, dir) = (b.size(5_000, 5_000_000, 5_000_000), b.temp_dir()?);
+    let (small, large) = (generate(b, dir.path(), 1_000)?, generate(b, dir.path(), ids)?);
+    for (name, data) in [("redrive", &large), (SMALL, &small)] {
+        measure_redrive(b, name, data)?;
+    }
+    if let Some(kafka) = b.kafka() {
+        let kafka = kafka.with_jvm(Jvm::Production { heap_mib: 3072 });
+        for _ in b.rounds_up_to(b.size(1, 1, 2)) {
+            let timeline = measure_kafka(b, &kafka, &large)?;
+            record(b, "Kafka", timeline);
+        }
+        b.note(
+            "Kafka has a separate controller, 3 GiB heaps, replication factor 3, min.insync.replicas=2, no fsync, and the default \
+             9 s session timeout. It moves a third of the ids.",
+        );
+    }
+    b.note(format!(
+        "Each node holds {ids} ids with finished transactions. redrive syncs on a majority, has the default 1 s \
+         election timeout, and moves all ids. Clients retry every 5 ms."
+    ));
+    let window = |name| format!("{name}, {WINDOW}");
+    b.speedup(window("redrive"), window("Kafka")).required(20.0).goal(200.0);
+    b.cost(window("redrive"), window(SMALL)).required(1.5).goal(1.0);
+    Ok(())
+}
+
+fn state_partitions(b: &Bench) -> usize {
+    b.size(6, 50, 50)
+}
+
+fn generate(b: &Bench, dir: &Path, ids: u64) -> Outcome<PathBuf> {
+    let path = dir.join(ids.to_string());
+    let arguments = format!(
+        "generate distinct --ids={ids} --partitions={} --tombstones=0 --ongoing=0 --prepare-commit=0 --prepare-abort=0",
+        state_partitions(b)
+    );
+    output(b.redrive().args(arguments.split(' ')).arg("--out").arg(&path))?;
+    Ok(path)
+}
+
+fn record(b: &mut Bench, name: &str, timeline: Timeline) {
+    if name != SMALL {
+        for ((phase, end), start) in PHASES.iter().zip(timeline).zip([0.0].into_iter().chain(timeline)) {
+            b.record(format!("{name}, {phase}"), Unit::Seconds, end - start);
+        }
+    }
+    b.record(format!("{name}, {WINDOW}"), Unit::Seconds, timeline[4] - timeline[1]);
+}
+
+fn measure_redrive(b: &mut Bench, name: &str, data: &Path) -> Outcome {
+    let dir = b.temp_dir()?;
+    let addresses =
+        [free_port()?, free_port()?, free_port()?].map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
+    let peers = [0, 1, 2].map(|node| format!("{node}=127.0.0.1:{}", addresses[node].port() + 1)).join(",");
+    let dirs = ["0", "1", "2"].map(|node| dir.path().join(node));
+    let logs = dirs.each_ref().map(|dir| dir.with_extension("out"));
+    let start = |b: &Bench, node: usize| -> Outcome<Process> {
+        let mut command = b.child(&["--node-id", &node.to_string(), "--peers", &peers]);
+        command.args(["--listen", &addresses[node].to_string(), "--log-dir"]).arg(&dirs[node]);
+        Ok(Process(command.stdout(Stdio::null()).stderr(File::create(&logs[node])?).spawn()?))
+    };
+    for dir in &dirs {
+        output(Command::new("cp").arg("-R").args([data, dir]))?;
+    }
+    let mut nodes = [start(b, 0)?, start(b, 1)?, start(b, 2)?];
+    // A window of milliseconds is noisy, so each round has several kills.
+    for round in 0..b.rounds().end * b.size(1, 3, 3) {
+        until_logged(&logs, "the standby is warm", 3)?;
+        let trial = Trial::prepare(b, &addresses, round)?;
+        let victim = trial.victim;
+        let timeline =
+            trial.run(&logs, ["election started", "leader elected"], || Ok(nodes[victim].0.kill()?))?;
+        record(b, name, timeline);
+        nodes[victim].0.wait()?;
+        nodes[victim] = start(b, victim)?;
+    }
+    Ok(())
+}
+
+fn measure_kafka(b: &Bench, kafka: &Kafka, data: &Path) -> Outcome<Timeline> {
+    let dir = b.temp_dir()?;
+    let mut settings = Vec::from(QUIET.map(String::from));
+    settings.push(format!("transaction.state.log.num.partitions={}", state_partitions(b)));
+    let mut cluster = Cluster::start(kafka, dir.path(), 3, Controllers::Dedicated, |_| settings.clone())?;
+    cluster.create_transaction_log(Some(data))?;
+    let logs = [1, 2, 3, 4].map(|node| cluster.broker(node).log_file());
+    until_logged(&logs, "Completed loading transaction metadata", state_partitions(b))?;
+    let addresses = cluster.bootstrap().split(',').map(str::parse).collect::<Result<Vec<_>, _>>()?;
+    let trial = Trial::prepare(b, &addresses, 0)?;
+    let victim = cluster.broker(trial.victim as i32 + 1);
+    trial.run(&logs, ["Fencing broker", "Elected as the txn coordinator"], || {
+        Ok(victim.signal(nix::sys::signal::SIGKILL)?)
+    })
+}
+
+/// Producers that share a coordinator, each with an open transaction.
+struct Trial {
+    client: Client,
+    victim: usize,
+    writers: Vec<Writer>,
+}
+
+impl Trial {
+    fn prepare(b: &Bench, addresses: &[SocketAddr], round: u32) -> Outcome<Self> {
+        let (mut client, topic) = (Client::new(addresses), format!("orders-{round}"));
+        for address in addresses {
+            Client::new(&[*address]).create_topic(&topic, PARTITIONS.len() as i32, 3, &[])?;
+        }
+        let (coordinator, mut writers) = (client.find_coordinator("billing-0")?, Vec::new());
+        for id in (0..1000).map(|number| format!("billing-{number}")) {
+            if writers.len() < PRODUCERS && client.find_coordinator(&id)? == coordinator {
+                let mut producer = Producer::init(Client::new(addresses), &id, Protocol::V2)?;
+                producer.client.retry_backoff = Duration::from_millis(5);
+                writers.push(Writer { id, topic: topic.clone(), producer, committed: Vec::new() });
+            }
+        }
+        b.same_answer("producers", writers.len(), PRODUCERS)?;
+        for number in 0..b.size(2, 20, 20) {
+            writers.iter_mut().try_for_each(|writer| writer.transaction(number % 4 != 0))?;
+        }
+        writers.iter_mut().try_for_each(|writer| writer.send(true))?;
+        let victim =
+            addresses.iter().position(|address| *address == coordinator).ok_or("unknown coordinator")?;
+        Ok(Self { client, victim, writers })
+    }
+
+    /// Kills the coordinator at the first acknowledged commit. `events` are the log messages that end detection and election.
+    fn run(
+        mut self,
+        logs: &[PathBuf],
+        events: [&str; 2],
+        kill: impl FnOnce() -> Outcome,
+    ) -> Outcome<Timeline> {
+        let (killed, (answered, first_answer)) = (OnceLock::new(), mpsc::channel());
+        let mut times = thread::scope(|scope| {
+            let threads: Vec<_> = self
+                .writers
+                .iter_mut()
+                .map(|writer| scope.spawn(|| writer.fail_over(&answered, &killed)))
+                .collect();
+            first_answer.recv()?;
+            let result = kill();
+            killed.get_or_init(now);
+            result?;
+            threads
+                .into_iter()
+                .map(|thread| thread.join().map_err(|_| "a producer panicked")?)
+                .collect::<Outcome<Vec<_>>>()
+        })?;
+        self.check()?;
+        times.sort_by(|a, b| a[2].total_cmp(&b[2]));
+        let ([loaded, redriven, committed], text) = (times[times.len() / 2], read_logs(logs)?);
+        let [detected, elected] = events.map(|event| {
+            let delays = text
+                .lines()
+                .filter(|line| line.contains(event))
+                .filter_map(|line| delay(line, *killed.wait()));
+            delays
+                .filter(|delay| *delay <= loaded)
+                .min_by(f64::total_cmp)
+                .ok_or(format!("no node logged {event:?}"))
+        });
+        Ok([detected?, elected?, loaded, redriven, committed])
+    }
+
+    fn check(&mut self) -> Outcome {
+        let mut expected: Vec<_> = self.writers.iter().flat_map(|writer| writer.committed.clone()).collect();
+        expected.sort();
+        for partition in PARTITIONS {
+            let mut found = self.client.read_committed(&self.writers[0].topic, partition)?;
+            found.sort();
+            if found != expected {
+                return Err(format!("partition {partition} has {found:?} instead of {expected:?}").into());
+            }
+        }
+        Ok(())
+    }
+}
+
+struct Writer {
+    id: String,
+    topic: String,
+    producer: Producer,
+    committed: Vec<String>,
+}
+
+impl Writer {
+    fn send(&mut self, will_commit: bool) -> Outcome {
+        let value = format!("{} {} {will_commit}", self.id, self.committed.len());
+        self.producer.send(&self.topic, &PARTITIONS, value.as_bytes())?;
+        self.committed.extend(will_commit.then_some(value));
+        Ok(())
+    }
+
+    fn transaction(&mut self, commit: bool) -> Outcome {
+        self.send(commit)?;
+        Ok(self.producer.end(commit)?)
+    }
+
+    /// Commits the open transaction, and returns the end of the last three phases.
+    fn fail_over(&mut self, answered: &mpsc::Sender<()>, killed: &OnceLock<f64>) -> Outcome<[f64; 3]> {
+        self.producer.client.retry_timeout = Duration::ZERO;
+        let attempt = self.producer.end(true);
+        self.producer.client.retry_timeout = WAIT_LIMIT;
+        answered.send(())?;
+        let killed = *killed.wait();
+        // The signal is asynchronous, and the victim must not answer the next request.
+        thread::sleep(Duration::from_millis(100));
+        self.producer.client.transaction_state(&self.id)?;
+        let loaded = now();
+        attempt.or_else(|_| self.producer.end(true))?;
+        while self.producer.client.transaction_state(&self.id)? != "CompleteCommit" {
+            if now() - loaded > WAIT_LIMIT.as_secs_f64() {
+                return Err(format!("the transaction of {} is hanging", self.id).into());
+            }
+            thread::sleep(Duration::from_millis(1));
+        }
+        let redriven = now();
+        self.transaction(true)?;
+        Ok([loaded, redriven, now()].map(|time| time - killed))
+    }
+}
+
+fn now() -> f64 {
+    UNIX_EPOCH.elapsed().unwrap_or_default().as_secs_f64()
+}
+
+/// The seconds from a Unix time to a line's ISO 8601 timestamp. Working modulo 15 minutes cancels any time zone.
+fn delay(line: &str, since: f64) -> Option<f64> {
+    let (minutes, seconds) = line.split([' ', 'Z']).next()?.get(14..)?.split_once(':')?;
+    let time = minutes.parse::<f64>().ok()? * 60.0 + seconds.replace(',', ".").parse::<f64>().ok()?;
+    Some((time - since).rem_euclid(900.0))
+}
+
+fn read_logs(logs: &[PathBuf]) -> std::io::Result<String> {
+    logs.iter().map(fs::read_to_string).collect()
+}
+
+fn until_logged(logs: &[PathBuf], message: &str, count: usize) -> Outcome {
+    Ok(wait_for(&format!("{message:?}"), WAIT_LIMIT, || {
+        let text = read_logs(logs)?;
+        match text.lines().find(|line| line.starts_with("error:")) {
+            Some(error) => Err(std::io::Error::other(error)),
+            None => Ok((text.matches(message).count() >= count).then_some(())),
+        }
+    })?)
+}
