@@ -58,7 +58,7 @@ fn start_logging(level: LevelFilter) {
     // openraft logs an error for every heartbeat that a stopped peer misses.
     let raft = if level >= LevelFilter::DEBUG { LevelFilter::INFO } else { LevelFilter::OFF };
     let filter = Targets::new().with_default(level).with_target("openraft", raft);
-    let format = tracing_subscriber::fmt::layer().with_target(false).with_writer(io::stderr);
+    let format = tracing_subscriber::fmt::layer().with_ansi(false).with_target(false).with_writer(io::stderr);
     // The caller's own subscriber takes precedence.
     let _ = tracing_subscriber::registry().with(format).with(filter).try_init();
 }
