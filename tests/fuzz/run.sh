@@ -15,7 +15,7 @@ if ! cargo +nightly fuzz --version >/dev/null 2>&1; then
   exit 0
 fi
 targets=("$@")
-if [ ${#targets[@]} -eq 0 ]; then targets=(batch checkpoint key_value files load); fi
+if [ ${#targets[@]} -eq 0 ]; then targets=(batch checkpoint key_value files load request); fi
 # Memory is bounded by what the engine may take for inputs of this size; a target that needs more has found a fault.
 flags=(-max_len=32768 -rss_limit_mb=1024 -timeout=20 -verbosity=0 -print_final_stats=1)
 seeds=$(mktemp -d)
@@ -34,8 +34,11 @@ for target in "${targets[@]}"; do
     runs=$((executions / 20))
     # The checks for leaks run while threads of the last load are still being torn down, and take their memory for lost.
     leaks=0
+  elif [ "$target" = request ]; then
+    # The server keeps its state between inputs.
+    leaks=0
   fi
-  if ! ASAN_OPTIONS=detect_leaks=$leaks cargo +nightly fuzz run "${fuzz[@]}" "$target" "corpus/$target" "$seeds/$target" \
+  if ! TMPDIR=$seeds ASAN_OPTIONS=detect_leaks=$leaks cargo +nightly fuzz run "${fuzz[@]}" "$target" "corpus/$target" "$seeds/$target" \
     -- -runs="$runs" -detect_leaks=$leaks "${flags[@]}" >"$log" 2>&1; then
     tail -60 "$log" >&2
     exit 1

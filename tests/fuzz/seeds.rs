@@ -6,6 +6,9 @@ use std::path::{Path, PathBuf};
 use redrive_tests::logs::{Shape, random_log};
 use redrive_tests::vectors;
 
+#[path = "../../tools/server/tests/server/requests.rs"]
+mod requests;
+
 fn main() {
     let folder = std::env::args_os().nth(1).map(PathBuf::from).expect("a folder to write to");
     let mut count = 0;
@@ -15,6 +18,7 @@ fn main() {
         fs::write(target.join(format!("seed-{count}")), bytes).expect("a seed");
         count += 1;
     };
+    requests::samples().iter().for_each(|request| seed("request", request));
     for position in (0..1024_u16).step_by(3) {
         let [high, low] = position.to_be_bytes();
         seed("checkpoint", &[u8::from(position % 4 > 0), high, low, 0x81]);
