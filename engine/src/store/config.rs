@@ -140,6 +140,7 @@ fn set_topic(config: &mut LogConfig, property: &str, value: &str) -> Result<(), 
 pub(super) struct Settings {
     pub(super) state_partitions: Option<i32>,
     state_segment_bytes: u32,
+    index_bytes: u32,
     producer_id_expiration_ms: i64,
     pub(super) leadership: Leadership,
     pub(super) coordinator: TransactionCoordinatorConfig,
@@ -158,6 +159,7 @@ impl Default for Settings {
         Self {
             state_partitions: None,
             state_segment_bytes: 100 << 20,
+            index_bytes: LogConfig::default().segment_index_bytes,
             producer_id_expiration_ms: LogConfig::default().producer_id_expiration_ms,
             leadership: Leadership::new(0),
             coordinator: TransactionCoordinatorConfig::default(),
@@ -214,6 +216,7 @@ impl Settings {
                 coordinator.markers.request_timeout_ms = long()?;
             }
             "producer.id.expiration.ms" => self.producer_id_expiration_ms = int()?.into(),
+            "log.index.size.max.bytes" => self.index_bytes = within(value, 24, u32::MAX / 2)?,
             "log.cleaner.threads" => cleaner.threads = within(value, 0, 256)?,
             "log.cleaner.backoff.ms" => cleaner.backoff_ms = int()?.unsigned_abs().into(),
             "log.cleaner.dedupe.buffer.size" => {
@@ -250,6 +253,7 @@ impl Settings {
         let mut config = LogConfig {
             cleanup_policy: CleanupPolicy { compact: false, delete: false },
             retention_ms: -1,
+            segment_index_bytes: self.index_bytes,
             producer_id_expiration_ms: self.producer_id_expiration_ms,
             ..LogConfig::default()
         };

@@ -58,14 +58,11 @@ impl Bank {
             .open(dir)?;
         let compacted = |count, bytes| {
             let config = TopicConfig::partitions(count).compacted().set("segment.bytes", bytes);
-            config
-                .set("delete.retention.ms", 20)
-                .set("file.delete.delay.ms", 0)
-                .set("segment.index.bytes", 256)
+            config.set("delete.retention.ms", 20).set("file.delete.delay.ms", 0)
         };
         store.topic(STATE, compacted(2, 3000))?;
         let accounts = store.topic("accounts", compacted(ACCOUNTS as i32, 1000))?;
-        let journal = store.topic("journal", TopicConfig::partitions(1).set("segment.index.bytes", 4096))?;
+        let journal = store.topic("journal", TopicConfig::partitions(1))?;
         Ok(Self { store, clock: clock.clone(), accounts, journal, splits_transfers: false })
     }
 
@@ -139,11 +136,6 @@ impl Bank {
 
     /// Checks a store that was just opened, and returns the transfers that it has.
     pub(super) fn audit(&self, acknowledged: Counts) -> Result<Counts, String> {
-        for partition in self.store.broker().partitions() {
-            if !partition.log().ongoing_transactions().is_empty() {
-                return Err(format!("hanging transaction in {partition:?}"));
-            }
-        }
         let (mut counts, mut balances) = (Counts::default(), [OPENING; TELLERS]);
         for (teller, number) in read(&self.journal, 0)? {
             if number != counts[teller] as i64 {
@@ -155,6 +147,11 @@ impl Bank {
             .any(|teller| !(acknowledged[teller]..=acknowledged[teller] + 1).contains(&counts[teller]))
         {
             return Err(format!("lost commit: found {counts:?}, acknowledged {acknowledged:?}"));
+        }
+        for partition in self.store.broker().partitions() {
+            if !partition.log().ongoing_transactions().is_empty() {
+                return Err(format!("hanging transaction in {partition:?}"));
+            }
         }
         for account in 0..ACCOUNTS as i32 {
             for (teller, balance) in read(&self.accounts, account)? {

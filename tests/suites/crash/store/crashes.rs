@@ -88,6 +88,8 @@ fn a_full_disk_gives_a_typed_error_and_loses_nothing() {
 
 #[test]
 fn the_audit_catches_planted_bugs() {
+    let storage = CrashStorage::new(0);
+    let opened = Bank::open(on(&storage), DIR, &clock()).map(|_bank| storage.operations()).expect("a bank");
     let cases = [
         (Bug::AcknowledgesBeforeSync, "lost commit"),
         (Bug::SplitsTransfers, "wrong total"),
@@ -97,7 +99,7 @@ fn the_audit_catches_planted_bugs() {
     for (bug, finding) in cases.into_iter().take(scaled(2, 4)) {
         let is_caught =
             |at| simulate(at, CrashFault::Stop, bug).is_err_and(|error| error.starts_with(finding));
-        assert!((0..400).map(|run| 300 + run * 7 % 300).any(is_caught), "never found: {finding}");
+        assert!((0..400).map(|run| opened + 30 + run * 7 % 150).any(is_caught), "never found: {finding}");
     }
 }
 

@@ -24,6 +24,7 @@ pub(super) fn clock() -> Arc<ManualClock> {
 pub(super) fn eager() -> StoreOptions {
     Store::options()
         .set("num.io.threads", 2)
+        .set("log.index.size.max.bytes", 1024)
         .set("num.recovery.threads.per.data.dir", 1)
         .set("log.cleaner.dedupe.buffer.size", 1 << 16)
         .set("log.cleaner.backoff.ms", 2)
