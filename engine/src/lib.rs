@@ -1,22 +1,42 @@
-//! A storage engine for Kafka's transaction logs, byte-compatible with Kafka's files.
+//! A storage engine for Kafka's transaction logs, byte-compatible with Kafka's files. It needs no async runtime and
+//! opens no sockets.
 //!
-//! A new transaction coordinator answers `COORDINATOR_LOAD_IN_PROGRESS` until it has replayed its partitions
-//! of `__transaction_state`. This crate shortens that window with parallel, zero-copy replay. It also provides
-//! the log store, compaction and coordinator around it. It needs no async runtime and opens no sockets.
+//! [`Store`] runs the whole engine: recovery, group commit, the transaction coordinator, compaction and retention.
+//!
+//! ```
+//! use redrive::{Store, TopicConfig};
+//!
+//! fn main() -> Result<(), Box<dyn std::error::Error>> {
+//!     let dir = tempfile::tempdir()?;
+//!     let store = Store::open(&dir)?;
+//!     let orders = store.topic("orders", TopicConfig::partitions(2).compacted())?;
+//!     let producer = store.producer("billing")?; // Fences older producers with this id.
+//!
+//!     let mut txn = producer.begin()?;
+//!     txn.send(&orders, 0, "order-1", "12 apples")?;
+//!     txn.send(&orders, 1, "order-2", "3 pears")?;
+//!     txn.commit()?; // Durable and visible. Dropping the transaction aborts it.
+//!
+//!     for record in orders.read_committed(0, ..)? {
+//!         println!("{:?}", record?);
+//!     }
+//!     Ok(store.close()?)
+//! }
+//! ```
 //!
 //! | task | entry point |
 //! |---|---|
-//! | load the latest state of every transactional id | [`replay()`] |
-//! | open and recover a log directory | [`log_dir::LogRoot`] |
-//! | append to, read and truncate a partition | [`log::Log`] |
-//! | choose when appends become durable | [`sync`] |
-//! | compact logs in the background | [`compaction::LogCleaner`] |
-//! | serve transactional requests | [`coordinator::TransactionCoordinator`] |
+//! | commit and read transactions | [`Store`] |
+//! | build a broker: raw batches, coordinator requests, replication | [`store::Broker`] |
+//! | load the latest state of every transactional id, read-only | [`replay()`] |
 //! | verify files, find hanging transactions | [`inspect::Inspector`] |
-//! | encode and decode Kafka's formats | [`batch`], [`transaction_log`], [`segment`], [`producer_state`] |
+//! | encode and decode Kafka's formats | [`batch`], [`transaction_log`] |
+//! | run the parts on your own threads | [`log_dir::LogRoot`], [`log::Log`], [`compaction::LogCleaner`], [`coordinator`] |
 //!
 //! # Replay a log directory
 //!
+//! A new transaction coordinator answers `COORDINATOR_LOAD_IN_PROGRESS` until it has replayed its partitions of
+//! `__transaction_state`. Parallel, zero-copy replay shortens that window.
 //! Each partition is either loaded completely or refused with an [`Error`].
 //!
 //! ```
@@ -26,68 +46,6 @@
 //!     println!("{} waits for its markers", pending?.id());
 //! }
 //! # Ok::<(), redrive::Error>(())
-//! ```
-//!
-//! # Write and read a transaction
-//!
-//! Records become visible to `read_committed` readers once the commit marker is replicated.
-//!
-//! ```
-//! # use std::{path::Path, sync::Arc};
-//! # use redrive::{batch::*, io::MemoryStorage, log::*, log_dir::*, producer_state::Isolation, types::*};
-//! # let (storage, directory) = (Arc::new(MemoryStorage::new()), Path::new("/logs/orders-0"));
-//! # storage.create_directory("/logs");
-//! # let (producer_id, now_ms) = (ProducerId(4000), 1_700_000_000_000);
-//! let partition = TopicPartition::new("orders", 0);
-//! let (log, _) = Log::open(storage, directory, partition.clone(), LogConfig::default(), &LogState::default())?;
-//! let mut batch = BatchBuilder::new(Offset(0));
-//! batch.producer(producer_id, 0, 0).transactional();
-//! batch.push(&NewRecord { value: Some(b"12 apples"), ..NewRecord::default() })?;
-//! log.append_as_leader(&mut batch.build()?, &LeaderRequest::new(0, now_ms))?;
-//!
-//! let end = EndTransactionMarker { committed: true, coordinator_epoch: 0 };
-//! let marker = TransactionMarker { producer_id, producer_epoch: 0, end };
-//! let ended = EndedTransaction { marker, transaction_version: 0, partitions: vec![partition] };
-//! let led = LedLog { log: Arc::new(log), leader_epoch: 0 };
-//! end_transactions(&[ended], now_ms, |_| Ok(led.clone()), |_, _| {});
-//! led.log.update_high_watermark(led.log.log_end_offset())?;
-//! let mut committed = led.log.records(Offset(0), Isolation::ReadCommitted);
-//! assert_eq!(committed.next()?.unwrap().value, Some(&b"12 apples"[..]));
-//! # Ok::<(), Box<dyn std::error::Error>>(())
-//! ```
-//!
-//! # Run a coordinator
-//!
-//! A coordinator serves a partition of `__transaction_state`, and restores its state after a new election.
-//!
-//! ```
-//! # use std::{num::NonZero, path::Path, sync::Arc};
-//! # use redrive::{coordinator::*, io::*, log::*, log_dir::MarkerError, types::*};
-//! # let memory = MemoryStorage::new();
-//! # memory.create_directory("/logs");
-//! # let storage: Arc<dyn Storage> = Arc::new(memory);
-//! # let (directory, id) = (Path::new("/logs/__transaction_state-0"), b"billing-118");
-//! # let partition = TopicPartition::new("__transaction_state", 0);
-//! # let opened = Log::open(storage.clone(), directory, partition, LogConfig::default(), &LogState::default())?;
-//! # let (log, count) = (Arc::new(opened.0), NonZero::<u32>::MIN);
-//! # let markers = LocalMarkers::new(0, Arc::new(SystemClock), |_: &TopicPartition| Err(MarkerError::NotLeaderOrFollower));
-//! # let producer_ids = ProducerIdFile::open(storage, Path::new("/producer-ids"), ProducerId(0))?;
-//! # let services = Services::new(Arc::new(markers), Arc::new(producer_ids));
-//! let config = TransactionCoordinatorConfig { partition_count: count, ..Default::default() };
-//! let coordinator = TransactionCoordinator::new(config, services);
-//! coordinator.become_leader(Election::new(log.clone(), 0, count)?)?;
-//! coordinator.load_next();
-//! let (reply, answer) = PendingAnswer::new();
-//! let now_ms = SystemClock.now_ms();
-//! coordinator.shard("", Some(id))?.init_producer_id(id, &InitProducerIdRequest::new(60_000), now_ms, reply);
-//! coordinator.poll();
-//! let producer = answer.wait()?;
-//!
-//! coordinator.become_leader(Election::new(log, 1, count)?)?;
-//! assert_eq!(coordinator.describe("", id), Err(CoordinatorError::CoordinatorLoadInProgress));
-//! coordinator.load_next();
-//! assert_eq!(coordinator.describe("", id)?.producer(), producer);
-//! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 
 #[cfg(not(all(target_os = "linux", any(target_arch = "x86_64", target_arch = "aarch64"))))]

@@ -4,7 +4,7 @@
 //!
 //! | Stage | Type | Guarantee |
 //! |---|---|---|
-//! | prefix | [`FramePrefix`] | the size and format are known |
+//! | prefix | `FramePrefix` | the size and format are known |
 //! | header | [`BatchFrame`] | the batch is complete and its header fields are in range |
 //! | checksum | [`Batch`] | the CRC-32C matches |
 //! | records | [`Records`] | each record is well-formed, with no trailing bytes |
@@ -24,7 +24,7 @@
 //! Attributes: bits 0–2 codec, 3 LogAppendTime, 4 transactional, 5 control, 6 delete horizon. Higher bits are ignored
 //! on read and preserved in copies.
 //!
-//! [`BatchBuilder`] encodes batches, and [`legacy`] reads magic 0 and 1. This module uses no files, threads or clock.
+//! [`BatchBuilder`] encodes batches, and `legacy` reads magic 0 and 1. This module uses no files, threads or clock.
 
 mod builder;
 mod compression;
@@ -32,6 +32,7 @@ mod control;
 mod coordinator;
 pub(crate) mod cursor;
 mod frame;
+#[doc(hidden)]
 pub mod legacy;
 mod marker;
 mod mutable;
@@ -44,13 +45,15 @@ pub(crate) mod varint;
 
 pub use builder::{BatchBuilder, BuildFault, NewRecord};
 pub use compression::{Compression, CompressionFault, Decompressor, Limits};
-pub use control::{ControlFault, ControlRecord, ControlRecordType, EndTransactionMarker};
+#[doc(hidden)]
+pub use control::ControlRecord;
+pub use control::{ControlFault, ControlRecordType, EndTransactionMarker};
 #[doc(hidden)]
 pub use coordinator::CoordinatorBatches;
 pub(crate) use frame::CRC_START;
-pub use frame::{
-    Batch, BatchFrame, CrcMismatch, FrameFault, FramePrefix, HEADER_LEN, LOG_OVERHEAD, PREFIX_LEN,
-};
+#[doc(hidden)]
+pub use frame::FramePrefix;
+pub use frame::{Batch, BatchFrame, CrcMismatch, FrameFault, HEADER_LEN, LOG_OVERHEAD, PREFIX_LEN};
 pub use marker::TransactionMarker;
 pub use mutable::TimestampType;
 pub(crate) use records::RecordsCursor;

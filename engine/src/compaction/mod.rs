@@ -34,6 +34,7 @@ mod tests;
 mod transactions;
 mod types;
 
+#[doc(hidden)]
 pub use choice::LogToClean;
 pub use round::Cleaner;
 pub use service::{CleanerMetrics, LogCleaner, LogCleanerConfig};

@@ -1,7 +1,7 @@
 //! The transaction coordinator (Kafka's TransactionCoordinator; KIP-98, KIP-360, KIP-890).
 //!
 //! Start with [`TransactionCoordinator`]. It owns no threads or sockets: the embedder supplies [`Services`] and runs
-//! its loops. `examples/broker.rs` is a complete program.
+//! its loops. [`Store`](crate::Store) does both.
 //!
 //! | Part | Main type | Job |
 //! |---|---|---|
@@ -19,6 +19,40 @@
 //! | A version 2 client commits after that abort | INVALID_TXN_STATE | PRODUCER_FENCED | the outcome is known (KAFKA-20785) |
 //! | The client aborts after being fenced with epoch 32767 | returns that epoch | PRODUCER_FENCED | no epoch would be left to fence it with |
 //! | The cluster is downgraded to level 0 while a version 2 transaction awaits markers | cannot write CompleteCommit | omits the client's version | it is no longer read |
+//!
+//! # Run a coordinator
+//!
+//! A coordinator serves a partition of `__transaction_state`, and restores its state after a new election.
+//!
+//! ```
+//! # use std::{num::NonZero, path::Path, sync::Arc};
+//! # use redrive::{coordinator::*, io::*, log::*, log_dir::MarkerError, types::*};
+//! # let memory = MemoryStorage::new();
+//! # memory.create_directory("/logs");
+//! # let storage: Arc<dyn Storage> = Arc::new(memory);
+//! # let (directory, id) = (Path::new("/logs/__transaction_state-0"), b"billing-118");
+//! # let partition = TopicPartition::new("__transaction_state", 0);
+//! # let opened = Log::open(storage.clone(), directory, partition, LogConfig::default(), &LogState::default())?;
+//! # let (log, count) = (Arc::new(opened.0), NonZero::<u32>::MIN);
+//! # let markers = LocalMarkers::new(0, Arc::new(SystemClock), |_: &TopicPartition| Err(MarkerError::NotLeaderOrFollower));
+//! # let producer_ids = ProducerIdFile::open(storage, Path::new("/producer-ids"), ProducerId(0))?;
+//! # let services = Services::new(Arc::new(markers), Arc::new(producer_ids));
+//! let config = TransactionCoordinatorConfig { partition_count: count, ..Default::default() };
+//! let coordinator = TransactionCoordinator::new(config, services);
+//! coordinator.become_leader(Election::new(log.clone(), 0, count)?)?;
+//! coordinator.load_next();
+//! let (reply, answer) = PendingAnswer::new();
+//! let now_ms = SystemClock.now_ms();
+//! coordinator.shard("", Some(id))?.init_producer_id(id, &InitProducerIdRequest::new(60_000), now_ms, reply);
+//! coordinator.poll();
+//! let producer = answer.wait()?;
+//!
+//! coordinator.become_leader(Election::new(log, 1, count)?)?;
+//! assert_eq!(coordinator.describe("", id), Err(CoordinatorError::CoordinatorLoadInProgress));
+//! coordinator.load_next();
+//! assert_eq!(coordinator.describe("", id)?.producer(), producer);
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
 
 mod indexed_compaction;
 mod loading;

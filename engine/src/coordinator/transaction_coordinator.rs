@@ -98,7 +98,7 @@ impl Default for TransactionCoordinatorConfig {
 /// | [`run_standby`](Self::run_standby) | updates indexes, writes checkpoints | one, if logs are [followed](Self::follow) |
 ///
 /// With your own event loop, call [`poll`](Self::poll), [`load_next`](Self::load_next) and
-/// [`run_maintenance`](Self::run_maintenance) instead. The [crate documentation](crate) has an example.
+/// [`run_maintenance`](Self::run_maintenance) instead. The [module documentation](super) has an example.
 pub struct TransactionCoordinator {
     pub(super) config: TransactionCoordinatorConfig,
     pub(super) services: Services,

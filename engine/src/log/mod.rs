@@ -1,4 +1,32 @@
 //! The log of one partition: appends, reads, truncation, retention and recovery. Start with [`Log::open`].
+//!
+//! # Write and read a transaction
+//!
+//! Records become visible to `read_committed` readers once the commit marker is replicated.
+//!
+//! ```
+//! # use std::{path::Path, sync::Arc};
+//! # use redrive::{batch::*, io::MemoryStorage, log::*, log_dir::*, producer_state::Isolation, types::*};
+//! # let (storage, directory) = (Arc::new(MemoryStorage::new()), Path::new("/logs/orders-0"));
+//! # storage.create_directory("/logs");
+//! # let (producer_id, now_ms) = (ProducerId(4000), 1_700_000_000_000);
+//! let partition = TopicPartition::new("orders", 0);
+//! let (log, _) = Log::open(storage, directory, partition.clone(), LogConfig::default(), &LogState::default())?;
+//! let mut batch = BatchBuilder::new(Offset(0));
+//! batch.producer(producer_id, 0, 0).transactional();
+//! batch.push(&NewRecord { value: Some(b"12 apples"), ..NewRecord::default() })?;
+//! log.append_as_leader(&mut batch.build()?, &LeaderRequest::new(0, now_ms))?;
+//!
+//! let end = EndTransactionMarker { committed: true, coordinator_epoch: 0 };
+//! let marker = TransactionMarker { producer_id, producer_epoch: 0, end };
+//! let ended = EndedTransaction { marker, transaction_version: 0, partitions: vec![partition] };
+//! let led = LedLog { log: Arc::new(log), leader_epoch: 0 };
+//! end_transactions(&[ended], now_ms, |_| Ok(led.clone()), |_, _| {});
+//! led.log.update_high_watermark(led.log.log_end_offset())?;
+//! let mut committed = led.log.records(Offset(0), Isolation::ReadCommitted);
+//! assert_eq!(committed.next()?.unwrap().value, Some(&b"12 apples"[..]));
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
 
 mod abort_counts;
 mod addresses;
@@ -34,11 +62,16 @@ mod writer;
 pub(crate) use addresses::Addresses;
 pub(crate) use replace::LastRecord;
 
+#[doc(hidden)]
 pub use self::core::LogOwner;
-pub use append::{AppendError, AppendInfo, Appended, CoordinatorRecord, LeaderRequest};
+#[doc(hidden)]
+pub use append::CoordinatorRecord;
+pub use append::{AppendError, AppendInfo, Appended, LeaderRequest};
 #[doc(hidden)]
 pub use checkpoint::CheckpointError as CheckpointFault;
-pub use checkpoint::{CheckpointError, LeaderEpochCheckpoint, LeaderEpochEntry};
+pub use checkpoint::LeaderEpochEntry;
+#[doc(hidden)]
+pub use checkpoint::{CheckpointError, LeaderEpochCheckpoint};
 pub use config::{CleanupPolicy, LogConfig};
 pub use epochs::LeaderEpochFileCache;
 pub use fetch::{Fetch, FetchLimits};
@@ -50,4 +83,5 @@ pub use read::{HeldLog, LogRead, ReadUpTo};
 pub use rebuild::ProducerReport;
 pub use records::LogRecords;
 pub use retention::{DeletedSegments, SegmentsSize};
+#[doc(hidden)]
 pub use snapshot::{LogSnapshot, RecoveryPoint, RecoveryState, SegmentInfo, retry_if_changed};

@@ -123,6 +123,7 @@ impl HeldLog {
     }
 
     /// The segments, by ascending base offset. The last may have grown since the snapshot.
+    #[doc(hidden)]
     pub fn segments(&self) -> &[Arc<Segment>] {
         &self.view.segments
     }

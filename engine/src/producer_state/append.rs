@@ -63,6 +63,7 @@ impl AppendAnalysis {
 
 impl ProducerStateManager {
     /// Starts the analysis of one append.
+    #[doc(hidden)]
     pub fn begin_append(&self, origin: ProducerAppendOrigin) -> AppendAnalysis {
         AppendAnalysis { origin, first: None, others: Vec::new(), newest: None, before: HashMap::new() }
     }
@@ -82,6 +83,7 @@ impl ProducerStateManager {
     /// # Errors
     /// [`ProducerRejection`], which maps to a Kafka error. A replicated batch fails only with
     /// [`NotTransactional`](ProducerRejection::NotTransactional) or for an unreadable marker.
+    #[doc(hidden)]
     pub fn analyze(
         &self,
         analysis: &mut AppendAnalysis,
@@ -134,6 +136,7 @@ impl ProducerStateManager {
     /// [completed](Self::complete), so a failed transaction index write cannot expose aborted records.
     ///
     /// The state must not have changed since the analysis began.
+    #[doc(hidden)]
     pub fn apply(&mut self, analysis: AppendAnalysis, log_end_offset: Offset) -> Vec<CompletedTransaction> {
         let mut completed = Vec::new();
         for (producer_id, content) in analysis.first.into_iter().chain(analysis.others) {
@@ -182,6 +185,7 @@ impl ProducerStateManager {
     /// transaction index. It stays unstable until its marker is replicated. Returns false if it was not
     /// awaiting completion.
     #[inline]
+    #[doc(hidden)]
     pub fn complete(&mut self, transaction: &CompletedTransaction) -> bool {
         self.transactions.complete(transaction)
     }
@@ -194,6 +198,7 @@ impl ProducerStateManager {
     /// # Errors
     /// The same as [`analyze`](Self::analyze) for a replicated batch; no leader writes such a batch. The
     /// state is left unchanged.
+    #[doc(hidden)]
     pub fn replay(
         &mut self,
         frame: &BatchFrame<'_>,

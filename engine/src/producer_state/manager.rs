@@ -177,6 +177,7 @@ impl ProducerStateManager {
 
     /// Takes a snapshot, sorted by producer id, with only the latest batch of each producer. Its file is
     /// named after [`map_end_offset`](Self::map_end_offset).
+    #[doc(hidden)]
     pub fn snapshot(&self) -> ProducerSnapshot {
         let mut entries: Vec<_> = self.producers.iter().map(|entry| entry.to_snapshot()).collect();
         entries.sort_unstable_by_key(|entry| entry.producer_id);
@@ -185,6 +186,7 @@ impl ProducerStateManager {
 
     /// Replaces the state with a snapshot, skipping expired producers. `offset` comes from the file name.
     /// Transactions that ended before it are treated as replicated.
+    #[doc(hidden)]
     pub fn load_snapshot(&mut self, snapshot: &ProducerSnapshot, offset: Offset, now_ms: i64) {
         self.truncate_fully_and_start_at(offset);
         for entry in &snapshot.entries {
@@ -239,6 +241,7 @@ impl ProducerStateManager {
     }
 
     /// The producer's pending verification, if any.
+    #[doc(hidden)]
     pub fn verification_state_entry(&self, producer_id: ProducerId) -> Option<&VerificationStateEntry> {
         self.verifications.get(producer_id)
     }

@@ -3,10 +3,10 @@
 //!
 //! | state | accessor | restored after a restart |
 //! |---|---|---|
-//! | producer: epochs, last timestamp, five newest batches, open transaction | [`ProducerStateEntry`] | by a [`ProducerSnapshot`], with one batch |
+//! | producer: epochs, last timestamp, five newest batches, open transaction | [`ProducerStateEntry`] | by a `ProducerSnapshot`, with one batch |
 //! | open transactions by first offset | [`first_undecided_offset`](ProducerStateManager::first_undecided_offset) | from the producers |
 //! | ended transactions with an unreplicated marker | [`first_unstable_offset`](ProducerStateManager::first_unstable_offset) | by replay |
-//! | pending verifications | [`VerificationStateEntry`] | no |
+//! | pending verifications | `VerificationStateEntry` | no |
 //!
 //! | step of an append | call | changes |
 //! |---|---|---|
@@ -21,7 +21,7 @@
 //! | [`OutOfOrderSequence`](ProducerRejection::OutOfOrderSequence) | OUT_OF_ORDER_SEQUENCE_NUMBER |
 //! | [`NotVerified`](ProducerRejection::NotVerified), [`NotTransactional`](ProducerRejection::NotTransactional) | INVALID_TXN_STATE |
 //! | [`TransactionCoordinatorFenced`](ProducerRejection::TransactionCoordinatorFenced) | TRANSACTION_COORDINATOR_FENCED |
-//! | duplicate batch | none: returns [`DuplicateBatch`] |
+//! | duplicate batch | none: returns `DuplicateBatch` |
 //!
 //! One difference from Kafka: the last stable offset recorded for an aborted transaction is always the one at
 //! its marker, even if the same append contains a later transaction of that producer. Kafka omits the later
@@ -40,6 +40,7 @@ mod snapshot;
 mod transactions;
 mod verification;
 
+#[doc(hidden)]
 pub use append::{AppendAnalysis, DuplicateBatch};
 pub use committed::{
     CommittedRecords, ConsumeDamage, ConsumeFault, ConsumeOptions, ConsumedRecord, Isolation,
@@ -49,10 +50,16 @@ pub(crate) use hash::ProducerHash;
 pub use manager::ProducerStateManager;
 pub(crate) use markers::{MarkerGroup, NotTaken};
 pub use rejection::{ProducerRejection, SequenceRule};
+#[doc(hidden)]
 pub use reload::{Reload, ReplayRange, gets_snapshot_on_rebuild, stray_snapshots};
+#[doc(hidden)]
 pub use rules::ProducerAppendOrigin;
-pub use snapshot::{BatchMetadata, ProducerEntry, ProducerSnapshot, SnapshotFault};
-pub use transactions::{
-    AbortedTransaction, CompletedTransaction, LATE_TRANSACTION_BUFFER_MS, OngoingTransaction,
-};
-pub use verification::{VerificationGuard, VerificationStateEntry};
+pub use snapshot::{BatchMetadata, SnapshotFault};
+#[doc(hidden)]
+pub use snapshot::{ProducerEntry, ProducerSnapshot};
+#[doc(hidden)]
+pub use transactions::CompletedTransaction;
+pub use transactions::{AbortedTransaction, LATE_TRANSACTION_BUFFER_MS, OngoingTransaction};
+pub use verification::VerificationGuard;
+#[doc(hidden)]
+pub use verification::VerificationStateEntry;

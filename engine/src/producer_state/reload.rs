@@ -66,6 +66,7 @@ impl ProducerStateManager {
     ///
     /// Unlike Kafka, this rebuilds even if the state is already at `end`, and replays batches even if no
     /// producers are known: producers that have since expired may have open transactions below `end`.
+    #[doc(hidden)]
     pub fn begin_reload(&mut self, snapshots: &[Offset], log_start: Offset, end: Offset) -> Reload {
         self.truncate_fully_and_start_at(log_start);
         let is_outside = |offset: &Offset| *offset > end || *offset <= log_start;

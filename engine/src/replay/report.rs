@@ -66,6 +66,7 @@ impl PartitionOutcome {
     /// # Errors
     /// [`Error::Config`] if the map may lack a live record, because ids were compared by hash or records were skipped;
     /// [`Error::Io`] or [`Error::Changed`] if a tombstone batch cannot be read again.
+    #[doc(hidden)]
     pub fn live_positions(&self) -> Result<Vec<LivePosition>, Error> {
         let (map, _) = self.complete()?;
         match map.index {

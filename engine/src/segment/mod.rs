@@ -3,7 +3,7 @@
 //! | name | content |
 //! |---|---|
 //! | `B.log` | batches, back to back |
-//! | `B.index`, `B.timeindex`, `B.txnindex` | see [`index`] |
+//! | `B.index`, `B.timeindex`, `B.txnindex` | see `index` |
 //! | `S.snapshot` | producer state below offset S |
 //! | any of them + `.deleted` | waits for its removal |
 //! | any but snapshots + `.cleaned` | output of a cleaner that did not finish |
@@ -11,7 +11,7 @@
 //!
 //! B and S are offsets of exactly 20 decimal digits. A segment's offsets are between B and B + 2^31 − 1.
 //!
-//! [`SegmentReader`] scans a file that another process may own. [`Segment`] is part of an open log, and
+//! `SegmentReader` scans a file that another process may own. `Segment` is part of an open log, and
 //! [`SegmentWriter`] appends to it.
 
 mod aborted;
@@ -21,6 +21,7 @@ mod buffer;
 mod check;
 mod config;
 mod files;
+#[doc(hidden)]
 pub mod index;
 mod listing;
 mod live;
@@ -36,16 +37,26 @@ mod time;
 mod truncate;
 mod writer;
 
+#[doc(hidden)]
 pub use crate::batch::cursor::{Frame, FrameAt};
 #[doc(hidden)]
 pub use config::SegmentConfig;
+#[doc(inline)]
+pub use index::IndexError;
 pub(crate) use listing::Listing;
-pub use live::{BatchPosition, NeedsRecovery, Segment, SegmentRead, TimestampOffset};
-pub use name::{SegmentFileKind, SegmentFileName, SegmentFileState};
+pub use live::NeedsRecovery;
+#[doc(hidden)]
+pub use live::{BatchPosition, Segment, SegmentRead, TimestampOffset};
+pub use name::SegmentFileKind;
+#[doc(hidden)]
+pub use name::{SegmentFileName, SegmentFileState};
+#[doc(hidden)]
 pub use reader::{Access, Next, SegmentReader};
 #[doc(hidden)]
 pub use recover::RecoveryError as RecoveryFault;
-pub use recover::{Cut, CutReason, Recovered, RecoveryError};
+pub use recover::{Cut, CutReason};
+#[doc(hidden)]
+pub use recover::{Recovered, RecoveryError};
 pub(crate) use resume::ResumePoint;
 pub(crate) use swap::resolve_swaps;
 pub(crate) use tail::{Survivor, crc_of_range, find_survivor, nonzero_end, search_budget};

@@ -15,5 +15,7 @@ mod rejection;
 
 #[doc(hidden)]
 pub use follower::{FollowerAppend, FollowerScan, StoredBatch};
-pub use leader::{AppendOrigin, LeaderAppend, LogValidator, ValidatedBatch};
+pub use leader::AppendOrigin;
+#[doc(hidden)]
+pub use leader::{LeaderAppend, LogValidator, ValidatedBatch};
 pub use rejection::{AppendRejection, InvalidBatch, RECORDS_LISTED_MAX, RecordRejection, RejectedRecord};
