@@ -52,10 +52,13 @@ fn ratio_chart(page: &mut Page, results: &Results) {
         let mut bars = Bars::new(Axis::new(html::Unit::Ratio).log().title(title));
         for &(ratio, Spread { min, median, max }) in &ratios {
             let is_better = (median >= 1.0) != is_cost;
-            let (series, color) =
-                if is_better { ("better than the baseline", Color::Blue) } else { ("worse", Color::Orange) };
+            let (series, color) = if is_better {
+                ("better than the baseline", Color::Blue)
+            } else {
+                ("worse than the baseline", Color::Orange)
+            };
             let is_ambiguous = ratios.iter().filter(|(other, _)| other.case == ratio.case).count() > 1;
-            let label = if is_ambiguous {
+            let label = if is_ambiguous || ratio.case.len() + ratio.baseline.len() <= 44 {
                 format!("{} vs {}", ratio.case, ratio.baseline)
             } else {
                 ratio.case.clone()
@@ -88,6 +91,9 @@ fn line_charts(page: &mut Page, results: &Results) {
         let axes = [Axis::new(html::Unit::Count).title(x_label), Axis::new(unit).title(title)];
         let [x, y] = if is_wide { axes.map(Axis::log) } else { axes };
         let mut chart = Lines::new(x, y);
+        // The first line is blue, as redrive is in the other charts.
+        let mut lines = Vec::from_iter(lines);
+        lines.sort_by_key(|(name, _)| !name.starts_with("redrive"));
         lines.into_iter().for_each(|(name, points)| _ = chart.line(name, points));
         page.chart(&format!("{title} by {x_label}"), &chart);
     }

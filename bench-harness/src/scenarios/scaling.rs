@@ -33,5 +33,6 @@ fn run(b: &mut Bench) -> Outcome {
         }
         b.record(format!("{size} ids, memory"), Unit::Bytes, memory as f64).plot("Memory", "ids", "peak", x);
     }
+    b.cost("100 M ids, cold", "10 M ids, cold").required(13.0).goal(10.0);
     Ok(())
 }
