@@ -2,7 +2,6 @@
 
 pub(crate) mod append;
 pub(crate) mod checkpoints;
-mod checkpoints;
 pub(crate) mod committed;
 pub(crate) mod compaction;
 pub(crate) mod coordinator;
