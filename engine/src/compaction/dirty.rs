@@ -16,6 +16,8 @@ use crate::types::Offset;
 
 /// Bytes processed on the fast path between throttle checks.
 const RUN: usize = 64 << 10;
+/// Bytes mapped per system call. That is cheaper than page faults, and only mapped pages can be prefetched.
+const MAPPED_AHEAD: u64 = 1 << 20;
 /// The number of records whose batch sizes are kept, in 16 MiB.
 const SIZES_MAX: usize = 1 << 23;
 
@@ -76,7 +78,13 @@ pub(super) fn find_keys(
         }
         dirty.starts.push((segment.base_offset(), dirty.marks.len()));
         transactions.add_aborted(log.aborted_between(segment.base_offset().max(first_dirty_offset), next)?);
+        let mut mapped_to = 0;
         visit_runs(segment, first_dirty_offset.max(segment.base_offset()), |found, behind| {
+            if found.position + RUN as u64 >= mapped_to {
+                let from = found.position.max(mapped_to);
+                mapped_to = from + MAPPED_AHEAD;
+                segment.populate(from..mapped_to);
+            }
             pace.spend(found.size)?;
             let batch = reader.check(segment, found)?;
             let role = batch.role(&mut transactions)?;
