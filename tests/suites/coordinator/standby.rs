@@ -6,7 +6,9 @@ use std::sync::Arc;
 use std::thread;
 
 use redrive::Error;
-use redrive::coordinator::{Clock, CoordinatorError, InitProducerIdRequest, Leadership, StandbyConfig};
+use redrive::coordinator::{
+    Clock, CoordinatorError, InitProducerIdRequest, Leadership, PendingAnswer, StandbyConfig, Truncated,
+};
 use redrive::io::FileSystem;
 use redrive::log::CoordinatorRecord;
 use redrive::replay::Checkpoints;
@@ -296,4 +298,33 @@ fn a_promoted_standby_completes_prepared_transactions_and_aborts_timed_out_ones(
     let decided = shard.take_decided(usize::MAX);
     assert_eq!(Vec::from_iter(decided.iter().map(|one| &*one.transactional_id)), [&b"id-10"[..], b"id-2"]);
     assert_eq!(shard.abort_timed_out(NOW + DAY_MS), 4);
+}
+
+#[test]
+fn ids_that_expire_undecoded_are_pending_until_acknowledged_or_truncated() {
+    let mut replica = Replica::in_memory(&eager());
+    replica.commit(0..600);
+    replica.promote();
+    replica.clock.advance(8 * DAY_MS);
+    let (shard, now_ms) = (replica.shard().expect("a shard"), replica.clock.now_ms());
+    let init = |number| {
+        let (reply, answer) = PendingAnswer::new();
+        shard.init_producer_id(id(number).as_bytes(), &InitProducerIdRequest::new(60_000), now_ms, reply);
+        answer.answer()
+    };
+    let expire = || shard.remove_expired(now_ms).expect("tombstones");
+    assert_eq!([expire(), expire()], [600, 0]);
+    assert_eq!([3, 300].map(init), [Some(Err(CoordinatorError::ConcurrentTransactions)); 2]);
+    // This is inside the second batch of 256.
+    assert_eq!(shard.truncate_to(Offset(900), now_ms).expect("a truncation"), Truncated::Goes);
+    replica.coordinator.poll();
+    assert_eq!(replica.replayed().len(), 344);
+    replica.check([3, 4, 300, 301], &[]);
+    assert_eq!([3, 4, 300].map(init), [None; 3]);
+    assert_eq!(expire(), 343);
+    replica.coordinator.poll();
+    replica.check(0..600, &[]);
+    assert!(replica.coordinator.states().renew(0, now_ms).expect("a load"));
+    assert_eq!((shard.removed(), replica.replayed().len()), (0, 3));
+    replica.check(0..600, &[]);
 }

@@ -145,7 +145,7 @@ impl Shard {
                 inner.late = inner.late.saturating_sub(1);
                 inner.acknowledged_to = appended.offset.next();
                 count += match appended.record {
-                    AppendedRecord::Change(_) => 1,
+                    AppendedRecord::Change(_) | AppendedRecord::Tombstones(_) => 1,
                     AppendedRecord::Tombstone { .. } => ACKNOWLEDGED_AT_ONCE / DELETIONS_PER_CHUNK,
                 };
                 self.complete(&mut inner, appended, now_ms, &mut replies);
@@ -181,6 +181,7 @@ impl Shard {
         let Appended { offset, record, .. } = appended;
         let Change { slot, transit, reply } = match record {
             AppendedRecord::Change(change) => change,
+            AppendedRecord::Tombstones(batch) => return self.end_removals(inner, batch, Some(offset)),
             AppendedRecord::Tombstone { slot, expiry } => {
                 return self.end_removal(inner, slot, expiry, Some(offset));
             }
@@ -233,6 +234,7 @@ impl Shard {
                 AppendedRecord::Tombstone { slot, expiry } => {
                     self.end_removal(&mut inner, slot, expiry, None);
                 }
+                AppendedRecord::Tombstones(batch) => self.end_removals(&mut inner, batch, None),
             }
         }
         drop((inner, appending));

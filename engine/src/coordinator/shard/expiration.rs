@@ -4,12 +4,13 @@ use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use super::state::{Appended, AppendedRecord, DELETIONS_PER_CHUNK, ENTRIES_PER_CHUNK, Inner, Shard};
+use super::expired::BatchKey;
+use super::state::{Appended, AppendedRecord, ENTRIES_PER_CHUNK, Inner, Shard};
 use crate::batch::{BatchBuilder, BuildFault, HEADER_LEN, NewRecord};
 use crate::coordinator::state_machine::{Expiry, Transaction};
 use crate::log::validate::AppendOrigin;
 use crate::log::{AppendError, LeaderRequest};
-use crate::replay::{PartitionOutcome, TransactionEntry};
+use crate::replay::{PartitionOutcome, TransactionEntry, canonical};
 use crate::transaction_log::encode_key;
 use crate::types::Offset;
 
@@ -34,6 +35,16 @@ struct Written {
 }
 
 impl Written {
+    /// Counts one append. Only a rejection lets the others continue.
+    fn add(&mut self, appended: Result<usize, AppendError>) -> Result<(), AppendError> {
+        match appended {
+            Ok(count) => self.count += count,
+            Err(error @ AppendError::Rejected(_)) => _ = self.refused.get_or_insert(error),
+            Err(error) => return Err(error),
+        }
+        Ok(())
+    }
+
     fn result(self) -> Result<usize, AppendError> {
         self.refused.map_or(Ok(self.count), Err)
     }
@@ -68,7 +79,7 @@ impl Shard {
             let mut inner = self.inner.lock();
             let removals: Vec<_> = slots.filter_map(|slot| self.expire(&mut inner, slot, now_ms)).collect();
             drop(inner);
-            self.append_tombstones(removals, now_ms, &mut written)?;
+            self.remove_decoded(&removals, now_ms, &mut written)?;
         }
         let loaded = self.inner.lock().ids.loaded().cloned();
         let Some(loaded) = loaded.filter(|_| !self.has_resigned()) else { return written.result() };
@@ -83,9 +94,9 @@ impl Shard {
             self.yield_to_requests();
             let entry = entry?;
             if let Ok(mut transaction) = entry.metadata().map(|metadata| Transaction::from(&metadata))
-                && let Some(expiry) = transaction.expire(&self.leadership.config, now_ms)
+                && transaction.expire(&self.leadership.config, now_ms).is_some()
             {
-                idle.push((entry, transaction, expiry));
+                idle.push(entry);
             }
             if idle.len() == ENTRIES_PER_CHUNK {
                 if !self.wait_for_replication() {
@@ -103,7 +114,8 @@ impl Shard {
         let since = Instant::now();
         self.yield_to_requests();
         let at_most = Duration::from_millis(self.leadership.config.request_timeout_ms.unsigned_abs().into());
-        while self.inner.lock().appended.len() > UNACKNOWLEDGED_MAX {
+        let unacknowledged = |inner: &Inner| inner.appended.len() + inner.ids.expired.pending;
+        while unacknowledged(&self.inner.lock()) > UNACKNOWLEDGED_MAX {
             if since.elapsed() > at_most || self.has_resigned() {
                 return false;
             }
@@ -122,76 +134,80 @@ impl Shard {
     fn remove_loaded(
         &self,
         loaded: &Arc<PartitionOutcome>,
-        idle: &mut Vec<(TransactionEntry, Transaction, Expiry)>,
+        idle: &mut Vec<TransactionEntry>,
         now_ms: i64,
         written: &mut Written,
     ) -> Result<(), AppendError> {
-        let mut removals = Vec::with_capacity(idle.len());
-        let mut idle = idle.drain(..).peekable();
-        while idle.peek().is_some() {
-            self.yield_to_requests();
+        let mut rest = &idle[..];
+        while !rest.is_empty() {
+            let mut ids: Vec<_> = rest.iter().map(|entry| canonical(entry.stored_id())).collect();
+            ids.truncate(self.batch_len(ids.iter().map(|id| id.len())));
+            let (entries, after) = rest.split_at(ids.len());
+            rest = after;
+            let mut records: Vec<_> = entries.iter().map(TransactionEntry::offset).collect();
             let mut inner = self.inner.lock();
             if inner.has_ended || !inner.ids.is_newest(loaded) {
                 break;
             }
-            for (entry, transaction, expiry) in idle.by_ref().take(DELETIONS_PER_CHUNK) {
-                if inner.ids.find(entry.stored_id()).is_err() {
-                    let slot = inner.ids.set(entry.stored_id(), transaction, entry.offset());
-                    removals.extend(inner.ids.get(slot).map(|known| Removal {
-                        slot,
-                        id: Arc::clone(&known.id),
-                        expiry,
-                    }));
-                }
+            for at in (0..entries.len()).rev().filter(|at| !inner.ids.is_untouched(&entries[*at])) {
+                records.remove(at);
+                ids.remove(at);
             }
+            let Some(key) = inner.ids.expired.begin(records) else { continue };
+            drop(inner);
+            self.yield_to_requests();
+            let last = [(ids.len() - 1, AppendedRecord::Tombstones(key))];
+            let appended = self.append_batch(ids.iter().map(|id| &**id), last, now_ms);
+            written.add(appended.inspect_err(|_| self.end_removals(&mut self.inner.lock(), key, None)))?;
         }
-        self.append_tombstones(removals, now_ms, written)
+        idle.clear();
+        Ok(())
     }
 
-    fn append_tombstones(
+    fn remove_decoded(
         &self,
-        removals: Vec<Removal>,
+        mut rest: &[Removal],
         now_ms: i64,
         written: &mut Written,
     ) -> Result<(), AppendError> {
-        let config = self.log.config();
-        let bytes_max = config.max_message_bytes.min(config.segment_bytes) as usize;
-        let mut rest = removals;
+        let roll_back = |removals: &[Removal]| {
+            let mut inner = self.inner.lock();
+            removals
+                .iter()
+                .for_each(|removal| self.end_removal(&mut inner, removal.slot, removal.expiry, None));
+        };
         while !rest.is_empty() {
-            let mut bytes = HEADER_LEN;
-            // Always take the first; the log rejects it if it is too large.
-            let mut fits = |(number, removal): (usize, &Removal)| {
-                bytes += removal.id.len() + TOMBSTONE_BYTES;
-                number == 0 || bytes <= bytes_max
-            };
-            let count = rest.iter().enumerate().take_while(|it| fits((it.0, it.1))).count();
-            let mut after = rest.split_off(count);
-            match self.append_batch(&rest, now_ms) {
-                Ok(count) => written.count += count,
-                Err(error) => {
-                    let is_refused = matches!(error, AppendError::Rejected(_));
-                    if !is_refused {
-                        rest.append(&mut after);
-                    }
-                    let mut inner = self.inner.lock();
-                    for Removal { slot, expiry, .. } in rest {
-                        self.end_removal(&mut inner, slot, expiry, None);
-                    }
-                    if !is_refused {
-                        return Err(error);
-                    }
-                    written.refused.get_or_insert(error);
-                }
-            }
+            let (batch, after) = rest.split_at(self.batch_len(rest.iter().map(|removal| removal.id.len())));
+            let records =
+                batch.iter().map(|&Removal { slot, expiry, .. }| AppendedRecord::Tombstone { slot, expiry });
+            let appended =
+                self.append_batch(batch.iter().map(|removal| &*removal.id), records.enumerate(), now_ms);
+            written.add(appended.inspect_err(|_| roll_back(batch))).inspect_err(|_| roll_back(after))?;
             rest = after;
         }
         Ok(())
     }
 
-    /// Returns the number of tombstones written: all, or none if the shard has resigned.
-    fn append_batch(&self, removals: &[Removal], now_ms: i64) -> Result<usize, AppendError> {
-        let (mut builder, mut key) = (BatchBuilder::new(Offset(0)), Vec::new());
-        for Removal { id, .. } in removals {
+    /// The number of ids of these lengths that fit in a batch. At least one: the log rejects it if it is too large.
+    fn batch_len(&self, lens: impl Iterator<Item = usize>) -> usize {
+        let (config, mut bytes) = (self.log.config(), HEADER_LEN);
+        let fitting = lens.take_while(|len| {
+            bytes += len + TOMBSTONE_BYTES;
+            bytes <= config.max_message_bytes.min(config.segment_bytes) as usize
+        });
+        fitting.count().max(1)
+    }
+
+    /// Appends tombstones, and tracks `records` at their indexes in the batch. Returns the number written: all, or none
+    /// if the shard has resigned.
+    fn append_batch<'i>(
+        &self,
+        ids: impl ExactSizeIterator<Item = &'i [u8]>,
+        records: impl IntoIterator<Item = (usize, AppendedRecord)>,
+        now_ms: i64,
+    ) -> Result<usize, AppendError> {
+        let (mut builder, mut key, count) = (BatchBuilder::new(Offset(0)), Vec::new(), ids.len());
+        for id in ids {
             key.clear();
             encode_key(id, &mut key).map_err(|fault| BuildFault::TooLarge(fault.0))?;
             builder.push(&NewRecord { timestamp: now_ms, key: Some(&key), value: None, headers: &[] })?;
@@ -212,15 +228,21 @@ impl Shard {
         let Some(appended) = self.log.append_as_leader(&mut batch, &request)? else { return Ok(0) };
         self.yield_to_requests();
         let mut inner = self.inner.lock();
-        for (Removal { slot, expiry, .. }, offset) in removals.iter().zip(appended.first_offset.0..) {
-            let record = AppendedRecord::Tombstone { slot: *slot, expiry: *expiry };
-            let (offset, batch) = (Offset(offset), appended.first_offset);
+        for (index, record) in records {
+            let (offset, batch) = (Offset(appended.first_offset.0 + index as i64), appended.first_offset);
             inner.appended.push_back(Appended { offset, batch, at_ms: now_ms, record });
         }
         drop(inner);
         // Make the serving thread check replication.
         self.notify();
-        Ok(removals.len())
+        Ok(count)
+    }
+
+    /// Like [`end_removal`](Self::end_removal), for a batch of ids of the loaded map.
+    pub(super) fn end_removals(&self, inner: &mut Inner, batch: BatchKey, tombstone: Option<Offset>) {
+        for (slot, expiry) in inner.ids.expired.end(batch, tombstone) {
+            self.end_removal(inner, slot, expiry, tombstone);
+        }
     }
 
     /// Ends an expiration. `tombstone` is the acknowledged offset, or `None` if the append failed.

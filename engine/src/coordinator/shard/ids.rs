@@ -7,6 +7,7 @@ use std::sync::Arc;
 use hashbrown::HashTable;
 use hashbrown::hash_table::Entry;
 
+use super::expired::ExpiredRecords;
 use crate::coordinator::state_machine::Transaction;
 use crate::error::Error;
 use crate::hash::IdHasher;
@@ -37,6 +38,8 @@ pub(super) struct TransactionalIds {
     removed: BTreeMap<Arc<[u8]>, Offset>,
     /// The position at which [`prune_removed`](Self::prune_removed) resumes.
     removed_at: Option<Arc<[u8]>>,
+    /// Must be consulted for every entry of the loaded map.
+    pub(super) expired: ExpiredRecords,
 }
 
 /// A lookup in the loaded map. It may block on I/O, so it runs without the lock.
@@ -58,6 +61,7 @@ impl TransactionalIds {
             free: Vec::new(),
             removed: BTreeMap::new(),
             removed_at: None,
+            expired: ExpiredRecords::default(),
         }
     }
 
@@ -107,6 +111,14 @@ impl TransactionalIds {
     /// Returns whether the lookup used the current map.
     pub(super) fn is_current(&self, look_up: &LookUp) -> bool {
         self.is_newest(&look_up.0)
+    }
+
+    /// Whether an entry of the loaded map is its id's only state: the id is not decoded, deleted or expiring.
+    pub(super) fn is_untouched(&self, entry: &TransactionEntry) -> bool {
+        let id = &*canonical(entry.stored_id());
+        self.slot(id).is_none()
+            && !self.removed.contains_key(id)
+            && self.expired.find(entry.offset()).is_none()
     }
 
     fn hash(&self, id: &[u8]) -> u32 {
@@ -193,7 +205,7 @@ impl TransactionalIds {
     }
 
     pub(super) fn removed(&self) -> usize {
-        self.removed.len()
+        self.removed.len() + self.expired.deleted
     }
 
     /// Returns the range of all slots, used or not.
@@ -209,6 +221,7 @@ impl TransactionalIds {
         loaded_to: Offset,
     ) -> Option<Arc<PartitionOutcome>> {
         let current = self.loaded.as_mut().filter(|(_, known_to)| *known_to <= loaded_to)?;
+        self.expired.prune(loaded_to);
         Some(std::mem::replace(current, (loaded, loaded_to)).0)
     }
 

@@ -169,6 +169,9 @@ impl Shard {
                     }
                     continue;
                 }
+                if inner.ids.expired.is_deleted(entry.offset()) {
+                    continue;
+                }
                 let view = entry.view().map_err(|_| CoordinatorError::CoordinatorNotAvailable)?;
                 rows.push(ListedTransaction {
                     transactional_id: Arc::from(&*canonical(entry.stored_id())),

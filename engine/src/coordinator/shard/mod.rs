@@ -4,6 +4,7 @@ mod append;
 mod append_queue;
 mod completion;
 mod expiration;
+mod expired;
 mod ids;
 mod listing;
 mod prepared;

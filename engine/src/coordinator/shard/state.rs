@@ -10,6 +10,7 @@ use std::time::Duration;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::append_queue::{AppendQueue, Change};
+use super::expired::BatchKey;
 use super::ids::{DecodedId, TransactionalIds};
 use super::prepared::PreparedTransactions;
 use super::replies::{Replies, Reply};
@@ -143,7 +144,12 @@ pub(super) struct Appended {
 
 pub(super) enum AppendedRecord {
     Change(Change),
-    Tombstone { slot: usize, expiry: Expiry },
+    Tombstone {
+        slot: usize,
+        expiry: Expiry,
+    },
+    /// A whole batch of tombstones for ids that are not decoded. Its offset is that of the last one.
+    Tombstones(BatchKey),
 }
 
 impl fmt::Debug for Shard {
@@ -326,6 +332,13 @@ impl Shard {
     /// Decodes an id of the loaded map.
     fn load(&self, inner: &mut Inner, entry: &TransactionEntry) -> Result<usize, Error> {
         let slot = inner.ids.load(entry)?;
+        if let Some(batch) = inner.ids.expired.find(entry.offset())
+            && let Some(known) = inner.ids.get_mut(slot)
+            && let Some(expiry) = known.transaction.expire(&self.leadership.config, i64::MAX)
+        {
+            // Its tombstone is in flight.
+            inner.ids.expired.attach(batch, slot, expiry);
+        }
         self.resume(inner, slot, self.elected_ms);
         Ok(slot)
     }
@@ -537,6 +550,7 @@ impl Shard {
             if inner.has_ended || !inner.ids.is_current(&look_up) || inner.ids.find(id).is_ok() {
                 continue;
             }
+            let found = found.filter(|entry| !inner.ids.expired.is_deleted(entry.offset()));
             let slot = found.map(|entry| self.load(&mut inner, &entry)).transpose();
             let slot = slot.map_err(|_| CoordinatorError::CoordinatorNotAvailable)?;
             return Ok(act(&mut inner, slot));
@@ -680,7 +694,7 @@ impl Shard {
         let Inner { waiting, appended, held, .. } = &mut *inner;
         let appended = appended.drain(..).filter_map(|appended| match appended.record {
             AppendedRecord::Change(change) => Some(change),
-            AppendedRecord::Tombstone { .. } => None,
+            AppendedRecord::Tombstone { .. } | AppendedRecord::Tombstones(_) => None,
         });
         let changes = waiting.drain().chain(appended);
         let waiting = changes.filter_map(|change| change.reply).chain(held.drain(..).map(|held| held.reply));
@@ -694,7 +708,7 @@ impl Inner {
     /// Returns the base offset of the unacknowledged batch that contains `offset`, or else `offset`.
     pub(super) fn batch_of(&self, offset: Offset) -> Offset {
         let slot = self.appended.partition_point(|appended| appended.offset < offset);
-        let appended = self.appended.get(slot).filter(|appended| appended.offset == offset);
+        let appended = self.appended.get(slot).filter(|appended| appended.batch <= offset);
         appended.map_or(offset, |appended| appended.batch)
     }
 

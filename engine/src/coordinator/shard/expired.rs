@@ -1,0 +1,95 @@
+//! Ids of the loaded map that expire without being decoded.
+//!
+//! Each is known by the offset of its latest record, and a whole batch of tombstones changes state at once. Expiry
+//! therefore needs 8 bytes per id, and holds the shard's lock only briefly.
+
+use std::collections::BTreeMap;
+
+use crate::coordinator::state_machine::Expiry;
+use crate::types::Offset;
+
+/// A batch's level and lowest record offset.
+pub(super) type BatchKey = (usize, Offset);
+
+/// The ids of one batch of tombstones.
+struct ExpiredBatch {
+    /// The offsets of their latest records, ascending.
+    records: Vec<Offset>,
+    /// The offset of the last tombstone, once it is acknowledged.
+    tombstone: Option<Offset>,
+    /// The slots of the ids that requests have decoded before that.
+    decoded: Vec<(usize, Expiry)>,
+}
+
+#[derive(Default)]
+pub(super) struct ExpiredRecords {
+    /// Batches by lowest record offset, without overlaps in a level. Ids expire roughly in log order, so levels are few.
+    levels: Vec<BTreeMap<Offset, ExpiredBatch>>,
+    /// The number of ids whose tombstone is in flight.
+    pub(super) pending: usize,
+    /// The number of ids whose tombstone is acknowledged.
+    pub(super) deleted: usize,
+}
+
+impl ExpiredRecords {
+    /// Returns the batch that expires the id whose latest record is at this offset.
+    pub(super) fn find(&self, record: Offset) -> Option<BatchKey> {
+        self.levels.iter().enumerate().find_map(|(level, batches)| {
+            // A scan in log order is always past the last batch.
+            batches.last_key_value().filter(|(_, last)| Some(&record) <= last.records.last())?;
+            let (first, batch) = batches.range(..=record).next_back()?;
+            batch.records.binary_search(&record).is_ok().then_some((level, *first))
+        })
+    }
+
+    pub(super) fn is_deleted(&self, record: Offset) -> bool {
+        self.find(record).is_some_and(|(level, first)| self.levels[level][&first].tombstone.is_some())
+    }
+
+    /// Adds a pending batch, unless it is empty. `records` must be ascending.
+    pub(super) fn begin(&mut self, records: Vec<Offset>) -> Option<BatchKey> {
+        let (first, last) = (*records.first()?, *records.last()?);
+        let free = self.levels.iter().position(|batches| {
+            batches.range(..=last).next_back().is_none_or(|(_, before)| before.records.last() < Some(&first))
+        });
+        let level = free.unwrap_or(self.levels.len());
+        self.levels.extend(free.is_none().then(BTreeMap::new));
+        self.pending += records.len();
+        self.levels[level].insert(first, ExpiredBatch { records, tombstone: None, decoded: Vec::new() });
+        Some((level, first))
+    }
+
+    /// Notes that an id of a pending batch was decoded.
+    pub(super) fn attach(&mut self, (level, first): BatchKey, slot: usize, expiry: Expiry) {
+        self.levels[level].entry(first).and_modify(|batch| batch.decoded.push((slot, expiry)));
+    }
+
+    /// Acknowledges a pending batch, or rolls it back if there is no `tombstone`. Returns its decoded ids.
+    pub(super) fn end(
+        &mut self,
+        (level, first): BatchKey,
+        tombstone: Option<Offset>,
+    ) -> Vec<(usize, Expiry)> {
+        let Some(batch) = self.levels[level].get_mut(&first) else { return Vec::new() };
+        let decoded = std::mem::take(&mut batch.decoded);
+        self.pending -= batch.records.len();
+        batch.tombstone = tombstone;
+        match tombstone {
+            Some(_) => self.deleted += batch.records.len(),
+            None => drop(self.levels[level].remove(&first)),
+        }
+        decoded
+    }
+
+    /// Forgets the batches whose tombstones are below `end`.
+    pub(super) fn prune(&mut self, end: Offset) {
+        for batches in &mut self.levels {
+            batches.retain(|_, batch| {
+                let is_covered = batch.tombstone.is_some_and(|offset| offset < end);
+                self.deleted -= if is_covered { batch.records.len() } else { 0 };
+                !is_covered
+            });
+        }
+        while self.levels.pop_if(|batches| batches.is_empty()).is_some() {}
+    }
+}
