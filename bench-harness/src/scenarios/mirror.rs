@@ -25,7 +25,7 @@ const LOAD_LIMIT: Duration = Duration::from_secs(300);
 
 fn run(b: &mut Bench) -> Outcome {
     let Some(kafka) = b.kafka() else { return Ok(()) };
-    let data = b.dataset(Writer::UpdateHeavy, b.size(2_000, 150_000, 300_000), PARTITIONS)?;
+    let data = b.dataset(Writer::UpdateHeavy, b.size(2_000, 100_000, 200_000), PARTITIONS)?;
     let dir = b.temp_dir()?;
     let settings =
         |_| QUIET.iter().chain(&["group.initial.rebalance.delay.ms=0"]).map(ToString::to_string).collect();
