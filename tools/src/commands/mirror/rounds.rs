@@ -17,6 +17,8 @@ use crate::output::text::duration;
 use crate::progress::Bar;
 
 const RETRY_BACKOFF: Duration = Duration::from_millis(200);
+/// A planned leader change is over sooner, and needs no warning.
+const WARNING_DELAY: Duration = Duration::from_secs(2);
 /// The interval between saves, and between metadata requests while nothing fails.
 const SAVE_INTERVAL: Duration = Duration::from_secs(30);
 const DEFAULT_DELETE_RETENTION_MS: i64 = 86_400_000;
@@ -80,12 +82,17 @@ impl<'a> Mirror<'a> {
             if client.cancel.is_cancelled() || is_done && !self.flags.follow {
                 return if is_done { Ok(()) } else { Err(Failure::Interrupted) };
             }
-            let stalled = self.stalled(timeout);
-            match (std::mem::replace(&mut was_stalled, stalled.is_some()), stalled) {
-                (_, Some(failure)) if !is_following => return Err(failure),
-                (false, Some(failure)) => console.say(Style::Warning, format!("{failure}; still retrying")),
-                _ => {}
+            if let Some(failure) = self.stalled(timeout).filter(|_| !is_following) {
+                return Err(Failure::Input(format!(
+                    "{failure}; gave up after {} (--timeout)",
+                    duration(timeout)
+                )));
             }
+            let stalled = self.stalled(timeout.min(WARNING_DELAY));
+            if let Some(failure) = stalled.as_ref().filter(|_| !was_stalled) {
+                console.say(Style::Warning, format!("{failure}; still retrying"));
+            }
+            was_stalled = stalled.is_some();
             let is_due = saved.elapsed() >= SAVE_INTERVAL;
             if is_due || replicas.iter().any(|replica| replica.failing.is_some() || replica.invalid.is_some())
             {
@@ -156,7 +163,7 @@ impl<'a> Mirror<'a> {
     fn stalled(&self, timeout: Duration) -> Option<Failure> {
         self.directory.replicas.iter().find_map(|replica| {
             let (_, error) = replica.failing.as_ref().filter(|(since, _)| since.elapsed() >= timeout)?;
-            Some(replica.failure(&format!("unavailable for {} (--timeout): {error}", duration(timeout))))
+            Some(replica.failure(error))
         })
     }
 

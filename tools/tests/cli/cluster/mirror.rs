@@ -73,7 +73,7 @@ fn an_unfinished_mirror_is_refused_until_it_is_resumed() {
 #[test]
 fn following_survives_the_loss_of_the_bootstrap_broker() {
     let (mock, session) = Mock::start();
-    let mut running = session.spawn("mirror @ --out copy --follow --timeout 0s");
+    let mut running = session.spawn("mirror @ --out copy --follow --timeout 1s");
     running.wait_for("caught up");
     assert_eq!(ids(&session), 40);
     mock.state().down = Some(0);
@@ -121,6 +121,7 @@ fn a_gap_after_the_tombstone_retention_restarts_the_partition() {
 #[test]
 fn the_retention_comes_from_the_flag_or_the_cluster() {
     let (mock, session) = mirrored();
+    // Unlike 0, this has expired even within one millisecond.
     mock.state().delete_retention_ms = Some("-2");
     mock.state().partitions[0].end += 5;
     assert_eq!(session.run("mirror @ --out copy --delete-retention-ms 3600000").expect(0).stderr, "");
