@@ -35,6 +35,8 @@ fn three_brokers() {
     live.security_errors_name_their_cause();
     live.a_diverged_copy_is_replaced();
     let before = live.mirror_equals_kafka("copy");
+    let profile = live.session.run("profile @ --runs 0 --format json").expect(0).json();
+    assert_eq!((&profile["ids"], profile["kafka"]["brokers"].as_array().unwrap().len()), (&json!(before), 3));
     live.kill_a_leader();
     assert_eq!(live.mirror_equals_kafka("interrupted"), before + 1);
 }

@@ -51,6 +51,16 @@ fn a_second_run_fetches_only_new_batches() {
 }
 
 #[test]
+fn profile_estimates_each_leader_of_a_live_cluster() {
+    let (mock, session) = Mock::start();
+    mock.state().partitions[1].append("new", Some(4));
+    let json = session.run("profile @ --runs 0 --format json").expect(0).json();
+    let brokers = json["kafka"]["brokers"].as_array().unwrap();
+    let ids = |id: i32| &brokers.iter().find(|broker| broker["broker"] == id).unwrap()["ids"];
+    assert_eq!([ids(0), ids(1)], [20, 21]);
+}
+
+#[test]
 fn an_unfinished_mirror_is_refused_until_it_is_resumed() {
     for (signal, code) in [(Signal::SIGINT, Some(130)), (Signal::SIGKILL, None)] {
         let (mock, session) = Mock::start();
