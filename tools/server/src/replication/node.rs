@@ -105,6 +105,7 @@ impl Node {
             seed: machine.seed.clone(),
             addresses: options.peers.iter().copied().collect(),
             timeout: options.election_timeout() * 4,
+            status: machine.status.subscribe(),
             mismatched: watch::Sender::new(BTreeSet::new()),
         });
         let config = Arc::new(options.raft_config()?);
@@ -142,7 +143,7 @@ impl Node {
                 .iter()
                 .map(|(id, (host, port))| (*id as i32, host.clone(), *port))
                 .collect(),
-            cluster_id: Uuid(u128::from(seed.fingerprint).to_be_bytes()).to_string(),
+            cluster_id: Uuid(status.cluster_id.unwrap_or_default()).to_string(),
         }
     }
 
@@ -158,8 +159,7 @@ impl Node {
         partitions: i32,
         properties: Vec<(String, String)>,
     ) -> Result<bool> {
-        let random = RandomState::new();
-        let id = std::array::from_fn(|index| random.hash_one(index) as u8);
+        let id = random_id();
         let topic = TopicSpec {
             name: name.to_owned(),
             id: Some(id),
@@ -240,7 +240,7 @@ impl Node {
         let id = self.0.peers.node_id;
         loop {
             self.until_status(|status| status.brokers.get(&id) != Some(&address)).await;
-            self.submit(Command::Register(id, address.clone())).await;
+            self.submit(Command::Register(id, address.clone(), random_id())).await;
             // A follower applies the entry later than the leader.
             sleep(self.0.peers.timeout / 4).await;
         }
@@ -279,6 +279,12 @@ impl Node {
             failure.send_modify(|first| _ = first.get_or_insert(reason));
         });
     }
+}
+
+/// As in Kafka, the text form never starts with a dash.
+fn random_id() -> [u8; 16] {
+    let half = || u128::from(RandomState::new().hash_one(0));
+    ((half() << 64 | half()) >> 1).to_be_bytes()
 }
 
 /// The manager has at most one request outstanding.

@@ -113,7 +113,8 @@ impl Replica {
                 self.state.brokers.remove(&node);
                 Ok(Reply::Applied)
             }
-            Command::Register(node, address) => {
+            Command::Register(node, address, cluster_id) => {
+                self.state.cluster_id.get_or_insert(cluster_id);
                 self.state.brokers.insert(node, address);
                 Ok(Reply::Applied)
             }

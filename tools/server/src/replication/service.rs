@@ -41,7 +41,7 @@ impl Service {
 
     async fn serve(self, stream: TcpStream) -> io::Result<()> {
         let (mut channel, hello) = timeout(self.peers.timeout, Channel::open(stream, &self.peers)).await??;
-        if hello.seed != self.peers.seed {
+        if !self.peers.is_same_cluster(&hello) {
             return Err(io::Error::other("the peer belongs to another cluster"));
         }
         let (channel, raft) = (&mut channel, &self.raft);

@@ -18,7 +18,7 @@ use super::error::{Error, Result};
 use super::raft_log::RaftLog;
 use super::replica::Replica;
 use super::snapshot::{self, Download, Snapshot, SnapshotData, Source};
-use super::types::{Command, Entry, LogId, NodeId, Reply, Saved, Seed, State, Types};
+use super::types::{ClusterId, Command, Entry, LogId, NodeId, Reply, Saved, Seed, State, Types};
 use super::{files, seed};
 
 pub(super) type Raft = openraft::Raft<Types, Arc<StateMachine>>;
@@ -29,6 +29,7 @@ pub(super) struct Status {
     /// This node appears here only while its store is leading.
     pub leader: Option<NodeId>,
     pub term: u64,
+    pub cluster_id: Option<ClusterId>,
     pub brokers: BTreeMap<NodeId, (String, u16)>,
 }
 
@@ -65,8 +66,11 @@ impl StateMachine {
             Replica::new(&store, state)?
         };
         replica.rewind()?;
-        let status =
-            watch::Sender::new(Status { brokers: replica.state.brokers.clone(), ..Status::default() });
+        let status = watch::Sender::new(Status {
+            brokers: replica.state.brokers.clone(),
+            cluster_id: replica.state.cluster_id,
+            ..Status::default()
+        });
         let (dir, seed) = (dir.to_owned(), saved.seed.clone());
         Ok((Arc::new(Self { store, dir, seed, replica: replica.into(), status, saved: saved.into() }), log))
     }
@@ -92,8 +96,13 @@ impl StateMachine {
             return replica.apply(entry);
         }
         block_in_place(|| {
-            let mut replica = self.replica.lock();
+            let (mut saved, mut replica) = (self.saved.lock(), self.replica.lock());
             let reply = replica.apply(entry)?;
+            // After a restart, the id is needed before any entry is replayed.
+            if saved.state.cluster_id != replica.state.cluster_id {
+                let state = State { cluster_id: replica.state.cluster_id, ..saved.state.clone() };
+                save(&self.dir, &mut saved, state, false)?;
+            }
             if !is_append {
                 self.publish(&replica);
             }
@@ -102,7 +111,10 @@ impl StateMachine {
     }
 
     fn publish(&self, replica: &Replica) {
-        self.status.send_modify(|status| status.brokers.clone_from(&replica.state.brokers));
+        self.status.send_modify(|status| {
+            status.brokers.clone_from(&replica.state.brokers);
+            status.cluster_id = replica.state.cluster_id;
+        });
     }
 
     fn snapshot(&self, saved: &Saved) -> Snapshot {
@@ -179,7 +191,8 @@ impl RaftSnapshotBuilder<Types> for Arc<StateMachine> {
             let state = self.replica.lock().state.clone();
             self.store.sync().map_err(Error::from)?;
             let mut saved = self.saved.lock();
-            // A newer snapshot may have been installed during the sync.
+            // The cluster id or a newer snapshot may have been saved during the sync.
+            let state = State { cluster_id: saved.state.cluster_id, ..state };
             if state.meta.last_log_id > saved.state.meta.last_log_id {
                 save(&self.dir, &mut saved, state, false)?;
             }

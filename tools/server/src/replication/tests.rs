@@ -99,7 +99,8 @@ async fn openraft_storage_suite() {
 async fn write_log(dir: &Path) {
     RaftLog::create(dir).unwrap();
     let mut log = RaftLog::open(dir).unwrap();
-    let commands = [append(0, 1), create_topic(), append(0, 1), Command::Register(2, ("host".into(), 9092))];
+    let commands =
+        [append(0, 1), create_topic(), append(0, 1), Command::Register(2, ("host".into(), 9092), [9; 16])];
     let entries: Vec<_> =
         commands.into_iter().zip(0..).map(|(command, index)| entry(1, index, command)).collect();
     log.save_vote(&Vote::new(2, 1)).await.unwrap();

@@ -24,7 +24,8 @@ use tokio::time::timeout;
 
 use super::files::MAGIC;
 use super::snapshot::{Snapshot, SnapshotData, Source};
-use super::types::{Command, NodeId, Seed, State, Types, Vote};
+use super::state_machine::Status;
+use super::types::{ClusterId, Command, NodeId, Seed, State, Types, Vote};
 
 /// Fits the largest entry plus one batch as large as a client's request.
 pub(super) const MAX_FRAME_BYTES: u32 = 128 << 20;
@@ -41,11 +42,12 @@ pub(super) enum Request {
     Forward(Command),
 }
 
-#[derive(Serialize, Deserialize)]
+#[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Hello {
     magic: [u8; 8],
-    pub node_id: NodeId,
-    pub seed: Seed,
+    node_id: NodeId,
+    seed: Seed,
+    cluster_id: Option<ClusterId>,
 }
 
 pub(super) struct Channel(BufReader<TcpStream>);
@@ -54,7 +56,7 @@ impl Channel {
     pub(super) async fn open(stream: TcpStream, peers: &Peers) -> io::Result<(Self, Hello)> {
         stream.set_nodelay(true)?;
         let mut channel = Self(BufReader::new(stream));
-        channel.send(&Hello { magic: *MAGIC, node_id: peers.node_id, seed: peers.seed.clone() }).await?;
+        channel.send(&peers.hello()).await?;
         let hello: Hello = channel.receive(MAX_HELLO_BYTES).await?;
         if hello.magic == *MAGIC {
             Ok((channel, hello))
@@ -88,6 +90,7 @@ pub(super) struct Peers {
     pub seed: Seed,
     pub addresses: BTreeMap<NodeId, SocketAddr>,
     pub timeout: Duration,
+    pub status: watch::Receiver<Status>,
     /// The peers whose last hello had an unexpected id or seed.
     pub mismatched: watch::Sender<BTreeSet<NodeId>>,
 }
@@ -97,16 +100,34 @@ impl Peers {
         PeerClient { peers: self.clone(), target, channel: None }
     }
 
+    /// A node that has no cluster id yet may join any cluster with its seed.
+    pub(super) fn is_same_cluster(&self, hello: &Hello) -> bool {
+        hello.seed == self.seed
+            && hello
+                .cluster_id
+                .zip(self.status.borrow().cluster_id)
+                .is_none_or(|(theirs, ours)| theirs == ours)
+    }
+
+    fn hello(&self) -> Hello {
+        Hello {
+            magic: *MAGIC,
+            node_id: self.node_id,
+            seed: self.seed.clone(),
+            cluster_id: self.status.borrow().cluster_id,
+        }
+    }
+
     async fn connect(&self, target: NodeId) -> io::Result<Channel> {
         let address = self.addresses.get(&target).ok_or(io::ErrorKind::NotFound)?;
         let (channel, hello) = Channel::open(TcpStream::connect(address).await?, self).await?;
-        if hello.node_id == target && hello.seed == self.seed {
+        if hello.node_id == target && self.is_same_cluster(&hello) {
             self.mismatched.send_if_modified(|peers| peers.remove(&target));
             return Ok(channel);
         }
         if self.mismatched.send_if_modified(|peers| peers.insert(target)) {
-            let (expected, found) = ((target, &self.seed), (hello.node_id, hello.seed));
-            tracing::error!(%address, ?expected, ?found, "refusing a peer with another id, --peers or initial directory");
+            let expected = Hello { node_id: target, ..self.hello() };
+            tracing::error!(%address, ?expected, found = ?hello, "refusing a peer; check its flags and directory");
         }
         Err(io::Error::other("the peer belongs to another cluster"))
     }

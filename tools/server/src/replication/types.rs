@@ -17,6 +17,8 @@ openraft::declare_raft_types!(
 );
 
 pub(super) type NodeId = u64;
+/// Random, to tell apart clusters that started from equal directories.
+pub(super) type ClusterId = [u8; 16];
 pub(super) type Entry = EntryOf<Types>;
 pub(super) type LogId = LogIdOf<Types>;
 pub(super) type Vote = VoteOf<Types>;
@@ -32,8 +34,8 @@ pub(super) enum Command {
     },
     CreateTopic(TopicSpec),
     AllocateProducerIds,
-    /// Publishes the host and port at which a node serves clients.
-    Register(NodeId, (String, u16)),
+    /// Publishes the host and port at which a node serves clients. The first registration sets the cluster id.
+    Register(NodeId, (String, u16), ClusterId),
     /// Hides a silent node from clients. It remains a voter.
     Unregister(NodeId),
 }
@@ -83,6 +85,7 @@ pub(super) struct State {
     /// The committed end offset of each partition, in the order of `topics`.
     pub ends: Vec<i64>,
     pub next_producer_id: i64,
+    pub cluster_id: Option<ClusterId>,
     pub brokers: BTreeMap<NodeId, (String, u16)>,
 }
 

@@ -218,6 +218,21 @@ fn a_node_with_another_initial_directory_is_refused() {
     Writer::new(&cluster, 0).run(1);
 }
 
+#[test]
+fn a_directory_from_another_cluster_is_refused() {
+    let mut clusters = [Cluster::running(&[]), Cluster::running(&[])];
+    for cluster in &mut clusters {
+        cluster.leader();
+        cluster.kill(2);
+    }
+    let [mut ours, theirs] = clusters;
+    fs::remove_dir_all(ours.dir(2)).unwrap();
+    fs::rename(theirs.dir(2), ours.dir(2)).unwrap();
+    ours.start(2);
+    assert!(!ours.wait(2).success());
+    assert!(ours.output(2).contains("nodes {0, 1} belong to another cluster"));
+}
+
 /// The equivalent of an unclean election, and a real loss for the checker to find.
 #[test]
 fn losing_a_majority_of_disks_loses_whole_transactions() {
