@@ -328,3 +328,25 @@ fn ids_that_expire_undecoded_are_pending_until_acknowledged_or_truncated() {
     assert_eq!((shard.removed(), replica.replayed().len()), (0, 3));
     replica.check(0..600, &[]);
 }
+
+#[test]
+fn a_new_index_does_not_cut_expiry_short() {
+    let mut replica = Replica::in_memory(&eager());
+    (0..17).for_each(|part| replica.commit(1000 * part..1000 * (part + 1)));
+    replica.commit([0]);
+    replica.promote();
+    replica.compact(false);
+    let (shard, end) = (replica.shard().expect("a shard"), replica.log.log_end_offset());
+    thread::scope(|scope| {
+        let expiry = scope.spawn(|| shard.remove_expired(NOW + 8 * DAY_MS).expect("tombstones"));
+        while !expiry.is_finished() {
+            // It cannot write this many tombstones before the first poll.
+            if replica.log.log_end_offset() > end {
+                replica.coordinator.catch_up();
+                replica.coordinator.poll();
+            }
+            thread::sleep(std::time::Duration::from_millis(5));
+        }
+        assert_eq!(expiry.join().expect("no panic"), 17_000);
+    });
+}

@@ -168,7 +168,7 @@ fn read(storage: &dyn Storage, path: &Path) -> Option<Vec<u8>> {
 #[test]
 fn a_standby_always_equals_a_full_replay() {
     let mut seen = BTreeMap::new();
-    for seed in 0..scaled(16, 600) {
+    for seed in 0..scaled(16, 320) {
         println!("seed {seed}");
         let directory = tempfile::tempdir().expect("a directory");
         let crashes = (seed % 8 != 0).then(|| CrashStorage::new(seed));

@@ -274,6 +274,7 @@ impl FollowedLog {
 
     /// Hands the index to the shard; see [`Shard::renew`].
     pub(super) fn renew(&self, shard: &Shard, now_ms: i64) -> bool {
+        let Some(_no_scans) = shard.scanning.try_write() else { return false };
         let is_rebuilt = std::mem::take(&mut self.state.lock().is_rebuilt);
         // Order matters: acknowledged records are never truncated, so the second check stays true.
         let is_renewed = self.index().is_some_and(|index| {

@@ -69,6 +69,7 @@ impl Shard {
         now_ms: i64,
         interrupt: &dyn Fn(),
     ) -> Result<usize, AppendError> {
+        let _scanning = self.scanning.read_recursive();
         let mut written = Written::default();
         for (inner, slots) in self.chunks() {
             drop(inner);

@@ -115,7 +115,7 @@ impl Shard {
         selection: &Selection<'_>,
         rows: &mut Vec<ListedTransaction>,
     ) -> Result<(), CoordinatorError> {
-        let before = rows.len();
+        let (before, mut scanning) = (rows.len(), None);
         loop {
             rows.truncate(before);
             let loaded = self.inner.lock().ids.loaded().cloned();
@@ -133,6 +133,9 @@ impl Shard {
             if loaded.is_none_or(|loaded| inner.ids.is_newest(&loaded)) {
                 return Ok(());
             }
+            drop(inner);
+            // Only retries hold off renewal, so that constant listing cannot prevent eviction.
+            scanning.get_or_insert_with(|| self.scanning.read_recursive());
         }
     }
 

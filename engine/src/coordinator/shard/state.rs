@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use parking_lot::{Condvar, Mutex, MutexGuard};
+use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
 
 use super::append_queue::{AppendQueue, Change};
 use super::expired::BatchKey;
@@ -94,6 +94,8 @@ pub struct Shard {
     pub(super) inner: Mutex<Inner>,
     /// Held during appends, so that they are recorded in log order.
     pub(super) appending: Mutex<AppendQueue>,
+    /// Shared by scans of the loaded map, which a new map would interrupt. A standby renews it only between them.
+    pub(crate) scanning: RwLock<()>,
     /// Wakes the serving thread, if there is one.
     wake: OnceLock<Notify>,
     /// Whether unfinished transactions still have to be resumed.
@@ -236,6 +238,7 @@ impl Shard {
             producer_ids,
             inner: Mutex::new(inner),
             appending: Mutex::default(),
+            scanning: RwLock::default(),
             wake: OnceLock::new(),
             is_left_over: AtomicBool::new(true),
             prepared: Mutex::default(),
@@ -301,6 +304,7 @@ impl Shard {
     }
 
     fn resume_loaded(&self, is_wanted: fn(TransactionState) -> bool) -> Result<(), Error> {
+        let _scanning = self.scanning.read_recursive();
         let Some(loaded) = self.inner.lock().ids.loaded().cloned() else { return Ok(()) };
         let Some(map) = loaded.map() else { return Ok(()) };
         let mut entries = map.entries(is_wanted);
