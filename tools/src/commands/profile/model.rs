@@ -2,19 +2,23 @@
 //!
 //! Kafka decodes every record into objects, with one more for each partition of the transaction. Superseded objects die
 //! young, while the collector has to copy the live ones. The time is therefore close to linear in five counts. The
-//! `kafka-model` benchmark fits the coefficients, and checks them on other logs.
+//! `kafka-model` benchmark fits the coefficients, and checks them on other logs. The measurements behind these
+//! coefficients are in `bench-harness/src/scenarios/kafka_model/fitted.json`.
 
 use std::iter::Sum;
+use std::mem;
 use std::ops::{Add, AddAssign, Sub};
 
 use serde::Serialize;
 
 /// Nanoseconds for each field of [`Work`], in order, for Kafka 4.4 on JDK 17 with G1.
-const NANOSECONDS: [f64; 5] = [900.0, 1.0, 120.0, 2800.0, 200.0];
+const NANOSECONDS: [f64; 5] = [1242.3, 0.5, 75.7, 1760.0, 119.7];
 /// The time for an empty partition.
-const PARTITION_SECONDS: f64 = 0.003;
+const PARTITION_SECONDS: f64 = 0.001;
+/// The additional time for a JVM's first load, however small.
+const CLASS_LOADING_SECONDS: f64 = 0.025;
 /// Until the JIT compiler has caught up, a load runs at half speed. It loses at most this time.
-const WARM_UP_SECONDS: f64 = 0.8;
+const WARM_UP_SECONDS: f64 = 0.2;
 
 /// Heap sizes from a class histogram, with compressed object pointers. An idle broker's is mostly the cleaner's buffer.
 const IDLE_HEAP_BYTES: u64 = 185_000_000;
@@ -117,6 +121,7 @@ pub(super) struct Model {
 impl Model {
     /// Returns the seconds for each partition, when a newly started broker loads them in this order.
     pub(super) fn loads(self, partitions: impl Iterator<Item = Work>) -> impl Iterator<Item = f64> {
+        let mut class_loading = CLASS_LOADING_SECONDS;
         partitions.scan(Work::default(), move |loaded, work| {
             let before = *loaded;
             *loaded += work;
@@ -124,7 +129,13 @@ impl Model {
             // The heap fills during the load.
             let slowdowns = [0.1, 0.3, 0.5, 0.7, 0.9].map(|done| self.slowdown(before + work.scaled(done)));
             let slowdown = slowdowns.iter().sum::<f64>() / slowdowns.len() as f64;
-            Some(self.factor * (PARTITION_SECONDS + warm_up + work.seconds() * slowdown))
+            Some(
+                self.factor
+                    * (PARTITION_SECONDS
+                        + mem::take(&mut class_loading)
+                        + warm_up
+                        + work.seconds() * slowdown),
+            )
         })
     }
 
