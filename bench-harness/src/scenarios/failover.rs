@@ -156,6 +156,8 @@ impl Trial {
             writers.iter_mut().try_for_each(|writer| writer.transaction(number % 4 != 0))?;
         }
         writers.iter_mut().try_for_each(|writer| writer.send(true))?;
+        // Leadership can move during the warm-up on a busy machine.
+        let coordinator = client.find_coordinator(&writers[0].id)?;
         let victim =
             addresses.iter().position(|address| *address == coordinator).ok_or("unknown coordinator")?;
         Ok(Self { client, victim, writers })
