@@ -62,7 +62,6 @@ pub struct HistoryRecord<'a> {
 
 impl<'a> IdHistory<'a> {
     /// Reads a `__transaction_state` partition from its log start offset.
-    #[doc(hidden)]
     pub fn new(storage: &'a dyn Storage, log: &'a LogSnapshot) -> Self {
         Self { storage, log, end: None, limits: Limits::default(), cancel: Cancel::new() }
     }

@@ -83,5 +83,4 @@ pub use read::{HeldLog, LogRead, ReadUpTo};
 pub use rebuild::ProducerReport;
 pub use records::LogRecords;
 pub use retention::{DeletedSegments, SegmentsSize};
-#[doc(hidden)]
 pub use snapshot::{LogSnapshot, RecoveryPoint, RecoveryState, SegmentInfo, retry_if_changed};

@@ -410,7 +410,6 @@ impl LogDir {
     /// [`Error::Io`], also for an unreadable `.swap` file; [`Error::NotRead`] if a segment is neither a regular file
     /// nor a symlink to one in the log directory; [`Error::NotALogDirectory`] if the partition is itself a log
     /// directory.
-    #[doc(hidden)]
     pub fn snapshot(&self, partition: &PartitionDir) -> Result<(LogSnapshot, Vec<Notice>), Error> {
         self.pin(partition).map(|pinned| (pinned.snapshot, pinned.notices))
     }

@@ -30,7 +30,6 @@ pub use copy::LogCopy;
 pub use directory::{LogDir, Notice, NoticeKind, PartitionDir};
 #[doc(hidden)]
 pub use partition_name::{DirectoryName, DirectoryState};
-#[doc(hidden)]
 pub use pinned::PinnedLog;
 pub use root::{LogRoot, OpenOptions, RootRecovery, check_duplicates};
 pub use stopped::{AddedMarkers, StoppedLog};

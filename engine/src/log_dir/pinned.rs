@@ -36,7 +36,6 @@ impl LogDir {
     ///
     /// # Errors
     /// Same as [`snapshot`](Self::snapshot), and [`Error::Changed`] if the directory changes during every attempt.
-    #[doc(hidden)]
     pub fn pin(&self, partition: &PartitionDir) -> Result<PinnedLog, Error> {
         self.pin_with(partition, self.is_held())
     }
