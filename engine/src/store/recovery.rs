@@ -2,9 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
+use std::num::NonZero;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+
+use rayon::prelude::*;
 
 use super::config::{Settings, TopicConfig};
 use super::config_file::{self, ConfigFile};
@@ -13,6 +16,7 @@ use super::options::StoreOptions;
 use super::requests::Requests;
 use crate::coordinator::{Shard, TransactionFilter};
 use crate::error::Error;
+use crate::inspect::pool;
 use crate::io::{FileCache, Storage, read_small};
 use crate::log::Log;
 use crate::log_dir::checkpoint::{PartitionMetadata, Uuid};
@@ -66,7 +70,18 @@ pub(super) fn open_root(
     let storage = Arc::new(FileCache::new(Arc::clone(&options.storage), settings.open_files_max));
     let recover = if settings.has_checkpoints() { LogRoot::open_resuming } else { LogRoot::open_checked };
     let (root, _) = recover(storage, path, &open, &check)?;
-    Ok(root.into_complete()?)
+    let root = root.into_complete()?;
+    if options.durability.is_synced() {
+        sync_recovered(root.logs(), settings.recovery_threads)?;
+    }
+    Ok(root)
+}
+
+/// After a process crash, recovered records may be in the page cache only. Syncs their logs in parallel.
+fn sync_recovered(mut logs: Vec<Arc<Log>>, threads: NonZero<usize>) -> Result<(), Error> {
+    logs.retain(|log| log.durable_offset() < log.log_end_offset());
+    let Some(count) = NonZero::new(logs.len()) else { return Ok(()) };
+    pool(threads.min(count))?.install(|| logs.par_iter().try_for_each(|log| log.sync()))
 }
 
 /// Matches the logs with the stored configuration, and drops the entries of topics that no longer exist.
