@@ -65,6 +65,7 @@ fn run(b: &mut Bench) -> Outcome {
     let observed = total(observe(b, &kafka, logs.path(), SMALL_HEAP_MIB, &estimates)?);
     b.record(format!("{name}, estimate"), Unit::Seconds, estimated);
     compare(b, &name, estimated, vec![observed]);
+    b.note("The small-heap case helped to set the heap term, so it is not an independent check.");
     drop(logs);
     refit(b, &kafka)
 }

@@ -28,8 +28,8 @@ const PARTITION_HEAP_BYTES: u64 = 70;
 pub(super) const EASY_OCCUPANCY: f64 = 0.6;
 /// From this share, the collector has no space to work in, and the load fails.
 pub(super) const FULL_OCCUPANCY: f64 = 0.95;
-/// The slowdown just before the heap is full.
-const FULL_HEAP_SLOWDOWN: f64 = 2.0;
+/// The slowdown just before the heap is full. It is a rough value: two runs suggested about 3 and 7.
+const FULL_HEAP_SLOWDOWN: f64 = 5.0;
 
 /// The counts that determine Kafka's cost for a set of records.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
