@@ -60,7 +60,8 @@ fn run(b: &mut Bench) -> Outcome {
     b.note(format!(
         "Both sync records, transaction state and markers before acknowledging them: redrive through its Raft log, \
          and Kafka with `{SYNC_EACH_APPEND}`, which is not its default. Both have 50 state partitions unless stated. \
-         Kafka also has `{SHORT_BACKOFF}`, and warms up for {jit_warm_up:?}."
+         Kafka also has `{SHORT_BACKOFF}`, and warms up for {jit_warm_up:?}. With few processors its JIT compiler \
+         needs minutes, so the ratio is higher than against a long-running broker."
     ));
     Ok(())
 }
