@@ -57,6 +57,7 @@ fn run(b: &mut Bench) -> Outcome {
         }
         b.speedup(store, parts).required(0.9).goal(1.0);
     }
+    b.note("Hand-wired producers retry CONCURRENT_TRANSACTIONS with a backoff of 50 µs to 2 ms; `Store` is notified.");
     Ok(())
 }
 
@@ -168,12 +169,14 @@ fn client(
 }
 
 fn ask(send: impl Fn(i64, Reply)) -> Answer {
+    let mut backoff = Duration::from_micros(50);
     loop {
         let (reply, answer) = PendingAnswer::new();
         send(SystemClock.now_ms(), reply);
         match answer.wait() {
-            Err(CoordinatorError::ConcurrentTransactions) => thread::sleep(Duration::from_micros(50)),
+            Err(CoordinatorError::ConcurrentTransactions) => thread::sleep(backoff),
             answer => return answer,
         }
+        backoff = (backoff * 2).min(Duration::from_millis(2));
     }
 }
