@@ -284,6 +284,8 @@ impl Core {
         if self.is_lost.load(Ordering::Acquire) {
             return self.check();
         }
+        // Most of the buffer first, so that this sync also completes the appends that arrive during that write.
+        self.write_buffered(&self.view.load())?;
         // Read before the view, so that the view covers this offset.
         let end = self.log_end_offset();
         let durable = self.durable_offset();
@@ -294,7 +296,7 @@ impl Core {
         self.write_buffered(&view)?;
         let segments = view.from(durable);
         self.syncs.fetch_add(segments.len() as u64, Ordering::Relaxed);
-        let synced = segments.iter().try_for_each(|segment| segment.sync());
+        let synced = segments.iter().try_for_each(|segment| segment.sync_written());
         synced
             .and_then(|()| self.sync_names(&view))
             .inspect_err(|error| self.fail_unless_transient(error))?;

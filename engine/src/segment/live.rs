@@ -602,7 +602,11 @@ impl Segment {
     /// # Errors
     /// [`Error::Io`]. Treat everything written since the last successful sync as lost.
     pub fn sync(&self) -> Result<(), Error> {
-        self.write_buffered()?;
+        self.write_buffered().and_then(|()| self.sync_written())
+    }
+
+    /// Like [`sync`](Self::sync), but leaves coalesced appends in their buffer.
+    pub(crate) fn sync_written(&self) -> Result<(), Error> {
         self.log.sync_data().map_err(|e| Error::sync(self.path(SegmentFileKind::Log))(e))
     }
 
