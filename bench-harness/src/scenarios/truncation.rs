@@ -26,7 +26,7 @@ fn run(b: &mut Bench) -> Outcome {
     for _ in b.rounds() {
         for (log, case) in logs.iter().zip(&cases) {
             let times = (0..b.size(1, 9, 9)).map(|_| truncate(log)).collect::<Outcome<Vec<_>>>()?;
-            b.record(case, Unit::Seconds, median(times.into_iter()));
+            b.record(case, Unit::Seconds, median(times));
         }
     }
     let (held, _reader) = (format!("{}, held", cases[1]), logs[1].snapshot());
