@@ -29,6 +29,7 @@ const PARTITIONS: [i32; 3] = [0, 1, 2];
 const WAIT_LIMIT: Duration = Duration::from_secs(300);
 const PHASES: [&str; 5] = ["detection", "election", "load", "re-drive", "next transaction"];
 const WINDOW: &str = "election to first commit";
+const WARM: &str = "the standby is warm";
 const SMALL: &str = "redrive with 1,000 ids";
 
 /// The end of each phase, in seconds after the kill.
@@ -37,9 +38,15 @@ type Timeline = [f64; 5];
 fn run(b: &mut Bench) -> Outcome {
     let (ids, dir) = (b.size(5_000, 5_000_000, 5_000_000), b.temp_dir()?);
     let (small, large) = (generate(b, dir.path(), 1_000)?, generate(b, dir.path(), ids)?);
-    for (name, data) in [("redrive", &large), (SMALL, &small)] {
-        measure_redrive(b, name, data)?;
+    let mut clusters = [("redrive", Nodes::start(b, &large)?), (SMALL, Nodes::start(b, &small)?)];
+    // The window is a few syncs long and so is noisy. The clusters take turns, with several kills per round.
+    for round in 0..b.rounds().end * b.size(1, 3, 3) {
+        for (name, nodes) in &mut clusters {
+            let timeline = nodes.measure(b, round)?;
+            record(b, name, timeline);
+        }
     }
+    drop(clusters);
     if let Some(kafka) = b.kafka() {
         let kafka = kafka.with_jvm(Jvm::Production { heap_mib: 3072 });
         for _ in b.rounds_up_to(b.size(1, 1, 2)) {
@@ -84,34 +91,51 @@ fn record(b: &mut Bench, name: &str, timeline: Timeline) {
     b.record(format!("{name}, {WINDOW}"), Unit::Seconds, timeline[4] - timeline[1]);
 }
 
-fn measure_redrive(b: &mut Bench, name: &str, data: &Path) -> Outcome {
-    let dir = b.temp_dir()?;
-    let addresses =
-        [free_port()?, free_port()?, free_port()?].map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
-    let peers = [0, 1, 2].map(|node| format!("{node}=127.0.0.1:{}", addresses[node].port() + 1)).join(",");
-    let dirs = ["0", "1", "2"].map(|node| dir.path().join(node));
-    let logs = dirs.each_ref().map(|dir| dir.with_extension("out"));
-    let start = |b: &Bench, node: usize| -> Outcome<Process> {
-        let mut command = b.child(&["--node-id", &node.to_string(), "--peers", &peers]);
-        command.args(["--listen", &addresses[node].to_string(), "--log-dir"]).arg(&dirs[node]);
-        Ok(Process(command.stdout(Stdio::null()).stderr(File::create(&logs[node])?).spawn()?))
-    };
-    for dir in &dirs {
-        output(Command::new("cp").arg("-R").args([data, dir]))?;
+/// Three servers. Each replicates on the port after its client port.
+struct Nodes {
+    processes: Vec<Process>,
+    addresses: [SocketAddr; 3],
+    logs: [PathBuf; 3],
+    dir: tempfile::TempDir,
+}
+
+impl Nodes {
+    fn start(b: &Bench, data: &Path) -> Outcome<Self> {
+        let dir = b.temp_dir()?;
+        let addresses =
+            [free_port()?, free_port()?, free_port()?].map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
+        let logs = ["0.out", "1.out", "2.out"].map(|name| dir.path().join(name));
+        let mut nodes = Self { processes: Vec::new(), addresses, logs, dir };
+        for node in 0..3 {
+            output(Command::new("cp").arg("-R").arg(data).arg(nodes.log_dir(node)))?;
+            nodes.processes.push(nodes.spawn(b, node)?);
+        }
+        until_logged(&nodes.logs, WARM, 3)?;
+        Ok(nodes)
     }
-    let mut nodes = [start(b, 0)?, start(b, 1)?, start(b, 2)?];
-    // A window of milliseconds is noisy, so each round has several kills.
-    for round in 0..b.rounds().end * b.size(1, 3, 3) {
-        until_logged(&logs, "the standby is warm", 3)?;
-        let trial = Trial::prepare(b, &addresses, round)?;
+
+    fn measure(&mut self, b: &Bench, round: u32) -> Outcome<Timeline> {
+        let trial = Trial::prepare(b, &self.addresses, round)?;
         let victim = trial.victim;
+        let process = &mut self.processes[victim].0;
         let timeline =
-            trial.run(&logs, ["election started", "leader elected"], || Ok(nodes[victim].0.kill()?))?;
-        record(b, name, timeline);
-        nodes[victim].0.wait()?;
-        nodes[victim] = start(b, victim)?;
+            trial.run(&self.logs, ["election started", "leader elected"], || Ok(process.kill()?))?;
+        process.wait()?;
+        self.processes[victim] = self.spawn(b, victim)?;
+        until_logged(&self.logs, WARM, 3)?;
+        Ok(timeline)
     }
-    Ok(())
+
+    fn spawn(&self, b: &Bench, node: usize) -> Outcome<Process> {
+        let peers = [0, 1, 2].map(|peer| format!("{peer}=127.0.0.1:{}", self.addresses[peer].port() + 1));
+        let mut command = b.child(&["--node-id", &node.to_string(), "--peers", &peers.join(",")]);
+        command.args(["--listen", &self.addresses[node].to_string(), "--log-dir"]).arg(self.log_dir(node));
+        Ok(Process(command.stdout(Stdio::null()).stderr(File::create(&self.logs[node])?).spawn()?))
+    }
+
+    fn log_dir(&self, node: usize) -> PathBuf {
+        self.dir.path().join(node.to_string())
+    }
 }
 
 fn measure_kafka(b: &Bench, kafka: &Kafka, data: &Path) -> Outcome<Timeline> {
@@ -139,6 +163,10 @@ struct Trial {
 
 impl Trial {
     fn prepare(b: &Bench, addresses: &[SocketAddr], round: u32) -> Outcome<Self> {
+        if round == 0 && b.size(false, true, true) {
+            // Writeback of the copied logs would slow the syncs in the window.
+            output(Command::new("sync").arg("-f").arg(b.temp_dir()?.path()))?;
+        }
         let (mut client, topic) = (Client::new(addresses), format!("orders-{round}"));
         for address in addresses {
             Client::new(&[*address]).create_topic(&topic, PARTITIONS.len() as i32, 3, &[])?;
