@@ -9,30 +9,35 @@ use redrive::Store;
 use redrive::coordinator::CoordinatorObserver;
 use redrive::transaction_log::partition_for;
 
-use crate::harness::TestServer;
+use crate::harness::{TIMEOUT, TestServer};
 use crate::requests::*;
 
 const PARTITIONS: NonZero<u32> = NonZero::new(8).unwrap();
 
-/// Stops each loader thread after its first partition, until the sender is dropped.
-struct Gate(Mutex<mpsc::Receiver<()>>);
+/// Reports each loader thread's first partition, and stops the thread until the gate is dropped.
+struct Gate(Mutex<mpsc::Receiver<()>>, mpsc::Sender<i32>);
 
 impl CoordinatorObserver for Gate {
-    fn served(&self, _: i32, _: i32) {
+    fn served(&self, partition: i32, _: i32) {
+        let _ = self.1.send(partition);
         let _ = self.0.lock().recv();
     }
 }
 
-/// Returns a server, its gate, and an id on the partition that is loaded last.
+/// Returns a server, its gate, and an id on a partition that is not loaded.
 fn loading(hold_ms: u32) -> (TestServer, mpsc::Sender<()>, String) {
     let (gate, receiver) = mpsc::channel();
     let store = Store::options()
         .set("transaction.state.log.num.partitions", PARTITIONS)
         .set("redrive.hold.max.ms", hold_ms);
+    let (sender, served) = mpsc::channel();
+    let server = TestServer::with_store(store.observer(Arc::new(Gate(receiver.into(), sender))), &[]);
+    // The store has two loaders, and a free one would take a held request's partition first.
+    let served = [(); 2].map(|()| served.recv_timeout(TIMEOUT));
     let id = (0..100)
         .map(|number| format!("id-{number}"))
-        .max_by_key(|id| partition_for(id.as_bytes(), PARTITIONS));
-    (TestServer::with_store(store.observer(Arc::new(Gate(receiver.into()))), &[]), gate, id.unwrap())
+        .find(|id| !served.contains(&Ok(partition_for(id.as_bytes(), PARTITIONS))));
+    (server, gate, id.unwrap())
 }
 
 #[test]
