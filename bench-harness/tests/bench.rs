@@ -273,3 +273,13 @@ fn compare_reads_both_stored_formats() {
     });
     assert_eq!([status(&fast, &slow), status(&slow, &fast)], [1, 0]);
 }
+
+#[test]
+fn the_docs_match_the_committed_results() {
+    for (path, expected) in
+        redrive_bench::report::generated_files(Path::new(&in_harness(".."))).expect("results")
+    {
+        let is_current = fs::read_to_string(&path).is_ok_and(|text| text == expected);
+        assert!(is_current, "{} is stale; run `cargo run -p redrive-bench -- docs`", path.display());
+    }
+}
