@@ -72,5 +72,12 @@ fn headlines(set: &ResultSet) -> String {
         Some(vec![link, value(&ratio.case)?, value(&ratio.baseline)?, times + "×"])
     };
     let header = ["", "redrive", "Kafka", "speedup"].map(String::from).to_vec();
-    markdown([header].into_iter().chain(HEADLINES.into_iter().filter_map(row)).collect())
+    let table = markdown([header].into_iter().chain(HEADLINES.into_iter().filter_map(row)).collect());
+    let size = set
+        .get("replay")
+        .and_then(|replay| replay.notes.iter().find_map(|note| note.strip_prefix("The log has ")));
+    table
+        + &size
+            .map(|size| format!("\n\nThe compacted log, which the chart also uses, has {size}"))
+            .unwrap_or_default()
 }

@@ -21,7 +21,7 @@ use crate::result::median;
 use crate::suite::{Bench, Benchmark, Outcome, Unit, timed};
 
 pub(super) const BENCHMARK: Benchmark = Benchmark::new("compaction", "Compaction", "Log bytes compacted per second, against a plain copy of the same files. An index-driven pass takes the live \
-     positions from a loaded map.", run).gib([2, 4], [3, 5]);
+     positions from a loaded map.", run).gib([1, 2], [2, 3]);
 
 /// Versions of each key where 95 % are dead.
 pub(crate) const VERSIONS: usize = 20;
@@ -35,7 +35,7 @@ const ID_BYTES: usize = 36;
 const APPENDED: usize = 4096;
 
 fn run(b: &mut Bench) -> Outcome {
-    let mib = b.size(1, 256, 512);
+    let mib = b.size(1, 128, 256);
     let memory = b.memory_dir((7 * mib) << 20);
     let medium = if memory.is_some() { "in memory (tmpfs)" } else { "on disk, since /dev/shm is too small" };
     b.note(format!("Each log has {mib} MiB and is {medium}."));
