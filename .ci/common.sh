@@ -3,7 +3,7 @@
 
 export CARGO_TERM_COLOR=never RUST_BACKTRACE=0 CARGO_INCREMENTAL=0
 # A missing tool fails its stage instead of skipping it.
-export REDRIVE_REQUIRE=broker,runbook,miri,fuzz${REDRIVE_REQUIRE:+,$REDRIVE_REQUIRE}
+export REDRIVE_REQUIRE=broker,browser,runbook,miri,fuzz${REDRIVE_REQUIRE:+,$REDRIVE_REQUIRE}
 
 # run_stages "ALL STAGES" [STAGE...]: calls stage_NAME for each chosen stage and prints its minutes.
 run_stages() {

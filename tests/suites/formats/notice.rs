@@ -16,7 +16,7 @@ Licensed under the Apache License, Version 2.0; see LICENSE.
 Apache Kafka is a trademark of the Apache Software Foundation. This project is not part of it and contains none of its
 code. The log directories under tests/fixtures were made by running Apache Kafka.
 
-The following crates are linked into the library or the command. Their licence texts are in their sources, as published
+The following crates are linked into the library or the programs. Their licence texts are in their sources, as published
 in the registry of Rust crates.
 
 ";
@@ -26,12 +26,13 @@ fn text(value: &Value) -> &str {
 }
 
 /// Licences under which a crate may be linked.
-const ALLOWED: [&str; 9] = [
+const ALLOWED: [&str; 10] = [
     "0BSD",
     "Apache-2.0",
     "Apache-2.0 WITH LLVM-exception",
     "BSD-2-Clause",
     "BSD-3-Clause",
+    "ISC",
     "MIT",
     "Unicode-3.0",
     "Unlicense",
@@ -44,7 +45,7 @@ fn is_allowed(licence: &str) -> bool {
     licence.split(" AND ").all(|part| part.split(" OR ").any(|choice| ALLOWED.contains(&choice.trim())))
 }
 
-/// `name version`, licence and authors of every crate below the two packages, build and test dependencies aside.
+/// `name version`, licence and authors of every crate below the published packages, build and test dependencies aside.
 fn notice() -> String {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let output = Command::new(env!("CARGO"))
@@ -61,7 +62,9 @@ fn notice() -> String {
         metadata["resolve"]["nodes"].as_array().expect("nodes").iter().map(|n| (text(&n["id"]), n)).collect();
     let mut open: Vec<&str> = packages
         .iter()
-        .filter(|(_, package)| ["redrive", "redrive-tools"].contains(&text(&package["name"])))
+        .filter(|(_, package)| {
+            ["redrive", "redrive-tools", "redrive-server"].contains(&text(&package["name"]))
+        })
         .map(|(id, _)| *id)
         .collect();
     let mut seen = BTreeSet::new();
