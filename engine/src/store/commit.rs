@@ -7,7 +7,7 @@ use super::error::{Result, StoreError};
 use super::partition::{Partition, Role};
 use super::requests::Requests;
 use crate::batch::{BatchBuilder, increment_sequence};
-use crate::coordinator::CoordinatorError::{InvalidProducerIdMapping, ProducerFenced};
+use crate::coordinator::CoordinatorError::{InvalidProducerIdMapping, InvalidTxnState, ProducerFenced};
 use crate::coordinator::TransactionVersion::V2;
 use crate::coordinator::{InitProducerIdRequest, PartitionSet, ProducerIdAndEpoch};
 use crate::log::AppendError;
@@ -71,11 +71,19 @@ pub(super) async fn commit(
     for Written { partition, role, last, .. } in &written {
         result = result.and(partition.acknowledged(*role, *last).await);
     }
-    if result.is_err() && is_fenced(requests, id, producer) {
-        return Outcome::fatal(ProducerFenced.into());
-    }
-    let next = match requests.end(id, producer, result.is_ok(), V2).await {
+    let ended = match result.is_err() && is_fenced(requests, id, producer) {
+        true => Err(ProducerFenced.into()),
+        false => requests.end(id, producer, result.is_ok(), V2).await,
+    };
+    let next = match ended {
         Ok(next) => next,
+        // The coordinator is aborting it. Later commits on these partitions must keep waiting for the markers.
+        Err(StoreError::Coordinator(ProducerFenced | InvalidTxnState)) => {
+            for written in &written {
+                let _ = written.stable().await;
+            }
+            return Outcome::fatal(ProducerFenced.into());
+        }
         Err(error) => return Outcome::fatal(error),
     };
     for written in &written {

@@ -187,7 +187,7 @@ impl Partition {
     pub fn truncate_to(&self, offset: Offset) -> Result<()> {
         self.follow(|log, now_ms| {
             self.limit_replicated(offset);
-            log.truncate_to(offset, now_ms).map(drop)
+            log.truncate_to(offset, now_ms).map(|_| self.limit_replicated(log.log_end_offset()))
         })
     }
 

@@ -85,7 +85,12 @@ impl CoordinatorObserver for Local {
     }
 
     fn refused(&self, partition: i32, error: &Error) {
-        self.catalog.context.options.observer.refused(partition, error);
+        let context = &self.catalog.context;
+        // No other broker will write the markers that commits are waiting for.
+        if !context.options.keeps_open_transactions && matches!(error, Error::Corrupt(_)) {
+            context.stopped.set(StoreError::Unavailable(error.to_string()));
+        }
+        context.options.observer.refused(partition, error);
     }
 
     fn not_tended(&self, partition: i32, reason: &str) {
