@@ -3,7 +3,7 @@
 //! A load in the broker log read the partition as it was then, and Kafka logs only its number of ids. Loads are
 //! therefore used only where the partition appears to be much the same now.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 
 use serde::Serialize;
 
@@ -27,11 +27,18 @@ pub(super) struct Calibration {
     pub(super) note: String,
 }
 
+/// Observed seconds, modelled seconds and whether the load is recent, by partition.
+type Loads = HashMap<i32, (f64, f64, bool)>;
+
+fn total(loads: &Loads) -> (f64, f64, bool) {
+    loads.values().fold((0.0, 0.0, true), |sum, load| (sum.0 + load.0, sum.1 + load.1, sum.2 && load.2))
+}
+
 impl Calibration {
-    /// Compares the last comparable load of each partition with an uncalibrated model.
+    /// Compares the last comparable load of each partition with an uncalibrated model, on the slowest broker.
     pub(super) fn new(model: Model, scans: &[Scan], windows: &[Window], now_ms: i64) -> Self {
         let scans: HashMap<_, _> = scans.iter().map(|scan| (scan.partition, scan)).collect();
-        let mut last = HashMap::new();
+        let mut brokers: BTreeMap<_, Loads> = BTreeMap::new();
         for window in windows {
             let recent = window.start_ms.is_some_and(|ms| ms.abs_diff(now_ms) <= RECENT_MS);
             let known = window.partitions.iter().filter_map(|load| Some((load, scans.get(&load.partition)?)));
@@ -42,12 +49,19 @@ impl Calibration {
             });
             for ((load, _), modelled) in similar.clone().zip(model.loads(similar.map(|(_, scan)| scan.work)))
             {
-                last.insert(load.partition, (load.seconds, modelled, recent));
+                brokers
+                    .entry(window.broker)
+                    .or_default()
+                    .insert(load.partition, (load.seconds, modelled, recent));
             }
         }
-        let (observed, modelled, recent) = last
-            .values()
-            .fold((0.0, 0.0, true), |sum, load| (sum.0 + load.0, sum.1 + load.1, sum.2 && load.2));
+        let slowness = |loads: &Loads| {
+            let (observed, modelled, _) = total(loads);
+            if observed.max(modelled) < SECONDS_MIN { 0.0 } else { observed / modelled }
+        };
+        let last =
+            brokers.into_values().max_by(|a, b| slowness(a).total_cmp(&slowness(b))).unwrap_or_default();
+        let (observed, modelled, recent) = total(&last);
         let factor = observed / modelled;
         let loads = counted(last.len() as u64, "partition load");
         let comparison = format!("{loads} in the broker log took {factor:.2} times the modelled time");
@@ -55,7 +69,7 @@ impl Calibration {
             "no load in the broker log is of a partition similar to today's".to_owned()
         } else if f64::max(observed, modelled) < SECONDS_MIN {
             "the loads in the broker log are too short to compare".to_owned()
-        } else if !(if recent { 0.2 } else { 0.4 }..=20.0).contains(&factor) {
+        } else if !(if recent { 0.2..=f64::MAX } else { 0.4..=20.0 }).contains(&factor) {
             format!("{comparison}, so the log probably had a different size then")
         } else {
             let caveat =
@@ -73,12 +87,43 @@ mod tests {
     use crate::commands::profile::model::Work;
 
     #[test]
+    fn a_faster_broker_does_not_hide_a_slower_one() {
+        let model = Model { factor: 1.0, heap: None };
+        let work = Work { records: 9_000_000, ids: 1000, ..Work::default() };
+        let windows = [(1, 4.0), (2, 1.0)].map(|(broker, times)| {
+            let (seconds, ids) = (times * model.loads([work].into_iter()).sum::<f64>(), work.ids);
+            let load = ObservedLoad {
+                partition: 0,
+                ids,
+                start_seconds: 0.0,
+                wait_seconds: 0.0,
+                seconds,
+                failed: false,
+            };
+            Window {
+                broker: Some(broker),
+                start: None,
+                start_ms: Some(0),
+                seconds,
+                ids,
+                partitions: vec![load],
+            }
+        });
+        assert_eq!(
+            Calibration::new(model, &[Scan { work, ..Scan::default() }], &windows, 0).factor,
+            Some(4.0)
+        );
+    }
+
+    #[test]
     fn only_comparable_loads_calibrate() {
         let model = Model { factor: 1.0, heap: None };
         let work = Work { records: 9_000_000, ids: 1000, ..Work::default() };
         let modelled: f64 = model.loads([work].into_iter()).sum();
         for (ids, times, days, is_stalled, expected) in [
             (1100, 2.0, 0, true, Some(2.0)),
+            (1000, 32.0, 0, false, Some(32.0)),
+            (1000, 32.0, 30, false, None),
             (1000, 0.25, 0, false, Some(0.25)),
             (1000, 2.0, 30, false, Some(2.0)),
             (500, 2.0, 0, false, None),
