@@ -190,3 +190,27 @@ fn a_restart_loads_from_the_checkpoint_unless_it_is_disabled() -> Outcome {
     }
     Ok(())
 }
+
+#[test]
+fn a_commit_that_is_fenced_midway_ends_after_its_abort_markers() -> Outcome {
+    let (store, orders) = with_orders(in_memory().replicated())?;
+    let partitions = lead(&store, 1)?;
+    let producer = replicating(&store, || store.producer("p"))?;
+    let data_reaches = |end| {
+        eventually(|| {
+            acknowledge(&partitions[2]);
+            partitions[..2].iter().all(|partition| partition.log().log_end_offset() == Offset(end))
+        })
+    };
+    let committing = std::thread::spawn(move || commit(&producer, &orders, "v"));
+    data_reaches(1);
+    let other = store.clone();
+    let fencing = std::thread::spawn(move || other.producer("p"));
+    data_reaches(2);
+    partitions[..2].iter().try_for_each(|partition| partition.set_high_watermark(Offset(1)))?;
+    std::thread::sleep(Duration::from_millis(50));
+    assert!(!committing.is_finished());
+    replicating(&store, || fencing.join().expect("no panic"))?;
+    assert!(committing.join().expect("no panic").is_err_and(|error| error.is_fenced()));
+    Ok(())
+}
