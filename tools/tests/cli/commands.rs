@@ -491,6 +491,7 @@ fn completions_and_pages_come_from_the_command_line() {
     let names: Vec<_> = listing(&out).into_iter().map(|(path, ..)| path).collect();
     let expected = [
         "abort",
+        "checkpoint",
         "compact",
         "completions",
         "describe-producers",
@@ -500,6 +501,8 @@ fn completions_and_pages_come_from_the_command_line() {
         "generate",
         "list",
         "man",
+        "mirror",
+        "probe",
         "profile",
         "read",
         "recover",
