@@ -15,7 +15,9 @@ use crate::frame::{decode_response, encode_request, frame_size};
 
 /// Above the largest batch that a broker accepts by default (`socket.request.max.bytes`).
 const RESPONSE_BYTES_MAX: usize = 128 << 20;
-const RESPONSE_FIELDS_MAX: usize = 1 << 20;
+/// Fits a full frame of ListTransactions, or the Metadata of a million partitions with three replicas. The decoder also
+/// limits each array to the bytes received, so a small response cannot reserve this much.
+const RESPONSE_FIELDS_MAX: usize = 1 << 24;
 /// The limit for the first response. A peer that speaks another protocol exceeds it.
 const HANDSHAKE_BYTES_MAX: usize = 64 << 10;
 
@@ -139,4 +141,45 @@ pub fn connect_tcp(address: impl ToSocketAddrs, timeout: Duration) -> io::Result
     stream.set_read_timeout(Some(timeout))?;
     stream.set_write_timeout(Some(timeout))?;
     Ok(stream)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::net::UnixStream;
+
+    use kafka_protocol::messages::list_transactions_response::TransactionState;
+    use kafka_protocol::messages::metadata_response::{MetadataResponsePartition, MetadataResponseTopic};
+    use kafka_protocol::messages::{
+        ApiVersionsResponse, ListTransactionsRequest, ListTransactionsResponse, MetadataRequest,
+        MetadataResponse,
+    };
+
+    use super::*;
+    use crate::frame::encode_response;
+
+    fn receive<R: Request + Default>(response: &R::Response, version: i16) -> R::Response {
+        let versions = ApiVersionsResponse::default().with_api_keys(vec![ApiVersion::default()]);
+        let frames =
+            [encode_response(&versions, 0, 1), encode_response(response, version, 2)].map(Result::unwrap);
+        let (client, mut broker) = UnixStream::pair().unwrap();
+        std::thread::scope(|scope| {
+            scope.spawn(|| broker.write_all(&frames.concat()));
+            Connection::new(client).unwrap().call_at(&R::default(), version).unwrap()
+        })
+    }
+
+    #[test]
+    fn responses_of_large_clusters_are_decoded() {
+        let list =
+            ListTransactionsResponse::default()
+                .with_transaction_states(vec![TransactionState::default(); 180_000]);
+        assert!(receive::<ListTransactionsRequest>(&list, 0) == list);
+
+        let nodes = vec![1.into(); 3];
+        let partition =
+            MetadataResponsePartition::default().with_replica_nodes(nodes.clone()).with_isr_nodes(nodes);
+        let topic = MetadataResponseTopic::default().with_partitions(vec![partition; 80_000]);
+        let metadata = MetadataResponse::default().with_topics(vec![topic]);
+        assert!(receive::<MetadataRequest>(&metadata, 9) == metadata);
+    }
 }
