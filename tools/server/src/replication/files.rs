@@ -8,7 +8,7 @@
 //! with the frame's position, so that a frame inside a user's record is not mistaken for a real one.
 
 use std::fs::{self, File};
-use std::io::{self, ErrorKind, Read, Write};
+use std::io::{self, ErrorKind, Read, Seek, SeekFrom, Write};
 use std::path::Path;
 
 use crc32c::{crc32c, crc32c_append};
@@ -18,6 +18,8 @@ use super::error::{Error, Result};
 
 pub(super) const LOG: &str = "redrive-raft-log";
 pub(super) const STATE: &str = "redrive-raft-state";
+/// The last entry known to be committed. It is overwritten without a sync, so it may be stale or torn.
+pub(super) const COMMIT: &str = "redrive-raft-commit";
 /// A complete snapshot that is being installed.
 pub(super) const SNAPSHOT: &str = "redrive-raft-snapshot";
 /// The prefix of snapshots that are still being received.
@@ -46,6 +48,12 @@ impl FrameWriter {
         header[8..].copy_from_slice(&crc.to_be_bytes());
         self.position += frame.len() as u64;
         self.file.write_all(&frame)
+    }
+
+    /// Overwrites the first frame in place.
+    pub(super) fn overwrite(&mut self, value: &impl Serialize) -> io::Result<()> {
+        self.position = self.file.seek(SeekFrom::Start(MAGIC.len() as u64))?;
+        self.write(value)
     }
 }
 

@@ -4,9 +4,11 @@ use std::collections::BTreeSet;
 use std::hash::{BuildHasher, RandomState};
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use futures_util::future::{OptionFuture, join};
+use openraft::LogIdOptionExt;
 use parking_lot::Mutex;
 use redrive::Store;
 use redrive::coordinator::{BlockResponse, ProducerIdBlocks, ProducerIdManager, StandbyStatus, SystemClock};
@@ -82,7 +84,7 @@ impl Node {
             );
         }
         node.spawn(Leadership { raft: raft.clone(), machine, options: options.clone(), appended }.run());
-        node.spawn(purge(raft.clone(), log, options.raft_log_bytes));
+        node.spawn(purge(raft.clone(), log, peers.clone(), options.raft_log_bytes));
         node.spawn(check_peers(peers.clone()));
         node.spawn(report_warm(node.store().clone()));
         node.spawn(node.clone().stay_registered(advertised.clone()));
@@ -107,6 +109,7 @@ impl Node {
             timeout: options.election_timeout() * 4,
             status: machine.status.subscribe(),
             mismatched: watch::Sender::new(BTreeSet::new()),
+            first_sent_index: 0.into(),
         });
         let config = Arc::new(options.raft_config()?);
         let raft = Raft::new(options.node_id, config, peers.clone(), log, machine.clone())
@@ -298,17 +301,28 @@ impl ProducerIdBlocks for BlockRequests {
 }
 
 /// Bounds the Raft log. Raft purges only what a snapshot covers, and taking a snapshot syncs the store.
-async fn purge(raft: Raft, log: RaftLog, limit: u64) -> Result {
+///
+/// Raft postpones a purge while it is sending those entries. A follower may delay it until the log is twice the limit.
+async fn purge(raft: Raft, log: RaftLog, peers: Arc<Peers>, limit: u64) -> Result {
+    let mut scheduled_end = 0;
     loop {
         sleep(Duration::from_millis(50)).await;
         let Some(target) = log.purge_target(limit) else { continue };
-        let (applied, snapshot) =
-            until(&raft, |metrics| Some((metrics.last_applied, metrics.snapshot))).await?;
+        let (applied, mut snapshot, purged) =
+            until(&raft, |metrics| Some((metrics.last_applied, metrics.snapshot, metrics.purged))).await?;
+        if purged.next_index() < scheduled_end {
+            if log.bytes() <= 2 * limit {
+                continue;
+            }
+            peers.first_sent_index.store(scheduled_end, Relaxed);
+        }
         if applied > snapshot && snapshot.is_none_or(|id| id.index < target) {
             raft.trigger().snapshot().await.map_err(Error::stopped)?;
-            until(&raft, |metrics| (metrics.snapshot > snapshot).then_some(())).await?;
+            snapshot =
+                until(&raft, |metrics| (metrics.snapshot > snapshot).then_some(metrics.snapshot)).await?;
         }
         raft.trigger().purge_log(target).await.map_err(Error::stopped)?;
+        scheduled_end = snapshot.next_index().min(target + 1);
     }
 }
 

@@ -37,26 +37,38 @@ enum Record {
 pub(super) struct RaftLog {
     contents: Arc<Mutex<Contents>>,
     jobs: mpsc::Sender<Job>,
+    commit_file: Arc<Mutex<FrameWriter>>,
 }
 
 impl RaftLog {
     pub(super) fn create(dir: &Path) -> Result {
+        // The new log reuses the log ids of any earlier one.
+        let path = dir.join(files::COMMIT);
+        files::replace(&path, &None::<LogId>).map_err(Error::file(&path))?;
         let path = dir.join(files::LOG);
         files::replace(&path, &Vec::<Record>::new()).map(drop).map_err(Error::file(&path))
     }
 
     pub(super) fn open(dir: &Path) -> Result<Self> {
         let path = dir.join(files::LOG);
-        let (contents, writer) = recover(&path).map_err(Error::file(&path))?;
+        let (mut contents, writer) = recover(&path).map_err(Error::file(&path))?;
         let (jobs, queue) = mpsc::channel();
         let journal = Journal { path, allocated: writer.position, writer };
         std::thread::Builder::new().name("raft-log".into()).spawn(move || journal.run(&queue))?;
-        Ok(Self { contents: Arc::new(Mutex::new(contents)), jobs })
+        let path = dir.join(files::COMMIT);
+        contents.committed = files::read(&path).ok().flatten().flatten();
+        let file = File::options().write(true).create(true).truncate(false).open(&path);
+        let commit_file = Arc::new(Mutex::new(file.and_then(FrameWriter::new).map_err(Error::file(&path))?));
+        Ok(Self { contents: Arc::new(Mutex::new(contents)), jobs, commit_file })
     }
 
     pub(super) fn is_empty(&self) -> bool {
         let contents = self.contents.lock();
         contents.entries.is_empty() && contents.purged.is_none()
+    }
+
+    pub(super) fn bytes(&self) -> u64 {
+        self.contents.lock().bytes
     }
 
     /// If the log exceeds `limit` bytes, returns the index up to which a purge leaves an eighth of that.
@@ -131,6 +143,21 @@ impl RaftLogStorage<Types> for RaftLog {
         self.write(Record::Vote(*vote)).await
     }
 
+    async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
+        self.contents.lock().committed = committed;
+        self.commit_file.lock().overwrite(&committed)
+    }
+
+    /// Lets a restarted node replay its log without a leader.
+    async fn read_committed(&mut self) -> io::Result<Option<LogId>> {
+        let contents = self.contents.lock();
+        // Other nodes may have committed an entry before this one wrote it. Its leader's earlier ones are committed too.
+        Ok(contents.committed.and_then(|committed| {
+            let (_, last) = contents.entries.range(..=committed.index).next_back()?;
+            (last.log_id.leader_id == committed.leader_id).then_some(last.log_id)
+        }))
+    }
+
     async fn append<I: IntoIterator<Item = Entry>>(
         &mut self,
         entries: I,
@@ -152,6 +179,7 @@ impl RaftLogStorage<Types> for RaftLog {
 struct Contents {
     vote: Option<Vote>,
     purged: Option<LogId>,
+    committed: Option<LogId>,
     entries: BTreeMap<u64, Entry>,
     bytes: u64,
 }

@@ -46,7 +46,7 @@ pub(super) struct StateMachine {
 }
 
 impl StateMachine {
-    /// Restores the last snapshot. Raft then applies the later entries again.
+    /// Restores the last snapshot. Raft then applies the later committed entries again, without waiting for a leader.
     pub(super) fn open(
         store: Store,
         dir: &Path,

@@ -106,6 +106,7 @@ async fn write_log(dir: &Path) {
     log.save_vote(&Vote::new(2, 1)).await.unwrap();
     log.blocking_append(entries.clone()).await.unwrap();
     log.purge(entries[0].log_id).await.unwrap();
+    log.save_committed(Some(entries[2].log_id)).await.unwrap();
     log.truncate_after(Some(entries[2].log_id)).await.unwrap();
     log.blocking_append([entry(2, 3, Command::AllocateProducerIds)]).await.unwrap();
 }
@@ -134,6 +135,23 @@ async fn only_the_last_frame_of_the_log_may_be_damaged() {
             Err(_) => assert_eq!(fs::read(&path).unwrap(), damaged),
         }
     }
+}
+
+#[tokio::test]
+async fn the_commit_file_counts_only_for_entries_of_its_leader() {
+    let (dir, id) =
+        (tempdir().unwrap(), |term, index| Some(openraft::testing::log_id::<Types>(term, 0, index)));
+    let open = || RaftLog::open(dir.path()).unwrap();
+    write_log(dir.path()).await;
+    for (saved, read) in [(id(2, 900), id(2, 3)), (id(3, 3), None), (id(3, 9), None), (id(1, 1), id(1, 1))] {
+        open().save_committed(saved).await.unwrap();
+        assert_eq!(open().read_committed().await.unwrap(), read);
+    }
+    RaftLog::create(dir.path()).unwrap();
+    open().blocking_append([entry(1, 0, create_topic())]).await.unwrap();
+    assert_eq!(open().read_committed().await.unwrap(), None);
+    fs::write(dir.path().join(files::COMMIT), b"torn").unwrap();
+    assert_eq!(open().read_committed().await.unwrap(), None);
 }
 
 #[test]
@@ -189,7 +207,7 @@ async fn version_1_files_are_stable_and_resume_an_interrupted_install() {
     download.finish().unwrap().persist(to.path().join(files::SNAPSHOT)).unwrap();
     write_log(to.path()).await;
     RaftLog::open(to.path()).unwrap();
-    for name in [files::LOG, files::STATE, files::SNAPSHOT] {
+    for name in [files::LOG, files::COMMIT, files::STATE, files::SNAPSHOT] {
         let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/raft-v1").join(name);
         assert_eq!(fs::read(to.path().join(name)).unwrap(), fs::read(fixture).unwrap(), "{name}");
     }

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
@@ -93,6 +94,8 @@ pub(super) struct Peers {
     pub status: watch::Receiver<Status>,
     /// The peers whose last hello had an unexpected id or seed.
     pub mismatched: watch::Sender<BTreeSet<NodeId>>,
+    /// Entries below this index are overdue for purging, and are no longer sent.
+    pub first_sent_index: AtomicU64,
 }
 
 impl Peers {
@@ -201,6 +204,11 @@ impl RaftNetworkV2<Types> for PeerClient {
         request: AppendEntriesRequest<Types>,
         _: RPCOption,
     ) -> RpcResult<AppendEntriesResponse<Types>> {
+        let first = self.peers.first_sent_index.load(Relaxed);
+        if request.entries.first().is_some_and(|entry| entry.log_id.index < first) {
+            // After an error, Raft purges the entries and sends a snapshot.
+            return Err(Unreachable::new(&io::Error::other("the follower is too far behind")).into());
+        }
         self.rpc(Request::Append(request)).await
     }
 

@@ -9,6 +9,7 @@ use parking_lot::Mutex;
 
 /// A batch header alone is larger than any request that carries no entry.
 const BATCH_HEADER_BYTES: u32 = 61;
+const APPEND_ENTRIES: u8 = 0;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum Link {
@@ -17,6 +18,8 @@ pub(super) enum Link {
     Cut,
     /// Forwards this many requests with batches, and is cut by the next.
     CutAfter(usize),
+    /// Delays each AppendEntries request with batches, but not for long enough to time out.
+    Slow,
 }
 
 pub(super) struct Proxy {
@@ -59,6 +62,9 @@ fn forward(mut caller: &TcpStream, mut callee: &TcpStream, link: &Mutex<Link>) -
                 thread::sleep(std::time::Duration::from_millis(50));
             }
             return Ok(());
+        }
+        if *link.lock() == Link::Slow && size >= BATCH_HEADER_BYTES && frame[4] == APPEND_ENTRIES {
+            thread::sleep(std::time::Duration::from_millis(700));
         }
         callee.write_all(&frame)?;
     }

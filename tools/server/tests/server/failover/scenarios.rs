@@ -8,11 +8,12 @@ use std::time::Duration;
 use std::{fs, thread};
 
 use nix::sys::signal::Signal;
+use redrive_kafka::{Kafka, output};
 use redrive_tests::logs::reseal;
-use redrive_tests::scale::scaled;
+use redrive_tests::scale::{is_deep, scaled};
 
 use super::checker::{History, Violation};
-use super::cluster::{Cluster, LOGS, NODES, TOPIC, client, others, until};
+use super::cluster::{Cluster, LOGS, NODES, PARTITIONS, TOPIC, client, others, until};
 use super::proxy::Link;
 use super::workload::{Workload, Writer};
 
@@ -173,6 +174,66 @@ fn lagging_and_replaced_nodes_catch_up_from_a_snapshot() {
     }
     assert_eq!(writers.iter().map(|writer| writer.producer.producer_id()).collect::<BTreeSet<_>>().len(), 2);
     assert_eq!(History::collect(&mut cluster, writers).check(), Ok(()));
+}
+
+#[test]
+fn a_slow_follower_gets_snapshots_instead_of_postponing_purges() {
+    let mut cluster = Cluster::running(&["--raft-log-bytes=4096"]);
+    let workload = Workload::start(&cluster);
+    let before = cluster.count("installed a snapshot");
+    until("the entries that a follower lacks are purged", || {
+        // Leadership can move on a busy machine.
+        let leader = cluster.leader();
+        *cluster.link(leader, others(leader)[0]) = Link::Slow;
+        cluster.count("installed a snapshot") > before
+    });
+    cluster.reconnect();
+    assert_eq!(History::collect(&mut cluster, workload.finish()).check(), Ok(()));
+}
+
+#[test]
+fn a_crashed_survivor_keeps_its_committed_writes_without_a_leader() {
+    let mut cluster = Cluster::running(&[]);
+    let mut writer = Writer::new(&cluster, 0);
+    writer.run(3);
+    writer.until_complete();
+    // Once a node applies a later entry, its own Raft log has had time to write the earlier ones.
+    for (address, topic) in cluster.addresses.into_iter().zip(["a", "b", "c"]) {
+        client(&[address]).create_topic(topic, 1, 3, &[]).unwrap();
+    }
+    let logs = cluster.logs(0);
+    NODES.into_iter().for_each(|node| cluster.kill(node));
+    for node in NODES {
+        cluster.start(node);
+        cluster.stop(node);
+        assert!(cluster.logs(node) == logs, "node {node} lost records");
+    }
+}
+
+#[test]
+fn the_java_client_commits_exactly_once_across_a_leader_kill() {
+    let Some(kafka) = is_deep().then(Kafka::for_test).flatten() else { return };
+    let mut cluster = Cluster::running(&[]);
+    let arguments = format!(
+        "org.apache.kafka.tools.ProducerPerformance --bootstrap-server {} --topic {TOPIC} --transactional-id billing \
+         --num-records 600 --throughput 100 --payload-monotonic --transaction-duration-ms 50",
+        cluster.addresses.map(|address| address.to_string()).join(",")
+    );
+    let size = |cluster: &Cluster, node| cluster.logs(node)[..3].concat().len();
+    thread::scope(|scope| {
+        let java = scope.spawn(|| output(kafka.java(&[]).args(arguments.split(' '))).unwrap());
+        until("the first commits", || size(&cluster, 0) > 1000 || java.is_finished());
+        let leader = cluster.leader();
+        cluster.kill(leader);
+        java.join().unwrap();
+        assert!(size(&cluster, others(leader)[0]) > size(&cluster, leader), "the kill came too late");
+    });
+    let mut reader = client(&cluster.addresses);
+    let values = PARTITIONS.map(|partition| reader.read_committed(TOPIC, partition).unwrap()).concat();
+    let mut numbers: Vec<u32> =
+        values.iter().map(|value| String::from_utf8_lossy(value).parse().unwrap()).collect();
+    numbers.sort_unstable();
+    assert_eq!(numbers, Vec::from_iter(0..600));
 }
 
 #[test]
