@@ -59,7 +59,7 @@ pub(crate) struct Limits {
     /// Close a connection that announces a larger request
     #[arg(long, value_name = "BYTES", default_value_t = 16 << 20, value_parser = value_parser!(u32).range(1024..=16 << 20))]
     pub(crate) max_request_bytes: u32,
-    /// Memory for large requests in flight. Responses get the same again
+    /// Memory for large requests in flight. Responses and long polls each get the same again
     #[arg(long, value_name = "BYTES", default_value_t = 256 << 20, value_parser = value_parser!(u32).range(1024..))]
     pub(crate) max_in_flight_bytes: u32,
     /// Close a connection that takes longer to send a request or to read a response

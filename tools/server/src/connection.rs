@@ -58,10 +58,9 @@ async fn serve_request(context: &Context, stream: &mut BufReader<TcpStream>, siz
     let is_produce = request.starts_with(&(ApiKey::Produce as i16).to_be_bytes());
     let response = tokio::select! {
         biased;
-        response = within(REQUEST_TIMEOUT, "handling a request", api::respond(context, request.into())) => response?,
+        response = within(REQUEST_TIMEOUT, "handling a request", api::respond(context, request.into(), reservation)) => response?,
         Ok([]) | Err(_) = stream.fill_buf(), if !is_produce => return Err(ErrorKind::UnexpectedEof.into()),
     };
-    drop(reservation);
     within(transfer_timeout, "sending a response", stream.write_all(&response.frame)).await
 }
 

@@ -72,7 +72,7 @@ impl Server {
     /// # Errors
     /// Any for which the server closes a connection. [`io::ErrorKind::InvalidData`] means that the request is at fault.
     pub async fn respond(&self, request: Bytes) -> io::Result<Bytes> {
-        Ok(api::respond(&self.context, request).await?.frame)
+        Ok(api::respond(&self.context, request, None).await?.frame)
     }
 
     /// Serves clients until `stop` completes, then finishes the requests in flight and closes the store.

@@ -16,12 +16,18 @@ use crate::config::Config;
 use crate::metrics::Metrics;
 use crate::replication::{Node, View};
 
+/// Two Raft entries of the default size: one in flight, and the next.
+const UNREPLICATED_BYTES_MAX: u32 = 8 << 20;
+
 pub(crate) struct Context {
     pub(crate) config: Config,
     pub(crate) node: Node,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) requests: Budget,
     pub(super) responses: Budget,
+    pub(super) long_polls: Budget,
+    /// For batches with `acks=0` that no request waits for.
+    pub(super) unreplicated: Budget,
     pub(super) broker: Broker,
     /// Held from checking the partition limit until the topic exists.
     pub(super) creating_topic: Arc<Mutex<()>>,
@@ -36,6 +42,8 @@ impl Context {
             metrics: Arc::default(),
             requests: Budget::new(config.limits.max_in_flight_bytes),
             responses: Budget::new(config.limits.max_in_flight_bytes),
+            long_polls: Budget::new(config.limits.max_in_flight_bytes),
+            unreplicated: Budget::new(config.limits.max_in_flight_bytes.min(UNREPLICATED_BYTES_MAX)),
             broker: node.store().broker(),
             creating_topic: Arc::default(),
             listing: Mutex::default(),

@@ -4,7 +4,7 @@ use std::io;
 use std::time::Instant;
 
 use bytes::{Buf, Bytes};
-use kafka_protocol::messages::{ApiKey, ProduceRequest, RequestHeader};
+use kafka_protocol::messages::{ApiKey, FetchRequest, ProduceRequest, RequestHeader};
 use kafka_protocol::protocol::{Decodable, Encodable, HeaderVersion};
 use tokio::task::block_in_place;
 
@@ -32,7 +32,11 @@ pub(crate) fn decoded_bytes_max(frame_bytes: usize) -> usize {
 }
 
 /// Handles a request. After an error, the connection must be closed.
-pub(crate) async fn respond(context: &Context, frame: Bytes) -> io::Result<Response<'_>> {
+pub(crate) async fn respond<'a>(
+    context: &'a Context,
+    frame: Bytes,
+    reservation: Reservation<'a>,
+) -> io::Result<Response<'a>> {
     let mut header =
         frame.get(..8).ok_or_else(|| invalid("the request is shorter than a header".to_owned()))?;
     let (key, version, correlation_id) = (header.get_i16(), header.get_i16(), header.get_i32());
@@ -40,7 +44,9 @@ pub(crate) async fn respond(context: &Context, frame: Bytes) -> io::Result<Respo
     match versions::supported(key, version) {
         Some(api) => {
             let started = Instant::now();
-            call.handle(api).await.inspect(|_| context.metrics.record_request(api, started.elapsed()))
+            call.handle(api, reservation)
+                .await
+                .inspect(|_| context.metrics.record_request(api, started.elapsed()))
         }
         None if key == ApiKey::ApiVersions as i16 => {
             Call { version: 0, ..call }.reply(versions::downgrade()).await
@@ -58,11 +64,11 @@ struct Call<'a> {
 }
 
 impl<'a> Call<'a> {
-    async fn handle(&self, api: ApiKey) -> io::Result<Response<'a>> {
+    async fn handle(&self, api: ApiKey, reservation: Reservation<'a>) -> io::Result<Response<'a>> {
         let Self { context, version, .. } = *self;
         match api {
             ApiKey::Produce => self.produce(self.decode()?).await,
-            ApiKey::Fetch => self.reply(fetch::fetch(context, self.decode()?).await).await,
+            ApiKey::Fetch => self.fetch(self.decode()?, reservation).await,
             ApiKey::ListOffsets => self.reply(list_offsets::list(context, self.decode()?, version)).await,
             ApiKey::Metadata => self.reply(metadata::metadata(context, self.decode()?, version).await).await,
             ApiKey::FindCoordinator => {
@@ -93,6 +99,22 @@ impl<'a> Call<'a> {
             }
             _ => Err(self.invalid("not supported")),
         }
+    }
+
+    /// A long poll must not keep other requests waiting, so it moves to its own budget or is answered immediately.
+    async fn fetch(
+        &self,
+        mut request: FetchRequest,
+        mut reservation: Reservation<'a>,
+    ) -> io::Result<Response<'a>> {
+        let _long_poll = reservation
+            .as_ref()
+            .and_then(|_| self.context.long_polls.try_reserve(self.frame.len() + fetch::shrink(&mut request)))
+            .inspect(|_| reservation = None);
+        if reservation.is_some() {
+            request.max_wait_ms = 0;
+        }
+        self.reply(fetch::fetch(self.context, request).await).await
     }
 
     async fn produce(&self, request: ProduceRequest) -> io::Result<Response<'a>> {

@@ -17,6 +17,19 @@ use super::context::{ApiError, Context, isolation, wait_limit};
 
 /// The broker's `fetch.max.bytes`.
 const FETCH_BYTES_MAX: usize = 16 << 20;
+/// The memory of a topic or partition during a long poll: its request entry, and its waiter or response entry.
+const ENTRY_BYTES: usize = 512;
+
+/// Drops the fields that are never read, and returns the memory that the request then needs besides its frame.
+pub(super) fn shrink(request: &mut FetchRequest) -> usize {
+    request.forgotten_topics_data = Vec::new();
+    request.unknown_tagged_fields.clear();
+    for topic in &mut request.topics {
+        topic.unknown_tagged_fields.clear();
+        topic.partitions.iter_mut().for_each(|partition| partition.unknown_tagged_fields.clear());
+    }
+    request.topics.iter().map(|topic| (1 + topic.partitions.len()) * ENTRY_BYTES).sum()
+}
 
 pub(super) async fn fetch(context: &Context, request: FetchRequest) -> FetchResponse {
     if request.session_id != 0 && request.session_epoch > 0 {

@@ -13,6 +13,8 @@ use super::context::{ApiError, Context, wait_limit};
 
 /// From this version on, Produce adds its partitions to the transaction (KIP-890).
 const IMPLICIT_ADD_VERSION: i16 = 12;
+/// About the memory of a task that waits for an acknowledgement.
+const TASK_BYTES: usize = 1024;
 
 struct Batch<'a> {
     partition: Partition,
@@ -29,7 +31,7 @@ pub(super) async fn produce(context: &Context, request: &ProduceRequest, version
         for (data, appended) in topic.partition_data.iter().zip(&mut appended) {
             let acknowledged = async {
                 match request.acks {
-                    0 => Ok(appended?.info),
+                    0 => throttle(context, appended?).await,
                     _ => Ok(timeout_at(deadline, appended?).await.map_err(|_| RequestTimedOut)??),
                 }
             };
@@ -40,6 +42,16 @@ pub(super) async fn produce(context: &Context, request: &ProduceRequest, version
         );
     }
     ProduceResponse::default().with_responses(topics)
+}
+
+/// With `acks=0`, waits only if replication has fallen behind. The connection is then not read, which slows the client.
+async fn throttle(context: &Context, ack: Ack) -> Result<AppendInfo, ApiError> {
+    let info = ack.info;
+    match context.unreplicated.try_reserve(info.bytes + TASK_BYTES) {
+        Some(reservation) => drop(tokio::spawn(async move { drop((ack.await, reservation)) })),
+        None => _ = ack.await?,
+    }
+    Ok(info)
 }
 
 /// Returns a result for each partition, in request order.

@@ -73,6 +73,29 @@ fn large_requests_wait_for_memory_while_small_ones_pass() {
 }
 
 #[test]
+fn long_polls_do_not_delay_large_requests() {
+    let server = TestServer::start(&["--max-in-flight-bytes=8000"]);
+    let mut poll = fetch(0).with_max_wait_ms(30_000).with_rack_id(text(&"r".repeat(5000)));
+    poll.topics[0].partitions[0].partition = 1;
+    let mut pollers = [server.connect(), server.connect()];
+    pollers.iter_mut().for_each(|socket| socket.send(&poll, 12));
+    // Only one of them fits in the memory for long polls.
+    let mut waiting = || pollers.iter_mut().map(|socket| usize::from(socket.is_waiting())).sum::<usize>();
+    eventually("an early response", || waiting() == 1);
+    assert_eq!(server.connect().produce(&produce(None, &[0; 20_000]), 12), Ok(0));
+    assert_eq!(waiting(), 1);
+}
+
+#[test]
+fn producers_without_acks_cannot_outrun_replication() {
+    let server = TestServer::start(&["--max-in-flight-bytes=10000", "--raft-entry-bytes=1"]);
+    let mut socket = server.connect();
+    socket.0.write_all(&frame(&produce(None, &[0; 1000]).with_acks(0), 12).repeat(100)).unwrap();
+    let replicated = socket.call(&list_offsets(-1), 7).topics[0].partitions[0].offset;
+    assert!(replicated >= 90, "{replicated}");
+}
+
+#[test]
 fn abandoned_requests_cannot_exceed_the_partition_limit() {
     let server = TestServer::start(&["--max-partitions=7"]);
     let create = |name: u8| create_topic(&name.to_string(), 4, 1, ("retention.ms", "-1"));
