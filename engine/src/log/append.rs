@@ -337,6 +337,23 @@ impl Log {
         })
     }
 
+    /// Spares the first append of each leader epoch two syncs. The next flush writes the epoch instead, or
+    /// [`write_deferred_epochs`](Self::write_deferred_epochs). Only for the durability modes that do not sync.
+    pub(crate) fn defer_epochs(&self) {
+        self.lock().defers_epochs = true;
+    }
+
+    /// Brings `leader-epoch-checkpoint` up to date, unless the log is closed. Appends can run concurrently.
+    pub(crate) fn write_deferred_epochs(&self) -> Result<(), Error> {
+        if self.core.deferred_epochs.lock().is_none() {
+            return Ok(());
+        }
+        let writer = self.lock();
+        let syncing = self.check_writable(&writer).map(|()| self.core.hold_syncs());
+        drop(writer);
+        syncing.map_or(Ok(()), |syncing| self.core.write_deferred_epochs(&syncing))
+    }
+
     fn append_verbatim(
         &self,
         writer: &mut Writer,
@@ -410,7 +427,7 @@ impl Log {
             // The sync that this append starts has to open the directory.
             self.core.check_descriptors(1)?;
         }
-        let mut is_epoch_new = writer.are_epochs_dirty;
+        let (mut is_epoch_new, may_defer) = (writer.are_epochs_dirty, writer.may_defer_epochs());
         for batch in &writer.stored {
             is_epoch_new |= match batch.leader_epoch {
                 Some(epoch) => writer.epochs.assign(epoch, batch.base_offset)?,
@@ -418,7 +435,9 @@ impl Log {
                 None => writer.epochs.clear(),
             };
         }
-        if is_epoch_new {
+        if is_epoch_new && may_defer {
+            *writer.deferred_epochs.lock() = Some(writer.epochs.clone());
+        } else if is_epoch_new {
             writer
                 .write_epochs(&*self.core.storage)
                 .inspect_err(|_| _ = writer.epochs.truncate_from_end(self.log_end_offset().next()))?;

@@ -11,6 +11,7 @@ use nix::libc;
 use parking_lot::{Mutex, MutexGuard};
 
 use super::abort_counts::AbortCounts;
+use super::epochs::LeaderEpochFileCache;
 use super::offsets::{LogOffsets, PublishedOffsets};
 use super::state_files;
 use crate::batch::Limits;
@@ -78,6 +79,8 @@ pub(super) struct Core {
     is_lost: AtomicBool,
     /// Whether the directory has unsynced creations or renames.
     pub(super) is_directory_dirty: Arc<AtomicBool>,
+    /// Leader epochs that are newer than their file. Locked last, and held while that file is written.
+    pub(super) deferred_epochs: Arc<Mutex<Option<LeaderEpochFileCache>>>,
     /// Cleared when writing ends, because it may hold the log directory's lock.
     pub(super) owner: Mutex<Option<Arc<dyn LogOwner>>>,
     /// Serializes syncs, because only one of two concurrent syncs of a file would see a failure. Taken after the
@@ -144,6 +147,7 @@ impl Core {
             poison: OnceLock::new(),
             is_lost: AtomicBool::new(false),
             is_directory_dirty,
+            deferred_epochs: Arc::default(),
             owner: Mutex::default(),
             syncing: Mutex::new(()),
             abort_counts: Mutex::new(abort_counts),
@@ -327,10 +331,21 @@ impl Core {
         let sealed = view.segments.len().saturating_sub(1);
         flushed
             .and_then(|()| self.note_aborts(syncing, &view, from, sealed))
+            .and_then(|()| self.write_deferred_epochs(syncing))
             .and_then(|()| self.sync_names(&view))
             .inspect_err(|error| self.fail_unless_transient(error))?;
         self.recovery_point.fetch_max(end.0, Ordering::AcqRel);
         self.set_durable(end);
+        Ok(())
+    }
+
+    /// Must precede each advance of the recovery point, because recovery rebuilds only the epochs after it.
+    pub(super) fn write_deferred_epochs(&self, _: &Syncing<'_>) -> Result<(), Error> {
+        let mut deferred = self.deferred_epochs.lock();
+        if let Some(epochs) = &*deferred {
+            state_files::write_epochs(&*self.storage, &self.view.load_full().directory, epochs)?;
+        }
+        *deferred = None;
         Ok(())
     }
 

@@ -233,6 +233,8 @@ impl LogLoader {
             recovery_checkpoint: CheckpointFile::Absent,
             epochs,
             are_epochs_dirty: false,
+            defers_epochs: false,
+            deferred_epochs: Arc::default(),
             validator: LogValidator::default(),
             batches: CoordinatorBatches::new(Offset(0), -1),
             markers: MarkerBuffers::default(),
@@ -662,6 +664,7 @@ impl LogLoader {
         let view = View { directory: self.directory, segments: self.segments };
         let dirty = Arc::clone(&self.writer.is_directory_dirty);
         let core = Core::new(self.storage, topic_partition, view, offsets, synced, self.abort_counts, dirty);
+        self.writer.deferred_epochs = Arc::clone(&core.deferred_epochs);
         Ok((
             Log { core: Arc::new(core), writer: Mutex::new(self.writer), compaction: Default::default() },
             self.report,

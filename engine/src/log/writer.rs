@@ -4,6 +4,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use parking_lot::Mutex;
+
 use super::config::LogConfig;
 use super::epochs::LeaderEpochFileCache;
 use super::recovery_checkpoint::CheckpointFile;
@@ -35,6 +37,9 @@ pub(super) struct Writer {
     pub(super) epochs: LeaderEpochFileCache,
     /// Whether the last write of the leader epochs failed.
     pub(super) are_epochs_dirty: bool,
+    /// Whether an append may leave a new epoch in `deferred_epochs`, which is shared with the core.
+    pub(super) defers_epochs: bool,
+    pub(super) deferred_epochs: Arc<Mutex<Option<LeaderEpochFileCache>>>,
     pub(super) validator: LogValidator,
     pub(super) batches: CoordinatorBatches,
     pub(super) markers: MarkerBuffers,
@@ -93,13 +98,23 @@ impl Writer {
         self.active.as_ref().map_or(Ok(()), |active| active.segment().write_buffered())
     }
 
+    /// Whether the epochs of `stored` may be written later. Recovery rebuilds only those that increase.
+    pub(super) fn may_defer_epochs(&self) -> bool {
+        let appended = self.stored.iter().map(|batch| batch.leader_epoch);
+        self.defers_epochs
+            && !self.are_epochs_dirty
+            && std::iter::once(self.epochs.latest_epoch()).chain(appended).is_sorted()
+    }
+
     /// Writes the leader epochs.
     pub(super) fn write_epochs(&mut self, storage: &dyn Storage) -> Result<(), Error> {
+        let mut deferred = self.deferred_epochs.lock();
         // An epoch that starts after the end of the file would look like lost records.
         let written = self
             .write_buffered()
             .and_then(|()| state_files::write_epochs(storage, &self.directory, &self.epochs));
         self.are_epochs_dirty = written.is_err();
+        *deferred = (self.are_epochs_dirty && deferred.is_some()).then(|| self.epochs.clone());
         written
     }
 

@@ -144,6 +144,10 @@ impl Catalog {
             log.set_durability(self.context.options.durability, Some(Arc::clone(syncer)))?;
             log.set_transaction_verification(true);
             log.set_write_coalescing(true);
+            if self.context.options.is_replicated && !self.context.options.durability.is_synced() {
+                // Otherwise a failover would wait for two syncs per partition, one after the other.
+                log.defer_epochs();
+            }
             let partition = Partition::new(Arc::clone(&self.context), log);
             if partition.is_state() {
                 self.context

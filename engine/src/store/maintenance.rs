@@ -18,7 +18,7 @@ const RECOVERY_STEP: u64 = 4;
 pub(super) fn run(catalog: &Catalog) {
     let (context, settings) = (&catalog.context, &catalog.context.settings);
     let [mut watched, mut retained, mut checkpointed] = [i64::MIN, i64::MIN, context.now_ms()];
-    let mut saved = Vec::new();
+    let (mut saved, mut epochs_written) = (Vec::new(), context.now_ms());
     let tick = TICK.min(Duration::from_millis(settings.retention_interval_ms.unsigned_abs()));
     while block_for(context.stopped.wait(), tick).is_none() {
         // Lets waiting requests check their deadlines.
@@ -27,6 +27,11 @@ pub(super) fn run(catalog: &Catalog) {
         if is_due(&mut watched, settings.checkpoint_interval_ms.min(1000), now_ms) {
             catalog.partitions().iter().for_each(|partition| context.watch(partition.log()));
             context.report("writing recovery checkpoints", checkpoint_logs(catalog, false));
+        }
+        if is_due(&mut epochs_written, 1000, now_ms) {
+            let written =
+                catalog.partitions().iter().try_for_each(|partition| partition.log().write_deferred_epochs());
+            context.report("writing leader epochs", written);
         }
         if is_due(&mut retained, settings.retention_interval_ms, now_ms) {
             context.report("retention", apply_retention(catalog, now_ms));

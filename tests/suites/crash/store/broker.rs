@@ -4,17 +4,18 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use redrive::batch::{BatchBuilder, NewRecord};
 use redrive::coordinator::PartitionSet;
 use redrive::coordinator::TransactionVersion::{V0, V2};
 use redrive::log::ReadUpTo;
 use redrive::producer_state::Isolation::ReadCommitted;
-use redrive::store::{Partition, Store, StoreError, block_on};
+use redrive::store::{Partition, Store, StoreError, TopicConfig, block_on};
 use redrive::sync::Durability;
 use redrive::testing::CrashStorage;
 use redrive::types::Offset;
 
 use super::support::{
-    DAY_MS, DIR, Outcome, batch, clock, commit, eventually, in_memory, init, on, values, with_orders,
+    DAY_MS, DIR, Outcome, batch, clock, commit, eager, eventually, in_memory, init, on, values, with_orders,
 };
 
 fn code<T>(result: Result<T, StoreError>) -> i16 {
@@ -212,5 +213,65 @@ fn a_commit_that_is_fenced_midway_ends_after_its_abort_markers() -> Outcome {
     assert!(!committing.is_finished());
     replicating(&store, || fencing.join().expect("no panic"))?;
     assert!(committing.join().expect("no panic").is_err_and(|error| error.is_fenced()));
+    Ok(())
+}
+
+fn replicate(partition: &Partition, epoch: i32, values: &[&str]) -> Outcome {
+    let mut batch = BatchBuilder::new(partition.offsets().log_end_offset);
+    for value in values {
+        batch.push(&NewRecord { timestamp: 1, value: Some(value.as_bytes()), ..NewRecord::default() })?;
+    }
+    Ok(partition.append_as_follower(&batch.leader_epoch(epoch).build()?)?)
+}
+
+#[test]
+fn truncating_inside_a_batch_removes_it_and_its_acknowledgement() -> Outcome {
+    let (_store, orders) = with_orders(in_memory().replicated().durability(Durability::PageCache))?;
+    let partition = orders.partition(0)?;
+    replicate(&partition, 1, &["kept"])?;
+    replicate(&partition, 1, &["a", "b", "c"])?;
+    acknowledge(&partition);
+    partition.truncate_to(Offset(3))?;
+    replicate(&partition, 2, &["new"])?;
+    assert_eq!(values(&orders, 0), ["kept"]);
+    acknowledge(&partition);
+    assert_eq!(values(&orders, 0), ["kept", "new"]);
+    Ok(())
+}
+
+#[test]
+fn an_unsynced_replica_writes_leader_epochs_after_the_append() -> Outcome {
+    let (dir, crashed, clock) = (tempfile::tempdir()?, tempfile::tempdir()?, clock());
+    let options = eager().replicated().durability(Durability::PageCache).clock(clock.clone());
+    let store = options.clone().open(&dir)?;
+    let partition = store.topic("orders", TopicConfig::partitions(1))?.partition(0)?;
+    let (log, copy) = (partition.log(), crashed.path().join("orders-0"));
+    let stored =
+        || std::fs::read_to_string(log.directory().join("leader-epoch-checkpoint")).unwrap_or_default();
+    replicate(&partition, 1, &["a"])?;
+    log.flush(Offset(1))?;
+    replicate(&partition, 3, &["b"])?;
+    assert_eq!(stored(), "0\n1\n1 0\n");
+
+    std::fs::create_dir(&copy)?;
+    for name in ["leader-epoch-checkpoint", "00000000000000000000.log"] {
+        std::fs::copy(log.directory().join(name), copy.join(name))?;
+    }
+    assert_eq!(
+        options.open(&crashed)?.broker().partition("orders", 0)?.log().leader_epochs(),
+        log.leader_epochs()
+    );
+
+    eventually(|| {
+        clock.advance(1000);
+        stored() == "0\n2\n1 0\n3 1\n"
+    });
+    // Recovery could not rebuild an epoch that decreases.
+    replicate(&partition, 2, &["c"])?;
+    assert_eq!(stored(), "0\n2\n1 0\n2 2\n");
+    replicate(&partition, 4, &["d"])?;
+    partition.truncate_to(Offset(3))?;
+    store.close()?;
+    assert_eq!(stored(), "0\n2\n1 0\n2 2\n");
     Ok(())
 }
