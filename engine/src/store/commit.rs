@@ -80,14 +80,14 @@ pub(super) async fn commit(
         // The coordinator is aborting it. Later commits on these partitions must keep waiting for the markers.
         Err(StoreError::Coordinator(ProducerFenced | InvalidTxnState)) => {
             for written in &written {
-                let _ = written.stable().await;
+                let _ = written.stable(requests, id).await;
             }
             return Outcome::fatal(ProducerFenced.into());
         }
         Err(error) => return Outcome::fatal(error),
     };
     for written in &written {
-        result = result.and(written.stable().await);
+        result = result.and(written.stable(requests, id).await);
     }
     Outcome { result, next: Ok(next) }
 }
@@ -179,9 +179,16 @@ struct Written {
 impl Written {
     /// Waits until the last stable offset passes the records. Earlier commits end soon and are waited for. A broker
     /// client's transaction may stay open for minutes, so it is not.
-    async fn stable(&self) -> Result<()> {
+    async fn stable(&self, requests: &Requests, id: &[u8]) -> Result<()> {
         let is_done = |stable| stable > self.last || !self.partition.0.committing.lock().contains(&stable);
-        self.partition.wait_until(self.role, |offsets| is_done(offsets.last_stable_offset)).await
+        let mut served = Ok(());
+        let wait = self.partition.wait_until(self.role, |offsets| {
+            is_done(offsets.last_stable_offset) || {
+                served = requests.check_served(id);
+                served.is_err()
+            }
+        });
+        wait.await.and(served)
     }
 }
 

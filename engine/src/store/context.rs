@@ -31,6 +31,8 @@ pub(super) struct Context {
     pub(super) commits: AtomicUsize,
     /// Whether new transactions are refused, so that those in flight can drain.
     pub(super) is_closing: AtomicBool,
+    /// Whether a partition of `__transaction_state` was ever refused. Until then, commits need not check for that.
+    pub(super) has_refused: AtomicBool,
     pub(super) marker_appends: Mutex<Durations>,
     pub(super) state_appends: Mutex<Durations>,
 }
@@ -47,6 +49,7 @@ impl Context {
             failures: Mutex::default(),
             commits: AtomicUsize::new(0),
             is_closing: AtomicBool::new(false),
+            has_refused: AtomicBool::new(false),
             marker_appends: Mutex::default(),
             state_appends: Mutex::default(),
         }

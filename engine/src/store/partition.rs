@@ -33,7 +33,7 @@ pub(super) struct Replica {
     role: Mutex<Role>,
     /// The offset that the high watermark advances to, as far as the log is durable.
     replicated: Mutex<Offset>,
-    /// Notified when the high watermark or role changes, and when the store stops.
+    /// Notified when the high watermark or role changes, when a coordinator is refused, and when the store stops.
     pub(super) changed: Event,
     /// The log end offset at the last `on_append` call.
     announced: AtomicI64,
@@ -360,7 +360,11 @@ impl Partition {
         self.wait_until(role, |offsets| offsets.high_watermark > offset).await
     }
 
-    pub(super) async fn wait_until(&self, role: Role, is_done: impl Fn(LogOffsets) -> bool) -> Result<()> {
+    pub(super) async fn wait_until(
+        &self,
+        role: Role,
+        mut is_done: impl FnMut(LogOffsets) -> bool,
+    ) -> Result<()> {
         until(&self.0.changed, || {
             // Read first: the offsets count only if the role is still the same afterwards.
             let is_done = is_done(self.offsets());

@@ -1,6 +1,7 @@
 //! Awaitable coordinator requests.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use super::catalog::Catalog;
@@ -103,6 +104,16 @@ impl Requests {
             }
             progress = Some(self.catalog.partition(TRANSACTION_STATE_TOPIC, number)?.0.changed.listen());
         }
+    }
+
+    /// Fails if the id's partition is refused, and so writes no markers.
+    pub(super) fn check_served(&self, id: &[u8]) -> Result<()> {
+        let context = &self.catalog.context;
+        if !context.has_refused.load(Ordering::Acquire) {
+            return Ok(());
+        }
+        let number = partition_for(id, context.settings.coordinator.partition_count);
+        self.coordinator.states().refused().remove(&number).map(StoreError::Unavailable).map_or(Ok(()), Err)
     }
 
     /// Replaces a generic error with its cause.

@@ -90,6 +90,8 @@ impl CoordinatorObserver for Local {
         if !context.options.keeps_open_transactions && matches!(error, Error::Corrupt(_)) {
             context.stopped.set(StoreError::Unavailable(error.to_string()));
         }
+        context.has_refused.store(true, Ordering::Release);
+        self.catalog.partitions().iter().for_each(Partition::notify);
         context.options.observer.refused(partition, error);
     }
 

@@ -5,4 +5,5 @@ mod bank;
 mod broker;
 mod config;
 mod crashes;
+mod services;
 mod support;

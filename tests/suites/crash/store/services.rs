@@ -1,0 +1,112 @@
+//! The caller's own services, and a refused partition of `__transaction_state`.
+
+use std::fs::File;
+use std::os::unix::fs::FileExt;
+use std::sync::{Arc, mpsc};
+use std::time::Duration;
+
+use redrive::coordinator::{Authorizer, CoordinatorObserver, MarkerResponse, MarkerSender, PartitionLeader};
+use redrive::log_dir::EndedTransaction;
+use redrive::store::{StoreError, TopicConfig, block_on};
+use redrive::types::TopicPartition;
+
+use super::support::{Outcome, STATE, commit, eager, eventually, in_memory, init, values, with_orders};
+
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Hands marker requests to the test.
+struct Transport(mpsc::Sender<(Vec<EndedTransaction>, MarkerResponse)>);
+
+impl MarkerSender for Transport {
+    fn leader(&self, _: &TopicPartition) -> PartitionLeader {
+        PartitionLeader::Broker(7)
+    }
+
+    fn send(&self, _: i32, transactions: &[EndedTransaction], response: MarkerResponse) {
+        drop(self.0.send((transactions.to_vec(), response)));
+    }
+}
+
+struct Events(mpsc::Sender<(&'static str, i32)>);
+
+impl CoordinatorObserver for Events {
+    fn served(&self, partition: i32, _: i32) {
+        let _ = self.0.send(("served", partition));
+    }
+
+    fn refused(&self, partition: i32, _: &redrive::Error) {
+        let _ = self.0.send(("refused", partition));
+    }
+}
+
+/// Allows each principal only the id with its name.
+struct OwnId;
+
+impl Authorizer for OwnId {
+    fn may_write(&self, principal: &str, id: &[u8]) -> bool {
+        principal.as_bytes() == id
+    }
+
+    fn may_describe(&self, principal: &str, id: &[u8]) -> bool {
+        self.may_write(principal, id)
+    }
+
+    fn may_describe_topic(&self, _: &str, _: &[u8]) -> bool {
+        true
+    }
+}
+
+#[test]
+fn markers_go_through_a_custom_transport() -> Outcome {
+    let (sender, requests) = mpsc::channel();
+    let (store, orders) = with_orders(in_memory().markers(Arc::new(Transport(sender))))?;
+    let mut txn = store.producer("p")?.begin()?;
+    txn.send(&orders, 1, "k", "v")?;
+    let committing = txn.commit_async();
+    let (transactions, response) = requests.recv_timeout(TIMEOUT)?;
+    assert!(values(&orders, 1).is_empty());
+    response.answer(block_on(store.broker().write_markers(&transactions)));
+    block_on(committing)?;
+    assert_eq!(values(&orders, 1), ["v"]);
+    Ok(())
+}
+
+#[test]
+fn requests_are_authorized_as_their_principal() -> Outcome {
+    let (store, _) = with_orders(in_memory().authorizer(Arc::new(OwnId)))?;
+    for (principal, code, listed) in [("alice", None, 1), ("bob", Some(53), 0)] {
+        let broker = store.broker().with_principal(principal);
+        let errors = [init(&broker, b"alice").err(), block_on(broker.describe_transaction(b"alice")).err()];
+        assert_eq!(errors.map(|error| error.map(|error| error.error_code())), [code; 2]);
+        assert_eq!(broker.list_transactions(&Default::default())?.transactions.len(), listed);
+    }
+    assert!(store.producer("alice").is_err_and(|error| error.error_code() == 53));
+    Ok(())
+}
+
+#[test]
+fn a_refused_state_partition_fails_commits_and_stops_a_store_that_is_no_broker() -> Outcome {
+    for (options, stops) in [(eager(), true), (eager().keep_open_transactions(), false)] {
+        let (dir, (sender, requests), (observer, events)) =
+            (tempfile::tempdir()?, mpsc::channel(), mpsc::channel());
+        let options = options.markers(Arc::new(Transport(sender))).observer(Arc::new(Events(observer)));
+        let store = options.set("redrive.checkpoint.min.bytes", 4000).open(&dir)?;
+        assert_eq!(events.recv_timeout(TIMEOUT)?, ("served", 0));
+        let (orders, producer) = (store.topic("orders", TopicConfig::partitions(2))?, store.producer("p")?);
+        let bystander = producer.clone();
+        let committing = std::thread::spawn(move || commit(&producer, &orders, "v"));
+        let _unanswered = requests.recv_timeout(TIMEOUT)?;
+
+        let segment = dir.path().join(format!("{STATE}-0/{:020}.log", 0));
+        File::options().write(true).open(segment)?.write_all_at(b"corrupt", 70)?;
+        // The log becomes large enough for a checkpoint, which reads all of it.
+        drop(store.producer(&"x".repeat(5000)));
+        assert_eq!(events.recv_timeout(TIMEOUT)?, ("refused", 0));
+        eventually(|| committing.is_finished());
+        assert_eq!(bystander.begin().is_err(), stops);
+        for result in [committing.join().expect("no panic"), store.producer("q").map(drop), store.close()] {
+            assert!(matches!(result, Err(StoreError::Unavailable(_))), "{result:?}");
+        }
+    }
+    Ok(())
+}
