@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::fmt::Display;
 use std::io::{Read, Write};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
 use kafka_protocol::messages::{SaslAuthenticateRequest, SaslAuthenticateResponse, SaslHandshakeRequest};
@@ -21,6 +22,8 @@ pub(super) struct Sasl {
     mechanism: &'static str,
     username: String,
     password: String,
+    /// A starting broker can reject valid credentials, so a failure after a success is retried.
+    has_succeeded: AtomicBool,
 }
 
 impl Sasl {
@@ -44,7 +47,12 @@ impl Sasl {
                 format!("sasl.jaas.config has no {name}; write it like LoginModule required username=\"…\" password=\"…\";")
             })
         };
-        Ok(Self { mechanism, username: option("username")?, password: option("password")? })
+        Ok(Self {
+            mechanism,
+            username: option("username")?,
+            password: option("password")?,
+            has_succeeded: false.into(),
+        })
     }
 
     /// Authenticates a new connection, and returns the session's lifetime if it is limited (KIP-368).
@@ -65,6 +73,7 @@ impl Sasl {
                 response = Some(self.exchange(connection, message)?);
             }
             if state.is_finished() {
+                self.has_succeeded.store(true, Relaxed);
                 let lifetime_ms = response.map_or(0, |last| last.session_lifetime_ms);
                 return Ok((lifetime_ms > 0).then(|| Duration::from_millis(lifetime_ms.unsigned_abs())));
             }
@@ -104,7 +113,12 @@ impl Sasl {
     }
 
     fn failed(&self, reason: impl Display) -> ClusterError {
-        ClusterError::Fatal(format!("{} authentication failed: {reason}", self.mechanism))
+        let text = format!("{} authentication failed: {reason}", self.mechanism);
+        if self.has_succeeded.load(Relaxed) {
+            ClusterError::Retriable(text)
+        } else {
+            ClusterError::Fatal(text)
+        }
     }
 }
 

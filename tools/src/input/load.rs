@@ -244,7 +244,7 @@ pub(crate) struct Loader<'a> {
     topic: &'a str,
     storage: Arc<dyn Storage>,
     pub(crate) replay: Replay,
-    cancel: Cancel,
+    pub(crate) cancel: Cancel,
 }
 
 impl Loader<'_> {

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use redrive::replay::Cancel;
 use serde::Serialize;
 
 use super::rounds::{CopyFlags, Mirror};
@@ -36,13 +37,13 @@ pub(crate) struct MirrorArgs {
 /// A finished copy.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct Mirrored {
+struct Mirrored {
     cluster_id: String,
     bytes: u64,
     /// The bytes appended in this run.
     fetched_bytes: u64,
     elapsed_ms: u64,
-    pub(crate) partitions: Vec<PartitionState>,
+    partitions: Vec<PartitionState>,
 }
 
 pub(crate) fn run(args: &MirrorArgs, console: &mut Console) -> Result<Status, Failure> {
@@ -65,9 +66,11 @@ pub(crate) fn run(args: &MirrorArgs, console: &mut Console) -> Result<Status, Fa
     console.finish(written, Status::Fine)
 }
 
-/// Copies the topic up to its current end.
-pub(crate) fn copy(cluster: &ClusterFlags, out: &Path, console: &mut Console) -> Result<Mirrored, Failure> {
-    mirror(&cluster.client(console)?, cluster.timeout(), out, CopyFlags::default(), console)
+/// Copies the topic up to its current end. Returns the token that Ctrl-C and SIGTERM cancel from now on.
+pub(crate) fn copy(cluster: &ClusterFlags, out: &Path, console: &mut Console) -> Result<Cancel, Failure> {
+    let client = cluster.service_client(console)?;
+    mirror(&client, cluster.timeout(), out, CopyFlags::default(), console)?;
+    Ok(client.cancel)
 }
 
 /// Returns the leader of each partition, if `dir` is a mirror.

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use redrive::replay::Checkpoints;
+use redrive::replay::{Cancel, Checkpoints};
 
 use super::analysis::{Analysis, Cluster};
 use super::args::{ProfileArgs, ProfileFlags};
@@ -51,12 +51,12 @@ pub(crate) fn run_with(
             source,
         })?;
         let copy = dir.path().join("mirror");
-        mirror::copy(&flags.cluster, &copy, console)?;
-        Some(measure(&[copy], args, flags, &observed, console)?)
+        let cancel = mirror::copy(&flags.cluster, &copy, console)?;
+        Some(measure(&[copy], args, flags, &observed, Some(cancel), console)?)
     } else if args.directories.is_empty() && !flags.broker_log.is_empty() {
         None
     } else {
-        Some(measure(&args.directories, args, flags, &observed, console)?)
+        Some(measure(&args.directories, args, flags, &observed, None, console)?)
     };
     if observed.is_empty() && !flags.broker_log.is_empty() {
         match report {
@@ -87,10 +87,12 @@ fn measure(
     args: &ProfileArgs,
     flags: &ProfileFlags,
     observed: &[Window],
+    cancel: Option<Cancel>,
     console: &mut Console,
 ) -> Result<Report, Failure> {
     let begun_ms = now_ms();
     let mut loader = args.load.open(directories, &flags.load, console)?;
+    loader.cancel = cancel.unwrap_or(loader.cancel);
     // Kafka reads every record, so only the later loads may start from a checkpoint.
     let replay = loader.replay.clone();
     loader.replay = loader.replay.checkpoints(Checkpoints::Off);

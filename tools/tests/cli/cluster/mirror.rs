@@ -6,7 +6,7 @@ use kafka_protocol::messages::ApiKey;
 use nix::sys::signal::Signal;
 
 use super::mock::{Mock, Partition};
-use super::session::Session;
+use super::session::{Session, jaas};
 use crate::common::{files, wait_for};
 
 const MIRROR: &str = "mirror @ --out copy --format json";
@@ -58,6 +58,34 @@ fn profile_estimates_each_leader_of_a_live_cluster() {
     let brokers = json["kafka"]["brokers"].as_array().unwrap();
     let ids = |id: i32| &brokers.iter().find(|broker| broker["broker"] == id).unwrap()["ids"];
     assert_eq!([ids(0), ids(1)], [20, 21]);
+}
+
+#[test]
+fn sigterm_removes_the_temporary_mirror_of_a_profile() {
+    let (mock, session) = Mock::start();
+    let directories =
+        || fs::read_dir(session.path("")).unwrap().flatten().filter(|entry| entry.path().is_dir()).count();
+    mock.state().partitions[0].stops_at = Some(12);
+    let running = session.spawn("profile @");
+    mock.wait_for(0, ApiKey::Fetch);
+    assert_eq!(directories(), 1);
+    assert_eq!((running.stop(Signal::SIGTERM).code, directories()), (Some(130), 0));
+}
+
+#[test]
+fn following_survives_a_temporary_sasl_rejection() {
+    let (mock, session) = Mock::start();
+    mock.state().credentials = b"\0alice\0hunter2";
+    mock.state().session_lifetime_ms = 10;
+    session.configure(&["security.protocol=SASL_PLAINTEXT", &jaas("PLAIN", "alice", "hunter2")]);
+    let mut running = session.spawn("mirror @ --out copy --follow --timeout 100ms");
+    running.wait_for("caught up");
+    let credentials = std::mem::take(&mut mock.state().credentials);
+    running.wait_for("sasl.jaas.config; still retrying");
+    mock.state().credentials = credentials;
+    mock.state().partitions[1].append("new", Some(4));
+    wait_for("the new record", || is_identical(&mock, &session));
+    running.stop(Signal::SIGTERM).expect(0);
 }
 
 #[test]

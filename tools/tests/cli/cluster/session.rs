@@ -91,7 +91,7 @@ impl Session {
             if self.path("client.properties").exists() { "--command-config client.properties" } else { "" };
         let line = line.replace('@', &format!("--bootstrap-server {} {config}", self.bootstrap));
         let mut command = command();
-        command.args(line.split_whitespace()).current_dir(&self.dir);
+        command.args(line.split_whitespace()).current_dir(&self.dir).env("TMPDIR", self.dir.path());
         command
     }
 }
