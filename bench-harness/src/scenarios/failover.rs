@@ -11,6 +11,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use redrive_kafka::{Cluster, Controllers, Jvm, Kafka, Process, QUIET, free_port, output, wait_for};
 use redrive_wire::{Client, Producer, Protocol};
 
+use super::server::cpu_time;
 use crate::suite::{Bench, Benchmark, Outcome, Unit};
 
 pub(super) const BENCHMARK: Benchmark = Benchmark::new(
@@ -40,7 +41,7 @@ fn run(b: &mut Bench) -> Outcome {
     let (small, large) = (generate(b, dir.path(), 1_000)?, generate(b, dir.path(), ids)?);
     let mut clusters = [("redrive", Nodes::start(b, &large)?), (SMALL, Nodes::start(b, &small)?)];
     // The window is a few syncs long and so is noisy. The clusters take turns, with several kills per round.
-    for round in 0..b.rounds().end * b.size(1, 3, 3) {
+    for round in 0..b.rounds().end * b.size(1, 3, 4) {
         for (name, nodes) in &mut clusters {
             let timeline = nodes.measure(b, round)?;
             record(b, name, timeline);
@@ -49,18 +50,17 @@ fn run(b: &mut Bench) -> Outcome {
     drop(clusters);
     if let Some(kafka) = b.kafka() {
         let kafka = kafka.with_jvm(Jvm::Production { heap_mib: 3072 });
-        for _ in b.rounds_up_to(b.size(1, 1, 2)) {
-            let timeline = measure_kafka(b, &kafka, &large)?;
-            record(b, "Kafka", timeline);
-        }
+        let timeline = measure_kafka(b, &kafka, &large)?;
+        record(b, "Kafka", timeline);
         b.note(
             "Kafka has a separate controller, 3 GiB heaps, replication factor 3, min.insync.replicas=2, no fsync, and the default \
-             9 s session timeout. It moves a third of the ids.",
+             9 s session timeout. It is killed once, and moves a third of the ids.",
         );
     }
     b.note(format!(
         "Each node holds {ids} ids with finished transactions. redrive syncs on a majority, has the default 1 s \
-         election timeout, and moves all ids. Clients retry every 5 ms."
+         election timeout, and moves all ids. Each kill waits until the restarted node is warm and idle. Clients \
+         retry every 5 ms."
     ));
     let window = |name| format!("{name}, {WINDOW}");
     b.speedup(window("redrive"), window("Kafka")).required(20.0).goal(200.0);
@@ -110,7 +110,7 @@ impl Nodes {
             output(Command::new("cp").arg("-R").arg(data).arg(nodes.log_dir(node)))?;
             nodes.processes.push(nodes.spawn(b, node)?);
         }
-        until_logged(&nodes.logs, WARM, 3)?;
+        nodes.settle(b, 100)?;
         Ok(nodes)
     }
 
@@ -122,14 +122,32 @@ impl Nodes {
             trial.run(&self.logs, ["election started", "leader elected"], || Ok(process.kill()?))?;
         process.wait()?;
         self.processes[victim] = self.spawn(b, victim)?;
-        until_logged(&self.logs, WARM, 3)?;
+        self.settle(b, 10)?;
         Ok(timeline)
+    }
+
+    /// A node that has started still catches up and writes checkpoints, on the processors and disk that all nodes share.
+    /// Waits up to `steps` times for that to end, so that it does not run during the next kill.
+    fn settle(&self, b: &Bench, steps: u32) -> Outcome {
+        const STEP: Duration = Duration::from_millis(250);
+        until_logged(&self.logs, WARM, 3)?;
+        let used = || self.processes.iter().map(|process| cpu_time(process.0.id(), "")).sum::<Duration>();
+        for _ in 0..b.size(1, steps, steps) {
+            let before = used();
+            thread::sleep(STEP);
+            if used().abs_diff(before) < STEP / 5 {
+                break;
+            }
+        }
+        Ok(())
     }
 
     fn spawn(&self, b: &Bench, node: usize) -> Outcome<Process> {
         let peers = [0, 1, 2].map(|peer| format!("{peer}=127.0.0.1:{}", self.addresses[peer].port() + 1));
         let mut command = b.child(&["--node-id", &node.to_string(), "--peers", &peers.join(",")]);
         command.args(["--listen", &self.addresses[node].to_string(), "--log-dir"]).arg(self.log_dir(node));
+        // A restarted node checks its CRCs sooner, which leaves time for more kills.
+        command.arg("--set=redrive.checkpoint.io.max.bytes.per.second=1e12");
         Ok(Process(command.stdout(Stdio::null()).stderr(File::create(&self.logs[node])?).spawn()?))
     }
 
@@ -163,8 +181,8 @@ struct Trial {
 
 impl Trial {
     fn prepare(b: &Bench, addresses: &[SocketAddr], round: u32) -> Outcome<Self> {
-        if round == 0 && b.size(false, true, true) {
-            // Writeback of the copied logs would slow the syncs in the window.
+        if b.size(false, true, true) {
+            // Writeback of the copied or replayed logs would slow the syncs in the window.
             output(Command::new("sync").arg("-f").arg(b.temp_dir()?.path()))?;
         }
         let (mut client, topic) = (Client::new(addresses), format!("orders-{round}"));
@@ -180,7 +198,7 @@ impl Trial {
             }
         }
         b.same_answer("producers", writers.len(), PRODUCERS)?;
-        for number in 0..b.size(2, 20, 20) {
+        for number in 0..if round == 0 { b.size(2, 20, 20) } else { 2 } {
             writers.iter_mut().try_for_each(|writer| writer.transaction(number % 4 != 0))?;
         }
         writers.iter_mut().try_for_each(|writer| writer.send(true))?;

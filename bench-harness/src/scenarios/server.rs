@@ -4,8 +4,8 @@ use std::io::{BufRead, BufReader};
 use std::net::SocketAddr;
 use std::path::Path;
 use std::process::{ExitCode, Stdio};
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{fs, thread};
 
 use redrive_kafka::Process;
 use redrive_wire::{Client, Producer, Protocol, RequestError};
@@ -22,16 +22,18 @@ pub(super) const BENCHMARK: Benchmark = Benchmark::new(
 .gib([1, 1], [2, 2])
 .child(serve);
 
-const PRODUCERS: i32 = 64;
+const PRODUCERS: usize = 64;
 const PARTITIONS: i32 = 8;
 const TOPIC: &str = "orders";
 const STATE_PARTITIONS: &str = "transaction.state.log.num.partitions=50";
 const SYNC_EACH_APPEND: &str = "log.flush.interval.messages=1";
 /// Admits a producer as soon as its previous markers are written, instead of 20 ms later.
 const SHORT_BACKOFF: &str = "add.partitions.to.txn.retry.backoff.ms=1";
+/// Part of the names of HotSpot's compiler threads.
+const JIT_THREADS: &str = "CompilerThre";
 
 fn run(b: &mut Bench) -> Outcome {
-    let [jit_warm_up, round] = b.size([0, 50], [20_000, 2000], [35_000, 2500]).map(Duration::from_millis);
+    let [warm_up_max, round] = b.size([50, 50], [20_000, 2000], [100_000, 2000]).map(Duration::from_millis);
     let dir = b.temp_dir()?;
     let (_default, default) = start(b, &dir.path().join("default"), &[])?;
     let (_equal, equal) = start(b, &dir.path().join("equal"), &["--set", STATE_PARTITIONS])?;
@@ -42,15 +44,30 @@ fn run(b: &mut Bench) -> Outcome {
     let settings = [STATE_PARTITIONS, SYNC_EACH_APPEND, SHORT_BACKOFF];
     let kafka = b.kafka().map(|kafka| kafka.start(&dir.path().join("kafka"), &settings)).transpose()?;
     if let Some(kafka) = &kafka {
-        loads.push(("Kafka", Load::new(kafka.address().parse()?, jit_warm_up)?));
+        let mut load = Load::new(kafka.address().parse()?, round)?;
+        let seconds = load.warm_up_jit(kafka.pid(), warm_up_max, round)?.as_secs();
+        b.note(format!("Kafka warmed up for {seconds} s and {} commits.", load.commits));
+        loads.push(("Kafka", load));
     }
+    let jvm_time = |threads| kafka.as_ref().map_or(Duration::ZERO, |kafka| cpu_time(kafka.pid(), threads));
+    let before = [JIT_THREADS, ""].map(jvm_time);
     for _ in b.rounds() {
         for (name, load) in &mut loads {
             let started = Instant::now();
-            let latencies = load.run(round)?;
+            let latencies = load.run(PRODUCERS, round)?;
             b.record(*name, Unit::PerSecond, latencies.len() as f64 / started.elapsed().as_secs_f64());
             b.latencies(*name, latencies);
         }
+    }
+    if kafka.is_some() {
+        let share = jvm_time(JIT_THREADS)
+            .saturating_sub(before[0])
+            .div_duration_f64(jvm_time("").saturating_sub(before[1]));
+        b.note(format!(
+            "During the rounds, JIT compilation took {:.0}% of Kafka's CPU time. The higher that is, the more the ratio \
+             exceeds the one against a long-running broker.",
+            share * 100.0
+        ));
     }
     for (name, load) in &mut loads {
         b.same_answer(format!("commits and readable records of {name}"), load.commits, load.read_back()?)?;
@@ -60,8 +77,7 @@ fn run(b: &mut Bench) -> Outcome {
     b.note(format!(
         "Both sync records, transaction state and markers before acknowledging them: redrive through its Raft log, \
          and Kafka with `{SYNC_EACH_APPEND}`, which is not its default. Both have 50 state partitions unless stated. \
-         Kafka also has `{SHORT_BACKOFF}`, and warms up for {jit_warm_up:?}. With few processors its JIT compiler \
-         needs minutes, so the ratio is higher than against a long-running broker."
+         Kafka also has `{SHORT_BACKOFF}`."
     ));
     Ok(())
 }
@@ -70,6 +86,17 @@ fn run(b: &mut Bench) -> Outcome {
 pub(super) fn serve(flags: &[String]) -> Outcome {
     let arguments = ["redrive-server".into()].into_iter().chain(flags.iter().map(Into::into));
     if redrive_server::run(arguments) == ExitCode::SUCCESS { Ok(()) } else { Err("the server failed".into()) }
+}
+
+/// The CPU time of a process's live threads whose name contains `threads`, in steps of 10 ms.
+pub(super) fn cpu_time(pid: u32, threads: &str) -> Duration {
+    let ticks = fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().filter_map(|task| {
+        let stat = fs::read_to_string(task.ok()?.path().join("stat")).ok()?;
+        let (_, fields) = stat.rsplit_once(')').filter(|(name, _)| name.contains(threads))?;
+        // User and system time.
+        fields.split_whitespace().skip(11).take(2).map(|field| field.parse::<u64>().ok()).sum::<Option<u64>>()
+    });
+    Duration::from_millis(10 * ticks.sum::<u64>())
 }
 
 fn start(b: &Bench, dir: &Path, flags: &[&str]) -> Outcome<(Process, SocketAddr)> {
@@ -95,15 +122,29 @@ impl Load {
             |number| Producer::init(Client::new(&[address]), &format!("producer-{number}"), Protocol::V2);
         let mut load =
             Self { client, producers: (0..PRODUCERS).map(init).collect::<Result<_, _>>()?, commits: 0 };
-        load.run(warm_up)?;
+        load.run(PRODUCERS, warm_up)?;
         Ok(load)
     }
 
+    /// Runs until the JIT compiler is almost idle or `limit` has passed, and returns the time taken. The full load makes
+    /// methods hot, but starves the compiler on few processors. So it alternates with a light load, which keeps them queued.
+    fn warm_up_jit(&mut self, pid: u32, limit: Duration, step: Duration) -> Outcome<Duration> {
+        let (started, mut idle_steps) = (Instant::now(), 0);
+        while started.elapsed() < limit && idle_steps < 3 {
+            let before = cpu_time(pid, JIT_THREADS);
+            self.run(PRODUCERS, step)?;
+            self.run(2, step)?;
+            let is_idle = !before.is_zero() && cpu_time(pid, JIT_THREADS).abs_diff(before) < step / 20;
+            idle_steps = if is_idle { idle_steps + 1 } else { 0 };
+        }
+        Ok(started.elapsed())
+    }
+
     /// Returns the latency of every transaction.
-    fn run(&mut self, duration: Duration) -> Outcome<Vec<Duration>> {
+    fn run(&mut self, producers: usize, duration: Duration) -> Outcome<Vec<Duration>> {
         let (deadline, mut latencies) = (Instant::now() + duration, Vec::new());
         thread::scope(|scope| -> Outcome {
-            let assigned = self.producers.iter_mut().zip((0..PARTITIONS).cycle());
+            let assigned = self.producers.iter_mut().take(producers).zip((0..PARTITIONS).cycle());
             let threads: Vec<_> = assigned
                 .map(|(producer, partition)| scope.spawn(move || commit_until(producer, partition, deadline)))
                 .collect();
