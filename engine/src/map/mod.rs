@@ -8,9 +8,9 @@
 //!
 //! | form | compared with | bytes per id |
 //! |---|---|---|
-//! | [`Index::InLog`] | the key of the older record, in the log | 11 to 21 |
+//! | [`Index::InLog`] | the key of the older record, in the log | 10 to 20 |
 //! | [`Index::Arena`] | a copy of the id, until [`Index::drop_keys`] | 8 more, plus the id rounded up to 8 |
-//! | [`Index::ByHash`] | 78 bits of a keyed hash, and the table position | 21 to 43 |
+//! | [`Index::ByHash`] | 78 bits of a keyed hash, and the table position | 20 to 40 |
 //!
 //! A table has at least 32 lines, so two ids collide in the last form with probability at most 2⁻⁸²: about 10⁻¹¹ for a
 //! partition of 10 million ids. Each load has fresh keys, so a client cannot choose colliding ids.

@@ -46,8 +46,8 @@ const BITS_MIN: u32 = DISPLACEMENT_BITS;
 /// Log2 of the maximum number of lines: 64 TiB.
 const BITS_MAX: u32 = 40;
 
-/// The maximum load factor, in eighths.
-const FULL_EIGHTHS: usize = 6;
+/// The maximum load factor, in sixteenths. Up to here, longer probes cost less than faulting in twice the memory.
+const FULL_SIXTEENTHS: usize = 13;
 
 /// A table with `SLOTS` slots a line: [`EXACT`] or [`BY_HASH`].
 #[derive(Debug)]
@@ -238,7 +238,7 @@ impl<const SLOTS: usize> Shape<SLOTS> {
     /// Whether `entries` would exceed the maximum load factor.
     #[inline(always)]
     pub(crate) fn is_full(self, entries: usize) -> bool {
-        entries > ((1usize << self.bits) * SLOTS / 8) * FULL_EIGHTHS
+        entries > ((1usize << self.bits) * SLOTS / 16) * FULL_SIXTEENTHS
     }
 
     /// The line where the search for a key begins.
@@ -501,7 +501,7 @@ const fn mask(bits: u32) -> u64 {
 
 /// Log2 of the number of lines needed for `entries`.
 fn bits_for<const SLOTS: usize>(entries: usize) -> u32 {
-    let lines = entries.div_ceil(SLOTS * FULL_EIGHTHS / 8).next_power_of_two();
+    let lines = entries.saturating_mul(16).div_ceil(SLOTS * FULL_SIXTEENTHS).next_power_of_two();
     lines.trailing_zeros().clamp(BITS_MIN, BITS_MAX)
 }
 

@@ -12,6 +12,8 @@ use crate::types::TopicPartition;
 
 /// Maximum number of tables kept for reuse.
 const SPARE_MAX: usize = 64;
+/// An id takes at most 40 bytes of a table, so a guess takes at most 1 % of the free budget.
+const FREE_BYTES_PER_GUESSED_ID: u64 = 4000;
 
 /// The memory of all partitions' maps together.
 ///
@@ -27,6 +29,8 @@ pub(super) struct Budget {
     /// Empty arenas for the next partitions: at most one per thread, each up to 1/64 of the limit. They count as
     /// buffers, not toward `used`.
     arenas: Mutex<Vec<Arena>>,
+    /// The ids and log bytes of the partition that finished last.
+    last_loaded: Mutex<(usize, u64)>,
 }
 
 impl Budget {
@@ -37,6 +41,7 @@ impl Budget {
             peak: AtomicU64::new(0),
             spare: Mutex::default(),
             arenas: Mutex::default(),
+            last_loaded: Mutex::default(),
         }
     }
 
@@ -48,6 +53,20 @@ impl Budget {
     /// Peak memory use in bytes.
     pub(super) fn peak(&self) -> u64 {
         self.peak.load(Ordering::Relaxed)
+    }
+
+    /// Records a finished partition for [`likely_ids`](Self::likely_ids).
+    pub(super) fn loaded(&self, ids: usize, log_bytes: u64) {
+        *self.last_loaded.lock() = (ids, log_bytes);
+    }
+
+    /// Estimates a partition's ids from the previous one, so that its table need not grow. Ids are spread evenly by hash,
+    /// so a longer log is assumed to be less compacted. Returns 0 if a wrong guess could use up much of the budget.
+    pub(super) fn likely_ids(&self, log_bytes: u64) -> usize {
+        let (ids, bytes) = *self.last_loaded.lock();
+        let ids = (ids as f64 * (log_bytes as f64 / bytes.max(1) as f64).min(1.0)) as usize;
+        let free = self.limit.saturating_sub(self.used.load(Ordering::Relaxed));
+        if ids as u64 <= free / FREE_BYTES_PER_GUESSED_ID { ids } else { 0 }
     }
 
     /// Zeroed lines, from `spare` if possible.
@@ -273,6 +292,19 @@ mod tests {
         charge.detach();
         drop(charge);
         assert_eq!(budget.used.load(Ordering::Relaxed), index.bytes() as u64);
+    }
+
+    #[test]
+    fn a_guess_is_bounded_by_the_last_partition_and_the_budget() {
+        let budget = Budget::new(Some(4_000_000));
+        assert_eq!(budget.likely_ids(100_000), 0);
+        budget.loaded(1000, 100_000);
+        assert_eq!(
+            [0, 50_000, 100_000, u64::MAX].map(|bytes| budget.likely_ids(bytes)),
+            [0, 500, 1000, 1000]
+        );
+        budget.take(1).unwrap();
+        assert_eq!([50_000, 100_000].map(|bytes| budget.likely_ids(bytes)), [500, 0]);
     }
 
     fn lines(count: usize) -> Lines {

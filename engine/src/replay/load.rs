@@ -291,7 +291,7 @@ impl Replay {
 
     /// Runs the load with an observer and a cancellation flag.
     ///
-    /// A published map takes 11 to 21 bytes per id, deleted ids included, in every I/O mode; twice that with
+    /// A published map takes 10 to 20 bytes per id, deleted ids included, in every I/O mode; twice that with
     /// [`Identity::Hash`]. A compressed or multi-record batch with a live record adds about 56 bytes, and 8 per id; an
     /// uncompressed batch of tombstones only 8. While a partition loads without mmap, or has more than 256 segments,
     /// each id also takes 8 bytes and a copy.

@@ -162,7 +162,8 @@ impl<'a> Run<'a> {
         let begun = Instant::now();
         let form = form(snapshot, context);
         let charge = Charge::new(context.budget, &snapshot.topic_partition);
-        let index = charge.renew(form, initial_capacity(snapshot, start))?;
+        let likely_ids = context.budget.likely_ids(start.remaining(snapshot));
+        let index = charge.renew(form, initial_capacity(snapshot, start).max(likely_ids))?;
         let log_start = snapshot.log_start_offset();
         let mut state = State { last_needed: snapshot.segments.len(), ..State::default() };
         for (number, segment) in snapshot.segments.iter().enumerate() {
@@ -467,6 +468,7 @@ impl<'a> Run<'a> {
         context.totals.add(snapshot.bytes().saturating_sub(self.walked.load(Ordering::Relaxed)), 0);
         let (index, mut side, scan, log_start) = result?;
         let index = self.charge.trim(index, &mut side)?;
+        context.budget.loaded(index.len(), self.start.remaining(snapshot));
         let mut stats = scan.stats;
         stats.log_start_offset = log_start;
         stats.log_end_offset = scan.tracker.expected;
@@ -593,7 +595,7 @@ fn form(snapshot: &LogSnapshot, context: &Context<'_>) -> Form {
     }
 }
 
-/// The initial capacity in ids. It is low: a fully compacted log grows the table several times.
+/// The minimum initial capacity in ids. It is low: a fully compacted log grows the table several times.
 fn initial_capacity(snapshot: &LogSnapshot, start: &Start) -> usize {
     let bytes = start.remaining(snapshot);
     // For a short tail, the system calls of growing would cost more than the scan.
