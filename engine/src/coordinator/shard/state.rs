@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
+use parking_lot::{Mutex, MutexGuard, RwLock};
 
 use super::append_queue::{AppendQueue, Change};
 use super::expired::BatchKey;
@@ -42,8 +42,11 @@ pub enum IdleValues {
 /// Ids scanned per lock acquisition.
 const SLOTS_PER_CHUNK: usize = 1024;
 
-/// Longest time that background work yields to requests.
-const YIELD_MAX: Duration = Duration::from_millis(1);
+/// Background work yields to requests in steps, and for a bounded time, because they may keep arriving.
+const YIELD_STEP: Duration = Duration::from_micros(50);
+const YIELD_STEPS_MAX: usize = 10;
+/// Attempts of a request to lock before it blocks: about 20 µs, which outlasts a chunk of background work.
+const LOCK_SPINS: usize = 800;
 /// Entries of the loaded map processed per lock acquisition.
 pub(super) const ENTRIES_PER_CHUNK: usize = 256;
 /// Expiring ids processed per lock acquisition. Each costs a search among the deleted ids.
@@ -106,8 +109,6 @@ pub struct Shard {
     defers_ongoing: AtomicBool,
     /// The number of requests waiting for the lock.
     asking: AtomicUsize,
-    /// Notified when that number falls to 0.
-    uncontended: Condvar,
 }
 
 pub(super) struct Inner {
@@ -244,7 +245,6 @@ impl Shard {
             prepared: Mutex::default(),
             defers_ongoing: AtomicBool::new(false),
             asking: AtomicUsize::new(0),
-            uncontended: Condvar::new(),
         };
         let mut inner = shard.inner.lock();
         for slot in inner.ids.slots() {
@@ -370,24 +370,21 @@ impl Shard {
     fn lock_first(&self) -> MutexGuard<'_, Inner> {
         self.inner.try_lock().unwrap_or_else(|| {
             self.asking.fetch_add(1, Ordering::Relaxed);
-            let inner = self.inner.lock();
-            if self.asking.fetch_sub(1, Ordering::Relaxed) == 1 {
-                self.uncontended.notify_all();
-            }
+            let inner = (0..LOCK_SPINS).find_map(|_| {
+                std::hint::spin_loop();
+                self.inner.try_lock()
+            });
+            let inner = inner.unwrap_or_else(|| self.inner.lock());
+            self.asking.fetch_sub(1, Ordering::Relaxed);
             inner
         })
     }
 
-    /// Lets waiting requests run. Without this, a scan would retake the lock before they wake up. It blocks, because a
-    /// thread that only yields may keep the core that the request needs for a whole time slice.
+    /// Lets waiting requests run. Without this, a scan would retake the lock before they wake up. It sleeps, because a
+    /// thread that only yields, or that the request wakes, may take the request's core for a whole time slice.
     pub(super) fn yield_to_requests(&self) {
-        let is_contended = || self.asking.load(Ordering::Relaxed) > 0;
-        if is_contended()
-            && let mut inner = self.inner.lock()
-            && is_contended()
-        {
-            // Bounded, because requests may keep arriving.
-            self.uncontended.wait_for(&mut inner, YIELD_MAX);
+        for _ in (0..YIELD_STEPS_MAX).take_while(|_| self.asking.load(Ordering::Relaxed) > 0) {
+            std::thread::sleep(YIELD_STEP);
         }
     }
 
