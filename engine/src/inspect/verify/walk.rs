@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use super::endings::Endings;
 use super::fast::FastRun;
-use super::finding::FindingKind;
+use super::finding::{FindingKind, Severity};
 use super::indexes::{Indexed, Indexes};
 use super::report::{Findings, Place, VerifyCounts};
 use super::snapshots::Snapshots;
@@ -364,7 +364,7 @@ impl<'a> LogWalk<'a> {
         self.counts.batches += 1;
         self.offsets(segment, &batch, findings);
         let place = Place::at(&segment.path, position, batch.base_offset);
-        self.leader_epoch(frame, place, findings);
+        self.leader_epoch(segment, frame, place, findings);
         check_header(frame, place, findings);
         self.counts.records +=
             check_records(frame, place, &mut self.decompressor, self.shared.limits, scan, findings);
@@ -423,7 +423,13 @@ impl<'a> LogWalk<'a> {
         Ok(batch)
     }
 
-    fn leader_epoch(&mut self, frame: &BatchFrame<'_>, place: Place<'_>, findings: &mut Findings) {
+    fn leader_epoch(
+        &mut self,
+        segment: &SegmentFacts,
+        frame: &BatchFrame<'_>,
+        place: Place<'_>,
+        findings: &mut Findings,
+    ) {
         let found = frame.partition_leader_epoch();
         if found < 0 {
             self.epoch_end = Offset(0);
@@ -444,7 +450,13 @@ impl<'a> LogWalk<'a> {
         if checkpoint == Some(found) {
             self.last_mismatch = None;
         } else if self.last_mismatch.replace((found, checkpoint)) != Some((found, checkpoint)) {
-            findings.push(place, FindingKind::EpochMismatch { batch: found, checkpoint });
+            // Recovery adds the increasing epochs of unflushed batches.
+            let is_rebuilt = segment.is_recovered_at_start
+                && frame.base_offset() >= segment.flushed_below
+                && Some(found) > epochs.latest_epoch();
+            let severity = if is_rebuilt { Severity::Note } else { Severity::Error };
+            let kind = FindingKind::EpochMismatch { batch: found, checkpoint };
+            findings.push_as(severity, place.repaired_if(is_rebuilt), kind);
         }
     }
 }

@@ -190,7 +190,11 @@ impl World {
             let number = (0..PARTITIONS).find(|number| finding.topic_partition == Some(partition(*number)));
             let deleted = number.map_or(0, |number| self.told[number].deleted);
             let is_deleted = finding.offset.is_some_and(|offset| offset.0 < deleted);
-            finding.severity != Severity::Note && !(is_deleted && finding.kind.name() == "epoch-mismatch")
+            if finding.kind.name() == "epoch-mismatch" {
+                !is_deleted
+            } else {
+                finding.severity != Severity::Note
+            }
         };
         if let Some(finding) = report.all_findings().find(is_wrong) {
             return wrong(Wrong::Files, format!("{finding:?}"));

@@ -497,6 +497,30 @@ fn contradictions_in_batches() {
     ]);
 }
 
+#[test]
+fn a_missing_leader_epoch_is_a_note_only_if_recovery_adds_it() {
+    let batch = |offset, epoch| {
+        BatchSpec { partition_leader_epoch: epoch, ..BatchSpec::single(offset, vec![], None) }.encode()
+    };
+    let log = "t-0/00000000000000000000.log";
+    let crashed = |epochs: &str, recovery_point: i64| {
+        Root::default()
+            .file(log, [batch(0, 1), batch(1, 3)].concat())
+            .file("t-0/leader-epoch-checkpoint", epochs)
+            .file("recovery-point-offset-checkpoint", format!("0\n1\nt 0 {recovery_point}\n"))
+    };
+    for (root, severity) in [
+        (crashed("0\n1\n1 0\n", 1), Severity::Note),
+        (crashed("0\n1\n1 0\n", 1).clean(), Severity::Error),
+        (crashed("0\n1\n1 0\n", 2), Severity::Error),
+        (crashed("0\n2\n1 0\n4 1\n", 1), Severity::Error),
+    ] {
+        let found = root.findings_of(log).into_iter().find(|finding| finding.kind.name() == "epoch-mismatch");
+        let found = found.map(|finding| (finding.severity, finding.is_repaired_at_start));
+        assert_eq!(found, Some((severity, severity == Severity::Note)));
+    }
+}
+
 trait With {
     fn with(self, change: impl FnOnce(&mut BatchSpec)) -> Vec<u8>;
     fn with_spec(self, change: impl FnOnce(&mut BatchSpec)) -> BatchSpec;
