@@ -41,6 +41,8 @@ const SYNC_THREADS: NonZero<usize> = NonZero::new(8).unwrap();
 
 pub(crate) const SYNC: [&str; 2] = ["pwrite and fdatasync, p50", "pwrite and fdatasync, p99"];
 const COALESCED: &str = "4 threads, 1,000 outstanding, coalesced";
+/// The cost of the device alone, if every sync covers all outstanding appends.
+const DEVICE: &str = "1,000 records in one pwrite and fdatasync";
 /// The other cases, in the order of `bench durable`.
 pub(crate) const CASES: [&str; 11] = [
     SYNC[1],
@@ -66,6 +68,7 @@ pub(crate) fn measure(b: &mut Bench, time: Duration) -> Outcome {
     }
     let [_, outstanding, blocking, each, at_once, in_turn, _, _, p99, _, ideal_p99] = CASES;
     b.speedup(COALESCED, SYNC[0]).required(200.0).goal(500.0);
+    b.speedup(DEVICE, SYNC[0]);
     b.speedup(outstanding, SYNC[0]);
     b.speedup(blocking, SYNC[0]);
     b.speedup(each, SYNC[0]);
@@ -92,6 +95,9 @@ fn round(b: &mut Bench, dir: &Path, time: Duration) -> Outcome {
     let log = open("coalesced-0", group);
     log.set_write_coalescing(true);
     b.record(COALESCED, Unit::Seconds, closed_loop(&log, THREADS, OUTSTANDING / THREADS, time));
+    let device = syncs_of(OUTSTANDING, dir, 1, time)?;
+    let records = (device.len() * OUTSTANDING) as f64;
+    b.record(DEVICE, Unit::Seconds, device.iter().sum::<Duration>().as_secs_f64() / records);
     let log = open("group-0", group);
     let outstanding = closed_loop(&log, THREADS, OUTSTANDING / THREADS, time);
     baseline()?;
@@ -144,8 +150,14 @@ fn ideal_waits(syncs: &[Duration]) -> impl Iterator<Item = Duration> {
 
 /// Times rounds that append a record to each of several new files and sync them in turn.
 pub(super) fn syncs_in_turn(parent: &Path, files: usize, time: Duration) -> Outcome<Vec<Duration>> {
+    syncs_of(1, parent, files, time)
+}
+
+fn syncs_of(records: usize, parent: &Path, files: usize, time: Duration) -> Outcome<Vec<Duration>> {
     let mut batch = CoordinatorBatches::new(Offset(0), 0);
-    batch.push(NOW_MS, RECORD.key, RECORD.value)?;
+    for _ in 0..records {
+        batch.push(NOW_MS, RECORD.key, RECORD.value)?;
+    }
     let files = (0..files).map(|_| tempfile::NamedTempFile::new_in(parent)).collect::<Result<Vec<_>, _>>()?;
     let mut position = 0;
     repeat_for(time, || {

@@ -59,8 +59,8 @@ fn run(b: &mut Bench) -> Outcome {
     }
     b.note(format!(
         "Each node holds {ids} ids with finished transactions. redrive syncs on a majority, has the default 1 s \
-         election timeout, and moves all ids. Each kill waits until the restarted node is warm and idle. Clients \
-         retry every 5 ms."
+         election timeout, and moves all ids. Its checkpoint throttle is off. Each kill waits for the nodes to be \
+         idle. Clients retry every 5 ms."
     ));
     let window = |name| format!("{name}, {WINDOW}");
     b.speedup(window("redrive"), window("Kafka")).required(20.0).goal(200.0);
@@ -129,16 +129,11 @@ impl Nodes {
     /// A node that has started still catches up and writes checkpoints, on the processors and disk that all nodes share.
     /// Waits up to `steps` times for that to end, so that it does not run during the next kill.
     fn settle(&self, b: &Bench, steps: u32) -> Outcome {
-        const STEP: Duration = Duration::from_millis(250);
         until_logged(&self.logs, WARM, 3)?;
-        let used = || self.processes.iter().map(|process| cpu_time(process.0.id(), "")).sum::<Duration>();
-        for _ in 0..b.size(1, steps, steps) {
-            let before = used();
-            thread::sleep(STEP);
-            if used().abs_diff(before) < STEP / 5 {
-                break;
-            }
-        }
+        until_idle(
+            &self.processes.iter().map(|process| process.0.id()).collect::<Vec<_>>(),
+            b.size(1, steps, steps),
+        );
         Ok(())
     }
 
@@ -164,6 +159,7 @@ fn measure_kafka(b: &Bench, kafka: &Kafka, data: &Path) -> Outcome<Timeline> {
     cluster.create_transaction_log(Some(data))?;
     let logs = [1, 2, 3, 4].map(|node| cluster.broker(node).log_file());
     until_logged(&logs, "Completed loading transaction metadata", state_partitions(b))?;
+    until_idle(&[1, 2, 3, 4].map(|node| cluster.broker(node).pid()), 100);
     let addresses = cluster.bootstrap().split(',').map(str::parse).collect::<Result<Vec<_>, _>>()?;
     let trial = Trial::prepare(b, &addresses, 0)?;
     let victim = cluster.broker(trial.victim as i32 + 1);
@@ -319,6 +315,19 @@ fn delay(line: &str, since: f64) -> Option<f64> {
 
 fn read_logs(logs: &[PathBuf]) -> std::io::Result<String> {
     logs.iter().map(fs::read_to_string).collect()
+}
+
+/// Waits up to `steps` quarters of a second for the processes to use less than a fifth of a core.
+fn until_idle(pids: &[u32], steps: u32) {
+    const STEP: Duration = Duration::from_millis(250);
+    let used = || pids.iter().map(|pid| cpu_time(*pid, "")).sum::<Duration>();
+    for _ in 0..steps {
+        let before = used();
+        thread::sleep(STEP);
+        if used().abs_diff(before) < STEP / 5 {
+            break;
+        }
+    }
 }
 
 fn until_logged(logs: &[PathBuf], message: &str, count: usize) -> Outcome {

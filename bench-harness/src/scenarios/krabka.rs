@@ -3,9 +3,9 @@
 #[path = "../../krabka/src/workload.rs"]
 mod workload;
 
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::{fs, io};
 
 use redrive::log::{Log, ReadUpTo};
 use redrive::types::Offset;
@@ -40,9 +40,10 @@ fn run(b: &mut Bench) -> Outcome {
         return Ok(());
     };
     replay(b, &peer)?;
+    b.note("For appends and reads, a round takes each side's best of three alternating runs.");
     for _ in b.rounds() {
-        log(b, &peer, "200 B", logs::batch(200)?, b.size(1000, 100_000, 200_000))?;
-        log(b, &peer, "16 KiB", logs::batch(16 << 10)?, b.size(100, 8_000, 16_000))?;
+        log(b, &peer, "200 B", logs::batch(200)?, b.size(1000, 50_000, 100_000))?;
+        log(b, &peer, "16 KiB", logs::batch(16 << 10)?, b.size(100, 4_000, 8_000))?;
     }
     Ok(())
 }
@@ -93,26 +94,28 @@ fn log(b: &mut Bench, peer: &Path, size: &str, batch: Vec<u8>, count: i64) -> Ou
     let dir = b.temp_dir()?;
     let (log_dir, batch_file) = (dir.path().join("log-0"), dir.path().join("batch"));
     fs::write(&batch_file, &batch)?;
-    // Each side starts on pages that the run before it has just freed.
     let take_checksum = || -> Outcome<u32> {
-        let segment = fs::read(log_dir.join("00000000000000000000.log"))?;
+        let mut crc = crc32c::Crc32cWriter::new(io::sink());
+        io::copy(&mut fs::File::open(log_dir.join("00000000000000000000.log"))?, &mut crc)?;
         fs::remove_dir_all(&log_dir)?;
-        Ok(crc32c::crc32c(&segment))
+        Ok(crc.crc32c())
     };
-    let run = || {
-        workload::run(
-            &mut Redrive(logs::open(dir.path(), "log-0", true), batch.clone()),
-            batch.len() as u32,
-            count,
-        )
-    };
-    let expected = (run().1, take_checksum()?);
-    let output =
-        stdout_of(Command::new(peer).arg("log").args([&log_dir, &batch_file]).arg(count.to_string()))?;
-    let (other, digest): ([f64; 3], u64) = serde_json::from_slice(&output)?;
-    b.same_answer("the bytes read and written", expected, (digest, take_checksum()?))?;
-    for ((phase, own), other) in ["append", "scan", "random read"].iter().zip(run().0).zip(other) {
-        record(b, &format!("{phase}, per {size} batch"), [own, other].map(|seconds| seconds / count as f64));
+    // A virtual machine returns free pages to its host every few seconds, which doubles the next run's append time.
+    let mut best = [[f64::MAX; 2]; 3];
+    for _ in 0..3 {
+        let log = logs::open(dir.path(), "log-0", true);
+        let (own, digest) = workload::run(&mut Redrive(log, batch.clone()), batch.len() as u32, count);
+        let expected = (digest, take_checksum()?);
+        let output =
+            stdout_of(Command::new(peer).arg("log").args([&log_dir, &batch_file]).arg(count.to_string()))?;
+        let (other, digest): ([f64; 3], u64) = serde_json::from_slice(&output)?;
+        b.same_answer("the bytes read and written", expected, (digest, take_checksum()?))?;
+        for ((best, own), other) in best.iter_mut().zip(own).zip(other) {
+            *best = [best[0].min(own), best[1].min(other)];
+        }
+    }
+    for (phase, best) in ["append", "scan", "random read"].iter().zip(best) {
+        record(b, &format!("{phase}, per {size} batch"), best.map(|seconds| seconds / count as f64));
     }
     Ok(())
 }
