@@ -18,7 +18,7 @@ use super::error::{Error, Result};
 
 pub(super) const LOG: &str = "redrive-raft-log";
 pub(super) const STATE: &str = "redrive-raft-state";
-/// The last entry known to be committed. It is overwritten without a sync, so it may be stale or torn.
+/// The last entries known to be committed. It is overwritten without a sync, so it may be stale or torn.
 pub(super) const COMMIT: &str = "redrive-raft-commit";
 /// A complete snapshot that is being installed.
 pub(super) const SNAPSHOT: &str = "redrive-raft-snapshot";

@@ -44,7 +44,7 @@ impl RaftLog {
     pub(super) fn create(dir: &Path) -> Result {
         // The new log reuses the log ids of any earlier one.
         let path = dir.join(files::COMMIT);
-        files::replace(&path, &None::<LogId>).map_err(Error::file(&path))?;
+        files::replace(&path, &[None::<LogId>; 2]).map_err(Error::file(&path))?;
         let path = dir.join(files::LOG);
         files::replace(&path, &Vec::<Record>::new()).map(drop).map_err(Error::file(&path))
     }
@@ -56,7 +56,7 @@ impl RaftLog {
         let journal = Journal { path, allocated: writer.position, writer };
         std::thread::Builder::new().name("raft-log".into()).spawn(move || journal.run(&queue))?;
         let path = dir.join(files::COMMIT);
-        contents.committed = files::read(&path).ok().flatten().flatten();
+        contents.committed = files::read(&path).ok().flatten().unwrap_or_default();
         let file = File::options().write(true).create(true).truncate(false).open(&path);
         let commit_file = Arc::new(Mutex::new(file.and_then(FrameWriter::new).map_err(Error::file(&path))?));
         Ok(Self { contents: Arc::new(Mutex::new(contents)), jobs, commit_file })
@@ -144,18 +144,18 @@ impl RaftLogStorage<Types> for RaftLog {
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
-        self.contents.lock().committed = committed;
-        self.commit_file.lock().overwrite(&committed)
+        let mut contents = self.contents.lock();
+        let [latest, earlier] = contents.committed;
+        let is_same_leader = latest.map(|id| id.leader_id) == committed.map(|id| id.leader_id);
+        let both = [committed, if is_same_leader { earlier } else { contents.last_committed() }];
+        contents.committed = both;
+        drop(contents);
+        self.commit_file.lock().overwrite(&both)
     }
 
     /// Lets a restarted node replay its log without a leader.
     async fn read_committed(&mut self) -> io::Result<Option<LogId>> {
-        let contents = self.contents.lock();
-        // Other nodes may have committed an entry before this one wrote it. Its leader's earlier ones are committed too.
-        Ok(contents.committed.and_then(|committed| {
-            let (_, last) = contents.entries.range(..=committed.index).next_back()?;
-            (last.log_id.leader_id == committed.leader_id).then_some(last.log_id)
-        }))
+        Ok(self.contents.lock().last_committed())
     }
 
     async fn append<I: IntoIterator<Item = Entry>>(
@@ -179,7 +179,8 @@ impl RaftLogStorage<Types> for RaftLog {
 struct Contents {
     vote: Option<Vote>,
     purged: Option<LogId>,
-    committed: Option<LogId>,
+    /// The latest commit, and the previous leader's last, in case a crash loses all entries of the latest leader.
+    committed: [Option<LogId>; 2],
     entries: BTreeMap<u64, Entry>,
     bytes: u64,
 }
@@ -201,6 +202,14 @@ impl Contents {
                 self.bytes = self.entries.values().map(size).sum();
             }
         }
+    }
+
+    /// Other nodes may have committed an entry before this one wrote it. Its leader's earlier ones are committed too.
+    fn last_committed(&self) -> Option<LogId> {
+        self.committed.iter().flatten().find_map(|committed| {
+            let (_, last) = self.entries.range(..=committed.index).next_back()?;
+            (last.log_id.leader_id == committed.leader_id).then_some(last.log_id)
+        })
     }
 
     fn records(&self) -> Vec<Record> {

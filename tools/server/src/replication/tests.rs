@@ -143,7 +143,9 @@ async fn the_commit_file_counts_only_for_entries_of_its_leader() {
         (tempdir().unwrap(), |term, index| Some(openraft::testing::log_id::<Types>(term, 0, index)));
     let open = || RaftLog::open(dir.path()).unwrap();
     write_log(dir.path()).await;
-    for (saved, read) in [(id(2, 900), id(2, 3)), (id(3, 3), None), (id(3, 9), None), (id(1, 1), id(1, 1))] {
+    for (saved, read) in
+        [(id(1, 1), id(1, 1)), (id(3, 3), id(1, 1)), (id(4, 9), id(1, 1)), (id(2, 900), id(2, 3))]
+    {
         open().save_committed(saved).await.unwrap();
         assert_eq!(open().read_committed().await.unwrap(), read);
     }
