@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use nix::libc;
 use parking_lot::Mutex;
 
+use super::memory::resize_zeroed;
 use super::storage::not_written;
 use super::{Entry, EntryKind, FileId, FileLock, Operation, Region, Storage, StorageFile, WritableFile};
 use crate::machine::mapping::borrowed_bytes;
@@ -147,7 +148,7 @@ impl Content {
     fn set_len(&mut self, len: usize) {
         if len != self.cache.len() {
             let before = self.cache.len();
-            self.cache.resize(len, 0);
+            resize_zeroed(&mut self.cache, len);
             self.lengths.push(len);
             // Resizing dirties the page in which the change starts.
             let from = before.min(len);
@@ -177,7 +178,7 @@ impl Content {
         let reach = pages.last().map_or(0, |page| ((page + 1) * PAGE).min(self.cache.len()));
         let is_len_dirty = !std::mem::take(&mut self.lengths).is_empty();
         let len = if is_len_dirty { self.cache.len() } else { self.device.len().max(reach) };
-        self.device.resize(len, 0);
+        resize_zeroed(&mut self.device, len);
         pages.into_iter().for_each(|page| self.store(page * PAGE..(page + 1) * PAGE));
     }
 
@@ -193,7 +194,7 @@ impl Content {
                 some => lengths[some - 1],
             },
         };
-        self.device.resize(len, 0);
+        resize_zeroed(&mut self.device, len);
         for sector in pages.into_iter().flat_map(|page| page * PAGE / SECTOR..(page + 1) * PAGE / SECTOR) {
             if mood.has_it(random) {
                 self.store(sector * SECTOR..(sector + 1) * SECTOR);

@@ -171,6 +171,17 @@ impl Content {
     }
 }
 
+/// Like `Vec::resize` with zeros, which writes byte by byte in test builds. Each preallocated index has 10 MiB.
+pub(super) fn resize_zeroed(bytes: &mut Vec<u8>, len: usize) {
+    bytes.truncate(len);
+    if len / 2 > bytes.len() {
+        let prefix = std::mem::replace(bytes, vec![0; len]);
+        bytes[..prefix.len()].copy_from_slice(&prefix);
+    } else {
+        bytes.append(&mut vec![0; len - bytes.len()]);
+    }
+}
+
 impl std::panic::UnwindSafe for MemoryStorage {}
 impl std::panic::RefUnwindSafe for MemoryStorage {}
 
@@ -468,7 +479,7 @@ impl WritableFile for MemoryFile {
         let (from, to) = (position as usize, position as usize + good.len());
         let own = content.bytes_mut();
         if own.len() < to {
-            own.resize(to, 0);
+            resize_zeroed(own, to);
         }
         own[from..to].copy_from_slice(good);
         if result.is_ok() {
@@ -485,7 +496,7 @@ impl WritableFile for MemoryFile {
             return Err(borrowed_bytes());
         }
         self.written.fetch_min(len, Ordering::Release);
-        content.bytes_mut().resize(len as usize, 0);
+        resize_zeroed(content.bytes_mut(), len as usize);
         Ok(())
     }
 
