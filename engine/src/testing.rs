@@ -17,5 +17,7 @@
 //! ```
 
 pub use crate::coordinator::services::ManualClock;
-pub use crate::io::crash::{CrashFault, CrashStorage, Sabotage};
+#[doc(hidden)]
+pub use crate::io::crash::Sabotage;
+pub use crate::io::crash::{CrashFault, CrashStorage};
 pub use crate::io::memory::{Fault, MemoryStorage, Operation};

@@ -9,7 +9,7 @@
 //! | shard | [`Shard`] | serves requests for one partition of `__transaction_state` |
 //! | loading | [`TransactionStateManager`] | loads a partition after an election and holds its requests |
 //! | standby | [`StandbyConfig`] | keeps indexes and checkpoints current, so that elections read only a tail |
-//! | markers | [`MarkerChannels`] | sends transaction markers to partition leaders, with retries |
+//! | markers | [`MarkerSender`] | sends transaction markers to partition leaders; the coordinator retries failures |
 //!
 //! # Differences from Kafka 4.4
 //!
@@ -67,14 +67,15 @@ mod standby;
 mod state_machine;
 mod transaction_coordinator;
 
+#[doc(hidden)]
+pub use loading::PartitionLoad;
 pub use loading::{
-    Durations, Election, HeldRequest, OpenWindow, PartitionLoad, StandbyConfig, StandbyStatus,
-    StateManagerConfig, TransactionStateManager, Windows,
+    Durations, Election, HeldRequest, OpenWindow, StandbyConfig, StandbyStatus, StateManagerConfig,
+    TransactionStateManager, Windows,
 };
-pub use markers::{
-    LocalMarkers, MarkerChannels, MarkerConfig, MarkerResponse, MarkerSender, MarkerStats, Ownership,
-    PartitionLeader,
-};
+pub use markers::{LocalMarkers, MarkerConfig, MarkerResponse, MarkerSender, Ownership, PartitionLeader};
+#[doc(hidden)]
+pub use markers::{MarkerChannels, MarkerStats};
 pub use pattern::IdPattern;
 pub use producer_id_manager::{BlockResponse, ProducerIdBlocks, ProducerIdManager};
 pub use producer_ids::{ProducerIdFile, ProducerIds};

@@ -155,6 +155,7 @@ impl TransactionCoordinator {
     }
 
     /// Returns the marker queues.
+    #[doc(hidden)]
     pub fn markers(&self) -> &MarkerChannels {
         &self.markers
     }

@@ -15,16 +15,17 @@
 //! An empty file is normal: Kafka creates it before it has anything to store. Reading keeps at most a fixed
 //! multiple of the file's size in memory.
 //!
-//! This module also parses the identity files: [`CleanShutdown`], [`MetaProperties`],
-//! [`PartitionMetadata`].
+//! This module also parses the identity files: `.kafka_cleanshutdown`, `meta.properties` and `partition.metadata`.
 
 mod identity;
 
-pub use identity::{
-    CleanShutdown, IdentityFault, MetaProperties, NotAUuid, PartitionMetadata, Uuid, java_properties,
-};
+#[doc(hidden)]
+pub use identity::{CleanShutdown, MetaProperties, PartitionMetadata, java_properties};
+pub use identity::{IdentityFault, NotAUuid, Uuid};
 
-pub use crate::log::{CheckpointFault, LeaderEpochCheckpoint, LeaderEpochEntry};
+#[doc(hidden)]
+pub use crate::log::LeaderEpochCheckpoint;
+pub use crate::log::{CheckpointFault, LeaderEpochEntry};
 
 use crate::log::checkpoint::{fields, head, lines, read_entries};
 use crate::types::{Offset, TopicPartition};
@@ -33,6 +34,7 @@ use std::fmt::Write;
 
 /// Offsets by partition, from one of the four files of a log directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[doc(hidden)]
 pub struct OffsetCheckpoint {
     /// One entry per partition, in file order, which has no meaning. A negative offset is kept but must not be used.
     pub entries: Vec<(TopicPartition, Offset)>,

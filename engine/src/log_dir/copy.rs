@@ -35,6 +35,7 @@ impl LogDir {
     ///
     /// # Errors
     /// As [`Log::open`] and [`snapshot`](Self::snapshot).
+    #[doc(hidden)]
     pub fn open_log(&self, partition: &PartitionDir) -> Result<LogCopy, Error> {
         self.open_pinned(partition, None)
     }
@@ -44,6 +45,7 @@ impl LogDir {
     ///
     /// # Errors
     /// As [`open_log`](Self::open_log).
+    #[doc(hidden)]
     pub fn open_log_as_left(&self, partition: &PartitionDir) -> Result<LogCopy, Error> {
         self.open_pinned(partition, self.high_watermark(partition)?)
     }

@@ -347,6 +347,7 @@ impl LogDir {
     }
 
     /// The broker and cluster identity, or `None` if `meta.properties` is missing or unreadable.
+    #[doc(hidden)]
     pub fn meta_properties(&self) -> Option<&MetaProperties> {
         self.meta_properties.as_ref()
     }

@@ -5,8 +5,8 @@
 //! | [`LogRoot`] | writes to a directory as a broker does: locks it, recovers its logs and maintains its checkpoints |
 //! | [`LogDir`] | a read-only view of the directory as a broker would see it after startup |
 //! | [`Cluster`] | chooses among the replicas in several brokers' directories |
-//! | [`LogCopy`], [`Completions`] | read a partition and its transaction markers without changing files |
-//! | [`StoppedLog`] | appends markers while the broker is stopped |
+//! | `LogCopy`, `Completions` | read a partition and its transaction markers without changing files |
+//! | `StoppedLog` | appends markers while the broker is stopped |
 
 pub mod checkpoint;
 mod cluster;
@@ -25,13 +25,17 @@ mod txn_markers;
 
 pub use crate::error::MissingRecords;
 pub use cluster::{Cluster, Replica};
-pub use completion::{Completion, Completions, EPOCH_FOR_EACH_TRANSACTION};
+#[doc(hidden)]
+pub use completion::Completions;
+pub use completion::{Completion, EPOCH_FOR_EACH_TRANSACTION};
+#[doc(hidden)]
 pub use copy::LogCopy;
 pub use directory::{LogDir, Notice, NoticeKind, PartitionDir};
 #[doc(hidden)]
 pub use partition_name::{DirectoryName, DirectoryState};
 pub use pinned::PinnedLog;
 pub use root::{LogRoot, OpenOptions, RootRecovery, check_duplicates};
+#[doc(hidden)]
 pub use stopped::{AddedMarkers, StoppedLog};
 pub use txn_markers::{EndedResult, EndedTransaction, LedLog, MarkerError, WrittenMarker, end_transactions};
 

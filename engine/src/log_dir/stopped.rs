@@ -55,6 +55,7 @@ impl LogDir {
     /// # Errors
     /// [`Error::HeldByBroker`]; [`Error::NeedsRecovery`] after an unclean shutdown or for a torn tail;
     /// [`Error::NotRead`] for a symlinked partition; otherwise as [`open_log`](Self::open_log).
+    #[doc(hidden)]
     pub fn open_stopped(&self, partition: &PartitionDir) -> Result<StoppedLog, Error> {
         let storage = Arc::clone(self.storage());
         refuse_symlink(&*storage, &partition.path)?;

@@ -45,7 +45,9 @@ pub use append::{AppendAnalysis, DuplicateBatch};
 pub use committed::{
     CommittedRecords, ConsumeDamage, ConsumeFault, ConsumeOptions, ConsumedRecord, Isolation,
 };
-pub use entry::{BATCHES_RETAINED, CachedBatch, ProducerStateEntry};
+#[doc(hidden)]
+pub use entry::CachedBatch;
+pub use entry::{BATCHES_RETAINED, ProducerStateEntry};
 pub(crate) use hash::ProducerHash;
 pub use manager::ProducerStateManager;
 pub(crate) use markers::{MarkerGroup, NotTaken};
@@ -54,7 +56,9 @@ pub use rejection::{ProducerRejection, SequenceRule};
 pub use reload::{Reload, ReplayRange, gets_snapshot_on_rebuild, stray_snapshots};
 #[doc(hidden)]
 pub use rules::ProducerAppendOrigin;
-pub use snapshot::{BatchMetadata, SnapshotFault};
+#[doc(hidden)]
+pub use snapshot::BatchMetadata;
+pub use snapshot::SnapshotFault;
 #[doc(hidden)]
 pub use snapshot::{ProducerEntry, ProducerSnapshot};
 #[doc(hidden)]

@@ -58,6 +58,7 @@ mod stats;
 mod tests;
 
 pub use crate::machine::cpu::{CpuPath, ParseCpuPathError};
+#[doc(hidden)]
 pub use crate::machine::memory::memory_limit;
 pub use checkpoints::{CheckpointStatus, Checkpoints};
 pub(crate) use entry::canonical;

@@ -12,7 +12,7 @@
 //! B and S are offsets of exactly 20 decimal digits. A segment's offsets are between B and B + 2^31 − 1.
 //!
 //! `SegmentReader` scans a file that another process may own. `Segment` is part of an open log, and
-//! [`SegmentWriter`] appends to it.
+//! `SegmentWriter` appends to it.
 
 mod aborted;
 mod append_only;

@@ -68,14 +68,18 @@ mod value;
 pub(crate) use key::STRING_BYTES_MAX;
 pub use key::{IdTooLong, Key, KeyFault, encode_key};
 pub use metadata::{EncodeFault, TopicPartitions, TransactionMetadata};
-pub use partition::{java_string_hash, partition_for};
+#[doc(hidden)]
+pub use partition::java_string_hash;
+pub use partition::partition_for;
 pub(crate) use plain::{is_common_tags, plain_producers, plain_state};
 pub(crate) use reader::write_unsigned_varint;
 pub use state::{TransactionState, UnknownStateName};
 pub use tagged::{TaggedField, TaggedFieldView, TaggedFields};
 pub use text::decode_utf8;
 pub use topics::{PartitionIds, TopicView, Topics};
-pub use value::{TransactionView, Value, ValueFault, ValueFields, ValueVersion, ValueWarnings, status_code};
+#[doc(hidden)]
+pub use value::status_code;
+pub use value::{TransactionView, Value, ValueFault, ValueFields, ValueVersion, ValueWarnings};
 
 /// The topic that coordinators keep their state in (Kafka's Topic.TRANSACTION_STATE_TOPIC_NAME).
 pub const TRANSACTION_STATE_TOPIC: &str = "__transaction_state";

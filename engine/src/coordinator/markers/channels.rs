@@ -85,7 +85,7 @@ impl Drop for MarkerResponse {
     }
 }
 
-/// Settings of [`MarkerChannels`].
+/// Settings for sending transaction markers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MarkerConfig {
     /// Maximum markers per request. Default 10,000.
