@@ -109,11 +109,6 @@ impl Bench {
         Some(kafka)
     }
 
-    /// Returns the directory of the jars of [`Self::kafka`].
-    pub fn kafka_jars(&mut self) -> Option<PathBuf> {
-        self.kafka().map(|kafka| kafka.jars().to_owned())
-    }
-
     /// Returns Kafka's load times for a dataset, which are measured once per run.
     pub fn kafka_load(&mut self, data: &Dataset) -> Outcome<Option<KafkaLoad>> {
         let Some(kafka) = self.kafka() else { return Ok(None) };

@@ -12,7 +12,6 @@ use crate::log::Log;
 use crate::log_dir::LogRoot;
 use crate::replay::{Cancel, Replay};
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
-use crate::types::TopicPartition;
 
 impl LogCleaner {
     /// Like [`start`](Self::start), with [`Cleaner::clean_indexed`].
@@ -25,14 +24,6 @@ impl LogCleaner {
         clock: impl Fn() -> i64 + Send + Sync + 'static,
     ) -> Result<Self, Error> {
         Self::start_method(roots, config, Box::new(clock), Cleaner::clean_indexed)
-    }
-
-    /// Like [`clean_next`](Self::clean_next), with [`Cleaner::clean_indexed`].
-    pub fn clean_next_indexed(
-        &self,
-        cleaner: &mut Cleaner,
-    ) -> Option<(TopicPartition, Result<CleaningReport, Error>)> {
-        self.clean_next_with(&mut |log, range, now, pace| cleaner.clean_indexed(log, range, now, pace))
     }
 }
 
