@@ -8,20 +8,20 @@ use crate::error::Error;
 use crate::io::{Entry, EntryKind, Storage};
 use crate::segment::SegmentFileName;
 
-pub(crate) const CLEAN_SHUTDOWN: &str = ".kafka_cleanshutdown";
-pub(crate) const LOCK: &str = ".lock";
-pub(crate) const META_PROPERTIES: &str = "meta.properties";
-pub(crate) const RECOVERY_POINTS: &str = "recovery-point-offset-checkpoint";
-pub(crate) const LOG_STARTS: &str = "log-start-offset-checkpoint";
-pub(crate) const HIGH_WATERMARKS: &str = "replication-offset-checkpoint";
-pub(crate) const CLEANER_OFFSETS: &str = "cleaner-offset-checkpoint";
-pub(crate) const LEADER_EPOCHS: &str = "leader-epoch-checkpoint";
-pub(crate) const PARTITION_METADATA: &str = "partition.metadata";
+pub const CLEAN_SHUTDOWN: &str = ".kafka_cleanshutdown";
+pub const LOCK: &str = ".lock";
+pub const META_PROPERTIES: &str = "meta.properties";
+pub const RECOVERY_POINTS: &str = "recovery-point-offset-checkpoint";
+pub const LOG_STARTS: &str = "log-start-offset-checkpoint";
+pub const HIGH_WATERMARKS: &str = "replication-offset-checkpoint";
+pub const CLEANER_OFFSETS: &str = "cleaner-offset-checkpoint";
+pub const LEADER_EPOCHS: &str = "leader-epoch-checkpoint";
+pub const PARTITION_METADATA: &str = "partition.metadata";
 /// Files that identify a log directory even if it has no partitions.
 pub(super) const ROOT_FILES: [&str; 7] =
     [META_PROPERTIES, RECOVERY_POINTS, LOG_STARTS, HIGH_WATERMARKS, CLEANER_OFFSETS, CLEAN_SHUTDOWN, LOCK];
 /// A checkpoint line takes about 30 bytes, so this allows ten million partitions.
-pub(crate) const CHECKPOINT_BYTES_MAX: usize = 256 << 20;
+pub const CHECKPOINT_BYTES_MAX: usize = 256 << 20;
 
 /// Refuses a directory whose subdirectories are only named like partitions, such as the parent of `broker-1`.
 pub(super) fn check_level(storage: &dyn Storage, path: &Path, entries: &[Entry]) -> Result<(), Error> {

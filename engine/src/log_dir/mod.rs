@@ -13,7 +13,8 @@ mod cluster;
 mod completion;
 mod copy;
 mod directory;
-pub(crate) mod layout;
+#[doc(hidden)]
+pub mod layout;
 mod missing;
 mod partition_name;
 mod pinned;

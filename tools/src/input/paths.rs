@@ -20,6 +20,7 @@ use std::{fs, io};
 use redrive::io::{FileSystem, read_small};
 use redrive::log_dir::DirectoryName;
 use redrive::log_dir::checkpoint::java_properties;
+use redrive::log_dir::layout::{CLEAN_SHUTDOWN, LEADER_EPOCHS, META_PROPERTIES, PARTITION_METADATA};
 use redrive::segment::SegmentFileName;
 
 use crate::failure::Failure;
@@ -234,12 +235,11 @@ fn not_a_log_dir(path: &Path, advice: &str) -> Failure {
 }
 
 fn is_root_file(name: &str) -> bool {
-    ["meta.properties", ".kafka_cleanshutdown"].contains(&name) || name.ends_with("-offset-checkpoint")
+    [META_PROPERTIES, CLEAN_SHUTDOWN].contains(&name) || name.ends_with("-offset-checkpoint")
 }
 
 fn is_partition_file(name: &str) -> bool {
-    ["partition.metadata", "leader-epoch-checkpoint"].contains(&name)
-        || SegmentFileName::parse(name).is_some()
+    [PARTITION_METADATA, LEADER_EPOCHS].contains(&name) || SegmentFileName::parse(name).is_some()
 }
 
 fn has_partition_name(path: &Path) -> bool {
@@ -258,7 +258,7 @@ fn holds(entries: &[PathBuf], is_wanted: fn(&str) -> bool) -> bool {
 
 /// Whether these are the entries of a log directory. Names cannot decide that: `broker-1` looks like a partition.
 fn is_log_dir(entries: &[PathBuf]) -> bool {
-    if holds(entries, |name| name == "meta.properties") {
+    if holds(entries, |name| name == META_PROPERTIES) {
         return true;
     }
     let mut has_evidence = holds(entries, is_root_file);
@@ -281,7 +281,7 @@ fn search(top: &Path) -> Result<Vec<PathBuf>, Failure> {
         // Skipping an unreadable directory could hide a broker.
         let entries = children(&path).map_err(|error| unreadable(&path, &error))?;
         let has_segments = holds(&entries, is_partition_file);
-        let is_in_log_dir = || canonical(&path).with_file_name("meta.properties").exists();
+        let is_in_log_dir = || canonical(&path).with_file_name(META_PROPERTIES).exists();
         if is_log_dir(&entries) || has_partition_name(&path) && (has_segments || is_in_log_dir()) {
             found.push(path);
             continue;

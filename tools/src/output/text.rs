@@ -1,12 +1,13 @@
 //! Formats ids, numbers, sizes and times for a terminal.
 
 use std::fmt::Write;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use bytesize::ByteSize;
 use comfy_table::{CellAlignment, ContentArrangement, Table, presets};
 use jiff::SignedDuration;
 use jiff::civil::date;
+use redrive::coordinator::{Clock, SystemClock};
 
 pub use crate::input::values::{parse_duration, parse_size};
 
@@ -201,8 +202,7 @@ pub(crate) fn aligned<const N: usize>(
 
 /// Returns the current Unix time in ms.
 pub fn now_ms() -> i64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    i64::try_from(since.as_millis()).unwrap_or(i64::MAX)
+    SystemClock.now_ms()
 }
 
 /// Returns the time from `then_ms` to `now_ms`, or `None` if it is negative.

@@ -8,6 +8,7 @@ use redrive::batch::{EndTransactionMarker, TransactionMarker};
 use redrive::inspect::{IdState, Inspector, Verdict, assigned_replicas};
 use redrive::io::{FileSystem, Overlay, Storage};
 use redrive::log::{AppendError, LogOffsets, MarkerRequest};
+use redrive::log_dir::layout::CLEAN_SHUTDOWN;
 use redrive::log_dir::{LogDir, PartitionDir, StoppedLog};
 use redrive::producer_state::OngoingTransaction;
 use redrive::types::{Offset, ProducerId, TopicPartition};
@@ -33,8 +34,6 @@ Exit status:
   2    bad usage
   3    unknown whether it hangs, an I/O error, or the broker is running
   130  interrupted; the marker was written completely or not at all";
-
-const CLEAN_SHUTDOWN: &str = ".kafka_cleanshutdown";
 
 /// Options of `redrive abort`.
 #[derive(Clone, Debug, clap::Args)]

@@ -9,6 +9,10 @@ use std::sync::Arc;
 use redrive::Error;
 use redrive::io::{FileSystem, read_small, replace_file};
 use redrive::log_dir::checkpoint::{CleanShutdown, OffsetCheckpoint};
+use redrive::log_dir::layout::{
+    CHECKPOINT_BYTES_MAX, CLEAN_SHUTDOWN, CLEANER_OFFSETS, HIGH_WATERMARKS, LEADER_EPOCHS, LOG_STARTS,
+    META_PROPERTIES, PARTITION_METADATA, RECOVERY_POINTS,
+};
 use redrive::log_dir::{LogRoot, OpenOptions, PartitionDir};
 use redrive::segment::{SegmentFileName, SegmentFileState};
 
@@ -16,15 +20,10 @@ use super::cleaning::{Cleaned, Cleaning};
 use super::work::Work;
 use crate::parallel::parallel_map;
 
-const CLEAN_SHUTDOWN: &str = ".kafka_cleanshutdown";
 /// Files that are copied unchanged.
-const WHOLE: [&str; 2] = ["meta.properties", CLEAN_SHUTDOWN];
+const WHOLE: [&str; 2] = [META_PROPERTIES, CLEAN_SHUTDOWN];
 /// Checkpoints from which the selected partitions' entries are copied.
-const CHECKPOINTS: [&str; 3] =
-    ["recovery-point-offset-checkpoint", "log-start-offset-checkpoint", "replication-offset-checkpoint"];
-/// Where the broker's cleaner resumes.
-const CLEANED: &str = "cleaner-offset-checkpoint";
-const CHECKPOINT_BYTES_MAX: usize = 256 << 20;
+const CHECKPOINTS: [&str; 3] = [RECOVERY_POINTS, LOG_STARTS, HIGH_WATERMARKS];
 /// Bytes copied between cancellation checks.
 const PIECE: u64 = 64 << 20;
 
@@ -140,7 +139,10 @@ impl Copy<'_> {
         root.close(epoch.unwrap_or(-1))?;
         let ends = self.partitions.iter().zip(&cleaned);
         let ends = ends.map(|((one, _), cleaned)| (one.topic_partition.clone(), cleaned.end_offset));
-        self.write_checkpoint(CLEANED, &OffsetCheckpoint { entries: ends.collect(), repeated: Vec::new() })?;
+        self.write_checkpoint(
+            CLEANER_OFFSETS,
+            &OffsetCheckpoint { entries: ends.collect(), repeated: Vec::new() },
+        )?;
         // Syncs last, when compaction has deleted most of the copied bytes.
         finish(self.to, self.from)?;
         Ok(cleaned)
@@ -150,7 +152,7 @@ impl Copy<'_> {
 /// Whether startup uses this file. A `.cleaned` file counts, because it invalidates `.swap` files.
 fn belongs_to_log(name: &str) -> bool {
     SegmentFileName::parse(name).is_some_and(|name| name.state != SegmentFileState::Deleted)
-        || matches!(name, "partition.metadata" | "leader-epoch-checkpoint")
+        || matches!(name, PARTITION_METADATA | LEADER_EPOCHS)
         || name.starts_with("redrive-") && !name.ends_with(".tmp") && !name.starts_with("redrive-backup.")
 }
 

@@ -3,6 +3,10 @@
 use redrive::log_dir::checkpoint::{
     CleanShutdown, LeaderEpochCheckpoint, MetaProperties, OffsetCheckpoint, PartitionMetadata,
 };
+use redrive::log_dir::layout::{
+    CLEAN_SHUTDOWN, CLEANER_OFFSETS, HIGH_WATERMARKS, LEADER_EPOCHS, LOG_STARTS, META_PROPERTIES,
+    PARTITION_METADATA, RECOVERY_POINTS,
+};
 
 use super::event::{Damage, Event, Sink, Stop};
 use super::input::read_whole;
@@ -22,14 +26,11 @@ impl CheckpointFile {
     /// The kind of file with this name.
     pub(super) fn named(name: &str) -> Option<Self> {
         Some(match name {
-            "recovery-point-offset-checkpoint"
-            | "log-start-offset-checkpoint"
-            | "replication-offset-checkpoint"
-            | "cleaner-offset-checkpoint" => Self::Offsets,
-            "leader-epoch-checkpoint" => Self::LeaderEpochs,
-            "partition.metadata" => Self::PartitionMetadata,
-            "meta.properties" => Self::MetaProperties,
-            ".kafka_cleanshutdown" => Self::CleanShutdown,
+            RECOVERY_POINTS | LOG_STARTS | HIGH_WATERMARKS | CLEANER_OFFSETS => Self::Offsets,
+            LEADER_EPOCHS => Self::LeaderEpochs,
+            PARTITION_METADATA => Self::PartitionMetadata,
+            META_PROPERTIES => Self::MetaProperties,
+            CLEAN_SHUTDOWN => Self::CleanShutdown,
             _ => return None,
         })
     }

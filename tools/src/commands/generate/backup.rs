@@ -9,8 +9,10 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use super::error::GenerateError;
-use super::out::{CLEAN_SHUTDOWN, CLEANED, HIGH_WATERMARKS, LOG_STARTS, RECOVERY_POINTS};
 use super::segments::sync;
+use redrive::log_dir::layout::{
+    CLEAN_SHUTDOWN, CLEANER_OFFSETS, HIGH_WATERMARKS, LOG_STARTS, RECOVERY_POINTS,
+};
 
 /// Creates a durable log directory with these files of each partition, and returns its path.
 pub(super) fn back_up(root: &Path, partitions: &[(&Path, Vec<PathBuf>)]) -> Result<PathBuf, GenerateError> {
@@ -21,7 +23,7 @@ pub(super) fn back_up(root: &Path, partitions: &[(&Path, Vec<PathBuf>)]) -> Resu
             create_like(&to, partition).map_err(GenerateError::io("create", &to))?;
             link_all(files, &to)?;
         }
-        let checkpoints = [RECOVERY_POINTS, HIGH_WATERMARKS, LOG_STARTS, CLEANED, CLEAN_SHUTDOWN];
+        let checkpoints = [RECOVERY_POINTS, HIGH_WATERMARKS, LOG_STARTS, CLEANER_OFFSETS, CLEAN_SHUTDOWN];
         link_all(&checkpoints.map(|name| root.join(name)), &backup)?;
         sync(backup.parent().unwrap_or(&backup))
     };

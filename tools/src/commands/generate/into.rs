@@ -17,15 +17,16 @@ use std::sync::Arc;
 
 use redrive::io::{FileSystem, Storage};
 use redrive::log_dir::checkpoint::{LeaderEpochCheckpoint, OffsetCheckpoint, PartitionMetadata};
+use redrive::log_dir::layout::{
+    CLEAN_SHUTDOWN, CLEANER_OFFSETS, HIGH_WATERMARKS, LEADER_EPOCHS, LOCK, LOG_STARTS, PARTITION_METADATA,
+    RECOVERY_POINTS,
+};
 use redrive::log_dir::{LogDir, PartitionDir};
 use redrive::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};
 
 use super::backup::back_up;
 use super::error::GenerateError;
-use super::out::{
-    CLEAN_SHUTDOWN, CLEANED, HIGH_WATERMARKS, LEADER_EPOCHS, LOG_STARTS, RECOVERY_POINTS, TOPIC, end_offsets,
-    finish_partition,
-};
+use super::out::{TOPIC, end_offsets, finish_partition};
 use super::plan::Plan;
 use super::run::{Observer, Written, assign, summarize, write_all};
 use super::segments::{Destination, KINDS, sync, write_file};
@@ -59,7 +60,7 @@ pub fn generate_into(
         redrive::Error::HeldByBroker { .. } => held(),
         other => other.into(),
     })?;
-    let _lock = storage.lock_file(&dir.root().join(".lock")).map_err(|e| match e.kind() {
+    let _lock = storage.lock_file(&dir.root().join(LOCK)).map_err(|e| match e.kind() {
         io::ErrorKind::WouldBlock => held(),
         _ => GenerateError::io("lock", broker_dir)(e),
     })?;
@@ -126,7 +127,7 @@ fn log_files(partition: &Path) -> Result<Vec<PathBuf>, GenerateError> {
         segment_files(partition)?.into_iter().filter(|(name, _)| name.state != SegmentFileState::Deleted);
     Ok(files
         .map(|(_, path)| path)
-        .chain(["partition.metadata", LEADER_EPOCHS].map(|name| partition.join(name)))
+        .chain([PARTITION_METADATA, LEADER_EPOCHS].map(|name| partition.join(name)))
         .collect())
 }
 
@@ -141,7 +142,7 @@ fn places(storage: &Arc<dyn Storage>, partitions: &[&Path]) -> Result<Vec<Destin
             ));
         }
         let read = |name: &str| read_if_there(&path.join(name));
-        let Some(identity) = read("partition.metadata")? else {
+        let Some(identity) = read(PARTITION_METADATA)? else {
             return Err(unfit(
                 path,
                 "it has no partition.metadata, so a broker would treat it as a stray partition".to_owned(),
@@ -211,7 +212,7 @@ struct Checkpoints {
 impl Checkpoints {
     fn read(root: &Path) -> Result<Self, GenerateError> {
         let mut files = Vec::new();
-        for name in [RECOVERY_POINTS, HIGH_WATERMARKS, LOG_STARTS, CLEANED] {
+        for name in [RECOVERY_POINTS, HIGH_WATERMARKS, LOG_STARTS, CLEANER_OFFSETS] {
             let path = root.join(name);
             let bytes = read_if_there(&path)?.unwrap_or_default();
             let checkpoint = OffsetCheckpoint::parse(&bytes).map_err(|fault| GenerateError::Unfit {

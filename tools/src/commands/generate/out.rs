@@ -8,6 +8,10 @@ use redrive::io::FileSystem;
 use redrive::log_dir::checkpoint::{
     CleanShutdown, LeaderEpochCheckpoint, LeaderEpochEntry, OffsetCheckpoint, PartitionMetadata, Uuid,
 };
+use redrive::log_dir::layout::{
+    CLEAN_SHUTDOWN, CLEANER_OFFSETS, HIGH_WATERMARKS, LEADER_EPOCHS, LOG_STARTS, PARTITION_METADATA,
+    RECOVERY_POINTS,
+};
 use redrive::types::{Offset, TopicPartition};
 
 use super::error::GenerateError;
@@ -21,12 +25,6 @@ use crate::output::staging::Target;
 
 /// The topic.
 pub(super) const TOPIC: &str = "__transaction_state";
-pub(super) const LEADER_EPOCHS: &str = "leader-epoch-checkpoint";
-pub(super) const RECOVERY_POINTS: &str = "recovery-point-offset-checkpoint";
-pub(super) const HIGH_WATERMARKS: &str = "replication-offset-checkpoint";
-pub(super) const LOG_STARTS: &str = "log-start-offset-checkpoint";
-pub(super) const CLEANED: &str = "cleaner-offset-checkpoint";
-pub(super) const CLEAN_SHUTDOWN: &str = ".kafka_cleanshutdown";
 /// Stream of the seed that makes the topic's id.
 const STREAM: u64 = u64::MAX - 1;
 
@@ -52,7 +50,7 @@ pub fn generate(spec: &Spec, out: &Path, observer: &mut dyn Observer) -> Result<
     for partition in 0..plan.partitions.get() {
         let directory = root.join(format!("{TOPIC}-{partition}"));
         fs::create_dir(&directory).map_err(GenerateError::io("create", &directory))?;
-        write_file(&FileSystem, &directory.join("partition.metadata"), topic_id.encode())?;
+        write_file(&FileSystem, &directory.join(PARTITION_METADATA), topic_id.encode())?;
         places.push(Destination {
             storage: Arc::new(FileSystem),
             directory,
@@ -69,7 +67,7 @@ pub fn generate(spec: &Spec, out: &Path, observer: &mut dyn Observer) -> Result<
         (RECOVERY_POINTS, &ends),
         (HIGH_WATERMARKS, &ends),
         (LOG_STARTS, &OffsetCheckpoint::default()),
-        (CLEANED, &OffsetCheckpoint::default()),
+        (CLEANER_OFFSETS, &OffsetCheckpoint::default()),
     ] {
         write_file(&FileSystem, &root.join(name), checkpoint.encode())?;
     }

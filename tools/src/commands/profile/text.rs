@@ -13,7 +13,7 @@ use super::verdict::{Profile, ROWS_MAX, assumptions, broker_row, group_row, savi
 use crate::input::load::shown_path;
 use crate::output::console::{Paint, Style};
 use crate::output::html::Tone;
-use crate::output::text::{aligned, count, cut, duration, percent, sanitize, size};
+use crate::output::text::{aligned, count, counted, cut, duration, percent, sanitize, size};
 
 /// Width of the column of names.
 const NAME: usize = 20;
@@ -128,12 +128,12 @@ impl Text<'_> {
             out,
             "  {}  {} · {} · cpu: {} · page cache: {} · {}, {}",
             self.paint.style(Style::Bold, sanitize(&report.topic)),
-            numbered(partitions, "partition", "partitions"),
+            counted(partitions as u64, "partition"),
             size(report.bytes),
             report.cpu,
             report.cache,
             report.io,
-            numbered(report.threads, "thread", "threads"),
+            counted(report.threads as u64, "thread"),
         )?;
         let style = if report.partitions_refused == 0 { Style::Good } else { Style::Bad };
         let loaded = format!(
@@ -221,7 +221,7 @@ impl Text<'_> {
             let text = format!(
                 "{}as long as {}, warm",
                 times(one.median, many.median),
-                numbered(many.threads, "thread", "threads")
+                counted(many.threads as u64, "thread")
             );
             self.named(out, "one thread", text)?;
         }
@@ -364,10 +364,6 @@ fn times(time: Duration, with: Duration) -> String {
         return "not comparably ".to_owned();
     }
     format!("{:.1} times ", time.as_secs_f64() / with.as_secs_f64())
-}
-
-fn numbered(number: usize, one: &str, many: &str) -> String {
-    format!("{} {}", count(number as u64), if number == 1 { one } else { many })
 }
 
 #[cfg(test)]

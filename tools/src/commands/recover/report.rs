@@ -9,6 +9,7 @@ use redrive::Error;
 use redrive::io::{FileSystem, Storage, read_small};
 use redrive::log::{Log, LogConfig, LogRecovery};
 use redrive::log_dir::checkpoint::CleanShutdown;
+use redrive::log_dir::layout::CLEAN_SHUTDOWN;
 use redrive::log_dir::{LogRoot, MissingRecords, Notice, NoticeKind, OpenOptions, PartitionDir};
 use redrive::segment::{Segment, SegmentFileState};
 use redrive::types::{Offset, TopicPartition};
@@ -21,7 +22,6 @@ use crate::output::text::now_ms;
 use crate::parallel::parallel_map;
 use crate::progress::Bar;
 
-const CLEAN_SHUTDOWN: &str = ".kafka_cleanshutdown";
 const CLEAN_SHUTDOWN_BYTES_MAX: usize = 64 << 10;
 
 /// How to recover.
