@@ -9,9 +9,9 @@ use std::fs;
 use std::num::NonZero;
 use std::path::{Path, PathBuf};
 use std::thread;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use redrive_tools::generate::{Spec, Volume, generate};
+use redrive_tools::text::now_ms;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
@@ -55,8 +55,7 @@ pub fn spec(data: &Data, now_ms: i64) -> Spec {
 /// # Errors
 /// [`BenchError::Io`], [`BenchError::Generate`], [`BenchError::Content`].
 pub fn prepare(data: &Data, cache: &Path) -> Result<(PathBuf, Made), BenchError> {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    let now_ms = i64::try_from(since.as_millis()).unwrap_or(i64::MAX);
+    let now_ms = now_ms();
     let folder = cache.join(folder_name(data)?);
     let (logs, made_path) = (folder.join("logs"), folder.join("made.json"));
     if let Ok(text) = fs::read(&made_path) {

@@ -13,17 +13,16 @@ use std::time::{Duration, Instant};
 
 use redrive::io::{FileSystem, MemoryStorage};
 use redrive::replay::{CpuPath, Loaded, Replay};
+use redrive::transaction_log::TRANSACTION_STATE_TOPIC as TOPIC;
 use redrive_naive::{self as naive, NaiveMap, NaiveOptions};
 use serde::{Deserialize, Serialize};
 
 use crate::answer::{self, Answer};
 use crate::data;
 use crate::error::BenchError;
+use crate::page_cache::bring_and_check;
 use crate::read;
-use crate::scenario::{IdentityName, IoName};
-
-/// The topic.
-const TOPIC: &str = "__transaction_state";
+use crate::scenario::{Cache, IdentityName, IoName};
 
 /// The subcommand under which a program must call [`Job::answer_on_stdout`] with the argument after it.
 pub const SUBCOMMAND: &str = "measure-once";
@@ -154,6 +153,38 @@ impl Job {
             return Err(BenchError::Load(format!("{job}: {}: {}", output.status, said.trim())));
         }
         serde_json::from_slice(&output.stdout).map_err(BenchError::content("the answer of a process"))
+    }
+
+    /// Prepares the page cache, does the work in a new process and checks that it found the log's bytes, ids and
+    /// records. Also returns the reasons why the sample is invalid.
+    pub(crate) fn sample(
+        &self,
+        program: &Path,
+        cpu: CpuPath,
+        cache: Cache,
+        totals: [u64; 3],
+    ) -> Result<(Measured, Vec<String>), BenchError> {
+        let mut invalid = Vec::from_iter(bring_and_check(&data::segments(&self.root)?, cache)?.err());
+        let measured = self.run_in_on(program, cpu)?;
+        let (expected, asked_io) = match self.work {
+            Work::Redrive { io, loads, .. } => (vec![totals; loads as usize], io.reported()),
+            Work::Naive => (vec![totals], None),
+            Work::Read { .. } | Work::ReadDirect => (vec![[totals[0], 0, 0]], None),
+        };
+        let found: Vec<_> = measured.times.iter().map(|once| [once.bytes, once.ids, once.records]).collect();
+        if found != expected {
+            let problem = format!("{self:?} found {found:?} bytes, ids and records, not {expected:?}");
+            return Err(BenchError::Load(problem));
+        }
+        for once in &measured.times {
+            if let Some(asked) = asked_io.filter(|asked| *asked != once.io) {
+                invalid.push(format!("io was {}, not {asked}", once.io));
+            }
+            if once.bytes as f64 / once.seconds < once.memcpy_bytes_per_second {
+                invalid.push("reading was slower than memcpy, so it is not an upper bound".to_owned());
+            }
+        }
+        Ok((measured, invalid))
     }
 
     /// Runs a job given as JSON and returns the JSON reply.

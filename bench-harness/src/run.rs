@@ -2,10 +2,10 @@
 
 use std::fs;
 use std::num::NonZero;
-use std::path::{Path, PathBuf};
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::path::PathBuf;
 
 use redrive::replay::CpuPath;
+use redrive_tools::text::now_ms;
 
 use crate::broker;
 use crate::cores;
@@ -13,7 +13,6 @@ use crate::data;
 use crate::error::BenchError;
 use crate::facts::Facts;
 use crate::job::{Job, Measured, Work};
-use crate::page_cache;
 use crate::result::{FORMAT, Loader, Memory, Probe, Row, RowKey, RunResult, Sample};
 use crate::scenario::{Against, Cache, IoName, Scenario};
 
@@ -61,11 +60,10 @@ pub fn run_on(
     fs::create_dir_all(&settings.data).map_err(BenchError::io("create", &settings.data))?;
     says("preparing the log directory");
     let (root, made) = data::prepare(&scenario.data, &settings.data)?;
-    let files = data::segments(&root)?;
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let totals = [made.bytes, made.ids, made.records];
     let mut result = RunResult {
         format: FORMAT,
-        started_ms: i64::try_from(since.as_millis()).unwrap_or(i64::MAX),
+        started_ms: now_ms(),
         machine: Facts::here(&settings.data),
         data: made,
         probes: Vec::new(),
@@ -87,8 +85,14 @@ pub fn run_on(
         // Rotate the starting step to spread order effects.
         for position in 0..steps.len() {
             let step = &steps[(position + round as usize) % steps.len()];
-            let measured = measure(step, round, &root, &files, settings, cpu, &result)?;
-            record(&mut result, step, round, measured, says);
+            // Answers are hashed once: that takes longer than a load.
+            let job = Job { root: root.clone(), work: step.work.clone(), answer: round == 0 };
+            let (measured, mut invalid) = job.sample(&settings.program, cpu, step.cache, totals)?;
+            if result.machine.build != "release" {
+                invalid.push("not an optimised build".to_owned());
+            }
+            let invalid = (!invalid.is_empty()).then(|| invalid.join("; "));
+            record(&mut result, step, round, (measured, invalid), says);
         }
     }
     for against in result.scenario.measure.against.clone() {
@@ -147,51 +151,6 @@ fn steps(result: &mut RunResult) -> Vec<Step> {
         }
     }
     steps
-}
-
-/// Runs one process. Also returns the reason its samples are invalid, if any.
-fn measure(
-    step: &Step,
-    round: u32,
-    root: &Path,
-    files: &[PathBuf],
-    settings: &Settings,
-    cpu: CpuPath,
-    result: &RunResult,
-) -> Result<(Measured, Option<String>), BenchError> {
-    let cache = page_cache::bring_and_check(files, step.cache)?;
-    // Answers are hashed once: that takes longer than a load.
-    let job = Job { root: root.to_path_buf(), work: step.work.clone(), answer: round == 0 };
-    let measured = job.run_in_on(&settings.program, cpu)?;
-    if measured.times.len() != step.rows.len() {
-        let times = measured.times.len();
-        return Err(BenchError::Load(format!("{job:?} was done {times} times, not {}", step.rows.len())));
-    }
-    let asked = match &step.work {
-        Work::Redrive { io, .. } => io.reported(),
-        _ => None,
-    };
-    let mut reasons: Vec<String> = cache.err().into_iter().collect();
-    for once in &measured.times {
-        if let Some(asked) = asked.filter(|asked| *asked != once.io) {
-            reasons.push(format!("io was {}, not {asked}", once.io));
-        }
-        let is_load = !matches!(step.work, Work::Read { .. } | Work::ReadDirect);
-        if once.bytes != result.data.bytes || is_load && once.ids != result.data.ids {
-            return Err(BenchError::Load(format!(
-                "{job:?} found {} bytes and {} ids, but {} and {} were written",
-                once.bytes, once.ids, result.data.bytes, result.data.ids
-            )));
-        }
-        let rate = once.bytes as f64 / once.seconds;
-        if matches!(step.work, Work::Read { .. }) && rate < once.memcpy_bytes_per_second {
-            reasons.push("reading was slower than memcpy, so it is not an upper bound".to_owned());
-        }
-    }
-    if result.machine.build != "release" {
-        reasons.push("not an optimised build".to_owned());
-    }
-    Ok((measured, (!reasons.is_empty()).then(|| reasons.join("; "))))
 }
 
 fn record(

@@ -4,9 +4,10 @@ use std::fmt::Write as _;
 use std::fs;
 use std::io;
 use std::path::Path;
-use std::process::Command;
 
 use serde_json::Value;
+
+use crate::facts::Facts;
 
 /// One benchmark's samples.
 #[derive(Clone, Debug, PartialEq)]
@@ -121,23 +122,10 @@ pub fn table(all: &[Measured]) -> String {
 
 /// Facts about this machine and build, one a line.
 pub fn environment() -> String {
-    let run = |program: &str, arguments: &[&str]| -> String {
-        let output = Command::new(program).args(arguments).output();
-        output
-            .map(|output| String::from_utf8_lossy(&output.stdout).trim().to_owned())
-            .unwrap_or_else(|e| format!("unknown: {e}"))
-    };
-    let cpu = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
-    let model = cpu.lines().find(|line| line.starts_with("model name")).unwrap_or("model name: unknown");
-    let load = fs::read_to_string("/proc/loadavg").unwrap_or_default();
-    let cores = std::thread::available_parallelism().map_or(0, std::num::NonZero::get);
+    let Facts { cpu, processors, load_before, kernel, rustc, commit, .. } = Facts::here(Path::new("."));
     format!(
-        "{}\nprocessors: {cores}\nload before: {}\nkernel: {}\nrustc: {}\ncommit: {}\nprofile: bench (fat LTO, one codegen unit, no target-cpu)\n",
-        model.split_whitespace().collect::<Vec<_>>().join(" "),
-        load.trim(),
-        run("uname", &["-sr"]),
-        run("rustc", &["--version"]),
-        run("git", &["rev-parse", "HEAD"]),
+        "model name : {cpu}\nprocessors: {processors}\nload before: {load_before}\nkernel: {kernel}\nrustc: {rustc}\n\
+         commit: {commit}\nprofile: bench (fat LTO, one codegen unit, no target-cpu)\n"
     )
 }
 

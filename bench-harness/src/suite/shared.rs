@@ -4,6 +4,7 @@ use std::num::NonZero;
 use std::path::{Path, PathBuf};
 use std::{fmt, fs};
 
+use redrive::replay::CpuPath;
 use redrive_kafka::Kafka;
 use redrive_tools::generate::{IdShape, Scenario as Writer};
 use serde::{Deserialize, Serialize};
@@ -83,16 +84,11 @@ impl Bench {
     /// Times a full replay in a fresh process and checks its counts.
     pub fn replay(&mut self, data: &Dataset, threads: NonZero<usize>, cache: Cache) -> Outcome<Once> {
         let work = Work::Redrive { threads, identity: IdentityName::Exact, io: IoName::Auto, loads: 1 };
-        self.invalid = page_cache::bring_and_check(&data::segments(&data.root)?, cache)?.err();
-        let mut measured =
-            Job { root: data.root.clone(), work, answer: false }.run_in(&self.options.program)?;
-        let once = measured.times.pop().ok_or("the load reported no time")?;
-        self.same_answer(
-            "ids, records and bytes",
-            (once.ids, once.records, once.bytes),
-            (data.ids, data.records, data.bytes),
-        )?;
-        Ok(once)
+        let job = Job { root: data.root.clone(), work, answer: false };
+        let totals = [data.bytes, data.ids, data.records];
+        let (mut measured, mut invalid) = job.sample(&self.options.program, CpuPath::Auto, cache, totals)?;
+        self.invalid = invalid.pop();
+        Ok(measured.times.remove(0))
     }
 
     /// Returns Kafka with the JVM flags of its start scripts, or reports it as skipped.
