@@ -14,6 +14,10 @@
 
 #![deny(unsafe_code)]
 
+// Unlike the standard macros, these tolerate a closed pipe.
+#[macro_use]
+extern crate anstream;
+
 pub mod answer;
 pub mod broker;
 pub mod compare;

@@ -238,6 +238,23 @@ fn a_failed_scenario_loses_no_result() {
 }
 
 #[test]
+fn a_closed_pipe_loses_no_result() {
+    let dir = tempfile::tempdir().expect("a directory");
+    for (line, code) in [
+        ("list", 0),
+        ("all --smoke --only=append --out=out --data=data", 0),
+        ("report out", 0),
+        ("compare out out", 0),
+        ("compare out nowhere", 3),
+    ] {
+        let closed = || std::io::pipe().expect("a pipe").1;
+        let mut command = Command::new(env!("CARGO_BIN_EXE_bench"));
+        command.args(line.split(' ')).current_dir(&dir).stdout(closed()).stderr(closed());
+        assert_eq!(command.status().expect("bench starts").code(), Some(code), "{line}");
+    }
+}
+
+#[test]
 fn a_given_log_directory_is_only_read() {
     let dir = tempfile::tempdir().expect("a directory");
     let logs = dir.path().join("logs");

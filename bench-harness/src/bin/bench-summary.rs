@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::{fs, io};
 
+use anstream::{eprintln, print};
 use redrive_bench::summary;
 
 fn main() -> ExitCode {

@@ -1,5 +1,9 @@
 //! The `bench` command. See `bench --help`.
 
+// Unlike the standard macros, these tolerate a closed pipe.
+#[macro_use]
+extern crate anstream;
+
 mod all;
 mod analysis;
 
