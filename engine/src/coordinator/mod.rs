@@ -67,11 +67,9 @@ mod standby;
 mod state_machine;
 mod transaction_coordinator;
 
-#[doc(hidden)]
-pub use loading::PartitionLoad;
 pub use loading::{
-    Durations, Election, HeldRequest, OpenWindow, StandbyConfig, StandbyStatus, StateManagerConfig,
-    TransactionStateManager, Windows,
+    Durations, Election, HeldRequest, OpenWindow, PartitionLoad, StandbyConfig, StandbyStatus,
+    StateManagerConfig, TransactionStateManager, Windows,
 };
 pub use markers::{LocalMarkers, MarkerConfig, MarkerResponse, MarkerSender, Ownership, PartitionLeader};
 #[doc(hidden)]
