@@ -1,6 +1,9 @@
 //! Run sizes. Tests are short by default; `REDRIVE_DEEP=1` selects the long runs.
 
-use std::env;
+use std::{env, io};
+
+use nix::sys::statvfs::statvfs;
+use tempfile::TempDir;
 
 /// Returns whether `REDRIVE_DEEP` asks for the long runs.
 pub fn is_deep() -> bool {
@@ -10,4 +13,18 @@ pub fn is_deep() -> bool {
 /// Returns `quick` by default and `deep` in a long run.
 pub fn scaled<T>(quick: T, deep: T) -> T {
     if is_deep() { deep } else { quick }
+}
+
+/// Creates a temporary directory for a test that syncs or replaces many files. A short run uses tmpfs if it has 2 GiB
+/// free. A long run uses the disk.
+pub fn scratch_dir() -> io::Result<TempDir> {
+    const TMPFS: &str = "/dev/shm";
+    let has_space = statvfs(TMPFS).is_ok_and(|fs| fs.blocks_available() * fs.fragment_size() >= 2 << 30);
+    if has_space
+        && !is_deep()
+        && let Ok(dir) = TempDir::new_in(TMPFS)
+    {
+        return Ok(dir);
+    }
+    TempDir::new()
 }

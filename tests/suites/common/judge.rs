@@ -13,6 +13,7 @@ use redrive::replay::{
 };
 use redrive_tests::logs::SegmentFile;
 use redrive_tests::naive::{self, NaiveEntry, NaiveMap, NaiveOptions};
+use redrive_tests::scale::scratch_dir;
 
 /// Location of in-memory log directories.
 pub(crate) const ROOT: &str = "/logs";
@@ -206,7 +207,7 @@ pub(crate) struct TwinFolder(tempfile::TempDir);
 
 impl TwinFolder {
     pub(crate) fn new() -> Self {
-        Self(tempfile::tempdir().expect("a temporary folder"))
+        Self(scratch_dir().expect("a temporary folder"))
     }
 
     pub(crate) fn path(&self) -> PathBuf {

@@ -12,6 +12,7 @@ use redrive::log::{AppendError, AppendInfo, LeaderRequest, Log, LogConfig, LogRe
 use redrive::types::{Offset, TopicPartition};
 use redrive_tests::logs::{BatchSpec, RecordSpec, TRANSACTIONAL};
 use redrive_tests::rows;
+use redrive_tests::scale::scratch_dir;
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -42,7 +43,7 @@ pub(crate) fn memory() -> (Place, MemoryStorage) {
 }
 
 pub(crate) fn on_disk() -> Place {
-    let temporary = tempfile::tempdir().expect("a folder");
+    let temporary = scratch_dir().expect("a folder");
     let directory = temporary.path().join("t-0");
     Place { storage: Arc::new(FileSystem), directory, _temporary: Some(temporary) }
 }

@@ -14,6 +14,7 @@ use std::time::{Duration, SystemTime};
 use clap::Parser;
 use redrive::io::{FileSystem, Storage};
 use redrive_tests::corpus;
+use redrive_tests::scale::scratch_dir;
 use redrive_tools::cli::{Cli, Command};
 use redrive_tools::console::{Console, Paint};
 use redrive_tools::recover;
@@ -170,7 +171,7 @@ fn recover_every_way(make: &dyn Fn() -> (TempDir, PathBuf), options: &[&str]) ->
 }
 
 fn copy_of(case: &str) -> (TempDir, PathBuf) {
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = scratch_dir().expect("a folder");
     let roots = corpus::case(case).copy_to(folder.path()).expect("a copy");
     let root = roots[0].canonicalize().expect("a folder");
     (folder, root)

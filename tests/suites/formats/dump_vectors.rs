@@ -6,7 +6,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use clap::Parser;
-use redrive_tests::scale::scaled;
+use redrive_tests::scale::{scaled, scratch_dir};
 use redrive_tests::vectors;
 use redrive_tools::dump::{self, DumpArgs, DumpStatus};
 use serde_json::Value;
@@ -97,7 +97,7 @@ fn compare(folder: &Path, path: &str, run: &Value) {
 
 #[test]
 fn dump_files() {
-    let folder = tempfile::tempdir().unwrap();
+    let folder = scratch_dir().unwrap();
     let files = vectors::list("dump_files");
     for file in files {
         let bytes = vectors::bytes(file, "hex").expect("every file has bytes");
@@ -119,7 +119,7 @@ fn files_made_on_purpose() {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/fixtures/dump/cases.json");
     let cases: Value = serde_json::from_slice(&fs::read(path).unwrap()).unwrap();
     let cases = cases.as_array().expect("a list of files");
-    let folder = tempfile::tempdir().unwrap();
+    let folder = scratch_dir().unwrap();
     for file in cases {
         write(folder.path(), text(file, "path"), &vectors::bytes(file, "hex").expect("every file has bytes"));
     }
@@ -136,7 +136,7 @@ fn files_made_on_purpose() {
 #[test]
 fn directory_written_by_kafkas_log_classes() {
     let golden = vectors::group("golden_log_dir");
-    let folder = tempfile::tempdir().unwrap();
+    let folder = scratch_dir().unwrap();
     let files = golden["closed"].as_object().expect("files of the closed directory");
     for (name, hex) in files {
         write(folder.path(), name, &vectors::hex(hex.as_str().expect("hex")));
@@ -153,7 +153,7 @@ fn directory_written_by_kafkas_log_classes() {
 fn dump_transaction_log_4_1_to_4_3() {
     let older = vectors::group("dump_transaction_log_4_1_to_4_3");
     let newer = vectors::named("dump_files", "transaction_state_segment");
-    let folder = tempfile::tempdir().unwrap();
+    let folder = scratch_dir().unwrap();
     let bytes = vectors::bytes(newer, "hex").expect("the file has bytes");
     let path = write(folder.path(), text(older, "path"), &bytes);
     let answer = in_kafkas_form(&path, &options(older));
@@ -192,7 +192,7 @@ fn options_that_cannot_be_had_are_refused_with_a_sentence() {
 
 #[test]
 fn what_cannot_be_read_is_status_3_and_nothing_is_created() {
-    let folder = tempfile::tempdir().unwrap();
+    let folder = scratch_dir().unwrap();
     let time_index = write(folder.path(), "t-0/00000000000000000000.timeindex", &[0; 12]);
     for format in ["kafka", "text", "json", "ndjson"] {
         for name in ["log", "index", "snapshot", "txnindex"] {
@@ -209,7 +209,7 @@ fn what_cannot_be_read_is_status_3_and_nothing_is_created() {
 
 #[test]
 fn json_is_one_document_over_all_files() {
-    let folder = tempfile::tempdir().unwrap();
+    let folder = scratch_dir().unwrap();
     let log = write(folder.path(), "a-0/00000000000000000000.log", &hostile_log());
     let meta =
         write(folder.path(), "a-0/partition.metadata", b"version: 0\ntopic_id: AAAAAAAAAAEAAAAAAAAAAg");
@@ -284,7 +284,7 @@ fn is_hostile(c: char) -> bool {
 
 #[test]
 fn hostile_text_is_escaped_and_comes_back() {
-    let folder = tempfile::tempdir().unwrap();
+    let folder = scratch_dir().unwrap();
     let log = write(folder.path(), "\u{1b}]0;x\u{7}\u{202e}-0/00000000000000000000.log", &hostile_log());
     let ids = hostile_ids();
     for decoder in ["--print-data-log", "--transaction-log-decoder", "--offsets-decoder"] {
@@ -380,7 +380,7 @@ fn dump_in_every_way(path: &Path) {
 
 #[test]
 fn damaged_files_of_every_kind_never_panic() {
-    let folder = tempfile::tempdir().unwrap();
+    let folder = scratch_dir().unwrap();
     let samples = samples();
     for (path, bytes) in &samples {
         write(folder.path(), path, bytes);

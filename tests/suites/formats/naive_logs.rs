@@ -9,11 +9,12 @@ use redrive_tests::logs::{
     encode_key, random_log, write_partition,
 };
 use redrive_tests::naive::{self, NaiveEntry, NaiveMap, NaiveOptions, Reason, load_partition};
+use redrive_tests::scale::scratch_dir;
 
 const SEEDS: u64 = 300;
 
 fn load(segments: &[SegmentFile], options: &NaiveOptions) -> Result<NaiveMap, naive::NaiveError> {
-    let dir = tempfile::tempdir().expect("a temporary folder");
+    let dir = scratch_dir().expect("a temporary folder");
     write_partition(dir.path(), segments).expect("written");
     load_partition(dir.path(), options)
 }
@@ -257,7 +258,7 @@ fn flipped_bits_are_found() {
 
 #[test]
 fn a_root_gives_its_partitions() {
-    let root = tempfile::tempdir().expect("a temporary folder");
+    let root = scratch_dir().expect("a temporary folder");
     let write = |name: &str, batches: &[BatchSpec]| {
         write_partition(&root.path().join(name), &[segment(0, batches)]).expect("written");
     };

@@ -15,6 +15,7 @@ use redrive::log::LogConfig;
 use redrive::log_dir::{LogRoot, OpenOptions};
 use redrive::types::{Offset, TopicPartition};
 use redrive_tests::corpus;
+use redrive_tests::scale::scratch_dir;
 use redrive_tests::vectors::{self, hex};
 use serde_json::Value;
 
@@ -216,7 +217,7 @@ fn logs_of_killed_brokers_are_recovered_as_brokers_do() {
     let (mut cut, mut compared, mut files_compared) = (0, 0, 0);
     for name in names {
         let case = corpus::case(name);
-        let folder = tempfile::tempdir().expect("a folder");
+        let folder = scratch_dir().expect("a folder");
         let [root_path] = &case.copy_to(folder.path()).expect("copied")[..] else { panic!("one folder") };
         let before: BTreeMap<_, _> = partitions(root_path);
         let index_bytes = if name == "unclean-stop" { 10_485_760 } else { 65_536 };
@@ -334,7 +335,7 @@ fn logs_of_brokers_that_were_stopped_need_no_recovery() {
         if !clean || case.name == "txn-state-50" {
             continue;
         }
-        let folder = tempfile::tempdir().expect("a folder");
+        let folder = scratch_dir().expect("a folder");
         let roots = case.copy_to(folder.path()).expect("copied");
         let before = partitions(&roots[0]);
         let config = LogConfig { segment_index_bytes: 65_536, ..LogConfig::default() };

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use redrive_tests::corpus;
 use redrive_tests::logs::{BatchSpec, RecordSpec};
+use redrive_tests::scale::scratch_dir;
 use redrive_tests::vectors::hex;
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -28,7 +29,7 @@ fn close(root: &Path) {
 
 /// The one of a real broker, in which producer 8 has a hanging transaction and producer 9 an honest one.
 fn hanging() -> (TempDir, PathBuf) {
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = scratch_dir().expect("a folder");
     let root = corpus::case("data-hanging").copy_to(folder.path()).expect("a copy").remove(0);
     fs::write(root.join(".lock"), "").expect("written");
     (folder, root.canonicalize().expect("a folder"))
@@ -142,7 +143,7 @@ fn what_does_not_hang_is_left_alone() {
 
     // Decided, and its markers are still to be written.
     for status in [2, 3] {
-        let root = tempfile::tempdir().expect("a folder");
+        let root = scratch_dir().expect("a folder");
         write_topic(root.path(), "orders-0", &[data(0, 7, &["a"])]);
         write_log(root.path(), 0, &batches(&[(b"a", Some(transaction(status, 7, Some(("orders", 0)))))]));
         close(root.path());
@@ -155,7 +156,7 @@ fn what_does_not_hang_is_left_alone() {
 #[test]
 fn without_a_coordinator_nothing_is_decided() {
     let make = || {
-        let root = tempfile::tempdir().expect("a folder");
+        let root = scratch_dir().expect("a folder");
         write_topic(root.path(), "orders-0", &late_data(7));
         close(root.path());
         root
@@ -164,7 +165,7 @@ fn without_a_coordinator_nothing_is_decided() {
     let args = ["orders-0", "--producer-id", "7"];
     refused(root.path(), &args, "undecided", 3, "no readable partition of __transaction_state");
 
-    let (one, two) = (tempfile::tempdir().expect("a folder"), tempfile::tempdir().expect("a folder"));
+    let (one, two) = (scratch_dir().expect("a folder"), scratch_dir().expect("a folder"));
     let mut others = Vec::new();
     for (other, id, status) in [(&one, b"a", 5), (&two, b"b", 1)] {
         write_log(other.path(), 0, &batches(&[(id, Some(transaction(status, 7, Some(("orders", 0)))))]));

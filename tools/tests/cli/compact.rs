@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use redrive_tests::corpus;
+use redrive_tests::scale::scratch_dir;
 use serde_json::{Value, json};
 
 use crate::common::{Run, batches, files, listing, redrive, value, write_log};
@@ -105,7 +106,7 @@ fn copy_of_log(root: &Path, out: &Path) -> Value {
 
 #[test]
 fn logs_of_real_brokers_load_as_before() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = scratch_dir().expect("a folder");
     let (mut cases, mut partial) = (0, 0);
     for case in corpus::cases() {
         let root = &case.data_dirs[0];
@@ -124,7 +125,7 @@ fn logs_of_real_brokers_load_as_before() {
 
 #[test]
 fn a_generated_log_loads_as_before() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = scratch_dir().expect("a folder");
     let root = folder.path().join("data");
     let args = ["--ids", "500", "--partitions", "4", "--tombstones", "0.2", "--segment-bytes", "65536"];
     redrive(["generate", "update-heavy", "--out", text(&root)].into_iter().chain(args)).expect(0);
@@ -156,7 +157,7 @@ fn newest(root: &Path) -> BTreeMap<String, Value> {
 
 #[test]
 fn a_keyed_topic_keeps_the_newest_committed_records() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = scratch_dir().expect("a folder");
     for pass in ["0-before", "1-pass", "2-pass", "3-pass"] {
         let root = &corpus::case(&format!("data-compacted-{pass}")).data_dirs[0];
         let out = folder.path().join(pass);
@@ -178,7 +179,7 @@ fn a_keyed_topic_keeps_the_newest_committed_records() {
 /// markers at 429 and 853.
 #[test]
 fn what_is_not_replicated_is_planned_as_it_is_cleaned() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = scratch_dir().expect("a folder");
     let root =
         &corpus::case("data-compacted-0-before").copy_to(&folder.path().join("case")).expect("a copy")[0];
     let checkpoint = root.join("replication-offset-checkpoint");
@@ -194,7 +195,7 @@ fn what_is_not_replicated_is_planned_as_it_is_cleaned() {
 
 #[test]
 fn the_shapes_of_the_output() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = scratch_dir().expect("a folder");
     let root = folder.path().join("data");
     let log = batches(&[(b"a", Some(value(1))), (b"b", Some(value(0))), (b"a", Some(value(0)))]);
     let bytes: Vec<usize> = log.iter().map(|batch| batch.encode().len()).collect();
@@ -246,7 +247,7 @@ fn the_shapes_of_the_output() {
 
 #[test]
 fn tombstones_stay_for_their_time() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = scratch_dir().expect("a folder");
     write_log(&folder.path().join("0"), 0, &batches(&[(b"a", Some(value(0))), (b"a", None), (b"b", None)]));
     let records = |from: &str, to: &str, args: &[&str]| {
         let (from, to) = (folder.path().join(from), folder.path().join(to));
@@ -260,7 +261,7 @@ fn tombstones_stay_for_their_time() {
 
 #[test]
 fn torn_appends_are_cut_and_told() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = scratch_dir().expect("a folder");
     let root = &corpus::case("unclean-torn-txn-state").data_dirs[0];
     for (mode, out) in [("--dry-run", None), ("--out", Some(folder.path().join("out")))] {
         let args: Vec<&str> = [mode].into_iter().chain(out.as_deref().map(text)).collect();

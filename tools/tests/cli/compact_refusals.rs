@@ -12,6 +12,7 @@ use nix::unistd::Pid;
 use redrive_tests::logs::{
     BatchSpec, RecordSpec, SegmentFile, TopicPartitions, TransactionValue, write_partition,
 };
+use redrive_tests::scale::scratch_dir;
 use serde_json::{Value, json};
 
 use crate::common::{batches, command, data, finish, hold, listing, value, wait_for, write_log, write_topic};
@@ -29,7 +30,7 @@ fn refused(folder: &Path, command: &mut Command, code: i32, part: &str) {
 
 #[test]
 fn no_copy_into_the_directory_nor_over_anything() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = scratch_dir().expect("a folder");
     let path = |name: &str| folder.path().join(name);
     let root = path("data");
     write_log(&root, 0, &batches(&[(b"a", Some(value(0)))]));
@@ -91,7 +92,7 @@ fn mounts_do_not_lead_into_the_directory() {
         eprintln!("skipped: nothing can be mounted here");
         return;
     }
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = scratch_dir().expect("a folder");
     let root = folder.path().join("data");
     write_log(&root, 0, &batches(&[(b"a", Some(value(0)))]));
     let place = folder.path().join("place");
@@ -133,7 +134,7 @@ fn uncleanable(folder: &Path, args: &[&str], kind: &str, part: &str) -> Value {
 
 #[test]
 fn what_cannot_be_cleaned_is_refused() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = scratch_dir().expect("a folder");
     let root = folder.path().join("data");
     let log = batches(&[(b"a", Some(value(1))), (b"b", Some(value(0))), (b"a", Some(value(0)))]);
     write_log(&root, 0, &log);
@@ -181,7 +182,7 @@ fn what_cannot_be_cleaned_is_refused() {
 
 #[test]
 fn links_are_not_written_through() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = scratch_dir().expect("a folder");
     let path = |name: &str| folder.path().join(name);
     let log = batches(&[(b"a", Some(value(1))), (b"b", Some(value(0))), (b"a", Some(value(0)))]);
     let segment = write_log(&path("data"), 0, &log);
@@ -222,6 +223,7 @@ fn links_are_not_written_through() {
 
 #[test]
 fn nothing_is_left_of_a_copy_that_is_broken_off() {
+    // On disk, so that the copy lasts long enough to be interrupted.
     let folder = tempfile::tempdir().expect("a folder");
     let root = folder.path().join("data");
     // Few records and large ones, so that little time is spent before there is something to be left.

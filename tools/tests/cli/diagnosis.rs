@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use redrive_tests::corpus;
 use redrive_tests::logs::{BatchSpec, TransactionValue, encode_key};
+use redrive_tests::scale::scratch_dir;
 use serde_json::{Value, json};
 
 use crate::common::{Run, batches, data, finish, hold, redrive, write_log, write_topic};
@@ -86,7 +87,7 @@ fn partial_copies_pass_without_an_all_clear() {
 
 #[test]
 fn checking_nothing_is_a_failure() {
-    let root = tempfile::tempdir().unwrap();
+    let root = scratch_dir().unwrap();
     fs::write(root.path().join("meta.properties"), "broker.id=1").unwrap();
     fs::create_dir(root.path().join("broker-1")).unwrap();
     for command in ["verify", "find-hanging"] {
@@ -114,14 +115,14 @@ fn corruption_is_reported_under_a_broker_and_rules_out_a_rebuild() {
 
 #[test]
 fn an_undecodable_transaction_value_is_an_error() {
-    let root = tempfile::tempdir().unwrap();
+    let root = scratch_dir().unwrap();
     write_log(root.path(), 0, &[BatchSpec::single(0, encode_key(0, b"a"), Some(vec![0; 5]))]);
     assert_eq!(errors(&[&root])[0]["kind"], "records");
 }
 
 #[test]
 fn replicas_form_one_cluster() {
-    let roots = [(); 3].map(|()| tempfile::tempdir().unwrap());
+    let roots = [(); 3].map(|()| scratch_dir().unwrap());
     let identify = |number: usize, node: usize, cluster: &str| {
         fs::write(
             roots[number].path().join("meta.properties"),
@@ -152,7 +153,7 @@ fn replicas_form_one_cluster() {
 #[test]
 fn lost_records_decide_nothing() {
     for topic in ["orders", "__transaction_state"] {
-        let root = tempfile::tempdir().unwrap();
+        let root = scratch_dir().unwrap();
         write_topic(root.path(), "orders-0", &late_data(7));
         write_log(root.path(), 0, &batches(&[(b"a", Some(transaction(5, 7, None)))]));
         fs::write(root.path().join("recovery-point-offset-checkpoint"), format!("0\n1\n{topic} 0 9\n"))
@@ -179,7 +180,7 @@ fn committed_transactions_are_recognised() {
     assert!(run("verify", dirs).text().contains("this transaction was committed"));
 
     // Before transaction version 2, only the time of the previous marker tells a lost marker from late data.
-    let root = tempfile::tempdir().unwrap();
+    let root = scratch_dir().unwrap();
     write_topic(root.path(), "orders-0", &late_data(7));
     for (status, partition, time, expected) in
         [(2, 0, TIME + 1, true), (2, 0, TIME, false), (3, 0, TIME + 1, false), (2, 1, TIME + 1, false)]
@@ -214,7 +215,7 @@ fn blocked_groups_and_the_timeout_unit_are_named() {
 
 #[test]
 fn compaction_just_before_a_snapshot_is_no_error() {
-    let root = tempfile::tempdir().unwrap();
+    let root = scratch_dir().unwrap();
     let log = [BatchSpec::single(0, b"k".to_vec(), None), data(1, 5, &["a"])];
     let path = write_topic(root.path(), "kv-0", &log);
     fs::write(path.with_file_name("00000000000000000002.log"), BatchSpec::marker(2, 5, 0, false, 0).encode())

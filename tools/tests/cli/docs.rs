@@ -3,6 +3,7 @@
 //! A page's `sh` blocks and the `$ ` lines of its `console` blocks run in order in one shell, next to a copy of
 //! `tests/fixtures`. Each must exit with 0, or with N if it ends in `# exits N`. The `cargo` lines are run by `.ci`.
 
+use redrive_tests::scale::scratch_dir;
 use std::io::Write as _;
 use std::path::Path;
 use std::process::{Command, Output};
@@ -43,7 +44,7 @@ fn check(page: &str) {
     let text = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(page)).expect(page);
     let commands = commands(&text);
     assert!(commands.iter().any(|command| command.starts_with("redrive ")), "{page}: {commands:?}");
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = scratch_dir().expect("a directory");
     let tests = scratch.path().join("tests");
     fs::create_dir(&tests).expect("a directory");
     let copy = Command::new("cp").arg("-r").arg(redrive_tests::corpus::fixtures()).arg(tests).status();
@@ -70,7 +71,7 @@ fn runbook_commands_run() {
 
 #[test]
 fn an_unexpected_exit_status_fails_the_page() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = scratch_dir().expect("a directory");
     for (page, passes) in [
         ("```console\n$ redrive \\\n  --nonsense  # exits 2\noutput\n```\ntext", true),
         ("```console\n$ redrive --nonsense\n$ true\n```", false),

@@ -5,12 +5,13 @@ use std::process::Stdio;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use redrive_tests::scale::scratch_dir;
 
 use crate::common::{command, redrive, wait_for};
 
 #[test]
 fn what_is_said_is_what_replay_finds() {
-    let root = tempfile::tempdir().unwrap();
+    let root = scratch_dir().unwrap();
     let out = root.path().join("out");
     let out = out.to_str().unwrap();
     let args = [
@@ -49,7 +50,7 @@ fn what_is_said_is_what_replay_finds() {
 
 #[test]
 fn refusals_have_their_exit_status() {
-    let root = tempfile::tempdir().unwrap();
+    let root = scratch_dir().unwrap();
     let here = root.path().to_str().unwrap();
     for args in [
         vec!["generate", "streams"],
@@ -75,7 +76,7 @@ fn refusals_have_their_exit_status() {
 
 #[test]
 fn an_interrupt_leaves_nothing() {
-    let root = tempfile::tempdir().unwrap();
+    let root = scratch_dir().unwrap();
     let out = root.path().join("out");
     let mut child = command()
         .args(["generate", "update-heavy", "--ids", "1000", "--transactions", "1000000", "--partitions", "1"])

@@ -21,7 +21,7 @@ use redrive::segment::{
 };
 use redrive::types::{Offset, ProducerId};
 use redrive_tests::logs::{BatchSpec, RecordSpec, Rng};
-use redrive_tests::scale::scaled;
+use redrive_tests::scale::{scaled, scratch_dir};
 
 /// A batch and what is needed to judge searches for it.
 #[derive(Clone, Debug)]
@@ -216,7 +216,7 @@ struct OnDisk {
 impl OnDisk {
     fn new() -> Self {
         let config = SegmentConfig { index_interval_bytes: 500, ..SegmentConfig::default() };
-        Self { folder: tempfile::tempdir().expect("a folder"), config }
+        Self { folder: scratch_dir().expect("a folder"), config }
     }
 
     fn create(&self) -> SegmentWriter {

@@ -14,7 +14,7 @@ use redrive::io::{
 use redrive::log::{Log, LogConfig, LogState, ReadUpTo};
 use redrive::types::{Offset, TopicPartition};
 use redrive_tests::logs::{BatchSpec, Rng};
-use redrive_tests::scale::scaled;
+use redrive_tests::scale::{scaled, scratch_dir};
 
 const NAMES: [&str; 9] = ["a", "b", "d", "e", "d/a", "d/b", "d/f", "e/a", "d/f/a"];
 
@@ -380,7 +380,7 @@ fn as_the_file_system() {
     let mut sum = BTreeMap::new();
     for seed in 0..scaled(40, 120) {
         let filled = || {
-            let folder = tempfile::tempdir().expect("a folder");
+            let folder = scratch_dir().expect("a folder");
             for directory in ["d/f", "e"] {
                 fs::create_dir_all(folder.path().join(directory)).expect("made");
             }
@@ -504,7 +504,7 @@ fn locks() {
 /// What is not a regular file is read as it is below, and not written to.
 #[test]
 fn links() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = scratch_dir().expect("a folder");
     let root = folder.path().canonicalize().expect("a folder");
     fs::write(root.join("file"), "content").expect("written");
     std::os::unix::fs::symlink("file", root.join("link")).expect("a link");
