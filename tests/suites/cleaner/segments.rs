@@ -21,7 +21,7 @@ fn row(name: &str) -> serde_json::Value {
     redrive_tests::rows::row("cleaner.json", name)
 }
 
-/// Appends a batch of records with these keys and long values that no codec makes short.
+/// Appends an uncompressed batch of records with these keys and long values.
 fn long(log: &Log, keys: &[&str], value_bytes: usize) {
     append(log, &long_batch(log, keys, value_bytes));
     log.update_high_watermark(log.log_end_offset()).expect("an offset");
@@ -30,7 +30,8 @@ fn long(log: &Log, keys: &[&str], value_bytes: usize) {
 fn long_batch(log: &Log, keys: &[&str], value_bytes: usize) -> BatchSpec {
     let mut random = redrive_tests::logs::Rng::new(7);
     let records = keys.iter().enumerate().map(|(delta, key)| {
-        let value = (0..value_bytes).map(|_| random.below(256) as u8).collect();
+        let block: Vec<u8> = (0..4099).map(|_| random.below(256) as u8).collect();
+        let value = block.repeat(value_bytes.div_ceil(block.len()))[..value_bytes].to_vec();
         RecordSpec::new(delta as i32, key.as_bytes().to_vec(), Some(value))
     });
     let base_offset = log.log_end_offset().0;

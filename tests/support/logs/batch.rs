@@ -138,7 +138,8 @@ impl BatchSpec {
 
     /// The bytes of the batch.
     pub fn encode(&self) -> Vec<u8> {
-        let records: Vec<u8> = self.records.iter().flat_map(encode_record).collect();
+        // `flat_map` would copy byte by byte in an unoptimised build.
+        let records = self.records.iter().map(encode_record).collect::<Vec<_>>().concat();
         let payload = self.payload.clone().unwrap_or_else(|| self.codec.compress(&records));
         let largest_delta = self.records.iter().map(|record| record.timestamp_delta).max().unwrap_or(0);
         let max_timestamp = self.max_timestamp.unwrap_or(self.base_timestamp.wrapping_add(largest_delta));

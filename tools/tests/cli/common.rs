@@ -163,7 +163,7 @@ pub(crate) fn write_log(root: &Path, partition: i32, batches: &[BatchSpec]) -> P
 /// Writes a partition of one segment under a root, and returns the path of the segment.
 pub(crate) fn write_topic(root: &Path, name: &str, batches: &[BatchSpec]) -> PathBuf {
     let folder = root.join(name);
-    let bytes = batches.iter().flat_map(BatchSpec::encode).collect();
+    let bytes = batches.iter().map(BatchSpec::encode).collect::<Vec<_>>().concat();
     let segment = SegmentFile { base_offset: 0, bytes };
     write_partition(&folder, std::slice::from_ref(&segment)).expect("the folder can be written");
     folder.join(segment.file_name())
