@@ -379,9 +379,12 @@ pub mod shapes {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::facts::free_bytes;
 
     fn check(count: usize, run: impl FnOnce(&Path, NonZero<u32>) -> Measured) -> Vec<Row> {
-        let dir = tempfile::tempdir().expect("a directory");
+        // Syncs would take most of the time on a disk.
+        let memory = tempfile::tempdir_in("/dev/shm").ok().filter(|dir| free_bytes(dir.path()) > 1 << 30);
+        let dir = memory.unwrap_or_else(|| tempfile::tempdir().expect("a directory"));
         let rows = run(dir.path(), NonZero::new(2).unwrap()).expect("a run").rows;
         assert_eq!(rows.len(), count, "{rows:?}");
         let is_complete = |nanos: &[f64]| nanos.len() == 2 && nanos.iter().all(|nanos| *nanos > 0.0);

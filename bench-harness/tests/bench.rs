@@ -21,6 +21,15 @@ fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
+/// Prefers tmpfs, because syncs would take most of the time on a disk.
+fn scratch_dir() -> tempfile::TempDir {
+    let dir = tempfile::tempdir_in("/dev/shm").ok().filter(|dir| {
+        nix::sys::statvfs::statvfs(dir.path())
+            .is_ok_and(|fs| fs.blocks_available() * fs.fragment_size() > 1 << 30)
+    });
+    dir.unwrap_or_else(|| tempfile::tempdir().expect("a directory"))
+}
+
 /// Runs the smallest scenario into a directory of its own.
 fn run(folder: &Path, more: &[&str]) -> Output {
     let path = |name: &str| folder.join(name).to_string_lossy().into_owned();
@@ -69,7 +78,7 @@ fn a_run_measures_all_loaders_and_they_agree() {
 /// An answer that all loaders agree on is still wrong if it is not the one that the scenario has always had.
 #[test]
 fn a_wrong_answer_fails_the_run() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = scratch_dir();
     let shipped = include_str!("../scenarios/load/smoke.toml");
     let right = shipped.lines().find(|line| line.starts_with("answer")).expect("an answer");
     let scenario = folder.path().join("other.toml");
@@ -92,7 +101,7 @@ fn a_wrong_answer_fails_the_run() {
 /// The exit status of a comparison, on results that were made longer by hand.
 #[test]
 fn compare_exits_with_1_on_a_regression_only() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = scratch_dir();
     let output = run(folder.path(), &["--repeats", "1", "--threads", "1", "--identity", "exact"]);
     assert!(output.status.success(), "{}", text(&output.stderr));
     let result = fs::read_to_string(folder.path().join("out/result.json")).expect("a result");
@@ -148,7 +157,7 @@ fn json(path: &Path) -> Value {
 
 #[test]
 fn each_cpu_path_is_named_in_the_result_or_refused() {
-    let folder = tempfile::tempdir().expect("a directory");
+    let folder = scratch_dir();
     for cpu in CpuPath::ALL {
         let output =
             run(folder.path(), &["--cpu", cpu.name(), "--repeats=1", "--threads=1", "--identity=exact"]);
@@ -169,7 +178,7 @@ fn each_cpu_path_is_named_in_the_result_or_refused() {
 
 #[test]
 fn shapes_and_queries_are_compared_with_their_first_row() {
-    let folder = tempfile::tempdir().expect("a directory");
+    let folder = scratch_dir();
     let dir = folder.path().to_str().expect("UTF-8");
     let has_fincore = Command::new("fincore").arg("--version").output().is_ok();
     for (command, size, count) in [("shapes", "--ids=100", 7), ("queries", "load/smoke", 4)] {
@@ -203,12 +212,7 @@ fn smoke(dir: &Path, more: &[&str]) -> (Option<i32>, String) {
 
 #[test]
 fn every_scenario_runs_at_smoke_size() {
-    // Syncs would take most of the time on a disk.
-    let dir = tempfile::tempdir_in("/dev/shm").ok().filter(|dir| {
-        nix::sys::statvfs::statvfs(dir.path())
-            .is_ok_and(|fs| fs.blocks_available() * fs.fragment_size() > 1 << 30)
-    });
-    let dir = dir.unwrap_or_else(|| tempfile::tempdir().expect("a directory"));
+    let dir = scratch_dir();
     let (code, output) = smoke(dir.path(), &[]);
     assert!(code == Some(0) && output.contains("Skipped Kafka"), "{output}");
     let html = fs::read_to_string(dir.path().join("out/report.html")).expect("a report");
@@ -222,7 +226,7 @@ fn every_scenario_runs_at_smoke_size() {
 
 #[test]
 fn a_failed_scenario_loses_no_result() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = scratch_dir();
     let read = |name: &str| Results::read(&dir.path().join(format!("out/{name}.json"))).expect("a result");
     assert_eq!(smoke(dir.path(), &["--only=append", "--rounds=2"]).0, Some(0));
     let first = read("append");
