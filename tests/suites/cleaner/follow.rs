@@ -129,7 +129,7 @@ fn tombstone_batches_are_compacted_as_by_keys() {
 #[test]
 fn the_log_is_cleaned_as_by_keys_and_the_map_stays_right() {
     let (mut replaced, mut untouched) = (0, 0);
-    for seed in 0..200 {
+    for seed in 0..scaled(50, 200) {
         let (shape, mut rng) = (shape(seed), Rng::new(seed));
         let random = random_log(seed, &shape);
         let config = LogConfig { segment_bytes: *rng.pick(&[2000, 20_000, 1 << 30]), ..compacted() };
@@ -163,7 +163,7 @@ fn the_log_is_cleaned_as_by_keys_and_the_map_stays_right() {
             }
         }
     }
-    assert!(replaced > 300 && untouched > 100, "{replaced} {untouched}");
+    assert!(replaced > scaled(75, 300) && untouched > scaled(25, 100), "{replaced} {untouched}");
 }
 
 /// The last segment of a log that is in use is loaded, too. It is not cleaned, but its records make others dead.

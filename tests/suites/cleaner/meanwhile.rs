@@ -66,7 +66,7 @@ fn rest(records: &mut redrive::log::LogRecords) -> Vec<Shown> {
 
 #[test]
 fn readers_go_on_with_what_they_hold() {
-    for seed in 0..3 {
+    for seed in 0..scaled(1, 3) {
         let (place, log, writer) = large(seed);
         let (all, bytes) = (view(&log, 0, COMMITTED), segments(&log));
         let held = RefCell::new(Vec::new());
@@ -100,7 +100,7 @@ fn readers_go_on_with_what_they_hold() {
 
 #[test]
 fn appends_go_on() {
-    for seed in 0..3 {
+    for seed in 0..scaled(1, 3) {
         let (place, log, mut writer) = large(seed);
         let (is_over, rounds, now_ms) = (AtomicBool::new(false), AtomicUsize::new(0), writer.now_ms);
         writer.padding = 3000;

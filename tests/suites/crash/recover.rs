@@ -14,6 +14,7 @@ use std::time::{Duration, SystemTime};
 use clap::Parser;
 use redrive::io::{FileSystem, Storage};
 use redrive_tests::corpus;
+use redrive_tests::scale::scaled;
 use redrive_tests::scale::scratch_dir;
 use redrive_tools::cli::{Cli, Command};
 use redrive_tools::console::{Console, Paint};
@@ -526,9 +527,9 @@ fn child_that_recovers() {
 fn killed_in_the_middle() {
     const COPIES: usize = 12;
     let make = || {
-        let (folder, root) = copy_of("unclean-stop");
+        let (folder, root) = copy_of(scaled("unclean-stop-small-index", "unclean-stop"));
         let torn = corpus::case("unclean-torn-data");
-        for number in 1..COPIES {
+        for number in 2..=COPIES {
             // Whole ones and torn ones in turn.
             let from = match number % 2 {
                 0 => root.join("events-0"),
@@ -552,7 +553,11 @@ fn killed_in_the_middle() {
     let took = begun.elapsed().expect("a clock that goes on");
     let expected = files(&root);
     let mut in_the_middle = 0;
-    for round in 0..8_u32 {
+    // On a busy machine all eight kills may miss. They are then repeated with shorter delays.
+    for round in 0..48_u32 {
+        if round >= 8 && in_the_middle > 0 {
+            break;
+        }
         let (_folder, root) = make();
         let before = files(&root);
         let mut child = {
@@ -569,7 +574,7 @@ fn killed_in_the_middle() {
         while !root.join(".lock").exists() && child.try_wait().expect("a child").is_none() {
             thread::sleep(Duration::from_micros(200));
         }
-        thread::sleep(took * round / 9);
+        thread::sleep(took * (round % 8) / (9 << (round / 8)));
         child.kill().expect("killed or at its end");
         child.wait().expect("a child");
         let is_closed = root.join(".kafka_cleanshutdown").exists();

@@ -11,6 +11,7 @@ use redrive::io::Operation;
 use redrive::log::{Log, LogConfig, LogState, ReadUpTo};
 use redrive::types::{Offset, ProducerId};
 use redrive_tests::logs::{BatchSpec, RecordSpec, reseal};
+use redrive_tests::scale::scaled;
 
 fn check_lookups(log: &Log, end: i64, why: &str) {
     for offset in 0..end {
@@ -502,21 +503,22 @@ fn fc_83_positions_near_2_gib() {
     let path = place.path(log_name(0));
     let file = place.storage.open_writable(&path).expect("a file");
     // One batch up to position 2 147 483 000, of which nothing but the header is written.
-    const END: u64 = 2_147_483_000;
+    // Recovery reads all of it into memory, so a short run uses a smaller one.
+    let end: u64 = scaled(16_776_568, 2_147_483_000);
     let mut head = range(0, 0).encode()[..61].to_vec();
-    head[8..12].copy_from_slice(&(END as i32 - 12).to_be_bytes());
+    head[8..12].copy_from_slice(&(end as i32 - 12).to_be_bytes());
     file.write_at(0, &head).expect("written");
     let mut torn = range(1, 1).encode()[..61].to_vec();
     torn[8..12].copy_from_slice(&988i32.to_be_bytes());
     torn.resize(647, 0);
-    file.write_at(END, &torn).expect("written");
+    file.write_at(end, &torn).expect("written");
     drop(file);
     let config = LogConfig { segment_bytes: i32::MAX as u32, ..every_batch() };
     // A tail that is not whole, at a position that has all bits of an i32: after a clean shutdown it is truncated.
     let (log, report) = place.open_as(&config, &state(true));
     let cut = report.segments.first().and_then(|segment| segment.cut.clone());
     assert!(cut.is_some(), "{report:?}");
-    assert!(log.size() <= END, "{report:?}");
+    assert!(log.size() <= end, "{report:?}");
     // What would go past the limit goes to the next segment.
     drop(log);
     let other = log_place::on_disk();

@@ -64,14 +64,18 @@ fn every_map_equals_kafkas_for_every_number_of_threads_and_every_io_mode() {
             if io == IoChoice::Uring && !judge::has_uring(&case.data_dirs[0]) {
                 continue;
             }
-            // A short run rotates the thread counts over the cases.
+            // A short run rotates the thread counts and settings over the cases.
             for threads in [1, 2, 3, 8].into_iter().skip(scaled(number % 4, 0)).step_by(scaled(4, 1)) {
                 for (identity, order, chunk_bytes) in [
                     (Identity::Exact, Order::LargestFirst, 256 << 10),
                     (Identity::Exact, Order::SmallestFirst, 61),
                     (Identity::Hash, Order::AsGiven, 61),
                     (Identity::Hash, Order::LargestFirst, 5000),
-                ] {
+                ]
+                .into_iter()
+                .skip(scaled((number / 4 + io as usize) % 4, 0))
+                .step_by(scaled(4, 1))
+                {
                     let replay = open(&case.data_dirs[0], threads, io).order(order).chunk_bytes(chunk_bytes);
                     let loaded = replay.identity(identity).run().expect("a load");
                     let how =

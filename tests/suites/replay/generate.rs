@@ -12,6 +12,7 @@ use nix::libc;
 use redrive::replay::Loaded;
 use redrive::transaction_log::TransactionState;
 use redrive_tests::naive::{self, Batch, NaiveEntry, NaiveOptions};
+use redrive_tests::scale::scaled;
 use redrive_tools::generate::{
     EndShares, GenerateError, IdShape, Observer, Progress, Scenario, Spec, Summary, ValueVersions, Volume,
     generate, generate_into,
@@ -133,8 +134,12 @@ fn batches<'a>(bytes: &'a [u8]) -> impl Iterator<Item = (usize, Batch<'a>)> + 'a
 fn every_scenario_loads_as_its_summary_says() {
     for (seed, scenario) in (0..).zip(SCENARIOS) {
         for versions in [ValueVersions::V0, ValueVersions::V1, ValueVersions::Mixed] {
+            // A short run rotates these over the scenarios and versions.
             for (gaps, id_shape) in
                 [(0.0, IdShape::Real), (0.4, IdShape::Random), (1.0, IdShape::Prefix), (0.0, IdShape::Random)]
+                    .into_iter()
+                    .skip(scaled((seed as usize + versions as usize) % 4, 0))
+                    .step_by(scaled(4, 1))
             {
                 let mut spec = small(scenario, seed);
                 (spec.value_versions, spec.gaps, spec.id_shape) = (versions, gaps, id_shape);
@@ -294,7 +299,11 @@ fn assert_follows(before: Option<&NaiveEntry>, entry: &NaiveEntry, what: &str) {
 #[test]
 fn records_follow_each_other_as_a_coordinator_writes_them() {
     for (seed, scenario) in (20..).zip(SCENARIOS) {
-        for versions in [ValueVersions::V0, ValueVersions::V1, ValueVersions::Mixed] {
+        for versions in [ValueVersions::V0, ValueVersions::V1, ValueVersions::Mixed]
+            .into_iter()
+            .skip(scaled(seed as usize % 3, 0))
+            .step_by(scaled(3, 1))
+        {
             let mut spec = small(scenario, seed);
             (spec.value_versions, spec.gaps) = (versions, 0.0);
             let (out, _) = made(&spec);

@@ -16,6 +16,7 @@ use redrive::replay::{Identity, IoChoice, IoUsed, Loaded, PartitionOutcome, Repl
 use redrive_tests::logs::{
     BatchSpec, RecordSpec, Rng, SegmentFile, Shape, TransactionValue, encode_key, random_log,
 };
+use redrive_tests::scale::scaled;
 
 fn value(producer_id: i64) -> Option<Vec<u8>> {
     Some(TransactionValue { producer_id, ..TransactionValue::default() }.encode())
@@ -79,8 +80,8 @@ fn batches_of_all_sizes_across_block_boundaries() {
     let disk = tempfile::tempdir().expect("a temporary folder");
     let twin_folder = TwinFolder::new();
     let mut rng = Rng::new(5);
-    let mut segments = vec![segment(0, 40_000)];
-    for number in 1..4 {
+    let mut segments = vec![segment(0, scaled(10_000, 40_000))];
+    for number in 1..scaled(2, 4) {
         let mut offset = number * 100_000;
         let mut bytes = Vec::new();
         // Up to three blocks of the largest size, and more than fits in front of a block of the smallest.
@@ -119,7 +120,7 @@ fn damage_is_reported_alike() {
         return;
     }
     let mut refused = 0;
-    for seed in 0..60 {
+    for seed in 0..scaled(18, 60) {
         let shape = Shape { segments_max: 4, batches_per_segment_max: 60, ..Shape::default() };
         let mut log = random_log(seed, &shape).segments;
         let mut rng = Rng::new(seed);
@@ -139,7 +140,7 @@ fn damage_is_reported_alike() {
         }
         refused += usize::from(judge::run_one(&replay(FileSystem, disk.path(), 1)).error().is_some());
     }
-    assert!((10..40).contains(&refused), "{refused} refused");
+    assert!(scaled(3..12, 10..40).contains(&refused), "{refused} refused");
 }
 
 /// A file system that injects a fault when a segment is opened for direct I/O the second time. The first is the load's

@@ -12,6 +12,7 @@ use generations::{Generations, renew};
 use loom::model::Builder;
 use loom::thread;
 use primitives::{Arc, AtomicU64, Ordering};
+use redrive_tests::scale::scaled;
 
 mod primitives {
     pub(super) use std::sync::Arc;
@@ -90,10 +91,9 @@ const RIGHT: Steps = Steps {
 };
 
 /// Runs lookups, successive compaction passes and an optional append concurrently.
-fn run(steps: Steps, appends: bool) {
+fn run(steps: Steps, appends: bool, preemptions: usize) {
     let mut builder = Builder::new();
-    // More take minutes.
-    builder.preemption_bound = Some(if appends { 2 } else { 3 });
+    builder.preemption_bound = Some(preemptions);
     builder.check(move || {
         let shared = Arc::new((Generations::new(FIRST), AtomicU64::new(3)));
         let cleaner = {
@@ -123,8 +123,9 @@ fn run(steps: Steps, appends: bool) {
 
 #[test]
 fn nobody_sees_a_wrong_record() {
-    run(RIGHT, false);
-    run(RIGHT, true);
+    // More preemptions take minutes.
+    run(RIGHT, false, scaled(2, 3));
+    run(RIGHT, true, scaled(1, 2));
 }
 
 #[test]
@@ -167,6 +168,6 @@ fn what_is_done_wrong_is_found() {
     };
     let wrong = [without_a_second_look, without_a_fence, without_comparing, too_early, too_late];
     for (number, steps) in wrong.into_iter().enumerate() {
-        assert!(catch_unwind(|| run(steps, true)).is_err(), "{number}");
+        assert!(catch_unwind(|| run(steps, true, 2)).is_err(), "{number}");
     }
 }

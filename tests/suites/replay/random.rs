@@ -47,7 +47,7 @@ fn random_logs_load_as_the_reference_model_loads_them() {
 #[test]
 fn random_logs_load_alike_from_real_files_in_any_number_of_threads() {
     let twin_folder = TwinFolder::new();
-    for seed in 1000..scaled(1010, 1040) {
+    for seed in 1000..scaled(1004, 1040) {
         let logs: Vec<_> = (0..5).map(|n| random_log(seed * 10 + n, &shape(seed + n))).collect();
         let disk = tempfile::tempdir().expect("a temporary folder");
         let mut root = Root::default();

@@ -7,6 +7,7 @@ use std::process::Stdio;
 use redrive::replay::CpuPath;
 use redrive_tests::corpus;
 use redrive_tests::logs::{TopicPartitions, TransactionValue};
+use redrive_tests::scale::scaled;
 use redrive_tools::json::write_line;
 use redrive_tools::row::Row;
 
@@ -58,7 +59,9 @@ fn rows_equal_serdes_across_pages_threads_and_limits() {
     }
     let expected: Vec<_> = str::from_utf8(&expected).unwrap().lines().collect();
     assert_eq!(expected.len(), 10_200);
-    for (threads, limit) in [("1", 10_200), ("3", 10_200), ("2", 1000), ("2", 1001), ("2", 0)] {
+    for (threads, limit) in
+        [("1", 10_200), ("3", 10_200), ("2", 1000), ("2", 1001), ("2", 0)].into_iter().skip(scaled(1, 0))
+    {
         let args = [
             "list",
             root.path().to_str().unwrap(),

@@ -129,7 +129,7 @@ fn found(plant: Plant, faults: &[Fault], wanted: Invariant) -> BTreeSet<Invarian
                 continue;
             }
         };
-        for at in (0..changes).step_by(3) {
+        for at in (0..changes).step_by(scaled(7, 3)) {
             if found.contains(&wanted) {
                 return found;
             }

@@ -136,7 +136,7 @@ fn judge(segment: &Segment, known: &[Known], rng: &mut Rng) {
 
 #[test]
 fn searches_do_not_depend_on_the_index_interval() {
-    for seed in 0..scaled(3, 12) {
+    for seed in 0..scaled(1, 12) {
         let mut rng = Rng::new(seed);
         let known = random_batches(&mut rng, 100, 80);
         for interval in [0, 1, 150, 700, 4096, u32::MAX] {
@@ -422,7 +422,8 @@ fn readers_see_whole_batches_while_one_appends() {
 #[test]
 fn index_entries_are_written_in_batches() {
     let storage = memory();
-    let config = SegmentConfig { index_interval_bytes: 0, ..SegmentConfig::default() };
+    let config =
+        SegmentConfig { index_interval_bytes: 0, index_bytes_max: 64 << 10, ..SegmentConfig::default() };
     let mut writer = create(&storage, 0, &config);
     let batch = |offset| BatchSpec::single(offset, b"k".to_vec(), None).encode();
     for offset in 0..600 {

@@ -6,6 +6,7 @@ use std::path::Path;
 
 use redrive::io::{CrashFault, CrashStorage, Storage, WritableFile};
 use redrive_tests::logs::Rng;
+use redrive_tests::scale::scaled;
 
 fn storage(seed: u64) -> CrashStorage {
     let storage = CrashStorage::new(seed);
@@ -196,7 +197,7 @@ fn faults() {
 /// written. What was synced since its last change is exactly that.
 #[test]
 fn random_changes_against_their_history() {
-    for seed in 0..200 {
+    for seed in 0..scaled(30, 200) {
         let (rng, storage) = (&mut Rng::new(seed), storage(seed));
         let names = ["/d/a", "/d/b", "/d/c"];
         let files = names.map(|name| create(&storage, name));
