@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::budget::Budget;
 use super::io_mode::IoUsed;
-use super::observer::{Cancel, Totals};
+use super::progress::{Cancel, Totals};
 use super::scan::ScanConfig;
 use crate::hash::IdHasher;
 use crate::io::Storage;

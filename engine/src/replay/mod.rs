@@ -44,6 +44,7 @@ mod map;
 mod observer;
 mod open_log;
 mod partition;
+mod progress;
 mod records;
 mod report;
 mod scan;
@@ -66,7 +67,8 @@ pub use entry::{EntryRef, TransactionEntry};
 pub use io_mode::{IoChoice, IoUsed};
 pub use load::{Order, Replay, replay};
 pub use map::PartitionMap;
-pub use observer::{Cancel, Observer, Progress};
+pub use observer::{Observer, Progress};
+pub use progress::Cancel;
 pub use report::{Identity, Loaded, PartitionOutcome};
 pub use sorted::SortedEntries;
 pub use stats::{

@@ -16,7 +16,7 @@ use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
 use super::budget::Charge;
 use super::context::Context;
 use super::io_mode::IoUsed;
-use super::observer::Meter;
+use super::progress::Meter;
 use super::scan::{OffsetTracker, Scan, SegmentContext, Stop};
 use super::slow_path::SlowPath;
 use super::source::{Mappings, Source, Window, Worker};

@@ -7,7 +7,7 @@ use super::context::Context;
 use super::fault::Fault;
 use super::inspection::Inspection;
 use super::io_mode::IoUsed;
-use super::observer::Meter;
+use super::progress::Meter;
 use super::scan::{OffsetTracker, Scan, SegmentContext};
 use super::source::Mappings;
 use super::stats::PartitionStats;
