@@ -666,7 +666,8 @@ impl World<'_> {
                 let mut wrong = report.all_findings().filter(|finding| {
                     // Left over from what failed is remarked, and not wrong. The epochs of what was deleted are gone, though
                     // its batches may be there.
-                    finding.severity != Severity::Note && !self.is_of_deleted(finding)
+                    (finding.severity != Severity::Note || finding.kind.name() == "epoch-mismatch")
+                        && !self.is_of_deleted(finding)
                 });
                 wrong.next().map_or(Ok(()), |finding| violated(Invariant::Verified, format!("{finding:?}")))
             }
