@@ -2,49 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::path::Path;
-use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 
-use redrive::io::MemoryStorage;
-use redrive::log_dir::verify::{Finding, FindingKind, Severity, Verify, VerifyReport};
+use redrive::log_dir::verify::{FindingKind, Severity};
 use redrive_tests::corpus;
 use redrive_tests::logs::{BatchSpec, RecordSpec, TRANSACTIONAL, reseal};
 use redrive_tests::naive;
 use redrive_tests::scale::scaled;
 
-const CLEAN: (&str, &[u8]) = (".kafka_cleanshutdown", b"{\"version\":0,\"brokerEpoch\":1}");
-
-/// A log directory in memory, by path below its root.
-#[derive(Clone, Default)]
-struct Root(BTreeMap<String, Vec<u8>>);
-
-impl Root {
-    fn file(mut self, name: &str, bytes: impl Into<Vec<u8>>) -> Self {
-        self.0.insert(name.to_owned(), bytes.into());
-        self
-    }
-
-    fn clean(self) -> Self {
-        self.file(CLEAN.0, CLEAN.1)
-    }
-
-    fn verify(&self) -> VerifyReport {
-        let storage = MemoryStorage::new();
-        for (name, bytes) in &self.0 {
-            storage.write(format!("/logs/{name}"), bytes.clone());
-        }
-        let verify = Verify::open(Arc::new(storage), ["/logs"]).expect("a log directory");
-        let verify = verify.threads(std::num::NonZero::<usize>::MIN);
-        verify.run(&AtomicBool::new(false), &mut |_| {}).expect("a report")
-    }
-
-    /// The findings of one file.
-    fn findings_of(&self, name: &str) -> Vec<Finding> {
-        let path = Path::new("/logs").join(name);
-        self.verify().all_findings().filter(|finding| finding.path == path).cloned().collect()
-    }
-}
+use super::root::{CLEAN, Root};
 
 /// A partition of a case of the corpus as a directory of its own, which was closed cleanly.
 fn partition_of(case: &str, partition: &str) -> Root {

@@ -3,3 +3,4 @@
 mod damage;
 mod fast_path;
 mod reports;
+mod root;

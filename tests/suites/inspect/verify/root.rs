@@ -1,0 +1,42 @@
+//! A builder of small log directories.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+
+use redrive::io::MemoryStorage;
+use redrive::log_dir::verify::{Finding, Verify, VerifyReport};
+
+pub(super) const CLEAN: (&str, &[u8]) = (".kafka_cleanshutdown", b"{\"version\":0,\"brokerEpoch\":1}");
+
+/// A log directory in memory, by path below its root.
+#[derive(Clone, Default)]
+pub(super) struct Root(pub(super) BTreeMap<String, Vec<u8>>);
+
+impl Root {
+    pub(super) fn file(mut self, name: &str, bytes: impl Into<Vec<u8>>) -> Self {
+        self.0.insert(name.to_owned(), bytes.into());
+        self
+    }
+
+    pub(super) fn clean(self) -> Self {
+        self.file(CLEAN.0, CLEAN.1)
+    }
+
+    pub(super) fn verify(&self) -> VerifyReport {
+        let storage = MemoryStorage::new();
+        for (name, bytes) in &self.0 {
+            storage.write(format!("/logs/{name}"), bytes.clone());
+        }
+        let verify = Verify::open(Arc::new(storage), ["/logs"]).expect("a log directory");
+        let verify = verify.threads(std::num::NonZero::<usize>::MIN);
+        verify.run(&AtomicBool::new(false), &mut |_| {}).expect("a report")
+    }
+
+    /// The findings of one file.
+    pub(super) fn findings_of(&self, name: &str) -> Vec<Finding> {
+        let path = Path::new("/logs").join(name);
+        self.verify().all_findings().filter(|finding| finding.path == path).cloned().collect()
+    }
+}
