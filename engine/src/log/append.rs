@@ -5,7 +5,9 @@ use std::sync::atomic::Ordering;
 
 use super::epochs::NegativeEpoch;
 use super::partition::{Failure, Log};
-use super::validate::{AppendOrigin, AppendRejection, FollowerAppend, LeaderAppend, StoredBatch};
+use super::validate::{
+    AppendOrigin, AppendRejection, FollowerAppend, InvalidBatch, LeaderAppend, StoredBatch,
+};
 use super::writer::Writer;
 use crate::batch::{BatchFrame, BuildFault};
 use crate::error::Error;
@@ -227,6 +229,10 @@ impl Log {
             writer.facts.clear();
             let mut max_timestamp = -1;
             for record in records {
+                if record.timestamp_ms < -1 {
+                    let invalid = InvalidBatch::Field { field: "baseTimestamp", value: record.timestamp_ms };
+                    return Err(AppendRejection::from(invalid).into());
+                }
                 let base_offset = batches.next_offset();
                 let size = batches.push(record.timestamp_ms, record.key, record.value)?.len();
                 if size > writer.config.max_message_bytes as usize {

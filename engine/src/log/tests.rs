@@ -240,3 +240,25 @@ fn an_append_that_is_cut_before_it_is_on_the_device_is_not_done() {
     log.sync_each_append(&ticket).expect("on the device");
     assert_eq!(log.durable_offset(), log.log_end_offset());
 }
+
+#[test]
+fn markers_and_coordinator_records_with_invalid_headers_are_rejected() {
+    let storage = storage();
+    let log = open(&storage, &config(), true);
+    let end = EndTransactionMarker { committed: true, coordinator_epoch: 0 };
+    let accepted = [(-2, 0, 0), (-1, 0, 0), (0, -2, 0), (0, -1, 0), (0, 0, -2), (0, 0, -1)].map(
+        |(id, producer_epoch, now_ms)| {
+            let marker = TransactionMarker { producer_id: ProducerId(id), producer_epoch, end };
+            let appended = log.append_markers(&[MarkerRequest { marker, transaction_version: 0 }], 2, now_ms);
+            appended.expect("a writable log").results[0].is_ok()
+        },
+    );
+    assert_eq!(accepted, [false, false, false, false, false, true]);
+    let accepted = [-2, -1].map(|timestamp_ms| {
+        log.append_coordinator_records([CoordinatorRecord { timestamp_ms, key: b"k", value: None }], 2, 0)
+            .is_ok()
+    });
+    assert_eq!(accepted, [false, true]);
+    drop(log);
+    assert_eq!(batches(&open(&storage, &config(), false)), [(0, 0), (1, 1)]);
+}

@@ -93,7 +93,13 @@ impl ProducerStateManager {
             is_transactional: true,
         };
         rules::check_marker(producer_id, &marker, &known, transaction_version).map_err(NotTaken::Rejected)?;
-        group.push(producer_id, number, marker);
+        let invalid = |field, value| Err(NotTaken::Rejected(ProducerRejection::MarkerField { field, value }));
+        match (producer_id.0, producer_epoch, timestamp) {
+            (..0, _, _) => return invalid("producerId", producer_id.0),
+            (_, ..0, _) => return invalid("producerEpoch", producer_epoch.into()),
+            (_, _, ..-1) => return invalid("timestamp", timestamp),
+            _ => group.push(producer_id, number, marker),
+        }
         Ok(())
     }
 

@@ -120,6 +120,14 @@ pub enum ProducerRejection {
     /// The first record of a control batch is malformed.
     #[error(transparent)]
     Record(#[from] RecordFault),
+    /// A marker has a value that no valid batch can hold.
+    #[error("invalid {field} {value} for a marker: it must not be negative")]
+    MarkerField {
+        /// Kafka's name of the field.
+        field: &'static str,
+        /// Its value.
+        value: i64,
+    },
 }
 
 impl ProducerRejection {
@@ -141,9 +149,10 @@ impl ProducerRejection {
             Self::TransactionCoordinatorFenced { .. } => ("TRANSACTION_COORDINATOR_FENCED", 52),
             Self::Records(_) | Self::Record(_) => ("CORRUPT_MESSAGE", 2),
             // Kafka's response to an exception without an error code.
-            Self::TransactionVersion(_) | Self::NotAMarker { .. } | Self::Marker(_) => {
-                ("UNKNOWN_SERVER_ERROR", -1)
-            }
+            Self::TransactionVersion(_)
+            | Self::NotAMarker { .. }
+            | Self::Marker(_)
+            | Self::MarkerField { .. } => ("UNKNOWN_SERVER_ERROR", -1),
         }
     }
 }
