@@ -38,6 +38,7 @@ use crate::segment::{
     Cut, NeedsRecovery, RebuildFiles, RecoveryError, ResumePoint, Segment, SegmentConfig, SegmentFileKind,
     SegmentFileName, SegmentFileState, SegmentWriter,
 };
+use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 use crate::types::{Offset, TopicPartition};
 
 /// A partition's entries in the log directory's checkpoint files, and the current time.
@@ -170,8 +171,11 @@ impl Log {
         if let Some(root) = directory.parent().filter(|_| is_new || !(state.clean_shutdown || resumes)) {
             storage.sync_directory(root).map_err(Error::sync(root))?;
         }
+        // Kafka checkpoints the log start offset of every tiered partition.
+        let may_be_tiered =
+            state.log_start_offset.is_some() && topic_partition.topic != TRANSACTION_STATE_TOPIC;
         let open = || {
-            let mut opening = LogLoader::new(Arc::clone(&storage), directory, config, *state)?;
+            let mut opening = LogLoader::new(Arc::clone(&storage), directory, config, *state, may_be_tiered)?;
             opening.load_segments()?;
             if resumes {
                 opening.load_recovery_checkpoint()?;
@@ -215,11 +219,12 @@ impl LogLoader {
         directory: &Path,
         config: LogConfig,
         state: LogState,
+        may_be_tiered: bool,
     ) -> Result<Self, Error> {
         let sync_had_failed = is_failed_sync_noted(&*storage, directory)?;
         // A failed sync rules out a clean shutdown.
         let state = LogState { clean_shutdown: state.clean_shutdown && !sync_had_failed, ..state };
-        let tidied = tidy_up(&storage, directory)?;
+        let tidied = tidy_up(&storage, directory, may_be_tiered)?;
         let report = LogRecovery { tidied, sync_had_failed, ..LogRecovery::default() };
         let epochs = read_epochs(&*storage, directory)?;
         let expiration_ms = config.producer_id_expiration_ms;

@@ -262,3 +262,16 @@ fn markers_and_coordinator_records_with_invalid_headers_are_rejected() {
     drop(log);
     assert_eq!(batches(&open(&storage, &config(), false)), [(0, 0), (1, 1)]);
 }
+
+#[test]
+fn an_interrupted_reset_keeps_no_epochs_unless_the_log_may_be_tiered() {
+    for (log_start_offset, epoch) in [(None, None), (Some(Offset(0)), Some(2))] {
+        let storage = storage();
+        storage.write("/r/t-0/00000000000000000000.log.deleted", batch(&["a"]));
+        storage.write("/r/t-0/00000000000000000027.log", Vec::new());
+        storage.write("/r/t-0/leader-epoch-checkpoint", b"0\n1\n2 0\n".to_vec());
+        let state = LogState { log_start_offset, ..LogState::default() };
+        let opened = Log::open(storage, Path::new("/r/t-0"), TopicPartition::new("t", 0), config(), &state);
+        assert_eq!(opened.expect("a log").0.leader_epochs().latest_epoch(), epoch);
+    }
+}

@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use super::state_files::{read_epochs, write_epochs};
 use crate::error::Error;
 use crate::io::{EntryKind, Storage, remove_if_there};
 use crate::segment::SegmentFileState::{Cleaned, Deleted, Live, Swap};
@@ -13,9 +14,17 @@ use crate::types::Offset;
 ///
 /// # Errors
 /// [`Error::Io`]; [`Error::Corrupt`] for an unreadable `.log.swap` file.
-pub(super) fn tidy_up(storage: &Arc<dyn Storage>, directory: &Path) -> Result<Vec<String>, Error> {
+pub(super) fn tidy_up(
+    storage: &Arc<dyn Storage>,
+    directory: &Path,
+    may_be_tiered: bool,
+) -> Result<Vec<String>, Error> {
     let mut tidied = Vec::new();
-    let (mut swaps, obsolete) = resolve_swaps(&list(&**storage, directory)?, |swap| {
+    let files = list(&**storage, directory)?;
+    if !may_be_tiered {
+        drop_deleted_epochs(&**storage, directory, &files)?;
+    }
+    let (mut swaps, obsolete) = resolve_swaps(&files, |swap| {
         Segment::open(Arc::clone(storage), directory, swap.offset, swap.state)?.end_by_walk()
     })?;
     swaps.retain(|name| name.state == Swap);
@@ -44,6 +53,23 @@ pub(super) fn tidy_up(storage: &Arc<dyn Storage>, directory: &Path) -> Result<Ve
         sync(&**storage, directory)?;
     }
     Ok(tidied)
+}
+
+/// Removes the leader epochs of deleted first segments. Without their `.deleted` files, they would look like data loss.
+fn drop_deleted_epochs(
+    storage: &dyn Storage,
+    directory: &Path,
+    files: &[SegmentFileName],
+) -> Result<(), Error> {
+    let logs = || files.iter().filter(|name| name.kind == SegmentFileKind::Log);
+    if let Some(first) = logs().filter(|name| name.state != Deleted).map(|name| name.offset).min()
+        && logs().any(|name| name.offset < first)
+        && let mut epochs = read_epochs(storage, directory)?
+        && epochs.truncate_from_start(first)
+    {
+        write_epochs(storage, directory, &epochs)?;
+    }
+    Ok(())
 }
 
 /// Deletes the `.cleaned` files of a failed compaction pass, except those in `needed`. A leftover would make startup
