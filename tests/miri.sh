@@ -20,7 +20,11 @@ if [ $# -gt 0 ]; then exec "${run[@]}" -- "$@"; fi
 # Miri uses one core, so run two halves. Tests of whole logs are too slow here, and other tests cover their unsafe code.
 modules=(producer_state:: segment:: transaction_log::)
 loads=(replay::source replay::budget newest_record_of_an_id_counts one_refused_partition_leaves cancelled_load)
-"${run[@]}" -- --skip compaction:: "${modules[@]}" "${loads[@]}" &
+{
+  "${run[@]}" -- --skip compaction:: "${modules[@]}"
+  # rayon's crossbeam-epoch breaks the rules of Stacked Borrows, and leaves garbage at exit.
+  MIRIFLAGS="$MIRIFLAGS -Zmiri-tree-borrows -Zmiri-permissive-provenance -Zmiri-ignore-leaks" "${run[@]}" -- "${loads[@]}"
+} &
 skips=(--skip compaction:: --skip replay::)
 for module in "${modules[@]}"; do skips+=(--skip "$module"); done
 "${run[@]}" -- "${skips[@]}"

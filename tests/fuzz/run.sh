@@ -40,6 +40,7 @@ for target in "${targets[@]}"; do
   fi
   if ! TMPDIR=$seeds ASAN_OPTIONS=detect_leaks=$leaks cargo +nightly fuzz run "${fuzz[@]}" "$target" "corpus/$target" "$seeds/$target" \
     -- -runs="$runs" -detect_leaks=$leaks "${flags[@]}" >"$log" 2>&1; then
+    grep -A3 'panicked at' "$log" >&2 || true
     tail -60 "$log" >&2
     exit 1
   fi
