@@ -22,7 +22,7 @@ pub(super) const BENCHMARK: Benchmark = Benchmark::new(
      answers, until the interrupted transaction is complete, and until a new one is committed.",
     run,
 )
-.gib([5, 5], [10, 10])
+.gib([2, 5], [6, 10])
 .child(super::server::serve);
 
 const PRODUCERS: usize = 8;
@@ -37,11 +37,11 @@ const SMALL: &str = "redrive with 1,000 ids";
 type Timeline = [f64; 5];
 
 fn run(b: &mut Bench) -> Outcome {
-    let (ids, dir) = (b.size(5_000, 5_000_000, 5_000_000), b.temp_dir()?);
+    let (ids, dir) = (b.size(5_000, 1_000_000, 5_000_000), b.temp_dir()?);
     let (small, large) = (generate(b, dir.path(), 1_000)?, generate(b, dir.path(), ids)?);
     let mut clusters = [("redrive", Nodes::start(b, &large)?), (SMALL, Nodes::start(b, &small)?)];
-    // The window is a few syncs long and so is noisy. The clusters take turns, with several kills per round.
-    for round in 0..b.rounds().end * b.size(1, 3, 4) {
+    // The window is a few syncs long, and noisy. The clusters take turns, with several kills per round at full size.
+    for round in 0..b.rounds().end * b.size(1, 1, 4) {
         for (name, nodes) in &mut clusters {
             let timeline = nodes.measure(b, round)?;
             record(b, name, timeline);

@@ -12,7 +12,7 @@ pub(super) const BENCHMARK: Benchmark = Benchmark::new(
 .gib([2, 10], [4, 14]);
 
 fn run(b: &mut Bench) -> Outcome {
-    let data = b.dataset(Writer::UpdateHeavy, b.size(300, 200_000, 1_000_000), 4)?;
+    let data = b.dataset(Writer::UpdateHeavy, b.size(300, 100_000, 1_000_000), 4)?;
     b.speedup(replay::SINGLE, replay::KAFKA).required(24.0).goal(50.0);
     replay::compare(b, &data)
 }
