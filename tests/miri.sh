@@ -18,8 +18,8 @@ run=(cargo +nightly miri test -p redrive --no-default-features --lib)
 if [ $# -gt 0 ]; then exec "${run[@]}" -- "$@"; fi
 "${run[@]}" --no-run
 # Miri uses one core, so run two halves. Tests of whole logs are too slow here, and other tests cover their unsafe code.
-modules=(producer_state:: segment:: transaction_log::)
-loads=(replay::source replay::budget newest_record_of_an_id_counts one_refused_partition_leaves cancelled_load)
+modules=(producer_state:: segment:: transaction_log:: replay::source replay::budget)
+loads=(newest_record_of_an_id_counts one_refused_partition_leaves cancelled_load)
 {
   "${run[@]}" -- --skip compaction:: "${modules[@]}"
   # rayon's crossbeam-epoch breaks the rules of Stacked Borrows, and leaves garbage at exit.

@@ -16,7 +16,6 @@ use redrive::log::{Log, LogConfig, LogState};
 use redrive::producer_state::Isolation;
 use redrive::types::Offset;
 use redrive_tests::cleaner_twin::{AbortEntry, Cleaning, Parsed, clean, parse};
-use redrive_tests::scale::scaled;
 
 const COMMITTED: Isolation = Isolation::ReadCommitted;
 
@@ -259,7 +258,7 @@ impl Run {
 
 #[test]
 fn every_round_leaves_what_the_twin_says() {
-    let (first, seeds) = (setting("REDRIVE_FIRST_SEED", 0), setting("REDRIVE_SEEDS", scaled(20, 60)));
+    let (first, seeds) = (setting("REDRIVE_FIRST_SEED", 0), setting("REDRIVE_SEEDS", 60));
     let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
     for seed in first..first + seeds {
         let _told = Told(seed);
@@ -272,7 +271,7 @@ fn every_round_leaves_what_the_twin_says() {
         run.counts.iter().for_each(|(what, count)| *counts.entry(what).or_default() += count);
     }
     println!("seeds {first}..{}: {counts:?}", first + seeds);
-    assert!(counts.values().all(|count| *count as u64 * scaled(20, 10) > seeds), "{counts:?}");
+    assert!(counts.values().all(|count| *count as u64 * 10 > seeds), "{counts:?}");
 }
 
 /// Says which seed it was that failed.

@@ -125,7 +125,7 @@ fn run(steps: Steps, appends: bool, preemptions: usize) {
 fn nobody_sees_a_wrong_record() {
     // More preemptions take minutes.
     run(RIGHT, false, scaled(2, 3));
-    run(RIGHT, true, scaled(1, 2));
+    run(RIGHT, true, 2);
 }
 
 #[test]

@@ -13,7 +13,6 @@ use redrive::log::{Fetch, FetchLimits, LogConfig};
 use redrive::producer_state::{ConsumeOptions, Isolation};
 use redrive::types::Offset;
 use redrive_tests::committed_twin::Shown;
-use redrive_tests::scale::scaled;
 
 /// What holds after every step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -202,7 +201,7 @@ fn setting(name: &str, default: u64) -> u64 {
 
 #[test]
 fn readers_get_what_the_twin_says() {
-    let (first, seeds) = (setting("REDRIVE_FIRST_SEED", 0), setting("REDRIVE_SEEDS", scaled(4, 12)));
+    let (first, seeds) = (setting("REDRIVE_FIRST_SEED", 0), setting("REDRIVE_SEEDS", 12));
     let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
     for seed in first..first + seeds {
         for config in &configs() {
@@ -214,7 +213,7 @@ fn readers_get_what_the_twin_says() {
     println!("seeds {first}..{}: {counts:?}", first + seeds);
     // A run that gets nowhere proves nothing.
     assert_eq!(counts.len(), 19, "{counts:?}");
-    assert!(counts.values().all(|count| *count as u64 * scaled(4, 1) >= seeds), "{counts:?}");
+    assert!(counts.values().all(|count| *count as u64 >= seeds), "{counts:?}");
     assert!(counts["stable offset is known"] > 3 * counts["stable offset is one of two"], "{counts:?}");
 }
 
