@@ -224,8 +224,8 @@ impl LogLoader {
         let sync_had_failed = is_failed_sync_noted(&*storage, directory)?;
         // A failed sync rules out a clean shutdown.
         let state = LogState { clean_shutdown: state.clean_shutdown && !sync_had_failed, ..state };
-        let tidied = tidy_up(&storage, directory, may_be_tiered)?;
-        let report = LogRecovery { tidied, sync_had_failed, ..LogRecovery::default() };
+        let (tidied, epochs_changed) = tidy_up(&storage, directory, may_be_tiered)?;
+        let report = LogRecovery { tidied, epochs_changed, sync_had_failed, ..LogRecovery::default() };
         let epochs = read_epochs(&*storage, directory)?;
         let expiration_ms = config.producer_id_expiration_ms;
         let writer = Writer {

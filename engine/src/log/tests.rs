@@ -275,3 +275,16 @@ fn an_interrupted_reset_keeps_no_epochs_unless_the_log_may_be_tiered() {
         assert_eq!(opened.expect("a log").0.leader_epochs().latest_epoch(), epoch);
     }
 }
+
+#[test]
+fn dropping_the_epochs_of_deleted_segments_is_reported() {
+    let (storage, mut kept) = (storage(), batch(&["b"]));
+    kept[..8].copy_from_slice(&27_i64.to_be_bytes());
+    storage.write("/r/t-0/00000000000000000000.log.deleted", batch(&["a"]));
+    storage.write("/r/t-0/00000000000000000027.log", kept);
+    storage.write("/r/t-0/leader-epoch-checkpoint", b"0\n1\n2 0\n".to_vec());
+    let opened =
+        Log::open(storage, Path::new("/r/t-0"), TopicPartition::new("t", 0), config(), &LogState::default());
+    let (log, report) = opened.expect("a log");
+    assert_eq!((log.leader_epochs().entries()[0].start_offset, report.epochs_changed), (Offset(27), true));
+}

@@ -10,7 +10,8 @@ use crate::segment::SegmentFileState::{Cleaned, Deleted, Live, Swap};
 use crate::segment::{Segment, SegmentFileKind, SegmentFileName, resolve_swaps};
 use crate::types::Offset;
 
-/// Deletes obsolete files, renames `.swap` files, and returns the affected names. Safe to interrupt and repeat.
+/// Deletes obsolete files, renames `.swap` files, and returns the affected names and whether the leader epochs
+/// changed. Safe to interrupt and repeat.
 ///
 /// # Errors
 /// [`Error::Io`]; [`Error::Corrupt`] for an unreadable `.log.swap` file.
@@ -18,12 +19,10 @@ pub(super) fn tidy_up(
     storage: &Arc<dyn Storage>,
     directory: &Path,
     may_be_tiered: bool,
-) -> Result<Vec<String>, Error> {
+) -> Result<(Vec<String>, bool), Error> {
     let mut tidied = Vec::new();
     let files = list(&**storage, directory)?;
-    if !may_be_tiered {
-        drop_deleted_epochs(&**storage, directory, &files)?;
-    }
+    let epochs_changed = !may_be_tiered && drop_deleted_epochs(&**storage, directory, &files)?;
     let (mut swaps, obsolete) = resolve_swaps(&files, |swap| {
         Segment::open(Arc::clone(storage), directory, swap.offset, swap.state)?.end_by_walk()
     })?;
@@ -52,7 +51,7 @@ pub(super) fn tidy_up(
     if !tidied.is_empty() {
         sync(&**storage, directory)?;
     }
-    Ok(tidied)
+    Ok((tidied, epochs_changed))
 }
 
 /// Removes the leader epochs of deleted first segments. Without their `.deleted` files, they would look like data loss.
@@ -60,16 +59,16 @@ fn drop_deleted_epochs(
     storage: &dyn Storage,
     directory: &Path,
     files: &[SegmentFileName],
-) -> Result<(), Error> {
+) -> Result<bool, Error> {
     let logs = || files.iter().filter(|name| name.kind == SegmentFileKind::Log);
     if let Some(first) = logs().filter(|name| name.state != Deleted).map(|name| name.offset).min()
         && logs().any(|name| name.offset < first)
         && let mut epochs = read_epochs(storage, directory)?
         && epochs.truncate_from_start(first)
     {
-        write_epochs(storage, directory, &epochs)?;
+        return write_epochs(storage, directory, &epochs).map(|()| true);
     }
-    Ok(())
+    Ok(false)
 }
 
 /// Deletes the `.cleaned` files of a failed compaction pass, except those in `needed`. A leftover would make startup
