@@ -34,7 +34,6 @@ use std::fmt::Write;
 
 /// Offsets by partition, from one of the four files of a log directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[doc(hidden)]
 pub struct OffsetCheckpoint {
     /// One entry per partition, in file order, which has no meaning. A negative offset is kept but must not be used.
     pub entries: Vec<(TopicPartition, Offset)>,
