@@ -281,12 +281,23 @@ impl Log {
         leader_epoch: i32,
         now_ms: i64,
     ) -> Result<Option<Appended>, AppendError> {
-        self.append(|writer| match self.append_verbatim(writer, bytes, leader_epoch, now_ms) {
+        self.append_as_follower_up_to(None, bytes, leader_epoch, now_ms)
+    }
+
+    /// `bytes_max` replaces `segment.bytes` as the limit of the append's size.
+    pub(crate) fn append_as_follower_up_to(
+        &self,
+        bytes_max: Option<u32>,
+        bytes: &[u8],
+        leader_epoch: i32,
+        now_ms: i64,
+    ) -> Result<Option<Appended>, AppendError> {
+        self.append(|writer| match self.append_verbatim(writer, bytes_max, bytes, leader_epoch, now_ms) {
             Err(AppendError::Rejected(rejection)) => {
                 match rejection.restart_offset(self.log_start_offset()) {
                     Some(offset) => {
                         self.restart_at(writer, offset, offset, now_ms)?;
-                        self.append_verbatim(writer, bytes, leader_epoch, now_ms)
+                        self.append_verbatim(writer, bytes_max, bytes, leader_epoch, now_ms)
                     }
                     None => Err(rejection.into()),
                 }
@@ -363,13 +374,16 @@ impl Log {
     fn append_verbatim(
         &self,
         writer: &mut Writer,
+        bytes_max: Option<u32>,
         bytes: &[u8],
         leader_epoch: i32,
         now_ms: i64,
     ) -> Result<Option<AppendInfo>, AppendError> {
         let log_end_offset = self.log_end_offset();
         let Writer { config, stored, facts, producers, .. } = &mut *writer;
-        let scan = FollowerAppend { config, log_end_offset, leader_epoch }.scan(bytes, stored)?;
+        let bytes_max = bytes_max.unwrap_or(config.segment_bytes);
+        let scan =
+            FollowerAppend { config, log_end_offset, leader_epoch }.scan_up_to(bytes_max, bytes, stored)?;
         let bytes = &bytes[..scan.valid_bytes];
         let (Some(first), Some(last)) = (stored.first().copied(), stored.last().copied()) else {
             return Ok(None);

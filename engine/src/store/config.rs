@@ -79,6 +79,12 @@ impl TopicConfig {
                 "a topic name has 1 to 249 ASCII letters, digits, '.', '_' or '-', and is not '.' or '..'";
             return Err(StoreError::invalid_name(name, rule));
         }
+        if name == "__cluster_metadata" {
+            return Err(StoreError::invalid_name(
+                name,
+                "Kafka reserves it for its metadata log; choose another",
+            ));
+        }
         let invalid = |reason: String| StoreError::InvalidConfig(format!("topic {name}: {reason}"));
         if !(1..=PARTITIONS_MAX).contains(&self.partitions) {
             return Err(invalid(format!("{} partitions; use 1 to {PARTITIONS_MAX}", self.partitions)));

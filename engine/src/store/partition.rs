@@ -13,7 +13,7 @@ use super::error::{Result, StoreError};
 use super::task::{BoxFuture, until};
 use crate::batch::BatchFrame;
 use crate::coordinator::{CoordinatorError, Leadership};
-use crate::log::validate::AppendRejection;
+use crate::log::validate::{AppendRejection, InvalidBatch};
 use crate::log::{AppendError, AppendInfo, Fetch, FetchLimits, LeaderRequest, Log, LogOffsets};
 use crate::producer_state::{Isolation, VerificationGuard};
 use crate::sync::Ticket;
@@ -127,6 +127,7 @@ impl Partition {
         let context = &self.0.context;
         let _roles = context.roles.read();
         let (role, epoch) = (self.role(), self.check_writable()?);
+        check_producer(batch)?;
         let request =
             LeaderRequest { verification_guard: guard, ..LeaderRequest::new(epoch, context.now_ms()) };
         let Some(appended) = self.watch(self.log().append_as_leader(batch, &request))? else {
@@ -167,14 +168,15 @@ impl Partition {
         Ok(())
     }
 
-    /// Appends the leader's batches unchanged. An incomplete last batch is ignored.
+    /// Appends the leader's batches unchanged. An incomplete last batch is ignored. The leader has accepted them, so an
+    /// append above `segment.bytes` gets a segment of its own instead of an error.
     ///
     /// # Errors
     /// [`StoreError::NotFollower`], or those of [`Log::append_as_follower`].
     pub fn append_as_follower(&self, batches: &[u8]) -> Result<()> {
-        if let Some(appended) =
-            self.follow(|log, now_ms| log.append_as_follower(batches, i32::MAX, now_ms))?
-        {
+        if let Some(appended) = self.follow(|log, now_ms| {
+            log.append_as_follower_up_to(Some(i32::MAX as u32), batches, i32::MAX, now_ms)
+        })? {
             self.advance_after(appended.ticket);
         }
         Ok(())
@@ -375,4 +377,15 @@ impl Partition {
         })
         .await
     }
+}
+
+/// Rejects the inconsistent producer fields that a log would store, but that `verify` reports as damage.
+fn check_producer(batch: &[u8]) -> Result<(), AppendError> {
+    let Ok((frame, _)) = BatchFrame::parse(batch) else { return Ok(()) };
+    let (field, value) = match frame.producer_id() {
+        id if id.is_some() && frame.producer_epoch() < 0 => ("producerEpoch", frame.producer_epoch().into()),
+        id if !id.is_some() && frame.is_transactional() => ("producerId", id.0),
+        _ => return Ok(()),
+    };
+    Err(AppendRejection::from(InvalidBatch::Field { field, value }).into())
 }

@@ -76,6 +76,15 @@ impl FollowerAppend<'_> {
         bytes: &[u8],
         batches: &mut Vec<StoredBatch>,
     ) -> Result<FollowerScan, AppendRejection> {
+        self.scan_up_to(self.config.segment_bytes, bytes, batches)
+    }
+
+    pub(crate) fn scan_up_to(
+        &self,
+        bytes_max: u32,
+        bytes: &[u8],
+        batches: &mut Vec<StoredBatch>,
+    ) -> Result<FollowerScan, AppendRejection> {
         batches.clear();
         let mut scan = FollowerScan::default();
         let mut out_of_order = None;
@@ -113,14 +122,13 @@ impl FollowerAppend<'_> {
                 log_end_offset: self.log_end_offset,
             });
         }
-        check_append_size(scan.valid_bytes, self.config)?;
+        check_append_size(scan.valid_bytes, bytes_max)?;
         Ok(scan)
     }
 }
 
 /// A segment holds a whole append.
-pub(super) fn check_append_size(size: usize, config: &LogConfig) -> Result<(), AppendRejection> {
-    let most = config.segment_bytes;
+pub(super) fn check_append_size(size: usize, most: u32) -> Result<(), AppendRejection> {
     if size as u64 > u64::from(most) { Err(AppendRejection::AppendTooLarge { size, most }) } else { Ok(()) }
 }
 

@@ -133,7 +133,7 @@ impl LogValidator {
         let timestamp_type = append.config.message_timestamp_type;
         let (max_timestamp, rewritten) = match decision {
             Decision::InPlace { max_timestamp } => {
-                check_append_size(source_size, append.config)?;
+                check_append_size(source_size, append.config.segment_bytes)?;
                 let refused = |fault| AppendRejection::Frame { position: 0, fault };
                 let mut batch = MutableBatch::parse(buffer).map_err(refused)?;
                 batch.set_base_offset(append.first_offset).set_partition_leader_epoch(append.leader_epoch);
@@ -142,7 +142,7 @@ impl LogValidator {
             }
             Decision::Rewritten { max_timestamp, bytes } => {
                 check_batch_size(bytes.len(), append.config)?;
-                check_append_size(bytes.len(), append.config)?;
+                check_append_size(bytes.len(), append.config.segment_bytes)?;
                 (max_timestamp, Some(bytes))
             }
         };

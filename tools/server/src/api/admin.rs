@@ -5,7 +5,7 @@ use std::collections::HashSet;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use kafka_protocol::ResponseError::CoordinatorNotAvailable;
+use kafka_protocol::ResponseError::{CoordinatorNotAvailable, InvalidRequest};
 use kafka_protocol::messages::describe_producers_response::{
     PartitionResponse, ProducerState, TopicResponse,
 };
@@ -137,10 +137,15 @@ pub(super) async fn write_markers(
     context: &Context,
     request: WriteTxnMarkersRequest,
 ) -> WriteTxnMarkersResponse {
-    let transactions: Vec<_> = request.markers.iter().map(ended_transaction).collect();
+    let epoch = context.node.view().epoch;
+    let mut transactions: Vec<_> = request.markers.iter().map(ended_transaction).collect();
+    // A later epoch would fence the coordinator's own markers.
+    for transaction in transactions.iter_mut().filter(|ended| ended.marker.end.coordinator_epoch > epoch) {
+        transaction.partitions.clear();
+    }
     let codes = context.broker.write_markers(&transactions).await;
     let results = request.markers.into_iter().zip(codes).map(|(marker, codes)| {
-        let mut codes = codes.into_iter();
+        let mut codes = codes.into_iter().chain(std::iter::repeat(InvalidRequest.code()));
         let topics = marker.topics.into_iter().map(|topic| {
             let partitions = topic.partition_indexes.into_iter().zip(&mut codes).map(|(index, code)| {
                 WritableTxnMarkerPartitionResult::default().with_partition_index(index).with_error_code(code)

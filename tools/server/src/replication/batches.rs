@@ -10,7 +10,7 @@ use redrive::types::Offset;
 
 use super::error::{Error, Result};
 
-/// Kafka's smallest `segment.bytes`, so that a follower can append any chunk.
+/// Kafka's smallest `segment.bytes`, so that a chunk fits in a follower's segment.
 pub(super) const CHUNK_BYTES: u32 = 1 << 20;
 
 /// Copies whole batches from the front of `range`, and advances it. Returns at least one batch, unless none is left.

@@ -17,6 +17,8 @@ use super::{batches, files};
 
 /// Left unused for the directory's previous writer, which may return and continue from its own counter.
 const PRODUCER_ID_GAP: i64 = 1 << 32;
+/// A client can write any id to a data partition. No counter reaches this one, so ids above it cannot collide.
+const PRODUCER_ID_MAX: i64 = 1 << 62;
 
 pub(super) fn load(store: &Store, dir: &Path, node_id: NodeId, voters: BTreeSet<NodeId>) -> Result<Saved> {
     let Some(saved) = files::read::<Saved>(&dir.join(files::STATE))? else {
@@ -109,7 +111,13 @@ fn max_epoch(log: &Log) -> i32 {
 }
 
 fn max_producer_id(log: &Log) -> Result<i64> {
-    let mut max = log.producer_state().entries().map(|entry| entry.producer_id().0).max().unwrap_or(-1);
+    let mut max = log
+        .producer_state()
+        .entries()
+        .map(|entry| entry.producer_id().0)
+        .filter(|id| *id < PRODUCER_ID_MAX)
+        .max()
+        .unwrap_or(-1);
     if log.topic_partition().topic == TRANSACTION_STATE_TOPIC {
         let mut records = log.records(log.log_start_offset(), Isolation::ReadUncommitted);
         while let Some(record) = records.next()? {

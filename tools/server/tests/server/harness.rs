@@ -135,6 +135,12 @@ impl Socket {
         (response.producer_id, response.producer_epoch)
     }
 
+    /// Returns the error code.
+    pub(crate) fn abort(&mut self, producer_id: i64, coordinator_epoch: i32) -> i16 {
+        let response = self.call(&requests::abort_marker(producer_id, coordinator_epoch), 1);
+        response.markers[0].topics[0].partitions[0].error_code
+    }
+
     /// Returns the base offset or the error code.
     pub(crate) fn produce(
         &mut self,

@@ -31,6 +31,14 @@ fn start(dir: &Path) -> (Process, [SocketAddr; 2]) {
     (process, addresses)
 }
 
+fn stop_and_verify(mut process: Process, dir: &Path) {
+    send_signal(&process, Signal::SIGINT);
+    assert!(process.0.wait().unwrap().success());
+    let (report, _) =
+        Inspector::open(Arc::new(FileSystem), [dir]).unwrap().verify(None, &mut |_| {}).unwrap();
+    assert_eq!(report.errors(), 0, "{report:?}");
+}
+
 #[test]
 fn an_open_transaction_survives_a_restart() {
     let dir = tempfile::tempdir().unwrap();
@@ -48,11 +56,49 @@ fn an_open_transaction_survives_a_restart() {
         assert_eq!(Socket::connect(address).call(&commit(producer), 5).error_code, 0);
     }
     assert_eq!(Client::new(&[address]).read_committed("orders", 0).unwrap(), ["SIGTERM", "SIGKILL"]);
-    send_signal(&process, Signal::SIGINT);
-    assert!(process.0.wait().unwrap().success());
-    let (report, _) =
-        Inspector::open(Arc::new(FileSystem), [dir.path()]).unwrap().verify(None, &mut |_| {}).unwrap();
-    assert_eq!(report.errors(), 0, "{report:?}");
+    stop_and_verify(process, dir.path());
+}
+
+/// A restart after SIGKILL applies the Raft log as a follower does.
+#[test]
+fn a_follower_accepts_what_the_leader_wrote_under_extreme_settings() {
+    for setting in [
+        ("segment.bytes", "14"),
+        ("segment.bytes", "100"),
+        ("segment.index.bytes", "4"),
+        ("segment.index.bytes", "12"),
+        ("segment.ms", "1"),
+        ("index.interval.bytes", "0"),
+        ("max.message.bytes", "0"),
+    ] {
+        let dir = tempfile::tempdir().unwrap();
+        let (process, [address, _]) = start(dir.path());
+        Client::new(&[address]).create_topic("orders", 1, 1, &[setting]).unwrap();
+        let (mut socket, mut request) = (Socket::connect(address), produce(None, b"apples"));
+        request.topic_data = vec![request.topic_data[0].clone(); 5];
+        let accepted = socket.produce(&request, 12).map_or(0, |_| 5);
+        assert_eq!([7, 8].map(|id| socket.abort(id, 0)), [0, 0], "{setting:?}");
+        drop(process);
+        let (process, [address, _]) = start(dir.path());
+        let found = Client::new(&[address]).read_committed("orders", 0).unwrap();
+        assert_eq!(found, vec!["apples"; accepted], "{setting:?}");
+        stop_and_verify(process, dir.path());
+    }
+}
+
+#[test]
+fn an_invented_producer_id_does_not_exhaust_the_ids_of_an_adopted_directory() {
+    let dir = tempfile::tempdir().unwrap();
+    let (process, [address, _]) = start(dir.path());
+    Client::new(&[address]).create_topic("orders", 1, 1, &[]).unwrap();
+    assert_eq!([7, i64::MAX].map(|id| Socket::connect(address).abort(id, 0)), [0, 0]);
+    stop_and_verify(process, dir.path());
+    let store = redrive::Store::open(dir.path()).unwrap();
+    store.topic("added-offline", redrive::TopicConfig::partitions(1)).unwrap();
+    store.close().unwrap();
+    let (_process, [address, _]) = start(dir.path());
+    Client::new(&[address]).find_coordinator("billing").unwrap();
+    assert_eq!(Socket::connect(address).init(5).0.0, 7 + (1 << 32));
 }
 
 #[test]

@@ -5,6 +5,8 @@ use std::collections::BTreeSet;
 use bytes::Buf;
 use kafka_protocol::messages::fetch_response::PartitionData;
 use kafka_protocol::messages::*;
+use redrive::batch::{BatchBuilder, NewRecord};
+use redrive::types::Offset;
 use redrive_wire::Protocol;
 
 use crate::harness::{Socket, TestServer};
@@ -121,7 +123,11 @@ fn rejected_writes_leave_the_log_empty() {
     let mut corrupt = produce(None, b"");
     let records = corrupt.topic_data[0].partition_data[0].records.as_mut().unwrap();
     *records = [&records[..records.len() - 1], &[1]].concat().into();
+    let (mut no_epoch, mut batch) = (produce(None, b""), BatchBuilder::new(Offset(0)));
+    batch.producer(redrive::types::ProducerId(5), -1, 0).push(&NewRecord::default()).unwrap();
+    no_epoch.topic_data[0].partition_data[0].records = Some(batch.build().unwrap().into());
     for (request, version, code) in [
+        (no_epoch, 12, 87),
         (produce(Some(producer), b""), 10, 48),
         (produce(Some(producer), b""), 11, 120),
         (produce(Some(producer), b"").with_transactional_id(None), 12, 53),
@@ -137,6 +143,17 @@ fn rejected_writes_leave_the_log_empty() {
     assert_eq!(socket.produce(&produce(None, b"second"), 12), Ok(1));
     socket.send(&to_topic("missing").with_acks(0), 12);
     assert_eq!(socket.receive_frame(), None);
+}
+
+#[test]
+fn a_marker_cannot_fence_the_coordinator() {
+    let server = TestServer::start(&[]);
+    let mut socket = server.connect();
+    let epoch = socket.call(&metadata(&["orders"]), 9).topics[0].partitions[0].leader_epoch;
+    let markers = [i32::MAX, epoch, epoch + 1].map(|epoch| abort_marker(7, epoch).markers).concat();
+    let results = socket.call(&WriteTxnMarkersRequest::default().with_markers(markers), 1).markers;
+    assert_eq!([0, 1, 2].map(|index| results[index].topics[0].partitions[0].error_code), [42, 0, 42]);
+    assert_eq!(socket.produce(&produce(None, b""), 12), Ok(1));
 }
 
 #[test]
@@ -193,6 +210,7 @@ fn topics_are_validated_and_auto_created() {
     let (mut socket, valid) = (server.connect(), ("min.insync.replicas", "1"));
     for (request, code) in [
         (create_topic("../new", 1, 1, valid), 17),
+        (create_topic("__cluster_metadata", 1, 1, valid), 17),
         (create_topic("orders", 1, 1, valid), 36),
         (create_topic("new", 0, 1, valid), 37),
         (create_topic("new", 1, 3, valid), 38),

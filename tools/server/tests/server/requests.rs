@@ -77,6 +77,17 @@ pub(crate) fn produce(transactional: Option<Identity>, value: &[u8]) -> ProduceR
         .with_topic_data(vec![topic])
 }
 
+/// Aborts on partition 0, as an operator would.
+pub(crate) fn abort_marker(producer_id: i64, coordinator_epoch: i32) -> WriteTxnMarkersRequest {
+    let topic = write_txn_markers_request::WritableTxnMarkerTopic::default()
+        .with_name(text("orders"))
+        .with_partition_indexes(vec![0]);
+    let marker = write_txn_markers_request::WritableTxnMarker::default()
+        .with_producer_id(ProducerId(producer_id))
+        .with_coordinator_epoch(coordinator_epoch);
+    WriteTxnMarkersRequest::default().with_markers(vec![marker.with_topics(vec![topic])])
+}
+
 pub(crate) fn fetch(offset: i64) -> FetchRequest {
     let partition =
         fetch_request::FetchPartition::default().with_fetch_offset(offset).with_partition_max_bytes(1 << 20);
@@ -105,12 +116,6 @@ pub(crate) fn samples() -> Vec<Bytes> {
         (R::VERSIONS.min..=max).map(|version| frame(&request, version).slice(4..)).collect()
     }
     let producer = (ProducerId(0), 0);
-    let marked = write_txn_markers_request::WritableTxnMarkerTopic::default()
-        .with_name(text("orders"))
-        .with_partition_indexes(vec![0]);
-    let marker = write_txn_markers_request::WritableTxnMarker::default()
-        .with_producer_id(ProducerId(7))
-        .with_topics(vec![marked]);
     let described = describe_producers_request::TopicRequest::default()
         .with_name(text("orders"))
         .with_partition_indexes(vec![0]);
@@ -135,7 +140,7 @@ pub(crate) fn samples() -> Vec<Bytes> {
         up_to(5, commit(producer)),
         up_to(12, fetch(0).with_isolation_level(1)),
         up_to(7, list_offsets(1000)),
-        up_to(1, WriteTxnMarkersRequest::default().with_markers(vec![marker])),
+        up_to(1, abort_marker(7, 0)),
         up_to(0, DescribeProducersRequest::default().with_topics(vec![described])),
         up_to(0, describe("billing")),
         up_to(1, list.clone()),
