@@ -15,7 +15,7 @@ const LOADS: [[&str; 3]; 6] = [
     ["replay", "Kafka, warm JVM", "Kafka, warm JVM"],
     ["replay", "HashMap loader", "plain HashMap loader in Rust"],
     ["replay", "redrive, 1 thread", "redrive, full replay on 1 thread"],
-    ["checkpoints", "1 % tail, warm, checkpoints", "redrive, checkpoints and a 1% tail"],
+    ["checkpoints", "1 % tail, warm, checkpoints", "redrive, checkpoints, 1% tail, all threads"],
     ["standby", "takeover", "redrive, warm standby"],
 ];
 

@@ -33,10 +33,15 @@ pub(crate) fn measure(b: &mut Bench, append_bytes: u64, recovery_bytes: u64) -> 
 
 /// Returns the seconds for writing `bytes` to a new file `count` times.
 fn pwrite(b: &Bench, bytes: &[u8], count: u64) -> Outcome<f64> {
-    let file = tempfile::tempfile_in(b.temp_dir()?)?;
-    let (written, seconds) =
-        timed(|| (0..count).try_for_each(|n| file.write_all_at(bytes, n * bytes.len() as u64)));
-    Ok(written.map(|()| seconds)?)
+    let pass = || -> Outcome<f64> {
+        let file = tempfile::tempfile_in(b.temp_dir()?)?;
+        let (written, seconds) =
+            timed(|| (0..count).try_for_each(|n| file.write_all_at(bytes, n * bytes.len() as u64)));
+        Ok(written.map(|()| seconds)?)
+    };
+    // Pages that were just freed are cheaper in a VM. The log gets those of this file, so this needs them too.
+    pass()?;
+    pass()
 }
 
 fn follower(b: &mut Bench, bytes: u64) -> Outcome {

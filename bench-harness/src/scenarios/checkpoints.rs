@@ -16,7 +16,8 @@ pub(super) const BENCHMARK: Benchmark = Benchmark::new(
     "checkpoints",
     "Load from checkpoints",
     "Time in a fresh process until any id of 50 partitions can be answered and the pending completions are read. A \
-     tail has new records for existing ids. As in an election, the counts by state are computed later.",
+     tail has new records for existing ids. As in an election, the counts by state are computed later. redrive \
+     uses all processors, and Kafka loads on one thread.",
     run,
 )
 .gib([1, 23], [2, 4])

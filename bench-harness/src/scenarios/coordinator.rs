@@ -76,7 +76,8 @@ pub(crate) fn measure(b: &mut Bench, transactions: u32, ids: u64, idle_ids: u64)
         let mut spec = Spec::new(Scenario::Distinct, 1, NOW_MS);
         (spec.volume, spec.partitions) = (Volume::Ids(idle_ids), NonZero::<u32>::MIN);
         idle.iter().try_for_each(|idle| generate(&spec, idle, &mut ()).map(drop))?;
-        let names = ["longest request pause during expiry", "longest pause on a partition without expiry"];
+        let names =
+            ["longest request pause during expiry", "longest pause while only another partition expires"];
         b.pair(names, Unit::Seconds, removal([&idle[0], &idle[1]], idle_ids));
         b.cost(names[0], names[1]).required(20.0).goal(3.0);
     }

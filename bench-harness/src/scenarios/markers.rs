@@ -48,9 +48,10 @@ pub(crate) fn measure(b: &mut Bench, markers: usize) -> Outcome {
             b.record(case, Unit::Seconds, at_once(dir.path(), group, markers, ends));
             b.speedup(case, EACH);
         }
-        let names = ["durable, 1,000 transactions outstanding", "one fdatasync each"];
+        let names = ["durable, 1,000 transactions × 10 logs outstanding", "one fdatasync each"];
         b.pair(names, Unit::Seconds, [durable(dir.path(), markers), synced]);
     }
+    b.note("The durable case reuses its producers, so only their first markers end a transaction.");
     b.speedup("1,024 at once", EACH).required(9.0).goal(14.0);
     Ok(())
 }

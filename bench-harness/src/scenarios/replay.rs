@@ -72,7 +72,7 @@ pub(super) fn compare(b: &mut Bench, data: &Dataset) -> Outcome {
     }
     if let Some(kafka) = b.kafka_load(data)? {
         b.record(KAFKA, Unit::Seconds, kafka.first);
-        b.record(KAFKA_WARM, Unit::Seconds, kafka.warm.unwrap_or(f64::NAN));
+        b.record(KAFKA_WARM, Unit::Seconds, kafka.warm);
     }
     Ok(())
 }
@@ -103,6 +103,7 @@ fn thread_scaling(b: &mut Bench, data: &Dataset) -> Outcome {
 fn io_modes(b: &mut Bench, data: &Dataset) -> Outcome {
     let mut loads = vec![("mmap", b.replay(data, b.threads(), Cache::Warm)?)];
     for _ in b.rounds_up_to(3) {
+        b.cache(&data.root, Cache::Warm)?;
         let job = Job { root: data.root.clone(), work: load(b.threads(), IoName::Pread), answer: false };
         let once = job.run_in(&b.options.program)?.times.remove(0);
         b.same_answer("ids by state", &once.by_state, &loads[0].1.by_state)?;

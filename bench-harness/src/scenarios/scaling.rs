@@ -20,7 +20,7 @@ fn run(b: &mut Bench) -> Outcome {
         let (cold, warm) = if ids > CACHED_IDS_MAX { (1, 0) } else { (3, u32::MAX) };
         let mut memory = 0;
         for (cache, line, rounds) in [(Cache::Warm, "warm", warm), (Cache::Cold, "cold", cold)] {
-            for _ in b.rounds_up_to(rounds) {
+            for _ in b.rounds_up_to(rounds).filter(|_| rounds > 0) {
                 let load = b.replay(&data, b.threads(), cache)?;
                 b.record(format!("{size} ids, {line}"), Unit::Seconds, load.seconds).plot(
                     "Load time",

@@ -90,6 +90,7 @@ fn takeover(b: &mut Bench) -> Outcome {
     let (last, each) = (logs.len() as i32 - 1, UNAPPLIED / logs.len() as u64);
     for round in b.rounds().map(u64::from) {
         let full = b.replay(&data, b.threads(), Cache::Warm)?;
+        b.record("full replay", Unit::Seconds, full.seconds);
         let served = Arc::new(ServedAt(last, OnceLock::new()));
         let coordinator = follower(&logs, &StandbyConfig::default(), Arc::clone(&served) as _)?;
         logs.iter().try_for_each(|log| append(log, round * each..(round + 1) * each).map(drop))?;
@@ -108,7 +109,6 @@ fn takeover(b: &mut Bench) -> Outcome {
         let window = *served.1.get().ok_or("the last partition was refused")? - started;
         b.record("takeover", Unit::Seconds, window.as_secs_f64());
         b.record("takeover, with all markers queued", Unit::Seconds, queued.as_secs_f64());
-        b.record("full replay", Unit::Seconds, full.seconds);
         let (mut pending, mut current) = (0, 0);
         for shard in coordinator.states().served().values() {
             pending += shard.take_decided(usize::MAX).len() as u64;

@@ -110,9 +110,9 @@ impl Bench {
         0..self.options.rounds.map_or(self.size(1, 3, 5), NonZero::get)
     }
 
-    /// Returns at most `max` rounds, for slow cases.
+    /// Returns at most `max` rounds, for slow cases, unless the user chose a number.
     pub fn rounds_up_to(&self, max: u32) -> Range<u32> {
-        0..self.rounds().end.min(max)
+        0..self.options.rounds.map_or(self.rounds().end.min(max), NonZero::get)
     }
 
     /// Returns the number of available processors.

@@ -56,7 +56,7 @@ pub struct KafkaLoad {
     /// The first load after startup.
     pub first: f64,
     /// The load after a re-election in the same JVM.
-    pub warm: Option<f64>,
+    pub warm: f64,
 }
 
 impl Bench {
@@ -121,7 +121,7 @@ impl Bench {
         if let Some(reason) = uncached {
             self.note(format!("Kafka's page cache was not fully warm: {reason}."));
         }
-        let load = KafkaLoad { first, warm: Some(warm) };
+        let load = KafkaLoad { first, warm };
         fs::write(&path, serde_json::to_vec(&load)?).map_err(BenchError::io("write", &path))?;
         Ok(Some(load))
     }

@@ -70,13 +70,12 @@ fn run(b: &mut Bench) -> Outcome {
     refit(b, &kafka)
 }
 
-fn compare(b: &mut Bench, name: &str, estimate: f64, mut times: Vec<f64>) {
+fn compare(b: &mut Bench, name: &str, estimate: f64, times: Vec<f64>) {
     let [estimated, observed] = ["estimate", "Kafka"].map(|side| format!("{name}, {side}"));
     for seconds in &times {
         b.record(&observed, Unit::Seconds, *seconds);
     }
-    times.sort_by(f64::total_cmp);
-    let is_low = estimate < times[(times.len() - 1) / 2].midpoint(times[times.len() / 2]);
+    let is_low = estimate < crate::result::median(times.into_iter());
     let ratio = if is_low { b.cost(observed, estimated) } else { b.cost(estimated, observed) };
     ratio.required(2.0).goal(1.25);
 }
@@ -86,7 +85,7 @@ fn refit(b: &mut Bench, kafka: &Kafka) -> Outcome {
     let shapes = shapes::for_fitting();
     let logs = write(b, &shapes)?;
     let (estimates, mut samples) = (estimate(b, logs.path(), HEAP_MIB)?, Vec::new());
-    for _ in b.rounds_up_to(b.options.rounds.map_or(1, Into::into)) {
+    for _ in b.rounds_up_to(1) {
         for (order, load) in observe(b, kafka, logs.path(), HEAP_MIB, &estimates)?.iter().enumerate() {
             b.record(format!("fitting: {}", shapes[load.partition].0), Unit::Seconds, load.seconds);
             // The last term is the JVM's warm-up, which the first load pays.
