@@ -12,12 +12,13 @@ use std::ops::{Add, AddAssign, Sub};
 use serde::Serialize;
 
 /// Nanoseconds for each field of [`Work`], in order, for Kafka 4.4 on JDK 17 with G1.
-const NANOSECONDS: [f64; 5] = [1242.3, 0.5, 75.7, 1760.0, 119.7];
+const NANOSECONDS: [f64; 5] = [1586.8, 0.9, 87.7, 2087.8, 27.1];
 /// The time for an empty partition.
 const PARTITION_SECONDS: f64 = 0.001;
 /// The additional time for a JVM's first load, however small.
 const CLASS_LOADING_SECONDS: f64 = 0.025;
-/// Until the JIT compiler has caught up, a load runs at half speed. It loses at most this time.
+/// Until the JIT compiler has caught up, a load runs at half speed. It loses at most this time. This is an assumption:
+/// it is smaller than the noise of a fit.
 const WARM_UP_SECONDS: f64 = 0.2;
 
 /// Heap sizes from a class histogram, with compressed object pointers. An idle broker's is mostly the cleaner's buffer.
