@@ -17,7 +17,7 @@ use super::{batches, files};
 
 /// Left unused for the directory's previous writer, which may return and continue from its own counter.
 const PRODUCER_ID_GAP: i64 = 1 << 32;
-/// A client can write any id to a data partition. No counter reaches this one, so ids above it cannot collide.
+/// A client can write any id to a data partition. Ids from this one on are taken as invented, or none would be left.
 const PRODUCER_ID_MAX: i64 = 1 << 62;
 
 pub(super) fn load(store: &Store, dir: &Path, node_id: NodeId, voters: BTreeSet<NodeId>) -> Result<Saved> {
