@@ -1,9 +1,7 @@
 //! CRC-32C kernels: carry-less multiplication, CRC instructions, or the portable crate.
 //!
-//! Typical messages have an unpredictable length of 100 to 400 bytes, and are already in
-//! the cache. A loop then costs one branch misprediction per message, more than the CRC itself. So the fastest
-//! kernel has no branch on the length from 64 to 319 bytes: it always works on five blocks of 64, where those that the
-//! message does not have read as zero.
+//! Typical messages have 100 to 400 bytes and are already in the cache, so the fixed costs of a kernel matter most. Each
+//! takes the odd bytes in one masked step, and branches only on the number of whole blocks.
 //!
 //! # Arithmetic
 //!
@@ -59,7 +57,7 @@ impl Crc {
             && is_x86_feature_detected!("sse4.2")
             && is_x86_feature_detected!("bmi2")
         {
-            kernels.push(Self { kernel: x86::avx512, name: "avx512+vpclmulqdq" });
+            kernels.push(Self { kernel: x86::kernel, name: "avx512+vpclmulqdq" });
         }
         kernels.extend(Self::scalar());
         kernels.push(Self::portable());
@@ -136,8 +134,8 @@ const fn fold_by(bits: u32) -> [u64; 2] {
     [(times(last, x_to(64)) as u64) << 32, (last as u64) << 32]
 }
 
-/// The longest input of the branchless kernel.
-const SHORT_MAX: usize = 319;
+/// The longest input for which each block has its own factors.
+const SHORT_MAX: usize = 511;
 
 /// `START[n]` is `ones · x^(8n - 32) mod P`: what the start value adds to the *block* that ends after n bytes; and
 /// `START[n + 4]` what it adds to the *sum* after n bytes.
@@ -174,28 +172,41 @@ pub(super) mod x86 {
 
     /// `LAST[k]` folds each lane of the block that is followed by k blocks onto the last lane. That lane is multiplied
     /// too (by x^0), so that all are treated alike.
-    static LAST: [Block; 4] = {
-        let mut blocks = [const { Block([[0; 2]; 4]) }; 4];
+    static LAST: [Block; SHORT_MAX.div_ceil(64)] = {
+        let mut blocks = [const { Block([[0; 2]; 4]) }; _];
         let mut k = 0;
-        while k < 16 {
+        while k < SHORT_MAX.div_ceil(16) {
             blocks[k / 4].0[k % 4] = fold_by(128 * (k as u32 / 4 * 4 + 3 - k as u32 % 4));
             k += 1;
         }
         blocks
     };
 
-    /// Folds 512 bits at a time, blocks counted from the end of the message.
-    #[inline]
     #[target_feature(enable = "avx512f,avx512bw,vpclmulqdq,sse4.2,bmi2")]
-    pub(crate) fn avx512(bytes: &[u8]) -> u32 {
-        let (start, length) = (bytes.as_ptr(), bytes.len());
-        // SAFETY: `length` bytes from `start` are the slice's, and readable.
+    pub(super) fn kernel(bytes: &[u8]) -> u32 {
+        // SAFETY: this function enables the features.
+        unsafe { inlined(bytes) }
+    }
+
+    /// Folds 512 bits at a time, blocks counted from the end of the message. The products of a short message are
+    /// independent, which keeps the latency low. Multiplying a fixed number of masked blocks would avoid the loop's
+    /// branch, but takes twice as long when lengths are similar.
+    ///
+    /// # Safety
+    /// The CPU has the features of [`kernel`].
+    #[inline(always)]
+    pub(crate) unsafe fn inlined(bytes: &[u8]) -> u32 {
+        let (odd, blocks) = bytes.as_rchunks::<64>();
+        // SAFETY: the caller guarantees the features. Each function reads only the slice that it is given.
         unsafe {
-            if length <= SHORT_MAX {
-                if length >= 64 { short(start, length) } else { tiny(start, length) }
-            } else {
-                long(start, length)
+            if bytes.len() > SHORT_MAX {
+                return long(bytes.as_ptr(), bytes.len());
             }
+            let mut sum = multiply(head(odd.as_ptr(), odd.len()), &LAST[blocks.len()]);
+            for (block, factors) in blocks.iter().rev().zip(&LAST) {
+                sum = _mm512_xor_si512(sum, multiply(_mm512_loadu_si512(block.as_ptr().cast()), factors));
+            }
+            !(finish(sum) as u32 ^ START[bytes.len() + 4])
         }
     }
 
@@ -211,47 +222,6 @@ pub(super) mod x86 {
         // at `start + odd`, which the caller vouches for. The address is computed with wrapping, since it may lie
         // before the allocation.
         unsafe { _mm512_maskz_loadu_epi8(present, start.wrapping_add(odd).wrapping_sub(64).cast()) }
-    }
-
-    /// # Safety
-    /// `length` < 64 bytes from `start` are readable.
-    #[inline]
-    #[target_feature(enable = "avx512f,avx512bw,vpclmulqdq,sse4.2,bmi2")]
-    unsafe fn tiny(start: *const u8, length: usize) -> u32 {
-        // SAFETY: guaranteed by the caller.
-        let block = unsafe { head(start, length) };
-        !(finish(multiply(block, &LAST[0])) as u32 ^ START[length + 4])
-    }
-
-    /// Four blocks, the first of them partly there, are multiplied. The last 64 bytes go through the `crc32`
-    /// instruction, which has a unit of its own: the multiplier is what this waits for.
-    ///
-    /// # Safety
-    /// `length` bytes from `start` are readable, 64 to [`SHORT_MAX`].
-    #[inline]
-    #[target_feature(enable = "avx512f,avx512bw,vpclmulqdq,sse4.2,bmi2")]
-    unsafe fn short(start: *const u8, length: usize) -> u32 {
-        let (whole, odd) = (length / 64 - 1, length % 64);
-        // Eight bits for each of three blocks, the last block lowest: set where the message has the block.
-        let present = (1_u32 << (8 * whole)) - 1;
-        // SAFETY: the last 64 bytes exist, since length >= 64, and `head` is told that odd <= length. A block's load
-        // touches all its bytes (mask 0xFF) where `whole` says that the message has that block before the last 64
-        // bytes, and none (mask 0) where not; addresses wrap, since they may lie before the allocation.
-        let (odd, a, b, c, tail) = unsafe {
-            let tail = start.add(length - 64);
-            (
-                head(start, odd),
-                _mm512_maskz_loadu_epi64((present >> 16) as u8, tail.wrapping_sub(192).cast()),
-                _mm512_maskz_loadu_epi64((present >> 8) as u8, tail.wrapping_sub(128).cast()),
-                _mm512_maskz_loadu_epi64(present as u8, tail.wrapping_sub(64).cast()),
-                tail.cast::<[[u8; 8]; 8]>().read(),
-            )
-        };
-        let sum = add(multiply(odd, &LAST[whole]), multiply(a, &LAST[2]), multiply(b, &LAST[1]));
-        let start_value = u64::from(START[length - 60]);
-        let sum = finish(_mm512_xor_si512(sum, multiply(c, &LAST[0]))) ^ start_value;
-        let sum = tail.iter().fold(sum, |sum, word| _mm_crc32_u64(sum, super::word(*word)));
-        !(sum as u32)
     }
 
     /// # Safety

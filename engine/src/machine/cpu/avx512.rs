@@ -51,7 +51,7 @@ impl Cpu for Avx512 {
     #[inline(always)]
     fn crc32c(self, bytes: &[u8]) -> u32 {
         // SAFETY: `self` proves every feature of the kernel.
-        unsafe { crc::x86::avx512(bytes) }
+        unsafe { crc::x86::inlined(bytes) }
     }
 
     #[inline(always)]
