@@ -6,12 +6,16 @@
 use std::ops::ControlFlow;
 
 use super::dirty::Dirty;
-use super::key_map::KeyMap;
-use super::records::{Batch, Reader, visit};
+use super::key_map::{KeyMap, QUEUE};
+use super::records::{AHEAD, Batch, Reader, read_single, visit_runs};
 use super::sum::Sum;
 use super::transactions::{CleanedTransactions, Role};
 use super::{CleaningRange, Pace};
+use crate::batch::{only_record, single_header_on};
 use crate::error::Error;
+use crate::hash::IdHash;
+use crate::machine::cpu::{Cpu, Work};
+use crate::machine::prefetch::prefetch_ahead;
 use crate::segment::{Frame, Segment};
 use crate::types::Offset;
 
@@ -36,7 +40,7 @@ impl Check<'_> {
     ) -> Result<(), Error> {
         let mut number = self.dirty.first_number(segment.base_offset());
         let is_modified_late = segment.modified_ms()? > self.legacy_tombstones_from_ms;
-        visit(segment, Offset(0), |at| {
+        visit_runs(segment, Offset(0), |at, rest| {
             pace.spend(at.size)?;
             let batch = Batch::checked(segment, at);
             let is_due = match &batch.frame {
@@ -45,24 +49,78 @@ impl Check<'_> {
             };
             let role = batch.role(transactions)?;
             if batch.is_control() {
-                return Ok(ControlFlow::Continue(()));
+                return Ok(ControlFlow::Continue(0));
             }
             let is_old = batch.last_offset() < self.range.first_dirty_offset;
             reader.each(&batch, |record| {
-                let own = number;
+                let own = Some(number).filter(|_| !is_old);
                 number += usize::from(!is_old);
-                let is_newest = |key| match self.map.newest(key) {
-                    None => true,
-                    Some(newest) => !is_old && newest == own,
-                };
-                let is_behind = !is_old && own >= self.dirty.known_end;
-                let stays =
-                    is_behind || record.key.is_some_and(is_newest) && !(record.value.is_none() && is_due);
+                let is_newest = |key| is_newest(own, self.map.newest(key));
+                let stays = self.is_unmapped(own)
+                    || record.key.is_some_and(is_newest) && !(record.value.is_none() && is_due);
                 if stays && role == Role::Data {
                     sum.add(&record);
                 }
             })?;
-            Ok(ControlFlow::Continue(()))
+            let mut consumed = 0;
+            loop {
+                let run = Singles { check: self, bytes: &rest[consumed..], number: &mut number, sum };
+                match self.map.cpu().run(run) {
+                    0 => return Ok(ControlFlow::Continue(consumed)),
+                    bytes => consumed += pace.spend(bytes as u64).map(|()| bytes)?,
+                }
+            }
         })
+    }
+
+    /// Whether a record follows the point at which the key map became full. `own` is its index in the dirty range.
+    #[inline(always)]
+    fn is_unmapped(&self, own: Option<usize>) -> bool {
+        own.is_some_and(|own| own >= self.dirty.known_end)
+    }
+}
+
+/// Whether a record is the latest of its key, given both indexes in the dirty range.
+#[inline(always)]
+fn is_newest(own: Option<usize>, newest: Option<usize>) -> bool {
+    newest.is_none() || newest == own
+}
+
+/// Fast path: checks up to [`QUEUE`] single-record batches with prefetched lookups, and returns their size. Such a batch
+/// has a key, and no producer or delete horizon.
+struct Singles<'a> {
+    check: &'a Check<'a>,
+    bytes: &'a [u8],
+    number: &'a mut usize,
+    sum: &'a mut Sum,
+}
+
+impl Work for Singles<'_> {
+    type Output = usize;
+
+    #[inline(always)]
+    fn run<C: Cpu>(self, cpu: C) -> usize {
+        let Self { check, bytes, number, sum } = self;
+        if single_header_on(bytes, cpu).is_none() {
+            return 0;
+        }
+        let (mut queue, mut queued, mut end) = ([(0, None, IdHash::default()); QUEUE], 0, 0);
+        while queued < QUEUE
+            && let Some((size, offset)) = single_header_on(&bytes[end..], cpu)
+            && let Some(((key_at, key_len), _)) = only_record(&bytes[end..end + size])
+        {
+            prefetch_ahead(bytes, end + AHEAD);
+            let own = Some(*number).filter(|_| offset >= check.range.first_dirty_offset.0);
+            *number += usize::from(own.is_some());
+            queue[queued] = (end, own, check.map.hash_ahead(cpu, &bytes[end + key_at..], key_len));
+            (queued, end) = (queued + 1, end + size);
+        }
+        for &(at, own, hash) in &queue[..queued] {
+            if check.is_unmapped(own) || is_newest(own, check.map.newest_of(hash)) {
+                // If the bytes have changed since the sweep, the digests differ.
+                read_single(&bytes[at..]).inspect(|(_, record)| sum.add(record));
+            }
+        }
+        end
     }
 }

@@ -28,7 +28,7 @@ const _: () = assert!(WORDS == NUMBERS_AT + IN_LINE.div_ceil(2));
 /// Upper bound on record indexes. The marks for this many take 32 MiB.
 pub(super) const RECORDS_MAX: usize = 1 << 27;
 /// Operations per prefetch batch.
-const QUEUE: usize = 64;
+pub(super) const QUEUE: usize = 64;
 /// Initial table size.
 const SLOTS_MIN: usize = 4096;
 /// The table grows at this load while memory allows, because probes get long above it.
@@ -199,12 +199,17 @@ impl KeyMap {
 
     #[inline(always)]
     fn ask(&mut self, own: [u64; 2], number: usize) -> bool {
+        self.prefetch(own);
+        self.queue.push((own, number));
+        self.queue.len() == QUEUE
+    }
+
+    #[inline(always)]
+    fn prefetch(&self, own: [u64; 2]) {
         let line = home(own, self.slots.div_ceil(IN_LINE));
         prefetch_at(&self.lines, line);
         // In a nearly full table, many probes reach the next line.
         prefetch_at(&self.lines, line + 1);
-        self.queue.push((own, number));
-        self.queue.len() == QUEUE
     }
 
     #[cold]
@@ -252,7 +257,21 @@ impl KeyMap {
 
     /// Returns the index of a key's latest record, without prefetching.
     pub(super) fn newest(&self, key: &[u8]) -> Option<usize> {
-        number_of(slot(&self.lines, find(self.lines_used(), words(self.hasher.hash(key)))))
+        self.newest_of(self.hasher.hash(key))
+    }
+
+    /// Hashes the first `len` bytes for [`newest_of`](Self::newest_of), and prefetches their slot. `cpu` must match
+    /// [`cpu`](Self::cpu).
+    #[inline(always)]
+    pub(super) fn hash_ahead(&self, cpu: impl Cpu, bytes: &[u8], len: usize) -> IdHash {
+        let (hash, _) = self.hasher.hash_prefix(cpu, bytes, len);
+        self.prefetch(words(hash));
+        hash
+    }
+
+    #[inline(always)]
+    pub(super) fn newest_of(&self, hash: IdHash) -> Option<usize> {
+        number_of(slot(&self.lines, find(self.lines_used(), words(hash))))
     }
 }
 
