@@ -160,6 +160,7 @@ impl<'a> BatchFrame<'a> {
     ///
     /// # Errors
     /// [`FrameFault`] unless the bytes start with a complete magic 2 batch.
+    #[inline]
     pub fn unchecked_fields(bytes: &'a [u8]) -> Result<Self, FrameFault> {
         let left = bytes.len() as u64;
         let prefix = FramePrefix::parse(bytes, left)?;

@@ -169,6 +169,7 @@ impl<'a> Batch<'a> {
 }
 
 impl<'a> Records<'a> {
+    #[inline]
     fn new(frame: &BatchFrame<'_>, bytes: &'a [u8]) -> Self {
         let at = Place {
             index: 0,
@@ -192,6 +193,7 @@ impl<'a> Records<'a> {
     }
 
     /// The offset of the next record; `None` at the end, and where it cannot be read.
+    #[inline(always)]
     pub(crate) fn peek_offset(&self) -> Option<Offset> {
         if self.at.index >= self.at.count {
             return None;
@@ -203,6 +205,7 @@ impl<'a> Records<'a> {
         Some(self.at.offset(read_varint(&mut bytes)?))
     }
 
+    #[inline(always)]
     fn read(&mut self) -> Result<Record<'a>, RecordDamage> {
         let before = self.bytes.len();
         let length = read_varint(&mut self.bytes).ok_or(RecordDamage::Varint("the record length"))?;
@@ -307,6 +310,7 @@ impl RecordsCursor {
     }
 }
 
+#[inline(always)]
 fn read_nullable<'a>(bytes: &mut &'a [u8], what: &'static str) -> Result<Option<&'a [u8]>, RecordDamage> {
     let length = read_varint(bytes).ok_or(RecordDamage::Varint(what))?;
     if length < 0 {

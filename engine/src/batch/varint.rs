@@ -18,7 +18,7 @@ pub(crate) fn read_varlong(bytes: &mut &[u8]) -> Option<i64> {
     Some((raw >> 1) as i64 ^ -((raw & 1) as i64))
 }
 
-#[inline]
+#[inline(always)]
 fn read_unsigned<const BYTES_MAX: usize>(bytes: &mut &[u8]) -> Option<u64> {
     // Nearly every integer in a record takes one byte.
     let (&first, rest) = bytes.split_first()?;

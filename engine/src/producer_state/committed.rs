@@ -9,7 +9,11 @@ use crate::batch::{
     BatchFrame, ControlFault, ControlRecord, CrcMismatch, Decompressor, FrameFault, HEADER_LEN, Limits,
     Record, RecordFault, Records, RecordsCursor, RecordsFault,
 };
+use crate::machine::prefetch::prefetch_ahead;
 use crate::types::{Offset, ProducerId};
+
+/// Prefetch distance in bytes.
+const AHEAD: usize = 2048;
 
 /// A consumer's isolation level (Kafka's IsolationLevel).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -118,6 +122,8 @@ pub struct CommittedRecords<B> {
     /// Producers whose transactional batches are skipped.
     skipped: BTreeSet<ProducerId>,
     batch: Option<Current>,
+    /// Whether `batch` is known to be at the next record.
+    is_ready: bool,
     decompressor: Decompressor,
     options: ConsumeOptions,
 }
@@ -155,6 +161,7 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
             aborted,
             skipped: BTreeSet::new(),
             batch: None,
+            is_ready: false,
             decompressor: Decompressor::new(),
             options: ConsumeOptions::default(),
         }
@@ -183,13 +190,15 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
         clippy::should_implement_trait,
         reason = "the record borrows from this, which Iterator cannot say"
     )]
+    #[inline]
     pub fn next(&mut self) -> Result<Option<ConsumedRecord<'_>>, ConsumeFault> {
         if !self.has_next()? {
             return Ok(None);
         }
+        self.is_ready = false;
         let Some(current) = &mut self.batch else { return Ok(None) };
         let batch = &self.bytes.as_ref()[current.bytes.clone()];
-        let frame = BatchFrame::new(batch).map_err(|fault| fault_at(current, fault))?;
+        let frame = BatchFrame::unchecked_fields(batch).map_err(|fault| fault_at(current, fault))?;
         let mut records = resume(current, batch, &self.decompressor);
         let Some(record) = records.next() else { return Ok(None) };
         let record = record.map_err(|fault| fault_at(current, fault))?;
@@ -202,7 +211,13 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
     ///
     /// # Errors
     /// Same as [`next`](Self::next).
+    #[inline]
     pub fn has_next(&mut self) -> Result<bool, ConsumeFault> {
+        self.is_ready = self.is_ready || self.advance()?;
+        Ok(self.is_ready)
+    }
+
+    fn advance(&mut self) -> Result<bool, ConsumeFault> {
         loop {
             let Some(current) = &mut self.batch else {
                 if self.next_batch()? {
@@ -233,6 +248,7 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
     /// Takes the next batch in; whether there was one.
     fn next_batch(&mut self) -> Result<bool, ConsumeFault> {
         let (position, next_offset) = (self.at, self.next_offset);
+        prefetch_ahead(self.bytes.as_ref(), position + AHEAD);
         let unreadable =
             |fault: FrameFault| ConsumeFault { position, offset: next_offset, what: fault.into() };
         let found =
@@ -291,6 +307,7 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
     }
 }
 
+#[inline]
 fn resume<'r>(current: &Current, batch: &'r [u8], decompressor: &'r Decompressor) -> Records<'r> {
     let records = if current.is_packed { decompressor.decompressed() } else { &batch[HEADER_LEN..] };
     current.records.resume(records)
