@@ -9,8 +9,8 @@
 //! 4. merging the records of recent ids;
 //! 5. hashing the ids that are left.
 //!
-//! The loops share the prefetching of the next group. They report no errors: whatever they do not accept is left to the
-//! slow path.
+//! The loops share the prefetching of the next group, into the L2 cache because L1 cannot hold both groups. They report
+//! no errors: whatever they do not accept is left to the slow path.
 
 use std::ops::{Range, RangeInclusive};
 
@@ -20,7 +20,7 @@ use crate::batch::{
 };
 use crate::hash::{IdHash, IdHasher, short_hash};
 use crate::machine::cpu::{BLOCK, Cpu, Work};
-use crate::machine::prefetch::{prefetch_ahead, prefetch_at};
+use crate::machine::prefetch::{prefetch_ahead, prefetch_at, prefetch_far};
 use crate::map::{Candidate, IdShape, Mark, MergeRecent, Newest, RecentIds};
 use crate::transaction_log::{Value, is_common_tags, plain_state};
 
@@ -195,7 +195,7 @@ fn find_batches(
     let (mut start, mut gaps, mut previous) = (LEAD, 0, [first_offset - 1; 2]);
     by_size.counts = [0; CLASSES];
     while start < until && start < GROUP_BYTES {
-        prefetch_at(view, start + GROUP_BYTES);
+        prefetch_far(view, start + GROUP_BYTES, 1);
         // From L2 to L1: each length is needed to find the next one.
         prefetch_ahead(view, start + 768);
         let (offset, size) = (i64::from_be_bytes(*bytes(view, start)), batch_size(view, start));
@@ -238,17 +238,17 @@ impl Reader<'_> {
         if blocks >= LARGE {
             for &start in starts {
                 let batch = &self.view[start.into()..][..batch_size(self.view, start.into())];
-                (0..batch.len()).step_by(256).for_each(|line| prefetch_ahead(batch, GROUP_BYTES + 64 + line));
+                (0..batch.len()).step_by(256).for_each(|at| prefetch_far(batch, GROUP_BYTES + 64 + at, 4));
                 wrong |= u32::from(!has_valid_crc(batch, cpu));
             }
             return wrong == 0;
         }
         let message = |start: u16| {
             let lead = self.batch_at(start - LEAD as u16);
-            prefetch_at(lead, LEAD + GROUP_BYTES + 64);
-            prefetch_at(lead, LEAD + GROUP_BYTES + 192);
+            prefetch_far(lead, LEAD + GROUP_BYTES + 64, 1);
+            prefetch_far(lead, LEAD + GROUP_BYTES + 192, 1);
             if blocks > 7 {
-                prefetch_ahead(lead, LEAD + GROUP_BYTES + 256);
+                prefetch_far(lead, LEAD + GROUP_BYTES + 256, 4);
             }
             let padding = CRC_START.wrapping_sub(batch_size(lead, LEAD)) % 32;
             (
@@ -273,7 +273,7 @@ impl Reader<'_> {
         let mut left = 0;
         for number in 0..starts.len() {
             let (start, batch) = (starts[number], self.batch_at(starts[number]));
-            prefetch_at(batch, GROUP_BYTES + 128);
+            prefetch_far(batch, GROUP_BYTES + 128, 1);
             if let Some((id_at, id_len, value_at, end)) = common_record(batch)
                 && is_common_value(batch, value_at, end)
             {
