@@ -18,10 +18,16 @@ use redrive::types::{Offset, ProducerId};
 
 use crate::logs::{self, NOW_MS, ONE_THREAD};
 use crate::result::median;
-use crate::suite::{Bench, Benchmark, Outcome, Unit, timed};
+use crate::suite::{Bench, Benchmark, Outcome, Ratio, Unit, timed};
 
-pub(super) const BENCHMARK: Benchmark = Benchmark::new("compaction", "Compaction", "Log bytes compacted per second, against a plain copy of the same files. An index-driven pass takes the live \
-     positions from a loaded map.", run).gib([1, 2], [2, 3]);
+pub(super) const BENCHMARK: Benchmark = Benchmark::new(
+    "compaction",
+    "Compaction",
+    "Log bytes compacted per second, against a plain copy of the same files. An index-driven pass takes the live \
+     positions from a loaded map. It includes the self-check that every pass over `__transaction_state` makes.",
+    run,
+)
+.gib([1, 2], [2, 3]);
 
 /// Versions of each key where 95 % are dead.
 pub(crate) const VERSIONS: usize = 20;
@@ -40,7 +46,13 @@ fn run(b: &mut Bench) -> Outcome {
     let medium = if memory.is_some() { "in memory (tmpfs)" } else { "on disk, since /dev/shm is too small" };
     b.note(format!("Each log has {mib} MiB and is {medium}."));
     let dir = memory.clone().unwrap_or_else(|| b.options.scratch.clone());
-    measure(b, &dir, mib << 20, memory.is_none())
+    measure(b, &dir, mib << 20, memory.is_none())?;
+    for _ in b.rounds() {
+        let pass = |dir: &Path| clean(dir, STATE_LOG, VERSIONS);
+        let log = (STATE_LOG, mib << 20, VERSIONS);
+        against_copy(b, "95% superseded, by key with the self-check", &dir, log, memory.is_none(), pass)?;
+    }
+    Ok(())
 }
 
 /// Compaction syncs its output, so on a disk it is also compared with a synced copy.
@@ -51,27 +63,40 @@ pub(crate) fn measure(b: &mut Bench, parent: &Path, bytes: u64, is_disk: bool) -
             ("95% superseded", LOG, VERSIONS, 1.1, 2.0),
             ("95% superseded, index-driven", STATE_LOG, VERSIONS, 4.0, 8.0),
         ] {
-            let dir = tempfile::tempdir_in(parent)?;
-            let dir = dir.path();
-            write(dir, name, bytes, versions);
-            // The first copy pays for memory that a hypervisor has not yet backed, and compaction would not.
-            copy(&dir.join(name), dir)?;
-            let [copied, synced] = copy(&dir.join(name), dir)?;
-            let (seconds, bytes) = if name == LOG { clean(dir, name, versions) } else { clean_known(dir) };
-            let rates = [bytes / seconds, bytes / copied];
-            b.pair([case, &format!("copy, {case}")], Unit::BytesPerSecond, rates)
+            let pass = |dir: &Path| if name == LOG { clean(dir, name, versions) } else { clean_known(dir) };
+            against_copy(b, case, parent, (name, bytes, versions), is_disk, pass)?
                 .required(required)
                 .goal(goal);
-            if is_disk {
-                b.record(format!("synced copy, {case}"), Unit::BytesPerSecond, bytes / synced);
-                b.speedup(case, format!("synced copy, {case}"));
-            }
         }
         let rates = load_beside_cleaning(tempfile::tempdir_in(parent)?.path(), bytes)
             .map(|seconds| bytes as f64 / seconds);
         b.pair(["replay during compaction", "replay alone"], Unit::BytesPerSecond, rates);
     }
     Ok(())
+}
+
+/// Writes a log, and records one round of a pass over it and of its copy.
+fn against_copy<'b>(
+    b: &'b mut Bench,
+    case: &str,
+    parent: &Path,
+    (name, bytes, versions): (&str, u64, usize),
+    is_disk: bool,
+    pass: impl FnOnce(&Path) -> (f64, f64),
+) -> Outcome<&'b mut Ratio> {
+    let dir = tempfile::tempdir_in(parent)?;
+    let dir = dir.path();
+    write(dir, name, bytes, versions);
+    // The first copy pays for memory that a hypervisor has not yet backed, and compaction would not.
+    copy(&dir.join(name), dir)?;
+    let [copied, synced] = copy(&dir.join(name), dir)?;
+    let ((seconds, bytes), baseline) = (pass(dir), format!("copy, {case}"));
+    b.pair([case, &baseline], Unit::BytesPerSecond, [bytes / seconds, bytes / copied]);
+    if is_disk {
+        b.record(format!("synced {baseline}"), Unit::BytesPerSecond, bytes / synced);
+        b.speedup(case, format!("synced {baseline}"));
+    }
+    Ok(b.speedup(case, baseline))
 }
 
 /// A log of single records as a coordinator writes them.

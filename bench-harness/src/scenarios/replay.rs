@@ -3,7 +3,9 @@
 use std::num::NonZero;
 use std::path::PathBuf;
 
-use crate::job::{Job, Once, Work};
+use redrive::replay::CpuPath;
+
+use crate::job::{Job, Once, Work, resolve_cpu};
 use crate::logs::ONE_THREAD;
 use crate::scenario::{IdentityName, IoName};
 use crate::suite::{Bench, Benchmark, Cache, Dataset, Outcome, Unit};
@@ -57,7 +59,7 @@ pub(super) fn compare(b: &mut Bench, data: &Dataset) -> Outcome {
     for peer in [KAFKA, KAFKA_WARM, PLAIN] {
         b.speedup(SINGLE, peer);
     }
-    b.rounds().try_for_each(|_| thread_scaling(b, data))?;
+    b.rounds().try_for_each(|_| thread_scaling(b, data).and_then(|()| other_cpu_paths(b, data)))?;
 
     let job = |work| Job { root: data.root.clone(), work, answer: true }.run_in(&b.options.program);
     let own = job(load(b.threads(), IoName::Auto))?;
@@ -73,6 +75,17 @@ pub(super) fn compare(b: &mut Bench, data: &Dataset) -> Outcome {
     if let Some(kafka) = b.kafka_load(data)? {
         b.record(KAFKA, Unit::Seconds, kafka.first);
         b.record(KAFKA_WARM, Unit::Seconds, kafka.warm);
+    }
+    Ok(())
+}
+
+/// Runs one round on each CPU path that the machine supports but does not select.
+fn other_cpu_paths(b: &mut Bench, data: &Dataset) -> Outcome {
+    let selected = [CpuPath::Auto, resolve_cpu(CpuPath::Auto)?];
+    for cpu in CpuPath::ALL.into_iter().filter(|cpu| cpu.is_supported() && !selected.contains(cpu)) {
+        let (case, once) = (format!("{SINGLE}, {cpu}"), b.replay_on(cpu, data, ONE_THREAD, Cache::Warm)?);
+        b.record(&case, Unit::Seconds, once.seconds);
+        b.speedup(case, SINGLE);
     }
     Ok(())
 }

@@ -83,10 +83,20 @@ impl Bench {
 
     /// Times a full replay in a fresh process and checks its counts.
     pub fn replay(&mut self, data: &Dataset, threads: NonZero<usize>, cache: Cache) -> Outcome<Once> {
+        self.replay_on(CpuPath::Auto, data, threads, cache)
+    }
+
+    pub(crate) fn replay_on(
+        &mut self,
+        cpu: CpuPath,
+        data: &Dataset,
+        threads: NonZero<usize>,
+        cache: Cache,
+    ) -> Outcome<Once> {
         let work = Work::Redrive { threads, identity: IdentityName::Exact, io: IoName::Auto, loads: 1 };
         let job = Job { root: data.root.clone(), work, answer: false };
         let totals = [data.bytes, data.ids, data.records];
-        let (mut measured, mut invalid) = job.sample(&self.options.program, CpuPath::Auto, cache, totals)?;
+        let (mut measured, mut invalid) = job.sample(&self.options.program, cpu, cache, totals)?;
         self.invalid = invalid.pop();
         Ok(measured.times.remove(0))
     }
