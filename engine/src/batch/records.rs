@@ -182,6 +182,12 @@ impl<'a> Records<'a> {
         Self { bytes, at }
     }
 
+    /// The records of a batch that is not compressed.
+    #[inline]
+    pub(crate) fn uncompressed(frame: &BatchFrame<'a>) -> Self {
+        Self::new(frame, &frame.bytes()[HEADER_LEN..])
+    }
+
     /// Saves the position.
     pub(crate) fn cursor(&self) -> RecordsCursor {
         RecordsCursor { bytes_left: self.bytes.len(), at: self.at }
@@ -261,7 +267,7 @@ impl<'a> Records<'a> {
 impl<'a> Iterator for Records<'a> {
     type Item = Result<Record<'a>, RecordFault>;
 
-    #[inline]
+    #[inline(always)]
     fn next(&mut self) -> Option<Self::Item> {
         if self.at.count < 0 {
             // A negative count is caught by the frame; a tool that skipped that check gets it here.

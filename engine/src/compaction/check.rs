@@ -1,19 +1,19 @@
 //! Verifies before a swap that the new segments hold exactly the latest record of each key, unchanged.
 //!
 //! The check queries the key map directly and rereads both sets of files, so it is independent of the marks, rules and
-//! writer. Records are compared by order-independent sums of hashes.
+//! writer. It reads the input with the general record parser, so it also checks the single-record one. Records are
+//! compared by order-independent sums of hashes.
 
 use std::ops::ControlFlow;
 
 use super::dirty::Dirty;
 use super::key_map::{KeyMap, QUEUE};
-use super::records::{AHEAD, Batch, Reader, read_single, visit_runs};
+use super::records::{AHEAD, Batch, KeyAndValue, Reader, visit_runs};
 use super::sum::Sum;
 use super::transactions::{CleanedTransactions, Role};
 use super::{CleaningRange, Pace};
-use crate::batch::{only_record, single_header_on};
+use crate::batch::{BatchFrame, Record, Records, single_header_on};
 use crate::error::Error;
-use crate::hash::IdHash;
 use crate::machine::cpu::{Cpu, Work};
 use crate::machine::prefetch::prefetch_ahead;
 use crate::segment::{Frame, Segment};
@@ -87,7 +87,7 @@ fn is_newest(own: Option<usize>, newest: Option<usize>) -> bool {
 }
 
 /// Fast path: checks up to [`QUEUE`] single-record batches with prefetched lookups, and returns their size. Such a batch
-/// has a key, and no producer or delete horizon.
+/// has no producer, compression or delete horizon.
 struct Singles<'a> {
     check: &'a Check<'a>,
     bytes: &'a [u8],
@@ -104,21 +104,25 @@ impl Work for Singles<'_> {
         if single_header_on(bytes, cpu).is_none() {
             return 0;
         }
-        let (mut queue, mut queued, mut end) = ([(0, None, IdHash::default()); QUEUE], 0, 0);
-        while queued < QUEUE
-            && let Some((size, offset)) = single_header_on(&bytes[end..], cpu)
-            && let Some(((key_at, key_len), _)) = only_record(&bytes[end..end + size])
+        let (mut queue, mut end) = (Vec::with_capacity(QUEUE), 0);
+        while queue.len() < QUEUE
+            && let Some((size, last_offset)) = single_header_on(&bytes[end..], cpu)
+            && let Ok(frame) = BatchFrame::unchecked_fields(&bytes[end..])
+            && let Some(Ok(Record { offset, timestamp, key: Some(key), value, .. })) =
+                Records::uncompressed(&frame).next()
         {
             prefetch_ahead(bytes, end + AHEAD);
-            let own = Some(*number).filter(|_| offset >= check.range.first_dirty_offset.0);
+            let own = Some(*number).filter(|_| last_offset >= check.range.first_dirty_offset.0);
             *number += usize::from(own.is_some());
-            queue[queued] = (end, own, check.map.hash_ahead(cpu, &bytes[end + key_at..], key_len));
-            (queued, end) = (queued + 1, end + size);
+            // With the bytes after it, the key is hashed without a copy.
+            let from_key = &bytes[key.as_ptr().addr() - bytes.as_ptr().addr()..];
+            let hash = check.map.hash_ahead(cpu, from_key, key.len());
+            queue.push((own, hash, KeyAndValue { offset, timestamp, key: Some(key), value }));
+            end += size;
         }
-        for &(at, own, hash) in &queue[..queued] {
-            if check.is_unmapped(own) || is_newest(own, check.map.newest_of(hash)) {
-                // If the bytes have changed since the sweep, the digests differ.
-                read_single(&bytes[at..]).inspect(|(_, record)| sum.add(record));
+        for (own, hash, record) in &queue {
+            if check.is_unmapped(*own) || is_newest(*own, check.map.newest_of(*hash)) {
+                sum.add(record);
             }
         }
         end
