@@ -515,7 +515,7 @@ mod tests {
     #[test]
     fn every_alignment_equals_the_crate() {
         let lengths: &[usize] =
-            if cfg!(miri) { &[9, 70] } else { &[3, 15, 63, 64, 65, 127, 200, 319, 320, 999] };
+            if cfg!(miri) { &[9, 70] } else { &[3, 15, 63, 64, 65, 127, 200, 511, 512, 999] };
         let noise = noise(1200);
         for shift in 0..64 {
             for length in lengths {
