@@ -56,6 +56,11 @@ impl MarkerBatches {
         Self { markers: Vec::new(), crc: Crc::detect(), next_offset: base_offset, leader_epoch }
     }
 
+    /// Like [`new`](Self::new), with space for `count` markers.
+    pub(crate) fn with_capacity(base_offset: Offset, leader_epoch: i32, count: usize) -> Self {
+        Self { markers: Vec::with_capacity(count), ..Self::new(base_offset, leader_epoch) }
+    }
+
     /// Clears the buffer and keeps its capacity.
     pub fn restart(&mut self, base_offset: Offset, leader_epoch: i32) {
         self.markers.clear();

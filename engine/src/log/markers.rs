@@ -2,9 +2,9 @@
 
 use super::append::AppendError;
 use super::partition::Log;
-use super::writer::{MarkerBuffers, Writer};
-use crate::batch::{MARKER_LEN, TransactionMarker};
-use crate::producer_state::{NotTaken, ProducerRejection};
+use super::writer::Writer;
+use crate::batch::{MARKER_LEN, MarkerBatches, TransactionMarker};
+use crate::producer_state::{MarkerGroup, NotTaken, ProducerRejection, ProducerStateManager};
 use crate::segment::BatchFacts;
 use crate::sync::Ticket;
 use crate::types::Offset;
@@ -27,24 +27,32 @@ pub struct MarkersAppended {
     pub ticket: Option<Ticket>,
 }
 
-impl MarkerBuffers {
-    /// Takes markers from the front into a group, until one has to wait for the next.
-    fn take(
-        &mut self,
-        writer: &Writer,
-        markers: &[MarkerRequest],
-        now_ms: i64,
-        results: &mut Vec<Result<Offset, ProducerRejection>>,
-    ) {
-        // No append is larger than a segment.
-        let most = (writer.config.segment_bytes as usize / MARKER_LEN).max(1);
-        for MarkerRequest { marker, transaction_version } in markers {
-            if self.batches.len() == most {
-                return;
-            }
-            let (group, offset) = (&mut self.group, self.batches.next_offset());
-            match writer.producers.check_marker(group, marker, *transaction_version, offset, now_ms) {
-                Ok(()) => results.push(Ok(self.batches.push_without_crc(marker, now_ms))),
+/// Markers whose producers are looked up together, so that their cache misses overlap.
+const LOOKUPS: usize = 32;
+
+/// Validates and encodes markers from the front, until one has to wait for the next group.
+fn take(
+    producers: &ProducerStateManager,
+    markers: &[MarkerRequest],
+    now_ms: i64,
+    (group, batches): (&mut MarkerGroup, &mut MarkerBatches),
+    results: &mut Vec<Result<Offset, ProducerRejection>>,
+) {
+    let mut slots = [None; LOOKUPS];
+    for chunk in markers.chunks(LOOKUPS) {
+        for (slot, request) in slots.iter_mut().zip(chunk) {
+            *slot = producers.slot(request.marker.producer_id);
+        }
+        for (MarkerRequest { marker, transaction_version }, slot) in chunk.iter().zip(slots) {
+            match producers.check_marker(
+                group,
+                marker,
+                slot,
+                *transaction_version,
+                batches.next_offset(),
+                now_ms,
+            ) {
+                Ok(()) => results.push(Ok(batches.push_without_crc(marker, now_ms))),
                 Err(NotTaken::Rejected(rejection)) => results.push(Err(rejection)),
                 Err(NotTaken::IsThere) => return,
             }
@@ -85,18 +93,23 @@ impl Log {
     ) -> Result<MarkersAppended, AppendError> {
         self.change(|writer| {
             self.check_epoch(leader_epoch)?;
-            // Taken out while the writer is borrowed; an error loses no more than their memory.
-            let mut buffers = std::mem::take(&mut writer.markers);
+            // No append is larger than a segment.
+            let count_max = markers.len().min(writer.config.segment_bytes as usize / MARKER_LEN).max(1);
+            // Not kept per log: with many logs, the allocator's last block is more likely to be in the CPU cache.
+            let mut batches = MarkerBatches::with_capacity(self.log_end_offset(), leader_epoch, count_max);
+            // Taken out while the writer is borrowed; an error loses no more than its memory.
+            let mut group = std::mem::take(&mut writer.markers);
             let mut results = Vec::with_capacity(markers.len());
             let mut bytes = 0;
             while results.len() < markers.len() {
-                buffers.batches.restart(self.log_end_offset(), leader_epoch);
-                buffers.group.clear();
-                buffers.take(writer, &markers[results.len()..], now_ms, &mut results);
-                buffers.batches.set_crcs(0);
-                bytes += self.write_group(writer, &buffers, leader_epoch, now_ms)?;
+                batches.restart(self.log_end_offset(), leader_epoch);
+                group.clear();
+                let next = &markers[results.len()..markers.len().min(results.len() + count_max)];
+                take(&writer.producers, next, now_ms, (&mut group, &mut batches), &mut results);
+                batches.set_crcs(0);
+                bytes += self.write_group(writer, &group, &batches, leader_epoch, now_ms)?;
             }
-            writer.markers = buffers;
+            writer.markers = group;
             let ticket = (bytes > 0).then(|| self.core.ticket(self.log_end_offset(), bytes));
             Ok(MarkersAppended { results, ticket })
         })
@@ -106,11 +119,11 @@ impl Log {
     fn write_group(
         &self,
         writer: &mut Writer,
-        buffers: &MarkerBuffers,
+        group: &MarkerGroup,
+        batches: &MarkerBatches,
         leader_epoch: i32,
         now_ms: i64,
     ) -> Result<usize, AppendError> {
-        let MarkerBuffers { batches, group } = buffers;
         let bytes = batches.bytes();
         if bytes.is_empty() {
             return Ok(0);

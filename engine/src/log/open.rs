@@ -29,11 +29,11 @@ use super::state_files::{
 };
 use super::tidy_up::tidy_up;
 use super::validate::LogValidator;
-use super::writer::{MarkerBuffers, Writer, jitter, segment_config};
+use super::writer::{Writer, jitter, segment_config};
 use crate::batch::CoordinatorBatches;
 use crate::error::Error;
 use crate::io::{EntryKind, Storage};
-use crate::producer_state::ProducerStateManager;
+use crate::producer_state::{MarkerGroup, ProducerStateManager};
 use crate::segment::{
     Cut, NeedsRecovery, RebuildFiles, RecoveryError, ResumePoint, Segment, SegmentConfig, SegmentFileKind,
     SegmentFileName, SegmentFileState, SegmentWriter,
@@ -242,7 +242,7 @@ impl LogLoader {
             deferred_epochs: Arc::default(),
             validator: LogValidator::default(),
             batches: CoordinatorBatches::new(Offset(0), -1),
-            markers: MarkerBuffers::default(),
+            markers: MarkerGroup::default(),
             stored: Vec::new(),
             facts: Vec::new(),
             deleted: Vec::new(),

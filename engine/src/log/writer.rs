@@ -12,7 +12,7 @@ use super::recovery_checkpoint::CheckpointFile;
 use super::savepoints::Savepoints;
 use super::state_files;
 use super::validate::{LogValidator, StoredBatch};
-use crate::batch::{CoordinatorBatches, MarkerBatches};
+use crate::batch::CoordinatorBatches;
 use crate::error::Error;
 use crate::io::Storage;
 use crate::producer_state::{MarkerGroup, ProducerStateManager};
@@ -42,7 +42,7 @@ pub(super) struct Writer {
     pub(super) deferred_epochs: Arc<Mutex<Option<LeaderEpochFileCache>>>,
     pub(super) validator: LogValidator,
     pub(super) batches: CoordinatorBatches,
-    pub(super) markers: MarkerBuffers,
+    pub(super) markers: MarkerGroup,
     pub(super) stored: Vec<StoredBatch>,
     pub(super) facts: Vec<BatchFacts>,
     /// Segments renamed to `.deleted`, and when each may be removed.
@@ -57,19 +57,6 @@ pub(super) struct Writer {
     pub(super) truncated_to: [Offset; 16],
     /// Whether the directory has unsynced creations or renames.
     pub(super) is_directory_dirty: Arc<AtomicBool>,
-}
-
-/// Memory that is kept from one call to the next.
-#[derive(Debug)]
-pub(super) struct MarkerBuffers {
-    pub(super) batches: MarkerBatches,
-    pub(super) group: MarkerGroup,
-}
-
-impl Default for MarkerBuffers {
-    fn default() -> Self {
-        Self { batches: MarkerBatches::new(Offset(0), -1), group: MarkerGroup::default() }
-    }
 }
 
 /// Loads the indexes before their files are deleted, for readers that still hold the segment. Errors are ignored.

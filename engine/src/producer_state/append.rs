@@ -4,6 +4,7 @@
 use std::collections::HashMap;
 
 use super::entry::{CachedBatch, Entry};
+use super::hash::ProducerHash;
 use super::rules::{self, Content, Data, Known, Marker};
 use super::{
     BatchMetadata, CompletedTransaction, ProducerAppendOrigin, ProducerRejection, ProducerStateManager,
@@ -35,7 +36,7 @@ pub struct AppendAnalysis {
     /// Pending state of the latest batch's producer.
     newest: Option<(ProducerId, Known)>,
     /// Pending state of the other producers in this append.
-    before: HashMap<ProducerId, Known>,
+    before: HashMap<ProducerId, Known, ProducerHash>,
 }
 
 impl AppendAnalysis {
@@ -65,7 +66,8 @@ impl ProducerStateManager {
     /// Starts the analysis of one append.
     #[doc(hidden)]
     pub fn begin_append(&self, origin: ProducerAppendOrigin) -> AppendAnalysis {
-        AppendAnalysis { origin, first: None, others: Vec::new(), newest: None, before: HashMap::new() }
+        let before = HashMap::with_hasher(self.producers.hasher());
+        AppendAnalysis { origin, first: None, others: Vec::new(), newest: None, before }
     }
 
     /// Validates the next batch, whose offsets must be final. Batches without a producer id always pass.
@@ -162,7 +164,7 @@ impl ProducerStateManager {
     }
 
     /// Applies a marker to the producer in slot `number`.
-    #[inline]
+    #[inline(always)]
     pub(super) fn apply_marker(
         &mut self,
         producer_id: ProducerId,
@@ -184,7 +186,7 @@ impl ProducerStateManager {
     /// Completes a transaction returned by [`apply`](Self::apply). An aborted one must already be in the
     /// transaction index. It stays unstable until its marker is replicated. Returns false if it was not
     /// awaiting completion.
-    #[inline]
+    #[inline(always)]
     #[doc(hidden)]
     pub fn complete(&mut self, transaction: &CompletedTransaction) -> bool {
         self.transactions.complete(transaction)

@@ -194,6 +194,11 @@ impl Table {
         self.numbers.len()
     }
 
+    /// Its hash keys, which are cheaper to copy than to generate.
+    pub(super) fn hasher(&self) -> ProducerHash {
+        *self.numbers.hasher()
+    }
+
     pub(super) fn get(&self, producer_id: ProducerId) -> Option<&Entry> {
         self.number(producer_id).map(|number| self.at(number))
     }

@@ -7,6 +7,7 @@ use super::hash::ProducerHash;
 use super::rules::{self, Known, Marker};
 use super::{CompletedTransaction, ProducerRejection, ProducerStateManager};
 use crate::batch::TransactionMarker;
+use crate::machine::prefetch::prefetch;
 use crate::types::{Offset, ProducerId};
 
 /// Validated markers waiting to be written. At most one per producer, so they are independent.
@@ -67,19 +68,25 @@ impl MarkerGroup {
 }
 
 impl ProducerStateManager {
-    /// Validates a marker for `offset` and adds it to the group. `transaction_version` is the producer's: 0,
-    /// 1 or 2. Costs one hash lookup.
+    /// Looks up a producer's slot number for [`check_marker`](Self::check_marker), and prefetches its state.
+    #[inline]
+    pub(crate) fn slot(&self, producer_id: ProducerId) -> Option<u32> {
+        self.producers.number(producer_id).inspect(|number| prefetch(self.producers.at(*number)))
+    }
+
+    /// Validates a marker for `offset` and adds it to the group. `number` is its producer's [slot](Self::slot), and
+    /// `transaction_version` is the producer's: 0, 1 or 2.
     #[inline]
     pub(crate) fn check_marker(
         &self,
         group: &mut MarkerGroup,
         marker: &TransactionMarker,
+        number: Option<u32>,
         transaction_version: i16,
         offset: Offset,
         timestamp: i64,
     ) -> Result<(), NotTaken> {
         let TransactionMarker { producer_id, producer_epoch, end } = *marker;
-        let number = self.producers.number(producer_id);
         if group.has(producer_id, number) {
             return Err(NotTaken::IsThere);
         }

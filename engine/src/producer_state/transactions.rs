@@ -117,7 +117,7 @@ impl Transactions {
     }
 
     /// False if it did not end before, or was completed already.
-    #[inline]
+    #[inline(always)]
     pub(super) fn complete(&mut self, transaction: &CompletedTransaction) -> bool {
         let CompletedTransaction { first_offset, last_offset, .. } = *transaction;
         if self.ended.front() == Some(&first_offset) {
