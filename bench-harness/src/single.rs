@@ -404,7 +404,7 @@ mod tests {
         check(8, |dir, repeats| {
             store::run(dir, &store::StoreSize { repeats, append_bytes: mib, recovery_bytes: mib })
         });
-        check(5, |dir, repeats| {
+        check(6, |dir, repeats| {
             coordinator::run(
                 dir,
                 &coordinator::CoordinatorSize { repeats, transactions: 3, ids: 5000, idle_ids: 5000 },

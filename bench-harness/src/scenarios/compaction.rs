@@ -24,7 +24,8 @@ pub(super) const BENCHMARK: Benchmark = Benchmark::new(
     "compaction",
     "Compaction",
     "Log bytes compacted per second, against a plain copy of the same files. An index-driven pass takes the live \
-     positions from a loaded map. It includes the self-check that every pass over `__transaction_state` makes.",
+     positions from a loaded map. It and the last row compact `__transaction_state`, which adds a self-check; the \
+     others compact an ordinary topic.",
     run,
 )
 .gib([1, 2], [2, 3]);

@@ -21,11 +21,12 @@ use redrive_tools::generate::{Scenario, Spec, Volume, generate};
 use super::durable::syncs_in_turn;
 use crate::logs::{self, NOW_MS, root};
 use crate::result::median;
-use crate::suite::{Bench, Benchmark, Cache, Outcome, Unit, count};
+use crate::suite::{Bench, Benchmark, Cache, Outcome, Unit, count, timed};
 
 pub(super) const BENCHMARK: Benchmark = Benchmark::new("coordinator", "Coordinator", "State changes run on one partition and thread without syncs. Durable commits come from 1,000 clients, with \
-     markers on 5 partitions. The pause and its baseline both include scheduling delay.", run).gib([2, 5], [2, 5]);
+     markers on 5 partitions. The pause and its baselines include scheduling delay.", run).gib([2, 5], [2, 5]);
 
+const PAUSE: &str = "longest request pause during expiry";
 const V2: TransactionVersion = TransactionVersion::V2;
 const CLIENTS: usize = 1000;
 /// Partitions on which every transaction has data.
@@ -76,10 +77,16 @@ pub(crate) fn measure(b: &mut Bench, transactions: u32, ids: u64, idle_ids: u64)
         let mut spec = Spec::new(Scenario::Distinct, 1, NOW_MS);
         (spec.volume, spec.partitions) = (Volume::Ids(idle_ids), NonZero::<u32>::MIN);
         idle.iter().try_for_each(|idle| generate(&spec, idle, &mut ()).map(drop))?;
-        let names =
-            ["longest request pause during expiry", "longest pause while only another partition expires"];
-        b.pair(names, Unit::Seconds, removal([&idle[0], &idle[1]], idle_ids));
-        b.cost(names[0], names[1]).required(20.0).goal(3.0);
+        let names = [
+            "longest pause while only another partition expires",
+            "longest pause in as long a time without expiry",
+        ];
+        let [during, baselines @ ..] = removal([&idle[0], &idle[1]], idle_ids);
+        b.record(PAUSE, Unit::Seconds, during);
+        for (name, seconds) in names.into_iter().zip(baselines) {
+            b.record(name, Unit::Seconds, seconds);
+            b.cost(PAUSE, name).required(20.0).goal(3.0);
+        }
     }
     Ok(())
 }
@@ -246,18 +253,25 @@ pub(super) fn nobody(_: &TopicPartition) -> Result<LedLog, MarkerError> {
     Err(MarkerError::NotLeaderOrFollower)
 }
 
-/// Returns the maximum request latency in seconds during expiry in the same partition, and in another.
-fn removal(dirs: [&Path; 2], ids: u64) -> [f64; 2] {
+/// Returns the maximum request latency in seconds during expiry in the same partition, in another, and in none.
+fn removal(dirs: [&Path; 2], ids: u64) -> [f64; 3] {
     let roots = dirs.map(root);
     let logs = roots.each_ref().map(|root| root.logs().remove(0));
     let [own, other] = [0, 1].map(|number| shard(&logs[number], dirs[number]));
     own.init_producer_id(b"probe", &request(), NOW_MS, accepted());
     append(&own);
-    let beside = longest_pause(&own, &other, ids);
-    [longest_pause(&own, &own, ids), beside].map(|pause| pause.as_secs_f64())
+    let expire = |shard: &Shard| {
+        let later = NOW_MS + i64::from(CoordinatorConfig::default().transactional_id_expiration_ms);
+        let count = shard.remove_expired(later).expect("tombstones");
+        assert!(count as u64 >= ids * 9 / 10, "{count} of {ids} were removed");
+    };
+    let (beside, seconds) = timed(|| longest_pause(&own, &other, expire));
+    let idle = longest_pause(&own, &own, |_| thread::sleep(Duration::from_secs_f64(seconds)));
+    [longest_pause(&own, &own, expire), beside, idle].map(|pause| pause.as_secs_f64())
 }
 
-fn longest_pause(asked: &Shard, removed: &Shard, ids: u64) -> Duration {
+/// Times requests to `asked` while `work` runs on `removed`.
+fn longest_pause(asked: &Shard, removed: &Shard, work: impl FnOnce(&Shard) + Send) -> Duration {
     let is_over = AtomicBool::new(false);
     thread::scope(|scope| {
         // As a coordinator does that serves.
@@ -268,9 +282,7 @@ fn longest_pause(asked: &Shard, removed: &Shard, ids: u64) -> Duration {
             }
         });
         scope.spawn(|| {
-            let later = NOW_MS + i64::from(CoordinatorConfig::default().transactional_id_expiration_ms);
-            let count = removed.remove_expired(later).expect("tombstones");
-            assert!(count as u64 >= ids * 9 / 10, "{count} of {ids} were removed");
+            work(removed);
             is_over.store(true, Ordering::Release);
         });
         let mut longest = Duration::ZERO;
