@@ -3,9 +3,12 @@
 #![deny(unsafe_code)]
 
 use std::fs;
+use std::io::{BufRead, BufReader};
 use std::path::Path;
-use std::process::{Command, Output};
+use std::process::{Command, Output, Stdio};
 
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use redrive::replay::CpuPath;
 use redrive_bench::result::{Loader, RunResult};
 use redrive_bench::scenarios;
@@ -242,6 +245,34 @@ fn a_failed_scenario_loses_no_result() {
 }
 
 #[test]
+fn a_smaller_or_empty_run_is_refused() {
+    let dir = scratch_dir();
+    let (published, copy) = (in_harness("results/append.json"), dir.path().join("out/append.json"));
+    fs::create_dir(dir.path().join("out")).and_then(|()| fs::copy(&published, &copy)).expect("a copy");
+    for (skip, reason) in
+        [("--skip=markers", "would replace the full result"), ("--skip=append", "no scenario")]
+    {
+        let (code, output) = smoke(dir.path(), &["--only=append", skip]);
+        assert!(code == Some(3) && output.contains(reason), "{output}");
+    }
+    assert_eq!(fs::read(copy).expect("the copy"), fs::read(published).expect("a result"));
+}
+
+#[test]
+fn a_hangup_ends_the_run_and_cleans_up() {
+    let dir = scratch_dir();
+    let mut command = Command::new("env");
+    // The tests themselves may run under `nohup`.
+    command.args(["--default-signal=HUP", env!("CARGO_BIN_EXE_bench"), "all", "--smoke", "--rounds=1000000"]);
+    let mut run = command.arg("--data").arg(dir.path()).stderr(Stdio::piped()).spawn().expect("bench starts");
+    let mut progress = BufReader::new(run.stderr.take().expect("a pipe"));
+    progress.read_line(&mut String::new()).expect("the first scenario");
+    kill(Pid::from_raw(run.id().cast_signed()), Signal::SIGHUP).expect("a signal");
+    assert_eq!(run.wait().expect("an exit").code(), Some(3));
+    assert_eq!(fs::read_dir(dir.path()).expect("a directory").count(), 0);
+}
+
+#[test]
 fn a_closed_pipe_loses_no_result() {
     let dir = tempfile::tempdir().expect("a directory");
     for (line, code) in [
@@ -278,7 +309,7 @@ fn a_given_log_directory_is_only_read() {
 }
 
 #[test]
-fn compare_reads_both_stored_formats() {
+fn compare_reads_every_stored_format() {
     let [old, new] = [1, 2].map(|format| in_harness(&format!("tests/fixtures/format-{format}.json")));
     let status = |a: &str, b: &str| bench(&["compare", a, b]).status.code().expect("an exit code");
     assert_eq!([status(&old, &old), status(&new, &new), status(&new, &old)], [0, 0, 3]);
@@ -293,6 +324,26 @@ fn compare_reads_both_stored_formats() {
         path
     });
     assert_eq!([status(&fast, &slow), status(&slow, &fast)], [1, 0]);
+
+    let (rows, slow) = (in_harness("tests/fixtures/format-1-rows.json"), format!("{slow}.rows"));
+    let mut result: StoreResult = serde_json::from_value(json(Path::new(&rows))).expect("rows");
+    result.rows[0].nanos.iter_mut().for_each(|nanos| *nanos *= 2.0);
+    fs::write(&slow, serde_json::to_vec(&result).expect("JSON")).expect("written");
+    assert_eq!([status(&rows, &slow), status(&slow, &rows)], [1, 0]);
+}
+
+#[test]
+fn the_published_results_have_enough_rounds_to_show_a_regression() {
+    let (published, dir) = (in_harness("results"), tempfile::tempdir().expect("a directory"));
+    for name in ["replay.json", "updates.json"] {
+        let mut results = Results::read(&Path::new(&published).join(name)).expect("a result");
+        let factor = if name == "replay.json" { 3.0 } else { 1.0 };
+        results.cases[0].samples.iter_mut().for_each(|seconds| *seconds *= factor);
+        results.write(&dir.path().join(name)).expect("written");
+    }
+    let output = bench(&["compare", &published, &dir.path().to_string_lossy()]);
+    assert!(text(&output.stdout).ends_with("overall: worse in replay\n"), "{}", text(&output.stdout));
+    assert_eq!(output.status.code(), Some(1));
 }
 
 #[test]

@@ -29,11 +29,10 @@ impl ResultSet {
         let mut set = Vec::new();
         for benchmark in ALL {
             let path = dir.join(benchmark.name).with_extension("json");
-            if std::fs::read(&path)
-                .is_ok_and(|json| serde_json::from_slice::<crate::store::StoreResult>(&json).is_err())
-            {
-                set.push((benchmark, Results::read(&path)?));
-            }
+            let results = path.exists().then(|| Results::read(&path)).transpose()?;
+            set.extend(
+                results.filter(|results| !results.scenario.is_empty()).map(|results| (benchmark, results)),
+            );
         }
         if set.is_empty() {
             return Err(

@@ -67,6 +67,13 @@ pub struct Options {
     pub(crate) memory: Option<PathBuf>,
 }
 
+impl Options {
+    /// Returns the value of [`Results::size`].
+    pub fn size_name(&self) -> &'static str {
+        if self.log_dir.is_some() { "custom" } else { self.size.pick("smoke", "default", "full") }
+    }
+}
+
 /// Collects the samples of one scenario.
 #[derive(Debug)]
 pub struct Bench {
@@ -86,8 +93,7 @@ pub fn timed<T>(work: impl FnOnce() -> T) -> (T, f64) {
 impl Bench {
     pub(crate) fn new(scenario: &str, options: Options) -> Self {
         let mut results = Results::new(scenario);
-        let size = options.size.pick("smoke", "default", "full");
-        results.size = if options.log_dir.is_some() { "custom" } else { size }.to_owned();
+        results.size = options.size_name().to_owned();
         results.machine = Facts::here(&options.scratch);
         Self { options, results, histograms: BTreeMap::new(), invalid: None }
     }
@@ -107,7 +113,7 @@ impl Bench {
 
     /// Returns the rounds to run.
     pub fn rounds(&self) -> Range<u32> {
-        0..self.options.rounds.map_or(self.size(1, 3, 5), NonZero::get)
+        0..self.options.rounds.map_or(self.size(1, 3, 6), NonZero::get)
     }
 
     /// Returns at most `max` rounds, for slow cases, unless the user chose a number.

@@ -29,11 +29,16 @@ pub struct Runner {
 }
 
 fn interrupts() -> SigSet {
-    [Signal::SIGINT, Signal::SIGTERM].into_iter().collect()
+    // A blocked signal arrives even if `nohup` has ignored it. SIGHUP is the lowest bit of the mask.
+    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let ignored =
+        status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
+    let hangup = ignored.is_some_and(|mask| mask & 1 == 0).then_some(Signal::SIGHUP);
+    [Signal::SIGINT, Signal::SIGTERM].into_iter().chain(hangup).collect()
 }
 
 impl Runner {
-    /// Prepares a run below `data`, and takes over SIGINT and SIGTERM. Call it before starting any thread.
+    /// Prepares a run below `data`, and takes over SIGINT, SIGTERM and SIGHUP. Call it before starting any thread.
     pub fn new(mut options: Options, data: &Path, keeps_datasets: bool) -> Outcome<Self> {
         let data = fs::create_dir_all(data)
             .and_then(|()| data.canonicalize())

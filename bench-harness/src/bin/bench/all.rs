@@ -24,7 +24,7 @@ pub(crate) struct SuiteFlags {
     /// The sizes of the published figures
     #[arg(long)]
     full: bool,
-    /// Rounds [default: 3; 1 with --smoke, 5 with --full]
+    /// Rounds [default: 3; 1 with --smoke, 6 with --full]
     #[arg(long, visible_alias = "repeats", value_name = "N")]
     rounds: Option<NonZero<u32>>,
     /// The Kafka to compare with: broker:VERSION or none [default: broker:4.4.0 for `all` without --smoke]
@@ -95,7 +95,11 @@ pub(crate) fn run(
         options.log_dir = Some(read_only(log_dir, flags.out.iter().chain([&data]))?);
         chosen = vec![find("replay")?];
     }
+    if chosen.is_empty() {
+        return Err("--skip leaves no scenario to run".into());
+    }
     if let Some(out) = &flags.out {
+        chosen.iter().try_for_each(|benchmark| check_replaceable(out, benchmark, options.size_name()))?;
         let writable = fs::create_dir_all(out).and_then(|()| tempfile::tempfile_in(out));
         writable
             .map_err(|error| format!("cannot write to {}: {error}; choose another --out", out.display()))?;
@@ -134,6 +138,20 @@ fn measure(runner: &Runner, chosen: &[&Benchmark], flags: &SuiteFlags) -> Outcom
         println!("Report: {}", report::write_html(out)?.display());
     }
     Ok(ExitCode::from(u8::from(all.iter().any(|results| results.error.is_some()))))
+}
+
+/// Refuses to replace a result with a smaller run, or with one on other data.
+fn check_replaceable(out: &Path, benchmark: &Benchmark, size: &str) -> Outcome {
+    let path = out.join(benchmark.name).with_extension("json");
+    match Results::read(&path) {
+        Ok(Results { size: old, error: None, .. })
+            if ![size, "smoke", ""].contains(&&*old) && (&*old, size) != ("default", "full") =>
+        {
+            let problem = format!("a {size} run would replace the {old} result in {}", path.display());
+            Err(format!("{problem}; choose another --out, or delete the earlier results").into())
+        }
+        _ => Ok(()),
+    }
 }
 
 fn save(results: &Results, out: &Path) -> Outcome {

@@ -28,7 +28,7 @@ pub(crate) enum Command {
     /// Regenerate the figures in the README and docs from bench-harness/results
     #[command(after_help = "Example:\n  bench all --full --out bench-harness/results && bench docs")]
     Docs,
-    /// Compare two results of `all` or `run`; exits with 1 if B is slower or has a different answer
+    /// Compare two results; exits with 1 if B is slower or has a different answer
     #[command(after_help = "Example:\n  bench compare before after")]
     Compare {
         /// The baseline: a result file or its directory
@@ -136,13 +136,20 @@ fn is_no_worse(a: &Path, b: &Path) -> Outcome<bool> {
             vec![Results::read(path)?]
         })
     };
-    let (earlier, mut passes) = (read(a)?, Vec::new());
+    let (earlier, mut compared, mut worse) = (read(a)?, 0, Vec::new());
     for after in read(b)? {
         if let Some(before) = earlier.iter().find(|before| before.scenario == after.scenario) {
             let verdict = compare_results(before, &after);
             println!("== {}\n{}", after.scenario, verdict.text());
-            passes.push(!verdict.is_worse());
+            compared += 1;
+            worse.extend(verdict.is_worse().then_some(after.scenario));
         }
     }
-    Ok(passes.into_iter().min().ok_or("the two results have no scenario in common")?)
+    match (compared, &worse[..]) {
+        (0, _) => return Err("the two results have no scenario in common".into()),
+        (1, _) => {}
+        (_, []) => println!("overall: none of {compared} scenarios is worse"),
+        _ => println!("overall: worse in {}", worse.join(", ")),
+    }
+    Ok(worse.is_empty())
 }
