@@ -32,13 +32,14 @@ pub fn write_html(dir: &Path) -> Outcome<PathBuf> {
         page.heading("Load window").chart("Load times on the same log", &set.load_chart());
     }
     for (benchmark, results) in &set.0 {
-        page.heading(benchmark.title).text(benchmark.about);
+        page.heading(benchmark.title).text(&benchmark.about.replace('`', ""));
         ratio_chart(&mut page, results);
         line_charts(&mut page, results);
         for table in tables(results) {
             page.table(&table[0].iter().map(String::as_str).collect::<Vec<_>>(), table[1..].iter().cloned());
         }
-        page.text(&notes(results).join(" ")).link("All samples", &format!("{}.json", benchmark.name));
+        page.text(&notes(results).join(" ").replace('`', ""))
+            .link("All samples", &format!("{}.json", benchmark.name));
     }
     let path = dir.join("report.html");
     fs::write(&path, page.render()?).map_err(BenchError::io("write", &path))?;

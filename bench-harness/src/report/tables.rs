@@ -21,22 +21,22 @@ fn value(case: &Case) -> String {
 fn comparison(results: &Results, ratio: &Ratio) -> [String; 3] {
     let spread = results.spread(ratio);
     let (kind, bound) = if ratio.is_cost { ("× the cost", "≤") } else { ("×", "≥") };
-    let required = ratio.required.map(|target| format!("{bound} {target}"));
-    let targets: Vec<_> = required.into_iter().chain(ratio.goal.map(|goal| format!("goal {goal}"))).collect();
-    let status =
+    let [of_required, of_goal] =
         match spread.filter(|_| results.is_meaningful()).and_then(|spread| ratio.status(spread.median)) {
-            Some(Status::Missed) => ": MISSED",
-            Some(Status::Met) => ": met",
-            Some(Status::Goal) => ": goal met",
-            None => "",
+            Some(Status::Missed) => [" MISSED", ""],
+            Some(Status::Met) => [" met", ""],
+            Some(Status::Goal) => [" met"; 2],
+            None => [""; 2],
         };
+    let required = ratio.required.map(|target| format!("{bound} {target}{of_required}"));
+    let goal = ratio.goal.map(|goal| format!("goal {goal}{of_goal}"));
     let baseline =
         results.case(&ratio.baseline).and_then(|case| Some(quantity(case.spread()?.median, case.unit)));
     let value = spread.map_or("invalid".to_owned(), |spread| with_range(spread, (1.0, kind)));
     [
         format!("{}: {}", ratio.baseline, baseline.as_deref().unwrap_or("invalid")),
         value,
-        targets.join(", ") + status,
+        Vec::from_iter(required.into_iter().chain(goal)).join("; "),
     ]
 }
 

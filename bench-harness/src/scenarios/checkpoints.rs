@@ -78,7 +78,8 @@ fn by_size(b: &mut Bench) -> Outcome {
     }
     b.cost(&cases[1], &cases[0]).required(3.0).goal(1.2);
     b.note(format!(
-        "Those are warm, with at most {UNFINISHED} open transactions and {TAIL} tail records per partition."
+        "The cases named by their ids are warm, with at most {UNFINISHED} open transactions and {TAIL} tail records per \
+         partition."
     ));
     Ok(())
 }

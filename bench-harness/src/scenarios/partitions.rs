@@ -28,7 +28,7 @@ const RECOVERY_THREADS: NonZero<usize> = NonZero::new(8).unwrap();
 fn run(b: &mut Bench) -> Outcome {
     setrlimit(Resource::RLIMIT_NOFILE, 1024, 1024)?;
     let (dir, count) = (b.temp_dir()?, b.size(20, 2_000, 20_000));
-    b.note(format!("{count} partitions"));
+    b.note(format!("There are {count} partitions."));
     create(dir.path(), count)?;
     let storage = Arc::new(FileCache::new(Arc::new(FileSystem), FileCache::default_limit()));
     let options = OpenOptions { threads: RECOVERY_THREADS, ..logs::options() };

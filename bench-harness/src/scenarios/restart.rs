@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use redrive::{Store, TopicConfig};
 
-use crate::suite::{Bench, Benchmark, Cache, Outcome, Unit, Writer};
+use crate::suite::{Bench, Benchmark, Cache, Outcome, Unit, Writer, count};
 
 pub(super) const BENCHMARK: Benchmark = Benchmark::new(
     "restart",
@@ -41,7 +41,11 @@ fn run(b: &mut Bench) -> Outcome {
     }
     b.speedup("large log", "large log, no checkpoints");
     b.cost("large log", "small log");
-    b.note(format!("{} and {ids} ids in {partitions} partitions.", ids / 100));
+    b.note(format!(
+        "The small log has {} ids and the large one {}, in {partitions} partitions.",
+        count(ids as f64 / 100.0),
+        count(ids as f64)
+    ));
     Ok(())
 }
 
