@@ -200,7 +200,8 @@ const MEASURE: &str = "const page = this.contentDocument, all = name => [...page
 #[test]
 fn the_report_fits_narrow_and_wide_browsers() {
     let dir = tempfile::tempdir().unwrap();
-    let ids = ["</text></svg><script>x</script>".into(), "\"><img src=x>".into(), "long".repeat(500)];
+    let [long, wide] = ["long", "WOMB"].map(|word| word.repeat(500));
+    let ids = ["</text></svg><script>x</script>".into(), "\"><img src=x>".into(), long, wide];
     write(&dir.path().join("logs"), 0, &[&commits(1200, 1200), &ids.map(|id| (id, value(1)))]);
     profile(dir.path(), "logs --max-window=1ms --out=out").expect(1);
     let html = fs::read_to_string(dir.path().join("out/report.html")).unwrap();

@@ -8,7 +8,7 @@ use plotters::prelude::{
     SVGBackend, TextStyle, WHITE,
 };
 use plotters::style::text_anchor::{HPos, Pos, VPos};
-use unicode_width::UnicodeWidthStr;
+use unicode_width::UnicodeWidthChar;
 
 use crate::output::text::sanitize;
 
@@ -102,15 +102,25 @@ pub(super) fn aligned(side: HPos) -> TextStyle<'static> {
     font().pos(Pos::new(side, VPos::Center))
 }
 
-/// Estimates the pixels that text in [`font`] needs.
+/// Estimates the pixels that text in [`font`] needs, from DejaVu Sans: the usual fallback on Linux, and wider than Arial.
 pub(super) fn text_width(text: &str) -> i32 {
-    (text.width().min(10_000) * 13 / 2) as i32
+    let tenths = |c| match c {
+        'i' | 'j' | 'l' | 'I' | 'J' | ' ' | '.' | ',' | '\'' => 39,
+        'f' | 'r' | 't' | '-' | '(' | ')' | '/' | ':' | ';' => 50,
+        'm' | 'w' | 'M' | 'W' | '@' | '%' | '…' => 120,
+        'a'..='z' | '0'..='9' => 77,
+        _ if c.is_ascii() => 100,
+        _ => c.width().map_or(0, |columns| [0, 100, 120][columns.min(2)]),
+    };
+    text.chars().take(10_000).map(tenths).sum::<i32>() / 10
 }
 
-/// Truncates text to about `pixels`.
+/// Truncates text to at most `pixels`.
 pub(super) fn truncated(text: &str, pixels: i32) -> String {
-    match text.char_indices().find(|&(at, _)| text_width(&text[..at]) + 13 > pixels) {
-        Some((at, _)) if text_width(text) > pixels => format!("{}…", &text[..at]),
-        _ => text.to_owned(),
+    if text_width(text) <= pixels {
+        return text.to_owned();
     }
+    let prefixes = text.char_indices().take(10_000).map(|(at, _)| &text[..at]);
+    let fitting = prefixes.take_while(|prefix| text_width(prefix) + text_width("…") <= pixels).last();
+    format!("{}…", fitting.unwrap_or_default())
 }
