@@ -54,7 +54,7 @@ impl Shard {
     /// Appends tombstones for ids idle longer than `transactional.id.expiration.ms`, in batches of at most
     /// `max.message.bytes`, and returns their number. Each id is pending until its tombstone is acknowledged.
     ///
-    /// The lock is held for about 1,000 ids at a time. If many tombstones are unreplicated, this waits up to
+    /// The lock is held for 256 ids at a time. If many tombstones are unreplicated, this waits up to
     /// `request.timeout.ms` and leaves the rest to the next call. Cost: reads the latest value of each idle id.
     ///
     /// # Errors
