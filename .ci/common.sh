@@ -44,8 +44,11 @@ need() {
   "${apt[@]}" install -y --no-install-recommends "$@" >/dev/null
 }
 
+# Pinned, because later versions of Miri reject the argument types of parking_lot_core 0.9's futex calls.
 need_nightly() {
-  cargo +nightly miri --version >/dev/null 2>&1 || rustup toolchain install nightly --profile minimal --component miri,rust-src
+  export NIGHTLY=${NIGHTLY:-nightly-2026-05-20}
+  cargo "+$NIGHTLY" miri --version >/dev/null 2>&1 ||
+    rustup toolchain install "$NIGHTLY" --profile minimal --component miri,rust-src
 }
 
 # readme PREFIX [ARGUMENT...]: runs the README's first line that starts with PREFIX.

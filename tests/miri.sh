@@ -1,10 +1,11 @@
 #!/usr/bin/env bash
 # miri.sh [FILTER...]
 #
-# Runs the engine's unit tests under Miri, without codecs because Miri cannot call C. Needs nightly with miri.
+# Runs the engine's unit tests under Miri, without codecs because Miri cannot call C. Needs nightly with miri;
+# NIGHTLY names the toolchain.
 set -euo pipefail
 cd "$(dirname "$0")/.."
-if ! cargo +nightly miri --version >/dev/null 2>&1; then
+if ! cargo "+${NIGHTLY:-nightly}" miri --version >/dev/null 2>&1; then
   if [[ ",${REDRIVE_REQUIRE:-}," == *,miri,* ]]; then
     echo "miri: nightly with miri is missing, and it is required here" >&2
     exit 1
@@ -14,7 +15,7 @@ if ! cargo +nightly miri --version >/dev/null 2>&1; then
 fi
 # Loads read the clock.
 export MIRIFLAGS="-Zmiri-disable-isolation"
-run=(cargo +nightly miri test -p redrive --no-default-features --lib)
+run=(cargo "+${NIGHTLY:-nightly}" miri test -p redrive --no-default-features --lib)
 if [ $# -gt 0 ]; then exec "${run[@]}" -- "$@"; fi
 "${run[@]}" --no-run
 # Miri uses one core, so run two halves. Tests of whole logs are too slow here, and other tests cover their unsafe code.

@@ -1,12 +1,12 @@
 #!/usr/bin/env bash
 # run.sh EXECUTIONS [TARGET...]: gives each fuzz target that many inputs (`load` and `checkpoint`, which start threads,
-# a twentieth of them) and says how many were run. Needs the nightly toolchain and cargo-fuzz. A crash ends it with a
-# failure and the input under tests/fuzz/artifacts.
+# a twentieth of them) and says how many were run. Needs cargo-fuzz and a nightly toolchain, which NIGHTLY names.
+# A crash ends it with a failure and the input under tests/fuzz/artifacts.
 set -euo pipefail
 cd "$(dirname "$0")"
 executions=${1:?usage: run.sh EXECUTIONS [TARGET...]}
 shift
-if ! cargo +nightly fuzz --version >/dev/null 2>&1; then
+if ! cargo "+${NIGHTLY:-nightly}" fuzz --version >/dev/null 2>&1; then
   if [[ ",${REDRIVE_REQUIRE:-}," == *,fuzz,* ]]; then
     echo "fuzz: nightly or cargo-fuzz is missing, and they are required here" >&2
     exit 1
@@ -23,8 +23,8 @@ trap 'rm -rf "$seeds"' EXIT
 # Built for 100,000 executions, not for a night of them.
 fuzz=(--fuzz-dir . --codegen-units 16)
 export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-$PWD/target}
-cargo +nightly fuzz build "${fuzz[@]}"
-"$CARGO_TARGET_DIR/$(rustc +nightly --print host-tuple)/release/seeds" "$seeds"
+cargo "+${NIGHTLY:-nightly}" fuzz build "${fuzz[@]}"
+"$CARGO_TARGET_DIR/$(rustc "+${NIGHTLY:-nightly}" --print host-tuple)/release/seeds" "$seeds"
 for target in "${targets[@]}"; do
   mkdir -p "corpus/$target"
   log=$seeds/$target.log
@@ -38,7 +38,7 @@ for target in "${targets[@]}"; do
     # The server keeps its state between inputs.
     leaks=0
   fi
-  if ! TMPDIR=$seeds ASAN_OPTIONS=detect_leaks=$leaks cargo +nightly fuzz run "${fuzz[@]}" "$target" "corpus/$target" "$seeds/$target" \
+  if ! TMPDIR=$seeds ASAN_OPTIONS=detect_leaks=$leaks cargo "+${NIGHTLY:-nightly}" fuzz run "${fuzz[@]}" "$target" "corpus/$target" "$seeds/$target" \
     -- -runs="$runs" -detect_leaks=$leaks "${flags[@]}" >"$log" 2>&1; then
     grep -A3 'panicked at' "$log" >&2 || true
     tail -60 "$log" >&2
