@@ -166,6 +166,8 @@ fn remedies_restore_what_a_broker_serves() {
     for name in ["recovery-point", "log-start", "replication", "cleaner"] {
         fs::write(dir.join(format!("{name}-offset-checkpoint")), "0\n9\n").unwrap();
     }
+    let properties = fs::read_to_string(dir.join("meta.properties")).unwrap();
+    let directory_id = properties.lines().find_map(|line| line.strip_prefix("directory.id=")).unwrap();
     fs::write(dir.join("meta.properties"), "").unwrap();
     let topic = fs::read_to_string(identity(0)).unwrap();
     apply_remedies(
@@ -176,11 +178,13 @@ fn remedies_restore_what_a_broker_serves() {
         &[
             ("NODE_ID", "1"),
             ("CLUSTER_ID", "AAAAAAAAAAAAAAAAAAAAAQ"),
+            ("DIRECTORY_ID", directory_id),
             ("TOPIC_ID", topic.rsplit(' ').next().unwrap()),
         ],
     );
 
     let broker = run.kafka.start(run.folder.path(), "");
+    assert!(fs::read_to_string(dir.join("meta.properties")).unwrap().contains(directory_id));
     let after = served(&broker);
     broker.stop();
     let differences: Vec<_> = before.symmetric_difference(&after).take(20).collect();

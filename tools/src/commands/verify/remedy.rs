@@ -145,9 +145,9 @@ pub(super) fn remedy(finding: &Finding, files: &VerifyReport, dirs: &[LogDir]) -
             vec![Step::run("only lookups by time and retention are affected; identify the producer", dump())]
         }
         (Kind::Identity(_) | Kind::MissingFile, None) => vec![offline(
-            "restore it from a backup, or rewrite it with the node.id of server.properties and the cluster.id of another node",
+            "restore it from a backup, or rewrite it with the node.id of server.properties, the cluster.id of another node and the directory id in the broker's earlier log lines (directories=[…]); with a new directory id, partitions that have no other replica can stay leaderless",
             format!(
-                "printf 'version=1\\nnode.id=%s\\ncluster.id=%s\\n' \"${{NODE_ID:?}}\" \"${{CLUSTER_ID:?}}\" > {}",
+                "printf 'version=1\\nnode.id=%s\\ncluster.id=%s\\n%s\\n' \"${{NODE_ID:?}}\" \"${{CLUSTER_ID:?}}\" \"${{DIRECTORY_ID:+directory.id=$DIRECTORY_ID}}\" > {}",
                 word(path)
             ),
         )],
