@@ -127,8 +127,10 @@ impl Console {
     /// Prints a message on standard error, prefixed with the program name and with control characters escaped.
     pub fn say(&mut self, style: Style, sentence: impl fmt::Display) {
         let name = self.paint_err.style(style, "redrive:");
+        // One write, so that a second interrupt cannot split the line.
+        let line = format!("{name} {}\n", sanitize(&sentence.to_string()));
         // There is nowhere to report this error.
-        let _ = writeln!(self.err, "{name} {}", sanitize(&sentence.to_string()));
+        let _ = self.err.write_all(line.as_bytes());
     }
 
     /// Flushes the output and returns `status`. A closed pipe is not an error.

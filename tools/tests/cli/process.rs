@@ -179,8 +179,7 @@ fn interrupts_progress_and_quiet() {
     std::thread::sleep(Duration::from_millis(500));
     assert_eq!(interrupt(&mut child).code(), Some(130));
     let seen = all_of(screen);
-    // A second interrupt exits at once, possibly in the middle of the message.
-    assert!("redrive: interrupted\r\n".starts_with(&seen), "{seen:?}");
+    assert!(seen.is_empty() || seen == "redrive: interrupted\r\n", "{seen:?}");
 }
 
 #[test]
