@@ -163,6 +163,15 @@ impl OpenFile {
         })
     }
 
+    /// Only ext4 gains from it. XFS allocates ahead itself, and truncating would wait for its dirty pages. Btrfs would
+    /// stop compressing the file.
+    #[cfg(target_os = "linux")]
+    fn allocates_ahead(&self) -> bool {
+        use nix::sys::statfs::{EXT4_SUPER_MAGIC, fstatfs};
+
+        fstatfs(self.mapped.file()).is_ok_and(|mount| mount.filesystem_type() == EXT4_SUPER_MAGIC)
+    }
+
     fn borrow(&self, range: Range<u64>) -> io::Result<Region> {
         if range.is_empty() {
             Ok(Region::from(Vec::new()))
@@ -283,6 +292,27 @@ impl WritableFile for OpenFile {
 
     fn populate(&self, range: Range<u64>) {
         self.mapped.advise(Advice::PopulateRead, range.start..range.end.min(self.written()));
+    }
+
+    #[cfg(target_os = "linux")]
+    fn allocate(&self, range: Range<u64>) {
+        use nix::fcntl::{FallocateFlags, fallocate};
+
+        if self.allocates_ahead()
+            && let Ok(start) = range.start.try_into()
+            && let Ok(len) = range.end.saturating_sub(range.start).try_into()
+            && fallocate(self.mapped.file(), FallocateFlags::FALLOC_FL_KEEP_SIZE, start, len).is_err()
+        {
+            // It may have taken the last blocks of a full disk.
+            self.free_unused();
+        }
+    }
+
+    #[cfg(target_os = "linux")]
+    fn free_unused(&self) {
+        if self.allocates_ahead() {
+            let _ = self.mapped.free_past_end();
+        }
     }
 
     fn reserve(&self, len: u64) {

@@ -340,6 +340,16 @@ pub trait WritableFile: StorageFile {
         let _ = range;
     }
 
+    /// A hint to allocate disk space for a range that is about to be written, which makes the writes faster. It changes
+    /// neither content nor length. The default does nothing.
+    fn allocate(&self, range: Range<u64>) {
+        let _ = range;
+    }
+
+    /// A hint to free the [`allocate`](Self::allocate)d space past the end of the file, including what an earlier
+    /// process left. The default does nothing.
+    fn free_unused(&self) {}
+
     /// Sets the expected final length. Call it before the first region. It costs only address space, and none until
     /// then.
     fn reserve(&self, len: u64) {

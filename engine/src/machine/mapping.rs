@@ -114,6 +114,17 @@ impl MappedFile {
         self.file.set_len(len)
     }
 
+    /// Frees the blocks past the end of the file, by truncating it to its own length. Keeps the modification time.
+    pub(crate) fn free_past_end(&self) -> io::Result<()> {
+        let _writer = self.lease.inode.writer.lock();
+        let metadata = self.file.metadata()?;
+        if metadata.blocks() * 512 > metadata.len().next_multiple_of(metadata.blksize().max(1)) {
+            self.file.set_len(metadata.len())?;
+            self.file.set_modified(metadata.modified()?)?;
+        }
+        Ok(())
+    }
+
     /// Tells other handles where the preallocated space starts, if there is any.
     pub(crate) fn set_preallocated(&self, written: Option<&Arc<AtomicU64>>) {
         *self.lease.inode.unwritten.lock() = written.map_or_else(Weak::new, Arc::downgrade);

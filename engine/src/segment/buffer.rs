@@ -1,4 +1,4 @@
-//! Write coalescing: appends that wait in memory for the next sync or read.
+//! Writes to the end of a `.log` file: coalescing until the next sync or read, and allocating disk space ahead.
 
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -10,6 +10,18 @@ use crate::io::{WritableFile, clone_error};
 /// Larger appends gain nothing from sharing a system call.
 const APPEND_BYTES_MAX: usize = 16 << 10;
 const BUFFER_BYTES_MAX: usize = 1 << 20;
+/// Files of this size and more get their disk space ahead of the appends.
+const ALLOCATE_FROM: u64 = 1 << 20;
+const ALLOCATE_STEP_MAX: u64 = 8 << 20;
+
+/// The disk space for a file of this size: less than an eighth more, so that many small logs waste little.
+fn allocated_for(size: u64) -> u64 {
+    if size < ALLOCATE_FROM {
+        return 0;
+    }
+    let step_mask = ALLOCATE_STEP_MAX.min(1 << (size.ilog2() - 3)) - 1;
+    (size + step_mask) & !step_mask
+}
 
 /// The end of a `.log` file. One thread appends, and any thread may write the buffer out.
 #[derive(Debug)]
@@ -79,9 +91,13 @@ impl WriteBuffer {
 
     fn write(&self, file: &dyn WritableFile, bytes: &[u8]) -> io::Result<()> {
         let position = self.written();
+        let end = position + bytes.len() as u64;
+        if allocated_for(end) > allocated_for(position) {
+            file.allocate(position..allocated_for(end));
+        }
         // A full disk may have taken some complete batches, which recovery would keep.
         file.write_at(position, bytes).inspect_err(|_| _ = file.set_len(position))?;
-        self.written.store(position + bytes.len() as u64, Ordering::Release);
+        self.written.store(end, Ordering::Release);
         Ok(())
     }
 }

@@ -166,6 +166,8 @@ impl Segment {
         let Rebuilt { kept, batches, next_offset, not_indexed, .. } = rebuilt;
         // The new segment reopens the index files.
         self.files.lock().detach();
+        // After a power loss, the file may have the blocks of all the appends that it lost.
+        log.free_unused();
         let segment = Arc::new(Self::new(Arc::clone(&self.storage), self.location(), log, kept));
         segment.set_indexes(rebuilt.offset_index, rebuilt.time_index);
         segment.set_max_timestamp(rebuilt.max);

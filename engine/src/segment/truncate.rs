@@ -169,11 +169,13 @@ impl Segment {
         self.log.size().map_err(|e| self.io("get the size of", e))
     }
 
-    /// Removes unused preallocated space.
+    /// Frees unused space, whether it was preallocated within the file or allocated past its end.
     pub(super) fn trim_log(&self) -> Result<(), Error> {
         let size = self.size();
         if self.file_size()? > size {
             self.log.set_len(size).map_err(|e| self.io("truncate", e))?;
+        } else {
+            self.log.free_unused();
         }
         Ok(())
     }

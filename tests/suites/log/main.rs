@@ -15,6 +15,7 @@ mod committed;
 mod concurrent;
 mod damage;
 mod descriptors;
+mod disk_space;
 mod end_transactions;
 mod faults;
 mod file_cache;

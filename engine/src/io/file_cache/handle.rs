@@ -146,6 +146,18 @@ impl WritableFile for CachedFile {
         }
     }
 
+    fn allocate(&self, range: Range<u64>) {
+        if let Ok(file) = self.file() {
+            file.allocate(range);
+        }
+    }
+
+    fn free_unused(&self) {
+        if let Ok(file) = self.file() {
+            file.free_unused();
+        }
+    }
+
     fn reserve(&self, len: u64) {
         self.slot.reserve(len);
     }
