@@ -196,6 +196,18 @@ fn a_tombstone_that_is_cut_off_leaves_the_id() {
 }
 
 #[test]
+fn a_second_pass_writes_no_tombstone_again() {
+    let (broker, ids) = loaded(1, 600, IdleValues::InLog);
+    let shard = broker.shard(&ids[0][0]);
+    broker.cluster.is_behind.store(true, Ordering::Relaxed);
+    let expire = || shard.remove_expired(NOW + 2 * EXPIRATION_MS).expect("tombstones");
+    assert_eq!([expire(), expire()], [600, 0]);
+    broker.cluster.is_behind.store(false, Ordering::Relaxed);
+    broker.poll();
+    assert_eq!((broker.state(&ids[0][0]), expire()), (None, 0));
+}
+
+#[test]
 fn an_id_that_is_used_again_stays() {
     let (broker, ids) = loaded(1, 3, IdleValues::InLog);
     let id = &ids[0][0];

@@ -5,6 +5,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use super::expired::BatchKey;
+use super::ids::SlotHasher;
 use super::state::{Appended, AppendedRecord, ENTRIES_PER_CHUNK, Inner, Shard};
 use crate::batch::{BatchBuilder, BuildFault, HEADER_LEN, NewRecord};
 use crate::coordinator::state_machine::{Expiry, Transaction};
@@ -82,7 +83,9 @@ impl Shard {
             drop(inner);
             self.remove_decoded(&removals, now_ms, &mut written)?;
         }
-        let loaded = self.inner.lock().ids.loaded().cloned();
+        let inner = self.inner.lock();
+        let (loaded, hasher) = (inner.ids.loaded().cloned(), inner.ids.hasher().clone());
+        drop(inner);
         let Some(loaded) = loaded.filter(|_| !self.has_resigned()) else { return written.result() };
         let mut idle = Vec::new();
         for (number, entry) in loaded.map().into_iter().flat_map(|map| map.iter()).enumerate() {
@@ -103,10 +106,10 @@ impl Shard {
                 if !self.wait_for_replication() {
                     return written.result();
                 }
-                self.remove_loaded(&loaded, &mut idle, now_ms, &mut written)?;
+                self.remove_loaded(&loaded, &hasher, &mut idle, now_ms, &mut written)?;
             }
         }
-        self.remove_loaded(&loaded, &mut idle, now_ms, &mut written)?;
+        self.remove_loaded(&loaded, &hasher, &mut idle, now_ms, &mut written)?;
         written.result()
     }
 
@@ -135,6 +138,7 @@ impl Shard {
     fn remove_loaded(
         &self,
         loaded: &Arc<PartitionOutcome>,
+        hasher: &SlotHasher,
         idle: &mut Vec<TransactionEntry>,
         now_ms: i64,
         written: &mut Written,
@@ -146,13 +150,20 @@ impl Shard {
             let (entries, after) = rest.split_at(ids.len());
             rest = after;
             let mut records: Vec<_> = entries.iter().map(TransactionEntry::offset).collect();
+            // Requests stall if this thread is preempted with the lock held, so as little as possible is done under it.
+            let hashes: Vec<_> = ids.iter().map(|id| hasher.hash(id)).collect();
             let mut inner = self.inner.lock();
             if inner.has_ended || !inner.ids.is_newest(loaded) {
                 break;
             }
-            for at in (0..entries.len()).rev().filter(|at| !inner.ids.is_untouched(&entries[*at])) {
-                records.remove(at);
-                ids.remove(at);
+            let may_be_expired = inner.ids.expired.reaches(records[0]);
+            for (at, hash) in hashes.iter().enumerate().rev() {
+                if !inner.ids.is_untouched(&ids[at], *hash)
+                    || may_be_expired && inner.ids.expired.find(records[at]).is_some()
+                {
+                    records.remove(at);
+                    ids.remove(at);
+                }
             }
             let Some(key) = inner.ids.expired.begin(records) else { continue };
             drop(inner);

@@ -35,11 +35,15 @@ impl ExpiredRecords {
     /// Returns the batch that expires the id whose latest record is at this offset.
     pub(super) fn find(&self, record: Offset) -> Option<BatchKey> {
         self.levels.iter().enumerate().find_map(|(level, batches)| {
-            // A scan in log order is always past the last batch.
-            batches.last_key_value().filter(|(_, last)| Some(&record) <= last.records.last())?;
             let (first, batch) = batches.range(..=record).next_back()?;
             batch.records.binary_search(&record).is_ok().then_some((level, *first))
         })
+    }
+
+    /// Whether any batch has a record at or after this offset.
+    pub(super) fn reaches(&self, record: Offset) -> bool {
+        let mut lasts = self.levels.iter().filter_map(BTreeMap::last_key_value);
+        lasts.any(|(_, last)| Some(&record) <= last.records.last())
     }
 
     pub(super) fn is_deleted(&self, record: Offset) -> bool {

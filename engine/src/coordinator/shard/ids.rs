@@ -27,7 +27,7 @@ pub(super) struct DecodedId {
 pub(super) struct TransactionalIds {
     /// The loaded map and its end offset, or `None` if every id is decoded.
     loaded: Option<(Arc<PartitionOutcome>, Offset)>,
-    hasher: IdHasher,
+    hasher: SlotHasher,
     /// Indexes into `known`, with the hashes of their ids, so that growing the table reads no id.
     slots: HashTable<(u32, u32)>,
     known: Vec<Option<DecodedId>>,
@@ -40,6 +40,16 @@ pub(super) struct TransactionalIds {
     removed_at: Option<Arc<[u8]>>,
     /// Must be consulted for every entry of the loaded map.
     pub(super) expired: ExpiredRecords,
+}
+
+/// Hashes canonical ids for the table of slots. It needs no lock.
+#[derive(Clone)]
+pub(super) struct SlotHasher(Arc<IdHasher>);
+
+impl SlotHasher {
+    pub(super) fn hash(&self, id: &[u8]) -> u32 {
+        self.0.hash(id).place as u32
+    }
 }
 
 /// A lookup in the loaded map. It may block on I/O, so it runs without the lock.
@@ -55,7 +65,7 @@ impl TransactionalIds {
     pub(super) fn new(loaded: Arc<PartitionOutcome>, loaded_to: Offset) -> Self {
         Self {
             loaded: Some((loaded, loaded_to)),
-            hasher: IdHasher::new(false, CpuKind::detect()),
+            hasher: SlotHasher(Arc::new(IdHasher::new(false, CpuKind::detect()))),
             slots: HashTable::new(),
             known: Vec::new(),
             free: Vec::new(),
@@ -113,21 +123,26 @@ impl TransactionalIds {
         self.is_newest(&look_up.0)
     }
 
-    /// Whether an entry of the loaded map is its id's only state: the id is not decoded, deleted or expiring.
-    pub(super) fn is_untouched(&self, entry: &TransactionEntry) -> bool {
-        let id = &*canonical(entry.stored_id());
-        self.slot(id).is_none()
-            && !self.removed.contains_key(id)
-            && self.expired.find(entry.offset()).is_none()
+    /// Whether a canonical id, with its [hash](Self::hasher), is neither decoded nor in `removed`.
+    pub(super) fn is_untouched(&self, id: &[u8], hash: u32) -> bool {
+        self.slot_by_hash(id, hash).is_none() && !self.removed.contains_key(id)
+    }
+
+    pub(super) fn hasher(&self) -> &SlotHasher {
+        &self.hasher
     }
 
     fn hash(&self, id: &[u8]) -> u32 {
-        self.hasher.hash(id).place as u32
+        self.hasher.hash(id)
     }
 
     fn slot(&self, id: &[u8]) -> Option<usize> {
+        self.slot_by_hash(id, self.hash(id))
+    }
+
+    fn slot_by_hash(&self, id: &[u8], hash: u32) -> Option<usize> {
         let is_same = |(slot, _): &(u32, u32)| self.get(*slot as usize).is_some_and(|known| *known.id == *id);
-        self.slots.find(spread(self.hash(id)), is_same).map(|(slot, _)| *slot as usize)
+        self.slots.find(spread(hash), is_same).map(|(slot, _)| *slot as usize)
     }
 
     /// Inserts or replaces an id and returns its slot.
