@@ -125,6 +125,8 @@ impl Work for ReadGroup<'_> {
         if single_header_on(rest, cpu).is_none() {
             return Group::default();
         }
+        // A prefetch of an unmapped page is dropped, so take the next group's page fault now.
+        std::hint::black_box(rest.get(2 * GROUP_BYTES).copied());
         let (view_at, len) = (positions.start.wrapping_sub(LEAD), rest.len().min(SPAN - LEAD));
         let view = input.window.get(view_at..).and_then(<[u8]>::first_chunk).unwrap_or_else(|| {
             padded[LEAD..][..len].copy_from_slice(&rest[..len]);
