@@ -330,6 +330,10 @@ fn compare_reads_every_stored_format() {
     result.rows[0].nanos.iter_mut().for_each(|nanos| *nanos *= 2.0);
     fs::write(&slow, serde_json::to_vec(&result).expect("JSON")).expect("written");
     assert_eq!([status(&rows, &slow), status(&slow, &rows)], [1, 0]);
+
+    result.rows.iter_mut().for_each(|row| row.name.insert_str(0, "another "));
+    fs::write(&slow, serde_json::to_vec(&result).expect("JSON")).expect("written");
+    assert_eq!(status(&rows, &slow), 3, "unrelated results must not pass");
 }
 
 #[test]

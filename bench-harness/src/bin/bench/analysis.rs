@@ -141,12 +141,16 @@ fn is_no_worse(a: &Path, b: &Path) -> Outcome<bool> {
         if let Some(before) = earlier.iter().find(|before| before.scenario == after.scenario) {
             let verdict = compare_results(before, &after);
             println!("== {}\n{}", after.scenario, verdict.text());
-            compared += 1;
+            compared += usize::from(verdict.is_worse() || !verdict.changes.is_empty());
             worse.extend(verdict.is_worse().then_some(after.scenario));
         }
     }
     match (compared, &worse[..]) {
-        (0, _) => return Err("the two results have no scenario in common".into()),
+        (0, _) => {
+            return Err(
+                "the two results have no case in common; compare two runs of the same scenarios".into()
+            );
+        }
         (1, _) => {}
         (_, []) => println!("overall: none of {compared} scenarios is worse"),
         _ => println!("overall: worse in {}", worse.join(", ")),
