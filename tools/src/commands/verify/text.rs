@@ -37,24 +37,24 @@ pub(super) fn write(out: &mut dyn Write, report: &Report, paint: Paint) -> io::R
     let counts = files.counts();
     writeln!(
         out,
-        "  {} · {} · {} · {} batches · {} records",
+        "  {} · {} · {} · {} · {}",
         counted(files.partitions.len() as u64, "partition"),
         counted(counts.segments, "segment"),
         size(counts.bytes),
-        count(counts.batches),
-        count(counts.records),
+        counted(counts.batches, "batch"),
+        counted(counts.records, "record"),
     )?;
     writeln!(
         out,
-        "  {} index entries · {} time index entries · {} transaction index entries",
-        count(counts.index_entries),
-        count(counts.time_index_entries),
-        count(counts.transaction_index_entries),
+        "  {} · {} · {}",
+        counted(counts.index_entries, "index entry"),
+        counted(counts.time_index_entries, "time index entry"),
+        counted(counts.transaction_index_entries, "transaction index entry"),
     )?;
     writeln!(
         out,
-        "  {} producer snapshots, {} compared with the log",
-        count(counts.snapshots),
+        "  {}, {} compared with the log",
+        counted(counts.snapshots, "producer snapshot"),
         count(counts.snapshots_compared),
     )?;
     match transactions {
