@@ -502,9 +502,7 @@ impl Log {
             appended
         };
         if result.is_ok() {
-            for transaction in &completed {
-                writer.producers.complete(transaction);
-            }
+            writer.producers.complete_all(&completed);
         }
         // If the index write failed, the marker is still in the log, but readers see its transaction as undecided
         // until recovery rebuilds the index.

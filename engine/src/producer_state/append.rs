@@ -192,6 +192,12 @@ impl ProducerStateManager {
         self.transactions.complete(transaction)
     }
 
+    /// Like [`complete`](Self::complete) for each.
+    #[inline]
+    pub(crate) fn complete_all(&mut self, transactions: &[CompletedTransaction]) {
+        self.transactions.complete_all(transactions);
+    }
+
     /// Applies a batch that is already in the log, during loading, truncation or recovery. Returns the
     /// transaction it ended, already completed. The caller updates the transaction index.
     ///

@@ -134,6 +134,21 @@ impl Transactions {
         true
     }
 
+    /// Like [`complete`](Self::complete) for each.
+    #[inline]
+    pub(super) fn complete_all(&mut self, transactions: &[CompletedTransaction]) {
+        let Some((first, rest)) = transactions.split_first() else { return };
+        let first_offsets = || transactions.iter().map(|transaction| transaction.first_offset);
+        // Fast path: nothing else awaits completion, and none of them is nested in another.
+        if first_offsets().is_sorted() && self.ended.make_contiguous().iter().copied().eq(first_offsets()) {
+            self.complete(first);
+            self.ended.clear();
+            self.unreplicated.extend(rest.iter().map(|ended| (ended.last_offset, ended.first_offset)));
+        } else {
+            transactions.iter().for_each(|transaction| _ = self.complete(transaction));
+        }
+    }
+
     /// Drops transactions whose marker is below `offset`, and so is replicated or deleted.
     pub(super) fn remove_unreplicated_below(&mut self, offset: Offset) {
         while self.unreplicated.front().is_some_and(|(marker, _)| *marker < offset) {
@@ -183,7 +198,7 @@ impl OpenTransactions {
         self.queue.insert(place, (first_offset, Some(producer_id)));
     }
 
-    #[inline]
+    #[inline(always)]
     fn end(&mut self, first_offset: Offset) {
         if self.gaps == 0 && self.first_offset() == Some(first_offset) {
             self.queue.pop_front();
@@ -192,6 +207,7 @@ impl OpenTransactions {
         }
     }
 
+    #[inline(never)]
     fn end_out_of_order(&mut self, first_offset: Offset) {
         let place = match self.queue.front() {
             Some((first, _)) if *first == first_offset => 0,
