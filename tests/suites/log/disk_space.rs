@@ -3,9 +3,11 @@
 use std::fs;
 use std::num::NonZero;
 use std::os::unix::fs::MetadataExt;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
+use nix::fcntl::{FallocateFlags, fallocate};
 use nix::sys::statfs::{EXT4_SUPER_MAGIC, statfs};
 use redrive::batch::{BatchBuilder, NewRecord};
 use redrive::io::{FileCache, FileSystem, Storage};
@@ -31,11 +33,19 @@ fn unused(place: &Place) -> u64 {
     (metadata.blocks() * 512).saturating_sub(metadata.len())
 }
 
+/// ext2 and ext3 have the same magic number but no `fallocate`, and larger blocks would exceed [`SLACK`].
+fn is_ordinary_ext4(directory: &Path) -> bool {
+    let probe = fs::File::create(directory.join("probe")).expect("a file");
+    statfs(directory).expect("a file system").filesystem_type() == EXT4_SUPER_MAGIC
+        && fallocate(&probe, FallocateFlags::FALLOC_FL_KEEP_SIZE, 0, 1).is_ok()
+        && probe.metadata().expect("a size").blocks() * 512 <= 4096
+}
+
 #[test]
 fn space_ahead_is_bounded_and_freed_when_the_segment_ends() {
     // The temporary directory of the system is often a tmpfs.
     let root = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a directory");
-    let is_ext4 = statfs(root.path()).expect("a file system").filesystem_type() == EXT4_SUPER_MAGIC;
+    let is_ext4 = is_ordinary_ext4(root.path());
     let storages: [Arc<dyn Storage>; 2] =
         [Arc::new(FileSystem), Arc::new(FileCache::new(Arc::new(FileSystem), NonZero::<usize>::MIN))];
     let config = LogConfig::default();
