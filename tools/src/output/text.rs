@@ -128,11 +128,7 @@ pub(crate) fn push_grouped(text: &mut String, n: impl itoa::Integer) {
 
 /// Formats a number with a noun: `1 partition`, `3 partitions`.
 pub fn counted(number: u64, what: &str) -> String {
-    match (number, what.strip_suffix("entry")) {
-        (1, _) => format!("1 {what}"),
-        (_, Some(kind)) => format!("{} {kind}entries", count(number)),
-        _ => format!("{} {what}{}", count(number), if what.ends_with("ch") { "es" } else { "s" }),
-    }
+    format!("{} {what}{}", count(number), if number == 1 { "" } else { "s" })
 }
 
 /// Formats a signed number with thousands separators.

@@ -35,21 +35,26 @@ pub(super) fn write(out: &mut dyn Write, report: &Report, paint: Paint) -> io::R
         writeln!(out)?;
     }
     let counts = files.counts();
+    let entries = |number| if number == 1 { "entry" } else { "entries" };
     writeln!(
         out,
-        "  {} · {} · {} · {} · {}",
+        "  {} · {} · {} · {} {} · {}",
         counted(files.partitions.len() as u64, "partition"),
         counted(counts.segments, "segment"),
         size(counts.bytes),
-        counted(counts.batches, "batch"),
+        count(counts.batches),
+        if counts.batches == 1 { "batch" } else { "batches" },
         counted(counts.records, "record"),
     )?;
     writeln!(
         out,
-        "  {} · {} · {}",
-        counted(counts.index_entries, "index entry"),
-        counted(counts.time_index_entries, "time index entry"),
-        counted(counts.transaction_index_entries, "transaction index entry"),
+        "  {} index {} · {} time index {} · {} transaction index {}",
+        count(counts.index_entries),
+        entries(counts.index_entries),
+        count(counts.time_index_entries),
+        entries(counts.time_index_entries),
+        count(counts.transaction_index_entries),
+        entries(counts.transaction_index_entries),
     )?;
     writeln!(
         out,
