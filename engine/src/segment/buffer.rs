@@ -101,3 +101,15 @@ impl WriteBuffer {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::allocated_for;
+
+    #[test]
+    fn space_ahead_is_at_most_an_eighth_and_8_mib() {
+        const MIB: u64 = 1 << 20;
+        let sizes = [MIB - 1, MIB, MIB + 1, 64 * MIB + 1, 1024 * MIB + 1];
+        assert_eq!(sizes.map(allocated_for), [0, MIB, MIB + MIB / 8, 72 * MIB, 1032 * MIB]);
+    }
+}
