@@ -163,8 +163,8 @@ impl OpenFile {
         })
     }
 
-    /// Only ext4 gains from it. XFS allocates ahead itself, and truncating would wait for its dirty pages. Btrfs would
-    /// stop compressing the file.
+    /// Whether the file is on ext4. XFS allocates ahead itself, and freeing the space would wait for its dirty pages.
+    /// Btrfs would stop compressing the file.
     #[cfg(target_os = "linux")]
     fn allocates_ahead(&self) -> bool {
         use nix::sys::statfs::{EXT4_SUPER_MAGIC, fstatfs};
