@@ -217,6 +217,9 @@ fn an_id_that_is_used_again_stays() {
     broker.coordinator.tend();
     broker.poll();
     assert_eq!([0, 1, 2].map(|number| broker.state(&ids[0][number])), [Some(Ongoing), None, None]);
+    // A tombstone would not show in memory, but the next election would lose the id.
+    let written: Vec<_> = tombstones(&broker, 0).into_iter().flat_map(|(_, ids)| ids).collect();
+    assert_eq!(written, ids[0][1..]);
 }
 
 #[test]
