@@ -131,6 +131,11 @@ pub fn counted(number: u64, what: &str) -> String {
     format!("{} {what}{}", count(number), if number == 1 { "" } else { "s" })
 }
 
+/// Like [`counted`], for a noun with an irregular plural.
+pub(crate) fn numbered(number: u64, one: &str, many: &str) -> String {
+    format!("{} {}", count(number), if number == 1 { one } else { many })
+}
+
 /// Formats a signed number with thousands separators.
 pub fn signed(n: i64) -> String {
     collected(|text| push_grouped(text, n))

@@ -17,7 +17,7 @@ use crate::input::clock::Clock;
 use crate::input::load::{Load, RUNNING_BROKER, is_bad_replica, shown_path};
 use crate::output::console::{Paint, Style};
 use crate::output::shell::CommandLine;
-use crate::output::text::{age, count, cut, duration, percent, sanitize, signed, size};
+use crate::output::text::{age, count, cut, duration, numbered, percent, sanitize, signed, size};
 
 /// Width of the column of names.
 const NAME: usize = 20;
@@ -338,10 +338,6 @@ fn oldest_open(load: &Load) -> Result<Option<(i64, TransactionEntry)>, Error> {
     let each = load.numbered_maps().into_par_iter().map(|map| load.read_map(map, oldest_of));
     let found = load.pool()?.install(|| each.collect::<Result<Vec<_>, Error>>())?;
     Ok(found.into_iter().flatten().min_by_key(|(start_ms, entry)| (*start_ms, entry.offset())))
-}
-
-fn numbered(number: u64, one: &str, many: &str) -> String {
-    format!("{} {}", count(number), plural(number, one, many))
 }
 
 fn plural<'a>(number: u64, one: &'a str, many: &'a str) -> &'a str {

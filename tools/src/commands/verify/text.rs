@@ -8,7 +8,7 @@ use redrive::inspect::verify::{LeftOut, Severity};
 use super::report::{Report, Row};
 use crate::input::load::shown_path;
 use crate::output::console::{Paint, Style};
-use crate::output::text::{count, counted, sanitize, size};
+use crate::output::text::{count, counted, numbered, sanitize, size};
 
 /// Writes the findings, then a summary.
 pub(super) fn write(out: &mut dyn Write, report: &Report, paint: Paint) -> io::Result<()> {
@@ -35,26 +35,21 @@ pub(super) fn write(out: &mut dyn Write, report: &Report, paint: Paint) -> io::R
         writeln!(out)?;
     }
     let counts = files.counts();
-    let entries = |number| if number == 1 { "entry" } else { "entries" };
     writeln!(
         out,
-        "  {} · {} · {} · {} {} · {}",
+        "  {} · {} · {} · {} · {}",
         counted(files.partitions.len() as u64, "partition"),
         counted(counts.segments, "segment"),
         size(counts.bytes),
-        count(counts.batches),
-        if counts.batches == 1 { "batch" } else { "batches" },
+        numbered(counts.batches, "batch", "batches"),
         counted(counts.records, "record"),
     )?;
     writeln!(
         out,
-        "  {} index {} · {} time index {} · {} transaction index {}",
-        count(counts.index_entries),
-        entries(counts.index_entries),
-        count(counts.time_index_entries),
-        entries(counts.time_index_entries),
-        count(counts.transaction_index_entries),
-        entries(counts.transaction_index_entries),
+        "  {} · {} · {}",
+        numbered(counts.index_entries, "index entry", "index entries"),
+        numbered(counts.time_index_entries, "time index entry", "time index entries"),
+        numbered(counts.transaction_index_entries, "transaction index entry", "transaction index entries"),
     )?;
     writeln!(
         out,
