@@ -21,8 +21,11 @@
 pub mod cli;
 mod cluster;
 mod commands;
+mod decoders;
 pub mod failure;
+mod generator;
 mod input;
+mod load_model;
 mod output;
 mod parallel;
 mod progress;

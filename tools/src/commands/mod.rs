@@ -12,7 +12,6 @@ pub mod list;
 pub mod manual;
 pub mod markers;
 pub(crate) mod mirror;
-mod preflight;
 pub(crate) mod probe;
 pub mod profile;
 pub mod read;

@@ -5,5 +5,6 @@ pub mod load;
 pub(crate) mod manifest;
 pub mod partition;
 pub(crate) mod paths;
+pub(crate) mod preflight;
 mod segment;
 pub(crate) mod values;

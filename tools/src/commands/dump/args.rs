@@ -4,6 +4,7 @@ use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
+use crate::decoders::DecoderKind;
 use crate::failure::Failure;
 use crate::input::paths::resolve_files;
 use crate::input::values::{LimitFlags, parse_size};
@@ -108,17 +109,6 @@ pub enum DumpFormat {
     Json,
     /// One JSON object per line
     Ndjson,
-}
-
-/// How keys and values are read.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum DecoderKind {
-    /// As bytes.
-    Plain,
-    /// As those of `__transaction_state`.
-    TransactionLog,
-    /// As those of `__consumer_offsets`.
-    Offsets,
 }
 
 impl DumpArgs {

@@ -9,10 +9,10 @@ use redrive::batch::{BatchFrame, Compression, ControlRecord, ControlRecordType, 
 use redrive::producer_state::ProducerEntry;
 use redrive::transaction_log::decode_utf8;
 
-use super::args::{DecoderKind, DumpArgs};
-use super::decoder::{self, Decoded};
+use super::args::DumpArgs;
 use super::event::{Event, RecordEvent, RecordFormat, Sink, Stop, timestamp_type};
-use super::json::Dialect;
+use crate::decoders::json::Dialect;
+use crate::decoders::{self, Decoded, DecoderKind};
 use crate::output::text::sanitize;
 
 /// Writes Kafka's lines and collects what its tool prints at the end on standard error.
@@ -260,7 +260,7 @@ impl<'w> KafkaSink<'w> {
             push!(self.line, " endTxnMarker: {name} coordinatorEpoch: {epoch}");
             return Ok(());
         }
-        match (control.kind, decoder::kraft_control(control.kind.code(), control.value, Dialect::Kafka)) {
+        match (control.kind, decoders::kraft_control(control.kind.code(), control.value, Dialect::Kafka)) {
             (ControlRecordType::Kraft(_), Some(Ok((label, json)))) => push!(self.line, " {label} {json}"),
             (ControlRecordType::Kraft(_), Some(Err(reason))) => return self.fail(offset, position, reason),
             (kind, _) => push!(self.line, " controlType: UNKNOWN({})", kind.code()),
@@ -278,7 +278,7 @@ impl<'w> KafkaSink<'w> {
             self.write_line()?;
             return Err(Stop::damaged(Some(event.offset), None, "the record has no key to decode"));
         };
-        match decoder::decode(self.args.decoder(), event.offset, key, event.value, Dialect::Kafka) {
+        match decoders::decode(self.args.decoder(), event.offset, key, event.value, Dialect::Kafka) {
             Decoded::Record { key, value } => {
                 self.key_and_payload(Some(&key), Some(value.as_deref().unwrap_or("<DELETE>")));
             }

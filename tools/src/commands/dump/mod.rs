@@ -19,18 +19,14 @@
 
 mod args;
 mod checkpoint;
-mod decoder;
 mod event;
 mod index;
 mod input;
-mod json;
 mod kafka;
 mod log;
 mod own;
 mod run;
-mod schema;
 mod snapshot;
-mod tables;
 
 pub use args::{DumpArgs, DumpFormat};
 pub use run::{DumpStatus, run};

@@ -8,10 +8,10 @@ use redrive::transaction_log::decode_utf8;
 use serde::{Serialize, Serializer};
 use serde_json::Value;
 
-use super::args::{DecoderKind, DumpArgs, DumpFormat};
-use super::decoder::{self, Decoded};
+use super::args::{DumpArgs, DumpFormat};
 use super::event::{Damage, Event, RecordEvent, RecordFormat, Sink, Stop, timestamp_type};
-use super::json::{Dialect, Raw, Style, object};
+use crate::decoders::json::{Dialect, Raw, Style, object};
+use crate::decoders::{self, Decoded, DecoderKind};
 use crate::output::json::{base64, base64_unless_text};
 use crate::output::text::sanitize;
 
@@ -186,13 +186,15 @@ impl<'w> OwnSink<'w> {
         match (self.args.decoder(), event.key) {
             (DecoderKind::Plain, _) => {}
             (_, None) => *failure = Some("the record has no key to decode".to_owned()),
-            (kind, Some(key)) => match decoder::decode(kind, event.offset, key, event.value, Dialect::Safe) {
-                Decoded::Record { key, value } => {
-                    decoded = Some(object! { decoded_key: Raw(key), decoded_value: value.map(Raw) })
+            (kind, Some(key)) => {
+                match decoders::decode(kind, event.offset, key, event.value, Dialect::Safe) {
+                    Decoded::Record { key, value } => {
+                        decoded = Some(object! { decoded_key: Raw(key), decoded_value: value.map(Raw) })
+                    }
+                    Decoded::Unknown(message) => unknown = Some(message),
+                    Decoded::Failed(message) => *failure = Some(message),
                 }
-                Decoded::Unknown(message) => unknown = Some(message),
-                Decoded::Failed(message) => *failure = Some(message),
-            },
+            }
         }
         let raw = (!self.is_text() || decoded.is_none())
             .then(|| object! { key: self.bytes(event.key), value: self.bytes(event.value) });
@@ -202,7 +204,7 @@ impl<'w> OwnSink<'w> {
     fn control(&self, record: &Record<'_>, failure: &mut Option<String>) -> Option<impl Serialize + use<>> {
         let ControlRecord { kind, value, marker } =
             ControlRecord::parse(record).map_err(|fault| *failure = Some(fault.to_string())).ok()?;
-        let kraft = decoder::kraft_control(kind.code(), value, Dialect::Safe);
+        let kraft = decoders::kraft_control(kind.code(), value, Dialect::Safe);
         let kraft = kraft.map(|decoded| decoded.map_err(|reason| *failure = Some(reason)).ok());
         Some(object! {
             control_type: self.word(kind.name()),

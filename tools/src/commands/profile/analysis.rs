@@ -13,9 +13,9 @@ use super::estimate::{Brokers, Estimate};
 use super::groups::{Group, merge};
 use super::ids::{OpenTransaction, top};
 use super::latest::AGES;
-use super::model::Model;
 use super::scan::Scan;
 use crate::input::clock::Clock;
+use crate::load_model::Model;
 
 /// A shorter window needs no tuning, unless it exceeds `--max-window`.
 const LONG_WINDOW: Duration = Duration::from_secs(2);

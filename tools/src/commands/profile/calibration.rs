@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, HashMap};
 use serde::Serialize;
 
 use super::broker_log::Window;
-use super::model::Model;
 use super::scan::Scan;
+use crate::load_model::Model;
 use crate::output::text::counted;
 
 /// Loads within this time of the log's end are recent. It covers the unknown time zone of the broker log.
@@ -84,7 +84,7 @@ impl Calibration {
 mod tests {
     use super::*;
     use crate::commands::profile::broker_log::ObservedLoad;
-    use crate::commands::profile::model::Work;
+    use crate::load_model::Work;
 
     #[test]
     fn a_faster_broker_does_not_hide_a_slower_one() {

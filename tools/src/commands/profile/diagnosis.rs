@@ -8,8 +8,8 @@ use serde::Serialize;
 use super::estimate::{Brokers, Estimate};
 use super::groups::Group;
 use super::latest::{NARROW, WIDE};
-use super::model::{EASY_OCCUPANCY, Model, Work};
 use super::scan::Scan;
+use crate::load_model::{EASY_OCCUPANCY, Model, Work};
 use crate::output::text::{count, counted, cut, duration, percent, size};
 
 /// A cause is reported if it accounts for this share of the time that depends on the log's content.

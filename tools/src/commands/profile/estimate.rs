@@ -6,8 +6,8 @@ use redrive::log_dir::LogDir;
 use serde::Serialize;
 
 use super::calibration::Calibration;
-use super::model::{FULL_OCCUPANCY, Model, Work};
 use super::scan::Scan;
+use crate::load_model::{FULL_OCCUPANCY, Model, Work};
 
 /// The range is the estimate divided and multiplied by this.
 const RANGE: f64 = 2.0;

@@ -3,7 +3,7 @@
 use hashbrown::HashMap;
 use serde::Serialize;
 
-use super::model::Work;
+use crate::load_model::Work;
 
 /// The number of patterns per partition. Further ids go to the group [`OTHER`].
 const GROUPS_MAX: usize = 4096;

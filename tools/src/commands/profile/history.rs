@@ -14,7 +14,7 @@ use redrive::types::Offset;
 use super::counters::Counters;
 use super::ids::{BusiestId, IDS_MAX, rank};
 use super::latest::{Latest, Wide};
-use super::model::Work;
+use crate::load_model::Work;
 
 /// The parts of a log.
 pub(super) struct Layout<'a> {

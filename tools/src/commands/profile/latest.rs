@@ -10,7 +10,7 @@ use redrive::types::Offset;
 
 use super::groups::Groups;
 use super::ids::{LargestId, OpenTransaction, owned_id, rank};
-use super::model::Work;
+use crate::load_model::Work;
 use crate::output::text::age;
 
 /// The classes of transaction ages: a label and the exclusive upper bound in seconds.

@@ -3,7 +3,7 @@
 //! | step | modules |
 //! |---|---|
 //! | load and scan the log | `scan`, `latest`, `history`, `groups`, `ids`, `counters` |
-//! | estimate and explain Kafka's window | `analysis`, `model`, `estimate`, `broker_log`, `calibration`, `diagnosis` |
+//! | estimate and explain Kafka's window | `analysis`, `estimate`, `broker_log`, `calibration`, `diagnosis` |
 //! | time further loads | `runs`, `last` |
 //! | present | `report`, `verdict`, `text`, `html`, `histograms`, `out` |
 
@@ -22,7 +22,6 @@ mod html;
 mod ids;
 mod last;
 mod latest;
-mod model;
 mod out;
 mod report;
 mod runs;

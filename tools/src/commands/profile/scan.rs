@@ -13,9 +13,9 @@ use redrive::replay::PartitionOutcome;
 
 use super::history::{History, Layout};
 use super::latest::{Context, Latest};
-use super::model::Work;
 use crate::failure::Failure;
 use crate::input::load::Load;
+use crate::load_model::Work;
 use crate::output::text::age;
 use crate::parallel::{parallel_map, threads_or_cores};
 

@@ -14,9 +14,9 @@ use redrive::log_dir::{LogRoot, MissingRecords, Notice, NoticeKind, OpenOptions,
 use redrive::segment::{Segment, SegmentFileState};
 use redrive::types::{Offset, TopicPartition};
 
-use crate::commands::preflight::preflight;
 use crate::failure::Failure;
 use crate::input::partition::open_root;
+use crate::input::preflight::preflight;
 use crate::output::json::ErrorJson;
 use crate::output::text::now_ms;
 use crate::parallel::parallel_map;

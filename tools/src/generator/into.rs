@@ -32,7 +32,7 @@ use super::run::{Observer, Written, assign, summarize, write_all};
 use super::segments::{Destination, KINDS, sync, write_file};
 use super::spec::Spec;
 use super::summary::Summary;
-use crate::commands::preflight::preflight;
+use crate::input::preflight::preflight;
 
 /// Replaces all segments of `__transaction_state` in a stopped broker's log directory, holding the broker's lock.
 ///
@@ -87,7 +87,7 @@ pub fn generate_into(
 ///
 /// # Errors
 /// [`GenerateError::Engine`].
-pub(super) fn partitions_of(broker_dir: &Path) -> Result<usize, GenerateError> {
+pub(crate) fn partitions_of(broker_dir: &Path) -> Result<usize, GenerateError> {
     let dir = LogDir::open(Arc::new(FileSystem), broker_dir)?;
     Ok(dir.partitions().iter().filter(|directory| directory.topic_partition.topic == TOPIC).count())
 }

@@ -12,7 +12,7 @@ use crate::output::text::is_hostile;
 
 /// Which characters of a string are escaped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Dialect {
+pub(crate) enum Dialect {
     /// As Kafka's tool writes: quotation mark, backslash, and what is below U+0020.
     Kafka,
     /// Also everything that can confuse a terminal or a reader; see [`is_hostile`](crate::output::text::is_hostile).
@@ -36,10 +36,10 @@ macro_rules! object {
     };
     ($($fields:tt)*) => { object!(@ [] $($fields)*,) };
 }
-pub(super) use object;
+pub(crate) use object;
 
 /// Text that is already formatted. [`Style`] writes it verbatim.
-pub(super) struct Raw(pub(super) String);
+pub(crate) struct Raw(pub(crate) String);
 
 impl Serialize for Raw {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
@@ -48,20 +48,20 @@ impl Serialize for Raw {
 }
 
 /// Formats JSON, or a flat object as `{ name=value name=value}`.
-pub(super) struct Style {
+pub(crate) struct Style {
     dialect: Dialect,
     is_text: bool,
     in_name: bool,
 }
 
 impl Style {
-    pub(super) const TEXT: Self = Self { is_text: true, ..Self::json(Dialect::Safe) };
+    pub(crate) const TEXT: Self = Self { is_text: true, ..Self::json(Dialect::Safe) };
 
-    pub(super) const fn json(dialect: Dialect) -> Self {
+    pub(crate) const fn json(dialect: Dialect) -> Self {
         Self { dialect, is_text: false, in_name: false }
     }
 
-    pub(super) fn format(self, value: impl Serialize) -> String {
+    pub(crate) fn format(self, value: impl Serialize) -> String {
         let mut serializer = serde_json::Serializer::with_formatter(Vec::with_capacity(512), self);
         value.serialize(&mut serializer).expect("all keys are strings");
         String::from_utf8(serializer.into_inner()).expect("all fragments are UTF-8")
@@ -112,19 +112,19 @@ impl Formatter for Style {
 }
 
 /// Appends bytes as a JSON string in standard base64.
-pub(super) fn push_base64(out: &mut String, bytes: &[u8]) {
+pub(crate) fn push_base64(out: &mut String, bytes: &[u8]) {
     out.push('"');
     STANDARD.encode_string(bytes, out);
     out.push('"');
 }
 
 /// Appends a JSON string of bytes that should be UTF-8, as Java decodes them.
-pub(super) fn push_utf8(out: &mut String, bytes: &[u8], dialect: Dialect) {
+pub(crate) fn push_utf8(out: &mut String, bytes: &[u8], dialect: Dialect) {
     out.push_str(&Style::json(dialect).format(decode_utf8(bytes)));
 }
 
 /// Appends a comma unless `out` ends where a first element stands, then the name of a member.
-pub(super) fn push_name(out: &mut String, name: &str) {
+pub(crate) fn push_name(out: &mut String, name: &str) {
     separate(out);
     out.push('"');
     out.push_str(name);
@@ -132,7 +132,7 @@ pub(super) fn push_name(out: &mut String, name: &str) {
 }
 
 /// Appends a comma unless `out` ends where a first element stands.
-pub(super) fn separate(out: &mut String) {
+pub(crate) fn separate(out: &mut String) {
     if !matches!(out.as_bytes().last(), None | Some(b'{' | b'[' | b':')) {
         out.push(',');
     }

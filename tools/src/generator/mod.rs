@@ -1,4 +1,4 @@
-//! `redrive generate`: writes reproducible `__transaction_state` logs of any size.
+//! The log generator, which writes reproducible `__transaction_state` logs of any size.
 //!
 //! [`generate()`] creates a log directory from a [`Spec`], and [`generate_into`] replaces a stopped broker's
 //! transaction log. Records follow a coordinator's state changes (KIP-98, KIP-890) and are written by the engine's
@@ -9,7 +9,6 @@
 
 mod backup;
 mod batch;
-mod command;
 mod error;
 mod ids;
 mod into;
@@ -24,10 +23,11 @@ mod spec;
 mod summary;
 mod topics;
 
-pub use command::{GenerateArgs, run};
 pub use error::GenerateError;
 pub use into::generate_into;
 pub use out::generate;
 pub use run::{Observer, Progress};
 pub use spec::{EndShares, IdShape, PARTITIONS_MAX, Scenario, Spec, ValueVersions, Volume};
 pub use summary::{PartitionSummary, Summary};
+
+pub(crate) use {into::partitions_of, out::TOPIC, spec::SEGMENT_BYTES};

@@ -1,4 +1,7 @@
-//! `redrive generate` on the command line.
+//! `redrive generate`: writes reproducible `__transaction_state` logs of any size.
+//!
+//! [`generate()`] creates a log directory from a [`Spec`], and [`generate_into`] replaces a stopped broker's
+//! transaction log. The output does not depend on the thread count.
 
 use std::io::{self, Write};
 use std::num::NonZero;
@@ -10,14 +13,12 @@ use redrive::replay::{self, Cancel, Observer as _};
 use redrive::transaction_log::TransactionState;
 use serde::Serialize;
 
-use super::into::partitions_of;
-use super::out::TOPIC;
-use super::spec::SEGMENT_BYTES;
-use super::{
-    GenerateError, IdShape, Observer, PARTITIONS_MAX, PartitionSummary, Progress, Scenario, Spec, Summary,
-    ValueVersions, Volume, generate, generate_into,
-};
 use crate::failure::{Failure, Status};
+pub use crate::generator::{
+    EndShares, GenerateError, IdShape, Observer, PARTITIONS_MAX, PartitionSummary, Progress, Scenario, Spec,
+    Summary, ValueVersions, Volume, generate, generate_into,
+};
+use crate::generator::{SEGMENT_BYTES, TOPIC, partitions_of};
 use crate::input::load::{Format, cancel_on_interrupt};
 use crate::output::console::{Console, Paint, Style};
 use crate::output::json::write_line;

@@ -11,7 +11,7 @@ use redrive::log_dir::LogDir;
 
 /// Checks that `partitions` can be changed without harming the broker, and returns the storage to write through. It
 /// preserves owner and mode, or for a dry run keeps all changes in memory.
-pub(super) fn preflight(
+pub(crate) fn preflight(
     dir: &LogDir,
     partitions: &[&Path],
     is_dry_run: bool,

@@ -24,7 +24,7 @@ use super::summary::Summary;
 use crate::output::staging::Target;
 
 /// The topic.
-pub(super) const TOPIC: &str = "__transaction_state";
+pub(crate) const TOPIC: &str = "__transaction_state";
 /// Stream of the seed that makes the topic's id.
 const STREAM: u64 = u64::MAX - 1;
 

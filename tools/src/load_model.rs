@@ -26,44 +26,44 @@ const IDLE_HEAP_BYTES: u64 = 185_000_000;
 const ID_HEAP_BYTES: u64 = 280;
 const PARTITION_HEAP_BYTES: u64 = 70;
 /// Up to this share of the heap, live data does not slow a load.
-pub(super) const EASY_OCCUPANCY: f64 = 0.6;
+pub(crate) const EASY_OCCUPANCY: f64 = 0.6;
 /// From this share, the collector has no space to work in, and the load fails.
-pub(super) const FULL_OCCUPANCY: f64 = 0.95;
+pub(crate) const FULL_OCCUPANCY: f64 = 0.95;
 /// The slowdown just before the heap is full. It is a rough value: two runs suggested about 3 and 7.
 const FULL_HEAP_SLOWDOWN: f64 = 5.0;
 
 /// The counts that determine Kafka's cost for a set of records.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct Work {
-    pub(super) records: u64,
-    pub(super) bytes: u64,
+pub(crate) struct Work {
+    pub(crate) records: u64,
+    pub(crate) bytes: u64,
     /// The topic partitions that the records list.
-    pub(super) topic_partitions: u64,
+    pub(crate) topic_partitions: u64,
     /// The records that stay in the map.
-    pub(super) ids: u64,
+    pub(crate) ids: u64,
     /// The topic partitions that those records list.
-    pub(super) live_topic_partitions: u64,
+    pub(crate) live_topic_partitions: u64,
     /// The total length of their ids.
-    pub(super) id_bytes: u64,
+    pub(crate) id_bytes: u64,
 }
 
 impl Work {
     /// The time that the records take in a warm JVM with enough heap.
-    pub(super) fn seconds(self) -> f64 {
+    pub(crate) fn seconds(self) -> f64 {
         let counts = [self.records, self.bytes, self.topic_partitions, self.ids, self.live_topic_partitions];
         counts.iter().zip(NANOSECONDS).map(|(count, nanos)| *count as f64 * nanos).sum::<f64>() / 1e9
     }
 
     /// The live heap of an otherwise idle broker after the load.
-    pub(super) fn heap_bytes(self) -> u64 {
+    pub(crate) fn heap_bytes(self) -> u64 {
         IDLE_HEAP_BYTES
             + self.ids * ID_HEAP_BYTES
             + self.id_bytes
             + self.live_topic_partitions * PARTITION_HEAP_BYTES
     }
 
-    pub(super) fn scaled(self, factor: f64) -> Self {
+    pub(crate) fn scaled(self, factor: f64) -> Self {
         self.zip(self, |count, _| (count as f64 * factor) as u64)
     }
 
@@ -112,16 +112,16 @@ impl Sum for Work {
 
 /// The model for one kind of broker.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Model {
+pub(crate) struct Model {
     /// Load time relative to the reference machine.
-    pub(super) factor: f64,
+    pub(crate) factor: f64,
     /// The maximum heap in bytes. If it is unknown, it is assumed to be large enough.
-    pub(super) heap: Option<u64>,
+    pub(crate) heap: Option<u64>,
 }
 
 impl Model {
     /// Returns the seconds for each partition, when a newly started broker loads them in this order.
-    pub(super) fn loads(self, partitions: impl Iterator<Item = Work>) -> impl Iterator<Item = f64> {
+    pub(crate) fn loads(self, partitions: impl Iterator<Item = Work>) -> impl Iterator<Item = f64> {
         let mut class_loading = CLASS_LOADING_SECONDS;
         partitions.scan(Work::default(), move |loaded, work| {
             let before = *loaded;
@@ -141,7 +141,7 @@ impl Model {
     }
 
     /// The share of the heap that is live.
-    pub(super) fn occupancy(self, loaded: Work) -> f64 {
+    pub(crate) fn occupancy(self, loaded: Work) -> f64 {
         self.heap.map_or(0.0, |heap| loaded.heap_bytes() as f64 / heap as f64)
     }
 

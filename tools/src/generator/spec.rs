@@ -127,7 +127,7 @@ pub struct Spec {
 }
 
 /// The default of [`Spec::segment_bytes`], Kafka's own.
-pub(super) const SEGMENT_BYTES: u32 = 104_857_600;
+pub(crate) const SEGMENT_BYTES: u32 = 104_857_600;
 
 const fn some(number: u32) -> NonZero<u32> {
     NonZero::new(number).expect("not zero")
@@ -169,7 +169,7 @@ impl Spec {
 
     /// # Errors
     /// [`GenerateError::Spec`] with a sentence that says what is accepted.
-    pub(super) fn check(&self) -> Result<(), GenerateError> {
+    pub(crate) fn check(&self) -> Result<(), GenerateError> {
         let refuse = |sentence: String| Err(GenerateError::Spec(sentence));
         match self.volume {
             Volume::Ids(ids) if ids == 0 || ids > u64::from(u32::MAX) => {

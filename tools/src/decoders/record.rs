@@ -3,14 +3,24 @@
 
 use redrive::transaction_log::{Key, Value, decode_utf8};
 
-use super::args::DecoderKind;
 use super::json::{Dialect, Style, object};
 use super::{schema, tables};
 use crate::output::json::base64_unless_text;
 
+/// How keys and values are read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum DecoderKind {
+    /// As bytes.
+    Plain,
+    /// As those of `__transaction_state`.
+    TransactionLog,
+    /// As those of `__consumer_offsets`.
+    Offsets,
+}
+
 /// The result of decoding a record.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Decoded {
+pub(crate) enum Decoded {
     /// Key and value are JSON objects.
     Record {
         /// `{"type":"…","data":{…}}`
@@ -27,7 +37,7 @@ pub(super) enum Decoded {
 /// Reads the record at `offset`.
 ///
 /// [`Dialect::Safe`] also puts ids and topics that are not UTF-8 beside their text, in base64.
-pub(super) fn decode(
+pub(crate) fn decode(
     kind: DecoderKind,
     offset: i64,
     key: &[u8],
@@ -146,7 +156,7 @@ fn transaction_log(key: &[u8], value: Option<&[u8]>, dialect: Dialect) -> Result
 ///
 /// # Errors
 /// Why the value is no such message.
-pub(super) fn kraft_control(
+pub(crate) fn kraft_control(
     record_type: i16,
     value: Option<&[u8]>,
     dialect: Dialect,

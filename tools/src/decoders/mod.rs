@@ -1,0 +1,10 @@
+//! Decodes the records of Kafka's internal topics to JSON, as `kafka-dump-log` prints them.
+
+#![allow(non_camel_case_types, reason = "`object!` names each type parameter after its field")]
+
+pub(crate) mod json;
+mod record;
+mod schema;
+mod tables;
+
+pub(crate) use record::{Decoded, DecoderKind, decode, kraft_control};
