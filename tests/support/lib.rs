@@ -4,24 +4,23 @@
 //! - [`rows`]: data of the numbered cases.
 //! - [`vectors`]: small inputs with results from Kafka's own classes.
 //! - [`naive`]: the reference loader.
-//! - [`producer_twin`], [`committed_twin`], [`cleaner_twin`]: reference models of producer state, transactional reads
-//!   and compaction.
+//! - [`models`]: reference models of producer state, transactional reads and compaction.
+//! - [`harness`]: helpers that drive the engine.
 //! - [`logs`]: an independent writer of batches and random transaction logs.
 //! - [`scale`], [`kernel_probe`]: run sizes and skip conditions.
 //!
-//! Nothing here uses the engine, so a bug in it cannot also hide in the oracle. For the same reason, `naive` and
+//! Only `harness` uses the engine, so a bug in it cannot also hide in the oracle. For the same reason, `naive` and
 //! `logs` share no code with each other.
 
 #![deny(unsafe_code)]
 
-pub mod cleaner_twin;
-pub mod committed_twin;
 pub mod corpus;
+pub mod harness;
 #[path = "../../engine/src/machine/kernel_probe.rs"]
 pub mod kernel_probe;
 pub mod logs;
+pub mod models;
 pub use redrive_naive as naive;
-pub mod producer_twin;
 pub mod rows;
 pub mod scale;
 pub mod vectors;

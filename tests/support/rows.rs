@@ -1,15 +1,12 @@
-//! Inputs and expected results of the numbered cases, stored in `fixtures/cases`.
+//! Inputs and expected results of table-driven tests, stored in `fixtures/cases`.
 //!
 //! Most keys of a case are optional, so a misspelled one would silently disable an assertion. Every case is therefore
-//! checked against `keys.json` when it is loaded.
-
-use std::sync::LazyLock;
+//! checked against the file of the same name in `keys/` when it is loaded. That file lists the keys that the tests read,
+//! by path within a case; `*` stands for keys that are data, such as ids and topics.
 
 use serde_json::Value;
 
 use crate::corpus;
-
-static KEYS: LazyLock<Value> = LazyLock::new(|| read("keys.json"));
 
 fn read(file: &str) -> Value {
     let path = corpus::fixtures().join("cases").join(file);
@@ -17,16 +14,16 @@ fn read(file: &str) -> Value {
     serde_json::from_str(&text).unwrap_or_else(|error| panic!("{file}: {error}"))
 }
 
-fn check_keys(file: &str, name: &str, path: &str, value: &Value) {
+fn check_keys(keys: &Value, name: &str, path: &str, value: &Value) {
     for item in value.as_array().into_iter().flatten() {
-        check_keys(file, name, path, item);
+        check_keys(keys, name, path, item);
     }
     for (key, member) in value.as_object().into_iter().flatten() {
-        let known = KEYS[file][path].as_str().unwrap_or_default();
+        let known = keys[path].as_str().unwrap_or_default();
         let Some(key) = known.split_whitespace().find(|known| known == key || *known == "*") else {
-            panic!("{file}, {name}: unknown key {path}{key}; use one of [{known}], or add it to keys.json");
+            panic!("{name}: unknown key {path}{key}; use one of [{known}], or declare it in cases/keys");
         };
-        check_keys(file, name, &format!("{path}{key}/"), member);
+        check_keys(keys, name, &format!("{path}{key}/"), member);
     }
 }
 
@@ -35,9 +32,9 @@ fn check_keys(file: &str, name: &str, path: &str, value: &Value) {
 /// # Panics
 /// If a case has an unknown key.
 pub fn all(file: &str) -> Value {
-    let all = read(file);
+    let (all, keys) = (read(file), read(&format!("keys/{file}")));
     for (name, case) in all.as_object().expect("cases by name") {
-        check_keys(file, name, "/", case);
+        check_keys(&keys, name, "/", case);
     }
     all
 }
@@ -48,7 +45,7 @@ pub fn all(file: &str) -> Value {
 /// If the case is missing or has an unknown key.
 pub fn row(file: &str, name: &str) -> Value {
     let case = read(file).get_mut(name).unwrap_or_else(|| panic!("no data for {name}")).take();
-    check_keys(file, name, "/", &case);
+    check_keys(&read(&format!("keys/{file}")), name, "/", &case);
     case
 }
 
@@ -80,7 +77,7 @@ mod tests {
     #[should_panic(expected = "unknown key /rounds/recods")]
     fn a_misspelled_key_fails() {
         check_keys(
-            "cleaner.json",
+            &json!({ "/": "rounds", "/rounds/": "records" }),
             "case",
             "/",
             &json!([{ "rounds": [{ "records": [] }, { "recods": [] }] }]),
@@ -90,6 +87,7 @@ mod tests {
     #[test]
     #[should_panic(expected = "unknown key /expect/map/*/segments")]
     fn a_key_at_the_wrong_level_fails() {
-        check_keys("replay.json", "case", "/", &json!({ "expect": { "map": { "id": { "segments": 1 } } } }));
+        let keys = json!({ "/": "expect segments", "/expect/": "map", "/expect/map/": "*" });
+        check_keys(&keys, "case", "/", &json!({ "expect": { "map": { "id": { "segments": 1 } } } }));
     }
 }

@@ -3,9 +3,9 @@
 
 use std::ops::ControlFlow;
 
-use crate::log_place::{NOW, lead_at, memory, produced};
 use crate::logs::{Writing, check, clean, compacted, range, records, room_for, stop_and_check};
 use redrive::compaction::{Cleaner, CleanerConfig};
+use redrive_tests::harness::log::{NOW, lead_at, memory, produced};
 
 // ---- the map of keys ----
 

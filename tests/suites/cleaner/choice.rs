@@ -3,14 +3,14 @@
 use std::sync::atomic::Ordering;
 use std::thread;
 
-use crate::log_place::{
-    NOW, bases, fill, follow, lead, lead_marker, log_name, memory, produced, range, timed, transactional,
-};
 use crate::place::{CHECKPOINT, Driven, Root, append_segments, compacted, open, partition, settings};
 use redrive::Error;
 use redrive::compaction::{Cleaner, LogCleaner, LogCleanerConfig, LogToClean};
 use redrive::log::{CleanupPolicy, Log, LogConfig};
 use redrive::types::Offset;
+use redrive_tests::harness::log::{
+    NOW, bases, fill, follow, lead, lead_marker, log_name, memory, produced, range, timed, transactional,
+};
 use redrive_tests::rows::{self, lists, number, numbers};
 use serde_json::Value;
 

@@ -11,13 +11,13 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::ops::ControlFlow;
 
-use crate::log_place::{self, Place, memory, state};
 use crate::world::{aborted, cleaning, difference, difference_of, segments};
 use redrive::compaction::{Cleaner, CleanerConfig, CleaningRange};
 use redrive::log::{CleanupPolicy, Log, LogConfig, LogState};
 use redrive::types::Offset;
-use redrive_tests::cleaner_twin::{self, LeftBatch, Parsed, parse};
 use redrive_tests::corpus;
+use redrive_tests::harness::log::{self as harness, Fixture, memory, state};
+use redrive_tests::models::compaction::{self as model, LeftBatch, Parsed, parse};
 
 /// `delete.retention.ms` of these cases.
 const RETENTION: i64 = 15_000;
@@ -35,7 +35,7 @@ fn config(segment_bytes: u32) -> LogConfig {
 }
 
 /// The files of a partition, in memory.
-fn place(case: &str, partition: &str) -> Place {
+fn place(case: &str, partition: &str) -> Fixture {
     let place = memory().0;
     for entry in fs::read_dir(corpus::case(case).data_dirs[0].join(partition)).expect("a partition") {
         let entry = entry.expect("a file");
@@ -44,7 +44,7 @@ fn place(case: &str, partition: &str) -> Place {
     place
 }
 
-fn open(place: &Place, segment_bytes: u32, is_clean: bool) -> Log {
+fn open(place: &Fixture, segment_bytes: u32, is_clean: bool) -> Log {
     // Everything was replicated.
     let from = LogState { high_watermark: Some(Offset(i64::MAX)), now_ms: 0, ..state(is_clean) };
     let (log, report) = place.open_as(&config(segment_bytes), &from);
@@ -100,7 +100,7 @@ fn the_first_round_leaves_what_a_broker_left() {
         assert_eq!(data.map(|batch| batch.records.len()).sum::<usize>(), records, "{partition}");
         let [now_ms] = rounds(&after, &before)[..] else { panic!("one round") };
         let range = CleaningRange { first_dirty_offset: Offset(0), first_uncleanable_offset: Offset(end) };
-        let twin = cleaner_twin::clean(&cleaning(&log, range, now_ms, usize::MAX));
+        let twin = model::clean(&cleaning(&log, range, now_ms, usize::MAX));
         let of_twin: Vec<Parsed> = twin.batches.iter().flat_map(|batch| parse(&batch.bytes)).collect();
         assert_eq!(difference_of(&of_twin, &left(&after)), None, "the twin, {name} {partition}");
         assert_eq!(twin.aborted, aborted(&expected), "the twin, {name} {partition}");
@@ -127,7 +127,7 @@ fn continued(before: &str, after: &str, partition: &str, segment_bytes: u32) -> 
         if base > last.0 {
             place.put(&name, &newer);
         } else {
-            place.edit(log_place::log_name(last.0), |bytes| bytes.extend(newer));
+            place.edit(harness::log_name(last.0), |bytes| bytes.extend(newer));
         }
     }
     (open(&place, segment_bytes, false), end)

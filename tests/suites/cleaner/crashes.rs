@@ -9,7 +9,6 @@ use std::ops::ControlFlow;
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::log_place::{self, Place, epochs, state};
 use crate::world::{Shown, Writer, random_config, range_from, room_for, segments, view};
 use redrive::Error;
 use redrive::compaction::{Cleaner, CleaningRange, CleaningReport};
@@ -17,7 +16,8 @@ use redrive::io::{CrashFault, CrashStorage, Storage};
 use redrive::log::{CleanupPolicy, Log, LogConfig, LogState};
 use redrive::producer_state::Isolation;
 use redrive::types::Offset;
-use redrive_tests::cleaner_twin::{Parsed, parse};
+use redrive_tests::harness::log::{self as harness, Fixture, epochs, state};
+use redrive_tests::models::compaction::{Parsed, parse};
 use redrive_tests::scale::scaled;
 
 const COMMITTED: Isolation = Isolation::ReadCommitted;
@@ -53,7 +53,7 @@ type Bytes = Vec<(i64, Vec<u8>)>;
 
 struct World {
     storage: CrashStorage,
-    place: Place,
+    place: Fixture,
     log: Log,
     now_ms: i64,
     range: CleaningRange,
@@ -68,7 +68,7 @@ impl World {
         storage.create_dir(Path::new("/d")).expect("a folder");
         storage.sync_directory(Path::new("/")).expect("synced");
         storage.kill();
-        let place = Place::on(Arc::new(storage.clone()), "/d/t-0");
+        let place = Fixture::on(Arc::new(storage.clone()), "/d/t-0");
         let mut writer = Writer::new(seed);
         let config = random_config(&mut writer.rng);
         let log = place.open(&config);
@@ -277,22 +277,22 @@ fn newer_records_are_on_the_device_before_older_ones_go_for_them() {
         let storage = CrashStorage::new(seed);
         storage.create_dir(Path::new("/d")).expect("a folder");
         storage.sync_directory(Path::new("/")).expect("synced");
-        let place = Place::on(Arc::new(storage.clone()), "/d/t-0");
+        let place = Fixture::on(Arc::new(storage.clone()), "/d/t-0");
         let config = LogConfig { cleanup_policy: CleanupPolicy::COMPACT, ..LogConfig::default() };
         let log = place.open(&config);
         for offset in 0..2 {
-            log_place::follow(&log, &[log_place::range(offset, offset)]);
-            log.roll(log_place::NOW).expect("a roll");
+            harness::follow(&log, &[harness::range(offset, offset)]);
+            log.roll(harness::NOW).expect("a roll");
             if offset == 0 {
                 log.flush(Offset(1)).expect("flushed");
             }
         }
         log.update_high_watermark(Offset(2)).expect("an offset");
         let range = CleaningRange { first_dirty_offset: Offset(0), first_uncleanable_offset: Offset(2) };
-        clean(&log, range, log_place::NOW).expect("a cleaning");
+        clean(&log, range, harness::NOW).expect("a cleaning");
         drop(log);
         storage.power_loss(seed);
         let (log, _) = place.open_unclean(&config);
-        assert_eq!(log_place::bounds(&log), [(1, 1)], "seed {seed}");
+        assert_eq!(harness::bounds(&log), [(1, 1)], "seed {seed}");
     }
 }

@@ -6,7 +6,6 @@ use std::io::ErrorKind;
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::log_place::{NOW, batches_from, lead_at, memory, state};
 use crate::logs::{
     Left, Writing, append, batches, check, check_files, clean, committed, compacted, last_offsets,
     last_sequences, records, room_for, stop_and_check,
@@ -17,6 +16,7 @@ use redrive::io::{CrashFault, CrashStorage, Storage};
 use redrive::log::{Log, LogConfig, LogState};
 use redrive::producer_state::Isolation;
 use redrive::types::{Offset, TopicPartition};
+use redrive_tests::harness::log::{NOW, batches_from, lead_at, memory, state};
 use redrive_tests::logs::{BatchSpec, Codec, RecordSpec, TransactionValue, encode_key};
 use redrive_tests::rows::{lists, number, numbers};
 

@@ -9,7 +9,6 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 
 use crate::loaded::{load, open};
-use crate::log_place::{NOW, follow, log_name};
 use crate::logs::{batches, clean, compacted, records, room_for};
 use redrive::Error;
 use redrive::compaction::{Cleaner, CleanerConfig, CleaningRange, CleaningReport};
@@ -17,6 +16,7 @@ use redrive::io::{MemoryStorage, Operation};
 use redrive::log::{Log, LogConfig};
 use redrive::replay::{Identity, IoChoice, PartitionOutcome, TransactionEntry};
 use redrive::types::Offset;
+use redrive_tests::harness::log::{NOW, follow, log_name};
 use redrive_tests::logs::{
     BatchSpec, RandomLog, RecordSpec, Rng, Shape, TransactionValue, encode_key, random_log,
 };

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
 use crate::loaded::{load, open};
-use crate::log_place::{NOW, memory};
 use crate::logs::{Writing, batches, clean, compacted, last_offsets, room_for};
 use redrive::Error;
 use redrive::batch::BatchFrame;
@@ -13,6 +12,7 @@ use redrive::io::MemoryStorage;
 use redrive::log::{Log, LogConfig};
 use redrive::replay::{Identity, IoChoice};
 use redrive::types::Offset;
+use redrive_tests::harness::log::{NOW, memory};
 use redrive_tests::logs::{Rng, Shape, random_log};
 
 const SEEDS: u64 = 150;

@@ -9,7 +9,7 @@ use redrive::replay::{Identity, IoChoice, PartitionOutcome, Replay};
 use redrive::types::TopicPartition;
 use redrive_tests::logs::RandomLog;
 
-use crate::log_place::{NOW, state};
+use redrive_tests::harness::log::{NOW, state};
 
 /// The log on a storage of its own, its last segment empty.
 pub(crate) fn open(log: &RandomLog, config: &LogConfig) -> (MemoryStorage, Log) {

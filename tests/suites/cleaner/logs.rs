@@ -29,7 +29,7 @@ use redrive_tests::rows::{lists, number, numbers, row};
 use redrive_tests::vectors::hex;
 use serde_json::{Value, json};
 
-use crate::log_place::{NOW, Place, every_batch, memory, on_disk, producers, state};
+use redrive_tests::harness::log::{Fixture, NOW, every_batch, memory, on_disk, producers, state};
 
 /// Writes logs in the notation.
 #[derive(Debug, Default)]
@@ -235,7 +235,7 @@ pub(crate) fn check(name: &str) {
     }
 }
 
-fn check_in(name: &str, place: &Place, codec: Codec, restarts: bool) {
+fn check_in(name: &str, place: &Fixture, codec: Codec, restarts: bool) {
     let row = row("cleaner.json", name);
     let mut log = place.open(&compacted());
     let mut writing = Writing { codec, ..Writing::default() };
@@ -296,7 +296,7 @@ pub(crate) fn set_limits(log: &Log, row: &Value) {
 }
 
 /// Lets the files look as if they were changed at another time.
-fn touch(place: &Place, ms: i64) {
+fn touch(place: &Fixture, ms: i64) {
     for name in place.with_suffix(".log") {
         let file = place.storage.open_writable(&place.path(name)).expect("a file");
         file.set_modified_ms(ms).expect("another time");
@@ -359,7 +359,7 @@ pub(crate) fn last_sequences(log: &Log) -> Vec<Vec<i64>> {
 }
 
 /// Ends a process without closing its log, and opens the log again: it must be what it was.
-pub(crate) fn stop_and_check(place: &Place, log: Log, why: &str) -> Log {
+pub(crate) fn stop_and_check(place: &Fixture, log: Log, why: &str) -> Log {
     // The transaction index is made from the batches, and lacks transactions of which no data is left.
     let seen = |log: &Log| (batches(log), committed(log), last_sequences(log), log.offsets());
     let (before, config) = (seen(&log), log.config());

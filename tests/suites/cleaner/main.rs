@@ -2,9 +2,6 @@
 
 #![deny(unsafe_code)]
 
-#[path = "../common/log_place.rs"]
-mod log_place;
-
 mod cases;
 mod choice;
 mod corpus;

@@ -6,7 +6,6 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-use crate::log_place::{self, Place, memory};
 use crate::logs;
 use crate::place::Root;
 use crate::world::{Shown, Writer, random_config, range_from, room_for, segments, view};
@@ -17,13 +16,14 @@ use redrive::producer_state::Isolation;
 use redrive::replay::Replay;
 use redrive::transaction_log::TRANSACTION_STATE_TOPIC;
 use redrive::types::{Offset, TopicPartition};
+use redrive_tests::harness::log::{self as harness, Fixture, memory};
 use redrive_tests::logs::{Rng, TransactionValue, encode_key};
 use redrive_tests::scale::scaled;
 
 const COMMITTED: Isolation = Isolation::ReadCommitted;
 
 /// A log of several MiB, because the throttle is called once per MiB.
-fn large(seed: u64) -> (Place, Log, Writer) {
+fn large(seed: u64) -> (Fixture, Log, Writer) {
     let mut writer = Writer::new(seed);
     let config =
         LogConfig { segment_bytes: 1 << 20, segment_index_bytes: 4096, ..random_config(&mut writer.rng) };
@@ -135,7 +135,7 @@ fn appends_go_on() {
         log.close().expect("closed");
         let config = log.config();
         drop(log);
-        let from = LogState { high_watermark: Some(uncleaned.log_end_offset()), ..log_place::state(true) };
+        let from = LogState { high_watermark: Some(uncleaned.log_end_offset()), ..harness::state(true) };
         check(&place.open_as(&config, &from).0);
     }
 }

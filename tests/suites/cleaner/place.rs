@@ -11,7 +11,7 @@ use redrive::log::{CleanupPolicy, Log, LogConfig};
 use redrive::log_dir::{LogRoot, OpenOptions};
 use redrive::types::{Offset, TopicPartition};
 
-use crate::log_place::{NOW, every_batch, fill};
+use redrive_tests::harness::log::{NOW, every_batch, fill};
 
 pub(crate) const CHECKPOINT: &str = "cleaner-offset-checkpoint";
 

@@ -7,7 +7,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 
-use crate::log_place::{Place, epochs, memory, state};
 use crate::world::{
     Shown, Writer, aborted, cleaning, difference, random_config, range_from, room_for, segments, view,
 };
@@ -15,7 +14,8 @@ use redrive::compaction::Cleaner;
 use redrive::log::{Log, LogConfig, LogState};
 use redrive::producer_state::Isolation;
 use redrive::types::Offset;
-use redrive_tests::cleaner_twin::{AbortEntry, Cleaning, Parsed, clean, parse};
+use redrive_tests::harness::log::{Fixture, epochs, memory, state};
+use redrive_tests::models::compaction::{AbortEntry, Cleaning, Parsed, clean, parse};
 
 const COMMITTED: Isolation = Isolation::ReadCommitted;
 
@@ -94,7 +94,7 @@ impl Before {
     }
 
     /// A start that has nothing but the batches knows the same producers, and shows the same.
-    fn check_rebuilt(&self, place: &Place, log: &Log) {
+    fn check_rebuilt(&self, place: &Fixture, log: &Log) {
         let copy = copy_of(place, &[".snapshot", ".txnindex", ".index", ".timeindex", "abort-counts"]);
         let from = LogState {
             log_start_offset: Some(log.log_start_offset()),
@@ -132,7 +132,7 @@ impl Before {
 }
 
 /// The files of a log in another place, but for those with these endings.
-fn copy_of(place: &Place, without: &[&str]) -> Place {
+fn copy_of(place: &Fixture, without: &[&str]) -> Fixture {
     let copy = memory().0;
     for (name, bytes) in place.files() {
         if !without.iter().any(|suffix| name.ends_with(suffix)) && !name.ends_with(".deleted") {
@@ -143,7 +143,7 @@ fn copy_of(place: &Place, without: &[&str]) -> Place {
 }
 
 struct Run {
-    place: Place,
+    place: Fixture,
     log: Log,
     writer: Writer,
     first_dirty: i64,

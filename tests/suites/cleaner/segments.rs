@@ -4,7 +4,6 @@ use std::cell::Cell;
 use std::ops::ControlFlow;
 use std::os::unix::fs::FileExt;
 
-use crate::log_place::{NOW, Place, bases, log_name, memory, on_disk, places, snapshots, transactional};
 use crate::logs::{
     Writing, aborted, append, batches, check_files, clean, committed, compacted, last_offsets, range,
     records, room_for, set_limits, stop_and_check,
@@ -14,6 +13,9 @@ use redrive::compaction::{Cleaner, CleanerConfig, CleaningReport};
 use redrive::io::Operation;
 use redrive::log::{Log, LogConfig};
 use redrive::types::Offset;
+use redrive_tests::harness::log::{
+    Fixture, NOW, bases, log_name, memory, on_disk, places, snapshots, transactional,
+};
 use redrive_tests::logs::{BatchSpec, Codec, RecordSpec};
 use redrive_tests::rows::{lists, number, numbers};
 
@@ -92,7 +94,7 @@ fn fc_53_a_stretch_of_which_nothing_is_kept() {
 }
 
 /// Cleans a log with room set aside for its segments; the file must be as long as its batches.
-fn check_preallocated(place: &Place) {
+fn check_preallocated(place: &Fixture) {
     let config = LogConfig { preallocate: true, segment_bytes: 1 << 20, ..compacted() };
     let log = place.open(&config);
     Writing::default().append(&log, "n a; n b; n c; n a; n b; n c | n d |");
@@ -128,7 +130,7 @@ fn without_aborted_transactions_there_is_no_transaction_index() {
 #[test]
 fn c03_r259_segments_that_become_one() {
     let row = row("c03_r259");
-    let check = |limits: &dyn Fn(&Place, &mut LogConfig), expected: Vec<i64>| {
+    let check = |limits: &dyn Fn(&Fixture, &mut LogConfig), expected: Vec<i64>| {
         let place = memory().0;
         // Only an entry of the time index for each segment.
         let log = place.open(&LogConfig { index_interval_bytes: 4096, ..compacted() });
@@ -141,14 +143,14 @@ fn c03_r259_segments_that_become_one() {
         stop_and_check(&place, log, "groups");
     };
     for by_size in row["bySize"].as_array().expect("a list") {
-        let limit = |place: &Place, config: &mut LogConfig| {
+        let limit = |place: &Fixture, config: &mut LogConfig| {
             let segment = place.file(log_name(0)).len() as i64;
             config.segment_bytes = (segment * number(&by_size[0])) as u32;
         };
         check(&limit, numbers(&by_size[1]));
     }
     for by_index in row["byIndex"].as_array().expect("a list") {
-        let limit = |_: &Place, config: &mut LogConfig| {
+        let limit = |_: &Fixture, config: &mut LogConfig| {
             config.segment_index_bytes = 12 * number(&by_index[0]) as u32;
         };
         check(&limit, numbers(&by_index[1]));
@@ -226,13 +228,13 @@ fn check_damaged(damage: impl Fn(&mut Vec<u8>)) {
     }
 }
 
-fn write_two_segments(place: &Place) {
+fn write_two_segments(place: &Fixture) {
     let log = place.open(&compacted());
     Writing::default().append(&log, "n a; n a; n a; n a | n b; n b |");
     log.close().expect("closed");
 }
 
-fn check_refused(place: &Place, log: &Log) {
+fn check_refused(place: &Fixture, log: &Log) {
     log.update_high_watermark(log.log_end_offset()).expect("an offset");
     let before = place.files();
     for _ in 0..2 {
@@ -244,7 +246,7 @@ fn check_refused(place: &Place, log: &Log) {
 }
 
 /// Flips bits in the first segment of an open log. Opening would repair an overlap before the cleaner sees it.
-fn flip_while_open(place: &Place, position: usize, bits: u8) {
+fn flip_while_open(place: &Fixture, position: usize, bits: u8) {
     let path = place.path(log_name(0));
     let byte = std::fs::read(&path).expect("a segment")[position] ^ bits;
     let file = std::fs::File::options().write(true).open(path).expect("a segment");

@@ -6,13 +6,13 @@ use redrive::compaction::{CleanerConfig, CleaningRange};
 use redrive::log::{CleanupPolicy, Log, LogConfig};
 use redrive::producer_state::Isolation;
 use redrive::types::Offset;
-use redrive_tests::cleaner_twin::{AbortEntry, Cleaning, LeftBatch, Parsed, parse};
 use redrive_tests::logs::{
     BatchSpec, Codec, DELETE_HORIZON, LOG_APPEND_TIME, RecordSpec, Rng, TRANSACTIONAL,
 };
+use redrive_tests::models::compaction::{AbortEntry, Cleaning, LeftBatch, Parsed, parse};
 use redrive_tests::naive::Header;
 
-use crate::log_place::NOW;
+use redrive_tests::harness::log::NOW;
 
 pub(crate) const RETENTION: i64 = 50_000;
 const EXPIRATION: i64 = 150_000;

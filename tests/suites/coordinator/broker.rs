@@ -16,7 +16,7 @@ use redrive::log::Log;
 use redrive::log_dir::EndedTransaction;
 use redrive::transaction_log::{TransactionState, Value, partition_for};
 use redrive::types::{Offset, TopicPartition};
-use redrive_tests::cleaner_twin::{ParsedRecord, parse};
+use redrive_tests::models::compaction::{ParsedRecord, parse};
 
 use crate::world::{Answer, Counter, NOW, Topic};
 
@@ -295,7 +295,7 @@ impl Broker {
     }
 
     /// All batches of a partition, which has one segment.
-    pub(crate) fn batches(&self, partition: i32) -> Vec<redrive_tests::cleaner_twin::Parsed> {
+    pub(crate) fn batches(&self, partition: i32) -> Vec<redrive_tests::models::compaction::Parsed> {
         let path = format!("/logs/__transaction_state-{partition}/{:020}.log", 0);
         parse(&self.memory.content(path).expect("a segment"))
     }

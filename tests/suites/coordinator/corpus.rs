@@ -11,7 +11,6 @@ use std::num::NonZero;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use crate::corpus_answers::{consumed, fetched, lines, producers};
 use redrive::coordinator::{
     Election, LocalMarkers, ManualClock, PendingAnswer, ProducerIdFile, Services, TransactionCoordinator,
     TransactionCoordinatorConfig, TransactionFilter, TransactionVersion,
@@ -22,6 +21,7 @@ use redrive::log_dir::{LedLog, LogRoot, MarkerError, OpenOptions};
 use redrive::producer_state::Isolation;
 use redrive::types::{Offset, ProducerId, TopicPartition};
 use redrive_tests::corpus::{self, Case, MapEntry, TRANSACTION_STATE};
+use redrive_tests::harness::answers::{consumed, fetched, lines, producers};
 use redrive_tests::naive::{self, NaiveOptions};
 use serde_json::{Value, json};
 use tempfile::TempDir;

@@ -2,9 +2,6 @@
 
 #![deny(unsafe_code)]
 
-#[path = "../common/corpus_answers.rs"]
-mod corpus_answers;
-
 mod broker;
 mod cases;
 mod corpus;

@@ -15,7 +15,7 @@ use redrive::io::{MemoryStorage, Storage};
 use redrive::log::{CleanupPolicy, CoordinatorRecord, Log, LogConfig, LogState};
 use redrive::transaction_log::{TransactionMetadata, TransactionState, ValueVersion, encode_key};
 use redrive::types::{ProducerId, TopicPartition};
-use redrive_tests::cleaner_twin::parse;
+use redrive_tests::models::compaction::parse;
 use redrive_tests::naive::{NaiveEntry, read_key, read_value};
 
 use crate::broker::Cluster;

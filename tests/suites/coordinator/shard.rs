@@ -17,8 +17,8 @@ use redrive::log::{Log, LogConfig, LogState};
 use redrive::replay::{PartitionOutcome, Replay};
 use redrive::transaction_log::{TransactionMetadata, TransactionState, Value, ValueVersion};
 use redrive::types::{Offset, ProducerId, TopicPartition};
-use redrive_tests::cleaner_twin::parse;
 use redrive_tests::logs::Rng;
+use redrive_tests::models::compaction::parse;
 use redrive_tests::scale::scaled;
 
 const NOW: i64 = 1_700_000_000_000;

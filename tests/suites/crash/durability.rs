@@ -10,13 +10,15 @@ use std::sync::{Arc, mpsc};
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
-use crate::log_place::{NOW, bounds, lead, lead_at, memory, produced, producers, range, request, state};
 use redrive::Error;
 use redrive::io::{CrashFault, CrashStorage, Fault, MemoryStorage, Operation, Sabotage, Storage};
 use redrive::log::{AppendError, Appended, Log, LogConfig, LogRecovery, LogState, ReadUpTo};
 use redrive::log_dir::{LogRoot, OpenOptions};
 use redrive::sync::{Durability, GroupCommit, NotDurable, Syncer, WhyNotDurable};
 use redrive::types::{Offset, TopicPartition};
+use redrive_tests::harness::log::{
+    NOW, bounds, lead, lead_at, memory, produced, producers, range, request, state,
+};
 
 const MODES: [Durability; 3] = [Durability::EachAppend, Durability::Group(BY_COUNT), Durability::OnFlush];
 const BY_COUNT: GroupCommit =
@@ -483,7 +485,7 @@ fn errors_say_what_the_system_said() {
         assert_eq!(bounds(&log), [(0, 0)]);
     }
     // A directory that vanishes under an open log.
-    let place = crate::log_place::on_disk();
+    let place = redrive_tests::harness::log::on_disk();
     let log = place.open(&config());
     log.set_durability(Durability::EachAppend, None).expect("set");
     lead(&log, &range(0, 0));
@@ -497,7 +499,7 @@ fn errors_say_what_the_system_said() {
 /// In a process of its own, as the limit holds for all of one.
 #[test]
 fn out_of_descriptors() {
-    let place = crate::log_place::on_disk();
+    let place = redrive_tests::harness::log::on_disk();
     let program = std::env::current_exe().expect("this program");
     let script = "ulimit -n 24 && exec \"$0\" --exact durability::child_without_descriptors --nocapture";
     let mut child = std::process::Command::new("sh");

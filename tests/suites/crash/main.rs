@@ -1,8 +1,5 @@
 //! Durability and recovery: simulated crashes and killed processes.
 
-#[path = "../common/log_place.rs"]
-mod log_place;
-
 mod durability;
 mod kills;
 mod recover;

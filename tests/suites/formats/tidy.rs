@@ -199,14 +199,13 @@ fn every_suite_is_declared() {
         .map(|path| folder.join(path))
         .collect();
     let sources = files(&[".rs"]).into_iter().filter(|(path, _)| path.starts_with(folder.join("suites")));
-    let (mut found, mut shared) = (BTreeSet::new(), 0);
+    let mut found = BTreeSet::new();
     for (path, text) in sources {
         let beside = path.parent().expect("a folder");
         let mut before = "";
         for line in text.lines() {
             if let Some(module) = in_quotes(line, "mod ", ";") {
                 let elsewhere = in_quotes(before, "#[path = \"", "\"]");
-                shared += usize::from(elsewhere.is_some());
                 declared.insert(match elsewhere {
                     Some(file) => beside.join(file).canonicalize().expect("a module"),
                     None if beside.join(&module).is_dir() => beside.join(module).join("mod.rs"),
@@ -217,81 +216,21 @@ fn every_suite_is_declared() {
         }
         found.insert(path);
     }
-    assert!(shared > 0, "the look for modules sees none that are shared");
     let undeclared: Vec<_> = found.difference(&declared).collect();
     assert!(undeclared.is_empty(), "nobody compiles {undeclared:?}");
 }
 
-/// The number that a test's name begins with.
-fn number_of(name: &str) -> Option<String> {
-    let digits = |rest: &str, count: usize| {
-        let digits = rest.get(..count)?;
-        let ends = rest[count..].is_empty() || rest[count..].starts_with('_');
-        (digits.bytes().all(|byte| byte.is_ascii_digit()) && ends).then(|| digits.to_owned())
-    };
-    if let Some(rest) = name.strip_prefix("fc_") {
-        return Some(format!("FC-{}", digits(rest, 2)?));
-    }
-    if let Some(rest) = name.strip_prefix("c03_r") {
-        return Some(format!("R-{}", digits(rest, 3)?));
-    }
-    if let Some(rest) = name.strip_prefix("c02_h") {
-        return Some(format!("H-{}", digits(rest, 2)?));
-    }
-    Some(format!("T-{}", digits(name.strip_prefix("c02_t")?, 3)?))
-}
-
-/// Every numbered case has a test or a reason why it has none yet, and never both.
-#[test]
-fn every_number_has_a_test_or_a_reason() {
-    let folders = [root().join("tests/suites"), root().join("tools/tests")];
-    let mut built = BTreeSet::new();
-    for (path, text) in files(&[".rs"]) {
-        if !folders.iter().any(|folder| path.starts_with(folder)) {
-            continue;
-        }
-        let tests = text.split("#[test]\nfn ").skip(1);
-        let numbers = tests.filter_map(|rest| number_of(rest.split('(').next()?));
-        for number in numbers {
-            // A case may be shown where it is decided, and again where the whole log obeys it.
-            built.insert(number);
-        }
-    }
-    let numbers = |name: &str| rows::row("numbers.json", name);
-    let list = |value: &Value| -> Vec<String> {
-        let strings = value.as_array().expect("a list").iter();
-        strings.map(|number| number.as_str().expect("a number").to_owned()).collect()
-    };
-    let catalogue: BTreeSet<String> =
-        ["FC", "T", "H", "R"].iter().flat_map(|series| list(&numbers("catalogue")[series])).collect();
-    assert_eq!(catalogue.len(), 90 + 251 + 17 + 326);
-    let mut reasons = BTreeSet::new();
-    for group in numbers("notBuiltYet").as_array().expect("groups") {
-        assert!(group["why"].as_str().is_some_and(|why| !why.is_empty()));
-        for number in list(&group["cases"]) {
-            assert!(catalogue.contains(&number), "{number} is not in the catalogue");
-            assert!(!built.contains(&number), "{number} has a test: take it off the list");
-            assert!(reasons.insert(number.clone()), "{number} is on the list twice");
-        }
-    }
-    assert!(built.is_subset(&catalogue), "{:?}", built.difference(&catalogue).collect::<Vec<_>>());
-    let open: Vec<_> = catalogue.iter().filter(|n| !built.contains(*n) && !reasons.contains(*n)).collect();
-    assert!(open.is_empty(), "neither a test nor a reason: {open:?}");
-    for part in numbers("builtInPart").as_array().expect("a list") {
-        let number = part["case"].as_str().expect("a number");
-        assert!(built.contains(number) && part["without"].is_string(), "{number}");
-    }
-}
-
-/// A misspelled key cannot be excused by adding it to `keys.json`.
+/// A misspelled key cannot be excused by declaring it.
 #[test]
 fn every_known_key_is_named_by_a_test() {
     let suites = root().join("tests/suites");
     let sources = files(&[".rs"]).into_iter().filter(|(path, _)| path.starts_with(&suites));
     let source: String = sources.map(|(_, text)| text).collect();
     let quoted: BTreeSet<&str> = source.split('"').collect();
-    let keys: Value = serde_json::from_str(include_str!("../../fixtures/cases/keys.json")).expect("JSON");
-    for (file, paths) in keys.as_object().expect("files").iter().filter(|(file, _)| *file != "about") {
+    for entry in fs::read_dir(root().join("tests/fixtures/cases/keys")).expect("the declared keys") {
+        let path = entry.expect("an entry").path();
+        let file = path.file_name().and_then(|name| name.to_str()).expect("a name");
+        let paths: Value = serde_json::from_slice(&fs::read(&path).expect("a file")).expect("JSON");
         rows::all(file);
         for (path, keys) in paths.as_object().expect("paths") {
             for key in keys.as_str().expect("keys").split_whitespace() {

@@ -10,7 +10,6 @@ use std::path::Path;
 use std::process::{Child, ChildStdout, Command, Stdio};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use crate::judge::{PARTITION, ROOT, Root, run_one};
 use nix::fcntl::{FcntlArg, fcntl};
 use nix::libc;
 use redrive::Error;
@@ -18,6 +17,7 @@ use redrive::error::Reason;
 use redrive::io::{Fault, FileSystem, Storage};
 use redrive::log_dir::NoticeKind;
 use redrive::replay::{IoChoice, IoUsed, Loaded, Replay};
+use redrive_tests::harness::replay::{PARTITION, ROOT, Root, run_one};
 use redrive_tests::logs::{BatchSpec, SegmentFile, TransactionValue, encode_key};
 
 /// Tells the child process which file to lock.
@@ -133,7 +133,7 @@ fn a_held_directory_is_read_by_position_and_said_to_move() {
     for (io, used) in
         [(IoChoice::Auto, IoUsed::Pread), (IoChoice::Pread, IoUsed::Pread), (IoChoice::Uring, IoUsed::Uring)]
     {
-        if io == IoChoice::Uring && !crate::judge::has_uring(folder.path()) {
+        if io == IoChoice::Uring && !redrive_tests::harness::replay::has_uring(folder.path()) {
             continue;
         }
         let loaded = replay(&[folder.path()]).io(io).run().expect("a load");
@@ -236,7 +236,7 @@ fn links_and_pipes() {
     fs::write(outside.path().join("points"), "0\n1\n__transaction_state 0 99\n").expect("written");
     symlink(outside.path().join("points"), root.join("log-start-offset-checkpoint")).expect("a link");
     for io in [IoChoice::Mmap, IoChoice::Pread, IoChoice::Uring] {
-        if io == IoChoice::Uring && !crate::judge::has_uring(root) {
+        if io == IoChoice::Uring && !redrive_tests::harness::replay::has_uring(root) {
             continue;
         }
         let loaded = replay(&[root]).io(io).run().expect("a load");
@@ -304,7 +304,8 @@ fn short_reads() {
         for buffer_bytes in [61, 1000] {
             let storage = root.in_memory();
             storage.inject(format!("{ROOT}/{PARTITION}/{:020}.log", 0), Fault::ShortReads(most));
-            let replay = crate::judge::open(storage).io(IoChoice::Pread).chunk_bytes(buffer_bytes);
+            let replay =
+                redrive_tests::harness::replay::open(storage).io(IoChoice::Pread).chunk_bytes(buffer_bytes);
             let loaded = replay.run().expect("a load");
             assert_eq!(ids(&loaded), ["a", "b", "c", "d"], "{most} bytes at a time");
         }
@@ -329,7 +330,8 @@ fn failures_at_any_byte() {
             for lenient in [false, true] {
                 let storage = root.in_memory();
                 storage.inject(path.clone(), fault);
-                let replay = crate::judge::open(storage).io(io).chunk_bytes(100).lenient(lenient);
+                let replay =
+                    redrive_tests::harness::replay::open(storage).io(io).chunk_bytes(100).lenient(lenient);
                 let outcome = run_one(&replay);
                 match (fault, outcome.error()) {
                     (Fault::ReadAt(_), Some(Error::Io { path: named, source, .. })) => {

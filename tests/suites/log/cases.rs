@@ -3,10 +3,6 @@
 //! Each runs on the storage in memory and on the file system, unless it needs faults. Right results are data, in
 //! `fixtures/cases/log.json`.
 
-use crate::log_place::{
-    self, NOW, Place, bases, bounds, epochs, first, follow, follow_at, lead, lead_at, log_name, memory,
-    places, produced, range, row, snapshots, state, timed,
-};
 use redrive::Error;
 use redrive::batch::Limits;
 use redrive::io::Fault;
@@ -14,6 +10,10 @@ use redrive::log::validate::AppendRejection;
 use redrive::log::{AppendError, Log, LogConfig, ReadUpTo, RecoveryReason};
 use redrive::segment::SegmentFileKind;
 use redrive::types::Offset;
+use redrive_tests::harness::log::{
+    self as harness, Fixture, NOW, bases, bounds, epochs, first, follow, follow_at, lead, lead_at, log_name,
+    memory, places, produced, range, row, snapshots, state, timed,
+};
 use redrive_tests::logs::{BatchSpec, Codec};
 use redrive_tests::rows::{lists, number, numbers};
 use redrive_tests::vectors;
@@ -356,7 +356,7 @@ fn c03_r061_an_empty_append_does_not_roll() {
     for place in places() {
         let log = place.open(&hourly());
         lead(&log, &timeless());
-        let request = log_place::request(0, NOW + 3 * HOUR);
+        let request = harness::request(0, NOW + 3 * HOUR);
         assert!(log.append_as_leader(&mut [], &request).expect("nothing to do").is_none());
         assert!(log.append_as_follower(&[], 0, NOW + 3 * HOUR).expect("nothing to do").is_none());
         let none = log.append_coordinator_records([], 0, NOW + 3 * HOUR).expect("nothing to do");
@@ -569,7 +569,7 @@ fn c03_r104_an_older_format_has_no_epochs() {
 }
 
 /// A log of one-record batches whose epochs began at these offsets.
-fn with_epochs(place: &Place, config: &LogConfig, given: &[Vec<i64>], end: i64) -> Log {
+fn with_epochs(place: &Fixture, config: &LogConfig, given: &[Vec<i64>], end: i64) -> Log {
     let log = place.open(config);
     let start = given[0][1];
     if start > 0 {

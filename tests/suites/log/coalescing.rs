@@ -7,11 +7,11 @@ use redrive::log::{Log, LogConfig};
 use redrive::sync::{Durability, GroupCommit, Syncer, Ticket};
 use redrive::testing::{CrashFault, CrashStorage, Operation};
 
-use crate::log_place::{
-    NOW, Place, bounds, every_batch, log_name, memory, on_disk, range, request, segments_of, singles,
+use redrive_tests::harness::log::{
+    Fixture, NOW, bounds, every_batch, log_name, memory, on_disk, range, request, segments_of, singles,
 };
 
-fn open(place: &Place, config: &LogConfig, durability: Durability) -> Log {
+fn open(place: &Fixture, config: &LogConfig, durability: Durability) -> Log {
     let log = place.open(config);
     log.set_durability(durability, None).expect("a mode");
     log.set_write_coalescing(true);
@@ -43,7 +43,7 @@ fn only_modes_with_pending_tickets_share_a_write_and_all_write_the_same_files() 
 #[test]
 fn a_full_disk_fails_the_pending_tickets_even_if_a_reader_met_it() {
     let storage = CrashStorage::new(1);
-    let place = Place::on(Arc::new(storage.clone()), "/t-0");
+    let place = Fixture::on(Arc::new(storage.clone()), "/t-0");
     let log = open(&place, &every_batch(), Durability::OnFlush);
     let kept = append(&log, 1);
     log.sync().expect("a sync");

@@ -1,15 +1,15 @@
 //! Fault cases of files: torn tails, damage, indexes, checkpoints and snapshots that cannot be used.
 
-use crate::log_place::{
-    self, NOW, Place, bases, batches_from, bounds, epochs, every_batch, fill, first, follow, follow_at,
-    index_name, lead, lead_at, lead_marker, log_name, memory, places, produced, producers, range,
-    segments_of, singles, snapshots, state, timed, transactional,
-};
 use redrive::Error;
 use redrive::batch::{BatchFrame, Limits};
 use redrive::io::Operation;
 use redrive::log::{Log, LogConfig, LogState, ReadUpTo};
 use redrive::types::{Offset, ProducerId};
+use redrive_tests::harness::log::{
+    self as harness, Fixture, NOW, bases, batches_from, bounds, epochs, every_batch, fill, first, follow,
+    follow_at, index_name, lead, lead_at, lead_marker, log_name, memory, places, produced, producers, range,
+    segments_of, singles, snapshots, state, timed, transactional,
+};
 use redrive_tests::logs::{BatchSpec, RecordSpec, reseal};
 use redrive_tests::scale::scaled;
 
@@ -23,7 +23,7 @@ fn check_lookups(log: &Log, end: i64, why: &str) {
 
 /// Three batches of a producer; the files after an unclean shutdown before the third, and the bytes of the log with
 /// it.
-fn three_batches(place: &Place) -> (Vec<u8>, usize) {
+fn three_batches(place: &Fixture) -> (Vec<u8>, usize) {
     let log = place.open(&every_batch());
     (0..2).for_each(|at| {
         lead(&log, &produced(0, 3, 1, 0, 3 * at));
@@ -34,7 +34,7 @@ fn three_batches(place: &Place) -> (Vec<u8>, usize) {
     (place.file(log_name(0)), kept)
 }
 
-fn check_two_left(place: &Place, kept: usize, why: &str) {
+fn check_two_left(place: &Fixture, kept: usize, why: &str) {
     let (log, report) = place.open_unclean(&every_batch());
     assert_eq!((log.log_end_offset(), bounds(&log)), (Offset(6), vec![(0, 2), (3, 5)]), "{why}: {report:?}");
     assert_eq!(place.file(log_name(0)).len(), kept, "{why}");
@@ -208,7 +208,7 @@ fn fc_73_index_files_that_are_missing() {
     }
 }
 
-fn aborted_log(place: &Place) {
+fn aborted_log(place: &Fixture) {
     let log = place.open(&every_batch());
     follow(&log, &[transactional(produced(0, 1, 1, 0, 0))]);
     lead_marker(&log, 1, 0, false);
@@ -382,8 +382,8 @@ fn fc_77_leader_epoch_files() {
 
 #[test]
 fn fc_78_producer_snapshots() {
-    type Damage = fn(&Place);
-    fn edit(place: &Place, change: impl Fn(&mut Vec<u8>)) {
+    type Damage = fn(&Fixture);
+    fn edit(place: &Fixture, change: impl Fn(&mut Vec<u8>)) {
         place.edit(format!("{:020}.snapshot", 9), change);
     }
     fn seal(bytes: &mut [u8]) {
@@ -496,7 +496,7 @@ fn fc_82_offsets_too_far_from_the_base() {
 #[test]
 fn fc_83_positions_near_2_gib() {
     // On the file system only, where holes need no room.
-    let place = log_place::on_disk();
+    let place = harness::on_disk();
     place.put(log_name(0), &[]);
     place.put(index_name(0), &[]);
     place.put(format!("{:020}.timeindex", 0), &[]);
@@ -521,7 +521,7 @@ fn fc_83_positions_near_2_gib() {
     assert!(log.size() <= end, "{report:?}");
     // What would go past the limit goes to the next segment.
     drop(log);
-    let other = log_place::on_disk();
+    let other = harness::on_disk();
     let small = LogConfig { segment_bytes: 1 << 20, ..config };
     let log = other.open(&small);
     let size = range(0, 9999).encode().len() as u64;

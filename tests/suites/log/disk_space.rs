@@ -13,7 +13,7 @@ use redrive::batch::{BatchBuilder, NewRecord};
 use redrive::io::{FileCache, FileSystem, Storage};
 use redrive::log::{Log, LogConfig};
 
-use crate::log_place::{NOW, Place};
+use redrive_tests::harness::log::{Fixture, NOW};
 
 const SEGMENT: &str = "00000000000000000000.log";
 /// Covers the rest of the last block, and the file system's own blocks.
@@ -28,7 +28,7 @@ fn append(log: &Log) -> Vec<u8> {
     batch
 }
 
-fn unused(place: &Place) -> u64 {
+fn unused(place: &Fixture) -> u64 {
     let metadata = fs::metadata(place.path(SEGMENT)).expect("a segment");
     (metadata.blocks() * 512).saturating_sub(metadata.len())
 }
@@ -51,7 +51,7 @@ fn space_ahead_is_bounded_and_freed_when_the_segment_ends() {
     let config = LogConfig::default();
     for (number, storage) in storages.into_iter().enumerate() {
         for ending in ["roll", "close", "crash"] {
-            let place = Place::on(storage.clone(), root.path().join(format!("{ending}-{number}")));
+            let place = Fixture::on(storage.clone(), root.path().join(format!("{ending}-{number}")));
             let (mut log, mut batches) = (place.open(&config), Vec::new());
             while log.size() < 2 << 20 {
                 batches.push(append(&log));

@@ -6,7 +6,6 @@ use std::num::NonZero;
 use std::path::Path;
 use std::sync::{Arc, mpsc};
 
-use crate::log_place::{NOW, produced, request, transactional};
 use redrive::batch::{EndTransactionMarker, TransactionMarker};
 use redrive::io::{CrashFault, CrashStorage, Storage};
 use redrive::log::{Log, LogConfig};
@@ -16,6 +15,7 @@ use redrive::log_dir::{
 use redrive::producer_state::Isolation;
 use redrive::sync::{Durability, GroupCommit, Syncer};
 use redrive::types::{Offset, ProducerId, TopicPartition};
+use redrive_tests::harness::log::{NOW, produced, request, transactional};
 use redrive_tests::logs::Rng;
 
 const PARTITIONS: i32 = 4;

@@ -3,15 +3,15 @@
 
 use std::io::ErrorKind;
 
-use crate::log_place::{
-    NOW, Place, batches_from, bounds, follow, follow_at, lead, lead_at, log_name, memory, produced,
-    producers, range, request, state, transactional,
-};
 use redrive::Error;
 use redrive::io::{Fault, MemoryStorage, Operation};
 use redrive::log::validate::AppendOrigin;
 use redrive::log::{AppendError, CoordinatorRecord, LeaderRequest, Log, LogConfig, LogState};
 use redrive::types::Offset;
+use redrive_tests::harness::log::{
+    Fixture, NOW, batches_from, bounds, follow, follow_at, lead, lead_at, log_name, memory, produced,
+    producers, range, request, state, transactional,
+};
 use redrive_tests::logs::BatchSpec;
 
 fn config() -> LogConfig {
@@ -166,7 +166,7 @@ fn scenario(log: &Log) -> Option<Stopped> {
 /// Every change of the storage fails in turn.
 #[test]
 fn an_append_that_failed_is_not_there_after_a_restart() {
-    let prepare = || -> (Place, MemoryStorage, Log) {
+    let prepare = || -> (Fixture, MemoryStorage, Log) {
         let (place, storage) = memory();
         let log = place.open(&config());
         (place, storage, log)

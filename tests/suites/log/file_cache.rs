@@ -12,7 +12,9 @@ use redrive::testing::{CrashFault, CrashStorage};
 use redrive::types::Offset;
 
 use crate::hooked::hooked;
-use crate::log_place::{NOW, Place, batches_from, bounds, every_batch, fill, segments_of, singles};
+use redrive_tests::harness::log::{
+    Fixture, NOW, batches_from, bounds, every_batch, fill, segments_of, singles,
+};
 
 fn cache(storage: Arc<dyn Storage>, limit: usize) -> Arc<FileCache> {
     Arc::new(FileCache::new(storage, NonZero::new(limit).expect("not 0")))
@@ -32,7 +34,7 @@ fn concurrent_logs_stay_within_the_limit() {
     let (root, cache) = (tempfile::tempdir().expect("a directory"), cache(Arc::new(FileSystem), 3));
     let work = |number: usize| {
         let config = LogConfig { preallocate: number < 2, ..segments_of(3) };
-        let log = Place::on(cache.clone(), root.path().join(format!("t-{number}"))).open(&config);
+        let log = Fixture::on(cache.clone(), root.path().join(format!("t-{number}"))).open(&config);
         for end in 1..=10 {
             fill(&log, 1);
             assert_eq!(bounds(&log), singles(0..end));
@@ -56,7 +58,7 @@ fn concurrent_logs_stay_within_the_limit() {
 #[test]
 fn held_segments_stay_readable_after_deletion_without_descriptors() {
     let (root, cache) = (tempfile::tempdir().expect("a directory"), cache(Arc::new(FileSystem), 1));
-    let log = Place::on(cache, root.path().join("t-0")).open(&segments_of(2));
+    let log = Fixture::on(cache, root.path().join("t-0")).open(&segments_of(2));
     fill(&log, 10);
     let (held, expected) = (log.snapshot(), batches_from(&log, 0).concat());
     log.truncate_to(Offset(1), NOW).expect("a truncation");
@@ -76,7 +78,7 @@ fn a_failed_sync_before_a_close_reaches_the_log_and_the_next_recovery() {
     for is_killed in [false, true] {
         let storage = CrashStorage::new(1);
         let cache = cache(Arc::new(storage.clone()), 1);
-        let place = Place::on(cache.clone(), "/t-0");
+        let place = Fixture::on(cache.clone(), "/t-0");
         let log = place.open(&every_batch());
         fill(&log, 3);
         storage.set_fault(storage.operations(), CrashFault::Io);
@@ -108,7 +110,7 @@ fn changes_succeed_when_the_process_runs_out_of_descriptors() {
         0..3 => Ok(()),
         _ => Err(io::Error::from_raw_os_error(nix::libc::EMFILE)),
     });
-    let log = Place::on(CACHE.get_or_init(|| cache(limited, 1000)).clone(), "/t-0").open(&segments_of(2));
+    let log = Fixture::on(CACHE.get_or_init(|| cache(limited, 1000)).clone(), "/t-0").open(&segments_of(2));
     log.set_durability(Durability::EachAppend, None).expect("a mode");
     fill(&log, 12);
     log.truncate_to(Offset(5), NOW).expect("a truncation");

@@ -5,11 +5,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Barrier};
 use std::thread;
 
-use crate::log_place::{NOW, Place, bounds, follow, lead, log_name, on_disk, places, range, state, timed};
 use redrive::batch::{BatchFrame, Limits};
 use redrive::io::Region;
 use redrive::log::{HeldLog, Log, LogConfig, LogRecovery, LogState, ReadUpTo};
 use redrive::types::Offset;
+use redrive_tests::harness::log::{
+    Fixture, NOW, bounds, follow, lead, log_name, on_disk, places, range, state, timed,
+};
 use redrive_tests::logs::Rng;
 
 fn config(segment_bytes: u32) -> LogConfig {
@@ -154,7 +156,7 @@ fn held_bytes_outlive_a_recovery_that_cuts() {
 }
 
 /// A reopened log of one segment, whose indexes are not loaded yet.
-fn fresh(place: &Place, config: &LogConfig) -> Log {
+fn fresh(place: &Fixture, config: &LogConfig) -> Log {
     let log = place.open(config);
     fill(&log, 200);
     log.close().expect("closed");

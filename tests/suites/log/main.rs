@@ -2,13 +2,6 @@
 
 #![deny(unsafe_code)]
 
-#[path = "../common/corpus_answers.rs"]
-mod corpus_answers;
-#[path = "../common/judge.rs"]
-mod judge;
-#[path = "../common/log_place.rs"]
-mod log_place;
-
 mod cases;
 mod coalescing;
 mod committed;

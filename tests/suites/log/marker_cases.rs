@@ -4,13 +4,15 @@
 
 use std::sync::Arc;
 
-use crate::judge::Root;
-use crate::log_place::{self, NOW, Place, lead_at, memory, on_disk, produced, transactional};
 use redrive::batch::{EndTransactionMarker, TransactionMarker};
 use redrive::log::{Log, LogConfig, MarkerRequest};
 use redrive::log_dir::{EndedTransaction, LedLog, MarkerError, end_transactions};
 use redrive::transaction_log::TransactionState;
 use redrive::types::{Offset, ProducerId, TopicPartition};
+use redrive_tests::harness::log::{
+    self as harness, Fixture, NOW, lead_at, memory, on_disk, produced, transactional,
+};
+use redrive_tests::harness::replay::Root;
 use redrive_tests::logs::{BatchSpec, SegmentFile, TransactionValue, encode_key};
 use redrive_tests::rows;
 use redrive_tests::vectors::to_hex;
@@ -41,7 +43,7 @@ fn code(error_name: &str) -> i64 {
 
 /// A log, and what the data leaves out.
 struct Partition {
-    place: Place,
+    place: Fixture,
     log: Log,
     sequences: std::collections::BTreeMap<i64, i64>,
 }
@@ -201,7 +203,7 @@ fn found(log: &Log) -> Value {
         json!([one.producer_id.0, one.first_offset.0, one.last_offset.0, one.last_stable_offset.0])
     });
     let open = log.ongoing_transactions();
-    let producers = log_place::producers(log).into_iter().map(|one| {
+    let producers = harness::producers(log).into_iter().map(|one| {
         json!({"pid": one.producer_id.0, "epoch": one.producer_epoch, "coordinatorEpoch": one.coordinator_epoch})
     });
     json!({

@@ -1,11 +1,13 @@
 //! Many markers at once, against the same markers appended one by one as the batches that a coordinator would send.
 
-use crate::log_place::{NOW, batches_from, lead, memory, produced, producers, request, transactional};
 use redrive::batch::{EndTransactionMarker, TransactionMarker};
 use redrive::log::validate::AppendOrigin;
 use redrive::log::{AppendError, LeaderRequest, Log, LogConfig, MarkerRequest};
 use redrive::producer_state::ProducerRejection;
 use redrive::types::{Offset, ProducerId};
+use redrive_tests::harness::log::{
+    NOW, batches_from, lead, memory, produced, producers, request, transactional,
+};
 use redrive_tests::logs::{BatchSpec, Rng};
 
 fn config() -> LogConfig {

@@ -3,13 +3,13 @@
 
 use std::collections::BTreeMap;
 
-use crate::log_place::{
-    NOW, Place, batches_from, epochs, memory, on_disk, producers, request, state, timed, transactional,
-};
 use redrive::io::Region;
 use redrive::log::validate::AppendOrigin;
 use redrive::log::{CoordinatorRecord, LeaderRequest, Log, LogConfig, LogState};
 use redrive::types::Offset;
+use redrive_tests::harness::log::{
+    Fixture, NOW, batches_from, epochs, memory, on_disk, producers, request, state, timed, transactional,
+};
 use redrive_tests::logs::{BatchSpec, RecordSpec, Rng};
 use redrive_tests::scale::scaled;
 
@@ -107,7 +107,7 @@ impl Twin {
 }
 
 struct Run {
-    place: Place,
+    place: Fixture,
     config: LogConfig,
     log: Option<Log>,
     twin: Twin,
@@ -121,7 +121,7 @@ struct Run {
 }
 
 impl Run {
-    fn new(place: Place, seed: u64, config: LogConfig, cuts_anywhere: bool) -> Self {
+    fn new(place: Fixture, seed: u64, config: LogConfig, cuts_anywhere: bool) -> Self {
         let log = Some(place.open(&config));
         let (twin, rng) = (Twin::default(), Rng::new(seed));
         let (counts, held) = (BTreeMap::new(), Vec::new());
@@ -445,7 +445,7 @@ fn configs() -> [LogConfig; 5] {
     ]
 }
 
-fn run(place: Place, seed: u64, config: &LogConfig, steps: usize, anywhere: bool) -> Run {
+fn run(place: Fixture, seed: u64, config: &LogConfig, steps: usize, anywhere: bool) -> Run {
     let mut run = Run::new(place, seed, config.clone(), anywhere);
     for step in 0..steps {
         let before = run.counts.clone();

@@ -4,20 +4,20 @@
 
 use std::collections::BTreeMap;
 
-use crate::log_place::{
-    self, NOW, Place, bases, bounds, every_batch, fill, first, follow, index_name, lead, lead_marker,
-    log_name, places, produced, producers, range, row, segments_of, singles, snapshots, state, timed,
-    transactional,
-};
 use redrive::Error;
 use redrive::batch::Limits;
 use redrive::log::{Log, LogState, ReadUpTo};
 use redrive::types::Offset;
+use redrive_tests::harness::log::{
+    self as harness, Fixture, NOW, bases, bounds, every_batch, fill, first, follow, index_name, lead,
+    lead_marker, log_name, places, produced, producers, range, row, segments_of, singles, snapshots, state,
+    timed, transactional,
+};
 use redrive_tests::logs::BatchSpec;
 use redrive_tests::rows::{number, numbers};
 
 /// A closed log with segments of these bases, each full of one-record batches up to the next.
-fn closed(place: &Place, bases: &[i64], end: i64) {
+fn closed(place: &Fixture, bases: &[i64], end: i64) {
     let log = place.open(&every_batch());
     if bases[0] > 0 {
         log.truncate_fully_and_start_at(Offset(bases[0]), None, NOW).expect("restarted");
@@ -28,7 +28,7 @@ fn closed(place: &Place, bases: &[i64], end: i64) {
             log.roll(NOW).expect("rolled");
         }
     }
-    assert_eq!(log_place::bases(&log), bases);
+    assert_eq!(harness::bases(&log), bases);
     log.close().expect("closed");
 }
 
@@ -39,7 +39,7 @@ fn snapshot_name(offset: i64) -> String {
     format!("{offset:020}.snapshot")
 }
 
-fn put_snapshots(place: &Place, offsets: &[i64]) {
+fn put_snapshots(place: &Fixture, offsets: &[i64]) {
     for name in place.with_suffix(".snapshot") {
         place.remove(name);
     }
@@ -85,7 +85,7 @@ fn c03_r161_snapshots_out_of_the_log() {
 }
 
 /// A log with a producer in each of four segments; the producers are those ids.
-fn produced_log(place: &Place) -> Vec<redrive::producer_state::ProducerEntry> {
+fn produced_log(place: &Fixture) -> Vec<redrive::producer_state::ProducerEntry> {
     let log = place.open(&every_batch());
     for id in 1..5 {
         lead(&log, &produced(0, 1, id, 0, 0));
@@ -365,7 +365,7 @@ fn check_lookups(log: &Log, end: i64) {
 }
 
 /// Index files of the log when all is well.
-fn index_files(place: &Place) -> BTreeMap<String, Vec<u8>> {
+fn index_files(place: &Fixture) -> BTreeMap<String, Vec<u8>> {
     let mut files = place.files();
     files.retain(|name, _| name.ends_with("index"));
     files
@@ -447,7 +447,7 @@ fn c03_r289_garbage_behind_the_last_batch() {
 fn c03_r290_damage_at_any_byte() {
     let size = range(0, 0).encode().len();
     for at in (0..6 * size).step_by(5) {
-        let (place, _) = log_place::memory();
+        let (place, _) = harness::memory();
         let log = place.open(&segments_of(2));
         fill(&log, 10);
         drop(log);
@@ -537,18 +537,18 @@ fn cleaned_batches() -> Vec<u8> {
 
 const CLEANED: [(i64, i64); 6] = [(1, 1), (3, 3), (5, 5), (7, 7), (8, 8), (9, 9)];
 
-fn before_cleaning(place: &Place) {
+fn before_cleaning(place: &Fixture) {
     closed(place, &[0, 4, 8], 10);
 }
 
-fn put_cleaned(place: &Place, kinds: &[&str], state: &str) {
+fn put_cleaned(place: &Fixture, kinds: &[&str], state: &str) {
     for kind in kinds {
         let bytes = if *kind == "log" { cleaned_batches() } else { Vec::new() };
         place.put(format!("{:020}.{kind}{state}", 0), &bytes);
     }
 }
 
-fn set_aside(place: &Place, suffix: &str) {
+fn set_aside(place: &Fixture, suffix: &str) {
     for base in [0, 4] {
         for kind in ["log", "index", "timeindex"] {
             let name = format!("{base:020}.{kind}");
@@ -561,7 +561,7 @@ fn set_aside(place: &Place, suffix: &str) {
     }
 }
 
-fn check_cleaning(place: &Place, expected: &[(i64, i64)]) {
+fn check_cleaning(place: &Fixture, expected: &[(i64, i64)]) {
     for is_clean in [false, true] {
         let (log, report) = place.open_as(&every_batch(), &state(is_clean));
         assert_eq!(bounds(&log), expected, "{report:?}");
@@ -650,7 +650,7 @@ fn overflowing() -> Vec<BatchSpec> {
     [0, 5, FAR + 1, FAR + 2, 2 * FAR + 7].map(|offset| range(offset, offset)).to_vec()
 }
 
-fn check_split(place: &Place, why: &str) {
+fn check_split(place: &Fixture, why: &str) {
     let (log, report) = place.open_unclean(&every_batch());
     let expected: Vec<_> = overflowing().iter().map(|batch| (batch.base_offset, batch.base_offset)).collect();
     assert_eq!(bounds(&log), expected, "{why}");

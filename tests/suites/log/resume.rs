@@ -10,10 +10,10 @@ use redrive::log_dir::verify::{Severity, Verify};
 use redrive::log_dir::{LogDir, LogRoot, OpenOptions};
 use redrive::types::{Offset, TopicPartition};
 
-use crate::log_place::{
-    NOW, Place, bounds, every_batch, follow, index_name, log_name, memory, places, singles,
-};
 use crate::truncation::{batch, derived_state};
+use redrive_tests::harness::log::{
+    Fixture, NOW, bounds, every_batch, follow, index_name, log_name, memory, places, singles,
+};
 
 const FILE: &str = "redrive-recovery-checkpoint";
 
@@ -21,12 +21,12 @@ fn config() -> LogConfig {
     LogConfig { index_interval_bytes: 200, ..every_batch() }
 }
 
-fn root_of(place: &Place) -> &Path {
+fn root_of(place: &Fixture) -> &Path {
     place.directory.parent().expect("a log directory")
 }
 
 /// Also returns the number of batches that recovery scanned.
-fn open(place: &Place, resumes: bool) -> (LogRoot, Arc<Log>, u64) {
+fn open(place: &Fixture, resumes: bool) -> (LogRoot, Arc<Log>, u64) {
     let threads = NonZero::<usize>::MIN;
     let options =
         OpenOptions { threads, config: &|_| config(), may_reset: false, now_ms: NOW, progress: None };
@@ -46,7 +46,7 @@ fn append(log: &Log, seed: u64, end: i64) {
 }
 
 /// Writes 40 batches with a checkpoint after 30, and crashes after `then`.
-fn crash(place: &Place, seed: u64, then: impl Fn(&Log)) {
+fn crash(place: &Fixture, seed: u64, then: impl Fn(&Log)) {
     let (root, log, _) = open(place, true);
     append(&log, seed, 30);
     log.update_high_watermark(Offset(15)).expect("an offset");
@@ -58,7 +58,7 @@ fn crash(place: &Place, seed: u64, then: impl Fn(&Log)) {
 }
 
 /// Checks both kinds of recovery against each other, and returns the number of batches that each scanned.
-fn recover_both(place: Place, prepare: impl Fn(&Place)) -> [u64; 2] {
+fn recover_both(place: Fixture, prepare: impl Fn(&Fixture)) -> [u64; 2] {
     let [resumed, full] = [(place, true), (memory().0, false)].map(|(place, resumes)| {
         prepare(&place);
         let (root, log, scanned) = open(&place, resumes);
@@ -83,7 +83,7 @@ fn only_the_tail_is_scanned() {
         assert_eq!(recover_both(memory().0, |place| crash(place, seed, roll)), [15, 45]);
     }
     for place in places() {
-        let tear = |place: &Place| {
+        let tear = |place: &Fixture| {
             crash(place, 1, |_| {});
             place.edit(log_name(0), |bytes| _ = bytes.pop());
         };

@@ -5,13 +5,13 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::log_place::{
-    self, NOW, Place, bases, bounds, every_batch, fill, first, lead, on_disk, places, produced, producers,
-    range, segments_of, singles, snapshots, state, timed,
-};
 use redrive::io::{CrashFault, CrashStorage, Sabotage, Storage};
 use redrive::log::{CleanupPolicy, DeletedSegments, Log, LogConfig, LogState, ReadUpTo, SegmentsSize};
 use redrive::types::Offset;
+use redrive_tests::harness::log::{
+    self as harness, Fixture, NOW, bases, bounds, every_batch, fill, first, lead, on_disk, places, produced,
+    producers, range, segments_of, singles, snapshots, state, timed,
+};
 use redrive_tests::logs::Rng;
 use redrive_tests::rows::{self, lists, number, numbers};
 use redrive_tests::scale::scaled;
@@ -33,7 +33,7 @@ fn settings(row: &Value, cleanup_policy: CleanupPolicy) -> LogConfig {
 }
 
 /// A log with the records of a row, all of them replicated.
-fn filled(place: &Place, row: &Value, policy: CleanupPolicy) -> Log {
+fn filled(place: &Fixture, row: &Value, policy: CleanupPolicy) -> Log {
     let log = place.open(&settings(row, policy));
     append(&log, number(&row["records"]), row["age"].as_i64().unwrap_or(0));
     log.update_high_watermark(log.log_end_offset()).expect("an offset");
@@ -240,7 +240,7 @@ fn c03_r320_files_before_and_after_the_delay() {
 fn deleted_files_do_not_stay_for_ever() {
     let storage = CrashStorage::new(0);
     storage.create_dir(Path::new("/log")).expect("a folder");
-    let place = Place::on(Arc::new(storage.clone()), "/log/t-0");
+    let place = Fixture::on(Arc::new(storage.clone()), "/log/t-0");
     let log = place.open(&LogConfig { file_delete_delay_ms: 1000, ..segments_of(1) });
     fill(&log, 4);
     log.update_high_watermark(Offset(4)).expect("an offset");
@@ -346,7 +346,7 @@ fn random_logs_lose_what_the_twin_loses() {
     let mut reasons = [0; 3];
     for seed in 0..400 {
         let rng = &mut Rng::new(seed);
-        let (place, _) = log_place::memory();
+        let (place, _) = harness::memory();
         let policies = [CleanupPolicy::DELETE, CleanupPolicy::COMPACT, CleanupPolicy::COMPACT_AND_DELETE];
         let per_segment = 1 + rng.below(4) as i64;
         let log = place.open(&segments_of(per_segment));
@@ -420,7 +420,7 @@ fn crash(seed: u64, case: Case, at: usize, sabotage: Option<Sabotage>) -> Result
     let storage = CrashStorage::new(seed);
     storage.create_dir(Path::new("/d")).expect("a folder");
     storage.sync_directory(Path::new("/")).expect("synced");
-    let place = Place::on(Arc::new(storage.clone()), "/d/t-0");
+    let place = Fixture::on(Arc::new(storage.clone()), "/d/t-0");
     let retention_bytes = kept * range(0, 0).encode().len() as i64;
     let config = LogConfig { retention_bytes, ..segments_of(2) };
     let log = place.open(&config);

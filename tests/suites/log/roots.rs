@@ -5,7 +5,6 @@ use std::num::NonZero;
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::log_place::{NOW, lead, range};
 use redrive::Error;
 use redrive::compaction::{Cleaner, CleanerConfig, CleaningRange};
 use redrive::io::{Fault, FileSystem, MemoryStorage, Storage};
@@ -14,6 +13,7 @@ use redrive::log_dir::checkpoint::Uuid;
 use redrive::log_dir::{LogRoot, OpenOptions, RootRecovery, check_duplicates};
 use redrive::sync::Durability;
 use redrive::types::{Offset, TopicPartition};
+use redrive_tests::harness::log::{NOW, lead, range};
 
 const CLEAN: &str = ".kafka_cleanshutdown";
 const ROOT: &str = "/root";

@@ -7,7 +7,6 @@ use std::num::NonZero;
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::log_place::{self, NOW, batches_from, lead, produced, producers, timed, transactional};
 use redrive::Error;
 use redrive::batch::{EndTransactionMarker, TransactionMarker};
 use redrive::io::{CrashFault, CrashStorage, EntryKind, Sabotage, Storage, read_small, remove_if_there};
@@ -15,6 +14,9 @@ use redrive::log::{AppendError, Log, LogConfig, LogOffsets, MarkerRequest};
 use redrive::log_dir::{AddedMarkers, LogDir, LogRoot, OpenOptions, RootRecovery};
 use redrive::producer_state::{AbortedTransaction, ProducerEntry};
 use redrive::types::{Offset, ProducerId, TopicPartition};
+use redrive_tests::harness::log::{
+    self as harness, NOW, batches_from, lead, produced, producers, timed, transactional,
+};
 use redrive_tests::scale::scaled;
 
 const ROOT: &str = "/d";
@@ -197,7 +199,7 @@ fn a_marker_has_the_leader_epoch_of_the_last_batch() {
         let storage = stopped(0, false);
         let (root, _) = open_root(&storage).expect("a root");
         let log = root.log(&partition()).expect("a log");
-        log_place::lead_at(&log, &timed(0, &[NOW]), 6, NOW).expect("an append");
+        harness::lead_at(&log, &timed(0, &[NOW]), 6, NOW).expect("an append");
         drop(log);
         root.close(5).expect("a close");
         if !has_file {

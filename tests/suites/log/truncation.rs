@@ -6,8 +6,8 @@ use redrive::log::{Log, ReadUpTo};
 use redrive::types::Offset;
 use redrive_tests::logs::{BatchSpec, RecordSpec, Rng};
 
-use crate::log_place::{
-    NOW, Place, every_batch, fill, follow, log_name, on_disk, places, produced, producers, range,
+use redrive_tests::harness::log::{
+    Fixture, NOW, every_batch, fill, follow, log_name, on_disk, places, produced, producers, range,
     transactional,
 };
 
@@ -77,7 +77,7 @@ fn snapshots_taken_during_truncations_never_change() {
 #[test]
 fn producer_state_is_rebuilt_without_reading_the_start_of_the_segment() {
     let batches: Vec<_> = (0..80).map(|offset| batch(1, offset, 60_000)).collect();
-    let write = |place: &Place, end: usize| {
+    let write = |place: &Fixture, end: usize| {
         let log = place.open(&every_batch());
         batches[..end].chunks(1).for_each(|batch| _ = follow(&log, batch));
         log

@@ -7,7 +7,6 @@ use std::num::NonZero;
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::log_place::{NOW, Place, batches_from, memory, producers, state};
 use redrive::Error;
 use redrive::batch::BatchFrame;
 use redrive::io::FileSystem;
@@ -15,6 +14,7 @@ use redrive::log::LogConfig;
 use redrive::log_dir::{LogRoot, OpenOptions};
 use redrive::types::{Offset, TopicPartition};
 use redrive_tests::corpus;
+use redrive_tests::harness::log::{Fixture, NOW, batches_from, memory, producers, state};
 use redrive_tests::scale::scratch_dir;
 use redrive_tests::vectors::{self, hex};
 use serde_json::Value;
@@ -30,7 +30,7 @@ fn config() -> LogConfig {
     }
 }
 
-fn put_files(place: &Place, files: &Value) {
+fn put_files(place: &Fixture, files: &Value) {
     for (name, bytes) in files.as_object().expect("files") {
         place.put(name, &hex(bytes.as_str().expect("hex")));
     }
@@ -176,7 +176,7 @@ fn is_kafkas(name: &str) -> bool {
     !name.starts_with("redrive-")
 }
 
-fn kafkas_files(place: &Place) -> BTreeMap<String, Vec<u8>> {
+fn kafkas_files(place: &Fixture) -> BTreeMap<String, Vec<u8>> {
     place.files().into_iter().filter(|(name, _)| is_kafkas(name)).collect()
 }
 

@@ -4,11 +4,11 @@
 
 use std::ops::ControlFlow;
 
-use crate::log_place::{NOW, on_disk};
 use redrive::batch::CoordinatorBatches;
 use redrive::compaction::{Cleaner, CleanerConfig, CleaningRange};
 use redrive::log::{CleanupPolicy, Log, LogConfig};
 use redrive::types::Offset;
+use redrive_tests::harness::log::{NOW, on_disk};
 
 use crate::{ALLOCATOR, ran_in_child};
 

@@ -1,10 +1,5 @@
 //! Memory bounds, measured at the allocator.
 
-#[path = "../common/judge.rs"]
-mod judge;
-#[path = "../common/log_place.rs"]
-mod log_place;
-
 mod cleaner;
 mod coordinator;
 mod producer;

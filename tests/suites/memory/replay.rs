@@ -2,11 +2,11 @@
 
 use std::num::NonZero;
 
-use crate::judge::{ROOT, Root};
 use redrive::Error;
 use redrive::batch::{CompressionFault, Limits};
 use redrive::io::MemoryStorage;
 use redrive::replay::{IoChoice, Replay};
+use redrive_tests::harness::replay::{ROOT, Root};
 use redrive_tests::logs::{
     BatchSpec, Codec, RecordSpec, Rng, SegmentFile, Shape, TransactionValue, encode_key, random_log,
 };
@@ -106,7 +106,7 @@ fn damage_takes_no_memory_that_the_input_does_not_have() {
         for (io, lenient) in [(IoChoice::Mmap, false), (IoChoice::Pread, false), (IoChoice::Pread, true)] {
             let limits = Limits::default().with_decompressed_bytes_max(1 << 20);
             let replay = root.replay().io(io).lenient(lenient).chunk_bytes(4096).limits(limits);
-            let (_, peak) = peak_of(|| crate::judge::run_one(&replay));
+            let (_, peak) = peak_of(|| redrive_tests::harness::replay::run_one(&replay));
             // The tail search has a window of at most the input, and threads and channels take their part.
             let most = 8 * input + (1 << 20) + (256 << 10);
             assert!(peak <= most, "seed {seed}, {io:?}, lenient {lenient}: {peak} bytes for {input}");
@@ -150,7 +150,7 @@ fn a_bomb_is_refused_without_unpacking_it() {
         let input = bytes.len();
         let root = Root::of(&[SegmentFile { base_offset: 0, bytes }]);
         let replay = root.replay().limits(Limits::default().with_decompressed_bytes_max(limit));
-        let (outcome, peak) = peak_of(|| crate::judge::run_one(&replay));
+        let (outcome, peak) = peak_of(|| redrive_tests::harness::replay::run_one(&replay));
         match outcome.error() {
             Some(Error::Unsupported { reason, .. }) => {
                 assert_eq!(*reason, CompressionFault::TooLarge { limit }.to_string());

@@ -12,13 +12,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use crate::judge::{self, PARTITION, ROOT, Root, run_one};
 use redrive::Error;
 use redrive::error::Reason;
 use redrive::io::{Entry, Fault, MemoryStorage, Storage, StorageFile};
 use redrive::replay::{IoChoice, PartitionOutcome, Replay, TransactionEntry, UnknownKind};
 use redrive::transaction_log::partition_for;
 use redrive::types::Offset;
+use redrive_tests::harness::replay::{self as harness, PARTITION, ROOT, Root, run_one};
 use redrive_tests::logs::{
     BatchSpec, Codec, RecordSpec, Rng, SegmentFile, TopicPartitions, TransactionValue, encode_key,
 };
@@ -184,7 +184,7 @@ fn check(number: &str) {
         let name = variant["name"].as_str().expect("a name");
         let root = Root::of(&segments(&variant));
         for root in [root.clone(), root.clone().clean(), root.recovery_point(1)] {
-            for (io, buffer_bytes) in judge::ways() {
+            for (io, buffer_bytes) in harness::ways() {
                 let replay = root.replay().io(io).chunk_bytes(buffer_bytes);
                 let what = format!("{number}, {name}, {io:?}, buffer of {buffer_bytes}");
                 let outcome = run_one(&replay);
@@ -372,7 +372,7 @@ fn fc_14_any_codec_or_batch_shape() {
     ];
     let mut dumps = BTreeSet::new();
     for log in logs {
-        for (io, buffer_bytes) in judge::ways() {
+        for (io, buffer_bytes) in harness::ways() {
             let outcome =
                 run_one(&Root::of(std::slice::from_ref(&log)).replay().io(io).chunk_bytes(buffer_bytes));
             assert_eq!(outcome.stats().expect("loaded").records, 500);
@@ -503,7 +503,7 @@ fn c02_t220_failure_in_the_middle() {
                 }
             }
             let what = format!("{fault:?}, {io:?}");
-            let loaded = judge::open(storage).io(io).chunk_bytes(64).run().expect("a load");
+            let loaded = harness::open(storage).io(io).chunk_bytes(64).run().expect("a load");
             let outcome = &loaded.partitions[0];
             assert!(outcome.map().is_none() && outcome.stats().is_none(), "{what}");
             match (fault, outcome.error().expect("refused")) {

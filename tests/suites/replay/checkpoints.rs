@@ -17,7 +17,7 @@ use redrive_tests::logs::{
 };
 use redrive_tests::scale::scaled;
 
-use crate::judge::{self, PARTITION, ROOT, Root, run_one};
+use redrive_tests::harness::replay::{self as harness, PARTITION, ROOT, Root, run_one};
 
 const FILE: &str = "__transaction_state-0/redrive-checkpoint";
 
@@ -38,7 +38,7 @@ fn resumed(replay: &Replay) -> Arc<PartitionOutcome> {
 fn assert_same(found: &PartitionOutcome, full: &PartitionOutcome, others: &BTreeSet<String>) {
     assert_eq!(found.error().map(Error::to_string), full.error().map(Error::to_string));
     let (Ok((map, stats)), Ok((expected, full_stats))) = (&found.result, &full.result) else { return };
-    for id in judge::entries(expected).keys().chain(others) {
+    for id in harness::entries(expected).keys().chain(others) {
         assert_eq!(map.get(id).unwrap(), expected.get(id).unwrap(), "{id:?}");
     }
     let states = [PrepareAbort, Ongoing, PrepareCommit];
@@ -65,7 +65,7 @@ fn prefix(segments: &[SegmentFile], rng: &mut Rng) -> Vec<SegmentFile> {
 
 fn checkpoint_of(segments: &[SegmentFile]) -> Vec<u8> {
     let storage = Root::of(segments).in_memory();
-    write(&judge::open(storage.clone()));
+    write(&harness::open(storage.clone()));
     storage.open(&Path::new(ROOT).join(FILE)).unwrap().map().unwrap().to_vec()
 }
 
@@ -78,7 +78,8 @@ fn a_checkpoint_of_any_prefix_gives_the_map_of_a_full_replay() {
         let (mut log, rng) =
             (random_log(seed, &Shape { unknown_versions: false, ..shape }), &mut Rng::new(seed));
         let covered = prefix(&log.segments, rng);
-        let ids = judge::entries(run_one(&Root::of(&covered).replay()).map().unwrap()).into_keys().collect();
+        let ids =
+            harness::entries(run_one(&Root::of(&covered).replay()).map().unwrap()).into_keys().collect();
         if rng.once_in(4) {
             log.segments.last_mut().unwrap().bytes.extend([7; 30]);
         }

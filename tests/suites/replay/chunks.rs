@@ -6,12 +6,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use crate::judge::{self, PARTITION, Root, TwinFolder};
 use redrive::Error;
 use redrive::io::{Entry, MemoryStorage, Region, Storage, StorageFile};
 use redrive::replay::{Identity, IoChoice, PartitionOutcome, Replay};
 use redrive::segment::index::OffsetIndexEntry;
 use redrive::types::Offset;
+use redrive_tests::harness::replay::{self as harness, PARTITION, ReferenceDir, Root};
 use redrive_tests::logs::{
     BatchSpec, Codec, RandomLog, RecordSpec, Rng, SegmentFile, Shape, TopicPartitions, TransactionValue,
     encode_key, random_log,
@@ -65,7 +65,7 @@ fn outcomes(root: &Root) -> impl Iterator<Item = (String, Arc<PartitionOutcome>)
         let replay = root.replay().io(io).chunk_bytes(chunk).identity(identity);
         let threads = NonZero::new(threads).expect("threads");
         let what = format!("{io:?}, chunks of {chunk}, {threads} threads, {identity:?}");
-        (what, judge::run_one(&replay.threads(threads)))
+        (what, harness::run_one(&replay.threads(threads)))
     })
 }
 
@@ -74,19 +74,19 @@ fn random(seed: u64) -> RandomLog {
 }
 
 #[track_caller]
-fn assert_is_the_twins(root: &Root, log: &[SegmentFile], folder: &TwinFolder, what: &str) {
+fn assert_is_the_twins(root: &Root, log: &[SegmentFile], folder: &ReferenceDir, what: &str) {
     let twin = folder.load(log, false).unwrap_or_else(|error| panic!("{what}: {error}"));
     for (how, outcome) in outcomes(root) {
         let what = format!("{what}, {how}");
         let (map, stats) = outcome.result.as_ref().unwrap_or_else(|error| panic!("{what}: {error}"));
-        judge::assert_same_entries(&judge::entries(map), &twin.entries, &what);
-        judge::assert_same_counts(stats, &twin, &what);
+        harness::assert_same_entries(&harness::entries(map), &twin.entries, &what);
+        harness::assert_same_counts(stats, &twin, &what);
     }
 }
 
 #[test]
 fn an_index_that_names_every_batch() {
-    let folder = TwinFolder::new();
+    let folder = ReferenceDir::new();
     for seed in 0..12 {
         let log = random(seed);
         let root =
@@ -97,7 +97,7 @@ fn an_index_that_names_every_batch() {
 
 #[test]
 fn a_corrupt_index() {
-    let folder = TwinFolder::new();
+    let folder = ReferenceDir::new();
     for seed in 100..114 {
         let log = random(seed);
         let mut rng = Rng::new(seed);
@@ -124,7 +124,7 @@ fn a_corrupt_index() {
 /// A value, and a key, that hold whole valid batches, and an index that points at them.
 #[test]
 fn a_batch_inside_a_value_is_no_batch() {
-    let folder = TwinFolder::new();
+    let folder = ReferenceDir::new();
     let value = |producer_id| TransactionValue { producer_id, ..TransactionValue::default() };
     let inner = |id: &str, offset| {
         BatchSpec::single(offset, encode_key(0, id.as_bytes()), Some(value(666).encode())).encode()
@@ -154,7 +154,7 @@ fn a_batch_inside_a_value_is_no_batch() {
 /// A truncation in each chunk gives the same torn tail or refusal as without an index.
 #[test]
 fn a_truncation_in_each_chunk() {
-    let folder = TwinFolder::new();
+    let folder = ReferenceDir::new();
     for seed in 200..204 {
         let log = random(seed);
         let Some((last, earlier)) = log.segments.split_last() else { continue };
@@ -167,12 +167,12 @@ fn a_truncation_in_each_chunk() {
                 let root = whole.partition(PARTITION, &segments);
                 let twin = folder.load(&segments, true).expect("a readable prefix");
                 for root in [root.clone(), root.clean()] {
-                    let slow = judge::run_one(&Root(without_indexes(&root)).indexed().replay());
+                    let slow = harness::run_one(&Root(without_indexes(&root)).indexed().replay());
                     for (how, outcome) in outcomes(&root) {
                         let what = format!("seed {seed}, cut at {cut}, {how}");
                         assert_same_outcome(&outcome, &slow, &what);
                         if let Some(map) = outcome.map() {
-                            judge::assert_same_entries(&judge::entries(map), &twin.entries, &what);
+                            harness::assert_same_entries(&harness::entries(map), &twin.entries, &what);
                         }
                     }
                 }
@@ -194,7 +194,7 @@ fn damage_in_each_chunk() {
                 segments[number].bytes[at as usize + within] ^= 1 << rng.below(8);
                 let indexed = with_indexes(&log.segments, |s| index(s.base_offset, batches(s).into_iter()));
                 let root = indexed.partition(PARTITION, &segments).clean();
-                let slow = judge::run_one(&Root(without_indexes(&root)).indexed().replay());
+                let slow = harness::run_one(&Root(without_indexes(&root)).indexed().replay());
                 for (how, outcome) in outcomes(&root) {
                     let what = format!("seed {seed}, segment {number}, byte {at} + {within}, {how}");
                     assert_same_outcome(&outcome, &slow, &what);
@@ -213,7 +213,7 @@ fn without_indexes(root: &Root) -> std::collections::BTreeMap<String, Vec<u8>> {
 fn assert_same_outcome(one: &PartitionOutcome, other: &PartitionOutcome, what: &str) {
     match (&one.result, &other.result) {
         (Ok((map, stats)), Ok((other_map, other_stats))) => {
-            judge::assert_same_entries(&judge::entries(map), &judge::entries(other_map), what);
+            harness::assert_same_entries(&harness::entries(map), &harness::entries(other_map), what);
             assert_eq!(stats.tail, other_stats.tail, "{what}");
             let counts = |stats: &redrive::replay::PartitionStats| {
                 let offsets = (stats.log_start_offset, stats.log_end_offset);
@@ -264,7 +264,7 @@ fn a_budget_refuses_what_does_not_fit() {
     // A later torn tail does not hide the memory error.
     let torn = SegmentFile { base_offset: 0, bytes: [&many.bytes[..], &[7; 30]].concat() };
     for io in [IoChoice::Mmap, IoChoice::Pread] {
-        let outcome = judge::run_one(
+        let outcome = harness::run_one(
             &Root::of(std::slice::from_ref(&torn)).replay().io(io).memory_budget(Some(40_000)),
         );
         assert!(matches!(outcome.error(), Some(Error::Memory { .. })), "{io:?}: {:?}", outcome.error());
@@ -312,7 +312,7 @@ fn a_forecast_from_an_odd_beginning_has_a_bound() {
     assert!(bytes.len() > 40 * begun, "{begun} of {} bytes", bytes.len());
     let root = Root::of(&[SegmentFile { base_offset: 0, bytes }]);
     let outcome =
-        judge::run_one(&root.replay().io(IoChoice::Mmap).identity(Identity::Hash).chunk_bytes(2000));
+        harness::run_one(&root.replay().io(IoChoice::Mmap).identity(Identity::Hash).chunk_bytes(2000));
     let map = outcome.map().expect("loaded");
     // 16 bytes a slot, of which a table with room for eight times the ids can have one in twelve in use, and two copies
     // of ids.
@@ -391,13 +391,13 @@ impl StorageFile for TrickyFile {
 
 fn tricky(root: &Root, trick: impl Fn(&Path, u64, &mut [u8], usize) + Send + Sync + 'static) -> Replay {
     let storage = Tricky { files: root.in_memory(), trick: Arc::new(trick), reads: Arc::default() };
-    Replay::open(Arc::new(storage), [judge::ROOT]).expect("a log directory").io(IoChoice::Pread)
+    Replay::open(Arc::new(storage), [harness::ROOT]).expect("a log directory").io(IoChoice::Pread)
 }
 
 /// If bytes are corrupt only on the first read, the segments after them are still loaded.
 #[test]
 fn bytes_that_are_not_the_same_twice() {
-    let folder = TwinFolder::new();
+    let folder = ReferenceDir::new();
     let mut longer = 0;
     for seed in 400..410 {
         let log = random(seed);
@@ -409,10 +409,10 @@ fn bytes_that_are_not_the_same_twice() {
         });
         for threads in [1, 3] {
             let replay = replay.clone().threads(NonZero::new(threads).expect("threads"));
-            let outcome = judge::run_one(&replay);
+            let outcome = harness::run_one(&replay);
             let (map, stats) = outcome.result.as_ref().expect("loaded the second time");
-            judge::assert_same_entries(&judge::entries(map), &twin.entries, &format!("seed {seed}"));
-            judge::assert_same_counts(stats, &twin, &format!("seed {seed}"));
+            harness::assert_same_entries(&harness::entries(map), &twin.entries, &format!("seed {seed}"));
+            harness::assert_same_counts(stats, &twin, &format!("seed {seed}"));
         }
         longer += usize::from(log.segments.len() > 1);
     }

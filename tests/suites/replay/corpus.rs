@@ -5,12 +5,12 @@ use std::num::NonZero;
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::judge;
 use redrive::error::Reason;
 use redrive::io::FileSystem;
 use redrive::replay::{Identity, IoChoice, Loaded, Order, Replay};
 use redrive::transaction_log::{TransactionState, partition_for};
 use redrive_tests::corpus::{self, Case, MapEntry, TRANSACTION_STATE};
+use redrive_tests::harness::replay as harness;
 use redrive_tests::naive::{self, NaiveOptions};
 use redrive_tests::scale::scaled;
 
@@ -27,7 +27,7 @@ fn as_oracle(loaded: &Loaded) -> Vec<MapEntry> {
     let mut lines = Vec::new();
     for outcome in &loaded.partitions {
         let map = outcome.map().unwrap_or_else(|| panic!("{:?}", outcome.error()));
-        for (id, entry) in judge::entries(map) {
+        for (id, entry) in harness::entries(map) {
             lines.push(MapEntry::new(outcome.topic_partition.partition, &id, &entry));
         }
     }
@@ -61,7 +61,7 @@ fn cases_with_map() -> Vec<(Case, Vec<MapEntry>)> {
 fn every_map_equals_kafkas_for_every_number_of_threads_and_every_io_mode() {
     for (number, (case, expected)) in cases_with_map().into_iter().enumerate() {
         for io in [IoChoice::Mmap, IoChoice::Pread, IoChoice::Uring] {
-            if io == IoChoice::Uring && !judge::has_uring(&case.data_dirs[0]) {
+            if io == IoChoice::Uring && !harness::has_uring(&case.data_dirs[0]) {
                 continue;
             }
             // A short run rotates the thread counts and settings over the cases.
@@ -123,7 +123,11 @@ fn counts_equal_the_reference_model() {
             let what = format!("{} {}", case.name, outcome.topic_partition);
             let twin = twins[&outcome.topic_partition.partition].as_ref().expect("loaded by the twin");
             let stats = outcome.stats().expect("loaded");
-            judge::assert_same_entries(&judge::entries(outcome.map().expect("loaded")), &twin.entries, &what);
+            harness::assert_same_entries(
+                &harness::entries(outcome.map().expect("loaded")),
+                &twin.entries,
+                &what,
+            );
             if let Some(tail) = &stats.tail {
                 // The walk has touched the tail, the reference model has not.
                 let twin_tail = twin.tail.as_ref().expect("a tail");
@@ -133,7 +137,7 @@ fn counts_equal_the_reference_model() {
                 assert_eq!(tail.offset, stats.log_end_offset);
                 tails += 1;
             } else {
-                judge::assert_same_counts(stats, twin, &what);
+                harness::assert_same_counts(stats, twin, &what);
             }
         }
     }

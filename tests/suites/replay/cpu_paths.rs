@@ -14,7 +14,7 @@ use redrive_tests::logs::{
 };
 use redrive_tests::scale::scaled;
 
-use crate::judge::{self, Root, TwinFolder};
+use redrive_tests::harness::replay::{self as harness, ReferenceDir, Root};
 
 const IDS: usize = 240;
 
@@ -85,7 +85,7 @@ fn check_queries(map: &PartitionMap) {
 }
 
 fn check(segments: &[SegmentFile], chunk_bytes: usize) {
-    let (expected, root) = (TwinFolder::new().load(segments, false), Root::of(segments));
+    let (expected, root) = (ReferenceDir::new().load(segments, false), Root::of(segments));
     for cpu in CpuPath::ALL.into_iter().filter(|cpu| *cpu != CpuPath::Auto && cpu.is_supported()) {
         let modes = [
             (IoChoice::Mmap, Identity::Exact),
@@ -99,8 +99,8 @@ fn check(segments: &[SegmentFile], chunk_bytes: usize) {
             assert_eq!(loaded.cpu, cpu);
             match (&loaded.partitions[0].result, &expected) {
                 (Ok((map, stats)), Ok(expected)) => {
-                    judge::assert_same_entries(&judge::entries(map), &expected.entries, &what);
-                    judge::assert_same_counts(stats, expected, &what);
+                    harness::assert_same_entries(&harness::entries(map), &expected.entries, &what);
+                    harness::assert_same_counts(stats, expected, &what);
                     check_queries(map);
                 }
                 (Err(Error::Corrupt(_)), Err(_)) => {}
@@ -156,7 +156,7 @@ fn a_published_map_keeps_no_keys_and_sorts_alike_on_a_pool() {
     batches.push((0, (0..12_400).step_by(2).map(|id| (id, None)).collect()));
     let root = Root::of(&encode(&batches, |_, _| {}));
     for io in [IoChoice::Mmap, IoChoice::Pread] {
-        let outcome = judge::run_one(&root.replay().io(io).threads(NonZero::new(2).unwrap()));
+        let outcome = harness::run_one(&root.replay().io(io).threads(NonZero::new(2).unwrap()));
         let map = outcome.map().unwrap();
         assert_eq!((map.len(), map.tombstones()), (6_200, 6_200));
         assert!(map.bytes() <= 22 * 12_400, "{io:?}: {} bytes", map.bytes());

@@ -10,9 +10,9 @@
 
 use std::ops::Range;
 
-use crate::judge::{self, PARTITION, Root, TwinFolder};
 use redrive::Error;
 use redrive::replay::{IoChoice, PartitionStats, Tail};
+use redrive_tests::harness::replay::{self as harness, PARTITION, ReferenceDir, Root};
 use redrive_tests::logs::{Rng, SegmentFile, Shape, random_log};
 use redrive_tests::naive::{NaiveMap, next_batch};
 use redrive_tests::scale::scaled;
@@ -242,7 +242,7 @@ struct Seen {
 
 #[test]
 fn damage_is_refused_or_reported_or_cannot_be_seen() {
-    let twin_folder = TwinFolder::new();
+    let twin_folder = ReferenceDir::new();
     let mut seen = std::collections::BTreeMap::<Kind, Seen>::new();
     for seed in 0..scaled(LOGS / 3, LOGS) {
         let log = random_log(seed, &shape());
@@ -266,10 +266,10 @@ fn damage_is_refused_or_reported_or_cannot_be_seen() {
             if let Some(point) = closed.recovery_point {
                 root = root.recovery_point(point);
             }
-            let (io, buffer_bytes) = judge::ways().nth(rng.below(4) as usize).expect("a way");
+            let (io, buffer_bytes) = harness::ways().nth(rng.below(4) as usize).expect("a way");
             let replay = root.replay().io(io).chunk_bytes(buffer_bytes);
             let seen = seen.entry(damaged.kind).or_default();
-            let outcome = judge::run_one(&replay);
+            let outcome = harness::run_one(&replay);
             match &outcome.result {
                 Err(Error::Corrupt(corruption)) => {
                     assert!(damaged.kind != Kind::LyingFiles, "{what}: {corruption}");
@@ -291,14 +291,14 @@ fn damage_is_refused_or_reported_or_cannot_be_seen() {
                 Ok((map, stats)) => {
                     let left = twin_folder.load(&damaged.segments, stats.tail.is_some());
                     let left = left.unwrap_or_else(|error| panic!("{what}: loaded in spite of {error}"));
-                    judge::assert_same_entries(&judge::entries(map), &left.entries, &what);
+                    harness::assert_same_entries(&harness::entries(map), &left.entries, &what);
                     assert!(!stats.skipped.any(), "{what}");
                     if let Some(tail) = &stats.tail {
                         assert_forgivable(tail, &damaged, closed, &left, &what);
                         assert_eq!(stats.gaps, left.offset_gaps, "{what}");
                         seen.tails += 1;
                     } else {
-                        judge::assert_same_counts(stats, &left, &what);
+                        harness::assert_same_counts(stats, &left, &what);
                         let left_over = bodies(&damaged.segments);
                         assert!(is_selection(&left_over, &written), "{what}: batches that nobody wrote");
                         if left_over.len() == written.len() && left.log_end_offset == twin.log_end_offset {
@@ -336,11 +336,11 @@ fn assert_lenient(
     twin: &NaiveMap,
     what: &str,
 ) -> u64 {
-    let outcome = judge::run_one(&replay.clone().lenient(true).io(IoChoice::Mmap));
+    let outcome = harness::run_one(&replay.clone().lenient(true).io(IoChoice::Mmap));
     let Ok((map, stats)) = &outcome.result else { panic!("{what}: lenient, yet {:?}", outcome.error()) };
     assert_counted(stats, what);
     let Some((segment, touched)) = &damaged.touched else { return 0 };
-    let loaded = judge::entries(map);
+    let loaded = harness::entries(map);
     let mut ids = 0;
     for (id, entry) in &twin.entries {
         let is_touched = |batch: &Written| {

@@ -6,11 +6,11 @@ use std::num::NonZero;
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 
-use crate::judge;
 use nix::fcntl::{FcntlArg, fcntl};
 use nix::libc;
 use redrive::replay::Loaded;
 use redrive::transaction_log::TransactionState;
+use redrive_tests::harness::replay as harness;
 use redrive_tests::naive::{self, Batch, NaiveEntry, NaiveOptions};
 use redrive_tests::scale::scaled;
 use redrive_tools::generate::{
@@ -187,9 +187,9 @@ fn the_reference_model_finds_the_same() {
         for (outcome, expected) in replay(out.path()).partitions.iter().zip(&summary.partitions) {
             let what = format!("{} {}", scenario.name(), outcome.topic_partition);
             let twin = twin[&expected.partition].as_ref().unwrap_or_else(|error| panic!("{what}: {error:?}"));
-            judge::assert_same_counts(outcome.stats().expect("loaded"), twin, &what);
-            let entries = judge::entries(outcome.map().expect("loaded"));
-            judge::assert_same_entries(&entries, &twin.entries, &what);
+            harness::assert_same_counts(outcome.stats().expect("loaded"), twin, &what);
+            let entries = harness::entries(outcome.map().expect("loaded"));
+            harness::assert_same_entries(&entries, &twin.entries, &what);
             assert_eq!(twin.entries.len() as u64, expected.ids, "{what}");
         }
     }

@@ -11,7 +11,7 @@ use redrive::replay::Replay;
 use redrive::types::Offset;
 use redrive_tests::logs::{BatchSpec, SegmentFile, TransactionValue, encode_key};
 
-use crate::judge::{self, PARTITION, ROOT, Root, run_one};
+use redrive_tests::harness::replay::{self as harness, PARTITION, ROOT, Root, run_one};
 
 const EPOCHS: &str = "__transaction_state-0/leader-epoch-checkpoint";
 const CLEANER: &str = "cleaner-offset-checkpoint";
@@ -110,7 +110,7 @@ fn compaction_retention_and_truncation_are_not_losses() {
     }
     let truncated = log(&[0]).file(HIGH_WATERMARKS, entry(20)).file(".lock", "").in_memory();
     truncated.lock(format!("{ROOT}/.lock"));
-    assert!(judge::open(truncated).run().unwrap().is_complete());
+    assert!(harness::open(truncated).run().unwrap().is_complete());
 
     let tiered = Root::default()
         .partition("t-0", &[segment(10..20, 0)])

@@ -7,12 +7,12 @@ use std::num::NonZero;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use crate::judge::{self, PARTITION, ROOT, Root, TwinFolder};
 use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 use redrive::Error;
 use redrive::error::Reason;
 use redrive::io::{Cache, DirectFile, Entry, FileSystem, Storage, StorageFile};
 use redrive::replay::{Identity, IoChoice, IoUsed, Loaded, PartitionOutcome, Replay};
+use redrive_tests::harness::replay::{self as harness, PARTITION, ROOT, ReferenceDir, Root};
 use redrive_tests::logs::{
     BatchSpec, RecordSpec, Rng, SegmentFile, Shape, TransactionValue, encode_key, random_log,
 };
@@ -44,7 +44,7 @@ fn replay(storage: impl Storage + 'static, root: &Path, threads: usize) -> Repla
 fn told(outcome: &PartitionOutcome) -> String {
     match &outcome.result {
         Ok((map, stats)) => {
-            let entries: BTreeMap<_, _> = judge::entries(map).into_iter().collect();
+            let entries: BTreeMap<_, _> = harness::entries(map).into_iter().collect();
             let offsets = (stats.log_start_offset, stats.log_end_offset, stats.gaps, stats.gap_offsets);
             let counts = (stats.bytes, stats.batches, stats.records, stats.tombstones, outcome.live_bytes());
             format!("{offsets:?} {counts:?} {:?} {:?} {entries:?}", stats.tail, stats.skipped)
@@ -58,7 +58,7 @@ fn told(outcome: &PartitionOutcome) -> String {
 fn assert_told_alike(root: &Path, lenient: bool, what: &str) {
     let run = |io, threads, chunk_bytes, identity| {
         let replay = replay(FileSystem, root, threads).io(io).chunk_bytes(chunk_bytes).lenient(lenient);
-        judge::run_one(&replay.identity(identity))
+        harness::run_one(&replay.identity(identity))
     };
     let expected = told(&run(IoChoice::Pread, 1, 256 << 10, Identity::Exact));
     for (threads, chunk_bytes, identity) in [
@@ -78,7 +78,7 @@ fn assert_told_alike(root: &Path, lenient: bool, what: &str) {
 #[test]
 fn batches_of_all_sizes_across_block_boundaries() {
     let disk = tempfile::tempdir().expect("a temporary folder");
-    let twin_folder = TwinFolder::new();
+    let twin_folder = ReferenceDir::new();
     let mut rng = Rng::new(5);
     let mut segments = vec![segment(0, scaled(10_000, 40_000))];
     for number in 1..scaled(2, 4) {
@@ -101,14 +101,14 @@ fn batches_of_all_sizes_across_block_boundaries() {
         segments.push(SegmentFile { base_offset: number * 100_000, bytes });
     }
     Root::of(&segments).on_disk(disk.path());
-    if !judge::has_uring(disk.path()) {
+    if !harness::has_uring(disk.path()) {
         return;
     }
     let twin = twin_folder.load(&segments, false).expect("loaded by the twin");
-    let outcome = judge::run_one(&replay(FileSystem, disk.path(), 1).io(IoChoice::Uring));
+    let outcome = harness::run_one(&replay(FileSystem, disk.path(), 1).io(IoChoice::Uring));
     let (map, stats) = outcome.result.as_ref().expect("loaded");
-    judge::assert_same_entries(&judge::entries(map), &twin.entries, "by io_uring");
-    judge::assert_same_counts(stats, &twin, "by io_uring");
+    harness::assert_same_entries(&harness::entries(map), &twin.entries, "by io_uring");
+    harness::assert_same_counts(stats, &twin, "by io_uring");
     assert_told_alike(disk.path(), false, "all sizes");
 }
 
@@ -116,7 +116,7 @@ fn batches_of_all_sizes_across_block_boundaries() {
 fn damage_is_reported_alike() {
     let disk = tempfile::tempdir().expect("a temporary folder");
     Root::of(&[segment(0, 3)]).on_disk(disk.path());
-    if !judge::has_uring(disk.path()) {
+    if !harness::has_uring(disk.path()) {
         return;
     }
     let mut refused = 0;
@@ -138,7 +138,7 @@ fn damage_is_reported_alike() {
         for lenient in [false, true] {
             assert_told_alike(disk.path(), lenient, &format!("seed {seed}, lenient {lenient}"));
         }
-        refused += usize::from(judge::run_one(&replay(FileSystem, disk.path(), 1)).error().is_some());
+        refused += usize::from(harness::run_one(&replay(FileSystem, disk.path(), 1)).error().is_some());
     }
     assert!(scaled(3..12, 10..40).contains(&refused), "{refused} refused");
 }
@@ -208,7 +208,7 @@ fn a_file_that_changes_while_it_is_read() {
     let segments = [segment(0, 300), segment(300, 300), segment(600, 300)];
     let root = Root::of(&segments).partition("__transaction_state-1", &[segment(0, 5)]);
     root.on_disk(disk.path());
-    if !judge::has_uring(disk.path()) {
+    if !harness::has_uring(disk.path()) {
         return;
     }
     let whole = told(&replay(FileSystem, disk.path(), 1).run().expect("a load").partitions[0]);
@@ -264,7 +264,7 @@ fn what_cannot_be_forced_is_an_error() {
     }
     let disk = tempfile::tempdir().expect("a temporary folder");
     Root::of(&[segment(0, 3), segment(3, 3)]).on_disk(disk.path());
-    if !judge::has_uring(disk.path()) {
+    if !harness::has_uring(disk.path()) {
         return;
     }
     // One segment on a file system without direct reads is enough.
@@ -309,7 +309,7 @@ fn auto_goes_by_what_is_in_the_page_cache() {
     assert_eq!(run(IoChoice::Auto), (Cache::Warm, IoUsed::Mmap), "positioned reads have warmed it");
 
     cool(disk.path());
-    let cold = if judge::has_uring(disk.path()) { IoUsed::Uring } else { IoUsed::Pread };
+    let cold = if harness::has_uring(disk.path()) { IoUsed::Uring } else { IoUsed::Pread };
     cool(disk.path());
     assert_eq!(run(IoChoice::Auto), (Cache::Cold, cold));
     if cold == IoUsed::Uring {
@@ -345,7 +345,7 @@ fn auto_in_memory() {
             if is_held {
                 storage.lock(Path::new(ROOT).join(".lock"));
             }
-            let loaded: Loaded = judge::open(storage).run().expect("a load");
+            let loaded: Loaded = harness::open(storage).run().expect("a load");
             let used = if is_held { IoUsed::Pread } else { used };
             assert_eq!((loaded.cache, loaded.io, loaded.is_moving), (found, used, is_held), "{caches:?}");
             assert_eq!(loaded.partitions[0].map().expect("loaded").len(), 31);

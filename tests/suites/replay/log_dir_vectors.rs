@@ -3,13 +3,13 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::judge::{self, PARTITION, ROOT, Root, run_one};
 use redrive::Error;
 use redrive::error::Reason;
 use redrive::io::MemoryStorage;
 use redrive::log_dir::{DirectoryName, DirectoryState, LogDir, NoticeKind};
 use redrive::segment::{Access, Frame, Next, SegmentReader};
 use redrive::types::{Offset, TopicPartition};
+use redrive_tests::harness::replay::{self as harness, PARTITION, ROOT, Root, run_one};
 use redrive_tests::logs::{BatchSpec, SegmentFile, TransactionValue, encode_key};
 use redrive_tests::vectors;
 use serde_json::Value;
@@ -308,6 +308,6 @@ fn nothing_to_load() {
 
     let storage = MemoryStorage::new();
     storage.write(format!("{ROOT}/meta.properties"), &b"version=1\n"[..]);
-    let error = judge::open(storage).run().expect_err("no partition");
+    let error = harness::open(storage).run().expect_err("no partition");
     assert!(matches!(&error, Error::NoPartitions { topic, .. } if topic == "__transaction_state"), "{error}");
 }

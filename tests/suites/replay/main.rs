@@ -2,9 +2,6 @@
 
 #![deny(unsafe_code)]
 
-#[path = "../common/judge.rs"]
-mod judge;
-
 mod cases;
 mod checkpoints;
 mod chunks;

@@ -3,9 +3,9 @@
 use std::num::NonZero;
 use std::sync::Arc;
 
-use crate::judge::{self, Root, TwinFolder};
 use redrive::io::FileSystem;
 use redrive::replay::{IoChoice, Replay};
+use redrive_tests::harness::replay::{self as harness, ReferenceDir, Root};
 use redrive_tests::logs::{BatchSpec, SegmentFile, Shape, TransactionValue, encode_key, random_log};
 use redrive_tests::scale::scaled;
 
@@ -23,19 +23,19 @@ fn shape(seed: u64) -> Shape {
 
 #[test]
 fn random_logs_load_as_the_reference_model_loads_them() {
-    let twin_folder = TwinFolder::new();
+    let twin_folder = ReferenceDir::new();
     let (seeds, mut ids) = (scaled(SEEDS / 3, SEEDS), 0);
     for seed in 0..seeds {
         let log = random_log(seed, &shape(seed));
         let twin = twin_folder.load(&log.segments, false);
         let twin = twin.unwrap_or_else(|error| panic!("seed {seed}: {error}"));
         let root = Root::of(&log.segments);
-        for (io, buffer_bytes) in judge::ways() {
+        for (io, buffer_bytes) in harness::ways() {
             let what = format!("seed {seed}, {io:?}, buffer of {buffer_bytes}");
-            let outcome = judge::run_one(&root.replay().io(io).chunk_bytes(buffer_bytes));
+            let outcome = harness::run_one(&root.replay().io(io).chunk_bytes(buffer_bytes));
             let (map, stats) = outcome.result.as_ref().unwrap_or_else(|error| panic!("{what}: {error}"));
-            judge::assert_same_entries(&judge::entries(map), &twin.entries, &what);
-            judge::assert_same_counts(stats, &twin, &what);
+            harness::assert_same_entries(&harness::entries(map), &twin.entries, &what);
+            harness::assert_same_counts(stats, &twin, &what);
             let stored: u64 = map.iter().map(|entry| u64::from(entry.expect("there").stored_bytes())).sum();
             assert_eq!(outcome.live_bytes(), Some(stored), "{what}");
         }
@@ -46,7 +46,7 @@ fn random_logs_load_as_the_reference_model_loads_them() {
 
 #[test]
 fn random_logs_load_alike_from_real_files_in_any_number_of_threads() {
-    let twin_folder = TwinFolder::new();
+    let twin_folder = ReferenceDir::new();
     for seed in 1000..scaled(1004, 1040) {
         let logs: Vec<_> = (0..5).map(|n| random_log(seed * 10 + n, &shape(seed + n))).collect();
         let disk = tempfile::tempdir().expect("a temporary folder");
@@ -57,7 +57,7 @@ fn random_logs_load_alike_from_real_files_in_any_number_of_threads() {
         // An index file tells a load nothing, whatever it holds.
         root = root.file("__transaction_state-0/00000000000000000000.index", vec![0xff; 77]);
         root.on_disk(disk.path());
-        let has_uring = judge::has_uring(disk.path());
+        let has_uring = harness::has_uring(disk.path());
         for (threads, io, chunk_bytes) in [
             (1, IoChoice::Mmap, 256 << 10),
             (2, IoChoice::Pread, 256 << 10),
@@ -79,7 +79,7 @@ fn random_logs_load_alike_from_real_files_in_any_number_of_threads() {
                 let what = format!("seed {seed}, {}, {io:?}, {threads} threads", outcome.topic_partition);
                 let twin = twin_folder.load(&log.segments, false).expect("loaded by the twin");
                 let map = outcome.map().unwrap_or_else(|| panic!("{what}: {:?}", outcome.error()));
-                judge::assert_same_entries(&judge::entries(map), &twin.entries, &what);
+                harness::assert_same_entries(&harness::entries(map), &twin.entries, &what);
             }
         }
     }
@@ -90,7 +90,7 @@ fn random_logs_load_alike_from_real_files_in_any_number_of_threads() {
 #[test]
 fn invalid_utf8_collapses_as_in_kafka() {
     let forms: [&[u8]; 4] = [b"\xff", b"\xed\xa0\x80", b"\xf0\x9f\x98", "\u{fffd}".as_bytes()];
-    let twin_folder = TwinFolder::new();
+    let twin_folder = ReferenceDir::new();
     for (last, stored) in forms.iter().enumerate() {
         let order = (0..forms.len()).map(|n| forms[(last + 1 + n) % forms.len()]);
         let mut bytes = Vec::new();
@@ -99,7 +99,7 @@ fn invalid_utf8_collapses_as_in_kafka() {
             bytes.extend(BatchSpec::single(offset as i64, encode_key(0, id), Some(value.encode())).encode());
         }
         let mut segments = vec![SegmentFile { base_offset: 0, bytes }];
-        let outcome = judge::run_one(&Root::of(&segments).replay());
+        let outcome = harness::run_one(&Root::of(&segments).replay());
         let map = outcome.map().expect("loaded");
         assert_eq!(map.len(), 1);
         for form in forms {
@@ -108,11 +108,11 @@ fn invalid_utf8_collapses_as_in_kafka() {
             assert_eq!(entry.stored_id(), *stored);
         }
         let twin = twin_folder.load(&segments, false).expect("loaded by the twin");
-        judge::assert_same_entries(&judge::entries(map), &twin.entries, "collapsed");
+        harness::assert_same_entries(&harness::entries(map), &twin.entries, "collapsed");
 
         // A tombstone under another form removes it.
         let other = forms[(last + 2) % forms.len()];
         segments[0].bytes.extend(BatchSpec::single(4, encode_key(0, other), None).encode());
-        assert!(judge::run_one(&Root::of(&segments).replay()).map().expect("loaded").is_empty());
+        assert!(harness::run_one(&Root::of(&segments).replay()).map().expect("loaded").is_empty());
     }
 }

@@ -1,11 +1,11 @@
 //! When a torn tail is tolerated, and the error when it is not.
 
-use crate::judge::{self, Root, run_one};
 use redrive::Error;
 use redrive::batch::FrameFault;
 use redrive::error::{BrokerView, Corruption, Reason};
 use redrive::replay::{IoChoice, PartitionOutcome, Tail};
 use redrive::types::Offset;
+use redrive_tests::harness::replay::{self as harness, Root, run_one};
 use redrive_tests::logs::{BatchSpec, RecordSpec, SegmentFile, TransactionValue, encode_key, reseal};
 
 /// A batch with the newest state of one id.
@@ -33,7 +33,7 @@ fn torn() -> Vec<SegmentFile> {
 #[track_caller]
 fn run_every_way(root: &Root) -> std::sync::Arc<PartitionOutcome> {
     let outcomes: Vec<_> =
-        judge::ways().map(|(io, bytes)| run_one(&root.replay().io(io).chunk_bytes(bytes))).collect();
+        harness::ways().map(|(io, bytes)| run_one(&root.replay().io(io).chunk_bytes(bytes))).collect();
     let shown = |outcome: &PartitionOutcome| match &outcome.result {
         Ok((map, stats)) => format!("{} ids, {:?}", map.len(), stats.tail),
         Err(error) => error.to_string(),

@@ -1,23 +1,23 @@
 //! What logs of ours answer, in the words in which the corpus has the answers of brokers, tools and clients.
 
+use crate::corpus::Case;
+use crate::vectors::to_hex;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use redrive::log::{FetchLimits, Log};
 use redrive::producer_state::Isolation;
 use redrive::types::Offset;
-use redrive_tests::corpus::Case;
-use redrive_tests::vectors::to_hex;
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
 /// The lines of an oracle file, if the case has it.
-pub(crate) fn lines(case: &Case, name: &str) -> Option<Vec<Value>> {
+pub fn lines(case: &Case, name: &str) -> Option<Vec<Value>> {
     let text = case.oracle_text(name)?;
     Some(text.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect())
 }
 
 /// The answer to a fetch of committed records that was made of a broker.
-pub(crate) fn fetched(log: &Log, asked: &Value) -> Value {
+pub fn fetched(log: &Log, asked: &Value) -> Value {
     let number = |member: &str| asked[member].as_i64().unwrap_or_else(|| panic!("{member} of {asked}"));
     let limits = FetchLimits { bytes_max: number("maxBytes") as u32, ..FetchLimits::default() };
     let fetch = log.fetch(Offset(number("fetchOffset")), &limits, Isolation::ReadCommitted).expect("a fetch");
@@ -43,7 +43,7 @@ fn bytes(value: Option<&[u8]>) -> Value {
 }
 
 /// What a consumer gets, and where it stops.
-pub(crate) fn consumed(log: &Log, isolation: Isolation) -> (Vec<Value>, Offset) {
+pub fn consumed(log: &Log, isolation: Isolation) -> (Vec<Value>, Offset) {
     let mut records = log.records(Offset(0), isolation);
     let mut found = Vec::new();
     while let Some(record) = records.next().expect("a record") {
@@ -66,7 +66,7 @@ pub(crate) fn consumed(log: &Log, isolation: Isolation) -> (Vec<Value>, Offset) 
 }
 
 /// DescribeProducers.
-pub(crate) fn producers(log: &Log) -> Vec<Value> {
+pub fn producers(log: &Log) -> Vec<Value> {
     let state = log.producer_state();
     let described = state.entries().map(|entry| {
         json!({

@@ -1,5 +1,4 @@
 //! Shared replay helpers: log directories in memory and on disk, and comparison with the reference model.
-#![allow(dead_code, reason = "each test binary uses its part of this file")]
 
 use std::collections::{BTreeMap, HashMap};
 use std::fs;
@@ -7,34 +6,33 @@ use std::num::NonZero;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use crate::logs::SegmentFile;
+use crate::naive::{self, NaiveEntry, NaiveMap, NaiveOptions};
+use crate::scale::scratch_dir;
 use redrive::io::MemoryStorage;
 use redrive::replay::{
     IoChoice, Loaded, PartitionMap, PartitionOutcome, PartitionStats, Replay, TransactionEntry,
 };
-use redrive_tests::logs::SegmentFile;
-use redrive_tests::naive::{self, NaiveEntry, NaiveMap, NaiveOptions};
-use redrive_tests::scale::scratch_dir;
 
 /// Location of in-memory log directories.
-pub(crate) const ROOT: &str = "/logs";
+pub const ROOT: &str = "/logs";
 /// The partition that single-partition tests use.
-pub(crate) const PARTITION: &str = "__transaction_state-0";
+pub const PARTITION: &str = "__transaction_state-0";
 /// A file that marks a clean shutdown.
-pub(crate) const CLEAN_SHUTDOWN: (&str, &[u8]) =
-    (".kafka_cleanshutdown", b"{\"version\":0,\"brokerEpoch\":7}");
+pub const CLEAN_SHUTDOWN: (&str, &[u8]) = (".kafka_cleanshutdown", b"{\"version\":0,\"brokerEpoch\":7}");
 
 /// Files of a log root by their path below it.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Root(pub(crate) BTreeMap<String, Vec<u8>>);
+pub struct Root(pub BTreeMap<String, Vec<u8>>);
 
 impl Root {
     /// A root with one partition.
-    pub(crate) fn of(segments: &[SegmentFile]) -> Self {
+    pub fn of(segments: &[SegmentFile]) -> Self {
         Self::default().partition(PARTITION, segments)
     }
 
     /// Adds a partition's segments.
-    pub(crate) fn partition(mut self, folder: &str, segments: &[SegmentFile]) -> Self {
+    pub fn partition(mut self, folder: &str, segments: &[SegmentFile]) -> Self {
         for segment in segments {
             self.0.insert(format!("{folder}/{}", segment.file_name()), segment.bytes.clone());
         }
@@ -42,18 +40,18 @@ impl Root {
     }
 
     /// Adds or replaces a file.
-    pub(crate) fn file(mut self, name: &str, bytes: impl Into<Vec<u8>>) -> Self {
+    pub fn file(mut self, name: &str, bytes: impl Into<Vec<u8>>) -> Self {
         self.0.insert(name.to_owned(), bytes.into());
         self
     }
 
     /// Adds the mark of a clean shutdown.
-    pub(crate) fn clean(self) -> Self {
+    pub fn clean(self) -> Self {
         self.file(CLEAN_SHUTDOWN.0, CLEAN_SHUTDOWN.1)
     }
 
     /// Adds an index without entries beside every segment: a broker recovers a segment that has none.
-    pub(crate) fn indexed(mut self) -> Self {
+    pub fn indexed(mut self) -> Self {
         let logs: Vec<_> =
             self.0.keys().filter_map(|name| name.strip_suffix(".log")).map(str::to_owned).collect();
         self.0.extend(logs.into_iter().map(|name| (name + ".index", Vec::new())));
@@ -61,13 +59,13 @@ impl Root {
     }
 
     /// Adds a recovery-point file that names the partition.
-    pub(crate) fn recovery_point(self, offset: i64) -> Self {
+    pub fn recovery_point(self, offset: i64) -> Self {
         let text = format!("0\n1\n__transaction_state 0 {offset}\n");
         self.file("recovery-point-offset-checkpoint", text)
     }
 
     /// In memory, under [`ROOT`].
-    pub(crate) fn in_memory(&self) -> MemoryStorage {
+    pub fn in_memory(&self) -> MemoryStorage {
         let storage = MemoryStorage::new();
         storage.create_directory(Path::new(ROOT).join(PARTITION));
         for (name, bytes) in &self.0 {
@@ -77,7 +75,7 @@ impl Root {
     }
 
     /// On disk, in a directory that exists.
-    pub(crate) fn on_disk(&self, folder: &Path) {
+    pub fn on_disk(&self, folder: &Path) {
         for (name, bytes) in &self.0 {
             let path = folder.join(name);
             fs::create_dir_all(path.parent().expect("a folder")).expect("created");
@@ -86,24 +84,24 @@ impl Root {
     }
 
     /// A load from memory that is about to begin.
-    pub(crate) fn replay(&self) -> Replay {
+    pub fn replay(&self) -> Replay {
         open(self.in_memory())
     }
 }
 
 /// A load of the root in a storage.
-pub(crate) fn open(storage: MemoryStorage) -> Replay {
+pub fn open(storage: MemoryStorage) -> Replay {
     Replay::open(Arc::new(storage), [ROOT]).expect("a log directory").threads(NonZero::<usize>::MIN)
 }
 
 /// Every way to reach the bytes that a test should try, with the positioned buffer's size.
-pub(crate) fn ways() -> impl Iterator<Item = (IoChoice, usize)> {
+pub fn ways() -> impl Iterator<Item = (IoChoice, usize)> {
     [(IoChoice::Mmap, 1 << 20), (IoChoice::Pread, 61), (IoChoice::Pread, 4096), (IoChoice::Pread, 1 << 20)]
         .into_iter()
 }
 
 /// Returns whether the kernel allows io_uring, and direct I/O on the segments under `root`.
-pub(crate) fn has_uring(root: &Path) -> bool {
+pub fn has_uring(root: &Path) -> bool {
     use std::os::unix::fs::OpenOptionsExt as _;
     let list = |path: &Path| fs::read_dir(path).into_iter().flatten().flatten().map(|entry| entry.path());
     let refuses_direct_io =
@@ -111,22 +109,22 @@ pub(crate) fn has_uring(root: &Path) -> bool {
             let opened = fs::File::options().read(true).custom_flags(nix::libc::O_DIRECT).open(path);
             opened.is_err_and(|error| error.raw_os_error() == Some(nix::libc::EINVAL))
         });
-    redrive_tests::kernel_probe::has_uring() && !refuses_direct_io
+    crate::kernel_probe::has_uring() && !refuses_direct_io
 }
 
 /// The only partition of a load.
-pub(crate) fn only(loaded: &Loaded) -> &Arc<PartitionOutcome> {
+pub fn only(loaded: &Loaded) -> &Arc<PartitionOutcome> {
     let [outcome] = &loaded.partitions[..] else { panic!("{} partitions", loaded.partitions.len()) };
     outcome
 }
 
 /// Runs a load of one partition.
-pub(crate) fn run_one(replay: &Replay) -> Arc<PartitionOutcome> {
+pub fn run_one(replay: &Replay) -> Arc<PartitionOutcome> {
     only(&replay.run().expect("a load")).clone()
 }
 
 /// Converts an entry to the reference model's form.
-pub(crate) fn as_naive(entry: &TransactionEntry) -> NaiveEntry {
+pub fn as_naive(entry: &TransactionEntry) -> NaiveEntry {
     let view = entry.view().expect("a loaded value decodes");
     let fields = view.fields();
     let partitions = view.partitions().map(|topics| {
@@ -156,7 +154,7 @@ pub(crate) fn as_naive(entry: &TransactionEntry) -> NaiveEntry {
 }
 
 /// Converts a map to the reference model's form.
-pub(crate) fn entries(map: &PartitionMap) -> HashMap<String, NaiveEntry> {
+pub fn entries(map: &PartitionMap) -> HashMap<String, NaiveEntry> {
     let entries: HashMap<_, _> = map
         .iter()
         .map(|entry| entry.expect("the log is still there"))
@@ -168,7 +166,7 @@ pub(crate) fn entries(map: &PartitionMap) -> HashMap<String, NaiveEntry> {
 
 /// Fails unless two maps are equal, and then names an entry that differs.
 #[track_caller]
-pub(crate) fn assert_same_entries(
+pub fn assert_same_entries(
     loaded: &HashMap<String, NaiveEntry>,
     expected: &HashMap<String, NaiveEntry>,
     what: &str,
@@ -185,7 +183,7 @@ pub(crate) fn assert_same_entries(
 
 /// Fails unless the counts of a whole log are the reference model's.
 #[track_caller]
-pub(crate) fn assert_same_counts(stats: &PartitionStats, twin: &NaiveMap, what: &str) {
+pub fn assert_same_counts(stats: &PartitionStats, twin: &NaiveMap, what: &str) {
     assert_eq!(stats.segments as u64, twin.segments, "{what}: segments");
     assert_eq!(stats.bytes, twin.bytes, "{what}: bytes");
     assert_eq!(stats.batches, twin.batches, "{what}: batches");
@@ -203,19 +201,19 @@ pub(crate) fn assert_same_counts(stats: &PartitionStats, twin: &NaiveMap, what: 
 
 /// A directory for the reference model, which reads real files only.
 #[derive(Debug)]
-pub(crate) struct TwinFolder(tempfile::TempDir);
+pub struct ReferenceDir(tempfile::TempDir);
 
-impl TwinFolder {
-    pub(crate) fn new() -> Self {
+impl ReferenceDir {
+    pub fn new() -> Self {
         Self(scratch_dir().expect("a temporary folder"))
     }
 
-    pub(crate) fn path(&self) -> PathBuf {
+    pub fn path(&self) -> PathBuf {
         self.0.path().join(PARTITION)
     }
 
     /// What the reference model makes of these segments; with `readable_prefix` as far as it can read.
-    pub(crate) fn load(
+    pub fn load(
         &self,
         segments: &[SegmentFile],
         readable_prefix: bool,
@@ -224,7 +222,7 @@ impl TwinFolder {
         if folder.exists() {
             fs::remove_dir_all(&folder).expect("emptied");
         }
-        redrive_tests::logs::write_partition(&folder, segments).expect("written");
+        crate::logs::write_partition(&folder, segments).expect("written");
         naive::load_partition(&folder, &NaiveOptions { readable_prefix, ..NaiveOptions::default() })
     }
 }

@@ -144,7 +144,7 @@ enum Event {
 
 /// A partition's history.
 #[derive(Clone, Debug)]
-pub struct ProducerTwin {
+pub struct ProducerModel {
     events: Vec<Event>,
     expiration: i64,
     /// Whether a guard is asked for.
@@ -155,7 +155,7 @@ const FENCED: Verdict = Verdict::Refused("INVALID_PRODUCER_EPOCH");
 const OUT_OF_ORDER: Verdict = Verdict::Refused("OUT_OF_ORDER_SEQUENCE_NUMBER");
 const INVALID_TXN_STATE: Verdict = Verdict::Refused("INVALID_TXN_STATE");
 
-impl ProducerTwin {
+impl ProducerModel {
     /// Creates an empty history.
     pub fn new(expiration: i64) -> Self {
         Self { events: Vec::new(), expiration, verifies: false }

@@ -17,7 +17,7 @@ use redrive::sync::{Durability, GroupCommit, Syncer, WhyNotDurable};
 use redrive::types::{Offset, ProducerId, TopicPartition};
 use redrive_tests::logs::{BatchSpec, RecordSpec, Rng, TRANSACTIONAL};
 
-use crate::log_place::{NOW, request};
+use redrive_tests::harness::log::{NOW, request};
 
 /// Where the child finds its root; its seed, and how many lived on the root before it.
 pub(crate) const ROOT: &str = "REDRIVE_KILLS_ROOT";

@@ -12,7 +12,7 @@ use redrive::log::{Log, LogState};
 use redrive::producer_state::ProducerEntry;
 
 use super::child::{Batch, RECORDS_MAX};
-use crate::log_place::{self, NOW, batches_from, producers};
+use redrive_tests::harness::log::{self as harness, NOW, batches_from, producers};
 
 /// What is wrong with a root.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -145,7 +145,7 @@ impl Told {
             .into_iter()
             .filter(is_log)
             .for_each(|(n, bytes)| memory.write(bare.join(n), bytes));
-        let state = LogState { log_start_offset: Some(log.log_start_offset()), ..log_place::state(false) };
+        let state = LogState { log_start_offset: Some(log.log_start_offset()), ..harness::state(false) };
         let partition = log.topic_partition().clone();
         let (twin, _) = Log::open(Arc::new(memory), bare, partition, log.config(), &state).map_err(shut)?;
         let known = |log: &Log| {

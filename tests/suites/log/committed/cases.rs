@@ -7,7 +7,6 @@ use super::logs::{
     By, COMMITTED, Restart, UNCOMMITTED, all_batches, append, bounds, check, consumed, fetch, index,
     index_file, index_files, offsets, replicate, replicated, restart, row,
 };
-use crate::log_place::{NOW, Place, every_batch, log_name, memory, places, request, segments_of};
 use redrive::Error;
 use redrive::batch::BatchFrame;
 use redrive::io::{Fault, Region};
@@ -17,6 +16,9 @@ use redrive::producer_state::{CommittedRecords, ConsumeDamage, ConsumeOptions, I
 use redrive::segment::index::AbortedTransaction;
 use redrive::segment::{BatchFacts, NeedsRecovery, Segment, SegmentConfig, SegmentFileState, SegmentWriter};
 use redrive::types::{Offset, ProducerId};
+use redrive_tests::harness::log::{
+    Fixture, NOW, every_batch, log_name, memory, places, request, segments_of,
+};
 use redrive_tests::logs::BatchSpec;
 use redrive_tests::rows::{lists, number, numbers};
 
@@ -198,7 +200,7 @@ fn entry(fields: &[i64]) -> AbortedTransaction {
 }
 
 /// A segment on its own, in the directory of a log.
-fn new_segment(place: &Place, base: i64) -> SegmentWriter {
+fn new_segment(place: &Fixture, base: i64) -> SegmentWriter {
     // The directory is there once something is in it.
     place.put("partition.metadata", b"");
     let config = SegmentConfig { index_interval_bytes: 0, ..SegmentConfig::default() };
@@ -206,7 +208,7 @@ fn new_segment(place: &Place, base: i64) -> SegmentWriter {
         .expect("a segment")
 }
 
-fn open_segment(place: &Place, base: i64) -> Arc<Segment> {
+fn open_segment(place: &Fixture, base: i64) -> Arc<Segment> {
     let storage = Arc::clone(&place.storage);
     Arc::new(
         Segment::open(storage, &place.directory, Offset(base), SegmentFileState::Live).expect("a segment"),

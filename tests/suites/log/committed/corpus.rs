@@ -4,12 +4,12 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::corpus_answers::{consumed, fetched, lines, producers};
 use redrive::io::FileSystem;
 use redrive::log_dir::{LogCopy, LogDir};
 use redrive::producer_state::Isolation;
 use redrive::types::TopicPartition;
 use redrive_tests::corpus::{self, Case};
+use redrive_tests::harness::answers::{consumed, fetched, lines, producers};
 
 /// The logs of a case for which the broker's answers are there, with a directory of these.
 fn logs(case: &Case) -> Vec<(LogCopy, &Path)> {

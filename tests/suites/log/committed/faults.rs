@@ -7,9 +7,6 @@ use super::logs::{
     self, By, COMMITTED, Restart, UNCOMMITTED, append, check, consumed, fetch, forget_counts, index,
     index_file, offsets, replicate, replicated, restart, row,
 };
-use crate::log_place::{
-    self, NOW, every_batch, follow, lead, lead_marker, memory, places, range, timed, transactional,
-};
 use redrive::Error;
 use redrive::batch::Limits;
 use redrive::io::{FileSystem, MemoryStorage};
@@ -17,6 +14,9 @@ use redrive::log::{FetchLimits, LogConfig, ReadUpTo};
 use redrive::log_dir::LogDir;
 use redrive::types::Offset;
 use redrive_tests::corpus;
+use redrive_tests::harness::log::{
+    self as harness, NOW, every_batch, follow, lead, lead_marker, memory, places, range, timed, transactional,
+};
 use redrive_tests::logs::{BatchSpec, Codec, RecordSpec};
 use redrive_tests::rows::{lists, number, numbers};
 
@@ -263,7 +263,7 @@ fn fc_74_nothing_aborted_is_read_whatever_became_of_the_index() {
                 "version" => place.edit(&name, |bytes| bytes[1] = 1),
                 _ => place.edit(&name, |bytes| bytes[18..26].copy_from_slice(&(-9i64).to_be_bytes())),
             }
-            let opened = place.try_open(&every_batch(), &log_place::state(true));
+            let opened = place.try_open(&every_batch(), &harness::state(true));
             let (log, report) = match opened {
                 Err(Error::Index { path, .. }) if damage == "version" => {
                     assert!(path.ends_with(&name));
@@ -395,7 +395,7 @@ fn c03_h17_transaction_indexes_that_are_missing() {
         if !is_counted {
             forget_counts(&place);
         }
-        let (log, report) = place.open_as(&every_batch(), &log_place::state(true));
+        let (log, report) = place.open_as(&every_batch(), &harness::state(true));
         replicate(&log);
         let bases = |found: &[Offset]| found.iter().map(|base| base.0).collect::<Vec<_>>();
         if is_counted {
@@ -439,18 +439,18 @@ fn a_transaction_that_was_cleaned_away_is_not_open() {
         append(&log, "p1 0 | n 1, A(p1)@2 | n 3", By::Leader, |_| {});
         log.close().expect("closed");
         drop(log);
-        assert_eq!(log_place::snapshots(&place), [1, 3, 4]);
+        assert_eq!(harness::snapshots(&place), [1, 3, 4]);
         for newer in [3, 4] {
             place.remove(format!("{newer:020}.snapshot"));
         }
         place.remove(format!("{:020}.txnindex", 1));
         forget_counts(&place);
-        place.put(log_place::log_name(0), b"");
-        place.put(log_place::log_name(1), &logs::all_batches("n 1")[0].encode());
+        place.put(harness::log_name(0), b"");
+        place.put(harness::log_name(1), &logs::all_batches("n 1")[0].encode());
         for base in [0, 1] {
-            place.put(log_place::index_name(base), b"");
+            place.put(harness::index_name(base), b"");
         }
-        let (log, report) = place.open_as(&every_batch(), &log_place::state(true));
+        let (log, report) = place.open_as(&every_batch(), &harness::state(true));
         assert_eq!(report.producers.snapshot, Some(Offset(1)));
         replicate(&log);
         assert!(log.ongoing_transactions().is_empty());
@@ -512,7 +512,7 @@ fn a_wrong_offset_index_hides_no_aborted_transaction() {
         append(&log, text, By::Leader, |_| {});
         log.close().expect("closed");
         drop(log);
-        let name = log_place::index_name(0);
+        let name = harness::index_name(0);
         let right = [39i32.to_be_bytes(), ((sizes[0] + sizes[1]) as i32).to_be_bytes()].concat();
         assert_eq!(place.file(&name)[..8], right);
         for wrong in 0..39i32 {

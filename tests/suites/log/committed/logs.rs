@@ -18,7 +18,7 @@ use redrive::types::Offset;
 use redrive_tests::logs::{BatchSpec, Codec, RecordSpec, TRANSACTIONAL};
 use serde_json::Value;
 
-use crate::log_place::{NOW, Place, every_batch, follow, lead, lead_marker, memory, state};
+use redrive_tests::harness::log::{Fixture, NOW, every_batch, follow, lead, lead_marker, memory, state};
 
 pub(crate) const UNCOMMITTED: Isolation = Isolation::ReadUncommitted;
 pub(crate) const COMMITTED: Isolation = Isolation::ReadCommitted;
@@ -234,13 +234,13 @@ pub(crate) const SIDE_FILES: [&str; 4] = [".index", ".timeindex", ".txnindex", "
 
 /// Removes what says how many transactions were aborted, as if a broker had written the log: without it a transaction index
 /// that is missing is not missed.
-pub(crate) fn forget_counts(place: &Place) {
+pub(crate) fn forget_counts(place: &Fixture) {
     place.with_suffix("abort-counts").iter().for_each(|name| place.remove(name));
 }
 
 /// Opens a log again, with the high watermark that it had or another one.
 pub(crate) fn restart(
-    place: &Place,
+    place: &Fixture,
     log: Log,
     config: &LogConfig,
     how: Restart,
@@ -292,7 +292,7 @@ pub(crate) fn index_file(entries: &[Vec<i64>]) -> Vec<u8> {
 }
 
 /// All transaction indexes of a directory, concatenated.
-pub(crate) fn index_files(place: &Place) -> Vec<u8> {
+pub(crate) fn index_files(place: &Fixture) -> Vec<u8> {
     place.with_suffix(".txnindex").iter().flat_map(|name| place.file(name)).collect()
 }
 

@@ -12,7 +12,7 @@ use super::run::{Plant, Run};
 use redrive::log::{Fetch, FetchLimits, LogConfig};
 use redrive::producer_state::{ConsumeOptions, Isolation};
 use redrive::types::Offset;
-use redrive_tests::committed_twin::Shown;
+use redrive_tests::models::read_committed::Shown;
 
 /// What holds after every step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

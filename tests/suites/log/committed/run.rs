@@ -6,11 +6,11 @@ use redrive::log::validate::AppendOrigin;
 use redrive::log::{AppendError, LeaderRequest, Log, LogConfig, LogState};
 use redrive::producer_state::ProducerRejection;
 use redrive::types::{Offset, ProducerId};
-use redrive_tests::committed_twin::{Fate, Partition, commits};
 use redrive_tests::logs::{BatchSpec, CONTROL, Codec, RecordSpec, Rng, TRANSACTIONAL};
+use redrive_tests::models::read_committed::{Fate, Partition, commits};
 
 use super::logs::{SIDE_FILES, index_file};
-use crate::log_place::{NOW, Place, log_name, memory, on_disk, request, state};
+use redrive_tests::harness::log::{Fixture, NOW, log_name, memory, on_disk, request, state};
 
 /// Producers with transactions have the ids from 1 to this.
 const TRANSACTIONAL_IDS: i64 = 24;
@@ -41,7 +41,7 @@ pub(crate) enum Plant {
 }
 
 pub(crate) struct Run {
-    pub(crate) place: Place,
+    pub(crate) place: Fixture,
     pub(crate) config: LogConfig,
     pub(crate) log: Option<Log>,
     pub(crate) twin: Partition,

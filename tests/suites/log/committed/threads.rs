@@ -6,11 +6,11 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 
 use super::logs::{By, COMMITTED, UNCOMMITTED, append, bounds, consumed, replicate};
-use crate::log_place::{
-    NOW, Place, every_batch, lead, lead_marker, memory, on_disk, produced, range, transactional,
-};
 use redrive::log::{FetchLimits, Log, LogConfig, LogOffsets};
 use redrive::types::Offset;
+use redrive_tests::harness::log::{
+    Fixture, NOW, every_batch, lead, lead_marker, memory, on_disk, produced, range, transactional,
+};
 use redrive_tests::logs::Rng;
 
 /// Producers, from id 1 on.
@@ -147,7 +147,7 @@ fn follow(log: &Log, seed: u64, is_over: &AtomicBool, moments_seen: &AtomicUsize
     }
 }
 
-fn run(place: &Place, seed: u64) -> (Book, Vec<Seen>) {
+fn run(place: &Fixture, seed: u64) -> (Book, Vec<Seen>) {
     let log = place.open(&LogConfig { segment_bytes: 5000, ..every_batch() });
     let (is_over, moments_seen) = (AtomicBool::new(false), AtomicUsize::new(0));
     let (mut book, mut rng) = (Book::default(), Rng::new(seed));

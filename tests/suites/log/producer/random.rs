@@ -9,8 +9,8 @@ use redrive::producer_state::{
 };
 use redrive::types::{Offset, ProducerId};
 use redrive_tests::logs::{BatchSpec, CONTROL, Rng, TRANSACTIONAL};
-use redrive_tests::producer_twin::{
-    Batch, Entry, Kind, Origin, ProducerTwin, Remembered, Transaction, Verdict,
+use redrive_tests::models::producer_state::{
+    Batch, Entry, Kind, Origin, ProducerModel, Remembered, Transaction, Verdict,
 };
 use redrive_tests::scale::scaled;
 
@@ -45,7 +45,7 @@ fn encode(batch: &Batch) -> Vec<u8> {
 /// The engine's state, the reference model and the log they describe.
 struct Pair {
     state: ProducerStateManager,
-    twin: ProducerTwin,
+    twin: ProducerModel,
     log: Vec<Batch>,
     snapshots: BTreeMap<i64, (ProducerSnapshot, Vec<Entry>)>,
     guards: HashMap<VerificationGuard, usize>,
@@ -61,7 +61,7 @@ impl Pair {
     fn new(seed: u64) -> Self {
         Self {
             state: ProducerStateManager::new(EXPIRATION_MS),
-            twin: ProducerTwin::new(EXPIRATION_MS),
+            twin: ProducerModel::new(EXPIRATION_MS),
             log: Vec::new(),
             snapshots: BTreeMap::new(),
             guards: HashMap::new(),

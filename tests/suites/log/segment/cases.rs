@@ -5,8 +5,8 @@
 use std::sync::Arc;
 
 use super::place::{
-    Place, append, batch_of, facts, find_time, first, interval, no_producers, offset_entries, places, range,
-    read, row, time_entries, timed,
+    Fixture, append, batch_of, facts, find_time, first, interval, no_producers, offset_entries, places,
+    range, read, row, time_entries, timed,
 };
 use redrive::Error;
 use redrive::batch::BatchFrame;
@@ -261,7 +261,7 @@ fn c03_r016_the_time_index_has_the_largest_time_so_far() {
 }
 
 /// A closed segment of single records, whose file of that kind is then overwritten with garbage.
-fn with_garbage(place: &Place, batches: i64, kind: SegmentFileKind) -> Arc<Segment> {
+fn with_garbage(place: &Fixture, batches: i64, kind: SegmentFileKind) -> Arc<Segment> {
     let mut writer = place.create(0, &interval(100));
     (0..batches).for_each(|offset| append(&mut writer, &timed(offset)));
     let segment = writer.close().expect("closed");
@@ -359,7 +359,7 @@ impl OpenTransactions {
     }
 }
 
-fn transactions(place: &Place, mut open: OpenTransactions) -> (Vec<Vec<i64>>, i64) {
+fn transactions(place: &Fixture, mut open: OpenTransactions) -> (Vec<Vec<i64>>, i64) {
     let data = |offset: i64, producer_id: i64| BatchSpec {
         producer_id,
         producer_epoch: 0,
@@ -447,7 +447,7 @@ fn c03_r023_a_preallocated_file_is_cut_when_it_is_closed() {
         let mut writer = place.create(0, &config);
         (0..number(&row["records"])).for_each(|offset| append(&mut writer, &timed(offset)));
         let path = writer.segment().path(SegmentFileKind::Log);
-        let len = |place: &Place| place.storage.open(&path).and_then(|file| file.size()).expect("a length");
+        let len = |place: &Fixture| place.storage.open(&path).and_then(|file| file.size()).expect("a length");
         assert_eq!(len(&place), u64::from(bytes));
         let before = writer.segment().bytes().expect("bytes");
         let end = writer.size();

@@ -3,7 +3,8 @@
 //! Right results are data, in `fixtures/cases/segment.json`.
 
 use super::place::{
-    Place, append, batch_of, facts, find_time, first, interval, places, range, read, row, time_entries, timed,
+    Fixture, append, batch_of, facts, find_time, first, interval, places, range, read, row, time_entries,
+    timed,
 };
 use redrive::batch::{BatchFrame, Limits};
 use redrive::segment::index::{
@@ -261,7 +262,7 @@ fn c03_r053_the_record_with_the_largest_time() {
 }
 
 /// A segment with the settings of the rows about rolling by time.
-fn rolling(place: &Place, segment_jitter_ms: i64) -> (SegmentWriter, i64, Value) {
+fn rolling(place: &Fixture, segment_jitter_ms: i64) -> (SegmentWriter, i64, Value) {
     let row = row("c03_rolling");
     let segment_ms = number(&row["segmentMs"]);
     let config = SegmentConfig { segment_ms, segment_jitter_ms, ..SegmentConfig::default() };

@@ -19,24 +19,24 @@ pub(crate) fn row(name: &str) -> Value {
 }
 
 /// Where a case runs.
-pub(crate) struct Place {
+pub(crate) struct Fixture {
     pub(crate) storage: Arc<dyn Storage>,
     pub(crate) directory: PathBuf,
     _temporary: Option<TempDir>,
 }
 
-pub(crate) fn places() -> [Place; 2] {
+pub(crate) fn places() -> [Fixture; 2] {
     let memory = MemoryStorage::new();
     memory.create_directory("/log/data-0");
     let temporary = tempfile::tempdir().expect("a folder");
     let directory = temporary.path().to_path_buf();
     [
-        Place { storage: Arc::new(memory), directory: "/log/data-0".into(), _temporary: None },
-        Place { storage: Arc::new(FileSystem), directory, _temporary: Some(temporary) },
+        Fixture { storage: Arc::new(memory), directory: "/log/data-0".into(), _temporary: None },
+        Fixture { storage: Arc::new(FileSystem), directory, _temporary: Some(temporary) },
     ]
 }
 
-impl Place {
+impl Fixture {
     pub(crate) fn create(&self, base: i64, config: &SegmentConfig) -> SegmentWriter {
         let storage = Arc::clone(&self.storage);
         SegmentWriter::create(storage, &self.directory, Offset(base), config.clone(), 0)

@@ -25,12 +25,12 @@ fn beginning() -> Vec<(&'static str, Vec<u8>)> {
 }
 
 /// A storage and the place in it.
-struct Place {
+struct Fixture {
     storage: Arc<dyn Storage>,
     root: PathBuf,
 }
 
-impl Place {
+impl Fixture {
     fn path(&self, name: &str) -> PathBuf {
         self.root.join(name)
     }
@@ -116,7 +116,13 @@ struct Handles {
 }
 
 /// Takes random steps in both; how many of them were done.
-fn walk(seed: u64, steps: usize, ours: &Place, theirs: &Place, twin: Twin) -> BTreeMap<&'static str, usize> {
+fn walk(
+    seed: u64,
+    steps: usize,
+    ours: &Fixture,
+    theirs: &Fixture,
+    twin: Twin,
+) -> BTreeMap<&'static str, usize> {
     let mut rng = Rng::new(seed);
     let mut done = BTreeMap::new();
     let mut open: Vec<Handles> = Vec::new();
@@ -230,7 +236,7 @@ fn walk(seed: u64, steps: usize, ours: &Place, theirs: &Place, twin: Twin) -> BT
         };
         assert_eq!(read(&*handles.ours), read(&*handles.theirs), "{}", handles.name);
     }
-    let tree = |place: &Place| {
+    let tree = |place: &Fixture| {
         let mut found = BTreeMap::new();
         place.tree("", &mut found);
         found
@@ -345,13 +351,13 @@ fn as_the_storage_in_memory() {
     for seed in 0..scaled(100, 400) {
         let (base, theirs) = (filled(), filled());
         let root = PathBuf::from("/logs");
-        let ours = Place { storage: Arc::new(Overlay::new(Arc::new(base.clone()))), root: root.clone() };
-        let theirs = Place { storage: Arc::new(theirs), root: root.clone() };
+        let ours = Fixture { storage: Arc::new(Overlay::new(Arc::new(base.clone()))), root: root.clone() };
+        let theirs = Fixture { storage: Arc::new(theirs), root: root.clone() };
         let twin = Twin::Memory { shares: seed % 2 == 0 };
         add(&mut sum, walk(seed, 150, &ours, &theirs, twin));
         assert_eq!(base.operations(), []);
         let mut found = BTreeMap::new();
-        Place { storage: Arc::new(base), root }.tree("", &mut found);
+        Fixture { storage: Arc::new(base), root }.tree("", &mut found);
         found.retain(|_, bytes| bytes.is_some());
         let before = beginning().into_iter().map(|(name, bytes)| (name.to_owned(), Some(bytes)));
         assert_eq!(found, before.collect());
@@ -391,7 +397,7 @@ fn as_the_file_system() {
         };
         let (below, beside) = (filled(), filled());
         let before = snapshot(below.path());
-        let place = |storage: Arc<dyn Storage>, folder: &Path| Place {
+        let place = |storage: Arc<dyn Storage>, folder: &Path| Fixture {
             storage,
             root: folder.canonicalize().expect("a folder"),
         };

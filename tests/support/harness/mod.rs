@@ -1,0 +1,11 @@
+//! Helpers that drive the engine, shared by several suites.
+
+#![allow(
+    missing_docs,
+    clippy::new_without_default,
+    reason = "the names of most test helpers say all there is to say"
+)]
+
+pub mod answers;
+pub mod log;
+pub mod replay;
