@@ -4,6 +4,7 @@
 //! partition, so Metadata is enough.
 
 mod client;
+pub(crate) mod configs;
 mod error;
 mod flags;
 mod keystore;

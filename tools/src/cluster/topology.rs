@@ -3,9 +3,8 @@
 use std::collections::BTreeMap;
 
 use kafka_protocol::ResponseError;
-use kafka_protocol::messages::describe_configs_request::DescribeConfigsResource;
 use kafka_protocol::messages::metadata_request::MetadataRequestTopic;
-use kafka_protocol::messages::{DescribeConfigsRequest, MetadataRequest, MetadataResponse, TopicName};
+use kafka_protocol::messages::{MetadataRequest, MetadataResponse, TopicName};
 use redrive::log_dir::checkpoint::Uuid;
 use redrive::transaction_log::TRANSACTION_STATE_TOPIC as TOPIC;
 
@@ -16,7 +15,6 @@ use crate::failure::Failure;
 /// Each partition costs open files, and each broker may cost a thread.
 const PARTITIONS_MAX: usize = 10_000;
 const BROKERS_MAX: usize = 2_000;
-const TOPIC_RESOURCE: i8 = 2;
 
 #[derive(Clone, Debug)]
 pub(crate) struct Topology {
@@ -116,15 +114,9 @@ impl<'a> Bootstrap<'a> {
         Err(ClusterError::Retriable(errors.join(". ")))
     }
 
-    /// Reads a numeric setting of the topic. `None` usually means that the user lacks DESCRIBE_CONFIGS.
-    pub(crate) fn topic_config(&mut self, key: &'static str) -> Option<i64> {
-        let resource = DescribeConfigsResource::default()
-            .with_resource_type(TOPIC_RESOURCE)
-            .with_resource_name(TOPIC.into())
-            .with_configuration_keys(Some(vec![key.into()]));
-        let request = DescribeConfigsRequest::default().with_resources(vec![resource]);
-        let configs = self.brokers[0].call(&request, 1..=4).ok()?.results.pop()?.configs;
-        configs.into_iter().find(|config| config.name.as_str() == key)?.value?.parse().ok()
+    /// The broker that answered last.
+    pub(super) fn current(&mut self) -> &mut Broker<'a> {
+        &mut self.brokers[0]
     }
 
     fn add_brokers(&mut self, topology: &Topology) {
