@@ -1,7 +1,7 @@
 //! Requests and timeouts for one transactional id. Steps and expected results are in
 //! `fixtures/cases/coordinator.json`, whose `about` field explains the format.
 
-use crate::steps::check;
+use crate::state_machine_cases::check;
 
 // ---- InitProducerId ----
 

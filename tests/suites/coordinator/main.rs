@@ -2,26 +2,27 @@
 
 #![deny(unsafe_code)]
 
-mod broker;
 mod cases;
-mod corpus;
-mod explored;
-mod faults;
-mod hazards;
-mod held;
-mod limits;
-mod lists;
-mod manager;
-mod markers;
+mod decompression_limit;
+mod elections;
+mod expiration;
+mod fencing;
+mod harness;
+mod list_and_describe;
+mod loading;
+mod marker_delivery;
+mod marker_redrive;
+mod marker_redrive_corpus;
+mod marker_retries;
 mod producer_ids;
-mod removal;
-mod replica;
 mod requests;
 mod shard;
+mod simulation;
 mod standby;
 mod standby_random;
-mod steps;
-mod transitions;
-mod waiting;
-mod walk;
-mod world;
+mod state_machine;
+mod state_machine_cases;
+mod state_machine_exhaustive;
+mod timeouts;
+mod waiting_requests;
+mod waiting_requests_loom;

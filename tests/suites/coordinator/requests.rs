@@ -6,45 +6,16 @@ use std::sync::mpsc::Receiver;
 use std::thread;
 use std::time::Duration;
 
-use crate::broker::{Broker, orders};
-use crate::world::Answer;
-use redrive::coordinator::{
-    CoordinatorError, InitProducerIdRequest, ProducerIdAndEpoch, Shard, TransactionVersion, Truncated,
-};
+use redrive::coordinator::{CoordinatorError, InitProducerIdRequest, ProducerIdAndEpoch, Shard, Truncated};
 use redrive::transaction_log::TransactionState::{CompleteCommit, Empty, Ongoing, PrepareCommit};
 
-const V2: TransactionVersion = TransactionVersion::V2;
-const CONCURRENT: Answer = Err(CoordinatorError::ConcurrentTransactions);
+use crate::harness::broker::{Broker, orders};
+use crate::harness::{Answer, CONCURRENT, V2};
+
 const NOT_AVAILABLE: Answer = Err(CoordinatorError::CoordinatorNotAvailable);
 const NOT_COORDINATOR: Answer = Err(CoordinatorError::NotCoordinator);
 /// `request.timeout.ms`
 const TIMEOUT_MS: i64 = 30_000;
-
-// ---- what clients see of errors that are newer than they ----
-
-/// InitProducerId, AddPartitionsToTxn, AddOffsetsToTxn, EndTxn: the last version without PRODUCER_FENCED, and the first with it.
-fn check_fenced(api_key: i16, without: i16, with: i16) {
-    let error = CoordinatorError::ProducerFenced;
-    assert_eq!([without, with].map(|version| error.error_code_for(api_key, version)), [47, 90]);
-    let other = CoordinatorError::InvalidProducerIdMapping;
-    assert_eq!([without, with].map(|version| other.error_code_for(api_key, version)), [49, 49]);
-}
-
-#[test]
-fn c02_t031_an_older_init_producer_id() {
-    check_fenced(22, 3, 4);
-}
-
-#[test]
-fn c02_t055_older_requests_for_partitions_and_offsets() {
-    check_fenced(24, 1, 2);
-    check_fenced(25, 1, 2);
-}
-
-#[test]
-fn c02_t084_an_older_end_of_a_transaction() {
-    check_fenced(26, 1, 2);
-}
 
 // ---- another coordinator ----
 

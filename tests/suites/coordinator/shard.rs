@@ -9,8 +9,7 @@ use std::sync::{Arc, Mutex};
 
 use redrive::coordinator::{
     CoordinatorConfig, CoordinatorError, IdleValues, InitProducerIdRequest, Leadership, PartitionSet,
-    ProducerIdAndEpoch, ProducerIdFile, ProducerIds, Reply, Shard, Transaction, TransactionVersion,
-    Truncated,
+    ProducerIdAndEpoch, ProducerIdFile, ProducerIds, Reply, Shard, Transaction, Truncated,
 };
 use redrive::io::{MemoryStorage, Storage};
 use redrive::log::{Log, LogConfig, LogState};
@@ -21,10 +20,7 @@ use redrive_tests::logs::Rng;
 use redrive_tests::models::compaction::parse;
 use redrive_tests::scale::scaled;
 
-const NOW: i64 = 1_700_000_000_000;
-const V2: TransactionVersion = TransactionVersion::V2;
-
-type Answer = Result<ProducerIdAndEpoch, CoordinatorError>;
+use crate::harness::{Answer, NOW, V2};
 
 /// Producer ids from memory; none while it is below zero.
 struct Counter(AtomicI64);

@@ -16,8 +16,8 @@ use redrive::transaction_log::TransactionState::{Ongoing, PrepareCommit};
 use redrive::types::Offset;
 use tempfile::TempDir;
 
-use crate::replica::{DAY_MS, Replica, eager, id};
-use crate::world::NOW;
+use crate::harness::replica::{Replica, eager, id};
+use crate::harness::{DAY_MS, NOW};
 
 /// A follower with 100 indexed ids.
 fn warm() -> Replica {

@@ -13,8 +13,8 @@ use redrive::types::Offset;
 use redrive_tests::logs::Rng;
 use redrive_tests::scale::scaled;
 
-use crate::replica::{DAY_MS, Replica, eager, id};
-use crate::world::NOW;
+use crate::harness::replica::{Replica, eager, id};
+use crate::harness::{DAY_MS, NOW};
 
 const IDS: u64 = 40;
 const STEPS: usize = 200;

@@ -1,0 +1,356 @@
+//! Cleaning by a loaded map that goes on being used: the log becomes what the general cleaner makes of it, and the map gives
+//! what it gave.
+
+use std::collections::BTreeMap;
+use std::io::ErrorKind;
+use std::ops::ControlFlow;
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::thread;
+
+use redrive::Error;
+use redrive::compaction::{Cleaner, CleanerConfig, CleaningRange, CleaningReport};
+use redrive::io::{MemoryStorage, Operation};
+use redrive::log::{Log, LogConfig};
+use redrive::replay::{Identity, IoChoice, PartitionOutcome, TransactionEntry};
+use redrive::types::Offset;
+use redrive_tests::harness::log::{NOW, follow, log_name};
+use redrive_tests::logs::{
+    BatchSpec, RandomLog, RecordSpec, Rng, Shape, TransactionValue, encode_key, random_log,
+};
+use redrive_tests::scale::scaled;
+
+use crate::harness::notation::{batches, clean, compacted, records, room_for};
+use crate::harness::transaction_log::{load, open};
+
+/// Ids are compared with their keys in the log, or with copies of them.
+const WAYS: [IoChoice; 2] = [IoChoice::Mmap, IoChoice::Pread];
+
+fn shape(seed: u64) -> Shape {
+    Shape {
+        ids: 3 + seed % 40,
+        records_per_batch_max: 1 + seed % 4,
+        codecs: seed.is_multiple_of(3),
+        gaps: seed.is_multiple_of(2),
+        ..Shape::broker_like()
+    }
+}
+
+/// Offset and value of the newest record of each id.
+type Latest = BTreeMap<String, (i64, Vec<u8>)>;
+
+fn latest(log: &RandomLog) -> Latest {
+    log.latest.iter().map(|(id, last)| (id.clone(), (last.offset, last.value.encode()))).collect()
+}
+
+fn found(entry: &TransactionEntry) -> (i64, Vec<u8>) {
+    (entry.offset().0, entry.value().to_vec())
+}
+
+/// Looks every id up, and then goes through all entries.
+fn check(outcome: &PartitionOutcome, ids: u64, latest: &Latest, what: &str) {
+    let map = outcome.map().expect("it was loaded");
+    for id in (0..=ids).map(|number| format!("txn-{number}")) {
+        let entry = map.get(&id).unwrap_or_else(|error| panic!("{what}, {id}: {error}"));
+        assert_eq!(entry.as_ref().map(found).as_ref(), latest.get(&id), "{what}, {id}");
+    }
+    let all = map.iter().map(|entry| entry.unwrap_or_else(|error| panic!("{what}: {error}")));
+    let all: Latest = all.map(|entry| (entry.id().into_owned(), found(&entry))).collect();
+    assert_eq!(&all, latest, "{what}");
+}
+
+fn clean_by_map(outcome: &PartitionOutcome, log: &Log, now_ms: i64) -> Result<CleaningReport, Error> {
+    let mut cleaner = Cleaner::new(&CleanerConfig::default())?;
+    outcome.clean(&mut cleaner, log, now_ms, &|_| ControlFlow::Continue(()))
+}
+
+/// Appends a record, or a tombstone, of one of the ids.
+fn append(log: &Log, rng: &mut Rng, ids: u64, latest: Option<&mut Latest>) {
+    let (offset, id) = (log.log_end_offset().0, format!("txn-{}", rng.below(ids)));
+    let value =
+        (!rng.once_in(5)).then(|| TransactionValue { producer_id: offset, ..Default::default() }.encode());
+    let spec = BatchSpec::single(offset, encode_key(0, id.as_bytes()), value.clone());
+    follow(log, &[BatchSpec { base_timestamp: NOW, ..spec }]).expect("an append");
+    log.update_high_watermark(log.log_end_offset()).expect("an offset");
+    match (latest, value) {
+        (Some(latest), Some(value)) => drop(latest.insert(id, (offset, value))),
+        (Some(latest), None) => drop(latest.remove(&id)),
+        (None, _) => {}
+    }
+}
+
+/// Base offset and bytes of each segment.
+fn segments(log: &Log) -> Vec<(Offset, Vec<u8>)> {
+    let held = log.snapshot();
+    let segments = held.segments().iter();
+    segments.map(|segment| (segment.base_offset(), segment.bytes().expect("bytes").to_vec())).collect()
+}
+
+/// Id expiry writes batches of tombstones. Some records here repeat an id, and some are superseded later.
+#[test]
+fn tombstone_batches_are_compacted_as_by_keys() {
+    const IDS: u64 = 40;
+    for seed in 0..8 {
+        let (random, mut rng) = (random_log(seed, &Shape { ids: IDS, ..shape(seed) }), Rng::new(seed));
+        let (by_keys, (storage, by_map)) = (open(&random, &compacted()).1, open(&random, &compacted()));
+        let mut latest = latest(&random);
+        for count in [2, 30, 9] {
+            let tombstones = (0..count).map(|delta| {
+                let id = format!("txn-{}", rng.below(IDS));
+                latest.remove(&id);
+                RecordSpec::new(delta, encode_key(0, id.as_bytes()), None)
+            });
+            let (base_offset, records) = (by_map.log_end_offset().0, tombstones.collect());
+            let batch = [BatchSpec { base_offset, base_timestamp: NOW, records, ..BatchSpec::default() }];
+            for log in [&by_keys, &by_map] {
+                follow(log, &batch).expect("an append");
+            }
+            for _ in 0..6 {
+                append(&by_keys, &mut rng.clone(), IDS, None);
+                append(&by_map, &mut rng, IDS, Some(&mut latest));
+            }
+            for log in [&by_keys, &by_map] {
+                log.roll(NOW).expect("a roll");
+            }
+        }
+        let outcome = load(&storage, WAYS[seed as usize % 2], Identity::Exact);
+        for (now_ms, has_tombstones) in [(NOW, true), (NOW + 1, true), (NOW + 100_000, false)] {
+            let what = format!("seed {seed} at {now_ms}");
+            clean(&by_keys, &room_for(1000), 0, now_ms).expect("a pass by keys");
+            clean_by_map(&outcome, &by_map, now_ms).expect("a pass by the map");
+            assert!(batches(&by_map) == batches(&by_keys), "{what}");
+            check(&outcome, IDS, &latest, &what);
+            let live = load(&storage, IoChoice::Auto, Identity::Exact).live_positions().expect("all");
+            assert_eq!(outcome.live_positions().expect("all"), live, "{what}");
+            assert_eq!(live.len() > latest.len(), has_tombstones, "{what}");
+        }
+    }
+}
+
+#[test]
+fn the_log_is_cleaned_as_by_keys_and_the_map_stays_right() {
+    let (mut replaced, mut untouched) = (0, 0);
+    for seed in 0..scaled(50, 200) {
+        let (shape, mut rng) = (shape(seed), Rng::new(seed));
+        let random = random_log(seed, &shape);
+        let config = LogConfig { segment_bytes: *rng.pick(&[2000, 20_000, 1 << 30]), ..compacted() };
+        let (by_keys, by_map) = (open(&random, &config).1, open(&random, &config));
+        let (outcome, latest) = (load(&by_map.0, *rng.pick(&WAYS), Identity::Exact), latest(&random));
+        let end = by_keys.log_end_offset();
+        for now_ms in [NOW, NOW + 50_000, NOW + 100_000, NOW + 100_000] {
+            let what = format!("seed {seed} at {now_ms}");
+            let range = CleaningRange { first_dirty_offset: Offset(0), first_uncleanable_offset: end };
+            let mut cleaner = Cleaner::new(&room_for(1000)).expect("a cleaner");
+            cleaner.clean(&by_keys, range, now_ms, &|_| ControlFlow::Continue(())).expect("a cleaning");
+            let report = clean_by_map(&outcome, &by_map.1, now_ms);
+            let report = report.unwrap_or_else(|error| panic!("{what}: {error}"));
+            assert!(segments(&by_map.1) == segments(&by_keys), "{what}");
+            check(&outcome, shape.ids, &latest, &what);
+            if by_map.1.log_end_offset() == end {
+                let anew = load(&by_map.0, IoChoice::Auto, Identity::Exact).live_positions();
+                assert_eq!(outcome.live_positions().expect("all"), anew.expect("all"), "{what}");
+            }
+            replaced += report.replaced;
+            untouched += usize::from(report.replaced == 0);
+            for _ in 0..rng.below(4) * (seed % 2) {
+                let mut same = rng.clone();
+                append(&by_keys, &mut same, shape.ids, None);
+                append(&by_map.1, &mut rng, shape.ids, None);
+                if rng.once_in(3) {
+                    for log in [&by_keys, &by_map.1] {
+                        log.roll(NOW).expect("a roll");
+                    }
+                }
+            }
+        }
+    }
+    assert!(replaced > scaled(75, 300) && untouched > scaled(25, 100), "{replaced} {untouched}");
+}
+
+/// The last segment of a log that is in use is loaded, too. It is not cleaned, but its records make others dead.
+#[test]
+fn a_successor_may_lie_in_the_segment_that_is_written_to() {
+    let offsets = |log: &Log, end: Offset| -> Vec<i64> {
+        let all = batches(log).into_iter().flat_map(|batch| batch.records);
+        all.map(|record| record.0).filter(|offset| *offset < end.0).collect()
+    };
+    let mut dropped = 0;
+    for seed in 0..100 {
+        let (shape, mut rng) = (shape(seed), Rng::new(seed));
+        let random = random_log(seed, &shape);
+        let (by_keys, by_map) = (open(&random, &compacted()).1, open(&random, &compacted()));
+        let (end, mut latest) = (by_keys.log_end_offset(), latest(&random));
+        for _ in 0..1 + rng.below(9) {
+            append(&by_keys, &mut rng.clone(), shape.ids, None);
+            append(&by_map.1, &mut rng, shape.ids, Some(&mut latest));
+        }
+        by_keys.roll(NOW).expect("a roll");
+        let outcome = load(&by_map.0, *rng.pick(&WAYS), Identity::Exact);
+        let (before, begun) = (offsets(&by_map.1, end).len(), by_map.0.operations().len());
+        for now_ms in [NOW, NOW + 50_000, NOW + 100_000] {
+            let what = format!("seed {seed} at {now_ms}");
+            append(&by_map.1, &mut rng, shape.ids, None);
+            clean(&by_keys, &room_for(1000), 0, now_ms).expect("a cleaning");
+            clean_by_map(&outcome, &by_map.1, now_ms).unwrap_or_else(|error| panic!("{what}: {error}"));
+            assert_eq!(offsets(&by_map.1, end), offsets(&by_keys, end), "{what}");
+            check(&outcome, shape.ids, &latest, &what);
+        }
+        dropped += before - offsets(&by_map.1, end).len();
+        // Newer records must be durable before the records they supersede are deleted.
+        let changes = by_map.0.operations().split_off(begun);
+        let is_last = |path: &Path| path.ends_with(log_name(end.0));
+        let synced = changes.iter().position(|it| matches!(it, Operation::SyncData(path) if is_last(path)));
+        let renamed = changes.iter().position(|it| matches!(it, Operation::Rename { .. }));
+        assert!(synced.is_some() && renamed.is_none_or(|renamed| synced < Some(renamed)), "seed {seed}");
+    }
+    assert!(dropped > 500, "{dropped}");
+}
+
+/// Every cleaning lays more segments together than the one before, so that everything moves again.
+#[test]
+fn look_ups_and_appends_go_on_during_cleanings() {
+    const IDS: u64 = 500;
+    let shape = Shape { ids: IDS, segments_max: 200, batches_per_segment_max: 100, ..shape(1) };
+    let (looks, mut moves) = (AtomicUsize::new(0), 0);
+    for seed in 0..scaled(4, 20) {
+        let random = random_log(seed, &shape);
+        let (storage, log) = open(&random, &compacted());
+        let (outcome, latest) = (load(&storage, WAYS[seed as usize % 2], Identity::Exact), latest(&random));
+        let is_done = AtomicBool::new(false);
+        let (outcome, latest, log, looks, is_done) = (&outcome, &latest, &log, &looks, &is_done);
+        moves += thread::scope(|scope| {
+            for reader in 0..2 {
+                scope.spawn(move || {
+                    let (mut rng, map) = (Rng::new(reader), outcome.map().expect("it was loaded"));
+                    while !is_done.load(Ordering::Relaxed) {
+                        let id = format!("txn-{}", rng.below(IDS));
+                        let entry = map.get(&id).expect("a look-up");
+                        assert_eq!(entry.as_ref().map(found).as_ref(), latest.get(&id), "{id}");
+                        if looks.fetch_add(1, Ordering::Relaxed).is_multiple_of(200) {
+                            check(outcome, 0, latest, "meanwhile");
+                        }
+                    }
+                });
+            }
+            scope.spawn(move || {
+                let mut rng = Rng::new(seed);
+                while !is_done.load(Ordering::Relaxed) {
+                    append(log, &mut rng, IDS, None);
+                    thread::yield_now();
+                }
+            });
+            let cleaner = scope.spawn(move || {
+                let clean = |round: u32| {
+                    log.set_config(LogConfig { segment_bytes: 4000 << round, ..compacted() })
+                        .expect("settings");
+                    let report = clean_by_map(outcome, log, NOW + 20_000 * i64::from(round));
+                    usize::from(report.expect("a cleaning").replaced > 0)
+                };
+                (0..10).map(clean).sum::<usize>()
+            });
+            let moves = cleaner.join();
+            is_done.store(true, Ordering::Relaxed);
+            moves.expect("no panic")
+        });
+        check(outcome, IDS, latest, "in the end");
+    }
+    let looks = looks.into_inner();
+    assert!(moves > scaled(12, 80) && looks > scaled(100, 2000), "{moves} {looks}");
+}
+
+/// Nothing that fails on the way costs the map an entry, and where the log can go on it is cleaned by the next attempt.
+#[test]
+fn a_cleaning_that_fails_leaves_the_map_as_it_was() {
+    let (mut partly, mut again) = (0, 0);
+    let shape = Shape { segments_max: 4, ..shape(7) };
+    let random = random_log(7, &shape);
+    let latest = latest(&random);
+    let fresh = || {
+        let (storage, log) = open(&random, &LogConfig { segment_bytes: 4000, ..compacted() });
+        let outcome = load(&storage, WAYS[0], Identity::Exact);
+        (storage, log, outcome)
+    };
+    let (storage, log, outcome) = fresh();
+    let begun = storage.operations().len();
+    clean_by_map(&outcome, &log, NOW).expect("a cleaning");
+    let (cleaned, end) = (batches(&log), storage.operations().len());
+    assert!(end - begun > 50, "{begun} {end}");
+    for number in begun..end {
+        let what = format!("operation {number} of {begun}..{end}");
+        let (storage, log, outcome) = fresh();
+        let before = segments(&log);
+        storage.refuse_from(number, ErrorKind::StorageFull);
+        let refused = clean_by_map(&outcome, &log, NOW).expect_err("no room");
+        assert!(matches!(refused, Error::Io { .. }), "{what}: {refused}");
+        check(&outcome, shape.ids, &latest, &what);
+        partly += usize::from(before != segments(&log));
+        storage.refuse_from(usize::MAX, ErrorKind::StorageFull);
+        if !log.is_poisoned() {
+            clean_by_map(&outcome, &log, NOW).unwrap_or_else(|error| panic!("{what}: {error}"));
+            assert!(batches(&log) == cleaned, "{what}");
+            check(&outcome, shape.ids, &latest, &what);
+            again += 1;
+        }
+    }
+    assert!(partly > 10 && again > 10, "{partly} {again}");
+}
+
+#[test]
+fn what_is_not_known_or_not_certain_is_not_cleaned() {
+    let random = random_log(3, &Shape::broker_like());
+    let (latest, ids) = (latest(&random), Shape::broker_like().ids);
+    let refuse = |storage: &MemoryStorage, outcome: &PartitionOutcome, log: &Log, says: &str| {
+        let changes = storage.operations().len();
+        let refused = clean_by_map(outcome, log, NOW).expect_err(says);
+        assert!(refused.to_string().contains(says), "{refused}");
+        assert_eq!(storage.operations().len(), changes, "{says}");
+        check(outcome, ids, &latest, says);
+    };
+    let (storage, log) = open(&random, &compacted());
+    refuse(&storage, &load(&storage, WAYS[0], Identity::Hash), &log, "hashes");
+
+    let mut rng = Rng::new(0);
+    append(&log, &mut rng, ids, None);
+    let newer = load(&storage, WAYS[0], Identity::Exact);
+    log.update_high_watermark(Offset(log.log_end_offset().0 - 1)).expect("an offset");
+    let refused = clean_by_map(&newer, &log, NOW).expect_err("an unstable end");
+    assert!(refused.to_string().contains("stable"), "{refused}");
+
+    let (storage, log) = open(&random, &compacted());
+    let outcome = load(&storage, WAYS[0], Identity::Exact);
+    clean_by_map(&outcome, &log, NOW).expect("a cleaning");
+    append(&log, &mut rng, ids, None);
+    log.roll(NOW).expect("a roll");
+    clean(&log, &room_for(1000), 0, NOW).expect("a cleaning by somebody else");
+    refuse(&storage, &outcome, &log, "another segment");
+}
+
+/// The one record that is dead has its successor in the last segment, which is cut before the cleaner comes to it.
+#[test]
+fn a_record_stays_whose_successor_is_cut_off_meanwhile() {
+    let (storage, log) =
+        open(&random_log(0, &Shape { segments_max: 1, ..Shape::broker_like() }), &compacted());
+    let append = |id: &str| {
+        let value = Some(TransactionValue::default().encode());
+        let spec = BatchSpec::single(log.log_end_offset().0, encode_key(0, id.as_bytes()), value);
+        follow(&log, &[spec]).expect("an append");
+        log.update_high_watermark(log.log_end_offset()).expect("an offset");
+        log.log_end_offset().0 - 1
+    };
+    for number in 0..60 {
+        append(&format!("{number:030000}"));
+        log.roll(NOW).expect("a roll");
+    }
+    let (older, _) = (append("ended"), log.roll(NOW).expect("a roll"));
+    let newer = append("ended");
+    log.set_config(LogConfig { segment_bytes: 20_000, ..compacted() }).expect("settings");
+    let outcome = load(&storage, WAYS[0], Identity::Exact);
+    let mut cleaner = Cleaner::new(&CleanerConfig::default()).expect("a cleaner");
+    let cut = |_| {
+        log.truncate_to(Offset(newer), NOW).expect("a truncation");
+        ControlFlow::Continue(())
+    };
+    let refused = outcome.clean(&mut cleaner, &log, NOW, &cut).expect_err("the log was cut");
+    assert!(matches!(refused, Error::Cancelled), "{refused}");
+    assert!(records(&log).contains(&older));
+}

@@ -1,0 +1,148 @@
+//! What the suites about the cleaner share: a root of compacted logs, and a cleaner without threads.
+
+use std::num::NonZero;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering};
+
+use redrive::Error;
+use redrive::compaction::{Cleaner, CleanerConfig, CleaningReport, LogCleaner, LogCleanerConfig};
+use redrive::io::{MemoryStorage, Storage};
+use redrive::log::{CleanupPolicy, Log, LogConfig};
+use redrive::log_dir::{LogRoot, OpenOptions};
+use redrive::types::{Offset, TopicPartition};
+use redrive_tests::harness::log::{NOW, every_batch, fill};
+
+pub(crate) const CHECKPOINT: &str = "cleaner-offset-checkpoint";
+
+pub(crate) fn partition(number: i32) -> TopicPartition {
+    TopicPartition::new("t", number)
+}
+
+/// Settings under which all that is dirty is cleaned.
+pub(crate) fn compacted() -> LogConfig {
+    LogConfig { cleanup_policy: CleanupPolicy::COMPACT, min_cleanable_dirty_ratio: 0.0, ..every_batch() }
+}
+
+pub(crate) fn settings(dedupe_buffer_bytes: usize) -> CleanerConfig {
+    CleanerConfig { dedupe_buffer_bytes, ..CleanerConfig::default() }
+}
+
+/// Appends segments of so many records each, and begins another; everything is replicated then.
+pub(crate) fn append_segments(log: &Log, segments: &[i64]) {
+    for records in segments {
+        fill(log, *records);
+        log.roll(NOW).expect("rolled");
+    }
+    log.update_high_watermark(log.log_end_offset()).expect("an offset");
+}
+
+/// A root in memory.
+pub(crate) struct Root {
+    pub(crate) memory: MemoryStorage,
+    pub(crate) path: String,
+    pub(crate) root: Arc<LogRoot>,
+}
+
+pub(crate) fn open(memory: &MemoryStorage, path: &str, config: &LogConfig) -> Result<LogRoot, Error> {
+    let storage: Arc<dyn Storage> = Arc::new(memory.clone());
+    let options = OpenOptions {
+        threads: NonZero::new(1).expect("one"),
+        config: &|_| config.clone(),
+        may_reset: false,
+        now_ms: NOW,
+        progress: None,
+    };
+    LogRoot::open(storage, Path::new(path), &options).map(|(root, _)| root)
+}
+
+impl Root {
+    pub(crate) fn new(path: &str) -> Self {
+        let memory = MemoryStorage::new();
+        memory.create_directory(path);
+        let root = Arc::new(open(&memory, path, &compacted()).expect("a root"));
+        Self { memory, path: path.to_owned(), root }
+    }
+
+    /// One with a log for each list of segments, which a broker has cleaned so far.
+    pub(crate) fn cleaned(segments: &[Vec<i64>], checkpoints: &[i64]) -> Self {
+        let root = Self::new("/r");
+        for (number, segments) in (0..).zip(segments) {
+            append_segments(&root.create(number, &compacted()), segments);
+        }
+        root.reopened(&compacted(), checkpoints)
+    }
+
+    /// After a clean shutdown, with another checkpoint of the cleaner.
+    pub(crate) fn reopened(self, config: &LogConfig, checkpoints: &[i64]) -> Self {
+        let Self { memory, path, root } = self;
+        Arc::into_inner(root).expect("the only one").close(1).expect("closed");
+        let entries: String =
+            checkpoints.iter().enumerate().map(|(number, offset)| format!("t {number} {offset}\n")).collect();
+        memory.write(format!("{path}/{CHECKPOINT}"), format!("0\n{}\n{entries}", checkpoints.len()));
+        let root = Arc::new(open(&memory, &path, config).expect("a root"));
+        Self { memory, path, root }
+    }
+
+    pub(crate) fn create(&self, number: i32, config: &LogConfig) -> Arc<Log> {
+        self.root.create(&partition(number), None, config.clone(), NOW).expect("a log")
+    }
+
+    pub(crate) fn log(&self, number: i32) -> Arc<Log> {
+        self.root.log(&partition(number)).expect("an open log")
+    }
+
+    pub(crate) fn checkpoint(&self, number: i32) -> Option<i64> {
+        self.root.cleaner_offset(&partition(number)).map(|offset| offset.0)
+    }
+
+    /// The checkpoint file as it lies there.
+    pub(crate) fn file(&self) -> String {
+        let bytes = self.memory.content(format!("{}/{CHECKPOINT}", self.path)).expect("a file");
+        String::from_utf8(bytes).expect("text")
+    }
+
+    pub(crate) fn raise_log_start(&self, number: i32, offset: i64) {
+        let moved = self.log(number).increment_log_start_offset(Offset(offset)).expect("an offset");
+        assert!(moved);
+    }
+
+    /// Changes a byte of a segment; another change to the same place puts it right again.
+    pub(crate) fn flip(&self, number: i32, base: i64, position: u64) {
+        let path = format!("{}/t-{number}/{base:020}.log", self.path);
+        let byte = self.memory.content(&path).expect("a segment")[position as usize];
+        let file = self.memory.open_writable(Path::new(&path)).expect("a segment");
+        file.write_at(position, &[!byte]).expect("written");
+    }
+}
+
+/// A cleaner that works when it is told to, and its clock.
+pub(crate) struct Driven {
+    pub(crate) service: LogCleaner,
+    pub(crate) clock: Arc<AtomicI64>,
+    cleaner: Cleaner,
+}
+
+impl Driven {
+    pub(crate) fn new(roots: &[&Root]) -> Self {
+        let clock = Arc::new(AtomicI64::new(NOW));
+        let config = LogCleanerConfig { threads: 0, ..LogCleanerConfig::default() };
+        let roots = roots.iter().map(|root| Arc::clone(&root.root)).collect();
+        let tells = Arc::clone(&clock);
+        let service = LogCleaner::start(roots, config, move || tells.load(Ordering::Relaxed));
+        let cleaner = Cleaner::new(&settings(1 << 20)).expect("a cleaner");
+        Self { service: service.expect("a service"), clock, cleaner }
+    }
+
+    pub(crate) fn clean(&mut self) -> Option<(i32, Result<CleaningReport, Error>)> {
+        let (partition, result) = self.service.clean_next(&mut self.cleaner)?;
+        Some((partition.partition, result))
+    }
+
+    /// The partition that was cleaned, without a fault.
+    pub(crate) fn next(&mut self) -> Option<i32> {
+        let (partition, result) = self.clean()?;
+        result.unwrap_or_else(|error| panic!("{partition}: {error}"));
+        Some(partition)
+    }
+}

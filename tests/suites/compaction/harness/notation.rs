@@ -1,0 +1,258 @@
+//! Logs to be cleaned, out of a short notation, and what is left of them.
+//!
+//! Words are batches, `;` lies between them, `|` begins a segment:
+//!
+//! | batch | what |
+//! |---|---|
+//! | `n a b` | of no producer, records with the keys a and b |
+//! | `p1 a b` | of a transaction of producer 1; `p1.2` in epoch 2 |
+//! | `i1 a b` | of producer 1 without a transaction |
+//! | `g1 a b` | of a transaction of producer 1, which begins its sequence with 0 each time, as group coordinators do |
+//! | `C1`, `A1` | COMMIT and ABORT of producer 1 |
+//! | `gap 5` | offsets that are missing |
+//!
+//! A key with `-` in front has no value, `~` is a record without a key, `x0001` a key of these bytes; `a*50` is 50 records
+//! with the key a. The value says where the record was written.
+//!
+//! Rows are data, in `fixtures/cases/cleaner.json`: a log and cleanings one after the other, each with what is left.
+
+use std::collections::BTreeMap;
+use std::ops::ControlFlow;
+
+use redrive::Error;
+use redrive::batch::{BatchFrame, Decompressor, Limits};
+use redrive::compaction::{Cleaner, CleanerConfig, CleaningRange, CleaningReport};
+use redrive::log::{CleanupPolicy, Log, LogConfig, LogState};
+use redrive::producer_state::Isolation;
+use redrive::types::Offset;
+use redrive_tests::harness::log::{Fixture, NOW, every_batch, producers, state};
+use redrive_tests::logs::{BatchSpec, Codec, RecordSpec, TRANSACTIONAL};
+use redrive_tests::vectors::hex;
+use serde_json::{Value, json};
+
+/// Writes logs in the notation.
+#[derive(Debug, Default)]
+pub(crate) struct Writing {
+    pub(crate) sequences: BTreeMap<i64, i32>,
+    pub(crate) codec: Codec,
+}
+
+pub(crate) fn compacted() -> LogConfig {
+    LogConfig { cleanup_policy: CleanupPolicy::COMPACT, delete_retention_ms: 50_000, ..every_batch() }
+}
+
+impl Writing {
+    /// Appends batches; everything is replicated then.
+    pub(crate) fn append(&mut self, log: &Log, text: &str) {
+        for segment in text.split_inclusive('|') {
+            for batch in segment.trim_end_matches('|').split(';') {
+                self.batch(log, batch.trim());
+            }
+            if segment.ends_with('|') {
+                log.roll(NOW).expect("a roll");
+            }
+        }
+        log.update_high_watermark(log.log_end_offset()).expect("an offset");
+    }
+
+    fn batch(&mut self, log: &Log, text: &str) {
+        let mut words = text.split_whitespace();
+        let Some(kind) = words.next() else { return };
+        let base_offset = log.log_end_offset().0;
+        let (letter, number) = kind.split_at(1);
+        if kind == "gap" {
+            let offsets: i64 = words.next().and_then(|word| word.parse().ok()).expect("a number");
+            let mut spec = BatchSpec::single(base_offset + offsets, b"after a gap".to_vec(), Some(vec![]));
+            spec.base_timestamp = NOW;
+            return append(log, &spec);
+        }
+        let (id, epoch) = number.split_once('.').unwrap_or((number, "0"));
+        let id = id.parse().unwrap_or(-1);
+        let epoch = epoch.parse().expect("an epoch");
+        let mut spec = match letter {
+            "C" | "A" => BatchSpec::marker(base_offset, id, epoch, letter == "C", 0),
+            _ => {
+                let keys = words.flat_map(|word| {
+                    let (key, times) = word.split_once('*').unwrap_or((word, "1"));
+                    std::iter::repeat_n(key, times.parse().expect("a number"))
+                });
+                let records = keys.enumerate().map(|(delta, key)| {
+                    let (value, key) = match key.strip_prefix('-') {
+                        Some(key) => (None, key),
+                        None => (Some(format!("{}", base_offset + delta as i64).into_bytes()), key),
+                    };
+                    let bytes = || key.strip_prefix('x').map_or_else(|| key.as_bytes().to_vec(), hex);
+                    let key = (key != "~").then(bytes);
+                    RecordSpec { offset_delta: delta as i32, key, value, ..RecordSpec::default() }
+                });
+                BatchSpec {
+                    base_offset,
+                    records: records.collect(),
+                    codec: self.codec,
+                    ..BatchSpec::default()
+                }
+            }
+        };
+        spec.base_timestamp = NOW;
+        if matches!(letter, "p" | "i" | "g") {
+            let sequence = self.sequences.entry(id).or_default();
+            if letter == "g" {
+                *sequence = 0;
+            }
+            (spec.producer_id, spec.producer_epoch, spec.base_sequence) = (id, epoch, *sequence);
+            *sequence += spec.records.len() as i32;
+            spec.attributes |= if letter == "i" { 0 } else { TRANSACTIONAL };
+        }
+        append(log, &spec);
+    }
+}
+
+pub(crate) fn append(log: &Log, spec: &BatchSpec) {
+    log.append_as_follower(&spec.encode(), 0, NOW).expect("an append").expect("a batch");
+}
+
+/// Cleans from an offset up to the last segment, or the last stable offset.
+pub(crate) fn clean(
+    log: &Log,
+    config: &CleanerConfig,
+    first_dirty_offset: i64,
+    now_ms: i64,
+) -> Result<CleaningReport, Error> {
+    Cleaner::new(config)?.clean(log, range(log, first_dirty_offset), now_ms, &|_| ControlFlow::Continue(()))
+}
+
+/// From an offset up to the last segment, or to the one that has the last stable offset.
+pub(crate) fn range(log: &Log, first_dirty_offset: i64) -> CleaningRange {
+    let bases = log.segment_base_offsets();
+    let stable = log.last_stable_offset();
+    let end = *bases.iter().rfind(|base| **base <= stable).expect("a segment");
+    CleaningRange { first_dirty_offset: Offset(first_dirty_offset), first_uncleanable_offset: end }
+}
+
+/// A map of keys with this much room.
+pub(crate) fn room_for(keys: usize) -> CleanerConfig {
+    // Three slots take 64 bytes, and one stays free.
+    CleanerConfig { dedupe_buffer_bytes: (64 * (keys + 1)).div_ceil(3), load_factor: 1.0, checks_all: true }
+}
+
+/// Offset, key, value.
+type KeyAndValue = (i64, Option<Vec<u8>>, Option<Vec<u8>>);
+
+/// A batch as it is in the log.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Left {
+    pub(crate) bytes: Vec<u8>,
+    pub(crate) last_offset: i64,
+    /// Offset, key and value of its records.
+    pub(crate) records: Vec<KeyAndValue>,
+    /// Times of its records.
+    pub(crate) times: Vec<i64>,
+}
+
+impl Left {
+    /// A field of the header, by the name that the data has for it.
+    pub(crate) fn field(&self, name: &str) -> Value {
+        let at = |range: std::ops::Range<usize>| {
+            let bytes = &self.bytes[range];
+            let start = if bytes[0] < 0x80 { 0 } else { -1i64 };
+            bytes.iter().fold(start, |number, byte| number << 8 | i64::from(*byte))
+        };
+        json!(match name {
+            "bytes" => self.bytes.len() as i64,
+            "base" => at(0..8),
+            "last" => at(0..8) + at(23..27),
+            "leaderEpoch" => at(12..16),
+            "codec" => at(21..23) & 7,
+            "attributes" => at(21..23) & !7,
+            "baseTimestamp" => at(27..35),
+            "maxTimestamp" => at(35..43),
+            "producer" => at(43..51),
+            "epoch" => at(51..53),
+            "sequence" => at(53..57),
+            "count" => at(57..61),
+            "times" => return json!(self.times),
+            "offsets" => return json!(self.records.iter().map(|record| record.0).collect::<Vec<_>>()),
+            _ => panic!("no field is called {name}"),
+        })
+    }
+}
+
+pub(crate) fn batches(log: &Log) -> Vec<Left> {
+    let mut batches = Vec::new();
+    for segment in log.snapshot().segments() {
+        let bytes = segment.bytes().expect("bytes");
+        let mut rest = &bytes[..];
+        while !rest.is_empty() {
+            let (frame, behind) = BatchFrame::parse(rest).expect("a batch");
+            let batch = frame.verify().expect("a right checksum");
+            let mut decompressor = Decompressor::new();
+            let records = batch.records(&mut decompressor, &Limits::default()).expect("records");
+            let mut times = Vec::new();
+            let records = records.map(|record| {
+                let record = record.expect("a record");
+                times.push(record.timestamp);
+                (record.offset.0, record.key.map(<[u8]>::to_vec), record.value.map(<[u8]>::to_vec))
+            });
+            let records = records.collect();
+            let (bytes, last_offset) = (frame.bytes().to_vec(), frame.last_offset().0);
+            batches.push(Left { bytes, last_offset, records, times });
+            rest = behind;
+        }
+    }
+    batches
+}
+
+/// Offsets of all records, markers among them.
+pub(crate) fn records(log: &Log) -> Vec<i64> {
+    batches(log).iter().flat_map(|batch| batch.records.iter().map(|record| record.0)).collect()
+}
+
+/// Last offsets of all batches.
+pub(crate) fn last_offsets(log: &Log) -> Vec<i64> {
+    batches(log).iter().map(|batch| batch.last_offset).collect()
+}
+
+/// Producer, first offset, marker and last stable offset of what the transaction indexes have.
+pub(crate) fn aborted(log: &Log) -> Vec<Vec<i64>> {
+    let held = log.snapshot();
+    let entries =
+        held.segments().iter().flat_map(|segment| segment.aborted_transactions().expect("an index"));
+    let entries = entries.map(|entry| {
+        vec![entry.producer_id.0, entry.first_offset.0, entry.last_offset.0, entry.last_stable_offset.0]
+    });
+    entries.collect()
+}
+
+/// Offsets of the records that a consumer gets who reads what is committed.
+pub(crate) fn committed(log: &Log) -> Vec<i64> {
+    let mut records = log.records(Offset(0), Isolation::ReadCommitted);
+    let mut offsets = Vec::new();
+    while let Some(record) = records.next().expect("a record") {
+        offsets.push(record.offset.0);
+    }
+    offsets
+}
+
+/// Producers and the last sequence of each.
+pub(crate) fn last_sequences(log: &Log) -> Vec<Vec<i64>> {
+    let entries = producers(log).into_iter();
+    let last = entries.filter_map(|entry| Some((entry.producer_id.0, entry.last_batch?.last_sequence)));
+    last.map(|(id, sequence)| vec![id, sequence.into()]).collect()
+}
+
+/// Ends a process without closing its log, and opens the log again: it must be what it was.
+pub(crate) fn stop_and_check(place: &Fixture, log: Log, why: &str) -> Log {
+    // The transaction index is made from the batches, and lacks transactions of which no data is left.
+    let seen = |log: &Log| (batches(log), committed(log), last_sequences(log), log.offsets());
+    let (before, config) = (seen(&log), log.config());
+    let from = LogState {
+        log_start_offset: Some(log.log_start_offset()),
+        high_watermark: Some(log.high_watermark()),
+        ..state(false)
+    };
+    drop(log);
+    let (log, recovery) = place.open_as(&config, &from);
+    assert!(!recovery.lost_records(), "{why}: {recovery:?}");
+    assert_eq!(seen(&log), before, "after an unclean stop, {why}");
+    log
+}

@@ -1,0 +1,32 @@
+//! Logs of transaction state that are cleaned after a load.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use redrive::io::MemoryStorage;
+use redrive::log::{Log, LogConfig};
+use redrive::replay::{Identity, IoChoice, PartitionOutcome, Replay};
+use redrive::types::TopicPartition;
+use redrive_tests::harness::log::{NOW, state};
+use redrive_tests::logs::RandomLog;
+
+/// The log on a storage of its own, its last segment empty.
+pub(crate) fn open(log: &RandomLog, config: &LogConfig) -> (MemoryStorage, Log) {
+    let storage = MemoryStorage::new();
+    let directory = PathBuf::from("/logs/__transaction_state-0");
+    for segment in &log.segments {
+        storage.write(directory.join(segment.file_name()), segment.bytes.clone());
+    }
+    let partition = TopicPartition::new("__transaction_state", 0);
+    let opened = Log::open(Arc::new(storage.clone()), &directory, partition, config.clone(), &state(false));
+    let log = opened.expect("a log").0;
+    log.roll(NOW).expect("a roll");
+    log.update_high_watermark(log.log_end_offset()).expect("an offset");
+    (storage, log)
+}
+
+pub(crate) fn load(storage: &MemoryStorage, io: IoChoice, identity: Identity) -> Arc<PartitionOutcome> {
+    let replay = Replay::open(Arc::new(storage.clone()), ["/logs"]).expect("a log directory");
+    let loaded = replay.io(io).identity(identity).run().expect("a load");
+    Arc::clone(&loaded.partitions[0])
+}

@@ -1,0 +1,17 @@
+//! Log compaction.
+
+#![deny(unsafe_code)]
+
+mod by_loaded_map;
+mod by_position;
+mod concurrency;
+mod corpus;
+mod crashes;
+mod crashes_random;
+mod harness;
+mod log_selection;
+mod offset_map;
+mod reference_model;
+mod retained_records;
+mod retained_records_cases;
+mod segments;

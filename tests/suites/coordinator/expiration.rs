@@ -1,0 +1,505 @@
+//! Expiration of idle ids, at scale and with failures.
+
+use std::collections::BTreeSet;
+use std::ops::ControlFlow;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::thread;
+
+use redrive::batch::BatchFrame;
+use redrive::compaction::{Cleaner, CleanerConfig, CleaningRange};
+use redrive::coordinator::{
+    Clock, CoordinatorError, CoordinatorObserver, Election, IdleValues, InitProducerIdRequest, PendingAnswer,
+    Services, TransactionVersion,
+};
+use redrive::log::{CoordinatorRecord, Log, LogConfig};
+use redrive::producer_state::ProducerStateManager;
+use redrive::transaction_log::TransactionState::{
+    CompleteAbort, CompleteCommit, Empty, Ongoing, PrepareAbort, PrepareCommit,
+};
+use redrive::transaction_log::{TransactionMetadata, ValueVersion, encode_key};
+use redrive::types::{Offset, ProducerId};
+use redrive_tests::logs::{BatchSpec, RecordSpec, TRANSACTIONAL};
+
+use crate::harness::broker::{Broker, init_and_poll, producer, serving, set_max_message_bytes};
+use crate::harness::topic::value;
+use crate::harness::{CONCURRENT, DAY_MS, NOW, V2, WAYS};
+
+/// `transactional.id.expiration.ms`
+const EXPIRATION_MS: i64 = 7 * DAY_MS;
+
+/// So many ids in each partition, all complete.
+fn loaded(partition_count: u32, ids: usize, idle_values: IdleValues) -> (Broker, Vec<Vec<String>>) {
+    let broker = Broker::idle(partition_count, |services| services);
+    let partitions = (0..partition_count as i32).map(|partition| {
+        let ids: Vec<String> = broker.ids(partition).take(ids).collect();
+        for id in &ids {
+            broker.write_value(partition, id, &value(CompleteCommit, &[]), 0);
+        }
+        let mut election: Election = broker.election(partition, 0);
+        election.leadership.idle_values = idle_values;
+        broker.elect_for(election);
+        ids
+    });
+    let ids = partitions.collect();
+    (broker, ids)
+}
+
+/// The ids of the tombstones in a partition, batch by batch, with the bytes of each batch.
+fn tombstones(broker: &Broker, partition: i32) -> Vec<(usize, Vec<String>)> {
+    let mut batches = Vec::new();
+    for batch in broker.batches(partition) {
+        let gone = batch.records.iter().filter(|record| record.value.is_none());
+        let id = |key: &[u8]| String::from_utf8(key[4..].to_vec()).expect("an id");
+        let ids: Vec<_> = gone.map(|record| id(record.key.as_deref().expect("a key"))).collect();
+        if !ids.is_empty() {
+            batches.push((batch.bytes.len(), ids));
+        }
+    }
+    batches
+}
+
+#[test]
+fn c02_t293_many_ids_in_small_batches() {
+    for idle_values in WAYS {
+        let (broker, ids) = loaded(2, 500, idle_values);
+        for log in &broker.logs {
+            log.set_config(LogConfig { max_message_bytes: 512, ..log.config() }).expect("a sane setting");
+        }
+        broker.clock.advance(EXPIRATION_MS);
+        broker.coordinator.tend();
+        broker.poll();
+        for (partition, ids) in ids.iter().enumerate() {
+            let batches = tombstones(&broker, partition as i32);
+            assert!(batches.len() > 10 && batches.iter().all(|(bytes, _)| *bytes <= 512), "{idle_values:?}");
+            let gone: Vec<String> = batches.into_iter().flat_map(|(_, ids)| ids).collect();
+            assert_eq!(gone.len(), ids.len(), "each of them once");
+            assert_eq!(gone.iter().collect::<BTreeSet<_>>(), ids.iter().collect());
+            assert!(ids.iter().all(|id| broker.state(id).is_none()));
+        }
+        // Nothing is left to do.
+        let end = broker.logs[0].log_end_offset();
+        broker.clock.advance(EXPIRATION_MS);
+        broker.coordinator.tend();
+        assert_eq!(broker.logs[0].log_end_offset(), end);
+    }
+}
+
+#[test]
+fn c02_t294_no_tombstone_fits() {
+    for idle_values in WAYS {
+        let (broker, ids) = loaded(1, 20, idle_values);
+        let (log, config) = (&broker.logs[0], broker.logs[0].config());
+        log.set_config(LogConfig { max_message_bytes: 16, ..config }).expect("a sane setting");
+        broker.clock.advance(EXPIRATION_MS);
+        broker.coordinator.tend();
+        assert_eq!(tombstones(&broker, 0), []);
+        assert_eq!(broker.cluster.notes.lock().expect("no panic").len(), 1);
+        let is_as_before = |id: &String| {
+            let transaction = broker.transaction(id).expect("it is known");
+            (transaction.state(), transaction.pending_state()) == (CompleteCommit, None)
+        };
+        assert!(ids[0].iter().all(is_as_before));
+        log.set_config(config).expect("a sane setting");
+        broker.clock.advance(DAY_MS);
+        broker.coordinator.tend();
+        broker.poll();
+        assert!(ids[0].iter().all(|id| broker.state(id).is_none()));
+    }
+}
+
+#[test]
+fn an_id_that_is_too_long_for_a_batch_keeps_no_other_from_being_removed() {
+    for idle_values in WAYS {
+        let broker = Broker::idle(1, |services| services);
+        let long = "x".repeat(1000);
+        for id in ["a", "b", &long, "c", "d"] {
+            broker.write_value(0, id, &value(Empty, &[]), 0);
+        }
+        let mut election = broker.election(0, 0);
+        election.leadership.idle_values = idle_values;
+        broker.elect_for(election);
+        let log = &broker.logs[0];
+        log.set_config(LogConfig { max_message_bytes: 500, ..log.config() }).expect("a sane setting");
+        let now_ms = NOW + EXPIRATION_MS;
+        assert!(broker.shard("a").remove_expired(now_ms).is_err());
+        broker.poll();
+        let left = ["a", "b", &long, "c", "d"].map(|id| broker.state(id).is_some());
+        assert_eq!(left, [false, false, true, false, false], "{idle_values:?}");
+    }
+}
+
+/// Kafka's requests have no room for them either, but for some that are no text.
+#[test]
+fn an_id_that_fits_into_no_record_is_not_taken() {
+    let broker = Broker::new(1);
+    let shard = broker.shard("a");
+    for id in [vec![b'x'; 32_768], vec![0xff; 20_000]] {
+        let (reply, answer) = PendingAnswer::new();
+        shard.init_producer_id(&id, &InitProducerIdRequest::new(60_000), NOW, reply);
+        broker.poll();
+        assert_eq!(answer.answer(), Some(Err(CoordinatorError::InvalidRequest)));
+    }
+    drop(broker.init("a"));
+    broker.poll();
+    assert_eq!(shard.remove_expired(NOW + EXPIRATION_MS).expect("tombstones"), 1);
+}
+
+#[test]
+fn c02_t295_a_partition_whose_log_is_gone() {
+    let (broker, ids) = loaded(2, 3, IdleValues::InLog);
+    broker.logs[1].close().expect("a log");
+    broker.clock.advance(EXPIRATION_MS);
+    broker.coordinator.tend();
+    broker.poll();
+    assert!(ids[0].iter().all(|id| broker.state(id).is_none()));
+    assert_eq!((tombstones(&broker, 0).len(), tombstones(&broker, 1).len()), (1, 0));
+    let notes = broker.cluster.notes.lock().expect("no panic");
+    assert!(notes.len() == 1 && notes[0].starts_with("1 not removed"), "{notes:?}");
+}
+
+#[test]
+fn c02_t299_gone_before_its_tombstone_is_acknowledged() {
+    for idle_values in WAYS {
+        let (broker, ids) = loaded(1, 3, idle_values);
+        let id = &ids[0][0];
+        let old = broker.shard(id);
+        broker.cluster.is_behind.store(true, Ordering::Relaxed);
+        broker.clock.advance(EXPIRATION_MS);
+        broker.coordinator.tend();
+        broker.poll();
+        let answer = broker.init(id);
+        assert_eq!(answer.try_recv(), Ok(Err(CoordinatorError::ConcurrentTransactions)));
+        // The next coordinator has loaded the tombstones.
+        broker.elect(0, 1);
+        broker.cluster.is_behind.store(false, Ordering::Relaxed);
+        broker.poll();
+        old.acknowledge(i64::MAX);
+        assert_eq!(broker.state(id), None);
+        let answer = broker.init(id);
+        broker.poll();
+        assert_eq!(answer.try_recv().expect("an answer").expect("a producer").producer_epoch, 0);
+    }
+}
+
+#[test]
+fn a_tombstone_that_is_cut_off_leaves_the_id() {
+    let (broker, ids) = loaded(1, 3, IdleValues::InLog);
+    let end = broker.logs[0].log_end_offset();
+    broker.cluster.is_behind.store(true, Ordering::Relaxed);
+    broker.clock.advance(EXPIRATION_MS);
+    broker.coordinator.tend();
+    assert!(broker.logs[0].log_end_offset() > end);
+    let _ = broker.shard("a").truncate_to(end, 0).expect("a log");
+    broker.cluster.is_behind.store(false, Ordering::Relaxed);
+    for id in &ids[0] {
+        assert_eq!(broker.state(id), Some(CompleteCommit));
+        let answer = broker.init(id);
+        broker.poll();
+        assert!(answer.try_recv().expect("an answer").is_ok());
+    }
+}
+
+#[test]
+fn a_second_pass_writes_no_tombstone_again() {
+    let (broker, ids) = loaded(1, 600, IdleValues::InLog);
+    let shard = broker.shard(&ids[0][0]);
+    broker.cluster.is_behind.store(true, Ordering::Relaxed);
+    let expire = || shard.remove_expired(NOW + 2 * EXPIRATION_MS).expect("tombstones");
+    assert_eq!([expire(), expire()], [600, 0]);
+    broker.cluster.is_behind.store(false, Ordering::Relaxed);
+    broker.poll();
+    assert_eq!((broker.state(&ids[0][0]), expire()), (None, 0));
+}
+
+#[test]
+fn an_id_that_is_used_again_stays() {
+    let (broker, ids) = loaded(1, 3, IdleValues::InLog);
+    let id = &ids[0][0];
+    broker.clock.advance(EXPIRATION_MS - 1);
+    broker.begin(id, &[1], TransactionVersion::V2);
+    broker.clock.advance(1);
+    broker.coordinator.tend();
+    broker.poll();
+    assert_eq!([0, 1, 2].map(|number| broker.state(&ids[0][number])), [Some(Ongoing), None, None]);
+    // A tombstone would not show in memory, but the next election would lose the id.
+    let written: Vec<_> = tombstones(&broker, 0).into_iter().flat_map(|(_, ids)| ids).collect();
+    assert_eq!(written, ids[0][1..]);
+}
+
+#[test]
+fn ids_that_are_idle_again_are_left_to_the_log() {
+    let (broker, ids) = loaded(1, 300, IdleValues::InLog);
+    let (id, ids) = (&ids[0][0], &ids[0][1..]);
+    let shard = broker.shard(id);
+    for id in ids {
+        shard.describe(id.as_bytes()).expect("the leader").expect("it was loaded");
+    }
+    let producer = broker.begin(id, &[0], TransactionVersion::V2);
+    assert_eq!(shard.decoded(), 300);
+    let before = shard.describe(ids[7].as_bytes());
+
+    broker.clock.advance(DAY_MS);
+    let now_ms = broker.clock.now_ms();
+    assert!(broker.coordinator.states().renew(0, now_ms).expect("a load"));
+    assert_eq!(shard.decoded(), 1, "only the open one stays");
+    assert_eq!(shard.describe(ids[7].as_bytes()), before);
+    assert_eq!(broker.transaction(id).expect("it is open").producer(), producer);
+    assert!(!broker.coordinator.states().renew(1, now_ms).expect("nothing to load"), "nobody serves it");
+
+    // The next coordinator begins with the newer load.
+    broker.elect(0, 1);
+    assert_eq!(broker.transaction(id).expect("it is open").producer(), producer);
+    assert_eq!(broker.shard(id).describe(ids[7].as_bytes()), before);
+}
+
+/// Cleans all that was written so far.
+fn clean(log: &Log, now_ms: i64) {
+    log.roll(now_ms).expect("a roll");
+    let range =
+        CleaningRange { first_dirty_offset: Offset(0), first_uncleanable_offset: log.last_stable_offset() };
+    let mut cleaner = Cleaner::new(&CleanerConfig { dedupe_buffer_bytes: 1 << 16, ..Default::default() });
+    let cleaner = cleaner.as_mut().expect("a cleaner");
+    let report = cleaner.clean(log, range, now_ms, &|_| ControlFlow::Continue(())).expect("a cleaning");
+    assert!(report.replaced > 0);
+    log.remove_deleted(i64::MAX).expect("removed");
+}
+
+#[test]
+fn idle_ids_are_known_though_the_log_is_cleaned() {
+    for idle_values in WAYS {
+        let broker = Broker::idle(1, |services| services);
+        let ids: Vec<String> = broker.ids(0).take(9).collect();
+        // Without the first record every other one lies where its predecessor was.
+        broker.write_value(0, &ids[0], &value(Ongoing, &[]), 0);
+        for id in &ids {
+            broker.write_value(0, id, &value(CompleteCommit, &[]), 0);
+        }
+        let mut election = broker.election(0, 0);
+        election.leadership.idle_values = idle_values;
+        broker.elect_for(election);
+        let log = &broker.logs[0];
+        let first = Arc::downgrade(&log.snapshot().segments()[0]);
+        clean(log, NOW);
+        assert_eq!(broker.state(&ids[1]), Some(CompleteCommit), "{idle_values:?}");
+        // What the cleaner has taken away does not take room for ever.
+        broker.clock.advance(DAY_MS);
+        broker.coordinator.tend();
+        assert!(first.upgrade().is_none(), "{idle_values:?}");
+        assert!(ids.iter().all(|id| broker.state(id) == Some(CompleteCommit)), "{idle_values:?}");
+    }
+}
+
+/// Its tombstone was cleaned away, and it had been read before there was one.
+#[test]
+fn an_id_that_is_gone_does_not_come_back_with_the_next_election() {
+    let (broker, ids) = loaded(1, 3, IdleValues::InLog);
+    broker.clock.advance(EXPIRATION_MS);
+    broker.coordinator.tend();
+    broker.poll();
+    for days in [7, 9] {
+        clean(&broker.logs[0], NOW + days * DAY_MS);
+        broker.write_value(0, "another", &value(Empty, &[]), 0);
+    }
+    assert!(tombstones(&broker, 0).is_empty());
+    broker.elect(0, 1);
+    assert_eq!([0, 1, 2].map(|number| broker.state(&ids[0][number])), [None; 3]);
+}
+
+#[test]
+fn ids_that_are_gone_take_no_memory_in_the_end() {
+    let broker = Broker::idle(1, |services| services);
+    let (mut keys, mut bytes) = (Vec::new(), Vec::new());
+    for number in 0..100_000 {
+        let mut key = Vec::new();
+        encode_key(format!("id-{number}").as_bytes(), &mut key).expect("a key");
+        keys.push(key);
+    }
+    value(CompleteCommit, &[]).encode(ValueVersion::V1, &mut bytes).expect("a value");
+    let record = |key| CoordinatorRecord { timestamp_ms: NOW, key, value: Some(&bytes) };
+    let records = keys.iter().map(|key| record(&key[..]));
+    broker.logs[0].append_coordinator_records(records, 0, NOW).expect("an append");
+    broker.replicate(0);
+    broker.elect(0, 0);
+    let shard = broker.shard("id-0");
+
+    broker.clock.advance(EXPIRATION_MS);
+    thread::scope(|scope| {
+        let tending = scope.spawn(|| broker.coordinator.tend());
+        while !tending.is_finished() {
+            broker.poll();
+        }
+    });
+    broker.poll();
+    assert_eq!(shard.describe(b"id-0"), Ok(None));
+    // If all tombstones were replicated by then they have been left to a newer load already.
+    broker.clock.advance(DAY_MS);
+    broker.coordinator.tend();
+    assert_eq!((shard.decoded(), shard.removed()), (0, 0));
+    assert_eq!(shard.describe(b"id-0"), Ok(None));
+}
+
+#[test]
+fn fc_19_a_tombstone_that_cannot_be_written() {
+    let broker = serving(&["a", "b"].map(|id| (id, value(CompleteCommit, &[]))), V2);
+    broker.clock.advance(7 * DAY_MS);
+    set_max_message_bytes(&broker, 0, 16);
+    assert!(broker.shard("a").remove_expired(NOW + 7 * DAY_MS).is_err());
+    set_max_message_bytes(&broker, 0, 1 << 20);
+    assert_eq!(init_and_poll(&broker, "a"), Ok(producer(4, 2)));
+    assert_eq!(broker.shard("a").remove_expired(NOW + 7 * DAY_MS).expect("a log"), 1);
+    broker.poll();
+    assert_eq!([broker.state("a"), broker.state("b")], [Some(Empty), None]);
+
+    // The same with the abort of a transaction.
+    let answer = broker.add("a", producer(4, 2), &[1], V2);
+    broker.poll();
+    assert!(answer.try_recv().expect("an answer").is_ok());
+    set_max_message_bytes(&broker, 0, 16);
+    assert_eq!(init_and_poll(&broker, "a"), Err(CoordinatorError::RecordTooLarge));
+    set_max_message_bytes(&broker, 0, 1 << 20);
+    assert_eq!(init_and_poll(&broker, "a"), CONCURRENT);
+    broker.cluster.request().written();
+    broker.poll();
+    assert_eq!(init_and_poll(&broker, "a"), Ok(producer(4, 4)));
+}
+
+#[test]
+fn fc_20_thousands_of_ids_at_once() {
+    let ids: Vec<String> = (0..12_000).map(|number| format!("{number:0200}")).collect();
+    let values: Vec<_> = ids.iter().map(|id| (&**id, value(CompleteAbort, &[]))).collect();
+    let broker = serving(&values, V2);
+    set_max_message_bytes(&broker, 0, 1 << 20);
+    assert_eq!(broker.shard("a").remove_expired(NOW + 7 * DAY_MS).expect("a log"), ids.len());
+    broker.poll();
+    let batches = broker.batches(0);
+    let batches: Vec<_> = batches.iter().filter(|batch| batch.records[0].value.is_none()).collect();
+    assert!(batches.len() > 1 && batches.iter().all(|batch| batch.bytes.len() <= 1 << 20));
+    assert_eq!(batches.iter().map(|batch| batch.records.len()).sum::<usize>(), ids.len());
+    assert!(ids.iter().all(|id| broker.state(id).is_none()));
+}
+
+#[test]
+fn fc_21_an_id_that_never_got_an_epoch() {
+    let broker = serving(&[("b", value(Empty, &[]))], V2);
+    set_max_message_bytes(&broker, 0, 16);
+    assert_eq!(init_and_poll(&broker, "a"), Err(CoordinatorError::RecordTooLarge));
+    assert_eq!(broker.transaction("a").expect("it is known").producer().producer_epoch, -1);
+    set_max_message_bytes(&broker, 0, 1 << 20);
+    assert_eq!(broker.shard("a").remove_expired(NOW + 8 * DAY_MS).expect("a log"), 2);
+    broker.poll();
+    assert_eq!([broker.state("a"), broker.state("b")], [None, None]);
+}
+
+#[test]
+fn fc_22_a_new_use_while_the_tombstone_is_on_its_way() {
+    let broker = serving(&[("a", value(CompleteCommit, &[]))], V2);
+    broker.cluster.is_behind.store(true, Ordering::Relaxed);
+    assert_eq!(broker.shard("a").remove_expired(NOW + 7 * DAY_MS).expect("a log"), 1);
+    let answer = broker.add("a", producer(4, 1), &[1], V2);
+    assert_eq!(answer.try_recv(), Ok(CONCURRENT));
+    broker.cluster.is_behind.store(false, Ordering::Relaxed);
+    broker.poll();
+    assert_eq!(broker.state("a"), None);
+    broker.elect(0, 1);
+    assert_eq!(broker.state("a"), None);
+    assert_eq!(init_and_poll(&broker, "a").expect("a producer").producer_epoch, 0);
+    assert_eq!(broker.records("a"), [(0, Some(CompleteCommit)), (0, None), (1, Some(Empty))]);
+}
+
+#[test]
+fn fc_23_only_what_is_finished_goes() {
+    let (now_ms, states) =
+        (NOW + 100 * DAY_MS, [Empty, CompleteCommit, CompleteAbort, Ongoing, PrepareCommit, PrepareAbort]);
+    let open = |state| !matches!(state, Empty | CompleteCommit | CompleteAbort);
+    let names = states.map(|state| state.to_string());
+    let mut values: Vec<_> = names
+        .iter()
+        .zip(states)
+        .map(|(id, state)| (&**id, value(state, if open(state) { &[1] } else { &[] })))
+        .collect();
+    for (id, age_ms) in [("just", 7 * DAY_MS), ("younger", 7 * DAY_MS - 1)] {
+        let last_update_timestamp_ms = now_ms - age_ms;
+        values.push((id, TransactionMetadata { last_update_timestamp_ms, ..value(Empty, &[]) }));
+    }
+    let broker = serving(&values, V2);
+    assert_eq!(broker.shard("a").remove_expired(now_ms).expect("a log"), 4);
+    broker.poll();
+    let left: Vec<_> = values.iter().map(|(id, _)| *id).filter(|id| broker.state(id).is_some()).collect();
+    assert_eq!(left, ["Ongoing", "PrepareCommit", "PrepareAbort", "younger"]);
+}
+
+#[test]
+fn c02_h11_tombstones_belong_to_the_epoch_that_wrote_them() {
+    const WEEK_MS: i64 = 604_800_000;
+    let broker = Broker::new(1);
+    broker.write(0, CompleteCommit, &[]);
+    broker.elect(0, 1);
+    let (id, old) = (broker.id(0), broker.shard(&broker.id(0)));
+    let now_ms = broker.clock.now_ms() + WEEK_MS;
+    // Another coordinator has the partition before the tombstone is written.
+    broker.elect(0, 2);
+    let end = broker.logs[0].log_end_offset();
+    assert_eq!(old.remove_expired(now_ms).expect("nothing was refused"), 0);
+    assert_eq!(broker.logs[0].log_end_offset(), end);
+    assert_eq!(broker.state(&id), Some(CompleteCommit));
+
+    // It is written, and the id is gone from the memory of who wrote it when that is acknowledged.
+    let old = broker.shard(&id);
+    broker.cluster.is_behind.store(true, Ordering::Relaxed);
+    assert_eq!(old.remove_expired(now_ms).expect("an append"), 1);
+    broker.elect(0, 3);
+    broker.cluster.is_behind.store(false, Ordering::Relaxed);
+    broker.poll();
+    old.acknowledge(now_ms);
+    assert_eq!((broker.state(&id), broker.records(&id).last()), (None, Some(&(2, None))));
+}
+
+struct Panics;
+
+impl CoordinatorObserver for Panics {
+    fn not_tended(&self, partition: i32, _: &str) {
+        panic!("{partition}, as planned");
+    }
+}
+
+#[test]
+fn an_observer_that_panics_keeps_no_id_from_being_removed() {
+    let observer = Arc::new(Panics);
+    let broker = Broker::idle(2, |services| Services { observer, ..services });
+    for partition in [0, 1] {
+        broker.write(partition, CompleteCommit, &[]);
+        broker.elect(partition, 0);
+    }
+    // No tombstone fits.
+    set_max_message_bytes(&broker, 0, 16);
+    broker.clock.advance(7 * DAY_MS);
+    broker.coordinator.tend();
+    broker.poll();
+    assert_eq!([0, 1].map(|partition| broker.state(&broker.id(partition)).is_some()), [true, false]);
+}
+
+/// The same in a data partition: when an epoch of a producer would be forgotten, and it has a newer one with an open transaction.
+#[test]
+fn fc_28_an_older_epoch_of_a_producer_expires() {
+    const EXPIRATION_MS: i64 = 1000;
+    let mut state = ProducerStateManager::new(EXPIRATION_MS);
+    let data = |base_offset, producer_epoch| BatchSpec {
+        base_offset,
+        attributes: TRANSACTIONAL,
+        producer_id: 1,
+        producer_epoch,
+        base_sequence: 0,
+        records: vec![RecordSpec::default()],
+        ..BatchSpec::default()
+    };
+    for (batch, ms) in [(data(0, 0), 0), (BatchSpec::marker(1, 1, 0, true, 0), 0), (data(2, 1), 500)] {
+        let batch = BatchSpec { base_timestamp: NOW + ms, ..batch }.encode();
+        state.replay(&BatchFrame::new(&batch).expect("a batch")).expect("in order");
+    }
+    for now_ms in [NOW + EXPIRATION_MS, NOW + 10 * EXPIRATION_MS] {
+        assert_eq!(state.remove_expired(now_ms), 0);
+        let entry = state.entry(ProducerId(1)).expect("it is known");
+        assert_eq!((entry.producer_epoch(), entry.current_txn_first_offset()), (1, Some(Offset(2))));
+    }
+}

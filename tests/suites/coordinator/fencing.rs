@@ -1,0 +1,155 @@
+//! Fencing of older producer instances, and epoch exhaustion.
+
+use redrive::coordinator::{CoordinatorError, ProducerIdAndEpoch};
+use redrive::transaction_log::TransactionMetadata;
+use redrive::transaction_log::TransactionState::{
+    CompleteAbort, CompleteCommit, Empty, Ongoing, PrepareAbort,
+};
+use redrive::types::ProducerId;
+
+use crate::harness::broker::{Broker, init_and_poll, producer, serving, set_max_message_bytes};
+use crate::harness::topic::value;
+use crate::harness::{CONCURRENT, V0, V2};
+
+#[test]
+fn fc_27_a_new_instance_while_a_transaction_is_open() {
+    let open = TransactionMetadata { producer_epoch: 5, ..value(Ongoing, &[1]) };
+    let broker = serving(&[("a", open)], V2);
+    assert_eq!(init_and_poll(&broker, "a"), CONCURRENT);
+    let epoch = || broker.transaction("a").expect("it is known").producer().producer_epoch;
+    assert_eq!((broker.state("a"), epoch()), (Some(PrepareAbort), 6));
+    broker.cluster.request().written();
+    broker.poll();
+    assert_eq!((broker.state("a"), epoch()), (Some(CompleteAbort), 6));
+    assert_eq!(init_and_poll(&broker, "a"), Ok(producer(4, 7)));
+}
+
+/// Fence and abort are atomic: a concurrent request from the old client comes before both or after both.
+#[test]
+fn c02_h07_nothing_comes_between_a_fence_and_its_abort() {
+    for committed in [true, false] {
+        let broker = Broker::new(1);
+        let old = broker.begin("a", &[1], V2);
+        let fence = broker.init("a");
+        let pending = broker.transaction("a").expect("it is known").pending_state();
+        assert_eq!(pending, Some(PrepareAbort));
+        assert_eq!(broker.end("a", old, committed, V2).try_recv(), Ok(CONCURRENT));
+        broker.poll();
+        assert_eq!(fence.try_recv(), Ok(CONCURRENT), "until the transaction has ended");
+        let request = broker.cluster.request();
+        let marker = request.transactions[0].marker;
+        assert_eq!((marker.end.committed, marker.producer_epoch), (false, old.producer_epoch + 1));
+        request.written();
+        broker.poll();
+        let states: Vec<_> = broker.records("a").into_iter().filter_map(|(_, state)| state).collect();
+        assert_eq!(states, [Empty, Ongoing, PrepareAbort, CompleteAbort]);
+        let late = broker.end("a", old, true, V2);
+        assert_eq!(late.try_recv(), Ok(Err(CoordinatorError::ProducerFenced)));
+    }
+}
+
+#[test]
+fn fc_24_a_fence_that_is_written_at_last() {
+    for (level, cached) in [(V0, 6), (V2, 5)] {
+        let open = TransactionMetadata { producer_epoch: 5, ..value(Ongoing, &[1]) };
+        let broker = serving(&[("a", open)], level);
+        set_max_message_bytes(&broker, 0, 16);
+        for _ in 0..5 {
+            assert_eq!(init_and_poll(&broker, "a"), Err(CoordinatorError::RecordTooLarge));
+            assert_eq!(
+                broker.transaction("a").expect("it is known").producer(),
+                producer(4, cached),
+                "{level:?}"
+            );
+        }
+        set_max_message_bytes(&broker, 0, 1 << 20);
+        assert_eq!(init_and_poll(&broker, "a"), CONCURRENT);
+        let request = broker.cluster.request();
+        assert_eq!(request.transactions[0].marker.producer_epoch, 6, "{level:?}");
+        // So says the log.
+        broker.elect(0, 1);
+        assert_eq!(broker.transaction("a").expect("it is known").producer(), producer(4, 6), "{level:?}");
+    }
+}
+
+#[test]
+fn fc_25_epochs_are_used_up() {
+    for (epoch, next) in [(32_766, None), (32_765, Some(producer(1000, 32_766)))] {
+        let (producer_id, producer_epoch) = (ProducerId(1000), epoch);
+        let broker = serving(
+            &[("a", TransactionMetadata { producer_id, producer_epoch, ..value(CompleteCommit, &[]) })],
+            V2,
+        );
+        let answer = init_and_poll(&broker, "a").expect("a producer");
+        match next {
+            Some(next) => assert_eq!(answer, next),
+            None => assert!(answer.producer_id != producer_id && answer.producer_epoch == 0, "{answer:?}"),
+        }
+    }
+}
+
+#[test]
+fn fc_30_an_end_that_comes_late_to_the_coordinator() {
+    let open = TransactionMetadata { producer_epoch: 3, ..value(Ongoing, &[1]) };
+    let broker = serving(&[("a", open)], V2);
+    let end = |epoch, committed| {
+        let answer = broker.end("a", producer(4, epoch), committed, V2);
+        broker.poll();
+        answer.try_recv().expect("an answer")
+    };
+    assert_eq!(end(3, true), Ok(producer(4, 4)));
+    assert_eq!([end(3, true), end(3, false)], [CONCURRENT; 2]);
+    broker.cluster.request().written();
+    broker.poll();
+    let answer = broker.add("a", producer(4, 4), &[1], V2);
+    broker.poll();
+    assert!(answer.try_recv().expect("an answer").is_ok());
+    assert_eq!(end(3, false), Err(CoordinatorError::ProducerFenced));
+    assert_eq!(broker.state("a"), Some(Ongoing));
+    assert_eq!(end(4, true), Ok(producer(4, 5)));
+}
+
+/// The epoch before the last is in no record, as with Kafka: after a change of the coordinator a client that asks once more for a
+/// producer that it did not hear of is fenced.
+#[test]
+fn c02_h14_a_repeated_request_is_known_by_the_same_coordinator_only() {
+    let broker = Broker::new(1);
+    let ask = |producer: ProducerIdAndEpoch| {
+        let answer = broker.init_again("a", producer);
+        broker.poll();
+        answer.try_recv().expect("an answer")
+    };
+    let first = ask(ProducerIdAndEpoch::NONE).expect("a producer");
+    let second = ask(first).expect("a producer");
+    assert_eq!(second.producer_epoch, first.producer_epoch + 1);
+    assert_eq!(ask(first), Ok(second));
+    broker.elect(0, 1);
+    assert_eq!(ask(first), Err(CoordinatorError::ProducerFenced));
+    assert!(ask(second).is_ok());
+}
+
+// ---- what clients see of errors that are newer than they ----
+
+/// InitProducerId, AddPartitionsToTxn, AddOffsetsToTxn, EndTxn: the last version without PRODUCER_FENCED, and the first with it.
+fn check_fenced(api_key: i16, without: i16, with: i16) {
+    let error = CoordinatorError::ProducerFenced;
+    assert_eq!([without, with].map(|version| error.error_code_for(api_key, version)), [47, 90]);
+    let other = CoordinatorError::InvalidProducerIdMapping;
+    assert_eq!([without, with].map(|version| other.error_code_for(api_key, version)), [49, 49]);
+}
+
+#[test]
+fn c02_t031_an_older_init_producer_id() {
+    check_fenced(22, 3, 4);
+}
+
+#[test]
+fn c02_t055_older_requests_for_partitions_and_offsets() {
+    check_fenced(24, 1, 2);
+    check_fenced(25, 1, 2);
+}
+
+#[test]
+fn c02_t084_an_older_end_of_a_transaction() {
+    check_fenced(26, 1, 2);
+}

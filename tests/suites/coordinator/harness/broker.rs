@@ -1,0 +1,377 @@
+//! A transaction coordinator, whole, among brokers and clients that do what a test says.
+
+use std::collections::BTreeMap;
+use std::ops::Deref;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{self, Receiver, Sender};
+use std::sync::{Arc, Mutex};
+
+use redrive::Error;
+use redrive::coordinator::{
+    Clock, CoordinatorObserver, Election, InitProducerIdRequest, ManualClock, MarkerResponse, MarkerSender,
+    Ownership, PartitionLeader, PartitionSet, ProducerIdAndEpoch, Replication, Reply, Services, Shard,
+    Transaction, TransactionCoordinator, TransactionCoordinatorConfig, TransactionVersion,
+};
+use redrive::log::{Log, LogConfig};
+use redrive::log_dir::EndedTransaction;
+use redrive::transaction_log::{TransactionMetadata, TransactionState, Value, partition_for};
+use redrive::types::{Offset, ProducerId, TopicPartition};
+use redrive_tests::models::compaction::{ParsedRecord, parse};
+
+use crate::harness::topic::{Counter, Topic};
+use crate::harness::{Answer, NOW};
+
+/// A WriteTxnMarkers request that waits for its answer. Dropped, its broker could not be reached.
+#[derive(Debug)]
+pub(crate) struct Request {
+    pub(crate) broker: i32,
+    pub(crate) transactions: Vec<EndedTransaction>,
+    pub(crate) response: MarkerResponse,
+}
+
+impl Request {
+    /// The partitions, by number: of each transaction.
+    pub(crate) fn partitions(&self) -> Vec<Vec<i32>> {
+        let numbers = |one: &EndedTransaction| one.partitions.iter().map(|one| one.partition).collect();
+        self.transactions.iter().map(numbers).collect()
+    }
+
+    /// Answers with this code for each partition.
+    pub(crate) fn answer(self, code: impl Fn(i32) -> i16) {
+        let codes = self.partitions().into_iter().map(|numbers| numbers.into_iter().map(&code).collect());
+        self.response.answer(codes.collect());
+    }
+
+    pub(crate) fn written(self) {
+        self.answer(|_| 0);
+    }
+}
+
+/// The other brokers, and what the cluster says of them.
+#[derive(Default)]
+pub(crate) struct Cluster {
+    /// Of partitions that broker 1 does not lead.
+    leaders: Mutex<BTreeMap<i32, PartitionLeader>>,
+    ownership: Mutex<Option<Ownership>>,
+    requests: Mutex<Vec<Request>>,
+    /// Whether markers are written at once.
+    pub(crate) is_quick: AtomicBool,
+    pub(crate) panics: AtomicBool,
+    /// Whether followers have got nothing since.
+    pub(crate) is_behind: AtomicBool,
+    /// What an observer was told.
+    pub(crate) notes: Mutex<Vec<String>>,
+}
+
+impl Cluster {
+    /// Who leads that partition of any topic from now on.
+    pub(crate) fn lead(&self, partition: i32, leader: PartitionLeader) {
+        self.leaders.lock().expect("no panic").insert(partition, leader);
+    }
+
+    pub(crate) fn own(&self, ownership: Ownership) {
+        *self.ownership.lock().expect("no panic") = Some(ownership);
+    }
+
+    /// The requests that came since the last call, by broker.
+    pub(crate) fn requests(&self) -> Vec<Request> {
+        let mut requests = std::mem::take(&mut *self.requests.lock().expect("no panic"));
+        requests.sort_by_key(|request| request.broker);
+        requests
+    }
+
+    /// The only one.
+    #[track_caller]
+    pub(crate) fn request(&self) -> Request {
+        let mut requests = self.requests();
+        assert_eq!(requests.len(), 1, "requests");
+        requests.remove(0)
+    }
+}
+
+impl MarkerSender for Cluster {
+    fn leader(&self, partition: &TopicPartition) -> PartitionLeader {
+        let leaders = self.leaders.lock().expect("no panic");
+        leaders.get(&partition.partition).copied().unwrap_or(PartitionLeader::Broker(1))
+    }
+
+    fn ownership(&self, _: i32, _: i32) -> Ownership {
+        self.ownership.lock().expect("no panic").unwrap_or(Ownership::Confirmed)
+    }
+
+    fn send(&self, broker: i32, transactions: &[EndedTransaction], response: MarkerResponse) {
+        assert!(!self.panics.load(Ordering::Relaxed), "as planned");
+        let request = Request { broker, transactions: transactions.to_vec(), response };
+        match self.is_quick.load(Ordering::Relaxed) {
+            true => request.written(),
+            false => self.requests.lock().expect("no panic").push(request),
+        }
+    }
+}
+
+impl Replication for Cluster {
+    fn replicated(&self, log: &Log) -> Offset {
+        match self.is_behind.load(Ordering::Relaxed) {
+            true => log.high_watermark(),
+            false => log.log_end_offset(),
+        }
+    }
+}
+
+impl CoordinatorObserver for Cluster {
+    fn refused(&self, partition: i32, error: &Error) {
+        self.notes.lock().expect("no panic").push(format!("{partition} refused: {error}"));
+    }
+
+    fn not_tended(&self, partition: i32, reason: &str) {
+        self.notes.lock().expect("no panic").push(format!("{partition} not removed: {reason}"));
+    }
+}
+
+/// The broker with the coordinator.
+pub(crate) struct Broker {
+    topic: Topic,
+    pub(crate) clock: Arc<ManualClock>,
+    pub(crate) cluster: Arc<Cluster>,
+    pub(crate) coordinator: TransactionCoordinator,
+}
+
+impl Deref for Broker {
+    type Target = Topic;
+
+    fn deref(&self) -> &Topic {
+        &self.topic
+    }
+}
+
+impl Broker {
+    /// Leads so many partitions under epoch 0.
+    pub(crate) fn new(partition_count: u32) -> Self {
+        let broker = Self::idle(partition_count, |services| services);
+        (0..partition_count as i32).for_each(|partition| broker.elect(partition, 0));
+        broker.coordinator.states().elections_known();
+        broker
+    }
+
+    /// Leads nothing yet.
+    pub(crate) fn idle(partition_count: u32, change: impl FnOnce(Services) -> Services) -> Self {
+        let topic = Topic::new(partition_count);
+        let (clock, cluster) = (Arc::new(ManualClock::new(NOW)), Arc::<Cluster>::default());
+        let services = Services {
+            replication: Arc::clone(&cluster) as _,
+            clock: Arc::clone(&clock) as _,
+            observer: Arc::clone(&cluster) as _,
+            ..Services::new(Arc::clone(&cluster) as _, Arc::new(Counter::default()))
+        };
+        let config = TransactionCoordinatorConfig {
+            partition_count: topic.partition_count(),
+            ..TransactionCoordinatorConfig::default()
+        };
+        let coordinator = TransactionCoordinator::new(config, change(services));
+        Self { topic, clock, cluster, coordinator }
+    }
+
+    /// As after an error of the device.
+    pub(crate) fn open_again(&mut self, partition: i32) {
+        self.topic.open_again(partition);
+    }
+
+    pub(crate) fn elect(&self, partition: i32, epoch: i32) {
+        self.elect_for(self.election(partition, epoch));
+    }
+
+    /// Is elected, and loads the partition.
+    pub(crate) fn elect_for(&self, election: Election) {
+        let partition = election.log.topic_partition().partition;
+        assert!(self.coordinator.become_leader(election).expect("a partition of the topic"));
+        assert_eq!(self.coordinator.load_next(), Some(partition));
+    }
+
+    pub(crate) fn poll(&self) {
+        self.coordinator.poll();
+    }
+
+    /// Polls so many ms later.
+    pub(crate) fn poll_after(&self, ms: i64) {
+        self.clock.advance(ms);
+        self.poll();
+    }
+
+    pub(crate) fn shard(&self, id: &str) -> Arc<Shard> {
+        self.coordinator.shard("", Some(id.as_bytes())).expect("it is served")
+    }
+
+    // ---- a client ----
+
+    pub(crate) fn init(&self, id: &str) -> Receiver<Answer> {
+        self.init_again(id, ProducerIdAndEpoch::NONE)
+    }
+
+    pub(crate) fn init_again(&self, id: &str, producer: ProducerIdAndEpoch) -> Receiver<Answer> {
+        let request = InitProducerIdRequest {
+            transaction_timeout_ms: 60_000,
+            producer,
+            enable_two_phase_commit: false,
+            keep_prepared_transaction: false,
+        };
+        let (reply, answer) = reply();
+        self.shard(id).init_producer_id(id.as_bytes(), &request, self.clock.now_ms(), reply);
+        answer
+    }
+
+    pub(crate) fn add(
+        &self,
+        id: &str,
+        producer: ProducerIdAndEpoch,
+        partitions: &[i32],
+        client: TransactionVersion,
+    ) -> Receiver<Answer> {
+        let (reply, answer) = reply();
+        let partitions = orders(partitions);
+        let now_ms = self.clock.now_ms();
+        self.shard(id).add_partitions(id.as_bytes(), producer, &partitions, client, now_ms, reply);
+        answer
+    }
+
+    pub(crate) fn end(
+        &self,
+        id: &str,
+        producer: ProducerIdAndEpoch,
+        committed: bool,
+        client: TransactionVersion,
+    ) -> Receiver<Answer> {
+        let (reply, answer) = reply();
+        let now_ms = self.clock.now_ms();
+        self.shard(id).end_transaction(id.as_bytes(), producer, committed, client, now_ms, reply);
+        answer
+    }
+
+    /// A new producer whose transaction has these partitions.
+    pub(crate) fn begin(
+        &self,
+        id: &str,
+        partitions: &[i32],
+        client: TransactionVersion,
+    ) -> ProducerIdAndEpoch {
+        let answer = self.init(id);
+        self.poll();
+        let producer = answer.try_recv().expect("an answer").expect("a producer");
+        let answer = self.add(id, producer, partitions, client);
+        self.poll();
+        answer.try_recv().expect("an answer").expect("a transaction");
+        producer
+    }
+
+    /// The same, and it asks to commit it. That is done with the next poll.
+    pub(crate) fn decide(&self, id: &str, partitions: &[i32]) -> Receiver<Answer> {
+        let producer = self.begin(id, partitions, TransactionVersion::V2);
+        self.end(id, producer, true, TransactionVersion::V2)
+    }
+
+    // ---- what became of it ----
+
+    pub(crate) fn transaction(&self, id: &str) -> Option<Transaction> {
+        self.shard(id).describe(id.as_bytes()).expect("the leader")
+    }
+
+    pub(crate) fn state(&self, id: &str) -> Option<TransactionState> {
+        self.transaction(id).map(|transaction| transaction.state())
+    }
+
+    /// The records of an id in the log, in order: their leader epoch and state, which a tombstone does not have.
+    pub(crate) fn records(&self, id: &str) -> Vec<(i32, Option<TransactionState>)> {
+        let partition = partition_for(id.as_bytes(), self.partition_count());
+        let is_of = |record: &ParsedRecord| record.key.as_ref().is_some_and(|key| key[4..] == *id.as_bytes());
+        let state = |record: ParsedRecord| match Value::parse(&record.value?).expect("a value") {
+            Value::Known(fields) => fields.state(),
+            Value::Unknown { .. } => None,
+        };
+        let batches = self.batches(partition).into_iter();
+        batches
+            .flat_map(|batch| {
+                let epoch = batch.header.partition_leader_epoch;
+                batch.records.into_iter().filter(is_of).map(move |record| (epoch, state(record)))
+            })
+            .collect()
+    }
+
+    /// All batches of a partition, which has one segment.
+    pub(crate) fn batches(&self, partition: i32) -> Vec<redrive_tests::models::compaction::Parsed> {
+        let path = format!("/logs/__transaction_state-{partition}/{:020}.log", 0);
+        parse(&self.memory.content(path).expect("a segment"))
+    }
+}
+
+fn reply() -> (Reply, Receiver<Answer>) {
+    let (tell, told) = mpsc::channel();
+    (Box::new(move |answer| tell.send(answer).unwrap_or_default()), told)
+}
+
+/// Partitions of a topic.
+pub(crate) fn orders(partitions: &[i32]) -> PartitionSet {
+    partitions.iter().map(|partition| ("orders", *partition)).collect()
+}
+
+pub(crate) fn producer(id: i64, producer_epoch: i16) -> ProducerIdAndEpoch {
+    ProducerIdAndEpoch { producer_id: ProducerId(id), producer_epoch }
+}
+
+/// One partition with these values in its log, on a cluster at this level.
+pub(crate) fn serving(values: &[(&str, TransactionMetadata)], level: TransactionVersion) -> Broker {
+    let broker = Broker::idle(1, |services| services);
+    for (id, value) in values {
+        broker.write_value(0, id, value, 0);
+    }
+    let mut election = broker.election(0, 0);
+    election.leadership.transaction_version = level;
+    broker.elect_for(election);
+    broker
+}
+
+/// InitProducerId, answered.
+pub(crate) fn init_and_poll(broker: &Broker, id: &str) -> Answer {
+    let answer = broker.init(id);
+    broker.poll();
+    answer.try_recv().expect("an answer")
+}
+
+/// Sets the size of the largest batch: nothing fits in 16 bytes.
+pub(crate) fn set_max_message_bytes(broker: &Broker, partition: usize, max_message_bytes: u32) {
+    let log = &broker.logs[partition];
+    log.set_config(LogConfig { max_message_bytes, ..log.config() }).expect("a sane setting");
+}
+
+/// An observer that keeps the thread that tells it something until it may go on.
+struct Stop {
+    told: Mutex<Sender<String>>,
+    go_on: Mutex<Receiver<()>>,
+}
+
+impl Stop {
+    fn tell(&self, what: String) {
+        self.told.lock().expect("no panic").send(what).expect("somebody listens");
+        // Always allowed once there is no one left to confirm it.
+        let _ = self.go_on.lock().expect("no panic").recv();
+    }
+}
+
+impl CoordinatorObserver for Stop {
+    fn served(&self, partition: i32, _: i32) {
+        self.tell(format!("{partition} served"));
+    }
+
+    fn refused(&self, partition: i32, _: &Error) {
+        self.tell(format!("{partition} refused"));
+    }
+
+    fn not_tended(&self, partition: i32, _: &str) {
+        self.tell(format!("{partition} not tended"));
+    }
+}
+
+/// A broker that leads nothing yet, with what it tells, and what has it go on.
+pub(crate) fn stopping(partition_count: u32) -> (Broker, Receiver<String>, Sender<()>) {
+    let ((tell, told), (go, go_on)) = (mpsc::channel(), mpsc::channel());
+    let observer = Arc::new(Stop { told: Mutex::new(tell), go_on: Mutex::new(go_on) });
+    (Broker::idle(partition_count, |services| Services { observer, ..services }), told, go)
+}

@@ -1,0 +1,210 @@
+//! One replica of a followed partition, and a naive replay to compare it with.
+
+use std::collections::BTreeMap;
+use std::num::NonZero;
+use std::ops::ControlFlow;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use redrive::compaction::{Cleaner, CleanerConfig, CleaningReport, LogToClean};
+use redrive::coordinator::{
+    Clock, Leadership, ManualClock, Services, Shard, StandbyConfig, StandbyStatus, TransactionCoordinator,
+    TransactionCoordinatorConfig, TransactionFilter,
+};
+use redrive::io::{MemoryStorage, Storage};
+use redrive::log::{CleanupPolicy, CoordinatorRecord, Log, LogConfig, LogState};
+use redrive::transaction_log::{TransactionMetadata, TransactionState, ValueVersion, encode_key};
+use redrive::types::{ProducerId, TopicPartition};
+use redrive_tests::models::compaction::parse;
+use redrive_tests::naive::{NaiveEntry, read_key, read_value};
+
+use crate::harness::NOW;
+use crate::harness::broker::Cluster;
+use crate::harness::topic::{Counter, value};
+
+pub(crate) struct Replica {
+    pub(crate) log: Arc<Log>,
+    pub(crate) coordinator: TransactionCoordinator,
+    pub(crate) cluster: Arc<Cluster>,
+    pub(crate) clock: Arc<ManualClock>,
+    epoch: i32,
+}
+
+/// Checkpoints even small logs, at full speed.
+pub(crate) fn eager() -> StandbyConfig {
+    let mut config = StandbyConfig::default();
+    (config.checkpoint_bytes_min, config.io_max_bytes_per_second) = (1, f64::INFINITY);
+    config
+}
+
+pub(crate) fn id(number: u64) -> String {
+    format!("id-{number}")
+}
+
+impl Replica {
+    pub(crate) fn in_memory(config: &StandbyConfig) -> Self {
+        let memory = MemoryStorage::new();
+        memory.create_directory("/logs");
+        Self::open(Arc::new(memory), Path::new("/logs"), config, NOW, false)
+    }
+
+    pub(crate) fn open(
+        storage: Arc<dyn Storage>,
+        root: &Path,
+        config: &StandbyConfig,
+        now_ms: i64,
+        clean_shutdown: bool,
+    ) -> Self {
+        let partition = TopicPartition::new("__transaction_state", 0);
+        let directory = root.join(partition.to_string());
+        let settings = LogConfig {
+            cleanup_policy: CleanupPolicy::COMPACT,
+            segment_index_bytes: 4096,
+            ..LogConfig::default()
+        };
+        let state = LogState { now_ms, clean_shutdown, ..LogState::default() };
+        let log = Arc::new(Log::open(storage, &directory, partition, settings, &state).expect("a log").0);
+        let (cluster, clock) = (Arc::<Cluster>::default(), Arc::new(ManualClock::new(now_ms)));
+        let services = Services {
+            clock: Arc::clone(&clock) as _,
+            observer: Arc::clone(&cluster) as _,
+            ..Services::new(Arc::clone(&cluster) as _, Arc::new(Counter::default()))
+        };
+        let settings =
+            TransactionCoordinatorConfig { partition_count: NonZero::<u32>::MIN, ..Default::default() };
+        let coordinator = TransactionCoordinator::new(settings, services);
+        coordinator.follow(Arc::clone(&log), config).expect("valid settings");
+        Self { epoch: log.leader_epochs().latest_epoch().unwrap_or(0), log, coordinator, cluster, clock }
+    }
+
+    /// Stops, cleanly or not, and runs `while_down` before it starts again as a follower.
+    pub(crate) fn restart(self, is_clean: bool, while_down: impl FnOnce()) -> Self {
+        let (storage, directory, now_ms) = (self.log.storage(), self.log.directory(), self.clock.now_ms());
+        self.coordinator.shut_down();
+        if is_clean {
+            self.coordinator.write_checkpoints().expect("checkpoints");
+            self.log.close().expect("a closed log");
+        }
+        drop(self);
+        while_down();
+        Self::open(storage, directory.parent().expect("a log directory"), &eager(), now_ms, is_clean)
+    }
+
+    pub(crate) fn status(&self) -> StandbyStatus {
+        self.coordinator.standby_status().remove(&0).expect("a followed log")
+    }
+
+    pub(crate) fn checkpoint_path(&self) -> PathBuf {
+        self.log.directory().join("redrive-checkpoint")
+    }
+
+    /// Appends another leader's records, or tombstones, above the high watermark. Every call uses a new producer id.
+    pub(crate) fn append(&self, ids: impl IntoIterator<Item = u64>, state: Option<TransactionState>) {
+        self.clock.advance(1);
+        let timestamp_ms = self.clock.now_ms();
+        let bytes = state.map(|state| {
+            let (mut bytes, producer_id) = (Vec::new(), ProducerId(timestamp_ms));
+            let value = TransactionMetadata {
+                producer_id,
+                last_update_timestamp_ms: timestamp_ms,
+                ..value(state, &[1])
+            };
+            value.encode(ValueVersion::V1, &mut bytes).expect("a value");
+            bytes
+        });
+        let keys = Vec::from_iter(ids.into_iter().map(|number| {
+            let mut key = Vec::new();
+            encode_key(id(number).as_bytes(), &mut key).expect("a key");
+            key
+        }));
+        let records = keys.iter().map(|key| CoordinatorRecord { timestamp_ms, key, value: bytes.as_deref() });
+        self.log.append_coordinator_records(records, self.epoch, timestamp_ms).expect("an append");
+    }
+
+    pub(crate) fn replicate(&self) {
+        self.log.update_high_watermark(self.log.log_end_offset()).expect("an offset");
+    }
+
+    /// Appends and replicates completed transactions.
+    pub(crate) fn commit(&self, ids: impl IntoIterator<Item = u64>) {
+        self.append(ids, Some(TransactionState::CompleteCommit));
+        self.replicate();
+    }
+
+    /// Rolls the log and compacts it up to the high watermark.
+    pub(crate) fn compact(&self, is_indexed: bool) -> CleaningReport {
+        let (log, now_ms) = (&*self.log, self.clock.now_ms());
+        log.roll(now_ms).expect("a roll");
+        let range = LogToClean::new(&log.snapshot(), &log.config(), None, now_ms).expect("a range").range;
+        let mut cleaner = Cleaner::new(&CleanerConfig::default()).expect("a cleaner");
+        let clean = if is_indexed { Cleaner::clean_indexed } else { Cleaner::clean };
+        clean(&mut cleaner, log, range, now_ms, &|_| ControlFlow::Continue(())).expect("a compaction pass")
+    }
+
+    pub(crate) fn promote(&mut self) {
+        self.epoch += 1;
+        assert!(self.coordinator.promote(0, Leadership::new(self.epoch)).expect("an election"));
+        assert_eq!(self.coordinator.load_next(), Some(0));
+    }
+
+    pub(crate) fn resign(&mut self) {
+        self.epoch += 1;
+        self.coordinator.resign(0, Some(self.epoch));
+    }
+
+    pub(crate) fn shard(&self) -> Option<Arc<Shard>> {
+        self.coordinator.states().served().remove(&0)
+    }
+
+    /// Replays the whole log with the reference parser.
+    pub(crate) fn replayed(&self) -> BTreeMap<String, NaiveEntry> {
+        let mut entries = BTreeMap::new();
+        for segment in self.log.snapshot().segments() {
+            for record in
+                parse(&segment.bytes().expect("a segment")).into_iter().flat_map(|batch| batch.records)
+            {
+                let id = read_key(&record.key.expect("a key")).expect("a valid key").expect("an id");
+                match record.value {
+                    Some(value) => {
+                        entries.insert(id, read_value(&value).expect("a value").expect("a known one"))
+                    }
+                    None => entries.remove(&id),
+                };
+            }
+        }
+        entries
+    }
+
+    /// Checks that lookups of `ids`, and a listing of `states` (all if empty), equal a full replay.
+    #[track_caller]
+    pub(crate) fn check(&self, ids: impl IntoIterator<Item = u64>, states: &[&str]) {
+        let expected = self.replayed();
+        let shard =
+            self.shard().unwrap_or_else(|| panic!("refused: {:?}", self.coordinator.states().refused()));
+        for id in ids.into_iter().map(id) {
+            let found = shard.describe(id.as_bytes()).expect("the leader");
+            let found = found.map(|found| {
+                (found.producer().producer_id.0, found.producer().producer_epoch, found.state() as i8)
+            });
+            assert_eq!(
+                found,
+                expected.get(&id).map(|entry| (entry.producer_id, entry.producer_epoch, entry.status)),
+                "{id}"
+            );
+        }
+        let filter = TransactionFilter {
+            states: states.iter().map(ToString::to_string).collect(),
+            ..Default::default()
+        };
+        let listed = self.coordinator.list_known("", &filter).expect("a listing").transactions;
+        let wanted = expected.iter().filter(|(_, entry)| states.is_empty() || states.contains(&entry.state));
+        assert_eq!(
+            Vec::from_iter(listed.iter().map(|row| (
+                &*row.transactional_id,
+                row.producer_id.0,
+                row.state as i8
+            ))),
+            Vec::from_iter(wanted.map(|(id, entry)| (id.as_bytes(), entry.producer_id, entry.status)))
+        );
+    }
+}

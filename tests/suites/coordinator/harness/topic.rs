@@ -1,0 +1,234 @@
+//! A broker with the partitions of a small `__transaction_state`, in memory.
+
+use std::num::NonZero;
+use std::ops::Deref;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::mpsc::{self, Receiver};
+
+use redrive::coordinator::{
+    CoordinatorConfig, CoordinatorError, Election, IdleValues, InitProducerIdRequest, Leadership,
+    PartitionLoad, ProducerIdAndEpoch, ProducerIds, Shard, StateManagerConfig, TransactionStateManager,
+    TransactionVersion,
+};
+use redrive::io::{MemoryStorage, Storage};
+use redrive::log::{CoordinatorRecord, Log, LogConfig, LogState};
+use redrive::replay::Replay;
+use redrive::transaction_log::{
+    TopicPartitions, TransactionMetadata, TransactionState, ValueVersion, encode_key, partition_for,
+};
+use redrive::types::{ProducerId, TopicPartition};
+
+use crate::harness::{Answer, NOW};
+
+/// Producer ids from 10 on.
+pub(crate) struct Counter(AtomicI64);
+
+impl Default for Counter {
+    fn default() -> Self {
+        Self(AtomicI64::new(10))
+    }
+}
+
+impl ProducerIds for Counter {
+    fn next(&self) -> Option<ProducerId> {
+        Some(ProducerId(self.0.fetch_add(1, Ordering::Relaxed)))
+    }
+}
+
+/// The partitions of the topic, all on one broker.
+pub(crate) struct Topic {
+    pub(crate) memory: MemoryStorage,
+    pub(crate) logs: Vec<Arc<Log>>,
+}
+
+/// Who has them.
+pub(crate) struct World {
+    topic: Topic,
+    pub(crate) manager: TransactionStateManager,
+}
+
+impl Deref for World {
+    type Target = Topic;
+
+    fn deref(&self) -> &Topic {
+        &self.topic
+    }
+}
+
+fn open(memory: &MemoryStorage, number: i32) -> Arc<Log> {
+    let partition = TopicPartition::new("__transaction_state", number);
+    let directory = format!("/logs/{partition}");
+    let state = LogState { now_ms: NOW, ..LogState::default() };
+    let storage: Arc<dyn Storage> = Arc::new(memory.clone());
+    let opened = Log::open(storage, Path::new(&directory), partition, LogConfig::default(), &state);
+    Arc::new(opened.expect("a log").0)
+}
+
+impl Topic {
+    pub(crate) fn new(partition_count: u32) -> Self {
+        let memory = MemoryStorage::new();
+        memory.create_directory("/logs");
+        let logs = (0..partition_count as i32).map(|number| open(&memory, number)).collect();
+        Self { memory, logs }
+    }
+
+    pub(crate) fn partition_count(&self) -> NonZero<u32> {
+        NonZero::new(self.logs.len() as u32).expect("partitions")
+    }
+
+    /// As after an error of the device.
+    pub(crate) fn open_again(&mut self, partition: i32) {
+        self.logs[partition as usize] = open(&self.memory, partition);
+    }
+
+    /// An id of a partition.
+    pub(crate) fn id(&self, partition: i32) -> String {
+        self.ids(partition).next().expect("some id has the hash")
+    }
+
+    /// All ids of a partition, of which there is no end.
+    pub(crate) fn ids(&self, partition: i32) -> impl Iterator<Item = String> + use<> {
+        let count = self.partition_count();
+        let ids = (0..).map(|number| format!("id-{number}"));
+        ids.filter(move |id| partition_for(id.as_bytes(), count) == partition)
+    }
+
+    /// A record of that id as the leader of epoch 0 wrote it, replicated.
+    pub(crate) fn write(&self, partition: i32, state: TransactionState, partitions: &[i32]) {
+        self.write_value(partition, &self.id(partition), &value(state, partitions), 0);
+    }
+
+    pub(crate) fn write_value(
+        &self,
+        partition: i32,
+        id: &str,
+        value: &TransactionMetadata,
+        leader_epoch: i32,
+    ) {
+        let (mut key, mut bytes) = (Vec::new(), Vec::new());
+        encode_key(id.as_bytes(), &mut key).expect("a key");
+        value.encode(ValueVersion::V1, &mut bytes).expect("a value");
+        let record = CoordinatorRecord { timestamp_ms: NOW, key: &key, value: Some(&bytes) };
+        let log = &self.logs[partition as usize];
+        log.append_coordinator_records([record], leader_epoch, NOW).expect("an append");
+        self.replicate(partition);
+    }
+
+    pub(crate) fn replicate(&self, partition: i32) {
+        let log = &self.logs[partition as usize];
+        log.update_high_watermark(log.log_end_offset()).expect("an offset");
+    }
+
+    pub(crate) fn election(&self, partition: i32, epoch: i32) -> Election {
+        let leadership = Leadership {
+            epoch,
+            transaction_version: TransactionVersion::V2,
+            config: CoordinatorConfig::default(),
+            idle_values: IdleValues::default(),
+        };
+        Election {
+            log: Arc::clone(&self.logs[partition as usize]),
+            leadership,
+            partition_count: self.partition_count(),
+            replay: Replay::open(Arc::new(self.memory.clone()), ["/logs"]).expect("a log directory"),
+            priority: 0,
+        }
+    }
+}
+
+impl World {
+    /// Two partitions.
+    pub(crate) fn new() -> Self {
+        Self::with(2, StateManagerConfig::default())
+    }
+
+    pub(crate) fn with(partition_count: u32, config: StateManagerConfig) -> Self {
+        let topic = Topic::new(partition_count);
+        let count = topic.partition_count();
+        let manager = TransactionStateManager::new(count, Arc::new(Counter::default()), config);
+        Self { topic, manager }
+    }
+
+    /// As after an error of the device.
+    pub(crate) fn open_again(&mut self, partition: i32) {
+        self.topic.open_again(partition);
+    }
+
+    /// Whether that says something new.
+    pub(crate) fn elect(&self, partition: i32, epoch: i32) -> bool {
+        self.manager.become_leader(self.election(partition, epoch)).expect("a partition of the topic")
+    }
+
+    /// Elects, and takes up what is to be loaded next.
+    pub(crate) fn take_up(&self, partition: i32, epoch: i32) -> PartitionLoad<'_> {
+        assert!(self.elect(partition, epoch));
+        let load = self.manager.next_load(NOW).expect("a partition waits");
+        assert_eq!(load.partition(), partition);
+        load
+    }
+
+    pub(crate) fn load(&self, partition: i32, epoch: i32) -> Arc<Shard> {
+        self.take_up(partition, epoch).run().expect("a load").expect("it is served")
+    }
+
+    pub(crate) fn error(&self, partition: i32) -> Option<CoordinatorError> {
+        self.manager.shard(Some(self.id(partition).as_bytes())).err()
+    }
+
+    /// What a shard says of the id of its partition.
+    pub(crate) fn state(&self, shard: &Shard, partition: i32) -> Option<TransactionState> {
+        let found = shard.describe(self.id(partition).as_bytes()).expect("the leader");
+        found.map(|transaction| transaction.state())
+    }
+}
+
+/// InitProducerId, by a client that had this producer before. The answer comes by itself.
+pub(crate) fn init(shard: &Shard, id: &str, producer: ProducerIdAndEpoch) -> Receiver<Answer> {
+    let (tell, told) = mpsc::channel();
+    let request = InitProducerIdRequest {
+        transaction_timeout_ms: 60_000,
+        producer,
+        enable_two_phase_commit: false,
+        keep_prepared_transaction: false,
+    };
+    shard.init_producer_id(
+        id.as_bytes(),
+        &request,
+        NOW,
+        Box::new(move |answer| tell.send(answer).unwrap_or_default()),
+    );
+    told
+}
+
+/// A value with these partitions of one topic.
+pub(crate) fn value(state: TransactionState, partitions: &[i32]) -> TransactionMetadata {
+    let topics = TopicPartitions {
+        topic: b"orders".to_vec(),
+        partition_ids: partitions.to_vec(),
+        unknown_tagged_fields: Vec::new(),
+    };
+    let topics = if partitions.is_empty() { Vec::new() } else { vec![topics] };
+    TransactionMetadata {
+        producer_id: ProducerId(4),
+        producer_epoch: 1,
+        transaction_timeout_ms: 60_000,
+        state,
+        partitions: (state != TransactionState::Empty).then_some(topics),
+        last_update_timestamp_ms: NOW,
+        start_timestamp_ms: NOW,
+        previous_producer_id: ProducerId::NONE,
+        next_producer_id: ProducerId::NONE,
+        next_producer_epoch: -1,
+        client_transaction_version: 2,
+        unknown_tagged_fields: Vec::new(),
+    }
+}
+
+/// Appends what waits in a shard, and replicates it.
+pub(crate) fn append_and_acknowledge(world: &World, shard: &Shard, partition: i32) {
+    shard.append_waiting(NOW);
+    world.replicate(partition);
+    shard.acknowledge(NOW);
+}

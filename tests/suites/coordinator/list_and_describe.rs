@@ -1,0 +1,386 @@
+//! DescribeTransactions and ListTransactions.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+
+use redrive::coordinator::{
+    Authorizer, CoordinatorError, IdPattern, IdleValues, PartitionLeader, PartitionSet, ProducerIdAndEpoch,
+    Services, TransactionFilter, TransactionVersion,
+};
+use redrive::transaction_log::TransactionState::{
+    self, CompleteAbort, CompleteCommit, Dead, Empty, Ongoing, PrepareAbort, PrepareCommit,
+};
+use redrive::transaction_log::{TopicPartitions, TransactionMetadata};
+use redrive::types::ProducerId;
+
+use crate::harness::broker::{Broker, orders};
+use crate::harness::topic::{World, value};
+use crate::harness::{NOW, WAYS};
+
+fn served(values: &[(&str, TransactionMetadata)], idle_values: IdleValues) -> Broker {
+    served_by(values, idle_values, |services| services)
+}
+
+/// One partition with these values in its log.
+fn served_by(
+    values: &[(&str, TransactionMetadata)],
+    idle_values: IdleValues,
+    change: impl FnOnce(Services) -> Services,
+) -> Broker {
+    let broker = Broker::idle(1, change);
+    for (id, value) in values {
+        broker.write_value(0, id, value, 0);
+    }
+    let mut election = broker.election(0, 0);
+    election.leadership.idle_values = idle_values;
+    broker.elect_for(election);
+    broker.coordinator.states().elections_known();
+    broker
+}
+
+#[test]
+fn c02_t310_no_id() {
+    let broker = Broker::new(1);
+    assert_eq!(broker.coordinator.describe("", b""), Err(CoordinatorError::InvalidRequest));
+}
+
+#[test]
+fn c02_t311_stored_as_dead() {
+    for idle_values in WAYS {
+        let broker = served(&[("a", value(Dead, &[]))], idle_values);
+        assert_eq!(broker.coordinator.describe("", b"a"), Err(CoordinatorError::TransactionalIdNotFound));
+    }
+}
+
+#[test]
+fn c02_t312_not_known() {
+    let broker = Broker::new(1);
+    assert_eq!(broker.coordinator.describe("", b"a"), Err(CoordinatorError::TransactionalIdNotFound));
+}
+
+#[test]
+fn c02_t314_a_coordinator_that_has_stopped() {
+    let broker = Broker::new(1);
+    broker.coordinator.shut_down();
+    assert_eq!(broker.coordinator.describe("", b"a"), Err(CoordinatorError::CoordinatorNotAvailable));
+    let list = broker.coordinator.list("", &TransactionFilter::default());
+    assert_eq!(list, Err(CoordinatorError::CoordinatorNotAvailable));
+    // Nothing makes it start again.
+    drop(broker.coordinator.become_leader(broker.election(0, 1)));
+    assert_eq!(broker.coordinator.load_next(), None);
+}
+
+#[test]
+fn c02_t315_all_there_is_to_tell() {
+    let topic = |topic: &str, partition_ids: &[i32]| TopicPartitions {
+        topic: topic.into(),
+        partition_ids: partition_ids.to_vec(),
+        unknown_tagged_fields: Vec::new(),
+    };
+    let topics = vec![topic("bills", &[3, 4]), topic("orders", &[0])];
+    let value = TransactionMetadata { partitions: Some(topics), ..value(Ongoing, &[]) };
+    for idle_values in WAYS {
+        let broker = served(&[("a", value.clone())], idle_values);
+        let found = broker.coordinator.describe("", b"a").expect("it is known");
+        let producer = ProducerIdAndEpoch { producer_id: ProducerId(4), producer_epoch: 1 };
+        assert_eq!((found.producer(), found.state()), (producer, Ongoing));
+        assert_eq!((found.transaction_timeout_ms(), found.start_timestamp_ms()), (60_000, NOW));
+        let topics = found.partitions().topics();
+        let topics: Vec<_> = topics.map(|(topic, ids)| (topic, ids.collect::<Vec<_>>())).collect();
+        assert_eq!(topics, [(&b"bills"[..], vec![3, 4]), (b"orders", vec![0])]);
+    }
+}
+
+#[test]
+fn c02_t316_markers_that_are_missing() {
+    let broker = Broker::new(1);
+    broker.cluster.lead(2, PartitionLeader::Broker(2));
+    let _ = broker.decide("a", &[1, 2]);
+    broker.poll();
+    let [first, _second] = broker.cluster.requests().try_into().expect("two requests");
+    first.written();
+    broker.poll();
+    let found = broker.coordinator.describe("", b"a").expect("it is known");
+    assert_eq!((found.state(), found.partitions()), (PrepareCommit, &orders(&[2])));
+}
+
+#[test]
+fn c02_t317_a_partition_is_being_loaded() {
+    let list = |broker: &Broker| broker.coordinator.list("", &TransactionFilter::default());
+    let broker = Broker::idle(2, |services| services);
+    assert_eq!(list(&broker), Err(CoordinatorError::CoordinatorLoadInProgress), "no election is known");
+    broker.elect(0, 0);
+    assert!(broker.coordinator.become_leader(broker.election(1, 0)).expect("a partition"));
+    broker.coordinator.states().elections_known();
+    assert_eq!(list(&broker), Err(CoordinatorError::CoordinatorLoadInProgress));
+    let known = broker.coordinator.list_known("", &TransactionFilter::default()).expect("a list");
+    assert_eq!(known.missing.into_keys().collect::<Vec<_>>(), [1]);
+    assert_eq!(broker.coordinator.load_next(), Some(1));
+    assert!(list(&broker).is_ok_and(|listing| listing.missing.is_empty()));
+}
+
+#[test]
+fn c02_t313_describing_what_is_loading_or_another_brokers() {
+    let world = World::new();
+    let _load = world.take_up(0, 0);
+    let describe = |partition: i32| {
+        let id = world.id(partition);
+        world.manager.shard(Some(id.as_bytes()))?.describe(id.as_bytes())
+    };
+    assert_eq!(describe(0), Err(CoordinatorError::CoordinatorLoadInProgress));
+    assert_eq!(describe(1), Err(CoordinatorError::NotCoordinator));
+}
+
+#[test]
+fn c02_h17_no_list_before_it_is_known_what_there_is_to_list() {
+    let broker = Broker::idle(1, |services| services);
+    broker.write(0, Ongoing, &[1]);
+    let list = || broker.coordinator.list("", &TransactionFilter::default());
+    let loading = Err(CoordinatorError::CoordinatorLoadInProgress);
+    assert_eq!(list(), loading);
+    broker.elect(0, 0);
+    assert_eq!(list(), loading, "there may be more");
+    broker.coordinator.states().elections_known();
+    assert_eq!(list().expect("a list").transactions.len(), 1);
+}
+
+// ---- filters ----
+
+const AGES_MS: [i64; 3] = [1000, 2000, 3000];
+
+/// An id in each state that began 1, 2 and 3 seconds ago. Their producer ids are the ages.
+fn aged(idle_values: IdleValues) -> Broker {
+    let mut values = Vec::new();
+    for state in LISTED.into_iter().chain([Dead]) {
+        for age_ms in AGES_MS {
+            let value = TransactionMetadata {
+                producer_id: ProducerId(age_ms),
+                start_timestamp_ms: NOW - age_ms,
+                ..value(state, &[])
+            };
+            values.push((format!("{state}-{age_ms}"), value));
+        }
+    }
+    let values: Vec<_> = values.iter().map(|(id, value)| (&**id, value.clone())).collect();
+    served(&values, idle_values)
+}
+
+/// In the order of their names.
+const LISTED: [TransactionState; 6] =
+    [CompleteAbort, CompleteCommit, Empty, Ongoing, PrepareAbort, PrepareCommit];
+
+#[track_caller]
+fn check(filter: &TransactionFilter, states: &[TransactionState], ages_ms: &[i64], unknown: &[&str]) {
+    for idle_values in WAYS {
+        let broker = aged(idle_values);
+        let listing = broker.coordinator.list("", filter).expect("a list");
+        let rows = listing.transactions.iter();
+        let rows: Vec<_> = rows
+            .map(|row| {
+                assert_eq!(*row.transactional_id, *format!("{}-{}", row.state, row.producer_id.0).as_bytes());
+                (row.state, row.producer_id.0)
+            })
+            .collect();
+        let expected = states.iter().flat_map(|state| ages_ms.iter().map(move |age_ms| (*state, *age_ms)));
+        assert_eq!(rows, expected.collect::<Vec<_>>(), "{filter:?}, {idle_values:?}");
+        assert_eq!(listing.unknown_state_filters, unknown);
+    }
+}
+
+#[test]
+fn c02_t318_how_long_ago() {
+    let check = |duration_ms, ages_ms: &[i64]| {
+        check(&TransactionFilter { duration_ms, ..TransactionFilter::default() }, &LISTED, ages_ms, &[]);
+    };
+    check(-1, &AGES_MS);
+    check(0, &AGES_MS);
+    check(1000, &[2000, 3000]);
+    check(2000, &[3000]);
+    check(3000, &[]);
+}
+
+#[test]
+fn c02_t319_states() {
+    let check = |names: &[&str], states: &[TransactionState], unknown: &[&str]| {
+        let states_asked = names.iter().map(ToString::to_string).collect();
+        let filter = TransactionFilter { states: states_asked, ..TransactionFilter::default() };
+        check(&filter, states, &AGES_MS, unknown);
+    };
+    check(&["Ongoing"], &[Ongoing], &[]);
+    check(&["Ongoing", "Unknown"], &[Ongoing], &["Unknown"]);
+    check(&["Unknown"], &[], &["Unknown"]);
+    check(&["Dead"], &[], &[]);
+}
+
+#[test]
+fn c02_t320_producers() {
+    let producer_ids = vec![ProducerId(2000), ProducerId(7)];
+    let filter = TransactionFilter { producer_ids, ..TransactionFilter::default() };
+    check(&filter, &LISTED, &[2000], &[]);
+    let states = vec!["Empty".to_owned(), "PrepareAbort".to_owned()];
+    check(&TransactionFilter { states, ..filter }, &[Empty, PrepareAbort], &[2000], &[]);
+}
+
+#[test]
+fn c02_t321_patterns() {
+    let ids = ["a-special-1", "b-special-2", "special", "x"];
+    for idle_values in WAYS {
+        let broker = served(&ids.map(|id| (id, value(Empty, &[]))), idle_values);
+        let list = |pattern: &str| {
+            let transactional_id_pattern = pattern.to_owned();
+            let filter = TransactionFilter { transactional_id_pattern, ..TransactionFilter::default() };
+            let listing = broker.coordinator.list("", &filter)?;
+            let id = |id: &[u8]| String::from_utf8(id.to_vec()).expect("an id");
+            Ok(listing.transactions.iter().map(|row| id(&row.transactional_id)).collect::<Vec<_>>())
+        };
+        assert_eq!(list(".*special-.*").expect("a list"), ids[..2]);
+        assert_eq!(list("special|x|a").expect("a list"), ids[2..], "whole ids only");
+        assert_eq!(list("nothing").expect("a list"), [""; 0]);
+        for wrong in ["(ab(cd", "x)|(?:x"] {
+            assert_eq!(list(wrong), Err(CoordinatorError::InvalidRegularExpression), "{wrong}");
+        }
+    }
+}
+
+#[test]
+fn a_list_has_each_id_once_and_as_it_is_now() {
+    for idle_values in WAYS {
+        let ids = ["a", "b", "c"].map(|id| (id, value(CompleteCommit, &[])));
+        let broker = served(&ids, idle_values);
+        broker.begin("b", &[1], TransactionVersion::V2);
+        broker.begin("d", &[1], TransactionVersion::V2);
+        let listing = broker.coordinator.list("", &TransactionFilter::default()).expect("a list");
+        let rows: Vec<_> =
+            listing.transactions.iter().map(|row| (&*row.transactional_id, row.state)).collect();
+        let (old, new) = (CompleteCommit, Ongoing);
+        assert_eq!(rows, [(&b"a"[..], old), (b"b", new), (b"c", old), (b"d", new)], "{idle_values:?}");
+    }
+}
+
+#[test]
+fn no_list_lacks_an_id_that_is_left_to_a_newer_load_meanwhile() {
+    let ids: Vec<String> = (0..200).map(|number| format!("{number:03}")).collect();
+    let values: Vec<_> = ids.iter().map(|id| (&**id, value(CompleteCommit, &[]))).collect();
+    let (broker, is_done) = (served(&values, IdleValues::InLog), AtomicBool::new(false));
+    let shard = broker.shard("000");
+    thread::scope(|scope| {
+        scope.spawn(|| {
+            while !is_done.load(Ordering::Relaxed) {
+                for id in &ids {
+                    assert!(shard.describe(id.as_bytes()).expect("the leader").is_some());
+                }
+                let loaded = broker.election(0, 0).replay.run().expect("a load");
+                assert!(shard.renew(&loaded.partitions[0], NOW + 86_400_000));
+            }
+        });
+        let list = |_| {
+            let listing = broker.coordinator.list("", &TransactionFilter::default()).expect("a list");
+            listing.transactions.iter().map(|row| row.transactional_id.to_vec()).collect::<Vec<_>>()
+        };
+        let lists: Vec<_> = (0..200).map(list).collect();
+        is_done.store(true, Ordering::Relaxed);
+        let ids: Vec<_> = ids.iter().map(|id| id.as_bytes().to_vec()).collect();
+        assert!(lists.iter().all(|list| *list == ids));
+    });
+}
+
+// ---- who may see what ----
+
+/// Everybody may see what has his name in it, and write what begins with it.
+struct Named;
+
+impl Authorizer for Named {
+    fn may_write(&self, principal: &str, transactional_id: &[u8]) -> bool {
+        transactional_id.starts_with(principal.as_bytes())
+    }
+
+    fn may_describe(&self, principal: &str, transactional_id: &[u8]) -> bool {
+        String::from_utf8_lossy(transactional_id).contains(principal)
+    }
+
+    fn may_describe_topic(&self, _: &str, topic: &[u8]) -> bool {
+        topic != b"orders"
+    }
+}
+
+#[test]
+fn who_may_not_see_an_id_does_not() {
+    let values = ["ann", "bob", "bob-ann"].map(|id| (id, value(Ongoing, &[1])));
+    let broker = served_by(&values, IdleValues::InLog, |services| Services {
+        authorizer: Arc::new(Named),
+        ..services
+    });
+    let coordinator = &broker.coordinator;
+    let refused = CoordinatorError::TransactionalIdAuthorizationFailed;
+    let listing = coordinator.list("ann", &TransactionFilter::default()).expect("a list");
+    let ids: Vec<_> = listing.transactions.iter().map(|row| &*row.transactional_id).collect();
+    assert_eq!(ids, [&b"ann"[..], b"bob-ann"]);
+    assert_eq!(coordinator.describe("ann", b"bob"), Err(refused));
+    let found = coordinator.describe("ann", b"bob-ann").expect("he may see it");
+    assert_eq!(*found.partitions(), PartitionSet::EMPTY, "topics that he may not see");
+    assert_eq!(coordinator.shard("ann", Some(b"bob-ann")).err(), Some(refused));
+    assert_eq!(coordinator.hold("ann", Some(b"bob-ann")).wait().err(), Some(refused));
+    assert!(coordinator.hold("ann", Some(b"ann")).wait().is_ok());
+    assert_eq!(coordinator.find_coordinator("ann", b"bob"), Err(refused));
+    assert_eq!(coordinator.find_coordinator("ann", b"ann"), Ok(1));
+    broker.cluster.lead(0, PartitionLeader::Unknown);
+    assert_eq!(coordinator.find_coordinator("ann", b"ann"), Err(CoordinatorError::CoordinatorNotAvailable));
+}
+
+#[test]
+fn patterns_match_what_re2j_matches() {
+    let fixture: serde_json::Value =
+        serde_json::from_str(include_str!("../../fixtures/re2j.json")).expect("JSON");
+    let ids = fixture["ids"].as_array().expect("ids").iter();
+    let values = Vec::from_iter(ids.map(|id| (id.as_str().expect("an id"), value(Empty, &[]))));
+    let broker = served(&values, IdleValues::InLog);
+    let cases = fixture["matches"].as_object().expect("patterns");
+    assert!(cases.len() > 100);
+    for (pattern, expected) in cases {
+        let filter =
+            TransactionFilter { transactional_id_pattern: pattern.clone(), ..TransactionFilter::default() };
+        let found = match broker.coordinator.list("", &filter) {
+            Err(CoordinatorError::InvalidRegularExpression) => serde_json::Value::Null,
+            listing => listing
+                .expect("a list")
+                .transactions
+                .iter()
+                .map(|row| String::from_utf8_lossy(&row.transactional_id))
+                .collect(),
+        };
+        assert_eq!(found, *expected, "{pattern}");
+    }
+}
+
+#[test]
+fn pattern_errors_give_the_position_or_the_bound() {
+    for (pattern, reason) in [
+        ("é|*".to_owned(), "at character 3: nothing to repeat"),
+        ("a".repeat(70_000), "longer than 64 KiB"),
+        ("((a{1000}){1000}){1000}".to_owned(), "too large"),
+        ("(".repeat(1000) + &")".repeat(1000), "too deeply nested"),
+        (r"\p{Lt}".repeat(129), "too many large classes"),
+    ] {
+        let error = pattern.parse::<IdPattern>().expect_err(reason).to_string();
+        assert!(error.contains(reason), "{error}");
+    }
+}
+
+#[test]
+fn a_state_filter_sees_changes_since_the_load() {
+    let ids = Vec::from_iter((0..600).map(|number| format!("id-{number:03}")));
+    let values = Vec::from_iter(ids.iter().rev().map(|id| (&**id, value(CompleteCommit, &[]))));
+    let broker = served(&values, IdleValues::InLog);
+    let _answer = broker.init("id-000");
+    broker.poll();
+    for (state, expected) in [("Empty", &ids[..1]), ("CompleteCommit", &ids[1..])] {
+        let filter = TransactionFilter { states: vec![state.to_owned()], ..TransactionFilter::default() };
+        let rows = broker.coordinator.list("", &filter).expect("a list").transactions;
+        assert!(
+            rows.iter().map(|row| &*row.transactional_id).eq(expected.iter().map(String::as_bytes)),
+            "{state}"
+        );
+    }
+    assert_eq!(broker.shard("id-000").decoded(), 1, "listing keeps idle ids in the log");
+}

@@ -1,0 +1,459 @@
+//! Delivery of markers to partition leaders.
+
+use std::io::ErrorKind;
+use std::sync::atomic::Ordering;
+use std::thread;
+
+use redrive::coordinator::{MarkerStats, Ownership, PartitionLeader, TransactionVersion, Truncated};
+use redrive::transaction_log::TransactionState::{
+    CompleteAbort, CompleteCommit, Ongoing, PrepareAbort, PrepareCommit,
+};
+use redrive::transaction_log::{TopicPartitions, TransactionMetadata};
+
+use crate::harness::broker::{Broker, Request, orders, producer, serving, set_max_message_bytes};
+use crate::harness::topic::value;
+use crate::harness::{CONCURRENT, MAX_BACKOFF_MS, NOW, V0, V2};
+
+/// How often the last record of a transaction was appended, and under which leader epoch.
+pub(crate) fn ends(broker: &Broker, id: &str) -> Vec<i32> {
+    let is_end = |state| matches!(state, Some(CompleteCommit | CompleteAbort));
+    broker.records(id).into_iter().filter(|(_, state)| is_end(*state)).map(|(epoch, _)| epoch).collect()
+}
+
+/// One partition, and its first id with a decision to commit these.
+pub(crate) fn decided(partitions: &[i32]) -> (Broker, String) {
+    let broker = Broker::new(1);
+    let id = broker.id(0);
+    let answer = broker.decide(&id, partitions);
+    broker.poll();
+    assert!(answer.try_recv().expect("an answer").is_ok());
+    (broker, id)
+}
+
+#[test]
+fn c02_h01_the_client_is_answered_at_the_decision_and_its_id_is_free_soon() {
+    let broker = Broker::new(1);
+    let answer = broker.decide("a", &[1]);
+    broker.poll();
+    let producer = answer.try_recv().expect("an answer").expect("a decision");
+    let request = broker.cluster.request();
+    assert_eq!(broker.state("a"), Some(PrepareCommit));
+    assert_eq!(broker.add("a", producer, &[2], V2).try_recv(), Ok(CONCURRENT));
+    // No time has to pass between the last marker and the end.
+    request.written();
+    broker.poll();
+    assert_eq!(broker.state("a"), Some(CompleteCommit));
+    let answer = broker.add("a", producer, &[2], V2);
+    broker.poll();
+    assert!(answer.try_recv().expect("an answer").is_ok());
+}
+
+#[test]
+fn c02_t240_one_request_for_each_broker() {
+    let broker = Broker::new(2);
+    broker.cluster.lead(2, PartitionLeader::Broker(2));
+    let (x, y) = (broker.id(0), broker.id(1));
+    let producers = [(&x, &[1, 2][..]), (&y, &[1])].map(|(id, partitions)| broker.begin(id, partitions, V2));
+    let _ = [(&x, producers[0]), (&y, producers[1])].map(|(id, producer)| broker.end(id, producer, true, V2));
+    broker.poll();
+    let requests = broker.cluster.requests();
+    let sent: Vec<_> = requests.iter().map(|request| (request.broker, request.partitions())).collect();
+    assert_eq!(sent, [(1, vec![vec![1], vec![1]]), (2, vec![vec![2]])]);
+    broker.poll();
+    assert!(broker.cluster.requests().is_empty());
+}
+
+#[test]
+fn c02_t241_nothing_to_send() {
+    let broker = Broker::new(1);
+    broker.begin(&broker.id(0), &[1], V2);
+    broker.poll_after(MAX_BACKOFF_MS);
+    assert!(broker.cluster.requests().is_empty());
+}
+
+#[test]
+fn c02_t242_a_partition_that_was_deleted() {
+    let broker = Broker::new(1);
+    broker.cluster.lead(1, PartitionLeader::Deleted);
+    let id = broker.id(0);
+    let _ = broker.decide(&id, &[1, 2]);
+    broker.poll();
+    assert_eq!(*broker.transaction(&id).expect("it is known").partitions(), orders(&[2]));
+    let request = broker.cluster.request();
+    assert_eq!(request.partitions(), [[2]]);
+    request.written();
+    broker.poll();
+    assert_eq!(broker.state(&id), Some(CompleteCommit));
+}
+
+#[test]
+fn c02_t243_all_partitions_were_deleted() {
+    let broker = Broker::new(1);
+    broker.cluster.lead(1, PartitionLeader::Deleted);
+    let id = broker.id(0);
+    let _ = broker.decide(&id, &[1]);
+    broker.poll();
+    assert_eq!(broker.state(&id), Some(CompleteCommit));
+    assert_eq!(broker.coordinator.markers().stats().requests, 0);
+}
+
+#[test]
+fn c02_t244_a_leader_that_cannot_be_reached_yet() {
+    let broker = Broker::new(1);
+    broker.cluster.lead(1, PartitionLeader::Unknown);
+    let id = broker.id(0);
+    let _ = broker.decide(&id, &[1, 2]);
+    broker.poll();
+    let request = broker.cluster.request();
+    assert_eq!(request.partitions(), [[2]]);
+    request.written();
+    broker.poll();
+    assert_eq!((broker.state(&id), broker.coordinator.markers().stats().delayed), (Some(PrepareCommit), 1));
+
+    broker.cluster.lead(1, PartitionLeader::Broker(3));
+    broker.poll_after(MAX_BACKOFF_MS);
+    let request = broker.cluster.request();
+    assert_eq!((request.broker, request.partitions()), (3, vec![vec![1]]));
+    request.written();
+    broker.poll();
+    assert_eq!((broker.state(&id), broker.coordinator.markers().stats().delayed), (Some(CompleteCommit), 0));
+}
+
+#[test]
+fn c02_t245_markers_wait_for_a_leader_as_long_as_it_takes() {
+    let broker = Broker::new(1);
+    broker.cluster.lead(1, PartitionLeader::Unknown);
+    let id = broker.id(0);
+    let _ = broker.decide(&id, &[1]);
+    for _ in 0..1000 {
+        broker.poll_after(MAX_BACKOFF_MS);
+    }
+    assert_eq!((broker.state(&id), broker.coordinator.markers().stats().delayed), (Some(PrepareCommit), 1));
+    broker.cluster.lead(1, PartitionLeader::Broker(1));
+    broker.poll_after(MAX_BACKOFF_MS);
+    broker.cluster.request().written();
+    broker.poll();
+    assert_eq!(broker.state(&id), Some(CompleteCommit));
+}
+
+/// One request is in flight, and markers from two shards are queued for the same broker.
+fn waiting() -> (Broker, [String; 2], Request) {
+    let broker = Broker::new(3);
+    let _ = broker.decide(&broker.id(2), &[7]);
+    broker.poll();
+    let first = broker.cluster.request();
+    let ids = [broker.id(0), broker.id(1)];
+    let _ = ids.each_ref().map(|id| broker.decide(id, &[1]));
+    broker.poll();
+    assert!(broker.cluster.requests().is_empty(), "one request at a time");
+    (broker, ids, first)
+}
+
+#[test]
+fn c02_t246_another_coordinator_takes_over_some() {
+    let (broker, [_, kept], first) = waiting();
+    broker.coordinator.resign(0, None);
+    first.written();
+    broker.poll();
+    let request = broker.cluster.request();
+    assert_eq!(request.transactions.len(), 1);
+    let producer = broker.transaction(&kept).expect("it is known").producer();
+    assert_eq!(request.transactions[0].marker.producer_id, producer.producer_id);
+}
+
+#[test]
+fn c02_t218_markers_that_wait_at_an_election() {
+    let (broker, [elected, _], first) = waiting();
+    assert!(broker.coordinator.become_leader(broker.election(0, 1)).expect("a partition"));
+    first.written();
+    broker.poll();
+    let request = broker.cluster.request();
+    assert_eq!(request.transactions.len(), 1, "only those of the other partition");
+    request.written();
+    assert_eq!(broker.coordinator.load_next(), Some(0));
+    broker.poll();
+    let request = broker.cluster.request();
+    assert_eq!(request.transactions[0].marker.end.coordinator_epoch, 1);
+    request.written();
+    broker.poll();
+    assert_eq!(ends(&broker, &elected), [1]);
+}
+
+#[test]
+fn c02_t247_answers_race() {
+    for _ in 0..100 {
+        let partitions: Vec<i32> = (0..8).collect();
+        let broker = Broker::new(1);
+        for partition in &partitions {
+            broker.cluster.lead(*partition, PartitionLeader::Broker(*partition));
+        }
+        let id = broker.id(0);
+        let _ = broker.decide(&id, &partitions);
+        broker.poll();
+        let requests = broker.cluster.requests();
+        assert_eq!(requests.len(), partitions.len());
+        thread::scope(|scope| {
+            for request in requests {
+                scope.spawn(|| {
+                    request.written();
+                    broker.poll();
+                });
+            }
+        });
+        broker.poll();
+        assert_eq!((broker.state(&id), ends(&broker, &id).len()), (Some(CompleteCommit), 1));
+    }
+}
+
+#[test]
+fn c02_t248_an_answer_to_the_coordinator_before() {
+    for (is_written, is_loaded) in [(true, true), (false, true), (true, false), (false, false)] {
+        let (broker, id) = decided(&[1]);
+        let old = broker.cluster.request();
+        assert!(broker.coordinator.become_leader(broker.election(0, 2)).expect("a partition"));
+        let load = || assert_eq!(broker.coordinator.load_next(), Some(0));
+        if is_loaded {
+            load();
+            broker.poll();
+        }
+        if is_written {
+            old.written()
+        } else {
+            drop(old)
+        }
+        broker.poll();
+        if !is_loaded {
+            load();
+        }
+        broker.poll_after(MAX_BACKOFF_MS);
+        assert_eq!((broker.state(&id), ends(&broker, &id)), (Some(PrepareCommit), vec![]));
+        let request = broker.cluster.request();
+        assert_eq!(request.transactions[0].marker.end.coordinator_epoch, 2);
+        request.written();
+        broker.poll();
+        broker.poll_after(MAX_BACKOFF_MS);
+        assert_eq!((broker.state(&id), ends(&broker, &id)), (Some(CompleteCommit), vec![2]));
+    }
+}
+
+#[test]
+fn c02_t251_the_last_answer() {
+    let broker = Broker::new(1);
+    broker.cluster.lead(2, PartitionLeader::Broker(2));
+    let id = broker.id(0);
+    let _ = broker.decide(&id, &[1, 2]);
+    broker.poll();
+    let [first, second] = broker.cluster.requests().try_into().expect("two requests");
+    second.written();
+    broker.poll();
+    assert_eq!(*broker.transaction(&id).expect("it is known").partitions(), orders(&[1]));
+    assert!(ends(&broker, &id).is_empty());
+    first.written();
+    broker.poll();
+    assert_eq!(ends(&broker, &id), [0]);
+}
+
+#[test]
+fn c02_t252_answers_after_a_resignation() {
+    // Another broker leads the partition; this one loads it; it serves it under a newer epoch.
+    for step in 0..3 {
+        let (broker, id) = decided(&[1]);
+        let request = broker.cluster.request();
+        match step {
+            0 => broker.coordinator.resign(0, None),
+            1 => drop(broker.coordinator.become_leader(broker.election(0, 1))),
+            _ => broker.elect(0, 1),
+        }
+        let end = broker.logs[0].log_end_offset();
+        request.written();
+        broker.poll();
+        assert_eq!((broker.logs[0].log_end_offset(), ends(&broker, &id)), (end, vec![]), "{step}");
+    }
+}
+
+#[test]
+fn fc_28_the_end_of_an_older_attempt() {
+    let open = TransactionMetadata { producer_epoch: 2, ..value(Ongoing, &[1]) };
+    let broker = serving(&[("a", open)], V2);
+    let shard = broker.shard("a");
+    let commit = |epoch| {
+        let answer = broker.end("a", producer(4, epoch), true, V2);
+        shard.append_waiting(NOW);
+        broker.logs[0].update_high_watermark(broker.logs[0].log_end_offset()).expect("an offset");
+        shard.acknowledge(NOW);
+        assert_eq!(answer.try_recv(), Ok(Ok(producer(4, epoch + 1))));
+    };
+    commit(2);
+    let [third] = &shard.take_decided(usize::MAX)[..] else { panic!("one transaction") };
+    shard.markers_written(third, &third.partitions, NOW);
+    broker.poll();
+    let answer = broker.add("a", producer(4, 3), &[1], V2);
+    broker.poll();
+    assert!(answer.try_recv().expect("an answer").is_ok());
+    commit(3);
+    shard.markers_written(third, &third.partitions, NOW);
+    broker.poll();
+    assert_eq!(broker.state("a"), Some(PrepareCommit));
+    let request = broker.cluster.request();
+    assert_eq!(request.transactions[0].marker.producer_epoch, 4);
+    request.written();
+    broker.poll();
+    assert_eq!(broker.state("a"), Some(CompleteCommit));
+}
+
+#[test]
+fn nothing_is_sent_before_the_cluster_has_confirmed_the_election() {
+    let broker = Broker::new(1);
+    broker.cluster.own(Ownership::Unconfirmed);
+    let id = broker.id(0);
+    let _ = broker.decide(&id, &[1]);
+    broker.poll();
+    broker.poll_after(MAX_BACKOFF_MS);
+    assert!(broker.cluster.requests().is_empty());
+    broker.cluster.own(Ownership::Confirmed);
+    broker.poll_after(MAX_BACKOFF_MS);
+    broker.cluster.request().written();
+    broker.poll();
+    assert_eq!(ends(&broker, &id), [0]);
+}
+
+/// The last record is appended, and cut off before it is replicated.
+fn check_last_record(client: TransactionVersion) {
+    let broker = Broker::new(1);
+    let id = broker.id(0);
+    let producer = broker.begin(&id, &[1], client);
+    let _ = broker.end(&id, producer, true, client);
+    broker.poll();
+    let end = broker.logs[0].log_end_offset();
+    broker.cluster.is_behind.store(true, Ordering::Relaxed);
+    broker.cluster.request().written();
+    broker.poll();
+    assert_eq!(ends(&broker, &id).len(), 1);
+    let shard = broker.shard(&id);
+    assert_eq!(shard.truncate_to(end, 0).expect("a log"), Truncated::Goes);
+    assert_eq!(ends(&broker, &id).len(), 0);
+    let transaction = broker.transaction(&id).expect("it is known");
+    assert_eq!((transaction.state(), transaction.pending_state()), (PrepareCommit, Some(CompleteCommit)));
+
+    broker.cluster.is_behind.store(false, Ordering::Relaxed);
+    broker.poll();
+    let transaction = broker.transaction(&id).expect("it is known");
+    assert_eq!((transaction.state(), transaction.pending_state()), (CompleteCommit, None));
+    assert_eq!(ends(&broker, &id).len(), 1);
+    let stats = broker.coordinator.markers().stats();
+    assert_eq!((stats.in_flight, stats.delayed, stats.written), (0, 0, 1));
+}
+
+#[test]
+fn c02_t257_the_last_record_is_lost() {
+    check_last_record(V2);
+}
+
+#[test]
+fn c02_t258_the_last_record_is_refused() {
+    let (mut broker, id) = decided(&[1]);
+    let shard = broker.shard(&id);
+    broker.memory.refuse_from(0, ErrorKind::StorageFull);
+    broker.cluster.request().written();
+    for _ in 0..10 {
+        broker.poll_after(MAX_BACKOFF_MS);
+    }
+    let transaction = shard.describe(id.as_bytes()).expect("the leader").expect("it is known");
+    assert_eq!((transaction.state(), transaction.pending_state()), (PrepareCommit, None));
+    assert!(broker.cluster.requests().is_empty() && ends(&broker, &id).is_empty());
+    // Until the log is opened again.
+    broker.memory.refuse_from(usize::MAX, ErrorKind::StorageFull);
+    broker.open_again(0);
+    broker.elect(0, 0);
+    broker.poll();
+    broker.cluster.request().written();
+    broker.poll();
+    assert_eq!(ends(&broker, &id), [0]);
+}
+
+#[test]
+fn c02_t259_the_last_record_of_an_older_client_is_lost() {
+    check_last_record(V0);
+}
+
+#[test]
+fn a_last_record_that_is_refused_is_written_later() {
+    let broker = Broker::new(1);
+    drop(broker.decide("a", &[1]));
+    broker.poll();
+    let config = broker.logs[0].config();
+    set_max_message_bytes(&broker, 0, 16);
+    broker.cluster.request().written();
+    broker.poll();
+    assert_eq!(broker.state("a"), Some(PrepareCommit));
+    set_max_message_bytes(&broker, 0, config.max_message_bytes);
+    broker.clock.advance(10_000);
+    broker.coordinator.tend();
+    broker.poll();
+    assert_eq!(broker.state("a"), Some(CompleteCommit));
+    assert!(broker.cluster.requests().is_empty(), "its marker is written");
+}
+
+#[test]
+fn c02_t261_gauges() {
+    let broker = Broker::idle(1, |services| services);
+    assert_eq!(broker.coordinator.markers().stats(), MarkerStats::default());
+    broker.elect(0, 0);
+    broker.cluster.lead(2, PartitionLeader::Unknown);
+    let _ = broker.decide(&broker.id(0), &[1, 2, 3]);
+    broker.poll();
+    let gauges = |stats: MarkerStats| (stats.in_flight, stats.delayed);
+    assert_eq!(gauges(broker.coordinator.markers().stats()), (2, 1));
+    broker.coordinator.shut_down();
+    assert_eq!(gauges(broker.coordinator.markers().stats()), (0, 0));
+}
+
+#[test]
+fn a_transaction_without_data_takes_no_marker_from_the_next() {
+    let broker = Broker::new(1);
+    let id = broker.id(0);
+    let answer = broker.init(&id);
+    broker.poll();
+    let producer = answer.try_recv().expect("an answer").expect("a producer");
+    // Both are decided before anybody asks for markers.
+    let (shard, log) = (broker.shard(&id), &broker.logs[0]);
+    let append = || {
+        for _ in 0..3 {
+            shard.append_waiting(0);
+            log.update_high_watermark(log.log_end_offset()).expect("an offset");
+            shard.acknowledge(0);
+        }
+    };
+    let answer = broker.end(&id, producer, false, V2);
+    append();
+    let producer = answer.try_recv().expect("an answer").expect("nothing is left to abort");
+    assert_eq!(broker.state(&id), Some(CompleteAbort));
+    let _ = broker.add(&id, producer, &[1], V2);
+    append();
+    let _ = broker.end(&id, producer, true, V2);
+    append();
+    broker.poll();
+    let request = broker.cluster.request();
+    assert_eq!((request.transactions.len(), request.transactions[0].marker.producer_epoch), (1, 2));
+}
+
+#[test]
+fn a_topic_whose_name_is_no_text_gets_no_marker() {
+    let broker = Broker::idle(1, |services| services);
+    let id = broker.id(0);
+    let topic = |topic: &[u8], partition| TopicPartitions {
+        topic: topic.to_vec(),
+        partition_ids: vec![partition],
+        unknown_tagged_fields: Vec::new(),
+    };
+    let topics = vec![topic(b"a\xff", 1), topic(b"b", 2)];
+    let value = TransactionMetadata { partitions: Some(topics), ..value(PrepareAbort, &[]) };
+    broker.write_value(0, &id, &value, 0);
+    broker.elect(0, 0);
+    broker.poll();
+    let request = broker.cluster.request();
+    assert_eq!(request.partitions(), [[2]]);
+    request.written();
+    broker.poll();
+    assert_eq!(broker.state(&id), Some(CompleteAbort));
+}

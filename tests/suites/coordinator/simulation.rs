@@ -1,0 +1,535 @@
+//! A small coordinator whole: clients of two transactional ids, two partitions with their data, markers that are late, lost,
+//! repeated and in any order, records that are replicated in pieces, and another coordinator after any step, with any end of
+//! the log that was not acknowledged gone. Whatever clients were told must be what readers find.
+//!
+//! The normal run is bounded; `REDRIVE_SEEDS=100000 cargo test --release -p redrive-tests --test coordinator explored::` is a long
+//! one.
+
+use std::collections::{BTreeMap, HashSet};
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::num::NonZero;
+use std::path::Path;
+use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::{Arc, Mutex};
+
+use redrive::batch::{BatchBuilder, NewRecord};
+use redrive::coordinator::{
+    Answer, Clock, CoordinatorError, Election, InitProducerIdRequest, ManualClock, MarkerResponse,
+    MarkerSender, PartitionLeader, PartitionSet, PendingAnswer, ProducerIdAndEpoch, ProducerIds, Replication,
+    Services, TransactionCoordinator, TransactionCoordinatorConfig,
+};
+use redrive::error::error_code;
+use redrive::io::{MemoryStorage, Storage};
+use redrive::log::{LeaderRequest, Log, LogConfig, LogState};
+use redrive::log_dir::{EndedTransaction, LedLog, MarkerError, end_transactions};
+use redrive::producer_state::Isolation;
+use redrive::transaction_log::TransactionState;
+use redrive::types::{Offset, ProducerId, TopicPartition};
+use redrive_tests::logs::Rng;
+use redrive_tests::scale::scaled;
+
+use crate::harness::V2;
+
+const IDS: [&str; 2] = ["a", "b"];
+const PARTITIONS: i32 = 2;
+const STEPS: usize = 250;
+const ONE: NonZero<u32> = NonZero::<u32>::MIN;
+
+/// A fault of what is around the coordinator, which one of the rules has to find.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Plant {
+    /// Records count as replicated as soon as they are appended.
+    EarlyAcknowledgement,
+    /// Markers that are refused or lost count as written.
+    LostMarkers,
+    /// One partition gets the other marker.
+    WrongMarker,
+    /// All partitions get the marker to commit.
+    Commits,
+    /// Producer ids are given out twice.
+    RepeatedProducerIds,
+}
+
+/// What does not hold together.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+enum Broken {
+    /// A reader finds another outcome than the client was told.
+    Outcome,
+    /// A transaction is committed on one partition and not on another.
+    Half,
+    /// A decided transaction does not come to its end though everybody can be reached.
+    Stuck,
+    /// Two clients have the same producer, or a later one has an older epoch.
+    Epoch,
+    /// A client was told of what is not replicated.
+    Early,
+}
+
+struct Counter(AtomicI64, bool);
+
+impl ProducerIds for Counter {
+    fn next(&self) -> Option<ProducerId> {
+        let next = self.0.fetch_add(1, Ordering::Relaxed);
+        Some(ProducerId(if self.1 { 4000 } else { next }))
+    }
+}
+
+/// How far the followers are.
+struct Followers {
+    replicated: AtomicI64,
+    is_early: bool,
+}
+
+impl Replication for Followers {
+    fn replicated(&self, log: &Log) -> Offset {
+        if self.is_early { log.log_end_offset() } else { Offset(self.replicated.load(Ordering::Relaxed)) }
+    }
+}
+
+struct Packet {
+    transactions: Vec<EndedTransaction>,
+    response: Option<MarkerResponse>,
+}
+
+/// Requests with markers, which arrive when the test says so.
+#[derive(Default)]
+struct Network(Mutex<Vec<Packet>>);
+
+impl MarkerSender for Network {
+    fn leader(&self, _: &TopicPartition) -> PartitionLeader {
+        PartitionLeader::Broker(1)
+    }
+
+    fn send(&self, _: i32, transactions: &[EndedTransaction], response: MarkerResponse) {
+        let packet = Packet { transactions: transactions.to_vec(), response: Some(response) };
+        self.0.lock().expect("no panic").push(packet);
+    }
+}
+
+/// A client, as its library goes about it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+enum Client {
+    New,
+    Ready(ProducerIdAndEpoch),
+    /// With the number of the transaction.
+    Open(ProducerIdAndEpoch, usize),
+    /// The end was asked for.
+    Ending(ProducerIdAndEpoch, usize, bool),
+}
+
+/// The client's view of a transaction.
+#[derive(Clone, Debug, Default)]
+struct Known {
+    partitions: Vec<i32>,
+    asked: Option<bool>,
+    told: Option<bool>,
+}
+
+struct World {
+    rng: Rng,
+    plant: Option<Plant>,
+    state: Arc<Log>,
+    data: Vec<Arc<Log>>,
+    network: Arc<Network>,
+    followers: Arc<Followers>,
+    clock: Arc<ManualClock>,
+    producer_ids: Arc<Counter>,
+    epoch: i32,
+    coordinator: TransactionCoordinator,
+    clients: [Client; IDS.len()],
+    waiting: [Option<PendingAnswer>; IDS.len()],
+    transactions: Vec<Known>,
+    /// The newest producer that a client of each id was given.
+    newest: [Option<ProducerIdAndEpoch>; IDS.len()],
+}
+
+fn open(storage: &MemoryStorage, partition: TopicPartition) -> Arc<Log> {
+    let path = Path::new("/logs").join(partition.to_string());
+    let storage: Arc<dyn Storage> = Arc::new(storage.clone());
+    Arc::new(
+        Log::open(storage, &path, partition, LogConfig::default(), &LogState::default()).expect("a log").0,
+    )
+}
+
+impl World {
+    fn new(seed: u64, plant: Option<Plant>) -> Self {
+        let storage = MemoryStorage::new();
+        storage.create_directory("/logs");
+        let state = open(&storage, TopicPartition::new("__transaction_state", 0));
+        let data =
+            (0..PARTITIONS).map(|number| open(&storage, TopicPartition::new("orders", number))).collect();
+        let network = Arc::<Network>::default();
+        let is_early = plant == Some(Plant::EarlyAcknowledgement);
+        let followers = Arc::new(Followers { replicated: AtomicI64::new(0), is_early });
+        let clock = Arc::new(ManualClock::new(1_000_000));
+        let producer_ids = Arc::new(Counter(AtomicI64::new(4000), plant == Some(Plant::RepeatedProducerIds)));
+        let coordinator = coordinator(&network, &followers, &clock, &producer_ids);
+        let mut world = Self {
+            rng: Rng::new(seed),
+            plant,
+            state,
+            data,
+            network,
+            followers,
+            clock,
+            producer_ids,
+            epoch: -1,
+            coordinator,
+            clients: [Client::New; IDS.len()],
+            waiting: [None, None],
+            transactions: Vec::new(),
+            newest: [None; IDS.len()],
+        };
+        world.elect();
+        world
+    }
+
+    /// Another coordinator takes over; what is on no follower may be gone.
+    fn elect(&mut self) {
+        let end = self.state.log_end_offset().0;
+        let replicated = self.followers.replicated.load(Ordering::Relaxed).min(end);
+        let left = replicated + self.rng.below((end - replicated) as u64 + 1) as i64;
+        self.coordinator.shut_down();
+        self.state.truncate_to(Offset(left), 0).expect("a truncation");
+        self.epoch += 1;
+        self.coordinator = coordinator(&self.network, &self.followers, &self.clock, &self.producer_ids);
+        let election = Election::new(Arc::clone(&self.state), self.epoch, ONE).expect("a log directory");
+        self.coordinator.become_leader(election).expect("an election");
+        assert_eq!(self.coordinator.load_next(), Some(0));
+        assert_eq!(self.coordinator.states().refused().len(), 0);
+    }
+
+    fn now_ms(&self) -> i64 {
+        self.clock.now_ms()
+    }
+
+    fn step(&mut self) -> Result<(), Broken> {
+        match self.rng.below(20) {
+            0..8 => {
+                let id = self.rng.below(IDS.len() as u64) as usize;
+                self.client(id)?;
+            }
+            8..12 => {
+                self.coordinator.poll();
+            }
+            12..15 => self.replicate(),
+            15..18 => self.deliver(),
+            18 => {
+                self.clock.advance(200);
+                if self.rng.once_in(15) {
+                    // Longer than a transaction may be open.
+                    self.clock.advance(70_000);
+                    self.coordinator.tend();
+                }
+            }
+            _ if self.rng.once_in(4) => self.elect(),
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn replicate(&mut self) {
+        let (end, before) =
+            (self.state.log_end_offset().0, self.followers.replicated.load(Ordering::Relaxed));
+        let more = self.rng.below((end - before).max(0) as u64 + 1) as i64;
+        self.followers.replicated.store(before + more, Ordering::Relaxed);
+    }
+
+    /// One of the requests arrives, and its answer perhaps. It may arrive again.
+    fn deliver(&mut self) {
+        let mut packets = self.network.0.lock().expect("no panic");
+        if packets.is_empty() {
+            return;
+        }
+        let number = self.rng.below(packets.len() as u64) as usize;
+        let transactions = packets[number].transactions.clone();
+        let response = packets[number].response.take();
+        if response.is_none() || self.rng.once_in(2) {
+            packets.remove(number);
+        }
+        drop(packets);
+        let is_lost = self.rng.once_in(6);
+        let mut codes: Vec<Vec<i16>> = transactions.iter().map(|_| Vec::new()).collect();
+        for (ended, codes) in transactions.iter().zip(&mut codes) {
+            for partition in &ended.partitions {
+                // One of the partitions may not be at hand just then.
+                codes.push(if is_lost || self.rng.once_in(8) {
+                    56
+                } else {
+                    self.write_marker(ended, partition)
+                });
+            }
+        }
+        if self.plant == Some(Plant::LostMarkers) {
+            codes.iter_mut().for_each(|codes| codes.fill(0));
+        }
+        // The answer may be lost as well.
+        if let Some(response) = response.filter(|_| !is_lost && !self.rng.once_in(6)) {
+            response.answer(codes);
+        }
+    }
+
+    fn write_marker(&self, ended: &EndedTransaction, partition: &TopicPartition) -> i16 {
+        let mut ended = EndedTransaction { partitions: vec![partition.clone()], ..ended.clone() };
+        ended.marker.end.committed |= self.plant == Some(Plant::Commits);
+        ended.marker.end.committed ^= self.plant == Some(Plant::WrongMarker) && partition.partition == 1;
+        let lead = |partition: &TopicPartition| {
+            let log = Arc::clone(&self.data[partition.partition as usize]);
+            Ok::<_, MarkerError>(LedLog { log, leader_epoch: 0 })
+        };
+        let results = end_transactions(&[ended], self.now_ms(), lead, |_, _| {});
+        match &results[0].partitions[0] {
+            Ok(_) => 0,
+            Err(error) => error_code(error.error_name()),
+        }
+    }
+
+    fn client(&mut self, id: usize) -> Result<(), Broken> {
+        if let Some(answer) = self.waiting[id].take() {
+            match answer.answer() {
+                None => self.waiting[id] = Some(answer),
+                Some(answer) => self.answered(id, answer)?,
+            }
+            return Ok(());
+        }
+        if self.clients[id] != Client::New && self.rng.once_in(12) {
+            // It dies, and another one begins.
+            self.clients[id] = Client::New;
+        }
+        let (name, now_ms) = (IDS[id].as_bytes(), self.now_ms());
+        let Ok(shard) = self.coordinator.shard("", Some(name)) else { return Ok(()) };
+        let (reply, answer) = PendingAnswer::new();
+        match self.clients[id] {
+            Client::New => {
+                let request = InitProducerIdRequest::new(60_000);
+                shard.init_producer_id(name, &request, now_ms, reply);
+            }
+            Client::Ready(producer) => {
+                let partitions: PartitionSet =
+                    (0..PARTITIONS).map(|partition| ("orders", partition)).collect();
+                shard.add_partitions(name, producer, &partitions, V2, now_ms, reply);
+            }
+            Client::Open(producer, number) => {
+                let committed = self.rng.below(3) > 0;
+                self.clients[id] = Client::Ending(producer, number, committed);
+                self.transactions[number].asked = Some(committed);
+                shard.end_transaction(name, producer, committed, V2, now_ms, reply);
+            }
+            Client::Ending(producer, _, committed) => {
+                shard.end_transaction(name, producer, committed, V2, now_ms, reply);
+            }
+        }
+        self.waiting[id] = Some(answer);
+        Ok(())
+    }
+
+    fn answered(&mut self, id: usize, answer: Answer) -> Result<(), Broken> {
+        let producer = match answer {
+            Ok(producer) => producer,
+            Err(
+                CoordinatorError::ConcurrentTransactions
+                | CoordinatorError::CoordinatorLoadInProgress
+                | CoordinatorError::CoordinatorNotAvailable
+                | CoordinatorError::NotCoordinator,
+            ) => return Ok(()),
+            Err(_) => {
+                self.clients[id] = Client::New;
+                return Ok(());
+            }
+        };
+        // Whatever is answered is on the followers.
+        let replicated = self.followers.replicated.load(Ordering::Relaxed);
+        if self.state.high_watermark().0 > replicated.max(0) {
+            return Err(Broken::Early);
+        }
+        self.clients[id] = match self.clients[id] {
+            Client::New => {
+                self.given(id, producer)?;
+                Client::Ready(producer)
+            }
+            Client::Ready(producer) => {
+                let number = self.transactions.len();
+                self.transactions.push(Known::default());
+                for partition in 0..PARTITIONS {
+                    if self.write(producer, number, partition) {
+                        self.transactions[number].partitions.push(partition);
+                    }
+                }
+                Client::Open(producer, number)
+            }
+            Client::Open(..) => unreachable!("it asks for the end at once"),
+            Client::Ending(_, number, committed) => {
+                self.transactions[number].told = Some(committed);
+                self.given(id, producer)?;
+                Client::Ready(producer)
+            }
+        };
+        Ok(())
+    }
+
+    /// Epochs only rise, and no producer is another's.
+    fn given(&mut self, id: usize, producer: ProducerIdAndEpoch) -> Result<(), Broken> {
+        let is_older = |newest: ProducerIdAndEpoch| {
+            newest.producer_id == producer.producer_id && newest.producer_epoch >= producer.producer_epoch
+        };
+        let others = self.newest.iter().enumerate().filter(|(other, _)| *other != id);
+        let is_others =
+            others.flat_map(|(_, newest)| newest).any(|other| other.producer_id == producer.producer_id);
+        if self.newest[id].is_some_and(is_older) || is_others {
+            return Err(Broken::Epoch);
+        }
+        self.newest[id] = Some(producer);
+        Ok(())
+    }
+
+    fn write(&self, producer: ProducerIdAndEpoch, number: usize, partition: i32) -> bool {
+        let (value, mut builder) = (number.to_string(), BatchBuilder::new(Offset(0)));
+        builder.producer(producer.producer_id, producer.producer_epoch, 0).transactional();
+        let record = NewRecord { timestamp: 0, key: None, value: Some(value.as_bytes()), headers: &[] };
+        builder.push(&record).expect("a record");
+        let request = LeaderRequest::new(0, self.now_ms());
+        // A fenced producer is refused.
+        self.data[partition as usize]
+            .append_as_leader(&mut builder.build().expect("a batch"), &request)
+            .is_ok()
+    }
+
+    /// Stops injecting failures and runs to completion.
+    fn settle(&mut self) -> Result<(), Broken> {
+        self.clock.advance(70_000);
+        for _ in 0..60 {
+            self.clock.advance(10_000);
+            self.coordinator.tend();
+            self.coordinator.poll();
+            self.followers.replicated.store(self.state.log_end_offset().0, Ordering::Relaxed);
+            self.coordinator.poll();
+            let count = self.network.0.lock().expect("no panic").len();
+            (0..4 * count).for_each(|_| self.deliver());
+            if self.is_settled() {
+                return Ok(());
+            }
+        }
+        Err(Broken::Stuck)
+    }
+
+    fn is_settled(&self) -> bool {
+        let is_idle = |id: &&str| match self.coordinator.describe("", id.as_bytes()) {
+            Ok(found) => found.pending_state().is_none() && found.state() != TransactionState::Ongoing,
+            Err(error) => error == CoordinatorError::TransactionalIdNotFound,
+        };
+        IDS.iter().all(is_idle) && self.data.iter().all(|log| log.ongoing_transactions().is_empty())
+    }
+
+    fn check(&self) -> Result<(), Broken> {
+        let mut found: BTreeMap<usize, Vec<i32>> = BTreeMap::new();
+        for (partition, log) in (0..).zip(&self.data) {
+            log.update_high_watermark(log.log_end_offset()).expect("an offset");
+            let mut records = log.records(Offset(0), Isolation::ReadCommitted);
+            while let Some(record) = records.next().expect("a record") {
+                let value = std::str::from_utf8(record.value.expect("a value")).expect("a number");
+                found.entry(value.parse().expect("a number")).or_default().push(partition);
+            }
+        }
+        for (number, known) in self.transactions.iter().enumerate() {
+            let visible = found.remove(&number).unwrap_or_default();
+            if !visible.is_empty() && visible != known.partitions {
+                return Err(Broken::Half);
+            }
+            let committed = !visible.is_empty();
+            let is_wrong = known.told.is_some_and(|told| told != committed && !known.partitions.is_empty());
+            if is_wrong || (committed && known.asked != Some(true)) {
+                return Err(Broken::Outcome);
+            }
+        }
+        Ok(())
+    }
+
+    /// What the world is in, but for numbers that only grow.
+    fn digest(&self) -> u64 {
+        let mut hasher = DefaultHasher::new();
+        for (id, client) in IDS.iter().zip(&self.clients) {
+            std::mem::discriminant(client).hash(&mut hasher);
+            if let Ok(found) = self.coordinator.describe("", id.as_bytes()) {
+                (found.state(), found.pending_state(), found.partitions().iter().count()).hash(&mut hasher);
+            }
+        }
+        self.waiting.each_ref().map(Option::is_some).hash(&mut hasher);
+        let packets = self.network.0.lock().expect("no panic");
+        (packets.len().min(4), packets.iter().filter(|packet| packet.response.is_some()).count())
+            .hash(&mut hasher);
+        let replicated = self.followers.replicated.load(Ordering::Relaxed);
+        (self.state.log_end_offset().0 - replicated).min(4).hash(&mut hasher);
+        self.data.iter().for_each(|log| log.ongoing_transactions().len().hash(&mut hasher));
+        hasher.finish()
+    }
+}
+
+fn coordinator(
+    network: &Arc<Network>,
+    followers: &Arc<Followers>,
+    clock: &Arc<ManualClock>,
+    producer_ids: &Arc<Counter>,
+) -> TransactionCoordinator {
+    let services = Services {
+        clock: Arc::clone(clock) as _,
+        replication: Arc::clone(followers) as _,
+        ..Services::new(Arc::clone(network) as _, Arc::clone(producer_ids) as _)
+    };
+    let config =
+        TransactionCoordinatorConfig { partition_count: ONE, ..TransactionCoordinatorConfig::default() };
+    TransactionCoordinator::new(config, services)
+}
+
+fn run(seed: u64, plant: Option<Plant>, states: &mut HashSet<u64>) -> Result<usize, Broken> {
+    let mut world = World::new(seed, plant);
+    for _ in 0..STEPS {
+        world.step()?;
+        states.insert(world.digest());
+    }
+    world.settle()?;
+    world.check()?;
+    Ok(world.transactions.iter().filter(|known| known.told.is_some()).count())
+}
+
+fn seeds(default: u64) -> u64 {
+    std::env::var("REDRIVE_SEEDS").map_or(default, |text| text.parse().expect("a number"))
+}
+
+#[test]
+fn what_clients_are_told_is_what_readers_find() {
+    let (mut states, mut ended) = (HashSet::new(), 0);
+    let count = seeds(scaled(80, 1000));
+    for seed in 0..count {
+        match run(seed, None, &mut states) {
+            Ok(told) => ended += told,
+            Err(broken) => panic!("seed {seed}: {broken:?}"),
+        }
+    }
+    println!("{count} runs, {ended} transactions whose end was told, {} states", states.len());
+    assert!(
+        ended as u64 > count && states.len() > scaled(400, 2000),
+        "{ended} transactions, {} states",
+        states.len()
+    );
+}
+
+#[test]
+fn each_rule_finds_a_fault() {
+    let plants = [
+        (Plant::EarlyAcknowledgement, &[Broken::Early][..]),
+        (Plant::LostMarkers, &[Broken::Stuck]),
+        (Plant::WrongMarker, &[Broken::Half]),
+        (Plant::Commits, &[Broken::Outcome]),
+        (Plant::RepeatedProducerIds, &[Broken::Epoch]),
+    ];
+    for (plant, expected) in plants {
+        let mut found = HashSet::new();
+        for seed in 0..200 {
+            found.extend(run(seed, Some(plant), &mut HashSet::new()).err());
+            if expected.iter().all(|broken| found.contains(broken)) {
+                break;
+            }
+        }
+        assert!(expected.iter().all(|broken| found.contains(broken)), "{plant:?}: {found:?}");
+    }
+}

@@ -1,0 +1,102 @@
+//! The periodic check that aborts timed-out transactions.
+
+use std::thread;
+
+use redrive::coordinator::{Clock, TransactionVersion};
+use redrive::transaction_log::TransactionMetadata;
+use redrive::transaction_log::TransactionState::{Empty, Ongoing, PrepareAbort, PrepareCommit};
+use redrive::types::Offset;
+
+use crate::harness::broker::{Broker, serving};
+use crate::harness::topic::value;
+use crate::harness::{DAY_MS, NOW, V2};
+
+#[test]
+fn c02_t137_how_often_is_looked_for_what_is_open_too_long() {
+    let broker = Broker::new(1);
+    let id = broker.id(0);
+    broker.begin(&id, &[1], TransactionVersion::V2);
+    // Nothing is due at the first look, a minute later.
+    broker.clock.advance(60_000);
+    broker.coordinator.tend();
+    assert_eq!(broker.transaction(&id).expect("it is known").pending_state(), None);
+    broker.clock.advance(9_999);
+    broker.coordinator.tend();
+    assert_eq!(broker.transaction(&id).expect("it is known").pending_state(), None);
+    broker.clock.advance(1);
+    broker.coordinator.tend();
+    assert!(broker.transaction(&id).expect("it is known").pending_state().is_some());
+}
+
+#[test]
+fn a_clock_that_is_set_back_keeps_nobody_from_looking() {
+    let broker = Broker::new(1);
+    let id = broker.id(0);
+    broker.clock.advance(DAY_MS);
+    broker.coordinator.tend();
+    broker.clock.advance(-DAY_MS);
+    broker.begin(&id, &[1], TransactionVersion::V2);
+    broker.coordinator.tend();
+    broker.clock.advance(70_000);
+    broker.coordinator.tend();
+    assert!(broker.transaction(&id).expect("it is known").pending_state().is_some());
+    assert!(broker.logs[0].high_watermark() > Offset(0));
+}
+
+#[test]
+fn fc_18_a_clock_that_runs_backwards() {
+    let at = |state, partitions: &[i32], start_timestamp_ms, last_update_timestamp_ms| TransactionMetadata {
+        start_timestamp_ms,
+        last_update_timestamp_ms,
+        ..value(state, partitions)
+    };
+    let values = [
+        ("a", at(Empty, &[], -1, 1000)),
+        ("a", at(Ongoing, &[1], 950, 950)),
+        ("a", at(PrepareCommit, &[1], 950, 900)),
+    ];
+    let broker = serving(&values, V2);
+    assert_eq!(broker.transaction("a").expect("it is known").last_update_timestamp_ms(), 900);
+
+    let producer = broker.begin("b", &[1], V2);
+    broker.clock.advance(-1000);
+    let answer = broker.add("b", producer, &[2], V2);
+    broker.poll();
+    assert!(answer.try_recv().expect("an answer").is_ok());
+    assert_eq!(broker.transaction("b").expect("it is known").last_update_timestamp_ms(), NOW - 1000);
+    broker.clock.advance(1000 + 60_001);
+    broker.coordinator.tend();
+    broker.poll();
+    assert_eq!(broker.state("b"), Some(PrepareAbort));
+}
+
+/// Clients end their transactions while these run out of time. Each gets one outcome, and the sweep gets to the last of them.
+#[test]
+fn c02_h10_a_transaction_that_ends_under_the_sweep() {
+    const IDS: usize = 300;
+    let broker = Broker::new(1);
+    let ids: Vec<_> = broker.ids(0).take(IDS).collect();
+    let producers: Vec<_> = ids.iter().map(|id| broker.begin(id, &[1], V2)).collect();
+    broker.clock.advance(60_001);
+    let (shard, now_ms) = (broker.shard(&ids[0]), broker.clock.now_ms());
+    let aborted = thread::scope(|scope| {
+        let sweep = scope.spawn(|| shard.abort_timed_out(now_ms));
+        // From the end, so that the two meet.
+        let ends = ids.iter().zip(&producers).rev();
+        let answers: Vec<_> = ends.map(|(id, producer)| broker.end(id, *producer, true, V2)).collect();
+        let aborted = sweep.join().expect("no panic");
+        broker.poll();
+        let answers = answers.into_iter().map(|answer| answer.recv().expect("an answer"));
+        let committed = answers.filter(Result::is_ok).count();
+        assert_eq!(committed + aborted, IDS);
+        aborted
+    });
+    let decided = |id: &String| {
+        let records = broker.records(id).into_iter().filter_map(|(_, state)| state);
+        records.filter(|state| state.is_pending_completion()).collect::<Vec<_>>()
+    };
+    let decisions: Vec<_> = ids.iter().map(decided).collect();
+    assert!(decisions.iter().all(|decisions| decisions.len() == 1));
+    assert_eq!(decisions.iter().filter(|decisions| decisions[0] == PrepareAbort).count(), aborted);
+    assert_eq!(shard.abort_timed_out(now_ms), 0);
+}
