@@ -4,6 +4,8 @@
 //! checked against the file of the same name in `keys/` when it is loaded. That file lists the keys that the tests read,
 //! by path within a case; `*` stands for keys that are data, such as ids and topics.
 
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
 use serde_json::Value;
 
 use crate::corpus;
@@ -47,6 +49,19 @@ pub fn row(file: &str, name: &str) -> Value {
     let case = read(file).get_mut(name).unwrap_or_else(|| panic!("no data for {name}")).take();
     check_keys(&read(&format!("keys/{file}")), name, "/", &case);
     case
+}
+
+/// Runs `check` on the name and data of every case in a group.
+///
+/// # Panics
+/// If the group is empty, or after the last case if any failed. The message names all that did.
+pub fn check_group(file: &str, group: &str, check: impl Fn(&str, &Value)) {
+    let cases = row(file, group);
+    let cases = cases.as_object().filter(|cases| !cases.is_empty()).expect("cases by name");
+    let failed =
+        cases.iter().filter(|(name, case)| catch_unwind(AssertUnwindSafe(|| check(name, case))).is_err());
+    let failed: Vec<_> = failed.map(|(name, _)| name).collect();
+    assert!(failed.is_empty(), "failing cases of {group} in {file}: {failed:#?}");
 }
 
 /// Reads a number.
