@@ -1,5 +1,5 @@
-//! Cleaning by a loaded map that goes on being used: the log becomes what the general cleaner makes of it, and the map gives
-//! what it gave.
+//! Compaction driven by a loaded map that stays in use. The log must match compaction by key, and lookups must return
+//! the same entries as before.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -20,11 +20,11 @@ use redrive_tests::logs::{
 };
 use redrive_tests::scale::scaled;
 
-use crate::harness::notation::{batches, clean, compacted, records, room_for};
+use crate::harness::notation::{batches, clean, compacted, records, with_map_for};
 use crate::harness::transaction_log::{load, open};
 
 /// Ids are compared with their keys in the log, or with copies of them.
-const WAYS: [IoChoice; 2] = [IoChoice::Mmap, IoChoice::Pread];
+const IO_MODES: [IoChoice; 2] = [IoChoice::Mmap, IoChoice::Pread];
 
 fn shape(seed: u64) -> Shape {
     Shape {
@@ -47,16 +47,16 @@ fn found(entry: &TransactionEntry) -> (i64, Vec<u8>) {
     (entry.offset().0, entry.value().to_vec())
 }
 
-/// Looks every id up, and then goes through all entries.
-fn check(outcome: &PartitionOutcome, ids: u64, latest: &Latest, what: &str) {
-    let map = outcome.map().expect("it was loaded");
+/// Checks a lookup of every id, then a full iteration.
+fn check(outcome: &PartitionOutcome, ids: u64, latest: &Latest, context: &str) {
+    let map = outcome.map().expect("a loaded map");
     for id in (0..=ids).map(|number| format!("txn-{number}")) {
-        let entry = map.get(&id).unwrap_or_else(|error| panic!("{what}, {id}: {error}"));
-        assert_eq!(entry.as_ref().map(found).as_ref(), latest.get(&id), "{what}, {id}");
+        let entry = map.get(&id).unwrap_or_else(|error| panic!("{context}, {id}: {error}"));
+        assert_eq!(entry.as_ref().map(found).as_ref(), latest.get(&id), "{context}, {id}");
     }
-    let all = map.iter().map(|entry| entry.unwrap_or_else(|error| panic!("{what}: {error}")));
+    let all = map.iter().map(|entry| entry.unwrap_or_else(|error| panic!("{context}: {error}")));
     let all: Latest = all.map(|entry| (entry.id().into_owned(), found(&entry))).collect();
-    assert_eq!(&all, latest, "{what}");
+    assert_eq!(&all, latest, "{context}");
 }
 
 fn clean_by_map(outcome: &PartitionOutcome, log: &Log, now_ms: i64) -> Result<CleaningReport, Error> {
@@ -81,8 +81,8 @@ fn append(log: &Log, rng: &mut Rng, ids: u64, latest: Option<&mut Latest>) {
 
 /// Base offset and bytes of each segment.
 fn segments(log: &Log) -> Vec<(Offset, Vec<u8>)> {
-    let held = log.snapshot();
-    let segments = held.segments().iter();
+    let snapshot = log.snapshot();
+    let segments = snapshot.segments().iter();
     segments.map(|segment| (segment.base_offset(), segment.bytes().expect("bytes").to_vec())).collect()
 }
 
@@ -113,42 +113,42 @@ fn tombstone_batches_are_compacted_as_by_keys() {
                 log.roll(NOW).expect("a roll");
             }
         }
-        let outcome = load(&storage, WAYS[seed as usize % 2], Identity::Exact);
+        let outcome = load(&storage, IO_MODES[seed as usize % 2], Identity::Exact);
         for (now_ms, has_tombstones) in [(NOW, true), (NOW + 1, true), (NOW + 100_000, false)] {
-            let what = format!("seed {seed} at {now_ms}");
-            clean(&by_keys, &room_for(1000), 0, now_ms).expect("a pass by keys");
+            let context = format!("seed {seed} at {now_ms}");
+            clean(&by_keys, &with_map_for(1000), 0, now_ms).expect("a pass by keys");
             clean_by_map(&outcome, &by_map, now_ms).expect("a pass by the map");
-            assert!(batches(&by_map) == batches(&by_keys), "{what}");
-            check(&outcome, IDS, &latest, &what);
+            assert!(batches(&by_map) == batches(&by_keys), "{context}");
+            check(&outcome, IDS, &latest, &context);
             let live = load(&storage, IoChoice::Auto, Identity::Exact).live_positions().expect("all");
-            assert_eq!(outcome.live_positions().expect("all"), live, "{what}");
-            assert_eq!(live.len() > latest.len(), has_tombstones, "{what}");
+            assert_eq!(outcome.live_positions().expect("all"), live, "{context}");
+            assert_eq!(live.len() > latest.len(), has_tombstones, "{context}");
         }
     }
 }
 
 #[test]
-fn the_log_is_cleaned_as_by_keys_and_the_map_stays_right() {
+fn the_log_matches_compaction_by_key_and_the_map_stays_correct() {
     let (mut replaced, mut untouched) = (0, 0);
     for seed in 0..scaled(50, 200) {
         let (shape, mut rng) = (shape(seed), Rng::new(seed));
         let random = random_log(seed, &shape);
         let config = LogConfig { segment_bytes: *rng.pick(&[2000, 20_000, 1 << 30]), ..compacted() };
         let (by_keys, by_map) = (open(&random, &config).1, open(&random, &config));
-        let (outcome, latest) = (load(&by_map.0, *rng.pick(&WAYS), Identity::Exact), latest(&random));
+        let (outcome, latest) = (load(&by_map.0, *rng.pick(&IO_MODES), Identity::Exact), latest(&random));
         let end = by_keys.log_end_offset();
         for now_ms in [NOW, NOW + 50_000, NOW + 100_000, NOW + 100_000] {
-            let what = format!("seed {seed} at {now_ms}");
+            let context = format!("seed {seed} at {now_ms}");
             let range = CleaningRange { first_dirty_offset: Offset(0), first_uncleanable_offset: end };
-            let mut cleaner = Cleaner::new(&room_for(1000)).expect("a cleaner");
-            cleaner.clean(&by_keys, range, now_ms, &|_| ControlFlow::Continue(())).expect("a cleaning");
+            let mut cleaner = Cleaner::new(&with_map_for(1000)).expect("a cleaner");
+            cleaner.clean(&by_keys, range, now_ms, &|_| ControlFlow::Continue(())).expect("a pass");
             let report = clean_by_map(&outcome, &by_map.1, now_ms);
-            let report = report.unwrap_or_else(|error| panic!("{what}: {error}"));
-            assert!(segments(&by_map.1) == segments(&by_keys), "{what}");
-            check(&outcome, shape.ids, &latest, &what);
+            let report = report.unwrap_or_else(|error| panic!("{context}: {error}"));
+            assert!(segments(&by_map.1) == segments(&by_keys), "{context}");
+            check(&outcome, shape.ids, &latest, &context);
             if by_map.1.log_end_offset() == end {
-                let anew = load(&by_map.0, IoChoice::Auto, Identity::Exact).live_positions();
-                assert_eq!(outcome.live_positions().expect("all"), anew.expect("all"), "{what}");
+                let reloaded = load(&by_map.0, IoChoice::Auto, Identity::Exact).live_positions();
+                assert_eq!(outcome.live_positions().expect("all"), reloaded.expect("all"), "{context}");
             }
             replaced += report.replaced;
             untouched += usize::from(report.replaced == 0);
@@ -167,9 +167,9 @@ fn the_log_is_cleaned_as_by_keys_and_the_map_stays_right() {
     assert!(replaced > scaled(75, 300) && untouched > scaled(25, 100), "{replaced} {untouched}");
 }
 
-/// The last segment of a log that is in use is loaded, too. It is not cleaned, but its records make others dead.
+/// The active segment is loaded but not compacted.
 #[test]
-fn a_successor_may_lie_in_the_segment_that_is_written_to() {
+fn records_in_the_active_segment_supersede_older_ones() {
     let offsets = |log: &Log, end: Offset| -> Vec<i64> {
         let all = batches(log).into_iter().flat_map(|batch| batch.records);
         all.map(|record| record.0).filter(|offset| *offset < end.0).collect()
@@ -185,15 +185,15 @@ fn a_successor_may_lie_in_the_segment_that_is_written_to() {
             append(&by_map.1, &mut rng, shape.ids, Some(&mut latest));
         }
         by_keys.roll(NOW).expect("a roll");
-        let outcome = load(&by_map.0, *rng.pick(&WAYS), Identity::Exact);
+        let outcome = load(&by_map.0, *rng.pick(&IO_MODES), Identity::Exact);
         let (before, begun) = (offsets(&by_map.1, end).len(), by_map.0.operations().len());
         for now_ms in [NOW, NOW + 50_000, NOW + 100_000] {
-            let what = format!("seed {seed} at {now_ms}");
+            let context = format!("seed {seed} at {now_ms}");
             append(&by_map.1, &mut rng, shape.ids, None);
-            clean(&by_keys, &room_for(1000), 0, now_ms).expect("a cleaning");
-            clean_by_map(&outcome, &by_map.1, now_ms).unwrap_or_else(|error| panic!("{what}: {error}"));
-            assert_eq!(offsets(&by_map.1, end), offsets(&by_keys, end), "{what}");
-            check(&outcome, shape.ids, &latest, &what);
+            clean(&by_keys, &with_map_for(1000), 0, now_ms).expect("a pass");
+            clean_by_map(&outcome, &by_map.1, now_ms).unwrap_or_else(|error| panic!("{context}: {error}"));
+            assert_eq!(offsets(&by_map.1, end), offsets(&by_keys, end), "{context}");
+            check(&outcome, shape.ids, &latest, &context);
         }
         dropped += before - offsets(&by_map.1, end).len();
         // Newer records must be durable before the records they supersede are deleted.
@@ -206,28 +206,29 @@ fn a_successor_may_lie_in_the_segment_that_is_written_to() {
     assert!(dropped > 500, "{dropped}");
 }
 
-/// Every cleaning lays more segments together than the one before, so that everything moves again.
+/// Each pass merges more segments than the last, so that every record moves again.
 #[test]
-fn look_ups_and_appends_go_on_during_cleanings() {
+fn lookups_and_appends_continue_during_passes() {
     const IDS: u64 = 500;
     let shape = Shape { ids: IDS, segments_max: 200, batches_per_segment_max: 100, ..shape(1) };
-    let (looks, mut moves) = (AtomicUsize::new(0), 0);
+    let (lookups, mut moves) = (AtomicUsize::new(0), 0);
     for seed in 0..scaled(4, 20) {
         let random = random_log(seed, &shape);
         let (storage, log) = open(&random, &compacted());
-        let (outcome, latest) = (load(&storage, WAYS[seed as usize % 2], Identity::Exact), latest(&random));
+        let (outcome, latest) =
+            (load(&storage, IO_MODES[seed as usize % 2], Identity::Exact), latest(&random));
         let is_done = AtomicBool::new(false);
-        let (outcome, latest, log, looks, is_done) = (&outcome, &latest, &log, &looks, &is_done);
+        let (outcome, latest, log, lookups, is_done) = (&outcome, &latest, &log, &lookups, &is_done);
         moves += thread::scope(|scope| {
             for reader in 0..2 {
                 scope.spawn(move || {
-                    let (mut rng, map) = (Rng::new(reader), outcome.map().expect("it was loaded"));
+                    let (mut rng, map) = (Rng::new(reader), outcome.map().expect("a loaded map"));
                     while !is_done.load(Ordering::Relaxed) {
                         let id = format!("txn-{}", rng.below(IDS));
-                        let entry = map.get(&id).expect("a look-up");
+                        let entry = map.get(&id).expect("a lookup");
                         assert_eq!(entry.as_ref().map(found).as_ref(), latest.get(&id), "{id}");
-                        if looks.fetch_add(1, Ordering::Relaxed).is_multiple_of(200) {
-                            check(outcome, 0, latest, "meanwhile");
+                        if lookups.fetch_add(1, Ordering::Relaxed).is_multiple_of(200) {
+                            check(outcome, 0, latest, "during a pass");
                         }
                     }
                 });
@@ -240,11 +241,11 @@ fn look_ups_and_appends_go_on_during_cleanings() {
                 }
             });
             let cleaner = scope.spawn(move || {
-                let clean = |round: u32| {
-                    log.set_config(LogConfig { segment_bytes: 4000 << round, ..compacted() })
+                let clean = |pass: u32| {
+                    log.set_config(LogConfig { segment_bytes: 4000 << pass, ..compacted() })
                         .expect("settings");
-                    let report = clean_by_map(outcome, log, NOW + 20_000 * i64::from(round));
-                    usize::from(report.expect("a cleaning").replaced > 0)
+                    let report = clean_by_map(outcome, log, NOW + 20_000 * i64::from(pass));
+                    usize::from(report.expect("a pass").replaced > 0)
                 };
                 (0..10).map(clean).sum::<usize>()
             });
@@ -254,41 +255,40 @@ fn look_ups_and_appends_go_on_during_cleanings() {
         });
         check(outcome, IDS, latest, "in the end");
     }
-    let looks = looks.into_inner();
-    assert!(moves > scaled(12, 80) && looks > scaled(100, 2000), "{moves} {looks}");
+    let lookups = lookups.into_inner();
+    assert!(moves > scaled(12, 80) && lookups > scaled(100, 2000), "{moves} {lookups}");
 }
 
-/// Nothing that fails on the way costs the map an entry, and where the log can go on it is cleaned by the next attempt.
 #[test]
-fn a_cleaning_that_fails_leaves_the_map_as_it_was() {
+fn a_failed_pass_keeps_every_map_entry_and_the_next_pass_finishes() {
     let (mut partly, mut again) = (0, 0);
     let shape = Shape { segments_max: 4, ..shape(7) };
     let random = random_log(7, &shape);
     let latest = latest(&random);
     let fresh = || {
         let (storage, log) = open(&random, &LogConfig { segment_bytes: 4000, ..compacted() });
-        let outcome = load(&storage, WAYS[0], Identity::Exact);
+        let outcome = load(&storage, IO_MODES[0], Identity::Exact);
         (storage, log, outcome)
     };
     let (storage, log, outcome) = fresh();
     let begun = storage.operations().len();
-    clean_by_map(&outcome, &log, NOW).expect("a cleaning");
+    clean_by_map(&outcome, &log, NOW).expect("a pass");
     let (cleaned, end) = (batches(&log), storage.operations().len());
     assert!(end - begun > 50, "{begun} {end}");
     for number in begun..end {
-        let what = format!("operation {number} of {begun}..{end}");
+        let context = format!("operation {number} of {begun}..{end}");
         let (storage, log, outcome) = fresh();
         let before = segments(&log);
         storage.refuse_from(number, ErrorKind::StorageFull);
-        let refused = clean_by_map(&outcome, &log, NOW).expect_err("no room");
-        assert!(matches!(refused, Error::Io { .. }), "{what}: {refused}");
-        check(&outcome, shape.ids, &latest, &what);
+        let refused = clean_by_map(&outcome, &log, NOW).expect_err("a full disk");
+        assert!(matches!(refused, Error::Io { .. }), "{context}: {refused}");
+        check(&outcome, shape.ids, &latest, &context);
         partly += usize::from(before != segments(&log));
         storage.refuse_from(usize::MAX, ErrorKind::StorageFull);
         if !log.is_poisoned() {
-            clean_by_map(&outcome, &log, NOW).unwrap_or_else(|error| panic!("{what}: {error}"));
-            assert!(batches(&log) == cleaned, "{what}");
-            check(&outcome, shape.ids, &latest, &what);
+            clean_by_map(&outcome, &log, NOW).unwrap_or_else(|error| panic!("{context}: {error}"));
+            assert!(batches(&log) == cleaned, "{context}");
+            check(&outcome, shape.ids, &latest, &context);
             again += 1;
         }
     }
@@ -296,38 +296,38 @@ fn a_cleaning_that_fails_leaves_the_map_as_it_was() {
 }
 
 #[test]
-fn what_is_not_known_or_not_certain_is_not_cleaned() {
+fn a_hashed_unreplicated_or_outdated_map_is_refused() {
     let random = random_log(3, &Shape::broker_like());
     let (latest, ids) = (latest(&random), Shape::broker_like().ids);
-    let refuse = |storage: &MemoryStorage, outcome: &PartitionOutcome, log: &Log, says: &str| {
+    let refuse = |storage: &MemoryStorage, outcome: &PartitionOutcome, log: &Log, message: &str| {
         let changes = storage.operations().len();
-        let refused = clean_by_map(outcome, log, NOW).expect_err(says);
-        assert!(refused.to_string().contains(says), "{refused}");
-        assert_eq!(storage.operations().len(), changes, "{says}");
-        check(outcome, ids, &latest, says);
+        let refused = clean_by_map(outcome, log, NOW).expect_err(message);
+        assert!(refused.to_string().contains(message), "{refused}");
+        assert_eq!(storage.operations().len(), changes, "{message}");
+        check(outcome, ids, &latest, message);
     };
     let (storage, log) = open(&random, &compacted());
-    refuse(&storage, &load(&storage, WAYS[0], Identity::Hash), &log, "hashes");
+    refuse(&storage, &load(&storage, IO_MODES[0], Identity::Hash), &log, "hashes");
 
     let mut rng = Rng::new(0);
     append(&log, &mut rng, ids, None);
-    let newer = load(&storage, WAYS[0], Identity::Exact);
+    let newer = load(&storage, IO_MODES[0], Identity::Exact);
     log.update_high_watermark(Offset(log.log_end_offset().0 - 1)).expect("an offset");
     let refused = clean_by_map(&newer, &log, NOW).expect_err("an unstable end");
     assert!(refused.to_string().contains("stable"), "{refused}");
 
     let (storage, log) = open(&random, &compacted());
-    let outcome = load(&storage, WAYS[0], Identity::Exact);
-    clean_by_map(&outcome, &log, NOW).expect("a cleaning");
+    let outcome = load(&storage, IO_MODES[0], Identity::Exact);
+    clean_by_map(&outcome, &log, NOW).expect("a pass");
     append(&log, &mut rng, ids, None);
     log.roll(NOW).expect("a roll");
-    clean(&log, &room_for(1000), 0, NOW).expect("a cleaning by somebody else");
+    clean(&log, &with_map_for(1000), 0, NOW).expect("a pass by another cleaner");
     refuse(&storage, &outcome, &log, "another segment");
 }
 
-/// The one record that is dead has its successor in the last segment, which is cut before the cleaner comes to it.
+/// The only superseded record has its successor in the active segment.
 #[test]
-fn a_record_stays_whose_successor_is_cut_off_meanwhile() {
+fn a_record_is_kept_if_its_successor_is_truncated_during_the_pass() {
     let (storage, log) =
         open(&random_log(0, &Shape { segments_max: 1, ..Shape::broker_like() }), &compacted());
     let append = |id: &str| {
@@ -344,13 +344,13 @@ fn a_record_stays_whose_successor_is_cut_off_meanwhile() {
     let (older, _) = (append("ended"), log.roll(NOW).expect("a roll"));
     let newer = append("ended");
     log.set_config(LogConfig { segment_bytes: 20_000, ..compacted() }).expect("settings");
-    let outcome = load(&storage, WAYS[0], Identity::Exact);
+    let outcome = load(&storage, IO_MODES[0], Identity::Exact);
     let mut cleaner = Cleaner::new(&CleanerConfig::default()).expect("a cleaner");
-    let cut = |_| {
+    let truncate = |_| {
         log.truncate_to(Offset(newer), NOW).expect("a truncation");
         ControlFlow::Continue(())
     };
-    let refused = outcome.clean(&mut cleaner, &log, NOW, &cut).expect_err("the log was cut");
+    let refused = outcome.clean(&mut cleaner, &log, NOW, &truncate).expect_err("a truncated log");
     assert!(matches!(refused, Error::Cancelled), "{refused}");
     assert!(records(&log).contains(&older));
 }

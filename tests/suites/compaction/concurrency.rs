@@ -1,4 +1,4 @@
-//! What goes on while a log is cleaned: readers that hold it, appends, truncations.
+//! Reads, appends, truncations and replays during a compaction pass.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,34 +17,35 @@ use redrive_tests::harness::log::{self as harness, Fixture, memory};
 use redrive_tests::logs::{Rng, TransactionValue, encode_key};
 use redrive_tests::scale::scaled;
 
-use crate::harness::log_dir::Root;
+use crate::harness::log_dir::TestLogDir;
 use crate::harness::notation;
-use crate::harness::random_log::{Shown, Writer, random_config, range_from, room_for, segments, view};
+use crate::harness::notation::with_map_for;
+use crate::harness::random_log::{Consumed, RandomWriter, random_config, range_from, segments, view};
 
 const COMMITTED: Isolation = Isolation::ReadCommitted;
 
 /// A log of several MiB, because the throttle is called once per MiB.
-fn large(seed: u64) -> (Fixture, Log, Writer) {
-    let mut writer = Writer::new(seed);
+fn large(seed: u64) -> (Fixture, Log, RandomWriter) {
+    let mut writer = RandomWriter::new(seed);
     let config =
         LogConfig { segment_bytes: 1 << 20, segment_index_bytes: 4096, ..random_config(&mut writer.rng) };
-    let place = memory().0;
-    let log = place.open(&config);
+    let dir = memory().0;
+    let log = dir.open(&config);
     writer.padding = 150_000;
     writer.write(&log, 60);
     writer.settle(&log);
-    (place, log, writer)
+    (dir, log, writer)
 }
 
-fn clean(log: &Log, now_ms: i64, pace: &dyn Fn(u64) -> ControlFlow<()>) -> Result<CleaningReport, Error> {
+fn clean(log: &Log, now_ms: i64, throttle: &dyn Fn(u64) -> ControlFlow<()>) -> Result<CleaningReport, Error> {
     let start = log.log_start_offset().0;
-    Cleaner::new(&room_for(1000))?.clean(log, range_from(log, start), now_ms, pace)
+    Cleaner::new(&with_map_for(1000))?.clean(log, range_from(log, start), now_ms, throttle)
 }
 
-/// The newest record of each key that has a value. The last one of a key that has none may go.
-fn newest(shown: &[Shown]) -> BTreeMap<&[u8], &Shown> {
+/// Returns the newest record of each key that is not deleted. Tombstones may be removed.
+fn newest(consumed: &[Consumed]) -> BTreeMap<&[u8], &Consumed> {
     let mut newest = BTreeMap::new();
-    for record in shown {
+    for record in consumed {
         let Some(key) = &record.1 else { continue };
         newest.insert(key.as_slice(), record);
     }
@@ -57,42 +58,42 @@ fn fetch(log: &Log, from: i64) -> Fetch {
     log.fetch(Offset(from), &limits, COMMITTED).expect("a fetch")
 }
 
-fn rest(records: &mut redrive::log::LogRecords) -> Vec<Shown> {
-    let mut shown = Vec::new();
+fn rest(records: &mut redrive::log::LogRecords) -> Vec<Consumed> {
+    let mut consumed = Vec::new();
     while let Some(record) = records.next().expect("a record") {
-        shown.push((record.offset.0, record.key.map(<[u8]>::to_vec), record.value.map(<[u8]>::to_vec)));
+        consumed.push((record.offset.0, record.key.map(<[u8]>::to_vec), record.value.map(<[u8]>::to_vec)));
     }
-    shown
+    consumed
 }
 
 #[test]
-fn readers_go_on_with_what_they_hold() {
+fn open_readers_fetches_and_snapshots_keep_their_data_during_a_pass() {
     for seed in 0..scaled(1, 3) {
-        let (place, log, writer) = large(seed);
+        let (dir, log, writer) = large(seed);
         let (all, bytes) = (view(&log, 0, COMMITTED), segments(&log));
-        let held = RefCell::new(Vec::new());
+        let readers = RefCell::new(Vec::new());
         let hold = |_| {
             let mut records = log.records(Offset(0), COMMITTED);
             let first = records.next().expect("a record").map(|record| record.offset.0);
             let expected = view(&log, 0, COMMITTED);
             assert_eq!(expected.first().map(|record| record.0), first);
             let fetched = fetch(&log, 0);
-            held.borrow_mut().push((records, expected, fetched.bytes.to_vec(), fetched, log.snapshot()));
+            readers.borrow_mut().push((records, expected, fetched.bytes.to_vec(), fetched, log.snapshot()));
             ControlFlow::Continue(())
         };
         assert!(hold(0).is_continue());
-        let report = clean(&log, writer.now_ms, &hold).expect("a cleaning");
+        let report = clean(&log, writer.now_ms, &hold).expect("a pass");
         assert!(report.replaced > 3, "{report:?}");
-        // Their files are removed as well.
+        // Delete the replaced files as well.
         log.remove_deleted(writer.now_ms).expect("removed");
-        assert_eq!(place.with_suffix(".deleted"), Vec::<String>::new());
-        let held = held.into_inner();
-        assert!(held.len() > 3, "{} asked", held.len());
+        assert_eq!(dir.with_suffix(".deleted"), Vec::<String>::new());
+        let readers = readers.into_inner();
+        assert!(readers.len() > 3, "{} throttle calls", readers.len());
         let of_first: Vec<_> =
-            held[0].4.segments().iter().map(|segment| segment.bytes().expect("bytes")).collect();
-        assert!(of_first.iter().zip(&bytes).all(|(held, (_, before))| **held == **before));
-        assert_eq!(held[0].1, all);
-        for (mut records, expected, copy, fetched, _) in held {
+            readers[0].4.segments().iter().map(|segment| segment.bytes().expect("bytes")).collect();
+        assert!(of_first.iter().zip(&bytes).all(|(readers, (_, before))| **readers == **before));
+        assert_eq!(readers[0].1, all);
+        for (mut records, expected, copy, fetched, _) in readers {
             assert_eq!(rest(&mut records), expected[1..]);
             assert_eq!(fetched.bytes[..], copy);
         }
@@ -100,15 +101,15 @@ fn readers_go_on_with_what_they_hold() {
 }
 
 #[test]
-fn appends_go_on() {
+fn appends_during_passes_keep_the_newest_record_of_each_key() {
     for seed in 0..scaled(1, 3) {
-        let (place, log, mut writer) = large(seed);
-        let (is_over, rounds, now_ms) = (AtomicBool::new(false), AtomicUsize::new(0), writer.now_ms);
+        let (dir, log, mut writer) = large(seed);
+        let (is_over, passes, now_ms) = (AtomicBool::new(false), AtomicUsize::new(0), writer.now_ms);
         writer.padding = 3000;
         std::thread::scope(|scope| {
             scope.spawn(|| {
                 let mut written = 0;
-                while written < 30 || rounds.load(Ordering::Acquire) < 2 {
+                while written < 30 || passes.load(Ordering::Acquire) < 2 {
                     writer.write(&log, 10);
                     writer.settle(&log);
                     written += 1;
@@ -116,8 +117,8 @@ fn appends_go_on() {
                 is_over.store(true, Ordering::Release);
             });
             while !is_over.load(Ordering::Acquire) {
-                clean(&log, now_ms, &|_| ControlFlow::Continue(())).expect("a cleaning");
-                rounds.fetch_add(1, Ordering::AcqRel);
+                clean(&log, now_ms, &|_| ControlFlow::Continue(())).expect("a pass");
+                passes.fetch_add(1, Ordering::AcqRel);
             }
         });
         let uncleaned = memory().0.open(&log.config());
@@ -127,9 +128,9 @@ fn appends_go_on() {
         uncleaned.update_high_watermark(uncleaned.log_end_offset()).expect("an offset");
         let all = view(&uncleaned, 0, COMMITTED);
         let check = |log: &Log| {
-            let left = view(log, 0, COMMITTED);
-            assert!(left.len() < all.len() && left.iter().all(|record| all.contains(record)));
-            assert!(newest(&left) == newest(&all), "the newest record of each key stays");
+            let retained = view(log, 0, COMMITTED);
+            assert!(retained.len() < all.len() && retained.iter().all(|record| all.contains(record)));
+            assert!(newest(&retained) == newest(&all), "the newest record of each key stays");
             assert_eq!(log.log_end_offset(), uncleaned.log_end_offset());
         };
         check(&log);
@@ -137,23 +138,23 @@ fn appends_go_on() {
         let config = log.config();
         drop(log);
         let from = LogState { high_watermark: Some(uncleaned.log_end_offset()), ..harness::state(true) };
-        check(&place.open_as(&config, &from).0);
+        check(&dir.open_as(&config, &from).0);
     }
 }
 
 /// Truncates and appends during a pass, at each call of the throttle.
 #[test]
-fn a_truncation_ends_a_cleaning_and_nothing_is_lost() {
-    let (mut cancelled, mut went_through) = (0, 0);
+fn a_truncation_into_the_range_cancels_the_pass_and_loses_nothing() {
+    let (mut cancelled, mut completed) = (0, 0);
     for seed in 0..scaled(2, 4) {
         for moment in (0..).step_by(scaled(5, 1)) {
-            let (_place, log, writer) = large(seed);
+            let (_dir, log, writer) = large(seed);
             let (now_ms, writer) = (writer.now_ms, RefCell::new(writer));
-            let (asked, after) = (Cell::new(0), RefCell::new(Vec::new()));
+            let (calls, after) = (Cell::new(0), RefCell::new(Vec::new()));
             let uncleanable = range_from(&log, 0).first_uncleanable_offset.0;
             let to = Rng::new(seed << 8 | moment).below(uncleanable as u64 * 9 / 8) as i64;
             let result = clean(&log, now_ms, &|_| {
-                if asked.replace(asked.get() + 1) == moment {
+                if calls.replace(calls.get() + 1) == moment {
                     log.truncate_to(Offset(to), now_ms).expect("a truncation");
                     let mut writer = writer.borrow_mut();
                     writer.write(&log, 5);
@@ -162,95 +163,90 @@ fn a_truncation_ends_a_cleaning_and_nothing_is_lost() {
                 }
                 ControlFlow::Continue(())
             });
-            if asked.get() <= moment {
+            if calls.get() <= moment {
                 assert!(moment > 3, "{moment} moments");
                 break;
             }
-            let place = format!(
-                "seed {seed}, moment {moment}, cut at {to}, {uncleanable} was not cleaned: {result:?}"
+            let context = format!(
+                "seed {seed}, moment {moment}, truncated to {to}, uncleanable from {uncleanable}: {result:?}"
             );
             match &result {
-                Ok(_) => went_through += 1,
+                Ok(_) => completed += 1,
                 Err(Error::Cancelled) => cancelled += 1,
-                Err(error) => panic!("{place}: {error}"),
+                Err(error) => panic!("{context}: {error}"),
             }
-            assert!(to >= uncleanable || result.is_err(), "{place}");
+            assert!(to >= uncleanable || result.is_err(), "{context}");
             let (after, now) = (after.into_inner(), view(&log, 0, COMMITTED));
             let (old, new): (BTreeSet<_>, BTreeSet<_>) = (after.iter().collect(), now.iter().collect());
-            assert!(new.is_subset(&old), "{place}");
+            assert!(new.is_subset(&old), "{context}");
             assert_eq!(
                 newest(&now).keys().collect::<Vec<_>>(),
                 newest(&after).keys().collect::<Vec<_>>(),
-                "{place}"
+                "{context}"
             );
-            assert!(newest(&now) == newest(&after), "{place}");
-            clean(&log, now_ms, &|_| ControlFlow::Continue(())).expect("another cleaning");
-            assert!(newest(&view(&log, 0, COMMITTED)) == newest(&after), "{place}");
+            assert!(newest(&now) == newest(&after), "{context}");
+            clean(&log, now_ms, &|_| ControlFlow::Continue(())).expect("another pass");
+            assert!(newest(&view(&log, 0, COMMITTED)) == newest(&after), "{context}");
         }
     }
-    assert!(
-        cancelled > scaled(2, 10) && went_through > 0,
-        "{cancelled} cancelled, {went_through} went through"
-    );
+    assert!(cancelled > scaled(2, 10) && completed > 0, "{cancelled} cancelled, {completed} completed");
 }
 
 /// The log may be truncated and rewritten between selection and compaction. Unreplicated records must not supersede
 /// anything.
 #[test]
-fn a_range_from_before_a_truncation_is_not_cleaned() {
+fn a_range_chosen_before_a_truncation_cancels_the_pass() {
     let log = memory().0.open(&notation::compacted());
-    let mut writing = notation::Writing::default();
-    writing.append(&log, "n a | n b | n c |");
+    let mut writer = notation::NotationWriter::default();
+    writer.append(&log, "n a | n b | n c |");
     let range = range_from(&log, 0);
     log.truncate_to(Offset(0), 0).expect("a truncation");
-    writing.append(&log, "n a | n a | n d |");
+    writer.append(&log, "n a | n a | n d |");
     log.update_high_watermark(Offset(1)).expect("an offset");
-    let mut cleaner = Cleaner::new(&room_for(10)).expect("a cleaner");
+    let mut cleaner = Cleaner::new(&with_map_for(10)).expect("a cleaner");
     let result = cleaner.clean(&log, range, 0, &|_| ControlFlow::Continue(()));
     assert!(matches!(result, Err(Error::Cancelled)), "{result:?}");
     assert_eq!(notation::records(&log), [0, 1, 2]);
 }
 
-/// The same, with the cleanable range now ending in the middle of a segment.
 #[test]
-fn a_range_that_ends_within_a_segment_is_not_cleaned() {
+fn a_range_that_ends_inside_a_rewritten_segment_cancels_the_pass() {
     let log = memory().0.open(&notation::compacted());
-    let mut writing = notation::Writing::default();
-    writing.append(&log, "n a | n b |");
+    let mut writer = notation::NotationWriter::default();
+    writer.append(&log, "n a | n b |");
     let range = range_from(&log, 0);
     log.truncate_to(Offset(1), 0).expect("a truncation");
-    writing.append(&log, "n b; n b; n a |");
+    writer.append(&log, "n b; n b; n a |");
     log.update_high_watermark(Offset(3)).expect("an offset");
-    let mut cleaner = Cleaner::new(&room_for(10)).expect("a cleaner");
+    let mut cleaner = Cleaner::new(&with_map_for(10)).expect("a cleaner");
     let result = cleaner.clean(&log, range, 0, &|_| ControlFlow::Continue(()));
     assert!(matches!(result, Err(Error::Cancelled)), "{result:?}");
     assert_eq!(notation::records(&log), [0, 1, 2, 3]);
 }
 
-/// The throttle also counts the second scan, which reads as many bytes again.
 #[test]
-fn the_check_before_a_replacement_keeps_the_pace() {
+fn the_check_before_a_replacement_is_throttled_too() {
     let [unchecked, checked] = [false, true].map(|checks_all| {
-        let (_place, log, writer) = large(0);
-        let told = Cell::new(0);
-        let pace = |bytes| {
-            told.set(told.get() + bytes);
+        let (_dir, log, writer) = large(0);
+        let reported = Cell::new(0);
+        let throttle = |bytes| {
+            reported.set(reported.get() + bytes);
             ControlFlow::Continue(())
         };
-        let mut cleaner = Cleaner::new(&CleanerConfig { checks_all, ..room_for(1000) }).expect("a cleaner");
-        let report = cleaner.clean(&log, range_from(&log, 0), writer.now_ms, &pace).expect("a cleaning");
+        let mut cleaner =
+            Cleaner::new(&CleanerConfig { checks_all, ..with_map_for(1000) }).expect("a cleaner");
+        let report = cleaner.clean(&log, range_from(&log, 0), writer.now_ms, &throttle).expect("a pass");
         assert_eq!(report.replaced, report.segments, "{report:?}");
-        (told.get(), report.bytes_before + report.bytes_after)
+        (reported.get(), report.bytes_before + report.bytes_after)
     });
-    // What is less than a MiB at the end is not told.
+    // A final part of less than 1 MiB is not reported.
     assert!(checked.0 + (1 << 20) > unchecked.0 + checked.1, "{checked:?} {unchecked:?}");
 }
 
-/// A replay finds its files by name, and these change all the while: it may find that one is gone, and refuse the partition, but
-/// never miss an id.
+/// A replay opens segments by name, and a pass may remove one after the listing.
 #[test]
-fn replays_are_right_during_cleanings() {
-    let root = Root::new("/r");
+fn a_replay_during_passes_is_complete_or_refused() {
+    let root = TestLogDir::new("/r");
     let partition = TopicPartition::new(TRANSACTION_STATE_TOPIC, 0);
     let config = LogConfig { segment_bytes: 3000, file_delete_delay_ms: 0, ..notation::compacted() };
     let log = root.root.create(&partition, None, config, 0).expect("a log");
@@ -286,7 +282,7 @@ fn replays_are_right_during_cleanings() {
         });
         while !loads.is_finished() {
             append();
-            clean(&log, 0, &|_| ControlFlow::Continue(())).expect("a cleaning");
+            clean(&log, 0, &|_| ControlFlow::Continue(())).expect("a pass");
             log.remove_deleted(i64::MAX).expect("removed");
         }
     });

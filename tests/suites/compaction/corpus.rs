@@ -1,11 +1,11 @@
 //! The cleaner and its reference model must reproduce real brokers' compacted logs.
 //!
-//! Of each pair of cases the second is the first one after rounds of the broker's cleaner. Before the first round nothing
-//! else happened: all of the log must be the same. Between the later ones clients went on to write, and what they wrote is
-//! there only as the broker left it. That part is appended first; it has the newest record of each key, so that everything
-//! older must become what the broker made of it.
+//! In each pair of cases, the second is the first after passes of the broker's cleaner. Nothing else happened before the
+//! first pass, so the whole log must match. Between later passes clients kept writing, and the corpus has those records
+//! only in compacted form. They are appended first. They include the newest record of each key, so the older part must
+//! compact to the broker's result.
 //!
-//! When the broker's rounds began is in the delete horizons that they set: `delete.retention.ms` later.
+//! The start time of each pass is its delete horizon minus `delete.retention.ms`.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -16,9 +16,9 @@ use redrive::log::{CleanupPolicy, Log, LogConfig, LogState};
 use redrive::types::Offset;
 use redrive_tests::corpus;
 use redrive_tests::harness::log::{self as harness, Fixture, memory, state};
-use redrive_tests::models::compaction::{self as model, LeftBatch, Parsed, parse};
+use redrive_tests::models::compaction::{self as model, ParsedBatch, RetainedBatch, parse};
 
-use crate::harness::random_log::{aborted, cleaning, difference, difference_of, segments};
+use crate::harness::random_log::{aborted, difference, difference_of, pass_input, segments};
 
 /// `delete.retention.ms` of these cases.
 const RETENTION: i64 = 15_000;
@@ -35,32 +35,32 @@ fn config(segment_bytes: u32) -> LogConfig {
     }
 }
 
-/// The files of a partition, in memory.
-fn place(case: &str, partition: &str) -> Fixture {
-    let place = memory().0;
+/// Copies the files of a partition into memory.
+fn dir(case: &str, partition: &str) -> Fixture {
+    let dir = memory().0;
     for entry in fs::read_dir(corpus::case(case).data_dirs[0].join(partition)).expect("a partition") {
         let entry = entry.expect("a file");
-        place.put(entry.file_name(), &fs::read(entry.path()).expect("a file"));
+        dir.put(entry.file_name(), &fs::read(entry.path()).expect("a file"));
     }
-    place
+    dir
 }
 
-fn open(place: &Fixture, segment_bytes: u32, is_clean: bool) -> Log {
+fn open(dir: &Fixture, segment_bytes: u32, is_clean: bool) -> Log {
     // Everything was replicated.
     let from = LogState { high_watermark: Some(Offset(i64::MAX)), now_ms: 0, ..state(is_clean) };
-    let (log, report) = place.open_as(&config(segment_bytes), &from);
+    let (log, report) = dir.open_as(&config(segment_bytes), &from);
     assert!(!report.lost_records(), "{report:?}");
     log.update_high_watermark(log.log_end_offset()).expect("an offset");
     log
 }
 
-fn batches(log: &Log) -> Vec<Parsed> {
+fn batches(log: &Log) -> Vec<ParsedBatch> {
     segments(log).iter().flat_map(|(_, bytes)| parse(bytes)).collect()
 }
 
-/// When the rounds of a case began that set a delete horizon, and were not those of the case before.
-fn rounds(after: &[Parsed], before: &[Parsed]) -> Vec<i64> {
-    let horizons = |batches: &[Parsed]| -> BTreeMap<i64, ()> {
+/// Returns the start times of the passes between two cases that set a delete horizon.
+fn passes(after: &[ParsedBatch], before: &[ParsedBatch]) -> Vec<i64> {
+    let horizons = |batches: &[ParsedBatch]| -> BTreeMap<i64, ()> {
         batches.iter().filter_map(|batch| Some((batch.horizon()?, ()))).collect()
     };
     let old = horizons(before);
@@ -74,39 +74,40 @@ fn rounds(after: &[Parsed], before: &[Parsed]) -> Vec<i64> {
 fn clean(log: &Log, from: i64, to: i64, now_ms: i64) {
     let range = CleaningRange { first_dirty_offset: Offset(from), first_uncleanable_offset: Offset(to) };
     let mut cleaner = Cleaner::new(&CleanerConfig::default()).expect("a cleaner");
-    let report = cleaner.clean(log, range, now_ms, &|_| ControlFlow::Continue(())).expect("a cleaning");
+    let report = cleaner.clean(log, range, now_ms, &|_| ControlFlow::Continue(())).expect("a pass");
     assert_eq!(report.end_offset.0, to);
 }
 
-/// Batches as the reference model has them: one with a codec may have been packed by another implementation of it.
-fn left(batches: &[Parsed]) -> Vec<LeftBatch> {
-    let left = |batch: &Parsed| LeftBatch {
+/// Converts batches for comparison. Compressed bytes depend on the codec's implementation, so they are not compared.
+fn for_comparison(batches: &[ParsedBatch]) -> Vec<RetainedBatch> {
+    let for_comparison = |batch: &ParsedBatch| RetainedBatch {
         bytes: batch.bytes.clone(),
-        is_packed_anew: batch.header.attributes & 7 != 0,
+        is_recompressed: batch.header.attributes & 7 != 0,
     };
-    batches.iter().map(left).collect()
+    batches.iter().map(for_comparison).collect()
 }
 
 #[test]
-fn the_first_round_leaves_what_a_broker_left() {
+fn the_first_pass_matches_the_broker_in_both_cleaner_and_model() {
     for (name, partition, segment_bytes, end, records) in [
         ("data-compacted", "table-0", 32_768, 1292, 1267),
         ("txn-state-expired", "__transaction_state-0", 8192, 421, 433),
         ("txn-state-expired", "__transaction_state-1", 8192, 422, 436),
     ] {
-        let log = open(&place(&format!("{name}-0-before"), partition), segment_bytes, true);
-        let expected = open(&place(&format!("{name}-1-pass"), partition), segment_bytes, true);
+        let log = open(&dir(&format!("{name}-0-before"), partition), segment_bytes, true);
+        let expected = open(&dir(&format!("{name}-1-pass"), partition), segment_bytes, true);
         let (before, after) = (batches(&log), batches(&expected));
         let data = before.iter().filter(|batch| !batch.header.is_control());
         assert_eq!(data.map(|batch| batch.records.len()).sum::<usize>(), records, "{partition}");
-        let [now_ms] = rounds(&after, &before)[..] else { panic!("one round") };
+        let [now_ms] = passes(&after, &before)[..] else { panic!("one pass") };
         let range = CleaningRange { first_dirty_offset: Offset(0), first_uncleanable_offset: Offset(end) };
-        let twin = model::clean(&cleaning(&log, range, now_ms, usize::MAX));
-        let of_twin: Vec<Parsed> = twin.batches.iter().flat_map(|batch| parse(&batch.bytes)).collect();
-        assert_eq!(difference_of(&of_twin, &left(&after)), None, "the twin, {name} {partition}");
-        assert_eq!(twin.aborted, aborted(&expected), "the twin, {name} {partition}");
+        let modelled = model::clean(&pass_input(&log, range, now_ms, usize::MAX));
+        let of_model: Vec<ParsedBatch> =
+            modelled.batches.iter().flat_map(|batch| parse(&batch.bytes)).collect();
+        assert_eq!(difference_of(&of_model, &for_comparison(&after)), None, "the model, {name} {partition}");
+        assert_eq!(modelled.aborted, aborted(&expected), "the model, {name} {partition}");
         clean(&log, 0, end, now_ms);
-        assert_eq!(difference(&log, &left(&after)), None, "{name} {partition}");
+        assert_eq!(difference(&log, &for_comparison(&after)), None, "{name} {partition}");
         assert_eq!(log.segment_base_offsets(), expected.segment_base_offsets());
         let sizes = |log: &Log| segments(log).iter().map(|(_, bytes)| bytes.is_empty()).collect::<Vec<_>>();
         assert_eq!(sizes(&log), sizes(&expected), "{name} {partition}: segments without a batch");
@@ -114,10 +115,10 @@ fn the_first_round_leaves_what_a_broker_left() {
     }
 }
 
-/// What a case was before the rounds that made the next one, as far as it is known.
+/// Reconstructs the log before the passes that produced `after`, and returns it with the end offset of `before`.
 fn continued(before: &str, after: &str, partition: &str, segment_bytes: u32) -> (Log, i64) {
-    let (place, next) = (place(before, partition), place(after, partition));
-    let log = open(&place, segment_bytes, true);
+    let (dir, next) = (dir(before, partition), dir(after, partition));
+    let log = open(&dir, segment_bytes, true);
     let (end, last) = (log.log_end_offset().0, *log.segment_base_offsets().last().expect("a segment"));
     log.close().expect("closed");
     drop(log);
@@ -126,16 +127,16 @@ fn continued(before: &str, after: &str, partition: &str, segment_bytes: u32) -> 
         let newer: Vec<u8> = newer.flat_map(|batch| batch.bytes).collect();
         let base: i64 = name[..20].parse().expect("an offset");
         if base > last.0 {
-            place.put(&name, &newer);
+            dir.put(&name, &newer);
         } else {
-            place.edit(harness::log_name(last.0), |bytes| bytes.extend(newer));
+            dir.edit(harness::log_name(last.0), |bytes| bytes.extend(newer));
         }
     }
-    (open(&place, segment_bytes, false), end)
+    (open(&dir, segment_bytes, false), end)
 }
 
 #[test]
-fn later_rounds_leave_what_a_broker_left() {
+fn later_passes_match_the_broker() {
     for (before, after, partition, segment_bytes, ranges, late_markers) in [
         ("data-compacted-1-pass", "data-compacted-2-pass", "table-0", 32_768, &[1292, 1739, 2268][..], 10),
         ("data-compacted-2-pass", "data-compacted-3-pass", "table-0", 32_768, &[2268, 2717], 0),
@@ -157,25 +158,25 @@ fn later_rounds_leave_what_a_broker_left() {
         ),
     ] {
         let (log, end) = continued(before, after, partition, segment_bytes);
-        let of_broker = |case| batches(&open(&place(case, partition), segment_bytes, true));
+        let of_broker = |case| batches(&open(&dir(case, partition), segment_bytes, true));
         let mut expected = of_broker(after);
-        let mut rounds = rounds(&expected, &of_broker(before));
-        if rounds.is_empty() {
-            // It set no horizon: any time after those that were there is as good.
-            rounds.extend(batches(&log).iter().filter_map(Parsed::horizon).max());
+        let mut passes = passes(&expected, &of_broker(before));
+        if passes.is_empty() {
+            // The pass set no horizon, so any time from the last existing one will do.
+            passes.extend(batches(&log).iter().filter_map(ParsedBatch::horizon).max());
         }
-        assert_eq!(rounds.len(), ranges.len() - 1, "{after} {partition}");
-        for (range, now_ms) in ranges.windows(2).zip(&rounds) {
+        assert_eq!(passes.len(), ranges.len() - 1, "{after} {partition}");
+        for (range, now_ms) in ranges.windows(2).zip(&passes) {
             clean(&log, range[0], range[1], *now_ms);
         }
-        // What came later was cleaned before.
+        // The appended records were already compacted.
         let mut found = batches(&log);
         for batches in [&mut found, &mut expected] {
             batches.retain(|batch| batch.header.base_offset < end);
         }
-        // The first of two rounds had newer records at hand, which the second one removed. What they replaced goes in
-        // the second round here, so that the markers after it get their horizon in a third.
-        let last_horizon = rounds.last().map(|now_ms| now_ms + RETENTION);
+        // The broker's first pass saw newer records that its second pass removed. Here, the records that they
+        // superseded survive until the second pass, so their markers would get a horizon only in a third.
+        let last_horizon = passes.last().map(|now_ms| now_ms + RETENTION);
         let mut late = 0;
         for (own, of_broker) in found.iter().zip(&mut expected) {
             if own.header.is_control() && own.horizon().is_none() && of_broker.horizon() == last_horizon {
@@ -184,7 +185,7 @@ fn later_rounds_leave_what_a_broker_left() {
                 late += 1;
             }
         }
-        assert_eq!(difference_of(&found, &left(&expected)), None, "{after} {partition}");
+        assert_eq!(difference_of(&found, &for_comparison(&expected)), None, "{after} {partition}");
         assert_eq!(late, late_markers, "{after} {partition}");
     }
 }

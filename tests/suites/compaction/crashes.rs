@@ -13,7 +13,9 @@ use redrive::types::{Offset, TopicPartition};
 use redrive_tests::harness::log::{NOW, state};
 use redrive_tests::logs::BatchSpec;
 
-use crate::harness::notation::{Left, Writing, append, batches, clean, compacted, records, room_for};
+use crate::harness::notation::{
+    NotationWriter, StoredBatch, append, batches, clean, compacted, records, with_map_for,
+};
 
 const LOG: &str = "p1 a b; n c; n a; A1; n x | n b; n c; p2 d; n y | C2; n e; n d; p1 f; n -x | A1; n -y; p2 a; C2; n g | n g";
 
@@ -30,13 +32,13 @@ fn open(storage: &CrashStorage, state: &LogState) -> Log {
     log
 }
 
-/// A log that is durable, and can be cleaned.
+/// Writes a durable log that is ready for compaction.
 fn prepared(seed: u64) -> (CrashStorage, Log) {
     let storage = CrashStorage::new(seed);
-    storage.create_dir(Path::new("/log")).expect("a folder");
+    storage.create_dir(Path::new("/log")).expect("a directory");
     storage.sync_directory(Path::new("/")).expect("synced");
     let log = open(&storage, &state(true));
-    Writing::default().append(&log, LOG);
+    NotationWriter::default().append(&log, LOG);
     log.flush(log.log_end_offset()).expect("flushed");
     storage.sync_directory(Path::new("/log")).expect("synced");
     (storage, log)
@@ -45,7 +47,7 @@ fn prepared(seed: u64) -> (CrashStorage, Log) {
 /// Offset and value of the newest record of each key.
 type Live = BTreeMap<Vec<u8>, (i64, Vec<u8>)>;
 
-/// What the log says of each key: its last committed record, if that has a value.
+/// Returns the last committed record of each key that is not deleted.
 fn live(log: &Log) -> Live {
     let mut records = log.records(Offset(0), Isolation::ReadCommitted);
     let mut live = BTreeMap::new();
@@ -59,74 +61,74 @@ fn live(log: &Log) -> Live {
     live
 }
 
-/// What is left where nothing goes wrong, and how many changes of the storage that takes.
-fn undisturbed() -> (Vec<Left>, Live, usize) {
+/// Runs a pass without faults. Returns its batches, its live records and its number of storage operations.
+fn undisturbed() -> (Vec<StoredBatch>, Live, usize) {
     let (storage, log) = prepared(0);
     let (before, start) = (live(&log), storage.operations());
-    let report = clean(&log, &room_for(100), 0, NOW).expect("a cleaning");
+    let report = clean(&log, &with_map_for(100), 0, NOW).expect("a pass");
     assert!(report.written > 1 && report.replaced == 4, "{report:?}");
     assert!(live(&log) == before && before.len() == 6, "{before:?}");
     (batches(&log), before, storage.operations() - start)
 }
 
-/// Cleans again, after whatever happened.
-fn check_again(log: &Log, left: &[Left], expected: &Live, why: &str) {
-    assert_eq!(live(log), *expected, "{why}");
+/// Checks that no live record was lost and that further passes reach the undisturbed result.
+fn check_again(log: &Log, retained: &[StoredBatch], expected: &Live, context: &str) {
+    assert_eq!(live(log), *expected, "{context}");
     for _ in 0..2 {
-        clean(log, &room_for(100), 0, NOW).unwrap_or_else(|error| panic!("{why}: {error}"));
-        let offsets = |batch: &Left| (batch.last_offset, batch.records.clone(), batch.times.clone());
+        clean(log, &with_map_for(100), 0, NOW).unwrap_or_else(|error| panic!("{context}: {error}"));
+        let offsets = |batch: &StoredBatch| (batch.last_offset, batch.records.clone(), batch.times.clone());
         let again = batches(log);
-        assert!(again.iter().map(offsets).eq(left.iter().map(offsets)), "{why}: {again:?}");
+        assert!(again.iter().map(offsets).eq(retained.iter().map(offsets)), "{context}: {again:?}");
     }
-    assert_eq!(live(log), *expected, "{why}");
+    assert_eq!(live(log), *expected, "{context}");
 }
 
 fn leftovers(storage: &CrashStorage) -> Vec<String> {
-    let files = storage.list(Path::new("/log/t-0")).expect("a folder");
+    let files = storage.list(Path::new("/log/t-0")).expect("a directory");
     let names = files.into_iter().map(|entry| entry.name.into_string().expect("ASCII"));
     names.filter(|name| name.ends_with(".cleaned") || name.ends_with(".swap")).collect()
 }
 
 #[test]
-fn fc_64_the_device_is_full() {
-    let (left, expected, changes) = undisturbed();
+fn a_full_disk_at_any_operation_loses_nothing_and_leaves_no_temporary_files() {
+    let (retained, expected, changes) = undisturbed();
     let mut failed = 0;
     for at in 0..changes {
         let (storage, log) = prepared(at as u64);
         storage.set_fault(storage.operations() + at, CrashFault::DiskFull);
-        let why = format!("full at change {at} of {changes}");
-        let result = clean(&log, &room_for(100), 0, NOW);
-        assert_eq!(live(&log), expected, "{why}");
+        let context = format!("full at change {at} of {changes}");
+        let result = clean(&log, &with_map_for(100), 0, NOW);
+        assert_eq!(live(&log), expected, "{context}");
         if let Err(error) = &result {
             failed += 1;
-            let Error::Io { source, .. } = error else { panic!("{why}: {error}") };
-            assert_eq!(source.kind(), ErrorKind::StorageFull, "{why}");
+            let Error::Io { source, .. } = error else { panic!("{context}: {error}") };
+            assert_eq!(source.kind(), ErrorKind::StorageFull, "{context}");
         }
         storage.clear_fault();
         if !log.is_poisoned() {
-            assert_eq!(leftovers(&storage), [""; 0], "{why}");
-            check_again(&log, &left, &expected, &why);
+            assert_eq!(leftovers(&storage), [""; 0], "{context}");
+            check_again(&log, &retained, &expected, &context);
         }
         drop(log);
         storage.kill();
         let log = open(&storage, &state(false));
-        assert_eq!(leftovers(&storage), [""; 0], "{why}");
-        check_again(&log, &left, &expected, &why);
+        assert_eq!(leftovers(&storage), [""; 0], "{context}");
+        check_again(&log, &retained, &expected, &context);
     }
     assert!(failed > 6, "{failed} of {changes}");
 }
 
-/// Lets the process or the machine die at each change of the storage that a compaction pass makes.
+/// Kills the process or loses power at each storage operation of a pass.
 fn check_crashes(prepare: impl Fn(&CrashStorage)) {
-    let (left, expected, changes) = undisturbed();
+    let (retained, expected, changes) = undisturbed();
     for at in 0..changes {
         for seed in 0..8 {
             let (storage, log) = prepared(seed);
             prepare(&storage);
             let recovery_point = if seed % 2 == 0 { Offset(0) } else { log.recovery_point() };
             storage.set_fault(storage.operations() + at, CrashFault::Stop);
-            let why = format!("stopped at change {at} of {changes}, seed {seed}");
-            clean(&log, &room_for(100), 0, NOW).expect_err(&why);
+            let context = format!("stopped at change {at} of {changes}, seed {seed}");
+            clean(&log, &with_map_for(100), 0, NOW).expect_err(&context);
             drop(log);
             match seed {
                 0 | 1 => storage.kill(),
@@ -134,20 +136,20 @@ fn check_crashes(prepare: impl Fn(&CrashStorage)) {
             }
             storage.clear_fault();
             let log = open(&storage, &LogState { recovery_point, ..state(false) });
-            assert_eq!(leftovers(&storage), [""; 0], "{why}");
-            check_again(&log, &left, &expected, &why);
+            assert_eq!(leftovers(&storage), [""; 0], "{context}");
+            check_again(&log, &retained, &expected, &context);
         }
     }
 }
 
 #[test]
-fn fc_65_a_crash_at_any_point() {
+fn a_crash_at_any_operation_loses_nothing_and_leaves_no_temporary_files() {
     check_crashes(|_| {});
 }
 
-/// To a start after a crash, a file called `.cleaned` says that the new segments after it are not complete.
+/// Recovery takes a `.cleaned` file as a sign that the new segments after it are incomplete.
 #[test]
-fn what_a_failed_cleaning_left_does_not_undo_a_later_one() {
+fn a_leftover_of_a_failed_pass_does_not_undo_a_later_pass() {
     check_crashes(|storage| {
         let path = Path::new("/log/t-0/00000000000000000001.log.cleaned");
         storage.create_file(path).expect("a file").write_at(0, b"half").expect("written");
@@ -155,36 +157,36 @@ fn what_a_failed_cleaning_left_does_not_undo_a_later_one() {
     });
 }
 
-/// Old segments of which nothing is left come back if a power loss takes their renaming. One with a value must not do so
-/// without the one with its tombstone.
+/// Fully removed segments reappear if a power loss undoes their rename. A segment with a value must not reappear without
+/// the one with its tombstone.
 #[test]
-fn no_value_comes_back_without_its_tombstone() {
+fn a_power_loss_does_not_resurrect_a_deleted_key() {
     const DELETE_HORIZON: i16 = 0x40;
     let prepared = |seed| {
         let storage = CrashStorage::new(seed);
-        storage.create_dir(Path::new("/log")).expect("a folder");
+        storage.create_dir(Path::new("/log")).expect("a directory");
         storage.sync_directory(Path::new("/")).expect("synced");
         let log = open(&storage, &state(true));
-        let mut writing = Writing::default();
-        writing.append(&log, "n a | n b | ");
-        // Its time has come, as that of one that had no room in the map of keys before.
+        let mut writer = NotationWriter::default();
+        writer.append(&log, "n a | n b | ");
+        // An expired tombstone whose key did not fit in the offset map of an earlier pass.
         let tombstone = BatchSpec::single(2, b"b".to_vec(), None);
         append(&log, &BatchSpec { attributes: DELETE_HORIZON, base_timestamp: NOW - 1, ..tombstone });
         log.roll(NOW).expect("a roll");
-        writing.append(&log, "n c");
+        writer.append(&log, "n c");
         log.flush(log.log_end_offset()).expect("flushed");
         storage.sync_directory(Path::new("/log")).expect("synced");
         (storage, log)
     };
     let (storage, log) = prepared(0);
     let (expected, start) = (live(&log), storage.operations());
-    clean(&log, &room_for(100), 0, NOW).expect("a cleaning");
+    clean(&log, &with_map_for(100), 0, NOW).expect("a pass");
     assert_eq!((records(&log), live(&log) == expected), (vec![0, 3], true));
     for at in 0..storage.operations() - start {
         for seed in 0..32 {
             let (storage, log) = prepared(seed);
             storage.set_fault(storage.operations() + at, CrashFault::Stop);
-            clean(&log, &room_for(100), 0, NOW).expect_err("stopped");
+            clean(&log, &with_map_for(100), 0, NOW).expect_err("stopped");
             drop(log);
             storage.power_loss(seed << 8 | at as u64);
             storage.clear_fault();

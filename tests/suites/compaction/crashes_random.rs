@@ -1,8 +1,8 @@
 //! Injects a crash or I/O error at each storage operation of a compaction pass. Each segment group must be either
 //! unchanged or compacted, and the next pass finishes the rest.
 //!
-//! The normal run is bounded. A long one: `REDRIVE_SEEDS=500 REDRIVE_FIRST_SEED=100 cargo test --release -p redrive-tests
-//! --test cleaner crashes:: -- --nocapture`.
+//! For a long run: `REDRIVE_SEEDS=500 REDRIVE_FIRST_SEED=100 cargo test --release -p redrive-tests --test compaction
+//! crashes_random:: -- --nocapture`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -16,10 +16,11 @@ use redrive::log::{CleanupPolicy, Log, LogConfig, LogState};
 use redrive::producer_state::Isolation;
 use redrive::types::Offset;
 use redrive_tests::harness::log::{self as harness, Fixture, epochs, state};
-use redrive_tests::models::compaction::{Parsed, parse};
+use redrive_tests::models::compaction::{ParsedBatch, parse};
 use redrive_tests::scale::scaled;
 
-use crate::harness::random_log::{Shown, Writer, random_config, range_from, room_for, segments, view};
+use crate::harness::notation::with_map_for;
+use crate::harness::random_log::{Consumed, RandomWriter, random_config, range_from, segments, view};
 
 const COMMITTED: Isolation = Isolation::ReadCommitted;
 
@@ -27,15 +28,15 @@ fn setting(name: &str, default: u64) -> u64 {
     std::env::var(name).map_or(default, |text| text.parse().expect("a number"))
 }
 
-/// What follows a change that went wrong.
+/// The event after the injected fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Ending {
     PowerLoss,
     Kill,
-    /// The log is opened again by the same process.
+    /// The same process reopens the log.
     Reopen,
-    /// Nothing: the log is used on, unless it takes nothing more.
-    GoesOn,
+    /// The log stays in use unless it is poisoned.
+    Continue,
 }
 
 const FAULTS: [(CrashFault, Ending); 9] = [
@@ -43,8 +44,8 @@ const FAULTS: [(CrashFault, Ending); 9] = [
     (CrashFault::Stop, Ending::Kill),
     (CrashFault::Io, Ending::PowerLoss),
     (CrashFault::Io, Ending::Kill),
-    (CrashFault::Io, Ending::GoesOn),
-    (CrashFault::ShortWrite, Ending::GoesOn),
+    (CrashFault::Io, Ending::Continue),
+    (CrashFault::ShortWrite, Ending::Continue),
     (CrashFault::DiskFull, Ending::Reopen),
     (CrashFault::IoFromHere, Ending::PowerLoss),
     (CrashFault::ReadOnly, Ending::Kill),
@@ -52,34 +53,34 @@ const FAULTS: [(CrashFault, Ending); 9] = [
 
 type Bytes = Vec<(i64, Vec<u8>)>;
 
-struct World {
+struct Scenario {
     storage: CrashStorage,
-    place: Fixture,
+    dir: Fixture,
     log: Log,
     now_ms: i64,
     range: CleaningRange,
-    /// All of the log before the cleaning.
+    /// The segments before the pass.
     before: Bytes,
 }
 
-impl World {
-    /// The same log for the same seed, all of it durable.
+impl Scenario {
+    /// Writes a fully durable log that depends only on the seed.
     fn new(seed: u64) -> Self {
         let storage = CrashStorage::new(seed);
-        storage.create_dir(Path::new("/d")).expect("a folder");
+        storage.create_dir(Path::new("/d")).expect("a directory");
         storage.sync_directory(Path::new("/")).expect("synced");
         storage.kill();
-        let place = Fixture::on(Arc::new(storage.clone()), "/d/t-0");
-        let mut writer = Writer::new(seed);
+        let dir = Fixture::on(Arc::new(storage.clone()), "/d/t-0");
+        let mut writer = RandomWriter::new(seed);
         let config = random_config(&mut writer.rng);
-        let log = place.open(&config);
+        let log = dir.open(&config);
         writer.write(&log, 30);
         writer.settle(&log);
         let mut first_dirty_offset = 0;
         if seed.is_multiple_of(3) {
-            // One that was cleaned before.
+            // Start from a log that was compacted before.
             first_dirty_offset =
-                clean(&log, range_from(&log, 0), writer.now_ms).expect("a cleaning").end_offset.0;
+                clean(&log, range_from(&log, 0), writer.now_ms).expect("a pass").end_offset.0;
             writer.now_ms += 60_000;
             writer.write(&log, 15);
             writer.settle(&log);
@@ -88,20 +89,20 @@ impl World {
         log.remove_deleted(writer.now_ms).expect("removed");
         if seed % 2 == 1 {
             // Leftovers of a failed pass that could not delete its output.
-            place.put("00000000000000000001.log.cleaned", b"");
+            dir.put("00000000000000000001.log.cleaned", b"");
         }
-        storage.sync_directory(&place.directory).expect("synced");
+        storage.sync_directory(&dir.directory).expect("synced");
         let (range, before) = (range_from(&log, first_dirty_offset), segments(&log));
-        Self { storage, place, log, now_ms: writer.now_ms, range, before }
+        Self { storage, dir, log, now_ms: writer.now_ms, range, before }
     }
 
     fn clean(&self) -> Result<CleaningReport, Error> {
         clean(&self.log, self.range, self.now_ms)
     }
 
-    fn reopen(self, is_all_known: bool) -> Self {
+    fn reopen(self, keeps_recovery_point: bool) -> Self {
         let from = LogState {
-            recovery_point: if is_all_known { self.log.recovery_point() } else { Offset(0) },
+            recovery_point: if keeps_recovery_point { self.log.recovery_point() } else { Offset(0) },
             log_start_offset: Some(self.log.log_start_offset()),
             high_watermark: Some(self.log.high_watermark()),
             now_ms: self.now_ms,
@@ -109,17 +110,17 @@ impl World {
         };
         let config = self.log.config();
         drop(self.log);
-        let (log, report) = self.place.open_as(&config, &from);
+        let (log, report) = self.dir.open_as(&config, &from);
         assert!(!report.lost_records(), "{report:?}");
         Self { log, ..self }
     }
 }
 
 fn clean(log: &Log, range: CleaningRange, now_ms: i64) -> Result<CleaningReport, Error> {
-    Cleaner::new(&room_for(1000))?.clean(log, range, now_ms, &|_| ControlFlow::Continue(()))
+    Cleaner::new(&with_map_for(1000))?.clean(log, range, now_ms, &|_| ControlFlow::Continue(()))
 }
 
-/// What is in the segments from one offset up to another.
+/// Returns the bytes of the segments whose base offset is in `start..end`.
 fn between(segments: &Bytes, start: i64, end: i64) -> Vec<u8> {
     let inside = segments.iter().filter(|(base, _)| (start..end).contains(base));
     inside.flat_map(|(_, bytes)| bytes.clone()).collect()
@@ -144,10 +145,10 @@ fn check_groups(found: &Bytes, before: &Bytes, cleaned: &Bytes) -> Result<usize,
     Ok(count)
 }
 
-/// What a log has, but for markers and times: delete horizons depend on when and how often a log was cleaned.
-fn data(log: &Log) -> Vec<(i64, i64, Vec<Shown>)> {
+/// Returns the data batches without timestamps. Delete horizons depend on when and how often a log was compacted.
+fn data(log: &Log) -> Vec<(i64, i64, Vec<Consumed>)> {
     let batches = segments(log).into_iter().flat_map(|(_, bytes)| parse(&bytes));
-    let records = |batch: &Parsed| {
+    let records = |batch: &ParsedBatch| {
         let records = batch.records.iter();
         records.map(|record| (record.offset, record.key.clone(), record.value.clone())).collect()
     };
@@ -158,129 +159,129 @@ fn data(log: &Log) -> Vec<(i64, i64, Vec<Shown>)> {
 /// Epoch of each producer, and offset and sequence of its newest batch.
 fn producers(log: &Log) -> BTreeMap<i64, (i16, Option<(i64, i32)>)> {
     let producers = log.producer_state();
-    let known = producers.entries().map(|entry| {
+    let states = producers.entries().map(|entry| {
         let last = entry.last_batch().map(|last| (last.metadata.last_offset.0, last.metadata.last_sequence));
         (entry.producer_id().0, (entry.producer_epoch(), last))
     });
-    known.collect()
+    states.collect()
 }
 
-fn run(seed: u64, at: usize, fault: CrashFault, ending: Ending, whole: &Whole) -> Result<bool, String> {
-    let world = World::new(seed);
-    let first = world.storage.operations();
-    world.storage.set_fault(first + at, fault);
-    let result = world.clean();
-    let is_over = result.is_ok();
-    let known = producers(&world.log);
-    let log_end = world.log.log_end_offset();
-    let world = match ending {
-        Ending::GoesOn if !world.log.is_poisoned() => {
-            world.storage.clear_fault();
-            world
+fn run(seed: u64, at: usize, fault: CrashFault, ending: Ending, baseline: &Baseline) -> Result<bool, String> {
+    let scenario = Scenario::new(seed);
+    let first = scenario.storage.operations();
+    scenario.storage.set_fault(first + at, fault);
+    let result = scenario.clean();
+    let succeeded = result.is_ok();
+    let states = producers(&scenario.log);
+    let log_end = scenario.log.log_end_offset();
+    let scenario = match ending {
+        Ending::Continue if !scenario.log.is_poisoned() => {
+            scenario.storage.clear_fault();
+            scenario
         }
         Ending::PowerLoss => {
-            world.storage.power_loss(seed ^ at as u64);
-            world.storage.clear_fault();
-            world.reopen(at.is_multiple_of(2))
+            scenario.storage.power_loss(seed ^ at as u64);
+            scenario.storage.clear_fault();
+            scenario.reopen(at.is_multiple_of(2))
         }
         Ending::Kill => {
-            world.storage.kill();
-            world.storage.clear_fault();
-            world.reopen(at.is_multiple_of(2))
+            scenario.storage.kill();
+            scenario.storage.clear_fault();
+            scenario.reopen(at.is_multiple_of(2))
         }
-        Ending::Reopen | Ending::GoesOn => {
-            world.storage.clear_fault();
-            world.reopen(at.is_multiple_of(2))
+        Ending::Reopen | Ending::Continue => {
+            scenario.storage.clear_fault();
+            scenario.reopen(at.is_multiple_of(2))
         }
     };
-    let log = &world.log;
-    let cleaned = check_groups(&segments(log), &world.before, &whole.cleaned)?;
-    if is_over && cleaned < whole.cleaned.len() {
-        return Err(format!("{cleaned} groups are cleaned, and the cleaning said that it was done"));
+    let log = &scenario.log;
+    let cleaned = check_groups(&segments(log), &scenario.before, &baseline.cleaned)?;
+    if succeeded && cleaned < baseline.cleaned.len() {
+        return Err(format!("the pass succeeded but compacted only {cleaned} groups"));
     }
-    let expect = |is_so: bool, what: &str| if is_so { Ok(()) } else { Err(what.to_owned()) };
+    let expect = |holds: bool, context: &str| if holds { Ok(()) } else { Err(context.to_owned()) };
     expect(log.log_end_offset() == log_end, "the log end")?;
-    expect(epochs(log) == whole.epochs, "leader epochs")?;
-    expect(producers(log) == known, &format!("{:?}\nnot {known:?}", producers(log)))?;
-    let shown: BTreeSet<Shown> = view(log, 0, COMMITTED).into_iter().collect();
-    expect(shown.is_subset(&whole.shown_before), "readers see what they did not see")?;
-    expect(shown.is_superset(&whole.shown_after), "readers miss something")?;
-    world.clean().map_err(|error| format!("the next cleaning: {error}"))?;
+    expect(epochs(log) == baseline.epochs, "leader epochs")?;
+    expect(producers(log) == states, &format!("{:?}\nnot {states:?}", producers(log)))?;
+    let consumed: BTreeSet<Consumed> = view(log, 0, COMMITTED).into_iter().collect();
+    expect(consumed.is_subset(&baseline.consumed_before), "consumers see new records")?;
+    expect(consumed.is_superset(&baseline.consumed_after), "consumers miss records")?;
+    scenario.clean().map_err(|error| format!("the next pass: {error}"))?;
     expect(
-        data(log) == whole.data,
-        &format!("after another cleaning {:?}\nnot {:?}", data(log), whole.data),
+        data(log) == baseline.data,
+        &format!("after another pass {:?}\nnot {:?}", data(log), baseline.data),
     )?;
     expect(
-        view(log, 0, COMMITTED).into_iter().collect::<BTreeSet<_>>() == whole.shown_after,
-        "the view then",
+        view(log, 0, COMMITTED).into_iter().collect::<BTreeSet<_>>() == baseline.consumed_after,
+        "committed records after another pass",
     )?;
-    let names = world.place.names();
+    let names = scenario.dir.names();
     let is_left_over = |name: &&String| name.ends_with(".cleaned") || name.ends_with(".swap");
     expect(names.iter().find(is_left_over).is_none(), &format!("files are left over: {names:?}"))?;
-    Ok(is_over)
+    Ok(succeeded)
 }
 
 /// A pass without faults.
-struct Whole {
+struct Baseline {
     changes: usize,
     cleaned: Bytes,
     epochs: Vec<Vec<i64>>,
-    shown_before: BTreeSet<Shown>,
-    shown_after: BTreeSet<Shown>,
-    /// After another one.
-    data: Vec<(i64, i64, Vec<Shown>)>,
+    consumed_before: BTreeSet<Consumed>,
+    consumed_after: BTreeSet<Consumed>,
+    /// The data after a second pass.
+    data: Vec<(i64, i64, Vec<Consumed>)>,
 }
 
-impl Whole {
+impl Baseline {
     fn new(seed: u64) -> Self {
-        let world = World::new(seed);
-        let shown_before = view(&world.log, 0, COMMITTED).into_iter().collect();
-        let first = world.storage.operations();
-        world.clean().expect("a cleaning");
-        let changes = world.storage.operations() - first;
-        let cleaned = segments(&world.log);
-        let shown_after = view(&world.log, 0, COMMITTED).into_iter().collect();
-        world.clean().expect("a cleaning");
-        let (data, epochs) = (data(&world.log), epochs(&world.log));
-        Self { changes, cleaned, epochs, shown_before, shown_after, data }
+        let scenario = Scenario::new(seed);
+        let consumed_before = view(&scenario.log, 0, COMMITTED).into_iter().collect();
+        let first = scenario.storage.operations();
+        scenario.clean().expect("a pass");
+        let changes = scenario.storage.operations() - first;
+        let cleaned = segments(&scenario.log);
+        let consumed_after = view(&scenario.log, 0, COMMITTED).into_iter().collect();
+        scenario.clean().expect("a pass");
+        let (data, epochs) = (data(&scenario.log), epochs(&scenario.log));
+        Self { changes, cleaned, epochs, consumed_before, consumed_after, data }
     }
 }
 
 #[test]
-fn every_change_fails_once() {
+fn a_fault_at_any_operation_leaves_each_group_unchanged_or_compacted() {
     let (first, seeds) = (setting("REDRIVE_FIRST_SEED", 0), setting("REDRIVE_SEEDS", scaled(1, 3)));
-    let (mut runs, mut changes, mut over) = (0, 0, 0);
+    let (mut runs, mut changes, mut completed) = (0, 0, 0);
     for seed in first..first + seeds {
-        let whole = Whole::new(seed);
-        changes += whole.changes;
-        for at in 0..whole.changes {
-            // Three of them each time, and all of them in three seeds.
+        let baseline = Baseline::new(seed);
+        changes += baseline.changes;
+        for at in 0..baseline.changes {
+            // A third of the faults per operation, so that three seeds cover all of them.
             let faults = FAULTS
                 .iter()
                 .enumerate()
                 .filter(|(number, _)| (number + at + seed as usize).is_multiple_of(3));
             for (_, &(fault, ending)) in faults {
-                match run(seed, at, fault, ending, &whole) {
-                    Ok(is_over) => over += usize::from(is_over),
-                    Err(what) => panic!("seed {seed}, change {at}, {fault:?}, {ending:?}: {what}"),
+                match run(seed, at, fault, ending, &baseline) {
+                    Ok(succeeded) => completed += usize::from(succeeded),
+                    Err(context) => panic!("seed {seed}, change {at}, {fault:?}, {ending:?}: {context}"),
                 }
                 runs += 1;
             }
         }
     }
-    println!("seeds {first}..{}: {changes} changes, {runs} runs, {over} went through", first + seeds);
+    println!("seeds {first}..{}: {changes} changes, {runs} runs, {completed} completed", first + seeds);
     assert!(changes as u64 > 50 * seeds, "{changes} changes");
 }
 
 #[test]
-fn newer_records_are_on_the_device_before_older_ones_go_for_them() {
+fn newer_records_are_synced_before_the_records_they_supersede_are_removed() {
     for seed in 0..scaled(5, 20) {
         let storage = CrashStorage::new(seed);
-        storage.create_dir(Path::new("/d")).expect("a folder");
+        storage.create_dir(Path::new("/d")).expect("a directory");
         storage.sync_directory(Path::new("/")).expect("synced");
-        let place = Fixture::on(Arc::new(storage.clone()), "/d/t-0");
+        let dir = Fixture::on(Arc::new(storage.clone()), "/d/t-0");
         let config = LogConfig { cleanup_policy: CleanupPolicy::COMPACT, ..LogConfig::default() };
-        let log = place.open(&config);
+        let log = dir.open(&config);
         for offset in 0..2 {
             harness::follow(&log, &[harness::range(offset, offset)]);
             log.roll(harness::NOW).expect("a roll");
@@ -290,10 +291,10 @@ fn newer_records_are_on_the_device_before_older_ones_go_for_them() {
         }
         log.update_high_watermark(Offset(2)).expect("an offset");
         let range = CleaningRange { first_dirty_offset: Offset(0), first_uncleanable_offset: Offset(2) };
-        clean(&log, range, harness::NOW).expect("a cleaning");
+        clean(&log, range, harness::NOW).expect("a pass");
         drop(log);
         storage.power_loss(seed);
-        let (log, _) = place.open_unclean(&config);
+        let (log, _) = dir.open_unclean(&config);
         assert_eq!(harness::bounds(&log), [(1, 1)], "seed {seed}");
     }
 }

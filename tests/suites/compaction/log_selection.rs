@@ -1,4 +1,4 @@
-//! Log selection, cleanable ranges and checkpoints. Expected results are in `fixtures/cases/cleaner_choice.json`.
+//! Log selection, cleanable ranges and the cleaner checkpoint.
 
 use std::sync::atomic::Ordering;
 use std::thread;
@@ -10,18 +10,13 @@ use redrive::types::Offset;
 use redrive_tests::harness::log::{
     NOW, bases, fill, follow, lead, lead_marker, log_name, memory, produced, range, timed, transactional,
 };
-use redrive_tests::rows::{self, lists, number, numbers};
-use serde_json::Value;
+use redrive_tests::logs::BatchSpec;
 
 use crate::harness::log_dir::{
-    CHECKPOINT, Driven, Root, append_segments, compacted, open, partition, settings,
+    CHECKPOINT, ManualCleaner, TestLogDir, append_segments, compacted, open, partition, settings,
 };
 
-fn row(name: &str) -> Value {
-    rows::row("cleaner_choice.json", name)
-}
-
-fn look(log: &Log, checkpoint: Option<i64>, now_ms: i64) -> LogToClean {
+fn cleanable(log: &Log, checkpoint: Option<i64>, now_ms: i64) -> LogToClean {
     LogToClean::new(&log.snapshot(), &log.config(), checkpoint.map(Offset), now_ms).expect("readable times")
 }
 
@@ -33,29 +28,27 @@ fn end(found: &LogToClean) -> i64 {
     found.range.first_uncleanable_offset.0
 }
 
-#[test]
-fn c03_r213_the_dirtiest() {
-    let row = row("c03_r213");
-    let root = Root::cleaned(&lists(&row["segments"]), &numbers(&row["checkpoints"]));
-    let mut cleaner = Driven::new(&[&root]);
-    assert_eq!(cleaner.next().map(i64::from), row["chosen"].as_i64());
+/// Returns three logs with 20 clean records each, and 0, 5 and 10 dirty ones.
+fn increasingly_dirty() -> TestLogDir {
+    TestLogDir::cleaned(&[vec![20], vec![20, 5], vec![20, 10]], &[20, 20, 20])
 }
 
 #[test]
-fn c03_r214_the_next_best() {
-    let row = row("c03_r214");
-    let (segments, checkpoints) = (lists(&row["segments"]), numbers(&row["checkpoints"]));
-    let chosen: Vec<_> = row["chosen"].as_array().expect("a list").iter().map(Value::as_i64).collect();
-    // Each is paused before the next look; or the best of them cannot be cleaned.
-    let root = Root::cleaned(&segments, &checkpoints);
-    for (number, chosen) in chosen.iter().enumerate() {
-        let mut cleaner = Driven::new(&[&root]);
-        (3 - number..3).for_each(|number| cleaner.service.pause(&partition(number as i32)));
-        assert_eq!(cleaner.next().map(i64::from), *chosen);
+fn the_dirtiest_log_is_chosen() {
+    assert_eq!(ManualCleaner::new(&[&increasingly_dirty()]).next(), Some(2));
+}
+
+#[test]
+fn the_next_dirtiest_log_is_chosen_if_the_dirtiest_is_paused_or_corrupt() {
+    let log_dir = increasingly_dirty();
+    for (paused, chosen) in [(&[][..], Some(2)), (&[2], Some(1)), (&[1, 2], None)] {
+        let mut cleaner = ManualCleaner::new(&[&log_dir]);
+        paused.iter().for_each(|number| cleaner.service.pause(&partition(*number)));
+        assert_eq!(cleaner.next(), chosen);
     }
-    let root = Root::cleaned(&segments, &checkpoints);
-    root.flip(2, 20, 70);
-    let mut cleaner = Driven::new(&[&root]);
+    let log_dir = increasingly_dirty();
+    log_dir.flip(2, 20, 70);
+    let mut cleaner = ManualCleaner::new(&[&log_dir]);
     assert!(matches!(cleaner.clean(), Some((2, Err(_)))));
     assert_eq!((cleaner.next(), cleaner.next()), (Some(1), None));
 }
@@ -67,85 +60,82 @@ fn log_of(segments: &[i64], config: &LogConfig) -> Log {
 }
 
 #[test]
-fn c03_r215_a_checkpoint_above_the_end() {
-    let row = row("c03_r215");
-    let log = log_of(&numbers(&row["segments"]), &compacted());
-    let found = look(&log, row["checkpoint"].as_i64(), NOW);
-    assert_eq!((first_dirty(&found), found.is_checkpoint_invalid), (number(&row["firstDirty"]), true));
-    assert!(!look(&log, Some(20), NOW).is_checkpoint_invalid && !look(&log, None, NOW).is_checkpoint_invalid);
+fn a_checkpoint_above_the_log_end_resets_to_the_log_start() {
+    let log = log_of(&[10, 10], &compacted());
+    let found = cleanable(&log, Some(200), NOW);
+    assert_eq!((first_dirty(&found), found.is_checkpoint_invalid), (0, true));
+    assert!(
+        !cleanable(&log, Some(20), NOW).is_checkpoint_invalid
+            && !cleanable(&log, None, NOW).is_checkpoint_invalid
+    );
 }
 
 #[test]
-fn c03_r216_a_checkpoint_below_the_start() {
-    let row = row("c03_r216");
-    let log = log_of(&numbers(&row["segments"]), &compacted());
-    log.increment_log_start_offset(Offset(number(&row["logStart"]))).expect("moved");
-    let found = look(&log, row["checkpoint"].as_i64(), NOW);
-    assert_eq!((first_dirty(&found), found.is_checkpoint_invalid), (number(&row["firstDirty"]), true));
+fn a_checkpoint_below_the_log_start_resets_to_the_log_start() {
+    let log = log_of(&[10, 10], &compacted());
+    log.increment_log_start_offset(Offset(10)).expect("moved");
+    let found = cleanable(&log, Some(0), NOW);
+    assert_eq!((first_dirty(&found), found.is_checkpoint_invalid), (10, true));
 }
 
 #[test]
-fn c03_r217_a_checkpoint_is_corrected_without_a_cleaning() {
-    let row = row("c03_r217");
-    let root = Root::cleaned(&lists(&row["segments"]), &numbers(&row["checkpoints"]));
-    root.raise_log_start(0, number(&row["logStart"]));
-    let mut cleaner = Driven::new(&[&root]);
+fn an_invalid_checkpoint_is_corrected_even_if_nothing_is_dirty() {
+    let log_dir = TestLogDir::cleaned(&[vec![20]], &[15]);
+    log_dir.raise_log_start(0, 20);
+    let mut cleaner = ManualCleaner::new(&[&log_dir]);
     assert_eq!(cleaner.next(), None);
-    assert_eq!(root.checkpoint(0), row["corrected"].as_i64());
-    assert_eq!(root.file(), format!("0\n1\nt 0 {}\n", row["corrected"]));
+    assert_eq!(log_dir.checkpoint(0), Some(20));
+    assert_eq!(log_dir.file(), "0\n1\nt 0 20\n");
 }
 
 #[test]
-fn c03_r218_also_of_a_log_that_is_not_chosen() {
-    let row = row("c03_r218");
-    let root = Root::cleaned(&lists(&row["segments"]), &numbers(&row["checkpoints"]));
-    root.raise_log_start(0, number(&row["logStart"]));
-    let mut cleaner = Driven::new(&[&root]);
-    assert_eq!(cleaner.next().map(i64::from), row["chosen"].as_i64());
-    assert_eq!(root.checkpoint(0), row["corrected"].as_i64());
+fn an_invalid_checkpoint_is_corrected_even_if_another_log_is_chosen() {
+    let log_dir = TestLogDir::cleaned(&[vec![10, 10], vec![40]], &[5, 0]);
+    log_dir.raise_log_start(0, 10);
+    let mut cleaner = ManualCleaner::new(&[&log_dir]);
+    assert_eq!(cleaner.next(), Some(1));
+    assert_eq!(log_dir.checkpoint(0), Some(10));
 }
 
 #[test]
-fn c03_r219_a_log_of_one_segment() {
-    let row = row("c03_r219");
-    let root = Root::new("/r");
-    let log = root.create(0, &compacted());
-    fill(&log, number(&row["records"]));
+fn a_log_with_only_an_active_segment_is_not_chosen() {
+    let log_dir = TestLogDir::new("/r");
+    let log = log_dir.create(0, &compacted());
+    fill(&log, 5);
     log.update_high_watermark(log.log_end_offset()).expect("an offset");
-    root.raise_log_start(0, number(&row["logStart"]));
-    assert_eq!(Driven::new(&[&root]).next(), None);
+    log_dir.raise_log_start(0, 2);
+    assert_eq!(ManualCleaner::new(&[&log_dir]).next(), None);
 }
 
 #[test]
-fn c03_r220_a_checkpoint_in_the_last_segment() {
-    let row = row("c03_r220");
-    let root = Root::cleaned(&lists(&row["segments"]), &[]);
-    fill(&root.log(0), number(&row["more"]));
-    let root = root.reopened(&compacted(), &numbers(&row["checkpoints"]));
-    assert_eq!(Driven::new(&[&root]).next(), None);
-    assert_eq!(root.checkpoint(0), Some(numbers(&row["checkpoints"])[0]));
+fn a_checkpoint_in_the_active_segment_is_kept_and_nothing_is_chosen() {
+    let log_dir = TestLogDir::cleaned(&[vec![10]], &[]);
+    fill(&log_dir.log(0), 5);
+    let log_dir = log_dir.reopened(&compacted(), &[12]);
+    assert_eq!(ManualCleaner::new(&[&log_dir]).next(), None);
+    assert_eq!(log_dir.checkpoint(0), Some(12));
 }
 
 #[test]
-fn c03_r221_up_to_the_high_watermark() {
-    let row = row("c03_r221");
-    let log = log_of(&numbers(&row["segments"]), &compacted());
-    log.update_high_watermark(Offset(number(&row["highWatermark"]))).expect("an offset");
-    assert_eq!(end(&look(&log, Some(0), NOW)), number(&row["end"]));
+fn the_cleanable_range_ends_at_the_high_watermark() {
+    let log = log_of(&[10; 7], &compacted());
+    log.update_high_watermark(Offset(50)).expect("an offset");
+    assert_eq!(end(&cleanable(&log, Some(0), NOW)), 50);
 }
 
 #[test]
-fn c03_r222_up_to_the_last_segment() {
-    let row = row("c03_r222");
-    let log = log_of(&numbers(&row["segments"]), &compacted());
-    assert_eq!(end(&look(&log, Some(0), NOW)), number(&row["end"]));
+fn the_cleanable_range_ends_at_the_active_segment() {
+    let log = log_of(&[10; 7], &compacted());
+    assert_eq!(end(&cleanable(&log, Some(0), NOW)), 70);
 }
 
-/// A segment for each record, of which the last ones are younger than the lag.
-fn check_lag(row: &Value) {
-    let lag = number(&row["lagMs"]);
-    let log = memory().0.open(&LogConfig { min_compaction_lag_ms: lag, ..compacted() });
-    let times = [(number(&row["old"]), NOW - lag), (number(&row["young"]), NOW - lag + 1)];
+/// `min.compaction.lag.ms`
+const LAG_MS: i64 = 3_600_000;
+
+/// Returns the end of the cleanable range of one-record segments: `old` that reach the lag, then `young` 1 ms short of it.
+fn end_with_lag(old: usize, young: usize) -> i64 {
+    let log = memory().0.open(&LogConfig { min_compaction_lag_ms: LAG_MS, ..compacted() });
+    let times = [(old, NOW - LAG_MS), (young, NOW - LAG_MS + 1)];
     for (records, time) in times {
         for _ in 0..records {
             lead(&log, &timed(0, &[time]));
@@ -153,86 +143,73 @@ fn check_lag(row: &Value) {
         }
     }
     log.update_high_watermark(log.log_end_offset()).expect("an offset");
-    assert_eq!(end(&look(&log, Some(0), NOW)), number(&row["end"]));
+    end(&cleanable(&log, Some(0), NOW))
 }
 
 #[test]
-fn c03_r223_up_to_what_is_too_young() {
-    check_lag(&row("c03_r223"));
+fn the_cleanable_range_ends_at_the_first_segment_within_the_compaction_lag() {
+    assert_eq!(end_with_lag(4, 4), 4);
 }
 
 #[test]
-fn c03_r224_all_is_old_enough() {
-    check_lag(&row("c03_r224"));
+fn segments_that_reach_the_compaction_lag_are_all_cleanable() {
+    assert_eq!(end_with_lag(8, 0), 8);
 }
 
 #[test]
-fn c03_r225_up_to_what_is_decided() {
-    let row = row("c03_r225");
-    let lag = number(&row["lagMs"]);
-    let log = memory().0.open(&LogConfig { min_compaction_lag_ms: lag, ..compacted() });
+fn a_transaction_is_cleanable_once_ended_and_its_marker_once_past_the_lag() {
+    let log = memory().0.open(&LogConfig { min_compaction_lag_ms: LAG_MS, ..compacted() });
     let roll = || {
         log.roll(NOW).expect("rolled");
         log.update_high_watermark(log.log_end_offset()).expect("an offset");
     };
-    lead(&log, &transactional(produced(0, number(&row["records"]) as usize, 7, 0, 0)));
+    lead(&log, &transactional(produced(0, 3, 7, 0, 0)));
     roll();
-    let mut ends = vec![end(&look(&log, Some(0), NOW + lag))];
-    // The marker is younger.
-    let marker = transactional(redrive_tests::logs::BatchSpec {
-        base_timestamp: NOW + lag,
-        ..redrive_tests::logs::BatchSpec::marker(number(&row["records"]), 7, 0, false, 0)
-    });
+    let mut ends = vec![end(&cleanable(&log, Some(0), NOW + LAG_MS))];
+    let marker =
+        transactional(BatchSpec { base_timestamp: NOW + LAG_MS, ..BatchSpec::marker(3, 7, 0, false, 0) });
     follow(&log, &[marker]);
     roll();
-    ends.push(end(&look(&log, Some(0), NOW + lag)));
-    ends.push(end(&look(&log, Some(0), NOW + 2 * lag)));
-    assert_eq!(ends, numbers(&row["ends"]));
+    ends.push(end(&cleanable(&log, Some(0), NOW + LAG_MS)));
+    ends.push(end(&cleanable(&log, Some(0), NOW + 2 * LAG_MS)));
+    assert_eq!(ends, [0, 3, 4]);
 }
 
 #[test]
-fn c03_r226_the_dirty_ratio() {
-    let row = row("c03_r226");
-    let log = log_of(&numbers(&row["segments"]), &compacted());
-    log.update_high_watermark(Offset(number(&row["highWatermark"]))).expect("an offset");
-    let found = look(&log, row["checkpoint"].as_i64(), NOW);
-    let ratio = numbers(&row["ratio"]);
-    assert_eq!(
-        found.cleanable_bytes * ratio[1] as u64,
-        (found.clean_bytes + found.cleanable_bytes) * ratio[0] as u64
-    );
-    assert_eq!(found.dirty_ratio(), ratio[0] as f64 / ratio[1] as f64);
-    // More than the setting, not as much.
+fn the_dirty_ratio_ignores_uncleanable_bytes_and_must_exceed_the_minimum() {
+    let log = log_of(&[2, 2, 2], &compacted());
+    log.update_high_watermark(Offset(4)).expect("an offset");
+    let found = cleanable(&log, Some(2), NOW);
+    assert_eq!(found.cleanable_bytes, found.clean_bytes);
+    assert_eq!(found.dirty_ratio(), 0.5);
     let eligible = |min_cleanable_dirty_ratio| {
         log.set_config(LogConfig { min_cleanable_dirty_ratio, ..compacted() }).expect("in range");
-        look(&log, row["checkpoint"].as_i64(), NOW).is_eligible
+        cleanable(&log, Some(2), NOW).is_eligible
     };
     assert!(!eligible(found.dirty_ratio()) && eligible(found.dirty_ratio() - 0.01));
 }
 
 #[test]
-fn c03_r227_retention_of_compacted_logs() {
-    let row = row("c03_r227");
-    let root = Root::new("/r");
-    let policies = row["policies"].as_array().expect("a list");
-    for (number_of, policy) in (0..).zip(policies) {
-        let cleanup_policy = CleanupPolicy::from_list(policy.as_str().expect("a policy")).expect("a policy");
-        let log = root.create(number_of, &LogConfig { cleanup_policy, ..compacted() });
-        append_segments(&log, &numbers(&row["segments"]));
-        root.raise_log_start(number_of, number(&row["logStart"]));
+fn the_cleaner_deletes_segments_below_the_log_start_only_in_compacted_logs() {
+    let log_dir = TestLogDir::new("/r");
+    for (number, policy) in (0..).zip(["compact", "delete", "compact,delete"]) {
+        let cleanup_policy = CleanupPolicy::from_list(policy).expect("a policy");
+        let log = log_dir.create(number, &LogConfig { cleanup_policy, ..compacted() });
+        append_segments(&log, &[10, 10]);
+        log_dir.raise_log_start(number, 10);
     }
-    let mut cleaner = Driven::new(&[&root]);
+    let mut cleaner = ManualCleaner::new(&[&log_dir]);
     while cleaner.next().is_some() {}
-    let left: Vec<_> = root.root.logs().iter().map(|log| log.segments_count() as i64).collect();
-    assert_eq!(left, numbers(&row["left"]));
+    let retained: Vec<_> = log_dir.root.logs().iter().map(|log| log.segments_count()).collect();
+    assert_eq!(retained, [2, 3, 2]);
 }
 
 #[test]
-fn c03_r228_a_policy_that_changes_while_segments_are_deleted() {
-    let root = Root::new("/r");
-    let log = root.create(0, &LogConfig { cleanup_policy: CleanupPolicy::DELETE, ..compacted() });
+fn a_log_that_becomes_compacted_while_paused_is_chosen_only_after_resuming() {
+    let log_dir = TestLogDir::new("/r");
+    let log = log_dir.create(0, &LogConfig { cleanup_policy: CleanupPolicy::DELETE, ..compacted() });
     append_segments(&log, &[10]);
-    let mut cleaner = Driven::new(&[&root]);
+    let mut cleaner = ManualCleaner::new(&[&log_dir]);
     assert_eq!(cleaner.next(), None);
     cleaner.service.pause(&partition(0));
     log.set_config(compacted()).expect("in range");
@@ -242,9 +219,9 @@ fn c03_r228_a_policy_that_changes_while_segments_are_deleted() {
 }
 
 #[test]
-fn c03_r229_pauses_are_counted() {
-    let root = Root::cleaned(&[vec![10]], &[]);
-    let mut cleaner = Driven::new(&[&root]);
+fn each_pause_needs_its_own_resume() {
+    let log_dir = TestLogDir::cleaned(&[vec![10]], &[]);
+    let mut cleaner = ManualCleaner::new(&[&log_dir]);
     let partition = partition(0);
     let mut pauses = Vec::new();
     for is_pause in [true, true, false, false] {
@@ -256,169 +233,163 @@ fn c03_r229_pauses_are_counted() {
         pauses.push(i64::from(cleaner.service.pauses(&partition)));
         assert_eq!(cleaner.next().is_some(), pauses.ends_with(&[0]));
     }
-    assert_eq!(pauses, numbers(&row("c03_r229")["pauses"]));
+    assert_eq!(pauses, [1, 2, 1, 0]);
 }
 
 #[test]
-fn c03_r230_resumed_without_a_pause() {
-    let root = Root::cleaned(&[vec![10]], &[]);
-    let mut cleaner = Driven::new(&[&root]);
+fn resuming_without_a_pause_fails_and_does_not_cancel_the_next_pause() {
+    let log_dir = TestLogDir::cleaned(&[vec![10]], &[]);
+    let mut cleaner = ManualCleaner::new(&[&log_dir]);
     assert!(!cleaner.service.resume(&partition(0)));
-    // It does not count for the pause that follows.
     cleaner.service.pause(&partition(0));
     assert_eq!(cleaner.next(), None);
 }
 
 #[test]
-fn c03_r231_paused_while_it_is_cleaned() {
-    let root = Root::cleaned(&[vec![10]], &[]);
+fn pausing_cancels_a_running_pass_without_marking_the_log_uncleanable() {
+    let log_dir = TestLogDir::cleaned(&[vec![10]], &[]);
     let config =
         LogCleanerConfig { threads: 0, io_max_bytes_per_second: 0.001, ..LogCleanerConfig::default() };
-    let service = LogCleaner::start(vec![root.root.clone()], config, || NOW).expect("a service");
+    let service = LogCleaner::start(vec![log_dir.root.clone()], config, || NOW).expect("a service");
     thread::scope(|scope| {
-        let cleaning =
+        let pass =
             scope.spawn(|| service.clean_next(&mut Cleaner::new(&settings(1 << 20)).expect("a cleaner")));
         while service.metrics().in_progress.is_empty() {
             thread::yield_now();
         }
         service.pause(&partition(0));
         assert!(!service.metrics().in_progress.contains(&partition(0)));
-        let result = cleaning.join().expect("no panic");
+        let result = pass.join().expect("no panic");
         assert!(matches!(result, Some((_, Err(Error::Cancelled)))), "{result:?}");
     });
-    assert_eq!((service.pauses(&partition(0)), root.checkpoint(0)), (1, None));
+    assert_eq!((service.pauses(&partition(0)), log_dir.checkpoint(0)), (1, None));
     assert!(service.metrics().uncleanable.is_empty());
 }
 
 #[test]
-fn c03_r232_a_truncation_lowers_the_checkpoint() {
-    let row = row("c03_r232");
-    let root = Root::new("/r");
-    let log = root.create(0, &compacted());
-    for records in numbers(&row["segments"]) {
+fn a_truncation_below_the_checkpoint_lowers_it() {
+    let log_dir = TestLogDir::new("/r");
+    let log = log_dir.create(0, &compacted());
+    for records in [1, 999, 100] {
         let at = log.log_end_offset().0;
         follow(&log, &[range(at, at + records - 1)]);
         log.roll(NOW).expect("rolled");
     }
     drop(log);
-    let root = root.reopened(&compacted(), &[number(&row["checkpoint"])]);
-    for pair in lists(&row["truncations"]) {
-        assert!(root.log(0).truncate_to(Offset(pair[0]), NOW).expect("truncated"));
-        assert_eq!(root.checkpoint(0), Some(pair[1]));
-        assert_eq!(root.file(), format!("0\n1\nt 0 {}\n", pair[1]));
+    let log_dir = log_dir.reopened(&compacted(), &[999]);
+    for (offset, checkpoint) in [(1000, 999), (1, 1)] {
+        assert!(log_dir.log(0).truncate_to(Offset(offset), NOW).expect("truncated"));
+        assert_eq!(log_dir.checkpoint(0), Some(checkpoint));
+        assert_eq!(log_dir.file(), format!("0\n1\nt 0 {checkpoint}\n"));
     }
 }
 
 #[test]
-fn c03_r325_truncated_while_it_is_cleaned() {
-    let row = row("c03_r325");
+fn a_truncation_cancels_a_running_pass_and_lowers_the_checkpoint() {
     // Duration of a compaction pass; increased if the pass finishes too early.
     for seconds in [0.1, 1.0, 10.0, 100.0] {
-        let root = Root::cleaned(&[numbers(&row["segments"])], &[number(&row["checkpoint"])]);
-        let log = root.log(0);
+        let log_dir = TestLogDir::cleaned(&[vec![10, 10]], &[15]);
+        let log = log_dir.log(0);
         let config = LogCleanerConfig {
             threads: 0,
             io_max_bytes_per_second: log.size() as f64 / seconds,
             ..LogCleanerConfig::default()
         };
-        let service = LogCleaner::start(vec![root.root.clone()], config, || NOW).expect("a service");
+        let service = LogCleaner::start(vec![log_dir.root.clone()], config, || NOW).expect("a service");
         let clean = || service.clean_next(&mut Cleaner::new(&settings(1 << 20)).expect("a cleaner"));
         let result = thread::scope(|scope| {
-            let cleaning = scope.spawn(clean);
-            while service.metrics().in_progress.is_empty() && !cleaning.is_finished() {
+            let pass = scope.spawn(clean);
+            while service.metrics().in_progress.is_empty() && !pass.is_finished() {
                 thread::yield_now();
             }
-            assert!(log.truncate_to(Offset(number(&row["to"])), NOW).expect("truncated"));
-            cleaning.join().expect("no panic")
+            assert!(log.truncate_to(Offset(5), NOW).expect("truncated"));
+            pass.join().expect("no panic")
         });
-        assert_eq!(root.checkpoint(0), row["lowered"].as_i64());
+        assert_eq!(log_dir.checkpoint(0), Some(0));
         assert!(service.metrics().uncleanable.is_empty());
-        append_segments(&log, &[number(&row["more"])]);
+        append_segments(&log, &[10]);
         let again = clean().expect("dirty").1.expect("cleaned");
-        assert_eq!((again.end_offset.0, root.checkpoint(0)), (number(&row["end"]), row["end"].as_i64()));
+        assert_eq!((again.end_offset.0, log_dir.checkpoint(0)), (15, Some(15)));
         match result {
             Some((_, Err(Error::Cancelled))) => return,
             Some((_, Ok(_))) => {}
             other => panic!("{other:?}"),
         }
     }
-    panic!("never in the middle of a cleaning");
+    panic!("every pass finished before the truncation");
 }
 
 #[test]
-fn c03_r233_checkpoints_of_a_failed_root() {
-    let row = row("c03_r233");
-    let failed = Root::cleaned(&[numbers(&row["segments"])], &[number(&row["checkpoint"])]);
-    let Root { memory, path, root } = failed;
+fn a_corrupt_checkpoint_fails_its_log_directory_and_a_copy_elsewhere_starts_from_zero() {
+    let failed = TestLogDir::cleaned(&[vec![10, 10]], &[10]);
+    let TestLogDir { memory, path, root } = failed;
     drop(root);
-    memory.write(format!("{path}/{CHECKPOINT}"), format!("0\n2\nt 0 {}\n", row["checkpoint"]));
+    memory.write(format!("{path}/{CHECKPOINT}"), "0\n2\nt 0 10\n");
     let refused = open(&memory, &path, &compacted());
     assert!(
         matches!(&refused, Err(Error::Checkpoint { path, .. }) if path.ends_with(CHECKPOINT)),
         "{refused:?}"
     );
-    // The partition is copied to another root again.
-    let other = Root::new("/other");
+    // The partition is replicated to another log directory.
+    let other = TestLogDir::new("/other");
     let log = other.create(0, &compacted());
-    append_segments(&log, &numbers(&row["segments"]));
-    assert_eq!(first_dirty(&look(&log, other.checkpoint(0), NOW)), number(&row["firstDirty"]));
-    let report = Driven::new(&[&other]).clean().expect("dirty").1.expect("cleaned");
+    append_segments(&log, &[10, 10]);
+    assert_eq!(first_dirty(&cleanable(&log, other.checkpoint(0), NOW)), 0);
+    let report = ManualCleaner::new(&[&other]).clean().expect("dirty").1.expect("cleaned");
     assert_eq!(report.end_offset, Offset(20));
 }
 
 #[test]
-fn what_is_due_is_cleaned_however_little_it_is() {
+fn a_log_past_the_maximum_lag_is_eligible_whatever_its_dirty_ratio() {
     let config = LogConfig { min_cleanable_dirty_ratio: 1.0, max_compaction_lag_ms: 1000, ..compacted() };
     let log = log_of(&[100, 1], &config);
-    // The time of each record is its offset.
+    // Each record's timestamp is NOW plus its offset.
     let at = |now_ms| {
-        let found = look(&log, Some(100), NOW + now_ms);
+        let found = cleanable(&log, Some(100), NOW + now_ms);
         (found.compaction_delay_ms, found.is_eligible)
     };
     assert_eq!((at(1100), at(1101), at(5100)), ((0, false), (1, true), (4000, true)));
-    // What cannot be cleaned is late, but of no use.
+    // An overdue log without cleanable bytes is not eligible.
     log.update_high_watermark(Offset(100)).expect("an offset");
     assert_eq!(at(1101), (1, false));
 }
 
-// ---- fault cases ----
-
 #[test]
-fn fc_57_a_clean_offset_that_begins_no_segment() {
+fn a_checkpoint_that_is_not_a_base_offset_causes_no_repeated_passes() {
     for min_cleanable_dirty_ratio in [0.0, 0.5] {
         let config = LogConfig { min_cleanable_dirty_ratio, ..compacted() };
-        // A segment with 0 to 9, then one from 20 on, the last.
-        let root = Root::new("/r");
+        // Offsets 0 to 9, then the active segment from 20.
+        let log_dir = TestLogDir::new("/r");
         for (number, base) in [(0, 0), (0, 20), (1, 0), (1, 20)] {
             let bytes: Vec<u8> = (base..base + 10).flat_map(|at| range(at, at).encode()).collect();
-            root.memory.write(format!("/r/t-{number}/{}", log_name(base)), bytes);
+            log_dir.memory.write(format!("/r/t-{number}/{}", log_name(base)), bytes);
         }
-        let root = root.reopened(&config, &[12, 25]);
-        for log in root.root.logs() {
+        let log_dir = log_dir.reopened(&config, &[12, 25]);
+        for log in log_dir.root.logs() {
             assert_eq!(bases(&log), [0, 20]);
             log.update_high_watermark(log.log_end_offset()).expect("an offset");
         }
-        let mut cleaner = Driven::new(&[&root]);
+        let mut cleaner = ManualCleaner::new(&[&log_dir]);
         let cleaned: Vec<_> = (0..101).filter_map(|_| cleaner.next()).collect();
         assert!(cleaned.len() <= 1 && !cleaned.contains(&1), "{cleaned:?}");
         if !cleaned.is_empty() {
-            assert_eq!(root.checkpoint(0), Some(20));
+            assert_eq!(log_dir.checkpoint(0), Some(20));
         }
-        assert_eq!(root.checkpoint(1), Some(25));
-        root.log(1).roll(NOW).expect("rolled");
-        let found = look(&root.log(1), root.checkpoint(1), NOW);
+        assert_eq!(log_dir.checkpoint(1), Some(25));
+        log_dir.log(1).roll(NOW).expect("rolled");
+        let found = cleanable(&log_dir.log(1), log_dir.checkpoint(1), NOW);
         assert_eq!((first_dirty(&found), end(&found)), (25, 30));
         assert!(found.cleanable_bytes > 0);
     }
 }
 
 #[test]
-fn fc_58_not_beyond_what_is_replicated_and_decided() {
+fn the_cleanable_range_has_only_whole_segments_below_the_last_stable_offset() {
     let log = log_of(&[5, 5], &compacted());
     let mut ends = Vec::new();
     for high_watermark in [5, 8, 9, 10] {
         log.update_high_watermark(Offset(high_watermark)).expect("an offset");
-        ends.push(end(&look(&log, None, NOW)));
+        ends.push(end(&cleanable(&log, None, NOW)));
     }
     assert_eq!(ends, [5, 5, 5, 10]);
 
@@ -426,69 +397,70 @@ fn fc_58_not_beyond_what_is_replicated_and_decided() {
     lead(&log, &transactional(produced(0, 5, 7, 0, 0)));
     log.roll(NOW).expect("rolled");
     log.update_high_watermark(log.log_end_offset()).expect("an offset");
-    assert_eq!((log.high_watermark(), end(&look(&log, None, NOW))), (Offset(10), 5));
+    assert_eq!((log.high_watermark(), end(&cleanable(&log, None, NOW))), (Offset(10), 5));
     lead_marker(&log, 7, 0, true);
     log.update_high_watermark(log.log_end_offset()).expect("an offset");
-    assert_eq!(end(&look(&log, None, NOW)), 10);
+    assert_eq!(end(&cleanable(&log, None, NOW)), 10);
 }
 
 #[test]
-fn fc_59_a_clean_offset_outside_the_log() {
-    // (a) above the end, (b) below the start: cleaned from the log start on.
-    let root = Root::cleaned(&[vec![20, 20], vec![10, 10, 20]], &[100, 5]);
-    root.raise_log_start(1, 20);
+fn a_checkpoint_outside_the_log_compacts_from_the_log_start() {
+    // One checkpoint is above the log end, the other below the log start.
+    let log_dir = TestLogDir::cleaned(&[vec![20, 20], vec![10, 10, 20]], &[100, 5]);
+    log_dir.raise_log_start(1, 20);
     assert_eq!(
-        (root.checkpoint(0), root.file()),
+        (log_dir.checkpoint(0), log_dir.file()),
         (None, "0\n1\nt 1 5\n".to_owned()),
-        "corrected by the start"
+        "corrected at startup"
     );
-    let mut cleaner = Driven::new(&[&root]);
+    let mut cleaner = ManualCleaner::new(&[&log_dir]);
     let mut cleaned = [cleaner.next(), cleaner.next()];
     cleaned.sort();
     assert_eq!((cleaned, cleaner.next()), ([Some(0), Some(1)], None));
-    assert_eq!(root.file(), "0\n2\nt 0 40\nt 1 40\n");
-    // (d) what lies below the log start altogether is gone.
-    assert_eq!(root.log(1).segment_base_offsets()[0], Offset(20));
+    assert_eq!(log_dir.file(), "0\n2\nt 0 40\nt 1 40\n");
+    // Segments entirely below the log start are deleted.
+    assert_eq!(log_dir.log(1).segment_base_offsets()[0], Offset(20));
 
-    // (c) the log start is inside the last segment.
-    let root = Root::cleaned(&[vec![20]], &[5]);
-    fill(&root.log(0), 10);
-    root.log(0).update_high_watermark(Offset(30)).expect("an offset");
-    root.raise_log_start(0, 25);
-    let found = look(&root.log(0), Some(5), NOW);
+    // The log start is inside the active segment.
+    let log_dir = TestLogDir::cleaned(&[vec![20]], &[5]);
+    fill(&log_dir.log(0), 10);
+    log_dir.log(0).update_high_watermark(Offset(30)).expect("an offset");
+    log_dir.raise_log_start(0, 25);
+    let found = cleanable(&log_dir.log(0), Some(5), NOW);
     assert_eq!((first_dirty(&found), end(&found), found.cleanable_bytes), (25, 25, 0));
-    assert_eq!(Driven::new(&[&root]).next(), None);
-    assert_eq!(root.checkpoint(0), Some(25));
+    assert_eq!(ManualCleaner::new(&[&log_dir]).next(), None);
+    assert_eq!(log_dir.checkpoint(0), Some(25));
 }
 
 #[test]
-fn fc_60_one_partition_cannot_be_cleaned() {
-    let root = Root::cleaned(&vec![vec![10]; 5], &[]);
-    let mut cleaner = Driven::new(&[&root]);
-    let size = root.memory.content("/r/t-0/00000000000000000000.log").expect("a segment").len() as u64;
-    // A wrong checksum in one, an impossible size in the next; of the third not even the range is known.
-    root.log(2).set_config(LogConfig { max_compaction_lag_ms: 1, ..compacted() }).expect("in range");
+fn corrupt_logs_are_retried_with_backoff_and_do_not_block_the_others() {
+    let log_dir = TestLogDir::cleaned(&vec![vec![10]; 5], &[]);
+    let mut cleaner = ManualCleaner::new(&[&log_dir]);
+    let size = log_dir.memory.content("/r/t-0/00000000000000000000.log").expect("a segment").len() as u64;
+    // A wrong checksum, an impossible batch size, and a first batch so corrupt that the range cannot be computed.
+    log_dir.log(2).set_config(LogConfig { max_compaction_lag_ms: 1, ..compacted() }).expect("in range");
     let damage = [(0, size - 1), (1, size / 10 * 5 + 8), (2, 8)];
-    damage.iter().for_each(|(number, position)| root.flip(*number, 0, *position));
+    damage.iter().for_each(|(number, position)| log_dir.flip(*number, 0, *position));
     let (mut good, mut bad) = (Vec::new(), Vec::new());
     while let Some((number, result)) = cleaner.clean() {
         if result.is_ok() { good.push(number) } else { bad.push(number) }
     }
     assert_eq!((good, bad), (vec![3, 4], vec![0, 1]));
     let metrics = cleaner.service.metrics();
-    let reasons: Vec<_> = metrics.uncleanable.iter().map(|(p, why)| (p.partition, why.failures)).collect();
+    let reasons: Vec<_> =
+        metrics.uncleanable.iter().map(|(p, failure)| (p.partition, failure.failures)).collect();
     assert_eq!(reasons, [(0, 1), (1, 1), (2, 1)], "{metrics:?}");
-    assert!(metrics.uncleanable.values().all(|why| !why.reason.is_empty()));
+    assert!(metrics.uncleanable.values().all(|failure| !failure.reason.is_empty()));
     assert_eq!(metrics.uncleanable_bytes, 3 * size);
-    // They are left alone for a while, then tried again, then for longer.
+    // The delay between retries doubles.
     (0..100).for_each(|_| assert!(cleaner.clean().is_none()));
     for (minutes, tried) in [(1, true), (2, false), (3, true), (6, false)] {
         cleaner.clock.store(NOW + minutes * 60_000, Ordering::Relaxed);
         assert_eq!(cleaner.clean().is_some(), tried, "after {minutes} minutes");
         while cleaner.clean().is_some() {}
     }
-    // Put right, and said to be.
-    damage.iter().for_each(|(number, position)| root.flip(*number, 0, *position));
+    // Repair the logs, then request a retry.
+    damage.iter().for_each(|(number, position)| log_dir.flip(*number, 0, *position));
     assert_eq!(cleaner.next(), None);
     for number in 0..3 {
         assert!(cleaner.service.retry(&partition(number)) && !cleaner.service.retry(&partition(number)));
@@ -498,16 +470,15 @@ fn fc_60_one_partition_cannot_be_cleaned() {
 }
 
 #[test]
-fn a_partition_without_its_damaged_segment_is_not_uncleanable() {
-    let root = Root::cleaned(&[vec![10]], &[]);
-    let mut cleaner = Driven::new(&[&root]);
-    root.flip(0, 0, 8);
+fn deleting_the_corrupt_segment_clears_the_uncleanable_mark() {
+    let log_dir = TestLogDir::cleaned(&[vec![10]], &[]);
+    let mut cleaner = ManualCleaner::new(&[&log_dir]);
+    log_dir.flip(0, 0, 8);
     assert!(cleaner.clean().expect("a dirty log").1.is_err());
     assert_eq!(cleaner.service.metrics().uncleanable.len(), 1);
-    // Its records are deleted, and with them the segment.
-    root.raise_log_start(0, 10);
+    log_dir.raise_log_start(0, 10);
     cleaner.clock.store(NOW + 60_000, Ordering::Relaxed);
     (0..2).for_each(|_| drop(cleaner.clean()));
-    assert_eq!(root.log(0).segments_count(), 1);
+    assert_eq!(log_dir.log(0).segments_count(), 1);
     assert!(cleaner.service.metrics().uncleanable.is_empty());
 }

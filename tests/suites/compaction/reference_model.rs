@@ -1,8 +1,8 @@
 //! Compares the cleaner with a reference model of Kafka's rules on random logs and settings, checking the log and its
 //! invariants after each pass.
 //!
-//! The normal run is bounded. A long one: `REDRIVE_SEEDS=20000 REDRIVE_FIRST_SEED=1000 cargo test --release -p redrive-tests
-//! --test cleaner random:: -- --nocapture`.
+//! For a long run: `REDRIVE_SEEDS=20000 REDRIVE_FIRST_SEED=1000 cargo test --release -p redrive-tests --test compaction
+//! reference_model:: -- --nocapture`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -12,10 +12,11 @@ use redrive::log::{Log, LogConfig, LogState};
 use redrive::producer_state::Isolation;
 use redrive::types::Offset;
 use redrive_tests::harness::log::{Fixture, epochs, memory, state};
-use redrive_tests::models::compaction::{AbortEntry, Cleaning, Parsed, clean, parse};
+use redrive_tests::models::compaction::{AbortEntry, ParsedBatch, PassInput, clean, parse};
 
+use crate::harness::notation::with_map_for;
 use crate::harness::random_log::{
-    Shown, Writer, aborted, cleaning, difference, random_config, range_from, room_for, segments, view,
+    Consumed, RandomWriter, aborted, difference, pass_input, random_config, range_from, segments, view,
 };
 
 const COMMITTED: Isolation = Isolation::ReadCommitted;
@@ -28,20 +29,20 @@ fn setting(name: &str, default: u64) -> u64 {
 struct Before {
     offsets: [i64; 4],
     epochs: Vec<Vec<i64>>,
-    shown: Vec<Shown>,
-    producers: BTreeMap<i64, Known>,
+    consumed: Vec<Consumed>,
+    producers: BTreeMap<i64, ProducerPosition>,
 }
 
 /// Epoch of a producer; last sequence and last offset of its newest batch.
-type Known = (i16, Option<(i32, i64)>);
+type ProducerPosition = (i16, Option<(i32, i64)>);
 
-fn producers(log: &Log) -> BTreeMap<i64, Known> {
+fn producers(log: &Log) -> BTreeMap<i64, ProducerPosition> {
     let producers = log.producer_state();
-    let known = producers.entries().map(|entry| {
+    let position = producers.entries().map(|entry| {
         let last = entry.last_batch().map(|last| (last.metadata.last_sequence, last.metadata.last_offset.0));
         (entry.producer_id().0, (entry.producer_epoch(), last))
     });
-    known.collect()
+    position.collect()
 }
 
 impl Before {
@@ -55,17 +56,18 @@ impl Before {
             ]
             .map(|offset| offset.0),
             epochs: epochs(log),
-            shown: view(log, log.log_start_offset().0, COMMITTED),
+            consumed: view(log, log.log_start_offset().0, COMMITTED),
             producers: producers(log),
         }
     }
 
-    /// A reader sees what it saw, but for records with a successor, without a key, and tombstones that are due.
-    fn check_view(&self, log: &Log, round: &Cleaning, end_offset: i64) {
-        let shown = view(log, self.offsets[0], COMMITTED);
-        let (old, new): (BTreeSet<_>, BTreeSet<_>) = (self.shown.iter().collect(), shown.iter().collect());
+    /// Checks that consumers lose only superseded records, records without a key, and expired tombstones.
+    fn check_view(&self, log: &Log, pass: &PassInput, end_offset: i64) {
+        let consumed = view(log, self.offsets[0], COMMITTED);
+        let (old, new): (BTreeSet<_>, BTreeSet<_>) =
+            (self.consumed.iter().collect(), consumed.iter().collect());
         assert_eq!(new.difference(&old).next(), None, "nothing is new");
-        let horizons: BTreeMap<i64, i64> = round.segments.iter().flat_map(|(_, bytes)| parse(bytes)).fold(
+        let horizons: BTreeMap<i64, i64> = pass.segments.iter().flat_map(|(_, bytes)| parse(bytes)).fold(
             BTreeMap::new(),
             |mut horizons, batch| {
                 let horizon = batch.horizon().unwrap_or(i64::MAX);
@@ -76,27 +78,28 @@ impl Before {
         for record @ (offset, key, value) in old.difference(&new) {
             let has_successor =
                 || old.iter().any(|(later, other, _)| later > offset && *later < end_offset && other == key);
-            let is_due = value.is_none() && horizons[offset] <= round.now_ms;
+            let is_due = value.is_none() && horizons[offset] <= pass.now_ms;
             assert!(*offset < end_offset, "{record:?} is gone, the end was {end_offset}");
             assert!(key.is_none() || is_due || has_successor(), "{record:?} is gone");
         }
         for from in self.offsets[0]..=self.offsets[3] {
-            let expected: Vec<Shown> = shown.iter().filter(|(offset, ..)| *offset >= from).cloned().collect();
+            let expected: Vec<Consumed> =
+                consumed.iter().filter(|(offset, ..)| *offset >= from).cloned().collect();
             assert_eq!(view(log, from, COMMITTED), expected, "from {from}");
         }
     }
 
-    fn check(&self, log: &Log, round: &Cleaning, end_offset: i64) {
+    fn check(&self, log: &Log, pass: &PassInput, end_offset: i64) {
         let now = Self::new(log);
         assert_eq!((now.offsets, &now.epochs), (self.offsets, &self.epochs));
         assert_eq!(now.producers, self.producers);
-        self.check_view(log, round, end_offset);
-        assert_eq!(log.check_transaction_indexes(Offset(0)).expect("a look"), [], "indexes that are wrong");
+        self.check_view(log, pass, end_offset);
+        assert_eq!(log.check_transaction_indexes(Offset(0)).expect("a check"), [], "wrong indexes");
     }
 
-    /// A start that has nothing but the batches knows the same producers, and shows the same.
-    fn check_rebuilt(&self, place: &Fixture, log: &Log) {
-        let copy = copy_of(place, &[".snapshot", ".txnindex", ".index", ".timeindex", "abort-counts"]);
+    /// Checks that recovery from the segments alone yields the same producers and committed records.
+    fn check_rebuilt(&self, dir: &Fixture, log: &Log) {
+        let copy = copy_of(dir, &[".snapshot", ".txnindex", ".index", ".timeindex", "abort-counts"]);
         let from = LogState {
             log_start_offset: Some(log.log_start_offset()),
             high_watermark: Some(log.high_watermark()),
@@ -109,33 +112,33 @@ impl Before {
         let offsets = [rebuilt.log_start_offset(), rebuilt.high_watermark(), rebuilt.last_stable_offset()];
         assert_eq!(offsets.map(|offset| offset.0), self.offsets[..3]);
         assert_eq!(rebuilt.log_end_offset().0, self.offsets[3]);
-        let shown = view(log, self.offsets[0], COMMITTED);
-        assert_eq!(view(&rebuilt, self.offsets[0], COMMITTED), shown);
-        let batches: Vec<Parsed> = segments(log).iter().flat_map(|(_, bytes)| parse(bytes)).collect();
+        let consumed = view(log, self.offsets[0], COMMITTED);
+        assert_eq!(view(&rebuilt, self.offsets[0], COMMITTED), consumed);
+        let batches: Vec<ParsedBatch> = segments(log).iter().flat_map(|(_, bytes)| parse(bytes)).collect();
         let rebuilt = producers(&rebuilt);
-        for (id, known) in &self.producers {
-            let is_found = match known.1 {
+        for (id, position) in &self.producers {
+            let is_found = match position.1 {
                 // State below the log start offset may be dropped.
                 Some((_, last)) => last >= self.offsets[0],
-                // A marker without its record says nothing of its epoch (a weakness of the format, Kafka's too).
+                // An emptied marker does not restore its producer's epoch, as in Kafka.
                 None => batches.iter().rfind(|batch| batch.header.producer_id == *id).is_some_and(|batch| {
                     !batch.records.is_empty() && batch.header.base_offset >= self.offsets[0]
                 }),
             };
-            let found = rebuilt.get(id).map(|found| match known.1 {
+            let found = rebuilt.get(id).map(|found| match position.1 {
                 Some(_) => *found,
-                // The log may have a batch of it from before it was forgotten.
+                // The log may still hold a batch from before the producer expired.
                 None => (found.0, None),
             });
-            assert!(!is_found || found == Some(*known), "producer {id} was {known:?} and is {found:?}");
+            assert!(!is_found || found == Some(*position), "producer {id} was {position:?} and is {found:?}");
         }
     }
 }
 
-/// The files of a log in another place, but for those with these endings.
-fn copy_of(place: &Fixture, without: &[&str]) -> Fixture {
+/// Copies a log's files, except those with these suffixes.
+fn copy_of(dir: &Fixture, without: &[&str]) -> Fixture {
     let copy = memory().0;
-    for (name, bytes) in place.files() {
+    for (name, bytes) in dir.files() {
         if !without.iter().any(|suffix| name.ends_with(suffix)) && !name.ends_with(".deleted") {
             copy.put(name, &bytes);
         }
@@ -144,31 +147,31 @@ fn copy_of(place: &Fixture, without: &[&str]) -> Fixture {
 }
 
 struct Run {
-    place: Fixture,
+    dir: Fixture,
     log: Log,
-    writer: Writer,
+    writer: RandomWriter,
     first_dirty: i64,
     counts: BTreeMap<&'static str, usize>,
 }
 
 impl Run {
     fn new(seed: u64) -> Self {
-        let mut writer = Writer::new(seed);
-        let (place, config) = (memory().0, random_config(&mut writer.rng));
-        let log = place.open(&config);
-        Self { place, log, writer, first_dirty: 0, counts: BTreeMap::new() }
+        let mut writer = RandomWriter::new(seed);
+        let (dir, config) = (memory().0, random_config(&mut writer.rng));
+        let log = dir.open(&config);
+        Self { dir, log, writer, first_dirty: 0, counts: BTreeMap::new() }
     }
 
     fn config(&self) -> LogConfig {
         self.log.config()
     }
 
-    fn count(&mut self, what: &'static str, is_so: bool) {
-        *self.counts.entry(what).or_default() += usize::from(is_so);
+    fn count(&mut self, context: &'static str, happened: bool) {
+        *self.counts.entry(context).or_default() += usize::from(happened);
     }
 
-    /// What happens between two rounds.
-    fn live(&mut self) {
+    /// Simulates the activity between two passes.
+    fn write_and_advance(&mut self) {
         let batches = *self.writer.rng.pick(&[0, 10, 40]);
         self.writer.write(&self.log, batches);
         let (high_watermark, end) = (self.log.high_watermark().0, self.log.log_end_offset().0);
@@ -199,7 +202,7 @@ impl Run {
         self.count("log start moved", starts_inside);
     }
 
-    fn round(&mut self) {
+    fn pass(&mut self) {
         let start = self.log.log_start_offset().0;
         let rng = &mut self.writer.rng;
         // A checkpoint may be lost.
@@ -211,74 +214,75 @@ impl Run {
         }
         let keys_max = *rng.pick(&[1, 2, 5, 10, 1000, 1000]);
         let now_ms = self.writer.now_ms;
-        let round = cleaning(&self.log, range, now_ms, keys_max);
+        let pass = pass_input(&self.log, range, now_ms, keys_max);
         let before = Before::new(&self.log);
-        let expected = clean(&round);
-        let mut cleaner = Cleaner::new(&room_for(keys_max)).expect("a cleaner");
-        let report =
-            cleaner.clean(&self.log, range, now_ms, &|_| ControlFlow::Continue(())).expect("a cleaning");
+        let expected = clean(&pass);
+        let mut cleaner = Cleaner::new(&with_map_for(keys_max)).expect("a cleaner");
+        let report = cleaner.clean(&self.log, range, now_ms, &|_| ControlFlow::Continue(())).expect("a pass");
         if let Some(difference) = difference(&self.log, &expected.batches) {
-            panic!("{difference}\n{range:?}, {keys_max} keys, now {now_ms}, {:?}", round.last_records);
+            panic!("{difference}\n{range:?}, {keys_max} keys, now {now_ms}, {:?}", pass.last_records);
         }
         assert_eq!(report.end_offset.0, expected.end_offset);
-        // A segment is not written again for an entry that says nothing: it goes with its marker.
-        let says_nothing = |[id, first, marker, _]: &AbortEntry| {
-            let of_it = |batch: &&Parsed| batch.header.producer_id == *id && batch.last_offset() >= *first;
-            let left: Vec<Parsed> = expected.batches.iter().flat_map(|batch| parse(&batch.bytes)).collect();
-            let mut of_it = left.iter().filter(of_it);
+        // A segment is not rewritten just to drop a redundant index entry. The entry is removed with its marker.
+        let is_redundant = |[id, first, marker, _]: &AbortEntry| {
+            let of_it =
+                |batch: &&ParsedBatch| batch.header.producer_id == *id && batch.last_offset() >= *first;
+            let retained: Vec<ParsedBatch> =
+                expected.batches.iter().flat_map(|batch| parse(&batch.bytes)).collect();
+            let mut of_it = retained.iter().filter(of_it);
             of_it.next().is_some_and(|batch| batch.last_offset() == *marker && batch.horizon().is_some())
         };
         let (entries, mut spared) = (aborted(&self.log), 0);
         let entries = entries.into_iter().filter(|entry| {
-            let is_spared = !expected.aborted.contains(entry) && says_nothing(entry);
+            let is_spared = !expected.aborted.contains(entry) && is_redundant(entry);
             spared += usize::from(is_spared);
             !is_spared
         });
         assert_eq!(entries.collect::<Vec<_>>(), expected.aborted);
         assert!(spared < 3, "{spared} entries of transactions without data");
-        before.check(&self.log, &round, expected.end_offset);
+        before.check(&self.log, &pass, expected.end_offset);
         if self.writer.rng.once_in(3) {
-            before.check_rebuilt(&self.place, &self.log);
+            before.check_rebuilt(&self.dir, &self.log);
         }
         self.first_dirty = expected.end_offset;
-        let bytes: usize = round.segments.iter().map(|(_, bytes)| bytes.len()).sum();
-        let left: usize = segments(&self.log).iter().map(|(_, bytes)| bytes.len()).sum();
-        self.count("rounds", true);
-        self.count("rounds that removed something", left < bytes);
-        self.count("rounds with a map that was full", report.end_offset < range.first_uncleanable_offset);
+        let bytes: usize = pass.segments.iter().map(|(_, bytes)| bytes.len()).sum();
+        let retained: usize = segments(&self.log).iter().map(|(_, bytes)| bytes.len()).sum();
+        self.count("passes", true);
+        self.count("passes that removed something", retained < bytes);
+        self.count("passes with a full map", report.end_offset < range.first_uncleanable_offset);
         self.count(
-            "rounds with a high watermark below the end",
+            "passes with a high watermark below the end",
             self.log.high_watermark() < self.log.log_end_offset(),
         );
         self.count("merged segments", report.replaced > report.written);
         let emptied = expected.batches.iter().any(|batch| batch.bytes.len() == 61);
         self.count("emptied batches", emptied);
-        self.count("batches packed anew", expected.batches.iter().any(|batch| batch.is_packed_anew));
+        self.count("recompressed batches", expected.batches.iter().any(|batch| batch.is_recompressed));
     }
 }
 
 #[test]
-fn every_round_leaves_what_the_twin_says() {
+fn every_pass_on_a_random_log_matches_the_model() {
     let (first, seeds) = (setting("REDRIVE_FIRST_SEED", 0), setting("REDRIVE_SEEDS", 60));
     let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
     for seed in first..first + seeds {
-        let _told = Told(seed);
+        let _seed = SeedOnPanic(seed);
         let mut run = Run::new(seed);
         for _ in 0..6 {
-            run.live();
-            run.round();
+            run.write_and_advance();
+            run.pass();
         }
         assert!(run.config().check().is_ok());
-        run.counts.iter().for_each(|(what, count)| *counts.entry(what).or_default() += count);
+        run.counts.iter().for_each(|(context, count)| *counts.entry(context).or_default() += count);
     }
     println!("seeds {first}..{}: {counts:?}", first + seeds);
     assert!(counts.values().all(|count| *count as u64 * 10 > seeds), "{counts:?}");
 }
 
-/// Says which seed it was that failed.
-struct Told(u64);
+/// Prints the seed if the test panics.
+struct SeedOnPanic(u64);
 
-impl Drop for Told {
+impl Drop for SeedOnPanic {
     fn drop(&mut self) {
         if std::thread::panicking() {
             eprintln!("seed {}", self.0);

@@ -1,98 +1,140 @@
-//! Interpreter of the case table.
+//! Table-driven tests of the records and batches that compaction retains, and their interpreter.
+//!
+//! `fixtures/cases/compaction.json` has one group per test. A group maps a sentence to a case: a log and a list of
+//! `passes`. Each case runs three times: in memory, in memory with an unclean restart after each pass, and on disk with
+//! zstd and restarts.
+//!
+//! # Setup
+//!
+//! | key | meaning | default |
+//! |---|---|---|
+//! | `log` | the batches, in the notation of `harness::notation` | |
+//! | `firstBatch` | a batch before them, given field by field | none |
+//! | `settings` | topic settings, applied after the log is written | `delete.retention.ms` 50000 |
+//! | `mapKeys` | capacity of the offset map | 100 |
+//! | `restarts` | `false` skips the restarts between passes | `true` |
+//!
+//! # Input of a pass
+//!
+//! | key | meaning | default |
+//! |---|---|---|
+//! | `append` | batches to append first | none |
+//! | `highWatermark` | the high watermark | the log end |
+//! | `firstDirty` | the first dirty offset | the end of the previous pass |
+//! | `afterMs` | the time since the log was written at 1700000000000 | 0 |
+//!
+//! # Expectations after a pass
+//!
+//! Only `records` is required. Segments after the cleanable range must always be unchanged.
+//!
+//! | key | compared with |
+//! |---|---|
+//! | `records` | offsets of all records, including markers |
+//! | `batches` | last offsets of all batches, including empty ones |
+//! | `committed` | offsets that a read_committed consumer sees |
+//! | `segments` | base offsets |
+//! | `aborted` | transaction index entries: producer, first offset, marker, last stable offset |
+//! | `sequences` | each producer and its last sequence |
+//! | `headers` | the listed fields of the first batches |
+//! | `unchanged` | `true` if every batch must keep its bytes |
+//! | `end`, `keys`, `read`, `written`, `invalid` | the cleaner's report |
+//!
+//! `attributes` omits the codec: 8 is log append time, 16 transactional, 32 control and 64 delete horizon.
+//!
+//! # Segment files
+//!
+//! A case can instead list `logs`, each compacted in one pass with the expectations above. Their `files` give each
+//! segment's base offset, then the offsets of its records, which have distinct keys. `opened` is the expected list of
+//! base offsets after recovery.
 
 use redrive::compaction::CleaningReport;
 use redrive::log::Log;
 use redrive::types::Offset;
 use redrive_tests::harness::log::{Fixture, NOW, memory, on_disk};
 use redrive_tests::logs::{BatchSpec, Codec, RecordSpec};
-use redrive_tests::rows::{lists, number, numbers, row};
+use redrive_tests::rows::{self, lists, number, numbers};
 use serde_json::Value;
 
 use crate::harness::notation::{
-    Left, Writing, aborted, append, batches, clean, committed, compacted, last_offsets, last_sequences,
-    range, records, room_for, stop_and_check,
+    NotationWriter, StoredBatch, aborted, append, batches, check_unclean_restart, clean, committed,
+    compacted, last_offsets, last_sequences, range, records, with_map_for,
 };
 
-// ---- rows ----
-
-/// Carries out a row: as it stands, and with an unclean shutdown after each cleaning.
-pub(crate) fn check(name: &str) {
-    for (place, codec, restarts) in
-        [(memory().0, Codec::None, false), (memory().0, Codec::None, true), (on_disk(), Codec::Zstd, true)]
-    {
-        check_in(name, &place, codec, restarts);
-    }
+fn check_group(group: &str) {
+    rows::check_group("compaction.json", group, |name, case| {
+        if let Some(logs) = case.get("logs") {
+            return check_files(name, logs);
+        }
+        check_passes(name, case, &memory().0, Codec::None, false);
+        check_passes(name, case, &memory().0, Codec::None, true);
+        check_passes(name, case, &on_disk(), Codec::Zstd, true);
+    });
 }
 
-fn check_in(name: &str, place: &Fixture, codec: Codec, restarts: bool) {
-    let row = row("cleaner.json", name);
-    let mut log = place.open(&compacted());
-    let mut writing = Writing { codec, ..Writing::default() };
-    if let Some(first) = row.get("first") {
-        append(&log, &described(first, codec));
+fn check_passes(name: &str, case: &Value, dir: &Fixture, codec: Codec, restarts: bool) {
+    let mut log = dir.open(&compacted());
+    let mut writer = NotationWriter { codec, ..NotationWriter::default() };
+    if let Some(first) = case.get("firstBatch") {
+        append(&log, &first_batch(first, codec));
     }
-    writing.append(&log, row["log"].as_str().expect("a log"));
-    set_limits(&log, &row);
-    let room = room_for(row.get("room").map_or(100, number) as usize);
-    // A start knows less of a producer of which only an emptied marker is left.
-    let restarts = restarts && row["restarts"] != false;
+    writer.append(&log, case["log"].as_str().expect("a log"));
+    apply_settings(&log, case);
+    let config = with_map_for(case.get("mapKeys").map_or(100, number) as usize);
+    // Recovery cannot restore the epoch of a producer whose only batch is an emptied marker.
+    let restarts = restarts && case["restarts"] != false;
     let mut from = 0;
-    for (round, expected) in row["rounds"].as_array().expect("rounds").iter().enumerate() {
-        let why = format!("{name}, cleaning {round}, {codec:?}, restarts: {restarts}");
+    for (pass, expected) in case["passes"].as_array().expect("passes").iter().enumerate() {
+        let context = format!("{name}, pass {pass}, {codec:?}, restarts: {restarts}");
         if let Some(text) = expected["append"].as_str() {
-            writing.append(&log, text);
+            writer.append(&log, text);
         }
-        if let Some(offset) = expected.get("replicated") {
+        if let Some(offset) = expected.get("highWatermark") {
             log.update_high_watermark(Offset(number(offset))).expect("an offset");
         }
-        from = expected.get("from").map_or(from, number);
-        let now_ms = NOW + expected.get("after").map_or(0, number);
+        from = expected.get("firstDirty").map_or(from, number);
+        let now_ms = NOW + expected.get("afterMs").map_or(0, number);
         let untouched = range(&log, from).first_uncleanable_offset.0;
-        let behind = || -> Vec<Left> {
+        let tail = || -> Vec<StoredBatch> {
             batches(&log).into_iter().filter(|batch| batch.last_offset >= untouched).collect()
         };
-        let before = behind();
-        // Times of files mean nothing since there are delete horizons.
-        touch(place, if round % 2 == 0 { 0 } else { 2 * NOW });
+        let before = tail();
+        // Only delete horizons count, not modification times.
+        touch(dir, if pass % 2 == 0 { 0 } else { 2 * NOW });
         let all = batches(&log);
-        let report = clean(&log, &room, from, now_ms).unwrap_or_else(|error| panic!("{why}: {error}"));
-        assert_eq!(behind(), before, "{why}");
-        assert!(expected["unchanged"] != true || batches(&log) == all, "{why}");
-        check_left(&log, expected, &why);
-        check_report(&report, expected, &why);
+        let report = clean(&log, &config, from, now_ms).unwrap_or_else(|error| panic!("{context}: {error}"));
+        assert_eq!(tail(), before, "{context}");
+        assert!(expected["unchanged"] != true || batches(&log) == all, "{context}");
+        check_retained(&log, expected, &context);
+        check_report(&report, expected, &context);
         from = report.end_offset.0;
         if restarts {
-            log = stop_and_check(place, log, &why);
+            log = check_unclean_restart(dir, log, &context);
         }
     }
-    stop_and_check(place, log, name);
+    check_unclean_restart(dir, log, name);
 }
 
-/// Gives the log the settings that a row names.
-pub(crate) fn set_limits(log: &Log, row: &Value) {
+fn apply_settings(log: &Log, case: &Value) {
     let mut config = log.config();
-    for (name, value) in row.get("settings").and_then(Value::as_object).into_iter().flatten() {
+    for (name, value) in case.get("settings").and_then(Value::as_object).into_iter().flatten() {
         match name.as_str() {
             "segment.bytes" => config.segment_bytes = number(value) as u32,
-            "segment.index.bytes" => config.segment_index_bytes = number(value) as u32,
-            "index.interval.bytes" => config.index_interval_bytes = number(value) as u32,
-            "max.message.bytes" => config.max_message_bytes = number(value) as u32,
             "delete.retention.ms" => config.delete_retention_ms = number(value),
-            _ => panic!("no setting is called {name}"),
+            _ => panic!("unknown setting {name}"),
         }
     }
     log.set_config(config).expect("settings");
 }
 
-/// Lets the files look as if they were changed at another time.
-fn touch(place: &Fixture, ms: i64) {
-    for name in place.with_suffix(".log") {
-        let file = place.storage.open_writable(&place.path(name)).expect("a file");
+/// Sets the modification time of every segment.
+fn touch(dir: &Fixture, ms: i64) {
+    for name in dir.with_suffix(".log") {
+        let file = dir.storage.open_writable(&dir.path(name)).expect("a file");
         file.set_modified_ms(ms).expect("another time");
     }
 }
 
-fn check_report(report: &CleaningReport, expected: &Value, why: &str) {
+fn check_report(report: &CleaningReport, expected: &Value, context: &str) {
     let counts = [
         ("end", report.end_offset.0),
         ("keys", report.keys as i64),
@@ -101,37 +143,42 @@ fn check_report(report: &CleaningReport, expected: &Value, why: &str) {
         ("invalid", report.invalid_records as i64),
     ];
     for (name, count) in counts {
-        assert_eq!(count, expected.get(name).map_or(count, number), "{name}, {why}");
+        assert_eq!(count, expected.get(name).map_or(count, number), "{name}, {context}");
     }
 }
 
-pub(crate) fn check_left(log: &Log, expected: &Value, why: &str) {
-    assert_eq!(records(log), numbers(&expected["records"]), "records, {why}");
+fn check_retained(log: &Log, expected: &Value, context: &str) {
+    assert_eq!(records(log), numbers(&expected["records"]), "records, {context}");
     if let Some(batches) = expected.get("batches") {
-        assert_eq!(last_offsets(log), numbers(batches), "batches, {why}");
+        assert_eq!(last_offsets(log), numbers(batches), "batches, {context}");
     }
     if let Some(entries) = expected.get("aborted") {
-        assert_eq!(aborted(log), lists(entries), "transaction index, {why}");
+        assert_eq!(aborted(log), lists(entries), "transaction index, {context}");
     }
     if let Some(offsets) = expected.get("committed") {
-        assert_eq!(committed(log), numbers(offsets), "committed records, {why}");
+        assert_eq!(committed(log), numbers(offsets), "committed records, {context}");
     }
     if let Some(sequences) = expected.get("sequences") {
-        assert_eq!(last_sequences(log), lists(sequences), "sequences, {why}");
+        assert_eq!(last_sequences(log), lists(sequences), "sequences, {context}");
     }
     if let Some(bases) = expected.get("segments") {
         let found: Vec<i64> = log.segment_base_offsets().iter().map(|base| base.0).collect();
-        assert_eq!(found, numbers(bases), "segments, {why}");
+        assert_eq!(found, numbers(bases), "segments, {context}");
     }
     for (batch, fields) in batches(log).iter().zip(expected["headers"].as_array().into_iter().flatten()) {
         for (name, value) in fields.as_object().expect("fields") {
-            assert_eq!(batch.field(name), *value, "{name} of the batch up to {}, {why}", batch.last_offset);
+            assert_eq!(
+                batch.field(name),
+                *value,
+                "{name} of the batch up to {}, {context}",
+                batch.last_offset
+            );
         }
     }
 }
 
-/// The batch that a row describes.
-fn described(batch: &Value, codec: Codec) -> BatchSpec {
+/// Builds a case's `firstBatch`.
+fn first_batch(batch: &Value, codec: Codec) -> BatchSpec {
     let list = |name: &str| batch.get(name).map(numbers);
     let offsets = list("offsets").expect("offsets");
     let times = list("times").unwrap_or_else(|| vec![NOW; offsets.len()]);
@@ -161,29 +208,73 @@ fn described(batch: &Value, codec: Codec) -> BatchSpec {
     }
 }
 
-/// Cleans logs whose files a row describes.
-pub(crate) fn check_files(name: &str) {
-    for (number, expected) in row("cleaner.json", name)["logs"].as_array().expect("logs").iter().enumerate() {
-        let place = memory().0;
+fn check_files(name: &str, logs: &Value) {
+    for (number, expected) in logs.as_array().expect("logs").iter().enumerate() {
+        let dir = memory().0;
         for file in lists(&expected["files"]) {
             let batches = file[1..].iter().flat_map(|offset| {
                 let key = offset.to_string().into_bytes();
                 let batch = BatchSpec::single(*offset, key, Some(b"value".to_vec()));
                 BatchSpec { base_timestamp: NOW, ..batch }.encode()
             });
-            place.put(format!("{:020}.log", file[0]), &batches.collect::<Vec<u8>>());
+            dir.put(format!("{:020}.log", file[0]), &batches.collect::<Vec<u8>>());
         }
-        let log = place.open_unclean(&compacted()).0;
+        let log = dir.open_unclean(&compacted()).0;
         if let Some(opened) = expected.get("opened") {
             let found: Vec<i64> = log.segment_base_offsets().iter().map(|base| base.0).collect();
             assert_eq!(found, numbers(opened), "{name}, log {number}");
         }
         log.update_high_watermark(log.log_end_offset()).expect("an offset");
-        let from = expected.get("from").map_or(0, redrive_tests::rows::number);
-        let report = clean(&log, &room_for(100), from, NOW).expect("a cleaning");
-        let why = format!("{name}, log {number}");
-        check_report(&report, expected, &why);
-        check_left(&log, expected, &why);
-        stop_and_check(&place, log, &why);
+        let from = expected.get("firstDirty").map_or(0, rows::number);
+        let report = clean(&log, &with_map_for(100), from, NOW).expect("a pass");
+        let context = format!("{name}, log {number}");
+        check_report(&report, expected, &context);
+        check_retained(&log, expected, &context);
+        check_unclean_restart(&dir, log, &context);
+    }
+}
+
+#[test]
+fn offset_map() {
+    check_group("offset_map");
+}
+
+#[test]
+fn superseded_records() {
+    check_group("superseded_records");
+}
+
+#[test]
+fn tombstones() {
+    check_group("tombstones");
+}
+
+#[test]
+fn batch_headers() {
+    check_group("batch_headers");
+}
+
+#[test]
+fn producer_state() {
+    check_group("producer_state");
+}
+
+#[test]
+fn transactions() {
+    check_group("transactions");
+}
+
+#[test]
+fn sparse_offsets() {
+    check_group("sparse_offsets");
+}
+
+#[test]
+fn every_group_in_the_table_has_a_test() {
+    for group in rows::all("compaction.json").as_object().expect("groups").keys() {
+        assert!(
+            include_str!("retained_records_cases.rs").contains(&format!("check_group({group:?})")),
+            "{group}"
+        );
     }
 }

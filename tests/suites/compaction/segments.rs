@@ -1,4 +1,4 @@
-//! Segment grouping, sizes and replacement. Expected results are in `fixtures/cases/cleaner.json`.
+//! Segment grouping, sizes, corruption and replacement.
 
 use std::cell::Cell;
 use std::ops::ControlFlow;
@@ -13,17 +13,11 @@ use redrive_tests::harness::log::{
     Fixture, NOW, bases, log_name, memory, on_disk, places, snapshots, transactional,
 };
 use redrive_tests::logs::{BatchSpec, Codec, RecordSpec};
-use redrive_tests::rows::{lists, number, numbers};
 
 use crate::harness::notation::{
-    Writing, aborted, append, batches, clean, committed, compacted, last_offsets, range, records, room_for,
-    stop_and_check,
+    NotationWriter, aborted, append, batches, check_unclean_restart, clean, committed, compacted,
+    last_offsets, range, records, with_map_for,
 };
-use crate::retained_records_cases::{check_files, set_limits};
-
-fn row(name: &str) -> serde_json::Value {
-    redrive_tests::rows::row("cleaner.json", name)
-}
 
 /// Appends an uncompressed batch of records with these keys and long values.
 fn long(log: &Log, keys: &[&str], value_bytes: usize) {
@@ -43,213 +37,174 @@ fn long_batch(log: &Log, keys: &[&str], value_bytes: usize) -> BatchSpec {
 }
 
 fn clean_all(log: &Log) -> Result<CleaningReport, Error> {
-    clean(log, &room_for(100), 0, NOW)
-}
-
-#[test]
-fn c03_r245_offsets_that_are_missing_at_the_end_of_a_segment() {
-    check_files("c03_r245");
+    clean(log, &with_map_for(100), 0, NOW)
 }
 
 // ---- sizes ----
 
 #[test]
-fn c03_r257_batches_larger_than_what_is_written_at_once() {
-    let place = memory().0;
-    let log = place.open(&compacted());
+fn batches_larger_than_the_write_buffer_are_compacted() {
+    let dir = memory().0;
+    let log = dir.open(&compacted());
     for keys in [["a", "b"], ["a", "c"], ["a", "d"], ["a", "e"]] {
         long(&log, &keys, 1_300_000);
     }
     log.roll(NOW).expect("a roll");
-    clean_all(&log).expect("a cleaning");
+    clean_all(&log).expect("a pass");
     assert_eq!((records(&log), last_offsets(&log)), (vec![1, 3, 5, 6, 7], vec![1, 3, 5, 7]));
-    stop_and_check(&place, log, "large batches");
+    check_unclean_restart(&dir, log, "large batches");
 }
 
-/// Aborted batches that go completely, and what comes after them.
+/// Checks that `count` aborted batches are removed and the batches after them are kept.
 fn check_aborted(count: i32, value_bytes: usize) {
-    let place = memory().0;
-    let log = place.open(&compacted());
+    let dir = memory().0;
+    let log = dir.open(&compacted());
     for base_sequence in 0..count {
         let batch = transactional(long_batch(&log, &["a"], value_bytes));
         append(&log, &BatchSpec { producer_id: 1, producer_epoch: 0, base_sequence, ..batch });
     }
-    let mut writing = Writing { sequences: [(1, count)].into(), ..Writing::default() };
-    writing.append(&log, "n b; n b; A1; p1 c; C1 |");
-    clean_all(&log).expect("a cleaning");
+    let mut writer = NotationWriter { sequences: [(1, count)].into(), ..NotationWriter::default() };
+    writer.append(&log, "n b; n b; A1; p1 c; C1 |");
+    clean_all(&log).expect("a pass");
     let next = i64::from(count);
     assert_eq!(
         (records(&log), last_offsets(&log)),
         ((next + 1..next + 5).collect(), (next + 1..next + 5).collect())
     );
-    stop_and_check(&place, log, "aborted batches");
+    check_unclean_restart(&dir, log, "aborted batches");
 }
 
 #[test]
-fn c03_r280_a_large_aborted_batch_and_what_comes_after_it() {
+fn a_large_aborted_batch_is_removed_and_later_batches_are_kept() {
     check_aborted(1, 3 << 20);
 }
 
 #[test]
-fn fc_53_a_stretch_of_which_nothing_is_kept() {
+fn a_long_run_of_aborted_batches_is_removed_and_later_batches_are_kept() {
     check_aborted(20, 200 << 10);
 }
 
-/// Cleans a log with room set aside for its segments; the file must be as long as its batches.
-fn check_preallocated(place: &Fixture) {
+fn check_preallocated(dir: &Fixture) {
     let config = LogConfig { preallocate: true, segment_bytes: 1 << 20, ..compacted() };
-    let log = place.open(&config);
-    Writing::default().append(&log, "n a; n b; n c; n a; n b; n c | n d |");
-    clean_all(&log).expect("a cleaning");
+    let log = dir.open(&config);
+    NotationWriter::default().append(&log, "n a; n b; n c; n a; n b; n c | n d |");
+    clean_all(&log).expect("a pass");
     assert_eq!((records(&log), bases(&log)), (vec![3, 4, 5, 6], vec![0, 7]));
     let bytes: usize = batches(&log).iter().map(|batch| batch.bytes.len()).sum();
-    assert_eq!(place.file(log_name(0)).len(), bytes);
+    assert_eq!(dir.file(log_name(0)).len(), bytes);
     drop(log);
-    let (log, recovery) = place.open_unclean(&config);
+    let (log, recovery) = dir.open_unclean(&config);
     assert_eq!(recovery.segments[0].cut, None);
-    assert_eq!((records(&log), place.file(log_name(0)).len()), (vec![3, 4, 5, 6], bytes));
+    assert_eq!((records(&log), dir.file(log_name(0)).len()), (vec![3, 4, 5, 6], bytes));
 }
 
 #[test]
-fn c03_r258_a_cleaned_segment_is_as_long_as_its_batches() {
-    check_preallocated(&memory().0);
-}
-
-#[test]
-fn fc_63_no_zeros_behind_the_batches() {
+fn a_compacted_segment_has_no_preallocated_space_after_its_batches() {
     places().iter().for_each(check_preallocated);
 }
 
 #[test]
 fn without_aborted_transactions_there_is_no_transaction_index() {
-    let place = memory().0;
-    let log = place.open(&compacted());
-    Writing::default().append(&log, "n a | n a |");
-    clean_all(&log).expect("a cleaning");
-    assert_eq!((records(&log), place.with_suffix(".txnindex")), (vec![1], vec![]));
+    let dir = memory().0;
+    let log = dir.open(&compacted());
+    NotationWriter::default().append(&log, "n a | n a |");
+    clean_all(&log).expect("a pass");
+    assert_eq!((records(&log), dir.with_suffix(".txnindex")), (vec![1], vec![]));
 }
 
 #[test]
-fn c03_r259_segments_that_become_one() {
-    let row = row("c03_r259");
+fn segments_merge_up_to_the_size_and_index_limits() {
     let check = |limits: &dyn Fn(&Fixture, &mut LogConfig), expected: Vec<i64>| {
-        let place = memory().0;
-        // Only an entry of the time index for each segment.
-        let log = place.open(&LogConfig { index_interval_bytes: 4096, ..compacted() });
-        Writing::default().append(&log, row["log"].as_str().expect("a log"));
+        let dir = memory().0;
+        // Each segment gets one time index entry and no offset index entry.
+        let log = dir.open(&LogConfig { index_interval_bytes: 4096, ..compacted() });
+        NotationWriter::default().append(&log, "n 0 | n 1 | n 2 | n 3 | n 4 | n 5 | n 6 | n 7 | n 8 |");
         let (mut config, before) = (log.config(), batches(&log));
-        limits(&place, &mut config);
+        limits(&dir, &mut config);
         log.set_config(config).expect("settings");
-        clean_all(&log).expect("a cleaning");
+        clean_all(&log).expect("a pass");
         assert_eq!((bases(&log), batches(&log) == before), (expected, true));
-        stop_and_check(&place, log, "groups");
+        check_unclean_restart(&dir, log, "groups");
     };
-    for by_size in row["bySize"].as_array().expect("a list") {
-        let limit = |place: &Fixture, config: &mut LogConfig| {
-            let segment = place.file(log_name(0)).len() as i64;
-            config.segment_bytes = (segment * number(&by_size[0])) as u32;
-        };
-        check(&limit, numbers(&by_size[1]));
+    for (per_group, expected) in [(3, vec![0, 3, 6, 9]), (2, vec![0, 2, 4, 6, 8, 9])] {
+        check(
+            &|dir, config| config.segment_bytes = per_group * dir.file(log_name(0)).len() as u32,
+            expected.clone(),
+        );
+        check(&|_, config| config.segment_index_bytes = per_group * 12, expected);
     }
-    for by_index in row["byIndex"].as_array().expect("a list") {
-        let limit = |_: &Fixture, config: &mut LogConfig| {
-            config.segment_index_bytes = 12 * number(&by_index[0]) as u32;
-        };
-        check(&limit, numbers(&by_index[1]));
-    }
-    check(&|_, config| config.segment_bytes = 14, numbers(&row["tiny"]));
-    check(&|_, config| config.segment_bytes = i32::MAX as u32, numbers(&row["huge"]));
+    check(&|_, config| config.segment_bytes = 14, (0..10).collect());
+    check(&|_, config| config.segment_bytes = i32::MAX as u32, vec![0, 9]);
 }
 
 #[test]
-fn c03_r176_snapshots_of_segments_that_became_one() {
-    let row = row("c03_r176");
-    for place in places() {
-        let log = place.open(&compacted());
-        Writing::default().append(&log, row["log"].as_str().expect("a log"));
-        assert_eq!(snapshots(&place), numbers(&row["before"]));
-        let segment_bytes = (number(&row["perSegment"]) * log.size() as i64 / 5) as u32;
+fn merging_segments_deletes_the_producer_snapshots_inside_them() {
+    for dir in places() {
+        let log = dir.open(&compacted());
+        NotationWriter::default().append(&log, "i1 a | i2 b | i3 c | i4 d | i5 e |");
+        assert_eq!(snapshots(&dir), [1, 2, 3, 4, 5]);
+        let segment_bytes = (2 * log.size() / 5) as u32;
         log.set_config(LogConfig { segment_bytes, ..compacted() }).expect("settings");
-        clean_all(&log).expect("a cleaning");
-        assert_eq!((bases(&log), snapshots(&place)), (numbers(&row["segments"]), numbers(&row["after"])));
+        clean_all(&log).expect("a pass");
+        assert_eq!((bases(&log), snapshots(&dir)), (vec![0, 2, 4, 5], vec![2, 4, 5]));
         assert_eq!(records(&log), [0, 1, 2, 3, 4]);
-        stop_and_check(&place, log, "merged");
+        check_unclean_restart(&dir, log, "merged");
     }
 }
 
-#[test]
-fn c03_r260_offsets_within_reach_of_one_segment() {
-    check_files("c03_r260");
-}
-
-#[test]
-fn c03_r261_empty_segments_are_within_reach() {
-    check_files("c03_r261");
-}
-
-#[test]
-fn fc_61_offsets_far_apart_and_empty_segments() {
-    check_files("fc_61");
-}
-
-#[test]
-fn fc_62_offsets_out_of_reach_of_their_segment() {
-    check_files("fc_62");
-}
-
-/// A large batch, and a limit that would not let it in any more.
+/// Checks that a batch survives a pass after `max.message.bytes` was lowered below its size.
 fn check_large(value_bytes: usize) {
-    let row = row("c03_r262");
     for codec in [Codec::None, Codec::Zstd] {
-        let place = memory().0;
-        let log = place.open(&compacted());
-        let mut writing = Writing { codec, ..Writing::default() };
-        writing.append(&log, "n a; n b");
+        let dir = memory().0;
+        let log = dir.open(&compacted());
+        let mut writer = NotationWriter { codec, ..NotationWriter::default() };
+        writer.append(&log, "n a; n b");
         long(&log, &["c", "d"], value_bytes);
-        writing.append(&log, "n a |");
-        set_limits(&log, &row);
-        clean_all(&log).expect("a cleaning");
-        assert_eq!(records(&log), numbers(&row["records"]));
-        stop_and_check(&place, log, "a large batch");
+        writer.append(&log, "n a |");
+        log.set_config(LogConfig { max_message_bytes: 1024, ..log.config() }).expect("settings");
+        clean_all(&log).expect("a pass");
+        assert_eq!(records(&log), [1, 2, 3, 4]);
+        check_unclean_restart(&dir, log, "a large batch");
     }
 }
 
 #[test]
-fn c03_r262_a_batch_larger_than_the_limit() {
+fn a_batch_larger_than_max_message_bytes_is_kept() {
+    check_large(100 << 10);
     check_large(1 << 20);
 }
 
-// ---- damage ----
+// ---- corruption ----
 
-/// A damaged batch ends the cleaning, and nothing is changed.
+/// Checks that a corrupt batch fails the pass and changes no file.
 fn check_damaged(damage: impl Fn(&mut Vec<u8>)) {
-    for place in places() {
-        write_two_segments(&place);
-        place.edit(log_name(0), &damage);
-        check_refused(&place, &place.open(&compacted()));
+    for dir in places() {
+        write_two_segments(&dir);
+        dir.edit(log_name(0), &damage);
+        check_refused(&dir, &dir.open(&compacted()));
     }
 }
 
-fn write_two_segments(place: &Fixture) {
-    let log = place.open(&compacted());
-    Writing::default().append(&log, "n a; n a; n a; n a | n b; n b |");
+fn write_two_segments(dir: &Fixture) {
+    let log = dir.open(&compacted());
+    NotationWriter::default().append(&log, "n a; n a; n a; n a | n b; n b |");
     log.close().expect("closed");
 }
 
-fn check_refused(place: &Fixture, log: &Log) {
+fn check_refused(dir: &Fixture, log: &Log) {
     log.update_high_watermark(log.log_end_offset()).expect("an offset");
-    let before = place.files();
+    let before = dir.files();
     for _ in 0..2 {
-        let failed = clean_all(log).expect_err("a damaged batch");
+        let failed = clean_all(log).expect_err("a corrupt batch");
         assert!(matches!(failed, Error::Corrupt { .. }), "{failed}");
-        assert!(place.files() == before, "{failed}");
+        assert!(dir.files() == before, "{failed}");
     }
     assert!(!log.is_poisoned());
 }
 
 /// Flips bits in the first segment of an open log. Opening would repair an overlap before the cleaner sees it.
-fn flip_while_open(place: &Fixture, position: usize, bits: u8) {
-    let path = place.path(log_name(0));
+fn flip_while_open(dir: &Fixture, position: usize, bits: u8) {
+    let path = dir.path(log_name(0));
     let byte = std::fs::read(&path).expect("a segment")[position] ^ bits;
     let file = std::fs::File::options().write(true).open(path).expect("a segment");
     file.write_all_at(&[byte], position as u64).expect("written");
@@ -258,14 +213,13 @@ fn flip_while_open(place: &Fixture, position: usize, bits: u8) {
 const BATCH: usize = 61 + 9;
 
 #[test]
-fn c03_r263_headers_that_are_wrong() {
+fn a_wrong_magic_byte_or_batch_length_fails_the_pass() {
     check_damaged(|bytes| bytes[BATCH + 16] = 9);
     check_damaged(|bytes| bytes[3 * BATCH + 8..][..4].copy_from_slice(&1000u32.to_be_bytes()));
 }
 
 #[test]
-fn fc_54_a_batch_larger_than_the_limit_or_than_its_file() {
-    check_large(100 << 10);
+fn a_batch_length_far_beyond_the_file_fails_the_pass() {
     check_damaged(|bytes| {
         bytes.truncate(4 * BATCH);
         bytes.extend([0; 300]);
@@ -277,8 +231,8 @@ fn fc_54_a_batch_larger_than_the_limit_or_than_its_file() {
 
 /// An aborted batch's records are unused, but its record count still determines an allocation.
 #[test]
-fn an_aborted_batch_with_fewer_records_than_it_says() {
-    let place = memory().0;
+fn an_aborted_batch_with_an_inflated_record_count_fails_the_pass() {
+    let dir = memory().0;
     let batch = BatchSpec {
         producer_id: 1,
         producer_epoch: 0,
@@ -287,37 +241,37 @@ fn an_aborted_batch_with_fewer_records_than_it_says() {
         ..transactional(BatchSpec::single(0, b"a".to_vec(), None))
     };
     let marker = BatchSpec::marker(1, 1, 0, false, 0);
-    place.put(log_name(0), &[batch.encode(), marker.encode()].concat());
-    let log = place.open_unclean(&compacted()).0;
+    dir.put(log_name(0), &[batch.encode(), marker.encode()].concat());
+    let log = dir.open_unclean(&compacted()).0;
     log.roll(NOW).expect("a roll");
     log.update_high_watermark(log.log_end_offset()).expect("an offset");
     assert_eq!((log.log_end_offset(), aborted(&log).len()), (Offset(2), 1));
-    // The check before a replacement would read them.
-    let unchecked = CleanerConfig { checks_all: false, ..room_for(100) };
-    let failed = clean(&log, &unchecked, 0, NOW).expect_err("a damaged batch");
+    // Disable the check before replacement, which would read the records.
+    let unchecked = CleanerConfig { checks_all: false, ..with_map_for(100) };
+    let failed = clean(&log, &unchecked, 0, NOW).expect_err("a corrupt batch");
     assert!(matches!(failed, Error::Corrupt { .. }), "{failed}");
 }
 
-/// The checksum of a batch that loses a record, and of one that stays whole.
+/// Covers a batch that would be removed and one that would be copied.
 #[test]
-fn a_batch_with_a_wrong_checksum_is_not_written_again() {
+fn a_wrong_checksum_fails_the_pass() {
     check_damaged(|bytes| bytes[BATCH - 2] ^= 1);
     check_damaged(|bytes| bytes[4 * BATCH - 2] ^= 1);
 }
 
-/// Which of their records is the newest is not certain.
+/// The newest record of a key would be ambiguous.
 #[test]
-fn segments_whose_offsets_overlap_are_not_cleaned() {
-    let place = on_disk();
+fn segments_with_overlapping_offsets_fail_the_pass() {
+    let dir = on_disk();
     for (base, offsets) in [(0, &[0, 2][..]), (5, &[5])] {
         let batches = offsets.iter().map(|offset| BatchSpec::single(*offset, b"a".to_vec(), Some(vec![])));
-        place.put(log_name(base), &batches.flat_map(|batch| batch.encode()).collect::<Vec<u8>>());
+        dir.put(log_name(base), &batches.flat_map(|batch| batch.encode()).collect::<Vec<u8>>());
     }
-    let log = place.open_unclean(&compacted()).0;
+    let log = dir.open_unclean(&compacted()).0;
     log.roll(NOW).expect("a roll");
     log.update_high_watermark(log.log_end_offset()).expect("an offset");
-    flip_while_open(&place, BATCH - 1 + 7, 8);
-    let failed = clean_all(&log).expect_err("offsets that go back");
+    flip_while_open(&dir, BATCH - 1 + 7, 8);
+    let failed = clean_all(&log).expect_err("decreasing offsets");
     assert!(failed.to_string().contains("offset out of order: found 5, expected at least 11"), "{failed}");
     assert_eq!(records(&log), [0, 10, 5]);
 }
@@ -325,56 +279,56 @@ fn segments_whose_offsets_overlap_are_not_cleaned() {
 /// The CRC does not cover the base offset. A misplaced batch must not start a segment, or later batches become hard
 /// to find.
 #[test]
-fn batches_whose_offsets_go_back_are_not_cleaned() {
-    // Of the first, a middle and the last batch of a segment: a bit less, more, and more than a segment reaches.
+fn a_corrupt_base_offset_fails_the_pass() {
+    // In a middle and the last batch: an offset that is too low, too high, and beyond the segment's range.
     for (batch, byte, bit) in [(1, 7, 1), (1, 6, 1), (1, 3, 1), (3, 7, 2), (3, 6, 1), (3, 2, 1)] {
-        let place = on_disk();
-        write_two_segments(&place);
-        let log = place.open(&compacted());
-        flip_while_open(&place, batch * BATCH + byte, bit);
-        check_refused(&place, &log);
+        let dir = on_disk();
+        write_two_segments(&dir);
+        let log = dir.open(&compacted());
+        flip_while_open(&dir, batch * BATCH + byte, bit);
+        check_refused(&dir, &log);
     }
 }
 
 // ---- concurrent operations ----
 
 #[test]
-fn c03_r264_a_cleaning_that_is_broken_off() {
-    let place = memory().0;
-    let log = place.open(&compacted());
+fn a_pass_cancelled_at_any_point_changes_nothing() {
+    let dir = memory().0;
+    let log = dir.open(&compacted());
     for keys in [["a", "b"], ["a", "c"], ["a", "d"], ["a", "e"]] {
         long(&log, &keys, 1_300_000);
     }
     log.roll(NOW).expect("a roll");
-    let (before, mut cleaner) = (batches(&log), Cleaner::new(&room_for(10)).expect("a cleaner"));
-    let mut broken_off = 0;
+    let (before, mut cleaner) = (batches(&log), Cleaner::new(&with_map_for(10)).expect("a cleaner"));
+    let mut cancellations = 0;
     loop {
-        let asked = Cell::new(0);
-        let pace = |_| {
-            asked.set(asked.get() + 1);
-            if asked.get() > broken_off { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        let calls = Cell::new(0);
+        let throttle = |_| {
+            calls.set(calls.get() + 1);
+            if calls.get() > cancellations { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         };
-        match cleaner.clean(&log, range(&log, 0), NOW, &pace) {
+        match cleaner.clean(&log, range(&log, 0), NOW, &throttle) {
             Ok(_) => break,
             Err(error) => assert!(matches!(error, Error::Cancelled), "{error}"),
         }
         assert!(batches(&log) == before);
-        assert_eq!(place.with_suffix("cleaned"), [""; 0]);
-        broken_off += 1;
+        assert_eq!(dir.with_suffix("cleaned"), [""; 0]);
+        cancellations += 1;
     }
-    assert!(broken_off > 6, "while keys were read and while segments were written: {broken_off}");
+    assert!(cancellations > 6, "while keys were read and while segments were written: {cancellations}");
     assert_eq!(records(&log), [1, 3, 5, 6, 7]);
 }
 
 #[test]
-fn c03_r265_segments_that_are_deleted_before_they_are_replaced() {
-    for (log_start, left, segments) in [
+fn segments_deleted_during_a_pass_are_removed_exactly_once() {
+    for (log_start, retained, segments) in [
         (2, vec![1, 3, 5, 7, 8, 9], vec![0, 8, 10]),
         (8, vec![8, 9], vec![8, 10]),
         (9, vec![8, 9], vec![8, 10]),
     ] {
-        let (place, storage) = memory();
-        let log = place.open(&LogConfig { segment_bytes: 12 << 20, ..compacted() });
+        let (dir, storage) = memory();
+        let log = dir.open(&LogConfig { segment_bytes: 12 << 20, ..compacted() });
         for keys in [["a", "b"], ["a", "c"], ["a", "d"], ["a", "e"]] {
             long(&log, &keys, 1_300_000);
             log.roll(NOW).expect("a roll");
@@ -382,18 +336,18 @@ fn c03_r265_segments_that_are_deleted_before_they_are_replaced() {
         long(&log, &["a", "f"], 5_000_000);
         log.roll(NOW).expect("a roll");
         let is_deleted = Cell::new(false);
-        let pace = |_| {
-            if !is_deleted.get() && !place.with_suffix(".cleaned").is_empty() {
+        let throttle = |_| {
+            if !is_deleted.get() && !dir.with_suffix(".cleaned").is_empty() {
                 is_deleted.set(true);
                 log.increment_log_start_offset(Offset(log_start)).expect("moved");
                 log.delete_old_segments(NOW).expect("deleted");
             }
             ControlFlow::Continue(())
         };
-        let mut cleaner = Cleaner::new(&room_for(10)).expect("a cleaner");
-        let report = cleaner.clean(&log, range(&log, 0), NOW, &pace).expect("no error");
+        let mut cleaner = Cleaner::new(&with_map_for(10)).expect("a cleaner");
+        let report = cleaner.clean(&log, range(&log, 0), NOW, &throttle).expect("no error");
         assert!(is_deleted.get());
-        assert_eq!((report.end_offset, records(&log), bases(&log)), (Offset(10), left, segments));
+        assert_eq!((report.end_offset, records(&log), bases(&log)), (Offset(10), retained, segments));
         assert_eq!(log.remove_deleted(i64::MAX).expect("removed"), 4);
         for old in ["00.log", "02.log", "04.log", "06.log"] {
             let count = |is_it: &dyn Fn(&Operation) -> bool| {
@@ -408,61 +362,61 @@ fn c03_r265_segments_that_are_deleted_before_they_are_replaced() {
             );
             assert_eq!((renamed, removed), (1, 1), "{old}, log start {log_start}");
         }
-        stop_and_check(&place, log, "deleted meanwhile");
+        check_unclean_restart(&dir, log, "deleted during the pass");
     }
 }
 
-/// The marker of an aborted transaction goes unseen where its segment is deleted while that is gone through: what its producer
-/// committed later is not aborted for that.
+/// The cleaner never sees the abort marker, because its segment is deleted while it is being scanned.
 #[test]
-fn a_transaction_that_was_deleted_meanwhile_is_over() {
-    let place = memory().0;
-    let log = place.open(&compacted());
+fn an_abort_deleted_during_a_pass_does_not_abort_the_producers_later_commits() {
+    let dir = memory().0;
+    let log = dir.open(&compacted());
     let large = transactional(long_batch(&log, &["a"], 1_300_000));
     append(&log, &BatchSpec { producer_id: 1, producer_epoch: 0, base_sequence: 0, ..large });
-    let mut writing = Writing { sequences: [(1, 1)].into(), ..Writing::default() };
-    writing.append(&log, "n b; A1 | p1 c d; C1 | p1 e; A1; p1 f; C1 |");
+    let mut writer = NotationWriter { sequences: [(1, 1)].into(), ..NotationWriter::default() };
+    writer.append(&log, "n b; A1 | p1 c d; C1 | p1 e; A1; p1 f; C1 |");
     log.set_config(LogConfig { segment_bytes: 14, ..compacted() }).expect("settings");
-    let pace = |_| {
+    let throttle = |_| {
         if log.log_start_offset() == Offset(0) {
             log.increment_log_start_offset(Offset(3)).expect("moved");
             assert_eq!(log.delete_old_segments(NOW).expect("deleted").count(), 1);
         }
         ControlFlow::Continue(())
     };
-    let mut cleaner = Cleaner::new(&room_for(10)).expect("a cleaner");
-    cleaner.clean(&log, range(&log, 0), NOW, &pace).expect("no error");
+    let mut cleaner = Cleaner::new(&with_map_for(10)).expect("a cleaner");
+    cleaner.clean(&log, range(&log, 0), NOW, &throttle).expect("no error");
     assert_eq!((records(&log), committed(&log)), (vec![3, 4, 5, 7, 8, 9], vec![3, 4, 8]));
     assert_eq!(aborted(&log), [[1, 6, 7, 8]]);
-    stop_and_check(&place, log, "a transaction deleted meanwhile");
+    check_unclean_restart(&dir, log, "a transaction deleted during the pass");
 }
 
-// ---- output without room ----
+// ---- output that exceeds the limits ----
 
 #[test]
-fn c03_r266_two_segments_take_the_place_of_two() {
-    let row = row("c03_r266");
-    let place = memory().0;
-    let log = place.open(&LogConfig { index_interval_bytes: 4096, ..compacted() });
-    Writing::default().append(&log, row["log"].as_str().expect("a log"));
-    // Their batches have no room in one index any more.
-    set_limits(&log, &row);
-    let report = clean_all(&log).expect("a cleaning");
+fn a_group_that_overflows_its_index_is_written_as_two_segments() {
+    let dir = memory().0;
+    let log = dir.open(&LogConfig { index_interval_bytes: 4096, ..compacted() });
+    NotationWriter::default().append(&log, "p1 a b; n c; n a; A1; n d; n e; n f; n g | n h; n i; n a; n j |");
+    // With these settings, the batches no longer fit in one index.
+    log.set_config(LogConfig { index_interval_bytes: 0, segment_index_bytes: 48, ..log.config() })
+        .expect("settings");
+    let report = clean_all(&log).expect("a pass");
     assert_eq!((report.replaced, report.written), (2, 2));
-    assert_eq!((records(&log), aborted(&log)), (numbers(&row["records"]), lists(&row["aborted"])));
-    stop_and_check(&place, log, "two segments");
+    assert_eq!(records(&log), [2, 4, 5, 6, 7, 8, 9, 10, 11, 12]);
+    assert_eq!(aborted(&log), [[1, 0, 4, 5]]);
+    check_unclean_restart(&dir, log, "two segments");
 }
 
 #[test]
-fn fc_55_a_cleaned_segment_larger_than_the_old_ones() {
-    let place = memory().0;
-    let log = place.open(&LogConfig {
+fn output_that_grows_through_recompression_keeps_every_record() {
+    let dir = memory().0;
+    let log = dir.open(&LogConfig {
         segment_bytes: 1 << 20,
         compression_zstd_level: -100_000,
         delete_retention_ms: 1000,
         ..compacted()
     });
-    // Packed well, and to be packed again because of a tombstone in each.
+    // Highly compressed batches. A tombstone in each forces recompression at the weaker level.
     let batch = |base_offset: i64| {
         let records = (0..1000).map(|delta| {
             let key = format!("key {}", base_offset + delta).into_bytes();
@@ -481,9 +435,9 @@ fn fc_55_a_cleaned_segment_larger_than_the_old_ones() {
     }
     log.update_high_watermark(log.log_end_offset()).expect("an offset");
     let (before, size) = (batches(&log), log.size());
-    let report = clean(&log, &room_for(1 << 20), 0, NOW).expect("a cleaning");
+    let report = clean(&log, &with_map_for(1 << 20), 0, NOW).expect("a pass");
     assert!(log.size() > size && report.replaced == 2, "{} bytes of {size}, {report:?}", log.size());
     let after = batches(&log);
     assert!(before.iter().map(|batch| &batch.records).eq(after.iter().map(|batch| &batch.records)));
-    stop_and_check(&place, log, "larger");
+    check_unclean_restart(&dir, log, "larger");
 }

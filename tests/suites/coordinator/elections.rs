@@ -17,336 +17,338 @@ use redrive::transaction_log::TransactionState::{
 };
 use redrive::types::{Offset, ProducerId};
 
-use crate::harness::topic::{Topic, World, append_and_acknowledge, init, value};
+use crate::harness::topic::{ManagerFixture, Topic, append_and_acknowledge, init, value};
 use crate::harness::{Answer, NOW};
 
 #[test]
-fn c02_t001_neither_served_nor_loading() {
-    let world = World::new();
-    assert_eq!(world.error(0), Some(CoordinatorError::NotCoordinator));
-    assert_eq!(world.manager.shard(None).err(), Some(CoordinatorError::InvalidRequest));
-    assert_eq!(world.manager.shard(Some(b"")).err(), Some(CoordinatorError::InvalidRequest));
+fn a_partition_that_is_not_led_gets_not_coordinator_and_a_missing_id_is_invalid() {
+    let fixture = ManagerFixture::new();
+    assert_eq!(fixture.error(0), Some(CoordinatorError::NotCoordinator));
+    assert_eq!(fixture.manager.shard(None).err(), Some(CoordinatorError::InvalidRequest));
+    assert_eq!(fixture.manager.shard(Some(b"")).err(), Some(CoordinatorError::InvalidRequest));
 }
 
 #[test]
-fn c02_t002_loading() {
-    let world = World::new();
-    let _load = world.take_up(0, 0);
-    assert_eq!(world.error(0), Some(CoordinatorError::CoordinatorLoadInProgress));
-    assert_eq!(world.error(1), Some(CoordinatorError::NotCoordinator));
+fn only_a_loading_partition_reports_a_load_in_progress() {
+    let fixture = ManagerFixture::new();
+    let _load = fixture.start_load(0, 0);
+    assert_eq!(fixture.error(0), Some(CoordinatorError::CoordinatorLoadInProgress));
+    assert_eq!(fixture.error(1), Some(CoordinatorError::NotCoordinator));
 }
 
 #[test]
-fn c02_t003_served_and_loading_again() {
-    let world = World::new();
-    let old = world.load(0, 3);
-    let _load = world.take_up(0, 4);
-    assert_eq!(world.error(0), Some(CoordinatorError::CoordinatorLoadInProgress));
+fn a_new_election_stops_serving_until_its_load_finishes() {
+    let fixture = ManagerFixture::new();
+    let old = fixture.load(0, 3);
+    let _load = fixture.start_load(0, 4);
+    assert_eq!(fixture.error(0), Some(CoordinatorError::CoordinatorLoadInProgress));
     // A stale handle rejects further requests.
-    assert_eq!(old.describe(world.id(0).as_bytes()), Err(CoordinatorError::NotCoordinator));
+    assert_eq!(old.describe(fixture.id(0).as_bytes()), Err(CoordinatorError::NotCoordinator));
 }
 
 #[test]
-fn c02_t005_one_partition_goes() {
-    let world = World::new();
-    let _ = (world.load(0, 0), world.load(1, 0));
-    world.manager.resign(0, None);
+fn resigning_one_partition_leaves_the_others_served() {
+    let fixture = ManagerFixture::new();
+    let _ = (fixture.load(0, 0), fixture.load(1, 0));
+    fixture.manager.resign(0, None);
     assert_eq!(
-        [0, 1].map(|partition| world.error(partition)),
+        [0, 1].map(|partition| fixture.error(partition)),
         [Some(CoordinatorError::NotCoordinator), None]
     );
-    assert_eq!(world.manager.served().into_keys().collect::<Vec<_>>(), [1]);
+    assert_eq!(fixture.manager.served().into_keys().collect::<Vec<_>>(), [1]);
 }
 
 #[test]
-fn c02_t200_a_load_and_a_resignation() {
-    let world = World::new();
+fn a_load_serves_the_last_record_of_each_id_until_resignation() {
+    let fixture = ManagerFixture::new();
     for (state, partitions) in [(Ongoing, &[0][..]), (Ongoing, &[0, 1]), (PrepareCommit, &[0, 1])] {
-        world.write(0, state, partitions);
+        fixture.write(0, state, partitions);
     }
     for (state, partitions) in [(Ongoing, &[1][..]), (PrepareAbort, &[1]), (CompleteAbort, &[]), (Empty, &[])]
     {
-        world.write(1, state, partitions);
+        fixture.write(1, state, partitions);
     }
-    assert_eq!(world.error(0), Some(CoordinatorError::NotCoordinator));
-    let shards = [0, 1].map(|partition| world.load(partition, 0));
-    assert_eq!([world.state(&shards[0], 0), world.state(&shards[1], 1)], [Some(PrepareCommit), Some(Empty)]);
-    world.manager.resign(0, Some(1));
-    assert_eq!(world.error(0), Some(CoordinatorError::NotCoordinator));
+    assert_eq!(fixture.error(0), Some(CoordinatorError::NotCoordinator));
+    let shards = [0, 1].map(|partition| fixture.load(partition, 0));
+    assert_eq!(
+        [fixture.state(&shards[0], 0), fixture.state(&shards[1], 1)],
+        [Some(PrepareCommit), Some(Empty)]
+    );
+    fixture.manager.resign(0, Some(1));
+    assert_eq!(fixture.error(0), Some(CoordinatorError::NotCoordinator));
 }
 
 #[test]
-fn c02_t209_deleted_while_it_is_loaded() {
-    let world = World::new();
-    let load = world.take_up(0, 0);
-    world.manager.resign(0, None);
-    assert!(load.run().expect("no fault").is_none());
-    assert_eq!(world.error(0), Some(CoordinatorError::NotCoordinator));
+fn a_partition_deleted_during_its_load_is_not_served() {
+    let fixture = ManagerFixture::new();
+    let load = fixture.start_load(0, 0);
+    fixture.manager.resign(0, None);
+    assert!(load.run().expect("no error").is_none());
+    assert_eq!(fixture.error(0), Some(CoordinatorError::NotCoordinator));
 }
 
 #[test]
-fn c02_t210_resigned_while_it_is_loaded() {
-    let world = World::new();
-    let load = world.take_up(0, 0);
-    world.manager.resign(0, Some(1));
-    assert!(load.run().expect("no fault").is_none());
-    assert_eq!(world.error(0), Some(CoordinatorError::NotCoordinator));
+fn a_partition_resigned_during_its_load_is_not_served() {
+    let fixture = ManagerFixture::new();
+    let load = fixture.start_load(0, 0);
+    fixture.manager.resign(0, Some(1));
+    assert!(load.run().expect("no error").is_none());
+    assert_eq!(fixture.error(0), Some(CoordinatorError::NotCoordinator));
 }
 
 #[test]
-fn c02_t211_a_resignation_that_comes_late() {
-    let world = World::new();
-    let load = world.take_up(0, 5);
-    world.manager.resign(0, Some(5));
-    world.manager.resign(0, Some(4));
+fn a_resignation_without_a_newer_epoch_is_ignored() {
+    let fixture = ManagerFixture::new();
+    let load = fixture.start_load(0, 5);
+    fixture.manager.resign(0, Some(5));
+    fixture.manager.resign(0, Some(4));
     assert!(load.run().expect("a load").is_some());
-    world.manager.resign(0, Some(5));
-    assert_eq!(world.error(0), None);
+    fixture.manager.resign(0, Some(5));
+    assert_eq!(fixture.error(0), None);
 }
 
 #[test]
-fn c02_t221_another_leader_before_the_load_ends() {
-    let world = World::new();
-    world.write(0, PrepareCommit, &[1]);
-    let load = world.take_up(0, 0);
-    world.write_value(0, &world.id(0), &value(PrepareAbort, &[1]), 1);
+fn a_load_that_finds_a_newer_leader_epoch_is_refused_without_retry() {
+    let fixture = ManagerFixture::new();
+    fixture.write(0, PrepareCommit, &[1]);
+    let load = fixture.start_load(0, 0);
+    fixture.write_value(0, &fixture.id(0), &value(PrepareAbort, &[1]), 1);
     let refused = load.run();
     assert!(matches!(refused, Err(Error::Config { .. })), "{refused:?}");
-    assert_eq!(world.error(0), Some(CoordinatorError::CoordinatorNotAvailable));
-    assert!(world.manager.served().is_empty() && world.manager.next_load(i64::MAX).is_none());
-    world.manager.resign(0, Some(1));
-    assert_eq!(world.error(0), Some(CoordinatorError::NotCoordinator));
+    assert_eq!(fixture.error(0), Some(CoordinatorError::CoordinatorNotAvailable));
+    assert!(fixture.manager.served().is_empty() && fixture.manager.next_load(i64::MAX).is_none());
+    fixture.manager.resign(0, Some(1));
+    assert_eq!(fixture.error(0), Some(CoordinatorError::NotCoordinator));
 }
 
 #[test]
-fn c02_t006_an_id_that_comes_twice_at_once() {
-    let world = World::new();
-    let (shard, id) = (world.load(0, 0), world.id(0));
+fn concurrent_requests_for_a_new_id_create_it_once() {
+    let fixture = ManagerFixture::new();
+    let (shard, id) = (fixture.load(0, 0), fixture.id(0));
     let ask = || init(&shard, &id, ProducerIdAndEpoch::NONE);
     let asked = thread::scope(|scope| {
         let threads = [(); 2].map(|()| scope.spawn(ask));
         threads.map(|thread| thread.join().expect("no panic"))
     });
-    append_and_acknowledge(&world, &shard, 0);
-    let mut answers: Vec<Answer> = asked.iter().map(|told| told.recv().expect("an answer")).collect();
+    append_and_acknowledge(&fixture, &shard, 0);
+    let mut answers: Vec<Answer> = asked.iter().map(|receiver| receiver.recv().expect("an answer")).collect();
     answers.sort_by_key(Result::is_err);
-    // The first producer id is the only one that was taken.
+    // The stored producer id is the first one allocated.
     let producer = ProducerIdAndEpoch::first(ProducerId(10));
     assert_eq!(answers, [Ok(producer), Err(CoordinatorError::ConcurrentTransactions)]);
-    let stored = shard.describe(id.as_bytes()).expect("the leader").expect("it is known");
-    assert_eq!((stored.producer(), world.logs[0].log_end_offset()), (producer, Offset(1)));
+    let stored = shard.describe(id.as_bytes()).expect("the leader").expect("a known id");
+    assert_eq!((stored.producer(), fixture.logs[0].log_end_offset()), (producer, Offset(1)));
 }
 
 #[test]
-fn c02_t007_a_transaction_while_others_are_elected() {
-    let world = World::new();
-    world.load(0, 0);
-    let (id, has_ended) = (world.id(0), AtomicBool::new(false));
-    let shard = || world.manager.shard(Some(id.as_bytes())).expect("it is served");
+fn elections_of_another_partition_do_not_disturb_a_transaction() {
+    let fixture = ManagerFixture::new();
+    fixture.load(0, 0);
+    let (id, has_ended) = (fixture.id(0), AtomicBool::new(false));
+    let shard = || fixture.manager.shard(Some(id.as_bytes())).expect("a served partition");
     thread::scope(|scope| {
         scope.spawn(|| {
             for epoch in 0.. {
                 if has_ended.load(Ordering::Relaxed) {
                     break;
                 }
-                assert!(world.elect(1, epoch));
+                assert!(fixture.elect(1, epoch));
             }
         });
-        let told = init(&shard(), &id, ProducerIdAndEpoch::NONE);
-        append_and_acknowledge(&world, &shard(), 0);
-        let producer = told.recv().expect("an answer").expect("a producer");
+        let receiver = init(&shard(), &id, ProducerIdAndEpoch::NONE);
+        append_and_acknowledge(&fixture, &shard(), 0);
+        let producer = receiver.recv().expect("an answer").expect("a producer");
         let partitions: PartitionSet = [("orders", 1)].into_iter().collect();
         let v2 = TransactionVersion::V2;
         let is_added = |answer: Answer| assert!(answer.is_ok());
         shard().add_partitions(id.as_bytes(), producer, &partitions, v2, NOW, Box::new(is_added));
-        append_and_acknowledge(&world, &shard(), 0);
+        append_and_acknowledge(&fixture, &shard(), 0);
         shard().end_transaction(id.as_bytes(), producer, true, v2, NOW, Box::new(is_added));
-        append_and_acknowledge(&world, &shard(), 0);
+        append_and_acknowledge(&fixture, &shard(), 0);
         for decided in shard().take_decided(usize::MAX) {
             shard().markers_written(&decided, &decided.partitions, NOW);
         }
-        append_and_acknowledge(&world, &shard(), 0);
+        append_and_acknowledge(&fixture, &shard(), 0);
         has_ended.store(true, Ordering::Relaxed);
     });
-    assert_eq!(world.state(&shard(), 0), Some(CompleteCommit));
+    assert_eq!(fixture.state(&shard(), 0), Some(CompleteCommit));
 }
 
 #[test]
-fn c02_t217_how_long_a_load_took() {
-    let world = World::new();
-    let elected = world.manager.windows().elected;
+fn a_finished_load_records_its_duration() {
+    let fixture = ManagerFixture::new();
+    let elected = fixture.manager.windows().elected;
     assert_eq!((elected.count(), elected.max(), elected.mean()), (0, None, None));
-    world.load(0, 0);
-    let elected = world.manager.windows().elected;
+    fixture.load(0, 0);
+    let elected = fixture.manager.windows().elected;
     assert!(elected.count() == 1 && elected.max().is_some() && elected.mean().is_some(), "{elected:?}");
 }
 
 #[test]
-fn c02_t219_another_number_of_partitions() {
-    let world = World::new();
-    let old = world.load(0, 0);
-    let mut election = world.election(0, 1);
+fn an_election_with_a_wrong_partition_count_is_refused() {
+    let fixture = ManagerFixture::new();
+    let old = fixture.load(0, 0);
+    let mut election = fixture.election(0, 1);
     election.partition_count = 3.try_into().expect("not 0");
-    let refused = world.manager.become_leader(election);
+    let refused = fixture.manager.become_leader(election);
     assert!(matches!(refused, Err(Error::Config { .. })), "{refused:?}");
-    assert_eq!(world.error(0), Some(CoordinatorError::CoordinatorNotAvailable));
-    assert!(world.manager.refused()[&0].contains("3 partitions"), "{:?}", world.manager.refused());
-    assert_eq!(old.describe(world.id(0).as_bytes()), Err(CoordinatorError::NotCoordinator));
-    // Nothing waits for a load that never comes.
-    assert!(world.manager.next_load(i64::MAX).is_none());
-    // A partition that there is not.
-    let mut election = world.election(1, 0);
+    assert_eq!(fixture.error(0), Some(CoordinatorError::CoordinatorNotAvailable));
+    assert!(fixture.manager.refused()[&0].contains("3 partitions"), "{:?}", fixture.manager.refused());
+    assert_eq!(old.describe(fixture.id(0).as_bytes()), Err(CoordinatorError::NotCoordinator));
+    // No load is left in the queue.
+    assert!(fixture.manager.next_load(i64::MAX).is_none());
+    // The partition number is out of range.
+    let mut election = fixture.election(1, 0);
     election.partition_count = 1.try_into().expect("not 0");
-    assert!(matches!(world.manager.become_leader(election), Err(Error::NoPartitions { .. })));
+    assert!(matches!(fixture.manager.become_leader(election), Err(Error::NoPartitions { .. })));
 }
 
 #[test]
-fn c02_t227_a_rotated_producer_id_that_was_loaded() {
-    let world = World::new();
+fn a_loaded_rotation_fences_the_previous_producer_id() {
+    let fixture = ManagerFixture::new();
     let rotated = TransactionMetadata {
         producer_id: ProducerId(11),
         producer_epoch: 0,
         previous_producer_id: ProducerId(10),
         ..value(CompleteCommit, &[])
     };
-    world.write_value(0, &world.id(0), &rotated, 0);
+    fixture.write_value(0, &fixture.id(0), &rotated, 0);
     let old = ProducerIdAndEpoch { producer_id: ProducerId(10), producer_epoch: 32766 };
-    let told = init(&world.load(0, 0), &world.id(0), old);
-    assert_eq!(told.recv().expect("an answer"), Err(CoordinatorError::ProducerFenced));
+    let receiver = init(&fixture.load(0, 0), &fixture.id(0), old);
+    assert_eq!(receiver.recv().expect("an answer"), Err(CoordinatorError::ProducerFenced));
 }
 
 #[test]
-fn c02_t317_whether_all_can_be_listed() {
-    let world = World::new();
-    // Which partitions there are is not known yet.
-    assert!(world.manager.is_loading());
-    world.manager.elections_known();
-    assert!(!world.manager.is_loading());
-    let load = world.take_up(0, 0);
-    assert!(world.manager.is_loading());
+fn the_manager_is_loading_until_all_elections_are_known_and_loaded() {
+    let fixture = ManagerFixture::new();
+    assert!(fixture.manager.is_loading());
+    fixture.manager.elections_known();
+    assert!(!fixture.manager.is_loading());
+    let load = fixture.start_load(0, 0);
+    assert!(fixture.manager.is_loading());
     load.run().expect("a load");
-    assert!(!world.manager.is_loading());
+    assert!(!fixture.manager.is_loading());
 }
 
 #[test]
-fn fc_09_elected_again_when_the_log_is_another() {
-    let world = World::new();
+fn a_new_election_after_the_log_was_replaced_keeps_no_old_state() {
+    let fixture = ManagerFixture::new();
     for id in ["a", "b"] {
-        world.write_value(0, id, &value(Ongoing, &[1]), 3);
+        fixture.write_value(0, id, &value(Ongoing, &[1]), 3);
     }
-    let old = world.load(0, 3);
+    let old = fixture.load(0, 3);
     assert!(old.describe(b"b").is_ok_and(|found| found.is_some()));
-    world.logs[0].truncate_fully_and_start_at(Offset(0), None, NOW).expect("a truncation");
+    fixture.logs[0].truncate_fully_and_start_at(Offset(0), None, NOW).expect("a truncation");
     for _ in 0..2 {
-        world.write_value(0, "a", &value(CompleteCommit, &[]), 5);
+        fixture.write_value(0, "a", &value(CompleteCommit, &[]), 5);
     }
-    let shard = world.load(0, 5);
+    let shard = fixture.load(0, 5);
     let state = |id: &str| shard.describe(id.as_bytes()).expect("the leader").map(|found| found.state());
     assert_eq!([state("a"), state("b")], [Some(CompleteCommit), None]);
-    world.manager.resign(0, None);
-    assert_eq!(world.error(0), Some(CoordinatorError::NotCoordinator));
-    assert!(world.manager.windows().open.is_empty());
+    fixture.manager.resign(0, None);
+    assert_eq!(fixture.error(0), Some(CoordinatorError::NotCoordinator));
+    assert!(fixture.manager.windows().open.is_empty());
 }
 
 /// Signals the call, then blocks until released. The calling shard stays locked.
-struct Slow(Sender<()>, Mutex<Receiver<()>>);
+struct BlockingIds(Sender<()>, Mutex<Receiver<()>>);
 
-impl ProducerIds for Slow {
+impl ProducerIds for BlockingIds {
     fn next(&self) -> Option<ProducerId> {
-        self.0.send(()).expect("somebody listens");
+        self.0.send(()).expect("a receiver");
         self.1.lock().expect("no panic").recv().ok().map(|()| ProducerId(7))
     }
 }
 
-/// One thread hears of the resignation, another one of the next election.
+/// One thread handles the resignation while another handles the next election.
 #[test]
-fn nothing_is_loaded_before_who_served_it_has_ended() {
-    let ((tell, asked), (go_on, told)) = (mpsc::channel(), mpsc::channel());
+fn a_load_waits_until_the_previous_shard_has_resigned() {
+    let ((sender, asked), (resume, receiver)) = (mpsc::channel(), mpsc::channel());
     let topic = Topic::new(1);
-    let ids = Arc::new(Slow(tell, Mutex::new(told)));
+    let ids = Arc::new(BlockingIds(sender, Mutex::new(receiver)));
     let manager = TransactionStateManager::new(topic.partition_count(), ids, StateManagerConfig::default());
-    let take_up = |epoch| {
+    let start_load = |epoch| {
         assert!(manager.become_leader(topic.election(0, epoch)).expect("a partition of the topic"));
-        manager.next_load(NOW).expect("it waits")
+        manager.next_load(NOW).expect("a queued load")
     };
-    let before = take_up(0).run().expect("a load").expect("it is served");
+    let before = start_load(0).run().expect("a load").expect("a served partition");
     thread::scope(|scope| {
-        // Dropped by a panic, it lets the others go on.
-        let go_on = go_on;
+        // Owned here so that a panic releases the other threads.
+        let resume = resume;
         scope.spawn(|| drop(init(&before, "a", ProducerIdAndEpoch::NONE)));
-        asked.recv().expect("it is asked");
+        asked.recv().expect("a producer id request");
         scope.spawn(|| manager.resign(0, None));
         while manager.shard(Some(b"a")).is_ok() {
             thread::yield_now();
         }
-        let load = take_up(1);
+        let load = start_load(1);
         let loading = scope.spawn(move || load.run().expect("a load").is_some());
-        // It would not take long.
+        // An unblocked load would finish within this time.
         for _ in 0..50 {
             thread::sleep(Duration::from_millis(1));
             assert!(!loading.is_finished());
         }
-        go_on.send(()).expect("it waits");
+        resume.send(()).expect("a receiver");
         assert!(loading.join().expect("no panic"));
     });
 }
 
 #[test]
-fn fc_10_resignations_and_elections_during_a_load() {
-    let mut world = World::new();
-    let load = world.take_up(0, 7);
-    world.manager.resign(0, Some(6));
+fn only_the_newest_election_or_resignation_during_a_load_takes_effect() {
+    let mut fixture = ManagerFixture::new();
+    let load = fixture.start_load(0, 7);
+    fixture.manager.resign(0, Some(6));
     assert!(load.run().expect("a load").is_some());
     for epoch in [Some(9), None] {
-        let load = world.take_up(0, 8);
-        world.manager.resign(0, epoch);
-        assert!(load.run().expect("no fault").is_none());
-        assert!(world.manager.served().is_empty() && world.manager.windows().open.is_empty());
+        let load = fixture.start_load(0, 8);
+        fixture.manager.resign(0, epoch);
+        assert!(load.run().expect("no error").is_none());
+        assert!(fixture.manager.served().is_empty() && fixture.manager.windows().open.is_empty());
     }
-    // Two loads overlap only if the log was opened again, and the newer one counts.
-    world.write(0, PrepareCommit, &[1]);
-    let older = world.election(0, 7);
-    world.open_again(0);
-    let newer = world.election(0, 8);
+    // Two loads overlap only if the log was reopened.
+    fixture.write(0, PrepareCommit, &[1]);
+    let older = fixture.election(0, 7);
+    fixture.reopen(0);
+    let newer = fixture.election(0, 8);
     let loads = [older, newer].map(|election| {
-        assert!(world.manager.become_leader(election).expect("a partition of the topic"));
-        world.manager.next_load(NOW).expect("a load")
+        assert!(fixture.manager.become_leader(election).expect("a partition of the topic"));
+        fixture.manager.next_load(NOW).expect("a load")
     });
     let [older, newer] = loads;
-    let shard = newer.run().expect("a load").expect("it is served");
-    assert!(older.run().expect("no fault").is_none());
-    assert!(Arc::ptr_eq(&shard, &world.manager.served()[&0]));
+    let shard = newer.run().expect("a load").expect("a served partition");
+    assert!(older.run().expect("no error").is_none());
+    assert!(Arc::ptr_eq(&shard, &fixture.manager.served()[&0]));
 }
 
 #[test]
-fn fc_11_an_epoch_that_stays() {
-    let world = World::new();
-    world.load(0, 4);
+fn repeated_elections_in_the_same_epoch_load_once() {
+    let fixture = ManagerFixture::new();
+    fixture.load(0, 4);
     for _ in 0..20 {
-        assert!(!world.elect(0, 4));
+        assert!(!fixture.elect(0, 4));
     }
-    assert!(world.manager.next_load(NOW).is_none());
-    assert_eq!(world.manager.windows().elected.count(), 1);
+    assert!(fixture.manager.next_load(NOW).is_none());
+    assert_eq!(fixture.manager.windows().elected.count(), 1);
 }
 
 #[test]
-fn fc_12_a_window_begins_with_the_election() {
-    let world = World::new();
-    assert!(world.elect(0, 0) && world.elect(1, 0));
+fn the_unavailability_window_includes_time_in_the_load_queue() {
+    let fixture = ManagerFixture::new();
+    assert!(fixture.elect(0, 0) && fixture.elect(1, 0));
     let begun = Instant::now();
-    world.manager.next_load(NOW).expect("the first").run().expect("a load");
+    fixture.manager.next_load(NOW).expect("the first").run().expect("a load");
     let first = begun.elapsed();
-    let second = world.manager.next_load(NOW).expect("the second");
-    assert_eq!(world.manager.windows().open.into_keys().collect::<Vec<_>>(), [1]);
+    let second = fixture.manager.next_load(NOW).expect("the second");
+    assert_eq!(fixture.manager.windows().open.into_keys().collect::<Vec<_>>(), [1]);
     second.run().expect("a load");
-    let windows = world.manager.windows();
+    let windows = fixture.manager.windows();
     assert_eq!((windows.queued.count(), windows.elected.count()), (2, 2));
-    // All the while the first was loaded, the second waited; histograms are right to 1 %.
+    // The second partition was queued during the whole first load. Histograms are accurate to 1 %.
     assert!(windows.queued.max().expect("two") >= first.mul_f64(0.99), "{windows:?}, {first:?}");
     assert!(windows.elected.max() >= windows.queued.max());
-    // One that never ends keeps no other from it.
-    let stuck = world.take_up(0, 1);
-    world.load(1, 1);
-    assert_eq!(world.manager.windows().open.into_keys().collect::<Vec<_>>(), [0]);
+    // A stuck load keeps only its own window open.
+    let stuck = fixture.start_load(0, 1);
+    fixture.load(1, 1);
+    assert_eq!(fixture.manager.windows().open.into_keys().collect::<Vec<_>>(), [0]);
     drop(stuck);
 }

@@ -23,12 +23,12 @@ use redrive_tests::logs::{BatchSpec, RecordSpec, TRANSACTIONAL};
 
 use crate::harness::broker::{Broker, init_and_poll, producer, serving, set_max_message_bytes};
 use crate::harness::topic::value;
-use crate::harness::{CONCURRENT, DAY_MS, NOW, V2, WAYS};
+use crate::harness::{CONCURRENT, DAY_MS, IDLE_VALUES, NOW, V2};
 
 /// `transactional.id.expiration.ms`
 const EXPIRATION_MS: i64 = 7 * DAY_MS;
 
-/// So many ids in each partition, all complete.
+/// Loads `ids` completed transactions into each partition.
 fn loaded(partition_count: u32, ids: usize, idle_values: IdleValues) -> (Broker, Vec<Vec<String>>) {
     let broker = Broker::idle(partition_count, |services| services);
     let partitions = (0..partition_count as i32).map(|partition| {
@@ -45,13 +45,13 @@ fn loaded(partition_count: u32, ids: usize, idle_values: IdleValues) -> (Broker,
     (broker, ids)
 }
 
-/// The ids of the tombstones in a partition, batch by batch, with the bytes of each batch.
+/// Returns the size and ids of each batch that has tombstones.
 fn tombstones(broker: &Broker, partition: i32) -> Vec<(usize, Vec<String>)> {
     let mut batches = Vec::new();
     for batch in broker.batches(partition) {
-        let gone = batch.records.iter().filter(|record| record.value.is_none());
+        let expired = batch.records.iter().filter(|record| record.value.is_none());
         let id = |key: &[u8]| String::from_utf8(key[4..].to_vec()).expect("an id");
-        let ids: Vec<_> = gone.map(|record| id(record.key.as_deref().expect("a key"))).collect();
+        let ids: Vec<_> = expired.map(|record| id(record.key.as_deref().expect("a key"))).collect();
         if !ids.is_empty() {
             batches.push((batch.bytes.len(), ids));
         }
@@ -60,57 +60,57 @@ fn tombstones(broker: &Broker, partition: i32) -> Vec<(usize, Vec<String>)> {
 }
 
 #[test]
-fn c02_t293_many_ids_in_small_batches() {
-    for idle_values in WAYS {
+fn each_expired_id_gets_one_tombstone_within_the_batch_size_limit() {
+    for idle_values in IDLE_VALUES {
         let (broker, ids) = loaded(2, 500, idle_values);
         for log in &broker.logs {
-            log.set_config(LogConfig { max_message_bytes: 512, ..log.config() }).expect("a sane setting");
+            log.set_config(LogConfig { max_message_bytes: 512, ..log.config() }).expect("a valid setting");
         }
         broker.clock.advance(EXPIRATION_MS);
-        broker.coordinator.tend();
+        broker.coordinator.run_maintenance();
         broker.poll();
         for (partition, ids) in ids.iter().enumerate() {
             let batches = tombstones(&broker, partition as i32);
             assert!(batches.len() > 10 && batches.iter().all(|(bytes, _)| *bytes <= 512), "{idle_values:?}");
-            let gone: Vec<String> = batches.into_iter().flat_map(|(_, ids)| ids).collect();
-            assert_eq!(gone.len(), ids.len(), "each of them once");
-            assert_eq!(gone.iter().collect::<BTreeSet<_>>(), ids.iter().collect());
+            let expired: Vec<String> = batches.into_iter().flat_map(|(_, ids)| ids).collect();
+            assert_eq!(expired.len(), ids.len(), "one tombstone per id");
+            assert_eq!(expired.iter().collect::<BTreeSet<_>>(), ids.iter().collect());
             assert!(ids.iter().all(|id| broker.state(id).is_none()));
         }
-        // Nothing is left to do.
+        // A second check writes nothing.
         let end = broker.logs[0].log_end_offset();
         broker.clock.advance(EXPIRATION_MS);
-        broker.coordinator.tend();
+        broker.coordinator.run_maintenance();
         assert_eq!(broker.logs[0].log_end_offset(), end);
     }
 }
 
 #[test]
-fn c02_t294_no_tombstone_fits() {
-    for idle_values in WAYS {
+fn ids_are_unchanged_while_no_tombstone_fits_and_expire_later() {
+    for idle_values in IDLE_VALUES {
         let (broker, ids) = loaded(1, 20, idle_values);
         let (log, config) = (&broker.logs[0], broker.logs[0].config());
-        log.set_config(LogConfig { max_message_bytes: 16, ..config }).expect("a sane setting");
+        log.set_config(LogConfig { max_message_bytes: 16, ..config }).expect("a valid setting");
         broker.clock.advance(EXPIRATION_MS);
-        broker.coordinator.tend();
+        broker.coordinator.run_maintenance();
         assert_eq!(tombstones(&broker, 0), []);
-        assert_eq!(broker.cluster.notes.lock().expect("no panic").len(), 1);
+        assert_eq!(broker.cluster.events.lock().expect("no panic").len(), 1);
         let is_as_before = |id: &String| {
-            let transaction = broker.transaction(id).expect("it is known");
+            let transaction = broker.transaction(id).expect("a known id");
             (transaction.state(), transaction.pending_state()) == (CompleteCommit, None)
         };
         assert!(ids[0].iter().all(is_as_before));
-        log.set_config(config).expect("a sane setting");
+        log.set_config(config).expect("a valid setting");
         broker.clock.advance(DAY_MS);
-        broker.coordinator.tend();
+        broker.coordinator.run_maintenance();
         broker.poll();
         assert!(ids[0].iter().all(|id| broker.state(id).is_none()));
     }
 }
 
 #[test]
-fn an_id_that_is_too_long_for_a_batch_keeps_no_other_from_being_removed() {
-    for idle_values in WAYS {
+fn an_id_too_long_for_a_batch_does_not_block_the_expiration_of_others() {
+    for idle_values in IDLE_VALUES {
         let broker = Broker::idle(1, |services| services);
         let long = "x".repeat(1000);
         for id in ["a", "b", &long, "c", "d"] {
@@ -120,7 +120,7 @@ fn an_id_that_is_too_long_for_a_batch_keeps_no_other_from_being_removed() {
         election.leadership.idle_values = idle_values;
         broker.elect_for(election);
         let log = &broker.logs[0];
-        log.set_config(LogConfig { max_message_bytes: 500, ..log.config() }).expect("a sane setting");
+        log.set_config(LogConfig { max_message_bytes: 500, ..log.config() }).expect("a valid setting");
         let now_ms = NOW + EXPIRATION_MS;
         assert!(broker.shard("a").remove_expired(now_ms).is_err());
         broker.poll();
@@ -129,9 +129,9 @@ fn an_id_that_is_too_long_for_a_batch_keeps_no_other_from_being_removed() {
     }
 }
 
-/// Kafka's requests have no room for them either, but for some that are no text.
+/// Such an id could never get a tombstone. Kafka's requests can carry one only if it is not UTF-8.
 #[test]
-fn an_id_that_fits_into_no_record_is_not_taken() {
+fn an_id_too_long_for_a_record_key_is_rejected() {
     let broker = Broker::new(1);
     let shard = broker.shard("a");
     for id in [vec![b'x'; 32_768], vec![0xff; 20_000]] {
@@ -146,33 +146,33 @@ fn an_id_that_fits_into_no_record_is_not_taken() {
 }
 
 #[test]
-fn c02_t295_a_partition_whose_log_is_gone() {
+fn a_closed_log_is_reported_and_other_partitions_still_expire() {
     let (broker, ids) = loaded(2, 3, IdleValues::InLog);
     broker.logs[1].close().expect("a log");
     broker.clock.advance(EXPIRATION_MS);
-    broker.coordinator.tend();
+    broker.coordinator.run_maintenance();
     broker.poll();
     assert!(ids[0].iter().all(|id| broker.state(id).is_none()));
     assert_eq!((tombstones(&broker, 0).len(), tombstones(&broker, 1).len()), (1, 0));
-    let notes = broker.cluster.notes.lock().expect("no panic");
-    assert!(notes.len() == 1 && notes[0].starts_with("1 not removed"), "{notes:?}");
+    let events = broker.cluster.events.lock().expect("no panic");
+    assert!(events.len() == 1 && events[0].starts_with("1 maintenance failed"), "{events:?}");
 }
 
 #[test]
-fn c02_t299_gone_before_its_tombstone_is_acknowledged() {
-    for idle_values in WAYS {
+fn a_failover_before_the_tombstone_is_acknowledged_still_removes_the_id() {
+    for idle_values in IDLE_VALUES {
         let (broker, ids) = loaded(1, 3, idle_values);
         let id = &ids[0][0];
         let old = broker.shard(id);
-        broker.cluster.is_behind.store(true, Ordering::Relaxed);
+        broker.cluster.followers_lag.store(true, Ordering::Relaxed);
         broker.clock.advance(EXPIRATION_MS);
-        broker.coordinator.tend();
+        broker.coordinator.run_maintenance();
         broker.poll();
         let answer = broker.init(id);
         assert_eq!(answer.try_recv(), Ok(Err(CoordinatorError::ConcurrentTransactions)));
         // The next coordinator has loaded the tombstones.
         broker.elect(0, 1);
-        broker.cluster.is_behind.store(false, Ordering::Relaxed);
+        broker.cluster.followers_lag.store(false, Ordering::Relaxed);
         broker.poll();
         old.acknowledge(i64::MAX);
         assert_eq!(broker.state(id), None);
@@ -183,15 +183,15 @@ fn c02_t299_gone_before_its_tombstone_is_acknowledged() {
 }
 
 #[test]
-fn a_tombstone_that_is_cut_off_leaves_the_id() {
+fn a_truncated_tombstone_leaves_the_id_usable() {
     let (broker, ids) = loaded(1, 3, IdleValues::InLog);
     let end = broker.logs[0].log_end_offset();
-    broker.cluster.is_behind.store(true, Ordering::Relaxed);
+    broker.cluster.followers_lag.store(true, Ordering::Relaxed);
     broker.clock.advance(EXPIRATION_MS);
-    broker.coordinator.tend();
+    broker.coordinator.run_maintenance();
     assert!(broker.logs[0].log_end_offset() > end);
     let _ = broker.shard("a").truncate_to(end, 0).expect("a log");
-    broker.cluster.is_behind.store(false, Ordering::Relaxed);
+    broker.cluster.followers_lag.store(false, Ordering::Relaxed);
     for id in &ids[0] {
         assert_eq!(broker.state(id), Some(CompleteCommit));
         let answer = broker.init(id);
@@ -204,22 +204,22 @@ fn a_tombstone_that_is_cut_off_leaves_the_id() {
 fn a_second_pass_writes_no_tombstone_again() {
     let (broker, ids) = loaded(1, 600, IdleValues::InLog);
     let shard = broker.shard(&ids[0][0]);
-    broker.cluster.is_behind.store(true, Ordering::Relaxed);
+    broker.cluster.followers_lag.store(true, Ordering::Relaxed);
     let expire = || shard.remove_expired(NOW + 2 * EXPIRATION_MS).expect("tombstones");
     assert_eq!([expire(), expire()], [600, 0]);
-    broker.cluster.is_behind.store(false, Ordering::Relaxed);
+    broker.cluster.followers_lag.store(false, Ordering::Relaxed);
     broker.poll();
     assert_eq!((broker.state(&ids[0][0]), expire()), (None, 0));
 }
 
 #[test]
-fn an_id_that_is_used_again_stays() {
+fn an_id_used_just_before_its_expiration_gets_no_tombstone() {
     let (broker, ids) = loaded(1, 3, IdleValues::InLog);
     let id = &ids[0][0];
     broker.clock.advance(EXPIRATION_MS - 1);
     broker.begin(id, &[1], TransactionVersion::V2);
     broker.clock.advance(1);
-    broker.coordinator.tend();
+    broker.coordinator.run_maintenance();
     broker.poll();
     assert_eq!([0, 1, 2].map(|number| broker.state(&ids[0][number])), [Some(Ongoing), None, None]);
     // A tombstone would not show in memory, but the next election would lose the id.
@@ -228,12 +228,12 @@ fn an_id_that_is_used_again_stays() {
 }
 
 #[test]
-fn ids_that_are_idle_again_are_left_to_the_log() {
+fn renewal_evicts_idle_ids_from_memory_without_changing_their_state() {
     let (broker, ids) = loaded(1, 300, IdleValues::InLog);
     let (id, ids) = (&ids[0][0], &ids[0][1..]);
     let shard = broker.shard(id);
     for id in ids {
-        shard.describe(id.as_bytes()).expect("the leader").expect("it was loaded");
+        shard.describe(id.as_bytes()).expect("the leader").expect("a loaded id");
     }
     let producer = broker.begin(id, &[0], TransactionVersion::V2);
     assert_eq!(shard.decoded(), 300);
@@ -244,33 +244,36 @@ fn ids_that_are_idle_again_are_left_to_the_log() {
     assert!(broker.coordinator.states().renew(0, now_ms).expect("a load"));
     assert_eq!(shard.decoded(), 1, "only the open one stays");
     assert_eq!(shard.describe(ids[7].as_bytes()), before);
-    assert_eq!(broker.transaction(id).expect("it is open").producer(), producer);
-    assert!(!broker.coordinator.states().renew(1, now_ms).expect("nothing to load"), "nobody serves it");
+    assert_eq!(broker.transaction(id).expect("an open transaction").producer(), producer);
+    assert!(
+        !broker.coordinator.states().renew(1, now_ms).expect("nothing to load"),
+        "partition 1 is not served"
+    );
 
-    // The next coordinator begins with the newer load.
+    // The next election starts from the renewed map.
     broker.elect(0, 1);
-    assert_eq!(broker.transaction(id).expect("it is open").producer(), producer);
+    assert_eq!(broker.transaction(id).expect("an open transaction").producer(), producer);
     assert_eq!(broker.shard(id).describe(ids[7].as_bytes()), before);
 }
 
-/// Cleans all that was written so far.
+/// Compacts the whole log.
 fn clean(log: &Log, now_ms: i64) {
     log.roll(now_ms).expect("a roll");
     let range =
         CleaningRange { first_dirty_offset: Offset(0), first_uncleanable_offset: log.last_stable_offset() };
     let mut cleaner = Cleaner::new(&CleanerConfig { dedupe_buffer_bytes: 1 << 16, ..Default::default() });
     let cleaner = cleaner.as_mut().expect("a cleaner");
-    let report = cleaner.clean(log, range, now_ms, &|_| ControlFlow::Continue(())).expect("a cleaning");
+    let report = cleaner.clean(log, range, now_ms, &|_| ControlFlow::Continue(())).expect("a pass");
     assert!(report.replaced > 0);
     log.remove_deleted(i64::MAX).expect("removed");
 }
 
 #[test]
-fn idle_ids_are_known_though_the_log_is_cleaned() {
-    for idle_values in WAYS {
+fn idle_ids_survive_compaction_and_replaced_segments_are_released() {
+    for idle_values in IDLE_VALUES {
         let broker = Broker::idle(1, |services| services);
         let ids: Vec<String> = broker.ids(0).take(9).collect();
-        // Without the first record every other one lies where its predecessor was.
+        // Compaction removes this record, which shifts every other record by one position.
         broker.write_value(0, &ids[0], &value(Ongoing, &[]), 0);
         for id in &ids {
             broker.write_value(0, id, &value(CompleteCommit, &[]), 0);
@@ -282,20 +285,20 @@ fn idle_ids_are_known_though_the_log_is_cleaned() {
         let first = Arc::downgrade(&log.snapshot().segments()[0]);
         clean(log, NOW);
         assert_eq!(broker.state(&ids[1]), Some(CompleteCommit), "{idle_values:?}");
-        // What the cleaner has taken away does not take room for ever.
+        // Maintenance releases the replaced segment.
         broker.clock.advance(DAY_MS);
-        broker.coordinator.tend();
+        broker.coordinator.run_maintenance();
         assert!(first.upgrade().is_none(), "{idle_values:?}");
         assert!(ids.iter().all(|id| broker.state(id) == Some(CompleteCommit)), "{idle_values:?}");
     }
 }
 
-/// Its tombstone was cleaned away, and it had been read before there was one.
+/// The previous load saw the id before its tombstone, which compaction has since removed.
 #[test]
-fn an_id_that_is_gone_does_not_come_back_with_the_next_election() {
+fn an_expired_id_does_not_return_after_compaction_and_an_election() {
     let (broker, ids) = loaded(1, 3, IdleValues::InLog);
     broker.clock.advance(EXPIRATION_MS);
-    broker.coordinator.tend();
+    broker.coordinator.run_maintenance();
     broker.poll();
     for days in [7, 9] {
         clean(&broker.logs[0], NOW + days * DAY_MS);
@@ -307,7 +310,7 @@ fn an_id_that_is_gone_does_not_come_back_with_the_next_election() {
 }
 
 #[test]
-fn ids_that_are_gone_take_no_memory_in_the_end() {
+fn expired_ids_eventually_use_no_memory() {
     let broker = Broker::idle(1, |services| services);
     let (mut keys, mut bytes) = (Vec::new(), Vec::new());
     for number in 0..100_000 {
@@ -325,22 +328,22 @@ fn ids_that_are_gone_take_no_memory_in_the_end() {
 
     broker.clock.advance(EXPIRATION_MS);
     thread::scope(|scope| {
-        let tending = scope.spawn(|| broker.coordinator.tend());
-        while !tending.is_finished() {
+        let maintenance = scope.spawn(|| broker.coordinator.run_maintenance());
+        while !maintenance.is_finished() {
             broker.poll();
         }
     });
     broker.poll();
     assert_eq!(shard.describe(b"id-0"), Ok(None));
-    // If all tombstones were replicated by then they have been left to a newer load already.
+    // Ids whose tombstones were replicated in time have already been evicted.
     broker.clock.advance(DAY_MS);
-    broker.coordinator.tend();
+    broker.coordinator.run_maintenance();
     assert_eq!((shard.decoded(), shard.removed()), (0, 0));
     assert_eq!(shard.describe(b"id-0"), Ok(None));
 }
 
 #[test]
-fn fc_19_a_tombstone_that_cannot_be_written() {
+fn an_id_stays_usable_after_its_tombstone_or_abort_cannot_be_written() {
     let broker = serving(&["a", "b"].map(|id| (id, value(CompleteCommit, &[]))), V2);
     broker.clock.advance(7 * DAY_MS);
     set_max_message_bytes(&broker, 0, 16);
@@ -351,7 +354,7 @@ fn fc_19_a_tombstone_that_cannot_be_written() {
     broker.poll();
     assert_eq!([broker.state("a"), broker.state("b")], [Some(Empty), None]);
 
-    // The same with the abort of a transaction.
+    // The same holds for an abort.
     let answer = broker.add("a", producer(4, 2), &[1], V2);
     broker.poll();
     assert!(answer.try_recv().expect("an answer").is_ok());
@@ -365,7 +368,7 @@ fn fc_19_a_tombstone_that_cannot_be_written() {
 }
 
 #[test]
-fn fc_20_thousands_of_ids_at_once() {
+fn tombstones_of_thousands_of_ids_are_split_at_the_batch_size_limit() {
     let ids: Vec<String> = (0..12_000).map(|number| format!("{number:0200}")).collect();
     let values: Vec<_> = ids.iter().map(|id| (&**id, value(CompleteAbort, &[]))).collect();
     let broker = serving(&values, V2);
@@ -380,11 +383,11 @@ fn fc_20_thousands_of_ids_at_once() {
 }
 
 #[test]
-fn fc_21_an_id_that_never_got_an_epoch() {
+fn an_id_that_never_got_an_epoch_expires_with_the_others() {
     let broker = serving(&[("b", value(Empty, &[]))], V2);
     set_max_message_bytes(&broker, 0, 16);
     assert_eq!(init_and_poll(&broker, "a"), Err(CoordinatorError::RecordTooLarge));
-    assert_eq!(broker.transaction("a").expect("it is known").producer().producer_epoch, -1);
+    assert_eq!(broker.transaction("a").expect("a known id").producer().producer_epoch, -1);
     set_max_message_bytes(&broker, 0, 1 << 20);
     assert_eq!(broker.shard("a").remove_expired(NOW + 8 * DAY_MS).expect("a log"), 2);
     broker.poll();
@@ -392,13 +395,13 @@ fn fc_21_an_id_that_never_got_an_epoch() {
 }
 
 #[test]
-fn fc_22_a_new_use_while_the_tombstone_is_on_its_way() {
+fn an_id_with_a_pending_tombstone_is_blocked_and_then_starts_afresh() {
     let broker = serving(&[("a", value(CompleteCommit, &[]))], V2);
-    broker.cluster.is_behind.store(true, Ordering::Relaxed);
+    broker.cluster.followers_lag.store(true, Ordering::Relaxed);
     assert_eq!(broker.shard("a").remove_expired(NOW + 7 * DAY_MS).expect("a log"), 1);
     let answer = broker.add("a", producer(4, 1), &[1], V2);
     assert_eq!(answer.try_recv(), Ok(CONCURRENT));
-    broker.cluster.is_behind.store(false, Ordering::Relaxed);
+    broker.cluster.followers_lag.store(false, Ordering::Relaxed);
     broker.poll();
     assert_eq!(broker.state("a"), None);
     broker.elect(0, 1);
@@ -408,7 +411,7 @@ fn fc_22_a_new_use_while_the_tombstone_is_on_its_way() {
 }
 
 #[test]
-fn fc_23_only_what_is_finished_goes() {
+fn only_idle_ids_that_reached_the_expiration_time_are_removed() {
     let (now_ms, states) =
         (NOW + 100 * DAY_MS, [Empty, CompleteCommit, CompleteAbort, Ongoing, PrepareCommit, PrepareAbort]);
     let open = |state| !matches!(state, Empty | CompleteCommit | CompleteAbort);
@@ -430,42 +433,42 @@ fn fc_23_only_what_is_finished_goes() {
 }
 
 #[test]
-fn c02_h11_tombstones_belong_to_the_epoch_that_wrote_them() {
+fn a_deposed_coordinator_writes_no_tombstone_and_its_late_acknowledgement_is_harmless() {
     const WEEK_MS: i64 = 604_800_000;
     let broker = Broker::new(1);
     broker.write(0, CompleteCommit, &[]);
     broker.elect(0, 1);
     let (id, old) = (broker.id(0), broker.shard(&broker.id(0)));
     let now_ms = broker.clock.now_ms() + WEEK_MS;
-    // Another coordinator has the partition before the tombstone is written.
+    // A new election happens before the tombstone is written.
     broker.elect(0, 2);
     let end = broker.logs[0].log_end_offset();
-    assert_eq!(old.remove_expired(now_ms).expect("nothing was refused"), 0);
+    assert_eq!(old.remove_expired(now_ms).expect("no error"), 0);
     assert_eq!(broker.logs[0].log_end_offset(), end);
     assert_eq!(broker.state(&id), Some(CompleteCommit));
 
-    // It is written, and the id is gone from the memory of who wrote it when that is acknowledged.
+    // A new election happens between the append and its acknowledgement.
     let old = broker.shard(&id);
-    broker.cluster.is_behind.store(true, Ordering::Relaxed);
+    broker.cluster.followers_lag.store(true, Ordering::Relaxed);
     assert_eq!(old.remove_expired(now_ms).expect("an append"), 1);
     broker.elect(0, 3);
-    broker.cluster.is_behind.store(false, Ordering::Relaxed);
+    broker.cluster.followers_lag.store(false, Ordering::Relaxed);
     broker.poll();
     old.acknowledge(now_ms);
     assert_eq!((broker.state(&id), broker.records(&id).last()), (None, Some(&(2, None))));
 }
 
-struct Panics;
+struct PanickingObserver;
 
-impl CoordinatorObserver for Panics {
+impl CoordinatorObserver for PanickingObserver {
     fn not_tended(&self, partition: i32, _: &str) {
-        panic!("{partition}, as planned");
+        panic!("injected panic for partition {partition}");
     }
 }
 
 #[test]
-fn an_observer_that_panics_keeps_no_id_from_being_removed() {
-    let observer = Arc::new(Panics);
+fn a_panicking_observer_does_not_stop_expiration_in_other_partitions() {
+    let observer = Arc::new(PanickingObserver);
     let broker = Broker::idle(2, |services| Services { observer, ..services });
     for partition in [0, 1] {
         broker.write(partition, CompleteCommit, &[]);
@@ -474,14 +477,13 @@ fn an_observer_that_panics_keeps_no_id_from_being_removed() {
     // No tombstone fits.
     set_max_message_bytes(&broker, 0, 16);
     broker.clock.advance(7 * DAY_MS);
-    broker.coordinator.tend();
+    broker.coordinator.run_maintenance();
     broker.poll();
     assert_eq!([0, 1].map(|partition| broker.state(&broker.id(partition)).is_some()), [true, false]);
 }
 
-/// The same in a data partition: when an epoch of a producer would be forgotten, and it has a newer one with an open transaction.
 #[test]
-fn fc_28_an_older_epoch_of_a_producer_expires() {
+fn a_data_partition_does_not_expire_a_producer_whose_newer_epoch_has_an_open_transaction() {
     const EXPIRATION_MS: i64 = 1000;
     let mut state = ProducerStateManager::new(EXPIRATION_MS);
     let data = |base_offset, producer_epoch| BatchSpec {
@@ -499,7 +501,7 @@ fn fc_28_an_older_epoch_of_a_producer_expires() {
     }
     for now_ms in [NOW + EXPIRATION_MS, NOW + 10 * EXPIRATION_MS] {
         assert_eq!(state.remove_expired(now_ms), 0);
-        let entry = state.entry(ProducerId(1)).expect("it is known");
+        let entry = state.entry(ProducerId(1)).expect("a known id");
         assert_eq!((entry.producer_epoch(), entry.current_txn_first_offset()), (1, Some(Offset(2))));
     }
 }

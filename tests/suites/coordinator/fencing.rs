@@ -8,15 +8,16 @@ use redrive::transaction_log::TransactionState::{
 use redrive::types::ProducerId;
 
 use crate::harness::broker::{Broker, init_and_poll, producer, serving, set_max_message_bytes};
+use crate::harness::error_codes::{INVALID_PRODUCER_EPOCH, INVALID_PRODUCER_ID_MAPPING, PRODUCER_FENCED};
 use crate::harness::topic::value;
 use crate::harness::{CONCURRENT, V0, V2};
 
 #[test]
-fn fc_27_a_new_instance_while_a_transaction_is_open() {
+fn a_new_instance_aborts_the_open_transaction_before_it_gets_an_epoch() {
     let open = TransactionMetadata { producer_epoch: 5, ..value(Ongoing, &[1]) };
     let broker = serving(&[("a", open)], V2);
     assert_eq!(init_and_poll(&broker, "a"), CONCURRENT);
-    let epoch = || broker.transaction("a").expect("it is known").producer().producer_epoch;
+    let epoch = || broker.transaction("a").expect("a known id").producer().producer_epoch;
     assert_eq!((broker.state("a"), epoch()), (Some(PrepareAbort), 6));
     broker.cluster.request().written();
     broker.poll();
@@ -26,12 +27,12 @@ fn fc_27_a_new_instance_while_a_transaction_is_open() {
 
 /// Fence and abort are atomic: a concurrent request from the old client comes before both or after both.
 #[test]
-fn c02_h07_nothing_comes_between_a_fence_and_its_abort() {
+fn no_request_runs_between_a_fence_and_its_abort() {
     for committed in [true, false] {
         let broker = Broker::new(1);
         let old = broker.begin("a", &[1], V2);
         let fence = broker.init("a");
-        let pending = broker.transaction("a").expect("it is known").pending_state();
+        let pending = broker.transaction("a").expect("a known id").pending_state();
         assert_eq!(pending, Some(PrepareAbort));
         assert_eq!(broker.end("a", old, committed, V2).try_recv(), Ok(CONCURRENT));
         broker.poll();
@@ -49,7 +50,7 @@ fn c02_h07_nothing_comes_between_a_fence_and_its_abort() {
 }
 
 #[test]
-fn fc_24_a_fence_that_is_written_at_last() {
+fn a_fence_that_fails_repeatedly_bumps_the_epoch_once() {
     for (level, cached) in [(V0, 6), (V2, 5)] {
         let open = TransactionMetadata { producer_epoch: 5, ..value(Ongoing, &[1]) };
         let broker = serving(&[("a", open)], level);
@@ -57,7 +58,7 @@ fn fc_24_a_fence_that_is_written_at_last() {
         for _ in 0..5 {
             assert_eq!(init_and_poll(&broker, "a"), Err(CoordinatorError::RecordTooLarge));
             assert_eq!(
-                broker.transaction("a").expect("it is known").producer(),
+                broker.transaction("a").expect("a known id").producer(),
                 producer(4, cached),
                 "{level:?}"
             );
@@ -66,14 +67,14 @@ fn fc_24_a_fence_that_is_written_at_last() {
         assert_eq!(init_and_poll(&broker, "a"), CONCURRENT);
         let request = broker.cluster.request();
         assert_eq!(request.transactions[0].marker.producer_epoch, 6, "{level:?}");
-        // So says the log.
+        // The log has the same epoch.
         broker.elect(0, 1);
-        assert_eq!(broker.transaction("a").expect("it is known").producer(), producer(4, 6), "{level:?}");
+        assert_eq!(broker.transaction("a").expect("a known id").producer(), producer(4, 6), "{level:?}");
     }
 }
 
 #[test]
-fn fc_25_epochs_are_used_up() {
+fn the_producer_id_rotates_at_epoch_32766_and_not_before() {
     for (epoch, next) in [(32_766, None), (32_765, Some(producer(1000, 32_766)))] {
         let (producer_id, producer_epoch) = (ProducerId(1000), epoch);
         let broker = serving(
@@ -89,7 +90,7 @@ fn fc_25_epochs_are_used_up() {
 }
 
 #[test]
-fn fc_30_an_end_that_comes_late_to_the_coordinator() {
+fn a_delayed_end_txn_does_not_affect_the_next_transaction() {
     let open = TransactionMetadata { producer_epoch: 3, ..value(Ongoing, &[1]) };
     let broker = serving(&[("a", open)], V2);
     let end = |epoch, committed| {
@@ -109,10 +110,9 @@ fn fc_30_an_end_that_comes_late_to_the_coordinator() {
     assert_eq!(end(4, true), Ok(producer(4, 5)));
 }
 
-/// The epoch before the last is in no record, as with Kafka: after a change of the coordinator a client that asks once more for a
-/// producer that it did not hear of is fenced.
+/// As in Kafka, no record stores the last epoch.
 #[test]
-fn c02_h14_a_repeated_request_is_known_by_the_same_coordinator_only() {
+fn an_init_producer_id_retry_is_fenced_after_a_failover() {
     let broker = Broker::new(1);
     let ask = |producer: ProducerIdAndEpoch| {
         let answer = broker.init_again("a", producer);
@@ -128,28 +128,39 @@ fn c02_h14_a_repeated_request_is_known_by_the_same_coordinator_only() {
     assert!(ask(second).is_ok());
 }
 
-// ---- what clients see of errors that are newer than they ----
+// ---- error codes for older clients ----
 
-/// InitProducerId, AddPartitionsToTxn, AddOffsetsToTxn, EndTxn: the last version without PRODUCER_FENCED, and the first with it.
+const INIT_PRODUCER_ID: i16 = 22;
+const ADD_PARTITIONS_TO_TXN: i16 = 24;
+const ADD_OFFSETS_TO_TXN: i16 = 25;
+const END_TXN: i16 = 26;
+
+/// Checks an API's last version without PRODUCER_FENCED and its first version with it.
 fn check_fenced(api_key: i16, without: i16, with: i16) {
     let error = CoordinatorError::ProducerFenced;
-    assert_eq!([without, with].map(|version| error.error_code_for(api_key, version)), [47, 90]);
+    assert_eq!(
+        [without, with].map(|version| error.error_code_for(api_key, version)),
+        [INVALID_PRODUCER_EPOCH, PRODUCER_FENCED]
+    );
     let other = CoordinatorError::InvalidProducerIdMapping;
-    assert_eq!([without, with].map(|version| other.error_code_for(api_key, version)), [49, 49]);
+    assert_eq!(
+        [without, with].map(|version| other.error_code_for(api_key, version)),
+        [INVALID_PRODUCER_ID_MAPPING; 2]
+    );
 }
 
 #[test]
-fn c02_t031_an_older_init_producer_id() {
-    check_fenced(22, 3, 4);
+fn init_producer_id_reports_producer_fenced_from_version_4() {
+    check_fenced(INIT_PRODUCER_ID, 3, 4);
 }
 
 #[test]
-fn c02_t055_older_requests_for_partitions_and_offsets() {
-    check_fenced(24, 1, 2);
-    check_fenced(25, 1, 2);
+fn add_partitions_and_add_offsets_report_producer_fenced_from_version_2() {
+    check_fenced(ADD_PARTITIONS_TO_TXN, 1, 2);
+    check_fenced(ADD_OFFSETS_TO_TXN, 1, 2);
 }
 
 #[test]
-fn c02_t084_an_older_end_of_a_transaction() {
-    check_fenced(26, 1, 2);
+fn end_txn_reports_producer_fenced_from_version_2() {
+    check_fenced(END_TXN, 1, 2);
 }

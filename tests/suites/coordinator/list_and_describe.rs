@@ -15,14 +15,14 @@ use redrive::transaction_log::{TopicPartitions, TransactionMetadata};
 use redrive::types::ProducerId;
 
 use crate::harness::broker::{Broker, orders};
-use crate::harness::topic::{World, value};
-use crate::harness::{NOW, WAYS};
+use crate::harness::topic::{ManagerFixture, value};
+use crate::harness::{IDLE_VALUES, NOW};
 
 fn served(values: &[(&str, TransactionMetadata)], idle_values: IdleValues) -> Broker {
     served_by(values, idle_values, |services| services)
 }
 
-/// One partition with these values in its log.
+/// Creates a broker that has loaded these records into its only partition.
 fn served_by(
     values: &[(&str, TransactionMetadata)],
     idle_values: IdleValues,
@@ -40,39 +40,39 @@ fn served_by(
 }
 
 #[test]
-fn c02_t310_no_id() {
+fn describing_an_empty_id_is_invalid() {
     let broker = Broker::new(1);
     assert_eq!(broker.coordinator.describe("", b""), Err(CoordinatorError::InvalidRequest));
 }
 
 #[test]
-fn c02_t311_stored_as_dead() {
-    for idle_values in WAYS {
+fn an_id_stored_as_dead_is_not_found() {
+    for idle_values in IDLE_VALUES {
         let broker = served(&[("a", value(Dead, &[]))], idle_values);
         assert_eq!(broker.coordinator.describe("", b"a"), Err(CoordinatorError::TransactionalIdNotFound));
     }
 }
 
 #[test]
-fn c02_t312_not_known() {
+fn an_unknown_id_is_not_found() {
     let broker = Broker::new(1);
     assert_eq!(broker.coordinator.describe("", b"a"), Err(CoordinatorError::TransactionalIdNotFound));
 }
 
 #[test]
-fn c02_t314_a_coordinator_that_has_stopped() {
+fn a_coordinator_that_was_shut_down_stays_unavailable() {
     let broker = Broker::new(1);
     broker.coordinator.shut_down();
     assert_eq!(broker.coordinator.describe("", b"a"), Err(CoordinatorError::CoordinatorNotAvailable));
     let list = broker.coordinator.list("", &TransactionFilter::default());
     assert_eq!(list, Err(CoordinatorError::CoordinatorNotAvailable));
-    // Nothing makes it start again.
+    // A later election does not restart it.
     drop(broker.coordinator.become_leader(broker.election(0, 1)));
     assert_eq!(broker.coordinator.load_next(), None);
 }
 
 #[test]
-fn c02_t315_all_there_is_to_tell() {
+fn describe_returns_the_producer_state_timeout_start_and_partitions() {
     let topic = |topic: &str, partition_ids: &[i32]| TopicPartitions {
         topic: topic.into(),
         partition_ids: partition_ids.to_vec(),
@@ -80,9 +80,9 @@ fn c02_t315_all_there_is_to_tell() {
     };
     let topics = vec![topic("bills", &[3, 4]), topic("orders", &[0])];
     let value = TransactionMetadata { partitions: Some(topics), ..value(Ongoing, &[]) };
-    for idle_values in WAYS {
+    for idle_values in IDLE_VALUES {
         let broker = served(&[("a", value.clone())], idle_values);
-        let found = broker.coordinator.describe("", b"a").expect("it is known");
+        let found = broker.coordinator.describe("", b"a").expect("a known id");
         let producer = ProducerIdAndEpoch { producer_id: ProducerId(4), producer_epoch: 1 };
         assert_eq!((found.producer(), found.state()), (producer, Ongoing));
         assert_eq!((found.transaction_timeout_ms(), found.start_timestamp_ms()), (60_000, NOW));
@@ -93,7 +93,7 @@ fn c02_t315_all_there_is_to_tell() {
 }
 
 #[test]
-fn c02_t316_markers_that_are_missing() {
+fn a_prepared_transaction_shows_only_the_partitions_that_still_need_markers() {
     let broker = Broker::new(1);
     broker.cluster.lead(2, PartitionLeader::Broker(2));
     let _ = broker.decide("a", &[1, 2]);
@@ -101,12 +101,12 @@ fn c02_t316_markers_that_are_missing() {
     let [first, _second] = broker.cluster.requests().try_into().expect("two requests");
     first.written();
     broker.poll();
-    let found = broker.coordinator.describe("", b"a").expect("it is known");
+    let found = broker.coordinator.describe("", b"a").expect("a known id");
     assert_eq!((found.state(), found.partitions()), (PrepareCommit, &orders(&[2])));
 }
 
 #[test]
-fn c02_t317_a_partition_is_being_loaded() {
+fn listing_fails_during_a_load_and_a_partial_listing_names_the_missing_partition() {
     let list = |broker: &Broker| broker.coordinator.list("", &TransactionFilter::default());
     let broker = Broker::idle(2, |services| services);
     assert_eq!(list(&broker), Err(CoordinatorError::CoordinatorLoadInProgress), "no election is known");
@@ -121,26 +121,26 @@ fn c02_t317_a_partition_is_being_loaded() {
 }
 
 #[test]
-fn c02_t313_describing_what_is_loading_or_another_brokers() {
-    let world = World::new();
-    let _load = world.take_up(0, 0);
+fn describe_fails_for_a_partition_that_is_loading_or_led_elsewhere() {
+    let fixture = ManagerFixture::new();
+    let _load = fixture.start_load(0, 0);
     let describe = |partition: i32| {
-        let id = world.id(partition);
-        world.manager.shard(Some(id.as_bytes()))?.describe(id.as_bytes())
+        let id = fixture.id(partition);
+        fixture.manager.shard(Some(id.as_bytes()))?.describe(id.as_bytes())
     };
     assert_eq!(describe(0), Err(CoordinatorError::CoordinatorLoadInProgress));
     assert_eq!(describe(1), Err(CoordinatorError::NotCoordinator));
 }
 
 #[test]
-fn c02_h17_no_list_before_it_is_known_what_there_is_to_list() {
+fn listing_reports_a_load_in_progress_until_all_elections_are_known() {
     let broker = Broker::idle(1, |services| services);
     broker.write(0, Ongoing, &[1]);
     let list = || broker.coordinator.list("", &TransactionFilter::default());
     let loading = Err(CoordinatorError::CoordinatorLoadInProgress);
     assert_eq!(list(), loading);
     broker.elect(0, 0);
-    assert_eq!(list(), loading, "there may be more");
+    assert_eq!(list(), loading, "more elections may follow");
     broker.coordinator.states().elections_known();
     assert_eq!(list().expect("a list").transactions.len(), 1);
 }
@@ -149,7 +149,7 @@ fn c02_h17_no_list_before_it_is_known_what_there_is_to_list() {
 
 const AGES_MS: [i64; 3] = [1000, 2000, 3000];
 
-/// An id in each state that began 1, 2 and 3 seconds ago. Their producer ids are the ages.
+/// Loads three ids per state that started 1, 2 and 3 seconds ago. Each producer id equals the age in ms.
 fn aged(idle_values: IdleValues) -> Broker {
     let mut values = Vec::new();
     for state in LISTED.into_iter().chain([Dead]) {
@@ -166,13 +166,13 @@ fn aged(idle_values: IdleValues) -> Broker {
     served(&values, idle_values)
 }
 
-/// In the order of their names.
+/// Sorted by name.
 const LISTED: [TransactionState; 6] =
     [CompleteAbort, CompleteCommit, Empty, Ongoing, PrepareAbort, PrepareCommit];
 
 #[track_caller]
 fn check(filter: &TransactionFilter, states: &[TransactionState], ages_ms: &[i64], unknown: &[&str]) {
-    for idle_values in WAYS {
+    for idle_values in IDLE_VALUES {
         let broker = aged(idle_values);
         let listing = broker.coordinator.list("", filter).expect("a list");
         let rows = listing.transactions.iter();
@@ -189,7 +189,7 @@ fn check(filter: &TransactionFilter, states: &[TransactionState], ages_ms: &[i64
 }
 
 #[test]
-fn c02_t318_how_long_ago() {
+fn the_duration_filter_selects_strictly_older_transactions() {
     let check = |duration_ms, ages_ms: &[i64]| {
         check(&TransactionFilter { duration_ms, ..TransactionFilter::default() }, &LISTED, ages_ms, &[]);
     };
@@ -201,7 +201,7 @@ fn c02_t318_how_long_ago() {
 }
 
 #[test]
-fn c02_t319_states() {
+fn the_state_filter_selects_known_states_and_reports_unknown_names() {
     let check = |names: &[&str], states: &[TransactionState], unknown: &[&str]| {
         let states_asked = names.iter().map(ToString::to_string).collect();
         let filter = TransactionFilter { states: states_asked, ..TransactionFilter::default() };
@@ -214,7 +214,7 @@ fn c02_t319_states() {
 }
 
 #[test]
-fn c02_t320_producers() {
+fn the_producer_filter_combines_with_the_state_filter() {
     let producer_ids = vec![ProducerId(2000), ProducerId(7)];
     let filter = TransactionFilter { producer_ids, ..TransactionFilter::default() };
     check(&filter, &LISTED, &[2000], &[]);
@@ -223,9 +223,9 @@ fn c02_t320_producers() {
 }
 
 #[test]
-fn c02_t321_patterns() {
+fn a_pattern_must_be_valid_and_match_the_whole_id() {
     let ids = ["a-special-1", "b-special-2", "special", "x"];
-    for idle_values in WAYS {
+    for idle_values in IDLE_VALUES {
         let broker = served(&ids.map(|id| (id, value(Empty, &[]))), idle_values);
         let list = |pattern: &str| {
             let transactional_id_pattern = pattern.to_owned();
@@ -244,8 +244,8 @@ fn c02_t321_patterns() {
 }
 
 #[test]
-fn a_list_has_each_id_once_and_as_it_is_now() {
-    for idle_values in WAYS {
+fn a_listing_has_each_id_once_with_its_current_state() {
+    for idle_values in IDLE_VALUES {
         let ids = ["a", "b", "c"].map(|id| (id, value(CompleteCommit, &[])));
         let broker = served(&ids, idle_values);
         broker.begin("b", &[1], TransactionVersion::V2);
@@ -259,7 +259,7 @@ fn a_list_has_each_id_once_and_as_it_is_now() {
 }
 
 #[test]
-fn no_list_lacks_an_id_that_is_left_to_a_newer_load_meanwhile() {
+fn a_listing_misses_no_id_while_the_loaded_map_is_renewed() {
     let ids: Vec<String> = (0..200).map(|number| format!("{number:03}")).collect();
     let values: Vec<_> = ids.iter().map(|id| (&**id, value(CompleteCommit, &[]))).collect();
     let (broker, is_done) = (served(&values, IdleValues::InLog), AtomicBool::new(false));
@@ -285,12 +285,12 @@ fn no_list_lacks_an_id_that_is_left_to_a_newer_load_meanwhile() {
     });
 }
 
-// ---- who may see what ----
+// ---- authorization ----
 
-/// Everybody may see what has his name in it, and write what begins with it.
-struct Named;
+/// A principal may describe ids that contain its name, and write ids that start with it.
+struct NameAuthorizer;
 
-impl Authorizer for Named {
+impl Authorizer for NameAuthorizer {
     fn may_write(&self, principal: &str, transactional_id: &[u8]) -> bool {
         transactional_id.starts_with(principal.as_bytes())
     }
@@ -305,10 +305,10 @@ impl Authorizer for Named {
 }
 
 #[test]
-fn who_may_not_see_an_id_does_not() {
+fn unauthorized_ids_and_topics_are_hidden_or_refused() {
     let values = ["ann", "bob", "bob-ann"].map(|id| (id, value(Ongoing, &[1])));
     let broker = served_by(&values, IdleValues::InLog, |services| Services {
-        authorizer: Arc::new(Named),
+        authorizer: Arc::new(NameAuthorizer),
         ..services
     });
     let coordinator = &broker.coordinator;
@@ -317,8 +317,8 @@ fn who_may_not_see_an_id_does_not() {
     let ids: Vec<_> = listing.transactions.iter().map(|row| &*row.transactional_id).collect();
     assert_eq!(ids, [&b"ann"[..], b"bob-ann"]);
     assert_eq!(coordinator.describe("ann", b"bob"), Err(refused));
-    let found = coordinator.describe("ann", b"bob-ann").expect("he may see it");
-    assert_eq!(*found.partitions(), PartitionSet::EMPTY, "topics that he may not see");
+    let found = coordinator.describe("ann", b"bob-ann").expect("an authorized id");
+    assert_eq!(*found.partitions(), PartitionSet::EMPTY, "unauthorized topics are hidden");
     assert_eq!(coordinator.shard("ann", Some(b"bob-ann")).err(), Some(refused));
     assert_eq!(coordinator.hold("ann", Some(b"bob-ann")).wait().err(), Some(refused));
     assert!(coordinator.hold("ann", Some(b"ann")).wait().is_ok());

@@ -16,55 +16,55 @@ use redrive::replay::Replay;
 use redrive::transaction_log::TransactionState::{CompleteCommit, Ongoing, PrepareCommit};
 use redrive::types::Offset;
 
-use crate::harness::broker::{Broker, set_max_message_bytes, stopping};
-use crate::harness::topic::World;
+use crate::harness::broker::{Broker, set_max_message_bytes, with_blocking_observer};
+use crate::harness::topic::ManagerFixture;
 use crate::harness::{DAY_MS, LONG_MS, NOW, SEGMENT};
-use crate::waiting_requests::{hold, told};
+use crate::waiting_requests::{hold, outcome};
 
 #[test]
-fn the_partition_that_most_wait_for_is_first() {
-    let world = World::with(5, StateManagerConfig::default());
+fn loads_are_ordered_by_demand_then_priority() {
+    let fixture = ManagerFixture::with(5, StateManagerConfig::default());
     for partition in 0..5 {
         let priority = i32::from(partition == 3);
-        let election = Election { priority, ..world.election(partition, 0) };
-        world.manager.become_leader(election).expect("a partition of the topic");
+        let election = Election { priority, ..fixture.election(partition, 0) };
+        fixture.manager.become_leader(election).expect("a partition of the topic");
     }
-    let _held = hold(&world, 4);
-    assert_eq!([(); 2].map(|()| world.error(2)), [Some(CoordinatorError::CoordinatorLoadInProgress); 2]);
-    // Who takes a load up and does nothing leaves it to others.
-    assert_eq!(world.manager.next_load(NOW).map(|load| load.partition()), Some(2));
-    let loads: Vec<_> = std::iter::from_fn(|| world.manager.next_load(NOW)).collect();
+    let _request = hold(&fixture, 4);
+    assert_eq!([(); 2].map(|()| fixture.error(2)), [Some(CoordinatorError::CoordinatorLoadInProgress); 2]);
+    // A load that is dropped without running returns to the queue.
+    assert_eq!(fixture.manager.next_load(NOW).map(|load| load.partition()), Some(2));
+    let loads: Vec<_> = std::iter::from_fn(|| fixture.manager.next_load(NOW)).collect();
     assert_eq!(loads.iter().map(|load| load.partition()).collect::<Vec<_>>(), [2, 4, 3, 0, 1]);
 }
 
 #[test]
-fn what_may_pass_is_tried_again() {
+fn a_load_that_fails_with_an_io_error_is_retried_with_backoff() {
     let config = StateManagerConfig { retry_ms_min: 100, retry_ms_max: 300, ..Default::default() };
-    let world = World::with(2, config);
-    world.write(0, Ongoing, &[1]);
-    world.memory.inject(SEGMENT, Fault::Open(ErrorKind::PermissionDenied));
-    assert!(world.elect(0, 0));
+    let fixture = ManagerFixture::with(2, config);
+    fixture.write(0, Ongoing, &[1]);
+    fixture.memory.inject(SEGMENT, Fault::Open(ErrorKind::PermissionDenied));
+    assert!(fixture.elect(0, 0));
     let mut now_ms = NOW;
     for wait_ms in [100, 200, 300, 300] {
-        assert!(matches!(world.manager.next_load(now_ms).expect("a load").run(), Err(Error::Io { .. })));
-        assert_eq!(world.error(0), Some(CoordinatorError::CoordinatorNotAvailable));
-        assert!(world.manager.next_load(now_ms + wait_ms - 1).is_none());
+        assert!(matches!(fixture.manager.next_load(now_ms).expect("a load").run(), Err(Error::Io { .. })));
+        assert_eq!(fixture.error(0), Some(CoordinatorError::CoordinatorNotAvailable));
+        assert!(fixture.manager.next_load(now_ms + wait_ms - 1).is_none());
         now_ms += wait_ms;
     }
-    // However many ask for it, one that was not tried yet comes first.
-    assert!(world.elect(1, 0));
-    let next = [(); 2].map(|()| world.manager.next_load(now_ms).expect("a load"));
+    // A first attempt comes before a retry, whatever the demand.
+    assert!(fixture.elect(1, 0));
+    let next = [(); 2].map(|()| fixture.manager.next_load(now_ms).expect("a load"));
     assert_eq!(next.each_ref().map(|load| load.partition()), [1, 0]);
-    world.memory.inject(SEGMENT, Fault::ShortReads(100));
+    fixture.memory.inject(SEGMENT, Fault::ShortReads(100));
     let [_, load] = next;
-    assert_eq!(world.state(&load.run().expect("a load").expect("it is served"), 0), Some(Ongoing));
+    assert_eq!(fixture.state(&load.run().expect("a load").expect("a served partition"), 0), Some(Ongoing));
 }
 
-/// A storage in which reading a segment is a defect of the program.
+/// Storage that panics when the segment is opened.
 #[derive(Debug)]
-struct Panics(MemoryStorage);
+struct PanickingStorage(MemoryStorage);
 
-impl Storage for Panics {
+impl Storage for PanickingStorage {
     fn list(&self, directory: &Path) -> io::Result<Vec<Entry>> {
         self.0.list(directory)
     }
@@ -74,7 +74,7 @@ impl Storage for Panics {
     }
 
     fn open(&self, path: &Path) -> io::Result<Box<dyn StorageFile>> {
-        assert!(path != Path::new(SEGMENT), "a defect");
+        assert!(path != Path::new(SEGMENT), "injected panic");
         self.0.open(path)
     }
 
@@ -84,27 +84,28 @@ impl Storage for Panics {
 }
 
 #[test]
-fn a_load_that_panics_leaves_nobody_waiting() {
-    let world = World::new();
-    world.write(0, Ongoing, &[1]);
-    let mut election = world.election(0, 0);
-    election.replay = Replay::open(Arc::new(Panics(world.memory.clone())), ["/logs"]).expect("a directory");
-    world.manager.become_leader(election).expect("a partition of the topic");
-    let (load, held) = (world.manager.next_load(NOW).expect("a load"), hold(&world, 0));
+fn a_panicking_load_fails_its_waiting_requests_and_is_retried() {
+    let fixture = ManagerFixture::new();
+    fixture.write(0, Ongoing, &[1]);
+    let mut election = fixture.election(0, 0);
+    election.replay =
+        Replay::open(Arc::new(PanickingStorage(fixture.memory.clone())), ["/logs"]).expect("a directory");
+    fixture.manager.become_leader(election).expect("a partition of the topic");
+    let (load, request) = (fixture.manager.next_load(NOW).expect("a load"), hold(&fixture, 0));
     assert!(catch_unwind(AssertUnwindSafe(|| load.run())).is_err());
-    assert_eq!(told(&held, NOW), Some(Some(CoordinatorError::CoordinatorNotAvailable)));
-    assert!(world.manager.next_load(NOW).is_none() && world.manager.next_load(NOW + 100).is_some());
+    assert_eq!(outcome(&request, NOW), Some(Some(CoordinatorError::CoordinatorNotAvailable)));
+    assert!(fixture.manager.next_load(NOW).is_none() && fixture.manager.next_load(NOW + 100).is_some());
 }
 
-/// A storage in which one segment cannot be opened until somebody says so.
+/// Storage that blocks the opening of one segment until released.
 #[derive(Debug)]
-struct Blocks {
+struct BlockingStorage {
     inner: MemoryStorage,
     segment: PathBuf,
     gate: Mutex<mpsc::Receiver<()>>,
 }
 
-impl Storage for Blocks {
+impl Storage for BlockingStorage {
     fn list(&self, directory: &Path) -> io::Result<Vec<Entry>> {
         self.inner.list(directory)
     }
@@ -115,7 +116,7 @@ impl Storage for Blocks {
 
     fn open(&self, path: &Path) -> io::Result<Box<dyn StorageFile>> {
         if path == self.segment {
-            // Once the other end is gone it is open for good.
+            // Stops blocking once the sender is dropped.
             let _ = self.gate.lock().expect("no panic").recv();
         }
         self.inner.open(path)
@@ -127,31 +128,31 @@ impl Storage for Blocks {
 }
 
 #[test]
-fn fc_12_a_load_that_is_stuck_says_how_far_it_is_and_keeps_no_other_back() {
-    let world = World::new();
+fn a_stuck_load_reports_its_progress_and_blocks_no_other_load() {
+    let fixture = ManagerFixture::new();
     let wide: Vec<i32> = (0..1000).collect();
     for _ in 0..100 {
-        world.write(0, Ongoing, &wide);
+        fixture.write(0, Ongoing, &wide);
     }
-    let first = world.logs[0].size();
-    world.logs[0].roll(NOW).expect("a segment");
-    world.write(0, PrepareCommit, &wide);
+    let first = fixture.logs[0].size();
+    fixture.logs[0].roll(NOW).expect("a segment");
+    fixture.write(0, PrepareCommit, &wide);
     let (open_gate, gate) = mpsc::channel();
     // The listing opens each segment once to identify it. The scan is what blocks.
     open_gate.send(()).expect("a receiver");
-    let storage = Blocks {
-        inner: world.memory.clone(),
+    let storage = BlockingStorage {
+        inner: fixture.memory.clone(),
         segment: format!("/logs/__transaction_state-0/{:020}.log", 100).into(),
         gate: Mutex::new(gate),
     };
-    let mut election = world.election(0, 0);
+    let mut election = fixture.election(0, 0);
     let replay = Replay::open(Arc::new(storage), ["/logs"]).expect("a directory");
     election.replay = replay.progress_interval(Duration::from_millis(1));
-    world.manager.become_leader(election).expect("a partition of the topic");
-    let open = || world.manager.windows().open;
-    assert_eq!(open()[&0].progress, None, "it waits for a thread");
+    fixture.manager.become_leader(election).expect("a partition of the topic");
+    let open = || fixture.manager.windows().open;
+    assert_eq!(open()[&0].progress, None, "the load has not started");
     thread::scope(|scope| {
-        let stuck = world.manager.next_load(NOW).expect("a load");
+        let stuck = fixture.manager.next_load(NOW).expect("a load");
         let stuck = scope.spawn(|| stuck.run().expect("a load"));
         let progress = loop {
             assert!(open()[&0].elapsed < Duration::from_secs(60), "the load reports no progress");
@@ -160,113 +161,113 @@ fn fc_12_a_load_that_is_stuck_says_how_far_it_is_and_keeps_no_other_back() {
                 None => thread::yield_now(),
             }
         };
-        assert_eq!((progress.bytes, progress.bytes_total), (first, world.logs[0].size()));
-        world.load(1, 0);
+        assert_eq!((progress.bytes, progress.bytes_total), (first, fixture.logs[0].size()));
+        fixture.load(1, 0);
         assert_eq!(open().into_keys().collect::<Vec<_>>(), [0]);
         drop(open_gate);
-        let shard = stuck.join().expect("no panic").expect("it is served");
-        assert_eq!(world.state(&shard, 0), Some(PrepareCommit));
+        let shard = stuck.join().expect("no panic").expect("a served partition");
+        assert_eq!(fixture.state(&shard, 0), Some(PrepareCommit));
     });
     assert!(open().is_empty());
 }
 
-/// Damages a record that is not the newest of its id: only a whole reading of the log notices.
-fn damage(world: &World) {
-    let mut bytes = world.memory.content(SEGMENT).expect("a segment");
+/// Corrupts a superseded record, which only a full replay would notice.
+fn damage(fixture: &ManagerFixture) {
+    let mut bytes = fixture.memory.content(SEGMENT).expect("a segment");
     bytes[70] ^= 1;
-    world.memory.write(SEGMENT, bytes);
+    fixture.memory.write(SEGMENT, bytes);
 }
 
 #[test]
-fn a_newer_epoch_reads_nothing_again() {
-    let world = World::new();
+fn a_newer_epoch_reuses_the_previous_load_unless_the_log_was_truncated() {
+    let fixture = ManagerFixture::new();
     for state in [Ongoing, Ongoing, PrepareCommit] {
-        world.write(0, state, &[1]);
+        fixture.write(0, state, &[1]);
     }
     let epoch = |shard: &Shard| shard.take_decided(usize::MAX)[0].marker.end.coordinator_epoch;
-    assert_eq!(epoch(&world.load(0, 0)), 0);
-    damage(&world);
-    assert_eq!(epoch(&world.load(0, 1)), 1);
-    // Nor does one that comes while a thread has the partition, and there is nothing more to take up.
-    let load = world.take_up(0, 2);
-    assert!(world.elect(0, 3) && world.manager.next_load(NOW).is_none());
-    assert_eq!(epoch(&load.run().expect("a load").expect("it is served")), 3);
-    // Once the log was cut, what was read says nothing.
-    world.logs[0].truncate_to(Offset(2), NOW).expect("a truncation");
-    assert!(matches!(world.take_up(0, 4).run(), Err(Error::Corrupt(_))));
+    assert_eq!(epoch(&fixture.load(0, 0)), 0);
+    damage(&fixture);
+    assert_eq!(epoch(&fixture.load(0, 1)), 1);
+    // An election during a load is merged into that load.
+    let load = fixture.start_load(0, 2);
+    assert!(fixture.elect(0, 3) && fixture.manager.next_load(NOW).is_none());
+    assert_eq!(epoch(&load.run().expect("a load").expect("a served partition")), 3);
+    // A truncation invalidates the previous load.
+    fixture.logs[0].truncate_to(Offset(2), NOW).expect("a truncation");
+    assert!(matches!(fixture.start_load(0, 4).run(), Err(Error::Corrupt(_))));
 }
 
 #[test]
-fn a_log_that_was_opened_again_is_loaded_in_the_same_epoch() {
-    let mut world = World::new();
-    world.write(0, Ongoing, &[1]);
-    let old = world.load(0, 0);
-    world.logs[0].close().expect("a log that is open");
+fn a_reopened_log_is_reloaded_in_the_same_epoch() {
+    let mut fixture = ManagerFixture::new();
+    fixture.write(0, Ongoing, &[1]);
+    let old = fixture.load(0, 0);
+    fixture.logs[0].close().expect("a log that is open");
     // A log that rejects writes cannot be served, and waiting does not help.
-    assert!(matches!(world.take_up(0, 1).run(), Err(Error::Closed { .. })));
-    assert!(world.manager.next_load(i64::MAX).is_none());
-    world.open_again(0);
-    let shard = world.load(0, 1);
-    assert_eq!(world.state(&shard, 0), Some(Ongoing));
-    assert_eq!(old.describe(world.id(0).as_bytes()), Err(CoordinatorError::NotCoordinator));
-    world.open_again(0);
-    world.load(0, 1);
+    assert!(matches!(fixture.start_load(0, 1).run(), Err(Error::Closed { .. })));
+    assert!(fixture.manager.next_load(i64::MAX).is_none());
+    fixture.reopen(0);
+    let shard = fixture.load(0, 1);
+    assert_eq!(fixture.state(&shard, 0), Some(Ongoing));
+    assert_eq!(old.describe(fixture.id(0).as_bytes()), Err(CoordinatorError::NotCoordinator));
+    fixture.reopen(0);
+    fixture.load(0, 1);
 }
 
 #[test]
-fn c02_t226_many_loads_at_once() {
-    let world = World::with(50, StateManagerConfig::default());
+fn fifty_concurrent_loads_each_serve_their_final_state() {
+    let fixture = ManagerFixture::with(50, StateManagerConfig::default());
     for state in [Ongoing, PrepareCommit, CompleteCommit] {
         for partition in 0..50 {
-            world.write(partition, state, if state == CompleteCommit { &[] } else { &[1] });
+            fixture.write(partition, state, if state == CompleteCommit { &[] } else { &[1] });
         }
     }
-    assert!((0..50).all(|partition| world.elect(partition, 0)));
+    assert!((0..50).all(|partition| fixture.elect(partition, 0)));
     let seen = Mutex::new(Vec::new());
     thread::scope(|scope| {
         for _ in 0..4 {
             scope.spawn(|| {
-                while let Some(load) = world.manager.next_load(NOW) {
+                while let Some(load) = fixture.manager.next_load(NOW) {
                     load.run().expect("a load");
                 }
             });
         }
         for partition in (0..50).rev() {
-            let shard = hold(&world, partition).wait().expect("it is served");
-            seen.lock().expect("no panic").push(world.state(&shard, partition));
+            let shard = hold(&fixture, partition).wait().expect("a served partition");
+            seen.lock().expect("no panic").push(fixture.state(&shard, partition));
         }
     });
     assert_eq!(seen.into_inner().expect("no panic"), [Some(CompleteCommit); 50]);
 }
 
 #[test]
-fn a_partition_is_loaded_before_the_ids_of_others_are_removed() {
-    let (broker, told, go) = stopping(3);
+fn a_waiting_load_runs_before_expiration_moves_to_the_next_partition() {
+    let (broker, events, release) = with_blocking_observer(3);
     for partition in [0, 1] {
         broker.write(partition as i32, CompleteCommit, &[]);
-        go.send(()).expect("it listens");
+        release.send(()).expect("a receiver");
         broker.elect(partition as i32, 0);
-        assert_eq!(told.recv().expect("a load"), format!("{partition} served"));
+        assert_eq!(events.recv().expect("a load"), format!("{partition} served"));
         // No tombstone fits.
         set_max_message_bytes(&broker, partition, 16);
     }
     broker.clock.advance(7 * DAY_MS);
     thread::scope(|scope| {
-        scope.spawn(|| broker.coordinator.tend());
-        assert_eq!(told.recv().expect("a fault"), "0 not tended");
+        scope.spawn(|| broker.coordinator.run_maintenance());
+        assert_eq!(events.recv().expect("a failure"), "0 maintenance failed");
         assert!(broker.coordinator.become_leader(broker.election(2, 0)).expect("a partition of the topic"));
-        drop(go);
+        drop(release);
     });
-    assert_eq!(told.try_iter().collect::<Vec<_>>(), ["2 served", "1 not tended"]);
+    assert_eq!(events.try_iter().collect::<Vec<_>>(), ["2 served", "1 maintenance failed"]);
 }
 
-/// Whether a partition can be asked, for an id of it.
+/// Returns the error, if any, for a request to this partition.
 fn refusal(broker: &Broker, partition: i32) -> Option<CoordinatorError> {
     broker.coordinator.shard("", Some(broker.id(partition).as_bytes())).err()
 }
 
-/// A decision followed by its completion. A partial load would send the markers again.
-fn ended() -> Broker {
+/// Writes a prepared commit and its completion. A partial load would resend the markers.
+fn with_completed_commit() -> Broker {
     let broker = Broker::idle(1, |services| services);
     for (state, partitions) in [(Ongoing, &[1][..]), (PrepareCommit, &[1]), (CompleteCommit, &[])] {
         broker.write(0, state, partitions);
@@ -275,9 +276,9 @@ fn ended() -> Broker {
 }
 
 #[test]
-fn c02_h03_a_part_of_a_log_is_not_served() {
+fn a_partly_readable_log_is_loaded_completely_or_refused() {
     let mut ends = vec![0];
-    for batch in ended().batches(0) {
+    for batch in with_completed_commit().batches(0) {
         ends.push(ends[ends.len() - 1] + batch.bytes.len());
     }
     let middle = ends[2] as u64;
@@ -288,34 +289,34 @@ fn c02_h03_a_part_of_a_log_is_not_served() {
         Fault::ShrinksWhenRead(middle),
     ];
     for fault in faults {
-        let broker = ended();
+        let broker = with_completed_commit();
         broker.memory.inject(SEGMENT, fault);
         check_refused(&broker, &format!("{fault:?}"));
         broker.memory.inject(SEGMENT, Fault::ShortReads(usize::MAX));
         assert_eq!(broker.coordinator.load_next(), Some(0));
         check_ended(&broker);
     }
-    // What was not there yet when the file was read is read from the log.
+    // Records that are missing from the file during the replay are read through the log.
     for left in [ends[0], ends[1], ends[2], ends[2] + 30] {
-        let broker = ended();
-        let whole = broker.memory.content(SEGMENT).expect("a segment");
-        broker.memory.write(SEGMENT, &whole[..left]);
+        let broker = with_completed_commit();
+        let original = broker.memory.content(SEGMENT).expect("a segment");
+        broker.memory.write(SEGMENT, &original[..left]);
         broker.elect(0, 0);
         check_ended(&broker);
     }
 }
 
-/// Clients hear that the coordinator is not available, and are not told that there is no such id; no marker is sent.
-fn check_refused(broker: &Broker, what: &str) {
+/// Checks that clients get COORDINATOR_NOT_AVAILABLE instead of an unknown id, and that no marker is sent.
+fn check_refused(broker: &Broker, context: &str) {
     broker.coordinator.become_leader(broker.election(0, 0)).expect("a partition");
     for _ in 0..3 {
-        assert_eq!(broker.coordinator.load_next(), Some(0), "{what}");
-        assert_eq!(refusal(broker, 0), Some(CoordinatorError::CoordinatorNotAvailable), "{what}");
-        assert_eq!(broker.coordinator.load_next(), None, "{what}: not at once");
+        assert_eq!(broker.coordinator.load_next(), Some(0), "{context}");
+        assert_eq!(refusal(broker, 0), Some(CoordinatorError::CoordinatorNotAvailable), "{context}");
+        assert_eq!(broker.coordinator.load_next(), None, "{context}: the retry is delayed");
         broker.poll_after(LONG_MS);
     }
-    assert!(broker.cluster.requests().is_empty(), "{what}");
-    assert_eq!(broker.cluster.notes.lock().expect("no panic").len(), 3, "{what}");
+    assert!(broker.cluster.requests().is_empty(), "{context}");
+    assert_eq!(broker.cluster.events.lock().expect("no panic").len(), 3, "{context}");
 }
 
 fn check_ended(broker: &Broker) {
@@ -325,7 +326,7 @@ fn check_ended(broker: &Broker) {
 }
 
 #[test]
-fn c02_h05_an_election_with_another_number_of_partitions_fails_for_all_to_see() {
+fn a_wrong_partition_count_fails_waiting_requests_and_shows_in_listings() {
     let broker = Broker::idle(1, |services| services);
     let id = broker.id(0);
     let held = {
@@ -337,7 +338,7 @@ fn c02_h05_an_election_with_another_number_of_partitions_fails_for_all_to_see() 
     assert!(matches!(broker.coordinator.become_leader(election), Err(Error::Config { .. })));
     assert_eq!(held.wait().err(), Some(CoordinatorError::CoordinatorNotAvailable));
     broker.coordinator.states().elections_known();
-    // Nothing is left that would say for ever that it is being loaded.
+    // The partition must not report a load in progress forever.
     for _ in 0..3 {
         assert_eq!(broker.coordinator.load_next(), None);
         assert_eq!(refusal(&broker, 0), Some(CoordinatorError::CoordinatorNotAvailable));
@@ -351,41 +352,40 @@ fn c02_h05_an_election_with_another_number_of_partitions_fails_for_all_to_see() 
 }
 
 #[test]
-fn c02_t220_a_damaged_log() {
-    let world = World::new();
+fn a_corrupt_log_is_refused_until_a_later_load_succeeds() {
+    let fixture = ManagerFixture::new();
     for state in [Ongoing, PrepareCommit, Ongoing] {
-        world.write(0, state, &[1]);
+        fixture.write(0, state, &[1]);
     }
     let path = "/logs/__transaction_state-0/00000000000000000000.log";
-    let whole = world.memory.content(path).expect("a segment");
-    let mut damaged = whole.clone();
-    damaged[whole.len() / 2] ^= 1;
-    world.memory.write(path, damaged);
-    let refused = world.take_up(0, 0).run();
+    let original = fixture.memory.content(path).expect("a segment");
+    let mut damaged = original.clone();
+    damaged[original.len() / 2] ^= 1;
+    fixture.memory.write(path, damaged);
+    let refused = fixture.start_load(0, 0).run();
     assert!(matches!(refused, Err(Error::Corrupt(_))), "{refused:?}");
-    assert_eq!(world.error(0), Some(CoordinatorError::CoordinatorNotAvailable));
-    assert!(world.manager.refused()[&0].contains("CRC"), "{:?}", world.manager.refused());
-    // It was read wrongly, say.
-    world.memory.write(path, whole);
-    assert_eq!(world.state(&world.load(0, 0), 0), Some(Ongoing));
-    assert!(world.manager.refused().is_empty());
+    assert_eq!(fixture.error(0), Some(CoordinatorError::CoordinatorNotAvailable));
+    assert!(fixture.manager.refused()[&0].contains("CRC"), "{:?}", fixture.manager.refused());
+    // The corruption was transient.
+    fixture.memory.write(path, original);
+    assert_eq!(fixture.state(&fixture.load(0, 0), 0), Some(Ongoing));
+    assert!(fixture.manager.refused().is_empty());
 }
 
-/// Any byte that a checksum covers is damaged, of the newest record of an id or of an older one.
 #[test]
-fn c02_h15_damage_is_noticed_wherever_it_is() {
+fn corruption_of_any_checksummed_byte_refuses_the_load_even_in_a_superseded_record() {
     let broker = Broker::idle(1, |services| services);
     for state in [Ongoing, PrepareCommit] {
         broker.write(0, state, &[1]);
     }
-    let whole = broker.memory.content(SEGMENT).expect("a segment");
+    let original = broker.memory.content(SEGMENT).expect("a segment");
     let file = broker.memory.open_writable(Path::new(SEGMENT)).expect("a segment");
     let write = |at: usize, byte| file.write_at(at as u64, &[byte]).expect("a write");
     let (mut start, mut damaged) = (0, 0);
     for batch in broker.batches(0) {
         let end = start + batch.bytes.len();
         // The CRC is at byte 17 and covers the bytes after it.
-        for (at, byte) in whole.iter().enumerate().take(end).skip(start + 17) {
+        for (at, byte) in original.iter().enumerate().take(end).skip(start + 17) {
             write(at, byte ^ 1 << (at % 8));
             broker.coordinator.become_leader(broker.election(0, damaged)).expect("a partition");
             assert_eq!(broker.coordinator.load_next(), Some(0));
@@ -395,7 +395,7 @@ fn c02_h15_damage_is_noticed_wherever_it_is() {
         }
         start = end;
     }
-    assert!(start == whole.len() && damaged > 200);
+    assert!(start == original.len() && damaged > 200);
     broker.poll();
     assert!(broker.cluster.requests().is_empty());
     broker.elect(0, damaged);
@@ -403,23 +403,23 @@ fn c02_h15_damage_is_noticed_wherever_it_is() {
     assert_eq!(broker.cluster.request().partitions(), [[1]]);
 }
 
-/// FindCoordinator would send the client back here.
+/// NOT_COORDINATOR would be wrong: FindCoordinator would send the client back to this broker.
 #[test]
-fn a_log_that_fails_while_it_is_served() {
+fn a_log_that_fails_while_served_is_unavailable_until_it_is_reopened() {
     let mut broker = Broker::new(1);
     let id = broker.id(0);
     let producer = broker.begin(&id, &[0], TransactionVersion::V2);
     broker.memory.refuse_from(broker.memory.operations().len(), ErrorKind::StorageFull);
     let answer = broker.end(&id, producer, true, TransactionVersion::V2);
     broker.poll();
-    answer.try_recv().expect("an answer").expect_err("it is not in the log");
+    answer.try_recv().expect("an answer").expect_err("a failed append");
     let ask = |broker: &Broker| broker.coordinator.shard("", Some(id.as_bytes())).err();
     assert_eq!(ask(&broker), Some(CoordinatorError::CoordinatorNotAvailable));
     let refused = broker.coordinator.states().refused();
     assert!(refused[&0].contains("__transaction_state-0"), "{refused:?}");
 
     broker.memory.refuse_from(usize::MAX, ErrorKind::StorageFull);
-    broker.open_again(0);
+    broker.reopen(0);
     broker.elect(0, 0);
     assert_eq!((ask(&broker), broker.coordinator.states().refused().len()), (None, 0));
     assert_eq!(broker.state(&id), Some(Ongoing));

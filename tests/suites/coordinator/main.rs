@@ -2,7 +2,6 @@
 
 #![deny(unsafe_code)]
 
-mod cases;
 mod decompression_limit;
 mod elections;
 mod expiration;

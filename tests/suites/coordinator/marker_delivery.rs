@@ -14,13 +14,13 @@ use crate::harness::broker::{Broker, Request, orders, producer, serving, set_max
 use crate::harness::topic::value;
 use crate::harness::{CONCURRENT, MAX_BACKOFF_MS, NOW, V0, V2};
 
-/// How often the last record of a transaction was appended, and under which leader epoch.
-pub(crate) fn ends(broker: &Broker, id: &str) -> Vec<i32> {
+/// Returns the leader epoch of each completion record of an id.
+pub(crate) fn completions(broker: &Broker, id: &str) -> Vec<i32> {
     let is_end = |state| matches!(state, Some(CompleteCommit | CompleteAbort));
     broker.records(id).into_iter().filter(|(_, state)| is_end(*state)).map(|(epoch, _)| epoch).collect()
 }
 
-/// One partition, and its first id with a decision to commit these.
+/// Returns a broker and an id with a prepared commit on these partitions.
 pub(crate) fn decided(partitions: &[i32]) -> (Broker, String) {
     let broker = Broker::new(1);
     let id = broker.id(0);
@@ -31,15 +31,15 @@ pub(crate) fn decided(partitions: &[i32]) -> (Broker, String) {
 }
 
 #[test]
-fn c02_h01_the_client_is_answered_at_the_decision_and_its_id_is_free_soon() {
+fn end_txn_returns_once_prepared_and_the_id_is_free_right_after_the_last_marker() {
     let broker = Broker::new(1);
     let answer = broker.decide("a", &[1]);
     broker.poll();
-    let producer = answer.try_recv().expect("an answer").expect("a decision");
+    let producer = answer.try_recv().expect("an answer").expect("a prepared transaction");
     let request = broker.cluster.request();
     assert_eq!(broker.state("a"), Some(PrepareCommit));
     assert_eq!(broker.add("a", producer, &[2], V2).try_recv(), Ok(CONCURRENT));
-    // No time has to pass between the last marker and the end.
+    // The clock does not advance between the last marker and the completion.
     request.written();
     broker.poll();
     assert_eq!(broker.state("a"), Some(CompleteCommit));
@@ -49,7 +49,7 @@ fn c02_h01_the_client_is_answered_at_the_decision_and_its_id_is_free_soon() {
 }
 
 #[test]
-fn c02_t240_one_request_for_each_broker() {
+fn markers_are_batched_into_one_request_per_broker() {
     let broker = Broker::new(2);
     broker.cluster.lead(2, PartitionLeader::Broker(2));
     let (x, y) = (broker.id(0), broker.id(1));
@@ -64,7 +64,7 @@ fn c02_t240_one_request_for_each_broker() {
 }
 
 #[test]
-fn c02_t241_nothing_to_send() {
+fn an_open_transaction_sends_no_markers() {
     let broker = Broker::new(1);
     broker.begin(&broker.id(0), &[1], V2);
     broker.poll_after(MAX_BACKOFF_MS);
@@ -72,13 +72,13 @@ fn c02_t241_nothing_to_send() {
 }
 
 #[test]
-fn c02_t242_a_partition_that_was_deleted() {
+fn a_deleted_partition_gets_no_marker() {
     let broker = Broker::new(1);
     broker.cluster.lead(1, PartitionLeader::Deleted);
     let id = broker.id(0);
     let _ = broker.decide(&id, &[1, 2]);
     broker.poll();
-    assert_eq!(*broker.transaction(&id).expect("it is known").partitions(), orders(&[2]));
+    assert_eq!(*broker.transaction(&id).expect("a known id").partitions(), orders(&[2]));
     let request = broker.cluster.request();
     assert_eq!(request.partitions(), [[2]]);
     request.written();
@@ -87,7 +87,7 @@ fn c02_t242_a_partition_that_was_deleted() {
 }
 
 #[test]
-fn c02_t243_all_partitions_were_deleted() {
+fn a_transaction_whose_partitions_are_all_deleted_completes_without_requests() {
     let broker = Broker::new(1);
     broker.cluster.lead(1, PartitionLeader::Deleted);
     let id = broker.id(0);
@@ -98,7 +98,7 @@ fn c02_t243_all_partitions_were_deleted() {
 }
 
 #[test]
-fn c02_t244_a_leader_that_cannot_be_reached_yet() {
+fn an_unknown_leader_delays_only_its_own_partition() {
     let broker = Broker::new(1);
     broker.cluster.lead(1, PartitionLeader::Unknown);
     let id = broker.id(0);
@@ -120,7 +120,7 @@ fn c02_t244_a_leader_that_cannot_be_reached_yet() {
 }
 
 #[test]
-fn c02_t245_markers_wait_for_a_leader_as_long_as_it_takes() {
+fn markers_wait_indefinitely_for_a_leader() {
     let broker = Broker::new(1);
     broker.cluster.lead(1, PartitionLeader::Unknown);
     let id = broker.id(0);
@@ -137,7 +137,7 @@ fn c02_t245_markers_wait_for_a_leader_as_long_as_it_takes() {
 }
 
 /// One request is in flight, and markers from two shards are queued for the same broker.
-fn waiting() -> (Broker, [String; 2], Request) {
+fn with_queued_markers() -> (Broker, [String; 2], Request) {
     let broker = Broker::new(3);
     let _ = broker.decide(&broker.id(2), &[7]);
     broker.poll();
@@ -150,20 +150,20 @@ fn waiting() -> (Broker, [String; 2], Request) {
 }
 
 #[test]
-fn c02_t246_another_coordinator_takes_over_some() {
-    let (broker, [_, kept], first) = waiting();
+fn resigning_drops_only_the_queued_markers_of_that_partition() {
+    let (broker, [_, kept], first) = with_queued_markers();
     broker.coordinator.resign(0, None);
     first.written();
     broker.poll();
     let request = broker.cluster.request();
     assert_eq!(request.transactions.len(), 1);
-    let producer = broker.transaction(&kept).expect("it is known").producer();
+    let producer = broker.transaction(&kept).expect("a known id").producer();
     assert_eq!(request.transactions[0].marker.producer_id, producer.producer_id);
 }
 
 #[test]
-fn c02_t218_markers_that_wait_at_an_election() {
-    let (broker, [elected, _], first) = waiting();
+fn an_election_replaces_queued_markers_with_markers_of_the_new_epoch() {
+    let (broker, [elected, _], first) = with_queued_markers();
     assert!(broker.coordinator.become_leader(broker.election(0, 1)).expect("a partition"));
     first.written();
     broker.poll();
@@ -176,11 +176,11 @@ fn c02_t218_markers_that_wait_at_an_election() {
     assert_eq!(request.transactions[0].marker.end.coordinator_epoch, 1);
     request.written();
     broker.poll();
-    assert_eq!(ends(&broker, &elected), [1]);
+    assert_eq!(completions(&broker, &elected), [1]);
 }
 
 #[test]
-fn c02_t247_answers_race() {
+fn concurrent_responses_complete_a_transaction_once() {
     for _ in 0..100 {
         let partitions: Vec<i32> = (0..8).collect();
         let broker = Broker::new(1);
@@ -201,12 +201,12 @@ fn c02_t247_answers_race() {
             }
         });
         broker.poll();
-        assert_eq!((broker.state(&id), ends(&broker, &id).len()), (Some(CompleteCommit), 1));
+        assert_eq!((broker.state(&id), completions(&broker, &id).len()), (Some(CompleteCommit), 1));
     }
 }
 
 #[test]
-fn c02_t248_an_answer_to_the_coordinator_before() {
+fn a_response_to_an_older_coordinator_epoch_is_ignored() {
     for (is_written, is_loaded) in [(true, true), (false, true), (true, false), (false, false)] {
         let (broker, id) = decided(&[1]);
         let old = broker.cluster.request();
@@ -226,18 +226,18 @@ fn c02_t248_an_answer_to_the_coordinator_before() {
             load();
         }
         broker.poll_after(MAX_BACKOFF_MS);
-        assert_eq!((broker.state(&id), ends(&broker, &id)), (Some(PrepareCommit), vec![]));
+        assert_eq!((broker.state(&id), completions(&broker, &id)), (Some(PrepareCommit), vec![]));
         let request = broker.cluster.request();
         assert_eq!(request.transactions[0].marker.end.coordinator_epoch, 2);
         request.written();
         broker.poll();
         broker.poll_after(MAX_BACKOFF_MS);
-        assert_eq!((broker.state(&id), ends(&broker, &id)), (Some(CompleteCommit), vec![2]));
+        assert_eq!((broker.state(&id), completions(&broker, &id)), (Some(CompleteCommit), vec![2]));
     }
 }
 
 #[test]
-fn c02_t251_the_last_answer() {
+fn a_transaction_completes_only_after_the_last_response() {
     let broker = Broker::new(1);
     broker.cluster.lead(2, PartitionLeader::Broker(2));
     let id = broker.id(0);
@@ -246,16 +246,16 @@ fn c02_t251_the_last_answer() {
     let [first, second] = broker.cluster.requests().try_into().expect("two requests");
     second.written();
     broker.poll();
-    assert_eq!(*broker.transaction(&id).expect("it is known").partitions(), orders(&[1]));
-    assert!(ends(&broker, &id).is_empty());
+    assert_eq!(*broker.transaction(&id).expect("a known id").partitions(), orders(&[1]));
+    assert!(completions(&broker, &id).is_empty());
     first.written();
     broker.poll();
-    assert_eq!(ends(&broker, &id), [0]);
+    assert_eq!(completions(&broker, &id), [0]);
 }
 
 #[test]
-fn c02_t252_answers_after_a_resignation() {
-    // Another broker leads the partition; this one loads it; it serves it under a newer epoch.
+fn a_response_after_resignation_appends_nothing() {
+    // The partition has moved, is being reloaded, or is served in a newer epoch.
     for step in 0..3 {
         let (broker, id) = decided(&[1]);
         let request = broker.cluster.request();
@@ -267,12 +267,12 @@ fn c02_t252_answers_after_a_resignation() {
         let end = broker.logs[0].log_end_offset();
         request.written();
         broker.poll();
-        assert_eq!((broker.logs[0].log_end_offset(), ends(&broker, &id)), (end, vec![]), "{step}");
+        assert_eq!((broker.logs[0].log_end_offset(), completions(&broker, &id)), (end, vec![]), "{step}");
     }
 }
 
 #[test]
-fn fc_28_the_end_of_an_older_attempt() {
+fn a_late_marker_response_does_not_complete_the_next_transaction() {
     let open = TransactionMetadata { producer_epoch: 2, ..value(Ongoing, &[1]) };
     let broker = serving(&[("a", open)], V2);
     let shard = broker.shard("a");
@@ -314,43 +314,43 @@ fn nothing_is_sent_before_the_cluster_has_confirmed_the_election() {
     broker.poll_after(MAX_BACKOFF_MS);
     broker.cluster.request().written();
     broker.poll();
-    assert_eq!(ends(&broker, &id), [0]);
+    assert_eq!(completions(&broker, &id), [0]);
 }
 
-/// The last record is appended, and cut off before it is replicated.
-fn check_last_record(client: TransactionVersion) {
+/// Truncates the completion record before it is replicated, and checks that it is appended again.
+fn check_truncated_completion(client: TransactionVersion) {
     let broker = Broker::new(1);
     let id = broker.id(0);
     let producer = broker.begin(&id, &[1], client);
     let _ = broker.end(&id, producer, true, client);
     broker.poll();
     let end = broker.logs[0].log_end_offset();
-    broker.cluster.is_behind.store(true, Ordering::Relaxed);
+    broker.cluster.followers_lag.store(true, Ordering::Relaxed);
     broker.cluster.request().written();
     broker.poll();
-    assert_eq!(ends(&broker, &id).len(), 1);
+    assert_eq!(completions(&broker, &id).len(), 1);
     let shard = broker.shard(&id);
     assert_eq!(shard.truncate_to(end, 0).expect("a log"), Truncated::Goes);
-    assert_eq!(ends(&broker, &id).len(), 0);
-    let transaction = broker.transaction(&id).expect("it is known");
+    assert_eq!(completions(&broker, &id).len(), 0);
+    let transaction = broker.transaction(&id).expect("a known id");
     assert_eq!((transaction.state(), transaction.pending_state()), (PrepareCommit, Some(CompleteCommit)));
 
-    broker.cluster.is_behind.store(false, Ordering::Relaxed);
+    broker.cluster.followers_lag.store(false, Ordering::Relaxed);
     broker.poll();
-    let transaction = broker.transaction(&id).expect("it is known");
+    let transaction = broker.transaction(&id).expect("a known id");
     assert_eq!((transaction.state(), transaction.pending_state()), (CompleteCommit, None));
-    assert_eq!(ends(&broker, &id).len(), 1);
+    assert_eq!(completions(&broker, &id).len(), 1);
     let stats = broker.coordinator.markers().stats();
     assert_eq!((stats.in_flight, stats.delayed, stats.written), (0, 0, 1));
 }
 
 #[test]
-fn c02_t257_the_last_record_is_lost() {
-    check_last_record(V2);
+fn a_truncated_completion_record_is_appended_again() {
+    check_truncated_completion(V2);
 }
 
 #[test]
-fn c02_t258_the_last_record_is_refused() {
+fn a_completion_that_fails_on_a_full_disk_is_redriven_after_reopening() {
     let (mut broker, id) = decided(&[1]);
     let shard = broker.shard(&id);
     broker.memory.refuse_from(0, ErrorKind::StorageFull);
@@ -358,26 +358,25 @@ fn c02_t258_the_last_record_is_refused() {
     for _ in 0..10 {
         broker.poll_after(MAX_BACKOFF_MS);
     }
-    let transaction = shard.describe(id.as_bytes()).expect("the leader").expect("it is known");
+    let transaction = shard.describe(id.as_bytes()).expect("the leader").expect("a known id");
     assert_eq!((transaction.state(), transaction.pending_state()), (PrepareCommit, None));
-    assert!(broker.cluster.requests().is_empty() && ends(&broker, &id).is_empty());
-    // Until the log is opened again.
+    assert!(broker.cluster.requests().is_empty() && completions(&broker, &id).is_empty());
     broker.memory.refuse_from(usize::MAX, ErrorKind::StorageFull);
-    broker.open_again(0);
+    broker.reopen(0);
     broker.elect(0, 0);
     broker.poll();
     broker.cluster.request().written();
     broker.poll();
-    assert_eq!(ends(&broker, &id), [0]);
+    assert_eq!(completions(&broker, &id), [0]);
 }
 
 #[test]
-fn c02_t259_the_last_record_of_an_older_client_is_lost() {
-    check_last_record(V0);
+fn a_truncated_completion_record_of_a_version_0_client_is_appended_again() {
+    check_truncated_completion(V0);
 }
 
 #[test]
-fn a_last_record_that_is_refused_is_written_later() {
+fn a_rejected_completion_record_is_retried_without_resending_markers() {
     let broker = Broker::new(1);
     drop(broker.decide("a", &[1]));
     broker.poll();
@@ -388,14 +387,14 @@ fn a_last_record_that_is_refused_is_written_later() {
     assert_eq!(broker.state("a"), Some(PrepareCommit));
     set_max_message_bytes(&broker, 0, config.max_message_bytes);
     broker.clock.advance(10_000);
-    broker.coordinator.tend();
+    broker.coordinator.run_maintenance();
     broker.poll();
     assert_eq!(broker.state("a"), Some(CompleteCommit));
-    assert!(broker.cluster.requests().is_empty(), "its marker is written");
+    assert!(broker.cluster.requests().is_empty(), "the marker is already written");
 }
 
 #[test]
-fn c02_t261_gauges() {
+fn gauges_count_markers_in_flight_and_delayed_until_shutdown() {
     let broker = Broker::idle(1, |services| services);
     assert_eq!(broker.coordinator.markers().stats(), MarkerStats::default());
     broker.elect(0, 0);
@@ -409,13 +408,13 @@ fn c02_t261_gauges() {
 }
 
 #[test]
-fn a_transaction_without_data_takes_no_marker_from_the_next() {
+fn an_empty_abort_does_not_consume_the_marker_of_the_next_transaction() {
     let broker = Broker::new(1);
     let id = broker.id(0);
     let answer = broker.init(&id);
     broker.poll();
     let producer = answer.try_recv().expect("an answer").expect("a producer");
-    // Both are decided before anybody asks for markers.
+    // Both transactions are prepared before the first poll for markers.
     let (shard, log) = (broker.shard(&id), &broker.logs[0]);
     let append = || {
         for _ in 0..3 {
@@ -438,7 +437,7 @@ fn a_transaction_without_data_takes_no_marker_from_the_next() {
 }
 
 #[test]
-fn a_topic_whose_name_is_no_text_gets_no_marker() {
+fn a_topic_name_that_is_not_utf8_gets_no_marker() {
     let broker = Broker::idle(1, |services| services);
     let id = broker.id(0);
     let topic = |topic: &[u8], partition| TopicPartitions {

@@ -1,10 +1,9 @@
-//! Transactions that real brokers had decided and not completed. A coordinator of ours takes them over, and comes to what the
-//! brokers came to after their restart.
+//! Marker re-drive on logs from real brokers that were killed with prepared transactions. The result must match the
+//! brokers' own state after their restart.
 //!
-//! All that the corpus has of that is compared, but for what cannot be the same: times, the order in which the last
-//! records of transactions were written, and markers after the first one of a transaction, with the epoch of their
-//! coordinator. The brokers loaded each partition twice, under an old epoch first, in which they sent some markers
-//! once more, and took topics without a leader for deleted.
+//! Everything in the corpus is compared except timestamps, the order of completion records, and duplicate markers with
+//! their coordinator epochs. The brokers loaded each partition twice. In the first, stale epoch they resent some markers
+//! and treated topics without a leader as deleted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZero;
@@ -26,27 +25,27 @@ use redrive_tests::naive::{self, NaiveOptions};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-/// After all that the brokers did.
+/// Later than every timestamp in the corpus.
 const NOW: i64 = 1_796_070_000_000;
-/// That of the broker's coordinator after its restart.
+/// The brokers' coordinator epoch after their restart.
 const EPOCH: i32 = 2;
 
-/// Copies of the log directories of a case, served as by the brokers that left them.
+/// Copies of a case's log directories, served by one coordinator.
 struct Cluster {
-    folder: TempDir,
+    directory: TempDir,
     logs: Arc<BTreeMap<TopicPartition, Arc<Log>>>,
     clock: Arc<ManualClock>,
     coordinator: TransactionCoordinator,
-    /// Whether the second broker, with the topic `orders`, cannot be reached.
-    is_away: Arc<AtomicBool>,
-    /// They hold the locks.
+    /// Whether the second broker, which leads `orders`, is unreachable.
+    is_unreachable: Arc<AtomicBool>,
+    /// Kept for their directory locks.
     _roots: Vec<LogRoot>,
 }
 
 impl Cluster {
     /// `prepare` is given the logs before they are loaded.
     fn new(case: &Case, prepare: impl FnOnce(&BTreeMap<TopicPartition, Arc<Log>>)) -> Self {
-        let folder = tempfile::tempdir().expect("a folder");
+        let directory = tempfile::tempdir().expect("a directory");
         let config = LogConfig { producer_id_expiration_ms: i64::from(i32::MAX), ..LogConfig::default() };
         let options = OpenOptions {
             threads: NonZero::<usize>::MIN,
@@ -55,27 +54,28 @@ impl Cluster {
             now_ms: NOW,
             progress: None,
         };
-        let copies = case.copy_to(folder.path()).expect("copies");
-        let open = |path| LogRoot::open(Arc::new(FileSystem), path, &options).expect("a root").0;
+        let copies = case.copy_to(directory.path()).expect("copies");
+        let open = |path| LogRoot::open(Arc::new(FileSystem), path, &options).expect("a log directory").0;
         let roots: Vec<_> = copies.iter().map(|path| open(path)).collect();
         assert!(roots.iter().all(|root| root.failed().is_empty()));
         let logs = roots.iter().flat_map(LogRoot::logs).map(|log| (log.topic_partition().clone(), log));
         let logs = Arc::new(logs.collect::<BTreeMap<_, _>>());
         prepare(&logs);
 
-        let (clock, is_away) = (Arc::new(ManualClock::new(NOW)), Arc::<AtomicBool>::default());
+        let (clock, is_unreachable) = (Arc::new(ManualClock::new(NOW)), Arc::<AtomicBool>::default());
         let lead = {
-            let (logs, is_away) = (Arc::clone(&logs), Arc::clone(&is_away));
+            let (logs, is_unreachable) = (Arc::clone(&logs), Arc::clone(&is_unreachable));
             move |partition: &TopicPartition| {
-                if partition.topic == "orders" && is_away.load(Ordering::Relaxed) {
+                if partition.topic == "orders" && is_unreachable.load(Ordering::Relaxed) {
                     return Err(MarkerError::NotLeaderOrFollower);
                 }
                 let log = Arc::clone(logs.get(partition).ok_or(MarkerError::UnknownTopicOrPartition)?);
-                let leader_epoch = log.leader_epochs().latest_epoch().expect("it was written to");
+                let leader_epoch = log.leader_epochs().latest_epoch().expect("a leader epoch");
                 Ok(LedLog { log, leader_epoch })
             }
         };
-        let ids = ProducerIdFile::open(Arc::new(FileSystem), &folder.path().join("ids"), ProducerId(1_000));
+        let ids =
+            ProducerIdFile::open(Arc::new(FileSystem), &directory.path().join("ids"), ProducerId(1_000));
         let markers = LocalMarkers::new(1, Arc::clone(&clock) as _, lead);
         let services = Services {
             clock: Arc::clone(&clock) as _,
@@ -89,19 +89,20 @@ impl Cluster {
         let level = case.info["transactionVersionFeature"].as_str().and_then(|level| level.parse().ok());
         let transaction_version = level.and_then(TransactionVersion::from_level).expect("a level");
         for log in state_logs {
-            let mut election = Election::new(Arc::clone(log), EPOCH, partition_count).expect("a root");
+            let mut election =
+                Election::new(Arc::clone(log), EPOCH, partition_count).expect("a log directory");
             election.leadership.transaction_version = transaction_version;
             coordinator.become_leader(election).expect("an election");
         }
         while coordinator.load_next().is_some() {}
         coordinator.states().elections_known();
         assert_eq!(coordinator.states().refused(), BTreeMap::new());
-        Self { folder, logs, clock, coordinator, is_away, _roots: roots }
+        Self { directory, logs, clock, coordinator, is_unreachable, _roots: roots }
     }
 
-    /// Does all that can be done by now.
+    /// Finishes all work that is due.
     fn settle(&self) {
-        // Markers, their answers, the last records.
+        // Markers, their responses, then the completion records.
         for _ in 0..4 {
             self.coordinator.poll();
         }
@@ -110,11 +111,11 @@ impl Cluster {
         }
     }
 
-    /// The ids in some states.
+    /// Lists the ids in these states.
     fn ids(&self, states: &[&str]) -> Vec<String> {
         let states = states.iter().copied().map(str::to_owned).collect();
         let filter = TransactionFilter { states, ..TransactionFilter::default() };
-        let listing = self.coordinator.list("", &filter).expect("all are served");
+        let listing = self.coordinator.list("", &filter).expect("a listing");
         let id = |id: &[u8]| String::from_utf8(id.to_vec()).expect("text");
         listing.transactions.iter().map(|row| id(&row.transactional_id)).collect()
     }
@@ -123,11 +124,11 @@ impl Cluster {
         self.ids(&["PrepareCommit", "PrepareAbort"])
     }
 
-    /// What ListTransactions and DescribeTransactions answer, as `transactions.json` has it.
+    /// Returns the ListTransactions and DescribeTransactions responses in the format of `transactions.json`.
     fn described(&self) -> Vec<Value> {
-        let listing = self.coordinator.list("", &TransactionFilter::default()).expect("all are served");
+        let listing = self.coordinator.list("", &TransactionFilter::default()).expect("a listing");
         let describe = |row: &redrive::coordinator::ListedTransaction| {
-            let found = self.coordinator.describe("", &row.transactional_id).expect("it is listed");
+            let found = self.coordinator.describe("", &row.transactional_id).expect("a listed id");
             assert_eq!((row.state, row.producer_id), (found.state(), found.producer().producer_id));
             let partitions = found.partitions().iter();
             let partitions = partitions.map(|(topic, id)| format!("{}-{id}", String::from_utf8_lossy(topic)));
@@ -167,8 +168,8 @@ fn open_in(partition: &str, producers: &[Value]) -> Vec<(String, i64)> {
     open.map(|producer| (partition.to_owned(), producer["producerId"].as_i64().expect("an id"))).collect()
 }
 
-/// What a broker answered, without what says how it was asked.
-fn answered(case: &Case, name: &str) -> Vec<Value> {
+/// Returns a broker's recorded response, without its error and coordinator fields.
+fn broker_response(case: &Case, name: &str) -> Vec<Value> {
     let answer = case.oracle_json(name).expect("an answer");
     let row = |row: &Value| {
         let mut row = row.as_object().expect("an object").clone();
@@ -179,7 +180,7 @@ fn answered(case: &Case, name: &str) -> Vec<Value> {
     answer["transactions"].as_array().expect("a list").iter().map(row).collect()
 }
 
-/// What a coordinator that has loaded these records answers, before it does anything.
+/// Returns the expected response directly after loading these records.
 fn loaded(map: &[MapEntry]) -> Vec<Value> {
     let row = |entry: &MapEntry| {
         let topics = entry.partitions.iter().flatten();
@@ -194,24 +195,25 @@ fn loaded(map: &[MapEntry]) -> Vec<Value> {
     map.iter().map(row).collect()
 }
 
-/// Those in PrepareCommit and PrepareAbort, by id.
+/// Returns the entries in PrepareCommit and PrepareAbort, by id.
 fn decided(map: &[MapEntry]) -> BTreeMap<&str, &MapEntry> {
     let decided = map.iter().filter(|entry| ["PrepareCommit", "PrepareAbort"].contains(&&*entry.state));
     decided.map(|entry| (&*entry.id, entry)).collect()
 }
 
 #[track_caller]
-fn assert_rows<T: PartialEq + std::fmt::Debug>(found: &[T], expected: &[T], what: &str) {
+fn assert_rows<T: PartialEq + std::fmt::Debug>(found: &[T], expected: &[T], context: &str) {
     for (found, expected) in found.iter().zip(expected) {
-        assert_eq!(found, expected, "{what}");
+        assert_eq!(found, expected, "{context}");
     }
-    assert_eq!(found.len(), expected.len(), "{what}");
+    assert_eq!(found.len(), expected.len(), "{context}");
 }
 
-/// The records in the transaction log, every field.
+/// Compares every field of the records in the transaction log.
 fn check_records(case: &Case, cluster: &Cluster, decided: &BTreeMap<&str, &MapEntry>) {
-    let root = cluster.folder.path().join("data");
-    let partitions = naive::load_root(&root, TRANSACTION_STATE, &NaiveOptions::default()).expect("a root");
+    let root = cluster.directory.path().join("data");
+    let partitions =
+        naive::load_root(&root, TRANSACTION_STATE, &NaiveOptions::default()).expect("a log directory");
     let partitions = partitions.into_iter().map(|(number, map)| (number, map.expect("a load"))).collect();
     let mut found = corpus::map_entries(&partitions);
     let mut expected = case.map_in("map-after-restart.jsonl").expect("a map");
@@ -229,7 +231,7 @@ fn check_records(case: &Case, cluster: &Cluster, decided: &BTreeMap<&str, &MapEn
     assert_rows(&found, &expected, &case.name);
 }
 
-/// The data partitions, which ended at `ends` before: producers, what is committed, aborted and open, and what consumers get.
+/// Compares producers, offsets, fetches and consumed records. `ends` holds the log end offsets before the re-drive.
 fn check_data(
     case: &Case,
     cluster: &Cluster,
@@ -240,7 +242,7 @@ fn check_data(
     let offsets = case.oracle_json("after-restart/offsets.json").expect("offsets");
     let mut markers = 0;
     for (partition, log) in cluster.logs.iter().filter(|(_, log)| !is_state(log)) {
-        let (name, what) = (partition.to_string(), format!("{} {partition}", case.name));
+        let (name, context) = (partition.to_string(), format!("{} {partition}", case.name));
         let has = |entry: &MapEntry| {
             let topics = entry.partitions.as_ref().expect("partitions");
             topics.get(&partition.topic).is_some_and(|ids| ids.contains(&partition.partition))
@@ -257,19 +259,19 @@ fn check_data(
             let is_ended =
                 |producer: &&mut Value| producer["producerId"].as_i64().is_some_and(|id| ended.contains(&id));
             for producer in producers.iter_mut().filter(is_ended) {
-                let epoch = producer["coordinatorEpoch"].take().as_i64().expect("a marker's");
-                assert!(epochs.contains(&(epoch as i32)), "{what}");
+                let epoch = producer["coordinatorEpoch"].take().as_i64().expect("a coordinator epoch");
+                assert!(epochs.contains(&(epoch as i32)), "{context}");
                 let written_ms = producer["lastTimestamp"].take().as_i64();
-                assert!(now_ms.is_none() || written_ms == now_ms, "{what}");
+                assert!(now_ms.is_none() || written_ms == now_ms, "{context}");
             }
         }
-        assert_rows(&found, &expected, &what);
+        assert_rows(&found, &expected, &context);
 
         let number = |member: &str| offsets[&name][member].as_i64().map(Offset);
-        assert_eq!(Some(log.log_start_offset()), number("earliest"), "{what}");
-        assert_eq!(Some(log.last_stable_offset()), number("latest_read_committed"), "{what}");
-        // One marker for each decision. Under its old epoch the broker sent some twice, and others not again.
-        assert_eq!(log.log_end_offset().0, ends[&name] + ended.len() as i64, "{what}");
+        assert_eq!(Some(log.log_start_offset()), number("earliest"), "{context}");
+        assert_eq!(Some(log.last_stable_offset()), number("latest_read_committed"), "{context}");
+        // One marker per prepared transaction. The broker duplicated some in its stale epoch.
+        assert_eq!(log.log_end_offset().0, ends[&name] + ended.len() as i64, "{context}");
         for bytes_max in [16_384, 1 << 20] {
             let file = format!("after-restart/fetch/{name}.read_committed.{bytes_max}.jsonl");
             for expected in lines(case, &file).expect("answers") {
@@ -282,9 +284,9 @@ fn check_data(
                         .map(Value::to_string)
                         .collect()
                 };
-                assert_eq!(aborted(&found), aborted(&expected), "{what}");
+                assert_eq!(aborted(&found), aborted(&expected), "{context}");
                 for member in ["lastStableOffset", "logStartOffset", "bytes"] {
-                    assert_eq!(found[member], expected[member], "{member} of {what}");
+                    assert_eq!(found[member], expected[member], "{member} of {context}");
                 }
             }
         }
@@ -297,7 +299,7 @@ fn check_data(
     assert_eq!(cluster.coordinator.markers().stats().written, markers as u64, "{}", case.name);
 }
 
-/// Takes over what a broker had decided when it was killed.
+/// Loads a case with `count` prepared transactions and completes them.
 fn check(name: &str, count: usize) {
     let case = corpus::case(name);
     let map = case.map().expect("a map");
@@ -310,39 +312,39 @@ fn check(name: &str, count: usize) {
     let ends = cluster.ends();
     cluster.settle();
     assert_eq!(cluster.decided(), [""; 0]);
-    assert_rows(&cluster.described(), &answered(&case, "transactions-after-restart.json"), name);
+    assert_rows(&cluster.described(), &broker_response(&case, "transactions-after-restart.json"), name);
     check_records(&case, &cluster, &decided);
     check_data(&case, &cluster, &ends, &decided);
 }
 
 #[test]
-fn decisions_of_a_killed_broker_are_carried_out() {
+fn prepared_transactions_of_a_killed_broker_complete_as_in_kafka() {
     check("txn-state-prepared", 30);
 }
 
 #[test]
-fn decisions_in_values_of_version_0_are_carried_out() {
+fn prepared_transactions_in_value_version_0_complete_as_in_kafka() {
     check("txn-state-prepared-v0", 16);
 }
 
 #[test]
-fn producer_ids_that_are_used_up_are_replaced() {
+fn prepared_rotations_of_exhausted_producer_ids_complete_as_in_kafka() {
     check("txn-state-rotation", 10);
 }
 
-/// Nothing is left to do, and nothing is done.
+/// Checks that a case without prepared transactions appends nothing.
 fn check_idle(case: &Case) -> Cluster {
     let cluster = Cluster::new(case, |_| {});
     let ends = cluster.ends();
     assert_eq!(cluster.decided(), [""; 0]);
-    assert_rows(&cluster.described(), &answered(case, "transactions.json"), &case.name);
+    assert_rows(&cluster.described(), &broker_response(case, "transactions.json"), &case.name);
     cluster.settle();
     assert_eq!(cluster.ends(), ends, "{}", case.name);
     cluster
 }
 
-/// A broker took partitions without a leader for deleted ones, and called their transactions complete: they hang for ever. From
-/// the moment before, this coordinator waits for the leader, and nothing hangs.
+/// The broker treated leaderless partitions as deleted and completed their transactions, which left them hanging.
+/// Started from just before that point, this coordinator waits for the leader.
 #[test]
 fn markers_wait_for_a_leader_where_a_broker_skipped_them() {
     let case = corpus::case("txn-state-markers-skipped");
@@ -354,21 +356,24 @@ fn markers_wait_for_a_leader_where_a_broker_skipped_them() {
     let cluster = Cluster::new(&case, |logs| {
         let log = &logs[&TopicPartition::new(TRANSACTION_STATE, 0)];
         let end = log.log_end_offset().0 - count;
-        assert!(log.truncate_to(Offset(end), NOW).expect("a log"), "the last records are the wrong ones");
+        assert!(
+            log.truncate_to(Offset(end), NOW).expect("a log"),
+            "the premature completion records are removed"
+        );
     });
     let decided = cluster.decided();
     assert_eq!(decided.len() as i64, count);
-    cluster.is_away.store(true, Ordering::Relaxed);
+    cluster.is_unreachable.store(true, Ordering::Relaxed);
     for _ in 0..100 {
         cluster.settle();
         cluster.clock.advance(5_000);
     }
     assert_eq!((cluster.decided(), cluster.open_producers("orders")), (decided, hanging.clone()));
 
-    cluster.is_away.store(false, Ordering::Relaxed);
+    cluster.is_unreachable.store(false, Ordering::Relaxed);
     cluster.settle();
-    assert_rows(&cluster.described(), &answered(&case, "transactions.json"), &case.name);
-    // What is open now is what its clients have not ended.
+    assert_rows(&cluster.described(), &broker_response(&case, "transactions.json"), &case.name);
+    // Only the transactions that their clients never ended are still open.
     let map = case.map().expect("a map");
     let ongoing = map.iter().filter(|entry| entry.state == "Ongoing");
     let ongoing = ongoing.flat_map(|entry| {
@@ -380,22 +385,21 @@ fn markers_wait_for_a_leader_where_a_broker_skipped_them() {
     assert!(hanging.is_superset(&ongoing) && hanging.len() > ongoing.len() + 10, "{hanging:?}");
 }
 
-/// Transactions of two-phase commit have no timeout: they wait for their clients.
 #[test]
-fn transactions_in_two_phase_commit_wait_for_their_clients() {
+fn two_phase_transactions_stay_open_until_their_clients_end_them() {
     let case = corpus::case("txn-state-2pc");
     let cluster = check_idle(&case);
     let ongoing = cluster.ids(&["Ongoing"]);
     assert_eq!(ongoing.len(), 5);
     cluster.clock.advance(2 * i64::from(i32::MAX));
-    cluster.coordinator.tend();
+    cluster.coordinator.run_maintenance();
     cluster.settle();
     assert_eq!(cluster.ids(&["Ongoing"]), ongoing);
     for id in &ongoing {
         let id = id.as_bytes();
-        let producer = cluster.coordinator.describe("", id).expect("it is open").producer();
+        let producer = cluster.coordinator.describe("", id).expect("an open transaction").producer();
         let (reply, answer) = PendingAnswer::new();
-        let shard = cluster.coordinator.shard("", Some(id)).expect("it is served");
+        let shard = cluster.coordinator.shard("", Some(id)).expect("a served partition");
         shard.end_transaction(id, producer, true, TransactionVersion::V2, NOW, reply);
         cluster.settle();
         assert!(answer.answer().is_some_and(|answer| answer.is_ok()));

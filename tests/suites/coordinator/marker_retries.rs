@@ -9,16 +9,22 @@ use redrive::coordinator::{
 use redrive::transaction_log::TransactionState::{CompleteCommit, PrepareCommit};
 
 use crate::harness::broker::{Broker, Request, orders, serving};
+use crate::harness::error_codes::{
+    CORRUPT_MESSAGE, INVALID_PRODUCER_EPOCH, INVALID_REQUIRED_ACKS, KAFKA_STORAGE_ERROR, MESSAGE_TOO_LARGE,
+    NO_ERROR, NOT_ENOUGH_REPLICAS, NOT_ENOUGH_REPLICAS_AFTER_APPEND, NOT_LEADER_OR_FOLLOWER,
+    POSITION_OUT_OF_RANGE, RECORD_LIST_TOO_LARGE, REQUEST_TIMED_OUT, TRANSACTION_COORDINATOR_FENCED,
+    UNKNOWN_SERVER_ERROR, UNKNOWN_TOPIC_OR_PARTITION, UNSUPPORTED_FOR_MESSAGE_FORMAT, UNSUPPORTED_VERSION,
+};
 use crate::harness::topic::value;
 use crate::harness::{DAY_MS, LONG_MS, MAX_BACKOFF_MS, V2};
-use crate::marker_delivery::{decided, ends};
+use crate::marker_delivery::{completions, decided};
 
 #[test]
-fn c02_t249_a_broker_that_is_not_reached() {
+fn markers_for_an_unreachable_broker_are_retried_at_the_current_leaders() {
     let (broker, id) = decided(&[1, 2]);
     drop(broker.cluster.request());
     broker.poll();
-    assert!(broker.cluster.requests().is_empty(), "not at once");
+    assert!(broker.cluster.requests().is_empty(), "the retry is delayed");
     broker.cluster.lead(2, PartitionLeader::Broker(2));
     broker.poll_after(MAX_BACKOFF_MS);
     let requests = broker.cluster.requests();
@@ -26,93 +32,107 @@ fn c02_t249_a_broker_that_is_not_reached() {
     assert_eq!(sent, [(1, vec![vec![1]]), (2, vec![vec![2]])]);
     requests.into_iter().for_each(Request::written);
     broker.poll();
-    assert_eq!(ends(&broker, &id), [0]);
+    assert_eq!(completions(&broker, &id), [0]);
 }
 
 #[test]
-fn c02_t250_an_answer_that_lacks_a_transaction() {
+fn partitions_missing_from_a_response_are_counted_and_retried() {
     let (broker, id) = decided(&[1, 2]);
-    for codes in [vec![], vec![vec![]], vec![vec![0]]] {
+    for codes in [vec![], vec![vec![]], vec![vec![NO_ERROR]]] {
         broker.cluster.request().response.answer(codes);
         broker.poll();
         assert_eq!(broker.state(&id), Some(PrepareCommit));
         broker.poll_after(MAX_BACKOFF_MS);
     }
-    // The last answer was about one of them.
+    // The last response covered partition 1.
     let request = broker.cluster.request();
     assert_eq!((request.partitions(), broker.coordinator.markers().stats().unexpected), (vec![vec![2]], 5));
     request.written();
     broker.poll();
-    assert_eq!(ends(&broker, &id), [0]);
+    assert_eq!(completions(&broker, &id), [0]);
 }
 
 #[test]
-fn c02_t254_refused_for_now() {
-    for code in [3, 6, 7, 19, 20, 56] {
+fn retriable_errors_resend_only_the_failed_partition_to_its_new_leader() {
+    for code in [
+        UNKNOWN_TOPIC_OR_PARTITION,
+        NOT_LEADER_OR_FOLLOWER,
+        REQUEST_TIMED_OUT,
+        NOT_ENOUGH_REPLICAS,
+        NOT_ENOUGH_REPLICAS_AFTER_APPEND,
+        KAFKA_STORAGE_ERROR,
+    ] {
         let (broker, id) = decided(&[1, 2]);
-        broker.cluster.request().answer(|partition| if partition == 1 { code } else { 0 });
+        broker.cluster.request().answer(|partition| if partition == 1 { code } else { NO_ERROR });
         broker.cluster.lead(1, PartitionLeader::Broker(4));
         broker.poll();
-        assert_eq!(*broker.transaction(&id).expect("it is known").partitions(), orders(&[1]), "{code}");
+        assert_eq!(*broker.transaction(&id).expect("a known id").partitions(), orders(&[1]), "{code}");
         broker.poll_after(100);
         let request = broker.cluster.request();
         assert_eq!((request.broker, request.partitions()), (4, vec![vec![1]]), "{code}");
         assert_eq!(broker.coordinator.markers().stats().retried, 1);
         request.written();
         broker.poll();
-        assert_eq!(ends(&broker, &id), [0], "{code}");
+        assert_eq!(completions(&broker, &id), [0], "{code}");
     }
 }
 
-/// A leader answers with this code. The transaction stays as it is, and the marker is sent again, but not soon.
-fn check_slow(code: i16) -> MarkerStats {
+/// Checks that this error leaves the transaction prepared and retries the marker only after the maximum backoff.
+fn check_slow_retry(code: i16) -> MarkerStats {
     let (broker, id) = decided(&[1]);
     broker.cluster.request().answer(|_| code);
     broker.poll_after(1_000);
     assert!(broker.cluster.requests().is_empty(), "{code}");
-    assert_eq!((broker.state(&id), ends(&broker, &id)), (Some(PrepareCommit), vec![]), "{code}");
+    assert_eq!((broker.state(&id), completions(&broker, &id)), (Some(PrepareCommit), vec![]), "{code}");
     broker.poll_after(MAX_BACKOFF_MS);
     let stats = broker.coordinator.markers().stats();
     broker.cluster.request().written();
     broker.poll();
-    assert_eq!(ends(&broker, &id), [0], "{code}");
+    assert_eq!(completions(&broker, &id), [0], "{code}");
     stats
 }
 
 #[test]
-fn c02_t253_a_leader_that_knows_better() {
-    let stats = check_slow(47);
+fn epoch_errors_are_counted_separately_and_retried_slowly() {
+    let stats = check_slow_retry(INVALID_PRODUCER_EPOCH);
     assert_eq!((stats.invalid_producer_epoch, stats.coordinator_fenced, stats.retried), (1, 0, 0));
-    let stats = check_slow(52);
+    let stats = check_slow_retry(TRANSACTION_COORDINATOR_FENCED);
     assert_eq!((stats.invalid_producer_epoch, stats.coordinator_fenced, stats.retried), (0, 1, 0));
 }
 
 #[test]
-fn c02_t255_errors_that_no_leader_should_give() {
-    for code in [2, 10, 18, 21, -1, 99] {
-        assert_eq!(check_slow(code).unexpected, 1, "{code}");
+fn unexpected_errors_are_counted_and_retried_slowly() {
+    for code in [
+        CORRUPT_MESSAGE,
+        MESSAGE_TOO_LARGE,
+        RECORD_LIST_TOO_LARGE,
+        INVALID_REQUIRED_ACKS,
+        UNKNOWN_SERVER_ERROR,
+        POSITION_OUT_OF_RANGE,
+    ] {
+        assert_eq!(check_slow_retry(code).unexpected, 1, "{code}");
     }
 }
 
 #[test]
-fn c02_t256_partitions_that_can_have_no_data_of_the_producer() {
-    for code in [35, 43] {
+fn a_partition_that_does_not_support_transactions_needs_no_marker() {
+    for code in [UNSUPPORTED_VERSION, UNSUPPORTED_FOR_MESSAGE_FORMAT] {
         let (broker, id) = decided(&[1]);
         broker.cluster.request().answer(|_| code);
         broker.poll();
-        assert_eq!(ends(&broker, &id), [0], "{code}");
+        assert_eq!(completions(&broker, &id), [0], "{code}");
     }
 }
 
 #[test]
-fn who_is_fenced_asks_whether_the_partition_is_still_his() {
+fn a_fenced_coordinator_pauses_until_ownership_is_known_and_resigns_if_superseded() {
     let (broker, id) = decided(&[1]);
     broker.cluster.own(Ownership::Unconfirmed);
-    broker.cluster.request().answer(|_| 52);
+    broker.cluster.request().answer(|_| TRANSACTION_COORDINATOR_FENCED);
     broker.poll();
     broker.poll_after(2 * MAX_BACKOFF_MS);
-    assert!(broker.cluster.requests().is_empty(), "nothing is sent before it is certain");
-    broker.cluster.is_behind.store(true, Ordering::Relaxed);
+    assert!(broker.cluster.requests().is_empty(), "ownership is unconfirmed");
+    broker.cluster.followers_lag.store(true, Ordering::Relaxed);
     let answer = broker.init("another");
     broker.cluster.own(Ownership::Superseded);
     broker.poll_after(MAX_BACKOFF_MS);
@@ -123,7 +143,7 @@ fn who_is_fenced_asks_whether_the_partition_is_still_his() {
     assert_eq!(broker.coordinator.markers().stats().delayed, 0);
 }
 
-/// Their markers are in one request.
+/// Commits one transaction per id, so that their markers share a request.
 fn decide_together(broker: &Broker, ids: &[impl AsRef<str>]) {
     let producers: Vec<_> = ids.iter().map(|id| broker.begin(id.as_ref(), &[1], V2)).collect();
     for (id, producer) in ids.iter().zip(producers) {
@@ -133,7 +153,7 @@ fn decide_together(broker: &Broker, ids: &[impl AsRef<str>]) {
 }
 
 #[test]
-fn c02_h08_who_is_told_to_be_outdated_finds_out() {
+fn a_fenced_marker_request_resigns_every_superseded_partition() {
     let broker = Broker::new(2);
     let ids = [0, 1].map(|partition| broker.id(partition));
     decide_together(&broker, &ids);
@@ -141,7 +161,7 @@ fn c02_h08_who_is_told_to_be_outdated_finds_out() {
     // The stale coordinator resigns and answers the waiting requests.
     let waiting = broker.init("another");
     broker.cluster.own(Ownership::Superseded);
-    request.answer(|_| 52);
+    request.answer(|_| TRANSACTION_COORDINATOR_FENCED);
     broker.poll();
     broker.poll_after(LONG_MS);
     assert!(broker.cluster.requests().is_empty());
@@ -153,26 +173,26 @@ fn c02_h08_who_is_told_to_be_outdated_finds_out() {
 }
 
 #[test]
-fn c02_h08_a_marker_with_an_epoch_that_is_too_low_is_counted_and_sent_again() {
+fn a_marker_with_a_stale_producer_epoch_is_counted_and_retried_every_five_seconds() {
     let broker = Broker::new(1);
     drop(broker.decide("a", &[1]));
     broker.poll();
     for count in 1..=5 {
-        broker.cluster.request().answer(|_| 47);
+        broker.cluster.request().answer(|_| INVALID_PRODUCER_EPOCH);
         broker.poll();
         assert_eq!(broker.coordinator.markers().stats().invalid_producer_epoch, count);
         broker.poll_after(4_999);
         assert!(broker.cluster.requests().is_empty(), "not before 5 s have passed");
         broker.poll_after(1);
     }
-    // A person has looked.
+    // An operator has fixed the partition.
     broker.cluster.request().written();
     broker.poll();
     assert_eq!(broker.state("a"), Some(CompleteCommit));
 }
 
-/// How long it takes until there is a request again once one has failed.
-fn pause(broker: &Broker) -> (i64, Request) {
+/// Returns the delay until the next request, and that request.
+fn next_retry(broker: &Broker) -> (i64, Request) {
     let mut pause_ms = 0;
     broker.poll();
     loop {
@@ -185,11 +205,12 @@ fn pause(broker: &Broker) -> (i64, Request) {
 }
 
 #[test]
-fn c02_h09_what_fails_is_tried_again_later_and_later() {
+fn failed_markers_back_off_exponentially_without_delaying_other_brokers() {
     const EXPECTED: [i64; 9] = [50, 100, 200, 400, 800, 1600, 3200, 5000, 5000];
-    // A broker that cannot be reached; a partition that its leader refuses.
-    let failures: [fn(Request); 2] =
-        [drop, |request| request.answer(|partition| if partition == 1 { 6 } else { 0 })];
+    // An unreachable broker, and an error for one partition.
+    let failures: [fn(Request); 2] = [drop, |request| {
+        request.answer(|partition| if partition == 1 { NOT_LEADER_OR_FOLLOWER } else { NO_ERROR })
+    }];
     for fail in failures {
         let broker = Broker::new(1);
         drop(broker.decide("a", &[1, 2]));
@@ -198,10 +219,9 @@ fn c02_h09_what_fails_is_tried_again_later_and_later() {
         for expected_ms in EXPECTED {
             fail(request);
             let pause_ms;
-            (pause_ms, request) = pause(&broker);
+            (pause_ms, request) = next_retry(&broker);
             assert_eq!(pause_ms, expected_ms);
         }
-        // What goes well waits for nothing of that.
         broker.cluster.lead(3, PartitionLeader::Broker(3));
         drop(broker.decide("b", &[3]));
         broker.poll();
@@ -211,7 +231,7 @@ fn c02_h09_what_fails_is_tried_again_later_and_later() {
 }
 
 #[test]
-fn c02_h06_a_partition_without_a_leader_is_not_a_deleted_one() {
+fn a_partition_without_a_leader_is_not_treated_as_deleted() {
     let broker = Broker::new(1);
     broker.cluster.lead(1, PartitionLeader::Unknown);
     broker.cluster.lead(2, PartitionLeader::Deleted);
@@ -222,10 +242,10 @@ fn c02_h06_a_partition_without_a_leader_is_not_a_deleted_one() {
     request.written();
     for _ in 0..100 {
         broker.poll_after(LONG_MS);
-        let transaction = broker.transaction("a").expect("it is known");
+        let transaction = broker.transaction("a").expect("a known id");
         assert_eq!((transaction.state(), transaction.partitions()), (PrepareCommit, &orders(&[1])));
     }
-    // It is deleted after all.
+    // Now it is deleted.
     broker.cluster.lead(1, PartitionLeader::Deleted);
     broker.poll_after(LONG_MS);
     assert_eq!(broker.state("a"), Some(CompleteCommit));
@@ -233,7 +253,7 @@ fn c02_h06_a_partition_without_a_leader_is_not_a_deleted_one() {
 }
 
 #[test]
-fn a_broker_that_does_not_answer_is_given_up_and_asked_later_and_later() {
+fn an_unanswered_request_times_out_and_is_retried_with_backoff() {
     let (broker, id) = decided(&[1]);
     let late = broker.cluster.request();
     broker.poll_after(29_999);
@@ -255,18 +275,18 @@ fn a_broker_that_does_not_answer_is_given_up_and_asked_later_and_later() {
         broker.poll();
     }
     assert_eq!(pauses, [50, 100, 200, 400, 800, 1600, 3200, 5000, 5000, 5000]);
-    // The answer to the first request is about one that was given up.
+    // A response to the request that timed out is ignored.
     late.written();
     broker.poll();
     assert_eq!(broker.state(&id), Some(PrepareCommit));
     broker.poll_after(MAX_BACKOFF_MS);
     broker.cluster.request().written();
     broker.poll();
-    assert_eq!(ends(&broker, &id), [0]);
+    assert_eq!(completions(&broker, &id), [0]);
 }
 
 #[test]
-fn a_sender_that_panics_has_reached_nobody() {
+fn a_panicking_sender_counts_as_an_unanswered_request() {
     let broker = Broker::new(1);
     let id = broker.id(0);
     let _ = broker.decide(&id, &[1]);
@@ -278,29 +298,28 @@ fn a_sender_that_panics_has_reached_nobody() {
     broker.poll_after(MAX_BACKOFF_MS);
     broker.cluster.request().written();
     broker.poll();
-    assert_eq!(ends(&broker, &id), [0]);
+    assert_eq!(completions(&broker, &id), [0]);
 }
 
-/// An invalid response for one transaction and a panic in another's callback do not affect the rest.
 #[test]
-fn c02_h12_a_fault_stays_with_its_transaction() {
+fn a_bad_marker_response_or_a_panicking_callback_affects_only_its_own_transaction() {
     let broker = Broker::new(1);
     let ids = ["a", "b", "c"];
     decide_together(&broker, &ids);
     let shard = broker.shard("d");
     let request = InitProducerIdRequest::new(60_000);
-    shard.init_producer_id(b"d", &request, 0, Box::new(|_| panic!("as planned")));
+    shard.init_producer_id(b"d", &request, 0, Box::new(|_| panic!("injected panic")));
     let last = broker.init("e");
     let polled = catch_unwind(AssertUnwindSafe(|| broker.poll()));
-    assert!(polled.is_err(), "whoever serves hears of it");
+    assert!(polled.is_err(), "the panic reaches the polling thread");
     broker.poll();
     assert!(last.try_recv().expect("an answer").is_ok());
 
     let request = broker.cluster.request();
     assert_eq!(request.partitions(), [[1], [1], [1]]);
-    request.response.answer(vec![vec![0], vec![-1], vec![0]]);
+    request.response.answer(vec![vec![NO_ERROR], vec![UNKNOWN_SERVER_ERROR], vec![NO_ERROR]]);
     broker.poll();
-    let states = || ids.map(|id| broker.state(id).expect("it is known"));
+    let states = || ids.map(|id| broker.state(id).expect("a known id"));
     assert_eq!(states(), [CompleteCommit, PrepareCommit, CompleteCommit]);
     assert_eq!(broker.coordinator.markers().stats().unexpected, 1);
     broker.poll_after(LONG_MS);
@@ -310,12 +329,12 @@ fn c02_h12_a_fault_stays_with_its_transaction() {
 }
 
 #[test]
-fn fc_29_what_passes_and_what_does_not() {
+fn markers_are_retried_on_transient_errors_skipped_for_deleted_partitions_and_dropped_when_fenced() {
     let broker = serving(&["a", "b", "c"].map(|id| (id, value(PrepareCommit, &[]))), V2);
     broker.poll();
     let _ = broker.decide("a", &[1]);
     broker.poll();
-    for code in [56, 6, 3, 0] {
+    for code in [KAFKA_STORAGE_ERROR, NOT_LEADER_OR_FOLLOWER, UNKNOWN_TOPIC_OR_PARTITION, NO_ERROR] {
         assert_eq!(broker.state("a"), Some(PrepareCommit));
         broker.cluster.request().answer(|_| code);
         broker.poll();
@@ -335,7 +354,7 @@ fn fc_29_what_passes_and_what_does_not() {
     let _ = broker.decide("b", &[1]);
     broker.poll();
     broker.cluster.own(Ownership::Superseded);
-    broker.cluster.request().answer(|_| 52);
+    broker.cluster.request().answer(|_| TRANSACTION_COORDINATOR_FENCED);
     for _ in 0..10 {
         broker.poll_after(5_000);
     }
@@ -350,7 +369,7 @@ fn fc_29_what_passes_and_what_does_not() {
 }
 
 #[test]
-fn a_clock_that_is_set_back_keeps_no_marker() {
+fn a_clock_set_back_does_not_delay_a_marker_retry() {
     let broker = Broker::new(1);
     drop(broker.decide("a", &[1]));
     broker.poll();

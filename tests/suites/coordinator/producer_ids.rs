@@ -7,7 +7,7 @@ use std::thread;
 use redrive::coordinator::{BlockResponse, ManualClock, ProducerIdBlocks, ProducerIdManager, ProducerIds};
 use redrive::types::ProducerId;
 
-/// A controller that answers when the test says so.
+/// A controller whose responses are driven by the test.
 #[derive(Default)]
 struct Controller {
     requests: Mutex<Vec<BlockResponse>>,
@@ -18,7 +18,7 @@ impl Controller {
         std::mem::take(&mut *self.requests.lock().expect("no panic"))
     }
 
-    /// The only request there is.
+    /// Takes the only queued request.
     fn request(&self) -> BlockResponse {
         let mut requests = self.take();
         assert_eq!(requests.len(), 1);
@@ -32,17 +32,17 @@ impl ProducerIdBlocks for Controller {
     }
 }
 
-/// A controller that answers at once, with blocks of these sizes by turns.
-struct Generous {
+/// A controller that responds at once, cycling through these block sizes.
+struct ImmediateController {
     sizes: &'static [i32],
     next: Mutex<(usize, i64)>,
 }
 
-impl ProducerIdBlocks for Generous {
+impl ProducerIdBlocks for ImmediateController {
     fn request(&self, response: BlockResponse) {
         let mut next = self.next.lock().expect("no panic");
         let (size, first) = (self.sizes[next.0 % self.sizes.len()], next.1);
-        // Others get some, too.
+        // Leave a gap, as if other brokers had taken ids.
         *next = (next.0 + 1, first + i64::from(size) + 7);
         drop(next);
         response.grant(first, size);
@@ -56,11 +56,11 @@ fn manager() -> (Arc<Controller>, Arc<ManualClock>, ProducerIdManager) {
 }
 
 #[test]
-fn c02_t330_many_threads_get_many_ids() {
+fn concurrent_threads_get_distinct_ids_from_granted_blocks() {
     for sizes in [&[1][..], &[2, 1, 5], &[10], &[1000, 3]] {
-        let blocks = Arc::new(Generous { sizes, next: Mutex::new((0, 4000)) });
+        let blocks = Arc::new(ImmediateController { sizes, next: Mutex::new((0, 4000)) });
         let manager = ProducerIdManager::new(Arc::clone(&blocks) as _, Arc::new(ManualClock::new(0)));
-        // While one thread asks for a block the others may find none.
+        // While one thread requests a block, the others may get no id.
         let next = |_| std::iter::repeat_with(|| manager.next()).flatten().next().expect("an id").0;
         let take = || (0..500).map(next).collect::<Vec<_>>();
         let ids: Vec<i64> = thread::scope(|scope| {
@@ -68,7 +68,6 @@ fn c02_t330_many_threads_get_many_ids() {
             threads.into_iter().flat_map(|thread| thread.join().expect("no panic")).collect()
         });
         assert_eq!(ids.iter().collect::<BTreeSet<_>>().len(), 2000, "{sizes:?}");
-        // None from between the blocks.
         let (mut granted, mut first) = (BTreeSet::new(), 4000);
         for size in sizes.iter().cycle().take(blocks.next.lock().expect("no panic").0) {
             granted.extend(first..first + i64::from(*size));
@@ -79,7 +78,7 @@ fn c02_t330_many_threads_get_many_ids() {
 }
 
 #[test]
-fn c02_t331_a_block_that_is_late() {
+fn no_id_is_available_until_the_one_outstanding_request_is_granted() {
     let (controller, _, manager) = manager();
     for _ in 0..3 {
         assert_eq!(manager.next(), None);
@@ -95,7 +94,7 @@ fn c02_t331_a_block_that_is_late() {
 }
 
 #[test]
-fn c02_t332_the_next_block_is_asked_for_early() {
+fn the_next_block_is_requested_when_ninety_percent_is_used() {
     let (controller, _, manager) = manager();
     controller.request().grant(0, 100);
     for id in 0..89 {
@@ -112,7 +111,7 @@ fn c02_t332_the_next_block_is_asked_for_early() {
 }
 
 #[test]
-fn c02_t333_a_controller_that_has_none() {
+fn a_failed_request_is_retried_after_50_ms() {
     let (controller, clock, manager) = manager();
     drop(controller.request());
     for _ in 0..5 {
@@ -127,7 +126,7 @@ fn c02_t333_a_controller_that_has_none() {
 }
 
 #[test]
-fn a_clock_that_is_set_back_keeps_nobody_from_asking_again() {
+fn a_clock_set_back_does_not_delay_the_retry() {
     let (controller, clock, manager) = manager();
     drop(controller.request());
     clock.advance(-1000);
@@ -137,7 +136,7 @@ fn a_clock_that_is_set_back_keeps_nobody_from_asking_again() {
 }
 
 #[test]
-fn c02_t334_blocks_that_cannot_be_right() {
+fn overlapping_negative_empty_and_overflowing_blocks_are_rejected() {
     let (controller, clock, manager) = manager();
     controller.request().grant(1000, 10);
     for _ in 0..9 {
@@ -146,7 +145,7 @@ fn c02_t334_blocks_that_cannot_be_right() {
     for (first, count) in [(1005, 10), (990, 10), (-5, 10), (2000, 0), (2000, -3), (i64::MAX - 3, 10)] {
         controller.request().grant(first, count);
         clock.advance(50);
-        // The last one, and then none.
+        // Takes the last id of the block, and then none.
         manager.next();
     }
     assert_eq!(manager.next(), None);

@@ -17,10 +17,10 @@ const NOT_COORDINATOR: Answer = Err(CoordinatorError::NotCoordinator);
 /// `request.timeout.ms`
 const TIMEOUT_MS: i64 = 30_000;
 
-// ---- another coordinator ----
+// ---- routing and leader changes ----
 
 #[test]
-fn c02_t056_each_transaction_of_a_request_by_itself() {
+fn each_transaction_in_a_batched_request_gets_its_own_result() {
     let broker = Broker::new(2);
     let (known, unknown) = (broker.id(0), broker.id(1));
     let producer = broker.begin(&known, &[1], V2);
@@ -32,7 +32,7 @@ fn c02_t056_each_transaction_of_a_request_by_itself() {
 }
 
 #[test]
-fn c02_t065_verify_where_there_is_nothing_to_verify() {
+fn verification_fails_for_an_id_that_is_empty_unknown_loading_or_led_elsewhere() {
     let broker = Broker::idle(3, |services| services);
     broker.elect(0, 0);
     assert!(broker.coordinator.become_leader(broker.election(1, 0)).expect("a partition"));
@@ -47,27 +47,27 @@ fn c02_t065_verify_where_there_is_nothing_to_verify() {
 }
 
 #[test]
-fn c02_t083_the_coordinator_changes_before_the_decision_is_acknowledged() {
+fn a_failover_before_a_commit_is_acknowledged_leaves_it_to_the_next_coordinator() {
     let broker = Broker::new(1);
     let producer = broker.begin("a", &[1], V2);
-    broker.cluster.is_behind.store(true, Ordering::Relaxed);
+    broker.cluster.followers_lag.store(true, Ordering::Relaxed);
     let answer = broker.end("a", producer, true, V2);
     broker.poll();
     assert!(answer.try_recv().is_err());
     broker.elect(0, 1);
     assert_eq!(answer.try_recv(), Ok(NOT_COORDINATOR));
     broker.poll();
-    assert!(broker.cluster.requests().is_empty(), "the decision may yet be lost");
-    // It stands once it is replicated, and the next coordinator carries it out.
-    broker.cluster.is_behind.store(false, Ordering::Relaxed);
+    assert!(broker.cluster.requests().is_empty(), "the prepare record is not replicated");
+    // Once it is replicated, the next coordinator sends the markers.
+    broker.cluster.followers_lag.store(false, Ordering::Relaxed);
     broker.poll();
     broker.poll();
     assert_eq!(broker.cluster.request().transactions[0].marker.end.coordinator_epoch, 1);
 }
 
 #[test]
-fn c02_t186_the_coordinator_changes_before_the_append() {
-    // Another broker; this one, under a newer epoch.
+fn a_failover_before_the_append_fails_the_request_and_writes_nothing() {
+    // The partition moves to another broker, or stays here in a newer epoch.
     for is_elected in [false, true] {
         let broker = Broker::new(1);
         let (shard, answer) = (broker.shard("a"), broker.init("a"));
@@ -82,11 +82,11 @@ fn c02_t186_the_coordinator_changes_before_the_append() {
     }
 }
 
-/// A partition is added; before that is acknowledged there is a new election.
-fn elected_meanwhile() -> (Broker, Receiver<Answer>) {
+/// Adds a partition, and starts an election before the record is acknowledged.
+fn election_before_acknowledgement() -> (Broker, Receiver<Answer>) {
     let broker = Broker::new(1);
     let producer = broker.begin("a", &[1], V2);
-    broker.cluster.is_behind.store(true, Ordering::Relaxed);
+    broker.cluster.followers_lag.store(true, Ordering::Relaxed);
     let answer = broker.add("a", producer, &[2], V2);
     broker.poll();
     assert!(broker.coordinator.become_leader(broker.election(0, 1)).expect("a partition"));
@@ -94,9 +94,9 @@ fn elected_meanwhile() -> (Broker, Receiver<Answer>) {
 }
 
 #[test]
-fn c02_t187_the_partition_is_loaded_again_before_the_acknowledgement() {
-    let (broker, answer) = elected_meanwhile();
-    broker.cluster.is_behind.store(false, Ordering::Relaxed);
+fn a_record_replicated_during_a_reload_gets_not_coordinator() {
+    let (broker, answer) = election_before_acknowledgement();
+    broker.cluster.followers_lag.store(false, Ordering::Relaxed);
     broker.poll();
     assert_eq!(answer.try_recv(), Ok(NOT_COORDINATOR));
     let next = broker.coordinator.shard("", Some(b"a"));
@@ -104,19 +104,18 @@ fn c02_t187_the_partition_is_loaded_again_before_the_acknowledgement() {
 }
 
 #[test]
-fn c02_t188_a_newer_coordinator_at_the_acknowledgement() {
-    let (broker, answer) = elected_meanwhile();
+fn a_record_replicated_after_a_reload_gets_not_coordinator_but_takes_effect() {
+    let (broker, answer) = election_before_acknowledgement();
     assert_eq!(broker.coordinator.load_next(), Some(0));
-    broker.cluster.is_behind.store(false, Ordering::Relaxed);
+    broker.cluster.followers_lag.store(false, Ordering::Relaxed);
     broker.poll();
     assert_eq!(answer.try_recv(), Ok(NOT_COORDINATOR));
-    // What was in the log it has loaded.
-    assert_eq!(*broker.transaction("a").expect("it is known").partitions(), orders(&[1, 2]));
+    assert_eq!(*broker.transaction("a").expect("a known id").partitions(), orders(&[1, 2]));
 }
 
-// ---- records that are not replicated ----
+// ---- stalled replication ----
 
-/// Whatever is asked of the id now has to be asked again.
+/// Checks that every request for the id gets CONCURRENT_TRANSACTIONS and appends nothing.
 fn check_pending(broker: &Broker, producer: ProducerIdAndEpoch) {
     let answers = [
         broker.init("a"),
@@ -130,14 +129,14 @@ fn check_pending(broker: &Broker, producer: ProducerIdAndEpoch) {
     assert_eq!(broker.logs[0].log_end_offset(), end);
 }
 
-/// Asks while followers are behind. The client waits for `request.timeout.ms`, and the id for longer.
-fn ask_in_vain(
+/// Sends a request while replication is stalled. It times out after `request.timeout.ms`, but the id stays pending.
+fn request_until_timeout(
     broker: &Broker,
     producer: ProducerIdAndEpoch,
-    ask: impl FnOnce() -> Receiver<Answer>,
+    send: impl FnOnce() -> Receiver<Answer>,
 ) -> Receiver<Answer> {
-    broker.cluster.is_behind.store(true, Ordering::Relaxed);
-    let answer = ask();
+    broker.cluster.followers_lag.store(true, Ordering::Relaxed);
+    let answer = send();
     broker.poll();
     broker.poll_after(TIMEOUT_MS - 1);
     assert!(answer.try_recv().is_err());
@@ -148,20 +147,20 @@ fn ask_in_vain(
         broker.poll_after(TIMEOUT_MS);
         check_pending(broker, producer);
     }
-    broker.cluster.is_behind.store(false, Ordering::Relaxed);
+    broker.cluster.followers_lag.store(false, Ordering::Relaxed);
     answer
 }
 
 #[test]
-fn c02_h02_a_record_that_is_replicated_late_counts() {
+fn a_record_replicated_after_its_request_timed_out_takes_effect() {
     let broker = Broker::new(1);
     let producer = broker.begin("a", &[1], V2);
-    let answer = ask_in_vain(&broker, producer, || broker.add("a", producer, &[2], V2));
-    assert_eq!(*broker.transaction("a").expect("it is known").partitions(), orders(&[1]));
+    let answer = request_until_timeout(&broker, producer, || broker.add("a", producer, &[2], V2));
+    assert_eq!(*broker.transaction("a").expect("a known id").partitions(), orders(&[1]));
     broker.poll();
-    assert_eq!(*broker.transaction("a").expect("it is known").partitions(), orders(&[1, 2]));
+    assert_eq!(*broker.transaction("a").expect("a known id").partitions(), orders(&[1, 2]));
 
-    let answer_to_end = ask_in_vain(&broker, producer, || broker.end("a", producer, true, V2));
+    let answer_to_end = request_until_timeout(&broker, producer, || broker.end("a", producer, true, V2));
     broker.poll();
     assert_eq!(broker.state("a"), Some(PrepareCommit));
     broker.cluster.request().written();
@@ -173,9 +172,9 @@ fn c02_h02_a_record_that_is_replicated_late_counts() {
 }
 
 #[test]
-fn a_clock_that_is_set_back_keeps_nobody_waiting() {
+fn a_clock_set_back_times_out_pending_requests() {
     let broker = Broker::new(1);
-    broker.cluster.is_behind.store(true, Ordering::Relaxed);
+    broker.cluster.followers_lag.store(true, Ordering::Relaxed);
     let answer = broker.init("a");
     broker.poll();
     broker.poll_after(-TIMEOUT_MS);
@@ -183,21 +182,21 @@ fn a_clock_that_is_set_back_keeps_nobody_waiting() {
 }
 
 #[test]
-fn c02_h13_a_record_that_is_cut_off_never_was() {
+fn a_truncated_record_leaves_no_trace() {
     let broker = Broker::new(1);
     let producer = broker.begin("a", &[1], V2);
     let end = broker.logs[0].log_end_offset();
-    let cut = || {
-        let cut = broker.shard("a").truncate_to(end, 0).expect("a log");
-        assert_eq!(cut, Truncated::Goes);
-        assert_eq!(broker.transaction("a").expect("it is known").pending_state(), None);
+    let truncated = || {
+        let truncated = broker.shard("a").truncate_to(end, 0).expect("a log");
+        assert_eq!(truncated, Truncated::Goes);
+        assert_eq!(broker.transaction("a").expect("a known id").pending_state(), None);
     };
-    drop(ask_in_vain(&broker, producer, || broker.end("a", producer, true, V2)));
-    cut();
+    drop(request_until_timeout(&broker, producer, || broker.end("a", producer, true, V2)));
+    truncated();
     assert_eq!(broker.state("a"), Some(Ongoing));
-    drop(ask_in_vain(&broker, producer, || broker.add("a", producer, &[2], V2)));
-    cut();
-    assert_eq!(*broker.transaction("a").expect("it is known").partitions(), orders(&[1]));
+    drop(request_until_timeout(&broker, producer, || broker.add("a", producer, &[2], V2)));
+    truncated();
+    assert_eq!(*broker.transaction("a").expect("a known id").partitions(), orders(&[1]));
     // The other outcome is still possible, and uses the epoch that no client has seen.
     let answer = broker.end("a", producer, false, V2);
     broker.poll();
@@ -206,25 +205,25 @@ fn c02_h13_a_record_that_is_cut_off_never_was() {
 }
 
 #[test]
-fn who_waits_for_a_record_that_is_cut_off_tries_again() {
+fn only_the_request_whose_record_is_truncated_must_retry() {
     let broker = Broker::new(1);
     let answers = ["a", "b"].map(|id| {
-        broker.cluster.is_behind.store(true, Ordering::Relaxed);
+        broker.cluster.followers_lag.store(true, Ordering::Relaxed);
         let answer = broker.init(id);
         broker.poll();
         answer
     });
     let end = broker.logs[0].high_watermark().next();
     assert_eq!(broker.shard("a").truncate_to(end, 0).expect("a log"), Truncated::Goes);
-    broker.cluster.is_behind.store(false, Ordering::Relaxed);
+    broker.cluster.followers_lag.store(false, Ordering::Relaxed);
     broker.poll();
-    let [kept, cut] = answers.map(|answer| answer.try_recv().expect("an answer"));
+    let [kept, truncated] = answers.map(|answer| answer.try_recv().expect("an answer"));
     assert!(kept.is_ok());
-    assert_eq!(cut, NOT_AVAILABLE);
+    assert_eq!(truncated, NOT_AVAILABLE);
 }
 
 #[test]
-fn a_log_that_lost_what_clients_were_told_is_loaded_again() {
+fn truncating_an_acknowledged_record_forces_a_reload() {
     let broker = Broker::new(1);
     let producer = broker.begin("a", &[1], V2);
     let end = broker.logs[0].log_end_offset();
@@ -234,28 +233,28 @@ fn a_log_that_lost_what_clients_were_told_is_loaded_again() {
     assert_eq!(broker.shard("a").truncate_to(end, 0).expect("a log"), Truncated::MustLoad);
     assert_eq!(waiting.try_recv(), Ok(NOT_COORDINATOR));
     broker.elect(0, 0);
-    assert_eq!(*broker.transaction("a").expect("it is known").partitions(), orders(&[1]));
+    assert_eq!(*broker.transaction("a").expect("a known id").partitions(), orders(&[1]));
     assert!(!broker.coordinator.become_leader(broker.election(0, 0)).expect("a partition"), "once");
 }
 
 #[test]
-fn c02_h04_an_answer_from_a_record_that_may_be_lost_waits_no_longer_than_others() {
+fn a_response_that_depends_on_an_unreplicated_loaded_record_waits_until_the_request_timeout() {
     let broker = Broker::new(1);
     let producer = broker.begin("a", &[1], V2);
-    broker.cluster.is_behind.store(true, Ordering::Relaxed);
+    broker.cluster.followers_lag.store(true, Ordering::Relaxed);
     drop(broker.add("a", producer, &[2], V2));
     broker.poll();
     broker.elect(0, 1);
-    // That partition is there; but is it?
-    let ask = || broker.add("a", producer, &[2], V2);
-    let first = ask();
+    // The partition is already in the transaction, but only through an unreplicated record.
+    let send = || broker.add("a", producer, &[2], V2);
+    let first = send();
     broker.poll_after(TIMEOUT_MS - 1);
-    let second = ask();
+    let second = send();
     assert!(first.try_recv().is_err());
     broker.poll_after(1);
     assert_eq!(first.try_recv(), Ok(NOT_AVAILABLE));
     assert!(second.try_recv().is_err());
-    broker.cluster.is_behind.store(false, Ordering::Relaxed);
+    broker.cluster.followers_lag.store(false, Ordering::Relaxed);
     broker.poll();
     assert_eq!(second.try_recv(), Ok(Ok(ProducerIdAndEpoch::NONE)));
 }
@@ -263,9 +262,9 @@ fn c02_h04_an_answer_from_a_record_that_may_be_lost_waits_no_longer_than_others(
 // ---- threads ----
 
 /// Retries until the response is final. Fails if responses stop.
-fn insist(mut ask: impl FnMut() -> Receiver<Answer>) -> ProducerIdAndEpoch {
+fn retry(mut send: impl FnMut() -> Receiver<Answer>) -> ProducerIdAndEpoch {
     loop {
-        match ask().recv_timeout(Duration::from_secs(100)).expect("somebody answers") {
+        match send().recv_timeout(Duration::from_secs(100)).expect("a response") {
             Ok(answer) => return answer,
             Err(CoordinatorError::ConcurrentTransactions) => thread::yield_now(),
             Err(error) => panic!("{error}"),
@@ -273,20 +272,20 @@ fn insist(mut ask: impl FnMut() -> Receiver<Answer>) -> ProducerIdAndEpoch {
     }
 }
 
-fn ask_and_panic(shard: &Shard) {
+fn init_with_panicking_callback(shard: &Shard) {
     let request = InitProducerIdRequest {
         transaction_timeout_ms: 60_000,
         producer: ProducerIdAndEpoch::NONE,
         enable_two_phase_commit: false,
         keep_prepared_transaction: false,
     };
-    shard.init_producer_id(b"panics", &request, 0, Box::new(|_| panic!("as planned")));
+    shard.init_producer_id(b"panics", &request, 0, Box::new(|_| panic!("injected panic")));
 }
 
 #[test]
-fn transactions_go_on_under_threads_whatever_answers_do() {
+fn transactions_complete_on_worker_threads_despite_panicking_callbacks() {
     let broker = Broker::idle(4, |services| services);
-    broker.cluster.is_quick.store(true, Ordering::Relaxed);
+    broker.cluster.writes_markers_at_once.store(true, Ordering::Relaxed);
     let coordinator = &broker.coordinator;
     thread::scope(|scope| {
         scope.spawn(|| coordinator.serve());
@@ -299,16 +298,17 @@ fn transactions_go_on_under_threads_whatever_answers_do() {
             let broker = &broker;
             scope.spawn(move || {
                 let id = broker.id(partition);
-                let shard = broker.coordinator.hold("", Some(id.as_bytes())).wait().expect("it is served");
-                let mut producer = insist(|| broker.init(&id));
+                let shard =
+                    broker.coordinator.hold("", Some(id.as_bytes())).wait().expect("a served partition");
+                let mut producer = retry(|| broker.init(&id));
                 for _ in 0..50 {
-                    // It panics here only if the answer is there at once.
-                    let _ = catch_unwind(AssertUnwindSafe(|| ask_and_panic(&shard)));
-                    insist(|| broker.add(&id, producer, &[1, 2], V2));
-                    producer = insist(|| broker.end(&id, producer, true, V2));
+                    // The panic reaches this thread only if the response is immediate.
+                    let _ = catch_unwind(AssertUnwindSafe(|| init_with_panicking_callback(&shard)));
+                    retry(|| broker.add(&id, producer, &[1, 2], V2));
+                    producer = retry(|| broker.end(&id, producer, true, V2));
                 }
-                // Not before the last transaction is complete.
-                assert_eq!(insist(|| broker.init(&id)).producer_epoch, 51);
+                // Succeeds only after the last transaction completes.
+                assert_eq!(retry(|| broker.init(&id)).producer_epoch, 51);
             })
         });
         let clients: Vec<_> = clients.collect();

@@ -1,9 +1,8 @@
-//! A small coordinator whole: clients of two transactional ids, two partitions with their data, markers that are late, lost,
-//! repeated and in any order, records that are replicated in pieces, and another coordinator after any step, with any end of
-//! the log that was not acknowledged gone. Whatever clients were told must be what readers find.
+//! Random simulation of a complete coordinator, with two transactional ids and two data partitions. Markers are
+//! delayed, lost, duplicated and reordered. Replication is partial, and a failover after any step may lose the
+//! unacknowledged tail of the log. Consumers must see the outcomes that were acknowledged to the clients.
 //!
-//! The normal run is bounded; `REDRIVE_SEEDS=100000 cargo test --release -p redrive-tests --test coordinator explored::` is a long
-//! one.
+//! For a long run: `REDRIVE_SEEDS=100000 cargo test --release -p redrive-tests --test coordinator simulation::`.
 
 use std::collections::{BTreeMap, HashSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -29,39 +28,40 @@ use redrive_tests::logs::Rng;
 use redrive_tests::scale::scaled;
 
 use crate::harness::V2;
+use crate::harness::error_codes::{KAFKA_STORAGE_ERROR, NO_ERROR};
 
 const IDS: [&str; 2] = ["a", "b"];
 const PARTITIONS: i32 = 2;
 const STEPS: usize = 250;
 const ONE: NonZero<u32> = NonZero::<u32>::MIN;
 
-/// A fault of what is around the coordinator, which one of the rules has to find.
+/// A bug injected into the coordinator's environment, which an invariant must catch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Plant {
+enum Bug {
     /// Records count as replicated as soon as they are appended.
     EarlyAcknowledgement,
     /// Markers that are refused or lost count as written.
     LostMarkers,
-    /// One partition gets the other marker.
+    /// One partition gets the opposite marker.
     WrongMarker,
-    /// All partitions get the marker to commit.
+    /// Every marker is a commit marker.
     Commits,
-    /// Producer ids are given out twice.
+    /// Producer ids are allocated twice.
     RepeatedProducerIds,
 }
 
-/// What does not hold together.
+/// A violated invariant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-enum Broken {
-    /// A reader finds another outcome than the client was told.
+enum Violation {
+    /// A consumer sees a different outcome than the client.
     Outcome,
     /// A transaction is committed on one partition and not on another.
-    Half,
-    /// A decided transaction does not come to its end though everybody can be reached.
+    PartialCommit,
+    /// A prepared transaction does not complete although every broker is reachable.
     Stuck,
     /// Two clients have the same producer, or a later one has an older epoch.
     Epoch,
-    /// A client was told of what is not replicated.
+    /// A client got a response before its record was replicated.
     Early,
 }
 
@@ -74,7 +74,7 @@ impl ProducerIds for Counter {
     }
 }
 
-/// How far the followers are.
+/// The followers' replication progress.
 struct Followers {
     replicated: AtomicI64,
     is_early: bool,
@@ -91,7 +91,7 @@ struct Packet {
     response: Option<MarkerResponse>,
 }
 
-/// Requests with markers, which arrive when the test says so.
+/// Marker requests in flight.
 #[derive(Default)]
 struct Network(Mutex<Vec<Packet>>);
 
@@ -106,28 +106,28 @@ impl MarkerSender for Network {
     }
 }
 
-/// A client, as its library goes about it.
+/// The state of a client library.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Client {
     New,
     Ready(ProducerIdAndEpoch),
-    /// With the number of the transaction.
+    /// Holds the index of the transaction.
     Open(ProducerIdAndEpoch, usize),
-    /// The end was asked for.
+    /// EndTxn was sent.
     Ending(ProducerIdAndEpoch, usize, bool),
 }
 
 /// The client's view of a transaction.
 #[derive(Clone, Debug, Default)]
-struct Known {
+struct ClientTransaction {
     partitions: Vec<i32>,
-    asked: Option<bool>,
-    told: Option<bool>,
+    requested: Option<bool>,
+    acknowledged: Option<bool>,
 }
 
-struct World {
+struct Simulation {
     rng: Rng,
-    plant: Option<Plant>,
+    bug: Option<Bug>,
     state: Arc<Log>,
     data: Vec<Arc<Log>>,
     network: Arc<Network>,
@@ -138,8 +138,8 @@ struct World {
     coordinator: TransactionCoordinator,
     clients: [Client; IDS.len()],
     waiting: [Option<PendingAnswer>; IDS.len()],
-    transactions: Vec<Known>,
-    /// The newest producer that a client of each id was given.
+    transactions: Vec<ClientTransaction>,
+    /// The newest producer returned for each id.
     newest: [Option<ProducerIdAndEpoch>; IDS.len()],
 }
 
@@ -151,22 +151,22 @@ fn open(storage: &MemoryStorage, partition: TopicPartition) -> Arc<Log> {
     )
 }
 
-impl World {
-    fn new(seed: u64, plant: Option<Plant>) -> Self {
+impl Simulation {
+    fn new(seed: u64, bug: Option<Bug>) -> Self {
         let storage = MemoryStorage::new();
         storage.create_directory("/logs");
         let state = open(&storage, TopicPartition::new("__transaction_state", 0));
         let data =
             (0..PARTITIONS).map(|number| open(&storage, TopicPartition::new("orders", number))).collect();
         let network = Arc::<Network>::default();
-        let is_early = plant == Some(Plant::EarlyAcknowledgement);
+        let is_early = bug == Some(Bug::EarlyAcknowledgement);
         let followers = Arc::new(Followers { replicated: AtomicI64::new(0), is_early });
         let clock = Arc::new(ManualClock::new(1_000_000));
-        let producer_ids = Arc::new(Counter(AtomicI64::new(4000), plant == Some(Plant::RepeatedProducerIds)));
+        let producer_ids = Arc::new(Counter(AtomicI64::new(4000), bug == Some(Bug::RepeatedProducerIds)));
         let coordinator = coordinator(&network, &followers, &clock, &producer_ids);
-        let mut world = Self {
+        let mut simulation = Self {
             rng: Rng::new(seed),
-            plant,
+            bug,
             state,
             data,
             network,
@@ -180,11 +180,11 @@ impl World {
             transactions: Vec::new(),
             newest: [None; IDS.len()],
         };
-        world.elect();
-        world
+        simulation.elect();
+        simulation
     }
 
-    /// Another coordinator takes over; what is on no follower may be gone.
+    /// Fails over to a new coordinator, which may lose unreplicated records.
     fn elect(&mut self) {
         let end = self.state.log_end_offset().0;
         let replicated = self.followers.replicated.load(Ordering::Relaxed).min(end);
@@ -203,7 +203,7 @@ impl World {
         self.clock.now_ms()
     }
 
-    fn step(&mut self) -> Result<(), Broken> {
+    fn step(&mut self) -> Result<(), Violation> {
         match self.rng.below(20) {
             0..8 => {
                 let id = self.rng.below(IDS.len() as u64) as usize;
@@ -219,7 +219,7 @@ impl World {
                 if self.rng.once_in(15) {
                     // Longer than a transaction may be open.
                     self.clock.advance(70_000);
-                    self.coordinator.tend();
+                    self.coordinator.run_maintenance();
                 }
             }
             _ if self.rng.once_in(4) => self.elect(),
@@ -235,7 +235,7 @@ impl World {
         self.followers.replicated.store(before + more, Ordering::Relaxed);
     }
 
-    /// One of the requests arrives, and its answer perhaps. It may arrive again.
+    /// Delivers a random request. Its response may be lost, and the request may be delivered again.
     fn deliver(&mut self) {
         let mut packets = self.network.0.lock().expect("no panic");
         if packets.is_empty() {
@@ -252,16 +252,16 @@ impl World {
         let mut codes: Vec<Vec<i16>> = transactions.iter().map(|_| Vec::new()).collect();
         for (ended, codes) in transactions.iter().zip(&mut codes) {
             for partition in &ended.partitions {
-                // One of the partitions may not be at hand just then.
+                // A partition may be temporarily unavailable.
                 codes.push(if is_lost || self.rng.once_in(8) {
-                    56
+                    KAFKA_STORAGE_ERROR
                 } else {
                     self.write_marker(ended, partition)
                 });
             }
         }
-        if self.plant == Some(Plant::LostMarkers) {
-            codes.iter_mut().for_each(|codes| codes.fill(0));
+        if self.bug == Some(Bug::LostMarkers) {
+            codes.iter_mut().for_each(|codes| codes.fill(NO_ERROR));
         }
         // The answer may be lost as well.
         if let Some(response) = response.filter(|_| !is_lost && !self.rng.once_in(6)) {
@@ -271,20 +271,20 @@ impl World {
 
     fn write_marker(&self, ended: &EndedTransaction, partition: &TopicPartition) -> i16 {
         let mut ended = EndedTransaction { partitions: vec![partition.clone()], ..ended.clone() };
-        ended.marker.end.committed |= self.plant == Some(Plant::Commits);
-        ended.marker.end.committed ^= self.plant == Some(Plant::WrongMarker) && partition.partition == 1;
+        ended.marker.end.committed |= self.bug == Some(Bug::Commits);
+        ended.marker.end.committed ^= self.bug == Some(Bug::WrongMarker) && partition.partition == 1;
         let lead = |partition: &TopicPartition| {
             let log = Arc::clone(&self.data[partition.partition as usize]);
             Ok::<_, MarkerError>(LedLog { log, leader_epoch: 0 })
         };
         let results = end_transactions(&[ended], self.now_ms(), lead, |_, _| {});
         match &results[0].partitions[0] {
-            Ok(_) => 0,
+            Ok(_) => NO_ERROR,
             Err(error) => error_code(error.error_name()),
         }
     }
 
-    fn client(&mut self, id: usize) -> Result<(), Broken> {
+    fn client(&mut self, id: usize) -> Result<(), Violation> {
         if let Some(answer) = self.waiting[id].take() {
             match answer.answer() {
                 None => self.waiting[id] = Some(answer),
@@ -293,7 +293,7 @@ impl World {
             return Ok(());
         }
         if self.clients[id] != Client::New && self.rng.once_in(12) {
-            // It dies, and another one begins.
+            // The client crashes and a new instance starts.
             self.clients[id] = Client::New;
         }
         let (name, now_ms) = (IDS[id].as_bytes(), self.now_ms());
@@ -312,7 +312,7 @@ impl World {
             Client::Open(producer, number) => {
                 let committed = self.rng.below(3) > 0;
                 self.clients[id] = Client::Ending(producer, number, committed);
-                self.transactions[number].asked = Some(committed);
+                self.transactions[number].requested = Some(committed);
                 shard.end_transaction(name, producer, committed, V2, now_ms, reply);
             }
             Client::Ending(producer, _, committed) => {
@@ -323,7 +323,7 @@ impl World {
         Ok(())
     }
 
-    fn answered(&mut self, id: usize, answer: Answer) -> Result<(), Broken> {
+    fn answered(&mut self, id: usize, answer: Answer) -> Result<(), Violation> {
         let producer = match answer {
             Ok(producer) => producer,
             Err(
@@ -337,19 +337,19 @@ impl World {
                 return Ok(());
             }
         };
-        // Whatever is answered is on the followers.
+        // Every acknowledged record must be replicated.
         let replicated = self.followers.replicated.load(Ordering::Relaxed);
         if self.state.high_watermark().0 > replicated.max(0) {
-            return Err(Broken::Early);
+            return Err(Violation::Early);
         }
         self.clients[id] = match self.clients[id] {
             Client::New => {
-                self.given(id, producer)?;
+                self.check_producer(id, producer)?;
                 Client::Ready(producer)
             }
             Client::Ready(producer) => {
                 let number = self.transactions.len();
-                self.transactions.push(Known::default());
+                self.transactions.push(ClientTransaction::default());
                 for partition in 0..PARTITIONS {
                     if self.write(producer, number, partition) {
                         self.transactions[number].partitions.push(partition);
@@ -357,18 +357,18 @@ impl World {
                 }
                 Client::Open(producer, number)
             }
-            Client::Open(..) => unreachable!("it asks for the end at once"),
+            Client::Open(..) => unreachable!("an open client has no request in flight"),
             Client::Ending(_, number, committed) => {
-                self.transactions[number].told = Some(committed);
-                self.given(id, producer)?;
+                self.transactions[number].acknowledged = Some(committed);
+                self.check_producer(id, producer)?;
                 Client::Ready(producer)
             }
         };
         Ok(())
     }
 
-    /// Epochs only rise, and no producer is another's.
-    fn given(&mut self, id: usize, producer: ProducerIdAndEpoch) -> Result<(), Broken> {
+    /// Checks that epochs only increase and that ids do not share a producer id.
+    fn check_producer(&mut self, id: usize, producer: ProducerIdAndEpoch) -> Result<(), Violation> {
         let is_older = |newest: ProducerIdAndEpoch| {
             newest.producer_id == producer.producer_id && newest.producer_epoch >= producer.producer_epoch
         };
@@ -376,7 +376,7 @@ impl World {
         let is_others =
             others.flat_map(|(_, newest)| newest).any(|other| other.producer_id == producer.producer_id);
         if self.newest[id].is_some_and(is_older) || is_others {
-            return Err(Broken::Epoch);
+            return Err(Violation::Epoch);
         }
         self.newest[id] = Some(producer);
         Ok(())
@@ -395,11 +395,11 @@ impl World {
     }
 
     /// Stops injecting failures and runs to completion.
-    fn settle(&mut self) -> Result<(), Broken> {
+    fn settle(&mut self) -> Result<(), Violation> {
         self.clock.advance(70_000);
         for _ in 0..60 {
             self.clock.advance(10_000);
-            self.coordinator.tend();
+            self.coordinator.run_maintenance();
             self.coordinator.poll();
             self.followers.replicated.store(self.state.log_end_offset().0, Ordering::Relaxed);
             self.coordinator.poll();
@@ -409,7 +409,7 @@ impl World {
                 return Ok(());
             }
         }
-        Err(Broken::Stuck)
+        Err(Violation::Stuck)
     }
 
     fn is_settled(&self) -> bool {
@@ -420,7 +420,7 @@ impl World {
         IDS.iter().all(is_idle) && self.data.iter().all(|log| log.ongoing_transactions().is_empty())
     }
 
-    fn check(&self) -> Result<(), Broken> {
+    fn check(&self) -> Result<(), Violation> {
         let mut found: BTreeMap<usize, Vec<i32>> = BTreeMap::new();
         for (partition, log) in (0..).zip(&self.data) {
             log.update_high_watermark(log.log_end_offset()).expect("an offset");
@@ -430,21 +430,23 @@ impl World {
                 found.entry(value.parse().expect("a number")).or_default().push(partition);
             }
         }
-        for (number, known) in self.transactions.iter().enumerate() {
+        for (number, transaction) in self.transactions.iter().enumerate() {
             let visible = found.remove(&number).unwrap_or_default();
-            if !visible.is_empty() && visible != known.partitions {
-                return Err(Broken::Half);
+            if !visible.is_empty() && visible != transaction.partitions {
+                return Err(Violation::PartialCommit);
             }
             let committed = !visible.is_empty();
-            let is_wrong = known.told.is_some_and(|told| told != committed && !known.partitions.is_empty());
-            if is_wrong || (committed && known.asked != Some(true)) {
-                return Err(Broken::Outcome);
+            let is_wrong = transaction
+                .acknowledged
+                .is_some_and(|acknowledged| acknowledged != committed && !transaction.partitions.is_empty());
+            if is_wrong || (committed && transaction.requested != Some(true)) {
+                return Err(Violation::Outcome);
             }
         }
         Ok(())
     }
 
-    /// What the world is in, but for numbers that only grow.
+    /// Hashes the state without its monotonic counters, to measure coverage.
     fn digest(&self) -> u64 {
         let mut hasher = DefaultHasher::new();
         for (id, client) in IDS.iter().zip(&self.clients) {
@@ -480,15 +482,15 @@ fn coordinator(
     TransactionCoordinator::new(config, services)
 }
 
-fn run(seed: u64, plant: Option<Plant>, states: &mut HashSet<u64>) -> Result<usize, Broken> {
-    let mut world = World::new(seed, plant);
+fn run(seed: u64, bug: Option<Bug>, states: &mut HashSet<u64>) -> Result<usize, Violation> {
+    let mut simulation = Simulation::new(seed, bug);
     for _ in 0..STEPS {
-        world.step()?;
-        states.insert(world.digest());
+        simulation.step()?;
+        states.insert(simulation.digest());
     }
-    world.settle()?;
-    world.check()?;
-    Ok(world.transactions.iter().filter(|known| known.told.is_some()).count())
+    simulation.settle()?;
+    simulation.check()?;
+    Ok(simulation.transactions.iter().filter(|transaction| transaction.acknowledged.is_some()).count())
 }
 
 fn seeds(default: u64) -> u64 {
@@ -496,16 +498,16 @@ fn seeds(default: u64) -> u64 {
 }
 
 #[test]
-fn what_clients_are_told_is_what_readers_find() {
+fn consumers_see_the_acknowledged_outcome_of_every_transaction() {
     let (mut states, mut ended) = (HashSet::new(), 0);
     let count = seeds(scaled(80, 1000));
     for seed in 0..count {
         match run(seed, None, &mut states) {
-            Ok(told) => ended += told,
-            Err(broken) => panic!("seed {seed}: {broken:?}"),
+            Ok(acknowledged) => ended += acknowledged,
+            Err(violation) => panic!("seed {seed}: {violation:?}"),
         }
     }
-    println!("{count} runs, {ended} transactions whose end was told, {} states", states.len());
+    println!("{count} runs, {ended} transactions acknowledged, {} states", states.len());
     assert!(
         ended as u64 > count && states.len() > scaled(400, 2000),
         "{ended} transactions, {} states",
@@ -514,22 +516,22 @@ fn what_clients_are_told_is_what_readers_find() {
 }
 
 #[test]
-fn each_rule_finds_a_fault() {
-    let plants = [
-        (Plant::EarlyAcknowledgement, &[Broken::Early][..]),
-        (Plant::LostMarkers, &[Broken::Stuck]),
-        (Plant::WrongMarker, &[Broken::Half]),
-        (Plant::Commits, &[Broken::Outcome]),
-        (Plant::RepeatedProducerIds, &[Broken::Epoch]),
+fn each_invariant_catches_an_injected_bug() {
+    let bugs = [
+        (Bug::EarlyAcknowledgement, &[Violation::Early][..]),
+        (Bug::LostMarkers, &[Violation::Stuck]),
+        (Bug::WrongMarker, &[Violation::PartialCommit]),
+        (Bug::Commits, &[Violation::Outcome]),
+        (Bug::RepeatedProducerIds, &[Violation::Epoch]),
     ];
-    for (plant, expected) in plants {
+    for (bug, expected) in bugs {
         let mut found = HashSet::new();
         for seed in 0..200 {
-            found.extend(run(seed, Some(plant), &mut HashSet::new()).err());
-            if expected.iter().all(|broken| found.contains(broken)) {
+            found.extend(run(seed, Some(bug), &mut HashSet::new()).err());
+            if expected.iter().all(|violation| found.contains(violation)) {
                 break;
             }
         }
-        assert!(expected.iter().all(|broken| found.contains(broken)), "{plant:?}: {found:?}");
+        assert!(expected.iter().all(|violation| found.contains(violation)), "{bug:?}: {found:?}");
     }
 }

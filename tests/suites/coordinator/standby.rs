@@ -116,7 +116,7 @@ fn the_crc_pass_refuses_a_corrupt_partition() {
     replica.coordinator.maintain_standby();
     assert!(shard.has_resigned());
     assert!(replica.status().error.is_some_and(|error| error.contains("00000000000000000000.log")));
-    assert_eq!(replica.cluster.notes.lock().expect("no panic").len(), 1);
+    assert_eq!(replica.cluster.events.lock().expect("no panic").len(), 1);
     for _ in 0..2 {
         assert_eq!(replica.coordinator.describe("", b"id-9"), Err(CoordinatorError::CoordinatorNotAvailable));
         replica.promote();
@@ -330,7 +330,7 @@ fn ids_that_expire_undecoded_are_pending_until_acknowledged_or_truncated() {
 }
 
 #[test]
-fn a_new_index_does_not_cut_expiry_short() {
+fn a_new_index_does_not_end_expiry_early() {
     let mut replica = Replica::in_memory(&eager());
     (0..17).for_each(|part| replica.commit(1000 * part..1000 * (part + 1)));
     replica.commit([0]);

@@ -1,23 +1,23 @@
-//! State transitions, records and expiration of an id. Most cases are data, as in `cases`.
+//! State transitions and record encoding that the tables of `state_machine_cases` cannot express.
 
 use std::collections::BTreeSet;
 
 use redrive::coordinator::{
-    AppendFailure, CoordinatorConfig, CoordinatorError, IllegalTransition, PartitionSet, ProducerIdAndEpoch,
-    Step, Transaction, TransactionVersion, TransitMetadata, is_valid_transition,
+    CoordinatorConfig, CoordinatorError, IllegalTransition, PartitionSet, ProducerIdAndEpoch, Step,
+    Transaction, TransactionVersion, TransitMetadata, is_valid_transition,
 };
 use redrive::transaction_log::{EncodeFault, Key, TransactionState, Value as LogValue, ValueVersion};
 use redrive::types::ProducerId;
 use redrive_tests::logs::{Rng, TopicPartitions, TransactionValue, encode_key};
 use redrive_tests::naive::read_value;
-use redrive_tests::rows;
 use serde_json::{Value, json};
 
-use crate::state_machine_cases::{check, encoded, load, record};
+use crate::harness::error_codes::append_failure;
+use crate::state_machine_cases::{encoded, load, record};
 
 const NOW: i64 = 1000;
 
-/// The producer of all records here.
+/// The default producer of a `given` record.
 const PRODUCER: ProducerIdAndEpoch = ProducerIdAndEpoch { producer_id: ProducerId(10), producer_epoch: 1 };
 
 fn loaded(given: Value) -> Transaction {
@@ -28,63 +28,78 @@ fn partition(id: i32) -> PartitionSet {
     [("t", id)].into_iter().collect()
 }
 
-/// The record that adds a partition.
+/// Starts adding a partition and returns the pending transition.
 fn adding(transaction: &mut Transaction, id: i32) -> TransitMetadata {
     let step = transaction.add_partitions(PRODUCER, &partition(id), TransactionVersion::V2, NOW);
     let Ok(Step::Append(transit)) = step else { panic!("{step:?}") };
     transit
 }
 
-/// Completes with a record that does not belong there, and compares the fault and that nothing has changed.
+/// Checks that completing `transit` fails with `error` and changes nothing.
 #[track_caller]
-fn assert_refused(transaction: &mut Transaction, transit: TransitMetadata, fault: IllegalTransition) {
+fn assert_refused(transaction: &mut Transaction, transit: TransitMetadata, error: IllegalTransition) {
     let before = transaction.clone();
-    assert_eq!(transaction.complete(transit, NOW), Err(fault));
+    assert_eq!(transaction.complete(transit, NOW), Err(error));
     assert_eq!(*transaction, before);
 }
 
 #[test]
-fn c02_t150_numbers_and_names_of_states() {
-    let row = rows::row("coordinator.json", "c02_t150");
-    let names = row.as_object().expect("names");
-    assert_eq!(names.len(), 8);
-    for (name, code) in names {
-        let state = TransactionState::from_code(rows::number(code) as i8).expect("a state");
-        assert_eq!((state.name(), name.parse()), (&name[..], Ok(state)));
-        assert_eq!(i64::from(state.code()), rows::number(code));
+fn states_have_kafkas_codes_and_names_and_other_codes_are_rejected() {
+    let names = [
+        "Empty",
+        "Ongoing",
+        "PrepareCommit",
+        "PrepareAbort",
+        "CompleteCommit",
+        "CompleteAbort",
+        "Dead",
+        "PrepareEpochFence",
+    ];
+    for (code, name) in (0..).zip(names) {
+        let state = TransactionState::from_code(code).expect("a state");
+        assert_eq!((state.name(), name.parse(), state.code()), (name, Ok(state), code));
     }
     for code in [8, -1] {
         let value =
             TransactionValue { status: code, partitions: Some(Vec::new()), ..TransactionValue::default() };
         let value = value.encode();
         let LogValue::Known(fields) = LogValue::parse(&value).expect("fields") else {
-            panic!("an odd version")
+            panic!("an unknown version")
         };
         assert!(fields.transaction().is_err(), "{code}");
     }
 }
 
-/// The matrix as a whole, and that every operation keeps to it is what `walk` shows.
+/// `state_machine_exhaustive` checks that every operation follows this matrix.
 #[test]
-fn c02_t151_from_which_state_to_which() {
-    let row = rows::row("coordinator.json", "c02_t151");
+fn only_kafkas_transitions_are_valid() {
+    use TransactionState::{
+        CompleteAbort, CompleteCommit, Dead, Empty, Ongoing, PrepareAbort, PrepareCommit, PrepareEpochFence,
+    };
     for from in TransactionState::ALL {
-        let targets = row[from.name()].as_array().expect("states");
+        let targets: &[_] = match from {
+            Empty | CompleteCommit | CompleteAbort => &[Empty, Ongoing, PrepareAbort, Dead],
+            Ongoing => &[Ongoing, PrepareCommit, PrepareAbort, PrepareEpochFence],
+            PrepareCommit => &[CompleteCommit],
+            PrepareAbort => &[CompleteAbort],
+            PrepareEpochFence => &[PrepareAbort],
+            Dead => &[],
+        };
         for to in TransactionState::ALL {
-            assert_eq!(is_valid_transition(from, to), targets.contains(&json!(to.name())), "{from} to {to}");
+            assert_eq!(is_valid_transition(from, to), targets.contains(&to), "{from} to {to}");
         }
     }
 }
 
 #[test]
-fn c02_t152_one_transition_at_a_time() {
+fn a_pending_transition_blocks_another() {
     let mut transaction = loaded(json!({ "state": "PrepareCommit" }));
     let _completion = transaction.begin_completion(NOW).expect("nothing is pending");
     let before = transaction.clone();
     let (pending, to) = (TransactionState::CompleteCommit, TransactionState::CompleteCommit);
     assert_eq!(transaction.begin_completion(NOW).err(), Some(IllegalTransition::Pending { pending, to }));
     assert_eq!(transaction, before);
-    // An idle id whose record is in flight is not forgotten.
+    // An idle id with a record in flight does not expire.
     let mut transaction = loaded(json!({ "state": "Empty" }));
     let _transit = adding(&mut transaction, 0);
     let before = transaction.clone();
@@ -93,117 +108,55 @@ fn c02_t152_one_transition_at_a_time() {
 }
 
 #[test]
-fn c02_t153_a_record_that_nobody_waits_for() {
+fn a_transition_that_is_not_pending_cannot_complete() {
     let given = json!({ "state": "Empty" });
     let transit = adding(&mut loaded(given.clone()), 0);
-    let fault = IllegalTransition::NotPending { appended: TransactionState::Ongoing };
-    assert_refused(&mut loaded(given.clone()), transit.clone(), fault);
+    let error = IllegalTransition::NotPending { appended: TransactionState::Ongoing };
+    assert_refused(&mut loaded(given.clone()), transit.clone(), error);
     let mut other = loaded(given);
     let step = other.end(PRODUCER, false, TransactionVersion::V2, None, NOW);
     assert!(matches!(step, Ok(Step::Append(_))));
-    assert_refused(&mut other, transit, fault);
+    assert_refused(&mut other, transit, error);
 }
 
-/// There is no record for PrepareEpochFence, and a tombstone is not completed but ended.
+/// PrepareEpochFence and Dead have no record of their own to complete.
 #[test]
-fn c02_t154_no_record_belongs_to_an_id_that_is_forgotten() {
+fn a_transition_cannot_complete_while_the_id_is_expiring() {
     let given = json!({ "state": "Empty" });
     let transit = adding(&mut loaded(given.clone()), 0);
     let mut transaction = loaded(given);
     let _expiry = transaction.expire(&CoordinatorConfig::default(), i64::MAX).expect("an idle id");
-    let fault = IllegalTransition::NotPending { appended: TransactionState::Ongoing };
-    assert_refused(&mut transaction, transit, fault);
-}
-
-// ---- transitions ----
-
-#[test]
-fn c02_t155_time_may_go_back() {
-    check("c02_t155");
+    let error = IllegalTransition::NotPending { appended: TransactionState::Ongoing };
+    assert_refused(&mut transaction, transit, error);
 }
 
 #[test]
-fn c02_t156_the_first_epoch() {
-    check("c02_t156");
-}
-
-#[test]
-fn c02_t157_epochs_of_a_producer_id() {
-    check("c02_t157");
-}
-
-#[test]
-fn c02_t158_no_epoch_after_the_last() {
-    check("c02_t158");
-}
-
-#[test]
-fn c02_t159_a_fence_may_use_the_epoch_that_is_left() {
-    check("c02_t159");
-}
-
-#[test]
-fn c02_t160_a_fence_does_not_overflow() {
-    check("c02_t160");
-}
-
-#[test]
-fn c02_t161_a_fence_needs_an_open_transaction() {
-    check("c02_t161");
-}
-
-#[test]
-fn c02_t162_a_producer_id_stays_while_a_transaction_is_open() {
-    check("c02_t162");
-}
-
-#[test]
-fn c02_t163_a_rotation() {
-    check("c02_t163");
-}
-
-#[test]
-fn c02_t164_both_steps_of_a_commit() {
-    check("c02_t164");
-}
-
-#[test]
-fn c02_t165_both_steps_of_a_commit_in_the_last_epoch() {
-    check("c02_t165");
-}
-
-#[test]
-fn c02_t166_markers_only_after_a_decision() {
+fn only_a_prepared_transaction_accepts_markers() {
     for state in ["Empty", "Ongoing", "CompleteCommit", "CompleteAbort"] {
         let mut transaction = loaded(json!({ "state": state }));
         let before = transaction.clone();
-        let fault = IllegalTransition::NoMarkers { state: transaction.state() };
-        assert_eq!(transaction.remove_partitions(&partition(0)), Err(fault));
-        assert_eq!(transaction.begin_completion(NOW).err(), Some(fault));
+        let error = IllegalTransition::NoMarkers { state: transaction.state() };
+        assert_eq!(transaction.remove_partitions(&partition(0)), Err(error));
+        assert_eq!(transaction.begin_completion(NOW).err(), Some(error));
         assert_eq!(transaction, before);
     }
     let mut transaction = loaded(json!({ "state": "PrepareAbort", "partitions": { "t": [0, 1], "u": [0] } }));
-    transaction.remove_partitions(&partition(0)).expect("a decision");
+    transaction.remove_partitions(&partition(0)).expect("a prepared transaction");
     assert_eq!(format!("{:?}", transaction.partitions()), r#"{"t-1", "u-0"}"#);
 }
 
 #[test]
-fn c02_t167_a_transaction_that_was_never_started() {
-    check("c02_t167");
-}
-
-#[test]
-fn c02_t168_a_record_without_a_partition_that_is_known() {
+fn a_transition_that_would_drop_a_partition_cannot_complete() {
     let mut transaction = loaded(json!({ "state": "Ongoing", "partitions": { "t": [0, 2] } }));
     let _transit = adding(&mut transaction, 1);
     let transit = adding(&mut loaded(json!({ "state": "Ongoing" })), 1);
-    let fault = IllegalTransition::Diverged { appended: TransactionState::Ongoing };
-    assert_refused(&mut transaction, transit, fault);
+    let error = IllegalTransition::Diverged { appended: TransactionState::Ongoing };
+    assert_refused(&mut transaction, transit, error);
 }
 
-/// Takes the record of one transaction for that of another, which differs in one thing only.
+/// Completes each transition on a transaction that differs in exactly one field.
 #[test]
-fn a_record_of_another_transaction() {
+fn a_transition_of_a_different_transaction_cannot_complete() {
     let end = |client| {
         move |transaction: &mut Transaction| {
             let step = transaction.end(transaction.producer(), true, client, Some(ProducerId(50)), NOW);
@@ -218,8 +171,8 @@ fn a_record_of_another_transaction() {
         transit
     };
     let finish = |transaction: &mut Transaction| {
-        let completion = transaction.begin_completion(NOW).expect("a decision");
-        transaction.remove_partitions(&transaction.partitions().clone()).expect("a decision");
+        let completion = transaction.begin_completion(NOW).expect("a prepared transaction");
+        transaction.remove_partitions(&transaction.partitions().clone()).expect("a prepared transaction");
         completion.transit(transaction).expect("no marker is missing")
     };
     type Operation<'a> = &'a dyn Fn(&mut Transaction) -> TransitMetadata;
@@ -245,7 +198,7 @@ fn a_record_of_another_transaction() {
             let mut given = given.clone();
             given[member] = value;
             let mut other = loaded(given);
-            let _its_own = operation(&mut other);
+            let _pending = operation(&mut other);
             if refused.contains(&member) {
                 let appended = transit.target().state();
                 assert_refused(&mut other, transit.clone(), IllegalTransition::Diverged { appended });
@@ -254,59 +207,24 @@ fn a_record_of_another_transaction() {
             }
         }
     }
-    // After a rotation it is the last epoch that tells whether the record is the right one.
+    // After a rotation, the last epoch identifies the transition.
     let given = json!({ "state": "Ongoing", "epoch": 32_766 });
     let mut transaction = loaded(given);
     let ended = end(TransactionVersion::V2)(&mut transaction);
     let mut reloaded = load(&encoded(ended.target(), ValueVersion::V1));
     assert!(transaction.complete(ended, NOW).is_ok());
     let transit = finish(&mut reloaded);
-    let fault = IllegalTransition::Diverged { appended: TransactionState::CompleteCommit };
-    assert_refused(&mut transaction, transit, fault);
-}
-
-#[test]
-fn c02_t169_an_abort_may_start_a_transaction() {
-    check("c02_t169");
+    let error = IllegalTransition::Diverged { appended: TransactionState::CompleteCommit };
+    assert_refused(&mut transaction, transit, error);
 }
 
 // ---- records ----
 
 #[test]
-fn c02_t180_a_record_that_is_acknowledged() {
-    check("c02_t180");
-}
-
-#[test]
-fn c02_t181_errors_after_which_clients_try_again() {
-    check("c02_t181");
-}
-
-#[test]
-fn c02_t182_errors_after_which_clients_look_for_the_coordinator() {
-    check("c02_t182");
-}
-
-#[test]
-fn c02_t183_a_record_that_is_too_large() {
-    check("c02_t183");
-}
-
-#[test]
-fn c02_t184_other_errors() {
-    check("c02_t184");
-}
-
-#[test]
-fn c02_t185_the_last_record_is_appended_again() {
-    check("c02_t185");
-}
-
-#[test]
-fn c02_t189_acknowledged_after_it_was_given_up() {
+fn a_transition_cannot_complete_after_its_append_failed() {
     let mut transaction = loaded(json!({ "state": "Empty" }));
     let transit = adding(&mut transaction, 0);
-    let failure = AppendFailure { name: "REQUEST_TIMED_OUT", code: 7 };
+    let failure = append_failure("REQUEST_TIMED_OUT");
     assert_eq!(transaction.fail(&transit, failure), CoordinatorError::CoordinatorNotAvailable);
     assert_refused(
         &mut transaction,
@@ -316,12 +234,7 @@ fn c02_t189_acknowledged_after_it_was_given_up() {
 }
 
 #[test]
-fn c02_t190_versions_of_values() {
-    check("c02_t190");
-}
-
-#[test]
-fn c02_t191_producer_ids_before_and_after_a_rotation() {
+fn previous_and_next_producer_ids_are_stored_only_in_value_version_1() {
     let transaction = loaded(json!({ "state": "Ongoing", "previous": 7, "next": 9, "clientVersion": 0 }));
     for (version, ids) in [(ValueVersion::V0, (-1, -1)), (ValueVersion::V1, (7, 9))] {
         let read = read_value(&encoded(&transaction, version)).expect("a value").expect("a known version");
@@ -330,8 +243,7 @@ fn c02_t191_producer_ids_before_and_after_a_rotation() {
 }
 
 #[test]
-fn c02_t192_only_empty_has_no_partitions() {
-    // Empty cannot have any, whatever its record says.
+fn only_empty_has_a_null_partition_list() {
     for given in [json!({ "state": "Empty" }), json!({ "state": "CompleteCommit" })] {
         let read = read_value(&encoded(&loaded(given), ValueVersion::V1))
             .expect("a value")
@@ -339,29 +251,29 @@ fn c02_t192_only_empty_has_no_partitions() {
         assert_eq!(read.partitions.is_none(), read.state == "Empty");
     }
     let topic = TopicPartitions { topic: b"t".to_vec(), partition_ids: vec![0], tags: Vec::new() };
+    // Partitions in an Empty record are ignored.
     let value = TransactionValue { partitions: Some(vec![topic]), ..TransactionValue::default() };
     assert!(load(&value.encode()).partitions().is_empty());
 }
 
 #[test]
-fn c02_t193_unknown_tags() {
+fn unknown_tags_are_accepted_and_dropped_from_the_next_record() {
     let tags = vec![(0, 7_i64.to_be_bytes().to_vec()), (9, vec![1, 2, 3]), (70_000, Vec::new())];
     let value = TransactionValue { tags, ..TransactionValue::default() };
     let transaction = load(&value.encode());
-    // They are gone with the next record, as with Kafka.
     let read = TransactionValue { tags: vec![(0, 7_i64.to_be_bytes().to_vec())], ..value };
     assert_eq!(encoded(&transaction, ValueVersion::V1), read.encode());
 }
 
 #[test]
-fn c02_t194_unknown_versions() {
+fn unknown_key_and_value_versions_parse_as_unknown() {
     let value = TransactionValue { version: 2, ..TransactionValue::default() }.encode();
     assert_eq!(LogValue::parse(&value), Ok(LogValue::Unknown { version: 2 }));
     assert_eq!(Key::parse(&encode_key(1, b"x")), Ok(Key::Unknown { version: 1 }));
 }
 
 #[test]
-fn c02_t196_every_state_comes_back() {
+fn every_state_round_trips_except_for_the_last_epoch() {
     let many: Value = (0..40).map(|topic| (format!("topic-{topic}"), json!([2, 3, 5, 1_000_000]))).collect();
     for state in ["Empty", "Ongoing", "PrepareCommit", "PrepareAbort", "CompleteCommit", "CompleteAbort"] {
         for partitions in [json!({}), json!({ "t": [4] }), many.clone()] {
@@ -383,15 +295,15 @@ fn c02_t196_every_state_comes_back() {
             panic!("no record")
         };
         let mut value = vec![7];
-        let fault = transit.target().encode(ValueVersion::V1, &mut value).err();
-        assert_eq!(fault, (length > 32_767).then_some(EncodeFault::TopicTooLong(length)));
-        if fault.is_none() {
+        let error = transit.target().encode(ValueVersion::V1, &mut value).err();
+        assert_eq!(error, (length > 32_767).then_some(EncodeFault::TopicTooLong(length)));
+        if error.is_none() {
             assert_eq!(value[1..], encoded(transit.target(), ValueVersion::V1));
         } else {
             assert_eq!(value, [7]);
         }
     }
-    // What no record has is not known afterwards.
+    // The last epoch is not stored.
     let mut transaction = loaded(json!({ "state": "Ongoing" }));
     let Ok(Step::Append(transit)) = transaction.end(PRODUCER, true, TransactionVersion::V2, None, NOW) else {
         panic!("no record")
@@ -401,52 +313,8 @@ fn c02_t196_every_state_comes_back() {
     assert_eq!(load(&encoded(&transaction, ValueVersion::V1)).last_producer_epoch(), -1);
 }
 
-// ---- markers ----
-
 #[test]
-fn c02_t251_the_last_marker() {
-    check("c02_t251");
-}
-
-#[test]
-fn c02_t258_another_coordinator_takes_over() {
-    check("c02_t258");
-}
-
-#[test]
-fn c02_t260_a_marker_before_a_rotation() {
-    check("c02_t260");
-}
-
-// ---- ids that are forgotten ----
-
-#[test]
-fn c02_t290_idle_ids_are_forgotten() {
-    check("c02_t290");
-}
-
-#[test]
-fn c02_t291_transactions_that_are_not_complete_stay() {
-    check("c02_t291");
-}
-
-#[test]
-fn c02_t292_a_tombstone_that_is_lost() {
-    check("c02_t292");
-}
-
-#[test]
-fn c02_t296_an_id_without_a_record() {
-    check("c02_t296");
-}
-
-#[test]
-fn c02_t297_while_a_tombstone_is_on_its_way() {
-    check("c02_t297");
-}
-
-#[test]
-fn c02_t298_the_id_has_changed_under_its_tombstone() {
+fn a_tombstone_for_another_epoch_does_not_remove_the_id() {
     let expiring = |epoch| {
         let mut transaction = loaded(json!({ "state": "Empty", "epoch": epoch }));
         let expiry = transaction.expire(&CoordinatorConfig::default(), i64::MAX).expect("an idle id");
@@ -455,56 +323,21 @@ fn c02_t298_the_id_has_changed_under_its_tombstone() {
     let ((mut transaction, expiry), (_, other)) = (expiring(1), expiring(2));
     assert!(!transaction.end_expiry(other, true));
     assert_eq!(transaction.pending_state(), None);
-    // It is too late for the right one, too.
+    // The expiry is no longer pending, so the matching one fails too.
     assert!(!transaction.end_expiry(expiry, true));
     let (mut transaction, expiry) = expiring(1);
     assert!(transaction.end_expiry(expiry, true));
 }
 
 #[test]
-fn c02_t300_a_millisecond_too_young() {
-    check("c02_t300");
-}
-
-// ---- two-phase commit ----
-
-#[test]
-fn c02_t340_two_phase_commit_is_off() {
-    check("c02_t340");
-}
-
-#[test]
-fn c02_t341_two_phase_commit_has_no_time_out() {
-    check("c02_t341");
-}
-
-#[test]
-fn c02_t342_a_prepared_transaction_is_not_kept() {
-    check("c02_t342");
-}
-
-#[test]
-fn c02_t343_a_two_phase_transaction_waits() {
-    check("c02_t343");
-}
-
-#[test]
-fn c02_t344_an_id_without_two_phase_commit_again() {
-    check("c02_t344");
-}
-
-// ---- what is kept ----
-
-#[test]
-fn a_coordinator_has_room_for_millions() {
+fn a_transaction_takes_at_most_72_bytes() {
     assert!(size_of::<Transaction>() <= 72);
 }
 
-/// Against a set that is one of pairs.
 #[test]
-fn partition_sets_are_sets() {
+fn partition_sets_behave_like_sets_of_pairs() {
     let mut rng = Rng::new(7);
-    // The end of one name looks like another, with its length before it.
+    // One name ends with the length-prefixed encoding of another.
     let topics = [&b""[..], b"a", b"b", b"ab", b"ab\0\0\0\x01a", b"b\0"];
     for _ in 0..20_000 {
         let mut pairs = || -> Vec<(&[u8], i32)> {
@@ -516,7 +349,7 @@ fn partition_sets_are_sets() {
         let [a, b]: [BTreeSet<(&[u8], i32)>; 2] = [a, b].map(|pairs| pairs.into_iter().collect());
         let same = |set: &PartitionSet, pairs: BTreeSet<(&[u8], i32)>| {
             assert!(set.iter().eq(pairs.iter().copied()), "{set:?}, not {pairs:?}");
-            // The same partitions are the same bytes.
+            // Equal sets have equal encodings.
             assert_eq!(*set, pairs.iter().copied().collect());
             assert_eq!(set.is_empty(), pairs.is_empty());
         };

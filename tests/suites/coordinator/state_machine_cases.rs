@@ -1,15 +1,59 @@
-//! Runs steps of `fixtures/cases/coordinator.json` on the states of one transactional id, as a coordinator would that has a
-//! log, leaders of partitions and a clock.
+//! Table-driven tests of the state machine of one transactional id, and their interpreter.
 //!
-//! Records are read by the reference model, and those that a run begins with are written by the writer of test logs.
+//! `fixtures/cases/coordinator.json` has one group per test. A group maps a sentence to a list of runs. Each run is a
+//! list of steps on a fresh coordinator. Initial records come from the test log writer, and appended records are read
+//! by the reference parser.
+//!
+//! # Setup
+//!
+//! | key | meaning | default |
+//! |---|---|---|
+//! | `given` | the record that the coordinator loads | none |
+//! | `set` | `featureLevel`, `timeoutMax`, `expiration`, `twoPhaseCommit`, `nextPid`, `allocatorFails` | level 2, next id 100 |
+//! | `at` | the time in ms, from this step on | 1000 |
+//!
+//! A `given` record defaults to `pid` 10, `epoch` 1, `previous` equal to `pid`, `clientVersion` 2, `timeout` 60000, and
+//! `start` and `update` 500. An open or prepared transaction has the partition `t-0`.
+//!
+//! # Actions
+//!
+//! | `do` | action |
+//! |---|---|
+//! | `init` | InitProducerId, with `timeout`, `twoPhaseCommit` and `keepPrepared`; names no producer by default |
+//! | `add` | AddPartitionsToTxn for `partitions` (default `t-0`), or AddOffsetsToTxn for `group` |
+//! | `verify` | AddPartitionsToTxn that only verifies `partitions` |
+//! | `commit`, `abort` | EndTxn |
+//! | `checkTimeout` | abort the transaction if it has timed out |
+//! | `fence` | abort it unconditionally |
+//! | `markers` | markers succeed for `partitions` (default: all) |
+//! | `expire` | remove the id if it has expired |
+//! | `acknowledge` | finish a pending append |
+//! | `restart` | reload from the last acknowledged record |
+//!
+//! Requests default to `id` "x", `version` 5, `pid` 10 and `epoch` 1. An append succeeds at once, unless `append` names
+//! an error or is `"pending"`.
+//!
+//! # Expectations
+//!
+//! | key | compared with | if absent |
+//! |---|---|---|
+//! | `error` | the response's error | must succeed |
+//! | `returns` | the response's producer id and epoch | must be -1, -1 |
+//! | `record` | the listed fields of the appended record, or `"tombstone"` | must append nothing |
+//! | `missing` | the partitions that `verify` did not find | must be empty |
+//! | `state` | the listed fields of the state afterwards; `null` if the id is unknown | not checked |
+//! | `marker` | the listed fields of the marker | not checked |
+//! | `allocated` | the number of producer ids allocated so far | not checked |
+//!
+//! After every step, a pending state requires an append or markers in flight.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZero;
 
 use redrive::coordinator::{
-    AppendFailure, Completion, CoordinatorConfig, CoordinatorError, Expiry, InitProducerId,
-    InitProducerIdRequest, PartitionSet, ProducerIdAndEpoch, Step, Transaction, TransactionVersion,
-    TransitMetadata, known, transactional_id,
+    Completion, CoordinatorConfig, CoordinatorError, Expiry, InitProducerId, InitProducerIdRequest,
+    PartitionSet, ProducerIdAndEpoch, Step, Transaction, TransactionVersion, TransitMetadata, known,
+    transactional_id,
 };
 use redrive::transaction_log::{TransactionState, Value as LogValue, ValueVersion, partition_for};
 use redrive::types::ProducerId;
@@ -19,6 +63,7 @@ use redrive_tests::rows;
 use serde_json::{Map, Value, json};
 
 use crate::harness::Answer;
+use crate::harness::error_codes::{NO_ERROR, append_failure, code_of};
 
 /// Partitions of the offsets topic.
 const OFFSETS_PARTITIONS: NonZero<u32> = NonZero::new(50).unwrap();
@@ -30,13 +75,13 @@ enum InFlight {
 }
 
 /// A coordinator with one transactional id.
-pub(crate) struct Machine {
+struct Machine {
     transaction: Option<Transaction>,
     completion: Option<Completion>,
     in_flight: Option<InFlight>,
     /// The newest value in the log.
     value: Option<Vec<u8>>,
-    server: TransactionVersion,
+    feature_level: TransactionVersion,
     config: CoordinatorConfig,
     next_producer_id: i64,
     allocated: i64,
@@ -44,23 +89,24 @@ pub(crate) struct Machine {
     now_ms: i64,
 }
 
-/// A member of a step, or what it is where it is left out.
-fn or(step: &Value, member: &str, usual: i64) -> i64 {
-    step.get(member).map_or(usual, rows::number)
+/// Returns a numeric field of a step, or its default.
+fn number_or(step: &Value, member: &str, default: i64) -> i64 {
+    step.get(member).map_or(default, rows::number)
 }
 
 fn flag(step: &Value, member: &str) -> bool {
-    step.get(member).is_some_and(|value| value.as_bool().expect("a truth value"))
+    step.get(member).is_some_and(|value| value.as_bool().expect("a boolean"))
 }
 
-fn producer(step: &Value, usual: (i64, i64)) -> ProducerIdAndEpoch {
-    let (producer_id, producer_epoch) = (or(step, "pid", usual.0), or(step, "epoch", usual.1));
+fn producer(step: &Value, default: (i64, i64)) -> ProducerIdAndEpoch {
+    let (producer_id, producer_epoch) =
+        (number_or(step, "pid", default.0), number_or(step, "epoch", default.1));
     ProducerIdAndEpoch { producer_id: ProducerId(producer_id), producer_epoch: producer_epoch as i16 }
 }
 
 /// Partitions by topic.
 fn topics(partitions: &Value) -> Vec<(String, i32)> {
-    let topics = partitions.as_object().unwrap_or_else(|| panic!("{partitions} are no partitions"));
+    let topics = partitions.as_object().unwrap_or_else(|| panic!("invalid partitions: {partitions}"));
     let ids = |(topic, ids): (&String, &Value)| -> Vec<(String, i32)> {
         rows::numbers(ids).into_iter().map(|id| (topic.clone(), id as i32)).collect()
     };
@@ -79,8 +125,8 @@ fn show(set: &PartitionSet) -> Value {
     json!(topics)
 }
 
-/// The members of a record that data may ask for.
-fn shown(value: &[u8]) -> Value {
+/// Returns the fields of a record that a case can compare.
+fn record_fields(value: &[u8]) -> Value {
     let entry = read_value(value).expect("a value").expect("a known version");
     json!({
         "state": entry.state, "pid": entry.producer_id, "epoch": entry.producer_epoch,
@@ -91,13 +137,13 @@ fn shown(value: &[u8]) -> Value {
     })
 }
 
-/// A record as a coordinator has written it before a run begins.
+/// Encodes a `given` record.
 pub(crate) fn record(given: &Value) -> Vec<u8> {
     let state: TransactionState = given["state"].as_str().expect("a state").parse().expect("a state");
     let is_open = matches!(state.name(), "Ongoing" | "PrepareCommit" | "PrepareAbort");
-    let usual = if is_open { json!({ "t": [0] }) } else { json!({}) };
+    let default = if is_open { json!({ "t": [0] }) } else { json!({}) };
     let mut by_topic: BTreeMap<String, Vec<i32>> = BTreeMap::new();
-    for (topic, id) in topics(given.get("partitions").unwrap_or(&usual)) {
+    for (topic, id) in topics(given.get("partitions").unwrap_or(&default)) {
         by_topic.entry(topic).or_default().push(id);
     }
     let topics = by_topic.into_iter().map(|(topic, partition_ids)| TopicPartitions {
@@ -105,40 +151,42 @@ pub(crate) fn record(given: &Value) -> Vec<u8> {
         partition_ids,
         tags: Vec::new(),
     });
-    let pid = or(given, "pid", 10);
+    let pid = number_or(given, "pid", 10);
     let tags = [
-        (0, or(given, "previous", pid).to_be_bytes().to_vec()),
-        (1, or(given, "next", -1).to_be_bytes().to_vec()),
-        (2, (or(given, "clientVersion", 2) as i16).to_be_bytes().to_vec()),
+        (0, number_or(given, "previous", pid).to_be_bytes().to_vec()),
+        (1, number_or(given, "next", -1).to_be_bytes().to_vec()),
+        (2, (number_or(given, "clientVersion", 2) as i16).to_be_bytes().to_vec()),
     ];
     let is_empty = state == TransactionState::Empty;
     TransactionValue {
         version: 1,
         producer_id: pid,
-        producer_epoch: or(given, "epoch", 1) as i16,
-        transaction_timeout_ms: or(given, "timeout", 60_000) as i32,
+        producer_epoch: number_or(given, "epoch", 1) as i16,
+        transaction_timeout_ms: number_or(given, "timeout", 60_000) as i32,
         status: state.code(),
         partitions: (!is_empty).then(|| topics.collect()),
-        last_update_timestamp_ms: or(given, "update", 500),
-        start_timestamp_ms: or(given, "start", if is_empty { -1 } else { 500 }),
+        last_update_timestamp_ms: number_or(given, "update", 500),
+        start_timestamp_ms: number_or(given, "start", if is_empty { -1 } else { 500 }),
         tags: tags.to_vec(),
         trailing: Vec::new(),
     }
     .encode()
 }
 
-/// The transaction of a value, as a coordinator loads it.
+/// Decodes a value as a load does.
 pub(crate) fn load(value: &[u8]) -> Transaction {
-    let LogValue::Known(fields) = LogValue::parse(value).expect("a value") else { panic!("an odd version") };
+    let LogValue::Known(fields) = LogValue::parse(value).expect("a value") else {
+        panic!("an unknown version")
+    };
     Transaction::from(&fields.transaction().expect("a transaction").to_metadata())
 }
 
-/// The value of a record, by both ways to it.
+/// Encodes a transaction, and checks that the fast and slow paths agree.
 pub(crate) fn encoded(transaction: &Transaction, version: ValueVersion) -> Vec<u8> {
-    let (mut value, mut slowly) = (Vec::new(), Vec::new());
+    let (mut value, mut slow_path) = (Vec::new(), Vec::new());
     transaction.encode(version, &mut value).expect("a value");
-    transaction.to_metadata(version).encode(version, &mut slowly).expect("a value");
-    assert_eq!(value, slowly);
+    transaction.to_metadata(version).encode(version, &mut slow_path).expect("a value");
+    assert_eq!(value, slow_path);
     value
 }
 
@@ -149,7 +197,7 @@ impl Default for Machine {
             completion: None,
             in_flight: None,
             value: None,
-            server: TransactionVersion::V2,
+            feature_level: TransactionVersion::V2,
             config: CoordinatorConfig::default(),
             next_producer_id: 100,
             allocated: 0,
@@ -160,12 +208,13 @@ impl Default for Machine {
 }
 
 impl Machine {
-    /// Takes over from another coordinator, whose log this is.
+    /// Reloads the state from the log, as after a failover.
     fn restart(&mut self) {
         self.transaction = self.value.as_deref().map(load);
         (self.completion, self.in_flight) = (None, None);
         if let Some(transaction) = self.transaction.as_mut().filter(|t| t.state().is_pending_completion()) {
-            self.completion = Some(transaction.begin_completion(self.now_ms).expect("a decision"));
+            self.completion =
+                Some(transaction.begin_completion(self.now_ms).expect("a prepared transaction"));
         }
     }
 
@@ -177,8 +226,8 @@ impl Machine {
         Ok(ProducerId(self.next_producer_id - 1))
     }
 
-    /// Asks the transaction, once more with a producer id where it takes one.
-    fn ask(
+    /// Runs an operation, and repeats it with a new producer id if it needs one.
+    fn apply(
         &mut self,
         operation: impl Fn(&mut Transaction, Option<ProducerId>) -> Result<Step, CoordinatorError>,
     ) -> Result<Step, CoordinatorError> {
@@ -196,19 +245,19 @@ impl Machine {
             return self.allocate().map(|id| Step::Answer(ProducerIdAndEpoch::first(id)));
         }
         let request = InitProducerIdRequest {
-            transaction_timeout_ms: or(step, "timeout", 60_000) as i32,
+            transaction_timeout_ms: number_or(step, "timeout", 60_000) as i32,
             producer: producer(step, (-1, -1)),
             enable_two_phase_commit: flag(step, "twoPhaseCommit"),
             keep_prepared_transaction: flag(step, "keepPrepared"),
         };
         let id = step.get("id").map_or("x", |id| id.as_str().expect("an id"));
         let request = InitProducerId::new(id.as_bytes(), &request, &self.config)?;
-        let (now_ms, server) = (self.now_ms, self.server);
+        let (now_ms, feature_level) = (self.now_ms, self.feature_level);
         if self.transaction.is_none() {
             let fresh = self.allocate()?;
             self.transaction = Some(Transaction::new(fresh, &request, now_ms));
         }
-        self.ask(|transaction, fresh| transaction.init_producer_id(&request, server, fresh, now_ms))
+        self.apply(|transaction, fresh| transaction.init_producer_id(&request, feature_level, fresh, now_ms))
     }
 
     fn add(&mut self, step: &Value) -> Result<Step, CoordinatorError> {
@@ -219,10 +268,14 @@ impl Machine {
                     partition_for(group.as_str().expect("a group").as_bytes(), OFFSETS_PARTITIONS);
                 added = [("__consumer_offsets", partition)].into_iter().collect();
             }
-            None => client = TransactionVersion::of_add_partitions_to_txn(or(step, "version", 5) as i16),
+            None => {
+                client = TransactionVersion::of_add_partitions_to_txn(number_or(step, "version", 5) as i16)
+            }
         }
         let now_ms = self.now_ms;
-        self.ask(|transaction, _| transaction.add_partitions(producer(step, (10, 1)), &added, client, now_ms))
+        self.apply(|transaction, _| {
+            transaction.add_partitions(producer(step, (10, 1)), &added, client, now_ms)
+        })
     }
 
     fn markers(&mut self, step: &Value) -> Step {
@@ -243,9 +296,9 @@ impl Machine {
         completion.transit(transaction).map_or(Step::Answer(ProducerIdAndEpoch::NONE), Step::Append)
     }
 
-    /// What a request or an event comes to.
+    /// Applies a request or an event.
     fn decide(&mut self, kind: &str, step: &Value) -> Result<Step, CoordinatorError> {
-        let (now_ms, server) = (self.now_ms, self.server);
+        let (now_ms, feature_level) = (self.now_ms, self.feature_level);
         if matches!(kind, "add" | "verify" | "commit" | "abort") {
             let id = step.get("id").map_or(Some("x"), Value::as_str);
             transactional_id(id.map(str::as_bytes))?;
@@ -260,23 +313,25 @@ impl Machine {
                 Ok(Step::Answer(ProducerIdAndEpoch::NONE))
             }
             "commit" | "abort" => {
-                let client = TransactionVersion::of_end_txn(or(step, "version", 5) as i16);
+                let client = TransactionVersion::of_end_txn(number_or(step, "version", 5) as i16);
                 let producer = producer(step, (10, 1));
-                self.ask(|transaction, fresh| {
+                self.apply(|transaction, fresh| {
                     transaction.end(producer, kind == "commit", client, fresh, now_ms)
                 })
             }
-            "sweep" if !self.transaction.as_ref().is_some_and(|t| t.is_timed_out(now_ms)) => {
+            "checkTimeout" if !self.transaction.as_ref().is_some_and(|t| t.is_timed_out(now_ms)) => {
                 Ok(Step::Answer(ProducerIdAndEpoch::NONE))
             }
-            "sweep" | "fence" => self.ask(|transaction, fresh| transaction.abort(server, fresh, now_ms)),
+            "checkTimeout" | "fence" => {
+                self.apply(|transaction, fresh| transaction.abort(feature_level, fresh, now_ms))
+            }
             "markers" => Ok(self.markers(step)),
-            other => panic!("{other} is no step"),
+            other => panic!("unknown action {other}"),
         }
     }
 
-    /// The record in flight is acknowledged, or its append fails with this code.
-    fn acknowledge(&mut self, failure: Option<i64>) -> Answer {
+    /// Acknowledges the record in flight, or fails its append with the named error.
+    fn acknowledge(&mut self, failure: Option<&Value>) -> Answer {
         let transaction = self.transaction.as_mut().expect("a transaction");
         match self.in_flight.take().expect("a record in flight") {
             InFlight::Tombstone(expiry) => {
@@ -286,15 +341,15 @@ impl Machine {
                 Ok(ProducerIdAndEpoch::NONE)
             }
             InFlight::Transit(transit) => {
-                if let Some(code) = failure {
+                if let Some(name) = failure {
                     let error =
-                        transaction.fail(&transit, AppendFailure { name: "AS_GIVEN", code: code as i16 });
-                    // Only one error leaves the last record of a transaction to be appended again.
+                        transaction.fail(&transit, append_failure(name.as_str().expect("an error name")));
+                    // Only a retriable error keeps the completion pending.
                     self.completion =
                         self.completion.take().filter(|_| transaction.pending_state().is_some());
                     return Err(error);
                 }
-                let version = self.server.value_version();
+                let version = self.feature_level.value_version();
                 let value = encoded(transit.target(), version);
                 self.value = Some(value);
                 let completed = transaction.complete(transit, self.now_ms)?;
@@ -307,36 +362,34 @@ impl Machine {
     fn set(&mut self, settings: &Map<String, Value>) {
         for (name, value) in settings {
             match &name[..] {
-                "server" => {
-                    self.server =
+                "featureLevel" => {
+                    self.feature_level =
                         TransactionVersion::from_level(rows::number(value) as i16).expect("a level");
                 }
                 "timeoutMax" => self.config.transaction_timeout_ms_max = rows::number(value) as i32,
                 "expiration" => self.config.transactional_id_expiration_ms = rows::number(value) as i32,
-                "twoPhaseCommit" => {
-                    self.config.two_phase_commit_enable = value.as_bool().expect("a truth value")
-                }
+                "twoPhaseCommit" => self.config.two_phase_commit_enable = value.as_bool().expect("a boolean"),
                 "nextPid" => self.next_producer_id = rows::number(value),
-                "allocatorFails" => self.allocator_fails = value.as_bool().expect("a truth value"),
-                other => panic!("{other} is no setting"),
+                "allocatorFails" => self.allocator_fails = value.as_bool().expect("a boolean"),
+                other => panic!("unknown setting {other}"),
             }
         }
     }
 
-    /// The members of the id's state that data may ask for.
+    /// Returns the fields of the state that a case can compare.
     fn state(&self) -> Value {
         let Some(transaction) = &self.transaction else { return Value::Null };
-        let mut state = shown(&encoded(transaction, ValueVersion::V1));
-        state["last"] = json!(transaction.last_producer_epoch());
+        let mut state = record_fields(&encoded(transaction, ValueVersion::V1));
+        state["lastEpoch"] = json!(transaction.last_producer_epoch());
         state["pending"] = json!(transaction.pending_state().map(TransactionState::name));
         state["fenceFailed"] = json!(transaction.has_failed_epoch_fence());
         state["partitions"] = show(transaction.partitions());
         state
     }
 
-    /// Carries out a step and compares all that it says.
-    pub(crate) fn step(&mut self, step: &Value) {
-        self.now_ms = or(step, "at", self.now_ms);
+    /// Runs a step and checks its expectations.
+    fn step(&mut self, step: &Value) {
+        self.now_ms = number_or(step, "at", self.now_ms);
         if let Some(settings) = step.get("set") {
             self.set(settings.as_object().expect("settings"));
         }
@@ -351,7 +404,7 @@ impl Machine {
                 self.restart();
                 Ok(ProducerIdAndEpoch::NONE)
             }
-            Some("acknowledge") => self.acknowledge(step.get("append").map(rows::number)),
+            Some("acknowledge") => self.acknowledge(step.get("append")),
             Some("expire") => {
                 let transaction = self.transaction.as_mut().expect("a transaction");
                 match transaction.expire(&self.config, self.now_ms) {
@@ -359,27 +412,28 @@ impl Machine {
                     Some(expiry) => {
                         appended = json!("tombstone");
                         self.in_flight = Some(InFlight::Tombstone(expiry));
-                        self.land(step)
+                        self.finish_append(step)
                     }
                 }
             }
             Some(kind) => match self.decide(kind, step) {
                 Ok(Step::Append(transit)) => {
-                    appended = shown(&encoded(transit.target(), self.server.value_version()));
+                    appended = record_fields(&encoded(transit.target(), self.feature_level.value_version()));
                     self.in_flight = Some(InFlight::Transit(transit));
-                    self.land(step)
+                    self.finish_append(step)
                 }
                 Ok(Step::Answer(answer)) => Ok(answer),
-                Ok(Step::AllocateProducerId) => panic!("asks for a producer id twice"),
+                Ok(Step::AllocateProducerId) => panic!("a second producer id was requested"),
                 Err(error) => Err(error),
             },
         };
         compare(&appended, step.get("record").unwrap_or(&Value::Null), "the record");
-        let code = answer.as_ref().err().map_or(0, |error| i64::from(error.error_code()));
-        assert_eq!(code, or(step, "then", 0), "the answer, {answer:?}");
+        let code = answer.as_ref().err().map_or(NO_ERROR, CoordinatorError::error_code);
+        let expected = step.get("error").map_or("NO_ERROR", |name| name.as_str().expect("an error name"));
+        assert_eq!(code, code_of(expected), "expected {expected}, got {answer:?}");
         let given = answer.unwrap_or(ProducerIdAndEpoch::NONE);
         let given = json!([given.producer_id.0, given.producer_epoch]);
-        assert_eq!(given, *step.get("gives").unwrap_or(&json!([-1, -1])), "the producer in the answer");
+        assert_eq!(given, *step.get("returns").unwrap_or(&json!([-1, -1])), "the producer in the answer");
         if let Some(allocated) = step.get("allocated") {
             assert_eq!(self.allocated, rows::number(allocated), "producer ids allocated");
         }
@@ -387,41 +441,111 @@ impl Machine {
             compare(&self.state(), state, "the state");
         }
         let pending = self.transaction.as_ref().and_then(Transaction::pending_state);
-        let is_under_way = self.in_flight.is_some() || self.completion.is_some();
-        assert!(pending.is_none() || is_under_way, "{pending:?} is pending, and nothing is under way");
+        let is_in_flight = self.in_flight.is_some() || self.completion.is_some();
+        assert!(pending.is_none() || is_in_flight, "{pending:?} is pending, but nothing is in flight");
     }
 
-    /// A record that was sent off is acknowledged at once, unless the step says otherwise.
-    fn land(&mut self, step: &Value) -> Answer {
+    /// Finishes an append as the step specifies.
+    fn finish_append(&mut self, step: &Value) -> Answer {
         match step.get("append") {
-            Some(Value::String(waits)) if waits == "waits" => Ok(ProducerIdAndEpoch::NONE),
-            failure => self.acknowledge(failure.map(rows::number)),
+            Some(append) if append == "pending" => Ok(ProducerIdAndEpoch::NONE),
+            failure => self.acknowledge(failure),
         }
     }
 }
 
-/// Compares the members that are expected.
+/// Compares only the fields that `expected` lists.
 #[track_caller]
-fn compare(actual: &Value, expected: &Value, what: &str) {
+fn compare(actual: &Value, expected: &Value, context: &str) {
     let Some(members) = expected.as_object() else {
-        assert_eq!(actual, expected, "{what}");
+        assert_eq!(actual, expected, "{context}");
         return;
     };
     for (member, value) in members {
-        assert_eq!(actual.get(member), Some(value), "{member} of {what}, which is {actual}");
+        assert_eq!(actual.get(member), Some(value), "{member} of {context}, which is {actual}");
     }
 }
 
-/// Runs all runs of a case, each on a new coordinator.
-pub(crate) fn check(name: &str) {
-    let runs = rows::row("coordinator.json", name);
-    let runs = runs.as_array().unwrap_or_else(|| panic!("{name} is no list"));
-    assert!(!runs.is_empty());
-    for (number, run) in runs.iter().enumerate() {
-        let mut machine = Machine::default();
-        for step in run.as_array().unwrap_or_else(|| panic!("{run} is no list")) {
-            println!("{name}, run {number}: {step}");
-            machine.step(step);
+fn check_group(group: &str) {
+    rows::check_group("coordinator.json", group, |name, runs| {
+        let runs = runs.as_array().expect("a list of runs");
+        assert!(!runs.is_empty());
+        for (number, run) in runs.iter().enumerate() {
+            let mut machine = Machine::default();
+            for step in run.as_array().expect("a list of steps") {
+                println!("{name}, run {number}: {step}");
+                machine.step(step);
+            }
         }
+    });
+}
+
+#[test]
+fn init_producer_id() {
+    check_group("init_producer_id");
+}
+
+#[test]
+fn add_partitions_to_txn() {
+    check_group("add_partitions_to_txn");
+}
+
+#[test]
+fn verify_partitions() {
+    check_group("verify_partitions");
+}
+
+#[test]
+fn end_txn_without_epoch_bump() {
+    check_group("end_txn_without_epoch_bump");
+}
+
+#[test]
+fn end_txn_with_epoch_bump() {
+    check_group("end_txn_with_epoch_bump");
+}
+
+#[test]
+fn fencing() {
+    check_group("fencing");
+}
+
+#[test]
+fn timeouts() {
+    check_group("timeouts");
+}
+
+#[test]
+fn epochs_and_timestamps() {
+    check_group("epochs_and_timestamps");
+}
+
+#[test]
+fn appends() {
+    check_group("appends");
+}
+
+#[test]
+fn completion() {
+    check_group("completion");
+}
+
+#[test]
+fn expiration() {
+    check_group("expiration");
+}
+
+#[test]
+fn two_phase_commit() {
+    check_group("two_phase_commit");
+}
+
+#[test]
+fn every_group_in_the_table_has_a_test() {
+    for group in rows::all("coordinator.json").as_object().expect("groups").keys() {
+        assert!(
+            include_str!("state_machine_cases.rs").contains(&format!("check_group({group:?})")),
+            "{group}"
+        );
     }
 }

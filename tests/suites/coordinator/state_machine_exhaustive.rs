@@ -1,8 +1,7 @@
-//! Walks through every state that one transactional id of a small coordinator can reach: all requests of all clients, appends
-//! that are acknowledged, fail, or fail and are in the log all the same, new coordinators, ids that are forgotten. Whatever
-//! clients and partitions are told on the way must hold together.
+//! Exhaustive search of the states of one transactional id. Events are client requests, failovers, expiry, and appends
+//! that succeed, fail, or fail but reach the log. Responses and markers must satisfy the invariants in `Violation`.
 //!
-//! Epochs are followed near 0 and near 32766, with a few producer ids. The clock stands still, so that states meet again.
+//! The search covers epochs near 0 and 32766 and a few producer ids. The clock is fixed so that states repeat.
 
 use std::collections::HashSet;
 use std::rc::Rc;
@@ -17,18 +16,19 @@ use redrive::types::ProducerId;
 use redrive_tests::scale::scaled;
 use serde_json::json;
 
+use crate::harness::error_codes::{MESSAGE_TOO_LARGE, NOT_ENOUGH_REPLICAS, REQUEST_TIMED_OUT};
 use crate::state_machine_cases::{load, record};
 
 const NOW: i64 = 1000;
 
-/// Producer ids from 10 up to this one, and without it, are allocated.
+/// Producer ids are allocated from 10 up to this one, exclusive.
 const PRODUCER_IDS_END: i64 = 13;
 
-/// Epochs between these are left out.
+/// Epochs between these two are not explored.
 const EPOCHS_LOW_MAX: i16 = 2;
 const EPOCHS_HIGH_MIN: i16 = 32765;
 /// States that a short run explores.
-const QUICK_WORLDS: usize = 20_000;
+const QUICK_STATES: usize = 20_000;
 
 /// A planted bug in the state machine's caller, which an invariant must catch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,47 +47,47 @@ enum Bug {
     Twice,
 }
 
-/// What clients and partitions were told does not hold together.
+/// A violated invariant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Broken {
+enum Violation {
     /// A transaction was committed and aborted.
     Outcome,
-    /// A producer got an epoch that is older than another's, or that another new producer has.
+    /// A response has an older epoch than an earlier one, or two new instances share an epoch.
     EpochWentBack,
-    /// A fenced producer went on.
+    /// A fenced producer's request succeeded.
     Fenced,
-    /// A client got the epoch that is left for the coordinator.
+    /// A client got the epoch that is reserved for fencing.
     LastEpoch,
-    /// Something is pending, and nothing is in flight.
+    /// A pending state and work in flight do not coincide.
     Pending,
-    /// A state followed that must not, or a fault of the coordinator came up.
+    /// An illegal transition was attempted.
     Transition,
 }
 
 #[derive(Clone, PartialEq, Eq, Hash)]
-enum Flight {
-    Transit(TransitMetadata, Asked),
+enum InFlight {
+    Transit(TransitMetadata, Request),
     Tombstone(Expiry),
 }
 
-/// What a client waits for.
+/// A client request, or a timeout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-enum Asked {
+enum Request {
     Init(Option<ProducerIdAndEpoch>),
     Add(ProducerIdAndEpoch),
     End(ProducerIdAndEpoch, bool),
-    Nothing,
+    Timeout,
 }
 
 #[derive(Clone, PartialEq, Eq, Hash)]
-struct World {
+struct State {
     transaction: Option<Transaction>,
     completion: Option<Completion>,
-    flight: Option<Flight>,
-    /// The newest acknowledged record, and those after it that may or may not be there for the next coordinator.
+    flight: Option<InFlight>,
+    /// The newest acknowledged record, then the unacknowledged records that may survive a failover.
     log: Vec<Option<Transaction>>,
     next_producer_id: i64,
-    /// What is known of the last transaction outside: committed or aborted.
+    /// The outcome of the last transaction as seen by clients and partitions: whether it committed.
     outcome: Option<bool>,
     /// The newest producer that a client has, and whether that client was a new one.
     newest: (ProducerIdAndEpoch, bool),
@@ -98,8 +98,8 @@ fn age(producer: ProducerIdAndEpoch) -> (i64, i16) {
     (producer.producer_id.0, producer.producer_epoch)
 }
 
-struct Walk {
-    server: TransactionVersion,
+struct Search {
+    feature_level: TransactionVersion,
     bug: Option<Bug>,
     config: CoordinatorConfig,
     partitions: [PartitionSet; 2],
@@ -107,26 +107,26 @@ struct Walk {
 
 #[derive(Clone, Copy, Debug)]
 enum Event {
-    /// A request of a client that uses this version, about this partition if one is added.
-    Ask(Asked, TransactionVersion, usize),
+    /// A request, the client's version, and the index of the partition to add.
+    Request(Request, TransactionVersion, usize),
     Acknowledged,
-    /// With this error, and whether the record is in the log all the same.
+    /// The append fails with this error. The flag says whether the record reached the log.
     Failed(i16, bool),
     OneMarker,
     AllMarkers,
-    /// The id was idle for long.
+    /// The id expires.
     Idle,
-    /// Another coordinator takes over, with so many records that were not acknowledged.
+    /// A failover that this many unacknowledged records survive.
     Restart(usize),
 }
 
 #[derive(Default, Debug)]
 struct Counts {
-    worlds: usize,
+    states: usize,
     events: usize,
 }
 
-impl Walk {
+impl Search {
     fn init(&self, expected: Option<ProducerIdAndEpoch>) -> InitProducerId {
         let request = InitProducerIdRequest {
             transaction_timeout_ms: 60_000,
@@ -134,47 +134,47 @@ impl Walk {
             enable_two_phase_commit: false,
             keep_prepared_transaction: false,
         };
-        InitProducerId::new(b"x", &request, &self.config).expect("a request that is allowed")
+        InitProducerId::new(b"x", &request, &self.config).expect("a valid request")
     }
 
     /// The record as a later coordinator reads it.
     fn logged(&self, transaction: &Transaction) -> Transaction {
-        Transaction::from(&transaction.to_metadata(self.server.value_version()))
+        Transaction::from(&transaction.to_metadata(self.feature_level.value_version()))
     }
 
-    /// What a client asks for; nothing where that changes nothing, or no producer id is left to allocate.
-    fn ask(
+    /// Applies a request. Returns `None` if it is rejected or no producer id is left.
+    fn apply(
         &self,
-        world: &World,
-        asked: Asked,
+        state: &State,
+        request: Request,
         client: TransactionVersion,
         partition: usize,
-    ) -> Result<Option<World>, Broken> {
-        let mut allocated = world.next_producer_id;
+    ) -> Result<Option<State>, Violation> {
+        let mut allocated = state.next_producer_id;
         let mut allocate = || {
             allocated += 1;
             (allocated <= PRODUCER_IDS_END).then_some(ProducerId(allocated - 1))
         };
-        let mut transaction = match (&world.transaction, asked) {
+        let mut transaction = match (&state.transaction, request) {
             (Some(transaction), _) => transaction.clone(),
-            (None, Asked::Init(expected)) => match allocate() {
+            (None, Request::Init(expected)) => match allocate() {
                 Some(fresh) => Transaction::new(fresh, &self.init(expected), NOW),
                 None => return Ok(None),
             },
             (None, _) => return Ok(None),
         };
-        let mut operation = |fresh| match asked {
-            Asked::Init(expected) => {
-                transaction.init_producer_id(&self.init(expected), self.server, fresh, NOW)
+        let mut operation = |fresh| match request {
+            Request::Init(expected) => {
+                transaction.init_producer_id(&self.init(expected), self.feature_level, fresh, NOW)
             }
-            Asked::Add(_) if self.bug == Some(Bug::AnyProducer) => {
+            Request::Add(_) if self.bug == Some(Bug::AnyProducer) => {
                 transaction.add_partitions(transaction.producer(), &self.partitions[partition], client, NOW)
             }
-            Asked::Add(producer) => {
+            Request::Add(producer) => {
                 transaction.add_partitions(producer, &self.partitions[partition], client, NOW)
             }
-            Asked::End(producer, committed) => transaction.end(producer, committed, client, fresh, NOW),
-            Asked::Nothing => transaction.abort(self.server, fresh, NOW),
+            Request::End(producer, committed) => transaction.end(producer, committed, client, fresh, NOW),
+            Request::Timeout => transaction.abort(self.feature_level, fresh, NOW),
         };
         let mut step = operation(None);
         if step == Ok(Step::AllocateProducerId) {
@@ -184,52 +184,52 @@ impl Walk {
         match step {
             Ok(Step::Append(transit)) => {
                 let transaction = Some(transaction);
-                let world = World { transaction, next_producer_id: allocated, ..world.clone() };
-                self.send(world, transit, asked).map(Some)
+                let state = State { transaction, next_producer_id: allocated, ..state.clone() };
+                self.send(state, transit, request).map(Some)
             }
-            // Only a record changes what is known of an id.
-            _ if world.transaction.as_ref() != Some(&transaction) => Err(Broken::Transition),
+            // Only a record may change the state.
+            _ if state.transaction.as_ref() != Some(&transaction) => Err(Violation::Transition),
             Ok(Step::Answer(answer)) => {
-                let mut world = world.clone();
-                world.answer(asked, Ok(answer), false).map(|()| Some(world))
+                let mut state = state.clone();
+                state.answer(request, Ok(answer), false).map(|()| Some(state))
             }
-            Ok(Step::AllocateProducerId) => Err(Broken::Transition),
-            // What Kafka tells a fenced client once the epochs are used up.
+            Ok(Step::AllocateProducerId) => Err(Violation::Transition),
+            // Kafka gives this error to a fenced client when the epoch is exhausted.
             Err(CoordinatorError::IllegalTransition(IllegalTransition::EpochExhausted)) => Ok(None),
-            Err(CoordinatorError::IllegalTransition(_)) => Err(Broken::Transition),
+            Err(CoordinatorError::IllegalTransition(_)) => Err(Violation::Transition),
             Err(_) => Ok(None),
         }
     }
 
-    fn send(&self, mut world: World, transit: TransitMetadata, asked: Asked) -> Result<World, Broken> {
+    fn send(&self, mut state: State, transit: TransitMetadata, request: Request) -> Result<State, Violation> {
         let target = transit.target();
-        let from = world.transaction.as_ref().map(Transaction::state);
+        let from = state.transaction.as_ref().map(Transaction::state);
         if !from.is_some_and(|from| is_valid_transition(from, target.state())) {
-            return Err(Broken::Transition);
+            return Err(Violation::Transition);
         }
         if self.bug == Some(Bug::EarlyMarkers) && target.state().is_pending_completion() {
-            world.outcome = Some(target.state() == TransactionState::PrepareCommit);
+            state.outcome = Some(target.state() == TransactionState::PrepareCommit);
         }
-        world.flight = Some(Flight::Transit(transit, asked));
-        Ok(world)
+        state.flight = Some(InFlight::Transit(transit, request));
+        Ok(state)
     }
 
     /// The record in flight is acknowledged.
-    fn acknowledge(&self, world: &World) -> Result<World, Broken> {
-        let mut world = world.clone();
-        let transaction = world.transaction.as_mut().expect("a transaction");
-        match world.flight.take().expect("a record in flight") {
-            Flight::Tombstone(expiry) => {
+    fn acknowledge(&self, state: &State) -> Result<State, Violation> {
+        let mut state = state.clone();
+        let transaction = state.transaction.as_mut().expect("a transaction");
+        match state.flight.take().expect("a record in flight") {
+            InFlight::Tombstone(expiry) => {
                 if !transaction.end_expiry(expiry, true) {
-                    return Err(Broken::Transition);
+                    return Err(Violation::Transition);
                 }
-                (world.transaction, world.log, world.outcome) = (None, vec![None], None);
+                (state.transaction, state.log, state.outcome) = (None, vec![None], None);
             }
-            Flight::Transit(transit, asked) => {
+            InFlight::Transit(transit, request) => {
                 let record = self.logged(transit.target());
                 let begun = begins(transaction.state(), record.state());
                 let again = transit.clone();
-                let illegal = |_| Broken::Transition;
+                let illegal = |_| Violation::Transition;
                 let mut completed = transaction.complete(transit, NOW).map_err(illegal)?;
                 if self.bug == Some(Bug::Twice) {
                     completed = transaction.complete(again, NOW).map_err(illegal)?;
@@ -238,35 +238,35 @@ impl Walk {
                     completed.answer = completed.answer.map(|_| transaction.producer());
                 }
                 if begun {
-                    world.outcome = None;
+                    state.outcome = None;
                 }
-                let before = world.log.first().cloned();
-                world.log = vec![Some(record)];
+                let before = state.log.first().cloned();
+                state.log = vec![Some(record)];
                 if self.bug == Some(Bug::LostRecord) {
-                    world.log = before.into_iter().collect();
+                    state.log = before.into_iter().collect();
                 }
-                world.completion = None;
+                state.completion = None;
                 if let Some(completion) = completed.completion {
-                    world.send_markers(completion)?;
+                    state.send_markers(completion)?;
                 }
-                world.answer(asked, completed.answer, true)?;
+                state.answer(request, completed.answer, true)?;
             }
         }
-        Ok(world)
+        Ok(state)
     }
 
-    /// The append fails with this error, and the record is in the log or not.
-    fn fail(&self, world: &World, code: i16, is_in_log: bool) -> Result<World, Broken> {
-        let mut world = world.clone();
-        let transaction = world.transaction.as_mut().expect("a transaction");
-        let record = match world.flight.take().expect("a record in flight") {
-            Flight::Tombstone(expiry) => {
+    /// Fails the append in flight.
+    fn fail(&self, state: &State, code: i16, is_in_log: bool) -> Result<State, Violation> {
+        let mut state = state.clone();
+        let transaction = state.transaction.as_mut().expect("a transaction");
+        let record = match state.flight.take().expect("a record in flight") {
+            InFlight::Tombstone(expiry) => {
                 if transaction.end_expiry(expiry, false) {
-                    return Err(Broken::Transition);
+                    return Err(Violation::Transition);
                 }
                 None
             }
-            Flight::Transit(transit, _) => {
+            InFlight::Transit(transit, _) => {
                 if self.bug != Some(Bug::ForgottenFailure) {
                     transaction.fail(&transit, AppendFailure { name: "AS_GIVEN", code });
                 }
@@ -274,108 +274,111 @@ impl Walk {
             }
         };
         if transaction.pending_state().is_none() {
-            world.completion = None;
+            state.completion = None;
         }
-        if is_in_log && world.log.last() != Some(&record) {
-            world.log.push(record);
+        if is_in_log && state.log.last() != Some(&record) {
+            state.log.push(record);
         }
-        Ok(world)
+        Ok(state)
     }
 
-    /// Another coordinator takes over, with so many records that were not acknowledged.
-    fn restart(&self, world: &World, survivors: usize) -> Result<World, Broken> {
-        let mut world = world.clone();
-        for pair in world.log[..=survivors].windows(2) {
-            let state = |record: &Option<Transaction>| record.as_ref().map(Transaction::state);
-            if let (Some(from), Some(to)) = (state(&pair[0]), state(&pair[1]))
+    /// Fails over, keeping `survivors` unacknowledged records.
+    fn restart(&self, state: &State, survivors: usize) -> Result<State, Violation> {
+        let mut state = state.clone();
+        for pair in state.log[..=survivors].windows(2) {
+            let state_of = |record: &Option<Transaction>| record.as_ref().map(Transaction::state);
+            if let (Some(from), Some(to)) = (state_of(&pair[0]), state_of(&pair[1]))
                 && !begins(from, to)
             {
                 continue;
             }
-            world.outcome = None;
+            state.outcome = None;
         }
-        world.transaction = world.log[survivors].clone();
-        world.log = vec![world.transaction.clone()];
-        (world.completion, world.flight) = (None, None);
-        world.complete_decided()?;
-        Ok(world)
+        state.transaction = state.log[survivors].clone();
+        state.log = vec![state.transaction.clone()];
+        (state.completion, state.flight) = (None, None);
+        state.complete_decided()?;
+        Ok(state)
     }
 
-    /// Clients of version 2 are there before a cluster is, and after it went back to 1; its records cannot tell them at 0.
+    /// Version 2 clients can meet a cluster at level 1, before an upgrade or after a downgrade. Level 0 cannot record them.
     fn clients(&self) -> &'static [TransactionVersion] {
-        match self.server {
+        match self.feature_level {
             TransactionVersion::V0 => &[TransactionVersion::V0],
             _ => &[TransactionVersion::V0, TransactionVersion::V2],
         }
     }
 
-    /// All that can happen.
-    fn events(&self, world: &World) -> Vec<Event> {
-        let mut events = vec![Event::Ask(Asked::Init(None), self.server, 0)];
-        for producer in world.producers() {
+    /// Returns every event that is possible in a state.
+    fn events(&self, state: &State) -> Vec<Event> {
+        let mut events = vec![Event::Request(Request::Init(None), self.feature_level, 0)];
+        for producer in state.producers() {
             for &client in self.clients() {
-                events.push(Event::Ask(Asked::End(producer, true), client, 0));
-                events.push(Event::Ask(Asked::End(producer, false), client, 0));
-                events.extend([0, 1].map(|partition| Event::Ask(Asked::Add(producer), client, partition)));
+                events.push(Event::Request(Request::End(producer, true), client, 0));
+                events.push(Event::Request(Request::End(producer, false), client, 0));
+                events.extend(
+                    [0, 1].map(|partition| Event::Request(Request::Add(producer), client, partition)),
+                );
             }
-            events.push(Event::Ask(Asked::Init(Some(producer)), self.server, 0));
+            events.push(Event::Request(Request::Init(Some(producer)), self.feature_level, 0));
         }
-        if world.transaction.as_ref().is_some_and(|transaction| transaction.is_timed_out(i64::MAX)) {
-            events.push(Event::Ask(Asked::Nothing, self.server, 0));
+        if state.transaction.as_ref().is_some_and(|transaction| transaction.is_timed_out(i64::MAX)) {
+            events.push(Event::Request(Request::Timeout, self.feature_level, 0));
         }
-        if world.flight.is_some() {
+        if state.flight.is_some() {
             events.push(Event::Acknowledged);
             events.extend(
-                [(19, false), (7, true), (10, false)].map(|(code, logged)| Event::Failed(code, logged)),
+                [(NOT_ENOUGH_REPLICAS, false), (REQUEST_TIMED_OUT, true), (MESSAGE_TOO_LARGE, false)]
+                    .map(|(code, logged)| Event::Failed(code, logged)),
             );
-        } else if world.transaction.as_ref().is_some_and(|t| t.state().is_pending_completion()) {
+        } else if state.transaction.as_ref().is_some_and(|t| t.state().is_pending_completion()) {
             events.extend([Event::OneMarker, Event::AllMarkers]);
         } else {
             events.push(Event::Idle);
         }
-        events.extend((0..world.log.len()).map(Event::Restart));
+        events.extend((0..state.log.len()).map(Event::Restart));
         events
     }
 
-    /// What comes of an event, if anything can.
-    fn next(&self, world: &World, event: Event) -> Result<Option<World>, Broken> {
+    /// Returns the state after an event, if the event applies.
+    fn next(&self, state: &State, event: Event) -> Result<Option<State>, Violation> {
         Ok(Some(match event {
-            Event::Ask(asked, client, partition) => {
-                return self.ask(world, asked, client, partition);
+            Event::Request(request, client, partition) => {
+                return self.apply(state, request, client, partition);
             }
-            Event::Acknowledged => self.acknowledge(world)?,
-            Event::Failed(code, is_in_log) => self.fail(world, code, is_in_log)?,
-            Event::OneMarker => self.markers(world, Some(&self.partitions[0]))?,
-            Event::AllMarkers => self.markers(world, None)?,
-            Event::Restart(survivors) => self.restart(world, survivors)?,
+            Event::Acknowledged => self.acknowledge(state)?,
+            Event::Failed(code, is_in_log) => self.fail(state, code, is_in_log)?,
+            Event::OneMarker => self.markers(state, Some(&self.partitions[0]))?,
+            Event::AllMarkers => self.markers(state, None)?,
+            Event::Restart(survivors) => self.restart(state, survivors)?,
             Event::Idle => {
-                let mut world = world.clone();
-                let expiry = world.transaction.as_mut().and_then(|t| t.expire(&self.config, i64::MAX));
+                let mut state = state.clone();
+                let expiry = state.transaction.as_mut().and_then(|t| t.expire(&self.config, i64::MAX));
                 let Some(expiry) = expiry else { return Ok(None) };
-                world.flight = Some(Flight::Tombstone(expiry));
-                world
+                state.flight = Some(InFlight::Tombstone(expiry));
+                state
             }
         }))
     }
 
-    /// Markers are written, and then the last record may be due.
-    fn markers(&self, world: &World, done: Option<&PartitionSet>) -> Result<World, Broken> {
-        let mut world = world.clone();
-        if world.completion.is_none() {
-            world.complete_decided()?;
+    /// Writes markers, and appends the completion record after the last one.
+    fn markers(&self, state: &State, done: Option<&PartitionSet>) -> Result<State, Violation> {
+        let mut state = state.clone();
+        if state.completion.is_none() {
+            state.complete_decided()?;
         }
-        let transaction = world.transaction.as_mut().expect("a transaction");
+        let transaction = state.transaction.as_mut().expect("a transaction");
         let done = done.unwrap_or(transaction.partitions()).clone();
-        transaction.remove_partitions(&done).map_err(|_| Broken::Transition)?;
-        match world.completion.as_ref().expect("a completion").transit(transaction) {
-            Some(transit) => self.send(world, transit, Asked::Nothing),
-            None => Ok(world),
+        transaction.remove_partitions(&done).map_err(|_| Violation::Transition)?;
+        match state.completion.as_ref().expect("a completion").transit(transaction) {
+            Some(transit) => self.send(state, transit, Request::Timeout),
+            None => Ok(state),
         }
     }
 
-    /// Visits all worlds that can be reached, up to the first in which something is broken.
-    fn walk(&self) -> Result<Counts, Broken> {
-        let absent = World {
+    /// Visits every reachable state, stopping at the first violation.
+    fn search(&self) -> Result<Counts, Violation> {
+        let absent = State {
             transaction: None,
             completion: None,
             flight: None,
@@ -388,50 +391,50 @@ impl Walk {
         let old = load(&record(&given));
         let newest = (old.producer(), true);
         let log = vec![Some(old.clone())];
-        let old = World { transaction: Some(old), log, next_producer_id: 11, newest, ..absent.clone() };
+        let old = State { transaction: Some(old), log, next_producer_id: 11, newest, ..absent.clone() };
 
         // The search is breadth-first, so a short run covers the shortest histories.
-        let worlds_max = if self.bug.is_some() { usize::MAX } else { scaled(QUICK_WORLDS, usize::MAX) };
+        let states_max = if self.bug.is_some() { usize::MAX } else { scaled(QUICK_STATES, usize::MAX) };
         let mut counts = Counts::default();
-        let mut seen: HashSet<Rc<World>> = HashSet::new();
-        // With the event that led to each, and the one before it.
-        let mut worlds = vec![(Rc::new(absent), None), (Rc::new(old), None)];
-        while let Some((world, _)) = worlds.get(counts.worlds).filter(|_| counts.worlds <= worlds_max) {
-            let world = Rc::clone(world);
-            for event in self.events(&world) {
-                let next = self.next(&world, event).and_then(|next| match next {
+        let mut seen: HashSet<Rc<State>> = HashSet::new();
+        // Each state has the event that produced it and the index of its predecessor.
+        let mut states = vec![(Rc::new(absent), None), (Rc::new(old), None)];
+        while let Some((state, _)) = states.get(counts.states).filter(|_| counts.states <= states_max) {
+            let state = Rc::clone(state);
+            for event in self.events(&state) {
+                let next = self.next(&state, event).and_then(|next| match next {
                     Some(next) => next.check_pending().map(|()| Some(next)),
                     None => Ok(None),
                 });
-                let next = next.inspect_err(|broken| {
-                    println!("{broken:?} by {event:?}, after, last first:");
-                    let mut at = Some(counts.worlds);
-                    while let Some((world, Some((event, before)))) = at.map(|at| &worlds[at]) {
-                        println!("  {event:?}: {:?}", world.transaction);
+                let next = next.inspect_err(|violation| {
+                    println!("{violation:?} by {event:?}, after, last first:");
+                    let mut at = Some(counts.states);
+                    while let Some((state, Some((event, before)))) = at.map(|at| &states[at]) {
+                        println!("  {event:?}: {:?}", state.transaction);
                         at = Some(*before);
                     }
                 })?;
                 counts.events += usize::from(next.is_some());
-                if let Some(next) = next.filter(World::is_small).map(Rc::new)
+                if let Some(next) = next.filter(State::is_small).map(Rc::new)
                     && seen.insert(Rc::clone(&next))
                 {
-                    worlds.push((next, Some((event, counts.worlds))));
+                    states.push((next, Some((event, counts.states))));
                 }
             }
-            counts.worlds += 1;
+            counts.states += 1;
         }
         Ok(counts)
     }
 }
 
-/// Whether a record begins another transaction than the one before it.
+/// Returns whether a transition starts a new transaction.
 fn begins(from: TransactionState, to: TransactionState) -> bool {
     use TransactionState::{Empty, Ongoing, PrepareAbort};
     matches!(to, Empty | Ongoing | PrepareAbort) && from != Ongoing
 }
 
-impl World {
-    /// Producers that clients may take themselves for.
+impl State {
+    /// Returns the producers that clients may send.
     fn producers(&self) -> HashSet<ProducerIdAndEpoch> {
         let (newest, _) = self.newest;
         let stored = self.transaction.as_ref().map_or(newest, Transaction::producer);
@@ -447,62 +450,62 @@ impl World {
             .collect()
     }
 
-    /// Begins to complete what was decided before.
-    fn complete_decided(&mut self) -> Result<(), Broken> {
+    /// Starts the completion of a prepared transaction.
+    fn complete_decided(&mut self) -> Result<(), Violation> {
         let Some(transaction) = self.transaction.as_mut().filter(|t| t.state().is_pending_completion())
         else {
             return Ok(());
         };
-        let completion = transaction.begin_completion(NOW).map_err(|_| Broken::Transition)?;
+        let completion = transaction.begin_completion(NOW).map_err(|_| Violation::Transition)?;
         self.send_markers(completion)
     }
 
-    fn send_markers(&mut self, completion: Completion) -> Result<(), Broken> {
+    fn send_markers(&mut self, completion: Completion) -> Result<(), Violation> {
         let committed = completion.marker(0).end.committed;
         self.completion = Some(completion);
-        self.tell_outcome(committed)
+        self.observe_outcome(committed)
     }
 
-    fn tell_outcome(&mut self, committed: bool) -> Result<(), Broken> {
+    fn observe_outcome(&mut self, committed: bool) -> Result<(), Violation> {
         match self.outcome.replace(committed) {
-            Some(other) if other != committed => Err(Broken::Outcome),
+            Some(other) if other != committed => Err(Violation::Outcome),
             _ => Ok(()),
         }
     }
 
-    /// A client hears what came of its request, which had a record or not.
+    /// Checks a response. `has_record` says whether its request appended a record.
     fn answer(
         &mut self,
-        asked: Asked,
+        request: Request,
         answer: Result<ProducerIdAndEpoch, CoordinatorError>,
         has_record: bool,
-    ) -> Result<(), Broken> {
+    ) -> Result<(), Violation> {
         let Ok(answer) = answer else { return Ok(()) };
         let (newest, is_new) = self.newest;
         let is_repeated = !has_record;
-        match asked {
-            Asked::Add(producer) if age(producer) < age(newest) => return Err(Broken::Fenced),
-            Asked::End(producer, _) if !is_repeated && age(producer) < age(newest) => {
-                return Err(Broken::Fenced);
+        match request {
+            Request::Add(producer) if age(producer) < age(newest) => return Err(Violation::Fenced),
+            Request::End(producer, _) if !is_repeated && age(producer) < age(newest) => {
+                return Err(Violation::Fenced);
             }
-            // Somebody else has the producer id since: only that client may go on.
-            Asked::Init(Some(expected))
+            // A new instance owns the producer id, so older ones must be fenced.
+            Request::Init(Some(expected))
                 if is_new && age(expected) < age(newest) && answer.producer_id == newest.producer_id =>
             {
-                return Err(Broken::Fenced);
+                return Err(Violation::Fenced);
             }
-            Asked::End(_, committed) => self.tell_outcome(committed)?,
+            Request::End(_, committed) => self.observe_outcome(committed)?,
             _ => {}
         }
         if answer == ProducerIdAndEpoch::NONE {
             return Ok(());
         }
         if answer.producer_epoch == i16::MAX {
-            return Err(Broken::LastEpoch);
+            return Err(Violation::LastEpoch);
         }
-        let is_new = asked == Asked::Init(None);
+        let is_new = request == Request::Init(None);
         if age(answer) < age(newest) || (is_new && age(answer) == age(newest)) {
-            return Err(Broken::EpochWentBack);
+            return Err(Violation::EpochWentBack);
         }
         if answer != newest {
             self.newest = (answer, is_new);
@@ -510,58 +513,58 @@ impl World {
         Ok(())
     }
 
-    fn check_pending(&self) -> Result<(), Broken> {
+    fn check_pending(&self) -> Result<(), Violation> {
         let pending = self.transaction.as_ref().and_then(Transaction::pending_state);
-        let is_under_way = self.flight.is_some() || self.completion.is_some();
-        if pending.is_some() == is_under_way { Ok(()) } else { Err(Broken::Pending) }
+        let is_in_flight = self.flight.is_some() || self.completion.is_some();
+        if pending.is_some() == is_in_flight { Ok(()) } else { Err(Violation::Pending) }
     }
 
-    /// Whether the walk goes on from here.
+    /// Returns whether the state is within the search bounds.
     fn is_small(&self) -> bool {
         let epoch = self.transaction.as_ref().map_or(0, |transaction| transaction.producer().producer_epoch);
         (epoch <= EPOCHS_LOW_MAX || epoch >= EPOCHS_HIGH_MIN) && self.log.len() <= 2
     }
 }
 
-fn walk(server: TransactionVersion, bug: Option<Bug>) -> Result<Counts, Broken> {
+fn search(feature_level: TransactionVersion, bug: Option<Bug>) -> Result<Counts, Violation> {
     let config = CoordinatorConfig::default();
     let partitions = [0, 1].map(|id| [("t", id)].into_iter().collect());
-    Walk { server, bug, config, partitions }.walk()
+    Search { feature_level, bug, config, partitions }.search()
 }
 
-/// Walks without a mistake.
+/// Searches without an injected bug.
 #[track_caller]
-fn check(server: TransactionVersion, worlds_min: usize) {
-    let counts = walk(server, None).expect("a coordinator that keeps its word");
-    println!("{server:?}: {counts:?}");
-    assert!(counts.worlds > scaled(QUICK_WORLDS, worlds_min), "{counts:?}");
+fn check(feature_level: TransactionVersion, states_min: usize) {
+    let counts = search(feature_level, None).expect("no violation");
+    println!("{feature_level:?}: {counts:?}");
+    assert!(counts.states > scaled(QUICK_STATES, states_min), "{counts:?}");
 }
 
 #[test]
-fn what_is_told_at_level_0_holds_together() {
+fn invariants_hold_at_feature_level_0() {
     check(TransactionVersion::V0, 50_000);
 }
 
 #[test]
-fn what_is_told_at_level_1_holds_together() {
+fn invariants_hold_at_feature_level_1() {
     check(TransactionVersion::V1, 200_000);
 }
 
 #[test]
-fn what_is_told_at_level_2_holds_together() {
+fn invariants_hold_at_feature_level_2() {
     check(TransactionVersion::V2, 200_000);
 }
 
 #[test]
-fn every_rule_finds_a_mistake() {
-    for (bug, broken) in [
-        (Bug::EarlyMarkers, Broken::Outcome),
-        (Bug::LostRecord, Broken::EpochWentBack),
-        (Bug::StoredProducer, Broken::LastEpoch),
-        (Bug::ForgottenFailure, Broken::Pending),
-        (Bug::AnyProducer, Broken::Fenced),
-        (Bug::Twice, Broken::Transition),
+fn each_invariant_catches_an_injected_bug() {
+    for (bug, violation) in [
+        (Bug::EarlyMarkers, Violation::Outcome),
+        (Bug::LostRecord, Violation::EpochWentBack),
+        (Bug::StoredProducer, Violation::LastEpoch),
+        (Bug::ForgottenFailure, Violation::Pending),
+        (Bug::AnyProducer, Violation::Fenced),
+        (Bug::Twice, Violation::Transition),
     ] {
-        assert_eq!(walk(TransactionVersion::V2, Some(bug)).err(), Some(broken), "{bug:?}");
+        assert_eq!(search(TransactionVersion::V2, Some(bug)).err(), Some(violation), "{bug:?}");
     }
 }

@@ -12,39 +12,39 @@ use crate::harness::topic::value;
 use crate::harness::{DAY_MS, NOW, V2};
 
 #[test]
-fn c02_t137_how_often_is_looked_for_what_is_open_too_long() {
+fn timeouts_are_checked_every_ten_seconds() {
     let broker = Broker::new(1);
     let id = broker.id(0);
     broker.begin(&id, &[1], TransactionVersion::V2);
-    // Nothing is due at the first look, a minute later.
+    // At the first check, the transaction is exactly at its timeout.
     broker.clock.advance(60_000);
-    broker.coordinator.tend();
-    assert_eq!(broker.transaction(&id).expect("it is known").pending_state(), None);
+    broker.coordinator.run_maintenance();
+    assert_eq!(broker.transaction(&id).expect("a known id").pending_state(), None);
     broker.clock.advance(9_999);
-    broker.coordinator.tend();
-    assert_eq!(broker.transaction(&id).expect("it is known").pending_state(), None);
+    broker.coordinator.run_maintenance();
+    assert_eq!(broker.transaction(&id).expect("a known id").pending_state(), None);
     broker.clock.advance(1);
-    broker.coordinator.tend();
-    assert!(broker.transaction(&id).expect("it is known").pending_state().is_some());
+    broker.coordinator.run_maintenance();
+    assert!(broker.transaction(&id).expect("a known id").pending_state().is_some());
 }
 
 #[test]
-fn a_clock_that_is_set_back_keeps_nobody_from_looking() {
+fn a_clock_set_back_does_not_delay_the_timeout_check() {
     let broker = Broker::new(1);
     let id = broker.id(0);
     broker.clock.advance(DAY_MS);
-    broker.coordinator.tend();
+    broker.coordinator.run_maintenance();
     broker.clock.advance(-DAY_MS);
     broker.begin(&id, &[1], TransactionVersion::V2);
-    broker.coordinator.tend();
+    broker.coordinator.run_maintenance();
     broker.clock.advance(70_000);
-    broker.coordinator.tend();
-    assert!(broker.transaction(&id).expect("it is known").pending_state().is_some());
+    broker.coordinator.run_maintenance();
+    assert!(broker.transaction(&id).expect("a known id").pending_state().is_some());
     assert!(broker.logs[0].high_watermark() > Offset(0));
 }
 
 #[test]
-fn fc_18_a_clock_that_runs_backwards() {
+fn a_clock_set_back_affects_neither_loading_nor_updates_nor_timeouts() {
     let at = |state, partitions: &[i32], start_timestamp_ms, last_update_timestamp_ms| TransactionMetadata {
         start_timestamp_ms,
         last_update_timestamp_ms,
@@ -56,23 +56,22 @@ fn fc_18_a_clock_that_runs_backwards() {
         ("a", at(PrepareCommit, &[1], 950, 900)),
     ];
     let broker = serving(&values, V2);
-    assert_eq!(broker.transaction("a").expect("it is known").last_update_timestamp_ms(), 900);
+    assert_eq!(broker.transaction("a").expect("a known id").last_update_timestamp_ms(), 900);
 
     let producer = broker.begin("b", &[1], V2);
     broker.clock.advance(-1000);
     let answer = broker.add("b", producer, &[2], V2);
     broker.poll();
     assert!(answer.try_recv().expect("an answer").is_ok());
-    assert_eq!(broker.transaction("b").expect("it is known").last_update_timestamp_ms(), NOW - 1000);
+    assert_eq!(broker.transaction("b").expect("a known id").last_update_timestamp_ms(), NOW - 1000);
     broker.clock.advance(1000 + 60_001);
-    broker.coordinator.tend();
+    broker.coordinator.run_maintenance();
     broker.poll();
     assert_eq!(broker.state("b"), Some(PrepareAbort));
 }
 
-/// Clients end their transactions while these run out of time. Each gets one outcome, and the sweep gets to the last of them.
 #[test]
-fn c02_h10_a_transaction_that_ends_under_the_sweep() {
+fn commits_racing_the_timeout_check_each_get_exactly_one_outcome() {
     const IDS: usize = 300;
     let broker = Broker::new(1);
     let ids: Vec<_> = broker.ids(0).take(IDS).collect();
@@ -81,7 +80,7 @@ fn c02_h10_a_transaction_that_ends_under_the_sweep() {
     let (shard, now_ms) = (broker.shard(&ids[0]), broker.clock.now_ms());
     let aborted = thread::scope(|scope| {
         let sweep = scope.spawn(|| shard.abort_timed_out(now_ms));
-        // From the end, so that the two meet.
+        // Reverse order, so that the two threads cross.
         let ends = ids.iter().zip(&producers).rev();
         let answers: Vec<_> = ends.map(|(id, producer)| broker.end(id, *producer, true, V2)).collect();
         let aborted = sweep.join().expect("no panic");

@@ -1,6 +1,6 @@
-//! Requests that wait for a partition, while it comes to be served and while they give up, in every order of the steps.
+//! Every interleaving of a finishing load with requests that wait, time out or are dropped.
 //!
-//! The file under test is the engine's own, compiled with locks that loom watches.
+//! The engine's source file is compiled here with loom's locks.
 
 #[allow(dead_code, unreachable_pub, reason = "it is a part of the engine's interface, and used in part")]
 #[path = "../../../engine/src/coordinator/loading/held.rs"]
@@ -29,16 +29,16 @@ fn catch_panic(_: &str, run: impl FnOnce()) {
     run();
 }
 
-/// What the answers are about.
+/// Stands in for the engine's shard.
 #[derive(Debug)]
 #[allow(unreachable_pub, reason = "public in the engine")]
 pub struct Shard;
 
-/// The one answer that the file gives by itself.
+/// The only error that the queue itself returns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(unreachable_pub, reason = "public in the engine")]
 pub enum CoordinatorError {
-    /// Come again.
+    /// The request timed out.
     CoordinatorLoadInProgress,
 }
 
@@ -55,30 +55,30 @@ impl Durations {
     }
 }
 
-/// A partition as the manager has it: whether it is served, and who waits for that.
+/// The manager's view of a partition: whether it is served, and the requests that wait for it.
 struct Gate {
     is_served: Mutex<bool>,
-    room: Arc<HoldQueue>,
+    queue: Arc<HoldQueue>,
 }
 
-/// How a request comes to wait.
+/// Queues a request unless the partition is served.
 type Hold = fn(&Gate) -> Option<HeldRequest>;
 
-const RIGHT: Hold = |gate| {
+const UNDER_LOCK: Hold = |gate| {
     let is_served = gate.is_served.lock();
-    (!*is_served).then(|| gate.room.hold(0, 0))
+    (!*is_served).then(|| gate.queue.hold(0, 0))
 };
 
-/// One request times out or is cancelled while another waits for its response.
-fn run(hold: Hold, goes: bool) {
+/// Races the load with a request that is dropped or times out.
+fn run(hold: Hold, is_dropped: bool) {
     loom::model(move || {
-        let gate = Arc::new(Gate { is_served: Mutex::default(), room: HoldQueue::new(1, 2) });
+        let gate = Arc::new(Gate { is_served: Mutex::default(), queue: HoldQueue::new(1, 2) });
         let loader = {
             let gate = Arc::clone(&gate);
             thread::spawn(move || {
                 let mut is_served = gate.is_served.lock();
                 *is_served = true;
-                let released = gate.room.release(0);
+                let released = gate.queue.release(0);
                 drop(is_served);
                 released.tell(&Ok(Arc::new(Shard)));
             })
@@ -93,54 +93,54 @@ fn run(hold: Hold, goes: bool) {
             held
         });
         let is_held = held.is_some();
-        if goes {
+        if is_dropped {
             drop(held);
             loader.join().expect("no panic");
             assert!(calls.load(Ordering::Relaxed) <= usize::from(is_held));
         } else {
-            // Its time is up.
+            // Poll at the deadline.
             let seen = held.as_ref().and_then(|held| held.answer(1));
             loader.join().expect("no panic");
             assert_eq!(calls.load(Ordering::Relaxed), usize::from(is_held));
-            // What was told once stays.
+            // An answer never changes.
             let last = held.as_ref().and_then(|held| held.answer(1));
             assert!(seen.is_none_or(|seen| last.as_ref().is_some_and(|last| last.is_ok() == seen.is_ok())));
             assert_eq!(refusals.load(Ordering::Relaxed), usize::from(last.is_some_and(|last| last.is_err())));
         }
-        assert_eq!(gate.room.count(), 0);
+        assert_eq!(gate.queue.count(), 0);
     });
 }
 
-/// One who stays, and never looks by himself.
-fn run_patient(hold: Hold) {
+/// Races the load with a request that neither polls nor times out.
+fn run_without_timeout(hold: Hold) {
     loom::model(move || {
-        let gate = Arc::new(Gate { is_served: Mutex::default(), room: HoldQueue::new(1, 2) });
+        let gate = Arc::new(Gate { is_served: Mutex::default(), queue: HoldQueue::new(1, 2) });
         let client = {
             let gate = Arc::clone(&gate);
             thread::spawn(move || hold(&gate))
         };
         let mut is_served = gate.is_served.lock();
         *is_served = true;
-        let released = gate.room.release(0);
+        let released = gate.queue.release(0);
         drop(is_served);
         released.tell(&Ok(Arc::new(Shard)));
         let held = client.join().expect("no panic");
-        assert!(held.is_none_or(|held| held.answer(0).is_some()), "nobody will tell him");
+        assert!(held.is_none_or(|held| held.answer(0).is_some()), "lost wake-up");
     });
 }
 
 #[test]
-fn everybody_is_answered_once() {
-    run(RIGHT, false);
-    run(RIGHT, true);
-    run_patient(RIGHT);
+fn every_waiting_request_is_answered_once() {
+    run(UNDER_LOCK, false);
+    run(UNDER_LOCK, true);
+    run_without_timeout(UNDER_LOCK);
 }
 
 #[test]
-fn who_comes_too_late_is_found() {
-    let after_a_look: Hold = |gate| {
+fn queueing_outside_the_lock_is_caught_as_a_lost_wake_up() {
+    let outside_lock: Hold = |gate| {
         let is_served = *gate.is_served.lock();
-        (!is_served).then(|| gate.room.hold(0, 0))
+        (!is_served).then(|| gate.queue.hold(0, 0))
     };
-    assert!(catch_unwind(|| run_patient(after_a_look)).is_err());
+    assert!(catch_unwind(|| run_without_timeout(outside_lock)).is_err());
 }

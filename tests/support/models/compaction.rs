@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use crate::logs::{BatchSpec, CONTROL, Codec, DELETE_HORIZON, LOG_APPEND_TIME, RecordSpec, TRANSACTIONAL};
 use crate::naive::{Header, next_batch};
 
-/// Maximum bytes that the records of a batch may have.
+/// Limit on the decompressed size of a batch.
 const RECORDS_BYTES_MAX: usize = 1 << 28;
 
 /// An entry of a transaction index: producer, first offset, marker, last stable offset.
@@ -16,14 +16,14 @@ pub type AbortEntry = [i64; 4];
 
 /// The input of a compaction pass.
 #[derive(Clone, Debug, Default)]
-pub struct Cleaning {
+pub struct PassInput {
     /// Base offset and content of every segment, in offset order.
     pub segments: Vec<(i64, Vec<u8>)>,
     /// Entries of the transaction indexes.
     pub aborted: Vec<AbortEntry>,
     /// The cleaner's checkpoint.
     pub first_dirty_offset: i64,
-    /// Base offset of the first segment that stays.
+    /// Base offset of the first segment that must not be compacted.
     pub first_uncleanable_offset: i64,
     /// Unix time in ms.
     pub now_ms: i64,
@@ -39,9 +39,9 @@ pub struct Cleaning {
 
 /// The result of a compaction pass.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Cleaned {
+pub struct PassOutput {
     /// The batches of the whole log.
-    pub batches: Vec<LeftBatch>,
+    pub batches: Vec<RetainedBatch>,
     /// The next first dirty offset.
     pub end_offset: i64,
     /// Entries of the transaction indexes.
@@ -50,16 +50,16 @@ pub struct Cleaned {
 
 /// A retained batch.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct LeftBatch {
+pub struct RetainedBatch {
     /// The encoded batch.
     pub bytes: Vec<u8>,
     /// Whether it was recompressed, in which case another codec implementation may write different bytes.
-    pub is_packed_anew: bool,
+    pub is_recompressed: bool,
 }
 
-/// A batch, its records unpacked.
+/// A batch with its decompressed records.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Parsed {
+pub struct ParsedBatch {
     /// Its header.
     pub header: Header,
     /// The encoded batch.
@@ -83,8 +83,8 @@ pub struct ParsedRecord {
     pub headers: Vec<(Vec<u8>, Option<Vec<u8>>)>,
 }
 
-/// The batches in some bytes. Panics if there is anything else.
-pub fn parse(mut bytes: &[u8]) -> Vec<Parsed> {
+/// Parses consecutive batches. Panics on any other bytes.
+pub fn parse(mut bytes: &[u8]) -> Vec<ParsedBatch> {
     let mut batches = Vec::new();
     while let Some(batch) = next_batch(bytes, bytes.len() as u64).expect("a batch") {
         let payload = batch.decompress(RECORDS_BYTES_MAX).expect("records");
@@ -100,14 +100,14 @@ pub fn parse(mut bytes: &[u8]) -> Vec<Parsed> {
                 .collect(),
         });
         let records = records.collect();
-        batches.push(Parsed { header: batch.header.clone(), bytes: batch.bytes.to_vec(), records });
+        batches.push(ParsedBatch { header: batch.header.clone(), bytes: batch.bytes.to_vec(), records });
         bytes = &bytes[batch.bytes.len()..];
     }
-    assert!(bytes.is_empty(), "bytes behind the last batch");
+    assert!(bytes.is_empty(), "bytes after the last batch");
     batches
 }
 
-impl Parsed {
+impl ParsedBatch {
     /// Last offset.
     pub fn last_offset(&self) -> i64 {
         self.header.last_offset().expect("an offset")
@@ -123,7 +123,7 @@ impl Parsed {
         self.has(DELETE_HORIZON).then_some(self.header.base_timestamp)
     }
 
-    /// Whether it is a marker, and commits. Not for one that was emptied.
+    /// Returns whether a marker commits, or `None` for any other batch, including an emptied marker.
     pub fn commits(&self) -> Option<bool> {
         let [_, _, _, kind] = self.records.first()?.key.as_deref()? else { return None };
         (self.has(CONTROL) && *kind < 2).then_some(*kind == 1)
@@ -140,21 +140,21 @@ enum Kind {
 }
 
 struct Log<'a> {
-    cleaning: &'a Cleaning,
-    batches: Vec<Parsed>,
+    input: &'a PassInput,
+    batches: Vec<ParsedBatch>,
 }
 
 impl Log<'_> {
     /// Whether a batch is data that some entry of the transaction indexes covers.
-    fn is_aborted_data(&self, batch: &Parsed) -> bool {
+    fn is_aborted_data(&self, batch: &ParsedBatch) -> bool {
         let (id, last) = (batch.header.producer_id, batch.last_offset());
         let covers =
             |[producer, first, marker, _]: &AbortEntry| *producer == id && *first <= last && last < *marker;
-        batch.has(TRANSACTIONAL) && !batch.has(CONTROL) && self.cleaning.aborted.iter().any(covers)
+        batch.has(TRANSACTIONAL) && !batch.has(CONTROL) && self.input.aborted.iter().any(covers)
     }
 
-    /// The batches of the transaction that a marker ends: those of its producer since the marker before.
-    fn transaction(&self, number: usize) -> impl Iterator<Item = &Parsed> {
+    /// Returns the data batches of a marker's producer since its previous marker.
+    fn transaction(&self, number: usize) -> impl Iterator<Item = &ParsedBatch> {
         let id = self.batches[number].header.producer_id;
         let before = self.batches[..number].iter().rev().filter(move |batch| batch.header.producer_id == id);
         before
@@ -170,7 +170,7 @@ impl Log<'_> {
         let is_needed = match batch.commits() {
             Some(true) => self.transaction(number).any(|data| !self.is_aborted_data(data)),
             Some(false) => self.transaction(number).any(|data| self.is_aborted_data(data)),
-            // An emptied one, or one of another kind.
+            // An emptied marker, or another kind of control batch.
             None => !batch.records.is_empty(),
         };
         if is_needed { Kind::Marker } else { Kind::DiscardableMarker }
@@ -178,9 +178,9 @@ impl Log<'_> {
 
     /// Builds the offset map of the dirty range, and returns it with the range's end.
     fn keys(&self) -> (BTreeMap<Vec<u8>, i64>, i64) {
-        let Cleaning { first_dirty_offset, first_uncleanable_offset, .. } = *self.cleaning;
+        let PassInput { first_dirty_offset, first_uncleanable_offset, .. } = *self.input;
         let (mut keys, mut latest) = (BTreeMap::new(), first_dirty_offset - 1);
-        let bases: Vec<i64> = self.cleaning.segments.iter().map(|(base, _)| *base).collect();
+        let bases: Vec<i64> = self.input.segments.iter().map(|(base, _)| *base).collect();
         for (number, base) in bases.iter().enumerate() {
             let next = bases.get(number + 1).copied().unwrap_or(i64::MAX).min(first_uncleanable_offset);
             if next <= first_dirty_offset || *base >= first_uncleanable_offset {
@@ -198,7 +198,7 @@ impl Log<'_> {
                         if record.offset < first_dirty_offset {
                             continue;
                         }
-                        if keys.len() >= self.cleaning.keys_max {
+                        if keys.len() >= self.input.keys_max {
                             return (keys, latest + 1);
                         }
                         keys.insert(key.clone(), record.offset);
@@ -213,20 +213,20 @@ impl Log<'_> {
     }
 
     /// Returns whether a batch is retained even when empty.
-    fn stays_empty(&self, batch: &Parsed) -> bool {
-        let is_last = match self.cleaning.last_records.get(&batch.header.producer_id) {
+    fn is_retained_when_empty(&self, batch: &ParsedBatch) -> bool {
+        let is_last = match self.input.last_records.get(&batch.header.producer_id) {
             Some((Some(offset), _)) => *offset == batch.last_offset(),
             Some((None, epoch)) => batch.has(CONTROL) && batch.header.producer_epoch == *epoch,
             None => false,
         };
-        batch.header.producer_id >= 0 && is_last || batch.last_offset() + 1 == self.cleaning.high_watermark
+        batch.header.producer_id >= 0 && is_last || batch.last_offset() + 1 == self.input.high_watermark
     }
 
     /// Filters a batch. Returns `None` if it is deleted.
-    fn clean(&self, number: usize, keys: &BTreeMap<Vec<u8>, i64>, end_offset: i64) -> Option<LeftBatch> {
+    fn clean(&self, number: usize, keys: &BTreeMap<Vec<u8>, i64>, end_offset: i64) -> Option<RetainedBatch> {
         let (batch, kind) = (&self.batches[number], self.kind(number));
-        let is_due = batch.horizon().is_some_and(|horizon| self.cleaning.now_ms >= horizon);
-        let stays = |record: &&ParsedRecord| match kind {
+        let is_due = batch.horizon().is_some_and(|horizon| self.input.now_ms >= horizon);
+        let is_retained = |record: &&ParsedRecord| match kind {
             Kind::AbortedData => false,
             Kind::Marker => true,
             Kind::DiscardableMarker => !is_due,
@@ -237,22 +237,22 @@ impl Log<'_> {
                 is_newest && (record.value.is_some() || !is_due)
             }
         };
-        let left: Vec<&ParsedRecord> = batch.records.iter().filter(stays).collect();
-        if left.is_empty() {
-            return self.stays_empty(batch).then(|| emptied(batch));
+        let retained: Vec<&ParsedRecord> = batch.records.iter().filter(is_retained).collect();
+        if retained.is_empty() {
+            return self.is_retained_when_empty(batch).then(|| emptied(batch));
         }
-        let has_tombstone = left.iter().any(|record| record.value.is_none());
+        let has_tombstone = retained.iter().any(|record| record.value.is_none());
         let gets_horizon = batch.horizon().is_none() && (has_tombstone || kind == Kind::DiscardableMarker);
-        if left.len() == batch.records.len() && !gets_horizon {
-            return Some(LeftBatch { bytes: batch.bytes.clone(), is_packed_anew: false });
+        if retained.len() == batch.records.len() && !gets_horizon {
+            return Some(RetainedBatch { bytes: batch.bytes.clone(), is_recompressed: false });
         }
-        let new_horizon = self.cleaning.now_ms + self.cleaning.delete_retention_ms;
-        Some(written_anew(batch, &left, if gets_horizon { Some(new_horizon) } else { batch.horizon() }))
+        let new_horizon = self.input.now_ms + self.input.delete_retention_ms;
+        Some(rewritten(batch, &retained, if gets_horizon { Some(new_horizon) } else { batch.horizon() }))
     }
 }
 
-/// The fields that a batch keeps whatever becomes of it.
-fn same_header(batch: &Parsed) -> BatchSpec {
+/// Returns the header fields that compaction never changes.
+fn same_header(batch: &ParsedBatch) -> BatchSpec {
     let header = &batch.header;
     BatchSpec {
         base_offset: header.base_offset,
@@ -267,16 +267,16 @@ fn same_header(batch: &Parsed) -> BatchSpec {
     }
 }
 
-fn emptied(batch: &Parsed) -> LeftBatch {
+fn emptied(batch: &ParsedBatch) -> RetainedBatch {
     let bytes = BatchSpec { base_timestamp: -1, ..same_header(batch) }.encode();
-    LeftBatch { bytes, is_packed_anew: false }
+    RetainedBatch { bytes, is_recompressed: false }
 }
 
-fn written_anew(batch: &Parsed, left: &[&ParsedRecord], horizon: Option<i64>) -> LeftBatch {
+fn rewritten(batch: &ParsedBatch, retained: &[&ParsedRecord], horizon: Option<i64>) -> RetainedBatch {
     let codec = [Codec::None, Codec::Gzip, Codec::Snappy, Codec::Lz4, Codec::Zstd]
         [batch.header.attributes as usize & 7];
-    let base_timestamp = horizon.unwrap_or(left[0].timestamp);
-    let records = left.iter().map(|record| RecordSpec {
+    let base_timestamp = horizon.unwrap_or(retained[0].timestamp);
+    let records = retained.iter().map(|record| RecordSpec {
         attributes: 0,
         timestamp_delta: record.timestamp - base_timestamp,
         offset_delta: (record.offset - batch.header.base_offset) as i32,
@@ -285,32 +285,32 @@ fn written_anew(batch: &Parsed, left: &[&ParsedRecord], horizon: Option<i64>) ->
         headers: record.headers.clone(),
     });
     let same = same_header(batch);
-    let newest = left.iter().map(|record| record.timestamp).max();
+    let newest = retained.iter().map(|record| record.timestamp).max();
     let spec = BatchSpec {
         base_timestamp,
-        // That of the append, or the largest of the records.
+        // The log append time, or else the largest retained timestamp.
         max_timestamp: if batch.has(LOG_APPEND_TIME) { same.max_timestamp } else { newest },
         attributes: same.attributes | if horizon.is_some() { DELETE_HORIZON } else { 0 },
         records: records.collect(),
         codec,
         ..same
     };
-    LeftBatch { bytes: spec.encode(), is_packed_anew: codec != Codec::None }
+    RetainedBatch { bytes: spec.encode(), is_recompressed: codec != Codec::None }
 }
 
-/// Cleans a log.
-pub fn clean(cleaning: &Cleaning) -> Cleaned {
-    let batches = cleaning.segments.iter().flat_map(|(_, bytes)| parse(bytes)).collect();
-    let log = Log { cleaning, batches };
+/// Runs one compaction pass.
+pub fn clean(input: &PassInput) -> PassOutput {
+    let batches = input.segments.iter().flat_map(|(_, bytes)| parse(bytes)).collect();
+    let log = Log { input, batches };
     let (keys, end_offset) = log.keys();
-    // Whole segments are gone through, up to the one where the new part ends.
-    let bases = cleaning.segments.iter().map(|(base, _)| *base);
-    let behind = bases.filter(|base| *base >= end_offset).min().unwrap_or(i64::MAX);
-    let mut cleaned = Cleaned { end_offset, ..Cleaned::default() };
+    // A pass covers whole segments, including the one in which the offset map ends.
+    let bases = input.segments.iter().map(|(base, _)| *base);
+    let untouched_from = bases.filter(|base| *base >= end_offset).min().unwrap_or(i64::MAX);
+    let mut cleaned = PassOutput { end_offset, ..PassOutput::default() };
     let mut needed = Vec::new();
     for (number, batch) in log.batches.iter().enumerate() {
-        if batch.header.base_offset >= behind {
-            cleaned.batches.push(LeftBatch { bytes: batch.bytes.clone(), is_packed_anew: false });
+        if batch.header.base_offset >= untouched_from {
+            cleaned.batches.push(RetainedBatch { bytes: batch.bytes.clone(), is_recompressed: false });
             continue;
         }
         if log.kind(number) == Kind::Marker {
@@ -318,7 +318,7 @@ pub fn clean(cleaning: &Cleaning) -> Cleaned {
         }
         cleaned.batches.extend(log.clean(number, &keys, end_offset));
     }
-    let stays = |entry: &&AbortEntry| entry[2] >= behind || needed.contains(&entry[2]);
-    cleaned.aborted = cleaning.aborted.iter().filter(stays).copied().collect();
+    let is_retained = |entry: &&AbortEntry| entry[2] >= untouched_from || needed.contains(&entry[2]);
+    cleaned.aborted = input.aborted.iter().filter(is_retained).copied().collect();
     cleaned
 }

@@ -1,4 +1,4 @@
-//! What the suites about the cleaner share: a root of compacted logs, and a cleaner without threads.
+//! A log directory of compacted logs, and a log cleaner without threads.
 
 use std::num::NonZero;
 use std::path::Path;
@@ -19,7 +19,7 @@ pub(crate) fn partition(number: i32) -> TopicPartition {
     TopicPartition::new("t", number)
 }
 
-/// Settings under which all that is dirty is cleaned.
+/// Returns settings under which any dirty log is eligible.
 pub(crate) fn compacted() -> LogConfig {
     LogConfig { cleanup_policy: CleanupPolicy::COMPACT, min_cleanable_dirty_ratio: 0.0, ..every_batch() }
 }
@@ -28,7 +28,7 @@ pub(crate) fn settings(dedupe_buffer_bytes: usize) -> CleanerConfig {
     CleanerConfig { dedupe_buffer_bytes, ..CleanerConfig::default() }
 }
 
-/// Appends segments of so many records each, and begins another; everything is replicated then.
+/// Appends and replicates segments with these record counts, leaving an empty active segment.
 pub(crate) fn append_segments(log: &Log, segments: &[i64]) {
     for records in segments {
         fill(log, *records);
@@ -37,8 +37,8 @@ pub(crate) fn append_segments(log: &Log, segments: &[i64]) {
     log.update_high_watermark(log.log_end_offset()).expect("an offset");
 }
 
-/// A root in memory.
-pub(crate) struct Root {
+/// A log directory in memory.
+pub(crate) struct TestLogDir {
     pub(crate) memory: MemoryStorage,
     pub(crate) path: String,
     pub(crate) root: Arc<LogRoot>,
@@ -56,15 +56,15 @@ pub(crate) fn open(memory: &MemoryStorage, path: &str, config: &LogConfig) -> Re
     LogRoot::open(storage, Path::new(path), &options).map(|(root, _)| root)
 }
 
-impl Root {
+impl TestLogDir {
     pub(crate) fn new(path: &str) -> Self {
         let memory = MemoryStorage::new();
         memory.create_directory(path);
-        let root = Arc::new(open(&memory, path, &compacted()).expect("a root"));
+        let root = Arc::new(open(&memory, path, &compacted()).expect("a log directory"));
         Self { memory, path: path.to_owned(), root }
     }
 
-    /// One with a log for each list of segments, which a broker has cleaned so far.
+    /// Creates one log per list of segment sizes, with these cleaner checkpoints.
     pub(crate) fn cleaned(segments: &[Vec<i64>], checkpoints: &[i64]) -> Self {
         let root = Self::new("/r");
         for (number, segments) in (0..).zip(segments) {
@@ -73,14 +73,14 @@ impl Root {
         root.reopened(&compacted(), checkpoints)
     }
 
-    /// After a clean shutdown, with another checkpoint of the cleaner.
+    /// Reopens the directory after a clean shutdown, with new cleaner checkpoints.
     pub(crate) fn reopened(self, config: &LogConfig, checkpoints: &[i64]) -> Self {
         let Self { memory, path, root } = self;
-        Arc::into_inner(root).expect("the only one").close(1).expect("closed");
+        Arc::into_inner(root).expect("the only reference").close(1).expect("closed");
         let entries: String =
             checkpoints.iter().enumerate().map(|(number, offset)| format!("t {number} {offset}\n")).collect();
         memory.write(format!("{path}/{CHECKPOINT}"), format!("0\n{}\n{entries}", checkpoints.len()));
-        let root = Arc::new(open(&memory, &path, config).expect("a root"));
+        let root = Arc::new(open(&memory, &path, config).expect("a log directory"));
         Self { memory, path, root }
     }
 
@@ -96,7 +96,7 @@ impl Root {
         self.root.cleaner_offset(&partition(number)).map(|offset| offset.0)
     }
 
-    /// The checkpoint file as it lies there.
+    /// Returns the text of the checkpoint file.
     pub(crate) fn file(&self) -> String {
         let bytes = self.memory.content(format!("{}/{CHECKPOINT}", self.path)).expect("a file");
         String::from_utf8(bytes).expect("text")
@@ -107,7 +107,7 @@ impl Root {
         assert!(moved);
     }
 
-    /// Changes a byte of a segment; another change to the same place puts it right again.
+    /// Inverts a byte of a segment. A second call restores it.
     pub(crate) fn flip(&self, number: i32, base: i64, position: u64) {
         let path = format!("{}/t-{number}/{base:020}.log", self.path);
         let byte = self.memory.content(&path).expect("a segment")[position as usize];
@@ -116,20 +116,20 @@ impl Root {
     }
 }
 
-/// A cleaner that works when it is told to, and its clock.
-pub(crate) struct Driven {
+/// A log cleaner that runs one pass per call, and its clock.
+pub(crate) struct ManualCleaner {
     pub(crate) service: LogCleaner,
     pub(crate) clock: Arc<AtomicI64>,
     cleaner: Cleaner,
 }
 
-impl Driven {
-    pub(crate) fn new(roots: &[&Root]) -> Self {
+impl ManualCleaner {
+    pub(crate) fn new(roots: &[&TestLogDir]) -> Self {
         let clock = Arc::new(AtomicI64::new(NOW));
         let config = LogCleanerConfig { threads: 0, ..LogCleanerConfig::default() };
         let roots = roots.iter().map(|root| Arc::clone(&root.root)).collect();
-        let tells = Arc::clone(&clock);
-        let service = LogCleaner::start(roots, config, move || tells.load(Ordering::Relaxed));
+        let now = Arc::clone(&clock);
+        let service = LogCleaner::start(roots, config, move || now.load(Ordering::Relaxed));
         let cleaner = Cleaner::new(&settings(1 << 20)).expect("a cleaner");
         Self { service: service.expect("a service"), clock, cleaner }
     }
@@ -139,7 +139,7 @@ impl Driven {
         Some((partition.partition, result))
     }
 
-    /// The partition that was cleaned, without a fault.
+    /// Runs a pass that must succeed, and returns its partition.
     pub(crate) fn next(&mut self) -> Option<i32> {
         let (partition, result) = self.clean()?;
         result.unwrap_or_else(|error| panic!("{partition}: {error}"));

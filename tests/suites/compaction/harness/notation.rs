@@ -1,20 +1,18 @@
-//! Logs to be cleaned, out of a short notation, and what is left of them.
+//! A short notation for writing logs, and helpers to compact and inspect them.
 //!
-//! Words are batches, `;` lies between them, `|` begins a segment:
+//! `;` separates batches, and `|` rolls a new segment.
 //!
-//! | batch | what |
+//! | batch | meaning |
 //! |---|---|
-//! | `n a b` | of no producer, records with the keys a and b |
-//! | `p1 a b` | of a transaction of producer 1; `p1.2` in epoch 2 |
-//! | `i1 a b` | of producer 1 without a transaction |
-//! | `g1 a b` | of a transaction of producer 1, which begins its sequence with 0 each time, as group coordinators do |
-//! | `C1`, `A1` | COMMIT and ABORT of producer 1 |
-//! | `gap 5` | offsets that are missing |
+//! | `n a b` | records with the keys a and b, without a producer |
+//! | `p1 a b` | transactional records of producer 1; `p1.2` uses epoch 2 |
+//! | `i1 a b` | idempotent records of producer 1 |
+//! | `g1 a b` | like `p1`, but each batch starts at sequence 0, as a group coordinator's do |
+//! | `C1`, `A1` | commit and abort markers of producer 1 |
+//! | `gap 5` | five missing offsets, then one record |
 //!
-//! A key with `-` in front has no value, `~` is a record without a key, `x0001` a key of these bytes; `a*50` is 50 records
-//! with the key a. The value says where the record was written.
-//!
-//! Rows are data, in `fixtures/cases/cleaner.json`: a log and cleanings one after the other, each with what is left.
+//! `-a` is a tombstone, `~` a record without a key, `x0001` a key in hex, and `a*50` is 50 records with the key a. Each
+//! value is the record's offset.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -32,7 +30,7 @@ use serde_json::{Value, json};
 
 /// Writes logs in the notation.
 #[derive(Debug, Default)]
-pub(crate) struct Writing {
+pub(crate) struct NotationWriter {
     pub(crate) sequences: BTreeMap<i64, i32>,
     pub(crate) codec: Codec,
 }
@@ -41,8 +39,8 @@ pub(crate) fn compacted() -> LogConfig {
     LogConfig { cleanup_policy: CleanupPolicy::COMPACT, delete_retention_ms: 50_000, ..every_batch() }
 }
 
-impl Writing {
-    /// Appends batches; everything is replicated then.
+impl NotationWriter {
+    /// Appends and replicates batches.
     pub(crate) fn append(&mut self, log: &Log, text: &str) {
         for segment in text.split_inclusive('|') {
             for batch in segment.trim_end_matches('|').split(';') {
@@ -111,7 +109,7 @@ pub(crate) fn append(log: &Log, spec: &BatchSpec) {
     log.append_as_follower(&spec.encode(), 0, NOW).expect("an append").expect("a batch");
 }
 
-/// Cleans from an offset up to the last segment, or the last stable offset.
+/// Runs one pass over [`range`].
 pub(crate) fn clean(
     log: &Log,
     config: &CleanerConfig,
@@ -121,7 +119,7 @@ pub(crate) fn clean(
     Cleaner::new(config)?.clean(log, range(log, first_dirty_offset), now_ms, &|_| ControlFlow::Continue(()))
 }
 
-/// From an offset up to the last segment, or to the one that has the last stable offset.
+/// Returns the range from an offset to the segment that holds the last stable offset.
 pub(crate) fn range(log: &Log, first_dirty_offset: i64) -> CleaningRange {
     let bases = log.segment_base_offsets();
     let stable = log.last_stable_offset();
@@ -129,8 +127,8 @@ pub(crate) fn range(log: &Log, first_dirty_offset: i64) -> CleaningRange {
     CleaningRange { first_dirty_offset: Offset(first_dirty_offset), first_uncleanable_offset: end }
 }
 
-/// A map of keys with this much room.
-pub(crate) fn room_for(keys: usize) -> CleanerConfig {
+/// Returns a configuration whose offset map holds exactly this many keys.
+pub(crate) fn with_map_for(keys: usize) -> CleanerConfig {
     // Three slots take 64 bytes, and one stays free.
     CleanerConfig { dedupe_buffer_bytes: (64 * (keys + 1)).div_ceil(3), load_factor: 1.0, checks_all: true }
 }
@@ -138,19 +136,19 @@ pub(crate) fn room_for(keys: usize) -> CleanerConfig {
 /// Offset, key, value.
 type KeyAndValue = (i64, Option<Vec<u8>>, Option<Vec<u8>>);
 
-/// A batch as it is in the log.
+/// A batch read from the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Left {
+pub(crate) struct StoredBatch {
     pub(crate) bytes: Vec<u8>,
     pub(crate) last_offset: i64,
     /// Offset, key and value of its records.
     pub(crate) records: Vec<KeyAndValue>,
-    /// Times of its records.
+    /// Timestamps of its records.
     pub(crate) times: Vec<i64>,
 }
 
-impl Left {
-    /// A field of the header, by the name that the data has for it.
+impl StoredBatch {
+    /// Returns a header field by its name in the case table.
     pub(crate) fn field(&self, name: &str) -> Value {
         let at = |range: std::ops::Range<usize>| {
             let bytes = &self.bytes[range];
@@ -172,19 +170,19 @@ impl Left {
             "count" => at(57..61),
             "times" => return json!(self.times),
             "offsets" => return json!(self.records.iter().map(|record| record.0).collect::<Vec<_>>()),
-            _ => panic!("no field is called {name}"),
+            _ => panic!("unknown field {name}"),
         })
     }
 }
 
-pub(crate) fn batches(log: &Log) -> Vec<Left> {
+pub(crate) fn batches(log: &Log) -> Vec<StoredBatch> {
     let mut batches = Vec::new();
     for segment in log.snapshot().segments() {
         let bytes = segment.bytes().expect("bytes");
         let mut rest = &bytes[..];
         while !rest.is_empty() {
-            let (frame, behind) = BatchFrame::parse(rest).expect("a batch");
-            let batch = frame.verify().expect("a right checksum");
+            let (frame, tail) = BatchFrame::parse(rest).expect("a batch");
+            let batch = frame.verify().expect("a valid checksum");
             let mut decompressor = Decompressor::new();
             let records = batch.records(&mut decompressor, &Limits::default()).expect("records");
             let mut times = Vec::new();
@@ -195,14 +193,14 @@ pub(crate) fn batches(log: &Log) -> Vec<Left> {
             });
             let records = records.collect();
             let (bytes, last_offset) = (frame.bytes().to_vec(), frame.last_offset().0);
-            batches.push(Left { bytes, last_offset, records, times });
-            rest = behind;
+            batches.push(StoredBatch { bytes, last_offset, records, times });
+            rest = tail;
         }
     }
     batches
 }
 
-/// Offsets of all records, markers among them.
+/// Returns the offsets of all records, including markers.
 pub(crate) fn records(log: &Log) -> Vec<i64> {
     batches(log).iter().flat_map(|batch| batch.records.iter().map(|record| record.0)).collect()
 }
@@ -212,18 +210,18 @@ pub(crate) fn last_offsets(log: &Log) -> Vec<i64> {
     batches(log).iter().map(|batch| batch.last_offset).collect()
 }
 
-/// Producer, first offset, marker and last stable offset of what the transaction indexes have.
+/// Returns the transaction index entries: producer, first offset, marker and last stable offset.
 pub(crate) fn aborted(log: &Log) -> Vec<Vec<i64>> {
-    let held = log.snapshot();
+    let snapshot = log.snapshot();
     let entries =
-        held.segments().iter().flat_map(|segment| segment.aborted_transactions().expect("an index"));
+        snapshot.segments().iter().flat_map(|segment| segment.aborted_transactions().expect("an index"));
     let entries = entries.map(|entry| {
         vec![entry.producer_id.0, entry.first_offset.0, entry.last_offset.0, entry.last_stable_offset.0]
     });
     entries.collect()
 }
 
-/// Offsets of the records that a consumer gets who reads what is committed.
+/// Returns the offsets that a read_committed consumer sees.
 pub(crate) fn committed(log: &Log) -> Vec<i64> {
     let mut records = log.records(Offset(0), Isolation::ReadCommitted);
     let mut offsets = Vec::new();
@@ -240,9 +238,9 @@ pub(crate) fn last_sequences(log: &Log) -> Vec<Vec<i64>> {
     last.map(|(id, sequence)| vec![id, sequence.into()]).collect()
 }
 
-/// Ends a process without closing its log, and opens the log again: it must be what it was.
-pub(crate) fn stop_and_check(place: &Fixture, log: Log, why: &str) -> Log {
-    // The transaction index is made from the batches, and lacks transactions of which no data is left.
+/// Reopens the log after an unclean shutdown and checks that it is unchanged.
+pub(crate) fn check_unclean_restart(dir: &Fixture, log: Log, context: &str) -> Log {
+    // The transaction index is not compared: a rebuilt one lacks transactions that have no data left.
     let seen = |log: &Log| (batches(log), committed(log), last_sequences(log), log.offsets());
     let (before, config) = (seen(&log), log.config());
     let from = LogState {
@@ -251,8 +249,8 @@ pub(crate) fn stop_and_check(place: &Fixture, log: Log, why: &str) -> Log {
         ..state(false)
     };
     drop(log);
-    let (log, recovery) = place.open_as(&config, &from);
-    assert!(!recovery.lost_records(), "{why}: {recovery:?}");
-    assert_eq!(seen(&log), before, "after an unclean stop, {why}");
+    let (log, recovery) = dir.open_as(&config, &from);
+    assert!(!recovery.lost_records(), "{context}: {recovery:?}");
+    assert_eq!(seen(&log), before, "after an unclean shutdown, {context}");
     log
 }

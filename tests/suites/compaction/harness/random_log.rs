@@ -1,8 +1,8 @@
-//! Random logs for a cleaner, as several producers and the cleaners of other leaders leave them, and what is in them.
+//! Random logs from several producers, partly compacted by earlier leaders, and helpers to compare them with the model.
 
 use std::collections::BTreeMap;
 
-use redrive::compaction::{CleanerConfig, CleaningRange};
+use redrive::compaction::CleaningRange;
 use redrive::log::{CleanupPolicy, Log, LogConfig};
 use redrive::producer_state::Isolation;
 use redrive::types::Offset;
@@ -10,14 +10,12 @@ use redrive_tests::harness::log::NOW;
 use redrive_tests::logs::{
     BatchSpec, Codec, DELETE_HORIZON, LOG_APPEND_TIME, RecordSpec, Rng, TRANSACTIONAL,
 };
-use redrive_tests::models::compaction::{AbortEntry, Cleaning, LeftBatch, Parsed, parse};
+use redrive_tests::models::compaction::{AbortEntry, ParsedBatch, PassInput, RetainedBatch, parse};
 use redrive_tests::naive::Header;
-
-use crate::harness::notation;
 
 pub(crate) const RETENTION: i64 = 50_000;
 const EXPIRATION: i64 = 150_000;
-/// Producers with transactions have the ids from 1 to this, those without the ones up to the next.
+/// Producer ids up to this one are transactional. The rest, up to `IDS`, are idempotent.
 const TRANSACTIONAL_IDS: i64 = 5;
 const IDS: i64 = 8;
 
@@ -30,19 +28,19 @@ struct Producer {
 
 /// Writes a log.
 #[derive(Debug)]
-pub(crate) struct Writer {
+pub(crate) struct RandomWriter {
     pub(crate) rng: Rng,
     pub(crate) now_ms: i64,
     producers: BTreeMap<i64, Producer>,
     leader_epoch: i32,
     keys: u64,
-    /// Bytes that each value has more.
+    /// Extra bytes in each value.
     pub(crate) padding: usize,
-    /// All that was appended.
+    /// Every appended batch.
     pub(crate) sent: Vec<Vec<u8>>,
 }
 
-/// Small segments of several sizes.
+/// Returns settings with small segments of a random size.
 pub(crate) fn random_config(rng: &mut Rng) -> LogConfig {
     LogConfig {
         cleanup_policy: CleanupPolicy::COMPACT,
@@ -56,7 +54,7 @@ pub(crate) fn random_config(rng: &mut Rng) -> LogConfig {
     }
 }
 
-impl Writer {
+impl RandomWriter {
     pub(crate) fn new(seed: u64) -> Self {
         let mut rng = Rng::new(seed);
         let keys = *rng.pick(&[3, 12, 40]);
@@ -75,7 +73,7 @@ impl Writer {
         self.rng.below(bound.unsigned_abs()).cast_signed()
     }
 
-    /// Appends so many batches, and rolls now and then.
+    /// Appends random batches, rolling occasionally.
     pub(crate) fn write(&mut self, log: &Log, batches: usize) {
         for _ in 0..batches {
             let gap = if self.rng.once_in(8) { self.below(5) } else { 0 };
@@ -93,7 +91,7 @@ impl Writer {
         self.sent.push(bytes);
     }
 
-    /// Ends all transactions; everything is replicated then, and in segments that are full.
+    /// Ends every transaction, replicates the log and rolls it.
     pub(crate) fn settle(&mut self, log: &Log) {
         for id in self.open() {
             let marker = self.marker(log.log_end_offset().0, id);
@@ -154,7 +152,7 @@ impl Writer {
         self.dated(BatchSpec { last_offset_delta: Some(0), ..marker })
     }
 
-    /// With a time, and sometimes with the delete horizon that another cleaner gave it.
+    /// Sets the leader epoch and timestamp, and sometimes a delete horizon from an earlier pass.
     fn dated(&mut self, mut batch: BatchSpec) -> BatchSpec {
         batch.partition_leader_epoch = self.leader_epoch;
         batch.base_timestamp = self.now_ms;
@@ -173,7 +171,7 @@ impl Writer {
         let mut records = Vec::new();
         let mut delta = 0;
         for _ in 0..1 + self.below(5) {
-            // Another cleaner was here.
+            // A gap from an earlier pass.
             delta += if self.rng.once_in(12) { 1 + self.below(3) as i32 } else { 0 };
             let key = (!self.rng.once_in(14)).then(|| format!("k{}", self.rng.below(self.keys)).into_bytes());
             let value = || format!("{base_offset} {delta}{}", " ".repeat(self.padding)).into_bytes();
@@ -203,7 +201,7 @@ impl Writer {
             batch.records.iter_mut().for_each(|record| record.timestamp_delta = 0);
         }
         if self.rng.once_in(15) {
-            // Emptied.
+            // Emptied by an earlier pass.
             (batch.records, batch.codec) = (Vec::new(), Codec::None);
             batch.partition_leader_epoch = self.leader_epoch;
             (batch.base_timestamp, batch.max_timestamp) = (-1, Some(self.now_ms));
@@ -216,7 +214,7 @@ impl Writer {
     }
 }
 
-/// Up to the last segment, or that which has the last stable offset.
+/// Returns the range from an offset to the segment that holds the last stable offset.
 pub(crate) fn range_from(log: &Log, first_dirty_offset: i64) -> CleaningRange {
     let (bases, stable) = (log.segment_base_offsets(), log.last_stable_offset());
     let first_uncleanable_offset = *bases.iter().rfind(|base| **base <= stable).unwrap_or(&bases[0]);
@@ -225,33 +223,33 @@ pub(crate) fn range_from(log: &Log, first_dirty_offset: i64) -> CleaningRange {
 
 /// Base offset and bytes of each segment.
 pub(crate) fn segments(log: &Log) -> Vec<(i64, Vec<u8>)> {
-    let held = log.snapshot();
-    let bytes = held
+    let snapshot = log.snapshot();
+    let bytes = snapshot
         .segments()
         .iter()
         .map(|segment| (segment.base_offset().0, segment.bytes().expect("bytes").to_vec()));
     bytes.collect()
 }
 
-/// What the transaction indexes have.
+/// Returns the transaction index entries.
 pub(crate) fn aborted(log: &Log) -> Vec<AbortEntry> {
-    let held = log.snapshot();
+    let snapshot = log.snapshot();
     let entries =
-        held.segments().iter().flat_map(|segment| segment.aborted_transactions().expect("an index"));
+        snapshot.segments().iter().flat_map(|segment| segment.aborted_transactions().expect("an index"));
     let fields = entries.map(|entry| {
         [entry.producer_id.0, entry.first_offset.0, entry.last_offset.0, entry.last_stable_offset.0]
     });
     fields.collect()
 }
 
-/// What the reference model has to know.
-pub(crate) fn cleaning(log: &Log, range: CleaningRange, now_ms: i64, keys_max: usize) -> Cleaning {
+/// Captures the input of a pass for the reference model.
+pub(crate) fn pass_input(log: &Log, range: CleaningRange, now_ms: i64, keys_max: usize) -> PassInput {
     let producers = log.producer_state();
     let last_records = producers.entries().map(|entry| {
         let last = entry.last_batch().map(|batch| batch.metadata.last_offset.0);
         (entry.producer_id().0, (last, entry.producer_epoch()))
     });
-    Cleaning {
+    PassInput {
         segments: segments(log),
         aborted: aborted(log),
         first_dirty_offset: range.first_dirty_offset.0,
@@ -264,24 +262,19 @@ pub(crate) fn cleaning(log: &Log, range: CleaningRange, now_ms: i64, keys_max: u
     }
 }
 
-/// A map with room for so many keys.
-pub(crate) fn room_for(keys: usize) -> CleanerConfig {
-    notation::room_for(keys)
-}
-
-/// Says where the batches of a log differ from those that must be left.
-pub(crate) fn difference(log: &Log, expected: &[LeftBatch]) -> Option<String> {
-    let found: Vec<Parsed> = segments(log).iter().flat_map(|(_, bytes)| parse(bytes)).collect();
+/// Describes the first difference between a log's batches and the expected ones.
+pub(crate) fn difference(log: &Log, expected: &[RetainedBatch]) -> Option<String> {
+    let found: Vec<ParsedBatch> = segments(log).iter().flat_map(|(_, bytes)| parse(bytes)).collect();
     difference_of(&found, expected)
 }
 
-/// The same for batches that were read.
-pub(crate) fn difference_of(found: &[Parsed], expected: &[LeftBatch]) -> Option<String> {
+/// Like [`difference`], for batches that are already parsed.
+pub(crate) fn difference_of(found: &[ParsedBatch], expected: &[RetainedBatch]) -> Option<String> {
     for (number, expected) in expected.iter().enumerate() {
         let wanted = &parse(&expected.bytes)[0];
         let Some(found) = found.get(number) else { return Some(format!("nothing instead of {wanted:?}")) };
-        let is_same = if expected.is_packed_anew {
-            let header = |of: &Parsed| Header { length: 0, crc: 0, ..of.header.clone() };
+        let is_same = if expected.is_recompressed {
+            let header = |of: &ParsedBatch| Header { length: 0, crc: 0, ..of.header.clone() };
             (header(found), &found.records) == (header(wanted), &wanted.records)
         } else {
             found.bytes == expected.bytes
@@ -290,17 +283,17 @@ pub(crate) fn difference_of(found: &[Parsed], expected: &[LeftBatch]) -> Option<
             return Some(format!("\n {found:?}\ninstead of\n {wanted:?}"));
         }
     }
-    found.get(expected.len()).map(|more| format!("too much: {more:?}"))
+    found.get(expected.len()).map(|more| format!("unexpected batch: {more:?}"))
 }
 
-/// A record that a reader gets.
-pub(crate) type Shown = (i64, Option<Vec<u8>>, Option<Vec<u8>>);
+/// Offset, key and value of a consumed record.
+pub(crate) type Consumed = (i64, Option<Vec<u8>>, Option<Vec<u8>>);
 
-/// What a reader gets from an offset on.
-pub(crate) fn view(log: &Log, from: i64, isolation: Isolation) -> Vec<Shown> {
-    let (mut records, mut shown) = (log.records(Offset(from), isolation), Vec::new());
+/// Returns the records that a consumer sees from an offset.
+pub(crate) fn view(log: &Log, from: i64, isolation: Isolation) -> Vec<Consumed> {
+    let (mut records, mut consumed) = (log.records(Offset(from), isolation), Vec::new());
     while let Some(record) = records.next().expect("a record") {
-        shown.push((record.offset.0, record.key.map(<[u8]>::to_vec), record.value.map(<[u8]>::to_vec)));
+        consumed.push((record.offset.0, record.key.map(<[u8]>::to_vec), record.value.map(<[u8]>::to_vec)));
     }
-    shown
+    consumed
 }

@@ -1,4 +1,4 @@
-//! Logs of transaction state that are cleaned after a load.
+//! Transaction logs for compaction after a load.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use redrive::types::TopicPartition;
 use redrive_tests::harness::log::{NOW, state};
 use redrive_tests::logs::RandomLog;
 
-/// The log on a storage of its own, its last segment empty.
+/// Opens the log in its own storage, with an empty active segment.
 pub(crate) fn open(log: &RandomLog, config: &LogConfig) -> (MemoryStorage, Log) {
     let storage = MemoryStorage::new();
     let directory = PathBuf::from("/logs/__transaction_state-0");

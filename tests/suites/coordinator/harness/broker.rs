@@ -1,4 +1,4 @@
-//! A transaction coordinator, whole, among brokers and clients that do what a test says.
+//! A complete transaction coordinator whose peers and clients are driven by the test.
 
 use std::collections::BTreeMap;
 use std::ops::Deref;
@@ -16,12 +16,13 @@ use redrive::log::{Log, LogConfig};
 use redrive::log_dir::EndedTransaction;
 use redrive::transaction_log::{TransactionMetadata, TransactionState, Value, partition_for};
 use redrive::types::{Offset, ProducerId, TopicPartition};
-use redrive_tests::models::compaction::{ParsedRecord, parse};
+use redrive_tests::models::compaction::{ParsedBatch, ParsedRecord, parse};
 
+use crate::harness::error_codes::NO_ERROR;
 use crate::harness::topic::{Counter, Topic};
 use crate::harness::{Answer, NOW};
 
-/// A WriteTxnMarkers request that waits for its answer. Dropped, its broker could not be reached.
+/// A WriteTxnMarkers request awaiting its response. Dropping it simulates an unreachable broker.
 #[derive(Debug)]
 pub(crate) struct Request {
     pub(crate) broker: i32,
@@ -30,41 +31,41 @@ pub(crate) struct Request {
 }
 
 impl Request {
-    /// The partitions, by number: of each transaction.
+    /// Returns the partition numbers of each transaction.
     pub(crate) fn partitions(&self) -> Vec<Vec<i32>> {
         let numbers = |one: &EndedTransaction| one.partitions.iter().map(|one| one.partition).collect();
         self.transactions.iter().map(numbers).collect()
     }
 
-    /// Answers with this code for each partition.
+    /// Responds with an error code for each partition number.
     pub(crate) fn answer(self, code: impl Fn(i32) -> i16) {
         let codes = self.partitions().into_iter().map(|numbers| numbers.into_iter().map(&code).collect());
         self.response.answer(codes.collect());
     }
 
     pub(crate) fn written(self) {
-        self.answer(|_| 0);
+        self.answer(|_| NO_ERROR);
     }
 }
 
-/// The other brokers, and what the cluster says of them.
+/// The other brokers and the cluster's metadata.
 #[derive(Default)]
 pub(crate) struct Cluster {
-    /// Of partitions that broker 1 does not lead.
+    /// Overrides of the default leader, broker 1.
     leaders: Mutex<BTreeMap<i32, PartitionLeader>>,
     ownership: Mutex<Option<Ownership>>,
     requests: Mutex<Vec<Request>>,
-    /// Whether markers are written at once.
-    pub(crate) is_quick: AtomicBool,
+    /// Whether marker requests succeed at once instead of being queued.
+    pub(crate) writes_markers_at_once: AtomicBool,
     pub(crate) panics: AtomicBool,
-    /// Whether followers have got nothing since.
-    pub(crate) is_behind: AtomicBool,
-    /// What an observer was told.
-    pub(crate) notes: Mutex<Vec<String>>,
+    /// Whether replication is stalled, so that the high watermark does not advance.
+    pub(crate) followers_lag: AtomicBool,
+    /// Calls of the observer.
+    pub(crate) events: Mutex<Vec<String>>,
 }
 
 impl Cluster {
-    /// Who leads that partition of any topic from now on.
+    /// Sets the leader of this partition number in every topic.
     pub(crate) fn lead(&self, partition: i32, leader: PartitionLeader) {
         self.leaders.lock().expect("no panic").insert(partition, leader);
     }
@@ -73,14 +74,14 @@ impl Cluster {
         *self.ownership.lock().expect("no panic") = Some(ownership);
     }
 
-    /// The requests that came since the last call, by broker.
+    /// Takes the queued requests, ordered by broker.
     pub(crate) fn requests(&self) -> Vec<Request> {
         let mut requests = std::mem::take(&mut *self.requests.lock().expect("no panic"));
         requests.sort_by_key(|request| request.broker);
         requests
     }
 
-    /// The only one.
+    /// Takes the only queued request.
     #[track_caller]
     pub(crate) fn request(&self) -> Request {
         let mut requests = self.requests();
@@ -100,9 +101,9 @@ impl MarkerSender for Cluster {
     }
 
     fn send(&self, broker: i32, transactions: &[EndedTransaction], response: MarkerResponse) {
-        assert!(!self.panics.load(Ordering::Relaxed), "as planned");
+        assert!(!self.panics.load(Ordering::Relaxed), "injected panic");
         let request = Request { broker, transactions: transactions.to_vec(), response };
-        match self.is_quick.load(Ordering::Relaxed) {
+        match self.writes_markers_at_once.load(Ordering::Relaxed) {
             true => request.written(),
             false => self.requests.lock().expect("no panic").push(request),
         }
@@ -111,7 +112,7 @@ impl MarkerSender for Cluster {
 
 impl Replication for Cluster {
     fn replicated(&self, log: &Log) -> Offset {
-        match self.is_behind.load(Ordering::Relaxed) {
+        match self.followers_lag.load(Ordering::Relaxed) {
             true => log.high_watermark(),
             false => log.log_end_offset(),
         }
@@ -120,15 +121,15 @@ impl Replication for Cluster {
 
 impl CoordinatorObserver for Cluster {
     fn refused(&self, partition: i32, error: &Error) {
-        self.notes.lock().expect("no panic").push(format!("{partition} refused: {error}"));
+        self.events.lock().expect("no panic").push(format!("{partition} refused: {error}"));
     }
 
     fn not_tended(&self, partition: i32, reason: &str) {
-        self.notes.lock().expect("no panic").push(format!("{partition} not removed: {reason}"));
+        self.events.lock().expect("no panic").push(format!("{partition} maintenance failed: {reason}"));
     }
 }
 
-/// The broker with the coordinator.
+/// The broker that runs the coordinator.
 pub(crate) struct Broker {
     topic: Topic,
     pub(crate) clock: Arc<ManualClock>,
@@ -145,7 +146,7 @@ impl Deref for Broker {
 }
 
 impl Broker {
-    /// Leads so many partitions under epoch 0.
+    /// Creates a broker that leads every partition in epoch 0.
     pub(crate) fn new(partition_count: u32) -> Self {
         let broker = Self::idle(partition_count, |services| services);
         (0..partition_count as i32).for_each(|partition| broker.elect(partition, 0));
@@ -153,7 +154,7 @@ impl Broker {
         broker
     }
 
-    /// Leads nothing yet.
+    /// Creates a broker that leads no partition yet.
     pub(crate) fn idle(partition_count: u32, change: impl FnOnce(Services) -> Services) -> Self {
         let topic = Topic::new(partition_count);
         let (clock, cluster) = (Arc::new(ManualClock::new(NOW)), Arc::<Cluster>::default());
@@ -171,16 +172,16 @@ impl Broker {
         Self { topic, clock, cluster, coordinator }
     }
 
-    /// As after an error of the device.
-    pub(crate) fn open_again(&mut self, partition: i32) {
-        self.topic.open_again(partition);
+    /// Reopens a log, as after a disk error.
+    pub(crate) fn reopen(&mut self, partition: i32) {
+        self.topic.reopen(partition);
     }
 
     pub(crate) fn elect(&self, partition: i32, epoch: i32) {
         self.elect_for(self.election(partition, epoch));
     }
 
-    /// Is elected, and loads the partition.
+    /// Becomes the leader and loads the partition.
     pub(crate) fn elect_for(&self, election: Election) {
         let partition = election.log.topic_partition().partition;
         assert!(self.coordinator.become_leader(election).expect("a partition of the topic"));
@@ -191,17 +192,17 @@ impl Broker {
         self.coordinator.poll();
     }
 
-    /// Polls so many ms later.
+    /// Advances the clock, then polls.
     pub(crate) fn poll_after(&self, ms: i64) {
         self.clock.advance(ms);
         self.poll();
     }
 
     pub(crate) fn shard(&self, id: &str) -> Arc<Shard> {
-        self.coordinator.shard("", Some(id.as_bytes())).expect("it is served")
+        self.coordinator.shard("", Some(id.as_bytes())).expect("a served partition")
     }
 
-    // ---- a client ----
+    // ---- client requests ----
 
     pub(crate) fn init(&self, id: &str) -> Receiver<Answer> {
         self.init_again(id, ProducerIdAndEpoch::NONE)
@@ -246,7 +247,7 @@ impl Broker {
         answer
     }
 
-    /// A new producer whose transaction has these partitions.
+    /// Initialises a producer and opens a transaction on these partitions.
     pub(crate) fn begin(
         &self,
         id: &str,
@@ -262,13 +263,13 @@ impl Broker {
         producer
     }
 
-    /// The same, and it asks to commit it. That is done with the next poll.
+    /// Opens a transaction and requests its commit, which the next poll appends.
     pub(crate) fn decide(&self, id: &str, partitions: &[i32]) -> Receiver<Answer> {
         let producer = self.begin(id, partitions, TransactionVersion::V2);
         self.end(id, producer, true, TransactionVersion::V2)
     }
 
-    // ---- what became of it ----
+    // ---- inspection ----
 
     pub(crate) fn transaction(&self, id: &str) -> Option<Transaction> {
         self.shard(id).describe(id.as_bytes()).expect("the leader")
@@ -278,7 +279,7 @@ impl Broker {
         self.transaction(id).map(|transaction| transaction.state())
     }
 
-    /// The records of an id in the log, in order: their leader epoch and state, which a tombstone does not have.
+    /// Returns the leader epoch and state of each record of an id, in log order. A tombstone has no state.
     pub(crate) fn records(&self, id: &str) -> Vec<(i32, Option<TransactionState>)> {
         let partition = partition_for(id.as_bytes(), self.partition_count());
         let is_of = |record: &ParsedRecord| record.key.as_ref().is_some_and(|key| key[4..] == *id.as_bytes());
@@ -295,19 +296,19 @@ impl Broker {
             .collect()
     }
 
-    /// All batches of a partition, which has one segment.
-    pub(crate) fn batches(&self, partition: i32) -> Vec<redrive_tests::models::compaction::Parsed> {
+    /// Returns the batches of a partition that has one segment.
+    pub(crate) fn batches(&self, partition: i32) -> Vec<ParsedBatch> {
         let path = format!("/logs/__transaction_state-{partition}/{:020}.log", 0);
         parse(&self.memory.content(path).expect("a segment"))
     }
 }
 
 fn reply() -> (Reply, Receiver<Answer>) {
-    let (tell, told) = mpsc::channel();
-    (Box::new(move |answer| tell.send(answer).unwrap_or_default()), told)
+    let (sender, receiver) = mpsc::channel();
+    (Box::new(move |answer| sender.send(answer).unwrap_or_default()), receiver)
 }
 
-/// Partitions of a topic.
+/// Returns these partitions of the topic `orders`.
 pub(crate) fn orders(partitions: &[i32]) -> PartitionSet {
     partitions.iter().map(|partition| ("orders", *partition)).collect()
 }
@@ -316,7 +317,7 @@ pub(crate) fn producer(id: i64, producer_epoch: i16) -> ProducerIdAndEpoch {
     ProducerIdAndEpoch { producer_id: ProducerId(id), producer_epoch }
 }
 
-/// One partition with these values in its log, on a cluster at this level.
+/// Creates a broker that has loaded these records into its only partition, at this feature level.
 pub(crate) fn serving(values: &[(&str, TransactionMetadata)], level: TransactionVersion) -> Broker {
     let broker = Broker::idle(1, |services| services);
     for (id, value) in values {
@@ -328,50 +329,50 @@ pub(crate) fn serving(values: &[(&str, TransactionMetadata)], level: Transaction
     broker
 }
 
-/// InitProducerId, answered.
+/// Sends InitProducerId and returns the response.
 pub(crate) fn init_and_poll(broker: &Broker, id: &str) -> Answer {
     let answer = broker.init(id);
     broker.poll();
     answer.try_recv().expect("an answer")
 }
 
-/// Sets the size of the largest batch: nothing fits in 16 bytes.
+/// Sets `max.message.bytes`. No record fits in 16 bytes.
 pub(crate) fn set_max_message_bytes(broker: &Broker, partition: usize, max_message_bytes: u32) {
     let log = &broker.logs[partition];
-    log.set_config(LogConfig { max_message_bytes, ..log.config() }).expect("a sane setting");
+    log.set_config(LogConfig { max_message_bytes, ..log.config() }).expect("a valid setting");
 }
 
-/// An observer that keeps the thread that tells it something until it may go on.
-struct Stop {
-    told: Mutex<Sender<String>>,
-    go_on: Mutex<Receiver<()>>,
+/// An observer that reports each event and blocks its thread until released.
+struct BlockingObserver {
+    events: Mutex<Sender<String>>,
+    resume: Mutex<Receiver<()>>,
 }
 
-impl Stop {
-    fn tell(&self, what: String) {
-        self.told.lock().expect("no panic").send(what).expect("somebody listens");
-        // Always allowed once there is no one left to confirm it.
-        let _ = self.go_on.lock().expect("no panic").recv();
+impl BlockingObserver {
+    fn notify(&self, event: String) {
+        self.events.lock().expect("no panic").send(event).expect("a receiver");
+        // Stops blocking once the sender is dropped.
+        let _ = self.resume.lock().expect("no panic").recv();
     }
 }
 
-impl CoordinatorObserver for Stop {
+impl CoordinatorObserver for BlockingObserver {
     fn served(&self, partition: i32, _: i32) {
-        self.tell(format!("{partition} served"));
+        self.notify(format!("{partition} served"));
     }
 
     fn refused(&self, partition: i32, _: &Error) {
-        self.tell(format!("{partition} refused"));
+        self.notify(format!("{partition} refused"));
     }
 
     fn not_tended(&self, partition: i32, _: &str) {
-        self.tell(format!("{partition} not tended"));
+        self.notify(format!("{partition} maintenance failed"));
     }
 }
 
-/// A broker that leads nothing yet, with what it tells, and what has it go on.
-pub(crate) fn stopping(partition_count: u32) -> (Broker, Receiver<String>, Sender<()>) {
-    let ((tell, told), (go, go_on)) = (mpsc::channel(), mpsc::channel());
-    let observer = Arc::new(Stop { told: Mutex::new(tell), go_on: Mutex::new(go_on) });
-    (Broker::idle(partition_count, |services| Services { observer, ..services }), told, go)
+/// Returns an idle broker, its observer's events, and the sender that releases the observer.
+pub(crate) fn with_blocking_observer(partition_count: u32) -> (Broker, Receiver<String>, Sender<()>) {
+    let ((notify, events), (release, resume)) = (mpsc::channel(), mpsc::channel());
+    let observer = Arc::new(BlockingObserver { events: Mutex::new(notify), resume: Mutex::new(resume) });
+    (Broker::idle(partition_count, |services| Services { observer, ..services }), events, release)
 }

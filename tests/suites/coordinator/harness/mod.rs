@@ -1,6 +1,7 @@
 //! Brokers, topics and constants shared by the coordinator's tests.
 
 pub(crate) mod broker;
+pub(crate) mod error_codes;
 pub(crate) mod replica;
 pub(crate) mod topic;
 
@@ -14,7 +15,7 @@ pub(crate) const MAX_BACKOFF_MS: i64 = 5_000;
 pub(crate) const LONG_MS: i64 = 30_000;
 pub(crate) const V0: TransactionVersion = TransactionVersion::V0;
 pub(crate) const V2: TransactionVersion = TransactionVersion::V2;
-pub(crate) const WAYS: [IdleValues; 2] = [IdleValues::InLog, IdleValues::Decoded];
+pub(crate) const IDLE_VALUES: [IdleValues; 2] = [IdleValues::InLog, IdleValues::Decoded];
 /// The first segment of partition 0.
 pub(crate) const SEGMENT: &str = "/logs/__transaction_state-0/00000000000000000000.log";
 

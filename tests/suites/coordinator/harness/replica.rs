@@ -166,7 +166,7 @@ impl Replica {
                 let id = read_key(&record.key.expect("a key")).expect("a valid key").expect("an id");
                 match record.value {
                     Some(value) => {
-                        entries.insert(id, read_value(&value).expect("a value").expect("a known one"))
+                        entries.insert(id, read_value(&value).expect("a value").expect("a known version"))
                     }
                     None => entries.remove(&id),
                 };

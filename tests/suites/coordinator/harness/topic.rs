@@ -1,4 +1,4 @@
-//! A broker with the partitions of a small `__transaction_state`, in memory.
+//! A small in-memory `__transaction_state` topic, and a state manager for it.
 
 use std::num::NonZero;
 use std::ops::Deref;
@@ -22,7 +22,7 @@ use redrive::types::{ProducerId, TopicPartition};
 
 use crate::harness::{Answer, NOW};
 
-/// Producer ids from 10 on.
+/// Allocates producer ids from 10 upwards.
 pub(crate) struct Counter(AtomicI64);
 
 impl Default for Counter {
@@ -43,13 +43,13 @@ pub(crate) struct Topic {
     pub(crate) logs: Vec<Arc<Log>>,
 }
 
-/// Who has them.
-pub(crate) struct World {
+/// A state manager with its topic.
+pub(crate) struct ManagerFixture {
     topic: Topic,
     pub(crate) manager: TransactionStateManager,
 }
 
-impl Deref for World {
+impl Deref for ManagerFixture {
     type Target = Topic;
 
     fn deref(&self) -> &Topic {
@@ -78,24 +78,24 @@ impl Topic {
         NonZero::new(self.logs.len() as u32).expect("partitions")
     }
 
-    /// As after an error of the device.
-    pub(crate) fn open_again(&mut self, partition: i32) {
+    /// Reopens a log, as after a disk error.
+    pub(crate) fn reopen(&mut self, partition: i32) {
         self.logs[partition as usize] = open(&self.memory, partition);
     }
 
-    /// An id of a partition.
+    /// Returns the first id that hashes to a partition.
     pub(crate) fn id(&self, partition: i32) -> String {
         self.ids(partition).next().expect("some id has the hash")
     }
 
-    /// All ids of a partition, of which there is no end.
+    /// Returns the endless sequence of ids that hash to a partition.
     pub(crate) fn ids(&self, partition: i32) -> impl Iterator<Item = String> + use<> {
         let count = self.partition_count();
         let ids = (0..).map(|number| format!("id-{number}"));
         ids.filter(move |id| partition_for(id.as_bytes(), count) == partition)
     }
 
-    /// A record of that id as the leader of epoch 0 wrote it, replicated.
+    /// Appends and replicates a record for the partition's first id, in leader epoch 0.
     pub(crate) fn write(&self, partition: i32, state: TransactionState, partitions: &[i32]) {
         self.write_value(partition, &self.id(partition), &value(state, partitions), 0);
     }
@@ -138,8 +138,8 @@ impl Topic {
     }
 }
 
-impl World {
-    /// Two partitions.
+impl ManagerFixture {
+    /// Creates a manager for two partitions.
     pub(crate) fn new() -> Self {
         Self::with(2, StateManagerConfig::default())
     }
@@ -151,18 +151,18 @@ impl World {
         Self { topic, manager }
     }
 
-    /// As after an error of the device.
-    pub(crate) fn open_again(&mut self, partition: i32) {
-        self.topic.open_again(partition);
+    /// Reopens a log, as after a disk error.
+    pub(crate) fn reopen(&mut self, partition: i32) {
+        self.topic.reopen(partition);
     }
 
-    /// Whether that says something new.
+    /// Returns whether the election takes effect.
     pub(crate) fn elect(&self, partition: i32, epoch: i32) -> bool {
         self.manager.become_leader(self.election(partition, epoch)).expect("a partition of the topic")
     }
 
-    /// Elects, and takes up what is to be loaded next.
-    pub(crate) fn take_up(&self, partition: i32, epoch: i32) -> PartitionLoad<'_> {
+    /// Elects the broker and takes the queued load without running it.
+    pub(crate) fn start_load(&self, partition: i32, epoch: i32) -> PartitionLoad<'_> {
         assert!(self.elect(partition, epoch));
         let load = self.manager.next_load(NOW).expect("a partition waits");
         assert_eq!(load.partition(), partition);
@@ -170,23 +170,23 @@ impl World {
     }
 
     pub(crate) fn load(&self, partition: i32, epoch: i32) -> Arc<Shard> {
-        self.take_up(partition, epoch).run().expect("a load").expect("it is served")
+        self.start_load(partition, epoch).run().expect("a load").expect("a served partition")
     }
 
     pub(crate) fn error(&self, partition: i32) -> Option<CoordinatorError> {
         self.manager.shard(Some(self.id(partition).as_bytes())).err()
     }
 
-    /// What a shard says of the id of its partition.
+    /// Returns the state of the partition's first id.
     pub(crate) fn state(&self, shard: &Shard, partition: i32) -> Option<TransactionState> {
         let found = shard.describe(self.id(partition).as_bytes()).expect("the leader");
         found.map(|transaction| transaction.state())
     }
 }
 
-/// InitProducerId, by a client that had this producer before. The answer comes by itself.
+/// Sends InitProducerId with the client's previous producer.
 pub(crate) fn init(shard: &Shard, id: &str, producer: ProducerIdAndEpoch) -> Receiver<Answer> {
-    let (tell, told) = mpsc::channel();
+    let (sender, receiver) = mpsc::channel();
     let request = InitProducerIdRequest {
         transaction_timeout_ms: 60_000,
         producer,
@@ -197,12 +197,12 @@ pub(crate) fn init(shard: &Shard, id: &str, producer: ProducerIdAndEpoch) -> Rec
         id.as_bytes(),
         &request,
         NOW,
-        Box::new(move |answer| tell.send(answer).unwrap_or_default()),
+        Box::new(move |answer| sender.send(answer).unwrap_or_default()),
     );
-    told
+    receiver
 }
 
-/// A value with these partitions of one topic.
+/// Returns a record value with these partitions of `orders`.
 pub(crate) fn value(state: TransactionState, partitions: &[i32]) -> TransactionMetadata {
     let topics = TopicPartitions {
         topic: b"orders".to_vec(),
@@ -226,9 +226,9 @@ pub(crate) fn value(state: TransactionState, partitions: &[i32]) -> TransactionM
     }
 }
 
-/// Appends what waits in a shard, and replicates it.
-pub(crate) fn append_and_acknowledge(world: &World, shard: &Shard, partition: i32) {
+/// Appends, replicates and acknowledges a shard's queued records.
+pub(crate) fn append_and_acknowledge(fixture: &ManagerFixture, shard: &Shard, partition: i32) {
     shard.append_waiting(NOW);
-    world.replicate(partition);
+    fixture.replicate(partition);
     shard.acknowledge(NOW);
 }
