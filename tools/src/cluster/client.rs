@@ -1,6 +1,6 @@
 //! Authenticated connections that reopen on demand.
 
-use std::io::{Read, Write};
+use std::io::{ErrorKind, Read, Write};
 use std::num::NonZero;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -8,16 +8,19 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use kafka_protocol::protocol::Request;
+use parking_lot::Mutex;
 use redrive::replay::Cancel;
-use redrive_wire::Connection;
+use redrive_wire::{ClientError, Connection};
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, ClientConnection, StreamOwned};
 
 use super::error::ClusterError;
 use super::properties::Properties;
 use super::sasl::Sasl;
-use super::socket::{CANCEL_INTERVAL, Socket};
+use super::socket::{CANCEL_INTERVAL, Socket, Wait};
 use super::tls;
+
+const THROTTLE_MS_MAX: i32 = 300_000;
 
 trait Stream: Read + Write + Send {}
 
@@ -41,6 +44,9 @@ pub(crate) struct Broker<'a> {
     address: String,
     session: Option<Session>,
     has_answered: bool,
+    /// The broker reads no request before this time.
+    throttled_until: Instant,
+    wait: Arc<Mutex<Wait>>,
 }
 
 struct Session {
@@ -72,7 +78,14 @@ impl Client {
     }
 
     pub(crate) fn broker(&self, address: &str) -> Broker<'_> {
-        Broker { client: self, address: address.to_owned(), session: None, has_answered: false }
+        Broker {
+            client: self,
+            address: address.to_owned(),
+            session: None,
+            has_answered: false,
+            throttled_until: Instant::now(),
+            wait: Arc::default(),
+        }
     }
 
     /// Sleeps, or returns early if the client is cancelled.
@@ -83,11 +96,11 @@ impl Client {
         }
     }
 
-    fn open(&self, address: &str) -> Result<Session, ClusterError> {
+    fn open(&self, address: &str, wait: Arc<Mutex<Wait>>) -> Result<Session, ClusterError> {
         tracing::debug!(?address, self.protocol, "connecting");
         let opened = Instant::now();
         let socket =
-            Socket::connect(address, self.request_timeout, self.cancel.clone()).map_err(|error| {
+            Socket::connect(address, self.request_timeout, self.cancel.clone(), wait).map_err(|error| {
                 ClusterError::Retriable(format!(
                     "cannot connect: {error}; check the address and that the broker is running"
                 ))
@@ -117,7 +130,17 @@ impl Broker<'_> {
         &self.address
     }
 
-    /// Sends a request at the highest of `versions` that the broker supports.
+    /// The wait of the current or last request.
+    pub(crate) fn wait(&self) -> Arc<Mutex<Wait>> {
+        Arc::clone(&self.wait)
+    }
+
+    /// Delays the next request by a response's `throttle_time_ms`, for which the broker mutes the connection (KIP-219).
+    pub(crate) fn throttle(&mut self, ms: i32) {
+        self.throttled_until = Instant::now() + Duration::from_millis(ms.clamp(0, THROTTLE_MS_MAX) as u64);
+    }
+
+    /// Sends a request at the highest of `versions` that the broker supports. It may be sent twice.
     pub(crate) fn call<R: Request>(
         &mut self,
         request: &R,
@@ -143,12 +166,31 @@ impl Broker<'_> {
         request: &R,
         versions: RangeInclusive<i16>,
     ) -> Result<R::Response, ClusterError> {
+        self.client.sleep(self.throttled_until.saturating_duration_since(Instant::now()));
         // The broker drops a connection that is used after its SASL session has expired.
-        let current = self.session.take().filter(|session| session.opened.elapsed() < session.lifetime / 2);
-        let mut session = current.map_or_else(|| self.client.open(&self.address), Ok)?;
-        let version = session.connection.version::<R>(versions)?;
-        let response = session.connection.call_at(request, version)?;
-        (self.session, self.has_answered) = (Some(session), true);
-        Ok(response)
+        let mut current =
+            self.session.take().filter(|session| session.opened.elapsed() < session.lifetime / 2);
+        loop {
+            let is_connecting = current.is_none();
+            *self.wait.lock() = Wait { is_connecting, ..Wait::default() };
+            let mut session =
+                current.take().map_or_else(|| self.client.open(&self.address, self.wait()), Ok)?;
+            let version = session.connection.version::<R>(versions.clone())?;
+            match session.connection.call_at(request, version) {
+                // Brokers and proxies close idle connections. Only a new one shows whether the broker is down.
+                Err(error) if !is_connecting && is_closed(&error) => {}
+                response => {
+                    let response = response?;
+                    (self.session, self.has_answered) = (Some(session), true);
+                    return Ok(response);
+                }
+            }
+        }
     }
+}
+
+fn is_closed(error: &ClientError) -> bool {
+    use ErrorKind::{BrokenPipe, ConnectionAborted, ConnectionReset, UnexpectedEof};
+    let ClientError::Io(error) = error else { return false };
+    matches!(error.kind(), BrokenPipe | ConnectionAborted | ConnectionReset | UnexpectedEof)
 }

@@ -34,6 +34,11 @@ impl ClusterError {
         })
     }
 
+    /// Says that the address at the start of the message came from the cluster, not from the user.
+    pub(crate) fn advertised_by(self, broker: i32) -> Self {
+        self.map(|text| format!("broker {broker}, advertised as {text}"))
+    }
+
     /// Rewrites the message.
     pub(crate) fn map(self, rewrite: impl FnOnce(String) -> String) -> Self {
         match self {

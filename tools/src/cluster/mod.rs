@@ -17,4 +17,5 @@ mod topology;
 pub(crate) use client::{Broker, Client};
 pub(crate) use error::ClusterError;
 pub(crate) use flags::ClusterFlags;
+pub(crate) use socket::Wait;
 pub(crate) use topology::{Bootstrap, Leader, Topology, topic_name};

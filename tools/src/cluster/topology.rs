@@ -24,6 +24,16 @@ pub(crate) struct Topology {
     pub(crate) brokers: BTreeMap<i32, String>,
     /// By partition. Never empty.
     pub(crate) leaders: Vec<Leader>,
+    /// By partition.
+    pub(crate) replicas: Vec<Replicas>,
+}
+
+/// The node ids of a partition's replicas.
+#[derive(Clone, Debug)]
+pub(crate) struct Replicas {
+    /// The preferred leader is first.
+    pub(crate) assigned: Vec<i32>,
+    pub(crate) in_sync: Vec<i32>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,6 +60,7 @@ impl Topology {
         let request =
             MetadataRequest::default().with_topics(Some(vec![topic])).with_allow_auto_topic_creation(false);
         let response = broker.call(&request, 9..=12)?;
+        broker.throttle(response.throttle_time_ms);
         Self::parse(response).map_err(|error| error.map(|text| format!("{}: {text}", broker.address())))
     }
 
@@ -85,15 +96,27 @@ impl Topology {
                 .iter()
                 .map(|p| Leader { id: p.leader_id.0, epoch: p.leader_epoch })
                 .collect(),
+            replicas: topic
+                .partitions
+                .iter()
+                .map(|p| Replicas {
+                    assigned: p.replica_nodes.iter().map(|id| id.0).collect(),
+                    in_sync: p.isr_nodes.iter().map(|id| id.0).collect(),
+                })
+                .collect(),
         })
     }
 }
 
 impl<'a> Bootstrap<'a> {
+    /// Does not connect yet.
+    pub(crate) fn new(client: &'a Client) -> Self {
+        Self { client, brokers: client.bootstrap.iter().map(|address| client.broker(address)).collect() }
+    }
+
     /// Tries each bootstrap server once.
     pub(crate) fn connect(client: &'a Client) -> Result<(Self, Topology), Failure> {
-        let brokers = client.bootstrap.iter().map(|address| client.broker(address)).collect();
-        let mut bootstrap = Self { client, brokers };
+        let mut bootstrap = Self::new(client);
         match bootstrap.topology() {
             Err(_) if client.cancel.is_cancelled() => Err(Failure::Interrupted),
             topology => Ok((bootstrap, topology?)),
