@@ -1,11 +1,22 @@
 //! Fetches the partitions of one leader.
+//!
+//! Followers are never read: their high watermarks lag, and each replica is compacted independently.
 
 use std::num::NonZero;
+use std::ops::RangeInclusive;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use kafka_protocol::messages::fetch_request::{FetchPartition, FetchTopic};
+use kafka_protocol::messages::fetch_response::PartitionData;
 use kafka_protocol::messages::list_offsets_request::{ListOffsetsPartition, ListOffsetsTopic};
-use kafka_protocol::messages::{FetchRequest, ListOffsetsRequest};
+use kafka_protocol::messages::offset_for_leader_epoch_request::{
+    OffsetForLeaderPartition, OffsetForLeaderTopic,
+};
+use kafka_protocol::messages::{
+    FetchRequest, FetchResponse, ListOffsetsRequest, OffsetForLeaderEpochRequest,
+};
+use kafka_protocol::protocol::Request;
 use parking_lot::Mutex;
 use redrive::types::Offset;
 
@@ -20,11 +31,13 @@ const FETCH_BYTES: u64 = 4 << 20;
 const FETCH_WAIT: Duration = Duration::from_millis(500);
 /// The pause after a fetch that reached the end of every partition. Without it, each commit would cost a request.
 const FOLLOW_PAUSE: Duration = Duration::from_millis(50);
-const THROTTLE_MS_MAX: i32 = 30_000;
 /// The only version that has both divergence detection (KIP-595) and topic names.
 const FETCH_VERSION: i16 = 12;
+/// The last version that a leader must serve itself, instead of naming a preferred read replica (KIP-392).
+const LEADER_FETCH_VERSION: i16 = 10;
 const LATEST: i64 = -1;
 const EARLIEST: i64 = -2;
+const MAX_TIMESTAMP: i64 = -3;
 
 /// The state that the threads of all leaders share.
 pub(super) struct Fetcher<'a> {
@@ -35,6 +48,8 @@ pub(super) struct Fetcher<'a> {
     pub(super) max_rate: Option<NonZero<u64>>,
     /// The time by which the rate limit allows all bytes received so far.
     pub(super) next_fetch: Mutex<Instant>,
+    /// Whether a leader has named a preferred read replica.
+    pub(super) is_redirected: AtomicBool,
     pub(super) bar: Bar,
 }
 
@@ -61,10 +76,17 @@ impl Fetcher<'_> {
             })?;
         }
         let started = Instant::now();
-        while !replicas.is_empty() && started.elapsed() < ROUND && !self.client.cancel.is_cancelled() {
-            // The broker fills the response in request order, so the copy that is furthest behind goes first.
+        while started.elapsed() < ROUND && !self.client.cancel.is_cancelled() {
+            let version = if self.is_redirected.load(Relaxed) { LEADER_FETCH_VERSION } else { FETCH_VERSION };
+            if version == LEADER_FETCH_VERSION {
+                check_divergence(broker, &mut replicas)?;
+            }
+            if replicas.is_empty() {
+                break;
+            }
+            // The broker fills the response in request order, so the copy that lags most is first.
             replicas.sort_by_key(|replica| (replica.has_caught_up, replica.state.as_of_ms));
-            self.fetch(broker, &mut replicas)?;
+            self.fetch(broker, &mut replicas, version)?;
             replicas.retain(|replica| {
                 self.needs(replica) && replica.invalid.is_none() && replica.failing.is_none()
             });
@@ -72,32 +94,48 @@ impl Fetcher<'_> {
         Ok(())
     }
 
-    fn fetch(&self, broker: &mut Broker<'_>, replicas: &mut [&mut Replica]) -> Result<(), Failure> {
+    fn fetch(
+        &self,
+        broker: &mut Broker<'_>,
+        replicas: &mut [&mut Replica],
+        version: i16,
+    ) -> Result<(), Failure> {
         let (sent, sent_ms) = (Instant::now(), now_ms());
-        let response = broker.call(&self.request(replicas), FETCH_VERSION..=FETCH_VERSION);
+        let response = call(broker, replicas, &self.request(replicas, version), version..=version);
         let response = match response.and_then(|found| ClusterError::check(found.error_code).map(|()| found))
         {
             Ok(response) => response,
             Err(error) => return fail_all(replicas, &error),
         };
-        let partitions = response.responses.first().map_or(&[][..], |topic| &topic.partitions);
-        let bytes: u64 =
-            partitions.iter().flat_map(|data| &data.records).map(|records| records.len() as u64).sum();
-        let throttle = Duration::from_millis(response.throttle_time_ms.clamp(0, THROTTLE_MS_MAX) as u64);
-        let is_empty = bytes == 0 && throttle.is_zero();
-        let context = FetchContext { sent_ms, delete_retention_ms: self.delete_retention_ms, is_empty };
-        let (mut has_advanced, mut is_at_end) = (false, true);
+        broker.throttle(response.throttle_time_ms);
+        if partitions(&response).any(|data| data.preferred_read_replica.0 >= 0) {
+            self.is_redirected.store(true, Relaxed);
+            return Ok(());
+        }
+        let (mut bytes, mut has_advanced, mut is_at_end) = (0, false, true);
         for replica in &mut *replicas {
-            match partitions.iter().find(|data| data.partition_index == replica.state.partition) {
-                Some(data) => {
-                    let before = replica.fetched_bytes;
-                    replica.apply(data, &context)?;
-                    has_advanced |= replica.fetched_bytes > before || replica.invalid.is_some();
-                    is_at_end &= replica.log.log_end_offset().0 >= data.high_watermark;
+            let Some(data) =
+                partitions(&response).find(|data| data.partition_index == replica.state.partition)
+            else {
+                if response.throttle_time_ms <= 0 {
+                    replica.fail(omitted())?;
                 }
-                None if throttle.is_zero() => replica.fail(omitted())?,
-                None => {}
-            }
+                continue;
+            };
+            // A broker returns the first batch that it finds even if that exceeds the size limits (KIP-74).
+            bytes += data.records.as_ref().map_or(0, |records| records.len() as u64);
+            let is_empty = bytes == 0 && response.throttle_time_ms <= 0;
+            let ends_in_gap = is_empty && has_compacted_tail(broker, replica, data)?;
+            let context = FetchContext {
+                sent_ms,
+                delete_retention_ms: self.delete_retention_ms,
+                is_empty,
+                ends_in_gap,
+            };
+            let before = replica.fetched_bytes;
+            replica.apply(data, &context)?;
+            has_advanced |= replica.fetched_bytes > before || replica.invalid.is_some();
+            is_at_end &= replica.log.log_end_offset().0 >= data.high_watermark;
         }
         if bytes > 0 && !has_advanced {
             let address = broker.address();
@@ -106,20 +144,21 @@ impl Fetcher<'_> {
             )));
         }
         self.bar.add_bytes(bytes);
-        let pause = if self.follow && (is_at_end || is_empty) { FOLLOW_PAUSE } else { Duration::ZERO };
-        self.client.sleep(self.rate_delay(sent, bytes).max(throttle).max(pause));
+        let pause = if self.follow && (is_at_end || bytes == 0) { FOLLOW_PAUSE } else { Duration::ZERO };
+        self.client.sleep(self.rate_delay(sent, bytes).max(pause));
         Ok(())
     }
 
-    fn request(&self, replicas: &[&mut Replica]) -> FetchRequest {
+    fn request(&self, replicas: &[&mut Replica], version: i16) -> FetchRequest {
         let max_bytes =
             self.max_rate.map_or(FETCH_BYTES, |rate| (rate.get() / 10).clamp(1, FETCH_BYTES)) as i32;
         let partitions = replicas.iter().map(|replica| {
+            let last_epoch = replica.log.leader_epochs().latest_epoch().filter(|_| version == FETCH_VERSION);
             FetchPartition::default()
                 .with_partition(replica.state.partition)
                 .with_current_leader_epoch(replica.leader_epoch)
                 .with_fetch_offset(replica.log.log_end_offset().0)
-                .with_last_fetched_epoch(replica.log.leader_epochs().latest_epoch().unwrap_or(-1))
+                .with_last_fetched_epoch(last_epoch.unwrap_or(-1))
                 .with_partition_max_bytes(max_bytes)
         });
         FetchRequest::default()
@@ -139,12 +178,87 @@ impl Fetcher<'_> {
     }
 }
 
+fn partitions(response: &FetchResponse) -> impl Iterator<Item = &PartitionData> {
+    response.responses.iter().take(1).flat_map(|topic| &topic.partitions)
+}
+
+/// Whether the cleaner has removed every record from the end of the copy to the high watermark.
+///
+/// An empty response does not prove that, so the leader must also report no newer record (KIP-734).
+fn has_compacted_tail(
+    broker: &mut Broker<'_>,
+    replica: &mut Replica,
+    data: &PartitionData,
+) -> Result<bool, Failure> {
+    let (position, mut is_compacted) = (replica.log.log_end_offset().0, false);
+    if data.error_code == 0 && position < data.high_watermark {
+        list_offsets(broker, &mut vec![replica], MAX_TIMESTAMP, |_, newest| {
+            is_compacted = newest < position;
+            Ok(())
+        })?;
+    }
+    Ok(is_compacted)
+}
+
+/// Compares each copy with the leader's log once per leader epoch (KIP-320), and removes those that fail or diverge.
+fn check_divergence(broker: &mut Broker<'_>, replicas: &mut Vec<&mut Replica>) -> Result<(), Failure> {
+    let unchecked = |replica: &Replica| {
+        replica
+            .log
+            .leader_epochs()
+            .latest_epoch()
+            .filter(|_| replica.checked_epoch != Some(replica.leader_epoch))
+    };
+    let partitions = replicas.iter().filter_map(|replica| {
+        let partition = OffsetForLeaderPartition::default().with_leader_epoch(unchecked(replica)?);
+        Some(
+            partition.with_partition(replica.state.partition).with_current_leader_epoch(replica.leader_epoch),
+        )
+    });
+    let topic =
+        OffsetForLeaderTopic::default().with_topic(topic_name()).with_partitions(partitions.collect());
+    if topic.partitions.is_empty() {
+        return Ok(());
+    }
+    let request =
+        OffsetForLeaderEpochRequest::default().with_replica_id((-1).into()).with_topics(vec![topic]);
+    let response =
+        call(broker, replicas, &request, 3..=4).inspect(|found| broker.throttle(found.throttle_time_ms));
+    for replica in std::mem::take(replicas) {
+        if let Some(last_epoch) = unchecked(replica) {
+            let end = response.as_ref().map_err(Clone::clone).and_then(|response| {
+                let mut partitions = response.topics.iter().flat_map(|topic| &topic.partitions);
+                let found = partitions
+                    .find(|found| found.partition == replica.state.partition)
+                    .ok_or_else(omitted)?;
+                ClusterError::check(found.error_code).map(|()| found)
+            });
+            match end {
+                Ok(end)
+                    if end.leader_epoch < last_epoch || end.end_offset < replica.log.log_end_offset().0 =>
+                {
+                    replica.diverge();
+                    continue;
+                }
+                Ok(_) => {}
+                Err(error) => {
+                    replica.fail(error)?;
+                    continue;
+                }
+            }
+        }
+        replica.checked_epoch = Some(replica.leader_epoch);
+        replicas.push(replica);
+    }
+    Ok(())
+}
+
 /// Passes each replica its offset for `timestamp`, and removes those that fail or become invalid.
 fn list_offsets(
     broker: &mut Broker<'_>,
     replicas: &mut Vec<&mut Replica>,
     timestamp: i64,
-    apply: impl Fn(&mut Replica, i64) -> Result<(), Failure>,
+    mut apply: impl FnMut(&mut Replica, i64) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
     if replicas.is_empty() {
         return Ok(());
@@ -156,8 +270,9 @@ fn list_offsets(
             .with_timestamp(timestamp)
     });
     let topic = ListOffsetsTopic::default().with_name(topic_name()).with_partitions(partitions.collect());
-    let response = broker
-        .call(&ListOffsetsRequest::default().with_replica_id((-1).into()).with_topics(vec![topic]), 5..=7);
+    let request = ListOffsetsRequest::default().with_replica_id((-1).into()).with_topics(vec![topic]);
+    let response =
+        call(broker, replicas, &request, 5..=7).inspect(|found| broker.throttle(found.throttle_time_ms));
     for replica in std::mem::take(replicas) {
         let offset = response.as_ref().map_err(Clone::clone).and_then(|response| {
             let mut partitions = response.topics.iter().flat_map(|topic| &topic.partitions);
@@ -165,7 +280,8 @@ fn list_offsets(
                 .find(|found| found.partition_index == replica.state.partition)
                 .ok_or_else(omitted)?;
             ClusterError::check(found.error_code)?;
-            if found.offset < 0 { Err(omitted()) } else { Ok(found.offset) }
+            // Only a log without records has no newest one.
+            if found.offset < 0 && timestamp != MAX_TIMESTAMP { Err(omitted()) } else { Ok(found.offset) }
         });
         match offset {
             Ok(offset) => {
@@ -176,6 +292,16 @@ fn list_offsets(
         }
     }
     Ok(())
+}
+
+/// Sends a request to the leader of `replicas`, which is not empty.
+fn call<R: Request>(
+    broker: &mut Broker<'_>,
+    replicas: &[&mut Replica],
+    request: &R,
+    versions: RangeInclusive<i16>,
+) -> Result<R::Response, ClusterError> {
+    broker.call(request, versions).map_err(|error| error.advertised_by(replicas[0].state.leader))
 }
 
 fn fail_all(replicas: &mut [&mut Replica], error: &ClusterError) -> Result<(), Failure> {

@@ -24,6 +24,8 @@ pub(super) struct Replica {
     pub(super) log: Arc<Log>,
     pub(super) state: PartitionState,
     pub(super) leader_epoch: i32,
+    /// The leader epoch in which the copy was last compared with the leader's log.
+    pub(super) checked_epoch: Option<i32>,
     /// The offset to reach, and the Unix time in ms at which it was the high watermark.
     pub(super) target: Option<(i64, i64)>,
     /// Whether a target was reached in this run.
@@ -40,8 +42,10 @@ pub(super) struct Replica {
 pub(super) struct FetchContext {
     pub(super) sent_ms: i64,
     pub(super) delete_retention_ms: i64,
-    /// No partition has records, so none was left out for lack of space.
+    /// The partition has no records, and neither a quota nor a size limit explains that.
     pub(super) is_empty: bool,
+    /// The leader has confirmed that it has no record from the end of the copy to the high watermark.
+    pub(super) ends_in_gap: bool,
 }
 
 impl Replica {
@@ -52,6 +56,7 @@ impl Replica {
             log,
             state,
             leader_epoch: -1,
+            checked_epoch: None,
             target: None,
             has_caught_up: false,
             invalid,
@@ -93,15 +98,14 @@ impl Replica {
     /// Applies this partition's part of a Fetch response.
     pub(super) fn apply(&mut self, data: &PartitionData, context: &FetchContext) -> Result<(), Failure> {
         if data.diverging_epoch.end_offset >= 0 || data.error_code == ResponseError::OffsetOutOfRange.code() {
-            self.invalidate("the leader's log was truncated");
+            self.diverge();
             return Ok(());
         }
         if let Err(error) = ClusterError::check(data.error_code) {
             return self.fail(error);
         }
         let (records, position) = (data.records.as_deref().unwrap_or_default(), self.log.log_end_offset().0);
-        // The cleaner may have removed every record up to the high watermark.
-        let ends_in_gap = context.is_empty && position < data.high_watermark;
+        let ends_in_gap = context.ends_in_gap;
         if self.log.size() == 0 {
             self.state.as_of_ms = if self.state.complete { self.state.as_of_ms } else { context.sent_ms };
         } else if self.is_stale(context.delete_retention_ms) && (ends_in_gap || has_gap(records, position)) {
@@ -121,13 +125,19 @@ impl Replica {
             }
             _ if context.is_empty => {
                 return self.fail(ClusterError::Retriable(format!(
-                    "the leader returns no records at offset {position}"
+                    "broker {} returns no records at offset {position}, before the end of its log; check that broker's log",
+                    self.state.leader
                 )));
             }
             _ => {}
         }
         self.failing = None;
         self.set_log_start(Offset(data.log_start_offset))
+    }
+
+    /// Marks the copy as having records that the leader lacks.
+    pub(super) fn diverge(&mut self) {
+        self.invalidate("the leader's log was truncated");
     }
 
     /// Records a retriable error, or returns a fatal one.

@@ -62,6 +62,7 @@ impl<'a> Mirror<'a> {
             delete_retention_ms: DEFAULT_DELETE_RETENTION_MS,
             max_rate: flags.max_rate,
             next_fetch: Mutex::new(Instant::now()),
+            is_redirected: false.into(),
             bar: Bar::new("mirroring", console.shows_progress),
         };
         let directory = Directory::open(out, &topology)?;

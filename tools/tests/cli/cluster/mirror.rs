@@ -51,6 +51,63 @@ fn a_second_run_fetches_only_new_batches() {
 }
 
 #[test]
+fn a_leader_that_names_a_preferred_read_replica_is_copied_whole() {
+    let (mock, session) = Mock::start();
+    mock.state().redirects = true;
+    assert_eq!(session.run(MIRROR).expect(0).stderr, "");
+    assert_eq!(ids(&session), 40);
+    let mut running = session.spawn("mirror @ --out copy --follow");
+    running.wait_for("caught up");
+    mock.state().partitions[0].elect(1);
+    mock.state().partitions[0].append("new", Some(1));
+    wait_for("the new record", || is_identical(&mock, &session));
+    assert!(!running.stop(Signal::SIGTERM).expect(0).stderr.contains("again"));
+    assert_eq!(ids(&session), 41);
+}
+
+#[test]
+fn an_empty_response_before_the_last_record_leaves_the_mirror_incomplete() {
+    for (withholds_from, high_watermark) in [(Some(0), None), (Some(19), None), (None, Some(12))] {
+        let (mock, session) = Mock::start();
+        let set = |values| {
+            let partition = &mut mock.state().partitions[0];
+            (partition.withholds_from, partition.high_watermark) = values;
+        };
+        set((withholds_from, high_watermark));
+        session.says("mirror @ --out copy --timeout 0s", 3, "broker 0 returns no records at offset");
+        session.says("list copy", 3, "incomplete mirror");
+        set((None, None));
+        session.run(MIRROR).expect(0);
+        assert_eq!(ids(&session), 40);
+    }
+}
+
+#[test]
+fn a_compacted_tail_completes_the_mirror() {
+    for (kept, redirects) in [(0, false), (15, false), (15, true)] {
+        let (mock, session) = Mock::start();
+        mock.state().partitions[0].batches.truncate(kept);
+        mock.state().partitions[1].elect(0);
+        mock.state().redirects = redirects;
+        mock.state().throttled = 3;
+        assert_eq!(session.run(MIRROR).expect(0).stderr, "");
+        assert_eq!(ids(&session), 20 + kept);
+    }
+}
+
+#[test]
+fn an_unreachable_leader_is_named_with_its_advertised_address() {
+    let (mock, session) = Mock::start();
+    // The local end of our own connection is a port on which nothing can listen.
+    let held = std::net::TcpStream::connect(&session.bootstrap).unwrap();
+    let closed = held.local_addr().unwrap();
+    mock.state().ports[1] = closed.port();
+    for line in ["mirror @ --out copy --timeout 0s", "profile @ --timeout 0s"] {
+        session.says(line, 3, &format!("broker 1, advertised as {closed}: cannot connect"));
+    }
+}
+
+#[test]
 fn profile_estimates_each_leader_of_a_live_cluster() {
     let (mock, session) = Mock::start();
     mock.state().partitions[1].append("new", Some(4));
@@ -125,8 +182,9 @@ fn following_survives_the_loss_of_the_bootstrap_broker() {
 
 #[test]
 fn truncated_records_are_dropped() {
-    for rewritten in [0, 5, 9] {
+    for (rewritten, redirects) in [(0, false), (5, false), (9, false), (0, true), (5, true), (9, true)] {
         let (mock, session) = mirrored();
+        mock.state().redirects = redirects;
         {
             let partition = &mut mock.state().partitions[0];
             partition.elect(1);

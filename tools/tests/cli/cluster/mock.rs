@@ -20,6 +20,9 @@ use kafka_protocol::messages::list_offsets_response::{
 use kafka_protocol::messages::metadata_response::{
     MetadataResponseBroker, MetadataResponsePartition, MetadataResponseTopic,
 };
+use kafka_protocol::messages::offset_for_leader_epoch_response::{
+    EpochEndOffset, OffsetForLeaderTopicResult,
+};
 use kafka_protocol::messages::*;
 use kafka_protocol::protocol::{Request, decode_request_header_from_buffer};
 use parking_lot::{Mutex, MutexGuard};
@@ -41,6 +44,16 @@ pub(super) struct State {
     pub(super) delete_retention_ms: Option<&'static str>,
     /// The number of fetches to answer with only a throttle time.
     pub(super) throttled: u32,
+    /// The throttle time of this API's responses, for which the connection is then muted.
+    pub(super) quota: Option<(ApiKey, u16)>,
+    /// The time in ms that this API takes.
+    pub(super) slow: Option<(ApiKey, u16)>,
+    /// The connection is closed after each response of this API.
+    pub(super) closes_after: Option<ApiKey>,
+    /// Leaders name the other broker as the preferred read replica.
+    pub(super) redirects: bool,
+    /// This broker is in no ISR.
+    pub(super) lagging: Option<i32>,
     /// This broker closes every connection.
     pub(super) down: Option<i32>,
     /// This broker delays its responses.
@@ -67,6 +80,10 @@ pub(super) struct Partition {
     pub(super) error: i16,
     /// Fetches fail from this offset on.
     pub(super) stops_at: Option<i64>,
+    /// Fetches return no records from this offset on, and no error.
+    pub(super) withholds_from: Option<i64>,
+    /// The high watermark in Fetch responses, if it is below the end.
+    pub(super) high_watermark: Option<i64>,
 }
 
 impl Mock {
@@ -126,12 +143,18 @@ impl Partition {
     }
 
     pub(super) fn bytes_from(&self, offset: i64) -> Vec<u8> {
-        let range = offset..self.stops_at.unwrap_or(self.end);
+        let range = offset..self.stops_at.or(self.withholds_from).or(self.high_watermark).unwrap_or(self.end);
         self.batches
             .iter()
             .filter(|batch| range.contains(&batch.base_offset))
             .flat_map(BatchSpec::encode)
             .collect()
+    }
+
+    /// The offset at which a leader epoch ends.
+    fn epoch_end(&self, epoch: i32) -> i64 {
+        let newer = self.batches.iter().find(|batch| batch.partition_leader_epoch > epoch);
+        newer.filter(|_| epoch >= 0).map_or(self.end, |batch| batch.base_offset)
     }
 
     fn error_for(&self, broker: i32, epoch: i32) -> i16 {
@@ -152,9 +175,23 @@ fn serve(state: &Mutex<State>, id: i32, mut stream: impl Read + Write) -> io::Re
         while state.lock().frozen == Some(id) {
             thread::sleep(Duration::from_millis(10));
         }
-        let response = state.lock().respond(id, frame.into()).ok_or(io::ErrorKind::ConnectionAborted)?;
+        let key = ApiKey::try_from(i16::from_be_bytes([frame[0], frame[1]])).unwrap();
+        let mut state = state.lock();
+        let response = state.respond(id, frame.into()).ok_or(io::ErrorKind::ConnectionAborted)?;
+        let [delay, mute] = [state.slow, state.quota].map(|of| Duration::from_millis(ms_for(of, key).into()));
+        let closes = state.closes_after == Some(key);
+        drop(state);
+        thread::sleep(delay);
         stream.write_all(&response)?;
+        thread::sleep(mute);
+        if closes {
+            return Ok(());
+        }
     }
+}
+
+fn ms_for(setting: Option<(ApiKey, u16)>, key: ApiKey) -> u16 {
+    setting.filter(|(of, _)| *of == key).map_or(0, |(_, ms)| ms)
 }
 
 fn answer<R: Request>(
@@ -187,7 +224,10 @@ impl State {
             ApiKey::Metadata => answer(header, body, |request| self.metadata(&request)),
             ApiKey::DescribeConfigs => answer(header, body, |_: DescribeConfigsRequest| self.configs()),
             ApiKey::ListOffsets => answer(header, body, |request| self.list_offsets(id, &request)),
-            ApiKey::Fetch => answer(header, body, |request| self.fetch(id, &request)),
+            ApiKey::OffsetForLeaderEpoch => answer(header, body, |request| self.epoch_ends(id, &request)),
+            ApiKey::Fetch => {
+                answer(header, body, |request| self.fetch(id, &request, header.request_api_version))
+            }
             ApiKey::DescribeTransactions => answer(header, body, |request| self.describe(id, request)),
             _ => panic!("{key:?} is not known to be read-only"),
         };
@@ -218,13 +258,18 @@ impl State {
                 .with_port(port.into())
         });
         let partitions = self.partitions.iter().zip(0..).map(|(partition, index)| {
-            let found = MetadataResponsePartition::default().with_partition_index(index);
+            let replicas = vec![BrokerId(index % 2), BrokerId(1 - index % 2)];
+            let found = MetadataResponsePartition::default()
+                .with_partition_index(index)
+                .with_isr_nodes(replicas.iter().copied().filter(|id| self.lagging != Some(id.0)).collect())
+                .with_replica_nodes(replicas);
             found.with_leader_id(partition.leader.into()).with_leader_epoch(partition.epoch)
         });
         let topic = MetadataResponseTopic::default()
             .with_error_code(self.topic_error)
             .with_partitions(partitions.collect());
         MetadataResponse::default()
+            .with_throttle_time_ms(ms_for(self.quota, ApiKey::Metadata).into())
             .with_cluster_id(Some(self.cluster_id.into()))
             .with_brokers(brokers.collect())
             .with_topics(vec![topic])
@@ -246,14 +291,31 @@ impl State {
             ListOffsetsPartitionResponse::default()
                 .with_partition_index(asked.partition_index)
                 .with_error_code(partition.error_for(id, asked.current_leader_epoch))
-                .with_offset(if asked.timestamp == -2 { partition.start } else { partition.end })
+                .with_offset(match asked.timestamp {
+                    -3 => partition.batches.last().map_or(-1, |batch| batch.base_offset),
+                    -2 => partition.start,
+                    _ => partition.end,
+                })
         });
         ListOffsetsResponse::default()
             .with_topics(vec![ListOffsetsTopicResponse::default().with_partitions(partitions.collect())])
     }
 
-    /// Returns at most 1,000 bytes, and like Kafka cuts the last batch short.
-    fn fetch(&mut self, id: i32, request: &FetchRequest) -> FetchResponse {
+    fn epoch_ends(&self, id: i32, request: &OffsetForLeaderEpochRequest) -> OffsetForLeaderEpochResponse {
+        let partitions = request.topics[0].partitions.iter().map(|asked| {
+            let partition = &self.partitions[asked.partition as usize];
+            EpochEndOffset::default()
+                .with_partition(asked.partition)
+                .with_error_code(partition.error_for(id, asked.current_leader_epoch))
+                .with_leader_epoch(asked.leader_epoch)
+                .with_end_offset(partition.epoch_end(asked.leader_epoch))
+        });
+        OffsetForLeaderEpochResponse::default()
+            .with_topics(vec![OffsetForLeaderTopicResult::default().with_partitions(partitions.collect())])
+    }
+
+    /// Returns at most 1,000 bytes, and like Kafka truncates the last batch.
+    fn fetch(&mut self, id: i32, request: &FetchRequest, version: i16) -> FetchResponse {
         assert_eq!(request.replica_id.0, -1, "a follower's fetch would move the high watermark");
         if self.throttled > 0 {
             self.throttled -= 1;
@@ -263,14 +325,9 @@ impl State {
         let partitions = request.topics[0].partitions.iter().map(|asked| {
             let partition = &self.partitions[asked.partition as usize];
             let mut data = PartitionData::default().with_partition_index(asked.partition);
-            let newer = partition
-                .batches
-                .iter()
-                .find(|batch| batch.partition_leader_epoch > asked.last_fetched_epoch);
-            let epoch_end = newer
-                .filter(|_| asked.last_fetched_epoch >= 0)
-                .map_or(partition.end, |batch| batch.base_offset);
+            let epoch_end = partition.epoch_end(asked.last_fetched_epoch);
             match partition.error_for(id, asked.current_leader_epoch) {
+                0 if self.redirects && version >= 11 => data.preferred_read_replica = BrokerId(1 - id),
                 0 if !(partition.start..=partition.end).contains(&asked.fetch_offset) => data.error_code = 1,
                 0 if partition.stops_at == Some(asked.fetch_offset) => data.error_code = 6,
                 0 if epoch_end < asked.fetch_offset => data.diverging_epoch.end_offset = epoch_end,
@@ -282,7 +339,8 @@ impl State {
                 }
                 error => data.error_code = error,
             }
-            data.with_high_watermark(partition.end).with_log_start_offset(partition.start)
+            data.with_high_watermark(partition.high_watermark.unwrap_or(partition.end))
+                .with_log_start_offset(partition.start)
         });
         FetchResponse::default()
             .with_responses(vec![FetchableTopicResponse::default().with_partitions(partitions.collect())])
@@ -299,6 +357,8 @@ impl State {
             };
             TransactionState::default().with_transactional_id(id).with_error_code(error)
         });
-        DescribeTransactionsResponse::default().with_transaction_states(states.collect())
+        DescribeTransactionsResponse::default()
+            .with_throttle_time_ms(ms_for(self.quota, ApiKey::DescribeTransactions).into())
+            .with_transaction_states(states.collect())
     }
 }
