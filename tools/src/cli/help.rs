@@ -12,7 +12,7 @@ Exit status:
 pub(super) const CLUSTER_EXIT_STATUS: &str = "\
 Exit status:
   0    finished, or stopped by a signal with a complete result
-  1    probe only: a window was longer than --max-window
+  1    probe only: a window was longer than --max-window, or --wait-for timed out
   2    invalid usage or client properties
   3    the cluster could not be read, or the output could not be written
   130  interrupted before there was a complete result";
@@ -49,6 +49,7 @@ compact /var/lib/kafka/data --topic __consumer_offsets --out compacted
 mirror --bootstrap-server kafka-1:9092 --out cluster
 mirror --bootstrap-server kafka-1:9093 --command-config client.properties --out cluster -f
 probe --bootstrap-server kafka-1:9092 --out restart
+probe --bootstrap-server kafka-1:9092,kafka-2:9092 --wait-for balanced
 probe --bootstrap-server kafka-1:9092 --duration 10m --max-window 30s --format ndjson
 completions bash > ~/.local/share/bash-completion/completions/redrive
 man list | man -l -

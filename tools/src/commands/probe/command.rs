@@ -2,16 +2,20 @@
 
 use std::collections::BTreeSet;
 use std::io::{self, Write};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use std::{mem, thread};
 
+use clap::builder::ArgPredicate;
 use redrive::io::{FileSystem, replace_file};
+use serde::Serialize;
 
-use super::formats;
+use super::gate::{Gate, Goal};
 use super::poller::Poller;
 use super::windows::{Report, Window};
-use crate::cluster::{Bootstrap, Client, ClusterFlags};
+use super::{formats, http};
+use crate::cluster::{Bootstrap, Client, ClusterError, ClusterFlags, Topology};
 use crate::failure::{Failure, Status};
 use crate::input::values::parse_duration;
 use crate::output::console::{Console, Style};
@@ -22,9 +26,15 @@ use crate::output::text::{counted, duration};
 const INTERVAL_MIN: Duration = Duration::from_millis(10);
 const TICK: Duration = Duration::from_millis(20);
 const SAVE_INTERVAL: Duration = Duration::from_secs(10);
+/// How often a closed gate may say why, or try the bootstrap servers again.
+const GATE_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug, clap::Args)]
 #[command(mut_arg("bootstrap_server", |arg| arg.required(true)))]
+#[command(mut_arg("timeout", |arg| {
+    arg.default_value_if("wait_for", ArgPredicate::IsPresent, "10m")
+        .help("How long to wait for the first coordinator [default: 30s], or for --wait-for [default: 10m]")
+}))]
 pub(crate) struct ProbeArgs {
     #[command(flatten)]
     cluster: ClusterFlags,
@@ -32,6 +42,18 @@ pub(crate) struct ProbeArgs {
     /// Stop after this time [default: at Ctrl-C or SIGTERM]
     #[arg(long, value_parser = parse_duration)]
     duration: Option<Duration>,
+
+    /// Stop once the cluster is in this state; exit with status 1 if it is not within --timeout
+    #[arg(long, value_enum, value_name = "STATE", conflicts_with = "duration")]
+    wait_for: Option<Goal>,
+
+    /// How long that state must last without a window or an election
+    #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = parse_duration, requires = "wait_for")]
+    stable_for: Duration,
+
+    /// Serve Prometheus metrics at /metrics, on loopback unless an IP is given
+    #[arg(long, value_name = "[IP:]PORT", value_parser = http::parse_address)]
+    metrics_listen: Option<SocketAddr>,
 
     /// Time between the probes of a broker, at least 10ms
     #[arg(long, value_name = "DURATION", default_value = "100ms", value_parser = parse_interval)]
@@ -73,43 +95,82 @@ struct Probe<'a> {
     args: &'a ProbeArgs,
     client: &'a Client,
     poller: &'a Poller<'a>,
+    started: Instant,
+    gate: Option<Gate>,
     printed: usize,
 }
 
+/// A line of `--format ndjson`.
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct WindowLine<'a> {
+    #[serde(flatten)]
+    window: &'a Window,
+    cluster_id: &'a str,
+}
+
 pub(crate) fn run(args: &ProbeArgs, console: &mut Console) -> Result<Status, Failure> {
-    let client = &args.cluster.service_client(console)?;
-    let (_, topology) = Bootstrap::connect(client)?;
+    let (client, started) = (&args.cluster.service_client(console)?, Instant::now());
+    let endpoint = args.metrics_listen.map(http::bind).transpose()?;
+    let topology = connect(args, client, console)?;
     args.out.as_deref().map(create_empty_directory).transpose()?;
-    let poller = &Poller::new(client, topology, &args.id_prefix, args.interval);
-    let mut probe = Probe { args, client, poller, printed: 0 };
+    let poller = &Poller::new(client, topology, &args.id_prefix, args.interval, args.wait_for.is_some());
+    let gate = args.wait_for.map(|goal| Gate::new(goal, args.stable_for));
+    let mut probe = Probe { args, client, poller, started, gate, printed: 0 };
+    let render = |out: &mut dyn Write| {
+        let report = poller.state.lock().snapshot();
+        formats::prometheus(out, &report)
+    };
     let (result, report) = thread::scope(|scope| {
-        let result = probe.supervise(console, |id| {
-            thread::Builder::new().spawn_scoped(scope, move || poller.run(id)).map(drop)
+        let serving = endpoint.as_ref().map_or(Ok(()), |(listener, address)| {
+            console.say(Style::Dim, format!("serving metrics at http://{address}/metrics"));
+            thread::Builder::new().spawn_scoped(scope, || http::serve(listener, client, &render)).map(drop)
         });
+        let spawn = |id| thread::Builder::new().spawn_scoped(scope, move || poller.run(id)).map(drop);
+        let result = serving.map_err(no_thread).and_then(|()| probe.supervise(console, spawn));
         client.cancel.cancel();
-        (result, poller.state.lock().report.snapshot(poller.now_ms()))
+        (result, poller.state.lock().snapshot())
     });
-    if !report.has_answers() || !report.covers_all() {
-        return result.and(Err(match report.covers_all() {
-            true => Failure::Input(
-                "no coordinator answered; check the brokers and their advertised.listeners".to_owned(),
-            ),
-            false => Failure::Interrupted,
-        }));
+    // A gate that has run out of time reports its obstacle instead.
+    if args.wait_for.is_none() && !report.covers_all() {
+        return result.and(Err(Failure::Interrupted));
+    }
+    if !report.has_answers() {
+        let reason = "no coordinator answered; check the brokers and their advertised.listeners";
+        return result.and(Err(Failure::Input(reason.to_owned())));
     }
     // What was observed before a failure is still reported.
     let saved = args.out.as_deref().map_or(Ok(()), |dir| save(dir, &report));
-    let out = &mut *console.out;
-    let written =
-        print(out, args.format, &report.unseen(&mut probe.printed)).and_then(|()| match args.format {
-            Format::Text => writeln!(out, "{}", formats::summary(&report)),
-            Format::Json => write_line(out, &report),
-            Format::Ndjson => Ok(()),
-            Format::Openmetrics => formats::open_metrics(out, &report),
-        });
+    let (out, windows) = (&mut *console.out, report.unseen(&mut probe.printed));
+    let written = print(out, args.format, &report.cluster_id, &windows).and_then(|()| match args.format {
+        Format::Text => writeln!(out, "{}", formats::summary(&report)),
+        Format::Json => write_line(out, &report),
+        Format::Ndjson => Ok(()),
+        Format::Openmetrics => formats::open_metrics(out, &report),
+    });
     result.and(saved)?;
     let is_too_long = args.max_window.is_some_and(|max| Duration::from_millis(report.longest_ms()) > max);
-    console.finish(written, if is_too_long { Status::FoundWrong } else { Status::Fine })
+    let is_closed = probe.gate.is_some_and(|gate| gate.obstacle.is_some());
+    console.finish(written, if is_too_long || is_closed { Status::FoundWrong } else { Status::Fine })
+}
+
+/// Fetches the first metadata. A gate keeps trying, because its bootstrap server may be the one that restarts.
+fn connect(args: &ProbeArgs, client: &Client, console: &mut Console) -> Result<Topology, Failure> {
+    let (mut bootstrap, started, mut has_warned) = (Bootstrap::new(client), Instant::now(), false);
+    loop {
+        match bootstrap.topology() {
+            Err(_) if client.cancel.is_cancelled() => return Err(Failure::Interrupted),
+            Err(ClusterError::Retriable(error))
+                if args.wait_for.is_some() && started.elapsed() < args.cluster.timeout() =>
+            {
+                if !mem::replace(&mut has_warned, true) {
+                    console.say(Style::Warning, format!("{error}; still retrying"));
+                }
+                client.sleep(GATE_INTERVAL);
+            }
+            topology => return Ok(topology?),
+        }
+    }
 }
 
 impl Probe<'_> {
@@ -119,49 +180,74 @@ impl Probe<'_> {
         console: &mut Console,
         spawn: impl Fn(i32) -> io::Result<()>,
     ) -> Result<(), Failure> {
-        let Self { args, client, poller, printed } = self;
-        let (started, mut saved, mut running, mut is_ready) =
+        let Self { args, client, poller, .. } = *self;
+        let (started, mut saved, mut running, mut is_probing) =
             (Instant::now(), Instant::now(), BTreeSet::new(), false);
+        let (cluster_id, mut said) =
+            (poller.state.lock().report.cluster_id.clone(), (started, String::new()));
         while !client.cancel.is_cancelled() {
             let mut state = poller.state.lock();
             state.fatal.take().map_or(Ok(()), Err)?;
             let mut new = state.topology.brokers.keys().copied().filter(|&id| running.insert(id));
-            new.try_for_each(&spawn)
-                .map_err(|error| Failure::Input(format!("cannot start a thread: {error}")))?;
-            state.tick(poller.now_ms());
-            let (warnings, report) = (mem::take(&mut state.warnings), &mut state.report);
-            let (windows, count) = (report.unseen(printed), report.partitions.len() as u64);
-            let was_ready = mem::replace(&mut is_ready, report.covers_all());
+            new.try_for_each(&spawn).map_err(no_thread)?;
+            state.observe_silent_brokers();
+            let outcome = self.gate.as_mut().and_then(|gate| gate.update(&state));
+            let (warnings, report) = (mem::take(&mut state.warnings), &state.report);
+            let (windows, count) = (report.unseen(&mut self.printed), report.partitions.len() as u64);
+            let was_probing = mem::replace(&mut is_probing, report.covers_all());
             let limit = if report.has_answers() { args.duration } else { Some(args.cluster.timeout()) };
             let due = args.out.as_ref().filter(|_| saved.elapsed() >= SAVE_INTERVAL);
-            let due = due.map(|dir| (dir, report.snapshot(poller.now_ms())));
+            let due = due.map(|dir| (dir, state.snapshot()));
             drop(state);
 
             warnings.iter().for_each(|warning| console.say(Style::Warning, warning));
-            if is_ready && !was_ready {
+            if is_probing && !was_probing {
                 let (all, interval) = (counted(count, "partition"), duration(args.interval));
                 console.say(Style::Dim, format!("probing {all} every {interval}; Ctrl-C stops"));
             }
-            if let Err(error) = print(&mut *console.out, args.format, &windows) {
-                return console.finish(Err(error), Status::Fine).map(drop);
+            if let Err(error) = print(&mut *console.out, args.format, &cluster_id, &windows) {
+                console.finish(Err(error), Status::Fine)?;
+                // The reader has left. A gate's result is its exit status, so it continues.
+                if self.gate.is_none() {
+                    return Ok(());
+                }
             }
             if let Some((dir, report)) = due {
                 save(dir, &report)?;
                 saved = Instant::now();
             }
-            if is_ready && limit.is_some_and(|limit| started.elapsed() >= limit) {
-                break;
+            if let Some(outcome) = outcome {
+                console.say(Style::Good, outcome);
+                return Ok(());
+            }
+            match self.gate.as_ref().and_then(|gate| gate.obstacle.as_ref()) {
+                Some(obstacle) if self.started.elapsed() >= args.cluster.timeout() => {
+                    let limit = duration(args.cluster.timeout());
+                    console.say(Style::Bad, format!("not ready after {limit} (--timeout): {obstacle}"));
+                    return Ok(());
+                }
+                Some(obstacle) if said.0.elapsed() >= GATE_INTERVAL && said.1 != *obstacle => {
+                    console.say(Style::Dim, format!("waiting: {obstacle}"));
+                    said = (Instant::now(), obstacle.clone());
+                }
+                None if is_probing && limit.is_some_and(|limit| started.elapsed() >= limit) => return Ok(()),
+                _ => {}
             }
             client.sleep(TICK);
         }
-        Ok(())
+        // An interrupted gate must not look open.
+        self.gate.as_ref().map_or(Ok(()), |_| Err(Failure::Interrupted))
     }
 }
 
-fn print(out: &mut dyn Write, format: Format, windows: &[Window]) -> io::Result<()> {
+fn no_thread(error: io::Error) -> Failure {
+    Failure::Input(format!("cannot start a thread: {error}"))
+}
+
+fn print(out: &mut dyn Write, format: Format, cluster_id: &str, windows: &[Window]) -> io::Result<()> {
     windows.iter().try_for_each(|window| match format {
         Format::Text => writeln!(out, "{}", formats::window_line(window)),
-        Format::Ndjson => write_line(out, window),
+        Format::Ndjson => write_line(out, &WindowLine { window, cluster_id }),
         Format::Json | Format::Openmetrics => Ok(()),
     })?;
     out.flush()
@@ -175,7 +261,7 @@ fn save(dir: &Path, report: &Report) -> Result<(), Failure> {
             .map_err(|source| Failure::Output { to: path.display().to_string(), source })
     };
     file("probe.json", write_line)?;
-    file("probe.prom", formats::open_metrics)?;
+    file("probe.prom", formats::prometheus)?;
     file("probe.hlog", formats::histograms)?;
     file("report.html", formats::html)
 }

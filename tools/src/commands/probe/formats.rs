@@ -1,4 +1,4 @@
-//! A probe's results as text, OpenMetrics, an HdrHistogram log and HTML.
+//! A probe's results as text, metrics, an HdrHistogram log and HTML.
 
 use std::cmp::Reverse;
 use std::io::{self, Write};
@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use super::windows::{Cause, Partition, Report, Window};
 use crate::output::hlog::{self, Interval};
-use crate::output::html::{Axis, Bars, Color, Page, Tone, Unit};
-use crate::output::text::{counted, duration, utc};
+use crate::output::html::{Axis, Bars, Color, Page, Tone};
+use crate::output::text::{counted, duration, sanitize, utc};
 
 const TABLE_ROWS_MAX: usize = 100;
 
@@ -16,7 +16,25 @@ pub(super) fn window_line(window: &Window) -> String {
     format!("{start} UTC  partition {partition} unavailable for {length}, broker {brokers}: {causes}")
 }
 
+/// The last line of the text output.
 pub(super) fn summary(report: &Report) -> String {
+    let unobserved = unobserved(report).map(|text| format!("; {text}")).unwrap_or_default();
+    format!("cluster {}: {}{unobserved}", cluster(report), headline(report))
+}
+
+fn cluster(report: &Report) -> String {
+    sanitize(&format!("{} at {}", report.cluster_id, report.bootstrap_server))
+}
+
+fn unobserved(report: &Report) -> Option<String> {
+    let ms = report.partitions.iter().map(|partition| partition.unobserved_ms).max().filter(|ms| *ms > 0)?;
+    Some(format!(
+        "up to {} per partition was unobserved, while the probe was throttled, connecting or paused",
+        time(ms)
+    ))
+}
+
+fn headline(report: &Report) -> String {
     let all = counted(report.partitions.len() as u64, "partition");
     let period = time(report.end_ms - report.start_ms);
     let affected = report.partitions.iter().filter(|partition| partition.windows > 0).count();
@@ -31,11 +49,25 @@ pub(super) fn summary(report: &Report) -> String {
 }
 
 pub(super) fn open_metrics(out: &mut dyn Write, report: &Report) -> io::Result<()> {
+    metrics(out, report, "")
+}
+
+/// Prometheus's text format. Unlike OpenMetrics, it declares a counter by the name of its samples.
+pub(super) fn prometheus(out: &mut dyn Write, report: &Report) -> io::Result<()> {
+    metrics(out, report, "_total")
+}
+
+fn metrics(out: &mut dyn Write, report: &Report, declared_suffix: &str) -> io::Result<()> {
+    let [id, address] = [&report.cluster_id, &report.bootstrap_server]
+        .map(|label| sanitize(label).replace('\\', "\\\\").replace('"', "\\\""));
+    let info = "redrive_probe_cluster_info";
+    writeln!(out, "# TYPE {info} gauge\n# HELP {info} The probed cluster.")?;
+    writeln!(out, "{info}{{cluster_id=\"{id}\",bootstrap_server=\"{address}\"}} 1")?;
     let mut family =
         |name: &str, kind: &str, help: &str, samples: &dyn Fn(&Partition) -> Vec<(String, f64)>| {
-            let (name, suffix) =
-                (format!("redrive_probe_{name}"), if kind == "counter" { "_total" } else { "" });
-            writeln!(out, "# TYPE {name} {kind}\n# HELP {name} {help}")?;
+            let name = format!("redrive_probe_{name}");
+            let (declared, suffix) = if kind == "counter" { (declared_suffix, "_total") } else { ("", "") };
+            writeln!(out, "# TYPE {name}{declared} {kind}\n# HELP {name}{declared} {help}")?;
             for partition in &report.partitions {
                 for (labels, value) in samples(partition) {
                     writeln!(out, "{name}{suffix}{{partition=\"{}\"{labels}}} {value}", partition.partition)?;
@@ -45,7 +77,7 @@ pub(super) fn open_metrics(out: &mut dyn Write, report: &Report) -> io::Result<(
         };
     let one = |value| vec![(String::new(), value)];
     family("available", "gauge", "Whether the coordinator answered the last probe.", &|p| {
-        one((p.open.is_none() && p.coordinator.is_some()).into())
+        if p.is_probed() { one(p.open.is_none().into()) } else { Vec::new() }
     })?;
     family("windows", "counter", "Windows of unavailability.", &|p| one(p.windows as f64))?;
     family("longest_window_seconds", "gauge", "The longest window.", &|p| one(seconds(p.longest_ms)))?;
@@ -54,6 +86,8 @@ pub(super) fn open_metrics(out: &mut dyn Write, report: &Report) -> io::Result<(
             .map(|cause| (format!(",cause=\"{}\"", cause.name()), seconds(p.unavailable_ms[cause as usize])))
             .into()
     })?;
+    let help = "Time in which the probe was throttled, connecting or paused.";
+    family("unobserved_seconds", "counter", help, &|p| one(seconds(p.unobserved_ms)))?;
     writeln!(out, "# EOF")
 }
 
@@ -64,7 +98,7 @@ pub(super) fn histograms(out: &mut dyn Write, report: &Report) -> io::Result<()>
     let mut histograms = vec![("window", times(&|window| Some(window.duration_ms)))];
     histograms.extend(Cause::ALL.map(|cause| (cause.name(), times(&|window| window.time_ms(cause)))));
     let interval = Interval {
-        comment: format!("probed every {} ms", report.interval_ms),
+        comment: format!("cluster {}, probed every {} ms", cluster(report), report.interval_ms),
         start_ms: report.start_ms.cast_signed(),
         length: Duration::from_millis(report.end_ms - report.start_ms),
         histograms,
@@ -73,7 +107,12 @@ pub(super) fn histograms(out: &mut dyn Write, report: &Report) -> io::Result<()>
 }
 
 pub(super) fn html(out: &mut dyn Write, report: &Report) -> io::Result<()> {
-    let subtitle = format!("Cluster {}, from {} UTC", report.cluster_id, utc(report.start_ms.cast_signed()));
+    let subtitle = format!(
+        "Cluster {}, from {} to {} UTC",
+        cluster(report),
+        clock(report.start_ms),
+        clock(report.end_ms)
+    );
     let mut page = Page::new("Transaction coordinator availability", &subtitle);
     let tone = match report.windows.back() {
         None => Tone::Good,
@@ -83,12 +122,14 @@ pub(super) fn html(out: &mut dyn Write, report: &Report) -> io::Result<()> {
         "Each partition was probed every {}. A window runs from the first failed probe to the next successful one.",
         time(report.interval_ms)
     );
-    page.verdict(tone, &summary(report), &detail);
+    page.verdict(tone, &headline(report), &detail);
+    if let Some(unobserved) = unobserved(report) {
+        page.text(&format!("Windows may be missing: {unobserved}."));
+    }
     if let Some(first_ms) = report.windows.iter().map(|window| window.start_ms).min() {
         let mut longest: Vec<_> = report.windows.iter().collect();
         longest.sort_by_key(|window| Reverse(window.duration_ms));
         page.heading("Timeline")
-            .text(&format!("From the first window, at {} UTC.", utc(first_ms.cast_signed())))
             .chart("Windows by partition and cause", &timeline(report, first_ms))
             .heading("Longest windows")
             .table(
@@ -108,7 +149,8 @@ fn timeline(report: &Report, origin_ms: u64) -> Bars {
         ("not coordinator (16)", Color::Blue),
         ("loading (14)", Color::Orange),
     ];
-    let mut bars = Bars::new(Axis::new(Unit::Seconds));
+    let mut bars = Bars::new(Axis::clock(origin_ms).title(&format!("UTC, from {}", clock(origin_ms))));
+    bars.headings("Partition", "Unavailable");
     for (name, color) in SERIES {
         bars.series(name, color);
     }
@@ -118,27 +160,29 @@ fn timeline(report: &Report, origin_ms: u64) -> Bars {
             let start_ms = phase.start_ms - origin_ms;
             (SERIES[phase.cause as usize].0, seconds(start_ms), seconds(start_ms + phase.duration_ms))
         });
-        bars.spans(
-            &format!("partition {}", partition.partition),
-            spans,
-            &time(partition.unavailable_ms.iter().sum()),
-        );
+        bars.spans(&partition.partition.to_string(), spans, &time(partition.unavailable_ms.iter().sum()));
     }
     bars
 }
 
 fn cells(window: &Window) -> [String; 5] {
     let brokers = [window.from_broker, window.to_broker];
+    let is_partial = brokers.contains(&None) || window.unobserved_ms > 0;
     let causes = Cause::ALL
         .iter()
         .filter_map(|&cause| Some(format!("{} {}", cause.name(), time(window.time_ms(cause)?))));
     [
         utc(window.start_ms.cast_signed()),
         window.partition.to_string(),
-        format!("{}{}", if brokers.contains(&None) { "at least " } else { "" }, time(window.duration_ms)),
+        format!("{}{}", if is_partial { "at least " } else { "" }, time(window.duration_ms)),
         brokers.map(|broker| broker.map_or("?".to_owned(), |id| id.to_string())).join(" → "),
         causes.collect::<Vec<_>>().join(", "),
     ]
+}
+
+/// The date and time, to the second.
+fn clock(ms: u64) -> String {
+    utc(ms.cast_signed()).split('.').take(1).collect()
 }
 
 fn time(ms: u64) -> String {

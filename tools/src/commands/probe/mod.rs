@@ -2,6 +2,8 @@
 
 mod command;
 mod formats;
+mod gate;
+mod http;
 mod poller;
 mod windows;
 

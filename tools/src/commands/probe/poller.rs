@@ -2,9 +2,13 @@
 //!
 //! Each broker has a thread, so that one that hangs delays no other. It describes one unused transactional id per
 //! partition that the broker leads, and TRANSACTIONAL_ID_NOT_FOUND shows that the coordinator is serving.
+//!
+//! Only a broker's own errors and silence open a window. Throttling, a handshake that succeeds and a pause of this
+//! process leave its partitions unobserved instead.
 
 use std::collections::BTreeMap;
 use std::num::NonZero;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use kafka_protocol::ResponseError;
@@ -12,22 +16,22 @@ use kafka_protocol::messages::{DescribeTransactionsRequest, DescribeTransactions
 use parking_lot::Mutex;
 use redrive::transaction_log::partition_for;
 
-use super::windows::{Cause, Partition, Report};
-use crate::cluster::{Broker, Client, ClusterError, Topology};
+use super::windows::{Cause, DELAY_MS_MAX, Partition, Report};
+use crate::cluster::{Broker, Client, ClusterError, Topology, Wait};
 use crate::output::text::now_ms;
 
 /// The interval between metadata requests while every coordinator answers.
 const METADATA_INTERVAL: Duration = Duration::from_secs(5);
-/// A broker that is silent for this long counts as unavailable since the request was sent.
-const NO_RESPONSE_MS: u64 = 1000;
+/// A longer handshake counts as no response. Kafka's clients have the same `socket.connection.setup.timeout.ms`.
+const HANDSHAKE_MAX: Duration = Duration::from_secs(10);
 
 pub(super) struct Poller<'a> {
     client: &'a Client,
     interval: Duration,
+    /// Whether every poll also fetches the metadata.
+    watches_replicas: bool,
     /// By partition.
     ids: Vec<TransactionalId>,
-    started: Instant,
-    start_ms: u64,
     pub(super) state: Mutex<State>,
 }
 
@@ -35,71 +39,87 @@ pub(super) struct State {
     pub(super) report: Report,
     /// Every broker seen so far, and the leaders with the highest epochs.
     pub(super) topology: Topology,
+    /// By node id.
+    pub(super) links: BTreeMap<i32, Link>,
     /// The error that ends the probe.
     pub(super) fatal: Option<ClusterError>,
     /// Messages for the main thread to print.
     pub(super) warnings: Vec<String>,
-    /// When each busy broker's current poll began.
-    pending: BTreeMap<i32, u64>,
+    started: Instant,
+}
+
+/// The state of the connection to a broker.
+#[derive(Default)]
+pub(super) struct Link {
+    /// When the last request was answered, or `None` if it failed.
+    pub(super) answered_ms: Option<u64>,
+    /// The wait of the request in flight.
+    wait: Arc<Mutex<Wait>>,
+    was_throttled: bool,
 }
 
 impl<'a> Poller<'a> {
-    pub(super) fn new(client: &'a Client, topology: Topology, id_prefix: &str, interval: Duration) -> Self {
-        let (count, start_ms) = (topology.leaders.len(), now_ms().unsigned_abs());
+    pub(super) fn new(
+        client: &'a Client,
+        topology: Topology,
+        id_prefix: &str,
+        interval: Duration,
+        watches_replicas: bool,
+    ) -> Self {
+        let count = topology.leaders.len();
         let report = Report {
             cluster_id: topology.cluster_id.clone(),
-            start_ms,
+            bootstrap_server: client.bootstrap.join(","),
+            start_ms: now_ms().unsigned_abs(),
             interval_ms: interval.as_millis() as u64,
             partitions: (0..count).map(|partition| Partition { partition, ..Partition::default() }).collect(),
             ..Report::default()
         };
-        let state = Mutex::new(State {
-            report,
-            topology,
-            fatal: None,
-            warnings: Vec::new(),
-            pending: BTreeMap::new(),
-        });
-        Self { client, interval, started: Instant::now(), ids: probe_ids(id_prefix, count), start_ms, state }
-    }
-
-    /// Unix time in ms that never jumps.
-    pub(super) fn now_ms(&self) -> u64 {
-        self.start_ms + self.started.elapsed().as_millis() as u64
+        let (links, warnings, started) = (BTreeMap::new(), Vec::new(), Instant::now());
+        let mut state = State { report, topology, links, fatal: None, warnings, started };
+        state.observe_offline();
+        Self {
+            client,
+            interval,
+            watches_replicas,
+            ids: probe_ids(id_prefix, count),
+            state: Mutex::new(state),
+        }
     }
 
     /// Polls one broker until the client is cancelled.
     pub(super) fn run(&self, id: i32) {
         let mut broker = self.client.broker("");
-        let (mut refreshed, mut has_answered, mut has_warned) = (Instant::now(), false, false);
+        let (mut refreshed, mut has_answered, mut has_warned) = (None::<Instant>, false, false);
         while !self.client.cancel.is_cancelled() {
             let started = Instant::now();
             let mut state = self.state.lock();
             if broker.address() != state.topology.brokers[&id] {
                 broker = self.client.broker(&state.topology.brokers[&id]);
+                state.links.entry(id).or_default().wait = broker.wait();
             }
-            let refreshes = refreshed.elapsed() >= METADATA_INTERVAL
-                || state.report.partitions.iter().any(|p| p.open.is_some());
-            state.pending.insert(id, self.now_ms());
+            let refreshes = self.watches_replicas
+                || refreshed.is_none_or(|at| at.elapsed() >= METADATA_INTERVAL)
+                || state.suspects_an_election();
             drop(state);
-            refreshed = if refreshes { started } else { refreshed };
+            refreshed = if refreshes { Some(started) } else { refreshed };
             let result = self.poll(id, &mut broker, refreshes);
             let mut state = self.state.lock();
-            state.pending.remove(&id);
             match result {
                 Ok(has_sent) => has_answered |= has_sent,
-                Err(_) if self.client.cancel.is_cancelled() => {}
+                Err(_) if self.client.cancel.is_cancelled() => return,
                 // Later ones count as outages: a restarting broker may reject credentials that it has not loaded yet.
                 Err(error @ ClusterError::Fatal(_)) if !has_answered => state.fatal = Some(error),
                 Err(error) => {
                     tracing::debug!(id, ?error, "poll failed");
                     if !has_warned && (!has_answered || matches!(error, ClusterError::Fatal(_))) {
                         has_warned = true;
-                        state.warnings.push(format!("broker {id}, advertised as {error}"));
+                        state.warnings.push(error.advertised_by(id).to_string());
                     }
-                    state.fail_broker(id, self.now_ms(), Cause::Disconnected);
+                    state.fail(id);
                 }
             }
+            state.observe_offline();
             drop(state);
             self.client.sleep(self.interval.saturating_sub(started.elapsed()));
         }
@@ -109,7 +129,9 @@ impl<'a> Poller<'a> {
     fn poll(&self, id: i32, broker: &mut Broker<'_>, refreshes: bool) -> Result<bool, ClusterError> {
         if refreshes {
             let topology = Topology::fetch(broker)?;
-            self.state.lock().merge(topology);
+            let mut state = self.state.lock();
+            state.answer(id);
+            state.merge(id, topology);
         }
         let asked = self.state.lock().led_by(id);
         if asked.is_empty() {
@@ -118,12 +140,16 @@ impl<'a> Poller<'a> {
         let ids = asked.iter().map(|&partition| self.ids[partition].clone()).collect();
         let response =
             broker.call(&DescribeTransactionsRequest::default().with_transactional_ids(ids), 0..=0)?;
+        broker.throttle(response.throttle_time_ms);
         let mut state = self.state.lock();
-        state.pending.remove(&id);
+        let now_ms = state.answer(id);
+        if u128::try_from(response.throttle_time_ms).is_ok_and(|ms| ms > self.interval.as_millis()) {
+            state.warn_of_quota(id);
+        }
         for partition in asked {
             match cause(&response, &self.ids[partition]) {
                 _ if state.topology.leaders[partition].id != id => {}
-                Ok(cause) => state.report.observe(partition, self.now_ms(), cause.map_or(Ok(id), Err)),
+                Ok(cause) => state.report.observe(partition, now_ms, cause.map_or(Ok(id), Err)),
                 Err(error) => {
                     let (address, asked) = (broker.address(), self.ids[partition].as_str());
                     state.fatal =
@@ -136,16 +162,90 @@ impl<'a> Poller<'a> {
 }
 
 impl State {
-    /// Records the failures that no response reports: offline partitions and silent brokers.
-    pub(super) fn tick(&mut self, now_ms: u64) {
+    /// Unix time in ms that never jumps.
+    pub(super) fn now_ms(&self) -> u64 {
+        self.time_ms(Instant::now())
+    }
+
+    pub(super) fn snapshot(&mut self) -> Report {
+        self.report.snapshot(self.now_ms())
+    }
+
+    /// Records the brokers that leave a request unanswered.
+    pub(super) fn observe_silent_brokers(&mut self) {
+        (0..self.topology.leaders.len()).for_each(|partition| self.observe_silence(partition));
+    }
+
+    fn time_ms(&self, at: Instant) -> u64 {
+        self.report.start_ms + at.duration_since(self.started).as_millis() as u64
+    }
+
+    fn wait(&self, id: i32) -> Wait {
+        self.links.get(&id).map(|link| *link.wait.lock()).unwrap_or_default()
+    }
+
+    /// The period in which a broker has been silent, if that is too long.
+    fn silence(&self, wait: Wait) -> Option<(u64, u64)> {
+        let (to_ms, length_ms) = (self.time_ms(wait.silent_at?), wait.silence.as_millis() as u64);
+        (length_ms >= DELAY_MS_MAX)
+            .then(|| (to_ms.saturating_sub(length_ms).max(self.report.start_ms), to_ms))
+    }
+
+    fn observe_silence(&mut self, partition: usize) {
+        let wait = self.wait(self.topology.leaders[partition].id);
+        if let Some(period) =
+            self.silence(wait).filter(|_| !wait.is_connecting || wait.silence >= HANDSHAKE_MAX)
+        {
+            self.report.observe_period(partition, period, Cause::NoResponse);
+        }
+    }
+
+    fn observe_offline(&mut self) {
+        let now_ms = self.now_ms();
         for (partition, leader) in self.topology.leaders.iter().enumerate() {
             if !self.topology.brokers.contains_key(&leader.id) {
                 self.report.observe(partition, now_ms, Err(Cause::NotAvailable));
-            } else if let Some(&since) =
-                self.pending.get(&leader.id).filter(|since| **since + NO_RESPONSE_MS <= now_ms)
-            {
-                self.report.observe(partition, since, Err(Cause::NoResponse));
             }
+        }
+    }
+
+    fn suspects_an_election(&self) -> bool {
+        self.report.partitions.iter().any(|partition| partition.open.is_some())
+            || self.links.values().any(|link| self.silence(*link.wait.lock()).is_some())
+    }
+
+    /// Ends a request that a broker has answered, and returns the time.
+    fn answer(&mut self, id: i32) -> u64 {
+        self.led_by(id).into_iter().for_each(|partition| self.observe_silence(partition));
+        let now_ms = self.now_ms();
+        self.end_request(id, Some(now_ms));
+        now_ms
+    }
+
+    /// Ends a request that has failed. The broker was unavailable while it was silent, even during a handshake.
+    fn fail(&mut self, id: i32) {
+        let (silence, now_ms) = (self.silence(self.wait(id)), self.now_ms());
+        for partition in self.led_by(id) {
+            self.observe_silence(partition);
+            if let Some(period) = silence {
+                self.report.observe_period(partition, period, Cause::Disconnected);
+            }
+            self.report.observe(partition, now_ms, Err(Cause::Disconnected));
+        }
+        self.end_request(id, None);
+    }
+
+    fn end_request(&mut self, id: i32, answered_ms: Option<u64>) {
+        let link = self.links.entry(id).or_default();
+        link.answered_ms = answered_ms;
+        *link.wait.lock() = Wait::default();
+    }
+
+    fn warn_of_quota(&mut self, id: i32) {
+        if !std::mem::replace(&mut self.links.entry(id).or_default().was_throttled, true) {
+            self.warnings.push(format!(
+                "broker {id} throttles the probe, which may miss short windows; raise the client's request_percentage quota"
+            ));
         }
     }
 
@@ -155,24 +255,39 @@ impl State {
             .collect()
     }
 
-    fn fail_broker(&mut self, id: i32, at_ms: u64, cause: Cause) {
-        self.led_by(id).into_iter().for_each(|partition| self.report.observe(partition, at_ms, Err(cause)));
-    }
-
-    /// Brokers learn of an election at different times, so the highest leader epoch wins.
-    fn merge(&mut self, found: Topology) {
-        let known = &mut self.topology;
-        if (found.topic_id, found.leaders.len()) != (known.topic_id, known.leaders.len()) {
+    /// Brokers learn of an election at different times, so the highest leader epoch wins. The ISR can change within
+    /// an epoch, so the leader's view of it wins.
+    fn merge(&mut self, from: i32, found: Topology) {
+        if (found.topic_id, found.leaders.len()) != (self.topology.topic_id, self.topology.leaders.len()) {
             let reason =
                 "the id or partition count of __transaction_state has changed; start the probe again";
             self.fatal = Some(ClusterError::Fatal(reason.to_owned()));
             return;
         }
-        known.brokers.extend(found.brokers);
-        for (known, found) in
-            known.leaders.iter_mut().zip(found.leaders).filter(|(known, found)| found.epoch >= known.epoch)
-        {
-            *known = found;
+        self.topology.brokers.extend(found.brokers);
+        for (partition, (leader, replicas)) in found.leaders.into_iter().zip(found.replicas).enumerate() {
+            let known = self.topology.leaders[partition];
+            if leader.epoch < known.epoch {
+                continue;
+            }
+            if leader.id != known.id {
+                self.observe_deposed(partition);
+            }
+            if leader.epoch > known.epoch || leader.id == from {
+                self.topology.replicas[partition] = replicas;
+            }
+            self.topology.leaders[partition] = leader;
+        }
+    }
+
+    /// A leader that is replaced while the probe is still trying to connect to it was down, not slow.
+    fn observe_deposed(&mut self, partition: usize) {
+        self.observe_silence(partition);
+        let (wait, state) =
+            (self.wait(self.topology.leaders[partition].id), &self.report.partitions[partition]);
+        let open = state.open.as_ref().map(|_| (state.observed_ms, self.now_ms()));
+        if let Some(period) = open.or_else(|| self.silence(wait)).filter(|_| wait.is_connecting) {
+            self.report.observe_period(partition, period, Cause::Disconnected);
         }
     }
 }

@@ -8,6 +8,9 @@ use serde::{Serialize, Serializer};
 const WINDOWS_MAX: usize = 10_000;
 /// After this many changes of cause, the last phase of a window absorbs the rest.
 const PHASES_MAX: usize = 64;
+/// A broker that is silent for this long counts as unavailable since the request was sent. A probe that is late by more,
+/// for any other reason, leaves the partition unobserved.
+pub(super) const DELAY_MS_MAX: u64 = 1000;
 
 /// The reason why a client cannot use a coordinator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -24,6 +27,7 @@ pub(super) enum Cause {
 #[serde(rename_all = "camelCase")]
 pub(super) struct Report {
     pub(super) cluster_id: String,
+    pub(super) bootstrap_server: String,
     pub(super) start_ms: u64,
     pub(super) end_ms: u64,
     pub(super) interval_ms: u64,
@@ -44,6 +48,11 @@ pub(super) struct Partition {
     /// Indexed by [`Cause`].
     #[serde(serialize_with = "by_cause")]
     pub(super) unavailable_ms: [u64; Cause::ALL.len()],
+    /// The time in which the probe was throttled, connecting or paused.
+    pub(super) unobserved_ms: u64,
+    /// The time of the last result, or 0 before the first.
+    #[serde(skip)]
+    pub(super) observed_ms: u64,
     #[serde(skip)]
     pub(super) open: Option<Window>,
 }
@@ -60,6 +69,8 @@ pub(super) struct Window {
     /// `None` if the window has not ended.
     pub(super) to_broker: Option<i32>,
     pub(super) phases: Vec<Phase>,
+    /// Unobserved time just before and after the window, by which it may have been longer.
+    pub(super) unobserved_ms: u64,
 }
 
 #[derive(Clone, Copy, Debug, Serialize)]
@@ -95,11 +106,20 @@ impl Report {
     /// Records that a broker answered for a partition, or why none did.
     pub(super) fn observe(&mut self, partition: usize, at_ms: u64, result: Result<i32, Cause>) {
         let state = &mut self.partitions[partition];
-        state.extend_to(at_ms);
+        let late_ms = at_ms.saturating_sub(state.observed_ms.saturating_add(self.interval_ms));
+        let unobserved_ms = if state.observed_ms > 0 && late_ms > DELAY_MS_MAX { late_ms } else { 0 };
+        state.unobserved_ms += unobserved_ms;
+        state.observed_ms = state.observed_ms.max(at_ms);
+        // Unobserved time belongs to a window only if the probes on both sides of it failed.
+        state.extend_to(if result.is_ok() { at_ms - unobserved_ms } else { at_ms });
         match result {
             Ok(broker) => {
                 state.coordinator = Some(broker);
-                self.windows.extend(state.open.take().map(|open| Window { to_broker: Some(broker), ..open }));
+                self.windows.extend(state.open.take().map(|open| Window {
+                    to_broker: Some(broker),
+                    unobserved_ms: open.unobserved_ms + unobserved_ms,
+                    ..open
+                }));
                 if self.windows.len() > WINDOWS_MAX {
                     self.windows.pop_front();
                     self.dropped_windows += 1;
@@ -111,6 +131,7 @@ impl Report {
                     partition,
                     start_ms: at_ms,
                     from_broker: state.coordinator,
+                    unobserved_ms,
                     ..Window::default()
                 };
                 let Window { phases, start_ms, duration_ms, .. } = state.open.get_or_insert(new);
@@ -121,9 +142,19 @@ impl Report {
         }
     }
 
+    /// Records that a partition was unavailable throughout a period.
+    pub(super) fn observe_period(&mut self, partition: usize, (from_ms, to_ms): (u64, u64), cause: Cause) {
+        self.observe(partition, from_ms.max(self.partitions[partition].observed_ms), Err(cause));
+        let state = &mut self.partitions[partition];
+        state.observed_ms = state.observed_ms.max(to_ms);
+        state.extend_to(to_ms);
+    }
+
     /// Returns the report up to `end_ms`, with the open windows last.
     pub(super) fn snapshot(&mut self, end_ms: u64) -> Self {
-        self.partitions.iter_mut().for_each(|partition| partition.extend_to(end_ms));
+        for partition in &mut self.partitions {
+            partition.extend_to(end_ms.min(partition.observed_ms.saturating_add(self.interval_ms)));
+        }
         let mut report = Self { end_ms, ..self.clone() };
         report.windows.extend(self.partitions.iter().filter_map(|partition| partition.open.clone()));
         report
@@ -137,7 +168,7 @@ impl Report {
 
     /// Whether every partition has been probed.
     pub(super) fn covers_all(&self) -> bool {
-        self.partitions.iter().all(|partition| partition.coordinator.is_some() || partition.windows > 0)
+        self.partitions.iter().all(Partition::is_probed)
     }
 
     /// Whether any coordinator was found serving or loading.
@@ -154,6 +185,10 @@ impl Report {
 }
 
 impl Partition {
+    pub(super) fn is_probed(&self) -> bool {
+        self.coordinator.is_some() || self.windows > 0
+    }
+
     fn extend_to(&mut self, at_ms: u64) {
         let Some(Window { phases, start_ms, duration_ms, .. }) = &mut self.open else { return };
         let Some(phase) = phases.last_mut() else { return };
@@ -186,7 +221,8 @@ mod tests {
     use super::*;
 
     fn report(results: impl IntoIterator<Item = (u64, Result<i32, Cause>)>) -> Report {
-        let mut report = Report { partitions: vec![Partition::default()], ..Report::default() };
+        let mut report =
+            Report { partitions: vec![Partition::default()], interval_ms: 100, ..Report::default() };
         results.into_iter().for_each(|(at_ms, result)| report.observe(0, at_ms, result));
         report
     }
@@ -200,6 +236,25 @@ mod tests {
         assert_eq!(windows, [(10, 90, Some(1), Some(2)), (200, 5, Some(2), None)]);
         assert_eq!(report.windows[0].time_ms(Loading), Some(70));
         assert_eq!((report.partitions[0].unavailable_ms, report.longest_ms()), ([20, 5, 0, 0, 70], 90));
+    }
+
+    #[test]
+    fn unobserved_time_lengthens_a_window_only_between_failures() {
+        let results =
+            [Ok(1), Err(Loading), Err(Loading), Ok(1), Err(Loading), Err(Loading), Ok(1), Err(Loading)];
+        let times = [1, 5101, 5201, 9301, 9401, 12_501, 12_601, 12_701];
+        let report = report(times.into_iter().zip(results)).snapshot(99_000);
+        let windows: Vec<_> = report.windows.iter().map(|w| (w.duration_ms, w.unobserved_ms)).collect();
+        assert_eq!(windows, [(200, 9000), (3200, 0), (100, 0)]);
+        assert_eq!(report.partitions[0].unobserved_ms, 12_000);
+    }
+
+    #[test]
+    fn a_silent_broker_counts_as_observed() {
+        let mut report = report([(1, Ok(1))]);
+        report.observe_period(0, (101, 8101), NoResponse);
+        report.observe(0, 8111, Ok(1));
+        assert_eq!((report.longest_ms(), report.partitions[0].unobserved_ms), (8010, 0));
     }
 
     #[test]

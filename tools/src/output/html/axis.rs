@@ -5,7 +5,14 @@ use std::ops::Range;
 use plotters::coord::ranged1d::{KeyPointHint, NoDefaultFormatting, Ranged, ValueFormatter};
 use plotters::coord::types::RangedCoordf64;
 
-use crate::output::text::sanitize;
+use crate::output::text::{sanitize, utc};
+
+/// The distances between the ticks of a clock axis. Longer ones are multiples of the last.
+const CLOCK_STEPS_MS: [u64; 21] = [
+    10, 20, 50, 100, 200, 500, 1000, 2000, 5000, 10_000, 15_000, 30_000, 60_000, 120_000, 300_000, 600_000,
+    1_800_000, 3_600_000, 10_800_000, 21_600_000, DAY_MS,
+];
+const DAY_MS: u64 = 86_400_000;
 
 /// The unit of a chart's values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,12 +55,24 @@ pub struct Axis {
     pub(super) unit: Unit,
     pub(super) title: String,
     is_log: bool,
+    /// For a clock axis, the Unix time in ms of the value 0.
+    origin_ms: Option<u64>,
 }
 
 impl Axis {
     /// A linear axis that starts at zero.
     pub fn new(unit: Unit) -> Self {
-        Self { unit, title: String::new(), is_log: false }
+        Self { unit, title: String::new(), is_log: false, origin_ms: None }
+    }
+
+    /// A linear axis for seconds since `origin_ms`, a Unix time. Its ticks are clock times in UTC.
+    pub(crate) fn clock(origin_ms: u64) -> Self {
+        Self { origin_ms: Some(origin_ms), ..Self::new(Unit::Seconds) }
+    }
+
+    /// The pixels that each tick's label needs.
+    pub(super) fn tick_width(&self) -> i32 {
+        if self.origin_ms.is_some() { 90 } else { 56 }
     }
 
     /// Makes the axis logarithmic.
@@ -101,6 +120,14 @@ impl Ranged for Scale {
 
     fn key_points<Hint: KeyPointHint>(&self, hint: Hint) -> Vec<f64> {
         let max = hint.max_num_points();
+        if let Some(origin_ms) = self.axis.origin_ms.filter(|_| max > 0) {
+            let length_ms = (self.range.end * 1000.0) as u64;
+            let min = length_ms.div_ceil(max as u64);
+            let step =
+                CLOCK_STEPS_MS.into_iter().find(|step| *step >= min).unwrap_or(min.next_multiple_of(DAY_MS));
+            let ticks = (origin_ms.next_multiple_of(step) - origin_ms..=length_ms).step_by(step as usize);
+            return ticks.map(|ms| ms as f64 / 1000.0).collect();
+        }
         if !self.axis.is_log || max == 0 {
             let mut ticks = RangedCoordf64::from(self.range()).key_points(max);
             let is_whole = matches!(self.axis.unit, Unit::Count | Unit::Bytes) && self.range.end >= 1.0;
@@ -128,7 +155,15 @@ impl Ranged for Scale {
 
 impl ValueFormatter<f64> for Scale {
     fn format_ext(&self, value: &f64) -> String {
-        self.axis.unit.format(*value)
+        let Some(origin_ms) = self.axis.origin_ms else { return self.axis.unit.format(*value) };
+        let text = utc((origin_ms + (value * 1000.0).round() as u64).cast_signed());
+        // Parts of `2026-11-30 20:25:01.123`.
+        let shown = match self.range.end {
+            ..10.0 => 11..23,
+            ..86_400.0 => 11..19,
+            _ => 5..16,
+        };
+        text.get(shown).unwrap_or(&text).to_owned()
     }
 }
 
@@ -141,6 +176,17 @@ mod tests {
         let seconds = [0.0, 0.25, 0.99996, 12.34, 1200.0].map(|value| Unit::Seconds.format(value));
         assert_eq!(seconds, ["0", "250 ms", "1 s", "12.3 s", "1200 s"]);
         assert_eq!([Unit::Count.format(1e7), Unit::Ratio.format(0.05)], ["10 M", "0.05×"]);
+    }
+
+    #[test]
+    fn a_clock_axis_has_ticks_at_round_times() {
+        let labels = |seconds: f64| -> Vec<_> {
+            let scale = Axis::clock(1_798_257_598_765).fit([seconds].into_iter());
+            scale.key_points(3_usize).iter().map(|tick| scale.format_ext(tick)).collect()
+        };
+        assert_eq!(labels(1.0), ["03:59:59.000", "03:59:59.500"]);
+        assert_eq!(labels(80.0), ["04:00:00", "04:00:30", "04:01:00"]);
+        assert_eq!(labels(400_000.0), ["12-28 00:00", "12-30 00:00"]);
     }
 
     #[test]

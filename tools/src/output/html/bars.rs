@@ -16,6 +16,8 @@ pub struct Bars {
     legend: Legend,
     rows: Vec<Row>,
     reference: Option<f64>,
+    /// The headings of the labels and of the notes.
+    headings: Option<[String; 2]>,
 }
 
 #[derive(Clone, Debug)]
@@ -31,9 +33,11 @@ struct Row {
 /// Sizes in pixels.
 struct Layout {
     width: i32,
-    /// The width of the label column, or `None` if the labels are so long that they go above their bars.
+    /// The width of the label column, or `None` if the labels are so long that they are drawn above their bars.
     labels: Option<i32>,
     notes: i32,
+    /// The height of the headings.
+    top: i32,
     bar: i32,
     row: i32,
 }
@@ -41,10 +45,16 @@ struct Layout {
 impl Bars {
     /// An empty chart.
     pub fn new(axis: Axis) -> Self {
-        Self { axis, legend: Legend::default(), rows: Vec::new(), reference: None }
+        Self { axis, legend: Legend::default(), rows: Vec::new(), reference: None, headings: None }
     }
 
-    /// Fixes a series' colour and place in the legend, before its first use. The series `""` is not in the legend.
+    /// Names the column of labels and the column of notes.
+    pub(crate) fn headings(&mut self, labels: &str, notes: &str) -> &mut Self {
+        self.headings = Some([labels, notes].map(sanitize));
+        self
+    }
+
+    /// Fixes a series' colour and position in the legend, before its first use. The series `""` is not in the legend.
     pub fn series(&mut self, name: &str, color: Color) -> &mut Self {
         self.legend.color(name, Some(color));
         self
@@ -97,12 +107,15 @@ impl Bars {
     }
 
     fn layout(&self, width: i32) -> Layout {
-        let widest =
-            |text: fn(&Row) -> &str| self.rows.iter().map(|row| text_width(text(row))).max().unwrap_or(0);
-        let labels = Some(widest(|row| &row.label) + 14).filter(|labels| labels * 5 <= width * 2);
+        let widest = |column: usize, text: fn(&Row) -> &str| {
+            let heading = self.headings.iter().map(|headings| &*headings[column]);
+            self.rows.iter().map(text).chain(heading).map(text_width).max().unwrap_or(0)
+        };
+        let labels = Some(widest(0, |row| &row.label) + 14).filter(|labels| labels * 5 <= width * 2);
+        let top = if self.headings.is_some() { 20 } else { 0 };
         let (bar, row) = if self.rows.len() > 20 { (10, 14) } else { (14, 22) };
-        let notes = (widest(|row| &row.note) + 14).max(24).min(width * 2 / 5);
-        Layout { width, labels, notes, bar, row: if labels.is_some() { row } else { bar + 24 } }
+        let notes = (widest(1, |row| &row.note) + 14).max(24).min(width * 2 / 5);
+        Layout { width, labels, notes, top, bar, row: if labels.is_some() { row } else { bar + 24 } }
     }
 
     fn plot(&self, canvas: &Canvas<'_>, layout: &Layout) -> Drawn {
@@ -111,6 +124,13 @@ impl Bars {
         });
         let scale = self.axis.fit(ends.flat_map(<[f64; 2]>::from).chain(self.reference));
         let left = layout.labels.unwrap_or(12);
+        if let Some([labels, notes]) = &self.headings {
+            let (side, x) = layout.labels.map_or((HPos::Left, left), |labels| (HPos::Right, labels - 8));
+            canvas.draw_text(labels, &aligned(side), (x, 7))?;
+            canvas.draw_text(notes, &aligned(HPos::Right), (layout.width - 2, 7))?;
+            canvas.draw(&PathElement::new([(0, layout.top - 2), (layout.width, layout.top - 2)], GRID))?;
+        }
+        let canvas = &canvas.margin(layout.top, 0, 0, 0);
         let mut chart = ChartBuilder::on(canvas)
             .margin_left(left)
             .margin_right(layout.notes)
@@ -120,7 +140,10 @@ impl Bars {
             .configure_mesh()
             .disable_y_mesh()
             .max_light_lines(0)
-            .x_labels(((layout.width - left - layout.notes) / 56).max(4) as usize)
+            .x_labels(
+                ((layout.width - left - layout.notes) / self.axis.tick_width())
+                    .max(224 / self.axis.tick_width()) as usize,
+            )
             .bold_line_style(GRID)
             .axis_style(GRID)
             .label_style(font())
@@ -164,7 +187,7 @@ impl Row {
 impl Chart for Bars {
     fn svg(&self, width: u32) -> io::Result<String> {
         let layout = self.layout(width as i32);
-        let height = self.rows.len() as i32 * layout.row + 4 + self.axis.height();
+        let height = layout.top + self.rows.len() as i32 * layout.row + 4 + self.axis.height();
         self.legend.above(width, height, &|canvas| self.plot(canvas, &layout))
     }
 }

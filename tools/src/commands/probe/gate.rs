@@ -1,0 +1,110 @@
+//! Decides when a cluster is ready for the next step of a rolling restart.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use super::poller::State;
+use crate::output::text::{counted, duration};
+
+/// A state to wait for. Each includes those before it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
+pub(super) enum Goal {
+    /// Every coordinator answers
+    Serving,
+    /// Also, every replica of __transaction_state is in the ISR, and its broker answers
+    InSync,
+    /// Also, every partition is led by its preferred replica, so no failback is pending
+    Balanced,
+}
+
+pub(super) struct Gate {
+    goal: Goal,
+    stable_for: Duration,
+    /// Since when the goal has held, and the number of windows and elections before that.
+    held: Option<(u64, u64)>,
+    /// Why the gate is closed, or `None` once it is open.
+    pub(super) obstacle: Option<String>,
+}
+
+impl Gate {
+    pub(super) fn new(goal: Goal, stable_for: Duration) -> Self {
+        Self { goal, stable_for, held: None, obstacle: Some("no coordinator has been probed".to_owned()) }
+    }
+
+    /// Returns a description of the cluster if the gate opens.
+    pub(super) fn update(&mut self, state: &State) -> Option<String> {
+        self.obstacle = self.find_obstacle(state);
+        if self.obstacle.is_some() {
+            self.held = None;
+            return None;
+        }
+        // An election restarts the period even if its window fell between two probes.
+        let epochs = state.topology.leaders.iter().map(|leader| u64::from(leader.epoch.unsigned_abs()));
+        let changes = state.report.partitions.iter().map(|partition| partition.windows).chain(epochs).sum();
+        self.held = self.held.filter(|(_, before)| *before == changes);
+        let (since_ms, _) = *self.held.get_or_insert((state.now_ms(), changes));
+        // Time alone proves nothing: every partition and broker must answer again after the period.
+        let partitions = state.report.partitions.iter().map(|partition| partition.observed_ms);
+        let brokers = self.required_brokers(state).into_iter().map(|id| answered_ms(state, id).unwrap_or(0));
+        let confirmed_ms = partitions.chain(brokers).min().unwrap_or(0);
+        if Duration::from_millis(confirmed_ms.saturating_sub(since_ms)) <= self.stable_for {
+            self.obstacle = Some(format!(
+                "the cluster has not been stable for {} (--stable-for)",
+                duration(self.stable_for)
+            ));
+            return None;
+        }
+        let in_sync = if self.goal >= Goal::InSync { ", and every replica is in sync" } else { "" };
+        let failback = pending_failback(state).unwrap_or_else(|| "no failback is pending".to_owned());
+        Some(format!("ready: every coordinator answers{in_sync}; {failback}"))
+    }
+
+    fn find_obstacle(&self, state: &State) -> Option<String> {
+        let unavailable =
+            state.report.partitions.iter().zip(&state.topology.leaders).filter(|(partition, leader)| {
+                partition.open.is_some() || partition.coordinator != Some(leader.id)
+            });
+        let unavailable: Vec<_> = unavailable.map(|(partition, _)| partition).collect();
+        if let Some(first) = unavailable.first() {
+            let phase = first.open.as_ref().and_then(|window| window.phases.last());
+            return Some(format!(
+                "no coordinator for {}, such as partition {} ({})",
+                counted(unavailable.len() as u64, "partition"),
+                first.partition,
+                phase.map_or("not probed yet", |phase| phase.cause.name())
+            ));
+        }
+        for id in self.required_brokers(state) {
+            if answered_ms(state, id).is_none() {
+                return Some(format!("broker {id} does not answer"));
+            }
+            let replicas = state.topology.replicas.iter();
+            let lagging =
+                replicas.filter(|of| of.assigned.contains(&id) && !of.in_sync.contains(&id)).count();
+            if lagging > 0 {
+                return Some(format!(
+                    "broker {id} is not in the ISR of {}",
+                    counted(lagging as u64, "partition")
+                ));
+            }
+        }
+        let failback = pending_failback(state).filter(|_| self.goal == Goal::Balanced)?;
+        Some(format!("{failback}; run kafka-leader-election.sh --election-type preferred"))
+    }
+
+    fn required_brokers(&self, state: &State) -> BTreeSet<i32> {
+        let replicas = state.topology.replicas.iter().filter(|_| self.goal >= Goal::InSync);
+        replicas.flat_map(|replicas| &replicas.assigned).copied().collect()
+    }
+}
+
+fn answered_ms(state: &State, broker: i32) -> Option<u64> {
+    state.links.get(&broker)?.answered_ms
+}
+
+fn pending_failback(state: &State) -> Option<String> {
+    let partitions = state.topology.leaders.iter().zip(&state.topology.replicas);
+    let moved =
+        partitions.filter(|(leader, of)| of.assigned.first().is_some_and(|id| *id != leader.id)).count();
+    (moved > 0).then(|| format!("failback is pending for {}", counted(moved as u64, "partition")))
+}

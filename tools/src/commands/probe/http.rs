@@ -1,0 +1,90 @@
+//! The Prometheus endpoint.
+
+use std::collections::VecDeque;
+use std::io::{self, BufRead, BufReader, Read, Write};
+use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::sync::{Arc, Weak};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use crate::cluster::Client;
+use crate::failure::Failure;
+
+/// One more connection closes the oldest, so slow clients cannot lock a scraper out.
+const CONNECTIONS_MAX: usize = 32;
+/// The limit for a whole request and its response.
+const SCRAPE_TIMEOUT: Duration = Duration::from_secs(10);
+const HEADER_BYTES_MAX: u64 = 16 << 10;
+const ACCEPT_INTERVAL: Duration = Duration::from_millis(20);
+
+type Render<'a> = &'a (dyn Fn(&mut dyn Write) -> io::Result<()> + Sync);
+
+/// Parses `IP:PORT`, or a port on loopback.
+pub(super) fn parse_address(text: &str) -> Result<SocketAddr, String> {
+    let port = text.strip_prefix("localhost:").unwrap_or(text).parse::<u16>();
+    port.map(|port| (Ipv4Addr::LOCALHOST, port).into())
+        .or_else(|_| text.parse())
+        .map_err(|_| "write a port on loopback, like 9464, or an IP and port, like 0.0.0.0:9464".to_owned())
+}
+
+/// Returns the listener and its address.
+pub(super) fn bind(address: SocketAddr) -> Result<(TcpListener, SocketAddr), Failure> {
+    let bound = TcpListener::bind(address).and_then(|listener| {
+        listener.set_nonblocking(true)?;
+        listener.local_addr().map(|address| (listener, address))
+    });
+    bound.map_err(|error| {
+        Failure::Input(format!("cannot listen on {address}: {error}; choose another --metrics-listen"))
+    })
+}
+
+/// Serves `GET /metrics` until the client is cancelled.
+pub(super) fn serve(listener: &TcpListener, client: &Client, render: Render<'_>) {
+    thread::scope(|scope| {
+        // Oldest first. A connection closes when its thread drops it.
+        let mut open = VecDeque::<(Instant, Weak<TcpStream>)>::new();
+        while !client.cancel.is_cancelled() {
+            match listener.accept() {
+                Ok((stream, _)) => {
+                    let stream = Arc::new(stream);
+                    open.push_back((Instant::now(), Arc::downgrade(&stream)));
+                    if let Err(error) =
+                        thread::Builder::new().spawn_scoped(scope, move || scrape(&stream, render))
+                    {
+                        tracing::debug!(?error, "cannot serve a scrape");
+                    }
+                }
+                Err(_) => client.sleep(ACCEPT_INTERVAL),
+            }
+            open.retain(|(_, stream)| stream.strong_count() > 0);
+            let expired = open.iter().take_while(|(since, _)| since.elapsed() >= SCRAPE_TIMEOUT).count();
+            open.drain(..expired.max(open.len().saturating_sub(CONNECTIONS_MAX))).for_each(close);
+        }
+        open.into_iter().for_each(close);
+    });
+}
+
+/// Wakes the connection's thread from a read or write.
+fn close((_, stream): (Instant, Weak<TcpStream>)) {
+    // This fails only if the peer has already closed it.
+    let _ = stream.upgrade().map(|stream| stream.shutdown(Shutdown::Both));
+}
+
+fn scrape(mut stream: &TcpStream, render: Render<'_>) -> io::Result<()> {
+    stream.set_nonblocking(false)?;
+    let mut lines = BufReader::new(stream.take(HEADER_BYTES_MAX)).lines().map_while(Result::ok);
+    let request = lines.next().unwrap_or_default();
+    if !lines.any(|header| header.is_empty()) {
+        return Ok(());
+    }
+    let mut body = Vec::new();
+    let status = match request.split([' ', '?']).take(2).eq(["GET", "/metrics"]) {
+        true => render(&mut body).map(|()| "200 OK")?,
+        false => writeln!(body, "use GET /metrics").map(|()| "404 Not Found")?,
+    };
+    let head = format!(
+        "HTTP/1.1 {status}\r\nContent-Type: text/plain; version=0.0.4\r\nContent-Length: {}\r\nConnection: close\r\n\r\n",
+        body.len()
+    );
+    stream.write_all(&[head.into_bytes(), body].concat())
+}
