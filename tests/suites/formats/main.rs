@@ -1,19 +1,16 @@
-//! Bytes on disk, read and written: batches, records, indexes, snapshots, checkpoints, and how `redrive dump` shows them.
-//! Also the checks of the repository's own files.
+//! On-disk formats: batches, records, indexes, snapshots and checkpoint files. Also links the `repo` suite.
 
 #![deny(unsafe_code)]
 
 mod batch_codecs;
 mod batches;
 mod corpus;
-mod dump_corpus;
-mod dump_vectors;
 mod naive_corpus;
 mod naive_logs;
 mod naive_vectors;
-mod notice;
 mod properties;
 mod released;
-mod tidy;
+#[path = "../repo/mod.rs"]
+mod repo;
 mod transaction_log;
 mod vectors;

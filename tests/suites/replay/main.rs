@@ -8,7 +8,6 @@ mod chunks;
 mod corpus;
 mod cpu_paths;
 mod damage;
-mod generate;
 mod inputs;
 mod io;
 mod log_dir_vectors;

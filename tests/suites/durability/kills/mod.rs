@@ -3,7 +3,7 @@
 //! nothing that it had not announced.
 //!
 //! The normal run is bounded. A long one: `REDRIVE_KILLS=300 REDRIVE_FIRST_SEED=100 cargo test --release -p
-//! redrive-tests --test crash -- --nocapture kills::`. What a kill left is kept where something is wrong with it.
+//! redrive-tests --test durability -- --nocapture kills::`. What a kill left is kept where something is wrong with it.
 
 mod child;
 mod told;

@@ -501,7 +501,7 @@ fn errors_say_what_the_system_said() {
 fn out_of_descriptors() {
     let place = redrive_tests::harness::log::on_disk();
     let program = std::env::current_exe().expect("this program");
-    let script = "ulimit -n 24 && exec \"$0\" --exact durability::child_without_descriptors --nocapture";
+    let script = "ulimit -n 24 && exec \"$0\" --exact modes::child_without_descriptors --nocapture";
     let mut child = std::process::Command::new("sh");
     child.arg("-c").arg(script).arg(program).env("REDRIVE_CHILD_DIR", &place.directory);
     let output = child.output().expect("a child");

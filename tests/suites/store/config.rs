@@ -18,7 +18,7 @@ use super::support::{
 };
 
 const FILE: &str = "redrive-store.conf";
-const FIXTURE: &str = include_str!("../../../fixtures/store-v1/redrive-store.conf");
+const FIXTURE: &str = include_str!("../../fixtures/store-v1/redrive-store.conf");
 
 fn create(dir: &Path) -> Outcome {
     let store = Store::options().set("buffer.memory", 1000).open(dir)?;

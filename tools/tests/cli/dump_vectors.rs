@@ -116,7 +116,7 @@ fn dump_files() {
 /// Files that no broker writes; `fixtures/dump/make_cases.py` says how they and the answers were made.
 #[test]
 fn files_made_on_purpose() {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/fixtures/dump/cases.json");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/fixtures/dump/cases.json");
     let cases: Value = serde_json::from_slice(&fs::read(path).unwrap()).unwrap();
     let cases = cases.as_array().expect("a list of files");
     let folder = scratch_dir().unwrap();

@@ -2,7 +2,7 @@
 //! changes in turn, a start, and what must hold then.
 //!
 //! The normal run is bounded. A long one: `REDRIVE_SEEDS=2000 REDRIVE_FIRST_SEED=100 cargo test --release -p
-//! redrive-tests --test crash -- --nocapture every_change`. A seed that fails is run alone by `REDRIVE_SEEDS=1`.
+//! redrive-tests --test durability -- --nocapture every_change`. A seed that fails is run alone by `REDRIVE_SEEDS=1`.
 
 mod model;
 mod script;

@@ -1,0 +1,4 @@
+//! Checks of the repository's own files.
+
+mod notice;
+mod tidy;
