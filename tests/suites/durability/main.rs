@@ -1,7 +1,13 @@
 //! Durability modes, and recovery after simulated crashes and killed processes. Also links the `store` suite.
 
+mod group_commit;
+mod io_errors;
 mod kills;
 mod modes;
+mod power_loss;
 mod simulation;
 #[path = "../store/mod.rs"]
 mod store;
+mod support;
+mod tickets;
+mod torn_tail;

@@ -2,6 +2,7 @@
 
 #![deny(unsafe_code)]
 
+mod auxiliary_files;
 mod batch_codecs;
 mod batches;
 mod corpus;
@@ -13,4 +14,3 @@ mod released;
 #[path = "../repo/mod.rs"]
 mod repo;
 mod transaction_log;
-mod vectors;

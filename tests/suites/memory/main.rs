@@ -1,6 +1,6 @@
 //! Memory bounds, measured at the allocator.
 
-mod cleaner;
+mod compaction;
 mod coordinator;
 mod producer;
 mod replay;

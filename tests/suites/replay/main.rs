@@ -2,15 +2,15 @@
 
 #![deny(unsafe_code)]
 
-mod cases;
-mod checkpoints;
-mod chunks;
 mod corpus;
+mod corruption;
 mod cpu_paths;
-mod damage;
+mod directory_layout;
+mod index_checkpoints;
 mod inputs;
-mod io;
-mod log_dir_vectors;
+mod io_modes;
 mod map_generations;
+mod parallel;
 mod random;
-mod tail;
+mod records;
+mod torn_tail;

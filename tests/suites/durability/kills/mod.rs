@@ -6,7 +6,7 @@
 //! redrive-tests --test durability -- --nocapture kills::`. What a kill left is kept where something is wrong with it.
 
 mod child;
-mod told;
+mod journal;
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -19,13 +19,13 @@ use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
 use child::{KEEPS_ALL, LIFE, PARTITIONS, ROOT, SEED, is_of_long_batches, log, open, partition, setting};
+use journal::{Checked, Files, Told, Wrong, files, put, shut, wrong};
 use redrive::batch::BatchFrame;
 use redrive::io::FileSystem;
 use redrive::log_dir::verify::{Finding, Severity, Verify};
 use redrive::producer_state::ProducerSnapshot;
 use redrive_tests::logs::{BatchSpec, Rng, reseal};
 use tempfile::TempDir;
-use told::{Checked, Files, Told, Wrong, files, put, shut, wrong};
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Counts {

@@ -5,8 +5,8 @@
 //! redrive-tests --test durability -- --nocapture every_change`. A seed that fails is run alone by `REDRIVE_SEEDS=1`.
 
 mod model;
+mod runner;
 mod script;
-mod world;
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -15,8 +15,8 @@ use std::time::Instant;
 use model::{Ending, Invariant, Violation};
 use redrive::io::{CrashFault, Sabotage};
 use redrive_tests::scale::scaled;
+use runner::{Counts, Course, Plant, durability, run};
 use script::{Step, script, script_with_checkpoints};
-use world::{Counts, Course, Plant, durability, run};
 
 const STEPS: usize = 40;
 

@@ -1,0 +1,90 @@
+//! Group commit: many appends share one sync.
+
+use std::num::NonZero;
+use std::sync::Arc;
+use std::time::Duration;
+
+use redrive::Error;
+use redrive::log::LogConfig;
+use redrive::sync::{Durability, GroupCommit, Syncer};
+use redrive::types::Offset;
+use redrive_tests::harness::log::{bounds, memory, range};
+
+use crate::support::{BY_COUNT, append, config, done, syncs};
+
+#[test]
+fn a_group_is_synced_once_it_is_large_enough() {
+    let (place, storage) = memory();
+    let log = place.open(&config());
+    let syncer = Syncer::start(NonZero::<usize>::MIN).expect("a thread");
+    log.set_durability(Durability::Group(BY_COUNT), Some(syncer)).expect("set");
+    let before = syncs(&storage, ".log");
+    let first = [append(&log), append(&log)];
+    assert_eq!(first.each_ref().map(done), [None, None], "two are not enough, and the time has not come");
+    let third = append(&log);
+    third.ticket.wait().expect("durable");
+    assert_eq!(first.each_ref().map(done), [Some(true); 2]);
+    assert_eq!((syncs(&storage, ".log") - before, log.durable_offset()), (1, Offset(3)));
+
+    let bytes = range(0, 0).encode().len() as u64;
+    let by_bytes = GroupCommit { appends: 100, bytes: 2 * bytes, ..BY_COUNT };
+    let syncer = Syncer::start(NonZero::<usize>::MIN).expect("a thread");
+    log.set_durability(Durability::Group(by_bytes), Some(syncer)).expect("set");
+    let first = append(&log);
+    assert_eq!(done(&first), None);
+    append(&log).ticket.wait().expect("durable");
+    assert_eq!(done(&first), Some(true));
+
+    let by_time = GroupCommit { appends: 100, interval: Duration::from_millis(1), ..BY_COUNT };
+    let syncer = Syncer::start(NonZero::<usize>::MIN).expect("a thread");
+    log.set_durability(Durability::Group(by_time), Some(syncer)).expect("set");
+    append(&log).ticket.wait().expect("durable, after a while");
+}
+
+#[test]
+fn a_group_without_a_syncer_is_refused() {
+    let (place, _) = memory();
+    let log = place.open(&config());
+    let refused = log.set_durability(Durability::Group(GroupCommit::default()), None);
+    assert!(matches!(refused, Err(Error::Config { .. })), "{refused:?}");
+    assert_eq!(log.durability(), Durability::PageCache);
+}
+
+#[test]
+fn many_threads_share_syncs() {
+    let (place, storage) = memory();
+    let log = place.open(&LogConfig { segment_bytes: 1 << 20, ..config() });
+    let syncer = Syncer::start(NonZero::new(2).expect("two")).expect("threads");
+    log.set_durability(Durability::Group(GroupCommit::default()), Some(syncer)).expect("set");
+    std::thread::scope(|scope| {
+        for _ in 0..4 {
+            scope.spawn(|| {
+                for _ in 0..5 {
+                    let tickets: Vec<_> = (0..50).map(|_| append(&log).ticket).collect();
+                    for ticket in tickets {
+                        ticket.wait().expect("durable");
+                        assert!(log.durable_offset() >= ticket.offset());
+                    }
+                }
+            });
+        }
+    });
+    assert_eq!((log.durable_offset(), bounds(&log).len()), (Offset(1000), 1000));
+    assert!(syncs(&storage, ".log") < 1000, "{} syncs", syncs(&storage, ".log"));
+}
+
+#[test]
+fn another_syncer_or_other_bounds_leave_nobody_waiting() {
+    let (place, _) = memory();
+    let log = place.open(&config());
+    let idle = Syncer::without_threads();
+    log.set_durability(Durability::Group(GroupCommit::default()), Some(idle)).expect("set");
+    drop(append(&log));
+    let syncer = Syncer::start(NonZero::<usize>::MIN).expect("a thread");
+    log.set_durability(Durability::Group(BY_COUNT), Some(Arc::clone(&syncer))).expect("set");
+    let first = append(&log).ticket;
+    let soon = GroupCommit { interval: Duration::from_millis(1), ..BY_COUNT };
+    log.set_durability(Durability::Group(soon), Some(syncer)).expect("set");
+    append(&log).ticket.wait().expect("durable");
+    first.wait().expect("durable");
+}

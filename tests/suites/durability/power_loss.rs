@@ -1,0 +1,146 @@
+//! Segments, snapshots and the clean-shutdown marker after a crash.
+
+use std::num::NonZero;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use redrive::Error;
+use redrive::io::{CrashFault, CrashStorage, Sabotage};
+use redrive::log::LogState;
+use redrive::log_dir::{LogRoot, OpenOptions};
+use redrive::sync::Durability;
+use redrive::types::{Offset, TopicPartition};
+use redrive_tests::harness::log::{NOW, bounds, lead, produced, producers, state};
+
+use crate::support::{after_power_losses, append, config, crashing, open};
+
+#[test]
+fn fc_89_names_reach_the_device() {
+    // A segment by rolling, its first sync, a crash: it is there.
+    let storage = crashing();
+    let log = open(&storage, &state(true)).0;
+    log.set_durability(Durability::OnFlush, None).expect("set");
+    append(&log);
+    log.roll(NOW).expect("rolled");
+    append(&log);
+    log.sync().expect("synced");
+    drop(log);
+    after_power_losses(&storage, |log, _| {
+        assert_eq!(bounds(&log), [(0, 0), (1, 1)]);
+        assert_eq!(log.segment_base_offsets(), [Offset(0), Offset(1)]);
+    });
+    // Without the sync of the directory it need not be.
+    let storage = crashing();
+    let log = open(&storage, &state(true)).0;
+    storage.sabotage(Sabotage::NoDirectorySync);
+    log.set_durability(Durability::OnFlush, None).expect("set");
+    append(&log);
+    log.sync().expect("synced");
+    drop(log);
+    let lost = AtomicUsize::new(0);
+    after_power_losses(&storage, |log, _| {
+        lost.fetch_add(usize::from(log.log_end_offset() == Offset(0)), Ordering::Relaxed);
+    });
+    assert!(lost.load(Ordering::Relaxed) > 0);
+}
+
+fn open_root(storage: &CrashStorage) -> Result<LogRoot, Error> {
+    let options = OpenOptions {
+        threads: NonZero::<usize>::MIN,
+        config: &|_| config(),
+        may_reset: false,
+        now_ms: NOW,
+        progress: None,
+    };
+    Ok(LogRoot::open(Arc::new(storage.clone()), Path::new("/log"), &options)?.0)
+}
+
+fn partition() -> TopicPartition {
+    TopicPartition::new("t", 0)
+}
+
+/// (a), (d): after a crash at any point of startup, the next startup is unclean and assumes no unsynced data is
+/// durable.
+#[test]
+fn fc_76_over_a_crash_at_every_change_of_a_start() {
+    for (is_clean, is_power_loss) in [(true, true), (true, false), (false, true), (false, false)] {
+        for at in 0.. {
+            let storage = crashing();
+            let root = open_root(&storage).expect("a root");
+            let log = root.create(&partition(), None, config(), NOW).expect("a log");
+            (0..7).for_each(|_| drop(append(&log)));
+            log.sync().expect("synced");
+            if is_clean {
+                root.close(1).expect("closed");
+            } else {
+                drop(root);
+            }
+            drop(log);
+            storage.kill();
+            storage.set_fault(at, CrashFault::Stop);
+            let opened = open_root(&storage);
+            let is_through = opened.is_ok();
+            drop(opened);
+            if is_power_loss {
+                storage.power_loss(at as u64);
+            } else {
+                storage.kill();
+            }
+            let root = open_root(&storage).expect("a root");
+            let log = root.log(&partition()).expect("a log");
+            assert_eq!(bounds(&log).len(), 7, "clean {is_clean}, change {at}");
+            assert!(log.recovery_point() <= Offset(7));
+            if is_through {
+                break;
+            }
+        }
+    }
+}
+
+/// (b): a start that fails before a directory was recovered leaves no sign of a clean shutdown. (c): a recovery point
+/// above the end counts as the end.
+#[test]
+fn fc_76_over_a_start_that_fails() {
+    let storage = crashing();
+    let root = open_root(&storage).expect("a root");
+    let log = root.create(&partition(), None, config(), NOW).expect("a log");
+    (0..3).for_each(|_| drop(append(&log)));
+    drop((log, root));
+    storage.kill();
+    storage.set_fault(8, CrashFault::IoFromHere);
+    drop(open_root(&storage));
+    storage.clear_fault();
+    assert!(storage.content("/log/.kafka_cleanshutdown").is_none());
+    storage.kill();
+    let root = open_root(&storage).expect("a root");
+    assert_eq!(bounds(&root.log(&partition()).expect("a log")).len(), 3);
+    drop(root);
+    storage.kill();
+    let (log, _) = open(&storage, &LogState { recovery_point: Offset(100), ..state(false) });
+    assert_eq!((log.recovery_point(), log.log_end_offset()), (Offset(3), Offset(3)));
+}
+
+/// A snapshot that a power loss left in any state is replaced by an older one or none, and the state is the same.
+#[test]
+fn fc_78_over_a_crash() {
+    for seed in 0..64 {
+        let storage = crashing();
+        let log = open(&storage, &state(true)).0;
+        for sequence in 0..5 {
+            lead(&log, &produced(0, 1, 1, 0, sequence));
+        }
+        log.roll(NOW).expect("rolled");
+        lead(&log, &produced(0, 1, 1, 0, 5));
+        log.sync().expect("synced");
+        let before = producers(&log);
+        drop(log);
+        storage.sabotage(Sabotage::Rot(".snapshot"));
+        storage.power_loss(seed);
+        let (log, recovery) = open(&storage, &state(false));
+        assert_eq!(producers(&log), before, "{seed}: {:?}", recovery.producers);
+        // A recovery point never moves past a snapshot that is not durable.
+        log.flush(Offset(6)).expect("flushed");
+        assert_eq!(log.recovery_point(), Offset(6));
+    }
+}

@@ -1,0 +1,76 @@
+//! Helpers for the durability tests.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use redrive::Error;
+use redrive::io::{CrashStorage, MemoryStorage, Operation, Storage};
+use redrive::log::{Appended, Log, LogConfig, LogRecovery, LogState};
+use redrive::sync::{Durability, GroupCommit};
+use redrive::types::TopicPartition;
+use redrive_tests::harness::log::{NOW, range, request, state};
+
+pub(crate) const MODES: [Durability; 3] =
+    [Durability::EachAppend, Durability::Group(BY_COUNT), Durability::OnFlush];
+
+pub(crate) const BY_COUNT: GroupCommit =
+    GroupCommit { appends: 3, bytes: u64::MAX, interval: Duration::from_secs(3600) };
+
+pub(crate) fn config() -> LogConfig {
+    LogConfig {
+        segment_bytes: 600,
+        segment_index_bytes: 4096,
+        producer_id_expiration_ms: i64::from(i32::MAX),
+        ..LogConfig::default()
+    }
+}
+
+pub(crate) fn append(log: &Log) -> Appended {
+    let result = log.append_as_leader(&mut range(0, 0).encode(), &request(0, NOW));
+    result.expect("an append").expect("a batch")
+}
+
+pub(crate) fn done(appended: &Appended) -> Option<bool> {
+    appended.ticket.status().map(|status| status.is_ok())
+}
+
+/// The number of syncs of a file.
+pub(crate) fn syncs(storage: &MemoryStorage, suffix: &str) -> usize {
+    let is_sync = |operation: &Operation| match operation {
+        Operation::SyncData(path) => path.to_string_lossy().ends_with(suffix),
+        _ => false,
+    };
+    storage.operations().iter().filter(|operation| is_sync(operation)).count()
+}
+
+/// The durable content after a power loss.
+pub(crate) fn after_power_losses(storage: &CrashStorage, look: impl Fn(Log, LogRecovery)) {
+    for seed in 0..64 {
+        storage.power_loss(seed);
+        let (log, recovery) = open(storage, &state(false));
+        look(log, recovery);
+        storage.kill();
+    }
+}
+
+pub(crate) fn crashing() -> CrashStorage {
+    crashing_by(1)
+}
+
+pub(crate) fn crashing_by(seed: u64) -> CrashStorage {
+    let storage = CrashStorage::new(seed);
+    storage.create_dir(Path::new("/log")).expect("a folder");
+    storage.sync_directory(Path::new("/")).expect("synced");
+    storage.kill();
+    storage
+}
+
+fn try_open(storage: &CrashStorage, state: &LogState) -> Result<(Log, LogRecovery), Error> {
+    let partition = TopicPartition::new("t", 0);
+    Log::open(Arc::new(storage.clone()), Path::new("/log/t-0"), partition, config(), state)
+}
+
+pub(crate) fn open(storage: &CrashStorage, state: &LogState) -> (Log, LogRecovery) {
+    try_open(storage, state).expect("a log that opens")
+}
