@@ -145,7 +145,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn strings_of_both_dialects() {
+    fn each_dialect_escapes_its_characters() {
         let text = "a\"\\/\u{8}\t\n\u{c}\r\u{1}\u{1b}\u{7f}\u{202e}é\u{e0041}";
         let mut kafka = String::new();
         push_utf8(&mut kafka, text.as_bytes(), Dialect::Kafka);

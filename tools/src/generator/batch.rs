@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn batches_are_the_engines() {
+    fn batches_equal_those_of_the_engines_builder() {
         let mut image = Image {
             version: ValueVersion::V1,
             producer_id: 1007,
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn tombstones_have_offsets_of_their_own() {
+    fn tombstones_in_a_batch_have_consecutive_offsets() {
         let keys: Vec<Vec<u8>> = (0..70u8)
             .map(|n| {
                 let mut key = Vec::new();

@@ -3,7 +3,7 @@
 use super::random::{mix, mix_32};
 use super::spec::{FLINK_SUBTASKS, IdShape, Scenario};
 
-/// Makes ids out of numbers.
+/// Maps numbers to ids.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Ids {
     style: Style,
@@ -22,7 +22,7 @@ enum Style {
 const PREFIX: &[u8] = b"order-processing-service-";
 const HEX: &[u8; 16] = b"0123456789abcdef";
 
-/// What services are about: 32 of them.
+/// 32 service domains.
 const SUBJECTS: [&str; 32] = [
     "orders",
     "payments",
@@ -57,7 +57,7 @@ const SUBJECTS: [&str; 32] = [
     "claims",
     "metering",
 ];
-/// What services do: 16 of them.
+/// 16 service roles.
 const ROLES: [&str; 16] = [
     "service",
     "writer",
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn ids_look_as_they_should() {
+    fn each_id_shape_has_its_documented_format() {
         let one = |shape, scenario| ids(shape, scenario, 9, [129].into_iter()).remove(0);
         let prefix = one(IdShape::Prefix, Scenario::UpdateHeavy);
         assert!(prefix.starts_with("order-processing-service-") && prefix.len() == 41, "{prefix}");
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn decimal_numbers() {
+    fn numbers_are_formatted_in_decimal() {
         for number in [0, 7, 10, 4_294_967_295] {
             let mut out = Vec::new();
             push_decimal(number, &mut out);

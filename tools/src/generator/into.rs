@@ -64,20 +64,20 @@ pub fn generate_into(
         io::ErrorKind::WouldBlock => held(),
         _ => GenerateError::io("lock", broker_dir)(e),
     })?;
-    let places = places(&storage, &partitions)?;
+    let destinations = destinations(&storage, &partitions)?;
     let checkpoints = Checkpoints::read(dir.root())?;
     let old_files = partitions.iter().map(|path| Ok((*path, log_files(path)?)));
     let old_files = old_files.collect::<Result<Vec<_>, GenerateError>>()?;
     let assignment = assign(&plan, observer)?;
-    let staged = Staged(&places);
-    let written = write_all(&plan, &assignment, &places, observer)?;
+    let staged = Staged(&destinations);
+    let written = write_all(&plan, &assignment, &destinations, observer)?;
     let root = dir.root();
     let backup = back_up(root, &old_files)?;
     tracing::info!(?backup, "backed up the transaction log");
     observer.backed_up(&backup);
     // The staged files must survive any later failure.
     std::mem::forget(staged);
-    exchange(&*storage, root, &places, &written, checkpoints).map_err(|source| {
+    exchange(&*storage, root, &destinations, &written, checkpoints).map_err(|source| {
         GenerateError::HalfReplaced { path: root.to_path_buf(), source: Box::new(source) }
     })?;
     Ok(summarize(written))
@@ -131,9 +131,9 @@ fn log_files(partition: &Path) -> Result<Vec<PathBuf>, GenerateError> {
         .collect())
 }
 
-fn places(storage: &Arc<dyn Storage>, partitions: &[&Path]) -> Result<Vec<Destination>, GenerateError> {
+fn destinations(storage: &Arc<dyn Storage>, partitions: &[&Path]) -> Result<Vec<Destination>, GenerateError> {
     let mut topic_id = None;
-    let mut places = Vec::new();
+    let mut destinations = Vec::new();
     for path in partitions {
         if path.is_symlink() {
             return Err(unfit(
@@ -155,14 +155,14 @@ fn places(storage: &Arc<dyn Storage>, partitions: &[&Path]) -> Result<Vec<Destin
         }
         let epochs = LeaderEpochCheckpoint::parse(&read(LEADER_EPOCHS)?.unwrap_or_default())
             .map_err(|fault| unfit(path, format!("its {LEADER_EPOCHS} cannot be read: {fault}")))?;
-        places.push(Destination {
+        destinations.push(Destination {
             directory: path.to_path_buf(),
             storage: Arc::clone(storage),
             is_staged: true,
             leader_epoch: epochs.entries.last().map_or(0, |entry| entry.epoch),
         });
     }
-    Ok(places)
+    Ok(destinations)
 }
 
 fn read_if_there(path: &Path) -> Result<Option<Vec<u8>>, GenerateError> {
@@ -178,9 +178,9 @@ struct Staged<'a>(&'a [Destination]);
 
 impl Drop for Staged<'_> {
     fn drop(&mut self) {
-        for place in self.0 {
-            // What cannot be removed is removed by the broker.
-            for path in segment_files(&place.directory).into_iter().flatten() {
+        for destination in self.0 {
+            // The broker deletes any that remain.
+            for path in segment_files(&destination.directory).into_iter().flatten() {
                 if path.0.state == SegmentFileState::Cleaned {
                     let _ = fs::remove_file(path.1);
                 }
@@ -229,7 +229,7 @@ impl Checkpoints {
 fn exchange(
     storage: &dyn Storage,
     root: &Path,
-    places: &[Destination],
+    destinations: &[Destination],
     written: &[Written],
     checkpoints: Checkpoints,
 ) -> Result<(), GenerateError> {
@@ -238,9 +238,9 @@ fn exchange(
         fs::remove_file(&mark).map_err(GenerateError::io("remove", &mark))?;
         sync(root)?;
     }
-    for (place, written) in places.iter().zip(written) {
-        exchange_segments(place, written)?;
-        finish_partition(place, written)?;
+    for (destination, written) in destinations.iter().zip(written) {
+        exchange_segments(destination, written)?;
+        finish_partition(destination, written)?;
     }
     for (name, mut checkpoint) in checkpoints.files {
         checkpoint.entries.retain(|(partition, _)| partition.topic != TOPIC);
@@ -256,8 +256,8 @@ fn exchange(
 }
 
 /// Deletes the old segment files and renames the staged ones.
-fn exchange_segments(place: &Destination, written: &Written) -> Result<(), GenerateError> {
-    for (name, path) in segment_files(&place.directory)? {
+fn exchange_segments(destination: &Destination, written: &Written) -> Result<(), GenerateError> {
+    for (name, path) in segment_files(&destination.directory)? {
         let is_new = name.state == SegmentFileState::Cleaned
             && matches!(
                 name.kind,
@@ -270,8 +270,8 @@ fn exchange_segments(place: &Destination, written: &Written) -> Result<(), Gener
     }
     for &base in &written.bases {
         for kind in KINDS {
-            let path = place.path(base, kind).with_extension("");
-            fs::rename(place.path(base, kind), &path).map_err(GenerateError::io("create", path))?;
+            let path = destination.path(base, kind).with_extension("");
+            fs::rename(destination.path(base, kind), &path).map_err(GenerateError::io("create", path))?;
         }
     }
     Ok(())

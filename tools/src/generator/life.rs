@@ -7,7 +7,7 @@
 //! | EndTxn | PrepareCommit or PrepareAbort | the same, epoch + 1 |
 //! | all markers written | CompleteCommit or CompleteAbort, no partitions | the same |
 //!
-//! An id whose epochs are used up (32766) goes on with a new producer id and epoch 0: older clients at their next
+//! An id whose epochs are used up (32766) continues with a new producer id and epoch 0: older clients at their next
 //! InitProducerId, newer ones when the transaction completes, with the new producer id announced before.
 
 use redrive::transaction_log::{TransactionState, ValueVersion};
@@ -21,7 +21,7 @@ const NO_PRODUCER_ID: i64 = -1;
 /// Before the first InitProducerId.
 const NO_EPOCH: i16 = -1;
 
-/// What lasts of an id from one transaction to the next.
+/// The state of an id between transactions.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Life {
     /// Names the id.
@@ -76,7 +76,7 @@ enum Step {
     InitAgain,
 }
 
-/// What became of a transaction with its newest record.
+/// The state of a transaction after its newest record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Progress {
     /// More will follow.
@@ -109,7 +109,7 @@ pub(super) struct Transaction {
     next_producer_id: i64,
 }
 
-/// What is chosen for a transaction.
+/// The random choices for a transaction.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Choices {
     /// The client starts again before it.
@@ -121,7 +121,7 @@ pub(super) struct Choices {
     pub(super) end: Option<End>,
 }
 
-/// What a record takes from its surroundings.
+/// The context of a record.
 #[derive(Debug)]
 pub(super) struct Moment<'a> {
     pub(super) version: ValueVersion,
@@ -132,7 +132,7 @@ pub(super) struct Moment<'a> {
 }
 
 impl Transaction {
-    /// A transaction in the place of another, whose memory it takes over; `key` is set by the caller.
+    /// Begins a transaction, reusing this one's memory. The caller sets `key`.
     pub(super) fn begin(key: Vec<u8>, index: usize, life: &Life, choices: Choices) -> Self {
         let commits = match choices.end {
             Some(End::PrepareCommit) => true,
@@ -302,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn older_clients_get_one_with_every_start() {
+    fn older_clients_get_a_new_epoch_only_when_they_restart() {
         let mut life = Life::new(3, 7);
         let older = Choices { is_newer_client: false, adds: 1, ..NEWER };
         assert_eq!(
@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn used_up_epochs_bring_a_new_producer_id() {
+    fn an_exhausted_epoch_gives_a_new_producer_id() {
         let mut life = Life { epoch: 32_766, client_version: 2, ..Life::new(3, 7) };
         assert_eq!(
             records(&mut life, Choices { adds: 1, ..NEWER }),

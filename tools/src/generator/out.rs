@@ -46,21 +46,21 @@ pub fn generate(spec: &Spec, out: &Path, observer: &mut dyn Observer) -> Result<
     let root = staging.directory();
 
     let topic_id = topic_id(plan.seed);
-    let mut places = Vec::new();
+    let mut destinations = Vec::new();
     for partition in 0..plan.partitions.get() {
         let directory = root.join(format!("{TOPIC}-{partition}"));
         fs::create_dir(&directory).map_err(GenerateError::io("create", &directory))?;
         write_file(&FileSystem, &directory.join(PARTITION_METADATA), topic_id.encode())?;
-        places.push(Destination {
+        destinations.push(Destination {
             storage: Arc::new(FileSystem),
             directory,
             is_staged: false,
             leader_epoch: 0,
         });
     }
-    let written = write_all(&plan, &assignment, &places, observer)?;
-    for (place, written) in places.iter().zip(&written) {
-        finish_partition(place, written)?;
+    let written = write_all(&plan, &assignment, &destinations, observer)?;
+    for (destination, written) in destinations.iter().zip(&written) {
+        finish_partition(destination, written)?;
     }
     let ends = OffsetCheckpoint { entries: end_offsets(&written).collect(), repeated: Vec::new() };
     for (name, checkpoint) in [
@@ -85,11 +85,11 @@ fn topic_id(seed: u64) -> PartitionMetadata {
 }
 
 /// Writes a partition's snapshots and leader epochs.
-pub(super) fn finish_partition(place: &Destination, written: &Written) -> Result<(), GenerateError> {
-    write_snapshots(place, &written.bases, written.summary.log_end_offset)?;
-    let entry = LeaderEpochEntry { epoch: place.leader_epoch, start_offset: Offset(0) };
+pub(super) fn finish_partition(destination: &Destination, written: &Written) -> Result<(), GenerateError> {
+    write_snapshots(destination, &written.bases, written.summary.log_end_offset)?;
+    let entry = LeaderEpochEntry { epoch: destination.leader_epoch, start_offset: Offset(0) };
     let epochs = LeaderEpochCheckpoint { entries: vec![entry], dropped: 0 };
-    write_file(&*place.storage, &place.directory.join(LEADER_EPOCHS), epochs.encode())
+    write_file(&*destination.storage, &destination.directory.join(LEADER_EPOCHS), epochs.encode())
 }
 
 /// The log end offset of every partition.

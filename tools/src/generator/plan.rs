@@ -25,7 +25,7 @@ const STREAMS_IDS: u64 = 256;
 const SAMPLE_IDS: u32 = 1000;
 const SAMPLE_TRANSACTIONS: u32 = 32;
 /// Ids between cancellation checks.
-const LOOK_EVERY: u64 = 1 << 20;
+const CANCEL_CHECK_INTERVAL: u64 = 1 << 20;
 /// One id in this many belongs to a client that is not of KIP-890.
 const OLDER_CLIENTS: u64 = 8;
 
@@ -148,11 +148,11 @@ impl Plan {
         !mix(mix(u64::from(number)) ^ self.seed ^ 0xc11).is_multiple_of(OLDER_CLIENTS)
     }
 
-    /// Assigns ids to partitions, polling `look` for cancellation. Takes about 40 ns per id, and much longer for
+    /// Assigns ids to partitions, polling `check_cancelled`. Takes about 40 ns per id, and much longer for
     /// [`Scenario::HotPartition`], which skips most names.
     pub(super) fn assign(
         &self,
-        mut look: impl FnMut() -> ControlFlow<()>,
+        mut check_cancelled: impl FnMut() -> ControlFlow<()>,
     ) -> Result<Assignment, GenerateError> {
         let mut partitions = vec![Vec::new(); self.partitions.get() as usize];
         // For each name of the hot partition there comes one of every other, and of all those only so many are taken.
@@ -163,7 +163,7 @@ impl Plan {
         let mut taken = 0;
         let mut numbers_end = 0;
         while taken < self.ids {
-            if numbers_end % LOOK_EVERY == 0 && look().is_break() {
+            if numbers_end % CANCEL_CHECK_INTERVAL == 0 && check_cancelled().is_break() {
                 return Err(GenerateError::Cancelled);
             }
             let Ok(number) = u32::try_from(numbers_end) else {
@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_become_ids_or_transactions() {
+    fn a_byte_target_scales_ids_or_transactions() {
         let heavy = plan(|spec| spec.volume = Volume::Bytes(100_000_000));
         assert_eq!(heavy.transactions, 5);
         assert!((15_000..30_000).contains(&heavy.ids), "{}", heavy.ids);

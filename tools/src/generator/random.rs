@@ -53,9 +53,9 @@ pub(super) struct Chance(u64);
 impl Chance {
     const ONE: f64 = (1u64 << 53) as f64;
 
-    /// A share that was checked to lie within 0 and 1.
+    /// A share that was checked to be between 0 and 1.
     pub(super) fn new(share: f64) -> Self {
-        // In range by the check; what is cut off is below 2^-53.
+        // In range by the check; the truncated part is below 2^-53.
         Self((share * Self::ONE) as u64)
     }
 
@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn mixing_loses_nothing() {
+    fn mixing_is_one_to_one() {
         assert_eq!((0..100_000).map(mix).collect::<HashSet<_>>().len(), 100_000);
         assert_eq!((0..100_000).map(mix_32).collect::<HashSet<_>>().len(), 100_000);
     }

@@ -110,19 +110,19 @@ pub(super) fn assign(plan: &Plan, observer: &mut dyn Observer) -> Result<Assignm
     plan.assign(|| observer.progress(&progress))
 }
 
-/// Writes every partition into its place, largest first. All files are on disk when this returns.
+/// Writes every partition to its destination, largest first. All files are on disk when this returns.
 ///
 /// # Errors
 /// The error of the first failed partition; [`GenerateError::Cancelled`].
 pub(super) fn write_all(
     plan: &Plan,
     assignment: &Assignment,
-    places: &[Destination],
+    destinations: &[Destination],
     observer: &mut dyn Observer,
 ) -> Result<Vec<Written>, GenerateError> {
     let meter = Meter::default();
     let started = Instant::now();
-    let mut order: Vec<usize> = (0..places.len()).collect();
+    let mut order: Vec<usize> = (0..destinations.len()).collect();
     order.sort_by_key(|&partition| std::cmp::Reverse(assignment.partitions[partition].len()));
     let progress = || Progress {
         bytes: meter.bytes.load(Ordering::Relaxed),
@@ -130,21 +130,21 @@ pub(super) fn write_all(
         records: meter.records.load(Ordering::Relaxed),
         ids: meter.ids.load(Ordering::Relaxed),
         partitions: meter.partitions.load(Ordering::Relaxed),
-        partitions_total: places.len(),
+        partitions_total: destinations.len(),
         elapsed: started.elapsed(),
     };
     let write = |partition: usize| -> Result<Written, GenerateError> {
         meter.check()?;
-        let place = &places[partition];
-        let mut log = LogWriter::new(Some(place.clone()), plan.segment_bytes)?;
+        let destination = &destinations[partition];
+        let mut log = LogWriter::new(Some(destination.clone()), plan.segment_bytes)?;
         let summary =
-            write_partition(plan, partition as u32, assignment, &mut log, place.leader_epoch, &meter)?;
+            write_partition(plan, partition as u32, assignment, &mut log, destination.leader_epoch, &meter)?;
         let bases = log.finish()?;
         meter.partitions.fetch_add(1, Ordering::Relaxed);
         Ok(Written { summary, bases })
     };
     let report = |done| {
-        if done < places.len() && observer.progress(&progress()).is_break() {
+        if done < destinations.len() && observer.progress(&progress()).is_break() {
             meter.stop();
         }
     };

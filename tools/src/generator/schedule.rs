@@ -1,8 +1,8 @@
-//! One partition: its ids interleaved, expired and cleaned.
+//! One partition: its ids interleaved, expired and compacted.
 //!
 //! A window of transactions is open at once; a random one of them writes its next record. Where one ends, a random id
-//! that has transactions left takes its place, so the updates of an id are spread over the log. Transactions that stay
-//! open begin last, as in a log that is cut off at some moment.
+//! that has transactions left replaces it, so the updates of an id are spread over the log. Transactions that stay
+//! open begin last, as in a log that was copied from a running broker.
 
 use redrive::segment::BatchFacts;
 use redrive::transaction_log::ValueVersion;
@@ -103,7 +103,7 @@ struct Schedule<'a> {
     expired: Vec<Vec<u8>>,
     /// How many of them make a batch.
     expired_batch: usize,
-    /// Offset of the next record, written or cleaned away.
+    /// Offset of the next record, written or compacted away.
     offset: i64,
     /// Time since the start, and what each record adds, in fractions of ms.
     ticks: u64,
@@ -148,7 +148,7 @@ impl<'a> Schedule<'a> {
             ticks: 0,
             // A little less than a fair share, so that the log does not end before its last records.
             ticks_per_record: span / (records + records / 64).max(1),
-            // First producer ids are the ids' numbers; later ones lie above all of them, and each partition has its own.
+            // First producer ids are the ids' numbers; later ones are above all of them, and each partition has its own.
             next_producer_id: numbers_end.cast_signed() + i64::from(partition),
             id: Vec::new(),
         }
@@ -201,7 +201,7 @@ impl<'a> Schedule<'a> {
         }
     }
 
-    /// Writes the next record of a transaction, unless the cleaner has taken it away. The state change was `lag_ms`
+    /// Writes the next record of a transaction, unless compaction has removed it. The state change was `lag_ms`
     /// before the append.
     fn advance(
         &mut self,
@@ -240,7 +240,7 @@ impl<'a> Schedule<'a> {
         Ok(progress)
     }
 
-    /// Puts another transaction in the place of one that is over.
+    /// Replaces a finished transaction with a new one.
     fn replace(&mut self, open: &mut Vec<Transaction>, at: usize, progress: Progress) {
         let over = &mut open[at];
         let mut key = std::mem::take(&mut over.key);

@@ -201,7 +201,7 @@ impl Spec {
         if sum > 1.0 + 1e-9 {
             return refuse(format!("the shares of final states add up to {sum}, which is more than 1"));
         }
-        // Logs go back by a day at most; the room above keeps sums of times in range.
+        // Logs go back by a day at most; the upper margin keeps sums of times in range.
         if !(DAY_MS * 2..=i64::MAX / 4).contains(&self.now_ms) {
             return refuse(format!(
                 "the end time {} is out of range; pass a Unix time in ms after 1970-01-03",

@@ -135,10 +135,10 @@ impl Field {
             client_transaction_version: 0,
             unknown_tagged_fields: Vec::new(),
         };
-        let encode = |version, behind: usize| {
+        let encode = |version, suffix_len: usize| {
             let mut value = Vec::new();
             metadata.encode(version, &mut value).expect("short names and no tagged fields");
-            value.truncate(value.len() - behind);
+            value.truncate(value.len() - suffix_len);
             value.split_off(BEFORE)
         };
         // Version 1 ends in the number of tagged fields, here 0 in one byte.
@@ -151,7 +151,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn fields_are_cut_out_right() {
+    fn the_partitions_field_is_extracted_from_an_encoded_value() {
         let sets = TopicSets::new(Scenario::Flink, 1);
         let field = |state, version| sets.field(state, 0, 1, version).to_vec();
         assert_eq!(field(TransactionState::Empty, ValueVersion::V0), [255; 4]);

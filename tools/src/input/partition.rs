@@ -210,7 +210,7 @@ pub fn cuts(copy: &LogCopy) -> Vec<LeftOut> {
 }
 
 /// Returns the path of one of a segment's files.
-pub fn segment_path(folder: &Path, base_offset: Offset, kind: SegmentFileKind) -> PathBuf {
+pub fn segment_path(dir: &Path, base_offset: Offset, kind: SegmentFileKind) -> PathBuf {
     let name = SegmentFileName { offset: base_offset, kind, state: SegmentFileState::Live };
-    folder.join(name.to_string())
+    dir.join(name.to_string())
 }

@@ -159,7 +159,7 @@ mod tests {
     use crate::output::text::{count, duration, size, utc};
 
     #[test]
-    fn sizes() {
+    fn sizes_parse_in_binary_and_printed_units() {
         for (text, bytes) in [
             ("0", 0),
             ("4096", 4096),
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn durations() {
+    fn durations_parse_with_units_in_any_order() {
         for (text, ms) in [
             ("90s", 90_000),
             ("1d12h", 129_600_000),
@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn times() {
+    fn times_parse_as_unix_ms_or_iso_dates() {
         for text in [
             "1796083200000",
             "2026-12-01",
@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn lists() {
+    fn lists_expand_their_ranges() {
         assert_eq!(partition_numbers("7, 0-2"), Some(vec![7, 0, 1, 2]));
         for bad in ["", "-1", "2-1", "1,", "0-2147483647"] {
             assert_eq!(partition_numbers(bad), None, "{bad}");

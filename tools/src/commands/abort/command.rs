@@ -231,7 +231,7 @@ fn abort(
 ) -> Result<Aborted, Stop> {
     let (root, storage) = (dir.root(), preflight(dir, &[&partition.path], args.dry_run)?);
     let open = |storage: Arc<dyn Storage>| LogDir::open(storage, root)?.open_stopped(partition);
-    let stopped_at = last_stop(root);
+    let stopped_at = last_clean_shutdown(root);
     // Every check runs before anything is written.
     let dry = open(Arc::new(Overlay::new(Arc::new(FileSystem))))?;
     let transaction = args.choose(partition, &dry)?;
@@ -248,7 +248,7 @@ fn abort(
     }
     let replicas = only_replica(partition, &dirs)?;
     let name = &partition.topic_partition;
-    let why = args.judge(flags, name, &transaction, &dirs, console.shows_progress)?;
+    let why = args.check_hanging(flags, name, &transaction, &dirs, console.shows_progress)?;
     if replicas.is_none() {
         console.say(
             Style::Warning,
@@ -261,7 +261,7 @@ fn abort(
         false => open(storage)?,
     };
     let mut open = stopped.log().ongoing_transactions();
-    if last_stop(root) != stopped_at || !open.contains(&transaction) {
+    if last_clean_shutdown(root) != stopped_at || !open.contains(&transaction) {
         let path = root.display();
         return Err(Failure::Input(format!("a broker used {path} during the check: run this again")).into());
     }
@@ -285,7 +285,7 @@ fn abort(
 }
 
 /// The time of the last clean shutdown, which changes with every broker run.
-fn last_stop(root: &Path) -> Option<SystemTime> {
+fn last_clean_shutdown(root: &Path) -> Option<SystemTime> {
     fs::metadata(root.join(CLEAN_SHUTDOWN)).and_then(|file| file.modified()).ok()
 }
 
@@ -303,7 +303,7 @@ impl AbortArgs {
     }
 
     /// Checks that no coordinator will complete the transaction.
-    fn judge(
+    fn check_hanging(
         &self,
         flags: &AbortFlags,
         name: &TopicPartition,
@@ -341,7 +341,7 @@ impl AbortArgs {
 /// Returns the replica assignment if it is known, and refuses a replicated partition.
 fn only_replica(partition: &PartitionDir, dirs: &[LogDir]) -> Result<Option<Vec<i32>>, Stop> {
     let name = &partition.topic_partition;
-    let refusal = |place| Refusal::OtherReplica { partition: name.clone(), place };
+    let refusal = |location| Refusal::OtherReplica { partition: name.clone(), location };
     let mut others = dirs.iter().flat_map(LogDir::partitions).filter(|other| other.path != partition.path);
     if let Some(other) = others.find(|other| other.topic_partition == *name) {
         return Err(refusal(format!("one of them in {}", other.path.display())).into());

@@ -43,7 +43,7 @@ struct AbortedJson<'a> {
     transaction_status: Option<&'static str>,
     reason: &'a str,
     replicas: Option<&'a [i32]>,
-    /// Of the marker.
+    /// The marker's offset.
     offset: i64,
     leader_epoch: i32,
     segment: String,

@@ -41,34 +41,34 @@ pub(super) enum Refusal {
     /// No such transaction is open.
     #[error("{partition} has no open transaction {wanted}; {}", list(open))]
     NotOpen { partition: TopicPartition, wanted: Wanted, open: Vec<OngoingTransaction> },
-    /// Its coordinator is going to end it.
-    #[error("{} does not hang: {state}, and has the partition", place(partition, transaction))]
+    /// Its coordinator will complete it.
+    #[error("{} does not hang: {state}, and has the partition", location(partition, transaction))]
     Coordinated { partition: TopicPartition, transaction: OngoingTransaction, state: String },
     /// The inputs do not show whether it hangs.
     #[error(
         "{} may not hang: {reason}; pass the log directories with __transaction_state to --coordinator, or \
          use --even-if-undecided",
-        place(partition, transaction)
+        location(partition, transaction)
     )]
     Undecided { partition: TopicPartition, transaction: OngoingTransaction, reason: String },
     /// The transaction log shows that it was committed.
     #[error(
         "{} was not aborted: {reason}; pass --even-if-committed to accept that loss",
-        place(partition, transaction)
+        location(partition, transaction)
     )]
     Committed { partition: TopicPartition, transaction: OngoingTransaction, reason: String },
     /// An epoch on the command line does not match.
     #[error(
         "{} has producer epoch {} and coordinator epoch {}; correct or omit the epoch options",
-        place(partition, transaction), transaction.producer_epoch, transaction.coordinator_epoch
+        location(partition, transaction), transaction.producer_epoch, transaction.coordinator_epoch
     )]
     OtherEpoch { partition: TopicPartition, transaction: OngoingTransaction },
     /// Only a leader may append to a partition that has several replicas.
     #[error(
-        "{partition} has other replicas, {place}: a marker on only one is lost, or makes them diverge; start the \
+        "{partition} has other replicas, {location}: a marker on only one is lost, or makes them diverge; start the \
          brokers and use kafka-transactions.sh abort"
     )]
-    OtherReplica { partition: TopicPartition, place: String },
+    OtherReplica { partition: TopicPartition, location: String },
     /// The log must be recovered first.
     #[error("{reason}; start and stop the broker, or run: {command}")]
     NeedsRecovery { reason: String, command: String },
@@ -88,7 +88,7 @@ impl Refusal {
         }
     }
 
-    /// The exit status that goes with it, as with `find-hanging`.
+    /// The exit status, as with `find-hanging`.
     pub(super) fn status(&self) -> Status {
         match self {
             Self::Undecided { .. } => Status::Unreadable,
@@ -97,7 +97,7 @@ impl Refusal {
     }
 }
 
-fn place(partition: &TopicPartition, transaction: &OngoingTransaction) -> String {
+fn location(partition: &TopicPartition, transaction: &OngoingTransaction) -> String {
     let OngoingTransaction { producer_id, first_offset, .. } = transaction;
     format!("{partition}: the transaction of producer {producer_id} that is open since offset {first_offset}")
 }

@@ -11,10 +11,10 @@ use redrive::segment::index::AbortedTransaction;
 /// One thing found in a file.
 #[derive(Debug)]
 pub(super) enum Event<'a> {
-    /// The first line of a log: base offset from the file name; in our own formats that of the first batch, or 0,
+    /// The first line of a log: base offset from the file name; in redrive's formats that of the first batch, or 0,
     /// where the name is not an offset.
     LogStart(i64),
-    /// The first line of a KRaft snapshot: end offset and epoch from the file name; in our own formats left out where
+    /// The first line of a KRaft snapshot: end offset and epoch from the file name; in redrive's formats left out where
     /// the name does not give them.
     SnapshotStart { end_offset: i64, epoch: i32 },
     /// A batch of magic 2, or of a higher magic, which Kafka's tool reads in the same way.
@@ -53,7 +53,7 @@ pub(super) enum Event<'a> {
     BadSnapshot { kafka: String, reason: String },
     /// An aborted transaction.
     Aborted(&'a AbortedTransaction),
-    /// An entry or line of another file, in our own formats only.
+    /// An entry or line of another file, in redrive's formats only.
     Item(&'static str, &'a [(&'static str, serde_json::Value)]),
     /// Corruption after which the scan continues.
     Problem(Damage),
@@ -123,7 +123,7 @@ impl From<Error> for Stop {
 }
 
 impl Stop {
-    /// A stop for a fault at a place.
+    /// Corruption at a position.
     pub(super) fn damaged(offset: Option<i64>, position: Option<u64>, reason: impl ToString) -> Self {
         Self::Damaged(Damage { offset, position, reason: reason.to_string() })
     }

@@ -14,9 +14,9 @@ use super::event::{Damage, Event, Sink, Stop};
 use super::input::{Found, LogFile, read_whole};
 use super::log::{AnyBatch, parse_batch};
 
-/// Opens the file beside `path` with another suffix. In our own formats its absence only means that nothing can be
+/// Opens the file beside `path` with another suffix. In redrive's formats its absence only means that nothing can be
 /// compared.
-fn beside<T>(
+fn open_sibling<T>(
     path: &Path,
     suffix: &str,
     args: &DumpArgs,
@@ -33,7 +33,7 @@ fn beside<T>(
     }
 }
 
-/// How many bytes of an index hold entries, if the rest is padding as our own formats see it: zeros to the end.
+/// How many bytes of an index hold entries, if the rest is padding in redrive's formats: zeros to the end.
 fn used_bytes(file: &[u8], entry_bytes: usize) -> usize {
     let used = file.iter().rposition(|&byte| byte != 0).map_or(0, |last| last + 1);
     // A size that is no multiple of the entry size is left for the sanity check to see.
@@ -65,12 +65,12 @@ fn problem(
     sink.event(Event::Problem(Damage { offset, position, reason: reason.to_string() }))
 }
 
-/// An offset index. In Kafka's form the log must be there even where nothing is compared.
+/// An offset index. In Kafka's format the log must be there even where nothing is compared.
 ///
 /// # Errors
 /// [`Stop`].
 pub(super) fn offset_index(path: &Path, base: i64, args: &DumpArgs, sink: &mut dyn Sink) -> Result<(), Stop> {
-    let mut log = beside(path, "log", args, LogFile::open)?;
+    let mut log = open_sibling(path, "log", args, LogFile::open)?;
     let mut file = &read_whole(path)?[..];
     if file.len() < OffsetIndexEntry::BYTES {
         sink.event(Event::EmptyIndex)?;
@@ -172,7 +172,7 @@ fn start_in(log: &LogFile, position: i32) -> Result<u64, Stop> {
     })
 }
 
-/// A time index. In Kafka's form log and offset index must be there.
+/// A time index. In Kafka's format log and offset index must be there.
 ///
 /// # Errors
 /// [`Stop`].
@@ -183,8 +183,8 @@ pub(super) fn time_index(
     limits: &Limits,
     sink: &mut dyn Sink,
 ) -> Result<(), Stop> {
-    let mut log = beside(path, "log", args, LogFile::open)?;
-    let offsets = beside(path, "index", args, read_whole)?.unwrap_or_default();
+    let mut log = open_sibling(path, "log", args, LogFile::open)?;
+    let offsets = open_sibling(path, "index", args, read_whole)?.unwrap_or_default();
     let offsets = Lookup::new(base, &offsets);
     let mut file = &read_whole(path)?[..];
     let padding = file.len() - used_bytes(file, TimeIndexEntry::BYTES);
@@ -281,7 +281,7 @@ fn find(
 }
 
 /// Kafka's tool takes the largest time of the records, so that an emptied batch has none. The entry was made from
-/// the header, which our own formats compare with.
+/// the header, which redrive's formats compare with.
 fn largest_timestamp(
     batch: &AnyBatch<'_>,
     position: u64,
@@ -344,7 +344,7 @@ impl<'a> Lookup<'a> {
 /// A transaction index.
 ///
 /// # Errors
-/// [`Stop`]; in Kafka's form an entry of another version ends the tool.
+/// [`Stop`]; in Kafka's format an entry of another version ends the tool.
 pub(super) fn transaction_index(
     path: &Path,
     base: i64,

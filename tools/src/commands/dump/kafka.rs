@@ -419,7 +419,7 @@ impl Sink for KafkaSink<'_> {
             Event::BadSnapshot { kafka, .. } => {
                 self.messages.push(kafka);
             }
-            // Of our own formats only.
+            // Only redrive's formats report these.
             Event::Padding { .. } | Event::Item(..) | Event::Problem(_) => {}
         }
         if self.line.is_empty() { Ok(()) } else { self.end_line() }

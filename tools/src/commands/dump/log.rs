@@ -160,7 +160,7 @@ impl Walk<'_> {
         let base = frame.base_offset().0;
         if frame.records_count() < 0 {
             let reason = format!("header field recordsCount is {}", frame.records_count());
-            // Already reported as a bad field in our own formats.
+            // Already reported as a bad field in redrive's formats.
             return if self.args.as_kafka() { self.fatal(base, position, reason) } else { Ok(()) };
         }
         // The records borrow the buffer, so move it out of `self`.

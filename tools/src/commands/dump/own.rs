@@ -121,14 +121,14 @@ impl<'w> OwnSink<'w> {
         }
         // Keep both streams in file order on a terminal.
         self.out.flush()?;
-        let mut place = String::new();
+        let mut location = String::new();
         if let Some(offset) = damage.offset {
-            let _ = write!(place, " at offset {offset}");
+            let _ = write!(location, " at offset {offset}");
         }
         if let Some(position) = damage.position {
-            let _ = write!(place, "{} byte {position}", if place.is_empty() { " at" } else { "," });
+            let _ = write!(location, "{} byte {position}", if location.is_empty() { " at" } else { "," });
         }
-        let sentence = format!("{}{place}: {}", self.path, damage.reason);
+        let sentence = format!("{}{location}: {}", self.path, damage.reason);
         writeln!(self.err, "{}", sanitize(&sentence))
     }
 

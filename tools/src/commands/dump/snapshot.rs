@@ -22,7 +22,7 @@ pub(super) fn walk(path: &Path, sink: &mut dyn Sink) -> Result<(), Stop> {
     }
 }
 
-/// Kafka checks the version, then the structure, then the CRC, and has no words for bytes that are missing.
+/// Kafka checks the version, then the structure, then the CRC, and has no message for missing bytes.
 fn kafka_reason(file: &[u8], fault: &SnapshotFault) -> String {
     const ENTRIES_AT: usize = 10;
     const ENTRY_BYTES: u64 = 46;

@@ -68,12 +68,12 @@ struct SegmentJson {
     why: &'static str,
     reason: String,
     batches: u64,
-    cut: Option<CutJson>,
+    cut: Option<TruncationJson>,
     leaves_gap: bool,
 }
 
 #[derive(Debug, Serialize)]
-struct CutJson {
+struct TruncationJson {
     /// The first offset removed.
     offset: Option<i64>,
     position: u64,
@@ -96,15 +96,15 @@ struct UnusableJson<'a> {
 }
 
 impl SegmentJson {
-    fn new(segment: &SegmentRecovery, cut_at: Option<Offset>) -> Self {
+    fn new(segment: &SegmentRecovery, truncated_at: Option<Offset>) -> Self {
         let SegmentRecovery { base_offset, why, batches, cut, leaves_gap } = segment;
         Self {
             base_offset: base_offset.0,
             why: word(why),
             reason: why.to_string(),
             batches: *batches,
-            cut: cut.as_ref().map(|cut| CutJson {
-                offset: cut_at.map(|offset| offset.0),
+            cut: cut.as_ref().map(|cut| TruncationJson {
+                offset: truncated_at.map(|offset| offset.0),
                 position: cut.position,
                 bytes: cut.bytes,
                 reason: cut.reason.to_string(),
@@ -131,7 +131,8 @@ impl<'a> From<&'a Recovered> for RecoveredJson<'a> {
         let LogRecovery { tidied, segments, dropped, was_reset, producers, epochs_changed, sync_had_failed } =
             &recovered.recovery;
         let ProducerReport { snapshot, unusable, replayed_batches } = producers;
-        let cut_at = |segment: &SegmentRecovery| recovered.cut_at.get(&segment.base_offset).copied();
+        let truncated_at =
+            |segment: &SegmentRecovery| recovered.truncated_at.get(&segment.base_offset).copied();
         Self {
             log_start_offset: recovered.log_start_offset.0,
             log_end_offset: recovered.log_end_offset.0,
@@ -139,7 +140,10 @@ impl<'a> From<&'a Recovered> for RecoveredJson<'a> {
             lost_records: recovered.lost_records(),
             missing_records: recovered.missing.as_ref().map(ToString::to_string),
             tidied,
-            segments: segments.iter().map(|segment| SegmentJson::new(segment, cut_at(segment))).collect(),
+            segments: segments
+                .iter()
+                .map(|segment| SegmentJson::new(segment, truncated_at(segment)))
+                .collect(),
             dropped: dropped.iter().map(|offset| offset.0).collect(),
             was_reset: *was_reset,
             epochs_changed: *epochs_changed,
@@ -175,8 +179,8 @@ pub(super) fn write_document(out: &mut dyn Write, report: &Report) -> io::Result
         log_dir: path_text(report.root.as_os_str()),
         clean_shutdown: report.was_clean,
         segments_recovered: report.segments(),
-        segments_cut: report.cuts().count(),
-        bytes_cut: report.cuts().sum(),
+        segments_cut: report.truncations().count(),
+        bytes_cut: report.truncations().sum(),
         segments_dropped: report.dropped(),
         logs_reset: report.resets(),
         partitions_changed: report.changed(),

@@ -70,11 +70,11 @@ pub(super) struct Recovered {
     /// Records that were already lost before recovery.
     pub(super) missing: Option<MissingRecords>,
     /// The first removed offset of each truncated segment, by base offset.
-    pub(super) cut_at: BTreeMap<Offset, Offset>,
+    pub(super) truncated_at: BTreeMap<Offset, Offset>,
 }
 
 impl PartitionReport {
-    /// Whether nothing was lost, nor refused.
+    /// Whether nothing was lost or refused.
     pub(super) fn is_fine(&self) -> bool {
         self.recovered().is_some_and(|recovered| !recovered.lost_records())
     }
@@ -117,7 +117,7 @@ impl Report {
     }
 
     /// Bytes removed by each truncation.
-    pub(super) fn cuts(&self) -> impl Iterator<Item = u64> {
+    pub(super) fn truncations(&self) -> impl Iterator<Item = u64> {
         let segments = self.recovered().flat_map(|recovered| &recovered.recovery.segments);
         segments.filter_map(|segment| Some(segment.cut.as_ref()?.bytes))
     }
@@ -137,7 +137,7 @@ impl Report {
         self.partitions.len() - self.recovered().count()
     }
 
-    /// Partitions to which something was done.
+    /// Partitions that were changed.
     pub(super) fn changed(&self) -> usize {
         self.recovered().filter(|recovered| recovered.is_changed()).count()
     }
@@ -210,7 +210,7 @@ pub(super) fn recover(
             log_start_offset: log.log_start_offset(),
             log_end_offset: log.log_end_offset(),
             missing: missing.remove(&topic_partition),
-            cut_at: cut_at(&storage, &log, &recovery)?,
+            truncated_at: truncated_at(&storage, &log, &recovery)?,
             recovery,
         };
         partitions.push(PartitionReport { topic_partition, outcome: Outcome::Recovered(recovered) });
@@ -235,14 +235,14 @@ pub(super) fn recover(
         partitions,
         notices: root.notices().to_vec(),
     };
-    // The epoch of the last run says that nothing it wrote is missing.
+    // The previous broker epoch asserts that nothing is missing.
     let keeps_epoch = was_clean && report.partitions.iter().all(PartitionReport::is_fine);
     let closed = root.close(broker_epoch.filter(|_| keeps_epoch).unwrap_or(-1));
     Ok((report, closed))
 }
 
 /// The end offsets of the truncated segments.
-fn cut_at(
+fn truncated_at(
     storage: &Arc<dyn Storage>,
     log: &Log,
     recovery: &LogRecovery,

@@ -13,7 +13,7 @@ use crate::output::text::{count, counted, sanitize};
 /// Maximum number of names shown in a list.
 const NAMES_MAX: usize = 6;
 
-/// A paragraph for each partition to which something was done, then the sum.
+/// A paragraph for each changed partition, then the totals.
 pub(super) fn write(out: &mut dyn Write, report: &Report, paint: Paint) -> io::Result<()> {
     let be = if report.is_dry_run { "would be " } else { "" };
     for partition in &report.partitions {
@@ -33,13 +33,13 @@ pub(super) fn write(out: &mut dyn Write, report: &Report, paint: Paint) -> io::R
         counted(report.partitions.len() as u64, "partition"),
         counted(report.segments() as u64, "segment"),
     )?;
-    let cuts: Vec<u64> = report.cuts().collect();
+    let truncations: Vec<u64> = report.truncations().collect();
     let mut verdict = Vec::new();
-    if !cuts.is_empty() {
+    if !truncations.is_empty() {
         verdict.push(format!(
             "{} {be}truncated by {} bytes",
-            counted(cuts.len() as u64, "segment"),
-            count(cuts.iter().sum())
+            counted(truncations.len() as u64, "segment"),
+            count(truncations.iter().sum())
         ));
     }
     for (number, noun, participle) in [
@@ -92,7 +92,7 @@ fn write_recovery(out: &mut dyn Write, recovered: &Recovered, be: &str, paint: P
         writeln!(out, "    {}", paint.style(Style::Bad, sanitize(&missing.to_string())))?;
     }
     for segment in &recovery.segments {
-        if let Some(sentence) = cut_sentence(recovered, segment) {
+        if let Some(sentence) = describe_truncation(recovered, segment) {
             writeln!(out, "    {be}{}: {}", paint.style(Style::Bad, "truncated"), sanitize(&sentence))?;
         }
     }
@@ -140,9 +140,9 @@ fn write_recovery(out: &mut dyn Write, recovered: &Recovered, be: &str, paint: P
 }
 
 /// Describes a truncation.
-fn cut_sentence(recovered: &Recovered, segment: &SegmentRecovery) -> Option<String> {
+fn describe_truncation(recovered: &Recovered, segment: &SegmentRecovery) -> Option<String> {
     let cut = segment.cut.as_ref()?;
-    let offset = match recovered.cut_at.get(&segment.base_offset) {
+    let offset = match recovered.truncated_at.get(&segment.base_offset) {
         Some(offset) => format!("offset {offset}, "),
         None => String::new(),
     };

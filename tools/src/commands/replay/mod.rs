@@ -58,8 +58,8 @@ pub(crate) fn run_with(
         true => Some(Markers::look(&load, |_| true, console)?),
         false => None,
     };
-    let is_all_told = !markers.as_ref().is_some_and(|markers| markers.tell_unreadable(console));
-    let status = if is_all_told { load.status() } else { Status::FoundWrong };
+    let is_all_readable = !markers.as_ref().is_some_and(|markers| markers.tell_unreadable(console));
+    let status = if is_all_readable { load.status() } else { Status::FoundWrong };
     let out = &mut *console.out;
     let markers = markers.as_ref().map(Markers::by_partition);
     let written = match args.format {
@@ -421,11 +421,11 @@ struct SkippedJson {
     records: u64,
     bytes: u64,
     /// The first few corrupt ranges.
-    places: Vec<PlaceJson>,
+    places: Vec<CorruptRangeJson>,
 }
 
 #[derive(Debug, Serialize)]
-struct PlaceJson {
+struct CorruptRangeJson {
     path: String,
     offset: i64,
     position: u64,
@@ -434,11 +434,11 @@ struct PlaceJson {
 
 impl From<&Skipped> for SkippedJson {
     fn from(skipped: &Skipped) -> Self {
-        let places = skipped.places.iter().map(|place| PlaceJson {
-            path: path_text(place.path.as_os_str()),
-            offset: place.offset.0,
-            position: place.position,
-            reason: place.reason.clone(),
+        let places = skipped.places.iter().map(|range| CorruptRangeJson {
+            path: path_text(range.path.as_os_str()),
+            offset: range.offset.0,
+            position: range.position,
+            reason: range.reason.clone(),
         });
         Self {
             batches: skipped.batches,

@@ -62,7 +62,7 @@ impl Summary<'_> {
         self.pending(out)?;
         self.markers(out)?;
         self.open(out)?;
-        self.oddities(out)?;
+        self.anomalies(out)?;
         self.notices(out)
     }
 
@@ -124,7 +124,7 @@ impl Summary<'_> {
         match error {
             Error::Corrupt(corruption) => {
                 writeln!(out, "  {head}  {}", sanitize(&corruption.reason.to_string()))?;
-                self.place(out, &corruption.path, corruption.offset.0, corruption.position)?;
+                self.location(out, &corruption.path, corruption.offset.0, corruption.position)?;
                 if let Some(id) = &corruption.transactional_id {
                     writeln!(out, "  {:13}transactional id {}", "", cut(&decode_utf8(id), ID_CHARS_MAX))?;
                 }
@@ -132,7 +132,7 @@ impl Summary<'_> {
             }
             Error::Unsupported { path, offset, position, reason } => {
                 writeln!(out, "  {head}  {}", sanitize(reason))?;
-                self.place(out, path, offset.0, *position)
+                self.location(out, path, offset.0, *position)
             }
             other => writeln!(out, "  {head}  {}", sanitize(&other.to_string())),
         }
@@ -147,7 +147,7 @@ impl Summary<'_> {
         writeln!(out, "  {:13}{command}", "")
     }
 
-    fn place(&self, out: &mut dyn Write, path: &Path, offset: i64, position: u64) -> io::Result<()> {
+    fn location(&self, out: &mut dyn Write, path: &Path, offset: i64, position: u64) -> io::Result<()> {
         writeln!(out, "  {:13}{}", "", shown_path(path))?;
         writeln!(out, "  {:13}offset {}  byte {}", "", signed(offset), count(position))
     }
@@ -167,9 +167,9 @@ impl Summary<'_> {
                 numbered(skipped.records, "single record", "single records"),
                 size(skipped.bytes),
             )?;
-            for place in skipped.places.iter().take(ITEMS_MAX) {
-                self.place(out, &place.path, place.offset.0, place.position)?;
-                writeln!(out, "  {:13}{}", "", sanitize(&place.reason))?;
+            for location in skipped.places.iter().take(ITEMS_MAX) {
+                self.location(out, &location.path, location.offset.0, location.position)?;
+                writeln!(out, "  {:13}{}", "", sanitize(&location.reason))?;
             }
             self.more(out, skipped.places.len())?;
             self.suggest_check(out, outcome)?;
@@ -187,7 +187,7 @@ impl Summary<'_> {
                 self.paint.style(Style::Warning, head),
                 size(tail.bytes),
             )?;
-            self.place(out, &tail.path, tail.offset.0, tail.position)?;
+            self.location(out, &tail.path, tail.offset.0, tail.position)?;
             writeln!(out, "  {:13}{}", "", sanitize(&tail.reason.to_string()))?;
             self.suggest_check(out, outcome)?;
         }
@@ -264,7 +264,7 @@ impl Summary<'_> {
         Ok(())
     }
 
-    fn oddities(&self, out: &mut dyn Write) -> io::Result<()> {
+    fn anomalies(&self, out: &mut dyn Write) -> io::Result<()> {
         let totals = &self.totals;
         if totals.gaps > 0 {
             let text = format!(
