@@ -1,9 +1,10 @@
-//! House rules that a compiler does not check.
+//! Repository rules that the compiler does not check.
 
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use redrive::transaction_log::TransactionState;
 use redrive_tests::rows;
 use serde_json::Value;
 
@@ -13,10 +14,10 @@ fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..").canonicalize().expect("the repository")
 }
 
-/// Files of the repository with one of these endings, but for built and fetched ones and test data.
+/// The repository's files with one of these suffixes, except build output and test data.
 fn files(endings: &[&str]) -> Vec<(PathBuf, String)> {
-    fn walk(folder: &Path, endings: &[&str], found: &mut Vec<(PathBuf, String)>) {
-        for entry in fs::read_dir(folder).expect("a readable folder") {
+    fn walk(dir: &Path, endings: &[&str], found: &mut Vec<(PathBuf, String)>) {
+        for entry in fs::read_dir(dir).expect("a readable directory") {
             let path = entry.expect("an entry").path();
             let name = path.file_name().expect("a name").to_string_lossy().into_owned();
             if path.is_dir() {
@@ -43,7 +44,7 @@ fn code(text: &str) -> impl Iterator<Item = (usize, &str)> {
     text.lines().enumerate().filter(move |(_, line)| code(line)).map(|(n, line)| (n + 1, line))
 }
 
-/// Whether a line has this word, and not as a part of another.
+/// Whether a line contains this whole word.
 fn has_word(line: &str, word: &str) -> bool {
     let is_part = |c: Option<char>| c.is_some_and(|c| c.is_alphanumeric() || c == '_');
     line.match_indices(word).any(|(at, _)| {
@@ -51,13 +52,10 @@ fn has_word(line: &str, word: &str) -> bool {
     })
 }
 
-/// Modules of the engine, bottom-up, as `lib.rs` declares them.
-fn engine_modules(lib: &str) -> Vec<String> {
-    let name = |line: &str| {
-        let line = line.strip_prefix("pub mod ").or_else(|| line.strip_prefix("pub(crate) mod "))?;
-        Some(line.strip_suffix(';')?.to_owned())
-    };
-    lib.lines().filter_map(name).collect()
+/// The module that a line declares, if it is in another file.
+fn declared_module(line: &str) -> Option<&str> {
+    let (visibility, name) = line.split_once("mod ")?;
+    name.strip_suffix(';').filter(|_| ["", "pub ", "pub(crate) ", "pub(super) "].contains(&visibility))
 }
 
 /// Modules named after `crate::`, in a path or as the items of a list.
@@ -77,9 +75,11 @@ fn modules_used<'a>(text: &'a str, modules: &'a [String]) -> BTreeSet<(usize, &'
 }
 
 #[test]
-fn each_engine_module_uses_only_those_above_it() {
+fn each_engine_module_uses_only_lower_layers() {
     let source = root().join("engine/src");
-    let modules = engine_modules(&fs::read_to_string(source.join("lib.rs")).expect("lib.rs"));
+    // `lib.rs` declares the modules bottom-up.
+    let lib = fs::read_to_string(source.join("lib.rs")).expect("lib.rs");
+    let modules: Vec<String> = lib.lines().filter_map(declared_module).map(str::to_owned).collect();
     assert!(modules.len() >= 9, "{modules:?}");
     let position = |module: &str| modules.iter().position(|m| m == module);
     let mut uses = 0;
@@ -87,7 +87,8 @@ fn each_engine_module_uses_only_those_above_it() {
         let Ok(inside) = path.strip_prefix(&source) else { continue };
         let first = inside.components().next().expect("a name").as_os_str().to_string_lossy().into_owned();
         let module = first.strip_suffix(".rs").unwrap_or(&first).to_owned();
-        if module == "lib" {
+        // These only re-export.
+        if module == "lib" || module == "internals" || path.ends_with("compat.rs") {
             continue;
         }
         let own = position(&module).unwrap_or_else(|| panic!("{} is not declared in lib.rs", path.display()));
@@ -103,7 +104,7 @@ fn each_engine_module_uses_only_those_above_it() {
         }
     }
     assert!(uses > 50, "{uses} uses found");
-    // The look for uses sees every form of them.
+    // The search recognises every form of import.
     let sample =
         "use crate::io::{Storage, read};\nuse crate::{batch, log::X};\nfn f() { crate::error::Error }";
     let seen = modules_used(sample, &modules);
@@ -118,12 +119,12 @@ fn no_file_is_too_long() {
     }
 }
 
-/// How far above a block its argument may begin, in lines.
+/// The maximum distance from a block to its safety comment, in lines.
 const SAFETY_LINES: usize = 14;
 
-/// The word itself is spelt in two parts here, so that this file does not find itself.
+/// The keyword is split so that this file does not match itself.
 #[test]
-fn unsafe_code_is_in_one_module_and_every_block_is_argued() {
+fn unsafe_code_is_in_one_module_and_has_safety_comments() {
     let word = concat!("un", "safe");
     let machine = root().join("engine/src/machine");
     let mut blocks = 0;
@@ -133,18 +134,17 @@ fn unsafe_code_is_in_one_module_and_every_block_is_argued() {
             if !has_word(code, word) {
                 continue;
             }
-            // The one bench of a kernel takes its file in; it has no such code of its own.
             assert!(path.starts_with(&machine), "{}:{line}: {code}", path.display());
             if code.contains(concat!("un", "safe {")) {
                 let before = &lines[line.saturating_sub(SAFETY_LINES)..line];
-                let argued = before.iter().any(|line| line.contains("// SAFETY:"));
-                assert!(argued, "{}:{line}: no argument: {code}", path.display());
+                let is_justified = before.iter().any(|line| line.contains("// SAFETY:"));
+                assert!(is_justified, "{}:{line}: no safety comment: {code}", path.display());
                 blocks += 1;
             }
         }
     }
     assert!(blocks > 5, "{blocks} blocks found");
-    // Lints that deny it hold in every crate.
+    // Every crate inherits the lint that denies it.
     let lints = fs::read_to_string(root().join("Cargo.toml")).expect("Cargo.toml");
     assert!(lints.contains(concat!("un", "safe_code = \"deny\"")));
     for (path, text) in files(&["Cargo.toml"]) {
@@ -154,7 +154,7 @@ fn unsafe_code_is_in_one_module_and_every_block_is_argued() {
 }
 
 #[test]
-fn nothing_is_left_for_later() {
+fn no_code_is_marked_as_unfinished_or_ignored() {
     let words = [
         concat!("TO", "DO"),
         concat!("FIX", "ME"),
@@ -165,51 +165,50 @@ fn nothing_is_left_for_later() {
     let ignored = concat!("#[ig", "nore");
     for (path, text) in files(&[".rs", ".java", ".sh", ".toml", "run"]) {
         for (n, line) in text.lines().enumerate() {
-            let place = || format!("{}:{}: {line}", path.display(), n + 1);
-            assert!(!words.iter().any(|word| line.contains(word)), "{}", place());
-            assert!(!line.contains(ignored), "{}", place());
+            let location = || format!("{}:{}: {line}", path.display(), n + 1);
+            assert!(!words.iter().any(|word| line.contains(word)), "{}", location());
+            assert!(!line.contains(ignored), "{}", location());
         }
     }
 }
 
-/// Nothing refers to a place outside the clone.
 #[test]
-fn no_path_of_a_machine() {
-    let places =
+fn no_file_names_a_path_outside_the_repository() {
+    let paths =
         [concat!("/wo", "rk/"), concat!("/ro", "ot/"), concat!("/ho", "me/"), concat!("../sha", "red")];
     for (path, text) in files(&[".rs", ".java", ".sh", ".toml", ".md", ".json", "run"]) {
         for (n, line) in text.lines().enumerate() {
-            let found = places.iter().find(|place| line.contains(*place));
+            let found = paths.iter().find(|path| line.contains(*path));
             assert!(found.is_none(), "{}:{}: {line}", path.display(), n + 1);
         }
     }
 }
 
-/// Cargo looks for tests in another directory, and a module that is not declared is not even compiled.
+/// Cargo does not discover `suites/`, and silently ignores a module that is not declared.
 #[test]
 fn every_suite_is_declared() {
-    let folder = root().join("tests");
-    let manifest = fs::read_to_string(folder.join("Cargo.toml")).expect("Cargo.toml");
+    let dir = root().join("tests");
+    let manifest = fs::read_to_string(dir.join("Cargo.toml")).expect("Cargo.toml");
     let in_quotes = |line: &str, before: &str, after: &str| -> Option<String> {
         line.strip_prefix(before)?.strip_suffix(after).map(str::to_owned)
     };
     let suites = manifest.split("[[test]]\n").skip(1);
     let mut declared: BTreeSet<PathBuf> = suites
         .map(|entry| entry.lines().find_map(|line| in_quotes(line, "path = \"", "\"")).expect("a path"))
-        .map(|path| folder.join(path))
+        .map(|path| dir.join(path))
         .collect();
-    let sources = files(&[".rs"]).into_iter().filter(|(path, _)| path.starts_with(folder.join("suites")));
+    let sources = files(&[".rs"]).into_iter().filter(|(path, _)| path.starts_with(dir.join("suites")));
     let mut found = BTreeSet::new();
     for (path, text) in sources {
-        let beside = path.parent().expect("a folder");
+        let beside = path.parent().expect("a directory");
         let mut before = "";
         for line in text.lines() {
-            if let Some(module) = in_quotes(line, "mod ", ";") {
+            if let Some(module) = declared_module(line) {
                 let elsewhere = in_quotes(before, "#[path = \"", "\"]");
                 declared.insert(match elsewhere {
                     Some(file) => beside.join(file).canonicalize().expect("a module"),
-                    None if beside.join(&module).is_dir() => beside.join(module).join("mod.rs"),
-                    None => beside.join(module + ".rs"),
+                    None if beside.join(module).join("mod.rs").exists() => beside.join(module).join("mod.rs"),
+                    None => beside.join(format!("{module}.rs")),
                 });
             }
             before = line;
@@ -217,7 +216,7 @@ fn every_suite_is_declared() {
         found.insert(path);
     }
     let undeclared: Vec<_> = found.difference(&declared).collect();
-    assert!(undeclared.is_empty(), "nobody compiles {undeclared:?}");
+    assert!(undeclared.is_empty(), "no suite declares {undeclared:?}");
 }
 
 /// A misspelled key cannot be excused by declaring it.
@@ -226,7 +225,9 @@ fn every_known_key_is_named_by_a_test() {
     let suites = root().join("tests/suites");
     let sources = files(&[".rs"]).into_iter().filter(|(path, _)| path.starts_with(&suites));
     let source: String = sources.map(|(_, text)| text).collect();
-    let quoted: BTreeSet<&str> = source.split('"').collect();
+    // Tests take the names of states from the engine.
+    let quoted: BTreeSet<&str> =
+        source.split('"').chain(TransactionState::ALL.map(|state| state.name())).collect();
     for entry in fs::read_dir(root().join("tests/fixtures/cases/keys")).expect("the declared keys") {
         let path = entry.expect("an entry").path();
         let file = path.file_name().and_then(|name| name.to_str()).expect("a name");
