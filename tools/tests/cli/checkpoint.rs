@@ -5,7 +5,7 @@ use std::fs;
 use crate::common::{batches, files, redrive, value, write_log};
 
 #[test]
-fn commands_answer_alike_with_a_checkpoint_and_leave_the_log_alone() {
+fn commands_give_the_same_output_with_a_checkpoint_and_leave_the_log_unchanged() {
     let dir = tempfile::tempdir().unwrap();
     let (root, cache) = (dir.path().join("logs"), dir.path().join("cache"));
     let records = [(&b"a"[..], Some(value(2))), (b"b", Some(value(1))), (b"c", Some(value(4))), (b"b", None)];
@@ -15,7 +15,8 @@ fn commands_answer_alike_with_a_checkpoint_and_leave_the_log_alone() {
 
     let written = redrive(["checkpoint", log, "--out", out, "--format", "json"]).expect(0).json();
     assert_eq!(written["partitions"][0]["endOffset"], 3, "the last record is not replicated");
-    let replay = |place| redrive(["replay", log, "--checkpoint", place, "--format", "json"]).expect(0).json();
+    let replay =
+        |location| redrive(["replay", log, "--checkpoint", location, "--format", "json"]).expect(0).json();
     let (cached, full) = (&replay(out)["partitions"][0], &replay("off")["partitions"][0]);
     assert_eq!(cached["checkpoint"]["used"], true);
     assert!(full.get("checkpoint").is_none());

@@ -1,4 +1,4 @@
-//! The commands on logs of real brokers and on small logs made here: what they say, and their exit status.
+//! The output and exit status of the commands, on the corpus and on small logs.
 
 use std::fs;
 use std::path::Path;
@@ -13,7 +13,7 @@ fn first_dir(case: &Case) -> &Path {
     &case.data_dirs[0]
 }
 
-/// A line of the list: Kafka's schema names for what the oracle calls by shorter ones.
+/// The expected row of `list`, with Kafka's field names in place of the oracle's.
 fn expected_row(entry: &MapEntry) -> Value {
     let partitions: Vec<Value> = entry
         .partitions
@@ -41,7 +41,7 @@ fn expected_row(entry: &MapEntry) -> Value {
 }
 
 #[test]
-fn lists_equal_the_map_of_every_case() {
+fn list_equals_kafkas_map_for_every_corpus_case() {
     let mut compared = 0;
     for case in corpus::cases() {
         let run =
@@ -66,7 +66,7 @@ fn lists_equal_the_map_of_every_case() {
 }
 
 #[test]
-fn replays_count_as_the_corpus_does() {
+fn replay_counts_equal_those_of_the_corpus() {
     let mut compared = 0;
     for case in corpus::cases() {
         let Some(counts) = case.info.get("transactionLog").filter(|counts| counts.is_object()) else {
@@ -116,7 +116,7 @@ fn replays_count_as_the_corpus_does() {
 }
 
 #[test]
-fn the_members_of_a_line_stand_in_their_order() {
+fn json_fields_keep_their_order() {
     let run =
         redrive(["list", "--limit", "1", "--format", "ndjson", "--state", "ongoing", &plain()]).expect(0);
     let members = [
@@ -136,8 +136,8 @@ fn the_members_of_a_line_stand_in_their_order() {
         "transactionStartTimestampMs",
         "clientTransactionVersion",
     ];
-    let places: Vec<_> = members.iter().map(|member| run.text().find(&format!("\"{member}\":"))).collect();
-    assert!(places.iter().all(Option::is_some) && places.is_sorted(), "{}", run.text());
+    let positions: Vec<_> = members.iter().map(|member| run.text().find(&format!("\"{member}\":"))).collect();
+    assert!(positions.iter().all(Option::is_some) && positions.is_sorted(), "{}", run.text());
 }
 
 fn plain() -> String {
@@ -145,7 +145,7 @@ fn plain() -> String {
 }
 
 #[test]
-fn the_summary_says_what_an_operator_needs() {
+fn the_summary_shows_state_counts_and_the_next_command() {
     let run = redrive(["replay", &plain()]).expect(0);
     for part in [
         "__transaction_state  50 partitions",
@@ -160,8 +160,7 @@ fn the_summary_says_what_an_operator_needs() {
     let dir = first_dir(&prepared).to_string_lossy().into_owned();
     let run = redrive(["replay", &dir]).expect(0);
     assert!(run.text().contains("PrepareCommit 12 · PrepareAbort 18"), "{}", run.text());
-    let command =
-        run.text().lines().find(|line| line.contains("redrive list")).expect("a command to go on with");
+    let command = run.text().lines().find(|line| line.contains("redrive list")).expect("the next command");
     assert!(command.contains("--state PrepareCommit --state PrepareAbort"), "{command}");
     let list =
         redrive(["list", "--state", "PrepareCommit", "--state", "PrepareAbort", "--format", "ndjson", &dir]);
@@ -171,7 +170,7 @@ fn the_summary_says_what_an_operator_needs() {
 }
 
 #[test]
-fn a_forgiven_tail_is_shown_and_is_nothing_wrong() {
+fn a_tolerated_torn_tail_is_reported_and_is_not_an_error() {
     let case = corpus::case("unclean-torn-txn-state");
     let dir = first_dir(&case).to_string_lossy().into_owned();
     let run = redrive(["replay", &dir]).expect(0);
@@ -198,7 +197,7 @@ fn damaged(root: &Path) -> u64 {
 }
 
 #[test]
-fn a_refused_partition_is_named_with_its_place() {
+fn a_refused_partition_is_reported_with_its_offset_and_position() {
     let root = tempfile::tempdir().unwrap();
     let position = damaged(root.path());
     let dir = root.path().to_str().unwrap();
@@ -255,7 +254,7 @@ fn ids(rows: &[Value]) -> Vec<&str> {
 }
 
 #[test]
-fn filters_keep_what_they_say() {
+fn filters_select_the_matching_ids() {
     let root = tempfile::tempdir().unwrap();
     let now_ms = i64::try_from(SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis()).unwrap();
     const HOUR_MS: i64 = 3_600_000;
@@ -307,7 +306,7 @@ fn filters_keep_what_they_say() {
 }
 
 #[test]
-fn described_ids_show_all_fields_and_their_history() {
+fn describe_shows_every_field_and_the_history() {
     let root = tempfile::tempdir().unwrap();
     let tagged = TransactionValue { tags: vec![(9, b"new".to_vec())], ..value(1) };
     let path = write_log(
@@ -373,7 +372,7 @@ fn histories_end_in_the_state_that_the_list_shows() {
 }
 
 #[test]
-fn bad_usage_is_2() {
+fn bad_usage_exits_with_2() {
     let dir = plain();
     for args in [
         vec![],
@@ -400,7 +399,7 @@ fn bad_usage_is_2() {
 }
 
 #[test]
-fn input_that_cannot_be_read_is_3() {
+fn unreadable_input_exits_with_3() {
     let root = tempfile::tempdir().unwrap();
     let empty = root.path().to_str().unwrap();
     let missing = root.path().join("missing");
@@ -428,7 +427,7 @@ fn input_that_cannot_be_read_is_3() {
 }
 
 #[test]
-fn output_that_cannot_be_written_is_3() {
+fn unwritable_output_exits_with_3() {
     let dir = plain();
     let full = || fs::OpenOptions::new().write(true).open("/dev/full").unwrap();
     for args in [vec!["replay", &dir], vec!["list", &dir], vec!["man"]] {
@@ -455,7 +454,7 @@ fn several_directories_and_single_partitions_are_read() {
 }
 
 #[test]
-fn nothing_in_the_directory_is_changed() {
+fn read_only_commands_leave_the_directory_unchanged() {
     let root = tempfile::tempdir().unwrap();
     let case = corpus::case("unclean-torn-txn-state");
     let dir = case.copy_to(root.path()).unwrap().remove(0);
@@ -477,7 +476,7 @@ fn nothing_in_the_directory_is_changed() {
 }
 
 #[test]
-fn completions_and_pages_come_from_the_command_line() {
+fn completions_and_man_pages_are_generated() {
     for shell in ["bash", "elvish", "fish", "powershell", "zsh"] {
         let run = redrive(["completions", shell]).expect(0);
         assert!(run.text().contains("older-than"), "{shell}");

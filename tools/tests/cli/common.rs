@@ -15,17 +15,17 @@ use redrive_tests::logs::{
 };
 use serde_json::Value;
 
-/// Nothing here takes a second; what takes a minute hangs.
+/// A command that runs this long is considered hung.
 const HANGS_AFTER: Duration = Duration::from_secs(60);
 
-/// The command with an environment that decides nothing by chance.
+/// The command, without the environment variables that affect it.
 pub(crate) fn command() -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_redrive"));
     command.env_remove("NO_COLOR").env_remove("RUST_BACKTRACE").env_remove("RUST_LOG").stdin(Stdio::null());
     command
 }
 
-/// What a finished run left.
+/// The exit status and output of a run.
 pub(crate) struct Run {
     pub(crate) code: Option<i32>,
     pub(crate) stdout: Vec<u8>,
@@ -42,12 +42,12 @@ impl Run {
         serde_json::from_slice(&self.stdout).unwrap_or_else(|e| panic!("{e} in {:?}", self.text()))
     }
 
-    /// A JSON object a line.
+    /// Parses one JSON object per line.
     pub(crate) fn lines(&self) -> Vec<Value> {
         self.text().lines().map(|line| serde_json::from_str(line).expect("a line is JSON")).collect()
     }
 
-    /// The same run, after a look at its exit status.
+    /// Asserts the exit status, and that the command did not panic.
     pub(crate) fn expect(self, code: i32) -> Self {
         let head: String = String::from_utf8_lossy(&self.stdout).chars().take(500).collect();
         assert_eq!(self.code, Some(code), "stderr {:?}, stdout {head:?}", self.stderr);
@@ -84,7 +84,7 @@ pub(crate) fn finish(command: &mut Command) -> Run {
 pub(crate) fn wait_for(what: &str, mut holds: impl FnMut() -> bool) {
     let start = Instant::now();
     while !holds() {
-        assert!(start.elapsed() < HANGS_AFTER, "{what} does not come");
+        assert!(start.elapsed() < HANGS_AFTER, "timed out waiting for {what}");
         std::thread::sleep(Duration::from_millis(5));
     }
 }
@@ -138,7 +138,7 @@ pub(crate) fn batches(records: &[(&[u8], Option<TransactionValue>)]) -> Vec<Batc
     records.iter().enumerate().map(batch).collect()
 }
 
-/// Data that a producer sends, in a transaction or, with another attribute, in none.
+/// A transactional data batch.
 pub(crate) fn data(base_offset: i64, producer_id: i64, values: &[&str]) -> BatchSpec {
     let record = |(delta, value): (usize, &&str)| {
         let delta = i32::try_from(delta).expect("a small batch");
@@ -162,23 +162,23 @@ pub(crate) fn write_log(root: &Path, partition: i32, batches: &[BatchSpec]) -> P
 
 /// Writes a partition of one segment under a root, and returns the path of the segment.
 pub(crate) fn write_topic(root: &Path, name: &str, batches: &[BatchSpec]) -> PathBuf {
-    let folder = root.join(name);
+    let dir = root.join(name);
     let bytes = batches.iter().map(BatchSpec::encode).collect::<Vec<_>>().concat();
     let segment = SegmentFile { base_offset: 0, bytes };
-    write_partition(&folder, std::slice::from_ref(&segment)).expect("the folder can be written");
-    folder.join(segment.file_name())
+    write_partition(&dir, std::slice::from_ref(&segment)).expect("the directory can be written");
+    dir.join(segment.file_name())
 }
 
 /// Every file below a directory with length and time of the last change.
-pub(crate) fn listing(folder: &Path) -> Vec<(PathBuf, u64, std::time::SystemTime)> {
+pub(crate) fn listing(dir: &Path) -> Vec<(PathBuf, u64, std::time::SystemTime)> {
     let mut found = Vec::new();
-    let mut folders = vec![folder.to_path_buf()];
-    while let Some(folder) = folders.pop() {
-        for entry in fs::read_dir(&folder).expect("a folder can be listed") {
-            let entry = entry.expect("a folder can be listed");
-            let metadata = entry.metadata().expect("a file can be looked at");
+    let mut dirs = vec![dir.to_path_buf()];
+    while let Some(dir) = dirs.pop() {
+        for entry in fs::read_dir(&dir).expect("a directory can be listed") {
+            let entry = entry.expect("a directory can be listed");
+            let metadata = entry.metadata().expect("readable metadata");
             if metadata.is_dir() {
-                folders.push(entry.path());
+                dirs.push(entry.path());
             }
             found.push((entry.path(), metadata.len(), metadata.modified().expect("a time of change")));
         }
@@ -187,10 +187,10 @@ pub(crate) fn listing(folder: &Path) -> Vec<(PathBuf, u64, std::time::SystemTime
     found
 }
 
-/// Every file below a directory with its bytes. The lock file is left out, which is empty: closing it would give up a
-/// lock that this process has.
-pub(crate) fn files(folder: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
-    let paths = listing(folder).into_iter().map(|(path, ..)| path);
+/// Every file below a directory, with its bytes. Skips the lock file, because closing it would release this process's
+/// lock.
+pub(crate) fn files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+    let paths = listing(dir).into_iter().map(|(path, ..)| path);
     let paths = paths.filter(|path| path.is_file() && !path.ends_with(".lock"));
     paths.map(|path| (path.clone(), fs::read(path).expect("a file"))).collect()
 }

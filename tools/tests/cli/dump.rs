@@ -1,4 +1,4 @@
-//! Files under names that Kafka does not give them, and files that are not there.
+//! `redrive dump` on renamed files, missing files and directories.
 
 use std::fs;
 
@@ -12,7 +12,7 @@ fn dump(files: &str, format: &str) -> Run {
 }
 
 #[test]
-fn a_file_that_is_not_there_is_3_under_any_name() {
+fn a_missing_file_exits_with_3_under_any_name() {
     let root = tempfile::tempdir().unwrap();
     for name in [
         "nope.log",
@@ -71,7 +71,7 @@ fn a_copied_log_is_dumped_under_any_name() {
 }
 
 #[test]
-fn an_index_without_its_offset_is_not_guessed_at() {
+fn an_index_without_a_base_offset_in_its_name_is_refused() {
     let root = tempfile::tempdir().unwrap();
     let path = |name: &str| root.path().join(name).to_str().unwrap().to_owned();
     fs::write(path("copy.index"), [0, 0, 0, 1, 0, 0, 0, 9]).unwrap();
@@ -83,7 +83,7 @@ fn an_index_without_its_offset_is_not_guessed_at() {
         }
         assert!(dump(&path(name), "kafka").expect(1).stderr.contains("\"copy\" is not an offset"));
     }
-    // Offsets of aborted transactions are whole.
+    // A transaction index stores absolute offsets.
     let entry: Vec<u8> = [&[0, 0][..], &[7_i64, 3, 5, 6].map(i64::to_be_bytes).concat()].concat();
     fs::write(path("copy.txnindex"), entry).unwrap();
     let document = dump(&path("copy.txnindex"), "json").expect(0).json();
@@ -97,7 +97,7 @@ fn an_index_without_its_offset_is_not_guessed_at() {
 }
 
 #[test]
-fn an_empty_name_is_bad_usage_except_where_kafka_takes_it() {
+fn an_empty_file_name_is_bad_usage_except_in_the_kafka_format() {
     let root = tempfile::tempdir().unwrap();
     let log = write_log(root.path(), 0, &batches(&[(b"a", Some(value(1)))])).to_str().unwrap().to_owned();
     for files in ["", ",", ",,", &format!("{log},"), &format!(",{log}"), &format!("{log},,{log}")] {
@@ -106,7 +106,7 @@ fn an_empty_name_is_bad_usage_except_where_kafka_takes_it() {
             assert!(run.stdout.is_empty() && run.stderr.contains("empty name"), "{files:?}: {}", run.stderr);
         }
     }
-    // As the real tool answers: String.split drops empty names at the end.
+    // As in Kafka's tool, where `String.split` drops trailing empty names.
     let ignored = "Ignoring unknown file \n";
     for (files, dumped, stderr) in [
         ("", vec![""], ignored),

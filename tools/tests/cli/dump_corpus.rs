@@ -1,38 +1,16 @@
-//! `redrive dump` over every file of the corpus: in Kafka's form equal to what Kafka's own tool printed, in our own
-//! forms complete.
+//! `redrive dump` on every file of the corpus. The Kafka format must equal `kafka-dump-log`, and the other formats must
+//! be complete.
 
-use std::ffi::OsString;
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
-use clap::Parser;
 use redrive_tests::corpus::{self, Case};
-use redrive_tools::dump::{self, DumpArgs, DumpStatus};
+use redrive_tools::dump::DumpStatus;
 use serde_json::Value;
 
-#[derive(Parser)]
-struct Cli {
-    #[command(flatten)]
-    args: DumpArgs,
-}
+use crate::dump_vectors::{Answer, dump, sorted};
 
-struct Answer {
-    status: DumpStatus,
-    out: String,
-    err: String,
-}
-
-fn dump(path: &Path, options: &[&str]) -> Answer {
-    let mut words: Vec<OsString> = vec!["dump".into(), "--files".into(), path.into()];
-    words.extend(options.iter().map(OsString::from));
-    let args = Cli::try_parse_from(words).expect("options of dump").args;
-    let (mut out, mut err) = (Vec::new(), Vec::new());
-    let status = dump::run(&args, false, &mut out, &mut err).expect("a vector takes everything");
-    let text = |bytes| String::from_utf8(bytes).expect("dumps are UTF-8");
-    Answer { status, out: text(out), err: text(err) }
-}
-
-/// A file of a partition, with the directory of its answers by Kafka's tool.
+/// A partition's file, and the directory with the output of Kafka's tool for it.
 struct Dumped {
     path: PathBuf,
     /// Log directory as this test and as Kafka's tool saw it.
@@ -44,12 +22,12 @@ struct Dumped {
 }
 
 impl Dumped {
-    /// What Kafka's tool said, `None` if it said nothing.
+    /// The output of Kafka's tool, or `None` if there was none.
     fn oracle_text(&self, suffix: &str) -> Option<String> {
         corpus::read_text(&self.oracle.join(format!("{}{suffix}", self.name)))
     }
 
-    /// An answer with the paths of the oracle.
+    /// Replaces this test's paths with the oracle's.
     fn relative(&self, text: &str) -> String {
         text.replace(&self.data_dir, self.data_name)
     }
@@ -74,10 +52,10 @@ fn files(case: &Case) -> Vec<Dumped> {
     {
         let Ok(partitions) = fs::read_dir(case.oracle.join(dumps)) else { continue };
         for partition in partitions {
-            let oracle = partition.expect("a readable folder").path();
+            let oracle = partition.expect("a readable directory").path();
             let partition = oracle.file_name().unwrap_or_default().to_string_lossy().into_owned();
             for entry in fs::read_dir(data_dir.join(&partition)).expect("a partition that was dumped") {
-                let path = entry.expect("a readable folder").path();
+                let path = entry.expect("a readable directory").path();
                 let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
                 let (data_dir, partition) = (data_dir.display().to_string(), partition.clone());
                 files.push(Dumped { path, data_dir, data_name, oracle: oracle.clone(), partition, name });
@@ -88,7 +66,7 @@ fn files(case: &Case) -> Vec<Dumped> {
     files.sort_by(|a, b| a.path.cmp(&b.path));
     let all = files.len();
     files.retain(|file| file.oracle_text(".txt").is_some());
-    // Of two partitions of one case, as its case.json says, only the logs were dumped.
+    // For two partitions of one case, only the logs were dumped; see its `case.json`.
     assert_eq!(all - files.len(), if case.name == "txn-state-50" { 48 } else { 0 }, "{}", case.name);
     files
 }
@@ -114,14 +92,8 @@ fn assert_lines(what: &str, found: &str, expected: &str) {
     assert_eq!(found.split('\n').count(), expected.split('\n').count(), "lines of {what}");
 }
 
-fn sorted(text: &str) -> Vec<&str> {
-    let mut lines: Vec<&str> = text.lines().collect();
-    lines.sort_unstable();
-    lines
-}
-
 #[test]
-fn text_of_every_file_is_that_of_kafka() {
+fn the_kafka_format_equals_kafka_dump_log_for_every_file() {
     let (mut compared, mut bytes) = (0, 0);
     for case in corpus::cases() {
         for file in files(&case) {
@@ -143,8 +115,8 @@ fn text_of_every_file_is_that_of_kafka() {
 }
 
 #[test]
-fn index_checks_complain_where_kafka_does() {
-    let (mut insane, mut mismatched) = (0, 0);
+fn index_checks_fail_exactly_where_kafkas_do() {
+    let (mut failed_sanity, mut mismatched) = (0, 0);
     for case in corpus::cases() {
         for file in files(&case).iter().filter(|file| ["index", "timeindex"].contains(&file.suffix())) {
             let what = format!("{} {}/{}", case.name, file.partition, file.name);
@@ -155,7 +127,7 @@ fn index_checks_complain_where_kafka_does() {
                 assert_eq!(answer.status, DumpStatus::FoundWrong, "{what}");
                 assert_eq!(answer.out, dumping, "{what}");
                 assert_eq!(answer.err.lines().count(), 1, "{what}: {}", answer.err);
-                insane += 1;
+                failed_sanity += 1;
             } else {
                 let path = dumping.trim_start_matches("Dumping ").trim_end();
                 let sane = format!("{dumping}{path} passed sanity check.\n");
@@ -172,12 +144,11 @@ fn index_checks_complain_where_kafka_does() {
             mismatched += usize::from(!expected.is_empty());
         }
     }
-    assert_eq!((insane, mismatched), (14, 35));
+    assert_eq!((failed_sanity, mismatched), (14, 35));
 }
 
-/// What a broker wrote and closed is right; what a kill left behind shows as padding and tails, and only these are wrong.
 #[test]
-fn own_formats_show_the_same_files() {
+fn ndjson_has_every_item_and_reports_only_the_torn_logs() {
     let mut wrong = Vec::new();
     for case in corpus::cases() {
         for file in files(&case) {
@@ -238,8 +209,8 @@ fn checkpoint_files_are_shown_in_our_formats_and_ignored_in_kafkas() {
     for case in corpus::cases() {
         for data_dir in &case.data_dirs {
             let mut paths = vec![];
-            for entry in fs::read_dir(data_dir).expect("a readable folder") {
-                let path = entry.expect("a readable folder").path();
+            for entry in fs::read_dir(data_dir).expect("a readable directory") {
+                let path = entry.expect("a readable directory").path();
                 if path.is_dir() {
                     paths.extend(
                         ["leader-epoch-checkpoint", "partition.metadata"].map(|name| path.join(name)),

@@ -1,10 +1,10 @@
-//! `redrive dump` over files made on purpose: what Kafka's tool prints for each of them, hostile text in every format,
-//! and damage of every kind.
+//! `redrive dump` on crafted files: comparison with `kafka-dump-log`, hostile text in every format, and corruption.
 
 use std::ffi::OsString;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use clap::Parser;
 use redrive_tests::scale::{scaled, scratch_dir};
 use redrive_tests::vectors;
@@ -17,10 +17,10 @@ struct Cli {
     args: DumpArgs,
 }
 
-struct Answer {
-    status: DumpStatus,
-    out: String,
-    err: String,
+pub(crate) struct Answer {
+    pub(crate) status: DumpStatus,
+    pub(crate) out: String,
+    pub(crate) err: String,
 }
 
 fn dump_as(files: OsString, options: &[&str], escape_control: bool) -> Answer {
@@ -28,23 +28,23 @@ fn dump_as(files: OsString, options: &[&str], escape_control: bool) -> Answer {
     words.extend(options.iter().map(OsString::from));
     let args = Cli::try_parse_from(words).expect("options of dump").args;
     let (mut out, mut err) = (Vec::new(), Vec::new());
-    let status = dump::run(&args, escape_control, &mut out, &mut err).expect("a vector takes everything");
+    let status = dump::run(&args, escape_control, &mut out, &mut err).expect("output to memory");
     let text = |bytes| String::from_utf8(bytes).expect("dumps are UTF-8");
     Answer { status, out: text(out), err: text(err) }
 }
 
-fn dump(path: &Path, options: &[&str]) -> Answer {
+pub(crate) fn dump(path: &Path, options: &[&str]) -> Answer {
     dump_as(path.into(), options, false)
 }
 
-fn in_kafkas_form(path: &Path, options: &[&str]) -> Answer {
+fn dump_as_kafka(path: &Path, options: &[&str]) -> Answer {
     dump(path, &[options, &["--format", "kafka"]].concat())
 }
 
-fn write(folder: &Path, path: &str, bytes: &[u8]) -> PathBuf {
-    let path = folder.join(path);
-    fs::create_dir_all(path.parent().expect("inside the folder")).expect("a writable folder");
-    fs::write(&path, bytes).expect("a writable folder");
+fn write(dir: &Path, path: &str, bytes: &[u8]) -> PathBuf {
+    let path = dir.join(path);
+    fs::create_dir_all(path.parent().expect("inside the directory")).expect("a writable directory");
+    fs::write(&path, bytes).expect("a writable directory");
     path
 }
 
@@ -65,17 +65,17 @@ fn without_reason(line: &str) -> &str {
     }
 }
 
-fn sorted(text: &str) -> Vec<&str> {
+pub(crate) fn sorted(text: &str) -> Vec<&str> {
     let mut lines: Vec<&str> = text.lines().collect();
     lines.sort_unstable();
     lines
 }
 
-/// Runs what Kafka's tool was asked and compares everything it answered.
-fn compare(folder: &Path, path: &str, run: &Value) {
+/// Runs with the options that Kafka's tool had, and compares all output.
+fn compare(dir: &Path, path: &str, run: &Value) {
     let what = format!("{path} {:?}", options(run));
-    let answer = in_kafkas_form(&folder.join(path), &options(run));
-    let relative = |text: &str| text.replace(&format!("{}/", folder.display()), "");
+    let answer = dump_as_kafka(&dir.join(path), &options(run));
+    let relative = |text: &str| text.replace(&format!("{}/", dir.display()), "");
     let (out, err) = (relative(&answer.out), relative(&answer.err));
     let expected = text(run, "stdout");
     for (number, (found, expected)) in out.split('\n').zip(expected.split('\n')).enumerate() {
@@ -96,17 +96,17 @@ fn compare(folder: &Path, path: &str, run: &Value) {
 }
 
 #[test]
-fn dump_files() {
-    let folder = scratch_dir().unwrap();
+fn the_test_vectors_dump_as_in_kafka() {
+    let dir = scratch_dir().unwrap();
     let files = vectors::list("dump_files");
     for file in files {
         let bytes = vectors::bytes(file, "hex").expect("every file has bytes");
-        write(folder.path(), text(file, "path"), &bytes);
+        write(dir.path(), text(file, "path"), &bytes);
     }
     let mut runs = 0;
     for file in files {
         for run in file["runs"].as_array().expect("a list of runs") {
-            compare(folder.path(), text(file, "path"), run);
+            compare(dir.path(), text(file, "path"), run);
             runs += 1;
         }
     }
@@ -115,18 +115,18 @@ fn dump_files() {
 
 /// Files that no broker writes; `fixtures/dump/make_cases.py` says how they and the answers were made.
 #[test]
-fn files_made_on_purpose() {
+fn crafted_files_dump_as_in_kafka() {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/fixtures/dump/cases.json");
     let cases: Value = serde_json::from_slice(&fs::read(path).unwrap()).unwrap();
     let cases = cases.as_array().expect("a list of files");
-    let folder = scratch_dir().unwrap();
+    let dir = scratch_dir().unwrap();
     for file in cases {
-        write(folder.path(), text(file, "path"), &vectors::bytes(file, "hex").expect("every file has bytes"));
+        write(dir.path(), text(file, "path"), &vectors::bytes(file, "hex").expect("every file has bytes"));
     }
     let mut runs = 0;
     for file in cases {
         for run in file["runs"].as_array().expect("a list of runs") {
-            compare(folder.path(), text(file, "path"), run);
+            compare(dir.path(), text(file, "path"), run);
             runs += 1;
         }
     }
@@ -134,29 +134,28 @@ fn files_made_on_purpose() {
 }
 
 #[test]
-fn directory_written_by_kafkas_log_classes() {
+fn a_directory_written_by_kafkas_log_classes_dumps_as_in_kafka() {
     let golden = vectors::group("golden_log_dir");
-    let folder = scratch_dir().unwrap();
+    let dir = scratch_dir().unwrap();
     let files = golden["closed"].as_object().expect("files of the closed directory");
     for (name, hex) in files {
-        write(folder.path(), name, &vectors::hex(hex.as_str().expect("hex")));
+        write(dir.path(), name, &vectors::hex(hex.as_str().expect("hex")));
     }
     let dumps = golden["dumps"].as_array().expect("a list of dumps");
     assert_eq!(dumps.len(), 11);
     for run in dumps {
-        compare(folder.path(), text(run, "file"), run);
+        compare(dir.path(), text(run, "file"), run);
     }
 }
 
-/// Up to 4.3 the tool printed numbers for states; that is the whole difference.
 #[test]
-fn dump_transaction_log_4_1_to_4_3() {
+fn output_differs_from_kafka_4_1_to_4_3_only_in_naming_states() {
     let older = vectors::group("dump_transaction_log_4_1_to_4_3");
     let newer = vectors::named("dump_files", "transaction_state_segment");
-    let folder = scratch_dir().unwrap();
+    let dir = scratch_dir().unwrap();
     let bytes = vectors::bytes(newer, "hex").expect("the file has bytes");
-    let path = write(folder.path(), text(older, "path"), &bytes);
-    let answer = in_kafkas_form(&path, &options(older));
+    let path = write(dir.path(), text(older, "path"), &bytes);
+    let answer = dump_as_kafka(&path, &options(older));
     let names = [
         "Empty",
         "Ongoing",
@@ -174,13 +173,13 @@ fn dump_transaction_log_4_1_to_4_3() {
         let member = "\"transactionStatus\":";
         expected = expected.replace(&format!("{member}{number},"), &format!("{member}\"{name}\","));
     }
-    let found = answer.out.replace(&format!("{}/", folder.path().display()), "");
-    let reasons_cut = |text: &str| text.lines().map(without_reason).collect::<Vec<_>>().join("\n");
-    assert_eq!(reasons_cut(&found), reasons_cut(&expected));
+    let found = answer.out.replace(&format!("{}/", dir.path().display()), "");
+    let without_reasons = |text: &str| text.lines().map(without_reason).collect::<Vec<_>>().join("\n");
+    assert_eq!(without_reasons(&found), without_reasons(&expected));
 }
 
 #[test]
-fn options_that_cannot_be_had_are_refused_with_a_sentence() {
+fn decoder_class_options_are_refused_in_one_line() {
     for option in ["--value-decoder-class", "--key-decoder-class"] {
         for words in [&[option][..], &[option, "org.example.Decoder"]] {
             let answer = dump(Path::new("x.log"), words);
@@ -191,28 +190,27 @@ fn options_that_cannot_be_had_are_refused_with_a_sentence() {
 }
 
 #[test]
-fn what_cannot_be_read_is_status_3_and_nothing_is_created() {
-    let folder = scratch_dir().unwrap();
-    let time_index = write(folder.path(), "t-0/00000000000000000000.timeindex", &[0; 12]);
+fn an_unreadable_file_exits_with_3_and_creates_nothing() {
+    let dir = scratch_dir().unwrap();
+    let time_index = write(dir.path(), "t-0/00000000000000000000.timeindex", &[0; 12]);
     for format in ["kafka", "text", "json", "ndjson"] {
         for name in ["log", "index", "snapshot", "txnindex"] {
-            let path = folder.path().join(format!("t-0/00000000000000000007.{name}"));
+            let path = dir.path().join(format!("t-0/00000000000000000007.{name}"));
             let answer = dump(&path, &["--format", format]);
             assert_eq!(answer.status, DumpStatus::Unreadable, "{format} {name}");
             assert_eq!(answer.err.lines().count(), 1, "{}", answer.err);
         }
         dump(&time_index, &["--format", format]);
     }
-    assert_eq!(dump(&folder.path().join("t-0"), &[]).status, DumpStatus::Unreadable);
-    assert_eq!(fs::read_dir(folder.path().join("t-0")).unwrap().count(), 1);
+    assert_eq!(dump(&dir.path().join("t-0"), &[]).status, DumpStatus::Unreadable);
+    assert_eq!(fs::read_dir(dir.path().join("t-0")).unwrap().count(), 1);
 }
 
 #[test]
 fn json_is_one_document_over_all_files() {
-    let folder = scratch_dir().unwrap();
-    let log = write(folder.path(), "a-0/00000000000000000000.log", &hostile_log());
-    let meta =
-        write(folder.path(), "a-0/partition.metadata", b"version: 0\ntopic_id: AAAAAAAAAAEAAAAAAAAAAg");
+    let dir = scratch_dir().unwrap();
+    let log = write(dir.path(), "a-0/00000000000000000000.log", &hostile_log());
+    let meta = write(dir.path(), "a-0/partition.metadata", b"version: 0\ntopic_id: AAAAAAAAAAEAAAAAAAAAAg");
     let files = [&log, &meta, &log].map(|path| path.to_str().unwrap()).join(",");
     let answer = dump_as(files.into(), &["--format", "json", "--transaction-log-decoder"], false);
     let document: Value = serde_json::from_str(&answer.out).unwrap();
@@ -283,9 +281,9 @@ fn is_hostile(c: char) -> bool {
 }
 
 #[test]
-fn hostile_text_is_escaped_and_comes_back() {
-    let folder = scratch_dir().unwrap();
-    let log = write(folder.path(), "\u{1b}]0;x\u{7}\u{202e}-0/00000000000000000000.log", &hostile_log());
+fn hostile_text_is_escaped_and_round_trips_through_json() {
+    let dir = scratch_dir().unwrap();
+    let log = write(dir.path(), "\u{1b}]0;x\u{7}\u{202e}-0/00000000000000000000.log", &hostile_log());
     let ids = hostile_ids();
     for decoder in ["--print-data-log", "--transaction-log-decoder", "--offsets-decoder"] {
         for format in ["text", "json", "ndjson"] {
@@ -295,9 +293,9 @@ fn hostile_text_is_escaped_and_comes_back() {
         }
         let answer = dump_as(log.clone().into(), &["--format", "kafka", decoder], true);
         assert_eq!(answer.out.chars().find(|&c| is_hostile(c)), None, "kafka {decoder}");
-        assert_eq!(answer.out.lines().count(), 2 + 2 * ids.len(), "no line can be made up");
-        let raw = in_kafkas_form(&log, &[decoder]);
-        assert!(raw.out.contains("\u{1b}]0;x\u{7}"), "as Kafka's tool, where no terminal is");
+        assert_eq!(answer.out.lines().count(), 2 + 2 * ids.len(), "an id cannot add lines");
+        let raw = dump_as_kafka(&log, &[decoder]);
+        assert!(raw.out.contains("\u{1b}]0;x\u{7}"), "unescaped, as in Kafka, unless on a terminal");
     }
 
     let answer = dump(&log, &["--format", "ndjson", "--transaction-log-decoder"]);
@@ -309,7 +307,7 @@ fn hostile_text_is_escaped_and_comes_back() {
         let key = &record["decodedKey"]["data"];
         let topic = &record["decodedValue"]["data"]["transactionPartitions"][0];
         let header = &record["headers"][0];
-        let base64 = base64_of(id);
+        let base64 = BASE64_STANDARD.encode(id);
         for (object, name, base64_name) in [
             (key, "transactionalId", "transactionalIdBase64"),
             (topic, "topic", "topicBase64"),
@@ -323,20 +321,6 @@ fn hostile_text_is_escaped_and_comes_back() {
         }
         assert_eq!(header["value"], base64);
     }
-}
-
-/// Standard base64, by the book.
-fn base64_of(bytes: &[u8]) -> String {
-    const DIGITS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
-    let mut text = String::new();
-    for chunk in bytes.chunks(3) {
-        let bits = (0..3).fold(0u32, |bits, i| bits << 8 | u32::from(chunk.get(i).copied().unwrap_or(0)));
-        for i in 0..4 {
-            let digit = DIGITS[(bits >> (18 - 6 * i) & 63) as usize];
-            text.push(if i <= chunk.len() { char::from(digit) } else { '=' });
-        }
-    }
-    text
 }
 
 /// The smaller files of every kind, to be damaged.
@@ -362,10 +346,10 @@ fn samples() -> Vec<(String, Vec<u8>)> {
     files
 }
 
-/// Dumps a damaged file in every way. Nothing may panic, every line of JSON is JSON, and damage has a sentence.
-fn dump_in_every_way(path: &Path) {
+/// Dumps a corrupt file in each format. Nothing may panic, JSON must be valid, and each error has one line.
+fn dump_in_every_format(path: &Path) {
     for decoder in ["--print-data-log", "--offsets-decoder"] {
-        in_kafkas_form(path, &[decoder]);
+        dump_as_kafka(path, &[decoder]);
     }
     for options in [&["--format", "ndjson", "--transaction-log-decoder"][..], &["--print-data-log"]] {
         let answer = dump(path, options);
@@ -379,27 +363,27 @@ fn dump_in_every_way(path: &Path) {
 }
 
 #[test]
-fn damaged_files_of_every_kind_never_panic() {
-    let folder = scratch_dir().unwrap();
+fn corrupt_files_of_every_kind_are_reported_without_a_panic() {
+    let dir = scratch_dir().unwrap();
     let samples = samples();
     for (path, bytes) in &samples {
-        write(folder.path(), path, bytes);
+        write(dir.path(), path, bytes);
     }
     let mut dumps = 0;
     for (path, bytes) in samples {
-        let place = folder.path().join(&path);
+        let file = dir.path().join(&path);
         let step = if bytes.len() < 400 { 1 } else { 7 } * scaled(5, 1);
         for at in (0..bytes.len()).step_by(step) {
-            fs::write(&place, &bytes[..at]).unwrap();
-            dump_in_every_way(&place);
+            fs::write(&file, &bytes[..at]).unwrap();
+            dump_in_every_format(&file);
             let mut damaged = bytes.clone();
             damaged[at] ^= 1 << (at % 8);
-            fs::write(&place, &damaged).unwrap();
-            dump_in_every_way(&place);
+            fs::write(&file, &damaged).unwrap();
+            dump_in_every_format(&file);
             dumps += 2;
         }
-        // What follows in the same directory is compared with the file as it was.
-        fs::write(&place, &bytes).unwrap();
+        // Later files in this directory are checked against the original.
+        fs::write(&file, &bytes).unwrap();
     }
     assert!(dumps > scaled(400, 2000), "{dumps} damaged files dumped");
 }

@@ -10,7 +10,7 @@ use redrive_tests::scale::scratch_dir;
 use crate::common::{command, redrive, wait_for};
 
 #[test]
-fn what_is_said_is_what_replay_finds() {
+fn the_summary_equals_the_counts_of_a_replay() {
     let root = scratch_dir().unwrap();
     let out = root.path().join("out");
     let out = out.to_str().unwrap();
@@ -27,20 +27,20 @@ fn what_is_said_is_what_replay_finds() {
         "1700000000000",
     ];
     let run = redrive(args.into_iter().chain(["--gaps", "0.2", "--format", "json"])).expect(0);
-    let (said, found) = (run.json(), redrive(["replay", out, "--format", "json"]).expect(0).json());
+    let (summary, found) = (run.json(), redrive(["replay", out, "--format", "json"]).expect(0).json());
     assert!(run.stderr.is_empty(), "{}", run.stderr);
     for field in ["topic", "bytes", "batches", "records", "ids", "tombstones", "byState"] {
-        assert_eq!(said[field], found[field], "{field}");
+        assert_eq!(summary[field], found[field], "{field}");
     }
-    assert_eq!((&said["seed"], &said["nowMs"]), (&1.into(), &1_700_000_000_000u64.into()));
-    for (said, found) in
-        said["partitions"].as_array().unwrap().iter().zip(found["partitions"].as_array().unwrap())
+    assert_eq!((&summary["seed"], &summary["nowMs"]), (&1.into(), &1_700_000_000_000u64.into()));
+    for (summary, found) in
+        summary["partitions"].as_array().unwrap().iter().zip(found["partitions"].as_array().unwrap())
     {
         for field in ["partition", "logEndOffset", "segments", "records", "gaps", "gapOffsets", "liveBytes"] {
-            assert_eq!(said[field], found[field], "{field}");
+            assert_eq!(summary[field], found[field], "{field}");
         }
     }
-    // Into the same directories, whose number is found out.
+    // `--into` detects the partition count.
     let into = ["generate", "flink", "--into", out, "--ids", "50", "--seed", "9", "--format", "ndjson"];
     let lines = redrive(into).expect(0).lines();
     assert_eq!(lines.len(), 4);
@@ -49,13 +49,13 @@ fn what_is_said_is_what_replay_finds() {
 }
 
 #[test]
-fn refusals_have_their_exit_status() {
+fn bad_usage_exits_with_2_and_an_unusable_directory_with_3() {
     let root = scratch_dir().unwrap();
     let here = root.path().to_str().unwrap();
     for args in [
         vec!["generate", "streams"],
         vec!["generate", "streams", "--out", here, "--into", here],
-        vec!["generate", "nobody", "--out", here],
+        vec!["generate", "unknown", "--out", here],
         vec!["generate", "streams", "--out", here, "--ids", "1", "--bytes", "1M"],
         vec!["generate", "streams", "--out", here, "--partitions", "201"],
         vec!["generate", "streams", "--out", here, "--gaps", "2"],
@@ -75,7 +75,7 @@ fn refusals_have_their_exit_status() {
 }
 
 #[test]
-fn an_interrupt_leaves_nothing() {
+fn an_interrupt_removes_the_partial_output() {
     let root = scratch_dir().unwrap();
     let out = root.path().join("out");
     let mut child = command()

@@ -12,7 +12,7 @@ use redrive::replay::Loaded;
 use redrive::transaction_log::TransactionState;
 use redrive_tests::harness::replay as harness;
 use redrive_tests::naive::{self, Batch, NaiveEntry, NaiveOptions};
-use redrive_tests::scale::scaled;
+use redrive_tests::scale::{scaled, scratch_dir};
 use redrive_tools::generate::{
     EndShares, GenerateError, IdShape, Observer, Progress, Scenario, Spec, Summary, ValueVersions, Volume,
     generate, generate_into,
@@ -23,7 +23,7 @@ const NOW_MS: i64 = 1_796_000_000_000;
 const TOPIC: &str = "__transaction_state";
 const SCENARIOS: [Scenario; 5] =
     [Scenario::UpdateHeavy, Scenario::Distinct, Scenario::HotPartition, Scenario::Streams, Scenario::Flink];
-/// Every end has ids.
+/// Every final state gets some ids.
 const ENDS: EndShares =
     EndShares { tombstones: 0.1, ongoing: 0.1, prepare_commit: 0.05, prepare_abort: 0.05, empty: 0.1 };
 
@@ -44,16 +44,9 @@ fn small(scenario: Scenario, seed: u64) -> Spec {
     spec
 }
 
-/// A directory in memory if possible, since every generated file is synced.
-fn folder() -> TempDir {
-    let memory = Path::new("/dev/shm");
-    let made = if memory.is_dir() { tempfile::tempdir_in(memory) } else { tempfile::tempdir() };
-    made.expect("a temporary folder")
-}
-
 /// Generates into a directory of its own.
-fn made(spec: &Spec) -> (TempDir, Summary) {
-    let out = folder();
+fn generated(spec: &Spec) -> (TempDir, Summary) {
+    let out = scratch_dir().unwrap();
     let summary = generate(spec, out.path(), &mut ()).unwrap_or_else(|error| panic!("{spec:?}: {error}"));
     (out, summary)
 }
@@ -61,12 +54,12 @@ fn made(spec: &Spec) -> (TempDir, Summary) {
 /// Every file below a directory, by its path there.
 fn tree(root: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let mut files = BTreeMap::new();
-    let mut folders = vec![root.to_path_buf()];
-    while let Some(folder) = folders.pop() {
-        for entry in fs::read_dir(&folder).expect("a readable folder") {
+    let mut dirs = vec![root.to_path_buf()];
+    while let Some(dir) = dirs.pop() {
+        for entry in fs::read_dir(&dir).expect("a readable directory") {
             let path = entry.expect("an entry").path();
             if path.is_dir() {
-                folders.push(path);
+                dirs.push(path);
             } else {
                 let name = path.strip_prefix(root).expect("below the root").to_path_buf();
                 files.insert(name, fs::read(&path).expect("a readable file"));
@@ -80,7 +73,7 @@ fn replay(root: &Path) -> Loaded {
     redrive::replay(root).expect("a log directory").run().expect("a load")
 }
 
-/// Fails unless a load finds what the summary says, completely.
+/// Asserts that a load is complete and matches the summary.
 fn assert_loads_as(root: &Path, summary: &Summary, what: &str) {
     let loaded = replay(root);
     assert!(loaded.is_complete(), "{what}: {:?}", loaded.refused().collect::<Vec<_>>());
@@ -118,7 +111,7 @@ fn partition(root: &Path, number: impl std::fmt::Display) -> PathBuf {
     root.join(format!("{TOPIC}-{number}"))
 }
 
-/// Gives every batch of a log file with its position, as the reference model reads them.
+/// Returns each batch of a log file with its position, decoded by the reference model.
 fn batches<'a>(bytes: &'a [u8]) -> impl Iterator<Item = (usize, Batch<'a>)> + 'a {
     let mut position = 0;
     std::iter::from_fn(move || {
@@ -131,7 +124,7 @@ fn batches<'a>(bytes: &'a [u8]) -> impl Iterator<Item = (usize, Batch<'a>)> + 'a
 }
 
 #[test]
-fn every_scenario_loads_as_its_summary_says() {
+fn every_scenario_loads_with_the_counts_of_its_summary() {
     for (seed, scenario) in (0..).zip(SCENARIOS) {
         for versions in [ValueVersions::V0, ValueVersions::V1, ValueVersions::Mixed] {
             // A short run rotates these over the scenarios and versions.
@@ -144,7 +137,7 @@ fn every_scenario_loads_as_its_summary_says() {
                 let mut spec = small(scenario, seed);
                 (spec.value_versions, spec.gaps, spec.id_shape) = (versions, gaps, id_shape);
                 let what = format!("{} {versions:?} {gaps} {id_shape:?}", scenario.name());
-                let (out, summary) = made(&spec);
+                let (out, summary) = generated(&spec);
                 assert_loads_as(out.path(), &summary, &what);
                 let total = summary.total();
                 assert_eq!(total.ids + total.tombstoned_ids, 400, "{what}");
@@ -165,11 +158,11 @@ fn every_scenario_loads_as_its_summary_says() {
 }
 
 #[test]
-fn the_default_of_every_scenario_loads() {
+fn default_settings_reach_the_requested_size_and_load() {
     for scenario in SCENARIOS {
         let mut spec = Spec::new(scenario, 3, NOW_MS);
         spec.volume = Volume::Bytes(2_000_000);
-        let (out, summary) = made(&spec);
+        let (out, summary) = generated(&spec);
         assert_loads_as(out.path(), &summary, scenario.name());
         let bytes = summary.total().bytes;
         assert!((1_700_000..2_300_000).contains(&bytes), "{}: {bytes} bytes", scenario.name());
@@ -177,20 +170,21 @@ fn the_default_of_every_scenario_loads() {
 }
 
 #[test]
-fn the_reference_model_finds_the_same() {
+fn the_reference_model_loads_the_same_entries() {
     for (seed, scenario) in (10..).zip(SCENARIOS) {
         let mut spec = small(scenario, seed);
         spec.value_versions = ValueVersions::Mixed;
-        let (out, summary) = made(&spec);
-        let twin = naive::load_root(out.path(), TOPIC, &NaiveOptions::default()).expect("a root");
-        assert_eq!(twin.len(), summary.partitions.len());
+        let (out, summary) = generated(&spec);
+        let reference = naive::load_root(out.path(), TOPIC, &NaiveOptions::default()).expect("a root");
+        assert_eq!(reference.len(), summary.partitions.len());
         for (outcome, expected) in replay(out.path()).partitions.iter().zip(&summary.partitions) {
             let what = format!("{} {}", scenario.name(), outcome.topic_partition);
-            let twin = twin[&expected.partition].as_ref().unwrap_or_else(|error| panic!("{what}: {error:?}"));
-            harness::assert_same_counts(outcome.stats().expect("loaded"), twin, &what);
+            let reference =
+                reference[&expected.partition].as_ref().unwrap_or_else(|error| panic!("{what}: {error:?}"));
+            harness::assert_same_counts(outcome.stats().expect("loaded"), reference, &what);
             let entries = harness::entries(outcome.map().expect("loaded"));
-            harness::assert_same_entries(&entries, &twin.entries, &what);
-            assert_eq!(twin.entries.len() as u64, expected.ids, "{what}");
+            harness::assert_same_entries(&entries, &reference.entries, &what);
+            assert_eq!(reference.entries.len() as u64, expected.ids, "{what}");
         }
     }
 }
@@ -199,11 +193,11 @@ fn the_reference_model_finds_the_same() {
 fn the_same_seed_gives_the_same_bytes() {
     for scenario in SCENARIOS {
         let spec = small(scenario, 7);
-        let first = tree(made(&spec).0.path());
+        let first = tree(generated(&spec).0.path());
         let other_threads = Spec { threads: NonZero::new(3).expect("threads"), ..spec.clone() };
-        assert!(first == tree(made(&other_threads).0.path()), "{}: threads", scenario.name());
-        let other_seed = tree(made(&Spec { seed: 8, ..spec.clone() }).0.path());
-        let other_time = tree(made(&Spec { now_ms: NOW_MS + 1, ..spec }).0.path());
+        assert!(first == tree(generated(&other_threads).0.path()), "{}: threads", scenario.name());
+        let other_seed = tree(generated(&Spec { seed: 8, ..spec.clone() }).0.path());
+        let other_time = tree(generated(&Spec { now_ms: NOW_MS + 1, ..spec }).0.path());
         for (other, what) in [(other_seed, "seed"), (other_time, "time")] {
             let same: Vec<_> = first
                 .iter()
@@ -215,19 +209,19 @@ fn the_same_seed_gives_the_same_bytes() {
     }
 }
 
-/// Java's hash, once more.
+/// An independent implementation of Kafka's partitioning.
 fn partition_of(id: &str, partitions: i32) -> i32 {
     let hash = id.encode_utf16().fold(0i32, |hash, unit| hash.wrapping_mul(31).wrapping_add(i32::from(unit)));
     if hash == i32::MIN { 0 } else { hash.abs() % partitions }
 }
 
 #[test]
-fn ids_are_where_kafka_looks_for_them() {
+fn each_id_is_in_the_partition_of_its_hash() {
     for scenario in SCENARIOS {
         for partitions in [1, 7, 200] {
             let mut spec = small(scenario, 1);
             spec.partitions = number(partitions);
-            let (out, summary) = made(&spec);
+            let (out, summary) = generated(&spec);
             assert_eq!(summary.partitions.len(), partitions as usize);
             for outcome in &replay(out.path()).partitions {
                 for entry in outcome.map().expect("loaded").iter() {
@@ -244,7 +238,7 @@ fn ids_are_where_kafka_looks_for_them() {
     }
 }
 
-/// The states that a coordinator may write after a state: the matrix of its state machine. −1 is no state.
+/// Whether a coordinator may write `state` after `before`. −1 is no state.
 fn follows(before: i8, state: i8) -> bool {
     match before {
         -1 => state == 0,
@@ -297,7 +291,7 @@ fn assert_follows(before: Option<&NaiveEntry>, entry: &NaiveEntry, what: &str) {
 }
 
 #[test]
-fn records_follow_each_other_as_a_coordinator_writes_them() {
+fn records_follow_the_coordinators_state_transitions() {
     for (seed, scenario) in (20..).zip(SCENARIOS) {
         for versions in [ValueVersions::V0, ValueVersions::V1, ValueVersions::Mixed]
             .into_iter()
@@ -306,7 +300,7 @@ fn records_follow_each_other_as_a_coordinator_writes_them() {
         {
             let mut spec = small(scenario, seed);
             (spec.value_versions, spec.gaps) = (versions, 0.0);
-            let (out, _) = made(&spec);
+            let (out, _) = generated(&spec);
             let mut producers = HashMap::new();
             let (mut versions_met, mut newer, mut in_tombstone_batches) = ([0, 0], 0, 0);
             for number in 0..3 {
@@ -350,7 +344,7 @@ fn records_follow_each_other_as_a_coordinator_writes_them() {
                             let owner = producers.insert(entry.producer_id, id.clone());
                             assert!(
                                 owner.is_none_or(|owner| owner == id),
-                                "{what}: a producer id of another"
+                                "{what}: a producer id of two transactional ids"
                             );
                             states.insert(id, Some(entry));
                         }
@@ -366,12 +360,11 @@ fn records_follow_each_other_as_a_coordinator_writes_them() {
     }
 }
 
-/// How much transactions are mixed: of the records next to each other, nearly all are of different ids.
 #[test]
-fn transactions_are_interleaved() {
+fn consecutive_records_mostly_belong_to_different_ids() {
     let mut spec = small(Scenario::UpdateHeavy, 2);
     spec.partitions = number(1);
-    let (out, _) = made(&spec);
+    let (out, _) = generated(&spec);
     let (mut records, mut same) = (0, 0);
     let mut previous = Vec::new();
     for file in log_files(&partition(out.path(), 0)) {
@@ -388,17 +381,16 @@ fn transactions_are_interleaved() {
     assert!(records > 5000 && same * 10 < records, "{same} of {records} follow one of the same id");
 }
 
-/// The rule of LogSegment once more: an entry when more than 4096 bytes came since the last one, the largest time so
-/// far beside it, and once more at the end.
+/// Kafka's `LogSegment` adds an offset and a time entry after more than 4096 bytes, and a time entry when it closes.
 #[test]
-fn indexes_are_a_brokers() {
+fn indexes_equal_those_that_a_broker_would_write() {
     let mut spec = small(Scenario::UpdateHeavy, 4);
     spec.gaps = 0.2;
-    let (out, summary) = made(&spec);
+    let (out, summary) = generated(&spec);
     let mut entries = 0;
     for number in 0..3 {
-        let folder = partition(out.path(), number);
-        let files = log_files(&folder);
+        let dir = partition(out.path(), number);
+        let files = log_files(&dir);
         for (index, file) in files.iter().enumerate() {
             let bytes = fs::read(file).expect("a log file");
             let name = file.file_stem().expect("a name").to_string_lossy().into_owned();
@@ -438,7 +430,7 @@ fn indexes_are_a_brokers() {
         }
         let end = summary.partitions[number].log_end_offset;
         let snapshots = files.iter().skip(1).map(|file| file.with_extension("snapshot"));
-        for snapshot in snapshots.chain([folder.join(format!("{end:020}.snapshot"))]) {
+        for snapshot in snapshots.chain([dir.join(format!("{end:020}.snapshot"))]) {
             assert_eq!(fs::read(&snapshot).expect("a snapshot").len(), 10, "{}", snapshot.display());
         }
     }
@@ -446,8 +438,8 @@ fn indexes_are_a_brokers() {
 }
 
 #[test]
-fn the_files_of_the_root_say_the_end() {
-    let (out, summary) = made(&small(Scenario::Distinct, 6));
+fn checkpoint_files_record_the_log_end_offsets() {
+    let (out, summary) = generated(&small(Scenario::Distinct, 6));
     let read = |name: &str| fs::read_to_string(out.path().join(name)).expect(name);
     let ends: Vec<String> = summary
         .partitions
@@ -469,19 +461,19 @@ fn the_files_of_the_root_say_the_end() {
 fn a_partition_without_ids_is_an_empty_log() {
     let mut spec = small(Scenario::UpdateHeavy, 1);
     (spec.volume, spec.partitions) = (Volume::Ids(3), number(50));
-    let (out, summary) = made(&spec);
+    let (out, summary) = generated(&spec);
     assert_loads_as(out.path(), &summary, "three ids in fifty partitions");
     let empty = summary.partitions.iter().find(|part| part.records == 0).expect("an empty one");
-    let folder = partition(out.path(), empty.partition);
+    let dir = partition(out.path(), empty.partition);
     for kind in ["log", "index", "timeindex"] {
-        let path = folder.join(format!("{:020}.{kind}", 0));
+        let path = dir.join(format!("{:020}.{kind}", 0));
         assert_eq!(fs::metadata(&path).expect("a file").len(), 0, "{}", path.display());
     }
 }
 
 #[test]
-fn what_makes_no_sense_is_refused() {
-    let out = folder();
+fn an_invalid_spec_is_refused_and_writes_nothing() {
+    let out = scratch_dir().unwrap();
     let good = small(Scenario::UpdateHeavy, 1);
     type Change = fn(&mut Spec);
     let bad: [(&str, Change); 10] = [
@@ -509,8 +501,8 @@ fn what_makes_no_sense_is_refused() {
 }
 
 #[test]
-fn nothing_is_overwritten() {
-    let parent = folder();
+fn an_occupied_output_path_is_refused() {
+    let parent = scratch_dir().unwrap();
     let spec = small(Scenario::Streams, 1);
     let full = parent.path().join("full");
     fs::create_dir(&full).expect("created");
@@ -526,7 +518,7 @@ fn nothing_is_overwritten() {
         assert!(matches!(refused, Err(GenerateError::Io { .. })), "{refused:?}");
     }
     assert_eq!(tree(&full).len(), 1);
-    // An absent one is made, an empty one is filled, and nothing is left beside them.
+    // A missing directory is created, with no temporary files left next to it.
     let absent = parent.path().join("absent");
     let summary = generate(&spec, &absent, &mut ()).expect("generated");
     assert_loads_as(&absent, &summary, "absent");
@@ -539,9 +531,9 @@ fn nothing_is_overwritten() {
 }
 
 /// Cancels after some calls.
-struct Impatient(u32);
+struct CancelAfter(u32);
 
-impl Observer for Impatient {
+impl Observer for CancelAfter {
     fn progress(&mut self, _progress: &Progress) -> ControlFlow<()> {
         self.0 = self.0.saturating_sub(1);
         if self.0 == 0 { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
@@ -550,9 +542,9 @@ impl Observer for Impatient {
 
 /// Records the progress calls.
 #[derive(Default)]
-struct Notes(Vec<Progress>);
+struct ProgressLog(Vec<Progress>);
 
-impl Observer for Notes {
+impl Observer for ProgressLog {
     fn progress(&mut self, progress: &Progress) -> ControlFlow<()> {
         self.0.push(*progress);
         ControlFlow::Continue(())
@@ -560,31 +552,31 @@ impl Observer for Notes {
 }
 
 #[test]
-fn what_is_cancelled_leaves_nothing_behind() {
+fn cancelling_removes_the_partial_output() {
     // The first call precedes all writes, and the last follows them.
     for calls in [1, 2] {
-        let parent = folder();
+        let parent = scratch_dir().unwrap();
         let out = parent.path().join("out");
-        let cancelled = generate(&small(Scenario::UpdateHeavy, 1), &out, &mut Impatient(calls));
+        let cancelled = generate(&small(Scenario::UpdateHeavy, 1), &out, &mut CancelAfter(calls));
         assert!(matches!(cancelled, Err(GenerateError::Cancelled)), "{cancelled:?}");
         assert_eq!(fs::read_dir(parent.path()).expect("listed").count(), 0, "after {calls} calls");
     }
     // In the middle of a log that would take half a minute.
-    let parent = folder();
+    let parent = scratch_dir().unwrap();
     let mut spec = Spec::new(Scenario::UpdateHeavy, 1, NOW_MS);
     (spec.volume, spec.partitions) = (Volume::Ids(20_000), number(1));
     spec.transactions = number(100_000);
-    let cancelled = generate(&spec, &parent.path().join("out"), &mut Impatient(3));
+    let cancelled = generate(&spec, &parent.path().join("out"), &mut CancelAfter(3));
     assert!(matches!(cancelled, Err(GenerateError::Cancelled)), "{cancelled:?}");
     assert_eq!(fs::read_dir(parent.path()).expect("listed").count(), 0);
 }
 
 #[test]
-fn the_last_report_is_the_summary() {
-    let out = folder();
-    let mut notes = Notes::default();
-    let summary = generate(&small(Scenario::Flink, 1), out.path(), &mut notes).expect("generated");
-    let (first, last) = (notes.0.first().expect("reports"), notes.0.last().expect("reports"));
+fn the_last_progress_report_equals_the_summary() {
+    let out = scratch_dir().unwrap();
+    let mut reports = ProgressLog::default();
+    let summary = generate(&small(Scenario::Flink, 1), out.path(), &mut reports).expect("generated");
+    let (first, last) = (reports.0.first().expect("reports"), reports.0.last().expect("reports"));
     let total = summary.total();
     assert_eq!((first.bytes, first.partitions, first.partitions_total), (0, 0, 3));
     assert!(
@@ -611,13 +603,13 @@ impl Broker {
 
 /// A directory as a stopped broker leaves it, with another topic, old segments of every kind, and leader epochs.
 fn broker() -> Broker {
-    let parent = folder();
+    let parent = scratch_dir().unwrap();
     let root = Broker { path: parent.path().join("data"), _parent: parent };
     let spec = Spec { partitions: number(3), ..small(Scenario::Streams, 99) };
     let summary = generate(&spec, root.path(), &mut ()).expect("generated");
     let write = |name: &str, content: &str| {
         let path = root.path().join(name);
-        fs::create_dir_all(path.parent().expect("a folder")).expect("created");
+        fs::create_dir_all(path.parent().expect("a directory")).expect("created");
         fs::write(path, content).expect("written");
     };
     write("meta.properties", "version=1\nnode.id=1\ncluster.id=abc\n");
@@ -646,13 +638,13 @@ fn broker() -> Broker {
 }
 
 #[test]
-fn a_stopped_brokers_directories_are_filled() {
+fn generate_into_replaces_only_the_transaction_log() {
     let root = broker();
     let before = tree(root.path());
     let spec = small(Scenario::UpdateHeavy, 12);
     let summary = generate_into(&spec, root.path(), &mut ()).expect("filled");
     assert_loads_as(root.path(), &summary, "filled");
-    let (alone, alone_summary) = made(&spec);
+    let (alone, alone_summary) = generated(&spec);
     assert_eq!(summary, alone_summary, "the same as in a directory of its own");
 
     let after = tree(root.path());
@@ -662,7 +654,7 @@ fn a_stopped_brokers_directories_are_filled() {
             || text.ends_with("-checkpoint") && !text.contains('/');
         assert!(is_new || before.get(name) == Some(bytes), "{text} was changed");
     }
-    // Beside the segments of the new log there are none.
+    // No old segment remains.
     let names = |tree: &BTreeMap<PathBuf, Vec<u8>>| -> Vec<PathBuf> {
         tree.keys()
             .filter(|name| name.starts_with(TOPIC) || name.to_string_lossy().starts_with(TOPIC))
@@ -689,15 +681,15 @@ fn a_stopped_brokers_directories_are_filled() {
             assert!(batches(&bytes).all(|(_, batch)| batch.header.partition_leader_epoch == epoch));
         }
     }
-    // Once more, now that its own files are the old ones, and without a clean shutdown.
+    // Again, over its own output and without a clean shutdown.
     fs::remove_file(root.path().join(".kafka_cleanshutdown")).expect("removed");
     let again = generate_into(&small(Scenario::Flink, 13), root.path(), &mut ()).expect("filled again");
     assert_loads_as(root.path(), &again, "filled again");
-    assert!(!root.path().join(".kafka_cleanshutdown").exists(), "an unclean stop stays one");
+    assert!(!root.path().join(".kafka_cleanshutdown").exists(), "the shutdown stays unclean");
 }
 
 #[test]
-fn a_broker_directory_that_is_not_fit_is_left_alone() {
+fn generate_into_refuses_an_unsuitable_directory_and_changes_nothing() {
     let spec = small(Scenario::UpdateHeavy, 12);
     let refused = |root: &Path, spec: &Spec| {
         let before = tree(root);
@@ -733,17 +725,17 @@ fn a_broker_directory_that_is_not_fit_is_left_alone() {
     }
     let text = refused(root.path(), &spec);
     assert!(text.contains("no partition of __transaction_state"), "{text}");
-    let nothing = folder();
+    let nothing = scratch_dir().unwrap();
     assert!(matches!(generate_into(&spec, nothing.path(), &mut ()), Err(GenerateError::Engine(_))));
 }
 
 #[test]
-fn what_fails_half_way_is_reported_and_counts_as_no_clean_stop() {
+fn a_failure_halfway_is_reported_and_removes_the_clean_shutdown_marker() {
     let root = broker();
     let obstacle = root.path().join("recovery-point-offset-checkpoint.tmp");
     fs::create_dir(&obstacle).expect("created");
     let spec = small(Scenario::UpdateHeavy, 12);
-    let failed = generate_into(&spec, root.path(), &mut ()).expect_err("no place for a checkpoint");
+    let failed = generate_into(&spec, root.path(), &mut ()).expect_err("the checkpoint cannot be written");
     assert!(matches!(failed, GenerateError::HalfReplaced { .. }), "{failed}");
     assert!(failed.to_string().contains("run it again"), "{failed}");
     assert!(!root.path().join(".kafka_cleanshutdown").exists());
@@ -753,7 +745,7 @@ fn what_fails_half_way_is_reported_and_counts_as_no_clean_stop() {
 }
 
 #[test]
-fn a_running_brokers_directory_is_refused() {
+fn generate_into_refuses_a_running_brokers_directory() {
     let root = broker();
     let before = tree(root.path());
     let lock = OpenOptions::new().read(true).write(true).open(root.path().join(".lock")).expect("opened");
@@ -763,11 +755,11 @@ fn a_running_brokers_directory_is_refused() {
     assert!(before == tree(root.path()));
     set_lock(&lock, libc::F_UNLCK);
     generate_into(&small(Scenario::Flink, 1), root.path(), &mut ()).expect("filled");
-    // The lock is given back.
+    // The lock was released.
     set_lock(&lock, libc::F_WRLCK);
 }
 
-/// Takes or gives back the lock of a broker, for an open file of its own.
+/// Takes or releases a broker's lock, as an open file description lock.
 fn set_lock(file: &File, kind: i32) {
     let lock = libc::flock {
         l_type: kind as libc::c_short,
@@ -780,14 +772,14 @@ fn set_lock(file: &File, kind: i32) {
 }
 
 #[test]
-fn what_is_cancelled_leaves_a_broker_as_it_was() {
+fn cancelling_generate_into_leaves_the_directory_unchanged() {
     let root = broker();
     let mut before = tree(root.path());
     for calls in [1, 2] {
-        let cancelled = generate_into(&small(Scenario::UpdateHeavy, 1), root.path(), &mut Impatient(calls));
+        let cancelled = generate_into(&small(Scenario::UpdateHeavy, 1), root.path(), &mut CancelAfter(calls));
         assert!(matches!(cancelled, Err(GenerateError::Cancelled)), "{cancelled:?}");
         if calls == 2 {
-            // Worthless to every broker, and in the way of the new files.
+            // Brokers discard `.cleaned` files, and the generator uses that suffix.
             before.retain(|name, _| name.extension().is_none_or(|extension| extension != "cleaned"));
         }
         assert!(before == tree(root.path()), "after {calls} calls");

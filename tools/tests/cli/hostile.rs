@@ -1,4 +1,4 @@
-//! Ids, topics and file names as an enemy would choose them, in every command.
+//! Hostile ids, topics and file names in every command.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -86,7 +86,7 @@ fn stored(row: &Value, name: &str) -> Vec<u8> {
     match row.get(format!("{name}Base64")) {
         Some(bytes) => {
             let bytes = STANDARD.decode(bytes.as_str().expect("base64")).expect("base64");
-            assert!(String::from_utf8(bytes.clone()).is_err(), "given although the text is enough");
+            assert!(String::from_utf8(bytes.clone()).is_err(), "base64 for valid UTF-8");
             assert!(text.contains('\u{fffd}'));
             bytes
         }
@@ -95,7 +95,7 @@ fn stored(row: &Value, name: &str) -> Vec<u8> {
 }
 
 #[test]
-fn hostile_ids_come_whole_out_of_lists() {
+fn hostile_ids_round_trip_through_list() {
     let root = tempfile::tempdir().unwrap();
     let mut ids = write_hostile(root.path());
     let dir = root.path().to_str().unwrap();
@@ -118,7 +118,7 @@ fn hostile_ids_come_whole_out_of_lists() {
     assert_harmless(&table);
     let lines: Vec<_> = table.text().lines().collect();
     assert_eq!(lines.len(), 1 + ids.len() + 2, "a heading, a line for each id, a blank one and the count");
-    assert!(lines.iter().all(|line| line.chars().count() < 300), "long ids are cut");
+    assert!(lines.iter().all(|line| line.chars().count() < 300), "long ids are truncated");
     for part in [
         "x… (32,767 bytes)",
         r"right\u{202e}tfel",
@@ -133,7 +133,7 @@ fn hostile_ids_come_whole_out_of_lists() {
 }
 
 #[test]
-fn hostile_ids_are_harmless_in_every_command() {
+fn hostile_ids_are_escaped_in_every_command() {
     let root = tempfile::tempdir().unwrap();
     let ids = write_hostile(root.path());
     let dir = root.path().as_os_str();
@@ -165,7 +165,7 @@ fn hostile_ids_are_harmless_in_every_command() {
 }
 
 #[test]
-fn the_damaged_record_of_a_hostile_id_is_harmless() {
+fn a_hostile_id_in_a_corrupt_record_is_escaped() {
     for id in hostile_ids() {
         let root = tempfile::tempdir().unwrap();
         let mut batches = batches(&[(&id, Some(value(1))), (b"next", Some(value(1)))]);
@@ -186,7 +186,7 @@ fn the_damaged_record_of_a_hostile_id_is_harmless() {
 }
 
 #[test]
-fn hostile_names_of_files_are_harmless() {
+fn hostile_file_names_are_escaped() {
     let root = tempfile::tempdir().unwrap();
     let dir = root.path().join("\u{1b}[2J\n\u{202e}logs");
     write_log(&dir, 0, &batches(&[(b"a", Some(value(2)))]));
@@ -206,7 +206,7 @@ fn hostile_names_of_files_are_harmless() {
     assert_eq!(run.stderr.lines().count(), 1, "{}", run.stderr);
 }
 
-/// Loads partition 0 in every way, which must refuse it because of this path, and nothing else.
+/// Asserts that every kind of load refuses partition 0, and only because of this path.
 fn assert_not_read(dir: &Path, path: &Path) {
     let dir = dir.to_str().unwrap();
     for io in ["mmap", "pread"] {
@@ -226,13 +226,13 @@ fn assert_not_read(dir: &Path, path: &Path) {
 
 #[test]
 fn pipes_and_devices_are_never_opened() {
-    let folder = tempfile::tempdir().unwrap();
-    let root = fs::canonicalize(folder.path()).unwrap();
+    let temp = tempfile::tempdir().unwrap();
+    let root = fs::canonicalize(temp.path()).unwrap();
     write_log(&root, 0, &batches(&[(b"a", Some(value(1)))]));
     write_log(&root, 1, &batches(&[(b"b", Some(value(1)))]));
     let mode = Mode::S_IRUSR | Mode::S_IWUSR;
     let partition = root.join("__transaction_state-0");
-    // Without them the log is whole.
+    // Without them the log loads.
     for pipe in [
         partition.join("00000000000000000500.index"),
         partition.join("00000000000000000500.log.deleted"),
@@ -270,15 +270,15 @@ fn pipes_and_devices_are_never_opened() {
 
 #[test]
 fn linked_partitions_are_read_but_segments_linked_from_outside_are_not() {
-    let folder = tempfile::tempdir().unwrap();
-    let root = fs::canonicalize(folder.path()).unwrap();
+    let temp = tempfile::tempdir().unwrap();
+    let root = fs::canonicalize(temp.path()).unwrap();
     let (inside, outside) = (root.join("inside"), root.join("outside"));
     write_log(&inside, 0, &batches(&[(b"mine", Some(value(1)))]));
     let foreign = write_log(&outside, 1, &batches(&[(b"foreign", Some(value(1)))]));
     symlink(&foreign, inside.join("__transaction_state-0/00000000000000000900.log")).unwrap();
     write_log(&outside, 4, &batches(&[(b"moved", Some(value(1)))]));
     symlink(outside.join("__transaction_state-4"), inside.join("__transaction_state-1")).unwrap();
-    // One that leads to a file of the same root is followed.
+    // A link to a file in the same log directory is followed.
     let own = write_log(&inside, 3, &batches(&[(b"mine", Some(value(1)))]));
     fs::create_dir(inside.join("__transaction_state-2")).unwrap();
     let name = "00000000000000000000.log";

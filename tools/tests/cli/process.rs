@@ -1,4 +1,4 @@
-//! What surrounds the command: pipes that close, signals, terminals, a broker that runs.
+//! The command as a process: closed pipes, signals, terminals, and a running broker.
 
 use std::fs::{self, File};
 use std::io::Read;
@@ -84,9 +84,9 @@ fn endless(root: &Path) {
     let records: Vec<_> = ids.iter().map(|id| (&**id, Some(value.clone()))).collect();
     let segment = write_log(root, 0, &batches(&records));
     for partition in 1..3000 {
-        let folder = root.join(format!("__transaction_state-{partition}"));
-        fs::create_dir(&folder).unwrap();
-        fs::hard_link(&segment, folder.join(segment.file_name().unwrap())).unwrap();
+        let dir = root.join(format!("__transaction_state-{partition}"));
+        fs::create_dir(&dir).unwrap();
+        fs::hard_link(&segment, dir.join(segment.file_name().unwrap())).unwrap();
     }
 }
 
@@ -105,7 +105,7 @@ fn interrupt(child: &mut Child) -> ExitStatus {
     status.unwrap()
 }
 
-/// A terminal: the end that a process writes to, and everything that it wrote, as it comes.
+/// Opens a pseudo-terminal. Returns the end that a process writes to, and a receiver of its output.
 fn terminal() -> (OwnedFd, mpsc::Receiver<Vec<u8>>) {
     let size = Winsize { ws_row: 24, ws_col: 120, ws_xpixel: 0, ws_ypixel: 0 };
     let pty = openpty(&size, None).unwrap();
@@ -128,7 +128,7 @@ fn all_of(terminal: mpsc::Receiver<Vec<u8>>) -> String {
 }
 
 #[test]
-fn interrupts_progress_and_quiet() {
+fn ctrl_c_cancels_a_load_and_progress_shows_unless_quiet() {
     let root = tempfile::tempdir().unwrap();
     endless(root.path());
     let dir = root.path().to_str().unwrap();
@@ -146,9 +146,9 @@ fn interrupts_progress_and_quiet() {
     let output = child.wait_with_output().unwrap();
     assert_eq!(output.status.code(), Some(130));
     assert_eq!(String::from_utf8_lossy(&output.stderr), "redrive: interrupted\n");
-    assert!(output.stdout.is_empty(), "no part of a result");
+    assert!(output.stdout.is_empty(), "no partial result");
 
-    // On a terminal there is a bar that says how far the load is.
+    // A terminal shows a progress bar.
     let (slave, screen) = terminal();
     let mut child = command()
         .args(["replay", "--threads", "1", dir])
@@ -183,7 +183,7 @@ fn interrupts_progress_and_quiet() {
 }
 
 #[test]
-fn interrupts_end_output_that_nobody_reads() {
+fn ctrl_c_ends_a_command_whose_output_is_blocked() {
     let root = tempfile::tempdir().unwrap();
     let ids: Vec<Vec<u8>> = (0..5000).map(|i| format!("id-{i}").into_bytes()).collect();
     let records: Vec<_> = ids.iter().map(|id| (&**id, Some(value(1)))).collect();
@@ -201,7 +201,7 @@ fn interrupts_end_output_that_nobody_reads() {
 }
 
 #[test]
-fn colours_go_to_terminals_that_want_them() {
+fn colours_appear_only_on_terminals_without_no_color() {
     let dir = plain();
     let on_terminal = |args: &[&str], no_color: Option<&str>| {
         let (slave, screen) = terminal();
@@ -217,7 +217,7 @@ fn colours_go_to_terminals_that_want_them() {
         all_of(screen).contains('\x1b')
     };
     assert!(on_terminal(&["replay", &dir], None));
-    assert!(on_terminal(&["replay", &dir], Some("")), "an empty NO_COLOR counts for nothing");
+    assert!(on_terminal(&["replay", &dir], Some("")), "an empty NO_COLOR is ignored");
     assert!(!on_terminal(&["replay", &dir], Some("1")));
     assert!(!on_terminal(&["replay", "--color", "never", &dir], None));
     assert!(on_terminal(&["replay", "--color", "always", &dir], Some("1")));
@@ -231,7 +231,7 @@ fn colours_go_to_terminals_that_want_them() {
 }
 
 #[test]
-fn a_directory_of_a_running_broker_is_a_moving_picture() {
+fn a_running_brokers_directory_is_reported_as_not_a_consistent_snapshot() {
     let root = tempfile::tempdir().unwrap();
     write_log(root.path(), 0, &batches(&[(b"a", Some(value(1)))]));
     File::create(root.path().join(".lock")).unwrap();
@@ -251,11 +251,10 @@ fn a_directory_of_a_running_broker_is_a_moving_picture() {
     assert!(run.stderr.contains("a running broker holds"), "{}", run.stderr);
 }
 
-/// A broker that follows may cut a log that is being read. That ends the command in order.
 #[test]
-fn a_log_that_a_running_broker_cuts() {
-    let folder = tempfile::tempdir().unwrap();
-    let root = corpus::case("data-large-batch").copy_to(folder.path()).unwrap().remove(0);
+fn truncation_by_a_running_broker_exits_with_3() {
+    let dir = tempfile::tempdir().unwrap();
+    let root = corpus::case("data-large-batch").copy_to(dir.path()).unwrap().remove(0);
     let _lock = hold(&root);
     let args = ["read", "--format", "ndjson", root.to_str().unwrap(), "big-0"];
     let mut child = command().args(args).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
@@ -267,17 +266,20 @@ fn a_log_that_a_running_broker_cuts() {
     }
     std::io::copy(&mut output, &mut std::io::sink()).unwrap();
     let output = child.wait_with_output().unwrap();
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert_eq!(output.status.code(), Some(3), "{said}");
-    assert!(said.contains("ends early, with exit status 3") && said.lines().count() == 1, "{said}");
+    let stderr_text = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(3), "{stderr_text}");
+    assert!(
+        stderr_text.contains("ends early, with exit status 3") && stderr_text.lines().count() == 1,
+        "{stderr_text}"
+    );
 }
 
 #[test]
-fn how_the_bytes_were_reached_is_told() {
+fn the_io_mode_and_cache_state_are_reported() {
     let root = tempfile::tempdir().unwrap();
     write_log(root.path(), 0, &batches(&[(b"a", Some(value(1)))]));
     let dir = root.path().to_str().unwrap();
-    // What was written just now is in the page cache, on file systems that can say so.
+    // Freshly written files are in the page cache, if the file system reports residency.
     let document = redrive(["replay", "--format", "json", dir]).expect(0).json();
     let (cache, io) = (document["cache"].as_str().unwrap(), document["io"].as_str().unwrap());
     assert!(matches!((cache, io), ("warm", "mmap") | ("mixed", "pread")), "{cache} {io}");

@@ -1,4 +1,4 @@
-//! `redrive describe-producers`: against what the brokers said of their producers.
+//! `redrive describe-producers`, checked against real brokers' responses.
 
 use std::fs;
 
@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use crate::common::{data, redrive, write_topic};
 
-/// A producer as Java's client shows it, which leaves out what is -1, in the fields of the broker's answer.
+/// Converts the Java client's output, which omits −1, to the fields of the broker's response.
 fn expected(producer: &Value) -> Value {
     let or_none = |field: &str| producer[field].as_i64().unwrap_or(-1);
     json!({
@@ -22,7 +22,7 @@ fn expected(producer: &Value) -> Value {
 }
 
 #[test]
-fn producers_are_those_that_the_broker_described() {
+fn producers_equal_those_that_the_broker_described() {
     let (mut producers, mut open) = (0, 0);
     for case in corpus::cases() {
         let Some(described) = case.oracle_json("producers.json") else { continue };
@@ -50,19 +50,19 @@ fn producers_are_those_that_the_broker_described() {
 }
 
 #[test]
-fn tables_and_failures() {
+fn the_table_is_filtered_and_invalid_producer_state_is_refused() {
     let root = tempfile::tempdir().unwrap();
     let batches = [data(0, 70, &["a", "b"]), BatchSpec::marker(2, 70, 0, true, 3), data(3, 8, &["c"])];
     let log = write_topic(root.path(), "orders-0", &batches);
-    let folder = log.parent().unwrap().to_str().unwrap();
-    let text = redrive(["describe-producers", folder]).expect(0);
+    let dir = log.parent().unwrap().to_str().unwrap();
+    let text = redrive(["describe-producers", dir]).expect(0);
     let rows: Vec<Vec<&str>> = text.text().lines().map(|line| line.split_whitespace().collect()).collect();
     assert_eq!(rows[1], ["8", "0", "none", "0", "2023-11-14", "22:13:20.000", "3"], "by producer id");
     assert_eq!(rows[2], ["70", "0", "3", "1", "2023-11-14", "22:13:20.000", "none"]);
     assert!(text.text().ends_with("\n\n2 of 2 producers\n") && text.stderr.is_empty());
-    let text = redrive(["describe-producers", "--open", folder]).expect(0);
+    let text = redrive(["describe-producers", "--open", dir]).expect(0);
     assert!(text.text().ends_with("\n\n1 of 2 producers\n"), "{}", text.text());
-    let document = redrive(["describe-producers", "--format", "json", folder]).expect(0).json();
+    let document = redrive(["describe-producers", "--format", "json", dir]).expect(0).json();
     assert_eq!((&document["topic"], &document["lastStableOffset"]), (&json!("orders"), &json!(3)));
 
     let root = root.path().to_str().unwrap();
@@ -75,6 +75,6 @@ fn tables_and_failures() {
     let bytes =
         [batches.as_slice(), &[outside]].concat().iter().flat_map(BatchSpec::encode).collect::<Vec<u8>>();
     fs::write(&log, bytes).unwrap();
-    let run = redrive(["describe-producers", folder]).expect(1);
+    let run = redrive(["describe-producers", dir]).expect(1);
     assert!(run.stdout.is_empty() && run.stderr.contains("at offset 4, byte "), "{}", run.stderr);
 }

@@ -1,4 +1,4 @@
-//! `redrive read`: against what a Java consumer got of real brokers, and what it says of logs with something wrong.
+//! `redrive read`, checked against a Java consumer and on corrupt logs.
 
 use std::fs;
 use std::path::Path;
@@ -9,8 +9,8 @@ use serde_json::{Value, json};
 
 use crate::common::{Run, data, listing, redrive, write_topic};
 
-fn read(folder: &Path, args: &[&str]) -> Run {
-    redrive(["read", folder.to_str().expect("text")].iter().chain(args))
+fn read(dir: &Path, args: &[&str]) -> Run {
+    redrive(["read", dir.to_str().expect("text")].iter().chain(args))
 }
 
 /// The offsets of the records that were printed.
@@ -18,7 +18,7 @@ fn offsets(run: &Run) -> Vec<i64> {
     run.lines().iter().map(|line| line["offset"].as_i64().expect("an offset")).collect()
 }
 
-/// What Java's consumer got, as this command prints it. Of long keys and values only the length is known.
+/// A consumed record in this command's format. The oracle has only the length of long keys and values.
 fn expected(line: &str) -> Value {
     let mut record: Value = serde_json::from_str(line).expect("JSON");
     let headers = record["headers"].as_array().expect("headers").iter();
@@ -66,10 +66,10 @@ fn consumed(case: &Case, partition: &str, isolation: &str) -> Option<Vec<Value>>
 }
 
 #[test]
-fn records_are_those_that_a_java_consumer_got() {
+fn records_equal_those_that_a_java_consumer_got() {
     let (mut logs, mut records) = (0, 0);
     for case in corpus::cases() {
-        // Some oracles are of a moment after the copy was taken.
+        // Some oracles were recorded after the copy was taken.
         let root = &case.data_dirs[0];
         for entry in fs::read_dir(root).expect("a root").flatten() {
             let name = entry.file_name().into_string().expect("text");
@@ -86,7 +86,7 @@ fn records_are_those_that_a_java_consumer_got() {
                 let last = run.stderr.lines().last().expect("a line");
                 assert!(last.starts_with("redrive: log start offset "), "{last}");
                 (logs, records) = (logs + 1, records + printed.len());
-                // A record that is another one, or one less, is noticed.
+                // The comparison detects a changed or missing record.
                 if let Some(last) = printed.last_mut() {
                     last["timestamp"] = json!(1);
                     assert!(difference(&printed, &consumed).is_some());
@@ -99,7 +99,7 @@ fn records_are_those_that_a_java_consumer_got() {
     assert!(logs > 40 && records > 10_000, "{logs} logs, {records} records");
 }
 
-/// A transaction that is committed, an aborted one, one that is open, and a record of none.
+/// A committed, an aborted and an open transaction, and a non-transactional record.
 fn small() -> Vec<BatchSpec> {
     let mut plain = data(7, -1, &["plain"]);
     (plain.attributes, plain.producer_epoch, plain.base_sequence) = (0, -1, -1);
@@ -116,7 +116,7 @@ fn small() -> Vec<BatchSpec> {
 const OFFSETS: &str = "log start offset 0, high watermark 8, last stable offset 5, log end offset 8";
 
 #[test]
-fn options_choose_records() {
+fn options_select_the_offsets_and_the_isolation_level() {
     let root = tempfile::tempdir().unwrap();
     write_topic(root.path(), "orders-0", &small());
     write_topic(root.path(), "orders-1", &[data(0, 7, &["other"])]);
@@ -124,7 +124,7 @@ fn options_choose_records() {
     let read =
         |args: &[&str]| read(root.path(), &[&["orders-0", "--format", "ndjson"], args].concat()).expect(0);
     let all = read(&[]);
-    assert_eq!(offsets(&all), [0, 1, 3, 5, 6, 7], "uncommitted ones unless told otherwise");
+    assert_eq!(offsets(&all), [0, 1, 3, 5, 6, 7], "uncommitted ones by default");
     assert_eq!(all.stderr, format!("redrive: {OFFSETS}\n"));
     assert_eq!(offsets(&read(&["--isolation", "read-committed"])), [0, 1]);
     assert_eq!(offsets(&read(&["--isolation", "read_uncommitted"])), [0, 1, 3, 5, 6, 7]);
@@ -165,7 +165,7 @@ fn options_choose_records() {
 }
 
 #[test]
-fn every_form_of_the_output() {
+fn records_are_printed_in_each_format() {
     let root = tempfile::tempdir().unwrap();
     let mut batches = small();
     batches[0].records[1].headers =
@@ -207,28 +207,27 @@ fn every_form_of_the_output() {
     assert_eq!(text.stderr, format!("redrive: {OFFSETS}\n"));
 }
 
-/// Which partition is meant, and what is no partition.
 #[test]
-fn partitions_are_named_or_given_by_their_folder() {
+fn a_partition_is_selected_by_name_or_by_path() {
     let root = tempfile::tempdir().unwrap();
     write_topic(root.path(), "my-orders-12", &small());
-    let folder = root.path().join("my-orders-12");
-    let count = |folder: &Path, args: &[&str]| read(folder, args).expect(0).text().lines().count();
+    let dir = root.path().join("my-orders-12");
+    let count = |dir: &Path, args: &[&str]| read(dir, args).expect(0).text().lines().count();
     assert_eq!(count(root.path(), &["my-orders-12"]), 6);
-    assert_eq!(count(&folder, &[]), 6);
-    assert_eq!(count(&folder, &["my-orders-12"]), 6);
-    for (folder, args, code, part) in [
+    assert_eq!(count(&dir, &[]), 6);
+    assert_eq!(count(&dir, &["my-orders-12"]), 6);
+    for (dir, args, code, part) in [
         (root.path(), &[][..], 2, "specify a partition of "),
         (root.path(), &["my-orders"], 2, "write it like orders-0"),
         (root.path(), &["my-orders-12", "--isolation", "serializable"], 2, "read-committed"),
         (root.path(), &["my-orders-12", "--from", "-1"], 2, "--from"),
         (root.path(), &["my-orders-12", "--max-records", "many"], 2, "--max-records"),
         (root.path(), &["my-orders-1"], 3, "no partition 1 of topic \"my-orders\" in "),
-        (&folder, &["my-orders-1"], 3, "no partition 1 of topic \"my-orders\" in "),
+        (&dir, &["my-orders-1"], 3, "no partition 1 of topic \"my-orders\" in "),
         (root.path(), &["my-orders-12", "--from", "9"], 3, "offset 9 of my-orders-12 is not between 0 and 8"),
         (&root.path().join("absent"), &["my-orders-12"], 3, "absent"),
     ] {
-        let run = read(folder, args).expect(code);
+        let run = read(dir, args).expect(code);
         assert!(run.stderr.contains(part), "{part:?} in {}", run.stderr);
         assert!(run.stdout.is_empty());
     }
@@ -243,7 +242,7 @@ fn partitions_are_named_or_given_by_their_folder() {
 }
 
 #[test]
-fn keys_and_values_are_hostile() {
+fn hostile_keys_and_values_are_escaped() {
     let root = tempfile::tempdir().unwrap();
     let hostile = "\u{1b}[31m\n\u{202e}\"\\";
     let mut batch = data(0, 7, &[hostile]);
@@ -254,18 +253,17 @@ fn keys_and_values_are_hostile() {
     let text = read(root.path(), &["orders-0"]).expect(0);
     assert!(!text.text().contains(['\u{1b}', '\u{202e}']) && text.text().lines().count() == 2);
     assert!(text.text().contains(r#""\u{1b}[31m\u{a}\u{202e}\"\\\x80\x9b": "\u{1b}[31m"#), "{}", text.text());
-    assert!(text.text().lines().all(|line| line.len() < 1000), "long ones are cut");
+    assert!(text.text().lines().all(|line| line.len() < 1000), "long ones are truncated");
     let lines = read(root.path(), &["orders-0", "--format", "ndjson"]).expect(0);
     assert!(!lines.text().contains(['\u{1b}', '\u{202e}']));
     assert_eq!(lines.lines()[0]["headers"][0]["key"], hostile);
 }
 
-/// Aborted records are left out whatever became of the index, and that is told.
 #[test]
-fn a_transaction_index_that_is_missing_or_wrong() {
-    let folder = tempfile::tempdir().unwrap();
+fn aborted_records_stay_hidden_if_the_transaction_index_is_missing_or_wrong() {
+    let dir = tempfile::tempdir().unwrap();
     let case = corpus::case("data-mixed");
-    let root = case.copy_to(folder.path()).unwrap().remove(0);
+    let root = case.copy_to(dir.path()).unwrap().remove(0);
     let index = fs::read_dir(root.join("events-0")).unwrap().flatten().map(|entry| entry.path());
     let index = index.filter(|path| path.extension().is_some_and(|suffix| suffix == "txnindex")).min();
     let index = index.expect("an index");
@@ -285,16 +283,15 @@ fn a_transaction_index_that_is_missing_or_wrong() {
     assert_eq!(difference(&run.lines(), &consumed), None);
     assert!(run.stderr.starts_with(&sentence("is missing")), "{}", run.stderr);
     assert_eq!(run.stderr.lines().count(), 2);
-    // Who reads all does not need it.
+    // `read_uncommitted` does not need the index.
     let run = read(&root, &["events-0", "--format", "ndjson"]).expect(0);
     assert_eq!(run.stderr.lines().count(), 1);
 }
 
-/// What lies before a bad batch is given, then comes the sentence, and the offsets last.
 #[test]
-fn a_bad_batch_ends_the_records() {
+fn a_corrupt_batch_ends_the_output_with_an_error() {
     let root = tempfile::tempdir().unwrap();
-    let folder = root.path().join("orders-0");
+    let dir = root.path().join("orders-0");
     let mut batches = small();
     batches[2].crc_flip = 1;
     let encode = |batches: &[BatchSpec]| batches.iter().flat_map(BatchSpec::encode).collect::<Vec<u8>>();
@@ -303,22 +300,22 @@ fn a_bad_batch_ends_the_records() {
         SegmentFile { base_offset: 0, bytes: encode(&batches) },
         SegmentFile { base_offset: 8, bytes: encode(&[data(8, 9, &["f"])]) },
     ];
-    write_partition(&folder, &segments).unwrap();
+    write_partition(&dir, &segments).unwrap();
     for segment in &segments {
-        fs::write(folder.join(segment.file_name()).with_extension("index"), "").unwrap();
-        fs::write(folder.join(segment.file_name()).with_extension("timeindex"), "").unwrap();
+        fs::write(dir.join(segment.file_name()).with_extension("index"), "").unwrap();
+        fs::write(dir.join(segment.file_name()).with_extension("timeindex"), "").unwrap();
     }
     let abort: Vec<u8> = [8_i64, 3, 4, 5].iter().flat_map(|field| field.to_be_bytes()).collect();
-    let index = folder.join(segments[0].file_name()).with_extension("txnindex");
+    let index = dir.join(segments[0].file_name()).with_extension("txnindex");
     fs::write(index, [&[0; 2][..], &abort].concat()).unwrap();
     fs::write(root.path().join(".kafka_cleanshutdown"), "{\"version\":0,\"brokerEpoch\":1}").unwrap();
-    let place = format!("{:020}.log at offset 3, byte {bad}: CRC does not match: ", 0);
+    let location = format!("{:020}.log at offset 3, byte {bad}: CRC does not match: ", 0);
     for isolation in ["read-uncommitted", "read-committed"] {
         let run = read(root.path(), &["orders-0", "--format", "ndjson", "--isolation", isolation]).expect(1);
         assert_eq!(offsets(&run), [0, 1]);
-        let said: Vec<_> = run.stderr.lines().collect();
-        assert!(said.len() == 2 && said[0].contains(&place), "{said:?}");
-        assert!(said[1].starts_with("redrive: log start offset 0, "), "{said:?}");
+        let messages: Vec<_> = run.stderr.lines().collect();
+        assert!(messages.len() == 2 && messages[0].contains(&location), "{messages:?}");
+        assert!(messages[1].starts_with("redrive: log start offset 0, "), "{messages:?}");
     }
     let document = read(root.path(), &["orders-0", "--format", "json"]).expect(1).json();
     assert_eq!(document["records"].as_array().map(Vec::len), Some(2));
@@ -335,26 +332,25 @@ fn a_bad_batch_ends_the_records() {
     read(root.path(), &["orders-0", "--max-records", "2"]).expect(0);
 }
 
-/// After a crash the log ends where a broker's start would cut it.
 #[test]
-fn what_a_start_would_cut_is_left_out() {
+fn records_that_recovery_would_truncate_are_omitted() {
     let root = tempfile::tempdir().unwrap();
     let mut batches = small();
     batches[4].crc_flip = 1;
     let log = write_topic(root.path(), "orders-0", &batches);
     let run = read(root.path(), &["orders-0", "--format", "ndjson"]).expect(1);
     assert_eq!(offsets(&run), [0, 1, 3]);
-    let said: Vec<_> = run.stderr.lines().collect();
+    let messages: Vec<_> = run.stderr.lines().collect();
     assert!(
-        said[0].contains(" at offset 5, byte ") && said[0].contains("a broker would truncate"),
-        "{said:?}"
+        messages[0].contains(" at offset 5, byte ") && messages[0].contains("a broker would truncate"),
+        "{messages:?}"
     );
     assert_eq!(
-        said[1],
+        messages[1],
         "redrive: log start offset 0, high watermark 5, last stable offset 5, log end offset 5"
     );
 
-    // A torn append is nothing wrong.
+    // A torn tail is not an error.
     let whole: Vec<u8> = small().iter().flat_map(BatchSpec::encode).collect();
     fs::write(&log, &whole[..whole.len() - 5]).unwrap();
     let run = read(root.path(), &["orders-0", "--format", "ndjson"]).expect(0);

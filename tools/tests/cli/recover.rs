@@ -1,85 +1,33 @@
-//! `redrive recover`: real directories after an unclean shutdown, against what a broker's start made of them; dry
-//! runs, which change nothing and say the same; a recovery that is killed.
+//! `redrive recover` on real directories: it must match a broker's recovery, a dry run must predict it, and it must
+//! survive being killed.
 
 use std::collections::BTreeMap;
-use std::env;
 use std::fs;
-use std::io::{self, Write};
 use std::path::{Path, PathBuf};
-use std::process::{Command as Process, Stdio};
-use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard};
+use std::process::Stdio;
 use std::thread;
 use std::time::{Duration, SystemTime};
 
-use clap::Parser;
 use redrive::io::{FileSystem, Storage};
 use redrive_tests::corpus;
 use redrive_tests::scale::scaled;
 use redrive_tests::scale::scratch_dir;
-use redrive_tools::cli::{Cli, Command};
-use redrive_tools::console::{Console, Paint};
-use redrive_tools::recover;
 use serde_json::Value;
 use tempfile::TempDir;
 
-/// Until a new process has begun its program it shares every open file of this one, and with them locks. So none begins
-/// while a directory is locked here.
-static LOCKS: RwLock<()> = RwLock::new(());
+use crate::common::{command, finish};
 
-fn no_fork() -> RwLockReadGuard<'static, ()> {
-    LOCKS.read().unwrap_or_else(PoisonError::into_inner)
-}
-
-/// What the command printed, and its exit status.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// The command's output and exit status.
+#[derive(Debug)]
 struct Run {
     out: String,
     err: String,
-    status: u8,
-}
-
-#[derive(Clone, Default)]
-struct Captured(Arc<Mutex<Vec<u8>>>);
-
-impl Write for Captured {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).extend_from_slice(bytes);
-        Ok(bytes.len())
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
-}
-
-impl Captured {
-    fn text(&self) -> String {
-        String::from_utf8(self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()).expect("UTF-8")
-    }
-}
-
-fn parse(root: &Path, options: &[&str]) -> Result<Cli, clap::Error> {
-    let start = ["redrive".as_ref(), "recover".as_ref(), root.as_os_str()];
-    Cli::try_parse_from(start.into_iter().chain(options.iter().map(AsRef::as_ref)))
+    status: i32,
 }
 
 fn run(root: &Path, options: &[&str]) -> Run {
-    let cli = parse(root, options).expect("a command line");
-    let Command::Recover(args) = cli.command else { panic!("another command") };
-    let (out, err) = (Captured::default(), Captured::default());
-    let mut console = Console {
-        out: Box::new(out.clone()),
-        err: Box::new(err.clone()),
-        out_is_terminal: false,
-        paint_out: Paint(false),
-        paint_err: Paint(false),
-        shows_progress: false,
-    };
-    let (status, failure) = match recover::run(&args, &mut console) {
-        Ok(status) => (status.code(), String::new()),
-        Err(failure) => (failure.code(), failure.to_string()),
-    };
-    Run { out: out.text(), err: err.text() + &failure, status }
+    let run = finish(command().arg("recover").arg(root).args(options));
+    Run { out: run.text().to_owned(), status: run.code.expect("an exit status"), err: run.stderr }
 }
 
 fn json(run: &Run) -> Value {
@@ -87,16 +35,16 @@ fn json(run: &Run) -> Value {
 }
 
 /// Every file below a directory, by its path from there, with its bytes.
-fn files(folder: &Path) -> BTreeMap<String, Vec<u8>> {
-    fn walk(root: &Path, folder: &Path, found: &mut BTreeMap<String, Vec<u8>>) {
-        for entry in fs::read_dir(folder).expect("a readable folder") {
-            let path = entry.expect("a readable folder").path();
+fn files(dir: &Path) -> BTreeMap<String, Vec<u8>> {
+    fn walk(root: &Path, dir: &Path, found: &mut BTreeMap<String, Vec<u8>>) {
+        for entry in fs::read_dir(dir).expect("a readable directory") {
+            let path = entry.expect("a readable directory").path();
             if path.is_dir() {
                 walk(root, &path, found);
             } else {
                 let name = path.strip_prefix(root).expect("below").to_string_lossy().into_owned();
                 if name.contains("redrive-") {
-                    // A broker has none of those.
+                    // Brokers do not write these files.
                     continue;
                 }
                 found.insert(name, fs::read(&path).expect("a readable file"));
@@ -104,17 +52,17 @@ fn files(folder: &Path) -> BTreeMap<String, Vec<u8>> {
         }
     }
     let mut found = BTreeMap::new();
-    walk(folder, folder, &mut found);
+    walk(dir, dir, &mut found);
     found
 }
 
-/// When each file and directory was changed last.
-fn times(folder: &Path) -> BTreeMap<PathBuf, SystemTime> {
+/// The modification time of each file and directory.
+fn times(dir: &Path) -> BTreeMap<PathBuf, SystemTime> {
     let mut found = BTreeMap::new();
     let modified = |path: &Path| fs::metadata(path).and_then(|file| file.modified()).expect("a time");
-    found.insert(folder.to_path_buf(), modified(folder));
-    for entry in fs::read_dir(folder).expect("a readable folder") {
-        let path = entry.expect("a readable folder").path();
+    found.insert(dir.to_path_buf(), modified(dir));
+    for entry in fs::read_dir(dir).expect("a readable directory") {
+        let path = entry.expect("a readable directory").path();
         if path.is_dir() {
             found.extend(times(&path));
         }
@@ -132,13 +80,16 @@ fn dry_run(root: &Path, options: &[&str]) -> Run {
     run
 }
 
-/// Recovers in every form of output, on a copy each, and checks that a dry run says the same before and has nothing to
-/// say afterwards. Gives the document and a recovered copy.
+/// Recovers a copy in each output format. Checks that a dry run predicts the result, and finds nothing to do
+/// afterwards. Returns the JSON report and a recovered copy.
 #[track_caller]
-fn recover_every_way(make: &dyn Fn() -> (TempDir, PathBuf), options: &[&str]) -> (Value, TempDir, PathBuf) {
+fn recover_in_every_format(
+    make: &dyn Fn() -> (TempDir, PathBuf),
+    options: &[&str],
+) -> (Value, TempDir, PathBuf) {
     let mut last = None;
     for format in ["text", "ndjson", "json"] {
-        let (folder, root) = make();
+        let (dir, root) = make();
         let options = [options, &["--format", format, "--threads", "2"]].concat();
         let dry = dry_run(&root, &options);
         let real = run(&root, &[&["--in-place"], &options[..]].concat());
@@ -158,24 +109,24 @@ fn recover_every_way(make: &dyn Fn() -> (TempDir, PathBuf), options: &[&str]) ->
             assert_eq!(report["cleanShutdown"], true);
             assert!(dry_run(&root, &[]).out.ends_with("\n  nothing to do\n"));
         }
-        last = Some((real, folder, root));
+        last = Some((real, dir, root));
     }
-    let (real, folder, root) = last.expect("three forms");
+    let (real, dir, root) = last.expect("three forms");
     let report = json(&real);
     let is_fine = report["partitions"]
         .as_array()
         .expect("partitions")
         .iter()
         .all(|partition| partition["outcome"] == "recovered" && partition["lostRecords"] == false);
-    assert_eq!(real.status, u8::from(!is_fine));
-    (report, folder, root)
+    assert_eq!(real.status, i32::from(!is_fine));
+    (report, dir, root)
 }
 
 fn copy_of(case: &str) -> (TempDir, PathBuf) {
-    let folder = scratch_dir().expect("a folder");
-    let roots = corpus::case(case).copy_to(folder.path()).expect("a copy");
-    let root = roots[0].canonicalize().expect("a folder");
-    (folder, root)
+    let dir = scratch_dir().expect("a directory");
+    let roots = corpus::case(case).copy_to(dir.path()).expect("a copy");
+    let root = roots[0].canonicalize().expect("a directory");
+    (dir, root)
 }
 
 fn partition<'v>(report: &'v Value, topic: &str, number: i64) -> &'v Value {
@@ -187,38 +138,37 @@ fn partition<'v>(report: &'v Value, topic: &str, number: i64) -> &'v Value {
 const UNCLEAN: [&str; 4] =
     ["unclean-stop", "unclean-stop-small-index", "unclean-torn-data", "unclean-torn-txn-state"];
 
-/// Sizes of all files after a broker recovered the same directory and was stopped, and where the logs end.
+/// Compares file sizes and log offsets with those after a broker recovered the same directory.
 #[test]
-fn real_directories_become_what_a_broker_makes_of_them() {
-    let _no_fork = no_fork();
-    let (mut compared, mut cuts) = (0, 0);
+fn recovered_directories_match_a_brokers_recovery() {
+    let (mut compared, mut truncations) = (0, 0);
     for name in UNCLEAN {
         let case = corpus::case(name);
-        let (report, _folder, root) = recover_every_way(&|| copy_of(name), &[]);
+        let (report, _dir, root) = recover_in_every_format(&|| copy_of(name), &[]);
         let sizes = case.oracle_json("file-sizes-before-and-after-recovery.json").expect("sizes");
         let before = files(&case.data_dirs[0]);
         let after = files(&root);
-        for (folder, expected) in sizes["partitions"].as_object().expect("partitions") {
+        for (dir, expected) in sizes["partitions"].as_object().expect("partitions") {
             let expected = expected.as_object().expect("files");
-            // Transactions of the last broker were completed by the one that was started: of the segment that grew, only
-            // the log as it was can be compared.
+            // The restarted broker completed transactions. For the segment that grew, only the original `.log` can be
+            // compared.
             let grown = expected.iter().find_map(|(file, both)| {
                 let base = file.strip_suffix(".log")?;
                 (both[0].as_u64() < both[1].as_u64()).then_some(base.to_owned())
             });
             let is_compared = |file: &str| match (&grown, file.split_once('.')) {
-                // The broker that was started led the partition in a new epoch.
+                // The restarted broker added a leader epoch.
                 _ if file == "leader-epoch-checkpoint" => false,
                 (Some(grown), Some((base, suffix))) => base < &grown[..] || suffix == "log",
                 _ => true,
             };
-            let of_folder = |files: &BTreeMap<String, Vec<u8>>| -> BTreeMap<String, usize> {
+            let of_dir = |files: &BTreeMap<String, Vec<u8>>| -> BTreeMap<String, usize> {
                 let own = files.iter().filter_map(|(path, bytes)| {
-                    Some((path.strip_prefix(&format!("{folder}/"))?.to_owned(), bytes.len()))
+                    Some((path.strip_prefix(&format!("{dir}/"))?.to_owned(), bytes.len()))
                 });
                 own.filter(|(file, _)| is_compared(file)).collect()
             };
-            let mut sizes = of_folder(&before);
+            let mut sizes = of_dir(&before);
             let is_grown = |file: &str| grown.as_ref().is_some_and(|base| *file == format!("{base}.log"));
             for (file, both) in expected.iter().filter(|(file, _)| is_compared(file) && !is_grown(file)) {
                 match both[1].as_u64() {
@@ -227,7 +177,7 @@ fn real_directories_become_what_a_broker_makes_of_them() {
                 };
                 compared += 1;
             }
-            assert_eq!(of_folder(&after), sizes, "{name}/{folder}");
+            assert_eq!(of_dir(&after), sizes, "{name}/{dir}");
         }
         let offsets = case.oracle_json("offsets.json").expect("offsets");
         for (partition, expected) in offsets.as_object().expect("partitions") {
@@ -237,19 +187,17 @@ fn real_directories_become_what_a_broker_makes_of_them() {
             assert_eq!(found["logStartOffset"], expected["earliest"], "{name}/{partition}");
         }
         assert_eq!(report["cleanShutdown"], false);
-        cuts += report["segmentsCut"].as_u64().expect("a number");
-        // A recovered root is no proof that a broker with its last epoch wrote everything.
+        truncations += report["segmentsCut"].as_u64().expect("a number");
+        // The marker has no broker epoch, because recovery cannot prove that nothing was lost.
         assert_eq!(after[".kafka_cleanshutdown"], b"{\"version\":0,\"brokerEpoch\":-1}");
         assert!(after.keys().all(|file| !file.ends_with(".deleted") && !file.ends_with(".tmp")));
     }
-    assert!(compared > 30 && cuts == 2, "{compared} sizes, {cuts} cuts");
+    assert!(compared > 30 && truncations == 2, "{compared} sizes, {truncations} truncations");
 }
 
-/// The one cut of a case, as people and programs are told of it.
 #[test]
-fn a_cut_is_told_with_its_place() {
-    let _no_fork = no_fork();
-    let (_folder, root) = copy_of("unclean-torn-data");
+fn a_truncation_is_reported_with_its_offset_position_and_size() {
+    let (_dir, root) = copy_of("unclean-torn-data");
     let text = dry_run(&root, &[]);
     let line = "    would be truncated: 00000000000000000000.log at offset 49, byte 289,966, 150,000 bytes: ";
     assert!(text.out.contains("orders-0  offsets 0 to 49\n"), "{}", text.out);
@@ -272,9 +220,9 @@ fn a_cut_is_told_with_its_place() {
 }
 
 /// The `.log` files of a directory, by base offset.
-fn logs(folder: &Path) -> Vec<PathBuf> {
-    let entries = fs::read_dir(folder).expect("a readable folder");
-    let mut paths: Vec<_> = entries.map(|entry| entry.expect("a readable folder").path()).collect();
+fn logs(dir: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(dir).expect("a readable directory");
+    let mut paths: Vec<_> = entries.map(|entry| entry.expect("a readable directory").path()).collect();
     paths.retain(|path| path.extension().is_some_and(|suffix| suffix == "log"));
     paths.sort();
     paths
@@ -284,23 +232,21 @@ fn base_offset(path: &Path) -> i64 {
     path.file_stem().and_then(|stem| stem.to_str()).and_then(|stem| stem.parse().ok()).expect("an offset")
 }
 
-/// Everything after a truncation is deleted. After a clean shutdown the same corruption is not scanned for.
 #[test]
-fn segments_behind_a_cut_are_dropped() {
-    let _no_fork = no_fork();
+fn segments_after_a_truncation_are_deleted() {
     let make = || {
-        let (folder, root) = copy_of("unclean-stop");
+        let (dir, root) = copy_of("unclean-stop");
         let logs = logs(&root.join("events-0"));
         let damaged = &logs[logs.len() - 3];
         let mut bytes = fs::read(damaged).expect("a log");
         let middle = bytes.len() / 2;
         bytes[middle] ^= 1;
         fs::write(damaged, bytes).expect("written");
-        (folder, root)
+        (dir, root)
     };
     let (_clean, root) = make();
     let before = logs(&root.join("events-0"));
-    let (report, _folder, root) = recover_every_way(&make, &[]);
+    let (report, _dir, root) = recover_in_every_format(&make, &[]);
     let events = partition(&report, "events", 0);
     let gone: Vec<i64> = before[before.len() - 2..].iter().map(|path| base_offset(path)).collect();
     assert_eq!(events["dropped"], Value::from(gone));
@@ -312,7 +258,7 @@ fn segments_behind_a_cut_are_dropped() {
     assert_eq!(after.len(), before.len() - 2);
     let size = fs::metadata(&after[after.len() - 1]).expect("there").len();
     assert_eq!(last["cut"]["position"].as_u64(), Some(size));
-    let (_folder, root) = make();
+    let (_dir, root) = make();
     let text = dry_run(&root, &[]).out;
     assert!(text.contains("    later segments would be deleted, by base offset: "), "{text}");
     assert!(
@@ -321,16 +267,14 @@ fn segments_behind_a_cut_are_dropped() {
     );
 }
 
-/// A log that ends below its log start is refused, or emptied where that is allowed; the others are recovered.
 #[test]
-fn a_reset_has_to_be_asked_for() {
-    let _no_fork = no_fork();
+fn a_log_that_ends_below_its_start_is_emptied_only_with_reset() {
     let make = || {
-        let (folder, root) = copy_of("unclean-torn-data");
+        let (dir, root) = copy_of("unclean-torn-data");
         fs::write(root.join("log-start-offset-checkpoint"), "0\n1\norders 0 1000\n").expect("written");
-        (folder, root)
+        (dir, root)
     };
-    let (report, _folder, root) = recover_every_way(&make, &[]);
+    let (report, _dir, root) = recover_in_every_format(&make, &[]);
     let orders = partition(&report, "orders", 0);
     assert_eq!((&orders["outcome"], &report["partitionsRefused"]), (&"refused".into(), &1.into()));
     assert_eq!(orders["error"]["kind"], "ends-below-log-start");
@@ -339,47 +283,43 @@ fn a_reset_has_to_be_asked_for() {
     let text = dry_run(&root, &[]).out;
     assert!(text.contains("orders-0  refused: ") && text.contains("--reset empties it"), "{text}");
 
-    let (report, _folder, root) = recover_every_way(&make, &["--reset"]);
+    let (report, _dir, root) = recover_in_every_format(&make, &["--reset"]);
     let orders = partition(&report, "orders", 0);
     assert_eq!((&orders["wasReset"], &report["logsReset"]), (&true.into(), &1.into()));
     assert_eq!((&orders["logStartOffset"], &orders["logEndOffset"]), (&1000.into(), &1000.into()));
     assert_eq!(logs(&root.join("orders-0")), [root.join("orders-0/00000000000000001000.log")]);
 }
 
-/// Producer snapshots that cannot be used, and leftovers of all kinds.
 #[test]
-fn snapshots_and_leftovers() {
-    let _no_fork = no_fork();
+fn leftover_files_and_a_corrupt_snapshot_are_cleaned_up_without_loss() {
     let make = || {
-        let (folder, root) = copy_of("unclean-stop");
+        let (dir, root) = copy_of("unclean-stop");
         let events = root.join("events-0");
         let base = base_offset(logs(&events).last().expect("segments"));
         for name in ["99.log.deleted", "98.index.deleted", "97.log.cleaned"] {
             fs::write(events.join(format!("{:0>20}.{}", &name[..2], &name[3..])), "old").expect("written");
         }
         fs::write(events.join(format!("{base:020}.snapshot")), "no snapshot").expect("written");
-        (folder, root)
+        (dir, root)
     };
-    let (report, _folder, root) = recover_every_way(&make, &[]);
+    let (report, _dir, root) = recover_in_every_format(&make, &[]);
     let events = partition(&report, "events", 0);
     let tidied = events["tidied"].as_array().expect("names");
     assert_eq!(tidied.len(), 3, "{tidied:?}");
     assert!(tidied.contains(&"00000000000000000099.log.deleted".into()));
     assert!(files(&root).keys().all(|name| !name.ends_with(".deleted") && !name.ends_with(".cleaned")));
     assert_eq!((&events["lostRecords"], &events["changed"]), (&false.into(), &true.into()));
-    let (_folder, root) = make();
+    let (_dir, root) = make();
     let text = dry_run(&root, &[]).out;
     assert!(text.contains("    leftover files would be cleaned up: "), "{text}");
     assert!(text.ends_with("\n  would be recovered, no record lost\n"), "{text}");
 }
 
-/// A cleanly closed directory stays as it is, with the epoch of the broker that closed it.
 #[test]
-fn after_a_clean_stop_nothing_is_done() {
-    let _no_fork = no_fork();
-    let (_folder, root) = copy_of(corpus::PLAIN_CASE);
+fn a_cleanly_closed_directory_is_unchanged_and_keeps_its_broker_epoch() {
+    let (_dir, root) = copy_of(corpus::PLAIN_CASE);
     let before = files(&root);
-    let mark = before.get(".kafka_cleanshutdown").expect("a clean stop");
+    let mark = before.get(".kafka_cleanshutdown").expect("a clean shutdown");
     assert!(!String::from_utf8_lossy(mark).contains("-1"), "the epoch of a broker");
     let run = run(&root, &["--in-place"]);
     assert_eq!((run.status, &run.err[..]), (0, ""));
@@ -391,7 +331,7 @@ fn after_a_clean_stop_nothing_is_done() {
     let after = files(&root);
     for (name, bytes) in &before {
         if name.ends_with("-checkpoint") && !name.contains('/') {
-            // In another order.
+            // The lines may be reordered.
             let lines = |bytes: &[u8]| {
                 let mut lines: Vec<_> = bytes.split(|&byte| byte == b'\n').map(<[u8]>::to_vec).collect();
                 lines.sort();
@@ -406,21 +346,19 @@ fn after_a_clean_stop_nothing_is_done() {
     assert!(new.iter().all(|name| *name == ".lock"), "{new:?}");
 }
 
-/// A last batch that is not whole goes although the log was cleanly closed; then the broker's epoch proves nothing.
 #[test]
-fn a_torn_tail_behind_a_clean_stop() {
-    let _no_fork = no_fork();
+fn a_torn_tail_after_a_clean_shutdown_is_truncated_and_clears_the_broker_epoch() {
     let make = || {
-        let (folder, root) = copy_of(corpus::PLAIN_CASE);
+        let (dir, root) = copy_of(corpus::PLAIN_CASE);
         let log = torn_log(&root);
         let bytes = fs::read(&log).expect("a log");
         fs::write(&log, &bytes[..bytes.len() - 1]).expect("written");
-        (folder, root)
+        (dir, root)
     };
-    let (report, _folder, root) = recover_every_way(&make, &[]);
+    let (report, _dir, root) = recover_in_every_format(&make, &[]);
     let torn = torn_log(&root);
-    let folder = torn.parent().and_then(Path::file_name).and_then(|name| name.to_str()).expect("a folder");
-    let (topic, number) = folder.rsplit_once('-').expect("a partition");
+    let dir = torn.parent().and_then(Path::file_name).and_then(|name| name.to_str()).expect("a directory");
+    let (topic, number) = dir.rsplit_once('-').expect("a partition");
     let partition = partition(&report, topic, number.parse().expect("a number"));
     let segments = partition["segments"].as_array().expect("segments");
     assert_eq!((segments.len(), &segments[0]["why"]), (1, &"torn-tail".into()));
@@ -431,21 +369,20 @@ fn a_torn_tail_behind_a_clean_stop() {
 
 /// The longest log of a root.
 fn torn_log(root: &Path) -> PathBuf {
-    let folders = fs::read_dir(root).expect("a root").map(|entry| entry.expect("an entry").path());
-    let all = folders.filter(|path| path.is_dir()).filter_map(|folder| logs(&folder).pop());
+    let dirs = fs::read_dir(root).expect("a root").map(|entry| entry.expect("an entry").path());
+    let all = dirs.filter(|path| path.is_dir()).filter_map(|dir| logs(&dir).pop());
     let longest = all.max_by_key(|path| fs::metadata(path).expect("there").len());
     longest.expect("a log")
 }
 
 /// The index interval is a broker setting, which is unknown offline.
 #[test]
-fn index_settings_are_taken() {
-    let _no_fork = no_fork();
-    let (_folder, root) = copy_of("unclean-torn-data");
+fn index_options_control_the_rebuilt_indexes() {
+    let (_dir, root) = copy_of("unclean-torn-data");
     let report = json(&dry_run(&root, &["--format", "json"]));
     let batches = partition(&report, "orders", 0)["segments"][0]["batches"].as_u64().expect("a number");
     let entries = |options: &[&str]| {
-        let (_folder, root) = copy_of("unclean-torn-data");
+        let (_dir, root) = copy_of("unclean-torn-data");
         run(&root, &[&["--in-place"], options].concat());
         let size = |name: &str| fs::metadata(root.join("orders-0").join(name)).expect("there").len();
         (size("00000000000000000000.index") / 8, size("00000000000000000000.timeindex") / 12)
@@ -458,29 +395,27 @@ fn index_settings_are_taken() {
     assert!(offsets <= 8 && times <= 5, "{offsets}, {times}");
 }
 
-/// What a broker holds is left alone in either mode; so is what is no log directory.
 #[test]
-fn what_is_refused() {
-    let _no_fork = no_fork();
-    let (folder, root) = copy_of("unclean-torn-data");
+fn locked_or_foreign_directories_and_bad_options_are_refused() {
+    let (dir, root) = copy_of("unclean-torn-data");
     let lock = FileSystem.lock_file(&root.join(".lock")).expect("free");
     let before = (files(&root), times(&root));
     for mode in ["--in-place", "--dry-run"] {
         let held = run(&root, &[mode]);
         assert_eq!((held.status, &held.out[..]), (3, ""), "{held:?}");
-        assert!(held.err.starts_with("a running broker holds "), "{}", held.err);
+        assert!(held.err.contains("a running broker holds "), "{}", held.err);
 
         let one = run(&root.join("orders-0"), &[mode]);
         assert_eq!(one.status, 2, "{one:?}");
         assert!(one.err.contains("directory of one partition"), "{}", one.err);
 
-        let missing = folder.path().join("missing");
+        let missing = dir.path().join("missing");
         assert_eq!(run(&missing, &[mode]).status, 3);
         assert!(!missing.exists());
-        let foreign = folder.path().join("foreign");
+        let foreign = dir.path().join("foreign");
         fs::create_dir_all(foreign.join("pictures")).expect("made");
         assert_eq!(run(&foreign, &[mode]).status, 3);
-        assert_eq!(fs::read_dir(&foreign).expect("a folder").count(), 1);
+        assert_eq!(fs::read_dir(&foreign).expect("a directory").count(), 1);
     }
     assert!(before == (files(&root), times(&root)));
     drop(lock);
@@ -493,16 +428,14 @@ fn what_is_refused() {
         &["--dry-run", "--index-interval-bytes", "4294967295"],
         &["--dry-run", "--threads", "0"],
     ] {
-        let error = parse(&root, options).expect_err("no command line");
-        assert_eq!(error.exit_code(), 2, "{options:?}");
+        assert_eq!(run(&root, options).status, 2, "{options:?}");
     }
 }
 
-/// Killed before it could say that it was done, it finds nothing to do; nor does it forget producers, however old they are.
+/// As if the first was killed before it wrote the marker. Old producers must not expire either.
 #[test]
-fn the_second_time_changes_nothing() {
-    let _no_fork = no_fork();
-    let (_folder, root) = copy_of("unclean-stop");
+fn a_second_recovery_changes_nothing() {
+    let (_dir, root) = copy_of("unclean-stop");
     assert_eq!(run(&root, &["--in-place"]).status, 0);
     let recovered = files(&root);
     fs::remove_file(root.join(".kafka_cleanshutdown")).expect("it was there");
@@ -510,88 +443,63 @@ fn the_second_time_changes_nothing() {
     assert!(files(&root) == recovered);
 }
 
-/// Tells the child which directory to recover.
-const KILLED: &str = "REDRIVE_TEST_RECOVER";
-
-/// Only of use to [`killed_in_the_middle`], which runs it in a process of its own.
 #[test]
-fn child_that_recovers() {
-    if let Some(root) = env::var_os(KILLED) {
-        let args = ["redrive".into(), "recover".into(), root, "--in-place".into(), "--threads=1".into()];
-        redrive_tools::run(args);
-    }
-}
-
-/// Killed at any moment, a recovery is begun again, and ends as if nothing had been.
-#[test]
-fn killed_in_the_middle() {
+fn a_killed_recovery_can_be_rerun_with_the_same_result() {
     const COPIES: usize = 12;
     let make = || {
-        let (folder, root) = copy_of(scaled("unclean-stop-small-index", "unclean-stop"));
+        let (dir, root) = copy_of(scaled("unclean-stop-small-index", "unclean-stop"));
         let torn = corpus::case("unclean-torn-data");
         for number in 2..=COPIES {
-            // Whole ones and torn ones in turn.
+            // Intact and torn partitions alternate.
             let from = match number % 2 {
                 0 => root.join("events-0"),
                 _ => torn.data_dirs[0].join("orders-0"),
             };
             let to = root.join(format!("events-{number}"));
             fs::create_dir(&to).expect("made");
-            for entry in fs::read_dir(from).expect("a readable folder") {
-                let entry = entry.expect("a readable folder");
+            for entry in fs::read_dir(from).expect("a readable directory") {
+                let entry = entry.expect("a readable directory");
                 fs::copy(entry.path(), to.join(entry.file_name())).expect("copied");
             }
         }
-        (folder, root)
+        (dir, root)
     };
     let (_whole, root) = make();
     let begun = SystemTime::now();
-    {
-        let _no_fork = no_fork();
-        assert_eq!(run(&root, &["--in-place", "--threads=1"]).status, 1);
-    }
-    let took = begun.elapsed().expect("a clock that goes on");
+    assert_eq!(run(&root, &["--in-place", "--threads=1"]).status, 1);
+    let took = begun.elapsed().expect("a monotonic clock");
     let expected = files(&root);
-    let mut in_the_middle = 0;
+    let mut interrupted = 0;
     // On a busy machine all eight kills may miss. They are then repeated with shorter delays.
     for round in 0..48_u32 {
-        if round >= 8 && in_the_middle > 0 {
+        if round >= 8 && interrupted > 0 {
             break;
         }
-        let (_folder, root) = make();
+        let (_dir, root) = make();
         let before = files(&root);
-        let mut child = {
-            let _no_locks = LOCKS.write().unwrap_or_else(PoisonError::into_inner);
-            Process::new(env::current_exe().expect("this program"))
-                .args(["--exact", "recover::child_that_recovers", "--test-threads=1"])
-                .env(KILLED, &root)
-                .stdout(Stdio::null())
-                .stderr(Stdio::null())
-                .spawn()
-                .expect("started")
-        };
-        // From where it begins: the first change that it makes is its lock file.
+        let mut child = command();
+        child.arg("recover").arg(&root).args(["--in-place", "--threads=1"]);
+        let mut child = child.stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("started");
+        // The lock file is recovery's first change.
         while !root.join(".lock").exists() && child.try_wait().expect("a child").is_none() {
             thread::sleep(Duration::from_micros(200));
         }
         thread::sleep(took * (round % 8) / (9 << (round / 8)));
-        child.kill().expect("killed or at its end");
+        child.kill().expect("killed or exited");
         child.wait().expect("a child");
         let is_closed = root.join(".kafka_cleanshutdown").exists();
         let is_begun = files(&root).iter().any(|(name, bytes)| {
             name.ends_with(".index") && before.get(name).is_some_and(|old| old.len() != bytes.len())
         });
-        in_the_middle += usize::from(is_begun && !is_closed);
-        let _no_fork = no_fork();
+        interrupted += usize::from(is_begun && !is_closed);
         let status = run(&root, &["--in-place"]).status;
         assert!(status <= 1);
         let after = files(&root);
         for (name, bytes) in &expected {
-            // Cleanly closed by the child it says so, with the same epoch.
             assert!(after.get(name) == Some(bytes), "round {round}: {name}");
         }
         let more: Vec<_> = after.keys().filter(|name| !expected.contains_key(*name)).collect();
         assert!(more.is_empty(), "round {round}: {more:?}");
     }
-    assert!(in_the_middle > 0, "no recovery was cut off");
+    assert!(interrupted > 0, "no recovery was interrupted");
 }

@@ -1,4 +1,4 @@
-//! What a broker would make of a refused partition, in every form of output.
+//! A refusal says what a broker would do with the partition, in every output format.
 
 use std::fs;
 use std::path::Path;
@@ -8,8 +8,8 @@ use redrive_tests::logs::BatchSpec;
 
 use crate::common::{batches, redrive, value, write_log};
 
-/// Refuses one log, and fails unless every form of output says what a broker would do about it.
-fn assert_said(root: &Path, view: BrokerView) {
+/// Asserts that the log is refused, and that every format says what a broker would do.
+fn assert_broker_action(root: &Path, view: BrokerView) {
     let dir = root.to_str().unwrap();
     let sentence = view.to_string();
     for format in ["json", "ndjson"] {
@@ -29,7 +29,7 @@ fn three() -> Vec<BatchSpec> {
     batches(&[(b"a", Some(value(1))), (b"b", Some(value(2))), (b"c", Some(value(4)))])
 }
 
-/// As a broker leaves a root that it closed.
+/// Marks the directory as cleanly shut down.
 fn close(log: &Path) {
     fs::write(log.with_extension("index"), "").unwrap();
     fs::write(
@@ -40,19 +40,19 @@ fn close(log: &Path) {
 }
 
 #[test]
-fn a_wrong_crc_is_cut_unless_the_log_was_closed() {
+fn a_broker_would_truncate_at_a_bad_crc_unless_the_shutdown_was_clean() {
     let root = tempfile::tempdir().unwrap();
     let mut batches = three();
     batches[1].crc_flip = 1;
     let log = write_log(root.path(), 0, &batches);
     let bytes = batches[1..].iter().map(|batch| batch.encode().len() as u64).sum();
-    assert_said(root.path(), BrokerView::Cuts { bytes, later_segments: 0, later_bytes: 0 });
+    assert_broker_action(root.path(), BrokerView::Cuts { bytes, later_segments: 0, later_bytes: 0 });
     close(&log);
-    assert_said(root.path(), BrokerView::Serves);
+    assert_broker_action(root.path(), BrokerView::Serves);
 }
 
 #[test]
-fn a_length_that_is_none_ends_the_start_on_a_closed_log() {
+fn a_broker_would_not_load_a_clean_log_with_an_invalid_length() {
     let root = tempfile::tempdir().unwrap();
     let log = write_log(root.path(), 0, &three());
     close(&log);
@@ -60,31 +60,31 @@ fn a_length_that_is_none_ends_the_start_on_a_closed_log() {
     let at = three()[0].encode().len();
     bytes[at + 8..at + 12].copy_from_slice(&3_i32.to_be_bytes());
     fs::write(&log, bytes).unwrap();
-    assert_said(root.path(), BrokerView::RefusesToLoad);
+    assert_broker_action(root.path(), BrokerView::RefusesToLoad);
 }
 
 #[test]
-fn an_offset_too_far_above_the_base_is_split_off() {
+fn a_broker_would_split_a_segment_whose_offsets_overflow() {
     let root = tempfile::tempdir().unwrap();
     let mut batches = three();
     batches[2].base_offset = i64::from(i32::MAX) + 1;
     write_log(root.path(), 0, &batches);
-    assert_said(root.path(), BrokerView::Splits);
+    assert_broker_action(root.path(), BrokerView::Splits);
 }
 
 #[test]
-fn a_value_that_cannot_be_read_is_overlooked() {
+fn a_broker_would_not_detect_an_undecodable_value() {
     let root = tempfile::tempdir().unwrap();
     let mut batches = three();
     batches[1].records[0].value = Some(vec![0, 0, 1]);
     write_log(root.path(), 0, &batches);
-    assert_said(root.path(), BrokerView::Overlooks);
+    assert_broker_action(root.path(), BrokerView::Overlooks);
 }
 
 #[test]
-fn a_log_that_ends_below_its_start_is_dropped() {
+fn a_broker_would_empty_a_log_that_ends_below_its_start() {
     let root = tempfile::tempdir().unwrap();
     write_log(root.path(), 0, &three());
     fs::write(root.path().join("log-start-offset-checkpoint"), "0\n1\n__transaction_state 0 9\n").unwrap();
-    assert_said(root.path(), BrokerView::DropsLog);
+    assert_broker_action(root.path(), BrokerView::DropsLog);
 }

@@ -1,4 +1,4 @@
-//! Compares what clients were told with what they read, and with the files as the reference model parses them.
+//! Compares the acknowledgements that clients got with what they read, and with the files as the reference model parses them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -345,10 +345,10 @@ fn the_checker_finds_planted_bugs() {
     assert_eq!(planted(&|history| history.states.push("PrepareCommit")), Violation::Hanging);
     assert_eq!(planted(&|history| history.logs[2][1].truncate(1)), Violation::ReplicasDiffer);
     assert_eq!(planted(&|history| history.outcomes.clear()), Violation::UncommittedVisible);
-    let told =
+    let with_acknowledgement =
         |value: &str, committed| planted(&|history| _ = history.outcomes.insert(value.into(), committed));
     let aborted = "billing-0 000003";
-    assert_eq!(told("billing-0 000000", false), Violation::UncommittedVisible);
-    assert_eq!(told(aborted, true), Violation::Lost(vec![aborted.into()]));
+    assert_eq!(with_acknowledgement("billing-0 000000", false), Violation::UncommittedVisible);
+    assert_eq!(with_acknowledgement(aborted, true), Violation::Lost(vec![aborted.into()]));
     assert_eq!(planted(&|history| history.consumed[1].push(aborted.into())), Violation::WrongRead);
 }

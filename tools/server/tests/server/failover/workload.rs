@@ -1,4 +1,4 @@
-//! Producers that record what they were told. Each transaction writes one unique value to every partition.
+//! Producers that record their acknowledgements. Each transaction writes one unique value to every partition.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
