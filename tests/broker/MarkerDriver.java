@@ -51,7 +51,7 @@ import org.apache.kafka.common.serialization.ByteArraySerializer;
  */
 public final class MarkerDriver {
     private static final String TOPIC = "markers";
-    private static final long PATIENCE_NANOS = 60_000_000_000L;
+    private static final long WAIT_LIMIT_NANOS = 60_000_000_000L;
     /** Ids that no producer of this broker gets. */
     private static final long FOREIGN_ID = 1L << 40;
 
@@ -71,7 +71,7 @@ public final class MarkerDriver {
             admin.createTopics(List.of(new NewTopic(TOPIC, partitions, (short) 1))).all().get();
         }
         for (int n = 0; n < producers; n++) {
-            // A transaction's records leave by one request, when it is flushed. Who is told to try again does so at once.
+            // A transaction's records leave by one request, when it is flushed. Retries are immediate.
             var producer = new KafkaProducer<>(
                 Map.of("bootstrap.servers", bootstrap, "transactional.id", "markers-" + n,
                     "linger.ms", 1000, "retry.backoff.ms", 1),
@@ -180,7 +180,7 @@ public final class MarkerDriver {
         long run(KafkaProducer<byte[], byte[]> producer) throws Exception;
     }
 
-    /** Does it with every producer, each in its thread; the sum of what comes back. */
+    /** Runs the work for each producer in its own thread, and sums the results. */
     private long all(Work work) throws Exception {
         var running = new ArrayList<Future<Long>>();
         for (var producer : producers) {
@@ -209,7 +209,7 @@ public final class MarkerDriver {
             if (found == expected) {
                 return;
             }
-            if (found > expected || System.nanoTime() - started > PATIENCE_NANOS) {
+            if (found > expected || System.nanoTime() - started > WAIT_LIMIT_NANOS) {
                 throw new IllegalStateException("the logs have " + found + " entries instead of " + expected);
             }
         }

@@ -47,15 +47,15 @@ import org.apache.kafka.common.serialization.ByteArraySerializer;
  * StoreDriver BOOTSTRAP write OUT TOPIC...   writes to them in every way that a producer has
  * StoreDriver BOOTSTRAP storm OUT TOPIC...   the same until killed; OUT appears when every way was taken a few times
  * StoreDriver BOOTSTRAP read OUT TOPIC...    says what is in them
- * StoreDriver BOOTSTRAP go-on OUT TOPIC...   writes some more to every partition, then the same as read
+ * StoreDriver BOOTSTRAP resume OUT TOPIC...   writes some more to every partition, then the same as read
  * StoreDriver BOOTSTRAP rewrite OUT TOPIC... the same as write with half of the keys, but leaves nothing open; then read
  * StoreDriver BOOTSTRAP commit OUT TOPIC...  commits offsets of a consumer group again and again, then the same as committed
  * StoreDriver BOOTSTRAP committed OUT        says which offsets that group has
- * StoreDriver BOOTSTRAP fence OUT ID...      begins anew with transactional ids: their coordinator aborts what is open
+ * StoreDriver BOOTSTRAP fence OUT ID...      reinitialises transactional ids: their coordinator aborts what is open
  * </pre>
  *
  * Topics whose name begins with "money" get transactions, others plain and idempotent batches of every codec, and those
- * that end with "money" both. What read says, a line each:
+ * that end with "money" both. The output lines of read:
  *
  * <pre>
  * end TOPIC PARTITION EARLIEST LATEST STABLE           ListOffsets; STABLE as a read_committed consumer sees it
@@ -68,7 +68,7 @@ import org.apache.kafka.common.serialization.ByteArraySerializer;
  */
 public final class StoreDriver {
     private static final List<String> CODECS = List.of("none", "gzip", "snappy", "lz4", "zstd");
-    private static final Duration PATIENCE = Duration.ofSeconds(60);
+    private static final Duration WAIT_LIMIT = Duration.ofSeconds(60);
     private static final int LOOKUPS = 6;
     private static final String LEFT_OPEN = "left-open";
     private static final String GROUP = "readers";
@@ -93,8 +93,8 @@ public final class StoreDriver {
             case "write" -> driver.write(names);
             case "storm" -> driver.storm(names, out);
             case "read" -> answer = driver.read(names);
-            case "go-on" -> {
-                driver.goOn(names);
+            case "resume" -> {
+                driver.resume(names);
                 answer = driver.read(names);
             }
             case "rewrite" -> {
@@ -117,7 +117,7 @@ public final class StoreDriver {
         System.exit(0);
     }
 
-    // ---- what is written ----
+    // ---- workloads ----
 
     private void topics(List<String> specs) throws Exception {
         var topics = new ArrayList<NewTopic>();
@@ -178,8 +178,8 @@ public final class StoreDriver {
         return lines.toString();
     }
 
-    /** The broker's own producers go on, the one whose transaction was left open among them. */
-    private void goOn(List<String> topics) throws Exception {
+    /** Resumes the earlier producers, including the one whose transaction was left open. */
+    private void resume(List<String> topics) throws Exception {
         var partitions = partitions(topics);
         try (var plain = producer("none", false, null); var idempotent = producer("zstd", true, null)) {
             batches(plain, partitions, 5, 2);
@@ -297,7 +297,7 @@ public final class StoreDriver {
         }
     }
 
-    // ---- what is found ----
+    // ---- queries ----
 
     private List<TopicPartition> partitions(List<String> topics) throws Exception {
         var partitions = new ArrayList<TopicPartition>();
@@ -333,7 +333,7 @@ public final class StoreDriver {
             }
         }
         var committed = new HashSet<String>();
-        consume(stable, "read_committed", record -> committed.add(place(record)));
+        consume(stable, "read_committed", record -> committed.add(position(record)));
         var times = new TreeMap<String, long[]>();
         consume(latest, "read_uncommitted", record -> {
             var partition = new TopicPartition(record.topic(), record.partition());
@@ -341,7 +341,7 @@ public final class StoreDriver {
             range[0] = Math.min(range[0], record.timestamp());
             range[1] = Math.max(range[1], record.timestamp());
             line(lines, "record", partition, record.offset(), record.leaderEpoch().orElse(-1), record.timestamp(),
-                record.timestampType(), digest(record), committed.remove(place(record)),
+                record.timestampType(), digest(record), committed.remove(position(record)),
                 record.key() == null ? "-" : HexFormat.of().formatHex(record.key()), record.value() == null);
         });
         if (!committed.isEmpty()) {
@@ -373,7 +373,7 @@ public final class StoreDriver {
             throws Exception {
         var settings = Map.<String, Object>of("bootstrap.servers", bootstrap, "isolation.level", isolation,
             "auto.offset.reset", "earliest", "enable.auto.commit", false, "check.crcs", true);
-        long deadline = System.nanoTime() + PATIENCE.toNanos();
+        long deadline = System.nanoTime() + WAIT_LIMIT.toNanos();
         var bytes = new ByteArrayDeserializer();
         try (var consumer = new KafkaConsumer<>(settings, bytes, bytes)) {
             Set<TopicPartition> partitions = ends.keySet();
@@ -390,7 +390,7 @@ public final class StoreDriver {
         }
     }
 
-    private static String place(ConsumerRecord<byte[], byte[]> record) {
+    private static String position(ConsumerRecord<byte[], byte[]> record) {
         return record.topic() + "-" + record.partition() + "@" + record.offset();
     }
 

@@ -6,9 +6,9 @@ import org.apache.kafka.clients.admin.Admin;
 import org.apache.kafka.clients.admin.NewTopic;
 import org.apache.kafka.common.errors.InvalidReplicationFactorException;
 
-/** Makes topics on a broker that may just be out of favour with its controller. */
+/** Makes topics on a broker that may be fenced by its controller. */
 final class Topics {
-    private static final Duration PATIENCE = Duration.ofSeconds(30);
+    private static final Duration WAIT_LIMIT = Duration.ofSeconds(30);
     private static final Duration PAUSE = Duration.ofMillis(100);
 
     private Topics() {}
@@ -18,7 +18,7 @@ final class Topics {
      * machine was too busy for its heartbeats, a new topic has nowhere to go.
      */
     static void create(Admin admin, Collection<NewTopic> topics) throws ExecutionException, InterruptedException {
-        long end = System.nanoTime() + PATIENCE.toNanos();
+        long end = System.nanoTime() + WAIT_LIMIT.toNanos();
         for (var topic : topics) {
             while (!created(admin, topic, System.nanoTime() < end)) {
                 Thread.sleep(PAUSE.toMillis());

@@ -56,7 +56,7 @@ public final class TransactionDriver {
 
     private static final Map<String, Integer> TOPICS =
         Map.of("orders", 3, "payments.eu_west-1", 2, "wide", 12);
-    private static final Duration PATIENCE = Duration.ofSeconds(60);
+    private static final Duration WAIT_LIMIT = Duration.ofSeconds(60);
     private static final int STORM_IDS = 8;
     private static final int STORM_WARM_UP = 10;
 
@@ -95,7 +95,7 @@ public final class TransactionDriver {
         System.exit(0);
     }
 
-    // ---- what is written ----
+    // ---- workloads ----
 
     /** Does each id's work, several ids at a time, and returns the ids. */
     private Set<String> scenario() throws Exception {
@@ -230,7 +230,7 @@ public final class TransactionDriver {
 
     /** Describes the ids of a file, one a line, once no id of the whole topic waits for its markers. */
     private void sample(Path ids, Path out) throws Exception {
-        long deadline = System.nanoTime() + PATIENCE.toNanos();
+        long deadline = System.nanoTime() + WAIT_LIMIT.toNanos();
         while (admin.listTransactions(new ListTransactionsOptions().filterStates(Set.of(
                 TransactionState.PREPARE_COMMIT, TransactionState.PREPARE_ABORT))).all().get().size() > 0) {
             if (System.nanoTime() > deadline) {
@@ -299,13 +299,13 @@ public final class TransactionDriver {
         producer.flush();
     }
 
-    /** Goes away as a crashed client does: an orderly close would abort the open transaction. */
+    /** Closes like a crashed client: an orderly close would abort the open transaction. */
     private static void abandon(KafkaProducer<String, String> producer) {
         producer.flush();
         producer.close(Duration.ZERO);
     }
 
-    // ---- what the coordinator answers ----
+    // ---- queries ----
 
     private void describe(Set<String> expected, Path out) throws Exception {
         var listed = new HashMap<String, TransactionListing>();
@@ -328,9 +328,9 @@ public final class TransactionDriver {
         Files.move(part, out);
     }
 
-    /** After a start some partitions may not be loaded yet. */
+    /** After startup some partitions may not be loaded yet. */
     private Set<String> listed(int count) throws Exception {
-        long deadline = System.nanoTime() + PATIENCE.toNanos();
+        long deadline = System.nanoTime() + WAIT_LIMIT.toNanos();
         while (true) {
             var ids = admin.listTransactions(new ListTransactionsOptions()).all().get().stream()
                 .map(TransactionListing::transactionalId).collect(toSet());
@@ -346,7 +346,7 @@ public final class TransactionDriver {
 
     /** Waits until the coordinator knows exactly the expected ids and none of them waits for its markers. */
     private Iterable<TransactionListing> settled(Set<String> expected) throws Exception {
-        long deadline = System.nanoTime() + PATIENCE.toNanos();
+        long deadline = System.nanoTime() + WAIT_LIMIT.toNanos();
         var moving = Set.of(TransactionState.PREPARE_COMMIT, TransactionState.PREPARE_ABORT,
             TransactionState.PREPARE_EPOCH_FENCE);
         while (true) {

@@ -1,4 +1,4 @@
-<!-- Only a list of jars: a broker, its tools and a logger. fetch-jars.sh copies them into one folder. -->
+<!-- Only a list of jars: a broker, its tools and a logger. fetch-jars.sh copies them into one directory. -->
 <project xmlns="http://maven.apache.org/POM/4.0.0">
   <modelVersion>4.0.0</modelVersion>
   <groupId>redrive.tests</groupId>

@@ -5,7 +5,7 @@
 # DIR/data, which the first start formats. The broker replaces this shell, so the caller can stop it with SIGTERM or
 # crash it with SIGKILL. It is ready once DIR/broker.log has "Kafka Server started".
 #
-# PORT and PORT+1 should lie below the ephemeral range (32768): a client that polls for a broker on an ephemeral
+# PORT and PORT+1 should be below the ephemeral range (32768): a client that polls for a broker on an ephemeral
 # port can be given that very port for its own end and then talk to itself.
 # FORMAT_FLAGS is handed to the storage tool, e.g. "--feature transaction.version=0" for values of version 0.
 set -euo pipefail

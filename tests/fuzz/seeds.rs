@@ -10,11 +10,11 @@ use redrive_tests::vectors;
 mod requests;
 
 fn main() {
-    let folder = std::env::args_os().nth(1).map(PathBuf::from).expect("a folder to write to");
+    let dir = std::env::args_os().nth(1).map(PathBuf::from).expect("a directory to write to");
     let mut count = 0;
     let mut seed = |target: &str, bytes: &[u8]| {
-        let target = folder.join(target);
-        fs::create_dir_all(&target).expect("a folder for seeds");
+        let target = dir.join(target);
+        fs::create_dir_all(&target).expect("a directory for seeds");
         fs::write(target.join(format!("seed-{count}")), bytes).expect("a seed");
         count += 1;
     };
@@ -55,5 +55,5 @@ fn main() {
             }
         }
     }
-    println!("{count} seeds in {}", Path::new(&folder).display());
+    println!("{count} seeds in {}", Path::new(&dir).display());
 }

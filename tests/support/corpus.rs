@@ -191,13 +191,13 @@ impl Case {
 
     /// Copies the data directories into an existing directory, under their own names, for a test that writes.
     /// Returns the copies in the order of `data_dirs`. The plain case's is named `data` like the others.
-    pub fn copy_to(&self, folder: &Path) -> io::Result<Vec<PathBuf>> {
+    pub fn copy_to(&self, dir: &Path) -> io::Result<Vec<PathBuf>> {
         let names = ["data", "data-broker-2"];
         self.data_dirs
             .iter()
             .zip(names)
             .map(|(from, name)| {
-                let to = folder.join(name);
+                let to = dir.join(name);
                 copy_dir(from, &to)?;
                 Ok(to)
             })
@@ -206,14 +206,14 @@ impl Case {
 }
 
 fn open_case(root: &Path, name: &str) -> Case {
-    let folder = root.join(name);
-    let first = if name == PLAIN_CASE { plain_data_dir() } else { folder.join("data") };
-    let second = folder.join("data-broker-2");
-    let info = fs::read_to_string(folder.join("case.json")).expect("a case has a case.json");
+    let dir = root.join(name);
+    let first = if name == PLAIN_CASE { plain_data_dir() } else { dir.join("data") };
+    let second = dir.join("data-broker-2");
+    let info = fs::read_to_string(dir.join("case.json")).expect("a case has a case.json");
     Case {
         name: name.to_owned(),
         data_dirs: [first, second].into_iter().filter(|dir| dir.is_dir()).collect(),
-        oracle: folder.join("oracle"),
+        oracle: dir.join("oracle"),
         info: serde_json::from_str(&info).expect("case.json is JSON"),
     }
 }
@@ -265,25 +265,25 @@ fn root() -> &'static Path {
         let archive = fixtures().join("corpus.tar.zst");
         let checksum = sha256_of(&archive);
         let parent = target_dir().join("redrive-corpus");
-        let place = parent.join(&checksum[..16]);
-        let is_whole = || fs::read_to_string(place.join(MARKER)).is_ok_and(|marker| marker == checksum);
+        let unpacked = parent.join(&checksum[..16]);
+        let is_whole = || fs::read_to_string(unpacked.join(MARKER)).is_ok_and(|marker| marker == checksum);
         if !is_whole() {
             let temporary = parent.join(format!("{}.{}", &checksum[..16], process::id()));
             unpack(&archive, &temporary, &checksum).expect("the corpus archive can be unpacked");
-            if fs::rename(&temporary, &place).is_err() {
+            if fs::rename(&temporary, &unpacked).is_err() {
                 // Lost the race; an unfinished directory under the final name cannot come from this code.
-                fs::remove_dir_all(&temporary).expect("the folder just unpacked can be removed");
-                assert!(is_whole(), "{} is no unpacked corpus: remove it", place.display());
+                fs::remove_dir_all(&temporary).expect("the directory just unpacked can be removed");
+                assert!(is_whole(), "{} is no unpacked corpus: remove it", unpacked.display());
             }
         }
         // As the engine names it, so that paths can be compared.
-        place.canonicalize().expect("the unpacked corpus")
+        unpacked.canonicalize().expect("the unpacked corpus")
     })
 }
 
 fn unpack(archive: &Path, to: &Path, checksum: &str) -> io::Result<()> {
     if to.exists() {
-        // Of an earlier process with this number that was killed while it unpacked.
+        // Left by a killed process with the same pid.
         fs::remove_dir_all(to)?;
     }
     fs::create_dir_all(to)?;

@@ -1,7 +1,7 @@
 //! Fixtures and reference models shared by the workspace's tests.
 //!
 //! - [`corpus`]: log directories written by real brokers.
-//! - [`rows`]: data of the numbered cases.
+//! - [`rows`]: data of table-driven tests.
 //! - [`vectors`]: small inputs with results from Kafka's own classes.
 //! - [`naive`]: the reference loader.
 //! - [`models`]: reference models of producer state, transactional reads and compaction.

@@ -32,7 +32,7 @@ fuzz_target!(|bytes: &[u8]| {
             assert_eq!(ours.next_producer_id.0, theirs.next_producer_id);
             assert_eq!(ours.next_producer_epoch, theirs.next_producer_epoch);
             assert_eq!(ours.client_transaction_version, theirs.client_transaction_version);
-            // What was read can be written, and reads the same again.
+            // A decoded value round-trips.
             let mut written = Vec::new();
             if ours.encode(view.fields().version, &mut written).is_ok() {
                 let Ok(Value::Known(again)) = Value::parse(&written) else { panic!("{written:?}") };

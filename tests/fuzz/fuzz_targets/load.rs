@@ -1,6 +1,6 @@
 //! Fuzzes replay with mmap and pread. A load must terminate, and a complete one must match the reference model.
 //!
-//! The first byte says how: bit 0 clean shutdown, bit 1 lenient, bit 2 two segments (cut in the middle), bit 3 repair
+//! The first byte says how: bit 0 clean shutdown, bit 1 lenient, bit 2 two segments (split in the middle), bit 3 repair
 //! the checksum of every batch, so that random changes get past it, bit 4 compare ids by their hash.
 #![no_main]
 
@@ -12,7 +12,7 @@ use redrive::io::MemoryStorage;
 use redrive::replay::{Identity, IoChoice, PartitionOutcome, Replay};
 use redrive_tests::naive::{self, NaiveOptions};
 
-const FOLDER: &str = "/logs/__transaction_state-0";
+const DIR: &str = "/logs/__transaction_state-0";
 
 fn repair(bytes: &mut [u8]) {
     let mut at = 0;
@@ -44,12 +44,12 @@ fuzz_target!(|bytes: &[u8]| {
     if repaired {
         repair(&mut bytes);
     }
-    let cut = if two { bytes.len() / 2 } else { bytes.len() };
-    let files = [("00000000000000000000.log", &bytes[..cut]), ("00000000000000000020.log", &bytes[cut..])];
+    let split = if two { bytes.len() / 2 } else { bytes.len() };
+    let files = [("00000000000000000000.log", &bytes[..split]), ("00000000000000000020.log", &bytes[split..])];
 
     let storage = MemoryStorage::new();
     for (name, bytes) in &files[..if two { 2 } else { 1 }] {
-        storage.write(format!("{FOLDER}/{name}"), *bytes);
+        storage.write(format!("{DIR}/{name}"), *bytes);
     }
     if clean {
         storage.write("/logs/.kafka_cleanshutdown", *b"");
@@ -73,12 +73,12 @@ fuzz_target!(|bytes: &[u8]| {
     }
     let memory = std::path::Path::new("/dev/shm");
     let parent = if memory.is_dir() { memory.to_path_buf() } else { std::env::temp_dir() };
-    let folder = tempfile::tempdir_in(parent).expect("a temporary folder");
+    let dir = tempfile::tempdir_in(parent).expect("a temporary directory");
     for (name, bytes) in &files[..if two { 2 } else { 1 }] {
-        std::fs::write(folder.path().join(name), bytes).expect("a small file");
+        std::fs::write(dir.path().join(name), bytes).expect("a small file");
     }
     let options = NaiveOptions { readable_prefix: stats.tail.is_some(), ..NaiveOptions::default() };
-    let theirs = naive::load_partition(folder.path(), &options).expect("the twin loads what we load");
+    let theirs = naive::load_partition(dir.path(), &options).expect("the reference model loads what we load");
     let theirs: BTreeMap<_, _> =
         theirs.entries.into_iter().map(|(id, entry)| (id, (entry.offset, entry.state.to_string()))).collect();
     assert_eq!(ours, theirs);

@@ -115,20 +115,20 @@ pub fn next_batch(bytes: &[u8], file_bytes: u64) -> Result<Option<Batch<'_>>, Re
         return Ok(None);
     }
     if file_bytes < LEFT_MIN {
-        return Err(Reason::CutShort { bytes: file_bytes });
+        return Err(Reason::Truncated { bytes: file_bytes });
     }
     let Some(size) = batch_bytes(bytes) else { return Ok(None) };
     if size < LENGTH_END + LENGTH_MIN as u64 {
         return Err(Reason::Header("the length is too small for a batch"));
     }
     if size > file_bytes {
-        return Err(Reason::CutShort { bytes: file_bytes });
+        return Err(Reason::Truncated { bytes: file_bytes });
     }
     let Some(bytes) = usize::try_from(size).ok().and_then(|size| bytes.get(..size)) else { return Ok(None) };
     match bytes[16] {
         2 if size >= HEADER_BYTES => {}
         2 => return Err(Reason::Header("the length is too small for a batch of format 2")),
-        0 | 1 => return Err(Reason::Header("a message of format 0 or 1 has no place in this log")),
+        0 | 1 => return Err(Reason::Header("a message of format 0 or 1 is not allowed in this log")),
         _ => return Err(Reason::Header("unknown format")),
     }
     let header = Header::read(bytes).map_err(Reason::Header)?;
@@ -197,7 +197,7 @@ impl<'a> Batch<'a> {
             return Err("the fields are shorter than the record's length");
         }
         if !(0..=self.header.last_offset_delta).contains(&offset_delta) {
-            return Err("the offset lies outside the batch");
+            return Err("the offset is outside the batch");
         }
         let timestamp = if self.header.has_append_time() {
             self.header.max_timestamp

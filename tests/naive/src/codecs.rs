@@ -6,14 +6,14 @@ use std::io::Read;
 use flate2::bufread::GzDecoder;
 use twox_hash::XxHash32;
 
-/// What a snappy stream of Kafka begins with: a mark of eight bytes, then two version numbers of four.
+/// The 8-byte magic of Kafka's snappy stream. Two 4-byte version numbers follow it.
 const SNAPPY_MARK: &[u8; 8] = b"\x82SNAPPY\0";
 const SNAPPY_HEADER_BYTES: usize = 16;
 /// No encoding of snappy expands a byte to more than this many (it is 21 and a bit).
 const SNAPPY_RATIO_MAX: usize = 32;
-/// What an LZ4 frame begins with.
+/// The magic of an LZ4 frame.
 const LZ4_MARK: &[u8; 4] = b"\x04\x22\x4d\x18";
-const LZ4_CUT_SHORT: &str = "the LZ4 frame is cut short";
+const LZ4_TRUNCATED: &str = "the LZ4 frame is truncated";
 
 /// Decompresses the records of a batch to at most `bytes_max` bytes. `codec` is the number in the attributes.
 pub(super) fn decompress(codec: i16, input: &[u8], bytes_max: usize) -> Result<Cow<'_, [u8]>, String> {
@@ -50,8 +50,8 @@ fn zstd(input: &[u8], bytes_max: usize) -> Result<Vec<u8>, String> {
 
 fn read_at_most(stream: &mut impl Read, bytes_max: usize, output: &mut Vec<u8>) -> Result<(), String> {
     // One byte more than allowed, so that a stream of exactly the limit is still read to its end and checked.
-    let room = (bytes_max - output.len()) as u64 + 1;
-    stream.take(room).read_to_end(output).map_err(|error| error.to_string())?;
+    let limit = (bytes_max - output.len()) as u64 + 1;
+    stream.take(limit).read_to_end(output).map_err(|error| error.to_string())?;
     if output.len() > bytes_max { Err(too_large(bytes_max)) } else { Ok(()) }
 }
 
@@ -64,13 +64,13 @@ fn snappy(mut input: &[u8], bytes_max: usize) -> Result<Vec<u8>, String> {
     }
     loop {
         if input.starts_with(SNAPPY_MARK) {
-            input = input.get(SNAPPY_HEADER_BYTES..).ok_or("the snappy header is cut short")?;
+            input = input.get(SNAPPY_HEADER_BYTES..).ok_or("the snappy header is truncated")?;
         }
         // Java takes fewer than four bytes for the end of the stream.
         let Some((length, rest)) = input.split_first_chunk::<4>() else { return Ok(output) };
         let length =
             usize::try_from(i32::from_be_bytes(*length)).map_err(|_| "negative length of a snappy block")?;
-        let (block, rest) = rest.split_at_checked(length).ok_or("a snappy block is cut short")?;
+        let (block, rest) = rest.split_at_checked(length).ok_or("a snappy block is truncated")?;
         snappy_block(block, bytes_max, &mut output)?;
         input = rest;
     }
@@ -121,7 +121,7 @@ fn lz4(input: &[u8], bytes_max: usize) -> Result<Vec<u8>, String> {
         if size == 0 {
             return Ok(output);
         }
-        let (stored, after) = rest.split_at_checked((size & 0x7fff_ffff) as usize).ok_or(LZ4_CUT_SHORT)?;
+        let (stored, after) = rest.split_at_checked((size & 0x7fff_ffff) as usize).ok_or(LZ4_TRUNCATED)?;
         rest = after;
         if flags & 0b0001_0000 != 0 {
             let checksum = u32::from_le_bytes(*lz4_array(&mut rest)?);
@@ -146,7 +146,7 @@ fn lz4(input: &[u8], bytes_max: usize) -> Result<Vec<u8>, String> {
 }
 
 fn lz4_array<'a, const N: usize>(rest: &mut &'a [u8]) -> Result<&'a [u8; N], String> {
-    let (head, tail) = rest.split_first_chunk().ok_or(LZ4_CUT_SHORT)?;
+    let (head, tail) = rest.split_first_chunk().ok_or(LZ4_TRUNCATED)?;
     *rest = tail;
     Ok(head)
 }

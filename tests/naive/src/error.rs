@@ -24,7 +24,7 @@ pub enum Reason {
     /// The file system failed, or the file got shorter.
     Io(String),
     /// The file ends within the batch.
-    CutShort {
+    Truncated {
         /// Bytes from the start of the batch to the end of the file.
         bytes: u64,
     },
@@ -55,7 +55,7 @@ pub enum Reason {
 impl Reason {
     /// Returns whether an interrupted append can cause this damage.
     pub fn is_bad_batch(&self) -> bool {
-        matches!(self, Self::CutShort { .. } | Self::Header(_) | Self::Crc { .. })
+        matches!(self, Self::Truncated { .. } | Self::Header(_) | Self::Crc { .. })
     }
 }
 
@@ -79,7 +79,7 @@ impl fmt::Display for Reason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Io(what) => write!(f, "reading failed: {what}"),
-            Self::CutShort { bytes } => write!(f, "the file ends {bytes} bytes into a batch"),
+            Self::Truncated { bytes } => write!(f, "the file ends {bytes} bytes into a batch"),
             Self::Header(what) => write!(f, "bad header: {what}"),
             Self::Crc { stored, computed } => write!(f, "CRC is {stored:08x} but should be {computed:08x}"),
             Self::OffsetGoesBack { expected_at_least } => {

@@ -66,7 +66,7 @@ pub struct NaiveMap {
     pub batches: u64,
     /// Batches of records_count 0 that are not control batches.
     pub empty_batches: u64,
-    /// Control batches. They are stepped over: none belongs in this log.
+    /// Control batches. They are skipped: none belongs in this log.
     pub control_batches: u64,
     /// Records outside control batches, tombstones and unknown ones included.
     pub records: u64,
@@ -76,7 +76,7 @@ pub struct NaiveMap {
     pub unknown_keys: u64,
     /// Records of a known key version and an unknown value version.
     pub unknown_values: u64,
-    /// Places between two batches where offsets are missing.
+    /// Offset gaps between batches.
     pub offset_gaps: u64,
     /// Offset after the last batch, or the base offset of the last segment where that is larger.
     pub log_end_offset: i64,
@@ -157,7 +157,7 @@ fn load_segment(
         let consumed = filled - rest.len();
         position += consumed as u64;
         if consumed == 0 {
-            // Only a batch that lies whole in the file can be larger than the buffer: `next_batch` has looked.
+            // `next_batch` has checked that the file holds the whole batch, so the buffer may grow to its size.
             let larger = batch::batch_bytes(rest).map_or(buffer.len() * 2, |bytes| bytes as usize);
             buffer.resize(larger, 0);
         }

@@ -4,7 +4,7 @@ use std::str;
 
 /// Decodes UTF-8 with each malformed part replaced by U+FFFD, as `new String(bytes, UTF_8)` in Java.
 ///
-/// Java and Rust cut malformed parts alike, but for one thing: to Rust the first byte of an encoded surrogate is
+/// Java and Rust delimit malformed parts alike, but for one thing: to Rust the first byte of an encoded surrogate is
 /// already wrong, to Java the surrogate is one part. Such a part is `ed`, a byte from `a0` to `bf`, and the next
 /// byte if that continues it.
 pub fn java_text(mut bytes: &[u8]) -> String {

@@ -90,7 +90,7 @@ pub fn read_value(value: &[u8]) -> Result<Option<NaiveEntry>, &'static str> {
         transaction_timeout_ms,
         status,
         state,
-        // What an Empty transaction lists is not looked at.
+        // The partitions of an Empty transaction are ignored.
         partitions: partitions.filter(|_| status != 0),
         last_update_timestamp_ms: reader.i64()?,
         start_timestamp_ms: reader.i64()?,
@@ -145,7 +145,7 @@ fn partitions_v1(reader: &mut Reader<'_>) -> Result<Partitions, Bad> {
     Ok(Some(partitions))
 }
 
-/// The vector grows with what is there: the count alone reserves nothing.
+/// The count is not trusted, so nothing is reserved for it.
 fn partition_ids(reader: &mut Reader<'_>, count: u32) -> Result<Vec<i32>, Bad> {
     (0..count).map(|_| reader.i32()).collect()
 }

@@ -1,7 +1,4 @@
-//! Logs that this engine's cleaner and a real broker's cleaner clean by turns.
-//!
-//! `tests/broker/README.md` says what runs here and what it needs. Where that is missing the tests pass and say so,
-//! unless the environment variable `REDRIVE_REQUIRE` names the suite `broker`.
+//! Redrive and a real broker compact the same logs in turn.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
@@ -13,7 +10,7 @@ use std::sync::Arc;
 use crate::harness::{Broker, Driver, Run, say};
 use crate::logs::{
     Found, FoundRecord, Partitions, Topic, acknowledge, assert_opened, broker_epoch, differences, find_in,
-    now_ms, open_with, told,
+    now_ms, open_with, parse_served,
 };
 use crate::transactions;
 use redrive::compaction::{Cleaner, CleanerConfig, CleaningReport, LogCleaner, LogCleanerConfig};
@@ -23,20 +20,20 @@ use redrive::replay::Checkpoints;
 use redrive::segment::NeedsRecovery;
 use redrive::types::TopicPartition;
 
-/// The first gets plain and idempotent batches, and keeps its tombstones for a day. The second gets transactions, too, and
-/// its tombstones go with the second cleaning.
+/// The first topic gets plain and idempotent batches, and keeps tombstones for a day. The second also gets
+/// transactions, and its tombstones are deleted by the second pass.
 const TOPICS: [Topic; 2] = [
     Topic {
         name: "compacted",
         partitions: 1,
         settings: "internal.segment.bytes=8192,index.interval.bytes=256,cleanup.policy=compact",
-        is_brokers: true,
+        is_broker_written: true,
     },
     Topic {
         name: "compacted-money",
         partitions: 2,
         settings: "internal.segment.bytes=8192,index.interval.bytes=200,cleanup.policy=compact,delete.retention.ms=0",
-        is_brokers: true,
+        is_broker_written: true,
     },
 ];
 /// Partitions of `__transaction_state`, as the harness has them.
@@ -50,7 +47,7 @@ fn topic_of(partition: &TopicPartition) -> Option<&'static Topic> {
     TOPICS.iter().find(|topic| topic.name == partition.topic)
 }
 
-/// Whatever is dirty is cleaned.
+/// Compacts at any dirty ratio.
 fn config_of(partition: &TopicPartition) -> LogConfig {
     let mut config = topic_of(partition).map_or_else(LogConfig::default, Topic::config);
     if partition.topic.starts_with("__") {
@@ -96,21 +93,21 @@ fn clean(root: LogRoot) -> (LogRoot, BTreeMap<TopicPartition, CleaningReport>) {
     let mut cleaner = Cleaner::new(&CleanerConfig::default()).expect("a cleaner");
     let mut reports = BTreeMap::new();
     while let Some((partition, report)) = service.clean_next(&mut cleaner) {
-        reports.insert(partition, report.expect("a cleaning"));
+        reports.insert(partition, report.expect("a compaction pass"));
     }
     assert!(service.metrics().uncleanable.is_empty());
     service.stop();
-    (Arc::into_inner(root).expect("nobody else has the root"), reports)
+    (Arc::into_inner(root).expect("the only reference"), reports)
 }
 
-/// Where the next cleaning of each log begins.
+/// The first dirty offset of each log.
 fn clean_offsets(root: &LogRoot) -> Offsets {
     let logs = root.logs();
     let partitions = logs.iter().map(|log| log.topic_partition());
     partitions.filter_map(|one| Some((one.clone(), root.cleaner_offset(one)?.0))).collect()
 }
 
-// ---- what consumers must not notice ----
+// ---- invariants of compaction ----
 
 /// The newest value of each key that consumers of committed records see.
 fn newest(found: &Found) -> BTreeMap<&str, &FoundRecord> {
@@ -149,7 +146,7 @@ fn losses(before: &Partitions, after: &Partitions) -> Vec<String> {
     losses
 }
 
-/// What is clean has each key once, and nothing of aborted transactions. Says how many records are gone.
+/// Asserts that the compacted range has each key once and no aborted record. Returns the number of removed records.
 fn assert_clean(before: &Partitions, after: &Partitions, clean: &Offsets) -> usize {
     let mut gone = 0;
     for (partition, found) in after {
@@ -198,7 +195,7 @@ fn assert_checkpoints_are_harmless(
     say(&format!("the broker's cleaner outdated {} of {STATE_PARTITIONS} checkpoints", rejected.len()));
 }
 
-/// Where the segment begins that is appended to, and not cleaned.
+/// The base offset of the active segment.
 fn active_segment(log_dir: &Path, partition: &TopicPartition) -> i64 {
     let files = fs::read_dir(log_dir.join(partition.to_string())).expect("a partition");
     let names = files.map(|file| file.expect("an entry").file_name().into_string().expect("ASCII"));
@@ -206,7 +203,7 @@ fn active_segment(log_dir: &Path, partition: &TopicPartition) -> i64 {
     bases.max().expect("a segment")
 }
 
-/// The parts of logs that a broker's cleaner says that it goes through for keys: begin and end, the last of each log.
+/// The last offset range that the broker's cleaner logged for each partition.
 fn sections(log_file: &Path) -> BTreeMap<TopicPartition, [i64; 2]> {
     let text = fs::read(log_file).expect("the broker's log");
     let text = String::from_utf8_lossy(&text);
@@ -221,13 +218,11 @@ fn sections(log_file: &Path) -> BTreeMap<TopicPartition, [i64; 2]> {
     lines.map(|(_, line)| section(line).unwrap_or_else(|| panic!("a section in {line}"))).collect()
 }
 
-/// Redrive cleans what a broker wrote; the broker serves it, goes on, and cleans from where redrive stopped; then redrive
-/// does.
 #[test]
-fn two_cleaners_go_on_where_the_other_stopped() {
+fn each_cleaner_resumes_at_the_others_checkpoint_and_loses_nothing() {
     let Some(run) = Run::begin_deep() else { return };
-    let folder = run.folder.path();
-    let broker = run.kafka.start(folder, "");
+    let dir = run.folder.path();
+    let broker = run.kafka.start(dir, "");
     let log_dir = broker.log_dir();
     let ids = run.kafka.drive(&broker, "scenario").lines().count() + IDS_OF_TOPICS;
     let describe = |broker: &Broker| {
@@ -238,7 +233,7 @@ fn two_cleaners_go_on_where_the_other_stopped() {
     run.kafka.drive_by(Driver::Store, &broker, "topics", &specs.each_ref().map(OsStr::new));
     drive(&run, &broker, "write");
     let committed = drive(&run, &broker, "commit");
-    let written = told(&drive(&run, &broker, "read"));
+    let written = parse_served(&drive(&run, &broker, "read"));
     let known = describe(&broker);
     broker.stop();
 
@@ -251,7 +246,7 @@ fn two_cleaners_go_on_where_the_other_stopped() {
     let ends =
         root.logs().iter().map(|log| (log.topic_partition().clone(), log.log_end_offset().0)).collect();
     root.close(epoch).expect("a close");
-    assert_eq!(losses(&written, &ours), [""; 0], "redrive's cleaning");
+    assert_eq!(losses(&written, &ours), [""; 0], "redrive's first pass");
     let gone = assert_clean(&written, &ours, &clean_to);
     for (topic, count) in [("__transaction_state", STATE_PARTITIONS), ("__consumer_offsets", 1)] {
         let cleaned = reports.iter().filter(|(partition, report)| {
@@ -263,25 +258,25 @@ fn two_cleaners_go_on_where_the_other_stopped() {
     for outcome in redrive::replay(&log_dir).unwrap().durable_only(true).run().unwrap().partitions {
         outcome.write_checkpoint(&Checkpoints::Auto, &|_| ControlFlow::Continue(())).unwrap();
     }
-    let broker = run.kafka.start_with(folder, "", &["log.cleaner.backoff.ms=100"]);
+    let broker = run.kafka.start_with(dir, "", &["log.cleaner.backoff.ms=100"]);
     let log_file = broker.log_file();
-    let served = told(&drive(&run, &broker, "read"));
-    assert_eq!(differences(&served, &ours), [""; 0], "what redrive left");
+    let served = parse_served(&drive(&run, &broker, "read"));
+    assert_eq!(differences(&served, &ours), [""; 0], "the logs that redrive wrote");
     assert_eq!(describe(&broker), known, "transactional ids");
     assert_eq!(drive(&run, &broker, "committed"), committed, "offsets of a consumer group");
 
-    // All producers go on; nothing stays open. Only then may the broker clean.
-    let written = told(&drive(&run, &broker, "rewrite"));
+    // All producers resume and leave nothing open. Only then may the broker compact.
+    let written = parse_served(&drive(&run, &broker, "rewrite"));
     let known = transactions::parse(&describe(&broker));
-    assert_eq!(sections(&log_file), BTreeMap::new(), "the broker was not to clean yet");
+    assert_eq!(sections(&log_file), BTreeMap::new(), "the broker must not compact yet");
     run.kafka.configure(&broker, "log.cleaner.min.cleanable.ratio=0");
-    // How many records a transaction has in the state topic is up to chance, and so is whether a log of it has rolled since.
+    // The number of state records varies, so not every state partition has rolled since.
     let state = (0..STATE_PARTITIONS).map(|n| TopicPartition::new("__transaction_state", n as i32));
     let state = state.filter(|partition| active_segment(&log_dir, partition) > clean_to[partition]);
     for partition in written.keys().cloned().chain(state) {
         broker.await_lines(&format!("cleaned log {partition} "), 1);
     }
-    let cleaned = told(&drive(&run, &broker, "read"));
+    let cleaned = parse_served(&drive(&run, &broker, "read"));
     broker.stop();
     assert_opened(&log_file, &log_dir, &ends);
     let sections = sections(&log_file);
@@ -289,17 +284,17 @@ fn two_cleaners_go_on_where_the_other_stopped() {
     for (partition, [begin, _]) in &sections {
         assert_eq!(Some(begin), clean_to.get(partition), "{partition}: where the broker's cleaner begins");
     }
-    assert_eq!(losses(&written, &cleaned), [""; 0], "the broker's cleaning");
+    assert_eq!(losses(&written, &cleaned), [""; 0], "the broker's pass");
     let cleaned_to = sections.iter().map(|(partition, [_, end])| (partition.clone(), *end)).collect();
     let gone_there = assert_clean(&written, &cleaned, &cleaned_to);
-    // The broker takes the time at which tombstones may go from what redrive wrote.
+    // The broker uses the delete horizon that redrive wrote.
     assert!(tombstones(&served, "compacted-money", &clean_to) >= 3);
     assert_eq!(tombstones(&cleaned, "compacted-money", &clean_to), 0);
     assert!(tombstones(&cleaned, "compacted", &clean_to) >= 1);
 
     let epoch = broker_epoch(&log_dir);
     let root = open(&log_dir);
-    assert_eq!(differences(&cleaned, &find(&root)), [""; 0], "what the broker left");
+    assert_eq!(differences(&cleaned, &find(&root)), [""; 0], "the logs that the broker wrote");
     for (partition, end) in &cleaned_to {
         assert_eq!(root.cleaner_offset(partition).map(|offset| offset.0), Some(*end), "{partition}");
     }
@@ -307,7 +302,7 @@ fn two_cleaners_go_on_where_the_other_stopped() {
     let (root, _) = clean(root);
     let (last, last_to) = (find(&root), clean_offsets(&root));
     root.close(epoch).expect("a close");
-    assert_eq!(losses(&cleaned, &last), [""; 0], "redrive's second cleaning");
+    assert_eq!(losses(&cleaned, &last), [""; 0], "redrive's second pass");
     for (partition, found) in &last {
         assert_eq!(last_to[partition], found.ends[1], "{partition} is clean to its end");
     }
@@ -317,9 +312,8 @@ fn two_cleaners_go_on_where_the_other_stopped() {
     say(&format!("redrive's cleaner took {gone} records, the broker's {gone_there} from there on"));
 }
 
-/// The comparison must see what a wrong cleaning does.
 #[test]
-fn a_loss_is_seen() {
+fn the_comparison_detects_every_planted_loss() {
     let record = |offset: i32, key: &str, is_tombstone: bool, is_committed: bool| {
         format!("record t 0 {offset} 0 9 CreateTime digest {is_committed} {key} {is_tombstone}\n")
     };
@@ -328,7 +322,7 @@ fn a_loss_is_seen() {
     let aborted = record(5, "aa", false, false);
     let found = |records: &[&String]| {
         let records: String = records.iter().map(|record| record.as_str()).collect();
-        told(&format!("end t 0 0 6 6\nproducer t 0 1 0 5 9 0 -1\n{records}"))
+        parse_served(&format!("end t 0 0 6 6\nproducer t 0 1 0 5 9 0 -1\n{records}"))
     };
     let before = found(&[&old, &kept, &new, &tombstone, &aborted]);
     for allowed in [vec![&new, &tombstone], vec![&new], vec![&old, &new, &tombstone, &aborted]] {

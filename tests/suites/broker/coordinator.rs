@@ -1,7 +1,4 @@
-//! A transaction log that this engine's coordinator wrote, as a real broker's coordinator finds it.
-//!
-//! `tests/broker/README.md` says what runs here and what it needs. Where that is missing the tests pass and say so,
-//! unless the environment variable `REDRIVE_REQUIRE` names the suite `broker`.
+//! A real broker loads a transaction log that redrive's coordinator wrote.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -32,12 +29,12 @@ const V2: TransactionVersion = TransactionVersion::V2;
 /// Its markers wait for a leader for as long as this coordinator lives.
 const STUCK: (&str, i32) = ("wide", 11);
 
-struct World {
+struct Fixture {
     coordinator: TransactionCoordinator,
     clock: Arc<ManualClock>,
 }
 
-impl World {
+impl Fixture {
     fn new(root: &LogRoot, clock: Arc<ManualClock>) -> Self {
         let logs: BTreeMap<_, _> =
             root.logs().into_iter().map(|log| (log.topic_partition().clone(), log)).collect();
@@ -77,11 +74,11 @@ impl World {
         let (reply, answer) = PendingAnswer::new();
         let shard = self.coordinator.shard("", Some(id.as_bytes()))?;
         ask(&shard, reply);
-        // The second one has markers written, the third the last record.
+        // The second poll writes the markers, and the third the final record.
         for _ in 0..3 {
             self.coordinator.poll();
         }
-        answer.answer().expect("nobody else has to do anything")
+        answer.answer().expect("a completed request")
     }
 
     fn now_ms(&self) -> i64 {
@@ -122,7 +119,7 @@ impl World {
         ended.expect("a decision")
     }
 
-    /// What it says of each of its ids.
+    /// Describes every id.
     fn described(&self) -> Vec<Transaction> {
         let listing = self.coordinator.list("", &TransactionFilter::default()).expect("all are served");
         let describe = |row: &redrive::coordinator::ListedTransaction| {
@@ -146,9 +143,9 @@ impl World {
     }
 }
 
-/// All states, both versions of clients, fencing, used-up epochs, ids that were removed: whatever a coordinator writes.
+/// Covers all states, both protocol versions, fencing, epoch exhaustion and expired ids.
 #[test]
-fn a_broker_finds_the_transactions_of_this_coordinator() {
+fn a_broker_describes_the_transactions_that_redrive_coordinated() {
     let Some(run) = Run::begin_deep() else { return };
     let broker = run.kafka.start(run.folder.path(), "");
     let log_dir = broker.log_dir();
@@ -189,54 +186,54 @@ fn a_broker_finds_the_transactions_of_this_coordinator() {
     let record = CoordinatorRecord { timestamp_ms: now, key: &key, value: Some(&value) };
     log.append_coordinator_records([record], epoch, now).expect("an append");
 
-    let world = World::new(&root, Arc::new(ManualClock::new(now - 8 * DAY_MS)));
+    let fixture = Fixture::new(&root, Arc::new(ManualClock::new(now - 8 * DAY_MS)));
     for number in 0..60 {
-        world.init(&format!("old-{number}"), 60_000);
+        fixture.init(&format!("old-{number}"), 60_000);
     }
-    world.clock.advance(8 * DAY_MS);
-    // One of them comes back in time.
-    world.init("old-7", 61_000);
-    world.coordinator.tend();
+    fixture.clock.advance(8 * DAY_MS);
+    // One id is used again before it expires.
+    fixture.init("old-7", 61_000);
+    fixture.coordinator.tend();
     for _ in 0..3 {
-        world.coordinator.poll();
+        fixture.coordinator.poll();
     }
     for number in 0..40 {
         let (id, client) = (format!("ended-{number}"), if number % 3 == 0 { V0 } else { V2 });
-        let mut producer = world.init(&id, 60_000 + number);
+        let mut producer = fixture.init(&id, 60_000 + number);
         for transaction in 0..=number % 5 {
             let partitions = [("orders", transaction % 3), ("payments.eu_west-1", number % 2)];
-            world.begin(&id, producer, &partitions, client);
-            let next = world.end(&id, producer, (number + transaction) % 4 != 0, client);
+            fixture.begin(&id, producer, &partitions, client);
+            let next = fixture.end(&id, producer, (number + transaction) % 4 != 0, client);
             // Only the newer clients get another epoch.
             producer = if client == V2 { next } else { producer };
         }
         if number % 4 == 3 {
-            world.begin(&id, producer, &[("wide", 3), ("orders", 1)], client);
+            fixture.begin(&id, producer, &[("wide", 3), ("orders", 1)], client);
         }
     }
     for number in 0..10 {
         let id = format!("stuck-{number}");
-        let producer = world.init(&id, 60_000);
-        world.begin(&id, producer, &[("orders", 0), STUCK], V2);
-        world.end(&id, producer, number % 2 == 0, V2);
+        let producer = fixture.init(&id, 60_000);
+        fixture.begin(&id, producer, &[("orders", 0), STUCK], V2);
+        fixture.end(&id, producer, number % 2 == 0, V2);
     }
     for number in 0..4 {
         // The second producer aborts what the first one left open.
         let id = format!("fenced-{number}");
-        let producer = world.init(&id, 60_000);
-        world.begin(&id, producer, &[("orders", number % 3)], V2);
+        let producer = fixture.init(&id, 60_000);
+        fixture.begin(&id, producer, &[("orders", number % 3)], V2);
         let request = InitProducerIdRequest::new(62_000);
         let ask =
-            |shard: &Shard, reply| shard.init_producer_id(id.as_bytes(), &request, world.now_ms(), reply);
-        world.ask(&id, ask).expect_err("the transaction is being aborted");
-        world.init(&id, 62_000);
+            |shard: &Shard, reply| shard.init_producer_id(id.as_bytes(), &request, fixture.now_ms(), reply);
+        fixture.ask(&id, ask).expect_err("the transaction is being aborted");
+        fixture.init(&id, 62_000);
     }
-    let used_up = world.init("rotated", 60_000);
+    let used_up = fixture.init("rotated", 60_000);
     assert_eq!(used_up.producer_epoch, i16::MAX - 1);
-    let rotated = world.init("rotated", 60_000);
+    let rotated = fixture.init("rotated", 60_000);
     assert!(rotated.producer_id != used_up.producer_id && rotated.producer_epoch == 0, "{rotated:?}");
 
-    let ours = world.described();
+    let ours = fixture.described();
     let states: BTreeMap<&str, usize> = ours.iter().fold(BTreeMap::new(), |mut counts, one| {
         *counts.entry(&*one.state).or_default() += 1;
         counts
@@ -253,8 +250,8 @@ fn a_broker_finds_the_transactions_of_this_coordinator() {
     }
     let old = ours.iter().filter(|one| one.transactional_id.starts_with("old-"));
     assert_eq!(old.count(), 1, "the others were removed");
-    world.coordinator.shut_down();
-    drop(world);
+    fixture.coordinator.shut_down();
+    drop(fixture);
     root.close(epoch_of_broker).expect("a clean end");
 
     let broker = run.kafka.start(run.folder.path(), "");
@@ -263,6 +260,6 @@ fn a_broker_finds_the_transactions_of_this_coordinator() {
     broker.stop();
     let completed: Vec<_> = ours.iter().cloned().map(completed).collect();
     assert_eq!(differences(&parse(&described), &completed), [""; 0]);
-    assert_eq!(strays(&log_dir), [""; 0], "folders that the broker put aside");
+    assert_eq!(strays(&log_dir), [""; 0], "stray directories");
     say(&format!("a broker finds {count} ids as this coordinator left them: {states:?}"));
 }

@@ -57,13 +57,13 @@ impl Run {
     }
 }
 
-/// Tells the person who runs the tests, past the capture of a passing test's output.
+/// Prints a message, bypassing the test harness's output capture.
 pub(crate) fn say(message: &str) {
     // A closed stderr is no reason to fail.
     let _ = writeln!(std::io::stderr(), "broker suite: {message}");
 }
 
-/// Which program asks the broker.
+/// A Java driver.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Driver {
     /// `TransactionDriver.java`
@@ -72,7 +72,7 @@ pub(crate) enum Driver {
     Store,
 }
 
-/// What a broker run needs: Kafka's jars and the compiled drivers.
+/// Kafka's jars and the compiled drivers.
 pub(crate) struct Kafka {
     inner: redrive_kafka::Kafka,
     drivers: PathBuf,
@@ -96,7 +96,7 @@ impl Kafka {
         self.start_with(dir, format, &[])
     }
 
-    /// The same with settings on top.
+    /// Like [`Self::start`], with more settings.
     pub(crate) fn start_with(&self, dir: &Path, format: &str, settings: &[&str]) -> Broker {
         let started = self
             .inner
@@ -107,18 +107,18 @@ impl Kafka {
         Broker { port: inner.port(), inner }
     }
 
-    /// Runs HdrHistogram's own reader over an interval log; what it prints, see `HistogramReader.java`.
+    /// Runs HdrHistogram's own reader over an interval log and returns its output, see `HistogramReader.java`.
     pub(crate) fn read_histograms(&self, log: &Path) -> String {
         output(self.inner.java(&[&self.drivers]).arg("HistogramReader").arg(log)).expect("a readable log")
     }
 
-    /// Runs Kafka's DumpLogSegments over files with these flags; what it prints on both streams.
+    /// Runs Kafka's DumpLogSegments over files with these flags and returns its output on both streams.
     pub(crate) fn dump_log(&self, flags: &[&str], files: &[PathBuf]) -> String {
         let files: Vec<_> = files.iter().map(|file| file.display().to_string()).collect();
         self.run_tool("DumpLogSegments", &[flags, &["--files", &files.join(",")]].concat())
     }
 
-    /// Runs what `kafka-transactions.sh` runs; what it prints.
+    /// Runs what `kafka-transactions.sh` runs and returns its output.
     pub(crate) fn transactions_tool(&self, broker: &Broker, args: &[&str]) -> String {
         let address = broker.inner.address();
         self.run_tool("TransactionsCommand", &[&["--bootstrap-server", &address], args].concat())
@@ -132,7 +132,7 @@ impl Kafka {
         self.run_tool("ConfigCommand", &args);
     }
 
-    /// Runs one of Kafka's tools; what it prints on both streams.
+    /// Runs one of Kafka's tools and returns its output on both streams.
     pub(crate) fn run_tool(&self, class: &str, args: &[&str]) -> String {
         self.inner.tool(class, args).unwrap_or_else(|error| panic!("{error}"))
     }
@@ -165,7 +165,7 @@ impl Kafka {
         self.drive_with(broker, mode, &[])
     }
 
-    /// The same with arguments on top.
+    /// Like [`Self::drive`], with more arguments.
     pub(crate) fn drive_with(&self, broker: &Broker, mode: &str, more: &[&OsStr]) -> String {
         self.drive_by(Driver::Transactions, broker, mode, more)
     }
@@ -182,17 +182,17 @@ impl Kafka {
     }
 
     /// Kills the broker in the middle of many transactions.
-    pub(crate) fn crash_in_a_storm(&self, broker: Broker) {
+    pub(crate) fn crash_under_load(&self, broker: Broker) {
         self.crash_in_a_storm_of(Driver::Transactions, broker, &[]);
     }
 
-    /// The same in the middle of what a driver makes of `more`.
+    /// Kills the broker during a driver's `storm` workload.
     pub(crate) fn crash_in_a_storm_of(&self, driver: Driver, broker: Broker, more: &[&OsStr]) {
         let warm = broker.log_dir().with_file_name("storm.warm");
         let mut driver = self.spawn_driver(driver, &broker, "storm", &warm, more);
-        wait_for("the storm to rise", DRIVER_LIMIT, || {
+        wait_for("the workload to start", DRIVER_LIMIT, || {
             let ended = driver.0.try_wait().expect("our child");
-            assert!(ended.is_none(), "the storm ended by itself: {ended:?}");
+            assert!(ended.is_none(), "the workload ended by itself: {ended:?}");
             warm.exists().then_some(())
         });
         broker.crash();
@@ -206,12 +206,12 @@ pub(crate) struct Broker {
 }
 
 impl Broker {
-    /// What it has logged since its start.
+    /// The broker's application log.
     pub(crate) fn log_file(&self) -> PathBuf {
         self.inner.log_file()
     }
 
-    /// Where its partition directories lie.
+    /// The broker's log directory.
     pub(crate) fn log_dir(&self) -> PathBuf {
         self.inner.log_dir()
     }
@@ -225,12 +225,12 @@ impl Broker {
         })
     }
 
-    /// Asks it to end and waits until it has: logs flushed, the clean-shutdown file written.
+    /// Shuts the broker down cleanly, and waits for it.
     pub(crate) fn stop(mut self) {
         self.inner.stop().expect("a clean shutdown");
     }
 
-    /// Kills it on the spot, as `kill -9` does.
+    /// Kills the broker with SIGKILL.
     pub(crate) fn crash(self) {
         drop(self);
     }

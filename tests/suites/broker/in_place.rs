@@ -50,7 +50,7 @@ fn a_non_root_broker_starts_after_each_command() {
     give_to_broker(home);
     let broker = start();
     run.kafka.drive_by(Driver::Store, &broker, "topics", &["hang:2:cleanup.policy=delete".as_ref()]);
-    run.kafka.drive_by(Driver::Store, &broker, "fence", &["somebody".as_ref()]);
+    run.kafka.drive_by(Driver::Store, &broker, "fence", &["any-id".as_ref()]);
     broker.stop();
     assert_ne!(fs::metadata(log_dir.join(".kafka_cleanshutdown")).unwrap().uid(), 0);
     for partition in ["hang-0", "hang-1", "__transaction_state-0"] {

@@ -1,7 +1,4 @@
-//! What a real broker wrote, loaded and checked against what its transaction coordinator had answered.
-//!
-//! `tests/broker/README.md` says what runs here and what it needs. Where that is missing the tests pass and say so,
-//! unless the environment variable `REDRIVE_REQUIRE` names this suite.
+//! Replay of a real broker's transaction log, checked against its DescribeTransactions responses.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -51,42 +48,41 @@ fn naive_entries(log_dir: &Path) -> Vec<(i32, String, NaiveEntry)> {
     entries.collect()
 }
 
-/// Commits, aborts, open, fenced and merely initialised ids, odd names; the broker ends in good order.
+/// Covers committed, aborted, open, fenced and only initialised ids, with unusual names.
 #[test]
-fn the_map_of_a_cleanly_stopped_broker_is_what_its_coordinator_said() {
+fn a_load_after_a_clean_shutdown_equals_describe_transactions() {
     let Some(run) = Run::begin() else { return };
     let (log_dir, answers) = crate::shared::workload(&run);
     let described = parse(&answers.described);
 
-    assert!(log_dir.join(".kafka_cleanshutdown").exists(), "the broker did not end in good order");
+    assert!(log_dir.join(".kafka_cleanshutdown").exists(), "the broker did not shut down cleanly");
     assert_scenario_is_rich(&described, &log_dir);
     assert_all_loaders_agree(&described, &log_dir);
 }
 
-/// The same scenario under the first protocol, which writes values of version 0, and a broker that is killed when all
-/// is quiet: indexes keep their reserved size and nothing says that the logs are whole.
+/// Uses `transaction.version` 0, which writes value version 0. The idle broker is killed, so its indexes stay
+/// preallocated.
 #[test]
-fn the_map_of_a_killed_broker_is_what_its_coordinator_said() {
+fn a_load_after_sigkill_equals_describe_transactions() {
     let Some(run) = Run::begin_deep() else { return };
     let broker = run.kafka.start(run.folder.path(), "--feature transaction.version=0");
     let log_dir = broker.log_dir();
     let described = parse(&run.kafka.drive(&broker, "scenario"));
     broker.crash();
 
-    assert!(!log_dir.join(".kafka_cleanshutdown").exists(), "the broker was to be killed");
+    assert!(!log_dir.join(".kafka_cleanshutdown").exists(), "the broker shut down cleanly");
     let old = naive_entries(&log_dir).iter().filter(|(_, _, entry)| entry.value_version == 0).count();
-    assert_eq!(old, described.len(), "all values were to be of version 0");
+    assert_eq!(old, described.len(), "all values must have version 0");
     assert_scenario_is_rich(&described, &log_dir);
     assert_all_loaders_agree(&described, &log_dir);
 }
 
-/// A broker killed in the middle of its work, loaded by us and by itself.
 #[test]
-fn the_map_after_a_crash_is_what_the_restarted_broker_loads() {
+fn a_load_after_a_crash_under_load_equals_the_restarted_brokers() {
     let Some(run) = Run::begin_deep() else { return };
     let broker = run.kafka.start(run.folder.path(), "");
     let log_dir = broker.log_dir();
-    run.kafka.crash_in_a_storm(broker);
+    run.kafka.crash_under_load(broker);
     // The restarted broker writes to these logs: what the crash left is loaded before.
     let left: Vec<_> = LOADERS.iter().map(|(name, load)| (name, load(&log_dir))).collect();
 
@@ -107,10 +103,9 @@ fn the_map_after_a_crash_is_what_the_restarted_broker_loads() {
     assert_all_loaders_agree(&described, &log_dir);
 }
 
-/// A generated transaction log in place of the broker's own: the broker finds in every partition as many ids as we do,
-/// and says the same of a sample in every state.
+/// Compares the id count of every partition, and a sample of ids in each state.
 #[test]
-fn a_generated_log_is_what_a_broker_takes_it_for() {
+fn a_broker_loads_a_generated_log_as_redrive_does() {
     const PARTITIONS: u32 = 50;
     const IDS: u64 = 100_000;
     const SAMPLE: usize = 60;
@@ -173,7 +168,7 @@ fn a_generated_log_is_what_a_broker_takes_it_for() {
     assert_eq!(differences(&parse(&described), &left), [""; 0], "a sample of {} ids", left.len());
     let strays = fs::read_dir(&log_dir).expect("a log directory").filter_map(Result::ok);
     let strays = strays.filter(|entry| entry.file_name().to_string_lossy().ends_with("-stray")).count();
-    assert_eq!(strays, 0, "folders that the broker put aside");
+    assert_eq!(strays, 0, "stray directories");
     say(&format!("{} ids in 50 partitions, and a sample of {}", ours.values().sum::<usize>(), left.len()));
 }
 
@@ -184,7 +179,7 @@ fn finished_loading(line: &str) -> Option<(i32, usize)> {
     Some((after.split(' ').next()?.parse().ok()?, ids))
 }
 
-/// Guards against a driver or a broker that has come to do less than this suite is for.
+/// Guards against a workload that covers too little.
 fn assert_scenario_is_rich(described: &[Transaction], log_dir: &Path) {
     let count = |state: &str| described.iter().filter(|id| id.state == state).count();
     for (state, floor) in [("Empty", 5), ("Ongoing", 10), ("CompleteCommit", 10), ("CompleteAbort", 8)] {
@@ -194,12 +189,12 @@ fn assert_scenario_is_rich(described: &[Transaction], log_dir: &Path) {
     assert_eq!(partitions.len(), 7, "every partition holds ids: {partitions:?}");
     let segments: usize = (0..7)
         .map(|partition| log_dir.join(format!("__transaction_state-{partition}")))
-        .flat_map(|folder| fs::read_dir(folder).expect("a partition's folder"))
+        .flat_map(|dir| fs::read_dir(dir).expect("a partition's directory"))
         .filter(|entry| {
             entry.as_ref().is_ok_and(|entry| entry.path().extension().is_some_and(|e| e == "log"))
         })
         .count();
-    assert!(segments >= 14, "{segments} segments in 7 partitions: the logs were to roll");
+    assert!(segments >= 14, "{segments} segments in 7 partitions: the logs must roll");
 }
 
 fn assert_all_loaders_agree(described: &[Transaction], log_dir: &Path) {
@@ -210,7 +205,6 @@ fn assert_all_loaders_agree(described: &[Transaction], log_dir: &Path) {
     }
 }
 
-/// The times of a profile, as HdrHistogram's own Java reader finds them.
 #[test]
 fn javas_reader_opens_the_histograms_of_a_profile() {
     let Some(run) = Run::begin() else { return };
@@ -266,9 +260,8 @@ fn number_of(value: &Value) -> i64 {
     value.as_i64().expect("a number")
 }
 
-/// The comparison itself must see a change of any field.
 #[test]
-fn a_difference_in_any_field_is_seen() {
+fn the_comparison_detects_a_change_of_any_field() {
     let described = parse(concat!(
         r#"{"transactionalId":"a","partition":3,"coordinatorId":1,"state":"Ongoing","producerId":4000,"#,
         r#""producerEpoch":2,"transactionTimeoutMs":60000,"transactionStartTimeMs":1700000000000,"#,

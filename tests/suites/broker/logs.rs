@@ -1,4 +1,4 @@
-//! What a log directory holds, as a broker's clients and as this engine find it, and where the two differ.
+//! The content of a log directory as a broker serves it and as redrive reads it, and their comparison.
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::num::NonZero;
@@ -23,7 +23,7 @@ pub(crate) struct Topic {
     /// `property=value`, with commas between.
     pub(crate) settings: &'static str,
     /// Whether a broker writes to it before this engine does.
-    pub(crate) is_brokers: bool,
+    pub(crate) is_broker_written: bool,
 }
 
 /// Segments so small that every log rolls, and so many index entries that they matter. Topics called `money…` hold
@@ -33,43 +33,43 @@ pub(crate) const TOPICS: [Topic; 7] = [
         name: "plain",
         partitions: 2,
         settings: "internal.segment.bytes=16384,index.interval.bytes=256",
-        is_brokers: true,
+        is_broker_written: true,
     },
     Topic {
         name: "stamped",
         partitions: 1,
         settings: "internal.segment.bytes=8192,index.interval.bytes=300,message.timestamp.type=LogAppendTime",
-        is_brokers: true,
+        is_broker_written: true,
     },
     Topic {
         name: "repacked",
         partitions: 1,
         settings: "internal.segment.bytes=12000,index.interval.bytes=512,compression.type=lz4",
-        is_brokers: true,
+        is_broker_written: true,
     },
     Topic {
         name: "compacted",
         partitions: 1,
         settings: "internal.segment.bytes=8192,index.interval.bytes=1,segment.index.bytes=512,cleanup.policy=compact",
-        is_brokers: true,
+        is_broker_written: true,
     },
     Topic {
         name: "money",
         partitions: 2,
         settings: "internal.segment.bytes=8192,index.interval.bytes=200",
-        is_brokers: true,
+        is_broker_written: true,
     },
     Topic {
         name: "made",
         partitions: 2,
         settings: "internal.segment.bytes=10000,index.interval.bytes=4096",
-        is_brokers: false,
+        is_broker_written: false,
     },
     Topic {
         name: "money-made",
         partitions: 1,
         settings: "internal.segment.bytes=8192,index.interval.bytes=128",
-        is_brokers: false,
+        is_broker_written: false,
     },
 ];
 
@@ -159,7 +159,7 @@ pub(crate) struct FoundRecord {
     pub(crate) is_committed: bool,
 }
 
-/// What one partition holds.
+/// The content of one partition.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Found {
     /// Log start, log end, last stable offset.
@@ -175,8 +175,8 @@ pub(crate) struct Found {
 
 pub(crate) type Partitions = BTreeMap<TopicPartition, Found>;
 
-/// What the driver says that a broker serves.
-pub(crate) fn told(answer: &str) -> Partitions {
+/// Parses the output of the driver's `read` mode.
+pub(crate) fn parse_served(answer: &str) -> Partitions {
     let mut partitions = Partitions::new();
     for line in answer.lines() {
         let mut words = line.split(' ');
@@ -212,7 +212,7 @@ pub(crate) fn told(answer: &str) -> Partitions {
     partitions
 }
 
-/// What this engine finds in the logs of [`TOPICS`].
+/// Reads the logs of [`TOPICS`] with redrive.
 pub(crate) fn find(root: &LogRoot) -> Partitions {
     let logs = root.logs();
     let ours = logs.iter().filter(|log| topic_of(log.topic_partition()).is_some());
@@ -317,7 +317,7 @@ fn digest(record: &Record<'_>) -> String {
     to_hex(&sha.finalize()[..12])
 }
 
-/// Every way in which two sides differ, a sentence each.
+/// Lists the differences between the broker's view and redrive's.
 pub(crate) fn differences(theirs: &Partitions, ours: &Partitions) -> Vec<String> {
     let mut differences = Vec::new();
     let names: BTreeSet<_> = theirs.keys().chain(ours.keys()).collect();
@@ -352,7 +352,7 @@ pub(crate) fn differences(theirs: &Partitions, ours: &Partitions) -> Vec<String>
     differences
 }
 
-/// Sides whose records are as many as those of a real run: an empty load must not pass for one.
+/// Asserts minimum record counts, so that an empty workload cannot pass.
 pub(crate) fn assert_is_rich(found: &Partitions, records_min: usize, partitions: &[&str]) {
     for name in partitions {
         let of_topic = found.iter().filter(|(partition, _)| partition.topic == **name);
@@ -364,7 +364,7 @@ pub(crate) fn assert_is_rich(found: &Partitions, records_min: usize, partitions:
         if name.starts_with("money") {
             let of_topic = found.iter().filter(|(partition, _)| partition.topic == **name);
             let aborted = of_topic.flat_map(|(_, found)| &found.records).filter(|found| !found.is_committed);
-            assert!(aborted.count() >= 5, "{name} was to have aborted transactions");
+            assert!(aborted.count() >= 5, "{name} must have aborted transactions");
         }
     }
 }
@@ -383,7 +383,7 @@ pub(crate) fn complaints(broker_log: &Path) -> Vec<String> {
                 .iter()
                 .any(|word| lower.contains(word))
     };
-    // The settings, which it prints at its start, have many words. The log of the cluster is not ours.
+    // Ignore the settings that the broker prints at startup, and the metadata log.
     let is_ours = |line: &&str| !line.starts_with('\t') && !line.contains("__cluster_metadata");
     text.lines().filter(is_ours).filter(is_complaint).map(str::to_owned).collect()
 }
@@ -395,19 +395,19 @@ pub(crate) fn files_of(log_dir: &Path) -> BTreeMap<TopicPartition, BTreeMap<Stri
         .flat_map(|topic| (0..topic.partitions).map(|number| TopicPartition::new(topic.name, number)));
     partitions
         .map(|partition| {
-            let folder = log_dir.join(partition.to_string());
-            let entries = fs::read_dir(folder).expect("a partition's folder");
+            let dir = log_dir.join(partition.to_string());
+            let entries = fs::read_dir(dir).expect("a partition's directory");
             let files = entries.map(|entry| {
                 let entry = entry.expect("a name");
                 (entry.file_name().into_string().expect("a name of Kafka's"), entry.path())
             });
-            // Files of this engine's own are none of a broker's.
+            // Brokers do not write these files.
             (partition, files.filter(|(name, _)| !name.starts_with("redrive-")).collect())
         })
         .collect()
 }
 
-/// End offsets as a broker's lines say at which it loads its logs.
+/// The end offsets that a broker logs when it loads its partitions.
 pub(crate) fn ends_when_loaded(log: &str) -> BTreeMap<TopicPartition, i64> {
     let mut ends = BTreeMap::new();
     for line in log.lines() {
@@ -440,9 +440,9 @@ pub(crate) fn assert_opened(log_file: &Path, log_dir: &Path, ends: &BTreeMap<Top
     assert_eq!(complaints(log_file), [""; 0]);
 }
 
-/// The epoch under which the broker stopped: the next one tells its controller of it.
+/// The broker epoch in the clean-shutdown marker, which the next startup reports to the controller.
 pub(crate) fn broker_epoch(log_dir: &Path) -> i64 {
-    let file = fs::read(log_dir.join(".kafka_cleanshutdown")).expect("a clean stop");
+    let file = fs::read(log_dir.join(".kafka_cleanshutdown")).expect("a clean shutdown");
     CleanShutdown::parse(&file).broker_epoch.expect("an epoch")
 }
 
@@ -451,13 +451,12 @@ pub(crate) fn now_ms() -> i64 {
     i64::try_from(now.as_millis()).expect("a time")
 }
 
-/// How far a log is acknowledged, and everything below its end is replicated.
+/// Raises the high watermark to the log end, and returns it.
 pub(crate) fn acknowledge(log: &Log) -> Offset {
     log.update_high_watermark(log.log_end_offset()).expect("an offset")
 }
 
-/// Tears three logs as a loss of power may: the end of a batch is missing, zeros follow it, or a byte in the middle of
-/// the last segment is another.
+/// Damages three logs as a power loss can: a truncated batch, trailing zeros, and a changed byte in the last segment.
 pub(crate) fn tear(log_dir: &Path) {
     use std::os::unix::fs::FileExt as _;
     let files = files_of(log_dir);
@@ -480,9 +479,9 @@ pub(crate) fn tear(log_dir: &Path) {
     file.write_all_at(&[byte[0] ^ 0x10], len / 2).expect("another byte");
 }
 
-/// The same logs, indexes, producers and leader epochs; of the partitions that the broker went on with, as far as ours
-/// go: then the indexes of our last segment are left out. The broker adds the epoch under which it became the leader.
-pub(crate) fn assert_same_files(ours: &Path, theirs: &Path, gone_on: impl Fn(&TopicPartition) -> bool) {
+/// Asserts equal logs, indexes, snapshots and leader epochs. If the broker `resumed` writing to a partition, compares
+/// only up to redrive's end, without the last segment's indexes. The broker adds its own leader epoch.
+pub(crate) fn assert_same_files(ours: &Path, theirs: &Path, resumed: impl Fn(&TopicPartition) -> bool) {
     let theirs = files_of(theirs);
     let mut compared = 0;
     for (partition, files) in files_of(ours) {
@@ -496,12 +495,12 @@ pub(crate) fn assert_same_files(ours: &Path, theirs: &Path, gone_on: impl Fn(&To
             if name == "leader-epoch-checkpoint" {
                 let [ours, theirs] = [path, their_path()].map(|path| epochs(&read(path)));
                 assert!(theirs.starts_with(&ours), "{partition}: epochs {theirs:?}, ours {ours:?}");
-            } else if name.ends_with(".snapshot") && !gone_on(&partition) {
+            } else if name.ends_with(".snapshot") && !resumed(&partition) {
                 let [ours, theirs] = [path, their_path()].map(|path| producers(&read(path)));
                 assert_eq!(ours, theirs, "{partition}/{name}");
-            } else if name.ends_with(".log") || is_index && !(gone_on(&partition) && name.starts_with(last)) {
+            } else if name.ends_with(".log") || is_index && !(resumed(&partition) && name.starts_with(last)) {
                 let (ours, mut theirs) = (read(path), read(their_path()));
-                if gone_on(&partition) && !is_index {
+                if resumed(&partition) && !is_index {
                     theirs.truncate(ours.len());
                 }
                 assert!(ours == theirs, "{partition}/{name}: {} bytes, {} bytes", ours.len(), theirs.len());
@@ -510,8 +509,8 @@ pub(crate) fn assert_same_files(ours: &Path, theirs: &Path, gone_on: impl Fn(&To
             }
             compared += 1;
         }
-        if !gone_on(&partition) {
-            // Of a segment that goes anyway the broker first makes the index that the killed one did not get to.
+        if !resumed(&partition) {
+            // The broker may rebuild an index for a segment that it then deletes.
             let is_kept = |name: &&String| !name.ends_with(".deleted");
             assert_eq!(
                 files.keys().filter(is_kept).collect::<Vec<_>>(),
@@ -537,8 +536,8 @@ fn producers(file: &[u8]) -> Vec<ProducerEntry> {
 
 /// Copies a directory with all that is in it.
 pub(crate) fn copy(from: &Path, to: &Path) {
-    fs::create_dir_all(to).expect("a folder");
-    for entry in fs::read_dir(from).expect("a folder") {
+    fs::create_dir_all(to).expect("a directory");
+    for entry in fs::read_dir(from).expect("a directory") {
         let entry = entry.expect("a name");
         let target = to.join(entry.file_name());
         if entry.file_type().expect("a type").is_dir() {

@@ -1,4 +1,4 @@
-//! What this engine and a real broker make of each other's logs. See `tests/broker/README.md`.
+//! Redrive and a real broker read and write each other's logs. See `tests/broker/README.md`.
 
 #![deny(unsafe_code)]
 

@@ -1,7 +1,4 @@
-//! Markers that redrive writes into the logs of stopped brokers, as a real broker, its clients and its coordinator find them.
-//!
-//! `tests/broker/README.md` says what runs here and what it needs. Where that is missing the tests pass and say so,
-//! unless the environment variable `REDRIVE_REQUIRE` names the suite `broker`.
+//! Redrive writes markers into a stopped broker's logs, and the broker then serves them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
@@ -11,7 +8,7 @@ use std::sync::Arc;
 
 use crate::harness::{Broker, Driver, Run, say};
 use crate::logs::{
-    Partitions, assert_opened, broker_epoch, copy, ends_when_loaded, now_ms, open, strays, told,
+    Partitions, assert_opened, broker_epoch, copy, ends_when_loaded, now_ms, open, parse_served, strays,
 };
 use clap::Parser as _;
 use redrive::batch::{BatchFrame, EndTransactionMarker, MARKER_LEN, TransactionMarker};
@@ -32,20 +29,20 @@ use serde_json::Value;
 pub(crate) fn adopt(from: &Path, log_dir: &Path) {
     let to = log_dir.join(from.file_name().expect("a partition"));
     let is_kept = |name: &OsStr| name == "partition.metadata";
-    for entry in fs::read_dir(&to).expect("the broker's folder").flatten() {
+    for entry in fs::read_dir(&to).expect("the broker's directory").flatten() {
         if !is_kept(&entry.file_name()) {
             fs::remove_file(entry.path()).expect("removed");
         }
     }
-    for entry in fs::read_dir(from).expect("a folder of the corpus").flatten() {
+    for entry in fs::read_dir(from).expect("a directory of the corpus").flatten() {
         if !is_kept(&entry.file_name()) {
             fs::copy(entry.path(), to.join(entry.file_name())).expect("copied");
         }
     }
 }
 
-/// What becomes of the data at each offset, by what Kafka's tool printed of a log: whether it is committed. `open` says it of
-/// producers that have no marker yet.
+/// Whether each offset is committed, according to a `kafka-dump-log` output. `open` decides for producers without a
+/// marker.
 fn outcomes(dump: &str, open: impl Fn(i64) -> bool) -> BTreeMap<i64, bool> {
     let number = |line: &str, name: &str| -> i64 {
         let value = line.split_once(name).and_then(|(_, rest)| rest.split(' ').next());
@@ -71,8 +68,8 @@ fn outcomes(dump: &str, open: impl Fn(i64) -> bool) -> BTreeMap<i64, bool> {
     outcomes
 }
 
-fn dump_of(case: &Case, folder: &str, partition: &TopicPartition) -> String {
-    let name = format!("{folder}/{partition}/00000000000000000000.log.txt");
+fn dump_of(case: &Case, dir: &str, partition: &TopicPartition) -> String {
+    let name = format!("{dir}/{partition}/00000000000000000000.log.txt");
     case.oracle_text(&name).expect("what Kafka's tool printed")
 }
 
@@ -82,7 +79,7 @@ fn served(found: &Partitions, partition: &TopicPartition) -> BTreeMap<i64, bool>
 }
 
 pub(crate) fn read(run: &Run, broker: &Broker, topic: &str) -> Partitions {
-    told(&run.kafka.drive_by(Driver::Store, broker, "read", &[OsStr::new(topic)]))
+    parse_served(&run.kafka.drive_by(Driver::Store, broker, "read", &[OsStr::new(topic)]))
 }
 
 /// A marker without what differs from partition to partition: offset, leader epoch, checksum, times.
@@ -95,8 +92,8 @@ fn masked(marker: &[u8]) -> [u8; MARKER_LEN] {
 }
 
 /// All segments of a partition, concatenated.
-fn segments(folder: &Path) -> Vec<u8> {
-    let paths = fs::read_dir(folder).expect("a partition's folder").flatten().map(|entry| entry.path());
+fn segments(dir: &Path) -> Vec<u8> {
+    let paths = fs::read_dir(dir).expect("a partition's directory").flatten().map(|entry| entry.path());
     let mut paths: Vec<_> = paths.filter(|path| path.extension() == Some(OsStr::new("log"))).collect();
     paths.sort();
     paths.into_iter().flat_map(|path| fs::read(path).expect("a segment")).collect()
@@ -112,7 +109,7 @@ fn batches(mut log: &[u8]) -> Vec<&[u8]> {
     batches
 }
 
-// ---- decided, and not carried out ----
+// ---- decided transactions without markers ----
 
 /// The transactions whose end is written in the transaction log, with their partitions of one topic, and the open ones.
 fn decided(case: &Case, topic: &str) -> (Vec<EndedTransaction>, Vec<EndedTransaction>) {
@@ -121,7 +118,7 @@ fn decided(case: &Case, topic: &str) -> (Vec<EndedTransaction>, Vec<EndedTransac
     let (mut decided, mut open) = (Vec::new(), Vec::new());
     for outcome in &loaded.partitions {
         let partition = dir.partitions().iter().find(|one| one.topic_partition == outcome.topic_partition);
-        let log = dir.open_log(partition.expect("its folder")).expect("a log").log;
+        let log = dir.open_log(partition.expect("its directory")).expect("a log").log;
         let coordinator_epoch = log.leader_epochs().latest_epoch().expect("an epoch");
         for entry in outcome.map().expect("a map").iter() {
             let metadata = entry.expect("an entry").metadata().expect("a value");
@@ -159,15 +156,14 @@ fn end_all(root: &LogRoot, transactions: &[EndedTransaction]) {
     }
 }
 
-/// A coordinator was killed after it had decided transactions, and the broker with half of their data had no marker yet.
-/// Redrive writes the markers; a broker serves what was decided.
+/// The coordinator was killed after it decided the transactions, before one of two brokers got the markers.
 #[test]
-fn what_was_decided_is_carried_out() {
+fn a_broker_serves_the_transactions_that_redrive_completed() {
     let Some(run) = Run::begin_deep() else { return };
     let case = corpus::case("txn-state-prepared");
     let partitions = [0, 1, 2].map(|number| TopicPartition::new("orders", number));
-    let folder = run.folder.path();
-    let broker = run.kafka.start(folder, "");
+    let dir = run.folder.path();
+    let broker = run.kafka.start(dir, "");
     let log_dir = broker.log_dir();
     run.kafka.drive_by(Driver::Store, &broker, "topics", &[OsStr::new("orders:3:cleanup.policy=delete")]);
     broker.stop();
@@ -192,7 +188,7 @@ fn what_was_decided_is_carried_out() {
     };
     let ends: BTreeMap<_, _> =
         partitions.iter().map(|partition| (partition.clone(), ends(partition))).collect();
-    let broker = run.kafka.start(folder, "");
+    let broker = run.kafka.start(dir, "");
     let found = read(&run, &broker, "orders");
     let log_file = broker.log_file();
     broker.stop();
@@ -225,7 +221,7 @@ fn what_was_decided_is_carried_out() {
         .map(|one| (one.clone(), root.log(one).expect("a log").log_end_offset().0))
         .collect();
     root.close(epoch).expect("a close");
-    let broker = run.kafka.start(folder, "");
+    let broker = run.kafka.start(dir, "");
     let found = read(&run, &broker, "orders");
     let log_file = broker.log_file();
     broker.stop();
@@ -246,7 +242,7 @@ fn what_was_decided_is_carried_out() {
     say(&format!("{markers} markers carry out {} decisions", decided.len()));
 }
 
-/// Where a transaction had data with the coordinator's own broker, that broker wrote its marker there: ours say the same.
+/// Compares redrive's markers with those that the coordinator's own broker wrote for the same transactions.
 fn assert_same_as_the_brokers(case: &Case, log_dir: &Path, transactions: &[EndedTransaction]) {
     let markers_in = |dir: &Path, topic: &str| {
         let mut markers = BTreeMap::<_, BTreeSet<_>>::new();
@@ -278,7 +274,7 @@ fn assert_same_as_the_brokers(case: &Case, log_dir: &Path, transactions: &[Ended
     assert!(compared >= 10, "{compared} transactions with markers of both");
 }
 
-// ---- a transaction that hangs ----
+// ---- a hanging transaction ----
 
 /// Runs `redrive abort`, and returns its document.
 fn redrive_abort(log_dir: &Path, args: &[&str]) -> Value {
@@ -303,25 +299,26 @@ fn redrive_abort(log_dir: &Path, args: &[&str]) -> Value {
 /// Records that arrived after their marker block the last stable offset. Once redrive aborts them, a broker serves
 /// the later records and completes the other open transaction. Kafka's own tool writes the same marker.
 #[test]
-fn a_hanging_transaction_holds_nothing_back_any_more() {
+fn aborting_a_hanging_transaction_advances_the_last_stable_offset() {
     const VERSION: &str = "--feature transaction.version=0";
     const SETTINGS: [&str; 1] = ["transaction.state.log.num.partitions=1"];
     let Some(run) = Run::begin_deep() else { return };
     let case = corpus::case("data-hanging");
     let [hang, other] = [0, 1].map(|number| TopicPartition::new("hang", number));
-    let [ours, theirs, cut_off] = ["ours", "theirs", "cut-off"].map(|name| run.folder.path().join(name));
+    let [ours, theirs, interrupted] =
+        ["ours", "theirs", "interrupted"].map(|name| run.folder.path().join(name));
     let broker = run.kafka.start_with(&ours, VERSION, &SETTINGS);
     let log_dir = broker.log_dir();
     run.kafka.drive_by(Driver::Store, &broker, "topics", &[OsStr::new("hang:2:cleanup.policy=delete")]);
-    // The first one makes the topic of coordinators.
-    run.kafka.drive_by(Driver::Store, &broker, "fence", &[OsStr::new("somebody")]);
+    // The first transactional id creates `__transaction_state`.
+    run.kafka.drive_by(Driver::Store, &broker, "fence", &[OsStr::new("any-id")]);
     broker.stop();
     for partition in ["hang-0", "hang-1", "__transaction_state-0"] {
         adopt(&case.data_dirs[0].join(partition), &log_dir);
     }
     copy(&log_dir, &theirs.join("data"));
 
-    // What hangs, and what Kafka does about it while a broker runs.
+    // Abort it with Kafka's own tool, for comparison.
     let broker = run.kafka.start_with(&theirs, VERSION, &SETTINGS);
     assert_eq!(read(&run, &broker, "hang")[&hang].ends, [0, 83, 33], "before");
     let abort = ["abort", "--topic", "hang", "--partition", "0", "--start-offset", "33"];
@@ -343,9 +340,9 @@ fn a_hanging_transaction_holds_nothing_back_any_more() {
     assert_eq!(BatchFrame::new(their_marker).expect("a batch").base_offset(), Offset(83));
     assert_eq!(masked(&our_log), masked(their_marker));
 
-    // As if it had been cut off: the new segment without its last file, and in another log indexes alone.
-    copy(&log_dir, &cut_off.join("data"));
-    let rest = cut_off.join("data");
+    // Simulate an interrupted abort: the new segment lacks its last file, and another log has only the indexes.
+    copy(&log_dir, &interrupted.join("data"));
+    let rest = interrupted.join("data");
     fs::remove_file(rest.join("hang-0/00000000000000000083.index")).expect("removed");
     for suffix in ["timeindex", "txnindex", "log.cleaned"] {
         let from = rest.join(format!("hang-0/00000000000000000083.{}", suffix.trim_end_matches(".cleaned")));
@@ -366,14 +363,14 @@ fn a_hanging_transaction_holds_nothing_back_any_more() {
     assert_eq!(freed[&hang].ends, [0, 85, 85], "the coordinator has ended the honest one");
     let expected = outcomes(&dump_of(&case, "dump", &hang), |_| false);
     assert_eq!(served(&freed, &hang), expected);
-    let behind = expected.range(34..).filter(|(_, is_committed)| **is_committed).count();
-    assert!(behind > 10, "{behind} committed records lie behind");
+    let unblocked = expected.range(34..).filter(|(_, is_committed)| **is_committed).count();
+    assert!(unblocked > 10, "{unblocked} committed records follow");
 
-    let broker = run.kafka.start_with(&cut_off, VERSION, &SETTINGS);
+    let broker = run.kafka.start_with(&interrupted, VERSION, &SETTINGS);
     let recovered = read(&run, &broker, "hang");
     let (log_file, their_dir) = (broker.log_file(), broker.log_dir());
     broker.stop();
-    assert_eq!(recovered, found, "cut off, and put right by the broker");
+    assert_eq!(recovered, found, "the broker repairs an interrupted abort");
     let text = fs::read(log_file).expect("the broker's log");
     let loaded = ends_when_loaded(&String::from_utf8_lossy(&text));
     assert_eq!(ends.keys().map(|one| loaded[one]).collect::<Vec<_>>(), [84, 69]);

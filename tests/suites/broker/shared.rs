@@ -70,5 +70,5 @@ pub(crate) fn all_topics() -> Vec<&'static OsStr> {
 
 /// The topics that the broker's clients write to.
 pub(crate) fn written_topics() -> Vec<&'static str> {
-    TOPICS.iter().filter(|topic| topic.is_brokers).map(|topic| topic.name).collect()
+    TOPICS.iter().filter(|topic| topic.is_broker_written).map(|topic| topic.name).collect()
 }

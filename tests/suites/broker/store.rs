@@ -1,7 +1,4 @@
-//! Logs that a real broker and this engine write by turns, each going on where the other stopped, cleanly or not.
-//!
-//! `tests/broker/README.md` says what runs here and what it needs. Where that is missing the tests pass and say so,
-//! unless the environment variable `REDRIVE_REQUIRE` names the suite `broker`.
+//! A real broker and redrive write to the same logs in turn, after clean and unclean shutdowns.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -12,7 +9,7 @@ use std::process::{Command, Stdio};
 use crate::harness::{Driver, Run, say};
 use crate::logs::{
     self, Partitions, TOPICS, acknowledge, assert_is_rich, assert_same_files, broker_epoch, complaints, copy,
-    differences, files_of, find, now_ms, open, strays, tear, told, topic_of,
+    differences, files_of, find, now_ms, open, parse_served, strays, tear, topic_of,
 };
 use crate::shared::{self, all_topics, arguments, make_topics, written_topics};
 use redrive::batch::{BatchBuilder, BatchFrame, Compression, EndTransactionMarker, NewRecord};
@@ -23,10 +20,10 @@ use redrive_tests::logs::{Rng, reseal};
 
 /// Ids of producers that no broker of these tests gives out.
 const FIRST_PRODUCER_ID: i64 = 900_000;
-/// Where the child finds the root to which it appends until it is killed.
+/// The environment variable with the child's log directory.
 const CHILD: &str = "REDRIVE_STORE_CHILD";
 
-// ---- what redrive writes ----
+// ---- redrive's workload ----
 
 /// Appends to one log as the leader.
 struct Leader<'l> {
@@ -143,14 +140,14 @@ impl<'l> Leader<'l> {
         }
     }
 
-    /// Goes on as producers that a broker knows; says how many there are.
+    /// Appends as the broker's own idempotent producers, and returns their number.
     fn known_producers(&mut self) -> usize {
         let state = self.log.producer_state();
         let mut known = 0;
         for entry in state.entries() {
             let (id, epoch) = (entry.producer_id().0, entry.producer_epoch());
             let Some(batch) = entry.last_batch().filter(|_| id < FIRST_PRODUCER_ID) else { continue };
-            // Those that know of markers have transactional ids, and their coordinator in the broker.
+            // Producers with markers are transactional, and belong to the broker's coordinator.
             if entry.coordinator_epoch() < 0 && entry.current_txn_first_offset().is_none() {
                 self.sequences.insert(id, batch.metadata.last_sequence + 1);
                 let bytes = self.batch(Compression::Snappy, Some((id, epoch)), false);
@@ -180,7 +177,7 @@ impl<'l> Leader<'l> {
         }
     }
 
-    /// Everything that fits the topic.
+    /// Runs the workload for this topic.
     fn everything(&mut self) {
         match self.log.topic_partition().topic.as_str() {
             topic if topic.starts_with("money") => self.transactions(20),
@@ -195,22 +192,21 @@ impl<'l> Leader<'l> {
 
 // ---- the tests ----
 
-/// A broker writes, redrive goes on, the broker goes on, redrive opens the result: each finds what the other left.
 #[test]
-fn broker_and_redrive_go_on_where_the_other_stopped_cleanly() {
+fn the_broker_and_redrive_continue_each_others_logs_after_a_clean_shutdown() {
     let Some(run) = Run::begin() else { return };
-    let folder = run.folder.path();
+    let dir = run.folder.path();
     let (log_dir, answers) = shared::workload(&run);
-    let served = told(&answers.served);
+    let served = parse_served(&answers.served);
     assert_is_rich(&served, 50, &written_topics());
 
     let broker_epoch = broker_epoch(&log_dir);
     let (root, recovery) = open(&log_dir, now_ms());
     assert!(recovery.was_clean && recovery.partitions.values().all(|done| done.segments.is_empty()));
-    assert_eq!(differences(&served, &find(&root)), [""; 0], "what the broker left");
+    assert_eq!(differences(&served, &find(&root)), [""; 0], "the logs that the broker wrote");
     let mut known = 0;
     for log in root.logs() {
-        if topic_of(log.topic_partition()).is_none_or(|topic| !topic.is_brokers) {
+        if topic_of(log.topic_partition()).is_none_or(|topic| !topic.is_broker_written) {
             continue;
         }
         let before = log.log_end_offset();
@@ -222,18 +218,18 @@ fn broker_and_redrive_go_on_where_the_other_stopped_cleanly() {
         leader.everything();
         assert_eq!(acknowledge(&log).0, before.0 + leader.appended, "{}", log.topic_partition());
     }
-    assert!(known >= 6, "{known} producers of the broker went on: at least two in each of three logs");
+    assert!(known >= 6, "{known} producers of the broker resumed: at least two in each of three logs");
     let ours = find(&root);
     root.close(broker_epoch).expect("a close");
     assert_is_rich(&ours, 250, &["plain", "stamped", "repacked", "compacted", "money"]);
-    assert_broker_goes_on(&run, folder, &ours, How::Cleanly);
+    assert_broker_continues(&run, dir, &ours, Shutdown::Clean);
 }
 
 /// Redrive writes whole logs into the empty directories of a stopped broker.
 #[test]
-fn a_broker_goes_on_with_logs_that_redrive_wrote_from_their_first_byte() {
+fn a_broker_continues_logs_that_redrive_created() {
     let Some(run) = Run::begin_deep() else { return };
-    let folder = run.folder.path();
+    let dir = run.folder.path();
     let log_dir = shared::empty_topics(&run);
 
     let broker_epoch = broker_epoch(&log_dir);
@@ -263,7 +259,7 @@ fn a_broker_goes_on_with_logs_that_redrive_wrote_from_their_first_byte() {
     let ours = find(&root);
     root.close(broker_epoch).expect("a close");
     assert_is_rich(&ours, 150, &TOPICS.map(|topic| topic.name));
-    assert_broker_goes_on(&run, folder, &ours, How::Cleanly);
+    assert_broker_continues(&run, dir, &ours, Shutdown::Clean);
 }
 
 /// A broker is killed while it appends, and some of its logs are torn, as by a loss of power. Redrive recovers them, and
@@ -278,7 +274,7 @@ fn redrive_recovers_a_killed_brokers_logs_as_the_broker_does() {
     let written = written_topics();
     run.kafka.drive_by(Driver::Store, &broker, "write", &arguments(&written));
     run.kafka.crash_in_a_storm_of(Driver::Store, broker, &arguments(&written));
-    assert!(!log_dir.join(".kafka_cleanshutdown").exists(), "the broker was to be killed");
+    assert!(!log_dir.join(".kafka_cleanshutdown").exists(), "the broker shut down cleanly");
     tear(&log_dir);
     copy(&log_dir, &theirs_dir.join("data"));
 
@@ -290,20 +286,20 @@ fn redrive_recovers_a_killed_brokers_logs_as_the_broker_does() {
         .map(|log| (log.topic_partition().clone(), acknowledge(log).0))
         .filter(|(partition, _)| topic_of(partition).is_some())
         .collect();
-    let cut = recovery.partitions.values().filter(|done| done.lost_records()).count();
-    assert!(cut >= 3, "{cut} logs were cut, three were torn");
+    let truncated = recovery.partitions.values().filter(|done| done.lost_records()).count();
+    assert!(truncated >= 3, "{truncated} logs were truncated, three were torn");
     let mut ours = find(&root);
     root.close(-1).expect("a close");
     assert_indexes_are_sane(&run, &log_dir);
 
     let broker = run.kafka.start(&theirs_dir, "");
-    let mut theirs = told(&run.kafka.drive_by(Driver::Store, &broker, "read", &all_topics()));
+    let mut theirs = parse_served(&run.kafka.drive_by(Driver::Store, &broker, "read", &all_topics()));
     let log_file = broker.log_file();
     let their_dir = broker.log_dir();
     broker.stop();
     let torn = complaints(&log_file);
     assert!(torn.len() >= 3, "a broker complains of three torn logs: {torn:?}");
-    // What the broker itself says of each log's end, before its coordinator ends transactions.
+    // The end offsets that the broker logs, before its coordinator ends transactions.
     let text = fs::read(&log_file).expect("the broker's log");
     let loaded = ends_when_loaded(&String::from_utf8_lossy(&text));
     assert_eq!(loaded, ends, "the ends that the broker logs");
@@ -329,11 +325,11 @@ fn a_broker_recovers_a_killed_redrives_logs_as_redrive_does() {
     let log_dir = shared::empty_topics(&run);
 
     let acknowledged = append_until_killed(&log_dir);
-    assert!(!log_dir.join(".kafka_cleanshutdown").exists(), "the child was to be killed");
+    assert!(!log_dir.join(".kafka_cleanshutdown").exists(), "the child shut down cleanly");
     let index_files = files_of(&log_dir).into_values().flatten().filter(|(name, _)| name.ends_with(".index"));
     let lengths: Vec<_> = index_files.map(|(_, path)| path.metadata().expect("a file").len()).collect();
     let reserved = lengths.iter().filter(|&&length| length == 10 << 20).count();
-    assert!(reserved >= 4, "index files were to be left at their reserved length: {lengths:?}");
+    assert!(reserved >= 4, "index files must stay preallocated: {lengths:?}");
     copy(&log_dir, &copy_dir);
 
     let (root, recovery) = open(&copy_dir, now_ms());
@@ -348,10 +344,10 @@ fn a_broker_recovers_a_killed_redrives_logs_as_redrive_does() {
         let recovered = ours[partition].ends[1];
         assert!(recovered >= *end, "{partition}: {end} was acknowledged, {recovered} recovered");
     }
-    assert_broker_goes_on(&run, theirs_dir, &ours, How::Recovering(&copy_dir));
+    assert_broker_continues(&run, theirs_dir, &ours, Shutdown::Killed(&copy_dir));
 }
 
-/// The other process of the test above: appends to all logs by turns and says how far it is, until it is killed.
+/// The child process of the test above. It appends to all logs in turn and prints their end offsets.
 #[test]
 fn child_that_appends_until_it_is_killed() {
     let Some(log_dir) = std::env::var_os(CHILD) else { return };
@@ -391,7 +387,7 @@ fn child_that_appends_until_it_is_killed() {
 /// Runs the child, kills it, and returns the ends that it had acknowledged.
 fn append_until_killed(log_dir: &Path) -> BTreeMap<TopicPartition, i64> {
     const LINES_MIN: usize = 900;
-    let mut child = Command::new(std::env::current_exe().expect("this very program"))
+    let mut child = Command::new(std::env::current_exe().expect("the test binary"))
         .args(["--exact", "store::child_that_appends_until_it_is_killed", "--nocapture", "--test-threads=1"])
         .env(CHILD, log_dir)
         .stdin(Stdio::null())
@@ -417,12 +413,11 @@ fn append_until_killed(log_dir: &Path) -> BTreeMap<TopicPartition, i64> {
     ends
 }
 
-/// The comparison must see a record whose value, time or place was changed, and a missing one.
 #[test]
-fn a_changed_record_is_seen() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
+fn the_comparison_detects_a_changed_or_missing_record() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let partition = TopicPartition::new("plain", 0);
-    let (root, _) = open(folder.path(), now_ms());
+    let (root, _) = open(dir.path(), now_ms());
     let log = root.create(&partition, None, logs::config_of(&partition), now_ms()).expect("a log");
     let mut leader = Leader::of(&log, 0);
     for codec in [Compression::None, Compression::None, Compression::Zstd] {
@@ -430,85 +425,85 @@ fn a_changed_record_is_seen() {
         leader.append(&bytes, AppendOrigin::Client);
     }
     acknowledge(&log);
-    let told = find(&root);
+    let original = find(&root);
     root.close(1).expect("a close");
     drop(log);
-    assert_eq!(told[&partition].records.len(), leader_count(&told, &partition));
-    assert_eq!(differences(&told, &find(&open(folder.path(), now_ms()).0)), [""; 0]);
+    assert_eq!(original[&partition].records.len(), leader_count(&original, &partition));
+    assert_eq!(differences(&original, &find(&open(dir.path(), now_ms()).0)), [""; 0]);
 
-    let path = folder.path().join("plain-0/00000000000000000000.log");
+    let path = dir.path().join("plain-0/00000000000000000000.log");
     let whole = fs::read(&path).expect("a log");
     let plant = |bytes: Vec<u8>| {
         fs::write(&path, bytes).expect("written");
-        differences(&told, &find(&open(folder.path(), now_ms()).0))
+        differences(&original, &find(&open(dir.path(), now_ms()).0))
     };
     assert_eq!(plant(with_another_key(&whole)).len(), 1, "a key");
-    // The leader epoch lies outside the checksum, and is that of every record of the batch.
+    // The leader epoch is outside the checksum, and is that of every record of the batch.
     let mut bytes = whole.clone();
     bytes[15] ^= 1;
     let epochs = plant(bytes).len();
     let records = BatchFrame::parse(&whole).expect("a batch").0.records_count();
     assert_eq!(epochs, usize::try_from(records).expect("few"), "an epoch");
 
-    let mut fewer = told.clone();
+    let mut fewer = original.clone();
     let found = fewer.get_mut(&partition).expect("the partition");
     found.records.pop();
     found.ends[1] -= 1;
-    assert_eq!(differences(&told, &fewer).len(), 2);
-    assert_eq!(differences(&told, &Partitions::new()).len(), 1);
+    assert_eq!(differences(&original, &fewer).len(), 2);
+    assert_eq!(differences(&original, &Partitions::new()).len(), 1);
 }
 
 fn leader_count(found: &Partitions, partition: &TopicPartition) -> usize {
     usize::try_from(found[partition].ends[1]).expect("an offset")
 }
 
-// ---- what the tests share ----
+// ---- helpers ----
 
-/// How redrive stopped.
+/// Shutdown redrive stopped.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum How<'p> {
-    Cleanly,
-    /// Here lies what redrive recovered of a copy.
-    Recovering(&'p Path),
+enum Shutdown<'p> {
+    Clean,
+    /// Holds the path of a copy that redrive recovered.
+    Killed(&'p Path),
 }
 
-/// A broker starts on what redrive left, finds in it what redrive did, and goes on; then redrive finds what the broker
-/// made of it. A record that is changed afterwards is seen.
-fn assert_broker_goes_on(run: &Run, folder: &Path, ours: &Partitions, how: How<'_>) {
-    let log_dir = folder.join("data");
-    if how == How::Cleanly {
+/// Asserts that a broker serves redrive's logs and appends to them, and that redrive then reads the same. Also checks
+/// that a changed record is detected.
+fn assert_broker_continues(run: &Run, dir: &Path, ours: &Partitions, shutdown: Shutdown<'_>) {
+    let log_dir = dir.join("data");
+    if shutdown == Shutdown::Clean {
         assert_indexes_are_sane(run, &log_dir);
     }
-    let broker = run.kafka.start(folder, "");
-    let served = told(&run.kafka.drive_by(Driver::Store, &broker, "read", &all_topics()));
-    assert_eq!(differences(&served, ours), [""; 0], "what redrive left");
-    let gone_on = told(&run.kafka.drive_by(Driver::Store, &broker, "go-on", &all_topics()));
+    let broker = run.kafka.start(dir, "");
+    let served = parse_served(&run.kafka.drive_by(Driver::Store, &broker, "read", &all_topics()));
+    assert_eq!(differences(&served, ours), [""; 0], "the logs that redrive wrote");
+    let resumed = parse_served(&run.kafka.drive_by(Driver::Store, &broker, "resume", &all_topics()));
     let log_file = broker.log_file();
     broker.stop();
     let text = fs::read(&log_file).expect("the broker's log");
     let loaded = ends_when_loaded(&String::from_utf8_lossy(&text));
     assert_eq!(loaded, ours.iter().map(|(partition, found)| (partition.clone(), found.ends[1])).collect());
-    match how {
-        How::Cleanly => assert_eq!(complaints(&log_file), [""; 0]),
-        How::Recovering(copy) => assert_same_files(copy, &log_dir, |_| true),
+    match shutdown {
+        Shutdown::Clean => assert_eq!(complaints(&log_file), [""; 0]),
+        Shutdown::Killed(copy) => assert_same_files(copy, &log_dir, |_| true),
     }
     assert_eq!(strays(&log_dir), [""; 0]);
-    for (partition, found) in &gone_on {
-        assert!(found.ends[1] >= ours[partition].ends[1] + 2, "{partition} was to be gone on with");
+    for (partition, found) in &resumed {
+        assert!(found.ends[1] >= ours[partition].ends[1] + 2, "{partition} was not appended to");
     }
 
     let broker_epoch = broker_epoch(&log_dir);
     let (root, recovery) = open(&log_dir, now_ms());
     assert!(recovery.was_clean && recovery.partitions.values().all(|done| done.segments.is_empty()));
-    assert_eq!(differences(&gone_on, &find(&root)), [""; 0], "what the broker left");
+    assert_eq!(differences(&resumed, &find(&root)), [""; 0], "the logs that the broker wrote");
     root.close(broker_epoch).expect("a close");
     assert_indexes_are_sane(run, &log_dir);
-    let records: usize = gone_on.values().map(|found| found.records.len()).sum();
-    say(&format!("{records} records in {} partitions are the same on both sides", gone_on.len()));
+    let records: usize = resumed.values().map(|found| found.records.len()).sum();
+    say(&format!("{records} records in {} partitions are the same on both sides", resumed.len()));
 
     let path = log_dir.join("plain-0/00000000000000000000.log");
     fs::write(&path, with_another_key(&fs::read(&path).expect("a log"))).expect("written");
-    let seen = differences(&gone_on, &find(&open(&log_dir, now_ms()).0));
+    let seen = differences(&resumed, &find(&open(&log_dir, now_ms()).0));
     assert!(seen.len() == 1 && seen[0].contains("plain-0, a record"), "a changed record: {seen:?}");
 }
 
@@ -529,31 +524,31 @@ fn with_another_key(log: &[u8]) -> Vec<u8> {
     }
 }
 
-/// Kafka's own tool finds nothing to say against the offset and time indexes, nor against any of their entries.
+/// Asserts that `kafka-dump-log` accepts the offset and time indexes.
 fn assert_indexes_are_sane(run: &Run, log_dir: &Path) {
     let is_index = |name: &str| name.ends_with(".index") || name.ends_with(".timeindex");
     let files = files_of(log_dir).into_values().flatten();
     let indexes: Vec<PathBuf> = files.filter(|(name, _)| is_index(name)).map(|(_, path)| path).collect();
     assert!(indexes.len() >= 40, "{} index files", indexes.len());
     let report = run.kafka.dump_log(&["--index-sanity-check"], &indexes);
-    let (mut passed, mut said) = (0, Vec::new());
+    let (mut passed, mut problems) = (0, Vec::new());
     for line in report.lines().filter(|line| !line.starts_with("Dumping ")) {
         let is_empty = |path: &str| fs::metadata(path).is_ok_and(|file| file.len() == 0);
         if line.ends_with(" passed sanity check.") || line.strip_suffix(" is empty.").is_some_and(is_empty) {
             passed += 1;
         } else {
-            said.push(line);
+            problems.push(line);
         }
     }
-    assert_eq!((passed, said), (indexes.len(), vec![]));
+    assert_eq!((passed, problems), (indexes.len(), vec![]));
     // Every entry against the log that it points into.
     let report = run.kafka.dump_log(&["--verify-index-only"], &indexes);
-    let is_news = |line: &&str| !line.starts_with("Dumping ") && !line.ends_with(" is empty.");
-    let said: Vec<_> = report.lines().filter(is_news).collect();
-    assert_eq!(said, [""; 0]);
+    let is_complaint = |line: &&str| !line.starts_with("Dumping ") && !line.ends_with(" is empty.");
+    let problems: Vec<_> = report.lines().filter(is_complaint).collect();
+    assert_eq!(problems, [""; 0]);
 }
 
-/// End offsets of our logs as the broker says at which it loads them.
+/// The end offsets that the broker logs for the test topics.
 fn ends_when_loaded(log: &str) -> BTreeMap<TopicPartition, i64> {
     let mut ends = logs::ends_when_loaded(log);
     ends.retain(|partition, _| topic_of(partition).is_some());

@@ -1,10 +1,10 @@
-//! What a transaction coordinator says of its ids, what this engine loads of them, and where the two differ.
+//! Transactions as a coordinator describes them and as redrive loads them, and their comparison.
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use serde_json::Value;
 
-/// What both sides know of a transactional id, under the names of DescribeTransactions.
+/// A transactional id, with the fields of DescribeTransactions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Transaction {
     pub(crate) transactional_id: String,
@@ -19,7 +19,7 @@ pub(crate) struct Transaction {
     pub(crate) topic_partitions: BTreeSet<(String, i32)>,
 }
 
-/// What a load of `__transaction_state` finds, ids in any order.
+/// Loads `__transaction_state` with redrive.
 pub(crate) fn load_redrive(log_dir: &Path) -> Vec<Transaction> {
     let loaded = redrive::replay(log_dir).expect("a log directory").run().expect("a load");
     let mut transactions = Vec::new();
@@ -82,7 +82,7 @@ fn number<T: TryFrom<i64>>(value: &Value) -> T {
     number.unwrap_or_else(|| panic!("{value} is no number of its field's width"))
 }
 
-/// What a coordinator makes of an id that it loads: a decision that was written is carried out.
+/// Completes a prepared transaction, as a coordinator does after loading it.
 pub(crate) fn completed(mut found: Transaction) -> Transaction {
     let complete = match found.state.as_str() {
         "PrepareCommit" => "CompleteCommit",
@@ -94,7 +94,7 @@ pub(crate) fn completed(mut found: Transaction) -> Transaction {
     found
 }
 
-/// Every way in which a loaded list departs from the coordinator's answer, a sentence each.
+/// Lists the differences between the coordinator's response and a load.
 pub(crate) fn differences(described: &[Transaction], loaded: &[Transaction]) -> Vec<String> {
     let mut found: BTreeMap<&str, Vec<&Transaction>> = BTreeMap::new();
     for transaction in loaded {

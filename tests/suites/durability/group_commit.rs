@@ -13,14 +13,14 @@ use redrive_tests::harness::log::{bounds, memory, range};
 use crate::support::{BY_COUNT, append, config, done, syncs};
 
 #[test]
-fn a_group_is_synced_once_it_is_large_enough() {
-    let (place, storage) = memory();
-    let log = place.open(&config());
+fn a_group_is_synced_at_its_append_byte_or_time_limit() {
+    let (dir, storage) = memory();
+    let log = dir.open(&config());
     let syncer = Syncer::start(NonZero::<usize>::MIN).expect("a thread");
     log.set_durability(Durability::Group(BY_COUNT), Some(syncer)).expect("set");
     let before = syncs(&storage, ".log");
     let first = [append(&log), append(&log)];
-    assert_eq!(first.each_ref().map(done), [None, None], "two are not enough, and the time has not come");
+    assert_eq!(first.each_ref().map(done), [None, None], "no limit is reached yet");
     let third = append(&log);
     third.ticket.wait().expect("durable");
     assert_eq!(first.each_ref().map(done), [Some(true); 2]);
@@ -38,22 +38,22 @@ fn a_group_is_synced_once_it_is_large_enough() {
     let by_time = GroupCommit { appends: 100, interval: Duration::from_millis(1), ..BY_COUNT };
     let syncer = Syncer::start(NonZero::<usize>::MIN).expect("a thread");
     log.set_durability(Durability::Group(by_time), Some(syncer)).expect("set");
-    append(&log).ticket.wait().expect("durable, after a while");
+    append(&log).ticket.wait().expect("durable after the interval");
 }
 
 #[test]
-fn a_group_without_a_syncer_is_refused() {
-    let (place, _) = memory();
-    let log = place.open(&config());
+fn group_commit_without_a_syncer_is_refused() {
+    let (dir, _) = memory();
+    let log = dir.open(&config());
     let refused = log.set_durability(Durability::Group(GroupCommit::default()), None);
     assert!(matches!(refused, Err(Error::Config { .. })), "{refused:?}");
     assert_eq!(log.durability(), Durability::PageCache);
 }
 
 #[test]
-fn many_threads_share_syncs() {
-    let (place, storage) = memory();
-    let log = place.open(&LogConfig { segment_bytes: 1 << 20, ..config() });
+fn concurrent_appends_share_syncs() {
+    let (dir, storage) = memory();
+    let log = dir.open(&LogConfig { segment_bytes: 1 << 20, ..config() });
     let syncer = Syncer::start(NonZero::new(2).expect("two")).expect("threads");
     log.set_durability(Durability::Group(GroupCommit::default()), Some(syncer)).expect("set");
     std::thread::scope(|scope| {
@@ -74,9 +74,9 @@ fn many_threads_share_syncs() {
 }
 
 #[test]
-fn another_syncer_or_other_bounds_leave_nobody_waiting() {
-    let (place, _) = memory();
-    let log = place.open(&config());
+fn changing_the_syncer_or_the_limits_completes_waiting_tickets() {
+    let (dir, _) = memory();
+    let log = dir.open(&config());
     let idle = Syncer::without_threads();
     log.set_durability(Durability::Group(GroupCommit::default()), Some(idle)).expect("set");
     drop(append(&log));

@@ -12,13 +12,15 @@ use redrive::sync::{Durability, NotDurable, Syncer, WhyNotDurable};
 use redrive::types::{Offset, TopicPartition};
 use redrive_tests::harness::log::{NOW, bounds, lead, lead_at, memory, range, request, state};
 
-use crate::support::{MODES, after_power_losses, append, config, crashing, crashing_by, done, open};
+use crate::support::{
+    MODES, after_power_losses, append, config, crash_storage, done, open, seeded_crash_storage,
+};
 
 #[test]
-fn a_sync_that_fails_ends_all_tickets_and_the_next_start_writes_everything_again() {
+fn a_failed_sync_fails_pending_tickets_and_poisons_the_log() {
     for mode in MODES {
-        let (place, storage) = memory();
-        let log = place.open(&config());
+        let (dir, storage) = memory();
+        let log = dir.open(&config());
         let syncer = Syncer::without_threads();
         log.set_durability(mode, Some(Arc::clone(&syncer))).expect("set");
         append(&log);
@@ -40,12 +42,12 @@ fn a_sync_that_fails_ends_all_tickets_and_the_next_start_writes_everything_again
                     panic!("{:?}", appended.ticket.status());
                 };
                 assert!(reason.contains(".log"), "{reason}");
-                // Not even the note could be written.
+                // The failure marker could not be written either.
                 assert!(reason.contains("restart the machine"), "{reason}");
             }
         }
         assert!(log.is_poisoned());
-        assert_eq!(bounds(&log), [(0, 0)], "what was not synced is not seen");
+        assert_eq!(bounds(&log), [(0, 0)], "unsynced records are hidden");
         let refused = lead_at(&log, &range(0, 0), 0, NOW).expect_err("poisoned");
         let AppendError::Log(Error::Poisoned { reason, .. }) = refused else { panic!("{refused}") };
         assert!(reason.contains("cannot sync"), "{reason}");
@@ -54,35 +56,35 @@ fn a_sync_that_fails_ends_all_tickets_and_the_next_start_writes_everything_again
 }
 
 #[test]
-fn what_a_failed_sync_left_in_the_page_cache_is_written_again() {
-    let storage = crashing();
+fn reopening_after_a_failed_sync_rewrites_the_cached_data() {
+    let storage = crash_storage();
     let log = open(&storage, &state(true)).0;
     log.set_durability(Durability::OnFlush, None).expect("set");
     append(&log);
     log.sync().expect("synced");
     append(&log);
     storage.set_fault(storage.operations(), CrashFault::Io);
-    log.sync().expect_err("a sync that fails");
+    log.sync().expect_err("the sync fails");
     drop(log);
     assert!(storage.content("/log/t-0/redrive-sync-failed").is_some());
-    // In the same boot: the cache shows both records, the device has one.
+    // Without a reboot, the page cache has both records and the disk has one.
     let (log, recovery) = open(&storage, &state(true));
-    assert!(recovery.sync_had_failed, "although it was said to be closed");
+    assert!(recovery.sync_had_failed, "despite the clean-shutdown flag");
     assert_eq!((log.durable_offset(), log.log_end_offset()), (Offset(2), Offset(2)));
     assert!(storage.content("/log/t-0/redrive-sync-failed").is_none());
     drop(log);
     after_power_losses(&storage, |log, _| assert_eq!(bounds(&log), [(0, 0), (1, 1)]));
 
-    // The same without the note: the double is not too kind.
+    // Without the failure marker the record can be lost, so the simulated storage is strict enough.
     let lost = AtomicUsize::new(0);
     for seed in 0..8 {
-        let storage = crashing_by(seed);
+        let storage = seeded_crash_storage(seed);
         storage.sabotage(Sabotage::Forget("redrive-sync-failed"));
         let log = open(&storage, &state(true)).0;
         log.set_durability(Durability::OnFlush, None).expect("set");
         append(&log);
         storage.set_fault(storage.operations(), CrashFault::Io);
-        log.sync().expect_err("a sync that fails");
+        log.sync().expect_err("the sync fails");
         drop(log);
         storage.kill();
         let (log, recovery) = open(&storage, &state(false));
@@ -97,22 +99,21 @@ fn what_a_failed_sync_left_in_the_page_cache_is_written_again() {
 }
 
 #[test]
-fn a_fault_of_a_file_that_is_no_log() {
-    let (place, storage) = memory();
-    let log = place.open(&config());
+fn a_failed_index_sync_poisons_the_log_and_keeps_the_recovery_point() {
+    let (dir, storage) = memory();
+    let log = dir.open(&config());
     lead(&log, &range(0, 0));
-    storage.inject(place.path("00000000000000000000.index"), Fault::Sync);
+    storage.inject(dir.path("00000000000000000000.index"), Fault::Sync);
     log.flush(Offset(1)).expect_err("the index cannot be synced");
     assert!(log.is_poisoned());
     assert_eq!((log.recovery_point(), bounds(&log)), (Offset(0), vec![(0, 0)]));
 }
 
-/// What a caller can tell apart.
 #[test]
-fn errors_say_what_the_system_said() {
+fn io_errors_keep_the_kind_that_the_system_reported() {
     for kind in [ErrorKind::ReadOnlyFilesystem, ErrorKind::StorageFull, ErrorKind::NotFound] {
-        let (place, storage) = memory();
-        let log = place.open(&config());
+        let (dir, storage) = memory();
+        let log = dir.open(&config());
         lead(&log, &range(0, 0));
         storage.refuse_from(storage.operations().len(), kind);
         let failed = lead_at(&log, &range(0, 0), 0, NOW).expect_err("refused");
@@ -121,32 +122,32 @@ fn errors_say_what_the_system_said() {
         assert_eq!(bounds(&log), [(0, 0)]);
     }
     // A directory that vanishes under an open log.
-    let place = redrive_tests::harness::log::on_disk();
-    let log = place.open(&config());
+    let dir = redrive_tests::harness::log::on_disk();
+    let log = dir.open(&config());
     log.set_durability(Durability::EachAppend, None).expect("set");
     lead(&log, &range(0, 0));
-    std::fs::remove_dir_all(&place.directory).expect("removed");
+    std::fs::remove_dir_all(&dir.directory).expect("removed");
     let gone = (0..10).find_map(|_| lead_at(&log, &range(0, 0), 0, NOW).err()).expect("a roll fails");
     let AppendError::Log(Error::Io { source, .. }) = &gone else { panic!("{gone}") };
     assert_eq!(source.kind(), ErrorKind::NotFound);
-    assert!(log.is_poisoned() && !bounds(&log).is_empty(), "what is mapped can be read");
+    assert!(log.is_poisoned() && !bounds(&log).is_empty(), "mapped segments stay readable");
 }
 
-/// In a process of its own, as the limit holds for all of one.
+/// Runs in a child process, because the limit applies to the whole process.
 #[test]
-fn out_of_descriptors() {
-    let place = redrive_tests::harness::log::on_disk();
+fn running_out_of_descriptors_refuses_the_append_and_loses_nothing() {
+    let dir = redrive_tests::harness::log::on_disk();
     let program = std::env::current_exe().expect("this program");
     let script = "ulimit -n 24 && exec \"$0\" --exact io_errors::child_without_descriptors --nocapture";
     let mut child = std::process::Command::new("sh");
-    child.arg("-c").arg(script).arg(program).env("REDRIVE_CHILD_DIR", &place.directory);
+    child.arg("-c").arg(script).arg(program).env("REDRIVE_CHILD_DIR", &dir.directory);
     let output = child.output().expect("a child");
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     assert!(output.status.success(), "{text}\n{}", String::from_utf8_lossy(&output.stderr));
     assert!(text.contains("refused with EMFILE"), "{text}");
     // Nothing that was acknowledged is lost.
     let acknowledged = text.lines().filter(|line| *line == "appended").count();
-    let (log, _) = place.open_unclean(&config());
+    let (log, _) = dir.open_unclean(&config());
     assert!(acknowledged > 0 && bounds(&log).len() == acknowledged, "{acknowledged}");
 }
 
@@ -170,5 +171,5 @@ fn child_without_descriptors() {
             Err(other) => panic!("{other}"),
         }
     }
-    panic!("there were descriptors enough");
+    panic!("the descriptor limit was never reached");
 }

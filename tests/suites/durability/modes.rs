@@ -1,4 +1,4 @@
-//! What each durability mode promises, who is told of it and when, and what a storage that loses things leaves.
+//! The guarantees of each durability mode.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,9 +11,9 @@ use redrive_tests::harness::log::{NOW, bounds, memory, produced, request};
 use crate::support::{MODES, append, config, done, syncs};
 
 #[test]
-fn in_the_page_cache_mode_an_append_is_done_at_once_and_nothing_is_synced() {
-    let (place, storage) = memory();
-    let log = place.open(&config());
+fn page_cache_mode_completes_appends_at_once_without_a_sync() {
+    let (dir, storage) = memory();
+    let log = dir.open(&config());
     for end in 1..9 {
         let appended = append(&log);
         assert_eq!((done(&appended), appended.ticket.offset()), (Some(true), Offset(end)));
@@ -26,25 +26,29 @@ fn in_the_page_cache_mode_an_append_is_done_at_once_and_nothing_is_synced() {
 }
 
 #[test]
-fn each_append_is_synced_before_it_returns() {
-    let (place, storage) = memory();
-    let log = place.open(&config());
+fn each_append_mode_syncs_before_the_append_returns() {
+    let (dir, storage) = memory();
+    let log = dir.open(&config());
     append(&log);
     log.set_durability(Durability::EachAppend, None).expect("set");
-    assert_eq!((syncs(&storage, ".log"), log.durable_offset()), (1, Offset(1)), "what was there, too");
+    assert_eq!(
+        (syncs(&storage, ".log"), log.durable_offset()),
+        (1, Offset(1)),
+        "earlier appends are synced too"
+    );
     for end in 2..5 {
         let appended = append(&log);
         assert_eq!((done(&appended), log.durable_offset()), (Some(true), Offset(end)));
     }
-    // Indexes are left to a start after a crash.
+    // Indexes are not synced: recovery rebuilds them.
     assert_eq!((syncs(&storage, ".log"), syncs(&storage, "index")), (4, 0));
     assert_eq!(log.recovery_point(), Offset(0));
 }
 
 #[test]
-fn the_owner_flushes() {
-    let (place, storage) = memory();
-    let log = place.open(&config());
+fn on_flush_mode_completes_tickets_up_to_the_flushed_offset() {
+    let (dir, storage) = memory();
+    let log = dir.open(&config());
     log.set_durability(Durability::OnFlush, None).expect("set");
     let appended: Vec<Appended> = (0..3).map(|_| append(&log)).collect();
     assert_eq!(syncs(&storage, ".log"), 0);
@@ -59,10 +63,10 @@ fn the_owner_flushes() {
 }
 
 #[test]
-fn readers_and_the_high_watermark_see_what_is_synced() {
+fn synced_modes_hide_unsynced_records_from_readers_and_the_high_watermark() {
     for mode in MODES {
-        let (place, _) = memory();
-        let log = place.open(&config());
+        let (dir, _) = memory();
+        let log = dir.open(&config());
         let syncer = Syncer::without_threads();
         log.set_durability(mode, Some(Arc::clone(&syncer))).expect("set");
         (0..2).for_each(|_| drop(append(&log)));
@@ -72,20 +76,20 @@ fn readers_and_the_high_watermark_see_what_is_synced() {
         assert_eq!(log.update_high_watermark(Offset(2)).expect("an offset"), Offset(seen as i64));
         log.increment_high_watermark(Offset(2)).expect("an offset");
         assert_eq!(log.high_watermark(), Offset(seen as i64));
-        let held = log.snapshot();
+        let view = log.snapshot();
         log.sync().expect("synced");
         assert_eq!(bounds(&log).len(), 2);
         log.increment_high_watermark(Offset(2)).expect("an offset");
         assert_eq!(log.high_watermark(), Offset(2));
-        let read = held.read(Offset(0), 1 << 20, ReadUpTo::LogEnd, true).expect("a read");
-        assert_eq!(read.bytes.is_empty(), seen == 0, "what was held stays what it was");
+        let read = view.read(Offset(0), 1 << 20, ReadUpTo::LogEnd, true).expect("a read");
+        assert_eq!(read.bytes.is_empty(), seen == 0, "an earlier view is unchanged");
     }
 }
 
 #[test]
-fn a_duplicate_is_as_durable_as_what_it_repeats() {
-    let (place, _) = memory();
-    let log = place.open(&config());
+fn a_duplicate_append_completes_when_the_original_is_durable() {
+    let (dir, _) = memory();
+    let log = dir.open(&config());
     log.set_durability(Durability::OnFlush, None).expect("set");
     let send = || {
         let result = log.append_as_leader(&mut produced(0, 1, 7, 0, 0).encode(), &request(0, NOW));
@@ -101,8 +105,8 @@ fn a_duplicate_is_as_durable_as_what_it_repeats() {
 #[test]
 fn rolled_segments_are_flushed_in_the_background() {
     for durability in [Durability::PageCache, Durability::Group(GroupCommit::default())] {
-        let (place, _) = memory();
-        let log = place.open(&config());
+        let (dir, _) = memory();
+        let log = dir.open(&config());
         let syncer = Syncer::without_threads();
         log.set_durability(durability, Some(Arc::clone(&syncer))).expect("set");
         (0..8).for_each(|_| drop(append(&log)));

@@ -13,12 +13,12 @@ use redrive::sync::Durability;
 use redrive::types::{Offset, TopicPartition};
 use redrive_tests::harness::log::{NOW, bounds, lead, produced, producers, state};
 
-use crate::support::{after_power_losses, append, config, crashing, open};
+use crate::support::{after_power_losses, append, config, crash_storage, open};
 
 #[test]
-fn fc_89_names_reach_the_device() {
-    // A segment by rolling, its first sync, a crash: it is there.
-    let storage = crashing();
+fn a_synced_segment_survives_power_loss_only_with_a_directory_sync() {
+    // A rolled segment survives after its first sync.
+    let storage = crash_storage();
     let log = open(&storage, &state(true)).0;
     log.set_durability(Durability::OnFlush, None).expect("set");
     append(&log);
@@ -30,8 +30,8 @@ fn fc_89_names_reach_the_device() {
         assert_eq!(bounds(&log), [(0, 0), (1, 1)]);
         assert_eq!(log.segment_base_offsets(), [Offset(0), Offset(1)]);
     });
-    // Without the sync of the directory it need not be.
-    let storage = crashing();
+    // Without the directory sync it can be lost.
+    let storage = crash_storage();
     let log = open(&storage, &state(true)).0;
     storage.sabotage(Sabotage::NoDirectorySync);
     log.set_durability(Durability::OnFlush, None).expect("set");
@@ -60,13 +60,11 @@ fn partition() -> TopicPartition {
     TopicPartition::new("t", 0)
 }
 
-/// (a), (d): after a crash at any point of startup, the next startup is unclean and assumes no unsynced data is
-/// durable.
 #[test]
-fn fc_76_over_a_crash_at_every_change_of_a_start() {
+fn a_crash_at_any_point_of_startup_loses_no_synced_record() {
     for (is_clean, is_power_loss) in [(true, true), (true, false), (false, true), (false, false)] {
         for at in 0.. {
-            let storage = crashing();
+            let storage = crash_storage();
             let root = open_root(&storage).expect("a root");
             let log = root.create(&partition(), None, config(), NOW).expect("a log");
             (0..7).for_each(|_| drop(append(&log)));
@@ -80,7 +78,7 @@ fn fc_76_over_a_crash_at_every_change_of_a_start() {
             storage.kill();
             storage.set_fault(at, CrashFault::Stop);
             let opened = open_root(&storage);
-            let is_through = opened.is_ok();
+            let has_finished = opened.is_ok();
             drop(opened);
             if is_power_loss {
                 storage.power_loss(at as u64);
@@ -91,18 +89,16 @@ fn fc_76_over_a_crash_at_every_change_of_a_start() {
             let log = root.log(&partition()).expect("a log");
             assert_eq!(bounds(&log).len(), 7, "clean {is_clean}, change {at}");
             assert!(log.recovery_point() <= Offset(7));
-            if is_through {
+            if has_finished {
                 break;
             }
         }
     }
 }
 
-/// (b): a start that fails before a directory was recovered leaves no sign of a clean shutdown. (c): a recovery point
-/// above the end counts as the end.
 #[test]
-fn fc_76_over_a_start_that_fails() {
-    let storage = crashing();
+fn a_failed_startup_leaves_no_clean_shutdown_marker() {
+    let storage = crash_storage();
     let root = open_root(&storage).expect("a root");
     let log = root.create(&partition(), None, config(), NOW).expect("a log");
     (0..3).for_each(|_| drop(append(&log)));
@@ -117,15 +113,15 @@ fn fc_76_over_a_start_that_fails() {
     assert_eq!(bounds(&root.log(&partition()).expect("a log")).len(), 3);
     drop(root);
     storage.kill();
+    // A recovery point above the log end is lowered to the end.
     let (log, _) = open(&storage, &LogState { recovery_point: Offset(100), ..state(false) });
     assert_eq!((log.recovery_point(), log.log_end_offset()), (Offset(3), Offset(3)));
 }
 
-/// A snapshot that a power loss left in any state is replaced by an older one or none, and the state is the same.
 #[test]
-fn fc_78_over_a_crash() {
+fn producer_state_is_rebuilt_if_power_loss_corrupts_the_snapshots() {
     for seed in 0..64 {
-        let storage = crashing();
+        let storage = crash_storage();
         let log = open(&storage, &state(true)).0;
         for sequence in 0..5 {
             lead(&log, &produced(0, 1, 1, 0, sequence));

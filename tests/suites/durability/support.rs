@@ -44,23 +44,23 @@ pub(crate) fn syncs(storage: &MemoryStorage, suffix: &str) -> usize {
     storage.operations().iter().filter(|operation| is_sync(operation)).count()
 }
 
-/// The durable content after a power loss.
-pub(crate) fn after_power_losses(storage: &CrashStorage, look: impl Fn(Log, LogRecovery)) {
+/// Checks the log after each of 64 different power losses.
+pub(crate) fn after_power_losses(storage: &CrashStorage, check: impl Fn(Log, LogRecovery)) {
     for seed in 0..64 {
         storage.power_loss(seed);
         let (log, recovery) = open(storage, &state(false));
-        look(log, recovery);
+        check(log, recovery);
         storage.kill();
     }
 }
 
-pub(crate) fn crashing() -> CrashStorage {
-    crashing_by(1)
+pub(crate) fn crash_storage() -> CrashStorage {
+    seeded_crash_storage(1)
 }
 
-pub(crate) fn crashing_by(seed: u64) -> CrashStorage {
+pub(crate) fn seeded_crash_storage(seed: u64) -> CrashStorage {
     let storage = CrashStorage::new(seed);
-    storage.create_dir(Path::new("/log")).expect("a folder");
+    storage.create_dir(Path::new("/log")).expect("a directory");
     storage.sync_directory(Path::new("/")).expect("synced");
     storage.kill();
     storage

@@ -14,21 +14,21 @@ use redrive_tests::harness::log::{NOW, memory};
 
 use crate::support::{append, config, done, syncs};
 
-struct Count(AtomicUsize);
+struct WakeCount(AtomicUsize);
 
-impl Wake for Count {
+impl Wake for WakeCount {
     fn wake(self: Arc<Self>) {
         self.0.fetch_add(1, Ordering::SeqCst);
     }
 }
 
 #[test]
-fn a_ticket_is_a_future() {
-    let (place, _) = memory();
-    let log = place.open(&config());
+fn a_polled_ticket_wakes_its_task_once_unless_it_was_dropped() {
+    let (dir, _) = memory();
+    let log = dir.open(&config());
     log.set_durability(Durability::OnFlush, None).expect("set");
     let (first, second) = (append(&log).ticket, append(&log).ticket);
-    let count = Arc::new(Count(AtomicUsize::new(0)));
+    let count = Arc::new(WakeCount(AtomicUsize::new(0)));
     let waker = Waker::from(Arc::clone(&count));
     let context = &mut Context::from_waker(&waker);
     let mut first = pin!(first);
@@ -36,7 +36,7 @@ fn a_ticket_is_a_future() {
         assert!(first.as_mut().poll(context).is_pending());
     }
     {
-        // One that is dropped is not woken.
+        // A dropped ticket is not woken.
         let mut second = pin!(second);
         assert!(second.as_mut().poll(context).is_pending());
     }
@@ -46,34 +46,33 @@ fn a_ticket_is_a_future() {
 }
 
 #[test]
-fn callbacks_run_once_in_order_and_even_if_one_panics() {
-    let (place, _) = memory();
-    let log = place.open(&config());
+fn callbacks_run_once_and_in_order_even_if_one_panics() {
+    let (dir, _) = memory();
+    let log = dir.open(&config());
     log.set_durability(Durability::OnFlush, None).expect("set");
-    let (tell, told) = mpsc::channel();
+    let (sender, results) = mpsc::channel();
     for number in 0..4 {
-        let tell = tell.clone();
+        let sender = sender.clone();
         append(&log).ticket.on_done(move |result| {
-            tell.send((number, result.is_ok())).expect("somebody listens");
+            sender.send((number, result.is_ok())).expect("a receiver");
             assert_ne!(number, 1, "this one panics");
         });
     }
     log.flush(Offset(3)).expect("flushed");
-    assert_eq!(told.try_iter().collect::<Vec<_>>(), [(0, true), (1, true), (2, true)]);
+    assert_eq!(results.try_iter().collect::<Vec<_>>(), [(0, true), (1, true), (2, true)]);
     log.flush(Offset(4)).expect("flushed");
-    assert_eq!(told.try_iter().collect::<Vec<_>>(), [(3, true)]);
+    assert_eq!(results.try_iter().collect::<Vec<_>>(), [(3, true)]);
     let at_once = append(&log).ticket;
     log.sync().expect("synced");
-    let tell_at_once = tell.clone();
-    at_once.on_done(move |result| tell_at_once.send((9, result.is_ok())).expect("somebody listens"));
-    assert_eq!(told.try_iter().collect::<Vec<_>>(), [(9, true)]);
+    let late_sender = sender.clone();
+    at_once.on_done(move |result| late_sender.send((9, result.is_ok())).expect("a receiver"));
+    assert_eq!(results.try_iter().collect::<Vec<_>>(), [(9, true)]);
 }
 
-/// What a callback does: raise the high watermark, for a record may be seen once it is durable.
 #[test]
-fn a_callback_may_use_the_log() {
-    let (place, _) = memory();
-    let log = Arc::new(place.open(&config()));
+fn a_callback_may_raise_the_high_watermark_without_deadlock() {
+    let (dir, _) = memory();
+    let log = Arc::new(dir.open(&config()));
     log.set_durability(Durability::OnFlush, None).expect("set");
     let raise = |appended: Appended| {
         let own = Arc::clone(&log);
@@ -85,7 +84,7 @@ fn a_callback_may_use_the_log() {
     assert_eq!(log.high_watermark(), Offset(1));
     raise(append(&log));
     raise(append(&log));
-    log.truncate_to(Offset(2), NOW).expect("cut");
+    log.truncate_to(Offset(2), NOW).expect("truncated");
     assert_eq!(log.high_watermark(), Offset(2));
     raise(append(&log));
     log.set_durability(Durability::PageCache, None).expect("set");
@@ -96,9 +95,9 @@ fn a_callback_may_use_the_log() {
 }
 
 #[test]
-fn a_truncation_ends_the_tickets_above_it() {
-    let (place, _) = memory();
-    let log = place.open(&config());
+fn truncation_fails_the_tickets_above_it() {
+    let (dir, _) = memory();
+    let log = dir.open(&config());
     log.set_durability(Durability::OnFlush, None).expect("set");
     let appended: Vec<Appended> = (0..4).map(|_| append(&log)).collect();
     log.truncate_to(Offset(2), NOW).expect("truncated");
@@ -111,7 +110,7 @@ fn a_truncation_ends_the_tickets_above_it() {
     };
     assert!(matches!(reason, WhyNotDurable::Truncated(Offset(2))), "{reason}");
     assert_eq!(log.durable_offset(), Offset(2));
-    // Others have these offsets now.
+    // New appends reuse these offsets.
     let again = append(&log);
     assert_eq!(done(&again), None);
     assert_eq!(done(&appended[2]), Some(false));
@@ -123,22 +122,22 @@ fn a_truncation_ends_the_tickets_above_it() {
 }
 
 #[test]
-fn tickets_of_a_log_that_goes_away_end() {
-    let (place, storage) = memory();
-    let log = place.open(&config());
+fn dropping_or_closing_a_log_resolves_its_tickets() {
+    let (dir, storage) = memory();
+    let log = dir.open(&config());
     log.set_durability(Durability::OnFlush, None).expect("set");
     let last = append(&log);
     drop(log);
     let Some(Err(NotDurable { reason: WhyNotDurable::Closed, .. })) = last.ticket.status() else {
         panic!("{:?}", last.ticket.status());
     };
-    let (log, _) = place.open_unclean(&config());
+    let (log, _) = dir.open_unclean(&config());
     log.set_durability(Durability::OnFlush, None).expect("set");
     let last = append(&log);
     log.close().expect("closed");
     assert_eq!((done(&last), log.durable_offset()), (Some(true), Offset(2)));
-    // What waits for a syncer is still done.
-    let log = place.open(&config());
+    // A ticket that waits for the syncer still completes.
+    let log = dir.open(&config());
     let syncer = Syncer::start(NonZero::<usize>::MIN).expect("a thread");
     log.set_durability(Durability::Group(GroupCommit::default()), Some(syncer)).expect("set");
     let before = syncs(&storage, ".log");

@@ -13,10 +13,10 @@ use redrive_tests::harness::log::{NOW, bounds, lead, lead_at, produced, producer
 use crate::support::{append, open};
 
 #[test]
-fn fc_79_over_a_crash() {
+fn a_short_write_changes_no_producer_state_and_the_retry_is_not_a_duplicate() {
     for seed in 0..64 {
         let storage = CrashStorage::new(seed);
-        storage.create_dir(Path::new("/log")).expect("a folder");
+        storage.create_dir(Path::new("/log")).expect("a directory");
         storage.sync_directory(Path::new("/")).expect("synced");
         let log = open(&storage, &state(true)).0;
         for sequence in 0..5 {
@@ -27,7 +27,7 @@ fn fc_79_over_a_crash() {
         storage.set_fault(storage.operations(), CrashFault::ShortWrite);
         assert!(lead_at(&log, &produced(0, 1, 1, 0, 5), 0, NOW).is_err());
         assert_eq!(producers(&log), before);
-        assert!(log.roll(NOW).is_err() && log.close().is_err(), "no snapshot is taken of it");
+        assert!(log.roll(NOW).is_err() && log.close().is_err(), "a failed log takes no snapshot");
         drop(log);
         if seed % 2 == 0 {
             storage.power_loss(seed);
@@ -42,11 +42,11 @@ fn fc_79_over_a_crash() {
 }
 
 #[test]
-fn a_full_device_leaves_the_log_readable_and_the_append_absent() {
+fn a_full_disk_leaves_the_log_readable_and_the_append_absent() {
     for mode in [Durability::PageCache, Durability::EachAppend, Durability::OnFlush] {
         for seed in 0..32 {
             let storage = CrashStorage::new(seed);
-            storage.create_dir(Path::new("/log")).expect("a folder");
+            storage.create_dir(Path::new("/log")).expect("a directory");
             let log = open(&storage, &state(true)).0;
             log.set_durability(mode, None).expect("set");
             append(&log);
@@ -54,12 +54,12 @@ fn a_full_device_leaves_the_log_readable_and_the_append_absent() {
             storage.set_fault(storage.operations(), CrashFault::DiskFull);
             // Some of several batches fit.
             let bytes: Vec<u8> = (1..4).flat_map(|offset| range(offset, offset).encode()).collect();
-            let full = log.append_as_follower(&bytes, 1, NOW).expect_err("no room");
+            let full = log.append_as_follower(&bytes, 1, NOW).expect_err("the disk is full");
             let AppendError::Log(Error::Io { source, .. }) = &full else { panic!("{full}") };
             assert_eq!(source.kind(), ErrorKind::StorageFull);
             assert_eq!(bounds(&log), [(0, 0)]);
             assert!(log.is_poisoned());
-            // What was appended before can still become durable.
+            // Earlier appends can still become durable.
             log.sync().expect("synced");
             drop(log);
             storage.clear_fault();

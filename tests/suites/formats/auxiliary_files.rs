@@ -1,4 +1,4 @@
-//! Index files, producer snapshots and small text files against bytes whose meaning Kafka's own classes established.
+//! Index files, producer snapshots and small text files, checked against vectors from Kafka's own classes.
 
 use redrive::log_dir::checkpoint::{LeaderEpochCheckpoint, OffsetCheckpoint, PartitionMetadata};
 use redrive::producer_state::{ProducerEntry, ProducerSnapshot};
@@ -22,7 +22,7 @@ fn base_offset(vector: &Value) -> Offset {
 }
 
 #[test]
-fn offset_index() {
+fn an_offset_index_round_trips_and_ignores_preallocation() {
     let vector = &vectors::group("indexes")["offset_index"];
     let (base, file) = (base_offset(vector), hex_of(vector));
     let index = OffsetIndex::new(base, &file);
@@ -31,7 +31,7 @@ fn offset_index() {
     let entries: Vec<_> = shown.iter().map(|entry| json!([entry.offset.0, entry.position])).collect();
     assert_eq!(json!(entries), vector["entries"]);
     assert!(index.entries_used(17_001).eq(shown.iter().copied()));
-    assert_eq!(index.entries_used(17_000).count(), 2, "the last one points behind the log");
+    assert_eq!(index.entries_used(17_000).count(), 2, "the last one points past the end of the log");
 
     let mut written = Vec::new();
     shown.iter().for_each(|entry| entry.encode(base, &mut written).expect("fits"));
@@ -45,7 +45,7 @@ fn offset_index() {
 }
 
 #[test]
-fn time_index() {
+fn a_time_index_round_trips_and_ignores_preallocation() {
     let vector = &vectors::group("indexes")["time_index"];
     let (base, file) = (base_offset(vector), hex_of(vector));
     let index = TimeIndex::new(base, &file);
@@ -63,11 +63,11 @@ fn time_index() {
     let padded = TimeIndex::new(base, &written);
     assert!(padded.entries_used().eq(shown.iter().copied()));
     assert!(padded.entries_as_kafka_tool().eq(shown.iter().copied()));
-    assert!(padded.check().is_err(), "Kafka's check takes padding for damage");
+    assert!(padded.check().is_err(), "Kafka's check rejects padding");
 }
 
 #[test]
-fn transaction_index() {
+fn transaction_index_entries_round_trip() {
     for vector in vectors::list("txn_index_entries") {
         let file = hex_of(vector);
         let index = TransactionIndex::new(Offset(0), &file);
@@ -89,7 +89,7 @@ fn transaction_index() {
     }
 }
 
-/// A snapshot's entry in the words of the vectors.
+/// A snapshot's entry in the vectors' format.
 fn entry_json(entry: &ProducerEntry) -> Value {
     let (last_sequence, last_offset, offset_delta) = entry
         .last_batch
@@ -107,7 +107,7 @@ fn entry_json(entry: &ProducerEntry) -> Value {
 }
 
 #[test]
-fn producer_snapshots() {
+fn producer_snapshots_round_trip() {
     for vector in vectors::list("producer_snapshots") {
         let file = hex_of(vector);
         let snapshot = ProducerSnapshot::parse(&file).expect("a valid snapshot");
@@ -124,7 +124,7 @@ fn producer_snapshots() {
 }
 
 #[test]
-fn damaged_producer_snapshots() {
+fn corrupt_producer_snapshots_are_refused() {
     for vector in vectors::list("producer_snapshots_invalid") {
         assert_eq!(vector["kafka_result"], "CorruptSnapshotException");
         assert!(ProducerSnapshot::parse(&hex_of(vector)).is_err(), "{}", vector["name"]);
@@ -132,7 +132,7 @@ fn damaged_producer_snapshots() {
 }
 
 #[test]
-fn text_files() {
+fn checkpoint_and_metadata_files_round_trip() {
     let file = |name: &str| vectors::named("text_files", name);
 
     let vector = file("replication-offset-checkpoint");
@@ -154,11 +154,11 @@ fn text_files() {
     assert_eq!(vectors::to_hex(&metadata.topic_id.0), text(vector, "topic_id_hex"));
     assert_eq!(metadata.encode(), text(vector, "text"));
 
-    assert_eq!(vectors::list("text_files").len(), 3, "another kind of file has come");
+    assert_eq!(vectors::list("text_files").len(), 3, "an untested kind of file was added");
 }
 
 #[test]
-fn text_files_in_every_form() {
+fn unusual_text_files_are_read_or_refused_as_in_kafka() {
     const REFUSED: &str = "refused";
     for vector in vectors::list("text_files_read") {
         let file = text(vector, "text").as_bytes();
@@ -175,7 +175,7 @@ fn text_files_in_every_form() {
             other => panic!("{other}"),
         };
         let kafka = match text(vector, "kafka_result") {
-            // Kafka takes any labels; here a file with wrong ones is another file.
+            // Kafka accepts any labels; redrive refuses wrong ones.
             _ if text(vector, "text").starts_with("foo:") => REFUSED,
             result if result.contains("Exception") => REFUSED,
             result => result,
@@ -184,7 +184,7 @@ fn text_files_in_every_form() {
     }
 }
 
-/// What Kafka's dump tool prints of one file, from what the engine reads in it.
+/// Formats the engine's reading of a file as `kafka-dump-log` does.
 fn dump(name: &str, base: Offset, file: &[u8]) -> Option<String> {
     let lines: Vec<String> = match name.split_once('.')?.1 {
         "index" => OffsetIndex::new(base, file)
@@ -239,7 +239,7 @@ fn snapshot_line(entry: &ProducerEntry) -> String {
 }
 
 #[test]
-fn files_of_a_partition_as_kafkas_tool_shows_them() {
+fn indexes_and_snapshots_have_the_entries_that_kafka_dump_log_prints() {
     let golden = vectors::group("golden_log_dir");
     let mut compared = 0;
     for run in golden["dumps"].as_array().expect("dumps") {

@@ -1,4 +1,4 @@
-//! Every codec there and back, and what decompression may cost.
+//! Round trips through every codec, and the limits of decompression.
 
 use redrive::batch::{
     BatchBuilder, BatchFrame, Compression, CompressionFault, Decompressor, Limits, NewRecord, RecordsFault,
@@ -40,7 +40,7 @@ fn build(compression: Compression, values: &[Vec<u8>]) -> Vec<u8> {
 }
 
 #[test]
-fn every_codec_comes_back() {
+fn every_codec_round_trips() {
     for compression in Compression::ALL.into_iter().filter(|codec| codec.is_supported()) {
         for values in contents() {
             let bytes = build(compression, &values);
@@ -55,21 +55,24 @@ fn every_codec_comes_back() {
             assert!(read.iter().eq(values.iter()), "{compression}");
 
             // The reference model reads the same.
-            let twin = naive::next_batch(&bytes, bytes.len() as u64).expect("valid").expect("a batch");
-            let payload = twin.decompress(64 << 20).expect("decompressed");
-            let twin_read: Vec<_> =
-                twin.records(&payload).expect("records").into_iter().map(|record| record.value).collect();
+            let reference = naive::next_batch(&bytes, bytes.len() as u64).expect("valid").expect("a batch");
+            let payload = reference.decompress(64 << 20).expect("decompressed");
+            let reference_read: Vec<_> = reference
+                .records(&payload)
+                .expect("records")
+                .into_iter()
+                .map(|record| record.value)
+                .collect();
             assert!(
-                twin_read.iter().copied().eq(values.iter().map(|value| Some(&value[..]))),
+                reference_read.iter().copied().eq(values.iter().map(|value| Some(&value[..]))),
                 "{compression}"
             );
         }
     }
 }
 
-/// What another encoder wrote, in each of Kafka's framings.
 #[test]
-fn every_codec_of_the_independent_writer_is_read() {
+fn the_independent_writers_output_is_read_in_every_framing() {
     for codec in Codec::ALL {
         let compression = Compression::from_id(codec.id() as u8).expect("a codec");
         if !compression.is_supported() {
@@ -90,9 +93,8 @@ fn every_codec_of_the_independent_writer_is_read() {
     }
 }
 
-/// The limit is the number of bytes that may come out, inclusive.
 #[test]
-fn limit_is_exact() {
+fn the_decompression_limit_is_exact_and_inclusive() {
     let values = vec![vec![0; 5000], vec![1; 3000]];
     let plain = build(Compression::None, &values);
     let decompressed_bytes = plain.len() - 61;
@@ -113,9 +115,8 @@ fn limit_is_exact() {
     }
 }
 
-/// Any byte of a compressed block changed: read as something or refused, never a panic, and never more than the limit.
 #[test]
-fn damaged_streams_end() {
+fn a_corrupt_stream_is_refused_or_stays_within_the_limit() {
     let limits = Limits::default().with_decompressed_bytes_max(1 << 20);
     let (mut refused, mut read) = (0, 0);
     for codec in Codec::ALL {
@@ -144,13 +145,13 @@ fn damaged_streams_end() {
                 }
             }
         }
-        for cut in 0..packed.len() {
-            // A cut stream is damage, but a snappy stream may end between blocks, and no byte at all is no stream.
-            let result = decompressor.decompress(compression, &packed[..cut], &limits);
+        for kept in 0..packed.len() {
+            // A truncated stream is refused, except that a snappy stream may end between blocks.
+            let result = decompressor.decompress(compression, &packed[..kept], &limits);
             let is_short = result.as_ref().is_ok_and(|bytes| bytes.len() < plain.len());
             assert!(
                 result.is_err() || (compression == Compression::Snappy && is_short),
-                "{codec:?} cut at {cut}"
+                "{codec:?} truncated at {kept}"
             );
         }
     }

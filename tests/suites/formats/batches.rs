@@ -1,4 +1,4 @@
-//! Record batches and legacy messages against bytes whose meaning Kafka's own classes established.
+//! Record batches and legacy messages, checked against vectors from Kafka's own classes.
 
 use redrive::batch::legacy::LegacyMessage;
 use redrive::batch::{
@@ -26,7 +26,7 @@ fn records_of(vector: &Value) -> &[Value] {
     vector["decoded"]["records"].as_array().expect("records")
 }
 
-/// What the vectors say of a batch's records, or why they cannot be read.
+/// A batch's records in the vectors' format, or the error.
 fn records_json(batch: &Batch<'_>) -> Result<Vec<Value>, String> {
     let mut decompressor = Decompressor::new();
     let records = batch.records(&mut decompressor, &Limits::default()).map_err(|fault| fault.to_string())?;
@@ -51,7 +51,7 @@ fn records_json(batch: &Batch<'_>) -> Result<Vec<Value>, String> {
 }
 
 #[test]
-fn record_batches_are_read() {
+fn batch_headers_and_records_decode_as_in_kafka() {
     let mut control_records = 0;
     for vector in vectors::list("record_batches") {
         let (bytes, decoded) = (hex_of(vector), &vector["decoded"]);
@@ -93,10 +93,9 @@ fn record_batches_are_read() {
     assert!(control_records >= 6, "{control_records}");
 }
 
-/// What Kafka's own writers make of the same records, to the byte. Compressed bytes differ between encoders, and
-/// bits that no writer sets cannot be asked for.
+/// Skips compressed batches, whose bytes depend on the encoder, and reserved bits, which the builder cannot set.
 #[test]
-fn plain_record_batches_are_rebuilt() {
+fn uncompressed_batches_are_rebuilt_byte_for_byte() {
     let mut rebuilt = 0;
     for vector in vectors::list("record_batches") {
         let decoded = &vector["decoded"];
@@ -120,8 +119,7 @@ fn plain_record_batches_are_rebuilt() {
         if let Some(horizon) = decoded["delete_horizon_ms"].as_i64() {
             builder.delete_horizon(horizon);
         }
-        // With append time a reader gives every record that time. What was stored before are the times of
-        // `plain_three`, whose records these are.
+        // With LogAppendTime, a reader reports that time for every record. The stored times are those of `plain_three`.
         let is_append_time = decoded["timestamp_type"] == "LogAppendTime";
         let times = if is_append_time {
             builder.log_append_time(int(decoded, "max_timestamp"));
@@ -154,7 +152,7 @@ fn plain_record_batches_are_rebuilt() {
     assert_eq!(rebuilt, 18);
 }
 
-/// What we make of the bytes of a file: batch by batch as far as they go, then why it ends.
+/// Reads a file. Returns the result of each batch, and the error that ended the file, if any.
 fn walk(bytes: &[u8]) -> (Vec<Result<usize, String>>, Option<String>) {
     let (mut rest, mut batches) = (bytes, Vec::new());
     loop {
@@ -172,11 +170,9 @@ fn walk(bytes: &[u8]) -> (Vec<Result<usize, String>>, Option<String>) {
     }
 }
 
-/// The decision on each damaged batch, where ours is Kafka's: `valid, records read=N`, or refused. Where a file
-/// reader of Kafka goes on with what we refuse, the vector is named here with the reason.
 #[test]
-fn invalid_batches_are_refused() {
-    // Kafka's file reader takes any magic above 2 for 2 and looks at no other header field by itself.
+fn invalid_batches_are_refused_as_in_kafka() {
+    // Kafka's file reader accepts these: it treats any magic above 2 as 2, and checks no other header field.
     let ours_only = ["magic_3", "last_offset_delta_negative"];
     let mut decided = 0;
     for vector in vectors::list("invalid_batches") {
@@ -208,7 +204,7 @@ fn invalid_batches_are_refused() {
             for (count, outcome) in counts.iter().zip(&expected) {
                 assert!(outcome.ends_with(count), "{what}, Kafka {kafka:?}");
             }
-            // What Kafka neither reads nor reaches is refused, not skipped.
+            // A batch that Kafka does not read is refused, not skipped.
             let is_whole = batches.iter().all(Result::is_ok) && end.is_none();
             assert_eq!(
                 is_whole,
@@ -221,9 +217,8 @@ fn invalid_batches_are_refused() {
     assert_eq!(decided, 33);
 }
 
-/// STOP and REFUSE are told apart where a batch begins: too few bytes is no bad length.
 #[test]
-fn stops_and_refusals_are_different_faults() {
+fn an_incomplete_batch_and_a_bad_length_are_different_errors() {
     let prefix = |name: &str| {
         let bytes = hex_of(vectors::named("invalid_batches", name));
         FramePrefix::parse(&bytes, bytes.len() as u64)
@@ -267,7 +262,7 @@ fn compressed_variants_are_read_or_refused_as_by_kafka() {
 }
 
 #[test]
-fn legacy_messages_are_read() {
+fn legacy_messages_decode_as_in_kafka() {
     for vector in vectors::list("legacy_messages") {
         let (bytes, decoded) = (hex_of(vector), &vector["decoded"]);
         let (message, rest) = LegacyMessage::parse(&bytes).expect("a message");
@@ -289,7 +284,7 @@ fn legacy_messages_are_read() {
         });
         assert_eq!(read, *decoded, "{}", name(vector));
 
-        // No batch of magic 2, and every changed byte after the CRC is noticed.
+        // It is not a format 2 batch, and the CRC detects every changed byte.
         assert!(matches!(BatchFrame::parse(&bytes), Err(FrameFault::Magic { magic: 0 | 1 })));
         for at in 17..bytes.len() {
             let mut changed = bytes.clone();
@@ -300,13 +295,12 @@ fn legacy_messages_are_read() {
     }
 }
 
-/// The checksum of known bytes, in the place where a batch has it.
 #[test]
-fn crc32c_of_known_bytes() {
+fn the_batch_checksum_is_crc32c() {
     for vector in vectors::list("crc32c") {
         let data = vectors::bytes(vector, "data_hex").expect("hex");
         let expected = vector["crc"].as_u64().expect("a checksum") as u32;
-        // A batch's CRC begins at its attributes: give the bytes after a header and take the header out again.
+        // The CRC also covers the header from the attributes on, so combine the two checksums.
         let header_only = BatchBuilder::new(Offset(0)).build().expect("built");
         let mut batch = [&header_only[..], &data].concat();
         let length = (batch.len() - LOG_OVERHEAD) as i32;
@@ -320,10 +314,9 @@ fn crc32c_of_known_bytes() {
     }
 }
 
-/// Variable-length integers as they stand in records: the timestamp delta is a 64-bit one, the offset delta a
-/// 32-bit one.
+/// The timestamp delta is a 64-bit varint, and the offset delta a 32-bit one.
 #[test]
-fn varints_in_records() {
+fn record_varints_decode_and_encode_as_in_kafka() {
     let varints = vectors::group("varints");
     // A record around raw bytes of the two deltas.
     let read = |timestamp_delta: &[u8], offset_delta: &[u8]| {
@@ -372,7 +365,7 @@ fn varints_in_records() {
     }
     for vector in list("rejected") {
         let bytes = hex_of(&vector);
-        // What ends inside the integer here runs into the next field, so only the endless ones are refused for sure.
+        // A truncated varint continues into the next field, so only overlong ones are certain to be refused.
         if bytes.len() < 5 {
             continue;
         }
@@ -380,8 +373,7 @@ fn varints_in_records() {
             if vector["kind"] == "zigzag_varlong64" { read(&bytes, &[0]) } else { read(&[0], &bytes) };
         assert!(result.is_err(), "{vector}: {result:?}");
     }
-    // Every value comes back from our own writer in the shortest form, which `plain_record_batches_are_rebuilt` and
-    // the independent writer agree on.
+    // The builder writes the shortest form, as the independent writer does.
     for value in [0, 1, -1, 63, 64, -64, -65, i64::from(i32::MAX), i64::MAX - 1] {
         let mut builder = BatchBuilder::new(Offset(0));
         let record = |timestamp| NewRecord { timestamp, ..NewRecord::default() };

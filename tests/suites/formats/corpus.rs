@@ -1,4 +1,4 @@
-//! Every index, snapshot and small text file that real brokers left behind: read, judged, and written back.
+//! Indexes, snapshots and text files written by real brokers.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -13,8 +13,8 @@ use redrive::types::Offset;
 use redrive_tests::corpus;
 
 fn files_under(dir: &Path, files: &mut Vec<PathBuf>) {
-    for entry in fs::read_dir(dir).expect("a readable folder") {
-        let path = entry.expect("a readable folder").path();
+    for entry in fs::read_dir(dir).expect("a readable directory") {
+        let path = entry.expect("a readable directory").path();
         if path.is_dir() {
             files_under(&path, files);
         } else {
@@ -23,7 +23,7 @@ fn files_under(dir: &Path, files: &mut Vec<PathBuf>) {
     }
 }
 
-/// Checks one file and returns its kind; `None` for a kind that is not looked at here.
+/// Checks one file and returns its kind, or `None` for a kind that is not checked here.
 fn check(path: &Path, unclean: bool) -> Option<&'static str> {
     let name = path.file_name().and_then(|name| name.to_str()).expect("a plain name");
     let file = fs::read(path).expect("a readable file");
@@ -40,8 +40,8 @@ fn check(path: &Path, unclean: bool) -> Option<&'static str> {
             }
             assert!(file.starts_with(&written), "{shown}");
             let padding = &file[written.len()..];
-            assert!(padding.iter().all(|&byte| byte == 0), "{shown}: only zeros behind the entries used");
-            assert!(unclean || padding.is_empty(), "{shown}: trimmed by a clean stop");
+            assert!(padding.iter().all(|&byte| byte == 0), "{shown}: only zeros after the entries used");
+            assert!(unclean || padding.is_empty(), "{shown}: trimmed by a clean shutdown");
             "index"
         }
         "timeindex" => {
@@ -53,8 +53,8 @@ fn check(path: &Path, unclean: bool) -> Option<&'static str> {
             }
             assert!(file.starts_with(&written), "{shown}");
             let padding = &file[written.len()..];
-            assert!(padding.iter().all(|&byte| byte == 0), "{shown}: only zeros behind the entries used");
-            assert!(unclean || padding.is_empty(), "{shown}: trimmed by a clean stop");
+            assert!(padding.iter().all(|&byte| byte == 0), "{shown}: only zeros after the entries used");
+            assert!(unclean || padding.is_empty(), "{shown}: trimmed by a clean shutdown");
             "timeindex"
         }
         "txnindex" => {
@@ -107,7 +107,7 @@ fn check(path: &Path, unclean: bool) -> Option<&'static str> {
 }
 
 #[test]
-fn every_file_of_real_brokers() {
+fn every_auxiliary_file_of_the_corpus_is_valid_and_round_trips() {
     let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
     for case in corpus::cases() {
         for root in &case.data_dirs {

@@ -26,7 +26,7 @@ fn options(case: &Case) -> NaiveOptions {
 }
 
 #[test]
-fn map_of_every_case_equals_kafkas() {
+fn every_map_equals_kafkas() {
     let mut with_map = 0;
     let mut ids = 0;
     for case in corpus::cases() {
@@ -43,7 +43,7 @@ fn map_of_every_case_equals_kafkas() {
 }
 
 #[test]
-fn counts_of_every_case_equal_kafkas() {
+fn every_count_equals_kafkas() {
     let mut compared = 0;
     for case in corpus::cases() {
         let expected = &case.info["transactionLog"];
@@ -72,7 +72,7 @@ fn counts_of_every_case_equal_kafkas() {
         if expected["batches"] == expected["records"] {
             assert_eq!(gaps.0, gaps.1, "{}: gaps", case.name);
         } else {
-            // Kafka's side counts those between the records of one batch, too.
+            // The oracle also counts gaps inside a batch.
             assert!(gaps.0 <= gaps.1, "{}: {gaps:?}", case.name);
         }
         compared += 1;
@@ -100,7 +100,7 @@ fn a_torn_tail_is_refused_or_reported() {
     let case = corpus::case(TORN);
     let strict = naive::load_root(&case.data_dirs[0], TRANSACTION_STATE, &NaiveOptions::default());
     let error = strict.expect("a readable root").remove(&0).expect("partition 0").expect_err("a torn tail");
-    assert!(matches!(error.reason, Reason::CutShort { bytes: 1.. }), "{error}");
+    assert!(matches!(error.reason, Reason::Truncated { bytes: 1.. }), "{error}");
 
     let tail = load(&case, &options(&case)).remove(&0).expect("partition 0").tail;
     assert_eq!(tail, Some(error.clone()));
@@ -108,12 +108,11 @@ fn a_torn_tail_is_refused_or_reported() {
     assert!(error.position < length, "{error}");
 }
 
-/// Every file of the corpus is there unchanged, and no other: what a test wrote by mistake would show up here.
 #[test]
-fn corpus_equals_its_checksums() {
+fn the_corpus_has_exactly_the_files_of_its_checksum_list() {
     let plain = Path::new(corpus::PLAIN_CASE).join("data");
     let root = corpus::case(corpus::PLAIN_CASE).oracle.join("../..");
-    let place = |name: &Path| match name.strip_prefix(&plain) {
+    let path_of = |name: &Path| match name.strip_prefix(&plain) {
         Ok(rest) => corpus::plain_data_dir().join(rest),
         Err(_) => root.join(name),
     };
@@ -121,7 +120,7 @@ fn corpus_equals_its_checksums() {
     let mut listed = BTreeSet::new();
     for line in list.lines() {
         let (checksum, name) = line.split_once("  ").expect("a checksum and a name");
-        assert_eq!(corpus::sha256_of(&place(Path::new(name))), checksum, "{name}");
+        assert_eq!(corpus::sha256_of(&path_of(Path::new(name))), checksum, "{name}");
         listed.insert(PathBuf::from(name));
     }
     let mut found = BTreeSet::new();
@@ -135,9 +134,8 @@ fn corpus_equals_its_checksums() {
     );
 }
 
-/// The description names the checksums of the packed files.
 #[test]
-fn corpus_md_names_the_archive() {
+fn corpus_md_has_the_checksums_of_the_packed_files() {
     let description = fs::read_to_string(corpus::fixtures().join("CORPUS.md")).expect("CORPUS.md");
     for file in ["corpus.tar.zst", "vectors.json"] {
         let row = format!("| `{file}` | `{}` |", corpus::sha256_of(&corpus::fixtures().join(file)));
@@ -146,11 +144,11 @@ fn corpus_md_names_the_archive() {
 }
 
 #[test]
-fn a_copy_can_be_written_to() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
+fn a_copy_of_a_case_is_complete_and_writable() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let case = corpus::case("txn-state-prepared");
-    let copies = case.copy_to(folder.path()).expect("the copy");
-    assert_eq!(copies, [folder.path().join("data"), folder.path().join("data-broker-2")]);
+    let copies = case.copy_to(dir.path()).expect("the copy");
+    assert_eq!(copies, [dir.path().join("data"), dir.path().join("data-broker-2")]);
     for (copy, original) in copies.iter().zip(&case.data_dirs) {
         let (mut copied, mut there) = (BTreeSet::new(), BTreeSet::new());
         files_below(copy, Path::new(""), &mut copied);
@@ -168,8 +166,8 @@ fn a_copy_can_be_written_to() {
 }
 
 fn files_below(dir: &Path, name: &Path, files: &mut BTreeSet<PathBuf>) {
-    for entry in fs::read_dir(dir).expect("a readable folder") {
-        let entry = entry.expect("a readable folder");
+    for entry in fs::read_dir(dir).expect("a readable directory") {
+        let entry = entry.expect("a readable directory");
         let name = name.join(entry.file_name());
         if entry.path().is_dir() {
             files_below(&entry.path(), &name, files);

@@ -1,4 +1,4 @@
-//! The reference model on random logs: what was written comes back, and nothing else.
+//! The reference model on random and corrupt logs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -14,12 +14,12 @@ use redrive_tests::scale::scratch_dir;
 const SEEDS: u64 = 300;
 
 fn load(segments: &[SegmentFile], options: &NaiveOptions) -> Result<NaiveMap, naive::NaiveError> {
-    let dir = scratch_dir().expect("a temporary folder");
+    let dir = scratch_dir().expect("a temporary directory");
     write_partition(dir.path(), segments).expect("written");
     load_partition(dir.path(), options)
 }
 
-/// The entry that a loader must make of a value, from the description of the value.
+/// The expected entry for a value.
 fn entry(latest: &Latest) -> NaiveEntry {
     let Latest { offset, value } = latest;
     let long =
@@ -27,7 +27,7 @@ fn entry(latest: &Latest) -> NaiveEntry {
     let short = |tag, default| {
         value.tag(tag).map_or(default, |field| i16::from_be_bytes(field.try_into().expect("2 bytes")))
     };
-    // A coordinator does not look at what an Empty transaction lists.
+    // A coordinator ignores the partitions of an Empty transaction.
     let partitions = value.partitions.as_ref().filter(|_| value.status != 0).map(|topics| {
         let topics = topics.iter().map(|topic| {
             let name = String::from_utf8(topic.topic.clone()).expect("topics are drawn from ASCII");
@@ -53,7 +53,7 @@ fn entry(latest: &Latest) -> NaiveEntry {
     }
 }
 
-/// What a loader must make of a random log.
+/// The expected load of a random log.
 fn expected(log: &RandomLog) -> NaiveMap {
     let Counts { bytes, batches, empty_batches, control_batches, offset_gaps, records, .. } = log.counts;
     let Counts { tombstones, unknown_keys, unknown_values, .. } = log.counts;
@@ -109,7 +109,7 @@ fn logs_like_a_brokers_load_as_they_were_written() {
 }
 
 #[test]
-fn a_seed_gives_one_log() {
+fn the_same_seed_gives_the_same_log() {
     let shape = Shape { codecs: false, ..Shape::default() };
     let (first, second, other) = (random_log(7, &shape), random_log(7, &shape), random_log(8, &shape));
     assert_eq!(first.segments, second.segments);
@@ -118,7 +118,7 @@ fn a_seed_gives_one_log() {
 }
 
 #[test]
-fn every_codec_comes_back() {
+fn every_codec_round_trips() {
     let records: Vec<_> =
         (0..3000).map(|n| RecordSpec::new(n, encode_key(0, b"id"), Some(value(n.into())))).collect();
     for codec in Codec::ALL {
@@ -141,7 +141,7 @@ fn segment(base_offset: i64, batches: &[BatchSpec]) -> SegmentFile {
     SegmentFile { base_offset, bytes: batches.iter().flat_map(BatchSpec::encode).collect() }
 }
 
-/// Error of a log, with where it is.
+/// The file, position, offset and reason of a log's error.
 fn refused(segments: &[SegmentFile]) -> (String, u64, Option<i64>, Reason) {
     let error = load(segments, &NaiveOptions::default()).expect_err("refused");
     let name = error.path.file_name().expect("a file").to_string_lossy().into_owned();
@@ -149,7 +149,7 @@ fn refused(segments: &[SegmentFile]) -> (String, u64, Option<i64>, Reason) {
 }
 
 #[test]
-fn damage_is_refused_with_its_place() {
+fn corruption_is_refused_with_its_file_position_and_offset() {
     let first = "00000000000000000000.log".to_owned();
     let second = "00000000000000000001.log".to_owned();
     let at = put(0, "a").encode().len() as u64;
@@ -185,31 +185,31 @@ fn damage_is_refused_with_its_place() {
 fn a_readable_prefix_is_taken_from_the_last_segment_only() {
     let options = NaiveOptions { readable_prefix: true, ..NaiveOptions::default() };
     let whole = segment(0, &[put(0, "a"), put(1, "b")]);
-    for cut in 1..whole.bytes.len() {
-        let torn = SegmentFile { bytes: whole.bytes[..cut].to_vec(), ..whole.clone() };
+    for kept in 1..whole.bytes.len() {
+        let torn = SegmentFile { bytes: whole.bytes[..kept].to_vec(), ..whole.clone() };
         let map = load(std::slice::from_ref(&torn), &options).expect("a prefix");
-        let batches = u64::from(cut >= whole.bytes.len() / 2);
-        assert_eq!((map.batches, map.entries.len() as u64), (batches, batches), "cut at {cut}");
-        assert_eq!(map.tail.is_some(), cut != whole.bytes.len() / 2, "cut at {cut}");
+        let batches = u64::from(kept >= whole.bytes.len() / 2);
+        assert_eq!((map.batches, map.entries.len() as u64), (batches, batches), "truncated at {kept}");
+        assert_eq!(map.tail.is_some(), kept != whole.bytes.len() / 2, "truncated at {kept}");
         if map.tail.is_some() {
-            assert!(load(&[torn, segment(2, &[put(2, "c")])], &options).is_err(), "cut at {cut}");
+            assert!(load(&[torn, segment(2, &[put(2, "c")])], &options).is_err(), "truncated at {kept}");
         }
     }
     let zeros = SegmentFile { bytes: [&whole.bytes[..], &[0; 64]].concat(), ..whole.clone() };
     let tail = load(&[zeros], &options).expect("a prefix").tail.expect("a tail");
     assert_eq!(tail.position, whole.bytes.len() as u64);
-    // What a right CRC covers is no tail.
+    // A batch with a valid CRC is never a torn tail.
     let bad_value = BatchSpec::single(2, encode_key(0, b"a"), Some(vec![0]));
     assert!(load(&[segment(0, &[put(0, "a"), bad_value])], &options).is_err());
 }
 
 #[test]
-fn lying_lengths_reserve_nothing() {
+fn oversized_length_fields_are_refused() {
     // The largest length that a header can state, at the end of a short file.
     let mut bytes = put(0, "a").encode();
     bytes[8..12].copy_from_slice(&i32::MAX.to_be_bytes());
     let (_, _, _, reason) = refused(&[SegmentFile { base_offset: 0, bytes }]);
-    assert!(matches!(reason, Reason::CutShort { .. }), "{reason:?}");
+    assert!(matches!(reason, Reason::Truncated { .. }), "{reason:?}");
     // A snappy block that claims 4 GiB.
     let payload = Some([&logs::unsigned_varint(u32::MAX)[..], &[0; 40]].concat());
     let snappy =
@@ -226,9 +226,9 @@ fn lying_lengths_reserve_nothing() {
     }
 }
 
-/// A flipped bit under the CRC is always found. With the CRC made right again anything may come out but a panic.
+/// After the CRC is repaired, the load may give any result but must not panic.
 #[test]
-fn flipped_bits_are_found() {
+fn the_crc_detects_every_flipped_bit() {
     let mut loaded = 0;
     for seed in 0..SEEDS {
         let mut rng = Rng::new(seed);
@@ -257,8 +257,8 @@ fn flipped_bits_are_found() {
 }
 
 #[test]
-fn a_root_gives_its_partitions() {
-    let root = scratch_dir().expect("a temporary folder");
+fn a_log_directory_loads_only_the_topics_live_partitions() {
+    let root = scratch_dir().expect("a temporary directory");
     let write = |name: &str, batches: &[BatchSpec]| {
         write_partition(&root.path().join(name), &[segment(0, batches)]).expect("written");
     };

@@ -1,4 +1,4 @@
-//! The reference model and the writer of test logs against bytes whose meaning Kafka's own classes established.
+//! The reference model and the test writer, checked against vectors from Kafka's own classes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,7 +20,7 @@ fn int(vector: &Value, member: &str) -> i64 {
     vector[member].as_i64().unwrap_or_else(|| panic!("{member} of {vector}"))
 }
 
-/// All batches of a file and their records, as far as the first error.
+/// The record count of each batch in a file, or the first error.
 fn read_file(bytes: &[u8]) -> Result<Vec<usize>, Reason> {
     let mut rest = bytes;
     let mut counts = Vec::new();
@@ -38,7 +38,7 @@ fn only_batch(bytes: &[u8]) -> Batch<'_> {
     batch
 }
 
-/// What the vectors say of a batch's records.
+/// A batch's records in the vectors' format.
 fn records_json(batch: &Batch<'_>) -> Value {
     let payload = batch.decompress(BYTES_MAX).expect("decompressed");
     let hex = |bytes: Option<&[u8]>| bytes.map(vectors::to_hex);
@@ -62,7 +62,7 @@ fn records_json(batch: &Batch<'_>) -> Value {
 }
 
 #[test]
-fn twin_reads_record_batches() {
+fn batches_decode_as_in_kafka() {
     for vector in vectors::list("record_batches") {
         let (bytes, decoded) = (hex_of(vector), &vector["decoded"]);
         let batch = only_batch(&bytes);
@@ -85,7 +85,7 @@ fn twin_reads_record_batches() {
 }
 
 #[test]
-fn writer_reproduces_record_batches() {
+fn the_writer_reproduces_kafkas_batches() {
     let mut reproduced = 0;
     for vector in vectors::list("record_batches") {
         let decoded = &vector["decoded"];
@@ -94,8 +94,8 @@ fn writer_reproduces_record_batches() {
         }
         let base_offset = int(decoded, "base_offset");
         let base_timestamp = int(decoded, "base_timestamp");
-        // With append time the vectors give every record that time, but the first vectors of the kind tell what
-        // was stored: see the bytes of `plain_three`, whose records these are.
+        // With LogAppendTime, the vectors report that time for every record. The stored times are those of
+        // `plain_three`.
         let is_append_time = decoded["timestamp_type"] == "LogAppendTime";
         let stored = if is_append_time {
             &vectors::named("record_batches", "plain_three")["decoded"]
@@ -139,7 +139,7 @@ fn header(header: &Value) -> (Vec<u8>, Option<Vec<u8>>) {
 }
 
 #[test]
-fn short_forms_of_the_writer_equal_kafkas_batches() {
+fn the_writers_shorthands_equal_kafkas_batches() {
     let expect = |name: &str, batch: BatchSpec| {
         assert_eq!(vectors::to_hex(&batch.encode()), vectors::named("record_batches", name)["hex"], "{name}");
     };
@@ -154,7 +154,7 @@ fn short_forms_of_the_writer_equal_kafkas_batches() {
 }
 
 #[test]
-fn twin_decides_as_kafka_on_codec_variants() {
+fn codec_variants_are_read_or_refused_as_in_kafka() {
     for vector in vectors::list("compressed_variants") {
         let outcome = vector["kafka_file_reader"][0].as_str().expect("an outcome");
         let read = read_file(&hex_of(vector));
@@ -175,8 +175,8 @@ fn twin_decides_as_kafka_on_codec_variants() {
 }
 
 #[test]
-fn twin_refuses_invalid_batches() {
-    let cut_short = |reason: &Reason| matches!(reason, Reason::CutShort { .. });
+fn invalid_batches_are_refused_with_the_right_reason() {
+    let truncated = |reason: &Reason| matches!(reason, Reason::Truncated { .. });
     let header = |reason: &Reason| matches!(reason, Reason::Header(_));
     let record = |reason: &Reason| matches!(reason, Reason::Record(_));
     for vector in vectors::list("invalid_batches") {
@@ -188,7 +188,7 @@ fn twin_refuses_invalid_batches() {
         match name {
             "leader_epoch_changed" | "base_offset_changed" => assert_eq!(read, Ok(vec![3]), "{name}"),
             "count_zero_with_records" => assert_eq!(read, Ok(vec![0]), "{name}"),
-            // A negative length reads as null, and nothing looks into a control record here.
+            // A negative length reads as null, and control records are not parsed.
             "key_length_minus_2"
             | "record_attributes_nonzero"
             | "control_key_short"
@@ -197,7 +197,7 @@ fn twin_refuses_invalid_batches() {
             | "control_value_version_1" => assert_eq!(read, Ok(vec![1]), "{name}"),
             "bad_crc_payload" => refused(|reason| matches!(reason, Reason::Crc { .. })),
             "codec_5" => refused(|reason| matches!(reason, Reason::Codec(_))),
-            "truncated_tail" | "short_header_17" | "short_header_18" => refused(cut_short),
+            "truncated_tail" | "short_header_17" | "short_header_18" => refused(truncated),
             "length_13"
             | "length_negative"
             | "length_20_magic_2"
@@ -216,7 +216,7 @@ fn twin_refuses_invalid_batches() {
 }
 
 #[test]
-fn twin_decodes_text_as_java() {
+fn malformed_utf8_decodes_as_in_java() {
     for vector in vectors::list("utf8_decoding") {
         let bytes = hex_of(vector);
         let units: Vec<_> =
@@ -226,7 +226,7 @@ fn twin_decodes_text_as_java() {
 }
 
 #[test]
-fn keys_are_read_and_written() {
+fn keys_decode_and_encode_as_in_kafka() {
     for vector in vectors::list("txn_log_keys") {
         let (bytes, decoded) = (hex_of(vector), &vector["decoded"]);
         let id = decoded["transactional_id"].as_str().expect("an id");
@@ -245,7 +245,7 @@ fn keys_are_read_and_written() {
     }
 }
 
-/// The entry in the words of the vectors.
+/// The entry in the vectors' format.
 fn value_json(entry: &NaiveEntry) -> Value {
     json!({
         "version": entry.value_version, "producer_id": entry.producer_id,
@@ -270,7 +270,7 @@ fn topics(decoded: &Value) -> Option<Vec<TopicPartitions>> {
 }
 
 #[test]
-fn values_are_read_and_written() {
+fn values_decode_and_encode_as_in_kafka() {
     let mut written = 0;
     for vector in vectors::list("txn_log_values") {
         let (bytes, decoded) = (hex_of(vector), &vector["decoded"]);
@@ -286,7 +286,7 @@ fn values_are_read_and_written() {
         let partitions = topics.is_some().then(|| partitions.collect::<BTreeMap<_, _>>());
         assert_eq!(entry.partitions, partitions, "{}", vector["name"]);
 
-        // Kafka's own form of the same value: tags in order, those of default value left out, nothing after.
+        // Kafka's canonical form: tags in order, defaults omitted, no trailing bytes.
         let mut tags = vec![
             (0, entry.previous_producer_id.to_be_bytes().to_vec(), entry.previous_producer_id == -1),
             (1, entry.next_producer_id.to_be_bytes().to_vec(), entry.next_producer_id == -1),
@@ -347,7 +347,7 @@ fn special_values_are_skipped_kept_or_refused() {
 }
 
 #[test]
-fn writer_encodes_varints_as_kafka() {
+fn the_writer_encodes_varints_as_kafka_does() {
     let group = vectors::group("varints");
     let check = |kind: &str, encode: &dyn Fn(i64) -> Vec<u8>| {
         let vectors = group[kind].as_array().expect("a list");

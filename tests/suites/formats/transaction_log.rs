@@ -1,4 +1,4 @@
-//! Keys and values of the transaction log against bytes whose meaning Kafka's own classes established.
+//! Keys and values of the transaction log, checked against vectors from Kafka's own classes.
 
 use std::collections::BTreeSet;
 use std::num::NonZero;
@@ -25,7 +25,7 @@ fn known(value: &[u8]) -> ValueFields<'_> {
     }
 }
 
-/// The fields in the words of the vectors.
+/// The fields in the vectors' format.
 fn fields_json(fields: &ValueFields<'_>) -> Json {
     let partitions = fields.partitions().map(|topics| {
         topics
@@ -63,7 +63,7 @@ fn without(object: &Json, member: &str) -> Json {
 }
 
 #[test]
-fn keys_are_read_and_written() {
+fn keys_decode_and_encode_as_in_kafka() {
     for vector in vectors::list("txn_log_keys") {
         let key = hex_of(vector);
         let id = text(&vector["decoded"], "transactional_id");
@@ -75,7 +75,7 @@ fn keys_are_read_and_written() {
 }
 
 #[test]
-fn odd_keys_end_as_in_kafka() {
+fn unusual_keys_are_read_skipped_or_refused_as_in_kafka() {
     for vector in vectors::list("txn_log_keys_special") {
         let key = hex_of(vector);
         let result = match Key::parse(&key) {
@@ -90,7 +90,7 @@ fn odd_keys_end_as_in_kafka() {
 }
 
 #[test]
-fn values_are_read_and_written() {
+fn values_decode_and_encode_as_in_kafka() {
     for vector in vectors::list("txn_log_values") {
         let value = hex_of(vector);
         let fields = known(&value);
@@ -108,18 +108,18 @@ fn values_are_read_and_written() {
         transaction.to_metadata().encode(fields.version, &mut written).expect("what was read can be written");
         assert_eq!(vectors::to_hex(&written), text(vector, "kafka_reencoded_hex"), "{}", vector["name"]);
 
-        // Only the vectors that are not in writer's form may come back as other bytes.
+        // Only non-canonical vectors may encode to other bytes.
         let canonical = fields.warnings.is_empty() && vector["name"] != "v1_tags_out_of_order";
         assert_eq!(written == value, canonical, "{}", vector["name"]);
 
         let whole = value.len() - fields.warnings.trailing_bytes;
-        for cut in 0..whole {
-            assert!(Value::parse(&value[..cut]).is_err(), "{} cut at {cut}", vector["name"]);
+        for kept in 0..whole {
+            assert!(Value::parse(&value[..kept]).is_err(), "{} truncated at {kept}", vector["name"]);
         }
     }
 }
 
-/// What is decided about a value that is not as it should be.
+/// The expected handling of an unusual value.
 #[derive(Debug, PartialEq, Eq)]
 enum Decision {
     /// Skipped as another version.
@@ -133,7 +133,7 @@ enum Decision {
 }
 
 #[test]
-fn odd_values_are_decided_one_by_one() {
+fn unusual_values_are_skipped_accepted_or_refused() {
     let expected = [
         ("unknown_version_2", Decision::Skipped(2)),
         ("negative_version", Decision::Skipped(-1)),
@@ -150,7 +150,7 @@ fn odd_values_are_decided_one_by_one() {
             "unknown_client_transaction_version",
             Decision::Accepted("client transaction version other than 0, 1 and 2"),
         ),
-        // Kafka misreads what follows; here the lying size refuses the record.
+        // Kafka misreads what follows; here the wrong size refuses the record.
         ("known_tag_wrong_size", Decision::Refused),
         ("duplicate_tag", Decision::Accepted("tagged field given more than once")),
         ("topic_negative_length", Decision::Refused),
@@ -196,6 +196,40 @@ fn ids_hash_as_in_java() {
 }
 
 #[test]
+fn ids_map_to_kafkas_partitions() {
+    let long_id = "A".repeat(64);
+    // Each id, with its partition for some partition counts.
+    let cases: [(&str, &[(u32, i32)]); 17] = [
+        ("kafka-txn-0", &[(50, 30), (16, 10)]),
+        ("polygenelubricants", &[(50, 0), (2, 0)]),
+        ("pay-😀", &[(50, 42), (16, 8)]),
+        ("tx-🚀-1", &[(50, 2)]),
+        ("txn-中", &[(50, 24), (16, 10)]),
+        ("orders-é", &[(50, 33), (16, 1)]),
+        ("ß-id", &[(50, 43), (16, 9)]),
+        ("a", &[(50, 47), (2, 1)]),
+        ("", &[(50, 0), (2, 0)]),
+        ("b", &[(50, 48), (2, 0)]),
+        ("txn-0", &[(50, 9), (2, 1)]),
+        ("txn-1", &[(50, 10), (2, 0)]),
+        ("my-transactional-id", &[(50, 46), (2, 0)]),
+        ("é", &[(50, 33), (2, 1)]),
+        ("😀", &[(50, 49), (2, 1)]),
+        ("orders-tx-π-01", &[(50, 47), (2, 1)]),
+        (&long_id, &[(50, 20), (2, 0)]),
+    ];
+    for (id, partitions) in cases {
+        for &(count, partition) in partitions {
+            assert_eq!(
+                partition_for(id.as_bytes(), NonZero::new(count).unwrap()),
+                partition,
+                "{id:?} of {count}"
+            );
+        }
+    }
+}
+
+#[test]
 fn malformed_utf8_decodes_as_in_java() {
     for vector in vectors::list("utf8_decoding") {
         let bytes = hex_of(vector);
@@ -221,7 +255,7 @@ fn value_with_tag(tag: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn unsigned_varints_are_read_and_written() {
+fn unsigned_varints_decode_as_in_kafka_and_encode_in_the_shortest_form() {
     let group = vectors::group("varints");
     let entries = |name: &str| group[name].as_array().unwrap_or_else(|| panic!("{name}"));
     let unsigned = |name: &str| entries(name).iter().filter(|entry| entry["kind"] == "unsigned_varint32");
@@ -246,7 +280,7 @@ fn unsigned_varints_are_read_and_written() {
     for vector in unsigned("rejected") {
         let value = value_with_tag(&hex_of(vector));
         let outcome = match text(vector, "why") {
-            // Inside a value more bytes follow, so the value is cut where the varint ends.
+            // Inside a value more bytes follow, so the value is truncated where the varint ends.
             "ends inside the varint" => Value::parse(&value[..22]),
             _ => Value::parse(&value),
         };

@@ -1,4 +1,4 @@
-//! What a compaction pass allocates beside its map of keys.
+//! Memory of a compaction pass, apart from its key map.
 //!
 //! `REDRIVE_MIB` makes the log longer, up to any length: 10,240 for the 10 GiB that the bound is promised for.
 
@@ -12,8 +12,8 @@ use redrive_tests::harness::log::{NOW, on_disk};
 
 use crate::{ALLOCATOR, ran_in_child};
 
-/// Bytes that a compaction pass may have beside the map.
-const BESIDE_MAX: usize = 64 << 20;
+/// The limit on allocations other than the key map.
+const OVERHEAD_MAX: usize = 64 << 20;
 const APPENDED: u64 = 4096;
 
 /// Records of 200 bytes, each key twenty times.
@@ -35,15 +35,15 @@ fn fill(log: &Log, bytes: u64) -> u64 {
 }
 
 #[test]
-fn beside_its_map_a_cleaning_has_little() {
+fn a_compaction_pass_allocates_at_most_64_mib_besides_its_key_map() {
     if ran_in_child() {
         return;
     }
     let mib = std::env::var("REDRIVE_MIB").map_or(96, |text| text.parse::<u64>().expect("a number"));
     let segment_bytes = if mib < 1024 { 16 << 20 } else { 1 << 30 };
     let config = LogConfig { cleanup_policy: CleanupPolicy::COMPACT, segment_bytes, ..LogConfig::default() };
-    let place = on_disk();
-    let log = place.open(&config);
+    let dir = on_disk();
+    let log = dir.open(&config);
     let keys = fill(&log, mib << 20);
 
     // As much as the keys need. The map is mapped memory, which is not counted here.
@@ -54,10 +54,10 @@ fn beside_its_map_a_cleaning_has_little() {
     let before = ALLOCATOR.current_usage();
     ALLOCATOR.reset_peak_usage();
     let mut cleaner = Cleaner::new(&config).expect("a cleaner");
-    let report = cleaner.clean(&log, range, NOW, &|_| ControlFlow::Continue(())).expect("a cleaning");
+    let report = cleaner.clean(&log, range, NOW, &|_| ControlFlow::Continue(())).expect("a compaction pass");
     let peak = ALLOCATOR.peak_usage() - before;
     assert_eq!((report.keys as u64, report.records_after), (keys, keys), "{report:?}");
 
     println!("{mib} MiB, {keys} keys: {peak} bytes at most beside the map");
-    assert!(peak <= BESIDE_MAX);
+    assert!(peak <= OVERHEAD_MAX);
 }

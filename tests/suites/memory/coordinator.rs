@@ -55,16 +55,16 @@ fn write(log: &Log, ids: usize) {
 }
 
 #[test]
-fn an_idle_id_costs_what_is_promised() {
+fn an_idle_id_stays_within_its_memory_bound() {
     if ran_in_child() {
         return;
     }
-    // The tables of both are a power of two: least and most of what they hold.
+    // Table sizes are powers of two, so try the highest and the lowest load factor.
     for ids in [57_000, 58_000, 110_000] {
-        let folder = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("a directory");
         let partition = TopicPartition::new("__transaction_state", 0);
         let (storage, directory) =
-            (Arc::new(FileSystem) as Arc<dyn Storage>, folder.path().join("__transaction_state-0"));
+            (Arc::new(FileSystem) as Arc<dyn Storage>, dir.path().join("__transaction_state-0"));
         let state = LogState::default();
         let log = Log::open(Arc::clone(&storage), &directory, partition, LogConfig::default(), &state);
         let log = Arc::new(log.expect("a log").0);
@@ -81,10 +81,10 @@ fn an_idle_id_costs_what_is_promised() {
             assert!((8 * ids..=24 * ids).contains(&bytes), "{ids} ids, {io:?}: {bytes} bytes");
             assert!(shard.describe(format!("{:036}", ids / 2).as_bytes()).expect("the leader").is_some());
         }
-        for (idle_values, most) in [(IdleValues::InLog, 32), (IdleValues::Decoded, 160)] {
-            let loaded = Replay::open(Arc::clone(&storage), [folder.path() as &Path]).expect("a root");
+        for (idle_values, limit) in [(IdleValues::InLog, 32), (IdleValues::Decoded, 160)] {
+            let loaded = Replay::open(Arc::clone(&storage), [dir.path() as &Path]).expect("a root");
             let loaded = Arc::clone(&loaded.run().expect("a load").partitions[0]);
-            // The map lies outside of what is allocated.
+            // The map is mapped memory, which the allocator does not count.
             let map = loaded.map().expect("loaded").bytes();
             let before = ALLOCATOR.current_usage();
             let producer_ids = Arc::new(Counter(AtomicI64::new(1)));
@@ -97,7 +97,7 @@ fn an_idle_id_costs_what_is_promised() {
                 IdleValues::Decoded => allocated - 36 * ids,
             };
             println!("{ids} ids, {idle_values:?}: {} bytes each", bytes / ids);
-            assert!(bytes <= most * ids && bytes >= 8 * ids, "{ids} ids, {idle_values:?}: {bytes} bytes");
+            assert!(bytes <= limit * ids && bytes >= 8 * ids, "{ids} ids, {idle_values:?}: {bytes} bytes");
             assert!(shard.describe(format!("{:036}", ids / 2).as_bytes()).expect("the leader").is_some());
         }
     }

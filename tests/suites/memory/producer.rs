@@ -7,7 +7,7 @@ use redrive_tests::logs::BatchSpec;
 
 use crate::{ALLOCATOR, ran_in_child};
 
-/// Bytes that stay allocated, and the most that `work` had allocated at once.
+/// Returns the result, the bytes still allocated, and the peak.
 fn bytes_of<T>(work: impl FnOnce() -> T) -> (T, usize, usize) {
     let before = ALLOCATOR.current_usage();
     ALLOCATOR.reset_peak_usage();
@@ -38,27 +38,27 @@ fn state_of(producers: i64, batches_each: i32) -> ProducerStateManager {
 }
 
 #[test]
-fn a_producer_costs_what_is_promised() {
+fn a_producer_stays_within_its_memory_bound_and_frees_it_on_expiry() {
     if ran_in_child() {
         return;
     }
-    // A table of 2^n places takes 7/8 of them; one more and it doubles.
+    // A table of 2^n slots doubles when it is more than 7/8 full.
     let (fullest, emptiest) = (14_336, 14_337);
-    for (producers, batches, most) in
+    for (producers, batches, limit) in
         [(fullest, 1, 90), (fullest, 2, 190), (fullest, 9, 190), (emptiest, 1, 120), (emptiest, 9, 200)]
     {
         let (state, bytes, _) = bytes_of(|| state_of(producers, batches));
         let each = bytes / usize::try_from(producers).expect("positive");
         println!("{producers} producers with {batches} batches: {each} bytes each");
         assert_eq!(state.len(), usize::try_from(producers).expect("positive"));
-        assert!(each <= most, "{each} bytes");
-        assert!(each >= 56, "{each} bytes cannot be: nothing was measured");
+        assert!(each <= limit, "{each} bytes");
+        assert!(each >= 56, "{each} bytes is too few: nothing was measured");
     }
     let (_, bytes, _) = bytes_of(|| state_of(1, 1));
     println!("one producer with one batch: {bytes} bytes");
     assert!(bytes <= 400, "{bytes} bytes for one producer");
 
-    // Once a producer is known, a call with a batch of it allocates nothing.
+    // Appends of a known producer allocate nothing.
     let batches = batches(0, 200);
     let mut state = state_of(1, 9);
     let ((), _, peak) = bytes_of(|| {
@@ -71,7 +71,7 @@ fn a_producer_costs_what_is_promised() {
     });
     assert_eq!(peak, 0, "bytes for an append");
 
-    // What expired gives its memory back.
+    // Expiry frees the memory.
     let (kept, bytes, _) = bytes_of(|| {
         let mut state = state_of(10_000, 2);
         assert_eq!(state.remove_expired(i64::MAX), 10_000);

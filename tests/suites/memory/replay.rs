@@ -22,17 +22,13 @@ fn peak_of<T>(work: impl FnOnce() -> T) -> (T, usize) {
     (result, ALLOCATOR.peak_usage().saturating_sub(before))
 }
 
-/// FC-13: the heap follows the live ids, not the records. The numbers are in `fixtures/cases/memory.json`.
 #[test]
-fn fc_13_memory_follows_live_ids() {
+fn replay_memory_grows_with_live_ids_not_with_records() {
     if ran_in_child() {
         return;
     }
-    let case = redrive_tests::rows::row("memory.json", "FC-13");
-    let number = |member: &str| case[member].as_u64().unwrap_or_else(|| panic!("{member}"));
-    let (records, ids, workers) = (number("records"), number("ids"), number("workers"));
-    let (partitions, per_batch) = (number("partitions"), number("recordsPerBatch"));
-    let buffer_bytes = number("bufferBytes");
+    let (records, ids, workers) = (2_000_000_u64, 1000_u64, 4_u64);
+    let (partitions, per_batch, buffer_bytes, entry_bytes) = (4_u64, 1000_u64, 128_u64 << 10, 256);
 
     // Every batch of a partition has the same records, so one is encoded and stamped with its offset.
     let storage = MemoryStorage::new();
@@ -65,19 +61,15 @@ fn fc_13_memory_follows_live_ids() {
             (read + stats.records, live + stats.by_state.iter().map(|(_, count)| count).sum::<u64>())
         });
         assert_eq!((read, live), (records, ids));
-        let entries_and_buffers = ids * number("bytesPerEntry") + workers * buffer_bytes;
+        let entries_and_buffers = ids * entry_bytes + workers * buffer_bytes;
         println!("{io:?}: peak {peak} bytes, log of {log_bytes}, entries and buffers {entries_and_buffers}");
-        assert!(peak as u64 <= number("smallMultiple") * entries_and_buffers, "{io:?}: {peak} bytes");
-        assert!(
-            peak as u64 * number("timesBelowLogSize") <= log_bytes as u64,
-            "{io:?}: {peak} of {log_bytes}"
-        );
+        assert!(peak as u64 <= 3 * entries_and_buffers, "{io:?}: {peak} bytes");
+        assert!(peak as u64 * 20 <= log_bytes as u64, "{io:?}: {peak} of {log_bytes}");
     }
 }
 
-/// Length fields that lie, at every level: none makes a load take more than a small multiple of the bytes there.
 #[test]
-fn damage_takes_no_memory_that_the_input_does_not_have() {
+fn corrupt_length_fields_allocate_only_a_small_multiple_of_the_input() {
     if ran_in_child() {
         return;
     }
@@ -96,7 +88,7 @@ fn damage_takes_no_memory_that_the_input_does_not_have() {
                 let end = (at + 1 + rng.below(5) as usize).min(segment.bytes.len());
                 segment.bytes[at..end].fill(*rng.pick(&[0xff, 0x7f, 0x80]));
             }
-            // With a right CRC the lie is believed as far as it can be.
+            // Repair the CRCs, so that the corrupt lengths are parsed.
             for batch in split_by_length(&mut segment.bytes) {
                 redrive_tests::logs::reseal(batch);
             }
@@ -108,8 +100,8 @@ fn damage_takes_no_memory_that_the_input_does_not_have() {
             let replay = root.replay().io(io).lenient(lenient).chunk_bytes(4096).limits(limits);
             let (_, peak) = peak_of(|| redrive_tests::harness::replay::run_one(&replay));
             // The tail search has a window of at most the input, and threads and channels take their part.
-            let most = 8 * input + (1 << 20) + (256 << 10);
-            assert!(peak <= most, "seed {seed}, {io:?}, lenient {lenient}: {peak} bytes for {input}");
+            let limit = 8 * input + (1 << 20) + (256 << 10);
+            assert!(peak <= limit, "seed {seed}, {io:?}, lenient {lenient}: {peak} bytes for {input}");
             worst = worst.max(peak);
         }
     }
@@ -117,7 +109,7 @@ fn damage_takes_no_memory_that_the_input_does_not_have() {
     assert!(worst > 0, "the allocator counts");
 }
 
-/// Batches by their length fields, as far as these lead.
+/// Splits bytes into batches while their length fields are plausible.
 fn split_by_length(mut bytes: &mut [u8]) -> Vec<&mut [u8]> {
     let mut batches = Vec::new();
     while let Some(length) = bytes.get(8..12) {
@@ -133,9 +125,8 @@ fn split_by_length(mut bytes: &mut [u8]) -> Vec<&mut [u8]> {
     batches
 }
 
-/// A few kilobytes that unpack to a gigabyte are refused at the limit, not after it.
 #[test]
-fn a_bomb_is_refused_without_unpacking_it() {
+fn a_decompression_bomb_is_refused_at_the_limit() {
     if ran_in_child() {
         return;
     }

@@ -10,7 +10,7 @@ use redrive_tests::logs::BatchSpec;
 
 use crate::{ALLOCATOR, ran_in_child};
 
-/// Most bytes that `work` has allocated at once.
+/// The peak allocation of `work`.
 fn peak_of(work: impl FnOnce()) -> usize {
     let before = ALLOCATOR.current_usage();
     ALLOCATOR.reset_peak_usage();
@@ -19,11 +19,11 @@ fn peak_of(work: impl FnOnce()) -> usize {
 }
 
 #[test]
-fn appends_allocate_nothing() {
+fn appends_allocate_only_index_entries_and_reads_a_fixed_amount() {
     if ran_in_child() {
         return;
     }
-    let folder = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let batch = |offset| BatchSpec::single(offset, b"key".to_vec(), Some(vec![7; 100])).encode();
     let batches: Vec<_> = (0..64).map(batch).collect();
     let mut bytes = batches.concat();
@@ -31,7 +31,7 @@ fn appends_allocate_nothing() {
         batches.iter().map(|bytes| BatchFacts::of(&BatchFrame::new(bytes).expect("a batch"))).collect();
     let create = |index_interval_bytes| {
         let config = SegmentConfig { index_interval_bytes, ..SegmentConfig::default() };
-        SegmentWriter::create(Arc::new(FileSystem), folder.path(), Offset(0), config, 0).expect("created")
+        SegmentWriter::create(Arc::new(FileSystem), dir.path(), Offset(0), config, 0).expect("created")
     };
     let size = batches[0].len();
     let mut append = |writer: &mut SegmentWriter, times: i64| {
@@ -50,7 +50,7 @@ fn appends_allocate_nothing() {
     // The test harness makes its concurrent allocations only once.
     let least = (0..4).map(|_| peak_of(|| append(&mut writer, 50))).min();
     assert_eq!(least, Some(0), "without index entries");
-    // With them, what the indexes need: 8 bytes an entry of the one, 16 of the other, in blocks that double.
+    // Index entries take 8 bytes (offset) and 16 bytes (time), in blocks that double.
     let mut writer = create(4096);
     append(&mut writer, 10);
     let peak = peak_of(|| append(&mut writer, 100));

@@ -1,4 +1,4 @@
-//! The usual appends allocate nothing.
+//! Allocations of append validation.
 
 use redrive::batch::CoordinatorBatches;
 use redrive::log::LogConfig;
@@ -17,7 +17,7 @@ fn without_allocation(what: &str, work: impl FnOnce()) {
 }
 
 #[test]
-fn usual_appends_allocate_nothing() {
+fn validating_a_typical_append_allocates_nothing() {
     if ran_in_child() {
         return;
     }
@@ -33,7 +33,7 @@ fn usual_appends_allocate_nothing() {
         now_ms: BatchSpec::default().base_timestamp,
     };
     let mut validator = LogValidator::default();
-    // LZ4 and snappy of this engine need no memory but the buffer's; gzip and zstd make a decoder each time.
+    // LZ4 and snappy reuse the buffer. gzip and zstd allocate a decoder each time.
     for codec in [Codec::None, Codec::Snappy, Codec::Lz4] {
         let bytes = spec(codec).encode();
         let mut buffers = [bytes.clone(), bytes];

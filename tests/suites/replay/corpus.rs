@@ -1,4 +1,4 @@
-//! The load of every transaction log of the corpus against what Kafka's own classes read from it.
+//! Replay of the corpus, checked against Kafka's own classes.
 
 use std::collections::BTreeSet;
 use std::num::NonZero;
@@ -22,7 +22,7 @@ fn open(path: &Path, threads: usize, io: IoChoice) -> Replay {
     Replay::open(Arc::new(FileSystem), [path]).expect("a log directory").threads(threads).io(io)
 }
 
-/// The loaded ids in the words and the order of the oracle.
+/// The loaded ids in the format and order of the oracle.
 fn as_oracle(loaded: &Loaded) -> Vec<MapEntry> {
     let mut lines = Vec::new();
     for outcome in &loaded.partitions {
@@ -48,7 +48,7 @@ fn assert_equals_oracle(case: &Case, expected: &[MapEntry], loaded: &Loaded, how
     }
 }
 
-/// Cases with a map: name of the case, the case, its map.
+/// The cases that have a transaction log, with their expected maps.
 fn cases_with_map() -> Vec<(Case, Vec<MapEntry>)> {
     let cases: Vec<_> =
         corpus::cases().into_iter().filter_map(|case| case.map().map(|map| (case, map))).collect();
@@ -101,7 +101,6 @@ fn every_map_equals_kafkas_with_a_small_buffer() {
     }
 }
 
-/// Nothing in a log of a real broker is skipped by a lenient load, so it gives the same.
 #[test]
 fn every_map_equals_kafkas_when_lenient() {
     for (case, expected) in cases_with_map() {
@@ -116,28 +115,30 @@ fn counts_equal_the_reference_model() {
     let mut tails = 0;
     for (case, _) in cases_with_map() {
         let options = NaiveOptions { readable_prefix: case.name == TORN, ..NaiveOptions::default() };
-        let twins = naive::load_root(&case.data_dirs[0], TRANSACTION_STATE, &options).expect("a root");
+        let references = naive::load_root(&case.data_dirs[0], TRANSACTION_STATE, &options).expect("a root");
         let loaded = open(&case.data_dirs[0], 2, IoChoice::Auto).run().expect("a load");
-        assert_eq!(loaded.partitions.len(), twins.len());
+        assert_eq!(loaded.partitions.len(), references.len());
         for outcome in &loaded.partitions {
             let what = format!("{} {}", case.name, outcome.topic_partition);
-            let twin = twins[&outcome.topic_partition.partition].as_ref().expect("loaded by the twin");
+            let reference = references[&outcome.topic_partition.partition]
+                .as_ref()
+                .expect("loaded by the reference model");
             let stats = outcome.stats().expect("loaded");
             harness::assert_same_entries(
                 &harness::entries(outcome.map().expect("loaded")),
-                &twin.entries,
+                &reference.entries,
                 &what,
             );
             if let Some(tail) = &stats.tail {
-                // The walk has touched the tail, the reference model has not.
-                let twin_tail = twin.tail.as_ref().expect("a tail");
-                assert_eq!((&tail.path, tail.position), (&twin_tail.path, twin_tail.position));
+                // The engine counts the tail's bytes, and the reference model does not.
+                let reference_tail = reference.tail.as_ref().expect("a tail");
+                assert_eq!((&tail.path, tail.position), (&reference_tail.path, reference_tail.position));
                 assert!(matches!(tail.reason, Reason::Frame(_)), "{:?}", tail.reason);
-                assert_eq!((stats.batches, stats.records), (twin.batches, twin.records));
+                assert_eq!((stats.batches, stats.records), (reference.batches, reference.records));
                 assert_eq!(tail.offset, stats.log_end_offset);
                 tails += 1;
             } else {
-                harness::assert_same_counts(stats, twin, &what);
+                harness::assert_same_counts(stats, reference, &what);
             }
         }
     }
@@ -146,7 +147,7 @@ fn counts_equal_the_reference_model() {
 
 /// Every case has the directories of all partitions of its transaction log, so their number is known.
 #[test]
-fn ids_are_where_the_hash_says() {
+fn each_id_is_in_the_partition_of_its_hash() {
     let mut counts = BTreeSet::new();
     for (case, expected) in cases_with_map() {
         let loaded = open(&case.data_dirs[0], 2, IoChoice::Auto).run().expect("a load");
@@ -194,15 +195,14 @@ fn pending_completions_are_the_prepared_ids() {
     assert!(met > 50, "{met} prepared ids in the corpus");
 }
 
-/// A partition's directory given by itself loads like the partition in its root, and a choice of partitions is kept.
 #[test]
-fn one_partition_alone() {
+fn one_partition_loads_the_same_by_its_path_or_by_its_number() {
     let case = corpus::case("txn-state-small-v1");
     let expected = case.map().expect("a map");
     for partition in 0..4 {
         let wanted: Vec<_> = expected.iter().filter(|line| line.partition == partition).cloned().collect();
-        let folder = case.data_dirs[0].join(format!("{TRANSACTION_STATE}-{partition}"));
-        let loaded = open(&folder, 8, IoChoice::Auto).run().expect("a load");
+        let dir = case.data_dirs[0].join(format!("{TRANSACTION_STATE}-{partition}"));
+        let loaded = open(&dir, 8, IoChoice::Auto).run().expect("a load");
         assert_eq!(as_oracle(&loaded), wanted);
         let loaded =
             open(&case.data_dirs[0], 8, IoChoice::Auto).partitions([partition]).run().expect("a load");

@@ -1,10 +1,10 @@
-//! Random damage to random logs: what a load then gives is the truth, or says that it is not.
+//! Random corruption of random logs: a load must be correct, or report that it is not.
 //!
-//! Every log is loaded by the reference model as it was and as it was left. A strict load of what was left must
+//! Every log is loaded by the reference model before and after the damage. A strict load must
 //! - refuse the partition; or
-//! - report a tail, and then only where one may be tolerated, with the map of what precedes it; or
-//! - give the reference model's map, and then the bytes could not show that anything is missing: their batches are a selection
-//!   of those that were written, in the same order, each unchanged as far as its checksum reaches.
+//! - report a tail, only where one is tolerable, with the map of the batches before it; or
+//! - give the reference model's map if the loss is undetectable: the batches are a subsequence of those written, and
+//!   unchanged in the bytes that their checksums cover.
 //!
 //! A lenient load must give a map, with every id in it whose newest record is in a batch that was not touched.
 
@@ -31,16 +31,16 @@ fn shape() -> Shape {
     }
 }
 
-/// What was done to a log.
+/// A kind of corruption.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Kind {
     BitFlip,
     HeaderFlip,
-    Cut,
+    Truncated,
     Swapped,
     Missing,
     Duplicated,
-    LyingFiles,
+    CorruptAuxiliaryFiles,
     AppendedGarbage,
     AppendedZeros,
     Inserted,
@@ -52,11 +52,11 @@ enum Kind {
 const KINDS: [Kind; 13] = [
     Kind::BitFlip,
     Kind::HeaderFlip,
-    Kind::Cut,
+    Kind::Truncated,
     Kind::Swapped,
     Kind::Missing,
     Kind::Duplicated,
-    Kind::LyingFiles,
+    Kind::CorruptAuxiliaryFiles,
     Kind::AppendedGarbage,
     Kind::AppendedZeros,
     Kind::Inserted,
@@ -71,8 +71,7 @@ struct Damaged {
     segments: Vec<SegmentFile>,
     /// Files beside the segments.
     others: Vec<(String, Vec<u8>)>,
-    /// The segment and the bytes of it, as it was written, that are no longer there; `None` where the order of
-    /// batches changed.
+    /// The segment and the range of its original bytes that changed, or `None` if batches were reordered.
     touched: Option<(usize, Range<usize>)>,
 }
 
@@ -90,7 +89,7 @@ fn damage(rng: &mut Rng, original: &[SegmentFile]) -> Option<Damaged> {
     let bytes = &mut segments[index].bytes;
     let mut others = Vec::new();
     let mut touched = None;
-    let somewhere = |rng: &mut Rng| rng.below(len as u64 + 1) as usize;
+    let random_position = |rng: &mut Rng| rng.below(len as u64 + 1) as usize;
     match kind {
         Kind::BitFlip if len > 0 => {
             let at = rng.below(len as u64) as usize;
@@ -103,8 +102,8 @@ fn damage(rng: &mut Rng, original: &[SegmentFile]) -> Option<Damaged> {
             bytes[at] ^= 1 << rng.below(8);
             touched = Some((index, at..at + 1));
         }
-        Kind::Cut => {
-            let at = somewhere(rng);
+        Kind::Truncated => {
+            let at = random_position(rng);
             bytes.truncate(at);
             touched = Some((index, at..len));
         }
@@ -130,7 +129,7 @@ fn damage(rng: &mut Rng, original: &[SegmentFile]) -> Option<Damaged> {
             segments.push(copy);
             segments.sort_by_key(|segment| segment.base_offset);
         }
-        Kind::LyingFiles => {
+        Kind::CorruptAuxiliaryFiles => {
             for suffix in ["index", "timeindex", "txnindex", "snapshot"] {
                 let name = format!("{PARTITION}/{:020}.{suffix}", segments[index].base_offset);
                 others.push((name, garbage(rng, 200)));
@@ -147,18 +146,18 @@ fn damage(rng: &mut Rng, original: &[SegmentFile]) -> Option<Damaged> {
             touched = Some((index, len..len));
         }
         Kind::Inserted => {
-            let at = somewhere(rng);
+            let at = random_position(rng);
             bytes.splice(at..at, garbage(rng, 100));
             touched = Some((index, at..at));
         }
         Kind::Removed => {
-            let (a, b) = (somewhere(rng), somewhere(rng));
+            let (a, b) = (random_position(rng), random_position(rng));
             let range = a.min(b)..a.max(b);
             bytes.drain(range.clone());
             touched = Some((index, range));
         }
         Kind::Copied => {
-            let (a, b, at) = (somewhere(rng), somewhere(rng), somewhere(rng));
+            let (a, b, at) = (random_position(rng), random_position(rng), random_position(rng));
             let piece = bytes[a.min(b)..a.max(b)].to_vec();
             bytes.splice(at..at, piece);
         }
@@ -167,7 +166,7 @@ fn damage(rng: &mut Rng, original: &[SegmentFile]) -> Option<Damaged> {
     Some(Damaged { kind, segments, others, touched })
 }
 
-/// A whole batch: where it is and its log offsets.
+/// The byte range and the offsets of a complete batch.
 struct Written {
     range: Range<usize>,
     offsets: Range<i64>,
@@ -185,7 +184,7 @@ fn batches_of(bytes: &[u8]) -> Vec<Written> {
     batches
 }
 
-/// Each batch as far as its checksum reaches, with its length: what is left of it under any offset.
+/// The length field and the checksummed bytes of each batch, which do not depend on its offset.
 fn bodies(segments: &[SegmentFile]) -> Vec<Vec<u8>> {
     let of_segment = |segment: &SegmentFile| {
         let batches = batches_of(&segment.bytes);
@@ -197,30 +196,30 @@ fn bodies(segments: &[SegmentFile]) -> Vec<Vec<u8>> {
     segments.iter().flat_map(of_segment).collect()
 }
 
-fn is_selection(part: &[Vec<u8>], whole: &[Vec<u8>]) -> bool {
+fn is_subsequence(part: &[Vec<u8>], whole: &[Vec<u8>]) -> bool {
     let mut whole = whole.iter();
     part.iter().all(|wanted| whole.any(|batch| batch == wanted))
 }
 
-/// How the root says that the log was closed.
+/// The log directory's record of the last shutdown.
 #[derive(Clone, Copy, Debug)]
-struct Closed {
+struct Shutdown {
     clean: bool,
     recovery_point: Option<i64>,
 }
 
-/// The conditions under which a tail may be tolerated, looked at one by one in the plainest way.
+/// Checks each condition for tolerating a torn tail.
 #[track_caller]
-fn assert_forgivable(tail: &Tail, damaged: &Damaged, closed: Closed, twin: &NaiveMap, what: &str) {
-    assert!(!closed.clean, "{what}: a tail after a clean stop");
+fn assert_tolerable(tail: &Tail, damaged: &Damaged, shutdown: Shutdown, reference: &NaiveMap, what: &str) {
+    assert!(!shutdown.clean, "{what}: a tail after a clean shutdown");
     assert!(
-        closed.recovery_point.is_none_or(|point| tail.offset.0 >= point),
+        shutdown.recovery_point.is_none_or(|point| tail.offset.0 >= point),
         "{what}: below the recovery point"
     );
     let last = damaged.segments.last().expect("a segment");
     assert!(tail.path.ends_with(last.file_name()), "{what}: not the last segment");
     assert_eq!(tail.position + tail.bytes, last.bytes.len() as u64, "{what}");
-    let error = twin.tail.as_ref().unwrap_or_else(|| panic!("{what}: the twin sees no tail"));
+    let error = reference.tail.as_ref().unwrap_or_else(|| panic!("{what}: the reference model sees no tail"));
     assert_eq!(tail.position, error.position, "{what}");
     for at in tail.position as usize + 1..last.bytes.len() {
         let rest = &last.bytes[at..];
@@ -241,38 +240,39 @@ struct Seen {
 }
 
 #[test]
-fn damage_is_refused_or_reported_or_cannot_be_seen() {
-    let twin_folder = ReferenceDir::new();
+fn corruption_is_refused_or_reported_unless_it_is_undetectable() {
+    let reference_dir = ReferenceDir::new();
     let mut seen = std::collections::BTreeMap::<Kind, Seen>::new();
     for seed in 0..scaled(LOGS / 3, LOGS) {
         let log = random_log(seed, &shape());
-        let twin = twin_folder.load(&log.segments, false).expect("the twin loads what was written");
+        let reference =
+            reference_dir.load(&log.segments, false).expect("the reference model loads what was written");
         let written = bodies(&log.segments);
         let mut rng = Rng::new(seed ^ 0xda3a_6e00);
         for round in 0..DAMAGES_PER_LOG {
             let Some(damaged) = damage(&mut rng, &log.segments) else { continue };
-            let closed = Closed {
+            let shutdown = Shutdown {
                 clean: rng.once_in(3),
                 recovery_point: rng.once_in(2).then(|| rng.below(log.log_end_offset as u64 + 2) as i64),
             };
-            let what = format!("seed {seed}, round {round}, {:?}, {closed:?}", damaged.kind);
+            let what = format!("seed {seed}, round {round}, {:?}, {shutdown:?}", damaged.kind);
             let mut root = Root::of(&damaged.segments);
             for (name, bytes) in &damaged.others {
                 root = root.file(name, bytes.clone());
             }
-            if closed.clean {
+            if shutdown.clean {
                 root = root.clean();
             }
-            if let Some(point) = closed.recovery_point {
+            if let Some(point) = shutdown.recovery_point {
                 root = root.recovery_point(point);
             }
-            let (io, buffer_bytes) = harness::ways().nth(rng.below(4) as usize).expect("a way");
+            let (io, buffer_bytes) = harness::ways().nth(rng.below(4) as usize).expect("an I/O mode");
             let replay = root.replay().io(io).chunk_bytes(buffer_bytes);
             let seen = seen.entry(damaged.kind).or_default();
             let outcome = harness::run_one(&replay);
             match &outcome.result {
                 Err(Error::Corrupt(corruption)) => {
-                    assert!(damaged.kind != Kind::LyingFiles, "{what}: {corruption}");
+                    assert!(damaged.kind != Kind::CorruptAuxiliaryFiles, "{what}: {corruption}");
                     let name = corruption.path.file_name().expect("a file").to_str().expect("text");
                     let file = damaged.segments.iter().find(|segment| segment.file_name() == name);
                     let file = file.unwrap_or_else(|| panic!("{what}: {corruption}"));
@@ -280,28 +280,32 @@ fn damage_is_refused_or_reported_or_cannot_be_seen() {
                     seen.refused += 1;
                 }
                 Err(Error::MissingRecords(missing)) => {
-                    let end = twin_folder.load(&damaged.segments, false).expect(&what).log_end_offset;
+                    let end = reference_dir.load(&damaged.segments, false).expect(&what).log_end_offset;
                     assert_eq!(
                         (missing.offsets.start.0, Some(missing.offsets.end.0)),
-                        (end, closed.recovery_point),
+                        (end, shutdown.recovery_point),
                         "{what}"
                     );
                 }
                 Err(other) => panic!("{what}: {other}"),
                 Ok((map, stats)) => {
-                    let left = twin_folder.load(&damaged.segments, stats.tail.is_some());
+                    let left = reference_dir.load(&damaged.segments, stats.tail.is_some());
                     let left = left.unwrap_or_else(|error| panic!("{what}: loaded in spite of {error}"));
                     harness::assert_same_entries(&harness::entries(map), &left.entries, &what);
                     assert!(!stats.skipped.any(), "{what}");
                     if let Some(tail) = &stats.tail {
-                        assert_forgivable(tail, &damaged, closed, &left, &what);
+                        assert_tolerable(tail, &damaged, shutdown, &left, &what);
                         assert_eq!(stats.gaps, left.offset_gaps, "{what}");
                         seen.tails += 1;
                     } else {
                         harness::assert_same_counts(stats, &left, &what);
                         let left_over = bodies(&damaged.segments);
-                        assert!(is_selection(&left_over, &written), "{what}: batches that nobody wrote");
-                        if left_over.len() == written.len() && left.log_end_offset == twin.log_end_offset {
+                        assert!(
+                            is_subsequence(&left_over, &written),
+                            "{what}: batches that were never written"
+                        );
+                        if left_over.len() == written.len() && left.log_end_offset == reference.log_end_offset
+                        {
                             seen.lossless += 1;
                         } else {
                             seen.silent += 1;
@@ -309,17 +313,17 @@ fn damage_is_refused_or_reported_or_cannot_be_seen() {
                     }
                 }
             }
-            seen.lenient_ids += assert_lenient(&replay, &damaged, &log.segments, &twin, &what);
+            seen.lenient_ids += assert_lenient(&replay, &damaged, &log.segments, &reference, &what);
         }
     }
-    // Each kind of damage was met, and each is seen where it can be.
+    // Each kind of corruption occurred, and is detected where that is possible.
     assert_eq!(seen.len(), KINDS.len());
     for (kind, Seen { refused, tails, silent, lossless, lenient_ids }) in &seen {
         println!(
             "{kind:?}: {refused} refused, {tails} tails, {silent} silent, {lossless} lossless, {lenient_ids} ids"
         );
         match kind {
-            Kind::LyingFiles => assert!(*refused + *silent + *tails == 0 && *lossless > 0),
+            Kind::CorruptAuxiliaryFiles => assert!(*refused + *silent + *tails == 0 && *lossless > 0),
             Kind::Missing | Kind::Emptied => assert!(*silent > 0 && *tails == 0),
             Kind::Swapped | Kind::Duplicated | Kind::Copied => assert!(*refused > 0),
             _ => assert!(*refused > 0 && *tails > 0 && *lenient_ids > 0),
@@ -327,13 +331,13 @@ fn damage_is_refused_or_reported_or_cannot_be_seen() {
     }
 }
 
-/// A lenient load ends, and knows every id whose newest record was not touched. Returns how many such ids there are.
+/// Asserts that a lenient load has every id whose newest record is intact. Returns the number of those ids.
 #[track_caller]
 fn assert_lenient(
     replay: &redrive::replay::Replay,
     damaged: &Damaged,
     original: &[SegmentFile],
-    twin: &NaiveMap,
+    reference: &NaiveMap,
     what: &str,
 ) -> u64 {
     let outcome = harness::run_one(&replay.clone().lenient(true).io(IoChoice::Mmap));
@@ -342,10 +346,10 @@ fn assert_lenient(
     let Some((segment, touched)) = &damaged.touched else { return 0 };
     let loaded = harness::entries(map);
     let mut ids = 0;
-    for (id, entry) in &twin.entries {
+    for (id, entry) in &reference.entries {
         let is_touched = |batch: &Written| {
             let inside = touched.start < batch.range.end && touched.end > batch.range.start;
-            // An insertion touches the batch that it parts.
+            // An insertion touches the batch that it splits.
             inside && (!touched.is_empty() || touched.start > batch.range.start)
         };
         let lost = batches_of(&original[*segment].bytes)

@@ -1,4 +1,4 @@
-//! Names, leftovers and checkpoint files of a log directory, against what Kafka's own classes make of them.
+//! Names, leftover files and offset checkpoints in a log directory, checked against Kafka's own classes.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -41,9 +41,9 @@ fn segment(base_offset: i64, batches: &[Vec<u8>]) -> SegmentFile {
 }
 
 #[test]
-fn directory_names() {
-    // What Kafka takes and never writes: forms of numbers that are not its own. `orders--1` is none of them: it is
-    // partition 1 of the topic `orders-`, which is a legal name.
+fn directory_names_parse_as_in_kafka() {
+    // Kafka accepts these number formats but never writes them. `orders--1` is valid: partition 1 of the topic
+    // `orders-`.
     let ours_only = ["orders-+5", "orders-007"];
     let mut refused = 0;
     for vector in vectors::list("directory_names") {
@@ -85,9 +85,8 @@ fn end_offset(storage: &MemoryStorage, segment: &redrive::log::SegmentInfo) -> R
     }
 }
 
-/// The read-only view of a directory after a crash in a replacement has the segments that a broker is left with.
 #[test]
-fn directory_cases() {
+fn the_listing_after_an_interrupted_swap_has_the_segments_that_a_broker_keeps() {
     let mut loaded = 0;
     for vector in vectors::list("directory_cases") {
         let mut root = Root::default();
@@ -140,9 +139,8 @@ fn directory_cases() {
     assert_eq!(loaded, 4);
 }
 
-/// A replacement that was not finished: the load takes the segments of a broker after its tidying up.
 #[test]
-fn unfinished_replacements_are_loaded_as_a_broker_would() {
+fn an_interrupted_swap_loads_as_after_a_brokers_recovery() {
     let old = [segment(0, &[batch(0, "a"), batch(1, "b")]), segment(2, &[batch(2, "a"), batch(3, "c")])];
     let merged = [batch(1, "b"), batch(2, "a"), batch(3, "c")].concat();
     let active = segment(4, &[batch(4, "d")]);
@@ -157,9 +155,9 @@ fn unfinished_replacements_are_loaded_as_a_broker_would() {
         (stats.segments, stats.batches)
     };
     assert_eq!(load(&base), (3, 5), "untouched");
-    // Written, not renamed: void.
+    // A `.cleaned` file is ignored.
     assert_eq!(load(&base.clone().file(&file(0, ".cleaned"), &b"junk"[..])), (3, 5));
-    // Renamed to .swap: it takes the place of both, also where one of them is gone already.
+    // A `.swap` file replaces both segments, even if one is already deleted.
     let swapped = base.clone().file(&file(0, ".swap"), merged.clone());
     assert_eq!(load(&swapped), (2, 4));
     let mut half = swapped.clone();
@@ -168,13 +166,12 @@ fn unfinished_replacements_are_loaded_as_a_broker_would() {
     let mut renamed = half.clone();
     renamed.0.remove(&file(0, ""));
     assert_eq!(load(&renamed.file(&file(0, ".deleted"), &b"old"[..])), (2, 4));
-    // A .cleaned at or below makes it void.
+    // A `.cleaned` file at or below its offset invalidates it.
     assert_eq!(load(&swapped.file(&file(0, ".cleaned"), merged)), (3, 5));
 }
 
-/// Directories that are not live partitions are reported and not read.
 #[test]
-fn stray_and_deleted_directories_are_reported() {
+fn stray_deleted_and_future_directories_are_reported_and_not_read() {
     let log = [segment(0, &[batch(0, "a")])];
     let other = [segment(0, &[batch(0, "elsewhere")])];
     let hex = "0123456789abcdef0123456789abcdef";
@@ -202,9 +199,8 @@ fn stray_and_deleted_directories_are_reported() {
     );
 }
 
-/// Unknown files in a partition directory are reported. Files of redrive, Kafka and unfinished rewrites are not.
 #[test]
-fn names_in_a_partition() {
+fn only_unknown_files_in_a_partition_are_reported() {
     let log = segment(7, &[batch(7, "a")]);
     let mut root = Root::of(std::slice::from_ref(&log));
     for quiet in [
@@ -229,9 +225,8 @@ fn names_in_a_partition() {
     assert_eq!(notices(&outcome.notices), expected);
 }
 
-/// What the log start checkpoint says, and what counts where it cannot be read.
 #[test]
-fn log_start_checkpoint() {
+fn the_log_start_checkpoint_skips_earlier_batches_unless_it_is_malformed() {
     let name = "log-start-offset-checkpoint";
     let root =
         Root::of(&[segment(0, &[batch(0, "a"), batch(1, "b")]), segment(2, &[batch(2, "c"), batch(3, "d")])]);
@@ -257,33 +252,32 @@ fn log_start_checkpoint() {
     assert_eq!(load(&line(4)), (0, 4, quiet.clone()));
     assert_eq!(load(&line(-1)), (4, 0, quiet.clone()), "a negative offset is none");
     assert_eq!(load("0\n1\nother 0 3\n"), (4, 0, quiet));
-    let (ids, start, told) = load("0\n2\n__transaction_state 0 3\n__transaction_state 0 1\n");
+    let (ids, start, reported) = load("0\n2\n__transaction_state 0 3\n__transaction_state 0 1\n");
     let partition = TopicPartition::new("__transaction_state", 0);
     assert_eq!(
-        (ids, start, told),
+        (ids, start, reported),
         (3, 1, vec![NoticeKind::RepeatedPartition(partition)]),
         "the last line counts"
     );
     for malformed in
         ["1\n0\n", "0\n2\n__transaction_state 0 3\n", "0\n1\n__transaction_state 0 x\n", "garbage"]
     {
-        let (ids, start, told) = load(malformed);
+        let (ids, start, reported) = load(malformed);
         assert_eq!((ids, start), (4, 0), "{malformed:?}");
-        assert!(matches!(told[..], [NoticeKind::Checkpoint(_)]), "{malformed:?}: {told:?}");
+        assert!(matches!(reported[..], [NoticeKind::Checkpoint(_)]), "{malformed:?}: {reported:?}");
     }
     // A broker would empty a log that ends before its log start offset, losing its ids.
     let outcome = run_one(&root.clone().file(name, line(5)).replay());
     let Some(Error::Corrupt(corruption)) = outcome.error() else { panic!("loaded") };
     assert_eq!(corruption.reason, Reason::EndsBelowStart { end: Offset(4), start: Offset(5) });
-    // Damage in a segment below the start is not looked at: it waits for its deletion.
+    // A segment below the log start is about to be deleted, so its corruption is ignored.
     let mut damaged = root.clone().file(name, line(2));
     damaged.0.get_mut(&format!("{PARTITION}/{:020}.log", 0)).expect("a segment").fill(0xff);
     assert_eq!(run_one(&damaged.replay()).map().expect("loaded").len(), 2);
 }
 
-/// A batch that reaches over the log start is applied whole, as a fetch from there would give it whole.
 #[test]
-fn batch_over_the_log_start() {
+fn a_batch_that_spans_the_log_start_is_applied_whole() {
     let record = |delta: i32, id: &str| {
         let value = TransactionValue::default().encode();
         redrive_tests::logs::RecordSpec::new(delta, encode_key(0, id.as_bytes()), Some(value))
@@ -295,9 +289,8 @@ fn batch_over_the_log_start() {
     assert_eq!((outcome.map().expect("loaded").len(), outcome.stats().expect("loaded").records), (3, 3));
 }
 
-/// A directory without any segment, and a root without the topic.
 #[test]
-fn nothing_to_load() {
+fn a_partition_without_segments_is_empty_and_a_missing_topic_is_an_error() {
     let root = Root::default().file("meta.properties", "version=1\n");
     let outcome = run_one(&root.replay());
     let stats = outcome.stats().expect("loaded");

@@ -1,4 +1,4 @@
-//! A load from a checkpoint always equals a full replay.
+//! Index checkpoints: a load from one must equal a full replay.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};

@@ -40,8 +40,8 @@ fn replay(storage: impl Storage + 'static, root: &Path, threads: usize) -> Repla
     replay.threads(NonZero::new(threads).expect("threads"))
 }
 
-/// Everything that is known of an outcome but for times.
-fn told(outcome: &PartitionOutcome) -> String {
+/// Describes an outcome, without its timings.
+fn describe(outcome: &PartitionOutcome) -> String {
     match &outcome.result {
         Ok((map, stats)) => {
             let entries: BTreeMap<_, _> = harness::entries(map).into_iter().collect();
@@ -55,19 +55,19 @@ fn told(outcome: &PartitionOutcome) -> String {
 
 /// Asserts that io_uring and positioned reads give the same result.
 #[track_caller]
-fn assert_told_alike(root: &Path, lenient: bool, what: &str) {
+fn assert_uring_equals_pread(root: &Path, lenient: bool, what: &str) {
     let run = |io, threads, chunk_bytes, identity| {
         let replay = replay(FileSystem, root, threads).io(io).chunk_bytes(chunk_bytes).lenient(lenient);
         harness::run_one(&replay.identity(identity))
     };
-    let expected = told(&run(IoChoice::Pread, 1, 256 << 10, Identity::Exact));
+    let expected = describe(&run(IoChoice::Pread, 1, 256 << 10, Identity::Exact));
     for (threads, chunk_bytes, identity) in [
         (1, 61, Identity::Exact),
         (1, 5000, Identity::Hash),
         (3, 1000, Identity::Exact),
         (2, 256 << 10, Identity::Exact),
     ] {
-        let found = told(&run(IoChoice::Uring, threads, chunk_bytes, identity));
+        let found = describe(&run(IoChoice::Uring, threads, chunk_bytes, identity));
         assert!(
             found == expected,
             "{what}, {threads} threads, chunks of {chunk_bytes}:\n{found}\n{expected}"
@@ -76,9 +76,9 @@ fn assert_told_alike(root: &Path, lenient: bool, what: &str) {
 }
 
 #[test]
-fn batches_of_all_sizes_across_block_boundaries() {
-    let disk = tempfile::tempdir().expect("a temporary folder");
-    let twin_folder = ReferenceDir::new();
+fn io_uring_reads_batches_of_any_size_across_block_boundaries() {
+    let disk = tempfile::tempdir().expect("a temporary directory");
+    let reference_dir = ReferenceDir::new();
     let mut rng = Rng::new(5);
     let mut segments = vec![segment(0, scaled(10_000, 40_000))];
     for number in 1..scaled(2, 4) {
@@ -104,17 +104,17 @@ fn batches_of_all_sizes_across_block_boundaries() {
     if !harness::has_uring(disk.path()) {
         return;
     }
-    let twin = twin_folder.load(&segments, false).expect("loaded by the twin");
+    let reference = reference_dir.load(&segments, false).expect("loaded by the reference model");
     let outcome = harness::run_one(&replay(FileSystem, disk.path(), 1).io(IoChoice::Uring));
     let (map, stats) = outcome.result.as_ref().expect("loaded");
-    harness::assert_same_entries(&harness::entries(map), &twin.entries, "by io_uring");
-    harness::assert_same_counts(stats, &twin, "by io_uring");
-    assert_told_alike(disk.path(), false, "all sizes");
+    harness::assert_same_entries(&harness::entries(map), &reference.entries, "by io_uring");
+    harness::assert_same_counts(stats, &reference, "by io_uring");
+    assert_uring_equals_pread(disk.path(), false, "all sizes");
 }
 
 #[test]
-fn damage_is_reported_alike() {
-    let disk = tempfile::tempdir().expect("a temporary folder");
+fn io_uring_and_pread_report_corruption_alike() {
+    let disk = tempfile::tempdir().expect("a temporary directory");
     Root::of(&[segment(0, 3)]).on_disk(disk.path());
     if !harness::has_uring(disk.path()) {
         return;
@@ -136,7 +136,7 @@ fn damage_is_reported_alike() {
         fs::remove_dir_all(disk.path().join(PARTITION)).expect("removed");
         Root::of(&log).on_disk(disk.path());
         for lenient in [false, true] {
-            assert_told_alike(disk.path(), lenient, &format!("seed {seed}, lenient {lenient}"));
+            assert_uring_equals_pread(disk.path(), lenient, &format!("seed {seed}, lenient {lenient}"));
         }
         refused += usize::from(harness::run_one(&replay(FileSystem, disk.path(), 1)).error().is_some());
     }
@@ -146,7 +146,7 @@ fn damage_is_reported_alike() {
 /// A file system that injects a fault when a segment is opened for direct I/O the second time. The first is the load's
 /// probe.
 #[derive(Debug)]
-struct Changing {
+struct ChangingFileSystem {
     path: PathBuf,
     change: Change,
     opened: Mutex<u32>,
@@ -156,17 +156,17 @@ struct Changing {
 enum Change {
     Len(u64),
     Appended,
-    /// Opening fails so at both times, or at the second.
+    /// Opening fails with this error, from the given attempt on.
     Refused(io::ErrorKind, u32),
 }
 
-impl Changing {
+impl ChangingFileSystem {
     fn new(path: PathBuf, change: Change) -> Self {
         Self { path, change, opened: Mutex::new(0) }
     }
 }
 
-impl Storage for Changing {
+impl Storage for ChangingFileSystem {
     fn list(&self, directory: &Path) -> io::Result<Vec<Entry>> {
         FileSystem.list(directory)
     }
@@ -201,17 +201,16 @@ impl Storage for Changing {
     }
 }
 
-/// A segment that shrinks after it was listed is refused with both lengths. Appended bytes are ignored.
 #[test]
-fn a_file_that_changes_while_it_is_read() {
-    let disk = tempfile::tempdir().expect("a temporary folder");
+fn a_segment_that_shrinks_is_refused_and_appended_bytes_are_ignored() {
+    let disk = tempfile::tempdir().expect("a temporary directory");
     let segments = [segment(0, 300), segment(300, 300), segment(600, 300)];
     let root = Root::of(&segments).partition("__transaction_state-1", &[segment(0, 5)]);
     root.on_disk(disk.path());
     if !harness::has_uring(disk.path()) {
         return;
     }
-    let whole = told(&replay(FileSystem, disk.path(), 1).run().expect("a load").partitions[0]);
+    let whole = describe(&replay(FileSystem, disk.path(), 1).run().expect("a load").partitions[0]);
     // The next partition follows the last one.
     for (threads, lenient, changed) in
         [(1, false, 300), (1, true, 600), (3, false, 600), (3, true, 300), (1, false, 0)]
@@ -219,23 +218,23 @@ fn a_file_that_changes_while_it_is_read() {
         let len = segments[changed as usize / 300].bytes.len() as u64;
         let run = |change| {
             root.on_disk(disk.path());
-            let storage = Changing::new(path(disk.path(), changed), change);
+            let storage = ChangingFileSystem::new(path(disk.path(), changed), change);
             let replay = replay(storage, disk.path(), threads).chunk_bytes(700).lenient(lenient);
             let loaded = replay.io(IoChoice::Uring).run().expect("a load");
             assert_eq!(loaded.io, IoUsed::Uring);
             assert_eq!(loaded.partitions[1].map().expect("not touched").len(), 5);
             loaded.partitions[0].clone()
         };
-        for cut in [0, 1, 511, 512, 4095, 4096, 4097, 20_000, len - 1] {
-            match run(Change::Len(cut)).error() {
+        for kept in [0, 1, 511, 512, 4095, 4096, 4097, 20_000, len - 1] {
+            match run(Change::Len(kept)).error() {
                 Some(Error::Corrupt(corruption)) => {
-                    assert_eq!(corruption.reason, Reason::Shrunk { expected: len, found: cut });
+                    assert_eq!(corruption.reason, Reason::Shrunk { expected: len, found: kept });
                     assert_eq!(corruption.path, path(disk.path(), changed));
                 }
-                other => panic!("cut at {cut}: {other:?}"),
+                other => panic!("truncated at {kept}: {other:?}"),
             }
         }
-        assert_eq!(told(&run(Change::Appended)), whole);
+        assert_eq!(describe(&run(Change::Appended)), whole);
 
         match run(Change::Refused(io::ErrorKind::NotFound, 2)).error() {
             Some(Error::Io { operation: "open", path: named, .. }) => {
@@ -253,7 +252,7 @@ fn a_file_that_changes_while_it_is_read() {
 }
 
 #[test]
-fn what_cannot_be_forced_is_an_error() {
+fn forcing_an_unavailable_io_mode_is_an_error() {
     let root = Root::of(&[segment(0, 3)]);
     match root.replay().io(IoChoice::Uring).run() {
         Err(error @ Error::IoUnavailable { .. }) => {
@@ -262,28 +261,29 @@ fn what_cannot_be_forced_is_an_error() {
         }
         other => panic!("{other:?}"),
     }
-    let disk = tempfile::tempdir().expect("a temporary folder");
+    let disk = tempfile::tempdir().expect("a temporary directory");
     Root::of(&[segment(0, 3), segment(3, 3)]).on_disk(disk.path());
     if !harness::has_uring(disk.path()) {
         return;
     }
     // One segment on a file system without direct reads is enough.
     let change = Change::Refused(io::ErrorKind::Unsupported, 1);
-    let loads = |io| replay(Changing::new(path(disk.path(), 3), change), disk.path(), 1).io(io).run();
+    let loads =
+        |io| replay(ChangingFileSystem::new(path(disk.path(), 3), change), disk.path(), 1).io(io).run();
     match loads(IoChoice::Uring) {
         Err(Error::IoUnavailable { io: "uring", path: Some(named), source }) => {
             assert_eq!((named, source.kind()), (path(disk.path(), 3), io::ErrorKind::Unsupported));
         }
         other => panic!("{other:?}"),
     }
-    cool(disk.path());
+    evict(disk.path());
     let loaded = loads(IoChoice::Auto).expect("a load");
     assert_ne!(loaded.io, IoUsed::Uring);
     assert_eq!(loaded.partitions[0].map().expect("loaded").len(), 6);
 }
 
 /// Drops the segments from the page cache, where that can be done.
-fn cool(root: &Path) {
+fn evict(root: &Path) {
     for entry in fs::read_dir(root.join(PARTITION)).expect("a partition") {
         let file = File::open(entry.expect("an entry").path()).expect("a segment");
         file.sync_all().expect("written");
@@ -292,8 +292,8 @@ fn cool(root: &Path) {
 }
 
 #[test]
-fn auto_goes_by_what_is_in_the_page_cache() {
-    let disk = tempfile::tempdir().expect("a temporary folder");
+fn auto_mode_is_chosen_by_page_cache_residency() {
+    let disk = tempfile::tempdir().expect("a temporary directory");
     Root::of(&[segment(0, 4000), segment(4000, 10), segment(4010, 0)]).clean().on_disk(disk.path());
     let run = |io| {
         let loaded = replay(FileSystem, disk.path(), 2).io(io).counts_live_bytes(false).run();
@@ -304,28 +304,27 @@ fn auto_goes_by_what_is_in_the_page_cache() {
     if !redrive_tests::kernel_probe::can_evict() {
         return;
     }
-    cool(disk.path());
+    evict(disk.path());
     assert_eq!(run(IoChoice::Pread).0, Cache::Cold);
     assert_eq!(run(IoChoice::Auto), (Cache::Warm, IoUsed::Mmap), "positioned reads have warmed it");
 
-    cool(disk.path());
+    evict(disk.path());
     let cold = if harness::has_uring(disk.path()) { IoUsed::Uring } else { IoUsed::Pread };
-    cool(disk.path());
+    evict(disk.path());
     assert_eq!(run(IoChoice::Auto), (Cache::Cold, cold));
     if cold == IoUsed::Uring {
-        assert_eq!(run(IoChoice::Auto), (Cache::Cold, cold), "reads past the cache leave it as it was");
+        assert_eq!(run(IoChoice::Auto), (Cache::Cold, cold), "direct I/O does not fill the page cache");
         assert_eq!(run(IoChoice::Uring), (Cache::Cold, IoUsed::Uring));
     }
 
-    cool(disk.path());
+    evict(disk.path());
     fs::read(path(disk.path(), 0)).expect("readable");
     assert_eq!(run(IoChoice::Auto), (Cache::Mixed, IoUsed::Pread), "one file of two");
-    assert_eq!(run(IoChoice::Mmap), (Cache::Warm, IoUsed::Mmap), "all of it since then");
+    assert_eq!(run(IoChoice::Mmap), (Cache::Warm, IoUsed::Mmap), "now fully cached");
 }
 
-/// What a storage says of its files decides, also where it says what never occurs on a disk.
 #[test]
-fn auto_in_memory() {
+fn auto_mode_follows_the_residency_that_the_storage_reports() {
     let root = Root::of(&[segment(0, 30), segment(30, 1), segment(31, 0)]);
     let names = [path(Path::new(ROOT), 0), path(Path::new(ROOT), 30)];
     use Cache::{Cold, Mixed, Warm};
@@ -337,20 +336,20 @@ fn auto_in_memory() {
         ([Some(Cold), Some(Cold)], Cold, IoUsed::Pread),
         ([Some(Mixed), Some(Cold)], Mixed, IoUsed::Pread),
     ] {
-        for is_held in [false, true] {
+        for is_locked in [false, true] {
             let storage = root.clone().file(".lock", Vec::new()).in_memory();
             for (name, cache) in names.iter().zip(caches) {
                 cache.into_iter().for_each(|cache| storage.set_cached(name, cache));
             }
-            if is_held {
+            if is_locked {
                 storage.lock(Path::new(ROOT).join(".lock"));
             }
             let loaded: Loaded = harness::open(storage).run().expect("a load");
-            let used = if is_held { IoUsed::Pread } else { used };
-            assert_eq!((loaded.cache, loaded.io, loaded.is_moving), (found, used, is_held), "{caches:?}");
+            let used = if is_locked { IoUsed::Pread } else { used };
+            assert_eq!((loaded.cache, loaded.io, loaded.is_moving), (found, used, is_locked), "{caches:?}");
             assert_eq!(loaded.partitions[0].map().expect("loaded").len(), 31);
         }
     }
     let loaded = Root::of(&[segment(0, 0)]).replay().run().expect("a load");
-    assert_eq!((loaded.cache, loaded.io), (Warm, IoUsed::Mmap), "nothing is all there");
+    assert_eq!((loaded.cache, loaded.io), (Warm, IoUsed::Mmap), "an empty log counts as cached");
 }

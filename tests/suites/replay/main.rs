@@ -1,4 +1,4 @@
-//! Loads of the transaction log.
+//! Replay of the transaction log.
 
 #![deny(unsafe_code)]
 

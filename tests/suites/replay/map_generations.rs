@@ -54,7 +54,7 @@ const APPENDED: u64 = 100;
 /// The current and previous addresses of records.
 #[derive(Clone, Debug)]
 struct Places {
-    lies: &'static [(u64, &'static str)],
+    records: &'static [(u64, &'static str)],
     moves: &'static [(u64, u64)],
 }
 
@@ -64,19 +64,24 @@ impl Places {
     }
 
     fn record(&self, place: u64) -> &'static str {
-        let lies = |(other, record): &(u64, &'static str)| (*other == self.now(place)).then_some(*record);
-        if place == APPENDED { "newer" } else { self.lies.iter().find_map(lies).unwrap_or("nothing") }
+        let at_address =
+            |(other, record): &(u64, &'static str)| (*other == self.now(place)).then_some(*record);
+        if place == APPENDED {
+            "newer"
+        } else {
+            self.records.iter().find_map(at_address).unwrap_or("nothing")
+        }
     }
 }
 
-/// The record moves from 3 to 13, and then to 1, where another one lay at first.
-const FIRST: Places = Places { lies: &[(1, "another"), (3, "old")], moves: &[] };
-const CLEANINGS: [Places; 2] = [
-    Places { lies: &[(13, "old")], moves: &[(3, 13), (1, 11)] },
-    Places { lies: &[(1, "old")], moves: &[(13, 1)] },
+/// The record moves from 3 to 13, and then to 1, where another record was at first.
+const FIRST: Places = Places { records: &[(1, "another"), (3, "old")], moves: &[] };
+const PASSES: [Places; 2] = [
+    Places { records: &[(13, "old")], moves: &[(3, 13), (1, 11)] },
+    Places { records: &[(1, "old")], moves: &[(13, 1)] },
 ];
 
-/// The steps that can be done wrong.
+/// The lookup and the relocation, which the planted bugs replace.
 #[derive(Clone, Copy)]
 struct Steps {
     look: fn(&Generations<Places>, &AtomicU64) -> &'static str,
@@ -99,7 +104,7 @@ fn run(steps: Steps, appends: bool, preemptions: usize) {
         let cleaner = {
             let shared = Arc::clone(&shared);
             thread::spawn(move || {
-                for both in CLEANINGS {
+                for both in PASSES {
                     let next = Places { moves: &[], ..both.clone() };
                     (steps.clean)(&shared.0, &shared.1, both, next);
                 }
@@ -122,14 +127,14 @@ fn run(steps: Steps, appends: bool, preemptions: usize) {
 }
 
 #[test]
-fn nobody_sees_a_wrong_record() {
+fn a_lookup_never_sees_a_wrong_record_during_relocation() {
     // More preemptions take minutes.
     run(RIGHT, false, scaled(2, 3));
     run(RIGHT, true, 2);
 }
 
 #[test]
-fn what_is_done_wrong_is_found() {
+fn planted_ordering_bugs_are_detected() {
     let without_a_second_look: Steps = Steps {
         look: |generations, entry| generations.current().record(entry.load(Ordering::Relaxed)),
         ..RIGHT

@@ -34,7 +34,7 @@ fn batches(segment: &SegmentFile) -> Vec<(u64, i64)> {
 
 fn index(base_offset: i64, entries: impl Iterator<Item = (u64, i64)>) -> Vec<u8> {
     let mut bytes = Vec::new();
-    // No broker enters the first batch; an entry (0, 0) is what an index that was made longer is filled with.
+    // Brokers do not index the first batch, and an entry (0, 0) is preallocation.
     for (position, offset) in entries.filter(|(position, _)| *position > 0) {
         let entry = OffsetIndexEntry { offset: Offset(offset), position: position as i32 };
         entry.encode(Offset(base_offset), &mut bytes).expect("an offset of this segment");
@@ -48,8 +48,8 @@ fn with_indexes(log: &[SegmentFile], mut make: impl FnMut(&SegmentFile) -> Vec<u
     })
 }
 
-/// Every way in which several threads can go through the partition.
-fn ways() -> impl Iterator<Item = (IoChoice, usize, usize, Identity)> {
+/// The combinations of I/O mode, chunk size, thread count and id comparison.
+fn settings() -> impl Iterator<Item = (IoChoice, usize, usize, Identity)> {
     let io = [IoChoice::Mmap, IoChoice::Pread];
     let chunks = [61, 700, 4096];
     io.into_iter().flat_map(move |io| {
@@ -61,7 +61,7 @@ fn ways() -> impl Iterator<Item = (IoChoice, usize, usize, Identity)> {
 }
 
 fn outcomes(root: &Root) -> impl Iterator<Item = (String, Arc<PartitionOutcome>)> {
-    ways().map(|(io, chunk, threads, identity)| {
+    settings().map(|(io, chunk, threads, identity)| {
         let replay = root.replay().io(io).chunk_bytes(chunk).identity(identity);
         let threads = NonZero::new(threads).expect("threads");
         let what = format!("{io:?}, chunks of {chunk}, {threads} threads, {identity:?}");
@@ -74,35 +74,35 @@ fn random(seed: u64) -> RandomLog {
 }
 
 #[track_caller]
-fn assert_is_the_twins(root: &Root, log: &[SegmentFile], folder: &ReferenceDir, what: &str) {
-    let twin = folder.load(log, false).unwrap_or_else(|error| panic!("{what}: {error}"));
+fn assert_matches_reference(root: &Root, log: &[SegmentFile], dir: &ReferenceDir, what: &str) {
+    let reference = dir.load(log, false).unwrap_or_else(|error| panic!("{what}: {error}"));
     for (how, outcome) in outcomes(root) {
         let what = format!("{what}, {how}");
         let (map, stats) = outcome.result.as_ref().unwrap_or_else(|error| panic!("{what}: {error}"));
-        harness::assert_same_entries(&harness::entries(map), &twin.entries, &what);
-        harness::assert_same_counts(stats, &twin, &what);
+        harness::assert_same_entries(&harness::entries(map), &reference.entries, &what);
+        harness::assert_same_counts(stats, &reference, &what);
     }
 }
 
 #[test]
-fn an_index_that_names_every_batch() {
-    let folder = ReferenceDir::new();
+fn a_dense_index_gives_the_reference_map() {
+    let dir = ReferenceDir::new();
     for seed in 0..12 {
         let log = random(seed);
         let root =
             with_indexes(&log.segments, |segment| index(segment.base_offset, batches(segment).into_iter()));
-        assert_is_the_twins(&root, &log.segments, &folder, &format!("seed {seed}"));
+        assert_matches_reference(&root, &log.segments, &dir, &format!("seed {seed}"));
     }
 }
 
 #[test]
-fn a_corrupt_index() {
-    let folder = ReferenceDir::new();
+fn a_corrupt_index_gives_the_reference_map() {
+    let dir = ReferenceDir::new();
     for seed in 100..114 {
         let log = random(seed);
         let mut rng = Rng::new(seed);
         let root = with_indexes(&log.segments, |segment| {
-            // Rising positions of which few or none are those of batches, one in three of them right.
+            // Ascending positions, of which about one in three is a batch boundary.
             let right = batches(segment);
             let mut position = 0;
             let mut entries = Vec::new();
@@ -117,14 +117,13 @@ fn a_corrupt_index() {
             }
             index(segment.base_offset, entries.into_iter())
         });
-        assert_is_the_twins(&root, &log.segments, &folder, &format!("seed {seed}"));
+        assert_matches_reference(&root, &log.segments, &dir, &format!("seed {seed}"));
     }
 }
 
-/// A value, and a key, that hold whole valid batches, and an index that points at them.
 #[test]
-fn a_batch_inside_a_value_is_no_batch() {
-    let folder = ReferenceDir::new();
+fn an_index_entry_that_points_at_a_batch_inside_a_value_is_ignored() {
+    let dir = ReferenceDir::new();
     let value = |producer_id| TransactionValue { producer_id, ..TransactionValue::default() };
     let inner = |id: &str, offset| {
         BatchSpec::single(offset, encode_key(0, id.as_bytes()), Some(value(666).encode())).encode()
@@ -132,7 +131,7 @@ fn a_batch_inside_a_value_is_no_batch() {
     let mut bytes = Vec::new();
     let mut hidden = Vec::new();
     for offset in 0..40i64 {
-        // As the name of a topic, in which any bytes may stand.
+        // A topic name can hold any bytes.
         let hide = inner(&format!("hidden-{offset}"), offset + 1);
         let topic = TopicPartitions { topic: hide.clone(), partition_ids: vec![1], tags: vec![] };
         let outer = TransactionValue { status: 1, partitions: Some(vec![topic]), ..value(offset) };
@@ -147,32 +146,31 @@ fn a_batch_inside_a_value_is_no_batch() {
         let root = with_indexes(&log, |segment| {
             index(segment.base_offset, hidden.iter().copied().skip(1).step_by(step))
         });
-        assert_is_the_twins(&root, &log, &folder, &format!("every {step}"));
+        assert_matches_reference(&root, &log, &dir, &format!("every {step}"));
     }
 }
 
-/// A truncation in each chunk gives the same torn tail or refusal as without an index.
 #[test]
-fn a_truncation_in_each_chunk() {
-    let folder = ReferenceDir::new();
+fn truncation_in_any_chunk_gives_the_result_of_a_sequential_load() {
+    let dir = ReferenceDir::new();
     for seed in 200..204 {
         let log = random(seed);
         let Some((last, earlier)) = log.segments.split_last() else { continue };
         for (at, _) in batches(last).into_iter().step_by(scaled(23, 1)) {
-            for cut in [at + 1, at + 20, at + 60] {
-                let cut = (cut as usize).min(last.bytes.len().saturating_sub(1));
-                let bytes = last.bytes[..cut].to_vec();
+            for kept in [at + 1, at + 20, at + 60] {
+                let kept = (kept as usize).min(last.bytes.len().saturating_sub(1));
+                let bytes = last.bytes[..kept].to_vec();
                 let segments = [earlier, &[SegmentFile { base_offset: last.base_offset, bytes }]].concat();
                 let whole = with_indexes(&log.segments, |s| index(s.base_offset, batches(s).into_iter()));
                 let root = whole.partition(PARTITION, &segments);
-                let twin = folder.load(&segments, true).expect("a readable prefix");
+                let reference = dir.load(&segments, true).expect("a readable prefix");
                 for root in [root.clone(), root.clean()] {
-                    let slow = harness::run_one(&Root(without_indexes(&root)).indexed().replay());
+                    let sequential = harness::run_one(&Root(without_indexes(&root)).indexed().replay());
                     for (how, outcome) in outcomes(&root) {
-                        let what = format!("seed {seed}, cut at {cut}, {how}");
-                        assert_same_outcome(&outcome, &slow, &what);
+                        let what = format!("seed {seed}, truncated at {kept}, {how}");
+                        assert_same_outcome(&outcome, &sequential, &what);
                         if let Some(map) = outcome.map() {
-                            harness::assert_same_entries(&harness::entries(map), &twin.entries, &what);
+                            harness::assert_same_entries(&harness::entries(map), &reference.entries, &what);
                         }
                     }
                 }
@@ -181,9 +179,8 @@ fn a_truncation_in_each_chunk() {
     }
 }
 
-/// A byte changed in each batch: refused at that place, by whatever thread it was met.
 #[test]
-fn damage_in_each_chunk() {
+fn corruption_in_any_chunk_gives_the_result_of_a_sequential_load() {
     for seed in 300..304 {
         let log = random(seed);
         let mut rng = Rng::new(seed);
@@ -194,10 +191,10 @@ fn damage_in_each_chunk() {
                 segments[number].bytes[at as usize + within] ^= 1 << rng.below(8);
                 let indexed = with_indexes(&log.segments, |s| index(s.base_offset, batches(s).into_iter()));
                 let root = indexed.partition(PARTITION, &segments).clean();
-                let slow = harness::run_one(&Root(without_indexes(&root)).indexed().replay());
+                let sequential = harness::run_one(&Root(without_indexes(&root)).indexed().replay());
                 for (how, outcome) in outcomes(&root) {
                     let what = format!("seed {seed}, segment {number}, byte {at} + {within}, {how}");
-                    assert_same_outcome(&outcome, &slow, &what);
+                    assert_same_outcome(&outcome, &sequential, &what);
                 }
             }
         }
@@ -227,15 +224,15 @@ fn assert_same_outcome(one: &PartitionOutcome, other: &PartitionOutcome, what: &
     }
 }
 
-/// Segments whose files have no bytes on disk, but a length: more than can be addressed.
+/// The segments are sparse files.
 #[test]
-fn a_partition_too_long_to_be_addressed() {
-    let disk = tempfile::tempdir().expect("a temporary folder");
-    let folder = disk.path().join(PARTITION);
-    std::fs::create_dir(&folder).expect("created");
+fn a_partition_above_one_tebibyte_is_refused() {
+    let disk = tempfile::tempdir().expect("a temporary directory");
+    let dir = disk.path().join(PARTITION);
+    std::fs::create_dir(&dir).expect("created");
     let segments = (1u64 << 40) / i32::MAX as u64 + 1;
     for number in 0..segments {
-        let file = std::fs::File::create(folder.join(format!("{number:020}.log"))).expect("created");
+        let file = std::fs::File::create(dir.join(format!("{number:020}.log"))).expect("created");
         if let Err(error) = file.set_len(i32::MAX as u64) {
             eprintln!("skipped: this file system has no sparse files of that size: {error}");
             return;
@@ -252,9 +249,8 @@ fn a_partition_too_long_to_be_addressed() {
     }
 }
 
-/// A map that may not take the memory it needs is refused with a figure; the other partitions load.
 #[test]
-fn a_budget_refuses_what_does_not_fit() {
+fn a_partition_above_the_memory_budget_is_refused_and_the_others_load() {
     let batch = |offset: i64| {
         let key = encode_key(0, format!("id-{offset}").as_bytes());
         BatchSpec::single(offset, key, Some(TransactionValue::default().encode())).encode()
@@ -295,9 +291,8 @@ fn a_budget_refuses_what_does_not_fit() {
     }
 }
 
-/// A log with many ids at its start and only one after that does not inflate the size estimate.
 #[test]
-fn a_forecast_from_an_odd_beginning_has_a_bound() {
+fn many_ids_at_the_start_of_a_log_do_not_inflate_the_map() {
     let value = || Some(TransactionValue::default().encode());
     let record = |n: i32, delta| RecordSpec::new(delta, encode_key(0, format!("id-{n}").as_bytes()), value());
     let dense = (0..60).map(|batch: i32| BatchSpec {
@@ -314,42 +309,42 @@ fn a_forecast_from_an_odd_beginning_has_a_bound() {
     let outcome =
         harness::run_one(&root.replay().io(IoChoice::Mmap).identity(Identity::Hash).chunk_bytes(2000));
     let map = outcome.map().expect("loaded");
-    // 16 bytes a slot, of which a table with room for eight times the ids can have one in twelve in use, and two copies
-    // of ids.
+    // A slot has 16 bytes, and a table sized for eight times the ids can be one twelfth full. Each id is also copied
+    // twice.
     assert_eq!(map.len(), 6000);
     assert!(map.bytes() < 6000 * (16 * 22 + 200), "{} bytes", map.bytes());
 }
 
-/// Is given the path, where was read, what was read, and how many reads of `.log` files came before.
-type Trick = dyn Fn(&Path, u64, &mut [u8], usize) + Send + Sync;
+/// Receives the path, the position, the bytes read, and the number of earlier reads of `.log` files.
+type ReadHook = dyn Fn(&Path, u64, &mut [u8], usize) + Send + Sync;
 
-/// A storage that does something of its own when a file is read by position.
-struct Tricky {
+/// A storage that calls a hook after each positioned read.
+struct HookedStorage {
     files: MemoryStorage,
-    trick: Arc<Trick>,
+    hook: Arc<ReadHook>,
     reads: Arc<AtomicUsize>,
 }
 
-impl std::fmt::Debug for Tricky {
+impl std::fmt::Debug for HookedStorage {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Tricky")
+        f.write_str("HookedStorage")
     }
 }
 
-struct TrickyFile {
+struct HookedFile {
     file: Box<dyn StorageFile>,
     path: PathBuf,
-    trick: Arc<Trick>,
+    hook: Arc<ReadHook>,
     reads: Arc<AtomicUsize>,
 }
 
-impl std::fmt::Debug for TrickyFile {
+impl std::fmt::Debug for HookedFile {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("TrickyFile")
+        f.write_str("HookedFile")
     }
 }
 
-impl Storage for Tricky {
+impl Storage for HookedStorage {
     fn list(&self, directory: &Path) -> io::Result<Vec<Entry>> {
         self.files.list(directory)
     }
@@ -359,8 +354,8 @@ impl Storage for Tricky {
     }
 
     fn open(&self, path: &Path) -> io::Result<Box<dyn StorageFile>> {
-        let (trick, reads) = (self.trick.clone(), self.reads.clone());
-        Ok(Box::new(TrickyFile { file: self.files.open(path)?, path: path.to_path_buf(), trick, reads }))
+        let (hook, reads) = (self.hook.clone(), self.reads.clone());
+        Ok(Box::new(HookedFile { file: self.files.open(path)?, path: path.to_path_buf(), hook, reads }))
     }
 
     fn is_locked(&self, path: &Path) -> io::Result<bool> {
@@ -368,7 +363,7 @@ impl Storage for Tricky {
     }
 }
 
-impl StorageFile for TrickyFile {
+impl StorageFile for HookedFile {
     fn size(&self) -> io::Result<u64> {
         self.file.size()
     }
@@ -380,7 +375,7 @@ impl StorageFile for TrickyFile {
         } else {
             usize::MAX
         };
-        (self.trick)(&self.path, position, &mut buffer[..count], before);
+        (self.hook)(&self.path, position, &mut buffer[..count], before);
         Ok(count)
     }
 
@@ -389,20 +384,22 @@ impl StorageFile for TrickyFile {
     }
 }
 
-fn tricky(root: &Root, trick: impl Fn(&Path, u64, &mut [u8], usize) + Send + Sync + 'static) -> Replay {
-    let storage = Tricky { files: root.in_memory(), trick: Arc::new(trick), reads: Arc::default() };
+fn replay_with_hook(
+    root: &Root,
+    hook: impl Fn(&Path, u64, &mut [u8], usize) + Send + Sync + 'static,
+) -> Replay {
+    let storage = HookedStorage { files: root.in_memory(), hook: Arc::new(hook), reads: Arc::default() };
     Replay::open(Arc::new(storage), [harness::ROOT]).expect("a log directory").io(IoChoice::Pread)
 }
 
-/// If bytes are corrupt only on the first read, the segments after them are still loaded.
 #[test]
-fn bytes_that_are_not_the_same_twice() {
-    let folder = ReferenceDir::new();
+fn corruption_on_the_first_read_only_does_not_lose_later_segments() {
+    let dir = ReferenceDir::new();
     let mut longer = 0;
     for seed in 400..410 {
         let log = random(seed);
-        let twin = folder.load(&log.segments, false).expect("a whole log");
-        let replay = tricky(&Root::of(&log.segments), |_, _, bytes, before| {
+        let reference = dir.load(&log.segments, false).expect("a whole log");
+        let replay = replay_with_hook(&Root::of(&log.segments), |_, _, bytes, before| {
             if let (0, Some(byte)) = (before, bytes.get_mut(30)) {
                 *byte ^= 1;
             }
@@ -411,24 +408,23 @@ fn bytes_that_are_not_the_same_twice() {
             let replay = replay.clone().threads(NonZero::new(threads).expect("threads"));
             let outcome = harness::run_one(&replay);
             let (map, stats) = outcome.result.as_ref().expect("loaded the second time");
-            harness::assert_same_entries(&harness::entries(map), &twin.entries, &format!("seed {seed}"));
-            harness::assert_same_counts(stats, &twin, &format!("seed {seed}"));
+            harness::assert_same_entries(&harness::entries(map), &reference.entries, &format!("seed {seed}"));
+            harness::assert_same_counts(stats, &reference, &format!("seed {seed}"));
         }
         longer += usize::from(log.segments.len() > 1);
     }
     assert!(longer > 3, "{longer} logs of several segments");
 }
 
-/// A worker's panic blocks no other worker, and reaches the caller.
 #[test]
-fn a_panic_of_a_worker_ends_the_load() {
+fn a_workers_panic_reaches_the_caller_without_a_hang() {
     let batch = |offset: i64| {
         let key = encode_key(0, format!("id-{offset}").as_bytes());
         BatchSpec::single(offset, key, Some(TransactionValue::default().encode())).encode()
     };
     let log = [SegmentFile { base_offset: 0, bytes: (0..2000).flat_map(batch).collect() }];
     let root = with_indexes(&log, |segment| index(segment.base_offset, batches(segment).into_iter()));
-    let replay = tricky(&root, |path, position, _, _| {
+    let replay = replay_with_hook(&root, |path, position, _, _| {
         // The first chunk is late, so that others wait for it.
         if position == 0 && path.extension().is_some_and(|end| end == "log") {
             std::thread::sleep(std::time::Duration::from_millis(20));

@@ -1,4 +1,4 @@
-//! The load of random logs of every batch shape against the reference model.
+//! Replay of random logs with every batch shape, checked against the reference model.
 
 use std::num::NonZero;
 use std::sync::Arc;
@@ -23,38 +23,38 @@ fn shape(seed: u64) -> Shape {
 
 #[test]
 fn random_logs_load_as_the_reference_model_loads_them() {
-    let twin_folder = ReferenceDir::new();
+    let reference_dir = ReferenceDir::new();
     let (seeds, mut ids) = (scaled(SEEDS / 3, SEEDS), 0);
     for seed in 0..seeds {
         let log = random_log(seed, &shape(seed));
-        let twin = twin_folder.load(&log.segments, false);
-        let twin = twin.unwrap_or_else(|error| panic!("seed {seed}: {error}"));
+        let reference = reference_dir.load(&log.segments, false);
+        let reference = reference.unwrap_or_else(|error| panic!("seed {seed}: {error}"));
         let root = Root::of(&log.segments);
         for (io, buffer_bytes) in harness::ways() {
             let what = format!("seed {seed}, {io:?}, buffer of {buffer_bytes}");
             let outcome = harness::run_one(&root.replay().io(io).chunk_bytes(buffer_bytes));
             let (map, stats) = outcome.result.as_ref().unwrap_or_else(|error| panic!("{what}: {error}"));
-            harness::assert_same_entries(&harness::entries(map), &twin.entries, &what);
-            harness::assert_same_counts(stats, &twin, &what);
+            harness::assert_same_entries(&harness::entries(map), &reference.entries, &what);
+            harness::assert_same_counts(stats, &reference, &what);
             let stored: u64 = map.iter().map(|entry| u64::from(entry.expect("there").stored_bytes())).sum();
             assert_eq!(outcome.live_bytes(), Some(stored), "{what}");
         }
-        ids += twin.entries.len();
+        ids += reference.entries.len();
     }
     assert!(ids > 5 * seeds as usize, "{ids} ids met");
 }
 
 #[test]
 fn random_logs_load_alike_from_real_files_in_any_number_of_threads() {
-    let twin_folder = ReferenceDir::new();
+    let reference_dir = ReferenceDir::new();
     for seed in 1000..scaled(1004, 1040) {
         let logs: Vec<_> = (0..5).map(|n| random_log(seed * 10 + n, &shape(seed + n))).collect();
-        let disk = tempfile::tempdir().expect("a temporary folder");
+        let disk = tempfile::tempdir().expect("a temporary directory");
         let mut root = Root::default();
         for (partition, log) in logs.iter().enumerate() {
             root = root.partition(&format!("__transaction_state-{partition}"), &log.segments);
         }
-        // An index file tells a load nothing, whatever it holds.
+        // A corrupt index must not affect the result.
         root = root.file("__transaction_state-0/00000000000000000000.index", vec![0xff; 77]);
         root.on_disk(disk.path());
         let has_uring = harness::has_uring(disk.path());
@@ -77,20 +77,20 @@ fn random_logs_load_alike_from_real_files_in_any_number_of_threads() {
             assert!((threads.min(5)..=threads).contains(&loaded.threads));
             for (outcome, log) in loaded.partitions.iter().zip(&logs) {
                 let what = format!("seed {seed}, {}, {io:?}, {threads} threads", outcome.topic_partition);
-                let twin = twin_folder.load(&log.segments, false).expect("loaded by the twin");
+                let reference =
+                    reference_dir.load(&log.segments, false).expect("loaded by the reference model");
                 let map = outcome.map().unwrap_or_else(|| panic!("{what}: {:?}", outcome.error()));
-                harness::assert_same_entries(&harness::entries(map), &twin.entries, &what);
+                harness::assert_same_entries(&harness::entries(map), &reference.entries, &what);
             }
         }
     }
 }
 
-/// Two keys that Kafka decodes to one text are one id: the later record wins, its bytes are kept, and each form
-/// finds it.
+/// The later record wins and keeps its bytes, and a lookup of any form finds it.
 #[test]
-fn invalid_utf8_collapses_as_in_kafka() {
+fn invalid_utf8_keys_that_decode_to_the_same_text_are_one_id() {
     let forms: [&[u8]; 4] = [b"\xff", b"\xed\xa0\x80", b"\xf0\x9f\x98", "\u{fffd}".as_bytes()];
-    let twin_folder = ReferenceDir::new();
+    let reference_dir = ReferenceDir::new();
     for (last, stored) in forms.iter().enumerate() {
         let order = (0..forms.len()).map(|n| forms[(last + 1 + n) % forms.len()]);
         let mut bytes = Vec::new();
@@ -107,8 +107,8 @@ fn invalid_utf8_collapses_as_in_kafka() {
             assert_eq!((entry.offset().0, entry.id().as_ref()), (3, "\u{fffd}"));
             assert_eq!(entry.stored_id(), *stored);
         }
-        let twin = twin_folder.load(&segments, false).expect("loaded by the twin");
-        harness::assert_same_entries(&harness::entries(map), &twin.entries, "collapsed");
+        let reference = reference_dir.load(&segments, false).expect("loaded by the reference model");
+        harness::assert_same_entries(&harness::entries(map), &reference.entries, "collapsed");
 
         // A tombstone under another form removes it.
         let other = forms[(last + 2) % forms.len()];

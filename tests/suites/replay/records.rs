@@ -1,9 +1,7 @@
-//! Numbered fault and behaviour cases for replay.
-//!
-//! Inputs and expected results are in `fixtures/cases`. Each input must give the same result in every I/O mode, after
-//! both a clean and an unclean shutdown. FC-13 is in the memory suite, which measures the allocator.
+//! Replay of each kind of record and batch. Every log must load the same in each I/O mode, after a clean and an unclean
+//! shutdown.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::io;
 use std::num::NonZero;
 use std::path::{Path, PathBuf};
@@ -15,8 +13,10 @@ use std::time::Duration;
 use redrive::Error;
 use redrive::error::Reason;
 use redrive::io::{Entry, Fault, MemoryStorage, Storage, StorageFile};
-use redrive::replay::{IoChoice, PartitionOutcome, Replay, TransactionEntry, UnknownKind};
-use redrive::transaction_log::partition_for;
+use redrive::replay::{IoChoice, PartitionOutcome, Replay, UnknownKind};
+use redrive::transaction_log::TransactionState::{
+    self, CompleteCommit, Ongoing, PrepareAbort, PrepareCommit,
+};
 use redrive::types::Offset;
 use redrive_tests::harness::replay::{self as harness, PARTITION, ROOT, Root, run_one};
 use redrive_tests::logs::{
@@ -24,180 +24,163 @@ use redrive_tests::logs::{
 };
 use redrive_tests::scale::scaled;
 use redrive_tests::vectors::{hex, to_hex};
-use serde_json::{Value, json};
 
-const STATES: [&str; 8] = [
-    "Empty",
-    "Ongoing",
-    "PrepareCommit",
-    "PrepareAbort",
-    "CompleteCommit",
-    "CompleteAbort",
-    "Dead",
-    "PrepareEpochFence",
-];
-
-/// The variants of a case.
-fn variants(number: &str) -> Vec<Value> {
-    let all = redrive_tests::rows::all("replay.json");
-    all[number].as_array().unwrap_or_else(|| panic!("{number} has no data")).clone()
+fn empty() -> TransactionValue {
+    TransactionValue::default()
 }
 
-fn value_of(record: &Value) -> Option<Vec<u8>> {
-    if record["tombstone"] == true {
-        return None;
+/// A value with these partitions of one topic.
+fn value(state: TransactionState, partitions: &[i32]) -> TransactionValue {
+    let topic = TopicPartitions { topic: b"out".to_vec(), partition_ids: partitions.to_vec(), tags: vec![] };
+    let topics = if partitions.is_empty() { vec![] } else { vec![topic] };
+    TransactionValue { status: state.code(), partitions: Some(topics), ..empty() }
+}
+
+fn put(id: &str, value: TransactionValue) -> RecordSpec {
+    RecordSpec::new(0, encode_key(0, id.as_bytes()), Some(value.encode()))
+}
+
+fn put_hex(id: &str, value: &str) -> RecordSpec {
+    RecordSpec { value: Some(hex(value)), ..tombstone(id) }
+}
+
+fn tombstone(id: &str) -> RecordSpec {
+    RecordSpec::new(0, encode_key(0, id.as_bytes()), None)
+}
+
+fn raw(key: &str, value: Option<&str>) -> RecordSpec {
+    RecordSpec::new(0, hex(key), value.map(hex))
+}
+
+/// Builds a partition's segments with consecutive offsets.
+struct Log {
+    segments: Vec<SegmentFile>,
+    end: i64,
+}
+
+impl Log {
+    fn new() -> Self {
+        Self { segments: Vec::new(), end: 0 }.roll_at(0)
     }
-    if let Some(bytes) = record["valueHex"].as_str() {
-        return Some(hex(bytes));
+
+    fn roll_at(mut self, base_offset: i64) -> Self {
+        self.segments.push(SegmentFile { base_offset, bytes: Vec::new() });
+        Self { end: base_offset, ..self }
     }
-    let state = record["state"].as_str().unwrap_or_else(|| panic!("{record} has no state"));
-    let status = STATES.iter().position(|name| *name == state).expect("a state") as i8;
-    let partitions = record["partitions"].as_object().map(|topics| {
-        let topics = topics.iter().map(|(topic, ids)| TopicPartitions {
-            topic: topic.clone().into_bytes(),
-            partition_ids: ids
-                .as_array()
-                .expect("ids")
-                .iter()
-                .map(|id| id.as_i64().expect("an id") as i32)
-                .collect(),
-            tags: Vec::new(),
-        });
-        topics.collect()
-    });
-    let tags = record["tags"].as_object().map(|tags| {
-        let tags =
-            tags.iter().map(|(tag, bytes)| (tag.parse().expect("a tag"), hex(bytes.as_str().expect("hex"))));
-        tags.collect()
-    });
-    let value = TransactionValue {
-        version: record["version"].as_i64().unwrap_or(1) as i16,
-        producer_id: record["producerId"].as_i64().unwrap_or(1000),
-        status,
-        partitions,
-        tags: tags.unwrap_or_default(),
-        ..TransactionValue::default()
-    };
-    Some(value.encode())
-}
 
-fn key_of(record: &Value) -> Option<Vec<u8>> {
-    match (&record["id"], record.get("keyHex")) {
-        (Value::String(id), None) => Some(encode_key(0, id.as_bytes())),
-        (Value::Null, Some(Value::String(bytes))) => Some(hex(bytes)),
-        (Value::Null, Some(Value::Null)) => None,
-        _ => panic!("{record} has no key"),
+    fn push(mut self, batch: BatchSpec) -> Self {
+        let batch = BatchSpec { base_offset: self.end, ..batch };
+        self.segments.last_mut().expect("a segment").bytes.extend(batch.encode());
+        Self { end: batch.last_offset() + 1, ..self }
     }
-}
 
-fn segments(variant: &Value) -> Vec<SegmentFile> {
-    let mut next = 0;
-    let segment = |segment: &Value| {
-        let base_offset = segment["base"].as_i64().expect("a base offset");
-        next = base_offset.max(next);
-        let mut bytes = Vec::new();
-        for batch in segment["batches"].as_array().expect("batches") {
-            let base = batch["base"].as_i64().unwrap_or(next);
-            let mut spec = match batch["marker"].as_str() {
-                Some(kind) => BatchSpec::marker(base, 7, 0, kind == "COMMIT", 0),
-                None => BatchSpec { base_offset: base, ..BatchSpec::default() },
-            };
-            for (delta, record) in batch["records"].as_array().into_iter().flatten().enumerate() {
-                spec.records.push(RecordSpec {
-                    offset_delta: delta as i32,
-                    key: key_of(record),
-                    value: value_of(record),
-                    ..RecordSpec::default()
-                });
-            }
-            if let Some(last) = batch["last"].as_i64() {
-                spec.last_offset_delta = Some((last - base) as i32);
-            }
-            spec.attributes |= batch["codecId"].as_i64().unwrap_or(0) as i16;
-            next = spec.last_offset() + 1;
-            bytes.extend(spec.encode());
-        }
-        SegmentFile { base_offset, bytes }
-    };
-    variant["segments"].as_array().expect("segments").iter().map(segment).collect()
-}
-
-/// The members of an entry that data may ask for.
-fn shown(entry: &TransactionEntry) -> Value {
-    let metadata = entry.metadata().expect("a loaded value decodes");
-    let partitions: Option<BTreeMap<_, _>> = metadata.partitions.map(|topics| {
-        topics.into_iter().map(|topic| (topic.topic_name().into_owned(), topic.partition_ids)).collect()
-    });
-    let tags: BTreeMap<_, _> = metadata
-        .unknown_tagged_fields
-        .iter()
-        .map(|field| (field.tag.to_string(), to_hex(&field.data)))
-        .collect();
-    json!({
-        "state": metadata.state.name(), "offset": entry.offset().0, "partitions": partitions,
-        "producerId": metadata.producer_id.0, "previousProducerId": metadata.previous_producer_id.0,
-        "nextProducerId": metadata.next_producer_id.0, "unknownTags": tags,
-        "clientTransactionVersion": metadata.client_transaction_version,
-    })
-}
-
-#[track_caller]
-fn assert_outcome(outcome: &PartitionOutcome, expect: &Value, what: &str) {
-    if let Some(offset) = expect["refused"].as_i64() {
-        let Some(Error::Corrupt(corruption)) = outcome.error() else { panic!("{what}: not refused") };
-        assert_eq!(corruption.offset.0, offset, "{what}");
-        let reason = corruption.reason.to_string();
-        assert!(reason.contains(expect["reason"].as_str().expect("a reason")), "{what}: {reason}");
-        assert!(outcome.map().is_none(), "{what}: a part of the map");
-        return;
+    /// Appends the records as one batch.
+    fn batch(self, records: impl IntoIterator<Item = RecordSpec>) -> Self {
+        let records =
+            records.into_iter().zip(0..).map(|(record, offset_delta)| RecordSpec { offset_delta, ..record });
+        self.push(BatchSpec { records: records.collect(), ..BatchSpec::default() })
     }
-    let (map, stats) = outcome.result.as_ref().unwrap_or_else(|error| panic!("{what}: {error}"));
-    let expected = expect["map"].as_object().expect("a map");
-    assert_eq!(map.len(), expected.len(), "{what}: ids");
-    for (id, members) in expected {
-        let entry = map.get(id).expect("a look-up").unwrap_or_else(|| panic!("{what}: no {id}"));
-        let shown = shown(&entry);
-        for (member, value) in members.as_object().expect("an entry") {
-            assert_eq!(shown[member], *value, "{what}: {member} of {id}");
-        }
-    }
-    let count = |member: &str| expect[member].as_u64().unwrap_or(0);
-    assert_eq!(stats.log_end_offset.0, expect["end"].as_i64().expect("an end"), "{what}");
-    assert_eq!(stats.empty_batches, count("emptyBatches"), "{what}: empty batches");
-    assert_eq!(stats.control_batches, count("controlBatches"), "{what}: control batches");
-    assert_eq!(stats.skipped.records, count("skippedRecords"), "{what}: skipped records");
-    assert_eq!(stats.skipped.batches, count("skippedBatches"), "{what}: skipped batches");
-    let unknown = stats.unknown.iter().map(|record| match record.kind {
-        UnknownKind::Key(version) => json!({ "offset": record.offset.0, "keyVersion": version }),
-        UnknownKind::Value(version) => json!({ "offset": record.offset.0, "valueVersion": version }),
-    });
-    let unknown: Vec<Value> = unknown.collect();
-    assert_eq!(json!(unknown), *expect.get("unknown").unwrap_or(&json!([])), "{what}: unknown records");
-    assert_eq!(stats.unknown_records, unknown.len() as u64, "{what}");
-    assert!(stats.tail.is_none(), "{what}: {:?}", stats.tail);
-}
 
-/// Loads every variant of a case in every way.
-#[track_caller]
-fn check(number: &str) {
-    for variant in variants(number) {
-        let name = variant["name"].as_str().expect("a name");
-        let root = Root::of(&segments(&variant));
+    /// Appends one batch for each record.
+    fn each(self, records: impl IntoIterator<Item = RecordSpec>) -> Self {
+        records.into_iter().fold(self, |log, record| log.batch([record]))
+    }
+
+    /// Appends a batch without records, as compaction leaves one.
+    fn empty_batch(self, last_offset: i64) -> Self {
+        let last_offset_delta = Some((last_offset - self.end) as i32);
+        self.push(BatchSpec { last_offset_delta, ..BatchSpec::default() })
+    }
+
+    /// Loads the log in every I/O mode and shutdown state.
+    fn outcomes(&self, lenient: bool) -> Vec<(String, Arc<PartitionOutcome>)> {
+        let (root, mut outcomes) = (Root::of(&self.segments), Vec::new());
         for root in [root.clone(), root.clone().clean(), root.recovery_point(1)] {
             for (io, buffer_bytes) in harness::ways() {
-                let replay = root.replay().io(io).chunk_bytes(buffer_bytes);
-                let what = format!("{number}, {name}, {io:?}, buffer of {buffer_bytes}");
-                let outcome = run_one(&replay);
-                assert_outcome(&outcome, &variant["expect"], &what);
-                // A lenient load gives the same where nothing is wrong.
-                let expect = variant.get("lenient").unwrap_or(&variant["expect"]);
-                assert_outcome(&run_one(&replay.lenient(true)), expect, &format!("{what}, lenient"));
+                let replay = root.replay().io(io).chunk_bytes(buffer_bytes).lenient(lenient);
+                outcomes
+                    .push((format!("{io:?}, buffer of {buffer_bytes}, lenient {lenient}"), run_one(&replay)));
             }
+        }
+        outcomes
+    }
+
+    /// Asserts the result of both a strict and a lenient load.
+    #[track_caller]
+    fn loads(&self, expected: &Expected<'_>) {
+        for (what, outcome) in [self.outcomes(false), self.outcomes(true)].concat() {
+            expected.check(&outcome, &what);
+        }
+    }
+
+    /// Asserts that a strict load is refused at the batch with this offset, and the result of a lenient load.
+    #[track_caller]
+    fn is_refused(&self, offset: i64, reason: &str, lenient: &Expected<'_>) {
+        for (what, outcome) in self.outcomes(false) {
+            let Some(Error::Corrupt(corruption)) = outcome.error() else { panic!("{what}: not refused") };
+            assert_eq!(corruption.offset.0, offset, "{what}");
+            assert!(corruption.reason.to_string().contains(reason), "{what}: {corruption}");
+            assert!(outcome.map().is_none(), "{what}: a partial map");
+        }
+        for (what, outcome) in self.outcomes(true) {
+            lenient.check(&outcome, &what);
         }
     }
 }
 
-/// The map as text, for a comparison to the byte.
+/// The result of a load.
+#[derive(Default)]
+struct Expected<'a> {
+    end: i64,
+    /// Every id, with the offset and value of its record.
+    map: &'a [(&'a str, i64, TransactionValue)],
+    /// The records of unknown versions, with their offsets.
+    unknown: &'a [(i64, UnknownKind)],
+    empty_batches: u64,
+    control_batches: u64,
+    skipped_records: u64,
+    skipped_batches: u64,
+}
+
+fn ends_at<'a>(end: i64, map: &'a [(&'a str, i64, TransactionValue)]) -> Expected<'a> {
+    Expected { end, map, ..Expected::default() }
+}
+
+impl Expected<'_> {
+    #[track_caller]
+    fn check(&self, outcome: &PartitionOutcome, what: &str) {
+        let (map, stats) = outcome.result.as_ref().unwrap_or_else(|error| panic!("{what}: {error}"));
+        assert_eq!(map.len(), self.map.len(), "{what}: ids");
+        for (id, offset, value) in self.map {
+            let entry = map.get(id).expect("a look-up").unwrap_or_else(|| panic!("{what}: no {id}"));
+            let found = entry.metadata().expect("a loaded value decodes");
+            let topics = found.partitions.map(|topics| {
+                let topics = topics.into_iter().map(|topic| TopicPartitions {
+                    topic: topic.topic_name().as_bytes().to_vec(),
+                    partition_ids: topic.partition_ids,
+                    tags: vec![],
+                });
+                topics.collect::<Vec<_>>()
+            });
+            assert_eq!(
+                (entry.offset().0, found.state.code(), found.producer_id.0, &topics),
+                (*offset, value.status, value.producer_id, &value.partitions),
+                "{what}: {id}"
+            );
+        }
+        assert_eq!(stats.log_end_offset.0, self.end, "{what}");
+        assert_eq!(stats.empty_batches, self.empty_batches, "{what}: empty batches");
+        assert_eq!(stats.control_batches, self.control_batches, "{what}: control batches");
+        assert_eq!(stats.skipped.records, self.skipped_records, "{what}: skipped records");
+        assert_eq!(stats.skipped.batches, self.skipped_batches, "{what}: skipped batches");
+        let unknown: Vec<_> = stats.unknown.iter().map(|record| (record.offset.0, record.kind)).collect();
+        assert_eq!(unknown, self.unknown, "{what}: unknown records");
+        assert_eq!(stats.unknown_records, unknown.len() as u64, "{what}");
+        assert!(stats.tail.is_none(), "{what}: {:?}", stats.tail);
+    }
+}
+
+/// The map as text, for an exact comparison.
 fn dump(outcome: &PartitionOutcome) -> String {
     let map = outcome.map().unwrap_or_else(|| panic!("{:?}", outcome.error()));
     let lines =
@@ -208,32 +191,229 @@ fn dump(outcome: &PartitionOutcome) -> String {
 }
 
 #[test]
-fn fc_01_gap_before_the_log_end() {
-    check("FC-01");
+fn a_tombstone_removes_the_id() {
+    Log::new().each([put("x", empty()), tombstone("x")]).loads(&ends_at(2, &[]));
+    Log::new().batch([put("x", empty()), tombstone("x")]).loads(&ends_at(2, &[]));
 }
 
 #[test]
-fn fc_02_no_usable_record_at_the_end() {
-    check("FC-02");
+fn a_record_after_a_tombstone_recreates_the_id() {
+    let new = TransactionValue { producer_id: 77, ..empty() };
+    let log = Log::new().each([put("x", value(Ongoing, &[0])), tombstone("x"), put("x", new.clone())]);
+    log.loads(&ends_at(3, &[("x", 2, new)]));
 }
 
-/// The log of FC-03, which is also T-207's: a large batch between two small ones.
-fn log_with_large_batch() -> (SegmentFile, usize) {
-    let value =
-        |status, partitions| TransactionValue { status, partitions, ..TransactionValue::default() }.encode();
-    let partitions =
-        TopicPartitions { topic: b"out".to_vec(), partition_ids: (0..3000).collect(), tags: vec![] };
-    let key = |id: &str| encode_key(0, id.as_bytes());
-    let batches = [
-        BatchSpec::single(0, key("txn-a"), Some(value(0, None))).encode(),
-        BatchSpec::single(1, key("txn-a"), Some(value(1, Some(vec![partitions])))).encode(),
-        BatchSpec::single(2, key("txn-b"), Some(value(0, None))).encode(),
+/// Ten records of four ids, then an empty segment at offset 20. Returns the log and its map.
+fn log_with_a_gap() -> (Log, [(&'static str, i64, TransactionValue); 3]) {
+    let log = Log::new()
+        .each([put("a", empty()), put("b", empty()), put("a", value(Ongoing, &[0]))])
+        .each([put("c", empty()), tombstone("c")])
+        .each([put("a", value(PrepareCommit, &[0])), put("a", value(CompleteCommit, &[]))])
+        .each([put("b", value(Ongoing, &[1])), put("d", empty()), put("b", value(PrepareAbort, &[1]))]);
+    (
+        log.roll_at(20),
+        [("a", 6, value(CompleteCommit, &[])), ("b", 9, value(PrepareAbort, &[1])), ("d", 8, empty())],
+    )
+}
+
+#[test]
+fn a_gap_before_the_log_end_does_not_stop_the_load() {
+    let (log, map) = log_with_a_gap();
+    log.loads(&ends_at(20, &map));
+}
+
+#[test]
+fn empty_segments_load_as_an_empty_map_that_ends_at_the_last_base_offset() {
+    Log::new().roll_at(20).loads(&ends_at(20, &[]));
+    Log::new().roll_at(10).roll_at(20).loads(&ends_at(20, &[]));
+}
+
+#[test]
+fn a_log_that_ends_without_a_usable_record_keeps_the_earlier_ones() {
+    let log = || Log::new().each([put("txn-a", empty()), put("txn-a", value(Ongoing, &[0, 1]))]);
+    let map = [("txn-a", 1, value(Ongoing, &[0, 1]))];
+    log().empty_batch(4).roll_at(5).loads(&Expected { empty_batches: 1, ..ends_at(5, &map) });
+
+    let ten = [4, 7, 8, 9, 20, 21, 22, 23, 24, 25].into_iter().fold(log(), Log::empty_batch);
+    ten.roll_at(26).loads(&Expected { empty_batches: 10, ..ends_at(26, &map) });
+
+    let unknown = &[(2, UnknownKind::Key(7))];
+    log().each([raw("00070178", Some("00"))]).roll_at(3).loads(&Expected { unknown, ..ends_at(3, &map) });
+}
+
+#[test]
+fn the_load_continues_after_a_segment_that_ends_in_an_empty_batch() {
+    let log = Log::new().each([put("x", empty())]).empty_batch(9).roll_at(10).each([put("y", empty())]);
+    log.loads(&Expected { empty_batches: 1, ..ends_at(11, &[("x", 0, empty()), ("y", 10, empty())]) });
+
+    let open = value(Ongoing, &[0, 1]);
+    let log = Log::new().each([put("txn-a", empty())]).roll_at(1).empty_batch(4).roll_at(5);
+    let log = log.each([put("txn-a", open.clone())]);
+    log.loads(&Expected { empty_batches: 1, ..ends_at(6, &[("txn-a", 5, open)]) });
+}
+
+#[test]
+fn control_batches_are_counted_and_skipped() {
+    let marker = |is_commit| BatchSpec::marker(0, 7, 0, is_commit, 0);
+    let log =
+        Log::new().each([put("x", empty())]).push(marker(true)).each([put("y", empty())]).push(marker(false));
+    log.loads(&Expected { control_batches: 2, ..ends_at(4, &[("x", 0, empty()), ("y", 2, empty())]) });
+}
+
+/// Three records, of which the first and the last are valid.
+fn around(record: RecordSpec) -> [RecordSpec; 3] {
+    [put("txn-a", empty()), record, put("txn-b", empty())]
+}
+
+/// The map of [`around`].
+fn neighbours() -> [(&'static str, i64, TransactionValue); 2] {
+    [("txn-a", 0, empty()), ("txn-b", 2, empty())]
+}
+
+#[test]
+fn records_with_an_unknown_key_version_are_reported_and_skipped() {
+    let log = Log::new().batch(around(raw("0005000178", Some("01"))));
+    log.loads(&Expected { unknown: &[(1, UnknownKind::Key(5))], ..ends_at(3, &neighbours()) });
+
+    let log = Log::new().each([raw("000100", Some("01")), put("x", empty()), raw("ffff", None)]);
+    let log = log.each([put("y", empty()), raw("7fff0178", Some(""))]);
+    let unknown = &[(0, UnknownKind::Key(1)), (2, UnknownKind::Key(-1)), (4, UnknownKind::Key(32_767))];
+    log.loads(&Expected { unknown, ..ends_at(5, &[("x", 1, empty()), ("y", 3, empty())]) });
+}
+
+#[test]
+fn records_with_an_unknown_value_version_are_reported_and_leave_the_earlier_value() {
+    let log = Log::new().each(around(put_hex("bad", "0007ffff")));
+    log.loads(&Expected { unknown: &[(1, UnknownKind::Value(7))], ..ends_at(3, &neighbours()) });
+
+    let log =
+        Log::new().each([put("x", empty()), put_hex("x", "0002"), put_hex("y", "fffe00"), put("z", empty())]);
+    let unknown = &[(1, UnknownKind::Value(2)), (2, UnknownKind::Value(-2))];
+    log.loads(&Expected { unknown, ..ends_at(4, &[("x", 0, empty()), ("z", 3, empty())]) });
+}
+
+#[test]
+fn tagged_fields_are_decoded_or_default_and_unknown_ones_are_kept() {
+    let untagged = value(CompleteCommit, &[]);
+    let tags = [(0, "0000000000000384"), (1, "00000000000004b0"), (2, "0002"), (9, "0a0b0c")];
+    let tagged =
+        TransactionValue { tags: tags.map(|(tag, bytes)| (tag, hex(bytes))).into(), ..untagged.clone() };
+    let version_0 = TransactionValue { version: 0, ..untagged.clone() };
+    // The previous and next producer id, the client's transaction version, and the unknown tags.
+    for (value, expected) in [
+        (tagged, (900, 1200, 2, vec![(9, hex("0a0b0c"))])),
+        (untagged, (-1, -1, 0, vec![])),
+        (version_0, (-1, -1, 0, vec![])),
+    ] {
+        let log = Log::new().each([put("a", value.clone())]);
+        log.loads(&ends_at(1, &[("a", 0, value)]));
+        for (what, outcome) in [log.outcomes(false), log.outcomes(true)].concat() {
+            let found = outcome.map().unwrap().get("a").unwrap().unwrap().metadata().unwrap();
+            let unknown =
+                found.unknown_tagged_fields.into_iter().map(|field| (field.tag, field.data)).collect();
+            let (previous, next) = (found.previous_producer_id.0, found.next_producer_id.0);
+            assert_eq!((previous, next, found.client_transaction_version, unknown), expected, "{what}");
+        }
+    }
+}
+
+#[test]
+fn an_undecodable_value_refuses_only_its_partition() {
+    let state_9 = "000000000000000003e800050000ea600900000000000000018bcfe568320000018bcfe56800";
+    let truncated = &state_9[..20];
+    for bad in [state_9, truncated] {
+        let (log, map) = (Log::new().each(around(put_hex("bad", bad))), neighbours());
+        log.is_refused(
+            1,
+            "value of the record at offset 1",
+            &Expected { skipped_records: 1, ..ends_at(3, &map) },
+        );
+
+        let other = Log::new().each([put("x", value(Ongoing, &[0])), tombstone("x"), put("x", empty())]);
+        let root = Root::of(&log.segments).partition("__transaction_state-1", &other.segments);
+        let loaded = root.replay().run().expect("a load");
+        assert!(loaded.partitions[0].error().is_some() && !loaded.is_complete());
+        ends_at(3, &[("x", 2, empty())]).check(&loaded.partitions[1], "the other partition");
+        // An id that is not found may be in the refused partition.
+        assert!(matches!(loaded.get("txn-a"), Err(Error::Incomplete { .. })));
+        assert!(loaded.get("x").expect("found").is_some());
+    }
+}
+
+#[test]
+fn an_open_transaction_with_a_null_partition_array_is_refused() {
+    let null = TransactionValue { partitions: None, ..value(Ongoing, &[]) };
+    let (log, map) = (Log::new().each([put("x", empty()), put("y", null.clone())]), [("x", 0, empty())]);
+    log.is_refused(
+        1,
+        "value of the record at offset 1",
+        &Expected { skipped_records: 1, ..ends_at(2, &map) },
+    );
+
+    let log = Log::new().each([put("y", TransactionValue { version: 0, ..null })]);
+    log.is_refused(0, "value of the record at offset 0", &Expected { skipped_records: 1, ..ends_at(1, &[]) });
+}
+
+#[test]
+fn a_record_without_a_key_is_refused() {
+    let (log, map) = (Log::new().batch(around(RecordSpec { key: None, ..put("", empty()) })), neighbours());
+    log.is_refused(0, "record at offset 1 has no key", &Expected { skipped_records: 1, ..ends_at(3, &map) });
+}
+
+#[test]
+fn a_batch_with_an_unknown_codec_is_refused() {
+    let codec_6 = BatchSpec { attributes: 6, records: vec![put("b", empty())], ..BatchSpec::default() };
+    let log = Log::new().each([put("a", empty())]).push(codec_6).each([put("c", empty())]);
+    let map = [("a", 0, empty()), ("c", 2, empty())];
+    log.is_refused(1, "codec id 6", &Expected { skipped_batches: 1, ..ends_at(3, &map) });
+}
+
+#[test]
+fn codecs_and_batch_sizes_do_not_change_the_map() {
+    let record = |n: i64, delta: i32| {
+        let value = TransactionValue { producer_id: n, ..TransactionValue::default() };
+        let id = format!("txn-{}", n % 37);
+        RecordSpec::new(delta, encode_key(0, id.as_bytes()), (n % 11 != 0).then(|| value.encode()))
+    };
+    let log = |per_batch: i64, codec: &dyn Fn(i64) -> Codec| {
+        let batches = (0..500 / per_batch).map(|batch| {
+            let base_offset = batch * per_batch;
+            let records = (0..per_batch).map(|n| record(base_offset + n, n as i32)).collect();
+            BatchSpec { base_offset, codec: codec(batch), records, ..BatchSpec::default() }.encode()
+        });
+        SegmentFile { base_offset: 0, bytes: batches.collect::<Vec<_>>().concat() }
+    };
+    let logs = [
+        log(1, &|_| Codec::None),
+        log(100, &|_| Codec::None),
+        log(20, &|_| Codec::Gzip),
+        log(20, &|_| Codec::Snappy),
+        log(20, &|_| Codec::Lz4),
+        log(20, &|_| Codec::Zstd),
+        log(5, &|batch| Codec::ALL[batch as usize % Codec::ALL.len()]),
     ];
-    (SegmentFile { base_offset: 0, bytes: batches.concat() }, batches[1].len())
+    let mut dumps = BTreeSet::new();
+    for log in logs {
+        for (io, buffer_bytes) in harness::ways() {
+            let outcome =
+                run_one(&Root::of(std::slice::from_ref(&log)).replay().io(io).chunk_bytes(buffer_bytes));
+            assert_eq!(outcome.stats().expect("loaded").records, 500);
+            dumps.insert(dump(&outcome));
+        }
+    }
+    assert_eq!(dumps.len(), 1, "seven identical maps");
+    assert!(dumps.first().is_some_and(|dump| dump.lines().count() == 34), "{dumps:?}");
+}
+
+/// A large batch between two small ones. Returns the segment and the size of the large batch.
+fn log_with_large_batch() -> (SegmentFile, usize) {
+    let large = put("txn-a", value(Ongoing, &Vec::from_iter(0..3000)));
+    let size = Log::new().each([large.clone()]).segments[0].bytes.len();
+    (Log::new().each([put("txn-a", empty()), large, put("txn-b", empty())]).segments.remove(0), size)
 }
 
 #[test]
-fn fc_03_batch_larger_than_the_buffer() {
+fn a_batch_larger_than_the_read_buffer_is_loaded() {
     let (segment, large) = log_with_large_batch();
     assert!((12_000..13_000).contains(&large), "{large} bytes");
     let root = Root::of(&[segment]);
@@ -250,38 +430,35 @@ fn fc_03_batch_larger_than_the_buffer() {
 }
 
 #[test]
-fn fc_04_unknown_key_version_in_a_batch() {
-    check("FC-04");
+fn the_read_buffer_grows_and_no_record_is_read_twice() {
+    let (segment, large) = log_with_large_batch();
+    let outcome = run_one(&Root::of(&[segment]).replay().io(IoChoice::Pread).chunk_bytes(large / 12));
+    let stats = outcome.stats().expect("loaded");
+    assert_eq!(
+        (stats.records, stats.log_end_offset, outcome.map().expect("loaded").len()),
+        (3, Offset(3), 2)
+    );
 }
 
 #[test]
-fn fc_05_tagged_fields() {
-    check("FC-05");
-}
-
-#[test]
-fn fc_06_unreadable_value() {
-    check("FC-06");
-    // Other partitions load normally.
-    for variant in variants("FC-06").iter().filter(|variant| variant.get("lenient").is_some()) {
-        let good = segments(&variants("T-202")[0]);
-        let root = Root::of(&segments(variant)).partition("__transaction_state-1", &good);
-        let loaded = root.replay().run().expect("a load");
-        assert!(loaded.partitions[0].error().is_some());
-        assert_outcome(&loaded.partitions[1], &variants("T-202")[0]["expect"], "the other partition");
-        assert!(!loaded.is_complete());
-        // An id that is not found may be in the refused partition; one that is found is found.
-        assert!(matches!(loaded.get("txn-a"), Err(Error::Incomplete { .. })));
-        assert!(loaded.get("x").expect("found").is_some());
+fn every_record_is_read_once_wherever_the_buffer_ends() {
+    let batches = (0..7).map(|n| {
+        let value = TransactionValue { producer_id: n, ..TransactionValue::default() };
+        BatchSpec::single(n, encode_key(0, b"x"), Some(value.encode())).encode()
+    });
+    let bytes: Vec<u8> = batches.flatten().collect();
+    let root = Root::of(&[SegmentFile { base_offset: 0, bytes: bytes.clone() }]);
+    for buffer_bytes in 1..=bytes.len() + 1 {
+        let outcome = run_one(&root.replay().io(IoChoice::Pread).chunk_bytes(buffer_bytes));
+        let stats = outcome.stats().expect("loaded");
+        let counts = (stats.records, stats.batches, stats.bytes, stats.log_end_offset);
+        assert_eq!(counts, (7, 7, bytes.len() as u64, Offset(7)), "buffer of {buffer_bytes}");
+        let entry = outcome.map().expect("loaded").get("x").expect("a look-up").expect("x");
+        assert_eq!((entry.offset(), entry.metadata().expect("decoded").producer_id.0), (Offset(6), 6));
     }
 }
 
-#[test]
-fn fc_07_record_without_a_key() {
-    check("FC-07");
-}
-
-/// A storage in which every opening and read takes a random while.
+/// A storage that delays each `open` at random.
 #[derive(Debug)]
 struct Slow {
     inner: MemoryStorage,
@@ -319,13 +496,17 @@ impl Storage for Slow {
 }
 
 #[test]
-fn fc_08_ids_spread_over_work_units() {
-    check("FC-08");
-    let variant = &variants("FC-08")[0];
-    let segments = segments(variant);
+fn the_map_does_not_depend_on_thread_count_or_timing() {
+    let open = value(Ongoing, &[0]);
+    let log = Log::new().each([put("a", empty()), put("b", empty())]);
+    let log = log.roll_at(2).each([tombstone("a"), tombstone("zzz")]);
+    let log = log.roll_at(4).each([put("b", open.clone()), tombstone("b")]);
+    let (log, map) = (log.roll_at(6).each([put("a", open.clone())]), [("a", 6, open)]);
+    log.loads(&ends_at(7, &map));
+
     let mut root = Root::default();
     for partition in 0..8 {
-        root = root.partition(&format!("__transaction_state-{partition}"), &segments);
+        root = root.partition(&format!("__transaction_state-{partition}"), &log.segments);
     }
     let storage = Arc::new(Slow { inner: root.in_memory(), state: AtomicU64::new(1) });
     let mut dumps = BTreeSet::new();
@@ -338,145 +519,16 @@ fn fc_08_ids_spread_over_work_units() {
             assert_eq!((loaded.partitions.len(), loaded.threads), (8, workers));
             for outcome in &loaded.partitions {
                 dumps.insert(dump(outcome));
-                assert_outcome(outcome, &variant["expect"], &format!("{workers} workers, {repetition}"));
+                ends_at(7, &map).check(outcome, &format!("{workers} workers, {repetition}"));
             }
         }
     }
-    assert_eq!(dumps.len(), 1, "one map, to the byte");
+    assert_eq!(dumps.len(), 1, "identical maps");
 }
 
 #[test]
-fn fc_14_any_codec_or_batch_shape() {
-    check("FC-14");
-    let record = |n: i64, delta: i32| {
-        let value = TransactionValue { producer_id: n, ..TransactionValue::default() };
-        let id = format!("txn-{}", n % 37);
-        RecordSpec::new(delta, encode_key(0, id.as_bytes()), (n % 11 != 0).then(|| value.encode()))
-    };
-    let log = |per_batch: i64, codec: &dyn Fn(i64) -> Codec| {
-        let batches = (0..500 / per_batch).map(|batch| {
-            let base_offset = batch * per_batch;
-            let records = (0..per_batch).map(|n| record(base_offset + n, n as i32)).collect();
-            BatchSpec { base_offset, codec: codec(batch), records, ..BatchSpec::default() }.encode()
-        });
-        SegmentFile { base_offset: 0, bytes: batches.collect::<Vec<_>>().concat() }
-    };
-    let logs = [
-        log(1, &|_| Codec::None),
-        log(100, &|_| Codec::None),
-        log(20, &|_| Codec::Gzip),
-        log(20, &|_| Codec::Snappy),
-        log(20, &|_| Codec::Lz4),
-        log(20, &|_| Codec::Zstd),
-        log(5, &|batch| Codec::ALL[batch as usize % Codec::ALL.len()]),
-    ];
-    let mut dumps = BTreeSet::new();
-    for log in logs {
-        for (io, buffer_bytes) in harness::ways() {
-            let outcome =
-                run_one(&Root::of(std::slice::from_ref(&log)).replay().io(io).chunk_bytes(buffer_bytes));
-            assert_eq!(outcome.stats().expect("loaded").records, 500);
-            dumps.insert(dump(&outcome));
-        }
-    }
-    assert_eq!(dumps.len(), 1, "seven identical maps");
-    assert!(dumps.first().is_some_and(|dump| dump.lines().count() == 34), "{dumps:?}");
-}
-
-/// Partitions of ids by the number of partitions.
-#[track_caller]
-fn check_partitions(number: &str) {
-    let data = redrive_tests::rows::all("partitions.json");
-    let by_count = data[number].as_object().expect("counts");
-    assert_eq!(by_count.len(), 2);
-    for (count, ids) in by_count {
-        let count = count.parse().expect("a number of partitions");
-        for (id, partition) in ids.as_object().expect("ids") {
-            assert_eq!(json!(partition_for(id.as_bytes(), count)), *partition, "{id} of {count}");
-        }
-    }
-}
-
-#[test]
-fn fc_15_id_to_partition() {
-    check_partitions("FC-15");
-}
-
-#[test]
-fn c02_t004_id_to_partition() {
-    check_partitions("T-004");
-}
-
-#[test]
-fn c02_t195_a_null_value_is_a_tombstone() {
-    check("T-201");
-}
-
-#[test]
-fn c02_t201_tombstone() {
-    check("T-201");
-}
-
-#[test]
-fn c02_t202_record_after_tombstone() {
-    check("T-202");
-}
-
-#[test]
-fn c02_t203_unknown_key_versions() {
-    check("T-203");
-}
-
-#[test]
-fn c02_t204_unknown_value_version() {
-    check("T-204");
-}
-
-#[test]
-fn c02_t205_nothing_to_read() {
-    check("T-205");
-}
-
-#[test]
-fn c02_t206_empty_batch_before_a_segment() {
-    check("T-206");
-}
-
-#[test]
-fn c02_t207_buffer_grows() {
-    let (segment, large) = log_with_large_batch();
-    let outcome = run_one(&Root::of(&[segment]).replay().io(IoChoice::Pread).chunk_bytes(large / 12));
-    let stats = outcome.stats().expect("loaded");
-    assert_eq!(
-        (stats.records, stats.log_end_offset, outcome.map().expect("loaded").len()),
-        (3, Offset(3), 2)
-    );
-}
-
-/// A buffer of any size, so that each batch crosses its end at every byte: every record is read once.
-#[test]
-fn c02_t208_batch_across_the_read_limit() {
-    let batches = (0..7).map(|n| {
-        let value = TransactionValue { producer_id: n, ..TransactionValue::default() };
-        BatchSpec::single(n, encode_key(0, b"x"), Some(value.encode())).encode()
-    });
-    let bytes: Vec<u8> = batches.flatten().collect();
-    let root = Root::of(&[SegmentFile { base_offset: 0, bytes: bytes.clone() }]);
-    for buffer_bytes in 1..=bytes.len() + 1 {
-        let outcome = run_one(&root.replay().io(IoChoice::Pread).chunk_bytes(buffer_bytes));
-        let stats = outcome.stats().expect("loaded");
-        let counts = (stats.records, stats.batches, stats.bytes, stats.log_end_offset);
-        assert_eq!(counts, (7, 7, bytes.len() as u64, Offset(7)), "buffer of {buffer_bytes}");
-        let entry = outcome.map().expect("loaded").get("x").expect("a look-up").expect("x");
-        assert_eq!((entry.offset(), entry.metadata().expect("decoded").producer_id.0), (Offset(6), 6));
-    }
-}
-
-/// An error or a damaged batch in the middle: no part of a map, the other partitions load, and a later load of the
-/// same directory succeeds once the fault is gone.
-#[test]
-fn c02_t220_failure_in_the_middle() {
-    let good = segments(&variants("FC-01")[0]);
+fn a_read_error_gives_no_partial_map_and_a_later_load_succeeds() {
+    let (Log { segments: good, .. }, map) = log_with_a_gap();
     let root = Root::of(&good).partition("__transaction_state-1", &good);
     let path = format!("{ROOT}/{PARTITION}/{}", good[0].file_name());
     let middle = good[0].bytes.len() as u64 / 2;
@@ -521,26 +573,12 @@ fn c02_t220_failure_in_the_middle() {
                 }
                 (_, other) => panic!("{what}: {other}"),
             }
-            assert_outcome(&loaded.partitions[1], &variants("FC-01")[0]["expect"], &what);
+            ends_at(20, &map).check(&loaded.partitions[1], &what);
             assert!(
                 loaded.pending_completion().all(|entry| entry.expect("still there").offset() == Offset(9)),
                 "{what}"
             );
         }
     }
-    assert_outcome(
-        &root.replay().run().expect("a load").partitions[0],
-        &variants("FC-01")[0]["expect"],
-        "again",
-    );
-}
-
-#[test]
-fn c02_t223_control_batches() {
-    check("T-223");
-}
-
-#[test]
-fn c02_t224_null_partitions() {
-    check("T-224");
+    ends_at(20, &map).check(&root.replay().run().expect("a load").partitions[0], "again");
 }

@@ -31,7 +31,7 @@ fn torn() -> Vec<SegmentFile> {
 
 /// A load in every I/O mode; the outcomes must agree.
 #[track_caller]
-fn run_every_way(root: &Root) -> std::sync::Arc<PartitionOutcome> {
+fn run_in_every_io_mode(root: &Root) -> std::sync::Arc<PartitionOutcome> {
     let outcomes: Vec<_> =
         harness::ways().map(|(io, bytes)| run_one(&root.replay().io(io).chunk_bytes(bytes))).collect();
     let shown = |outcome: &PartitionOutcome| match &outcome.result {
@@ -46,14 +46,14 @@ fn run_every_way(root: &Root) -> std::sync::Arc<PartitionOutcome> {
 
 #[track_caller]
 fn tail_of(root: &Root) -> Tail {
-    let outcome = run_every_way(root);
+    let outcome = run_in_every_io_mode(root);
     let stats = outcome.stats().unwrap_or_else(|| panic!("{}", outcome.error().expect("an error")));
     stats.tail.clone().expect("a tail")
 }
 
 #[track_caller]
 fn refusal_of(root: &Root) -> Corruption {
-    let outcome = run_every_way(root);
+    let outcome = run_in_every_io_mode(root);
     match outcome.error() {
         Some(Error::Corrupt(corruption)) => (**corruption).clone(),
         Some(other) => panic!("{other}"),
@@ -85,42 +85,40 @@ fn a_torn_tail_is_tolerated_and_reported() {
     }
 }
 
-/// Every kind of bad end is a tail: cut at any byte, zeros of any number, a header that makes no sense, a wrong CRC.
 #[test]
-fn every_kind_of_bad_end_is_a_tail() {
+fn truncation_zeros_or_a_changed_byte_in_the_last_batch_is_a_torn_tail() {
     let whole = [batch(0, "a"), batch(1, "b")].concat();
     let first = batch(0, "a").len();
-    let forgiven = |bytes: Vec<u8>, what: &str| {
+    let assert_tolerated = |bytes: Vec<u8>, what: &str| {
         let tail = tail_of(&Root::of(&[SegmentFile { base_offset: 0, bytes }]));
         assert_eq!((tail.position, tail.offset), (first as u64, Offset(1)), "{what}");
     };
-    for cut in first + 1..whole.len() {
-        forgiven(whole[..cut].to_vec(), &format!("cut at {cut}"));
+    for kept in first + 1..whole.len() {
+        assert_tolerated(whole[..kept].to_vec(), &format!("truncated at {kept}"));
     }
     for zeros in [1, 16, 17, 18, 61, 4096] {
         let mut bytes = whole[..first].to_vec();
         bytes.resize(first + zeros, 0);
-        forgiven(bytes, &format!("{zeros} zeros"));
+        assert_tolerated(bytes, &format!("{zeros} zeros"));
     }
-    // Bytes inside the CRC, one after the other; the length field as far as it then claims too much or too little.
+    // Each byte of the length field, and each byte from the CRC on.
     for at in (first + 8..first + 12).chain(first + 17..whole.len()) {
         let mut bytes = whole.clone();
         bytes[at] ^= 0x80;
-        forgiven(bytes, &format!("byte {at} changed"));
+        assert_tolerated(bytes, &format!("byte {at} changed"));
     }
 }
 
-/// Corruption outside the CRC of a complete batch is not a torn tail.
 #[test]
-fn a_whole_batch_with_a_changed_magic_or_offset_is_no_tail() {
+fn a_complete_batch_with_a_changed_magic_or_offset_is_refused() {
     let whole = [batch(3, "a"), batch(4, "b")].concat();
     let first = batch(3, "a").len();
-    // Recovery takes a magic below 2 for a legacy message with another CRC, and one above 2 for 2.
-    // An offset below the base of the segment keeps it from loading.
+    // Kafka's recovery reads a magic below 2 as a legacy message with a bad CRC, and one above 2 as 2. An offset below
+    // the segment's base stops it from loading the log.
     for (at, to, expected) in [
-        (16, 0, "cut"),
-        (16, 1, "cut"),
-        (16, 0xff, "cut"),
+        (16, 0, "truncate"),
+        (16, 1, "truncate"),
+        (16, 0xff, "truncate"),
         (16, 3, "overlook"),
         (16, 0x7f, "overlook"),
         (7, 0, "not load"),
@@ -131,7 +129,7 @@ fn a_whole_batch_with_a_changed_magic_or_offset_is_no_tail() {
         let refusal = refusal_of(&Root::of(&[SegmentFile { base_offset: 3, bytes }]));
         assert_eq!(refusal.position, first as u64, "byte {at} is {to}");
         let found = match refusal.broker {
-            BrokerView::Cuts { .. } => "cut",
+            BrokerView::Cuts { .. } => "truncate",
             BrokerView::Overlooks => "overlook",
             BrokerView::RefusesToLoad => "not load",
             _ => "something else",
@@ -140,12 +138,11 @@ fn a_whole_batch_with_a_changed_magic_or_offset_is_no_tail() {
     }
 }
 
-/// Violating any one condition for a torn tail refuses the partition.
 #[test]
-fn each_condition_is_needed() {
+fn violating_any_condition_for_a_torn_tail_refuses_the_partition() {
     assert!(tail_of(&Root::of(&torn()).recovery_point(5)).bytes > 0, "all of them hold");
 
-    // A recovery-point file that cannot be read shows nothing.
+    // An unreadable recovery-point file proves nothing.
     let garbage = Root::of(&torn()).file("recovery-point-offset-checkpoint", "garbage");
     assert!(matches!(refusal_of(&garbage).reason, Reason::Frame(_)));
 
@@ -172,7 +169,7 @@ fn each_condition_is_needed() {
         assert_eq!(refusal.position, batch(4, "e").len() as u64);
     }
 
-    // The bad place is no bad batch, but one that was written so.
+    // The batch was written completely, but its content is invalid.
     for (name, bad) in bad_content(5) {
         let segments = [segment(4, &[batch(4, "e"), bad])];
         let refusal = refusal_of(&Root::of(&segments).recovery_point(5));
@@ -211,9 +208,8 @@ fn bad_content(offset: i64) -> Vec<(&'static str, Vec<u8>)> {
     .collect()
 }
 
-/// What a broker's own recovery would do is part of every refusal.
 #[test]
-fn refusals_say_what_a_broker_would_do() {
+fn a_refusal_says_what_a_brokers_recovery_would_do() {
     let mut middle = torn();
     middle.truncate(2);
     middle.push(segment(4, &[batch(4, "e"), batch(5, "f")]));
@@ -222,16 +218,16 @@ fn refusals_say_what_a_broker_would_do() {
     let left_in_segment = (middle[1].bytes.len() - damaged_at) as u64;
     let later_bytes = middle[2].bytes.len() as u64;
 
-    let cuts = refusal_of(&Root::of(&middle));
+    let truncates = refusal_of(&Root::of(&middle));
     let expected = BrokerView::Cuts { bytes: left_in_segment, later_segments: 1, later_bytes };
-    assert_eq!((&cuts.broker, cuts.offset), (&expected, Offset(3)));
+    assert_eq!((&truncates.broker, truncates.offset), (&expected, Offset(3)));
     let sentence = format!(
         "a broker's recovery would truncate the last {left_in_segment} bytes of this segment and delete 1 later segments \
          with {later_bytes} bytes"
     );
-    assert!(cuts.to_string().ends_with(&sentence), "{cuts}");
-    assert!(cuts.to_string().contains("transactional id \"d\""), "{cuts}");
-    assert_eq!(cuts.transactional_id.as_deref(), Some(&b"d"[..]));
+    assert!(truncates.to_string().ends_with(&sentence), "{truncates}");
+    assert!(truncates.to_string().contains("transactional id \"d\""), "{truncates}");
+    assert_eq!(truncates.transactional_id.as_deref(), Some(&b"d"[..]));
 
     // Recovery begins with the segment that holds the recovery point: 3 is in this segment, 4 in the next.
     assert_eq!(refusal_of(&Root::of(&middle).recovery_point(3)).broker, expected);
@@ -239,11 +235,11 @@ fn refusals_say_what_a_broker_would_do() {
     assert_eq!(serves.broker, BrokerView::Serves);
     assert!(serves.to_string().ends_with("a broker would skip recovery here and serve the log as is"));
     assert_eq!(refusal_of(&Root::of(&middle).indexed().clean()).broker, BrokerView::Serves);
-    // Without its index the segment is recovered all the same, and the next ones stay.
+    // A segment without an index is recovered anyway, and later segments stay.
     let alone = BrokerView::Cuts { bytes: left_in_segment, later_segments: 0, later_bytes: 0 };
     assert_eq!(refusal_of(&Root::of(&middle).clean()).broker, alone);
 
-    // The end of a cleanly closed log is found by walking it, which a length of 0 ends with an error.
+    // A broker scans a cleanly closed log to find its end, and fails at a length of 0.
     let mut zeros = torn();
     zeros[2] = segment(4, &[batch(4, "e"), vec![0; 64]]);
     assert_eq!(refusal_of(&Root::of(&zeros).indexed().clean()).broker, BrokerView::RefusesToLoad);
@@ -256,9 +252,12 @@ fn refusals_say_what_a_broker_would_do() {
     // In the last segment nothing follows to be deleted.
     let mut last = torn();
     last[2].bytes.extend(batch(6, "g"));
-    let cuts = refusal_of(&Root::of(&last));
-    assert!(matches!(cuts.broker, BrokerView::Cuts { later_segments: 0, later_bytes: 0, .. }), "{cuts}");
-    assert!(cuts.to_string().ends_with("bytes of this segment"), "{cuts}");
+    let truncates = refusal_of(&Root::of(&last));
+    assert!(
+        matches!(truncates.broker, BrokerView::Cuts { later_segments: 0, later_bytes: 0, .. }),
+        "{truncates}"
+    );
+    assert!(truncates.to_string().ends_with("bytes of this segment"), "{truncates}");
 
     let ends_below =
         Root::of(&torn()[..2]).file("log-start-offset-checkpoint", "0\n1\n__transaction_state 0 5\n");
@@ -277,15 +276,14 @@ fn refusals_say_what_a_broker_would_do() {
     );
 }
 
-/// A value can hold the bytes of a whole batch. They are a value as long as their container can be read.
 #[test]
-fn a_batch_inside_a_value_is_no_batch() {
+fn a_batch_inside_a_value_is_not_loaded() {
     let hidden = batch(40, "hidden");
     let carrier = |offset: i64| {
         let value = TransactionValue { tags: vec![(9, hidden.clone())], ..TransactionValue::default() };
         BatchSpec::single(offset, encode_key(0, b"carrier"), Some(value.encode())).encode()
     };
-    // Whole: nothing to be seen of it, in the middle and at the end.
+    // An intact container, in the middle and at the end.
     for bytes in [[carrier(0), batch(1, "b")].concat(), [batch(0, "b"), carrier(1)].concat()] {
         for lenient in [false, true] {
             let replay = Root::of(&[SegmentFile { base_offset: 0, bytes: bytes.clone() }]).replay();
@@ -294,7 +292,7 @@ fn a_batch_inside_a_value_is_no_batch() {
             assert_eq!((map.len(), map.get("hidden").expect("a look-up").is_none()), (2, true));
         }
     }
-    // A damaged batch before the container: the container is what follows it, not what it holds.
+    // After a corrupt batch, the load resumes at the container, not inside it.
     let mut bytes = [batch(0, "a"), batch(1, "bad"), carrier(2), batch(3, "c")].concat();
     let bad = batch(0, "a").len();
     bytes[bad + 11] ^= 0x40; // its length
@@ -310,7 +308,7 @@ fn a_batch_inside_a_value_is_no_batch() {
         ),
         (3, true, true)
     );
-    // The container itself damaged in its payload: it is stepped over as a whole.
+    // A container with a corrupt payload is skipped whole.
     let mut bytes = [batch(0, "a"), carrier(1), batch(2, "c")].concat();
     let carrier_at = batch(0, "a").len();
     bytes[carrier_at + 70] ^= 1;
@@ -326,15 +324,14 @@ fn a_batch_inside_a_value_is_no_batch() {
         (2, true, true)
     );
     assert_eq!((stats.skipped.batches, stats.skipped.bytes), (1, carrier(1).len() as u64));
-    // At the end of the log what it holds looks like a batch that survived: not tolerated.
+    // At the end of the log, the inner batch looks like one that survived, so the tail is not tolerated.
     bytes.truncate(carrier_at + carrier(1).len());
     let refusal = refusal_of(&Root::of(&[SegmentFile { base_offset: 0, bytes }]));
     assert_eq!(refusal.position, carrier_at as u64);
 }
 
-/// A corrupt base offset, which the CRC does not cover, costs a lenient load no other batch.
 #[test]
-fn lenient_skips_a_corrupt_offset() {
+fn a_lenient_load_skips_only_the_batch_with_a_corrupt_base_offset() {
     let whole: Vec<Vec<u8>> = (0..6).map(|n| batch(n, &format!("id-{n}"))).collect();
     for (at, to) in [(2, 0x01), (5, 0x01), (7, 0xff), (6, 0x10)] {
         for last_of_first in [false, true] {
@@ -362,9 +359,8 @@ fn lenient_skips_a_corrupt_offset() {
     }
 }
 
-/// A lenient load counts what it leaves out and names the first hundred places.
 #[test]
-fn lenient_counts_and_names() {
+fn a_lenient_load_counts_all_skips_and_lists_the_first_hundred() {
     let mut batches: Vec<Vec<u8>> = (0..300).map(|n| batch(n, &format!("id-{n}"))).collect();
     for bad in batches.iter_mut().step_by(2) {
         bad[65] ^= 1;
@@ -380,7 +376,7 @@ fn lenient_counts_and_names() {
     let loaded = root.replay().lenient(true).run().expect("a load");
     assert!(loaded.lenient && !loaded.is_complete());
 
-    // A record that cannot be used costs itself alone.
+    // Only the unusable record is skipped, not its batch.
     let key = |id: &str| encode_key(0, id.as_bytes());
     let good = || Some(TransactionValue::default().encode());
     let records = vec![

@@ -104,7 +104,7 @@ fn notice() -> String {
 }
 
 #[test]
-fn the_notice_names_what_is_linked() {
+fn the_notice_lists_every_linked_crate() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../NOTICE");
     let expected = notice();
     if std::env::var_os("REDRIVE_WRITE_NOTICE").is_some() {
@@ -113,7 +113,7 @@ fn the_notice_names_what_is_linked() {
     let found = std::fs::read_to_string(&path).expect("NOTICE can be read");
     assert!(
         found == expected,
-        "NOTICE is not up to date; write it anew with REDRIVE_WRITE_NOTICE=1. It should be:\n{expected}"
+        "NOTICE is not up to date; rewrite it with REDRIVE_WRITE_NOTICE=1. It should be:\n{expected}"
     );
 }
 

@@ -1,4 +1,4 @@
-//! The application level.
+//! The application API: `Store`, `Topic`, `Producer` and `Transaction`.
 
 use std::time::Duration;
 

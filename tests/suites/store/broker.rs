@@ -1,4 +1,4 @@
-//! The broker level, and metrics.
+//! The broker API, and metrics.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
@@ -17,6 +17,15 @@ use redrive::types::Offset;
 use super::support::{
     DAY_MS, DIR, Outcome, batch, clock, commit, eager, eventually, in_memory, init, on, values, with_orders,
 };
+
+const CORRUPT_MESSAGE: i16 = 2;
+const UNKNOWN_TOPIC_OR_PARTITION: i16 = 3;
+const NOT_LEADER_OR_FOLLOWER: i16 = 6;
+const NOT_COORDINATOR: i16 = 16;
+const INVALID_CONFIG: i16 = 40;
+const INVALID_PRODUCER_EPOCH: i16 = 47;
+const INVALID_TXN_STATE: i16 = 48;
+const TRANSACTION_ABORTABLE: i16 = 120;
 
 fn code<T>(result: Result<T, StoreError>) -> i16 {
     result.err().map_or(0, |error| error.error_code())
@@ -62,9 +71,12 @@ fn appends_are_verified_in_both_protocols() -> Outcome {
             ))
         };
         let id = Some((&b"p"[..], version));
-        assert_eq!((code(append(None)), code(add(9)), code(partition.append(&mut [0; 5], None))), (48, 3, 2));
+        assert_eq!(
+            (code(append(None)), code(add(9)), code(partition.append(&mut [0; 5], None))),
+            (INVALID_TXN_STATE, UNKNOWN_TOPIC_OR_PARTITION, CORRUPT_MESSAGE)
+        );
         if version == V0 {
-            assert_eq!(code(append(id)), 120);
+            assert_eq!(code(append(id)), TRANSACTION_ABORTABLE);
             add(0)?;
         }
         assert_eq!((append(id)?.is_duplicate, append(id)?.is_duplicate), (false, true));
@@ -74,7 +86,11 @@ fn appends_are_verified_in_both_protocols() -> Outcome {
         block_on(broker.end_transaction(b"p", producer, true, version))?;
         block_on(partition.wait_for(Offset(1), ReadCommitted))?;
         assert_eq!(values(&orders, 0), ["v", "second"]);
-        assert_eq!(code(append(id)), if version == V0 { 120 } else { 47 }, "a late batch");
+        assert_eq!(
+            code(append(id)),
+            if version == V0 { TRANSACTION_ABORTABLE } else { INVALID_PRODUCER_EPOCH },
+            "a late batch"
+        );
         assert!(matches!(partition.become_follower(), Err(StoreError::InvalidConfig(_))));
     }
     Ok(())
@@ -123,7 +139,7 @@ fn a_warm_follower_completes_a_prepared_commit() -> Outcome {
     partitions[1].truncate_to(Offset(0))?;
     assert_eq!(
         (code(block_on(pending)), code(append(0, producer)), code(partitions[0].become_leader(0))),
-        (6, 6, 40)
+        (NOT_LEADER_OR_FOLLOWER, NOT_LEADER_OR_FOLLOWER, INVALID_CONFIG)
     );
     replicating(&old, || block_on(broker.end_transaction(b"p", producer, true, V2)))?;
 
@@ -133,7 +149,10 @@ fn a_warm_follower_completes_a_prepared_commit() -> Outcome {
         acknowledge(&to);
     }
     eventually(|| new.metrics().standby_lag == 0);
-    assert_eq!((new.metrics().ids, code(init(&new.broker(), b"p")), values(&copy, 0).len()), (1, 16, 0));
+    assert_eq!(
+        (new.metrics().ids, code(init(&new.broker(), b"p")), values(&copy, 0).len()),
+        (1, NOT_COORDINATOR, 0)
+    );
     lead(&new, 2)?;
     assert!(replicating(&new, || copy.wait(0, 0, Duration::from_secs(60)))?);
     assert_eq!(values(&copy, 0), ["v"]);

@@ -110,23 +110,23 @@ fn totals_survive_sigkill() -> Outcome {
     }
     let (temporary, mut acknowledged) = (tempfile::tempdir()?, Counts::default());
     let (dir, kills) = (temporary.path().to_str().ok_or("a UTF-8 path")?, scaled(4, 200));
-    for life in 0..kills {
+    for run in 0..kills {
         let mut child = Command::new(std::env::current_exe()?)
             .args(["--exact", "store::crashes::totals_survive_sigkill", "--nocapture"])
-            .env(CHILD, serde_json::to_string(&(dir, life, acknowledged))?)
+            .env(CHILD, serde_json::to_string(&(dir, run, acknowledged))?)
             .stdout(Stdio::piped())
             .spawn()?;
         let lines = BufReader::new(child.stdout.take().ok_or("a pipe")?).lines().map_while(Result::ok);
         let mut reports = lines.filter_map(|line| serde_json::from_str::<Counts>(&line).ok());
         // Every fifth child is killed without waiting for a report, often during recovery.
-        let wanted = if life % 5 == 2 { 0 } else { 20 + life * 7 % 30 };
+        let wanted = if run % 5 == 2 { 0 } else { 20 + run * 7 % 30 };
         acknowledged = reports.by_ref().take(wanted).last().unwrap_or(acknowledged);
-        std::thread::sleep(Duration::from_micros(life as u64 * 7919 % 40_000));
+        std::thread::sleep(Duration::from_micros(run as u64 * 7919 % 40_000));
         child.kill()?;
-        assert_eq!(child.wait()?.signal(), Some(9), "child {life} ended by itself");
+        assert_eq!(child.wait()?.signal(), Some(9), "child {run} ended by itself");
         acknowledged = reports.last().unwrap_or(acknowledged);
     }
-    let bank = open_life(dir, kills)?;
+    let bank = open_for_run(dir, kills)?;
     let counts = bank.audit(acknowledged)?;
     assert!(counts.iter().all(|count| *count > 3 * kills), "{counts:?}");
     bank.await_cleanup(|| false);
@@ -137,16 +137,16 @@ fn totals_survive_sigkill() -> Outcome {
     Ok(())
 }
 
-fn open_life(dir: &str, life: usize) -> Result<Bank, StoreError> {
+fn open_for_run(dir: &str, run: usize) -> Result<Bank, StoreError> {
     let clock = clock();
-    clock.advance(life as i64 * 10_000);
+    clock.advance(run as i64 * 10_000);
     Bank::open(eager(), dir, &clock)
 }
 
 /// Audits what the previous child left, then prints the counts after each commit.
 fn run_until_killed(setup: &str) -> Outcome {
-    let (dir, life, acknowledged): (String, usize, Counts) = serde_json::from_str(setup)?;
-    let bank = open_life(&dir, life)?;
+    let (dir, run, acknowledged): (String, usize, Counts) = serde_json::from_str(setup)?;
+    let bank = open_for_run(&dir, run)?;
     let from = bank.audit(acknowledged).inspect_err(|error| {
         eprintln!("{error}");
         std::process::exit(1)

@@ -12,6 +12,7 @@ use redrive::types::TopicPartition;
 
 use super::support::{Outcome, STATE, commit, eager, eventually, in_memory, init, values, with_orders};
 
+const TRANSACTIONAL_ID_AUTHORIZATION_FAILED: i16 = 53;
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Hands marker requests to the test.
@@ -74,18 +75,24 @@ fn markers_go_through_a_custom_transport() -> Outcome {
 #[test]
 fn requests_are_authorized_as_their_principal() -> Outcome {
     let (store, _) = with_orders(in_memory().authorizer(Arc::new(OwnId)))?;
-    for (principal, code, listed) in [("alice", None, 1), ("bob", Some(53), 0)] {
+    for (principal, code, listed) in
+        [("alice", None, 1), ("bob", Some(TRANSACTIONAL_ID_AUTHORIZATION_FAILED), 0)]
+    {
         let broker = store.broker().with_principal(principal);
         let errors = [init(&broker, b"alice").err(), block_on(broker.describe_transaction(b"alice")).err()];
         assert_eq!(errors.map(|error| error.map(|error| error.error_code())), [code; 2]);
         assert_eq!(broker.list_transactions(&Default::default())?.transactions.len(), listed);
     }
-    assert!(store.producer("alice").is_err_and(|error| error.error_code() == 53));
+    assert!(
+        store
+            .producer("alice")
+            .is_err_and(|error| error.error_code() == TRANSACTIONAL_ID_AUTHORIZATION_FAILED)
+    );
     Ok(())
 }
 
 #[test]
-fn a_refused_state_partition_fails_commits_and_stops_a_store_that_is_no_broker() -> Outcome {
+fn a_refused_state_partition_fails_commits_and_stops_an_application_store() -> Outcome {
     for (options, stops) in [(eager(), true), (eager().keep_open_transactions(), false)] {
         let (dir, (sender, requests), (observer, events)) =
             (tempfile::tempdir()?, mpsc::channel(), mpsc::channel());

@@ -1,4 +1,4 @@
-//! What logs of ours answer, in the words in which the corpus has the answers of brokers, tools and clients.
+//! A log's responses, in the format in which the corpus stores those of brokers, tools and clients.
 
 use crate::corpus::Case;
 use crate::vectors::to_hex;
@@ -16,7 +16,7 @@ pub fn lines(case: &Case, name: &str) -> Option<Vec<Value>> {
     Some(text.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect())
 }
 
-/// The answer to a fetch of committed records that was made of a broker.
+/// Repeats a `read_committed` fetch from the corpus.
 pub fn fetched(log: &Log, asked: &Value) -> Value {
     let number = |member: &str| asked[member].as_i64().unwrap_or_else(|| panic!("{member} of {asked}"));
     let limits = FetchLimits { bytes_max: number("maxBytes") as u32, ..FetchLimits::default() };
@@ -42,7 +42,7 @@ fn bytes(value: Option<&[u8]>) -> Value {
     }
 }
 
-/// What a consumer gets, and where it stops.
+/// The records that a consumer gets, and its final position.
 pub fn consumed(log: &Log, isolation: Isolation) -> (Vec<Value>, Offset) {
     let mut records = log.records(Offset(0), isolation);
     let mut found = Vec::new();
@@ -72,7 +72,7 @@ pub fn producers(log: &Log) -> Vec<Value> {
         json!({
             "producerId": entry.producer_id().0,
             "producerEpoch": entry.producer_epoch(),
-            // Java's client says nothing where the broker says −1.
+            // Java's client reports −1 as absent.
             "coordinatorEpoch": Some(entry.coordinator_epoch()).filter(|epoch| *epoch >= 0),
             "lastSequence": entry.last_batch().map_or(-1, |batch| batch.metadata.last_sequence),
             "lastTimestamp": entry.last_timestamp(),

@@ -32,9 +32,9 @@ impl Root {
     }
 
     /// Adds a partition's segments.
-    pub fn partition(mut self, folder: &str, segments: &[SegmentFile]) -> Self {
+    pub fn partition(mut self, dir: &str, segments: &[SegmentFile]) -> Self {
         for segment in segments {
-            self.0.insert(format!("{folder}/{}", segment.file_name()), segment.bytes.clone());
+            self.0.insert(format!("{dir}/{}", segment.file_name()), segment.bytes.clone());
         }
         self
     }
@@ -45,7 +45,7 @@ impl Root {
         self
     }
 
-    /// Adds the mark of a clean shutdown.
+    /// Adds the clean-shutdown marker.
     pub fn clean(self) -> Self {
         self.file(CLEAN_SHUTDOWN.0, CLEAN_SHUTDOWN.1)
     }
@@ -75,15 +75,15 @@ impl Root {
     }
 
     /// On disk, in a directory that exists.
-    pub fn on_disk(&self, folder: &Path) {
+    pub fn on_disk(&self, dir: &Path) {
         for (name, bytes) in &self.0 {
-            let path = folder.join(name);
-            fs::create_dir_all(path.parent().expect("a folder")).expect("created");
+            let path = dir.join(name);
+            fs::create_dir_all(path.parent().expect("a directory")).expect("created");
             fs::write(path, bytes).expect("written");
         }
     }
 
-    /// A load from memory that is about to begin.
+    /// Prepares a load from memory.
     pub fn replay(&self) -> Replay {
         open(self.in_memory())
     }
@@ -94,7 +94,7 @@ pub fn open(storage: MemoryStorage) -> Replay {
     Replay::open(Arc::new(storage), [ROOT]).expect("a log directory").threads(NonZero::<usize>::MIN)
 }
 
-/// Every way to reach the bytes that a test should try, with the positioned buffer's size.
+/// The I/O modes to test, each with a buffer size.
 pub fn ways() -> impl Iterator<Item = (IoChoice, usize)> {
     [(IoChoice::Mmap, 1 << 20), (IoChoice::Pread, 61), (IoChoice::Pread, 4096), (IoChoice::Pread, 1 << 20)]
         .into_iter()
@@ -181,22 +181,22 @@ pub fn assert_same_entries(
     panic!("{what}: surplus ids {surplus:?}");
 }
 
-/// Fails unless the counts of a whole log are the reference model's.
+/// Asserts that the counts equal the reference model's.
 #[track_caller]
-pub fn assert_same_counts(stats: &PartitionStats, twin: &NaiveMap, what: &str) {
-    assert_eq!(stats.segments as u64, twin.segments, "{what}: segments");
-    assert_eq!(stats.bytes, twin.bytes, "{what}: bytes");
-    assert_eq!(stats.batches, twin.batches, "{what}: batches");
-    assert_eq!(stats.empty_batches, twin.empty_batches, "{what}: empty batches");
-    assert_eq!(stats.control_batches, twin.control_batches, "{what}: control batches");
-    assert_eq!(stats.records, twin.records, "{what}: records");
-    assert_eq!(stats.tombstones, twin.tombstones, "{what}: tombstones");
-    assert_eq!(stats.unknown_records, twin.unknown_keys + twin.unknown_values, "{what}: unknown");
-    assert_eq!(stats.gaps, twin.offset_gaps, "{what}: gaps");
-    assert_eq!(stats.log_end_offset.0, twin.log_end_offset, "{what}: log end offset");
-    assert_eq!(stats.tail.is_some(), twin.tail.is_some(), "{what}: tail");
+pub fn assert_same_counts(stats: &PartitionStats, reference: &NaiveMap, what: &str) {
+    assert_eq!(stats.segments as u64, reference.segments, "{what}: segments");
+    assert_eq!(stats.bytes, reference.bytes, "{what}: bytes");
+    assert_eq!(stats.batches, reference.batches, "{what}: batches");
+    assert_eq!(stats.empty_batches, reference.empty_batches, "{what}: empty batches");
+    assert_eq!(stats.control_batches, reference.control_batches, "{what}: control batches");
+    assert_eq!(stats.records, reference.records, "{what}: records");
+    assert_eq!(stats.tombstones, reference.tombstones, "{what}: tombstones");
+    assert_eq!(stats.unknown_records, reference.unknown_keys + reference.unknown_values, "{what}: unknown");
+    assert_eq!(stats.gaps, reference.offset_gaps, "{what}: gaps");
+    assert_eq!(stats.log_end_offset.0, reference.log_end_offset, "{what}: log end offset");
+    assert_eq!(stats.tail.is_some(), reference.tail.is_some(), "{what}: tail");
     let states: u64 = stats.by_state.iter().map(|(_, count)| count).sum();
-    assert_eq!(states, twin.entries.len() as u64, "{what}: ids by state");
+    assert_eq!(states, reference.entries.len() as u64, "{what}: ids by state");
 }
 
 /// A directory for the reference model, which reads real files only.
@@ -205,24 +205,24 @@ pub struct ReferenceDir(tempfile::TempDir);
 
 impl ReferenceDir {
     pub fn new() -> Self {
-        Self(scratch_dir().expect("a temporary folder"))
+        Self(scratch_dir().expect("a temporary directory"))
     }
 
     pub fn path(&self) -> PathBuf {
         self.0.path().join(PARTITION)
     }
 
-    /// What the reference model makes of these segments; with `readable_prefix` as far as it can read.
+    /// Loads these segments with the reference model. With `readable_prefix`, a torn tail is tolerated.
     pub fn load(
         &self,
         segments: &[SegmentFile],
         readable_prefix: bool,
     ) -> Result<NaiveMap, naive::NaiveError> {
-        let folder = self.path();
-        if folder.exists() {
-            fs::remove_dir_all(&folder).expect("emptied");
+        let dir = self.path();
+        if dir.exists() {
+            fs::remove_dir_all(&dir).expect("emptied");
         }
-        crate::logs::write_partition(&folder, segments).expect("written");
-        naive::load_partition(&folder, &NaiveOptions { readable_prefix, ..NaiveOptions::default() })
+        crate::logs::write_partition(&dir, segments).expect("written");
+        naive::load_partition(&dir, &NaiveOptions { readable_prefix, ..NaiveOptions::default() })
     }
 }

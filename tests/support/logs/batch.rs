@@ -46,7 +46,7 @@ pub struct BatchSpec {
     pub records: Vec<RecordSpec>,
     /// Bytes in place of the encoded and compressed records, for records that cannot be described.
     pub payload: Option<Vec<u8>>,
-    /// Bits to turn over in the right CRC: 0 for a valid batch.
+    /// Bits to flip in the CRC: 0 for a valid batch.
     pub crc_flip: u32,
 }
 

@@ -1,6 +1,6 @@
 //! A writer of transaction logs for tests, independent of the engine and of the reference model.
 //!
-//! - [`BatchSpec`]: one batch of any shape, is included, to bytes.
+//! - [`BatchSpec`]: one batch of any shape, valid or not, to bytes.
 //! - [`encode_key`], [`TransactionValue`]: keys and values of the transaction log to bytes.
 //! - [`random_log`]: a whole partition by seed, with the map that it must load as.
 //!
@@ -42,7 +42,7 @@ impl SegmentFile {
 }
 
 /// Writes the `.log` files into a directory, which is made if it is missing. Nothing else is written: no index, no
-/// checkpoint, no mark of a clean shutdown.
+/// checkpoint, no clean-shutdown marker.
 pub fn write_partition(dir: &Path, segments: &[SegmentFile]) -> io::Result<()> {
     fs::create_dir_all(dir)?;
     segments.iter().try_for_each(|segment| fs::write(dir.join(segment.file_name()), &segment.bytes))

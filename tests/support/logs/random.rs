@@ -103,7 +103,7 @@ pub struct Counts {
     pub empty_batches: u64,
     /// Control batches, with a record or without.
     pub control_batches: u64,
-    /// Places between two batches where offsets are missing.
+    /// Offset gaps between batches.
     pub offset_gaps: u64,
     /// Records outside control batches.
     pub records: u64,
@@ -334,7 +334,7 @@ impl Writer<'_> {
         if self.shape.unknown_versions && self.rng.once_in(10) {
             self.log.counts.unknown_keys += 1;
             let version = *self.rng.pick(&[1, 2, -1, i16::MAX, i16::MIN]);
-            // What follows an unknown version may be anything, and so may the value.
+            // After an unknown version, the rest of the key and the value are arbitrary.
             record.key = Some([&version.to_be_bytes()[..], b"\x05any"].concat());
             record.value = self.rng.once_in(2).then(|| vec![9]);
         } else if self.rng.once_in(6) {
@@ -355,7 +355,7 @@ impl Writer<'_> {
     fn id(&mut self) -> (Vec<u8>, String) {
         let mut picked = self.rng.pick(&self.ids).clone();
         if picked.0.len() > 1000 && !self.rng.once_in(8) {
-            // The longest id is there to be met, not to fill the log.
+            // The longest id is rare, so that it does not dominate the log.
             picked = self.ids[0].clone();
         }
         picked

@@ -39,7 +39,7 @@ pub struct TopicPartitions {
 }
 
 impl Default for TransactionValue {
-    /// What a coordinator of 4.4 writes for an id that has just been initialised.
+    /// The value that Kafka 4.4 writes for a newly initialised id.
     fn default() -> Self {
         Self {
             version: 1,

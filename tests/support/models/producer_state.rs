@@ -166,7 +166,7 @@ impl ProducerModel {
         let mut entries: Vec<Entry> = Vec::new();
         for event in &self.events {
             match event {
-                Event::Batch(batch) => take_in(&mut entries, batch),
+                Event::Batch(batch) => apply(&mut entries, batch),
                 Event::Loaded(loaded) => entries.clone_from(loaded),
                 Event::Expired(now) => {
                     entries.retain(|entry| entry.open.is_some() || now - entry.time < self.expiration);
@@ -220,11 +220,11 @@ impl ProducerModel {
     /// First undecided and first unstable offset.
     pub fn first_offsets(&self) -> (Option<i64>, Option<i64>) {
         let loaded = self.events.iter().rposition(|event| matches!(event, Event::Loaded(_)));
-        // An update of the high watermark takes away what had ended before it.
+        // A high watermark update removes the transactions that ended below it.
         let transactions = self.transactions();
         let ended_at = |marker: i64| {
             let is_marker = |event: &Event| matches!(event, Event::Batch(batch) if batch.base == marker);
-            self.events.iter().rposition(is_marker).expect("it is among what happened")
+            self.events.iter().rposition(is_marker).expect("a recorded marker")
         };
         let is_replicated = |marker: i64| {
             let from = ended_at(marker).max(loaded.unwrap_or(0));
@@ -318,7 +318,7 @@ impl ProducerModel {
     ) -> Verdict {
         let mut with_call = self.clone();
         for batch in batches {
-            let verdict = self.judge(&with_call, batch, origin, guard, version);
+            let verdict = self.validate(&with_call, batch, origin, guard, version);
             if verdict != Verdict::Accepted {
                 return verdict;
             }
@@ -328,7 +328,7 @@ impl ProducerModel {
         Verdict::Accepted
     }
 
-    fn judge(
+    fn validate(
         &self,
         with_call: &Self,
         batch: &Batch,
@@ -439,7 +439,7 @@ fn nothing(producer_id: i64) -> Entry {
     Entry { producer_id, epoch: -1, coordinator_epoch: -1, time: -1, open: None, batches: Vec::new() }
 }
 
-fn take_in(entries: &mut Vec<Entry>, batch: &Batch) {
+fn apply(entries: &mut Vec<Entry>, batch: &Batch) {
     if !entries.iter().any(|entry| entry.producer_id == batch.producer_id) {
         entries.push(nothing(batch.producer_id));
     }

@@ -104,7 +104,7 @@ impl Partition {
                 }
             }
         }
-        // Of each producer the newest batch, and the newest one with data.
+        // Each producer's newest batch, and its newest data batch.
         let mut kept: Vec<i64> = Vec::new();
         for batch in &self.batches {
             let of_same = |other: &&BatchSpec| other.producer_id == batch.producer_id;

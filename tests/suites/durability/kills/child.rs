@@ -1,4 +1,4 @@
-//! The process that is killed, and what it and its parent both know.
+//! The child process that is killed, and the definitions that it shares with its parent.
 
 use std::io::Write as _;
 use std::num::NonZero;
@@ -19,18 +19,18 @@ use redrive_tests::logs::{BatchSpec, RecordSpec, Rng, TRANSACTIONAL};
 
 use redrive_tests::harness::log::{NOW, request};
 
-/// Where the child finds its root; its seed, and how many lived on the root before it.
+/// Environment variables of the child: the log directory, the seed, and the number of the run on that directory.
 pub(crate) const ROOT: &str = "REDRIVE_KILLS_ROOT";
 pub(crate) const SEED: &str = "REDRIVE_KILLS_SEED";
-pub(crate) const LIFE: &str = "REDRIVE_KILLS_LIFE";
+pub(crate) const RUN: &str = "REDRIVE_KILLS_RUN";
 
-/// That of a coordinator; one that loses nothing by deletion, so that all is known of its producers; and one that has
-/// lives with long batches only.
+/// Partition 0 is a coordinator's. Partition 1 never deletes, so its producer state can be checked in full. Partition 2
+/// gets long batches in some runs.
 pub(crate) const PARTITIONS: usize = 3;
 const COORDINATORS: usize = 0;
 pub(crate) const KEEPS_ALL: usize = 1;
 
-/// Most records of a batch.
+/// Maximum records in a batch.
 pub(crate) const RECORDS_MAX: i64 = 6;
 
 pub(crate) fn partition(number: usize) -> TopicPartition {
@@ -55,18 +55,18 @@ pub(crate) fn setting(name: &str, default: u64) -> u64 {
     std::env::var(name).map_or(default, |text| text.parse().expect("a number"))
 }
 
-/// Whether batches are so long that a kill may well fall into the writing of one.
-pub(crate) fn is_of_long_batches(life: i64) -> bool {
-    life % 4 == 3
+/// Whether this run writes batches so long that a kill is likely to tear one.
+pub(crate) fn has_long_batches(run: i64) -> bool {
+    run % 4 == 3
 }
 
-pub(crate) fn open(path: &Path, life: i64) -> Result<(LogRoot, RootRecovery), Error> {
-    let now_ms = NOW + (life << 20);
+pub(crate) fn open(path: &Path, run: i64) -> Result<(LogRoot, RootRecovery), Error> {
+    let now_ms = NOW + (run << 20);
     let threads = NonZero::new(2).expect("two");
     let options = OpenOptions { threads, config: &config, may_reset: false, now_ms, progress: None };
     let (root, recovery) = LogRoot::open(Arc::new(FileSystem), path, &options)?;
     for partition in (0..PARTITIONS).map(partition) {
-        // Refused where it could not be opened.
+        // Fails if the partition could not be opened.
         root.create(&partition, Some(Uuid([7; 16])), config(&partition), now_ms)?;
     }
     Ok((root, recovery))
@@ -76,12 +76,11 @@ pub(crate) fn log(root: &LogRoot, number: usize) -> Arc<Log> {
     root.log(&partition(number)).expect("an open log")
 }
 
-/// What is enough to make the bytes of a batch.
+/// The parameters that determine a batch's bytes.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Batch {
     pub(crate) partition: usize,
-    /// Above that of every batch of another life before it, by the twenty bits that a life has. The clock goes on with it,
-    /// so that a batch is known again by its time.
+    /// The run number, then a 20-bit counter. It is also the batch's timestamp, by which the parent identifies it.
     pub(crate) id: i64,
     /// −1 for a record of a coordinator. Odd ones have transactions.
     pub(crate) producer_id: i64,
@@ -101,7 +100,7 @@ impl Batch {
         if self.is_marker() {
             return BatchSpec { base_timestamp, ..BatchSpec::marker(0, producer_id, 0, rng.once_in(2), 0) };
         }
-        let words = if self.partition == 2 && is_of_long_batches(id >> 20) { 20_000 } else { 30 };
+        let words = if self.partition == 2 && has_long_batches(id >> 20) { 20_000 } else { 30 };
         let records = (0..self.records).map(|delta| {
             let value = (0..rng.below(words)).flat_map(|_| rng.draw().to_be_bytes()).collect();
             RecordSpec::new(delta as i32, id.to_be_bytes().to_vec(), Some(value))
@@ -114,41 +113,41 @@ impl Batch {
         BatchSpec { attributes, producer_id, producer_epoch: 0, base_sequence: sequence as i32, ..batch }
     }
 
-    /// Appends it as the leader, that of this life.
-    pub(crate) fn lead(&self, log: &Log, life: i64) -> Appended {
+    /// Appends the batch with the run number as the leader epoch.
+    pub(crate) fn lead(&self, log: &Log, run: i64) -> Appended {
         let origin = if self.is_marker() { AppendOrigin::Coordinator } else { AppendOrigin::Client };
-        let request = LeaderRequest { origin, ..request(life as i32, NOW + self.id) };
+        let request = LeaderRequest { origin, ..request(run as i32, NOW + self.id) };
         let appended = log.append_as_leader(&mut self.spec().encode(), &request);
         appended.unwrap_or_else(|error| panic!("{self:?}: {error}")).expect("a batch")
     }
 }
 
 // ---- the child ----
-/// One write, so that other threads' lines do not come in between.
-fn say(lines: &str) {
+/// Uses one write, so that the lines of different threads do not interleave.
+fn report_line(lines: &str) {
     std::io::stdout().write_all(lines.as_bytes()).expect("the parent listens");
 }
 
 struct Child {
     logs: Vec<Arc<Log>>,
     /// Truncation is exclusive. Otherwise an append reported after it might or might not have been truncated.
-    cuts: [RwLock<()>; PARTITIONS],
+    truncations: [RwLock<()>; PARTITIONS],
     next_id: AtomicI64,
-    life: i64,
+    run: i64,
 }
 
-/// The life of the other process; nothing where this one was not started as such.
-pub(crate) fn live() {
+/// The child's main function. Returns at once in any other process.
+pub(crate) fn main() {
     let Some(path) = std::env::var_os(ROOT) else { return };
-    // The other threads would go on for ever.
+    // Exit on a panic: the other threads would run forever.
     let report = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         report(panic);
         std::process::exit(101);
     }));
-    let (seed, life) = (setting(SEED, 0), setting(LIFE, 0) as i64);
-    say("\nbegins\n");
-    let (root, _) = open(Path::new(&path), life).expect("a root");
+    let (seed, run) = (setting(SEED, 0), setting(RUN, 0) as i64);
+    report_line("\nbegins\n");
+    let (root, _) = open(Path::new(&path), run).expect("a root");
     let logs: Vec<_> = (0..PARTITIONS).map(|number| log(&root, number)).collect();
     let syncer = Syncer::start(NonZero::<usize>::MIN).expect("a thread");
     for (log, number) in logs.iter().zip(seed..) {
@@ -158,18 +157,18 @@ pub(crate) fn live() {
             2 => Durability::Group(GroupCommit::default()),
             _ => Durability::OnFlush,
         };
-        // In every mode it flushes segments that were rolled, if there is one.
+        // A syncer flushes rolled segments in every mode.
         let syncer = (number % 4 == 2 || seed % 8 < 4).then(|| Arc::clone(&syncer));
         log.set_durability(durability, syncer).expect("set");
     }
-    say("open\n");
-    let child = Child { logs, cuts: Default::default(), next_id: AtomicI64::new(life << 20), life };
+    report_line("open\n");
+    let child = Child { logs, truncations: Default::default(), next_id: AtomicI64::new(run << 20), run };
     std::thread::scope(|scope| {
         for (number, thread) in (0..PARTITIONS).flat_map(|number| [(number, 0), (number, 1)]) {
             let (child, rng) = (&child, Rng::new(seed << 8 | (number * 2 + thread) as u64));
             scope.spawn(move || child.append(number, thread as i64, rng));
         }
-        child.keep(&root, Rng::new(seed));
+        child.maintain(&root, Rng::new(seed));
     });
 }
 
@@ -179,16 +178,16 @@ impl Child {
             let Batch { partition, id, producer_id, sequence, records } = batch;
             format!("will {partition} {id} {producer_id} {sequence} {records}\n")
         };
-        say(&batches.iter().map(line).collect::<String>());
+        report_line(&batches.iter().map(line).collect::<String>());
     }
 
     fn acknowledge(&self, batches: &[Batch], appended: Appended) {
         let (number, AppendInfo { first_offset, bytes, .. }) = (batches[0].partition, appended.info);
         let ids: String = batches.iter().map(|batch| format!(" {}", batch.id)).collect();
-        say(&format!("did {number} {bytes} {first_offset}{ids}\n"));
+        report_line(&format!("did {number} {bytes} {first_offset}{ids}\n"));
         let end = appended.ticket.offset();
         appended.ticket.on_done(move |result| match result {
-            Ok(()) => say(&format!("done {number} {end}\n")),
+            Ok(()) => report_line(&format!("done {number} {end}\n")),
             Err(error) => assert!(matches!(error.reason, WhyNotDurable::Truncated(_)), "{error}"),
         });
     }
@@ -201,10 +200,10 @@ impl Child {
         };
         loop {
             if rng.once_in(64) {
-                // A life must not outgrow what can be looked at.
+                // Keeps the log small enough to check.
                 std::thread::sleep(Duration::from_millis(1));
             }
-            let _uncut = self.cuts[number].read().unwrap_or_else(PoisonError::into_inner);
+            let _no_truncation = self.truncations[number].read().unwrap_or_else(PoisonError::into_inner);
             if number == COORDINATORS {
                 let batches: Vec<Batch> = (0..1 + rng.below(4)).map(|_| new(-1, -1, 1)).collect();
                 self.announce(&batches);
@@ -214,7 +213,7 @@ impl Child {
                     key: spec.records[0].key.as_deref().expect("a key"),
                     value: spec.records[0].value.as_deref(),
                 });
-                let appended = log.append_coordinator_records(records, self.life as i32, NOW + batches[0].id);
+                let appended = log.append_coordinator_records(records, self.run as i32, NOW + batches[0].id);
                 self.acknowledge(&batches, appended.expect("an append").expect("records"));
                 continue;
             }
@@ -226,18 +225,18 @@ impl Child {
             let records = 1 + rng.below(RECORDS_MAX as u64) as i64;
             let batch = if is_marker { new(producer_id, -1, 1) } else { new(producer_id, sequence, records) };
             self.announce(&[batch]);
-            let appended = batch.lead(log, self.life);
+            let appended = batch.lead(log, self.run);
             let first_offset = appended.first_offset;
             self.acknowledge(&[batch], appended);
             if !is_marker && rng.once_in(8) {
-                let again = batch.lead(log, self.life);
+                let again = batch.lead(log, self.run);
                 assert!(again.is_duplicate && again.first_offset == first_offset, "{batch:?}: {again:?}");
             }
         }
     }
 
-    /// What is done to logs beside appending.
-    fn keep(&self, root: &LogRoot, mut rng: Rng) {
+    /// Flushes, rolls, truncates and deletes at random.
+    fn maintain(&self, root: &LogRoot, mut rng: Rng) {
         loop {
             std::thread::sleep(Duration::from_micros(rng.below(3000)));
             let number = rng.below(PARTITIONS as u64) as usize;
@@ -250,21 +249,21 @@ impl Child {
                 10 => drop(log.roll(now_ms).expect("rolled")),
                 11 => drop(log.remove_deleted(now_ms).expect("removed")),
                 12 | 13 => {
-                    let _alone = self.cuts[number].write().unwrap_or_else(PoisonError::into_inner);
+                    let _exclusive = self.truncations[number].write().unwrap_or_else(PoisonError::into_inner);
                     let end = log.log_end_offset();
                     let at = end.0 - 1 - rng.below(40) as i64;
                     // Not inside the batch that holds the log start: a log may not end below that.
                     if at >= log.log_start_offset().0 + RECORDS_MAX {
-                        say(&format!("cutting {number} {at}\n"));
-                        log.truncate_to(Offset(at), now_ms).expect("cut");
-                        say(&format!("cut {number} {at}\n"));
+                        report_line(&format!("truncating {number} {at}\n"));
+                        log.truncate_to(Offset(at), now_ms).expect("truncated");
+                        report_line(&format!("truncated {number} {at}\n"));
                     }
                 }
                 _ if number != KEEPS_ALL => {
                     log.increment_high_watermark(end).expect("an offset");
                     let start = log.high_watermark().0 - rng.below(200) as i64;
                     if start > 0 {
-                        say(&format!("deletes {number} {start}\n"));
+                        report_line(&format!("deletes {number} {start}\n"));
                         log.increment_log_start_offset(Offset(start)).expect("raised");
                         log.delete_old_segments(now_ms).expect("deleted");
                     }

@@ -1,4 +1,4 @@
-//! What the killed process said of its logs, and how a log is checked against that.
+//! The events that the child reported before it was killed, and the check of a log against them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
@@ -14,56 +14,56 @@ use redrive::producer_state::ProducerEntry;
 use super::child::{Batch, RECORDS_MAX};
 use redrive_tests::harness::log::{self as harness, NOW, batches_from, producers};
 
-/// What is wrong with a root.
+/// A way in which a recovered log directory is wrong.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Wrong {
-    /// It does not open.
-    Shut,
-    /// Something is missing that was acknowledged, by an append or by a ticket.
+pub(crate) enum Violation {
+    /// The directory does not open.
+    OpenFailed,
+    /// A batch that an append or a ticket acknowledged is missing.
     Lost,
     /// An unannounced or truncated batch.
     Unknown,
     /// A batch with other bytes than those announced.
     Changed,
-    /// A batch in another place, or in two.
-    Misplaced,
+    /// A batch at another offset, or stored twice.
+    WrongOffset,
     /// An offset gap.
     Gap,
-    /// Producers that are not those of the batches.
+    /// Producer state that does not match the batches.
     Producers,
-    /// Something that the check of all files finds.
+    /// A finding of `Verify`.
     Files,
     /// Recovery did work after a clean shutdown.
     Restarted,
 }
 
-pub(crate) type Checked = Result<(), (Wrong, String)>;
+pub(crate) type Checked = Result<(), (Violation, String)>;
 
-pub(crate) fn wrong(wrong: Wrong, what: String) -> Checked {
-    Err((wrong, what))
+pub(crate) fn violation(violation: Violation, what: String) -> Checked {
+    Err((violation, what))
 }
 
-pub(crate) fn shut(error: impl Display) -> (Wrong, String) {
-    (Wrong::Shut, error.to_string())
+pub(crate) fn open_failed(error: impl Display) -> (Violation, String) {
+    (Violation::OpenFailed, error.to_string())
 }
 
-/// What was said of one partition.
+/// The reported events of one partition.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Told {
-    /// By id: what may be there, and the first offset of what was acknowledged.
+pub(crate) struct Journal {
+    /// The announced batches by id, with the first offset of those that were acknowledged.
     pub(crate) batches: BTreeMap<i64, (Batch, Option<i64>)>,
-    /// Below it everything is durable, by the tickets.
+    /// The offset below which tickets reported everything durable.
     durable: i64,
     /// Truncation points. One inside a batch leaves an offset gap.
-    cuts: BTreeSet<i64>,
-    /// The cut that was being made.
-    cutting: Option<i64>,
-    /// What lies below may be gone.
+    truncations: BTreeSet<i64>,
+    /// The truncation that was in progress.
+    truncating: Option<i64>,
+    /// Batches below this offset may be deleted.
     pub(crate) deleted: i64,
 }
 
-impl Told {
-    pub(crate) fn hear(&mut self, partition: usize, word: &str, numbers: &[i64]) {
+impl Journal {
+    pub(crate) fn record(&mut self, partition: usize, word: &str, numbers: &[i64]) {
         match (word, numbers) {
             ("will", &[id, producer_id, sequence, records]) => {
                 let batch = Batch { partition, id, producer_id, sequence, records };
@@ -76,43 +76,44 @@ impl Told {
             }
             ("done", &[end]) => self.durable = self.durable.max(end),
             ("deletes", &[start]) => self.deleted = self.deleted.max(start),
-            ("cutting", &[at]) => self.cutting = Some(at),
-            ("cut", &[at]) => {
+            ("truncating", &[at]) => self.truncating = Some(at),
+            ("truncated", &[at]) => {
                 self.batches.retain(|_, (batch, offset)| offset.is_some_and(|o| o + batch.records <= at));
                 self.durable = self.durable.min(self.end());
-                self.cuts.insert(at);
-                self.cutting = None;
+                self.truncations.insert(at);
+                self.truncating = None;
             }
             _ => panic!("{word} {numbers:?}"),
         }
     }
 
-    /// Where the last acknowledged batch ends.
+    /// The end offset of the last acknowledged batch.
     pub(crate) fn end(&self) -> i64 {
         let ends = self.batches.values().filter_map(|(batch, offset)| Some((*offset)? + batch.records));
         ends.max().unwrap_or(0)
     }
 
-    /// Holds a log against this, and takes over what it has.
+    /// Checks a log against the journal, then adopts the log's content.
     pub(crate) fn check(&mut self, log: &Log) -> Checked {
         let mut found = BTreeMap::new();
         let mut next = None;
-        let follows = |next: Option<i64>, at| next.is_none_or(|next| next == at) || self.cuts.contains(&at);
+        let follows =
+            |next: Option<i64>, at| next.is_none_or(|next| next == at) || self.truncations.contains(&at);
         for bytes in batches_from(log, log.log_start_offset().0) {
             let frame = BatchFrame::new(&bytes).expect("a batch that was read");
             let (base, id) = (frame.base_offset().0, frame.base_timestamp() - NOW);
             let Some((batch, offset)) = self.batches.get(&id) else {
-                return wrong(Wrong::Unknown, format!("nobody announced {id} at {base}"));
+                return violation(Violation::Unknown, format!("unannounced batch {id} at {base}"));
             };
-            // Offset and leader epoch are the log's.
+            // The log assigns the offset and the leader epoch.
             if bytes[16..] != batch.spec().encode()[16..] {
-                return wrong(Wrong::Changed, format!("{batch:?} at {base} is another one"));
+                return violation(Violation::Changed, format!("{batch:?} at {base} has other bytes"));
             }
             if offset.is_some_and(|offset| offset != base) || found.contains_key(&id) {
-                return wrong(Wrong::Misplaced, format!("{batch:?} of {offset:?} is at {base}"));
+                return violation(Violation::WrongOffset, format!("{batch:?} of {offset:?} is at {base}"));
             }
             if !follows(next, base) {
-                return wrong(Wrong::Gap, format!("{base} follows on {next:?}"));
+                return violation(Violation::Gap, format!("{base} follows {next:?}"));
             }
             next = Some(base + batch.records);
             found.insert(id, (*batch, Some(base)));
@@ -120,24 +121,24 @@ impl Told {
         for (id, (batch, offset)) in &self.batches {
             let Some(offset) = offset else { continue };
             let last = offset + batch.records - 1;
-            let may_be_gone = last < self.deleted || self.cutting.is_some_and(|at| last >= at);
+            let may_be_gone = last < self.deleted || self.truncating.is_some_and(|at| last >= at);
             if !may_be_gone && !found.contains_key(id) {
-                return wrong(Wrong::Lost, format!("{batch:?} at {offset}"));
+                return violation(Violation::Lost, format!("{batch:?} at {offset}"));
             }
         }
         let (start, end) = (log.log_start_offset().0, log.log_end_offset().0);
-        let owed = self.durable.max(self.end()).min(self.cutting.unwrap_or(i64::MAX) - RECORDS_MAX);
-        if end < owed {
-            return wrong(Wrong::Lost, format!("ends at {end}, and is owed up to {owed}"));
+        let required = self.durable.max(self.end()).min(self.truncating.unwrap_or(i64::MAX) - RECORDS_MAX);
+        if end < required {
+            return violation(Violation::Lost, format!("ends at {end}, expected at least {required}"));
         }
         if start > self.deleted || !follows(next, end) {
-            return wrong(Wrong::Gap, format!("{start} to {end}, the last batch up to {next:?}"));
+            return violation(Violation::Gap, format!("{start} to {end}, the last batch up to {next:?}"));
         }
-        (self.batches, self.cutting, self.durable) = (found, None, self.durable.min(end));
+        (self.batches, self.truncating, self.durable) = (found, None, self.durable.min(end));
         self.check_producers(log)
     }
 
-    /// Producers and aborted transactions against those of a log that is rebuilt from the `.log` files alone.
+    /// Checks producers and aborted transactions against a log that is rebuilt from the `.log` files alone.
     fn check_producers(&self, log: &Log) -> Checked {
         let (memory, bare) = (MemoryStorage::new(), Path::new("/bare/t-0"));
         let is_log = |(name, _): &(PathBuf, Vec<u8>)| name.extension().is_some_and(|kind| kind == "log");
@@ -147,30 +148,35 @@ impl Told {
             .for_each(|(n, bytes)| memory.write(bare.join(n), bytes));
         let state = LogState { log_start_offset: Some(log.log_start_offset()), ..harness::state(false) };
         let partition = log.topic_partition().clone();
-        let (twin, _) = Log::open(Arc::new(memory), bare, partition, log.config(), &state).map_err(shut)?;
+        let (reference, _) =
+            Log::open(Arc::new(memory), bare, partition, log.config(), &state).map_err(open_failed)?;
         let known = |log: &Log| {
-            let held = log.snapshot();
-            let aborted = held.segments().iter().flat_map(|s| s.aborted_transactions().expect("an index"));
+            let view = log.snapshot();
+            let aborted = view.segments().iter().flat_map(|s| s.aborted_transactions().expect("an index"));
             let aborted: Vec<_> = aborted.collect();
             let open: Vec<_> = log.producer_state().ongoing_transactions().collect();
             (producers(log), open, aborted)
         };
-        let (found, expected) = (known(log), known(&twin));
+        let (found, expected) = (known(log), known(&reference));
         let newest = |entry: &ProducerEntry| (entry.producer_id, entry.producer_epoch, entry.last_timestamp);
         let is_same = if self.deleted == 0 {
             found == expected
         } else {
-            // Snapshots know of what is no longer in the log.
+            // Snapshots also cover deleted batches.
             expected.0.iter().all(|entry| found.0.iter().any(|found| newest(found) == newest(entry)))
         };
-        if is_same { Ok(()) } else { wrong(Wrong::Producers, format!("{found:?} instead of {expected:?}")) }
+        if is_same {
+            Ok(())
+        } else {
+            violation(Violation::Producers, format!("{found:?} instead of {expected:?}"))
+        }
     }
 }
 
 /// Every file below a directory.
-pub(crate) fn files(folder: &Path) -> Files {
+pub(crate) fn files(dir: &Path) -> Files {
     let mut files = BTreeMap::new();
-    for entry in fs::read_dir(folder).expect("a folder") {
+    for entry in fs::read_dir(dir).expect("a directory") {
         let path = entry.expect("an entry").path();
         let name = PathBuf::from(path.file_name().expect("a name"));
         if path.is_dir() {
@@ -182,10 +188,10 @@ pub(crate) fn files(folder: &Path) -> Files {
     files
 }
 
-pub(crate) fn put(folder: &Path, files: &Files) {
+pub(crate) fn put(dir: &Path, files: &Files) {
     for (name, bytes) in files {
-        let path = folder.join(name);
-        fs::create_dir_all(path.parent().expect("a folder")).expect("a folder");
+        let path = dir.join(name);
+        fs::create_dir_all(path.parent().expect("a directory")).expect("a directory");
         fs::write(path, bytes).expect("written");
     }
 }

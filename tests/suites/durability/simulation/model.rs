@@ -1,31 +1,31 @@
-//! What a partition has to have: a slow, obvious list of what was appended, and of what was promised.
+//! Reference model of a partition: the appended batches, and the offsets up to which they are guaranteed.
 
 use redrive::batch::BatchFrame;
 use redrive::io::Operation;
 use redrive::log::{Log, ReadUpTo};
 
-/// What a run found to be wrong.
+/// A property that must hold after recovery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Invariant {
-    /// What was acknowledged is there.
+    /// Acknowledged batches are present.
     Kept,
-    /// Nothing else is there, in no other order.
+    /// No other batch is present, and the order is unchanged.
     NothingElse,
     /// The log opens and can be read.
     Opens,
-    /// A second start finds nothing to do, and changes nothing.
+    /// A second startup recovers and changes nothing.
     Idempotent,
     /// The producer state is that of the batches.
     Producers,
-    /// What a reader saw in a synced mode is there.
+    /// Batches that a reader saw in a synced mode are present.
     Seen,
     /// Data reported as durable survives a power loss.
     Durable,
-    /// An append that failed on a full device is not there.
+    /// An append that failed on a full disk is absent.
     FailedIsAbsent,
-    /// A log whose change or sync failed can be read and takes nothing more.
+    /// After a failed write or sync, the log is readable and refuses appends.
     Poisoned,
-    /// The check of all files and of the rules between them finds nothing.
+    /// `Verify` finds nothing.
     Verified,
 }
 
@@ -48,17 +48,17 @@ impl Invariant {
 pub(crate) struct Violation {
     pub(crate) invariant: Invariant,
     pub(crate) what: String,
-    /// The changes before each crash, and since the last one.
-    pub(crate) lives: Vec<Vec<Operation>>,
+    /// The storage operations before each crash, and since the last one.
+    pub(crate) traces: Vec<Vec<Operation>>,
 }
 
 pub(crate) fn violated<T>(invariant: Invariant, what: impl Into<String>) -> Result<T, Violation> {
-    Err(Violation { invariant, what: what.into(), lives: Vec::new() })
+    Err(Violation { invariant, what: what.into(), traces: Vec::new() })
 }
 
-/// How a batch is known again.
+/// Identifies a batch.
 #[derive(Clone, Debug)]
-pub(crate) enum Mark {
+pub(crate) enum Fingerprint {
     /// Its bytes after the offset and the leader epoch, which the log fills in.
     Bytes(Vec<u8>),
     /// The value of its record, which no other one has.
@@ -69,42 +69,42 @@ pub(crate) enum Mark {
 pub(crate) struct Batch {
     pub(crate) base: i64,
     pub(crate) last: i64,
-    pub(crate) mark: Mark,
+    pub(crate) fingerprint: Fingerprint,
 }
 
 impl Batch {
-    /// Whether it is a marker. That of an aborted transaction is in the log even where its append failed, since the
-    /// transaction index comes after it.
+    /// Whether it is a marker. An abort marker can be in the log although its append failed, because the transaction
+    /// index is written after it.
     pub(crate) fn is_marker(&self) -> bool {
-        match &self.mark {
-            Mark::Bytes(bytes) => BatchFrame::new(bytes).expect("a batch").is_control(),
-            Mark::Value(_) => false,
+        match &self.fingerprint {
+            Fingerprint::Bytes(bytes) => BatchFrame::new(bytes).expect("a batch").is_control(),
+            Fingerprint::Value(_) => false,
         }
     }
 
     fn is(&self, found: &[u8]) -> bool {
         let frame = BatchFrame::new(found).expect("a batch that was read");
-        let is_same = match &self.mark {
-            Mark::Bytes(bytes) => found[16..] == bytes[16..],
+        let is_same = match &self.fingerprint {
+            Fingerprint::Bytes(bytes) => found[16..] == bytes[16..],
             // The header count follows the last record's value.
-            Mark::Value(value) => found[..found.len() - 1].ends_with(value),
+            Fingerprint::Value(value) => found[..found.len() - 1].ends_with(value),
         };
         is_same && (frame.base_offset().0, frame.last_offset().0) == (self.base, self.last)
     }
 }
 
-/// The change that was being made when the run ended.
+/// The operation that was in progress at the crash.
 #[derive(Clone, Debug, Default)]
 pub(crate) enum Pending {
     #[default]
     Nothing,
-    /// Its batches may be there, the first of them or none.
+    /// Any prefix of these batches may be present.
     Append(Vec<Batch>),
     /// Batches from this offset on may be gone, the last ones first.
     Truncate(i64),
     /// All batches may be gone, the last ones first, and the log may end here.
-    Restart(i64),
-    /// What lies below may be gone.
+    Reset(i64),
+    /// Batches below this offset may be deleted.
     Delete(i64),
 }
 
@@ -113,29 +113,29 @@ pub(crate) enum Pending {
 pub(crate) struct Model {
     pub(crate) batches: Vec<Batch>,
     pub(crate) end: i64,
-    /// Where it ends at least, without a batch.
+    /// The end offset if there is no batch.
     floor: i64,
-    /// What lies below may be there after the power went, or not.
+    /// Batches below this offset were deleted, but may reappear after a power loss.
     pub(crate) deleted: i64,
-    /// Below it everything is acknowledged under the mode's promise for a power loss.
+    /// The offset below which the mode guarantees that batches survive a power loss.
     pub(crate) promised: i64,
-    /// Up to where a reader saw it in a synced mode.
+    /// The offset up to which a reader saw batches in a synced mode.
     pub(crate) seen: i64,
     /// The durable offset that the log reported.
     pub(crate) durable: i64,
     pub(crate) pending: Pending,
 }
 
-/// What happened to the process.
+/// How the process ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Ending {
     PowerLoss,
     Kill,
-    /// None of that: the log is opened again by the same process, as after a failed change.
+    /// The same process reopens the log, as after a failed write.
     Reopen,
 }
 
-/// A batch as it is found.
+/// The bytes of a batch that was read.
 pub(crate) type Found = Vec<u8>;
 
 /// Every batch that can be read.
@@ -152,11 +152,11 @@ pub(crate) fn read_all(log: &Log) -> Result<Vec<Found>, Violation> {
         let mut rest = &read.bytes[..];
         while !rest.is_empty() {
             let parsed = BatchFrame::parse(rest).ok().filter(|(frame, _)| frame.verify().is_ok());
-            let Some((frame, behind)) = parsed else {
-                return violated(Invariant::NothingElse, format!("no batch behind {at}"));
+            let Some((frame, after)) = parsed else {
+                return violated(Invariant::NothingElse, format!("no batch after {at}"));
             };
             found.push(frame.bytes().to_vec());
-            (at, rest) = (frame.last_offset().next(), behind);
+            (at, rest) = (frame.last_offset().next(), after);
         }
     }
 }
@@ -178,75 +178,75 @@ impl Model {
         self.pending = Pending::Nothing;
     }
 
-    pub(crate) fn restart(&mut self, offset: i64) {
+    pub(crate) fn reset(&mut self, offset: i64) {
         self.batches.clear();
         (self.end, self.floor, self.deleted) = (offset, offset, offset);
         (self.promised, self.seen, self.durable) = (offset, offset, offset);
         self.pending = Pending::Nothing;
     }
 
-    /// Where the last batch ends. A log that was cut inside a batch ends above that until it is opened again.
+    /// The end of the last batch. After a truncation inside a batch, the log ends above it until it is reopened.
     pub(crate) fn data_end(&self) -> i64 {
         self.batches.last().map_or(self.floor, |batch| batch.last + 1).min(self.end)
     }
 
-    /// The same for what lies below an offset: what is promised there is its batches.
+    /// The end of the last batch below an offset.
     pub(crate) fn data_end_below(&self, offset: i64) -> i64 {
         let last = self.batches.iter().rev().find(|batch| batch.last < offset);
         last.map_or(self.floor.min(offset), |batch| batch.last + 1)
     }
 
-    /// Up to where everything must be there, were it not for the change that was being made.
-    fn owed(&self, ending: Ending) -> [(i64, Invariant); 3] {
+    /// The offsets that the log must reach, ignoring the pending operation.
+    fn required(&self, ending: Ending) -> [(i64, Invariant); 3] {
         match ending {
             Ending::PowerLoss => [
                 (self.promised, Invariant::Kept),
                 (self.seen, Invariant::Seen),
                 (self.durable, Invariant::Durable),
             ],
-            // What was written is in the page cache.
+            // The page cache still has every write.
             Ending::Kill | Ending::Reopen => [(self.data_end(), Invariant::Kept); 3],
         }
     }
 
-    /// Holds the log against this, and takes over what it has.
+    /// Checks the log against the model, then adopts the log's content.
     pub(crate) fn check(&mut self, log: &Log, ending: Ending) -> Result<(), Violation> {
         let found = read_all(log)?;
         let end = log.log_end_offset().0;
         let (mut known, mut deleted) = (self.batches.clone(), self.deleted);
-        let mut most = self.end;
-        // Below this nothing may be missing, whatever was promised.
+        let mut max_end = self.end;
+        // The pending operation may have removed batches from this offset on.
         let mut unsafe_from = i64::MAX;
         match &self.pending {
             Pending::Nothing => {}
             Pending::Append(batches) => {
                 known.extend(batches.iter().cloned());
-                most = batches.last().map_or(most, |last| last.last + 1);
+                max_end = batches.last().map_or(max_end, |last| last.last + 1);
             }
             Pending::Truncate(offset) => {
-                // The batch that holds it goes as a whole.
+                // The batch that contains the offset is removed whole.
                 let holds = known.iter().find(|batch| batch.last >= *offset);
                 unsafe_from = holds.map_or(*offset, |batch| batch.base.min(*offset));
             }
-            Pending::Restart(offset) => {
+            Pending::Reset(offset) => {
                 unsafe_from = i64::MIN;
-                most = most.max(*offset);
+                max_end = max_end.max(*offset);
             }
             Pending::Delete(offset) => deleted = deleted.max(*offset),
         }
-        for (owed, invariant) in self.owed(ending) {
-            let owed = owed.min(unsafe_from);
-            if end < owed {
+        for (required, invariant) in self.required(ending) {
+            let required = required.min(unsafe_from);
+            if end < required {
                 return violated(
                     invariant,
-                    format!("{}: the log ends at {end}, and is owed up to {owed}", log.topic_partition()),
+                    format!("{}: the log ends at {end}, expected at least {required}", log.topic_partition()),
                 );
             }
         }
-        if end > most {
-            return violated(Invariant::NothingElse, format!("the log ends at {end}, above {most}"));
+        if end > max_end {
+            return violated(Invariant::NothingElse, format!("the log ends at {end}, above {max_end}"));
         }
-        // In order and without a gap, each the one that it was.
+        // The batches must be unchanged, in order and without gaps.
         let frames: Vec<(i64, i64)> = found
             .iter()
             .map(|bytes| BatchFrame::new(bytes).expect("a batch that was read"))
@@ -263,19 +263,19 @@ impl Model {
         let start = log.log_start_offset().0;
         // Without a sync, a segment may survive while the tail of the previous one is lost.
         let may_skip = ending == Ending::PowerLoss && !log.durability().is_synced();
-        let is_anew = unsafe_from == i64::MIN;
-        if !is_anew && (first_found > first_needed && !may_skip || start > deleted) {
+        let is_reset = unsafe_from == i64::MIN;
+        if !is_reset && (first_found > first_needed && !may_skip || start > deleted) {
             let what = format!(
-                "{}: begins at {start} with {:?} and ends at {end}, deleted is only what lies below {deleted}",
+                "{}: begins at {start} with {:?} and ends at {end}, but only deleted below {deleted}",
                 log.topic_partition(),
                 frames.first()
             );
             return violated(Invariant::Kept, what);
         }
-        let owed = self.promised.max(self.durable);
+        let required = self.promised.max(self.durable);
         for (number, bytes) in found.iter().enumerate() {
             let at = first_found + number;
-            let may_lack = |batch: &Batch| may_skip && batch.last >= owed;
+            let may_lack = |batch: &Batch| may_skip && batch.last >= required;
             while known.get(at).is_some_and(|batch| may_lack(batch) && !batch.is(bytes)) {
                 known.remove(at);
             }
@@ -287,14 +287,14 @@ impl Model {
         let last = frames.last().map_or(end, |(_, last)| last + 1);
         // A gap after the last batch is allowed only if a full truncation was interrupted.
         let next = known.get(first_found + found.len()).map_or(self.end, |next| next.base);
-        if last != end && end != next && !is_anew && !may_skip {
+        if last != end && end != next && !is_reset && !may_skip {
             let what = format!("the last batch ends at {last}, the log at {end}");
             return violated(Invariant::Kept, what);
         }
-        // From here on it is what it is.
+        // Adopt the recovered state.
         known.truncate(first_found + found.len());
         self.batches = known.split_off(first_found);
-        let deleted = if is_anew { deleted.max(start) } else { deleted };
+        let deleted = if is_reset { deleted.max(start) } else { deleted };
         self.floor = self.floor.min(end);
         (self.end, self.deleted, self.pending) = (end, deleted, Pending::Nothing);
         (self.promised, self.seen) = (self.promised.min(end), self.seen.min(end));
@@ -302,8 +302,8 @@ impl Model {
         Ok(())
     }
 
-    /// What the log says of itself from now on is a promise.
-    pub(crate) fn note(&mut self, log: &Log) -> Result<(), Violation> {
+    /// Records the log's durable offset and visible batches as guarantees.
+    pub(crate) fn record_guarantees(&mut self, log: &Log) -> Result<(), Violation> {
         self.durable = self.durable.max(self.data_end_below(log.durable_offset().0));
         if log.durability().is_synced() {
             let found = read_all(log)?;

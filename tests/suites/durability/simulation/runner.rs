@@ -1,4 +1,4 @@
-//! A root with two partitions on a storage that crashes: what is done to it, and what becomes of it.
+//! Runs a script on a log directory in crash-simulating storage, and checks it after recovery.
 
 use std::num::NonZero;
 use std::path::{Path, PathBuf};
@@ -19,7 +19,7 @@ use redrive::sync::{Durability, GroupCommit, Syncer, Ticket};
 use redrive::types::{Offset, ProducerId, TopicPartition};
 use redrive_tests::logs::{BatchSpec, RecordSpec, Rng, TRANSACTIONAL};
 
-use super::model::{Batch, Ending, Invariant, Mark, Model, Pending, Violation, read_all, violated};
+use super::model::{Batch, Ending, Fingerprint, Invariant, Model, Pending, Violation, read_all, violated};
 use super::script::Step;
 
 const NOW: i64 = 1_700_000_000_000;
@@ -27,45 +27,45 @@ const ROOT: &str = "/d";
 const PRODUCER: i64 = 7;
 const TRANSACTIONAL_PRODUCER: i64 = 8;
 
-/// A bug that is planted, to see whether it is found.
+/// A planted bug that the checks must detect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Plant {
-    Lie(Sabotage),
-    /// What is appended counts as promised at once.
+    Sabotage(Sabotage),
+    /// Appends count as guaranteed at once.
     PromisesEarly,
-    /// A checkpoint file is damaged before the start.
+    /// A checkpoint file is damaged before startup.
     DamagedCheckpoint,
     /// A clean shutdown does not write its marker.
     NoCleanShutdown,
-    /// A producer snapshot knows of other producers.
+    /// A producer snapshot has a wrong epoch.
     WrongSnapshot,
-    /// Readers are shown what is not synced.
+    /// Readers see unsynced batches.
     ShowsUnsynced,
-    /// A poisoned log is opened in the dark: the failure is forgotten.
+    /// A failed log is reported as accepting appends.
     Unpoisoned,
     /// A byte of an index changes.
     WrongIndex,
 }
 
-/// One way to go through a script.
+/// The settings and the fault of one run.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Course {
+pub(crate) struct Scenario {
     pub(crate) seed: u64,
     pub(crate) durability: Durability,
-    /// The change that fails, counted from the first one, and how.
+    /// The index of the storage operation that fails, and how it fails.
     pub(crate) fault: Option<(usize, CrashFault)>,
     pub(crate) ending: Ending,
     pub(crate) plant: Option<Plant>,
-    /// Whether all files are checked in the end, which takes longest.
+    /// Whether to run `Verify` at the end, which is the slowest check.
     pub(crate) verifies: bool,
     /// Whether to use a file cache, write coalescing and resumed recovery.
     pub(crate) is_tuned: bool,
 }
 
-/// What was gone through.
+/// Totals over all runs.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Counts {
-    pub(crate) courses: u64,
+    pub(crate) scenarios: u64,
     pub(crate) crashes: u64,
     pub(crate) operations: u64,
     pub(crate) appends: u64,
@@ -74,7 +74,7 @@ pub(crate) struct Counts {
     pub(crate) rewritten: u64,
 }
 
-/// The modes that a seed takes in turn.
+/// Seeds rotate through the durability modes.
 pub(crate) fn durability(seed: u64) -> Durability {
     match seed % 4 {
         0 => Durability::PageCache,
@@ -99,9 +99,9 @@ fn config() -> LogConfig {
     }
 }
 
-struct World<'c> {
+struct Runner<'c> {
     storage: CrashStorage,
-    course: Course,
+    scenario: Scenario,
     counts: &'c mut Counts,
     models: [Model; 2],
     root: Option<LogRoot>,
@@ -109,13 +109,13 @@ struct World<'c> {
     tickets: Vec<(usize, Ticket)>,
     epochs: [i32; 2],
     values: u64,
-    /// What was changed before each crash.
-    lives: Vec<Vec<Operation>>,
+    /// The storage operations before each crash.
+    traces: Vec<Vec<Operation>>,
 }
 
-/// Why a course does not go on.
+/// Why a script stopped early.
 enum Stopped {
-    /// A change failed.
+    /// A storage operation failed.
     Failed,
     Violated(Violation),
 }
@@ -126,22 +126,22 @@ impl From<Violation> for Stopped {
     }
 }
 
-/// Goes through a script, crashes, and looks at what is left; the number of changes that were made before the crash.
-pub(crate) fn run(script: &[Step], course: Course, counts: &mut Counts) -> Result<usize, Violation> {
-    let storage = CrashStorage::new(course.seed);
-    storage.create_dir(Path::new(ROOT)).expect("a folder");
+/// Runs a script, crashes, and checks recovery. Returns the number of storage operations before the crash.
+pub(crate) fn run(script: &[Step], scenario: Scenario, counts: &mut Counts) -> Result<usize, Violation> {
+    let storage = CrashStorage::new(scenario.seed);
+    storage.create_dir(Path::new(ROOT)).expect("a directory");
     storage.sync_directory(Path::new("/")).expect("synced");
     storage.kill();
-    if let Some(Plant::Lie(sabotage)) = course.plant {
+    if let Some(Plant::Sabotage(sabotage)) = scenario.plant {
         storage.sabotage(sabotage);
     }
-    if let Some((at, fault)) = course.fault {
+    if let Some((at, fault)) = scenario.fault {
         storage.set_fault(at, fault);
     }
-    counts.courses += 1;
-    let mut world = World {
+    counts.scenarios += 1;
+    let mut runner = Runner {
         storage,
-        course,
+        scenario,
         counts,
         models: Default::default(),
         root: None,
@@ -149,31 +149,32 @@ pub(crate) fn run(script: &[Step], course: Course, counts: &mut Counts) -> Resul
         tickets: Vec::new(),
         epochs: [0; 2],
         values: 0,
-        lives: Vec::new(),
+        traces: Vec::new(),
     };
-    let result = world.live(script);
-    let operations = world.storage.operations();
-    world.counts.operations += operations as u64;
+    let result = runner.run_script(script);
+    let operations = runner.storage.operations();
+    runner.counts.operations += operations as u64;
     let result = match result {
         Err(Stopped::Violated(violation)) => Err(violation),
-        Err(Stopped::Failed) => world.after_a_failure().and_then(|()| world.end()),
-        Ok(()) => world.end(),
+        Err(Stopped::Failed) => runner.after_a_failure().and_then(|()| runner.end()),
+        Ok(()) => runner.end(),
     };
     result.map(|()| operations).map_err(|mut violation| {
-        violation.lives = std::mem::take(&mut world.lives);
-        violation.lives.push(world.storage.trace());
+        violation.traces = std::mem::take(&mut runner.traces);
+        violation.traces.push(runner.storage.trace());
         violation
     })
 }
 
-impl World<'_> {
+impl Runner<'_> {
     fn log(&self, partition: usize) -> Arc<Log> {
         let root = self.root.as_ref().expect("an open root");
         root.log(&partitions()[partition]).expect("an open log")
     }
 
     fn coalesces(&self) -> bool {
-        self.course.is_tuned && matches!(self.course.durability, Durability::Group(_) | Durability::OnFlush)
+        self.scenario.is_tuned
+            && matches!(self.scenario.durability, Durability::Group(_) | Durability::OnFlush)
     }
 
     fn try_open(&mut self) -> Result<RootRecovery, Error> {
@@ -188,9 +189,9 @@ impl World<'_> {
         self.tickets.clear();
         self.counts.starts += 1;
         let storage = Arc::new(self.storage.clone());
-        let (root, recovery) = if self.course.is_tuned {
+        let (root, recovery) = if self.scenario.is_tuned {
             let cache =
-                FileCache::new(storage, NonZero::new(1 + self.course.seed as usize % 5).expect("not 0"));
+                FileCache::new(storage, NonZero::new(1 + self.scenario.seed as usize % 5).expect("not 0"));
             LogRoot::open_resuming(Arc::new(cache), Path::new(ROOT), &options, &|_| Ok(()))?
         } else {
             LogRoot::open(storage, Path::new(ROOT), &options)?
@@ -200,25 +201,25 @@ impl World<'_> {
         }
         for partition in partitions() {
             let log = root.create(&partition, None, config(), NOW)?;
-            let durability = match self.course.plant {
+            let durability = match self.scenario.plant {
                 Some(Plant::ShowsUnsynced) => Durability::PageCache,
-                _ => self.course.durability,
+                _ => self.scenario.durability,
             };
-            log.set_write_coalescing(self.course.is_tuned);
+            log.set_write_coalescing(self.scenario.is_tuned);
             log.set_durability(durability, Some(Arc::clone(&self.syncer)))?;
         }
         self.root = Some(root);
         Ok(recovery)
     }
 
-    fn live(&mut self, script: &[Step]) -> Result<(), Stopped> {
+    fn run_script(&mut self, script: &[Step]) -> Result<(), Stopped> {
         self.try_open().map_err(|_| Stopped::Failed)?;
-        self.note()?;
+        self.record_guarantees()?;
         for step in script {
-            self.take(*step)?;
+            self.apply(*step)?;
             // A read would write the coalesced appends.
             if !(self.coalesces() && matches!(step, Step::Append { .. } | Step::InTransaction)) {
-                self.note()?;
+                self.record_guarantees()?;
             }
             if (0..2).any(|partition| self.log(partition).is_poisoned()) {
                 return Err(Stopped::Failed);
@@ -227,10 +228,11 @@ impl World<'_> {
         Ok(())
     }
 
-    /// What was promised up to now.
-    fn note(&mut self) -> Result<(), Violation> {
+    /// Records the guarantees that tickets and logs have given so far.
+    fn record_guarantees(&mut self) -> Result<(), Violation> {
         let done = |ticket: &Ticket| matches!(ticket.status(), Some(Ok(())));
-        let promises = self.course.durability.is_synced() && self.course.plant != Some(Plant::ShowsUnsynced);
+        let promises =
+            self.scenario.durability.is_synced() && self.scenario.plant != Some(Plant::ShowsUnsynced);
         for (partition, ticket) in &self.tickets {
             let model = &mut self.models[*partition];
             // Tickets of truncated records no longer guarantee anything.
@@ -242,19 +244,19 @@ impl World<'_> {
         for partition in 0..2 {
             let log = self.log(partition);
             let model = &mut self.models[partition];
-            match self.course.plant {
+            match self.scenario.plant {
                 Some(Plant::PromisesEarly) => model.promised = model.end,
-                Some(Plant::ShowsUnsynced) if self.course.durability.is_synced() => {
+                Some(Plant::ShowsUnsynced) if self.scenario.durability.is_synced() => {
                     model.seen = log.log_end_offset().0;
                 }
                 _ => {}
             }
-            model.note(&log)?;
+            model.record_guarantees(&log)?;
         }
         Ok(())
     }
 
-    fn take(&mut self, step: Step) -> Result<(), Stopped> {
+    fn apply(&mut self, step: Step) -> Result<(), Stopped> {
         match step {
             Step::Append { partition: 0, count, bytes } => self.append_records(count, bytes),
             Step::Append { count, bytes, .. } => {
@@ -275,9 +277,9 @@ impl World<'_> {
                 self.append_batch(marker, AppendOrigin::Coordinator)
             }
             Step::Roll(partition) => failed(self.log(partition).roll(NOW)),
-            Step::Flush { partition, but } => {
+            Step::Flush { partition, except } => {
                 let log = self.log(partition);
-                let offset = Offset((log.log_end_offset().0 - but).max(0));
+                let offset = Offset((log.log_end_offset().0 - except).max(0));
                 failed(log.flush(offset))?;
                 let model = &mut self.models[partition];
                 model.promised = model.promised.max(model.data_end_below(offset.0));
@@ -299,20 +301,20 @@ impl World<'_> {
                 let log = self.log(partition);
                 failed(log.increment_high_watermark(log.log_end_offset()))
             }
-            Step::Truncate { partition, off } => self.truncate(partition, off),
-            Step::Restart { partition, above } => {
+            Step::Truncate { partition, by } => self.truncate(partition, by),
+            Step::Reset { partition, above } => {
                 let log = self.log(partition);
                 // Every third time inside the log.
                 let end = log.log_end_offset().0;
                 let offset = if above % 3 == 0 { end / 2 } else { end + above };
-                self.models[partition].pending = Pending::Restart(offset);
+                self.models[partition].pending = Pending::Reset(offset);
                 failed(log.truncate_fully_and_start_at(Offset(offset), None, NOW))?;
-                self.models[partition].restart(offset);
+                self.models[partition].reset(offset);
                 Ok(())
             }
-            Step::Delete { partition, but } => {
+            Step::Delete { partition, except } => {
                 let log = self.log(partition);
-                let offset = (log.high_watermark().0 - but).max(0);
+                let offset = (log.high_watermark().0 - except).max(0);
                 self.models[partition].pending = Pending::Delete(offset);
                 failed(log.increment_log_start_offset(Offset(offset)))?;
                 failed(log.delete_old_segments(NOW))?;
@@ -325,7 +327,7 @@ impl World<'_> {
                 self.epochs[partition] += 1;
                 failed(self.log(partition).assign_leader_epoch(self.epochs[partition]))
             }
-            Step::Restarted => {
+            Step::CleanRestart => {
                 let root = self.root.take().expect("an open root");
                 let closed = root.close(1);
                 if closed.is_err() {
@@ -337,15 +339,15 @@ impl World<'_> {
         }
     }
 
-    fn truncate(&mut self, partition: usize, off: i64) -> Result<(), Stopped> {
+    fn truncate(&mut self, partition: usize, by: i64) -> Result<(), Stopped> {
         let log = self.log(partition);
-        let offset = (log.log_end_offset().0 - off).max(log.log_start_offset().0);
+        let offset = (log.log_end_offset().0 - by).max(log.log_start_offset().0);
         self.models[partition].pending = Pending::Truncate(offset);
         let result = log.truncate_to(Offset(offset), NOW);
         failed(result)?;
         let model = &mut self.models[partition];
         model.truncate(offset);
-        // It says so.
+        // Truncation syncs the log.
         model.promised = model.data_end();
         Ok(())
     }
@@ -356,7 +358,7 @@ impl World<'_> {
         let base = log.log_end_offset().0;
         let expected = values.iter().enumerate().map(|(number, value)| {
             let base = base + number as i64;
-            Batch { base, last: base, mark: Mark::Value(value.clone()) }
+            Batch { base, last: base, fingerprint: Fingerprint::Value(value.clone()) }
         });
         self.models[0].pending = Pending::Append(expected.collect());
         let records = values.iter().map(|value| CoordinatorRecord {
@@ -373,7 +375,7 @@ impl World<'_> {
         let base = log.log_end_offset().0;
         let mut bytes = spec.encode();
         let last = base + spec.records.len() as i64 - 1;
-        let expected = Batch { base, last, mark: Mark::Bytes(bytes.clone()) };
+        let expected = Batch { base, last, fingerprint: Fingerprint::Bytes(bytes.clone()) };
         self.models[1].pending = Pending::Append(vec![expected]);
         let request = LeaderRequest {
             origin,
@@ -384,7 +386,7 @@ impl World<'_> {
         };
         let result = log.append_as_leader(&mut bytes, &request);
         if let Err(AppendError::Producer(_)) = &result {
-            // After a truncation the producer's state may be one that takes no such batch.
+            // After a truncation, the producer's state may reject the batch.
             self.models[1].pending = Pending::Nothing;
             return Ok(());
         }
@@ -416,13 +418,13 @@ impl World<'_> {
 
     fn value(&mut self, bytes: usize) -> Vec<u8> {
         self.values += 1;
-        let mut value = format!("{:08}-{:08}", self.course.seed, self.values).into_bytes();
+        let mut value = format!("{:08}-{:08}", self.scenario.seed, self.values).into_bytes();
         value.resize(value.len() + bytes, b'.');
         value.extend(self.values.to_be_bytes());
         value
     }
 
-    /// The next batch of a producer, and its sequence as far as the log knows it.
+    /// The next sequence number and batch of a producer.
     fn next_batch(&mut self, producer_id: i64, count: usize, bytes: usize) -> (i32, BatchSpec) {
         let producers = self.log(1).producer_state();
         let last = producers.entry(ProducerId(producer_id)).and_then(|entry| entry.last_batch().copied());
@@ -441,14 +443,14 @@ impl World<'_> {
         (sequence, spec)
     }
 
-    /// A log that failed can be read and takes nothing more.
+    /// Checks that a failed log is readable and refuses appends.
     fn after_a_failure(&mut self) -> Result<(), Violation> {
         let Some(root) = &self.root else { return Ok(()) };
-        let is_alive = self.course.fault.is_some_and(|(_, fault)| fault != CrashFault::Stop);
+        let is_alive = self.scenario.fault.is_some_and(|(_, fault)| fault != CrashFault::Stop);
         for (number, partition) in partitions().iter().enumerate() {
             let Some(log) = root.log(partition) else { continue };
             // A dead process cannot reopen files: its last rename may have taken effect without returning.
-            if is_alive || !self.course.is_tuned {
+            if is_alive || !self.scenario.is_tuned {
                 read_all(&log)?;
             }
             if log.is_poisoned() && is_alive {
@@ -458,7 +460,7 @@ impl World<'_> {
                     NOW,
                 );
                 let refused = matches!(again, Err(AppendError::Log(Error::Poisoned { .. })));
-                if !refused || self.course.plant == Some(Plant::Unpoisoned) {
+                if !refused || self.scenario.plant == Some(Plant::Unpoisoned) {
                     return violated(Invariant::Poisoned, format!("{again:?} after a failure"));
                 }
             }
@@ -469,12 +471,12 @@ impl World<'_> {
     // ---- crashes ----
 
     fn end(&mut self) -> Result<(), Violation> {
-        let ending = self.course.ending;
+        let ending = self.scenario.ending;
         self.crash(ending);
-        let at = self.course.fault.map_or(0, |(at, _)| at as u64);
-        let rng = &mut Rng::new(self.course.seed << 32 ^ at ^ 0x5eed);
-        self.plant_before_a_start();
-        // Every other time the start crashes, too.
+        let at = self.scenario.fault.map_or(0, |(at, _)| at as u64);
+        let rng = &mut Rng::new(self.scenario.seed << 32 ^ at ^ 0x5eed);
+        self.plant_before_startup();
+        // In half of the runs, startup crashes too.
         if rng.once_in(2) && ending != Ending::Reopen {
             self.storage.set_fault(rng.below(40) as usize, CrashFault::Stop);
             if self.try_open().is_err() {
@@ -483,50 +485,53 @@ impl World<'_> {
             self.crash(ending);
         }
         self.start(ending, true)?;
-        // What it says and promises now must hold, too.
+        // The recovered log's new guarantees must hold too.
         for count in 1..3 {
             for partition in 0..2 {
                 let step = Step::Append { partition, count, bytes: 50 };
-                self.go_on(step)?;
+                self.must_succeed(step)?;
             }
         }
-        self.go_on(Step::Sync(0))?;
-        self.go_on(Step::SyncWaiting)?;
-        self.go_on(Step::InTransaction)?;
+        self.must_succeed(Step::Sync(0))?;
+        self.must_succeed(Step::SyncWaiting)?;
+        self.must_succeed(Step::InTransaction)?;
         self.crash(Ending::PowerLoss);
         self.start(Ending::PowerLoss, false)?;
-        self.stop_and_start()
+        self.check_clean_restarts()
     }
 
-    /// Nothing fails any more.
-    fn go_on(&mut self, step: Step) -> Result<(), Violation> {
-        match self.take(step) {
-            Ok(()) => self.note(),
+    /// Applies a step while no fault is injected.
+    fn must_succeed(&mut self, step: Step) -> Result<(), Violation> {
+        match self.apply(step) {
+            Ok(()) => self.record_guarantees(),
             Err(Stopped::Violated(violation)) => Err(violation),
-            Err(Stopped::Failed) => violated(Invariant::Opens, format!("{step:?} fails after a start")),
+            Err(Stopped::Failed) => violated(Invariant::Opens, format!("{step:?} fails after startup")),
         }
     }
 
     fn crash(&mut self, ending: Ending) {
         self.counts.crashes += 1;
-        self.lives.push(self.storage.trace());
-        if self.course.is_tuned && ending != Ending::Reopen {
+        self.traces.push(self.storage.trace());
+        if self.scenario.is_tuned && ending != Ending::Reopen {
             // Dropped after the crash, a log would reopen its file and write its buffer.
             self.storage.set_fault(0, CrashFault::Stop);
             self.root = None;
         }
         match ending {
             Ending::PowerLoss => {
-                let at = self.course.fault.map_or(0, |(at, _)| at as u64);
-                self.storage
-                    .power_loss(Rng::new(self.course.seed << 40 ^ at << 8 ^ self.lives.len() as u64).draw());
+                let at = self.scenario.fault.map_or(0, |(at, _)| at as u64);
+                self.storage.power_loss(
+                    Rng::new(self.scenario.seed << 40 ^ at << 8 ^ self.traces.len() as u64).draw(),
+                );
             }
             Ending::Kill => self.storage.kill(),
             Ending::Reopen => {}
         }
         self.root = None;
         self.storage.clear_fault();
-        if ending == Ending::Reopen && matches!(self.course.plant, Some(Plant::Lie(Sabotage::Forget(_)))) {
+        if ending == Ending::Reopen
+            && matches!(self.scenario.plant, Some(Plant::Sabotage(Sabotage::Forget(_))))
+        {
             self.storage.kill();
         }
     }
@@ -539,8 +544,8 @@ impl World<'_> {
         let rewritten = recovery.partitions.values().filter(|log| log.sync_had_failed).count();
         self.counts.rewritten += rewritten as u64;
         // With coalescing, only a completed ticket guarantees anything.
-        let owed_as = if self.coalesces() { Ending::PowerLoss } else { ending };
-        let full = matches!(self.course.fault, Some((_, CrashFault::DiskFull))) && is_first;
+        let checked_as = if self.coalesces() { Ending::PowerLoss } else { ending };
+        let full = matches!(self.scenario.fault, Some((_, CrashFault::DiskFull))) && is_first;
         for partition in 0..2 {
             let log = self.log(partition);
             let model = &mut self.models[partition];
@@ -553,14 +558,14 @@ impl World<'_> {
                 let what = format!("ends at {}, not {}", log.log_end_offset(), model.end);
                 return violated(Invariant::FailedIsAbsent, what);
             }
-            model.check(&log, owed_as)?;
+            model.check(&log, checked_as)?;
             let is_deleted = model.deleted > 0;
             self.check_producers(&log, is_deleted)?;
         }
-        self.note()
+        self.record_guarantees()
     }
 
-    /// The producer state against one that is made from the batches alone.
+    /// Checks producer state against one that is rebuilt from the batches alone.
     fn check_producers(&self, log: &Log, is_deleted: bool) -> Result<(), Violation> {
         let memory = MemoryStorage::new();
         for base in log.segment_base_offsets() {
@@ -578,21 +583,21 @@ impl World<'_> {
         };
         let directory = Path::new("/m").join(log.topic_partition().to_string());
         let made = Log::open(Arc::new(memory), &directory, log.topic_partition().clone(), config(), &state);
-        let (twin, _) = match made {
+        let (reference, _) = match made {
             Ok(made) => made,
             Err(error) => return violated(Invariant::Opens, format!("a bare copy: {error}")),
         };
-        let (own, twin) = (log.producer_state(), twin.producer_state());
-        for entry in twin.entries() {
+        let (own, reference) = (log.producer_state(), reference.producer_state());
+        for entry in reference.entries() {
             let mut expected = entry.to_snapshot();
             let found = own.entry(entry.producer_id()).map(|entry| entry.to_snapshot());
             if let Some(found) = &found
                 && is_deleted
             {
-                // Snapshots know of markers and of beginnings that are no longer in the log.
+                // Snapshots also cover deleted markers and transaction starts.
                 expected.coordinator_epoch = found.coordinator_epoch;
                 expected.current_txn_first_offset = found.current_txn_first_offset;
-                // And of newer batches, where an older deleted segment is there again, and they are not.
+                // They also cover deleted batches that are newer than a segment that reappeared.
                 let last = |entry: &ProducerEntry| entry.last_batch.map(|batch| batch.last_offset);
                 if last(found) > last(&expected) {
                     expected.last_batch = found.last_batch;
@@ -604,34 +609,35 @@ impl World<'_> {
             }
         }
         let open = |producers: &ProducerStateManager| producers.ongoing_transactions().collect::<Vec<_>>();
-        if !is_deleted && open(&own) != open(&twin) {
-            let what = format!("{}: {:?} are open, not {:?}", log.topic_partition(), open(&own), open(&twin));
+        if !is_deleted && open(&own) != open(&reference) {
+            let what =
+                format!("{}: {:?} are open, not {:?}", log.topic_partition(), open(&own), open(&reference));
             return violated(Invariant::Producers, what);
         }
         Ok(())
     }
 
-    /// A clean shutdown, a start, and the same again: nothing to do, nothing changed.
-    fn stop_and_start(&mut self) -> Result<(), Violation> {
+    /// Two clean restarts must recover and change nothing.
+    fn check_clean_restarts(&mut self) -> Result<(), Violation> {
         let mut before = None;
         for round in 0..2 {
             let root = self.root.take().expect("an open root");
             if let Err(error) = root.close(1) {
-                return violated(Invariant::Opens, format!("a clean stop: {error}"));
+                return violated(Invariant::Opens, format!("a clean shutdown: {error}"));
             }
             self.models.iter_mut().for_each(|model| model.promised = model.data_end());
-            if self.course.plant == Some(Plant::NoCleanShutdown) {
+            if self.scenario.plant == Some(Plant::NoCleanShutdown) {
                 let _ = self.storage.remove_file(&Path::new(ROOT).join(".kafka_cleanshutdown"));
             }
-            if round == 0 && self.course.verifies {
+            if round == 0 && self.scenario.verifies {
                 self.verify()?;
             }
             let recovery = match self.try_open() {
                 Ok(recovery) => recovery,
-                Err(error) => return violated(Invariant::Opens, format!("after a clean stop: {error}")),
+                Err(error) => return violated(Invariant::Opens, format!("after a clean shutdown: {error}")),
             };
             for (partition, log) in &recovery.partitions {
-                // What was deleted and waits for its removal goes at the next start.
+                // Startup removes `.deleted` files.
                 let tidied = log.tidied.iter().any(|name| !name.ends_with(".deleted"));
                 if !recovery.was_clean || !log.segments.is_empty() || tidied {
                     return violated(Invariant::Idempotent, format!("{partition}: {log:?}"));
@@ -644,14 +650,14 @@ impl World<'_> {
                 found.push((log.offsets(), log.leader_epochs().entries().to_vec(), read_all(&log)?));
             }
             if before.replace(found.clone()).is_some_and(|before| before != found) {
-                return violated(Invariant::Idempotent, "another start gave another log");
+                return violated(Invariant::Idempotent, "a second startup changed the log");
             }
         }
         Ok(())
     }
 
     fn verify(&self) -> Result<(), Violation> {
-        if self.course.plant == Some(Plant::WrongIndex) {
+        if self.scenario.plant == Some(Plant::WrongIndex) {
             self.change_file(".index", |bytes| {
                 if let Some(byte) = bytes.get_mut(7) {
                     *byte ^= 1;
@@ -664,10 +670,10 @@ impl World<'_> {
         match report {
             Ok(report) => {
                 let mut wrong = report.all_findings().filter(|finding| {
-                    // Left over from what failed is remarked, and not wrong. The epochs of what was deleted are gone, though
-                    // its batches may be there.
+                    // Leftovers of a failed operation are notes, not errors. Deleted batches can reappear without their
+                    // leader epochs.
                     (finding.severity != Severity::Note || finding.kind.name() == "epoch-mismatch")
-                        && !self.is_of_deleted(finding)
+                        && !self.concerns_deleted_batches(finding)
                 });
                 wrong.next().map_or(Ok(()), |finding| violated(Invariant::Verified, format!("{finding:?}")))
             }
@@ -675,22 +681,22 @@ impl World<'_> {
         }
     }
 
-    fn is_of_deleted(&self, finding: &Finding) -> bool {
+    fn concerns_deleted_batches(&self, finding: &Finding) -> bool {
         let partition = partitions().iter().position(|own| Some(own) == finding.topic_partition.as_ref());
         let deleted = partition.map_or(0, |partition| self.models[partition].deleted);
-        let is_below = |most: i64| finding.offset.is_some_and(|offset| offset.0 <= most);
+        let is_below = |max_end: i64| finding.offset.is_some_and(|offset| offset.0 <= max_end);
         match finding.kind.name() {
             "epoch-mismatch" => is_below(deleted - 1),
-            // A snapshot knows of deleted batches, of which only older ones may be there again.
+            // A snapshot covers deleted batches, of which only the older ones may reappear.
             "snapshot-differs" => is_below(deleted),
             _ => false,
         }
     }
 
-    // ---- planted bugs that are no lies of the storage ----
+    // ---- planted bugs that change files ----
 
-    fn plant_before_a_start(&self) {
-        match self.course.plant {
+    fn plant_before_startup(&self) {
+        match self.scenario.plant {
             Some(Plant::DamagedCheckpoint) => {
                 self.put(&Path::new(ROOT).join("recovery-point-offset-checkpoint"), b"0\n7\n");
             }
@@ -716,10 +722,10 @@ impl World<'_> {
 
     fn change_file(&self, suffix: &str, change: impl Fn(&mut Vec<u8>)) {
         for partition in partitions() {
-            let folder: PathBuf = Path::new(ROOT).join(partition.to_string());
-            for entry in self.storage.list(&folder).unwrap_or_default() {
+            let dir: PathBuf = Path::new(ROOT).join(partition.to_string());
+            for entry in self.storage.list(&dir).unwrap_or_default() {
                 if entry.name.to_string_lossy().ends_with(suffix) {
-                    let path = folder.join(&entry.name);
+                    let path = dir.join(&entry.name);
                     let mut bytes = self.storage.content(&path).unwrap_or_default();
                     change(&mut bytes);
                     self.put(&path, &bytes);

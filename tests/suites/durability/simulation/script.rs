@@ -2,10 +2,10 @@
 
 use redrive_tests::logs::Rng;
 
-/// Something that is done. Numbers of partitions are 0 for that of a coordinator, 1 for that of producers.
+/// One action. Partition 0 is a coordinator's, and partition 1 is written by producers.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Step {
-    /// That many batches of a coordinator by one append, or one batch of a producer of so many records.
+    /// One append of `count` coordinator batches, or of one producer batch with `count` records.
     Append {
         partition: usize,
         count: usize,
@@ -18,36 +18,35 @@ pub(crate) enum Step {
         is_commit: bool,
     },
     Roll(usize),
-    /// Everything but so many offsets.
+    /// Flushes all but the last `except` offsets.
     Flush {
         partition: usize,
-        but: i64,
+        except: i64,
     },
     Sync(usize),
-    /// What the syncer's threads do.
+    /// Runs the syncer's pending work.
     SyncWaiting,
     Checkpoint,
     CheckpointRecovery(usize),
     RaiseHighWatermark(usize),
-    /// So many offsets off the end.
+    /// Removes the last `by` offsets.
     Truncate {
         partition: usize,
-        off: i64,
+        by: i64,
     },
-    /// A new beginning, so far above the end.
-    Restart {
+    /// Empties the log and restarts it at another offset.
+    Reset {
         partition: usize,
         above: i64,
     },
-    /// What lies below the high watermark less so many offsets.
+    /// Deletes up to `except` offsets below the high watermark.
     Delete {
         partition: usize,
-        but: i64,
+        except: i64,
     },
     RemoveDeleted(usize),
     NewEpoch(usize),
-    /// A clean shutdown and a start.
-    Restarted,
+    CleanRestart,
 }
 
 pub(crate) fn script(seed: u64, steps: usize) -> Vec<Step> {
@@ -57,7 +56,7 @@ pub(crate) fn script(seed: u64, steps: usize) -> Vec<Step> {
         .map(|_| {
             let partition = below(rng, 2);
             match rng.below(40) {
-                // Without deletions a log has all that its producer state is made from.
+                // Some seeds never delete, so that producer state can be rebuilt from the log.
                 34 | 35 if (seed / 4).is_multiple_of(2) => Step::SyncWaiting,
                 0..13 => Step::Append {
                     partition,
@@ -67,17 +66,17 @@ pub(crate) fn script(seed: u64, steps: usize) -> Vec<Step> {
                 13..16 => Step::InTransaction,
                 16..18 => Step::Marker { is_commit: rng.once_in(2) },
                 18..20 => Step::Roll(partition),
-                20..23 => Step::Flush { partition, but: rng.below(4) as i64 },
+                20..23 => Step::Flush { partition, except: rng.below(4) as i64 },
                 23..25 => Step::Sync(partition),
                 25..29 => Step::SyncWaiting,
                 29..31 => Step::Checkpoint,
                 31..33 => Step::RaiseHighWatermark(partition),
-                33 => Step::Truncate { partition, off: 1 + rng.below(12) as i64 },
-                34 if rng.once_in(4) => Step::Restart { partition, above: rng.below(20) as i64 },
-                34 | 35 => Step::Delete { partition, but: rng.below(6) as i64 },
+                33 => Step::Truncate { partition, by: 1 + rng.below(12) as i64 },
+                34 if rng.once_in(4) => Step::Reset { partition, above: rng.below(20) as i64 },
+                34 | 35 => Step::Delete { partition, except: rng.below(6) as i64 },
                 36 => Step::RemoveDeleted(partition),
                 37 => Step::NewEpoch(partition),
-                38 => Step::Restarted,
+                38 => Step::CleanRestart,
                 _ => Step::SyncWaiting,
             }
         })
@@ -90,7 +89,7 @@ pub(crate) fn script_with_checkpoints(seed: u64, steps: usize) -> Vec<Step> {
     for at in (3..steps).step_by(3).rev() {
         let partition = rng.below(2) as usize;
         let step = match rng.below(6) {
-            0 => Step::Truncate { partition, off: 1 + rng.below(3) as i64 },
+            0 => Step::Truncate { partition, by: 1 + rng.below(3) as i64 },
             _ => Step::CheckpointRecovery(partition),
         };
         script.insert(at, step);
