@@ -47,7 +47,7 @@ import org.apache.kafka.common.serialization.ByteArraySerializer;
  * StoreDriver BOOTSTRAP write OUT TOPIC...   writes to them in every way that a producer has
  * StoreDriver BOOTSTRAP storm OUT TOPIC...   the same until killed; OUT appears when every way was taken a few times
  * StoreDriver BOOTSTRAP read OUT TOPIC...    says what is in them
- * StoreDriver BOOTSTRAP resume OUT TOPIC...   writes some more to every partition, then the same as read
+ * StoreDriver BOOTSTRAP resume OUT TOPIC...  writes some more to every partition, then the same as read
  * StoreDriver BOOTSTRAP rewrite OUT TOPIC... the same as write with half of the keys, but leaves nothing open; then read
  * StoreDriver BOOTSTRAP commit OUT TOPIC...  commits offsets of a consumer group again and again, then the same as committed
  * StoreDriver BOOTSTRAP committed OUT        says which offsets that group has

@@ -21,9 +21,10 @@ fuzz_target!(|bytes: &[u8]| {
 
     // The checksum is ignored here: random bytes would never pass it.
     let batch = frame.without_crc_check();
-    let ours = batch.records(&mut decompressor, &limits).map_err(|fault| fault.to_string()).and_then(|records| {
-        records.map(|record| record.map_err(|fault| fault.to_string())).collect::<Result<Vec<_>, _>>()
-    });
+    let ours =
+        batch.records(&mut decompressor, &limits).map_err(|fault| fault.to_string()).and_then(|records| {
+            records.map(|record| record.map_err(|fault| fault.to_string())).collect::<Result<Vec<_>, _>>()
+        });
     if let Ok(records) = &ours {
         for record in records {
             let _ = record.headers().count();
@@ -33,7 +34,9 @@ fuzz_target!(|bytes: &[u8]| {
     let Ok(Some(theirs)) = naive::next_batch(bytes, bytes.len() as u64) else { return };
     let Ok(payload) = theirs.decompress(BYTES_MAX) else { return };
     let Ok(theirs) = theirs.records(&payload) else { return };
-    let Ok(ours) = ours else { panic!("the reference model reads {} records, we refuse: {ours:?}", theirs.len()) };
+    let Ok(ours) = ours else {
+        panic!("the reference model reads {} records, we refuse: {ours:?}", theirs.len())
+    };
     assert_eq!(ours.len(), theirs.len());
     for (ours, theirs) in ours.iter().zip(&theirs) {
         assert_eq!((ours.key, ours.value), (theirs.key, theirs.value));

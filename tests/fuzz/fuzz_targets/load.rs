@@ -45,7 +45,8 @@ fuzz_target!(|bytes: &[u8]| {
         repair(&mut bytes);
     }
     let split = if two { bytes.len() / 2 } else { bytes.len() };
-    let files = [("00000000000000000000.log", &bytes[..split]), ("00000000000000000020.log", &bytes[split..])];
+    let files =
+        [("00000000000000000000.log", &bytes[..split]), ("00000000000000000020.log", &bytes[split..])];
 
     let storage = MemoryStorage::new();
     for (name, bytes) in &files[..if two { 2 } else { 1 }] {
