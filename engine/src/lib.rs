@@ -48,6 +48,8 @@
 //! # Ok::<(), redrive::Error>(())
 //! ```
 
+#![allow(clippy::module_inception, reason = "a main type is in the file of its name, such as log/log.rs")]
+
 #[cfg(not(all(target_os = "linux", any(target_arch = "x86_64", target_arch = "aarch64"))))]
 compile_error!("redrive runs on Linux on x86-64 and aarch64 only");
 
@@ -64,13 +66,11 @@ pub mod batch;
 
 pub mod transaction_log;
 
-pub(crate) mod map;
+pub mod error;
 
 pub mod producer_state;
 
-pub mod error;
-
-pub mod sync;
+pub mod durability;
 
 pub mod segment;
 
@@ -79,8 +79,6 @@ pub mod log;
 pub mod log_dir;
 
 pub mod compaction;
-
-pub(crate) mod checkpoint;
 
 pub mod replay;
 
@@ -92,6 +90,10 @@ pub mod store;
 
 pub mod testing;
 
+pub(crate) mod compat;
+
+#[doc(hidden)]
+pub use compat::*;
 pub use error::Error;
 pub use replay::replay;
 pub use store::{Store, StoreError, TopicConfig};

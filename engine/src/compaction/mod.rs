@@ -19,14 +19,14 @@ mod by_keys;
 mod by_positions;
 mod check;
 mod choice;
+mod cleaner;
 mod dirty;
 mod filter;
 mod key_map;
+mod log_cleaner;
 mod marks;
 mod output;
 mod records;
-mod round;
-mod service;
 mod states;
 mod sum;
 #[cfg(test)]
@@ -36,8 +36,8 @@ mod types;
 
 #[doc(hidden)]
 pub use choice::LogToClean;
-pub use round::Cleaner;
-pub use service::{CleanerMetrics, LogCleaner, LogCleanerConfig};
+pub use cleaner::Cleaner;
+pub use log_cleaner::{CleanerMetrics, LogCleaner, LogCleanerConfig};
 pub use states::Uncleanable;
 use types::Pace;
 pub use types::{CleanerConfig, CleaningRange, CleaningReport};

@@ -8,7 +8,7 @@ use std::sync::{Arc, Barrier, Mutex};
 use std::time::{Duration, Instant};
 
 use super::choice::Turns;
-use super::service::{Clean, LogCleaner, LogCleanerConfig, Pace};
+use super::log_cleaner::{Clean, LogCleaner, LogCleanerConfig, Pace};
 use super::states::Throttle;
 use super::{CleaningRange, CleaningReport};
 use crate::error::Error;

@@ -7,7 +7,7 @@ use std::fmt::Write as _;
 use std::io::ErrorKind;
 use std::path::Path;
 
-use super::checkpoint::{fields, head, read_entries};
+use super::leader_epoch_file::{fields, head, read_entries};
 use crate::error::Error;
 use crate::io::{Storage, read_small, replace_file};
 use crate::types::Offset;

@@ -4,12 +4,13 @@ use std::ops::Deref;
 use std::sync::atomic::Ordering;
 
 use super::epochs::NegativeEpoch;
-use super::partition::{Failure, Log};
+use super::log::{Failure, Log};
 use super::validate::{
     AppendOrigin, AppendRejection, FollowerAppend, InvalidBatch, LeaderAppend, StoredBatch,
 };
 use super::writer::Writer;
 use crate::batch::{BatchFrame, BuildFault};
+use crate::durability::{NotDurable, Ticket, WhyNotDurable};
 use crate::error::Error;
 use crate::producer_state::{
     CompletedTransaction, DuplicateBatch, ProducerAppendOrigin, ProducerRejection, ProducerStateManager,
@@ -17,7 +18,6 @@ use crate::producer_state::{
 };
 use crate::segment::index::IndexRefusal;
 use crate::segment::{BatchFacts, Incoming, SegmentAppendError};
-use crate::sync::{NotDurable, Ticket, WhyNotDurable};
 use crate::types::Offset;
 
 /// An append by the leader.

@@ -15,10 +15,10 @@ use super::epochs::LeaderEpochFileCache;
 use super::offsets::{LogOffsets, PublishedOffsets};
 use super::state_files;
 use crate::batch::Limits;
+use crate::durability::{Durability, Notification, Progress, SyncTarget, Syncer, Ticket, WhyNotDurable};
 use crate::error::Error;
 use crate::io::Storage;
 use crate::segment::{Segment, SegmentFileKind};
-use crate::sync::{Durability, Notification, Progress, SyncTarget, Syncer, Ticket, WhyNotDurable};
 use crate::types::{Offset, TopicPartition};
 
 /// The keeper of a log's recovery point and cleaner checkpoints.

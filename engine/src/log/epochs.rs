@@ -1,6 +1,6 @@
 //! Leader epochs and their start offsets (Kafka's LeaderEpochFileCache, without the file).
 
-use super::checkpoint::{LeaderEpochCheckpoint, LeaderEpochEntry, assign};
+use super::leader_epoch_file::{LeaderEpochCheckpoint, LeaderEpochEntry, assign};
 use crate::types::Offset;
 
 /// A negative leader epoch or start offset (IllegalArgumentException in Kafka).

@@ -2,8 +2,8 @@
 
 use std::ops::Deref;
 
-use super::partition::Log;
-use super::read::{HeldLog, LogRead, ReadUpTo};
+use super::log::Log;
+use super::view::{HeldLog, LogRead, ReadUpTo};
 use crate::error::Error;
 use crate::io::Region;
 use crate::producer_state::{AbortedTransaction, CommittedRecords, Isolation};

@@ -1,12 +1,12 @@
 //! The leader's handling of the markers in a WriteTxnMarkers request.
 
 use super::append::AppendError;
-use super::partition::Log;
+use super::log::Log;
 use super::writer::Writer;
 use crate::batch::{MARKER_LEN, MarkerBatches, TransactionMarker};
+use crate::durability::Ticket;
 use crate::producer_state::{MarkerGroup, NotTaken, ProducerRejection, ProducerStateManager};
 use crate::segment::BatchFacts;
-use crate::sync::Ticket;
 use crate::types::Offset;
 
 /// A marker to write for a coordinator.

@@ -31,32 +31,27 @@
 mod abort_counts;
 mod addresses;
 mod append;
-pub(crate) mod checkpoint;
 mod compaction_gate;
 pub mod config;
 mod core;
 pub mod epochs;
 mod fetch;
+pub(crate) mod leader_epoch_file;
+mod listing;
+mod log;
 mod markers;
 mod offsets;
-mod open;
-mod overlap;
-mod partition;
-mod read;
-mod rebuild;
 mod records;
-mod recovery_checkpoint;
+mod recovery;
 mod replace;
 mod retention;
 mod savepoints;
-mod snapshot;
-mod split;
 mod state_files;
 #[cfg(test)]
 mod tests;
-mod tidy_up;
 mod truncate;
 pub mod validate;
+mod view;
 mod writer;
 
 pub(crate) use addresses::Addresses;
@@ -67,20 +62,20 @@ pub use self::core::LogOwner;
 #[doc(hidden)]
 pub use append::CoordinatorRecord;
 pub use append::{AppendError, AppendInfo, Appended, LeaderRequest};
-#[doc(hidden)]
-pub use checkpoint::CheckpointError as CheckpointFault;
-pub use checkpoint::LeaderEpochEntry;
-#[doc(hidden)]
-pub use checkpoint::{CheckpointError, LeaderEpochCheckpoint};
 pub use config::{CleanupPolicy, LogConfig};
 pub use epochs::LeaderEpochFileCache;
 pub use fetch::{Fetch, FetchLimits};
+#[doc(hidden)]
+pub use leader_epoch_file::CheckpointError as CheckpointFault;
+pub use leader_epoch_file::LeaderEpochEntry;
+#[doc(hidden)]
+pub use leader_epoch_file::{CheckpointError, LeaderEpochCheckpoint};
+pub use listing::{LogSnapshot, RecoveryPoint, RecoveryState, SegmentInfo, retry_if_changed};
+pub use log::Log;
 pub use markers::{MarkerRequest, MarkersAppended};
 pub use offsets::LogOffsets;
-pub use open::{LogRecovery, LogState, RecoveryReason, SegmentRecovery};
-pub use partition::Log;
-pub use read::{HeldLog, LogRead, ReadUpTo};
-pub use rebuild::ProducerReport;
 pub use records::LogRecords;
+pub use recovery::loader::{LogRecovery, LogState, RecoveryReason, SegmentRecovery};
+pub use recovery::producer_state::ProducerReport;
 pub use retention::{DeletedSegments, SegmentsSize};
-pub use snapshot::{LogSnapshot, RecoveryPoint, RecoveryState, SegmentInfo, retry_if_changed};
+pub use view::{HeldLog, LogRead, ReadUpTo};

@@ -1,8 +1,8 @@
 //! Iteration over a log's records as a consumer sees them.
 
 use super::fetch::FetchLimits;
-use super::partition::Log;
-use super::read::HeldLog;
+use super::log::Log;
+use super::view::HeldLog;
 use crate::batch::{FrameFault, RecordsFault};
 use crate::error::{BrokerView, Corruption, Error, Reason};
 use crate::io::Region;

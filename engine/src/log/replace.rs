@@ -14,9 +14,9 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use super::core::{Syncing, View};
-use super::partition::Log;
+use super::log::Log;
+use super::recovery::temporary_files::remove_left_over;
 use super::state_files;
-use super::tidy_up::remove_left_over;
 use super::writer::{Writer, load_indexes, segment_config};
 use crate::error::Error;
 use crate::segment::{Segment, SegmentFileState, SegmentWriter};

@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use super::partition::Log;
+use super::log::Log;
 use super::writer::Writer;
 use crate::error::Error;
 use crate::segment::Segment;

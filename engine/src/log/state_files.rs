@@ -3,8 +3,8 @@
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use super::checkpoint::LeaderEpochCheckpoint;
 use super::epochs::LeaderEpochFileCache;
+use super::leader_epoch_file::LeaderEpochCheckpoint;
 use crate::error::Error;
 use crate::io::{EntryKind, FileChanged, SYNC_FAILED, Storage, read_small, remove_if_there, replace_file};
 use crate::producer_state::ProducerSnapshot;

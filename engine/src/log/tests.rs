@@ -9,9 +9,9 @@ use super::{
     ReadUpTo,
 };
 use crate::batch::{BatchBuilder, BatchFrame, EndTransactionMarker, NewRecord, TransactionMarker};
+use crate::durability::Durability;
 use crate::error::Error;
 use crate::io::{MemoryStorage, Storage};
-use crate::sync::Durability;
 use crate::types::{Offset, ProducerId, TopicPartition};
 
 fn open(storage: &Arc<MemoryStorage>, config: &LogConfig, clean: bool) -> Log {

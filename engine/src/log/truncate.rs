@@ -4,9 +4,9 @@ use std::path::Path;
 use std::sync::Arc;
 
 use super::core::Syncing;
+use super::log::{Failure, Log, check_offset};
 use super::offsets::LogOffsets;
-use super::partition::{Failure, Log, check_offset};
-use super::rebuild::{Extent, rebuild_producers};
+use super::recovery::producer_state::{Extent, rebuild_producers};
 use super::state_files::{list_snapshots, remove_snapshot};
 use super::writer::{SEGMENT_DESCRIPTORS, Writer, jitter, segment_config};
 use crate::error::Error;

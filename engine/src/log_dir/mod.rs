@@ -8,37 +8,29 @@
 //! | `LogCopy`, `Completions` | read a partition and its transaction markers without changing files |
 //! | `StoppedLog` | appends markers while the broker is stopped |
 
-pub mod checkpoint;
-mod cluster;
-mod completion;
-mod copy;
-mod directory;
-#[doc(hidden)]
-pub mod layout;
-mod missing;
-mod partition_name;
-mod pinned;
-mod retention;
-mod root;
-mod segments;
-mod stopped;
+mod compat;
+pub mod files;
+mod manager;
 mod txn_markers;
+mod view;
 
 pub use crate::error::MissingRecords;
-pub use cluster::{Cluster, Replica};
 #[doc(hidden)]
-pub use completion::Completions;
-pub use completion::{Completion, EPOCH_FOR_EACH_TRANSACTION};
+pub use compat::*;
 #[doc(hidden)]
-pub use copy::LogCopy;
-pub use directory::{LogDir, Notice, NoticeKind, PartitionDir};
+pub use files::directory_name::{DirectoryName, DirectoryState};
+pub use manager::log_manager::{LogRoot, OpenOptions, RootRecovery, check_duplicates};
 #[doc(hidden)]
-pub use partition_name::{DirectoryName, DirectoryState};
-pub use pinned::PinnedLog;
-pub use root::{LogRoot, OpenOptions, RootRecovery, check_duplicates};
-#[doc(hidden)]
-pub use stopped::{AddedMarkers, StoppedLog};
+pub use manager::stopped_log::{AddedMarkers, StoppedLog};
 pub use txn_markers::{EndedResult, EndedTransaction, LedLog, MarkerError, WrittenMarker, end_transactions};
+pub use view::cluster::{Cluster, Replica};
+#[doc(hidden)]
+pub use view::completion::Completions;
+pub use view::completion::{Completion, EPOCH_FOR_EACH_TRANSACTION};
+#[doc(hidden)]
+pub use view::log_copy::LogCopy;
+pub use view::log_dir::{LogDir, Notice, NoticeKind, PartitionDir};
+pub use view::pinned_log::PinnedLog;
 
 #[doc(hidden)]
 pub use crate::inspect::verify;

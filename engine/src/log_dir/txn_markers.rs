@@ -4,9 +4,9 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use crate::batch::TransactionMarker;
+use crate::durability::{Durability, JoinedTicket, Ticket};
 use crate::log::{AppendError, Log, MarkerRequest};
 use crate::producer_state::ProducerRejection;
-use crate::sync::{Durability, JoinedTicket, Ticket};
 use crate::types::{Offset, TopicPartition};
 
 /// One transaction in a WriteTxnMarkers request.

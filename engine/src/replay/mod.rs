@@ -10,67 +10,38 @@
 //! Unlike Kafka's `TransactionStateManager.loadTransactionMetadata`, replay checks CRCs, skips control batches, never
 //! serves a failed scan, and uses several threads.
 //!
-//! # Source files
-//!
-//! ```text
-//! load, job, scheduler, context          settings, listing, and the distribution of partitions over threads
-//! partition, budget                      one partition in speculative chunks, within the memory budget
-//! io_mode, source, buffer, direct        the bytes of a chunk: mmap, pread or io_uring
-//! scan, fast_path                        bytes → candidates (hash, address, state) for the index in crate::map
-//! slow_path, damage, inspection, fault   handling of corruption, from the first problem on
-//! report, stats, observer                results and progress
-//! map, layer, records, entry, sorted     queries, which read values back from the log
-//! stack, checkpoints, start, open_log    loads that continue from a checkpoint or an earlier load
-//! follow, generation                     compaction that keeps the map valid
-//! ```
+//! [`Replay`] lists the partitions and schedules them. The *scan* of each fills an *index* from ids to record addresses,
+//! and a *query* of its [`PartitionMap`] reads the values back from the log. An *incremental* load scans only what
+//! follows a *checkpoint* or an earlier load.
 
-mod budget;
-mod buffer;
-mod checkpoints;
-mod context;
-mod damage;
-mod direct;
-mod entry;
-mod fast_path;
-mod fault;
-mod follow;
-mod generation;
-mod inspection;
-mod io_mode;
+mod checkpoint;
+mod compaction;
+mod incremental;
+mod index;
 mod job;
-mod layer;
-mod load;
-mod map;
 mod observer;
-mod open_log;
-mod partition;
-mod progress;
-mod records;
-mod report;
+mod partition_map;
+mod query;
+mod replay;
+mod replayed_partition;
 mod scan;
 mod scheduler;
-mod slow_path;
-mod sorted;
-mod source;
-mod stack;
-mod start;
-mod stats;
 #[cfg(test)]
 mod tests;
 
 pub use crate::machine::cpu::{CpuPath, ParseCpuPathError};
 #[doc(hidden)]
 pub use crate::machine::memory::memory_limit;
-pub use checkpoints::{CheckpointStatus, Checkpoints};
-pub(crate) use entry::canonical;
-pub use entry::{EntryRef, TransactionEntry};
-pub use io_mode::{IoChoice, IoUsed};
-pub use load::{Order, Replay, replay};
-pub use map::PartitionMap;
+pub use checkpoint::{CheckpointStatus, Checkpoints};
 pub use observer::{Observer, Progress};
-pub use progress::Cancel;
-pub use report::{Identity, Loaded, PartitionOutcome};
-pub use sorted::SortedEntries;
-pub use stats::{
+pub use partition_map::PartitionMap;
+pub(crate) use query::entry::canonical;
+pub use query::entry::{EntryRef, TransactionEntry};
+pub use query::sorted::SortedEntries;
+pub use replay::{Order, Replay, replay};
+pub use replayed_partition::{Identity, Loaded, PartitionOutcome};
+pub use scan::io_mode::{IoChoice, IoUsed};
+pub use scan::progress::Cancel;
+pub use scan::stats::{
     PartitionStats, Phases, Skipped, SkippedPlace, StateCounts, Tail, UnknownKind, UnknownRecord,
 };

@@ -1,7 +1,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::report::PartitionOutcome;
+use super::replayed_partition::PartitionOutcome;
 use crate::io::Cache;
 
 /// The progress of a load.

@@ -4,9 +4,9 @@
 //! timestamp, on which retention and timestamp searches depend.
 
 use super::index::{OffsetIndex, OffsetIndexEntry, TimeIndex, TimeIndexEntry};
-use super::live::{Segment, TimestampOffset};
 use super::name::SegmentFileKind;
 use super::reader::{Access, Next, SegmentReader};
+use super::segment::{Segment, TimestampOffset};
 use crate::error::Error;
 use crate::io::read_full_at;
 use crate::types::Offset;

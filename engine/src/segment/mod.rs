@@ -24,16 +24,16 @@ mod files;
 #[doc(hidden)]
 pub mod index;
 mod listing;
-mod live;
 mod name;
 mod reader;
 mod recover;
 mod resume;
+mod segment;
 mod swap;
-mod tail;
 #[cfg(test)]
 mod tests;
 mod time;
+mod torn_tail;
 mod truncate;
 mod writer;
 
@@ -44,9 +44,6 @@ pub use config::SegmentConfig;
 #[doc(inline)]
 pub use index::IndexError;
 pub(crate) use listing::Listing;
-pub use live::NeedsRecovery;
-#[doc(hidden)]
-pub use live::{BatchPosition, Segment, SegmentRead, TimestampOffset};
 pub use name::SegmentFileKind;
 #[doc(hidden)]
 pub use name::{SegmentFileName, SegmentFileState};
@@ -58,9 +55,12 @@ pub use recover::{Cut, CutReason};
 #[doc(hidden)]
 pub use recover::{Recovered, RecoveryError};
 pub(crate) use resume::ResumePoint;
+pub use segment::NeedsRecovery;
+#[doc(hidden)]
+pub use segment::{BatchPosition, Segment, SegmentRead, TimestampOffset};
 pub(crate) use swap::resolve_swaps;
-pub(crate) use tail::{Survivor, crc_of_range, find_survivor, nonzero_end, search_budget};
 pub use time::TimestampedRecord;
+pub(crate) use torn_tail::{Survivor, crc_of_range, find_survivor, nonzero_end, search_budget};
 pub(crate) use truncate::RebuildFiles;
 #[doc(hidden)]
 pub use writer::SegmentAppendError as AppendFault;

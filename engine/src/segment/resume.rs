@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use super::files::{load_offset_index, load_time_index};
 use super::index::{OffsetIndexEntry, TimeIndexEntry};
-use super::live::{Segment, TimestampOffset};
 use super::recover::{Rebuilt, Recovered};
+use super::segment::{Segment, TimestampOffset};
 use super::truncate::RebuildFiles;
 use super::{SegmentConfig, writer};
 use crate::error::Error;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::thread;
 
 use super::index::AbortedTransaction;
-use super::live::FILES;
+use super::segment::FILES;
 use super::*;
 use crate::batch::{BatchBuilder, BatchFrame, Limits, NewRecord};
 use crate::io::MemoryStorage;

@@ -11,10 +11,10 @@ use super::config_file::ConfigFile;
 use super::context::Context;
 use super::error::{Result, StoreError};
 use super::partition::Partition;
+use crate::durability::Syncer;
 use crate::log::Log;
 use crate::log_dir::LogRoot;
-use crate::log_dir::checkpoint::Uuid;
-use crate::sync::Syncer;
+use crate::log_dir::files::Uuid;
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 use crate::types::TopicPartition;
 

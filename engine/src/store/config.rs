@@ -13,7 +13,7 @@ use crate::io::FileCache;
 use crate::log::config::CompressionType;
 use crate::log::{CleanupPolicy, LogConfig};
 use crate::log_dir::DirectoryName;
-use crate::log_dir::checkpoint::Uuid;
+use crate::log_dir::files::Uuid;
 use crate::replay::Checkpoints;
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 

@@ -23,8 +23,8 @@ use super::task::Executor;
 use super::{maintenance, recovery};
 use crate::compaction::LogCleaner;
 use crate::coordinator::{ProducerIds, TransactionCoordinator};
+use crate::durability::{Durability, Syncer};
 use crate::error::{Error, panic_message};
-use crate::sync::{Durability, Syncer};
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 
 /// Owned by the public handles only, so that dropping the last one closes the store.

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use super::config::Properties;
 use crate::coordinator::{Authorizer, Clock, CoordinatorObserver, MarkerSender, ProducerIds, SystemClock};
+use crate::durability::{Durability, GroupCommit};
 use crate::io::{FileSystem, Storage};
-use crate::sync::{Durability, GroupCommit};
 use crate::types::TopicPartition;
 
 type OnAppend = dyn Fn(&TopicPartition) + Send + Sync;

@@ -13,10 +13,10 @@ use super::error::{Result, StoreError};
 use super::task::{BoxFuture, until};
 use crate::batch::BatchFrame;
 use crate::coordinator::{CoordinatorError, Leadership};
+use crate::durability::Ticket;
 use crate::log::validate::{AppendRejection, InvalidBatch};
 use crate::log::{AppendError, AppendInfo, Fetch, FetchLimits, LeaderRequest, Log, LogOffsets};
 use crate::producer_state::{Isolation, VerificationGuard};
-use crate::sync::Ticket;
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 use crate::types::{Offset, TopicPartition};
 

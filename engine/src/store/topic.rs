@@ -13,7 +13,7 @@ use super::partition::Partition;
 use super::task::block_for;
 use crate::io::Region;
 use crate::log::LogRecords;
-use crate::log_dir::checkpoint::Uuid;
+use crate::log_dir::files::Uuid;
 use crate::producer_state::Isolation::ReadCommitted;
 use crate::types::Offset;
 

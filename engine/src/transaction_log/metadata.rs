@@ -2,12 +2,13 @@
 
 use super::key::STRING_BYTES_MAX;
 use super::reader::write_unsigned_varint;
+use super::schema::ValueVersion;
 use super::state::TransactionState;
 use super::tagged::TaggedField;
 use super::text::decode_utf8;
 use super::value::{
     CLIENT_TRANSACTION_VERSION_DEFAULT, NO_EPOCH, TAG_CLIENT_TRANSACTION_VERSION, TAG_NEXT_PRODUCER_EPOCH,
-    TAG_NEXT_PRODUCER_ID, TAG_PREVIOUS_PRODUCER_ID, TransactionView, UNKNOWN_TAGS_FROM, ValueVersion,
+    TAG_NEXT_PRODUCER_ID, TAG_PREVIOUS_PRODUCER_ID, TransactionView, UNKNOWN_TAGS_FROM,
 };
 use crate::types::ProducerId;
 use std::borrow::Cow;
@@ -82,6 +83,13 @@ pub enum EncodeFault {
     /// An unknown field reuses the tag of another field.
     #[error("tag {0} of an unknown field is already in use")]
     Tag(u32),
+}
+
+impl TransactionView<'_> {
+    /// An owned copy. Allocates in proportion to the value.
+    pub fn to_metadata(&self) -> TransactionMetadata {
+        TransactionMetadata::from_view(self)
+    }
 }
 
 impl TransactionMetadata {

@@ -54,9 +54,10 @@
 
 mod key;
 mod metadata;
-mod partition;
+mod partitioner;
 mod plain;
 mod reader;
+mod schema;
 mod state;
 mod tagged;
 #[cfg(test)]
@@ -69,17 +70,18 @@ pub(crate) use key::STRING_BYTES_MAX;
 pub use key::{IdTooLong, Key, KeyFault, encode_key};
 pub use metadata::{EncodeFault, TopicPartitions, TransactionMetadata};
 #[doc(hidden)]
-pub use partition::java_string_hash;
-pub use partition::partition_for;
+pub use partitioner::java_string_hash;
+pub use partitioner::partition_for;
 pub(crate) use plain::{is_common_tags, plain_producers, plain_state};
 pub(crate) use reader::write_unsigned_varint;
+pub use schema::{ValueFault, ValueVersion};
 pub use state::{TransactionState, UnknownStateName};
 pub use tagged::{TaggedField, TaggedFieldView, TaggedFields};
 pub use text::decode_utf8;
 pub use topics::{PartitionIds, TopicView, Topics};
 #[doc(hidden)]
 pub use value::status_code;
-pub use value::{TransactionView, Value, ValueFault, ValueFields, ValueVersion, ValueWarnings};
+pub use value::{TransactionView, Value, ValueFields, ValueWarnings};
 
 /// The topic that coordinators keep their state in (Kafka's Topic.TRANSACTION_STATE_TOPIC_NAME).
 pub const TRANSACTION_STATE_TOPIC: &str = "__transaction_state";

@@ -1,6 +1,6 @@
 //! A cursor over the bytes of one value, and the unsigned varint of Kafka's flexible message versions.
 
-use super::value::ValueFault;
+use super::schema::ValueFault;
 
 /// Reads forward through a value; every failure names the field and its byte position in the value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,7 +1,7 @@
 //! Tagged fields of the flexible value version (KIP-482).
 
 use super::reader::Reader;
-use super::value::ValueFault;
+use super::schema::ValueFault;
 
 /// A tagged field, borrowed from its value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

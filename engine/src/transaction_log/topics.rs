@@ -2,9 +2,9 @@
 
 use super::key::STRING_BYTES_MAX;
 use super::reader::Reader;
+use super::schema::{ValueFault, ValueVersion};
 use super::tagged::{TaggedFields, read_tagged_fields};
 use super::text::decode_utf8;
-use super::value::{ValueFault, ValueVersion};
 use std::borrow::Cow;
 
 const TOPICS: &str = "topics";

@@ -1,7 +1,7 @@
 //! Parsing and validation of record values.
 
-use super::metadata::TransactionMetadata;
 use super::reader::Reader;
+use super::schema::{ValueFault, ValueVersion};
 use super::state::TransactionState;
 use super::tagged::{TaggedFieldView, TaggedFields, read_tagged_fields};
 use super::topics::{Topics, read_topics};
@@ -21,106 +21,6 @@ pub(super) const NO_EPOCH: i16 = -1;
 pub(super) const CLIENT_TRANSACTION_VERSION_DEFAULT: i16 = 0;
 /// Highest client transaction version that Kafka defines (KIP-890).
 const CLIENT_TRANSACTION_VERSION_MAX: i16 = 2;
-
-/// Version of a value's schema.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub enum ValueVersion {
-    /// Fixed fields only; written at `transaction.version` 0.
-    V0,
-    /// Compact lengths and tagged fields: `transaction.version` 1 and 2.
-    V1,
-}
-
-impl ValueVersion {
-    /// The version with this number; `None` for any but 0 and 1.
-    pub const fn from_code(code: i16) -> Option<Self> {
-        match code {
-            0 => Some(Self::V0),
-            1 => Some(Self::V1),
-            _ => None,
-        }
-    }
-
-    /// The number stored in a value's first two bytes.
-    pub const fn code(self) -> i16 {
-        self as i16
-    }
-}
-
-/// A malformed value. Replay refuses a partition that contains one. Positions are in bytes from the start of
-/// the value.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum ValueFault {
-    /// The version is unknown, and the caller requires a known one.
-    #[error("unknown value version {0}")]
-    Version(i16),
-    /// The value ends inside a field.
-    #[error("value ends inside {field} at its byte {position}: {needed} bytes needed, {left} left")]
-    Truncated {
-        /// Name of the field.
-        field: &'static str,
-        /// Position of the field.
-        position: usize,
-        /// Minimum size of the field, in bytes.
-        needed: u64,
-        /// Bytes remaining.
-        left: usize,
-    },
-    /// A varint is longer than five bytes.
-    #[error("variable-length integer of {field} at byte {position} of the value is longer than 5 bytes")]
-    Varint {
-        /// Name of the field.
-        field: &'static str,
-        /// Position of the varint.
-        position: usize,
-    },
-    /// An array length is below −1 (null) or exceeds the remaining bytes.
-    #[error("{count} {field} at byte {position} of the value with {left} bytes left")]
-    Count {
-        /// Name of the array.
-        field: &'static str,
-        /// Position of the length.
-        position: usize,
-        /// The declared length.
-        count: i64,
-        /// Bytes remaining after the length.
-        left: usize,
-    },
-    /// A topic name is null (−1), of negative length, or longer than 32,767 bytes.
-    #[error("topic name of length {length} at byte {position} of the value")]
-    TopicLength {
-        /// Position of the length.
-        position: usize,
-        /// The length; −1 is null.
-        length: i64,
-    },
-    /// A topic's list of partition ids is null.
-    #[error("null list of partition ids at byte {position} of the value")]
-    NullPartitionIds {
-        /// Position of the list.
-        position: usize,
-    },
-    /// A known tagged field has the wrong size for its type. Kafka ignores the size and misreads the
-    /// following bytes.
-    #[error("tagged field {tag} ending at byte {end} of the value has {size} bytes, not {expected}")]
-    TagSize {
-        /// The tag, 0 … 3.
-        tag: u32,
-        /// Position of the first byte after the field.
-        end: usize,
-        /// Stated size, bytes.
-        size: usize,
-        /// Size of the field's type, bytes.
-        expected: usize,
-    },
-    /// The status code is not one of the eight states.
-    #[error("transaction status {0} is not defined")]
-    Status(i8),
-    /// The partitions are null although the state is not Empty.
-    #[error("null partitions with state {0}; null is valid only for Empty")]
-    NullPartitions(TransactionState),
-}
 
 /// Anomalies in a value that is still readable.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -351,10 +251,5 @@ impl<'a> TransactionView<'a> {
     /// The partitions; `None` if and only if the state is Empty, for which stored partitions are ignored.
     pub fn partitions(&self) -> Option<Topics<'a>> {
         self.fields.topics.filter(|_| self.state != TransactionState::Empty)
-    }
-
-    /// An owned copy. Allocates in proportion to the value.
-    pub fn to_metadata(&self) -> TransactionMetadata {
-        TransactionMetadata::from_view(self)
     }
 }

@@ -3,7 +3,7 @@
 //! The engine's own source file is compiled with loom's atomics. `arc_swap` is replaced by an index with release stores
 //! and acquire loads, which guarantees no more than that crate.
 
-#[path = "../../../engine/src/map/generations.rs"]
+#[path = "../../../engine/src/replay/index/generations.rs"]
 mod generations;
 
 use std::panic::catch_unwind;

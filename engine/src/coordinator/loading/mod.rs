@@ -1,21 +1,21 @@
 //! Elections: partition loads, the indexes that shorten them, and the requests held while they run.
 
-mod followed;
+mod election;
+mod followed_log;
 mod held;
-mod load;
 mod loaded_log;
 mod metrics;
-mod partition;
+mod partition_load;
 mod schedule;
 mod state_manager;
 
-pub(super) use followed::{FollowedLog, Task};
-pub use followed::{StandbyConfig, StandbyStatus};
+pub use election::{Election, StateManagerConfig};
+pub(super) use followed_log::{FollowedLog, Task};
+pub use followed_log::{StandbyConfig, StandbyStatus};
 pub use held::HeldRequest;
-pub use load::PartitionLoad;
 pub(super) use loaded_log::LoadedLog;
 pub use metrics::{Durations, OpenWindow, Windows};
-pub use partition::{Election, StateManagerConfig};
+pub use partition_load::PartitionLoad;
 pub use state_manager::TransactionStateManager;
 
 // `held` imports these through its parent so that the loom test can substitute them.

@@ -7,10 +7,10 @@ use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
 
-use super::followed::FollowedLog;
+use super::election::{Election, Partition, State, StateManagerConfig};
+use super::followed_log::FollowedLog;
 use super::held::{HeldRequest, HoldQueue};
 use super::metrics::Windows;
-use super::partition::{Election, Partition, State, StateManagerConfig};
 use crate::coordinator::producer_ids::ProducerIds;
 use crate::coordinator::shard::Shard;
 use crate::coordinator::state_machine::{CoordinatorError, transactional_id};

@@ -4,12 +4,12 @@ use std::ops::Range;
 
 use super::append_queue::{AppendQueue, Change};
 use super::replies::Replies;
-use super::state::{Appended, AppendedRecord, DELETIONS_PER_CHUNK, HeldAnswer, Inner, Shard};
+use super::shard::{Appended, AppendedRecord, DELETIONS_PER_CHUNK, HeldAnswer, Inner, Shard};
 use crate::coordinator::services::has_passed;
 use crate::coordinator::state_machine::{AppendFailure, Completed, CoordinatorError};
+use crate::durability::Ticket;
 use crate::error::{Error, error_code};
 use crate::log::AppendError;
-use crate::sync::Ticket;
 use crate::types::Offset;
 
 /// Maximum key and value bytes in one append.

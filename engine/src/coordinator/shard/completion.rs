@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::append_queue::Change;
 use super::replies::Replies;
-use super::state::{Inner, Shard};
+use super::shard::{Inner, Shard};
 use crate::batch::TransactionMarker;
 use crate::coordinator::state_machine::{Completion, PartitionSet, TransactionVersion};
 

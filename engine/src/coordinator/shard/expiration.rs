@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use super::expired::BatchKey;
 use super::ids::SlotHasher;
-use super::state::{Appended, AppendedRecord, ENTRIES_PER_CHUNK, Inner, Shard};
+use super::shard::{Appended, AppendedRecord, ENTRIES_PER_CHUNK, Inner, Shard};
 use crate::batch::{BatchBuilder, BuildFault, HEADER_LEN, NewRecord};
 use crate::coordinator::state_machine::{Expiry, Transaction};
 use crate::log::validate::AppendOrigin;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::ids::DecodedId;
-use super::state::{ENTRIES_PER_CHUNK, Shard};
+use super::shard::{ENTRIES_PER_CHUNK, Shard};
 use crate::coordinator::pattern::IdPattern;
 use crate::coordinator::state_machine::CoordinatorError;
 use crate::replay::{PartitionOutcome, canonical};

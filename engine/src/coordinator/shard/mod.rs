@@ -2,15 +2,16 @@
 
 mod append;
 mod append_queue;
+mod catch_up;
 mod completion;
 mod expiration;
 mod expired;
 mod ids;
 mod listing;
+mod marker_redrive;
 mod prepared;
 mod replies;
-mod state;
-mod tail;
+mod shard;
 
 pub use append::Truncated;
 pub use completion::DecidedTransaction;
@@ -18,4 +19,4 @@ pub(super) use listing::Selection;
 pub use listing::{ListedTransaction, TransactionFilter};
 pub(super) use prepared::PreparedTransactions;
 pub use replies::{Answer, PendingAnswer, Reply};
-pub use state::{IdleValues, Leadership, Shard};
+pub use shard::{IdleValues, Leadership, Shard};

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::tail::read_from;
+use super::catch_up::read_from;
 use crate::coordinator::state_machine::Transaction;
 use crate::error::Error;
 use crate::log::Log;

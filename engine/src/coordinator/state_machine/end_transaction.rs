@@ -1,6 +1,6 @@
 //! EndTxn, and aborts initiated by the coordinator.
 
-use super::transaction::{EPOCH_EXHAUSTED, NO_EPOCH};
+use super::state_machine::{EPOCH_EXHAUSTED, NO_EPOCH};
 use super::{CoordinatorError, IllegalTransition, ProducerIdAndEpoch, Step, Transaction, TransactionVersion};
 use crate::transaction_log::TransactionState::{
     self, CompleteAbort, CompleteCommit, Dead, Empty, Ongoing, PrepareAbort, PrepareCommit, PrepareEpochFence,

@@ -1,6 +1,6 @@
 //! InitProducerId: a producer takes over a transactional id.
 
-use super::transaction::{EPOCH_EXHAUSTED, NO_EPOCH};
+use super::state_machine::{EPOCH_EXHAUSTED, NO_EPOCH};
 use super::{
     CoordinatorConfig, CoordinatorError, IllegalTransition, PartitionSet, ProducerIdAndEpoch, Step,
     Transaction, TransactionVersion,

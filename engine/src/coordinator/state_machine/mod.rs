@@ -41,7 +41,7 @@ mod id;
 mod init_producer_id;
 mod partition_set;
 mod record;
-mod transaction;
+mod state_machine;
 mod transition;
 
 pub use completion::{Completion, Expiry};
@@ -50,5 +50,5 @@ pub use error::{AppendFailure, CoordinatorError, IllegalTransition};
 pub use id::{known, transactional_id};
 pub use init_producer_id::{InitProducerId, InitProducerIdRequest};
 pub use partition_set::PartitionSet;
-pub use transaction::{ProducerIdAndEpoch, Transaction};
+pub use state_machine::{ProducerIdAndEpoch, Transaction};
 pub use transition::{Completed, Step, TransitMetadata, is_valid_transition};

@@ -1,6 +1,6 @@
 //! Conversion between a transaction and its record value.
 
-use super::transaction::NO_EPOCH;
+use super::state_machine::NO_EPOCH;
 use super::{PartitionSet, Transaction, TransactionVersion};
 use crate::transaction_log::TransactionState::{CompleteAbort, CompleteCommit, Empty};
 use crate::transaction_log::{

@@ -1,0 +1,3 @@
+//! Paths of earlier releases.
+
+pub use crate::durability as sync;

@@ -1,0 +1,93 @@
+//! Marker re-drive: a new leader resumes the transactions that its predecessor left unfinished.
+//!
+//! Each transaction in PrepareCommit or PrepareAbort is queued for [`Shard::take_decided`] again, so that its markers are
+//! resent under the new coordinator epoch. Open transactions are decoded so that they can time out.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use super::prepared::PreparedTransactions;
+use super::shard::{ENTRIES_PER_CHUNK, Shard};
+use crate::error::Error;
+use crate::transaction_log::TransactionState::{self, Ongoing};
+
+impl Shard {
+    /// Limits [`take_over`](Self::take_over) to the prepared transactions, and supplies them if they are known.
+    pub(crate) fn shorten_take_over(&self, prepared: Option<Arc<PreparedTransactions>>) {
+        *self.prepared.lock() = prepared;
+        self.defers_ongoing.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether [`take_over`](Self::take_over) is still to be called.
+    pub(crate) fn is_left_over(&self) -> bool {
+        self.is_left_over.load(Ordering::Relaxed)
+    }
+
+    /// Resumes open and prepared transactions, with one read each, concurrently with requests. Only the first call has
+    /// an effect.
+    ///
+    /// # Errors
+    /// Any read error. The partition must then be reloaded.
+    pub(crate) fn take_over(&self) -> Result<(), Error> {
+        if !self.is_left_over.swap(false, Ordering::Relaxed) {
+            return Ok(());
+        }
+        let prepared = self.prepared.lock().take();
+        if !self.defers_ongoing.load(Ordering::Relaxed) {
+            self.resume_loaded(|state| state == Ongoing || state.is_pending_completion())
+        } else if prepared.is_some_and(|prepared| self.resume_prepared(&prepared)) {
+            Ok(())
+        } else {
+            self.resume_loaded(TransactionState::is_pending_completion)
+        }
+    }
+
+    /// Returns `false` if the map was renewed, which outdates `prepared`.
+    fn resume_prepared(&self, prepared: &PreparedTransactions) -> bool {
+        let mut entries = prepared.by_id.iter();
+        while entries.len() > 0 {
+            self.yield_to_requests();
+            let mut inner = self.inner.lock();
+            if inner.has_ended || inner.ids.loaded_to() != Some(prepared.end) {
+                return inner.has_ended;
+            }
+            for (id, (transaction, offset)) in entries.by_ref().take(ENTRIES_PER_CHUNK) {
+                if inner.ids.find(id).is_err() {
+                    let slot = inner.ids.set(id, transaction.clone(), *offset);
+                    self.resume(&mut inner, slot, self.elected_ms);
+                }
+            }
+        }
+        true
+    }
+
+    pub(super) fn resume_loaded(&self, is_wanted: fn(TransactionState) -> bool) -> Result<(), Error> {
+        let _scanning = self.scanning.read_recursive();
+        let Some(loaded) = self.inner.lock().ids.loaded().cloned() else { return Ok(()) };
+        let Some(map) = loaded.map() else { return Ok(()) };
+        let mut entries = map.entries(is_wanted);
+        loop {
+            let some = entries.by_ref().take(ENTRIES_PER_CHUNK).collect::<Result<Vec<_>, _>>()?;
+            if some.is_empty() {
+                return Ok(());
+            }
+            let mut inner = self.inner.lock();
+            if inner.has_ended {
+                return Ok(());
+            }
+            if !inner.ids.is_newest(&loaded) {
+                // The map was renewed concurrently, so these entries may be stale.
+                drop(inner);
+                return self.resume_loaded(is_wanted);
+            }
+            for entry in &some {
+                // Skip ids that a request or a later record has already decoded.
+                if inner.ids.find(entry.stored_id()).is_err() {
+                    self.load(&mut inner, entry)?;
+                }
+            }
+            drop(inner);
+            self.yield_to_requests();
+        }
+    }
+}

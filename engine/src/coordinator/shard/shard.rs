@@ -1,0 +1,652 @@
+//! A shard's state and request handlers.
+
+use std::collections::{HashMap, VecDeque};
+use std::fmt;
+use std::ops::Range;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use parking_lot::{Mutex, MutexGuard, RwLock};
+
+use super::append_queue::{AppendQueue, Change};
+use super::catch_up::read_from;
+use super::expired::BatchKey;
+use super::ids::{DecodedId, TransactionalIds};
+use super::prepared::PreparedTransactions;
+use super::replies::{Replies, Reply};
+use crate::coordinator::notify::Notify;
+use crate::coordinator::producer_ids::ProducerIds;
+use crate::coordinator::state_machine::{
+    AppendFailure, Completion, CoordinatorConfig, CoordinatorError, Expiry, InitProducerId,
+    InitProducerIdRequest, PartitionSet, ProducerIdAndEpoch, Step, Transaction, TransactionVersion,
+    is_valid_transition, known, transactional_id,
+};
+use crate::error::Error;
+use crate::log::Log;
+use crate::replay::{PartitionOutcome, TransactionEntry, canonical};
+use crate::transaction_log::STRING_BYTES_MAX;
+use crate::transaction_log::TransactionState::{Dead, Ongoing};
+use crate::types::{Offset, ProducerId};
+
+/// The storage of idle ids' values.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum IdleValues {
+    /// In the log. An id needs at most 24 bytes of memory in a large map, and its first request may wait for a read.
+    #[default]
+    InLog,
+    /// Decoded in memory. An id needs about 135 bytes plus its length, and no request waits for a read.
+    Decoded,
+}
+
+/// Ids scanned per lock acquisition.
+const SLOTS_PER_CHUNK: usize = 1024;
+
+/// Background work yields to requests in steps, and for a bounded time, because they may keep arriving.
+const YIELD_STEP: Duration = Duration::from_micros(50);
+const YIELD_STEPS_MAX: usize = 10;
+/// Attempts of a request to lock before it blocks: about 20 µs, which outlasts a chunk of background work.
+const LOCK_SPINS: usize = 800;
+/// Entries of the loaded map processed per lock acquisition.
+pub(super) const ENTRIES_PER_CHUNK: usize = 256;
+/// Expiring ids processed per lock acquisition. Each costs a search among the deleted ids.
+pub(super) const DELETIONS_PER_CHUNK: usize = 32;
+
+/// The epoch and settings under which a partition is served.
+#[derive(Clone, Copy, Debug)]
+pub struct Leadership {
+    /// The partition's leader epoch, which is the coordinator epoch in markers.
+    pub epoch: i32,
+    /// The cluster's transaction version.
+    pub transaction_version: TransactionVersion,
+    /// The coordinator's settings.
+    pub config: CoordinatorConfig,
+    /// The trade-off between memory and first-request latency.
+    pub idle_values: IdleValues,
+}
+
+impl Leadership {
+    /// Uses the latest transaction version and Kafka's defaults.
+    pub fn new(epoch: i32) -> Self {
+        let config = CoordinatorConfig::default();
+        let idle_values = IdleValues::default();
+        Self { epoch, transaction_version: TransactionVersion::V2, config, idle_values }
+    }
+}
+
+/// Serves the transactional ids that hash to one partition of `__transaction_state`.
+///
+/// ```text
+/// request → pending → record queued → appended → acknowledged → response
+///                                                 └ commit or abort: markers → final record
+/// ```
+///
+/// Requests only queue records. Call [`append_waiting`](Self::append_waiting) after each request or group of requests
+/// to write them. Once the high watermark passes a record, [`acknowledge`](Self::acknowledge) makes the change visible
+/// and responds.
+///
+/// [`IdleValues`] controls memory use.
+pub struct Shard {
+    pub(super) log: Arc<Log>,
+    pub(super) leadership: Leadership,
+    /// The log end offset at election. Loaded state may be lost until this is replicated, so no response or marker may
+    /// depend on it.
+    pub(super) elected_at: Offset,
+    pub(super) elected_ms: i64,
+    producer_ids: Arc<dyn ProducerIds>,
+    pub(super) inner: Mutex<Inner>,
+    /// Held during appends, so that they are recorded in log order.
+    pub(super) appending: Mutex<AppendQueue>,
+    /// Shared by scans of the loaded map, which a new map would interrupt. A standby renews it only between them.
+    pub(crate) scanning: RwLock<()>,
+    /// Wakes the serving thread, if there is one.
+    wake: OnceLock<Notify>,
+    /// Whether unfinished transactions still have to be resumed.
+    pub(super) is_left_over: AtomicBool,
+    /// The transactions to complete, if a standby knew them.
+    pub(super) prepared: Mutex<Option<Arc<PreparedTransactions>>>,
+    /// Whether open transactions are left to the first timeout check, which is all that needs them.
+    pub(super) defers_ongoing: AtomicBool,
+    /// The number of requests waiting for the lock.
+    asking: AtomicUsize,
+}
+
+pub(super) struct Inner {
+    pub(super) ids: TransactionalIds,
+    pub(super) waiting: AppendQueue,
+    /// In offset order.
+    pub(super) appended: VecDeque<Appended>,
+    /// The number of leading entries of `appended` whose requests timed out.
+    pub(super) late: usize,
+    /// Clients may have observed any record below this offset.
+    pub(super) acknowledged_to: Offset,
+    /// Responses that depend on loaded state.
+    pub(super) held: Vec<HeldAnswer>,
+    /// Transactions that wait for markers.
+    pub(super) completions: HashMap<usize, Completion>,
+    /// Transactions not yet returned by `take_decided`.
+    pub(super) decided: VecDeque<usize>,
+    pub(super) has_ended: bool,
+}
+
+/// A response that waits until the loaded records are replicated.
+pub(super) struct HeldAnswer {
+    pub(super) reply: Reply,
+    pub(super) answer: ProducerIdAndEpoch,
+    pub(super) at_ms: i64,
+}
+
+/// A record that is not acknowledged yet.
+pub(super) struct Appended {
+    pub(super) offset: Offset,
+    /// The batch's base offset: truncation removes whole batches.
+    pub(super) batch: Offset,
+    pub(super) at_ms: i64,
+    pub(super) record: AppendedRecord,
+}
+
+pub(super) enum AppendedRecord {
+    Change(Change),
+    Tombstone {
+        slot: usize,
+        expiry: Expiry,
+    },
+    /// A whole batch of tombstones for ids that are not decoded. Its offset is that of the last one.
+    Tombstones(BatchKey),
+}
+
+impl fmt::Debug for Shard {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Shard")
+            .field("log", self.log.topic_partition())
+            .field("leadership", &self.leadership)
+            .finish()
+    }
+}
+
+impl Shard {
+    /// Takes over a partition and resumes its unfinished transactions.
+    ///
+    /// `loaded` must be a load of `log`, with only appends since; those records are read here. The log may be compacted
+    /// afterwards: the loaded segments stay pinned, and use disk space until [`renew`](Self::renew).
+    ///
+    /// Cost: one read per open or prepared transaction and per appended record, or per id with [`IdleValues::Decoded`].
+    ///
+    /// # Errors
+    /// [`Error::Config`] if the load had failed, or any read error.
+    pub fn new(
+        log: Arc<Log>,
+        loaded: Arc<PartitionOutcome>,
+        leadership: Leadership,
+        producer_ids: Arc<dyn ProducerIds>,
+        now_ms: i64,
+    ) -> Result<Self, Error> {
+        let shard = Self::install(log, loaded, leadership, producer_ids, now_ms)?;
+        shard.take_over()?;
+        Ok(shard)
+    }
+
+    /// Like `new`, but leaves unfinished transactions to [`take_over`](Self::take_over). All ids can be served before
+    /// that.
+    pub(crate) fn install(
+        log: Arc<Log>,
+        loaded: Arc<PartitionOutcome>,
+        leadership: Leadership,
+        producer_ids: Arc<dyn ProducerIds>,
+        now_ms: i64,
+    ) -> Result<Self, Error> {
+        let (Some(_), Some(stats)) = (loaded.map(), loaded.stats()) else {
+            let reason = loaded.error().map_or_else(String::new, ToString::to_string);
+            return Err(Error::Config {
+                reason: format!("{} was not loaded: {reason}", log.topic_partition()),
+            });
+        };
+        let (loaded_to, elected_at) = (stats.log_end_offset, log.log_end_offset());
+        if elected_at < loaded_to {
+            let partition = log.topic_partition();
+            let reason = format!(
+                "{partition} was loaded up to {loaded_to}, but now ends at {elected_at}; load it again"
+            );
+            return Err(Error::Config { reason });
+        }
+        loaded.hold(log.snapshot().segments())?;
+        let mut ids = TransactionalIds::new(Arc::clone(&loaded), loaded_to);
+        if loaded_to < elected_at {
+            read_from(&log, loaded_to, |offset, id, metadata| match metadata {
+                Some(metadata) => _ = ids.set(id, Transaction::from(&metadata), offset),
+                None => ids.remove(id, offset),
+            })?;
+        }
+        if leadership.idle_values == IdleValues::Decoded {
+            ids.decode_all()?;
+        }
+        let inner = Inner {
+            ids,
+            waiting: AppendQueue::default(),
+            appended: VecDeque::new(),
+            late: 0,
+            acknowledged_to: elected_at,
+            held: Vec::new(),
+            completions: HashMap::new(),
+            decided: VecDeque::new(),
+            has_ended: false,
+        };
+        let shard = Self {
+            log,
+            leadership,
+            elected_at,
+            elected_ms: now_ms,
+            producer_ids,
+            inner: Mutex::new(inner),
+            appending: Mutex::default(),
+            scanning: RwLock::default(),
+            wake: OnceLock::new(),
+            is_left_over: AtomicBool::new(true),
+            prepared: Mutex::default(),
+            defers_ongoing: AtomicBool::new(false),
+            asking: AtomicUsize::new(0),
+        };
+        let mut inner = shard.inner.lock();
+        for slot in inner.ids.slots() {
+            shard.resume(&mut inner, slot, now_ms);
+        }
+        drop(inner);
+        Ok(shard)
+    }
+
+    /// Decodes an id of the loaded map.
+    pub(super) fn load(&self, inner: &mut Inner, entry: &TransactionEntry) -> Result<usize, Error> {
+        let slot = inner.ids.load(entry)?;
+        if let Some(batch) = inner.ids.expired.find(entry.offset())
+            && let Some(known) = inner.ids.get_mut(slot)
+            && let Some(expiry) = known.transaction.expire(&self.leadership.config, i64::MAX)
+        {
+            // Its tombstone is in flight.
+            inner.ids.expired.attach(batch, slot, expiry);
+        }
+        self.resume(inner, slot, self.elected_ms);
+        Ok(slot)
+    }
+
+    /// Starts completing a prepared transaction that was loaded, or whose final record was rejected.
+    pub(super) fn resume(&self, inner: &mut Inner, slot: usize, now_ms: i64) {
+        let begun = inner.ids.get_mut(slot).map(|known| known.transaction.begin_completion(now_ms));
+        if let Some(Ok(completion)) = begun {
+            self.begin_completion(inner, slot, completion, now_ms);
+            self.notify();
+        }
+    }
+
+    /// Yields the slots of the decoded ids in chunks, each with the lock held, until the shard resigns.
+    pub(super) fn chunks(&self) -> impl Iterator<Item = (MutexGuard<'_, Inner>, Range<usize>)> {
+        (0..).step_by(SLOTS_PER_CHUNK).map_while(|start| {
+            self.yield_to_requests();
+            let inner = self.inner.lock();
+            let slots = start..inner.ids.slots().end.min(start + SLOTS_PER_CHUNK);
+            (!inner.has_ended && !slots.is_empty()).then_some((inner, slots))
+        })
+    }
+
+    /// Locks for a request, ahead of background work.
+    fn lock_first(&self) -> MutexGuard<'_, Inner> {
+        self.inner.try_lock().unwrap_or_else(|| {
+            self.asking.fetch_add(1, Ordering::Relaxed);
+            let inner = (0..LOCK_SPINS).find_map(|_| {
+                std::hint::spin_loop();
+                self.inner.try_lock()
+            });
+            let inner = inner.unwrap_or_else(|| self.inner.lock());
+            self.asking.fetch_sub(1, Ordering::Relaxed);
+            inner
+        })
+    }
+
+    /// Lets waiting requests run. Without this, a scan would retake the lock before they wake up. It sleeps, because a
+    /// thread that only yields, or that the request wakes, may take the request's core for a whole time slice.
+    pub(super) fn yield_to_requests(&self) {
+        for _ in (0..YIELD_STEPS_MAX).take_while(|_| self.asking.load(Ordering::Relaxed) > 0) {
+            std::thread::sleep(YIELD_STEP);
+        }
+    }
+
+    /// The number of the partition.
+    pub fn partition(&self) -> i32 {
+        self.log.topic_partition().partition
+    }
+
+    /// The log of the partition.
+    pub fn log(&self) -> &Arc<Log> {
+        &self.log
+    }
+
+    /// Returns the epoch and settings.
+    pub fn leadership(&self) -> &Leadership {
+        &self.leadership
+    }
+
+    /// Whether it has [resigned](Self::resign).
+    pub fn has_resigned(&self) -> bool {
+        self.inner.lock().has_ended
+    }
+
+    /// Registers the notification for queued work.
+    pub(crate) fn set_wake(&self, wake: Notify) {
+        let _ = self.wake.set(wake);
+    }
+
+    pub(super) fn notify(&self) {
+        if let Some(wake) = self.wake.get() {
+            wake.notify();
+        }
+    }
+
+    // ---- requests ----
+
+    /// Handles InitProducerId. An id that is too long for a record key gets InvalidRequest.
+    pub fn init_producer_id(&self, id: &[u8], request: &InitProducerIdRequest, now_ms: i64, reply: Reply) {
+        let Leadership { config, transaction_version: server, .. } = &self.leadership;
+        let request = match InitProducerId::new(id, request, config) {
+            Ok(request) => request,
+            Err(error) => return reply(Err(error)),
+        };
+        let new = |fresh| Transaction::new(fresh, &request, now_ms);
+        self.request(id, Some(&new), now_ms, reply, |transaction, fresh| {
+            transaction.init_producer_id(&request, *server, fresh, now_ms)
+        });
+    }
+
+    /// Handles AddPartitionsToTxn, or AddOffsetsToTxn with a partition of the offsets topic.
+    pub fn add_partitions(
+        &self,
+        id: &[u8],
+        producer: ProducerIdAndEpoch,
+        partitions: &PartitionSet,
+        client: TransactionVersion,
+        now_ms: i64,
+        reply: Reply,
+    ) {
+        self.request(id, None, now_ms, reply, |transaction, _| {
+            transaction.add_partitions(producer, partitions, client, now_ms)
+        });
+    }
+
+    /// Handles EndTxn. Success means that the decision is final; markers are written later.
+    pub fn end_transaction(
+        &self,
+        id: &[u8],
+        producer: ProducerIdAndEpoch,
+        committed: bool,
+        client: TransactionVersion,
+        now_ms: i64,
+        reply: Reply,
+    ) {
+        self.request(id, None, now_ms, reply, |transaction, fresh| {
+            transaction.end(producer, committed, client, fresh, now_ms)
+        });
+    }
+
+    /// Handles AddPartitionsToTxn with `VerifyOnly`. Returns the partitions that are not in the open transaction, which
+    /// get TransactionAbortable.
+    ///
+    /// # Errors
+    /// For the whole request: InvalidProducerIdMapping, ProducerFenced, ConcurrentTransactions if the transaction is
+    /// completing, or CoordinatorLoadInProgress until the loaded records are replicated.
+    pub fn verify_partitions(
+        &self,
+        id: &[u8],
+        producer: ProducerIdAndEpoch,
+        partitions: &PartitionSet,
+    ) -> Result<PartitionSet, CoordinatorError> {
+        let missing = self.with_id(transactional_id(Some(id))?, |inner, slot| {
+            let known = known(slot.and_then(|slot| inner.ids.get(slot)))?;
+            known.transaction.verify_partitions(producer, partitions)
+        })??;
+        if self.log.high_watermark() < self.elected_at {
+            return Err(CoordinatorError::CoordinatorLoadInProgress);
+        }
+        Ok(missing)
+    }
+
+    /// Returns the acknowledged state of an id (DescribeTransactions), or `None` if it is unknown.
+    ///
+    /// # Errors
+    /// NotCoordinator after [`resign`](Self::resign); CoordinatorNotAvailable if the log cannot be read.
+    pub fn describe(&self, id: &[u8]) -> Result<Option<Transaction>, CoordinatorError> {
+        let transaction = |known: &DecodedId| known.transaction.clone();
+        let transaction =
+            self.with_id(transactional_id(Some(id))?, |inner, slot| inner.ids.get(slot?).map(transaction))?;
+        Ok(transaction.filter(|transaction| transaction.state() != Dead))
+    }
+
+    /// Aborts timed-out transactions and returns their number. Also retries final records that the log rejected.
+    pub fn abort_timed_out(&self, now_ms: i64) -> usize {
+        if self.defers_ongoing.swap(false, Ordering::Relaxed)
+            && self.resume_loaded(|state| state == Ongoing).is_err()
+        {
+            // The state manager tries again, and refuses the partition if that fails.
+            self.is_left_over.store(true, Ordering::Relaxed);
+        }
+        let server = self.leadership.transaction_version;
+        let is_due = |inner: &Inner, slot| {
+            inner.ids.get(slot).is_some_and(|known| known.transaction.is_timed_out(now_ms))
+        };
+        let mut begun = 0;
+        for (mut inner, slots) in self.chunks() {
+            let mut replies = Replies::default();
+            for slot in slots {
+                self.resume(&mut inner, slot, now_ms);
+                if is_due(&inner, slot) {
+                    let decide =
+                        |transaction: &mut Transaction, fresh| transaction.abort(server, fresh, now_ms);
+                    begun += usize::from(self.step(&mut inner, slot, decide, now_ms, None, &mut replies));
+                }
+            }
+            drop(inner);
+            replies.send();
+        }
+        if begun > 0 {
+            tracing::info!(partition = self.partition(), count = begun, "aborting timed-out transactions");
+        }
+        begun
+    }
+
+    /// Calls `act` with the slot of an id. The lock is released while the log is read.
+    pub(super) fn with_id<T>(
+        &self,
+        id: &[u8],
+        act: impl FnOnce(&mut Inner, Option<usize>) -> T,
+    ) -> Result<T, CoordinatorError> {
+        let mut inner = self.lock_first();
+        loop {
+            if inner.has_ended {
+                return Err(CoordinatorError::NotCoordinator);
+            }
+            let look_up = match inner.ids.find(id) {
+                Ok(slot) => return Ok(act(&mut inner, slot)),
+                Err(look_up) => look_up,
+            };
+            drop(inner);
+            let found = look_up.find(id).map_err(|_| CoordinatorError::CoordinatorNotAvailable)?;
+            inner = self.lock_first();
+            // Another request may have decoded and changed the id.
+            if inner.has_ended || !inner.ids.is_current(&look_up) || inner.ids.find(id).is_ok() {
+                continue;
+            }
+            let found = found.filter(|entry| !inner.ids.expired.is_deleted(entry.offset()));
+            let slot = found.map(|entry| self.load(&mut inner, &entry)).transpose();
+            let slot = slot.map_err(|_| CoordinatorError::CoordinatorNotAvailable)?;
+            return Ok(act(&mut inner, slot));
+        }
+    }
+
+    fn request(
+        &self,
+        id: &[u8],
+        new: Option<&dyn Fn(ProducerId) -> Transaction>,
+        now_ms: i64,
+        reply: Reply,
+        decide: impl FnMut(&mut Transaction, Option<ProducerId>) -> Result<Step, CoordinatorError>,
+    ) {
+        let (mut reply, mut replies) = (Some(reply), Replies::default());
+        let done = transactional_id(Some(id)).and_then(|id| {
+            self.with_id(id, |inner, slot| {
+                let slot = match (slot, new) {
+                    // Neither its record nor its tombstone could be written, so it would leak.
+                    (None, Some(_)) if canonical(id).len() > STRING_BYTES_MAX => {
+                        return Err(CoordinatorError::InvalidRequest);
+                    }
+                    (None, Some(new)) => {
+                        let fresh = self.producer_ids.next();
+                        let fresh = fresh.ok_or(CoordinatorError::CoordinatorLoadInProgress)?;
+                        inner.ids.set(id, new(fresh), Offset(-1))
+                    }
+                    (slot, _) => known(slot)?,
+                };
+                self.step(inner, slot, decide, now_ms, reply.take(), &mut replies);
+                Ok(())
+            })?
+        });
+        if let Err(error) = done {
+            replies.push(reply, Err(error));
+        }
+        replies.send();
+    }
+
+    /// Runs a state machine step, and returns whether it queued a record.
+    fn step(
+        &self,
+        inner: &mut Inner,
+        slot: usize,
+        mut decide: impl FnMut(&mut Transaction, Option<ProducerId>) -> Result<Step, CoordinatorError>,
+        now_ms: i64,
+        reply: Option<Reply>,
+        replies: &mut Replies,
+    ) -> bool {
+        let Some(DecodedId { transaction, .. }) = inner.ids.get_mut(slot) else { return false };
+        let mut step = decide(transaction, None);
+        if let Ok(Step::AllocateProducerId) = step {
+            step = match self.producer_ids.next() {
+                Some(fresh) => decide(transaction, Some(fresh)),
+                None => Err(CoordinatorError::CoordinatorLoadInProgress),
+            };
+        }
+        match step {
+            Ok(Step::Append(transit)) => {
+                let change = Change { slot, transit, reply };
+                return self.enqueue(inner, change, now_ms, replies);
+            }
+            // The response depends on a record that may still be lost.
+            Ok(Step::Answer(answer)) if self.log.high_watermark() < self.elected_at => {
+                inner.held.extend(reply.map(|reply| HeldAnswer { reply, answer, at_ms: now_ms }));
+            }
+            Ok(Step::Answer(answer)) => replies.push(reply, Ok(answer)),
+            Ok(Step::AllocateProducerId) => {
+                replies.push(reply, Err(CoordinatorError::CoordinatorLoadInProgress))
+            }
+            Err(error) => replies.push(reply, Err(error)),
+        }
+        false
+    }
+
+    /// Returns the number of ids decoded in memory.
+    pub fn decoded(&self) -> usize {
+        self.inner.lock().ids.decoded()
+    }
+
+    /// Returns the memory used by the map of idle ids, in bytes. [Decoded](Self::decoded) ids are not included.
+    pub fn map_bytes(&self) -> usize {
+        self.inner.lock().ids.loaded().and_then(|loaded| loaded.map()).map_or(0, |map| map.bytes())
+    }
+
+    /// Returns the number of ids deleted since the last load or [`renew`](Self::renew). They use memory until the next
+    /// one.
+    pub fn removed(&self) -> usize {
+        self.inner.lock().ids.removed()
+    }
+
+    /// Adopts a newer load of the same log and evicts idle decoded ids, concurrently with requests. The log must have
+    /// had only appends since that load started. Ids changed within `transaction.max.timeout.ms` stay decoded, because
+    /// retries need state that records do not store.
+    ///
+    /// Returns `false` with [`IdleValues::Decoded`], or while some of the loaded records are unacknowledged.
+    pub fn renew(&self, loaded: &Arc<PartitionOutcome>, now_ms: i64) -> bool {
+        let Some(stats) = loaded.stats().filter(|_| self.leadership.idle_values == IdleValues::InLog) else {
+            return false;
+        };
+        if !self.has_acknowledged(loaded) || loaded.hold(self.log.snapshot().segments()).is_err() {
+            return false;
+        }
+        let since = now_ms.saturating_sub(self.leadership.config.transaction_timeout_ms_max.into());
+        let is_idle = |transaction: &Transaction| {
+            transaction.pending_state().is_none()
+                && is_valid_transition(transaction.state(), Dead)
+                && transaction.last_update_timestamp_ms() < since
+        };
+        let outdated = self.inner.lock().ids.renew(Arc::clone(loaded), stats.log_end_offset);
+        // Unmapping it is too slow to do under the lock.
+        drop(outdated);
+        while self.inner.lock().ids.prune_removed(DELETIONS_PER_CHUNK) {
+            self.yield_to_requests();
+        }
+        self.chunks().for_each(|(mut inner, slots)| inner.ids.evict(slots, is_idle));
+        true
+    }
+
+    /// The offset after the last record of the map of idle ids, if there is one.
+    pub(crate) fn loaded_to(&self) -> Option<Offset> {
+        self.inner.lock().ids.loaded_to()
+    }
+
+    /// Whether all loaded records are acknowledged.
+    pub(crate) fn has_acknowledged(&self, loaded: &PartitionOutcome) -> bool {
+        loaded.stats().is_some_and(|stats| stats.log_end_offset <= self.inner.lock().acknowledged_to)
+    }
+
+    /// Rejects new requests. The caller must then call [`resign`](Self::resign) to fail the pending ones.
+    pub(crate) fn end(&self) {
+        self.inner.lock().has_ended = true;
+    }
+
+    /// Gives up leadership. Pending and later requests get NotCoordinator. Nothing is appended after this returns.
+    pub fn resign(&self) {
+        self.end();
+        // Wait for an append in progress, so that its requests are failed too.
+        let appending = self.appending.lock();
+        let (mut inner, mut replies) = (self.inner.lock(), Replies::default());
+        let Inner { waiting, appended, held, .. } = &mut *inner;
+        let appended = appended.drain(..).filter_map(|appended| match appended.record {
+            AppendedRecord::Change(change) => Some(change),
+            AppendedRecord::Tombstone { .. } | AppendedRecord::Tombstones(_) => None,
+        });
+        let changes = waiting.drain().chain(appended);
+        let waiting = changes.filter_map(|change| change.reply).chain(held.drain(..).map(|held| held.reply));
+        waiting.for_each(|reply| replies.push(Some(reply), Err(CoordinatorError::NotCoordinator)));
+        drop((inner, appending));
+        replies.send();
+    }
+}
+
+impl Inner {
+    /// Returns the base offset of the unacknowledged batch that contains `offset`, or else `offset`.
+    pub(super) fn batch_of(&self, offset: Offset) -> Offset {
+        let slot = self.appended.partition_point(|appended| appended.offset < offset);
+        let appended = self.appended.get(slot).filter(|appended| appended.batch <= offset);
+        appended.map_or(offset, |appended| appended.batch)
+    }
+
+    /// Rolls back a change whose append failed, or returns it if it must be retried.
+    pub(super) fn fail(
+        &mut self,
+        change: Change,
+        failure: AppendFailure,
+        replies: &mut Replies,
+    ) -> Option<Change> {
+        let known = self.ids.get_mut(change.slot)?;
+        let error = known.transaction.fail(&change.transit, failure);
+        if known.transaction.pending_state().is_some() {
+            return Some(change);
+        }
+        replies.push(change.reply, Err(error));
+        None
+    }
+}

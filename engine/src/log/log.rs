@@ -1,0 +1,678 @@
+//! The writable log of one partition (Kafka's UnifiedLog and LocalLog).
+
+use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use super::compaction_gate::CompactionGate;
+use super::config::LogConfig;
+use super::core::{Core, LogOwner, View};
+use super::epochs::LeaderEpochFileCache;
+use super::offsets::LogOffsets;
+use super::recovery::producer_state::{Extent, check_transaction_indexes, producers_at};
+use super::recovery::recovery_checkpoint::{CheckpointFile, RecoveryCheckpoint};
+use super::state_files::remove_snapshot;
+use super::writer::{SEGMENT_DESCRIPTORS, Writer, jitter, load_indexes, segment_config};
+use crate::batch::Limits;
+use crate::durability::{Durability, SyncTarget, Syncer};
+use crate::error::Error;
+use crate::io::Storage;
+use crate::producer_state::{OngoingTransaction, ProducerRejection, ProducerStateManager, VerificationGuard};
+use crate::segment::{Segment, SegmentConfig, SegmentWriter};
+use crate::types::{Offset, ProducerId, TopicPartition};
+
+/// One partition's log, shared by all threads that use it.
+///
+/// Writes are serialized by a lock. Reads do not take that lock and are zero-copy: they use an immutable list of
+/// segments and return bytes of mapped files.
+///
+/// After a failed write or sync, the log rejects changes with [`Error::Poisoned`] until it is reopened, but stays
+/// readable. An operation that fails only because a file cannot be opened, as with EMFILE, can be retried unless it
+/// was already half done; see [`is_poisoned`](Self::is_poisoned). [`set_durability`](Self::set_durability) sets the
+/// guarantee that an append gives.
+#[derive(Debug)]
+pub struct Log {
+    pub(super) core: Arc<Core>,
+    pub(super) writer: Mutex<Writer>,
+    pub(crate) compaction: CompactionGate,
+}
+
+impl Log {
+    // ---- durability ----
+
+    /// Sets the durability of future appends. Switching to a synced mode first syncs the log. With a syncer, rolled
+    /// segments are [flushed](Self::flush) in the background in any mode, which advances the recovery point and
+    /// shortens crash recovery.
+    ///
+    /// # Errors
+    /// [`Error::Config`] for [`Durability::Group`] without a syncer; [`Error::Io`]; [`Error::Poisoned`]
+    pub fn set_durability(&self, durability: Durability, syncer: Option<Arc<Syncer>>) -> Result<(), Error> {
+        if matches!(durability, Durability::Group(_)) && syncer.is_none() {
+            return Err(Error::Config {
+                reason: "Durability::Group needs a Syncer; pass one to set_durability".to_owned(),
+            });
+        }
+        let before = self.change(|_| {
+            // Otherwise tickets from the previous mode might never complete.
+            if durability.is_synced() || self.core.durability().is_synced() {
+                self.core.sync_to(self.log_end_offset())?;
+            }
+            Ok::<_, Error>(self.core.set_durability(durability, syncer))
+        })?;
+        drop(before);
+        Ok(())
+    }
+
+    /// Sets whether appends of up to 16 KiB share one write, in the `Group` and `OnFlush` modes. Default false.
+    ///
+    /// They then wait in a buffer of at most 1 MiB until the next sync or read. A completed ticket guarantees the same as
+    /// without coalescing. However, a process crash can lose appends whose tickets are pending, and a failed write, as on
+    /// a full disk, fails all pending tickets instead of one append.
+    pub fn set_write_coalescing(&self, is_on: bool) {
+        self.lock().coalesces = is_on;
+    }
+
+    /// The durability mode.
+    pub fn durability(&self) -> Durability {
+        self.core.durability()
+    }
+
+    /// All batches below this offset survive a power loss. It never exceeds the log end offset.
+    pub fn durable_offset(&self) -> Offset {
+        self.core.durable_offset()
+    }
+
+    /// Syncs all batches and completes their tickets, usually with one `fdatasync`. Unlike [`flush`](Self::flush), it
+    /// neither syncs the indexes nor advances the recovery point. Appends can run concurrently.
+    ///
+    /// # Errors
+    /// [`Error::Io`], which poisons the log if a sync failed; [`Error::Poisoned`].
+    pub fn sync(&self) -> Result<(), Error> {
+        let synced = self.core.sync_to(self.log_end_offset());
+        self.core.notify();
+        synced
+    }
+
+    /// Starts writing dirty pages without waiting. Call it on several logs before [syncing](Self::sync) them.
+    pub fn start_writeback(&self) {
+        SyncTarget::start_writeback(&*self.core);
+    }
+
+    /// Sets the keeper of this log's checkpoints. Only the first call has an effect. Without an owner, the caller
+    /// must lower any stored recovery point after a truncation.
+    #[doc(hidden)]
+    pub fn set_owner(&self, owner: Arc<dyn LogOwner>) {
+        self.core.owner.lock().get_or_insert(owner);
+    }
+
+    /// Which partition it is.
+    pub fn topic_partition(&self) -> &TopicPartition {
+        &self.core.topic_partition
+    }
+
+    /// The storage that holds the log.
+    pub fn storage(&self) -> Arc<dyn Storage> {
+        Arc::clone(&self.core.storage)
+    }
+
+    /// The partition directory.
+    pub fn directory(&self) -> PathBuf {
+        self.core.view.load().directory.clone()
+    }
+
+    /// How many `fdatasync`s appends have taken since the log was opened.
+    pub fn syncs(&self) -> u64 {
+        self.core.syncs.load(Ordering::Relaxed)
+    }
+
+    /// The offset that the next record gets.
+    pub fn log_end_offset(&self) -> Offset {
+        self.core.log_end_offset()
+    }
+
+    /// The smallest offset that may be read.
+    pub fn log_start_offset(&self) -> Offset {
+        self.offsets().log_start_offset
+    }
+
+    /// Records below it are known to be replicated, and may be read by consumers.
+    pub fn high_watermark(&self) -> Offset {
+        self.offsets().high_watermark
+    }
+
+    /// The limit for [`ReadCommitted`](crate::producer_state::Isolation::ReadCommitted) readers: every transaction
+    /// below it is decided, and its marker is replicated. It is between the log start offset and the high watermark.
+    pub fn last_stable_offset(&self) -> Offset {
+        self.offsets().last_stable_offset
+    }
+
+    /// The open transactions, by ascending first offset.
+    pub fn ongoing_transactions(&self) -> Vec<OngoingTransaction> {
+        self.lock().producers.ongoing_transactions().collect()
+    }
+
+    /// All batches and index entries below this offset are durable.
+    pub fn recovery_point(&self) -> Offset {
+        self.core.recovery_point()
+    }
+
+    /// The total size of the segments in bytes.
+    pub fn size(&self) -> u64 {
+        self.core.view.load().segments.iter().map(|segment| segment.size()).sum()
+    }
+
+    /// The number of segments.
+    pub fn segments_count(&self) -> usize {
+        self.core.view.load().segments.len()
+    }
+
+    /// Base offsets of the segments, ascending.
+    pub fn segment_base_offsets(&self) -> Vec<Offset> {
+        self.core.view.load().segments.iter().map(|segment| segment.base_offset()).collect()
+    }
+
+    /// Whether the log rejects changes because a write or sync failed.
+    pub fn is_poisoned(&self) -> bool {
+        self.core.is_poisoned()
+    }
+
+    /// A copy of the leader epochs.
+    pub fn leader_epochs(&self) -> LeaderEpochFileCache {
+        self.lock().epochs.clone()
+    }
+
+    /// A copy of the producer state.
+    pub fn producer_state(&self) -> ProducerStateManager {
+        self.lock().producers.clone()
+    }
+
+    /// Removes producers and verifications that have been idle for `producer.id.expiration.ms`, and returns the
+    /// number of producers. Call it about every ten minutes.
+    pub fn remove_expired_producers(&self, now_ms: i64) -> usize {
+        self.lock().producers.remove_expired(now_ms)
+    }
+
+    /// Sets whether a client batch that starts a transaction needs a verification guard
+    /// (`transaction.partition.verification.enable`). Default false.
+    pub fn set_transaction_verification(&self, is_on: bool) {
+        self.lock().producers.set_transaction_verification(is_on);
+    }
+
+    /// Starts verifying a client's transaction (`maybeStartTransactionVerification`). Returns the guard to pass with
+    /// the first batch once the coordinator has confirmed, or `None` if a transaction of this epoch is already
+    /// ongoing.
+    ///
+    /// # Errors
+    /// [`ProducerRejection::InvalidProducerEpoch`]
+    pub fn start_verification(
+        &self,
+        producer_id: ProducerId,
+        sequence: i32,
+        producer_epoch: i16,
+        supports_epoch_bump: bool,
+        now_ms: i64,
+    ) -> Result<Option<VerificationGuard>, ProducerRejection> {
+        let producers = &mut self.lock().producers;
+        producers.start_verification(producer_id, sequence, producer_epoch, supports_epoch_bump, now_ms)
+    }
+
+    /// Checks the transaction indexes against the batch headers, starting with the segment that holds `from`. Returns
+    /// the base offsets of segments with missing or wrong entries, and corrects those for readers. Entries for
+    /// records that the cleaner removed are allowed. The active segment's index file is rewritten; the others stay as
+    /// they are until their segments are recovered.
+    ///
+    /// Use it on logs that were written or copied by other tools: a missing index makes aborted records appear
+    /// committed.
+    ///
+    /// # Errors
+    /// [`Error::Io`]; [`Error::Corrupt`] if a batch cannot be read
+    pub fn check_transaction_indexes(&self, from: Offset) -> Result<Vec<Offset>, Error> {
+        let mut writer = self.lock();
+        let view = self.core.view.load_full();
+        let first = view.segments.partition_point(|segment| segment.base_offset() <= from).saturating_sub(1);
+        let (before, segments) = view.segments.split_at(first);
+        let end = segments.first().map_or(Offset(0), |segment| segment.base_offset());
+        let mut producers = ProducerStateManager::new(writer.config.producer_id_expiration_ms);
+        let log_start = self.log_start_offset();
+        let extent = Extent { log_start, end, snapshot_max: end };
+        producers_at(&*self.core.storage, &writer.directory, &mut producers, before, extent, 0)?;
+        let mut active = writer.active.as_mut().filter(|_| !self.core.is_poisoned());
+        check_transaction_indexes(&mut producers, segments, log_start, |segment, entries| match &mut active {
+            Some(active) if Arc::ptr_eq(active.segment(), segment) => active.replace_aborted(entries),
+            _ => {
+                segment.set_transactions(entries);
+                Ok(())
+            }
+        })
+    }
+
+    /// The settings.
+    pub fn config(&self) -> LogConfig {
+        self.lock().config.clone()
+    }
+
+    /// Returns the decompression limit (`max.decompressed.message.bytes`).
+    pub fn limits(&self) -> Limits {
+        Limits { decompressed_bytes_max: self.core.decompressed_bytes_max.load(Ordering::Relaxed) }
+    }
+
+    /// Sets the decompression limit (`max.decompressed.message.bytes`) for leader appends, [`records`](Self::records),
+    /// compaction and coordinator elections. It is not persisted: set it again after reopening the log.
+    pub fn set_limits(&self, limits: Limits) {
+        let mut writer = self.lock();
+        writer.validator = super::validate::LogValidator::with_limits(limits.clone());
+        self.core.decompressed_bytes_max.store(limits.decompressed_bytes_max, Ordering::Relaxed);
+    }
+
+    /// Changes the settings, starting with the next append. The index capacity of the active segment is unchanged.
+    ///
+    /// # Errors
+    /// [`ConfigError`](super::config::ConfigError) for one that is out of range; nothing changes then.
+    pub fn set_config(&self, config: LogConfig) -> Result<(), super::config::ConfigError> {
+        config.check()?;
+        let mut writer = self.lock();
+        if let Some(active) = &mut writer.active {
+            let jitter = active.config().segment_jitter_ms;
+            active.set_config(segment_config(&config, jitter));
+        }
+        writer.config = config;
+        Ok(())
+    }
+
+    pub(super) fn lock(&self) -> MutexGuard<'_, Writer> {
+        // The standard mutex is used for its poisoning: a panic may have left a change half done.
+        self.writer.lock().unwrap_or_else(|poisoned| {
+            self.core.poison("a thread panicked while it changed the log");
+            PoisonError::into_inner(poisoned)
+        })
+    }
+
+    /// Fails if the log is poisoned or closed.
+    pub(super) fn check_writable(&self, writer: &Writer) -> Result<(), Error> {
+        self.core.check()?;
+        match writer.active {
+            Some(_) => Ok(()),
+            None => Err(Error::Closed { partition: self.core.topic_partition.clone() }),
+        }
+    }
+
+    /// Runs a change under the writer lock. A storage failure poisons the log unless it is transient.
+    pub(super) fn change<T, E: Failure>(
+        &self,
+        change: impl FnOnce(&mut Writer) -> Result<T, E>,
+    ) -> Result<T, E> {
+        let mut writer = self.lock();
+        self.check_writable(&writer)?;
+        let result = change(&mut writer);
+        if let Some(error) = result.as_ref().err().and_then(Failure::of_storage) {
+            // Changes that a transient error leaves half done have poisoned the log themselves.
+            if writer.active.is_some() {
+                self.core.fail_unless_transient(error)
+            } else {
+                self.core.fail(error)
+            }
+        }
+        drop(writer);
+        self.core.notify();
+        result
+    }
+
+    /// Publishes new offsets and recomputes the last stable offset.
+    pub(super) fn change_offsets(&self, writer: &Writer, change: impl FnOnce(&mut LogOffsets)) {
+        let mut offsets = self.offsets();
+        change(&mut offsets);
+        let LogOffsets { log_start_offset, high_watermark, .. } = offsets;
+        offsets.last_stable_offset = writer.producers.last_stable_offset(high_watermark, log_start_offset);
+        self.core.offsets.write(offsets);
+    }
+
+    /// Publishes a new segment list to readers.
+    pub(super) fn publish(&self, writer: &Writer, segments: Vec<Arc<Segment>>) {
+        self.core.view.store(Arc::new(View { directory: writer.directory.clone(), segments }));
+    }
+
+    /// Renames the partition directory ahead of its deletion, and closes the log without flushing.
+    ///
+    /// # Errors
+    /// [`Error::Io`]
+    pub fn rename_directory(&self, to: &Path) -> Result<(), Error> {
+        self.compaction.close();
+        let mut writer = self.lock();
+        // Waits for a recovery checkpoint, which is written under the old name.
+        drop(self.core.hold_syncs());
+        self.core.view.load().segments.iter().for_each(|segment| load_indexes(segment));
+        self.core
+            .storage
+            .rename(&writer.directory, to)
+            .inspect_err(|_| self.compaction.reopen())
+            .map_err(Error::io("rename", &writer.directory))?;
+        writer.active = None;
+        // Remaining handles to this log must not keep the log directory locked.
+        self.core.owner.lock().take();
+        self.core.end();
+        writer.directory = to.to_path_buf();
+        let segments = self.core.view.load().segments.clone();
+        for segment in segments.iter().chain(writer.deleted.iter().map(|(segment, _)| segment)) {
+            segment.set_directory(to);
+        }
+        self.publish(&writer, segments);
+        drop(writer);
+        self.core.notify();
+        Ok(())
+    }
+
+    // ---- high watermark and log start ----
+
+    /// Sets and returns the high watermark (`updateHighWatermark`). It is clamped between the log start offset and
+    /// the log end offset, or [`durable_offset`](Self::durable_offset) in the synced modes.
+    ///
+    /// # Errors
+    /// [`Error::NegativeOffset`]
+    pub fn update_high_watermark(&self, offset: Offset) -> Result<Offset, Error> {
+        check_offset(offset)?;
+        let mut writer = self.lock();
+        let offset = offset.max(self.log_start_offset()).min(self.core.visible(self.log_end_offset()));
+        self.store_high_watermark(&mut writer, offset);
+        Ok(offset)
+    }
+
+    /// Raises the high watermark as a leader does, and returns the old value if it changed
+    /// (`maybeIncrementHighWatermark`). In the synced modes it is limited to
+    /// [`durable_offset`](Self::durable_offset).
+    ///
+    /// # Errors
+    /// [`Error::NegativeOffset`], and [`Error::OffsetOutOfRange`] above the log end.
+    pub fn increment_high_watermark(&self, offset: Offset) -> Result<Option<Offset>, Error> {
+        check_offset(offset)?;
+        let mut writer = self.lock();
+        if offset > self.log_end_offset() {
+            return Err(self.out_of_range(offset));
+        }
+        let (before, offset) = (self.high_watermark(), self.core.visible(offset));
+        if offset <= before {
+            return Ok(None);
+        }
+        self.store_high_watermark(&mut writer, offset);
+        Ok(Some(before))
+    }
+
+    pub(super) fn store_high_watermark(&self, writer: &mut Writer, offset: Offset) {
+        writer.producers.on_high_watermark_updated(offset);
+        self.change_offsets(writer, |offsets| offsets.high_watermark = offset);
+    }
+
+    pub(super) fn out_of_range(&self, offset: Offset) -> Error {
+        Error::OffsetOutOfRange {
+            partition: self.core.topic_partition.clone(),
+            offset,
+            log_start: self.log_start_offset(),
+            log_end: self.log_end_offset(),
+        }
+    }
+
+    /// Raises the log start offset and returns whether it changed (`maybeIncrementLogStartOffset`). Earlier records
+    /// become unreadable, and [`delete_old_segments`](Self::delete_old_segments) deletes their segments. The new
+    /// offset is persisted by the log directory's checkpoint, not by this call.
+    ///
+    /// # Errors
+    /// [`Error::OffsetOutOfRange`] above the high watermark; [`Error::Io`], where leader epochs cannot be written.
+    pub fn increment_log_start_offset(&self, offset: Offset) -> Result<bool, Error> {
+        self.change(|writer| {
+            if offset > self.high_watermark() {
+                return Err(self.out_of_range(offset));
+            }
+            self.raise_log_start(writer, offset)
+        })
+    }
+
+    pub(super) fn raise_log_start(&self, writer: &mut Writer, offset: Offset) -> Result<bool, Error> {
+        if offset <= self.log_start_offset() {
+            return Ok(false);
+        }
+        writer.producers.on_log_start_raised(offset);
+        self.change_offsets(writer, |offsets| {
+            offsets.log_start_offset = offset;
+            offsets.high_watermark = offsets.high_watermark.max(offset);
+        });
+        if writer.epochs.truncate_from_start(offset) {
+            writer.write_epochs(&*self.core.storage)?;
+        }
+        Ok(true)
+    }
+
+    /// Removes files that were renamed to `.deleted` at least `file.delete.delay.ms` ago, and returns the number of
+    /// segments. Regions of those files stay valid.
+    ///
+    /// # Errors
+    /// [`Error::Io`]: the first failure. Every segment was tried, and those that are left are tried again the next time.
+    pub fn remove_deleted(&self, now_ms: i64) -> Result<usize, Error> {
+        let mut writer = self.lock();
+        // Setting the clock back must not extend the delay.
+        let latest_ms = now_ms.saturating_add(writer.config.file_delete_delay_ms);
+        let (count, mut result) = (writer.deleted.len(), Ok(()));
+        writer.deleted.retain_mut(|(segment, due_ms)| {
+            *due_ms = latest_ms.min(*due_ms);
+            let removed = if *due_ms <= now_ms { segment.delete() } else { return true };
+            let is_left = removed.is_err();
+            result = std::mem::replace(&mut result, Ok(())).and(removed);
+            is_left
+        });
+        result.map(|()| count - writer.deleted.len())
+    }
+
+    // ---- rolling, flushing, closing ----
+
+    /// Starts a new segment at the log end offset unless the active one is empty, and returns whether it did.
+    ///
+    /// # Errors
+    /// [`Error::Io`]
+    pub fn roll(&self, now_ms: i64) -> Result<bool, Error> {
+        self.change(|writer| {
+            if writer.active().size() == 0 {
+                return Ok(false);
+            }
+            self.roll_at(writer, self.log_end_offset(), now_ms)?;
+            Ok(true)
+        })
+    }
+
+    pub(super) fn roll_at(&self, writer: &mut Writer, base_offset: Offset, now_ms: i64) -> Result<(), Error> {
+        let newest_snapshot = writer.newest_snapshot;
+        let rolled = self.start_segment(writer, base_offset, now_ms);
+        if let Some(active) = &writer.active
+            && rolled.as_ref().is_err_and(Error::is_transient)
+        {
+            // The old segment stays active.
+            active.unseal()?;
+            writer.producers.set_map_end_offset(self.log_end_offset());
+            writer.newest_snapshot = newest_snapshot;
+            if base_offset > self.log_end_offset() {
+                remove_snapshot(&*self.core.storage, &writer.directory, base_offset)?;
+            }
+        }
+        rolled
+    }
+
+    fn start_segment(&self, writer: &mut Writer, base_offset: Offset, now_ms: i64) -> Result<(), Error> {
+        let mut segments = self.core.view.load().segments.clone();
+        let config = writer.active().config().clone();
+        let active = writer.active();
+        if active.base_offset() == base_offset {
+            // The active segment is empty, and its indexes have no capacity.
+            let empty = Arc::clone(active.segment());
+            writer.active = None;
+            segments.pop();
+            writer.delete_segments(&*self.core.storage, &[empty], now_ms)?;
+        } else {
+            let sealed = active.seal_in_place()?;
+            if self.core.recovery_point() >= base_offset {
+                // Recovery will skip this segment, so its closing index entries must be durable.
+                let syncing = self.core.hold_syncs();
+                sealed.flush()?;
+                let view = self.core.view.load();
+                self.core.note_aborts(&syncing, &view, sealed.base_offset(), view.segments.len())?;
+            } else if self.core.is_synced() || self.core.durable_offset() >= base_offset {
+                // If the new segment became durable before this one, a power loss could leave a gap.
+                let _syncing = self.core.hold_syncs();
+                sealed.sync()?;
+            }
+            writer.producers.set_map_end_offset(base_offset);
+            writer.take_snapshot(&*self.core.storage)?;
+        }
+        let config = SegmentConfig { segment_jitter_ms: jitter(writer.config.segment_jitter_ms), ..config };
+        let active = SegmentWriter::create(
+            Arc::clone(&self.core.storage),
+            &writer.directory,
+            base_offset,
+            config,
+            now_ms,
+        )?;
+        segments.push(Arc::clone(active.segment()));
+        writer.active = Some(active);
+        writer.is_directory_dirty.store(true, Ordering::Release);
+        self.publish(writer, segments);
+        self.core.rolled();
+        Ok(())
+    }
+
+    /// Syncs the batches and indexes below `offset`, and advances the recovery point to it. Appends can run
+    /// concurrently.
+    ///
+    /// # Errors
+    /// [`Error::Io`], which poisons the log if a sync failed; [`Error::Poisoned`].
+    pub fn flush(&self, offset: Offset) -> Result<(), Error> {
+        self.core.check()?;
+        let syncing = self.core.hold_syncs();
+        let flushed = self.core.flush_held(&syncing, offset);
+        drop(syncing);
+        self.core.notify();
+        flushed
+    }
+
+    /// Flushes the log and records its end and producer state, so that
+    /// [`LogRoot::open_resuming`](crate::log_dir::LogRoot::open_resuming) scans only later batches after a crash. Does
+    /// nothing, and returns false, unless the active segment has grown by `min_bytes` since the last checkpoint.
+    ///
+    /// Cost: up to seven syncs, which delay tickets, and 46 bytes per producer. Appends can run concurrently.
+    ///
+    /// # Errors
+    /// As [`flush`](Self::flush), and [`Error::Closed`]. Failing to write the checkpoint file does not poison the log.
+    pub fn checkpoint_recovery(&self, min_bytes: u64) -> Result<bool, Error> {
+        let mut writer = self.lock();
+        self.check_writable(&writer)?;
+        let segment = Arc::clone(writer.active().segment());
+        let covered = match writer.recovery_checkpoint {
+            CheckpointFile::At(point) if point.base_offset == segment.base_offset() => point.position.into(),
+            _ => 0,
+        };
+        if writer.active().size().saturating_sub(covered) < min_bytes.max(1) {
+            return Ok(false);
+        }
+        let checkpoint = RecoveryCheckpoint::new(segment.resume_point()?, &writer.producers);
+        segment.write_buffered()?;
+        writer.recovery_checkpoint = CheckpointFile::At(checkpoint.point);
+        // Keeps truncations out until the file is written.
+        let syncing = self.core.hold_syncs();
+        drop(writer);
+        let flushed = self.core.check().and_then(|()| match checkpoint.point.next_offset {
+            end if end > self.recovery_point() => self.core.flush_held(&syncing, end),
+            // A resumed recovery leaves its index entries unflushed.
+            _ => segment.flush().inspect_err(|error| self.core.fail_unless_transient(error)),
+        });
+        let written = flushed.and_then(|()| checkpoint.write(&*self.core.storage, &self.directory()));
+        drop((segment, syncing));
+        self.core.notify();
+        written.map(|()| true).inspect_err(|_| self.lock().recovery_checkpoint = CheckpointFile::Unchecked)
+    }
+
+    /// Flushes the log, trims the index files and writes a producer snapshot. The log stays readable. A second call
+    /// does nothing.
+    ///
+    /// # Errors
+    /// [`Error::Io`] or [`Error::Poisoned`]. The caller must then not write the clean shutdown marker.
+    pub fn close(&self) -> Result<(), Error> {
+        let result = self.change(|writer| {
+            let end = self.log_end_offset();
+            let syncing = self.core.hold_syncs();
+            self.core.check_descriptors(SEGMENT_DESCRIPTORS)?;
+            if writer.are_epochs_dirty {
+                writer.write_epochs(&*self.core.storage)?;
+            }
+            self.core.flush_held(&syncing, end)?;
+            if let Some(active) = writer.active.take() {
+                let last = active.close()?;
+                let view = self.core.view.load();
+                self.core.note_aborts(&syncing, &view, last.base_offset(), view.segments.len())?;
+            }
+            writer.producers.set_map_end_offset(end);
+            writer.take_snapshot(&*self.core.storage)?;
+            let directory = &writer.directory;
+            self.core.storage.sync_directory(directory).map_err(Error::sync(directory))?;
+            self.core.closed(&syncing, end);
+            Ok(())
+        });
+        match result {
+            Err(Error::Closed { .. }) => Ok(()),
+            other => other,
+        }
+    }
+
+    /// Releases the syncer of a closed log.
+    pub(crate) fn leave_syncer(&self) {
+        self.core.leave_syncer();
+    }
+
+    /// Stops a poisoned log from touching its files, so that they can be opened again. Reads keep working.
+    pub(crate) fn retire(&self) {
+        self.compaction.close();
+        let mut writer = self.lock();
+        let syncing = self.core.hold_syncs();
+        self.core.view.load().segments.iter().for_each(|segment| load_indexes(segment));
+        // Otherwise a reader of this log would write them into the reopened one.
+        let _ = writer.write_buffered();
+        self.core.lose("the log was reopened");
+        writer.active = None;
+        writer.deleted.clear();
+        self.core.owner.lock().take();
+        drop((syncing, writer));
+        self.core.notify();
+    }
+
+    /// Copies the settings that are not part of [`LogConfig`].
+    pub(crate) fn inherit_settings(&self, from: &Self) -> Result<(), Error> {
+        let verifies = from.lock().producers.verifies_transactions;
+        self.set_transaction_verification(verifies);
+        self.set_limits(from.limits());
+        self.set_write_coalescing(from.lock().coalesces);
+        self.set_durability(from.durability(), from.core.syncer())
+    }
+}
+
+impl Drop for Log {
+    fn drop(&mut self) {
+        // A snapshot that outlives the log must have nothing left to write.
+        let _ = self.lock().write_buffered();
+        if self.core.is_poisoned() {
+            // The syncer may keep the core alive, which must not block reopening the log.
+            self.core.owner.lock().take();
+        }
+        // The syncer still completes pending syncs.
+        self.core.leave_syncer();
+    }
+}
+
+/// An error type that can wrap a storage failure.
+pub(super) trait Failure: From<Error> {
+    /// The error after which the log can no longer be trusted.
+    fn of_storage(&self) -> Option<&Error>;
+}
+
+impl Failure for Error {
+    fn of_storage(&self) -> Option<&Error> {
+        Some(self).filter(|error| matches!(error, Self::Io { .. } | Self::Index { .. } | Self::Corrupt(_)))
+    }
+}
+
+pub(super) fn check_offset(offset: Offset) -> Result<(), Error> {
+    if offset.0 < 0 { Err(Error::NegativeOffset { offset }) } else { Ok(()) }
+}

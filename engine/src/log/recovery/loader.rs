@@ -1,0 +1,679 @@
+//! Opening and recovering a log (Kafka's LogLoader).
+//!
+//! 1. `.deleted` and `.cleaned` files are removed, and `.swap` files replace the segments that they cover.
+//! 2. A segment is recovered if its index files are missing or contradict its batches.
+//! 3. After an unclean shutdown, so is every segment from the one that holds the recovery point. The first of these
+//!    that must be truncated becomes the last segment. A resuming open starts at the recovery checkpoint instead.
+//! 4. Overlapping segments are repaired.
+//! 5. Leader epochs and producer snapshots after the log end are removed. The producer state is rebuilt from the
+//!    newest snapshot and the batches after it.
+
+use std::collections::BTreeMap;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, Mutex};
+
+use super::overlap::{self, Repair};
+use super::producer_state;
+use super::producer_state::{Extent, ProducerReport, rebuild_producers};
+use super::recovery_checkpoint::{self, CheckpointFile, RecoveryCheckpoint};
+use super::split::split;
+use super::temporary_files::tidy_up;
+use crate::batch::CoordinatorBatches;
+use crate::error::Error;
+use crate::io::{EntryKind, Storage};
+use crate::log::abort_counts::AbortCounts;
+use crate::log::config::LogConfig;
+use crate::log::core::{Core, View};
+use crate::log::log::Log;
+use crate::log::offsets::LogOffsets;
+use crate::log::state_files::{
+    forget_failed_sync, is_failed_sync_noted, list_snapshots, note_failed_sync, read_epochs, remove_snapshot,
+    write_epochs, write_snapshot,
+};
+use crate::log::validate::LogValidator;
+use crate::log::writer::{Writer, jitter, segment_config};
+use crate::producer_state::{MarkerGroup, ProducerStateManager};
+use crate::segment::{
+    Cut, NeedsRecovery, RebuildFiles, RecoveryError, ResumePoint, Segment, SegmentConfig, SegmentFileKind,
+    SegmentFileName, SegmentFileState, SegmentWriter,
+};
+use crate::transaction_log::TRANSACTION_STATE_TOPIC;
+use crate::types::{Offset, TopicPartition};
+
+/// A partition's entries in the log directory's checkpoint files, and the current time.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct LogState {
+    /// Whether the log directory was cleanly shut down.
+    pub clean_shutdown: bool,
+    /// The recovery point: 0 if none is known.
+    pub recovery_point: Offset,
+    /// The log start, if the checkpoint names the partition.
+    pub log_start_offset: Option<Offset>,
+    /// The high watermark, if the checkpoint names the partition.
+    pub high_watermark: Option<Offset>,
+    /// Whether a log that ends below its log start offset may be emptied, as a broker always does.
+    pub may_reset: bool,
+    /// The current Unix time in ms.
+    pub now_ms: i64,
+}
+
+/// A report of the recovery that opening a log needed.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct LogRecovery {
+    /// The names of leftover or redundant files that were removed or renamed.
+    pub tidied: Vec<String>,
+    /// Segments that were recovered, in order.
+    pub segments: Vec<SegmentRecovery>,
+    /// Base offsets of the segments that were deleted because an earlier one was truncated.
+    pub dropped: Vec<Offset>,
+    /// Whether the log ended below its log start, and was emptied.
+    pub was_reset: bool,
+    /// How the producer state was rebuilt.
+    pub producers: ProducerReport,
+    /// Whether leader epochs were changed.
+    pub epochs_changed: bool,
+    /// Whether a sync failed when the log was last open. If so, everything from the recovery point on was rewritten,
+    /// because the page cache may have held data that never reached the disk.
+    pub sync_had_failed: bool,
+}
+
+/// One recovered segment.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SegmentRecovery {
+    /// Its base offset.
+    pub base_offset: Offset,
+    /// The reason for the recovery.
+    pub why: RecoveryReason,
+    /// Batches that were kept.
+    pub batches: u64,
+    /// A truncation made by recovery.
+    pub cut: Option<Cut>,
+    /// Whether the segment was truncated but later ones were kept, leaving an offset gap.
+    pub leaves_gap: bool,
+}
+
+/// The reason why a segment was recovered.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum RecoveryReason {
+    /// It may hold unflushed data.
+    #[error("it may hold unflushed data after an unclean shutdown")]
+    Unclean,
+    /// An index file is missing or cannot be used.
+    #[error(transparent)]
+    Files(#[from] NeedsRecovery),
+    /// Its time index is missing, without which a broker finds no timestamps in it.
+    #[error("the time index is missing")]
+    NoTimeIndex,
+    /// Its last batch is incomplete despite a clean shutdown.
+    #[error("its last batch is incomplete despite a clean shutdown")]
+    TornTail,
+    /// Its offset index refers to batches that do not exist.
+    #[error("its offset index does not match its batches")]
+    WrongIndex,
+    /// It was split from a segment whose relative offsets overflowed.
+    #[error("it was split from a segment whose relative offsets overflowed")]
+    Split,
+    /// An index file has entries that the batches contradict, or lacks its last entry.
+    #[error("its {} file does not match its batches", .0.suffix())]
+    IndexMismatch(SegmentFileKind),
+    /// Its offsets reach into the next segment.
+    #[error("it overlaps the next segment")]
+    Overlap,
+}
+
+impl LogRecovery {
+    /// Whether records were lost, or may have been.
+    pub fn lost_records(&self) -> bool {
+        self.was_reset
+            || !self.dropped.is_empty()
+            || self.segments.iter().any(|segment| segment.cut.is_some())
+    }
+}
+
+impl Log {
+    /// Opens or creates a partition directory, and recovers the log if necessary. The caller must have exclusive
+    /// access. Index files that contradict their segment are rebuilt, and overlapping segments are repaired.
+    ///
+    /// Cost: after a clean shutdown, the end of each segment and of its indexes. Otherwise also one pass over the
+    /// segments from the recovery point on.
+    ///
+    /// # Errors
+    /// [`Error::Config`]; [`Error::Io`]; [`Error::Corrupt`] for corruption that would also stop a broker;
+    /// [`Error::Checkpoint`] for malformed leader epochs; [`Error::EndsBelowLogStart`].
+    pub fn open(
+        storage: Arc<dyn Storage>,
+        directory: &Path,
+        topic_partition: TopicPartition,
+        config: LogConfig,
+        state: &LogState,
+    ) -> Result<(Self, LogRecovery), Error> {
+        Self::open_with(storage, directory, topic_partition, config, state, false)
+    }
+
+    /// With `resumes`, recovery starts at the recovery checkpoint, and the caller must have synced the log directory.
+    pub(crate) fn open_with(
+        storage: Arc<dyn Storage>,
+        directory: &Path,
+        topic_partition: TopicPartition,
+        config: LogConfig,
+        state: &LogState,
+        resumes: bool,
+    ) -> Result<(Self, LogRecovery), Error> {
+        config.check().map_err(|fault| Error::Config { reason: fault.to_string() })?;
+        let is_new = match storage.create_dir(directory) {
+            Ok(()) => true,
+            Err(e) if e.kind() == ErrorKind::AlreadyExists => false,
+            Err(e) => return Err(Error::io("create", directory)(e)),
+        };
+        // The process that created the directory may have crashed before this sync.
+        if let Some(root) = directory.parent().filter(|_| is_new || !(state.clean_shutdown || resumes)) {
+            storage.sync_directory(root).map_err(Error::sync(root))?;
+        }
+        // Kafka checkpoints the log start offset of every tiered partition.
+        let may_be_tiered =
+            state.log_start_offset.is_some() && topic_partition.topic != TRANSACTION_STATE_TOPIC;
+        let open = || {
+            let mut opening = LogLoader::new(Arc::clone(&storage), directory, config, *state, may_be_tiered)?;
+            opening.load_segments()?;
+            if resumes {
+                opening.load_recovery_checkpoint()?;
+            }
+            opening.recover()?;
+            opening.finish(topic_partition)
+        };
+        open().inspect_err(|error: &Error| {
+            if error.is_failed_sync() {
+                // If this fails too, the original error matters more.
+                let _ = note_failed_sync(&*storage, directory);
+            }
+        })
+    }
+}
+
+/// The state of a log while it is being opened.
+struct LogLoader {
+    storage: Arc<dyn Storage>,
+    directory: PathBuf,
+    config: LogConfig,
+    segment_config: SegmentConfig,
+    state: LogState,
+    report: LogRecovery,
+    segments: Vec<Arc<Segment>>,
+    /// Segments that cannot be used as they are.
+    needs: BTreeMap<Offset, RecoveryReason>,
+    /// End offsets of the segments that were checked or recovered, by base offset.
+    ends: BTreeMap<Offset, Offset>,
+    abort_counts: AbortCounts,
+    /// The point at which the scan of its segment starts. The writer's savepoint has the producer state there.
+    resume: Option<ResumePoint>,
+    /// Whether the scan of the active segment was resumed. It is then unflushed, and needs no producer snapshot.
+    is_resumed: bool,
+    writer: Writer,
+}
+
+impl LogLoader {
+    fn new(
+        storage: Arc<dyn Storage>,
+        directory: &Path,
+        config: LogConfig,
+        state: LogState,
+        may_be_tiered: bool,
+    ) -> Result<Self, Error> {
+        let sync_had_failed = is_failed_sync_noted(&*storage, directory)?;
+        // A failed sync rules out a clean shutdown.
+        let state = LogState { clean_shutdown: state.clean_shutdown && !sync_had_failed, ..state };
+        let (tidied, epochs_changed) = tidy_up(&storage, directory, may_be_tiered)?;
+        let report = LogRecovery { tidied, epochs_changed, sync_had_failed, ..LogRecovery::default() };
+        let epochs = read_epochs(&*storage, directory)?;
+        let expiration_ms = config.producer_id_expiration_ms;
+        let writer = Writer {
+            directory: directory.to_path_buf(),
+            config: config.clone(),
+            active: None,
+            coalesces: false,
+            producers: ProducerStateManager::new(expiration_ms),
+            savepoints: Default::default(),
+            recovery_checkpoint: CheckpointFile::Absent,
+            epochs,
+            are_epochs_dirty: false,
+            defers_epochs: false,
+            deferred_epochs: Arc::default(),
+            validator: LogValidator::default(),
+            batches: CoordinatorBatches::new(Offset(0), -1),
+            markers: MarkerGroup::default(),
+            stored: Vec::new(),
+            facts: Vec::new(),
+            deleted: Vec::new(),
+            newest_snapshot: None,
+            truncations: 0,
+            all_truncations: 0,
+            truncated_to: Default::default(),
+            is_directory_dirty: Arc::new(AtomicBool::new(true)),
+        };
+        let segment_config = segment_config(&config, jitter(config.segment_jitter_ms));
+        let (segments, needs) = (Vec::new(), BTreeMap::new());
+        let abort_counts = AbortCounts::read(&*storage, directory)?;
+        let directory = directory.to_path_buf();
+        Ok(Self {
+            storage,
+            directory,
+            config,
+            segment_config,
+            state,
+            report,
+            segments,
+            needs,
+            ends: BTreeMap::new(),
+            abort_counts,
+            resume: None,
+            is_resumed: false,
+            writer,
+        })
+    }
+
+    /// Opens every segment and finds those that need recovery.
+    fn load_segments(&mut self) -> Result<(), Error> {
+        let entries = self.storage.list(&self.directory).map_err(Error::io("list", &self.directory))?;
+        let mut kinds: BTreeMap<Offset, Vec<SegmentFileKind>> = BTreeMap::new();
+        for entry in &entries {
+            let name = entry.name.to_str().and_then(SegmentFileName::parse);
+            let Some(name) = name.filter(|name| name.state == SegmentFileState::Live) else { continue };
+            if !matches!(entry.kind, EntryKind::File { .. }) {
+                // Without it the log would not be complete, and its offsets be given out again.
+                let reason = "it is named like a segment file but is not a regular file".to_owned();
+                return Err(Error::NotRead { path: self.directory.join(&entry.name), reason });
+            }
+            kinds.entry(name.offset).or_default().push(name.kind);
+        }
+        self.segments.clear();
+        // After a split or an overlap repair, the checkpoint no longer applies.
+        self.forget_recovery_checkpoint();
+        if entries.iter().any(|entry| entry.name == recovery_checkpoint::FILE) {
+            self.writer.recovery_checkpoint = CheckpointFile::Unchecked;
+        }
+        for (base_offset, kinds) in kinds {
+            if !kinds.contains(&SegmentFileKind::Log) {
+                // Snapshots stand for themselves; an index without its log means nothing.
+                for kind in kinds.into_iter().filter(|kind| *kind != SegmentFileKind::Snapshot) {
+                    let name = SegmentFileName { offset: base_offset, kind, state: SegmentFileState::Live };
+                    let path = self.directory.join(name.to_string());
+                    self.storage.remove_file(&path).map_err(Error::io("remove", path))?;
+                    self.report.tidied.push(name.to_string());
+                }
+                continue;
+            }
+            let segment = Segment::open(
+                Arc::clone(&self.storage),
+                &self.directory,
+                base_offset,
+                SegmentFileState::Live,
+            )?;
+            let expected = self.abort_counts.get(base_offset);
+            if let Some(need) = segment.check(expected)? {
+                self.needs.entry(base_offset).or_insert(need.into());
+            } else if !kinds.contains(&SegmentFileKind::TimeIndex) {
+                self.needs.entry(base_offset).or_insert(RecoveryReason::NoTimeIndex);
+            }
+            self.segments.push(Arc::new(segment));
+        }
+        Ok(())
+    }
+
+    /// Adopts the recovery checkpoint if it matches the log.
+    fn load_recovery_checkpoint(&mut self) -> Result<(), Error> {
+        if self.report.sync_had_failed || matches!(self.writer.recovery_checkpoint, CheckpointFile::Absent) {
+            return Ok(());
+        }
+        if let Some(checkpoint @ RecoveryCheckpoint { point, .. }) =
+            RecoveryCheckpoint::read(&*self.storage, &self.directory)
+            && let Some(segment) =
+                self.segments.iter().rfind(|segment| segment.base_offset() == point.base_offset)
+            && segment.matches(&point)?
+        {
+            let expiration_ms = self.config.producer_id_expiration_ms;
+            self.writer.savepoints.push(checkpoint.into_producers(expiration_ms, self.state.now_ms));
+            self.writer.recovery_checkpoint = CheckpointFile::At(point);
+            self.state.recovery_point = self.state.recovery_point.max(point.next_offset);
+            self.resume = Some(point);
+        } else {
+            tracing::info!(path = ?self.directory, "ignoring a stale or damaged recovery checkpoint");
+        }
+        Ok(())
+    }
+
+    fn forget_recovery_checkpoint(&mut self) {
+        self.resume = None;
+        self.writer.savepoints.clear();
+    }
+
+    /// Recovers the segments that need it, starting over after a split or an overlap repair.
+    fn recover(&mut self) -> Result<(), Error> {
+        let mut unclean_from = self.state.recovery_point;
+        loop {
+            let first_unclean = if self.state.clean_shutdown {
+                self.segments.len()
+            } else {
+                let holds = self.segments.partition_point(|segment| segment.base_offset() <= unclean_from);
+                holds.saturating_sub(1)
+            };
+            match self.recover_from(first_unclean)? {
+                None if self.repair_overlaps()? => self.load_segments()?,
+                None => return Ok(()),
+                Some(split_at) => {
+                    let parts = split(&self.storage, &self.directory, &self.segments[split_at])?;
+                    self.needs.extend(parts.iter().map(|base| (*base, RecoveryReason::Split)));
+                    // Earlier segments are already recovered.
+                    unclean_from = unclean_from.max(self.segments[split_at].base_offset());
+                    self.load_segments()?;
+                }
+            }
+        }
+    }
+
+    /// Repairs overlapping segments. Returns true if one was deleted or renamed, so that the segments must be loaded again.
+    fn repair_overlaps(&mut self) -> Result<bool, Error> {
+        for number in 1..self.segments.len() {
+            let (earlier, later) = (&self.segments[number - 1], &self.segments[number]);
+            let Some(&end) = self.ends.get(&earlier.base_offset()).filter(|end| **end > later.base_offset())
+            else {
+                continue;
+            };
+            match overlap::repair(&*self.storage, &self.directory, earlier, end, later)? {
+                Repair::Done => {
+                    self.report.tidied.push(format!("{:020}.log", later.base_offset().0));
+                    return Ok(true);
+                }
+                Repair::Truncate => _ = self.recover_segment(number - 1, RecoveryReason::Overlap, false)?,
+            }
+        }
+        Ok(false)
+    }
+
+    /// Recovers segments in order; the number of one that has to be split first.
+    fn recover_from(&mut self, first_unclean: usize) -> Result<Option<usize>, Error> {
+        for number in 0..self.segments.len() {
+            let base_offset = self.segments[number].base_offset();
+            let is_unclean = number >= first_unclean;
+            let why = match self.needs.get(&base_offset) {
+                Some(why) => why.clone(),
+                None if is_unclean => RecoveryReason::Unclean,
+                None => match self.segments[number].check_indexes()? {
+                    Ok(end) => {
+                        self.ends.insert(base_offset, end);
+                        continue;
+                    }
+                    Err(index) => RecoveryReason::IndexMismatch(index),
+                },
+            };
+            let Some(cut) = self.recover_segment(number, why, is_unclean)? else { return Ok(Some(number)) };
+            self.needs.remove(&base_offset);
+            if cut && is_unclean {
+                break;
+            }
+            if cut {
+                // Snapshots after what was truncated hold producers of records that are gone.
+                self.remove_snapshots_above(base_offset)?;
+            }
+        }
+        let Some(last) = self.segments.len().checked_sub(1).filter(|last| *last < first_unclean) else {
+            return Ok(None);
+        };
+        let segment = &self.segments[last];
+        let (end, position) = segment.end()?;
+        let index = segment.offset_index()?;
+        // Nothing may be appended after an incomplete batch.
+        let why = if position < segment.size() {
+            RecoveryReason::TornTail
+        } else if segment.is_index_wrong() || !index.is_empty() && index.last_offset() >= end {
+            // Nor can entries be appended to an index that does not fit.
+            RecoveryReason::WrongIndex
+        } else {
+            return Ok(None);
+        };
+        let whole = self.recover_segment(last, why, true)?;
+        Ok(whole.map_or(Some(last), |_| None))
+    }
+
+    /// The producer state at the start of a segment. Later snapshots are left alone.
+    fn producers_before(&self, number: usize, is_unclean: bool) -> Result<ProducerStateManager, Error> {
+        let (base_offset, log_start) = (self.segments[number].base_offset(), self.log_start());
+        let mut producers = ProducerStateManager::new(self.config.producer_id_expiration_ms);
+        if self.writer.producers.map_end_offset() == base_offset && number > 0 {
+            producers = self.writer.producers.clone();
+        } else {
+            let before = &self.segments[..number];
+            producer_state::producers_at(
+                &*self.storage,
+                &self.directory,
+                &mut producers,
+                before,
+                Extent { log_start, end: base_offset, snapshot_max: base_offset },
+                self.state.now_ms,
+            )?;
+        }
+        if is_unclean
+            && base_offset > log_start
+            && !list_snapshots(&*self.storage, &self.directory)?.contains(&base_offset)
+        {
+            // After an offset gap, the previous segment's snapshot has a different offset.
+            write_snapshot(&*self.storage, &self.directory, base_offset, &producers.snapshot())?;
+        }
+        Ok(producers)
+    }
+
+    /// Recovers one segment; whether it was truncated. `None` if it has to be split.
+    fn recover_segment(
+        &mut self,
+        number: usize,
+        why: RecoveryReason,
+        is_unclean: bool,
+    ) -> Result<Option<bool>, Error> {
+        let segment = Arc::clone(&self.segments[number]);
+        let base_offset = segment.base_offset();
+        let (resume, scanned, mut producers) = if why == RecoveryReason::Unclean
+            && let Some(point) = self.resume.filter(|point| point.base_offset == base_offset)
+            && let Some(producers) = self.writer.savepoints.newest()
+            && let Some(scanned) = segment.scanned_to(&point, &self.segment_config)?
+        {
+            (Some(point), scanned, producers.clone())
+        } else {
+            (None, segment.unscanned(&self.segment_config), self.producers_before(number, is_unclean)?)
+        };
+        let epochs = &mut self.writer.epochs;
+        let epochs_changed = &mut self.report.epochs_changed;
+        let path = segment.path(SegmentFileKind::Log);
+        let next_base = self.segments.get(number + 1).map(|next| next.base_offset());
+        let limit = next_base.filter(|_| why == RecoveryReason::Overlap);
+        let walked = segment.scan_for_recovery(scanned, &self.segment_config, limit, |frame, position| {
+            let epoch = frame.partition_leader_epoch();
+            if epoch >= 0 && epochs.latest_epoch().is_none_or(|latest| epoch > latest) {
+                *epochs_changed |= epochs.assign(epoch, frame.base_offset()).unwrap_or(false);
+            }
+            let ended = producer_state::observe(&mut producers, frame, &path, position)?;
+            Ok(ended.and_then(|ended| ended.aborted()))
+        });
+        let rebuilt = match walked {
+            Ok(rebuilt) => rebuilt,
+            Err(RecoveryError::OffsetOverflow { .. }) => return Ok(None),
+            Err(RecoveryError::Other(error)) => return Err(error),
+        };
+        if rebuilt.is_cut() && matches!(why, RecoveryReason::IndexMismatch(_)) {
+            // A broker would keep this segment, and a bad index is no reason to lose the records after a corrupt batch.
+            tracing::warn!(?path, reason = %why, "cannot rebuild the indexes of a corrupt segment");
+            segment.scan_max_timestamp()?;
+            return Ok(Some(false));
+        }
+        if rebuilt.is_cut()
+            && resume.is_none()
+            && self.resume.is_none_or(|point| point.base_offset >= base_offset)
+        {
+            self.forget_recovery_checkpoint();
+            self.writer.recovery_checkpoint.truncate(&*self.storage, &self.directory, base_offset)?;
+        }
+        if is_unclean && rebuilt.is_cut() {
+            // Delete first: after a crash between the two steps, recovery would keep the later segments and a gap.
+            self.drop_after(number)?;
+        }
+        let files = if self.report.sync_had_failed && is_unclean {
+            RebuildFiles::All
+        } else {
+            RebuildFiles::AsNeeded
+        };
+        self.is_resumed = resume.is_some() && number + 1 == self.segments.len();
+        let recovered = match resume {
+            Some(point) => segment.rebuild_from(&point, rebuilt, self.is_resumed)?,
+            None => segment.rebuild(rebuilt, files)?,
+        };
+        self.segments[number] = Arc::clone(&recovered.segment);
+        self.ends.insert(base_offset, recovered.next_offset);
+        let is_cut = recovered.cut.is_some();
+        tracing::info!(?path, reason = %why, batches = recovered.batches, "recovered segment");
+        if let Some(Cut { position, bytes, reason }) = &recovered.cut {
+            tracing::warn!(?path, position, bytes, %reason, "recovery truncated the segment");
+        }
+        producers.set_map_end_offset(recovered.next_offset);
+        if self.is_resumed {
+            self.writer.savepoints.push(producers);
+        } else if is_unclean {
+            self.writer.producers = producers;
+            // Where the log begins there is nothing to keep.
+            self.writer.newest_snapshot = Some(self.log_start());
+            self.remove_snapshots_above(recovered.next_offset)?;
+            self.writer.take_snapshot(&*self.storage)?;
+        }
+        self.report.segments.push(SegmentRecovery {
+            base_offset,
+            why,
+            batches: recovered.batches,
+            leaves_gap: is_cut && !is_unclean && next_base.is_some() && limit != Some(recovered.next_offset),
+            cut: recovered.cut,
+        });
+        Ok(Some(is_cut))
+    }
+
+    fn log_start(&self) -> Offset {
+        let first = self.segments.first().map_or(Offset(0), |segment| segment.base_offset());
+        self.state.log_start_offset.map_or(first, |start| start.max(first))
+    }
+
+    /// Deletes the segments after one that is being truncated.
+    fn drop_after(&mut self, number: usize) -> Result<(), Error> {
+        let gone = self.segments.split_off(number + 1);
+        if gone.is_empty() {
+            return Ok(());
+        }
+        // From the end, so that a crash leaves no gap.
+        let gone: Vec<Arc<Segment>> = gone.into_iter().rev().collect();
+        self.report.dropped.extend(gone.iter().rev().map(|segment| segment.base_offset()));
+        self.writer.delete_segments(&*self.storage, &gone, self.state.now_ms)?;
+        self.sync_directory()
+    }
+
+    fn sync_directory(&self) -> Result<(), Error> {
+        self.storage.sync_directory(&self.directory).map_err(Error::sync(&self.directory))
+    }
+
+    /// Segments that were recovered may have other numbers of aborted transactions than were noted.
+    fn note_aborts(&mut self) -> Result<(), Error> {
+        let unflushed = self.segments.last().filter(|_| self.is_resumed).map(|active| active.base_offset());
+        let recovered = self.report.segments.iter().map(|segment| segment.base_offset);
+        let recovered = recovered.filter(|base| Some(*base) != unflushed);
+        let find = |base: Offset| self.segments.binary_search_by_key(&base, |s| s.base_offset()).ok();
+        let counts = recovered
+            .filter_map(|base| Some((base, find(base)?)))
+            .map(|(base, number)| Ok((base, self.segments[number].transactions_count()?)))
+            .collect::<Result<Vec<_>, Error>>()?;
+        self.abort_counts.update(&*self.storage, &self.directory, counts, |base| find(base).is_some())
+    }
+
+    fn remove_snapshots_above(&self, offset: Offset) -> Result<(), Error> {
+        for snapshot in list_snapshots(&*self.storage, &self.directory)? {
+            if snapshot > offset {
+                remove_snapshot(&*self.storage, &self.directory, snapshot)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn finish(mut self, topic_partition: TopicPartition) -> Result<(Log, LogRecovery), Error> {
+        let log_start = self.log_start();
+        let mut end = match self.segments.last() {
+            Some(last) => last.end()?.0,
+            None => log_start,
+        };
+        if end < log_start {
+            if !self.state.may_reset {
+                return Err(Error::EndsBelowLogStart { partition: topic_partition, end, log_start });
+            }
+            let gone: Vec<Arc<Segment>> = self.segments.drain(..).rev().collect();
+            self.writer.delete_segments(&*self.storage, &gone, self.state.now_ms)?;
+            self.report.epochs_changed |= self.writer.epochs.clear();
+            self.remove_snapshots_above(Offset(-1))?;
+            self.forget_recovery_checkpoint();
+            (self.report.was_reset, end) = (true, log_start);
+        }
+        let (storage, now_ms) = (Arc::clone(&self.storage), self.state.now_ms);
+        let config = self.segment_config.clone();
+        self.note_aborts()?;
+        let active = match self.segments.pop() {
+            Some(last) => SegmentWriter::resume(last, config, now_ms)?,
+            None => SegmentWriter::create(storage, &self.directory, end, config, now_ms)?,
+        };
+        self.segments.push(Arc::clone(active.segment()));
+        self.writer.active = Some(active);
+
+        let log_start = self.log_start().min(end);
+        self.report.epochs_changed |= self.writer.epochs.truncate_from_end(end);
+        if let Some(start) = self.state.log_start_offset {
+            self.report.epochs_changed |= self.writer.epochs.truncate_from_start(start.min(end));
+        }
+        if self.report.epochs_changed {
+            write_epochs(&*self.storage, &self.directory, &self.writer.epochs)?;
+        }
+        producer_state::remove_stray_snapshots(&*self.storage, &self.directory, &self.segments)?;
+        let high_watermark = self.state.high_watermark.unwrap_or(end).max(log_start).min(end);
+        self.report.producers = rebuild_producers(
+            &*self.storage,
+            &mut self.writer,
+            &self.segments,
+            Extent { log_start, end, snapshot_max: high_watermark },
+            now_ms,
+        )?;
+        if !self.is_resumed {
+            self.writer.take_snapshot(&*self.storage)?;
+        }
+        let recovery_point =
+            if self.state.clean_shutdown { end } else { self.state.recovery_point.min(end).max(log_start) };
+        let high_watermark = self.state.high_watermark.map_or(log_start, |_| high_watermark);
+        self.writer.producers.on_high_watermark_updated(high_watermark);
+        let offsets = LogOffsets {
+            log_start_offset: log_start,
+            last_stable_offset: self.writer.producers.last_stable_offset(high_watermark, log_start),
+            high_watermark,
+            log_end_offset: end,
+        };
+        if self.report.sync_had_failed {
+            // The names as well, those of segments that had no batch among them.
+            self.sync_directory()?;
+            forget_failed_sync(&*self.storage, &self.directory)?;
+        }
+        let LogRecovery { dropped, was_reset, .. } = &self.report;
+        if *was_reset || !dropped.is_empty() {
+            tracing::warn!(partition = %topic_partition, ?dropped, was_reset, "recovery deleted segments");
+        }
+        tracing::debug!(partition = %topic_partition, %log_start, log_end = %end, "opened log");
+        let is_durable = self.state.clean_shutdown || self.report.sync_had_failed;
+        let synced = (recovery_point, if is_durable { end } else { recovery_point });
+        let view = View { directory: self.directory, segments: self.segments };
+        let dirty = Arc::clone(&self.writer.is_directory_dirty);
+        let core = Core::new(self.storage, topic_partition, view, offsets, synced, self.abort_counts, dirty);
+        self.writer.deferred_epochs = Arc::clone(&core.deferred_epochs);
+        Ok((
+            Log { core: Arc::new(core), writer: Mutex::new(self.writer), compaction: Default::default() },
+            self.report,
+        ))
+    }
+}

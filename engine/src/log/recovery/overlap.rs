@@ -1,0 +1,74 @@
+//! Repair of two adjacent segments whose offset ranges overlap, as an interrupted copy or a restored backup can leave.
+//!
+//! | later segment | repair |
+//! |---|---|
+//! | is empty, or has only batches that the earlier one also has | it is deleted |
+//! | has a name that is too low, but no overlapping batch | it is renamed |
+//! | anything else | the earlier one is copied to `redrive-overlap-B-N`, then truncated |
+//!
+//! In the last case the later segment wins, because a broker would read those offsets from it. B is the base offset of the
+//! earlier segment and N its length. Brokers ignore the copy.
+
+use std::path::Path;
+
+use crate::batch::cursor::{BatchCursor, FrameAt};
+use crate::error::Error;
+use crate::io::{Storage, remove_if_there};
+use crate::segment::{Segment, SegmentFileKind, SegmentFileName, SegmentFileState};
+use crate::types::Offset;
+
+pub(crate) enum Repair {
+    /// The later segment was deleted or renamed. Its index files remain.
+    Done,
+    /// The earlier segment was backed up, and the caller must truncate it.
+    Truncate,
+}
+
+/// Repairs an overlap. `end` is the end offset of `earlier`.
+pub(crate) fn repair(
+    storage: &dyn Storage,
+    directory: &Path,
+    earlier: &Segment,
+    end: Offset,
+    later: &Segment,
+) -> Result<Repair, Error> {
+    let (earlier_bytes, later_bytes) = (earlier.bytes()?, later.bytes()?);
+    let path = later.path(SegmentFileKind::Log);
+    let first = batches(&later_bytes).next().map(|first| first.frame.base_offset());
+    let name = |offset| SegmentFileName { offset, kind: SegmentFileKind::Log, state: SegmentFileState::Live };
+    let right_path = first
+        .filter(|first| *first >= end)
+        .map(|first| directory.join(name(first).to_string()))
+        .filter(|path| storage.resolve(path).is_err());
+    let mut repair = Repair::Done;
+    if contains_batches(&earlier_bytes, &later_bytes) {
+        tracing::warn!(?path, "deleting a segment that the previous segment contains");
+        storage.remove_file(&path).map_err(Error::io("remove", path))?;
+    } else if let Some(to) = right_path {
+        tracing::warn!(?path, ?to, "renaming a segment whose base offset is inside the previous segment");
+        storage.rename(&path, &to).map_err(Error::io("rename", path))?;
+    } else {
+        let path = earlier.path(SegmentFileKind::Log);
+        let backup = directory.join(format!("redrive-overlap-{}-{}", earlier.base_offset(), earlier.size()));
+        tracing::warn!(?path, ?backup, "truncating a segment that overlaps the next segment");
+        remove_if_there(storage, &backup).map_err(Error::io("remove", &backup))?;
+        let copy = storage.copy_start(&path, &backup, earlier.size()).map_err(Error::io("back up", path))?;
+        copy.sync_data().map_err(Error::sync(backup))?;
+        repair = Repair::Truncate;
+    }
+    storage.sync_directory(directory).map_err(Error::sync(directory))?;
+    Ok(repair)
+}
+
+/// Whether `part` consists of batches that are also in `whole`, in the same order.
+fn contains_batches(whole: &[u8], part: &[u8]) -> bool {
+    let rest = batches(whole).fold(part, |rest, found| {
+        rest.strip_prefix(&whole[found.position as usize..][..found.size as usize]).unwrap_or(rest)
+    });
+    rest.is_empty()
+}
+
+fn batches(bytes: &[u8]) -> impl Iterator<Item = FrameAt<'_>> {
+    let mut cursor = BatchCursor::new(bytes, 0);
+    std::iter::from_fn(move || cursor.next().ok()?)
+}

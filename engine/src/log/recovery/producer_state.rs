@@ -1,0 +1,278 @@
+//! Producer state out of snapshots and batches (ProducerStateManager.truncateAndReload, UnifiedLog.rebuildProducerState).
+
+use std::ops::ControlFlow;
+use std::path::Path;
+use std::sync::Arc;
+
+use crate::batch::BatchFrame;
+use crate::error::{BrokerView, Corruption, Error, Reason};
+use crate::io::Storage;
+use crate::log::state_files::{list_snapshots, read_snapshot, remove_snapshot, write_snapshot};
+use crate::log::writer::Writer;
+use crate::producer_state::{
+    CompletedTransaction, OngoingTransaction, ProducerRejection, ProducerStateManager, Reload,
+    gets_snapshot_on_rebuild, stray_snapshots,
+};
+use crate::segment::index::AbortedTransaction;
+use crate::segment::{Frame, Segment, SegmentFileKind};
+use crate::types::Offset;
+
+/// A report of how the producer state was rebuilt.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ProducerReport {
+    /// The offset of the snapshot that was loaded.
+    pub snapshot: Option<Offset>,
+    /// Snapshots that could not be used, each with the reason.
+    pub unusable: Vec<(Offset, String)>,
+    /// The number of batches replayed after the snapshot.
+    pub replayed_batches: u64,
+}
+
+/// The part of a log that a producer state is made for.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Extent {
+    pub(crate) log_start: Offset,
+    /// The end offset, at a batch boundary.
+    pub(crate) end: Offset,
+    /// Snapshots above this offset are not loaded, because they omit transactions whose markers may be unreplicated.
+    pub(crate) snapshot_max: Offset,
+}
+
+/// Rebuilds the producer state for a log. Snapshots that are beyond the log, or cannot be used, are removed.
+pub(crate) fn rebuild_producers(
+    storage: &dyn Storage,
+    writer: &mut Writer,
+    segments: &[Arc<Segment>],
+    extent: Extent,
+    now_ms: i64,
+) -> Result<ProducerReport, Error> {
+    let Writer { directory, producers, newest_snapshot, savepoints, .. } = writer;
+    let reload = producers.begin_reload(&list_snapshots(storage, directory)?, extent.log_start, extent.end);
+    for offset in &reload.outside {
+        remove_snapshot(storage, directory, *offset)?;
+    }
+    let mut report = load(storage, directory, producers, segments, &reload, extent, now_ms)?;
+    if let Some(savepoint) = savepoints.newest()
+        && (producers.map_end_offset().next()..=extent.end).contains(&savepoint.map_end_offset())
+    {
+        producers.restore(savepoint);
+        forget_cleaned(producers, segments)?;
+    }
+    for (offset, _) in &report.unusable {
+        remove_snapshot(storage, directory, *offset)?;
+    }
+    let is_usable = |offset: &&Offset| report.unusable.iter().all(|(unusable, _)| unusable != *offset);
+    // Where the log begins there is nothing to keep.
+    *newest_snapshot = reload.candidates.iter().find(is_usable).copied().or(Some(extent.log_start));
+    let bases: Vec<Offset> = segments.iter().map(|segment| segment.base_offset()).collect();
+    report.replayed_batches = replay(producers, segments, &reload, |producers, base_offset| {
+        if gets_snapshot_on_rebuild(&bases, base_offset) && producers.is_snapshot_due(*newest_snapshot) {
+            write_snapshot(storage, directory, base_offset, &producers.snapshot())?;
+            *newest_snapshot = Some(base_offset);
+        }
+        Ok(())
+    })?;
+    Ok(report)
+}
+
+/// Rebuilds the producer state for a part of a log, and changes no file.
+pub(crate) fn producers_at(
+    storage: &dyn Storage,
+    directory: &Path,
+    producers: &mut ProducerStateManager,
+    segments: &[Arc<Segment>],
+    extent: Extent,
+    now_ms: i64,
+) -> Result<(), Error> {
+    let reload = producers.begin_reload(&list_snapshots(storage, directory)?, extent.log_start, extent.end);
+    load(storage, directory, producers, segments, &reload, extent, now_ms)?;
+    replay(producers, segments, &reload, |_, _| Ok(()))?;
+    Ok(())
+}
+
+/// Loads the newest readable snapshot that the extent allows.
+fn load(
+    storage: &dyn Storage,
+    directory: &Path,
+    producers: &mut ProducerStateManager,
+    segments: &[Arc<Segment>],
+    reload: &Reload,
+    extent: Extent,
+    now_ms: i64,
+) -> Result<ProducerReport, Error> {
+    let mut report = ProducerReport::default();
+    for &offset in reload.candidates.iter().filter(|offset| **offset <= extent.snapshot_max) {
+        match read_snapshot(storage, directory, offset)? {
+            Ok(snapshot) => {
+                producers.load_snapshot(&snapshot, offset, now_ms);
+                forget_cleaned(producers, segments)?;
+                report.snapshot = Some(offset);
+                break;
+            }
+            Err(reason) => report.unusable.push((offset, reason)),
+        }
+    }
+    Ok(report)
+}
+
+/// Drops a snapshot's open transactions whose records were compacted away. The cleaner never touches an open
+/// transaction, so these have ended, and their markers may be gone too. A transaction whose segments were deleted
+/// stays open, as in Kafka.
+fn forget_cleaned(producers: &mut ProducerStateManager, segments: &[Arc<Segment>]) -> Result<(), Error> {
+    let start = segments.first().map_or(Offset(i64::MAX), |segment| segment.base_offset());
+    let end = producers.map_end_offset();
+    let open: Vec<_> = producers.ongoing_transactions().filter(|open| open.first_offset >= start).collect();
+    for OngoingTransaction { producer_id, first_offset, .. } in open {
+        let (mut is_left, mut is_over) = (false, false);
+        let first =
+            segments.partition_point(|segment| segment.base_offset() <= first_offset).saturating_sub(1);
+        for segment in &segments[first..] {
+            if is_left || is_over {
+                break;
+            }
+            // Mostly the first batch is there.
+            segment.visit_from(first_offset, |found| {
+                is_over = found.frame.base_offset() >= end;
+                is_left = matches!(&found.frame, Frame::Batch(frame) if !is_over
+                    && frame.producer_id() == producer_id
+                    && frame.is_transactional()
+                    && !frame.is_control());
+                Ok(if is_left || is_over { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
+            })?;
+        }
+        if !is_left {
+            producers.forget_transaction(producer_id);
+        }
+    }
+    Ok(())
+}
+
+/// Replays the batches after the snapshot and returns their number. Calls `begin` before each segment that is
+/// replayed from its start.
+fn replay(
+    producers: &mut ProducerStateManager,
+    segments: &[Arc<Segment>],
+    reload: &Reload,
+    mut begin: impl FnMut(&ProducerStateManager, Offset) -> Result<(), Error>,
+) -> Result<u64, Error> {
+    let mut batches = 0;
+    let range = reload.replay_range(producers);
+    for (number, segment) in segments.iter().enumerate() {
+        let next = segments.get(number + 1).map(|next| next.base_offset());
+        if next.is_some_and(|next| next <= range.from) || range.is_empty() {
+            continue;
+        }
+        if segment.base_offset() > range.from {
+            producers.set_map_end_offset(segment.base_offset());
+            begin(producers, segment.base_offset())?;
+        }
+        let path = segment.path(SegmentFileKind::Log);
+        segment.visit_from(range.from, |found| {
+            let Frame::Batch(frame) = &found.frame else { return Ok(ControlFlow::Continue(())) };
+            if frame.base_offset() >= range.end {
+                return Ok(ControlFlow::Break(()));
+            }
+            if range.contains(frame.base_offset(), frame.last_offset()) {
+                batches += 1;
+                observe(producers, frame, &path, found.position)?;
+            }
+            Ok(ControlFlow::Continue(()))
+        })?;
+    }
+    producers.set_map_end_offset(range.end);
+    Ok(batches)
+}
+
+/// Checks transaction indexes against their batches. For each wrong index, passes the right entries to `correct` and
+/// returns the base offset. `producers` is the state at the start of the first segment. Batches below the log start
+/// offset are ignored, as in recovery.
+///
+/// Without this check, a missing entry looks like a committed transaction.
+pub(crate) fn check_transaction_indexes(
+    producers: &mut ProducerStateManager,
+    segments: &[Arc<Segment>],
+    log_start: Offset,
+    mut correct: impl FnMut(&Arc<Segment>, Vec<AbortedTransaction>) -> Result<(), Error>,
+) -> Result<Vec<Offset>, Error> {
+    let mut wrong = Vec::new();
+    for segment in segments {
+        let path = segment.path(SegmentFileKind::Log);
+        let (mut expected, mut misleads) = (Vec::new(), false);
+        let mut entries = segment.aborted_transactions_from(log_start)?.peekable();
+        segment.visit_from(segment.base_offset().max(log_start), |found| {
+            let Frame::Batch(frame) = &found.frame else { return Ok(ControlFlow::Continue(())) };
+            let ended = observe(producers, frame, &path, found.position)?;
+            let marker = frame.last_offset();
+            // One without a marker.
+            while entries.next_if(|entry| entry.last_offset < marker).is_some() {
+                misleads = true;
+            }
+            let entry = entries.next_if(|entry| entry.last_offset == marker);
+            let stable = producers.first_undecided_offset().unwrap_or(marker.next());
+            misleads |= match (&ended, entry) {
+                (None, None) => false,
+                // The cleaner removes aborted records first, and leaves markers and entries for a while. What it removed
+                // may have been the oldest open transaction as well.
+                (None, Some(entry)) => !is_of(&entry, frame) || entry.last_stable_offset > stable,
+                (Some(ended), Some(entry)) => {
+                    let is_aborted = ended.is_aborted && is_of(&entry, frame);
+                    !is_aborted
+                        || entry.first_offset > ended.first_offset
+                        || entry.last_stable_offset > stable
+                }
+                (Some(ended), None) => ended.is_aborted,
+            };
+            expected.extend(ended.as_ref().and_then(CompletedTransaction::aborted));
+            Ok(ControlFlow::Continue(()))
+        })?;
+        if misleads || entries.next().is_some() {
+            correct(segment, expected)?;
+            wrong.push(segment.base_offset());
+        }
+    }
+    Ok(wrong)
+}
+
+/// Whether the batch can be the marker of an entry that has its offset.
+fn is_of(entry: &AbortedTransaction, frame: &BatchFrame<'_>) -> bool {
+    frame.is_control() && frame.producer_id() == entry.producer_id
+}
+
+/// Applies a stored batch to the producer state, and returns the transaction that it ended.
+///
+/// # Errors
+/// [`Error::Corrupt`] for a batch that no correct leader writes, with which no broker loads the partition.
+pub(crate) fn observe(
+    producers: &mut ProducerStateManager,
+    frame: &BatchFrame<'_>,
+    path: &Path,
+    position: u64,
+) -> Result<Option<CompletedTransaction>, Error> {
+    producers.replay(frame).map_err(|rejection| {
+        Corruption {
+            path: path.to_path_buf(),
+            offset: frame.base_offset(),
+            position,
+            reason: match rejection {
+                ProducerRejection::Records(fault) if fault.is_unsupported() => Reason::records(fault),
+                _ => Reason::Producer(rejection.to_string()),
+            },
+            transactional_id: None,
+            broker: BrokerView::RefusesToLoad,
+        }
+        .into_error()
+    })
+}
+
+/// Removes the snapshots that are neither at the base of a segment nor the newest one (`removeStraySnapshots`).
+pub(crate) fn remove_stray_snapshots(
+    storage: &dyn Storage,
+    directory: &Path,
+    segments: &[Arc<Segment>],
+) -> Result<(), Error> {
+    let bases: Vec<Offset> = segments.iter().map(|segment| segment.base_offset()).collect();
+    for offset in stray_snapshots(&list_snapshots(storage, directory)?, &bases) {
+        remove_snapshot(storage, directory, offset)?;
+    }
+    Ok(())
+}

@@ -1,0 +1,97 @@
+//! Completes or undoes interrupted segment replacements and deletions, as Kafka's LogLoader does.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use crate::error::Error;
+use crate::io::{EntryKind, Storage, remove_if_there};
+use crate::log::state_files::{read_epochs, write_epochs};
+use crate::segment::SegmentFileState::{Cleaned, Deleted, Live, Swap};
+use crate::segment::{Segment, SegmentFileKind, SegmentFileName, resolve_swaps};
+use crate::types::Offset;
+
+/// Deletes obsolete files, renames `.swap` files, and returns the affected names and whether the leader epochs
+/// changed. Safe to interrupt and repeat.
+///
+/// # Errors
+/// [`Error::Io`]; [`Error::Corrupt`] for an unreadable `.log.swap` file.
+pub(crate) fn tidy_up(
+    storage: &Arc<dyn Storage>,
+    directory: &Path,
+    may_be_tiered: bool,
+) -> Result<(Vec<String>, bool), Error> {
+    let mut tidied = Vec::new();
+    let files = list(&**storage, directory)?;
+    let epochs_changed = !may_be_tiered && drop_deleted_epochs(&**storage, directory, &files)?;
+    let (mut swaps, obsolete) = resolve_swaps(&files, |swap| {
+        Segment::open(Arc::clone(storage), directory, swap.offset, swap.state)?.end_by_walk()
+    })?;
+    swaps.retain(|name| name.state == Swap);
+    for state in [Deleted, Swap, Cleaned, Live] {
+        for name in obsolete.iter().filter(|name| name.state == state) {
+            let path = directory.join(name.to_string());
+            remove_if_there(&**storage, &path).map_err(Error::io("remove", path))?;
+            tidied.push(name.to_string());
+        }
+        // A deletion must be durable before the `.cleaned` or `.swap` name that justifies it disappears.
+        if state == Swap && obsolete.iter().any(|name| name.state == Cleaned)
+            || state == Live && !swaps.is_empty()
+        {
+            sync(&**storage, directory)?;
+        }
+    }
+    // Logs first, so that an interruption never leaves a new index without its log.
+    swaps.sort_by_key(|name| (name.kind != SegmentFileKind::Log, name.offset));
+    for swap in &swaps {
+        let live = SegmentFileName { state: Live, ..*swap };
+        let from = directory.join(swap.to_string());
+        storage.rename(&from, &directory.join(live.to_string())).map_err(Error::io("rename", from))?;
+        tidied.push(swap.to_string());
+    }
+    if !tidied.is_empty() {
+        sync(&**storage, directory)?;
+    }
+    Ok((tidied, epochs_changed))
+}
+
+/// Removes the leader epochs of deleted first segments. Without their `.deleted` files, they would look like data loss.
+fn drop_deleted_epochs(
+    storage: &dyn Storage,
+    directory: &Path,
+    files: &[SegmentFileName],
+) -> Result<bool, Error> {
+    let logs = || files.iter().filter(|name| name.kind == SegmentFileKind::Log);
+    if let Some(first) = logs().filter(|name| name.state != Deleted).map(|name| name.offset).min()
+        && logs().any(|name| name.offset < first)
+        && let mut epochs = read_epochs(storage, directory)?
+        && epochs.truncate_from_start(first)
+    {
+        return write_epochs(storage, directory, &epochs).map(|()| true);
+    }
+    Ok(false)
+}
+
+/// Deletes the `.cleaned` files of a failed compaction pass, except those in `needed`. A leftover would make startup
+/// discard a later swap whose old segments are already deleted.
+pub(crate) fn remove_left_over(
+    storage: &dyn Storage,
+    directory: &Path,
+    needed: &[Offset],
+) -> Result<(), Error> {
+    let mut files = list(storage, directory)?;
+    files.retain(|name| name.state == Cleaned && !needed.contains(&name.offset));
+    files.iter().try_for_each(|name| {
+        let path = directory.join(name.to_string());
+        remove_if_there(storage, &path).map(drop).map_err(Error::io("remove", path))
+    })
+}
+
+fn sync(storage: &dyn Storage, directory: &Path) -> Result<(), Error> {
+    storage.sync_directory(directory).map_err(Error::sync(directory))
+}
+
+fn list(storage: &dyn Storage, directory: &Path) -> Result<Vec<SegmentFileName>, Error> {
+    let entries = storage.list(directory).map_err(Error::io("list", directory))?;
+    let files = entries.iter().filter(|entry| matches!(entry.kind, EntryKind::File { .. }));
+    Ok(files.filter_map(|entry| entry.name.to_str().and_then(SegmentFileName::parse)).collect())
+}

@@ -1,0 +1,215 @@
+//! Concurrent reads of a log.
+
+use std::sync::Arc;
+
+use super::core::View;
+use super::log::Log;
+use super::offsets::LogOffsets;
+use crate::batch::Limits;
+use crate::error::Error;
+use crate::io::Region;
+use crate::segment::{Segment, SegmentRead, TimestampedRecord};
+use crate::types::Offset;
+
+/// The upper bound of a read (Kafka's FetchIsolation).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ReadUpTo {
+    /// The log end offset, for followers. In the synced modes, the durable offset.
+    LogEnd,
+    /// The high watermark: for consumers.
+    HighWatermark,
+    /// The last stable offset, for `read_committed` consumers.
+    LastStable,
+}
+
+/// The result of a read (Kafka's FetchDataInfo).
+#[derive(Clone, Debug)]
+pub struct LogRead {
+    /// Bytes of one segment, not copied, starting at a batch boundary. The first batch may start before the requested
+    /// offset, and the last may be incomplete. Empty if there is nothing to read.
+    pub bytes: Region,
+    /// The base offset of the first batch, or the requested offset if there is none.
+    pub offset: Offset,
+    /// Base offset of its segment, and its byte position there; `None` if there is no batch.
+    pub position: Option<(Offset, u64)>,
+    /// Whether the bytes do not hold the whole first batch.
+    pub is_first_batch_incomplete: bool,
+    /// The offsets that bounded the log when it was read.
+    pub offsets: LogOffsets,
+}
+
+/// A snapshot of a log's segments and offsets, unaffected by later appends, rolls, truncation or deletion. It holds
+/// the descriptors of its segments, and so the disk space of those that are deleted.
+#[derive(Clone, Debug)]
+pub struct HeldLog {
+    pub(super) view: Arc<View>,
+    pub(super) offsets: LogOffsets,
+    /// The offset up to which readers may see the log.
+    visible: Offset,
+    pub(crate) limits: Limits,
+}
+
+impl Log {
+    /// A consistent set of the log's offsets.
+    pub fn offsets(&self) -> LogOffsets {
+        self.core.offsets.read()
+    }
+
+    /// Takes a snapshot, for several consistent reads.
+    pub fn snapshot(&self) -> HeldLog {
+        loop {
+            let before = self.core.view.load_full();
+            let offsets = self.offsets();
+            let visible = self.core.visible(offsets.log_end_offset);
+            // The view is replaced after the offsets, so an unchanged view matches them. After a truncation the same
+            // offsets could refer to other records.
+            let view = self.core.view.load();
+            if Arc::ptr_eq(&before, &view) {
+                return HeldLog { limits: self.limits(), view: before, offsets, visible };
+            }
+        }
+    }
+
+    /// Reads from one segment, starting at the first batch that ends at or after `start`. Returns at most `bytes_max`
+    /// bytes, or the whole first batch if it is larger and `at_least_one` is set.
+    ///
+    /// Cost: an index lookup and a header scan up to the next index entry, twice if the limit has moved.
+    /// It copies nothing, never waits for an append, and makes system calls only on the first read of a segment.
+    ///
+    /// # Errors
+    /// [`Error::OffsetOutOfRange`] below the log start or above the log end; [`Error::Io`] and [`Error::Corrupt`] if
+    /// a segment cannot be read.
+    pub fn read(
+        &self,
+        start: Offset,
+        bytes_max: u32,
+        up_to: ReadUpTo,
+        at_least_one: bool,
+    ) -> Result<LogRead, Error> {
+        let LogOffsets { log_start_offset, log_end_offset, .. } = self.offsets();
+        if start < log_start_offset || start > log_end_offset {
+            return Err(self.out_of_range(start));
+        }
+        self.snapshot().read(start, bytes_max, up_to, at_least_one)
+    }
+
+    /// Finds the first record within `up_to` whose timestamp is at least `timestamp` (ListOffsets). As in Kafka, only
+    /// the first segment with such a timestamp is searched.
+    ///
+    /// # Errors
+    /// [`Error::Io`], [`Error::Corrupt`] and [`Error::Unsupported`] if a batch cannot be read.
+    pub fn find_by_timestamp(
+        &self,
+        timestamp: i64,
+        up_to: ReadUpTo,
+        limits: &Limits,
+    ) -> Result<Option<TimestampedRecord>, Error> {
+        self.snapshot().find_by_timestamp(timestamp, up_to, limits)
+    }
+
+    /// Finds the first record with the largest timestamp (ListOffsets −3).
+    ///
+    /// # Errors
+    /// Same as [`find_by_timestamp`](Self::find_by_timestamp).
+    pub fn find_max_timestamp(&self, limits: &Limits) -> Result<Option<TimestampedRecord>, Error> {
+        self.snapshot().find_max_timestamp(limits)
+    }
+}
+
+impl HeldLog {
+    /// The log's offsets when the snapshot was taken.
+    pub fn offsets(&self) -> LogOffsets {
+        self.offsets
+    }
+
+    /// The segments, by ascending base offset. The last may have grown since the snapshot.
+    #[doc(hidden)]
+    pub fn segments(&self) -> &[Arc<Segment>] {
+        &self.view.segments
+    }
+
+    /// Like [`Log::read`], on this snapshot.
+    ///
+    /// # Errors
+    /// [`Error::Io`] and [`Error::Corrupt`] if a segment cannot be read. An offset outside the log reads nothing.
+    pub fn read(
+        &self,
+        start: Offset,
+        bytes_max: u32,
+        up_to: ReadUpTo,
+        at_least_one: bool,
+    ) -> Result<LogRead, Error> {
+        let nothing = LogRead {
+            bytes: Region::from(Vec::new()),
+            offset: start,
+            position: None,
+            is_first_batch_incomplete: false,
+            offsets: self.offsets,
+        };
+        let limit = self.limit(up_to);
+        let segments = &self.view.segments;
+        let Some(first) = segments.partition_point(|segment| segment.base_offset() <= start).checked_sub(1)
+        else {
+            return Ok(nothing);
+        };
+        if start < self.offsets.log_start_offset || start >= limit {
+            return Ok(nothing);
+        }
+        // The segment that holds the limit. All before it are read whole.
+        let last = segments.partition_point(|segment| segment.base_offset() <= limit).saturating_sub(1);
+        for (number, segment) in segments.iter().enumerate().take(last + 1).skip(first) {
+            let position_max =
+                if number < last { segment.size() } else { segment.position_of_limit(limit)? };
+            let found = segment.read(start, bytes_max, Some(position_max), at_least_one)?;
+            // Batches after the limit are invisible.
+            if let Some(found) = found.filter(|found| found.position < position_max) {
+                let SegmentRead { bytes, offset, position, is_first_batch_incomplete } = found;
+                let position = Some((segment.base_offset(), position));
+                return Ok(LogRead { bytes, offset, position, is_first_batch_incomplete, ..nothing });
+            }
+        }
+        Ok(nothing)
+    }
+
+    fn limit(&self, up_to: ReadUpTo) -> Offset {
+        match up_to {
+            ReadUpTo::LogEnd => self.visible,
+            ReadUpTo::HighWatermark => self.offsets.high_watermark,
+            ReadUpTo::LastStable => self.offsets.last_stable_offset,
+        }
+    }
+
+    /// Like [`Log::find_by_timestamp`], on this snapshot.
+    ///
+    /// # Errors
+    /// The same errors as the corresponding method of [`Log`].
+    pub fn find_by_timestamp(
+        &self,
+        timestamp: i64,
+        up_to: ReadUpTo,
+        limits: &Limits,
+    ) -> Result<Option<TimestampedRecord>, Error> {
+        for segment in &self.view.segments {
+            if segment.largest_timestamp()? >= timestamp {
+                let found = segment.find_by_timestamp(timestamp, self.offsets.log_start_offset, limits)?;
+                return Ok(found.filter(|found| found.offset < self.limit(up_to)));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Like [`Log::find_max_timestamp`], on this snapshot.
+    ///
+    /// # Errors
+    /// The same errors as the corresponding method of [`Log`].
+    pub fn find_max_timestamp(&self, limits: &Limits) -> Result<Option<TimestampedRecord>, Error> {
+        let mut largest: Option<(i64, &Arc<Segment>)> = None;
+        for segment in &self.view.segments {
+            let timestamp = segment.max_timestamp_so_far()?.timestamp;
+            if timestamp >= 0 && largest.is_none_or(|(before, _)| timestamp > before) {
+                largest = Some((timestamp, segment));
+            }
+        }
+        largest.map_or(Ok(None), |(_, segment)| segment.find_max_timestamp(limits))
+    }
+}

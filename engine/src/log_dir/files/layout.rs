@@ -1,0 +1,88 @@
+//! File names in a log directory, and how to tell a log directory from a partition or from a parent directory.
+
+use std::ffi::OsStr;
+use std::path::Path;
+
+use super::directory_name::DirectoryName;
+use crate::error::Error;
+use crate::io::{Entry, EntryKind, Storage};
+use crate::segment::SegmentFileName;
+
+pub const CLEAN_SHUTDOWN: &str = ".kafka_cleanshutdown";
+pub const LOCK: &str = ".lock";
+pub const META_PROPERTIES: &str = "meta.properties";
+pub const RECOVERY_POINTS: &str = "recovery-point-offset-checkpoint";
+pub const LOG_STARTS: &str = "log-start-offset-checkpoint";
+pub const HIGH_WATERMARKS: &str = "replication-offset-checkpoint";
+pub const CLEANER_OFFSETS: &str = "cleaner-offset-checkpoint";
+pub const LEADER_EPOCHS: &str = "leader-epoch-checkpoint";
+pub const PARTITION_METADATA: &str = "partition.metadata";
+/// Files that identify a log directory even if it has no partitions.
+pub(crate) const ROOT_FILES: [&str; 7] =
+    [META_PROPERTIES, RECOVERY_POINTS, LOG_STARTS, HIGH_WATERMARKS, CLEANER_OFFSETS, CLEAN_SHUTDOWN, LOCK];
+/// A checkpoint line takes about 30 bytes, so this allows ten million partitions.
+pub const CHECKPOINT_BYTES_MAX: usize = 256 << 20;
+
+/// Refuses a directory whose subdirectories are only named like partitions, such as the parent of `broker-1`.
+pub(crate) fn check_level(storage: &dyn Storage, path: &Path, entries: &[Entry]) -> Result<(), Error> {
+    if entries.iter().any(|entry| entry.name == META_PROPERTIES) {
+        return Ok(());
+    }
+    let mut result = Ok(());
+    for entry in entries.iter().filter(|entry| is_named_like_partition(entry)) {
+        let Ok(inner) = storage.list(&path.join(&entry.name)) else { continue };
+        if has_log_files(&inner) && !has_root_files(&inner) {
+            return Ok(());
+        }
+        // A misnamed segment is reported when the partition is read.
+        let is_foreign =
+            |name: &OsStr| !is_partition_file(name) && Path::new(name).extension() != Some("log".as_ref());
+        if is_log_directory(&inner)
+            || entry.kind == EntryKind::Directory && inner.iter().any(|entry| is_foreign(&entry.name))
+        {
+            result = Err(too_high(path));
+        }
+    }
+    result
+}
+
+pub(crate) fn too_high(path: &Path) -> Error {
+    Error::NotALogDirectory {
+        path: path.to_path_buf(),
+        reason: "a subdirectory is named like a partition but is not one; pass the directory that contains \
+                 meta.properties, which may be further down",
+    }
+}
+
+/// Whether a directory named like a partition is one: `kafka-logs-1` is also a common name for a log directory.
+pub(crate) fn is_partition(entries: &[Entry]) -> bool {
+    (has_log_files(entries) || entries.is_empty()) && !is_log_directory(entries)
+}
+
+pub(crate) fn is_log_directory(entries: &[Entry]) -> bool {
+    has_root_files(entries) || entries.iter().any(is_named_like_partition)
+}
+
+pub(crate) fn has_root_files(entries: &[Entry]) -> bool {
+    entries.iter().any(|entry| ROOT_FILES.iter().any(|name| entry.name == *name))
+}
+
+pub(crate) fn has_log_files(entries: &[Entry]) -> bool {
+    let mut names = entries.iter().filter_map(|entry| entry.name.to_str());
+    names.any(|name| {
+        SegmentFileName::parse(name).is_some() || [PARTITION_METADATA, LEADER_EPOCHS].contains(&name)
+    })
+}
+
+/// Whether a file other than a segment file is expected in a partition: Kafka's, this engine's, or a temporary file.
+pub(crate) fn is_partition_file(name: &OsStr) -> bool {
+    let Some(name) = name.to_str() else { return false };
+    [PARTITION_METADATA, LEADER_EPOCHS].contains(&name)
+        || name.ends_with(".tmp")
+        || name.starts_with("redrive-")
+}
+
+fn is_named_like_partition(entry: &Entry) -> bool {
+    matches!(entry.kind, EntryKind::Directory | EntryKind::Link)
+        && entry.name.to_str().and_then(DirectoryName::parse).is_some()
+}

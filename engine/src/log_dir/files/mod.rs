@@ -1,0 +1,33 @@
+//! The checkpoint files of a log directory and of a partition (Kafka's CheckpointFile, OffsetCheckpointFile,
+//! LeaderEpochCheckpointFile): text, one item per line.
+//!
+//! | line | content |
+//! |---|---|
+//! | 1 | version: 0 |
+//! | 2 | number of entries |
+//! | 3 … | one entry each |
+//!
+//! | file | entry |
+//! |---|---|
+//! | `recovery-point-offset-checkpoint`, `log-start-offset-checkpoint`, `replication-offset-checkpoint`, `cleaner-offset-checkpoint` | topic, partition, offset |
+//! | `leader-epoch-checkpoint` | epoch, start offset |
+//!
+//! An empty file is normal: Kafka creates it before it has anything to store. Reading keeps at most a fixed
+//! multiple of the file's size in memory.
+//!
+//! This module also parses the identity files: `.kafka_cleanshutdown`, `meta.properties` and `partition.metadata`.
+
+pub(super) mod directory_name;
+mod identity;
+#[doc(hidden)]
+pub mod layout;
+mod offset_checkpoint;
+
+#[doc(hidden)]
+pub use identity::{CleanShutdown, MetaProperties, PartitionMetadata, java_properties};
+pub use identity::{IdentityFault, NotAUuid, Uuid};
+pub use offset_checkpoint::OffsetCheckpoint;
+
+#[doc(hidden)]
+pub use crate::log::LeaderEpochCheckpoint;
+pub use crate::log::{CheckpointFault, LeaderEpochEntry};

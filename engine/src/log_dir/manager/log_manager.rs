@@ -1,0 +1,631 @@
+//! A writable log directory (one directory of Kafka's LogManager).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsString;
+use std::fmt;
+use std::io::ErrorKind;
+use std::num::NonZero;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use parking_lot::{Mutex, ReentrantMutex, RwLock};
+use rayon::prelude::*;
+
+use crate::error::Error;
+use crate::io::{FileLock, Storage, read_small, remove_if_there, replace_file};
+use crate::log::{Log, LogConfig, LogOwner, LogRecovery, LogState};
+use crate::log_dir::files::directory_name::{DirectoryName, DirectoryState};
+use crate::log_dir::files::layout::{
+    CHECKPOINT_BYTES_MAX, CLEAN_SHUTDOWN, CLEANER_OFFSETS, HIGH_WATERMARKS, LOG_STARTS, RECOVERY_POINTS,
+};
+use crate::log_dir::files::{CleanShutdown, OffsetCheckpoint, PartitionMetadata, Uuid, layout};
+use crate::log_dir::view::log_dir::{LogDir, Notice, NoticeKind, PartitionDir, lock_root, refuse_symlink};
+use crate::types::{Offset, TopicPartition};
+
+/// Options for [`LogRoot::open`].
+pub struct OpenOptions<'a> {
+    /// Threads that recover partitions (`num.recovery.threads.per.data.dir`).
+    pub threads: NonZero<usize>,
+    /// The settings of each partition.
+    pub config: &'a (dyn Fn(&TopicPartition) -> LogConfig + Sync),
+    /// Whether to empty a log that ends before its log start offset, as a broker does.
+    pub may_reset: bool,
+    /// The current Unix time in ms.
+    pub now_ms: i64,
+    /// Called after each partition with the number done and the total.
+    pub progress: Option<&'a (dyn Fn(usize, usize) + Sync)>,
+}
+
+impl fmt::Debug for OpenOptions<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { threads, may_reset, now_ms, .. } = self;
+        f.debug_struct("OpenOptions")
+            .field("threads", threads)
+            .field("may_reset", may_reset)
+            .field("now_ms", now_ms)
+            .finish_non_exhaustive()
+    }
+}
+
+/// A log directory that this process writes to exclusively, holding the broker's lock. A partition that fails to open
+/// does not affect the others.
+///
+/// To change another user's directory, open it with [`PreservingFileSystem`](crate::io::PreservingFileSystem).
+#[derive(Debug)]
+pub struct LogRoot {
+    pub(crate) storage: Arc<dyn Storage>,
+    pub(crate) path: PathBuf,
+    pub(crate) logs: RwLock<BTreeMap<TopicPartition, Arc<Log>>>,
+    /// The due time and delay of each `-delete` directory, in ms.
+    pub(crate) deleted: Mutex<BTreeMap<OsString, (i64, i64)>>,
+    failed: BTreeMap<TopicPartition, Error>,
+    notices: Vec<Notice>,
+    /// Checkpoint entries of partitions that are not open, which are written back unchanged.
+    kept: Mutex<[BTreeMap<TopicPartition, Offset>; 3]>,
+    /// Checkpointed log start offsets at or below the first local segment, which tiered partitions need. Each is paired
+    /// with the local log start offset at open, and is preserved until that changes.
+    pub(crate) remote_starts: Mutex<BTreeMap<TopicPartition, (Offset, Offset)>>,
+    /// Serialises reopening and deleting.
+    pub(crate) reopening: ReentrantMutex<()>,
+    was_clean: bool,
+    pub(crate) points: Arc<Checkpoints>,
+}
+
+/// The checkpoints as last written. Every log holds a reference, which keeps the directory locked.
+#[derive(Debug)]
+pub(crate) struct Checkpoints {
+    storage: Arc<dyn Storage>,
+    path: PathBuf,
+    /// In the order of [`CHECKPOINTS`]. Files are written by one thread at a time.
+    files: Mutex<[BTreeMap<TopicPartition, Offset>; 3]>,
+    /// The first dirty offset of each partition, open or not.
+    cleaner_offsets: Mutex<BTreeMap<TopicPartition, Offset>>,
+    _lock: FileLock,
+}
+
+impl Checkpoints {
+    /// Keeps a new partition from inheriting the offset of a deleted one.
+    pub(crate) fn forget_cleaner_offset(&self, partition: &TopicPartition) -> Result<(), Error> {
+        let mut offsets = self.cleaner_offsets.lock();
+        if offsets.remove(partition).is_some() { self.write(CLEANER_OFFSETS, &offsets) } else { Ok(()) }
+    }
+
+    fn write(&self, name: &str, entries: &BTreeMap<TopicPartition, Offset>) -> Result<(), Error> {
+        let entries = entries.iter().map(|(partition, offset)| (partition.clone(), *offset)).collect();
+        let checkpoint = OffsetCheckpoint { entries, repeated: Vec::new() };
+        let path = self.path.join(name);
+        replace_file(&*self.storage, &path, checkpoint.encode().as_bytes()).map_err(Error::replace(path))
+    }
+}
+
+impl LogOwner for Checkpoints {
+    fn lower_recovery_point(&self, partition: &TopicPartition, offset: Offset) -> Result<(), Error> {
+        let mut files = self.files.lock();
+        if lower(&mut files[0], partition, offset) { self.write(RECOVERY_POINTS, &files[0]) } else { Ok(()) }
+    }
+
+    fn lower_cleaner_offset(&self, partition: &TopicPartition, offset: Offset) -> Result<(), Error> {
+        let mut offsets = self.cleaner_offsets.lock();
+        if lower(&mut offsets, partition, offset) { self.write(CLEANER_OFFSETS, &offsets) } else { Ok(()) }
+    }
+}
+
+/// Returns whether the entry changed.
+fn lower(entries: &mut BTreeMap<TopicPartition, Offset>, partition: &TopicPartition, offset: Offset) -> bool {
+    entries.get_mut(partition).filter(|entry| **entry > offset).map(|entry| *entry = offset).is_some()
+}
+
+/// The recovery that [`LogRoot::open`] performed.
+#[derive(Debug, Default)]
+pub struct RootRecovery {
+    /// Whether the previous shutdown was clean.
+    pub was_clean: bool,
+    /// The recovery of each partition that was opened.
+    pub partitions: BTreeMap<TopicPartition, LogRecovery>,
+}
+
+/// Size limit for `partition.metadata`, which normally has 43 bytes.
+const PARTITION_METADATA_BYTES_MAX: usize = 4096;
+/// The checkpoint files of a log directory, in the order of [`LogRoot::kept`].
+const CHECKPOINTS: [&str; 3] = [RECOVERY_POINTS, LOG_STARTS, HIGH_WATERMARKS];
+
+impl LogRoot {
+    /// Opens or creates a log directory. Takes the lock, removes the clean-shutdown marker and recovers every
+    /// partition. After an unclean shutdown, `-future`, `-stray` and `-delete` logs are also recovered, but not kept
+    /// open.
+    ///
+    /// # Errors
+    /// [`Error::HeldByBroker`]; [`Error::NotALogDirectory`] for the parent of a log directory; [`Error::Checkpoint`]
+    /// for a malformed checkpoint, in which case the logs and the marker are unchanged; [`Error::Io`];
+    /// [`Error::Threads`].
+    pub fn open(
+        storage: Arc<dyn Storage>,
+        path: &Path,
+        options: &OpenOptions<'_>,
+    ) -> Result<(Self, RootRecovery), Error> {
+        Self::open_checked(storage, path, options, &|_| Ok(()))
+    }
+
+    /// Like [`open`](Self::open), but calls `check` before opening each partition. A rejected partition is reported in
+    /// [`failed`](Self::failed), and its files and checkpoint entries stay unchanged.
+    ///
+    /// Like a broker, `open` accepts a log that has lost segments and overwrites the evidence. To refuse such a log, pass
+    /// the results of [`LogDir::check_complete`].
+    ///
+    /// # Errors
+    /// As [`open`](Self::open).
+    pub fn open_checked(
+        storage: Arc<dyn Storage>,
+        path: &Path,
+        options: &OpenOptions<'_>,
+        check: &(dyn Fn(&PartitionDir) -> Result<(), Error> + Sync),
+    ) -> Result<(Self, RootRecovery), Error> {
+        Self::open_with(storage, path, options, check, false)
+    }
+
+    /// Like [`open_checked`](Self::open_checked), but crash recovery scans only the batches after each log's last
+    /// [recovery checkpoint](Log::checkpoint_recovery). Earlier batches are trusted, as those in flushed segments always
+    /// are. A log without a matching checkpoint is recovered as usual.
+    ///
+    /// # Errors
+    /// As [`open`](Self::open).
+    pub fn open_resuming(
+        storage: Arc<dyn Storage>,
+        path: &Path,
+        options: &OpenOptions<'_>,
+        check: &(dyn Fn(&PartitionDir) -> Result<(), Error> + Sync),
+    ) -> Result<(Self, RootRecovery), Error> {
+        Self::open_with(storage, path, options, check, true)
+    }
+
+    fn open_with(
+        storage: Arc<dyn Storage>,
+        path: &Path,
+        options: &OpenOptions<'_>,
+        check: &(dyn Fn(&PartitionDir) -> Result<(), Error> + Sync),
+        resumes: bool,
+    ) -> Result<(Self, RootRecovery), Error> {
+        match storage.create_dir(path) {
+            Ok(()) => {}
+            Err(e) if e.kind() == ErrorKind::AlreadyExists => {}
+            Err(e) => return Err(Error::io("create", path)(e)),
+        }
+        let path = storage.resolve(path).map_err(Error::io("open", path))?;
+        layout::check_level(&*storage, &path, &storage.list(&path).map_err(Error::io("list", &path))?)?;
+        let lock = lock_root(&*storage, &path)?;
+        let read = |name| read_checkpoint(&*storage, &path.join(name));
+        let (recovery_points, log_starts) = (read(RECOVERY_POINTS)?, read(LOG_STARTS)?);
+        let (high_watermarks, mut cleaner_offsets) = (read(HIGH_WATERMARKS)?, read(CLEANER_OFFSETS)?);
+        let found = LogDir::open_root_for_writing(Arc::clone(&storage), &path)?;
+        let was_clean = found.is_clean_shutdown();
+        let clean = path.join(CLEAN_SHUTDOWN);
+        // Syncs even if the marker is absent: an earlier removal may not be durable.
+        remove_if_there(&*storage, &clean).map_err(Error::io("remove", &clean))?;
+        storage.sync_directory(&path).map_err(Error::sync(&path))?;
+
+        let state_of = |partition: &TopicPartition| LogState {
+            clean_shutdown: was_clean,
+            recovery_point: recovery_points.get(partition).copied().unwrap_or(Offset(0)).max(Offset(0)),
+            log_start_offset: log_starts.get(partition).copied().filter(|start| start.0 >= 0),
+            high_watermark: high_watermarks.get(partition).copied().filter(|offset| offset.0 >= 0),
+            may_reset: options.may_reset,
+            now_ms: options.now_ms,
+        };
+        let opened = open_all(found.partitions(), options, |partition| {
+            let PartitionDir { topic_partition: name, path } = partition;
+            refuse_symlink(&*storage, path)?;
+            check(partition)?;
+            let config = (options.config)(name);
+            Log::open_with(Arc::clone(&storage), path, name.clone(), config, &state_of(name), resumes)
+        })?;
+        let mut recovery = RootRecovery { was_clean, ..RootRecovery::default() };
+        let (mut logs, mut failed) = (BTreeMap::new(), BTreeMap::new());
+        let mut remote_starts = BTreeMap::new();
+        for (partition, result) in opened {
+            match result {
+                Ok((log, report)) => {
+                    let (state, end) = (state_of(&partition), log.log_end_offset());
+                    if state.recovery_point > end {
+                        tracing::warn!(%partition, %end, recovery_point = %state.recovery_point, "flushed records are missing");
+                    }
+                    if let Some(start) =
+                        state.log_start_offset.filter(|start| *start <= first_base_offset(&log))
+                    {
+                        remote_starts.insert(partition.clone(), (start, log.log_start_offset()));
+                    }
+                    recovery.partitions.insert(partition.clone(), report);
+                    logs.insert(partition, Arc::new(log));
+                }
+                Err(error) => {
+                    tracing::error!(%partition, %error, "cannot open partition");
+                    failed.insert(partition, error);
+                }
+            }
+        }
+        let mut kept = [recovery_points, log_starts, high_watermarks].map(|mut entries| {
+            entries.retain(|partition, _| !logs.contains_key(partition));
+            entries
+        });
+        let mut notices = found.notices().to_vec();
+        for notice in notices.iter_mut().filter(|_| !was_clean) {
+            match recover_inactive(&storage, &notice.path, &mut kept, options) {
+                Ok(None) => {}
+                Ok(Some(kind)) => notice.kind = kind,
+                Err(error) => notice.kind = NoticeKind::InactiveFailed(error.to_string()),
+            }
+        }
+        tracing::info!(
+            ?path,
+            was_clean,
+            partitions = logs.len(),
+            failed = failed.len(),
+            "opened log directory"
+        );
+        // As in a broker, the deletion delay restarts.
+        let mut deleted = BTreeMap::new();
+        for entry in storage.list(&path).map_err(Error::io("list", &path))? {
+            let name = entry.name.to_str().and_then(DirectoryName::parse);
+            if let Some(name) = name.filter(|name| name.state == DirectoryState::Delete) {
+                let delay_ms = (options.config)(&name.topic_partition).file_delete_delay_ms;
+                deleted.insert(entry.name, (options.now_ms.saturating_add(delay_ms), delay_ms));
+            }
+        }
+        // A cleaner offset after the log end would mark new records as compacted.
+        let known = cleaner_offsets.len();
+        cleaner_offsets.retain(|partition, offset| {
+            logs.get(partition).is_none_or(|log: &Arc<Log>| *offset <= log.log_end_offset())
+        });
+        let is_corrected = cleaner_offsets.len() < known;
+        let points = Checkpoints {
+            storage: Arc::clone(&storage),
+            path: path.clone(),
+            files: Mutex::default(),
+            cleaner_offsets: Mutex::new(cleaner_offsets),
+            _lock: lock,
+        };
+        if is_corrected {
+            points.write(CLEANER_OFFSETS, &points.cleaner_offsets.lock())?;
+        }
+        let root = Self {
+            storage,
+            path,
+            logs: RwLock::new(logs),
+            deleted: Mutex::new(deleted),
+            failed,
+            notices,
+            remote_starts: Mutex::new(remote_starts),
+            reopening: ReentrantMutex::default(),
+            kept: Mutex::new(kept),
+            was_clean,
+            points: Arc::new(points),
+        };
+        root.checkpoint()?;
+        root.logs().iter().for_each(|log| log.set_owner(Arc::clone(&root.points) as _));
+        Ok((root, recovery))
+    }
+
+    /// The canonical path of the log directory.
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// The log of a partition, if it is open.
+    pub fn log(&self, partition: &TopicPartition) -> Option<Arc<Log>> {
+        self.logs.read().get(partition).cloned()
+    }
+
+    /// All open logs.
+    pub fn logs(&self) -> Vec<Arc<Log>> {
+        self.logs.read().values().cloned().collect()
+    }
+
+    /// Partitions that could not be opened, and why.
+    pub fn failed(&self) -> &BTreeMap<TopicPartition, Error> {
+        &self.failed
+    }
+
+    /// Fails with the error of the first partition that could not be opened.
+    pub(crate) fn into_complete(mut self) -> Result<Self, Error> {
+        self.failed.pop_first().map_or(Ok(self), |(_, error)| Err(error))
+    }
+
+    /// Files and directories that were not opened as partitions.
+    pub fn notices(&self) -> &[Notice] {
+        &self.notices
+    }
+
+    /// Creates a partition and stores its topic id, if given. If the partition exists, returns its log with its current
+    /// settings, after [reopening](Self::reopen) it if it is poisoned.
+    ///
+    /// # Errors
+    /// [`Error::Io`]; [`Error::Config`]; [`Error::InconsistentTopicId`]; [`Error::NotRead`] for an illegal name or a
+    /// partition that failed to open.
+    pub fn create(
+        &self,
+        partition: &TopicPartition,
+        topic_id: Option<Uuid>,
+        config: LogConfig,
+        now_ms: i64,
+    ) -> Result<Arc<Log>, Error> {
+        self.reopen(partition, now_ms)?;
+        let mut logs = self.logs.write();
+        if let Some(log) = logs.get(partition) {
+            if let Some(topic_id) = topic_id {
+                self.keep_topic_id(&log.directory(), topic_id)?;
+            }
+            return Ok(Arc::clone(log));
+        }
+        let name = partition.to_string();
+        let path = self.path.join(&name);
+        let is_name = DirectoryName::parse(&name).is_some_and(|parsed| {
+            parsed.state == DirectoryState::Live && parsed.topic_partition == *partition
+        });
+        if !is_name || self.failed.contains_key(partition) {
+            let reason = match self.failed.get(partition) {
+                Some(error) => error.to_string(),
+                None => "not a legal partition name".to_owned(),
+            };
+            return Err(Error::NotRead { path, reason });
+        }
+        let is_known = {
+            let mut kept = self.kept.lock();
+            kept.iter_mut().filter_map(|entries| entries.remove(partition)).count() > 0
+        };
+        if is_known {
+            // Drops the entries of an earlier partition with this name.
+            self.write_checkpoints(&logs)?;
+        }
+        self.points.forget_cleaner_offset(partition)?;
+        let state = LogState { clean_shutdown: true, now_ms, ..LogState::default() };
+        let (log, _) = Log::open(Arc::clone(&self.storage), &path, partition.clone(), config, &state)?;
+        if let Some(topic_id) = topic_id {
+            self.keep_topic_id(&path, topic_id)?;
+        }
+        log.set_owner(Arc::clone(&self.points) as _);
+        let log = Arc::new(log);
+        logs.insert(partition.clone(), Arc::clone(&log));
+        Ok(log)
+    }
+
+    /// Recovers a [poisoned](Log::is_poisoned) log from its files and returns the new log. Returns a healthy log as it is,
+    /// and `None` for a partition that is not open. Other partitions stay available.
+    ///
+    /// The new log keeps the old one's settings, durability and syncer. The old handle stays poisoned, and its pending
+    /// tickets fail. A coordinator must be elected again with the new log.
+    ///
+    /// # Errors
+    /// As [`Log::open`]. The log then stays poisoned, and the call can be repeated.
+    pub fn reopen(&self, partition: &TopicPartition, now_ms: i64) -> Result<Option<Arc<Log>>, Error> {
+        let old = match self.log(partition) {
+            Some(log) if log.is_poisoned() => log,
+            other => return Ok(other),
+        };
+        old.retire();
+        let _reopening = self.reopening.lock();
+        match self.log(partition) {
+            Some(log) if Arc::ptr_eq(&log, &old) => {}
+            other => return Ok(other),
+        }
+        let start = old.log_start_offset().min(old.recovery_point());
+        let state = LogState {
+            recovery_point: old.recovery_point(),
+            log_start_offset: (start > first_base_offset(&old)).then_some(start),
+            high_watermark: Some(old.high_watermark()),
+            now_ms,
+            ..LogState::default()
+        };
+        let (log, _) =
+            Log::open(Arc::clone(&self.storage), &old.directory(), partition.clone(), old.config(), &state)?;
+        log.inherit_settings(&old)?;
+        log.set_owner(Arc::clone(&self.points) as _);
+        self.points.lower_recovery_point(partition, log.recovery_point())?;
+        self.points.lower_cleaner_offset(partition, log.log_end_offset())?;
+        tracing::info!(%partition, end = %log.log_end_offset(), "reopened poisoned log");
+        let log = Arc::new(log);
+        self.logs.write().insert(partition.clone(), Arc::clone(&log));
+        Ok(Some(log))
+    }
+
+    /// Writes `partition.metadata`, or checks the existing one.
+    fn keep_topic_id(&self, directory: &Path, topic_id: Uuid) -> Result<(), Error> {
+        let path = directory.join("partition.metadata");
+        match read_small(&*self.storage, &path, PARTITION_METADATA_BYTES_MAX) {
+            Ok(bytes) => match PartitionMetadata::parse(&bytes) {
+                Ok(found) if found.topic_id == topic_id => Ok(()),
+                Ok(found) => Err(Error::InconsistentTopicId {
+                    path: directory.to_path_buf(),
+                    expected: topic_id.to_string(),
+                    found: found.topic_id.to_string(),
+                }),
+                Err(fault) => Err(Error::Checkpoint { path, reason: fault.to_string() }),
+            },
+            Err(e) if e.kind() == ErrorKind::NotFound => {
+                let text = PartitionMetadata { version: 0, topic_id }.encode();
+                replace_file(&*self.storage, &path, text.as_bytes()).map_err(Error::replace(path))
+            }
+            Err(e) => Err(Error::io("read", path)(e)),
+        }
+    }
+
+    /// Checkpoints recovery points, log start offsets and high watermarks. Preserves the entries of partitions that are
+    /// not open, and the log start offsets of tiered partitions.
+    ///
+    /// # Errors
+    /// [`Error::Io`]
+    pub fn checkpoint(&self) -> Result<(), Error> {
+        let logs = self.logs.read().clone();
+        self.write_checkpoints(&logs)
+    }
+
+    fn write_checkpoints(&self, logs: &BTreeMap<TopicPartition, Arc<Log>>) -> Result<(), Error> {
+        for log in logs.values().filter(|log| log.log_start_offset() > log.recovery_point()) {
+            // A log must not end before its start after a power failure. A failed flush poisons the log.
+            let _ = log.flush(log.log_start_offset());
+        }
+        let mut written = self.points.files.lock();
+        let mut files = self.kept.lock().clone();
+        for (partition, log) in logs {
+            files[0].insert(partition.clone(), log.recovery_point());
+            let log_start = log.log_start_offset().min(log.recovery_point());
+            if log_start > first_base_offset(log) {
+                files[1].insert(partition.clone(), log_start);
+            } else if let Some(&(start, local_start)) = self.remote_starts.lock().get(partition)
+                && local_start == log.log_start_offset()
+            {
+                files[1].insert(partition.clone(), start);
+            }
+            files[2].insert(partition.clone(), log.high_watermark());
+        }
+        for (name, entries) in CHECKPOINTS.iter().zip(&files) {
+            self.points.write(name, entries)?;
+        }
+        *written = files;
+        Ok(())
+    }
+
+    /// The first dirty offset in `cleaner-offset-checkpoint`, or `None` if the partition was never compacted. It may be
+    /// below the log start offset.
+    pub fn cleaner_offset(&self, partition: &TopicPartition) -> Option<Offset> {
+        self.points.cleaner_offsets.lock().get(partition).copied()
+    }
+
+    /// Durably stores the first dirty offset. Returns `false` if the log was closed or deleted, or its [truncation
+    /// count](Log::truncations) changed.
+    pub(crate) fn set_cleaner_offset(
+        &self,
+        log: &Log,
+        truncations: u64,
+        offset: Offset,
+    ) -> Result<bool, Error> {
+        // A later truncation waits for this lock, then lowers the offset.
+        let offsets = log.unless_truncated(truncations, || self.points.cleaner_offsets.lock());
+        let Some(mut offsets) = offsets else { return Ok(false) };
+        offsets.insert(log.topic_partition().clone(), offset);
+        self.points.write(CLEANER_OFFSETS, &offsets)?;
+        Ok(true)
+    }
+
+    /// Syncs and closes every log, writes the checkpoints and then the clean-shutdown marker, and releases the lock.
+    /// The marker is withheld if a log could not be recovered after an unclean shutdown.
+    ///
+    /// # Errors
+    /// The first failure, after every log was tried. The next startup then runs recovery.
+    pub fn close(self, broker_epoch: i64) -> Result<(), Error> {
+        let mut result = Ok(());
+        for log in self.logs() {
+            result = result.and(log.close());
+        }
+        result = result.and(self.checkpoint());
+        result?;
+        let is_unrecovered = |notice: &Notice| {
+            matches!(notice.kind, NoticeKind::InactiveFailed(_)) && self.storage.resolve(&notice.path).is_ok()
+        };
+        if self.failed.is_empty() && !self.notices.iter().any(is_unrecovered) || self.was_clean {
+            let path = self.path.join(CLEAN_SHUTDOWN);
+            let text = CleanShutdown::encode(broker_epoch);
+            replace_file(&*self.storage, &path, text.as_bytes()).map_err(Error::replace(path))?;
+        }
+        Ok(())
+    }
+}
+
+/// Checks that no partition is in two log directories of one broker, which would keep Kafka from starting.
+///
+/// # Errors
+/// [`Error::DuplicatePartition`]
+pub fn check_duplicates<'r>(roots: impl IntoIterator<Item = &'r LogRoot>) -> Result<(), Error> {
+    let mut seen: BTreeMap<TopicPartition, PathBuf> = BTreeMap::new();
+    for root in roots {
+        let open: BTreeSet<TopicPartition> = root
+            .logs()
+            .iter()
+            .map(|log| log.topic_partition().clone())
+            .chain(root.failed.keys().cloned())
+            .collect();
+        for partition in open {
+            let second = root.path.join(partition.to_string());
+            if let Some(first) = seen.insert(partition.clone(), second.clone()) {
+                return Err(Error::DuplicatePartition { partition, first, second });
+            }
+        }
+    }
+    Ok(())
+}
+
+fn first_base_offset(log: &Log) -> Offset {
+    log.segment_base_offsets().first().copied().unwrap_or_default()
+}
+
+/// Recovers and closes a `-future`, `-stray` or `-delete` log; `None` for any other path. The clean-shutdown marker covers
+/// these logs too: a broker would load a torn future log unchecked, and promote it.
+fn recover_inactive(
+    storage: &Arc<dyn Storage>,
+    path: &Path,
+    [recovery_points, log_starts, high_watermarks]: &mut [BTreeMap<TopicPartition, Offset>; 3],
+    options: &OpenOptions<'_>,
+) -> Result<Option<NoticeKind>, Error> {
+    let Some(name) = path.file_name().and_then(|name| DirectoryName::parse(name.to_str()?)) else {
+        return Ok(None);
+    };
+    refuse_symlink(&**storage, path)?;
+    let (partition, is_future) = (name.topic_partition, name.state == DirectoryState::Future);
+    // Only a future log has checkpoint entries. The others merely have to load, which depends on their last segment.
+    let mut state = LogState {
+        recovery_point: Offset(i64::MAX),
+        may_reset: options.may_reset,
+        now_ms: options.now_ms,
+        ..LogState::default()
+    };
+    if is_future {
+        state.recovery_point = recovery_points.get(&partition).copied().unwrap_or_default().max(Offset(0));
+        state.log_start_offset = log_starts.get(&partition).copied().filter(|start| start.0 >= 0);
+    }
+    let (log, report) =
+        Log::open(Arc::clone(storage), path, partition.clone(), (options.config)(&partition), &state)?;
+    log.close()?;
+    let end = log.log_end_offset();
+    if is_future {
+        lower(recovery_points, &partition, end);
+        lower(high_watermarks, &partition, end);
+    }
+    Ok(Some(NoticeKind::InactiveRecovered { end, was_truncated: report.lost_records() }))
+}
+
+fn read_checkpoint(storage: &dyn Storage, path: &Path) -> Result<BTreeMap<TopicPartition, Offset>, Error> {
+    match read_small(storage, path, CHECKPOINT_BYTES_MAX) {
+        Ok(bytes) => match OffsetCheckpoint::parse(&bytes) {
+            Ok(checkpoint) => Ok(checkpoint.entries.into_iter().collect()),
+            Err(fault) => Err(Error::Checkpoint { path: path.to_path_buf(), reason: fault.to_string() }),
+        },
+        Err(e) if e.kind() == ErrorKind::NotFound => Ok(BTreeMap::new()),
+        Err(e) => Err(Error::io("read", path)(e)),
+    }
+}
+
+/// Opens the partitions in parallel and reports progress.
+fn open_all<T: Send>(
+    partitions: &[PartitionDir],
+    options: &OpenOptions<'_>,
+    open: impl Fn(&PartitionDir) -> T + Sync,
+) -> Result<Vec<(TopicPartition, T)>, Error> {
+    let done = AtomicUsize::new(0);
+    let open = |partition: &PartitionDir| {
+        let result = open(partition);
+        if let Some(progress) = options.progress {
+            progress(done.fetch_add(1, Ordering::Relaxed) + 1, partitions.len());
+        }
+        (partition.topic_partition.clone(), result)
+    };
+    let threads = options.threads.get().min(partitions.len());
+    if threads <= 1 {
+        return Ok(partitions.iter().map(open).collect());
+    }
+    rayon::ThreadPoolBuilder::new()
+        .num_threads(threads)
+        .thread_name(|number| format!("redrive-recover-{number}"))
+        .build_scoped(rayon::ThreadBuilder::run, |pool| {
+            pool.install(|| partitions.par_iter().with_max_len(1).map(open).collect())
+        })
+        .map_err(|error| Error::Threads { threads, source: std::io::Error::other(error) })
+}

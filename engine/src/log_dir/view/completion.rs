@@ -1,0 +1,117 @@
+//! Finds which partitions already have the markers of a prepared transaction.
+
+use std::ops::ControlFlow;
+
+use crate::batch::{BatchFrame, ControlRecord, Decompressor, Limits, TransactionMarker};
+use crate::error::Error;
+use crate::log::{HeldLog, ReadUpTo};
+use crate::log_dir::{LogCopy, WrittenMarker};
+use crate::producer_state::{ProducerStateEntry, ProducerStateManager};
+use crate::segment::Frame;
+use crate::transaction_log::TransactionMetadata;
+use crate::types::{Offset, ProducerId};
+
+/// The first transaction version that bumps the producer epoch at the end of every transaction (KIP-890).
+pub const EPOCH_FOR_EACH_TRANSACTION: i16 = 2;
+
+/// The status of a transaction's marker in one partition.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Completion {
+    /// The marker was written. `None` if compaction or retention has removed it since.
+    Written(Option<WrittenMarker>),
+    /// The marker is missing, and the transaction blocks `read_committed` consumers at this offset.
+    Open(Offset),
+    /// The marker is missing but blocks nothing, because the transaction wrote no data here.
+    Missing,
+    /// The producer never wrote here or has expired, so nothing is blocked.
+    Unknown,
+}
+
+/// Looks up a log's markers through its producer state.
+#[derive(Debug)]
+pub struct Completions {
+    log: HeldLog,
+    producers: ProducerStateManager,
+}
+
+impl LogCopy {
+    /// Returns a marker lookup for this log. Copies the producer state.
+    pub fn completions(&self) -> Completions {
+        Completions { log: self.log.snapshot(), producers: self.log.producer_state() }
+    }
+}
+
+impl Completions {
+    /// Returns the marker status of a transaction in PrepareCommit or PrepareAbort, which must include this partition.
+    ///
+    /// Up to transaction version 1, a producer's transactions share one epoch. A marker then counts if it is not older
+    /// than the transaction's start time, which compares the clocks of two brokers.
+    ///
+    /// # Errors
+    /// As [`newest_marker`](Self::newest_marker).
+    pub fn of(&self, transaction: &TransactionMetadata) -> Result<Completion, Error> {
+        let Some(producer) = self.producers.entry(transaction.producer_id) else {
+            return Ok(Completion::Unknown);
+        };
+        if let Some(first_offset) = producer.current_txn_first_offset() {
+            return Ok(Completion::Open(first_offset));
+        }
+        let is_its_own = transaction.client_transaction_version >= EPOCH_FOR_EACH_TRANSACTION
+            || producer.last_timestamp() >= transaction.start_timestamp_ms;
+        let has_marker = producer.coordinator_epoch() >= 0;
+        if !has_marker || producer.producer_epoch() < transaction.producer_epoch || !is_its_own {
+            return Ok(Completion::Missing);
+        }
+        Ok(Completion::Written(self.find(&producer)?))
+    }
+
+    /// Returns the marker of the producer's last transaction, or `None` if one is open or the marker was removed.
+    ///
+    /// Cost: a timestamp lookup, then a scan of batch headers.
+    ///
+    /// # Errors
+    /// [`Error::Io`], [`Error::Corrupt`] or [`Error::Unsupported`] if a scanned batch is unreadable.
+    pub fn newest_marker(&self, producer_id: ProducerId) -> Result<Option<WrittenMarker>, Error> {
+        let ended = self.producers.entry(producer_id);
+        let ended = ended.filter(|producer| producer.current_txn_first_offset().is_none());
+        ended.map_or(Ok(None), |producer| self.find(&producer))
+    }
+
+    /// The marker is the producer's last batch, so it has the producer's last timestamp.
+    fn find(&self, producer: &ProducerStateEntry<'_>) -> Result<Option<WrittenMarker>, Error> {
+        let timestamp = producer.last_timestamp();
+        let first = self.log.find_by_timestamp(timestamp, ReadUpTo::LogEnd, &self.log.limits)?;
+        let Some(first) = first else { return Ok(None) };
+        let segments = self.log.segments();
+        let holds_first = segments.partition_point(|segment| segment.base_offset() <= first.offset);
+        let mut found = None;
+        for segment in &segments[holds_first.saturating_sub(1)..] {
+            segment.visit_from(first.offset, |at| {
+                let Frame::Batch(frame) = &at.frame else { return Ok(ControlFlow::Continue(())) };
+                let is_it = frame.is_control()
+                    && frame.producer_id() == producer.producer_id()
+                    && frame.max_timestamp() == timestamp;
+                if !is_it {
+                    return Ok(ControlFlow::Continue(()));
+                }
+                found = marker_of(frame);
+                Ok(ControlFlow::Break(()))
+            })?;
+            if found.is_some() {
+                break;
+            }
+        }
+        Ok(found)
+    }
+}
+
+/// Decodes a control batch. `None` if it is corrupt or was emptied by compaction.
+fn marker_of(frame: &BatchFrame<'_>) -> Option<WrittenMarker> {
+    let mut decompressor = Decompressor::new();
+    let batch = frame.verify().ok()?;
+    let record = batch.records(&mut decompressor, &Limits::default()).ok()?.next()?.ok()?;
+    let end = ControlRecord::parse(&record).ok()?.marker?;
+    let (producer_id, producer_epoch) = (frame.producer_id(), frame.producer_epoch());
+    let marker = TransactionMarker { producer_id, producer_epoch, end };
+    Some(WrittenMarker { marker, offset: record.offset })
+}

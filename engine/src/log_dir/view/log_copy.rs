@@ -1,0 +1,115 @@
+//! Opens logs for reading without changing their files.
+
+use std::io::ErrorKind;
+use std::sync::Arc;
+
+use super::log_dir::{LogDir, PartitionDir};
+use crate::error::Error;
+use crate::io::{Overlay, read_small};
+use crate::log::{Log, LogConfig, LogRecovery, LogSnapshot, LogState, RecoveryPoint, retry_if_changed};
+use crate::log_dir::files::OffsetCheckpoint;
+use crate::log_dir::files::layout::{CHECKPOINT_BYTES_MAX, HIGH_WATERMARKS};
+use crate::types::Offset;
+
+/// A partition's log, recovered as a broker would recover it, with all changes kept in memory.
+#[derive(Debug)]
+pub struct LogCopy {
+    /// The log. No operation on it changes its files.
+    pub log: Log,
+    /// The truncations and index rebuilds that were needed.
+    pub recovery: LogRecovery,
+    /// The checkpointed high watermark, which may be up to five seconds old. Later records were not known to be
+    /// replicated.
+    pub checkpointed_high_watermark: Option<Offset>,
+}
+
+impl LogDir {
+    /// Opens one of the [`partitions`](Self::partitions) for reading. Missing indexes and snapshots are rebuilt in
+    /// memory, and checkpoints are optional. Use [`Log::check_transaction_indexes`] to detect missing transaction
+    /// indexes, and [`check_complete`](Self::check_complete) to detect missing segments.
+    ///
+    /// The whole log counts as replicated, as it does with a single replica.
+    ///
+    /// Cost: as [`Log::open`]. Without a recovery point, CRCs are checked only in the last segment and in segments
+    /// without an index.
+    ///
+    /// # Errors
+    /// As [`Log::open`] and [`snapshot`](Self::snapshot).
+    #[doc(hidden)]
+    pub fn open_log(&self, partition: &PartitionDir) -> Result<LogCopy, Error> {
+        self.open_pinned(partition, None)
+    }
+
+    /// Like [`open_log`](Self::open_log), but uses the [checkpointed](LogCopy::checkpointed_high_watermark) high
+    /// watermark if there is one, as a starting broker does.
+    ///
+    /// # Errors
+    /// As [`open_log`](Self::open_log).
+    #[doc(hidden)]
+    pub fn open_log_as_left(&self, partition: &PartitionDir) -> Result<LogCopy, Error> {
+        self.open_pinned(partition, self.high_watermark(partition)?)
+    }
+
+    fn open_pinned(
+        &self,
+        partition: &PartitionDir,
+        high_watermark: Option<Offset>,
+    ) -> Result<LogCopy, Error> {
+        retry_if_changed(|| {
+            let pinned = self.pin(partition)?;
+            self.open_log_at(&Overlay::new(pinned.storage), partition, &pinned.snapshot, high_watermark)
+        })
+    }
+
+    /// As [`open_log`](Self::open_log), with the changes in an overlay that the caller has.
+    pub(crate) fn open_log_over(
+        &self,
+        changes: &Overlay,
+        partition: &PartitionDir,
+    ) -> Result<LogCopy, Error> {
+        self.open_log_at(changes, partition, &self.snapshot(partition)?.0, None)
+    }
+
+    fn open_log_at(
+        &self,
+        changes: &Overlay,
+        partition: &PartitionDir,
+        snapshot: &LogSnapshot,
+        high_watermark: Option<Offset>,
+    ) -> Result<LogCopy, Error> {
+        let last = snapshot.segments.last().map_or(Offset(0), |segment| segment.base_offset);
+        let state = LogState {
+            clean_shutdown: snapshot.recovery.clean_shutdown,
+            recovery_point: match snapshot.recovery.recovery_point {
+                RecoveryPoint::Absent => last,
+                point => point.as_broker(),
+            },
+            log_start_offset: snapshot.log_start_checkpoint,
+            high_watermark,
+            may_reset: false,
+            // Expires no producer: the directory may be old.
+            now_ms: 0,
+        };
+        let storage = Arc::new(changes.clone());
+        let config = LogConfig { producer_id_expiration_ms: i64::from(i32::MAX), ..LogConfig::default() };
+        let topic_partition = partition.topic_partition.clone();
+        let (log, recovery) = Log::open(storage, &partition.path, topic_partition, config, &state)?;
+        if high_watermark.is_none() {
+            log.update_high_watermark(log.log_end_offset())?;
+        }
+        Ok(LogCopy { log, recovery, checkpointed_high_watermark: self.high_watermark(partition)? })
+    }
+
+    fn high_watermark(&self, partition: &PartitionDir) -> Result<Option<Offset>, Error> {
+        let path = self.root().join(HIGH_WATERMARKS);
+        let bytes = match read_small(&**self.storage(), &path, CHECKPOINT_BYTES_MAX) {
+            Ok(bytes) => bytes,
+            Err(e) if e.kind() == ErrorKind::NotFound => return Ok(None),
+            Err(e) => return Err(Error::io("read", path)(e)),
+        };
+        // A broker treats a malformed checkpoint as empty.
+        let Ok(checkpoint) = OffsetCheckpoint::parse(&bytes) else { return Ok(None) };
+        let own = checkpoint.entries.iter().find(|(named, _)| *named == partition.topic_partition);
+        Ok(own.map(|(_, offset)| *offset))
+    }
+}

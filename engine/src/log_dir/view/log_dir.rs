@@ -1,0 +1,501 @@
+use std::collections::BTreeMap;
+use std::ffi::OsStr;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use super::segments::{NamedFile, segments};
+use crate::error::Error;
+use crate::io::{Entry, EntryKind, FileLock, Storage, read_small};
+use crate::log::{LogSnapshot, RecoveryPoint, RecoveryState};
+use crate::log_dir::files::directory_name::{DirectoryName, DirectoryState};
+use crate::log_dir::files::layout::{
+    CHECKPOINT_BYTES_MAX, CLEAN_SHUTDOWN, CLEANER_OFFSETS, HIGH_WATERMARKS, LEADER_EPOCHS, LOCK, LOG_STARTS,
+    META_PROPERTIES, RECOVERY_POINTS, ROOT_FILES,
+};
+use crate::log_dir::files::{
+    CheckpointFault, LeaderEpochCheckpoint, LeaderEpochEntry, MetaProperties, OffsetCheckpoint, layout,
+};
+use crate::segment::{Listing, SegmentFileName};
+use crate::types::{Offset, TopicPartition};
+
+/// Directories that Kafka creates but that are not topic partitions.
+const OTHER_DIRECTORIES: [&str; 2] = ["remote-log-index-cache", "__cluster_metadata-0"];
+/// Size limit for identity files and leader epochs: half a million epochs.
+const SMALL_FILE_BYTES_MAX: usize = 16 << 20;
+/// Limit on repeated listings of a partition that a running broker keeps changing.
+const LISTINGS_MAX: usize = 20;
+
+/// A remark about a file or directory, usually one that was skipped.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Notice {
+    /// The file or directory.
+    pub path: PathBuf,
+    /// The remark.
+    pub kind: NoticeKind,
+}
+
+/// The reason for a [`Notice`].
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum NoticeKind {
+    /// A partition that is scheduled for deletion.
+    #[error("marked for deletion, not part of the topic")]
+    DeleteMarked,
+    /// A replica that is not assigned to this broker.
+    #[error("stray replica, not part of the topic")]
+    Stray,
+    /// A replica that is being moved to this directory.
+    #[error("future replica that is being moved, not yet part of the topic")]
+    Future,
+    /// A name that Kafka does not write.
+    #[error("not a Kafka file name, skipped")]
+    Foreign,
+    /// A symlink that is dangling, or points to a directory or outside the log directory.
+    #[error("symlink that does not point to a regular file in the log directory, not read")]
+    Link,
+    /// A pipe, socket, device, or a directory with a file's name.
+    #[error("not a regular file, not read")]
+    NotAFile,
+    /// An unreadable checkpoint file. It is treated as empty, as in a broker.
+    #[error("unreadable, treated as empty: {0}")]
+    Checkpoint(String),
+    /// A checkpoint file that names a partition more than once; the last line counts.
+    #[error("names {0} more than once, the last line counts")]
+    RepeatedPartition(TopicPartition),
+    /// A `-future`, `-stray` or `-delete` log was recovered, because a broker loads those too.
+    #[error("inactive replica, included in recovery: ends at offset {end}{}", if *was_truncated { " after truncation" } else { "" })]
+    InactiveRecovered {
+        /// The log end offset after recovery.
+        end: Offset,
+        /// Whether recovery removed records.
+        was_truncated: bool,
+    },
+    /// A `-future`, `-stray` or `-delete` log could not be recovered.
+    #[error("inactive replica cannot be recovered, so the shutdown is not marked as clean: {0}")]
+    InactiveFailed(String),
+    /// A replica that is a prefix of the authoritative one.
+    #[error("lagging replica: ends at offset {end}; using {}, which ends at {chosen_end}", chosen.display())]
+    ReplicaLags {
+        /// This replica's log end offset.
+        end: Offset,
+        /// The authoritative replica.
+        chosen: PathBuf,
+        /// The authoritative replica's log end offset.
+        chosen_end: Offset,
+    },
+    /// A replica with records that the authoritative one does not have.
+    #[error("replica diverges at offset {offset}; using {}", chosen.display())]
+    ReplicaDiverges {
+        /// The first offset known to differ.
+        offset: Offset,
+        /// The authoritative replica.
+        chosen: PathBuf,
+    },
+    /// A replica that has lost records.
+    #[error("damaged replica: {0}; using another replica")]
+    ReplicaDamaged(String),
+}
+
+impl NoticeKind {
+    fn of(state: DirectoryState) -> Option<Self> {
+        match state {
+            DirectoryState::Live => None,
+            DirectoryState::Delete => Some(Self::DeleteMarked),
+            DirectoryState::Stray => Some(Self::Stray),
+            DirectoryState::Future => Some(Self::Future),
+        }
+    }
+}
+
+/// A checkpoint file of the log directory.
+#[derive(Clone, Debug)]
+pub(crate) enum Checkpoint {
+    Absent,
+    Entries(BTreeMap<TopicPartition, Offset>),
+    Unreadable,
+}
+
+impl Checkpoint {
+    pub(crate) fn get(&self, partition: &TopicPartition) -> Option<Offset> {
+        let Self::Entries(entries) = self else { return None };
+        entries.get(partition).copied()
+    }
+
+    pub(crate) fn is_readable(&self) -> bool {
+        matches!(self, Self::Entries(_))
+    }
+}
+
+/// A partition directory.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct PartitionDir {
+    /// The topic and partition number.
+    pub topic_partition: TopicPartition,
+    /// The directory.
+    pub path: PathBuf,
+}
+
+/// A read-only view of a log directory.
+#[derive(Clone, Debug)]
+pub struct LogDir {
+    storage: Arc<dyn Storage>,
+    /// The canonical path.
+    root: PathBuf,
+    partitions: Vec<PartitionDir>,
+    notices: Vec<Notice>,
+    is_held: bool,
+    is_single_partition: bool,
+    clean_shutdown: bool,
+    recovery_points: Checkpoint,
+    pub(crate) log_starts: Checkpoint,
+    pub(crate) high_watermarks: Checkpoint,
+    pub(crate) cleaner_offsets: Checkpoint,
+    meta_properties: Option<MetaProperties>,
+}
+
+impl LogDir {
+    /// Opens a log directory or a single partition directory (`topic-N`). For a partition, checkpoints are read from
+    /// its parent. They are optional. Symlinked partitions are followed.
+    ///
+    /// Cost: a listing and up to five small files.
+    ///
+    /// # Errors
+    /// [`Error::Io`]; [`Error::NotALogDirectory`] if the path has no Kafka files or is the parent of a log directory.
+    pub fn open(storage: Arc<dyn Storage>, path: &Path) -> Result<Self, Error> {
+        let resolved = storage.resolve(path).map_err(Error::io("open", path))?;
+        let entries = storage.list(&resolved).map_err(Error::io("list", path))?;
+        if layout::is_partition(&entries) {
+            // A symlinked partition belongs to the log directory that contains the link.
+            let in_root = path.parent().zip(path.file_name()).and_then(|(parent, name)| {
+                let root =
+                    storage.resolve(if parent == Path::new("") { Path::new(".") } else { parent }).ok()?;
+                ROOT_FILES
+                    .iter()
+                    .any(|file| storage.resolve(&root.join(file)).is_ok())
+                    .then(|| root.join(name))
+            });
+            for path in in_root.iter().chain([&resolved]) {
+                if let Some(name) = path.file_name().and_then(OsStr::to_str).and_then(DirectoryName::parse) {
+                    return Self::open_partition(storage, path, name);
+                }
+            }
+        }
+        layout::check_level(&*storage, &resolved, &entries)?;
+        Self::open_root(storage, path, resolved, entries)
+    }
+
+    /// As [`open`](Self::open), of a log directory that may be empty.
+    pub(crate) fn open_root_for_writing(storage: Arc<dyn Storage>, root: &Path) -> Result<Self, Error> {
+        let entries = storage.list(root).map_err(Error::io("list", root))?;
+        let mut dir = Self::with_root_files(storage, root.to_path_buf())?;
+        dir.take_entries(entries);
+        Ok(dir)
+    }
+
+    fn open_partition(storage: Arc<dyn Storage>, path: &Path, name: DirectoryName) -> Result<Self, Error> {
+        let root = path.parent().unwrap_or(path).to_path_buf();
+        let mut dir = Self::with_root_files(storage, root)?;
+        dir.is_single_partition = true;
+        dir.partitions =
+            vec![PartitionDir { topic_partition: name.topic_partition, path: path.to_path_buf() }];
+        // An inactive replica is read when it is named explicitly, with a notice.
+        dir.notices.extend(NoticeKind::of(name.state).map(|kind| Notice { path: path.to_path_buf(), kind }));
+        Ok(dir)
+    }
+
+    fn open_root(
+        storage: Arc<dyn Storage>,
+        given: &Path,
+        root: PathBuf,
+        entries: Vec<Entry>,
+    ) -> Result<Self, Error> {
+        let mut dir = Self::with_root_files(storage, root)?;
+        if !dir.take_entries(entries) {
+            return Err(Error::NotALogDirectory {
+                path: given.to_path_buf(),
+                reason: "it has no partition directories (topic-N), no checkpoint files and no meta.properties",
+            });
+        }
+        Ok(dir)
+    }
+
+    /// Collects partitions and notices. Returns whether the entries identify a log directory.
+    fn take_entries(&mut self, entries: Vec<Entry>) -> bool {
+        let dir = self;
+        let mut is_root = layout::has_root_files(&entries);
+        for entry in entries {
+            let path = dir.root.join(&entry.name);
+            let partition = entry.name.to_str().and_then(DirectoryName::parse);
+            let kind = match (partition, entry.kind) {
+                _ if OTHER_DIRECTORIES.iter().any(|name| entry.name == *name) => {
+                    is_root |= entry.kind == EntryKind::Directory;
+                    continue;
+                }
+                (Some(name), EntryKind::Directory | EntryKind::Link) => {
+                    is_root = true;
+                    let Some(kind) = NoticeKind::of(name.state) else {
+                        dir.partitions.push(PartitionDir { topic_partition: name.topic_partition, path });
+                        continue;
+                    };
+                    kind
+                }
+                (None, EntryKind::Directory) => NoticeKind::Foreign,
+                // Kafka ignores unknown files. Symlinked checkpoints were reported when they were read.
+                (None, EntryKind::Link) if ROOT_FILES.iter().any(|name| entry.name == *name) => continue,
+                (None, EntryKind::Link) if !is_within(&*dir.storage, &dir.root, &path) => NoticeKind::Link,
+                _ => continue,
+            };
+            dir.notices.push(Notice { path, kind });
+        }
+        dir.partitions.sort();
+        dir.notices.sort_by(|a, b| a.path.cmp(&b.path));
+        is_root
+    }
+
+    /// Reads the top-level files by name, because the parent of a copied partition may not be listable.
+    fn with_root_files(storage: Arc<dyn Storage>, root: PathBuf) -> Result<Self, Error> {
+        let has = |name: &str| -> Result<bool, Error> {
+            let path = root.join(name);
+            match storage.resolve(&path) {
+                Ok(_) => Ok(true),
+                Err(e) if e.kind() == ErrorKind::NotFound => Ok(false),
+                // Treating an inaccessible file as absent would make a load tolerate too much.
+                Err(e) => Err(Error::io("look for", path)(e)),
+            }
+        };
+        let lock = root.join(LOCK);
+        let is_held =
+            has(LOCK)? && storage.is_locked(&lock).map_err(Error::io("check the lock on", lock.as_path()))?;
+        let mut notices = Vec::new();
+        let mut checkpoint = |name: &str| -> Result<Checkpoint, Error> {
+            if !has(name)? {
+                return Ok(Checkpoint::Absent);
+            }
+            let path = root.join(name);
+            let mut take = |kind| notices.push(Notice { path: path.clone(), kind });
+            if !is_within(&*storage, &root, &path) {
+                take(NoticeKind::Link);
+                return Ok(Checkpoint::Unreadable);
+            }
+            let bytes =
+                read_small(&*storage, &path, CHECKPOINT_BYTES_MAX).map_err(Error::io("read", &path))?;
+            let parsed: Result<OffsetCheckpoint, CheckpointFault> = OffsetCheckpoint::parse(&bytes);
+            match parsed {
+                Ok(checkpoint) => {
+                    checkpoint.repeated.iter().cloned().map(NoticeKind::RepeatedPartition).for_each(take);
+                    Ok(Checkpoint::Entries(checkpoint.entries.into_iter().collect()))
+                }
+                Err(fault) => {
+                    take(NoticeKind::Checkpoint(fault.to_string()));
+                    Ok(Checkpoint::Unreadable)
+                }
+            }
+        };
+        let recovery_points = checkpoint(RECOVERY_POINTS)?;
+        let log_starts = checkpoint(LOG_STARTS)?;
+        let clean_shutdown = has(CLEAN_SHUTDOWN)?;
+        let mut dir = Self {
+            storage,
+            root,
+            partitions: Vec::new(),
+            notices,
+            is_held,
+            is_single_partition: false,
+            clean_shutdown,
+            recovery_points,
+            log_starts,
+            high_watermarks: Checkpoint::Absent,
+            cleaner_offsets: Checkpoint::Absent,
+            meta_properties: None,
+        };
+        [dir.high_watermarks, dir.cleaner_offsets] = [HIGH_WATERMARKS, CLEANER_OFFSETS].map(|name| {
+            let checkpoint = dir.read_optional(&dir.root.join(name), OffsetCheckpoint::parse);
+            checkpoint
+                .map_or(Checkpoint::Absent, |file| Checkpoint::Entries(file.entries.into_iter().collect()))
+        });
+        dir.meta_properties = dir.read_optional(&dir.root.join(META_PROPERTIES), MetaProperties::parse);
+        Ok(dir)
+    }
+
+    /// Reads the checkpoints again. The result lists no partitions.
+    pub(crate) fn reread(&self) -> Result<Self, Error> {
+        Self::with_root_files(Arc::clone(&self.storage), self.root.clone())
+    }
+
+    /// Reads a file that only serves as evidence. Reporting damage in it is left to `verify`.
+    pub(crate) fn read_optional<T, E>(&self, path: &Path, parse: fn(&[u8]) -> Result<T, E>) -> Option<T> {
+        parse(&read_small(&*self.storage, path, SMALL_FILE_BYTES_MAX).ok()?).ok()
+    }
+
+    pub(crate) fn leader_epochs(&self, partition: &PartitionDir) -> Vec<LeaderEpochEntry> {
+        let path = partition.path.join(LEADER_EPOCHS);
+        self.read_optional(&path, LeaderEpochCheckpoint::parse).unwrap_or_default().entries
+    }
+
+    /// Lists a partition. A listing can miss a file that a running broker renames, so it is repeated until two agree.
+    pub(crate) fn list(&self, directory: &Path) -> Result<Vec<Entry>, Error> {
+        let list = || self.storage.list(directory).map_err(Error::io("list", directory));
+        let mut entries = list()?;
+        for _ in 0..if self.is_held { LISTINGS_MAX } else { 0 } {
+            let earlier = std::mem::replace(&mut entries, list()?);
+            if earlier.iter().map(|entry| &entry.name).eq(entries.iter().map(|entry| &entry.name)) {
+                break;
+            }
+        }
+        Ok(entries)
+    }
+
+    /// The broker and cluster identity, or `None` if `meta.properties` is missing or unreadable.
+    #[doc(hidden)]
+    pub fn meta_properties(&self) -> Option<&MetaProperties> {
+        self.meta_properties.as_ref()
+    }
+
+    /// The offset below which a partition is both flushed and replicated, if the checkpoint files limit it.
+    pub(crate) fn durable_offset(&self, log: &LogSnapshot) -> Option<Offset> {
+        let point = log.recovery.recovery_point;
+        let flushed = (!self.clean_shutdown && point != RecoveryPoint::Absent).then(|| point.as_broker());
+        flushed.into_iter().chain(self.high_watermarks.get(&log.topic_partition)).min()
+    }
+
+    /// Whether one partition directory was opened, rather than the whole log directory.
+    pub fn is_single_partition(&self) -> bool {
+        self.is_single_partition
+    }
+
+    /// Partitions that have a positive recovery point but no directory, each with that offset.
+    #[doc(hidden)]
+    pub fn absent_partitions(&self) -> Vec<(TopicPartition, Offset)> {
+        let Checkpoint::Entries(mut absent) = self.recovery_points.clone() else { return Vec::new() };
+        let paths =
+            self.partitions.iter().map(|one| &one.path).chain(self.notices.iter().map(|one| &one.path));
+        for name in paths.filter_map(|path| DirectoryName::parse(path.file_name()?.to_str()?)) {
+            absent.remove(&name.topic_partition);
+        }
+        absent.into_iter().filter(|(_, offset)| offset.0 > 0).collect()
+    }
+
+    pub(crate) fn storage(&self) -> &Arc<dyn Storage> {
+        &self.storage
+    }
+
+    /// The canonical path of the log directory.
+    pub fn root(&self) -> &Path {
+        &self.root
+    }
+
+    /// The partitions, sorted by topic and number, without `-stray`, `-future` and `-delete` directories.
+    pub fn partitions(&self) -> &[PartitionDir] {
+        &self.partitions
+    }
+
+    /// Files and directories that were skipped or are suspect.
+    pub fn notices(&self) -> &[Notice] {
+        &self.notices
+    }
+
+    /// Whether a running broker holds `.lock`. Files may then change while they are read.
+    pub fn is_held(&self) -> bool {
+        self.is_held
+    }
+
+    /// Whether the directory has a clean-shutdown marker.
+    pub fn is_clean_shutdown(&self) -> bool {
+        self.clean_shutdown
+    }
+
+    /// Lists the current segments of one of the [`partitions`](Self::partitions), with notices for skipped files.
+    ///
+    /// # Errors
+    /// [`Error::Io`], also for an unreadable `.swap` file; [`Error::NotRead`] if a segment is neither a regular file
+    /// nor a symlink to one in the log directory; [`Error::NotALogDirectory`] if the partition is itself a log
+    /// directory.
+    pub fn snapshot(&self, partition: &PartitionDir) -> Result<(LogSnapshot, Vec<Notice>), Error> {
+        self.pin(partition).map(|pinned| (pinned.snapshot, pinned.notices))
+    }
+
+    /// Lists a partition once. Fails with [`Error::Changed`] if its segments change concurrently.
+    pub(crate) fn list_segments(
+        &self,
+        partition: &PartitionDir,
+    ) -> Result<(LogSnapshot, Vec<Notice>, Listing), Error> {
+        let not_read = |path: &Path, kind: &NoticeKind| Error::NotRead {
+            path: path.to_path_buf(),
+            reason: kind.to_string(),
+        };
+        let entries = self.storage.list(&partition.path).map_err(Error::io("list", &partition.path))?;
+        if layout::is_log_directory(&entries) && !layout::has_log_files(&entries) {
+            return Err(layout::too_high(&self.root));
+        }
+        let (mut files, mut notices) = (Vec::new(), Vec::new());
+        for entry in &entries {
+            let path = partition.path.join(&entry.name);
+            let name = entry.name.to_str().and_then(SegmentFileName::parse);
+            let kind = match (name, entry.kind) {
+                (Some(name), EntryKind::File { len }) => {
+                    files.push(NamedFile::new(name, path, len));
+                    continue;
+                }
+                (Some(name), EntryKind::Link) if is_within(&*self.storage, &self.root, &path) => {
+                    let len = self.storage.open(&path).and_then(|file| file.size());
+                    let len = len.map_err(Error::io("stat", &path))?;
+                    files.push(NamedFile::new(name, path, len));
+                    continue;
+                }
+                (_, EntryKind::Link) => NoticeKind::Link,
+                (Some(_), _) => NoticeKind::NotAFile,
+                (None, _) if layout::is_partition_file(&entry.name) => continue,
+                (None, _) => NoticeKind::Foreign,
+            };
+            if name.is_some_and(SegmentFileName::is_part_of_log) {
+                return Err(not_read(&path, &kind));
+            }
+            notices.push(Notice { path, kind });
+        }
+        notices.sort_by(|a, b| a.path.cmp(&b.path));
+        let topic_partition = partition.topic_partition.clone();
+        let recovery_point = match &self.recovery_points {
+            Checkpoint::Absent => RecoveryPoint::Absent,
+            Checkpoint::Unreadable => RecoveryPoint::Unreadable,
+            // A missing or negative recovery point makes a broker recover the whole log.
+            Checkpoint::Entries(points) => {
+                RecoveryPoint::At(points.get(&topic_partition).copied().unwrap_or(Offset(0)).max(Offset(0)))
+            }
+        };
+        let listing = Listing::new(Arc::clone(&self.storage), &partition.path, &entries)
+            .map_err(Error::io("list", &partition.path))?;
+        let snapshot = LogSnapshot {
+            segments: segments(&listing, &files)?,
+            directory: partition.path.clone(),
+            log_start_checkpoint: self.log_starts.get(&topic_partition).filter(|start| start.0 >= 0),
+            recovery: RecoveryState { clean_shutdown: self.clean_shutdown, recovery_point },
+            topic_partition,
+        };
+        Ok((snapshot, notices, listing))
+    }
+}
+
+/// Takes the lock that a running broker holds.
+pub(crate) fn lock_root(storage: &dyn Storage, root: &Path) -> Result<FileLock, Error> {
+    let path = root.join(LOCK);
+    storage.lock_file(&path).map_err(|e| match e.kind() {
+        ErrorKind::WouldBlock => Error::HeldByBroker { path: root.to_path_buf() },
+        _ => Error::io("lock", path)(e),
+    })
+}
+
+/// Refuses to write through a symlink. The lock does not cover its target, which in a copied log directory may be a
+/// running broker's data.
+pub(crate) fn refuse_symlink(storage: &dyn Storage, partition: &Path) -> Result<(), Error> {
+    if storage.resolve(partition).map_err(Error::io("open", partition))? == partition {
+        return Ok(());
+    }
+    let reason = "cannot write through a symlink; replace it with the directory or a bind mount".to_owned();
+    Err(Error::NotRead { path: partition.to_path_buf(), reason })
+}
+
+/// Whether a path resolves to something inside `root`.
+fn is_within(storage: &dyn Storage, root: &Path, path: &Path) -> bool {
+    storage.resolve(path).is_ok_and(|target| target.starts_with(root))
+}

@@ -1,0 +1,95 @@
+//! Consistent listings of a partition that a broker may be writing to.
+
+use std::sync::Arc;
+
+use super::log_dir::{LogDir, Notice, PartitionDir};
+use super::segments::open_at_tail;
+use crate::batch::LOG_OVERHEAD;
+use crate::error::Error;
+use crate::io::{FileChanged, Storage};
+use crate::log::{LogSnapshot, RecoveryPoint, SegmentInfo, retry_if_changed};
+use crate::segment::{Next, nonzero_end};
+use crate::types::Offset;
+
+/// Kafka's minimum `segment.bytes`. Zeros at the end of a stopped broker's shorter file come from a crash.
+const PREALLOCATED_BYTES_MIN: u64 = 1 << 20;
+/// Attempts, about 0.1 s in total, that wait for a running broker to finish an append or a swap.
+const PATIENT_ATTEMPTS: u32 = 8;
+
+/// A partition's segments at one moment, with access to exactly those files.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct PinnedLog {
+    /// The segments. The length of the active segment excludes preallocated space.
+    pub snapshot: LogSnapshot,
+    /// Entries of the partition directory that were skipped.
+    pub notices: Vec<Notice>,
+    /// A read-only view of the partition as it was listed. It holds no descriptors, and follows a segment that is renamed to
+    /// `.deleted`. Reading a file that is gone or replaced fails with [`Error::Changed`]; see [`retry_if_changed`].
+    pub storage: Arc<dyn Storage>,
+}
+
+impl LogDir {
+    /// Like [`snapshot`](Self::snapshot), for callers that go on to read the files.
+    ///
+    /// Cost: two listings and one `open` per segment. Under a running broker, also the batches after the last index entry.
+    ///
+    /// # Errors
+    /// Same as [`snapshot`](Self::snapshot), and [`Error::Changed`] if the directory changes during every attempt.
+    pub fn pin(&self, partition: &PartitionDir) -> Result<PinnedLog, Error> {
+        self.pin_with(partition, self.is_held())
+    }
+
+    /// `is_live` says whether an append or a swap can be in flight.
+    pub(crate) fn pin_with(&self, partition: &PartitionDir, is_live: bool) -> Result<PinnedLog, Error> {
+        let mut attempts = 0;
+        retry_if_changed(|| {
+            let (mut snapshot, notices, mut listing) = self.list_segments(partition)?;
+            let recovery = snapshot.recovery;
+            let mut is_settled = !listing.has_swaps();
+            if let Some(active) = snapshot.segments.last_mut()
+                && !recovery.clean_shutdown
+                && active.len <= i32::MAX as u64
+                && (self.is_held() || active.len >= PREALLOCATED_BYTES_MIN)
+            {
+                match written_end(&listing, active, is_live) {
+                    // Zeros below the recovery point are lost data.
+                    Some((len, end))
+                        if recovery.recovery_point != RecoveryPoint::Unreadable
+                            && end >= recovery.recovery_point.as_broker() =>
+                    {
+                        active.len = len;
+                        listing.set_active_len(len);
+                    }
+                    Some(_) => {}
+                    None => is_settled = false,
+                }
+            }
+            attempts += 1;
+            if is_live && !is_settled && attempts <= PATIENT_ATTEMPTS {
+                return Err(Error::io("list", &partition.path)(FileChanged::error()));
+            }
+            Ok(PinnedLog { snapshot, notices, storage: Arc::new(listing) })
+        })
+    }
+}
+
+/// The position and offset after the last batch, if only zeros follow it. Readers report whatever else is wrong.
+fn written_end(storage: &dyn Storage, segment: &SegmentInfo, is_live: bool) -> Option<(u64, Offset)> {
+    // Found first, so that later appends do not matter. The last batch may itself end in zeros.
+    let data_end = nonzero_end(&*storage.open(&segment.path).ok()?, segment.len).ok()?;
+    if !is_live && segment.len - data_end < LOG_OVERHEAD as u64 {
+        return None;
+    }
+    if data_end == 0 {
+        return Some((0, segment.base_offset));
+    }
+    let mut reader = open_at_tail(storage, segment).ok()?;
+    while let Ok(Next::Frame(found)) = reader.next() {
+        let end = found.position + found.size;
+        if end >= data_end {
+            return found.frame.verify().ok().map(|()| (end, found.frame.last_offset().next()));
+        }
+    }
+    None
+}

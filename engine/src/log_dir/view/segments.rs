@@ -1,0 +1,134 @@
+//! Finds the segments of a partition, and where they end, without changing any file.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+
+use crate::error::Error;
+use crate::io::{Storage, read_full_at};
+use crate::log::SegmentInfo;
+use crate::segment::{
+    Access, Frame, Next, SegmentFileKind, SegmentFileName, SegmentFileState, SegmentReader, resolve_swaps,
+};
+use crate::types::Offset;
+
+/// A regular file of a partition's directory with a segment file's name.
+pub(crate) struct NamedFile {
+    pub(crate) name: SegmentFileName,
+    pub(crate) info: SegmentInfo,
+}
+
+impl NamedFile {
+    pub(crate) fn new(name: SegmentFileName, path: PathBuf, len: u64) -> Self {
+        Self { name, info: SegmentInfo { base_offset: name.offset, path, len, has_index: false } }
+    }
+}
+
+const BUFFER_BYTES: usize = 32 << 10;
+
+/// Returns the segments, sorted by base offset. Reads only `.log.swap` files.
+pub(crate) fn segments(storage: &dyn Storage, files: &[NamedFile]) -> Result<Vec<SegmentInfo>, Error> {
+    let names: Vec<_> = files.iter().map(|file| file.name).collect();
+    let (kept, _) = resolve_swaps(&names, |swap| {
+        let Some(file) = files.iter().find(|file| file.name == swap) else { return Ok(swap.offset) };
+        Ok(SegmentEnd::scan(&mut open(storage, &file.info)?, swap.offset)?.offset)
+    })?;
+    let key = |name: SegmentFileName, kind| (name.offset, kind, name.state == SegmentFileState::Swap);
+    let kept: BTreeSet<_> = kept.into_iter().map(|name| key(name, name.kind)).collect();
+    let has = |file: &NamedFile, kind| kept.contains(&key(file.name, kind));
+    let logs = files.iter().filter(|file| file.name.is_part_of_log() && has(file, SegmentFileKind::Log));
+    let mut segments: Vec<_> = logs
+        .map(|log| SegmentInfo { has_index: has(log, SegmentFileKind::OffsetIndex), ..log.info.clone() })
+        .collect();
+    segments.sort_by_key(|segment| segment.base_offset);
+    Ok(segments)
+}
+
+/// The end of a segment, found from batch headers without checking CRCs.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct SegmentEnd {
+    /// The offset after the last readable batch, or the base offset.
+    pub(crate) offset: Offset,
+    pub(crate) last_batch: Option<BatchIdentity>,
+    /// Whether unreadable bytes follow the last batch.
+    pub(crate) is_torn: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct BatchIdentity {
+    pub(crate) base_offset: Offset,
+    pub(crate) leader_epoch: i32,
+    max_timestamp: i64,
+}
+
+impl SegmentEnd {
+    /// Scans from the last index entry, or from the start if the index is missing or does not match.
+    pub(crate) fn find(storage: &dyn Storage, segment: &SegmentInfo) -> Result<Self, Error> {
+        Self::scan(&mut open_at_tail(storage, segment)?, segment.base_offset)
+    }
+
+    fn scan(reader: &mut SegmentReader, offset: Offset) -> Result<Self, Error> {
+        let mut end = Self { offset, ..Self::default() };
+        while let Next::Frame(at) = reader.next()? {
+            end.offset = end.offset.max(at.frame.last_offset().next());
+            if let Frame::Batch(frame) = at.frame {
+                end.last_batch = Some(BatchIdentity {
+                    base_offset: frame.base_offset(),
+                    leader_epoch: frame.partition_leader_epoch(),
+                    max_timestamp: frame.max_timestamp(),
+                });
+            }
+        }
+        Ok(Self { is_torn: reader.position() < reader.len(), ..end })
+    }
+}
+
+/// Whether a segment has records and shows no sign of compaction.
+pub(crate) fn is_contiguous(storage: &dyn Storage, segment: &SegmentInfo) -> Result<bool, Error> {
+    let (mut reader, mut next) = (open(storage, segment)?, segment.base_offset);
+    while let Next::Frame(at) = reader.next()? {
+        let Frame::Batch(frame) = at.frame else { return Ok(false) };
+        next = Offset(next.0.saturating_add(frame.records_count().into()));
+        if next != frame.last_offset().next() {
+            return Ok(false);
+        }
+    }
+    Ok(next > segment.base_offset)
+}
+
+/// Opens a segment at its last index entry, or at the start if the index is missing or does not match.
+pub(crate) fn open_at_tail(storage: &dyn Storage, segment: &SegmentInfo) -> Result<SegmentReader, Error> {
+    let mut reader = open(storage, segment)?;
+    if let Some((offset, position)) = last_index_entry(storage, segment) {
+        reader.skip_to(position);
+        let offsets = segment.base_offset..=offset;
+        let matches = matches!(reader.next()?, Next::Frame(at) if offsets.contains(&at.frame.last_offset()));
+        reader.skip_to(if matches { position } else { 0 });
+    }
+    Ok(reader)
+}
+
+fn open(storage: &dyn Storage, segment: &SegmentInfo) -> Result<SegmentReader, Error> {
+    let access = Access::Positioned { buffer_bytes: BUFFER_BYTES };
+    SegmentReader::open(storage, &segment.path, segment.base_offset, segment.len, access)
+}
+
+/// The last index entry that points into the segment. A binary search skips the zeros of a preallocated index.
+fn last_index_entry(storage: &dyn Storage, segment: &SegmentInfo) -> Option<(Offset, u64)> {
+    let index = storage.open(&segment.path.with_extension("index")).ok()?;
+    let (mut low, mut high, mut found) = (0, index.size().ok()? / 8, None);
+    let mut probe = high.checked_sub(1)?;
+    while low < high {
+        let mut entry = [0; 8];
+        read_full_at(&*index, probe * 8, &mut entry).ok()?;
+        let entry = u64::from_be_bytes(entry);
+        let (delta, position) = (entry >> 32, entry & u64::from(u32::MAX));
+        if (1..segment.len).contains(&position) {
+            found = Some((Offset(segment.base_offset.0.saturating_add_unsigned(delta)), position));
+            low = probe + 1;
+        } else {
+            high = probe;
+        }
+        probe = low.midpoint(high);
+    }
+    found
+}

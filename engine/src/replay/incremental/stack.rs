@@ -1,0 +1,317 @@
+//! A map in layers: a checkpoint or a replay of the start of the log, and above it replays of what was appended.
+//!
+//! The layers answer lookups, the counts and the ids in non-final states. A query that reads every id costs as much as
+//! a replay anyway, so it replays the whole log into one layer. So does any query that meets a mismatch.
+
+use std::collections::HashSet;
+use std::ops::ControlFlow;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
+
+use parking_lot::Mutex;
+
+use super::base_checkpoint::OpenCheckpoint;
+use crate::error::{Corruption, Error};
+use crate::log::LogSnapshot;
+use crate::replay::checkpoint::{CheckpointStatus, Mismatch, Pace, StoredRecord};
+use crate::replay::query::entry::{EntryRef, TransactionEntry, canonical};
+use crate::replay::query::layer::Layer;
+use crate::replay::query::records::{Cursor, REPLACED};
+use crate::replay::scan::budget::Budget;
+use crate::replay::scan::context::Context;
+use crate::replay::scan::io_mode::IoUsed;
+use crate::replay::scan::partition_scan::Run;
+use crate::replay::scan::progress::{Cancel, Totals};
+use crate::replay::scan::scan::ScanConfig;
+use crate::replay::scan::source::Worker;
+use crate::replay::scan::start::Start;
+use crate::replay::scan::stats::StateCounts;
+use crate::transaction_log::TransactionState;
+
+/// Records that a replay reads in the time that it takes to look up an id in all layers.
+const RECORDS_PER_LOOKUP: u64 = 32;
+/// Lookups that are too few to matter.
+const FREE_LOOKUPS: u64 = 256;
+
+/// The part of a map that a load does not have to replay.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Base {
+    pub(crate) checkpoint: Option<Arc<OpenCheckpoint>>,
+    /// Why there is no checkpoint.
+    pub(crate) rejected: Option<String>,
+    /// Oldest first. They follow the checkpoint, unless the first one starts with the log.
+    pub(crate) layers: Vec<Arc<Layer>>,
+    /// Where the load continues.
+    pub(crate) end: Start,
+}
+
+/// Totals over all ids.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Summary {
+    pub(crate) counts: StateCounts,
+    /// Known only if it follows from a checkpoint.
+    pub(crate) live_bytes: Option<u64>,
+}
+
+/// The layers of a map.
+#[derive(Debug)]
+pub(crate) struct Stack {
+    base: Base,
+    pub(crate) top: Arc<Layer>,
+    /// One layer for the whole log. Once it exists, it answers everything.
+    whole: OnceLock<Arc<Layer>>,
+    /// Held during the replay for `whole`; keeps the corruption that it found.
+    replaying: Mutex<Option<Box<Corruption>>>,
+    summary: OnceLock<Summary>,
+    memory_budget: Option<u64>,
+}
+
+impl Stack {
+    pub(crate) fn new(base: Base, top: Layer, memory_budget: Option<u64>) -> Self {
+        let top = Arc::new(top);
+        let whole = if top.start.is_resumed() { OnceLock::new() } else { OnceLock::from(Arc::clone(&top)) };
+        Self { base, top, whole, replaying: Mutex::default(), summary: OnceLock::new(), memory_budget }
+    }
+
+    /// The base for a load of `log`, which extends this map's. Layers that are not much larger than what follows them
+    /// are replayed again, so there are only logarithmically many.
+    pub(crate) fn base_for(&self, log: &LogSnapshot) -> Option<Base> {
+        let mut layers: Vec<_> = match self.whole.get() {
+            Some(whole) => vec![Arc::clone(whole)],
+            None if self.is_rejected() => return None,
+            None => self.layers().cloned().collect(),
+        };
+        let mut end = layers.last()?.end();
+        log.segments.get(end.segment).filter(|segment| segment.len >= end.position)?;
+        while let Some(last) = layers.pop_if(|last| last.start.remaining(log) <= 3 * end.remaining(log)) {
+            end = last.start.clone();
+        }
+        Some(Base { layers, end, ..self.base.clone() })
+    }
+
+    /// The layer that reads the current segments.
+    pub(crate) fn newest(&self) -> &Layer {
+        self.whole.get().unwrap_or(&self.top)
+    }
+
+    /// Oldest first.
+    fn layers(&self) -> impl DoubleEndedIterator<Item = &Arc<Layer>> {
+        self.base.layers.iter().chain([&self.top])
+    }
+
+    /// The checkpoint, if it is the lowest layer.
+    fn checkpoint(&self) -> Option<&OpenCheckpoint> {
+        self.base.checkpoint.as_deref().filter(|_| self.layers().all(|layer| layer.start.is_resumed()))
+    }
+
+    fn is_rejected(&self) -> bool {
+        self.checkpoint().is_some_and(|checkpoint| checkpoint.rejected.get().is_some())
+    }
+
+    pub(crate) fn status(&self) -> CheckpointStatus {
+        let rejected = self.base.rejected.clone();
+        let replayed = CheckpointStatus { rejected, is_verified: true, ..CheckpointStatus::default() };
+        self.base.checkpoint.as_ref().map_or(replayed, |checkpoint| checkpoint.status())
+    }
+
+    /// Memory use in bytes. A checkpoint is only in the page cache.
+    pub(crate) fn bytes(&self) -> usize {
+        let whole = self.whole.get().filter(|_| self.top.start.is_resumed());
+        self.layers().chain(whole).map(|layer| layer.bytes()).sum()
+    }
+
+    /// One layer for the whole log. Replays it on this thread if necessary.
+    pub(crate) fn whole(&self) -> Result<&Layer, Error> {
+        if let Some(whole) = self.whole.get() {
+            return Ok(whole);
+        }
+        let mut corruption = self.replaying.lock();
+        match (self.whole.get(), &*corruption) {
+            (Some(whole), _) => return Ok(whole),
+            (None, Some(found)) => return Err(Error::Corrupt(found.clone())),
+            (None, None) => {}
+        }
+        let replayed = self.replay();
+        if let Err(error @ Error::Corrupt(found)) = &replayed {
+            *corruption = Some(found.clone());
+            self.reject(error);
+        }
+        let whole = Arc::new(replayed?);
+        self.checkpoint().inspect(|checkpoint| checkpoint.is_verified.store(true, Ordering::Relaxed));
+        Ok(self.whole.get_or_init(|| whole))
+    }
+
+    fn replay(&self) -> Result<Layer, Error> {
+        let (records, start) = (self.top.records(), Start::default());
+        let context = Context {
+            storage: &*records.files(),
+            io: IoUsed::Pread,
+            rules: ScanConfig { lenient: false, limits: records.limits.clone(), cpu: self.top.cpu() },
+            hasher: &self.top.hasher,
+            threads: 1,
+            segments: records.snapshot.segments.len(),
+            chunk_bytes: 256 << 10,
+            budget: &Budget::new(self.memory_budget),
+            cancel: &Cancel::new(),
+            is_abandoned: &AtomicBool::new(false),
+            totals: &Totals::default(),
+        };
+        let run = Run::new(&records.snapshot, &context, &records.addresses, &start)?;
+        run.work(&mut Worker::new(&context));
+        Ok(Layer::new(run.finish()?, Start::default(), Arc::clone(&self.top.hasher), (*records).clone()))
+    }
+
+    fn reject(&self, reason: &dyn std::fmt::Display) {
+        if self.checkpoint().is_some_and(|checkpoint| checkpoint.rejected.set(reason.to_string()).is_ok()) {
+            let records = self.top.records();
+            tracing::warn!(partition = %records.snapshot.topic_partition, %reason, "abandoned the checkpoint");
+        }
+    }
+
+    /// Runs a query on the layers. `None` means that [`whole`](Self::whole) must answer it.
+    fn layered<T>(&self, query: impl FnOnce() -> Result<T, Mismatch>) -> Option<T> {
+        if self.whole.get().is_some() || self.is_rejected() {
+            return None;
+        }
+        query().inspect_err(|mismatch| self.reject(mismatch)).ok()
+    }
+
+    /// Looks up a canonical id.
+    pub(crate) fn get(&self, id: &[u8]) -> Result<Option<TransactionEntry>, Error> {
+        let cursors = &mut Default::default();
+        self.layered(|| self.get_layered(id, cursors))
+            .map_or_else(|| self.whole()?.get(id, &mut cursors[0]), Ok)
+    }
+
+    fn get_layered(
+        &self,
+        id: &[u8],
+        [tail, bottom]: &mut [Cursor; 2],
+    ) -> Result<Option<TransactionEntry>, Mismatch> {
+        for layer in self.layers().rev().take_while(|layer| layer.start.is_resumed()) {
+            if let Some(newest) = layer.newest(id, tail)? {
+                return Ok(newest);
+            }
+        }
+        self.get_bottom(id, bottom)
+    }
+
+    /// The lowest layer above the checkpoint, if there is one.
+    fn first(&self) -> &Layer {
+        self.base.layers.first().unwrap_or(&self.top)
+    }
+
+    /// Looks up an id in the layer or checkpoint that starts with the log.
+    fn get_bottom(&self, id: &[u8], cursor: &mut Cursor) -> Result<Option<TransactionEntry>, Mismatch> {
+        let Some(OpenCheckpoint { image, .. }) = self.checkpoint() else {
+            return Ok(self.first().get(id, cursor)?);
+        };
+        for location in image.candidates(id)? {
+            let records = self.top.records();
+            let entry = records.entry(self.top.cpu(), cursor, location)?;
+            let found = canonical(entry.stored_id());
+            if *found == *id {
+                return Ok(Some(entry));
+            }
+            // Another id is a tag collision only if it hashes to this slot too.
+            if !image.candidates(&found)?.contains(&location) {
+                return Err(records.changed(location.batch, REPLACED).into());
+            }
+        }
+        Ok(None)
+    }
+
+    /// The entries in some non-final states, in log order; `None` if [`whole`](Self::whole) must find them.
+    pub(crate) fn unfinished(&self, states: &[TransactionState]) -> Option<Vec<TransactionEntry>> {
+        self.layered(|| {
+            let (mut entries, cursor) = (Vec::new(), &mut Cursor::default());
+            if let Some(checkpoint) = self.checkpoint() {
+                for &state in states {
+                    checkpoint.image.stored(
+                        state,
+                        &mut |StoredRecord { offset, stored_bytes, id, value }| {
+                            entries.push(EntryRef { offset, state, stored_bytes, id, value }.to_entry());
+                        },
+                    )?;
+                }
+                entries.sort_by_key(TransactionEntry::offset);
+            }
+            for layer in self.layers() {
+                for entry in std::mem::take(&mut entries) {
+                    if layer.newest(&canonical(entry.stored_id()), cursor)?.is_none() {
+                        entries.push(entry);
+                    }
+                }
+                layer.for_each(states, &mut |entry| {
+                    entries.push(entry.to_entry());
+                    ControlFlow::Continue(())
+                })?;
+            }
+            Ok(entries)
+        })
+    }
+
+    /// The totals of the layer or checkpoint that starts with the log.
+    pub(crate) fn bottom_summary(&self) -> Summary {
+        match self.checkpoint().map(|checkpoint| &checkpoint.image.header) {
+            Some(header) => Summary { counts: StateCounts(header.ids), live_bytes: Some(header.live_bytes) },
+            None => Summary { counts: self.first().counts, live_bytes: None },
+        }
+    }
+
+    /// The totals. The first call looks up the ids of the upper layers, or replays the log if that is faster.
+    pub(crate) fn summary(&self) -> Result<Summary, Error> {
+        if let Some(summary) =
+            self.summary.get().filter(|_| self.whole.get().is_none() && !self.is_rejected())
+        {
+            return Ok(*summary);
+        }
+        let upper = || self.layers().filter(|layer| layer.start.is_resumed());
+        let lookups = upper().map(|layer| layer.index.len() as u64).sum::<u64>();
+        let adjust = || {
+            let (mut summary, mut ids) = (self.bottom_summary(), Vec::new());
+            upper().try_for_each(|layer| layer.collect_ids(&mut ids))?;
+            let (mut seen, mut cursors) = (HashSet::with_capacity(ids.len()), <[Cursor; 2]>::default());
+            for id in ids.iter().filter(|id| seen.insert(*id)) {
+                summary.add(self.get_layered(id, &mut cursors)?, 1);
+                summary.add(self.get_bottom(id, &mut cursors[1])?, -1);
+            }
+            Ok(*self.summary.get_or_init(|| summary))
+        };
+        let is_faster = lookups <= FREE_LOOKUPS.max(self.top.stats.records / RECORDS_PER_LOOKUP);
+        match is_faster.then(|| self.layered(adjust)).flatten() {
+            Some(summary) => Ok(summary),
+            None => Ok(Summary { counts: self.whole()?.counts, live_bytes: None }),
+        }
+    }
+
+    /// Checks the bytes that the checkpoint let the load skip. After a mismatch, a replay decides whether they are
+    /// corrupt.
+    pub(crate) fn verify(&self, pace: Pace<'_>) -> Result<(), Error> {
+        let Some(checkpoint) = self.checkpoint() else { return Ok(()) };
+        let (records, image) = (self.top.records(), &checkpoint.image);
+        let (files, mut segments) =
+            (records.files(), image.header.segments.iter().zip(&records.snapshot.segments));
+        let checked =
+            image.verify(pace).and_then(|()| match checkpoint.is_verified.load(Ordering::Relaxed) {
+                true => Ok(()),
+                false => segments.try_for_each(|(covered, info)| covered.check_content(&*files, info, pace)),
+            });
+        match checked {
+            Ok(()) => checkpoint.is_verified.store(true, Ordering::Relaxed),
+            Err(Mismatch::Log(Error::Cancelled)) => return Err(Error::Cancelled),
+            Err(mismatch) => self.reject(&mismatch),
+        }
+        if self.is_rejected() { self.whole().map(drop) } else { Ok(()) }
+    }
+}
+
+impl Summary {
+    fn add(&mut self, entry: Option<TransactionEntry>, sign: i64) {
+        let Some(entry) = entry else { return };
+        let count = &mut self.counts.0[entry.state() as usize];
+        *count = count.saturating_add_signed(sign);
+        let bytes = sign * i64::from(entry.stored_bytes());
+        self.live_bytes = self.live_bytes.map(|total| total.saturating_add_signed(bytes));
+    }
+}

@@ -1,0 +1,143 @@
+//! A transactional id with its newest record, owned or borrowed.
+
+use std::borrow::Cow;
+
+use crate::transaction_log::{
+    TransactionMetadata, TransactionState, TransactionView, Value, ValueFault, decode_utf8,
+};
+use crate::types::Offset;
+
+/// The bytes of an id as Kafka would write them back.
+pub(crate) fn canonical(id: &[u8]) -> Cow<'_, [u8]> {
+    if id.is_ascii() {
+        return Cow::Borrowed(id);
+    }
+    match decode_utf8(id) {
+        Cow::Borrowed(_) => Cow::Borrowed(id),
+        Cow::Owned(text) => Cow::Owned(text.into_bytes()),
+    }
+}
+
+/// A transactional id with its newest record.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TransactionEntry {
+    offset: Offset,
+    state: TransactionState,
+    stored_bytes: u32,
+    /// The stored id, then the value.
+    bytes: Box<[u8]>,
+    id_len: usize,
+}
+
+impl TransactionEntry {
+    /// Borrows the entry.
+    pub fn as_ref(&self) -> EntryRef<'_> {
+        let (id, value) = self.bytes.split_at(self.id_len);
+        EntryRef { offset: self.offset, state: self.state, stored_bytes: self.stored_bytes, id, value }
+    }
+
+    /// The id as text. Malformed UTF-8 becomes U+FFFD.
+    pub fn id(&self) -> Cow<'_, str> {
+        self.as_ref().id()
+    }
+
+    /// The id's bytes as stored in the key.
+    pub fn stored_id(&self) -> &[u8] {
+        self.as_ref().id
+    }
+
+    /// Offset of the record.
+    pub fn offset(&self) -> Offset {
+        self.offset
+    }
+
+    /// State of the transaction.
+    pub fn state(&self) -> TransactionState {
+        self.state
+    }
+
+    /// Size of the record in the log, including its share of the batch header.
+    pub fn stored_bytes(&self) -> u32 {
+        self.stored_bytes
+    }
+
+    /// The value as stored.
+    pub fn value(&self) -> &[u8] {
+        self.as_ref().value
+    }
+
+    /// Decodes the value in one pass, without copying.
+    ///
+    /// # Errors
+    /// None for a loaded value: replay validates every value.
+    pub fn view(&self) -> Result<TransactionView<'_>, ValueFault> {
+        self.as_ref().view()
+    }
+
+    /// An owned copy of the decoded value.
+    ///
+    /// # Errors
+    /// As [`view`](Self::view).
+    pub fn metadata(&self) -> Result<TransactionMetadata, ValueFault> {
+        Ok(self.view()?.to_metadata())
+    }
+}
+
+/// A borrowed [`TransactionEntry`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct EntryRef<'a> {
+    pub(crate) offset: Offset,
+    pub(crate) state: TransactionState,
+    pub(crate) stored_bytes: u32,
+    pub(crate) id: &'a [u8],
+    pub(crate) value: &'a [u8],
+}
+
+impl<'a> EntryRef<'a> {
+    /// An owned copy.
+    pub fn to_entry(self) -> TransactionEntry {
+        let Self { offset, state, stored_bytes, id, value } = self;
+        TransactionEntry { offset, state, stored_bytes, bytes: [id, value].concat().into(), id_len: id.len() }
+    }
+
+    /// The id as text. Malformed UTF-8 becomes U+FFFD.
+    pub fn id(&self) -> Cow<'a, str> {
+        decode_utf8(self.id)
+    }
+
+    /// The id's bytes as stored in the key.
+    pub fn stored_id(&self) -> &'a [u8] {
+        self.id
+    }
+
+    /// Offset of the record.
+    pub fn offset(&self) -> Offset {
+        self.offset
+    }
+
+    /// State of the transaction.
+    pub fn state(&self) -> TransactionState {
+        self.state
+    }
+
+    /// Size of the record in the log, including its share of the batch header.
+    pub fn stored_bytes(&self) -> u32 {
+        self.stored_bytes
+    }
+
+    /// The value as stored.
+    pub fn value(&self) -> &'a [u8] {
+        self.value
+    }
+
+    /// Decodes the value in one pass, without copying.
+    ///
+    /// # Errors
+    /// As [`TransactionEntry::view`].
+    pub fn view(&self) -> Result<TransactionView<'a>, ValueFault> {
+        match Value::parse(self.value)? {
+            Value::Known(fields) => fields.transaction(),
+            Value::Unknown { version } => Err(ValueFault::Version(version)),
+        }
+    }
+}

@@ -1,0 +1,120 @@
+//! Loading from the segments of an open [`Log`], which stay readable through compaction.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use crate::error::Error;
+use crate::io::{Cache, Entry, FileId, Region, Storage, StorageFile};
+use crate::log::{Log, LogSnapshot, RecoveryState, SegmentInfo};
+use crate::segment::{Segment, SegmentFileKind, SegmentFileName};
+use crate::types::Offset;
+
+/// A log's segments and their sizes at one moment.
+#[derive(Debug)]
+pub(crate) struct OpenLog {
+    pub(crate) files: HeldFiles,
+    snapshot: LogSnapshot,
+    until: Option<Offset>,
+}
+
+impl OpenLog {
+    pub(crate) fn new(log: &Log, until: Option<Offset>) -> Self {
+        let held = log.snapshot();
+        let until = until.map(|until| until.max(log.log_start_offset()));
+        let count =
+            held.segments().partition_point(|segment| until.is_none_or(|end| segment.base_offset() <= end));
+        let segments = held.segments()[..count].to_vec();
+        let infos = segments.iter().map(|segment| SegmentInfo {
+            base_offset: segment.base_offset(),
+            path: segment.path(SegmentFileKind::Log),
+            len: segment.size(),
+            has_index: true,
+        });
+        let snapshot = LogSnapshot {
+            topic_partition: log.topic_partition().clone(),
+            directory: log.directory(),
+            segments: infos.collect(),
+            log_start_checkpoint: Some(log.log_start_offset()),
+            // An open log was recovered, so it has no torn tail.
+            recovery: RecoveryState { clean_shutdown: true, ..RecoveryState::default() },
+        };
+        Self { files: HeldFiles { storage: log.storage(), segments }, snapshot, until }
+    }
+
+    /// The whole of the pinned segments.
+    pub(crate) fn whole(&self) -> &LogSnapshot {
+        &self.snapshot
+    }
+
+    /// The batches to load.
+    pub(crate) fn wanted(&self) -> Result<LogSnapshot, Error> {
+        let mut snapshot = self.snapshot.clone();
+        if let Some((info, segment)) = snapshot.segments.last_mut().zip(self.files.segments.last())
+            && let Some(until) = self.until
+            && let Some(batch) = segment.find(until)?
+        {
+            info.len = info.len.min(batch.position);
+        }
+        Ok(snapshot)
+    }
+}
+
+/// A read-only storage in which the `.log` names of one partition lead to pinned segments.
+#[derive(Clone, Debug)]
+pub(crate) struct HeldFiles {
+    pub(crate) storage: Arc<dyn Storage>,
+    pub(crate) segments: Vec<Arc<Segment>>,
+}
+
+impl Storage for HeldFiles {
+    fn list(&self, directory: &Path) -> io::Result<Vec<Entry>> {
+        self.storage.list(directory)
+    }
+
+    fn resolve(&self, path: &Path) -> io::Result<PathBuf> {
+        self.storage.resolve(path)
+    }
+
+    fn open(&self, path: &Path) -> io::Result<Box<dyn StorageFile>> {
+        let name = path.file_name().and_then(|name| SegmentFileName::parse(name.to_str()?));
+        let Some(name) = name.filter(|name| name.kind == SegmentFileKind::Log) else {
+            return self.storage.open(path);
+        };
+        let number = self.segments.binary_search_by_key(&name.offset, |segment| segment.base_offset());
+        Ok(Box::new(SharedFile(self.segments[number.map_err(|_| io::ErrorKind::NotFound)?].file())))
+    }
+
+    fn is_locked(&self, path: &Path) -> io::Result<bool> {
+        self.storage.is_locked(path)
+    }
+}
+
+#[derive(Debug)]
+struct SharedFile(Arc<dyn StorageFile>);
+
+impl StorageFile for SharedFile {
+    fn size(&self) -> io::Result<u64> {
+        self.0.size()
+    }
+
+    fn read_at(&self, position: u64, buffer: &mut [u8]) -> io::Result<usize> {
+        self.0.read_at(position, buffer)
+    }
+
+    fn map(&self) -> io::Result<Region> {
+        self.0.map()
+    }
+
+    fn id(&self) -> Option<FileId> {
+        self.0.id()
+    }
+
+    fn cached(&self, len: u64, samples: usize) -> Cache {
+        self.0.cached(len, samples)
+    }
+
+    fn modified_ms(&self) -> io::Result<i64> {
+        self.0.modified_ms()
+    }
+}

@@ -1,0 +1,257 @@
+//! Reading records back from the log after the load.
+
+use std::fmt::Display;
+use std::ops::ControlFlow;
+use std::sync::{Arc, OnceLock};
+
+use super::entry::{EntryRef, TransactionEntry};
+use super::open_log::HeldFiles;
+use crate::batch::{BatchFrame, Decompressor, FramePrefix, HEADER_LEN, Limits, Record, single_record};
+use crate::compaction::LivePosition;
+use crate::error::Error;
+use crate::io::{Storage, StorageFile};
+use crate::log::{Addresses, LogSnapshot};
+use crate::machine::cpu::{Cpu, CpuKind, Work};
+use crate::replay::checkpoint::Location;
+use crate::replay::scan::buffer::ReadBuffer;
+use crate::segment::Segment;
+use crate::transaction_log::{Key, TransactionState, status_code};
+use crate::types::Offset;
+
+/// Bytes read for one batch of unknown size.
+const BATCH_BYTES: u64 = 512;
+/// The largest gap between two batches of one read. Copying it costs about as much as a system call.
+const GAP_MAX: u64 = 4 << 10;
+/// The largest read of several batches.
+const READ_BYTES_MAX: u64 = 128 << 10;
+
+/// The segments of a log as of the load or the last compaction pass.
+#[derive(Clone, Debug)]
+pub(crate) struct LogRecords {
+    pub(crate) storage: Arc<dyn Storage>,
+    pub(crate) snapshot: Arc<LogSnapshot>,
+    /// Address of the first byte. `addresses` are relative to it.
+    pub(crate) base: u64,
+    pub(crate) addresses: Addresses,
+    pub(crate) limits: Limits,
+    /// The open segments, pinned before the first compaction pass because it reuses file names. No descriptor is held
+    /// until then.
+    pub(crate) held: OnceLock<Vec<Arc<Segment>>>,
+}
+
+/// A reader's open file and buffers.
+#[derive(Debug, Default)]
+pub(crate) struct Cursor {
+    /// With the log that it belongs to, and its number there.
+    file: Option<(Arc<LogSnapshot>, usize, Arc<dyn StorageFile>)>,
+    buffer: ReadBuffer,
+    decompressor: Decompressor,
+}
+
+impl LogRecords {
+    /// A storage in which the paths of `snapshot` lead to the loaded segments.
+    pub(crate) fn files(&self) -> Arc<dyn Storage> {
+        let storage = Arc::clone(&self.storage);
+        match self.held.get() {
+            Some(held) => Arc::new(HeldFiles { storage, segments: held.clone() }),
+            None => storage,
+        }
+    }
+
+    /// The file of a segment.
+    fn file(&self, number: usize) -> Result<Arc<dyn StorageFile>, Error> {
+        let held = || self.held.get().and_then(|held| held.get(number)).map(|segment| segment.file());
+        if let Some(file) = held() {
+            return Ok(file);
+        }
+        let path = &self.snapshot.segments[number].path;
+        let opened = self.storage.open(path);
+        // If the segments are still not pinned, no compaction pass has replaced the file.
+        held().map_or_else(|| opened.map(Arc::from).map_err(Error::io("open", path)), Ok)
+    }
+
+    /// Number of the segment that holds an address, and the byte position there.
+    fn locate(&self, address: u64) -> (usize, u64) {
+        self.addresses.locate(address.wrapping_sub(self.base))
+    }
+
+    /// Reads the batch at an address, and reads ahead for `next`. Checks the length again, since a broker may have
+    /// changed the log.
+    fn batch<'c>(&self, cursor: &'c mut Cursor, address: u64, next: &[Location]) -> Result<&'c [u8], Error> {
+        let (number, position) = self.locate(address);
+        let segment = &self.snapshot.segments[number];
+        // A lookup during compaction may pass an address of another generation.
+        let left = segment
+            .len
+            .checked_sub(position)
+            .ok_or_else(|| self.changed(address, "the position is past the end"))?;
+        let is_open = cursor
+            .file
+            .as_ref()
+            .is_some_and(|(log, open, _)| *open == number && Arc::ptr_eq(log, &self.snapshot));
+        let Cursor { file, buffer, .. } = cursor;
+        if !is_open {
+            *file = Some((Arc::clone(&self.snapshot), number, self.file(number)?));
+            buffer.begin(0);
+        }
+        let Some((.., file)) = file else { return Err(self.changed(address, "it cannot be opened")) };
+        let mut want = (left.min(HEADER_LEN as u64)) as usize;
+        loop {
+            let skip = position
+                .checked_sub(buffer.start)
+                .filter(|skip| skip + want as u64 <= buffer.bytes().len() as u64);
+            if skip.is_none() {
+                buffer.begin(position);
+                let mut last = address;
+                for Location { batch, .. } in next {
+                    if batch.wrapping_sub(last) > GAP_MAX || batch - address > READ_BYTES_MAX {
+                        break;
+                    }
+                    last = *batch;
+                }
+                let most = left.min((last - address + BATCH_BYTES).max(want as u64)) as usize;
+                buffer.fill(&**file, most).map_err(Error::io("read", &segment.path))?;
+                if buffer.bytes().len() < want {
+                    return Err(self.changed(address, "the file was truncated"));
+                }
+            }
+            let from = (position - buffer.start) as usize;
+            let prefix = FramePrefix::parse(&buffer.bytes()[from..], left)
+                .map_err(|fault| self.changed(address, fault))?;
+            if from + prefix.size as usize <= buffer.bytes().len() {
+                return Ok(&cursor.buffer.bytes()[from..from + prefix.size as usize]);
+            }
+            want = prefix.size as usize;
+        }
+    }
+
+    /// The position of a record, from the address of its batch and its index there.
+    pub(crate) fn position(&self, batch: u64, index: u32) -> LivePosition {
+        let (number, position) = self.locate(batch);
+        // No segment has 2^31 bytes.
+        LivePosition {
+            base_offset: self.snapshot.segments[number].base_offset,
+            position: position as u32,
+            index,
+        }
+    }
+
+    /// Calls `visit` with the records in `wanted`, which is in log order. Checks the CRC and state of each again.
+    pub(crate) fn read(
+        &self,
+        cpu: CpuKind,
+        cursor: &mut Cursor,
+        wanted: &[Location],
+        visit: Visitor<'_>,
+    ) -> Result<(), Error> {
+        cpu.run(Read { records: self, cursor, wanted, visit })
+    }
+
+    /// Reads one record.
+    pub(crate) fn entry(
+        &self,
+        cpu: CpuKind,
+        cursor: &mut Cursor,
+        at: Location,
+    ) -> Result<TransactionEntry, Error> {
+        let mut found = None;
+        self.read(cpu, cursor, &[at], &mut |entry| {
+            found = Some(entry.to_entry());
+            ControlFlow::Break(())
+        })?;
+        found.ok_or_else(|| self.changed(at.batch, REPLACED))
+    }
+
+    /// Calls `visit` with each record of a batch, its index, and its share of the batch header.
+    pub(crate) fn read_batch(
+        &self,
+        cursor: &mut Cursor,
+        address: u64,
+        mut visit: impl FnMut(Record<'_>, u32, usize),
+    ) -> Result<(), Error> {
+        let changed = |reason: &dyn Display| self.changed(address, reason);
+        let mut decompressor = std::mem::take(&mut cursor.decompressor);
+        let frame = BatchFrame::new(self.batch(cursor, address, &[])?).map_err(|fault| changed(&fault))?;
+        let batch = frame.verify().map_err(|fault| changed(&fault))?;
+        let share = HEADER_LEN.div_ceil(frame.records_count().max(1) as usize);
+        let records = batch.records(&mut decompressor, &self.limits).map_err(|fault| changed(&fault))?;
+        for (record, ordinal) in records.zip(0..) {
+            visit(record.map_err(|fault| changed(&fault))?, ordinal, share);
+        }
+        cursor.decompressor = decompressor;
+        Ok(())
+    }
+
+    /// The error for a log that has changed at an address.
+    pub(crate) fn changed(&self, address: u64, reason: impl Display) -> Error {
+        let (number, position) = self.locate(address);
+        Error::Changed {
+            path: self.snapshot.segments[number].path.clone(),
+            position,
+            reason: reason.to_string(),
+        }
+    }
+}
+
+pub(crate) type Visitor<'a> = &'a mut dyn FnMut(EntryRef<'_>) -> ControlFlow<()>;
+
+/// The reason of an [`Error::Changed`].
+pub(crate) const REPLACED: &str = "a different record is at this position";
+
+struct Read<'a> {
+    records: &'a LogRecords,
+    cursor: &'a mut Cursor,
+    wanted: &'a [Location],
+    visit: Visitor<'a>,
+}
+
+impl Work for Read<'_> {
+    type Output = Result<(), Error>;
+
+    #[inline(always)]
+    fn run<C: Cpu>(self, cpu: C) -> Self::Output {
+        let Self { records, cursor, mut wanted, visit } = self;
+        let mut flow = ControlFlow::Continue(());
+        while let Some(&Location { batch: address, ordinal, state }) =
+            wanted.first().filter(|_| flow.is_continue())
+        {
+            let batch = records.batch(cursor, address, wanted)?;
+            let part = |(at, len): (usize, usize)| &batch[at..at + len];
+            if let (0, Some(record)) = (ordinal, single_record(batch, cpu))
+                && let (key, value) = (Some(part(record.key)), record.value.map(part))
+                && let Some(entry) = entry(key, value, Offset(record.offset), record.size, state)
+            {
+                (flow, wanted) = (visit(entry), &wanted[1..]);
+                continue;
+            }
+            records.read_batch(cursor, address, |record, ordinal, share| {
+                if let [next, rest @ ..] = wanted
+                    && (next.batch, next.ordinal) == (address, ordinal)
+                    && flow.is_continue()
+                    && let Some(entry) =
+                        entry(record.key, record.value, record.offset, record.size + share, next.state)
+                {
+                    (flow, wanted) = (visit(entry), rest);
+                }
+            })?;
+            if flow.is_continue() && wanted.first().is_some_and(|next| next.batch == address) {
+                return Err(records.changed(address, REPLACED));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// `None` unless the record is a transaction in the expected state.
+#[inline(always)]
+fn entry<'a>(
+    key: Option<&'a [u8]>,
+    value: Option<&'a [u8]>,
+    offset: Offset,
+    size: usize,
+    state: TransactionState,
+) -> Option<EntryRef<'a>> {
+    let Ok(Key::TransactionalId(id)) = Key::parse(key?) else { return None };
+    let value = value.filter(|value| status_code(value) == Some(state.code()))?;
+    Some(EntryRef { offset, state, stored_bytes: u32::try_from(size).unwrap_or(u32::MAX), id, value })
+}

@@ -1,0 +1,206 @@
+//! Entries sorted by id.
+//!
+//! Comparing ids directly costs two cache misses per comparison, and real ids share long prefixes. So each round skips
+//! the common prefix of a run, sorts the run on an inline copy of the next seven bytes, and leaves ties to the next round.
+
+use std::fmt;
+use std::io;
+use std::ops::Range;
+
+use memmap2::MmapMut;
+use rayon::prelude::*;
+
+use super::entry::{EntryRef, canonical};
+use crate::machine::prefetch::prefetch_at;
+use crate::transaction_log::TransactionState;
+use crate::types::Offset;
+
+/// Size of a packed entry's header.
+///
+/// ```text
+/// │ sort key length 4 │ id length 4 │ value length 4 │ stored bytes 4 │ offset 8 │ state 1 │ sort key │ id │ value │
+/// ```
+///
+/// The sort key is the canonical id. The id length is 0 if the stored id is the same.
+const HEADER: usize = 25;
+/// Id bytes in [`Item::prefix`]. Its last byte counts them.
+const PREFIX: usize = 7;
+/// Prefetch distance, in entries.
+const AHEAD: usize = 16;
+/// Size of a buffer: two huge pages.
+const BUFFER_BYTES: usize = 4 << 20;
+
+#[derive(Clone, Copy)]
+struct Item {
+    prefix: u64,
+    buffer: u32,
+    at: u32,
+}
+
+/// Entries sorted by the bytes of their ids, from [`PartitionMap::select`](crate::replay::PartitionMap::select).
+///
+/// Each entry takes 41 bytes of memory, plus its id and value.
+#[derive(Default)]
+pub struct SortedEntries {
+    buffers: Vec<MmapMut>,
+    /// Bytes used in the last buffer.
+    used: usize,
+    items: Vec<Item>,
+}
+
+impl SortedEntries {
+    /// Number of entries.
+    pub fn len(&self) -> usize {
+        self.items.len()
+    }
+
+    /// Whether there are no entries.
+    pub fn is_empty(&self) -> bool {
+        self.items.is_empty()
+    }
+
+    /// The entries at a range of positions. Positions past the end are ignored.
+    pub fn range(&self, positions: Range<usize>) -> impl Iterator<Item = EntryRef<'_>> {
+        let items = self.items.get(positions.start..positions.end.min(self.len())).unwrap_or_default();
+        (0..items.len()).map(|number| {
+            let packed = packed(&self.buffers, items, number);
+            let (key, rest) = packed[HEADER..].split_at(field(packed, 0));
+            let (id, rest) = rest.split_at(field(packed, 1));
+            EntryRef {
+                offset: Offset(i64::from_be_bytes(packed.as_chunks().0[2])),
+                state: TransactionState::ALL[usize::from(packed[24])],
+                stored_bytes: field(packed, 3) as u32,
+                id: if id.is_empty() { key } else { id },
+                value: &rest[..field(packed, 2)],
+            }
+        })
+    }
+
+    /// Adds a copy of an entry, unsorted.
+    pub(crate) fn push(&mut self, entry: EntryRef<'_>) -> io::Result<()> {
+        let key = canonical(entry.id);
+        let id = if std::ptr::eq(&*key, entry.id) { &[] } else { entry.id };
+        let size = HEADER + key.len() + id.len() + entry.value.len();
+        if self.buffers.last().is_none_or(|buffer| buffer.len() - self.used < size) {
+            let buffer = MmapMut::map_anon(size.max(if self.is_empty() { 64 << 10 } else { BUFFER_BYTES }))?;
+            // Without huge pages this only takes more page faults.
+            #[cfg(not(miri))]
+            let _ = buffer.advise(memmap2::Advice::HugePage);
+            self.buffers.push(buffer);
+            self.used = 0;
+        }
+        let buffer = self.buffers.len() - 1;
+        self.items.push(Item { prefix: 0, buffer: buffer as u32, at: self.used as u32 });
+        let (header, body) = self.buffers[buffer][self.used..][..size].split_at_mut(HEADER);
+        let fields = [key.len() as u32, id.len() as u32, entry.value.len() as u32, entry.stored_bytes];
+        header[..16].copy_from_slice(fields.map(u32::to_be_bytes).as_flattened());
+        header[16..24].copy_from_slice(&entry.offset.0.to_be_bytes());
+        header[24] = entry.state as u8;
+        body[..key.len()].copy_from_slice(&key);
+        body[key.len()..][..id.len()].copy_from_slice(id);
+        body[key.len() + id.len()..].copy_from_slice(entry.value);
+        self.used += size;
+        Ok(())
+    }
+
+    /// Joins unsorted parts and sorts them.
+    pub(crate) fn sort(parts: Vec<Self>) -> Self {
+        let mut parts = parts.into_iter();
+        let mut all = parts.next().unwrap_or_default();
+        for part in parts {
+            let before = all.buffers.len() as u32;
+            all.items.extend(part.items.iter().map(|item| Item { buffer: before + item.buffer, ..*item }));
+            all.buffers.extend(part.buffers);
+        }
+        let mut runs = vec![(&mut all.items[..], 0)];
+        while !runs.is_empty() {
+            let ties = map_on_callers_pool(runs, |(run, depth)| sort_run(&all.buffers, run, depth));
+            runs = ties.into_iter().flatten().collect();
+        }
+        all
+    }
+}
+
+impl fmt::Debug for SortedEntries {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "SortedEntries({})", self.len())
+    }
+}
+
+/// The threads of the rayon pool that the caller runs in, or 1. The engine never starts the global pool.
+pub(crate) fn callers_threads() -> usize {
+    rayon::current_thread_index().map_or(1, |_| rayon::current_num_threads())
+}
+
+pub(crate) fn map_on_callers_pool<T: Send, U: Send>(
+    items: Vec<T>,
+    map: impl Fn(T) -> U + Send + Sync,
+) -> Vec<U> {
+    match callers_threads() {
+        1 => items.into_iter().map(map).collect(),
+        _ => items.into_par_iter().map(map).collect(),
+    }
+}
+
+/// Sorts ids whose first `depth` bytes are equal, and returns the runs that are still tied.
+fn sort_run<'a>(buffers: &[MmapMut], run: &'a mut [Item], mut depth: usize) -> Vec<(&'a mut [Item], usize)> {
+    let key = |items: &[Item], number: usize, depth: usize| {
+        let packed = packed(buffers, items, number);
+        &packed[HEADER + depth..HEADER + field(packed, 0)]
+    };
+    if run.is_empty() {
+        return Vec::new();
+    }
+    let mut common = key(run, 0, depth);
+    for number in 1..run.len() {
+        let key = key(run, number, depth);
+        if !key.starts_with(common) {
+            common = &common[..common.iter().zip(key).take_while(|(a, b)| a == b).count()];
+        }
+        if common.is_empty() {
+            break;
+        }
+    }
+    depth += common.len();
+    for number in 0..run.len() {
+        let key = key(run, number, depth);
+        let padded = || std::array::from_fn(|at| key.get(at).copied().unwrap_or(0));
+        let bytes = key.first_chunk().copied().unwrap_or_else(padded);
+        run[number].prefix = u64::from_be_bytes(bytes) & !0xff | key.len().min(PREFIX) as u64;
+    }
+    sort_by_prefix(run, callers_threads());
+    depth += PREFIX;
+    let mut ties = Vec::new();
+    for tie in run.chunk_by_mut(|a, b| a.prefix == b.prefix).filter(|tie| tie[0].prefix as u8 == PREFIX as u8)
+    {
+        match tie.len() {
+            1 => {}
+            2..8 => tie.sort_unstable_by_key(|item| key(&[*item], 0, depth)),
+            _ => ties.push((tie, depth)),
+        }
+    }
+    ties
+}
+
+/// Splits at medians until each thread has a part for the standard library's branchless sort.
+fn sort_by_prefix(items: &mut [Item], threads: usize) {
+    if threads == 1 || items.len() < 1 << 12 {
+        return items.sort_unstable_by_key(|item| item.prefix);
+    }
+    let (low, _, high) = items.select_nth_unstable_by_key(items.len() / 2, |item| item.prefix);
+    rayon::join(|| sort_by_prefix(low, threads.div_ceil(2)), || sort_by_prefix(high, threads.div_ceil(2)));
+}
+
+/// The bytes from the start of an entry. Prefetches a later one.
+#[inline(always)]
+fn packed<'a>(buffers: &'a [MmapMut], items: &[Item], number: usize) -> &'a [u8] {
+    if let Some(next) = items.get(number + AHEAD) {
+        (0..3).for_each(|line| prefetch_at(&buffers[next.buffer as usize], next.at as usize + 60 * line));
+    }
+    &buffers[items[number].buffer as usize][items[number].at as usize..]
+}
+
+#[inline(always)]
+fn field(packed: &[u8], number: usize) -> usize {
+    u32::from_be_bytes(packed.as_chunks().0[number]) as usize
+}

@@ -1,0 +1,37 @@
+//! The settings and counters that all partitions of a load share.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use super::budget::Budget;
+use super::io_mode::IoUsed;
+use super::progress::{Cancel, Totals};
+use super::scan::ScanConfig;
+use crate::hash::IdHasher;
+use crate::io::Storage;
+
+/// State shared by all partitions of a load.
+#[derive(Debug)]
+pub(crate) struct Context<'a> {
+    pub(crate) storage: &'a dyn Storage,
+    /// How segments are read.
+    pub(crate) io: IoUsed,
+    pub(crate) rules: ScanConfig,
+    pub(crate) hasher: &'a IdHasher,
+    /// Threads that may work on one partition.
+    pub(crate) threads: usize,
+    /// Segments of all partitions.
+    pub(crate) segments: usize,
+    /// Bytes that are scanned before they are applied.
+    pub(crate) chunk_bytes: usize,
+    pub(crate) budget: &'a Budget,
+    pub(crate) cancel: &'a Cancel,
+    /// Set when the caller no longer waits for the result.
+    pub(crate) is_abandoned: &'a AtomicBool,
+    pub(crate) totals: &'a Totals,
+}
+
+impl Context<'_> {
+    pub(crate) fn is_stopped(&self) -> bool {
+        self.cancel.is_cancelled() || self.is_abandoned.load(Ordering::Relaxed)
+    }
+}

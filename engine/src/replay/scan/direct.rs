@@ -1,0 +1,152 @@
+//! Scanning segments by direct I/O. Each block is valid until the next is read.
+
+use std::io;
+
+use super::io_mode::unavailable;
+use super::scan::{Scan, SegmentContext, Stop};
+use crate::error::Error;
+use crate::io::Storage;
+use crate::log::SegmentInfo;
+use crate::machine::uring::{Block, DirectReader, ReadError};
+
+/// Reads in flight.
+const DEPTH: usize = 4;
+/// A block is four chunks, clamped to these bounds and rounded up to a multiple of the minimum.
+const BLOCK_BYTES_MIN: usize = 4 << 10;
+const BLOCK_BYTES_MAX: usize = 1 << 20;
+
+/// One worker's reads: of its current segment and, near the end, of its next.
+#[derive(Debug)]
+pub(crate) struct Direct {
+    chunk_bytes: usize,
+    /// Created on first use, and again after a segment is abandoned.
+    reader: Option<DirectReader>,
+    /// The reader's file number for the current segment.
+    file: Option<usize>,
+    /// The next segment and its file number.
+    queued: Option<(usize, usize)>,
+}
+
+impl Direct {
+    /// Allocates nothing until the first read.
+    pub(crate) fn new(chunk_bytes: usize) -> Self {
+        Self { chunk_bytes, reader: None, file: None, queued: None }
+    }
+
+    /// Whether the disk will go idle unless [`Self::queue`] adds a segment.
+    pub(crate) fn needs_next_segment(&self) -> bool {
+        self.queued.is_none() && self.reader.as_ref().is_none_or(DirectReader::is_all_requested)
+    }
+
+    /// Queues the next segment, by its number in the partition.
+    ///
+    /// # Errors
+    /// [`Error::Io`], [`Error::IoUnavailable`]. Nothing is queued, and [`Self::begin`] tries again.
+    pub(crate) fn queue(
+        &mut self,
+        storage: &dyn Storage,
+        number: usize,
+        segment: &SegmentInfo,
+    ) -> Result<(), Error> {
+        self.queued = Some((number, self.push(storage, segment)?));
+        Ok(())
+    }
+
+    /// Starts a segment.
+    ///
+    /// # Errors
+    /// As [`Self::queue`].
+    pub(crate) fn begin(
+        &mut self,
+        storage: &dyn Storage,
+        number: usize,
+        segment: &SegmentInfo,
+    ) -> Result<(), Error> {
+        let file = match self.queued.take() {
+            Some((queued, file)) if queued == number => file,
+            _ => self.push(storage, segment)?,
+        };
+        self.file = Some(file);
+        Ok(())
+    }
+
+    fn push(&mut self, storage: &dyn Storage, segment: &SegmentInfo) -> Result<usize, Error> {
+        let path = &segment.path;
+        let direct = storage.open_direct(path).map_err(|source| match source.kind() {
+            io::ErrorKind::Unsupported => unavailable(Some(path), source),
+            _ => Error::io("open", path)(source),
+        })?;
+        let reader = match &mut self.reader {
+            Some(reader) => reader,
+            none => {
+                let block_bytes = self.chunk_bytes.saturating_mul(4).clamp(BLOCK_BYTES_MIN, BLOCK_BYTES_MAX);
+                let block_bytes = block_bytes.next_multiple_of(BLOCK_BYTES_MIN);
+                let reader = DirectReader::new(DEPTH, block_bytes);
+                none.insert(reader.map_err(|source| unavailable(None, source))?)
+            }
+        };
+        reader.push(direct.into_inner(), 0..segment.len).map_err(|source| unavailable(Some(path), source))
+    }
+
+    /// The current block, if it belongs to the current segment.
+    fn block(&self) -> Option<Block<'_>> {
+        let block = self.reader.as_ref()?.current()?;
+        (Some(block.file) == self.file).then_some(block)
+    }
+
+    /// The window of the last scan.
+    pub(crate) fn bytes(&self) -> &[u8] {
+        self.block().map_or(&[], |block| block.bytes)
+    }
+
+    /// Scans from byte `from`, where the last scan stopped, until a batch starts at or after `until` or the block ends.
+    /// Returns where it stopped, and why.
+    pub(crate) fn scan(
+        &mut self,
+        scan: &mut Scan<'_>,
+        segment: &SegmentContext<'_>,
+        from: u64,
+        until: u64,
+    ) -> Result<(u64, Stop), ReadError> {
+        loop {
+            let mut keep = 0;
+            if let Some(Block { position, bytes, last, .. }) = self.block() {
+                let end = position + bytes.len() as u64;
+                keep = (end - from) as usize;
+                if keep > 0 {
+                    let at = bytes.len() - keep;
+                    let boundary = (until.min(end) - position) as usize;
+                    let (stopped, stop) = scan.run(segment, bytes, position, at, boundary);
+                    match stop {
+                        Stop::NeedsBytes if stopped > at => {
+                            return Ok((position + stopped as u64, Stop::Full));
+                        }
+                        Stop::NeedsBytes if !last => {}
+                        Stop::NeedsBytes => return Ok((from, Stop::Problem)),
+                        _ => return Ok((position + stopped as u64, stop)),
+                    }
+                }
+            }
+            let Some(reader) = &mut self.reader else { return Ok((from, Stop::Problem)) };
+            if reader.next(keep)?.is_none() {
+                return Ok((from, Stop::Problem));
+            }
+        }
+    }
+
+    /// Ends the current segment and discards its unread part.
+    pub(crate) fn end(&mut self) {
+        let is_whole = self.block().is_some_and(|block| block.last);
+        if self.file.take().is_some() && !is_whole {
+            (self.reader, self.queued) = (None, None);
+        }
+    }
+
+    /// Ends the current partition.
+    pub(crate) fn leave(&mut self) {
+        self.end();
+        if self.queued.take().is_some() {
+            self.reader = None;
+        }
+    }
+}

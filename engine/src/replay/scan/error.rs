@@ -1,0 +1,24 @@
+//! The reason for rejecting a batch or record.
+
+use crate::error::Reason;
+
+/// Why a batch or record cannot be used.
+pub(crate) enum Fault {
+    Corrupt(Reason),
+    Unsupported(String),
+}
+
+impl<R: Into<Reason>> From<R> for Fault {
+    fn from(reason: R) -> Self {
+        Self::Corrupt(reason.into())
+    }
+}
+
+impl std::fmt::Display for Fault {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Corrupt(reason) => reason.fmt(f),
+            Self::Unsupported(reason) => f.write_str(reason),
+        }
+    }
+}

@@ -1,0 +1,164 @@
+//! Choosing the I/O mode of a load.
+
+use std::io;
+use std::path::Path;
+
+use crate::error::Error;
+use crate::io::{Cache, Storage};
+use crate::machine::uring;
+
+/// The requested I/O mode. An explicit mode that is unavailable is an error; there is no fallback.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum IoChoice {
+    /// Samples the page cache. Uses mmap if every sample is cached, io_uring if none is and every segment supports it,
+    /// and positioned reads otherwise. A directory locked by a broker, or a storage that cannot report residency, gets
+    /// positioned reads. An empty log counts as cached.
+    ///
+    /// As with [`Mmap`](Self::Mmap), files must not be truncated during the load. A broker is detected by its lock. If
+    /// another process may write to the files, choose [`Pread`](Self::Pread).
+    #[default]
+    Auto,
+    /// Memory-mapped, zero-copy reads: fastest for cached files. An unreadable sector or a concurrent truncation kills
+    /// the process with SIGBUS, so use it for unchanging files on a healthy disk.
+    Mmap,
+    /// Positioned reads. Every I/O failure is returned as an error.
+    Pread,
+    /// Direct I/O (`O_DIRECT`) through io_uring, with several reads in flight: fastest for uncached files, and leaves
+    /// the page cache unchanged. Every I/O failure is returned as an error. Containers often forbid io_uring, and some
+    /// file systems lack direct I/O.
+    Uring,
+}
+
+/// The I/O mode that a load used.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum IoUsed {
+    /// Mapped files.
+    Mmap,
+    /// Positioned reads.
+    Pread,
+    /// Direct I/O through io_uring.
+    Uring,
+}
+
+impl IoUsed {
+    /// `mmap`, `pread` or `uring`.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Mmap => "mmap",
+            Self::Pread => "pread",
+            Self::Uring => "uring",
+        }
+    }
+}
+
+/// Maximum pages and files to sample.
+const SAMPLES_MAX: usize = 256;
+const FILES_MAX: usize = 64;
+
+/// The files to sample, evenly spread and including the first and last, and the number of pages per file.
+pub(crate) fn samples(files: usize) -> (impl Iterator<Item = usize>, usize) {
+    let looked = files.min(FILES_MAX);
+    let number = move |nth: usize| nth * (files - 1) / (looked - 1).max(1);
+    ((0..looked).map(number), SAMPLES_MAX / looked.max(1))
+}
+
+/// The page cache residency of the first `len` bytes of a file. An open error is left for the scan to report.
+pub(crate) fn residency(storage: &dyn Storage, path: &Path, len: u64, samples: usize) -> Cache {
+    storage.open(path).map_or(Cache::Mixed, |file| file.cached(len, samples))
+}
+
+/// The I/O mode for reading the non-empty segments at `paths` on `threads` threads.
+///
+/// # Errors
+/// [`Error::IoUnavailable`] if the requested mode is unavailable.
+pub(crate) fn choose<'a>(
+    choice: IoChoice,
+    cache: Cache,
+    is_held: bool,
+    storage: &dyn Storage,
+    paths: impl Iterator<Item = &'a Path>,
+    threads: usize,
+) -> Result<IoUsed, Error> {
+    match (choice, cache) {
+        (IoChoice::Mmap, _) => Ok(IoUsed::Mmap),
+        (IoChoice::Pread, _) => Ok(IoUsed::Pread),
+        (IoChoice::Uring, _) => check_uring(storage, paths, threads).map(|()| IoUsed::Uring),
+        (IoChoice::Auto, Cache::Warm) if !is_held => Ok(IoUsed::Mmap),
+        (IoChoice::Auto, Cache::Cold) if !is_held && check_uring(storage, paths, threads).is_ok() => {
+            Ok(IoUsed::Uring)
+        }
+        (IoChoice::Auto, _) => Ok(IoUsed::Pread),
+    }
+}
+
+/// Checks that io_uring works and every segment supports direct I/O. Other open errors refuse their partition later.
+fn check_uring<'a>(
+    storage: &dyn Storage,
+    mut paths: impl Iterator<Item = &'a Path>,
+    threads: usize,
+) -> Result<(), Error> {
+    uring::probe(threads).map_err(|source| unavailable(None, source))?;
+    paths.try_for_each(|path| match storage.open_direct(path) {
+        Err(source) if source.kind() == io::ErrorKind::Unsupported => Err(unavailable(Some(path), source)),
+        _ => Ok(()),
+    })
+}
+
+/// The error for io_uring being unavailable, in general or for one file.
+pub(crate) fn unavailable(path: Option<&Path>, source: io::Error) -> Error {
+    Error::IoUnavailable { io: IoUsed::Uring.name(), path: path.map(Path::to_path_buf), source }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Each thread's ring needs a descriptor. A shortage is detected before the load.
+    #[test]
+    #[cfg_attr(miri, ignore = "starts a process")]
+    fn threads_without_a_ring_of_their_own_read_by_position() {
+        const CHILD: &str = "REDRIVE_TEST_FEW_DESCRIPTORS";
+        let chosen = |choice, threads| {
+            choose(choice, Cache::Cold, false, &crate::io::FileSystem, std::iter::empty(), threads)
+        };
+        if std::env::var_os(CHILD).is_some() {
+            assert_eq!(chosen(IoChoice::Auto, 1).expect("a choice"), IoUsed::Uring);
+            assert_eq!(chosen(IoChoice::Auto, 64).expect("a choice"), IoUsed::Pread);
+            assert!(matches!(chosen(IoChoice::Uring, 64), Err(Error::IoUnavailable { .. })));
+            return;
+        }
+        if uring::probe(1).is_err() {
+            assert!(!crate::machine::kernel_probe::has_uring(), "the kernel allows io_uring");
+            assert_eq!(chosen(IoChoice::Auto, 1).expect("a choice"), IoUsed::Pread);
+            return;
+        }
+        let this = std::env::current_exe().expect("a path");
+        let output = std::process::Command::new("sh")
+            .args(["-c", r#"ulimit -n 40 && exec "$@""#, "sh"])
+            .arg(this)
+            .args([
+                "--exact",
+                "replay::scan::io_mode::tests::threads_without_a_ring_of_their_own_read_by_position",
+            ])
+            .env(CHILD, "1")
+            .output()
+            .expect("a shell");
+        let text = String::from_utf8_lossy(&output.stdout);
+        assert!(output.status.success() && text.contains("1 passed"), "{text}");
+    }
+
+    #[test]
+    fn a_bounded_number_of_looks_spread_over_all_files() {
+        assert_eq!(samples(0).0.count(), 0);
+        for files in [1, 2, 3, 63, 64, 65, 1000, 100_000] {
+            let (numbers, pages) = samples(files);
+            let numbers: Vec<usize> = numbers.collect();
+            assert!(numbers.len() * pages <= 256 && pages >= 4, "{files} files");
+            assert_eq!((numbers[0], numbers[numbers.len() - 1]), (0, files - 1));
+            assert!(
+                numbers.is_sorted_by(|one, next| one < next && next - one <= files / 32 + 1),
+                "{numbers:?}"
+            );
+        }
+    }
+}

@@ -1,0 +1,632 @@
+//! Loading one partition on any number of threads.
+//!
+//! A segment is split into chunks at entries of its offset index, which are only hints. A chunk is scanned
+//! speculatively, and applied only once the previous chunk is known to end exactly at its start. Otherwise it is
+//! scanned again from the true boundary. Segments can be applied in any order, since addresses decide which record is
+//! newest.
+//!
+//! The parallel scan stops at the first problem in log order. [`SlowPath`] continues from there and handles it.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
+
+use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
+
+use super::budget::Charge;
+use super::context::Context;
+use super::io_mode::IoUsed;
+use super::progress::Meter;
+use super::scan::{OffsetTracker, Scan, SegmentContext, Stop};
+use super::slow_path::SlowPath;
+use super::source::{Mappings, Source, Window, Worker};
+use super::start::Start;
+use super::stats::{PartitionStats, Phases, SkippedPlace};
+use crate::error::{BrokerView, Corruption, Error, Reason};
+use crate::io::read_small;
+use crate::log::{Addresses, LogSnapshot, SegmentInfo};
+use crate::replay::index::{ApplyContext, Extent, Form, Index, Side};
+use crate::segment::index::OffsetIndex;
+use crate::types::Offset;
+
+/// Maximum segments of a partition that stay mapped, so that keys can be compared in the log.
+pub(crate) const MAPPED_SEGMENTS_MAX: usize = 256;
+/// The same for a whole load. Linux allows a process 65,530 mappings by default.
+const MAPPED_TOTAL_MAX: usize = 30_000;
+/// The initial table has capacity for one id per this many bytes of log.
+const BYTES_PER_INITIAL_ID: u64 = 8 << 10;
+/// Largest offset index that is read for hints; Kafka's default size is 10 MiB.
+const INDEX_BYTES_MAX: usize = 64 << 20;
+/// Maximum ratio of the estimated to the current number of ids.
+const GROWTH_MAX: usize = 8;
+/// Polls of the previous chunk, and spins between them, before a thread sleeps: about 50 µs.
+const POLLS: usize = if cfg!(miri) { 1 } else { 100 };
+const SPINS: usize = 50;
+
+/// A partition while it is loaded.
+#[derive(Debug)]
+pub(crate) struct Run<'a> {
+    snapshot: &'a Arc<LogSnapshot>,
+    context: &'a Context<'a>,
+    addresses: &'a Addresses,
+    start: &'a Start,
+    mappings: Mappings<'a>,
+    /// Taken out at the end.
+    index: RwLock<Option<Index>>,
+    side: Side,
+    charge: Charge<'a>,
+    log_start: Offset,
+    /// Active workers. A single one updates the table without atomics.
+    workers: AtomicUsize,
+    ids: AtomicUsize,
+    /// Bytes reported as progress.
+    walked: AtomicU64,
+    /// Samples of the bytes scanned and the ids found.
+    id_counts: Mutex<Vec<(u64, usize)>>,
+    state: Mutex<State>,
+    /// Notified when a segment advances.
+    turn: Condvar,
+    open: Duration,
+    scan_nanos: AtomicU64,
+    index_nanos: AtomicU64,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    chunks: Vec<Chunk>,
+    next: usize,
+    done: usize,
+    segments: Vec<Segment>,
+    /// The first segment with a problem. Later ones need not be read.
+    last_needed: usize,
+}
+
+/// A part of a segment that one worker takes.
+#[derive(Clone, Copy, Debug)]
+struct Chunk {
+    segment: usize,
+    /// Number in its segment.
+    number: usize,
+    from: u64,
+    until: u64,
+}
+
+/// How far a segment has been applied.
+#[derive(Debug)]
+struct Segment {
+    /// The chunk whose turn it is.
+    turn: usize,
+    /// Where the applied batches end.
+    proven: u64,
+    tracker: OffsetTracker,
+    stats: PartitionStats,
+    end: End,
+}
+
+#[derive(Debug)]
+enum End {
+    /// In progress, or completed without a problem.
+    Open,
+    /// A batch cannot be used.
+    Problem,
+    Failed(Error),
+}
+
+impl State {
+    /// Whether nothing more is to be applied to a segment.
+    fn is_over(&self, segment: usize) -> bool {
+        segment > self.last_needed || !matches!(self.segments[segment].end, End::Open)
+    }
+
+    fn close(&mut self, segment: usize, end: End) {
+        let before = &mut self.segments[segment].end;
+        // A failed apply precedes the problem in the log, so it takes priority.
+        if matches!(before, End::Open) || matches!((&*before, &end), (End::Problem, End::Failed(_))) {
+            *before = end;
+        }
+        self.last_needed = self.last_needed.min(segment);
+    }
+}
+
+/// Wakes the threads that wait for a chunk whose worker panicked. The panic propagates to the caller.
+struct CloseOnPanic<'r, 'a> {
+    run: &'r Run<'a>,
+    segment: usize,
+}
+
+impl Drop for CloseOnPanic<'_, '_> {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            self.run.state.lock().close(self.segment, End::Failed(Error::Cancelled));
+            self.run.turn.notify_all();
+        }
+    }
+}
+
+/// A loaded partition.
+#[derive(Debug)]
+pub(crate) struct Finished {
+    pub(crate) index: Index,
+    pub(crate) side: Side,
+    pub(crate) stats: PartitionStats,
+    pub(crate) last_batch_end: Option<Offset>,
+}
+
+impl<'a> Run<'a> {
+    pub(crate) fn new(
+        snapshot: &'a Arc<LogSnapshot>,
+        context: &'a Context<'a>,
+        addresses: &'a Addresses,
+        start: &'a Start,
+    ) -> Result<Self, Error> {
+        let begun = Instant::now();
+        let form = form(snapshot, context);
+        let charge = Charge::new(context.budget, &snapshot.topic_partition);
+        let likely_ids = context.budget.likely_ids(start.remaining(snapshot));
+        let index = charge.renew(form, initial_capacity(snapshot, start).max(likely_ids))?;
+        let log_start = snapshot.log_start_offset();
+        let mut state = State { last_needed: snapshot.segments.len(), ..State::default() };
+        for (number, segment) in snapshot.segments.iter().enumerate() {
+            let (proven, offset) = start.entry(snapshot, number);
+            let (stats, tracker) = (PartitionStats::default(), OffsetTracker::from(offset));
+            state.segments.push(Segment { turn: 0, proven, tracker, stats, end: End::Open });
+            let is_covered = number < start.segment || proven > 0 && proven == segment.len;
+            if !is_covered && !is_below(snapshot, number, log_start) {
+                let boundaries = boundaries(segment, proven, context);
+                let untils = boundaries.iter().copied().skip(1).chain([segment.len]);
+                state.chunks.extend(
+                    boundaries.iter().zip(untils).enumerate().map(|(chunk, (&from, until))| Chunk {
+                        segment: number,
+                        number: chunk,
+                        from,
+                        until,
+                    }),
+                );
+            }
+        }
+        Ok(Self {
+            snapshot,
+            context,
+            addresses,
+            start,
+            mappings: Mappings::new(context.storage, snapshot, addresses, form == Form::InLog),
+            index: RwLock::new(Some(index)),
+            side: Side::default(),
+            charge,
+            log_start,
+            workers: AtomicUsize::new(0),
+            ids: AtomicUsize::new(0),
+            walked: AtomicU64::new(0),
+            id_counts: Mutex::default(),
+            state: Mutex::new(state),
+            turn: Condvar::new(),
+            open: begun.elapsed(),
+            scan_nanos: AtomicU64::new(0),
+            index_nanos: AtomicU64::new(0),
+        })
+    }
+
+    /// Whether any chunk is unclaimed.
+    pub(crate) fn has_chunks(&self) -> bool {
+        let state = self.state.lock();
+        state.next < state.chunks.len()
+    }
+
+    /// Ids so far.
+    pub(crate) fn ids(&self) -> usize {
+        self.ids.load(Ordering::Relaxed)
+    }
+
+    /// Records the size of the published map.
+    pub(crate) fn published(&self, ids: usize) {
+        self.charge.detach();
+        self.ids.store(ids, Ordering::Relaxed);
+    }
+
+    /// Releases the memory budget of a refused partition.
+    pub(crate) fn refused(&self) {
+        self.ids.store(0, Ordering::Relaxed);
+        self.charge.release();
+    }
+
+    /// The segments.
+    pub(crate) fn snapshot(&self) -> &'a Arc<LogSnapshot> {
+        self.snapshot
+    }
+
+    /// The mapped log.
+    pub(crate) fn mappings(&self) -> &Mappings<'a> {
+        &self.mappings
+    }
+
+    /// Processes chunks until none is left. True if this worker completed the last and must call
+    /// [`finish`](Self::finish).
+    pub(crate) fn work(&self, worker: &mut Worker<'_>) -> bool {
+        self.workers.fetch_add(1, Ordering::AcqRel);
+        let mut is_last = {
+            // The first worker finishes a partition without chunks.
+            let mut state = self.state.lock();
+            let is_empty = state.chunks.is_empty() && state.done == 0;
+            state.done += usize::from(is_empty);
+            is_empty
+        };
+        let mut ahead = None;
+        while let Some(chunk) = ahead.take().or_else(|| self.take()) {
+            let guard = CloseOnPanic { run: self, segment: chunk.segment };
+            let result = self.chunk(chunk, worker, &mut ahead);
+            drop(guard);
+            worker.direct.end();
+            let mut state = self.state.lock();
+            if let Err(error) = result {
+                // Errors in earlier chunks take priority.
+                state = self.await_turn(state, chunk);
+                state.close(chunk.segment, End::Failed(error));
+            }
+            let turn = &mut state.segments[chunk.segment].turn;
+            *turn = (*turn).max(chunk.number + 1);
+            state.done += 1;
+            is_last |= state.done == state.chunks.len();
+            drop(state);
+            self.turn.notify_all();
+        }
+        worker.leave();
+        self.workers.fetch_sub(1, Ordering::AcqRel);
+        is_last
+    }
+
+    fn take(&self) -> Option<Chunk> {
+        let mut state = self.state.lock();
+        let chunk = state.chunks.get(state.next).copied();
+        state.next += usize::from(chunk.is_some());
+        chunk
+    }
+
+    /// Waits for the earlier chunks of the segment. They were claimed first and never wait for later ones, so this
+    /// cannot deadlock.
+    fn await_turn<'g>(&'g self, mut state: MutexGuard<'g, State>, chunk: Chunk) -> MutexGuard<'g, State> {
+        let is_waiting = |state: &State| {
+            state.segments[chunk.segment].turn < chunk.number && !state.is_over(chunk.segment)
+        };
+        // The previous chunk is usually almost done, so spinning is faster than sleeping.
+        for _ in 0..POLLS {
+            if !is_waiting(&state) {
+                return state;
+            }
+            drop(state);
+            (0..SPINS).for_each(|_| std::hint::spin_loop());
+            state = self.state.lock();
+        }
+        while is_waiting(&state) {
+            self.turn.wait(&mut state);
+        }
+        state
+    }
+
+    /// Scans and applies one chunk. With io_uring, it claims the next chunk early to keep reads in flight.
+    fn chunk(&self, chunk: Chunk, worker: &mut Worker<'_>, ahead: &mut Option<Chunk>) -> Result<(), Error> {
+        if self.state.lock().is_over(chunk.segment) {
+            return Ok(());
+        }
+        let segment_context =
+            SegmentContext::new(self.snapshot, self.addresses, chunk.segment, self.log_start);
+        let mut source = Source::open(self.context, &self.mappings, self.snapshot, chunk.segment, worker)?;
+        let mut from = chunk.from;
+        // The first chunk starts with a batch. Every other boundary must be verified.
+        let mut is_proven = chunk.number == 0;
+        worker.scan.tracker = OffsetTracker::from(self.start.entry(self.snapshot, chunk.segment).1);
+        while from < chunk.until || !is_proven {
+            if self.context.is_stopped() {
+                return Err(Error::Cancelled);
+            }
+            if self.context.io == IoUsed::Uring && ahead.is_none() && worker.direct.needs_next_segment() {
+                *ahead = self.take();
+                let segment = ahead.map(|next| (next, &self.snapshot.segments[next.segment]));
+                if let Some((next, segment)) = segment.filter(|(_, segment)| segment.len > 0) {
+                    // An error recurs, and is reported, when that segment is scanned.
+                    let _ = worker.direct.queue(self.context.storage, next.segment, segment);
+                }
+            }
+            let begun = Instant::now();
+            let (window, end, stop) = source.scan(&segment_context, worker, from, chunk.until)?;
+            add_nanos(&self.scan_nanos, begun);
+
+            let mut state = self.await_turn(self.state.lock(), chunk);
+            if state.is_over(chunk.segment) {
+                return Ok(());
+            }
+            let segment = &mut state.segments[chunk.segment];
+            if !is_proven && segment.proven != from {
+                // The index entry was wrong. Scan again from the end of the previous batch.
+                (from, worker.scan.tracker) = (segment.proven, segment.tracker);
+                is_proven = true;
+                continue;
+            }
+            if is_proven {
+                segment.tracker = worker.scan.tracker;
+            } else if !segment.tracker.join(&worker.scan.tracker, &mut segment.stats) {
+                state.close(chunk.segment, End::Problem);
+                return Ok(());
+            }
+            is_proven = true;
+            worker.scan.tracker = segment.tracker;
+            segment.stats.add(&worker.scan.stats);
+            segment.proven = end;
+            if end >= chunk.until {
+                // The next chunk need not wait until this one is applied.
+                segment.turn = segment.turn.max(chunk.number + 1);
+                self.turn.notify_all();
+            }
+            if stop == Stop::Problem {
+                state.close(chunk.segment, End::Problem);
+            }
+            drop(state);
+
+            let begun = Instant::now();
+            self.apply(worker, &window)?;
+            add_nanos(&self.index_nanos, begun);
+            let walked = self.walked.fetch_add(end - from, Ordering::Relaxed) + end - from;
+            self.id_counts.lock().push((walked, self.ids()));
+            self.context.totals.add(end - from, worker.scan.stats.records);
+            if stop == Stop::Problem {
+                return Ok(());
+            }
+            from = end;
+        }
+        if chunk.until == segment_context.len { source.check_not_shrunk() } else { Ok(()) }
+    }
+
+    /// Applies a scan's candidates, and grows the table as needed.
+    fn apply(&self, worker: &mut Worker<'_>, window: &Window) -> Result<(), Error> {
+        let Worker { scan, buffer, direct, extent } = worker;
+        scan.flush_side_entries(&self.side);
+        let ids = scan.ids(window.bytes(buffer, direct));
+        let mut left = &scan.candidates[..];
+        let cpu = self.context.rules.cpu;
+        while !left.is_empty() {
+            let with = ApplyContext { cpu, ids, keys: &self.mappings, side: &self.side, extent };
+            let (applied, lines) = if self.workers.load(Ordering::Acquire) == 1 {
+                let mut index = self.index.write();
+                let Some(index) = &mut *index else { return Ok(()) };
+                (index.apply_exclusive(left, with), index.lines())
+            } else {
+                let index = self.index.read();
+                let Some(index) = &*index else { return Ok(()) };
+                (index.apply_shared(left, with), index.lines())
+            };
+            let applied = applied.map_err(|source| self.charge.allocation_failed(self.ids(), &source))?;
+            left = &left[applied..];
+            if !left.is_empty() {
+                let mut index = self.index.write();
+                let Some(index) = &mut *index else { return Ok(()) };
+                // Another thread may have grown the table already.
+                if index.lines() == lines {
+                    self.charge.grow(index, self.expected(index.len()))?;
+                }
+            }
+        }
+        let index = self.index.read();
+        let Some(index) = index.as_ref() else { return Ok(()) };
+        self.ids.store(index.len(), Ordering::Relaxed);
+        self.charge.set(index, &self.side)
+    }
+
+    /// Estimates the final number of ids from their growth so far.
+    fn expected(&self, ids: usize) -> usize {
+        let walked = self.walked.load(Ordering::Relaxed);
+        // With several records per id, doubling costs little next to the scan, and a guess is usually too high.
+        if walked / 512 > ids as u64 {
+            return 0;
+        }
+        let half = self.id_counts.lock().iter().rfind(|(at, _)| *at <= walked / 2).copied();
+        let Some((half_at, half_ids)) = half.filter(|(at, _)| *at > 0) else { return 0 };
+        // If ids repeat, the second half added fewer than the first. Extrapolate that decline.
+        let (first, second) = (half_ids as f64, ids.saturating_sub(half_ids) as f64);
+        let decline = (second / first.max(1.0)).min(1.0);
+        let periods = self.start.remaining(self.snapshot).saturating_sub(walked) as f64
+            / (walked - half_at).max(1) as f64;
+        let more = if decline < 0.99 {
+            second * decline * (1.0 - decline.powf(periods)) / (1.0 - decline)
+        } else {
+            second * periods
+        };
+        // The start of a log may be atypical, so the estimate is capped.
+        ids.saturating_add(more as usize).min(ids.saturating_mul(GROWTH_MAX))
+    }
+
+    /// Combines the results of the segments. Call it once, after all chunks are done.
+    ///
+    /// # Errors
+    /// The reason for refusing the partition.
+    pub(crate) fn finish(&self) -> Result<Finished, Error> {
+        let Self { snapshot, context, .. } = *self;
+        let result = self.join_segments().and_then(|slow_path| {
+            let end = slow_path.scan.tracker.expected;
+            let below = snapshot.log_start_checkpoint.filter(|start| *start > end);
+            let (Some(start), Some(last)) = (below, snapshot.segments.last()) else { return Ok(slow_path) };
+            let reason = Reason::EndsBelowStart { end, start };
+            let (path, offset, position) = (last.path.clone(), end, last.len);
+            if context.rules.lenient {
+                // Ignore the checkpoint and read the log again.
+                drop(slow_path);
+                let mut slow_path = self.rescan(snapshot.segments[0].base_offset)?;
+                let place = SkippedPlace { path, offset, position, reason: reason.to_string() };
+                slow_path.scan.stats.skipped.places.push(place);
+                return Ok(slow_path);
+            }
+            Err(Error::Corrupt(Box::new(Corruption {
+                path,
+                offset,
+                position,
+                reason,
+                transactional_id: None,
+                broker: BrokerView::DropsLog,
+            })))
+        });
+        let result =
+            result.map(|SlowPath { index, side, scan, log_start, .. }| (index, side, scan, log_start));
+        // Skipped and unread bytes count as progress too.
+        context.totals.add(snapshot.bytes().saturating_sub(self.walked.load(Ordering::Relaxed)), 0);
+        let (index, mut side, scan, log_start) = result?;
+        let index = self.charge.trim(index, &mut side)?;
+        context.budget.loaded(index.len(), self.start.remaining(snapshot));
+        let mut stats = scan.stats;
+        stats.log_start_offset = log_start;
+        stats.log_end_offset = scan.tracker.expected;
+        stats.segments = snapshot.segments.len();
+        stats.phases = Phases {
+            open: self.open,
+            scan: Duration::from_nanos(self.scan_nanos.load(Ordering::Relaxed)),
+            index: Duration::from_nanos(self.index_nanos.load(Ordering::Relaxed)),
+            ..Phases::default()
+        };
+        Ok(Finished { index, side, stats, last_batch_end: scan.tracker.end })
+    }
+
+    /// Joins the segments in order, and switches to the slow path at the first problem.
+    fn join_segments(&self) -> Result<SlowPath<'_>, Error> {
+        let segments = std::mem::take(&mut self.state.lock().segments);
+        let index = self.index.write().take();
+        let Some(index) = index else { return Err(Error::Cancelled) };
+        let mut slow_path = self.slow_path(index, self.side.take(), self.log_start);
+        for (number, segment) in segments.into_iter().enumerate() {
+            let info = &self.snapshot.segments[number];
+            if is_below(self.snapshot, number, self.log_start) {
+                slow_path.scan.tracker.expected = self.snapshot.segments[number + 1].base_offset;
+                continue;
+            }
+            if number < self.start.segment {
+                slow_path.scan.stats.bytes += info.len;
+                continue;
+            }
+            let (_, first_offset) = self.start.entry(self.snapshot, number);
+            let is_in_order = info.base_offset >= slow_path.scan.tracker.expected;
+            // The first failure in log order is reported, including cancellation.
+            match segment.end {
+                End::Failed(error) if is_in_order || self.context.rules.lenient => return Err(error),
+                End::Open if is_in_order => {
+                    slow_path.join(first_offset, &segment.tracker, &segment.stats);
+                    slow_path.scan.stats.bytes += info.len;
+                    continue;
+                }
+                _ => {}
+            }
+            if self.context.rules.lenient {
+                // Skipping depends on all earlier batches, so restart on the slow path.
+                drop(slow_path);
+                return self.rescan(self.log_start);
+            }
+            if is_in_order {
+                slow_path.join(first_offset, &segment.tracker, &segment.stats);
+                slow_path.segment(number, segment.proven)?;
+            } else {
+                slow_path.segment(number, 0)?;
+            }
+            if number + 1 < self.snapshot.segments.len() {
+                // The problem vanished on the second read, but the later segments were not scanned.
+                drop(slow_path);
+                return self.rescan(self.log_start);
+            }
+        }
+        slow_path.apply()?;
+        Ok(slow_path)
+    }
+
+    /// Repeats the whole scan on the slow path.
+    fn rescan(&self, log_start: Offset) -> Result<SlowPath<'_>, Error> {
+        let index = self
+            .charge
+            .renew(form(self.snapshot, self.context), initial_capacity(self.snapshot, self.start))?;
+        self.context.totals.take_back(self.walked.swap(0, Ordering::Relaxed));
+        let mut slow_path = self.slow_path(index, Side::default(), log_start);
+        for number in 0..self.snapshot.segments.len() {
+            if is_below(self.snapshot, number, log_start) {
+                slow_path.scan.tracker.expected = self.snapshot.segments[number + 1].base_offset;
+            } else if number < self.start.segment {
+                slow_path.scan.stats.bytes += self.snapshot.segments[number].len;
+            } else {
+                let (position, offset) = self.start.entry(self.snapshot, number);
+                if position > 0 {
+                    slow_path.scan.tracker.expected = offset;
+                }
+                slow_path.segment(number, position)?;
+            }
+        }
+        slow_path.apply()?;
+        Ok(slow_path)
+    }
+
+    fn slow_path(&self, index: Index, side: Side, log_start: Offset) -> SlowPath<'_> {
+        let first = self.snapshot.segments.first().map_or(log_start, |segment| segment.base_offset);
+        let mut scan = Scan::sequential(&self.context.rules, self.context.hasher, first);
+        scan.stats.add(&self.start.stats);
+        scan.tracker.end = self.start.last_batch_end;
+        SlowPath {
+            snapshot: self.snapshot,
+            context: self.context,
+            addresses: self.addresses,
+            mappings: &self.mappings,
+            charge: &self.charge,
+            index,
+            side,
+            scan,
+            extent: Extent::default(),
+            log_start,
+            meter: Meter::new(self.context.totals, &self.walked),
+        }
+    }
+}
+
+/// Whether a segment ends below the log start offset and only awaits deletion.
+fn is_below(snapshot: &LogSnapshot, number: usize, log_start: Offset) -> bool {
+    snapshot.segments.get(number + 1).is_some_and(|next| next.base_offset <= log_start)
+}
+
+/// Chooses how the partition's ids are compared.
+fn form(snapshot: &LogSnapshot, context: &Context<'_>) -> Form {
+    if context.hasher.is_identity() {
+        Form::ByHash
+    } else if context.io == IoUsed::Mmap
+        && snapshot.segments.len() <= MAPPED_SEGMENTS_MAX
+        && context.segments <= MAPPED_TOTAL_MAX
+    {
+        Form::InLog
+    } else {
+        Form::Arena
+    }
+}
+
+/// The minimum initial capacity in ids. It is low: a fully compacted log grows the table several times.
+fn initial_capacity(snapshot: &LogSnapshot, start: &Start) -> usize {
+    let bytes = start.remaining(snapshot);
+    // For a short tail, the system calls of growing would cost more than the scan.
+    let short = if start.is_resumed() { bytes.min(4 << 20) / 192 } else { 0 };
+    usize::try_from(short.max(bytes / BYTES_PER_INITIAL_ID)).unwrap_or(usize::MAX)
+}
+
+/// Where the chunks of a segment begin, the first at `from`.
+fn boundaries(segment: &SegmentInfo, from: u64, context: &Context<'_>) -> Vec<u64> {
+    let mut boundaries = vec![from];
+    let chunk_bytes = context.chunk_bytes as u64;
+    // Direct I/O reads a segment sequentially.
+    let is_whole = context.io == IoUsed::Uring || context.threads == 1;
+    if is_whole || segment.len - from < 2 * chunk_bytes || !segment.has_index {
+        return boundaries;
+    }
+    // An index that cannot be read gives no hints.
+    let path = segment.path.with_extension("index");
+    let Ok(file) = read_small(context.storage, &path, INDEX_BYTES_MAX) else { return boundaries };
+    for entry in OffsetIndex::new(segment.base_offset, &file).entries_used(segment.len) {
+        let last = boundaries.last().copied().unwrap_or(0);
+        if let Ok(position) = u64::try_from(entry.position)
+            && position >= last.saturating_add(chunk_bytes)
+        {
+            boundaries.push(position);
+        }
+    }
+    boundaries
+}
+
+fn add_nanos(total: &AtomicU64, since: Instant) {
+    let nanos = u64::try_from(since.elapsed().as_nanos()).unwrap_or(u64::MAX);
+    total.fetch_add(nanos, Ordering::Relaxed);
+}

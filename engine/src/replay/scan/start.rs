@@ -1,0 +1,50 @@
+//! The point in a log at which a scan starts.
+
+use super::stats::PartitionStats;
+use crate::log::LogSnapshot;
+use crate::replay::checkpoint::Header;
+use crate::types::Offset;
+
+/// A batch boundary, and what a scan of the log up to it has found. The default is the start of the log.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Start {
+    pub(crate) segment: usize,
+    pub(crate) position: u64,
+    /// The offset after the previous batch.
+    pub(crate) last_batch_end: Option<Offset>,
+    /// Only the counters that [`PartitionStats::add`] sums are used.
+    pub(crate) stats: PartitionStats,
+}
+
+impl Start {
+    /// The end of the part that a checkpoint covers.
+    pub(crate) fn after(header: &Header) -> Self {
+        let mut stats = PartitionStats::default();
+        stats.counters().into_iter().zip(header.counters).for_each(|(counter, count)| *counter = count);
+        Self {
+            segment: header.segments.len().saturating_sub(1),
+            position: header.segments.last().map_or(0, |last| last.len),
+            last_batch_end: header.last_batch_end,
+            stats,
+        }
+    }
+
+    /// The position and the lowest offset at which the scan enters a segment.
+    pub(crate) fn entry(&self, log: &LogSnapshot, segment: usize) -> (u64, Offset) {
+        let base_offset = log.segments[segment].base_offset;
+        match self.last_batch_end {
+            Some(end) if segment == self.segment => (self.position, end.max(base_offset)),
+            _ => (0, base_offset),
+        }
+    }
+
+    /// Bytes of the log from here on.
+    pub(crate) fn remaining(&self, log: &LogSnapshot) -> u64 {
+        log.segments[self.segment..].iter().map(|segment| segment.len).sum::<u64>() - self.position
+    }
+
+    /// Whether a part of the log is skipped.
+    pub(crate) fn is_resumed(&self) -> bool {
+        self.segment > 0 || self.position > 0
+    }
+}

@@ -1,0 +1,161 @@
+//! The entry point.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use super::broker::Broker;
+use super::catalog::TopicState;
+use super::config::TopicConfig;
+use super::engine::Engine;
+use super::error::{Result, StoreError};
+use super::maintenance;
+use super::metrics::Metrics;
+use super::options::StoreOptions;
+use super::producer::Producer;
+use super::task::block_on;
+use super::topic::Topic;
+use crate::log_dir::files::Uuid;
+
+/// A transactional log store in a Kafka log directory. The [crate documentation](crate) has an example.
+///
+/// Its own threads run group commit, the transaction coordinator, compaction, retention, expiration and checkpoints.
+/// Clones share the store. It closes when its last handle is dropped, or with [`close`](Self::close).
+///
+/// A failed write or sync stops the store: writes and waits return that error until it is reopened, and reads keep
+/// working. [`check`](Self::check) also reports failures that are retried.
+#[derive(Clone, Debug)]
+pub struct Store(Arc<Engine>);
+
+impl StoreOptions {
+    /// Like [`Store::open`], with these options.
+    ///
+    /// # Errors
+    /// Those of [`Store::open`].
+    pub fn open(self, directory: impl AsRef<Path>) -> Result<Store> {
+        Ok(Store(Arc::new(Engine::open(directory.as_ref(), self)?)))
+    }
+}
+
+impl Store {
+    /// Opens or creates a log directory. Before returning, it recovers the logs, completes the decided transactions
+    /// and aborts the others.
+    ///
+    /// A topic that no store has configured, such as a broker's, keeps all its records until [`topic`](Self::topic)
+    /// sets a policy.
+    ///
+    /// # Errors
+    /// [`StoreError::Locked`]; [`StoreError::InvalidConfig`]; [`StoreError::Storage`] or [`StoreError::Unavailable`]
+    /// if any partition is unreadable or incomplete.
+    pub fn open(directory: impl AsRef<Path>) -> Result<Self> {
+        Self::options().open(directory)
+    }
+
+    /// Returns the default options.
+    pub fn options() -> StoreOptions {
+        StoreOptions::default()
+    }
+
+    /// Returns a topic, after durably creating it or applying `config` to it. Stored properties that `config` does
+    /// not mention are kept, and the partition count can only grow.
+    ///
+    /// # Errors
+    /// [`StoreError::InvalidName`]; [`StoreError::InvalidConfig`]; a storage error.
+    pub fn topic(&self, name: &str, config: TopicConfig) -> Result<Topic> {
+        Ok(self.handle(&self.0.catalog().configure(name, config, false)?))
+    }
+
+    /// Creates a topic that does not exist yet.
+    ///
+    /// # Errors
+    /// [`StoreError::TopicExists`], or those of [`topic`](Self::topic).
+    pub fn create_topic(&self, name: &str, config: TopicConfig) -> Result<Topic> {
+        Ok(self.handle(&self.0.catalog().configure(name, config, true)?))
+    }
+
+    /// Returns an existing topic without changing it.
+    pub fn get_topic(&self, name: &str) -> Option<Topic> {
+        self.0.catalog().topic(name).map(|state| self.handle(&state))
+    }
+
+    /// Returns the topic with an id. Cost: linear in the number of topics.
+    pub fn topic_by_id(&self, id: Uuid) -> Option<Topic> {
+        let topics = self.0.catalog().topics.read();
+        topics.values().find(|state| state.config.read().id == Some(id)).map(|state| self.handle(state))
+    }
+
+    /// Returns all topics by name, including `__transaction_state`.
+    pub fn topics(&self) -> Vec<Topic> {
+        self.0.catalog().topics.read().values().map(|state| self.handle(state)).collect()
+    }
+
+    /// Deletes a topic and its records. If a crash interrupts this, call it again.
+    ///
+    /// # Errors
+    /// [`StoreError::UnknownPartition`] if there is no such topic; a storage error.
+    pub fn delete_topic(&self, name: &str) -> Result<()> {
+        self.0.catalog().delete(name)
+    }
+
+    /// Returns a producer for a transactional id of 1 to 32,767 bytes, and fences the id's older producers.
+    ///
+    /// # Errors
+    /// [`StoreError::InvalidName`]; a storage error.
+    pub fn producer(&self, transactional_id: &str) -> Result<Producer> {
+        block_on(self.producer_async(transactional_id))
+    }
+
+    /// Like [`producer`](Self::producer), as a future.
+    pub async fn producer_async(&self, transactional_id: &str) -> Result<Producer> {
+        Producer::new(Arc::clone(&self.0), transactional_id).await
+    }
+
+    /// Returns the interface for broker authors.
+    pub fn broker(&self) -> Broker {
+        Broker::new(Arc::clone(&self.0))
+    }
+
+    /// Returns the current metrics. Cost: visits every partition, unfinished transaction and recently used id, and
+    /// may read the tail of the transaction log.
+    pub fn metrics(&self) -> Metrics {
+        Metrics::collect(&self.0.requests, &self.0.cleaner)
+    }
+
+    /// Syncs every log and checkpoints the high watermarks. The default durability does not need this.
+    ///
+    /// # Errors
+    /// A storage error.
+    pub fn sync(&self) -> Result<()> {
+        self.0.context().check()?;
+        let partitions = self.0.catalog().partitions();
+        partitions.iter().for_each(|partition| partition.log().start_writeback());
+        partitions.iter().try_for_each(|partition| partition.watch(partition.log().sync()))?;
+        maintenance::checkpoint(self.0.catalog())
+    }
+
+    /// Checks the store's health.
+    ///
+    /// # Errors
+    /// The error that stopped the store; [`StoreError::Unavailable`]; or [`StoreError::Background`] for a task that
+    /// failed and will be retried, such as compaction.
+    pub fn check(&self) -> Result<()> {
+        self.0.check()
+    }
+
+    /// Waits until the store fails or is closed, and returns the reason.
+    pub async fn failed(&self) -> StoreError {
+        self.0.context().stopped.wait().await
+    }
+
+    /// Finishes the commits in flight, stops the threads, marks a clean shutdown and unlocks the directory, even if
+    /// other handles exist. Later calls return the same result.
+    ///
+    /// # Errors
+    /// Those of [`check`](Self::check), or a storage error. The store is closed anyway.
+    pub fn close(&self) -> Result<()> {
+        self.0.close()
+    }
+
+    fn handle(&self, state: &Arc<TopicState>) -> Topic {
+        Topic { engine: Arc::clone(&self.0), state: Arc::clone(state) }
+    }
+}
