@@ -29,11 +29,10 @@ use redrive_kafka::{Cluster, Controllers, Jvm, Kafka, QUIET, Signal, wait_for};
 use crate::answer::Answer;
 use crate::data::{self, Made};
 use crate::error::{BenchError, Outcome};
-use crate::job::{Job, Once, Work};
-use crate::page_cache;
-use crate::result::{Loader, Memory, Row, RowKey, Sample};
-use crate::run::Settings;
-use crate::scenario::{Cache, IdentityName, IoName};
+use crate::job::{IdentityName, IoName, Job, Once, Work};
+use crate::matrix::result::{Loader, Memory, Row, RowKey, Sample};
+use crate::matrix::run::Settings;
+use crate::page_cache::{self, Cache};
 
 const LOAD_LIMIT: Duration = Duration::from_secs(1200);
 /// Logged by the controller when it fences a broker.

@@ -13,7 +13,8 @@
 use std::fmt::Write as _;
 
 use crate::facts::Facts;
-use crate::result::{Loader, Row, RunResult, Spread};
+use crate::matrix::result::{Loader, Row, RunResult};
+use crate::spread::Spread;
 use crate::suite::{Case, Results};
 
 /// Minimum slowdown that is reported, as a fraction.
@@ -232,8 +233,10 @@ pub(crate) mod tests {
     use crate::answer::Answer;
     use crate::data::Made;
     use crate::job::Once;
-    use crate::result::{FORMAT, Memory, RowKey, Sample};
-    use crate::scenario::{Cache, IdentityName, IoName, Scenario};
+    use crate::job::{IdentityName, IoName};
+    use crate::matrix::result::{FORMAT, Memory, RowKey, Sample};
+    use crate::matrix::scenario::Scenario;
+    use crate::page_cache::Cache;
 
     /// Numbers of a normal distribution, near enough: twelve uniform ones added up.
     pub(crate) struct Noise(pub(crate) u64);

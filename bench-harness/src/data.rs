@@ -10,16 +10,67 @@ use std::num::NonZero;
 use std::path::{Path, PathBuf};
 use std::thread;
 
-use redrive_tools::generate::{Spec, Volume, generate};
+use clap::ValueEnum;
+use redrive_tools::generate::{IdShape, Scenario as Writer, Spec, Volume, generate};
 use redrive_tools::text::now_ms;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use crate::error::{BenchError, Outcome};
-use crate::scenario::Data;
 
 /// Maximum age of cached data in ms. A broker expires ids by their timestamps.
 const AGE_MAX_MS: i64 = 14 * 86_400_000;
+
+/// The log directory of a scenario, as `redrive generate` makes it.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Data {
+    /// The workload, as named by `redrive generate --scenario`.
+    pub writer: Named<Writer>,
+    /// Random seed.
+    #[serde(default = "one")]
+    pub seed: u64,
+    /// Transactional ids.
+    pub ids: u64,
+    /// Transactions of each id.
+    pub transactions: NonZero<u32>,
+    /// Partitions of the topic.
+    pub partitions: NonZero<u32>,
+    /// The format of the ids.
+    #[serde(default = "prefix")]
+    pub id_shape: Named<IdShape>,
+}
+
+fn one() -> u64 {
+    1
+}
+
+fn prefix() -> Named<IdShape> {
+    Named(IdShape::Prefix)
+}
+
+/// A value that is written as the command line names it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Named<T>(pub T);
+
+impl<T: ValueEnum> Serialize for Named<T> {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        // A variant without a name cannot come from a file or the command line.
+        let value = self.0.to_possible_value();
+        serializer.serialize_str(value.as_ref().map_or("", |value| value.get_name()))
+    }
+}
+
+impl<'de, T: ValueEnum> Deserialize<'de> for Named<T> {
+    fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let name = String::deserialize(deserializer)?;
+        T::from_str(&name, false).map(Self).map_err(|_| {
+            let variants = T::value_variants().iter().filter_map(T::to_possible_value);
+            let names: Vec<String> = variants.map(|value| value.get_name().to_owned()).collect();
+            serde::de::Error::custom(format!("unknown value {name:?}; use one of {}", names.join(", ")))
+        })
+    }
+}
 
 /// Parameters and totals of a generated log directory.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -157,7 +208,7 @@ pub(crate) fn files_below(dir: &Path) -> Result<Vec<PathBuf>, BenchError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::scenario::Scenario;
+    use crate::matrix::scenario::Scenario;
 
     #[test]
     fn data_are_made_once_for_each_wish() {

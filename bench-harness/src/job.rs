@@ -11,8 +11,9 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use clap::ValueEnum;
 use redrive::io::{FileSystem, MemoryStorage};
-use redrive::replay::{CpuPath, Loaded, Replay};
+use redrive::replay::{CpuPath, Identity, IoChoice, Loaded, Replay};
 use redrive::transaction_log::TRANSACTION_STATE_TOPIC as TOPIC;
 use redrive_naive::{self as naive, NaiveMap, NaiveOptions};
 use serde::{Deserialize, Serialize};
@@ -20,12 +21,63 @@ use serde::{Deserialize, Serialize};
 use crate::answer::{self, Answer};
 use crate::data;
 use crate::error::BenchError;
-use crate::page_cache::bring_and_check;
+use crate::page_cache::{Cache, bring_and_check};
 use crate::read;
-use crate::scenario::{Cache, IdentityName, IoName};
 
 /// The subcommand under which a program must call [`Job::answer_on_stdout`] with the argument after it.
 pub const SUBCOMMAND: &str = "measure-once";
+
+/// The id comparison mode.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
+#[serde(rename_all = "kebab-case")]
+pub enum IdentityName {
+    /// Compare the full id
+    Exact,
+    /// Compare a keyed hash of the id
+    Hash,
+}
+
+impl From<IdentityName> for Identity {
+    fn from(name: IdentityName) -> Self {
+        match name {
+            IdentityName::Exact => Self::Exact,
+            IdentityName::Hash => Self::Hash,
+        }
+    }
+}
+
+/// The I/O mode.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
+#[serde(rename_all = "kebab-case")]
+pub enum IoName {
+    /// Select by page cache state
+    Auto,
+    /// Mapped files
+    Mmap,
+    /// Positioned reads
+    Pread,
+}
+
+impl IoName {
+    /// The mode that the load must report, or `None` for any.
+    pub(crate) fn reported(self) -> Option<&'static str> {
+        match self {
+            Self::Auto => None,
+            Self::Mmap => Some("mmap"),
+            Self::Pread => Some("pread"),
+        }
+    }
+}
+
+impl From<IoName> for IoChoice {
+    fn from(name: IoName) -> Self {
+        match name {
+            IoName::Auto => Self::Auto,
+            IoName::Mmap => Self::Mmap,
+            IoName::Pread => Self::Pread,
+        }
+    }
+}
 
 /// A request to a measuring process.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -8,8 +8,7 @@
 //! | [`hot`] | flamegraphs and the instruction count gate |
 //! | [`data`], [`page_cache`], [`cores`], [`facts`] | datasets and the environment |
 //! | [`job`], [`answer`], [`mod@read`], [`broker`] | one load in a fresh process, its digest and its baselines |
-//! | [`scenario`], [`mod@run`], [`result`], [`table`] | `bench run`: a matrix of replay settings |
-//! | [`store`], [`durable`] and the like | one scenario at a chosen size |
+//! | [`matrix`] | `bench run`: a matrix of replay settings |
 //! | [`dataset`], [`summary`] | support for the Criterion benches |
 
 #![deny(unsafe_code)]
@@ -21,6 +20,7 @@ extern crate anstream;
 pub mod answer;
 pub mod broker;
 pub mod compare;
+mod compat;
 pub mod cores;
 pub mod data;
 pub mod dataset;
@@ -29,16 +29,14 @@ pub mod facts;
 pub mod hot;
 pub mod job;
 mod logs;
+pub mod matrix;
 pub mod page_cache;
 pub mod read;
 pub mod report;
-pub mod result;
-pub mod run;
-pub mod scenario;
 pub mod scenarios;
-mod single;
+mod spread;
 pub mod suite;
 pub mod summary;
-pub mod table;
 
-pub use single::{broker_markers, clean, committed, coordinator, durable, markers, queries, shapes, store};
+#[doc(hidden)]
+pub use compat::*;

@@ -4,17 +4,28 @@ use std::fs::File;
 use std::path::PathBuf;
 use std::process::Command;
 
+use clap::ValueEnum;
 use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
+use serde::{Deserialize, Serialize};
 
 use crate::error::BenchError;
 use crate::read;
-use crate::scenario::Cache;
 
 /// Bytes that `fincore` counts a page as.
 const PAGE_BYTES: u64 = 4096;
 
 /// Attempts to reach a state. A busy machine may evict pages while others are read.
 const TRIES: usize = 3;
+
+/// State of the page cache before a load.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
+#[serde(rename_all = "kebab-case")]
+pub enum Cache {
+    /// All pages are cached
+    Warm,
+    /// No page is cached
+    Cold,
+}
 
 /// Warms or evicts the files and verifies the result. The inner error describes a mismatch.
 ///

@@ -9,7 +9,7 @@ use redrive_tools::html::{self, Axis, Bars, Color, Lines, Page, Tone};
 use super::set::ResultSet;
 use super::tables::{notes, summary, tables};
 use crate::error::{BenchError, Outcome};
-use crate::result::Spread;
+use crate::spread::Spread;
 use crate::suite::{Results, Unit};
 
 /// Writes `report.html` from the results in `dir`, and returns its path.

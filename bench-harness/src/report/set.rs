@@ -5,8 +5,8 @@ use std::path::Path;
 
 use redrive_tools::html::{self, Axis, Bars, Color};
 
-use crate::result::Spread;
 use crate::scenarios::ALL;
+use crate::spread::Spread;
 use crate::suite::{Benchmark, Outcome, Results};
 
 /// The bars of the load time chart: scenario, case and label. All use the same log.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::result::Spread;
+use crate::spread::Spread;
 use crate::suite::{Case, Latency, Ratio, Results, Status, Unit, count, figure, quantity, scale};
 
 /// Rows of cells. The first row is the header.

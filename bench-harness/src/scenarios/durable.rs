@@ -18,7 +18,7 @@ use redrive::sync::{Durability, GroupCommit, Syncer, Ticket};
 use redrive::types::Offset;
 
 use crate::logs::{self, NOW_MS, RECORD};
-use crate::result::median;
+use crate::spread::median;
 use crate::suite::{Bench, Benchmark, Outcome, Unit};
 
 pub(super) const BENCHMARK: Benchmark = Benchmark::new(

@@ -16,7 +16,7 @@ use redrive::sync::{Durability, GroupCommit, Syncer};
 use redrive::types::{Offset, ProducerId, TopicPartition};
 
 use crate::logs::{self, NOW_MS};
-use crate::result::median;
+use crate::spread::median;
 use crate::suite::{Bench, Benchmark, Outcome, Unit, timed};
 
 pub(super) const BENCHMARK: Benchmark = Benchmark::new(

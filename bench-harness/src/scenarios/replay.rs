@@ -5,9 +5,8 @@ use std::path::PathBuf;
 
 use redrive::replay::CpuPath;
 
-use crate::job::{Job, Once, Work, resolve_cpu};
+use crate::job::{IdentityName, IoName, Job, Once, Work, resolve_cpu};
 use crate::logs::ONE_THREAD;
-use crate::scenario::{IdentityName, IoName};
 use crate::suite::{Bench, Benchmark, Cache, Dataset, Outcome, Unit};
 use crate::{cores, data, read};
 

@@ -18,9 +18,8 @@ use redrive::types::TopicPartition;
 use redrive_tools::generate::{Scenario, Spec, Volume, generate};
 
 use crate::data;
-use crate::job::{Job, Work};
+use crate::job::{IdentityName, IoName, Job, Work};
 use crate::logs::{self, NOW_MS, ONE_THREAD};
-use crate::scenario::{IdentityName, IoName};
 use crate::suite::{Bench, Benchmark, Cache, Outcome, Unit};
 
 pub(super) const BENCHMARK: Benchmark = Benchmark::new("shapes", "Log shapes", "Replay throughput on one thread. Each shape differs from a plain update-heavy log in one respect: 50 \

@@ -21,4 +21,5 @@ pub use unit::Unit;
 pub(crate) use unit::{count, figure, quantity, scale};
 
 pub use crate::error::Outcome;
-pub use crate::scenario::Cache;
+pub use crate::page_cache::Cache;
+pub use crate::spread::Spread;

@@ -7,12 +7,12 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 
 use super::unit::Unit;
+use crate::compat::store::{Row, StoreResult};
 use crate::error::{BenchError, Outcome};
 use crate::facts::Facts;
-use crate::result::Spread;
-use crate::store::{Row, StoreResult};
+use crate::spread::Spread;
 
-/// Format 1 is [`RunResult`](crate::result::RunResult).
+/// Format 1 is [`RunResult`](crate::matrix::result::RunResult).
 const FORMAT: u32 = 2;
 
 /// The measurements of one scenario.

@@ -12,9 +12,10 @@ use sha2::{Digest, Sha256};
 
 use super::bench::Bench;
 use super::unit::{Unit, count, quantity};
+use crate::data::{Data, Named};
 use crate::error::{BenchError, Outcome};
-use crate::job::{Job, Once, Work};
-use crate::scenario::{Cache, Data, IdentityName, IoName, Named};
+use crate::job::{IdentityName, IoName, Job, Once, Work};
+use crate::page_cache::Cache;
 use crate::{broker, data, facts, page_cache};
 
 /// A log directory that must not be modified.

@@ -12,9 +12,10 @@ use crate::cores;
 use crate::data;
 use crate::error::BenchError;
 use crate::facts::Facts;
-use crate::job::{Job, Measured, Work};
-use crate::result::{FORMAT, Loader, Memory, Probe, Row, RowKey, RunResult, Sample};
-use crate::scenario::{Against, Cache, IoName, Scenario};
+use crate::job::{IoName, Job, Measured, Work};
+use crate::matrix::result::{FORMAT, Loader, Memory, Probe, Row, RowKey, RunResult, Sample};
+use crate::matrix::scenario::{Against, Scenario};
+use crate::page_cache::Cache;
 
 /// Run settings that are not part of the scenario.
 #[derive(Clone, Debug)]

@@ -6,19 +6,19 @@ use std::num::NonZero;
 use std::path::Path;
 use std::str::FromStr;
 
-use clap::ValueEnum;
-use redrive::replay::{Identity, IoChoice};
-use redrive_tools::generate::{IdShape, Scenario as Writer};
 use serde::{Deserialize, Serialize};
 
+pub use crate::data::{Data, Named};
 use crate::error::BenchError;
+pub use crate::job::{IdentityName, IoName};
+pub use crate::page_cache::Cache;
 
 /// The scenarios that come with the program, by name.
 const SHIPPED: [(&str, &str); 4] = [
-    ("load/distinct", include_str!("../scenarios/load/distinct.toml")),
-    ("load/one-partition", include_str!("../scenarios/load/one-partition.toml")),
-    ("load/smoke", include_str!("../scenarios/load/smoke.toml")),
-    ("load/update-heavy", include_str!("../scenarios/load/update-heavy.toml")),
+    ("load/distinct", include_str!("../../scenarios/load/distinct.toml")),
+    ("load/one-partition", include_str!("../../scenarios/load/one-partition.toml")),
+    ("load/smoke", include_str!("../../scenarios/load/smoke.toml")),
+    ("load/update-heavy", include_str!("../../scenarios/load/update-heavy.toml")),
 ];
 
 /// A scenario.
@@ -37,26 +37,6 @@ pub struct Scenario {
     pub data: Data,
     /// The configurations to measure.
     pub measure: Measure,
-}
-
-/// The log directory of a scenario, as `redrive generate` makes it.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Data {
-    /// The workload, as named by `redrive generate --scenario`.
-    pub writer: Named<Writer>,
-    /// Random seed.
-    #[serde(default = "one")]
-    pub seed: u64,
-    /// Transactional ids.
-    pub ids: u64,
-    /// Transactions of each id.
-    pub transactions: NonZero<u32>,
-    /// Partitions of the topic.
-    pub partitions: NonZero<u32>,
-    /// The format of the ids.
-    #[serde(default = "prefix")]
-    pub id_shape: Named<IdShape>,
 }
 
 /// The configurations to measure: every combination of the lists.
@@ -82,14 +62,6 @@ pub struct Measure {
     pub against: Vec<Against>,
 }
 
-fn one() -> u64 {
-    1
-}
-
-fn prefix() -> Named<IdShape> {
-    Named(IdShape::Prefix)
-}
-
 fn one_and_two() -> Vec<NonZero<usize>> {
     [1, 2].into_iter().filter_map(NonZero::new).collect()
 }
@@ -108,91 +80,6 @@ fn mapped() -> Vec<IoName> {
 
 fn against() -> Vec<Against> {
     vec![Against::Read, Against::Naive]
-}
-
-/// A value that is written as the command line names it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Named<T>(pub T);
-
-impl<T: ValueEnum> Serialize for Named<T> {
-    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        // A variant without a name cannot come from a file or the command line.
-        let value = self.0.to_possible_value();
-        serializer.serialize_str(value.as_ref().map_or("", |value| value.get_name()))
-    }
-}
-
-impl<'de, T: ValueEnum> Deserialize<'de> for Named<T> {
-    fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let name = String::deserialize(deserializer)?;
-        T::from_str(&name, false).map(Self).map_err(|_| {
-            let variants = T::value_variants().iter().filter_map(T::to_possible_value);
-            let names: Vec<String> = variants.map(|value| value.get_name().to_owned()).collect();
-            serde::de::Error::custom(format!("unknown value {name:?}; use one of {}", names.join(", ")))
-        })
-    }
-}
-
-/// The id comparison mode.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
-#[serde(rename_all = "kebab-case")]
-pub enum IdentityName {
-    /// Compare the full id
-    Exact,
-    /// Compare a keyed hash of the id
-    Hash,
-}
-
-impl From<IdentityName> for Identity {
-    fn from(name: IdentityName) -> Self {
-        match name {
-            IdentityName::Exact => Self::Exact,
-            IdentityName::Hash => Self::Hash,
-        }
-    }
-}
-
-/// The I/O mode.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
-#[serde(rename_all = "kebab-case")]
-pub enum IoName {
-    /// Select by page cache state
-    Auto,
-    /// Mapped files
-    Mmap,
-    /// Positioned reads
-    Pread,
-}
-
-impl IoName {
-    /// The mode that the load must report, or `None` for any.
-    pub(crate) fn reported(self) -> Option<&'static str> {
-        match self {
-            Self::Auto => None,
-            Self::Mmap => Some("mmap"),
-            Self::Pread => Some("pread"),
-        }
-    }
-}
-
-impl From<IoName> for IoChoice {
-    fn from(name: IoName) -> Self {
-        match name {
-            IoName::Auto => Self::Auto,
-            IoName::Mmap => Self::Mmap,
-            IoName::Pread => Self::Pread,
-        }
-    }
-}
-
-/// State of the page cache before a load.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
-#[serde(rename_all = "kebab-case")]
-pub enum Cache {
-    /// All pages are cached
-    Warm,
-    /// No page is cached
-    Cold,
 }
 
 /// A baseline.
@@ -273,6 +160,8 @@ impl Scenario {
 
 #[cfg(test)]
 mod tests {
+    use redrive_tools::generate::IdShape;
+
     use super::*;
 
     #[test]
@@ -293,7 +182,7 @@ mod tests {
 
     #[test]
     fn a_word_that_means_nothing_is_refused() {
-        let text = include_str!("../scenarios/load/smoke.toml");
+        let text = include_str!("../../scenarios/load/smoke.toml");
         assert!(Scenario::parse("x", text).is_ok());
         for (old, new) in [("update-heavy", "heavy"), ("repeats = 2", "repeats = 0"), ("ids", "idz")] {
             let refused = Scenario::parse("x", &text.replace(old, new));

@@ -11,8 +11,8 @@ use serde::{Deserialize, Serialize};
 use self::store::{Row, StoreResult};
 use crate::error::{BenchError, Outcome};
 use crate::facts::Facts;
-use crate::result::Spread;
 use crate::scenarios;
+use crate::spread::Spread;
 use crate::suite::{Bench, Results, Unit};
 
 type Measured = Result<StoreResult, BenchError>;

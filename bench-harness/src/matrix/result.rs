@@ -11,8 +11,10 @@ use crate::answer::Answer;
 use crate::data::Made;
 use crate::error::BenchError;
 use crate::facts::Facts;
-use crate::job::Once;
-use crate::scenario::{Cache, IdentityName, IoName, Scenario};
+use crate::job::{IdentityName, IoName, Once};
+use crate::matrix::scenario::Scenario;
+use crate::page_cache::Cache;
+pub use crate::spread::Spread;
 
 /// Version of the file's format.
 pub const FORMAT: u32 = 1;
@@ -155,33 +157,6 @@ pub struct Sample {
     pub once: Once,
 }
 
-/// Smallest, median and largest of some numbers.
-#[derive(Clone, Copy, Debug, PartialEq, Serialize)]
-pub struct Spread {
-    /// The smallest.
-    pub min: f64,
-    /// The median; of an even number, the mean of the two in the middle.
-    pub median: f64,
-    /// The largest.
-    pub max: f64,
-}
-
-impl Spread {
-    /// `None` for no numbers.
-    pub fn of(numbers: impl IntoIterator<Item = f64>) -> Option<Self> {
-        let mut sorted: Vec<f64> = numbers.into_iter().collect();
-        sorted.sort_by(f64::total_cmp);
-        let (min, max) = (*sorted.first()?, *sorted.last()?);
-        let (low, high) = (sorted[(sorted.len() - 1) / 2], sorted[sorted.len() / 2]);
-        Some(Self { min, median: (low + high) / 2.0, max })
-    }
-}
-
-/// Returns the median, or NaN for no values.
-pub(crate) fn median(values: impl IntoIterator<Item = f64>) -> f64 {
-    Spread::of(values).map_or(f64::NAN, |spread| spread.median)
-}
-
 impl Row {
     /// Returns the valid samples.
     pub fn valid(&self) -> impl Iterator<Item = &Sample> {
@@ -272,14 +247,6 @@ impl RunResult {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_spread_is_of_what_it_is_given() {
-        let spread = Spread::of([3.0, 1.0, 2.0, 10.0]).expect("numbers");
-        assert_eq!((spread.min, spread.median, spread.max), (1.0, 2.5, 10.0));
-        assert_eq!(Spread::of([4.0]).expect("a number").median, 4.0);
-        assert_eq!(Spread::of([]), None);
-    }
 
     #[test]
     fn ratios_are_of_the_same_round_and_of_valid_repeats() {

@@ -5,8 +5,9 @@ use std::num::NonZero;
 
 use hdrhistogram::Histogram;
 
-use crate::result::{Loader, Row, RunResult, Spread};
-use crate::scenario::Cache;
+use crate::matrix::result::{Loader, Row, RunResult};
+use crate::page_cache::Cache;
+use crate::spread::Spread;
 
 /// Formats one line per row, followed by notes on validity.
 pub fn table(result: &RunResult) -> String {

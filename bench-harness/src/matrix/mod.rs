@@ -1,0 +1,6 @@
+//! `bench run`: replays one log over a matrix of threads, I/O modes, identities and page cache states.
+
+pub mod result;
+pub mod run;
+pub mod scenario;
+pub mod table;
