@@ -1,4 +1,4 @@
-//! The program as a whole, on the smallest scenario.
+//! Tests of the `bench` command, at the smallest sizes.
 
 #![deny(unsafe_code)]
 
@@ -34,22 +34,22 @@ fn scratch_dir() -> tempfile::TempDir {
 }
 
 /// Runs the smallest scenario into a directory of its own.
-fn run(folder: &Path, more: &[&str]) -> Output {
-    let path = |name: &str| folder.join(name).to_string_lossy().into_owned();
+fn run(dir: &Path, more: &[&str]) -> Output {
+    let path = |name: &str| dir.join(name).to_string_lossy().into_owned();
     let (out, data) = (path("out"), path("data"));
     bench(&[&["run", "load/smoke", "--out", &out, "--data", &data], more].concat())
 }
 
 #[test]
 fn a_run_measures_all_loaders_and_they_agree() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let output = run(folder.path(), &["--cache", "warm,cold", "--io", "mmap,pread"]);
-    let (table, told) = (text(&output.stdout), text(&output.stderr));
-    assert!(output.status.success(), "{told}");
+    let dir = tempfile::tempdir().expect("a directory");
+    let output = run(dir.path(), &["--cache", "warm,cold", "--io", "mmap,pread"]);
+    let (table, stderr) = (text(&output.stdout), text(&output.stderr));
+    assert!(output.status.success(), "{stderr}");
     assert!(table.contains("same answer: 1984 ids"), "{table}");
 
-    let result = RunResult::read(&folder.path().join("out")).expect("a result");
-    // Warm: 2 reads, 2 threads × 2 identities × 2 ways × 2 memories, naive. Cold: 1 read, 2 × 2, naive.
+    let result = RunResult::read(&dir.path().join("out")).expect("a result");
+    // Warm: 2 reads, 2 threads × 2 identities × 2 I/O modes × fresh or reused memory, naive. Cold: 1 read, 2 × 2, naive.
     assert_eq!(result.rows.len(), 2 + 16 + 1 + 1 + 4 + 1);
     assert!(result.rows.iter().all(|row| row.samples.len() == 2), "two repeats of each");
     for row in &result.rows {
@@ -67,26 +67,26 @@ fn a_run_measures_all_loaders_and_they_agree() {
             let prepared: u64 = prepared.into_iter().flatten().sum();
             assert_eq!(once.pending, prepared, "{}", row.key);
             assert!(once.resident_bytes_peak > 1 << 20, "{}", row.key);
-            // The figures of an unoptimised build must not look like some.
+            // A debug build marks its samples as invalid.
             assert_eq!(sample.invalid.is_some(), cfg!(debug_assertions), "{}: {sample:?}", row.key);
         }
     }
     assert_eq!(result.probes.len(), 2, "a probe for each round");
     for name in ["percentiles.txt", "table.txt"] {
-        let written = fs::read_to_string(folder.path().join("out").join(name)).expect(name);
+        let written = fs::read_to_string(dir.path().join("out").join(name)).expect(name);
         assert!(written.contains("redrive hash, 2 threads"), "{written}");
     }
 }
 
-/// An answer that all loaders agree on is still wrong if it is not the one that the scenario has always had.
+/// The loaders agree with each other, but not with the scenario's expected digest.
 #[test]
 fn a_wrong_answer_fails_the_run() {
-    let folder = scratch_dir();
+    let dir = scratch_dir();
     let shipped = include_str!("../scenarios/load/smoke.toml");
     let right = shipped.lines().find(|line| line.starts_with("answer")).expect("an answer");
-    let scenario = folder.path().join("other.toml");
+    let scenario = dir.path().join("other.toml");
     fs::write(&scenario, shipped.replace(right, "answer = \"00\"")).expect("written");
-    let data = folder.path().join("data");
+    let data = dir.path().join("data");
     let output = bench(&[
         "run",
         &scenario.to_string_lossy(),
@@ -101,13 +101,12 @@ fn a_wrong_answer_fails_the_run() {
     assert!(text(&output.stdout).contains("WRONG ANSWER"), "{}", text(&output.stdout));
 }
 
-/// The exit status of a comparison, on results that were made longer by hand.
 #[test]
 fn compare_exits_with_1_on_a_regression_only() {
-    let folder = scratch_dir();
-    let output = run(folder.path(), &["--repeats", "1", "--threads", "1", "--identity", "exact"]);
+    let dir = scratch_dir();
+    let output = run(dir.path(), &["--repeats", "1", "--threads", "1", "--identity", "exact"]);
     assert!(output.status.success(), "{}", text(&output.stderr));
-    let result = fs::read_to_string(folder.path().join("out/result.json")).expect("a result");
+    let result = fs::read_to_string(dir.path().join("out/result.json")).expect("a result");
     let result: Value = serde_json::from_str(&result).expect("JSON");
 
     // Nine repeats that differ by up to 1 %, each row in another order.
@@ -127,7 +126,7 @@ fn compare_exits_with_1_on_a_regression_only() {
             };
             row["samples"] = (0..9).map(repeat).collect();
         }
-        let path = folder.path().join(name);
+        let path = dir.path().join(name);
         fs::write(&path, result.to_string()).expect("written");
         path.to_string_lossy().into_owned()
     };
@@ -144,7 +143,7 @@ fn compare_exits_with_1_on_a_regression_only() {
 }
 
 #[test]
-fn scenarios_are_listed_and_others_are_refused() {
+fn known_scenarios_are_listed_and_unknown_ones_refused() {
     let list = bench(&["list"]);
     assert!(list.status.success());
     for name in ["load/distinct", "load/one-partition", "load/smoke", "load/update-heavy"] {
@@ -160,10 +159,10 @@ fn json(path: &Path) -> Value {
 
 #[test]
 fn each_cpu_path_is_named_in_the_result_or_refused() {
-    let folder = scratch_dir();
+    let dir = scratch_dir();
     for cpu in CpuPath::ALL {
         let output =
-            run(folder.path(), &["--cpu", cpu.name(), "--repeats=1", "--threads=1", "--identity=exact"]);
+            run(dir.path(), &["--cpu", cpu.name(), "--repeats=1", "--threads=1", "--identity=exact"]);
         assert_eq!(
             output.status.code(),
             Some(if cpu.is_supported() { 0 } else { 2 }),
@@ -171,7 +170,7 @@ fn each_cpu_path_is_named_in_the_result_or_refused() {
             text(&output.stderr)
         );
         if cpu.is_supported() {
-            let result = json(&folder.path().join("out/result.json"));
+            let result = json(&dir.path().join("out/result.json"));
             let named = result["cpu_path"].as_str().expect("a name");
             assert_eq!(named == cpu.name(), cpu != CpuPath::Auto, "{cpu}: {named}");
             assert!(text(&output.stdout).contains(&format!("CPU path: {named}")));
@@ -181,8 +180,8 @@ fn each_cpu_path_is_named_in_the_result_or_refused() {
 
 #[test]
 fn shapes_and_queries_are_compared_with_their_first_row() {
-    let folder = scratch_dir();
-    let dir = folder.path().to_str().expect("UTF-8");
+    let scratch = scratch_dir();
+    let dir = scratch.path().to_str().expect("UTF-8");
     let has_fincore = Command::new("fincore").arg("--version").output().is_ok();
     for (command, size, count) in [("shapes", "--ids=100", 7), ("queries", "load/smoke", 4)] {
         let output = bench(&[command, size, "--repeats=2", "--data", dir, "--out", dir]);
@@ -192,7 +191,7 @@ fn shapes_and_queries_are_compared_with_their_first_row() {
             continue;
         }
         let result: StoreResult =
-            serde_json::from_value(json(&folder.path().join(format!("{command}.json")))).expect("rows");
+            serde_json::from_value(json(&scratch.path().join(format!("{command}.json")))).expect("rows");
         assert_eq!(result.rows.len(), count);
         for row in &result.rows {
             assert!(row.nanos.len() == 2 && row.nanos.iter().all(|nanos| *nanos > 0.0), "{row:?}");
@@ -357,5 +356,75 @@ fn the_docs_match_the_committed_results() {
     {
         let is_current = fs::read_to_string(&path).is_ok_and(|text| text == expected);
         assert!(is_current, "{} is stale; run `cargo run -p redrive-bench -- docs`", path.display());
+        assert!(!expected.contains("not measured |"), "figures.toml names a missing case:\n{expected}");
+    }
+}
+
+/// Runs `bench report` on a copy of the published results, and returns its output and its HTML.
+fn published_report() -> [String; 2] {
+    let dir = tempfile::tempdir().expect("a directory");
+    for benchmark in scenarios::ALL {
+        let file = format!("{}.json", benchmark.name);
+        fs::copy(in_harness(&format!("results/{file}")), dir.path().join(file)).expect("a copy");
+    }
+    let output = bench(&["report", &dir.path().to_string_lossy()]);
+    assert!(output.status.success(), "{}", text(&output.stderr));
+    [text(&output.stdout), fs::read_to_string(dir.path().join("report.html")).expect("a report")]
+}
+
+#[test]
+fn the_default_report_has_no_targets_and_names_kafkas_version_once() {
+    for output in published_report() {
+        for word in ["target", "goal", "MISSED", "Missed", "the cost", "fitting", "A fit"] {
+            assert!(!output.contains(word), "{word}");
+        }
+        assert!(output.contains("× faster") && output.contains("× slower"));
+        assert_eq!(output.matches("4.4.0").count(), 1);
+    }
+}
+
+#[test]
+fn the_targets_flag_shows_a_missed_target_without_failing() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut results = Results::read(Path::new(&in_harness("results/replay.json"))).expect("a result");
+    results.ratios.truncate(3);
+    results.ratios[0].required(1e9).goal(2e9);
+    results.ratios[1].required(1e-9).goal(1e9);
+    results.ratios[2].required(1e-9).goal(1e-9);
+    results.write(&dir.path().join("replay.json")).expect("written");
+    let output = bench(&["report", "--targets", &dir.path().to_string_lossy()]);
+    let stdout = text(&output.stdout);
+    let lines: Vec<_> = stdout.lines().skip_while(|line| *line != "== targets").skip(2).take(4).collect();
+    let statuses: Vec<_> = lines.iter().filter_map(|line| line.rsplit("  ").next()).collect();
+    assert_eq!(statuses, ["MISSED", "met", "goal met", "2 of 3 required targets are met."], "{stdout}");
+    assert_eq!(output.status.code(), Some(0));
+}
+
+#[test]
+fn a_run_prints_targets_only_with_the_flag_and_always_saves_them() {
+    let dir = scratch_dir();
+    for flags in [&["--only=markers"][..], &["--only=markers", "--targets"]] {
+        let (code, output) = smoke(dir.path(), flags);
+        assert_eq!((code, output.contains("9× faster  14× faster")), (Some(0), flags.len() == 2), "{output}");
+        let saved = fs::read_to_string(dir.path().join("out/markers.json")).expect("a result");
+        assert!(saved.contains(r#""required":9.0,"goal":14.0"#), "{saved}");
+    }
+}
+
+#[test]
+fn help_lists_five_commands_and_the_hidden_ones_still_parse() {
+    let help = text(&bench(&["--help"]).stdout);
+    let commands =
+        help.lines().skip_while(|line| *line != "Commands:").skip(1).take_while(|line| !line.is_empty());
+    let names = commands.filter_map(|line| line.strip_prefix("  ")?.split(' ').next());
+    let names: Vec<_> = names.filter(|name| !name.is_empty()).collect();
+    assert_eq!(names, ["all", "failover", "report", "compare", "list", "help"]);
+    for hidden in
+        "docs flamegraph gate run shapes queries store durable markers clean coordinator committed".split(' ')
+    {
+        assert!(
+            text(&bench(&[hidden, "--help"]).stdout).contains(&format!("Usage: bench {hidden}")),
+            "{hidden}"
+        );
     }
 }

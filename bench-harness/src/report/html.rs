@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use redrive_tools::html::{self, Axis, Bars, Color, Lines, Page, Tone};
 
+use super::comparison::{Comparison, ratios};
 use super::set::ResultSet;
 use super::tables::{notes, summary, tables};
 use crate::error::{BenchError, Outcome};
@@ -46,29 +47,25 @@ pub fn write_html(dir: &Path) -> Outcome<PathBuf> {
     Ok(path)
 }
 
+/// Draws each ratio as a bar on a linear axis, so that lengths compare as the factors do.
 fn ratio_chart(page: &mut Page, results: &Results) {
-    for (is_cost, title) in [(false, "speedup (more is better)"), (true, "cost (less is better)")] {
-        let ratios = results.ratios.iter().filter(|ratio| ratio.is_cost == is_cost);
-        let ratios: Vec<_> = ratios.filter_map(|ratio| Some((ratio, results.spread(ratio)?))).collect();
-        let mut bars = Bars::new(Axis::new(html::Unit::Ratio).log().title(title));
-        for &(ratio, Spread { min, median, max }) in &ratios {
-            let is_better = (median >= 1.0) != is_cost;
-            let (series, color) = if is_better {
-                ("better than the baseline", Color::Blue)
-            } else {
-                ("worse than the baseline", Color::Orange)
-            };
-            let is_ambiguous = ratios.iter().filter(|(other, _)| other.case == ratio.case).count() > 1;
-            let label = if is_ambiguous || ratio.case.len() + ratio.baseline.len() <= 44 {
-                format!("{} vs {}", ratio.case, ratio.baseline)
-            } else {
-                ratio.case.clone()
-            };
-            bars.series(series, color).bar(&label, series, median, Some((min, max)));
-        }
-        if !ratios.is_empty() {
-            page.chart(title, bars.reference(1.0));
-        }
+    let ratios = ratios(results);
+    let mut bars = Bars::new(Axis::new(html::Unit::Ratio));
+    let measured = ratios.iter().filter_map(|ratio| Some((ratio, Comparison::measured(results, ratio)?)));
+    let measured = Vec::from_iter(measured);
+    for (ratio, comparison) in &measured {
+        let is_ambiguous = ratios.iter().filter(|other| other.case == ratio.case).count() > 1;
+        let label = if is_ambiguous || ratio.case.len() + ratio.baseline.len() <= 44 {
+            format!("{} vs {}", ratio.case, ratio.baseline)
+        } else {
+            ratio.case.clone()
+        };
+        bars.series(comparison.direction, if comparison.is_better { Color::Blue } else { Color::Orange });
+        bars.spans(&label, [(comparison.direction, 0.0, comparison.factor.median)], &comparison.median());
+    }
+    // A single bar has nothing to compare with.
+    if measured.len() > 1 {
+        page.chart("Ratios to the baselines", bars.reference(1.0));
     }
 }
 

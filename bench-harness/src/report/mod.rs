@@ -1,11 +1,14 @@
 //! Presents results as text, HTML and the generated parts of the docs.
 
+mod comparison;
 mod docs;
 mod html;
 mod set;
 mod tables;
+mod targets;
 
 pub use docs::generated_files;
 pub use html::write_html;
 pub use set::ResultSet;
 pub use tables::{summary, text};
+pub use targets::targets;

@@ -6,7 +6,6 @@ use std::path::Path;
 use redrive_tools::html::{self, Axis, Bars, Color};
 
 use crate::scenarios::ALL;
-use crate::spread::Spread;
 use crate::suite::{Benchmark, Outcome, Results};
 
 /// The bars of the load time chart: scenario, case and label. All use the same log.
@@ -72,22 +71,16 @@ impl ResultSet {
         format!("Measured at {size} size on {machine}, with the {cpu} CPU path, at commit {commit}.")
     }
 
-    /// Charts the time until a coordinator can serve. Empty without a replay result.
+    /// Charts the time until a coordinator can serve, on a linear axis. Empty without a replay result.
     pub(super) fn load_chart(&self) -> Bars {
-        let mut bars = Bars::new(Axis::new(html::Unit::Seconds).log().title("load time (log scale)"));
+        let mut bars = Bars::new(Axis::new(html::Unit::Seconds).title("load time"));
         bars.series("redrive", Color::Blue).series("others", Color::Orange);
         let size = self.get("replay").map(|replay| &replay.size);
         for [scenario, case, label] in LOADS {
             let results = self.get(scenario).filter(|results| Some(&results.size) == size);
-            if let Some(Spread { min, median, max }) =
-                results.and_then(|results| results.case(case)?.spread())
-            {
-                bars.bar(
-                    label,
-                    if label.starts_with("redrive") { "redrive" } else { "others" },
-                    median,
-                    Some((min, max)),
-                );
+            if let Some(spread) = results.and_then(|results| results.case(case)?.spread()) {
+                let series = if label.starts_with("redrive") { "redrive" } else { "others" };
+                bars.bar(label, series, spread.median, None);
             }
         }
         bars

@@ -2,8 +2,12 @@
 
 use std::collections::BTreeSet;
 
+use super::comparison::{Comparison, ratios};
 use crate::spread::Spread;
-use crate::suite::{Case, Latency, Ratio, Results, Status, Unit, count, figure, quantity, scale};
+use crate::suite::{Case, KAFKA_VERSION_NOTE, Latency, Ratio, Results, Unit, count, figure, quantity, scale};
+
+/// The prefixes of the cases and the note that fit the model of Kafka's load time. Only the JSON has them.
+const FITTING: [&str; 2] = ["fitting: ", "A fit to this run"];
 
 /// Rows of cells. The first row is the header.
 pub(super) type Table = Vec<Vec<String>>;
@@ -17,39 +21,27 @@ fn value(case: &Case) -> String {
     case.spread().map_or("invalid".to_owned(), |spread| with_range(spread, scale(spread.median, case.unit)))
 }
 
-/// Returns the cells of a ratio: baseline, value and targets.
-fn comparison(results: &Results, ratio: &Ratio) -> [String; 3] {
-    let spread = results.spread(ratio);
-    let (kind, bound) = if ratio.is_cost { ("× the cost", "≤") } else { ("×", "≥") };
-    let [of_required, of_goal] =
-        match spread.filter(|_| results.is_meaningful()).and_then(|spread| ratio.status(spread.median)) {
-            Some(Status::Missed) => [" MISSED", ""],
-            Some(Status::Met) => [" met", ""],
-            Some(Status::Goal) => [" met"; 2],
-            None => [""; 2],
-        };
-    let required = ratio.required.map(|target| format!("{bound} {target}{of_required}"));
-    let goal = ratio.goal.map(|goal| format!("goal {goal}{of_goal}"));
+/// Returns the cells of a ratio: its baseline and its value.
+fn comparison(results: &Results, ratio: &Ratio) -> [String; 2] {
     let baseline =
         results.case(&ratio.baseline).and_then(|case| Some(quantity(case.spread()?.median, case.unit)));
-    let value = spread.map_or("invalid".to_owned(), |spread| with_range(spread, (1.0, kind)));
     [
         format!("{}: {}", ratio.baseline, baseline.as_deref().unwrap_or("invalid")),
-        value,
-        Vec::from_iter(required.into_iter().chain(goal)).join("; "),
+        Comparison::measured(results, ratio).map_or("invalid".to_owned(), |value| value.to_string()),
     ]
 }
 
 /// Returns the table of cases and the table of latencies, without empty columns.
 pub(super) fn tables(results: &Results) -> Vec<Table> {
-    let mut cases = vec![["case", "result", "against", "ratio", "target"].map(String::from).to_vec()];
-    for case in &results.cases {
+    let mut cases = vec![["case", "result", "against", "ratio"].map(String::from).to_vec()];
+    let ratios = ratios(results);
+    for case in results.cases.iter().filter(|case| !case.name.starts_with(FITTING[0])) {
         let mut own = [case.name.clone(), value(case)];
-        for ratio in results.ratios.iter().filter(|ratio| ratio.case == case.name) {
+        for ratio in ratios.iter().filter(|ratio| ratio.case == case.name) {
             cases.push([&std::mem::take(&mut own)[..], &comparison(results, ratio)].concat());
         }
         let operation = case.name.strip_suffix(", p50").or(case.name.strip_suffix(", p99"));
-        let is_baseline = results.ratios.iter().any(|ratio| ratio.baseline == case.name);
+        let is_baseline = ratios.iter().any(|ratio| ratio.baseline == case.name);
         if !own[0].is_empty()
             && !is_baseline
             && !results.latencies.iter().any(|latency| Some(&*latency.name) == operation)
@@ -73,6 +65,7 @@ pub(super) fn tables(results: &Results) -> Vec<Table> {
 /// Returns the sentences that follow the tables.
 pub(super) fn notes(results: &Results) -> Vec<String> {
     let mut notes = results.notes.clone();
+    notes.retain(|note| !note.starts_with(KAFKA_VERSION_NOTE) && !note.starts_with(FITTING[1]));
     for Case { name, invalid, samples, .. } in &results.cases {
         let (bad, all) = (invalid.len(), samples.len());
         notes.extend(
@@ -87,55 +80,48 @@ pub(super) fn notes(results: &Results) -> Vec<String> {
     notes
 }
 
+/// Returns the versions of Kafka that the scenarios ran.
+pub(super) fn kafka_version<'a>(all: impl IntoIterator<Item = &'a Results>) -> Option<String> {
+    let notes = all.into_iter().flat_map(|results| &results.notes);
+    let versions: BTreeSet<_> =
+        notes.filter_map(|note| note.strip_prefix(KAFKA_VERSION_NOTE)?.strip_suffix('.')).collect();
+    (!versions.is_empty()).then(|| Vec::from_iter(versions).join(" and "))
+}
+
+fn printable(text: &str) -> String {
+    text.replace(|c: char| c.is_control() && c != '\n', " ")
+}
+
+/// Formats a table for a terminal.
+pub(super) fn aligned(table: &Table) -> String {
+    let width = |column: usize| table.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
+    let line = |row: &Vec<String>| {
+        let cells = row.iter().enumerate().map(|(column, cell)| format!("{cell:0$}  ", width(column)));
+        cells.collect::<String>().trim_end().to_owned()
+    };
+    printable(&Vec::from_iter(table.iter().map(line)).join("\n"))
+}
+
 /// Formats a scenario for a terminal.
 pub fn text(results: &Results) -> String {
     let mut lines = vec![format!("== {} ({:.1} s)", results.scenario, results.seconds)];
-    for table in tables(results) {
-        let width = |column: usize| table.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
-        for row in &table {
-            let cells = row.iter().enumerate().map(|(column, cell)| format!("{cell:0$}  ", width(column)));
-            lines.push(cells.collect::<String>().trim_end().to_owned());
-        }
-    }
+    lines.extend(tables(results).iter().map(aligned));
     lines.extend(notes(results));
-    (lines.join("\n") + "\n").replace(|c: char| c.is_control() && c != '\n', " ")
+    printable(&(lines.join("\n") + "\n"))
 }
 
-/// Returns one line on the targets, then one for each missed target, failed scenario and skipped peer.
+/// Returns one line that counts the scenarios, then one for each failed scenario and skipped peer.
 pub fn summary<'a>(all: impl IntoIterator<Item = &'a Results>) -> Vec<String> {
-    let (mut lines, mut caveats, mut required, mut met) = (Vec::new(), BTreeSet::new(), 0, 0);
-    let mut scenarios = [0, 0];
-    for results in all {
-        scenarios[usize::from(results.error.is_some())] += 1;
-        let name = &results.scenario;
-        lines.extend(results.error.iter().map(|error| format!("Failed: {name}: {error}")));
+    let (all, mut failures, mut caveats) = (Vec::from_iter(all), Vec::new(), BTreeSet::new());
+    for results in &all {
+        failures.extend(results.error.iter().map(|error| format!("Failed: {}: {error}", results.scenario)));
         caveats.extend(results.skipped.iter().map(|(peer, reason)| format!("Skipped {peer}: {reason}.")));
         if !results.is_meaningful() {
             caveats.insert("Figures of a smoke run or a debug build are meaningless.".to_owned());
-            continue;
-        } else if results.size == "default" {
-            caveats.insert("Targets are set for the sizes of --full.".to_owned());
-        }
-        for ratio in results.ratios.iter().filter(|ratio| ratio.required.is_some()) {
-            required += 1;
-            if results.spread(ratio).is_some_and(|spread| ratio.status(spread.median) != Some(Status::Missed))
-            {
-                met += 1;
-            } else {
-                let ([_, value, _], baseline) = (comparison(results, ratio), &ratio.baseline);
-                let (case, target) = (&ratio.case, ratio.required.unwrap_or_default());
-                lines.push(format!(
-                    "Missed in {name}: \"{case}\" against \"{baseline}\" is {value}; the target is {target}×."
-                ));
-            }
         }
     }
-    let targets = if required > 0 {
-        format!(", and {met} of {required} required targets are met")
-    } else {
-        String::new()
-    };
-    let headline =
-        format!("{} of {} scenarios completed{targets}.", scenarios[0], scenarios[0] + scenarios[1]);
-    [headline].into_iter().chain(lines).chain(caveats).collect()
+    let kafka = kafka_version(all.iter().copied()).map(|version| format!(", against Kafka {version}"));
+    let (count, kafka) = (all.len(), kafka.unwrap_or_default());
+    let headline = format!("{} of {count} scenarios completed{kafka}.", count - failures.len());
+    [headline].into_iter().chain(failures).chain(caveats).collect()
 }

@@ -12,7 +12,8 @@ pub(super) const BENCHMARK: Benchmark = Benchmark::new(
     "restart",
     "Restart after SIGKILL",
     "The time in a new process from `Store::open` to its first durable commit, after the previous process was killed \
-     while committing. It includes log recovery, loading every id and ending unfinished transactions. The cache is warm.",
+     while committing. It includes log recovery, loading every id and ending unfinished transactions. The cache is warm. \
+     Partitions under 1 MiB get no checkpoints, so the small log is read in full and can take longer than the large one.",
     run,
 )
 .gib([2, 6], [2, 4])

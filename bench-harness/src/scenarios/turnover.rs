@@ -46,7 +46,7 @@ fn run(b: &mut Bench) -> Outcome {
         b.record(case, Unit::Bytes, samples[turnovers].iter().copied().fold(0.0, f64::max));
     }
     b.cost("turnovers 8 to 10", "turnovers 2 to 4").required(1.2);
-    b.note(format!("{ids} ids per turnover; the maximum of each group. Growth up to 1.2× counts as flat."));
+    b.note(format!("{ids} ids per turnover; the maximum of each group."));
     Ok(store.close()?)
 }
 

@@ -18,6 +18,9 @@ use crate::job::{IdentityName, IoName, Job, Once, Work};
 use crate::page_cache::Cache;
 use crate::{broker, data, facts, page_cache};
 
+/// The prefix of the note that names Kafka's version.
+pub(crate) const KAFKA_VERSION_NOTE: &str = "Kafka is version ";
+
 /// A log directory that must not be modified.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
@@ -112,7 +115,7 @@ impl Bench {
             .ok()?;
         let kafka =
             broker::fetch(&version, &self.options.cache).map_err(|reason| self.skip("Kafka", reason)).ok()?;
-        self.note(format!("Kafka is version {version}."));
+        self.note(format!("{KAFKA_VERSION_NOTE}{version}."));
         Some(kafka)
     }
 

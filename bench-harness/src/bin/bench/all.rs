@@ -39,6 +39,9 @@ pub(crate) struct SuiteFlags {
     /// Time limit of each scenario
     #[arg(long, value_name = "SECONDS", default_value = "1800")]
     timeout: u64,
+    /// Also check the ratios against the project's performance targets
+    #[arg(long)]
+    targets: bool,
 }
 
 /// Flags that select scenarios.
@@ -129,6 +132,9 @@ fn measure(runner: &Runner, chosen: &[&Benchmark], flags: &SuiteFlags) -> Outcom
         }
         println!("{}", report::text(&results));
         all.push(results);
+    }
+    if flags.targets {
+        println!("{}", report::targets(&all));
     }
     let times: Vec<_> =
         all.iter().map(|results| format!("{} {:.0}", results.scenario, results.seconds)).collect();

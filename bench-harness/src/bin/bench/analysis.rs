@@ -24,9 +24,15 @@ pub(crate) enum Command {
     Report {
         /// The --out directory of `all`
         dir: PathBuf,
+        /// Also check the ratios against the project's performance targets
+        #[arg(long)]
+        targets: bool,
     },
     /// Regenerate the figures in the README and docs from bench-harness/results
-    #[command(after_help = "Example:\n  bench all --full --out bench-harness/results && bench docs")]
+    #[command(
+        hide = true,
+        after_help = "Example:\n  bench all --full --out bench-harness/results && bench docs"
+    )]
     Docs,
     /// Compare two results; exits with 1 if B is slower or has a different answer
     #[command(after_help = "Example:\n  bench compare before after")]
@@ -38,6 +44,7 @@ pub(crate) enum Command {
     },
     /// Profile with perf, write SCENARIO.svg and print the hottest functions
     #[command(
+        hide = true,
         after_help = "Examples:\n  bench flamegraph replay-distinct\n  bench flamegraph --out flamegraphs"
     )]
     Flamegraph {
@@ -49,7 +56,10 @@ pub(crate) enum Command {
         out: PathBuf,
     },
     /// Count the instructions of the hot paths with callgrind; exits with 1 if one changed by more than 3%
-    #[command(after_help = "Examples:\n  bench gate\n  bench gate --update --baseline before.json")]
+    #[command(
+        hide = true,
+        after_help = "Examples:\n  bench gate\n  bench gate --update --baseline before.json"
+    )]
     Gate {
         /// The counts to compare with [default: bench-harness/instructions.json]
         #[arg(long, value_name = "FILE")]
@@ -81,9 +91,12 @@ impl Command {
                 .map_err(BenchError::io("write to", data))
         };
         match self {
-            Self::Report { dir } => {
+            Self::Report { dir, targets } => {
                 let set = ResultSet::read(&dir)?;
                 set.iter().for_each(|results| println!("{}", report::text(results)));
+                if targets {
+                    println!("{}", report::targets(set.iter()));
+                }
                 println!(
                     "{}\nReport: {}",
                     report::summary(set.iter()).join("\n"),

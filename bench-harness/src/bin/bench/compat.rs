@@ -25,7 +25,7 @@ use crate::{bench_data, cpu_path, program};
 #[derive(clap::Subcommand)]
 pub(crate) enum Command {
     /// Measure replay throughput on production log shapes against the plain shape
-    #[command(after_help = "Example:\n  bench shapes long-ids half-expired --out results")]
+    #[command(hide = true, after_help = "Example:\n  bench shapes long-ids half-expired --out results")]
     Shapes {
         #[command(flatten)]
         options: ShapesOptions,
@@ -36,7 +36,7 @@ pub(crate) enum Command {
         cpu: CpuPath,
     },
     /// Measure `redrive list` and `redrive verify` against `redrive replay`, as whole processes
-    #[command(after_help = "Example:\n  bench queries --repeats 3 --out results")]
+    #[command(hide = true, after_help = "Example:\n  bench queries --repeats 3 --out results")]
     Queries {
         /// The scenario whose log is used: a load/ name from `bench list`, or a TOML file
         #[arg(default_value = "load/distinct")]
@@ -52,13 +52,13 @@ pub(crate) enum Command {
         data: Option<PathBuf>,
     },
     /// Measure appends, reads and recovery of partition logs against plain system calls
-    #[command(after_help = "Example:\n  bench store --data /mnt/disk --out results")]
+    #[command(hide = true, after_help = "Example:\n  bench store --data /mnt/disk --out results")]
     Store(LogArguments),
     /// Measure durable appends against fdatasync latency (about 8 s per round)
-    #[command(after_help = "Example:\n  bench durable --data /mnt/disk --out results")]
+    #[command(hide = true, after_help = "Example:\n  bench durable --data /mnt/disk --out results")]
     Durable(LogArguments),
     /// Measure transaction markers against one write per marker (about 5 s per round)
-    #[command(after_help = "Example:\n  bench markers --against broker:4.4.0")]
+    #[command(hide = true, after_help = "Example:\n  bench markers --against broker:4.4.0")]
     Markers {
         #[command(flatten)]
         arguments: LogArguments,
@@ -67,7 +67,7 @@ pub(crate) enum Command {
         against: Option<String>,
     },
     /// Measure the log cleaner against a plain copy of the same files
-    #[command(after_help = "Example:\n  bench clean --gib 2 --data /mnt/disk")]
+    #[command(hide = true, after_help = "Example:\n  bench clean --gib 2 --data /mnt/disk")]
     Clean {
         #[command(flatten)]
         arguments: LogArguments,
@@ -76,7 +76,7 @@ pub(crate) enum Command {
         gib: NonZero<u32>,
     },
     /// Measure coordinator state changes, durable commits and load windows
-    #[command(after_help = "Example:\n  bench coordinator --millions 1")]
+    #[command(hide = true, after_help = "Example:\n  bench coordinator --millions 1")]
     Coordinator {
         #[command(flatten)]
         arguments: LogArguments,
@@ -85,7 +85,7 @@ pub(crate) enum Command {
         millions: NonZero<u32>,
     },
     /// Measure header scans and read_committed reads against memory speed
-    #[command(after_help = "Example:\n  bench committed --gib 1")]
+    #[command(hide = true, after_help = "Example:\n  bench committed --gib 1")]
     Committed {
         #[command(flatten)]
         arguments: LogArguments,

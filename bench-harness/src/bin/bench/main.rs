@@ -24,6 +24,7 @@ use redrive_bench::{scenarios, shapes};
 
 /// Benchmark redrive against hardware baselines and Kafka
 #[derive(Parser)]
+#[command(after_help = "docs/benchmarks.md has the method, and the commands for contributors.")]
 struct Arguments {
     #[command(subcommand)]
     command: Command,
@@ -57,18 +58,21 @@ enum Command {
         #[arg(last = true)]
         arguments: Vec<String>,
     },
-    /// List the scenarios of `all`, `run` and `shapes`
+    /// List the scenarios
     #[command(after_help = "Example:\n  bench list")]
     List,
     /// Run a load scenario; exits with 1 if a loader returns a wrong result
-    #[command(after_help = "Example:\n  bench run load/update-heavy --cpu avx2 --threads 1 --out results")]
+    #[command(
+        hide = true,
+        after_help = "Example:\n  bench run load/update-heavy --cpu avx2 --threads 1 --out results"
+    )]
     Run(matrix::RunArguments),
     #[command(flatten)]
     Compat(compat::Command),
     /// One measurement of a run, in its process
     #[command(name = redrive_bench::job::SUBCOMMAND, hide = true)]
     MeasureOnce {
-        /// What to do, as JSON
+        /// The job, as JSON
         job: String,
     },
     /// Run the CLI of this build, for `queries`

@@ -17,7 +17,7 @@ pub(in crate::scenarios) const BENCHMARK: Benchmark = Benchmark::new(
     "kafka-model",
     "Estimate of Kafka's load time",
     "The uncalibrated estimates of `redrive profile` against a broker, on five log shapes that were not used to fit \
-     the model. Each ratio is the longer time over the shorter.",
+     the model.",
     run,
 )
 .gib([3, 4], [6, 8]);

@@ -1,0 +1,111 @@
+//! The one style in which every output states a ratio: a factor of at least 1 and its direction.
+
+use std::fmt;
+
+use crate::spread::Spread;
+use crate::suite::{Ratio, Results, Unit, figure};
+
+/// The suffix of a case that is a prediction of its baseline.
+const ESTIMATE: &str = ", estimate";
+
+/// A ratio such as `2.5× slower (2.1–3)`.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Comparison {
+    pub(super) factor: Spread,
+    pub(super) direction: &'static str,
+    pub(super) is_better: bool,
+}
+
+impl Comparison {
+    /// Returns `None` if the ratio has no valid round.
+    pub(super) fn measured(results: &Results, ratio: &Ratio) -> Option<Self> {
+        Self::of(results, ratio, results.spread(ratio)?)
+    }
+
+    /// Words `value`, which is a cost or a speedup as `ratio` declares.
+    pub(super) fn of(results: &Results, ratio: &Ratio, value: Spread) -> Option<Self> {
+        let is_estimate = ratio.case.ends_with(ESTIMATE);
+        let [better, worse] = match results.case(&ratio.case)?.unit {
+            _ if is_estimate => ["too low", "too high"],
+            Unit::Seconds | Unit::PerSecond | Unit::BytesPerSecond => ["faster", "slower"],
+            Unit::Bytes | Unit::Count => ["smaller", "larger"],
+        };
+        let is_cost = ratio.is_cost && !results.case(&ratio.case)?.unit.is_rate();
+        let is_better = (value.median >= 1.0) != is_cost;
+        let factor = if value.median >= 1.0 {
+            value
+        } else {
+            Spread { min: value.max.recip(), median: value.median.recip(), max: value.min.recip() }
+        };
+        let direction = if is_better { better } else { worse };
+        Some(Self { factor, direction, is_better: is_better && !is_estimate })
+    }
+
+    /// Formats the median alone.
+    pub(super) fn median(&self) -> String {
+        match &*figure(self.factor.median) {
+            "1" => "the same".to_owned(),
+            factor => format!("{factor}× {}", self.direction),
+        }
+    }
+}
+
+impl fmt::Display for Comparison {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let [min, max] = [self.factor.min, self.factor.max].map(figure);
+        f.write_str(&self.median())?;
+        if min == max { Ok(()) } else { write!(f, " ({min}–{max})") }
+    }
+}
+
+/// Returns the ratios of a scenario. An estimate is always the case, although results store the longer time first.
+pub(super) fn ratios(results: &Results) -> Vec<Ratio> {
+    let mut ratios = results.ratios.clone();
+    for ratio in ratios.iter_mut().filter(|ratio| ratio.baseline.ends_with(ESTIMATE)) {
+        std::mem::swap(&mut ratio.case, &mut ratio.baseline);
+    }
+    ratios
+}
+
+#[cfg(test)]
+mod tests {
+    use std::num::NonZero;
+    use std::path::Path;
+
+    use super::*;
+    use crate::suite::Bench;
+
+    #[test]
+    fn a_ratio_is_a_factor_of_at_least_one_with_its_direction() {
+        for (names, unit, values, expected) in [
+            (["a", "b"], Unit::Seconds, [1.0, 4.0], "4× faster"),
+            (["a", "b"], Unit::Seconds, [4.0, 1.0], "4× slower"),
+            (["a", "b"], Unit::Seconds, [1.001, 1.0], "the same"),
+            (["a", "b"], Unit::PerSecond, [4.0, 1.0], "4× faster"),
+            (["a", "b"], Unit::BytesPerSecond, [1.0, 4.0], "4× slower"),
+            (["a", "b"], Unit::Bytes, [1.0, 4.0], "4× smaller"),
+            (["a", "b"], Unit::Bytes, [4.0, 1.0], "4× larger"),
+            (["a, estimate", "a, Kafka"], Unit::Seconds, [4.0, 1.0], "4× too high"),
+            (["a, Kafka", "a, estimate"], Unit::Seconds, [4.0, 1.0], "4× too low"),
+        ] {
+            for is_cost in [false, true] {
+                let mut bench = Bench::standalone(Path::new("."), NonZero::<u32>::MIN);
+                bench.pair(names, unit, values).is_cost = is_cost;
+                let results = bench.finish();
+                let comparison = Comparison::measured(&results, &ratios(&results)[0]).expect("a round");
+                assert_eq!(comparison.to_string(), expected, "{names:?} {unit:?} {values:?} {is_cost}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_slower_case_has_the_range_of_its_slowdown() {
+        let mut bench = Bench::standalone(Path::new("."), NonZero::<u32>::MIN);
+        for seconds in [0.5, 2.0, 8.0] {
+            bench.pair(["a", "b"], Unit::Seconds, [seconds, 1.0]);
+        }
+        let results = bench.finish();
+        let comparison = Comparison::measured(&results, &results.ratios[0]).expect("rounds");
+        assert_eq!(comparison.to_string(), "2× slower (0.5–8)");
+    }
+}

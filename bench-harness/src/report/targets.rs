@@ -1,0 +1,38 @@
+//! The output of `--targets`.
+
+use super::comparison::Comparison;
+use super::tables::aligned;
+use crate::spread::Spread;
+use crate::suite::{Results, Status};
+
+/// Formats each ratio that has a target for a terminal, and counts the required targets that are met.
+pub fn targets<'a>(all: impl IntoIterator<Item = &'a Results>) -> String {
+    let header = ["scenario", "case", "against", "ratio", "required", "goal", "status"];
+    let (mut table, mut required, mut met) = (vec![header.map(String::from).to_vec()], 0, 0);
+    let mut has_default_size = false;
+    for results in all {
+        has_default_size |= results.size == "default";
+        for ratio in results.ratios.iter().filter(|ratio| ratio.required.or(ratio.goal).is_some()) {
+            let measured = results.spread(ratio).map(|spread| spread.median);
+            let status = match measured.map(|median| ratio.status(median)) {
+                _ if !results.is_meaningful() => "not checked",
+                None | Some(Some(Status::Missed)) => "MISSED",
+                Some(Some(Status::Met)) => "met",
+                Some(Some(Status::Goal)) => "goal met",
+                Some(None) => "",
+            };
+            if results.is_meaningful() && ratio.required.is_some() {
+                required += 1;
+                met += usize::from(status != "MISSED");
+            }
+            let factors = [measured, ratio.required, ratio.goal].map(|value| {
+                let comparison = Spread::of(value).and_then(|value| Comparison::of(results, ratio, value));
+                comparison.map(|comparison| comparison.median()).unwrap_or_default()
+            });
+            let names = [&results.scenario, &ratio.case, &ratio.baseline].map(String::clone);
+            table.push([&names[..], &factors, &[status.to_owned()]].concat());
+        }
+    }
+    let caveat = if has_default_size { " Targets are set for the sizes of --full." } else { "" };
+    format!("== targets\n{}\n{met} of {required} required targets are met.{caveat}\n", aligned(&table))
+}
