@@ -1,5 +1,5 @@
-//! The state machine's cost per transaction (three records, one partition), compared with a simpler encoder. `bench
-//! coordinator` includes the log.
+//! The state machine's cost per transaction (three records, one partition), compared with a simpler encoder. The
+//! `coordinator` scenario includes the log.
 
 use std::hint::black_box;
 

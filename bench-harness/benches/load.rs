@@ -1,5 +1,4 @@
-//! The whole load against the naive loader, on the shipped directory repeated in a memory file system. Before
-//! anything is timed the two answers are compared.
+//! A full load against the naive loader, on copies of the fixture in tmpfs. The answers are compared before timing.
 
 use std::num::NonZero;
 use std::path::Path;
@@ -24,7 +23,8 @@ fn redrive(root: &Path, threads: usize, io: IoChoice) -> (usize, u64) {
 }
 
 fn naive(root: &Path) -> (usize, u64) {
-    let loaded = naive::load_root(root, "__transaction_state", &NaiveOptions::default()).expect("a root");
+    let loaded =
+        naive::load_root(root, "__transaction_state", &NaiveOptions::default()).expect("a log directory");
     let maps: Vec<_> = loaded.into_values().map(|map| map.expect("a loaded partition")).collect();
     (maps.iter().map(|map| map.entries.len()).sum(), maps.iter().map(|map| map.records).sum())
 }

@@ -1,5 +1,5 @@
-//! What the engine's innermost pieces cost by themselves: CRC-32C by every kernel of this CPU. They are private to the
-//! engine, so their files are compiled in here; they need nothing of it.
+//! The speed of each CRC-32C kernel that this CPU supports. The kernels are private to the engine, so their source file
+//! is compiled in here.
 
 use std::hint::black_box;
 

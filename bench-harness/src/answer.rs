@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn every_field_is_in_the_hash_and_the_order_is_not() {
+    fn the_digest_depends_on_every_field_but_not_on_order() {
         let base = hash(&[(0, &[("a", 1, 4), ("b", 2, 1)])]);
         assert_eq!(base, hash(&[(0, &[("b", 2, 1), ("a", 1, 4)])]));
         let others: [&[Partition<'_>]; 6] = [

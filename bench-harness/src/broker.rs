@@ -125,7 +125,7 @@ pub fn rows(
     made: &Made,
     answer: Option<&Answer>,
     settings: &Settings,
-    says: &mut dyn FnMut(&str),
+    progress: &mut dyn FnMut(&str),
 ) -> Result<Vec<Row>, BenchError> {
     let kafka = fetch(version, &settings.data)?;
     let (root, _) = data::prepare(&made.data, &settings.data)?;
@@ -145,7 +145,7 @@ pub fn rows(
         let (times, invalid) =
             load(&kafka, &root, dir.path()).map_err(|error| BenchError::Broker(error.to_string()))?;
         for (row, seconds) in rows.iter_mut().zip(times) {
-            says(&format!("  {}: {seconds:.3} s", row.key));
+            progress(&format!("  {}: {seconds:.3} s", row.key));
             let once =
                 Once { seconds, bytes: made.bytes, ids: made.ids, records: made.records, ..Once::default() };
             row.samples.push(Sample { round, invalid: invalid.clone(), once });
@@ -202,7 +202,7 @@ mod tests {
 
     /// Lines as broker 4.4.0 writes them.
     #[test]
-    fn lines_about_loads_are_read() {
+    fn finished_loading_lines_are_parsed_and_grouped_by_load() {
         let log = "\
 [2026-11-30T20:15:02,119] INFO Loading transaction metadata from __transaction_state-1 at epoch 3 (x)
 [2026-11-30T20:15:11,461] INFO [Transaction State Manager 1]: Finished loading 2500125 transaction metadata from \

@@ -218,10 +218,10 @@ fn orders(m: usize, n: usize) -> Vec<f64> {
 fn holm(changes: &mut [Change], p: impl Fn(&mut Change) -> &mut f64) {
     let mut all: Vec<&mut f64> = changes.iter_mut().map(p).collect();
     all.sort_by(|x, y| x.total_cmp(y));
-    let (count, mut least) = (all.len(), 0.0_f64);
+    let (count, mut floor) = (all.len(), 0.0_f64);
     for (rank, value) in all.into_iter().enumerate() {
-        least = least.max(*value * (count - rank) as f64).min(1.0);
-        *value = least;
+        floor = floor.max(*value * (count - rank) as f64).min(1.0);
+        *value = floor;
     }
 }
 
@@ -238,7 +238,7 @@ pub(crate) mod tests {
     use crate::matrix::scenario::Scenario;
     use crate::page_cache::Cache;
 
-    /// Numbers of a normal distribution, near enough: twelve uniform ones added up.
+    /// Approximately normal noise: the sum of twelve uniform values.
     pub(crate) struct Noise(pub(crate) u64);
 
     impl Noise {
@@ -265,8 +265,7 @@ pub(crate) mod tests {
         loaders
     }
 
-    /// A run in which each time is off by 1 %, and each round of a machine that changes by 5 %. `slower` is a factor
-    /// on one of the nine rows.
+    /// A run with 1 % noise per sample and 5 % per round. `slower` is a factor on one of the nine rows.
     pub(crate) fn run(noise: &mut Noise, repeats: u32, slower: f64) -> RunResult {
         let scenario = Scenario::find("load/smoke").expect("shipped");
         let data = scenario.data.clone();
@@ -288,7 +287,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_planted_regression_of_five_percent_is_seen_and_noise_is_not() {
+    fn a_five_percent_regression_is_detected_and_noise_is_not() {
         const TRIES: usize = 200;
         let mut noise = Noise(0x5EED);
         let mut worse = |slower: f64, repeats: u32| {
@@ -297,18 +296,18 @@ pub(crate) mod tests {
             };
             (0..TRIES).filter(is_worse).count()
         };
-        // By the design of the test at most one in twenty; by the least slowdown that counts, hardly any.
+        // The significance level allows 5% false alarms.
         let alarms = worse(1.0, 9) + worse(1.0, 5);
         assert!(alarms <= TRIES / 20, "{alarms} false alarms in {} comparisons of noise", 2 * TRIES);
         let seen = worse(1.05, 9);
         assert!(seen >= TRIES * 99 / 100, "{seen} of {TRIES} regressions of 5 % were seen");
-        // What is faster is not worse.
+        // A speedup is not a regression.
         let alarms = worse(0.95, 9);
         assert!(alarms <= TRIES / 20, "{alarms} false alarms in {TRIES} comparisons with something faster");
     }
 
     #[test]
-    fn the_row_that_was_slowed_down_is_the_one_that_is_named() {
+    fn a_regression_names_only_the_slower_row() {
         let mut noise = Noise(77);
         let verdict = compare(&run(&mut noise, 9, 1.0), &run(&mut noise, 9, 1.05));
         let named: Vec<&str> =
@@ -324,7 +323,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn other_answers_and_other_machines_are_told() {
+    fn a_different_answer_fails_and_a_different_machine_is_noted() {
         let mut noise = Noise(3);
         let (a, mut b) = (run(&mut noise, 5, 1.0), run(&mut noise, 5, 1.0));
         let answer = |sha256: &str| Some(Answer { ids: 1, sha256: sha256.to_owned() });
@@ -334,7 +333,7 @@ pub(crate) mod tests {
         let verdict = compare(&a, &b);
         assert!(!verdict.is_worse());
         assert_eq!(verdict.differences.len(), 2, "{:?}", verdict.differences);
-        // Loaders of one run that do not agree.
+        // Two loaders of one run disagree.
         b.rows[2].answer = answer("01");
         assert!(compare(&a, &b).is_worse());
         b.rows[2].answer = answer("00");
@@ -345,9 +344,9 @@ pub(crate) mod tests {
         assert!(!compare(&a, &b).is_worse(), "another log has another answer");
     }
 
-    /// Against the table of Mann and Whitney: 3 and 4 values, and the sum of all orders is the binomial coefficient.
+    /// The counts also sum to the binomial coefficient.
     #[test]
-    fn orders_are_those_of_the_table() {
+    fn u_statistic_counts_match_the_mann_whitney_table() {
         assert_eq!(orders(3, 4), [1.0, 1.0, 2.0, 3.0, 4.0, 4.0, 5.0, 4.0, 4.0, 3.0, 2.0, 1.0, 1.0]);
         assert_eq!(orders(5, 5).iter().sum::<f64>(), 252.0);
         assert_eq!(orders(10, 10).iter().sum::<f64>(), 184_756.0);

@@ -67,9 +67,9 @@ fn multiply() -> u64 {
 mod tests {
     use super::*;
 
-    /// No test can know how many cores there are at this moment; but four threads never do eight times as much.
+    /// The number of free cores is unknown, so only loose bounds can be checked.
     #[test]
-    fn the_ratio_is_one_that_threads_can_have() {
+    fn the_scaling_probe_returns_a_plausible_ratio() {
         let four = NonZero::new(4).expect("not zero");
         let ratio = ratio(four);
         assert!(ratio > 0.1 && ratio < 8.0, "{ratio}");

@@ -107,8 +107,8 @@ pub fn spec(data: &Data, now_ms: i64) -> Spec {
 /// [`BenchError::Io`], [`BenchError::Generate`], [`BenchError::Content`].
 pub fn prepare(data: &Data, cache: &Path) -> Result<(PathBuf, Made), BenchError> {
     let now_ms = now_ms();
-    let folder = cache.join(folder_name(data)?);
-    let (logs, made_path) = (folder.join("logs"), folder.join("made.json"));
+    let dir = cache.join(dir_name(data)?);
+    let (logs, made_path) = (dir.join("logs"), dir.join("made.json"));
     if let Ok(text) = fs::read(&made_path) {
         let made: Made = serde_json::from_slice(&text)
             .map_err(BenchError::content(made_path.to_string_lossy().into_owned()))?;
@@ -118,10 +118,10 @@ pub fn prepare(data: &Data, cache: &Path) -> Result<(PathBuf, Made), BenchError>
         }
     }
     // Any existing data is stale or incomplete.
-    if folder.exists() {
-        fs::remove_dir_all(&folder).map_err(BenchError::io("remove", &folder))?;
+    if dir.exists() {
+        fs::remove_dir_all(&dir).map_err(BenchError::io("remove", &dir))?;
     }
-    fs::create_dir_all(&folder).map_err(BenchError::io("create", &folder))?;
+    fs::create_dir_all(&dir).map_err(BenchError::io("create", &dir))?;
     let summary = generate(&spec(data, now_ms), &logs, &mut ())?;
     let sum = |count: fn(&redrive_tools::generate::PartitionSummary) -> u64| {
         summary.partitions.iter().map(count).sum::<u64>()
@@ -139,7 +139,7 @@ pub fn prepare(data: &Data, cache: &Path) -> Result<(PathBuf, Made), BenchError>
     Ok((logs, made))
 }
 
-fn folder_name(data: &Data) -> Result<String, BenchError> {
+fn dir_name(data: &Data) -> Result<String, BenchError> {
     let text = serde_json::to_string(data).map_err(BenchError::content("the scenario's data"))?;
     let hash = hex(&Sha256::digest(text));
     Ok(format!("{}-{}", data.writer.0.name(), &hash[..12]))
@@ -211,8 +211,8 @@ mod tests {
     use crate::matrix::scenario::Scenario;
 
     #[test]
-    fn data_are_made_once_for_each_wish() {
-        let cache = tempfile::tempdir().expect("a folder");
+    fn a_dataset_is_generated_once_per_set_of_parameters() {
+        let cache = tempfile::tempdir().expect("a directory");
         let mut data = Scenario::find("load/smoke").expect("shipped").data;
         data.ids = 300;
         let (logs, made) = prepare(&data, cache.path()).expect("made");

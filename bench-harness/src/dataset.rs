@@ -1,4 +1,4 @@
-//! The directory that ships with the repository, in the forms that benchmarks need.
+//! The `txn-state-50` fixture as input for the Criterion benchmarks.
 
 use std::fs;
 use std::io;
@@ -12,13 +12,13 @@ const TOPIC: &str = "__transaction_state";
 const PARTITIONS: usize = 50;
 
 /// Directories of the shipped directory's partitions, by number.
-fn partition_folders() -> Vec<PathBuf> {
+fn partition_dirs() -> Vec<PathBuf> {
     (0..PARTITIONS).map(|number| Path::new(SHIPPED).join(format!("{TOPIC}-{number}"))).collect()
 }
 
-fn segment_files(folder: &Path) -> io::Result<Vec<PathBuf>> {
+fn segment_files(dir: &Path) -> io::Result<Vec<PathBuf>> {
     let mut files: Vec<PathBuf> =
-        fs::read_dir(folder)?.map(|entry| Ok(entry?.path())).collect::<io::Result<_>>()?;
+        fs::read_dir(dir)?.map(|entry| Ok(entry?.path())).collect::<io::Result<_>>()?;
     files.retain(|path| path.extension().is_some_and(|extension| extension == "log"));
     files.sort();
     Ok(files)
@@ -30,8 +30,8 @@ fn segment_files(folder: &Path) -> io::Result<Vec<PathBuf>> {
 /// If a file cannot be read.
 pub fn batches() -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
-    for folder in partition_folders() {
-        for file in segment_files(&folder)? {
+    for dir in partition_dirs() {
+        for file in segment_files(&dir)? {
             bytes.extend(fs::read(file)?);
         }
     }
@@ -48,10 +48,10 @@ pub fn repeated(times: usize) -> io::Result<TempDir> {
     let parent = if memory.is_dir() { memory.to_path_buf() } else { std::env::temp_dir() };
     let root = tempfile::Builder::new().prefix("redrive-bench-").tempdir_in(parent)?;
     for round in 0..times {
-        for (number, folder) in partition_folders().into_iter().enumerate() {
+        for (number, dir) in partition_dirs().into_iter().enumerate() {
             let copy = root.path().join(format!("{TOPIC}-{}", round * PARTITIONS + number));
             fs::create_dir(&copy)?;
-            for file in segment_files(&folder)? {
+            for file in segment_files(&dir)? {
                 if let Some(name) = file.file_name() {
                     fs::copy(&file, copy.join(name))?;
                 }

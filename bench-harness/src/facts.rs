@@ -128,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn this_machine_has_a_processor_memory_and_a_kernel() {
+    fn facts_include_the_cpu_memory_and_kernel() {
         let facts = Facts::here(Path::new("."));
         assert!(facts.processors > 0 && facts.memory_bytes > 1 << 28, "{facts:?}");
         assert!(facts.kernel.starts_with("Linux ") && facts.file_system.contains(" on "), "{facts:?}");

@@ -112,14 +112,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_brought_about_is_seen_and_nothing_else_passes() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let files = [folder.path().join("a"), folder.path().join("b")];
+    fn only_the_actual_page_cache_state_passes_the_check() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let files = [dir.path().join("a"), dir.path().join("b")];
         for file in &files {
             std::fs::write(file, vec![1; 300_000]).expect("written");
         }
         if resident(&files).is_err() {
-            // A machine without fincore: then nothing is ever valid there.
+            // Without fincore, no state can be verified.
             assert!(check(&files, Cache::Warm).is_err() && check(&files, Cache::Cold).is_err());
             return;
         }
@@ -127,12 +127,12 @@ mod tests {
         assert_eq!(check(&files, Cache::Warm), Ok(()));
         assert!(check(&files, Cache::Cold).is_err());
         bring(&files, Cache::Cold).expect("dropped");
-        // A file system in memory keeps its pages, and then it is not cold.
+        // tmpfs cannot evict its pages.
         if check(&files, Cache::Cold).is_ok() {
             assert!(check(&files, Cache::Warm).is_err());
             bring(&files[..1], Cache::Warm).expect("read");
             assert!(check(&files, Cache::Warm).is_err() && check(&files, Cache::Cold).is_err());
         }
-        assert!(check(&[folder.path().join("absent")], Cache::Warm).is_err());
+        assert!(check(&[dir.path().join("absent")], Cache::Warm).is_err());
     }
 }

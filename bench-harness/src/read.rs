@@ -31,7 +31,7 @@ const COPY_BYTES_MAX: usize = 1 << 30;
 const COPY_BYTES_MIN: usize = 64 << 20;
 /// Bytes per direct read.
 const DIRECT_BYTES: usize = 1 << 20;
-/// Alignment that every device here accepts.
+/// Alignment that direct I/O accepts on common disks.
 const DIRECT_ALIGN: usize = 4096;
 /// Queue depths to try for direct I/O. The best is used.
 const DEPTHS: [usize; 3] = [4, 8, 16];
@@ -138,11 +138,11 @@ fn sum_by<S: Simd>(simd: S, bytes: &[u8]) -> u8 {
     )
 }
 
-/// Copies about so many bytes from memory to memory; bytes copied, and the best time.
+/// Runs memcpy on about this many bytes, and returns the exact count and the best time.
 fn copy(bytes: u64, threads: NonZero<usize>) -> (u64, Duration) {
     let bytes = usize::try_from(bytes).unwrap_or(COPY_BYTES_MAX).clamp(COPY_BYTES_MIN, COPY_BYTES_MAX);
     let from = vec![1_u8; bytes];
-    // Not zero: memory that was never written to would be taken from the system inside the first copy.
+    // Not zero: untouched pages would fault during the first copy.
     let mut to = vec![2_u8; bytes];
     let share = bytes.div_ceil(threads.get());
     let best = best_of(|| {
@@ -170,7 +170,7 @@ pub struct ColdRead {
 /// Reads the files with direct I/O in 1 MiB blocks, at queue depths 4, 8 and 16.
 ///
 /// # Errors
-/// [`BenchError::Io`]; file systems that live in memory refuse such reads.
+/// [`BenchError::Io`]; tmpfs may refuse direct I/O.
 pub fn cold(files: &[PathBuf]) -> Result<ColdRead, BenchError> {
     let mut best: Option<ColdRead> = None;
     for depth in DEPTHS {
@@ -200,9 +200,9 @@ fn direct(files: &[PathBuf], depth: usize) -> Result<u64, BenchError> {
     }
     let next = AtomicUsize::new(0);
     let work = || -> Result<u64, BenchError> {
-        let mut room = vec![0_u8; DIRECT_BYTES + DIRECT_ALIGN];
-        let skip = room.as_ptr().align_offset(DIRECT_ALIGN);
-        let buffer = &mut room[skip..skip + DIRECT_BYTES];
+        let mut unaligned = vec![0_u8; DIRECT_BYTES + DIRECT_ALIGN];
+        let skip = unaligned.as_ptr().align_offset(DIRECT_ALIGN);
+        let buffer = &mut unaligned[skip..skip + DIRECT_BYTES];
         let mut bytes = 0;
         while let Some(&(number, start)) = pieces.get(next.fetch_add(1, Ordering::Relaxed)) {
             bytes +=
@@ -234,7 +234,7 @@ pub(crate) fn through_cache(path: &Path) -> io::Result<u64> {
     io::copy(&mut File::open(path)?, &mut Discard(vec![0; BLOCK_BYTES]))
 }
 
-/// Takes bytes by copying them: `io::sink` would let the kernel skip the work.
+/// A sink that copies its input: `io::sink` would let the kernel skip the work.
 struct Discard(Vec<u8>);
 
 impl io::Write for Discard {
@@ -264,7 +264,7 @@ mod tests {
 
     /// A byte that is left out changes the sum with a probability of 255 in 256, and each is left out once.
     #[test]
-    fn every_byte_is_in_the_sum() {
+    fn changing_any_byte_changes_the_sum() {
         for bytes in [0, 1, 63, 64, 65, 127, 128, 255, 256, 257, 511, 513, 1000, 4096, 4099] {
             let mut block = noise(bytes);
             let expected = block.iter().fold(0, |sum, byte| sum ^ byte);
@@ -278,10 +278,10 @@ mod tests {
     }
 
     #[test]
-    fn warm_and_cold_reads_see_whole_files() {
-        let folder = tempfile::tempdir().expect("a folder");
+    fn warm_and_cold_reads_cover_whole_files() {
+        let dir = tempfile::tempdir().expect("a directory");
         let content = noise(BLOCK_BYTES + 12_345);
-        let files = [folder.path().join("a"), folder.path().join("b"), folder.path().join("empty")];
+        let files = [dir.path().join("a"), dir.path().join("b"), dir.path().join("empty")];
         std::fs::write(&files[0], &content).expect("written");
         std::fs::write(&files[1], &content[..5000]).expect("written");
         std::fs::write(&files[2], []).expect("written");

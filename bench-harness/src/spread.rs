@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 
-/// Smallest, median and largest of some numbers.
+/// The minimum, median and maximum of samples.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 pub struct Spread {
     /// The smallest.
@@ -34,7 +34,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_spread_is_of_what_it_is_given() {
+    fn a_spread_has_the_min_median_and_max_of_its_samples() {
         let spread = Spread::of([3.0, 1.0, 2.0, 10.0]).expect("numbers");
         assert_eq!((spread.min, spread.median, spread.max), (1.0, 2.5, 10.0));
         assert_eq!(Spread::of([4.0]).expect("a number").median, 4.0);

@@ -40,17 +40,17 @@ impl Measured {
 /// If a file cannot be read; `InvalidData` if it is not in Criterion's format.
 pub fn read(criterion: &Path) -> io::Result<Vec<Measured>> {
     let mut found = Vec::new();
-    let mut folders = vec![criterion.to_path_buf()];
-    while let Some(folder) = folders.pop() {
-        let sample = folder.join("new/sample.json");
+    let mut dirs = vec![criterion.to_path_buf()];
+    while let Some(dir) = dirs.pop() {
+        let sample = dir.join("new/sample.json");
         if sample.is_file() {
-            found.push(read_one(&folder)?);
+            found.push(read_one(&dir)?);
             continue;
         }
-        for entry in fs::read_dir(&folder)? {
+        for entry in fs::read_dir(&dir)? {
             let entry = entry?;
             if entry.file_type()?.is_dir() {
-                folders.push(entry.path());
+                dirs.push(entry.path());
             }
         }
     }
@@ -62,12 +62,12 @@ fn json(path: &Path) -> io::Result<Value> {
     serde_json::from_slice(&fs::read(path)?).map_err(|e| io::Error::new(io::ErrorKind::InvalidData, e))
 }
 
-fn read_one(folder: &Path) -> io::Result<Measured> {
+fn read_one(dir: &Path) -> io::Result<Measured> {
     let numbers = |value: &Value| -> Vec<f64> {
         value.as_array().into_iter().flatten().filter_map(Value::as_f64).collect()
     };
-    let sample = json(&folder.join("new/sample.json"))?;
-    let about = json(&folder.join("new/benchmark.json"))?;
+    let sample = json(&dir.join("new/sample.json"))?;
+    let about = json(&dir.join("new/benchmark.json"))?;
     let per_iteration = [("Bytes", "bytes"), ("Elements", "elements")]
         .into_iter()
         .find_map(|(key, unit)| Some((about["throughput"][key].as_u64()?, unit)));
@@ -134,7 +134,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tables_say_what_the_samples_say() {
+    fn the_summary_tables_match_the_criterion_samples() {
         let measured = |name: &str, nanoseconds: &[f64]| Measured {
             name: name.into(),
             nanoseconds: nanoseconds.into(),

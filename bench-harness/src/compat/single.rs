@@ -130,15 +130,14 @@ pub mod store {
                 "", "ns each", "(min … max)", "relative speed (min … max)"
             );
             for row in &self.rows {
-                let [least, median, most] = spread(row.nanos.iter().copied());
-                let _ =
-                    write!(text, "{:44} {median:>12.1} {:>24}", row.name, format!("{least:.1} … {most:.1}"));
+                let [min, median, max] = spread(row.nanos.iter().copied());
+                let _ = write!(text, "{:44} {median:>12.1} {:>24}", row.name, format!("{min:.1} … {max:.1}"));
                 if row.limit.is_empty() {
                     text.push('\n');
                     continue;
                 }
-                let [least, median, most] = row.ratios();
-                let _ = writeln!(text, "   {median:>6.2} ({least:.2} … {most:.2}) of {}", row.limit);
+                let [min, median, max] = row.ratios();
+                let _ = writeln!(text, "   {median:>6.2} ({min:.2} … {max:.2}) of {}", row.limit);
             }
             text
         }
@@ -180,24 +179,18 @@ pub mod durable {
         let mut text =
             format!("{:56} {:>10} {:>22}   {}\n", "", "µs each", "(min … max)", "ratio (min … max)");
         for row in &result.rows {
-            let [least, median, most] = spread(row.nanos.iter().map(|nanos| nanos / 1e3));
-            let range = format!("{least:.1} … {most:.1}");
+            let [min, median, max] = spread(row.nanos.iter().map(|nanos| nanos / 1e3));
+            let range = format!("{min:.1} … {max:.1}");
             let _ = write!(text, "{:56} {median:>10.1} {range:>22}", row.name);
-            let (limit, [least, median, most]) = (&row.limit, row.ratios());
+            let (limit, [min, median, max]) = (&row.limit, row.ratios());
             let _ = match median {
                 _ if limit.is_empty() => writeln!(text),
                 median if median > 1.0 => {
                     let digits = usize::from(median < 10.0);
-                    writeln!(text, "   {limit} / {median:.digits$} ({least:.digits$} … {most:.digits$})")
+                    writeln!(text, "   {limit} / {median:.digits$} ({min:.digits$} … {max:.digits$})")
                 }
                 _ => {
-                    writeln!(
-                        text,
-                        "   {:.1} × {limit} ({:.1} … {:.1})",
-                        1.0 / median,
-                        1.0 / most,
-                        1.0 / least
-                    )
+                    writeln!(text, "   {:.1} × {limit} ({:.1} … {:.1})", 1.0 / median, 1.0 / max, 1.0 / min)
                 }
             };
         }

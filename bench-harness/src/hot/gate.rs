@@ -117,7 +117,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_small_changes_pass() {
+    fn an_instruction_count_passes_only_within_the_tolerance() {
         assert_eq!([-0.02, 0.0, 0.02, 0.04, f64::NAN].map(verdict), [OK, OK, OK, SLOWER, SLOWER]);
         assert!(verdict(-0.04).starts_with("FASTER"));
     }

@@ -168,7 +168,7 @@ impl Row {
         Spread::of(self.valid().map(|sample| sample.once.seconds))
     }
 
-    /// How much longer `other` took than this, round by round.
+    /// Returns the time of `other` divided by this row's, for each round.
     pub fn times_faster_than(&self, other: &Self) -> Vec<f64> {
         let same_round = |sample: &Sample| other.valid().find(|other| other.round == sample.round);
         self.valid()
@@ -198,7 +198,7 @@ impl RunResult {
         self.rows.iter().find(|row| matches!(row.key.loader, Loader::Broker { memory: Memory::Fresh, .. }))
     }
 
-    /// The different answers that loaders gave; one where they agree.
+    /// Returns the distinct answers of the loaders.
     pub fn answers(&self) -> Vec<&Answer> {
         let mut different = Vec::new();
         for answer in self.rows.iter().filter_map(|row| row.answer.as_ref()) {
@@ -236,8 +236,8 @@ impl RunResult {
     ///
     /// # Errors
     /// [`BenchError::Io`], [`BenchError::Content`].
-    pub fn write(&self, folder: &Path) -> Result<(), BenchError> {
-        let path = folder.join(NAME);
+    pub fn write(&self, dir: &Path) -> Result<(), BenchError> {
+        let path = dir.join(NAME);
         let mut text = serde_json::to_vec_pretty(self).map_err(BenchError::content(NAME))?;
         text.push(b'\n');
         fs::write(&path, text).map_err(BenchError::io("write", &path))
@@ -249,7 +249,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ratios_are_of_the_same_round_and_of_valid_repeats() {
+    fn ratios_pair_valid_samples_of_the_same_round() {
         let row = |seconds: &[(u32, f64, bool)]| Row {
             key: RowKey { loader: Loader::Naive, cache: Cache::Warm, threads: NonZero::<usize>::MIN },
             samples: seconds

@@ -36,16 +36,16 @@ struct Step {
     rows: Vec<usize>,
 }
 
-/// Generates the data if needed and runs the scenario. `says` receives progress lines.
+/// Generates the data if needed and runs the scenario. `progress` receives progress lines.
 ///
 /// # Errors
 /// A failed load ends the run. A sample taken under the wrong conditions is kept and marked invalid.
 pub fn run(
     scenario: Scenario,
     settings: &Settings,
-    says: &mut dyn FnMut(&str),
+    progress: &mut dyn FnMut(&str),
 ) -> Result<RunResult, BenchError> {
-    run_on(scenario, settings, CpuPath::Auto, says)
+    run_on(scenario, settings, CpuPath::Auto, progress)
 }
 
 /// Like [`run`], on a chosen CPU path.
@@ -56,10 +56,10 @@ pub fn run_on(
     scenario: Scenario,
     settings: &Settings,
     cpu: CpuPath,
-    says: &mut dyn FnMut(&str),
+    progress: &mut dyn FnMut(&str),
 ) -> Result<RunResult, BenchError> {
     fs::create_dir_all(&settings.data).map_err(BenchError::io("create", &settings.data))?;
-    says("preparing the log directory");
+    progress("preparing the log directory");
     let (root, made) = data::prepare(&scenario.data, &settings.data)?;
     let totals = [made.bytes, made.ids, made.records];
     let mut result = RunResult {
@@ -77,7 +77,7 @@ pub fn run_on(
     for round in 0..rounds {
         for &threads in &threads {
             let ratio = cores::ratio(threads);
-            says(&format!(
+            progress(&format!(
                 "round {} of {rounds}: {threads} threads do {ratio:.2} × the work of one",
                 round + 1
             ));
@@ -93,14 +93,14 @@ pub fn run_on(
                 invalid.push("not an optimised build".to_owned());
             }
             let invalid = (!invalid.is_empty()).then(|| invalid.join("; "));
-            record(&mut result, step, round, (measured, invalid), says);
+            record(&mut result, step, round, (measured, invalid), progress);
         }
     }
     for against in result.scenario.measure.against.clone() {
         if let Against::Broker(version) = against {
-            says(&format!("starting a broker {version} on the same log"));
+            progress(&format!("starting a broker {version} on the same log"));
             let answer = result.answers().first().copied();
-            let rows = broker::rows(&version, &result.data, answer, settings, says)?;
+            let rows = broker::rows(&version, &result.data, answer, settings, progress)?;
             result.rows.extend(rows);
         }
     }
@@ -159,12 +159,12 @@ fn record(
     step: &Step,
     round: u32,
     (measured, invalid): (Measured, Option<String>),
-    says: &mut dyn FnMut(&str),
+    progress: &mut dyn FnMut(&str),
 ) {
     for (&row, once) in step.rows.iter().zip(measured.times) {
         let row = &mut result.rows[row];
         let mark = invalid.as_ref().map(|reason| format!(" (invalid: {reason})")).unwrap_or_default();
-        says(&format!("  {}: {:.3} s{mark}", row.key, once.seconds));
+        progress(&format!("  {}: {:.3} s{mark}", row.key, once.seconds));
         row.samples.push(Sample { round, invalid: invalid.clone(), once });
         if let Some(answer) = &measured.answer {
             row.answer = Some(answer.clone());

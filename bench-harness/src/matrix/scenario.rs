@@ -165,9 +165,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_file_of_the_folder_is_shipped_under_its_name() {
-        let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("scenarios/load");
-        let names = fs::read_dir(folder).expect("the folder").map(|entry| {
+    fn every_scenario_file_is_compiled_in_under_its_name() {
+        let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("scenarios/load");
+        let names = fs::read_dir(dir).expect("the directory").map(|entry| {
             let path = entry.expect("an entry").path();
             format!("load/{}", path.file_stem().expect("a name").to_string_lossy())
         });
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn a_word_that_means_nothing_is_refused() {
+    fn an_unknown_key_or_value_is_refused() {
         let text = include_str!("../../scenarios/load/smoke.toml");
         assert!(Scenario::parse("x", text).is_ok());
         for (old, new) in [("update-heavy", "heavy"), ("repeats = 2", "repeats = 0"), ("ids", "idz")] {
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn a_scenario_survives_json() {
+    fn a_scenario_round_trips_through_json() {
         let mut scenario = Scenario::find("load/smoke").expect("shipped");
         scenario.measure.against.push(Against::Broker("4.4.0".to_owned()));
         let json = serde_json::to_string(&scenario).expect("JSON");

@@ -74,7 +74,7 @@ fn line(result: &RunResult, row: &Row, broker: Option<&Row>) -> String {
     line
 }
 
-/// Three digits; fewer of what is tiny.
+/// Formats a number with three significant digits and at most four decimals.
 fn figure(number: f64) -> String {
     match number {
         100.0.. => format!("{number:.0}"),
@@ -85,7 +85,7 @@ fn figure(number: f64) -> String {
     }
 }
 
-/// Of the index where it is known, else of the whole process.
+/// Formats the memory of the index if it is known, and otherwise of the process.
 fn bytes_per_id(row: &Row) -> String {
     let Some(once) = row.valid().next().map(|sample| &sample.once).filter(|once| once.ids > 0) else {
         return "—".to_owned();
@@ -157,7 +157,7 @@ fn read_note(result: &RunResult) -> Option<String> {
     (!texts.is_empty()).then(|| format!("read bandwidth: {}", texts.join("; ")))
 }
 
-/// Reports the device's read bandwidth.
+/// Reports the disk's read bandwidth.
 fn cold_note(result: &RunResult) -> Option<String> {
     let is_read = |row: &&Row| row.key.loader == Loader::Read && row.key.cache == Cache::Cold;
     let row = result.rows.iter().find(is_read)?;
@@ -240,7 +240,7 @@ mod tests {
     use crate::compare::tests::{Noise, run};
 
     #[test]
-    fn percentiles_are_those_of_the_repeats() {
+    fn percentiles_are_computed_over_the_repeats() {
         let mut result = run(&mut Noise(5), 5, 1.0);
         for (sample, seconds) in result.rows[1].samples.iter_mut().zip([3.0, 1.0, 2.0, 5.0, 4.0]) {
             sample.once.seconds = seconds;
@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn the_table_says_what_the_rows_say() {
+    fn the_table_shows_the_figures_of_each_row() {
         let mut result = run(&mut Noise(5), 3, 1.0);
         for (row, seconds) in result.rows.iter_mut().zip([0.25, 20.0, 0.5]) {
             for sample in &mut row.samples {

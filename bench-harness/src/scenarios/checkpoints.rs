@@ -93,10 +93,13 @@ fn measure(b: &mut Bench, case: &str, root: &Path, checkpoints: &str) -> Outcome
 /// The measured process.
 fn load(arguments: &[String]) -> Outcome {
     let [root, mode] = arguments else { return Err("expected a log directory, and auto or off".into()) };
-    let place = if mode == "auto" { Checkpoints::Auto } else { Checkpoints::Off };
+    let location = if mode == "auto" { Checkpoints::Auto } else { Checkpoints::Off };
     let (result, seconds) = timed(|| -> Outcome<_> {
-        let loaded =
-            redrive::replay(root)?.checkpoints(place).counts_states(false).counts_live_bytes(false).run()?;
+        let loaded = redrive::replay(root)?
+            .checkpoints(location)
+            .counts_states(false)
+            .counts_live_bytes(false)
+            .run()?;
         let pending =
             loaded.pending_completion().map(|entry| Ok(entry?.offset().0)).collect::<Outcome<Vec<_>>>()?;
         Ok((loaded, pending))

@@ -69,7 +69,7 @@ pub(crate) fn measure(b: &mut Bench, parent: &Path, bytes: u64, is_disk: bool) -
                 .required(required)
                 .goal(goal);
         }
-        let rates = load_beside_cleaning(tempfile::tempdir_in(parent)?.path(), bytes)
+        let rates = load_during_compaction(tempfile::tempdir_in(parent)?.path(), bytes)
             .map(|seconds| bytes as f64 / seconds);
         b.pair(["replay during compaction", "replay alone"], Unit::BytesPerSecond, rates);
     }
@@ -182,7 +182,7 @@ fn clean_known(dir: &Path) -> (f64, f64) {
     let live = loaded.partitions[0].live_positions().expect("a map that knows them");
     let report = cleaner
         .clean_known(&log, end, &live, NOW_MS, &|_| ControlFlow::Continue(()), &mut |_| {})
-        .expect("a cleaning");
+        .expect("a compaction pass");
     (started.elapsed().as_secs_f64(), bytes_before(&report, VERSIONS))
 }
 
@@ -192,7 +192,7 @@ fn bytes_before(report: &CleaningReport, versions: usize) -> f64 {
 }
 
 /// Returns the seconds of a replay while other logs are compacted, and alone.
-fn load_beside_cleaning(dir: &Path, bytes: u64) -> [f64; 2] {
+fn load_during_compaction(dir: &Path, bytes: u64) -> [f64; 2] {
     write(dir, STATE_LOG, bytes, 1);
     let replay = redrive::replay(dir).expect("a log directory").threads(ONE_THREAD);
     let load = || {

@@ -165,7 +165,7 @@ fn durable_commits(dir: &Path, rounds: u32) -> [f64; 2] {
         TransactionCoordinatorConfig { partition_count: one, ..TransactionCoordinatorConfig::default() };
     let coordinator = TransactionCoordinator::new(config, services);
     coordinator
-        .become_leader(Election::new(Arc::clone(&state), 0, one).expect("a root"))
+        .become_leader(Election::new(Arc::clone(&state), 0, one).expect("a log directory"))
         .expect("an election");
     coordinator.load_next();
     let shard = coordinator.shard("", Some(b"x")).expect("it is served");
@@ -229,10 +229,10 @@ fn windows(dir: &Path, ids: u64) -> [f64; 2] {
     assert!(loaded.maps().map(|map| map.len() as u64).sum::<u64>() >= ids * 9 / 10);
     drop(loaded);
     let root = root(dir);
-    let services = Services::new(Arc::new(LocalMarkers::new(0, Arc::new(SystemClock), nobody)), counter());
+    let services = Services::new(Arc::new(LocalMarkers::new(0, Arc::new(SystemClock), no_leader)), counter());
     let coordinator = TransactionCoordinator::new(TransactionCoordinatorConfig::default(), services);
     for log in root.logs() {
-        let mut election = Election::new(log, 0, PARTITIONS).expect("a root");
+        let mut election = Election::new(log, 0, PARTITIONS).expect("a log directory");
         // Partitions side by side instead.
         election.replay = election.replay.threads(NonZero::<usize>::MIN);
         coordinator.become_leader(election).expect("an election");
@@ -249,7 +249,7 @@ fn windows(dir: &Path, ids: u64) -> [f64; 2] {
     [own, limit].map(|time| time.as_secs_f64() / ids as f64)
 }
 
-pub(super) fn nobody(_: &TopicPartition) -> Result<LedLog, MarkerError> {
+pub(super) fn no_leader(_: &TopicPartition) -> Result<LedLog, MarkerError> {
     Err(MarkerError::NotLeaderOrFollower)
 }
 

@@ -1,7 +1,7 @@
 //! Durable appends, compared with sync latency: one extending `pwrite` of the same bytes and its `fdatasync`.
 //!
 //! Group commit lets many appends share a sync, and different files sync in parallel. Each row is compared with the
-//! sync latency of the same round, because device speed drifts.
+//! sync latency of the same round, because disk speed drifts.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -41,8 +41,8 @@ const SYNC_THREADS: NonZero<usize> = NonZero::new(8).unwrap();
 
 pub(crate) const SYNC: [&str; 2] = ["pwrite and fdatasync, p50", "pwrite and fdatasync, p99"];
 const COALESCED: &str = "4 threads, 1,000 outstanding, coalesced";
-/// The cost of the device alone, if every sync covers all outstanding appends.
-const DEVICE: &str = "1,000 records in one pwrite and fdatasync";
+/// The cost of the disk alone, if every sync covers all outstanding appends.
+const DISK_ONLY: &str = "1,000 records in one pwrite and fdatasync";
 /// The other cases, in the order of `bench durable`.
 pub(crate) const CASES: [&str; 11] = [
     SYNC[1],
@@ -68,7 +68,7 @@ pub(crate) fn measure(b: &mut Bench, time: Duration) -> Outcome {
     }
     let [_, outstanding, blocking, each, at_once, in_turn, _, _, p99, _, ideal_p99] = CASES;
     b.speedup(COALESCED, SYNC[0]).required(200.0).goal(500.0);
-    b.speedup(DEVICE, SYNC[0]);
+    b.speedup(DISK_ONLY, SYNC[0]);
     b.speedup(outstanding, SYNC[0]);
     b.speedup(blocking, SYNC[0]);
     b.speedup(each, SYNC[0]);
@@ -95,9 +95,9 @@ fn round(b: &mut Bench, dir: &Path, time: Duration) -> Outcome {
     let log = open("coalesced-0", group);
     log.set_write_coalescing(true);
     b.record(COALESCED, Unit::Seconds, closed_loop(&log, THREADS, OUTSTANDING / THREADS, time));
-    let device = syncs_of(OUTSTANDING, dir, 1, time)?;
-    let records = (device.len() * OUTSTANDING) as f64;
-    b.record(DEVICE, Unit::Seconds, device.iter().sum::<Duration>().as_secs_f64() / records);
+    let syncs = syncs_of(OUTSTANDING, dir, 1, time)?;
+    let records = (syncs.len() * OUTSTANDING) as f64;
+    b.record(DISK_ONLY, Unit::Seconds, syncs.iter().sum::<Duration>().as_secs_f64() / records);
     let log = open("group-0", group);
     let outstanding = closed_loop(&log, THREADS, OUTSTANDING / THREADS, time);
     baseline()?;
@@ -203,7 +203,7 @@ fn closed_loop(log: &Log, threads: usize, tickets_each: usize, time: Duration) -
 
 /// Measures append latency at a fixed arrival rate, from each scheduled start, to avoid coordinated omission.
 fn open_loop(log: &Log, interval: Duration, time: Duration) -> Vec<Duration> {
-    let (tell, told) = mpsc::channel();
+    let (sender, latencies) = mpsc::channel();
     let started = Instant::now();
     let mut due = started;
     while due <= started + time {
@@ -211,15 +211,15 @@ fn open_loop(log: &Log, interval: Duration, time: Duration) -> Vec<Duration> {
             // Sleeping is too coarse, and spinning would starve the sync thread.
             thread::yield_now();
         }
-        let tell = tell.clone();
+        let sender = sender.clone();
         append(log).on_done(move |done| {
             done.expect("durable");
-            let _ = tell.send(due.elapsed());
+            let _ = sender.send(due.elapsed());
         });
         due += interval;
     }
-    drop(tell);
-    told.iter().collect()
+    drop(sender);
+    latencies.iter().collect()
 }
 
 #[cfg(test)]

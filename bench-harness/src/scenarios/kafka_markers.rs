@@ -185,7 +185,7 @@ mod tests {
 
     #[test]
     fn markers_are_counted_and_timed() {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("a directory");
         assert!(own(dir.path(), 1000).iter().all(|nanos| *nanos > 0.0));
         assert_eq!(parse("400 1000\n"), Some((400.0, 1000.0)));
         for answer in ["", "400", "0 1000\n", "x 1\n"] {

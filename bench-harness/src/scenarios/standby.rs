@@ -15,7 +15,7 @@ use redrive::replay::Checkpoints;
 use redrive::transaction_log::encode_key;
 
 use super::compaction::completed_value;
-use super::coordinator::{counter, nobody};
+use super::coordinator::{counter, no_leader};
 use crate::logs::{self, NOW_MS};
 use crate::suite::{Bench, Benchmark, Cache, Outcome, Unit, count};
 
@@ -55,7 +55,7 @@ fn follower(
     config: &StandbyConfig,
     observer: Arc<dyn CoordinatorObserver>,
 ) -> Outcome<TransactionCoordinator> {
-    let markers = Arc::new(LocalMarkers::new(0, Arc::new(SystemClock), nobody));
+    let markers = Arc::new(LocalMarkers::new(0, Arc::new(SystemClock), no_leader));
     let services = Services { observer, ..Services::new(markers, counter()) };
     let coordinator = TransactionCoordinator::new(TransactionCoordinatorConfig::default(), services);
     logs.iter().try_for_each(|log| coordinator.follow(Arc::clone(log), config))?;
@@ -146,8 +146,9 @@ fn append_latency(b: &mut Bench) -> Outcome {
             Ok(appended + started.elapsed())
         };
         for _ in b.rounds() {
-            let (place, mut config) = (b.temp_dir()?, StandbyConfig::default());
-            (config.checkpoints, config.checkpoint_bytes_min) = (Checkpoints::In(place.path().into()), 0);
+            let (checkpoint_dir, mut config) = (b.temp_dir()?, StandbyConfig::default());
+            (config.checkpoints, config.checkpoint_bytes_min) =
+                (Checkpoints::In(checkpoint_dir.path().into()), 0);
             let coordinator = follower(&logs, &config, Arc::new(()))?;
             log.sync()?;
             let during = thread::scope(|scope| -> Outcome<_> {

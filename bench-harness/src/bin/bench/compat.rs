@@ -104,7 +104,7 @@ pub(crate) struct LogArguments {
     /// Rounds
     #[arg(long, default_value = "5")]
     repeats: NonZero<u32>,
-    /// Directory for temporary logs, on the device to measure; needs at least 2 GiB free, or twice --gib
+    /// Directory for temporary logs, on the disk to measure; needs at least 2 GiB free, or twice --gib
     #[arg(long, visible_alias = "dir", value_name = "DIR", default_value = ".")]
     data: PathBuf,
 }

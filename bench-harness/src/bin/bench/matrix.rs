@@ -97,6 +97,6 @@ pub(crate) fn run(arguments: RunArguments) -> Result<ExitCode, BenchError> {
             fs::write(&path, text).map_err(BenchError::io("write", &path))?;
         }
     }
-    // A run whose loaders find different things, or the wrong one, has measured nothing.
+    // A wrong answer invalidates the measurements.
     Ok(if result.is_right() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
