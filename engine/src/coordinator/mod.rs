@@ -11,14 +11,7 @@
 //! | standby | [`StandbyConfig`] | keeps indexes and checkpoints current, so that elections read only a tail |
 //! | markers | [`MarkerSender`] | sends transaction markers to partition leaders; the coordinator retries failures |
 //!
-//! # Differences from Kafka 4.4
-//!
-//! | Situation | Kafka | redrive | Reason |
-//! |---|---|---|---|
-//! | The coordinator aborts a transaction | fences the producer, then aborts | does both atomically | a request could arrive between the steps |
-//! | A version 2 client commits after that abort | INVALID_TXN_STATE | PRODUCER_FENCED | the outcome is known (KAFKA-20785) |
-//! | The client aborts after being fenced with epoch 32767 | returns that epoch | PRODUCER_FENCED | no epoch would be left to fence it with |
-//! | The cluster is downgraded to level 0 while a version 2 transaction awaits markers | cannot write CompleteCommit | omits the client's version | it is no longer read |
+//! `docs/differences-from-kafka.md` lists the differences from Kafka 4.4.
 //!
 //! # Run a coordinator
 //!
