@@ -49,7 +49,7 @@ impl Gate {
         let confirmed_ms = partitions.chain(brokers).min().unwrap_or(0);
         if Duration::from_millis(confirmed_ms.saturating_sub(since_ms)) <= self.stable_for {
             self.obstacle = Some(format!(
-                "the cluster has not been stable for {} (--stable-for)",
+                "the state is reached, but has not lasted {} yet (--stable-for)",
                 duration(self.stable_for)
             ));
             return None;
