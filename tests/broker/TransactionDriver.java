@@ -9,6 +9,7 @@ import java.util.Comparator;
 import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
+import java.util.Optional;
 import java.util.Set;
 import java.util.TreeMap;
 import java.util.concurrent.CountDownLatch;
@@ -29,6 +30,10 @@ import org.apache.kafka.clients.consumer.OffsetAndMetadata;
 import org.apache.kafka.clients.producer.KafkaProducer;
 import org.apache.kafka.clients.producer.ProducerRecord;
 import org.apache.kafka.common.TopicPartition;
+import org.apache.kafka.common.replica.ClientMetadata;
+import org.apache.kafka.common.replica.PartitionView;
+import org.apache.kafka.common.replica.RackAwareReplicaSelector;
+import org.apache.kafka.common.replica.ReplicaView;
 import org.apache.kafka.common.serialization.StringDeserializer;
 import org.apache.kafka.common.serialization.StringSerializer;
 import org.apache.kafka.common.utils.Utils;
@@ -382,5 +387,15 @@ public final class TransactionDriver {
         return text.chars()
             .mapToObj(c -> c < ' ' || c > '~' || c == '"' || c == '\\' ? String.format("\\u%04x", c) : "" + (char) c)
             .collect(joining("", "\"", "\""));
+    }
+
+    /** A replica.selector.class that locates every client in rack-1. Kafka's own redirects only clients with a rack. */
+    public static final class RackSelector extends RackAwareReplicaSelector {
+        @Override
+        public Optional<ReplicaView> select(TopicPartition partition, ClientMetadata client, PartitionView view) {
+            var located = new ClientMetadata.DefaultClientMetadata(
+                "rack-1", client.clientId(), client.clientAddress(), client.principal(), client.listenerName());
+            return super.select(partition, located, view);
+        }
     }
 }

@@ -8,6 +8,7 @@
 # PORT and PORT+1 should be below the ephemeral range (32768): a client that polls for a broker on an ephemeral
 # port can be given that very port for its own end and then talk to itself.
 # FORMAT_FLAGS is handed to the storage tool, e.g. "--feature transaction.version=0" for values of version 0.
+# BROKER_CLASSES is a directory with plugins.
 set -euo pipefail
 jars=$1 dir=$2 port=$3
 shift 3
@@ -44,7 +45,7 @@ LOGGING
 
 # Short lives: the first compiler and the smallest collector start fastest.
 java=(java "-Xmx${BROKER_HEAP:-512m}" -XX:TieredStopAtLevel=1 -XX:+UseSerialGC
-  -cp "$jars/*" "-Dlog4j2.configurationFile=$dir/log4j2.properties")
+  -cp "$jars/*${BROKER_CLASSES:+:$BROKER_CLASSES}" "-Dlog4j2.configurationFile=$dir/log4j2.properties")
 # Started by root, the broker runs as the owner of DIR, who may have no access to JARS.
 if [ "$EUID" = 0 ] && [ ! -O "$dir" ]; then
   [ -e "$dir/jars" ] || cp -rL "$jars" "$dir/jars"

@@ -46,6 +46,7 @@ pub struct Kafka {
     class_archive: PathBuf,
     jvm: Jvm,
     format_flags: String,
+    plugins: PathBuf,
 }
 
 impl Kafka {
@@ -62,7 +63,13 @@ impl Kafka {
         output(Command::new("bash").arg(source("fetch-jars.sh")).arg(&jars).env("KAFKA_VERSION", version))
             .map_err(|error| io::Error::other(format!("cannot fetch Kafka {version} with Maven: {error}")))?;
         let class_archive = cache.join(format!("broker-classes-{version}.jsa"));
-        Ok(Self { jars, class_archive, jvm: Jvm::Quick, format_flags: String::new() })
+        Ok(Self {
+            jars,
+            class_archive,
+            jvm: Jvm::Quick,
+            format_flags: String::new(),
+            plugins: PathBuf::new(),
+        })
     }
 
     /// [Fetches](Self::fetch) [`VERSION`] into cargo's target directory.
@@ -98,6 +105,12 @@ impl Kafka {
     #[must_use]
     pub fn with_format_flags(self, flags: &str) -> Self {
         Self { format_flags: flags.to_owned(), ..self }
+    }
+
+    /// Adds a directory of classes to the class path of brokers.
+    #[must_use]
+    pub fn with_plugins(self, dir: &Path) -> Self {
+        Self { plugins: dir.to_owned(), ..self }
     }
 
     /// The directory of the jars.
@@ -168,7 +181,9 @@ impl Kafka {
                 bash.env("_JAVA_OPTIONS", PRODUCTION_FLAGS).env("BROKER_HEAP", format!("{heap_mib}m"))
             }
         };
-        bash.env("FORMAT_FLAGS", &self.format_flags).stdin(Stdio::null());
+        bash.env("FORMAT_FLAGS", &self.format_flags)
+            .env("BROKER_CLASSES", &self.plugins)
+            .stdin(Stdio::null());
         bash
     }
 

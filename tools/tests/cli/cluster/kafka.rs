@@ -1,5 +1,7 @@
 //! Three real brokers. The scenarios share one cluster, because startup dominates their cost.
 
+mod restart;
+
 use std::collections::BTreeSet;
 use std::fs;
 use std::io::Write;
