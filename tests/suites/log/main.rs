@@ -1,32 +1,32 @@
-//! The storage layers: files, segments, batch validation, producer state, partition logs and log directories.
+//! Partition logs. This test binary also links the suites of the other storage layers.
 
 #![deny(unsafe_code)]
 
-mod cases;
-mod coalescing;
-mod committed;
-mod concurrent;
-mod damage;
-mod descriptors;
-mod disk_space;
-mod end_transactions;
-mod faults;
-mod file_cache;
-mod hazards;
-mod held;
-mod hooked;
-mod marker_cases;
-mod markers;
-mod producer;
-mod random;
-mod recovery;
-mod repair;
-mod resume;
-mod retention;
-mod roots;
+#[path = "../io/mod.rs"]
+mod io;
+#[path = "../log_dir/mod.rs"]
+mod log_dir;
+#[path = "../producer_state/mod.rs"]
+mod producer_state;
+#[path = "../segment/mod.rs"]
 mod segment;
-mod stopped;
-mod storage;
+
+mod concurrent_readers;
+mod descriptor_limit;
+mod disk_space;
+mod index_repair;
+mod io_errors;
+mod kafka_recovery;
+mod marker_batches;
+mod marker_fencing;
+mod random;
+mod read;
+mod read_committed;
+mod recovery;
+mod recovery_checkpoint;
+mod retention;
+mod support;
+mod torn_tail;
 mod truncation;
 mod validate;
-mod vectors;
+mod write_coalescing;

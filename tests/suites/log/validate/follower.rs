@@ -1,7 +1,7 @@
 //! What a follower accepts, row by row, and the cache of leader epochs. Inputs and right results are data, in
 //! `fixtures/cases/validate.json`; bytes come from the independent writer.
 
-use super::appends::*;
+use super::support::*;
 use redrive::log::epochs::{EpochEndOffset, LeaderEpochFileCache, NegativeEpoch};
 use redrive::log::validate::AppendRejection;
 use redrive::log::{LeaderEpochCheckpoint, LogConfig};

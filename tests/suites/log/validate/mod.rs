@@ -1,7 +1,7 @@
-//! What is asked of batches before they are appended.
+//! Validation of batches before an append.
 
-mod appends;
-mod cases;
 mod follower;
+mod kafka_batches;
+mod leader;
 mod random;
-mod vectors;
+mod support;

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use super::logs::{
+use super::support::{
     By, COMMITTED, Restart, UNCOMMITTED, all_batches, append, bounds, check, consumed, fetch, index,
     index_file, index_files, offsets, replicate, replicated, restart, row,
 };

@@ -13,7 +13,7 @@ use redrive::sync::Durability;
 use redrive::testing::CrashStorage;
 use redrive::types::{Offset, ProducerId, TopicPartition};
 
-use crate::hooked::hooked;
+use crate::io::hooked;
 
 const PLENTY: usize = usize::MAX;
 

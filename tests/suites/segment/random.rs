@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
-use super::bytes::{FOLDER, INDEXES, append, create, frame, memory, no_producers, open, path};
+use super::in_memory::{FOLDER, INDEXES, append, create, frame, memory, no_producers, open, path};
 use redrive::Error;
 use redrive::batch::Limits;
 use redrive::io::{

@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use super::place::{
+use super::support::{
     Fixture, append, batch_of, facts, find_time, first, interval, no_producers, offset_entries, places,
     range, read, row, time_entries, timed,
 };

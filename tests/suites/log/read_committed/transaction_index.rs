@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use super::logs::{
+use super::support::{
     self, By, COMMITTED, Restart, UNCOMMITTED, append, check, consumed, fetch, forget_counts, index,
     index_file, offsets, replicate, replicated, restart, row,
 };
@@ -324,15 +324,15 @@ fn c03_h03_several_transactions_of_a_producer_in_a_call() {
     append(&log, row["log"].as_str().expect("a log"), By::Follower, |_| {});
     log.close().expect("closed");
     drop(log);
-    place.put(format!("{:020}.txnindex", 0), &index_file(&lists(&logs::row("c03_h03_of_kafka")["index"])));
+    place.put(format!("{:020}.txnindex", 0), &index_file(&lists(&support::row("c03_h03_of_kafka")["index"])));
     let log = place.open(&every_batch());
     replicate(&log);
     let read = &row["reads"][0];
-    let batches = logs::all_batches(row["log"].as_str().expect("a log"));
+    let batches = support::all_batches(row["log"].as_str().expect("a log"));
     let bytes_max =
         batches.iter().take(number(&read["batches"]) as usize).map(|batch| batch.encode().len() as u32);
     let fetch = fetch(&log, number(&read["from"]), bytes_max.sum(), COMMITTED);
-    assert_eq!((logs::given(&fetch).0, logs::aborted(&fetch)), (vec![], lists(&read["aborted"])));
+    assert_eq!((support::given(&fetch).0, support::aborted(&fetch)), (vec![], lists(&read["aborted"])));
     assert_eq!(log.check_transaction_indexes(Offset(0)).expect("a look"), [Offset(0)]);
     assert_eq!(index(&log), lists(&row["index"]));
 }
@@ -446,7 +446,7 @@ fn a_transaction_that_was_cleaned_away_is_not_open() {
         place.remove(format!("{:020}.txnindex", 1));
         forget_counts(&place);
         place.put(harness::log_name(0), b"");
-        place.put(harness::log_name(1), &logs::all_batches("n 1")[0].encode());
+        place.put(harness::log_name(1), &support::all_batches("n 1")[0].encode());
         for base in [0, 1] {
             place.put(harness::index_name(base), b"");
         }
@@ -503,7 +503,7 @@ fn transaction_indexes_of_real_brokers_are_right() {
 #[test]
 fn a_wrong_offset_index_hides_no_aborted_transaction() {
     let text = "n 0-9, p1 10-19, n 20-39, A(p1)@40 | n 41";
-    let batches = logs::all_batches(text);
+    let batches = support::all_batches(text);
     let sizes: Vec<u32> = batches.iter().map(|batch| batch.encode().len() as u32).collect();
     // The first entry is for the third batch.
     let config = LogConfig { index_interval_bytes: sizes[0], ..every_batch() };
@@ -519,7 +519,7 @@ fn a_wrong_offset_index_hides_no_aborted_transaction() {
             place.edit(&name, |bytes| bytes[..4].copy_from_slice(&wrong.to_be_bytes()));
             let log = place.open(&config);
             replicate(&log);
-            let (found, next) = logs::given(&fetch(&log, 0, sizes[0] + sizes[1], COMMITTED));
+            let (found, next) = support::given(&fetch(&log, 0, sizes[0] + sizes[1], COMMITTED));
             assert_eq!((found, next), ((0..10).collect(), 20), "an entry says {wrong}");
         }
     }

@@ -11,7 +11,7 @@ use redrive::sync::Durability;
 use redrive::testing::{CrashFault, CrashStorage};
 use redrive::types::Offset;
 
-use crate::hooked::hooked;
+use crate::io::hooked;
 use redrive_tests::harness::log::{
     Fixture, NOW, batches_from, bounds, every_batch, fill, segments_of, singles,
 };

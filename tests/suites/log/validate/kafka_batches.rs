@@ -1,7 +1,7 @@
 //! Batches of Kafka's own classes through the validator, what this engine refuses beyond Kafka, and the fast writer of a
 //! coordinator's batches.
 
-use super::appends::*;
+use super::support::*;
 use redrive::batch::{BatchBuilder, Compression, CoordinatorBatches, Limits, NewRecord};
 use redrive::log::LogConfig;
 use redrive::log::config::{CompressionType, ConfigFault};

@@ -7,8 +7,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::logs::{COMMITTED, UNCOMMITTED, bounds};
-use super::run::{Plant, Run};
+use super::support::{COMMITTED, UNCOMMITTED, bounds};
+use super::workload::{Plant, Run};
 use redrive::log::{Fetch, FetchLimits, LogConfig};
 use redrive::producer_state::{ConsumeOptions, Isolation};
 use redrive::types::Offset;

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 
-use super::logs::{By, COMMITTED, UNCOMMITTED, append, bounds, consumed, replicate};
+use super::support::{By, COMMITTED, UNCOMMITTED, append, bounds, consumed, replicate};
 use redrive::log::{FetchLimits, Log, LogConfig, LogOffsets};
 use redrive::types::Offset;
 use redrive_tests::harness::log::{

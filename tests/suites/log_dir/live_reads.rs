@@ -18,7 +18,7 @@ use redrive::testing::{CrashStorage, MemoryStorage};
 use redrive::types::{Offset, TopicPartition};
 use redrive_tests::logs::{TransactionValue, encode_key};
 
-use crate::hooked::hooked;
+use crate::io::hooked;
 
 const NOW: i64 = 1_700_000_000_000;
 

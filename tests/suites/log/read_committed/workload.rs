@@ -9,7 +9,7 @@ use redrive::types::{Offset, ProducerId};
 use redrive_tests::logs::{BatchSpec, CONTROL, Codec, RecordSpec, Rng, TRANSACTIONAL};
 use redrive_tests::models::read_committed::{Fate, Partition, commits};
 
-use super::logs::{SIDE_FILES, index_file};
+use super::support::{SIDE_FILES, index_file};
 use redrive_tests::harness::log::{Fixture, NOW, log_name, memory, on_disk, request, state};
 
 /// Producers with transactions have the ids from 1 to this.

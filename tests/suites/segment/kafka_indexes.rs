@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
-use super::bytes::{INDEXES, append, batches, create, frame, memory, open, path};
+use super::in_memory::{INDEXES, append, batches, create, frame, memory, open, path};
 use redrive::batch::BatchFrame;
 use redrive::segment::index::AbortedTransaction;
 use redrive::segment::{SegmentConfig, SegmentFileKind, SegmentWriter};

@@ -1,7 +1,7 @@
 //! Cases about producers: idempotence, markers, verification, snapshots, the last stable offset. Each
 //! is a list of steps; steps and right results are data, in `fixtures/cases/producer.json`.
 
-use super::steps::{offsets, row, run};
+use super::support::{offsets, row, run};
 use redrive::producer_state::{
     ProducerEntry, ProducerSnapshot, ProducerStateManager, gets_snapshot_on_rebuild, stray_snapshots,
 };

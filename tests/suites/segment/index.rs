@@ -2,7 +2,7 @@
 //!
 //! Right results are data, in `fixtures/cases/segment.json`.
 
-use super::place::{
+use super::support::{
     Fixture, append, batch_of, facts, find_time, first, interval, places, range, read, row, time_entries,
     timed,
 };

@@ -3,7 +3,7 @@
 
 use std::io::Write;
 
-use super::appends::*;
+use super::support::*;
 use redrive::batch::{BatchFrame, Compression, TimestampType};
 use redrive::log::LogConfig;
 use redrive::log::config::CompressionType;

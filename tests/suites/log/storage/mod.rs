@@ -1,5 +1,0 @@
-//! Where files lie: the file system, and its doubles.
-
-mod crash;
-mod files;
-mod overlay;

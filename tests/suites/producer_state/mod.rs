@@ -1,0 +1,6 @@
+//! The state that a partition keeps for its producers.
+
+mod corpus;
+mod random;
+mod snapshots;
+mod support;
