@@ -1,4 +1,4 @@
-//! The storage that crashes: that it is as bad as it says, and no worse.
+//! The simulated disk produces every crash outcome that its model allows, and no other.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
@@ -10,13 +10,13 @@ use redrive_tests::scale::scaled;
 
 fn storage(seed: u64) -> CrashStorage {
     let storage = CrashStorage::new(seed);
-    storage.create_dir(Path::new("/d")).expect("a folder");
+    storage.create_dir(Path::new("/d")).expect("a directory");
     storage.sync_directory(Path::new("/")).expect("synced");
     storage.kill();
     storage
 }
 
-/// What is in a file after each of many power losses; `None` for no file.
+/// The distinct contents of a file over many power losses. `None` means that the file is missing.
 fn outcomes(path: &str, change: impl Fn(&CrashStorage)) -> BTreeSet<Option<Vec<u8>>> {
     let outcome = |seed| {
         let storage = storage(seed);
@@ -32,7 +32,7 @@ fn create(storage: &CrashStorage, path: &str) -> std::sync::Arc<dyn WritableFile
 }
 
 #[test]
-fn a_synced_file_with_a_synced_name_is_there() {
+fn a_synced_file_in_a_synced_directory_survives() {
     let found = outcomes("/d/a", |storage| {
         let file = create(storage, "/d/a");
         file.write_at(0, &[7; 5000]).expect("written");
@@ -43,7 +43,7 @@ fn a_synced_file_with_a_synced_name_is_there() {
 }
 
 #[test]
-fn without_a_sync_of_the_folder_a_name_may_be_there() {
+fn a_file_in_an_unsynced_directory_may_be_lost() {
     let found = outcomes("/d/a", |storage| {
         let file = create(storage, "/d/a");
         file.write_at(0, b"x").expect("written");
@@ -53,7 +53,7 @@ fn without_a_sync_of_the_folder_a_name_may_be_there() {
 }
 
 #[test]
-fn without_a_sync_any_sectors_and_any_length_may_be_there() {
+fn unsynced_writes_may_leave_any_sectors_and_any_length() {
     let found = outcomes("/d/a", |storage| {
         let file = create(storage, "/d/a");
         storage.sync_directory(Path::new("/d")).expect("synced");
@@ -74,7 +74,7 @@ fn without_a_sync_any_sectors_and_any_length_may_be_there() {
 }
 
 #[test]
-fn a_write_over_what_is_synced_may_be_there_by_sectors() {
+fn an_unsynced_overwrite_is_atomic_per_sector() {
     let found = outcomes("/d/a", |storage| {
         let file = create(storage, "/d/a");
         storage.sync_directory(Path::new("/d")).expect("synced");
@@ -86,9 +86,8 @@ fn a_write_over_what_is_synced_may_be_there_by_sectors() {
     assert_eq!(found, BTreeSet::from([bytes(1, 1), bytes(1, 2), bytes(2, 1), bytes(2, 2)]));
 }
 
-/// Each rename is atomic, and any subset of those in a directory may survive.
 #[test]
-fn names_change_one_by_one_and_in_any_order() {
+fn any_subset_of_unsynced_renames_may_survive() {
     let mut found = BTreeSet::new();
     for seed in 0..300 {
         let storage = storage(seed);
@@ -100,7 +99,7 @@ fn names_change_one_by_one_and_in_any_order() {
             storage.rename(Path::new(from), Path::new(to)).expect("renamed");
         }
         storage.power_loss(seed);
-        let names = storage.list(Path::new("/d")).expect("a folder");
+        let names = storage.list(Path::new("/d")).expect("a directory");
         found.insert(
             names.into_iter().map(|entry| entry.name.into_string().expect("ASCII")).collect::<String>(),
         );
@@ -110,7 +109,7 @@ fn names_change_one_by_one_and_in_any_order() {
 }
 
 #[test]
-fn a_sync_that_fails_leaves_clean_pages() {
+fn a_failed_sync_marks_pages_clean_without_persisting_them() {
     let mut found = BTreeSet::new();
     for seed in 0..100 {
         let storage = storage(seed);
@@ -119,13 +118,13 @@ fn a_sync_that_fails_leaves_clean_pages() {
         file.write_at(0, &[1; 100]).expect("written");
         storage.set_fault(storage.operations(), CrashFault::Io);
         file.sync_data().expect_err("refused");
-        assert_eq!(storage.content("/d/a"), Some(vec![1; 100]), "reads go on to show it");
+        assert_eq!(storage.content("/d/a"), Some(vec![1; 100]), "reads still return the data");
         file.sync_data().expect("synced");
         storage.power_loss(seed);
         found.insert(storage.content("/d/a").expect("a file"));
     }
-    assert!(found.contains(&Vec::new()), "the second sync brought nothing to the device");
-    // A write into the page brings the whole page.
+    assert!(found.contains(&Vec::new()), "the second sync persisted nothing");
+    // A write dirties the whole page again.
     let found = outcomes("/d/a", |storage| {
         let file = create(storage, "/d/a");
         storage.sync_directory(Path::new("/d")).expect("synced");
@@ -139,31 +138,31 @@ fn a_sync_that_fails_leaves_clean_pages() {
 }
 
 #[test]
-fn a_kill_keeps_what_was_written_and_ends_what_was_open() {
+fn a_kill_keeps_written_data_and_invalidates_handles_and_locks() {
     let storage = storage(3);
     let file = create(&storage, "/d/a");
     file.write_at(0, b"abc").expect("written");
     let lock = storage.lock_file(Path::new("/d/lock")).expect("a lock");
-    storage.lock_file(Path::new("/d/lock")).expect_err("held");
+    storage.lock_file(Path::new("/d/lock")).expect_err("locked");
     storage.kill();
-    file.write_at(3, b"d").expect_err("nobody's");
-    file.set_len(0).expect_err("nobody's");
-    file.sync_data().expect_err("nobody's");
+    file.write_at(3, b"d").expect_err("a stale handle");
+    file.set_len(0).expect_err("a stale handle");
+    file.sync_data().expect_err("a stale handle");
     assert_eq!(storage.content("/d/a"), Some(b"abc".to_vec()));
     let other = storage.lock_file(Path::new("/d/lock")).expect("a lock");
     drop(lock);
-    storage.lock_file(Path::new("/d/lock")).expect_err("the dead one's end does not free it");
+    storage.lock_file(Path::new("/d/lock")).expect_err("dropping a stale lock releases nothing");
     drop(other);
 }
 
 #[test]
-fn faults() {
-    // One that fails with an error, and the next one does not.
+fn each_fault_fails_the_operations_that_it_covers() {
+    // An I/O error fails one operation.
     let one = storage(0);
     one.set_fault(0, CrashFault::Io);
     assert!(one.create_file(Path::new("/d/a")).is_err());
     create(&one, "/d/a");
-    // All from here on.
+    // A read-only file system fails every later change.
     let all = storage(0);
     all.set_fault(0, CrashFault::ReadOnly);
     for name in ["/d/a", "/d/b"] {
@@ -172,7 +171,7 @@ fn faults() {
     }
     all.clear_fault();
     create(&all, "/d/a");
-    // A full device takes a part, and syncs.
+    // A full disk fails writes and file creation, but allows syncs and truncation.
     for seed in 0..50 {
         let full = storage(seed);
         let file = create(&full, "/d/a");
@@ -183,9 +182,9 @@ fn faults() {
         file.sync_data().expect("synced");
         file.set_len(0).expect("shorter");
         full.clear_fault();
-        file.write_at(0, &[1; 3]).expect("room");
+        file.write_at(0, &[1; 3]).expect("written");
     }
-    // Nothing after a stop.
+    // After a stop every operation fails.
     let stopped = storage(0);
     let file = create(&stopped, "/d/a");
     stopped.set_fault(stopped.operations(), CrashFault::Stop);
@@ -193,10 +192,8 @@ fn faults() {
     assert!(stopped.content("/d/a").is_some_and(|bytes| bytes.iter().all(|byte| *byte == 0)));
 }
 
-/// Every byte of every file is one that it had, or a zero where it was lengthened: against a list of all that was ever
-/// written. What was synced since its last change is exactly that.
 #[test]
-fn random_changes_against_their_history() {
+fn a_power_loss_keeps_synced_files_and_leaves_only_written_bytes_or_zeros_in_others() {
     for seed in 0..scaled(30, 200) {
         let (rng, storage) = (&mut Rng::new(seed), storage(seed));
         let names = ["/d/a", "/d/b", "/d/c"];

@@ -10,11 +10,11 @@ use redrive::log::LogConfig;
 use redrive::sync::Durability;
 use redrive::testing::{CrashFault, CrashStorage};
 use redrive::types::Offset;
-
-use crate::io::hooked;
 use redrive_tests::harness::log::{
     Fixture, NOW, batches_from, bounds, every_batch, fill, segments_of, singles,
 };
+
+use crate::io::with_open_hook;
 
 fn cache(storage: Arc<dyn Storage>, limit: usize) -> Arc<FileCache> {
     Arc::new(FileCache::new(storage, NonZero::new(limit).expect("not 0")))
@@ -56,17 +56,17 @@ fn concurrent_logs_stay_within_the_limit() {
 }
 
 #[test]
-fn held_segments_stay_readable_after_deletion_without_descriptors() {
+fn pinned_segments_stay_readable_after_deletion_without_descriptors() {
     let (root, cache) = (tempfile::tempdir().expect("a directory"), cache(Arc::new(FileSystem), 1));
     let log = Fixture::on(cache, root.path().join("t-0")).open(&segments_of(2));
     fill(&log, 10);
-    let (held, expected) = (log.snapshot(), batches_from(&log, 0).concat());
+    let (view, expected) = (log.snapshot(), batches_from(&log, 0).concat());
     log.truncate_to(Offset(1), NOW).expect("a truncation");
     assert_eq!(log.remove_deleted(i64::MAX).expect("removed"), 4);
     log.roll(NOW).expect("a roll");
     fill(&log, 4);
     let mut found = Vec::new();
-    for segment in held.segments() {
+    for segment in view.segments() {
         found.extend_from_slice(&segment.bytes().expect("bytes"));
         assert!(segment.modified_ms().expect("a time") > 0);
     }
@@ -78,17 +78,17 @@ fn a_failed_sync_before_a_close_reaches_the_log_and_the_next_recovery() {
     for is_killed in [false, true] {
         let storage = CrashStorage::new(1);
         let cache = cache(Arc::new(storage.clone()), 1);
-        let place = Fixture::on(cache.clone(), "/t-0");
-        let log = place.open(&every_batch());
+        let dir = Fixture::on(cache.clone(), "/t-0");
+        let log = dir.open(&every_batch());
         fill(&log, 3);
         storage.set_fault(storage.operations(), CrashFault::Io);
         cache.create_file(Path::new("/other")).expect("unaffected by the failure");
         assert!(is_killed || log.sync().is_err() && log.is_poisoned());
         drop(log);
         storage.kill();
-        assert!(place.open_unclean(&every_batch()).1.sync_had_failed);
+        assert!(dir.open_unclean(&every_batch()).1.sync_had_failed);
         storage.power_loss(1);
-        assert_eq!(bounds(&place.open_unclean(&every_batch()).0), singles(0..3));
+        assert_eq!(bounds(&dir.open_unclean(&every_batch()).0), singles(0..3));
     }
 }
 
@@ -106,7 +106,7 @@ fn a_file_that_another_program_replaced_is_not_written_to() {
 #[test]
 fn changes_succeed_when_the_process_runs_out_of_descriptors() {
     static CACHE: OnceLock<Arc<FileCache>> = OnceLock::new();
-    let limited = hooked(Arc::new(CrashStorage::new(1)), || match CACHE.wait().open_files() {
+    let limited = with_open_hook(Arc::new(CrashStorage::new(1)), || match CACHE.wait().open_files() {
         0..3 => Ok(()),
         _ => Err(io::Error::from_raw_os_error(nix::libc::EMFILE)),
     });

@@ -6,4 +6,4 @@ mod open_hook;
 mod overlay;
 mod writable_file;
 
-pub(crate) use open_hook::hooked;
+pub(crate) use open_hook::with_open_hook;

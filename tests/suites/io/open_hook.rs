@@ -6,22 +6,22 @@ use std::{fmt, io};
 
 use redrive::io::{Entry, Storage, StorageFile, WritableFile};
 
-pub(crate) fn hooked(
+pub(crate) fn with_open_hook(
     storage: Arc<dyn Storage>,
     hook: impl Fn() -> io::Result<()> + Send + Sync + 'static,
 ) -> Arc<dyn Storage> {
-    Arc::new(Hooked(storage, hook))
+    Arc::new(OpenHook(storage, hook))
 }
 
-struct Hooked<F>(Arc<dyn Storage>, F);
+struct OpenHook<F>(Arc<dyn Storage>, F);
 
-impl<F> fmt::Debug for Hooked<F> {
+impl<F> fmt::Debug for OpenHook<F> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.fmt(f)
     }
 }
 
-impl<F: Fn() -> io::Result<()> + Send + Sync> Storage for Hooked<F> {
+impl<F: Fn() -> io::Result<()> + Send + Sync> Storage for OpenHook<F> {
     fn list(&self, path: &Path) -> io::Result<Vec<Entry>> {
         self.1()?;
         self.0.list(path)

@@ -1,12 +1,12 @@
-//! A storage that keeps its changes in memory, against the storages that it stands for: the file system and the one in
-//! memory, on random steps. What lies below must stay as it is.
+//! The copy-on-write overlay, compared with the file system and the in-memory storage on random operations. The
+//! underlying storage must stay unchanged.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
-use std::io::{self, ErrorKind};
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
+use std::{fs, io};
 
 use redrive::io::{
     EntryKind, FileSystem, MemoryStorage, Overlay, Region, Storage, WritableFile, read_full_at,
@@ -18,19 +18,19 @@ use redrive_tests::scale::{scaled, scratch_dir};
 
 const NAMES: [&str; 9] = ["a", "b", "d", "e", "d/a", "d/b", "d/f", "e/a", "d/f/a"];
 
-/// The files that a storage begins with.
-fn beginning() -> Vec<(&'static str, Vec<u8>)> {
+/// The initial files of each storage.
+fn initial_files() -> Vec<(&'static str, Vec<u8>)> {
     let bytes = |len: usize, seed: usize| (0..len).map(|at| (at * 7 + seed) as u8).collect();
     vec![("a", bytes(100, 1)), ("d/a", bytes(5000, 2)), ("d/b", Vec::new()), ("d/f/a", bytes(300, 3))]
 }
 
-/// A storage and the place in it.
-struct Fixture {
+/// A directory tree on some storage.
+struct Tree {
     storage: Arc<dyn Storage>,
     root: PathBuf,
 }
 
-impl Fixture {
+impl Tree {
     fn path(&self, name: &str) -> PathBuf {
         self.root.join(name)
     }
@@ -62,7 +62,7 @@ impl Fixture {
 
     /// Every file and directory below a directory, files with their bytes.
     fn tree(&self, name: &str, found: &mut BTreeMap<String, Option<Vec<u8>>>) {
-        for (child, kind) in self.list(name).expect("a folder") {
+        for (child, kind) in self.list(name).expect("a directory") {
             let child = if name.is_empty() { child } else { format!("{name}/{child}") };
             if kind == EntryKind::Directory {
                 found.insert(child.clone(), None);
@@ -76,7 +76,7 @@ impl Fixture {
     }
 }
 
-/// Both must do it or both must not, and say the same where a caller may ask for the reason.
+/// Asserts that both succeed with the same value or both fail. Error kinds that callers inspect must match.
 #[track_caller]
 fn same<T: PartialEq + std::fmt::Debug>(
     what: &str,
@@ -89,8 +89,8 @@ fn same<T: PartialEq + std::fmt::Debug>(
             Some(found)
         }
         (Err(found), Err(expected)) => {
-            let told = [ErrorKind::AlreadyExists, ErrorKind::NotFound, ErrorKind::UnexpectedEof];
-            if told.contains(&expected.kind()) {
+            let inspected = [ErrorKind::AlreadyExists, ErrorKind::NotFound, ErrorKind::UnexpectedEof];
+            if inspected.contains(&expected.kind()) {
                 assert_eq!(found.kind(), expected.kind(), "{what}");
             }
             None
@@ -99,9 +99,9 @@ fn same<T: PartialEq + std::fmt::Debug>(
     }
 }
 
-/// What a reference model cannot do as a file system does it.
+/// The storage that the overlay is compared with.
 #[derive(Clone, Copy, PartialEq)]
-enum Twin {
+enum Reference {
     FileSystem,
     /// A file with a borrowed region cannot be truncated through any handle.
     Memory {
@@ -115,18 +115,18 @@ struct Handles {
     theirs: Arc<dyn WritableFile>,
 }
 
-/// Takes random steps in both; how many of them were done.
+/// Applies random operations to both storages. Returns how often each succeeded.
 fn walk(
     seed: u64,
     steps: usize,
-    ours: &Fixture,
-    theirs: &Fixture,
-    twin: Twin,
+    ours: &Tree,
+    theirs: &Tree,
+    reference: Reference,
 ) -> BTreeMap<&'static str, usize> {
     let mut rng = Rng::new(seed);
     let mut done = BTreeMap::new();
     let mut open: Vec<Handles> = Vec::new();
-    // Regions stay what they were, whatever becomes of their files.
+    // Borrowed regions must never change.
     let mut regions: Vec<(Region, Vec<u8>)> = Vec::new();
     for _ in 0..steps {
         let name = NAMES[rng.below(NAMES.len() as u64) as usize];
@@ -158,7 +158,7 @@ fn walk(
             3 => {
                 let (found, expected) =
                     (ours.storage.remove_file(&our_path), theirs.storage.remove_file(&their_path));
-                // Which error a directory gives is left open.
+                // The error kind for a directory is unspecified.
                 match theirs.is_directory(name) {
                     true => assert!(found.is_err() && expected.is_err()),
                     false => count("remove_file", same(name, found, expected).is_some()),
@@ -172,7 +172,7 @@ fn walk(
             5 | 6 => {
                 let is_odd = theirs.is_directory(other)
                     || theirs.is_directory(name) && (theirs.exists(other) || other.starts_with(name));
-                if twin != Twin::FileSystem && is_odd {
+                if reference != Reference::FileSystem && is_odd {
                     continue;
                 }
                 let (found, expected) = (
@@ -185,7 +185,7 @@ fn walk(
             7 => {
                 let (found, expected) =
                     (ours.storage.sync_directory(&our_path), theirs.storage.sync_directory(&their_path));
-                // A file system takes a file as well.
+                // The file system also accepts a regular file here.
                 if !theirs.exists(name) || theirs.is_directory(name) {
                     count("sync_directory", same(name, found, expected).is_some());
                 }
@@ -205,7 +205,7 @@ fn walk(
                     let name = other.to_owned();
                     open.push(Handles { name, ours: Arc::clone(ours), theirs: Arc::clone(theirs) });
                 }
-                // Which error a directory gives is left open.
+                // The error kind for a directory is unspecified.
                 match theirs.is_directory(name) {
                     true => assert!(both.0.is_err() && both.1.is_err()),
                     false => {
@@ -220,7 +220,7 @@ fn walk(
             }
             _ if !open.is_empty() => {
                 let at = rng.below(open.len() as u64) as usize;
-                step_file(&mut rng, &open[at], twin, &mut regions, &mut count);
+                step_file(&mut rng, &open[at], reference, &mut regions, &mut count);
             }
             _ => {}
         }
@@ -236,9 +236,9 @@ fn walk(
         };
         assert_eq!(read(&*handles.ours), read(&*handles.theirs), "{}", handles.name);
     }
-    let tree = |place: &Fixture| {
+    let tree = |dir: &Tree| {
         let mut found = BTreeMap::new();
-        place.tree("", &mut found);
+        dir.tree("", &mut found);
         found
     };
     assert_eq!(tree(ours), tree(theirs));
@@ -248,7 +248,7 @@ fn walk(
 fn step_file(
     rng: &mut Rng,
     handles: &Handles,
-    twin: Twin,
+    reference: Reference,
     regions: &mut Vec<(Region, Vec<u8>)>,
     count: &mut impl FnMut(&'static str, bool),
 ) {
@@ -267,8 +267,8 @@ fn step_file(
             }
         }
         2 => {
-            let len = match twin {
-                Twin::Memory { shares: true } => size + rng.below(3000),
+            let len = match reference {
+                Reference::Memory { shares: true } => size + rng.below(3000),
                 _ => rng.below(size + 3000),
             };
             let both = (ours.set_len(len), theirs.set_len(len));
@@ -284,11 +284,11 @@ fn step_file(
             };
             count("read_at", same(name, read(&**ours), read(&**theirs)).is_some());
         }
-        _ if twin != (Twin::Memory { shares: false }) => {
+        _ if reference != (Reference::Memory { shares: false }) => {
             let end = theirs.written().min(size);
             let from = rng.below(end + 1);
             let range = from..from + rng.below(end - from + 1);
-            // Of no bytes they make something else.
+            // They treat an empty range differently.
             if !range.is_empty() {
                 let found = ours.region(range.clone());
                 if let Ok(region) = &found {
@@ -337,12 +337,12 @@ fn add(sum: &mut BTreeMap<&'static str, usize>, done: BTreeMap<&'static str, usi
 }
 
 #[test]
-fn as_the_storage_in_memory() {
+fn random_operations_match_the_in_memory_storage() {
     let filled = || {
         let memory = MemoryStorage::new();
         memory.create_directory("/logs/d/f");
         memory.create_directory("/logs/e");
-        for (name, bytes) in beginning() {
+        for (name, bytes) in initial_files() {
             memory.write(Path::new("/logs").join(name), bytes);
         }
         memory
@@ -351,25 +351,25 @@ fn as_the_storage_in_memory() {
     for seed in 0..scaled(100, 400) {
         let (base, theirs) = (filled(), filled());
         let root = PathBuf::from("/logs");
-        let ours = Fixture { storage: Arc::new(Overlay::new(Arc::new(base.clone()))), root: root.clone() };
-        let theirs = Fixture { storage: Arc::new(theirs), root: root.clone() };
-        let twin = Twin::Memory { shares: seed % 2 == 0 };
-        add(&mut sum, walk(seed, 150, &ours, &theirs, twin));
+        let ours = Tree { storage: Arc::new(Overlay::new(Arc::new(base.clone()))), root: root.clone() };
+        let theirs = Tree { storage: Arc::new(theirs), root: root.clone() };
+        let reference = Reference::Memory { shares: seed % 2 == 0 };
+        add(&mut sum, walk(seed, 150, &ours, &theirs, reference));
         assert_eq!(base.operations(), []);
         let mut found = BTreeMap::new();
-        Fixture { storage: Arc::new(base), root }.tree("", &mut found);
+        Tree { storage: Arc::new(base), root }.tree("", &mut found);
         found.retain(|_, bytes| bytes.is_some());
-        let before = beginning().into_iter().map(|(name, bytes)| (name.to_owned(), Some(bytes)));
+        let before = initial_files().into_iter().map(|(name, bytes)| (name.to_owned(), Some(bytes)));
         assert_eq!(found, before.collect());
     }
     assert_all_seen(&sum);
 }
 
 /// Names, bytes and times below a directory.
-fn snapshot(folder: &Path) -> BTreeSet<(PathBuf, Option<Vec<u8>>, SystemTime)> {
+fn snapshot(directory: &Path) -> BTreeSet<(PathBuf, Option<Vec<u8>>, SystemTime)> {
     let mut found = BTreeSet::new();
-    for entry in fs::read_dir(folder).expect("a readable folder") {
-        let path = entry.expect("a readable folder").path();
+    for entry in fs::read_dir(directory).expect("a readable directory") {
+        let path = entry.expect("a readable directory").path();
         let modified = fs::metadata(&path).and_then(|file| file.modified()).expect("a time");
         if path.is_dir() {
             found.extend(snapshot(&path));
@@ -382,36 +382,35 @@ fn snapshot(folder: &Path) -> BTreeSet<(PathBuf, Option<Vec<u8>>, SystemTime)> {
 }
 
 #[test]
-fn as_the_file_system() {
+fn random_operations_match_the_file_system() {
     let mut sum = BTreeMap::new();
     for seed in 0..scaled(40, 120) {
         let filled = || {
-            let folder = scratch_dir().expect("a folder");
-            for directory in ["d/f", "e"] {
-                fs::create_dir_all(folder.path().join(directory)).expect("made");
+            let directory = scratch_dir().expect("a directory");
+            for name in ["d/f", "e"] {
+                fs::create_dir_all(directory.path().join(name)).expect("made");
             }
-            for (name, bytes) in beginning() {
-                fs::write(folder.path().join(name), bytes).expect("written");
+            for (name, bytes) in initial_files() {
+                fs::write(directory.path().join(name), bytes).expect("written");
             }
-            folder
+            directory
         };
-        let (below, beside) = (filled(), filled());
+        let (below, copy) = (filled(), filled());
         let before = snapshot(below.path());
-        let place = |storage: Arc<dyn Storage>, folder: &Path| Fixture {
+        let tree = |storage: Arc<dyn Storage>, directory: &Path| Tree {
             storage,
-            root: folder.canonicalize().expect("a folder"),
+            root: directory.canonicalize().expect("a directory"),
         };
-        let ours = place(Arc::new(Overlay::new(Arc::new(FileSystem))), below.path());
-        let theirs = place(Arc::new(FileSystem), beside.path());
-        add(&mut sum, walk(seed, 200, &ours, &theirs, Twin::FileSystem));
+        let ours = tree(Arc::new(Overlay::new(Arc::new(FileSystem))), below.path());
+        let theirs = tree(Arc::new(FileSystem), copy.path());
+        add(&mut sum, walk(seed, 200, &ours, &theirs, Reference::FileSystem));
         assert!(snapshot(below.path()) == before, "seed {seed}");
     }
     assert_all_seen(&sum);
 }
 
-/// A cut costs no memory, nor do zeros at the end, nor a rename; a write into what is kept does.
 #[test]
-fn what_is_held() {
+fn writes_use_memory_but_truncations_renames_and_copies_do_not() {
     let memory = MemoryStorage::new();
     memory.write("/log/file", vec![1; 1 << 20]);
     memory.write("/log/index", vec![0; 10 << 20]);
@@ -421,7 +420,7 @@ fn what_is_held() {
     assert_eq!(log.set_len(500_000).expect_err("shared").kind(), ErrorKind::InvalidInput);
     drop(log);
     let log = overlay.open_writable(Path::new("/log/file")).expect("open");
-    log.set_len(500_000).expect("cut");
+    log.set_len(500_000).expect("truncated");
     let index = overlay.open_writable(Path::new("/log/index")).expect("open");
     index.set_len(0).expect("emptied");
     index.set_len(20 << 20).expect("lengthened");
@@ -437,17 +436,16 @@ fn what_is_held() {
     assert!((1080..4000).contains(&overlay.held_bytes()), "{}", overlay.held_bytes());
     log.write_at(10, &[4]).expect("written");
     assert!(overlay.held_bytes() >= 501_000, "{}", overlay.held_bytes());
-    log.set_len(5).expect("cut");
+    log.set_len(5).expect("truncated");
     assert!(overlay.held_bytes() < 1000, "{}", overlay.held_bytes());
     assert_eq!(*region, [1; 1000]);
-    let names: Vec<_> = overlay.list(Path::new("/moved")).expect("a folder");
+    let names: Vec<_> = overlay.list(Path::new("/moved")).expect("a directory");
     assert_eq!(names.len(), 2);
     assert_eq!(overlay.list(Path::new("/log")).expect_err("gone").kind(), ErrorKind::NotFound);
 }
 
-/// A dry run of a recovery reads what it keeps of a log where it lies, however much it is.
 #[test]
-fn a_recovery_holds_nothing_of_a_log_that_is_cut() {
+fn recovery_and_truncation_do_not_copy_the_log_into_memory() {
     const VALUE: usize = 256 << 10;
     let memory = MemoryStorage::new();
     memory.create_directory("/logs");
@@ -467,13 +465,13 @@ fn a_recovery_holds_nothing_of_a_log_that_is_cut() {
 
     let overlay = Overlay::new(Arc::new(memory.clone()));
     let (log, report) = open(Arc::new(overlay.clone()));
-    let cut = report.segments[0].cut.as_ref().expect("a cut");
-    assert_eq!((cut.position, cut.bytes), (kept.len() as u64, VALUE as u64 / 2));
+    let removed = report.segments[0].cut.as_ref().expect("a truncation");
+    assert_eq!((removed.position, removed.bytes), (kept.len() as u64, VALUE as u64 / 2));
     assert!(overlay.held_bytes() < 10_000, "{} bytes", overlay.held_bytes());
     let read = log.read(Offset(0), u32::MAX, ReadUpTo::LogEnd, true).expect("a read");
     assert!(*read.bytes == *kept);
 
-    // Nor does a truncation hold anything, but for what was appended.
+    // A truncation also frees the appended batch.
     log.append_as_follower(&batches[31], 0, 1).expect("an append");
     assert!(overlay.held_bytes() > VALUE as u64);
     log.truncate_to(Offset(20), 1).expect("truncated");
@@ -484,39 +482,37 @@ fn a_recovery_holds_nothing_of_a_log_that_is_cut() {
     assert_eq!(memory.operations(), []);
 }
 
-/// A lock in the underlying storage blocks the overlay, but not the reverse.
 #[test]
-fn locks() {
+fn a_lock_in_the_underlying_storage_blocks_the_overlay_but_not_the_reverse() {
     let memory = MemoryStorage::new();
     memory.create_directory("/log");
     let overlay = Overlay::new(Arc::new(memory.clone()));
     let path = Path::new("/log/.lock");
     let lock = overlay.lock_file(path).expect("free");
-    assert!(overlay.is_locked(path).expect("a look"));
-    assert_eq!(overlay.clone().lock_file(path).expect_err("held").kind(), ErrorKind::WouldBlock);
-    assert!(!memory.is_locked(path).expect("a look") && memory.content(path).is_none());
+    assert!(overlay.is_locked(path).expect("a check"));
+    assert_eq!(overlay.clone().lock_file(path).expect_err("locked").kind(), ErrorKind::WouldBlock);
+    assert!(!memory.is_locked(path).expect("a check") && memory.content(path).is_none());
     drop(lock);
     drop(overlay.lock_file(path).expect("free again"));
 
     memory.write(path, Vec::new());
     let overlay = Overlay::new(Arc::new(memory.clone()));
-    let held = memory.lock_file(path).expect("free");
-    assert_eq!(overlay.lock_file(path).expect_err("held below").kind(), ErrorKind::WouldBlock);
-    drop(held);
+    let borrowed = memory.lock_file(path).expect("free");
+    assert_eq!(overlay.lock_file(path).expect_err("locked below").kind(), ErrorKind::WouldBlock);
+    drop(borrowed);
     drop(overlay.lock_file(path).expect("free"));
     assert_eq!(memory.operations(), []);
 }
 
-/// What is not a regular file is read as it is below, and not written to.
 #[test]
-fn links() {
-    let folder = scratch_dir().expect("a folder");
-    let root = folder.path().canonicalize().expect("a folder");
+fn a_symlink_can_be_read_and_renamed_but_not_written() {
+    let directory = scratch_dir().expect("a directory");
+    let root = directory.path().canonicalize().expect("a directory");
     fs::write(root.join("file"), "content").expect("written");
     std::os::unix::fs::symlink("file", root.join("link")).expect("a link");
     let overlay = Overlay::new(Arc::new(FileSystem));
     let kind = |name: &str| {
-        let entries = overlay.list(&root).expect("a folder");
+        let entries = overlay.list(&root).expect("a directory");
         entries.into_iter().find(|entry| entry.name == *name).map(|entry| entry.kind)
     };
     let read = |name: &str| {
@@ -547,15 +543,18 @@ fn links() {
     assert!(root.join("link").is_symlink() && root.join("file").is_file());
 }
 
-/// A name without a directory is one of the working directory, here that of the package.
+/// Cargo runs tests in the package directory.
 #[test]
-fn relative_paths() {
+fn relative_paths_resolve_against_the_working_directory() {
     let overlay = Overlay::new(Arc::new(FileSystem));
-    let (file, folder) = (Path::new("Cargo.toml"), Path::new("suites"));
+    let (file, directory) = (Path::new("Cargo.toml"), Path::new("suites"));
     let size = fs::metadata(file).expect("there").len();
     assert_eq!(overlay.open(file).and_then(|file| file.size()).expect("open"), size);
-    assert_eq!(overlay.list(folder).expect("a folder").len(), fs::read_dir(folder).expect("listed").count());
-    assert_eq!(overlay.create_dir(folder).expect_err("there").kind(), ErrorKind::AlreadyExists);
+    assert_eq!(
+        overlay.list(directory).expect("a directory").len(),
+        fs::read_dir(directory).expect("listed").count()
+    );
+    assert_eq!(overlay.create_dir(directory).expect_err("there").kind(), ErrorKind::AlreadyExists);
     overlay.rename(file, Path::new("other")).expect("renamed");
     assert_eq!(overlay.open(file).expect_err("gone").kind(), ErrorKind::NotFound);
     assert!(file.exists() && !Path::new("other").exists());

@@ -1,24 +1,24 @@
-//! Files that are written to, in memory and on the file system.
+//! Writable files and borrowed regions, in memory and on the file system.
 
 use std::io::ErrorKind;
 use std::path::Path;
 
 use redrive::io::{Fault, FileSystem, MemoryStorage, Operation, Storage};
 
-const FOLDER: &str = "/log/data-0";
+const DIRECTORY: &str = "/log/data-0";
 
 fn memory() -> MemoryStorage {
     let memory = MemoryStorage::new();
-    memory.create_directory(FOLDER);
+    memory.create_directory(DIRECTORY);
     memory
 }
 
 #[test]
-fn shared_bytes_are_not_cut_off() {
-    let folder = tempfile::tempdir().expect("a folder");
+fn borrowed_bytes_cannot_be_truncated_and_outlive_their_file() {
+    let temp = tempfile::tempdir().expect("a directory");
     let memory = memory();
     let disk = FileSystem;
-    for (storage, directory) in [(&memory as &dyn Storage, Path::new(FOLDER)), (&disk, folder.path())] {
+    for (storage, directory) in [(&memory as &dyn Storage, Path::new(DIRECTORY)), (&disk, temp.path())] {
         let file = storage.create_file(&directory.join("file")).expect("created");
         assert_eq!(
             storage.create_file(&directory.join("file")).expect_err("there").kind(),
@@ -51,13 +51,13 @@ fn shared_bytes_are_not_cut_off() {
 }
 
 #[test]
-fn the_start_of_a_file_is_copied() {
+fn copy_start_copies_a_prefix_into_a_new_file() {
     const MIB: u64 = 1 << 20;
-    let folder = tempfile::tempdir().expect("a folder");
+    let temp = tempfile::tempdir().expect("a directory");
     let memory = memory();
     let disk = FileSystem;
     let bytes: Vec<u8> = (0..3 * MIB as usize).map(|at| (at / 1000) as u8).collect();
-    for (storage, directory) in [(&memory as &dyn Storage, Path::new(FOLDER)), (&disk, folder.path())] {
+    for (storage, directory) in [(&memory as &dyn Storage, Path::new(DIRECTORY)), (&disk, temp.path())] {
         let (from, to) = (directory.join("from"), directory.join("to"));
         let file = storage.create_file(&from).expect("created");
         file.write_at(0, &bytes).expect("written");
@@ -76,8 +76,8 @@ fn the_start_of_a_file_is_copied() {
         assert_eq!(missing.expect_err("nothing to copy").kind(), ErrorKind::NotFound);
         assert!(*file.region(0..3 * MIB).expect("a region") == bytes);
     }
-    // What goes wrong half-way goes wrong here as with any write.
-    let (from, to) = (Path::new(FOLDER).join("from"), Path::new(FOLDER).join("to"));
+    // A copy is made of ordinary writes, and fails like them.
+    let (from, to) = (Path::new(DIRECTORY).join("from"), Path::new(DIRECTORY).join("to"));
     let begun = memory.operations().len();
     memory.copy_start(&from, &to, 2 * MIB + 5).expect("copied");
     let write = |position, len| Operation::Write { path: to.clone(), position, len };
@@ -85,14 +85,14 @@ fn the_start_of_a_file_is_copied() {
     assert_eq!(memory.operations()[begun..], expected);
     memory.remove(&to);
     memory.inject(&to, Fault::WriteAt(MIB + 7));
-    memory.copy_start(&from, &to, 2 * MIB).expect_err("no room");
+    memory.copy_start(&from, &to, 2 * MIB).expect_err("a write error");
     assert!(memory.content(&to).expect("a part") == bytes[..MIB as usize + 7]);
 }
 
 #[test]
 fn a_file_grows_beyond_what_was_reserved() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let file = FileSystem.create_file(&folder.path().join("file")).expect("created");
+    let temp = tempfile::tempdir().expect("a directory");
+    let file = FileSystem.create_file(&temp.path().join("file")).expect("created");
     file.reserve(1);
     let (mut regions, mut end) = (Vec::new(), 0);
     for piece in 0..40u8 {
@@ -110,28 +110,28 @@ fn a_file_grows_beyond_what_was_reserved() {
 
 #[test]
 fn a_lock_keeps_others_out_until_it_is_dropped() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let temp = tempfile::tempdir().expect("a directory");
     let memory = memory();
     let disk = FileSystem;
-    for (storage, directory) in [(&memory as &dyn Storage, Path::new(FOLDER)), (&disk, folder.path())] {
+    for (storage, directory) in [(&memory as &dyn Storage, Path::new(DIRECTORY)), (&disk, temp.path())] {
         let path = directory.join(".lock");
-        assert!(!storage.is_locked(&path).expect("a look"));
+        assert!(!storage.is_locked(&path).expect("a check"));
         let lock = storage.lock_file(&path).expect("a lock");
-        assert!(storage.is_locked(&path).expect("a look"));
-        assert_eq!(storage.lock_file(&path).expect_err("held").kind(), ErrorKind::WouldBlock);
-        // Another descriptor that is closed does not take the lock away.
+        assert!(storage.is_locked(&path).expect("a check"));
+        assert_eq!(storage.lock_file(&path).expect_err("locked").kind(), ErrorKind::WouldBlock);
+        // Closing another descriptor does not release the lock.
         drop(storage.open(&path).expect("opened"));
-        assert!(storage.is_locked(&path).expect("a look"));
+        assert!(storage.is_locked(&path).expect("a check"));
         drop(lock);
-        assert!(!storage.is_locked(&path).expect("a look"));
+        assert!(!storage.is_locked(&path).expect("a check"));
         drop(storage.lock_file(&path).expect("a lock again"));
     }
 }
 
 #[test]
-fn a_small_file_is_replaced_in_one_step() {
+fn a_small_file_is_replaced_atomically() {
     let storage = memory();
-    let path = Path::new(FOLDER).join("checkpoint");
+    let path = Path::new(DIRECTORY).join("checkpoint");
     redrive::io::replace_file(&storage, &path, b"old").expect("written");
     let steps = storage.operations().len();
     for step in 0..=steps {
@@ -176,7 +176,7 @@ fn no_handle_can_change_borrowed_bytes() -> std::io::Result<()> {
 fn bytes_that_a_file_no_longer_has_cannot_be_borrowed() -> std::io::Result<()> {
     let (directory, memory) = (tempfile::tempdir()?, memory());
     for (storage, directory) in
-        [(&memory as &dyn Storage, Path::new(FOLDER)), (&FileSystem, directory.path())]
+        [(&memory as &dyn Storage, Path::new(DIRECTORY)), (&FileSystem, directory.path())]
     {
         let file = storage.create_file(&directory.join("file"))?;
         file.write_at(0, &[1; 8192])?;

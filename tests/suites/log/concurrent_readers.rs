@@ -1,5 +1,5 @@
-//! What readers hold of a log while it changes: nothing of it may change, and no page of it may vanish, since touching
-//! one that has kills the process. And readers beside a writer see whole batches, in order, without a gap.
+//! Readers that overlap with changes to a log. Borrowed bytes must neither change nor be unmapped, because touching a
+//! truncated page kills the process. Concurrent readers see whole batches, in order and without gaps.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Barrier};
@@ -14,40 +14,42 @@ use redrive_tests::harness::log::{
 };
 use redrive_tests::logs::Rng;
 
+use crate::support::{append_timestamps, clean_shutdown, empty_storage, open_log, tiny_segments};
+
 fn config(segment_bytes: u32) -> LogConfig {
     LogConfig { segment_bytes, index_interval_bytes: 100, segment_index_bytes: 4096, ..LogConfig::default() }
 }
 
-/// Everything that a reader can get hold of, and copies of it.
-struct Held {
+/// A view of the log, every region that can be borrowed from it, and a copy of each.
+struct Borrowed {
     log: HeldLog,
     end: i64,
     regions: Vec<(Region, Vec<u8>)>,
 }
 
-impl Held {
+impl Borrowed {
     fn of(log: &Log) -> Self {
-        let held = log.snapshot();
+        let borrowed = log.snapshot();
         let mut regions: Vec<Region> =
-            held.segments().iter().map(|segment| segment.bytes().expect("bytes")).collect();
-        let start = held.offsets().log_start_offset.0;
+            borrowed.segments().iter().map(|segment| segment.bytes().expect("bytes")).collect();
+        let start = borrowed.offsets().log_start_offset.0;
         // The log may end after its last batch.
         let end = bounds(log).last().map_or(start, |(_, last)| last + 1);
         for offset in start..end {
             for limit in [1, 200, 1 << 20] {
-                let read = held.read(Offset(offset), limit, ReadUpTo::LogEnd, true).expect("a read");
+                let read = borrowed.read(Offset(offset), limit, ReadUpTo::LogEnd, true).expect("a read");
                 regions.push(read.bytes);
             }
         }
         let regions = regions.into_iter().map(|region| (region.clone(), region.to_vec())).collect();
-        Self { log: held, end, regions }
+        Self { log: borrowed, end, regions }
     }
 
     fn check(&self, why: &str) {
         for (region, copy) in &self.regions {
-            assert!(region[..] == copy[..], "held bytes changed: {why}");
+            assert!(region[..] == copy[..], "borrowed bytes changed: {why}");
         }
-        // The held log still finds what was there, also what was never looked for before.
+        // The view still finds its records, including those that it has not looked up before.
         let start = self.log.offsets().log_start_offset.0;
         assert!(self.log.offsets().log_end_offset.0 >= self.end);
         for offset in start..self.end {
@@ -70,16 +72,18 @@ fn fill(log: &Log, records: i64) {
 }
 
 #[test]
-fn held_bytes_stay_what_they_are() {
-    for place in places() {
+fn borrowed_bytes_survive_every_change_to_the_log() {
+    for dir in places() {
         for segment_bytes in [500, 1 << 20] {
             let config = config(segment_bytes);
-            let log = place.open(&config);
+            let log = dir.open(&config);
             log.truncate_fully_and_start_at(Offset(0), None, NOW).expect("emptied");
-            let mut held: Vec<Held> = Vec::new();
+            let mut borrowed: Vec<Borrowed> = Vec::new();
             let mut check = |log: &Log, what: &str| {
-                held.iter().for_each(|held| held.check(&format!("{what}, segments of {segment_bytes}")));
-                held.push(Held::of(log));
+                borrowed
+                    .iter()
+                    .for_each(|borrowed| borrowed.check(&format!("{what}, segments of {segment_bytes}")));
+                borrowed.push(Borrowed::of(log));
             };
             fill(&log, 20);
             check(&log, "appended");
@@ -109,62 +113,60 @@ fn held_bytes_stay_what_they_are() {
             check(&log, "all files removed");
             log.close().expect("closed");
             check(&log, "closed, indexes trimmed");
-            let elsewhere = place.directory.with_file_name("t-0-delete");
+            let elsewhere = dir.directory.with_file_name("t-0-delete");
             log.rename_directory(&elsewhere).expect("renamed");
             check(&log, "renamed");
-            for name in place.storage.list(&elsewhere).expect("a folder") {
-                place.storage.remove_file(&elsewhere.join(name.name)).expect("removed");
+            for name in dir.storage.list(&elsewhere).expect("a directory") {
+                dir.storage.remove_file(&elsewhere.join(name.name)).expect("removed");
             }
-            place.storage.remove_dir(&elsewhere).expect("removed");
-            check_all(&held, "folder removed");
+            dir.storage.remove_dir(&elsewhere).expect("removed");
+            check_all(&borrowed, "directory removed");
         }
     }
 }
 
-fn check_all(held: &[Held], why: &str) {
-    held.iter().for_each(|held| held.check(why));
+fn check_all(borrowed: &[Borrowed], why: &str) {
+    borrowed.iter().for_each(|borrowed| borrowed.check(why));
 }
 
 #[test]
-fn held_bytes_outlive_a_recovery_that_cuts() {
-    for place in places() {
+fn borrowed_bytes_survive_a_recovery_that_truncates() {
+    for dir in places() {
         let config = config(1000);
-        let log = place.open(&config);
+        let log = dir.open(&config);
         fill(&log, 30);
-        let held = Held::of(&log);
+        let borrowed = Borrowed::of(&log);
         drop(log);
         // Corruption outside any borrowed region: after the last batch, and a whole later segment.
-        let last = place.with_suffix(".log").last().expect("a segment").clone();
-        place
-            .storage
-            .open_writable(&place.path(&last))
+        let last = dir.with_suffix(".log").last().expect("a segment").clone();
+        dir.storage
+            .open_writable(&dir.path(&last))
             .expect("a file")
             .write_at(4000, &[7; 100])
             .expect("written");
-        place.put(log_name(900), &range(900, 901).encode());
-        let (log, report) = place.open_unclean(&config);
+        dir.put(log_name(900), &range(900, 901).encode());
+        let (log, report) = dir.open_unclean(&config);
         assert!(report.lost_records(), "{report:?}");
         assert_eq!(log.log_end_offset(), Offset(60));
-        held.check("recovered");
-        let again = Held::of(&log);
+        borrowed.check("recovered");
+        let again = Borrowed::of(&log);
         fill(&log, 10);
         log.truncate_to(Offset(7), NOW).expect("truncated");
         log.remove_deleted(i64::MAX).expect("removed");
-        held.check("truncated after a recovery");
+        borrowed.check("truncated after a recovery");
         again.check("truncated after a recovery");
     }
 }
 
 /// A reopened log of one segment, whose indexes are not loaded yet.
-fn fresh(place: &Fixture, config: &LogConfig) -> Log {
-    let log = place.open(config);
+fn reopened(dir: &Fixture, config: &LogConfig) -> Log {
+    let log = dir.open(config);
     fill(&log, 200);
     log.close().expect("closed");
     drop(log);
-    place.open(config)
+    dir.open(config)
 }
 
-/// What the one writer does.
 fn write(log: &Log) {
     for round in 0..6 {
         fill(log, 40);
@@ -175,11 +177,11 @@ fn write(log: &Log) {
 }
 
 #[test]
-fn fc_90_many_readers_open_one_index_at_once() {
+fn concurrent_readers_share_one_lazily_loaded_index() {
     let config = config(1 << 20);
     for _ in 0..4 {
-        let place = on_disk();
-        let log = Arc::new(fresh(&place, &config));
+        let dir = on_disk();
+        let log = Arc::new(reopened(&dir, &config));
         let barrier = Arc::new(Barrier::new(65));
         let threads: Vec<_> = (0..64)
             .map(|number| {
@@ -197,8 +199,8 @@ fn fc_90_many_readers_open_one_index_at_once() {
                         let found = log.find_by_timestamp(time, ReadUpTo::LogEnd, &Limits::default());
                         assert_eq!(found.expect("a search").map(|found| found.offset.0), Some(offset));
                     }
-                    let held = log.snapshot();
-                    let first = &held.segments()[0];
+                    let borrowed = log.snapshot();
+                    let first = &borrowed.segments()[0];
                     std::ptr::from_ref(first.offset_index().expect("an index")) as usize
                 })
             })
@@ -209,29 +211,29 @@ fn fc_90_many_readers_open_one_index_at_once() {
         assert!(indexes.windows(2).all(|pair| pair[0] == pair[1]), "one index, shared by all");
         log.close().expect("closed");
         let alone = on_disk();
-        let single = fresh(&alone, &config);
+        let single = reopened(&alone, &config);
         write(&single);
         single.close().expect("closed");
-        assert!(place.files() == alone.files(), "files as with one thread");
+        assert!(dir.files() == alone.files(), "files as with one thread");
     }
 }
 
 #[test]
-fn readers_beside_a_writer_see_whole_prefixes() {
+fn concurrent_readers_see_whole_batches_without_gaps() {
     let config = LogConfig { segment_index_bytes: 400, ..config(3000) };
-    let place = on_disk();
-    let log = place.open(&config);
+    let dir = on_disk();
+    let log = dir.open(&config);
     let done = AtomicBool::new(false);
     thread::scope(|scope| {
         for number in 0..4 {
             let (log, done) = (&log, &done);
             scope.spawn(move || {
                 let mut rng = Rng::new(number);
-                let (mut looks, mut last_end) = (0, 0);
-                while !done.load(Ordering::Acquire) || looks < 50 {
-                    looks += 1;
+                let (mut reads, mut last_end) = (0, 0);
+                while !done.load(Ordering::Acquire) || reads < 50 {
+                    reads += 1;
                     let end = log.log_end_offset().0;
-                    assert!(end >= last_end, "the end goes back");
+                    assert!(end >= last_end, "the log end decreased");
                     last_end = end;
                     let mut at = if end == 0 { 0 } else { rng.below(end as u64) as i64 };
                     let mut is_first = true;
@@ -267,23 +269,63 @@ fn readers_beside_a_writer_see_whole_prefixes() {
     assert!(log.segments_count() > 50);
 }
 
-/// An unclean start while a former log of the directory is still read: two logs, one directory, as in a fail-over.
+/// As in a failover, the directory is reopened while a view of its previous log is still in use.
 #[test]
-fn held_logs_outlive_the_log() {
-    for place in places() {
-        let log = place.open(&config(500));
+fn a_view_survives_truncation_by_a_later_log_in_the_same_directory() {
+    for dir in places() {
+        let log = dir.open(&config(500));
         fill(&log, 20);
-        let held = Held::of(&log);
+        let borrowed = Borrowed::of(&log);
         log.close().expect("closed");
         drop(log);
         let from = LogState { recovery_point: Offset(0), ..state(false) };
-        let (log, report): (Log, LogRecovery) = place.open_as(&config(500), &from);
+        let (log, report): (Log, LogRecovery) = dir.open_as(&config(500), &from);
         assert!(!report.lost_records());
         // This log has lent no regions, but an earlier log on the same files has.
         assert!(log.truncate_to(Offset(21), NOW).expect("truncated"));
-        held.check("the folder has another log, which was cut");
+        borrowed.check("truncated by the later log");
         log.truncate_fully_and_start_at(Offset(3), None, NOW).expect("emptied");
         log.remove_deleted(i64::MAX).expect("removed");
-        held.check("the folder has another log");
+        borrowed.check("emptied by the later log");
     }
+}
+
+#[test]
+fn a_view_finds_timestamps_after_its_files_are_deleted() {
+    let storage = empty_storage();
+    let log = open_log(&storage, tiny_segments(), &clean_shutdown()).expect("a log");
+    append_timestamps(&log, 1000..1030);
+    log.close().expect("closed");
+    let log = open_log(&storage, tiny_segments(), &clean_shutdown()).expect("a log");
+    log.update_high_watermark(Offset(30)).expect("raised");
+    let view = log.snapshot();
+    log.increment_log_start_offset(Offset(28)).expect("raised");
+    assert!(log.delete_old_segments(0).expect("deleted").count() > 3);
+    log.remove_deleted(i64::MAX).expect("removed");
+    let found = view.find_by_timestamp(1020, ReadUpTo::LogEnd, &Limits::default()).expect("a lookup");
+    assert_eq!(found.map(|found| found.offset), Some(Offset(20)));
+}
+
+#[test]
+fn reads_that_race_with_truncations_start_at_the_requested_offset() {
+    let storage = empty_storage();
+    let log = open_log(&storage, tiny_segments(), &clean_shutdown()).expect("a log");
+    append_timestamps(&log, 0..20);
+    thread::scope(|scope| {
+        let reader = scope.spawn(|| {
+            for _ in 0..200 {
+                let view = log.snapshot();
+                let read = view.read(Offset(6), 1 << 20, ReadUpTo::LogEnd, true).expect("a read");
+                if let Ok((frame, _)) = BatchFrame::parse(&read.bytes) {
+                    assert_eq!(frame.base_offset(), Offset(6));
+                }
+            }
+        });
+        for round in 0..20 {
+            log.truncate_to(Offset(5), 1).expect("truncated");
+            append_timestamps(&log, round..round + 15);
+        }
+        reader.join().expect("no panic");
+    });
+    assert_eq!(log.log_end_offset(), Offset(20));
 }

@@ -3,7 +3,8 @@
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::SeqCst;
 
 use redrive::batch::{BatchBuilder, EndTransactionMarker, NewRecord, TransactionMarker};
 use redrive::io::Storage;
@@ -13,7 +14,7 @@ use redrive::sync::Durability;
 use redrive::testing::CrashStorage;
 use redrive::types::{Offset, ProducerId, TopicPartition};
 
-use crate::io::hooked;
+use crate::io::with_open_hook;
 
 const PLENTY: usize = usize::MAX;
 
@@ -38,7 +39,7 @@ fn limited(storage: &CrashStorage) -> (Log, Arc<AtomicUsize>) {
         shared.fetch_sub(1, SeqCst);
         Ok(())
     };
-    (open(hooked(Arc::new(storage.clone()), hook), &LogState::default()), left)
+    (open(with_open_hook(Arc::new(storage.clone()), hook), &LogState::default()), left)
 }
 
 /// Even offsets are transactional records and odd ones their markers. Every third transaction commits.
@@ -78,7 +79,7 @@ fn appends_rolls_and_flushes_can_be_retried_wherever_descriptors_run_out() {
                 recover();
                 append(&log, offset).expect("the second attempt");
             }
-            // This roll is not retried, so the next append goes to the same segment.
+            // This roll is not retried, so the next append uses the same segment.
             if offset == 8 && log.roll(1).is_err() {
                 recover();
             }

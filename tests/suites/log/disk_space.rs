@@ -12,7 +12,6 @@ use nix::sys::statfs::{EXT4_SUPER_MAGIC, statfs};
 use redrive::batch::{BatchBuilder, NewRecord};
 use redrive::io::{FileCache, FileSystem, Storage};
 use redrive::log::{Log, LogConfig};
-
 use redrive_tests::harness::log::{Fixture, NOW};
 
 const SEGMENT: &str = "00000000000000000000.log";
@@ -28,8 +27,8 @@ fn append(log: &Log) -> Vec<u8> {
     batch
 }
 
-fn unused(place: &Fixture) -> u64 {
-    let metadata = fs::metadata(place.path(SEGMENT)).expect("a segment");
+fn unused(dir: &Fixture) -> u64 {
+    let metadata = fs::metadata(dir.path(SEGMENT)).expect("a segment");
     (metadata.blocks() * 512).saturating_sub(metadata.len())
 }
 
@@ -51,31 +50,31 @@ fn space_ahead_is_bounded_and_freed_when_the_segment_ends() {
     let config = LogConfig::default();
     for (number, storage) in storages.into_iter().enumerate() {
         for ending in ["roll", "close", "crash"] {
-            let place = Fixture::on(storage.clone(), root.path().join(format!("{ending}-{number}")));
-            let (mut log, mut batches) = (place.open(&config), Vec::new());
+            let dir = Fixture::on(storage.clone(), root.path().join(format!("{ending}-{number}")));
+            let (mut log, mut batches) = (dir.open(&config), Vec::new());
             while log.size() < 2 << 20 {
                 batches.push(append(&log));
                 let allowed = if log.size() < 1 << 20 { 0 } else { log.size() / 8 };
-                assert!(!is_ext4 || unused(&place) <= allowed + SLACK, "at {} bytes", log.size());
+                assert!(!is_ext4 || unused(&dir) <= allowed + SLACK, "at {} bytes", log.size());
             }
-            assert_eq!(fs::metadata(place.path(SEGMENT)).expect("a segment").len(), log.size());
-            assert!(!is_ext4 || unused(&place) > 200_000, "{ending}");
+            assert_eq!(fs::metadata(dir.path(SEGMENT)).expect("a segment").len(), log.size());
+            assert!(!is_ext4 || unused(&dir) > 200_000, "{ending}");
             if ending == "crash" {
                 drop(log);
-                log = place.open_unclean(&config).0;
-                assert!(!is_ext4 || unused(&place) <= SLACK);
+                log = dir.open_unclean(&config).0;
+                assert!(!is_ext4 || unused(&dir) <= SLACK);
             }
             let modified = UNIX_EPOCH + Duration::from_secs(1_000_000);
-            let file = fs::File::open(place.path(SEGMENT)).expect("a segment");
+            let file = fs::File::open(dir.path(SEGMENT)).expect("a segment");
             file.set_modified(modified).expect("a time");
-            let held = log.snapshot().segments()[0].bytes().expect("bytes");
+            let view = log.snapshot().segments()[0].bytes().expect("bytes");
             match ending {
                 "close" => log.close().expect("a close"),
                 _ => drop(log.roll(NOW).expect("a roll")),
             }
-            assert!(!is_ext4 || unused(&place) <= SLACK, "{ending}");
+            assert!(!is_ext4 || unused(&dir) <= SLACK, "{ending}");
             assert_eq!(file.metadata().and_then(|metadata| metadata.modified()).expect("a time"), modified);
-            assert!(*held == batches.concat() && *held == place.file(SEGMENT), "{ending}");
+            assert!(*view == batches.concat() && *view == dir.file(SEGMENT), "{ending}");
         }
     }
 }

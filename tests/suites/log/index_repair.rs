@@ -1,14 +1,27 @@
-//! Opening a log whose index files or segment ranges contradict its batches.
+//! Repair at startup of missing or corrupt indexes, and of segments that overlap.
 
+use std::collections::BTreeMap;
+use std::io::ErrorKind;
 use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 
+use redrive::Error;
 use redrive::batch::{BatchBuilder, Limits, NewRecord};
+use redrive::io::Operation;
 use redrive::log::{Log, LogConfig, LogRecovery, LogState, ReadUpTo};
 use redrive::producer_state::Isolation;
 use redrive::testing::MemoryStorage;
-use redrive::types::{Offset, TopicPartition};
+use redrive::types::{Offset, ProducerId, TopicPartition};
+use redrive_tests::harness::log::{
+    Fixture, NOW, bases, bounds, every_batch, fill, first, follow, index_name, lead, lead_marker, log_name,
+    memory, places, produced, producers, segments_of, singles, snapshots, state, transactional,
+};
+
+use crate::support::{
+    append_timestamps, clean_shutdown, copy_files, empty_storage, killed_at_every_change, open_log,
+    tiny_segments, write_closed_log,
+};
 
 fn path(base: i64, suffix: &str) -> String {
     format!("/t-0/{base:020}.{suffix}")
@@ -89,7 +102,7 @@ fn indexes_that_contradict_their_segment_are_rebuilt() {
 }
 
 #[test]
-fn a_bad_index_does_not_cost_the_records_after_a_corrupt_batch() {
+fn a_bad_index_does_not_cause_truncation_at_a_corrupt_batch() {
     let storage = segments(&[(0, 0..10), (10, 10..20)]);
     let mut corrupt = batches(0..10);
     corrupt[batches(0..3).len() - 1] ^= 1;
@@ -121,5 +134,282 @@ fn overlapping_segments_end_up_with_each_offset_once() {
             let again = open(&storage, true).1;
             assert!(again.segments.is_empty() && again.tidied.is_empty(), "{again:?}");
         }
+    }
+}
+
+fn check_lookups(log: &Log, end: i64, why: &str) {
+    for offset in 0..end {
+        assert_eq!(first(log, offset, 1, true), Some(offset), "{why}");
+        let found = log.find_by_timestamp(NOW + offset, ReadUpTo::LogEnd, &Limits::default());
+        assert_eq!(found.expect("a search").map(|found| found.offset.0), Some(offset), "{why}");
+    }
+}
+
+#[test]
+fn wrong_offset_index_entries_do_not_affect_lookups() {
+    type Damage = fn(&mut Vec<u8>);
+    let damages: [(&str, Damage); 3] = [
+        ("beyond the log", |index| {
+            index.extend([0, 0, 0, 200, 0, 0x10, 0, 0]);
+        }),
+        ("twice", |index| {
+            let last = index[index.len() - 8..].to_vec();
+            index.extend(last);
+        }),
+        ("backwards", |index| {
+            let (a, b) = (index[8..16].to_vec(), index[16..24].to_vec());
+            index[8..16].copy_from_slice(&b);
+            index[16..24].copy_from_slice(&a);
+        }),
+    ];
+    for (what, damage) in damages {
+        for is_clean in [true, false] {
+            for dir in places() {
+                let log = dir.open(&segments_of(8));
+                fill(&log, 12);
+                log.close().expect("closed");
+                drop(log);
+                let right = dir.file(index_name(0));
+                dir.edit(index_name(0), damage);
+                let (log, report) = dir.open_as(&segments_of(8), &state(is_clean));
+                let why = format!("{what}, clean {is_clean}");
+                check_lookups(&log, 12, &why);
+                assert_eq!(bounds(&log), singles(0..12), "{why}");
+                assert!(!report.lost_records(), "{why}");
+                log.close().expect("closed");
+                drop(log);
+                // After a clean shutdown the index is rebuilt in memory only, so that `verify` can report the file.
+                if !is_clean {
+                    assert_eq!(dir.file(index_name(0)), right, "{why}");
+                }
+            }
+        }
+    }
+}
+
+#[test]
+fn a_missing_index_file_is_rebuilt_byte_for_byte() {
+    for (base, has_records) in [(0, true), (8, true), (8, false)] {
+        for kinds in [&["index"][..], &["timeindex"], &["index", "timeindex"]] {
+            for is_clean in [true, false] {
+                for dir in places() {
+                    let log = dir.open(&segments_of(8));
+                    let end = if has_records { 12 } else { 8 };
+                    fill(&log, end);
+                    log.roll(NOW).expect("rolled");
+                    log.truncate_to(Offset(end), NOW).expect("nothing to do");
+                    log.close().expect("closed");
+                    drop(log);
+                    let before: Vec<_> =
+                        kinds.iter().map(|kind| dir.file(format!("{base:020}.{kind}"))).collect();
+                    kinds.iter().for_each(|kind| dir.remove(format!("{base:020}.{kind}")));
+                    let (log, report) = dir.open_as(&segments_of(8), &state(is_clean));
+                    let why = format!("{base} {kinds:?}, clean {is_clean}: {report:?}");
+                    assert_eq!(log.log_end_offset(), Offset(end), "{why}");
+                    check_lookups(&log, end, &why);
+                    log.close().expect("closed");
+                    drop(log);
+                    for (kind, before) in kinds.iter().zip(before) {
+                        let path = format!("{base:020}.{kind}");
+                        assert_eq!(dir.file(path), before, "{kind} of {why}");
+                    }
+                }
+            }
+        }
+    }
+}
+
+fn aborted_log(dir: &Fixture) {
+    let log = dir.open(&every_batch());
+    follow(&log, &[transactional(produced(0, 1, 1, 0, 0))]);
+    lead_marker(&log, 1, 0, false);
+    fill(&log, 1);
+    log.roll(NOW).expect("rolled");
+    fill(&log, 1);
+    log.close().expect("closed");
+}
+
+/// See `read_committed::transaction_index` for the effect on readers.
+#[test]
+fn recovery_rebuilds_a_missing_or_corrupt_transaction_index() {
+    let name = format!("{:020}.txnindex", 0);
+    for damage in ["missing", "33 bytes", "version", "below the base"] {
+        for dir in places() {
+            aborted_log(&dir);
+            let right = dir.file(&name);
+            assert_eq!(right.len(), 34);
+            match damage {
+                "missing" => dir.remove(&name),
+                "33 bytes" => dir.edit(&name, |bytes| bytes.truncate(33)),
+                "version" => dir.edit(&name, |bytes| bytes[1] = 1),
+                _ => dir.edit(&name, |bytes| bytes[18..26].copy_from_slice(&(-9i64).to_be_bytes())),
+            }
+            if damage == "version" {
+                // Kafka also fails on an unknown version. Removing the file allows recovery.
+                let refused = dir.try_open(&every_batch(), &state(false));
+                assert!(
+                    matches!(&refused, Err(Error::Index { path, .. }) if path.ends_with(&name)),
+                    "{refused:?}"
+                );
+                dir.remove(&name);
+            }
+            let (log, report) = dir.open_unclean(&every_batch());
+            assert!(report.segments.iter().any(|segment| segment.base_offset == Offset(0)), "{damage}");
+            assert_eq!(dir.file(&name), right, "{damage}");
+            let view = log.snapshot();
+            let aborted: Vec<_> = view.segments()[0].aborted_transactions().expect("entries").collect();
+            let found: Vec<_> =
+                aborted.iter().map(|e| (e.producer_id, e.first_offset, e.last_offset)).collect();
+            assert_eq!(found, [(ProducerId(1), Offset(0), Offset(1))], "{damage}");
+        }
+    }
+}
+
+#[test]
+fn a_missing_index_recovers_only_its_segment_and_keeps_snapshots_unless_data_is_lost() {
+    let (dir, storage) = memory();
+    let log = dir.open(&segments_of(50));
+    for sequence in 0..1000 {
+        lead(&log, &produced(0, 1, 1, 0, sequence));
+    }
+    log.close().expect("closed");
+    let expected = producers(&log);
+    drop(log);
+    let right = dir.file(index_name(50));
+    dir.remove(index_name(50));
+    let before = snapshots(&dir);
+    assert_eq!(before.len(), 20);
+    let operations = storage.operations().len();
+    let (log, report) = dir.open_as(&segments_of(50), &state(true));
+    let [segment] = &report.segments[..] else { panic!("{report:?}") };
+    assert_eq!((segment.base_offset, segment.batches, segment.cut.is_none()), (Offset(50), 50, true));
+    // The newest snapshot is at the log end, so no batch is replayed.
+    assert_eq!((report.producers.snapshot, report.producers.replayed_batches), (Some(Offset(1000)), 0));
+    assert_eq!((snapshots(&dir), producers(&log)), (before, expected));
+    let done = storage.operations();
+    let touched = done[operations..].iter().filter(|operation| {
+        let path = match operation {
+            Operation::Write { path, .. } | Operation::CreateFile(path) | Operation::RemoveFile(path) => path,
+            _ => return false,
+        };
+        path.to_string_lossy().ends_with(".snapshot")
+    });
+    assert_eq!(touched.count(), 0, "snapshots stay as they are");
+    log.close().expect("closed");
+    drop(log);
+    assert_eq!(dir.file(index_name(50)), right);
+
+    // If recovery truncates the segment, later snapshots may describe lost batches.
+    dir.remove(index_name(50));
+    dir.edit(log_name(50), |bytes| bytes[10 * 74 + 70] ^= 1);
+    let (log, report) = dir.open_as(&segments_of(50), &state(true));
+    let [segment] = &report.segments[..] else { panic!("{report:?}") };
+    assert!(segment.cut.is_some() && segment.leaves_gap && report.lost_records());
+    assert!(report.producers.snapshot.is_none_or(|offset| offset <= Offset(50)));
+    assert!(report.producers.replayed_batches > 800, "{report:?}");
+    assert_eq!(log.log_end_offset(), Offset(1000));
+}
+
+fn offset_at_time(log: &Log, timestamp: i64) -> Option<i64> {
+    let found = log.find_by_timestamp(timestamp, ReadUpTo::LogEnd, &Limits::default()).expect("a lookup");
+    found.map(|found| found.offset.0)
+}
+
+#[test]
+fn a_flipped_bit_in_the_active_offset_index_does_not_fail_the_open() {
+    let storage = empty_storage();
+    let config = || LogConfig { index_interval_bytes: 0, ..LogConfig::default() };
+    let log = open_log(&storage, config(), &clean_shutdown()).expect("a log");
+    append_timestamps(&log, 1000..1010);
+    log.close().expect("closed");
+    let path = "/r/t-0/00000000000000000000.index";
+    let right = storage.content(path).expect("an index");
+    for at in 0..right.len() {
+        let storage = copy_files(&storage);
+        let mut wrong = right.clone();
+        wrong[at] ^= 1;
+        storage.write(path, wrong);
+        let log = open_log(&storage, config(), &clean_shutdown()).expect("a log");
+        assert_eq!(log.log_end_offset(), Offset(10), "byte {at}");
+        append_timestamps(&log, 1010..1012);
+        assert_eq!(offset_at_time(&log, 1011), Some(11), "byte {at}");
+    }
+}
+
+#[test]
+fn an_interrupted_index_rebuild_is_repeated_at_the_next_startup() {
+    let storage = empty_storage();
+    let log = open_log(&storage, tiny_segments(), &clean_shutdown()).expect("a log");
+    append_timestamps(&log, 1000..1030);
+    log.close().expect("closed");
+    storage.remove("/r/t-0/00000000000000000000.index");
+    let state = LogState { recovery_point: Offset(30), ..LogState::default() };
+    killed_at_every_change(&storage, |killed, number| {
+        killed.refuse_from(number, ErrorKind::Other);
+        let is_done = open_log(killed, tiny_segments(), &state).is_ok();
+        let log = open_log(&copy_files(killed), tiny_segments(), &state).expect("a log");
+        assert_eq!(
+            (offset_at_time(&log, 1001), log.log_end_offset()),
+            (Some(1), Offset(30)),
+            "killed at {number}"
+        );
+        is_done
+    });
+}
+
+fn index_files(dir: &Fixture) -> BTreeMap<String, Vec<u8>> {
+    let mut files = dir.files();
+    files.retain(|name, _| name.ends_with("index"));
+    files
+}
+
+#[test]
+fn recovery_rebuilds_all_missing_indexes() {
+    for dir in places() {
+        let log = dir.open(&segments_of(7));
+        fill(&log, 20);
+        log.close().expect("closed");
+        drop(log);
+        let before = index_files(&dir);
+        assert_eq!(before.len(), 6);
+        before.keys().for_each(|name| dir.remove(name));
+        let (log, _) = dir.open_unclean(&segments_of(7));
+        check_lookups(&log, 20, "missing indexes");
+        log.close().expect("closed");
+        drop(log);
+        assert_eq!(index_files(&dir), before);
+    }
+}
+
+#[test]
+fn recovery_rebuilds_indexes_that_contain_garbage() {
+    for dir in places() {
+        let log = dir.open(&segments_of(7));
+        fill(&log, 20);
+        log.close().expect("closed");
+        drop(log);
+        let before = index_files(&dir);
+        for (name, bytes) in &before {
+            dir.put(name, &b"garbage.".repeat(bytes.len() / 4));
+        }
+        let (log, _) = dir.open_unclean(&segments_of(7));
+        check_lookups(&log, 20, "garbage in indexes");
+        log.close().expect("closed");
+        drop(log);
+        assert_eq!(index_files(&dir), before);
+    }
+}
+
+#[test]
+fn index_files_without_a_segment_are_removed_at_startup() {
+    for dir in places() {
+        write_closed_log(&dir, &[0], 3);
+        for suffix in ["index", "timeindex", "txnindex"] {
+            dir.put(format!("{:020}.{suffix}", 70), &[0; 24]);
+        }
+        let (log, report) = dir.open_as(&every_batch(), &state(true));
+        assert_eq!(report.tidied.len(), 3);
+        assert!(dir.names().iter().all(|name| !name.contains("70.")));
+        assert_eq!((log.log_end_offset(), bases(&log)), (Offset(3), vec![0]));
     }
 }

@@ -1,5 +1,5 @@
-//! Writes and syncs that fail: the log takes nothing more, what was there is still read, and after a restart the log has
-//! what was acknowledged and not what failed.
+//! Failed writes and syncs. The log rejects further changes and still serves reads. After a restart it contains every
+//! acknowledged batch.
 
 use std::io::ErrorKind;
 
@@ -14,15 +14,10 @@ use redrive_tests::harness::log::{
 };
 use redrive_tests::logs::BatchSpec;
 
-fn config() -> LogConfig {
-    LogConfig {
-        segment_bytes: 600,
-        index_interval_bytes: 0,
-        segment_index_bytes: 4096,
-        producer_id_expiration_ms: i64::from(i32::MAX),
-        ..LogConfig::default()
-    }
-}
+use crate::support::{
+    append_timestamps, bytes_at, clean_shutdown, copy_files, empty_storage, killed_at_every_change, open_log,
+    small_segments,
+};
 
 fn check_poisoned(log: &Log) {
     assert!(log.is_poisoned());
@@ -44,57 +39,51 @@ fn check_poisoned(log: &Log) {
 }
 
 #[test]
-fn c03_r307_an_append_that_cannot_be_written() {
+fn a_failed_write_poisons_the_log_and_is_absent_after_a_restart() {
     let size = range(0, 0).encode().len() as u64;
     // In the first byte, inside and in the last byte of the third batch.
     for at in [2 * size, 2 * size + 1, 2 * size + 40, 3 * size - 1] {
-        let (place, storage) = memory();
-        storage.inject(place.path(log_name(0)), Fault::WriteAt(at));
-        let log = place.open(&config());
-        (0..2).for_each(|_| {
-            lead(&log, &range(0, 0));
-        });
-        let failed = lead_at(&log, &range(0, 0), 0, NOW).expect_err("no room");
+        let (dir, storage) = memory();
+        storage.inject(dir.path(log_name(0)), Fault::WriteAt(at));
+        let log = dir.open(&small_segments());
+        (0..2).for_each(|_| _ = lead(&log, &range(0, 0)));
+        let failed = lead_at(&log, &range(0, 0), 0, NOW).expect_err("a write error");
         assert!(matches!(failed, AppendError::Log(Error::Io { .. })), "{failed}");
         assert_eq!(failed.error_name(), Some("KAFKA_STORAGE_ERROR"));
         check_poisoned(&log);
         assert_eq!((log.log_end_offset(), bounds(&log)), (Offset(2), vec![(0, 0), (1, 1)]));
         drop(log);
-        storage.inject(place.path(log_name(0)), Fault::ShortReads(1 << 20));
-        let (log, _) = place.open_unclean(&config());
+        storage.inject(dir.path(log_name(0)), Fault::ShortReads(1 << 20));
+        let (log, _) = dir.open_unclean(&small_segments());
         assert_eq!(bounds(&log), [(0, 0), (1, 1)], "failed at byte {at}");
         assert_eq!(lead(&log, &range(0, 0)).first_offset, Offset(2));
     }
 }
 
 #[test]
-fn fc_79_an_append_that_fails_after_validation() {
+fn a_failed_write_does_not_change_the_producer_state() {
     let size = produced(0, 1, 1, 0, 0).encode().len() as u64;
-    let (place, storage) = memory();
-    storage.inject(place.path(log_name(0)), Fault::WriteAt(5 * size + 9));
-    let log = place.open(&config());
-    (0..5).for_each(|sequence| {
-        lead(&log, &produced(0, 1, 1, 0, sequence));
-    });
+    let (dir, storage) = memory();
+    storage.inject(dir.path(log_name(0)), Fault::WriteAt(5 * size + 9));
+    let log = dir.open(&small_segments());
+    (0..5).for_each(|sequence| _ = lead(&log, &produced(0, 1, 1, 0, sequence)));
     let before = producers(&log);
     assert!(lead_at(&log, &produced(0, 1, 1, 0, 5), 0, NOW).is_err());
-    assert_eq!(producers(&log), before, "nothing was written, nothing is known of it");
+    assert_eq!(producers(&log), before);
     drop(log);
-    storage.inject(place.path(log_name(0)), Fault::ShortReads(1 << 20));
-    let (log, _) = place.open_unclean(&config());
+    storage.inject(dir.path(log_name(0)), Fault::ShortReads(1 << 20));
+    let (log, _) = dir.open_unclean(&small_segments());
     assert_eq!(producers(&log), before);
     let info = lead(&log, &produced(0, 1, 1, 0, 5));
     assert_eq!((info.first_offset, info.is_duplicate), (Offset(5), false));
 }
 
 #[test]
-fn a_sync_that_fails() {
-    let (place, storage) = memory();
-    storage.inject(place.path(log_name(0)), Fault::Sync);
-    let log = place.open(&config());
-    (0..3).for_each(|_| {
-        lead(&log, &range(0, 0));
-    });
+fn a_failed_sync_poisons_the_log_and_keeps_it_readable() {
+    let (dir, storage) = memory();
+    storage.inject(dir.path(log_name(0)), Fault::Sync);
+    let log = dir.open(&small_segments());
+    (0..3).for_each(|_| _ = lead(&log, &range(0, 0)));
     let failed = log.flush(Offset(2));
     assert!(matches!(failed, Err(Error::Io { .. })), "{failed:?}");
     assert_eq!(log.recovery_point(), Offset(0));
@@ -102,16 +91,16 @@ fn a_sync_that_fails() {
     assert_eq!(bounds(&log), [(0, 0), (1, 1), (2, 2)]);
 }
 
-/// Ends a call of [`scenario`]: what was in the log when it failed.
+/// The batches acknowledged before a call in [`scenario`] failed, and those of the failed call.
 struct Stopped {
     acknowledged: Vec<Vec<u8>>,
     attempt: Vec<Vec<u8>>,
 }
 
 /// A call to a log, and the batches that it appends.
-type Step = (Vec<BatchSpec>, fn(&Log, &[BatchSpec]) -> bool);
+type Call = (Vec<BatchSpec>, fn(&Log, &[BatchSpec]) -> bool);
 
-fn steps() -> Vec<Step> {
+fn calls() -> Vec<Call> {
     fn lead_one(log: &Log, batches: &[BatchSpec]) -> bool {
         let sent = BatchSpec { base_offset: 0, ..batches[0].clone() };
         lead_at(log, &sent, sent.partition_leader_epoch, NOW).is_ok()
@@ -150,10 +139,10 @@ fn steps() -> Vec<Step> {
     ]
 }
 
-/// Does all the steps, up to the first that fails.
+/// Runs the calls until one fails.
 fn scenario(log: &Log) -> Option<Stopped> {
     let mut acknowledged = Vec::new();
-    for (batches, call) in steps() {
+    for (batches, call) in calls() {
         let attempt: Vec<Vec<u8>> = batches.iter().map(BatchSpec::encode).collect();
         if !call(log, &batches) {
             return Some(Stopped { acknowledged, attempt });
@@ -163,33 +152,33 @@ fn scenario(log: &Log) -> Option<Stopped> {
     None
 }
 
-/// Every change of the storage fails in turn.
+/// Fails every storage operation in turn.
 #[test]
-fn an_append_that_failed_is_not_there_after_a_restart() {
+fn a_failure_at_any_operation_keeps_all_acknowledged_batches() {
     let prepare = || -> (Fixture, MemoryStorage, Log) {
-        let (place, storage) = memory();
-        let log = place.open(&config());
-        (place, storage, log)
+        let (dir, storage) = memory();
+        let log = dir.open(&small_segments());
+        (dir, storage, log)
     };
-    let (place, storage, log) = prepare();
+    let (dir, storage, log) = prepare();
     let from = storage.operations().len();
     assert!(scenario(&log).is_none());
     let expected: Vec<Vec<u8>> =
-        steps().iter().flat_map(|(batches, _)| batches.iter().map(BatchSpec::encode)).collect();
+        calls().iter().flat_map(|(batches, _)| batches.iter().map(BatchSpec::encode)).collect();
     assert_eq!(batches_from(&log, 0), expected);
     assert!(log.segments_count() > 2);
     drop(log);
-    drop(place);
+    drop(dir);
     let operations = storage.operations()[from..].to_vec();
     let (mut writes, mut partly) = (0, 0);
     for (number, operation) in operations.iter().enumerate() {
-        let (place, storage, log) = prepare();
+        let (dir, storage, log) = prepare();
         storage.refuse_from(from + number, ErrorKind::StorageFull);
         let why = format!("{operation:?} fails");
-        let stopped = scenario(&log).unwrap_or_else(|| panic!("{why}, and nobody notices"));
+        let stopped = scenario(&log).unwrap_or_else(|| panic!("{why}, but no call failed"));
         assert!(log.is_poisoned(), "{why}");
         check_poisoned(&log);
-        // Readers go on with what there is.
+        // Reads still succeed.
         let Stopped { acknowledged, attempt } = stopped;
         let read = batches_from(&log, 0);
         assert!(read.starts_with(&acknowledged), "{why}");
@@ -197,19 +186,19 @@ fn an_append_that_failed_is_not_there_after_a_restart() {
         assert!(attempt.starts_with(surplus), "{why}");
         drop(log);
         storage.refuse_from(usize::MAX, ErrorKind::StorageFull);
-        let (log, report) = place.open_unclean(&config());
+        let (log, report) = dir.open_unclean(&small_segments());
         assert!(report.dropped.is_empty(), "{why}: {report:?}");
         let found = batches_from(&log, 0);
         let is_log_write = matches!(operation, Operation::Write { path, .. } if path.extension().is_some_and(|e| e == "log"));
         if is_log_write {
             writes += 1;
-            assert!(found == acknowledged, "{why}: what failed is there");
+            assert!(found == acknowledged, "{why}: the failed append survived");
         }
         assert!(found.starts_with(&acknowledged), "{why}");
         let surplus = &found[acknowledged.len()..];
         assert!(attempt.starts_with(surplus), "{why}");
         partly += usize::from(!surplus.is_empty());
-        // It goes on where it is.
+        // Appends continue at the log end.
         let end = log.log_end_offset();
         follow(&log, &[BatchSpec { partition_leader_epoch: 9, ..range(end.0, end.0) }]);
         assert_eq!(batches_from(&log, 0).len(), found.len() + 1);
@@ -217,20 +206,19 @@ fn an_append_that_failed_is_not_there_after_a_restart() {
     assert!(operations.len() > 40 && writes >= 7, "{} changes, {writes} of logs, {partly}", operations.len());
 }
 
-/// Every change of the storage fails in turn, as where the process ends there. What is left is a log without a gap.
 #[test]
-fn a_truncation_that_was_cut_off() {
-    type Cut = fn(&Log) -> Result<(), Error>;
-    let cuts: [(Cut, usize); 3] = [
+fn a_crash_at_any_point_of_a_truncation_leaves_a_prefix_of_the_log() {
+    type Truncation = fn(&Log) -> Result<(), Error>;
+    let truncations: [(Truncation, usize); 3] = [
         (|log| log.truncate_to(Offset(9), NOW).map(drop), 9),
         (|log| log.truncate_to(Offset(0), NOW).map(drop), 0),
         (|log| log.truncate_fully_and_start_at(Offset(0), None, NOW), 0),
     ];
-    for (cut, kept) in cuts {
-        for is_held in [false, true] {
+    for (truncate, kept) in truncations {
+        for has_view in [false, true] {
             let prepare = || {
-                let (place, storage) = memory();
-                let log = place.open(&config());
+                let (dir, storage) = memory();
+                let log = dir.open(&small_segments());
                 for sequence in 0..30 {
                     let epoch = sequence / 7;
                     lead_at(&log, &produced(0, 1, 1, 0, sequence), epoch, NOW).expect("an append");
@@ -238,27 +226,27 @@ fn a_truncation_that_was_cut_off() {
                 log.flush(Offset(i64::MAX)).expect("flushed");
                 assert!(log.segments_count() > 3);
                 let before = batches_from(&log, 0);
-                (place, storage, log, before)
+                (dir, storage, log, before)
             };
-            let (_place, storage, log, before) = prepare();
-            let held = is_held.then(|| log.snapshot());
+            let (_dir, storage, log, before) = prepare();
+            let view = has_view.then(|| log.snapshot());
             let from = storage.operations().len();
-            cut(&log).expect("cut");
+            truncate(&log).expect("truncated");
             assert!(batches_from(&log, 0) == before[..kept]);
             let operations = storage.operations().len() - from;
-            drop(held);
+            drop(view);
             for crash in 0..operations {
-                let (place, storage, log, before) = prepare();
-                let held = is_held.then(|| log.snapshot());
+                let (dir, storage, log, before) = prepare();
+                let view = has_view.then(|| log.snapshot());
                 storage.refuse_from(from + crash, ErrorKind::Other);
-                let why = format!("change {crash} of {operations}, held {is_held}");
-                assert!(cut(&log).is_err(), "{why} fails, and nobody notices");
+                let why = format!("change {crash} of {operations}, view {has_view}");
+                assert!(truncate(&log).is_err(), "{why} fails, but the truncation succeeded");
                 check_poisoned(&log);
-                drop((held, log));
+                drop((view, log));
                 storage.refuse_from(usize::MAX, ErrorKind::Other);
                 // The recovery point was not written yet.
                 let stale = LogState { recovery_point: Offset(30), ..state(false) };
-                let (log, report) = place.open_as(&config(), &stale);
+                let (log, report) = dir.open_as(&small_segments(), &stale);
                 let found = batches_from(&log, 0);
                 assert!(
                     found.len() >= kept && before.starts_with(&found),
@@ -277,23 +265,35 @@ fn a_truncation_that_was_cut_off() {
 }
 
 #[test]
-fn a_log_that_was_cut_inside_the_batch_of_its_start_opens_again() {
-    for is_clean in [true, false] {
-        let (place, _) = memory();
-        let log = place.open(&config());
-        lead(&log, &range(0, 4));
-        lead(&log, &range(0, 4));
-        log.update_high_watermark(Offset(10)).expect("an offset");
-        log.increment_log_start_offset(Offset(7)).expect("raised");
-        log.truncate_to(Offset(8), NOW).expect("cut");
-        let offsets = log.offsets();
-        assert_eq!((offsets.log_start_offset, offsets.log_end_offset), (Offset(7), Offset(8)));
-        if is_clean {
-            log.close().expect("closed");
+fn a_failed_truncation_keeps_earlier_records_readable() {
+    let storage = empty_storage();
+    let log =
+        open_log(&storage, LogConfig { index_interval_bytes: 0, ..LogConfig::default() }, &clean_shutdown());
+    let log = log.expect("a log");
+    append_timestamps(&log, 1000..1010);
+    for later in 0..4 {
+        storage.refuse_from(storage.operations().len() + later, ErrorKind::StorageFull);
+        if log.truncate_to(Offset(5), 1).is_err() {
+            break;
         }
-        drop(log);
-        let log_start_offset = Some(Offset(7));
-        let (log, _) = place.open_as(&config(), &LogState { log_start_offset, ..state(is_clean) });
-        assert_eq!((log.log_end_offset(), lead(&log, &range(0, 0)).first_offset), (Offset(8), Offset(8)));
     }
+    assert!(log.is_poisoned());
+    assert!(log.segments_count() == 1 && bytes_at(&log, 2) > 0);
+}
+
+#[test]
+fn an_interrupted_full_truncation_never_resets_the_log_to_offset_zero() {
+    let storage = empty_storage();
+    let log = open_log(&storage, LogConfig::default(), &clean_shutdown()).expect("a log");
+    log.truncate_fully_and_start_at(Offset(1000), None, 1).expect("restarted");
+    append_timestamps(&log, 0..5);
+    killed_at_every_change(&storage, |killed, number| {
+        let log = open_log(killed, LogConfig::default(), &LogState::default()).expect("a log");
+        killed.refuse_from(killed.operations().len() + number, ErrorKind::Other);
+        let is_done = log.truncate_fully_and_start_at(Offset(2000), None, 1).is_ok();
+        let log = open_log(&copy_files(killed), LogConfig::default(), &LogState::default()).expect("a log");
+        let ends = (log.log_start_offset().0, log.log_end_offset().0);
+        assert!(matches!(ends, (1000, 1005 | 2000) | (2000, 2000)), "killed at {number}: {ends:?}");
+        is_done
+    });
 }

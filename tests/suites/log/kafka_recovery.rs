@@ -1,9 +1,7 @@
-//! Opening directories that are not as a clean shutdown leaves them, against what Kafka's own classes and brokers
-//! made of the same files.
+//! Recovery of damaged directories, compared with the results of Kafka's classes and brokers on the same files.
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::num::NonZero;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -11,44 +9,40 @@ use redrive::Error;
 use redrive::batch::BatchFrame;
 use redrive::io::FileSystem;
 use redrive::log::LogConfig;
-use redrive::log_dir::{LogRoot, OpenOptions};
-use redrive::types::{Offset, TopicPartition};
-use redrive_tests::corpus;
-use redrive_tests::harness::log::{Fixture, NOW, batches_from, memory, producers, state};
+use redrive::log_dir::LogRoot;
+use redrive::types::Offset;
+use redrive_tests::harness::log::{Fixture, NOW, batches_from, every_batch, memory, producers, state};
 use redrive_tests::scale::scratch_dir;
-use redrive_tests::vectors::{self, hex};
+use redrive_tests::vectors::hex;
+use redrive_tests::{corpus, vectors};
 use serde_json::Value;
+
+use crate::support::open_options;
 
 const EPOCHS: &str = "leader-epoch-checkpoint";
 
 fn config() -> LogConfig {
-    LogConfig {
-        segment_index_bytes: 1000,
-        index_interval_bytes: 0,
-        producer_id_expiration_ms: i64::from(i32::MAX),
-        ..LogConfig::default()
-    }
+    LogConfig { segment_index_bytes: 1000, ..every_batch() }
 }
 
-fn put_files(place: &Fixture, files: &Value) {
+fn put_files(dir: &Fixture, files: &Value) {
     for (name, bytes) in files.as_object().expect("files") {
-        place.put(name, &hex(bytes.as_str().expect("hex")));
+        dir.put(name, &hex(bytes.as_str().expect("hex")));
     }
 }
 
-/// The files without an epoch file that says nothing: Kafka leaves an empty one, we leave none.
-fn told(mut files: BTreeMap<String, Vec<u8>>) -> BTreeMap<String, Vec<u8>> {
+/// Drops an empty leader epoch checkpoint, which Kafka writes and redrive omits.
+fn without_empty_epochs(mut files: BTreeMap<String, Vec<u8>>) -> BTreeMap<String, Vec<u8>> {
     files.retain(|name, bytes| name != EPOCHS || !(bytes.is_empty() || bytes == b"0\n0\n"));
     files
 }
 
-/// What of `recovery_cases` is decided otherwise, by name: the log end, and the files.
-fn ours(name: &str) -> Option<(i64, BTreeMap<String, Vec<u8>>)> {
+/// The expected log end and files for the `recovery_cases` in which redrive deliberately differs from Kafka.
+fn deviation(name: &str) -> Option<(i64, BTreeMap<String, Vec<u8>>)> {
     let same_as = match name {
-        // Offsets that go back are cut off where they do, in place of going unnoticed or emptying the segment: what is
-        // left is the first batch, as if it had been alone.
+        // redrive truncates at the first decreasing offset. Kafka misses it or empties the segment.
         "offsets_repeat_twice" | "offsets_repeat_three_times" => "bad_crc_second",
-        // No batch that anybody could read later: cut off, as one with a wrong checksum.
+        // An unreadable batch is truncated like one with a wrong CRC.
         "count_negative" | "magic_3" => "bad_crc_first",
         _ => return None,
     };
@@ -62,7 +56,7 @@ fn files_of(files: &Value) -> BTreeMap<String, Vec<u8>> {
 }
 
 #[test]
-fn a_segment_is_recovered_to_the_files_that_kafkas_classes_leave() {
+fn a_recovered_segment_has_the_same_files_as_in_kafka() {
     let mut refused = Vec::new();
     let cases = vectors::list("recovery_cases");
     assert_eq!(cases.len(), 29);
@@ -70,65 +64,65 @@ fn a_segment_is_recovered_to_the_files_that_kafkas_classes_leave() {
         let name = case["name"].as_str().expect("a name");
         let file = case["segment_file"].as_str().expect("a name");
         let bytes = hex(case["hex"].as_str().expect("hex"));
-        let (place, _) = memory();
-        place.put(file, &bytes);
+        let (dir, _) = memory();
+        dir.put(file, &bytes);
         for suffix in ["index", "timeindex"] {
-            place.put(Path::new(file).with_extension(suffix), &[]);
+            dir.put(Path::new(file).with_extension(suffix), &[]);
         }
-        let opened = place.try_open(&config(), &state(false));
+        let opened = dir.try_open(&config(), &state(false));
         if case["loads"] == false {
             assert!(opened.is_err(), "{name} opens");
             // Even where a broker truncates the file before it fails.
-            assert_eq!(place.file(file), bytes, "{name} is left as it was");
+            assert_eq!(dir.file(file), bytes, "{name} is unchanged");
             refused.push(name);
             continue;
         }
         let (log, report) = opened.unwrap_or_else(|error| panic!("{name}: {error}"));
-        let (end, files) = ours(name).unwrap_or_else(|| {
+        let (end, files) = deviation(name).unwrap_or_else(|| {
             (case["log_end_offset"].as_i64().expect("an offset"), files_of(&case["files_after"]))
         });
         assert_eq!(log.log_end_offset(), Offset(end), "{name}");
-        let kept = place.with_suffix(".log").iter().map(|name| place.file(name).len()).sum::<usize>();
-        let is_cut = report.segments.iter().any(|segment| segment.cut.is_some());
-        assert_eq!(is_cut, kept < bytes.len(), "{name}: {report:?}");
-        assert_eq!(report.lost_records(), is_cut, "{name}");
+        let kept = dir.with_suffix(".log").iter().map(|name| dir.file(name).len()).sum::<usize>();
+        let is_truncated = report.segments.iter().any(|segment| segment.cut.is_some());
+        assert_eq!(is_truncated, kept < bytes.len(), "{name}: {report:?}");
+        assert_eq!(report.lost_records(), is_truncated, "{name}");
         log.close().expect("closed");
         drop(log);
-        assert_eq!(told(kafkas_files(&place)), told(files), "{name}");
-        // Once more: nothing is left to do.
-        let before = kafkas_files(&place);
-        let (log, report) = place.open_as(&config(), &state(false));
+        assert_eq!(without_empty_epochs(kafkas_files(&dir)), without_empty_epochs(files), "{name}");
+        // A second recovery changes nothing.
+        let before = kafkas_files(&dir);
+        let (log, report) = dir.open_as(&config(), &state(false));
         assert!(!report.lost_records(), "{name}: {report:?}");
         assert_eq!(log.log_end_offset(), Offset(end), "{name}");
         log.close().expect("closed");
         drop(log);
-        assert_eq!(told(kafkas_files(&place)), told(before), "{name}, again");
+        assert_eq!(without_empty_epochs(kafkas_files(&dir)), without_empty_epochs(before), "{name}, again");
     }
     assert_eq!(refused.len(), 6, "{refused:?}");
 }
 
 #[test]
-fn a_folder_is_tidied_up_to_the_files_that_kafkas_classes_leave() {
+fn startup_cleanup_leaves_the_same_files_as_in_kafka() {
     let cases = vectors::list("directory_cases");
     assert_eq!(cases.len(), 6);
     for case in cases {
         let name = case["name"].as_str().expect("a name");
-        let (place, _) = memory();
-        put_files(&place, &case["files_before"]);
-        let clean = case["clean_shutdown"].as_bool().expect("a truth value");
-        let before = kafkas_files(&place);
-        let opened = place.try_open(&config(), &state(clean));
+        let (dir, _) = memory();
+        put_files(&dir, &case["files_before"]);
+        let clean = case["clean_shutdown"].as_bool().expect("a boolean");
+        let before = kafkas_files(&dir);
+        let opened = dir.try_open(&config(), &state(clean));
         if case["loads"] == false {
             match name {
-                // As with a broker: what is not whole at the end of a closed log might be whole records of somebody.
+                // Kafka fails too: after a clean shutdown, an invalid tail may hide valid records.
                 "zero_tail_clean" => {
                     assert!(matches!(opened, Err(Error::Corrupt(_))), "{opened:?}");
-                    assert_eq!(kafkas_files(&place), before);
+                    assert_eq!(kafkas_files(&dir), before);
                 }
-                // A broker does not start. A name that is no segment's is not part of a log of ours.
+                // Kafka fails to start. redrive ignores files that are not named like segments.
                 "foreign_log_name" => {
                     assert_eq!(opened.expect("an empty log").0.log_end_offset(), Offset(0));
-                    assert!(place.names().contains(&"foo.log".to_owned()));
+                    assert!(dir.names().contains(&"foo.log".to_owned()));
                 }
                 other => panic!("{other}"),
             }
@@ -144,45 +138,37 @@ fn a_folder_is_tidied_up_to_the_files_that_kafkas_classes_leave() {
             .collect();
         expected.retain(|name, size| name != EPOCHS || *size > 0);
         if name == "missing_timeindex" {
-            // Ours is rebuilt by a recovery of the segment, which finds its epochs as well.
+            // redrive rebuilds the index by recovering the segment, which also restores its epochs.
             expected.insert(EPOCHS.to_owned(), 8);
         }
         if name == "swap_complete" {
-            // Of an offset inside the swapped range, but no file of a log: not ours to remove.
+            // Its offset is in the swapped range, but redrive removes only files that it knows.
             expected.insert("00000000000000000003.foo".to_owned(), 1);
         }
         let sizes: BTreeMap<String, usize> =
-            kafkas_files(&place).into_iter().map(|(name, bytes)| (name, bytes.len())).collect();
+            kafkas_files(&dir).into_iter().map(|(name, bytes)| (name, bytes.len())).collect();
         assert_eq!(sizes, expected, "{name}: {report:?}");
         drop(log);
     }
 }
 
-fn open_root(path: &Path, config: &LogConfig) -> (LogRoot, redrive::log_dir::RootRecovery) {
-    let config = |_: &TopicPartition| config.clone();
-    let options = OpenOptions {
-        threads: NonZero::new(2).expect("two"),
-        config: &config,
-        may_reset: false,
-        now_ms: NOW,
-        progress: None,
-    };
-    LogRoot::open(Arc::new(FileSystem), path, &options).expect("a root")
+fn open_manager(path: &Path, config: &LogConfig) -> (LogRoot, redrive::log_dir::RootRecovery) {
+    LogRoot::open(Arc::new(FileSystem), path, &open_options(2, NOW, &|_| config.clone()))
+        .expect("a log directory")
 }
 
-/// Sizes of the files of a partition, and text where it is one.
-/// Whether a file is one that a broker has, too.
+/// Whether Kafka also writes this file.
 fn is_kafkas(name: &str) -> bool {
     !name.starts_with("redrive-")
 }
 
-fn kafkas_files(place: &Fixture) -> BTreeMap<String, Vec<u8>> {
-    place.files().into_iter().filter(|(name, _)| is_kafkas(name)).collect()
+fn kafkas_files(dir: &Fixture) -> BTreeMap<String, Vec<u8>> {
+    dir.files().into_iter().filter(|(name, _)| is_kafkas(name)).collect()
 }
 
-fn sizes(folder: &Path) -> BTreeMap<String, u64> {
-    fs::read_dir(folder)
-        .expect("a folder")
+fn sizes(directory: &Path) -> BTreeMap<String, u64> {
+    fs::read_dir(directory)
+        .expect("a directory")
         .map(|entry| {
             let entry = entry.expect("an entry");
             let name = entry.file_name().into_string().expect("ASCII");
@@ -192,7 +178,7 @@ fn sizes(folder: &Path) -> BTreeMap<String, u64> {
         .collect()
 }
 
-/// Offset, epoch, timestamp and key of the records that a consumer got, by a look at the batches alone.
+/// The offset and leader epoch of each data record.
 fn records_of(batches: &[Vec<u8>]) -> Vec<(i64, i64)> {
     let mut found = Vec::new();
     for bytes in batches {
@@ -212,32 +198,32 @@ fn records_of(batches: &[Vec<u8>]) -> Vec<(i64, i64)> {
 }
 
 #[test]
-fn logs_of_killed_brokers_are_recovered_as_brokers_do() {
+fn logs_of_killed_brokers_recover_to_the_same_state_as_in_kafka() {
     let names = ["unclean-stop", "unclean-stop-small-index", "unclean-torn-data", "unclean-torn-txn-state"];
-    let (mut cut, mut compared, mut files_compared) = (0, 0, 0);
+    let (mut truncated, mut compared, mut files_compared) = (0, 0, 0);
     for name in names {
         let case = corpus::case(name);
-        let folder = scratch_dir().expect("a folder");
-        let [root_path] = &case.copy_to(folder.path()).expect("copied")[..] else { panic!("one folder") };
-        let before: BTreeMap<_, _> = partitions(root_path);
+        let temp = scratch_dir().expect("a directory");
+        let [log_dir] = &case.copy_to(temp.path()).expect("copied")[..] else { panic!("one directory") };
+        let before: BTreeMap<_, _> = partitions(log_dir);
         let index_bytes = if name == "unclean-stop" { 10_485_760 } else { 65_536 };
         let config = LogConfig {
             segment_index_bytes: index_bytes,
             producer_id_expiration_ms: i64::from(i32::MAX),
             ..LogConfig::default()
         };
-        let (root, recovery) = open_root(root_path, &config);
-        assert!(root.failed().is_empty(), "{name}: {:?}", root.failed());
+        let (manager, recovery) = open_manager(log_dir, &config);
+        assert!(manager.failed().is_empty(), "{name}: {:?}", manager.failed());
         assert!(!recovery.was_clean);
         let offsets = case.oracle_json("offsets.json").expect("offsets");
         let described = case.oracle_json("producers.json").expect("producers");
-        for log in root.logs() {
+        for log in manager.logs() {
             let partition = log.topic_partition().to_string();
             let lost = recovery.partitions[log.topic_partition()].lost_records();
             let is_torn = (name == "unclean-torn-data" && partition == "orders-0")
                 || (name == "unclean-torn-txn-state" && partition == "__transaction_state-0");
             assert_eq!(lost, is_torn, "{name} {partition}");
-            cut += usize::from(lost);
+            truncated += usize::from(lost);
             if let Some(latest) = offsets[&partition]["latest_read_uncommitted"].as_i64() {
                 assert_eq!(log.log_end_offset(), Offset(latest), "{name} {partition}");
                 let consumed = case
@@ -284,10 +270,10 @@ fn logs_of_killed_brokers_are_recovered_as_brokers_do() {
                 assert_eq!(ours, theirs, "{name} {partition}");
             }
         }
-        root.close(7).expect("closed");
+        manager.close(7).expect("closed");
         let text = case.oracle_json("file-sizes-before-and-after-recovery.json").expect("sizes");
         for (partition, before) in before {
-            let after = sizes(&root_path.join(&partition));
+            let after = sizes(&log_dir.join(&partition));
             let mut expected = before.clone();
             for (file, change) in text["partitions"][&partition].as_object().into_iter().flatten() {
                 match change[1].as_u64() {
@@ -295,31 +281,31 @@ fn logs_of_killed_brokers_are_recovered_as_brokers_do() {
                     None => drop(expected.remove(file)),
                 }
             }
-            // The broker that was started again leads in an epoch of its own, which it writes down, and its coordinator
-            // went on with transactions: segments that it appended to have more than recovery left.
+            // The restarted broker began a new leader epoch and completed transactions, so the epoch checkpoint and the
+            // segments that it appended to cannot be compared.
             let grown: Vec<&str> = before
                 .iter()
                 .filter(|(file, size)| file.ends_with(".log") && expected.get(*file) > Some(*size))
                 .map(|(file, _)| &file[..20])
                 .collect();
-            let is_told = |file: &str| {
+            let is_comparable = |file: &str| {
                 file != EPOCHS && grown.first().is_none_or(|base| file < *base || !file.starts_with("0"))
             };
-            let told = |files: BTreeMap<String, u64>| -> BTreeMap<String, u64> {
-                files.into_iter().filter(|(file, _)| is_told(file)).collect()
+            let comparable = |files: BTreeMap<String, u64>| -> BTreeMap<String, u64> {
+                files.into_iter().filter(|(file, _)| is_comparable(file)).collect()
             };
             files_compared += usize::from(grown.is_empty());
-            assert_eq!(told(after), told(expected), "{name} {partition}");
+            assert_eq!(comparable(after), comparable(expected), "{name} {partition}");
         }
     }
-    assert_eq!(cut, 2);
+    assert_eq!(truncated, 2);
     assert!(files_compared >= 6, "{files_compared} partitions as the broker left them");
     assert!(compared > 5000, "{compared} records");
 }
 
-fn partitions(root: &Path) -> BTreeMap<String, BTreeMap<String, u64>> {
-    fs::read_dir(root)
-        .expect("a root")
+fn partitions(log_dir: &Path) -> BTreeMap<String, BTreeMap<String, u64>> {
+    fs::read_dir(log_dir)
+        .expect("a log directory")
         .map(|entry| entry.expect("an entry"))
         .filter(|entry| entry.path().is_dir())
         .map(|entry| (entry.file_name().into_string().expect("ASCII"), sizes(&entry.path())))
@@ -335,17 +321,17 @@ fn logs_of_brokers_that_were_stopped_need_no_recovery() {
         if !clean || case.name == "txn-state-50" {
             continue;
         }
-        let folder = scratch_dir().expect("a folder");
-        let roots = case.copy_to(folder.path()).expect("copied");
-        let before = partitions(&roots[0]);
+        let temp = scratch_dir().expect("a directory");
+        let log_dirs = case.copy_to(temp.path()).expect("copied");
+        let before = partitions(&log_dirs[0]);
         let config = LogConfig { segment_index_bytes: 65_536, ..LogConfig::default() };
-        let (root, recovery) = open_root(&roots[0], &config);
-        assert!(root.failed().is_empty(), "{} ({stop}): {:?}", case.name, root.failed());
+        let (manager, recovery) = open_manager(&log_dirs[0], &config);
+        assert!(manager.failed().is_empty(), "{} ({stop}): {:?}", case.name, manager.failed());
         for (partition, report) in &recovery.partitions {
             assert!(report.segments.is_empty() && report.tidied.is_empty(), "{partition}: {report:?}");
         }
-        root.close(1).expect("closed");
-        let after = partitions(&roots[0]);
+        manager.close(1).expect("closed");
+        let after = partitions(&log_dirs[0]);
         for (partition, files) in before {
             let logs = |files: &BTreeMap<String, u64>| -> Vec<(String, u64)> {
                 // Snapshots are rebuilt, and an epoch that began at the log end is forgotten.

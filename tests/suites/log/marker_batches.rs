@@ -1,4 +1,4 @@
-//! Many markers at once, against the same markers appended one by one as the batches that a coordinator would send.
+//! Appending many markers in one call.
 
 use redrive::batch::{EndTransactionMarker, TransactionMarker};
 use redrive::log::validate::AppendOrigin;
@@ -6,18 +6,12 @@ use redrive::log::{AppendError, LeaderRequest, Log, LogConfig, MarkerRequest};
 use redrive::producer_state::ProducerRejection;
 use redrive::types::{Offset, ProducerId};
 use redrive_tests::harness::log::{
-    NOW, batches_from, lead, memory, produced, producers, request, transactional,
+    NOW, batches_from, every_batch, lead, memory, produced, producers, request, transactional,
 };
 use redrive_tests::logs::{BatchSpec, Rng};
 
 fn config() -> LogConfig {
-    LogConfig {
-        segment_bytes: 4000,
-        index_interval_bytes: 300,
-        segment_index_bytes: 240,
-        producer_id_expiration_ms: i64::from(i32::MAX),
-        ..LogConfig::default()
-    }
+    LogConfig { segment_bytes: 4000, index_interval_bytes: 300, segment_index_bytes: 240, ..every_batch() }
 }
 
 /// The reference model: one append per marker.
@@ -42,7 +36,7 @@ fn one_by_one(log: &Log, markers: &[MarkerRequest]) -> Vec<Result<Offset, Produc
 }
 
 #[test]
-fn together_they_are_what_they_are_one_by_one() {
+fn appending_markers_together_matches_appending_them_one_by_one() {
     let (mut accepted, mut refused, mut aborted) = (0, 0, 0);
     for seed in 0..60 {
         let rng = &mut Rng::new(seed);
@@ -89,8 +83,8 @@ fn together_they_are_what_they_are_one_by_one() {
         assert_eq!(batches_from(&fast, 0), batches_from(&slow, 0), "seed {seed}");
         assert_eq!(producers(&fast), producers(&slow));
         let index = |log: &Log| -> Vec<_> {
-            let held = log.snapshot();
-            held.segments()
+            let view = log.snapshot();
+            view.segments()
                 .iter()
                 .flat_map(|segment| segment.aborted_transactions().expect("entries"))
                 .collect()
@@ -102,7 +96,7 @@ fn together_they_are_what_they_are_one_by_one() {
 }
 
 #[test]
-fn a_refused_marker_leaves_the_others() {
+fn a_rejected_marker_does_not_affect_the_others_in_its_call() {
     let log = memory().0.open(&config());
     lead(&log, &transactional(produced(0, 1, 7, 5, 0)));
     let marker = |producer_id, producer_epoch| MarkerRequest {

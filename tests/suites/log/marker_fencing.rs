@@ -1,6 +1,4 @@
-//! Cases about what the leader of a partition makes of markers. Steps and right results are data, in
-//! `fixtures/cases/markers.json`, whose `about` says what the steps are. Whatever log a run leaves is opened again
-//! after an unclean shutdown, and must be the same.
+//! Which markers a partition leader accepts: producer and coordinator fencing, retries, and markers without data.
 
 use std::sync::Arc;
 
@@ -10,85 +8,62 @@ use redrive::log_dir::{EndedTransaction, LedLog, MarkerError, end_transactions};
 use redrive::transaction_log::TransactionState;
 use redrive::types::{Offset, ProducerId, TopicPartition};
 use redrive_tests::harness::log::{
-    self as harness, Fixture, NOW, lead_at, memory, on_disk, produced, transactional,
+    self as harness, Fixture, NOW, every_batch, lead_at, memory, places, produced, transactional,
 };
 use redrive_tests::harness::replay::Root;
 use redrive_tests::logs::{BatchSpec, SegmentFile, TransactionValue, encode_key};
-use redrive_tests::rows;
 use redrive_tests::vectors::to_hex;
-use serde_json::{Value, json};
 
-/// Codes of Kafka's errors, as the rows have them.
-const CODES: [(&str, i64); 5] = [
-    ("UNKNOWN_TOPIC_OR_PARTITION", 3),
-    ("NOT_LEADER_OR_FOLLOWER", 6),
-    ("OUT_OF_ORDER_SEQUENCE_NUMBER", 45),
-    ("INVALID_PRODUCER_EPOCH", 47),
-    ("TRANSACTION_COORDINATOR_FENCED", 52),
-];
+/// A transactional batch.
+struct Data {
+    producer_id: i64,
+    epoch: i16,
+    sequence: i32,
+    records: usize,
+}
 
-/// Room for all markers in one segment.
+#[derive(Clone, Copy)]
+struct Marker {
+    producer_id: i64,
+    epoch: i16,
+    coordinator_epoch: i32,
+    committed: bool,
+    /// The transaction version. From version 2 on, each marker bumps the epoch.
+    version: i16,
+}
+
+const DATA: Data = Data { producer_id: 7, epoch: 0, sequence: 0, records: 1 };
+const ABORT: Marker = Marker { producer_id: 7, epoch: 0, coordinator_epoch: 0, committed: false, version: 0 };
+const COMMIT: Marker = Marker { committed: true, ..ABORT };
+
+impl Marker {
+    fn request(self) -> MarkerRequest {
+        let end =
+            EndTransactionMarker { committed: self.committed, coordinator_epoch: self.coordinator_epoch };
+        let marker =
+            TransactionMarker { producer_id: ProducerId(self.producer_id), producer_epoch: self.epoch, end };
+        MarkerRequest { marker, transaction_version: self.version }
+    }
+}
+
+/// All markers of a test fit in one segment.
 fn config() -> LogConfig {
-    LogConfig {
-        segment_index_bytes: 1 << 16,
-        producer_id_expiration_ms: i64::from(i32::MAX),
-        ..LogConfig::default()
-    }
+    LogConfig { segment_index_bytes: 1 << 16, index_interval_bytes: 4096, ..every_batch() }
 }
 
-fn code(error_name: &str) -> i64 {
-    let code = CODES.iter().find(|(name, _)| *name == error_name);
-    code.unwrap_or_else(|| panic!("no code for {error_name}")).1
-}
-
-/// A log, and what the data leaves out.
-struct Partition {
-    place: Fixture,
+struct Leader {
+    dir: Fixture,
     log: Log,
-    sequences: std::collections::BTreeMap<i64, i64>,
 }
 
-/// A member of a step, or what it is where it is left out.
-fn or(step: &Value, member: &str, usual: i64) -> i64 {
-    step.get(member).map_or(usual, rows::number)
-}
-
-fn marker(step: &Value, committed: bool) -> MarkerRequest {
-    // Null stands for a request that has no such field.
-    let version = step.get("version").filter(|version| !version.is_null()).map_or(0, rows::number);
-    MarkerRequest {
-        marker: TransactionMarker {
-            producer_id: ProducerId(or(step, "pid", 7)),
-            producer_epoch: or(step, "epoch", 0) as i16,
-            end: EndTransactionMarker {
-                committed,
-                coordinator_epoch: or(step, "coordinatorEpoch", 0) as i32,
-            },
-        },
-        transaction_version: version as i16,
-    }
-}
-
-/// The marker that a coordinator owes for a record of its log: the record is loaded, as it would load it.
-fn owed(step: &Value) -> MarkerRequest {
-    let epoch = or(step, "epoch", 0) as i16;
-    let mut tags = Vec::new();
-    if let Some(next) = step.get("nextPid") {
-        tags.push((1, rows::number(next).to_be_bytes().to_vec()));
-    }
-    if let Some(version) = step.get("clientVersion") {
-        tags.push((2, (rows::number(version) as i16).to_be_bytes().to_vec()));
-    }
-    let status = match step["state"].as_str() {
-        Some("PrepareCommit") => 2,
-        Some("PrepareAbort") => 3,
-        other => panic!("{other:?} owes no marker"),
-    };
+/// Loads a PrepareAbort record from a transaction log, and returns the marker that the coordinator would send for it.
+fn pending_abort(producer_id: i64, producer_epoch: i16, tags: Vec<(u32, Vec<u8>)>) -> Marker {
+    let partitions = Some(Vec::new());
     let value = TransactionValue {
-        producer_id: or(step, "pid", 7),
-        producer_epoch: epoch,
-        status,
-        partitions: Some(Vec::new()),
+        producer_id,
+        producer_epoch,
+        status: 3,
+        partitions,
         tags,
         ..TransactionValue::default()
     };
@@ -97,233 +72,389 @@ fn owed(step: &Value) -> MarkerRequest {
     let pending: Vec<_> = loaded.pending_completion().map(|entry| entry.expect("an entry")).collect();
     let [pending] = &pending[..] else { panic!("{} ids wait for their markers", pending.len()) };
     let metadata = pending.metadata().expect("a value");
-    MarkerRequest {
-        marker: TransactionMarker {
-            producer_id: metadata.producer_id,
-            producer_epoch: metadata.producer_epoch,
-            end: EndTransactionMarker {
-                committed: metadata.state == TransactionState::PrepareCommit,
-                coordinator_epoch: 0,
-            },
-        },
-        transaction_version: metadata.client_transaction_version,
+    Marker {
+        producer_id: metadata.producer_id.0,
+        epoch: metadata.producer_epoch,
+        coordinator_epoch: 0,
+        committed: metadata.state == TransactionState::PrepareCommit,
+        version: metadata.client_transaction_version,
     }
 }
 
-/// What a step that appends may have.
-const MEMBERS: [&str; 12] = [
-    "do",
-    "pid",
-    "epoch",
-    "coordinatorEpoch",
-    "version",
-    "sequence",
-    "records",
-    "times",
-    "then",
-    "state",
-    "nextPid",
-    "clientVersion",
-];
-
-impl Partition {
-    fn step(&mut self, step: &Value) {
-        let answer = match step["do"].as_str().expect("what to do") {
-            "data" => self.data(step),
-            "abort" => self.append(marker(step, false), or(step, "times", 1)),
-            "commit" => self.append(marker(step, true), or(step, "times", 1)),
-            "stored" => self.append(owed(step), 1),
-            "look" => return self.look(step),
-            "file" => {
-                let suffix = step["suffix"].as_str().expect("a suffix");
-                let names = self.place.with_suffix(&format!(".{suffix}"));
-                let bytes: Vec<u8> = names.iter().flat_map(|name| self.place.file(name)).collect();
-                return assert_eq!(to_hex(&bytes), step["hex"].as_str().expect("hex"), "{step}");
-            }
-            "restart" => {
-                self.log.close().expect("a close");
-                self.log = self.place.open(&config());
-                return;
-            }
-            other => panic!("{other}"),
-        };
-        assert_eq!(answer, or(step, "then", 0), "{step}");
-        let mut members = step.as_object().expect("a step").keys();
-        assert!(members.all(|member| MEMBERS.contains(&&member[..])), "{step}");
+impl Leader {
+    fn produce(&self, Data { producer_id, epoch, sequence, records }: Data) -> Result<(), &'static str> {
+        let batch = transactional(produced(0, records, producer_id, epoch, sequence));
+        lead_at(&self.log, &batch, 0, NOW)
+            .map(drop)
+            .map_err(|error| error.error_name().expect("a protocol error"))
     }
 
-    fn data(&mut self, step: &Value) -> i64 {
-        let (pid, epoch) = (or(step, "pid", 7), or(step, "epoch", 0));
-        let records = or(step, "records", 1);
-        let next = self.sequences.entry(pid).or_default();
-        let sequence = or(step, "sequence", *next);
-        let batch = transactional(produced(0, records as usize, pid, epoch as i16, sequence as i32));
-        match lead_at(&self.log, &batch, 0, NOW) {
-            Ok(_) => {
-                *next = sequence + records;
-                0
-            }
-            Err(error) => code(error.error_name().expect("an answer to the client")),
+    fn end(&self, marker: Marker) -> Result<(), &'static str> {
+        self.end_all(&[marker])
+    }
+
+    /// Appends the markers in one call, and returns the first rejection.
+    fn end_all(&self, markers: &[Marker]) -> Result<(), &'static str> {
+        let requests: Vec<_> = markers.iter().map(|marker| marker.request()).collect();
+        let results = self.log.append_markers(&requests, 0, NOW).expect("an append").results;
+        assert_eq!(results.len(), markers.len());
+        results
+            .into_iter()
+            .try_for_each(|result| result.map(drop).map_err(|rejection| rejection.error_name()))
+    }
+
+    fn restart(&mut self) {
+        self.log.close().expect("a close");
+        self.log = self.dir.open(&config());
+    }
+
+    /// Raises the high watermark to the log end, and returns the state.
+    fn replicate(&self) -> State {
+        self.replicate_to(self.log.log_end_offset().0)
+    }
+
+    fn replicate_to(&self, high_watermark: i64) -> State {
+        let log = &self.log;
+        log.update_high_watermark(Offset(high_watermark)).expect("an offset");
+        let view = log.snapshot();
+        let aborted =
+            view.segments().iter().flat_map(|segment| segment.aborted_transactions().expect("entries"));
+        let aborted = aborted
+            .map(|one| [one.producer_id.0, one.first_offset.0, one.last_offset.0, one.last_stable_offset.0]);
+        let producers = harness::producers(log).into_iter();
+        State {
+            stable: log.last_stable_offset().0,
+            end: log.log_end_offset().0,
+            open: log.ongoing_transactions().iter().map(|one| one.first_offset.0).collect(),
+            aborted: aborted.collect(),
+            producers: producers
+                .map(|one| (one.producer_id.0, one.producer_epoch, one.coordinator_epoch))
+                .collect(),
         }
     }
 
-    fn append(&self, marker: MarkerRequest, times: i64) -> i64 {
-        let markers: Vec<_> = (0..times)
-            .map(|more| {
-                let producer_id = ProducerId(marker.marker.producer_id.0 + more);
-                MarkerRequest { marker: TransactionMarker { producer_id, ..marker.marker }, ..marker }
-            })
-            .collect();
-        let appended = self.log.append_markers(&markers, 0, NOW).expect("an append");
-        let codes = appended.results.iter().map(|result| match result {
-            Ok(_) => 0,
-            Err(rejection) => code(rejection.error_name()),
-        });
-        codes.max().expect("a marker")
-    }
-
-    fn look(&self, step: &Value) {
-        let end = self.log.log_end_offset();
-        let replicated = step.get("highWatermark").map_or(end, |offset| Offset(rows::number(offset)));
-        self.log.update_high_watermark(replicated).expect("an offset");
-        let found = found(&self.log);
-        for (member, expected) in step.as_object().expect("a step") {
-            if !["do", "highWatermark"].contains(&&member[..]) {
-                assert_eq!(found[member], *expected, "{member} of {step}");
-            }
-        }
+    /// The bytes of all transaction index files, in hex.
+    fn index_hex(&self) -> String {
+        self.dir.with_suffix(".txnindex").iter().map(|name| to_hex(&self.dir.file(name))).collect()
     }
 }
 
-/// What a log holds, in the words of the data.
-fn found(log: &Log) -> Value {
-    let held = log.snapshot();
-    let aborted = held.segments().iter().flat_map(|segment| segment.aborted_transactions().expect("entries"));
-    let aborted = aborted.map(|one| {
-        json!([one.producer_id.0, one.first_offset.0, one.last_offset.0, one.last_stable_offset.0])
+#[derive(Debug, PartialEq)]
+struct State {
+    /// The last stable offset.
+    stable: i64,
+    end: i64,
+    /// The first offset of each open transaction.
+    open: Vec<i64>,
+    /// The transaction index: producer id, first offset, marker offset and last stable offset.
+    aborted: Vec<[i64; 4]>,
+    /// The id, epoch and coordinator epoch of each producer.
+    producers: Vec<(i64, i16, i32)>,
+}
+
+/// Runs `test` on an empty log on each storage, then checks that crash recovery restores the same state.
+fn with_leader(test: impl Fn(&mut Leader)) {
+    for dir in places() {
+        let mut leader = Leader { log: dir.open(&config()), dir };
+        test(&mut leader);
+        let before = leader.replicate();
+        let Leader { dir, log } = leader;
+        drop(log);
+        let (log, recovery) = dir.open_unclean(&config());
+        assert!(!recovery.lost_records(), "{recovery:?}");
+        assert_eq!(Leader { dir, log }.replicate(), before, "after recovery");
+    }
+}
+
+#[test]
+fn before_version_2_a_marker_needs_at_least_the_producers_epoch() {
+    with_leader(|leader| {
+        assert_eq!(leader.produce(Data { epoch: 5, ..DATA }), Ok(()));
+        assert_eq!(leader.end(Marker { epoch: 3, ..ABORT }), Err("INVALID_PRODUCER_EPOCH"));
+        let state = leader.replicate();
+        assert_eq!((state.stable, state.end, state.open), (0, 1, vec![0]));
     });
-    let open = log.ongoing_transactions();
-    let producers = harness::producers(log).into_iter().map(|one| {
-        json!({"pid": one.producer_id.0, "epoch": one.producer_epoch, "coordinatorEpoch": one.coordinator_epoch})
+    with_leader(|leader| {
+        assert_eq!(leader.produce(Data { epoch: 5, ..DATA }), Ok(()));
+        assert_eq!(leader.end(Marker { epoch: 5, ..ABORT }), Ok(()));
+        let state = leader.replicate();
+        assert_eq!((state.stable, state.end, state.open), (2, 2, vec![]));
     });
-    json!({
-        "stable": log.last_stable_offset().0,
-        "end": log.log_end_offset().0,
-        "open": open.iter().map(|one| one.first_offset.0).collect::<Vec<_>>(),
-        "aborted": aborted.collect::<Vec<_>>(),
-        "producers": producers.collect::<Vec<_>>(),
-    })
-}
-
-fn run(name: &str) {
-    let runs = rows::row("markers.json", name);
-    for steps in runs.as_array().expect("runs") {
-        for place in [memory().0, on_disk()] {
-            let log = place.open(&config());
-            let mut partition = Partition { place, log, sequences: Default::default() };
-            steps.as_array().expect("steps").iter().for_each(|step| partition.step(step));
-            let Partition { place, log, .. } = partition;
-            log.update_high_watermark(log.log_end_offset()).expect("an offset");
-            let before = found(&log);
-            drop(log);
-            let (log, recovery) = place.open_unclean(&config());
-            assert!(!recovery.lost_records(), "{name}: {recovery:?}");
-            log.update_high_watermark(log.log_end_offset()).expect("an offset");
-            assert_eq!(found(&log), before, "{name}, opened again");
-        }
-    }
+    with_leader(|leader| {
+        assert_eq!(leader.produce(Data { epoch: 5, ..DATA }), Ok(()));
+        assert_eq!(leader.end(Marker { epoch: 6, ..ABORT }), Ok(()));
+        let state = leader.replicate();
+        assert_eq!((state.stable, state.end, state.open), (2, 2, vec![]));
+    });
 }
 
 #[test]
-fn c02_t270_epochs_of_a_marker_of_old() {
-    run("c02_t270");
+fn a_version_2_marker_needs_a_newer_epoch_to_end_a_transaction() {
+    with_leader(|leader| {
+        assert_eq!(leader.produce(Data { epoch: 5, ..DATA }), Ok(()));
+        assert_eq!(leader.end(Marker { epoch: 3, version: 2, ..ABORT }), Err("INVALID_PRODUCER_EPOCH"));
+        let state = leader.replicate();
+        assert_eq!((state.stable, state.end, state.open), (0, 1, vec![0]));
+    });
+    with_leader(|leader| {
+        assert_eq!(leader.produce(Data { epoch: 5, ..DATA }), Ok(()));
+        assert_eq!(leader.end(Marker { epoch: 5, version: 2, ..ABORT }), Err("INVALID_PRODUCER_EPOCH"));
+        let state = leader.replicate();
+        assert_eq!((state.stable, state.end, state.open), (0, 1, vec![0]));
+    });
+    with_leader(|leader| {
+        assert_eq!(leader.produce(Data { epoch: 5, ..DATA }), Ok(()));
+        assert_eq!(leader.end(Marker { epoch: 6, version: 2, ..ABORT }), Ok(()));
+        let state = leader.replicate();
+        assert_eq!((state.stable, state.end, state.open), (2, 2, vec![]));
+    });
 }
 
 #[test]
-fn c02_t271_epochs_of_a_marker_since_they_are_raised() {
-    run("c02_t271");
+fn a_retried_version_2_marker_adds_no_index_entry() {
+    with_leader(|leader| {
+        assert_eq!(leader.produce(Data { epoch: 5, ..DATA }), Ok(()));
+        assert_eq!(leader.end(Marker { epoch: 6, version: 2, ..ABORT }), Ok(()));
+        let state = leader.replicate_to(2);
+        assert_eq!(state.stable, 2);
+        assert_eq!(state.aborted, [[7, 0, 1, 2]]);
+        assert_eq!(leader.end(Marker { epoch: 6, version: 2, ..ABORT }), Ok(()));
+        let state = leader.replicate_to(2);
+        assert_eq!(state.stable, 2);
+        assert_eq!(state.aborted, [[7, 0, 1, 2]]);
+        let state = leader.replicate();
+        assert_eq!((state.stable, state.end), (3, 3));
+    });
 }
 
 #[test]
-fn c02_t272_a_marker_that_is_sent_again() {
-    run("c02_t272");
+fn a_late_version_2_marker_does_not_end_the_next_transaction() {
+    with_leader(|leader| {
+        assert_eq!(leader.produce(Data { epoch: 5, ..DATA }), Ok(()));
+        assert_eq!(leader.end(Marker { epoch: 6, version: 2, ..ABORT }), Ok(()));
+        assert_eq!(leader.produce(Data { epoch: 6, sequence: 0, ..DATA }), Ok(()));
+        assert_eq!(leader.end(Marker { epoch: 6, version: 2, ..ABORT }), Err("INVALID_PRODUCER_EPOCH"));
+        let state = leader.replicate();
+        assert_eq!((state.stable, state.end, state.open), (2, 3, vec![2]));
+    });
 }
 
 #[test]
-fn c02_t273_a_late_marker_does_not_end_the_next_transaction() {
-    run("c02_t273");
+fn an_older_coordinator_is_fenced() {
+    with_leader(|leader| {
+        assert_eq!(leader.end(Marker { coordinator_epoch: 1, ..COMMIT }), Ok(()));
+        assert_eq!(leader.end(Marker { coordinator_epoch: 1, ..COMMIT }), Ok(()));
+        assert_eq!(leader.end(Marker { coordinator_epoch: 2, ..COMMIT }), Ok(()));
+        let marker = Marker { coordinator_epoch: 1, ..COMMIT };
+        assert_eq!(leader.end(marker), Err("TRANSACTION_COORDINATOR_FENCED"));
+        let state = leader.replicate();
+        assert_eq!(state.end, 3);
+        assert_eq!(state.producers, [(7, 0, 2)]);
+    });
 }
 
 #[test]
-fn c02_t274_an_older_coordinator_is_fenced() {
-    run("c02_t274");
+fn an_older_coordinator_is_fenced_after_a_restart() {
+    with_leader(|leader| {
+        assert_eq!(leader.end(Marker { coordinator_epoch: 1, ..COMMIT }), Ok(()));
+        assert_eq!(leader.end(Marker { coordinator_epoch: 2, ..COMMIT }), Ok(()));
+        leader.restart();
+        let marker = Marker { coordinator_epoch: 1, ..COMMIT };
+        assert_eq!(leader.end(marker), Err("TRANSACTION_COORDINATOR_FENCED"));
+        assert_eq!(leader.end(Marker { coordinator_epoch: 2, ..COMMIT }), Ok(()));
+    });
 }
 
 #[test]
-fn c02_t275_an_older_coordinator_is_fenced_after_a_reload() {
-    run("c02_t275");
+fn a_marker_for_an_unknown_producer_creates_its_state() {
+    with_leader(|leader| {
+        assert_eq!(leader.end(Marker { producer_id: 9, epoch: 4, coordinator_epoch: 3, ..ABORT }), Ok(()));
+        let state = leader.replicate();
+        assert_eq!(state.stable, 1);
+        assert!(state.aborted.is_empty());
+        assert_eq!(state.producers, [(9, 4, 3)]);
+    });
+    with_leader(|leader| {
+        let marker = Marker { producer_id: 9, epoch: 4, coordinator_epoch: 3, version: 2, ..COMMIT };
+        assert_eq!(leader.end(marker), Ok(()));
+        let state = leader.replicate();
+        assert_eq!(state.stable, 1);
+        assert!(state.aborted.is_empty());
+        assert_eq!(state.producers, [(9, 4, 3)]);
+    });
 }
 
 #[test]
-fn c02_t276_a_marker_for_an_unknown_producer() {
-    run("c02_t276");
+fn after_an_epoch_bump_data_needs_the_new_epoch_and_sequence_zero() {
+    with_leader(|leader| {
+        assert_eq!(leader.produce(Data { epoch: 5, ..DATA }), Ok(()));
+        assert_eq!(leader.end(Marker { epoch: 6, version: 2, ..COMMIT }), Ok(()));
+        assert_eq!(leader.produce(Data { epoch: 5, sequence: 1, ..DATA }), Err("INVALID_PRODUCER_EPOCH"));
+        let batch = Data { epoch: 6, sequence: 3, ..DATA };
+        assert_eq!(leader.produce(batch), Err("OUT_OF_ORDER_SEQUENCE_NUMBER"));
+        assert_eq!(leader.produce(Data { epoch: 6, sequence: 0, ..DATA }), Ok(()));
+        let state = leader.replicate();
+        assert_eq!((state.stable, state.end, state.open), (2, 3, vec![2]));
+    });
 }
 
 #[test]
-fn c02_t277_data_after_a_marker_that_raised_the_epoch() {
-    run("c02_t277");
+fn a_version_2_marker_may_repeat_the_max_epoch() {
+    with_leader(|leader| {
+        assert_eq!(leader.produce(Data { epoch: 32_767, ..DATA }), Ok(()));
+        assert_eq!(leader.end(Marker { epoch: 32_767, version: 2, ..ABORT }), Ok(()));
+        let state = leader.replicate();
+        assert_eq!((state.stable, state.end, state.open), (2, 2, vec![]));
+        assert_eq!(state.aborted, [[7, 0, 1, 2]]);
+    });
+}
+
+/// A request without a transaction version means version 0.
+#[test]
+fn a_marker_without_a_version_accepts_the_same_epoch_but_not_an_older_one() {
+    with_leader(|leader| {
+        assert_eq!(leader.produce(Data { epoch: 5, ..DATA }), Ok(()));
+        assert_eq!(leader.end(Marker { epoch: 5, ..ABORT }), Ok(()));
+        let state = leader.replicate();
+        assert_eq!((state.stable, state.open), (2, vec![]));
+    });
+    with_leader(|leader| {
+        assert_eq!(leader.produce(Data { epoch: 5, ..DATA }), Ok(()));
+        assert_eq!(leader.end(Marker { epoch: 4, ..ABORT }), Err("INVALID_PRODUCER_EPOCH"));
+        let state = leader.replicate();
+        assert_eq!((state.stable, state.open), (0, vec![0]));
+    });
 }
 
 #[test]
-fn c02_t278_a_marker_of_the_largest_epoch() {
-    run("c02_t278");
+fn the_producer_epoch_is_checked_before_the_coordinator_epoch() {
+    with_leader(|leader| {
+        assert_eq!(leader.produce(Data { epoch: 5, ..DATA }), Ok(()));
+        assert_eq!(leader.end(Marker { epoch: 5, coordinator_epoch: 4, ..COMMIT }), Ok(()));
+        let marker = Marker { epoch: 3, coordinator_epoch: 2, ..ABORT };
+        assert_eq!(leader.end(marker), Err("INVALID_PRODUCER_EPOCH"));
+        let marker = Marker { epoch: 5, coordinator_epoch: 2, ..ABORT };
+        assert_eq!(leader.end(marker), Err("TRANSACTION_COORDINATOR_FENCED"));
+    });
 }
 
 #[test]
-fn c02_t279_a_marker_without_a_version() {
-    run("c02_t279");
+fn a_pending_abort_at_the_max_epoch_ends_the_transaction_and_can_be_retried() {
+    with_leader(|leader| {
+        assert_eq!(leader.produce(Data { producer_id: 42, epoch: 32_766, ..DATA }), Ok(()));
+        assert_eq!(leader.end(pending_abort(42, 32_767, vec![])), Ok(()));
+        let state = leader.replicate();
+        assert_eq!((state.stable, state.end, state.open), (2, 2, vec![]));
+        assert_eq!(state.aborted, [[42, 0, 1, 2]]);
+        assert_eq!(leader.end(Marker { producer_id: 42, epoch: 32_767, ..ABORT }), Ok(()));
+        let state = leader.replicate();
+        assert_eq!((state.stable, state.end, state.open), (3, 3, vec![]));
+        assert_eq!(state.aborted, [[42, 0, 1, 2]]);
+    });
+    with_leader(|leader| {
+        assert_eq!(leader.produce(Data { producer_id: 42, epoch: 32_766, ..DATA }), Ok(()));
+        // The next producer id, and the client's transaction version.
+        let tags = vec![(1, 77i64.to_be_bytes().to_vec()), (2, 2i16.to_be_bytes().to_vec())];
+        assert_eq!(leader.end(pending_abort(42, 32_767, tags)), Ok(()));
+        let state = leader.replicate();
+        assert_eq!((state.stable, state.end, state.open), (2, 2, vec![]));
+        assert_eq!(state.aborted, [[42, 0, 1, 2]]);
+        assert_eq!(leader.end(Marker { producer_id: 42, epoch: 32_767, version: 2, ..ABORT }), Ok(()));
+        let state = leader.replicate();
+        assert_eq!((state.stable, state.end, state.open), (3, 3, vec![]));
+        assert_eq!(state.aborted, [[42, 0, 1, 2]]);
+    });
 }
 
 #[test]
-fn c02_t283_the_producers_epoch_is_looked_at_first() {
-    run("c02_t283");
+fn a_delayed_abort_of_an_earlier_epoch_leaves_the_next_transaction_open() {
+    with_leader(|leader| {
+        assert_eq!(leader.produce(Data { epoch: 3, records: 4, ..DATA }), Ok(()));
+        assert_eq!(leader.end(Marker { epoch: 4, version: 2, ..COMMIT }), Ok(()));
+        assert_eq!(leader.produce(Data { epoch: 4, sequence: 0, ..DATA }), Ok(()));
+        let state = leader.replicate();
+        assert_eq!((state.stable, state.end, state.open), (5, 6, vec![5]));
+        assert!(state.aborted.is_empty());
+        assert_eq!(leader.end(Marker { epoch: 3, version: 2, ..ABORT }), Err("INVALID_PRODUCER_EPOCH"));
+        let state = leader.replicate();
+        assert_eq!((state.stable, state.end, state.open), (5, 6, vec![5]));
+        assert!(state.aborted.is_empty());
+        assert_eq!(leader.end(Marker { epoch: 5, version: 2, ..COMMIT }), Ok(()));
+        let state = leader.replicate();
+        assert_eq!((state.stable, state.end, state.open), (7, 7, vec![]));
+        assert!(state.aborted.is_empty());
+    });
 }
 
 #[test]
-fn fc_26_the_largest_epoch() {
-    run("fc_26");
+fn a_marker_retried_across_a_restart_keeps_the_outcome() {
+    with_leader(|leader| {
+        assert_eq!(leader.produce(Data { epoch: 4, ..DATA }), Ok(()));
+        assert_eq!(leader.end(Marker { epoch: 5, version: 2, ..COMMIT }), Ok(()));
+        let state = leader.replicate_to(2);
+        assert_eq!(state.stable, 2);
+        assert!(state.aborted.is_empty());
+        assert_eq!(leader.end(Marker { epoch: 5, version: 2, ..COMMIT }), Ok(()));
+        let state = leader.replicate_to(2);
+        assert_eq!((state.stable, state.end), (2, 3));
+        assert!(state.aborted.is_empty());
+        leader.restart();
+        assert_eq!(leader.end(Marker { epoch: 5, coordinator_epoch: 1, version: 2, ..COMMIT }), Ok(()));
+        let state = leader.replicate();
+        assert_eq!((state.stable, state.end, state.open), (4, 4, vec![]));
+        assert!(state.aborted.is_empty());
+    });
+    with_leader(|leader| {
+        assert_eq!(leader.produce(Data { epoch: 4, ..DATA }), Ok(()));
+        assert_eq!(leader.end(Marker { epoch: 5, version: 2, ..ABORT }), Ok(()));
+        assert_eq!(leader.end(Marker { epoch: 5, version: 2, ..ABORT }), Ok(()));
+        leader.restart();
+        assert_eq!(leader.end(Marker { epoch: 5, coordinator_epoch: 1, version: 2, ..ABORT }), Ok(()));
+        let state = leader.replicate();
+        assert_eq!((state.stable, state.end, state.open), (4, 4, vec![]));
+        assert_eq!(state.aborted, [[7, 0, 1, 2]]);
+    });
 }
 
 #[test]
-fn fc_30_an_end_that_comes_after_the_next_transaction_began() {
-    run("fc_30");
+fn markers_without_a_transaction_add_no_index_entries() {
+    with_leader(|leader| {
+        assert_eq!(leader.end(Marker { producer_id: 1, ..ABORT }), Ok(()));
+        assert_eq!(leader.end(Marker { producer_id: 2, ..COMMIT }), Ok(()));
+        let state = leader.replicate();
+        assert_eq!((state.stable, state.end), (2, 2));
+        assert!(state.aborted.is_empty());
+        assert_eq!(leader.produce(Data { producer_id: 3, ..DATA }), Ok(()));
+        assert_eq!(leader.end(Marker { producer_id: 3, ..ABORT }), Ok(()));
+        let state = leader.replicate();
+        assert_eq!((state.stable, state.end, state.open), (4, 4, vec![]));
+        assert_eq!(state.aborted, [[3, 2, 3, 4]]);
+        assert_eq!(
+            leader.index_hex(),
+            "00000000000000000003000000000000000200000000000000030000000000000004"
+        );
+    });
+    with_leader(|leader| {
+        let markers: Vec<_> = (0..100_000).map(|n| Marker { producer_id: 7 + n, ..ABORT }).collect();
+        assert_eq!(leader.end_all(&markers), Ok(()));
+        let state = leader.replicate();
+        assert_eq!((state.stable, state.end), (100_000, 100_000));
+        assert!(state.aborted.is_empty());
+        assert_eq!(leader.index_hex(), "");
+    });
 }
 
-#[test]
-fn fc_31_a_marker_again_at_the_same_epoch() {
-    run("fc_31");
-}
-
-#[test]
-fn fc_32_markers_without_a_transaction() {
-    run("fc_32");
-}
-
-fn partition(name: &str) -> TopicPartition {
-    let (topic, number) = name.rsplit_once('-').expect("a partition");
-    TopicPartition::new(topic, number.parse().expect("a number"))
-}
-
-/// The answers to a marker for each of some partitions, which `lead` knows.
-fn ask(row: &Value, lead: impl Fn(&TopicPartition) -> Result<LedLog, MarkerError>) {
-    let asked = row["asked"].as_array().expect("partitions").iter();
-    let partitions = asked.map(|name| partition(name.as_str().expect("a name"))).collect();
-    let MarkerRequest { marker, transaction_version } = marker(&json!({}), false);
+/// Sends a marker to each partition, and returns the result for each.
+fn end_on(
+    partitions: &[(&str, i32)],
+    lead: impl Fn(&TopicPartition) -> Result<LedLog, MarkerError>,
+) -> Vec<Result<(), &'static str>> {
+    let partitions = partitions.iter().map(|&(topic, number)| TopicPartition::new(topic, number)).collect();
+    let MarkerRequest { marker, transaction_version } = ABORT.request();
     let transaction = EndedTransaction { marker, transaction_version, partitions };
     let results = end_transactions(&[transaction], NOW, lead, |_, _| {});
-    let [result] = &results[..] else { panic!("{} answers", results.len()) };
-    let codes = result.partitions.iter().map(|one| one.as_ref().map_or_else(|e| code(e.error_name()), |_| 0));
-    assert_eq!(codes.collect::<Vec<_>>(), rows::numbers(&row["answers"]), "{row}");
+    let [result] = &results[..] else { panic!("{} results", results.len()) };
+    result.partitions.iter().map(|one| one.as_ref().map(drop).map_err(MarkerError::error_name)).collect()
 }
 
 fn led() -> LedLog {
@@ -331,31 +462,27 @@ fn led() -> LedLog {
 }
 
 #[test]
-fn c02_t280_a_partition_that_is_not_here() {
-    let row = rows::row("markers.json", "c02_t280");
-    let hosted = row["hosted"].as_array().expect("partitions").clone();
-    ask(&row, |partition| match hosted.contains(&json!(partition.to_string())) {
-        true => Ok(led()),
-        false => Err(MarkerError::UnknownTopicOrPartition),
+fn an_unknown_partition_does_not_affect_the_others() {
+    let results = end_on(&[("t", 0), ("unknown", 0), ("t", 1)], |partition| match &partition.topic[..] {
+        "t" => Ok(led()),
+        _ => Err(MarkerError::UnknownTopicOrPartition),
     });
-}
-
-/// The leader of an offsets partition calls its group coordinator and maps the responses.
-#[test]
-fn c02_t281_a_group_coordinator_that_is_not_ready() {
-    let row = rows::row("markers.json", "c02_t281");
-    for answer in rows::numbers(&row["groupCoordinator"]) {
-        ask(&row, |partition| match (&partition.topic[..], answer) {
-            ("__consumer_offsets", 14..=16) => Err(MarkerError::GroupCoordinatorNotReady),
-            _ => Ok(led()),
-        });
-    }
+    assert_eq!(results, [Ok(()), Err("UNKNOWN_TOPIC_OR_PARTITION"), Ok(())]);
 }
 
 #[test]
-fn c02_t282_nothing_to_end() {
-    let nobody = |_: &TopicPartition| -> Result<LedLog, MarkerError> { panic!("nobody was to be asked") };
-    assert!(end_transactions(&[], NOW, nobody, |_, _| {}).is_empty());
+fn a_group_coordinator_that_is_not_ready_is_reported_as_not_leader() {
+    let results = end_on(&[("t", 0), ("__consumer_offsets", 3)], |partition| match &partition.topic[..] {
+        "__consumer_offsets" => Err(MarkerError::GroupCoordinatorNotReady),
+        _ => Ok(led()),
+    });
+    assert_eq!(results, [Ok(()), Err("NOT_LEADER_OR_FOLLOWER")]);
+}
+
+#[test]
+fn an_empty_list_of_markers_does_nothing() {
+    let lead = |_: &TopicPartition| -> Result<LedLog, MarkerError> { panic!("an unexpected lookup") };
+    assert!(end_transactions(&[], NOW, lead, |_, _| {}).is_empty());
     let appended = memory().0.open(&config()).append_markers(&[], 0, NOW).expect("an answer");
     assert!(appended.results.is_empty() && appended.ticket.is_none());
 }

@@ -8,12 +8,13 @@ use redrive::log::validate::AppendOrigin;
 use redrive::log::{CoordinatorRecord, LeaderRequest, Log, LogConfig, LogState};
 use redrive::types::Offset;
 use redrive_tests::harness::log::{
-    Fixture, NOW, batches_from, epochs, memory, on_disk, producers, request, state, timed, transactional,
+    Fixture, NOW, batches_from, epochs, every_batch, memory, on_disk, producers, request, state, timed,
+    transactional,
 };
 use redrive_tests::logs::{BatchSpec, RecordSpec, Rng};
 use redrive_tests::scale::scaled;
 
-/// Plain producers have these ids, those with transactions the ones from here on.
+/// Producer ids from this one on are transactional.
 const TRANSACTIONAL_FROM: i64 = 10;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -30,7 +31,7 @@ struct Producer {
 
 /// The reference model.
 #[derive(Clone, Debug, Default)]
-struct Twin {
+struct Model {
     /// All batches, also those below the log start.
     batches: Vec<BatchSpec>,
     start: i64,
@@ -39,7 +40,7 @@ struct Twin {
     epochs: Vec<Vec<i64>>,
 }
 
-impl Twin {
+impl Model {
     fn append(&mut self, batch: &BatchSpec) {
         let epoch = i64::from(batch.partition_leader_epoch);
         if self.epochs.last().is_none_or(|last| last[0] != epoch || last[1] > batch.base_offset) {
@@ -69,7 +70,7 @@ impl Twin {
         }
     }
 
-    /// What can be read.
+    /// The batches at or after the log start.
     fn readable(&self) -> Vec<Vec<u8>> {
         let readable = self.batches.iter().filter(|batch| batch.last_offset() >= self.start);
         readable.map(BatchSpec::encode).collect()
@@ -107,40 +108,40 @@ impl Twin {
 }
 
 struct Run {
-    place: Fixture,
+    dir: Fixture,
     config: LogConfig,
     log: Option<Log>,
-    twin: Twin,
+    model: Model,
     rng: Rng,
     epoch: i32,
-    /// Whether the log may be cut inside a batch: where it ends after a restart then depends on its segments.
-    cuts_anywhere: bool,
+    /// Whether to truncate inside batches. The log end after a restart then depends on the segment layout.
+    truncates_anywhere: bool,
     counts: BTreeMap<&'static str, usize>,
-    /// What readers hold, and copies of it.
-    held: Vec<(Region, Vec<u8>)>,
+    /// Regions that readers have borrowed, and a copy of each.
+    borrowed: Vec<(Region, Vec<u8>)>,
 }
 
 impl Run {
-    fn new(place: Fixture, seed: u64, config: LogConfig, cuts_anywhere: bool) -> Self {
-        let log = Some(place.open(&config));
-        let (twin, rng) = (Twin::default(), Rng::new(seed));
-        let (counts, held) = (BTreeMap::new(), Vec::new());
-        Self { place, config, log, twin, rng, epoch: 0, cuts_anywhere, counts, held }
+    fn new(dir: Fixture, seed: u64, config: LogConfig, truncates_anywhere: bool) -> Self {
+        let log = Some(dir.open(&config));
+        let (model, rng) = (Model::default(), Rng::new(seed));
+        let (counts, borrowed) = (BTreeMap::new(), Vec::new());
+        Self { dir, config, log, model, rng, epoch: 0, truncates_anywhere, counts, borrowed }
     }
 
     fn log(&self) -> &Log {
         self.log.as_ref().expect("an open log")
     }
 
-    /// Now and then somebody reads all there is, and keeps it.
-    fn hold(&mut self) {
+    /// Occasionally borrows every segment, or releases the borrowed regions.
+    fn borrow(&mut self) {
         if self.rng.once_in(6) {
-            let held = self.log().snapshot();
-            let regions = held.segments().iter().map(|segment| segment.bytes().expect("bytes"));
+            let view = self.log().snapshot();
+            let regions = view.segments().iter().map(|segment| segment.bytes().expect("bytes"));
             let regions: Vec<_> = regions.map(|region| (region.clone(), region.to_vec())).collect();
-            self.held.extend(regions);
+            self.borrowed.extend(regions);
         } else if self.rng.once_in(6) {
-            self.held.clear();
+            self.borrowed.clear();
         }
     }
 
@@ -159,10 +160,10 @@ impl Run {
         BatchSpec { partition_leader_epoch: self.epoch, ..batch }
     }
 
-    /// The same of a producer, with the sequence that comes next.
+    /// A random batch with the producer's next sequence.
     fn produced(&mut self, base_offset: i64, producer_id: i64) -> BatchSpec {
         let batch = self.batch(base_offset);
-        let known = self.twin.producers().remove(&producer_id);
+        let known = self.model.producers().remove(&producer_id);
         let (mut epoch, mut sequence) = (0, 0);
         if let Some(producer) = known {
             epoch = producer.epoch;
@@ -181,11 +182,11 @@ impl Run {
         let info = info.expect("an append").expect("a batch");
         assert_eq!((info.first_offset.0, info.last_offset.0), (batch.base_offset, batch.last_offset()));
         assert!(!info.is_duplicate);
-        self.twin.append(batch);
+        self.model.append(batch);
     }
 
     fn step(&mut self) {
-        let end = self.twin.end;
+        let end = self.model.end;
         let step = match self.below(24) {
             0..=4 => {
                 let batch = self.batch(end);
@@ -221,14 +222,14 @@ impl Run {
             17 if self.rng.once_in(5) => {
                 let offset = self.below(end + 20);
                 self.log().truncate_fully_and_start_at(Offset(offset), None, NOW).expect("restarted");
-                self.twin.restart(offset);
+                self.model.restart(offset);
                 "restart"
             }
             18 => {
                 let to = self.below(end + 3);
                 let now = self.log().update_high_watermark(Offset(to)).expect("an offset");
-                self.twin.high_watermark = to.clamp(self.twin.start, end);
-                assert_eq!(now.0, self.twin.high_watermark);
+                self.model.high_watermark = to.clamp(self.model.start, end);
+                assert_eq!(now.0, self.model.high_watermark);
                 "high watermark"
             }
             19 => {
@@ -263,8 +264,8 @@ impl Run {
     }
 
     fn follow(&mut self) {
-        let (mut at, mut batches) = (self.twin.end, Vec::new());
-        let before = self.twin.clone();
+        let (mut at, mut batches) = (self.model.end, Vec::new());
+        let before = self.model.clone();
         for _ in 0..=self.below(3) {
             at += if self.rng.once_in(4) { self.below(20) } else { 0 };
             let id = TRANSACTIONAL_FROM + self.below(3);
@@ -274,25 +275,25 @@ impl Run {
                 _ => transactional(self.produced(at, id)),
             };
             at = batch.last_offset() + 1;
-            // The next one goes on from it.
-            self.twin.append(&batch);
+            // The next batch's sequence depends on this one.
+            self.model.append(&batch);
             batches.push(batch);
         }
-        self.twin = before;
+        self.model = before;
         let bytes: Vec<u8> = batches.iter().flat_map(BatchSpec::encode).collect();
         let info = self.log().append_as_follower(&bytes, i32::MAX, NOW).expect("an append").expect("batches");
         assert_eq!((info.first_offset.0, info.last_offset.0), (batches[0].base_offset, at - 1));
-        batches.iter().for_each(|batch| self.twin.append(batch));
+        batches.iter().for_each(|batch| self.model.append(batch));
     }
 
     fn mark(&mut self) {
-        let known = self.twin.producers();
+        let known = self.model.producers();
         let Some((id, producer)) = known.iter().find(|(_, producer)| producer.open.is_some()) else { return };
         let is_commit = self.rng.once_in(2);
         let marker = BatchSpec {
             base_timestamp: NOW,
             partition_leader_epoch: self.epoch,
-            ..BatchSpec::marker(self.twin.end, *id, producer.epoch, is_commit, 0)
+            ..BatchSpec::marker(self.model.end, *id, producer.epoch, is_commit, 0)
         };
         self.lead(&marker, AppendOrigin::Coordinator);
     }
@@ -305,7 +306,7 @@ impl Run {
                 BatchSpec {
                     base_timestamp: NOW + number,
                     partition_leader_epoch: self.epoch,
-                    ..BatchSpec::single(self.twin.end + number, key, value)
+                    ..BatchSpec::single(self.model.end + number, key, value)
                 }
             })
             .collect();
@@ -316,44 +317,45 @@ impl Run {
         });
         let info = self.log().append_coordinator_records(records, self.epoch, NOW).expect("an append");
         let info = info.expect("records");
-        assert_eq!(info.first_offset.0, self.twin.end);
-        batches.iter().for_each(|batch| self.twin.append(batch));
+        assert_eq!(info.first_offset.0, self.model.end);
+        batches.iter().for_each(|batch| self.model.append(batch));
     }
 
     /// An offset after a batch that can be read, the log start, or the end.
-    fn border(&mut self) -> i64 {
-        let Twin { batches, start, end, .. } = &self.twin;
+    fn boundary(&mut self) -> i64 {
+        let Model { batches, start, end, .. } = &self.model;
         let (start, end) = (*start, *end);
-        let borders = batches.iter().map(|batch| batch.last_offset() + 1).filter(|border| *border >= start);
-        let borders: Vec<i64> = borders.chain([start, end]).collect();
-        // Of the last ones, mostly.
-        let from = borders.len() - borders.len().min(12);
-        *self.rng.pick(&borders[from..])
+        let boundaries =
+            batches.iter().map(|batch| batch.last_offset() + 1).filter(|boundary| *boundary >= start);
+        let boundaries: Vec<i64> = boundaries.chain([start, end]).collect();
+        // Prefer recent boundaries.
+        let from = boundaries.len() - boundaries.len().min(12);
+        *self.rng.pick(&boundaries[from..])
     }
 
     fn truncate(&mut self) {
-        let mut target = self.border();
-        if self.cuts_anywhere && self.rng.once_in(3) {
-            target = self.twin.start + self.below(self.twin.end - self.twin.start + 3);
+        let mut target = self.boundary();
+        if self.truncates_anywhere && self.rng.once_in(3) {
+            target = self.model.start + self.below(self.model.end - self.model.start + 3);
         }
         let changes = self.log().truncate_to(Offset(target), NOW).expect("truncated");
-        assert_eq!(changes, target < self.twin.end);
-        self.twin.truncate(target);
-        assert!(self.log().recovery_point().0 <= self.twin.end);
+        assert_eq!(changes, target < self.model.end);
+        self.model.truncate(target);
+        assert!(self.log().recovery_point().0 <= self.model.end);
     }
 
     fn raise_start(&mut self) {
-        let border = self.border();
-        self.log().update_high_watermark(Offset(self.twin.end)).expect("an offset");
-        self.twin.high_watermark = self.twin.end;
-        let moved = self.log().increment_log_start_offset(Offset(border)).expect("moved");
-        assert_eq!(moved, border > self.twin.start);
+        let boundary = self.boundary();
+        self.log().update_high_watermark(Offset(self.model.end)).expect("an offset");
+        self.model.high_watermark = self.model.end;
+        let moved = self.log().increment_log_start_offset(Offset(boundary)).expect("moved");
+        assert_eq!(moved, boundary > self.model.start);
         if moved {
-            self.twin.raise_start(border);
+            self.model.raise_start(boundary);
         }
         let before = self.log().segments_count();
-        let gone = self.log().delete_old_segments(NOW).expect("deleted");
-        assert_eq!(self.log().segments_count(), before - gone.count());
+        let deleted = self.log().delete_old_segments(NOW).expect("deleted");
+        assert_eq!(self.log().segments_count(), before - deleted.count());
     }
 
     fn reopen(&mut self, is_clean: bool) {
@@ -368,45 +370,48 @@ impl Run {
             ..state(is_clean)
         };
         drop(log);
-        let (log, report) = self.place.open_as(&self.config, &from);
+        let (log, report) = self.dir.open_as(&self.config, &from);
         assert!(!report.lost_records(), "{report:?}");
         assert_eq!(is_clean, report.segments.is_empty(), "{report:?}");
         let end = log.log_end_offset().0;
         // An epoch without a batch is forgotten.
-        self.twin.epochs.retain(|entry| entry[1] < end);
+        self.model.epochs.retain(|entry| entry[1] < end);
         let found = epochs(&log);
-        if !is_clean && self.twin.epochs.is_empty() && !found.is_empty() {
-            // But found again, as by a broker, where a batch below the log start is still in its segment.
-            assert!(self.twin.readable().is_empty());
-            let last = self.twin.batches.last().expect("a batch");
-            assert_eq!(found, [[i64::from(last.partition_leader_epoch), self.twin.start]]);
-            self.twin.epochs = found;
+        if !is_clean && self.model.epochs.is_empty() && !found.is_empty() {
+            // Like Kafka, recovery restores it from a batch below the log start that is still in its segment.
+            assert!(self.model.readable().is_empty());
+            let last = self.model.batches.last().expect("a batch");
+            assert_eq!(found, [[i64::from(last.partition_leader_epoch), self.model.start]]);
+            self.model.epochs = found;
         }
-        if self.cuts_anywhere && end < self.twin.end {
-            // Nothing says any more that it had ended between two batches.
-            let least = self.twin.batches.last().map_or(self.twin.start, |batch| batch.last_offset() + 1);
-            assert!(end >= least.max(self.twin.start));
-            self.twin.truncate(end);
+        if self.truncates_anywhere && end < self.model.end {
+            // A log end in a gap between batches is not stored anywhere.
+            let min = self.model.batches.last().map_or(self.model.start, |batch| batch.last_offset() + 1);
+            assert!(end >= min.max(self.model.start));
+            self.model.truncate(end);
         }
         self.log = Some(log);
     }
 
     fn check(&self, why: &str) {
-        assert!(self.held.iter().all(|(region, copy)| region[..] == copy[..]), "held bytes changed, {why}");
-        let (log, twin) = (self.log(), &self.twin);
+        assert!(
+            self.borrowed.iter().all(|(region, copy)| region[..] == copy[..]),
+            "borrowed bytes changed, {why}"
+        );
+        let (log, model) = (self.log(), &self.model);
         let offsets = log.offsets();
-        assert_eq!(offsets.log_end_offset.0, twin.end, "end, {why}");
-        assert_eq!(offsets.log_start_offset.0, twin.start, "start, {why}");
-        assert_eq!(offsets.high_watermark.0, twin.high_watermark, "high watermark, {why}");
-        assert_eq!(epochs(log), twin.epochs, "epochs, {why}");
-        assert!(batches_from(log, twin.start) == twin.readable(), "batches, {why}");
-        let mut known = twin.producers();
+        assert_eq!(offsets.log_end_offset.0, model.end, "end, {why}");
+        assert_eq!(offsets.log_start_offset.0, model.start, "start, {why}");
+        assert_eq!(offsets.high_watermark.0, model.high_watermark, "high watermark, {why}");
+        assert_eq!(epochs(log), model.epochs, "epochs, {why}");
+        assert!(batches_from(log, model.start) == model.readable(), "batches, {why}");
+        let mut known = model.producers();
         for entry in producers(log) {
             let Some(expected) = known.remove(&entry.producer_id.0) else {
-                panic!("{entry:?} has nothing in the log, {why}");
+                panic!("{entry:?} has no batch in the log, {why}");
             };
-            // Of producers with batches below the log start it depends on the segments what is remembered.
-            if expected.since < twin.start {
+            // The state of a producer with batches below the log start depends on the segment layout.
+            if expected.since < model.start {
                 continue;
             }
             let found = Producer {
@@ -419,22 +424,16 @@ impl Run {
             };
             assert_eq!(found, expected, "producer {}, {why}", entry.producer_id.0);
         }
-        assert!(known.values().all(|producer| producer.since < twin.start), "{known:?}, {why}");
-        assert_eq!(log.producer_state().map_end_offset().0, twin.end, "map end, {why}");
+        assert!(known.values().all(|producer| producer.since < model.start), "{known:?}, {why}");
+        assert_eq!(log.producer_state().map_end_offset().0, model.end, "map end, {why}");
     }
 }
 
 fn config(segment_bytes: u32, segment_index_bytes: u32, index_interval_bytes: u32) -> LogConfig {
-    LogConfig {
-        segment_bytes,
-        segment_index_bytes,
-        index_interval_bytes,
-        producer_id_expiration_ms: i64::from(i32::MAX),
-        ..LogConfig::default()
-    }
+    LogConfig { segment_bytes, segment_index_bytes, index_interval_bytes, ..every_batch() }
 }
 
-/// Small and large segments, indexes with little room, few and many entries.
+/// Small and large segments, small and large indexes, sparse and dense index entries.
 fn configs() -> [LogConfig; 5] {
     [
         config(1000, 4096, 0),
@@ -445,12 +444,12 @@ fn configs() -> [LogConfig; 5] {
     ]
 }
 
-fn run(place: Fixture, seed: u64, config: &LogConfig, steps: usize, anywhere: bool) -> Run {
-    let mut run = Run::new(place, seed, config.clone(), anywhere);
+fn run(dir: Fixture, seed: u64, config: &LogConfig, steps: usize, anywhere: bool) -> Run {
+    let mut run = Run::new(dir, seed, config.clone(), anywhere);
     for step in 0..steps {
         let before = run.counts.clone();
         run.step();
-        run.hold();
+        run.borrow();
         let what = run.counts.iter().find(|(step, count)| before.get(*step) != Some(count));
         run.check(&format!("seed {seed}, step {step}, {what:?}, {config:?}"));
     }
@@ -459,23 +458,23 @@ fn run(place: Fixture, seed: u64, config: &LogConfig, steps: usize, anywhere: bo
 
 /// The reference model has no segments, so logs that match it also match each other.
 #[test]
-fn logs_of_all_settings_are_like_their_twin() {
+fn random_operations_match_the_model_under_all_segment_settings() {
     let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
     for seed in 0..scaled(8, 40) {
-        let mut twins = Vec::new();
+        let mut models = Vec::new();
         for config in &configs() {
             let run = run(memory().0, seed, config, 150, false);
             run.counts.iter().for_each(|(step, count)| *counts.entry(step).or_default() += count);
-            twins.push((run.twin.readable(), run.twin.end));
+            models.push((run.model.readable(), run.model.end));
         }
-        assert!(twins.windows(2).all(|pair| pair[0] == pair[1]), "seed {seed}");
+        assert!(models.windows(2).all(|pair| pair[0] == pair[1]), "seed {seed}");
     }
     assert_eq!(counts.len(), 15, "{counts:?}");
     assert!(counts.values().all(|count| *count > scaled(3, 20)), "{counts:?}");
 }
 
 #[test]
-fn logs_that_are_cut_anywhere_are_like_their_twin() {
+fn random_operations_with_truncation_inside_batches_match_the_model() {
     for seed in 100..scaled(105, 130) {
         for config in &configs() {
             run(memory().0, seed, config, 150, true);
@@ -484,7 +483,7 @@ fn logs_that_are_cut_anywhere_are_like_their_twin() {
 }
 
 #[test]
-fn logs_on_the_file_system_are_like_their_twin() {
+fn random_operations_on_the_file_system_match_the_model() {
     for seed in 200..scaled(202, 215) {
         for config in &configs() {
             run(on_disk(), seed, config, 80, true);

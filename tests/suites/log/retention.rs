@@ -1,6 +1,4 @@
-//! Retention: Kafka's cases, a reference model, and a crash at every storage operation.
-//!
-//! Right results of the rows are data, in `fixtures/cases/retention.json`.
+//! Retention by size, age and log start offset: examples, a reference model, and a crash at every storage operation.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -13,38 +11,29 @@ use redrive_tests::harness::log::{
     producers, range, segments_of, singles, snapshots, state, timed,
 };
 use redrive_tests::logs::Rng;
-use redrive_tests::rows::{self, lists, number, numbers};
 use redrive_tests::scale::scaled;
-use serde_json::Value;
 
-fn row(name: &str) -> Value {
-    rows::row("retention.json", name)
+const RETENTION_MS: i64 = 10_000;
+/// The age of a record that has just expired.
+const EXPIRED: i64 = RETENTION_MS + 1;
+
+/// Five batches per segment. `None` disables a limit.
+fn retention(cleanup_policy: CleanupPolicy, ms: Option<i64>, batches: Option<i64>) -> LogConfig {
+    let retention_bytes = batches.map_or(-1, |batches| batches * range(0, 0).encode().len() as i64);
+    LogConfig { cleanup_policy, retention_ms: ms.unwrap_or(-1), retention_bytes, ..segments_of(5) }
 }
 
-/// The settings that a row has.
-fn settings(row: &Value, cleanup_policy: CleanupPolicy) -> LogConfig {
-    let batch = range(0, 0).encode().len() as i64;
-    LogConfig {
-        cleanup_policy,
-        retention_ms: row["retentionMs"].as_i64().unwrap_or(-1),
-        retention_bytes: row["limit"].as_i64().map_or(-1, |batches| batches * batch),
-        ..segments_of(number(&row["perSegment"]))
-    }
-}
-
-/// A log with the records of a row, all of them replicated.
-fn filled(place: &Fixture, row: &Value, policy: CleanupPolicy) -> Log {
-    let log = place.open(&settings(row, policy));
-    append(&log, number(&row["records"]), row["age"].as_i64().unwrap_or(0));
+/// A fully replicated log with segments at 0, 5 and 10, whose 15 records have this age.
+fn filled(dir: &Fixture, config: &LogConfig, age: i64) -> Log {
+    let log = dir.open(config);
+    append(&log, 15, age);
     log.update_high_watermark(log.log_end_offset()).expect("an offset");
     log
 }
 
-/// Records of this age.
+/// Appends records of this age.
 fn append(log: &Log, records: i64, age: i64) {
-    (0..records).for_each(|_| {
-        lead(log, &timed(0, &[NOW - age]));
-    });
+    (0..records).for_each(|_| _ = lead(log, &timed(0, &[NOW - age])));
 }
 
 fn run(log: &Log) -> DeletedSegments {
@@ -55,19 +44,16 @@ fn raise_log_start(log: &Log, offset: i64) {
     assert!(log.increment_log_start_offset(Offset(offset)).expect("raised"));
 }
 
-// ---- rows ----
-
-fn check_bases(name: &str, policy: CleanupPolicy) {
-    let row = row(name);
-    for place in places() {
-        let log = filled(&place, &row, policy);
+/// Applies retention to a [`filled`] log, and checks the base offsets of the remaining segments.
+fn assert_retains(config: &LogConfig, age: i64, expected: &[i64]) {
+    for dir in places() {
+        let log = filled(&dir, config, age);
         let (before, size) = (log.segments_count(), log.size());
         let deleted = run(&log);
-        assert_eq!(bases(&log), numbers(&row["bases"]));
-        let log_start = row["logStart"].as_i64().unwrap_or_else(|| bases(&log)[0]);
-        assert_eq!(log.log_start_offset(), Offset(log_start));
-        assert_eq!(log.log_end_offset(), Offset(number(&row["records"])));
-        // A new last one takes the place of the segments if all of them went.
+        assert_eq!(bases(&log), expected);
+        assert_eq!(log.log_start_offset(), Offset(expected[0]));
+        assert_eq!(log.log_end_offset(), Offset(15));
+        // Deleting all segments creates a new, empty one.
         let is_new = usize::from(log.size() == 0);
         assert_eq!(deleted.count(), before + is_new - log.segments_count());
         let bytes = [deleted.log_start, deleted.size, deleted.time].map(|segments| segments.bytes);
@@ -77,89 +63,79 @@ fn check_bases(name: &str, policy: CleanupPolicy) {
 }
 
 #[test]
-fn c03_r308_a_log_over_its_size() {
-    check_bases("c03_r308", CleanupPolicy::DELETE);
+fn a_log_over_its_size_limit_loses_its_oldest_segment() {
+    assert_retains(&retention(CleanupPolicy::DELETE, None, Some(10)), 0, &[5, 10]);
 }
 
 #[test]
-fn c03_r309_a_log_of_its_size() {
-    check_bases("c03_r309", CleanupPolicy::DELETE);
+fn a_log_at_its_size_limit_loses_nothing() {
+    assert_retains(&retention(CleanupPolicy::DELETE, None, Some(15)), 0, &[0, 5, 10]);
 }
 
 #[test]
-fn c03_r310_everything_is_too_old() {
-    check_bases("c03_r310", CleanupPolicy::DELETE);
+fn a_fully_expired_log_loses_all_segments() {
+    assert_retains(&retention(CleanupPolicy::DELETE, Some(RETENTION_MS), None), EXPIRED, &[15]);
 }
 
 #[test]
-fn c03_r311_nothing_is_too_old() {
-    check_bases("c03_r311", CleanupPolicy::DELETE);
+fn records_exactly_as_old_as_the_limit_are_kept() {
+    assert_retains(&retention(CleanupPolicy::DELETE, Some(RETENTION_MS), None), RETENTION_MS, &[0, 5, 10]);
 }
 
 #[test]
-fn c03_r312_a_compacted_log_keeps_what_is_old() {
-    check_bases("c03_r312", CleanupPolicy::COMPACT);
+fn the_compact_policy_keeps_expired_segments() {
+    assert_retains(&retention(CleanupPolicy::COMPACT, Some(RETENTION_MS), None), EXPIRED, &[0, 5, 10]);
 }
 
 #[test]
-fn c03_r313_compacted_and_deleted() {
-    check_bases("c03_r313", CleanupPolicy::COMPACT_AND_DELETE);
+fn the_compact_and_delete_policy_deletes_expired_segments() {
+    let config = retention(CleanupPolicy::COMPACT_AND_DELETE, Some(RETENTION_MS), Some(12));
+    assert_retains(&config, EXPIRED, &[15]);
 }
 
 #[test]
-fn c03_r314_what_lies_below_the_log_start() {
-    let row = row("c03_r314");
-    for place in places() {
-        let log = filled(&place, &row, CleanupPolicy::DELETE);
-        for expected in lists(&row["logStarts"]) {
-            raise_log_start(&log, expected[0]);
+fn segments_below_the_log_start_are_deleted_except_the_active_one() {
+    for dir in places() {
+        let log = filled(&dir, &retention(CleanupPolicy::DELETE, None, None), 0);
+        for (log_start, count, first_base) in [(1, 0, 0), (6, 1, 5), (15, 1, 10)] {
+            raise_log_start(&log, log_start);
             let deleted = run(&log);
-            assert_eq!(deleted.log_start.count as i64, expected[1], "{expected:?}");
+            assert_eq!(deleted.log_start.count, count, "log start {log_start}");
             assert_eq!(deleted.count(), deleted.log_start.count);
-            assert_eq!((bases(&log)[0], log.log_start_offset().0), (expected[2], expected[0]));
+            assert_eq!((bases(&log)[0], log.log_start_offset().0), (first_base, log_start));
         }
     }
 }
 
-fn check_compacted(name: &str) {
-    let row = row(name);
-    for place in places() {
-        let log = filled(&place, &row, CleanupPolicy::COMPACT);
-        raise_log_start(&log, number(&row["logStart"]));
-        let count = log.segments_count() - numbers(&row["bases"]).len();
-        assert_eq!(run(&log).log_start.count, count);
-        assert_eq!(bases(&log), numbers(&row["bases"]));
+#[test]
+fn the_compact_policy_deletes_segments_entirely_below_the_log_start() {
+    for (log_start, left) in [(5, &[5, 10][..]), (12, &[10])] {
+        for dir in places() {
+            let log = filled(&dir, &retention(CleanupPolicy::COMPACT, None, None), 0);
+            raise_log_start(&log, log_start);
+            let count = log.segments_count() - left.len();
+            assert_eq!(run(&log).log_start.count, count);
+            assert_eq!(bases(&log), left);
+        }
     }
 }
 
 #[test]
-fn c03_r315_a_compacted_log_below_its_start() {
-    check_compacted("c03_r315");
-}
-
-#[test]
-fn fc_59_segments_of_a_compacted_log_wholly_below_its_start() {
-    check_compacted("fc_59");
-}
-
-#[test]
-fn c03_r316_nothing_is_replicated() {
-    let row = row("c03_r316");
-    for place in places() {
-        let log = place.open(&settings(&row, CleanupPolicy::DELETE));
-        append(&log, number(&row["records"]), number(&row["age"]));
+fn unreplicated_segments_are_not_deleted() {
+    for dir in places() {
+        let log = dir.open(&retention(CleanupPolicy::DELETE, Some(RETENTION_MS), None));
+        append(&log, 15, EXPIRED);
         assert_eq!(run(&log).count(), 0);
-        assert_eq!(bases(&log), numbers(&row["bases"]));
+        assert_eq!(bases(&log), [0, 5, 10]);
     }
 }
 
 #[test]
-fn c03_r317_a_high_watermark_that_rises() {
-    let row = row("c03_r317");
-    let records = number(&row["records"]);
-    for place in places() {
-        let log = place.open(&settings(&row, CleanupPolicy::DELETE));
-        append(&log, records, number(&row["age"]));
+fn expired_segments_are_deleted_as_the_high_watermark_passes_them() {
+    let records = 100;
+    for dir in places() {
+        let log = dir.open(&retention(CleanupPolicy::DELETE, Some(RETENTION_MS), None));
+        append(&log, records, EXPIRED);
         for high_watermark in 0..=records {
             log.update_high_watermark(Offset(high_watermark)).expect("an offset");
             run(&log);
@@ -173,75 +149,67 @@ fn c03_r317_a_high_watermark_that_rises() {
 }
 
 #[test]
-fn c03_r318_an_old_segment_behind_a_newer_one() {
-    let row = row("c03_r318");
-    let expected = numbers(&row["deleted"]);
-    for place in places() {
-        let config = LogConfig { retention_ms: number(&row["retentionMs"]), ..segments_of(1) };
-        let log = place.open(&config);
-        numbers(&row["ages"]).iter().for_each(|age| append(&log, 1, *age));
+fn an_expired_segment_is_kept_until_the_unexpired_one_before_it_is_deleted() {
+    for dir in places() {
+        let config = LogConfig { retention_ms: 10_000, ..segments_of(1) };
+        let log = dir.open(&config);
+        [5000, 15_000].iter().for_each(|age| append(&log, 1, *age));
         log.update_high_watermark(log.log_end_offset()).expect("an offset");
-        assert_eq!(run(&log).count() as i64, expected[0]);
-        raise_log_start(&log, number(&row["logStart"]));
+        assert_eq!(run(&log).count(), 0);
+        raise_log_start(&log, 1);
         let deleted = run(&log);
-        assert_eq!(deleted.count() as i64, expected[1]);
+        assert_eq!(deleted.count(), 2);
         assert_eq!((deleted.log_start.count, deleted.time.count), (1, 1));
-        assert_eq!(run(&log).count() as i64, expected[2]);
+        assert_eq!(run(&log).count(), 0);
     }
 }
 
 #[test]
-fn c03_r319_the_log_end_stays() {
-    let row = row("c03_r319");
-    for records in numbers(&row["records"]) {
-        for place in places() {
-            let log = place.open(&settings(&row, CleanupPolicy::DELETE));
-            append(&log, records, number(&row["age"]));
+fn deleting_all_segments_keeps_the_log_end() {
+    for records in [0, 1, 25] {
+        for dir in places() {
+            let log = dir.open(&retention(CleanupPolicy::DELETE, Some(RETENTION_MS), None));
+            append(&log, records, EXPIRED);
             log.update_high_watermark(Offset(records)).expect("an offset");
             run(&log);
             assert_eq!((log.log_end_offset(), log.segments_count()), (Offset(records), 1));
             assert_eq!(lead(&log, &range(0, 0)).first_offset, Offset(records));
             log.close().expect("closed");
             drop(log);
-            assert_eq!(bounds(&place.open(&every_batch())), [(records, records)]);
+            assert_eq!(bounds(&dir.open(&every_batch())), [(records, records)]);
         }
     }
 }
 
 #[test]
-fn c03_r320_files_before_and_after_the_delay() {
-    let row = row("c03_r320");
-    let delay_ms = number(&row["delayMs"]);
-    for place in places() {
-        let config = settings(&row, CleanupPolicy::DELETE);
+fn deleted_files_are_renamed_at_once_and_removed_after_the_delay() {
+    let delay_ms = 60_000;
+    for dir in places() {
+        let config = retention(CleanupPolicy::DELETE, None, None);
         assert_eq!(config.file_delete_delay_ms, delay_ms);
-        let log = filled(&place, &row, CleanupPolicy::DELETE);
-        let held = log.read(Offset(0), 1 << 20, ReadUpTo::LogEnd, true).expect("a read").bytes;
-        let bytes = held.to_vec();
-        raise_log_start(&log, number(&row["logStart"]));
+        let log = filled(&dir, &config, 0);
+        let borrowed = log.read(Offset(0), 1 << 20, ReadUpTo::LogEnd, true).expect("a read").bytes;
+        let bytes = borrowed.to_vec();
+        raise_log_start(&log, 10);
         run(&log);
-        let names = |suffix: &str| {
-            let names = numbers(&row["deleted"]).into_iter().map(|base| format!("{base:020}{suffix}"));
-            names.collect::<Vec<_>>()
-        };
-        assert_eq!(place.with_suffix(".log.deleted"), names(".log.deleted"));
+        let names = |suffix: &str| [0, 5].map(|base| format!("{base:020}{suffix}"));
+        assert_eq!(dir.with_suffix(".log.deleted"), names(".log.deleted"));
         assert!(log.read(Offset(0), 1, ReadUpTo::LogEnd, true).is_err());
-        assert_eq!(first(&log, number(&row["logStart"]), 1, true), row["logStart"].as_i64());
+        assert_eq!(first(&log, 10, 1, true), Some(10));
         assert_eq!(log.remove_deleted(NOW + delay_ms - 1).expect("nothing yet"), 0);
-        assert_eq!(place.with_suffix(".index.deleted"), names(".index.deleted"));
+        assert_eq!(dir.with_suffix(".index.deleted"), names(".index.deleted"));
         assert_eq!(log.remove_deleted(NOW + delay_ms).expect("removed"), names("").len());
-        assert!(place.with_suffix(".deleted").is_empty());
-        assert_eq!(&held[..], bytes, "what a reader holds stays");
+        assert!(dir.with_suffix(".deleted").is_empty());
+        assert_eq!(&borrowed[..], bytes, "borrowed bytes are unchanged");
     }
 }
 
-/// A clock that is set back keeps no file for longer, nor does a file that cannot be removed keep the others.
 #[test]
-fn deleted_files_do_not_stay_for_ever() {
+fn deleted_files_are_removed_despite_a_clock_set_back_or_a_failed_removal() {
     let storage = CrashStorage::new(0);
-    storage.create_dir(Path::new("/log")).expect("a folder");
-    let place = Fixture::on(Arc::new(storage.clone()), "/log/t-0");
-    let log = place.open(&LogConfig { file_delete_delay_ms: 1000, ..segments_of(1) });
+    storage.create_dir(Path::new("/log")).expect("a directory");
+    let dir = Fixture::on(Arc::new(storage.clone()), "/log/t-0");
+    let log = dir.open(&LogConfig { file_delete_delay_ms: 1000, ..segments_of(1) });
     fill(&log, 4);
     log.update_high_watermark(Offset(4)).expect("an offset");
     raise_log_start(&log, 3);
@@ -250,35 +218,30 @@ fn deleted_files_do_not_stay_for_ever() {
     assert_eq!(log.remove_deleted(earlier).expect("nothing yet"), 0);
     storage.set_fault(storage.operations(), CrashFault::Io);
     log.remove_deleted(earlier + 1000).expect_err("a file that stays");
-    assert_eq!(place.with_suffix(".log.deleted").len(), 1);
+    assert_eq!(dir.with_suffix(".log.deleted").len(), 1);
     assert_eq!(log.remove_deleted(earlier + 1000).expect("removed"), 1);
-    assert!(place.with_suffix(".deleted").is_empty());
+    assert!(dir.with_suffix(".deleted").is_empty());
 }
 
 #[test]
-fn c03_r175_snapshots_go_and_producers_stay() {
-    let row = row("c03_r175");
-    for place in places() {
-        let log = place.open(&settings(&row, CleanupPolicy::DELETE));
-        (0..number(&row["records"])).for_each(|producer_id| {
-            lead(&log, &produced(0, 1, producer_id, 0, 0));
-        });
+fn retention_deletes_snapshots_but_keeps_producer_state() {
+    for dir in places() {
+        let log = dir.open(&retention(CleanupPolicy::DELETE, None, None));
+        (0..15).for_each(|producer_id| _ = lead(&log, &produced(0, 1, producer_id, 0, 0)));
         log.update_high_watermark(log.log_end_offset()).expect("an offset");
-        assert!(snapshots(&place).len() > 1);
-        raise_log_start(&log, number(&row["logStart"]));
+        assert!(snapshots(&dir).len() > 1);
+        raise_log_start(&log, 10);
         run(&log);
-        assert_eq!(snapshots(&place), numbers(&row["snapshots"]));
-        assert_eq!(producers(&log).len() as i64, number(&row["producers"]));
+        assert_eq!(snapshots(&dir), [10]);
+        assert_eq!(producers(&log).len(), 15);
     }
 }
 
 #[test]
-fn records_without_a_time_are_as_old_as_their_file() {
-    let place = on_disk();
-    let log = place.open(&LogConfig { retention_ms: 3_600_000, ..segments_of(1) });
-    (0..2).for_each(|_| {
-        lead(&log, &timed(0, &[-1]));
-    });
+fn records_without_timestamps_expire_by_the_modification_time_of_their_file() {
+    let dir = on_disk();
+    let log = dir.open(&LogConfig { retention_ms: 3_600_000, ..segments_of(1) });
+    (0..2).for_each(|_| _ = lead(&log, &timed(0, &[-1])));
     log.update_high_watermark(Offset(2)).expect("an offset");
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).expect("a time");
     let now_ms = now.as_millis() as i64;
@@ -289,7 +252,7 @@ fn records_without_a_time_are_as_old_as_their_file() {
 // ---- the reference model ----
 
 #[derive(Clone, Debug)]
-struct TwinSegment {
+struct ModelSegment {
     base: i64,
     bytes: i64,
     newest: i64,
@@ -297,27 +260,27 @@ struct TwinSegment {
 
 /// A literal model of Kafka's three retention passes.
 #[derive(Clone, Debug)]
-struct Twin {
-    segments: Vec<TwinSegment>,
+struct Model {
+    segments: Vec<ModelSegment>,
     log_start: i64,
     high_watermark: i64,
     end: i64,
 }
 
-impl Twin {
-    /// Lets the first segment go for as long as it should.
-    fn pass(&mut self, should_go: impl Fn(&Self) -> bool) -> SegmentsSize {
-        let mut gone = SegmentsSize::default();
+impl Model {
+    /// Deletes the oldest segment while `should_delete` holds.
+    fn pass(&mut self, should_delete: impl Fn(&Self) -> bool) -> SegmentsSize {
+        let mut deleted = SegmentsSize::default();
         loop {
             let next = self.segments.get(1).map(|next| next.base);
             let is_empty_last = next.is_none() && self.segments[0].bytes == 0;
-            if is_empty_last || self.high_watermark < next.unwrap_or(self.end) || !should_go(self) {
-                return gone;
+            if is_empty_last || self.high_watermark < next.unwrap_or(self.end) || !should_delete(self) {
+                return deleted;
             }
             let first = self.segments.remove(0);
-            (gone.count, gone.bytes) = (gone.count + 1, gone.bytes + first.bytes as u64);
+            (deleted.count, deleted.bytes) = (deleted.count + 1, deleted.bytes + first.bytes as u64);
             if self.segments.is_empty() {
-                self.segments.push(TwinSegment { base: self.end, bytes: 0, newest: i64::MAX });
+                self.segments.push(ModelSegment { base: self.end, bytes: 0, newest: i64::MAX });
             }
             self.log_start = self.log_start.max(self.segments[0].base);
         }
@@ -342,14 +305,14 @@ impl Twin {
 }
 
 #[test]
-fn random_logs_lose_what_the_twin_loses() {
+fn retention_of_random_logs_matches_the_model() {
     let mut reasons = [0; 3];
     for seed in 0..400 {
         let rng = &mut Rng::new(seed);
-        let (place, _) = harness::memory();
+        let (dir, _) = harness::memory();
         let policies = [CleanupPolicy::DELETE, CleanupPolicy::COMPACT, CleanupPolicy::COMPACT_AND_DELETE];
         let per_segment = 1 + rng.below(4) as i64;
-        let log = place.open(&segments_of(per_segment));
+        let log = dir.open(&segments_of(per_segment));
         for round in 0..4 {
             let what = format!("seed {seed}, round {round}");
             let oldest = 1 + rng.below(2000) as i64;
@@ -373,28 +336,32 @@ fn random_logs_lose_what_the_twin_loses() {
                 retention_ms: [-1, 0, 500, 1500][rng.below(4) as usize],
                 retention_bytes: match rng.below(3) {
                     0 => -1,
-                    // Now and then the size itself.
+                    // Sometimes exactly the log's size.
                     1 => log.size() as i64 * rng.below(5) as i64 / 4,
                     _ => rng.below(log.size() + 100) as i64,
                 },
                 ..segments_of(per_segment)
             };
             log.set_config(config.clone()).expect("settings");
-            let held = log.snapshot();
-            let segments = held.segments().iter().map(|segment| TwinSegment {
+            let view = log.snapshot();
+            let segments = view.segments().iter().map(|segment| ModelSegment {
                 base: segment.base_offset().0,
                 bytes: segment.size() as i64,
                 newest: segment.largest_timestamp().expect("a time"),
             });
             let log_start = log.log_start_offset().0;
-            let mut twin = Twin { segments: segments.collect(), log_start, high_watermark, end };
-            let before = twin.clone();
-            let expected = twin.run(&config);
+            let mut model = Model { segments: segments.collect(), log_start, high_watermark, end };
+            let before = model.clone();
+            let expected = model.run(&config);
             assert_eq!(run(&log), expected, "{what}: {config:?} {before:?}");
-            let left: Vec<i64> = twin.segments.iter().map(|segment| segment.base).collect();
-            assert_eq!((bases(&log), log.log_start_offset().0), (left, twin.log_start), "{what}: {before:?}");
+            let left: Vec<i64> = model.segments.iter().map(|segment| segment.base).collect();
+            assert_eq!(
+                (bases(&log), log.log_start_offset().0),
+                (left, model.log_start),
+                "{what}: {before:?}"
+            );
             assert_eq!((log.log_end_offset().0, log.high_watermark().0), (end, high_watermark), "{what}");
-            assert_eq!(bounds(&log), singles(twin.log_start..end), "{what}");
+            assert_eq!(bounds(&log), singles(model.log_start..end), "{what}");
             let counts = [expected.log_start.count, expected.size.count, expected.time.count];
             reasons.iter_mut().zip(counts).for_each(|(sum, count)| *sum += usize::from(count > 0));
         }
@@ -404,7 +371,7 @@ fn random_logs_lose_what_the_twin_loses() {
 
 // ---- crashes ----
 
-/// Two records a segment: how many there are, and how many of them the settings keep.
+/// The number of records before and after retention, at two per segment.
 #[derive(Clone, Copy, Debug)]
 struct Case {
     records: i64,
@@ -414,16 +381,16 @@ struct Case {
 const CASES: [Case; 3] =
     [Case { records: 2, kept: 0 }, Case { records: 14, kept: 0 }, Case { records: 14, kept: 6 }];
 
-/// Stops a run at one of its changes, if it has that many, and looks at what a start finds; says whether it was whole.
+/// Crashes retention at storage operation `at`, then checks the reopened log. Returns whether retention completed.
 fn crash(seed: u64, case: Case, at: usize, sabotage: Option<Sabotage>) -> Result<bool, String> {
     let Case { records, kept } = case;
     let storage = CrashStorage::new(seed);
-    storage.create_dir(Path::new("/d")).expect("a folder");
+    storage.create_dir(Path::new("/d")).expect("a directory");
     storage.sync_directory(Path::new("/")).expect("synced");
-    let place = Fixture::on(Arc::new(storage.clone()), "/d/t-0");
+    let dir = Fixture::on(Arc::new(storage.clone()), "/d/t-0");
     let retention_bytes = kept * range(0, 0).encode().len() as i64;
     let config = LogConfig { retention_bytes, ..segments_of(2) };
-    let log = place.open(&config);
+    let log = dir.open(&config);
     fill(&log, records);
     log.update_high_watermark(Offset(records)).expect("an offset");
     let start_after = records - kept;
@@ -437,9 +404,9 @@ fn crash(seed: u64, case: Case, at: usize, sabotage: Option<Sabotage>) -> Result
         storage.sabotage(sabotage);
     }
     storage.set_fault(storage.operations() + at, CrashFault::Stop);
-    let is_whole = log.delete_old_segments(NOW).is_ok();
+    let is_complete = log.delete_old_segments(NOW).is_ok();
     drop(log);
-    // Every other time only the process dies.
+    // Odd seeds kill only the process.
     if seed.is_multiple_of(2) {
         storage.power_loss(seed)
     } else {
@@ -448,39 +415,39 @@ fn crash(seed: u64, case: Case, at: usize, sabotage: Option<Sabotage>) -> Result
     storage.clear_fault();
 
     let from = LogState { recovery_point: Offset(records), ..state(false) };
-    let (log, report) = place.try_open(&config, &from).map_err(|error| error.to_string())?;
+    let (log, report) = dir.try_open(&config, &from).map_err(|error| error.to_string())?;
     let (start, end) = (log.log_start_offset().0, log.log_end_offset().0);
-    let is_start_right = if is_whole { start == start_after } else { start <= start_after };
+    let is_start_right = if is_complete { start == start_after } else { start <= start_after };
     if end != records || !is_start_right || bounds(&log) != singles(start..end) || report.lost_records() {
         return Err(format!("{start}..{end} with {:?} in {:?}", bounds(&log), bases(&log)));
     }
-    // What was begun is ended.
+    // The next run finishes the job.
     log.update_high_watermark(Offset(records)).expect("an offset");
     run(&log);
     assert_eq!((log.log_start_offset().0, bases(&log)[0]), (start_after, start_after));
     assert_eq!(lead(&log, &range(0, 0)).first_offset, Offset(records));
-    Ok(is_whole)
+    Ok(is_complete)
 }
 
 #[test]
-fn a_crash_at_any_change_leaves_no_gap() {
+fn a_crash_at_any_operation_leaves_no_gap() {
     for case in CASES {
-        let is_whole = |at: usize| {
+        let is_complete = |at: usize| {
             let found = (0..scaled(8, 48)).map(|seed| {
                 crash(seed, case, at, None)
                     .unwrap_or_else(|what| panic!("{case:?}, change {at}, seed {seed}: {what}"))
             });
-            // All of them, whatever the first ones say.
-            found.fold(true, |all, whole| all & whole)
+            // Unlike `all`, this runs every seed.
+            found.fold(true, |all, complete| all & complete)
         };
-        let changes = (0..).find(|at| is_whole(*at)).expect("an end");
-        // Three files of each segment that goes, at least.
+        let changes = (0..).find(|at| is_complete(*at)).expect("an end");
+        // Each deleted segment has at least three files.
         assert!(changes as i64 > 3 * (case.records - case.kept) / 2, "{changes} changes");
     }
 }
 
 #[test]
-fn without_syncs_of_the_folder_there_would_be_gaps() {
-    let lie = Some(Sabotage::NoDirectorySync);
-    assert!((0..48).any(|seed| crash(seed, CASES[2], 20, lie).is_err()));
+fn the_crash_test_detects_missing_directory_syncs() {
+    let sabotage = Some(Sabotage::NoDirectorySync);
+    assert!((0..48).any(|seed| crash(seed, CASES[2], 20, sabotage).is_err()));
 }

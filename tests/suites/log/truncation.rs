@@ -1,15 +1,18 @@
-//! Truncation without copying or replaying the whole segment.
+//! Truncation of a log to an offset.
 
 use std::os::unix::fs::FileExt;
 
-use redrive::log::{Log, ReadUpTo};
+use redrive::Error;
+use redrive::log::{Log, LogConfig, LogState, ReadUpTo};
+use redrive::segment::SegmentFileKind;
 use redrive::types::Offset;
+use redrive_tests::harness::log::{
+    Fixture, NOW, bases, bounds, every_batch, fill, follow, lead, log_name, memory, on_disk, places,
+    produced, producers, range, segments_of, singles, state, transactional,
+};
 use redrive_tests::logs::{BatchSpec, RecordSpec, Rng};
 
-use redrive_tests::harness::log::{
-    Fixture, NOW, every_batch, fill, follow, log_name, on_disk, places, produced, producers, range,
-    transactional,
-};
+use crate::support::small_segments;
 
 /// Batch `offset` of a workload of plain records and overlapping transactions.
 pub(crate) fn batch(seed: u64, offset: i64, value_bytes: usize) -> BatchSpec {
@@ -29,8 +32,8 @@ pub(crate) fn batch(seed: u64, offset: i64, value_bytes: usize) -> BatchSpec {
 
 /// Everything that a log derives from its batches.
 pub(crate) fn derived_state(log: &Log) -> String {
-    let held = log.snapshot();
-    let segments = held.segments().iter().map(|segment| {
+    let view = log.snapshot();
+    let segments = view.segments().iter().map(|segment| {
         let aborted: Vec<_> = segment.aborted_transactions().expect("an index").collect();
         (segment.size(), segment.max_timestamp_so_far().expect("an index"), aborted)
     });
@@ -39,25 +42,25 @@ pub(crate) fn derived_state(log: &Log) -> String {
 }
 
 #[test]
-fn the_file_is_replaced_only_while_a_snapshot_holds_it() {
-    for place in places() {
-        let log = place.open(&every_batch());
-        let id = || place.storage.open(&place.path(log_name(0))).expect("a segment").id();
+fn the_file_is_replaced_only_while_a_view_uses_it() {
+    for dir in places() {
+        let log = dir.open(&every_batch());
+        let id = || dir.storage.open(&dir.path(log_name(0))).expect("a segment").id();
         fill(&log, 10);
-        let (first, bytes) = (id(), place.file(log_name(0)));
+        let (first, bytes) = (id(), dir.file(log_name(0)));
         log.truncate_to(Offset(5), NOW).expect("a truncation");
-        assert_eq!((id(), &place.file(log_name(0))[..]), (first.clone(), &bytes[..bytes.len() / 2]));
-        let held = log.snapshot();
+        assert_eq!((id(), &dir.file(log_name(0))[..]), (first.clone(), &bytes[..bytes.len() / 2]));
+        let view = log.snapshot();
         log.truncate_to(Offset(2), NOW).expect("a truncation");
         assert_ne!(id(), first);
-        assert_eq!(*held.segments()[0].bytes().expect("bytes"), bytes[..bytes.len() / 2]);
+        assert_eq!(*view.segments()[0].bytes().expect("bytes"), bytes[..bytes.len() / 2]);
     }
 }
 
 #[test]
-fn snapshots_taken_during_truncations_never_change() {
-    let place = on_disk();
-    let log = place.open(&every_batch());
+fn views_taken_during_truncations_never_change() {
+    let dir = on_disk();
+    let log = dir.open(&every_batch());
     std::thread::scope(|scope| {
         let writer = scope.spawn(|| {
             for seed in 0..20 {
@@ -66,9 +69,9 @@ fn snapshots_taken_during_truncations_never_change() {
             }
         });
         while !writer.is_finished() {
-            let held = log.snapshot();
+            let view = log.snapshot();
             let read =
-                || held.read(Offset(0), 1 << 20, ReadUpTo::LogEnd, true).expect("a read").bytes.to_vec();
+                || view.read(Offset(0), 1 << 20, ReadUpTo::LogEnd, true).expect("a read").bytes.to_vec();
             assert!(read() == read());
         }
     });
@@ -77,20 +80,160 @@ fn snapshots_taken_during_truncations_never_change() {
 #[test]
 fn producer_state_is_rebuilt_without_reading_the_start_of_the_segment() {
     let batches: Vec<_> = (0..80).map(|offset| batch(1, offset, 60_000)).collect();
-    let write = |place: &Fixture, end: usize| {
-        let log = place.open(&every_batch());
+    let write = |dir: &Fixture, end: usize| {
+        let log = dir.open(&every_batch());
         batches[..end].chunks(1).for_each(|batch| _ = follow(&log, batch));
         log
     };
-    let (place, other) = (on_disk(), on_disk());
-    let (log, reference) = (write(&place, 80), write(&other, 0));
+    let (dir, other) = (on_disk(), on_disk());
+    let (log, reference) = (write(&dir, 80), write(&other, 0));
     let expected = batches.chunks(1).map(|batch| (derived_state(&reference), follow(&reference, batch)).0);
     let expected: Vec<_> = expected.collect();
-    let file = std::fs::File::options().write(true).open(place.path(log_name(0))).expect("a segment");
+    let file = std::fs::File::options().write(true).open(dir.path(log_name(0))).expect("a segment");
     // An invalid magic byte stops any scan from the start, which only the deep truncation needs.
     for (end, magic) in (70..80).rev().map(|end| (end, 9)).chain([(10, 2)]) {
         file.write_all_at(&[magic], 16).expect("written");
         log.truncate_to(Offset(end), NOW).expect("a truncation");
         assert_eq!(derived_state(&log), expected[end as usize], "{end}");
+    }
+}
+
+#[test]
+fn truncation_keeps_exactly_the_batches_below_the_target() {
+    for dir in places() {
+        let log = dir.open(&segments_of(10));
+        fill(&log, 30);
+        let size = log.size();
+        for (target, end) in [(30, 30), (31, 30), (5, 5), (0, 0)] {
+            let changes = log.truncate_to(Offset(target), NOW).expect("truncated");
+            assert_eq!(changes, end < 30, "{target}");
+            assert_eq!(log.log_end_offset(), Offset(end));
+            assert_eq!(log.size(), size / 30 * end as u64);
+            assert_eq!(bounds(&log), singles(0..end));
+        }
+        assert_eq!(lead(&log, &range(0, 0)).first_offset, Offset(0));
+    }
+}
+
+#[test]
+fn truncation_below_the_log_start_empties_the_log_and_lowers_its_start() {
+    for dir in places() {
+        let log = dir.open(&every_batch());
+        log.truncate_fully_and_start_at(Offset(1), None, NOW).expect("restarted");
+        fill(&log, 10);
+        assert!(log.truncate_to(Offset(0), NOW).expect("truncated"));
+        assert_eq!((log.log_start_offset(), log.log_end_offset()), (Offset(0), Offset(0)));
+        assert_eq!((log.size(), bases(&log)), (0, vec![0]));
+        fill(&log, 1);
+        assert_eq!(bounds(&log), [(0, 0)]);
+    }
+}
+
+#[test]
+fn truncation_restores_the_capacity_of_the_indexes() {
+    for dir in places() {
+        let log = dir.open(&LogConfig { segment_index_bytes: 72, ..every_batch() });
+        // With equal timestamps only the offset index fills up.
+        let fill = || (0..30).for_each(|_| _ = lead(&log, &range(0, 0)));
+        fill();
+        let rolled_at = log.segment_base_offsets()[1].0;
+        assert!(log.segments_count() > 2);
+        log.truncate_to(Offset(0), NOW).expect("truncated");
+        let view = log.snapshot();
+        let [segment] = view.segments() else { panic!("one segment") };
+        assert_eq!(segment.offset_index().expect("an index").capacity(), 9);
+        assert_eq!(segment.time_index().expect("an index").capacity(), 6);
+        drop(view);
+        fill();
+        assert_eq!(log.segment_base_offsets()[1].0, rolled_at, "the segment holds as many batches as before");
+    }
+}
+
+#[test]
+fn truncation_to_a_negative_offset_fails() {
+    let (dir, _) = memory();
+    let log = dir.open(&every_batch());
+    fill(&log, 3);
+    let refused = log.truncate_to(Offset(-1), NOW);
+    assert!(matches!(refused, Err(Error::NegativeOffset { .. })), "{refused:?}");
+    let refused = log.truncate_fully_and_start_at(Offset(-1), None, NOW);
+    assert!(matches!(refused, Err(Error::NegativeOffset { .. })), "{refused:?}");
+    assert_eq!((log.log_end_offset(), log.is_poisoned()), (Offset(3), false));
+}
+
+#[test]
+fn truncation_lowers_the_recovery_point_even_if_its_checkpoint_is_stale() {
+    for dir in places() {
+        let log = dir.open(&segments_of(10));
+        fill(&log, 30);
+        log.flush(Offset(i64::MAX)).expect("flushed");
+        assert_eq!(log.recovery_point(), Offset(30));
+        let target = Offset(12);
+        log.truncate_to(target, NOW).expect("truncated");
+        assert!(log.recovery_point() <= target);
+        let segments = log.snapshot().segments().len();
+        assert_eq!(segments, 2);
+        // Crash before the checkpoint file is updated.
+        drop(log);
+        let stale = LogState { recovery_point: Offset(30), ..state(false) };
+        let (log, report) = dir.open_as(&segments_of(10), &stale);
+        assert_eq!((log.log_end_offset(), log.recovery_point()), (target, target));
+        assert!(!report.lost_records());
+        assert!(dir.names().contains(&log_name(10)));
+        assert!(log.snapshot().segments()[1].path(SegmentFileKind::Log).ends_with(log_name(10)));
+    }
+}
+
+#[test]
+fn a_reopened_segment_truncated_to_empty_accepts_appends_with_full_size_indexes() {
+    for dir in places() {
+        let log = dir.open(&every_batch());
+        fill(&log, 100);
+        log.close().expect("closed");
+        drop(log);
+        let log = dir.open(&every_batch());
+        assert!(log.truncate_to(Offset(0), NOW).expect("truncated"));
+        assert_eq!(lead(&log, &range(0, 0)).first_offset, Offset(0));
+        assert_eq!((bases(&log), bounds(&log)), (vec![0], vec![(0, 0)]));
+        let view = log.snapshot();
+        assert_eq!(view.segments()[0].offset_index().expect("an index").capacity(), 4096 / 8);
+        assert_eq!(view.segments()[0].time_index().expect("an index").capacity(), 4096 / 12);
+    }
+}
+
+#[test]
+fn a_log_truncated_inside_the_batch_that_contains_its_start_reopens() {
+    for is_clean in [true, false] {
+        let (dir, _) = memory();
+        let log = dir.open(&small_segments());
+        lead(&log, &range(0, 4));
+        lead(&log, &range(0, 4));
+        log.update_high_watermark(Offset(10)).expect("an offset");
+        log.increment_log_start_offset(Offset(7)).expect("raised");
+        log.truncate_to(Offset(8), NOW).expect("truncated");
+        let offsets = log.offsets();
+        assert_eq!((offsets.log_start_offset, offsets.log_end_offset), (Offset(7), Offset(8)));
+        if is_clean {
+            log.close().expect("closed");
+        }
+        drop(log);
+        let log_start_offset = Some(Offset(7));
+        let (log, _) = dir.open_as(&small_segments(), &LogState { log_start_offset, ..state(is_clean) });
+        assert_eq!((log.log_end_offset(), lead(&log, &range(0, 0)).first_offset), (Offset(8), Offset(8)));
+    }
+}
+
+#[test]
+fn truncation_after_a_restart_deletes_later_segments() {
+    for dir in places() {
+        let log = dir.open(&segments_of(10));
+        fill(&log, 100);
+        log.close().expect("closed");
+        drop(log);
+        let log = dir.open(&segments_of(10));
+        let target = 3;
+        assert!(log.truncate_to(Offset(target), NOW).expect("truncated"));
+        assert_eq!((log.segments_count(), log.log_end_offset()), (1, Offset(target)));
+        assert_eq!(bounds(&log), singles(0..target));
     }
 }

@@ -6,13 +6,12 @@ use std::sync::Arc;
 use redrive::log::{Log, LogConfig};
 use redrive::sync::{Durability, GroupCommit, Syncer, Ticket};
 use redrive::testing::{CrashFault, CrashStorage, Operation};
-
 use redrive_tests::harness::log::{
     Fixture, NOW, bounds, every_batch, log_name, memory, on_disk, range, request, segments_of, singles,
 };
 
-fn open(place: &Fixture, config: &LogConfig, durability: Durability) -> Log {
-    let log = place.open(config);
+fn open(dir: &Fixture, config: &LogConfig, durability: Durability) -> Log {
+    let log = dir.open(config);
     log.set_durability(durability, None).expect("a mode");
     log.set_write_coalescing(true);
     log
@@ -27,24 +26,24 @@ fn append(log: &Log, records: i64) -> Ticket {
 fn only_modes_with_pending_tickets_share_a_write_and_all_write_the_same_files() {
     let modes = [(Durability::PageCache, 41), (Durability::EachAppend, 41), (Durability::OnFlush, 3)];
     let files = modes.map(|(durability, expected)| {
-        let (place, storage) = memory();
-        let log = open(&place, &every_batch(), durability);
+        let (dir, storage) = memory();
+        let log = open(&dir, &every_batch(), durability);
         // The large batch bypasses the buffer.
         (0..41).for_each(|number| drop(append(&log, if number == 20 { 1500 } else { 1 })));
         log.close().expect("a clean shutdown");
         let mut writes = storage.operations();
         writes.retain(|write| matches!(write, Operation::Write { path, .. } if path.ends_with(log_name(0))));
         assert_eq!(writes.len(), expected, "{durability:?}");
-        place.files()
+        dir.files()
     });
     assert!(files[0] == files[1] && files[0] == files[2]);
 }
 
 #[test]
-fn a_full_disk_fails_the_pending_tickets_even_if_a_reader_met_it() {
+fn a_full_disk_fails_the_pending_tickets_even_if_a_reader_triggered_the_write() {
     let storage = CrashStorage::new(1);
-    let place = Fixture::on(Arc::new(storage.clone()), "/t-0");
-    let log = open(&place, &every_batch(), Durability::OnFlush);
+    let dir = Fixture::on(Arc::new(storage.clone()), "/t-0");
+    let log = open(&dir, &every_batch(), Durability::OnFlush);
     let kept = append(&log, 1);
     log.sync().expect("a sync");
     let mut lost = vec![append(&log, 1), append(&log, 1)];
@@ -56,13 +55,13 @@ fn a_full_disk_fails_the_pending_tickets_even_if_a_reader_met_it() {
     assert!(log.is_poisoned() && kept.wait().is_ok());
     assert!(lost.iter().all(|ticket| matches!(ticket.status(), Some(Err(_)))));
     drop(log);
-    assert_eq!(bounds(&place.open_unclean(&every_batch()).0), singles(0..1));
+    assert_eq!(bounds(&dir.open_unclean(&every_batch()).0), singles(0..1));
 }
 
 #[test]
 fn completed_appends_are_readable_while_other_threads_append() {
-    let place = on_disk();
-    let log = open(&place, &segments_of(300), Durability::OnFlush);
+    let dir = on_disk();
+    let log = open(&dir, &segments_of(300), Durability::OnFlush);
     let syncer = Syncer::start(NonZero::<usize>::MIN).expect("a thread");
     log.set_durability(Durability::Group(GroupCommit::default()), Some(syncer)).expect("a mode");
     std::thread::scope(|scope| {
@@ -78,5 +77,5 @@ fn completed_appends_are_readable_while_other_threads_append() {
     });
     assert!(log.snapshot().segments().iter().all(|segment| !segment.is_index_wrong()));
     drop(log);
-    assert_eq!(bounds(&place.open_unclean(&every_batch()).0), singles(0..800));
+    assert_eq!(bounds(&dir.open_unclean(&every_batch()).0), singles(0..800));
 }

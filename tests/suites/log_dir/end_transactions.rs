@@ -1,22 +1,20 @@
-//! Transactions that end on many partitions at once: who gets which answer, when that is durable, and that no crash leaves a
-//! transaction ended by halves that was said to have ended.
+//! Markers for many partitions at once: per-partition results, durability tickets and crashes.
 
 use std::collections::BTreeMap;
-use std::num::NonZero;
 use std::path::Path;
 use std::sync::{Arc, mpsc};
 
 use redrive::batch::{EndTransactionMarker, TransactionMarker};
 use redrive::io::{CrashFault, CrashStorage, Storage};
 use redrive::log::{Log, LogConfig};
-use redrive::log_dir::{
-    EndedResult, EndedTransaction, LedLog, LogRoot, MarkerError, OpenOptions, end_transactions,
-};
+use redrive::log_dir::{EndedResult, EndedTransaction, LedLog, LogRoot, MarkerError, end_transactions};
 use redrive::producer_state::Isolation;
 use redrive::sync::{Durability, GroupCommit, Syncer};
 use redrive::types::{Offset, ProducerId, TopicPartition};
-use redrive_tests::harness::log::{NOW, produced, request, transactional};
+use redrive_tests::harness::log::{NOW, every_batch, produced, request, transactional};
 use redrive_tests::logs::Rng;
+
+use crate::support::open_options;
 
 const PARTITIONS: i32 = 4;
 
@@ -25,46 +23,35 @@ fn partition(number: i32) -> TopicPartition {
 }
 
 fn config() -> LogConfig {
-    LogConfig {
-        segment_bytes: 2000,
-        segment_index_bytes: 4096,
-        producer_id_expiration_ms: i64::from(i32::MAX),
-        ..LogConfig::default()
-    }
+    LogConfig { segment_bytes: 2000, index_interval_bytes: 4096, ..every_batch() }
 }
 
 struct Broker {
-    root: LogRoot,
+    manager: LogRoot,
     syncer: Arc<Syncer>,
 }
 
 impl Broker {
     fn open(storage: &CrashStorage, durability: Durability) -> Self {
-        Self::try_open(storage, durability).expect("a root")
+        Self::try_open(storage, durability).expect("a log directory")
     }
 
     fn try_open(storage: &CrashStorage, durability: Durability) -> Result<Self, redrive::Error> {
-        let options = OpenOptions {
-            threads: NonZero::<usize>::MIN,
-            config: &|_| config(),
-            may_reset: false,
-            now_ms: NOW,
-            progress: None,
-        };
-        let (root, _) = LogRoot::open(Arc::new(storage.clone()), Path::new("/d"), &options)?;
+        let (manager, _) =
+            LogRoot::open(Arc::new(storage.clone()), Path::new("/d"), &open_options(1, NOW, &|_| config()))?;
         let syncer = Syncer::without_threads();
         for number in 0..PARTITIONS {
-            let log = root.create(&partition(number), None, config(), NOW)?;
+            let log = manager.create(&partition(number), None, config(), NOW)?;
             log.set_durability(durability, Some(Arc::clone(&syncer)))?;
         }
-        Ok(Self { root, syncer })
+        Ok(Self { manager, syncer })
     }
 
     fn log(&self, number: i32) -> Arc<Log> {
-        self.root.log(&partition(number)).expect("a log")
+        self.manager.log(&partition(number)).expect("a log")
     }
 
-    /// A batch of a transaction on each of these partitions; false if one cannot be written to.
+    /// Appends a transactional batch to each partition. Returns false if an append fails.
     fn write(&self, producer_id: i64, sequence: i32, partitions: &[i32]) -> bool {
         partitions.iter().all(|number| {
             let batch = transactional(produced(0, 1, producer_id, 0, sequence));
@@ -73,7 +60,7 @@ impl Broker {
     }
 
     fn end(&self, transactions: &[EndedTransaction]) -> Vec<EndedResult> {
-        let lead = |partition: &TopicPartition| match self.root.log(partition) {
+        let lead = |partition: &TopicPartition| match self.manager.log(partition) {
             Some(log) => Ok(LedLog { log, leader_epoch: 0 }),
             None if partition.topic == "__consumer_offsets" => Err(MarkerError::GroupCoordinatorNotReady),
             None => Err(MarkerError::UnknownTopicOrPartition),
@@ -96,27 +83,27 @@ fn ended(producer_id: i64, committed: bool, partitions: impl IntoIterator<Item =
 
 fn storage(seed: u64) -> CrashStorage {
     let storage = CrashStorage::new(seed);
-    storage.create_dir(Path::new("/d")).expect("a folder");
+    storage.create_dir(Path::new("/d")).expect("a directory");
     storage.sync_directory(Path::new("/")).expect("synced");
     storage.kill();
     storage
 }
 
 #[test]
-fn every_partition_answers_for_itself() {
+fn each_partition_gets_its_own_result() {
     let broker = Broker::open(&storage(0), Durability::PageCache);
     assert!(broker.write(7, 0, &[0, 1]) && broker.write(8, 0, &[1]));
     let mut first = ended(7, false, [0, 1]);
     first.partitions.extend([TopicPartition::new("gone", 0), TopicPartition::new("__consumer_offsets", 3)]);
-    let mut told = Vec::new();
-    let lead = |partition: &TopicPartition| match broker.root.log(partition) {
+    let mut written_markers = Vec::new();
+    let lead = |partition: &TopicPartition| match broker.manager.log(partition) {
         Some(log) => Ok(LedLog { log, leader_epoch: 0 }),
         None if partition.topic == "__consumer_offsets" => Err(MarkerError::GroupCoordinatorNotReady),
         None => Err(MarkerError::UnknownTopicOrPartition),
     };
     let transactions = [first, ended(8, true, [1]), ended(9, true, [])];
     let results = end_transactions(&transactions, NOW, lead, |partition, written| {
-        told.push((partition.partition, written.marker.producer_id.0, written.offset.0));
+        written_markers.push((partition.partition, written.marker.producer_id.0, written.offset.0));
     });
     let names: Vec<Vec<Result<i64, &str>>> = results
         .iter()
@@ -127,8 +114,8 @@ fn every_partition_answers_for_itself() {
         .collect();
     let refused = [Err("UNKNOWN_TOPIC_OR_PARTITION"), Err("NOT_LEADER_OR_FOLLOWER")];
     assert_eq!(names, [vec![Ok(1), Ok(2), refused[0], refused[1]], vec![Ok(3)], vec![]]);
-    told.sort_unstable();
-    assert_eq!(told, [(0, 7, 1), (1, 7, 2), (1, 8, 3)]);
+    written_markers.sort_unstable();
+    assert_eq!(written_markers, [(0, 7, 1), (1, 7, 2), (1, 8, 3)]);
     assert!(results.iter().all(|result| matches!(result.ticket.status(), Some(Ok(())))));
     for (number, expected) in [(0, 0), (1, 1)] {
         let log = broker.log(number);
@@ -143,29 +130,29 @@ fn every_partition_answers_for_itself() {
 }
 
 #[test]
-fn a_ticket_is_done_with_the_last_of_its_markers() {
+fn a_ticket_completes_when_its_last_marker_is_durable() {
     let broker = Broker::open(&storage(0), Durability::OnFlush);
     assert!(broker.write(7, 0, &[0, 1]) && broker.write(8, 0, &[1]));
     let mut results = broker.end(&[ended(7, true, [0, 1]), ended(8, true, [1])]).into_iter();
     let (first, second) = (results.next().expect("a result"), results.next().expect("a result"));
     assert!(first.ticket.status().is_none() && second.ticket.status().is_none());
-    let (tell, told) = mpsc::channel();
-    first.ticket.on_done(move |result| tell.send(result.is_ok()).expect("somebody listens"));
+    let (sender, notified) = mpsc::channel();
+    first.ticket.on_done(move |result| sender.send(result.is_ok()).expect("a receiver"));
     broker.log(1).sync().expect("synced");
     assert!(matches!(second.ticket.status(), Some(Ok(()))));
-    assert!(told.try_recv().is_err(), "one is not on the device");
+    assert!(notified.try_recv().is_err(), "one marker is not durable yet");
     broker.log(0).sync().expect("synced");
-    assert_eq!(told.recv(), Ok(true));
+    assert_eq!(notified.recv(), Ok(true));
     second.ticket.wait().expect("done");
-    // Taken out of use before that, it fails.
+    // Truncating a marker before it is durable fails the ticket.
     let [last] = &broker.end(&[ended(9, true, [0, 2])])[..] else { panic!("one result") };
-    broker.log(0).truncate_to(Offset(0), NOW).expect("cut");
+    broker.log(0).truncate_to(Offset(0), NOW).expect("truncated");
     assert!(matches!(last.ticket.status(), Some(Err(_))));
 }
 
-/// What a reader sees of each producer on each partition: records that are committed, and up to where.
-fn seen(broker: &Broker) -> BTreeMap<i32, (Vec<(i64, i64)>, bool)> {
-    let look = |number| {
+/// For each partition: the producer id and offset of each committed record, and whether all transactions have ended.
+fn observed(broker: &Broker) -> BTreeMap<i32, (Vec<(i64, i64)>, bool)> {
+    let observe = |number| {
         let log = broker.log(number);
         log.sync().expect("synced");
         log.update_high_watermark(log.log_end_offset()).expect("an offset");
@@ -176,14 +163,13 @@ fn seen(broker: &Broker) -> BTreeMap<i32, (Vec<(i64, i64)>, bool)> {
         }
         (number, (found, log.ongoing_transactions().is_empty()))
     };
-    (0..PARTITIONS).map(look).collect()
+    (0..PARTITIONS).map(observe).collect()
 }
 
-/// A crash at every change while transactions end. Those whose ticket was done have ended everywhere, with their outcome;
-/// then all markers are sent again, and readers see the same.
+/// Crashes at every storage operation. Afterwards all markers are sent again, which must not change any outcome.
 #[test]
-fn no_transaction_that_ended_is_ended_by_halves() {
-    let (mut crashes, mut promised) = (0, 0);
+fn an_acknowledged_transaction_has_ended_on_all_its_partitions_after_a_crash() {
+    let (mut crashes, mut acknowledged) = (0, 0);
     let modes = [Durability::EachAppend, Durability::Group(GroupCommit::default()), Durability::OnFlush];
     for seed in 0..6 {
         for (number, durability) in modes.into_iter().enumerate() {
@@ -221,14 +207,14 @@ fn no_transaction_that_ended_is_ended_by_halves() {
                         }
                     }
                 }
-                let is_through = storage.operations() <= before + at;
+                let is_complete = storage.operations() <= before + at;
                 drop(broker);
                 storage.power_loss(seed << 32 | (at as u64) << 8 | number as u64);
                 storage.clear_fault();
                 let broker = Broker::open(&storage, durability);
                 for transaction in &done {
                     for partition in &transaction.partitions {
-                        let log = broker.root.log(partition).expect("a log");
+                        let log = broker.manager.log(partition).expect("a log");
                         let producer_id = transaction.marker.producer_id;
                         let open = log.ongoing_transactions();
                         assert!(
@@ -240,7 +226,7 @@ fn no_transaction_that_ended_is_ended_by_halves() {
                 }
                 let first = broker.end(&sent);
                 assert!(first.iter().all(|result| result.partitions.iter().all(Result::is_ok)));
-                let before = seen(&broker);
+                let before = observed(&broker);
                 for transaction in &done {
                     let EndedTransaction { marker, partitions, .. } = transaction;
                     for partition in partitions {
@@ -251,13 +237,13 @@ fn no_transaction_that_ended_is_ended_by_halves() {
                 }
                 assert!(before.values().all(|(_, has_ended)| *has_ended));
                 broker.end(&sent);
-                assert_eq!(seen(&broker), before, "sent again");
-                (crashes, promised) = (crashes + 1, promised + done.len());
-                if is_through {
+                assert_eq!(observed(&broker), before, "sent again");
+                (crashes, acknowledged) = (crashes + 1, acknowledged + done.len());
+                if is_complete {
                     break;
                 }
             }
         }
     }
-    assert!(crashes > 500 && promised > 1000, "{crashes} crashes, {promised} transactions");
+    assert!(crashes > 500 && acknowledged > 1000, "{crashes} crashes, {acknowledged} transactions");
 }

@@ -4,7 +4,8 @@ use std::num::NonZero;
 use std::ops::ControlFlow;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::SeqCst;
 
 use redrive::Error;
 use redrive::compaction::{Cleaner, CleanerConfig, CleaningRange};
@@ -18,7 +19,7 @@ use redrive::testing::{CrashStorage, MemoryStorage};
 use redrive::types::{Offset, TopicPartition};
 use redrive_tests::logs::{TransactionValue, encode_key};
 
-use crate::io::hooked;
+use crate::io::with_open_hook;
 
 const NOW: i64 = 1_700_000_000_000;
 
@@ -28,7 +29,7 @@ fn memory() -> Arc<dyn Storage> {
     Arc::new(storage)
 }
 
-fn open(storage: &Arc<dyn Storage>, root: &Path, preallocate: bool) -> Log {
+fn open(storage: &Arc<dyn Storage>, log_dir: &Path, preallocate: bool) -> Log {
     let config = LogConfig {
         cleanup_policy: CleanupPolicy::COMPACT,
         segment_bytes: 4 << 20,
@@ -37,7 +38,7 @@ fn open(storage: &Arc<dyn Storage>, root: &Path, preallocate: bool) -> Log {
         ..LogConfig::default()
     };
     let partition = TopicPartition::new("__transaction_state", 0);
-    Log::open(storage.clone(), &root.join(partition.to_string()), partition, config, &LogState::default())
+    Log::open(storage.clone(), &log_dir.join(partition.to_string()), partition, config, &LogState::default())
         .expect("a log")
         .0
 }
@@ -48,10 +49,11 @@ fn put(log: &Log, id: &str, is_live: bool) {
     log.append_coordinator_records([record], 0, NOW).expect("an append");
 }
 
-/// Three segments with one live id each. A delete horizon adds 3 bytes to a tombstone, so with 38 tombstones the compacted
+/// Three segments with one live id each. A delete horizon adds 3 bytes to a tombstone, so with 38 tombstones the
+/// compacted
 /// middle segment has a batch boundary at its old length, just before the live id.
-fn three_segments(storage: &Arc<dyn Storage>, root: &Path, tombstones: usize, merges: bool) -> Log {
-    let log = open(storage, root, false);
+fn three_segments(storage: &Arc<dyn Storage>, log_dir: &Path, tombstones: usize, merges: bool) -> Log {
+    let log = open(storage, log_dir, false);
     put(&log, "first", true);
     log.roll(NOW).expect("a roll");
     (0..tombstones).for_each(|number| put(&log, &format!("gone-{number}"), false));
@@ -79,8 +81,8 @@ fn compact(log: &Log, removes_files: bool) {
     }
 }
 
-fn load(storage: Arc<dyn Storage>, root: &Path, io: IoChoice) -> Loaded {
-    Replay::open(storage, [root])
+fn load(storage: Arc<dyn Storage>, log_dir: &Path, io: IoChoice) -> Loaded {
+    Replay::open(storage, [log_dir])
         .and_then(|replay| replay.io(io).threads(NonZero::<usize>::MIN).run())
         .expect("a load")
 }
@@ -101,7 +103,7 @@ fn at_every_access(read: impl Fn(Arc<dyn Storage>, usize)) {
                 }
                 Ok(())
             };
-            read(hooked(storage, hook), tombstones);
+            read(with_open_hook(storage, hook), tombstones);
             if accesses.load(SeqCst) <= at {
                 assert!(at > 10, "only {at} accesses");
                 break;
@@ -137,16 +139,16 @@ fn a_reader_that_races_with_compaction_gets_every_record() {
 
 #[test]
 fn a_replaced_segment_is_followed_until_it_is_removed() {
-    let (directory, root) = (tempfile::tempdir().expect("a directory"), Path::new("/"));
-    for (storage, root) in [
-        (memory(), root),
-        (Arc::new(Overlay::new(memory())), root),
-        (Arc::new(CrashStorage::new(1)), root),
+    let (directory, log_dir) = (tempfile::tempdir().expect("a directory"), Path::new("/"));
+    for (storage, log_dir) in [
+        (memory(), log_dir),
+        (Arc::new(Overlay::new(memory())), log_dir),
+        (Arc::new(CrashStorage::new(1)), log_dir),
         (Arc::new(FileSystem), directory.path()),
     ] {
-        let log = three_segments(&storage, root, 38, false);
-        let loaded = load(storage.clone(), root, IoChoice::Pread);
-        let dir = LogDir::open(storage, root).expect("a log directory");
+        let log = three_segments(&storage, log_dir, 38, false);
+        let loaded = load(storage.clone(), log_dir, IoChoice::Pread);
+        let dir = LogDir::open(storage, log_dir).expect("a log directory");
         let pinned = dir.pin(&dir.partitions()[0]).expect("a listing");
         compact(&log, false);
         assert_eq!(loaded.get("middle-").expect("a lookup").map(|entry| entry.offset()), Some(Offset(39)));
@@ -166,14 +168,14 @@ fn a_replaced_segment_is_followed_until_it_is_removed() {
 #[test]
 fn preallocated_space_is_not_part_of_the_log() {
     let directory = tempfile::tempdir().expect("a directory");
-    for (storage, root) in [(memory(), Path::new("/")), (Arc::new(FileSystem), directory.path())] {
-        let log = open(&storage, root, true);
+    for (storage, log_dir) in [(memory(), Path::new("/")), (Arc::new(FileSystem), directory.path())] {
+        let log = open(&storage, log_dir, true);
         for ids in [0, 100, 200] {
-            let dir = LogDir::open(storage.clone(), root).expect("a log directory");
+            let dir = LogDir::open(storage.clone(), log_dir).expect("a log directory");
             assert_eq!(dir.snapshot(&dir.partitions()[0]).expect("a listing").0.bytes(), log.size());
             let copy = dir.open_log(&dir.partitions()[0]).expect("a log");
             assert_eq!((copy.recovery.lost_records(), copy.log.log_end_offset()), (false, Offset(ids)));
-            let outcome = &load(storage.clone(), root, IoChoice::Mmap).partitions[0];
+            let outcome = &load(storage.clone(), log_dir, IoChoice::Mmap).partitions[0];
             assert_eq!(outcome.map().map(|map| map.len()), Some(ids as usize));
             assert!(outcome.stats().expect("a load").tail.is_none());
             (ids..ids + 100).for_each(|id| put(&log, &id.to_string(), true));
@@ -182,6 +184,8 @@ fn preallocated_space_is_not_part_of_the_log() {
         // Anything but zeros after the last batch is still reported.
         let segment = storage.open_writable(&log.directory().join("00000000000000000000.log"));
         segment.and_then(|segment| segment.write_at(3 << 20, b"x")).expect("a write");
-        assert!(load(storage, root, IoChoice::Pread).partitions[0].stats().expect("a load").tail.is_some());
+        assert!(
+            load(storage, log_dir, IoChoice::Pread).partitions[0].stats().expect("a load").tail.is_some()
+        );
     }
 }

@@ -1,6 +1,10 @@
 //! Log directories: startup, shutdown, partition deletion, and markers across partitions.
 
+mod deletion;
 mod end_transactions;
 mod live_reads;
 mod offline_markers;
+mod reopen;
+mod retention;
 mod startup;
+mod support;

@@ -1,9 +1,8 @@
-//! Markers that are added to the logs of a broker that does not run: they are what an append makes of them, and whatever
-//! fails or cuts it off, a start finds all of them or none, in a directory that is as cleanly shut down as before.
+//! Appending markers to the logs of a stopped broker. After any failure the next startup finds all of the markers or
+//! none, and the directory still counts as cleanly shut down.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
-use std::num::NonZero;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -11,7 +10,7 @@ use redrive::Error;
 use redrive::batch::{EndTransactionMarker, TransactionMarker};
 use redrive::io::{CrashFault, CrashStorage, EntryKind, Sabotage, Storage, read_small, remove_if_there};
 use redrive::log::{AppendError, Log, LogConfig, LogOffsets, MarkerRequest};
-use redrive::log_dir::{AddedMarkers, LogDir, LogRoot, OpenOptions, RootRecovery};
+use redrive::log_dir::{AddedMarkers, LogDir, LogRoot, RootRecovery};
 use redrive::producer_state::{AbortedTransaction, ProducerEntry};
 use redrive::types::{Offset, ProducerId, TopicPartition};
 use redrive_tests::harness::log::{
@@ -19,8 +18,10 @@ use redrive_tests::harness::log::{
 };
 use redrive_tests::scale::scaled;
 
-const ROOT: &str = "/d";
-const FOLDER: &str = "/d/t-0";
+use crate::support::open_options;
+
+const LOG_DIR: &str = "/d";
+const PARTITION_DIR: &str = "/d/t-0";
 const CLEAN: &str = "/d/.kafka_cleanshutdown";
 
 fn partition() -> TopicPartition {
@@ -32,25 +33,18 @@ fn config() -> LogConfig {
     LogConfig { segment_index_bytes: scaled(4096, 10 << 20), ..LogConfig::default() }
 }
 
-fn open_root(storage: &CrashStorage) -> Result<(LogRoot, RootRecovery), Error> {
+fn open_manager(storage: &CrashStorage) -> Result<(LogRoot, RootRecovery), Error> {
     let config = LogConfig { producer_id_expiration_ms: i64::from(i32::MAX), ..config() };
-    let options = OpenOptions {
-        threads: NonZero::<usize>::MIN,
-        config: &|_| config.clone(),
-        may_reset: false,
-        now_ms: NOW,
-        progress: None,
-    };
-    LogRoot::open(Arc::new(storage.clone()), Path::new(ROOT), &options)
+    LogRoot::open(Arc::new(storage.clone()), Path::new(LOG_DIR), &open_options(1, NOW, &|_| config.clone()))
 }
 
 /// A directory that was cleanly shut down. Two transactions are open in its log, whose last segment may be empty.
 fn stopped(seed: u64, ends_empty: bool) -> CrashStorage {
     let storage = CrashStorage::new(seed);
-    storage.create_dir(Path::new(ROOT)).expect("a folder");
+    storage.create_dir(Path::new(LOG_DIR)).expect("a directory");
     storage.sync_directory(Path::new("/")).expect("synced");
-    let (root, _) = open_root(&storage).expect("a root");
-    let log = root.create(&partition(), None, config(), NOW).expect("a log");
+    let (manager, _) = open_manager(&storage).expect("a log directory");
+    let log = manager.create(&partition(), None, config(), NOW).expect("a log");
     lead(&log, &timed(0, &[NOW, NOW]));
     lead(&log, &transactional(produced(0, 2, 7, 3, 0)));
     lead(&log, &transactional(produced(0, 1, 8, 0, 0)));
@@ -59,7 +53,7 @@ fn stopped(seed: u64, ends_empty: bool) -> CrashStorage {
         assert!(log.roll(NOW).expect("a roll"));
     }
     drop(log);
-    root.close(5).expect("a close");
+    manager.close(5).expect("a close");
     storage
 }
 
@@ -70,37 +64,37 @@ fn abort(producer_id: i64, producer_epoch: i16) -> MarkerRequest {
 }
 
 fn add(storage: &CrashStorage, markers: &[MarkerRequest]) -> Result<AddedMarkers, AppendError> {
-    let dir = LogDir::open(Arc::new(storage.clone()), Path::new(ROOT))?;
+    let dir = LogDir::open(Arc::new(storage.clone()), Path::new(LOG_DIR))?;
     dir.open_stopped(&dir.partitions()[0])?.append_markers(markers, NOW + 9)
 }
 
-/// Every file of the partition with its bytes, but for those that brokers do not know.
+/// The partition's files, except redrive's own.
 fn files(storage: &CrashStorage) -> BTreeMap<String, Vec<u8>> {
-    let entries = storage.list(Path::new(FOLDER)).expect("a folder").into_iter();
+    let entries = storage.list(Path::new(PARTITION_DIR)).expect("a directory").into_iter();
     let files = entries.filter(|entry| matches!(entry.kind, EntryKind::File { .. }));
     let names = files.map(|entry| entry.name.into_string().expect("ASCII"));
     let names = names.filter(|name| !name.starts_with("redrive-"));
     let read = |name: String| {
-        let bytes = read_small(storage, &Path::new(FOLDER).join(&name), 1 << 30).expect("a file");
+        let bytes = read_small(storage, &Path::new(PARTITION_DIR).join(&name), 1 << 30).expect("a file");
         (name, bytes)
     };
     names.map(read).collect()
 }
 
-/// All that readers and producers go by.
+/// The state that readers and producers can observe.
 #[derive(Debug, PartialEq)]
-struct Found {
+struct Observed {
     offsets: LogOffsets,
     batches: Vec<Vec<u8>>,
     aborted: Vec<AbortedTransaction>,
     producers: Vec<ProducerEntry>,
 }
 
-fn find(log: &Log) -> Found {
+fn find(log: &Log) -> Observed {
     log.update_high_watermark(log.log_end_offset()).expect("an offset");
-    let held = log.snapshot();
-    let aborted = held.segments().iter().flat_map(|segment| segment.aborted_transactions().expect("entries"));
-    Found {
+    let lock = log.snapshot();
+    let aborted = lock.segments().iter().flat_map(|segment| segment.aborted_transactions().expect("entries"));
+    Observed {
         offsets: log.offsets(),
         batches: batches_from(log, log.log_start_offset().0),
         aborted: aborted.collect(),
@@ -108,25 +102,25 @@ fn find(log: &Log) -> Found {
     }
 }
 
-/// What the next start finds, or what is wrong with it: it has to find a clean directory, and to cut nothing.
-fn start(storage: &CrashStorage) -> Result<Found, String> {
-    let (root, recovery) = open_root(storage).map_err(|error| error.to_string())?;
-    let Some(log) = root.log(&partition()) else { return Err(format!("{:?}", root.failed())) };
+/// Opens the directory and returns its state. Fails if the shutdown was unclean or records were lost.
+fn start(storage: &CrashStorage) -> Result<Observed, String> {
+    let (manager, recovery) = open_manager(storage).map_err(|error| error.to_string())?;
+    let Some(log) = manager.log(&partition()) else { return Err(format!("{:?}", manager.failed())) };
     let done = &recovery.partitions[&partition()];
     if recovery.was_clean && !done.lost_records() { Ok(find(&log)) } else { Err(format!("{done:?}")) }
 }
 
 #[test]
-fn added_markers_are_those_that_a_running_log_appends() {
+fn offline_markers_match_those_that_a_running_log_appends() {
     for ends_empty in [false, true] {
-        let [storage, twin] = [0, 1].map(|seed| stopped(seed, ends_empty));
+        let [storage, running] = [0, 1].map(|seed| stopped(seed, ends_empty));
         let before = files(&storage);
         let clean = storage.content(CLEAN);
         let markers = [abort(7, 3), abort(7, 2), abort(99, 0)];
         let added = add(&storage, &markers).expect("markers");
 
-        let (root, _) = open_root(&twin).expect("a root");
-        let log = root.log(&partition()).expect("a log");
+        let (manager, _) = open_manager(&running).expect("a log directory");
+        let log = manager.log(&partition()).expect("a log");
         let expected = log.append_markers(&markers, 0, NOW + 9).expect("markers");
         assert_eq!(format!("{:?}", added.results), format!("{:?}", expected.results));
         let offsets: Vec<_> = added.results.iter().map(|result| result.as_ref().ok()).collect();
@@ -134,7 +128,7 @@ fn added_markers_are_those_that_a_running_log_appends() {
         assert_eq!(added.leader_epoch, 0);
         assert_eq!(added.segment.as_deref(), Some(Path::new("/d/t-0/00000000000000000006.log")));
 
-        // Whatever there was is there, but for the files of an empty segment.
+        // Existing files are unchanged, except those of an empty segment.
         let after = files(&storage);
         for (name, bytes) in &before {
             let is_of_segment = name.starts_with("00000000000000000006.") && !name.ends_with(".snapshot");
@@ -148,10 +142,10 @@ fn added_markers_are_those_that_a_running_log_appends() {
         assert_eq!(added.offsets, expected.offsets);
         assert_eq!(expected.offsets.last_stable_offset, Offset(4), "the other transaction is open");
         storage.power_loss(3);
-        let (root, recovery) = open_root(&storage).expect("a root");
+        let (manager, recovery) = open_manager(&storage).expect("a log directory");
         let done = &recovery.partitions[&partition()];
-        assert!(done.segments.is_empty() && done.tidied.is_empty(), "nothing is to be put right: {done:?}");
-        assert_eq!(find(&root.log(&partition()).expect("a log")), expected);
+        assert!(done.segments.is_empty() && done.tidied.is_empty(), "nothing needs repair: {done:?}");
+        assert_eq!(find(&manager.log(&partition()).expect("a log")), expected);
     }
 }
 
@@ -166,7 +160,7 @@ fn refused_markers_write_nothing() {
 }
 
 #[test]
-fn what_is_to_be_recovered_is_refused() {
+fn a_log_that_needs_recovery_or_is_locked_is_refused() {
     let refused = |storage: &CrashStorage, part: &str| {
         let before = files(storage);
         let error = add(storage, &[abort(7, 3)]).expect_err("refused");
@@ -184,24 +178,24 @@ fn what_is_to_be_recovered_is_refused() {
     storage.create_file(note).expect("a file");
     refused(&storage, "a sync had failed");
     storage.remove_file(note).expect("removed");
-    let held = storage.lock_file(Path::new("/d/.lock")).expect("free");
-    let error = add(&storage, &[abort(7, 3)]).expect_err("held");
+    let lock = storage.lock_file(Path::new("/d/.lock")).expect("free");
+    let error = add(&storage, &[abort(7, 3)]).expect_err("locked");
     assert!(matches!(error, AppendError::Log(Error::HeldByBroker { .. })), "{error}");
-    drop(held);
+    drop(lock);
     remove_if_there(&storage, Path::new(CLEAN)).expect("removed");
     refused(&storage, "it was not cleanly shut down");
 }
 
-/// Without its file of leader epochs a log has those of its batches.
+/// Without a leader epoch checkpoint, the epoch is read from the batches.
 #[test]
 fn a_marker_has_the_leader_epoch_of_the_last_batch() {
     for has_file in [true, false] {
         let storage = stopped(0, false);
-        let (root, _) = open_root(&storage).expect("a root");
-        let log = root.log(&partition()).expect("a log");
+        let (manager, _) = open_manager(&storage).expect("a log directory");
+        let log = manager.log(&partition()).expect("a log");
         harness::lead_at(&log, &timed(0, &[NOW]), 6, NOW).expect("an append");
         drop(log);
-        root.close(5).expect("a close");
+        manager.close(5).expect("a close");
         if !has_file {
             storage.remove_file(Path::new("/d/t-0/leader-epoch-checkpoint")).expect("removed");
         }
@@ -211,38 +205,38 @@ fn a_marker_has_the_leader_epoch_of_the_last_batch() {
     }
 }
 
-/// How a fault ends.
+/// The event that follows a fault.
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Ending {
+enum Aftermath {
     PowerLoss,
     Kill,
-    /// The next start finds what the failure left.
+    /// The next startup sees the files as the failure left them.
     Nothing,
 }
 
-const FAULTS: [(CrashFault, Ending); 9] = [
-    (CrashFault::Stop, Ending::PowerLoss),
-    (CrashFault::Stop, Ending::Kill),
-    (CrashFault::Io, Ending::Nothing),
-    (CrashFault::Io, Ending::PowerLoss),
-    (CrashFault::ShortWrite, Ending::Nothing),
-    (CrashFault::DiskFull, Ending::Nothing),
-    (CrashFault::IoFromHere, Ending::Kill),
-    (CrashFault::IoFromHere, Ending::PowerLoss),
-    (CrashFault::ReadOnly, Ending::Kill),
+const FAULTS: [(CrashFault, Aftermath); 9] = [
+    (CrashFault::Stop, Aftermath::PowerLoss),
+    (CrashFault::Stop, Aftermath::Kill),
+    (CrashFault::Io, Aftermath::Nothing),
+    (CrashFault::Io, Aftermath::PowerLoss),
+    (CrashFault::ShortWrite, Aftermath::Nothing),
+    (CrashFault::DiskFull, Aftermath::Nothing),
+    (CrashFault::IoFromHere, Aftermath::Kill),
+    (CrashFault::IoFromHere, Aftermath::PowerLoss),
+    (CrashFault::ReadOnly, Aftermath::Kill),
 ];
 
-/// What was found over all faults.
+/// Outcomes over all faults.
 #[derive(Debug, Default)]
 struct Tally {
     faults: usize,
-    /// Starts that found the log without the marker, and with it.
+    /// Startups that found the log without the marker, and with it.
     without: usize,
     with: usize,
 }
 
-/// Lets each change fail in each way; says what a start found that is neither the log as it was nor the log with the marker,
-/// or is not what was said.
+/// Injects each fault at each storage operation. Also returns the cases where the next startup found neither the old
+/// log nor the log with the marker, or lost an acknowledged marker.
 fn fail_everywhere(ends_empty: bool, sabotage: Option<Sabotage>) -> (Tally, Vec<String>) {
     let [old, new] = [false, true].map(|is_added| {
         let storage = stopped(0, ends_empty);
@@ -252,7 +246,7 @@ fn fail_everywhere(ends_empty: bool, sabotage: Option<Sabotage>) -> (Tally, Vec<
         start(&storage)
     });
     let (mut tally, mut wrong) = (Tally::default(), Vec::new());
-    for (number, (fault, ending)) in (0_u64..).zip(FAULTS) {
+    for (number, (fault, aftermath)) in (0_u64..).zip(FAULTS) {
         for at in 0.. {
             let seed = number << 32 | at as u64;
             let storage = stopped(seed, ends_empty);
@@ -263,25 +257,25 @@ fn fail_everywhere(ends_empty: bool, sabotage: Option<Sabotage>) -> (Tally, Vec<
                 storage.sabotage(sabotage);
             }
             let result = add(&storage, &[abort(7, 3)]);
-            let is_through = storage.operations() <= first + at;
+            let is_complete = storage.operations() <= first + at;
             storage.clear_fault();
-            let what = format!("{fault:?} at {at}, then {ending:?}: {result:?}");
+            let what = format!("{fault:?} at {at}, then {aftermath:?}: {result:?}");
             let is_lasting =
                 matches!(fault, CrashFault::IoFromHere | CrashFault::ReadOnly | CrashFault::Stop);
             if result.is_err() && !is_lasting && !ends_empty && files(&storage) != before {
                 wrong.push(format!("{what}: files were changed"));
             }
-            match ending {
-                Ending::PowerLoss => storage.power_loss(seed),
-                Ending::Kill => storage.kill(),
-                Ending::Nothing => {}
+            match aftermath {
+                Aftermath::PowerLoss => storage.power_loss(seed),
+                Aftermath::Kill => storage.kill(),
+                Aftermath::Nothing => {}
             }
             match start(&storage) {
                 found if found == new => tally.with += 1,
                 found if found == old && result.is_err() => tally.without += 1,
                 other => wrong.push(format!("{what}: {other:?}")),
             }
-            if is_through {
+            if is_complete {
                 break;
             }
             tally.faults += 1;
@@ -291,47 +285,46 @@ fn fail_everywhere(ends_empty: bool, sabotage: Option<Sabotage>) -> (Tally, Vec<
 }
 
 #[test]
-fn a_start_finds_the_marker_or_the_log_as_it_was() {
+fn after_any_fault_the_log_has_the_marker_or_is_unchanged() {
     for ends_empty in [false, true] {
         let (tally, wrong) = fail_everywhere(ends_empty, None);
         assert_eq!(wrong, [""; 0]);
         assert!(tally.faults > 100 && tally.with > 20 && tally.without > 60, "{tally:?}");
     }
-    // Without one of the syncs that is found out.
+    // The check detects a missing sync.
     for sabotage in [Sabotage::NoSync, Sabotage::NoDirectorySync] {
         let (_, wrong) = fail_everywhere(false, Some(sabotage));
         assert!(!wrong.is_empty(), "{sabotage:?}");
     }
 }
 
-/// Retention does not wait for transactions. What is left of these is that their producers have them open.
+/// Retention does not wait for transactions, so only the producer state records that these are open.
 #[test]
-fn a_transaction_whose_data_is_gone_is_ended() {
+fn a_transaction_whose_data_was_deleted_can_be_aborted() {
     let storage = stopped(0, true);
-    let open_root = || open_root(&storage).expect("a root").0;
-    let (root, start) = (open_root(), Offset(6));
-    let log = root.log(&partition()).expect("a log");
+    let open_manager = || open_manager(&storage).expect("a log directory").0;
+    let (manager, start) = (open_manager(), Offset(6));
+    let log = manager.log(&partition()).expect("a log");
     lead(&log, &timed(0, &[NOW]));
     log.update_high_watermark(Offset(7)).expect("an offset");
     assert!(log.increment_log_start_offset(start).expect("an offset"));
     assert_eq!(log.delete_old_segments(NOW).expect("deleted").count(), 1);
     drop(log);
-    root.close(5).expect("a close");
+    manager.close(5).expect("a close");
     for (producer, epoch, open, stable) in [(7, 3, 1, start), (8, 0, 0, Offset(9))] {
         let added = add(&storage, &[abort(producer, epoch)]).expect("a marker");
         assert_eq!(added.offsets.last_stable_offset, stable);
-        let root = open_root();
-        assert_eq!(root.log(&partition()).expect("a log").ongoing_transactions().len(), open);
-        root.close(5).expect("a close");
+        let manager = open_manager();
+        assert_eq!(manager.log(&partition()).expect("a log").ongoing_transactions().len(), open);
+        manager.close(5).expect("a close");
     }
 }
 
-/// Somebody else's files stay away from the log.
 #[test]
-fn a_folder_that_is_gone_is_an_error() {
+fn a_partition_directory_renamed_after_listing_is_not_found() {
     let storage = stopped(0, false);
-    let dir = LogDir::open(Arc::new(storage.clone()), Path::new(ROOT)).expect("a directory");
-    storage.rename(Path::new(FOLDER), Path::new("/d/t-1")).expect("renamed");
+    let dir = LogDir::open(Arc::new(storage.clone()), Path::new(LOG_DIR)).expect("a directory");
+    storage.rename(Path::new(PARTITION_DIR), Path::new("/d/t-1")).expect("renamed");
     let error = dir.open_stopped(&dir.partitions()[0]).expect_err("gone");
     assert!(matches!(&error, Error::Io { source, .. } if source.kind() == ErrorKind::NotFound), "{error}");
 }

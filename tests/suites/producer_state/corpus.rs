@@ -1,5 +1,5 @@
-//! The producer states of real brokers, made again from their `.log` files: every snapshot, every transaction index, the
-//! last stable offsets, what DescribeProducers answers, and which snapshots a restart removes.
+//! Producer state rebuilt from real brokers' segments, compared with their snapshots, transaction indexes, last stable
+//! offsets and DescribeProducers responses.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -11,7 +11,8 @@ use redrive::producer_state::{
 };
 use redrive::segment::index::{AbortedTransaction, TransactionIndex};
 use redrive::types::{Offset, ProducerId};
-use redrive_tests::corpus::{self, Case};
+use redrive_tests::corpus;
+use redrive_tests::corpus::Case;
 
 /// One partition directory.
 struct Partition {
@@ -24,8 +25,9 @@ struct Partition {
     transaction_indexes: BTreeMap<i64, Vec<u8>>,
 }
 
-fn open(case: &Case, folder: &Path) -> Partition {
-    let topic_partition = folder.file_name().and_then(|name| name.to_str()).expect("a plain name").to_owned();
+fn open(case: &Case, directory: &Path) -> Partition {
+    let topic_partition =
+        directory.file_name().and_then(|name| name.to_str()).expect("a plain name").to_owned();
     let mut partition = Partition {
         name: format!("{}/{topic_partition}", case.name),
         topic_partition,
@@ -33,8 +35,8 @@ fn open(case: &Case, folder: &Path) -> Partition {
         snapshots: BTreeMap::new(),
         transaction_indexes: BTreeMap::new(),
     };
-    for file in fs::read_dir(folder).expect("a readable folder") {
-        let path = file.expect("a readable folder").path();
+    for file in fs::read_dir(directory).expect("a readable directory") {
+        let path = file.expect("a readable directory").path();
         let name = path.file_name().and_then(|name| name.to_str()).expect("a plain name");
         let Some((Ok(offset), kind)) = name.split_once('.').map(|(base, kind)| (base.parse(), kind)) else {
             continue;
@@ -56,8 +58,8 @@ fn open(case: &Case, folder: &Path) -> Partition {
 fn partitions(case: &Case) -> Vec<Partition> {
     let mut found = Vec::new();
     for dir in &case.data_dirs {
-        for entry in fs::read_dir(dir).expect("a readable folder") {
-            let path = entry.expect("a readable folder").path();
+        for entry in fs::read_dir(dir).expect("a readable directory") {
+            let path = entry.expect("a readable directory").path();
             if path.is_dir() {
                 found.push(open(case, &path));
             }
@@ -67,17 +69,17 @@ fn partitions(case: &Case) -> Vec<Partition> {
 }
 
 impl Partition {
-    /// The whole batches that are good, with the base offset of their segment.
+    /// The valid batches, each with the base offset of its segment.
     fn batches(&self) -> Vec<(i64, BatchFrame<'_>)> {
         let mut batches = Vec::new();
         for (&base, bytes) in &self.segments {
             let mut rest = &bytes[..];
-            while let Ok((frame, behind)) = BatchFrame::parse(rest) {
+            while let Ok((frame, after)) = BatchFrame::parse(rest) {
                 if frame.verify().is_err() {
                     break;
                 }
                 batches.push((base, frame));
-                rest = behind;
+                rest = after;
             }
         }
         batches
@@ -103,7 +105,8 @@ impl Partition {
         expected == end
     }
 
-    /// The state at `end`, begun with a snapshot or nothing; and what ended, with the segment of its marker.
+    /// Replays up to `end`, optionally from a snapshot. Also returns each completed transaction with the base offset of
+    /// its marker's segment.
     fn replay(
         &self,
         from: Option<(i64, &ProducerSnapshot)>,
@@ -130,7 +133,7 @@ fn by_id(snapshot: &ProducerSnapshot) -> BTreeMap<ProducerId, ProducerEntry> {
 }
 
 #[test]
-fn every_snapshot_comes_out_of_the_batches_below_it() {
+fn replaying_the_batches_reproduces_every_snapshot() {
     let (mut from_nothing, mut from_another, mut producers) = (0, 0, 0);
     for case in corpus::cases() {
         for partition in partitions(&case) {
@@ -157,7 +160,7 @@ fn every_snapshot_comes_out_of_the_batches_below_it() {
 }
 
 #[test]
-fn every_transaction_index_comes_out_of_its_markers() {
+fn replaying_the_markers_reproduces_every_transaction_index() {
     let (mut files, mut entries) = (0, 0);
     for case in corpus::cases() {
         for partition in partitions(&case) {
@@ -189,7 +192,7 @@ fn every_transaction_index_comes_out_of_its_markers() {
     assert!(files >= 30 && entries >= 300);
 }
 
-/// The state at the end, by the newest snapshot and the batches after it, as a restarted broker makes it.
+/// The state at the log end, built as at startup from the newest snapshot and the later batches.
 fn at_end(partition: &Partition) -> ProducerStateManager {
     let newest = partition.snapshots.last_key_value().map(|(&offset, snapshot)| (offset, snapshot));
     let (mut state, _) = partition.replay(newest, i64::MAX);
@@ -198,14 +201,14 @@ fn at_end(partition: &Partition) -> ProducerStateManager {
 }
 
 #[test]
-fn last_stable_offsets_are_those_that_brokers_answered() {
+fn last_stable_offsets_match_those_that_brokers_reported() {
     let (mut compared, mut held_back) = (0, 0);
     for case in corpus::cases() {
         let Some(offsets) = case.oracle_json("offsets.json") else { continue };
         for partition in partitions(&case) {
             let answer = &offsets[&partition.topic_partition];
             let end = partition.end();
-            // Beginning to answer, the broker may have ended a transaction.
+            // The restarted broker may have ended a transaction before it responded.
             if answer["latest_read_uncommitted"].as_i64() != Some(end) {
                 continue;
             }
@@ -221,7 +224,7 @@ fn last_stable_offsets_are_those_that_brokers_answered() {
 }
 
 #[test]
-fn producers_are_those_that_brokers_described() {
+fn producers_match_those_that_brokers_described() {
     let (mut partitions_compared, mut producers) = (0, 0);
     for case in corpus::cases() {
         let (Some(described), Some(offsets)) =
@@ -242,7 +245,7 @@ fn producers_are_those_that_brokers_described() {
                     serde_json::json!({
                         "producerId": entry.producer_id().0,
                         "producerEpoch": entry.producer_epoch(),
-                        // The listing has nothing in place of -1.
+// The listing has null for -1.
                         "coordinatorEpoch": Some(entry.coordinator_epoch()).filter(|&epoch| epoch >= 0),
                         "lastSequence": entry.last_batch().map_or(-1, |batch| batch.metadata.last_sequence),
                         "lastTimestamp": entry.last_timestamp(),
@@ -260,8 +263,8 @@ fn producers_are_those_that_brokers_described() {
     assert!(partitions_compared >= 15 && producers >= 1500);
 }
 
-/// What a broker said that it deleted when it started again after a clean shutdown. After another one each segment
-/// that it recovers takes more with it.
+/// The snapshots that the broker logged as deleted at startup. Only clean shutdowns count, because recovery deletes
+/// more.
 fn deleted_snapshots(case: &Case) -> Option<BTreeMap<String, BTreeSet<i64>>> {
     let log = case.oracle_text("restart-log.txt").filter(|_| case.info["stop"] == "clean")?;
     let mut deleted: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
@@ -269,8 +272,8 @@ fn deleted_snapshots(case: &Case) -> Option<BTreeMap<String, BTreeSet<i64>>> {
         let Some((_, path)) = line.split_once("Deleted producer state snapshot ") else { continue };
         let mut parts = path.trim().rsplit('/');
         let offset = parts.next().and_then(|name| name.strip_suffix(".snapshot")?.parse().ok());
-        let folder = parts.next().expect("a folder");
-        deleted.entry(folder.to_owned()).or_default().insert(offset.expect("a snapshot"));
+        let directory = parts.next().expect("a directory");
+        deleted.entry(directory.to_owned()).or_default().insert(offset.expect("a snapshot"));
     }
     Some(deleted)
 }
@@ -289,16 +292,16 @@ fn a_restart_removes_the_snapshots_that_brokers_removed() {
             let log_start = stored.map_or(first, |start| start.parse().expect("an offset")).max(first);
             let mut snapshots: Vec<_> = partition.snapshots.keys().map(|&offset| Offset(offset)).collect();
             let bases: Vec<_> = partition.segments.keys().map(|&base| Offset(base)).collect();
-            let mut gone = stray_snapshots(&snapshots, &bases);
-            snapshots.retain(|offset| !gone.contains(offset));
+            let mut removed_offsets = stray_snapshots(&snapshots, &bases);
+            snapshots.retain(|offset| !removed_offsets.contains(offset));
             let mut state = ProducerStateManager::new(i64::MAX);
             let reload = state.begin_reload(&snapshots, Offset(log_start), Offset(partition.end()));
-            gone.extend(reload.outside);
-            let gone: BTreeSet<_> = gone.into_iter().map(|offset| offset.0).collect();
+            removed_offsets.extend(reload.outside);
+            let removed_offsets: BTreeSet<_> = removed_offsets.into_iter().map(|offset| offset.0).collect();
             let expected = deleted.get(&partition.topic_partition).cloned().unwrap_or_default();
-            assert_eq!(gone, expected, "{}", partition.name);
+            assert_eq!(removed_offsets, expected, "{}", partition.name);
             compared += 1;
-            removed += gone.len();
+            removed += removed_offsets.len();
         }
     }
     println!("{compared} partitions, {removed} snapshots removed");

@@ -1,5 +1,5 @@
-//! What a partition remembers of its producers, against the reference model on long random runs: appends of every
-//! origin, markers, repetitions, calls of many batches, truncations, snapshots, expiry, verification.
+//! Compares producer state with the reference model on random appends of every origin, markers, retries, truncations,
+//! snapshots, expiration and verification.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -45,7 +45,7 @@ fn encode(batch: &Batch) -> Vec<u8> {
 /// The engine's state, the reference model and the log they describe.
 struct Pair {
     state: ProducerStateManager,
-    twin: ProducerModel,
+    model: ProducerModel,
     log: Vec<Batch>,
     snapshots: BTreeMap<i64, (ProducerSnapshot, Vec<Entry>)>,
     guards: HashMap<VerificationGuard, usize>,
@@ -61,7 +61,7 @@ impl Pair {
     fn new(seed: u64) -> Self {
         Self {
             state: ProducerStateManager::new(EXPIRATION_MS),
-            twin: ProducerModel::new(EXPIRATION_MS),
+            model: ProducerModel::new(EXPIRATION_MS),
             log: Vec::new(),
             snapshots: BTreeMap::new(),
             guards: HashMap::new(),
@@ -79,7 +79,7 @@ impl Pair {
     }
 
     fn known(&self, producer_id: i64) -> Option<Entry> {
-        self.twin.entries().into_iter().find(|entry| entry.producer_id == producer_id)
+        self.model.entries().into_iter().find(|entry| entry.producer_id == producer_id)
     }
 
     fn epoch(&mut self, known: i16) -> i16 {
@@ -111,7 +111,7 @@ impl Pair {
         batch.sequence = match (self.below(10), batches.last()) {
             (0, _) => i32::try_from(self.below(6)).expect("small"),
             (1..=2, Some(_)) => {
-                // One of the newest seven again: five of them are remembered.
+                // Retry one of the last seven batches. Only five are retained.
                 let back = self.rng.below(batches.len().min(7) as u64) as usize;
                 let old = batches[batches.len() - 1 - back];
                 batch.last = base + (old.last - old.first);
@@ -122,7 +122,7 @@ impl Pair {
             _ => 0,
         };
         if client {
-            // A client's batch without sequences does not come as far as here.
+            // Validation rejects a client's batch without a sequence earlier.
             batch.sequence = batch.sequence.max(0);
         } else if self.rng.once_in(4) {
             batch.sequence = -1;
@@ -173,7 +173,7 @@ impl Pair {
 
     fn append(&mut self, call: &[Batch], origin: Origin, guard: Option<VerificationGuard>, version: i16) {
         let before = format!("{:?}", self.state.snapshot());
-        let expected = self.twin.append(call, origin, guard.map(|guard| self.guards[&guard]), version);
+        let expected = self.model.append(call, origin, guard.map(|guard| self.guards[&guard]), version);
         let mut analysis = self.state.begin_append(match origin {
             Origin::Client => ProducerAppendOrigin::Client,
             Origin::Coordinator => ProducerAppendOrigin::Coordinator,
@@ -204,17 +204,17 @@ impl Pair {
             let (first, end) = (self.end, call.last().expect("a batch").last + 1);
             (self.end, _) = (end, self.log.extend(call));
             let completed = self.state.apply(analysis, Offset(end));
-            self.judge_completed(&completed, first);
+            self.check_completed(&completed, first);
             for transaction in &completed {
                 assert!(self.state.complete(transaction) && !self.state.complete(transaction));
             }
         }
     }
 
-    /// Those that ended from `first` on, in the order of their markers.
-    fn judge_completed(&mut self, completed: &[CompletedTransaction], first: i64) {
+    /// Checks the transactions whose markers are at or after `first`.
+    fn check_completed(&mut self, completed: &[CompletedTransaction], first: i64) {
         let mut expected: Vec<(i64, Transaction, bool)> = Vec::new();
-        for transaction in self.twin.transactions() {
+        for transaction in self.model.transactions() {
             if let Some((marker, is_aborted)) = transaction.marker.filter(|(marker, _)| *marker >= first) {
                 expected.push((marker, transaction, is_aborted));
             }
@@ -227,7 +227,7 @@ impl Pair {
                 first_offset: Offset(first),
                 last_offset: Offset(marker),
                 is_aborted,
-                last_stable_offset: Offset(self.twin.stable_at_marker(marker)),
+                last_stable_offset: Offset(self.model.stable_at_marker(marker)),
             })
             .collect();
         *self.seen.entry("ended").or_default() += expected.len();
@@ -235,10 +235,10 @@ impl Pair {
     }
 
     fn truncate(&mut self) {
-        let borders: Vec<i64> = self.log.iter().map(|batch| batch.last + 1).collect();
-        let end = match borders.is_empty() || self.rng.once_in(3) {
+        let boundaries: Vec<i64> = self.log.iter().map(|batch| batch.last + 1).collect();
+        let end = match boundaries.is_empty() || self.rng.once_in(3) {
             true => self.end,
-            false => *self.rng.pick(&borders),
+            false => *self.rng.pick(&boundaries),
         };
         if end < self.log_start {
             return;
@@ -256,10 +256,10 @@ impl Pair {
             Some(offset) => {
                 let (snapshot, entries) = &self.snapshots[&offset.0];
                 self.state.load_snapshot(snapshot, offset, self.now);
-                self.twin.load(entries, self.now);
+                self.model.load(entries, self.now);
                 from = offset.0;
             }
-            None => self.twin.load(&[], self.now),
+            None => self.model.load(&[], self.now),
         }
         let range = reload.replay_range(&self.state);
         assert_eq!((range.from, range.is_empty()), (Offset(from), end <= from));
@@ -269,8 +269,8 @@ impl Pair {
                 let bytes = encode(&batch);
                 let frame = BatchFrame::new(&bytes).expect("a batch");
                 let completed = self.state.replay(&frame).expect("it is in the log");
-                assert_eq!(self.twin.append(&[batch], Origin::Replication, None, 0), Verdict::Accepted);
-                self.judge_completed(completed.as_slice(), batch.base);
+                assert_eq!(self.model.append(&[batch], Origin::Replication, None, 0), Verdict::Accepted);
+                self.check_completed(completed.as_slice(), batch.base);
             }
         }
         self.state.set_map_end_offset(Offset(end));
@@ -282,7 +282,7 @@ impl Pair {
         let known = self.known(producer_id).map_or(0, |entry| entry.epoch);
         let (epoch, sequence) = (self.epoch(known), i32::try_from(self.below(4)).expect("small"));
         let bump = self.rng.once_in(2);
-        let expected = self.twin.verify(producer_id, sequence, epoch, bump, self.now);
+        let expected = self.model.verify(producer_id, sequence, epoch, bump, self.now);
         let guard = self.state.start_verification(ProducerId(producer_id), sequence, epoch, bump, self.now);
         match (expected, guard) {
             (Ok(Some(number)), Ok(Some(guard))) => {
@@ -301,13 +301,13 @@ impl Pair {
             14..=15 => {
                 self.high_watermark += self.below(self.end - self.high_watermark + 1);
                 self.state.on_high_watermark_updated(Offset(self.high_watermark));
-                self.twin.replicated(self.high_watermark);
+                self.model.replicated(self.high_watermark);
             }
             16..=17 => self.verify(),
             18 => {
-                let removed = self.twin.entries().len();
-                self.twin.expire(self.now);
-                let removed = removed - self.twin.entries().len();
+                let removed = self.model.entries().len();
+                self.model.expire(self.now);
+                let removed = removed - self.model.entries().len();
                 assert_eq!(self.state.remove_expired(self.now), removed);
                 *self.seen.entry("expired").or_default() += removed;
             }
@@ -319,28 +319,29 @@ impl Pair {
                 );
                 let file = self.state.snapshot().encode().expect("few producers");
                 let snapshot = ProducerSnapshot::parse(&file).expect("just made");
-                self.snapshots.insert(self.end, (snapshot, self.twin.snapshot()));
+                self.snapshots.insert(self.end, (snapshot, self.model.snapshot()));
             }
             21 => self.truncate(),
             22 => {
-                let border = self.log.iter().map(|batch| batch.last + 1);
-                let borders: Vec<_> = border.filter(|&border| border <= self.high_watermark).collect();
-                if self.rng.once_in(4) && !borders.is_empty() {
-                    self.log_start = self.log_start.max(*self.rng.pick(&borders));
+                let boundary = self.log.iter().map(|batch| batch.last + 1);
+                let boundaries: Vec<_> =
+                    boundary.filter(|&boundary| boundary <= self.high_watermark).collect();
+                if self.rng.once_in(4) && !boundaries.is_empty() {
+                    self.log_start = self.log_start.max(*self.rng.pick(&boundaries));
                     self.state.on_log_start_raised(Offset(self.log_start));
-                    self.twin.replicated(self.log_start);
+                    self.model.replicated(self.log_start);
                 }
             }
             _ => {
                 let is_on = self.rng.once_in(2);
                 self.state.set_transaction_verification(is_on);
-                self.twin.verifies = is_on;
+                self.model.verifies = is_on;
             }
         }
     }
 
-    fn judge(&self) {
-        let mut expected = self.twin.entries();
+    fn check(&self) {
+        let mut expected = self.model.entries();
         for entry in &mut expected {
             let forgotten = entry.batches.len().saturating_sub(5);
             entry.batches.drain(..forgotten);
@@ -373,7 +374,7 @@ impl Pair {
         assert_eq!(entries, expected);
         assert_eq!(self.state.len(), expected.len());
         let number = |offset: Option<Offset>| offset.map(|offset| offset.0);
-        let (undecided, unstable) = self.twin.first_offsets();
+        let (undecided, unstable) = self.model.first_offsets();
         assert_eq!(number(self.state.first_undecided_offset()), undecided);
         assert_eq!(number(self.state.first_unstable_offset()), unstable);
         let stable = unstable.unwrap_or(i64::MAX).max(self.log_start).min(self.high_watermark);
@@ -381,13 +382,13 @@ impl Pair {
         assert_eq!(self.state.last_stable_offset(high_watermark, log_start).0, stable);
         let open: Vec<_> =
             self.state.ongoing_transactions().map(|one| (one.first_offset.0, one.producer_id.0)).collect();
-        let transactions = self.twin.transactions();
+        let transactions = self.model.transactions();
         let expected = transactions.iter().filter(|one| one.marker.is_none());
         assert_eq!(open, expected.map(|one| (one.first, one.producer_id)).collect::<Vec<_>>());
         for now in [self.now, self.now + 300_080] {
-            assert_eq!(self.state.has_late_transaction(now, TIMEOUT_MS), self.twin.is_late(now, TIMEOUT_MS));
+            assert_eq!(self.state.has_late_transaction(now, TIMEOUT_MS), self.model.is_late(now, TIMEOUT_MS));
         }
-        let mut verifications = self.twin.verifications().into_iter();
+        let mut verifications = self.model.verifications().into_iter();
         for producer_id in 0..PRODUCERS.cast_signed() {
             if let Some(entry) = self.state.verification_state_entry(ProducerId(producer_id)) {
                 let expected = verifications.next().expect("one more");
@@ -404,7 +405,7 @@ impl Pair {
 }
 
 #[test]
-fn a_random_run_is_remembered_as_the_twin_remembers_it() {
+fn producer_state_matches_the_model_after_every_random_step() {
     let mut seen: BTreeMap<&str, usize> = BTreeMap::new();
     for seed in 0..scaled(SEEDS / 8, SEEDS) {
         let mut pair = Pair::new(seed);
@@ -412,13 +413,13 @@ fn a_random_run_is_remembered_as_the_twin_remembers_it() {
             let what = format!("seed {seed}, step {step}");
             let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
                 pair.step();
-                pair.judge();
+                pair.check();
             }));
             result.unwrap_or_else(|_| panic!("{what}"));
         }
         pair.seen.iter().for_each(|(what, times)| *seen.entry(what).or_default() += times);
     }
-    for (what, least) in [
+    for (what, min) in [
         ("accepted", 5000),
         ("duplicate", 200),
         ("INVALID_PRODUCER_EPOCH", 300),
@@ -430,6 +431,6 @@ fn a_random_run_is_remembered_as_the_twin_remembers_it() {
         ("expired", 50),
         ("reloaded", 300),
     ] {
-        assert!(seen.get(what).is_some_and(|&times| times >= scaled(least / 10, least)), "{what}: {seen:?}");
+        assert!(seen.get(what).is_some_and(|&times| times >= scaled(min / 10, min)), "{what}: {seen:?}");
     }
 }

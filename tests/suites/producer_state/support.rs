@@ -1,290 +1,261 @@
-//! Runs the rows about producers: a row is a list of steps, data in `fixtures/cases/producer.json`, whose `about` says what
-//! the steps are.
+//! A partition without files, which drives a [`ProducerStateManager`] as a log does.
 
-use std::cell::RefCell;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use redrive::batch::BatchFrame;
 use redrive::producer_state::{
-    CompletedTransaction, DuplicateBatch, ProducerAppendOrigin, ProducerSnapshot, ProducerStateManager,
-    VerificationGuard,
+    DuplicateBatch, ProducerAppendOrigin, ProducerSnapshot, ProducerStateManager, VerificationGuard,
 };
 use redrive::types::{Offset, ProducerId};
 use redrive_tests::logs::{BatchSpec, CONTROL, RecordSpec, TRANSACTIONAL};
-use serde_json::{Value, json};
 
-/// The data of a row.
-pub(crate) fn row(name: &str) -> Value {
-    redrive_tests::rows::row("producer.json", name)
+/// A batch, and the request fields that accompany it.
+#[derive(Clone, Copy)]
+pub(crate) struct Batch {
+    pub(crate) producer_id: i64,
+    pub(crate) epoch: i16,
+    pub(crate) sequence: i32,
+    pub(crate) records: i32,
+    /// The offset deltas that compaction kept. `None` keeps all.
+    pub(crate) kept: Option<&'static [i32]>,
+    /// The base offset. `None` is the log end.
+    pub(crate) at: Option<i64>,
+    pub(crate) time: i64,
+    pub(crate) attributes: i16,
+    /// For a marker, whether it commits.
+    pub(crate) commits: Option<bool>,
+    pub(crate) coordinator_epoch: i32,
+    /// The transaction version.
+    pub(crate) version: i16,
+    pub(crate) guard: Option<VerificationGuard>,
 }
 
-/// Runs all steps of a row.
-pub(crate) fn run(name: &str) {
-    let row = row(name);
-    let mut partition = Partition::new(row["expirationMs"].as_i64().unwrap_or(86_400_000));
-    let steps = row["steps"].as_array().unwrap_or_else(|| panic!("no steps in {name}"));
-    for (number, step) in steps.iter().enumerate() {
-        let fields = Fields::of(step);
-        let (did, expected) = partition.step(&fields);
-        assert_eq!(did, expected, "{name}, step {number}: {step}");
-        fields.assert_all_used();
-    }
-}
+pub(crate) const DATA: Batch = Batch {
+    producer_id: 1,
+    epoch: 0,
+    sequence: 0,
+    records: 1,
+    kept: None,
+    at: None,
+    time: 1000,
+    attributes: 0,
+    commits: None,
+    coordinator_epoch: 0,
+    version: 0,
+    guard: None,
+};
+pub(crate) const NO_PRODUCER: Batch = Batch { producer_id: -1, epoch: -1, sequence: -1, ..DATA };
+pub(crate) const TXN_DATA: Batch = Batch { attributes: TRANSACTIONAL, ..DATA };
+pub(crate) const COMMIT: Batch = Batch { commits: Some(true), ..DATA };
+pub(crate) const ABORT: Batch = Batch { commits: Some(false), ..DATA };
+pub(crate) const EMPTIED_MARKER: Batch =
+    Batch { attributes: TRANSACTIONAL | CONTROL, sequence: -1, kept: Some(&[]), ..DATA };
 
-pub(crate) fn offsets(value: &Value) -> Vec<Offset> {
-    let list = value.as_array().unwrap_or_else(|| panic!("{value} is no list"));
-    list.iter().map(|offset| Offset(offset.as_i64().expect("an offset"))).collect()
-}
-
-/// The fields of a step. An unused field is an error in the fixture.
-struct Fields<'a> {
-    value: &'a Value,
-    used: RefCell<BTreeSet<&'a str>>,
-}
-
-impl<'a> Fields<'a> {
-    fn of(value: &'a Value) -> Self {
-        Self { value, used: RefCell::default() }
-    }
-
-    fn get(&self, name: &'a str) -> Option<&'a Value> {
-        self.used.borrow_mut().insert(name);
-        self.value.get(name)
-    }
-
-    fn number(&self, name: &'a str) -> Option<i64> {
-        self.get(name).map(|value| value.as_i64().unwrap_or_else(|| panic!("{name} of {}", self.value)))
-    }
-
-    fn or<T: TryFrom<i64>>(&self, name: &'a str, usual: i64) -> T {
-        let number = self.number(name).unwrap_or(usual);
-        T::try_from(number).unwrap_or_else(|_| panic!("{name} of {}", self.value))
-    }
-
-    fn text(&self, name: &'a str) -> Option<&'a str> {
-        self.get(name).map(|value| value.as_str().unwrap_or_else(|| panic!("{name} of {}", self.value)))
-    }
-
-    fn is(&self, name: &'a str) -> bool {
-        self.get(name).is_some_and(|value| value.as_bool().unwrap_or_else(|| panic!("{name}")))
-    }
-
-    fn assert_all_used(&self) {
-        for (name, _) in self.value.as_object().expect("a step is an object") {
-            assert!(self.used.borrow().contains(&name[..]), "{name} in {}", self.value);
+impl Batch {
+    fn encode(&self, log_end: i64) -> Vec<u8> {
+        let (base_offset, base_timestamp) = (self.at.unwrap_or(log_end), self.time);
+        if let Some(commits) = self.commits {
+            let marker =
+                BatchSpec::marker(base_offset, self.producer_id, self.epoch, commits, self.coordinator_epoch);
+            return BatchSpec { base_timestamp, ..marker }.encode();
         }
+        let kept = (0..self.records).filter(|delta| self.kept.is_none_or(|kept| kept.contains(delta)));
+        let records = kept.map(|delta| RecordSpec::new(delta, b"key".to_vec(), Some(b"value".to_vec())));
+        BatchSpec {
+            base_offset,
+            attributes: self.attributes,
+            last_offset_delta: Some(self.records - 1),
+            base_timestamp,
+            max_timestamp: Some(base_timestamp),
+            producer_id: self.producer_id,
+            producer_epoch: self.epoch,
+            base_sequence: self.sequence,
+            records: records.collect(),
+            ..BatchSpec::default()
+        }
+        .encode()
     }
 }
 
-/// A partition without files.
-struct Partition {
-    state: ProducerStateManager,
+/// A transaction that an append ended: its first offset, its marker's offset, and the last stable offset at the marker.
+#[derive(Debug, PartialEq)]
+pub(crate) enum Ended {
+    Committed { first: i64, marker: i64, stable: i64 },
+    Aborted { first: i64, marker: i64, stable: i64 },
+}
+
+#[derive(Debug, PartialEq)]
+pub(crate) enum Outcome {
+    Accepted(Vec<Ended>),
+    /// The first and last offset of the original batch.
+    Duplicate(i64, i64),
+    Rejected(&'static str),
+}
+
+/// A request to verify that a partition is part of a transaction.
+pub(crate) struct Verify {
+    pub(crate) producer_id: i64,
+    pub(crate) epoch: i16,
+    pub(crate) sequence: i32,
+    pub(crate) bumps_epoch: bool,
+}
+
+pub(crate) const VERIFY: Verify = Verify { producer_id: 1, epoch: 0, sequence: 0, bumps_epoch: false };
+
+/// A producer's state.
+pub(crate) struct Producer {
+    pub(crate) epoch: i16,
+    pub(crate) coordinator_epoch: i32,
+    pub(crate) time: i64,
+    /// The first offset of its open transaction.
+    pub(crate) open: Option<i64>,
+    /// The first and last sequence of its newest batch.
+    pub(crate) sequences: Option<(i32, i32)>,
+    /// The first and last offset of its newest batch.
+    pub(crate) offsets: Option<(i64, i64)>,
+    /// The number of batches retained for duplicate detection.
+    pub(crate) batches: usize,
+}
+
+pub(crate) struct Partition {
+    pub(crate) state: ProducerStateManager,
+    pub(crate) snapshots: BTreeMap<i64, Vec<u8>>,
+    /// The offset of the snapshot that the last restart or truncation loaded.
+    pub(crate) loaded_snapshot: Option<i64>,
+    pub(crate) log_end: i64,
     expiration_ms: i64,
     log: Vec<Vec<u8>>,
-    snapshots: BTreeMap<i64, Vec<u8>>,
-    guards: BTreeMap<String, Option<VerificationGuard>>,
-    end: i64,
     high_watermark: i64,
     log_start: i64,
-    loaded: Option<i64>,
 }
 
 impl Partition {
-    fn new(expiration_ms: i64) -> Self {
+    pub(crate) fn new() -> Self {
+        Self::with_expiration_ms(86_400_000)
+    }
+
+    pub(crate) fn with_expiration_ms(expiration_ms: i64) -> Self {
         Self {
             state: ProducerStateManager::new(expiration_ms),
+            snapshots: BTreeMap::new(),
+            loaded_snapshot: None,
+            log_end: 0,
             expiration_ms,
             log: Vec::new(),
-            snapshots: BTreeMap::new(),
-            guards: BTreeMap::new(),
-            end: 0,
             high_watermark: 0,
             log_start: 0,
-            loaded: None,
         }
     }
 
-    /// What came of a step, and what should have.
-    fn step<'a>(&mut self, fields: &Fields<'a>) -> (Value, Value) {
-        let expected = |name: &'a str| fields.get(name).cloned().unwrap_or(Value::Null);
-        match fields.text("do").expect("a step does something") {
-            "client" => self.append(fields, ProducerAppendOrigin::Client),
-            "coordinator" => self.append(fields, ProducerAppendOrigin::Coordinator),
-            "replication" => self.append(fields, ProducerAppendOrigin::Replication),
-            "look" => self.look(fields),
-            "producer" => (self.producer(fields), expected("is")),
-            "verify" => self.verify(fields),
-            "verification" => {
-                self.state.set_transaction_verification(fields.is("on"));
-                (Value::Null, Value::Null)
-            }
-            "guard" => {
-                let entry = self.state.verification_state_entry(ProducerId(fields.or("pid", 1)));
-                let held =
-                    entry.map(|entry| json!({ "lowest": entry.lowest_sequence, "epoch": entry.epoch }));
-                (json!(held), expected("is"))
-            }
-            "compare" => {
-                let guard = |name| self.guards[fields.text(name).expect("a guard's name")];
-                (json!(guard("one") == guard("other")), expected("is"))
-            }
-            "highWatermark" => {
-                self.high_watermark = fields.number("is").expect("an offset");
-                self.state.on_high_watermark_updated(Offset(self.high_watermark));
-                (Value::Null, Value::Null)
-            }
-            "logStart" => {
-                self.log_start = fields.number("is").expect("an offset");
-                self.state.on_log_start_raised(Offset(self.log_start));
-                (Value::Null, Value::Null)
-            }
-            "expire" => (json!(self.state.remove_expired(fields.or("now", 0))), expected("gone")),
-            "late" => {
-                let (now, timeout) = (fields.or("now", 0), fields.or("timeout", 0));
-                (json!(self.state.has_late_transaction(now, timeout)), expected("is"))
-            }
-            "snapshot" => (json!(self.take_snapshot()), expected("isNew")),
-            "damage" => {
-                let file = self.snapshots.get_mut(&fields.or("snapshot", 0)).expect("a snapshot");
-                match fields.text("how").expect("a way") {
-                    "empty" => file.clear(),
-                    "half" => file.truncate(file.len() / 2),
-                    "overwritten" => file[20..30].fill(37),
-                    other => panic!("{other} is no damage"),
-                }
-                (Value::Null, Value::Null)
-            }
-            "forgetSnapshots" => {
-                self.snapshots.clear();
-                (Value::Null, Value::Null)
-            }
-            "restart" => {
-                self.state = ProducerStateManager::new(self.expiration_ms);
-                self.reload(self.end, fields.or("now", 2000));
-                (Value::Null, Value::Null)
-            }
-            "truncate" => {
-                self.reload(fields.or("to", 0), fields.or("now", 2000));
-                (Value::Null, Value::Null)
-            }
-            "truncateFully" => {
-                self.end = fields.or("to", 0);
-                self.log_start = self.end;
-                self.log.clear();
-                self.snapshots.clear();
-                self.state.truncate_fully_and_start_at(Offset(self.end));
-                (Value::Null, Value::Null)
-            }
-            other => panic!("{other} is no step"),
-        }
+    /// Asserts that the batch is appended and ends no transaction.
+    #[track_caller]
+    pub(crate) fn accepts(&mut self, origin: ProducerAppendOrigin, batch: Batch) {
+        assert_eq!(self.append(origin, &[batch]), Outcome::Accepted(vec![]));
     }
 
-    fn append(&mut self, fields: &Fields<'_>, origin: ProducerAppendOrigin) -> (Value, Value) {
-        let one = [fields.value.clone()];
-        let list = fields.get("batches").map(|list| list.as_array().expect("a list").as_slice());
-        let mut analysis = self.state.begin_append(origin);
-        let guard = fields.text("guard").and_then(|name| self.guards[name]);
-        let version = fields.or("version", 0);
-        let (mut end, mut batches, mut outcome) = (self.end, Vec::new(), json!("ok"));
-        for value in list.unwrap_or(&one) {
-            let batch = Fields::of(value);
-            let bytes = encode(&batch, end);
-            match list {
-                Some(_) => batch.assert_all_used(),
-                None => fields.used.borrow_mut().extend(BATCH_MEMBERS),
-            }
+    /// Asserts that the marker is appended and ends this transaction.
+    #[track_caller]
+    pub(crate) fn ends(&mut self, origin: ProducerAppendOrigin, marker: Batch, ended: Ended) {
+        assert_eq!(self.append(origin, &[marker]), Outcome::Accepted(vec![ended]));
+    }
+
+    #[track_caller]
+    pub(crate) fn rejects(&mut self, origin: ProducerAppendOrigin, batch: Batch, error: &'static str) {
+        assert_eq!(self.append(origin, &[batch]), Outcome::Rejected(error));
+    }
+
+    /// Asserts that a client's batch would be accepted, without applying it.
+    #[track_caller]
+    pub(crate) fn would_accept(&mut self, batch: Batch) {
+        let (mut analysis, bytes) =
+            (self.state.begin_append(ProducerAppendOrigin::Client), batch.encode(self.log_end));
+        let frame = BatchFrame::new(&bytes).expect("a batch");
+        assert!(matches!(self.state.analyze(&mut analysis, &frame, batch.guard, batch.version), Ok(None)));
+    }
+
+    pub(crate) fn append(&mut self, origin: ProducerAppendOrigin, batches: &[Batch]) -> Outcome {
+        let (mut analysis, mut end, mut encoded) =
+            (self.state.begin_append(origin), self.log_end, Vec::new());
+        for batch in batches {
+            let bytes = batch.encode(end);
             let frame = BatchFrame::new(&bytes).expect("a batch");
-            match self.state.analyze(&mut analysis, &frame, guard, version) {
-                Ok(None) => {}
+            match self.state.analyze(&mut analysis, &frame, batch.guard, batch.version) {
+                Ok(None) => end = frame.last_offset().next().0,
                 Ok(Some(DuplicateBatch { first_offset, last_offset, .. })) => {
-                    outcome = json!({ "duplicate": [first_offset.0, last_offset.0] });
+                    return Outcome::Duplicate(first_offset.0, last_offset.0);
                 }
-                Err(rejection) => outcome = json!(rejection.error_name()),
+                Err(rejection) => return Outcome::Rejected(rejection.error_name()),
             }
-            end = frame.last_offset().next().0;
-            batches.push(bytes);
-        }
-        let expected = fields.get("then").cloned().unwrap_or(json!("ok"));
-        let ended = fields.get("ended").cloned().unwrap_or(json!([]));
-        if outcome != "ok" || fields.is("dropped") {
-            return (outcome, expected);
+            encoded.push(bytes);
         }
         let completed = self.state.apply(analysis, Offset(end));
-        self.end = end;
-        self.log.extend(batches);
-        completed.iter().for_each(|transaction| assert!(self.state.complete(transaction)));
-        let completed: Vec<_> = completed
-            .iter()
-            .map(|transaction| {
-                let CompletedTransaction { first_offset, last_offset, is_aborted, .. } = *transaction;
-                let how = if is_aborted { "aborted" } else { "committed" };
-                json!([first_offset.0, last_offset.0, how, transaction.last_stable_offset.0])
-            })
-            .collect();
-        (json!([outcome, completed]), json!([expected, ended]))
-    }
-
-    fn look(&self, fields: &Fields<'_>) -> (Value, Value) {
-        let number = |offset: Option<Offset>| json!(offset.map(|offset| offset.0));
-        let stable = self.state.last_stable_offset(Offset(self.high_watermark), Offset(self.log_start)).0;
-        let all = [
-            ("end", json!(self.end)),
-            ("mapEnd", json!(self.state.map_end_offset().0)),
-            ("unstable", number(self.state.first_unstable_offset())),
-            ("undecided", number(self.state.first_undecided_offset())),
-            ("stable", json!(stable)),
-            ("producers", json!(self.state.len())),
-            ("snapshots", json!(self.snapshots.keys().collect::<Vec<_>>())),
-            ("loaded", json!(self.loaded)),
-        ];
-        let asked = all.into_iter().filter_map(|(name, is)| Some((name, is, fields.get(name)?.clone())));
-        let (mut did, mut expected) = (serde_json::Map::new(), serde_json::Map::new());
-        for (name, is, should) in asked {
-            did.insert(name.to_owned(), is);
-            expected.insert(name.to_owned(), should);
-        }
-        assert!(!did.is_empty(), "a look at nothing");
-        (Value::Object(did), Value::Object(expected))
-    }
-
-    /// The members of the producer that the step asks for.
-    fn producer(&self, fields: &Fields<'_>) -> Value {
-        let Some(entry) = self.state.entry(ProducerId(fields.or("pid", 1))) else { return Value::Null };
-        let last = entry.last_batch().map(|batch| batch.metadata);
-        let of_last = |first: i64, last: i64| json!([first, last]);
-        let all = json!({
-            "epoch": entry.producer_epoch(),
-            "coordinatorEpoch": entry.coordinator_epoch(),
-            "time": entry.last_timestamp(),
-            "open": entry.current_txn_first_offset().map(|first| first.0),
-            "sequences": last.map(|last| of_last(last.first_sequence().into(), last.last_sequence.into())),
-            "offsets": last.map(|last| of_last(last.first_offset().0, last.last_offset.0)),
-            "batches": entry.batches().count(),
+        self.log_end = end;
+        self.log.extend(encoded);
+        let ended = completed.iter().map(|one| {
+            assert!(self.state.complete(one));
+            let (first, marker, stable) = (one.first_offset.0, one.last_offset.0, one.last_stable_offset.0);
+            match one.is_aborted {
+                true => Ended::Aborted { first, marker, stable },
+                false => Ended::Committed { first, marker, stable },
+            }
         });
-        let Some(Value::Object(asked)) = fields.get("is") else { return all };
-        asked.keys().map(|name| (name.clone(), all[name].clone())).collect()
+        Outcome::Accepted(ended.collect())
     }
 
-    fn verify(&mut self, fields: &Fields<'_>) -> (Value, Value) {
-        let result = self.state.start_verification(
-            ProducerId(fields.or("pid", 1)),
-            fields.or("sequence", 0),
-            fields.or("epoch", 0),
-            fields.is("bump"),
-            fields.or("now", 1000),
-        );
-        let outcome = match &result {
-            Ok(Some(_)) => json!("guard"),
-            Ok(None) => json!("no guard needed"),
-            Err(rejection) => json!(rejection.error_name()),
-        };
-        if let (Some(name), Ok(guard)) = (fields.text("as"), result) {
-            self.guards.insert(name.to_owned(), guard);
+    /// Starts a verification at time 1000. Returns no guard if none is needed.
+    pub(crate) fn try_verify(&mut self, request: Verify) -> Result<Option<VerificationGuard>, &'static str> {
+        let Verify { producer_id, epoch, sequence, bumps_epoch } = request;
+        let guard =
+            self.state.start_verification(ProducerId(producer_id), sequence, epoch, bumps_epoch, 1000);
+        guard.map_err(|rejection| rejection.error_name())
+    }
+
+    #[track_caller]
+    pub(crate) fn verify(&mut self, request: Verify) -> VerificationGuard {
+        self.try_verify(request).expect("accepted").expect("a guard")
+    }
+
+    /// The lowest sequence and the epoch of a producer's pending verification.
+    pub(crate) fn verification(&self, producer_id: i64) -> Option<(i32, i16)> {
+        let entry = self.state.verification_state_entry(ProducerId(producer_id))?;
+        Some((entry.lowest_sequence, entry.epoch))
+    }
+
+    pub(crate) fn knows(&self, producer_id: i64) -> bool {
+        self.state.entry(ProducerId(producer_id)).is_some()
+    }
+
+    #[track_caller]
+    pub(crate) fn producer(&self, producer_id: i64) -> Producer {
+        let entry = self.state.entry(ProducerId(producer_id)).expect("a known producer");
+        let last = entry.last_batch().map(|batch| batch.metadata);
+        Producer {
+            epoch: entry.producer_epoch(),
+            coordinator_epoch: entry.coordinator_epoch(),
+            time: entry.last_timestamp(),
+            open: entry.current_txn_first_offset().map(|first| first.0),
+            sequences: last.map(|last| (last.first_sequence(), last.last_sequence)),
+            offsets: last.map(|last| (last.first_offset().0, last.last_offset.0)),
+            batches: entry.batches().count(),
         }
-        (outcome, fields.get("then").cloned().unwrap_or(json!("guard")))
     }
 
-    fn take_snapshot(&mut self) -> bool {
+    pub(crate) fn last_stable_offset(&self) -> i64 {
+        self.state.last_stable_offset(Offset(self.high_watermark), Offset(self.log_start)).0
+    }
+
+    pub(crate) fn set_high_watermark(&mut self, offset: i64) {
+        self.high_watermark = offset;
+        self.state.on_high_watermark_updated(Offset(offset));
+    }
+
+    pub(crate) fn set_log_start(&mut self, offset: i64) {
+        self.log_start = offset;
+        self.state.on_log_start_raised(Offset(offset));
+    }
+
+    /// Takes a snapshot if one is due, and returns whether it was.
+    pub(crate) fn take_snapshot(&mut self) -> bool {
         let newest = self.snapshots.last_key_value().map(|(&offset, _)| Offset(offset));
         let is_due = self.state.is_snapshot_due(newest);
         if is_due {
@@ -294,6 +265,26 @@ impl Partition {
         is_due
     }
 
+    pub(crate) fn snapshot_offsets(&self) -> Vec<i64> {
+        self.snapshots.keys().copied().collect()
+    }
+
+    pub(crate) fn restart_at_time(&mut self, now: i64) {
+        self.state = ProducerStateManager::new(self.expiration_ms);
+        self.reload(self.log_end, now);
+    }
+
+    pub(crate) fn truncate_to(&mut self, end: i64) {
+        self.reload(end, 2000);
+    }
+
+    pub(crate) fn truncate_fully_and_start_at(&mut self, offset: i64) {
+        (self.log_start, self.log_end) = (offset, offset);
+        self.log.clear();
+        self.snapshots.clear();
+        self.state.truncate_fully_and_start_at(Offset(offset));
+    }
+
     fn reload(&mut self, end: i64, now: i64) {
         let offsets: Vec<_> = self.snapshots.keys().map(|&offset| Offset(offset)).collect();
         let reload = self.state.begin_reload(&offsets, Offset(self.log_start), Offset(end));
@@ -301,12 +292,12 @@ impl Partition {
         let frames = self.log.iter().map(|bytes| BatchFrame::new(bytes).expect("a batch"));
         let kept = frames.filter(|frame| frame.base_offset().0 < end).count();
         self.log.truncate(kept);
-        self.loaded = None;
+        self.loaded_snapshot = None;
         for offset in &reload.candidates {
             match ProducerSnapshot::parse(&self.snapshots[&offset.0]) {
                 Ok(snapshot) => {
                     self.state.load_snapshot(&snapshot, *offset, now);
-                    self.loaded = Some(offset.0);
+                    self.loaded_snapshot = Some(offset.0);
                     break;
                 }
                 Err(_) => _ = self.snapshots.remove(&offset.0),
@@ -320,66 +311,8 @@ impl Partition {
             }
         }
         self.state.set_map_end_offset(Offset(end));
-        self.end = end;
+        self.log_end = end;
         self.high_watermark = self.high_watermark.min(end);
         self.take_snapshot();
     }
-}
-
-const BATCH_MEMBERS: [&str; 12] = [
-    "pid",
-    "epoch",
-    "sequence",
-    "records",
-    "left",
-    "at",
-    "txn",
-    "time",
-    "marker",
-    "coordinatorEpoch",
-    "emptied",
-    "control",
-];
-
-/// The batch that a step describes; at `end`, unless it says where.
-fn encode<'a>(fields: &Fields<'a>, end: i64) -> Vec<u8> {
-    BATCH_MEMBERS.iter().for_each(|name| _ = fields.get(name));
-    let base_offset = fields.or("at", end);
-    let (producer_id, producer_epoch) = (fields.or("pid", 1), fields.or("epoch", 0));
-    let base_timestamp = fields.or("time", 1000);
-    if let Some(marker) = fields.text("marker") {
-        let is_commit = match marker {
-            "commit" => true,
-            "abort" => false,
-            other => panic!("{other} is no marker"),
-        };
-        let coordinator_epoch = fields.or("coordinatorEpoch", 0);
-        let marker =
-            BatchSpec::marker(base_offset, producer_id, producer_epoch, is_commit, coordinator_epoch);
-        return BatchSpec { base_timestamp, ..marker }.encode();
-    }
-    let records: i32 = fields.or("records", 1);
-    let left: Vec<i32> = match fields.get("left") {
-        Some(list) => serde_json::from_value(list.clone()).expect("offset deltas"),
-        None if fields.is("emptied") => Vec::new(),
-        None => (0..records).collect(),
-    };
-    let transactional = if fields.is("txn") { TRANSACTIONAL } else { 0 };
-    let control = if fields.is("control") { TRANSACTIONAL | CONTROL } else { 0 };
-    BatchSpec {
-        base_offset,
-        attributes: transactional | control,
-        last_offset_delta: Some(records - 1),
-        base_timestamp,
-        max_timestamp: Some(base_timestamp),
-        producer_id,
-        producer_epoch,
-        base_sequence: fields.or("sequence", 0),
-        records: left
-            .into_iter()
-            .map(|delta| RecordSpec::new(delta, b"key".to_vec(), Some(b"value".to_vec())))
-            .collect(),
-        ..BatchSpec::default()
-    }
-    .encode()
 }

@@ -1,4 +1,6 @@
-//! What the suites about the files of segments share: segments on the storage in memory, and their batches.
+//! Helpers for segments on an in-memory storage that the test can inspect.
+
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -9,15 +11,15 @@ use redrive::segment::index::AbortedTransaction;
 use redrive::segment::{
     BatchFacts, Segment, SegmentConfig, SegmentFileKind, SegmentFileName, SegmentFileState, SegmentWriter,
 };
-use redrive::types::Offset;
+use redrive::types::{Offset, ProducerId};
 
-pub(crate) const FOLDER: &str = "/log/data-0";
+pub(crate) const DIRECTORY: &str = "/log/data-0";
 pub(crate) const INDEXES: [SegmentFileKind; 3] =
     [SegmentFileKind::OffsetIndex, SegmentFileKind::TimeIndex, SegmentFileKind::TransactionIndex];
 
 pub(crate) fn memory() -> MemoryStorage {
     let memory = MemoryStorage::new();
-    memory.create_directory(FOLDER);
+    memory.create_directory(DIRECTORY);
     memory
 }
 
@@ -27,21 +29,22 @@ pub(crate) fn create(
     config: &SegmentConfig,
 ) -> SegmentWriter {
     let storage = Arc::new(storage.clone());
-    SegmentWriter::create(storage, Path::new(FOLDER), Offset(base), config.clone(), 0).expect("a new segment")
+    SegmentWriter::create(storage, Path::new(DIRECTORY), Offset(base), config.clone(), 0)
+        .expect("a new segment")
 }
 
 pub(crate) fn open(storage: &(impl Storage + Clone + 'static), base: i64) -> Arc<Segment> {
     let segment =
-        Segment::open(Arc::new(storage.clone()), Path::new(FOLDER), Offset(base), SegmentFileState::Live);
+        Segment::open(Arc::new(storage.clone()), Path::new(DIRECTORY), Offset(base), SegmentFileState::Live);
     Arc::new(segment.expect("a segment that is there"))
 }
 
 pub(crate) fn path(base: i64, kind: SegmentFileKind) -> PathBuf {
     let name = SegmentFileName { offset: Offset(base), kind, state: SegmentFileState::Live };
-    Path::new(FOLDER).join(name.to_string())
+    Path::new(DIRECTORY).join(name.to_string())
 }
 
-/// The batches of a log, as far as they are whole.
+/// Splits a segment into its whole batches.
 pub(crate) fn batches(mut bytes: &[u8]) -> Vec<&[u8]> {
     let mut batches = Vec::new();
     while let Some(prefix) = bytes.first_chunk::<12>() {
@@ -63,4 +66,31 @@ pub(crate) fn append(writer: &mut SegmentWriter, batch: &[u8]) {
 
 pub(crate) fn no_producers(_: &BatchFrame<'_>, _: u64) -> Result<Option<AbortedTransaction>, Error> {
     Ok(None)
+}
+
+/// A minimal producer state: the first offset of each producer's open transaction.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct OpenTransactions(pub(crate) BTreeMap<i64, i64>);
+
+impl OpenTransactions {
+    pub(crate) fn observe(&mut self, frame: &BatchFrame<'_>) -> Option<AbortedTransaction> {
+        let producer = frame.producer_id().0;
+        if !frame.is_transactional() {
+            return None;
+        }
+        if !frame.is_control() {
+            self.0.entry(producer).or_insert(frame.base_offset().0);
+            return None;
+        }
+        let first = self.0.remove(&producer)?;
+        // The record: length, attributes, two deltas, key length, then a version and the type of the marker.
+        let is_abort = frame.bytes()[61 + 5..61 + 9] == [0, 0, 0, 0];
+        let stable = self.0.values().min().copied().unwrap_or(frame.last_offset().0 + 1);
+        is_abort.then_some(AbortedTransaction {
+            producer_id: ProducerId(producer),
+            first_offset: Offset(first),
+            last_offset: frame.last_offset(),
+            last_stable_offset: Offset(stable),
+        })
+    }
 }

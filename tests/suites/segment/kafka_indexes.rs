@@ -1,44 +1,16 @@
-//! Index files of segments against those that Kafka wrote.
+//! Index files, compared byte for byte with those that Kafka wrote.
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
-use super::in_memory::{INDEXES, append, batches, create, frame, memory, open, path};
-use redrive::batch::BatchFrame;
-use redrive::segment::index::AbortedTransaction;
 use redrive::segment::{SegmentConfig, SegmentFileKind, SegmentWriter};
-use redrive::types::{Offset, ProducerId};
-use redrive_tests::corpus::{self, Case};
-use redrive_tests::vectors::{self, hex};
+use redrive_tests::corpus::Case;
+use redrive_tests::vectors::hex;
+use redrive_tests::{corpus, vectors};
 use serde_json::Value;
 
-/// Open transactions by producer, in the plainest way: what a transaction index needs of producer state.
-#[derive(Clone, Debug, Default)]
-struct OpenTransactions(BTreeMap<i64, i64>);
-
-impl OpenTransactions {
-    fn observe(&mut self, frame: &BatchFrame<'_>) -> Option<AbortedTransaction> {
-        let producer = frame.producer_id().0;
-        if !frame.is_transactional() {
-            return None;
-        }
-        if !frame.is_control() {
-            self.0.entry(producer).or_insert(frame.base_offset().0);
-            return None;
-        }
-        let first = self.0.remove(&producer)?;
-        // The record: length, attributes, two deltas, key length, then a version and the type of the marker.
-        let is_abort = frame.bytes()[61 + 5..61 + 9] == [0, 0, 0, 0];
-        let stable = self.0.values().min().copied().unwrap_or(frame.last_offset().0 + 1);
-        is_abort.then_some(AbortedTransaction {
-            producer_id: ProducerId(producer),
-            first_offset: Offset(first),
-            last_offset: frame.last_offset(),
-            last_stable_offset: Offset(stable),
-        })
-    }
-}
+use super::in_memory::{INDEXES, OpenTransactions, append, batches, create, frame, memory, open, path};
 
 fn append_observed(writer: &mut SegmentWriter, open: &mut OpenTransactions, batch: &[u8]) {
     append(writer, batch);
@@ -48,7 +20,7 @@ fn append_observed(writer: &mut SegmentWriter, open: &mut OpenTransactions, batc
 }
 
 #[test]
-fn indexes_are_those_that_kafkas_classes_wrote() {
+fn indexes_match_those_written_by_kafkas_classes() {
     let golden = vectors::group("golden_log_dir");
     let config =
         SegmentConfig { index_bytes_max: 1003, index_interval_bytes: 300, ..SegmentConfig::default() };
@@ -82,18 +54,18 @@ fn indexes_are_those_that_kafkas_classes_wrote() {
         }
         assert_eq!(storage.content(path(base, SegmentFileKind::Log)), Some(log(base)));
 
-        // The same by recovery, from nothing but the log; of the last segment once with five bytes missing.
-        let cuts = if base == 86 { &[0, 5][..] } else { &[0] };
-        for &cut in cuts {
+        // Recovery writes the same indexes. The last segment is also recovered with a torn tail.
+        let torn_lengths = if base == 86 { &[0, 5][..] } else { &[0] };
+        for &torn in torn_lengths {
             let mut open_transactions = before.clone();
             let storage = memory();
             let bytes = log(base);
-            storage.write(path(base, SegmentFileKind::Log), &bytes[..bytes.len() - cut]);
+            storage.write(path(base, SegmentFileKind::Log), &bytes[..bytes.len() - torn]);
             let recovered = open(&storage, base)
                 .recover(&config, |frame, _| Ok(open_transactions.observe(frame)))
                 .expect("recovered");
-            assert_eq!(recovered.cut.is_some(), cut > 0);
-            let part = if cut > 0 { "recovered" } else { "closed" };
+            assert_eq!(recovered.cut.is_some(), torn > 0);
+            let part = if torn > 0 { "recovered" } else { "closed" };
             for kind in INDEXES {
                 assert_eq!(
                     storage.content(path(base, kind)),
@@ -118,12 +90,12 @@ fn setting(case: &Case, name: &str) -> Option<u32> {
     })
 }
 
-/// The offset at which the broker was stopped and started again, where that happened in the middle of the data.
+/// The offset at which the broker was restarted, if that happened in the middle of the data.
 fn restart(case: &Case, data: &Path, partition: &str) -> Option<i64> {
     if !matches!(&case.name[..], "unclean-stop" | "unclean-stop-small-index") {
         return None;
     }
-    // The case says so: the recovery points are those of the clean shutdown in between.
+    // In these cases the recovery points are those of the intermediate clean shutdown.
     let text = fs::read_to_string(data.join("recovery-point-offset-checkpoint")).expect("a checkpoint");
     let (topic, number) = partition.rsplit_once('-').expect("a partition");
     let line = text.lines().find_map(|line| line.strip_prefix(&format!("{topic} {number} ")));
@@ -131,7 +103,7 @@ fn restart(case: &Case, data: &Path, partition: &str) -> Option<i64> {
 }
 
 #[test]
-fn indexes_are_those_of_real_brokers() {
+fn indexes_match_those_of_real_brokers() {
     let mut compared = BTreeMap::<&str, usize>::new();
     for case in corpus::cases() {
         let config = SegmentConfig {
@@ -140,7 +112,7 @@ fn indexes_are_those_of_real_brokers() {
             ..SegmentConfig::default()
         };
         for data in &case.data_dirs {
-            for partition in fs::read_dir(data).expect("a folder") {
+            for partition in fs::read_dir(data).expect("a directory") {
                 let partition = partition.expect("an entry").path();
                 if partition.is_dir() {
                     compare_partition(&case, data, &partition, &config, &mut compared);
@@ -148,7 +120,7 @@ fn indexes_are_those_of_real_brokers() {
             }
         }
     }
-    // How many files of each kind there are, so that none is left out unseen.
+    // Guard against files being skipped silently.
     println!("{compared:?}");
     assert!(compared["index"] > 500 && compared["timeindex"] > 500, "{compared:?}");
     assert!(compared["preallocated"] > 20 && compared["txnindex"] > 50, "{compared:?}");
@@ -164,12 +136,12 @@ fn compare_partition(
     let name = partition.file_name().and_then(|name| name.to_str()).expect("a name");
     let restart = restart(case, data, name);
     let mut logs: Vec<_> = fs::read_dir(partition)
-        .expect("a folder")
+        .expect("a directory")
         .map(|entry| entry.expect("an entry").file_name().into_string().expect("ASCII"))
         .filter(|file| file.ends_with(".log"))
         .collect();
     logs.sort();
-    // Where data is gone, its transactions cannot be told from the log.
+    // A transaction index cannot be rebuilt if data was deleted.
     let is_whole = logs.first().is_some_and(|first| first.starts_with("00000000000000000000."))
         && !["compacted", "expired", "50", "rotation"].iter().any(|word| case.name.contains(word));
     let mut open_transactions = OpenTransactions::default();
@@ -190,7 +162,7 @@ fn compare_partition(
             }
             append_observed(&mut writer, &mut open_transactions, batch);
         }
-        // A segment that was still appended to when its broker died has files of full length.
+        // The active segment of a killed broker has preallocated indexes.
         let full = (config.index_bytes_max / 8 * 8) as usize;
         let is_live = broker(SegmentFileKind::OffsetIndex).is_some_and(|index| index.len() == full);
         if is_live {
@@ -213,11 +185,11 @@ fn compare_partition(
             let ours = storage.content(path(base, SegmentFileKind::TransactionIndex));
             let broker = broker(SegmentFileKind::TransactionIndex);
             *compared.entry("txnindex").or_default() += usize::from(broker.is_some());
-            // An empty one may be left behind by a recovery.
+            // Kafka's recovery may leave an empty file.
             let is_same = ours.unwrap_or_default() == broker.unwrap_or_default();
             assert!(is_same, "{} {name} {base} transaction index", case.name);
         }
-        // Recovery of the same bytes: what a segment has that was written without a stop in between.
+        // Recovery yields the same indexes as uninterrupted appends.
         let closed = |kind| storage.content(path(base, kind));
         if !is_live && restart.is_none() {
             let expected = INDEXES.map(closed);

@@ -1,14 +1,13 @@
-//! Segments of random batches against a plain list of them: searches, cuts, faults, readers beside a writer.
+//! Compares segments of random batches with a plain list, under lookups, truncations, faults and concurrent readers.
 
-use std::fs;
-use std::io::{self, ErrorKind};
+use std::io::ErrorKind;
 use std::ops::ControlFlow;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
+use std::{fs, io};
 
-use super::in_memory::{FOLDER, INDEXES, append, create, frame, memory, no_producers, open, path};
 use redrive::Error;
 use redrive::batch::Limits;
 use redrive::io::{
@@ -23,9 +22,11 @@ use redrive::types::{Offset, ProducerId};
 use redrive_tests::logs::{BatchSpec, RecordSpec, Rng};
 use redrive_tests::scale::{scaled, scratch_dir};
 
-/// A batch and what is needed to judge searches for it.
+use super::in_memory::{DIRECTORY, INDEXES, append, create, frame, memory, no_producers, open, path};
+
+/// A batch and the expected results of lookups in it.
 #[derive(Clone, Debug)]
-struct Known {
+struct ExpectedBatch {
     bytes: Vec<u8>,
     position: u64,
     /// Offset and timestamp of each record.
@@ -34,8 +35,8 @@ struct Known {
     max: i64,
 }
 
-/// Random batches from an offset on, with gaps and times that go back and forth.
-fn random_batches(rng: &mut Rng, base: i64, count: usize) -> Vec<Known> {
+/// Random batches with offset gaps and unordered timestamps.
+fn random_batches(rng: &mut Rng, base: i64, count: usize) -> Vec<ExpectedBatch> {
     let (mut next, mut time, mut position) = (base, 1_000_000i64, 0);
     (0..count)
         .map(|_| {
@@ -62,7 +63,7 @@ fn random_batches(rng: &mut Rng, base: i64, count: usize) -> Vec<Known> {
                 ..BatchSpec::default()
             };
             let bytes = spec.encode();
-            let known = Known {
+            let known = ExpectedBatch {
                 position,
                 last: next + i64::from(last_offset_delta),
                 max: records.iter().map(|(_, time)| *time).max().expect("a record"),
@@ -76,8 +77,8 @@ fn random_batches(rng: &mut Rng, base: i64, count: usize) -> Vec<Known> {
         .collect()
 }
 
-/// Compares every search in a segment with a look at each batch in turn.
-fn judge(segment: &Segment, known: &[Known], rng: &mut Rng) {
+/// Compares every kind of lookup with a linear scan of the batches.
+fn check_lookups(segment: &Segment, known: &[ExpectedBatch], rng: &mut Rng) {
     let all: Vec<u8> = known.iter().flat_map(|batch| batch.bytes.clone()).collect();
     assert!(*segment.bytes().expect("bytes") == all);
     let base = segment.base_offset().0;
@@ -87,17 +88,17 @@ fn judge(segment: &Segment, known: &[Known], rng: &mut Rng) {
         let expected = known.iter().find(|batch| batch.last >= offset);
         let found = segment.find(Offset(offset)).expect("a search");
         assert_eq!(found.map(|found| found.position), expected.map(|batch| batch.position), "{offset}");
-        let most = rng.below(400) as u32;
+        let max_bytes = rng.below(400) as u32;
         let limit = rng.below(all.len() as u64 + 10);
         let at_least_one = rng.once_in(2);
-        let read = segment.read(Offset(offset), most, Some(limit), at_least_one).expect("a read");
+        let read = segment.read(Offset(offset), max_bytes, Some(limit), at_least_one).expect("a read");
         assert_eq!(read.is_some(), expected.is_some());
         if let (Some(read), Some(batch)) = (read, expected) {
             let size = batch.bytes.len() as u64;
-            let most = if at_least_one { u64::from(most).max(size) } else { most.into() };
-            let end = (batch.position + most).min(limit).min(all.len() as u64).max(batch.position);
+            let max_bytes = if at_least_one { u64::from(max_bytes).max(size) } else { max_bytes.into() };
+            let end = (batch.position + max_bytes).min(limit).min(all.len() as u64).max(batch.position);
             assert!(*read.bytes == all[batch.position as usize..end as usize], "{offset}");
-            assert_eq!(read.is_first_batch_incomplete, most > 0 && most < size);
+            assert_eq!(read.is_first_batch_incomplete, max_bytes > 0 && max_bytes < size);
         }
     }
     for _ in 0..10 {
@@ -145,7 +146,7 @@ fn searches_do_not_depend_on_the_index_interval() {
             let mut writer = create(&storage, 100, &config);
             let mut rest = &known[..];
             while !rest.is_empty() {
-                // Several batches at once give the same entries as one after the other.
+                // Appending several batches at once yields the same entries as one by one.
                 let (now, later) = rest.split_at(1 + rng.below(5.min(rest.len() as u64)) as usize);
                 let bytes: Vec<u8> = now.iter().flat_map(|batch| batch.bytes.clone()).collect();
                 let facts: Vec<_> = now.iter().map(|batch| BatchFacts::of(&frame(&batch.bytes))).collect();
@@ -153,17 +154,17 @@ fn searches_do_not_depend_on_the_index_interval() {
                 assert_eq!(position, now[0].position);
                 rest = later;
             }
-            judge(writer.segment(), &known, &mut rng);
+            check_lookups(writer.segment(), &known, &mut rng);
             drop(writer.close().expect("closed"));
             let closed = INDEXES.map(|kind| storage.content(path(100, kind)));
-            // As the next start finds it, as it recovers it, and without its time index.
-            judge(&open(&storage, 100), &known, &mut rng);
+            // Check after reopening and after recovery.
+            check_lookups(&open(&storage, 100), &known, &mut rng);
             let recovered = open(&storage, 100).recover(&config, no_producers).expect("recovered");
             assert_eq!((recovered.cut, recovered.batches), (None, known.len() as u64));
-            judge(&recovered.segment, &known, &mut rng);
+            check_lookups(&recovered.segment, &known, &mut rng);
             assert_eq!(INDEXES.map(|kind| storage.content(path(100, kind))), closed);
 
-            // Cut anywhere, it is as if the rest had never been appended, but for the counter of the index.
+            // Truncation at any offset undoes the later appends, except for the index interval counter.
             let at = rng.below(known.last().expect("a batch").last as u64 - 98) as i64 + 100;
             let kept = known.iter().take_while(|batch| batch.last < at).count();
             let mut writer = SegmentWriter::resume(recovered.segment, config.clone(), 0).expect("resumed");
@@ -172,16 +173,16 @@ fn searches_do_not_depend_on_the_index_interval() {
                 index.entries().filter(|entry| entry.offset.0 < at).collect::<Vec<_>>()
             };
             let before = entries(writer.segment());
-            writer.truncate_to(Offset(at), 0).expect("a cut");
-            judge_without_end(writer.segment(), &known[..kept], &mut rng);
+            writer.truncate_to(Offset(at), 0).expect("a truncation");
+            check_lookups_or_empty(writer.segment(), &known[..kept], &mut rng);
             assert_eq!(entries(writer.segment()), before);
             assert_eq!(writer.segment().offset_index().expect("an index").len(), before.len());
             assert_eq!(index_file(&storage), padded(writer.segment(), 10 << 20));
             known[kept..].iter().for_each(|batch| append(&mut writer, &batch.bytes));
-            judge(writer.segment(), &known, &mut rng);
+            check_lookups(writer.segment(), &known, &mut rng);
             let segment = writer.close().expect("closed");
             assert_eq!(index_file(&storage), padded(&segment, 0));
-            judge(&open(&storage, 100), &known, &mut rng);
+            check_lookups(&open(&storage, 100), &known, &mut rng);
         }
     }
 }
@@ -190,7 +191,7 @@ fn index_file(storage: &MemoryStorage) -> Vec<u8> {
     storage.content(path(100, SegmentFileKind::OffsetIndex)).expect("an index file")
 }
 
-/// The entries of a segment's offset index as a file, at least so long.
+/// Encodes a segment's offset index, padded to at least `bytes`.
 fn padded(segment: &Segment, bytes: usize) -> Vec<u8> {
     let mut file = Vec::new();
     let entries = segment.offset_index().expect("an index").entries();
@@ -199,44 +200,43 @@ fn padded(segment: &Segment, bytes: usize) -> Vec<u8> {
     file
 }
 
-fn judge_without_end(segment: &Segment, known: &[Known], rng: &mut Rng) {
+fn check_lookups_or_empty(segment: &Segment, known: &[ExpectedBatch], rng: &mut Rng) {
     if known.is_empty() {
         assert_eq!((segment.size(), segment.next_offset().expect("an offset")), (0, segment.base_offset()));
     } else {
-        judge(segment, known, rng);
+        check_lookups(segment, known, rng);
     }
 }
 
 /// A directory of the file system with a segment in it.
 struct OnDisk {
-    folder: tempfile::TempDir,
+    temp: tempfile::TempDir,
     config: SegmentConfig,
 }
 
 impl OnDisk {
     fn new() -> Self {
         let config = SegmentConfig { index_interval_bytes: 500, ..SegmentConfig::default() };
-        Self { folder: scratch_dir().expect("a folder"), config }
+        Self { temp: scratch_dir().expect("a directory"), config }
     }
 
     fn create(&self) -> SegmentWriter {
         let storage = Arc::new(FileSystem);
-        SegmentWriter::create(storage, self.folder.path(), Offset(0), self.config.clone(), 0)
-            .expect("created")
+        SegmentWriter::create(storage, self.temp.path(), Offset(0), self.config.clone(), 0).expect("created")
     }
 
     fn open(&self) -> Arc<Segment> {
         let state = SegmentFileState::Live;
-        Arc::new(Segment::open(Arc::new(FileSystem), self.folder.path(), Offset(0), state).expect("opened"))
+        Arc::new(Segment::open(Arc::new(FileSystem), self.temp.path(), Offset(0), state).expect("opened"))
     }
 
     fn log(&self) -> PathBuf {
-        self.folder.path().join("00000000000000000000.log")
+        self.temp.path().join("00000000000000000000.log")
     }
 }
 
 #[test]
-fn regions_outlive_whatever_happens_to_their_file() {
+fn borrowed_regions_survive_truncation_recovery_and_deletion() {
     let disk = OnDisk::new();
     let mut rng = Rng::new(7);
     let known = random_batches(&mut rng, 0, 400);
@@ -247,25 +247,25 @@ fn regions_outlive_whatever_happens_to_their_file() {
         let found = segment.read(Offset(offset), u32::MAX, Some(segment.size()), true).expect("a read");
         found.expect("a batch").bytes
     };
-    let mut held: Vec<(Region, Vec<u8>)> = vec![(read(writer.segment(), 0), all.clone())];
+    let mut borrowed: Vec<(Region, Vec<u8>)> = vec![(read(writer.segment(), 0), all.clone())];
 
-    // Truncated while regions are held, and a reader has the segment: the old one is still whole.
+    // A reader that has the segment keeps all of it through a truncation.
     let reader = Arc::clone(writer.segment());
-    writer.truncate_to(Offset(known[200].records[0].0), 0).expect("a cut");
+    writer.truncate_to(Offset(known[200].records[0].0), 0).expect("a truncation");
     let kept = known[200].position as usize;
     assert_eq!(fs::metadata(disk.log()).expect("a file").len() as usize, kept);
-    judge(&reader, &known, &mut rng);
-    judge(writer.segment(), &known[..200], &mut rng);
-    held.push((read(writer.segment(), 0), all[..kept].to_vec()));
-    // What is appended now does not show in the old regions.
+    check_lookups(&reader, &known, &mut rng);
+    check_lookups(writer.segment(), &known[..200], &mut rng);
+    borrowed.push((read(writer.segment(), 0), all[..kept].to_vec()));
+    // New appends do not change the old regions.
     known[200..300].iter().for_each(|batch| append(&mut writer, &batch.bytes));
-    judge(writer.segment(), &known[..300], &mut rng);
+    check_lookups(writer.segment(), &known[..300], &mut rng);
     drop(writer.close().expect("closed"));
 
-    // Recovered with a damaged batch while regions are held.
+    // Recovered with a damaged batch while regions are borrowed.
     let segment = disk.open();
-    held.push((read(&segment, 0), all[..known[300].position as usize].to_vec()));
-    let damaged = disk.folder.path().join("copy");
+    borrowed.push((read(&segment, 0), all[..known[300].position as usize].to_vec()));
+    let damaged = disk.temp.path().join("copy");
     fs::copy(disk.log(), &damaged).expect("copied");
     let file = FileSystem.open_writable(&damaged).expect("opened");
     file.write_at(known[250].position + 30, &[0xff; 4]).expect("written");
@@ -273,26 +273,26 @@ fn regions_outlive_whatever_happens_to_their_file() {
     let segment_again = disk.open();
     let before_damage =
         segment_again.read(Offset(0), 5000, Some(5000), true).expect("a read").expect("a batch");
-    held.push((before_damage.bytes, all[..5000].to_vec()));
+    borrowed.push((before_damage.bytes, all[..5000].to_vec()));
     let recovered = segment_again.recover(&disk.config, no_producers).expect("recovered");
-    assert_eq!(recovered.cut.expect("a cut").position, known[250].position);
-    judge(&recovered.segment, &known[..250], &mut rng);
-    held.push((read(&recovered.segment, 0), all[..known[250].position as usize].to_vec()));
+    assert_eq!(recovered.cut.expect("a truncation").position, known[250].position);
+    check_lookups(&recovered.segment, &known[..250], &mut rng);
+    borrowed.push((read(&recovered.segment, 0), all[..known[250].position as usize].to_vec()));
 
     // Renamed and removed.
     recovered.segment.rename(SegmentFileState::Deleted).expect("renamed");
-    judge(&recovered.segment, &known[..250], &mut rng);
+    check_lookups(&recovered.segment, &known[..250], &mut rng);
     assert!(!disk.log().exists());
     recovered.segment.delete().expect("removed");
-    assert_eq!(fs::read_dir(disk.folder.path()).expect("a folder").count(), 0);
-    judge(&recovered.segment, &known[..250], &mut rng);
+    assert_eq!(fs::read_dir(disk.temp.path()).expect("a directory").count(), 0);
+    check_lookups(&recovered.segment, &known[..250], &mut rng);
     drop((recovered.segment, segment, reader, writer_of(&disk)));
-    for (region, bytes) in &held {
-        assert!(**region == **bytes, "a held region of {} bytes", bytes.len());
+    for (region, bytes) in &borrowed {
+        assert!(**region == **bytes, "a borrowed region of {} bytes", bytes.len());
     }
 }
 
-/// Something else under the same names.
+/// Creates a different segment with the same file names.
 fn writer_of(disk: &OnDisk) -> SegmentWriter {
     let mut writer = disk.create();
     append(&mut writer, &BatchSpec::single(0, b"other".to_vec(), None).encode());
@@ -300,31 +300,31 @@ fn writer_of(disk: &OnDisk) -> SegmentWriter {
 }
 
 #[test]
-fn a_truncation_makes_a_new_file_only_for_a_reader() {
+fn truncation_replaces_the_file_only_while_a_reader_has_it() {
     let disk = OnDisk::new();
     let known = random_batches(&mut Rng::new(3), 0, 50);
     let mut writer = disk.create();
     known.iter().for_each(|batch| append(&mut writer, &batch.bytes));
     let inode = || fs::metadata(disk.log()).expect("a file").ino();
     let before = inode();
-    // So that it does not get its number again.
+    // Keeping the file open prevents reuse of its inode number.
     let _open = fs::File::open(disk.log()).expect("opened");
-    assert_eq!(writer.truncate_to(Offset(known[49].last + 1), 0).expect("nothing to cut"), 0);
+    assert_eq!(writer.truncate_to(Offset(known[49].last + 1), 0).expect("nothing to truncate"), 0);
     assert_eq!(inode(), before);
-    writer.truncate_to(Offset(known[40].records[0].0), 0).expect("a cut");
+    writer.truncate_to(Offset(known[40].records[0].0), 0).expect("a truncation");
     assert_eq!(inode(), before);
     assert_eq!(writer.size(), known[40].position);
-    let held = writer.segment().bytes().expect("bytes");
+    let borrowed = writer.segment().bytes().expect("bytes");
     let bytes: Vec<u8> = known[..40].iter().flat_map(|batch| batch.bytes.clone()).collect();
-    writer.truncate_to(Offset(known[30].records[0].0), 0).expect("a cut");
+    writer.truncate_to(Offset(known[30].records[0].0), 0).expect("a truncation");
     assert_ne!(inode(), before);
-    assert!(*held == *bytes);
+    assert!(*borrowed == *bytes);
     known[30..].iter().for_each(|batch| append(&mut writer, &batch.bytes));
-    judge(writer.segment(), &known, &mut Rng::new(1));
+    check_lookups(writer.segment(), &known, &mut Rng::new(1));
 }
 
 #[test]
-fn a_wrong_index_hides_nothing() {
+fn lookups_are_correct_despite_wrong_index_entries() {
     for seed in 0..scaled(6, 30) {
         let mut rng = Rng::new(seed);
         let known = random_batches(&mut rng, 0, 60);
@@ -345,12 +345,12 @@ fn a_wrong_index_hides_nothing() {
         }
         storage.write(path(0, SegmentFileKind::OffsetIndex), index);
         let segment = open(&storage, 0);
-        judge(&segment, &known, &mut rng);
+        check_lookups(&segment, &known, &mut rng);
         assert!(segment.is_index_wrong());
         // Nothing can be appended to it before it is recovered.
         let resumed = SegmentWriter::resume(Arc::clone(&segment), config.clone(), 0);
         assert!(matches!(resumed, Err(Error::Index { .. })));
-        // A time index that promises too much.
+        // A time index with wrong timestamps.
         let mut times = Vec::new();
         for (at, batch) in known.iter().enumerate().step_by(9) {
             let entry = redrive::segment::index::TimeIndexEntry {
@@ -371,7 +371,7 @@ fn a_wrong_index_hides_nothing() {
 }
 
 #[test]
-fn readers_see_whole_batches_while_one_appends() {
+fn concurrent_readers_see_whole_batches() {
     let disk = OnDisk::new();
     let known = random_batches(&mut Rng::new(11), 0, 3000);
     let mut writer = disk.create();
@@ -382,7 +382,7 @@ fn readers_see_whole_batches_while_one_appends() {
             let (segment, is_done, known) = (&segment, &is_done, &known);
             scope.spawn(move || {
                 let mut rng = Rng::new(seed);
-                let mut held = Vec::new();
+                let mut borrowed = Vec::new();
                 while !is_done.load(Ordering::Relaxed) {
                     let size = segment.size();
                     let there = known.partition_point(|batch| batch.position < size);
@@ -392,12 +392,12 @@ fn readers_see_whole_batches_while_one_appends() {
                     assert_eq!(read.position, batch.position);
                     assert!(read.bytes.starts_with(&batch.bytes));
                     if rng.once_in(50) {
-                        held.push((read.bytes, batch));
+                        borrowed.push((read.bytes, batch));
                     }
                     let found = segment.find_by_timestamp(batch.max, Offset(0), &Limits::default());
                     assert!(found.expect("a search").is_some_and(|found| found.timestamp >= batch.max));
                 }
-                for (bytes, batch) in held {
+                for (bytes, batch) in borrowed {
                     assert!(bytes.starts_with(&batch.bytes));
                 }
             });
@@ -412,11 +412,7 @@ fn readers_see_whole_batches_while_one_appends() {
         is_done.store(true, Ordering::Relaxed);
     });
     drop(writer.seal().expect("sealed"));
-    judge(
-        &disk.open(),
-        &known[..500].iter().chain(&known[500..]).cloned().collect::<Vec<_>>(),
-        &mut Rng::new(1),
-    );
+    check_lookups(&disk.open(), &known, &mut Rng::new(1));
 }
 
 #[test]
@@ -431,7 +427,7 @@ fn index_entries_are_written_in_batches() {
         let file = storage.content(path(0, SegmentFileKind::OffsetIndex));
         let written =
             file.map(|file| file.as_chunks::<8>().0.iter().filter(|entry| **entry != [0; 8]).count());
-        // Before the batch that comes after the one which made them enough.
+        // 512 buffered entries are written before the next batch.
         assert_eq!(written, (offset > 512).then_some(512), "{offset}");
     }
     writer.flush().expect("flushed");
@@ -440,7 +436,7 @@ fn index_entries_are_written_in_batches() {
 }
 
 #[test]
-fn what_could_not_be_written_is_not_there() {
+fn a_failed_append_leaves_no_bytes_in_the_segment() {
     let batch = |offset| BatchSpec::single(offset, b"k".to_vec(), Some(vec![1; 50])).encode();
     let size = batch(0).len() as u64;
     for bad in [2 * size, 2 * size + 20, 3 * size - 1] {
@@ -458,13 +454,13 @@ fn what_could_not_be_written_is_not_there() {
         storage.inject(path(0, SegmentFileKind::Log), Fault::ShortReads(usize::MAX));
         let recovered =
             open(&storage, 0).recover(&SegmentConfig::default(), no_producers).expect("recovered");
-        // Not even a part of it.
+        // Recovery finds no partial batch to truncate.
         assert_eq!((recovered.next_offset, recovered.cut), (Offset(2), None));
     }
 }
 
 #[test]
-fn a_cut_that_ends_half_way_leaves_a_log_that_can_be_recovered() {
+fn a_truncation_interrupted_at_any_operation_is_recoverable() {
     let mut rng = Rng::new(5);
     let known = random_batches(&mut rng, 0, 40);
     let config = SegmentConfig { index_interval_bytes: 200, ..SegmentConfig::default() };
@@ -494,11 +490,11 @@ fn a_cut_that_ends_half_way_leaves_a_log_that_can_be_recovered() {
         let whole = segment.size() == known.iter().map(|batch| batch.bytes.len() as u64).sum::<u64>();
         let left = if whole { &known[..] } else { &known[..25] };
         assert!(whole || segment.size() == known[25].position, "step {step}");
-        judge_reads(&segment, left);
+        check_offset_lookups(&segment, left);
         drop(segment);
         let recovered = open(&storage, 0).recover(&config, no_producers).expect("recovered");
         assert!(recovered.cut.is_none());
-        judge(&recovered.segment, left, &mut rng);
+        check_lookups(&recovered.segment, left, &mut rng);
         if result.is_ok() {
             assert!(!whole);
             break;
@@ -508,8 +504,8 @@ fn a_cut_that_ends_half_way_leaves_a_log_that_can_be_recovered() {
     assert!(step > 8, "{step} steps");
 }
 
-/// Reads only: the time index may have lost its last entry.
-fn judge_reads(segment: &Segment, known: &[Known]) {
+/// Checks only offset lookups, because the time index may have lost its last entry.
+fn check_offset_lookups(segment: &Segment, known: &[ExpectedBatch]) {
     for batch in known {
         let found = segment.find(Offset(batch.last)).expect("a search").expect("a batch");
         assert_eq!(found.position, batch.position);
@@ -565,14 +561,14 @@ impl Storage for Flushing {
 }
 
 #[test]
-fn a_flush_in_the_middle_of_a_cut_does_not_bring_entries_back() {
+fn a_flush_during_a_truncation_does_not_restore_index_entries() {
     let known = random_batches(&mut Rng::new(9), 100, 60);
     let config = SegmentConfig { index_interval_bytes: 0, ..SegmentConfig::default() };
     let storage = Flushing { storage: memory(), segment: Arc::default() };
     let mut writer = create(&storage, 100, &config);
     known.iter().for_each(|batch| append(&mut writer, &batch.bytes));
     *storage.segment.lock().expect("a lock") = Some(Arc::clone(writer.segment()));
-    writer.truncate_to(Offset(known[20].last), 0).expect("a cut");
+    writer.truncate_to(Offset(known[20].last), 0).expect("a truncation");
     assert_eq!(index_file(&storage.storage), padded(writer.segment(), 10 << 20));
     append(&mut writer, &known[20].bytes);
     writer.flush().expect("flushed");
@@ -580,28 +576,28 @@ fn a_flush_in_the_middle_of_a_cut_does_not_bring_entries_back() {
 }
 
 #[test]
-fn everything_is_brought_to_the_device_before_a_cut_is_done() {
+fn a_truncation_syncs_the_copy_and_indexes_before_the_rename_and_the_directory_after() {
     let storage = memory();
     let known = random_batches(&mut Rng::new(5), 0, 40);
     let mut writer = create(&storage, 0, &SegmentConfig::default());
     known.iter().for_each(|batch| append(&mut writer, &batch.bytes));
     let from = storage.operations().len();
     let _held = Arc::clone(writer.segment());
-    writer.truncate_to(Offset(known[20].last), 0).expect("a cut");
+    writer.truncate_to(Offset(known[20].last), 0).expect("a truncation");
     let log = path(0, SegmentFileKind::Log);
-    let copy = Path::new(FOLDER).join("00000000000000000000.log.cleaned");
+    let copy = Path::new(DIRECTORY).join("00000000000000000000.log.cleaned");
     let operations = &storage.operations()[from..];
-    let place = |wanted: Operation| {
+    let position = |wanted: Operation| {
         operations
             .iter()
             .rposition(|operation| *operation == wanted)
             .unwrap_or_else(|| panic!("no {wanted:?}"))
     };
-    let synced = place(Operation::SyncData(copy.clone()));
-    let renamed = place(Operation::Rename { from: copy, to: log });
-    let listed = place(Operation::SyncDirectory(FOLDER.into()));
+    let synced = position(Operation::SyncData(copy.clone()));
+    let renamed = position(Operation::Rename { from: copy, to: log });
+    let listed = position(Operation::SyncDirectory(DIRECTORY.into()));
     assert!(synced < renamed && renamed < listed && listed + 1 == operations.len());
     for kind in [SegmentFileKind::OffsetIndex, SegmentFileKind::TimeIndex] {
-        assert!(place(Operation::SyncData(path(0, kind))) < renamed);
+        assert!(position(Operation::SyncData(path(0, kind))) < renamed);
     }
 }

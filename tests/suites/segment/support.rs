@@ -1,42 +1,35 @@
-//! What the suites of rows about segments share: where a case runs, batches of given offsets and times, and looks at what
-//! a segment has.
+//! Fixtures, batch builders and accessors for tests of a single segment.
+
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use redrive::Error;
 use redrive::batch::{BatchFrame, Limits};
 use redrive::io::{FileSystem, MemoryStorage, Storage};
-use redrive::segment::index::AbortedTransaction;
 use redrive::segment::{BatchFacts, Segment, SegmentConfig, SegmentFileState, SegmentRead, SegmentWriter};
 use redrive::types::Offset;
 use redrive_tests::logs::{BatchSpec, RecordSpec};
-use redrive_tests::rows;
-use serde_json::Value;
 use tempfile::TempDir;
 
-pub(crate) fn row(name: &str) -> Value {
-    rows::row("segment.json", name)
-}
-
-/// Where a case runs.
-pub(crate) struct Fixture {
+/// A directory for segments.
+pub(crate) struct SegmentDir {
     pub(crate) storage: Arc<dyn Storage>,
     pub(crate) directory: PathBuf,
     _temporary: Option<TempDir>,
 }
 
-pub(crate) fn places() -> [Fixture; 2] {
+/// One directory in memory and one on the file system.
+pub(crate) fn segment_dirs() -> [SegmentDir; 2] {
     let memory = MemoryStorage::new();
     memory.create_directory("/log/data-0");
-    let temporary = tempfile::tempdir().expect("a folder");
+    let temporary = tempfile::tempdir().expect("a directory");
     let directory = temporary.path().to_path_buf();
     [
-        Fixture { storage: Arc::new(memory), directory: "/log/data-0".into(), _temporary: None },
-        Fixture { storage: Arc::new(FileSystem), directory, _temporary: Some(temporary) },
+        SegmentDir { storage: Arc::new(memory), directory: "/log/data-0".into(), _temporary: None },
+        SegmentDir { storage: Arc::new(FileSystem), directory, _temporary: Some(temporary) },
     ]
 }
 
-impl Fixture {
+impl SegmentDir {
     pub(crate) fn create(&self, base: i64, config: &SegmentConfig) -> SegmentWriter {
         let storage = Arc::clone(&self.storage);
         SegmentWriter::create(storage, &self.directory, Offset(base), config.clone(), 0)
@@ -53,7 +46,7 @@ impl Fixture {
         let mut names: Vec<_> = self
             .storage
             .list(&self.directory)
-            .expect("a folder")
+            .expect("a directory")
             .into_iter()
             .map(|entry| entry.name.into_string().expect("ASCII"))
             .collect();
@@ -109,7 +102,7 @@ pub(crate) fn read(segment: &Segment, offset: i64) -> Option<SegmentRead> {
     segment.read(Offset(offset), 300, Some(segment.size()), false).expect("a read")
 }
 
-/// First offset that a read gives.
+/// The base offset of the first batch that a read returns.
 pub(crate) fn first(segment: &Segment, offset: i64) -> Option<i64> {
     let found = read(segment, offset)?;
     let base = found.bytes.first_chunk::<8>().map(|bytes| i64::from_be_bytes(*bytes));
@@ -133,8 +126,4 @@ pub(crate) fn interval(bytes: u32) -> SegmentConfig {
 pub(crate) fn find_time(segment: &Segment, timestamp: i64) -> Option<i64> {
     let found = segment.find_by_timestamp(timestamp, segment.base_offset(), &Limits::default());
     found.expect("a search").map(|record| record.offset.0)
-}
-
-pub(crate) fn no_producers(_: &BatchFrame<'_>, _: u64) -> Result<Option<AbortedTransaction>, Error> {
-    Ok(None)
 }

@@ -1,35 +1,30 @@
-//! What the suites about partition logs share: where a case runs, batches, appends, and looks at what a log has.
+//! Fixtures, batch builders and accessors for tests of partition logs.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::logs::{BatchSpec, RecordSpec, TRANSACTIONAL};
-use crate::rows;
-use crate::scale::scratch_dir;
 use redrive::Error;
 use redrive::batch::BatchFrame;
 use redrive::io::{FileSystem, MemoryStorage, Storage, read_small, remove_if_there};
 use redrive::log::validate::AppendOrigin;
 use redrive::log::{AppendError, AppendInfo, LeaderRequest, Log, LogConfig, LogRecovery, LogState, ReadUpTo};
 use redrive::types::{Offset, TopicPartition};
-use serde_json::Value;
 use tempfile::TempDir;
 
-/// The time of the tests' records and appends, ms since the epoch.
+use crate::logs::{BatchSpec, RecordSpec, TRANSACTIONAL};
+use crate::scale::scratch_dir;
+
+/// The timestamp of the tests' records and appends, as Unix time in ms.
 pub const NOW: i64 = 1_700_000_000_000;
 
-pub fn row(name: &str) -> Value {
-    rows::row("log.json", name)
-}
-
-/// Where a case runs.
+/// A partition directory on some storage.
 pub struct Fixture {
     pub storage: Arc<dyn Storage>,
     pub directory: PathBuf,
     _temporary: Option<TempDir>,
 }
 
-/// The storage in memory, and the file system.
+/// One fixture in memory and one on the file system.
 pub fn places() -> [Fixture; 2] {
     [memory().0, on_disk()]
 }
@@ -42,7 +37,7 @@ pub fn memory() -> (Fixture, MemoryStorage) {
 }
 
 pub fn on_disk() -> Fixture {
-    let temporary = scratch_dir().expect("a folder");
+    let temporary = scratch_dir().expect("a directory");
     let directory = temporary.path().join("t-0");
     Fixture { storage: Arc::new(FileSystem), directory, _temporary: Some(temporary) }
 }
@@ -63,7 +58,7 @@ pub fn segments_of(batches: i64) -> LogConfig {
     LogConfig { segment_bytes: size * batches as u32, ..every_batch() }
 }
 
-/// Records at offsets from the log end on, the time of each the tests' time plus its offset.
+/// Appends batches of one record, each with the timestamp `NOW` plus its offset.
 pub fn fill(log: &Log, records: i64) {
     for _ in 0..records {
         let offset = log.log_end_offset().0;
@@ -71,7 +66,7 @@ pub fn fill(log: &Log, records: i64) {
     }
 }
 
-/// The bounds of batches of one record each.
+/// The [`bounds`] of batches of one record each.
 pub fn singles(offsets: std::ops::Range<i64>) -> Vec<(i64, i64)> {
     offsets.map(|offset| (offset, offset)).collect()
 }
@@ -82,7 +77,7 @@ pub fn state(clean_shutdown: bool) -> LogState {
 }
 
 impl Fixture {
-    /// A directory of another storage.
+    /// Uses a directory on the given storage.
     pub fn on(storage: Arc<dyn Storage>, directory: impl Into<PathBuf>) -> Self {
         Self { storage, directory: directory.into(), _temporary: None }
     }
@@ -106,7 +101,7 @@ impl Fixture {
 
     /// Names in the partition's directory, sorted.
     pub fn names(&self) -> Vec<String> {
-        let list = self.storage.list(&self.directory).expect("a folder");
+        let list = self.storage.list(&self.directory).expect("a directory");
         let mut names: Vec<_> = list.into_iter().map(|e| e.name.into_string().expect("ASCII")).collect();
         names.sort();
         names
@@ -129,7 +124,7 @@ impl Fixture {
         self.storage.remove_file(&self.path(name)).expect("removed");
     }
 
-    /// Gives a file this content; it is another file afterwards.
+    /// Replaces a file with a new one that has this content.
     pub fn put(&self, name: impl AsRef<Path>, bytes: &[u8]) {
         let path = self.path(name);
         match self.storage.create_dir(&self.directory) {
@@ -144,7 +139,7 @@ impl Fixture {
         self.storage.rename(&self.path(from), &self.path(to)).expect("renamed");
     }
 
-    /// Changes a file as a whole.
+    /// Replaces a file with a changed copy.
     pub fn edit(&self, name: impl AsRef<Path>, change: impl FnOnce(&mut Vec<u8>)) {
         let mut bytes = self.file(&name);
         change(&mut bytes);
@@ -165,12 +160,12 @@ pub fn index_name(base: i64) -> String {
     format!("{base:020}.index")
 }
 
-/// A batch of a record at each offset of a range, inclusive, at the tests' time.
+/// A batch with one record at each offset from `first` to `last`, at `NOW`.
 pub fn range(first: i64, last: i64) -> BatchSpec {
     timed(first, &vec![NOW; (last - first + 1) as usize])
 }
 
-/// A batch of records at these times, from an offset on.
+/// A batch with one record for each timestamp.
 pub fn timed(base_offset: i64, times: &[i64]) -> BatchSpec {
     let records = times.iter().enumerate().map(|(delta, time)| RecordSpec {
         timestamp_delta: time - times[0],
@@ -179,7 +174,7 @@ pub fn timed(base_offset: i64, times: &[i64]) -> BatchSpec {
     BatchSpec { base_offset, base_timestamp: times[0], records: records.collect(), ..BatchSpec::default() }
 }
 
-/// A batch of a producer.
+/// A batch from an idempotent producer.
 pub fn produced(base_offset: i64, records: usize, producer_id: i64, epoch: i16, sequence: i32) -> BatchSpec {
     let batch = timed(base_offset, &vec![NOW; records]);
     BatchSpec { producer_id, producer_epoch: epoch, base_sequence: sequence, ..batch }
@@ -214,7 +209,7 @@ pub fn lead_at(
         .map(|appended| appended.info))
 }
 
-/// The marker that a coordinator has written.
+/// Appends a coordinator's marker as the leader.
 pub fn lead_marker(log: &Log, producer_id: i64, epoch: i16, is_commit: bool) -> AppendInfo {
     let request = LeaderRequest { origin: AppendOrigin::Coordinator, ..request(0, NOW) };
     let marker = BatchSpec { base_timestamp: NOW, ..BatchSpec::marker(0, producer_id, epoch, is_commit, 0) };
@@ -234,7 +229,7 @@ pub fn follow_at(
     Ok(log.append_as_follower(&bytes, leader_epoch, NOW)?.map(|appended| appended.info))
 }
 
-/// Every batch from an offset on, as bytes.
+/// The bytes of every batch from `start` on.
 pub fn batches_from(log: &Log, start: i64) -> Vec<Vec<u8>> {
     let (mut at, mut found) = (Offset(start), Vec::new());
     loop {
@@ -266,13 +261,13 @@ pub fn bases(log: &Log) -> Vec<i64> {
     log.segment_base_offsets().iter().map(|base| base.0).collect()
 }
 
-/// Epochs and where they began.
+/// Each leader epoch and its start offset.
 pub fn epochs(log: &Log) -> Vec<Vec<i64>> {
     let entries = log.leader_epochs().entries().to_vec();
     entries.iter().map(|entry| vec![i64::from(entry.epoch), entry.start_offset.0]).collect()
 }
 
-/// Offset of the first batch that a read gives; `None` for nothing.
+/// The base offset of the first batch that a read returns, if any.
 pub fn first(log: &Log, offset: i64, bytes_max: u32, at_least_one: bool) -> Option<i64> {
     let read = log.read(Offset(offset), bytes_max, ReadUpTo::LogEnd, at_least_one).expect("a read");
     let found = read.bytes.first_chunk::<8>().map(|bytes| i64::from_be_bytes(*bytes));
@@ -282,7 +277,7 @@ pub fn first(log: &Log, offset: i64, bytes_max: u32, at_least_one: bool) -> Opti
     found
 }
 
-/// Entries of the producer state, as a snapshot would have them, by id.
+/// The producer state as snapshot entries, sorted by producer id.
 pub fn producers(log: &Log) -> Vec<redrive::producer_state::ProducerEntry> {
     let producers = log.producer_state();
     let mut entries: Vec<_> = producers.entries().map(|entry| entry.to_snapshot()).collect();
@@ -291,6 +286,6 @@ pub fn producers(log: &Log) -> Vec<redrive::producer_state::ProducerEntry> {
 }
 
 /// Offsets of the producer snapshots in the directory.
-pub fn snapshots(place: &Fixture) -> Vec<i64> {
-    place.with_suffix(".snapshot").iter().map(|name| name[..20].parse().expect("an offset")).collect()
+pub fn snapshots(dir: &Fixture) -> Vec<i64> {
+    dir.with_suffix(".snapshot").iter().map(|name| name[..20].parse().expect("an offset")).collect()
 }

@@ -1,11 +1,10 @@
-//! Readers of committed records while others append transactions, move the high watermark and cut the log. Producers with
-//! even ids commit all they do, those with odd ids abort it, so that every record says whether it may be seen.
+//! `read_committed` readers that race with appends, high watermark updates and truncations. Producers with even ids
+//! always commit and those with odd ids always abort, so each record shows whether it may be delivered.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 
-use super::support::{By, COMMITTED, UNCOMMITTED, append, bounds, consumed, replicate};
 use redrive::log::{FetchLimits, Log, LogConfig, LogOffsets};
 use redrive::types::Offset;
 use redrive_tests::harness::log::{
@@ -13,48 +12,50 @@ use redrive_tests::harness::log::{
 };
 use redrive_tests::logs::Rng;
 
-/// Producers, from id 1 on.
+use super::support::{By, COMMITTED, UNCOMMITTED, append, bounds, consumed, replicate};
+
+/// The number of producers. Ids start at 1.
 const PRODUCERS: i64 = 8;
-/// Steps of the one who appends: so many at least, and more until readers have seen enough, but no more than these.
+/// The writer's min and max number of steps. In between, it stops once readers have seen enough states.
 const STEPS: [usize; 2] = [3000, 100_000];
-/// Different offsets that readers have to see while they change.
-const MOMENTS_SEEN: usize = 100;
+/// The number of distinct states that readers must observe.
+const STATES_SEEN: usize = 100;
 
 /// Log start, last stable offset, high watermark and log end.
-type Moment = [i64; 4];
+type State = [i64; 4];
 
-fn moment(offsets: &LogOffsets) -> Moment {
+fn state(offsets: &LogOffsets) -> State {
     let LogOffsets { log_start_offset, last_stable_offset, high_watermark, log_end_offset } = offsets;
     [log_start_offset, last_stable_offset, high_watermark, log_end_offset].map(|offset| offset.0)
 }
 
-/// One that never was, if there is any.
-fn never_was(seen: &BTreeSet<Moment>, were: &BTreeSet<Moment>) -> Option<Moment> {
-    seen.difference(were).next().copied()
+/// An observed state that the log never had, if any.
+fn impossible(seen: &BTreeSet<State>, actual: &BTreeSet<State>) -> Option<State> {
+    seen.difference(actual).next().copied()
 }
 
-/// What the one who appends knows of the log.
+/// The writer's model of the log.
 #[derive(Debug, Default)]
-struct Book {
+struct Writer {
     /// First offsets of open transactions, by producer.
     open: BTreeMap<i64, i64>,
-    /// Markers, and first offsets of what they ended.
+    /// The marker offset and first offset of each ended transaction.
     ended: Vec<(i64, i64)>,
     next_sequences: BTreeMap<i64, i32>,
     high_watermark: i64,
     end: i64,
-    /// Offsets of records that may be seen.
+    /// The offsets of the records that must be delivered.
     committed: Vec<i64>,
-    moments: BTreeSet<Moment>,
+    states: BTreeSet<State>,
 }
 
-impl Book {
-    /// Takes down how the offsets are now.
-    fn note(&mut self) {
+impl Writer {
+    /// Records the current state.
+    fn record_state(&mut self) {
         let undecided =
             self.ended.iter().filter(|(marker, _)| *marker >= self.high_watermark).map(|(_, first)| first);
         let stable = undecided.chain(self.open.values()).min().copied().unwrap_or(i64::MAX);
-        self.moments.insert([0, stable.min(self.high_watermark), self.high_watermark, self.end]);
+        self.states.insert([0, stable.min(self.high_watermark), self.high_watermark, self.end]);
     }
 
     fn data(&mut self, log: &Log, producer: i64, records: usize) {
@@ -71,7 +72,7 @@ impl Book {
         if producer % 2 == 0 {
             self.committed.extend(offsets);
         }
-        self.note();
+        self.record_state();
     }
 
     fn marker(&mut self, log: &Log, producer: i64) {
@@ -79,13 +80,13 @@ impl Book {
         lead_marker(log, producer, 0, producer % 2 == 0);
         self.ended.push((self.end, first));
         self.end += 1;
-        self.note();
+        self.record_state();
     }
 
     fn replicate(&mut self, log: &Log, to: i64) {
         log.update_high_watermark(Offset(to)).expect("an offset");
         self.high_watermark = to;
-        self.note();
+        self.record_state();
         self.ended.retain(|(marker, _)| *marker >= to);
     }
 
@@ -102,19 +103,19 @@ impl Book {
     }
 }
 
-/// What a reader saw.
+/// A reader's observations.
 #[derive(Debug, Default)]
 struct Seen {
-    moments: BTreeSet<Moment>,
+    states: BTreeSet<State>,
     records: Vec<i64>,
     fetches: usize,
 }
 
-/// Follows the log until it is over, and then to its end.
-fn follow(log: &Log, seed: u64, is_over: &AtomicBool, moments_seen: &AtomicUsize) -> Seen {
+/// Tails the log until the writer has finished and the log end is reached.
+fn follow(log: &Log, seed: u64, is_done: &AtomicBool, states_seen: &AtomicUsize) -> Seen {
     let (mut seen, mut rng, mut at) = (Seen::default(), Rng::new(seed), 0);
     loop {
-        let was_over = is_over.load(Ordering::Acquire);
+        let was_done = is_done.load(Ordering::Acquire);
         // Another reader lags far back, at the other isolation level.
         let limits = FetchLimits { bytes_max: rng.below(3000) as u32, at_least_one: true };
         let other =
@@ -133,13 +134,13 @@ fn follow(log: &Log, seed: u64, is_over: &AtomicBool, moments_seen: &AtomicUsize
         }
         at = records.next_offset().0;
         for offsets in [other.offsets, fetch.offsets, log.offsets()] {
-            if seen.moments.insert(moment(&offsets)) {
-                moments_seen.fetch_add(1, Ordering::Relaxed);
+            if seen.states.insert(state(&offsets)) {
+                states_seen.fetch_add(1, Ordering::Relaxed);
             }
         }
         seen.fetches += 2;
         if fetch.bytes.is_empty() {
-            if was_over {
+            if was_done {
                 return seen;
             }
             thread::yield_now();
@@ -147,69 +148,69 @@ fn follow(log: &Log, seed: u64, is_over: &AtomicBool, moments_seen: &AtomicUsize
     }
 }
 
-fn run(place: &Fixture, seed: u64) -> (Book, Vec<Seen>) {
-    let log = place.open(&LogConfig { segment_bytes: 5000, ..every_batch() });
-    let (is_over, moments_seen) = (AtomicBool::new(false), AtomicUsize::new(0));
-    let (mut book, mut rng) = (Book::default(), Rng::new(seed));
-    book.note();
+fn run(dir: &Fixture, seed: u64) -> (Writer, Vec<Seen>) {
+    let log = dir.open(&LogConfig { segment_bytes: 5000, ..every_batch() });
+    let (is_done, states_seen) = (AtomicBool::new(false), AtomicUsize::new(0));
+    let (mut writer, mut rng) = (Writer::default(), Rng::new(seed));
+    writer.record_state();
     let seen = thread::scope(|scope| {
         let readers: Vec<_> = (0..3)
             .map(|reader| {
-                let (log, is_over, moments_seen) = (&log, &is_over, &moments_seen);
-                scope.spawn(move || follow(log, reader, is_over, moments_seen))
+                let (log, is_done, states_seen) = (&log, &is_done, &states_seen);
+                scope.spawn(move || follow(log, reader, is_done, states_seen))
             })
             .collect();
         for step in 0..STEPS[1] {
-            book.step(&log, &mut rng);
-            if step > STEPS[0] && moments_seen.load(Ordering::Relaxed) > MOMENTS_SEEN {
+            writer.step(&log, &mut rng);
+            if step > STEPS[0] && states_seen.load(Ordering::Relaxed) > STATES_SEEN {
                 break;
             }
         }
-        (1..=PRODUCERS).for_each(|producer| book.marker(&log, producer));
-        book.replicate(&log, book.end);
-        is_over.store(true, Ordering::Release);
+        (1..=PRODUCERS).for_each(|producer| writer.marker(&log, producer));
+        writer.replicate(&log, writer.end);
+        is_done.store(true, Ordering::Release);
         readers.into_iter().map(|reader| reader.join().expect("a reader that saw nothing wrong")).collect()
     });
     assert!(log.segments_count() > 10);
-    (book, seen)
+    (writer, seen)
 }
 
 #[test]
-fn c03_r200_reads_while_the_high_watermark_moves() {
-    for (seed, place) in [memory().0, on_disk()].iter().enumerate() {
-        let (book, seen) = run(place, seed as u64);
-        for Seen { moments, records, fetches } in &seen {
-            assert_eq!(never_was(moments, &book.moments), None, "offsets of different moments");
+fn readers_see_consistent_offsets_and_each_committed_record_once() {
+    for (seed, dir) in [memory().0, on_disk()].iter().enumerate() {
+        let (writer, seen) = run(dir, seed as u64);
+        for Seen { states, records, fetches } in &seen {
+            assert_eq!(impossible(states, &writer.states), None, "inconsistent offsets");
             assert!(
-                *records == book.committed,
+                *records == writer.committed,
                 "a reader that follows the log gets every committed record once"
             );
             assert!(*fetches > 100, "{fetches} fetches");
         }
-        assert!(seen.iter().map(|seen| seen.moments.len()).sum::<usize>() > MOMENTS_SEEN);
-        // Offsets of two moments are noticed: the check is worth something.
-        let moments: Vec<_> = book.moments.iter().collect();
-        let mixed = moments.windows(2).map(|pair| [0, pair[0][1], pair[1][2], pair[1][3]]);
+        assert!(seen.iter().map(|seen| seen.states.len()).sum::<usize>() > STATES_SEEN);
+        // The check detects offsets mixed from two states.
+        let states: Vec<_> = writer.states.iter().collect();
+        let mixed = states.windows(2).map(|pair| [0, pair[0][1], pair[1][2], pair[1][3]]);
         let mixed: Vec<_> =
-            mixed.filter(|mixed| never_was(&[*mixed].into(), &book.moments).is_some()).collect();
+            mixed.filter(|mixed| impossible(&[*mixed].into(), &writer.states).is_some()).collect();
         assert!(mixed.len() > 20, "{} mixtures are noticed", mixed.len());
     }
 }
 
 /// A marker is truncated and rewritten in a different segment from its records, which must never appear committed.
 #[test]
-fn aborted_records_stay_hidden_while_their_marker_is_cut_off() {
-    for (place, rounds) in [(memory().0, 300), (on_disk(), 60)] {
-        let log = place.open(&every_batch());
+fn aborted_records_stay_hidden_while_their_marker_is_truncated() {
+    for (dir, rounds) in [(memory().0, 300), (on_disk(), 60)] {
+        let log = dir.open(&every_batch());
         append(&log, "p1 0, n 1 | n 2 | A(p1)@3, n 4", By::Leader, |_| {});
         replicate(&log);
-        let is_over = AtomicBool::new(false);
+        let is_done = AtomicBool::new(false);
         let reads = thread::scope(|scope| {
             let readers: Vec<_> = (0..2)
                 .map(|_| {
                     scope.spawn(|| {
                         let mut reads = 0;
-                        while !is_over.load(Ordering::Acquire) {
+                        while !is_done.load(Ordering::Acquire) {
                             let fetch =
                                 log.fetch(Offset(0), &FetchLimits::default(), COMMITTED).expect("a fetch");
                             let mut records = fetch.records();
@@ -223,12 +224,12 @@ fn aborted_records_stay_hidden_while_their_marker_is_cut_off() {
                 })
                 .collect();
             for _ in 0..rounds {
-                // The segment with the marker goes altogether.
+                // This deletes the marker's whole segment.
                 assert!(log.truncate_to(Offset(2), NOW).expect("truncated"));
                 append(&log, "n 2 | A(p1)@3, n 4", By::Follower, |_| {});
                 replicate(&log);
             }
-            is_over.store(true, Ordering::Release);
+            is_done.store(true, Ordering::Release);
             readers.into_iter().map(|reader| reader.join().expect("nothing aborted")).sum::<usize>()
         });
         assert_eq!(consumed(&log, 0, COMMITTED), (vec![1, 2, 4], 5));
@@ -236,18 +237,18 @@ fn aborted_records_stay_hidden_while_their_marker_is_cut_off() {
     }
 }
 
-/// A full truncation during an open transaction, with the log start offset unchanged, must never expose its records.
+/// The log start offset stays unchanged across these full truncations.
 #[test]
-fn open_transactions_that_are_thrown_away_were_never_seen() {
+fn a_full_truncation_never_exposes_an_open_transaction() {
     let log = memory().0.open(&every_batch());
-    let (is_over, reads) = (AtomicBool::new(false), AtomicUsize::new(0));
+    let (is_done, reads) = (AtomicBool::new(false), AtomicUsize::new(0));
     thread::scope(|scope| {
         for _ in 0..2 {
             scope.spawn(|| {
-                while !is_over.load(Ordering::Acquire) {
-                    let held = log.snapshot();
-                    let first = held.segments()[0].base_offset();
-                    let fetch = held.fetch(first, &FetchLimits::default(), COMMITTED).expect("a fetch");
+                while !is_done.load(Ordering::Acquire) {
+                    let view = log.snapshot();
+                    let first = view.segments()[0].base_offset();
+                    let fetch = view.fetch(first, &FetchLimits::default(), COMMITTED).expect("a fetch");
                     assert!(fetch.bytes.is_empty(), "{:?}", fetch.offsets);
                     reads.fetch_add(1, Ordering::Relaxed);
                 }
@@ -260,7 +261,7 @@ fn open_transactions_that_are_thrown_away_were_never_seen() {
                 .expect("restarted");
             log.remove_deleted(i64::MAX).expect("removed");
         }
-        is_over.store(true, Ordering::Release);
+        is_done.store(true, Ordering::Release);
     });
     assert!(reads.into_inner() > 1000);
 }

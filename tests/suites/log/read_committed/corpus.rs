@@ -1,18 +1,17 @@
-//! Logs of real brokers, read as consumers read: against what the brokers answered to fetches, what a Java consumer got,
-//! and what the brokers' tools say of producers.
+//! Reads of real brokers' logs, compared with their fetch responses, a Java consumer's records and DescribeProducers.
 
-use std::path::Path;
 use std::sync::Arc;
 
 use redrive::io::FileSystem;
 use redrive::log_dir::{LogCopy, LogDir};
 use redrive::producer_state::Isolation;
 use redrive::types::TopicPartition;
-use redrive_tests::corpus::{self, Case};
+use redrive_tests::corpus;
+use redrive_tests::corpus::Case;
 use redrive_tests::harness::answers::{consumed, fetched, lines, producers};
 
-/// The logs of a case for which the broker's answers are there, with a directory of these.
-fn logs(case: &Case) -> Vec<(LogCopy, &Path)> {
+/// The logs of a case for which the broker's responses were recorded.
+fn logs(case: &Case) -> Vec<LogCopy> {
     let Some(dir) = case.data_dirs.first() else { return Vec::new() };
     let dir = LogDir::open(Arc::new(FileSystem), dir).expect("a log directory");
     let has_oracle = |partition: &TopicPartition| {
@@ -23,25 +22,24 @@ fn logs(case: &Case) -> Vec<(LogCopy, &Path)> {
         .filter(|partition| has_oracle(&partition.topic_partition))
         .map(|partition| {
             let copy = dir.open_log(partition);
-            (copy.unwrap_or_else(|error| panic!("{}: {error}", case.name)), &case.oracle as &Path)
+            copy.unwrap_or_else(|error| panic!("{}: {error}", case.name))
         })
         .collect()
 }
 
-/// Every fetch that was made of the broker, made again.
 #[test]
-fn fetches_are_answered_as_by_the_broker() {
+fn fetch_responses_match_the_brokers() {
     let (mut fetches, mut aborted) = (0, 0);
     for case in corpus::cases() {
-        for (copy, _) in logs(&case) {
+        for copy in logs(&case) {
             let log = &copy.log;
             for bytes_max in [16_384, 1 << 20] {
                 let name = format!("fetch/{}.read_committed.{bytes_max}.jsonl", log.topic_partition());
                 for expected in lines(&case, &name).expect("an answer") {
-                    let place = format!("{} {name}: {expected}", case.name);
+                    let context = format!("{} {name}: {expected}", case.name);
                     let found = fetched(log, &expected);
                     for (field, value) in found.as_object().expect("an object") {
-                        assert_eq!(value, &expected[field], "{field} of {place}");
+                        assert_eq!(value, &expected[field], "{field} of {context}");
                     }
                     fetches += 1;
                     aborted += found["abortedTransactions"].as_array().map_or(0, Vec::len);
@@ -53,10 +51,10 @@ fn fetches_are_answered_as_by_the_broker() {
 }
 
 #[test]
-fn records_are_those_that_a_java_consumer_got() {
+fn records_match_those_that_a_java_consumer_received() {
     let mut records = 0;
     for case in corpus::cases() {
-        for (copy, _) in logs(&case) {
+        for copy in logs(&case) {
             let log = &copy.log;
             for isolation in [Isolation::ReadUncommitted, Isolation::ReadCommitted] {
                 let name = format!("consumed/{}.{}.jsonl", log.topic_partition(), isolation.name());
@@ -80,11 +78,11 @@ fn records_are_those_that_a_java_consumer_got() {
 }
 
 #[test]
-fn producers_are_those_that_the_broker_described() {
+fn producers_match_those_that_the_broker_described() {
     let (mut described, mut open) = (0, 0);
     for case in corpus::cases() {
         let Some(expected) = case.oracle_json("producers.json") else { continue };
-        for (copy, _) in logs(&case) {
+        for copy in logs(&case) {
             let name = copy.log.topic_partition().to_string();
             let Some(expected) = expected[&name].as_array() else { continue };
             let found = producers(&copy.log);

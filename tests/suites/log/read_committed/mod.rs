@@ -2,7 +2,10 @@
 
 mod aborted_transactions;
 mod concurrent;
+mod consumer;
 mod corpus;
+mod index_file;
+mod last_stable_offset;
 mod random;
 mod support;
 mod transaction_index;

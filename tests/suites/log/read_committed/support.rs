@@ -1,36 +1,30 @@
-//! What the suites about committed records share: logs as the data writes them down, the ways in which such a log comes to
-//! be, and what its readers get.
+//! A notation for transactional logs, and helpers that write, reopen and read them.
 //!
-//! | written | what |
+//! | notation | meaning |
 //! |---|---|
-//! | `n 5-7` | one batch of records outside of transactions; `n 5..7` is a batch for each |
-//! | `p1 5-7` | the same in a transaction of producer 1 |
-//! | `C(p1)@8`, `A(p1)@8` | its COMMIT and ABORT markers |
-//! | `p1 5-7 lz4` | packed by a codec |
-//! | `n 5-9 kept 5-6` | a batch whose other records the cleaner removed |
-//! | `p1 5-7 emptied` | one that has none left; markers likewise |
-//! | `\|` | a new segment |
+//! | `n 5-7` | one non-transactional batch; `n 5..7` is one batch per record |
+//! | `p1 5-7` | a batch in a transaction of producer 1 |
+//! | `C(p1)@8`, `A(p1)@8` | that producer's COMMIT or ABORT marker at offset 8 |
+//! | `p1 5-7 lz4` | a compressed batch |
+//! | `n 5-9 kept 5-6` | a batch whose other records were removed by compaction |
+//! | `p1 5-7 emptied` | a batch or marker whose records were all removed |
+//! | `\|` | a segment boundary |
+
 use std::collections::BTreeMap;
 
 use redrive::log::{Fetch, FetchLimits, Log, LogConfig, LogState};
 use redrive::producer_state::Isolation;
 use redrive::types::Offset;
-use redrive_tests::logs::{BatchSpec, Codec, RecordSpec, TRANSACTIONAL};
-use serde_json::Value;
-
 use redrive_tests::harness::log::{Fixture, NOW, every_batch, follow, lead, lead_marker, memory, state};
+use redrive_tests::logs::{BatchSpec, Codec, RecordSpec, TRANSACTIONAL};
 
 pub(crate) const UNCOMMITTED: Isolation = Isolation::ReadUncommitted;
 pub(crate) const COMMITTED: Isolation = Isolation::ReadCommitted;
 
-pub(crate) fn row(name: &str) -> Value {
-    redrive_tests::rows::row("committed.json", name)
-}
-
 // ---- the notation ----
 
 fn number(text: &str) -> i64 {
-    text.parse().unwrap_or_else(|_| panic!("{text} is no number"))
+    text.parse().unwrap_or_else(|_| panic!("{text} is not a number"))
 }
 
 fn span(text: &str) -> (i64, i64) {
@@ -38,7 +32,7 @@ fn span(text: &str) -> (i64, i64) {
     (number(first), number(last))
 }
 
-/// Offsets as the data writes them down: `0-2, 5`.
+/// Parses a list of offsets such as `0-2, 5`.
 pub(crate) fn offsets(text: &str) -> Vec<i64> {
     let parts = text.split(", ").filter(|part| !part.is_empty());
     parts.map(span).flat_map(|(first, last)| first..=last).collect()
@@ -46,12 +40,11 @@ pub(crate) fn offsets(text: &str) -> Vec<i64> {
 
 fn codec(name: &str) -> Codec {
     let named = Codec::ALL.into_iter().find(|codec| format!("{codec:?}").to_lowercase() == name);
-    named.unwrap_or_else(|| panic!("{name} is no codec"))
+    named.unwrap_or_else(|| panic!("{name} is not a codec"))
 }
 
-/// The batches of a log, by segments.
+/// The batches of each segment.
 pub(crate) fn segments(text: &str) -> Vec<Vec<BatchSpec>> {
-    // Of each producer.
     let mut next_sequences = BTreeMap::new();
     let segment = |text: &str| -> Vec<BatchSpec> {
         text.trim().split(", ").flat_map(|item| batches(item, &mut next_sequences)).collect()
@@ -79,10 +72,10 @@ fn batches(item: &str, next_sequences: &mut BTreeMap<i64, i32>) -> Vec<BatchSpec
         return vec![marker];
     }
     let mut words = item.split(' ');
-    let (who, place) = (words.next().expect("a word"), words.next().expect("offsets"));
-    let spans = match place.split_once("..") {
+    let (producer, range) = (words.next().expect("a word"), words.next().expect("offsets"));
+    let spans = match range.split_once("..") {
         Some((first, last)) => (number(first)..=number(last)).map(|offset| (offset, offset)).collect(),
-        None => vec![span(place)],
+        None => vec![span(range)],
     };
     let rest: Vec<&str> = words.collect();
     let batch = |(first, last): (i64, i64)| {
@@ -105,7 +98,7 @@ fn batches(item: &str, next_sequences: &mut BTreeMap<i64, i32>) -> Vec<BatchSpec
             records: kept.into_iter().map(|offset| record(first, offset)).collect(),
             ..BatchSpec::default()
         };
-        if let Some(producer) = who.strip_prefix('p').map(number) {
+        if let Some(producer) = producer.strip_prefix('p').map(number) {
             let next = next_sequences.entry(producer).or_default();
             (batch.producer_id, batch.producer_epoch, batch.base_sequence) = (producer, 0, *next);
             *next += (last - first + 1) as i32;
@@ -116,44 +109,44 @@ fn batches(item: &str, next_sequences: &mut BTreeMap<i64, i32>) -> Vec<BatchSpec
     spans.into_iter().map(batch).collect()
 }
 
-/// The record that a log of these suites has at an offset: it says which one it is.
+/// A record whose key and value are its offset.
 fn record(base: i64, offset: i64) -> RecordSpec {
     let text = offset.to_string().into_bytes();
     RecordSpec::new((offset - base) as i32, text.clone(), Some(text))
 }
 
-// ---- how a log comes to be ----
+// ---- writing and reopening ----
 
-/// Who appends.
+/// How batches are appended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum By {
     Leader,
-    /// A call for each batch.
+    /// One append per batch.
     Follower,
-    /// A call for each segment that the data begins.
+    /// One append per segment of the notation.
     FollowerAtOnce,
 }
 
 #[derive(Clone, Debug)]
-pub(crate) struct Way {
-    pub(crate) by: By,
-    pub(crate) config: LogConfig,
-    /// Whether segments are only where the data begins one, so that what a fetch gives is known to the batch.
-    pub(crate) is_plain: bool,
+struct Layout {
+    by: By,
+    config: LogConfig,
+    /// Whether the log rolls only where the notation says, so that the batches of a fetch are predictable.
+    is_exact: bool,
 }
 
-/// All ways in which this log can come to be: leaders write without gaps, from 0 on. Segments are as the data has them, or
-/// begin as often as they can: for their size, or because there is no room in their indexes.
-pub(crate) fn ways(text: &str) -> Vec<Way> {
+/// Every way to write this log: with the segments of the notation, or rolling as often as the segment size or the index
+/// size allows. A leader can write it only if it starts at 0 and has no gaps.
+fn layouts(text: &str) -> Vec<Layout> {
     let batches = all_batches(text);
     let largest = batches.iter().map(|batch| batch.encode().len()).max().expect("a batch") as u32;
     let small = LogConfig { segment_bytes: largest, ..every_batch() };
-    let little_index = LogConfig { segment_index_bytes: 24, ..every_batch() };
-    let mut ways = vec![
-        Way { by: By::Follower, config: every_batch(), is_plain: true },
-        Way { by: By::FollowerAtOnce, config: every_batch(), is_plain: true },
-        Way { by: By::Follower, config: small.clone(), is_plain: false },
-        Way { by: By::FollowerAtOnce, config: little_index.clone(), is_plain: false },
+    let small_index = LogConfig { segment_index_bytes: 24, ..every_batch() };
+    let mut layouts = vec![
+        Layout { by: By::Follower, config: every_batch(), is_exact: true },
+        Layout { by: By::FollowerAtOnce, config: every_batch(), is_exact: true },
+        Layout { by: By::Follower, config: small.clone(), is_exact: false },
+        Layout { by: By::FollowerAtOnce, config: small_index.clone(), is_exact: false },
     ];
     let mut end = 0;
     let is_fresh = batches.iter().all(|batch| {
@@ -161,14 +154,14 @@ pub(crate) fn ways(text: &str) -> Vec<Way> {
         begins == batch.base_offset && batch.records.len() as i64 == end - begins
     });
     if is_fresh {
-        ways.push(Way { by: By::Leader, config: every_batch(), is_plain: true });
-        ways.push(Way { by: By::Leader, config: small, is_plain: false });
-        ways.push(Way { by: By::Leader, config: little_index, is_plain: false });
+        layouts.push(Layout { by: By::Leader, config: every_batch(), is_exact: true });
+        layouts.push(Layout { by: By::Leader, config: small, is_exact: false });
+        layouts.push(Layout { by: By::Leader, config: small_index, is_exact: false });
     }
-    ways
+    layouts
 }
 
-/// Appends a log in one of its ways; `after` sees it after each append.
+/// Appends the log, and calls `after` after each append.
 pub(crate) fn append(log: &Log, text: &str, by: By, mut after: impl FnMut(&Log)) {
     for (number, batches) in segments(text).iter().enumerate() {
         if number > 0 {
@@ -191,7 +184,7 @@ pub(crate) fn append(log: &Log, text: &str, by: By, mut after: impl FnMut(&Log))
                         let is_commit = batch.records[0].key.as_deref() == Some(&[0, 0, 0, 1]);
                         lead_marker(log, batch.producer_id, batch.producer_epoch, is_commit)
                     } else {
-                        // Producers count from 0.
+                        // A producer's batch has base offset 0.
                         lead(log, &BatchSpec { base_offset: 0, ..batch.clone() })
                     };
                     assert_eq!(info.first_offset.0, batch.base_offset);
@@ -202,7 +195,7 @@ pub(crate) fn append(log: &Log, text: &str, by: By, mut after: impl FnMut(&Log))
     }
 }
 
-/// A log in memory of which all is replicated.
+/// A fully replicated log in memory.
 pub(crate) fn replicated(text: &str) -> Log {
     let log = memory().0.open(&every_batch());
     append(&log, text, By::Follower, |_| {});
@@ -210,7 +203,7 @@ pub(crate) fn replicated(text: &str) -> Log {
     log
 }
 
-/// Lets all that is in the log count as replicated.
+/// Raises the high watermark to the log end.
 pub(crate) fn replicate(log: &Log) {
     log.update_high_watermark(log.log_end_offset()).expect("an offset");
 }
@@ -219,9 +212,9 @@ pub(crate) fn replicate(log: &Log) {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Restart {
     Clean,
-    /// After a crash; all segments are looked at, and there is nothing but their batches.
+    /// A crash that loses all indexes and snapshots, so every segment is recovered.
     BatchesOnly,
-    /// After a crash; only the last segment is looked at.
+    /// A crash after which only the last segment is recovered.
     LastOnly,
 }
 
@@ -229,18 +222,17 @@ impl Restart {
     pub(crate) const ALL: [Self; 3] = [Self::Clean, Self::BatchesOnly, Self::LastOnly];
 }
 
-/// The files of a segment but for its batches, and the snapshots.
-pub(crate) const SIDE_FILES: [&str; 4] = [".index", ".timeindex", ".txnindex", ".snapshot"];
+/// The suffixes of the files that are derived from batches.
+pub(crate) const DERIVED_FILES: [&str; 4] = [".index", ".timeindex", ".txnindex", ".snapshot"];
 
-/// Removes what says how many transactions were aborted, as if a broker had written the log: without it a transaction index
-/// that is missing is not missed.
-pub(crate) fn forget_counts(place: &Fixture) {
-    place.with_suffix("abort-counts").iter().for_each(|name| place.remove(name));
+/// Removes the abort counts, which Kafka does not write. Without them a missing transaction index goes unnoticed.
+pub(crate) fn forget_counts(dir: &Fixture) {
+    dir.with_suffix("abort-counts").iter().for_each(|name| dir.remove(name));
 }
 
-/// Opens a log again, with the high watermark that it had or another one.
+/// Reopens a log with the given high watermark, or else its current one.
 pub(crate) fn restart(
-    place: &Fixture,
+    dir: &Fixture,
     log: Log,
     config: &LogConfig,
     how: Restart,
@@ -258,20 +250,20 @@ pub(crate) fn restart(
     }
     drop(log);
     if how == Restart::BatchesOnly {
-        for suffix in SIDE_FILES {
-            place.with_suffix(suffix).iter().for_each(|name| place.remove(name));
+        for suffix in DERIVED_FILES {
+            dir.with_suffix(suffix).iter().for_each(|name| dir.remove(name));
         }
     }
-    place.open_as(config, &from).0
+    dir.open_as(config, &from).0
 }
 
-// ---- what it has ----
+// ---- reading ----
 
-/// All entries of the transaction indexes: producer, first offset, marker, last stable offset. Each is in the segment
-/// that has the marker.
-pub(crate) fn index(log: &Log) -> Vec<Vec<i64>> {
-    let held = log.snapshot();
-    let segments = held.segments();
+/// Every transaction index entry, as producer id, first offset, marker offset and last stable offset. Asserts that each
+/// is stored in its marker's segment.
+pub(crate) fn index(log: &Log) -> Vec<[i64; 4]> {
+    let view = log.snapshot();
+    let segments = view.segments();
     let mut found = Vec::new();
     for (number, segment) in segments.iter().enumerate() {
         let next = segments.get(number + 1).map_or(i64::MAX, |next| next.base_offset().0);
@@ -279,24 +271,24 @@ pub(crate) fn index(log: &Log) -> Vec<Vec<i64>> {
             let marker = entry.last_offset.0;
             let base = segment.base_offset().0;
             assert!((base..next).contains(&marker), "the marker at {marker} is not in the segment {base}");
-            found.push(vec![entry.producer_id.0, entry.first_offset.0, marker, entry.last_stable_offset.0]);
+            found.push([entry.producer_id.0, entry.first_offset.0, marker, entry.last_stable_offset.0]);
         }
     }
     found
 }
 
 /// The bytes of a transaction index with these entries.
-pub(crate) fn index_file(entries: &[Vec<i64>]) -> Vec<u8> {
-    let fields = |entry: &Vec<i64>| entry.iter().flat_map(|field| field.to_be_bytes()).collect::<Vec<u8>>();
+pub(crate) fn index_file(entries: &[[i64; 4]]) -> Vec<u8> {
+    let fields = |entry: &[i64; 4]| entry.iter().flat_map(|field| field.to_be_bytes()).collect::<Vec<u8>>();
     entries.iter().flat_map(|entry| [vec![0, 0], fields(entry)].concat()).collect()
 }
 
 /// All transaction indexes of a directory, concatenated.
-pub(crate) fn index_files(place: &Fixture) -> Vec<u8> {
-    place.with_suffix(".txnindex").iter().flat_map(|name| place.file(name)).collect()
+pub(crate) fn index_files(dir: &Fixture) -> Vec<u8> {
+    dir.with_suffix(".txnindex").iter().flat_map(|name| dir.file(name)).collect()
 }
 
-/// First and last offsets of whole batches, by their bytes.
+/// The first and last offset of each whole batch.
 pub(crate) fn bounds(mut bytes: &[u8]) -> Vec<(i64, i64)> {
     let mut found = Vec::new();
     while let Some((head, _)) = bytes.split_first_chunk::<61>() {
@@ -309,8 +301,8 @@ pub(crate) fn bounds(mut bytes: &[u8]) -> Vec<(i64, i64)> {
     found
 }
 
-/// The offsets that a consumer gets of a fetch, and the one that it asks for next.
-pub(crate) fn given(fetch: &Fetch) -> (Vec<i64>, i64) {
+/// The offsets that a consumer delivers from a fetch, and its next position.
+pub(crate) fn delivered(fetch: &Fetch) -> (Vec<i64>, i64) {
     let (mut records, mut found) = (fetch.records(), Vec::new());
     while let Some(record) = records.next().expect("a record") {
         let text = record.offset.0.to_string();
@@ -321,11 +313,11 @@ pub(crate) fn given(fetch: &Fetch) -> (Vec<i64>, i64) {
 }
 
 /// Producer and first offset of the aborted transactions that come with a fetch.
-pub(crate) fn aborted(fetch: &Fetch) -> Vec<Vec<i64>> {
-    fetch.aborted_transactions.iter().map(|entry| vec![entry.producer_id.0, entry.first_offset.0]).collect()
+pub(crate) fn aborted(fetch: &Fetch) -> Vec<[i64; 2]> {
+    fetch.aborted_transactions.iter().map(|entry| [entry.producer_id.0, entry.first_offset.0]).collect()
 }
 
-/// The offsets that a consumer gets from one on, and the one at which it ends: the same whatever it fetches at once.
+/// The offsets that a consumer delivers, and its final position. Asserts that the fetch size changes neither.
 pub(crate) fn consumed(log: &Log, from: i64, isolation: Isolation) -> (Vec<i64>, i64) {
     let mut records = log.records(Offset(from), isolation);
     let mut found = Vec::new();
@@ -348,8 +340,8 @@ pub(crate) fn consumed(log: &Log, from: i64, isolation: Isolation) -> (Vec<i64>,
             if fetch.bytes.is_empty() {
                 break;
             }
-            let (offsets, next) = given(&fetch);
-            assert!(next > at, "no way forward from {at} with {bytes_max} bytes");
+            let (offsets, next) = delivered(&fetch);
+            assert!(next > at, "no progress from {at} with {bytes_max} bytes");
             found.extend(offsets);
             at = next;
         }
@@ -363,110 +355,128 @@ pub(crate) fn fetch(log: &Log, from: i64, bytes_max: u32, isolation: Isolation) 
     log.fetch(Offset(from), &limits, isolation).expect("a fetch")
 }
 
-// ---- rows ----
+// ---- cases ----
 
-/// Members of a row that [`check`] understands. Another one would be a mistake in the data.
-const MEMBERS: [&str; 6] = ["log", "index", "stable", "watermarks", "reads", "open"];
+/// A log and its expected state.
+#[derive(Default)]
+pub(crate) struct Case {
+    pub(crate) log: &'static str,
+    /// See [`index`].
+    pub(crate) index: &'static [[i64; 4]],
+    /// The last offset of an append, and the last stable offset once that append is replicated.
+    pub(crate) stable_after: &'static [(i64, i64)],
+    pub(crate) watermarks: &'static [Watermark],
+    pub(crate) reads: &'static [Read],
+    /// The producer id, epoch and first offset of each open transaction.
+    pub(crate) open: Option<&'static [[i64; 3]]>,
+}
 
-/// Makes the log of a row in every way, and opens it again in every way: each time it has the index, the last stable offsets
-/// and the records of the row.
-pub(crate) fn check(name: &str) {
-    let row = row(name);
-    let members = row.as_object().expect("an object").keys();
-    members.for_each(|member| assert!(MEMBERS.contains(&&**member), "{name} has a member {member}"));
-    let text = row["log"].as_str().expect("a log");
-    for way in ways(text) {
-        let Way { by, config, .. } = &way;
-        let what = format!("{name}, {by:?}, {} {}", config.segment_bytes, config.segment_index_bytes);
-        let place = memory().0;
-        let mut log = place.open(config);
-        append(&log, text, *by, |log| check_stable(log, &row, &what));
-        check_log(&log, &row, &way, &what);
+/// The expected state at one high watermark.
+#[derive(Debug)]
+pub(crate) struct Watermark {
+    pub(crate) at: i64,
+    pub(crate) stable: i64,
+    /// The offsets delivered at each isolation level.
+    pub(crate) uncommitted: Option<&'static str>,
+    pub(crate) committed: Option<&'static str>,
+}
+
+/// A read of the fully replicated log.
+#[derive(Debug)]
+pub(crate) struct Read {
+    pub(crate) from: i64,
+    /// Limits the read to one fetch of this many batches.
+    pub(crate) batches: Option<usize>,
+    /// The offsets delivered under `read_committed`, and the position after them.
+    pub(crate) committed: &'static str,
+    pub(crate) next: i64,
+    pub(crate) uncommitted: Option<&'static str>,
+    /// The [`aborted`] transactions of the first fetch.
+    pub(crate) aborted: Option<&'static [[i64; 2]]>,
+}
+
+pub(crate) const READ: Read =
+    Read { from: 0, batches: None, committed: "", next: 0, uncommitted: None, aborted: None };
+
+/// Writes the log in every [`Layout`], and checks it before and after each kind of [`Restart`].
+pub(crate) fn check(case: Case) {
+    for layout in layouts(case.log) {
+        let Layout { by, config, .. } = &layout;
+        let what = format!("{by:?}, {} {}", config.segment_bytes, config.segment_index_bytes);
+        let dir = memory().0;
+        let mut log = dir.open(config);
+        append(&log, case.log, *by, |log| check_stable(log, &case, &what));
+        check_log(&log, &case, &layout, &what);
         for how in Restart::ALL {
             let what = format!("{what}, {how:?}");
-            for watermark in row["watermarks"].as_array().into_iter().flatten() {
-                let high_watermark = watermark[0].as_i64();
-                log = restart(&place, log, config, how, high_watermark);
-                assert_eq!(Some(log.last_stable_offset().0), watermark[1].as_i64(), "{what}, {watermark}");
+            for watermark in case.watermarks {
+                log = restart(&dir, log, config, how, Some(watermark.at));
+                assert_eq!(log.last_stable_offset().0, watermark.stable, "{what}, {watermark:?}");
             }
-            log = restart(&place, log, config, how, None);
-            check_log(&log, &row, &way, &what);
+            log = restart(&dir, log, config, how, None);
+            check_log(&log, &case, &layout, &what);
         }
         log.close().expect("closed");
-        if let Some(index) = row["index"].as_array() {
-            let entries = redrive_tests::rows::lists(&index.clone().into());
-            assert_eq!(index_files(&place), index_file(&entries), "{what}");
-        }
+        assert_eq!(index_files(&dir), index_file(case.index), "{what}");
     }
 }
 
-/// After an append: where the row says what is stable then, all is replicated.
-fn check_stable(log: &Log, row: &Value, what: &str) {
-    for pair in row["stable"].as_array().into_iter().flatten() {
-        if pair[0].as_i64() == Some(log.log_end_offset().0 - 1) {
+fn check_stable(log: &Log, case: &Case, what: &str) {
+    for &(last, stable) in case.stable_after {
+        if last == log.log_end_offset().0 - 1 {
             replicate(log);
-            assert_eq!(Some(log.last_stable_offset().0), pair[1].as_i64(), "{what}, {pair}");
+            assert_eq!(log.last_stable_offset().0, stable, "{what}, after {last}");
         }
     }
 }
 
-fn check_log(log: &Log, row: &Value, way: &Way, what: &str) {
-    if let Some(entries) = row.get("index") {
-        assert_eq!(index(log), redrive_tests::rows::lists(entries), "index, {what}");
-    }
-    for watermark in row["watermarks"].as_array().into_iter().flatten() {
-        // Those below the one that the log was opened with are looked at before it is.
-        if watermark[0].as_i64() < Some(log.high_watermark().0) {
+fn check_log(log: &Log, case: &Case, layout: &Layout, what: &str) {
+    assert_eq!(index(log), case.index, "index, {what}");
+    for watermark in case.watermarks {
+        // `check` covers lower ones by reopening the log with them.
+        if watermark.at < log.high_watermark().0 {
             continue;
         }
-        log.update_high_watermark(Offset(redrive_tests::rows::number(&watermark[0]))).expect("an offset");
-        assert_eq!(Some(log.last_stable_offset().0), watermark[1].as_i64(), "{what}, {watermark}");
-        for (isolation, expected) in [(UNCOMMITTED, &watermark[2]), (COMMITTED, &watermark[3])] {
-            if let Some(expected) = expected.as_str() {
-                assert_eq!(
-                    consumed(log, 0, isolation).0,
-                    offsets(expected),
-                    "{isolation:?}, {what}, {watermark}"
-                );
+        let what = format!("{what}, {watermark:?}");
+        log.update_high_watermark(Offset(watermark.at)).expect("an offset");
+        assert_eq!(log.last_stable_offset().0, watermark.stable, "{what}");
+        for (isolation, expected) in [(UNCOMMITTED, watermark.uncommitted), (COMMITTED, watermark.committed)]
+        {
+            if let Some(expected) = expected {
+                assert_eq!(consumed(log, 0, isolation).0, offsets(expected), "{isolation:?}, {what}");
             }
         }
     }
     replicate(log);
-    check_stable(log, row, what);
-    if let Some(open) = row.get("open") {
+    check_stable(log, case, what);
+    if let Some(open) = case.open {
         let found = log.ongoing_transactions();
-        let found = found
-            .iter()
-            .map(|open| vec![open.producer_id.0, open.producer_epoch.into(), open.first_offset.0]);
-        assert_eq!(found.collect::<Vec<_>>(), redrive_tests::rows::lists(open), "open, {what}");
+        let found =
+            found.iter().map(|open| [open.producer_id.0, open.producer_epoch.into(), open.first_offset.0]);
+        assert_eq!(found.collect::<Vec<_>>(), open, "open, {what}");
     }
-    for read in row["reads"].as_array().into_iter().flatten() {
-        check_read(log, read, way, row["log"].as_str().expect("a log"), &format!("{what}, {read}"));
+    for read in case.reads {
+        check_read(log, read, layout, case.log, &format!("{what}, {read:?}"));
     }
 }
 
-fn check_read(log: &Log, read: &Value, way: &Way, text: &str, what: &str) {
-    let from = redrive_tests::rows::number(&read["from"]);
-    let expected = |member: &str| read[member].as_str().map(offsets);
+fn check_read(log: &Log, read: &Read, layout: &Layout, text: &str, what: &str) {
+    let (from, expected) = (read.from, (offsets(read.committed), read.next));
     let mut bytes_max = 1 << 20;
-    if let Some(count) = read["batches"].as_u64() {
-        if !way.is_plain {
+    if let Some(count) = read.batches {
+        if !layout.is_exact {
             return;
         }
-        let fetched =
-            all_batches(text).into_iter().filter(|batch| batch.last_offset() >= from).take(count as usize);
+        let fetched = all_batches(text).into_iter().filter(|batch| batch.last_offset() >= from).take(count);
         bytes_max = fetched.map(|batch| batch.encode().len() as u32).sum();
-        let (found, next) = given(&fetch(log, from, bytes_max, COMMITTED));
-        assert_eq!((Some(found), Some(next)), (expected("committed"), read["next"].as_i64()), "{what}");
+        assert_eq!(delivered(&fetch(log, from, bytes_max, COMMITTED)), expected, "{what}");
     } else {
-        if let Some(expected) = expected("uncommitted") {
-            assert_eq!(consumed(log, from, UNCOMMITTED).0, expected, "{what}");
+        if let Some(uncommitted) = read.uncommitted {
+            assert_eq!(consumed(log, from, UNCOMMITTED).0, offsets(uncommitted), "{what}");
         }
-        let (found, next) = consumed(log, from, COMMITTED);
-        assert_eq!((Some(found), Some(next)), (expected("committed"), read["next"].as_i64()), "{what}");
+        assert_eq!(consumed(log, from, COMMITTED), expected, "{what}");
     }
-    if let Some(list) = read.get("aborted").filter(|_| way.is_plain) {
-        let fetch = fetch(log, from, bytes_max, COMMITTED);
-        assert_eq!(aborted(&fetch), redrive_tests::rows::lists(list), "{what}");
+    if let Some(list) = read.aborted.filter(|_| layout.is_exact) {
+        assert_eq!(aborted(&fetch(log, from, bytes_max, COMMITTED)), list, "{what}");
     }
 }

@@ -6,77 +6,77 @@ use redrive::log::validate::AppendOrigin;
 use redrive::log::{AppendError, LeaderRequest, Log, LogConfig, LogState};
 use redrive::producer_state::ProducerRejection;
 use redrive::types::{Offset, ProducerId};
+use redrive_tests::harness::log::{Fixture, NOW, log_name, memory, on_disk, request, state};
 use redrive_tests::logs::{BatchSpec, CONTROL, Codec, RecordSpec, Rng, TRANSACTIONAL};
 use redrive_tests::models::read_committed::{Fate, Partition, commits};
 
-use super::support::{SIDE_FILES, index_file};
-use redrive_tests::harness::log::{Fixture, NOW, log_name, memory, on_disk, request, state};
+use super::support::{DERIVED_FILES, index_file};
 
-/// Producers with transactions have the ids from 1 to this.
+/// Producer ids from 1 to this are transactional.
 const TRANSACTIONAL_IDS: i64 = 24;
-/// Those without have the ones up to this.
+/// The remaining ids up to this one are idempotent only.
 const IDS: i64 = 30;
 
-/// A bug between the log and its readers, to see whether it is found.
+/// A bug injected between the log and its readers, to show that the checks detect it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Plant {
-    /// Aborted transactions are looked for in the segment that is read only.
+pub(crate) enum Bug {
+    /// Only the fetched segment is searched for aborted transactions.
     OneIndex,
-    /// All aborted transactions of the log come with each fetch.
+    /// Each fetch lists all aborted transactions of the log.
     AllEntries,
     /// A marker counts before it is replicated.
     EarlyMarkers,
-    /// Whatever isolation is asked for, the high watermark is the limit.
+    /// The high watermark is the limit at both isolation levels.
     NoStableOffset,
-    /// A reader goes on after the last record.
+    /// The position is after the last record instead of the last batch.
     LastRecord,
-    /// Markers are shown.
+    /// Markers are delivered.
     Markers,
     /// Fetches begin one batch too late.
     SkipsBatch,
     /// A transaction index is lost and not checked.
     LostIndex,
-    /// A transaction index has an entry of a producer that never was: no reader notices.
+    /// A transaction index has an entry for an unknown producer, which readers cannot notice.
     ForeignEntry,
 }
 
 pub(crate) struct Run {
-    pub(crate) place: Fixture,
+    pub(crate) dir: Fixture,
     pub(crate) config: LogConfig,
     pub(crate) log: Option<Log>,
-    pub(crate) twin: Partition,
-    /// The same without a cleaner.
+    pub(crate) model: Partition,
+    /// The model without compaction.
     pub(crate) uncleaned: Partition,
     pub(crate) start: i64,
     pub(crate) high_watermark: i64,
     pub(crate) end: i64,
-    /// The log start when the producers were made from files for the last time: of transactions without a batch from there on,
-    /// the log may know or not. So it is with those of which a cleaner left nothing.
+    /// The log start when producer state was last rebuilt. The log may or may not know a transaction that has no batch
+    /// at or after it, or that compaction removed entirely.
     pub(crate) known_from: i64,
     /// Whether transaction indexes were lost.
     pub(crate) lacks_indexes: bool,
-    pub(crate) plant: Option<Plant>,
+    pub(crate) bug: Option<Bug>,
     pub(crate) rng: Rng,
     pub(crate) counts: BTreeMap<&'static str, usize>,
 }
 
 impl Run {
-    pub(crate) fn new(seed: u64, config: LogConfig, plant: Option<Plant>) -> Self {
-        // Cleaned segments have empty time indexes here, and their files no time: all of them would be too old.
+    pub(crate) fn new(seed: u64, config: LogConfig, bug: Option<Bug>) -> Self {
+        // The compacted segments written here have no timestamps, so retention would delete them.
         let config = LogConfig { retention_ms: -1, ..config };
-        let place = if seed % 10 == 9 { on_disk() } else { memory().0 };
+        let dir = if seed % 10 == 9 { on_disk() } else { memory().0 };
         Self {
-            log: Some(place.open(&config)),
-            place,
+            log: Some(dir.open(&config)),
+            dir,
             config,
-            twin: Partition::default(),
+            model: Partition::default(),
             uncleaned: Partition::default(),
             start: 0,
             high_watermark: 0,
             end: 0,
             known_from: 0,
             lacks_indexes: false,
-            plant,
+            bug,
             rng: Rng::new(seed),
             counts: BTreeMap::new(),
         }
@@ -94,9 +94,9 @@ impl Run {
         *self.counts.entry(what).or_default() += 1;
     }
 
-    // ---- what producers send ----
+    // ---- batches ----
 
-    /// A batch of one to four records of random keys, packed or not.
+    /// A batch of one to four records with random keys, sometimes compressed.
     fn batch(&mut self, base_offset: i64) -> BatchSpec {
         let records = (0..=self.below(4)).map(|delta| {
             let key = format!("k{}", self.below(20)).into_bytes();
@@ -115,23 +115,23 @@ impl Run {
 
     /// The newest batch of a producer.
     fn newest(&self, producer_id: i64) -> Option<&BatchSpec> {
-        self.twin.batches.iter().rfind(|batch| batch.producer_id == producer_id)
+        self.model.batches.iter().rfind(|batch| batch.producer_id == producer_id)
     }
 
-    /// Its newest batch with data, if no newer epoch began since.
+    /// The producer's newest data batch in its current epoch.
     fn newest_data(&self, producer_id: i64) -> Option<&BatchSpec> {
         let epoch = self.newest(producer_id)?.producer_epoch;
         let is_data =
             |batch: &&BatchSpec| batch.producer_id == producer_id && batch.attributes & CONTROL == 0;
-        self.twin.batches.iter().rfind(is_data).filter(|batch| batch.producer_epoch == epoch)
+        self.model.batches.iter().rfind(is_data).filter(|batch| batch.producer_epoch == epoch)
     }
 
     fn is_open(&self, producer_id: i64) -> bool {
-        let of_this = |number: &usize| self.twin.batches[*number].producer_id == producer_id;
-        (0..self.twin.batches.len()).filter(of_this).any(|number| self.twin.fate(number) == Fate::Open)
+        let of_this = |number: &usize| self.model.batches[*number].producer_id == producer_id;
+        (0..self.model.batches.len()).filter(of_this).any(|number| self.model.fate(number) == Fate::Open)
     }
 
-    /// A batch with the sequence that comes next.
+    /// A random batch with the producer's next sequence.
     fn produced(&mut self, base_offset: i64, producer_id: i64) -> BatchSpec {
         let batch = self.batch(base_offset);
         let epoch = self.newest(producer_id).map_or(0, |newest| newest.producer_epoch);
@@ -142,7 +142,7 @@ impl Run {
         BatchSpec { producer_id, producer_epoch: epoch, base_sequence, attributes, ..batch }
     }
 
-    /// A marker for a producer: the next epoch may begin with it.
+    /// A random marker, which sometimes bumps the epoch.
     fn marker(&mut self, base_offset: i64, producer_id: i64) -> BatchSpec {
         let epoch = self.newest(producer_id).map_or(0, |newest| newest.producer_epoch);
         let epoch = epoch + i16::from(self.rng.once_in(4));
@@ -153,13 +153,13 @@ impl Run {
     fn append(&mut self, batch: BatchSpec) {
         self.end = batch.last_offset() + 1;
         self.uncleaned.batches.push(batch.clone());
-        self.twin.batches.push(batch);
+        self.model.batches.push(batch);
     }
 
     fn lead(&mut self, mut batch: BatchSpec) {
         let is_marker = batch.attributes & CONTROL != 0;
         if let Some(known) = self.log().producer_state().entry(ProducerId(batch.producer_id)) {
-            // The log may remember an epoch of which a cleaner and a truncation left nothing.
+            // The log may remember an epoch whose batches were all compacted or truncated.
             batch.producer_epoch = batch.producer_epoch.max(known.producer_epoch());
             if !is_marker {
                 // State below the log start offset may be dropped, so its producer must restart.
@@ -175,13 +175,13 @@ impl Run {
         self.append(batch);
     }
 
-    /// Any id of a transaction that is open, or not.
+    /// Picks a transactional producer with or without an open transaction.
     fn pick_id(&mut self, is_open: bool) -> Option<i64> {
         let ids: Vec<i64> = (1..=TRANSACTIONAL_IDS).filter(|id| self.is_open(*id) == is_open).collect();
         (!ids.is_empty()).then(|| *self.rng.pick(&ids))
     }
 
-    /// The newest batch of a producer again, as after an answer that was lost.
+    /// Retries a producer's newest batch, as after a lost response.
     fn repeat(&mut self) -> Option<&'static str> {
         let id = 1 + self.below(IDS);
         let newest = self.newest_data(id).filter(|newest| newest.base_offset >= self.start)?.clone();
@@ -195,7 +195,7 @@ impl Run {
         Some("repetition")
     }
 
-    /// A producer that was fenced.
+    /// Sends a batch with an old epoch.
     fn fenced(&mut self) -> Option<&'static str> {
         let id = 1 + self.below(TRANSACTIONAL_IDS);
         let newest =
@@ -209,12 +209,12 @@ impl Run {
         Some("fenced")
     }
 
-    /// One call with batches of all kinds, offsets missing between them.
+    /// Appends several batches of all kinds as a follower, sometimes with gaps.
     fn follow(&mut self) -> &'static str {
         let (before, mut bytes) = (self.end, Vec::new());
         for _ in 0..2 + self.below(3) {
             let at = self.end + if self.rng.once_in(5) { self.below(6) } else { 0 };
-            // Few of them, so that one has several transactions in a call.
+            // Use few producers, so that one has several transactions in an append.
             let id = 1 + self.below(4);
             let batch = if self.is_open(id) && self.rng.once_in(2) {
                 self.marker(at, id)
@@ -301,7 +301,7 @@ impl Run {
                 self.open(is_clean, recovery_point);
                 Some(if is_clean { "clean restart" } else { "unclean restart" })
             }
-            _ => self.clean(),
+            _ => self.compact(),
         };
         if let Some(did) = did {
             self.count(did);
@@ -310,20 +310,20 @@ impl Run {
 
     /// Truncates the log after one of its last batches.
     fn truncate(&mut self) -> Option<&'static str> {
-        let ends = self.twin.batches.iter().rev().take(12).map(|batch| batch.last_offset() + 1);
+        let ends = self.model.batches.iter().rev().take(12).map(|batch| batch.last_offset() + 1);
         let ends: Vec<i64> = ends.filter(|end| *end >= self.start).collect();
         let to = *self.rng.pick(ends.get(..).filter(|ends| !ends.is_empty())?);
         assert_eq!(self.log().truncate_to(Offset(to), NOW).expect("truncated"), to < self.end);
         if to < self.end {
             self.known_from = self.start;
         }
-        self.twin.batches.retain(|batch| batch.last_offset() < to);
+        self.model.batches.retain(|batch| batch.last_offset() < to);
         self.uncleaned.batches.retain(|batch| batch.last_offset() < to);
         (self.end, self.high_watermark) = (to, self.high_watermark.min(to));
         Some("truncation")
     }
 
-    /// Gives the recovery point, or an old one.
+    /// Closes or abandons the log. Returns its recovery point or an older one.
     fn close(&mut self, is_clean: bool) -> Offset {
         let log = self.log.take().expect("an open log");
         if is_clean {
@@ -333,7 +333,7 @@ impl Run {
         if self.rng.once_in(2) { point } else { Offset(self.below(point.0 + 1)) }
     }
 
-    /// Opens the log with a checkpoint of the high watermark that may be old.
+    /// Opens the log, sometimes with a stale high watermark.
     fn open(&mut self, is_clean: bool, recovery_point: Offset) {
         if self.rng.once_in(3) {
             self.high_watermark = self.start + self.below(self.high_watermark - self.start + 1);
@@ -344,40 +344,40 @@ impl Run {
             high_watermark: Some(Offset(self.high_watermark)),
             ..state(is_clean)
         };
-        let (log, report) = self.place.open_as(&self.config, &from);
+        let (log, report) = self.dir.open_as(&self.config, &from);
         assert!(!report.lost_records(), "{report:?}");
         assert_eq!((log.log_end_offset().0, log.high_watermark().0), (self.end, self.high_watermark));
-        // After a crash those after the recovery point are rebuilt.
+        // Crash recovery rebuilds the indexes after the recovery point.
         self.lacks_indexes &= is_clean || recovery_point > Offset(0);
         self.known_from = self.start;
         self.log = Some(log);
     }
 
     fn lose_files(&mut self) {
-        let names = self.place.with_suffix(".txnindex");
-        if let (Some(Plant::ForeignEntry), Some(name)) = (self.plant, names.first())
+        let names = self.dir.with_suffix(".txnindex");
+        if let (Some(Bug::ForeignEntry), Some(name)) = (self.bug, names.first())
             && names.len() > 1
         {
-            self.place.edit(name, |bytes| {
+            self.dir.edit(name, |bytes| {
                 let Some(last) = bytes.len().checked_sub(34) else { return };
                 let marker = i64::from_be_bytes(bytes[last + 18..last + 26].try_into().expect("eight bytes"));
-                bytes.extend(index_file(&[vec![99, marker, marker + 1, marker + 2]]));
+                bytes.extend(index_file(&[[99, marker, marker + 1, marker + 2]]));
             });
             return;
         }
-        // The last one says how many transactions were aborted: without it a lost index is not missed.
+        // Without the abort counts, a lost transaction index goes unnoticed.
         let suffixes = [".txnindex", ".snapshot", "abort-counts"];
         let lost: Vec<&str> = suffixes.into_iter().filter(|_| self.rng.once_in(3)).collect();
         for suffix in lost {
-            let names = self.place.with_suffix(suffix);
-            names.iter().for_each(|name| self.place.remove(name));
+            let names = self.dir.with_suffix(suffix);
+            names.iter().for_each(|name| self.dir.remove(name));
             self.lacks_indexes |= suffix == ".txnindex" && !names.is_empty();
             self.count("lost files");
         }
     }
 
-    /// A cleaner comes over the segments below the last stable offset while the log is closed.
-    fn clean(&mut self) -> Option<&'static str> {
+    /// Closes the log and compacts the segments below the last stable offset.
+    fn compact(&mut self) -> Option<&'static str> {
         let bases: Vec<i64> = self.log().segment_base_offsets().iter().map(|base| base.0).collect();
         let stable = self.log().last_stable_offset().0;
         let count = bases.iter().skip(1).take_while(|base| **base <= stable).count();
@@ -386,26 +386,26 @@ impl Run {
             return None;
         }
         let recovery_point = self.close(true);
-        self.twin.compact(bases[0], end, &mut self.rng);
+        self.model.compact(bases[0], end, &mut self.rng);
         let makes_indexes = self.rng.once_in(2);
         for (number, base) in bases[..count].iter().enumerate() {
             let inside = self
-                .twin
+                .model
                 .batches
                 .iter()
                 .filter(|batch| (*base..bases[number + 1]).contains(&batch.base_offset));
-            self.place.put(log_name(*base), &inside.clone().flat_map(BatchSpec::encode).collect::<Vec<u8>>());
-            for suffix in &SIDE_FILES[..2] {
+            self.dir.put(log_name(*base), &inside.clone().flat_map(BatchSpec::encode).collect::<Vec<u8>>());
+            for suffix in &DERIVED_FILES[..2] {
                 let name = format!("{base:020}{suffix}");
-                // Without them the segment is recovered; without entries searches take the slow path.
-                if makes_indexes { self.place.put(name, b"") } else { self.place.remove(name) }
+                // Missing indexes trigger recovery; empty ones make lookups take the slow path.
+                if makes_indexes { self.dir.put(name, b"") } else { self.dir.remove(name) }
             }
             // An entry stays as long as its marker does.
             let name = format!("{base:020}.txnindex");
-            if self.place.names().contains(&name) {
+            if self.dir.names().contains(&name) {
                 let markers: Vec<i64> =
                     inside.filter(|b| commits(b).is_some()).map(|b| b.base_offset).collect();
-                self.place.edit(name, |bytes| {
+                self.dir.edit(name, |bytes| {
                     let entries = bytes.chunks(34).filter(|entry| {
                         let marker = entry[18..26].try_into().expect("eight bytes");
                         markers.contains(&i64::from_be_bytes(marker))
@@ -416,6 +416,6 @@ impl Run {
         }
         self.lose_files();
         self.open(true, recovery_point);
-        Some("cleaning")
+        Some("compaction")
     }
 }

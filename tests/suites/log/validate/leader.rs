@@ -1,248 +1,242 @@
-//! What a leader accepts, row by row. Inputs and right results are data, in `fixtures/cases/validate.json`; bytes come from
-//! the independent writer.
+//! Validation of a leader's appends. The test bytes come from the independent writer.
 
 use std::io::Write;
 
-use super::support::*;
-use redrive::batch::{BatchFrame, Compression, TimestampType};
+use redrive::batch::{BatchFrame, Compression, Limits, TimestampType};
 use redrive::log::LogConfig;
 use redrive::log::config::CompressionType;
-use redrive::log::validate::{AppendOrigin, AppendRejection, InvalidBatch, LeaderAppend};
+use redrive::log::validate::{
+    AppendOrigin, AppendRejection, InvalidBatch, LeaderAppend, LogValidator, RECORDS_LISTED_MAX,
+    RecordRejection,
+};
 use redrive::types::Offset;
+use redrive_tests::harness::log::NOW;
 use redrive_tests::logs::{BatchSpec, Codec, LOG_APPEND_TIME, RecordSpec, Rng, TRANSACTIONAL};
-use serde_json::Value;
+
+use super::support::*;
 
 #[test]
-fn c03_r068_two_batches() {
-    let row = row("68");
-    let bytes = batch(some(1)).encode().repeat(int(&row["batches"]) as usize);
-    refused(validate(&bytes, &LogConfig::default()), &row["error"]);
+fn more_than_one_batch_is_rejected() {
+    let bytes = batch(some(1)).encode().repeat(2);
+    refused(validate(&bytes, &LogConfig::default()), "INVALID_RECORD");
     let config = LogConfig::default();
     let result = validate_as(&bytes, &append(&config, AppendOrigin::Coordinator));
     assert_eq!(result, Err(InvalidBatch::SeveralBatches.into()), "for every origin");
 }
 
 #[test]
-fn c03_r069_no_records() {
-    let row = row("69");
-    for name in row["codecs"].as_array().expect("codecs") {
-        let codec = codec(text(name));
+fn a_batch_without_records_is_rejected() {
+    for codec in Codec::ALL {
         for payload in [None, Some(Vec::new())] {
             let bytes = BatchSpec { codec, payload, ..batch(vec![]) }.encode();
-            refused(validate(&bytes, &LogConfig::default()), &row["error"]);
+            refused(validate(&bytes, &LogConfig::default()), "INVALID_RECORD");
         }
     }
 }
 
-fn with_header(row: &Value, pair: &Value, codec: Codec) -> Vec<u8> {
-    let spec = BatchSpec {
+/// A batch of three records whose header has these fields.
+fn with_header(last_offset_delta: i32, count: i32, codec: Codec) -> Vec<u8> {
+    BatchSpec {
         codec,
-        last_offset_delta: Some(int(&pair[0]) as i32),
-        records_count: Some(int(&pair[1]) as i32),
-        ..batch(some(int(&row["records"])))
-    };
-    spec.encode()
+        last_offset_delta: Some(last_offset_delta),
+        records_count: Some(count),
+        ..batch(some(3))
+    }
+    .encode()
 }
 
 #[test]
-fn c03_r070_right_header() {
-    let row = row("70");
-    for pair in row["accepted"].as_array().expect("pairs") {
+fn a_header_that_matches_its_records_is_accepted() {
+    for codec in Codec::ALL {
+        accepted(validate(&with_header(2, 3, codec), &LogConfig::default()));
+    }
+}
+
+#[test]
+fn an_offset_range_that_differs_from_the_record_count_is_rejected() {
+    for (last_delta, count) in [(0, 3), (15, 3), (-3, 3)] {
         for codec in Codec::ALL {
-            accepted(validate(&with_header(row, pair, codec), &LogConfig::default()));
+            refused(
+                validate(&with_header(last_delta, count, codec), &LogConfig::default()),
+                "INVALID_RECORD",
+            );
         }
     }
 }
 
 #[test]
-fn c03_r071_range_is_not_count() {
-    let row = row("71");
-    for pair in row["refused"].as_array().expect("pairs") {
+fn a_record_count_that_differs_from_the_records_is_rejected() {
+    for (last_delta, count) in [(5, 6), (1, 2)] {
         for codec in Codec::ALL {
-            refused(validate(&with_header(row, pair, codec), &LogConfig::default()), &row["error"]);
-        }
-    }
-}
-
-#[test]
-fn c03_r072_count_is_not_records() {
-    let row = row("72");
-    for pair in row["refused"].as_array().expect("pairs") {
-        for codec in Codec::ALL {
-            let result = validate(&with_header(row, pair, codec), &LogConfig::default());
-            let rejection = refused(result, &row["error"]);
+            let result = validate(&with_header(last_delta, count, codec), &LogConfig::default());
+            let rejection = refused(result, "INVALID_RECORD");
             assert!(matches!(rejection, AppendRejection::Batch(InvalidBatch::Record(_))), "{rejection}");
         }
     }
 }
 
 #[test]
-fn c03_r073_compressed_records_of_one_offset() {
-    let row = row("73");
-    let spec = BatchSpec { codec: codec(text(&row["codec"])), ..batch(records_of(&row["records"])) };
-    refused(validate(&spec.encode(), &LogConfig::default()), &row["error"]);
+fn compressed_records_that_share_one_offset_are_rejected() {
+    let spec = BatchSpec {
+        codec: Codec::Gzip,
+        ..batch(records_of(&[(0, 0, Some("a")), (0, 0, Some("b")), (0, 0, Some("c"))]))
+    };
+    refused(validate(&spec.encode(), &LogConfig::default()), "INVALID_RECORD");
 }
 
 #[test]
-fn c03_r074_producer_without_sequence() {
-    let row = row("74");
-    let spec = |base_sequence| BatchSpec {
-        producer_id: int(&row["producerId"]),
-        producer_epoch: 0,
-        base_sequence,
-        ..batch(some(1))
-    };
-    let wrong = int(&row["baseSequence"]) as i32;
-    refused(validate(&spec(wrong).encode(), &LogConfig::default()), &row["error"]);
-    refused(validate(&spec(-1).encode(), &LogConfig::default()), &row["error"]);
+fn a_producer_batch_with_a_negative_sequence_is_rejected() {
+    let spec =
+        |base_sequence| BatchSpec { producer_id: 1, producer_epoch: 0, base_sequence, ..batch(some(1)) };
+    let wrong = -2;
+    refused(validate(&spec(wrong).encode(), &LogConfig::default()), "INVALID_RECORD");
+    refused(validate(&spec(-1).encode(), &LogConfig::default()), "INVALID_RECORD");
     accepted(validate(&spec(0).encode(), &LogConfig::default()));
 }
 
 #[test]
-fn c03_r075_control_batch() {
-    let row = row("75");
+fn a_control_batch_is_rejected_from_a_client_and_never_recompressed() {
     let bytes = BatchSpec::marker(0, 5, 1, true, 9).encode();
     let target = Compression::Gzip;
-    assert_eq!(text(&row["topicCodec"]), target.name());
     let config = LogConfig { compression_type: CompressionType::Target(target), ..LogConfig::default() };
-    refused(validate(&bytes, &config), &row["clientError"]);
+    refused(validate(&bytes, &config), "INVALID_RECORD");
     let (batch, stored) = accepted(validate_as(&bytes, &append(&config, AppendOrigin::Coordinator)));
     assert!(batch.rewritten.is_none());
     let (frame, _) = BatchFrame::parse(&stored).expect("a batch");
-    assert_eq!(frame.compression().expect("a codec").name(), text(&row["storedCodec"]));
+    assert_eq!(frame.compression().expect("a codec").name(), "none");
     assert!(frame.is_control() && frame.is_transactional());
 }
 
 #[test]
-fn c03_r076_base_offset_of_a_client() {
-    let row = row("76");
-    let base_offset = int(&row["baseOffset"]);
+fn a_nonzero_base_offset_is_rejected_only_from_a_client() {
+    let base_offset = 5;
     let bytes = BatchSpec { base_offset, ..batch(some(2)) }.encode();
-    refused(validate(&bytes, &LogConfig::default()), &row["error"]);
+    refused(validate(&bytes, &LogConfig::default()), "INVALID_RECORD");
     let config = LogConfig::default();
     let (_, stored) = accepted(validate_as(&bytes, &append(&config, AppendOrigin::Coordinator)));
     assert_eq!(read(&stored).iter().map(|record| record.0).collect::<Vec<_>>(), [100, 101]);
 }
 
-fn keyless(number: &str) {
-    let row = row(number);
-    let spec = BatchSpec { codec: codec(text(&row["codec"])), ..batch(records_of(&row["records"])) };
-    let rejection = refused(validate(&spec.encode(), &compact()), &row["error"]);
-    assert_eq!(failed(&rejection), ints(&row["failed"]));
-    accepted(validate(&spec.encode(), &LogConfig::default()));
+/// Returns the indexes of the records that a compacted topic rejects. Other topics must accept them all.
+fn rejected_if_compacted(codec: Codec, records: Vec<RecordSpec>) -> Vec<i64> {
+    let bytes = BatchSpec { codec, ..batch(records) }.encode();
+    accepted(validate(&bytes, &LogConfig::default()));
+    failed(&refused(validate(&bytes, &compact()), "INVALID_RECORD"))
 }
 
 #[test]
-fn c03_r077_first_record_without_key() {
-    keyless("77");
+fn a_compacted_topic_rejects_a_record_without_a_key() {
+    let records = records_of(&[(0, 0, None), (0, 1, Some("k"))]);
+    assert_eq!(rejected_if_compacted(Codec::None, records), [0]);
 }
 
 #[test]
-fn c03_r078_second_record_without_key() {
-    keyless("78");
+fn a_compacted_topic_rejects_a_compressed_record_without_a_key() {
+    let records = records_of(&[(0, 0, Some("k")), (0, 1, None)]);
+    assert_eq!(rejected_if_compacted(Codec::Gzip, records), [1]);
 }
 
 #[test]
-fn c03_r079_keyed_records() {
-    let spec = batch(records_of(&row("79")["records"]));
+fn a_compacted_topic_accepts_keyed_records_unchanged() {
+    let spec = batch(records_of(&[(0, 0, Some("k")), (0, 1, Some("l"))]));
     assert!(accepted(validate(&spec.encode(), &compact())).0.rewritten.is_none());
 }
 
-fn too_far(row: &Value, config: &LogConfig, limit: i64) {
+/// Asserts that records `limit` ms from now are accepted, and that those 1 ms further or at `far` are not.
+fn assert_timestamp_limit(config: &LogConfig, limit: i64, far: i64) {
     for codec in Codec::ALL {
         let at = |time: i64| {
-            let spec = BatchSpec { codec, base_timestamp: now() + time, ..batch(some(int(&row["records"]))) };
+            let spec = BatchSpec { codec, base_timestamp: NOW + time, ..batch(some(3)) };
             validate(&spec.encode(), config)
         };
-        let rejection = refused(at(int(&row["time"])), &row["error"]);
-        assert_eq!(failed(&rejection), ints(&row["failed"]));
+        let rejection = refused(at(far), "INVALID_TIMESTAMP");
+        assert_eq!(failed(&rejection), [0, 1, 2]);
         accepted(at(limit));
-        refused(at(limit + limit.signum()), &row["error"]);
+        refused(at(limit + limit.signum()), "INVALID_TIMESTAMP");
     }
 }
 
 #[test]
-fn c03_r080_too_old() {
-    let row = row("80");
-    let before = int(&row["beforeMaxMs"]);
-    too_far(row, &LogConfig { message_timestamp_before_max_ms: before, ..LogConfig::default() }, -before);
+fn a_timestamp_too_far_in_the_past_is_rejected() {
+    let before = 86_400_000;
+    let config = LogConfig { message_timestamp_before_max_ms: before, ..LogConfig::default() };
+    assert_timestamp_limit(&config, -before, -86_700_000);
 }
 
 #[test]
-fn c03_r081_too_new() {
-    let row = row("81");
-    let after = int(&row["afterMaxMs"]);
-    too_far(row, &LogConfig { message_timestamp_after_max_ms: after, ..LogConfig::default() }, after);
+fn a_timestamp_too_far_in_the_future_is_rejected() {
+    let after = 3_600_000;
+    let config = LogConfig { message_timestamp_after_max_ms: after, ..LogConfig::default() };
+    assert_timestamp_limit(&config, after, 3_900_000);
     assert_eq!(LogConfig::default().message_timestamp_after_max_ms, after, "the default");
 }
 
 #[test]
-fn c03_r082_no_timestamp() {
-    let base_timestamp = int(&row("82")["time"]);
+fn a_record_without_a_timestamp_is_exempt_from_the_limits() {
+    let base_timestamp = -1;
     let config = LogConfig { message_timestamp_before_max_ms: 10, ..LogConfig::default() };
     let bytes = BatchSpec { base_timestamp, ..batch(some(1)) }.encode();
     assert_eq!(accepted(validate(&bytes, &config)).0.max_timestamp, base_timestamp);
 }
 
 #[test]
-fn c03_r083_producer_says_append_time() {
-    let row = row("83");
+fn a_producer_batch_marked_with_log_append_time_is_rejected() {
     let attributes = LOG_APPEND_TIME;
-    let spec = BatchSpec { attributes, base_timestamp: int(&row["time"]), ..batch(some(2)) };
-    let rejection = refused(validate(&spec.encode(), &LogConfig::default()), &row["error"]);
+    let spec = BatchSpec { attributes, base_timestamp: -1, ..batch(some(2)) };
+    let rejection = refused(validate(&spec.encode(), &LogConfig::default()), "INVALID_TIMESTAMP");
     assert_eq!(failed(&rejection), [0, 1]);
-    // The same to a topic with append time, whatever the time in the batch.
+    // A topic that uses log append time rejects it too, whatever its timestamp.
     let config = LogConfig { message_timestamp_type: TimestampType::LogAppendTime, ..LogConfig::default() };
-    for base_timestamp in [-1, now()] {
+    for base_timestamp in [-1, NOW] {
         let spec = BatchSpec { base_timestamp, ..spec.clone() };
-        refused(validate(&spec.encode(), &config), &row["error"]);
+        refused(validate(&spec.encode(), &config), "INVALID_TIMESTAMP");
     }
 }
 
 #[test]
-fn c03_r084_several_errors() {
-    let row = row("84");
-    let spec = batch(records_of(&row["records"]));
-    let rejection = refused(validate(&spec.encode(), &compact()), &row["error"]);
-    assert_eq!(failed(&rejection), ints(&row["failed"]));
+fn all_invalid_records_are_listed_and_a_timestamp_error_takes_precedence() {
+    let spec = batch(records_of(&[(0, 0, None), (3_600_001, 1, Some("k")), (0, 2, Some("k")), (0, 3, None)]));
+    let rejection = refused(validate(&spec.encode(), &compact()), "INVALID_TIMESTAMP");
+    assert_eq!(failed(&rejection), [0, 1, 3]);
     let AppendRejection::Records { records, .. } = &rejection else { panic!("{rejection}") };
     let names: Vec<_> = records.iter().map(|record| record.why.error_name()).collect();
-    let expected: Vec<_> = row["recordErrors"].as_array().expect("names").iter().map(text).collect();
-    assert_eq!(names, expected);
-    assert_eq!(rejection.error_code(), Some(32));
+    assert_eq!(names, ["INVALID_RECORD", "INVALID_TIMESTAMP", "INVALID_RECORD"]);
+    assert_eq!(rejection.error_code(), Some(32), "the code of INVALID_TIMESTAMP");
 }
 
 #[test]
-fn c03_r085_append_time() {
-    let row = row("85");
+fn log_append_time_overrides_the_record_timestamps() {
     let config = LogConfig { message_timestamp_type: TimestampType::LogAppendTime, ..LogConfig::default() };
     for codec in Codec::ALL {
-        let spec = BatchSpec { codec, ..batch(records_of(&row["records"])) };
+        let spec = BatchSpec { codec, ..batch(records_of(&[(-5000, 0, Some("a")), (7, 1, Some("b"))])) };
         let (batch, stored) = accepted(validate(&spec.encode(), &config));
         assert!(batch.rewritten.is_none());
-        assert_eq!(batch.append_time_ms, Some(now() + int(&row["appendTime"])));
-        assert_eq!(batch.max_timestamp, now() + int(&row["maxTime"]));
-        let times: Vec<_> = read(&stored).iter().map(|record| record.1 - now()).collect();
-        assert_eq!(times, ints(&row["times"]));
+        assert_eq!(batch.append_time_ms, Some(NOW));
+        assert_eq!(batch.max_timestamp, NOW);
+        let times: Vec<_> = read(&stored).iter().map(|record| record.1 - NOW).collect();
+        assert_eq!(times, [0, 0]);
     }
 }
 
 #[test]
-fn c03_r086_create_time() {
-    let row = row("86");
+fn create_time_keeps_the_record_timestamps_and_corrects_the_max_timestamp() {
     let config = LogConfig::default();
-    let first_offset = Offset(int(&row["logEndOffset"]));
-    // Right and wrong in the producer's header.
-    for max_timestamp in [None, Some(now()), Some(-1), Some(i64::MAX)] {
+    let first_offset = Offset(1_234_567);
+    // Correct and incorrect values in the producer's header.
+    for max_timestamp in [None, Some(NOW), Some(-1), Some(i64::MAX)] {
         for codec in Codec::ALL {
-            let spec = BatchSpec { codec, max_timestamp, ..batch(records_of(&row["records"])) };
+            let spec = BatchSpec {
+                codec,
+                max_timestamp,
+                ..batch(records_of(&[(-1, 0, Some("a")), (1, 1, Some("b")), (0, 2, Some("c"))]))
+            };
             let append = LeaderAppend { first_offset, ..append(&config, AppendOrigin::Client) };
             let (batch, stored) = accepted(validate_as(&spec.encode(), &append));
             assert!(batch.rewritten.is_none());
             assert_eq!(batch.append_time_ms, None);
-            assert_eq!(batch.max_timestamp, now() + int(&row["maxTime"]));
+            assert_eq!(batch.max_timestamp, NOW + 1);
             let offsets: Vec<_> = read(&stored).iter().map(|record| record.0).collect();
-            assert_eq!(offsets, ints(&row["offsets"]));
+            assert_eq!(offsets, [1_234_567, 1_234_568, 1_234_569]);
             let stamped = BatchSpec {
                 base_offset: first_offset.0,
                 partition_leader_epoch: append.leader_epoch,
@@ -255,17 +249,14 @@ fn c03_r086_create_time() {
 }
 
 #[test]
-fn c03_r087_another_level_of_the_same_codec() {
-    let row = row("87");
+fn the_same_codec_at_another_level_is_not_recompressed() {
     let plain: Vec<u8> = some(200).iter().flat_map(redrive_tests::logs::encode_record).collect();
-    let level = |member: &str| int(&row[member]) as u32;
-    let mut encoder =
-        flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::new(level("producerLevel")));
+    let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::new(9));
     encoder.write_all(&plain).expect("in memory");
     let payload = encoder.finish().expect("in memory");
     let config = LogConfig {
         compression_type: CompressionType::Target(Compression::Gzip),
-        compression_gzip_level: level("topicLevel") as i32,
+        compression_gzip_level: 1,
         ..LogConfig::default()
     };
     let bytes = BatchSpec { codec: Codec::Gzip, payload: Some(payload), ..batch(some(200)) }.encode();
@@ -275,9 +266,8 @@ fn c03_r087_another_level_of_the_same_codec() {
     assert_eq!(stored[16..], bytes[16..]);
 }
 
-/// The level applies to recompression: a higher one gives fewer bytes.
 #[test]
-fn levels_of_recompression() {
+fn a_higher_compression_level_recompresses_to_fewer_bytes() {
     let records: Vec<_> = (0..2000)
         .map(|n| RecordSpec::new(n, format!("key-{}", n % 37).into_bytes(), Some(vec![n as u8; 20])))
         .collect();
@@ -299,17 +289,15 @@ fn levels_of_recompression() {
 }
 
 #[test]
-fn c03_r088_recompressed() {
-    let row = row("88");
+fn recompression_keeps_the_records_and_producer_fields() {
     let target = Compression::Lz4;
-    assert_eq!(text(&row["target"]), target.name());
     let config = LogConfig { compression_type: CompressionType::Target(target), ..LogConfig::default() };
     let spec = BatchSpec {
-        codec: codec(text(&row["source"])),
+        codec: Codec::Gzip,
         attributes: TRANSACTIONAL,
-        producer_id: int(&row["producerId"]),
-        producer_epoch: int(&row["producerEpoch"]) as i16,
-        base_sequence: int(&row["baseSequence"]) as i32,
+        producer_id: 1324,
+        producer_epoch: 10,
+        base_sequence: 2000,
         ..batch(some(5))
     };
     let (batch, stored) = accepted(validate(&spec.encode(), &config));
@@ -317,16 +305,16 @@ fn c03_r088_recompressed() {
     let (frame, _) = BatchFrame::parse(&stored).expect("a batch");
     assert_eq!(frame.compression(), Ok(target));
     assert!(frame.is_transactional());
-    assert_eq!(frame.producer_id().0, int(&row["producerId"]));
-    assert_eq!(i64::from(frame.producer_epoch()), int(&row["producerEpoch"]));
-    assert_eq!(i64::from(frame.base_sequence()), int(&row["baseSequence"]));
+    assert_eq!(frame.producer_id().0, 1324);
+    assert_eq!(frame.producer_epoch(), 10);
+    assert_eq!(frame.base_sequence(), 2000);
     assert_eq!(frame.partition_leader_epoch(), 3);
-    let expected: Vec<_> = (100..105).map(|offset| (offset, now(), Some(vec![b'v']))).collect();
+    let expected: Vec<_> = (100..105).map(|offset| (offset, NOW, Some(vec![b'v']))).collect();
     assert_eq!(read(&stored), expected);
 }
 
 #[test]
-fn c03_r089_too_large_when_recompressed() {
+fn max_message_bytes_applies_after_recompression() {
     let records = vec![RecordSpec::new(0, vec![b'k'], Some(vec![0; 10_000]))];
     let bytes = BatchSpec { codec: Codec::Zstd, ..batch(records) }.encode();
     let plain = CompressionType::Target(Compression::None);
@@ -337,29 +325,28 @@ fn c03_r089_too_large_when_recompressed() {
     };
     assert!(bytes.len() < 200);
     accepted(validate(&bytes, &config(200, CompressionType::Producer)));
-    refused(validate(&bytes, &config(200, plain)), &row("89")["error"]);
+    refused(validate(&bytes, &config(200, plain)), "MESSAGE_TOO_LARGE");
     let size = accepted(validate(&bytes, &config(20_000, plain))).1.len();
     accepted(validate(&bytes, &config(size as u32, plain)));
-    refused(validate(&bytes, &config(size as u32 - 1, plain)), &row("89")["error"]);
+    refused(validate(&bytes, &config(size as u32 - 1, plain)), "MESSAGE_TOO_LARGE");
 }
 
 #[test]
-fn c03_r090_batch_above_max_message_bytes() {
+fn max_message_bytes_limits_a_leader_but_not_a_follower() {
     let bytes = batch(some(10)).encode();
-    let config = |most: usize| LogConfig { max_message_bytes: most as u32, ..LogConfig::default() };
-    refused(validate(&bytes, &config(bytes.len() - 1)), &row("90")["leaderError"]);
+    let config = |limit: usize| LogConfig { max_message_bytes: limit as u32, ..LogConfig::default() };
+    refused(validate(&bytes, &config(bytes.len() - 1)), "MESSAGE_TOO_LARGE");
     accepted(validate(&bytes, &config(bytes.len())));
     assert_eq!(scan(&bytes, &config(bytes.len() - 1), 0, 0).expect("accepted").0, bytes.len());
 }
 
 #[test]
-fn c03_r091_append_above_segment_bytes() {
-    let row = row("91");
+fn an_append_above_segment_bytes_is_rejected_by_leader_and_follower() {
     let bytes = batch(some(10)).encode();
-    let config = |most: usize| LogConfig { segment_bytes: most as u32, ..LogConfig::default() };
-    refused(validate(&bytes, &config(bytes.len() - 1)), &row["leaderError"]);
+    let config = |limit: usize| LogConfig { segment_bytes: limit as u32, ..LogConfig::default() };
+    refused(validate(&bytes, &config(bytes.len() - 1)), "RECORD_LIST_TOO_LARGE");
     let rejection = scan(&bytes, &config(bytes.len() - 1), 0, 0).expect_err("refused");
-    assert_eq!(rejection.error_name(), row["followerError"].as_str());
+    assert_eq!(rejection.error_name(), Some("RECORD_LIST_TOO_LARGE"));
     accepted(validate(&bytes, &config(bytes.len())));
     scan(&bytes, &config(bytes.len()), 0, 0).expect("accepted");
     // The whole append counts, not its largest batch.
@@ -368,26 +355,25 @@ fn c03_r091_append_above_segment_bytes() {
 }
 
 #[test]
-fn c03_r092_broken_crc() {
-    let row = row("92");
+fn a_wrong_crc_is_rejected_by_leader_and_follower() {
     let good = batch(some(2)).encode();
     for at in 21..good.len() {
         let mut bytes = good.clone();
         bytes[at] ^= 4;
-        refused(validate(&bytes, &LogConfig::default()), &row["error"]);
+        refused(validate(&bytes, &LogConfig::default()), "CORRUPT_MESSAGE");
         let rejection = scan(&bytes, &LogConfig::default(), 0, 0).expect_err("refused");
-        assert_eq!(rejection.error_name(), row["error"].as_str());
-        assert_eq!(rejection.error_code(), Some(2));
+        assert_eq!(rejection.error_name(), Some("CORRUPT_MESSAGE"));
+        assert_eq!(rejection.error_code(), Some(2), "the code of CORRUPT_MESSAGE");
     }
 }
 
 #[test]
-fn c03_r093_half_a_batch_behind_a_whole_one() {
+fn a_partial_batch_after_a_whole_one_is_ignored() {
     let config = LogConfig::default();
     let first = batch(some(2)).encode();
     let second = BatchSpec { base_offset: 2, ..batch(some(2)) }.encode();
-    for cut in 0..second.len() {
-        let bytes = [&first[..], &second[..cut]].concat();
+    for len in 0..second.len() {
+        let bytes = [&first[..], &second[..len]].concat();
         let (valid, batches, _) = scan(&bytes, &config, 0, 0).expect("accepted");
         assert_eq!((valid, batches.len()), (first.len(), 1));
         let (taken, _) = accepted(validate(&bytes, &config));
@@ -398,9 +384,9 @@ fn c03_r093_half_a_batch_behind_a_whole_one() {
 }
 
 #[test]
-fn c03_r094_leader_epoch() {
+fn the_leader_epoch_overwrites_the_one_in_the_batch() {
     let config = LogConfig::default();
-    let leader_epoch = int(&row("94")["leaderEpoch"]) as i32;
+    let leader_epoch = 72;
     for codec in Codec::ALL {
         for epoch in [-1, 0, 99] {
             let spec = BatchSpec { codec, partition_leader_epoch: epoch, ..batch(some(3)) };
@@ -413,7 +399,7 @@ fn c03_r094_leader_epoch() {
 }
 
 #[test]
-fn c03_r095_no_value_and_no_timestamp() {
+fn a_null_value_and_a_missing_timestamp_are_preserved() {
     let spec = BatchSpec { base_timestamp: -1, ..batch(vec![RecordSpec::new(0, vec![b'k'], None)]) };
     let config = LogConfig::default();
     let (_, stored) = accepted(validate(&spec.encode(), &config));
@@ -424,13 +410,12 @@ fn c03_r095_no_value_and_no_timestamp() {
 }
 
 #[test]
-fn c03_r096_random_and_truncated_bytes() {
-    let row = row("96");
+fn truncated_or_random_bytes_are_incomplete_or_corrupt() {
     let config = LogConfig::default();
     let good = batch(some(3)).encode();
-    for cut in 0..good.len() {
-        assert_eq!(validate(&good[..cut], &config), Ok(None), "{cut}");
-        assert_eq!(scan(&good[..cut], &config, 0, 0), Ok((0, vec![], false)), "{cut}");
+    for len in 0..good.len() {
+        assert_eq!(validate(&good[..len], &config), Ok(None), "{len}");
+        assert_eq!(scan(&good[..len], &config, 0, 0), Ok((0, vec![], false)), "{len}");
     }
     let (mut corrupt, mut incomplete) = (0, 0);
     let mut rng = Rng::new(96);
@@ -440,25 +425,101 @@ fn c03_r096_random_and_truncated_bytes() {
             bytes[8..10].fill(0);
             bytes[16] = rng.below(4) as u8;
         }
-        // A follower's check of epochs would come first.
+        // Use the max epoch, so that the follower skips no batch.
         for result in [validate(&bytes, &config).map(|_| ()), scan(&bytes, &config, 0, i32::MAX).map(|_| ())]
         {
             match result {
                 Ok(()) => incomplete += 1,
                 Err(rejection) => {
-                    // What a client's base offset or the size says comes before the CRC.
+                    // A client's base offset is checked before the CRC.
                     let name = rejection.error_name();
                     let is_early = matches!(rejection, AppendRejection::Batch(InvalidBatch::BaseOffset(_)));
-                    assert!(is_early || name == row["error"].as_str(), "{rejection}");
+                    assert!(is_early || name == Some("CORRUPT_MESSAGE"), "{rejection}");
                     corrupt += 1;
                 }
             }
         }
     }
     assert!(corrupt > 5_000 && incomplete > 1_000, "{corrupt}, {incomplete}");
-    // Twelve bytes show a bad length, though not the magic byte.
+    // Twelve bytes are enough to detect an invalid length.
     for bytes in [&[0; 12][..], &[0; 16]] {
-        refused(validate(bytes, &config), &row["error"]);
+        refused(validate(bytes, &config), "CORRUPT_MESSAGE");
     }
     assert_eq!(validate(&[0; 11], &config), Ok(None));
+}
+
+#[test]
+fn non_consecutive_offset_deltas_are_rejected_unless_the_batch_is_recompressed() {
+    let mut records = some(3);
+    (records[0].offset_delta, records[1].offset_delta) = (1, 0);
+    let spec = |codec| BatchSpec { codec, ..batch(records.clone()) };
+    let config = LogConfig::default();
+    let rejection = validate(&spec(Codec::None).encode(), &config).expect_err("refused");
+    assert_eq!((failed(&rejection), rejection.error_name()), (vec![0, 1], Some("INVALID_RECORD")));
+    let AppendRejection::Records { records: listed, .. } = &rejection else { panic!("{rejection}") };
+    assert_eq!(listed[0].why, RecordRejection::OffsetDelta(1));
+    for (codec, compression_type) in [
+        (Codec::Zstd, CompressionType::Producer),
+        (Codec::None, CompressionType::Target(Compression::Zstd)),
+        (Codec::Gzip, CompressionType::Target(Compression::None)),
+    ] {
+        let config = LogConfig { compression_type, ..LogConfig::default() };
+        let (batch, stored) = accepted(validate(&spec(codec).encode(), &config));
+        assert!(batch.rewritten.is_some(), "{codec:?}");
+        assert_eq!(read(&stored).iter().map(|record| record.0).collect::<Vec<_>>(), [100, 101, 102]);
+    }
+}
+
+#[test]
+fn fields_that_a_reader_would_refuse_are_rejected() {
+    let config = LogConfig::default();
+    for (spec, field) in [
+        (BatchSpec { base_timestamp: -2, max_timestamp: Some(0), ..batch(some(1)) }, "baseTimestamp"),
+        (BatchSpec { producer_id: -2, ..batch(some(1)) }, "producerId"),
+        (BatchSpec { producer_epoch: -2, ..batch(some(1)) }, "producerEpoch"),
+        (BatchSpec { base_sequence: -2, ..batch(some(1)) }, "baseSequence"),
+    ] {
+        match validate(&spec.encode(), &config) {
+            Err(AppendRejection::Batch(InvalidBatch::Field { field: found, .. })) => assert_eq!(found, field),
+            other => panic!("{field}: {other:?}"),
+        }
+        let rejection = scan(&spec.encode(), &config, 0, 0).expect_err("refused");
+        assert_eq!(rejection.error_name(), Some("CORRUPT_MESSAGE"), "{field}");
+    }
+    let mut records = some(1);
+    records[0].timestamp_delta = -NOW - 5;
+    let rejection = validate(&batch(records).encode(), &config).expect_err("refused");
+    assert_eq!(rejection.error_name(), Some("INVALID_TIMESTAMP"));
+
+    let end_of_offsets = |first_offset| {
+        let append =
+            LeaderAppend { first_offset: Offset(first_offset), ..append(&config, AppendOrigin::Client) };
+        validate_as(&batch(some(2)).encode(), &append)
+    };
+    accepted(end_of_offsets(i64::MAX - 2));
+    assert!(matches!(
+        end_of_offsets(i64::MAX - 1),
+        Err(AppendRejection::Batch(InvalidBatch::NoOffsetsLeft(_)))
+    ));
+}
+
+#[test]
+fn a_rejection_lists_a_bounded_number_of_records_and_decompression_is_limited() {
+    let count = RECORDS_LISTED_MAX as i64 + 10;
+    let bytes = BatchSpec {
+        codec: Codec::Zstd,
+        ..batch(some(count).into_iter().map(|r| RecordSpec { key: None, ..r }).collect())
+    };
+    match validate(&bytes.encode(), &compact()) {
+        Err(AppendRejection::Records { records, failed, .. }) => {
+            assert_eq!((records.len(), i64::from(failed)), (RECORDS_LISTED_MAX, count));
+        }
+        other => panic!("{:?}", other.map(|_| ())),
+    }
+    let small = Limits::default().with_decompressed_bytes_max(1000);
+    let config = LogConfig::default();
+    let mut buffer = bytes.encode();
+    let result =
+        LogValidator::with_limits(small).validate(&mut buffer, &append(&config, AppendOrigin::Client));
+    assert_eq!(result.expect_err("refused").error_name(), Some("MESSAGE_TOO_LARGE"));
 }

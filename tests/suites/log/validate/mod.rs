@@ -1,5 +1,6 @@
 //! Validation of batches before an append.
 
+mod coordinator_batches;
 mod follower;
 mod kafka_batches;
 mod leader;

@@ -1,6 +1,5 @@
-//! A leader's validator against a reference model on random appends: the reference model knows what each batch was
-//! made from, applies the rules one by one to that, and writes the batch that must come out with the independent
-//! writer.
+//! Compares a leader's validator with a reference model on random appends. The model applies each rule to the
+//! description of a batch, and encodes the expected result with the independent writer.
 
 use redrive::batch::{Compression, TimestampType};
 use redrive::log::config::CompressionType;
@@ -16,27 +15,27 @@ use redrive_tests::scale::scaled;
 const NOW: i64 = 1_700_000_000_000;
 const NAMES: [&str; 5] = ["none", "gzip", "snappy", "lz4", "zstd"];
 
-/// What must become of an append.
+/// The expected result of an append.
 #[derive(Debug)]
 enum Verdict {
     Nothing,
-    /// Kafka's name of the error, and the records that are to blame.
+    /// Kafka's error name, and the indexes of the invalid records.
     Refused(&'static str, Vec<i32>),
-    /// These bytes, where the batch was.
+    /// The batch is updated in place to these bytes.
     InPlace(Vec<u8>),
-    /// A new batch of this description.
+    /// The batch is rebuilt to match this description.
     Rewritten(BatchSpec),
 }
 
-struct Twin<'a> {
+struct Model<'a> {
     config: &'a LogConfig,
     is_client: bool,
     first_offset: i64,
     leader_epoch: i32,
 }
 
-impl Twin<'_> {
-    fn judge(&self, specs: &[BatchSpec]) -> Verdict {
+impl Model<'_> {
+    fn expected_result(&self, specs: &[BatchSpec]) -> Verdict {
         let config = self.config;
         for spec in specs {
             if self.is_client && spec.base_offset != 0 {
@@ -168,7 +167,7 @@ fn random_spec(rng: &mut Rng) -> BatchSpec {
         })
         .collect();
     if rng.once_in(8) && count > 1 {
-        // The last delta decides the header's range: it stays.
+        // Keep the last delta, which determines the header's offset range.
         records[0].offset_delta = rng.below(9) as i32;
     }
     let mut attributes = 0;
@@ -222,7 +221,7 @@ fn random_config(rng: &mut Rng) -> LogConfig {
 }
 
 #[test]
-fn as_the_slow_twin_decides() {
+fn validation_of_random_appends_matches_the_model() {
     let rounds = scaled(15_000, 400_000);
     let mut rng = Rng::new(0x10_6a11);
     let mut validator = LogValidator::default();
@@ -237,7 +236,7 @@ fn as_the_slow_twin_decides() {
             bytes.truncate(bytes.len() - 1 - rng.below(last as u64 - 1) as usize);
         }
         let origin = if rng.once_in(3) { AppendOrigin::Coordinator } else { AppendOrigin::Client };
-        let twin = Twin {
+        let model = Model {
             config: &config,
             is_client: origin == AppendOrigin::Client,
             first_offset: rng.below(1 << 40) as i64,
@@ -246,11 +245,11 @@ fn as_the_slow_twin_decides() {
         let append = LeaderAppend {
             config: &config,
             origin,
-            first_offset: Offset(twin.first_offset),
-            leader_epoch: twin.leader_epoch,
+            first_offset: Offset(model.first_offset),
+            leader_epoch: model.leader_epoch,
             now_ms: NOW,
         };
-        let expected = twin.judge(&specs);
+        let expected = model.expected_result(&specs);
         let mut buffer = bytes.clone();
         let found = validator.validate(&mut buffer, &append);
         let what =
@@ -287,9 +286,9 @@ fn as_the_slow_twin_decides() {
                 let read = naive::next_batch(stored, stored.len() as u64).expect("a batch").expect("whole");
                 assert_eq!(read.decompress(1 << 20).expect("records"), plain, "{}", what());
                 // Apart from length and CRC the header is the one of the reference model's batch.
-                let twins = spec.encode();
-                for place in [0..8, 12..17, 21..61] {
-                    assert_eq!(stored[place.clone()], twins[place], "{}", what());
+                let header = spec.encode();
+                for range in [0..8, 12..17, 21..61] {
+                    assert_eq!(stored[range.clone()], header[range], "{}", what());
                 }
                 "rewritten"
             }

@@ -1,5 +1,4 @@
-//! What the suites about appends share: their data, and batches of the independent writer through the validator.
-use std::sync::OnceLock;
+//! Batch builders and assertions for the validation tests.
 
 use redrive::batch::{BatchFrame, Decompressor, Limits};
 use redrive::log::validate::{
@@ -7,80 +6,52 @@ use redrive::log::validate::{
 };
 use redrive::log::{CleanupPolicy, LogConfig};
 use redrive::types::Offset;
-use redrive_tests::logs::{BatchSpec, Codec, RecordSpec};
+use redrive_tests::harness::log::NOW;
+use redrive_tests::logs::{BatchSpec, RecordSpec};
 use serde_json::Value;
 
-static DATA: OnceLock<Value> = OnceLock::new();
-
-fn data() -> &'static Value {
-    DATA.get_or_init(|| redrive_tests::rows::all("validate.json"))
-}
-
-pub(crate) fn row(number: &str) -> &'static Value {
-    data().get(number).unwrap_or_else(|| panic!("no row {number}"))
-}
-
 pub(crate) fn int(value: &Value) -> i64 {
-    value.as_i64().unwrap_or_else(|| panic!("{value} is no number"))
-}
-
-pub(crate) fn ints(value: &Value) -> Vec<i64> {
-    value.as_array().unwrap_or_else(|| panic!("{value} is no list")).iter().map(int).collect()
+    value.as_i64().unwrap_or_else(|| panic!("{value} is not a number"))
 }
 
 pub(crate) fn text(value: &Value) -> &str {
-    value.as_str().unwrap_or_else(|| panic!("{value} is no text"))
+    value.as_str().unwrap_or_else(|| panic!("{value} is not a string"))
 }
 
-pub(crate) fn now() -> i64 {
-    int(row("now"))
-}
-
-pub(crate) fn codec(name: &str) -> Codec {
-    match name {
-        "none" => Codec::None,
-        "gzip" => Codec::Gzip,
-        "snappy" => Codec::Snappy,
-        "lz4" => Codec::Lz4,
-        "zstd" => Codec::Zstd,
-        other => panic!("{other}"),
-    }
-}
-
-/// A producer's batch at the time of the data.
+/// A producer's batch with the base timestamp `NOW`.
 pub(crate) fn batch(records: Vec<RecordSpec>) -> BatchSpec {
-    BatchSpec { partition_leader_epoch: -1, base_timestamp: now(), records, ..BatchSpec::default() }
+    BatchSpec { partition_leader_epoch: -1, base_timestamp: NOW, records, ..BatchSpec::default() }
 }
 
-pub(crate) fn records_of(rows: &Value) -> Vec<RecordSpec> {
-    let bytes = |value: &Value| value.as_str().map(|text| text.as_bytes().to_vec());
-    let record = |row: &Value| RecordSpec {
-        timestamp_delta: int(&row[0]),
-        offset_delta: int(&row[1]) as i32,
-        key: bytes(&row[2]),
-        value: bytes(&row[3]),
+/// Records with the given timestamp delta, offset delta and key.
+pub(crate) fn records_of(records: &[(i64, i32, Option<&str>)]) -> Vec<RecordSpec> {
+    let record = |&(timestamp_delta, offset_delta, key): &(i64, i32, Option<&str>)| RecordSpec {
+        timestamp_delta,
+        offset_delta,
+        key: key.map(|key| key.into()),
+        value: Some(vec![b'v']),
         ..RecordSpec::default()
     };
-    rows.as_array().expect("records").iter().map(record).collect()
+    records.iter().map(record).collect()
 }
 
-/// As many small keyed records, at the batch's time.
+/// `count` small keyed records at the batch's base timestamp.
 pub(crate) fn some(count: i64) -> Vec<RecordSpec> {
     (0..count).map(|n| RecordSpec::new(n as i32, vec![b'k'], Some(vec![b'v']))).collect()
 }
 
 pub(crate) fn append(config: &LogConfig, origin: AppendOrigin) -> LeaderAppend<'_> {
-    LeaderAppend { config, origin, first_offset: Offset(100), leader_epoch: 3, now_ms: now() }
+    LeaderAppend { config, origin, first_offset: Offset(100), leader_epoch: 3, now_ms: NOW }
 }
 
-/// A batch that was taken, with the bytes to write.
+/// The result of validation. An accepted batch comes with the bytes to write.
 pub(crate) type Validated = Result<Option<(ValidatedBatch, Vec<u8>)>, AppendRejection>;
 
 pub(crate) fn validate_as(bytes: &[u8], append: &LeaderAppend<'_>) -> Validated {
     let mut buffer = bytes.to_vec();
     let result = LogValidator::default().validate(&mut buffer, append);
     if !matches!(result, Ok(Some(_))) {
-        assert_eq!(buffer, bytes, "an append that is not taken changes nothing");
+        assert_eq!(buffer, bytes, "a rejected or incomplete append changes nothing");
     }
     Ok(result?.map(|batch| {
         let bytes = batch.bytes(&buffer).to_vec();
@@ -97,20 +68,20 @@ pub(crate) fn accepted(result: Validated) -> (ValidatedBatch, Vec<u8>) {
     let (batch, bytes) = result.expect("accepted").expect("a batch");
     let (frame, rest) = BatchFrame::parse(&bytes).expect("a header in range");
     assert!(rest.is_empty());
-    frame.verify().expect("a right CRC");
+    frame.verify().expect("a valid CRC");
     assert_eq!((batch.first_offset, batch.last_offset), (frame.base_offset(), frame.last_offset()));
     assert_eq!(batch.max_timestamp, frame.max_timestamp());
     (batch, bytes)
 }
 
 #[track_caller]
-pub(crate) fn refused(result: Validated, error: &Value) -> AppendRejection {
+pub(crate) fn refused(result: Validated, error: &str) -> AppendRejection {
     let rejection = result.expect_err("refused");
-    assert_eq!(rejection.error_name(), error.as_str(), "{rejection}");
+    assert_eq!(rejection.error_name(), Some(error), "{rejection}");
     rejection
 }
 
-/// Indexes of the records that were refused.
+/// The indexes of the rejected records.
 pub(crate) fn failed(rejection: &AppendRejection) -> Vec<i64> {
     match rejection {
         AppendRejection::Records { records, failed, .. } => {
@@ -121,11 +92,11 @@ pub(crate) fn failed(rejection: &AppendRejection) -> Vec<i64> {
     }
 }
 
-/// Offsets, times and values as they are read back.
+/// The offset, timestamp and value of each record.
 pub(crate) fn read(bytes: &[u8]) -> Vec<(i64, i64, Option<Vec<u8>>)> {
     let (frame, _) = BatchFrame::parse(bytes).expect("a batch");
     let mut decompressor = Decompressor::new();
-    let batch = frame.verify().expect("a right CRC");
+    let batch = frame.verify().expect("a valid CRC");
     let records = batch.records(&mut decompressor, &Limits::default()).expect("records");
     records
         .map(|record| {
@@ -134,9 +105,11 @@ pub(crate) fn read(bytes: &[u8]) -> Vec<(i64, i64, Option<Vec<u8>>)> {
         })
         .collect()
 }
+
 pub(crate) fn compact() -> LogConfig {
     LogConfig { cleanup_policy: CleanupPolicy::COMPACT, ..LogConfig::default() }
 }
+
 pub(crate) fn scan(
     bytes: &[u8],
     config: &LogConfig,

@@ -1,0 +1,415 @@
+//! Producer snapshot files, and the producer state that a log rebuilds from them.
+
+use redrive::log::{Log, LogConfig, LogState};
+use redrive::types::{Offset, ProducerId};
+use redrive_tests::harness::log::{
+    Fixture, NOW, every_batch, fill, follow, lead, lead_at, lead_marker, memory, places, produced, producers,
+    segments_of, snapshots, state, transactional,
+};
+use redrive_tests::logs::{BatchSpec, RecordSpec};
+
+use crate::support::write_closed_log;
+
+#[test]
+fn producer_state_is_rebuilt_whatever_the_snapshot_corruption() {
+    type Damage = fn(&Fixture);
+    fn edit(dir: &Fixture, change: impl Fn(&mut Vec<u8>)) {
+        dir.edit(format!("{:020}.snapshot", 9), change);
+    }
+    fn seal(bytes: &mut [u8]) {
+        let crc = crc32c::crc32c(&bytes[6..]);
+        bytes[2..6].copy_from_slice(&crc.to_be_bytes());
+    }
+    let damages: [(&str, Damage); 6] = [
+        ("no bytes", |dir| edit(dir, Vec::clear)),
+        ("wrong CRC", |dir| edit(dir, |bytes| bytes[3] ^= 1)),
+        ("version 7", |dir| edit(dir, |bytes| bytes[1] = 7)),
+        ("count too large", |dir| {
+            edit(dir, |bytes| {
+                bytes[6] = 0x7f;
+                seal(bytes);
+            });
+        }),
+        ("above the end", |dir| {
+            let newest = format!("{:020}.snapshot", 9);
+            dir.rename(&newest, format!("{:020}.snapshot", 12));
+        }),
+        ("none is good", |dir| {
+            dir.with_suffix(".snapshot").iter().for_each(|name| dir.edit(name, |bytes| bytes[2] ^= 8));
+        }),
+    ];
+    for (what, damage) in damages {
+        for is_clean in [true, false] {
+            for dir in places() {
+                let log = dir.open(&segments_of(3));
+                (0..9).for_each(|at| _ = lead(&log, &produced(0, 1, at % 4, 0, (at / 4) as i32)));
+                log.close().expect("closed");
+                let expected = producers(&log);
+                assert_eq!((expected.len(), snapshots(&dir)), (4, vec![3, 6, 9]));
+                drop(log);
+                damage(&dir);
+                let (log, _) = dir.open_as(&segments_of(3), &state(is_clean));
+                assert_eq!(producers(&log), expected, "{what}");
+                drop(log);
+                // The first open deleted the unusable snapshots.
+                let (_, report) = dir.open_as(&segments_of(3), &state(true));
+                assert!(report.producers.unusable.is_empty(), "{what}: {report:?}");
+                assert!(snapshots(&dir).iter().all(|offset| *offset <= 9), "{what}");
+            }
+        }
+    }
+}
+
+#[test]
+fn an_open_transaction_survives_a_restart_and_can_be_aborted() {
+    for dir in places() {
+        let log = dir.open(&every_batch());
+        follow(&log, &[transactional(produced(0, 1, 1, 0, 0))]);
+        fill(&log, 9);
+        log.close().expect("closed");
+        drop(log);
+        assert_eq!(snapshots(&dir), [10]);
+        let log = dir.open(&every_batch());
+        assert_eq!(log.producer_state().first_undecided_offset(), Some(Offset(0)));
+        let stable = |log: &Log| {
+            log.update_high_watermark(log.log_end_offset()).expect("an offset");
+            log.producer_state().last_stable_offset(log.high_watermark(), log.log_start_offset()).0
+        };
+        assert_eq!(stable(&log), 0);
+        assert_eq!(lead_marker(&log, 1, 0, false).first_offset, Offset(10));
+        assert_eq!(stable(&log), 11);
+        let view = log.snapshot();
+        let entries: Vec<_> = view.segments()[0].aborted_transactions().expect("entries").collect();
+        let [entry] = entries[..] else { panic!("{entries:?}") };
+        assert_eq!((entry.producer_id, entry.first_offset), (ProducerId(1), Offset(0)));
+        assert_eq!((entry.last_offset, entry.last_stable_offset), (Offset(10), Offset(11)));
+    }
+}
+
+#[test]
+fn a_sequence_that_wrapped_survives_a_restart() {
+    for is_clean in [true, false] {
+        for dir in places() {
+            let log = dir.open(&every_batch());
+            follow(&log, &[produced(0, 4, 1, 0, 2_147_483_646)]);
+            let last_sequence = |log: &Log| producers(log)[0].last_batch.map(|batch| batch.last_sequence);
+            assert_eq!(last_sequence(&log), Some(1));
+            if is_clean {
+                log.close().expect("closed");
+            }
+            drop(log);
+            let (log, _) = dir.open_as(&every_batch(), &state(is_clean));
+            assert_eq!(last_sequence(&log), Some(1));
+            lead(&log, &produced(0, 1, 1, 0, 2));
+            assert!(lead_at(&log, &produced(0, 1, 1, 0, 7), 0, NOW).is_err());
+            follow(&log, &[produced(5, 1, 2, 0, i32::MAX)]);
+            lead(&log, &produced(0, 1, 2, 0, 0));
+        }
+    }
+}
+
+#[test]
+fn expired_producers_are_dropped_at_startup_unless_their_transaction_is_open() {
+    let (dir, _) = memory();
+    let aging = LogConfig { producer_id_expiration_ms: 1000, ..every_batch() };
+    let log = dir.open(&aging);
+    let ids = 20_000;
+    let batches: Vec<BatchSpec> = (0..ids)
+        .map(|id| BatchSpec {
+            records: vec![RecordSpec::new(0, b"k".to_vec(), None)],
+            ..produced(id, 1, id, 0, 0)
+        })
+        .collect();
+    follow(&log, &batches);
+    follow(&log, &[transactional(produced(ids, 1, ids, 0, 0))]);
+    log.close().expect("closed");
+    assert_eq!(producers(&log).len() as i64, ids + 1);
+    drop(log);
+    let later = LogState { now_ms: NOW + 2000, ..state(true) };
+    let (log, report) = dir.open_as(&aging, &later);
+    assert_eq!(report.producers.snapshot, Some(Offset(ids + 1)));
+    let left = producers(&log);
+    assert_eq!(left.len(), 1);
+    assert_eq!(left[0].current_txn_first_offset, Some(Offset(ids)));
+}
+
+/// A snapshot without producers.
+const EMPTY_SNAPSHOT: [u8; 10] = [0, 1, 0x48, 0x67, 0x4b, 0xc7, 0, 0, 0, 0];
+
+fn snapshot_name(offset: i64) -> String {
+    format!("{offset:020}.snapshot")
+}
+
+fn put_snapshots(dir: &Fixture, offsets: &[i64]) {
+    for name in dir.with_suffix(".snapshot") {
+        dir.remove(name);
+    }
+    offsets.iter().for_each(|offset| dir.put(snapshot_name(*offset), &EMPTY_SNAPSHOT));
+}
+
+#[test]
+fn no_snapshot_is_written_without_new_records() {
+    let expected = [3];
+    for dir in places() {
+        let log = dir.open(&every_batch());
+        fill(&log, 3);
+        log.close().expect("closed");
+        drop(log);
+        assert_eq!(snapshots(&dir), expected);
+        let before = dir.files();
+        for _ in 0..2 {
+            let log = dir.open(&every_batch());
+            assert!(log.roll(NOW).expect("rolled") || log.log_end_offset() == Offset(3));
+            log.close().expect("closed");
+            drop(log);
+            assert_eq!(snapshots(&dir), expected);
+        }
+        assert_eq!(dir.file(snapshot_name(3)), before[&snapshot_name(3)]);
+    }
+}
+
+#[test]
+fn truncation_deletes_snapshots_outside_the_log() {
+    for dir in places() {
+        let log = dir.open(&segments_of(1));
+        fill(&log, 5);
+        log.roll(NOW).expect("rolled");
+        assert_eq!(snapshots(&dir), [1, 2, 3, 4, 5]);
+        log.update_high_watermark(Offset(5)).expect("an offset");
+        log.increment_log_start_offset(Offset(1)).expect("moved");
+        log.truncate_to(Offset(3), NOW).expect("truncated");
+        assert_eq!(snapshots(&dir), [2, 3]);
+    }
+}
+
+/// Writes four segments with one producer each, and returns the producer state.
+fn produced_log(dir: &Fixture) -> Vec<redrive::producer_state::ProducerEntry> {
+    let log = dir.open(&every_batch());
+    for id in 1..5 {
+        lead(&log, &produced(0, 1, id, 0, 0));
+        if id < 4 {
+            log.roll(NOW).expect("rolled");
+        }
+    }
+    assert_eq!(snapshots(dir), [1, 2, 3]);
+    log.close().expect("closed");
+    producers(&log)
+}
+
+#[test]
+fn corrupt_snapshots_fall_back_to_an_older_one() {
+    for damage in ["empty", "half", "overwritten"] {
+        for dir in places() {
+            let expected = produced_log(&dir);
+            assert_eq!(expected.len(), 4);
+            for offset in [3, 4] {
+                dir.edit(snapshot_name(offset), |bytes| match damage {
+                    "empty" => bytes.clear(),
+                    "half" => bytes.truncate(bytes.len() / 2),
+                    _ => bytes[20..28].fill(0x5a),
+                });
+            }
+            let damaged = dir.file(snapshot_name(4));
+            let (log, report) = dir.open_as(&every_batch(), &state(true));
+            assert_eq!(report.producers.snapshot.map(|offset| offset.0), Some(2), "{damage}");
+            assert_eq!(report.producers.unusable.len(), 2, "{damage}");
+            assert_eq!(producers(&log), expected, "{damage}");
+            assert_ne!(dir.file(snapshot_name(4)), damaged, "{damage}");
+        }
+    }
+}
+
+/// Opens a log with these segments and snapshots, and checks which snapshots remain.
+fn assert_snapshots_after_open(bases: &[i64], end: i64, before: &[i64], after: &[i64]) {
+    for dir in places() {
+        write_closed_log(&dir, bases, end);
+        put_snapshots(&dir, before);
+        let log = dir.open(&every_batch());
+        assert_eq!(snapshots(&dir), after);
+        assert_eq!(log.log_end_offset(), Offset(end));
+    }
+}
+
+#[test]
+fn a_stray_snapshot_below_the_first_segment_is_deleted_at_startup() {
+    assert_snapshots_after_open(&[3, 5], 42, &[2, 5, 42], &[5, 42]);
+}
+
+#[test]
+fn stray_snapshots_below_the_last_segment_are_deleted_at_startup() {
+    assert_snapshots_after_open(&[3, 42], 42, &[2, 5, 42], &[42]);
+}
+
+#[test]
+fn only_the_newest_stray_snapshot_is_kept_at_startup() {
+    assert_snapshots_after_open(&[0, 1, 2], 4, &[1, 2, 3, 4], &[1, 2, 4]);
+}
+
+#[test]
+fn a_snapshot_in_an_empty_log_is_deleted_at_startup() {
+    for dir in places() {
+        dir.put(snapshot_name(42), &EMPTY_SNAPSHOT);
+        let log = dir.open(&every_batch());
+        assert!(snapshots(&dir).is_empty());
+        assert_eq!(log.log_end_offset(), Offset(0));
+    }
+}
+
+#[test]
+fn segment_deletion_tolerates_a_missing_snapshot() {
+    for dir in places() {
+        let log = dir.open(&segments_of(2));
+        fill(&log, 6);
+        dir.remove(snapshot_name(2));
+        log.update_high_watermark(Offset(6)).expect("an offset");
+        log.increment_log_start_offset(Offset(4)).expect("moved");
+        assert_eq!(log.delete_old_segments(NOW).expect("deleted").count(), 2);
+        assert_eq!(log.remove_deleted(i64::MAX).expect("removed"), 2);
+        assert_eq!(snapshots(&dir), [4]);
+    }
+}
+
+#[test]
+fn truncation_leaves_a_snapshot_at_the_new_log_end() {
+    for dir in places() {
+        let log = dir.open(&every_batch());
+        for (records, id) in [(2, 1), (1, 2)] {
+            (0..records).for_each(|sequence| _ = lead(&log, &produced(0, 1, id, 0, sequence)));
+            log.roll(NOW).expect("rolled");
+        }
+        assert_eq!(snapshots(&dir), [2, 3]);
+        for (target, newest, map_end) in [(2, Some(2), 2), (1, Some(1), 1), (0, None, 0)] {
+            log.truncate_to(Offset(target), NOW).expect("truncated");
+            assert_eq!(snapshots(&dir).last().copied(), newest, "{target}");
+            assert_eq!(log.producer_state().map_end_offset(), Offset(map_end));
+            assert_eq!(producers(&log).len(), usize::from(target > 0));
+        }
+    }
+}
+
+#[test]
+fn a_full_truncation_removes_all_producers_and_snapshots() {
+    let start = 29;
+    for dir in places() {
+        let log = dir.open(&every_batch());
+        for id in 1..4 {
+            lead(&log, &produced(0, 1, id, 0, 0));
+            log.roll(NOW).expect("rolled");
+        }
+        log.truncate_fully_and_start_at(Offset(start), None, NOW).expect("restarted");
+        assert!(snapshots(&dir).is_empty() && producers(&log).is_empty());
+        assert_eq!(log.producer_state().map_end_offset(), Offset(start));
+    }
+}
+
+#[test]
+fn truncating_a_marker_reopens_its_transaction() {
+    for dir in places() {
+        let log = dir.open(&every_batch());
+        log.truncate_fully_and_start_at(Offset(99), None, NOW).expect("restarted");
+        follow(&log, &[transactional(produced(99, 1, 1, 0, 0))]);
+        log.roll(NOW).expect("rolled");
+        fill(&log, 5);
+        let marker = lead_marker(&log, 1, 0, true);
+        assert_eq!(marker.first_offset, Offset(105));
+        log.roll(NOW).expect("rolled");
+        log.close().expect("closed");
+        drop(log);
+        let log = dir.open(&every_batch());
+        for (target, expected) in [(106, None), (100, Some(99))] {
+            log.truncate_to(Offset(target), NOW).expect("truncated");
+            let open = log.producer_state().first_undecided_offset();
+            assert_eq!(open.map(|offset| offset.0), expected, "{target}");
+        }
+    }
+}
+
+#[test]
+fn recovery_rewrites_missing_snapshots() {
+    for dir in places() {
+        let log = dir.open(&segments_of(2));
+        for id in 0..10 {
+            lead(&log, &produced(0, 1, id, 0, 0));
+        }
+        // Producer fields do not change the size of a batch.
+        assert_eq!(log.segments_count(), 5);
+        let expected = producers(&log);
+        log.close().expect("closed");
+        drop(log);
+        let given = [8, 10];
+        for offset in snapshots(&dir).into_iter().filter(|offset| !given.contains(offset)) {
+            dir.remove(snapshot_name(offset));
+        }
+        let from = LogState { recovery_point: Offset(2), ..state(false) };
+        let (log, report) = dir.open_as(&segments_of(2), &from);
+        let recovered: Vec<i64> = report.segments.iter().map(|segment| segment.base_offset.0).collect();
+        assert_eq!(recovered, [2, 4, 6, 8]);
+        assert!(report.segments.iter().all(|segment| segment.batches == 2));
+        assert_eq!(producers(&log), expected);
+        assert_eq!(snapshots(&dir), [2, 4, 6, 8, 10]);
+    }
+}
+
+/// Kafka assumes in this case that there are no producers.
+#[test]
+fn a_clean_startup_without_snapshots_rebuilds_producer_state_and_writes_snapshots() {
+    for dir in places() {
+        for (records, expected) in [
+            (&[10, 10, 5][..], &[10, 20, 25][..]),
+            (&[10, 10, 0], &[10, 20]),
+            (&[9, 1, 10, 5], &[10, 20, 25]),
+            (&[5], &[5]),
+        ] {
+            let log = dir.open(&every_batch());
+            for (id, records) in (1..).zip(records) {
+                if id > 1 {
+                    log.roll(NOW).expect("rolled");
+                }
+                if *records > 0 {
+                    lead(&log, &produced(0, *records, id, 0, 0));
+                }
+            }
+            let known = producers(&log);
+            log.close().expect("closed");
+            drop(log);
+            put_snapshots(&dir, &[]);
+            let (log, report) = dir.open_as(&every_batch(), &state(true));
+            assert_eq!(report.producers.snapshot, None);
+            assert_eq!((producers(&log), snapshots(&dir)), (known, expected.to_vec()));
+            drop(log);
+            dir.names().into_iter().for_each(|name| dir.remove(name));
+        }
+    }
+}
+
+/// Writes one segment each for producers 1 and 2, raises the log start, crashes, and checks the recovered producers.
+fn assert_recovered_producers(log_start: i64, deletes: bool, expected: &[i64]) {
+    for dir in places() {
+        let log = dir.open(&every_batch());
+        lead(&log, &produced(0, 3, 1, 0, 0));
+        log.roll(NOW).expect("rolled");
+        lead(&log, &produced(0, 1, 2, 0, 0));
+        lead(&log, &produced(0, 1, 2, 0, 1));
+        log.update_high_watermark(log.log_end_offset()).expect("an offset");
+        log.increment_log_start_offset(Offset(log_start)).expect("moved");
+        if deletes {
+            assert_eq!(log.delete_old_segments(NOW).expect("deleted").count(), 1);
+        }
+        drop(log);
+        let from = LogState { log_start_offset: Some(Offset(log_start)), ..state(false) };
+        let log = dir.open_as(&every_batch(), &from).0;
+        assert_eq!(log.log_start_offset(), Offset(log_start));
+        let ids: Vec<i64> = producers(&log).iter().map(|entry| entry.producer_id.0).collect();
+        assert_eq!(ids, expected);
+    }
+}
+
+#[test]
+fn a_producer_whose_batch_contains_the_log_start_is_recovered() {
+    assert_recovered_producers(1, false, &[1, 2]);
+}
+
+#[test]
+fn a_producer_whose_segment_was_deleted_is_not_recovered() {
+    assert_recovered_producers(3, true, &[2]);
+}

@@ -1,0 +1,138 @@
+//! The transaction index file of one segment.
+
+use std::sync::Arc;
+
+use redrive::Error;
+use redrive::batch::BatchFrame;
+use redrive::segment::index::AbortedTransaction;
+use redrive::segment::{BatchFacts, NeedsRecovery, Segment, SegmentConfig, SegmentFileState, SegmentWriter};
+use redrive::types::{Offset, ProducerId};
+use redrive_tests::harness::log::{Fixture, NOW, places};
+
+use super::support::{all_batches, index_file, index_files};
+
+fn entry(fields: &[i64]) -> AbortedTransaction {
+    AbortedTransaction {
+        producer_id: ProducerId(fields[0]),
+        first_offset: Offset(fields[1]),
+        last_offset: Offset(fields[2]),
+        last_stable_offset: Offset(fields[3]),
+    }
+}
+
+/// Creates a segment without a log.
+fn new_segment(dir: &Fixture, base: i64) -> SegmentWriter {
+    // This creates the directory.
+    dir.put("partition.metadata", b"");
+    let config = SegmentConfig { index_interval_bytes: 0, ..SegmentConfig::default() };
+    SegmentWriter::create(Arc::clone(&dir.storage), &dir.directory, Offset(base), config, NOW)
+        .expect("a segment")
+}
+
+fn open_segment(dir: &Fixture, base: i64) -> Arc<Segment> {
+    let storage = Arc::clone(&dir.storage);
+    Arc::new(Segment::open(storage, &dir.directory, Offset(base), SegmentFileState::Live).expect("a segment"))
+}
+
+fn entries(segment: &Segment) -> Vec<AbortedTransaction> {
+    segment.aborted_transactions().expect("entries").collect()
+}
+
+#[test]
+fn an_entry_whose_marker_offset_does_not_increase_is_rejected() {
+    let marker = 10;
+    for dir in places() {
+        let mut writer = new_segment(&dir, 0);
+        writer.append_aborted(&[entry(&[0, 0, marker, marker + 1])]).expect("an entry");
+        for marker in [10, 5] {
+            let refused = writer.append_aborted(&[entry(&[1, 0, marker, marker + 1])]);
+            assert!(matches!(refused, Err(Error::Index { .. })), "{marker}: {refused:?}");
+        }
+        assert_eq!(entries(writer.segment()).len(), 1);
+    }
+}
+
+#[test]
+fn a_reopened_index_accepts_further_entries() {
+    let (before, after) = ([1, 0, 10, 11], [1, 11, 12, 13]);
+    for dir in places() {
+        let mut writer = new_segment(&dir, 0);
+        writer.append_aborted(&[entry(&before)]).expect("an entry");
+        writer.close().expect("closed");
+        let mut writer =
+            SegmentWriter::resume(open_segment(&dir, 0), SegmentConfig::default(), NOW).expect("a segment");
+        writer.append_aborted(&[entry(&after)]).expect("an entry");
+        let expected = [entry(&before), entry(&after)];
+        assert_eq!(entries(writer.segment()), expected);
+        writer.close().expect("closed");
+        assert_eq!(dir.file(format!("{:020}.txnindex", 0)), index_file(&[before, after]));
+        assert_eq!(entries(&open_segment(&dir, 0)), expected);
+    }
+}
+
+#[test]
+fn a_missing_or_empty_index_has_no_entries() {
+    for dir in places() {
+        new_segment(&dir, 0).close().expect("closed");
+        let name = format!("{:020}.txnindex", 0);
+        assert!(!dir.names().contains(&name) && entries(&open_segment(&dir, 0)).is_empty());
+        dir.put(&name, b"");
+        assert!(entries(&open_segment(&dir, 0)).is_empty());
+        dir.put(&name, &index_file(&[[1, 0, 1, 2]]));
+        assert!(!entries(&open_segment(&dir, 0)).is_empty());
+    }
+}
+
+#[test]
+fn an_entry_below_the_base_offset_requires_recovery() {
+    let base = 100;
+    for dir in places() {
+        new_segment(&dir, base).close().expect("closed");
+        assert_eq!(open_segment(&dir, base).check(0).expect("a check"), None);
+        dir.put(format!("{base:020}.txnindex"), &index_file(&[[1, 90, 99, 100]]));
+        let needs = open_segment(&dir, base).check(0).expect("a check");
+        assert!(matches!(needs, Some(NeedsRecovery::TransactionIndex(_))), "{needs:?}");
+    }
+}
+
+#[test]
+fn truncating_a_segment_removes_the_entries_of_truncated_markers() {
+    let all = [[0, 0, 10, 11], [1, 5, 15, 13], [2, 18, 35, 25], [3, 32, 50, 40]];
+    for (target, count) in [(51, 4), (50, 3), (0, 0)] {
+        for dir in places() {
+            let mut writer = new_segment(&dir, 0);
+            for batch in all_batches("n 0..59") {
+                let bytes = batch.encode();
+                let facts = BatchFacts::of(&BatchFrame::new(&bytes).expect("a batch"));
+                writer.append(&bytes, &[facts]).expect("an append");
+            }
+            all.iter().for_each(|fields| writer.append_aborted(&[entry(fields)]).expect("an entry"));
+            writer.truncate_to(Offset(target), NOW).expect("truncated");
+            let left = &all[..count];
+            assert_eq!(
+                entries(writer.segment()),
+                left.iter().map(|fields| entry(fields)).collect::<Vec<_>>()
+            );
+            assert_eq!(index_files(&dir), index_file(left));
+        }
+    }
+}
+
+#[test]
+fn two_iterators_over_one_index_are_independent() {
+    let all = [[0, 0, 10, 11], [1, 5, 15, 13], [2, 18, 35, 25], [3, 32, 50, 40]].map(|fields| entry(&fields));
+    for dir in places() {
+        let mut writer = new_segment(&dir, 0);
+        all.iter().for_each(|entry| writer.append_aborted(&[*entry]).expect("an entry"));
+        let segment = writer.close().expect("closed");
+        for segment in [segment, open_segment(&dir, 0)] {
+            let mut slow = segment.aborted_transactions().expect("entries");
+            for expected in all {
+                let fast = segment.aborted_transactions().expect("entries");
+                assert_eq!(fast.collect::<Vec<_>>(), all);
+                assert_eq!(slow.next(), Some(expected));
+            }
+            assert_eq!(slow.next(), None);
+        }
+    }
+}

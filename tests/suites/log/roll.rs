@@ -1,0 +1,195 @@
+//! When a log rolls to a new segment, and the files that a roll leaves.
+
+use redrive::Error;
+use redrive::io::Fault;
+use redrive::log::LogConfig;
+use redrive::types::Offset;
+use redrive_tests::harness::log::{
+    self as harness, NOW, bases, bounds, every_batch, fill, follow, lead, lead_at, log_name, memory, on_disk,
+    places, range, segments_of, snapshots, timed,
+};
+use redrive_tests::logs::BatchSpec;
+
+const HOUR: i64 = 3_600_000;
+
+fn hourly() -> LogConfig {
+    LogConfig { segment_ms: HOUR, message_timestamp_after_max_ms: i64::MAX, ..every_batch() }
+}
+
+/// A record without a timestamp.
+fn timeless() -> BatchSpec {
+    timed(0, &[-1])
+}
+
+#[test]
+fn an_empty_segment_does_not_roll_by_age() {
+    for dir in places() {
+        let log = dir.open(&hourly());
+        lead_at(&log, &timeless(), 0, NOW + HOUR + 1).expect("an append");
+        assert_eq!(log.segments_count(), 1);
+    }
+}
+
+#[test]
+fn a_segment_without_timestamps_rolls_by_the_clock() {
+    for dir in places() {
+        let log = dir.open(&hourly());
+        lead_at(&log, &timeless(), 0, NOW + HOUR + 1).expect("an append");
+        lead_at(&log, &timeless(), 0, NOW + HOUR + 1).expect("an append");
+        assert_eq!(log.segments_count(), 2);
+        let base = log.segment_base_offsets()[1];
+        assert_eq!(base, Offset(1));
+    }
+}
+
+#[test]
+fn a_record_timestamp_does_not_roll_a_segment_whose_first_batch_has_none() {
+    for dir in places() {
+        let log = dir.open(&hourly());
+        lead_at(&log, &timeless(), 0, NOW + HOUR + 1).expect("an append");
+        lead_at(&log, &timeless(), 0, NOW + HOUR + 1).expect("an append");
+        lead_at(&log, &timed(0, &[NOW + 3 * HOUR]), 0, NOW + HOUR + 1).expect("an append");
+        assert_eq!(log.segments_count(), 2);
+    }
+}
+
+#[test]
+fn a_segment_with_timestamps_does_not_roll_by_the_clock() {
+    for dir in places() {
+        let log = dir.open(&hourly());
+        lead(&log, &timed(0, &[NOW]));
+        lead_at(&log, &timed(0, &[NOW]), 0, NOW + HOUR + 1).expect("an append");
+        assert_eq!(log.segments_count(), 1);
+    }
+}
+
+#[test]
+fn a_timestamp_more_than_segment_ms_after_the_first_rolls() {
+    for dir in places() {
+        let log = dir.open(&hourly());
+        lead(&log, &timed(0, &[NOW]));
+        lead_at(&log, &timed(0, &[NOW + HOUR]), 0, NOW).expect("an append");
+        assert_eq!(log.segments_count(), 1);
+        lead_at(&log, &timed(0, &[NOW + HOUR + 1]), 0, NOW).expect("an append");
+        assert_eq!(log.segments_count(), 2);
+    }
+}
+
+#[test]
+fn an_empty_append_does_not_roll() {
+    for dir in places() {
+        let log = dir.open(&hourly());
+        lead(&log, &timeless());
+        let request = harness::request(0, NOW + 3 * HOUR);
+        assert!(log.append_as_leader(&mut [], &request).expect("nothing to do").is_none());
+        assert!(log.append_as_follower(&[], 0, NOW + 3 * HOUR).expect("nothing to do").is_none());
+        let none = log.append_coordinator_records([], 0, NOW + 3 * HOUR).expect("nothing to do");
+        assert!(none.is_none());
+        assert_eq!((log.segments_count(), log.log_end_offset()), (1, Offset(1)));
+    }
+}
+
+#[test]
+fn jitter_rolls_some_segments_early() {
+    let mut rolled = 0;
+    for _ in 0..64 {
+        let (dir, _) = memory();
+        let log = dir.open(&LogConfig { segment_jitter_ms: HOUR / 2, ..hourly() });
+        lead_at(&log, &timeless(), 0, NOW).expect("an append");
+        lead_at(&log, &timeless(), 0, NOW + HOUR / 2).expect("an append");
+        assert_eq!(log.segments_count(), 1, "no jitter is that large");
+        lead_at(&log, &timeless(), 0, NOW + HOUR * 3 / 4).expect("an append");
+        rolled += log.segments_count() - 1;
+        if log.segments_count() == 1 {
+            lead_at(&log, &timeless(), 0, NOW + HOUR + 1).expect("an append");
+            assert_eq!(log.segments_count(), 2);
+        }
+    }
+    // Each rolls with probability 1/2, so this fails with probability 2^-63.
+    assert!((1..64).contains(&rolled), "{rolled} of 64");
+}
+
+#[test]
+fn a_full_segment_rolls_at_the_next_append() {
+    let batches = 4;
+    for dir in places() {
+        let log = dir.open(&segments_of(batches));
+        fill(&log, batches);
+        assert_eq!(log.segments_count(), 1);
+        fill(&log, 1);
+        assert_eq!(bases(&log), [0, 4]);
+    }
+}
+
+#[test]
+fn an_offset_too_far_from_the_base_offset_rolls() {
+    for dir in places() {
+        let log = dir.open(&every_batch());
+        [0, 2_147_483_649].iter().for_each(|&at| _ = follow(&log, &[range(at, at)]));
+        assert_eq!(bases(&log), [0, 2_147_483_649]);
+    }
+}
+
+#[test]
+fn each_roll_writes_a_producer_snapshot() {
+    let expected = [1, 2, 3];
+    for dir in places() {
+        let log = dir.open(&every_batch());
+        for _ in 0..3 {
+            fill(&log, 1);
+            log.roll(NOW).expect("rolled");
+        }
+        assert_eq!(snapshots(&dir), expected);
+        log.flush(Offset(i64::MAX)).expect("flushed");
+        assert_eq!(snapshots(&dir), expected);
+        assert_eq!(log.recovery_point(), log.log_end_offset());
+    }
+}
+
+#[test]
+fn a_failed_snapshot_sync_poisons_the_log_and_keeps_the_recovery_point() {
+    let (dir, storage) = memory();
+    let log = dir.open(&every_batch());
+    fill(&log, 2);
+    log.flush(Offset(1)).expect("flushed");
+    let point = log.recovery_point();
+    fill(&log, 1);
+    storage.inject(dir.path(format!("{:020}.snapshot.tmp", 3)), Fault::Sync);
+    assert!(matches!(log.roll(NOW), Err(Error::Io { .. })));
+    assert_eq!(log.recovery_point(), point);
+    assert!(snapshots(&dir).is_empty());
+    let later = log.flush(Offset(3));
+    assert!(matches!(later, Err(Error::Poisoned { .. })), "{later:?}");
+    assert_eq!(log.recovery_point(), point);
+}
+
+#[test]
+fn a_roll_trims_a_preallocated_segment() {
+    for dir in places() {
+        let config = LogConfig { preallocate: true, segment_bytes: 4096, ..every_batch() };
+        let log = dir.open(&config);
+        fill(&log, 2);
+        let used = log.size();
+        assert_eq!(dir.file(log_name(0)).len(), 4096);
+        log.roll(NOW).expect("rolled");
+        assert_eq!(dir.file(log_name(0)).len() as u64, used);
+        assert_eq!(dir.file(log_name(2)).len(), 4096);
+        assert_eq!(log.size(), used);
+        fill(&log, 1);
+        drop(log);
+        // Recovery must not read the preallocated zeros as batches.
+        let (log, report) = dir.open_unclean(&config);
+        assert_eq!(log.log_end_offset(), Offset(3), "{report:?}");
+        assert_eq!(bounds(&log), [(0, 0), (1, 1), (2, 2)]);
+    }
+}
+
+#[test]
+fn an_explicit_roll_of_an_empty_segment_does_nothing() {
+    let dir = on_disk();
+    let log = dir.open(&every_batch());
+    assert!(!log.roll(NOW).expect("nothing to roll"));
+    assert_eq!(log.segments_count(), 1);
+    assert_eq!(lead(&log, &range(0, 0)).first_offset, Offset(0));
+    assert_eq!((log.roll(NOW).ok(), log.segments_count()), (Some(true), 2));
+}

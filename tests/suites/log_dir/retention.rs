@@ -1,0 +1,61 @@
+//! Retention across the logs of a directory.
+
+use redrive::Error;
+use redrive::log::{CleanupPolicy, LogConfig};
+use redrive::log_dir::LogRoot;
+use redrive::types::{Offset, TopicPartition};
+use redrive_tests::harness::log::{NOW, lead, range};
+
+use super::support::{config, filled, memory_storage, opened, partition};
+
+#[test]
+fn retention_skips_compacted_logs_and_continues_after_a_failed_one() {
+    let (_, storage) = memory_storage();
+    let manager = filled(&storage, &[0, 0, 0, 0]);
+    let policies = [
+        CleanupPolicy::DELETE,
+        CleanupPolicy::COMPACT_AND_DELETE,
+        CleanupPolicy { compact: false, delete: false },
+        CleanupPolicy::DELETE,
+    ];
+    for (log, cleanup_policy) in manager.logs().iter().zip(policies) {
+        let segment_bytes = range(0, 0).encode().len() as u32;
+        let retention_bytes = i64::from(segment_bytes);
+        let config = LogConfig { cleanup_policy, segment_bytes, retention_bytes, ..config(&partition(0)) };
+        log.set_config(config).expect("settings");
+        (0..4).for_each(|_| _ = lead(log, &range(0, 0)));
+        log.update_high_watermark(Offset(4)).expect("an offset");
+        log.increment_log_start_offset(Offset(1)).expect("raised");
+    }
+    // Retention fails on a closed log.
+    manager.logs()[0].close().expect("closed");
+    let mut results = manager.delete_old_segments(NOW);
+    assert!(matches!(results.remove(&partition(0)), Some(Err(Error::Closed { .. }))));
+    let counts = results.into_iter().map(|(partition, result)| {
+        let deleted = result.expect("a run");
+        (partition.partition, deleted.log_start.count, deleted.size.count)
+    });
+    assert_eq!(counts.collect::<Vec<_>>(), [(2, 1, 0), (3, 1, 2)]);
+    let starts = |manager: &LogRoot| -> Vec<i64> {
+        manager.logs().iter().skip(1).map(|log| log.log_start_offset().0).collect()
+    };
+    assert_eq!(starts(&manager), [1, 1, 3]);
+    manager.logs()[1].delete_old_segments(NOW).expect("retention of a compacted log");
+    assert_eq!(starts(&manager), [3, 1, 3]);
+    // No checkpoint was written since.
+    drop(manager);
+    assert_eq!(starts(&opened(&storage).0), [3, 1, 3]);
+}
+
+#[test]
+fn retention_spares_the_transaction_log_under_the_default_policy() {
+    let manager = filled(&memory_storage().1, &[]);
+    for (topic, start) in [("__transaction_state", 0), ("t", 1)] {
+        let config = LogConfig { retention_bytes: 0, ..config(&partition(0)) };
+        let log = manager.create(&TopicPartition::new(topic, 0), None, config, NOW).unwrap();
+        lead(&log, &range(0, 0));
+        log.update_high_watermark(Offset(1)).unwrap();
+        manager.delete_old_segments(i64::MAX / 2);
+        assert_eq!(log.log_start_offset(), Offset(start), "{topic}");
+    }
+}

@@ -1,0 +1,56 @@
+//! Helpers that open and fill a log directory.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use redrive::Error;
+use redrive::io::{MemoryStorage, Storage};
+use redrive::log::{Log, LogConfig};
+use redrive::log_dir::{LogRoot, RootRecovery};
+use redrive::types::TopicPartition;
+use redrive_tests::harness::log::{NOW, lead, range};
+
+use crate::support::open_options;
+
+pub(crate) const CLEAN: &str = ".kafka_cleanshutdown";
+pub(crate) const LOG_DIR: &str = "/logs";
+
+pub(crate) fn config(_: &TopicPartition) -> LogConfig {
+    LogConfig { index_interval_bytes: 0, segment_index_bytes: 4096, ..LogConfig::default() }
+}
+
+pub(crate) fn open(storage: &Arc<dyn Storage>, path: &Path) -> Result<(LogRoot, RootRecovery), Error> {
+    LogRoot::open(Arc::clone(storage), path, &open_options(2, NOW, &config))
+}
+
+pub(crate) fn partition(number: i32) -> TopicPartition {
+    TopicPartition::new("t", number)
+}
+
+pub(crate) fn memory_storage() -> (MemoryStorage, Arc<dyn Storage>) {
+    let memory = MemoryStorage::new();
+    memory.create_directory(LOG_DIR);
+    (memory.clone(), Arc::new(memory))
+}
+
+pub(crate) fn opened(storage: &Arc<dyn Storage>) -> (LogRoot, RootRecovery) {
+    open(storage, Path::new(LOG_DIR)).expect("a log directory")
+}
+
+/// Opens the log directory and creates partitions with these numbers of records.
+pub(crate) fn filled(storage: &Arc<dyn Storage>, records: &[i64]) -> LogRoot {
+    let (manager, _) = opened(storage);
+    for (number, records) in (0..).zip(records) {
+        let log = create(&manager, number);
+        (0..*records).for_each(|_| _ = lead(&log, &range(0, 0)));
+    }
+    manager
+}
+
+pub(crate) fn create(manager: &LogRoot, number: i32) -> Arc<Log> {
+    manager.create(&partition(number), None, config(&partition(number)), NOW).expect("a log")
+}
+
+pub(crate) fn ends(manager: &LogRoot) -> Vec<i64> {
+    manager.logs().iter().map(|log| log.log_end_offset().0).collect()
+}

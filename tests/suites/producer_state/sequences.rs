@@ -1,0 +1,177 @@
+//! Idempotence: sequence numbers, producer epochs and duplicates.
+
+use redrive::producer_state::ProducerAppendOrigin::{Client, Coordinator, Replication};
+
+use super::support::Outcome::{Accepted, Duplicate, Rejected};
+use super::support::{Batch, DATA, Partition, TXN_DATA};
+
+#[test]
+fn a_sequence_gap_is_rejected() {
+    let mut partition = Partition::new();
+    partition.accepts(Client, DATA);
+    partition.rejects(Client, Batch { sequence: 2, ..DATA }, "OUT_OF_ORDER_SEQUENCE_NUMBER");
+}
+
+#[test]
+fn a_sequence_must_continue_or_restart_with_a_new_epoch() {
+    let mut partition = Partition::new();
+    let batches = [DATA, Batch { sequence: 1, ..DATA }, Batch { sequence: 1, ..DATA }];
+    assert_eq!(partition.append(Client, &batches), Rejected("OUT_OF_ORDER_SEQUENCE_NUMBER"));
+    partition.accepts(Client, DATA);
+    partition.accepts(Client, Batch { sequence: 1, ..DATA });
+    partition.rejects(Client, Batch { sequence: 5, ..DATA }, "OUT_OF_ORDER_SEQUENCE_NUMBER");
+    partition.accepts(Client, Batch { epoch: 1, ..DATA });
+    partition.rejects(Client, Batch { epoch: 0, sequence: 2, ..DATA }, "INVALID_PRODUCER_EPOCH");
+}
+
+#[test]
+fn a_batch_with_an_older_epoch_is_fenced() {
+    let mut partition = Partition::new();
+    partition.accepts(Client, Batch { epoch: 1, ..DATA });
+    partition.rejects(Client, Batch { epoch: 0, ..DATA }, "INVALID_PRODUCER_EPOCH");
+}
+
+#[test]
+fn only_exact_retries_of_the_last_five_batches_are_duplicates() {
+    let mut partition = Partition::new();
+    partition.accepts(Client, DATA);
+    partition.accepts(Client, Batch { sequence: 1, ..DATA });
+    partition.accepts(Client, Batch { sequence: 2, ..DATA });
+    partition.accepts(Client, Batch { sequence: 3, ..DATA });
+    partition.accepts(Client, Batch { sequence: 4, ..DATA });
+    partition.accepts(Client, Batch { sequence: 5, ..DATA });
+    partition.accepts(Client, Batch { sequence: 6, records: 3, ..DATA });
+    let retry = Batch { sequence: 6, records: 3, ..DATA };
+    assert_eq!(partition.append(Client, &[retry]), Duplicate(6, 8));
+    partition.rejects(Client, Batch { sequence: 7, records: 2, ..DATA }, "OUT_OF_ORDER_SEQUENCE_NUMBER");
+    let retry = Batch { sequence: 2, ..DATA };
+    assert_eq!(partition.append(Client, &[retry]), Duplicate(2, 2));
+    partition.rejects(Client, Batch { sequence: 1, ..DATA }, "OUT_OF_ORDER_SEQUENCE_NUMBER");
+}
+
+#[test]
+fn a_retry_of_the_newest_batch_appends_nothing() {
+    let mut partition = Partition::new();
+    partition.accepts(Client, DATA);
+    partition.accepts(Client, Batch { sequence: 1, records: 4, ..DATA });
+    let retry = Batch { sequence: 1, records: 4, ..DATA };
+    assert_eq!(partition.append(Client, &[retry]), Duplicate(1, 4));
+    assert_eq!(partition.log_end, 5);
+}
+
+#[test]
+fn the_max_sequence_is_followed_by_zero() {
+    let mut partition = Partition::new();
+    partition.accepts(Client, Batch { sequence: i32::MAX, ..DATA });
+    partition.accepts(Client, DATA);
+    partition.accepts(Client, Batch { producer_id: 2, sequence: i32::MAX, ..DATA });
+    partition.rejects(Client, Batch { producer_id: 2, sequence: 1, ..DATA }, "OUT_OF_ORDER_SEQUENCE_NUMBER");
+}
+
+#[test]
+fn a_batch_whose_sequence_wraps_is_recognized_as_a_duplicate() {
+    let mut partition = Partition::new();
+    partition.accepts(Client, Batch { sequence: 2_147_483_637, records: 21, at: Some(2000), ..DATA });
+    let producer = partition.producer(1);
+    assert_eq!((producer.sequences, producer.offsets), (Some((2_147_483_637, 9)), Some((2000, 2020))));
+    let retry = Batch { sequence: 2_147_483_637, records: 21, ..DATA };
+    assert_eq!(partition.append(Client, &[retry]), Duplicate(2000, 2020));
+}
+
+#[test]
+fn a_replicated_batch_may_start_at_any_sequence() {
+    let mut partition = Partition::new();
+    partition.accepts(Replication, Batch { epoch: 5, sequence: 16, ..DATA });
+    let producer = partition.producer(1);
+    assert_eq!((producer.epoch, producer.sequences, producer.batches), (5, Some((16, 16)), 1));
+}
+
+#[test]
+fn a_replicated_batch_may_leave_a_sequence_gap() {
+    let mut partition = Partition::new();
+    partition.accepts(Client, DATA);
+    partition.accepts(Replication, Batch { sequence: 3, ..DATA });
+    assert_eq!(partition.producer(1).sequences, Some((3, 3)));
+}
+
+#[test]
+fn an_unknown_producer_may_start_at_any_sequence() {
+    let mut partition = Partition::new();
+    partition.accepts(Client, Batch { sequence: 42, ..DATA });
+    assert_eq!(partition.producer(1).sequences, Some((42, 42)));
+}
+
+#[test]
+fn a_new_epoch_must_start_at_sequence_zero() {
+    let mut partition = Partition::new();
+    partition.accepts(Client, DATA);
+    partition.accepts(Client, Batch { sequence: 1, ..DATA });
+    partition.accepts(Client, Batch { sequence: 2, ..DATA });
+    partition.rejects(Client, Batch { epoch: 1, sequence: 5, ..DATA }, "OUT_OF_ORDER_SEQUENCE_NUMBER");
+    partition.accepts(Client, Batch { epoch: 1, ..DATA });
+}
+
+#[test]
+fn an_analysis_that_is_not_applied_changes_nothing() {
+    let mut partition = Partition::new();
+    partition.would_accept(DATA);
+    assert!(!partition.knows(1));
+    assert_eq!(partition.state.map_end_offset().0, 0);
+    assert_eq!(partition.state.len(), 0);
+    partition.accepts(Client, DATA);
+    partition.would_accept(Batch { sequence: 1, ..TXN_DATA });
+    let producer = partition.producer(1);
+    assert_eq!((producer.sequences, producer.open), (Some((0, 0)), None));
+    assert_eq!(partition.state.first_undecided_offset(), None);
+}
+
+#[test]
+fn one_append_updates_each_of_its_producers() {
+    let mut partition = Partition::new();
+    let batches = [
+        Batch { producer_id: 1, sequence: 7, records: 2, at: Some(10), ..DATA },
+        Batch { producer_id: 2, epoch: 3, ..DATA },
+        Batch { producer_id: 1, sequence: 9, ..DATA },
+        Batch { producer_id: 3, sequence: 100, records: 5, ..DATA },
+        Batch { producer_id: 2, epoch: 3, sequence: 1, ..DATA },
+    ];
+    assert_eq!(partition.append(Replication, &batches), Accepted(vec![]));
+    let producer = partition.producer(1);
+    assert_eq!((producer.offsets, producer.sequences, producer.batches), (Some((13, 13)), Some((9, 9)), 2));
+    assert_eq!(producer.epoch, 0);
+    let producer = partition.producer(2);
+    assert_eq!((producer.offsets, producer.sequences, producer.batches), (Some((19, 19)), Some((1, 1)), 2));
+    assert_eq!(producer.epoch, 3);
+    let producer = partition.producer(3);
+    assert_eq!(
+        (producer.offsets, producer.sequences, producer.batches),
+        (Some((14, 18)), Some((100, 104)), 1)
+    );
+}
+
+#[test]
+fn coordinator_batches_need_no_sequence() {
+    let mut partition = Partition::new();
+    partition.accepts(Coordinator, Batch { sequence: -1, ..DATA });
+    partition.accepts(Coordinator, Batch { sequence: -1, ..DATA });
+    assert_eq!(partition.producer(1).batches, 2);
+}
+
+#[test]
+fn records_removed_by_compaction_still_count_towards_the_sequence() {
+    let mut partition = Partition::new();
+    partition.accepts(Replication, Batch { records: 4, kept: Some(&[0, 2]), at: Some(23), ..DATA });
+    let producer = partition.producer(1);
+    assert_eq!((producer.sequences, producer.offsets), (Some((0, 3)), Some((23, 26))));
+}
+
+#[test]
+fn an_emptied_batch_still_counts_towards_the_sequence() {
+    let mut partition = Partition::new();
+    partition.accepts(Replication, Batch { records: 2, kept: Some(&[]), at: Some(23), ..DATA });
+    partition.accepts(Replication, Batch { sequence: 2, ..DATA });
+    partition.truncate_to(25);
+    let producer = partition.producer(1);
+    assert_eq!((producer.sequences, producer.offsets), (Some((0, 1)), Some((23, 24))));
+    assert_eq!(partition.log_end, 25);
+}
