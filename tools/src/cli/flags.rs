@@ -18,6 +18,7 @@ use crate::commands::recover::RecoverFlags;
 use crate::failure::Failure;
 use crate::input::load::QueryFlags;
 use crate::input::partition::PartitionFlags;
+use crate::input::paths::is_other_file;
 use crate::input::values::{
     LimitFlags, parse_count, parse_millis, parse_offset, parse_time, partition_numbers, topic_partitions,
 };
@@ -91,7 +92,7 @@ fn spellings(arg: Arg) -> Arg {
     }
 }
 
-/// Rewrites lists of partitions as repeated options, because a clap parser yields only one value and a range is many.
+/// Rewrites lists of partitions or files as repeated options, because a clap parser yields only one value and a range is many.
 /// An invalid list is left for clap to report.
 pub(super) fn expand_lists(args: impl IntoIterator<Item = OsString>) -> Vec<OsString> {
     let (mut args, mut expanded) = (args.into_iter().peekable(), Vec::new());
@@ -99,6 +100,15 @@ pub(super) fn expand_lists(args: impl IntoIterator<Item = OsString>) -> Vec<OsSt
         let text = arg.to_str().unwrap_or_default();
         let next = args.peek().and_then(|next| next.to_str()).filter(|next| !next.starts_with('-'));
         let (name, list) = text.split_once('=').unwrap_or((text, next.unwrap_or_default()));
+        if name == "--broker-log" {
+            // The files of a shell glob. The option cannot take several values, because LOG_DIR may follow it.
+            let value = args.next_if(|_| name == text);
+            expanded.extend([arg].into_iter().chain(value));
+            while let Some(file) = args.next_if(|next| is_other_file(next.as_ref())) {
+                expanded.push(OsString::from_iter(["--broker-log=".into(), file]));
+            }
+            continue;
+        }
         let values = match name {
             "--partition" => {
                 partition_numbers(list).map(|numbers| numbers.iter().map(i32::to_string).collect())

@@ -39,7 +39,6 @@ impl Bootstrap<'_> {
 
 impl Topology {
     /// Asks each live broker for its own configuration, which needs DESCRIBE_CONFIGS on the cluster. By node id.
-    #[allow(dead_code, reason = "no command reads it yet")]
     pub(crate) fn broker_configs(&self, client: &Client) -> BTreeMap<i32, Result<Configs, Unknown>> {
         let read = |id: i32, address| describe(&mut client.broker(address), BROKER_RESOURCE, id.to_string());
         self.brokers.iter().map(|(&id, address)| (id, read(id, address))).collect()

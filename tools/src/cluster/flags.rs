@@ -18,9 +18,9 @@ pub(crate) struct ClusterFlags {
     #[arg(long, alias = "bootstrap-servers", value_name = "HOST:PORT")]
     pub(crate) bootstrap_server: Option<String>,
 
-    /// Kafka client properties with TLS and SASL settings
+    /// Java or librdkafka client properties with TLS and SASL settings
     #[arg(long, value_name = "FILE", requires = "bootstrap_server")]
-    command_config: Option<PathBuf>,
+    pub(crate) command_config: Option<PathBuf>,
 
     /// How long to wait for an unavailable leader [default: 30s]
     #[arg(long, value_name = "DURATION", value_parser = parse_duration, requires = "bootstrap_server", hide_short_help = true)]

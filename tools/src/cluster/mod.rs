@@ -15,6 +15,7 @@ mod tls;
 mod topology;
 
 pub(crate) use client::{Broker, Client};
+pub(crate) use configs::Configs;
 pub(crate) use error::ClusterError;
 pub(crate) use flags::ClusterFlags;
 pub(crate) use socket::Wait;

@@ -141,6 +141,16 @@ pub(crate) fn only(mut paths: Vec<PathBuf>) -> Result<PathBuf, Failure> {
     }
 }
 
+/// Whether a path is a file that cannot be a `LOG_DIR` argument. A broker's application log quotes `log.dirs` too.
+pub(crate) fn is_other_file(path: &Path) -> bool {
+    let name = file_name(path);
+    let is_kafka_file = is_root_file(name) || is_partition_file(name) || name.ends_with(".properties");
+    let is_application_log = name.contains(".log") || name.contains(".out");
+    path.is_file()
+        && !is_kafka_file
+        && (is_application_log || configured_dirs(path).is_ok_and(|dirs| dirs.is_empty()))
+}
+
 fn listed(paths: &[PathBuf]) -> String {
     const SHOWN: usize = 10;
     let shown: Vec<_> = paths.iter().take(SHOWN).map(|path| shell_word(path.as_os_str())).collect();

@@ -3,6 +3,7 @@
 #![deny(unsafe_code)]
 
 mod abort;
+mod broker_log;
 mod checkpoint;
 mod cluster;
 mod commands;

@@ -1,18 +1,16 @@
-//! `redrive profile`: the estimate of Kafka's window, broker logs, the diagnosis and the HTML report.
+//! `redrive profile`: the estimate of Kafka's window, the diagnosis, its advice and the HTML report.
 
 use std::io::{self, Write as _};
 use std::path::Path;
 use std::process::Command;
 use std::{env, fs};
 
-use flate2::write::GzEncoder;
-use redrive_tests::corpus;
 use redrive_tests::logs::{
     BatchSpec, SegmentFile, TopicPartitions, TransactionValue, encode_key, write_partition,
 };
 use serde_json::{Value, json};
 
-use crate::common::{Run, command, finish, value};
+use crate::common::{Run, command, finish, value, write_log};
 
 /// The time of every record.
 const NOW: i64 = 1_700_000_000_000;
@@ -20,7 +18,7 @@ const HOUR: i64 = 3_600_000;
 
 type Record = (String, TransactionValue);
 
-fn profile(dir: &Path, args: &str) -> Run {
+pub(crate) fn profile(dir: &Path, args: &str) -> Run {
     finish(command().current_dir(dir).args(["profile", "--runs=0"]).args(args.split(' ')))
 }
 
@@ -43,7 +41,7 @@ fn commits(records: usize, ids: usize) -> Vec<Record> {
     (0..records).map(|record| (format!("sink-7-{}", record % ids), value(4))).collect()
 }
 
-fn column(list: &Value, field: &str) -> Value {
+pub(crate) fn column(list: &Value, field: &str) -> Value {
     list.as_array().unwrap().iter().map(|item| item[field].clone()).collect()
 }
 
@@ -75,7 +73,7 @@ fn each_cause_is_found_in_its_own_log() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     write(dir, 0, &[&vec![("x".repeat(1000), value(4)); 1000]]);
-    assert_causes(dir, 0, &["activeSegment"], "999 superseded records");
+    assert_causes(dir, 1, &["activeSegment"], "999 superseded records");
     write(dir, 0, &[&commits(1200, 1200)]);
     assert_causes(dir, 0, &["idExplosion"], "sink-* (1,200 ids)");
     let topic = TopicPartitions { topic: b"t".to_vec(), partition_ids: (0..500).collect(), tags: Vec::new() };
@@ -89,6 +87,65 @@ fn each_cause_is_found_in_its_own_log() {
     assert_causes(dir, 8 * 24, &["expiredIds", "partitionSkew"], "holds 110 ids");
     let shorter = profile(dir, &format!(". --max-window=1ms --id-expiration=1h --now={}", NOW + 3 * HOUR));
     assert!(shorter.expect(1).text().contains("transactional.id.expiration.ms=3600000"));
+}
+
+/// Returns the first finding of a cause, and its commands.
+fn advice(dir: &Path, hours_later: i64, cause: &str) -> (Value, String) {
+    let args = format!(". --format=json --max-window=1ms --now={}", NOW + hours_later * HOUR);
+    let found = profile(dir, &args).expect(1).json();
+    let finding = found["findings"].as_array().unwrap().iter().find(|finding| finding["cause"] == cause);
+    let finding = finding.unwrap_or_else(|| panic!("no {cause} in {}", found["findings"]));
+    (finding.clone(), column(&finding["steps"], "command").to_string())
+}
+
+#[test]
+fn a_large_active_segment_gets_a_time_limit_that_suits_its_write_rate_and_no_size_limit() {
+    let dir = tempfile::tempdir().unwrap();
+    write(dir.path(), 0, &[&commits(30_000, 10)]);
+    for (hours, settings) in [
+        (1, "segment.ms=60000,max.compaction.lag.ms=360000,"),
+        (48, "segment.ms=600000,max.compaction.lag.ms=3600000,"),
+    ] {
+        let (_, commands) = advice(dir.path(), hours, "activeSegment");
+        assert!(commands.contains(settings) && !commands.contains("segment.bytes"), "{commands}");
+    }
+}
+
+#[test]
+fn a_log_of_tombstones_is_not_healthy() {
+    let dir = tempfile::tempdir().unwrap();
+    let tombstone = |id: i64| BatchSpec::single(id, encode_key(0, format!("id-{id}").as_bytes()), None);
+    write_log(dir.path(), 0, &(0..3000).map(tombstone).collect::<Vec<_>>());
+    assert_causes(dir.path(), 0, &["tombstones"], "3,000 tombstones");
+    let (finding, commands) = advice(dir.path(), 0, "tombstones");
+    assert!(commands.contains("delete.retention.ms=3600000"), "{commands}");
+    // The fixed costs of one empty partition.
+    assert!((finding["predictedSeconds"].as_f64().unwrap() - 0.026).abs() < 1e-9, "{finding}");
+}
+
+#[test]
+fn advice_on_ids_states_its_delay_and_its_risks() {
+    let dir = tempfile::tempdir().unwrap();
+    write(dir.path(), 0, &[&commits(1200, 1200)]);
+    let (expired, _) = advice(dir.path(), 8 * 24, "expiredIds");
+    for step in ["rolling restart", "segment roll", "compaction pass", "delete.retention.ms"] {
+        assert!(expired["takesEffect"].as_str().unwrap().contains(step), "{expired}");
+    }
+    let (explosion, _) = advice(dir.path(), 0, "idExplosion");
+    assert!(
+        explosion["preconditions"].as_str().unwrap().contains("below transaction.timeout.ms"),
+        "{explosion}"
+    );
+}
+
+#[test]
+fn a_window_over_the_limit_is_never_called_healthy() {
+    let dir = tempfile::tempdir().unwrap();
+    write(dir.path(), 0, &[&commits(14, 14)]);
+    let run = profile(dir.path(), ". --max-window=1ms").expect(1);
+    assert!(run.text().contains("No single cause") && !run.text().contains("healthy"), "{}", run.text());
+    write(dir.path(), 0, &[&[]]);
+    assert!(profile(dir.path(), ".").expect(0).text().contains("The log is empty"));
 }
 
 #[test]
@@ -130,45 +187,10 @@ fn each_broker_queues_its_own_partitions() {
     assert!((found["kafka"]["seconds"].as_f64().unwrap() - end).abs() < 1e-9);
     assert_eq!(column(&found["openByAge"], "transactions"), json!([0, 0, 0, 0, 3, 0]));
     assert_eq!(column(&found["idGroups"], "records"), json!([6]));
-}
-
-#[test]
-fn logs_of_real_brokers_are_read_plain_or_gzipped() {
-    let dir = tempfile::tempdir().unwrap();
-    let [old, new] = ["txn-state-3.9.1", "txn-state-4.1.1"]
-        .map(|name| corpus::case(name).oracle_text("restart-log.txt").unwrap());
-    let mut gzip = GzEncoder::new(Vec::new(), Default::default());
-    gzip.write_all(old.as_bytes()).unwrap();
-    let gzip = gzip.finish().unwrap();
-    for (name, bytes) in
-        [("old", &gzip[..]), ("new", new.as_bytes()), ("cut", &gzip[..99]), ("none", b"\xff\n")]
-    {
-        fs::write(dir.path().join(name), bytes).unwrap();
-    }
-    let all = "--broker-log=new --broker-log=old --broker-log=new --format=json --out=out";
-    let windows = &profile(dir.path(), all).expect(0).json()["observedWindows"];
-    assert_eq!(column(windows, "start"), json!(["2026-11-30 19:32:13.612", "2026-11-30 19:43:30.476"]));
-    assert_eq!(
-        [column(windows, "seconds"), column(windows, "ids")],
-        [json!([0.042, 0.029]), json!([51, 52])]
-    );
-    assert_eq!(column(&windows[0]["partitions"], "seconds"), json!([0.036, 0.004]));
-    assert!(fs::read_to_string(dir.path().join("out/report.html")).unwrap().contains("window was 42 ms"));
-    profile(dir.path(), "--broker-log=old --max-window=42ms").expect(0);
-    profile(dir.path(), "--broker-log=old --max-window=41ms").expect(1);
-    for (name, error) in
-        [("cut", "cannot read cut"), ("absent", "cannot read absent"), ("none", "Finished loading")]
-    {
-        assert!(profile(dir.path(), &format!("--broker-log={name}")).expect(3).stderr.contains(error));
-    }
-    let error = "ERROR [Transaction State Manager 1]: Error loading transactions from transaction log \
-                 __transaction_state-0\njava.lang.OutOfMemoryError: Java heap space\n";
-    fs::write(dir.path().join("failed"), format!("{error}{new}")).unwrap();
-    let found = profile(dir.path(), "--broker-log=failed --format=json").expect(0).json();
-    assert_eq!(column(&found["observedWindows"][0]["partitions"], "failed"), json!([true, false]));
-    assert_eq!(found["verdict"]["level"], "warning");
-    profile(dir.path(), "--broker-log=/dev/zero").expect(3);
-    profile(dir.path(), "--max-window=1s").expect(2);
+    assert_eq!(found["clusterId"], "AAAAAAAAAAAAAAAAAAAAAQ");
+    profile(dir.path(), "a b c --out=out").expect(0);
+    let html = fs::read_to_string(dir.path().join("out/report.html")).unwrap();
+    assert!(html.contains("cluster AAAAAAAAAAAAAAAAAAAAAQ") && html.contains("of heap on broker 2"));
 }
 
 #[test]

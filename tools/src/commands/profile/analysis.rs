@@ -6,6 +6,7 @@ use std::time::Duration;
 use redrive::log_dir::LogDir;
 use serde::Serialize;
 
+use super::advice::Advisor;
 use super::broker_log::Window;
 use super::calibration::Calibration;
 use super::diagnosis::{Diagnosis, Finding};
@@ -31,6 +32,7 @@ pub(super) struct Cluster<'a> {
     pub(super) id_expiration: Duration,
     pub(super) max_window: Option<Duration>,
     pub(super) clock: Clock,
+    pub(super) advisor: Advisor<'a>,
 }
 
 #[derive(Debug, Serialize)]
@@ -71,8 +73,15 @@ impl Analysis {
         let kafka = brokers.estimate(calibration);
         let mut id_groups = merge(scans.iter().flat_map(|scan| &scan.latest.groups.all));
         let is_long = is_long(kafka.window.seconds, cluster.max_window);
-        let diagnosis =
-            Diagnosis { scans, brokers: &brokers, estimate: &kafka, groups: &id_groups, id_expiration };
+        let diagnosis = Diagnosis {
+            scans,
+            brokers: &brokers,
+            estimate: &kafka,
+            groups: &id_groups,
+            id_expiration,
+            now_ms: clock.now_ms,
+            advisor: cluster.advisor,
+        };
         let findings = diagnosis.findings(is_long);
         id_groups.truncate(GROUPS_MAX);
         let class = |class: usize| AgeClass {

@@ -58,14 +58,15 @@ pub(crate) struct ProfileFlags {
 
     /// Show and calibrate to the loads in a server.log
     ///
-    /// The file may be plain or gzip, from Kafka 3.x or 4.x. Repeat the option for rotated files or several brokers.
-    /// LOG_DIR is optional with it.
+    /// The file may be text or JSON, plain or gzip, from Kafka 3.x or 4.x; - is standard input. Name several, as with
+    /// server.log*, for rotated files or several brokers. LOG_DIR is optional with it.
     #[arg(long, value_name = "FILE")]
     pub(super) broker_log: Vec<PathBuf>,
 
     /// Exit with 1 if Kafka's window is longer, such as 30s
     ///
-    /// Applies to the slowest broker's estimate, or with only --broker-log to the longest observed window.
+    /// Applies to the slowest broker's estimate, or with only --broker-log to the longest observed window. A load
+    /// in the broker log that never finished, or a line about one that cannot be parsed, also gives 1.
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     pub(super) max_window: Option<Duration>,
 
@@ -73,7 +74,7 @@ pub(crate) struct ProfileFlags {
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     pub(super) broker_heap: Option<u64>,
 
-    /// The brokers' transactional.id.expiration.ms [default: 7d]
+    /// The brokers' transactional.id.expiration.ms [default: a live cluster's, or 7d]
     ///
     /// Pass a shorter time to see what lowering the setting would save.
     #[arg(long, value_name = "DURATION", value_parser = parse_duration, hide_short_help = true)]

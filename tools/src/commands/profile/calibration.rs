@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, HashMap};
 
 use serde::Serialize;
 
-use super::broker_log::Window;
+use super::broker_log::{Outcome, Window};
 use super::scan::Scan;
 use crate::load_model::Model;
 use crate::output::text::counted;
@@ -44,6 +44,7 @@ impl Calibration {
             let known = window.partitions.iter().filter_map(|load| Some((load, scans.get(&load.partition)?)));
             let similar = known.filter(|(load, scan)| {
                 !load.failed
+                    && load.outcome == Outcome::Finished
                     && load.ids.abs_diff(scan.work.ids) <= scan.work.ids / 4
                     && (recent || scan.stalled.is_none())
             });
@@ -99,6 +100,7 @@ mod tests {
                 wait_seconds: 0.0,
                 seconds,
                 failed: false,
+                outcome: Outcome::Finished,
             };
             Window {
                 broker: Some(broker),
@@ -140,6 +142,7 @@ mod tests {
                 wait_seconds: 9.0,
                 seconds,
                 failed: false,
+                outcome: Outcome::Finished,
             }];
             let window = Window { broker: None, start: None, start_ms: Some(0), seconds, ids, partitions };
             let found = Calibration::new(model, &[scan], &[window], days * 86_400_000);

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-use super::estimate::{Brokers, Estimate};
+use super::advice::{Action, Advisor, SEGMENT_MS};
+use super::estimate::{Brokers, Estimate, broker_name};
 use super::groups::Group;
 use super::latest::{NARROW, WIDE};
 use super::scan::Scan;
@@ -18,8 +19,6 @@ const SHARE_MIN: f64 = 0.1;
 const EXPLOSION_IDS: u64 = 1000;
 /// A partition is skewed if it takes this many times as long as the median.
 const SKEW: f64 = 3.0;
-/// The `segment.bytes` that the advice names.
-const SMALL_SEGMENT_BYTES: u64 = 10 << 20;
 const ID_CHARS_MAX: usize = 80;
 
 /// One cause of the window.
@@ -29,9 +28,12 @@ pub(super) struct Finding {
     cause: &'static str,
     pub(super) title: &'static str,
     pub(super) evidence: String,
-    pub(super) action: String,
+    #[serde(flatten)]
+    pub(super) action: Action,
     /// The reduction of the longest window. Causes overlap, so savings do not add up.
     pub(super) saving_seconds: f64,
+    /// The longest window once the action has taken effect. An action can also remove other causes.
+    pub(super) predicted_seconds: f64,
 }
 
 /// The inputs of a diagnosis.
@@ -41,23 +43,27 @@ pub(super) struct Diagnosis<'a> {
     pub(super) estimate: &'a Estimate,
     pub(super) groups: &'a [Group],
     pub(super) id_expiration: Duration,
+    pub(super) now_ms: i64,
+    pub(super) advisor: Advisor<'a>,
 }
 
 impl Diagnosis<'_> {
     /// Returns the causes by descending saving. If the window is not long, only faults are reported.
-    pub(super) fn findings(&self, is_long: bool) -> Vec<Finding> {
+    pub(super) fn findings(mut self, is_long: bool) -> Vec<Finding> {
+        self.advisor.segment_ms = self.segment_ms();
         let threshold = SHARE_MIN * self.saving(|scan| scan.work);
         let causes = [
             Self::lagging_cleaner,
             Self::active_segment,
+            Self::tombstones,
             Self::expired,
             Self::explosion,
             Self::skew,
             Self::wide,
         ];
-        let causes = causes.iter().filter(|_| is_long).filter_map(|cause| cause(self));
+        let causes = causes.iter().filter(|_| is_long).filter_map(|cause| cause(&self));
         let mut findings: Vec<_> = causes.filter(|finding| finding.saving_seconds > threshold).collect();
-        findings.extend(self.stalled_cleaner().into_iter().chain(self.heap()));
+        findings.extend([self.stalled_cleaner(), self.small_segments(), self.heap()].into_iter().flatten());
         let is_fatal = |finding: &Finding| finding.cause == "heap" && self.estimate.is_heap_exceeded();
         findings.sort_by(|a, b| {
             is_fatal(b).cmp(&is_fatal(a)).then(b.saving_seconds.total_cmp(&a.saving_seconds))
@@ -67,6 +73,39 @@ impl Diagnosis<'_> {
 
     fn saving(&self, removed: impl Fn(&Scan) -> Work) -> f64 {
         self.estimate.window.seconds - self.brokers.window(|scan| scan.work - removed(scan))
+    }
+
+    /// The window after a compaction pass. The advice for a mirror also rolls the segments.
+    fn cleaned(&self) -> f64 {
+        match self.advisor.has_directories {
+            true => self.brokers.window(|scan| scan.work - scan.history.cleanable),
+            false => self.compacted(|_| Work::default()),
+        }
+    }
+
+    /// The window after a roll and a compaction pass, and without `removed`.
+    fn compacted(&self, removed: impl Fn(&Scan) -> Work) -> f64 {
+        let rolled = |scan: &Scan| self.rolled(scan, self.advisor.segment_ms);
+        self.brokers.window(|scan| scan.work - scan.history.cleanable - rolled(scan) - removed(scan))
+    }
+
+    /// The superseded records that the active segment would not hold with this `segment.ms`, at its past write rate.
+    fn rolled(&self, scan: &Scan, segment_ms: u64) -> Work {
+        let age_ms = scan.history.active_since_ms.map_or(0, |since| self.now_ms.saturating_sub(since).max(0));
+        // A segment has half its maximum age on average. Once the setting is applied, only an older one is a cause.
+        let kept_ms = if self.applied_segment_ms().is_some() { segment_ms } else { segment_ms / 2 };
+        scan.history.active.scaled((1.0 - kept_ms as f64 / age_ms as f64).max(0.0))
+    }
+
+    fn applied_segment_ms(&self) -> Option<u64> {
+        self.advisor.settings.topic("segment.ms").map(|ms| ms as u64).filter(|ms| *ms <= SEGMENT_MS[0])
+    }
+
+    /// Chooses the longer `segment.ms` unless the shorter one saves clearly more.
+    fn segment_ms(&self) -> u64 {
+        let [long, short] = SEGMENT_MS.map(|ms| self.saving(|scan| self.rolled(scan, ms)));
+        let margin = SHARE_MIN * (self.estimate.window.seconds - short);
+        self.applied_segment_ms().unwrap_or(SEGMENT_MS[usize::from(short - long > margin)])
     }
 
     fn total(&self, part: impl Fn(&Scan) -> Work) -> Work {
@@ -85,45 +124,96 @@ impl Diagnosis<'_> {
     fn mirror_caveat(&self) -> &'static str {
         match self.scans.iter().all(|scan| scan.active_bytes.is_none()) {
             true => {
-                " A mirror does not show segment boundaries, so the last 100 MiB of a partition count as active."
+                " A mirror does not show segment boundaries, so the last segment.bytes of a partition count as active."
             }
             false => "",
         }
     }
 
     fn stalled_cleaner(&self) -> Option<Finding> {
-        let removed = |scan: &Scan| scan.stalled.map(|_| scan.history.cleanable).unwrap_or_default();
+        let is_off = self.advisor.settings.is_cleaner_off() == Some(true);
+        let removed = |scan: &Scan| {
+            if is_off || scan.stalled.is_some() { scan.history.cleanable } else { Work::default() }
+        };
         let stalled = self.scans.iter().filter_map(|scan| Some((scan.stalled?, scan.partition)));
-        let (overdue, partition) = stalled.clone().max()?;
-        Some(Finding {
-            cause: "cleanerStalled",
-            title: "The log cleaner appears to be dead or stuck",
-            evidence: format!(
+        let evidence = match stalled.clone().max() {
+            _ if is_off => "A broker has log.cleaner.enable=false or log.cleaner.threads=0.".to_owned(),
+            None => return None,
+            Some((overdue, partition)) => format!(
                 "Compaction is overdue in {}, by {} in partition {partition}. Closed segments hold {}.",
                 counted(stalled.count() as u64, "partition"),
                 duration(overdue),
                 self.superseded(removed)?,
             ),
-            action: "Look for the error in log-cleaner.log, and run redrive verify to find corruption. Check \
-                     log.cleaner.enable=true, and the topic's cleanup.policy=compact, min.cleanable.dirty.ratio and \
-                     min.compaction.lag.ms. Then restart the broker; redrive compact can shrink the log while it is down."
-                .to_owned(),
+        };
+        Some(Finding {
+            cause: "cleanerStalled",
+            title: "The log cleaner appears to be dead or stuck",
+            evidence,
+            action: self.advisor.stalled_cleaner(),
             saving_seconds: self.saving(removed),
+            predicted_seconds: self.cleaned(),
+        })
+    }
+
+    fn small_segments(&self) -> Option<Finding> {
+        let (segment, append, setting) = self.advisor.settings.oversized_append()?;
+        Some(Finding {
+            cause: "segmentTooSmall",
+            title: "Segments are too small for Kafka's own writes",
+            evidence: format!(
+                "segment.bytes={segment} is below {setting}={append}. Kafka refuses a larger append, so ids can stop expiring \
+                 and a follower can fail to rejoin the ISR."
+            ),
+            action: self.advisor.small_segments(append),
+            saving_seconds: self.saving(|scan| scan.latest.expired),
+            predicted_seconds: self.without_ids(|scan| scan.latest.expired),
+        })
+    }
+
+    fn tombstones(&self) -> Option<Finding> {
+        let (tombstones, all) = (self.total(|scan| scan.history.tombstones), self.total(|scan| scan.work));
+        (tombstones.records > 0).then(|| Finding {
+            cause: "tombstones",
+            title: "Tombstones of expired ids remain in the log",
+            evidence: format!(
+                "The log holds {} ({}, {} of all records) and {}. Kafka reads tombstones like any other record.",
+                counted(tombstones.records, "tombstone"),
+                size(tombstones.bytes),
+                percent(tombstones.records, all.records),
+                counted(all.ids, "live id"),
+            ),
+            action: self.advisor.tombstones(),
+            saving_seconds: self.saving(|scan| scan.history.tombstones),
+            predicted_seconds: self.without_ids(|_| Work::default()),
+        })
+    }
+
+    /// The window once the `removed` ids and all tombstones are gone. That takes long enough for every segment to roll.
+    fn without_ids(&self, removed: impl Fn(&Scan) -> Work) -> f64 {
+        self.brokers.window(|scan| {
+            let gone = removed(scan);
+            let share = if scan.work.ids == 0 { 0.0 } else { 1.0 - gone.ids as f64 / scan.work.ids as f64 };
+            let active = (scan.history.active - self.rolled(scan, self.advisor.segment_ms)).scaled(share);
+            scan.latest.work - gone + active
         })
     }
 
     fn lagging_cleaner(&self) -> Option<Finding> {
-        let removed =
-            |scan: &Scan| if scan.stalled.is_none() { scan.history.cleanable } else { Work::default() };
+        let removed = |scan: &Scan| {
+            if scan.stalled.is_none() && self.advisor.settings.is_cleaner_off() != Some(true) {
+                scan.history.cleanable
+            } else {
+                Work::default()
+            }
+        };
         Some(Finding {
             cause: "cleanerLagging",
             title: "Compaction is lagging",
             evidence: format!("Closed segments hold {}.{}", self.superseded(removed)?, self.mirror_caveat()),
-            action:
-                "Set min.cleanable.dirty.ratio=0.1 on the topic. If the backlog stays, look for errors in \
-                     log-cleaner.log, and raise log.cleaner.threads or log.cleaner.io.max.bytes.per.second."
-                    .to_owned(),
+            action: self.advisor.lagging_cleaner(),
             saving_seconds: self.saving(removed),
+            predicted_seconds: self.cleaned(),
         })
     }
 
@@ -131,9 +221,6 @@ impl Diagnosis<'_> {
         let records = self.superseded(|scan| scan.history.active)?;
         let bytes = |scan: &Scan| scan.active_bytes.unwrap_or(scan.history.active.bytes);
         let largest = self.scans.iter().max_by_key(|scan| bytes(scan))?;
-        // Kafka's minimum is 1 MiB. A segment is half full on average.
-        let limit = if bytes(largest) > 2 * SMALL_SEGMENT_BYTES { SMALL_SEGMENT_BYTES } else { 1 << 20 };
-        let removed = |scan: &Scan| scan.history.active.scaled(1.0 - (limit / 2) as f64 / bytes(scan) as f64);
         Some(Finding {
             cause: "activeSegment",
             title: "Large active segments cannot be compacted",
@@ -143,11 +230,9 @@ impl Diagnosis<'_> {
                 largest.partition,
                 self.mirror_caveat(),
             ),
-            action: format!(
-                "Set segment.bytes={limit} on the topic, or lower its segment.ms. The broker setting \
-                 transaction.state.log.segment.bytes applies only when the topic is created."
-            ),
-            saving_seconds: self.saving(removed),
+            action: self.advisor.active_segment(),
+            saving_seconds: self.saving(|scan| self.rolled(scan, self.advisor.segment_ms)),
+            predicted_seconds: self.compacted(|_| Work::default()),
         })
     }
 
@@ -177,11 +262,9 @@ impl Diagnosis<'_> {
                 large.iter().take(3).map(describe).collect::<Vec<_>>().join(", "),
                 if large.len() > 3 { " and others" } else { "" },
             ),
-            action: "Give each producer a stable transactional.id. For Flink, use the Kafka sink's POOLING naming \
-                     strategy or checkpoint less often. Old ids remain for transactional.id.expiration.ms, which you \
-                     can lower to the longest downtime that a producer must survive."
-                .to_owned(),
+            action: self.advisor.id_explosion(&large[0].example, self.id_expiration),
             saving_seconds: self.saving(removed),
+            predicted_seconds: self.without_ids(removed),
         })
     }
 
@@ -196,13 +279,9 @@ impl Diagnosis<'_> {
                 percent(ids, self.total(|scan| scan.work).ids),
                 duration(self.id_expiration),
             ),
-            action: format!(
-                "Set transactional.id.expiration.ms={} if it is higher. Otherwise check \
-                 transaction.remove.expired.transaction.cleanup.interval.ms, and look in server.log for failed \
-                 tombstone writes.",
-                self.id_expiration.as_millis()
-            ),
+            action: self.advisor.expired_ids(self.id_expiration),
             saving_seconds: self.saving(|scan| scan.latest.expired),
+            predicted_seconds: self.without_ids(|scan| scan.latest.expired),
         })
     }
 
@@ -225,11 +304,12 @@ impl Diagnosis<'_> {
                 cut(&busiest.transactional_id, ID_CHARS_MAX),
                 counted(busiest.records, "record"),
             ),
-            action: "Shrink these partitions to the median: have their busiest producers commit less often \
-                     (commit.interval.ms in Kafka Streams) or use fewer ids. Until then, give them a leader with few \
-                     other partitions to queue. Never change the topic's partition count."
-                .to_owned(),
-            saving_seconds: self.saving(|scan| if is_skewed(scan) { scan.work - median } else { Work::default() }),
+            action: self.advisor.partition_skew(&busiest.transactional_id),
+            saving_seconds: self
+                .saving(|scan| if is_skewed(scan) { scan.work - median } else { Work::default() }),
+            predicted_seconds: self.without_ids(|scan| {
+                if is_skewed(scan) { scan.latest.work - median } else { Work::default() }
+            }),
         })
     }
 
@@ -245,27 +325,30 @@ impl Diagnosis<'_> {
                 count(*width),
                 cut(id, ID_CHARS_MAX),
             ),
-            action: format!(
-                "Kafka rewrites the whole list whenever a partition is added. Route the data so that each producer \
-                 writes to fewer partitions (the saving assumes {NARROW}), or commit less often."
-            ),
+            action: self.advisor.wide_transactions(id, NARROW),
             saving_seconds: self.saving(|scan| scan.latest.wide.excess + scan.history.wide.excess),
+            predicted_seconds: self.compacted(|scan| scan.latest.wide.excess),
         })
     }
 
     fn heap(&self) -> Option<Finding> {
-        let (heap, live) = (self.brokers.model.heap?, self.estimate.heap_bytes());
+        let (heap, fullest) = (self.brokers.model.heap?, self.estimate.fullest()?);
+        let live = fullest.heap_bytes;
         let mut unlimited = self.brokers.clone();
         unlimited.model = Model { heap: None, ..unlimited.model };
+        let predicted_seconds = unlimited.window(|scan| scan.work);
         (live as f64 > EASY_OCCUPANCY * heap as f64).then(|| Finding {
             cause: "heap",
             title: "The broker's heap is too small",
-            evidence: format!("After the load, about {} are live in a heap of {}.", size(live), size(heap)),
-            action: format!(
-                "Set -Xmx{}g or more in KAFKA_HEAP_OPTS, or reduce the number of ids.",
-                (2 * live).div_ceil(1 << 30)
+            evidence: format!(
+                "After the load, about {} are live on {}, in a heap of {}.",
+                size(live),
+                broker_name(fullest.broker),
+                size(heap)
             ),
-            saving_seconds: self.estimate.window.seconds - unlimited.window(|scan| scan.work),
+            action: Advisor::heap((2 * live).div_ceil(1 << 30)),
+            saving_seconds: self.estimate.window.seconds - predicted_seconds,
+            predicted_seconds,
         })
     }
 }

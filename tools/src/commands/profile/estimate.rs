@@ -8,6 +8,7 @@ use serde::Serialize;
 use super::calibration::Calibration;
 use super::scan::Scan;
 use crate::load_model::{FULL_OCCUPANCY, Model, Work};
+use crate::output::text::size;
 
 /// The range is the estimate divided and multiplied by this.
 const RANGE: f64 = 2.0;
@@ -122,9 +123,16 @@ pub(super) struct Estimate {
 }
 
 impl Estimate {
-    /// The largest live heap of any broker.
-    pub(super) fn heap_bytes(&self) -> u64 {
-        self.brokers.iter().map(|broker| broker.heap_bytes).max().unwrap_or(0)
+    /// The broker with the largest live heap.
+    pub(super) fn fullest(&self) -> Option<&BrokerEstimate> {
+        self.brokers.iter().max_by_key(|broker| broker.heap_bytes)
+    }
+
+    /// The largest live heap and its broker, such as "1.2 GB of heap on broker 3".
+    pub(super) fn heap(&self) -> String {
+        let (bytes, broker) =
+            self.fullest().map_or((0, None), |fullest| (fullest.heap_bytes, fullest.broker));
+        format!("{} of heap on {}", size(bytes), broker_name(broker))
     }
 
     pub(super) fn is_heap_exceeded(&self) -> bool {
@@ -152,4 +160,8 @@ pub(super) struct PartitionEstimate {
     #[serde(flatten)]
     pub(super) load: Time,
     work: Work,
+}
+
+pub(super) fn broker_name(node_id: Option<i32>) -> String {
+    node_id.map_or_else(|| "the broker".to_owned(), |id| format!("broker {id}"))
 }

@@ -32,6 +32,10 @@ pub(super) struct History {
     pub(super) cleanable: Work,
     /// The superseded records that it could remove only after the active segment has rolled.
     pub(super) active: Work,
+    /// The tombstones, which stay for `delete.retention.ms` after their first compaction pass.
+    pub(super) tombstones: Work,
+    /// The time of the first record that is in the active segment and after the last gap.
+    pub(super) active_since_ms: Option<i64>,
     /// The offset after the last gap. Only compaction leaves gaps, so it has come at least this far.
     pub(super) last_gap: i64,
     /// The first timestamp of each segment that has records.
@@ -83,7 +87,6 @@ struct Pass<'a> {
     /// The size of the segments before `segment`.
     bytes_before: u64,
     next_offset: Offset,
-    tombstones: u64,
     is_in_active: bool,
 }
 
@@ -97,7 +100,6 @@ impl<'a> Pass<'a> {
             segment: 0,
             bytes_before: 0,
             next_offset: Offset(0),
-            tombstones: 0,
             is_in_active: false,
         }
     }
@@ -111,14 +113,17 @@ impl<'a> Pass<'a> {
         }
         history.first_ms[self.segment].get_or_insert(record.timestamp);
         if mem::replace(&mut self.next_offset, record.offset.next()) != record.offset {
-            history.last_gap = record.offset.0;
+            (history.last_gap, history.active_since_ms) = (record.offset.0, None);
         }
         if !self.is_in_active && self.bytes_before + position >= self.layout.closed_bytes {
             self.is_in_active = true;
             // The cleaner does not read the active segment, so it keeps one record of each id that continues there.
-            let kept = (self.counters.len() as u64).saturating_sub(self.tombstones);
+            let kept = (self.counters.len() as u64).saturating_sub(history.tombstones.records);
             history.active = history.cleanable.scaled(kept as f64 / history.cleanable.records.max(1) as f64);
             history.cleanable = history.cleanable - history.active;
+        }
+        if self.is_in_active {
+            history.active_since_ms.get_or_insert(record.timestamp);
         }
     }
 
@@ -126,7 +131,11 @@ impl<'a> Pass<'a> {
         self.counters.add(id);
         let history = &mut self.history;
         let topic_partitions = match &record.value.map(Value::parse) {
-            None => return self.tombstones += 1,
+            // They share batches.
+            None => {
+                return history.tombstones +=
+                    Work { records: 1, bytes: record.size as u64, ..Work::default() };
+            }
             Some(Ok(Value::Known(fields))) => history.wide.measure(id.as_bytes(), fields.partitions(), false),
             Some(_) => 0,
         };

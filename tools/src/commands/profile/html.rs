@@ -8,7 +8,7 @@ use super::broker_log::{Window, longest};
 use super::estimate::BrokerEstimate;
 use super::report::Report;
 use super::verdict::{
-    Profile, ROWS_MAX, assumptions, broker_row, group_row, node, range, saving, time, window_row,
+    Profile, ROWS_MAX, assumptions, broker_row, effect, group_row, node, range, saving, time, window_row,
 };
 use crate::output::html::{Axis, Bars, Color, Page, Unit};
 use crate::output::text::{count, counted, cut, percent, short, size};
@@ -21,10 +21,11 @@ const LOADING: &str = "Kafka, loading";
 const REDRIVE: &str = "redrive";
 
 pub(super) fn render(profile: &Profile) -> io::Result<String> {
-    let Profile { verdict, report, observed_windows } = profile;
+    let Profile { verdict, report, log } = profile;
     let subtitle = report.as_ref().map_or("From the broker log".to_owned(), |report| {
         let partitions = counted(report.partitions_loaded as u64, "partition");
-        format!("{} · {partitions} · as of {}", report.topic, report.analysis.clock)
+        let cluster = report.cluster().map(|cluster| format!("{cluster} · ")).unwrap_or_default();
+        format!("{cluster}{} · {partitions} · as of {}", report.topic, report.analysis.clock)
     });
     let mut page = Page::new("Transaction coordinator load profile", &subtitle);
     page.verdict(verdict.level, &verdict.headline, &verdict.detail);
@@ -32,7 +33,7 @@ pub(super) fn render(profile: &Profile) -> io::Result<String> {
         summary(&mut page, report);
         timelines(&mut page, report);
     }
-    observed(&mut page, observed_windows);
+    observed(&mut page, &log.windows);
     if let Some(report) = report {
         bytes(&mut page, report);
         ids(&mut page, report);
@@ -52,11 +53,7 @@ fn summary(page: &mut Page, report: &Report) {
     };
     page.figure("redrive, measured", &time(report.elapsed.as_secs_f64()), &conditions)
         .figure("Log size", &size(report.bytes), &superseded.unwrap_or_default())
-        .figure(
-            "Transactional ids",
-            &short(report.ids),
-            &format!("{} of broker heap", size(kafka.heap_bytes())),
-        );
+        .figure("Transactional ids", &short(report.ids), &kafka.heap());
     if !report.errors.is_empty() {
         page.heading("Unreadable data").table(&["`Error"], report.errors.iter().map(|error| [error.clone()]));
     }
@@ -64,7 +61,13 @@ fn summary(page: &mut Page, report: &Report) {
         page.heading("Causes");
     }
     for (finding, rank) in findings.iter().zip(1..) {
-        let rows = [("Evidence", &*finding.evidence), ("Action", &*finding.action)];
+        let (action, effect) = (&finding.action, effect(finding));
+        let mut rows = vec![("Evidence", &*finding.evidence), ("Preconditions", &action.preconditions)];
+        for step in &action.steps {
+            rows.push(("Action", &step.text));
+            rows.extend(step.command.as_deref().map(|command| ("$", command)));
+        }
+        rows.push(("Takes effect", &effect));
         page.card(&format!("{rank}. {}", finding.title), &saving(finding), &rows);
     }
     if findings.len() > 1 {

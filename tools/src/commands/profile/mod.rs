@@ -3,10 +3,11 @@
 //! | step | modules |
 //! |---|---|
 //! | load and scan the log | `scan`, `latest`, `history`, `groups`, `ids`, `counters` |
-//! | estimate and explain Kafka's window | `analysis`, `estimate`, `broker_log`, `calibration`, `diagnosis` |
+//! | estimate and explain Kafka's window | `analysis`, `estimate`, `broker_log`, `calibration`, `diagnosis`, `settings`, `advice` |
 //! | time further loads | `runs`, `last` |
 //! | present | `report`, `verdict`, `text`, `html`, `histograms`, `out` |
 
+mod advice;
 mod analysis;
 mod args;
 mod broker_log;
@@ -26,6 +27,7 @@ mod out;
 mod report;
 mod runs;
 mod scan;
+mod settings;
 mod text;
 mod verdict;
 

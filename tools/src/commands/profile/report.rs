@@ -13,12 +13,16 @@ use super::scan::Scan;
 use crate::commands::replay::Totals;
 use crate::input::load::Load;
 use crate::output::json::RefusedJson;
+use crate::output::text::sanitize;
 
 /// The results for a log. Figures of partitions are those of the first load.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Report {
     pub(super) topic: String,
+    /// From `meta.properties` or the mirror.
+    pub(super) cluster_id: Option<String>,
+    pub(super) bootstrap_server: Option<String>,
     /// Threads that worked in the first load.
     pub(super) threads: usize,
     pub(super) io: &'static str,
@@ -196,6 +200,8 @@ impl Report {
             top(partitions.iter().flat_map(|partition| &partition.busiest_ids), |id| id.records);
         Self {
             topic: loaded.topic.clone(),
+            cluster_id: None,
+            bootstrap_server: None,
             threads: loaded.threads,
             io: loaded.io.name(),
             cache: loaded.cache.name(),
@@ -228,6 +234,13 @@ impl Report {
             is_complete: loaded.is_complete() && errors.is_empty(),
             errors,
         }
+    }
+
+    /// Names the cluster, as far as it is known.
+    pub(super) fn cluster(&self) -> Option<String> {
+        let id = self.cluster_id.as_deref().map(|id| format!("cluster {}", sanitize(id)));
+        let address = self.bootstrap_server.as_deref().map(|address| format!("at {}", sanitize(address)));
+        id.into_iter().chain(address).reduce(|id, address| format!("{id} {address}"))
     }
 
     /// Adds the timings of all loads, including the first.

@@ -19,8 +19,6 @@ use crate::load_model::Work;
 use crate::output::text::age;
 use crate::parallel::{parallel_map, threads_or_cores};
 
-/// The default of `transaction.state.log.segment.bytes`.
-const SEGMENT_BYTES: u64 = 100 << 20;
 /// A cleaner counts as stalled if compaction has been due for this long.
 const STALLED_AFTER: Duration = Duration::from_secs(3600);
 const CHECKPOINT_BYTES_MAX: usize = 64 << 20;
@@ -46,7 +44,8 @@ pub(super) struct Scanner<'a> {
     pub(super) load: &'a Load,
     pub(super) context: Context<'a>,
     pub(super) limits: Limits,
-    pub(super) is_mirror: bool,
+    /// For a mirror, the size of the brokers' segments.
+    pub(super) mirrored_segment_bytes: Option<u64>,
 }
 
 impl Scanner<'_> {
@@ -67,14 +66,18 @@ impl Scanner<'_> {
             scan.latest =
                 self.load.read_map((partition, map), |map| Latest::read(partition, map, &self.context))?;
             let PinnedLog { snapshot, storage, .. } = log.ok_or("its segments can no longer be listed")?;
-            scan.active_bytes =
-                (!self.is_mirror).then(|| snapshot.segments.last().map_or(0, |last| last.len));
-            let closed_bytes = snapshot.bytes().saturating_sub(scan.active_bytes.unwrap_or(SEGMENT_BYTES));
+            scan.active_bytes = self
+                .mirrored_segment_bytes
+                .is_none()
+                .then(|| snapshot.segments.last().map_or(0, |last| last.len));
+            let closed_bytes = snapshot
+                .bytes()
+                .saturating_sub(scan.active_bytes.or(self.mirrored_segment_bytes).unwrap_or(0));
             let layout = Layout { segments: &snapshot.segments, closed_bytes, end: stats.log_end_offset };
             let records = IdHistory::new(&**storage, snapshot).until(outcome).limits(self.limits.clone());
             let records = records.cancel(self.context.cancel.clone());
             scan.history = History::read(partition, &records, &layout, &mut scan.latest)?;
-            if !self.is_mirror && scan.history.cleanable.records > 0 {
+            if scan.active_bytes.is_some() && scan.history.cleanable.records > 0 {
                 let overdue = due_since(snapshot, &scan.history).and_then(|ms| age(ms, self.context.now_ms));
                 scan.stalled = overdue.filter(|overdue| *overdue >= STALLED_AFTER);
             }

@@ -9,7 +9,9 @@ use super::analysis::Analysis;
 use super::broker_log::longest;
 use super::report::{Partition, Report};
 use super::runs::{RunKind, Spread};
-use super::verdict::{Profile, ROWS_MAX, assumptions, broker_row, group_row, saving, time, window_row};
+use super::verdict::{
+    Profile, ROWS_MAX, assumptions, broker_row, effect, group_row, saving, time, window_row,
+};
 use crate::input::load::shown_path;
 use crate::output::console::{Paint, Style};
 use crate::output::html::Tone;
@@ -32,7 +34,7 @@ pub(super) fn write(
     files: &[PathBuf],
     paint: Paint,
 ) -> io::Result<()> {
-    let Profile { verdict, report, observed_windows } = profile;
+    let (Profile { verdict, report, .. }, observed_windows) = (profile, &profile.log.windows);
     let style = match verdict.level {
         Tone::Good => Style::Good,
         Tone::Warning => Style::Warning,
@@ -40,6 +42,9 @@ pub(super) fn write(
     };
     writeln!(out, "  {}", paint.style(style, &verdict.headline))?;
     paragraph(out, 2, &verdict.detail)?;
+    if let Some(cluster) = report.as_ref().and_then(Report::cluster) {
+        writeln!(out, "  {}", paint.style(Style::Dim, cluster))?;
+    }
     if let Some(report) = report {
         kafka(out, &report.analysis, paint)?;
     }
@@ -77,7 +82,12 @@ fn kafka(out: &mut dyn Write, analysis: &Analysis, paint: Paint) -> io::Result<(
             saving(finding)
         )?;
         paragraph(out, 5, &finding.evidence)?;
-        paragraph(out, 5, &format!("Action: {}", finding.action))?;
+        paragraph(out, 5, &format!("Preconditions: {}", finding.action.preconditions))?;
+        for step in &finding.action.steps {
+            paragraph(out, 5, &format!("Action: {}", step.text))?;
+            step.command.iter().try_for_each(|command| writeln!(out, "       {command}"))?;
+        }
+        paragraph(out, 5, &format!("Takes effect: {}", effect(finding)))?;
     }
     writeln!(out)?;
     let names = ["BROKER", "WINDOW", "RANGE", "PARTITIONS", "IDS", "LIVE HEAP"];

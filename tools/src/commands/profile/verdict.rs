@@ -5,9 +5,9 @@ use std::time::Duration;
 use serde::Serialize;
 
 use super::analysis::is_long;
-use super::broker_log::{FAILURE, Window, longest};
+use super::broker_log::{BrokerLog, FAILURE, Window, longest};
 use super::diagnosis::Finding;
-use super::estimate::{BrokerEstimate, Estimate, Time};
+use super::estimate::{BrokerEstimate, Estimate, Time, broker_name};
 use super::groups::Group;
 use super::report::Report;
 use crate::output::html::Tone;
@@ -24,7 +24,8 @@ pub(super) struct Profile {
     /// `None` if only broker logs were given.
     #[serde(flatten)]
     pub(super) report: Option<Report>,
-    pub(super) observed_windows: Vec<Window>,
+    #[serde(flatten)]
+    pub(super) log: BrokerLog,
 }
 
 #[derive(Debug, Serialize)]
@@ -34,6 +35,9 @@ pub(super) struct Verdict {
     pub(super) headline: String,
     pub(super) detail: String,
     pub(super) max_window_exceeded: bool,
+    /// Whether gaps in the broker log leave it open if `--max-window` is met.
+    #[serde(skip)]
+    pub(super) is_undecided: bool,
 }
 
 impl Verdict {
@@ -44,53 +48,79 @@ impl Verdict {
 }
 
 impl Profile {
-    pub(super) fn new(
-        report: Option<Report>,
-        observed_windows: Vec<Window>,
-        max_window: Option<Duration>,
-    ) -> Self {
-        let (seconds, mut level, headline, mut detail) = match &report {
+    pub(super) fn new(report: Option<Report>, log: BrokerLog, max_window: Option<Duration>) -> Self {
+        let (seconds, mut level, headline, detail) = match &report {
             Some(report) => estimated(report),
-            None => observed(&observed_windows, max_window),
+            None => observed(&log.windows, max_window),
         };
-        if let (Some(_), Some(window)) = (&report, longest(&observed_windows, 1).first()) {
-            detail += &format!(" The longest window in the broker log was {}.", time(window.seconds));
-        }
-        let failed = observed_windows.iter().flat_map(|window| &window.partitions).filter(|load| load.failed);
-        if let failed @ 1.. = failed.count() as u64 {
-            level = if level == Tone::Good { Tone::Warning } else { level };
-            detail += &format!(
-                " In the broker log, {} failed: search it for \"{FAILURE}\".",
-                counted(failed, "load")
-            );
+        let gaps: Vec<_> = [unfinished(&log.windows), unparsed(&log)].into_iter().flatten().collect();
+        let loads = log.windows.iter().flat_map(|window| &window.partitions);
+        let failed = Some(loads.filter(|load| load.failed).count() as u64).filter(|failed| *failed > 0);
+        let failed = failed.map(|failed| {
+            format!("In the broker log, {} failed: search it for \"{FAILURE}\".", counted(failed, "load"))
+        });
+        let past = longest(&log.windows, 1).pop().filter(|_| report.is_some());
+        let was_long = past.is_some_and(|window| is_long(window.seconds, max_window));
+        let past = past.map(|window| format!("The longest window in the broker log was {}.", length(window)));
+        if level == Tone::Good && (was_long || failed.is_some() || !gaps.is_empty()) {
+            level = Tone::Warning;
         }
         let max_window_exceeded = max_window.is_some_and(|max| seconds > max.as_secs_f64());
-        match max_window.map(duration) {
-            Some(max) if max_window_exceeded => {
-                (level, detail) = (Tone::Bad, format!("This exceeds --max-window ({max}). {detail}"));
-            }
-            Some(max) if level != Tone::Bad => {
-                detail = format!("This is within --max-window ({max}). {detail}")
-            }
-            _ => {}
+        let is_undecided = max_window.is_some() && !gaps.is_empty();
+        let limit = max_window.map(duration).and_then(|max| match () {
+            () if max_window_exceeded => Some(format!("This exceeds --max-window ({max}).")),
+            () if is_undecided => Some(format!("--max-window ({max}) cannot be confirmed.")),
+            () => (level != Tone::Bad).then(|| format!("This is within --max-window ({max}).")),
+        });
+        if max_window_exceeded || is_undecided {
+            level = Tone::Bad;
         }
-        Self { verdict: Verdict { level, headline, detail, max_window_exceeded }, report, observed_windows }
+        let healthy = (level == Tone::Good && report.is_some()).then(|| "The log is healthy.".to_owned());
+        let sentences =
+            limit.into_iter().chain(gaps).chain([healthy, detail, past, failed].into_iter().flatten());
+        let detail = sentences.collect::<Vec<_>>().join(" ");
+        Self { verdict: Verdict { level, headline, detail, max_window_exceeded, is_undecided }, report, log }
     }
 }
 
+fn unfinished(windows: &[Window]) -> Option<String> {
+    let last = windows.iter().rfind(|window| window.unfinished().next().is_some())?;
+    Some(format!(
+        "{} had not finished when the broker or its log ended, most recently on {} (partition {}, elected {}). Check \
+         that broker, or add the missing log files.",
+        counted(windows.iter().flat_map(Window::unfinished).count() as u64, "load"),
+        broker_name(last.broker),
+        last.unfinished().next()?.partition,
+        last.start.as_deref().unwrap_or("at an unknown time"),
+    ))
+}
+
+pub(super) fn unparsed(log: &BrokerLog) -> Option<String> {
+    let (lines, first) = (counted(log.unparsed_lines, "line"), log.first_unparsed_line.as_ref()?);
+    Some(format!(
+        "{lines} about a load could not be parsed, first at {first}; pass the log as the broker wrote it."
+    ))
+}
+
+/// The length of an observed window.
+fn length(window: &Window) -> String {
+    let bound = if window.unfinished().next().is_some() { "at least " } else { "" };
+    format!("{bound}{}", time(window.seconds))
+}
+
 /// Returns the window in seconds, the level, the headline and the detail.
-fn estimated(report: &Report) -> (f64, Tone, String, String) {
+fn estimated(report: &Report) -> (f64, Tone, String, Option<String>) {
     let (analysis, window) = (&report.analysis, report.analysis.kafka.window);
     if analysis.kafka.is_heap_exceeded() {
         let detail = format!(
-            "About {} would be live. A broker that runs out of heap can go on to serve with ids missing.",
-            size(analysis.kafka.heap_bytes())
+            "The ids need about {}. A broker that runs out of heap can go on to serve with ids missing.",
+            analysis.kafka.heap()
         );
         return (
             f64::INFINITY,
             Tone::Bad,
             "Kafka would run out of heap while loading this log".to_owned(),
-            detail,
+            Some(detail),
         );
     }
     if !report.is_complete {
@@ -99,29 +129,32 @@ fn estimated(report: &Report) -> (f64, Tone, String, String) {
             time(window.seconds)
         );
         let headline = "The estimate is incomplete, because part of the log could not be read".to_owned();
-        return (window.seconds, Tone::Bad, headline, detail);
+        return (window.seconds, Tone::Bad, headline, Some(detail));
     }
-    let (level, detail) = match analysis.findings.first() {
-        Some(main) => (Tone::Warning, format!("{}. Fixing that {}.", main.title, saving(main))),
+    let detail = match analysis.findings.first() {
+        Some(main) => Some(format!("{}. Fixing that {}.", main.title, saving(main))),
         None if analysis.is_long => {
-            let detail =
-                "The log is healthy: no cause stands out. More brokers would each load fewer partitions.";
-            (Tone::Good, detail.to_owned())
+            Some("No single cause stands out. More brokers would each load fewer partitions.".to_owned())
         }
-        None => (Tone::Good, "The log is healthy.".to_owned()),
+        None if report.records == 0 => {
+            Some("The log is empty. If the cluster uses transactions, check the input.".to_owned())
+        }
+        None => None,
     };
+    let level = if detail.is_some() { Tone::Warning } else { Tone::Good };
     let headline = format!("Kafka's load window is about {} ({})", time(window.seconds), range(window));
     (window.seconds, level, headline, detail)
 }
 
-fn observed(windows: &[Window], max_window: Option<Duration>) -> (f64, Tone, String, String) {
-    let seconds = longest(windows, 1).first().map_or(0.0, |window| window.seconds);
+fn observed(windows: &[Window], max_window: Option<Duration>) -> (f64, Tone, String, Option<String>) {
+    let (seconds, length) =
+        longest(windows, 1).pop().map(|window| (window.seconds, length(window))).unwrap_or_default();
     let detail = format!(
         "The broker log shows {}. Add a log directory or --bootstrap-server for an estimate and its causes.",
         counted(windows.len() as u64, "window")
     );
     let level = if is_long(seconds, max_window) { Tone::Warning } else { Tone::Good };
-    (seconds, level, format!("Kafka's longest load window was {}", time(seconds)), detail)
+    (seconds, level, format!("Kafka's longest load window was {length}"), Some(detail))
 }
 
 /// The assumptions of an estimate, as sentences.
@@ -156,6 +189,11 @@ pub(super) fn saving(finding: &Finding) -> String {
     )
 }
 
+/// The time at which an action takes effect, and the window from then on.
+pub(super) fn effect(finding: &Finding) -> String {
+    format!("{} The window is then about {}.", finding.action.takes_effect, time(finding.predicted_seconds))
+}
+
 pub(super) fn node(broker: Option<i32>) -> String {
     broker.map_or_else(|| "unknown".to_owned(), |id| id.to_string())
 }
@@ -173,7 +211,7 @@ pub(super) fn window_row(window: &Window) -> [String; 6] {
     [
         window.start.clone().unwrap_or_else(|| "undated".to_owned()),
         node(window.broker),
-        time(window.seconds),
+        length(window),
         count(window.partitions.len() as u64),
         count(window.ids),
         slowest.map(|load| format!("{} ({})", load.partition, time(load.seconds))).unwrap_or_default(),

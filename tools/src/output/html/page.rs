@@ -84,7 +84,7 @@ impl Page {
         self.push(Block::Link { text: sanitize(text), path: sanitize(path) })
     }
 
-    /// Adds a box of `(label, text)` rows. The badge may be empty.
+    /// Adds a box of `(label, text)` rows. The badge may be empty. The label `$` marks a command.
     pub fn card(&mut self, title: &str, badge: &str, rows: &[(&str, &str)]) -> &mut Self {
         let rows = rows.iter().map(|&(label, text)| [label, text].map(sanitize)).collect();
         self.push(Block::Card { title: sanitize(title), badge: sanitize(badge), rows })

@@ -1,0 +1,325 @@
+//! The action for each cause: its steps and commands, its preconditions, and when it takes effect.
+//!
+//! Every action is applied to a real broker by the deep tests. None lowers `segment.bytes`; see
+//! [`Settings::oversized_append`].
+
+use std::time::Duration;
+
+use serde::Serialize;
+
+use super::settings::Settings;
+use crate::output::shell::{CommandLine, shell_word};
+use crate::output::text::duration;
+
+/// The values of `segment.ms` to choose from, longest first.
+pub(super) const SEGMENT_MS: [u64; 2] = [600_000, 60_000];
+/// `max.compaction.lag.ms` as a multiple of `segment.ms`. It bounds the number of small segments, each of which has
+/// memory-mapped indexes.
+const SEGMENTS_UNCLEANED_MAX: u64 = 6;
+const DIRTY_RATIO: f64 = 0.1;
+const DELETE_RETENTION_MS: u64 = 3_600_000;
+/// The default of `transaction.state.log.segment.bytes`.
+pub(super) const SEGMENT_BYTES: u64 = 100 << 20;
+
+const CLEANER_RUNS: &str = "The log cleaner is running on every broker.";
+const REPLICAS_KEEP_UP: &str =
+    "No replica or mirror is more than an hour behind, or it can miss tombstones and keep expired ids.";
+const COMMITS_IN_TIME: &str = "The commit interval stays well below the producers' transaction.timeout.ms.";
+const AFTER_ROLL: &str =
+    "once each partition has had a write, which rolls its segment, and a compaction pass";
+const TOMBSTONES_STAY: &str =
+    "Tombstones stay until the first compaction pass after delete.retention.ms, which needs a further write.";
+
+#[derive(Debug, Serialize)]
+pub(super) struct Step {
+    pub(super) text: String,
+    pub(super) command: Option<String>,
+}
+
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct Action {
+    /// The text of all steps.
+    action: String,
+    pub(super) steps: Vec<Step>,
+    pub(super) preconditions: String,
+    pub(super) takes_effect: String,
+}
+
+fn step(text: impl Into<String>, command: impl ToString) -> Step {
+    Step { text: text.into(), command: Some(command.to_string()) }
+}
+
+fn note(text: impl Into<String>) -> Step {
+    Step { text: text.into(), command: None }
+}
+
+fn action(
+    steps: impl IntoIterator<Item = Step>,
+    preconditions: &[&str],
+    takes_effect: impl Into<String>,
+) -> Action {
+    let steps: Vec<_> = steps.into_iter().collect();
+    let action = steps.iter().map(|step| &*step.text).collect::<Vec<_>>().join(" ");
+    Action { action, steps, preconditions: preconditions.join(" "), takes_effect: takes_effect.into() }
+}
+
+/// How far the topic's settings should let compaction go.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Reach {
+    ClosedSegments,
+    ActiveSegment,
+    Tombstones,
+}
+
+/// The facts that the commands need.
+#[derive(Clone, Copy)]
+pub(super) struct Advisor<'a> {
+    pub(super) settings: &'a Settings,
+    /// The options that connect Kafka's tools to the cluster, quoted.
+    pub(super) connection: &'a str,
+    /// The arguments that name the profiled log to redrive, quoted.
+    pub(super) input: &'a str,
+    /// Whether `input` has broker directories, which `verify` can check.
+    pub(super) has_directories: bool,
+    pub(super) topic: &'a str,
+    pub(super) segment_ms: u64,
+}
+
+impl Advisor<'_> {
+    fn redrive(&self, subcommand: &str) -> CommandLine {
+        CommandLine::new(&format!("{subcommand} {}", self.input))
+    }
+
+    fn alter_topic(&self, settings: &str) -> String {
+        let topic = shell_word(self.topic.as_ref());
+        format!("kafka-configs.sh {} --alter --topic {topic} --add-config {settings}", self.connection)
+    }
+
+    /// Sets the topic's compaction settings, except those that are known to be strict enough.
+    fn compact(&self, reach: Reach) -> Step {
+        let limits = [
+            (Reach::ClosedSegments, "min.cleanable.dirty.ratio", DIRTY_RATIO),
+            (Reach::ActiveSegment, "segment.ms", self.segment_ms as f64),
+            (
+                Reach::ActiveSegment,
+                "max.compaction.lag.ms",
+                (self.segment_ms.saturating_mul(SEGMENTS_UNCLEANED_MAX)) as f64,
+            ),
+            (Reach::Tombstones, "delete.retention.ms", DELETE_RETENTION_MS as f64),
+        ];
+        let limits = limits.into_iter().filter(|(needed, ..)| *needed <= reach);
+        let is_above = |name, limit| self.settings.topic(name).map(|value| value > limit);
+        let missing = limits.filter(|&(_, name, limit)| is_above(name, limit) != Some(false));
+        let mut changes: Vec<_> = missing.map(|(_, name, limit)| format!("{name}={limit}")).collect();
+        // Kafka refuses a maximum lag below the minimum, which a broker-wide default may have raised.
+        if is_above("min.compaction.lag.ms", 0.0) != Some(false) {
+            changes.push("min.compaction.lag.ms=0".to_owned());
+        }
+        if self.settings.topic.get("cleanup.policy").is_some_and(|policy| !policy.contains("compact")) {
+            changes.push("cleanup.policy=compact".to_owned());
+        }
+        if changes.is_empty() {
+            let text = "The topic's compaction settings are already right. If the log does not shrink, look for the \
+                        cleaner's errors in each broker's application logs.";
+            return step(text, "grep -E 'ERROR|uncleanable' log-cleaner.log");
+        }
+        let text = match reach {
+            Reach::ClosedSegments => "Have the cleaner compact the topic sooner.",
+            Reach::ActiveSegment => "Have the topic roll and compact its segments sooner.",
+            Reach::Tombstones => "Have the topic roll, compact and drop tombstones sooner.",
+        };
+        step(text, self.alter_topic(&changes.join(",")))
+    }
+
+    /// A mirror does not show where the closed segments end, so only a roll makes the result predictable.
+    fn compact_closed(&self) -> Step {
+        self.compact(if self.has_directories { Reach::ClosedSegments } else { Reach::ActiveSegment })
+    }
+
+    /// Adds lines to a broker's configuration file, in which the last value of a setting counts.
+    fn configure_brokers(lines: &str) -> Step {
+        let text = "Change each broker's configuration, and do a rolling restart. The restart causes the loads that \
+                    this report estimates.";
+        step(text, format!(r"printf '\n%s\n' {lines} >> server.properties"))
+    }
+
+    pub(super) fn stalled_cleaner(&self) -> Action {
+        let verify = CommandLine::new("verify LOG_DIR");
+        let verify = if self.has_directories { self.redrive("verify") } else { verify };
+        let enable = Self::configure_brokers("log.cleaner.enable=true");
+        if self.settings.is_cleaner_off() == Some(true) {
+            let has_threads = self
+                .settings
+                .brokers
+                .iter()
+                .all(|broker| broker.get("log.cleaner.threads").is_none_or(|threads| threads != "0"));
+            let enable = if has_threads {
+                enable
+            } else {
+                Self::configure_brokers("log.cleaner.enable=true log.cleaner.threads=1")
+            };
+            return action(
+                [self.compact_closed(), enable],
+                &["The cleaner will also compact every other compacted topic."],
+                "With the first compaction pass after each restart.",
+            );
+        }
+        let steps = [
+            step(
+                "Look for the cleaner's error in the broker's application logs.",
+                "grep -E 'ERROR|uncleanable' log-cleaner.log",
+            ),
+            step("Check for corruption, and apply the remedy.", verify.option("--topic", self.topic)),
+            self.compact_closed(),
+            Step {
+                text: "If the cleaner is off or has given up, enable it and restart the broker.".to_owned(),
+                ..enable
+            },
+        ];
+        action(
+            steps,
+            &["The topic has cleanup.policy=compact, and the other replicas are in sync before a restart."],
+            "With the cleaner's next pass, which starts within 15 s if it is running.",
+        )
+    }
+
+    pub(super) fn lagging_cleaner(&self) -> Action {
+        let effect = "With the cleaner's next pass, which starts within 15 s if it is idle. If it is always busy, raise \
+                      log.cleaner.threads or log.cleaner.io.max.bytes.per.second.";
+        action([self.compact_closed()], &[CLEANER_RUNS], effect)
+    }
+
+    pub(super) fn active_segment(&self) -> Action {
+        action(
+            [self.compact(Reach::ActiveSegment)],
+            &[CLEANER_RUNS],
+            format!("Without a restart, {AFTER_ROLL}."),
+        )
+    }
+
+    pub(super) fn tombstones(&self) -> Action {
+        let effect = format!(
+            "Not at once. A tombstone's delete.retention.ms starts {AFTER_ROLL}; one that has had that pass keeps its \
+             earlier deadline. {TOMBSTONES_STAY}"
+        );
+        action([self.compact(Reach::Tombstones)], &[CLEANER_RUNS, REPLICAS_KEEP_UP], effect)
+    }
+
+    pub(super) fn expired_ids(&self, expiration: Duration) -> Action {
+        let setting = format!("transactional.id.expiration.ms={}", expiration.as_millis());
+        let configure = Self::configure_brokers(&setting);
+        let check = step(
+            "Look for failed tombstone writes in each broker's application logs, and check that \
+             transaction.remove.expired.transaction.cleanup.interval.ms is at most an hour.",
+            "grep 'Failed to remove expired transactionalId' server.log",
+        );
+        let idle = format!(
+            "No producer is idle or down for {}: its id would expire, and a Flink job that restores later can lose data.",
+            duration(expiration)
+        );
+        let (steps, restart) = match self.settings.id_expiration() {
+            Some(current) if current <= expiration => (vec![check], ""),
+            Some(_) => (vec![configure], "the rolling restart, then "),
+            None => (
+                vec![
+                    Step {
+                        text: format!("If the brokers' value is higher: {}", configure.text),
+                        ..configure
+                    },
+                    check,
+                ],
+                "any rolling restart, then ",
+            ),
+        };
+        let effect = format!(
+            "Not at once. It takes {restart}the hourly expiry check, a segment roll and a compaction pass. Until then the \
+             tombstones make the log longer. {TOMBSTONES_STAY}"
+        );
+        let preconditions = [&*idle, CLEANER_RUNS, REPLICAS_KEEP_UP];
+        action(
+            steps.into_iter().chain([self.compact(Reach::Tombstones)]),
+            &preconditions[usize::from(restart.is_empty())..],
+            effect,
+        )
+    }
+
+    pub(super) fn id_explosion(&self, example: &str, expiration: Duration) -> Action {
+        let flink = "If you make Flink checkpoint less often instead, the checkpoint interval plus the longest restart must \
+                     stay well below transaction.timeout.ms, which transaction.max.timeout.ms limits. Otherwise Kafka \
+                     aborts the pending transactions, and their data is lost.";
+        let steps = [
+            step("Find the application from the topics that it writes.", self.history(example)),
+            note(
+                "Give each producer a stable transactional.id. For Flink, use the Kafka sink's POOLING naming strategy.",
+            ),
+            self.compact(Reach::Tombstones),
+        ];
+        let effect = format!(
+            "Not at once. The old ids expire {} after their last use, and then need a segment roll and a compaction \
+             pass. {TOMBSTONES_STAY} Pass a shorter --id-expiration to see what expiring them sooner would save.",
+            duration(expiration)
+        );
+        action(steps, &[flink, CLEANER_RUNS, REPLICAS_KEEP_UP], effect)
+    }
+
+    fn history(&self, id: &str) -> CommandLine {
+        self.redrive("describe").option("--transactional-id", id).arg("--history")
+    }
+
+    pub(super) fn partition_skew(&self, busiest: &str) -> Action {
+        let steps = [
+            step("Find the busiest producer from the topics that it writes.", self.history(busiest)),
+            note(
+                "Have the busiest producers commit less often (commit.interval.ms in Kafka Streams) or use fewer ids. Never \
+                 change the topic's partition count.",
+            ),
+            self.compact(Reach::Tombstones),
+        ];
+        let effect =
+            format!("Superseded records are removed {AFTER_ROLL}. Unused ids remain until they expire.");
+        action(steps, &[COMMITS_IN_TIME, CLEANER_RUNS, REPLICAS_KEEP_UP], effect)
+    }
+
+    pub(super) fn wide_transactions(&self, widest: &str, narrow: u64) -> Action {
+        let steps = [
+            step("Find the producer from the topics that it writes.", self.history(widest)),
+            note(format!(
+                "Kafka rewrites the whole list whenever a partition is added. Route the data so that each producer writes to \
+                 fewer partitions (the saving assumes {narrow}), or commit less often."
+            )),
+            self.compact(Reach::ActiveSegment),
+        ];
+        action(
+            steps,
+            &[COMMITS_IN_TIME, CLEANER_RUNS],
+            format!("After the producers have changed, {AFTER_ROLL}."),
+        )
+    }
+
+    pub(super) fn heap(gibibytes: u64) -> Action {
+        let text = "Raise the heap in each broker's environment, and do a rolling restart. Or reduce the number of ids.";
+        action(
+            [step(text, format!("export KAFKA_HEAP_OPTS='-Xms{gibibytes}g -Xmx{gibibytes}g'"))],
+            &["The machine or container has that much memory, and more for the page cache."],
+            "At each broker's restart.",
+        )
+    }
+
+    pub(super) fn small_segments(&self, append_bytes: u64) -> Action {
+        let bytes = SEGMENT_BYTES.max(append_bytes.saturating_mul(2)).min(i32::MAX as u64);
+        action(
+            [
+                step(
+                    "Let a segment hold the largest append.",
+                    self.alter_topic(&format!("segment.bytes={bytes}")),
+                ),
+                self.compact(Reach::Tombstones),
+            ],
+            &[CLEANER_RUNS, REPLICAS_KEEP_UP],
+            format!(
+                "Ids expire again at the next hourly check. {TOMBSTONES_STAY} A follower that has failed on an append needs a restart."
+            ),
+        )
+    }
+}

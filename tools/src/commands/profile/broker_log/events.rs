@@ -1,0 +1,126 @@
+//! The messages that Kafka 3.x and 4.x log about a load. In order, for one partition:
+//!
+//! ```text
+//! [TransactionCoordinator id=1] Elected as the txn coordinator for partition 7 at epoch 2
+//! [Transaction State Manager 1]: Loading transaction metadata from __transaction_state-7 at epoch 2
+//! [Transaction State Manager 1]: Finished loading 26 transaction metadata from __transaction_state-7 in 41
+//!     milliseconds, of which 38 milliseconds was spent in the scheduler.
+//! [Transaction State Manager 1]: Completed loading transaction metadata from __transaction_state-7 for coordinator
+//!     epoch 2
+//! ```
+//!
+//! Clients wait from the first message to the last. Between the last two, Kafka installs the map.
+
+/// Kafka logs this and then reports the load as finished, with the ids that it has read so far.
+pub(crate) const FAILURE: &str = "Error loading transactions from transaction log";
+/// The logging prefixes of the two classes, up to the node id.
+const MANAGER: &str = "[Transaction State Manager ";
+const COORDINATOR: &str = "[TransactionCoordinator id=";
+/// Each message about a load contains one of these, and so does most of a message that was split or truncated.
+const PHRASES: [&str; 3] =
+    [" transaction metadata from", "as the txn coordinator", "milliseconds was spent in the sched"];
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(super) enum Event {
+    Elected {
+        partition: i32,
+        epoch: i32,
+    },
+    Loading {
+        partition: i32,
+        epoch: i32,
+    },
+    Failed,
+    Finished {
+        partition: i32,
+        ids: u32,
+        total_ms: u32,
+        wait_ms: u32,
+    },
+    Completed {
+        partition: i32,
+        epoch: i32,
+    },
+    Resigned {
+        partition: i32,
+    },
+    ShuttingDown,
+    /// The last entry before the process started again.
+    Restarted,
+    /// The last entry of a file.
+    End,
+}
+
+/// A message about a load that has none of the known forms.
+pub(super) struct Unparsed;
+
+/// Returns the node id in a message's prefix.
+pub(super) fn broker(text: &str) -> Option<i32> {
+    [MANAGER, COORDINATOR]
+        .iter()
+        .find_map(|prefix| text.split_once(prefix)?.1.split_once(']')?.0.parse().ok())
+}
+
+pub(super) fn parse(text: &str) -> Result<Option<Event>, Unparsed> {
+    if !text.contains("ransaction") && !text.contains("txn coord") {
+        return Ok(None);
+    }
+    let after =
+        |prefix: &str| Some(text.split_once(prefix)?.1.split_once(']')?.1.trim_start_matches([':', ' ']));
+    let says = |prefix: &str, start: &str| after(prefix).is_some_and(|message| message.starts_with(start));
+    let is_group_load = text.contains("__consumer_offsets") || text.contains("__share_group_state");
+    let is_about_load = PHRASES.iter().any(|phrase| text.contains(phrase)) && !is_group_load
+        || ["Loading", "Finished", "Completed"].iter().any(|start| says(MANAGER, start))
+        || says(COORDINATOR, "Elected");
+    Ok(if text.contains(FAILURE) || text.contains("Attempted to load transaction metadata from") {
+        Some(Event::Failed)
+    } else if says(COORDINATOR, "Shutting down.") {
+        Some(Event::ShuttingDown)
+    } else if says(COORDINATOR, "Starting up.") {
+        Some(Event::Restarted)
+    } else if is_about_load && !text.contains(" with buffer larger (") {
+        Some(load_event(text).ok_or(Unparsed)?)
+    } else {
+        None
+    })
+}
+
+fn load_event(text: &str) -> Option<Event> {
+    let elected = numbers(text, ["Elected as the txn coordinator for partition ", " at epoch "]);
+    let loading = || numbers(text, ["Loading transaction metadata from __transaction_state-", " at epoch "]);
+    let completed = || {
+        numbers(
+            text,
+            ["Completed loading transaction metadata from __transaction_state-", " for coordinator epoch "],
+        )
+    };
+    let resigned = || numbers(text, ["Resigned as the txn coordinator for partition "]);
+    (elected.map(|[partition, epoch]| Event::Elected { partition, epoch }))
+        .or_else(|| loading().map(|[partition, epoch]| Event::Loading { partition, epoch }))
+        .or_else(|| completed().map(|[partition, epoch]| Event::Completed { partition, epoch }))
+        .or_else(|| resigned().map(|[partition]| Event::Resigned { partition }))
+        .or_else(|| finished(text))
+}
+
+fn finished(text: &str) -> Option<Event> {
+    // The unit proves that the time is whole. Before Kafka 2.6 the message ends there.
+    let (head, tail) = text.split_once(" milliseconds")?;
+    let labels = ["Finished loading ", " transaction metadata from __transaction_state-", " in "];
+    let [ids, partition, total] =
+        numbers(head, labels).filter(|[.., total]| head.ends_with(&format!(" {total}")))?;
+    let [wait] =
+        if tail.starts_with(',') { numbers(tail.split_once(" milli")?.0, [", of which "])? } else { [0] };
+    let [ids, total_ms, wait_ms] = [ids, total, wait.min(total)].map(i32::unsigned_abs);
+    Some(Event::Finished { partition, ids, total_ms, wait_ms })
+}
+
+/// Reads the number after each of consecutive labels.
+fn numbers<const N: usize>(text: &str, labels: [&str; N]) -> Option<[i32; N]> {
+    let (mut rest, mut numbers) = (&text[text.find(labels[0])?..], [0; N]);
+    for (label, number) in labels.iter().zip(&mut numbers) {
+        let value = rest.strip_prefix(label)?;
+        let (digits, tail) = value.split_at(value.bytes().take_while(u8::is_ascii_digit).count());
+        (*number, rest) = (digits.parse().ok()?, tail);
+    }
+    Some(numbers)
+}

@@ -1,0 +1,174 @@
+//! Pairs the events of one broker into loads, including those that never finished.
+
+use std::collections::BTreeMap;
+use std::mem;
+
+use serde::Serialize;
+
+use super::events::Event;
+use super::lines::Time;
+
+/// A longer gap between "Finished" and "Completed" means that the clock was changed or that lines are missing.
+const INSTALL_MS_MAX: i64 = 600_000;
+/// The epoch of a load whose first message is "Finished".
+const UNKNOWN_EPOCH: i32 = -1;
+
+/// How a load ended.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) enum Outcome {
+    #[default]
+    Finished,
+    /// The broker resigned, was elected again or shut down first.
+    Interrupted,
+    /// The process or its log ended first, so the time is a lower bound.
+    Unfinished,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Load {
+    pub(super) partition: i32,
+    /// The time of the election.
+    pub(super) start: Option<Time>,
+    pub(super) ids: u32,
+    pub(super) total_ms: i64,
+    pub(super) wait_ms: i64,
+    pub(super) failed: bool,
+    pub(super) outcome: Outcome,
+}
+
+/// A load without its "Completed" message.
+#[derive(Clone, Copy, Default)]
+struct Pending {
+    epoch: i32,
+    elected: Option<Time>,
+    /// The time at which it left the queue.
+    loading: Option<Option<Time>>,
+    /// The time of a resignation or shutdown.
+    stopped: Option<Option<Time>>,
+    /// The index of its entry, once it has a "Finished" message, and the time of that.
+    finished: Option<(usize, Option<Time>)>,
+    /// The index of an interrupted load of the partition, whose "Finished" message can still come.
+    previous: Option<usize>,
+}
+
+#[derive(Default)]
+struct Tracker {
+    loads: Vec<Load>,
+    pending: BTreeMap<i32, Pending>,
+    is_failing: bool,
+    /// Whether the log has "Completed" messages. A filtered or very old one may not.
+    has_completions: bool,
+}
+
+/// Returns the loads of one broker from its events, which are in order of time.
+pub(super) fn loads(events: &[(Option<Time>, Event)]) -> Vec<Load> {
+    let has_completions = events.iter().any(|(_, event)| matches!(event, Event::Completed { .. }));
+    let mut tracker = Tracker { has_completions, ..Tracker::default() };
+    events.iter().for_each(|&(time, event)| tracker.apply(time, event));
+    tracker.apply(events.last().and_then(|(time, _)| *time), Event::Restarted);
+    tracker.loads
+}
+
+/// The time between two entries. With whole seconds, a difference of one second may be next to nothing.
+pub(super) fn elapsed_ms(from: Option<Time>, to: Option<Time>) -> i64 {
+    let Some((from, to)) = from.zip(to) else { return 0 };
+    let noise_ms = if from.is_coarse || to.is_coarse { 1000 } else { 0 };
+    Some(to.ms - from.ms).filter(|ms| *ms > noise_ms).unwrap_or(0)
+}
+
+impl Tracker {
+    fn apply(&mut self, time: Option<Time>, event: Event) {
+        match event {
+            Event::Elected { partition, epoch } => self.begin(partition, epoch, time),
+            Event::Loading { partition, epoch } => {
+                self.begin(partition, epoch, time);
+                if let Some(pending) = self.pending.get_mut(&partition).filter(|it| it.epoch == epoch) {
+                    (pending.loading, pending.previous) = (Some(time), None);
+                }
+            }
+            Event::Failed => self.is_failing = true,
+            Event::Finished { partition, ids, total_ms, wait_ms } => {
+                let start = time.map(|time| Time { ms: time.ms - i64::from(total_ms), ..time });
+                let (total_ms, wait_ms, failed) =
+                    (total_ms.into(), wait_ms.into(), mem::take(&mut self.is_failing));
+                self.finish(
+                    Load { partition, start, ids, total_ms, wait_ms, failed, ..Load::default() },
+                    time,
+                );
+            }
+            Event::Completed { partition, epoch } => {
+                let is_own = |it: &Pending| it.epoch == epoch || it.epoch == UNKNOWN_EPOCH;
+                if self.pending.get(&partition).is_some_and(is_own) {
+                    self.end(partition, time, Outcome::Finished);
+                }
+            }
+            Event::Resigned { partition } => {
+                self.pending.entry(partition).and_modify(|pending| _ = pending.stopped.get_or_insert(time));
+            }
+            Event::ShuttingDown => {
+                self.pending.values_mut().for_each(|it| _ = it.stopped.get_or_insert(time))
+            }
+            Event::Restarted => {
+                while let Some((&partition, _)) = self.pending.first_key_value() {
+                    self.end(partition, time, Outcome::Unfinished);
+                }
+                self.is_failing = false;
+            }
+            Event::End => {}
+        }
+    }
+
+    /// Starts a load, unless this one or a later one has already started.
+    fn begin(&mut self, partition: i32, epoch: i32, elected: Option<Time>) {
+        let is_over = |it: &Pending| it.epoch < epoch || it.epoch == epoch && it.finished.is_some();
+        if self.pending.get(&partition).is_none_or(is_over) {
+            let previous = self.end(partition, elected, Outcome::Interrupted);
+            self.pending.insert(partition, Pending { epoch, elected, previous, ..Pending::default() });
+        }
+    }
+
+    fn finish(&mut self, mut load: Load, time: Option<Time>) {
+        let pending = self.pending.get_mut(&load.partition).filter(|pending| pending.finished.is_none());
+        let Some(pending) = pending else {
+            self.end(load.partition, time, Outcome::Interrupted);
+            let finished = Some((self.loads.len(), time));
+            self.pending
+                .insert(load.partition, Pending { epoch: UNKNOWN_EPOCH, finished, ..Pending::default() });
+            return self.loads.push(load);
+        };
+        if pending.stopped.is_some() || pending.previous.is_some() {
+            load.outcome = Outcome::Interrupted;
+        }
+        // The loader takes the elections in order, so this ends the earlier load if there is one.
+        if let Some(index) = pending.previous.take() {
+            return self.loads[index] = load;
+        }
+        pending.finished = Some((self.loads.len(), time));
+        self.loads.push(load);
+    }
+
+    /// Ends the partition's pending load. Returns the index of its entry if it had no "Finished" message.
+    fn end(&mut self, partition: i32, time: Option<Time>, outcome: Outcome) -> Option<usize> {
+        let pending = self.pending.remove(&partition)?;
+        let (time, outcome) = match pending.stopped {
+            Some(stopped) if outcome != Outcome::Finished => (stopped, Outcome::Interrupted),
+            _ => (time, outcome),
+        };
+        if let Some((index, finished)) = pending.finished {
+            let is_stuck =
+                outcome == Outcome::Unfinished && self.has_completions && pending.epoch != UNKNOWN_EPOCH;
+            let (load, install_ms) = (&mut self.loads[index], elapsed_ms(finished, time));
+            if is_stuck {
+                (load.total_ms, load.outcome) = (load.total_ms + install_ms, outcome);
+            } else if outcome == Outcome::Finished && install_ms < INSTALL_MS_MAX {
+                load.total_ms += install_ms;
+            }
+            return None;
+        }
+        let (start, total_ms) = (pending.elected, elapsed_ms(pending.elected, time));
+        let wait_ms = pending.loading.map_or(total_ms, |loading| elapsed_ms(start, loading).min(total_ms));
+        self.loads.push(Load { partition, start, total_ms, wait_ms, outcome, ..Load::default() });
+        Some(self.loads.len() - 1)
+    }
+}

@@ -1,0 +1,14 @@
+//! Reads the load windows that happened from brokers' `server.log` files: entries, then events, loads and windows.
+
+mod events;
+mod lines;
+mod loads;
+mod read;
+mod windows;
+
+pub(super) use events::FAILURE;
+pub(super) use loads::Outcome;
+pub(super) use read::{BrokerLog, read};
+#[cfg(test)]
+pub(super) use windows::ObservedLoad;
+pub(super) use windows::{Window, longest};

@@ -1,0 +1,90 @@
+//! Joins the overlapping loads of a broker into windows.
+
+use serde::Serialize;
+
+use super::loads::{Load, Outcome, elapsed_ms};
+use crate::output::text::utc;
+
+/// A period in which a broker was loading at least one partition.
+#[derive(Clone, Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Window {
+    pub(crate) broker: Option<i32>,
+    /// The start in the log's own time zone, if its lines have times.
+    pub(crate) start: Option<String>,
+    #[serde(skip)]
+    pub(crate) start_ms: Option<i64>,
+    pub(crate) seconds: f64,
+    pub(crate) ids: u64,
+    /// In the order of loading.
+    pub(crate) partitions: Vec<ObservedLoad>,
+}
+
+/// One partition's part of a [`Window`].
+#[derive(Clone, Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct ObservedLoad {
+    pub(crate) partition: i32,
+    pub(crate) ids: u64,
+    /// The time of the election, from the start of the window.
+    pub(crate) start_seconds: f64,
+    pub(crate) wait_seconds: f64,
+    /// The time to read the log and install the map.
+    pub(crate) seconds: f64,
+    pub(crate) failed: bool,
+    pub(crate) outcome: Outcome,
+}
+
+impl Window {
+    /// The loads that never finished.
+    pub(crate) fn unfinished(&self) -> impl Iterator<Item = &ObservedLoad> {
+        self.partitions.iter().filter(|load| load.outcome == Outcome::Unfinished)
+    }
+}
+
+pub(super) fn windows(broker: Option<i32>, mut loads: Vec<Load>) -> Vec<Window> {
+    loads.sort_by_key(|load| load.start.map(|start| start.ms));
+    let mut end_ms = i64::MIN;
+    let overlap = |a: &Load, b: &Load| match (a.start, b.start) {
+        (Some(a_start), Some(b_start)) => {
+            end_ms = end_ms.max(a_start.ms + a.total_ms);
+            // The loader can outrun the elections, which leaves short gaps.
+            b_start.ms <= end_ms + if b_start.is_coarse { 1100 } else { 100 }
+        }
+        (None, None) => a.partition != b.partition && b.wait_ms >= a.total_ms / 2,
+        _ => false,
+    };
+    loads.chunk_by_mut(overlap).map(|loads| window(broker, loads)).collect()
+}
+
+fn window(broker: Option<i32>, loads: &mut [Load]) -> Window {
+    let start = loads[0].start;
+    let delay = |load: &Load| elapsed_ms(start, load.start);
+    loads.sort_by_key(|load| (delay(load) + load.wait_ms, delay(load) + load.total_ms));
+    let seconds = |ms: i64| ms as f64 / 1e3;
+    let observed = |load: &Load| ObservedLoad {
+        partition: load.partition,
+        ids: load.ids.into(),
+        start_seconds: seconds(delay(load)),
+        wait_seconds: seconds(load.wait_ms),
+        seconds: seconds(load.total_ms - load.wait_ms),
+        failed: load.failed,
+        outcome: load.outcome,
+    };
+    Window {
+        broker,
+        start: start.map(|start| utc(start.ms)),
+        start_ms: start.map(|start| start.ms),
+        seconds: seconds(loads.iter().map(|load| delay(load) + load.total_ms).max().unwrap_or(0)),
+        ids: loads.iter().map(|load| u64::from(load.ids)).sum(),
+        partitions: loads.iter().map(observed).collect(),
+    }
+}
+
+/// Returns up to `count` windows, longest first.
+pub(crate) fn longest(windows: &[Window], count: usize) -> Vec<&Window> {
+    let mut longest: Vec<_> = windows.iter().collect();
+    longest.sort_by(|a, b| b.seconds.total_cmp(&a.seconds));
+    longest.truncate(count);
+    longest
+}
