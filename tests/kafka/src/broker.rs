@@ -104,6 +104,11 @@ impl Broker {
         self.process.kill();
     }
 
+    /// The command of the next start. Its further arguments are `property=value` settings.
+    pub fn command(&mut self) -> &mut Command {
+        &mut self.command
+    }
+
     /// Starts again with the same ports and settings, and waits until it serves. A running process is killed first.
     pub fn restart(&mut self) -> io::Result<()> {
         self.kill();

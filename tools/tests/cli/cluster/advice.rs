@@ -1,0 +1,336 @@
+//! Applies each action of `redrive profile` to real brokers, by running its commands. The brokers must stay healthy, and
+//! the next estimate must be within 30 % of the prediction.
+//!
+//! Where an action takes hours, the test divides the durations in its commands by 1,000.
+
+use std::path::Path;
+use std::process::Command;
+use std::time::{Duration, Instant, UNIX_EPOCH};
+use std::{fs, thread};
+
+use redrive_kafka::{Cluster, Controllers, Kafka, output};
+use redrive_tests::logs::{
+    BatchSpec, SegmentFile, TopicPartitions, TransactionValue, encode_key, write_partition,
+};
+use redrive_wire::{Client, Producer, Protocol};
+use serde_json::Value;
+
+use super::session::Session;
+use crate::common::value;
+
+const HOUR_MS: i64 = 3_600_000;
+const LIMIT: Duration = Duration::from_secs(180);
+/// Short intervals for the brokers' background tasks.
+const TIMERS: [&str; 2] =
+    ["log.cleaner.backoff.ms=500", "transaction.remove.expired.transaction.cleanup.interval.ms=2000"];
+/// Keeps the brokers from compacting before the advice is applied.
+const UNTUNED: &str = "log.cleaner.min.cleanable.ratio=1.0";
+
+/// A transactional id, its age in hours, and the number of partitions that it lists or `None` for a tombstone.
+type Record = (String, i64, Option<i32>);
+
+/// Records of `ids` ids in turn.
+fn records(name: &str, count: usize, ids: usize, hours: i64) -> Vec<Record> {
+    (0..count).map(|record| (format!("{name}-{}", record % ids), hours, Some(0))).collect()
+}
+
+fn write(dir: &Path, partition: usize, segments: &[Vec<Record>]) {
+    let now_ms = UNIX_EPOCH.elapsed().unwrap().as_millis() as i64;
+    let (mut offset, mut files) = (0, Vec::new());
+    for records in segments {
+        let mut file = SegmentFile { base_offset: offset, bytes: Vec::new() };
+        for (id, hours, width) in records {
+            let time = now_ms - hours * HOUR_MS;
+            let value = width.map(|width| {
+                let topic = TopicPartitions {
+                    topic: b"wide".to_vec(),
+                    partition_ids: (0..width).collect(),
+                    tags: Vec::new(),
+                };
+                let partitions = Some(Vec::from_iter((width > 0).then_some(topic)));
+                TransactionValue { partitions, last_update_timestamp_ms: time, ..value(4) }.encode()
+            });
+            let batch = BatchSpec::single(offset, encode_key(0, id.as_bytes()), value);
+            file.bytes
+                .extend(BatchSpec { base_timestamp: time, partition_leader_epoch: 0, ..batch }.encode());
+            offset += 1;
+        }
+        files.push(file);
+    }
+    write_partition(&dir.join(format!("__transaction_state-{partition}")), &files).unwrap();
+}
+
+struct Trial {
+    cluster: Cluster,
+    kafka: Kafka,
+    session: Session,
+    brokers: i32,
+    /// The input and options of `profile`.
+    arguments: String,
+}
+
+impl Trial {
+    /// Starts brokers on a log of partitions, segments and records. Returns `None` unless this is a deep run.
+    fn start(
+        brokers: i32,
+        settings: &[&str],
+        log: impl FnOnce() -> Vec<Vec<Vec<Record>>>,
+        arguments: &str,
+    ) -> Option<Self> {
+        let kafka = redrive_tests::scale::is_deep().then(Kafka::for_test).flatten()?;
+        let (mut session, log) = (Session::new(String::new()), log());
+        log.iter()
+            .enumerate()
+            .for_each(|(partition, segments)| write(&session.path("log"), partition, segments));
+        let partitions = format!("transaction.state.log.num.partitions={}", log.len());
+        let settings =
+            |_| TIMERS.iter().chain(settings).chain([&&*partitions]).map(|line| line.to_string()).collect();
+        let cluster =
+            Cluster::start(&kafka, &session.path("."), brokers as usize, Controllers::First, settings)
+                .unwrap();
+        cluster.create_transaction_log(Some(&session.path("log"))).unwrap();
+        session.bootstrap = cluster.bootstrap();
+        Some(Self { cluster, kafka, session, brokers, arguments: arguments.to_owned() })
+    }
+
+    fn profile(&self) -> Value {
+        self.session
+            .run(&format!("profile {} --runs 0 --max-window 1ms --format json", self.arguments))
+            .expect(1)
+            .json()
+    }
+
+    fn estimate(&self) -> f64 {
+        self.profile()["kafka"]["seconds"].as_f64().unwrap()
+    }
+
+    /// Runs a command in a shell that has redrive and Kafka's tool, in a directory that has the broker's logs.
+    fn shell(&mut self, command: &str) -> String {
+        let log = self.cluster.broker(1).log().unwrap();
+        ["server.log", "log-cleaner.log"]
+            .iter()
+            .for_each(|name| fs::write(self.session.path(name), &log).unwrap());
+        let tool = format!(
+            "java -XX:TieredStopAtLevel=1 -cp '{}/*' org.apache.kafka.tools.ConfigCommand",
+            self.kafka.jars().display()
+        );
+        let command =
+            command.replace("HOST:PORT", &self.session.bootstrap).replace("kafka-configs.sh", &tool);
+        // A search that finds no error is fine.
+        let script = format!(
+            r#"redrive() {{ "$0" "$@"; }}; grep() {{ command grep "$@" || [ $? = 1 ]; }}; {command}"#
+        );
+        let mut shell = Command::new("sh");
+        output(shell.args(["-c", &script, env!("CARGO_BIN_EXE_redrive")]).current_dir(self.session.path(".")))
+            .unwrap()
+    }
+
+    /// Runs the commands for a cause, and restarts the brokers if one changes their configuration. Returns the
+    /// prediction.
+    fn apply(&mut self, cause: &str, speed: u64) -> f64 {
+        let profile = self.profile();
+        let finding =
+            profile["findings"].as_array().unwrap().iter().find(|finding| finding["cause"] == cause);
+        let finding = finding.unwrap_or_else(|| panic!("no {cause} in {}", profile["findings"]));
+        for command in finding["steps"].as_array().unwrap().iter().filter_map(|step| step["command"].as_str())
+        {
+            let scaled =
+                |part: &str| match part.split_once(".ms=").filter(|_| command.starts_with("kafka-configs")) {
+                    Some((name, ms)) => format!("{name}.ms={}", ms.parse::<u64>().unwrap() / speed),
+                    None => part.to_owned(),
+                };
+            let command = command.split(',').map(scaled).collect::<Vec<_>>().join(",");
+            let heap =
+                self.shell(&format!("{command}\nstatus=$?; echo \"heap:$KAFKA_HEAP_OPTS\"; exit $status"));
+            let heap = heap.rsplit_once("heap:").unwrap().1.lines().next().unwrap();
+            let settings = fs::read_to_string(self.session.path("server.properties")).unwrap_or_default();
+            if !heap.is_empty() || command.contains("server.properties") {
+                self.restart(&settings, heap);
+            }
+        }
+        let [before, predicted] =
+            [&profile["kafka"]["seconds"], &finding["predictedSeconds"]].map(|it| it.as_f64().unwrap());
+        assert!(before > 1.5 * predicted, "{before} s is too close to {predicted} s to show an effect");
+        eprintln!("{cause}: estimated {before:.3} s, predicted {predicted:.3} s");
+        predicted
+    }
+
+    fn restart(&mut self, settings: &str, jvm_options: &str) {
+        for id in 1..=self.brokers {
+            let broker = self.cluster.broker(id);
+            broker.stop().unwrap();
+            broker.command().args(settings.lines()).env("_JAVA_OPTIONS", jvm_options);
+            broker.restart().unwrap();
+            self.cluster.wait_in_sync().unwrap();
+        }
+    }
+
+    /// Commits a transaction with each of some ids, which between them write to every partition.
+    fn commit(&self) {
+        let addresses: Vec<_> =
+            self.session.bootstrap.split(',').map(|address| address.parse().unwrap()).collect();
+        for id in ["a", "b", "c"] {
+            let mut client = Client::new(&addresses);
+            client.create_topic("orders", 1, self.brokers as i16, &[]).unwrap();
+            let mut producer = Producer::init(client, id, Protocol::V1).unwrap();
+            producer.send("orders", &[0], b"value").unwrap();
+            producer.end(true).unwrap();
+        }
+    }
+
+    /// Commits until the estimate has fallen to the prediction, and checks that it stays there.
+    fn assert_reaches(&mut self, predicted: f64) {
+        let (started, mut rounds_left) = (Instant::now(), 5);
+        let estimate = loop {
+            self.commit();
+            thread::sleep(Duration::from_secs(2));
+            let estimate = self.estimate();
+            rounds_left -= i32::from(estimate <= 1.3 * predicted);
+            if rounds_left == 0 || started.elapsed() > LIMIT {
+                break estimate;
+            }
+        };
+        eprintln!(
+            "{}: predicted {predicted:.3} s, then estimated {estimate:.3} s",
+            thread::current().name().unwrap()
+        );
+        assert!(
+            (estimate / predicted - 1.0).abs() <= 0.3,
+            "predicted {predicted} s: {}",
+            self.profile()["findings"]
+        );
+        self.cluster.wait_in_sync().unwrap();
+        for id in 1..=self.brokers {
+            let log = self.cluster.broker(id).log().unwrap();
+            // The planted logs have no indexes.
+            let errors: Vec<_> = log
+                .lines()
+                .filter(|line| !line.contains("Could not find offset index file"))
+                .filter(|line| line.contains(" ERROR ") && line.contains("__transaction_state"))
+                .collect();
+            assert!(errors.is_empty(), "{errors:#?}");
+        }
+    }
+
+    fn follow(mut self, cause: &str, speed: u64) {
+        let predicted = self.apply(cause, speed);
+        self.assert_reaches(predicted);
+    }
+}
+
+const DIRECTORY: &str = "broker-1/data";
+
+#[test]
+fn a_lagging_cleaner_catches_up() {
+    let log = || vec![vec![records("app", 100_000, 900, 0), records("app", 10, 10, 0)]];
+    let Some(trial) = Trial::start(1, &[UNTUNED], log, DIRECTORY) else { return };
+    trial.follow("cleanerLagging", 1);
+}
+
+#[test]
+fn a_stalled_cleaner_runs_again() {
+    for input in [DIRECTORY, "@"] {
+        let log = || vec![vec![records("app", 100_000, 900, 5), records("app", 10, 10, 5)]];
+        let settings = ["log.cleaner.enable=false", "transaction.state.log.segment.bytes=2000000"];
+        let Some(trial) = Trial::start(1, &settings, log, input) else { return };
+        trial.follow("cleanerStalled", 1);
+    }
+}
+
+#[test]
+fn active_segments_shrink_and_the_advice_is_not_repeated() {
+    let log = || vec![vec![records("app", 100_000, 900, 9)]; 3];
+    let Some(mut trial) = Trial::start(3, &["replica.fetch.max.bytes=10485760"], log, "@") else { return };
+    let predicted = trial.apply("activeSegment", 1);
+    let findings = trial.profile()["findings"].to_string();
+    assert!(findings.contains("already right") && !findings.contains("segment.ms="), "{findings}");
+    // A follower that has missed the roll rejoins.
+    trial.cluster.broker(3).stop().unwrap();
+    trial.commit();
+    trial.cluster.broker(3).restart().unwrap();
+    trial.cluster.wait_in_sync().unwrap();
+    let elect = [
+        "--bootstrap-server",
+        &trial.session.bootstrap,
+        "--election-type",
+        "preferred",
+        "--all-topic-partitions",
+    ];
+    trial.kafka.tool("LeaderElectionCommand", &elect).unwrap();
+    trial.assert_reaches(predicted);
+}
+
+#[test]
+fn tombstones_are_removed() {
+    let tombstones =
+        || records("gone", 60_000, 60_000, 9).into_iter().map(|(id, hours, _)| (id, hours, None)).collect();
+    let log = || vec![vec![[tombstones(), records("app", 14, 14, 9)].concat()]];
+    let Some(trial) = Trial::start(1, &[], log, "@") else { return };
+    trial.follow("tombstones", 1000);
+}
+
+#[test]
+fn a_shorter_expiration_removes_idle_ids() {
+    let log = || vec![vec![[records("idle", 40_000, 40_000, 9), records("app", 5000, 5000, 0)].concat()]];
+    let Some(trial) = Trial::start(1, &[], log, "@ --id-expiration 2h") else { return };
+    trial.follow("expiredIds", 1000);
+}
+
+#[test]
+fn abandoned_ids_leave_the_log_once_they_expire() {
+    let log = || vec![vec![[records("sink", 40_000, 40_000, 9), records("app", 900, 900, 0)].concat()]];
+    let Some(mut trial) = Trial::start(1, &[], log, "@") else { return };
+    let predicted = trial.apply("idExplosion", 1000);
+    // The application creates no more ids, and this stands in for the week of waiting.
+    trial.restart("transactional.id.expiration.ms=3600000", "");
+    trial.assert_reaches(predicted);
+}
+
+#[test]
+fn a_skewed_partition_shrinks_when_its_producer_commits_less() {
+    let quiet = || records("app", 900, 900, 9);
+    let log = || vec![vec![[quiet(), records("busy", 100_000, 1, 9)].concat()], vec![quiet()], vec![quiet()]];
+    let Some(trial) = Trial::start(1, &[], log, DIRECTORY) else { return };
+    trial.follow("partitionSkew", 1);
+}
+
+#[test]
+fn wide_records_are_removed_when_their_producer_narrows() {
+    let log =
+        || vec![vec![[records("app", 900, 900, 9), vec![("a".to_owned(), 9, Some(500)); 3000]].concat()]];
+    let Some(trial) = Trial::start(1, &[], log, DIRECTORY) else { return };
+    trial.follow("wideTransactions", 1);
+}
+
+#[test]
+fn larger_segments_let_ids_expire_again() {
+    let log = || {
+        vec![vec![
+            [records("an-idle-application-with-a-long-name", 40_000, 40_000, 9), records("app", 900, 900, 0)]
+                .concat(),
+        ]]
+    };
+    let settings = [
+        "transaction.state.log.segment.bytes=1048576",
+        "message.max.bytes=2000000",
+        "transactional.id.expiration.ms=3600000",
+    ];
+    let Some(mut trial) = Trial::start(1, &settings, log, "@") else { return };
+    trial.commit();
+    thread::sleep(Duration::from_secs(6));
+    assert!(trial.profile()["ids"].as_u64() > Some(40_000), "the batch of tombstones is refused");
+    let predicted = trial.apply("segmentTooSmall", 1000);
+    trial.assert_reaches(predicted);
+    assert_eq!(trial.profile()["ids"], 903);
+}
+
+#[test]
+fn the_advised_heap_holds_every_id() {
+    let log = || vec![vec![records("app", 200_000, 200_000, 0)]];
+    let Some(mut trial) = Trial::start(1, &[], log, "broker-1/data --broker-heap 260M") else { return };
+    let predicted = trial.apply("heap", 1);
+    trial.arguments = format!("{DIRECTORY} --broker-heap 1G");
+    trial.assert_reaches(predicted);
+    let log = trial.cluster.broker(1).log().unwrap();
+    assert!(log.contains("-Xmx1g") && log.contains("Finished loading 200000 transaction"));
+}
