@@ -245,13 +245,14 @@ impl Advisor<'_> {
     }
 
     pub(super) fn id_explosion(&self, example: &str, expiration: Duration) -> Action {
-        let flink = "If you make Flink checkpoint less often instead, the checkpoint interval plus the longest restart must \
-                     stay well below transaction.timeout.ms, which transaction.max.timeout.ms limits. Otherwise Kafka \
-                     aborts the pending transactions, and their data is lost.";
+        let flink = "In Flink, the checkpoint interval plus the longest restart stays well below transaction.timeout.ms, \
+                     which transaction.max.timeout.ms limits. Otherwise Kafka aborts the pending transactions, and their \
+                     data is lost.";
         let steps = [
             step("Find the application from the topics that it writes.", self.history(example)),
             note(
-                "Give each producer a stable transactional.id. For Flink, use the Kafka sink's POOLING naming strategy.",
+                "Give each producer a stable transactional.id. For Flink, use the Kafka sink's POOLING naming \
+                 strategy, or checkpoint less often within the precondition above.",
             ),
             self.compact(Reach::Tombstones),
         ];
