@@ -6,13 +6,10 @@
 use std::thread;
 
 use redrive::batch::{BatchBuilder, NewRecord};
-use redrive::coordinator::TransactionVersion::V2;
-use redrive::coordinator::{Clock, InitProducerIdRequest, ProducerIdAndEpoch, SystemClock};
-use redrive::log::{FetchLimits, ReadUpTo};
-use redrive::producer_state::Isolation::ReadCommitted;
-use redrive::store::{Broker, Store, TopicConfig, block_on};
-use redrive::sync::Durability;
-use redrive::types::Offset;
+use redrive::{
+    Broker, Clock, Durability, FetchLimits, InitProducerIdRequest, Isolation::ReadCommitted, Offset,
+    ProducerIdAndEpoch, ReadUpTo, Store, SystemClock, TopicConfig, TransactionVersion::V2, block_on,
+};
 
 type Result<T = ()> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
 

@@ -1,6 +1,6 @@
 //! Commits from several tasks while another follows the topic: `cargo run --example tokio`
 
-use redrive::store::{Store, StoreError, Topic, TopicConfig};
+use redrive::{Store, StoreError, Topic, TopicConfig};
 use tokio::task::JoinSet;
 
 const TILLS: usize = 3;

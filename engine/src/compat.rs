@@ -1,3 +1,3 @@
-//! Paths of earlier releases.
+//! Names and paths of earlier releases.
 
 pub use crate::durability as sync;

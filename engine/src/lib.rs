@@ -31,7 +31,7 @@
 //! | load the latest state of every transactional id, read-only | [`replay()`] |
 //! | verify files, find hanging transactions | [`inspect::Inspector`] |
 //! | encode and decode Kafka's formats | [`batch`], [`transaction_log`] |
-//! | run the parts on your own threads | [`log_dir::LogRoot`], [`log::Log`], [`compaction::LogCleaner`], [`coordinator`] |
+//! | run the parts on your own threads | [`log_dir::LogManager`], [`log::Log`], [`compaction::LogCleaner`], [`coordinator`] |
 //!
 //! # Replay a log directory
 //!
@@ -90,10 +90,26 @@ pub mod store;
 
 pub mod testing;
 
+#[doc(hidden)]
+pub mod internals;
+
 pub(crate) mod compat;
+
+pub use coordinator::{
+    Clock, CoordinatorError, InitProducerIdRequest, PartitionSet, ProducerIdAndEpoch, SystemClock,
+    TransactionFilter, TransactionStateMachine, TransactionVersion,
+};
+pub use durability::{Durability, GroupCommit};
+pub use error::Error;
+pub use log::{FetchLimits, ReadUpTo};
+pub use log_dir::{EndedTransaction, files::Uuid};
+pub use producer_state::Isolation;
+pub use replay::replay;
+pub use store::{
+    Ack, Broker, Metrics, Partition, Producer, Record, Records, Result, Store, StoreError, StoreOptions,
+    Topic, TopicConfig, Transaction, block_on,
+};
+pub use types::{Offset, ProducerId, TopicPartition};
 
 #[doc(hidden)]
 pub use compat::*;
-pub use error::Error;
-pub use replay::replay;
-pub use store::{Store, StoreError, TopicConfig};

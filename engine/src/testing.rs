@@ -16,8 +16,11 @@
 //! # Ok::<(), std::io::Error>(())
 //! ```
 
+mod compat;
+
 pub use crate::coordinator::services::ManualClock;
-#[doc(hidden)]
-pub use crate::io::crash::Sabotage;
 pub use crate::io::crash::{CrashFault, CrashStorage};
 pub use crate::io::memory::{Fault, MemoryStorage, Operation};
+
+#[doc(hidden)]
+pub use compat::*;

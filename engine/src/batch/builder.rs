@@ -1,7 +1,7 @@
 //! Batch encoding (Kafka's MemoryRecordsBuilder and DefaultRecord).
 
 use super::varint::{write_varint, write_varlong};
-use super::{CRC_START, Compression, CompressionFault, EndTransactionMarker, HEADER_LEN, LOG_OVERHEAD};
+use super::{CRC_START, Compression, CompressionError, EndTransactionMarker, HEADER_LEN, LOG_OVERHEAD};
 use crate::types::{Offset, ProducerId};
 
 /// A record to be written; borrowed.
@@ -20,10 +20,10 @@ pub struct NewRecord<'a> {
 /// An error from building a batch.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum BuildFault {
+pub enum BuildError {
     /// The codec is not in this build, or failed.
     #[error(transparent)]
-    Compression(#[from] CompressionFault),
+    Compression(#[from] CompressionError),
     /// The offset does not increase, or is more than 2^31 − 1 above the base offset.
     #[error("offset {offset} cannot follow offset {previous} in a batch with base offset {base}")]
     Offset {
@@ -174,22 +174,22 @@ impl BatchBuilder {
     /// Adds a record at the next offset.
     ///
     /// # Errors
-    /// [`BuildFault`]: too many offsets or bytes for one batch.
-    pub fn push(&mut self, record: &NewRecord<'_>) -> Result<&mut Self, BuildFault> {
+    /// [`BuildError`]: too many offsets or bytes for one batch.
+    pub fn push(&mut self, record: &NewRecord<'_>) -> Result<&mut Self, BuildError> {
         self.push_at(Offset(self.next_offset), record)
     }
 
     /// Adds a record at an offset above all previous ones.
     ///
     /// # Errors
-    /// [`BuildFault`] if the offset is out of order or range, or the batch would be too large.
-    pub fn push_at(&mut self, offset: Offset, record: &NewRecord<'_>) -> Result<&mut Self, BuildFault> {
+    /// [`BuildError`] if the offset is out of order or range, or the batch would be too large.
+    pub fn push_at(&mut self, offset: Offset, record: &NewRecord<'_>) -> Result<&mut Self, BuildError> {
         let delta = offset
             .0
             .checked_sub(self.base_offset)
             .and_then(|delta| i32::try_from(delta).ok())
             .filter(|_| offset.0 >= self.next_offset && offset.0 < i64::MAX)
-            .ok_or(BuildFault::Offset {
+            .ok_or(BuildError::Offset {
                 offset,
                 previous: Offset(self.next_offset.saturating_sub(1)),
                 base: Offset(self.base_offset),
@@ -234,7 +234,7 @@ impl BatchBuilder {
         &mut self,
         timestamp: i64,
         marker: EndTransactionMarker,
-    ) -> Result<&mut Self, BuildFault> {
+    ) -> Result<&mut Self, BuildError> {
         let key = [0, 0, 0, u8::from(marker.committed)];
         let [e0, e1, e2, e3] = marker.coordinator_epoch.to_be_bytes();
         let value = [0, 0, e0, e1, e2, e3];
@@ -244,11 +244,11 @@ impl BatchBuilder {
     /// The finished batch.
     ///
     /// # Errors
-    /// [`BuildFault`]: compression failed, or the batch is too large.
-    pub fn build(&self) -> Result<Vec<u8>, BuildFault> {
+    /// [`BuildError`]: compression failed, or the batch is too large.
+    pub fn build(&self) -> Result<Vec<u8>, BuildError> {
         let reference = self.delete_horizon.unwrap_or(self.base_timestamp);
         if self.reference.is_some_and(|first| first != reference) {
-            return Err(BuildFault::LateDeleteHorizon);
+            return Err(BuildError::LateDeleteHorizon);
         }
         let mut attributes = self.attributes | i16::from(self.compression.id());
         if self.append_time.is_some() {
@@ -260,7 +260,7 @@ impl BatchBuilder {
         let last_offset =
             self.last_offset.unwrap_or(self.next_offset.saturating_sub(1)).max(self.base_offset);
         let last_offset_delta =
-            i32::try_from(last_offset.saturating_sub(self.base_offset)).map_err(|_| BuildFault::Offset {
+            i32::try_from(last_offset.saturating_sub(self.base_offset)).map_err(|_| BuildError::Offset {
                 offset: Offset(last_offset),
                 previous: Offset(self.next_offset.saturating_sub(1)),
                 base: Offset(self.base_offset),
@@ -293,11 +293,11 @@ impl BatchBuilder {
     }
 }
 
-fn length(bytes: usize) -> Result<i32, BuildFault> {
-    i32::try_from(bytes).map_err(|_| BuildFault::TooLarge(bytes))
+fn length(bytes: usize) -> Result<i32, BuildError> {
+    i32::try_from(bytes).map_err(|_| BuildError::TooLarge(bytes))
 }
 
-fn write_bytes(bytes: Option<&[u8]>, out: &mut Vec<u8>) -> Result<(), BuildFault> {
+fn write_bytes(bytes: Option<&[u8]>, out: &mut Vec<u8>) -> Result<(), BuildError> {
     match bytes {
         None => write_varint(-1, out),
         Some(bytes) => {

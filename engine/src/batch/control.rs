@@ -57,7 +57,7 @@ impl ControlRecordType {
 /// An error from decoding a control record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum ControlFault {
+pub enum ControlError {
     /// The key is null or shorter than four bytes.
     #[error("control record key of {0} bytes, at least 4 needed")]
     ShortKey(usize),
@@ -96,23 +96,23 @@ impl<'a> ControlRecord<'a> {
     /// Reads a record of a control batch.
     ///
     /// # Errors
-    /// [`ControlFault`] where Kafka throws for a marker: short key or value, negative version.
-    pub fn parse(record: &Record<'a>) -> Result<Self, ControlFault> {
+    /// [`ControlError`] where Kafka throws for a marker: short key or value, negative version.
+    pub fn parse(record: &Record<'a>) -> Result<Self, ControlError> {
         let key = record.key.unwrap_or_default();
-        let &[v0, v1, t0, t1] = key.first_chunk().ok_or(ControlFault::ShortKey(key.len()))?;
+        let &[v0, v1, t0, t1] = key.first_chunk().ok_or(ControlError::ShortKey(key.len()))?;
         let version = i16::from_be_bytes([v0, v1]);
         if version < 0 {
-            return Err(ControlFault::KeyVersion(version));
+            return Err(ControlError::KeyVersion(version));
         }
         let kind = ControlRecordType::from_code(i16::from_be_bytes([t0, t1]));
         let marker = match kind {
             ControlRecordType::Abort | ControlRecordType::Commit => {
                 let value = record.value.unwrap_or_default();
                 let &[v0, v1, e0, e1, e2, e3] =
-                    value.first_chunk().ok_or(ControlFault::ShortValue(value.len()))?;
+                    value.first_chunk().ok_or(ControlError::ShortValue(value.len()))?;
                 let version = i16::from_be_bytes([v0, v1]);
                 if version < 0 {
-                    return Err(ControlFault::ValueVersion(version));
+                    return Err(ControlError::ValueVersion(version));
                 }
                 Some(EndTransactionMarker {
                     committed: kind == ControlRecordType::Commit,

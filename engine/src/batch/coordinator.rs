@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use super::varint::{put_varint, varint_len};
-use super::{BuildFault, CRC_START, HEADER_LEN, LOG_OVERHEAD};
+use super::{BuildError, CRC_START, HEADER_LEN, LOG_OVERHEAD};
 use crate::machine::crc::Crc;
 use crate::types::Offset;
 
@@ -14,8 +14,9 @@ use crate::types::Offset;
 /// template, two copies and the CRC.
 ///
 /// ```
-/// use redrive::batch::{BatchFrame, CoordinatorBatches};
 /// use redrive::types::Offset;
+/// use redrive::batch::BatchFrame;
+/// use redrive::internals::CoordinatorBatches;
 ///
 /// let mut batches = CoordinatorBatches::new(Offset(7), 3);
 /// batches.push(1000, b"k", Some(b"v"))?;
@@ -71,21 +72,21 @@ impl CoordinatorBatches {
     /// is a tombstone.
     ///
     /// # Errors
-    /// [`BuildFault::TooLarge`] if the length exceeds 31 bits, or [`BuildFault::Offset`] if offsets are exhausted.
+    /// [`BuildError::TooLarge`] if the length exceeds 31 bits, or [`BuildError::Offset`] if offsets are exhausted.
     /// Nothing is appended.
     pub fn push(
         &mut self,
         timestamp_ms: i64,
         key: &[u8],
         value: Option<&[u8]>,
-    ) -> Result<Range<usize>, BuildFault> {
+    ) -> Result<Range<usize>, BuildError> {
         let offset = self.next_offset;
         if !(0..i64::MAX).contains(&offset.0) {
             let previous = Offset(offset.0.saturating_sub(1));
-            return Err(BuildFault::Offset { offset, previous, base: offset });
+            return Err(BuildError::Offset { offset, previous, base: offset });
         }
         let given = key.len().saturating_add(value.map_or(0, <[u8]>::len));
-        let too_large = |_| BuildFault::TooLarge(given);
+        let too_large = |_| BuildError::TooLarge(given);
         let key_len = i32::try_from(key.len()).map_err(too_large)?;
         let value_len = value.map_or(Ok(-1), |value| i32::try_from(value.len())).map_err(too_large)?;
         let body = FIXED + varint_len(key_len) + varint_len(value_len) + given;
@@ -99,7 +100,7 @@ impl CoordinatorBatches {
         }
         let out = &mut self.bytes[place.clone()];
         let Some((header, mut rest)) = out.split_first_chunk_mut() else {
-            return Err(BuildFault::TooLarge(given));
+            return Err(BuildError::TooLarge(given));
         };
         *header = TEMPLATE;
         set(header, 0, offset.0.to_be_bytes());

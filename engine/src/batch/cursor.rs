@@ -1,6 +1,6 @@
 //! Iteration over consecutive batches of any message format.
 
-use super::frame::{BatchFrame, CrcMismatch, FrameFault, FramePrefix};
+use super::frame::{BatchFrame, CrcMismatch, FrameError, FramePrefix};
 use super::legacy::LegacyMessage;
 use crate::types::Offset;
 
@@ -27,7 +27,7 @@ pub enum Frame<'a> {
 impl<'a> Frame<'a> {
     /// Parses the batch at the start of `bytes`. `checks_fields` also checks the ranges of the header fields.
     #[inline]
-    pub(crate) fn parse(bytes: &'a [u8], checks_fields: bool) -> Result<Self, FrameFault> {
+    pub(crate) fn parse(bytes: &'a [u8], checks_fields: bool) -> Result<Self, FrameError> {
         match FramePrefix::parse(bytes, bytes.len() as u64)?.magic {
             2 if checks_fields => BatchFrame::new(bytes).map(Self::Batch),
             2 => BatchFrame::unchecked_fields(bytes).map(Self::Batch),
@@ -116,7 +116,7 @@ impl<'a> BatchCursor<'a> {
 
     /// Returns the next batch, or `None` at the end. The cursor does not advance after an error.
     #[inline]
-    pub(crate) fn next(&mut self) -> Result<Option<FrameAt<'a>>, FrameFault> {
+    pub(crate) fn next(&mut self) -> Result<Option<FrameAt<'a>>, FrameError> {
         if self.rest().is_empty() {
             return Ok(None);
         }
@@ -128,9 +128,9 @@ impl<'a> BatchCursor<'a> {
 
     /// Like [`next`](Self::next), but an incomplete last batch is the end, as in Kafka's iterators.
     #[inline]
-    pub(crate) fn next_whole(&mut self) -> Result<Option<FrameAt<'a>>, FrameFault> {
+    pub(crate) fn next_whole(&mut self) -> Result<Option<FrameAt<'a>>, FrameError> {
         match self.next() {
-            Err(FrameFault::Incomplete { .. }) => Ok(None),
+            Err(FrameError::Incomplete { .. }) => Ok(None),
             other => other,
         }
     }

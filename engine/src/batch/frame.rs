@@ -17,7 +17,7 @@ const LENGTH_MIN: i32 = 14;
 /// A batch framing error.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum FrameFault {
+pub enum FrameError {
     /// The length field is below what any batch of that format needs.
     #[error("{}", length_fault(*length, *magic, *least))]
     Length {
@@ -85,31 +85,31 @@ impl FramePrefix {
     /// `left` is how many bytes of the file remain from there.
     ///
     /// # Errors
-    /// [`FrameFault`] where Kafka's `FileLogInputStream` would throw or stop (`Incomplete`), and for a magic
+    /// [`FrameError`] where Kafka's `FileLogInputStream` would throw or stop (`Incomplete`), and for a magic
     /// byte that is not 0, 1 or 2.
     #[inline]
-    pub fn parse(bytes: &[u8], left: u64) -> Result<Self, FrameFault> {
+    pub fn parse(bytes: &[u8], left: u64) -> Result<Self, FrameError> {
         let Some(prefix) = bytes.first_chunk::<PREFIX_LEN>() else {
-            return Err(FrameFault::Incomplete { left, missing: (PREFIX_LEN as u64).saturating_sub(left) });
+            return Err(FrameError::Incomplete { left, missing: (PREFIX_LEN as u64).saturating_sub(left) });
         };
         let length = i32::from_be_bytes([prefix[8], prefix[9], prefix[10], prefix[11]]);
         let magic = prefix[16] as i8;
         // Kafka looks at the length before the magic; a zero-filled tail must show as length 0.
         if length < LENGTH_MIN {
-            return Err(FrameFault::Length { length, magic, least: LENGTH_MIN });
+            return Err(FrameError::Length { length, magic, least: LENGTH_MIN });
         }
         let least = match magic {
             0 => LENGTH_MIN,
             1 => 22,
             2 => (HEADER_LEN - LOG_OVERHEAD) as i32,
-            _ => return Err(FrameFault::Magic { magic }),
+            _ => return Err(FrameError::Magic { magic }),
         };
         let size = LOG_OVERHEAD as u64 + length as u64;
         if size > left {
-            return Err(FrameFault::Incomplete { left, missing: size - left });
+            return Err(FrameError::Incomplete { left, missing: size - left });
         }
         if length < least {
-            return Err(FrameFault::Length { length, magic, least });
+            return Err(FrameError::Length { length, magic, least });
         }
         Ok(Self { size, magic })
     }
@@ -139,8 +139,8 @@ impl<'a> BatchFrame<'a> {
     /// Parses the first batch and returns it with the remaining bytes.
     ///
     /// # Errors
-    /// [`FrameFault`] if it is truncated, is not magic 2, or has a header field out of range.
-    pub fn parse(bytes: &'a [u8]) -> Result<(Self, &'a [u8]), FrameFault> {
+    /// [`FrameError`] if it is truncated, is not magic 2, or has a header field out of range.
+    pub fn parse(bytes: &'a [u8]) -> Result<(Self, &'a [u8]), FrameError> {
         let frame = Self::new(bytes)?;
         Ok((frame, &bytes[frame.size()..]))
     }
@@ -148,9 +148,9 @@ impl<'a> BatchFrame<'a> {
     /// Wraps exactly one batch after its [`FramePrefix`] said magic 2.
     ///
     /// # Errors
-    /// [`FrameFault`] for bytes that are not one batch and for a header field outside its range.
+    /// [`FrameError`] for bytes that are not one batch and for a header field outside its range.
     #[inline]
-    pub fn new(bytes: &'a [u8]) -> Result<Self, FrameFault> {
+    pub fn new(bytes: &'a [u8]) -> Result<Self, FrameError> {
         let frame = Self::unchecked_fields(bytes)?;
         frame.check_fields()?;
         Ok(frame)
@@ -159,13 +159,13 @@ impl<'a> BatchFrame<'a> {
     /// Like [`new`](Self::new), but does not validate header fields. For tools that display corrupt data.
     ///
     /// # Errors
-    /// [`FrameFault`] unless the bytes start with a complete magic 2 batch.
+    /// [`FrameError`] unless the bytes start with a complete magic 2 batch.
     #[inline]
-    pub fn unchecked_fields(bytes: &'a [u8]) -> Result<Self, FrameFault> {
+    pub fn unchecked_fields(bytes: &'a [u8]) -> Result<Self, FrameError> {
         let left = bytes.len() as u64;
         let prefix = FramePrefix::parse(bytes, left)?;
         if prefix.magic != 2 {
-            return Err(FrameFault::Magic { magic: prefix.magic });
+            return Err(FrameError::Magic { magic: prefix.magic });
         }
         // Drop any bytes after the batch.
         Ok(Self { bytes: &bytes[..prefix.size as usize] })
@@ -173,7 +173,7 @@ impl<'a> BatchFrame<'a> {
 
     /// Checks all field ranges with one branch. The slow path identifies the bad field.
     #[inline]
-    fn check_fields(&self) -> Result<(), FrameFault> {
+    fn check_fields(&self) -> Result<(), FrameError> {
         // A negative number shows in its sign bit; the fields that may be −1 are moved up by one.
         let signs = self.base_offset().0
             | i64::from(self.last_offset_delta())
@@ -189,9 +189,9 @@ impl<'a> BatchFrame<'a> {
     }
 
     #[cold]
-    fn name_bad_field(&self) -> Result<(), FrameFault> {
+    fn name_bad_field(&self) -> Result<(), FrameError> {
         let at_least = |field, value: i64, least: i64| {
-            if value < least { Err(FrameFault::Field { field, value }) } else { Ok(()) }
+            if value < least { Err(FrameError::Field { field, value }) } else { Ok(()) }
         };
         at_least("baseOffset", self.base_offset().0, 0)?;
         at_least("partitionLeaderEpoch", i64::from(self.partition_leader_epoch()), -1)?;

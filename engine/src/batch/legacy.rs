@@ -15,13 +15,18 @@
 //! relative to the last inner one in magic 1. These formats have no producers, so they cannot be part of a
 //! transaction: the coordinator's log refuses them, other logs skip them by size and CRC.
 
-use super::{Compression, CompressionFault, CrcMismatch, Decompressor, FrameFault, FramePrefix, Limits};
+mod compat;
+
+use super::{Compression, CompressionError, CrcMismatch, Decompressor, FrameError, FramePrefix, Limits};
 use crate::types::Offset;
+
+#[doc(hidden)]
+pub use compat::*;
 
 /// An error from decoding a legacy message.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum LegacyFault {
+pub enum LegacyError {
     /// The key or value goes past the end of the message, or bytes are left over.
     #[error("the {0} of a legacy message does not fit its size")]
     Field(&'static str),
@@ -35,16 +40,16 @@ pub enum LegacyFault {
     },
     /// The wrapped messages do not decompress.
     #[error(transparent)]
-    Compression(#[from] CompressionFault),
+    Compression(#[from] CompressionError),
     /// The decompressed data is not a sequence of complete messages.
     #[error("inner message: {0}")]
-    Frame(#[from] FrameFault),
+    Frame(#[from] FrameError),
     /// The inner messages are missing, compressed, or of a different magic than the wrapper.
     #[error("a wrapper of magic {0} with inner messages that are nested, absent or of another magic")]
     Nesting(i8),
 }
 
-impl LegacyFault {
+impl LegacyError {
     /// Returns whether a missing codec or a [limit](Limits) is the cause, rather than corruption.
     pub fn is_unsupported(&self) -> bool {
         matches!(self, Self::Compression(fault) if fault.is_unsupported())
@@ -80,11 +85,11 @@ impl<'a> LegacyMessage<'a> {
     /// Parses the first message and returns it with the remaining bytes.
     ///
     /// # Errors
-    /// [`FrameFault`] if it is truncated or is not magic 0 or 1.
-    pub fn parse(bytes: &'a [u8]) -> Result<(Self, &'a [u8]), FrameFault> {
+    /// [`FrameError`] if it is truncated or is not magic 0 or 1.
+    pub fn parse(bytes: &'a [u8]) -> Result<(Self, &'a [u8]), FrameError> {
         let prefix = FramePrefix::parse(bytes, bytes.len() as u64)?;
         if prefix.magic > 1 {
-            return Err(FrameFault::Magic { magic: prefix.magic });
+            return Err(FrameError::Magic { magic: prefix.magic });
         }
         let (message, rest) = bytes.split_at(prefix.size as usize);
         Ok((Self { bytes: message }, rest))
@@ -145,14 +150,14 @@ impl<'a> LegacyMessage<'a> {
         if stored == computed { Ok(()) } else { Err(CrcMismatch { stored, computed }) }
     }
 
-    fn key_and_value(&self) -> Result<KeyAndValue<'a>, LegacyFault> {
+    fn key_and_value(&self) -> Result<KeyAndValue<'a>, LegacyError> {
         let mut rest = &self.bytes[if self.magic() == 0 { 18 } else { 26 }..];
-        let key = read_nullable(&mut rest).ok_or(LegacyFault::Field("key"))?;
-        let value = read_nullable(&mut rest).ok_or(LegacyFault::Field("value"))?;
-        if rest.is_empty() { Ok((key, value)) } else { Err(LegacyFault::Field("end")) }
+        let key = read_nullable(&mut rest).ok_or(LegacyError::Field("key"))?;
+        let value = read_nullable(&mut rest).ok_or(LegacyError::Field("value"))?;
+        if rest.is_empty() { Ok((key, value)) } else { Err(LegacyError::Field("end")) }
     }
 
-    fn record(&self, offset: Offset, append_time: Option<i64>) -> Result<LegacyRecord<'a>, LegacyFault> {
+    fn record(&self, offset: Offset, append_time: Option<i64>) -> Result<LegacyRecord<'a>, LegacyError> {
         let (key, value) = self.key_and_value()?;
         Ok(LegacyRecord {
             offset,
@@ -167,21 +172,21 @@ impl<'a> LegacyMessage<'a> {
     /// The record, or the records inside, in log order. Memory: the decompressed bytes and a view per record.
     ///
     /// # Errors
-    /// [`LegacyFault`].
+    /// [`LegacyError`].
     pub fn records<'b>(
         &self,
         decompressor: &'b mut Decompressor,
         limits: &Limits,
-    ) -> Result<Vec<LegacyRecord<'b>>, LegacyFault>
+    ) -> Result<Vec<LegacyRecord<'b>>, LegacyError>
     where
         'a: 'b,
     {
         let magic = self.magic();
-        let compression = self.compression().map_err(|id| LegacyFault::Codec { id, magic })?;
+        let compression = self.compression().map_err(|id| LegacyError::Codec { id, magic })?;
         match compression {
             Compression::None => return Ok(vec![self.record(self.offset(), None)?]),
             // zstd came after these formats.
-            Compression::Zstd => return Err(LegacyFault::Codec { id: compression.id(), magic }),
+            Compression::Zstd => return Err(LegacyError::Codec { id: compression.id(), magic }),
             _ => {}
         }
         let wrapped = self.key_and_value()?.1.unwrap_or_default();
@@ -195,12 +200,12 @@ impl<'a> LegacyMessage<'a> {
         while !rest.is_empty() {
             let (message, after) = LegacyMessage::parse(rest)?;
             if message.magic() != magic || message.compression() != Ok(Compression::None) {
-                return Err(LegacyFault::Nesting(magic));
+                return Err(LegacyError::Nesting(magic));
             }
             inner.push(message);
             rest = after;
         }
-        let last = inner.last().ok_or(LegacyFault::Nesting(magic))?.offset().0;
+        let last = inner.last().ok_or(LegacyError::Nesting(magic))?.offset().0;
         let outer = self.offset().0;
         let shift = if magic == 0 || outer == 0 { 0 } else { outer.wrapping_sub(last) };
         let append_time = self.is_log_append_time().then(|| self.timestamp());

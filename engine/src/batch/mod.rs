@@ -27,15 +27,15 @@
 //! [`BatchBuilder`] encodes batches, and `legacy` reads magic 0 and 1. This module uses no files, threads or clock.
 
 mod builder;
+mod compat;
 mod compression;
 mod control;
-mod coordinator;
+pub(crate) mod coordinator;
 pub(crate) mod cursor;
 mod frame;
-#[doc(hidden)]
 pub mod legacy;
-mod marker;
-mod mutable;
+pub(crate) mod marker;
+pub(crate) mod mutable;
 mod records;
 mod sequence;
 mod single;
@@ -43,21 +43,17 @@ mod single;
 mod tests;
 pub(crate) mod varint;
 
-pub use builder::{BatchBuilder, BuildFault, NewRecord};
-pub use compression::{Compression, CompressionFault, Decompressor, Limits};
-#[doc(hidden)]
+pub use builder::{BatchBuilder, BuildError, NewRecord};
+pub use compression::{Compression, CompressionError, Decompressor, Limits};
 pub use control::ControlRecord;
-pub use control::{ControlFault, ControlRecordType, EndTransactionMarker};
-#[doc(hidden)]
-pub use coordinator::CoordinatorBatches;
+pub use control::{ControlError, ControlRecordType, EndTransactionMarker};
 pub(crate) use frame::CRC_START;
-#[doc(hidden)]
 pub use frame::FramePrefix;
-pub use frame::{Batch, BatchFrame, CrcMismatch, FrameFault, HEADER_LEN, LOG_OVERHEAD, PREFIX_LEN};
+pub use frame::{Batch, BatchFrame, CrcMismatch, FrameError, HEADER_LEN, LOG_OVERHEAD, PREFIX_LEN};
 pub use marker::TransactionMarker;
 pub use mutable::TimestampType;
 pub(crate) use records::RecordsCursor;
-pub use records::{Header, Headers, Record, RecordDamage, RecordFault, Records, RecordsFault};
+pub use records::{Header, Headers, Record, RecordError, RecordErrorKind, Records, RecordsError};
 pub use sequence::{decrement_sequence, increment_sequence};
 pub(crate) use single::{
     SINGLE_BYTES_MAX, SINGLE_HEADER, SingleRecord, first_key_position, has_valid_crc, only_record,
@@ -66,4 +62,4 @@ pub(crate) use single::{
 pub(crate) use varint::{read_varint, read_varlong};
 
 #[doc(hidden)]
-pub use {marker::MARKER_LEN, marker::MarkerBatches, mutable::MutableBatch};
+pub use compat::*;

@@ -1,6 +1,6 @@
 //! In-place header updates by a leader (Kafka's MutableRecordBatch).
 
-use super::frame::{BatchFrame, CRC_START, FrameFault};
+use super::frame::{BatchFrame, CRC_START, FrameError};
 use crate::types::Offset;
 
 const APPEND_TIME: i16 = 0x08;
@@ -28,8 +28,8 @@ impl<'a> MutableBatch<'a> {
     /// Takes the batch at the front of `bytes`. Header fields may have any value, and the CRC may be wrong.
     ///
     /// # Errors
-    /// [`FrameFault`] for bytes that do not begin with a whole batch of magic 2.
-    pub fn parse(bytes: &'a mut [u8]) -> Result<Self, FrameFault> {
+    /// [`FrameError`] for bytes that do not begin with a whole batch of magic 2.
+    pub fn parse(bytes: &'a mut [u8]) -> Result<Self, FrameError> {
         let size = BatchFrame::unchecked_fields(bytes)?.size();
         Ok(Self { bytes: &mut bytes[..size] })
     }

@@ -2,22 +2,22 @@
 
 use super::frame::{Batch, BatchFrame, HEADER_LEN};
 use super::varint::{read_varint, read_varlong};
-use super::{CompressionFault, Decompressor, Limits, increment_sequence};
+use super::{CompressionError, Decompressor, Limits, increment_sequence};
 use crate::types::Offset;
 
 /// An error that prevents reading any record of a batch.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum RecordsFault {
+pub enum RecordsError {
     /// The attribute bits name no codec.
     #[error("compression codec id {0} is not defined")]
     UnknownCodec(u8),
     /// The records do not decompress.
     #[error(transparent)]
-    Compression(#[from] CompressionFault),
+    Compression(#[from] CompressionError),
 }
 
-impl RecordsFault {
+impl RecordsError {
     /// Returns whether a missing codec or a [limit](Limits) is the cause, rather than corruption.
     pub fn is_unsupported(&self) -> bool {
         matches!(self, Self::Compression(fault) if fault.is_unsupported())
@@ -27,19 +27,19 @@ impl RecordsFault {
 /// A malformed record. The caller must reject the whole batch, as Kafka does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("record {index} of {count}: {what}")]
-pub struct RecordFault {
+pub struct RecordError {
     /// The record's zero-based index in its batch.
     pub index: i32,
     /// The record count in the header.
     pub count: i32,
     /// The defect.
-    pub what: RecordDamage,
+    pub what: RecordErrorKind,
 }
 
 /// The ways in which a record can be malformed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum RecordDamage {
+pub enum RecordErrorKind {
     /// A varint is too long or truncated.
     #[error("variable-length integer of {0} has no end")]
     Varint(&'static str),
@@ -146,19 +146,19 @@ impl<'a> Batch<'a> {
     /// The records in stored order, decompressed into `decompressor`'s buffer where needed.
     ///
     /// # Errors
-    /// [`RecordsFault`]: unknown or left-out codec, or bytes that do not decompress within the limits. Records
+    /// [`RecordsError`]: unknown or left-out codec, or bytes that do not decompress within the limits. Records
     /// themselves are checked as they are iterated.
     #[inline]
     pub fn records<'b>(
         &self,
         decompressor: &'b mut Decompressor,
         limits: &Limits,
-    ) -> Result<Records<'b>, RecordsFault>
+    ) -> Result<Records<'b>, RecordsError>
     where
         'a: 'b,
     {
         let stored = &self.frame().bytes()[HEADER_LEN..];
-        let compression = self.frame().compression().map_err(RecordsFault::UnknownCodec)?;
+        let compression = self.frame().compression().map_err(RecordsError::UnknownCodec)?;
         let bytes: &'b [u8] = if self.frame().is_packed() {
             decompressor.decompress(compression, stored, limits)?
         } else {
@@ -212,38 +212,39 @@ impl<'a> Records<'a> {
     }
 
     #[inline(always)]
-    fn read(&mut self) -> Result<Record<'a>, RecordDamage> {
+    fn read(&mut self) -> Result<Record<'a>, RecordErrorKind> {
         let before = self.bytes.len();
-        let length = read_varint(&mut self.bytes).ok_or(RecordDamage::Varint("the record length"))?;
+        let length = read_varint(&mut self.bytes).ok_or(RecordErrorKind::Varint("the record length"))?;
         let left = self.bytes.len();
         if length < 0 || length as usize > left {
-            return Err(RecordDamage::Length { length, left });
+            return Err(RecordErrorKind::Length { length, left });
         }
         let (mut body, rest) = self.bytes.split_at(length as usize);
         // The attribute byte of a record is unused; any value is accepted.
-        body = body.get(1..).ok_or(RecordDamage::PastEnd("attributes"))?;
-        let timestamp_delta = read_varlong(&mut body).ok_or(RecordDamage::Varint("the timestamp delta"))?;
-        let offset_delta = read_varint(&mut body).ok_or(RecordDamage::Varint("the offset delta"))?;
+        body = body.get(1..).ok_or(RecordErrorKind::PastEnd("attributes"))?;
+        let timestamp_delta =
+            read_varlong(&mut body).ok_or(RecordErrorKind::Varint("the timestamp delta"))?;
+        let offset_delta = read_varint(&mut body).ok_or(RecordErrorKind::Varint("the offset delta"))?;
         let key = read_nullable(&mut body, "key")?;
         let value = read_nullable(&mut body, "value")?;
-        let header_count = read_varint(&mut body).ok_or(RecordDamage::Varint("the header count"))?;
+        let header_count = read_varint(&mut body).ok_or(RecordErrorKind::Varint("the header count"))?;
         let headers = Headers { bytes: body, left: header_count };
         if header_count != 0 {
             // A header takes at least two bytes, so a count beyond the bytes left is refused unread.
             if header_count < 0 || header_count as usize > body.len() {
-                return Err(RecordDamage::HeaderCount(header_count));
+                return Err(RecordErrorKind::HeaderCount(header_count));
             }
             for _ in 0..header_count {
                 read_header(&mut body)?;
             }
         }
         if !body.is_empty() {
-            return Err(RecordDamage::LeftOver(body.len()));
+            return Err(RecordErrorKind::LeftOver(body.len()));
         }
         self.bytes = rest;
         self.at.index += 1;
         if self.at.index == self.at.count && !rest.is_empty() {
-            return Err(RecordDamage::Trailing(rest.len()));
+            return Err(RecordErrorKind::Trailing(rest.len()));
         }
         Ok(Record {
             offset: self.at.offset(offset_delta),
@@ -265,16 +266,16 @@ impl<'a> Records<'a> {
 }
 
 impl<'a> Iterator for Records<'a> {
-    type Item = Result<Record<'a>, RecordFault>;
+    type Item = Result<Record<'a>, RecordError>;
 
     #[inline(always)]
     fn next(&mut self) -> Option<Self::Item> {
         if self.at.count < 0 {
             // A negative count is caught by the frame; a tool that skipped that check gets it here.
-            let fault = RecordFault {
+            let fault = RecordError {
                 index: 0,
                 count: self.at.count,
-                what: RecordDamage::Trailing(self.bytes.len()),
+                what: RecordErrorKind::Trailing(self.bytes.len()),
             };
             self.at.count = 0;
             return Some(Err(fault));
@@ -286,7 +287,7 @@ impl<'a> Iterator for Records<'a> {
         Some(self.read().map_err(|what| {
             let count = self.at.count;
             self.at.count = 0;
-            RecordFault { index, count, what }
+            RecordError { index, count, what }
         }))
     }
 }
@@ -317,23 +318,24 @@ impl RecordsCursor {
 }
 
 #[inline(always)]
-fn read_nullable<'a>(bytes: &mut &'a [u8], what: &'static str) -> Result<Option<&'a [u8]>, RecordDamage> {
-    let length = read_varint(bytes).ok_or(RecordDamage::Varint(what))?;
+fn read_nullable<'a>(bytes: &mut &'a [u8], what: &'static str) -> Result<Option<&'a [u8]>, RecordErrorKind> {
+    let length = read_varint(bytes).ok_or(RecordErrorKind::Varint(what))?;
     if length < 0 {
         // Kafka writes −1 only; it reads any negative length as null.
         return Ok(None);
     }
-    let (field, rest) = bytes.split_at_checked(length as usize).ok_or(RecordDamage::PastEnd(what))?;
+    let (field, rest) = bytes.split_at_checked(length as usize).ok_or(RecordErrorKind::PastEnd(what))?;
     *bytes = rest;
     Ok(Some(field))
 }
 
-fn read_header<'a>(bytes: &mut &'a [u8]) -> Result<Header<'a>, RecordDamage> {
-    let length = read_varint(bytes).ok_or(RecordDamage::Varint("a header key"))?;
+fn read_header<'a>(bytes: &mut &'a [u8]) -> Result<Header<'a>, RecordErrorKind> {
+    let length = read_varint(bytes).ok_or(RecordErrorKind::Varint("a header key"))?;
     if length < 0 {
-        return Err(RecordDamage::HeaderKey(length));
+        return Err(RecordErrorKind::HeaderKey(length));
     }
-    let (key, rest) = bytes.split_at_checked(length as usize).ok_or(RecordDamage::PastEnd("a header key"))?;
+    let (key, rest) =
+        bytes.split_at_checked(length as usize).ok_or(RecordErrorKind::PastEnd("a header key"))?;
     *bytes = rest;
     Ok(Header { key, value: read_nullable(bytes, "a header value")? })
 }

@@ -73,7 +73,7 @@ fn codecs_of_the_build() {
     for (codec, is_built) in by_feature {
         assert_eq!(codec.is_supported(), is_built, "{codec}");
         assert_eq!(Compression::from_id(codec.id()), Ok(codec));
-        let missing = Err(CompressionFault::Unsupported(codec));
+        let missing = Err(CompressionError::Unsupported(codec));
         let mut stored = Vec::new();
         assert_eq!(codec.compress(b"records", &mut stored), if is_built { Ok(()) } else { missing.clone() });
         let read = Decompressor::new().decompress(codec, &stored, &Limits::default()).map(<[u8]>::to_vec);
@@ -133,7 +133,7 @@ fn every_cut_and_every_flipped_bit_is_found() {
     let bytes = three_records().build().expect("a batch");
     let whole = records(&bytes).expect("readable");
     for cut in (0..bytes.len()).step_by(STEP) {
-        assert!(matches!(BatchFrame::parse(&bytes[..cut]), Err(FrameFault::Incomplete { .. })), "{cut}");
+        assert!(matches!(BatchFrame::parse(&bytes[..cut]), Err(FrameError::Incomplete { .. })), "{cut}");
     }
     for bit in (0..bytes.len() * 8).step_by(STEP) {
         let mut damaged = bytes.clone();
@@ -171,8 +171,8 @@ fn damaged_records_under_a_right_crc_never_panic() {
 
 #[test]
 fn zeros_are_a_length_fault_and_not_an_end() {
-    assert_eq!(FramePrefix::parse(&[0; 64], 64), Err(FrameFault::Length { length: 0, magic: 0, least: 14 }));
-    assert_eq!(FramePrefix::parse(&[0; 3], 3), Err(FrameFault::Incomplete { left: 3, missing: 14 }));
+    assert_eq!(FramePrefix::parse(&[0; 64], 64), Err(FrameError::Length { length: 0, magic: 0, least: 14 }));
+    assert_eq!(FramePrefix::parse(&[0; 3], 3), Err(FrameError::Incomplete { left: 3, missing: 14 }));
 }
 
 #[test]
@@ -227,7 +227,7 @@ fn a_delete_horizon_that_comes_too_late_is_refused() {
     let record = NewRecord { timestamp: 1000, ..NewRecord::default() };
     let mut late = BatchBuilder::new(Offset(0));
     late.push(&record).expect("a small record");
-    assert_eq!(late.delete_horizon(5000).build(), Err(BuildFault::LateDeleteHorizon));
+    assert_eq!(late.delete_horizon(5000).build(), Err(BuildError::LateDeleteHorizon));
 
     let mut early = BatchBuilder::new(Offset(0));
     early.delete_horizon(5000).push(&record).expect("a small record");

@@ -15,15 +15,16 @@ use super::transactions::{CleanedTransactions, Role};
 use super::{CleaningRange, CleaningReport, Pace};
 use crate::batch::single_header;
 use crate::error::Error;
-use crate::log::{HeldLog, LogConfig};
+use crate::log::{LogConfig, LogView};
 use crate::machine::prefetch::prefetch_ahead;
 use crate::producer_state::AbortedTransaction;
-use crate::segment::{Frame, Segment};
+use crate::segment::Frame;
+use crate::segment::segment::Segment;
 use crate::types::Offset;
 
 /// Determines liveness from the keys of the dirty range.
 pub(super) struct ByKeys<'a> {
-    held: &'a HeldLog,
+    held: &'a LogView,
     range: CleaningRange,
     dirty: &'a Dirty,
     map: &'a mut KeyMap,
@@ -47,7 +48,7 @@ struct Singles {
 
 impl<'a> ByKeys<'a> {
     pub(super) fn new(
-        held: &'a HeldLog,
+        held: &'a LogView,
         range: CleaningRange,
         dirty: &'a Dirty,
         config: &'a LogConfig,
@@ -266,7 +267,7 @@ fn legacy_tombstones_from_ms(
 
 /// The aborted transactions with data or a marker in a segment.
 fn aborted_in(
-    held: &HeldLog,
+    held: &LogView,
     range: CleaningRange,
     segment: &Segment,
 ) -> Result<Vec<AbortedTransaction>, Error> {

@@ -9,11 +9,13 @@ use super::output::{Liveness, Output, Sweep};
 use super::records::{Reader, header, read_single};
 use super::sum::Sum;
 use super::transactions::Role;
-use super::{CleaningReport, LivePosition, Moved, Pace};
+use super::types::{LivePosition, Moved};
+use super::{CleaningReport, Pace};
 use crate::batch::BatchFrame;
 use crate::error::{Error, Reason};
 use crate::machine::prefetch::prefetch_ahead;
-use crate::segment::{Frame, FrameAt, Segment, SegmentFileKind};
+use crate::segment::segment::Segment;
+use crate::segment::{Frame, FrameAt, SegmentFileKind};
 use crate::types::Offset;
 
 /// Prefetch distance in records.

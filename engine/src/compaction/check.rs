@@ -16,7 +16,8 @@ use crate::batch::{BatchFrame, Record, Records, single_header_on};
 use crate::error::Error;
 use crate::machine::cpu::{Cpu, Work};
 use crate::machine::prefetch::prefetch_ahead;
-use crate::segment::{Frame, Segment};
+use crate::segment::Frame;
+use crate::segment::segment::Segment;
 use crate::types::Offset;
 
 /// The inputs of the check.

@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 
 use super::CleaningRange;
 use crate::error::Error;
-use crate::log::{HeldLog, LogConfig, LogOffsets};
+use crate::log::{LogConfig, LogOffsets, LogView};
 use crate::types::{Offset, TopicPartition};
 
 /// The cleanable range of a log, and its statistics.
@@ -39,7 +39,7 @@ impl LogToClean {
     /// # Errors
     /// [`Error::Io`] or [`Error::Corrupt`] if a segment's timestamps cannot be read.
     pub fn new(
-        log: &HeldLog,
+        log: &LogView,
         config: &LogConfig,
         checkpoint: Option<Offset>,
         now_ms: i64,

@@ -11,10 +11,11 @@ use super::key_map::KeyMap;
 use super::output::{Liveness, Output};
 use super::records::Reader;
 use super::sum::Sum;
-use super::{CleanerConfig, CleaningRange, CleaningReport, LivePosition, Moved, Pace};
+use super::types::{LivePosition, Moved};
+use super::{CleanerConfig, CleaningRange, CleaningReport, Pace};
 use crate::error::{Error, Reason};
-use crate::log::{HeldLog, Log, LogConfig};
-use crate::segment::Segment;
+use crate::log::{Log, LogConfig, LogView};
+use crate::segment::segment::Segment;
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 use crate::types::Offset;
 
@@ -101,7 +102,7 @@ impl Cleaner {
                 format!("{} has producers; compact it by key with Cleaner::clean", log.topic_partition());
             return Err(Error::Config { reason });
         }
-        let (held, config) = (log.snapshot(), log.config());
+        let (held, config) = (log.view(), log.config());
         let segments = held.segments();
         check_positions(log, segments, live)?;
         let count = segments.partition_point(|segment| segment.base_offset() < end);
@@ -142,7 +143,7 @@ impl Cleaner {
         pace: &dyn Fn(u64) -> ControlFlow<()>,
         is_plan: bool,
     ) -> Result<CleaningReport, Error> {
-        let held = log.snapshot();
+        let held = log.view();
         let end = range.first_uncleanable_offset;
         let is_border = held.segments().iter().any(|segment| segment.base_offset() == end);
         if end > held.offsets().last_stable_offset || !is_border {
@@ -228,14 +229,14 @@ fn check_positions(log: &Log, segments: &[Arc<Segment>], live: &[LivePosition]) 
 /// The parameters of a pass.
 struct Task<'a> {
     log: &'a Log,
-    held: &'a HeldLog,
+    held: &'a LogView,
     range: CleaningRange,
     now_ms: i64,
     is_plan: bool,
 }
 
 /// An upper bound on the keys in the dirty range.
-fn keys_max(held: &HeldLog, range: CleaningRange) -> u64 {
+fn keys_max(held: &LogView, range: CleaningRange) -> u64 {
     let CleaningRange { first_dirty_offset, first_uncleanable_offset } = range;
     first_uncleanable_offset
         .0
@@ -305,7 +306,7 @@ impl<L: Liveness> Round<'_, L> {
     ) -> Result<(), Error> {
         let (group, behind) = (&segments[group.clone()], &segments[group.end..]);
         let cleaned = self.replace_group(group, behind, now_ms, pace);
-        let first = self.log.snapshot().segments().first().map(|segment| segment.base_offset());
+        let first = self.log.view().segments().first().map(|segment| segment.base_offset());
         match cleaned {
             // Retention deleted the whole group concurrently.
             Err(Error::Cancelled) if group.iter().all(|segment| Some(segment.base_offset()) < first) => {

@@ -9,7 +9,7 @@ use super::transactions::{CleanedTransactions, Role};
 use super::{CleaningRange, Pace};
 use crate::batch::{SingleRecord, single_record};
 use crate::error::Error;
-use crate::log::HeldLog;
+use crate::log::LogView;
 use crate::machine::cpu::{Cpu, Work};
 use crate::machine::prefetch::prefetch_ahead;
 use crate::types::Offset;
@@ -48,7 +48,7 @@ impl Dirty {
 
 /// Adds the dirty range's keys to the map. If the map fills up, the rest is left to the next pass.
 pub(super) fn find_keys(
-    log: &HeldLog,
+    log: &LogView,
     range: CleaningRange,
     map: &mut KeyMap,
     reader: &mut Reader,

@@ -6,7 +6,7 @@ use std::ops::Range;
 use super::marks::Marks;
 use super::transactions::Role;
 use crate::batch::legacy::LegacyRecord;
-use crate::batch::{BatchBuilder, BatchFrame, BuildFault, Compression, NewRecord, Record};
+use crate::batch::{BatchBuilder, BatchFrame, BuildError, Compression, NewRecord, Record};
 use crate::log::{LastRecord, LogConfig};
 use crate::types::{Offset, ProducerId};
 
@@ -113,7 +113,7 @@ pub(super) fn rewrite<'r>(
     level: Option<i32>,
     delete_horizon_ms: Option<i64>,
     records: impl IntoIterator<Item = Record<'r>>,
-) -> Result<Vec<u8>, BuildFault> {
+) -> Result<Vec<u8>, BuildError> {
     let mut builder = BatchBuilder::new(frame.base_offset());
     builder
         .leader_epoch(frame.partition_leader_epoch())
@@ -153,7 +153,7 @@ pub(super) fn rewrite_legacy(
     compression: Compression,
     append_time_ms: Option<i64>,
     records: &[LegacyRecord<'_>],
-) -> Result<Vec<u8>, BuildFault> {
+) -> Result<Vec<u8>, BuildError> {
     let mut builder = BatchBuilder::new(records.first().map_or(Offset(0), |first| first.offset));
     builder.compression(compression);
     if let Some(time_ms) = append_time_ms {

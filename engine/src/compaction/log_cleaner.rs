@@ -15,7 +15,7 @@ use super::states::{Busy, States, Throttle, Uncleanable};
 use super::{Cleaner, CleanerConfig, CleaningRange, CleaningReport};
 use crate::error::{Error, panic_message};
 use crate::log::Log;
-use crate::log_dir::LogRoot;
+use crate::log_dir::LogManager;
 use crate::types::TopicPartition;
 
 /// Settings of a [`LogCleaner`]. Kafka's settings have Kafka's defaults.
@@ -87,7 +87,7 @@ type MakeClean = dyn Fn() -> Result<Box<Clean<'static>>, Error> + Send + Sync;
 
 struct Shared {
     /// Empty after `stop`.
-    roots: Mutex<Vec<Arc<LogRoot>>>,
+    roots: Mutex<Vec<Arc<LogManager>>>,
     config: LogCleanerConfig,
     clock: Box<dyn Fn() -> i64 + Send + Sync>,
     states: States,
@@ -107,7 +107,7 @@ struct Figures {
 
 /// The log selected for compaction.
 struct Chosen<'s> {
-    root: Arc<LogRoot>,
+    root: Arc<LogManager>,
     log: Arc<Log>,
     /// The truncation count at selection.
     truncations: u64,
@@ -127,7 +127,7 @@ impl LogCleaner {
     /// # Errors
     /// [`Error::Config`] or [`Error::Threads`]. No thread is left running.
     pub fn start(
-        roots: Vec<Arc<LogRoot>>,
+        roots: Vec<Arc<LogManager>>,
         config: LogCleanerConfig,
         clock: impl Fn() -> i64 + Send + Sync + 'static,
     ) -> Result<Self, Error> {
@@ -135,7 +135,7 @@ impl LogCleaner {
     }
 
     pub(crate) fn start_method(
-        roots: Vec<Arc<LogRoot>>,
+        roots: Vec<Arc<LogManager>>,
         config: LogCleanerConfig,
         clock: Box<dyn Fn() -> i64 + Send + Sync>,
         method: Method,
@@ -151,7 +151,7 @@ impl LogCleaner {
     }
 
     pub(super) fn start_with(
-        roots: Vec<Arc<LogRoot>>,
+        roots: Vec<Arc<LogManager>>,
         config: LogCleanerConfig,
         clock: Box<dyn Fn() -> i64 + Send + Sync>,
         make: Arc<MakeClean>,
@@ -276,9 +276,9 @@ impl Shared {
     }
 
     /// Returns every open log with its log directory.
-    fn logs(&self) -> Vec<(Arc<LogRoot>, Arc<Log>)> {
+    fn logs(&self) -> Vec<(Arc<LogManager>, Arc<Log>)> {
         let roots = self.roots.lock().clone();
-        let logs = |root: Arc<LogRoot>| root.logs().into_iter().map(move |log| (Arc::clone(&root), log));
+        let logs = |root: Arc<LogManager>| root.logs().into_iter().map(move |log| (Arc::clone(&root), log));
         roots.into_iter().flat_map(logs).collect()
     }
 
@@ -399,10 +399,10 @@ impl Shared {
         for (log, why) in self.states.failures() {
             let partition = log.topic_partition();
             let is_open =
-                |root: &&Arc<LogRoot>| root.log(partition).is_some_and(|open| Arc::ptr_eq(&open, &log));
+                |root: &&Arc<LogManager>| root.log(partition).is_some_and(|open| Arc::ptr_eq(&open, &log));
             let Some(root) = roots.iter().find(is_open) else { continue };
             let checkpoint = root.cleaner_offset(partition);
-            let found = LogToClean::new(&log.snapshot(), &log.config(), checkpoint, now_ms);
+            let found = LogToClean::new(&log.view(), &log.config(), checkpoint, now_ms);
             uncleanable_bytes += found.map_or_else(|_| log.size(), |found| found.cleanable_bytes);
             uncleanable.insert(partition.clone(), why);
         }
@@ -420,14 +420,14 @@ impl Shared {
 }
 
 /// Returns a compacted log's truncation count and cleanable range. Always resets an out-of-range checkpoint.
-fn look(root: &LogRoot, log: &Log, now_ms: i64) -> Result<Option<(u64, LogToClean)>, Error> {
+fn look(root: &LogManager, log: &Log, now_ms: i64) -> Result<Option<(u64, LogToClean)>, Error> {
     let config = log.config();
     if !config.cleanup_policy.compact {
         return Ok(None);
     }
     let truncations = log.truncations()?;
     let checkpoint = root.cleaner_offset(log.topic_partition());
-    let found = LogToClean::new(&log.snapshot(), &config, checkpoint, now_ms)?;
+    let found = LogToClean::new(&log.view(), &config, checkpoint, now_ms)?;
     if found.is_checkpoint_invalid {
         root.set_cleaner_offset(log, truncations, found.range.first_dirty_offset)?;
     }

@@ -18,8 +18,9 @@
 mod by_keys;
 mod by_positions;
 mod check;
-mod choice;
+pub(crate) mod choice;
 mod cleaner;
+mod compat;
 mod dirty;
 mod filter;
 mod key_map;
@@ -32,14 +33,13 @@ mod sum;
 #[cfg(test)]
 mod tests;
 mod transactions;
-mod types;
+pub(crate) mod types;
 
-#[doc(hidden)]
-pub use choice::LogToClean;
 pub use cleaner::Cleaner;
 pub use log_cleaner::{CleanerMetrics, LogCleaner, LogCleanerConfig};
 pub use states::Uncleanable;
 use types::Pace;
 pub use types::{CleanerConfig, CleaningRange, CleaningReport};
+
 #[doc(hidden)]
-pub use types::{LivePosition, Moved};
+pub use compat::*;

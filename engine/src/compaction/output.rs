@@ -11,7 +11,9 @@ use crate::batch::BatchFrame;
 use crate::error::{Error, Reason};
 use crate::log::{Log, LogConfig};
 use crate::producer_state::AbortedTransaction;
-use crate::segment::{AppendFault, BatchFacts, Segment, SegmentFileKind, SegmentWriter};
+use crate::segment::SegmentFileKind;
+use crate::segment::segment::Segment;
+use crate::segment::writer::{BatchFacts, SegmentAppendError, SegmentWriter};
 use crate::types::Offset;
 
 /// Bytes per write.
@@ -108,7 +110,7 @@ impl<'a> Output<'a> {
             pace.spend(piece as u64)?;
             let written = match writer.append_some(&batches[..piece], &mut self.facts) {
                 Ok(written) => written,
-                Err(AppendFault::Storage(error)) => return Err(error),
+                Err(SegmentAppendError::Storage(error)) => return Err(error),
                 Err(fault) if writer.size() == 0 => {
                     let path = writer.segment().path(SegmentFileKind::Log);
                     return Err(Error::Index { path, reason: fault.to_string() });

@@ -4,11 +4,12 @@ use std::ops::{ControlFlow, Range};
 
 use crate::batch::legacy::{LegacyMessage, LegacyRecord};
 use crate::batch::{
-    BatchFrame, BuildFault, Compression, Decompressor, FrameFault, Limits, Record, only_record, single_header,
+    BatchFrame, BuildError, Compression, Decompressor, FrameError, Limits, Record, only_record, single_header,
 };
 use crate::error::{Error, Reason};
 use crate::log::LogConfig;
-use crate::segment::{Frame, FrameAt, Segment};
+use crate::segment::segment::Segment;
+use crate::segment::{Frame, FrameAt};
 use crate::types::Offset;
 
 use super::filter::{rewrite, rewrite_legacy};
@@ -83,7 +84,7 @@ pub(super) fn visit_runs(
     })?;
     match end {
         Some(end) if end < size && !is_over => {
-            let fault = FrameFault::Incomplete { left: size - end, missing: 0 };
+            let fault = FrameError::Incomplete { left: size - end, missing: 0 };
             Err(segment.corrupt(end, segment.base_offset(), Reason::Frame(fault)))
         }
         _ => Ok(()),
@@ -237,7 +238,7 @@ impl Reader {
     }
 }
 
-fn not_built(batch: &Batch<'_>, fault: &BuildFault) -> Error {
+fn not_built(batch: &Batch<'_>, fault: &BuildError) -> Error {
     batch.corrupt(Reason::Records(fault.to_string()))
 }
 

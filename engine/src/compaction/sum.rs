@@ -9,7 +9,7 @@ use crate::error::Error;
 use crate::hash::mix;
 use crate::machine::crc::crc32c;
 use crate::machine::prefetch::prefetch_ahead;
-use crate::segment::Segment;
+use crate::segment::segment::Segment;
 use crate::types::Offset;
 
 /// Records, and the sum of their hashes.

@@ -12,9 +12,10 @@ use super::log_cleaner::{Clean, LogCleaner, LogCleanerConfig, Pace};
 use super::states::Throttle;
 use super::{CleaningRange, CleaningReport};
 use crate::error::Error;
-use crate::io::MemoryStorage;
-use crate::log::{CleanupPolicy, CoordinatorRecord, Log, LogConfig};
-use crate::log_dir::{LogRoot, OpenOptions};
+use crate::io::memory::MemoryStorage;
+use crate::log::append::CoordinatorRecord;
+use crate::log::{CleanupPolicy, Log, LogConfig};
+use crate::log_dir::{LogManager, OpenOptions};
 use crate::types::{Offset, TopicPartition};
 
 const NOW: i64 = 1_700_000_000_000;
@@ -43,7 +44,7 @@ fn append(log: &Log, records: usize) {
 }
 
 /// A root with so many dirty logs.
-fn root(logs: i32) -> Arc<LogRoot> {
+fn root(logs: i32) -> Arc<LogManager> {
     let memory = MemoryStorage::new();
     memory.create_directory("/root");
     let options = OpenOptions {
@@ -53,7 +54,7 @@ fn root(logs: i32) -> Arc<LogRoot> {
         now_ms: NOW,
         progress: None,
     };
-    let (root, _) = LogRoot::open(Arc::new(memory), Path::new("/root"), &options).expect("a root");
+    let (root, _) = LogManager::open(Arc::new(memory), Path::new("/root"), &options).expect("a root");
     for number in 0..logs {
         append(&root.create(&partition(number), None, compacted(), NOW).expect("a log"), 10);
     }
@@ -62,7 +63,7 @@ fn root(logs: i32) -> Arc<LogRoot> {
 
 /// A service whose threads idle for ever once there is nothing to do.
 fn start(
-    root: &Arc<LogRoot>,
+    root: &Arc<LogManager>,
     config: LogCleanerConfig,
     clean: impl Fn(&Log, CleaningRange, Pace<'_>) -> Result<CleaningReport, Error> + Send + Sync + 'static,
 ) -> LogCleaner {
@@ -78,7 +79,7 @@ fn start(
 }
 
 /// One whose work a test does itself.
-fn driven(root: &Arc<LogRoot>) -> LogCleaner {
+fn driven(root: &Arc<LogManager>) -> LogCleaner {
     start(root, threads(0), |_, range, _| Ok(cleaned(range)))
 }
 
@@ -98,7 +99,7 @@ fn wait_until(what: &str, is_so: impl Fn() -> bool) {
     }
 }
 
-fn checkpoints(root: &LogRoot) -> Vec<Option<i64>> {
+fn checkpoints(root: &LogManager) -> Vec<Option<i64>> {
     let offset = |log: &Arc<Log>| root.cleaner_offset(log.topic_partition()).map(|offset| offset.0);
     root.logs().iter().map(offset).collect()
 }

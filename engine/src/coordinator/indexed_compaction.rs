@@ -9,7 +9,7 @@ use super::loading::LoadedLog;
 use crate::compaction::{Cleaner, CleaningRange, CleaningReport, LogCleaner, LogCleanerConfig};
 use crate::error::Error;
 use crate::log::Log;
-use crate::log_dir::LogRoot;
+use crate::log_dir::LogManager;
 use crate::replay::{Cancel, Replay};
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 
@@ -19,7 +19,7 @@ impl LogCleaner {
     /// # Errors
     /// The same as for `start`.
     pub fn start_indexed(
-        roots: Vec<Arc<LogRoot>>,
+        roots: Vec<Arc<LogManager>>,
         config: LogCleanerConfig,
         clock: impl Fn() -> i64 + Send + Sync + 'static,
     ) -> Result<Self, Error> {

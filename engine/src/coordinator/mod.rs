@@ -5,7 +5,7 @@
 //!
 //! | Part | Main type | Job |
 //! |---|---|---|
-//! | state machine | [`Transaction`] | state transitions of one transactional id, without I/O |
+//! | state machine | [`TransactionStateMachine`] | state transitions of one transactional id, without I/O |
 //! | shard | [`Shard`] | serves requests for one partition of `__transaction_state` |
 //! | loading | [`TransactionStateManager`] | loads a partition after an election and holds its requests |
 //! | standby | [`StandbyConfig`] | keeps indexes and checkpoints current, so that elections read only a tail |
@@ -47,9 +47,10 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 
+mod compat;
 mod indexed_compaction;
 mod loading;
-mod markers;
+pub(crate) mod markers;
 mod notify;
 mod pattern;
 mod producer_id_manager;
@@ -57,7 +58,7 @@ mod producer_ids;
 pub(crate) mod services;
 mod shard;
 mod standby;
-mod state_machine;
+pub(crate) mod state_machine;
 mod transaction_coordinator;
 
 pub use loading::{
@@ -65,8 +66,6 @@ pub use loading::{
     StateManagerConfig, TransactionStateManager, Windows,
 };
 pub use markers::{LocalMarkers, MarkerConfig, MarkerResponse, MarkerSender, Ownership, PartitionLeader};
-#[doc(hidden)]
-pub use markers::{MarkerChannels, MarkerStats};
 pub use pattern::IdPattern;
 pub use producer_id_manager::{BlockResponse, ProducerIdBlocks, ProducerIdManager};
 pub use producer_ids::{ProducerIdFile, ProducerIds};
@@ -77,14 +76,10 @@ pub use shard::{
 };
 pub use state_machine::{
     AppendFailure, CoordinatorConfig, CoordinatorError, IllegalTransition, InitProducerIdRequest,
-    PartitionSet, ProducerIdAndEpoch, Transaction, TransactionVersion,
+    PartitionSet, ProducerIdAndEpoch, TransactionStateMachine, TransactionVersion,
 };
-#[doc(hidden)]
-pub use state_machine::{
-    Completed, Completion, Expiry, InitProducerId, Step, TransitMetadata, is_valid_transition, known,
-    transactional_id,
-};
+pub use state_machine::{Completed, Completion, Expiry, InitProducerId, Step, TransitMetadata};
 pub use transaction_coordinator::{Listing, Services, TransactionCoordinator, TransactionCoordinatorConfig};
 
 #[doc(hidden)]
-pub use services::ManualClock;
+pub use compat::*;

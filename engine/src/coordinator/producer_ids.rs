@@ -8,7 +8,8 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use crate::error::Error;
-use crate::io::{Storage, read_small, replace_file};
+use crate::io::Storage;
+use crate::io::storage::{read_small, replace_file};
 use crate::types::ProducerId;
 
 /// Allocates unique producer ids.

@@ -109,6 +109,12 @@ pub trait CoordinatorObserver: Send + Sync {
     }
 
     /// Expiring or evicting a partition's idle ids failed.
+    fn maintenance_failed(&self, partition: i32, reason: &str) {
+        self.not_tended(partition, reason);
+    }
+
+    /// The earlier name of `maintenance_failed`.
+    #[doc(hidden)]
     fn not_tended(&self, partition: i32, reason: &str) {
         let _ = (partition, reason);
     }

@@ -15,7 +15,7 @@ use super::services::{
     Authorizer, Clock, CoordinatorObserver, Replication, SingleReplica, SystemClock, catch_panic,
 };
 use super::shard::{ListedTransaction, Selection, Shard, TransactionFilter};
-use super::state_machine::{CoordinatorError, Transaction, transactional_id};
+use super::state_machine::{CoordinatorError, TransactionStateMachine, transactional_id};
 use crate::error::Error;
 use crate::transaction_log::partition_for;
 use crate::types::TopicPartition;
@@ -219,7 +219,7 @@ impl TransactionCoordinator {
     /// # Errors
     /// TransactionalIdAuthorizationFailed, TransactionalIdNotFound, CoordinatorNotAvailable after [`shut_down`](Self::shut_down), and
     /// those of [`TransactionStateManager::shard`].
-    pub fn describe(&self, principal: &str, id: &[u8]) -> Result<Transaction, CoordinatorError> {
+    pub fn describe(&self, principal: &str, id: &[u8]) -> Result<TransactionStateMachine, CoordinatorError> {
         let authorizer = &self.services.authorizer;
         self.check(Some(id), |id| authorizer.may_describe(principal, id))?;
         self.check_running()?;
@@ -393,15 +393,10 @@ impl TransactionCoordinator {
                 };
                 for error in [removed.err(), left.err()].into_iter().flatten() {
                     tracing::warn!(partition, error, "idle-id maintenance failed");
-                    self.observe(|observer| observer.not_tended(partition, &error));
+                    self.observe(|observer| observer.maintenance_failed(partition, &error));
                 }
             }
         }
-    }
-
-    #[doc(hidden)]
-    pub fn tend(&self) {
-        self.run_maintenance();
     }
 
     /// Runs the [`poll`](Self::poll) loop until [`shut_down`](Self::shut_down). A panic in a callback is logged and

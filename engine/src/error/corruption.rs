@@ -3,9 +3,9 @@
 use std::fmt;
 use std::path::PathBuf;
 
-use crate::batch::legacy::LegacyFault;
-use crate::batch::{CompressionFault, CrcMismatch, FrameFault, RecordFault, RecordsFault};
-use crate::transaction_log::{KeyFault, ValueFault, decode_utf8};
+use crate::batch::legacy::LegacyError;
+use crate::batch::{CompressionError, CrcMismatch, FrameError, RecordError, RecordsError};
+use crate::transaction_log::{KeyError, ValueError, decode_utf8};
 use crate::types::Offset;
 
 /// The location and cause of corruption in a log.
@@ -51,13 +51,13 @@ impl std::error::Error for Corruption {
 pub enum Reason {
     /// The batch header is invalid or incomplete.
     #[error(transparent)]
-    Frame(#[from] FrameFault),
+    Frame(#[from] FrameError),
     /// The batch's checksum is wrong.
     #[error(transparent)]
     Crc(#[from] CrcMismatch),
     /// The records do not decompress.
     #[error(transparent)]
-    Compression(#[from] CompressionFault),
+    Compression(#[from] CompressionError),
     /// The records cannot be read for another reason.
     #[error("{0}")]
     Records(String),
@@ -66,7 +66,7 @@ pub enum Reason {
     Producer(String),
     /// A record is malformed.
     #[error(transparent)]
-    Record(#[from] RecordFault),
+    Record(#[from] RecordError),
     /// A record of a keyed log has no key.
     #[error("record at offset {0} has no key")]
     NullKey(Offset),
@@ -76,7 +76,7 @@ pub enum Reason {
         /// Offset of the record.
         offset: Offset,
         /// The cause.
-        fault: KeyFault,
+        fault: KeyError,
     },
     /// The value of a transaction-log record is undecodable.
     #[error("value of the record at offset {offset}: {fault}")]
@@ -84,7 +84,7 @@ pub enum Reason {
         /// Offset of the record.
         offset: Offset,
         /// The cause.
-        fault: ValueFault,
+        fault: ValueError,
     },
     /// Offsets do not increase across records, batches or segments.
     #[error("offset out of order: found {found}, expected at least {expected}")]
@@ -129,20 +129,20 @@ pub enum Reason {
 impl Reason {
     /// Classifies unreadable records. Returns `Err` with a message if they are unsupported rather than
     /// corrupt.
-    pub(crate) fn from_records(fault: RecordsFault) -> Result<Self, String> {
+    pub(crate) fn from_records(fault: RecordsError) -> Result<Self, String> {
         if fault.is_unsupported() { Err(fault.to_string()) } else { Ok(Self::records(fault)) }
     }
 
-    pub(crate) fn records(fault: RecordsFault) -> Self {
+    pub(crate) fn records(fault: RecordsError) -> Self {
         match fault {
-            RecordsFault::Compression(fault) => Self::Compression(fault),
+            RecordsError::Compression(fault) => Self::Compression(fault),
             other => Self::Records(other.to_string()),
         }
     }
 
-    pub(crate) fn legacy(fault: LegacyFault) -> Self {
+    pub(crate) fn legacy(fault: LegacyError) -> Self {
         match fault {
-            LegacyFault::Compression(fault) if fault.is_unsupported() => Self::Compression(fault),
+            LegacyError::Compression(fault) if fault.is_unsupported() => Self::Compression(fault),
             other => Self::Records(other.to_string()),
         }
     }

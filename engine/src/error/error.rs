@@ -5,7 +5,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use super::corruption::{Corruption, Reason};
-use crate::io::{FileChanged, ReplaceFault};
+use crate::io::FileChanged;
+use crate::io::storage::ReplaceError;
 use crate::types::{Offset, TopicPartition};
 
 /// An error from the storage engine. The message is self-contained and includes the cause.
@@ -306,9 +307,9 @@ impl Error {
     }
 
     /// Like [`io`](Self::io), for a failed atomic file replacement.
-    pub(crate) fn replace(path: impl Into<PathBuf>) -> impl FnOnce(ReplaceFault) -> Self {
+    pub(crate) fn replace(path: impl Into<PathBuf>) -> impl FnOnce(ReplaceError) -> Self {
         let path = path.into();
-        move |ReplaceFault { is_sync, source }| {
+        move |ReplaceError { is_sync, source }| {
             let operation = if is_sync { SYNC } else { "write" };
             Self::Io { operation, path, source }
         }

@@ -9,9 +9,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use nix::libc;
 use parking_lot::Mutex;
 
-use super::memory::resize_zeroed;
+use super::memory::{Operation, resize_zeroed};
 use super::storage::not_written;
-use super::{Entry, EntryKind, FileId, FileLock, Operation, Region, Storage, StorageFile, WritableFile};
+use super::{Entry, EntryKind, FileId, FileLock, Region, Storage, StorageFile, WritableFile};
 use crate::machine::mapping::borrowed_bytes;
 
 /// The unit that a device writes atomically, in bytes.

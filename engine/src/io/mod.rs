@@ -11,6 +11,7 @@
 //! prefix ([`Storage::copy_start`]). As with any memory mapping, this cannot cover writers that bypass this module:
 //! if one truncates a mapped file, reading the region raises SIGBUS.
 
+mod compat;
 pub(crate) mod crash;
 mod direct;
 mod file_cache;
@@ -20,25 +21,21 @@ pub(crate) mod memory;
 mod overlay;
 mod preserving;
 mod region;
-mod storage;
+pub(crate) mod storage;
 
-#[doc(hidden)]
-pub use crash::{CrashFault, CrashStorage, Sabotage};
 pub use direct::DirectFile;
 pub use file_cache::FileCache;
 pub(crate) use file_cache::SYNC_FAILED;
 pub use file_system::FileSystem;
 pub(crate) use identity::FileChanged;
 pub use identity::FileId;
-#[doc(hidden)]
-pub use memory::{Fault, MemoryStorage, Operation};
-#[doc(hidden)]
 pub use overlay::Overlay;
 pub use preserving::PreservingFileSystem;
 pub use region::Region;
 pub(crate) use storage::clone_error;
 pub use storage::{Entry, EntryKind, FileLock, Storage, StorageFile, WritableFile};
-#[doc(hidden)]
-pub use storage::{ReplaceFault, read_full_at, read_small, remove_if_there, replace_file};
 
 pub use crate::machine::residency::Cache;
+
+#[doc(hidden)]
+pub use compat::*;

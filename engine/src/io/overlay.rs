@@ -9,10 +9,8 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use parking_lot::Mutex;
 
-use super::storage::{copy_pieces, not_regular, not_written};
-use super::{
-    Entry, EntryKind, FileChanged, FileId, FileLock, Region, Storage, StorageFile, WritableFile, read_full_at,
-};
+use super::storage::{copy_pieces, not_regular, not_written, read_full_at};
+use super::{Entry, EntryKind, FileChanged, FileId, FileLock, Region, Storage, StorageFile, WritableFile};
 use crate::machine::mapping::borrowed_bytes;
 
 /// A storage that keeps all changes to a base storage in memory, for dry runs.

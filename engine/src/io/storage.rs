@@ -396,12 +396,12 @@ pub fn read_small(storage: &dyn Storage, path: &Path, bytes_max: usize) -> io::R
 /// Atomically replaces a small file: writes and syncs `path` + `.tmp`, renames it to `path`, and syncs the directory.
 ///
 /// # Errors
-/// [`ReplaceFault`]; `path` may then have either content.
-pub fn replace_file(storage: &dyn Storage, path: &Path, bytes: &[u8]) -> Result<(), ReplaceFault> {
+/// [`ReplaceError`]; `path` may then have either content.
+pub fn replace_file(storage: &dyn Storage, path: &Path, bytes: &[u8]) -> Result<(), ReplaceError> {
     let mut temporary = path.as_os_str().to_owned();
     temporary.push(".tmp");
     let temporary = PathBuf::from(temporary);
-    let fault = |is_sync| move |source| ReplaceFault { is_sync, source };
+    let fault = |is_sync| move |source| ReplaceError { is_sync, source };
     remove_if_there(storage, &temporary).map_err(fault(false))?;
     let file = storage.create_file(&temporary).map_err(fault(false))?;
     file.write_at(0, bytes).map_err(fault(false))?;
@@ -416,7 +416,7 @@ pub fn replace_file(storage: &dyn Storage, path: &Path, bytes: &[u8]) -> Result<
 /// The reason why a file was not replaced.
 #[derive(Debug, thiserror::Error)]
 #[error("{source}")]
-pub struct ReplaceFault {
+pub struct ReplaceError {
     /// Whether a sync failed. The page cache may then hold data that never reached the disk.
     pub is_sync: bool,
     /// The underlying error.

@@ -9,7 +9,8 @@ use std::path::Path;
 
 use super::leader_epoch_file::{fields, head, read_entries};
 use crate::error::Error;
-use crate::io::{Storage, read_small, replace_file};
+use crate::io::Storage;
+use crate::io::storage::{read_small, replace_file};
 use crate::types::Offset;
 
 const FILE: &str = "redrive-abort-counts";

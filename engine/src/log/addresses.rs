@@ -1,6 +1,6 @@
 //! Byte addresses across all segments of a log.
 
-use super::LogSnapshot;
+use super::LogListing;
 use crate::error::Error;
 
 /// The maximum addressable log size: 1 TiB.
@@ -21,7 +21,7 @@ const BLOCK_BITS: u32 = 22;
 impl Addresses {
     /// # Errors
     /// [`Error::LogTooLong`].
-    pub(crate) fn of(snapshot: &LogSnapshot) -> Result<Self, Error> {
+    pub(crate) fn of(snapshot: &LogListing) -> Result<Self, Error> {
         let mut next = 0u64;
         let mut starts = Vec::with_capacity(snapshot.segments.len());
         for segment in &snapshot.segments {

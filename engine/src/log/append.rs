@@ -5,19 +5,19 @@ use std::sync::atomic::Ordering;
 
 use super::epochs::NegativeEpoch;
 use super::log::{Failure, Log};
-use super::validate::{
-    AppendOrigin, AppendRejection, FollowerAppend, InvalidBatch, LeaderAppend, StoredBatch,
-};
+use super::validate::follower::{FollowerAppend, StoredBatch};
+use super::validate::leader::LeaderAppend;
+use super::validate::{AppendOrigin, AppendRejection, InvalidBatch};
 use super::writer::Writer;
-use crate::batch::{BatchFrame, BuildFault};
+use crate::batch::{BatchFrame, BuildError};
 use crate::durability::{NotDurable, Ticket, WhyNotDurable};
 use crate::error::Error;
-use crate::producer_state::{
-    CompletedTransaction, DuplicateBatch, ProducerAppendOrigin, ProducerRejection, ProducerStateManager,
-    VerificationGuard,
-};
-use crate::segment::index::IndexRefusal;
-use crate::segment::{BatchFacts, Incoming, SegmentAppendError};
+use crate::producer_state::append::DuplicateBatch;
+use crate::producer_state::rules::ProducerAppendOrigin;
+use crate::producer_state::transactions::CompletedTransaction;
+use crate::producer_state::{ProducerRejection, ProducerStateManager, VerificationGuard};
+use crate::segment::index::live::IndexRefusal;
+use crate::segment::writer::{BatchFacts, Incoming, SegmentAppendError};
 use crate::types::Offset;
 
 /// An append by the leader.
@@ -103,7 +103,7 @@ pub enum AppendError {
     Producer(#[from] ProducerRejection),
     /// A record cannot be encoded.
     #[error(transparent)]
-    Record(#[from] BuildFault),
+    Record(#[from] BuildError),
     /// The leader epoch is negative.
     #[error(transparent)]
     LeaderEpoch(#[from] NegativeEpoch),
@@ -223,7 +223,7 @@ impl Log {
             // Taken out while the bytes are borrowed; an error loses no more than its memory.
             let mut batches = std::mem::replace(
                 &mut writer.batches,
-                crate::batch::CoordinatorBatches::new(first_offset, leader_epoch),
+                crate::batch::coordinator::CoordinatorBatches::new(first_offset, leader_epoch),
             );
             batches.restart(first_offset, leader_epoch);
             writer.facts.clear();

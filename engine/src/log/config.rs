@@ -1,6 +1,11 @@
 //! The settings of a partition's log (Kafka's LogConfig).
 
+mod compat;
+
 use crate::batch::{Compression, TimestampType};
+
+#[doc(hidden)]
+pub use compat::*;
 
 /// The codec in which the leader stores batches (`compression.type`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -221,6 +226,3 @@ impl LogConfig {
         }
     }
 }
-
-#[doc(hidden)]
-pub use self::ConfigError as ConfigFault;

@@ -18,7 +18,8 @@ use crate::batch::Limits;
 use crate::durability::{Durability, Notification, Progress, SyncTarget, Syncer, Ticket, WhyNotDurable};
 use crate::error::Error;
 use crate::io::Storage;
-use crate::segment::{Segment, SegmentFileKind};
+use crate::segment::SegmentFileKind;
+use crate::segment::segment::Segment;
 use crate::types::{Offset, TopicPartition};
 
 /// The keeper of a log's recovery point and cleaner checkpoints.
@@ -40,13 +41,13 @@ pub trait LogOwner: Debug + Send + Sync {
 
 /// The segments at one moment.
 #[derive(Clone, Debug)]
-pub(super) struct View {
+pub(super) struct SegmentList {
     pub(super) directory: PathBuf,
     /// By ascending base offset; never empty.
     pub(super) segments: Vec<Arc<Segment>>,
 }
 
-impl View {
+impl SegmentList {
     /// The segments that hold offsets at or above this one: the last one always counts.
     fn from(&self, offset: Offset) -> &[Arc<Segment>] {
         let below =
@@ -60,7 +61,7 @@ impl View {
 pub(super) struct Core {
     pub(super) storage: Arc<dyn Storage>,
     pub(super) topic_partition: TopicPartition,
-    pub(super) view: ArcSwap<View>,
+    pub(super) view: ArcSwap<SegmentList>,
     pub(super) decompressed_bytes_max: AtomicUsize,
     /// Updated under the writer lock, after the bytes are written.
     pub(super) offsets: PublishedOffsets,
@@ -126,7 +127,7 @@ impl Core {
     pub(super) fn new(
         storage: Arc<dyn Storage>,
         topic_partition: TopicPartition,
-        view: View,
+        view: SegmentList,
         offsets: LogOffsets,
         (recovery_point, durable): (Offset, Offset),
         abort_counts: AbortCounts,
@@ -309,7 +310,7 @@ impl Core {
     }
 
     /// Writes the coalesced appends, or fails their tickets.
-    fn write_buffered(&self, view: &View) -> Result<(), Error> {
+    fn write_buffered(&self, view: &SegmentList) -> Result<(), Error> {
         let written = view.segments.last().map_or(Ok(()), |active| active.write_buffered());
         written.inspect_err(|error| self.lose(error.to_string()))
     }
@@ -354,7 +355,7 @@ impl Core {
     pub(super) fn note_aborts(
         &self,
         syncing: &Syncing<'_>,
-        view: &View,
+        view: &SegmentList,
         from: Offset,
         count: usize,
     ) -> Result<(), Error> {
@@ -369,7 +370,7 @@ impl Core {
     pub(super) fn note_abort_counts(
         &self,
         _: &Syncing<'_>,
-        view: &View,
+        view: &SegmentList,
         counts: impl IntoIterator<Item = (Offset, usize)>,
     ) -> Result<(), Error> {
         let is_there = |base: Offset| view.segments.binary_search_by_key(&base, |s| s.base_offset()).is_ok();
@@ -383,7 +384,7 @@ impl Core {
     }
 
     /// Syncs the directory if it is dirty. The caller must hold the sync lock.
-    pub(super) fn sync_names(&self, view: &View) -> Result<(), Error> {
+    pub(super) fn sync_names(&self, view: &SegmentList) -> Result<(), Error> {
         if self.is_directory_dirty.swap(false, Ordering::AcqRel) {
             self.storage
                 .sync_directory(&view.directory)

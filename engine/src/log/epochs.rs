@@ -34,7 +34,6 @@ pub struct LeaderEpochFileCache {
 
 impl LeaderEpochFileCache {
     /// Creates a cache from a parsed checkpoint file.
-    #[doc(hidden)]
     pub fn from_checkpoint(checkpoint: LeaderEpochCheckpoint) -> Self {
         Self { entries: checkpoint.entries }
     }

@@ -3,7 +3,7 @@
 use std::ops::Deref;
 
 use super::log::Log;
-use super::view::{HeldLog, LogRead, ReadUpTo};
+use super::view::{LogRead, LogView, ReadUpTo};
 use crate::error::Error;
 use crate::io::Region;
 use crate::producer_state::{AbortedTransaction, CommittedRecords, Isolation};
@@ -67,7 +67,7 @@ impl Log {
     /// # Errors
     /// Like [`read`](Self::read); [`Error::Index`] for a transaction index that cannot be read.
     pub fn fetch(&self, offset: Offset, limits: &FetchLimits, isolation: Isolation) -> Result<Fetch, Error> {
-        let held = self.snapshot();
+        let held = self.view();
         let offsets = held.offsets();
         if offset < offsets.log_start_offset || offset > offsets.log_end_offset {
             return Err(self.out_of_range(offset));
@@ -76,7 +76,7 @@ impl Log {
     }
 }
 
-impl HeldLog {
+impl LogView {
     /// Like [`Log::fetch`], on this snapshot.
     ///
     /// # Errors

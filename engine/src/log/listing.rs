@@ -51,7 +51,7 @@ pub struct RecoveryState {
 /// The segments of a partition when it was listed. To read them while the log may change, use
 /// [`LogDir::pin`](crate::log_dir::LogDir::pin).
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct LogSnapshot {
+pub struct LogListing {
     /// The partition.
     pub topic_partition: TopicPartition,
     /// The partition directory.
@@ -64,7 +64,7 @@ pub struct LogSnapshot {
     pub recovery: RecoveryState,
 }
 
-impl LogSnapshot {
+impl LogListing {
     /// Smallest offset that a reader may ask for: the checkpoint, or the first base offset where that is larger.
     pub fn log_start_offset(&self) -> Offset {
         let first = self.segments.first().map_or(Offset(0), |segment| segment.base_offset);

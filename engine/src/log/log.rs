@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use super::compaction_gate::CompactionGate;
 use super::config::LogConfig;
-use super::core::{Core, LogOwner, View};
+use super::core::{Core, LogOwner, SegmentList};
 use super::epochs::LeaderEpochFileCache;
 use super::offsets::LogOffsets;
 use super::recovery::producer_state::{Extent, check_transaction_indexes, producers_at};
@@ -18,7 +18,9 @@ use crate::durability::{Durability, SyncTarget, Syncer};
 use crate::error::Error;
 use crate::io::Storage;
 use crate::producer_state::{OngoingTransaction, ProducerRejection, ProducerStateManager, VerificationGuard};
-use crate::segment::{Segment, SegmentConfig, SegmentWriter};
+use crate::segment::config::SegmentConfig;
+use crate::segment::segment::Segment;
+use crate::segment::writer::SegmentWriter;
 use crate::types::{Offset, ProducerId, TopicPartition};
 
 /// One partition's log, shared by all threads that use it.
@@ -260,7 +262,7 @@ impl Log {
     /// compaction and coordinator elections. It is not persisted: set it again after reopening the log.
     pub fn set_limits(&self, limits: Limits) {
         let mut writer = self.lock();
-        writer.validator = super::validate::LogValidator::with_limits(limits.clone());
+        writer.validator = super::validate::leader::LogValidator::with_limits(limits.clone());
         self.core.decompressed_bytes_max.store(limits.decompressed_bytes_max, Ordering::Relaxed);
     }
 
@@ -328,7 +330,7 @@ impl Log {
 
     /// Publishes a new segment list to readers.
     pub(super) fn publish(&self, writer: &Writer, segments: Vec<Arc<Segment>>) {
-        self.core.view.store(Arc::new(View { directory: writer.directory.clone(), segments }));
+        self.core.view.store(Arc::new(SegmentList { directory: writer.directory.clone(), segments }));
     }
 
     /// Renames the partition directory ahead of its deletion, and closes the log without flushing.
@@ -550,7 +552,7 @@ impl Log {
     }
 
     /// Flushes the log and records its end and producer state, so that
-    /// [`LogRoot::open_resuming`](crate::log_dir::LogRoot::open_resuming) scans only later batches after a crash. Does
+    /// [`LogManager::open_resuming`](crate::log_dir::LogManager::open_resuming) scans only later batches after a crash. Does
     /// nothing, and returns false, unless the active segment has grown by `min_bytes` since the last checkpoint.
     ///
     /// Cost: up to seven syncs, which delay tickets, and 46 bytes per producer. Appends can run concurrently.

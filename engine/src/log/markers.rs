@@ -3,10 +3,11 @@
 use super::append::AppendError;
 use super::log::Log;
 use super::writer::Writer;
-use crate::batch::{MARKER_LEN, MarkerBatches, TransactionMarker};
+use crate::batch::TransactionMarker;
+use crate::batch::marker::{MARKER_LEN, MarkerBatches};
 use crate::durability::Ticket;
 use crate::producer_state::{MarkerGroup, NotTaken, ProducerRejection, ProducerStateManager};
-use crate::segment::BatchFacts;
+use crate::segment::writer::BatchFacts;
 use crate::types::Offset;
 
 /// A marker to write for a coordinator.

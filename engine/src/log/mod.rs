@@ -6,7 +6,12 @@
 //!
 //! ```
 //! # use std::{path::Path, sync::Arc};
-//! # use redrive::{batch::*, io::MemoryStorage, log::*, log_dir::*, producer_state::Isolation, types::*};
+//! # use redrive::batch::*;
+//! # use redrive::testing::MemoryStorage;
+//! # use redrive::log::*;
+//! # use redrive::log_dir::*;
+//! # use redrive::producer_state::Isolation;
+//! # use redrive::types::*;
 //! # let (storage, directory) = (Arc::new(MemoryStorage::new()), Path::new("/logs/orders-0"));
 //! # storage.create_directory("/logs");
 //! # let (producer_id, now_ms) = (ProducerId(4000), 1_700_000_000_000);
@@ -30,10 +35,11 @@
 
 mod abort_counts;
 mod addresses;
-mod append;
+pub(crate) mod append;
 mod compaction_gate;
+mod compat;
 pub mod config;
-mod core;
+pub(crate) mod core;
 pub mod epochs;
 mod fetch;
 pub(crate) mod leader_epoch_file;
@@ -57,20 +63,13 @@ mod writer;
 pub(crate) use addresses::Addresses;
 pub(crate) use replace::LastRecord;
 
-#[doc(hidden)]
-pub use self::core::LogOwner;
-#[doc(hidden)]
-pub use append::CoordinatorRecord;
 pub use append::{AppendError, AppendInfo, Appended, LeaderRequest};
 pub use config::{CleanupPolicy, LogConfig};
 pub use epochs::LeaderEpochFileCache;
 pub use fetch::{Fetch, FetchLimits};
-#[doc(hidden)]
-pub use leader_epoch_file::CheckpointError as CheckpointFault;
 pub use leader_epoch_file::LeaderEpochEntry;
-#[doc(hidden)]
 pub use leader_epoch_file::{CheckpointError, LeaderEpochCheckpoint};
-pub use listing::{LogSnapshot, RecoveryPoint, RecoveryState, SegmentInfo, retry_if_changed};
+pub use listing::{LogListing, RecoveryPoint, RecoveryState, SegmentInfo, retry_if_changed};
 pub use log::Log;
 pub use markers::{MarkerRequest, MarkersAppended};
 pub use offsets::LogOffsets;
@@ -78,4 +77,7 @@ pub use records::LogRecords;
 pub use recovery::loader::{LogRecovery, LogState, RecoveryReason, SegmentRecovery};
 pub use recovery::producer_state::ProducerReport;
 pub use retention::{DeletedSegments, SegmentsSize};
-pub use view::{HeldLog, LogRead, ReadUpTo};
+pub use view::{LogRead, LogView, ReadUpTo};
+
+#[doc(hidden)]
+pub use compat::*;

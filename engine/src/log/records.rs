@@ -2,12 +2,12 @@
 
 use super::fetch::FetchLimits;
 use super::log::Log;
-use super::view::HeldLog;
-use crate::batch::{FrameFault, RecordsFault};
+use super::view::LogView;
+use crate::batch::{FrameError, RecordsError};
 use crate::error::{BrokerView, Corruption, Error, Reason};
 use crate::io::Region;
 use crate::producer_state::{
-    CommittedRecords, ConsumeDamage, ConsumeFault, ConsumeOptions, ConsumedRecord, Isolation,
+    CommittedRecords, ConsumeError, ConsumeErrorKind, ConsumeOptions, ConsumedRecord, Isolation,
 };
 use crate::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};
 use crate::types::Offset;
@@ -29,7 +29,7 @@ const FETCH_BYTES: u32 = 4 << 20;
 /// ```
 #[derive(Debug)]
 pub struct LogRecords {
-    log: HeldLog,
+    log: LogView,
     isolation: Isolation,
     options: ConsumeOptions,
     next_offset: Offset,
@@ -41,11 +41,11 @@ impl Log {
     /// Iterates over the records that a consumer would receive now, from `start` or the log start offset, whichever
     /// is greater.
     pub fn records(&self, start: Offset, isolation: Isolation) -> LogRecords {
-        self.snapshot().into_records(start, isolation)
+        self.view().into_records(start, isolation)
     }
 }
 
-impl HeldLog {
+impl LogView {
     /// Like [`Log::records`], on this snapshot.
     pub fn into_records(self, start: Offset, isolation: Isolation) -> LogRecords {
         let next_offset = start.max(self.offsets().log_start_offset);
@@ -62,7 +62,7 @@ impl LogRecords {
     }
 
     /// The snapshot that is being read.
-    pub fn log(&self) -> &HeldLog {
+    pub fn log(&self) -> &LogView {
         &self.log
     }
 
@@ -107,12 +107,12 @@ impl LogRecords {
     }
 }
 
-fn corrupt(log: &HeldLog, (base_offset, position): (Offset, u64), fault: ConsumeFault) -> Error {
+fn corrupt(log: &LogView, (base_offset, position): (Offset, u64), fault: ConsumeError) -> Error {
     let name =
         SegmentFileName { offset: base_offset, kind: SegmentFileKind::Log, state: SegmentFileState::Live };
     let path = log.view.directory.join(name.to_string());
     let (offset, position) = (fault.offset, position + fault.position as u64);
-    if let ConsumeDamage::Frame(FrameFault::Magic { magic: magic @ (0 | 1) }) = fault.what {
+    if let ConsumeErrorKind::Frame(FrameError::Magic { magic: magic @ (0 | 1) }) = fault.what {
         let reason = format!("message format {magic} is not supported for consuming records");
         return Error::Unsupported { path, offset, position, reason };
     }
@@ -121,10 +121,10 @@ fn corrupt(log: &HeldLog, (base_offset, position): (Offset, u64), fault: Consume
         offset,
         position,
         reason: match fault.what {
-            ConsumeDamage::Frame(fault) => Reason::Frame(fault),
-            ConsumeDamage::Crc(fault) => Reason::Crc(fault),
-            ConsumeDamage::Record(fault) => Reason::Record(fault),
-            ConsumeDamage::Records(RecordsFault::Compression(fault)) => Reason::Compression(fault),
+            ConsumeErrorKind::Frame(fault) => Reason::Frame(fault),
+            ConsumeErrorKind::Crc(fault) => Reason::Crc(fault),
+            ConsumeErrorKind::Record(fault) => Reason::Record(fault),
+            ConsumeErrorKind::Records(RecordsError::Compression(fault)) => Reason::Compression(fault),
             other => Reason::Records(other.to_string()),
         },
         transactional_id: None,

@@ -13,13 +13,15 @@ use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::core::{Syncing, View};
+use super::core::{SegmentList, Syncing};
 use super::log::Log;
 use super::recovery::temporary_files::remove_left_over;
 use super::state_files;
 use super::writer::{Writer, load_indexes, segment_config};
 use crate::error::Error;
-use crate::segment::{Segment, SegmentFileState, SegmentWriter};
+use crate::segment::SegmentFileState;
+use crate::segment::segment::Segment;
+use crate::segment::writer::SegmentWriter;
 use crate::types::{Offset, ProducerId};
 
 /// Where a producer was seen last (Kafka's LastRecord).
@@ -121,7 +123,7 @@ impl Log {
         &self,
         syncing: &Syncing<'_>,
         writer: &Writer,
-        view: &View,
+        view: &SegmentList,
         new: &[Arc<Segment>],
     ) -> Result<(), Error> {
         // Whichever of two segments of the same name recovery finds, it must not miss aborted transactions of the
@@ -153,7 +155,7 @@ impl Log {
         &self,
         syncing: &Syncing<'_>,
         writer: &mut Writer,
-        view: &View,
+        view: &SegmentList,
         place: Range<usize>,
         new: &[Arc<Segment>],
         now_ms: i64,
@@ -191,7 +193,7 @@ impl Log {
 
 /// The range of `old` in the current view, if `after` still follows it. A proper prefix of `old` may have been
 /// deleted. The active segment is never replaced.
-fn place_of(view: &View, old: &[Arc<Segment>], after: &[Arc<Segment>]) -> Option<Range<usize>> {
+fn place_of(view: &SegmentList, old: &[Arc<Segment>], after: &[Arc<Segment>]) -> Option<Range<usize>> {
     let (_, sealed) = view.segments.split_last()?;
     let first = sealed.first()?.base_offset();
     let deleted = old.iter().take_while(|segment| segment.base_offset() < first).count();

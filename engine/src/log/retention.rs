@@ -9,7 +9,7 @@ use std::sync::Arc;
 use super::log::Log;
 use super::writer::Writer;
 use crate::error::Error;
-use crate::segment::Segment;
+use crate::segment::segment::Segment;
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 use crate::types::Offset;
 

@@ -5,7 +5,8 @@ use std::ops::ControlFlow;
 
 use crate::error::Error;
 use crate::producer_state::ProducerStateManager;
-use crate::segment::{Frame, Segment};
+use crate::segment::Frame;
+use crate::segment::segment::Segment;
 use crate::types::Offset;
 
 /// Minimum bytes of log between two savepoints.

@@ -3,15 +3,14 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use super::append::CoordinatorRecord;
 use super::validate::AppendOrigin;
-use super::{
-    AppendError, AppendInfo, CoordinatorRecord, LeaderRequest, Log, LogConfig, LogState, MarkerRequest,
-    ReadUpTo,
-};
+use super::{AppendError, AppendInfo, LeaderRequest, Log, LogConfig, LogState, MarkerRequest, ReadUpTo};
 use crate::batch::{BatchBuilder, BatchFrame, EndTransactionMarker, NewRecord, TransactionMarker};
 use crate::durability::Durability;
 use crate::error::Error;
-use crate::io::{MemoryStorage, Storage};
+use crate::io::Storage;
+use crate::io::memory::MemoryStorage;
 use crate::types::{Offset, ProducerId, TopicPartition};
 
 fn open(storage: &Arc<MemoryStorage>, config: &LogConfig, clean: bool) -> Log {
@@ -109,7 +108,7 @@ fn truncation_leaves_what_readers_hold() {
     for _ in 0..10 {
         append(&log, &["value", "more"]);
     }
-    let held = log.snapshot();
+    let held = log.view();
     let whole: Vec<_> = held.segments().iter().map(|segment| segment.bytes().expect("bytes")).collect();
     let copies: Vec<Vec<u8>> = whole.iter().map(|region| region.to_vec()).collect();
 

@@ -10,12 +10,13 @@ use super::recovery::producer_state::{Extent, rebuild_producers};
 use super::state_files::{list_snapshots, remove_snapshot};
 use super::writer::{SEGMENT_DESCRIPTORS, Writer, jitter, segment_config};
 use crate::error::Error;
-use crate::segment::{SegmentFileState, SegmentWriter};
+use crate::segment::SegmentFileState;
+use crate::segment::writer::SegmentWriter;
 use crate::types::Offset;
 
 impl Log {
     /// Removes every batch with a record at or after `offset`, which becomes the log end offset, and returns whether
-    /// anything was removed. The truncation is durable on return. Without a [`LogOwner`](super::LogOwner), a stored
+    /// anything was removed. The truncation is durable on return. Without a [`LogOwner`](super::core::LogOwner), a stored
     /// recovery point may still be above it.
     ///
     /// Bytes that readers already hold stay valid: the last remaining segment is copied if a snapshot, region or loaded

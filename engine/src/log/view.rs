@@ -2,13 +2,14 @@
 
 use std::sync::Arc;
 
-use super::core::View;
+use super::core::SegmentList;
 use super::log::Log;
 use super::offsets::LogOffsets;
 use crate::batch::Limits;
 use crate::error::Error;
 use crate::io::Region;
-use crate::segment::{Segment, SegmentRead, TimestampedRecord};
+use crate::segment::TimestampedRecord;
+use crate::segment::segment::{Segment, SegmentRead};
 use crate::types::Offset;
 
 /// The upper bound of a read (Kafka's FetchIsolation).
@@ -41,8 +42,8 @@ pub struct LogRead {
 /// A snapshot of a log's segments and offsets, unaffected by later appends, rolls, truncation or deletion. It holds
 /// the descriptors of its segments, and so the disk space of those that are deleted.
 #[derive(Clone, Debug)]
-pub struct HeldLog {
-    pub(super) view: Arc<View>,
+pub struct LogView {
+    pub(super) view: Arc<SegmentList>,
     pub(super) offsets: LogOffsets,
     /// The offset up to which readers may see the log.
     visible: Offset,
@@ -56,7 +57,7 @@ impl Log {
     }
 
     /// Takes a snapshot, for several consistent reads.
-    pub fn snapshot(&self) -> HeldLog {
+    pub fn view(&self) -> LogView {
         loop {
             let before = self.core.view.load_full();
             let offsets = self.offsets();
@@ -65,7 +66,7 @@ impl Log {
             // offsets could refer to other records.
             let view = self.core.view.load();
             if Arc::ptr_eq(&before, &view) {
-                return HeldLog { limits: self.limits(), view: before, offsets, visible };
+                return LogView { limits: self.limits(), view: before, offsets, visible };
             }
         }
     }
@@ -90,7 +91,7 @@ impl Log {
         if start < log_start_offset || start > log_end_offset {
             return Err(self.out_of_range(start));
         }
-        self.snapshot().read(start, bytes_max, up_to, at_least_one)
+        self.view().read(start, bytes_max, up_to, at_least_one)
     }
 
     /// Finds the first record within `up_to` whose timestamp is at least `timestamp` (ListOffsets). As in Kafka, only
@@ -104,7 +105,7 @@ impl Log {
         up_to: ReadUpTo,
         limits: &Limits,
     ) -> Result<Option<TimestampedRecord>, Error> {
-        self.snapshot().find_by_timestamp(timestamp, up_to, limits)
+        self.view().find_by_timestamp(timestamp, up_to, limits)
     }
 
     /// Finds the first record with the largest timestamp (ListOffsets −3).
@@ -112,11 +113,11 @@ impl Log {
     /// # Errors
     /// Same as [`find_by_timestamp`](Self::find_by_timestamp).
     pub fn find_max_timestamp(&self, limits: &Limits) -> Result<Option<TimestampedRecord>, Error> {
-        self.snapshot().find_max_timestamp(limits)
+        self.view().find_max_timestamp(limits)
     }
 }
 
-impl HeldLog {
+impl LogView {
     /// The log's offsets when the snapshot was taken.
     pub fn offsets(&self) -> LogOffsets {
         self.offsets

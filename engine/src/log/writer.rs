@@ -11,12 +11,16 @@ use super::epochs::LeaderEpochFileCache;
 use super::recovery::recovery_checkpoint::CheckpointFile;
 use super::savepoints::Savepoints;
 use super::state_files;
-use super::validate::{LogValidator, StoredBatch};
-use crate::batch::CoordinatorBatches;
+use super::validate::follower::StoredBatch;
+use super::validate::leader::LogValidator;
+use crate::batch::coordinator::CoordinatorBatches;
 use crate::error::Error;
 use crate::io::Storage;
 use crate::producer_state::{MarkerGroup, ProducerStateManager};
-use crate::segment::{BatchFacts, Segment, SegmentConfig, SegmentFileState, SegmentWriter};
+use crate::segment::SegmentFileState;
+use crate::segment::config::SegmentConfig;
+use crate::segment::segment::Segment;
+use crate::segment::writer::{BatchFacts, SegmentWriter};
 use crate::types::Offset;
 
 /// Descriptors needed to rewrite a segment: its four files and a temporary one.

@@ -2,7 +2,7 @@
 //!
 //! | type | use |
 //! |---|---|
-//! | [`LogRoot`] | writes to a directory as a broker does: locks it, recovers its logs and maintains its checkpoints |
+//! | [`LogManager`] | writes to a directory as a broker does: locks it, recovers its logs and maintains its checkpoints |
 //! | [`LogDir`] | a read-only view of the directory as a broker would see it after startup |
 //! | [`Cluster`] | chooses among the replicas in several brokers' directories |
 //! | `LogCopy`, `Completions` | read a partition and its transaction markers without changing files |
@@ -15,22 +15,16 @@ mod txn_markers;
 mod view;
 
 pub use crate::error::MissingRecords;
-#[doc(hidden)]
-pub use compat::*;
-#[doc(hidden)]
 pub use files::directory_name::{DirectoryName, DirectoryState};
-pub use manager::log_manager::{LogRoot, OpenOptions, RootRecovery, check_duplicates};
-#[doc(hidden)]
+pub use manager::log_manager::{LogDirRecovery, LogManager, OpenOptions, check_duplicates};
 pub use manager::stopped_log::{AddedMarkers, StoppedLog};
 pub use txn_markers::{EndedResult, EndedTransaction, LedLog, MarkerError, WrittenMarker, end_transactions};
 pub use view::cluster::{Cluster, Replica};
-#[doc(hidden)]
 pub use view::completion::Completions;
 pub use view::completion::{Completion, EPOCH_FOR_EACH_TRANSACTION};
-#[doc(hidden)]
 pub use view::log_copy::LogCopy;
 pub use view::log_dir::{LogDir, Notice, NoticeKind, PartitionDir};
 pub use view::pinned_log::PinnedLog;
 
 #[doc(hidden)]
-pub use crate::inspect::verify;
+pub use compat::*;

@@ -5,11 +5,9 @@ use std::collections::HashMap;
 
 use super::entry::{CachedBatch, Entry};
 use super::hash::ProducerHash;
-use super::rules::{self, Content, Data, Known, Marker};
-use super::{
-    BatchMetadata, CompletedTransaction, ProducerAppendOrigin, ProducerRejection, ProducerStateManager,
-    VerificationGuard,
-};
+use super::rules::{Content, Data, Known, Marker, ProducerAppendOrigin};
+use super::transactions::CompletedTransaction;
+use super::{BatchMetadata, ProducerRejection, ProducerStateManager, VerificationGuard, rules};
 use crate::batch::{BatchFrame, decrement_sequence};
 use crate::types::{Offset, ProducerId};
 

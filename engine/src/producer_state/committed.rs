@@ -6,8 +6,8 @@ use std::ops::{Deref, Range};
 
 use crate::batch::cursor::{BatchCursor, Frame};
 use crate::batch::{
-    BatchFrame, ControlFault, ControlRecord, CrcMismatch, Decompressor, FrameFault, HEADER_LEN, Limits,
-    Record, RecordFault, Records, RecordsCursor, RecordsFault,
+    BatchFrame, ControlError, ControlRecord, CrcMismatch, Decompressor, FrameError, HEADER_LEN, Limits,
+    Record, RecordError, Records, RecordsCursor, RecordsError,
 };
 use crate::machine::prefetch::prefetch_ahead;
 use crate::types::{Offset, ProducerId};
@@ -55,34 +55,34 @@ impl Default for ConsumeOptions {
 /// A batch that cannot be consumed. All earlier records were returned.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the batch at offset {offset} cannot be consumed: {what}")]
-pub struct ConsumeFault {
+pub struct ConsumeError {
     /// Where its batch begins in the fetched bytes.
     pub position: usize,
     /// Base offset of the batch; the next offset where its header cannot be read.
     pub offset: Offset,
     /// The problem.
-    pub what: ConsumeDamage,
+    pub what: ConsumeErrorKind,
 }
 
 /// The ways in which a batch cannot be consumed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum ConsumeDamage {
+pub enum ConsumeErrorKind {
     /// The bytes are not a format 2 batch.
     #[error(transparent)]
-    Frame(#[from] FrameFault),
+    Frame(#[from] FrameError),
     /// Its checksum does not match.
     #[error(transparent)]
     Crc(#[from] CrcMismatch),
     /// Its records cannot be decompressed.
     #[error(transparent)]
-    Records(#[from] RecordsFault),
+    Records(#[from] RecordsError),
     /// One of its records cannot be read.
     #[error(transparent)]
-    Record(#[from] RecordFault),
+    Record(#[from] RecordError),
     /// Its control record is malformed.
     #[error(transparent)]
-    Control(#[from] ControlFault),
+    Control(#[from] ControlError),
 }
 
 /// A record that a consumer gets, and its batch.
@@ -185,13 +185,13 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
     /// Returns the next record, or `None` after the last complete batch.
     ///
     /// # Errors
-    /// [`ConsumeFault`] for an unreadable batch. The iterator does not advance past it.
+    /// [`ConsumeError`] for an unreadable batch. The iterator does not advance past it.
     #[expect(
         clippy::should_implement_trait,
         reason = "the record borrows from this, which Iterator cannot say"
     )]
     #[inline]
-    pub fn next(&mut self) -> Result<Option<ConsumedRecord<'_>>, ConsumeFault> {
+    pub fn next(&mut self) -> Result<Option<ConsumedRecord<'_>>, ConsumeError> {
         if !self.has_next()? {
             return Ok(None);
         }
@@ -212,12 +212,12 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
     /// # Errors
     /// Same as [`next`](Self::next).
     #[inline]
-    pub fn has_next(&mut self) -> Result<bool, ConsumeFault> {
+    pub fn has_next(&mut self) -> Result<bool, ConsumeError> {
         self.is_ready = self.is_ready || self.advance()?;
         Ok(self.is_ready)
     }
 
-    fn advance(&mut self) -> Result<bool, ConsumeFault> {
+    fn advance(&mut self) -> Result<bool, ConsumeError> {
         loop {
             let Some(current) = &mut self.batch else {
                 if self.next_batch()? {
@@ -246,27 +246,27 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
     }
 
     /// Takes the next batch in; whether there was one.
-    fn next_batch(&mut self) -> Result<bool, ConsumeFault> {
+    fn next_batch(&mut self) -> Result<bool, ConsumeError> {
         let (position, next_offset) = (self.at, self.next_offset);
         prefetch_ahead(self.bytes.as_ref(), position + AHEAD);
         let unreadable =
-            |fault: FrameFault| ConsumeFault { position, offset: next_offset, what: fault.into() };
+            |fault: FrameError| ConsumeError { position, offset: next_offset, what: fault.into() };
         let found =
             BatchCursor::new(self.bytes.as_ref(), position as u64).next_whole().map_err(unreadable)?;
         let frame = match found.map(|found| found.frame) {
             Some(Frame::Batch(frame)) => frame,
             Some(Frame::Legacy(message)) => {
                 // A corrupt magic byte must not pass for an old message format.
-                message.verify().map_err(|crc| ConsumeFault {
+                message.verify().map_err(|crc| ConsumeError {
                     position,
                     offset: next_offset,
                     what: crc.into(),
                 })?;
-                return Err(unreadable(FrameFault::Magic { magic: message.magic() }));
+                return Err(unreadable(FrameError::Magic { magic: message.magic() }));
             }
             None => return Ok(false),
         };
-        let fault = |what| ConsumeFault { position, offset: frame.base_offset(), what };
+        let fault = |what| ConsumeError { position, offset: frame.base_offset(), what };
         let batch = if self.options.check_crcs {
             frame.verify().map_err(|mismatch| fault(mismatch.into()))?
         } else {
@@ -313,7 +313,7 @@ fn resume<'r>(current: &Current, batch: &'r [u8], decompressor: &'r Decompressor
     current.records.resume(records)
 }
 
-fn fault_at(current: &Current, what: impl Into<ConsumeDamage>) -> ConsumeFault {
+fn fault_at(current: &Current, what: impl Into<ConsumeErrorKind>) -> ConsumeError {
     let offset = current.records.base_offset();
-    ConsumeFault { position: current.bytes.start, offset, what: what.into() }
+    ConsumeError { position: current.bytes.start, offset, what: what.into() }
 }

@@ -165,7 +165,6 @@ impl<'a> ProducerStateEntry<'a> {
     }
 
     /// Converts the entry to its snapshot form.
-    #[doc(hidden)]
     pub fn to_snapshot(&self) -> ProducerEntry {
         ProducerEntry {
             producer_id: self.producer_id,

@@ -2,11 +2,8 @@
 
 use super::entry::{Entry, Table};
 use super::transactions::Transactions;
-use super::verification::Verifications;
-use super::{
-    OngoingTransaction, ProducerRejection, ProducerSnapshot, ProducerStateEntry, VerificationGuard,
-    VerificationStateEntry,
-};
+use super::verification::{VerificationStateEntry, Verifications};
+use super::{OngoingTransaction, ProducerRejection, ProducerSnapshot, ProducerStateEntry, VerificationGuard};
 use crate::types::{Offset, ProducerId};
 
 /// The producer state of one partition, covering all batches below [`map_end_offset`](Self::map_end_offset).
@@ -177,7 +174,6 @@ impl ProducerStateManager {
 
     /// Takes a snapshot, sorted by producer id, with only the latest batch of each producer. Its file is
     /// named after [`map_end_offset`](Self::map_end_offset).
-    #[doc(hidden)]
     pub fn snapshot(&self) -> ProducerSnapshot {
         let mut entries: Vec<_> = self.producers.iter().map(|entry| entry.to_snapshot()).collect();
         entries.sort_unstable_by_key(|entry| entry.producer_id);
@@ -186,7 +182,6 @@ impl ProducerStateManager {
 
     /// Replaces the state with a snapshot, skipping expired producers. `offset` comes from the file name.
     /// Transactions that ended before it are treated as replicated.
-    #[doc(hidden)]
     pub fn load_snapshot(&mut self, snapshot: &ProducerSnapshot, offset: Offset, now_ms: i64) {
         self.truncate_fully_and_start_at(offset);
         for entry in &snapshot.entries {

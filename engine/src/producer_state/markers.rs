@@ -5,7 +5,8 @@ use std::collections::HashSet;
 
 use super::hash::ProducerHash;
 use super::rules::{self, Known, Marker};
-use super::{CompletedTransaction, ProducerRejection, ProducerStateManager};
+use super::transactions::CompletedTransaction;
+use super::{ProducerRejection, ProducerStateManager};
 use crate::batch::TransactionMarker;
 use crate::machine::prefetch::prefetch;
 use crate::types::{Offset, ProducerId};

@@ -27,43 +27,33 @@
 //! its marker, even if the same append contains a later transaction of that producer. Kafka omits the later
 //! transaction, so a lookup in its index can miss an abort.
 
-mod append;
+pub(crate) mod append;
 mod committed;
-mod entry;
+mod compat;
+pub(crate) mod entry;
 mod hash;
 mod manager;
 mod markers;
 mod rejection;
-mod reload;
-mod rules;
+pub(crate) mod reload;
+pub(crate) mod rules;
 mod snapshot;
-mod transactions;
-mod verification;
+pub(crate) mod transactions;
+pub(crate) mod verification;
 
-#[doc(hidden)]
-pub use append::{AppendAnalysis, DuplicateBatch};
 pub use committed::{
-    CommittedRecords, ConsumeDamage, ConsumeFault, ConsumeOptions, ConsumedRecord, Isolation,
+    CommittedRecords, ConsumeError, ConsumeErrorKind, ConsumeOptions, ConsumedRecord, Isolation,
 };
-#[doc(hidden)]
-pub use entry::CachedBatch;
 pub use entry::{BATCHES_RETAINED, ProducerStateEntry};
 pub(crate) use hash::ProducerHash;
 pub use manager::ProducerStateManager;
 pub(crate) use markers::{MarkerGroup, NotTaken};
 pub use rejection::{ProducerRejection, SequenceRule};
-#[doc(hidden)]
-pub use reload::{Reload, ReplayRange, gets_snapshot_on_rebuild, stray_snapshots};
-#[doc(hidden)]
-pub use rules::ProducerAppendOrigin;
-#[doc(hidden)]
 pub use snapshot::BatchMetadata;
-pub use snapshot::SnapshotFault;
-#[doc(hidden)]
+pub use snapshot::SnapshotError;
 pub use snapshot::{ProducerEntry, ProducerSnapshot};
-#[doc(hidden)]
-pub use transactions::CompletedTransaction;
 pub use transactions::{AbortedTransaction, LATE_TRANSACTION_BUFFER_MS, OngoingTransaction};
 pub use verification::VerificationGuard;
+
 #[doc(hidden)]
-pub use verification::VerificationStateEntry;
+pub use compat::*;

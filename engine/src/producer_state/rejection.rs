@@ -1,6 +1,6 @@
 //! Errors from validating a batch against its producer's state.
 
-use crate::batch::{ControlFault, ControlRecordType, RecordFault, RecordsFault};
+use crate::batch::{ControlError, ControlRecordType, RecordError, RecordsError};
 use crate::types::{Offset, ProducerId};
 
 /// The rule that a base sequence breaks.
@@ -113,13 +113,13 @@ pub enum ProducerRejection {
     },
     /// The key or value of a marker cannot be read.
     #[error(transparent)]
-    Marker(#[from] ControlFault),
+    Marker(#[from] ControlError),
     /// The records of a control batch cannot be read.
     #[error(transparent)]
-    Records(#[from] RecordsFault),
+    Records(#[from] RecordsError),
     /// The first record of a control batch is malformed.
     #[error(transparent)]
-    Record(#[from] RecordFault),
+    Record(#[from] RecordError),
     /// A marker has a value that no valid batch can hold.
     #[error("invalid {field} {value} for a marker: it must not be negative")]
     MarkerField {

@@ -31,7 +31,7 @@ const ENTRY_BYTES: usize = 46;
 /// A corrupt snapshot. Kafka deletes the file and falls back to the previous one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum SnapshotFault {
+pub enum SnapshotError {
     /// Shorter than its header.
     #[error("snapshot of {0} bytes is shorter than its header of 10")]
     TooShort(usize),
@@ -146,24 +146,24 @@ impl ProducerSnapshot {
     /// Parses a whole file. Validates the version, CRC and entry count before allocating.
     ///
     /// # Errors
-    /// [`SnapshotFault`] if the file is corrupt; no part of it may be used.
-    pub fn parse(file: &[u8]) -> Result<Self, SnapshotFault> {
+    /// [`SnapshotError`] if the file is corrupt; no part of it may be used.
+    pub fn parse(file: &[u8]) -> Result<Self, SnapshotError> {
         let (header, entries) =
-            file.split_first_chunk::<HEADER_BYTES>().ok_or(SnapshotFault::TooShort(file.len()))?;
+            file.split_first_chunk::<HEADER_BYTES>().ok_or(SnapshotError::TooShort(file.len()))?;
         let [v0, v1, c0, c1, c2, c3, n0, n1, n2, n3] = *header;
         let version = i16::from_be_bytes([v0, v1]);
         if version != VERSION {
-            return Err(SnapshotFault::Version(version));
+            return Err(SnapshotError::Version(version));
         }
         let stored = u32::from_be_bytes([c0, c1, c2, c3]);
         let computed = crc32c::crc32c(&file[CRC_FROM..]);
         if stored != computed {
-            return Err(SnapshotFault::Crc { stored, computed });
+            return Err(SnapshotError::Crc { stored, computed });
         }
         let count = i32::from_be_bytes([n0, n1, n2, n3]);
         let (chunks, rest) = entries.as_chunks::<ENTRY_BYTES>();
         if !rest.is_empty() || usize::try_from(count) != Ok(chunks.len()) {
-            return Err(SnapshotFault::Count { count, bytes: entries.len() });
+            return Err(SnapshotError::Count { count, bytes: entries.len() });
         }
         Ok(Self { entries: chunks.iter().map(ProducerEntry::read).collect() })
     }
@@ -171,11 +171,11 @@ impl ProducerSnapshot {
     /// Encodes the snapshot file, preserving entry order.
     ///
     /// # Errors
-    /// [`SnapshotFault::Count`] for more than 2^31 − 1 entries.
-    pub fn encode(&self) -> Result<Vec<u8>, SnapshotFault> {
+    /// [`SnapshotError::Count`] for more than 2^31 − 1 entries.
+    pub fn encode(&self) -> Result<Vec<u8>, SnapshotError> {
         let bytes = self.entries.len().saturating_mul(ENTRY_BYTES);
         let count =
-            i32::try_from(self.entries.len()).map_err(|_| SnapshotFault::Count { count: i32::MAX, bytes })?;
+            i32::try_from(self.entries.len()).map_err(|_| SnapshotError::Count { count: i32::MAX, bytes })?;
         let mut file = Vec::with_capacity(HEADER_BYTES + bytes);
         file.extend_from_slice(&VERSION.to_be_bytes());
         file.extend_from_slice(&[0; 4]);
@@ -251,7 +251,7 @@ mod tests {
             }
         }
         let longer = [&file[..], &[0]].concat();
-        assert!(matches!(ProducerSnapshot::parse(&longer), Err(SnapshotFault::Crc { .. })));
+        assert!(matches!(ProducerSnapshot::parse(&longer), Err(SnapshotError::Crc { .. })));
     }
 
     #[test]
@@ -261,7 +261,7 @@ mod tests {
             file[6..10].copy_from_slice(&i32::to_be_bytes(count));
             let crc = crc32c::crc32c(&file[6..]);
             file[2..6].copy_from_slice(&crc.to_be_bytes());
-            assert_eq!(ProducerSnapshot::parse(&file), Err(SnapshotFault::Count { count, bytes: 138 }));
+            assert_eq!(ProducerSnapshot::parse(&file), Err(SnapshotError::Count { count, bytes: 138 }));
         }
     }
 

@@ -7,11 +7,12 @@ use super::index::Mark;
 use super::query::generation::{GONE, Generation, Moves, check_len};
 use super::query::layer::Layer;
 use super::query::records::LogRecords;
-use super::replayed_partition::PartitionOutcome;
-use crate::compaction::{Cleaner, CleaningReport, LivePosition, Moved};
+use super::replayed_partition::ReplayedPartition;
+use crate::compaction::types::{LivePosition, Moved};
+use crate::compaction::{Cleaner, CleaningReport};
 use crate::error::Error;
 use crate::log::Log;
-use crate::segment::Segment;
+use crate::segment::segment::Segment;
 
 impl Layer {
     /// Updates every entry to its record's address after a compaction pass.
@@ -48,7 +49,7 @@ impl Layer {
     }
 }
 
-impl PartitionOutcome {
+impl ReplayedPartition {
     /// Pins the map's segments, unless they are pinned already. Queries then survive compaction, and the disk space
     /// stays in use. `segments` are the log's; none may have been replaced since the load began.
     ///

@@ -12,16 +12,16 @@ use super::incremental::stack::Base;
 use super::partition_map::PartitionMap;
 use super::query::open_log::OpenLog;
 use super::query::records::LogRecords;
-use super::replayed_partition::PartitionOutcome;
+use super::replayed_partition::ReplayedPartition;
 use super::scan::context::Context;
 use super::scan::io_mode::IoUsed;
-use super::scan::partition_scan::Run;
+use super::scan::partition_scan::PartitionScan;
 use super::scan::start::Start;
-use super::scan::stats::{PartitionStats, Skipped, SkippedPlace};
+use super::scan::stats::{PartitionStats, Skipped, SkippedRange};
 use crate::batch::Limits;
 use crate::error::{Error, Reason};
 use crate::io::Storage;
-use crate::log::{Addresses, LogSnapshot, SegmentInfo};
+use crate::log::{Addresses, LogListing, SegmentInfo};
 use crate::log_dir::{LogDir, Notice, PartitionDir};
 use crate::segment::{Access, Next, SegmentReader};
 use crate::types::{Offset, TopicPartition};
@@ -48,7 +48,7 @@ pub(super) struct Job<'a> {
     pub(super) directory: PathBuf,
     pub(super) notices: Vec<Notice>,
     /// The segments, unless the partition was refused before the scan.
-    pub(super) snapshot: Option<Arc<LogSnapshot>>,
+    pub(super) snapshot: Option<Arc<LogListing>>,
     pub(super) addresses: Addresses,
     /// Taken when it is reported.
     pub(super) refusal: Mutex<Option<Error>>,
@@ -158,7 +158,7 @@ impl<'a> Job<'a> {
     }
 
     /// The reader of the loaded records.
-    pub(super) fn records(&self, snapshot: &Arc<LogSnapshot>, limits: Limits) -> LogRecords {
+    pub(super) fn records(&self, snapshot: &Arc<LogListing>, limits: Limits) -> LogRecords {
         let (storage, held) = match self.origin {
             Origin::Directory { .. } => (Arc::clone(&self.storage), OnceLock::new()),
             Origin::Open(log) => (self.origin.storage(), OnceLock::from(log.files.segments.clone())),
@@ -173,10 +173,10 @@ impl<'a> Job<'a> {
         Context { storage: &*self.storage, io, rules: shared.rules.clone(), ..*shared }
     }
 
-    pub(super) fn start<'c>(&'c self, context: &'c Context<'c>) -> Result<Run<'c>, Error> {
+    pub(super) fn start<'c>(&'c self, context: &'c Context<'c>) -> Result<PartitionScan<'c>, Error> {
         match &self.snapshot {
             Some(_) if context.is_stopped() => Err(Error::Cancelled),
-            Some(snapshot) => Run::new(snapshot, context, &self.addresses, &self.base.end),
+            Some(snapshot) => PartitionScan::new(snapshot, context, &self.addresses, &self.base.end),
             None => Err(self.refusal.lock().take().unwrap_or(Error::Cancelled)),
         }
     }
@@ -193,7 +193,7 @@ impl<'a> Job<'a> {
     /// Refuses a log that has lost segments. A lenient load records the loss instead.
     pub(super) fn check_complete(
         &self,
-        log: &LogSnapshot,
+        log: &LogListing,
         stats: &mut PartitionStats,
         lenient: bool,
     ) -> Result<(), Error> {
@@ -208,7 +208,7 @@ impl<'a> Job<'a> {
         }
         let (offset, reason) = (missing.offsets.start, missing.to_string());
         stats.skipped.places.truncate(Skipped::PLACES_MAX - 1);
-        stats.skipped.places.push(SkippedPlace { path: missing.directory, offset, position: 0, reason });
+        stats.skipped.places.push(SkippedRange { path: missing.directory, offset, position: 0, reason });
         Ok(())
     }
 
@@ -221,8 +221,8 @@ impl<'a> Job<'a> {
     pub(super) fn outcome(
         &self,
         result: Result<(PartitionMap, PartitionStats), Error>,
-    ) -> Arc<PartitionOutcome> {
-        Arc::new(PartitionOutcome {
+    ) -> Arc<ReplayedPartition> {
+        Arc::new(ReplayedPartition {
             topic_partition: self.topic_partition.clone(),
             directory: self.directory.clone(),
             notices: self.notices.clone(),
@@ -234,7 +234,7 @@ impl<'a> Job<'a> {
 }
 
 /// Drops the batches that reach `end` from a listing. Corruption is left for the scan to report.
-fn truncate(storage: &dyn Storage, log: &mut LogSnapshot, end: Offset) -> Result<(), Error> {
+fn truncate(storage: &dyn Storage, log: &mut LogListing, end: Offset) -> Result<(), Error> {
     let end = end.max(log.log_start_offset());
     log.segments.retain(|segment| segment.base_offset <= end);
     let Some(last) = log.segments.last_mut() else { return Ok(()) };

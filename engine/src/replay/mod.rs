@@ -16,6 +16,7 @@
 
 mod checkpoint;
 mod compaction;
+mod compat;
 mod incremental;
 mod index;
 mod job;
@@ -30,8 +31,6 @@ mod scheduler;
 mod tests;
 
 pub use crate::machine::cpu::{CpuPath, ParseCpuPathError};
-#[doc(hidden)]
-pub use crate::machine::memory::memory_limit;
 pub use checkpoint::{CheckpointStatus, Checkpoints};
 pub use observer::{Observer, Progress};
 pub use partition_map::PartitionMap;
@@ -39,9 +38,12 @@ pub(crate) use query::entry::canonical;
 pub use query::entry::{EntryRef, TransactionEntry};
 pub use query::sorted::SortedEntries;
 pub use replay::{Order, Replay, replay};
-pub use replayed_partition::{Identity, Loaded, PartitionOutcome};
+pub use replayed_partition::{Identity, Loaded, ReplayedPartition};
 pub use scan::io_mode::{IoChoice, IoUsed};
 pub use scan::progress::Cancel;
 pub use scan::stats::{
-    PartitionStats, Phases, Skipped, SkippedPlace, StateCounts, Tail, UnknownKind, UnknownRecord,
+    PartitionStats, Phases, Skipped, SkippedRange, StateCounts, Tail, UnknownKind, UnknownRecord,
 };
+
+#[doc(hidden)]
+pub use compat::*;

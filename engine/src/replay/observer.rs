@@ -1,7 +1,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::replayed_partition::PartitionOutcome;
+use super::replayed_partition::ReplayedPartition;
 use crate::io::Cache;
 
 /// The progress of a load.
@@ -34,7 +34,7 @@ pub trait Observer {
     }
 
     /// Called when a partition is loaded or refused. Its map can be queried while others still load.
-    fn partition(&mut self, outcome: &Arc<PartitionOutcome>) {
+    fn partition(&mut self, outcome: &Arc<ReplayedPartition>) {
         let _ = outcome;
     }
 }

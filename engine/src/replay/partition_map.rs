@@ -19,7 +19,7 @@ use crate::transaction_log::TransactionState;
 /// [`decode_utf8`](crate::transaction_log::decode_utf8)). The map holds the state of each id and the position of its
 /// newest record. Ids and values stay in the log: a query reads them and checks their CRC again. It fails with
 /// [`Error::Io`] or [`Error::Changed`] if a broker has deleted or rewritten the segment. To compact the log in this
-/// process and keep the map valid, use [`PartitionOutcome::clean`](super::PartitionOutcome::clean).
+/// process and keep the map valid, use [`ReplayedPartition::clean`](super::ReplayedPartition::clean).
 ///
 /// A map that was loaded from a [checkpoint](super::Checkpoints) replays the whole log, once and on the calling thread,
 /// when it is asked for entries in a final state or meets a mismatch. Its queries can then fail as a load does.

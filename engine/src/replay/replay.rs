@@ -15,7 +15,7 @@ use super::checkpoint::Checkpoints;
 use super::job::{Job, Origin};
 use super::observer::{Observer, Progress};
 use super::query::open_log::OpenLog;
-use super::replayed_partition::{Identity, Loaded, PartitionOutcome};
+use super::replayed_partition::{Identity, Loaded, ReplayedPartition};
 use super::scan::budget::Budget;
 use super::scan::context::Context;
 use super::scan::io_mode;
@@ -27,7 +27,7 @@ use crate::batch::Limits;
 use crate::error::Error;
 use crate::hash::IdHasher;
 use crate::io::{Cache, FileSystem, Storage};
-use crate::log::{Log, LogSnapshot, SegmentInfo};
+use crate::log::{Log, LogListing, SegmentInfo};
 use crate::log_dir::{Cluster, LogDir, PartitionDir};
 use crate::machine::cpu::{CpuKind, CpuPath};
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
@@ -91,7 +91,7 @@ pub struct Replay {
     durable_only: bool,
     /// Replaces `paths`.
     open_log: Option<Arc<OpenLog>>,
-    earlier: Option<Arc<PartitionOutcome>>,
+    earlier: Option<Arc<ReplayedPartition>>,
 }
 
 /// Opens a log directory (an entry of `log.dirs`) or a partition directory, to load its transaction state.
@@ -202,7 +202,7 @@ impl Replay {
 
     /// With [`of_log`](Self::of_log): shares the layers of an earlier load, and replays only what was appended since
     /// (amortized). The log must not have been truncated. If its segments were replaced, this has no effect.
-    pub(crate) fn after(mut self, earlier: Arc<PartitionOutcome>) -> Self {
+    pub(crate) fn after(mut self, earlier: Arc<ReplayedPartition>) -> Self {
         self.earlier = Some(earlier);
         self
     }
@@ -263,7 +263,7 @@ impl Replay {
         self
     }
 
-    /// Sets whether [`PartitionOutcome::live_bytes`] is computed after all maps are published. Default true.
+    /// Sets whether [`ReplayedPartition::live_bytes`] is computed after all maps are published. Default true.
     pub fn counts_live_bytes(mut self, counts: bool) -> Self {
         self.counts_live_bytes = counts;
         self
@@ -316,7 +316,7 @@ impl Replay {
         }
         let mut jobs = match &self.open_log {
             Some(log) => {
-                let LogSnapshot { topic_partition, directory, .. } = log.whole();
+                let LogListing { topic_partition, directory, .. } = log.whole();
                 let partition =
                     PartitionDir { topic_partition: topic_partition.clone(), path: directory.clone() };
                 vec![self.resume(Job::list(Origin::Open(log), &partition, Ok(Vec::new()), started), cancel)]
@@ -536,7 +536,7 @@ fn with_pool<T>(threads: usize, run: impl FnOnce(&ThreadPool) -> T) -> Result<T,
         .map_err(|error| Error::Threads { threads, source: std::io::Error::other(error) })
 }
 
-fn log_outcome(outcome: &PartitionOutcome) {
+fn log_outcome(outcome: &ReplayedPartition) {
     let partition = &outcome.topic_partition;
     match &outcome.result {
         Ok((_, stats)) => {

@@ -11,7 +11,7 @@ use super::query::entry::TransactionEntry;
 use super::query::layer::Layer;
 use super::scan::io_mode::IoUsed;
 use super::scan::stats::PartitionStats;
-use crate::compaction::LivePosition;
+use crate::compaction::types::LivePosition;
 use crate::error::Error;
 use crate::io::{Cache, Storage};
 use crate::log_dir::Notice;
@@ -21,7 +21,7 @@ use crate::types::TopicPartition;
 /// The result of loading one partition.
 #[derive(Debug)]
 #[non_exhaustive]
-pub struct PartitionOutcome {
+pub struct ReplayedPartition {
     /// The partition.
     pub topic_partition: TopicPartition,
     /// Its directory.
@@ -42,7 +42,7 @@ pub(super) struct Decoded {
     pub(super) elapsed: Duration,
 }
 
-impl PartitionOutcome {
+impl ReplayedPartition {
     /// The map, if the partition was loaded.
     pub fn map(&self) -> Option<&PartitionMap> {
         self.result.as_ref().ok().map(|(map, _)| map)
@@ -149,7 +149,7 @@ pub struct Loaded {
     /// The topic.
     pub topic: String,
     /// Outcomes by partition number.
-    pub partitions: Vec<Arc<PartitionOutcome>>,
+    pub partitions: Vec<Arc<ReplayedPartition>>,
     /// Notices about the log directories, such as ignored entries.
     pub notices: Vec<Notice>,
     /// Number of worker threads.
@@ -222,7 +222,7 @@ impl Loaded {
     }
 
     /// Partitions that were refused.
-    pub fn refused(&self) -> impl Iterator<Item = &Arc<PartitionOutcome>> {
+    pub fn refused(&self) -> impl Iterator<Item = &Arc<ReplayedPartition>> {
         self.partitions.iter().filter(|outcome| outcome.result.is_err())
     }
 

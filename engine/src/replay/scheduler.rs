@@ -12,9 +12,9 @@ use super::incremental::stack::Stack;
 use super::job::{Job, Origin};
 use super::partition_map::PartitionMap;
 use super::query::layer::Layer;
-use super::replayed_partition::{Decoded, PartitionOutcome};
+use super::replayed_partition::{Decoded, ReplayedPartition};
 use super::scan::context::Context;
-use super::scan::partition_scan::Run;
+use super::scan::partition_scan::PartitionScan;
 use super::scan::progress::Totals;
 use super::scan::source::Worker;
 use super::scan::stats::PartitionStats;
@@ -23,13 +23,13 @@ use crate::hash::IdHasher;
 use crate::log::retry_if_changed;
 use crate::log_dir::PartitionDir;
 
-type Outcomes = Sender<Arc<PartitionOutcome>>;
+type Outcomes = Sender<Arc<ReplayedPartition>>;
 
 /// The work queue of a load.
 pub(super) struct Scheduler<'a> {
     jobs: &'a [Job<'a>],
     /// The started partitions, with their start times.
-    runs: Vec<OnceLock<Option<(Run<'a>, Instant)>>>,
+    runs: Vec<OnceLock<Option<(PartitionScan<'a>, Instant)>>>,
     next: AtomicUsize,
     context: &'a Context<'a>,
     /// The context of each job.
@@ -38,7 +38,7 @@ pub(super) struct Scheduler<'a> {
     started: Instant,
     counts_states: bool,
     /// Outcomes with a map, and the numbers of their runs unless they were reloaded.
-    published: Mutex<Vec<(Option<usize>, Arc<PartitionOutcome>)>>,
+    published: Mutex<Vec<(Option<usize>, Arc<ReplayedPartition>)>>,
 }
 
 impl<'a> Scheduler<'a> {
@@ -93,7 +93,12 @@ impl<'a> Scheduler<'a> {
     }
 
     /// Opens a partition once. If that fails, the opening thread reports the refusal.
-    fn opened(&self, job: &'a Job<'a>, number: usize, outcomes: &Outcomes) -> Option<&(Run<'a>, Instant)> {
+    fn opened(
+        &self,
+        job: &'a Job<'a>,
+        number: usize,
+        outcomes: &Outcomes,
+    ) -> Option<&(PartitionScan<'a>, Instant)> {
         let open = || {
             let begun = Instant::now();
             job.start(&self.contexts[number])
@@ -108,7 +113,7 @@ impl<'a> Scheduler<'a> {
     }
 
     /// Builds and publishes the map of a partition whose last chunk is done.
-    fn publish(&self, job: &Job<'a>, run: &Run<'_>, begun: Instant, outcomes: &Outcomes) {
+    fn publish(&self, job: &Job<'a>, run: &PartitionScan<'_>, begun: Instant, outcomes: &Outcomes) {
         let mut result = self.finish(job, run, begun);
         // Corruption in a tail may only mean that the checkpoint is stale, and may not be the first in the log.
         let is_doubtful = |error: &Error| job.base.end.is_resumed() && matches!(error, Error::Corrupt(_));
@@ -129,7 +134,7 @@ impl<'a> Scheduler<'a> {
     fn finish(
         &self,
         job: &Job<'_>,
-        run: &Run<'_>,
+        run: &PartitionScan<'_>,
         begun: Instant,
     ) -> Result<(PartitionMap, PartitionStats), Error> {
         let finishing = Instant::now();

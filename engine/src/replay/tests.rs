@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::*;
 use crate::batch::{BatchBuilder, NewRecord};
 use crate::error::{BrokerView, Error, Reason};
-use crate::io::{Fault, MemoryStorage};
+use crate::io::memory::{Fault, MemoryStorage};
 use crate::transaction_log::TransactionState::{CompleteCommit, Empty, Ongoing, PrepareAbort, PrepareCommit};
 use crate::transaction_log::{TransactionMetadata, TransactionState, ValueVersion, encode_key};
 use crate::types::{Offset, ProducerId};
@@ -249,7 +249,7 @@ fn files_that_shrink_or_fail_refuse() {
 fn a_cancelled_load_says_so_and_an_observer_hears_of_every_partition() {
     struct Count(usize, u64);
     impl Observer for Count {
-        fn partition(&mut self, outcome: &Arc<PartitionOutcome>) {
+        fn partition(&mut self, outcome: &Arc<ReplayedPartition>) {
             self.0 += usize::from(outcome.map().is_some());
         }
         fn progress(&mut self, progress: &Progress) {
@@ -359,7 +359,7 @@ fn any_interval_of_progress_will_do_and_a_refused_partition_counts_as_walked() {
 fn a_panic_of_the_observer_reaches_the_caller() {
     struct Panics;
     impl Observer for Panics {
-        fn partition(&mut self, _: &Arc<PartitionOutcome>) {
+        fn partition(&mut self, _: &Arc<ReplayedPartition>) {
             std::panic::resume_unwind(Box::new("from the observer"));
         }
     }

@@ -7,7 +7,8 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use super::append_only::{AppendOnlyVec, Slot};
 use super::index::{AbortedTransaction, IndexError, TransactionIndex};
 use crate::error::Error;
-use crate::io::{Region, Storage, read_full_at};
+use crate::io::storage::read_full_at;
+use crate::io::{Region, Storage};
 use crate::types::{Offset, ProducerId};
 
 /// Files up to this length are read: most are a few entries long, and a process has only so many mappings.

@@ -2,7 +2,8 @@
 
 use std::ops::{ControlFlow, Range};
 
-use super::{Segment, SegmentFileState};
+use super::SegmentFileState;
+use super::segment::Segment;
 use crate::batch::HEADER_LEN;
 use crate::batch::cursor::{BatchCursor, FrameAt};
 use crate::error::Error;

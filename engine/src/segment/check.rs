@@ -8,7 +8,7 @@ use super::name::SegmentFileKind;
 use super::reader::{Access, Next, SegmentReader};
 use super::segment::{Segment, TimestampOffset};
 use crate::error::Error;
-use crate::io::read_full_at;
+use crate::io::storage::read_full_at;
 use crate::types::Offset;
 
 /// Number of entries that are read from the end of each index.

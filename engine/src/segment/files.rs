@@ -4,15 +4,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::aborted::AbortedTransactions;
-use super::index::{
-    AbortedTransaction, LiveOffsetIndex, LiveTimeIndex, OffsetIndex, OffsetIndexEntry, TimeIndex,
-    TimeIndexEntry,
-};
+use super::index::live::{LiveOffsetIndex, LiveTimeIndex};
+use super::index::{AbortedTransaction, OffsetIndex, OffsetIndexEntry, TimeIndex, TimeIndexEntry};
 use super::{SegmentFileKind, SegmentFileName, SegmentFileState};
 use crate::error::Error;
-use crate::io::{
-    FileChanged, Storage, WritableFile, read_full_at, read_small, remove_if_there, replace_file,
-};
+use crate::io::storage::{read_full_at, read_small, remove_if_there, replace_file};
+use crate::io::{FileChanged, Storage, WritableFile};
 use crate::types::Offset;
 
 /// The maximum number of index entries that are buffered before they are written.

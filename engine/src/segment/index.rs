@@ -18,16 +18,16 @@
 //!
 //! [`OffsetIndex`] and [`TimeIndex`] parse files. An open log uses [`LiveOffsetIndex`] and [`LiveTimeIndex`].
 
-mod live;
+mod compat;
+pub(crate) mod live;
 mod transaction;
 
-#[doc(hidden)]
-pub use self::IndexError as IndexFault;
-#[doc(hidden)]
-pub use live::{IndexRefusal, LiveOffsetIndex, LiveTimeIndex};
 pub use transaction::{AbortedTransaction, TransactionIndex};
 
 use crate::types::Offset;
+
+#[doc(hidden)]
+pub use compat::*;
 
 /// A failure of Kafka's index sanity checks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]

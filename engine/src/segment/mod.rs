@@ -19,50 +19,38 @@ mod append_only;
 mod batches;
 mod buffer;
 mod check;
-mod config;
+mod compat;
+pub(crate) mod config;
 mod files;
-#[doc(hidden)]
 pub mod index;
 mod listing;
 mod name;
 mod reader;
-mod recover;
+pub(crate) mod recover;
 mod resume;
-mod segment;
+pub(crate) mod segment;
 mod swap;
 #[cfg(test)]
 mod tests;
 mod time;
 mod torn_tail;
 mod truncate;
-mod writer;
+pub(crate) mod writer;
 
-#[doc(hidden)]
 pub use crate::batch::cursor::{Frame, FrameAt};
-#[doc(hidden)]
-pub use config::SegmentConfig;
 #[doc(inline)]
 pub use index::IndexError;
 pub(crate) use listing::Listing;
 pub use name::SegmentFileKind;
-#[doc(hidden)]
 pub use name::{SegmentFileName, SegmentFileState};
-#[doc(hidden)]
 pub use reader::{Access, Next, SegmentReader};
-#[doc(hidden)]
-pub use recover::RecoveryError as RecoveryFault;
-pub use recover::{Cut, CutReason};
-#[doc(hidden)]
-pub use recover::{Recovered, RecoveryError};
+pub use recover::{Truncation, TruncationReason};
 pub(crate) use resume::ResumePoint;
 pub use segment::NeedsRecovery;
-#[doc(hidden)]
-pub use segment::{BatchPosition, Segment, SegmentRead, TimestampOffset};
 pub(crate) use swap::resolve_swaps;
 pub use time::TimestampedRecord;
 pub(crate) use torn_tail::{Survivor, crc_of_range, find_survivor, nonzero_end, search_budget};
 pub(crate) use truncate::RebuildFiles;
+
 #[doc(hidden)]
-pub use writer::SegmentAppendError as AppendFault;
-#[doc(hidden)]
-pub use writer::{BatchFacts, Incoming, RollReason, SegmentAppendError, SegmentWriter};
+pub use compat::*;

@@ -3,9 +3,10 @@
 use std::path::{Path, PathBuf};
 
 use crate::batch::cursor::{BatchCursor, FrameAt};
-use crate::batch::{FrameFault, FramePrefix, HEADER_LEN};
+use crate::batch::{FrameError, FramePrefix, HEADER_LEN};
 use crate::error::{BrokerView, Corruption, Error, Reason};
-use crate::io::{Region, Storage, StorageFile, read_full_at};
+use crate::io::storage::read_full_at;
+use crate::io::{Region, Storage, StorageFile};
 use crate::types::Offset;
 
 /// The I/O mode of a [`SegmentReader`].
@@ -28,7 +29,7 @@ pub enum Next<'a> {
     /// The last batch ended exactly at the end of the file.
     End,
     /// The bytes here are not a batch. The reader stays in place until [`SegmentReader::skip_to`].
-    Bad(FrameFault),
+    Bad(FrameError),
 }
 
 /// Reads the batches of one segment in order. It holds one descriptor, and one mapping or buffer.
@@ -103,7 +104,6 @@ impl SegmentReader {
     }
 
     /// Uses positioned reads on an open file, which may be larger than a valid segment.
-    #[doc(hidden)]
     pub fn unbounded(file: Box<dyn StorageFile>, path: &Path, len: u64, read_bytes: usize) -> Self {
         let source = Source { path: path.to_path_buf(), base_offset: Offset(0), file, len };
         Self { source, position: 0, window: Window::Buffer(Buffer { read_bytes, ..Buffer::default() }) }
@@ -157,7 +157,6 @@ impl SegmentReader {
     ///
     /// # Errors
     /// Same as [`next`](Self::next).
-    #[doc(hidden)]
     pub fn bytes_at(&mut self, position: u64, count: u64) -> Result<&[u8], Error> {
         let position = position.min(self.source.len);
         self.window.bytes(&self.source, position, count.min(self.source.len - position))

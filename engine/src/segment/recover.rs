@@ -3,15 +3,15 @@
 
 use std::sync::Arc;
 
-use super::index::{
-    AbortedTransaction, IndexRefusal, LiveOffsetIndex, LiveTimeIndex, OffsetIndexEntry, OffsetOutOfIndex,
-    TimeIndexEntry,
-};
+use super::SegmentFileKind;
+use super::config::SegmentConfig;
+use super::index::live::{IndexRefusal, LiveOffsetIndex, LiveTimeIndex};
+use super::index::{AbortedTransaction, OffsetIndexEntry, OffsetOutOfIndex, TimeIndexEntry};
+use super::segment::{Segment, TimestampOffset};
 use super::truncate::{RebuildFiles, truncate_log_file};
 use super::writer::append_closing_entry;
-use super::{Segment, SegmentConfig, SegmentFileKind, TimestampOffset};
 use crate::batch::cursor::{BatchCursor, Frame, FrameAt};
-use crate::batch::{BatchFrame, CrcMismatch, FrameFault};
+use crate::batch::{BatchFrame, CrcMismatch, FrameError};
 use crate::error::Error;
 use crate::io::WritableFile;
 use crate::types::Offset;
@@ -24,10 +24,10 @@ const PAGE_BYTES: u64 = 64 << 10;
 /// The reason why a segment was truncated.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum CutReason {
+pub enum TruncationReason {
     /// The batch is incomplete or has an invalid header.
     #[error(transparent)]
-    Frame(#[from] FrameFault),
+    Frame(#[from] FrameError),
     /// Its checksum is wrong.
     #[error(transparent)]
     Crc(#[from] CrcMismatch),
@@ -46,13 +46,13 @@ pub enum CutReason {
 
 /// A truncation made by recovery.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Cut {
+pub struct Truncation {
     /// The new length of the segment in bytes.
     pub position: u64,
     /// The number of bytes removed.
     pub bytes: u64,
     /// The problem at that position.
-    pub reason: CutReason,
+    pub reason: TruncationReason,
 }
 
 /// A segment that was recovered.
@@ -61,7 +61,7 @@ pub struct Recovered {
     /// The recovered segment, which replaces the original.
     pub segment: Arc<Segment>,
     /// The truncation, if any.
-    pub cut: Option<Cut>,
+    pub cut: Option<Truncation>,
     /// Batches that were kept.
     pub batches: u64,
     /// The offset after the last batch, or the base offset.
@@ -95,7 +95,7 @@ pub(crate) struct Rebuilt {
     pub(super) max: TimestampOffset,
     /// Bytes of good batches.
     pub(super) kept: u64,
-    pub(super) reason: Option<CutReason>,
+    pub(super) reason: Option<TruncationReason>,
     pub(super) batches: u64,
     pub(super) next_offset: Offset,
     pub(super) not_indexed: u64,
@@ -171,7 +171,8 @@ impl Segment {
         let segment = Arc::new(Self::new(Arc::clone(&self.storage), self.location(), log, kept));
         segment.set_indexes(rebuilt.offset_index, rebuilt.time_index);
         segment.set_max_timestamp(rebuilt.max);
-        let cut = rebuilt.reason.map(|reason| Cut { position: kept, bytes: self.size() - kept, reason });
+        let cut =
+            rebuilt.reason.map(|reason| Truncation { position: kept, bytes: self.size() - kept, reason });
         Recovered { segment, cut, batches, next_offset, not_indexed }
     }
 
@@ -238,11 +239,11 @@ impl Segment {
             if rebuilt.kept > 0 && first_offset < rebuilt.next_offset {
                 // Both orders would be served otherwise, or the whole segment emptied as by Kafka.
                 let last = Offset(rebuilt.next_offset.0 - 1);
-                rebuilt.reason = Some(CutReason::OffsetGoesBack { last, found: first_offset });
+                rebuilt.reason = Some(TruncationReason::OffsetGoesBack { last, found: first_offset });
                 break;
             }
             if let Some(next_base) = next_base.filter(|next_base| last_offset >= *next_base) {
-                rebuilt.reason = Some(CutReason::Overlap(next_base));
+                rebuilt.reason = Some(TruncationReason::Overlap(next_base));
                 break;
             }
             super::index::check_relative_offset(last_offset, base_offset)

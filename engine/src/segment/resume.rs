@@ -2,12 +2,13 @@
 
 use std::sync::Arc;
 
+use super::config::SegmentConfig;
 use super::files::{load_offset_index, load_time_index};
 use super::index::{OffsetIndexEntry, TimeIndexEntry};
 use super::recover::{Rebuilt, Recovered};
 use super::segment::{Segment, TimestampOffset};
 use super::truncate::RebuildFiles;
-use super::{SegmentConfig, writer};
+use super::writer;
 use crate::error::Error;
 use crate::machine::crc::crc32c;
 use crate::types::Offset;

@@ -9,18 +9,19 @@ use parking_lot::{Mutex, RwLock};
 
 use super::aborted::AbortedTransactions;
 use super::buffer::WriteBuffer;
+use super::config::SegmentConfig;
 use super::files::{IndexFiles, Location, load_offset_index, load_time_index};
-use super::index::{
-    AbortedTransaction, IndexError, LiveOffsetIndex, LiveTimeIndex, OffsetIndexEntry, TimeIndexEntry,
-};
-use super::{SegmentConfig, SegmentFileKind, SegmentFileState};
-use crate::batch::FrameFault;
+use super::index::live::{LiveOffsetIndex, LiveTimeIndex};
+use super::index::{AbortedTransaction, IndexError, OffsetIndexEntry, TimeIndexEntry};
+use super::{SegmentFileKind, SegmentFileState};
+use crate::batch::FrameError;
 use crate::batch::cursor::{BatchCursor, FrameAt};
 use crate::error::{Error, Reason};
-use crate::io::{Region, Storage, StorageFile, WritableFile, remove_if_there};
+use crate::io::storage::remove_if_there;
+use crate::io::{Region, Storage, StorageFile, WritableFile};
 use crate::types::Offset;
 
-/// One segment of a partition, shared by its readers (Kafka's LogSegment). A [`SegmentWriter`](super::SegmentWriter)
+/// One segment of a partition, shared by its readers (Kafka's LogSegment). A [`SegmentWriter`](super::writer::SegmentWriter)
 /// can append concurrently, and neither side waits for the other.
 ///
 /// It holds one descriptor, and one mapping after the first read. A sealed segment loads its indexes on first use.
@@ -242,7 +243,7 @@ impl Segment {
         cursor.next_whole().map_err(|fault| self.frame_fault(cursor.position(), fault))
     }
 
-    pub(super) fn frame_fault(&self, position: u64, fault: FrameFault) -> Error {
+    pub(super) fn frame_fault(&self, position: u64, fault: FrameError) -> Error {
         self.corrupt(position, self.base_offset, Reason::Frame(fault))
     }
 

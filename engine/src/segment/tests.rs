@@ -9,7 +9,7 @@ use super::index::AbortedTransaction;
 use super::segment::FILES;
 use super::*;
 use crate::batch::{BatchBuilder, BatchFrame, Limits, NewRecord};
-use crate::io::MemoryStorage;
+use crate::io::memory::MemoryStorage;
 use crate::types::{Offset, ProducerId};
 
 const FOLDER: &str = "/log/data-0";
@@ -113,7 +113,7 @@ fn recovery_cuts_what_is_damaged() {
         .unwrap();
     let cut = recovered.cut.unwrap();
     assert_eq!((cut.position, cut.bytes), (6 * size as u64, 3 * size as u64));
-    assert!(matches!(cut.reason, CutReason::Crc(_)));
+    assert!(matches!(cut.reason, TruncationReason::Crc(_)));
     assert_eq!((seen, recovered.batches, recovered.next_offset), (6, 6, Offset(21)));
     check(&recovered.segment, 6);
     check(&reopen(&storage), 6);

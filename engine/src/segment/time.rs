@@ -2,7 +2,7 @@
 
 use std::ops::ControlFlow;
 
-use super::Segment;
+use super::segment::Segment;
 use crate::batch::cursor::{Frame, FrameAt};
 use crate::batch::{Decompressor, Limits};
 use crate::error::{Error, Reason};

@@ -7,7 +7,8 @@
 use std::io;
 
 use crate::batch::{BatchFrame, CRC_START, HEADER_LEN, LOG_OVERHEAD};
-use crate::io::{StorageFile, read_full_at};
+use crate::io::StorageFile;
+use crate::io::storage::read_full_at;
 
 /// The result of searching after a corrupt range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

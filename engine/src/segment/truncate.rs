@@ -5,10 +5,13 @@ use std::time::Duration;
 
 use super::files::Location;
 use super::index::TimeIndexEntry;
-use super::{Segment, SegmentFileKind, SegmentFileState, SegmentWriter, TimestampOffset};
+use super::segment::{Segment, TimestampOffset};
+use super::writer::SegmentWriter;
+use super::{SegmentFileKind, SegmentFileState};
 use crate::batch::cursor::BatchCursor;
 use crate::error::Error;
-use crate::io::{WritableFile, remove_if_there};
+use crate::io::WritableFile;
+use crate::io::storage::remove_if_there;
 use crate::types::Offset;
 
 /// Before it copies a held segment, a truncation waits for its readers for 1 ms per this many bytes, a small fraction of

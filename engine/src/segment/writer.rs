@@ -3,12 +3,12 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use super::SegmentFileState;
+use super::config::SegmentConfig;
 use super::files::PENDING_ENTRIES_MAX;
-use super::index::{
-    AbortedTransaction, IndexRefusal, LiveOffsetIndex, LiveTimeIndex, OffsetIndexEntry, TimeIndexEntry,
-    check_relative_offset,
-};
-use super::{Segment, SegmentConfig, SegmentFileState, TimestampOffset};
+use super::index::live::{IndexRefusal, LiveOffsetIndex, LiveTimeIndex};
+use super::index::{AbortedTransaction, OffsetIndexEntry, TimeIndexEntry, check_relative_offset};
+use super::segment::{Segment, TimestampOffset};
 use crate::batch::BatchFrame;
 use crate::batch::cursor::{BatchCursor, Frame};
 use crate::error::Error;

@@ -12,8 +12,8 @@ use super::requests::Requests;
 use super::services::write_markers;
 use crate::batch::BatchFrame;
 use crate::coordinator::{
-    CoordinatorError, InitProducerIdRequest, Listing, PartitionSet, ProducerIdAndEpoch, Transaction,
-    TransactionCoordinator, TransactionFilter, TransactionVersion,
+    CoordinatorError, InitProducerIdRequest, Listing, PartitionSet, ProducerIdAndEpoch,
+    TransactionCoordinator, TransactionFilter, TransactionStateMachine, TransactionVersion,
 };
 use crate::log::AppendError;
 use crate::log_dir::EndedTransaction;
@@ -132,7 +132,7 @@ impl Broker {
     }
 
     /// Handles DescribeTransactions for one id.
-    pub async fn describe_transaction(&self, id: &[u8]) -> Result<Transaction> {
+    pub async fn describe_transaction(&self, id: &[u8]) -> Result<TransactionStateMachine> {
         let describe = || self.coordinator().describe(&self.requests.principal, id);
         match describe() {
             Err(CoordinatorError::CoordinatorLoadInProgress) => {

@@ -13,7 +13,7 @@ use super::error::{Result, StoreError};
 use super::partition::Partition;
 use crate::durability::Syncer;
 use crate::log::Log;
-use crate::log_dir::LogRoot;
+use crate::log_dir::LogManager;
 use crate::log_dir::files::Uuid;
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 use crate::types::TopicPartition;
@@ -26,7 +26,7 @@ pub(super) struct Catalog {
 }
 
 pub(super) struct Directory {
-    pub(super) root: Arc<LogRoot>,
+    pub(super) root: Arc<LogManager>,
     pub(super) file: ConfigFile,
     pub(super) syncer: Arc<Syncer>,
     pub(super) has_deleted: bool,

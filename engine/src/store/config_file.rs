@@ -17,7 +17,8 @@ use std::path::Path;
 use super::config::{Properties, Settings, TopicConfig};
 use super::error::{Result, StoreError};
 use crate::error::Error;
-use crate::io::{Storage, read_small, replace_file};
+use crate::io::Storage;
+use crate::io::storage::{read_small, replace_file};
 
 pub(super) const NAME: &str = "redrive-store.conf";
 const HEADER: &str = "version=1";

@@ -11,7 +11,8 @@ use crate::error::{Error, error_code};
 use crate::log::AppendError;
 use crate::types::TopicPartition;
 
-pub(super) type Result<T, E = StoreError> = std::result::Result<T, E>;
+/// The result of a call to a [`Store`](super::Store) or one of its handles.
+pub type Result<T, E = StoreError> = std::result::Result<T, E>;
 
 /// An error from a [`Store`](super::Store) or one of its handles.
 #[derive(Clone, Debug, thiserror::Error)]

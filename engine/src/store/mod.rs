@@ -43,7 +43,7 @@ mod topic;
 pub use self::metrics::Metrics;
 pub use broker::Broker;
 pub use config::TopicConfig;
-pub use error::StoreError;
+pub use error::{Result, StoreError};
 pub use options::StoreOptions;
 pub use partition::{Ack, Partition};
 pub use producer::{Producer, Transaction};

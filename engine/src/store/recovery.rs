@@ -17,11 +17,12 @@ use super::requests::Requests;
 use crate::coordinator::{Shard, TransactionFilter};
 use crate::error::Error;
 use crate::inspect::pool;
-use crate::io::{FileCache, Storage, read_small};
+use crate::io::storage::read_small;
+use crate::io::{FileCache, Storage};
 use crate::log::Log;
 use crate::log_dir::files::layout::PARTITION_METADATA;
 use crate::log_dir::files::{PartitionMetadata, Uuid};
-use crate::log_dir::{LogDir, LogRoot, OpenOptions, PartitionDir};
+use crate::log_dir::{LogDir, LogManager, OpenOptions, PartitionDir};
 use crate::transaction_log::TransactionState::{Ongoing, PrepareAbort, PrepareCommit};
 use crate::transaction_log::{TRANSACTION_STATE_TOPIC, decode_utf8};
 use crate::types::TopicPartition;
@@ -48,7 +49,7 @@ pub(super) fn open_root(
     options: &StoreOptions,
     settings: &Settings,
     file: &ConfigFile,
-) -> Result<LogRoot> {
+) -> Result<LogManager> {
     let config = |TopicPartition { topic, .. }: &TopicPartition| {
         let stored = file.topics.get(topic).and_then(|config| config.log_config(topic, settings).ok());
         stored.unwrap_or_else(|| settings.unmanaged(topic))
@@ -68,7 +69,8 @@ pub(super) fn open_root(
         progress: None,
     };
     let storage = Arc::new(FileCache::new(Arc::clone(&options.storage), settings.open_files_max));
-    let recover = if settings.has_checkpoints() { LogRoot::open_resuming } else { LogRoot::open_checked };
+    let recover =
+        if settings.has_checkpoints() { LogManager::open_resuming } else { LogManager::open_checked };
     let (root, _) = recover(storage, path, &open, &check)?;
     let root = root.into_complete()?;
     if options.durability.is_synced() {
@@ -85,7 +87,7 @@ fn sync_recovered(mut logs: Vec<Arc<Log>>, threads: NonZero<usize>) -> Result<()
 }
 
 /// Matches the logs with the stored configuration, and drops the entries of topics that no longer exist.
-pub(super) fn find_topics(root: &LogRoot, settings: &Settings, file: &mut ConfigFile) -> Result<Topics> {
+pub(super) fn find_topics(root: &LogManager, settings: &Settings, file: &mut ConfigFile) -> Result<Topics> {
     let mut topics = Topics::new();
     for log in root.logs() {
         let TopicPartition { topic, partition } = log.topic_partition();

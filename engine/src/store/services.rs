@@ -95,12 +95,12 @@ impl CoordinatorObserver for Local {
         context.options.observer.refused(partition, error);
     }
 
-    fn not_tended(&self, partition: i32, reason: &str) {
+    fn maintenance_failed(&self, partition: i32, reason: &str) {
         let context = &self.catalog.context;
         if context.check().is_ok() {
             context.report("id expiration", Err(reason));
         }
-        context.options.observer.not_tended(partition, reason);
+        context.options.observer.maintenance_failed(partition, reason);
     }
 }
 

@@ -21,7 +21,7 @@ pub enum Key<'a> {
 /// A malformed key. Kafka stops loading at such a record; replay refuses the partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum KeyFault {
+pub enum KeyError {
     /// The key ends inside the two-byte version.
     #[error("key of {0} bytes is too short for its version")]
     Version(usize),
@@ -45,17 +45,17 @@ impl<'a> Key<'a> {
     /// Parses a key. Like Kafka, ignores any bytes after the id.
     ///
     /// # Errors
-    /// [`KeyFault`] if the key is truncated or the id length is negative.
-    pub fn parse(key: &'a [u8]) -> Result<Self, KeyFault> {
-        let (version, rest) = key.split_first_chunk().ok_or(KeyFault::Version(key.len()))?;
+    /// [`KeyError`] if the key is truncated or the id length is negative.
+    pub fn parse(key: &'a [u8]) -> Result<Self, KeyError> {
+        let (version, rest) = key.split_first_chunk().ok_or(KeyError::Version(key.len()))?;
         let version = i16::from_be_bytes(*version);
         if version != VERSION {
             return Ok(Self::Unknown { version });
         }
-        let (length, rest) = rest.split_first_chunk().ok_or(KeyFault::Length(key.len()))?;
+        let (length, rest) = rest.split_first_chunk().ok_or(KeyError::Length(key.len()))?;
         let length = i16::from_be_bytes(*length);
-        let bytes = usize::try_from(length).map_err(|_| KeyFault::NegativeLength(length))?;
-        let id = rest.get(..bytes).ok_or(KeyFault::PastEnd { length, left: rest.len() })?;
+        let bytes = usize::try_from(length).map_err(|_| KeyError::NegativeLength(length))?;
+        let id = rest.get(..bytes).ok_or(KeyError::PastEnd { length, left: rest.len() })?;
         Ok(Self::TransactionalId(id))
     }
 }

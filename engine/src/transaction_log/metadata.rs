@@ -64,7 +64,7 @@ pub struct TransactionMetadata {
 /// An error encoding a [`TransactionMetadata`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum EncodeFault {
+pub enum EncodeError {
     /// The field has a non-default value, which version 0 cannot represent.
     #[error("value version 0 cannot hold the {field}")]
     NeedsVersion1 {
@@ -124,13 +124,13 @@ impl TransactionMetadata {
     /// and defaults omitted.
     ///
     /// # Errors
-    /// [`EncodeFault`] if `version` cannot represent the fields. `out` is left unchanged.
-    pub fn encode(&self, version: ValueVersion, out: &mut Vec<u8>) -> Result<(), EncodeFault> {
+    /// [`EncodeError`] if `version` cannot represent the fields. `out` is left unchanged.
+    pub fn encode(&self, version: ValueVersion, out: &mut Vec<u8>) -> Result<(), EncodeError> {
         let start = out.len();
         self.write(version, out).inspect_err(|_| out.truncate(start))
     }
 
-    fn write(&self, version: ValueVersion, out: &mut Vec<u8>) -> Result<(), EncodeFault> {
+    fn write(&self, version: ValueVersion, out: &mut Vec<u8>) -> Result<(), EncodeError> {
         out.extend_from_slice(&version.code().to_be_bytes());
         out.extend_from_slice(&self.producer_id.0.to_be_bytes());
         out.extend_from_slice(&self.producer_epoch.to_be_bytes());
@@ -139,7 +139,7 @@ impl TransactionMetadata {
         match &self.partitions {
             _ if self.state == TransactionState::Empty => write_null(version, out),
             Some(topics) => write_topics(topics, version, out)?,
-            None => return Err(EncodeFault::NullPartitions(self.state)),
+            None => return Err(EncodeError::NullPartitions(self.state)),
         }
         out.extend_from_slice(&self.last_update_timestamp_ms.to_be_bytes());
         out.extend_from_slice(&self.start_timestamp_ms.to_be_bytes());
@@ -178,7 +178,7 @@ impl TransactionMetadata {
         match version {
             ValueVersion::V0 => {
                 if let Some((_, field, ..)) = set.clone().next() {
-                    return Err(EncodeFault::NeedsVersion1 { field });
+                    return Err(EncodeError::NeedsVersion1 { field });
                 }
                 refuse_unknown_tags(&self.unknown_tagged_fields)
             }
@@ -194,12 +194,12 @@ fn write_topics(
     topics: &[TopicPartitions],
     version: ValueVersion,
     out: &mut Vec<u8>,
-) -> Result<(), EncodeFault> {
+) -> Result<(), EncodeError> {
     write_count(topics.len(), version, out)?;
     for topic in topics {
         let length = topic.topic.len();
         if length > STRING_BYTES_MAX {
-            return Err(EncodeFault::TopicTooLong(length));
+            return Err(EncodeError::TopicTooLong(length));
         }
         match version {
             ValueVersion::V0 => out.extend_from_slice(&(length as i16).to_be_bytes()),
@@ -225,7 +225,7 @@ fn write_null(version: ValueVersion, out: &mut Vec<u8>) {
     }
 }
 
-fn write_count(count: usize, version: ValueVersion, out: &mut Vec<u8>) -> Result<(), EncodeFault> {
+fn write_count(count: usize, version: ValueVersion, out: &mut Vec<u8>) -> Result<(), EncodeError> {
     let counted = countable(count)?;
     match version {
         ValueVersion::V0 => out.extend_from_slice(&counted.to_be_bytes()),
@@ -235,17 +235,17 @@ fn write_count(count: usize, version: ValueVersion, out: &mut Vec<u8>) -> Result
 }
 
 /// Checks that `count` fits an `i32` even after the compact encoding adds one.
-fn countable(count: usize) -> Result<u32, EncodeFault> {
+fn countable(count: usize) -> Result<u32, EncodeError> {
     match u32::try_from(count) {
         Ok(counted) if counted < i32::MAX.unsigned_abs() => Ok(counted),
-        _ => Err(EncodeFault::TooMany(count)),
+        _ => Err(EncodeError::TooMany(count)),
     }
 }
 
-fn refuse_unknown_tags(unknown: &[TaggedField]) -> Result<(), EncodeFault> {
+fn refuse_unknown_tags(unknown: &[TaggedField]) -> Result<(), EncodeError> {
     match unknown {
         [] => Ok(()),
-        _ => Err(EncodeFault::NeedsVersion1 { field: "unknown tagged fields" }),
+        _ => Err(EncodeError::NeedsVersion1 { field: "unknown tagged fields" }),
     }
 }
 
@@ -256,14 +256,14 @@ fn write_tagged_fields(
     unknown: &[TaggedField],
     unknown_from: u32,
     out: &mut Vec<u8>,
-) -> Result<(), EncodeFault> {
+) -> Result<(), EncodeError> {
     let mut sorted: Vec<(u32, &[u8])> = unknown.iter().map(|field| (field.tag, &field.data[..])).collect();
     sorted.sort_by_key(|&(tag, _)| tag);
     if let Some(&(tag, _)) = sorted.first().filter(|&&(tag, _)| tag < unknown_from) {
-        return Err(EncodeFault::Tag(tag));
+        return Err(EncodeError::Tag(tag));
     }
     if let Some(pair) = sorted.windows(2).find(|pair| pair[0].0 == pair[1].0) {
-        return Err(EncodeFault::Tag(pair[0].0));
+        return Err(EncodeError::Tag(pair[0].0));
     }
     write_unsigned_varint(countable(known.len() + sorted.len())?, out);
     for &(tag, data) in known.iter().chain(&sorted) {

@@ -52,9 +52,10 @@
 //! [`ValueFields::transaction`] applies the coordinator's rules and returns a [`TransactionView`]. Both are
 //! zero-copy; [`TransactionMetadata`] is the owned form.
 
+mod compat;
 mod key;
 mod metadata;
-mod partitioner;
+pub(crate) mod partitioner;
 mod plain;
 mod reader;
 mod schema;
@@ -64,24 +65,23 @@ mod tagged;
 mod tests;
 mod text;
 mod topics;
-mod value;
+pub(crate) mod value;
 
 pub(crate) use key::STRING_BYTES_MAX;
-pub use key::{IdTooLong, Key, KeyFault, encode_key};
-pub use metadata::{EncodeFault, TopicPartitions, TransactionMetadata};
-#[doc(hidden)]
-pub use partitioner::java_string_hash;
+pub use key::{IdTooLong, Key, KeyError, encode_key};
+pub use metadata::{EncodeError, TopicPartitions, TransactionMetadata};
 pub use partitioner::partition_for;
 pub(crate) use plain::{is_common_tags, plain_producers, plain_state};
 pub(crate) use reader::write_unsigned_varint;
-pub use schema::{ValueFault, ValueVersion};
+pub use schema::{ValueError, ValueVersion};
 pub use state::{TransactionState, UnknownStateName};
 pub use tagged::{TaggedField, TaggedFieldView, TaggedFields};
 pub use text::decode_utf8;
 pub use topics::{PartitionIds, TopicView, Topics};
-#[doc(hidden)]
-pub use value::status_code;
 pub use value::{TransactionView, Value, ValueFields, ValueWarnings};
+
+#[doc(hidden)]
+pub use compat::*;
 
 /// The topic that coordinators keep their state in (Kafka's Topic.TRANSACTION_STATE_TOPIC_NAME).
 pub const TRANSACTION_STATE_TOPIC: &str = "__transaction_state";

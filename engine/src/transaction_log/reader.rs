@@ -1,6 +1,6 @@
 //! A cursor over the bytes of one value, and the unsigned varint of Kafka's flexible message versions.
 
-use super::schema::ValueFault;
+use super::schema::ValueError;
 
 /// Reads forward through a value; every failure names the field and its byte position in the value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -24,9 +24,9 @@ impl<'a> Reader<'a> {
     }
 
     #[inline]
-    pub(super) fn take(&mut self, count: usize, field: &'static str) -> Result<&'a [u8], ValueFault> {
+    pub(super) fn take(&mut self, count: usize, field: &'static str) -> Result<&'a [u8], ValueError> {
         let Some(taken) = self.bytes[self.position..].get(..count) else {
-            return Err(ValueFault::Truncated {
+            return Err(ValueError::Truncated {
                 field,
                 position: self.position,
                 needed: count as u64,
@@ -38,9 +38,9 @@ impl<'a> Reader<'a> {
     }
 
     #[inline]
-    fn array<const N: usize>(&mut self, field: &'static str) -> Result<[u8; N], ValueFault> {
+    fn array<const N: usize>(&mut self, field: &'static str) -> Result<[u8; N], ValueError> {
         let Some(taken) = self.bytes[self.position..].first_chunk::<N>() else {
-            return Err(ValueFault::Truncated {
+            return Err(ValueError::Truncated {
                 field,
                 position: self.position,
                 needed: N as u64,
@@ -52,29 +52,29 @@ impl<'a> Reader<'a> {
     }
 
     #[inline]
-    pub(super) fn i8(&mut self, field: &'static str) -> Result<i8, ValueFault> {
+    pub(super) fn i8(&mut self, field: &'static str) -> Result<i8, ValueError> {
         self.array(field).map(i8::from_be_bytes)
     }
 
     #[inline]
-    pub(super) fn i16(&mut self, field: &'static str) -> Result<i16, ValueFault> {
+    pub(super) fn i16(&mut self, field: &'static str) -> Result<i16, ValueError> {
         self.array(field).map(i16::from_be_bytes)
     }
 
     #[inline]
-    pub(super) fn i32(&mut self, field: &'static str) -> Result<i32, ValueFault> {
+    pub(super) fn i32(&mut self, field: &'static str) -> Result<i32, ValueError> {
         self.array(field).map(i32::from_be_bytes)
     }
 
     #[inline]
-    pub(super) fn i64(&mut self, field: &'static str) -> Result<i64, ValueFault> {
+    pub(super) fn i64(&mut self, field: &'static str) -> Result<i64, ValueError> {
         self.array(field).map(i64::from_be_bytes)
     }
 
     /// Reads an unsigned 32-bit varint. Like Kafka's ByteUtils, accepts overlong encodings, drops the excess
     /// bits of the fifth byte, and rejects a continuation bit there.
     #[inline]
-    pub(super) fn unsigned_varint(&mut self, field: &'static str) -> Result<u32, ValueFault> {
+    pub(super) fn unsigned_varint(&mut self, field: &'static str) -> Result<u32, ValueError> {
         let rest = &self.bytes[self.position..];
         let mut value = 0u32;
         for (i, &byte) in rest.iter().take(5).enumerate() {
@@ -86,9 +86,9 @@ impl<'a> Reader<'a> {
         }
         Err(match rest.len() {
             left @ 0..5 => {
-                ValueFault::Truncated { field, position: self.position, needed: left as u64 + 1, left }
+                ValueError::Truncated { field, position: self.position, needed: left as u64 + 1, left }
             }
-            _ => ValueFault::Varint { field, position: self.position },
+            _ => ValueError::Varint { field, position: self.position },
         })
     }
 }
@@ -132,12 +132,12 @@ mod tests {
         assert_eq!(read(&[0x80, 0, 9]), Ok((0, 1)), "longer than needed");
         assert_eq!(read(&[0x80, 0x80, 0x80, 0x80, 0]), Ok((0, 0)));
         assert_eq!(read(&[0xff, 0xff, 0xff, 0xff, 0x7f]), Ok((u32::MAX, 0)), "surplus bits");
-        assert_eq!(read(&[0xff; 5]), Err(ValueFault::Varint { field: "x", position: 0 }));
+        assert_eq!(read(&[0xff; 5]), Err(ValueError::Varint { field: "x", position: 0 }));
         assert_eq!(
             read(&[0x80, 0x80, 0x80, 0x80, 0x80, 1]),
-            Err(ValueFault::Varint { field: "x", position: 0 })
+            Err(ValueError::Varint { field: "x", position: 0 })
         );
-        assert!(matches!(read(&[0x80]), Err(ValueFault::Truncated { .. })));
-        assert!(matches!(read(&[]), Err(ValueFault::Truncated { .. })));
+        assert!(matches!(read(&[0x80]), Err(ValueError::Truncated { .. })));
+        assert!(matches!(read(&[]), Err(ValueError::Truncated { .. })));
     }
 }

@@ -31,7 +31,7 @@ impl ValueVersion {
 /// the value.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum ValueFault {
+pub enum ValueError {
     /// The version is unknown, and the caller requires a known one.
     #[error("unknown value version {0}")]
     Version(i16),

@@ -1,7 +1,7 @@
 //! Tagged fields of the flexible value version (KIP-482).
 
 use super::reader::Reader;
-use super::schema::ValueFault;
+use super::schema::ValueError;
 
 /// A tagged field, borrowed from its value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -67,7 +67,7 @@ impl<'a> Iterator for TaggedFields<'a> {
 }
 
 #[inline(always)]
-fn read_field<'a>(reader: &mut Reader<'a>) -> Result<TaggedFieldView<'a>, ValueFault> {
+fn read_field<'a>(reader: &mut Reader<'a>) -> Result<TaggedFieldView<'a>, ValueError> {
     let tag = reader.unsigned_varint("tag of a tagged field")?;
     let size = reader.unsigned_varint("size of a tagged field")?;
     let data = reader.take(size as usize, "tagged field")?;
@@ -80,8 +80,8 @@ fn read_field<'a>(reader: &mut Reader<'a>) -> Result<TaggedFieldView<'a>, ValueF
 pub(super) fn read_tagged_fields<'a>(
     reader: &mut Reader<'a>,
     unknown_from: u32,
-    mut known: impl FnMut(TaggedFieldView<'a>, usize) -> Result<(), ValueFault>,
-) -> Result<(TaggedFields<'a>, bool), ValueFault> {
+    mut known: impl FnMut(TaggedFieldView<'a>, usize) -> Result<(), ValueError>,
+) -> Result<(TaggedFields<'a>, bool), ValueError> {
     let count = reader.unsigned_varint("number of tagged fields")?;
     let section = TaggedFields { reader: *reader, left: count, unknown_from };
     let mut ascending = true;

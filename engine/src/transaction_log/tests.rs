@@ -159,10 +159,10 @@ fn lengths_that_lie_are_refused() {
     };
     assert_eq!(
         fault(-2),
-        ValueFault::Count { field: "topics", position: 17, count: -2, left: base.len() - 21 }
+        ValueError::Count { field: "topics", position: 17, count: -2, left: base.len() - 21 }
     );
-    assert!(matches!(fault(i32::MAX), ValueFault::Count { .. }));
-    assert!(matches!(fault(3), ValueFault::Truncated { .. } | ValueFault::Count { .. }));
+    assert!(matches!(fault(i32::MAX), ValueError::Count { .. }));
+    assert!(matches!(fault(3), ValueError::Truncated { .. } | ValueError::Count { .. }));
 
     let mut value = encoded(&sample(TransactionState::Ongoing), ValueVersion::V1);
     value.splice(18..19, [0x81, 0x80, 0x02]);
@@ -182,7 +182,7 @@ fn rules_of_the_coordinator() {
     let mut value = encoded(&sample(TransactionState::Dead), ValueVersion::V0);
     value[STATUS_POSITION] = 9;
     assert_eq!(fields(&value).status, 9);
-    assert_eq!(fields(&value).transaction(), Err(ValueFault::Status(9)));
+    assert_eq!(fields(&value).transaction(), Err(ValueError::Status(9)));
     let mut value = encoded(&sample(TransactionState::Empty), ValueVersion::V1);
     value[STATUS_POSITION] = 1;
     assert_eq!(
@@ -203,7 +203,7 @@ fn version_0_refuses_what_it_cannot_hold() {
         metadata.encode(ValueVersion::V1, &mut out).unwrap();
         fault
     };
-    let needs = |field| EncodeFault::NeedsVersion1 { field };
+    let needs = |field| EncodeError::NeedsVersion1 { field };
     assert_eq!(refused(|m| m.previous_producer_id = ProducerId(1)), needs("previous producer id"));
     assert_eq!(refused(|m| m.next_producer_id = ProducerId(1)), needs("next producer id"));
     assert_eq!(refused(|m| m.client_transaction_version = 2), needs("client transaction version"));
@@ -226,10 +226,10 @@ fn other_values_that_cannot_be_written() {
         assert_eq!(out, [1], "nothing is left behind");
         fault
     };
-    assert_eq!(refused(|m| m.partitions = None), EncodeFault::NullPartitions(TransactionState::Ongoing));
+    assert_eq!(refused(|m| m.partitions = None), EncodeError::NullPartitions(TransactionState::Ongoing));
     assert_eq!(
         refused(|m| m.partitions.as_mut().unwrap()[1].topic = vec![b'x'; 32768]),
-        EncodeFault::TopicTooLong(32768)
+        EncodeError::TopicTooLong(32768)
     );
     let tags = |tags: &[u32]| tags.iter().map(|&tag| TaggedField { tag, data: vec![] }).collect::<Vec<_>>();
     for wrong in [&[3][..], &[8, 4, 8]] {
@@ -237,7 +237,7 @@ fn other_values_that_cannot_be_written() {
         metadata.unknown_tagged_fields = tags(wrong);
         assert_eq!(
             metadata.encode(ValueVersion::V1, &mut vec![]),
-            Err(EncodeFault::Tag(*wrong.last().unwrap()))
+            Err(EncodeError::Tag(*wrong.last().unwrap()))
         );
     }
 }

@@ -2,7 +2,7 @@
 
 use super::key::STRING_BYTES_MAX;
 use super::reader::Reader;
-use super::schema::{ValueFault, ValueVersion};
+use super::schema::{ValueError, ValueVersion};
 use super::tagged::{TaggedFields, read_tagged_fields};
 use super::text::decode_utf8;
 use std::borrow::Cow;
@@ -87,7 +87,7 @@ impl ExactSizeIterator for Topics<'_> {}
 pub(super) fn read_topics<'a>(
     reader: &mut Reader<'a>,
     version: ValueVersion,
-) -> Result<(Option<Topics<'a>>, bool), ValueFault> {
+) -> Result<(Option<Topics<'a>>, bool), ValueError> {
     let Some(left) = read_count(reader, version, TOPICS)? else {
         return Ok((None, false));
     };
@@ -102,7 +102,7 @@ pub(super) fn read_topics<'a>(
 fn read_topic<'a>(
     reader: &mut Reader<'a>,
     version: ValueVersion,
-) -> Result<(TopicView<'a>, bool), ValueFault> {
+) -> Result<(TopicView<'a>, bool), ValueError> {
     let position = reader.position();
     let length = match version {
         ValueVersion::V0 => i64::from(reader.i16(TOPIC)?),
@@ -110,13 +110,13 @@ fn read_topic<'a>(
     };
     let length = match usize::try_from(length) {
         Ok(length) if length <= STRING_BYTES_MAX => length,
-        _ => return Err(ValueFault::TopicLength { position, length }),
+        _ => return Err(ValueError::TopicLength { position, length }),
     };
     let topic = reader.take(length, TOPIC)?;
 
     let position = reader.position();
     let count = read_count(reader, version, PARTITION_IDS)?
-        .ok_or(ValueFault::NullPartitionIds { position })? as usize;
+        .ok_or(ValueError::NullPartitionIds { position })? as usize;
     let partition_ids = reader.take(count * size_of::<i32>(), PARTITION_IDS)?;
 
     let (tagged_fields, repeated_tag) = match version {
@@ -133,7 +133,7 @@ fn read_count(
     reader: &mut Reader<'_>,
     version: ValueVersion,
     field: &'static str,
-) -> Result<Option<u32>, ValueFault> {
+) -> Result<Option<u32>, ValueError> {
     let position = reader.position();
     let count = match version {
         ValueVersion::V0 => i64::from(reader.i32(field)?),
@@ -142,6 +142,6 @@ fn read_count(
     match u32::try_from(count) {
         Ok(count) if count as usize <= reader.left() => Ok(Some(count)),
         Err(_) if count == -1 => Ok(None),
-        _ => Err(ValueFault::Count { field, position, count, left: reader.left() }),
+        _ => Err(ValueError::Count { field, position, count, left: reader.left() }),
     }
 }

@@ -1,7 +1,7 @@
 //! Parsing and validation of record values.
 
 use super::reader::Reader;
-use super::schema::{ValueFault, ValueVersion};
+use super::schema::{ValueError, ValueVersion};
 use super::state::TransactionState;
 use super::tagged::{TaggedFieldView, TaggedFields, read_tagged_fields};
 use super::topics::{Topics, read_topics};
@@ -117,8 +117,8 @@ impl<'a> Value<'a> {
     /// Allocates nothing, except for values whose tags are out of order.
     ///
     /// # Errors
-    /// [`ValueFault`] if the bytes do not match the schema.
-    pub fn parse(value: &'a [u8]) -> Result<Self, ValueFault> {
+    /// [`ValueError`] if the bytes do not match the schema.
+    pub fn parse(value: &'a [u8]) -> Result<Self, ValueError> {
         let mut reader = Reader::new(value);
         let version = reader.i16("version")?;
         match ValueVersion::from_code(version) {
@@ -129,7 +129,7 @@ impl<'a> Value<'a> {
 }
 
 impl<'a> ValueFields<'a> {
-    fn read(mut reader: Reader<'a>, version: ValueVersion) -> Result<Self, ValueFault> {
+    fn read(mut reader: Reader<'a>, version: ValueVersion) -> Result<Self, ValueError> {
         let producer_id = ProducerId(reader.i64("producer id")?);
         let producer_epoch = reader.i16("producer epoch")?;
         let transaction_timeout_ms = reader.i32("transaction timeout")?;
@@ -171,10 +171,10 @@ impl<'a> ValueFields<'a> {
         Ok(fields)
     }
 
-    fn read_known_tag(&mut self, field: TaggedFieldView<'a>, end: usize) -> Result<(), ValueFault> {
-        fn sized<const N: usize>(field: TaggedFieldView<'_>, end: usize) -> Result<[u8; N], ValueFault> {
+    fn read_known_tag(&mut self, field: TaggedFieldView<'a>, end: usize) -> Result<(), ValueError> {
+        fn sized<const N: usize>(field: TaggedFieldView<'_>, end: usize) -> Result<[u8; N], ValueError> {
             let TaggedFieldView { tag, data } = field;
-            data.try_into().map_err(|_| ValueFault::TagSize { tag, end, size: data.len(), expected: N })
+            data.try_into().map_err(|_| ValueError::TagSize { tag, end, size: data.len(), expected: N })
         }
         match field.tag {
             TAG_PREVIOUS_PRODUCER_ID => {
@@ -210,12 +210,12 @@ impl<'a> ValueFields<'a> {
     /// Validates the fields as a coordinator does when it loads them.
     ///
     /// # Errors
-    /// [`ValueFault::Status`] for an undefined status, and [`ValueFault::NullPartitions`] for null partitions
+    /// [`ValueError::Status`] for an undefined status, and [`ValueError::NullPartitions`] for null partitions
     /// in a state other than Empty. Kafka stops loading in both cases.
-    pub fn transaction(&self) -> Result<TransactionView<'a>, ValueFault> {
-        let state = self.state().ok_or(ValueFault::Status(self.status))?;
+    pub fn transaction(&self) -> Result<TransactionView<'a>, ValueError> {
+        let state = self.state().ok_or(ValueError::Status(self.status))?;
         if self.topics.is_none() && state != TransactionState::Empty {
-            return Err(ValueFault::NullPartitions(state));
+            return Err(ValueError::NullPartitions(state));
         }
         Ok(TransactionView { state, fields: *self })
     }

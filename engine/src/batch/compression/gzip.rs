@@ -5,9 +5,9 @@ use flate2::bufread::GzDecoder;
 use flate2::write::GzEncoder;
 use std::io::Write;
 
-use super::{Compression, CompressionFault, Limits, read_bounded};
+use super::{Compression, CompressionError, Limits, read_bounded};
 
-pub(super) fn decompress(stored: &[u8], out: &mut Vec<u8>, limits: &Limits) -> Result<(), CompressionFault> {
+pub(super) fn decompress(stored: &[u8], out: &mut Vec<u8>, limits: &Limits) -> Result<(), CompressionError> {
     let mut rest = stored;
     loop {
         let mut member = GzDecoder::new(rest);
@@ -24,11 +24,11 @@ pub(super) fn compress(
     level: Option<i32>,
     records: &[u8],
     out: &mut Vec<u8>,
-) -> Result<(), CompressionFault> {
+) -> Result<(), CompressionError> {
     let level = level.map(|level| flate2::Compression::new(level.clamp(0, 9).unsigned_abs()));
     let mut encoder = GzEncoder::new(out, level.unwrap_or_default());
     encoder
         .write_all(records)
         .and_then(|()| encoder.try_finish())
-        .map_err(|e| CompressionFault::Damaged { codec: Compression::Gzip, reason: e.to_string() })
+        .map_err(|e| CompressionError::Damaged { codec: Compression::Gzip, reason: e.to_string() })
 }

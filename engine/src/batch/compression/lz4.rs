@@ -14,7 +14,7 @@
 //! Bytes after the end mark are ignored. Kafka refuses linked blocks, and so do we. LZ4's own integers are the
 //! one little-endian thing in a log; they are put together by shifts.
 
-use super::{Compression, CompressionFault, Limits};
+use super::{Compression, CompressionError, Limits};
 
 const MAGIC: [u8; 4] = [0x04, 0x22, 0x4d, 0x18];
 /// Version 1, independent blocks, nothing else: what Kafka writes.
@@ -23,18 +23,18 @@ const FLG: u8 = 0x60;
 const BD: u8 = 0x40;
 const BLOCK_BYTES: usize = 64 << 10;
 
-fn damaged(reason: impl ToString) -> CompressionFault {
-    CompressionFault::Damaged { codec: Compression::Lz4, reason: reason.to_string() }
+fn damaged(reason: impl ToString) -> CompressionError {
+    CompressionError::Damaged { codec: Compression::Lz4, reason: reason.to_string() }
 }
 
-fn take<'a>(rest: &mut &'a [u8], count: usize, what: &str) -> Result<&'a [u8], CompressionFault> {
+fn take<'a>(rest: &mut &'a [u8], count: usize, what: &str) -> Result<&'a [u8], CompressionError> {
     let (taken, after) =
         rest.split_at_checked(count).ok_or_else(|| damaged(format!("{what} is truncated")))?;
     *rest = after;
     Ok(taken)
 }
 
-fn take_u32(rest: &mut &[u8], what: &str) -> Result<u32, CompressionFault> {
+fn take_u32(rest: &mut &[u8], what: &str) -> Result<u32, CompressionError> {
     let bytes = take(rest, 4, what)?;
     Ok(bytes.iter().rev().fold(0, |value, &byte| value << 8 | u32::from(byte)))
 }
@@ -52,7 +52,7 @@ pub(super) fn decompress(
     out: &mut Vec<u8>,
     limits: &Limits,
     check_header: bool,
-) -> Result<(), CompressionFault> {
+) -> Result<(), CompressionError> {
     let mut rest = stored;
     if take(&mut rest, 4, "the magic number")? != MAGIC {
         return Err(damaged("no frame magic number"));
@@ -92,7 +92,7 @@ pub(super) fn decompress(
             return Err(damaged("block checksum does not match"));
         }
         let room = limits.decompressed_bytes_max.saturating_sub(out.len());
-        let too_large = CompressionFault::TooLarge { limit: limits.decompressed_bytes_max };
+        let too_large = CompressionError::TooLarge { limit: limits.decompressed_bytes_max };
         if plain {
             if block.len() > room {
                 return Err(too_large);
@@ -112,7 +112,7 @@ pub(super) fn decompress(
     }
 }
 
-pub(super) fn compress(records: &[u8], out: &mut Vec<u8>) -> Result<(), CompressionFault> {
+pub(super) fn compress(records: &[u8], out: &mut Vec<u8>) -> Result<(), CompressionError> {
     out.extend_from_slice(&MAGIC);
     out.extend_from_slice(&[FLG, BD, header_checksum(&[FLG, BD])]);
     for block in records.chunks(BLOCK_BYTES) {

@@ -8,7 +8,7 @@
 //! | 3 | lz4 | frame, independent blocks | `lz4` |
 //! | 4 | zstd | frames | `zstd` |
 //!
-//! A codec that was left out of the build gives [`CompressionFault::Unsupported`]; nothing else changes.
+//! A codec that was left out of the build gives [`CompressionError::Unsupported`]; nothing else changes.
 //! Compressed bytes differ between encoders: batches that are moved unchanged keep their bytes.
 
 #[cfg(feature = "gzip")]
@@ -100,8 +100,8 @@ impl Compression {
     /// Compresses a records block with the codec's default level, appending to `out`.
     ///
     /// # Errors
-    /// [`CompressionFault::Unsupported`] for a codec that was left out of the build.
-    pub fn compress(self, records: &[u8], out: &mut Vec<u8>) -> Result<(), CompressionFault> {
+    /// [`CompressionError::Unsupported`] for a codec that was left out of the build.
+    pub fn compress(self, records: &[u8], out: &mut Vec<u8>) -> Result<(), CompressionError> {
         self.compress_at(None, records, out)
     }
 
@@ -109,7 +109,7 @@ impl Compression {
     /// for zstd, and ignored for lz4 and snappy. `None` is the codec's default.
     ///
     /// # Errors
-    /// [`CompressionFault::Unsupported`] if the build lacks the codec.
+    /// [`CompressionError::Unsupported`] if the build lacks the codec.
     #[cfg_attr(
         not(any(feature = "gzip", feature = "zstd")),
         expect(unused_variables, reason = "the codecs of this build know no levels")
@@ -119,7 +119,7 @@ impl Compression {
         level: Option<i32>,
         records: &[u8],
         out: &mut Vec<u8>,
-    ) -> Result<(), CompressionFault> {
+    ) -> Result<(), CompressionError> {
         match self {
             Self::None => {
                 out.extend_from_slice(records);
@@ -134,7 +134,7 @@ impl Compression {
             #[cfg(feature = "zstd")]
             Self::Zstd => zstd::compress(level, records, out),
             #[cfg(not(all(feature = "gzip", feature = "snappy", feature = "lz4", feature = "zstd")))]
-            _ => Err(CompressionFault::Unsupported(self)),
+            _ => Err(CompressionError::Unsupported(self)),
         }
     }
 }
@@ -148,7 +148,7 @@ impl fmt::Display for Compression {
 /// A compression or decompression error.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum CompressionFault {
+pub enum CompressionError {
     /// This build has no support for the codec.
     #[error("this build cannot read {0}; rebuild it with the `{0}` feature")]
     Unsupported(Compression),
@@ -171,7 +171,7 @@ pub enum CompressionFault {
     },
 }
 
-impl CompressionFault {
+impl CompressionError {
     /// Returns whether a missing codec or a [limit](Limits) is the cause, rather than corruption.
     pub fn is_unsupported(&self) -> bool {
         matches!(self, Self::Unsupported(_) | Self::TooLarge { .. })
@@ -195,7 +195,7 @@ impl Decompressor {
     /// Decompresses one records block; the result lives until the next call.
     ///
     /// # Errors
-    /// [`CompressionFault`].
+    /// [`CompressionError`].
     #[cfg_attr(
         not(any(feature = "gzip", feature = "snappy", feature = "lz4", feature = "zstd")),
         expect(unused_variables, reason = "without codecs nothing is decompressed")
@@ -205,7 +205,7 @@ impl Decompressor {
         compression: Compression,
         stored: &[u8],
         limits: &Limits,
-    ) -> Result<&[u8], CompressionFault> {
+    ) -> Result<&[u8], CompressionError> {
         self.buffer.clear();
         match compression {
             Compression::None => self.buffer.extend_from_slice(stored),
@@ -218,7 +218,7 @@ impl Decompressor {
             #[cfg(feature = "zstd")]
             Compression::Zstd => zstd::decompress(stored, &mut self.buffer, limits)?,
             #[cfg(not(all(feature = "gzip", feature = "snappy", feature = "lz4", feature = "zstd")))]
-            _ => return Err(CompressionFault::Unsupported(compression)),
+            _ => return Err(CompressionError::Unsupported(compression)),
         }
         Ok(&self.buffer)
     }
@@ -234,10 +234,10 @@ impl Decompressor {
         &mut self,
         stored: &[u8],
         limits: &Limits,
-    ) -> Result<&[u8], CompressionFault> {
+    ) -> Result<&[u8], CompressionError> {
         self.buffer.clear();
         #[cfg(not(feature = "lz4"))]
-        return Err(CompressionFault::Unsupported(Compression::Lz4));
+        return Err(CompressionError::Unsupported(Compression::Lz4));
         #[cfg(feature = "lz4")]
         {
             lz4::decompress(stored, &mut self.buffer, limits, false)?;
@@ -253,15 +253,15 @@ fn read_bounded(
     reader: &mut dyn std::io::Read,
     out: &mut Vec<u8>,
     limits: &Limits,
-) -> Result<(), CompressionFault> {
+) -> Result<(), CompressionError> {
     use std::io::Read;
     let room = limits.decompressed_bytes_max.saturating_sub(out.len());
     let read = reader
         .take((room as u64).saturating_add(1))
         .read_to_end(out)
-        .map_err(|e| CompressionFault::Damaged { codec, reason: e.to_string() })?;
+        .map_err(|e| CompressionError::Damaged { codec, reason: e.to_string() })?;
     if read > room {
-        return Err(CompressionFault::TooLarge { limit: limits.decompressed_bytes_max });
+        return Err(CompressionError::TooLarge { limit: limits.decompressed_bytes_max });
     }
     Ok(())
 }

@@ -10,7 +10,7 @@
 //!
 //! A second header may appear where a block would begin; up to three bytes after the last block are ignored.
 
-use super::{Compression, CompressionFault, Limits};
+use super::{Compression, CompressionError, Limits};
 
 const MAGIC: [u8; 8] = [0x82, b'S', b'N', b'A', b'P', b'P', b'Y', 0];
 const HEADER_LEN: usize = 16;
@@ -18,11 +18,11 @@ const HEADER_LEN: usize = 16;
 const BLOCK_BYTES: usize = 32 << 10;
 const VERSION: i32 = 1;
 
-fn damaged(reason: impl ToString) -> CompressionFault {
-    CompressionFault::Damaged { codec: Compression::Snappy, reason: reason.to_string() }
+fn damaged(reason: impl ToString) -> CompressionError {
+    CompressionError::Damaged { codec: Compression::Snappy, reason: reason.to_string() }
 }
 
-pub(super) fn decompress(stored: &[u8], out: &mut Vec<u8>, limits: &Limits) -> Result<(), CompressionFault> {
+pub(super) fn decompress(stored: &[u8], out: &mut Vec<u8>, limits: &Limits) -> Result<(), CompressionError> {
     if !stored.starts_with(&MAGIC) {
         return raw_block(stored, out, limits);
     }
@@ -43,14 +43,14 @@ pub(super) fn decompress(stored: &[u8], out: &mut Vec<u8>, limits: &Limits) -> R
     Ok(())
 }
 
-fn raw_block(block: &[u8], out: &mut Vec<u8>, limits: &Limits) -> Result<(), CompressionFault> {
+fn raw_block(block: &[u8], out: &mut Vec<u8>, limits: &Limits) -> Result<(), CompressionError> {
     let promised = snap::raw::decompress_len(block).map_err(damaged)?;
     // A copy element yields at most 64 bytes, so a larger size is corrupt under any limit.
     if promised / 64 > block.len() {
         return Err(damaged(format!("{} bytes cannot expand to {promised}", block.len())));
     }
     if promised > limits.decompressed_bytes_max.saturating_sub(out.len()) {
-        return Err(CompressionFault::TooLarge { limit: limits.decompressed_bytes_max });
+        return Err(CompressionError::TooLarge { limit: limits.decompressed_bytes_max });
     }
     let start = out.len();
     out.resize(start + promised, 0);
@@ -59,7 +59,7 @@ fn raw_block(block: &[u8], out: &mut Vec<u8>, limits: &Limits) -> Result<(), Com
     Ok(())
 }
 
-pub(super) fn compress(records: &[u8], out: &mut Vec<u8>) -> Result<(), CompressionFault> {
+pub(super) fn compress(records: &[u8], out: &mut Vec<u8>) -> Result<(), CompressionError> {
     out.extend_from_slice(&MAGIC);
     out.extend_from_slice(&VERSION.to_be_bytes());
     out.extend_from_slice(&VERSION.to_be_bytes());

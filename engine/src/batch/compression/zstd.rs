@@ -1,6 +1,6 @@
 //! Concatenated zstd frames. Trailing bytes or a truncated stream are errors.
 
-use super::{Compression, CompressionFault, Limits, read_bounded};
+use super::{Compression, CompressionError, Limits, read_bounded};
 
 /// The level that Kafka's `compression.zstd.level` has by default.
 const LEVEL: i32 = 3;
@@ -11,11 +11,11 @@ const LEVEL_MAX: i32 = 22;
 /// asks for more than 128 MiB is refused as the reference decoder does.
 const WINDOW_LOG_MAX: u32 = 27;
 
-fn damaged(reason: impl ToString) -> CompressionFault {
-    CompressionFault::Damaged { codec: Compression::Zstd, reason: reason.to_string() }
+fn damaged(reason: impl ToString) -> CompressionError {
+    CompressionError::Damaged { codec: Compression::Zstd, reason: reason.to_string() }
 }
 
-pub(super) fn decompress(stored: &[u8], out: &mut Vec<u8>, limits: &Limits) -> Result<(), CompressionFault> {
+pub(super) fn decompress(stored: &[u8], out: &mut Vec<u8>, limits: &Limits) -> Result<(), CompressionError> {
     let mut decoder = zstd::stream::read::Decoder::with_buffer(stored).map_err(damaged)?;
     decoder.window_log_max(WINDOW_LOG_MAX).map_err(damaged)?;
     read_bounded(Compression::Zstd, &mut decoder, out, limits)
@@ -25,7 +25,7 @@ pub(super) fn compress(
     level: Option<i32>,
     records: &[u8],
     out: &mut Vec<u8>,
-) -> Result<(), CompressionFault> {
+) -> Result<(), CompressionError> {
     zstd::stream::copy_encode(records, out, level.map_or(LEVEL, |level| level.clamp(LEVEL_MIN, LEVEL_MAX)))
         .map_err(damaged)
 }

@@ -3,8 +3,9 @@
 use std::path::Path;
 
 use super::*;
-use crate::io::MemoryStorage;
-use crate::log::{CleanupPolicy, CoordinatorRecord, LogState};
+use crate::io::memory::MemoryStorage;
+use crate::log::append::CoordinatorRecord;
+use crate::log::{CleanupPolicy, LogState};
 use crate::producer_state::Isolation;
 use crate::types::TopicPartition;
 
@@ -40,7 +41,7 @@ fn clean(log: &Log, checks_all: bool, mistake: fn(&mut Dirty)) -> Result<Vec<i64
     let mut cleaner = Cleaner::new(&CleanerConfig { checks_all, ..CleanerConfig::default() })?;
     let range =
         CleaningRange { first_dirty_offset: Offset(0), first_uncleanable_offset: log.log_end_offset() };
-    let held = log.snapshot();
+    let held = log.view();
     let task = Task { log, held: &held, range, now_ms: NOW, is_plan: false };
     let mut pace = Pace { ask: &|_| ControlFlow::Continue(()), spent: 0 };
     let mut dirty = cleaner.find_keys(&task, &mut pace)?;

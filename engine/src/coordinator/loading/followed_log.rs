@@ -359,7 +359,7 @@ impl FollowedLog {
 
 /// The size of the batches below the high watermark.
 fn replicated_bytes(log: &Log) -> Result<u64, Error> {
-    let held = log.snapshot();
+    let held = log.view();
     let end = held.offsets().high_watermark;
     let count = held.segments().partition_point(|segment| segment.base_offset() <= end);
     let Some((last, before)) = held.segments()[..count].split_last() else { return Ok(0) };

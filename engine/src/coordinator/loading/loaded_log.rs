@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use crate::coordinator::shard::PreparedTransactions;
 use crate::error::Error;
-use crate::log::{HeldLog, Log};
-use crate::replay::{Cancel, Observer, PartitionOutcome, Replay};
+use crate::log::{Log, LogView};
+use crate::replay::{Cancel, Observer, Replay, ReplayedPartition};
 use crate::segment::Frame;
 use crate::types::Offset;
 
@@ -16,7 +16,7 @@ const APPENDED_MAX: i64 = 50_000;
 /// The result of a load.
 #[derive(Clone)]
 pub(crate) struct LoadedLog {
-    pub(crate) outcome: Arc<PartitionOutcome>,
+    pub(crate) outcome: Arc<ReplayedPartition>,
     /// The log's version when the load started.
     pub(super) log: LogVersion,
     /// Known only after a background load.
@@ -25,13 +25,13 @@ pub(crate) struct LoadedLog {
 
 #[derive(Clone)]
 pub(super) struct LogVersion {
-    held: HeldLog,
+    held: LogView,
     truncations: u64,
 }
 
 impl LogVersion {
     pub(super) fn new(log: &Log) -> Result<Self, Error> {
-        Ok(Self { truncations: log.all_truncations()?, held: log.snapshot() })
+        Ok(Self { truncations: log.all_truncations()?, held: log.view() })
     }
 
     /// Whether the log has had only appends since this version: no truncation or compaction.
@@ -61,7 +61,7 @@ impl LoadedLog {
                 continue;
             }
             let outcome = match Arc::try_unwrap(outcome) {
-                Ok(PartitionOutcome { result: Err(error), .. }) => return Err(error),
+                Ok(ReplayedPartition { result: Err(error), .. }) => return Err(error),
                 Ok(outcome) => Arc::new(outcome),
                 Err(outcome) => outcome,
             };
@@ -124,7 +124,7 @@ impl LoadedLog {
 
 /// Whether no record from `from` on is missing. A missing one may have been a tombstone that compaction deleted.
 fn has_every_offset(log: &Log, from: Offset) -> Result<bool, Error> {
-    let (held, mut next) = (log.snapshot(), from);
+    let (held, mut next) = (log.view(), from);
     let first = held.segments().partition_point(|segment| segment.base_offset() <= from).saturating_sub(1);
     for segment in &held.segments()[first..] {
         segment.visit_from(from, |found| match found.frame {

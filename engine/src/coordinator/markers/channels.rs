@@ -179,12 +179,12 @@ struct Sent {
 
 /// The marker of a transaction for some of its partitions.
 struct Markers {
-    transaction: Arc<Transaction>,
+    transaction: Arc<MarkedTransaction>,
     partitions: Vec<TopicPartition>,
     failures: u32,
 }
 
-struct Transaction {
+struct MarkedTransaction {
     shard: Arc<Shard>,
     decided: DecidedTransaction,
 }
@@ -333,7 +333,7 @@ impl MarkerChannels {
             state.stats.written += nameless.len() as u64;
             shard.markers_written(&decided, &nameless.into_iter().collect(), now_ms);
         }
-        let transaction = Arc::new(Transaction { shard: Arc::clone(shard), decided });
+        let transaction = Arc::new(MarkedTransaction { shard: Arc::clone(shard), decided });
         self.route(state, Markers { transaction, partitions, failures: 0 }, now_ms);
     }
 
@@ -382,7 +382,13 @@ impl MarkerChannels {
         state.delayed.insert((now_ms.saturating_add(backoff_ms), state.number), markers);
     }
 
-    fn written(&self, state: &mut State, transaction: &Transaction, done: Vec<TopicPartition>, now_ms: i64) {
+    fn written(
+        &self,
+        state: &mut State,
+        transaction: &MarkedTransaction,
+        done: Vec<TopicPartition>,
+        now_ms: i64,
+    ) {
         if done.is_empty() {
             return;
         }

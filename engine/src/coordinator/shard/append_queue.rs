@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use super::replies::Reply;
 use crate::coordinator::state_machine::TransitMetadata;
-use crate::log::CoordinatorRecord;
+use crate::log::append::CoordinatorRecord;
 use crate::transaction_log::{ValueVersion, encode_key};
 
 /// A transition whose record is in flight.

@@ -20,7 +20,7 @@ pub(super) fn read_from(
     mut see: impl FnMut(Offset, &[u8], Option<TransactionMetadata>),
 ) -> Result<(), Error> {
     let (mut decompressor, limits) = (Decompressor::new(), log.limits());
-    let held = log.snapshot();
+    let held = log.view();
     let first = held.segments().partition_point(|segment| segment.base_offset() <= from).saturating_sub(1);
     for segment in &held.segments()[first..] {
         segment.visit_from(from, |found| {

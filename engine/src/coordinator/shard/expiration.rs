@@ -7,11 +7,11 @@ use std::time::{Duration, Instant};
 use super::expired::BatchKey;
 use super::ids::SlotHasher;
 use super::shard::{Appended, AppendedRecord, ENTRIES_PER_CHUNK, Inner, Shard};
-use crate::batch::{BatchBuilder, BuildFault, HEADER_LEN, NewRecord};
-use crate::coordinator::state_machine::{Expiry, Transaction};
+use crate::batch::{BatchBuilder, BuildError, HEADER_LEN, NewRecord};
+use crate::coordinator::state_machine::{Expiry, TransactionStateMachine};
 use crate::log::validate::AppendOrigin;
 use crate::log::{AppendError, LeaderRequest};
-use crate::replay::{PartitionOutcome, TransactionEntry, canonical};
+use crate::replay::{ReplayedPartition, TransactionEntry, canonical};
 use crate::transaction_log::encode_key;
 use crate::types::Offset;
 
@@ -97,7 +97,8 @@ impl Shard {
             }
             self.yield_to_requests();
             let entry = entry?;
-            if let Ok(mut transaction) = entry.metadata().map(|metadata| Transaction::from(&metadata))
+            if let Ok(mut transaction) =
+                entry.metadata().map(|metadata| TransactionStateMachine::from(&metadata))
                 && transaction.expire(&self.leadership.config, now_ms).is_some()
             {
                 idle.push(entry);
@@ -137,7 +138,7 @@ impl Shard {
     /// Expires ids of the loaded map that have not been decoded since.
     fn remove_loaded(
         &self,
-        loaded: &Arc<PartitionOutcome>,
+        loaded: &Arc<ReplayedPartition>,
         hasher: &SlotHasher,
         idle: &mut Vec<TransactionEntry>,
         now_ms: i64,
@@ -221,7 +222,7 @@ impl Shard {
         let (mut builder, mut key, count) = (BatchBuilder::new(Offset(0)), Vec::new(), ids.len());
         for id in ids {
             key.clear();
-            encode_key(id, &mut key).map_err(|fault| BuildFault::TooLarge(fault.0))?;
+            encode_key(id, &mut key).map_err(|fault| BuildError::TooLarge(fault.0))?;
             builder.push(&NewRecord { timestamp: now_ms, key: Some(&key), value: None, headers: &[] })?;
         }
         let mut batch = builder.build()?;

@@ -8,17 +8,17 @@ use hashbrown::HashTable;
 use hashbrown::hash_table::Entry;
 
 use super::expired::ExpiredRecords;
-use crate::coordinator::state_machine::Transaction;
+use crate::coordinator::state_machine::TransactionStateMachine;
 use crate::error::Error;
 use crate::hash::IdHasher;
 use crate::machine::cpu::CpuKind;
-use crate::replay::{PartitionOutcome, TransactionEntry, canonical};
+use crate::replay::{ReplayedPartition, TransactionEntry, canonical};
 use crate::types::Offset;
 
 pub(super) struct DecodedId {
     /// Canonical UTF-8, as Kafka would write it.
     pub(super) id: Arc<[u8]>,
-    pub(super) transaction: Transaction,
+    pub(super) transaction: TransactionStateMachine,
     /// Offset of the latest acknowledged record, or −1.
     pub(super) offset: Offset,
 }
@@ -26,7 +26,7 @@ pub(super) struct DecodedId {
 /// The ids of a partition. Active ids are decoded; the others are read from the log through the loaded map.
 pub(super) struct TransactionalIds {
     /// The loaded map and its end offset, or `None` if every id is decoded.
-    loaded: Option<(Arc<PartitionOutcome>, Offset)>,
+    loaded: Option<(Arc<ReplayedPartition>, Offset)>,
     hasher: SlotHasher,
     /// Indexes into `known`, with the hashes of their ids, so that growing the table reads no id.
     slots: HashTable<(u32, u32)>,
@@ -53,7 +53,7 @@ impl SlotHasher {
 }
 
 /// A lookup in the loaded map. It may block on I/O, so it runs without the lock.
-pub(super) struct LookUp(Arc<PartitionOutcome>);
+pub(super) struct LookUp(Arc<ReplayedPartition>);
 
 impl LookUp {
     pub(super) fn find(&self, id: &[u8]) -> Result<Option<TransactionEntry>, Error> {
@@ -62,7 +62,7 @@ impl LookUp {
 }
 
 impl TransactionalIds {
-    pub(super) fn new(loaded: Arc<PartitionOutcome>, loaded_to: Offset) -> Self {
+    pub(super) fn new(loaded: Arc<ReplayedPartition>, loaded_to: Offset) -> Self {
         Self {
             loaded: Some((loaded, loaded_to)),
             hasher: SlotHasher(Arc::new(IdHasher::new(false, CpuKind::detect()))),
@@ -93,7 +93,7 @@ impl TransactionalIds {
     }
 
     /// Returns the loaded map, unless all ids are decoded.
-    pub(super) fn loaded(&self) -> Option<&Arc<PartitionOutcome>> {
+    pub(super) fn loaded(&self) -> Option<&Arc<ReplayedPartition>> {
         self.loaded.as_ref().map(|(loaded, _)| loaded)
     }
 
@@ -102,7 +102,7 @@ impl TransactionalIds {
     }
 
     /// Returns whether `loaded` is the current map. An older map may be stale even for ids that are not decoded.
-    pub(super) fn is_newest(&self, loaded: &Arc<PartitionOutcome>) -> bool {
+    pub(super) fn is_newest(&self, loaded: &Arc<ReplayedPartition>) -> bool {
         self.loaded().is_some_and(|newest| Arc::ptr_eq(newest, loaded))
     }
 
@@ -146,7 +146,7 @@ impl TransactionalIds {
     }
 
     /// Inserts or replaces an id and returns its slot.
-    pub(super) fn set(&mut self, id: &[u8], transaction: Transaction, offset: Offset) -> usize {
+    pub(super) fn set(&mut self, id: &[u8], transaction: TransactionStateMachine, offset: Offset) -> usize {
         let id = canonical(id);
         let hash = self.hash(&id);
         let Self { known, slots, free, removed, .. } = self;
@@ -182,7 +182,7 @@ impl TransactionalIds {
     /// [`Error::Config`] for a value that cannot be decoded.
     pub(super) fn load(&mut self, entry: &TransactionEntry) -> Result<usize, Error> {
         let metadata = entry.metadata().map_err(|fault| Error::Config { reason: fault.to_string() })?;
-        Ok(self.set(entry.stored_id(), Transaction::from(&metadata), entry.offset()))
+        Ok(self.set(entry.stored_id(), TransactionStateMachine::from(&metadata), entry.offset()))
     }
 
     /// Removes an id for which there is a tombstone.
@@ -232,9 +232,9 @@ impl TransactionalIds {
     /// the new one covers.
     pub(super) fn renew(
         &mut self,
-        loaded: Arc<PartitionOutcome>,
+        loaded: Arc<ReplayedPartition>,
         loaded_to: Offset,
-    ) -> Option<Arc<PartitionOutcome>> {
+    ) -> Option<Arc<ReplayedPartition>> {
         let current = self.loaded.as_mut().filter(|(_, known_to)| *known_to <= loaded_to)?;
         self.expired.prune(loaded_to);
         Some(std::mem::replace(current, (loaded, loaded_to)).0)
@@ -255,7 +255,7 @@ impl TransactionalIds {
     }
 
     /// Evicts the idle ids in `slots` whose latest record is in the loaded map.
-    pub(super) fn evict(&mut self, slots: Range<usize>, is_idle: impl Fn(&Transaction) -> bool) {
+    pub(super) fn evict(&mut self, slots: Range<usize>, is_idle: impl Fn(&TransactionStateMachine) -> bool) {
         let Some((_, loaded_to)) = self.loaded else { return };
         let loaded = Offset(0)..loaded_to;
         for slot in slots {

@@ -6,7 +6,7 @@ use super::ids::DecodedId;
 use super::shard::{ENTRIES_PER_CHUNK, Shard};
 use crate::coordinator::pattern::IdPattern;
 use crate::coordinator::state_machine::CoordinatorError;
-use crate::replay::{PartitionOutcome, canonical};
+use crate::replay::{ReplayedPartition, canonical};
 use crate::transaction_log::TransactionState::{self, Dead};
 use crate::transaction_log::decode_utf8;
 use crate::types::ProducerId;
@@ -142,11 +142,11 @@ impl Shard {
     /// Lists the ids of the loaded map in their current state.
     fn list_loaded(
         &self,
-        loaded: Option<&PartitionOutcome>,
+        loaded: Option<&ReplayedPartition>,
         selection: &Selection<'_>,
         rows: &mut Vec<ListedTransaction>,
     ) -> Result<(), CoordinatorError> {
-        let Some(map) = loaded.and_then(PartitionOutcome::map) else { return Ok(()) };
+        let Some(map) = loaded.and_then(ReplayedPartition::map) else { return Ok(()) };
         // An id that has changed since the load is decoded, so `list` finds it even if its old record is filtered out.
         let selected = map.select(&selection.states, |entry| {
             entry.view().map_or(true, |view| {

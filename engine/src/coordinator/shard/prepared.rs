@@ -4,27 +4,30 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::catch_up::read_from;
-use crate::coordinator::state_machine::Transaction;
+use crate::coordinator::state_machine::TransactionStateMachine;
 use crate::error::Error;
 use crate::log::Log;
-use crate::replay::{PartitionOutcome, canonical};
+use crate::replay::{ReplayedPartition, canonical};
 use crate::types::Offset;
 
 /// The ids in PrepareCommit or PrepareAbort as of an offset.
 #[derive(Clone)]
 pub(crate) struct PreparedTransactions {
     pub(super) end: Offset,
-    pub(super) by_id: BTreeMap<Arc<[u8]>, (Transaction, Offset)>,
+    pub(super) by_id: BTreeMap<Arc<[u8]>, (TransactionStateMachine, Offset)>,
 }
 
 impl PreparedTransactions {
     /// Reads them through a map that ends at `end`.
-    pub(crate) fn read(loaded: &PartitionOutcome, end: Offset) -> Result<Self, Error> {
+    pub(crate) fn read(loaded: &ReplayedPartition, end: Offset) -> Result<Self, Error> {
         let mut by_id = BTreeMap::new();
         for entry in loaded.map().into_iter().flat_map(|map| map.pending_completion()) {
             let entry = entry?;
             let metadata = entry.metadata().map_err(|fault| Error::Config { reason: fault.to_string() })?;
-            by_id.insert(canonical(entry.stored_id()).into(), (Transaction::from(&metadata), entry.offset()));
+            by_id.insert(
+                canonical(entry.stored_id()).into(),
+                (TransactionStateMachine::from(&metadata), entry.offset()),
+            );
         }
         Ok(Self { end, by_id })
     }
@@ -35,7 +38,7 @@ impl PreparedTransactions {
         read_from(log, self.end, |offset, id, metadata| match metadata {
             _ if offset >= end => {}
             Some(metadata) if metadata.state.is_pending_completion() => {
-                by_id.insert(canonical(id).into(), (Transaction::from(&metadata), offset));
+                by_id.insert(canonical(id).into(), (TransactionStateMachine::from(&metadata), offset));
             }
             _ => _ = by_id.remove(&*canonical(id)),
         })?;

@@ -19,12 +19,12 @@ use crate::coordinator::notify::Notify;
 use crate::coordinator::producer_ids::ProducerIds;
 use crate::coordinator::state_machine::{
     AppendFailure, Completion, CoordinatorConfig, CoordinatorError, Expiry, InitProducerId,
-    InitProducerIdRequest, PartitionSet, ProducerIdAndEpoch, Step, Transaction, TransactionVersion,
-    is_valid_transition, known, transactional_id,
+    InitProducerIdRequest, PartitionSet, ProducerIdAndEpoch, Step, TransactionStateMachine,
+    TransactionVersion, is_valid_transition, known, transactional_id,
 };
 use crate::error::Error;
 use crate::log::Log;
-use crate::replay::{PartitionOutcome, TransactionEntry, canonical};
+use crate::replay::{ReplayedPartition, TransactionEntry, canonical};
 use crate::transaction_log::STRING_BYTES_MAX;
 use crate::transaction_log::TransactionState::{Dead, Ongoing};
 use crate::types::{Offset, ProducerId};
@@ -176,7 +176,7 @@ impl Shard {
     /// [`Error::Config`] if the load had failed, or any read error.
     pub fn new(
         log: Arc<Log>,
-        loaded: Arc<PartitionOutcome>,
+        loaded: Arc<ReplayedPartition>,
         leadership: Leadership,
         producer_ids: Arc<dyn ProducerIds>,
         now_ms: i64,
@@ -190,7 +190,7 @@ impl Shard {
     /// that.
     pub(crate) fn install(
         log: Arc<Log>,
-        loaded: Arc<PartitionOutcome>,
+        loaded: Arc<ReplayedPartition>,
         leadership: Leadership,
         producer_ids: Arc<dyn ProducerIds>,
         now_ms: i64,
@@ -209,11 +209,11 @@ impl Shard {
             );
             return Err(Error::Config { reason });
         }
-        loaded.hold(log.snapshot().segments())?;
+        loaded.hold(log.view().segments())?;
         let mut ids = TransactionalIds::new(Arc::clone(&loaded), loaded_to);
         if loaded_to < elected_at {
             read_from(&log, loaded_to, |offset, id, metadata| match metadata {
-                Some(metadata) => _ = ids.set(id, Transaction::from(&metadata), offset),
+                Some(metadata) => _ = ids.set(id, TransactionStateMachine::from(&metadata), offset),
                 None => ids.remove(id, offset),
             })?;
         }
@@ -349,7 +349,7 @@ impl Shard {
             Ok(request) => request,
             Err(error) => return reply(Err(error)),
         };
-        let new = |fresh| Transaction::new(fresh, &request, now_ms);
+        let new = |fresh| TransactionStateMachine::new(fresh, &request, now_ms);
         self.request(id, Some(&new), now_ms, reply, |transaction, fresh| {
             transaction.init_producer_id(&request, *server, fresh, now_ms)
         });
@@ -411,7 +411,7 @@ impl Shard {
     ///
     /// # Errors
     /// NotCoordinator after [`resign`](Self::resign); CoordinatorNotAvailable if the log cannot be read.
-    pub fn describe(&self, id: &[u8]) -> Result<Option<Transaction>, CoordinatorError> {
+    pub fn describe(&self, id: &[u8]) -> Result<Option<TransactionStateMachine>, CoordinatorError> {
         let transaction = |known: &DecodedId| known.transaction.clone();
         let transaction =
             self.with_id(transactional_id(Some(id))?, |inner, slot| inner.ids.get(slot?).map(transaction))?;
@@ -436,8 +436,9 @@ impl Shard {
             for slot in slots {
                 self.resume(&mut inner, slot, now_ms);
                 if is_due(&inner, slot) {
-                    let decide =
-                        |transaction: &mut Transaction, fresh| transaction.abort(server, fresh, now_ms);
+                    let decide = |transaction: &mut TransactionStateMachine, fresh| {
+                        transaction.abort(server, fresh, now_ms)
+                    };
                     begun += usize::from(self.step(&mut inner, slot, decide, now_ms, None, &mut replies));
                 }
             }
@@ -482,10 +483,10 @@ impl Shard {
     fn request(
         &self,
         id: &[u8],
-        new: Option<&dyn Fn(ProducerId) -> Transaction>,
+        new: Option<&dyn Fn(ProducerId) -> TransactionStateMachine>,
         now_ms: i64,
         reply: Reply,
-        decide: impl FnMut(&mut Transaction, Option<ProducerId>) -> Result<Step, CoordinatorError>,
+        decide: impl FnMut(&mut TransactionStateMachine, Option<ProducerId>) -> Result<Step, CoordinatorError>,
     ) {
         let (mut reply, mut replies) = (Some(reply), Replies::default());
         let done = transactional_id(Some(id)).and_then(|id| {
@@ -517,7 +518,7 @@ impl Shard {
         &self,
         inner: &mut Inner,
         slot: usize,
-        mut decide: impl FnMut(&mut Transaction, Option<ProducerId>) -> Result<Step, CoordinatorError>,
+        mut decide: impl FnMut(&mut TransactionStateMachine, Option<ProducerId>) -> Result<Step, CoordinatorError>,
         now_ms: i64,
         reply: Option<Reply>,
         replies: &mut Replies,
@@ -569,15 +570,15 @@ impl Shard {
     /// retries need state that records do not store.
     ///
     /// Returns `false` with [`IdleValues::Decoded`], or while some of the loaded records are unacknowledged.
-    pub fn renew(&self, loaded: &Arc<PartitionOutcome>, now_ms: i64) -> bool {
+    pub fn renew(&self, loaded: &Arc<ReplayedPartition>, now_ms: i64) -> bool {
         let Some(stats) = loaded.stats().filter(|_| self.leadership.idle_values == IdleValues::InLog) else {
             return false;
         };
-        if !self.has_acknowledged(loaded) || loaded.hold(self.log.snapshot().segments()).is_err() {
+        if !self.has_acknowledged(loaded) || loaded.hold(self.log.view().segments()).is_err() {
             return false;
         }
         let since = now_ms.saturating_sub(self.leadership.config.transaction_timeout_ms_max.into());
-        let is_idle = |transaction: &Transaction| {
+        let is_idle = |transaction: &TransactionStateMachine| {
             transaction.pending_state().is_none()
                 && is_valid_transition(transaction.state(), Dead)
                 && transaction.last_update_timestamp_ms() < since
@@ -598,7 +599,7 @@ impl Shard {
     }
 
     /// Whether all loaded records are acknowledged.
-    pub(crate) fn has_acknowledged(&self, loaded: &PartitionOutcome) -> bool {
+    pub(crate) fn has_acknowledged(&self, loaded: &ReplayedPartition) -> bool {
         loaded.stats().is_some_and(|stats| stats.log_end_offset <= self.inner.lock().acknowledged_to)
     }
 

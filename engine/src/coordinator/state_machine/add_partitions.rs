@@ -1,12 +1,14 @@
 //! AddPartitionsToTxn and AddOffsetsToTxn: start or extend a transaction.
 
-use super::{CoordinatorError, PartitionSet, ProducerIdAndEpoch, Step, Transaction, TransactionVersion};
+use super::{
+    CoordinatorError, PartitionSet, ProducerIdAndEpoch, Step, TransactionStateMachine, TransactionVersion,
+};
 use crate::transaction_log::TransactionState::{
     CompleteAbort, CompleteCommit, Dead, Empty, Ongoing, PrepareAbort, PrepareCommit, PrepareEpochFence,
 };
 
 #[doc(hidden)]
-impl Transaction {
+impl TransactionStateMachine {
     /// Adds partitions to the transaction of `producer`, starting one if needed. For AddOffsetsToTxn, pass a partition
     /// of the offsets topic. `client` is the producer's transaction version.
     ///

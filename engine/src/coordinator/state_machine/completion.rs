@@ -1,15 +1,15 @@
 //! Transaction completion (markers, then the final record) and id expiration.
 
 use super::{
-    CoordinatorConfig, IllegalTransition, PartitionSet, ProducerIdAndEpoch, Transaction, TransactionVersion,
-    TransitMetadata,
+    CoordinatorConfig, IllegalTransition, PartitionSet, ProducerIdAndEpoch, TransactionStateMachine,
+    TransactionVersion, TransitMetadata,
 };
 use crate::batch::{EndTransactionMarker, TransactionMarker};
 use crate::transaction_log::TransactionState::{
     CompleteAbort, CompleteCommit, Dead, PrepareAbort, PrepareCommit,
 };
 
-/// The remaining work of a decided transaction: markers for its [partitions](Transaction::partitions), then the final
+/// The remaining work of a decided transaction: markers for its [partitions](TransactionStateMachine::partitions), then the final
 /// record.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[must_use = "the transaction is pending until its markers are written and the record is appended"]
@@ -34,7 +34,7 @@ impl Completion {
     }
 
     /// Returns the CompleteCommit or CompleteAbort record once all markers are written.
-    pub fn transit(&self, transaction: &Transaction) -> Option<TransitMetadata> {
+    pub fn transit(&self, transaction: &TransactionStateMachine) -> Option<TransitMetadata> {
         transaction.partitions.is_empty().then(|| self.transit.clone())
     }
 }
@@ -47,7 +47,7 @@ pub struct Expiry {
 }
 
 #[doc(hidden)]
-impl Transaction {
+impl TransactionStateMachine {
     /// Starts completing a PrepareCommit or PrepareAbort transaction that was loaded, or whose final record could not
     /// be appended. [`complete`](Self::complete) calls this itself.
     ///

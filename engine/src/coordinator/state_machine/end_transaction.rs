@@ -1,14 +1,17 @@
 //! EndTxn, and aborts initiated by the coordinator.
 
 use super::state_machine::{EPOCH_EXHAUSTED, NO_EPOCH};
-use super::{CoordinatorError, IllegalTransition, ProducerIdAndEpoch, Step, Transaction, TransactionVersion};
+use super::{
+    CoordinatorError, IllegalTransition, ProducerIdAndEpoch, Step, TransactionStateMachine,
+    TransactionVersion,
+};
 use crate::transaction_log::TransactionState::{
     self, CompleteAbort, CompleteCommit, Dead, Empty, Ongoing, PrepareAbort, PrepareCommit, PrepareEpochFence,
 };
 use crate::types::ProducerId;
 
 #[doc(hidden)]
-impl Transaction {
+impl TransactionStateMachine {
     /// Commits or aborts the transaction of `producer`. `client` is the [request's transaction
     /// version](TransactionVersion::of_end_txn). `fresh` is the id requested by [`Step::AllocateProducerId`].
     ///

@@ -3,7 +3,7 @@
 use super::state_machine::{EPOCH_EXHAUSTED, NO_EPOCH};
 use super::{
     CoordinatorConfig, CoordinatorError, IllegalTransition, PartitionSet, ProducerIdAndEpoch, Step,
-    Transaction, TransactionVersion,
+    TransactionStateMachine, TransactionVersion,
 };
 use crate::transaction_log::TransactionState::{
     CompleteAbort, CompleteCommit, Dead, Empty, Ongoing, PrepareAbort, PrepareCommit, PrepareEpochFence,
@@ -78,7 +78,7 @@ impl InitProducerId {
 }
 
 #[doc(hidden)]
-impl Transaction {
+impl TransactionStateMachine {
     /// Creates the state of a new id. Call [`init_producer_id`](Self::init_producer_id) next with the same request. The
     /// id keeps its producer id even if the first append fails.
     pub fn new(producer_id: ProducerId, request: &InitProducerId, now_ms: i64) -> Self {

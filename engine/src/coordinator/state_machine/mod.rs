@@ -50,5 +50,5 @@ pub use error::{AppendFailure, CoordinatorError, IllegalTransition};
 pub use id::{known, transactional_id};
 pub use init_producer_id::{InitProducerId, InitProducerIdRequest};
 pub use partition_set::PartitionSet;
-pub use state_machine::{ProducerIdAndEpoch, Transaction};
+pub use state_machine::{ProducerIdAndEpoch, TransactionStateMachine};
 pub use transition::{Completed, Step, TransitMetadata, is_valid_transition};

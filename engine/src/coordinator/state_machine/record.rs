@@ -1,23 +1,23 @@
 //! Conversion between a transaction and its record value.
 
 use super::state_machine::NO_EPOCH;
-use super::{PartitionSet, Transaction, TransactionVersion};
+use super::{PartitionSet, TransactionStateMachine, TransactionVersion};
 use crate::transaction_log::TransactionState::{CompleteAbort, CompleteCommit, Empty};
 use crate::transaction_log::{
-    EncodeFault, TopicPartitions, TransactionMetadata, ValueVersion, write_unsigned_varint,
+    EncodeError, TopicPartitions, TransactionMetadata, ValueVersion, write_unsigned_varint,
 };
 use crate::types::ProducerId;
 
 /// Longest topic name on the fast path, which is Kafka's maximum.
 const TOPIC_BYTES_MAX: usize = 249;
 
-impl Transaction {
+impl TransactionStateMachine {
     /// Appends the record value to `out`. This is a faster, allocation-free way to encode
     /// [`to_metadata`](Self::to_metadata).
     ///
     /// # Errors
     /// See [`TransactionMetadata::encode`]. `out` is unchanged on error.
-    pub fn encode(&self, version: ValueVersion, out: &mut Vec<u8>) -> Result<(), EncodeFault> {
+    pub fn encode(&self, version: ValueVersion, out: &mut Vec<u8>) -> Result<(), EncodeError> {
         let mut count = 0;
         let is_usual = version == ValueVersion::V1
             && self.partitions.stored().all(|(topic, _)| {
@@ -98,7 +98,7 @@ impl Transaction {
     }
 }
 
-impl From<&TransactionMetadata> for Transaction {
+impl From<&TransactionMetadata> for TransactionStateMachine {
     /// Restores a transaction from its record. The last producer epoch is not stored, so a retried InitProducerId is
     /// fenced. Unknown tagged fields are dropped, as in Kafka, and so is the reserved next epoch. A PrepareCommit or
     /// PrepareAbort transaction must then be completed.

@@ -32,7 +32,7 @@ impl ProducerIdAndEpoch {
 /// The state of a transactional id (Kafka's TransactionMetadata): its latest acknowledged record and any pending
 /// transition. It takes 72 bytes, plus one allocation for the partitions of an open transaction.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Transaction {
+pub struct TransactionStateMachine {
     pub(super) producer_id: ProducerId,
     pub(super) previous_producer_id: ProducerId,
     pub(super) next_producer_id: ProducerId,
@@ -48,7 +48,7 @@ pub struct Transaction {
     pub(super) has_failed_epoch_fence: bool,
 }
 
-impl Transaction {
+impl TransactionStateMachine {
     /// The current state.
     pub fn state(&self) -> TransactionState {
         self.state

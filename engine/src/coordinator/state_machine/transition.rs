@@ -2,7 +2,7 @@
 
 use super::{
     AppendFailure, Completion, CoordinatorError, IllegalTransition, PartitionSet, ProducerIdAndEpoch,
-    Transaction,
+    TransactionStateMachine,
 };
 use crate::transaction_log::TransactionState::{
     self, CompleteAbort, CompleteCommit, Dead, Empty, Ongoing, PrepareAbort, PrepareCommit, PrepareEpochFence,
@@ -33,11 +33,11 @@ impl Step {
 }
 
 /// A transition in flight (Kafka's TxnTransitMetadata). The transaction is pending until this is passed to
-/// [`complete`](Transaction::complete) or [`fail`](Transaction::fail).
+/// [`complete`](TransactionStateMachine::complete) or [`fail`](TransactionStateMachine::fail).
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[must_use = "a transition is pending until it is completed or has failed"]
 pub struct TransitMetadata {
-    target: Transaction,
+    target: TransactionStateMachine,
     /// The response, or `None` if the client must retry.
     answer: Option<ProducerIdAndEpoch>,
     /// Whether the epoch was bumped before the append.
@@ -46,7 +46,7 @@ pub struct TransitMetadata {
 
 impl TransitMetadata {
     /// Returns the state that the record stores.
-    pub fn target(&self) -> &Transaction {
+    pub fn target(&self) -> &TransactionStateMachine {
         &self.target
     }
 
@@ -80,7 +80,7 @@ pub const fn is_valid_transition(from: TransactionState, to: TransactionState) -
 }
 
 #[doc(hidden)]
-impl Transaction {
+impl TransactionStateMachine {
     /// Applies an acknowledged record.
     ///
     /// # Errors

@@ -20,24 +20,27 @@ use super::producer_state::{Extent, ProducerReport, rebuild_producers};
 use super::recovery_checkpoint::{self, CheckpointFile, RecoveryCheckpoint};
 use super::split::split;
 use super::temporary_files::tidy_up;
-use crate::batch::CoordinatorBatches;
+use crate::batch::coordinator::CoordinatorBatches;
 use crate::error::Error;
 use crate::io::{EntryKind, Storage};
 use crate::log::abort_counts::AbortCounts;
 use crate::log::config::LogConfig;
-use crate::log::core::{Core, View};
+use crate::log::core::{Core, SegmentList};
 use crate::log::log::Log;
 use crate::log::offsets::LogOffsets;
 use crate::log::state_files::{
     forget_failed_sync, is_failed_sync_noted, list_snapshots, note_failed_sync, read_epochs, remove_snapshot,
     write_epochs, write_snapshot,
 };
-use crate::log::validate::LogValidator;
+use crate::log::validate::leader::LogValidator;
 use crate::log::writer::{Writer, jitter, segment_config};
 use crate::producer_state::{MarkerGroup, ProducerStateManager};
+use crate::segment::config::SegmentConfig;
+use crate::segment::recover::RecoveryError;
+use crate::segment::segment::Segment;
+use crate::segment::writer::SegmentWriter;
 use crate::segment::{
-    Cut, NeedsRecovery, RebuildFiles, RecoveryError, ResumePoint, Segment, SegmentConfig, SegmentFileKind,
-    SegmentFileName, SegmentFileState, SegmentWriter,
+    NeedsRecovery, RebuildFiles, ResumePoint, SegmentFileKind, SegmentFileName, SegmentFileState, Truncation,
 };
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 use crate::types::{Offset, TopicPartition};
@@ -89,7 +92,7 @@ pub struct SegmentRecovery {
     /// Batches that were kept.
     pub batches: u64,
     /// A truncation made by recovery.
-    pub cut: Option<Cut>,
+    pub cut: Option<Truncation>,
     /// Whether the segment was truncated but later ones were kept, leaving an offset gap.
     pub leaves_gap: bool,
 }
@@ -531,7 +534,7 @@ impl LogLoader {
         self.ends.insert(base_offset, recovered.next_offset);
         let is_cut = recovered.cut.is_some();
         tracing::info!(?path, reason = %why, batches = recovered.batches, "recovered segment");
-        if let Some(Cut { position, bytes, reason }) = &recovered.cut {
+        if let Some(Truncation { position, bytes, reason }) = &recovered.cut {
             tracing::warn!(?path, position, bytes, %reason, "recovery truncated the segment");
         }
         producers.set_map_end_offset(recovered.next_offset);
@@ -667,7 +670,7 @@ impl LogLoader {
         tracing::debug!(partition = %topic_partition, %log_start, log_end = %end, "opened log");
         let is_durable = self.state.clean_shutdown || self.report.sync_had_failed;
         let synced = (recovery_point, if is_durable { end } else { recovery_point });
-        let view = View { directory: self.directory, segments: self.segments };
+        let view = SegmentList { directory: self.directory, segments: self.segments };
         let dirty = Arc::clone(&self.writer.is_directory_dirty);
         let core = Core::new(self.storage, topic_partition, view, offsets, synced, self.abort_counts, dirty);
         self.writer.deferred_epochs = Arc::clone(&core.deferred_epochs);

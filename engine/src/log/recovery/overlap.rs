@@ -13,8 +13,10 @@ use std::path::Path;
 
 use crate::batch::cursor::{BatchCursor, FrameAt};
 use crate::error::Error;
-use crate::io::{Storage, remove_if_there};
-use crate::segment::{Segment, SegmentFileKind, SegmentFileName, SegmentFileState};
+use crate::io::Storage;
+use crate::io::storage::remove_if_there;
+use crate::segment::segment::Segment;
+use crate::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};
 use crate::types::Offset;
 
 pub(crate) enum Repair {

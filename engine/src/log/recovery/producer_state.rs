@@ -9,12 +9,12 @@ use crate::error::{BrokerView, Corruption, Error, Reason};
 use crate::io::Storage;
 use crate::log::state_files::{list_snapshots, read_snapshot, remove_snapshot, write_snapshot};
 use crate::log::writer::Writer;
-use crate::producer_state::{
-    CompletedTransaction, OngoingTransaction, ProducerRejection, ProducerStateManager, Reload,
-    gets_snapshot_on_rebuild, stray_snapshots,
-};
+use crate::producer_state::reload::{Reload, gets_snapshot_on_rebuild, stray_snapshots};
+use crate::producer_state::transactions::CompletedTransaction;
+use crate::producer_state::{OngoingTransaction, ProducerRejection, ProducerStateManager};
 use crate::segment::index::AbortedTransaction;
-use crate::segment::{Frame, Segment, SegmentFileKind};
+use crate::segment::segment::Segment;
+use crate::segment::{Frame, SegmentFileKind};
 use crate::types::Offset;
 
 /// A report of how the producer state was rebuilt.

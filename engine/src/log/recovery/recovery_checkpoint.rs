@@ -19,10 +19,12 @@ use std::path::Path;
 use bytes::{Buf, BufMut};
 
 use crate::error::Error;
-use crate::io::{Storage, read_small, remove_if_there, replace_file};
+use crate::io::Storage;
+use crate::io::storage::{read_small, remove_if_there, replace_file};
 use crate::machine::crc::crc32c;
 use crate::producer_state::{ProducerSnapshot, ProducerStateManager};
-use crate::segment::{ResumePoint, TimestampOffset};
+use crate::segment::ResumePoint;
+use crate::segment::segment::TimestampOffset;
 use crate::types::Offset;
 
 pub(crate) const FILE: &str = "redrive-recovery-checkpoint";

@@ -5,8 +5,10 @@ use std::path::Path;
 use std::sync::Arc;
 
 use crate::error::{BrokerView, Corruption, Error, Reason};
-use crate::io::{Storage, remove_if_there};
-use crate::segment::{Segment, SegmentFileKind, SegmentFileName, SegmentFileState};
+use crate::io::Storage;
+use crate::io::storage::remove_if_there;
+use crate::segment::segment::Segment;
+use crate::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};
 use crate::types::Offset;
 
 /// Bytes copied at once.

@@ -4,10 +4,12 @@ use std::path::Path;
 use std::sync::Arc;
 
 use crate::error::Error;
-use crate::io::{EntryKind, Storage, remove_if_there};
+use crate::io::storage::remove_if_there;
+use crate::io::{EntryKind, Storage};
 use crate::log::state_files::{read_epochs, write_epochs};
 use crate::segment::SegmentFileState::{Cleaned, Deleted, Live, Swap};
-use crate::segment::{Segment, SegmentFileKind, SegmentFileName, resolve_swaps};
+use crate::segment::segment::Segment;
+use crate::segment::{SegmentFileKind, SegmentFileName, resolve_swaps};
 use crate::types::Offset;
 
 /// Deletes obsolete files, renames `.swap` files, and returns the affected names and whether the leader epochs

@@ -2,7 +2,7 @@
 
 use super::AppendRejection;
 use crate::batch::cursor::{BatchCursor, Frame};
-use crate::batch::{BatchFrame, FrameFault, LOG_OVERHEAD};
+use crate::batch::{BatchFrame, FrameError, LOG_OVERHEAD};
 use crate::log::LogConfig;
 use crate::types::Offset;
 
@@ -146,7 +146,7 @@ pub(super) fn next_batch<'a>(
     // Kafka checks the length field even if the magic byte is missing.
     match cursor.rest().get(..LOG_OVERHEAD).and_then(<[u8]>::last_chunk).copied().map(i32::from_be_bytes) {
         Some(length @ ..LENGTH_MIN) => {
-            Err(rejected(FrameFault::Length { length, magic: 0, least: LENGTH_MIN }))
+            Err(rejected(FrameError::Length { length, magic: 0, least: LENGTH_MIN }))
         }
         _ => Ok(None),
     }

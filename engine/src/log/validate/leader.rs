@@ -3,9 +3,10 @@
 use super::follower::{check_append_size, next_batch};
 use super::{AppendRejection, InvalidBatch, RECORDS_LISTED_MAX, RecordRejection, RejectedRecord};
 use crate::batch::cursor::{BatchCursor, Frame};
+use crate::batch::mutable::MutableBatch;
 use crate::batch::{
-    BatchBuilder, BatchFrame, BuildFault, Compression, CompressionFault, Decompressor, Limits, MutableBatch,
-    NewRecord, Record, Records, RecordsFault, TimestampType,
+    BatchBuilder, BatchFrame, BuildError, Compression, CompressionError, Decompressor, Limits, NewRecord,
+    Record, Records, RecordsError, TimestampType,
 };
 use crate::log::LogConfig;
 use crate::types::Offset;
@@ -75,8 +76,9 @@ impl ValidatedBatch {
 /// ```
 /// use redrive::batch::{BatchBuilder, BatchFrame, NewRecord};
 /// use redrive::log::LogConfig;
-/// use redrive::log::validate::{AppendOrigin, LeaderAppend, LogValidator};
 /// use redrive::types::Offset;
+/// use redrive::log::validate::AppendOrigin;
+/// use redrive::internals::{LeaderAppend, LogValidator};
 ///
 /// let mut builder = BatchBuilder::new(Offset(0));
 /// builder.push(&NewRecord { timestamp: 1000, key: Some(b"k"), value: Some(b"v"), headers: &[] })?;
@@ -172,8 +174,8 @@ impl LogValidator {
         // The scan has checked the CRC.
         let batch = frame.without_crc_check();
         let records = batch.records(&mut self.decompressor, &self.limits).map_err(|fault| match fault {
-            RecordsFault::UnknownCodec(id) => InvalidBatch::UnknownCodec(id).into(),
-            RecordsFault::Compression(fault) => refuse_compression(fault),
+            RecordsError::UnknownCodec(id) => InvalidBatch::UnknownCodec(id).into(),
+            RecordsError::Compression(fault) => refuse_compression(fault),
         })?;
         let rules = RecordRules::new(frame, append, is_kept);
         let (records_max, is_consecutive) = rules.check(records.clone())?;
@@ -189,10 +191,10 @@ impl LogValidator {
     }
 }
 
-fn refuse_compression(fault: CompressionFault) -> AppendRejection {
+fn refuse_compression(fault: CompressionError) -> AppendRejection {
     match fault {
-        CompressionFault::Unsupported(codec) => AppendRejection::UnsupportedCompression(codec),
-        CompressionFault::TooLarge { .. } => AppendRejection::DecompressedTooLarge(fault),
+        CompressionError::Unsupported(codec) => AppendRejection::UnsupportedCompression(codec),
+        CompressionError::TooLarge { .. } => AppendRejection::DecompressedTooLarge(fault),
         fault => InvalidBatch::Compression(fault).into(),
     }
 }
@@ -347,7 +349,7 @@ fn rewrite(
         builder.log_append_time(append.now_ms);
     }
     let refuse = |fault| match fault {
-        BuildFault::Compression(fault) => refuse_compression(fault),
+        BuildError::Compression(fault) => refuse_compression(fault),
         // The offsets are known to fit, so the records must be too large for one batch.
         _ => AppendRejection::BatchTooLarge { size: usize::MAX, most: append.config.max_message_bytes },
     };

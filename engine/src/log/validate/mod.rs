@@ -9,13 +9,13 @@
 //! An invalid append gives an [`AppendRejection`] with Kafka's error name and code, and leaves the caller's buffer
 //! unchanged.
 
-mod follower;
-mod leader;
+mod compat;
+pub(crate) mod follower;
+pub(crate) mod leader;
 mod rejection;
 
-#[doc(hidden)]
-pub use follower::{FollowerAppend, FollowerScan, StoredBatch};
 pub use leader::AppendOrigin;
-#[doc(hidden)]
-pub use leader::{LeaderAppend, LogValidator, ValidatedBatch};
 pub use rejection::{AppendRejection, InvalidBatch, RECORDS_LISTED_MAX, RecordRejection, RejectedRecord};
+
+#[doc(hidden)]
+pub use compat::*;

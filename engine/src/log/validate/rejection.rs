@@ -1,6 +1,6 @@
 //! The reason why an append is rejected.
 
-use crate::batch::{Compression, CompressionFault, CrcMismatch, FrameFault, RecordFault};
+use crate::batch::{Compression, CompressionError, CrcMismatch, FrameError, RecordError};
 use crate::types::Offset;
 
 /// The maximum number of records that [`AppendRejection::Records`] lists. It still counts all of them.
@@ -16,7 +16,7 @@ pub enum AppendRejection {
         /// Byte position of the batch in the append.
         position: usize,
         /// The problem.
-        fault: FrameFault,
+        fault: FrameError,
     },
     /// The checksum of a batch does not match (CorruptRecordException).
     #[error("byte {position} of the append: {mismatch}")]
@@ -36,7 +36,7 @@ pub enum AppendRejection {
     },
     /// A batch exceeds the decompression limit.
     #[error("{0}")]
-    DecompressedTooLarge(CompressionFault),
+    DecompressedTooLarge(CompressionError),
     /// The append is larger than `segment.bytes` (RecordBatchTooLargeException).
     #[error("an append of {size} bytes exceeds segment.bytes ({most})")]
     AppendTooLarge {
@@ -173,10 +173,10 @@ pub enum InvalidBatch {
     UnknownCodec(u8),
     /// The records do not decompress, though the checksum is right.
     #[error(transparent)]
-    Compression(CompressionFault),
+    Compression(CompressionError),
     /// A record is malformed, or there are more or fewer than the header promises.
     #[error(transparent)]
-    Record(#[from] RecordFault),
+    Record(#[from] RecordError),
     /// The log has no offsets left for the records.
     #[error("the log has run out of offsets after {0}")]
     NoOffsetsLeft(Offset),

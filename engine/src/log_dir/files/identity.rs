@@ -16,7 +16,7 @@ use std::str::FromStr;
 /// Why one of these files cannot be read.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum IdentityFault {
+pub enum IdentityError {
     /// Invalid UTF-8 at this byte position.
     #[error("invalid UTF-8 at byte {0}")]
     NotText(usize),
@@ -33,7 +33,7 @@ pub enum IdentityFault {
     },
 }
 
-impl IdentityFault {
+impl IdentityError {
     fn invalid(name: &'static str, text: &str) -> Self {
         Self::Invalid { name, text: text.chars().take(100).collect() }
     }
@@ -90,19 +90,19 @@ impl PartitionMetadata {
     /// Parses the first two lines of the file. Unlike Kafka, checks their labels.
     ///
     /// # Errors
-    /// An [`IdentityFault`]; the topic id is then unknown.
-    pub fn parse(file: &[u8]) -> Result<Self, IdentityFault> {
-        let text = str::from_utf8(file).map_err(|fault| IdentityFault::NotText(fault.valid_up_to()))?;
+    /// An [`IdentityError`]; the topic id is then unknown.
+    pub fn parse(file: &[u8]) -> Result<Self, IdentityError> {
+        let text = str::from_utf8(file).map_err(|fault| IdentityError::NotText(fault.valid_up_to()))?;
         let mut lines = lines(text);
         let version = labelled(lines.next(), "version")?;
         let version = match version.parse() {
             Ok(version @ 0..) => version,
-            _ => return Err(IdentityFault::invalid("version", version)),
+            _ => return Err(IdentityError::invalid("version", version)),
         };
         let topic_id = labelled(lines.next(), "topic_id")?;
         match topic_id.parse() {
             Ok(id) if id != Uuid([0; 16]) => Ok(Self { version, topic_id: id }),
-            _ => Err(IdentityFault::invalid("topic_id", topic_id)),
+            _ => Err(IdentityError::invalid("topic_id", topic_id)),
         }
     }
 
@@ -113,11 +113,11 @@ impl PartitionMetadata {
 }
 
 /// Returns the text after `label`, a colon and at least one blank.
-fn labelled<'a>(line: Option<&'a str>, label: &'static str) -> Result<&'a str, IdentityFault> {
-    let line = line.ok_or(IdentityFault::Missing(label))?;
+fn labelled<'a>(line: Option<&'a str>, label: &'static str) -> Result<&'a str, IdentityError> {
+    let line = line.ok_or(IdentityError::Missing(label))?;
     let rest = line.strip_prefix(label).and_then(|rest| rest.strip_prefix(':'));
     let text =
-        rest.filter(|rest| rest.starts_with([' ', '\t'])).ok_or(IdentityFault::invalid(label, line))?;
+        rest.filter(|rest| rest.starts_with([' ', '\t'])).ok_or(IdentityError::invalid(label, line))?;
     Ok(text.trim_start_matches([' ', '\t']))
 }
 
@@ -210,21 +210,21 @@ impl MetaProperties {
     /// Parses the file. Unknown keys are ignored, and the last of a repeated key wins.
     ///
     /// # Errors
-    /// An [`IdentityFault`] for a version other than 0 or 1, a missing required key, or an invalid value.
-    pub fn parse(file: &[u8]) -> Result<Self, IdentityFault> {
+    /// An [`IdentityError`] for a version other than 0 or 1, a missing required key, or an invalid value.
+    pub fn parse(file: &[u8]) -> Result<Self, IdentityError> {
         let properties = java_properties(file);
         let get = |key| properties.get(key).map(String::as_str);
         let integer = |key: &'static str| match get(key) {
-            Some(text) => text.parse::<i32>().map(Some).map_err(|_| IdentityFault::invalid(key, text)),
+            Some(text) => text.parse::<i32>().map(Some).map_err(|_| IdentityError::invalid(key, text)),
             None => Ok(None),
         };
         let version = match integer("version")?.unwrap_or(0) {
             version @ 0..=1 => version,
-            other => return Err(IdentityFault::invalid("version", &other.to_string())),
+            other => return Err(IdentityError::invalid("version", &other.to_string())),
         };
         let node_id_key = if version == 0 { "broker.id" } else { "node.id" };
         let directory_id = match get("directory.id") {
-            Some(text) => Some(text.parse().map_err(|_| IdentityFault::invalid("directory.id", text))?),
+            Some(text) => Some(text.parse().map_err(|_| IdentityError::invalid("directory.id", text))?),
             None => None,
         };
         let read = Self {
@@ -234,17 +234,16 @@ impl MetaProperties {
             directory_id,
         };
         if version == 1 && read.node_id.is_none() {
-            return Err(IdentityFault::Missing("node.id"));
+            return Err(IdentityError::Missing("node.id"));
         }
         if version == 1 && read.cluster_id.is_none() {
-            return Err(IdentityFault::Missing("cluster.id"));
+            return Err(IdentityError::Missing("cluster.id"));
         }
         Ok(read)
     }
 }
 
 /// Reads Java properties: Latin-1 text, comments, escapes, and lines that go on after a backslash.
-#[doc(hidden)]
 pub fn java_properties(file: &[u8]) -> HashMap<String, String> {
     const BLANKS: [char; 3] = [' ', '\t', '\x0c'];
     let text: String = file.iter().map(|&byte| char::from(byte)).collect();
@@ -341,11 +340,11 @@ mod tests {
     #[test]
     fn partition_metadata_that_is_refused() {
         let parse = |text: &str| PartitionMetadata::parse(text.as_bytes());
-        assert_eq!(parse(""), Err(IdentityFault::Missing("version")));
-        assert_eq!(parse("version: 0"), Err(IdentityFault::Missing("topic_id")));
+        assert_eq!(parse(""), Err(IdentityError::Missing("version")));
+        assert_eq!(parse("version: 0"), Err(IdentityError::Missing("topic_id")));
         for text in ["version:0", "Version: 0", "version : 0", "version: -1", "version: x", "version: 0 "] {
             let fault = parse(&format!("{text}\ntopic_id: {ID}"));
-            assert!(matches!(fault, Err(IdentityFault::Invalid { name: "version", .. })), "{text}");
+            assert!(matches!(fault, Err(IdentityError::Invalid { name: "version", .. })), "{text}");
         }
         for text in [
             "topic_id:",
@@ -354,9 +353,9 @@ mod tests {
             "topic_id: AAAAAAAAAAAAAAAAAAAAAA",
         ] {
             let fault = parse(&format!("version: 0\n{text}"));
-            assert!(matches!(fault, Err(IdentityFault::Invalid { name: "topic_id", .. })), "{text}");
+            assert!(matches!(fault, Err(IdentityError::Invalid { name: "topic_id", .. })), "{text}");
         }
-        assert_eq!(PartitionMetadata::parse(b"v\xff"), Err(IdentityFault::NotText(1)));
+        assert_eq!(PartitionMetadata::parse(b"v\xff"), Err(IdentityError::NotText(1)));
     }
 
     #[test]
@@ -402,11 +401,11 @@ mod tests {
     #[test]
     fn meta_properties_that_are_refused() {
         let parse = |text: &str| MetaProperties::parse(text.as_bytes()).unwrap_err();
-        assert_eq!(parse("version=2"), IdentityFault::invalid("version", "2"));
-        assert_eq!(parse("version=x"), IdentityFault::invalid("version", "x"));
-        assert_eq!(parse("version=1\ncluster.id=a"), IdentityFault::Missing("node.id"));
-        assert_eq!(parse("version=1\nnode.id=1"), IdentityFault::Missing("cluster.id"));
-        assert_eq!(parse("broker.id=4294967296"), IdentityFault::invalid("broker.id", "4294967296"));
+        assert_eq!(parse("version=2"), IdentityError::invalid("version", "2"));
+        assert_eq!(parse("version=x"), IdentityError::invalid("version", "x"));
+        assert_eq!(parse("version=1\ncluster.id=a"), IdentityError::Missing("node.id"));
+        assert_eq!(parse("version=1\nnode.id=1"), IdentityError::Missing("cluster.id"));
+        assert_eq!(parse("broker.id=4294967296"), IdentityError::invalid("broker.id", "4294967296"));
         assert_eq!(parse("directory.id=x").to_string(), "invalid directory.id: \"x\"");
     }
 

@@ -8,14 +8,23 @@ use crate::error::Error;
 use crate::io::{Entry, EntryKind, Storage};
 use crate::segment::SegmentFileName;
 
+/// The marker of a clean shutdown.
 pub const CLEAN_SHUTDOWN: &str = ".kafka_cleanshutdown";
+/// The file that a broker locks.
 pub const LOCK: &str = ".lock";
+/// The ids of the cluster, the node and the directory.
 pub const META_PROPERTIES: &str = "meta.properties";
+/// Each partition's recovery point.
 pub const RECOVERY_POINTS: &str = "recovery-point-offset-checkpoint";
+/// Each partition's log start offset.
 pub const LOG_STARTS: &str = "log-start-offset-checkpoint";
+/// Each partition's high watermark.
 pub const HIGH_WATERMARKS: &str = "replication-offset-checkpoint";
+/// Each partition's first dirty offset.
 pub const CLEANER_OFFSETS: &str = "cleaner-offset-checkpoint";
+/// A partition's leader epochs, in its directory.
 pub const LEADER_EPOCHS: &str = "leader-epoch-checkpoint";
+/// A partition's topic id, in its directory.
 pub const PARTITION_METADATA: &str = "partition.metadata";
 /// Files that identify a log directory even if it has no partitions.
 pub(crate) const ROOT_FILES: [&str; 7] =

@@ -18,16 +18,12 @@
 //! This module also parses the identity files: `.kafka_cleanshutdown`, `meta.properties` and `partition.metadata`.
 
 pub(super) mod directory_name;
-mod identity;
-#[doc(hidden)]
+pub(crate) mod identity;
 pub mod layout;
 mod offset_checkpoint;
 
-#[doc(hidden)]
-pub use identity::{CleanShutdown, MetaProperties, PartitionMetadata, java_properties};
-pub use identity::{IdentityFault, NotAUuid, Uuid};
+pub use identity::{CleanShutdown, MetaProperties, PartitionMetadata};
+pub use identity::{IdentityError, NotAUuid, Uuid};
 pub use offset_checkpoint::OffsetCheckpoint;
 
-#[doc(hidden)]
-pub use crate::log::LeaderEpochCheckpoint;
-pub use crate::log::{CheckpointFault, LeaderEpochEntry};
+pub use crate::log::{CheckpointError, LeaderEpochCheckpoint, LeaderEpochEntry};

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::fmt::Write;
 
-use crate::log::CheckpointFault;
+use crate::log::CheckpointError;
 use crate::log::leader_epoch_file::{fields, head, read_entries};
 use crate::types::{Offset, TopicPartition};
 
@@ -20,8 +20,8 @@ impl OffsetCheckpoint {
     /// Reads a whole file.
     ///
     /// # Errors
-    /// A [`CheckpointFault`]; then no entry may be used.
-    pub fn parse(file: &[u8]) -> Result<Self, CheckpointFault> {
+    /// A [`CheckpointError`]; then no entry may be used.
+    pub fn parse(file: &[u8]) -> Result<Self, CheckpointError> {
         let mut entries: Vec<(TopicPartition, Offset)> = Vec::new();
         let mut repeated = Vec::new();
         let mut index_of: HashMap<TopicPartition, usize> = HashMap::new();
@@ -66,12 +66,12 @@ mod tests {
     use super::*;
     use crate::log::LeaderEpochCheckpoint;
 
-    fn offsets(text: &str) -> Result<Vec<(String, i64)>, CheckpointFault> {
+    fn offsets(text: &str) -> Result<Vec<(String, i64)>, CheckpointError> {
         let checkpoint = OffsetCheckpoint::parse(text.as_bytes())?;
         Ok(checkpoint.entries.iter().map(|(partition, offset)| (partition.to_string(), offset.0)).collect())
     }
 
-    fn epochs(text: &str) -> Result<(Vec<(i32, i64)>, usize), CheckpointFault> {
+    fn epochs(text: &str) -> Result<(Vec<(i32, i64)>, usize), CheckpointError> {
         let checkpoint = LeaderEpochCheckpoint::parse(text.as_bytes())?;
         Ok((checkpoint.entries.iter().map(|e| (e.epoch, e.start_offset.0)).collect(), checkpoint.dropped))
     }
@@ -97,23 +97,23 @@ mod tests {
     #[test]
     fn forms_that_are_refused() {
         for text in ["1\n0\n", "x\n", " 0\n0\n", "\n0\n0\n", "-1\n"] {
-            assert!(matches!(offsets(text), Err(CheckpointFault::Version(_))), "{text:?}");
+            assert!(matches!(offsets(text), Err(CheckpointError::Version(_))), "{text:?}");
         }
         for text in ["0\n-1\n", "0\n\n", "0\nx\n", "0\n99999999999\n"] {
-            assert!(matches!(offsets(text), Err(CheckpointFault::CountNotANumber(_))), "{text:?}");
+            assert!(matches!(offsets(text), Err(CheckpointError::CountNotANumber(_))), "{text:?}");
         }
         for text in ["0\n2\na 0 1\n", "0\n0\na 0 1\n", "0\n2147483647\n"] {
-            assert!(matches!(offsets(text), Err(CheckpointFault::Count { .. })), "{text:?}");
+            assert!(matches!(offsets(text), Err(CheckpointError::Count { .. })), "{text:?}");
         }
         for line in
             [" a 0 1", "", "a 0", "a 0 1 2", "a 0 x", "a x 1", "a 2147483648 1", "a 0 9223372036854775808"]
         {
-            let fault = CheckpointFault::Malformed { line: 4, text: line.to_owned() };
+            let fault = CheckpointError::Malformed { line: 4, text: line.to_owned() };
             assert_eq!(offsets(&format!("0\n2\nb 0 1\n{line}\n")), Err(fault), "{line:?}");
         }
-        assert_eq!(OffsetCheckpoint::parse(b"0\n1\n\xff 0 1"), Err(CheckpointFault::NotText(4)));
+        assert_eq!(OffsetCheckpoint::parse(b"0\n1\n\xff 0 1"), Err(CheckpointError::NotText(4)));
         let fault = offsets(&format!("0\n1\n{}", "é".repeat(200))).unwrap_err();
-        assert!(matches!(fault, CheckpointFault::Malformed { text, .. } if text == "é".repeat(100)));
+        assert!(matches!(fault, CheckpointError::Malformed { text, .. } if text == "é".repeat(100)));
     }
 
     #[test]
@@ -143,7 +143,7 @@ mod tests {
         assert_eq!(epochs("0\n3\n1 10\n5 200\n3 150\n"), Ok((vec![(1, 10), (3, 150)], 1)));
         assert_eq!(epochs("0\n3\n1 10\n5 200\n6 5\n"), Ok((vec![(6, 5)], 2)));
         assert_eq!(epochs("0\n2\n1 10\n2 10\n"), Ok((vec![(2, 10)], 1)));
-        let negative = CheckpointFault::NegativeEpoch { line: 3, epoch: -1, start_offset: 0 };
+        let negative = CheckpointError::NegativeEpoch { line: 3, epoch: -1, start_offset: 0 };
         assert_eq!(epochs("0\n1\n-1 0\n"), Err(negative));
         assert!(epochs("0\n1\n0 -1\n").is_err());
         assert!(epochs("0\n1\n0 0 0\n").is_err());

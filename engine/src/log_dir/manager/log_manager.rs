@@ -13,8 +13,10 @@ use parking_lot::{Mutex, ReentrantMutex, RwLock};
 use rayon::prelude::*;
 
 use crate::error::Error;
-use crate::io::{FileLock, Storage, read_small, remove_if_there, replace_file};
-use crate::log::{Log, LogConfig, LogOwner, LogRecovery, LogState};
+use crate::io::storage::{read_small, remove_if_there, replace_file};
+use crate::io::{FileLock, Storage};
+use crate::log::core::LogOwner;
+use crate::log::{Log, LogConfig, LogRecovery, LogState};
 use crate::log_dir::files::directory_name::{DirectoryName, DirectoryState};
 use crate::log_dir::files::layout::{
     CHECKPOINT_BYTES_MAX, CLEAN_SHUTDOWN, CLEANER_OFFSETS, HIGH_WATERMARKS, LOG_STARTS, RECOVERY_POINTS,
@@ -23,7 +25,7 @@ use crate::log_dir::files::{CleanShutdown, OffsetCheckpoint, PartitionMetadata, 
 use crate::log_dir::view::log_dir::{LogDir, Notice, NoticeKind, PartitionDir, lock_root, refuse_symlink};
 use crate::types::{Offset, TopicPartition};
 
-/// Options for [`LogRoot::open`].
+/// Options for [`LogManager::open`].
 pub struct OpenOptions<'a> {
     /// Threads that recover partitions (`num.recovery.threads.per.data.dir`).
     pub threads: NonZero<usize>,
@@ -53,7 +55,7 @@ impl fmt::Debug for OpenOptions<'_> {
 ///
 /// To change another user's directory, open it with [`PreservingFileSystem`](crate::io::PreservingFileSystem).
 #[derive(Debug)]
-pub struct LogRoot {
+pub struct LogManager {
     pub(crate) storage: Arc<dyn Storage>,
     pub(crate) path: PathBuf,
     pub(crate) logs: RwLock<BTreeMap<TopicPartition, Arc<Log>>>,
@@ -69,12 +71,12 @@ pub struct LogRoot {
     /// Serialises reopening and deleting.
     pub(crate) reopening: ReentrantMutex<()>,
     was_clean: bool,
-    pub(crate) points: Arc<Checkpoints>,
+    pub(crate) points: Arc<OffsetCheckpoints>,
 }
 
 /// The checkpoints as last written. Every log holds a reference, which keeps the directory locked.
 #[derive(Debug)]
-pub(crate) struct Checkpoints {
+pub(crate) struct OffsetCheckpoints {
     storage: Arc<dyn Storage>,
     path: PathBuf,
     /// In the order of [`CHECKPOINTS`]. Files are written by one thread at a time.
@@ -84,7 +86,7 @@ pub(crate) struct Checkpoints {
     _lock: FileLock,
 }
 
-impl Checkpoints {
+impl OffsetCheckpoints {
     /// Keeps a new partition from inheriting the offset of a deleted one.
     pub(crate) fn forget_cleaner_offset(&self, partition: &TopicPartition) -> Result<(), Error> {
         let mut offsets = self.cleaner_offsets.lock();
@@ -99,7 +101,7 @@ impl Checkpoints {
     }
 }
 
-impl LogOwner for Checkpoints {
+impl LogOwner for OffsetCheckpoints {
     fn lower_recovery_point(&self, partition: &TopicPartition, offset: Offset) -> Result<(), Error> {
         let mut files = self.files.lock();
         if lower(&mut files[0], partition, offset) { self.write(RECOVERY_POINTS, &files[0]) } else { Ok(()) }
@@ -116,9 +118,9 @@ fn lower(entries: &mut BTreeMap<TopicPartition, Offset>, partition: &TopicPartit
     entries.get_mut(partition).filter(|entry| **entry > offset).map(|entry| *entry = offset).is_some()
 }
 
-/// The recovery that [`LogRoot::open`] performed.
+/// The recovery that [`LogManager::open`] performed.
 #[derive(Debug, Default)]
-pub struct RootRecovery {
+pub struct LogDirRecovery {
     /// Whether the previous shutdown was clean.
     pub was_clean: bool,
     /// The recovery of each partition that was opened.
@@ -127,10 +129,10 @@ pub struct RootRecovery {
 
 /// Size limit for `partition.metadata`, which normally has 43 bytes.
 const PARTITION_METADATA_BYTES_MAX: usize = 4096;
-/// The checkpoint files of a log directory, in the order of [`LogRoot::kept`].
+/// The checkpoint files of a log directory, in the order of [`LogManager::kept`].
 const CHECKPOINTS: [&str; 3] = [RECOVERY_POINTS, LOG_STARTS, HIGH_WATERMARKS];
 
-impl LogRoot {
+impl LogManager {
     /// Opens or creates a log directory. Takes the lock, removes the clean-shutdown marker and recovers every
     /// partition. After an unclean shutdown, `-future`, `-stray` and `-delete` logs are also recovered, but not kept
     /// open.
@@ -143,7 +145,7 @@ impl LogRoot {
         storage: Arc<dyn Storage>,
         path: &Path,
         options: &OpenOptions<'_>,
-    ) -> Result<(Self, RootRecovery), Error> {
+    ) -> Result<(Self, LogDirRecovery), Error> {
         Self::open_checked(storage, path, options, &|_| Ok(()))
     }
 
@@ -160,7 +162,7 @@ impl LogRoot {
         path: &Path,
         options: &OpenOptions<'_>,
         check: &(dyn Fn(&PartitionDir) -> Result<(), Error> + Sync),
-    ) -> Result<(Self, RootRecovery), Error> {
+    ) -> Result<(Self, LogDirRecovery), Error> {
         Self::open_with(storage, path, options, check, false)
     }
 
@@ -175,7 +177,7 @@ impl LogRoot {
         path: &Path,
         options: &OpenOptions<'_>,
         check: &(dyn Fn(&PartitionDir) -> Result<(), Error> + Sync),
-    ) -> Result<(Self, RootRecovery), Error> {
+    ) -> Result<(Self, LogDirRecovery), Error> {
         Self::open_with(storage, path, options, check, true)
     }
 
@@ -185,7 +187,7 @@ impl LogRoot {
         options: &OpenOptions<'_>,
         check: &(dyn Fn(&PartitionDir) -> Result<(), Error> + Sync),
         resumes: bool,
-    ) -> Result<(Self, RootRecovery), Error> {
+    ) -> Result<(Self, LogDirRecovery), Error> {
         match storage.create_dir(path) {
             Ok(()) => {}
             Err(e) if e.kind() == ErrorKind::AlreadyExists => {}
@@ -219,7 +221,7 @@ impl LogRoot {
             let config = (options.config)(name);
             Log::open_with(Arc::clone(&storage), path, name.clone(), config, &state_of(name), resumes)
         })?;
-        let mut recovery = RootRecovery { was_clean, ..RootRecovery::default() };
+        let mut recovery = LogDirRecovery { was_clean, ..LogDirRecovery::default() };
         let (mut logs, mut failed) = (BTreeMap::new(), BTreeMap::new());
         let mut remote_starts = BTreeMap::new();
         for (partition, result) in opened {
@@ -277,7 +279,7 @@ impl LogRoot {
             logs.get(partition).is_none_or(|log: &Arc<Log>| *offset <= log.log_end_offset())
         });
         let is_corrected = cleaner_offsets.len() < known;
-        let points = Checkpoints {
+        let points = OffsetCheckpoints {
             storage: Arc::clone(&storage),
             path: path.clone(),
             files: Mutex::default(),
@@ -534,7 +536,7 @@ impl LogRoot {
 ///
 /// # Errors
 /// [`Error::DuplicatePartition`]
-pub fn check_duplicates<'r>(roots: impl IntoIterator<Item = &'r LogRoot>) -> Result<(), Error> {
+pub fn check_duplicates<'r>(roots: impl IntoIterator<Item = &'r LogManager>) -> Result<(), Error> {
     let mut seen: BTreeMap<TopicPartition, PathBuf> = BTreeMap::new();
     for root in roots {
         let open: BTreeSet<TopicPartition> = root

@@ -4,14 +4,15 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
-use super::log_manager::LogRoot;
+use super::log_manager::LogManager;
 use crate::error::Error;
-use crate::io::{EntryKind, remove_if_there};
+use crate::io::EntryKind;
+use crate::io::storage::remove_if_there;
 use crate::log::DeletedSegments;
 use crate::log_dir::files::directory_name::{DirectoryName, DirectoryState, deleted_name};
 use crate::types::TopicPartition;
 
-impl LogRoot {
+impl LogManager {
     /// Applies retention to every log whose cleanup policy lacks `compact`, as a broker does every five minutes
     /// (LogManager.cleanupLogs). The cleaner does this for compacted logs. Time and size limits never apply to
     /// `__transaction_state`.

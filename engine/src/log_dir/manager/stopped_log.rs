@@ -15,7 +15,8 @@ use std::sync::Arc;
 
 use crate::batch::BatchFrame;
 use crate::error::Error;
-use crate::io::{FileLock, Overlay, Storage, read_small, remove_if_there};
+use crate::io::storage::{read_small, remove_if_there};
+use crate::io::{FileLock, Overlay, Storage};
 use crate::log::{AppendError, Log, LogOffsets, MarkerRequest, ReadUpTo};
 use crate::log_dir::files::layout::CLEAN_SHUTDOWN;
 use crate::log_dir::view::log_copy::LogCopy;
@@ -55,7 +56,6 @@ impl LogDir {
     /// # Errors
     /// [`Error::HeldByBroker`]; [`Error::NeedsRecovery`] after an unclean shutdown or for a torn tail;
     /// [`Error::NotRead`] for a symlinked partition; otherwise as [`open_log`](Self::open_log).
-    #[doc(hidden)]
     pub fn open_stopped(&self, partition: &PartitionDir) -> Result<StoppedLog, Error> {
         let storage = Arc::clone(self.storage());
         refuse_symlink(&*storage, &partition.path)?;

@@ -74,7 +74,7 @@ impl<'a> Cluster<'a> {
     ///
     /// # Errors
     /// [`Error::NoPartitions`]; [`Error::DuplicatePartition`] unless `meta.properties` shows that the replicas belong to
-    /// different brokers; [`Error::InconsistentTopicId`]; as [`LogDir::snapshot`] if a replica is unreadable, since it
+    /// different brokers; [`Error::InconsistentTopicId`]; as [`LogDir::listing`] if a replica is unreadable, since it
     /// may be the newest.
     pub fn authoritative(&self, partition: &TopicPartition) -> Result<Replica<'a>, Error> {
         let replicas = self.replicas(partition);

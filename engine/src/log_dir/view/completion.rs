@@ -4,7 +4,7 @@ use std::ops::ControlFlow;
 
 use crate::batch::{BatchFrame, ControlRecord, Decompressor, Limits, TransactionMarker};
 use crate::error::Error;
-use crate::log::{HeldLog, ReadUpTo};
+use crate::log::{LogView, ReadUpTo};
 use crate::log_dir::{LogCopy, WrittenMarker};
 use crate::producer_state::{ProducerStateEntry, ProducerStateManager};
 use crate::segment::Frame;
@@ -30,14 +30,14 @@ pub enum Completion {
 /// Looks up a log's markers through its producer state.
 #[derive(Debug)]
 pub struct Completions {
-    log: HeldLog,
+    log: LogView,
     producers: ProducerStateManager,
 }
 
 impl LogCopy {
     /// Returns a marker lookup for this log. Copies the producer state.
     pub fn completions(&self) -> Completions {
-        Completions { log: self.log.snapshot(), producers: self.log.producer_state() }
+        Completions { log: self.log.view(), producers: self.log.producer_state() }
     }
 }
 

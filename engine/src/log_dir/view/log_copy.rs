@@ -5,8 +5,9 @@ use std::sync::Arc;
 
 use super::log_dir::{LogDir, PartitionDir};
 use crate::error::Error;
-use crate::io::{Overlay, read_small};
-use crate::log::{Log, LogConfig, LogRecovery, LogSnapshot, LogState, RecoveryPoint, retry_if_changed};
+use crate::io::Overlay;
+use crate::io::storage::read_small;
+use crate::log::{Log, LogConfig, LogListing, LogRecovery, LogState, RecoveryPoint, retry_if_changed};
 use crate::log_dir::files::OffsetCheckpoint;
 use crate::log_dir::files::layout::{CHECKPOINT_BYTES_MAX, HIGH_WATERMARKS};
 use crate::types::Offset;
@@ -34,8 +35,7 @@ impl LogDir {
     /// without an index.
     ///
     /// # Errors
-    /// As [`Log::open`] and [`snapshot`](Self::snapshot).
-    #[doc(hidden)]
+    /// As [`Log::open`] and [`listing`](Self::listing).
     pub fn open_log(&self, partition: &PartitionDir) -> Result<LogCopy, Error> {
         self.open_pinned(partition, None)
     }
@@ -45,7 +45,6 @@ impl LogDir {
     ///
     /// # Errors
     /// As [`open_log`](Self::open_log).
-    #[doc(hidden)]
     pub fn open_log_as_left(&self, partition: &PartitionDir) -> Result<LogCopy, Error> {
         self.open_pinned(partition, self.high_watermark(partition)?)
     }
@@ -67,14 +66,14 @@ impl LogDir {
         changes: &Overlay,
         partition: &PartitionDir,
     ) -> Result<LogCopy, Error> {
-        self.open_log_at(changes, partition, &self.snapshot(partition)?.0, None)
+        self.open_log_at(changes, partition, &self.listing(partition)?.0, None)
     }
 
     fn open_log_at(
         &self,
         changes: &Overlay,
         partition: &PartitionDir,
-        snapshot: &LogSnapshot,
+        snapshot: &LogListing,
         high_watermark: Option<Offset>,
     ) -> Result<LogCopy, Error> {
         let last = snapshot.segments.last().map_or(Offset(0), |segment| segment.base_offset);

@@ -6,15 +6,16 @@ use std::sync::Arc;
 
 use super::segments::{NamedFile, segments};
 use crate::error::Error;
-use crate::io::{Entry, EntryKind, FileLock, Storage, read_small};
-use crate::log::{LogSnapshot, RecoveryPoint, RecoveryState};
+use crate::io::storage::read_small;
+use crate::io::{Entry, EntryKind, FileLock, Storage};
+use crate::log::{LogListing, RecoveryPoint, RecoveryState};
 use crate::log_dir::files::directory_name::{DirectoryName, DirectoryState};
 use crate::log_dir::files::layout::{
     CHECKPOINT_BYTES_MAX, CLEAN_SHUTDOWN, CLEANER_OFFSETS, HIGH_WATERMARKS, LEADER_EPOCHS, LOCK, LOG_STARTS,
     META_PROPERTIES, RECOVERY_POINTS, ROOT_FILES,
 };
 use crate::log_dir::files::{
-    CheckpointFault, LeaderEpochCheckpoint, LeaderEpochEntry, MetaProperties, OffsetCheckpoint, layout,
+    CheckpointError, LeaderEpochCheckpoint, LeaderEpochEntry, MetaProperties, OffsetCheckpoint, layout,
 };
 use crate::segment::{Listing, SegmentFileName};
 use crate::types::{Offset, TopicPartition};
@@ -110,13 +111,13 @@ impl NoticeKind {
 
 /// A checkpoint file of the log directory.
 #[derive(Clone, Debug)]
-pub(crate) enum Checkpoint {
+pub(crate) enum StoredOffsets {
     Absent,
     Entries(BTreeMap<TopicPartition, Offset>),
     Unreadable,
 }
 
-impl Checkpoint {
+impl StoredOffsets {
     pub(crate) fn get(&self, partition: &TopicPartition) -> Option<Offset> {
         let Self::Entries(entries) = self else { return None };
         entries.get(partition).copied()
@@ -147,10 +148,10 @@ pub struct LogDir {
     is_held: bool,
     is_single_partition: bool,
     clean_shutdown: bool,
-    recovery_points: Checkpoint,
-    pub(crate) log_starts: Checkpoint,
-    pub(crate) high_watermarks: Checkpoint,
-    pub(crate) cleaner_offsets: Checkpoint,
+    recovery_points: StoredOffsets,
+    pub(crate) log_starts: StoredOffsets,
+    pub(crate) high_watermarks: StoredOffsets,
+    pub(crate) cleaner_offsets: StoredOffsets,
     meta_properties: Option<MetaProperties>,
 }
 
@@ -268,27 +269,27 @@ impl LogDir {
         let is_held =
             has(LOCK)? && storage.is_locked(&lock).map_err(Error::io("check the lock on", lock.as_path()))?;
         let mut notices = Vec::new();
-        let mut checkpoint = |name: &str| -> Result<Checkpoint, Error> {
+        let mut checkpoint = |name: &str| -> Result<StoredOffsets, Error> {
             if !has(name)? {
-                return Ok(Checkpoint::Absent);
+                return Ok(StoredOffsets::Absent);
             }
             let path = root.join(name);
             let mut take = |kind| notices.push(Notice { path: path.clone(), kind });
             if !is_within(&*storage, &root, &path) {
                 take(NoticeKind::Link);
-                return Ok(Checkpoint::Unreadable);
+                return Ok(StoredOffsets::Unreadable);
             }
             let bytes =
                 read_small(&*storage, &path, CHECKPOINT_BYTES_MAX).map_err(Error::io("read", &path))?;
-            let parsed: Result<OffsetCheckpoint, CheckpointFault> = OffsetCheckpoint::parse(&bytes);
+            let parsed: Result<OffsetCheckpoint, CheckpointError> = OffsetCheckpoint::parse(&bytes);
             match parsed {
                 Ok(checkpoint) => {
                     checkpoint.repeated.iter().cloned().map(NoticeKind::RepeatedPartition).for_each(take);
-                    Ok(Checkpoint::Entries(checkpoint.entries.into_iter().collect()))
+                    Ok(StoredOffsets::Entries(checkpoint.entries.into_iter().collect()))
                 }
                 Err(fault) => {
                     take(NoticeKind::Checkpoint(fault.to_string()));
-                    Ok(Checkpoint::Unreadable)
+                    Ok(StoredOffsets::Unreadable)
                 }
             }
         };
@@ -305,14 +306,15 @@ impl LogDir {
             clean_shutdown,
             recovery_points,
             log_starts,
-            high_watermarks: Checkpoint::Absent,
-            cleaner_offsets: Checkpoint::Absent,
+            high_watermarks: StoredOffsets::Absent,
+            cleaner_offsets: StoredOffsets::Absent,
             meta_properties: None,
         };
         [dir.high_watermarks, dir.cleaner_offsets] = [HIGH_WATERMARKS, CLEANER_OFFSETS].map(|name| {
             let checkpoint = dir.read_optional(&dir.root.join(name), OffsetCheckpoint::parse);
-            checkpoint
-                .map_or(Checkpoint::Absent, |file| Checkpoint::Entries(file.entries.into_iter().collect()))
+            checkpoint.map_or(StoredOffsets::Absent, |file| {
+                StoredOffsets::Entries(file.entries.into_iter().collect())
+            })
         });
         dir.meta_properties = dir.read_optional(&dir.root.join(META_PROPERTIES), MetaProperties::parse);
         Ok(dir)
@@ -347,13 +349,12 @@ impl LogDir {
     }
 
     /// The broker and cluster identity, or `None` if `meta.properties` is missing or unreadable.
-    #[doc(hidden)]
     pub fn meta_properties(&self) -> Option<&MetaProperties> {
         self.meta_properties.as_ref()
     }
 
     /// The offset below which a partition is both flushed and replicated, if the checkpoint files limit it.
-    pub(crate) fn durable_offset(&self, log: &LogSnapshot) -> Option<Offset> {
+    pub(crate) fn durable_offset(&self, log: &LogListing) -> Option<Offset> {
         let point = log.recovery.recovery_point;
         let flushed = (!self.clean_shutdown && point != RecoveryPoint::Absent).then(|| point.as_broker());
         flushed.into_iter().chain(self.high_watermarks.get(&log.topic_partition)).min()
@@ -365,9 +366,8 @@ impl LogDir {
     }
 
     /// Partitions that have a positive recovery point but no directory, each with that offset.
-    #[doc(hidden)]
     pub fn absent_partitions(&self) -> Vec<(TopicPartition, Offset)> {
-        let Checkpoint::Entries(mut absent) = self.recovery_points.clone() else { return Vec::new() };
+        let StoredOffsets::Entries(mut absent) = self.recovery_points.clone() else { return Vec::new() };
         let paths =
             self.partitions.iter().map(|one| &one.path).chain(self.notices.iter().map(|one| &one.path));
         for name in paths.filter_map(|path| DirectoryName::parse(path.file_name()?.to_str()?)) {
@@ -411,7 +411,7 @@ impl LogDir {
     /// [`Error::Io`], also for an unreadable `.swap` file; [`Error::NotRead`] if a segment is neither a regular file
     /// nor a symlink to one in the log directory; [`Error::NotALogDirectory`] if the partition is itself a log
     /// directory.
-    pub fn snapshot(&self, partition: &PartitionDir) -> Result<(LogSnapshot, Vec<Notice>), Error> {
+    pub fn listing(&self, partition: &PartitionDir) -> Result<(LogListing, Vec<Notice>), Error> {
         self.pin(partition).map(|pinned| (pinned.snapshot, pinned.notices))
     }
 
@@ -419,7 +419,7 @@ impl LogDir {
     pub(crate) fn list_segments(
         &self,
         partition: &PartitionDir,
-    ) -> Result<(LogSnapshot, Vec<Notice>, Listing), Error> {
+    ) -> Result<(LogListing, Vec<Notice>, Listing), Error> {
         let not_read = |path: &Path, kind: &NoticeKind| Error::NotRead {
             path: path.to_path_buf(),
             reason: kind.to_string(),
@@ -456,16 +456,16 @@ impl LogDir {
         notices.sort_by(|a, b| a.path.cmp(&b.path));
         let topic_partition = partition.topic_partition.clone();
         let recovery_point = match &self.recovery_points {
-            Checkpoint::Absent => RecoveryPoint::Absent,
-            Checkpoint::Unreadable => RecoveryPoint::Unreadable,
+            StoredOffsets::Absent => RecoveryPoint::Absent,
+            StoredOffsets::Unreadable => RecoveryPoint::Unreadable,
             // A missing or negative recovery point makes a broker recover the whole log.
-            Checkpoint::Entries(points) => {
+            StoredOffsets::Entries(points) => {
                 RecoveryPoint::At(points.get(&topic_partition).copied().unwrap_or(Offset(0)).max(Offset(0)))
             }
         };
         let listing = Listing::new(Arc::clone(&self.storage), &partition.path, &entries)
             .map_err(Error::io("list", &partition.path))?;
-        let snapshot = LogSnapshot {
+        let snapshot = LogListing {
             segments: segments(&listing, &files)?,
             directory: partition.path.clone(),
             log_start_checkpoint: self.log_starts.get(&topic_partition).filter(|start| start.0 >= 0),

@@ -17,8 +17,9 @@ use std::time::Duration;
 use super::log_dir::{LogDir, PartitionDir};
 use super::segments::{SegmentEnd, is_contiguous};
 use crate::error::{Error, MissingRecords};
-use crate::io::{Entry, Storage, read_full_at};
-use crate::log::{LeaderEpochEntry, LogSnapshot};
+use crate::io::storage::read_full_at;
+use crate::io::{Entry, Storage};
+use crate::log::{LeaderEpochEntry, LogListing};
 use crate::log_dir::files::layout::{CLEANER_OFFSETS, HIGH_WATERMARKS, LEADER_EPOCHS, RECOVERY_POINTS};
 use crate::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
@@ -38,7 +39,7 @@ impl LogDir {
     /// broker, a suspected loss is rechecked for about 0.3 s.
     ///
     /// # Errors
-    /// As [`snapshot`](Self::snapshot).
+    /// As [`listing`](Self::listing).
     pub fn missing_records(&self, partition: &PartitionDir) -> Result<Option<MissingRecords>, Error> {
         let mut found = self.find_missing(partition);
         for pause in RECHECK_PAUSES_MS {
@@ -54,7 +55,7 @@ impl LogDir {
     /// Fails if [`missing_records`](Self::missing_records) finds a loss.
     ///
     /// # Errors
-    /// [`Error::MissingRecords`], or as [`snapshot`](Self::snapshot).
+    /// [`Error::MissingRecords`], or as [`listing`](Self::listing).
     pub fn check_complete(&self, partition: &PartitionDir) -> Result<(), Error> {
         self.missing_records(partition)?
             .map_or(Ok(()), |missing| Err(Error::MissingRecords(Box::new(missing))))
@@ -65,7 +66,7 @@ impl LogDir {
     pub(crate) fn missing_after_scan(
         &self,
         pinned: &dyn Storage,
-        log: &LogSnapshot,
+        log: &LogListing,
         end: Offset,
         has_gaps: bool,
     ) -> Result<Option<MissingRecords>, Error> {
@@ -82,7 +83,7 @@ impl LogDir {
     fn find_missing(&self, partition: &PartitionDir) -> Result<Option<MissingRecords>, Error> {
         // Read first, so that concurrent appends cannot put the evidence ahead of the log.
         let evidence = Evidence::read(self, partition, &self.list(&partition.path)?);
-        let (log, _) = self.snapshot(partition)?;
+        let (log, _) = self.listing(partition)?;
         let end = evidence.end_before(&log, log.segments.len())?;
         evidence.check(&log, end, true)
     }
@@ -106,7 +107,7 @@ impl<'a> Evidence<'a> {
 
     fn check(
         &self,
-        log: &LogSnapshot,
+        log: &LogListing,
         end: Option<Offset>,
         has_gaps: bool,
     ) -> Result<Option<MissingRecords>, Error> {
@@ -123,7 +124,7 @@ impl<'a> Evidence<'a> {
         Ok(found.into_iter().min_by_key(|missing| missing.may_be_unflushed))
     }
 
-    fn lost_end(&self, log: &LogSnapshot, end: Offset) -> Option<MissingRecords> {
+    fn lost_end(&self, log: &LogListing, end: Offset) -> Option<MissingRecords> {
         let flushed = log.recovery.recovery_point.as_broker();
         if flushed > end {
             return Some(self.missing(log, end..flushed, self.dir.root().join(RECOVERY_POINTS)));
@@ -140,7 +141,7 @@ impl<'a> Evidence<'a> {
         (offset > end).then(|| self.missing(log, end..offset, evidence))
     }
 
-    fn orphan_index(&self, log: &LogSnapshot) -> Result<Option<MissingRecords>, Error> {
+    fn orphan_index(&self, log: &LogListing) -> Result<Option<MissingRecords>, Error> {
         // A `.log` in any state explains an index: a segment's files are renamed one at a time.
         let logs = self.files.iter().filter(|name| name.kind == SegmentFileKind::Log);
         let logs: BTreeSet<Offset> = logs.map(|name| name.offset).collect();
@@ -160,7 +161,7 @@ impl<'a> Evidence<'a> {
         Ok(None)
     }
 
-    fn lost_start(&self, log: &LogSnapshot) -> Option<MissingRecords> {
+    fn lost_start(&self, log: &LogListing) -> Option<MissingRecords> {
         let first = log.segments.first()?.base_offset;
         let start = self.epochs.first()?.start_offset.max(log.log_start_checkpoint.unwrap_or_default());
         // Kafka checkpoints the log start offset of every tiered partition. Compacted topics cannot be tiered.
@@ -174,7 +175,7 @@ impl<'a> Evidence<'a> {
     }
 
     /// Checks the boundary before each segment, starting at segment number `first`.
-    fn lost_middle(&self, log: &LogSnapshot, first: usize) -> Result<Option<MissingRecords>, Error> {
+    fn lost_middle(&self, log: &LogListing, first: usize) -> Result<Option<MissingRecords>, Error> {
         // The cleaner checkpoint is stale during a compaction pass.
         let is_current =
             !self.dir.is_held() && self.files.iter().all(|name| name.state == SegmentFileState::Live);
@@ -221,7 +222,7 @@ impl<'a> Evidence<'a> {
     }
 
     /// The end offset of the first `count` segments, or `None` if the last of them is torn.
-    fn end_before(&self, log: &LogSnapshot, count: usize) -> Result<Option<Offset>, Error> {
+    fn end_before(&self, log: &LogListing, count: usize) -> Result<Option<Offset>, Error> {
         let Some(last) = log.segments[..count].last() else { return Ok(Some(log.log_start_offset())) };
         let end = SegmentEnd::find(&**self.dir.storage(), last)?;
         Ok((!end.is_torn).then_some(end.offset))
@@ -245,7 +246,7 @@ impl<'a> Evidence<'a> {
         self.partition.path.join(name.to_string())
     }
 
-    fn missing(&self, log: &LogSnapshot, offsets: Range<Offset>, evidence: PathBuf) -> MissingRecords {
+    fn missing(&self, log: &LogListing, offsets: Range<Offset>, evidence: PathBuf) -> MissingRecords {
         let may_be_unflushed =
             !log.recovery.clean_shutdown && offsets.start >= log.recovery.recovery_point.as_broker();
         MissingRecords { directory: log.directory.clone(), offsets, evidence, may_be_unflushed }

@@ -7,7 +7,7 @@ use super::segments::open_at_tail;
 use crate::batch::LOG_OVERHEAD;
 use crate::error::Error;
 use crate::io::{FileChanged, Storage};
-use crate::log::{LogSnapshot, RecoveryPoint, SegmentInfo, retry_if_changed};
+use crate::log::{LogListing, RecoveryPoint, SegmentInfo, retry_if_changed};
 use crate::segment::{Next, nonzero_end};
 use crate::types::Offset;
 
@@ -21,7 +21,7 @@ const PATIENT_ATTEMPTS: u32 = 8;
 #[non_exhaustive]
 pub struct PinnedLog {
     /// The segments. The length of the active segment excludes preallocated space.
-    pub snapshot: LogSnapshot,
+    pub snapshot: LogListing,
     /// Entries of the partition directory that were skipped.
     pub notices: Vec<Notice>,
     /// A read-only view of the partition as it was listed. It holds no descriptors, and follows a segment that is renamed to
@@ -30,12 +30,12 @@ pub struct PinnedLog {
 }
 
 impl LogDir {
-    /// Like [`snapshot`](Self::snapshot), for callers that go on to read the files.
+    /// Like [`listing`](Self::listing), for callers that go on to read the files.
     ///
     /// Cost: two listings and one `open` per segment. Under a running broker, also the batches after the last index entry.
     ///
     /// # Errors
-    /// Same as [`snapshot`](Self::snapshot), and [`Error::Changed`] if the directory changes during every attempt.
+    /// Same as [`listing`](Self::listing), and [`Error::Changed`] if the directory changes during every attempt.
     pub fn pin(&self, partition: &PartitionDir) -> Result<PinnedLog, Error> {
         self.pin_with(partition, self.is_held())
     }

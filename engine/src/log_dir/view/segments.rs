@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use crate::error::Error;
-use crate::io::{Storage, read_full_at};
+use crate::io::Storage;
+use crate::io::storage::read_full_at;
 use crate::log::SegmentInfo;
 use crate::segment::{
     Access, Frame, Next, SegmentFileKind, SegmentFileName, SegmentFileState, SegmentReader, resolve_swaps,

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use crate::log::LogSnapshot;
+use crate::log::LogListing;
 use crate::types::Offset;
 
 /// Where index checkpoints are kept.
@@ -35,7 +35,7 @@ pub enum Checkpoints {
 }
 
 impl Checkpoints {
-    pub(crate) fn path(&self, log: &LogSnapshot) -> Option<PathBuf> {
+    pub(crate) fn path(&self, log: &LogListing) -> Option<PathBuf> {
         match self {
             Self::Off => None,
             Self::Auto => Some(log.directory.join("redrive-checkpoint")),
@@ -61,6 +61,6 @@ pub struct CheckpointStatus {
     /// The offset after the last record that it covers.
     pub end_offset: Offset,
     /// Whether every byte of the log has been checked, by a replay or by
-    /// [`verify_skipped`](crate::replay::PartitionOutcome::verify_skipped).
+    /// [`verify_skipped`](crate::replay::ReplayedPartition::verify_skipped).
     pub is_verified: bool,
 }

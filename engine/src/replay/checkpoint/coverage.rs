@@ -10,7 +10,8 @@ use std::ops::{ControlFlow, Range};
 
 use super::mismatch::Mismatch;
 use crate::error::Error;
-use crate::io::{Storage, StorageFile, read_full_at};
+use crate::io::storage::read_full_at;
+use crate::io::{Storage, StorageFile};
 use crate::log::SegmentInfo;
 use crate::segment::{Access, Frame, Next, SegmentReader};
 use crate::types::Offset;

@@ -15,8 +15,9 @@ use super::header::{Header, PREFIX_LEN};
 use super::mismatch::Mismatch;
 use super::table::{BLOCK_LEN, Block, Location};
 use crate::error::Error;
-use crate::io::{Region, Storage, StorageFile, read_full_at};
-use crate::log::LogSnapshot;
+use crate::io::storage::read_full_at;
+use crate::io::{Region, Storage, StorageFile};
+use crate::log::LogListing;
 use crate::machine::crc::crc32c;
 use crate::transaction_log::TransactionState;
 use crate::types::Offset;
@@ -86,7 +87,7 @@ impl Image {
     pub(crate) fn check(
         &self,
         storage: &dyn Storage,
-        log: &LogSnapshot,
+        log: &LogListing,
         pace: Pace<'_>,
     ) -> Result<bool, Mismatch> {
         let Header { log_start_offset, ref segments, .. } = self.header;

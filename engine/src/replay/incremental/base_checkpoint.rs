@@ -5,8 +5,9 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use crate::error::Error;
-use crate::io::{Storage, replace_file};
-use crate::log::{LogSnapshot, SegmentInfo};
+use crate::io::Storage;
+use crate::io::storage::replace_file;
+use crate::log::{LogListing, SegmentInfo};
 use crate::replay::checkpoint::{
     CheckpointStatus, Checkpoints, CoveredSegment, Image, ImageWriter, Location, Mismatch, Pace, StoredRecord,
 };
@@ -31,7 +32,7 @@ impl OpenCheckpoint {
     pub(crate) fn new(
         image: Image,
         storage: &dyn Storage,
-        log: &LogSnapshot,
+        log: &LogListing,
         pace: Pace<'_>,
     ) -> Result<Self, Mismatch> {
         let is_verified = image.check(storage, log, pace)?.into();

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 
 use super::base_checkpoint::OpenCheckpoint;
 use crate::error::{Corruption, Error};
-use crate::log::LogSnapshot;
+use crate::log::LogListing;
 use crate::replay::checkpoint::{CheckpointStatus, Mismatch, Pace, StoredRecord};
 use crate::replay::query::entry::{EntryRef, TransactionEntry, canonical};
 use crate::replay::query::layer::Layer;
@@ -20,7 +20,7 @@ use crate::replay::query::records::{Cursor, REPLACED};
 use crate::replay::scan::budget::Budget;
 use crate::replay::scan::context::Context;
 use crate::replay::scan::io_mode::IoUsed;
-use crate::replay::scan::partition_scan::Run;
+use crate::replay::scan::partition_scan::PartitionScan;
 use crate::replay::scan::progress::{Cancel, Totals};
 use crate::replay::scan::scan::ScanConfig;
 use crate::replay::scan::source::Worker;
@@ -75,7 +75,7 @@ impl Stack {
 
     /// The base for a load of `log`, which extends this map's. Layers that are not much larger than what follows them
     /// are replayed again, so there are only logarithmically many.
-    pub(crate) fn base_for(&self, log: &LogSnapshot) -> Option<Base> {
+    pub(crate) fn base_for(&self, log: &LogListing) -> Option<Base> {
         let mut layers: Vec<_> = match self.whole.get() {
             Some(whole) => vec![Arc::clone(whole)],
             None if self.is_rejected() => return None,
@@ -156,7 +156,7 @@ impl Stack {
             is_abandoned: &AtomicBool::new(false),
             totals: &Totals::default(),
         };
-        let run = Run::new(&records.snapshot, &context, &records.addresses, &start)?;
+        let run = PartitionScan::new(&records.snapshot, &context, &records.addresses, &start)?;
         run.work(&mut Worker::new(&context));
         Ok(Layer::new(run.finish()?, Start::default(), Arc::clone(&self.top.hasher), (*records).clone()))
     }

@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 
 use crate::transaction_log::{
-    TransactionMetadata, TransactionState, TransactionView, Value, ValueFault, decode_utf8,
+    TransactionMetadata, TransactionState, TransactionView, Value, ValueError, decode_utf8,
 };
 use crate::types::Offset;
 
@@ -70,7 +70,7 @@ impl TransactionEntry {
     ///
     /// # Errors
     /// None for a loaded value: replay validates every value.
-    pub fn view(&self) -> Result<TransactionView<'_>, ValueFault> {
+    pub fn view(&self) -> Result<TransactionView<'_>, ValueError> {
         self.as_ref().view()
     }
 
@@ -78,7 +78,7 @@ impl TransactionEntry {
     ///
     /// # Errors
     /// As [`view`](Self::view).
-    pub fn metadata(&self) -> Result<TransactionMetadata, ValueFault> {
+    pub fn metadata(&self) -> Result<TransactionMetadata, ValueError> {
         Ok(self.view()?.to_metadata())
     }
 }
@@ -134,10 +134,10 @@ impl<'a> EntryRef<'a> {
     ///
     /// # Errors
     /// As [`TransactionEntry::view`].
-    pub fn view(&self) -> Result<TransactionView<'a>, ValueFault> {
+    pub fn view(&self) -> Result<TransactionView<'a>, ValueError> {
         match Value::parse(self.value)? {
             Value::Known(fields) => fields.transaction(),
-            Value::Unknown { version } => Err(ValueFault::Version(version)),
+            Value::Unknown { version } => Err(ValueError::Version(version)),
         }
     }
 }

@@ -7,12 +7,13 @@ use std::ops::Range;
 use std::sync::{Arc, OnceLock};
 
 use super::records::LogRecords;
-use crate::compaction::{LivePosition, Moved};
+use crate::compaction::types::{LivePosition, Moved};
 use crate::error::Error;
-use crate::log::{Addresses, Log, LogSnapshot, SegmentInfo};
+use crate::log::{Addresses, Log, LogListing, SegmentInfo};
 use crate::replay::checkpoint::Location;
 use crate::replay::index::{ADDRESS_BITS, Mark, Newest, Side, SideRecord};
-use crate::segment::{Segment, SegmentFileKind};
+use crate::segment::SegmentFileKind;
+use crate::segment::segment::Segment;
 use crate::types::Offset;
 
 /// The address range of one generation: 256 GiB.
@@ -148,7 +149,7 @@ impl LogRecords {
     /// Pins the loaded segments, so that they stay readable when their files are replaced. Returns the offset below
     /// which every segment was loaded completely.
     pub(crate) fn hold(&self, log: &Log) -> Result<Offset, Error> {
-        let view = log.snapshot();
+        let view = log.view();
         let (known, segments) = (&self.snapshot.segments, view.segments());
         self.hold_if(segments, |number, segment| {
             let len = known[number].len;
@@ -180,7 +181,7 @@ impl LogRecords {
 
     /// The next generation, after compaction below `end`; `None` if no segment was replaced.
     pub(crate) fn cleaned(&self, log: &Log, end: Offset) -> Result<Option<Self>, Error> {
-        let view = log.snapshot();
+        let view = log.view();
         let last = self.snapshot.segments.last().map(|last| last.base_offset);
         let is_known = |base_offset| base_offset < end || Some(base_offset) == last;
         let held: Vec<_> =
@@ -195,7 +196,7 @@ impl LogRecords {
             len: self.number_of(segment).map_or(segment.size(), |same| self.snapshot.segments[same].len),
             has_index: true,
         });
-        let snapshot = LogSnapshot { segments: infos.collect(), ..LogSnapshot::clone(&self.snapshot) };
+        let snapshot = LogListing { segments: infos.collect(), ..LogListing::clone(&self.snapshot) };
         check_len(&snapshot)?;
         Ok(Some(Self {
             storage: Arc::clone(&self.storage),
@@ -228,7 +229,7 @@ impl LogRecords {
 
 /// # Errors
 /// [`Error::LogTooLong`] if the log exceeds the address range of a generation.
-pub(crate) fn check_len(snapshot: &LogSnapshot) -> Result<(), Error> {
+pub(crate) fn check_len(snapshot: &LogListing) -> Result<(), Error> {
     let (bytes, most) = (snapshot.bytes(), GENERATION_BYTES - 1);
     let partition = || snapshot.topic_partition.clone();
     if bytes <= most { Ok(()) } else { Err(Error::LogTooLong { partition: partition(), bytes, most }) }

@@ -9,7 +9,7 @@ use super::entry::{TransactionEntry, canonical};
 use super::generation::Generation;
 use super::records::{Cursor, LogRecords, REPLACED, Visitor};
 use crate::batch::{FramePrefix, Record};
-use crate::compaction::LivePosition;
+use crate::compaction::types::LivePosition;
 use crate::error::Error;
 use crate::hash::IdHasher;
 use crate::machine::cpu::CpuKind;

@@ -6,21 +6,22 @@ use std::sync::Arc;
 
 use crate::error::Error;
 use crate::io::{Cache, Entry, FileId, Region, Storage, StorageFile};
-use crate::log::{Log, LogSnapshot, RecoveryState, SegmentInfo};
-use crate::segment::{Segment, SegmentFileKind, SegmentFileName};
+use crate::log::{Log, LogListing, RecoveryState, SegmentInfo};
+use crate::segment::segment::Segment;
+use crate::segment::{SegmentFileKind, SegmentFileName};
 use crate::types::Offset;
 
 /// A log's segments and their sizes at one moment.
 #[derive(Debug)]
 pub(crate) struct OpenLog {
     pub(crate) files: HeldFiles,
-    snapshot: LogSnapshot,
+    snapshot: LogListing,
     until: Option<Offset>,
 }
 
 impl OpenLog {
     pub(crate) fn new(log: &Log, until: Option<Offset>) -> Self {
-        let held = log.snapshot();
+        let held = log.view();
         let until = until.map(|until| until.max(log.log_start_offset()));
         let count =
             held.segments().partition_point(|segment| until.is_none_or(|end| segment.base_offset() <= end));
@@ -31,7 +32,7 @@ impl OpenLog {
             len: segment.size(),
             has_index: true,
         });
-        let snapshot = LogSnapshot {
+        let snapshot = LogListing {
             topic_partition: log.topic_partition().clone(),
             directory: log.directory(),
             segments: infos.collect(),
@@ -43,12 +44,12 @@ impl OpenLog {
     }
 
     /// The whole of the pinned segments.
-    pub(crate) fn whole(&self) -> &LogSnapshot {
+    pub(crate) fn whole(&self) -> &LogListing {
         &self.snapshot
     }
 
     /// The batches to load.
-    pub(crate) fn wanted(&self) -> Result<LogSnapshot, Error> {
+    pub(crate) fn wanted(&self) -> Result<LogListing, Error> {
         let mut snapshot = self.snapshot.clone();
         if let Some((info, segment)) = snapshot.segments.last_mut().zip(self.files.segments.last())
             && let Some(until) = self.until

@@ -7,15 +7,16 @@ use std::sync::{Arc, OnceLock};
 use super::entry::{EntryRef, TransactionEntry};
 use super::open_log::HeldFiles;
 use crate::batch::{BatchFrame, Decompressor, FramePrefix, HEADER_LEN, Limits, Record, single_record};
-use crate::compaction::LivePosition;
+use crate::compaction::types::LivePosition;
 use crate::error::Error;
 use crate::io::{Storage, StorageFile};
-use crate::log::{Addresses, LogSnapshot};
+use crate::log::{Addresses, LogListing};
 use crate::machine::cpu::{Cpu, CpuKind, Work};
 use crate::replay::checkpoint::Location;
 use crate::replay::scan::buffer::ReadBuffer;
-use crate::segment::Segment;
-use crate::transaction_log::{Key, TransactionState, status_code};
+use crate::segment::segment::Segment;
+use crate::transaction_log::value::status_code;
+use crate::transaction_log::{Key, TransactionState};
 use crate::types::Offset;
 
 /// Bytes read for one batch of unknown size.
@@ -29,7 +30,7 @@ const READ_BYTES_MAX: u64 = 128 << 10;
 #[derive(Clone, Debug)]
 pub(crate) struct LogRecords {
     pub(crate) storage: Arc<dyn Storage>,
-    pub(crate) snapshot: Arc<LogSnapshot>,
+    pub(crate) snapshot: Arc<LogListing>,
     /// Address of the first byte. `addresses` are relative to it.
     pub(crate) base: u64,
     pub(crate) addresses: Addresses,
@@ -43,7 +44,7 @@ pub(crate) struct LogRecords {
 #[derive(Debug, Default)]
 pub(crate) struct Cursor {
     /// With the log that it belongs to, and its number there.
-    file: Option<(Arc<LogSnapshot>, usize, Arc<dyn StorageFile>)>,
+    file: Option<(Arc<LogListing>, usize, Arc<dyn StorageFile>)>,
     buffer: ReadBuffer,
     decompressor: Decompressor,
 }

@@ -1,6 +1,7 @@
 //! A buffer for positioned reads.
 
-use crate::io::{StorageFile, read_full_at};
+use crate::io::StorageFile;
+use crate::io::storage::read_full_at;
 
 /// A buffered range of a file, which grows at its end.
 #[derive(Debug, Default)]

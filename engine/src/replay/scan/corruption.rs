@@ -1,10 +1,10 @@
 //! Handling of corrupt ranges: tolerate a torn tail, refuse the partition, or skip the range.
 
-use super::error::Fault;
+use super::error::ScanError;
 use super::intact_batches::Inspection;
 use super::slow_path::{Problem, SlowPath};
 use super::stats::Tail;
-use crate::batch::FrameFault;
+use crate::batch::FrameError;
 use crate::error::{BrokerView, Corruption, Error, Reason};
 use crate::log::RecoveryPoint;
 use crate::segment::{SegmentReader, Survivor};
@@ -18,7 +18,7 @@ impl SlowPath<'_> {
         index: usize,
         problem: &Problem,
     ) -> Result<Option<Tail>, Error> {
-        let Fault::Corrupt(reason @ (Reason::Frame(_) | Reason::Crc(_))) = &problem.fault else {
+        let ScanError::Corrupt(reason @ (Reason::Frame(_) | Reason::Crc(_))) = &problem.fault else {
             return Ok(None);
         };
         let recovery = self.snapshot.recovery;
@@ -51,8 +51,8 @@ impl SlowPath<'_> {
         let Problem { fault, offset, position, transactional_id, .. } = problem;
         let path = reader.path().to_path_buf();
         match fault {
-            Fault::Unsupported(reason) => Error::Unsupported { path, offset, position, reason },
-            Fault::Corrupt(reason) => {
+            ScanError::Unsupported(reason) => Error::Unsupported { path, offset, position, reason },
+            ScanError::Corrupt(reason) => {
                 let broker =
                     self.broker_view(reader, index, position, &reason).unwrap_or(BrokerView::Unknown);
                 Error::Corrupt(Box::new(Corruption {
@@ -87,14 +87,14 @@ impl SlowPath<'_> {
             // After a clean shutdown, the broker scans the last segment to find the log end offset.
             let is_walked = recovery.clean_shutdown && later.is_empty();
             return Ok(match reason {
-                Reason::Frame(FrameFault::Length { .. }) if is_walked => BrokerView::RefusesToLoad,
+                Reason::Frame(FrameError::Length { .. }) if is_walked => BrokerView::RefusesToLoad,
                 _ => BrokerView::Serves,
             });
         }
         let whole = Inspection::new(reader.len()).check_ignoring_magic(reader, position)?;
         let is_truncated = match reason {
             // Kafka reads a magic below 2 as a legacy message, with a different CRC, and a magic above 2 as 2.
-            Reason::Crc(_) | Reason::Frame(FrameFault::Magic { magic: ..0 }) => true,
+            Reason::Crc(_) | Reason::Frame(FrameError::Magic { magic: ..0 }) => true,
             Reason::Frame(_) => whole.is_none(),
             _ => false,
         };

@@ -3,18 +3,18 @@
 use crate::error::Reason;
 
 /// Why a batch or record cannot be used.
-pub(crate) enum Fault {
+pub(crate) enum ScanError {
     Corrupt(Reason),
     Unsupported(String),
 }
 
-impl<R: Into<Reason>> From<R> for Fault {
+impl<R: Into<Reason>> From<R> for ScanError {
     fn from(reason: R) -> Self {
         Self::Corrupt(reason.into())
     }
 }
 
-impl std::fmt::Display for Fault {
+impl std::fmt::Display for ScanError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Corrupt(reason) => reason.fmt(f),

@@ -2,7 +2,7 @@
 
 use crate::batch::{HEADER_LEN, LOG_OVERHEAD};
 use crate::error::Error;
-use crate::io::read_full_at;
+use crate::io::storage::read_full_at;
 use crate::segment::{SegmentReader, Survivor, crc_of_range, find_survivor, search_budget};
 
 /// Inspects a segment's corrupt ranges within a byte budget, which keeps the total cost linear in the segment size.

@@ -21,10 +21,10 @@ use super::scan::{OffsetTracker, Scan, SegmentContext, Stop};
 use super::slow_path::SlowPath;
 use super::source::{Mappings, Source, Window, Worker};
 use super::start::Start;
-use super::stats::{PartitionStats, Phases, SkippedPlace};
+use super::stats::{PartitionStats, Phases, SkippedRange};
 use crate::error::{BrokerView, Corruption, Error, Reason};
-use crate::io::read_small;
-use crate::log::{Addresses, LogSnapshot, SegmentInfo};
+use crate::io::storage::read_small;
+use crate::log::{Addresses, LogListing, SegmentInfo};
 use crate::replay::index::{ApplyContext, Extent, Form, Index, Side};
 use crate::segment::index::OffsetIndex;
 use crate::types::Offset;
@@ -45,8 +45,8 @@ const SPINS: usize = 50;
 
 /// A partition while it is loaded.
 #[derive(Debug)]
-pub(crate) struct Run<'a> {
-    snapshot: &'a Arc<LogSnapshot>,
+pub(crate) struct PartitionScan<'a> {
+    snapshot: &'a Arc<LogListing>,
     context: &'a Context<'a>,
     addresses: &'a Addresses,
     start: &'a Start,
@@ -130,7 +130,7 @@ impl State {
 
 /// Wakes the threads that wait for a chunk whose worker panicked. The panic propagates to the caller.
 struct CloseOnPanic<'r, 'a> {
-    run: &'r Run<'a>,
+    run: &'r PartitionScan<'a>,
     segment: usize,
 }
 
@@ -152,9 +152,9 @@ pub(crate) struct Finished {
     pub(crate) last_batch_end: Option<Offset>,
 }
 
-impl<'a> Run<'a> {
+impl<'a> PartitionScan<'a> {
     pub(crate) fn new(
-        snapshot: &'a Arc<LogSnapshot>,
+        snapshot: &'a Arc<LogListing>,
         context: &'a Context<'a>,
         addresses: &'a Addresses,
         start: &'a Start,
@@ -230,7 +230,7 @@ impl<'a> Run<'a> {
     }
 
     /// The segments.
-    pub(crate) fn snapshot(&self) -> &'a Arc<LogSnapshot> {
+    pub(crate) fn snapshot(&self) -> &'a Arc<LogListing> {
         self.snapshot
     }
 
@@ -449,7 +449,7 @@ impl<'a> Run<'a> {
                 // Ignore the checkpoint and read the log again.
                 drop(slow_path);
                 let mut slow_path = self.rescan(snapshot.segments[0].base_offset)?;
-                let place = SkippedPlace { path, offset, position, reason: reason.to_string() };
+                let place = SkippedRange { path, offset, position, reason: reason.to_string() };
                 slow_path.scan.stats.skipped.places.push(place);
                 return Ok(slow_path);
             }
@@ -577,12 +577,12 @@ impl<'a> Run<'a> {
 }
 
 /// Whether a segment ends below the log start offset and only awaits deletion.
-fn is_below(snapshot: &LogSnapshot, number: usize, log_start: Offset) -> bool {
+fn is_below(snapshot: &LogListing, number: usize, log_start: Offset) -> bool {
     snapshot.segments.get(number + 1).is_some_and(|next| next.base_offset <= log_start)
 }
 
 /// Chooses how the partition's ids are compared.
-fn form(snapshot: &LogSnapshot, context: &Context<'_>) -> Form {
+fn form(snapshot: &LogListing, context: &Context<'_>) -> Form {
     if context.hasher.is_identity() {
         Form::ByHash
     } else if context.io == IoUsed::Mmap
@@ -596,7 +596,7 @@ fn form(snapshot: &LogSnapshot, context: &Context<'_>) -> Form {
 }
 
 /// The minimum initial capacity in ids. It is low: a fully compacted log grows the table several times.
-fn initial_capacity(snapshot: &LogSnapshot, start: &Start) -> usize {
+fn initial_capacity(snapshot: &LogListing, start: &Start) -> usize {
     let bytes = start.remaining(snapshot);
     // For a short tail, the system calls of growing would cost more than the scan.
     let short = if start.is_resumed() { bytes.min(4 << 20) / 192 } else { 0 };

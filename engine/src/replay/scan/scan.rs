@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::Path;
 
-use super::error::Fault;
+use super::error::ScanError;
 use super::fast_path::{Group, Input, ReadGroup, ReadTombstones, Scratch};
-use super::stats::{PartitionStats, Skipped, SkippedPlace, UnknownKind, UnknownRecord};
+use super::stats::{PartitionStats, Skipped, SkippedRange, UnknownKind, UnknownRecord};
 use crate::batch::{Batch, BatchFrame, Compression, Decompressor, FramePrefix, HEADER_LEN, Limits, Record};
 use crate::error::Reason;
 use crate::hash::IdHasher;
-use crate::log::{Addresses, LogSnapshot, SegmentInfo};
+use crate::log::{Addresses, LogListing, SegmentInfo};
 use crate::machine::cpu::CpuKind;
 use crate::replay::index::{Candidate, IdBytes, IdShape, Mark, Newest, Side, SideRecord};
 use crate::transaction_log::{Key, Value, decode_utf8};
@@ -42,7 +42,7 @@ pub(crate) struct SegmentContext<'a> {
 
 impl<'a> SegmentContext<'a> {
     pub(crate) fn new(
-        snapshot: &'a LogSnapshot,
+        snapshot: &'a LogListing,
         addresses: &Addresses,
         number: usize,
         log_start: Offset,
@@ -103,10 +103,10 @@ pub(crate) enum Stop {
 }
 
 /// A batch that cannot be used, and the id of the record in question.
-pub(crate) type BatchError = (Fault, Option<Vec<u8>>);
+pub(crate) type BatchFailure = (ScanError, Option<Vec<u8>>);
 
 /// A record that cannot be used, and its id as far as it was read.
-type RecordError<'r> = (Fault, Option<&'r [u8]>);
+type RecordFailure<'r> = (ScanError, Option<&'r [u8]>);
 
 /// The address, records and ids of a batch that needs side entries.
 type SideBatch = (u64, Vec<SideRecord>, Vec<Box<[u8]>>);
@@ -273,8 +273,8 @@ impl<'a> Scan<'a> {
         segment: &SegmentContext<'_>,
         position: u64,
         in_window: Option<(&[u8], usize)>,
-    ) -> Result<(), BatchError> {
-        let plain = |reason: Reason| (Fault::Corrupt(reason), None);
+    ) -> Result<(), BatchFailure> {
+        let plain = |reason: Reason| (ScanError::Corrupt(reason), None);
         // The CRC comes first. It does not cover the base offset, but no field of a torn batch can be trusted.
         let batch = match frame.verify() {
             Ok(batch) => batch,
@@ -340,14 +340,14 @@ impl<'a> Scan<'a> {
         batch: &Batch<'_>,
         segment: &SegmentContext<'_>,
         position: u64,
-    ) -> Result<(), BatchError> {
+    ) -> Result<(), BatchFailure> {
         let frame = *batch.frame();
         // Taken out while records borrow from it.
         let mut decompressor = std::mem::take(&mut self.decompressor);
         let first = self.candidates.len();
         let result = (|| {
             let records = batch.records(&mut decompressor, &self.rules.limits).map_err(|fault| {
-                (Reason::from_records(fault).map_or_else(Fault::Unsupported, Fault::Corrupt), None)
+                (Reason::from_records(fault).map_or_else(ScanError::Unsupported, ScanError::Corrupt), None)
             })?;
             // As in Kafka, one malformed record invalidates its batch, so check the framing of all records first.
             if frame.records_count() > 1 {
@@ -399,7 +399,7 @@ impl<'a> Scan<'a> {
         number_before: u64,
         is_alone: bool,
         size: usize,
-    ) -> Result<(), BatchError> {
+    ) -> Result<(), BatchFailure> {
         if is_alone {
             for candidate in &mut self.candidates[first..] {
                 candidate.newest = Newest::new(address, candidate.newest.mark());
@@ -418,7 +418,7 @@ impl<'a> Scan<'a> {
                 "the batch has {} ids in {size} bytes; at most one id per stored byte is supported",
                 last.len()
             );
-            return Err((Fault::Unsupported(reason), None));
+            return Err((ScanError::Unsupported(reason), None));
         }
         let (mut records, mut copies) = (Vec::with_capacity(last.len()), Vec::with_capacity(last.len()));
         for (rank, &number) in last.iter().enumerate() {
@@ -437,7 +437,7 @@ impl<'a> Scan<'a> {
     }
 
     /// The id and mark of a record; `None` for an unknown version.
-    fn record<'r>(&mut self, record: &Record<'r>) -> Result<Option<(&'r [u8], Mark)>, RecordError<'r>> {
+    fn record<'r>(&mut self, record: &Record<'r>) -> Result<Option<(&'r [u8], Mark)>, RecordFailure<'r>> {
         let offset = record.offset;
         let key = record.key.ok_or((Reason::NullKey(offset).into(), None))?;
         let id = match Key::parse(key) {
@@ -452,7 +452,7 @@ impl<'a> Scan<'a> {
             self.stats.tombstones += 1;
             return Ok(Some((id, Mark::Tombstone)));
         };
-        let bad_value = |fault| (Fault::Corrupt(Reason::Value { offset, fault }), Some(id));
+        let bad_value = |fault| (ScanError::Corrupt(Reason::Value { offset, fault }), Some(id));
         match Value::parse(value).map_err(bad_value)? {
             Value::Known(fields) => {
                 let view = fields.transaction().map_err(bad_value)?;
@@ -467,10 +467,10 @@ impl<'a> Scan<'a> {
     }
 
     /// Adds a candidate with a copy of its id, decoded as Kafka does.
-    fn push(&mut self, id: &[u8], newest: Newest) -> Result<(), BatchError> {
+    fn push(&mut self, id: &[u8], newest: Newest) -> Result<(), BatchFailure> {
         let text = decode_utf8(id);
         let id_at = u32::try_from(self.extra.len()).map_err(|_| {
-            (Fault::Unsupported("more than 4 GiB of transactional ids in one batch".to_owned()), None)
+            (ScanError::Unsupported("more than 4 GiB of transactional ids in one batch".to_owned()), None)
         })?;
         self.extra.extend_from_slice(text.as_bytes());
         let id = IdShape::new(text.len(), true);
@@ -499,7 +499,7 @@ impl<'a> Scan<'a> {
     pub(crate) fn record_skip(&mut self, path: &Path, offset: Offset, position: u64, reason: String) {
         if self.stats.skipped.places.len() < Skipped::PLACES_MAX {
             let path = path.to_path_buf();
-            self.stats.skipped.places.push(SkippedPlace { path, offset, position, reason });
+            self.stats.skipped.places.push(SkippedRange { path, offset, position, reason });
         }
     }
 

@@ -4,7 +4,7 @@
 
 use super::budget::Charge;
 use super::context::Context;
-use super::error::Fault;
+use super::error::ScanError;
 use super::intact_batches::Inspection;
 use super::io_mode::IoUsed;
 use super::progress::Meter;
@@ -12,7 +12,7 @@ use super::scan::{OffsetTracker, Scan, SegmentContext};
 use super::source::Mappings;
 use super::stats::PartitionStats;
 use crate::error::{Error, Reason};
-use crate::log::{Addresses, LogSnapshot};
+use crate::log::{Addresses, LogListing};
 use crate::replay::index::{ApplyContext, Extent, Index, Side};
 use crate::segment::{Access, Frame, FrameAt, Next, SegmentReader};
 use crate::types::Offset;
@@ -22,7 +22,7 @@ const CANDIDATES_MAX: usize = 1024;
 
 /// The state of one partition's load.
 pub(crate) struct SlowPath<'a> {
-    pub(crate) snapshot: &'a LogSnapshot,
+    pub(crate) snapshot: &'a LogListing,
     pub(crate) context: &'a Context<'a>,
     pub(crate) addresses: &'a Addresses,
     pub(crate) mappings: &'a Mappings<'a>,
@@ -38,7 +38,7 @@ pub(crate) struct SlowPath<'a> {
 
 /// A batch or record that cannot be used, and what is known about it.
 pub(crate) struct Problem {
-    pub(crate) fault: Fault,
+    pub(crate) fault: ScanError,
     /// Offset of the batch, or the expected offset.
     pub(crate) offset: Offset,
     pub(crate) position: u64,
@@ -123,7 +123,7 @@ impl SlowPath<'_> {
                 }
                 Next::Frame(FrameAt { frame: Frame::Legacy(message), position, size }) => {
                     let fault = match message.verify() {
-                        Ok(()) => Fault::Corrupt(Reason::LegacyFormat(message.magic())),
+                        Ok(()) => ScanError::Corrupt(Reason::LegacyFormat(message.magic())),
                         Err(mismatch) => mismatch.into(),
                     };
                     let offset = message.offset();

@@ -11,7 +11,7 @@ use super::scan::{Scan, SegmentContext, Stop};
 use crate::batch::{FramePrefix, HEADER_LEN, read_varint, read_varlong};
 use crate::error::Error;
 use crate::io::{Region, Storage};
-use crate::log::{Addresses, LogSnapshot, SegmentInfo};
+use crate::log::{Addresses, LogListing, SegmentInfo};
 use crate::replay::index::{BatchHead, Extent, Keys};
 use crate::segment::{Access, SegmentReader};
 use crate::transaction_log::{Key, decode_utf8};
@@ -25,7 +25,7 @@ const STRIDE: u64 = 1 << 20;
 #[derive(Debug)]
 pub(crate) struct Mappings<'a> {
     storage: &'a dyn Storage,
-    snapshot: &'a LogSnapshot,
+    snapshot: &'a LogListing,
     addresses: &'a Addresses,
     /// Empty unless keys are compared in the log.
     kept: Vec<OnceLock<Region>>,
@@ -36,7 +36,7 @@ pub(crate) struct Mappings<'a> {
 impl<'a> Mappings<'a> {
     pub(crate) fn new(
         storage: &'a dyn Storage,
-        snapshot: &'a LogSnapshot,
+        snapshot: &'a LogListing,
         addresses: &'a Addresses,
         are_kept: bool,
     ) -> Self {
@@ -171,7 +171,7 @@ impl<'a> Source<'a> {
     pub(crate) fn open(
         context: &Context<'_>,
         mappings: &Mappings<'_>,
-        snapshot: &'a LogSnapshot,
+        snapshot: &'a LogListing,
         number: usize,
         worker: &mut Worker<'_>,
     ) -> Result<Self, Error> {
@@ -251,7 +251,7 @@ mod tests {
     use super::*;
     use crate::batch::{BatchBuilder, NewRecord};
     use crate::hash::IdHash;
-    use crate::io::MemoryStorage;
+    use crate::io::memory::MemoryStorage;
     use crate::log::RecoveryState;
     use crate::machine::cpu::CpuKind;
     use crate::machine::lines::Lines;
@@ -308,7 +308,7 @@ mod tests {
         let path = std::path::PathBuf::from("/t-0/00000000000000000000.log");
         let len = bytes.len() as u64;
         storage.write(&path, bytes);
-        let snapshot = LogSnapshot {
+        let snapshot = LogListing {
             topic_partition: TopicPartition { topic: "t".to_owned(), partition: 0 },
             directory: "/t-0".into(),
             segments: vec![SegmentInfo { base_offset: Offset(0), path, len, has_index: false }],

@@ -1,7 +1,7 @@
 //! The point in a log at which a scan starts.
 
 use super::stats::PartitionStats;
-use crate::log::LogSnapshot;
+use crate::log::LogListing;
 use crate::replay::checkpoint::Header;
 use crate::types::Offset;
 
@@ -30,7 +30,7 @@ impl Start {
     }
 
     /// The position and the lowest offset at which the scan enters a segment.
-    pub(crate) fn entry(&self, log: &LogSnapshot, segment: usize) -> (u64, Offset) {
+    pub(crate) fn entry(&self, log: &LogListing, segment: usize) -> (u64, Offset) {
         let base_offset = log.segments[segment].base_offset;
         match self.last_batch_end {
             Some(end) if segment == self.segment => (self.position, end.max(base_offset)),
@@ -39,7 +39,7 @@ impl Start {
     }
 
     /// Bytes of the log from here on.
-    pub(crate) fn remaining(&self, log: &LogSnapshot) -> u64 {
+    pub(crate) fn remaining(&self, log: &LogListing) -> u64 {
         log.segments[self.segment..].iter().map(|segment| segment.len).sum::<u64>() - self.position
     }
 

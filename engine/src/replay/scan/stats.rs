@@ -75,7 +75,7 @@ pub struct UnknownRecord {
 /// A corrupt range or record that a lenient load skipped.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct SkippedPlace {
+pub struct SkippedRange {
     /// The segment.
     pub path: PathBuf,
     /// Base offset of the batch, or the expected offset.
@@ -97,7 +97,7 @@ pub struct Skipped {
     /// Bytes of skipped batches and of ranges without a recognizable batch.
     pub bytes: u64,
     /// The first locations, at most [`Skipped::PLACES_MAX`].
-    pub places: Vec<SkippedPlace>,
+    pub places: Vec<SkippedRange>,
 }
 
 impl Skipped {

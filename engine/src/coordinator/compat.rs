@@ -1,0 +1,13 @@
+//! Names and paths of earlier releases.
+
+pub use super::TransactionStateMachine as Transaction;
+pub use super::markers::{MarkerChannels, MarkerStats};
+pub use super::services::ManualClock;
+pub use super::state_machine::{is_valid_transition, known, transactional_id};
+
+impl super::TransactionCoordinator {
+    #[doc(hidden)]
+    pub fn tend(&self) {
+        self.run_maintenance();
+    }
+}

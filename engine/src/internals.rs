@@ -1,0 +1,31 @@
+//! Items that redrive's own programs and tests need, and that an embedder should not.
+
+pub use crate::batch::coordinator::CoordinatorBatches;
+pub use crate::batch::marker::{MARKER_LEN, MarkerBatches};
+pub use crate::batch::mutable::MutableBatch;
+pub use crate::compaction::choice::LogToClean;
+pub use crate::compaction::types::{LivePosition, Moved};
+pub use crate::coordinator::markers::{MarkerChannels, MarkerStats};
+pub use crate::coordinator::state_machine::{is_valid_transition, known, transactional_id};
+pub use crate::inspect::{parallel_map, pool, truncations};
+pub use crate::io::crash::Sabotage;
+pub use crate::io::storage::{ReplaceError, read_full_at, read_small, remove_if_there, replace_file};
+pub use crate::log::append::CoordinatorRecord;
+pub use crate::log::core::LogOwner;
+pub use crate::log::validate::follower::{FollowerAppend, FollowerScan, StoredBatch};
+pub use crate::log::validate::leader::{LeaderAppend, LogValidator, ValidatedBatch};
+pub use crate::log_dir::files::identity::java_properties;
+pub use crate::machine::memory::memory_limit;
+pub use crate::producer_state::append::{AppendAnalysis, DuplicateBatch};
+pub use crate::producer_state::entry::CachedBatch;
+pub use crate::producer_state::reload::{Reload, ReplayRange, gets_snapshot_on_rebuild, stray_snapshots};
+pub use crate::producer_state::rules::ProducerAppendOrigin;
+pub use crate::producer_state::transactions::CompletedTransaction;
+pub use crate::producer_state::verification::VerificationStateEntry;
+pub use crate::segment::config::SegmentConfig;
+pub use crate::segment::index::live::{IndexRefusal, LiveOffsetIndex, LiveTimeIndex};
+pub use crate::segment::recover::{Recovered, RecoveryError};
+pub use crate::segment::segment::{BatchPosition, Segment, SegmentRead, TimestampOffset};
+pub use crate::segment::writer::{BatchFacts, Incoming, RollReason, SegmentAppendError, SegmentWriter};
+pub use crate::transaction_log::partitioner::java_string_hash;
+pub use crate::transaction_log::value::status_code;

@@ -1,0 +1,12 @@
+//! Names and paths of earlier releases.
+
+pub use super::append::CoordinatorRecord;
+pub use super::core::LogOwner;
+pub use super::{CheckpointError as CheckpointFault, LogListing as LogSnapshot, LogView as HeldLog};
+
+impl super::Log {
+    #[doc(hidden)]
+    pub fn snapshot(&self) -> super::LogView {
+        self.view()
+    }
+}

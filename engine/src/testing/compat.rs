@@ -1,0 +1,3 @@
+//! Names and paths of earlier releases.
+
+pub use crate::io::crash::Sabotage;
