@@ -26,7 +26,7 @@ loads=(newest_record_of_an_id_counts one_refused_partition_leaves cancelled_load
   # rayon's crossbeam-epoch breaks the rules of Stacked Borrows, and leaves garbage at exit.
   MIRIFLAGS="$MIRIFLAGS -Zmiri-tree-borrows -Zmiri-permissive-provenance -Zmiri-ignore-leaks" "${run[@]}" -- "${loads[@]}"
 } &
-skips=(--skip compaction:: --skip replay::)
+skips=(--skip compaction:: --skip replay:: --skip a_shard_of_a_refused)
 for module in "${modules[@]}"; do skips+=(--skip "$module"); done
 "${run[@]}" -- "${skips[@]}"
 wait $!

@@ -10,32 +10,22 @@ use crate::io::storage::ReplaceError;
 use crate::types::{Offset, TopicPartition};
 
 /// An error from the storage engine. The message is self-contained and includes the cause.
+///
+/// | remedy | variants, in the order below |
+/// |---|---|
+/// | change the call or its settings | [`Config`](Self::Config) to [`Unsupported`](Self::Unsupported) |
+/// | remove the cause and retry | [`Io`](Self::Io) to [`Cancelled`](Self::Cancelled) |
+/// | reopen the log or load it again | [`Poisoned`](Self::Poisoned) to [`Changed`](Self::Changed) |
+/// | repair the files or use another replica | [`Corrupt`](Self::Corrupt) to [`NotLoaded`](Self::NotLoaded) |
+/// | report a bug | [`CleaningDiffers`](Self::CleaningDiffers) to [`Panicked`](Self::Panicked) |
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// A system call failed. Check the path, its permissions and the disk.
-    #[error("cannot {operation} {}: {source}", path.display())]
-    Io {
-        /// The attempted operation, as a verb.
-        operation: &'static str,
-        /// The file or directory.
-        path: PathBuf,
-        /// The OS error.
-        source: io::Error,
-    },
-    /// The log is corrupt. Restore the partition from another replica, or read it in lenient mode.
-    #[error(transparent)]
-    Corrupt(Box<Corruption>),
-    /// The data may be valid, but this build cannot read it.
-    #[error("{} at offset {offset}, byte {position}: {reason}", path.display())]
-    Unsupported {
-        /// The file.
-        path: PathBuf,
-        /// Base offset of the batch.
-        offset: Offset,
-        /// Byte position of the batch.
-        position: u64,
-        /// The unsupported feature.
+    // ---- change the call or its settings ----
+    /// A setting or argument is invalid.
+    #[error("{reason}")]
+    Config {
+        /// The value, and the rule that it breaks.
         reason: String,
     },
     /// The path is neither a log directory nor a partition directory.
@@ -55,6 +45,185 @@ pub enum Error {
         partitions: Vec<i32>,
         /// The directories.
         paths: Vec<PathBuf>,
+    },
+    /// The log directories belong to different clusters.
+    #[error(
+        "{} has cluster.id {:?} but {} has {:?}; pass the log directories of one cluster",
+        directories[0].0.display(), directories[0].1, directories[1].0.display(), directories[1].1
+    )]
+    ClusterMismatch {
+        /// Two of the directories, each with its `cluster.id`.
+        directories: Box<[(PathBuf, String); 2]>,
+    },
+    /// The directory belongs to a deleted topic with the same name.
+    #[error("{} has topic id {found}, not {expected}: it belongs to another topic with the same name", path.display())]
+    InconsistentTopicId {
+        /// The partition directory.
+        path: PathBuf,
+        /// The requested topic id, in Kafka's text form.
+        expected: String,
+        /// The id in `partition.metadata`.
+        found: String,
+    },
+    /// The offset is outside the log.
+    #[error("offset {offset} of {partition} is not between {log_start} and {log_end}")]
+    OffsetOutOfRange {
+        /// The partition.
+        partition: TopicPartition,
+        /// The requested offset.
+        offset: Offset,
+        /// The log start offset.
+        log_start: Offset,
+        /// The log end offset.
+        log_end: Offset,
+    },
+    /// The offset is negative.
+    #[error("offset {offset} is negative")]
+    NegativeOffset {
+        /// The offset.
+        offset: Offset,
+    },
+    /// The requested I/O mode is unavailable. Choose another mode, or automatic selection.
+    #[error("cannot use I/O mode {io}{}: {source}; choose auto or another mode", path.as_ref().map(|path| format!(" for {}", path.display())).unwrap_or_default())]
+    IoUnavailable {
+        /// The I/O mode; see [`IoUsed::name`](crate::replay::IoUsed::name).
+        io: &'static str,
+        /// The file that does not support the mode; `None` if the kernel does not.
+        path: Option<PathBuf>,
+        /// The OS error.
+        source: io::Error,
+    },
+    /// The id map ran out of memory. Raise the memory budget, or load fewer partitions.
+    #[error("{partition} needs {needed} bytes for its map with {ids} ids so far; {reason}")]
+    Memory {
+        /// The partition.
+        partition: TopicPartition,
+        /// Total size of all maps in bytes, including the allocation that failed.
+        needed: u64,
+        /// Number of ids in the partition's map at the time.
+        ids: u64,
+        /// The budget that was exceeded, or the OS error.
+        reason: String,
+    },
+    /// The partition is too large for the id map's record addresses.
+    #[error("{partition} has {bytes} bytes, above the limit of {most} for a load; compact it first")]
+    LogTooLong {
+        /// The partition.
+        partition: TopicPartition,
+        /// Total segment size, in bytes.
+        bytes: u64,
+        /// Maximum supported size, in bytes.
+        most: u64,
+    },
+    /// The data may be valid, but this build cannot read it.
+    #[error("{} at offset {offset}, byte {position}: {reason}", path.display())]
+    Unsupported {
+        /// The file.
+        path: PathBuf,
+        /// Base offset of the batch.
+        offset: Offset,
+        /// Byte position of the batch.
+        position: u64,
+        /// The unsupported feature.
+        reason: String,
+    },
+
+    // ---- remove the cause and retry ----
+    /// A system call failed. Check the path, its permissions and the disk.
+    #[error("cannot {operation} {}: {source}", path.display())]
+    Io {
+        /// The attempted operation, as a verb.
+        operation: &'static str,
+        /// The file or directory.
+        path: PathBuf,
+        /// The OS error.
+        source: io::Error,
+    },
+    /// Threads could not be started.
+    #[error("cannot start {threads} threads: {source}")]
+    Threads {
+        /// Number of threads requested.
+        threads: usize,
+        /// The OS error.
+        source: io::Error,
+    },
+    /// A running broker has locked the log directory. It may truncate files at any time, so they cannot be
+    /// memory-mapped.
+    #[error("a running broker holds {}: stop it before writing to or memory-mapping its files", path.display())]
+    HeldByBroker {
+        /// The log directory.
+        path: PathBuf,
+    },
+    /// The operation was cancelled.
+    #[error("cancelled")]
+    Cancelled,
+
+    // ---- reopen the log or load it again ----
+    /// An earlier write or sync failed, so the state on disk is unknown. Reopen the log.
+    #[error("{partition} no longer accepts writes: {reason}; reopen the log")]
+    Poisoned {
+        /// The partition.
+        partition: TopicPartition,
+        /// The original failure.
+        reason: Arc<str>,
+    },
+    /// The log was closed.
+    #[error("{partition} was closed")]
+    Closed {
+        /// The partition.
+        partition: TopicPartition,
+    },
+    /// The log needs recovery before it can accept writes.
+    #[error("{} has to be recovered first: {reason}", path.display())]
+    NeedsRecovery {
+        /// The log directory or partition directory.
+        path: PathBuf,
+        /// The problem that recovery would repair.
+        reason: String,
+    },
+    /// An index file is unusable. Recovering its segment rebuilds it from the log.
+    #[error("index {}: {reason}", path.display())]
+    Index {
+        /// The file.
+        path: PathBuf,
+        /// The cause.
+        reason: String,
+    },
+    /// The log changed after it was loaded, so the value cannot be read. Load it again.
+    #[error("{} changed at byte {position} after it was loaded: {reason}; load it again", path.display())]
+    Changed {
+        /// The segment.
+        path: PathBuf,
+        /// Byte position of the batch.
+        position: u64,
+        /// The mismatch.
+        reason: String,
+    },
+
+    // ---- repair the files or use another replica ----
+    /// The log is corrupt. Restore the partition from another replica, or read it in lenient mode.
+    #[error(transparent)]
+    Corrupt(Box<Corruption>),
+    /// Other files in the log directory show that a partition has lost records.
+    #[error(transparent)]
+    MissingRecords(Box<MissingRecords>),
+    /// The log ends before its log start offset, so records are missing. A broker would empty the log.
+    #[error("{partition} ends at {end}, below its log start offset {log_start}")]
+    EndsBelowLogStart {
+        /// The partition.
+        partition: TopicPartition,
+        /// The log end offset.
+        end: Offset,
+        /// The log start offset.
+        log_start: Offset,
+    },
+    /// A checkpoint file is malformed. Repair it, or move it out of the log directory.
+    #[error("checkpoint {}: {reason}", path.display())]
+    Checkpoint {
+        /// The file.
+        path: PathBuf,
+        /// The cause, with its line number.
+        reason: String,
     },
     /// Two directories hold the same partition. A broker would refuse to start.
     #[error("duplicate partition {partition}: found in both {} and {}; keep only one", first.display(), second.display())]
@@ -81,55 +250,16 @@ pub enum Error {
         /// The refused partitions.
         partitions: Vec<TopicPartition>,
     },
-    /// A running broker has locked the log directory. It may truncate files at any time, so they cannot be
-    /// memory-mapped.
-    #[error("a running broker holds {}: stop it before writing to or memory-mapping its files", path.display())]
-    HeldByBroker {
-        /// The log directory.
-        path: PathBuf,
-    },
-    /// The requested I/O mode is unavailable. Choose another mode, or automatic selection.
-    #[error("cannot use I/O mode {io}{}: {source}; choose auto or another mode", path.as_ref().map(|path| format!(" for {}", path.display())).unwrap_or_default())]
-    IoUnavailable {
-        /// The I/O mode; see [`IoUsed::name`](crate::replay::IoUsed::name).
-        io: &'static str,
-        /// The file that does not support the mode; `None` if the kernel does not.
-        path: Option<PathBuf>,
-        /// The OS error.
-        source: io::Error,
-    },
-    /// The partition is too large for the id map's record addresses.
-    #[error("{partition} has {bytes} bytes, above the limit of {most} for a load; compact it first")]
-    LogTooLong {
+    /// The call needs the map of a partition whose load was refused.
+    #[error("{partition} was not loaded: {reason}")]
+    NotLoaded {
         /// The partition.
         partition: TopicPartition,
-        /// Total segment size, in bytes.
-        bytes: u64,
-        /// Maximum supported size, in bytes.
-        most: u64,
-    },
-    /// The id map ran out of memory. Raise the memory budget, or load fewer partitions.
-    #[error("{partition} needs {needed} bytes for its map with {ids} ids so far; {reason}")]
-    Memory {
-        /// The partition.
-        partition: TopicPartition,
-        /// Total size of all maps in bytes, including the allocation that failed.
-        needed: u64,
-        /// Number of ids in the partition's map at the time.
-        ids: u64,
-        /// The budget that was exceeded, or the OS error.
+        /// The error that refused it.
         reason: String,
     },
-    /// The log changed after it was loaded, so the value cannot be read. Load it again.
-    #[error("{} changed at byte {position} after it was loaded: {reason}; load it again", path.display())]
-    Changed {
-        /// The segment.
-        path: PathBuf,
-        /// Byte position of the batch.
-        position: u64,
-        /// The mismatch.
-        reason: String,
-    },
+
+    // ---- report a bug ----
     /// Compaction output failed its self-check: it does not preserve the latest record of every key. No
     /// segment was replaced. This indicates a bug or faulty hardware.
     #[error("compaction of {partition} failed its self-check: {reason}; nothing was replaced")]
@@ -139,93 +269,6 @@ pub enum Error {
         /// The mismatch.
         reason: String,
     },
-    /// The operation was cancelled.
-    #[error("cancelled")]
-    Cancelled,
-    /// Threads could not be started.
-    #[error("cannot start {threads} threads: {source}")]
-    Threads {
-        /// Number of threads requested.
-        threads: usize,
-        /// The OS error.
-        source: io::Error,
-    },
-    /// An index file is unusable. Recovering its segment rebuilds it from the log.
-    #[error("index {}: {reason}", path.display())]
-    Index {
-        /// The file.
-        path: PathBuf,
-        /// The cause.
-        reason: String,
-    },
-    /// A checkpoint file is malformed. Repair it, or move it out of the log directory.
-    #[error("checkpoint {}: {reason}", path.display())]
-    Checkpoint {
-        /// The file.
-        path: PathBuf,
-        /// The cause, with its line number.
-        reason: String,
-    },
-    /// A setting is out of range.
-    #[error("{reason}")]
-    Config {
-        /// The setting, its value and its range.
-        reason: String,
-    },
-    /// The offset is outside the log.
-    #[error("offset {offset} of {partition} is not between {log_start} and {log_end}")]
-    OffsetOutOfRange {
-        /// The partition.
-        partition: TopicPartition,
-        /// The requested offset.
-        offset: Offset,
-        /// The log start offset.
-        log_start: Offset,
-        /// The log end offset.
-        log_end: Offset,
-    },
-    /// The offset is negative.
-    #[error("offset {offset} is negative")]
-    NegativeOffset {
-        /// The offset.
-        offset: Offset,
-    },
-    /// The log ends before its log start offset, so records are missing. A broker would empty the log.
-    #[error("{partition} ends at {end}, below its log start offset {log_start}")]
-    EndsBelowLogStart {
-        /// The partition.
-        partition: TopicPartition,
-        /// The log end offset.
-        end: Offset,
-        /// The log start offset.
-        log_start: Offset,
-    },
-    /// The log needs recovery before it can accept writes.
-    #[error("{} has to be recovered first: {reason}", path.display())]
-    NeedsRecovery {
-        /// The log directory or partition directory.
-        path: PathBuf,
-        /// The problem that recovery would repair.
-        reason: String,
-    },
-    /// The directory belongs to a deleted topic with the same name.
-    #[error("{} has topic id {found}, not {expected}: it belongs to another topic with the same name", path.display())]
-    InconsistentTopicId {
-        /// The partition directory.
-        path: PathBuf,
-        /// The requested topic id, in Kafka's text form.
-        expected: String,
-        /// The id in `partition.metadata`.
-        found: String,
-    },
-    /// An earlier write or sync failed, so the state on disk is unknown. Reopen the log.
-    #[error("{partition} no longer accepts writes: {reason}; reopen the log")]
-    Poisoned {
-        /// The partition.
-        partition: TopicPartition,
-        /// The original failure.
-        reason: Arc<str>,
-    },
     /// Compaction panicked, which is a bug in this crate. The log is either unchanged or poisoned.
     #[error("compaction of {partition} panicked: {reason}")]
     Panicked {
@@ -234,24 +277,6 @@ pub enum Error {
         /// The panic message.
         reason: String,
     },
-    /// The log was closed.
-    #[error("{partition} was closed")]
-    Closed {
-        /// The partition.
-        partition: TopicPartition,
-    },
-    /// The log directories belong to different clusters.
-    #[error(
-        "{} has cluster.id {:?} but {} has {:?}; pass the log directories of one cluster",
-        directories[0].0.display(), directories[0].1, directories[1].0.display(), directories[1].1
-    )]
-    ClusterMismatch {
-        /// Two of the directories, each with its `cluster.id`.
-        directories: Box<[(PathBuf, String); 2]>,
-    },
-    /// Other files in the log directory show that a partition has lost records.
-    #[error(transparent)]
-    MissingRecords(Box<MissingRecords>),
 }
 
 /// Offsets that are absent from a log although another file shows that they existed.
@@ -325,6 +350,11 @@ impl Error {
         }
     }
 
+    /// Whether the disk or quota is full.
+    pub(crate) fn is_disk_full(&self) -> bool {
+        matches!(self, Self::Io { source, .. } if matches!(source.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded))
+    }
+
     /// Whether a sync failed, in which case the page cache may hold data that never reached the disk.
     pub(crate) fn is_failed_sync(&self) -> bool {
         matches!(self, Self::Io { operation: SYNC, .. })
@@ -362,6 +392,7 @@ impl Error {
             Self::Closed { .. } => "closed",
             Self::ClusterMismatch { .. } => "cluster-mismatch",
             Self::MissingRecords(_) => "missing-records",
+            Self::NotLoaded { .. } => "not-loaded",
         }
     }
 }

@@ -12,6 +12,7 @@ use super::writer::Writer;
 use crate::batch::{BatchFrame, BuildError};
 use crate::durability::{NotDurable, Ticket, WhyNotDurable};
 use crate::error::Error;
+use crate::error::kafka;
 use crate::producer_state::append::DuplicateBatch;
 use crate::producer_state::rules::ProducerAppendOrigin;
 use crate::producer_state::transactions::CompletedTransaction;
@@ -118,14 +119,18 @@ pub enum AppendError {
 impl AppendError {
     /// The Kafka error name for the client, or `None` for a broker-internal error.
     pub fn error_name(&self) -> Option<&'static str> {
+        self.code().map(kafka::error_name)
+    }
+
+    pub(crate) fn code(&self) -> Option<i16> {
         match self {
-            Self::Rejected(rejection) => rejection.error_name(),
-            Self::Producer(rejection) => Some(rejection.error_name()),
+            Self::Rejected(rejection) => rejection.error_code(),
+            Self::Producer(rejection) => Some(rejection.error_code()),
             // Only a follower truncates: the producer has to look for the leader.
             Self::NotDurable(NotDurable { reason: WhyNotDurable::Truncated(_), .. }) => {
-                Some("NOT_LEADER_OR_FOLLOWER")
+                Some(kafka::NOT_LEADER_OR_FOLLOWER)
             }
-            Self::Log(_) | Self::NotDurable(_) => Some("KAFKA_STORAGE_ERROR"),
+            Self::Log(_) | Self::NotDurable(_) => Some(kafka::KAFKA_STORAGE_ERROR),
             Self::Record(_) | Self::LeaderEpoch(_) => None,
         }
     }
@@ -330,8 +335,7 @@ impl Log {
     pub(crate) fn sync_each_append(&self, ticket: &Ticket) -> Result<(), AppendError> {
         if self.core.syncs_each_append() {
             // The caller takes the append for failed, so no later sync may make it durable.
-            let synced =
-                self.core.sync_to(ticket.offset()).inspect_err(|error| self.core.lose(error.to_string()));
+            let synced = self.core.sync_to(ticket.offset()).inspect_err(|error| self.core.lose(error));
             self.core.notify();
             synced?;
             // The log may have been truncated concurrently, and have grown again.
@@ -472,10 +476,11 @@ impl Log {
                 SegmentAppendError::Index(IndexRefusal::Full { .. }) | SegmentAppendError::OffsetOverflow(_),
             ) if writer.facts.len() > 1 => {
                 self.write_one_by_one(writer, bytes, now_ms).inspect_err(|error| {
-                    if error.of_storage().is_some_and(Error::is_transient)
+                    if let Some(error) = error.of_storage()
+                        && error.is_transient()
                         && self.log_end_offset() > first.base_offset
                     {
-                        self.core.poison(error.to_string());
+                        self.core.poison(error);
                     }
                 })
             }

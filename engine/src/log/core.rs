@@ -75,7 +75,7 @@ pub(super) struct Core {
     /// The number of file syncs.
     pub(super) syncs: AtomicU64,
     /// The reason why the log no longer accepts writes.
-    poison: OnceLock<Arc<str>>,
+    pub(super) poison: OnceLock<Poison>,
     /// Whether syncs have stopped too.
     is_lost: AtomicBool,
     /// Whether the directory has unsynced creations or renames.
@@ -95,6 +95,25 @@ pub(super) struct Core {
     /// Whether there are any, so that an append need not lock them.
     has_notifications: AtomicBool,
     group: Mutex<Group>,
+}
+
+/// The cause of [`Error::Poisoned`].
+#[derive(Clone, Debug)]
+pub(super) struct Poison {
+    reason: Arc<str>,
+    pub(super) is_disk_full: bool,
+}
+
+impl From<&Error> for Poison {
+    fn from(error: &Error) -> Self {
+        Self { reason: error.to_string().into(), is_disk_full: error.is_disk_full() }
+    }
+}
+
+impl From<&str> for Poison {
+    fn from(reason: &str) -> Self {
+        Self { reason: reason.into(), is_disk_full: false }
+    }
 }
 
 /// Work that is waiting for the syncer.
@@ -202,17 +221,17 @@ impl Core {
     pub(super) fn check(&self) -> Result<(), Error> {
         match self.poison.get() {
             None => Ok(()),
-            Some(reason) => {
+            Some(Poison { reason, .. }) => {
                 Err(Error::Poisoned { partition: self.topic_partition.clone(), reason: Arc::clone(reason) })
             }
         }
     }
 
     /// Rejects further writes. Existing records can still become durable.
-    pub(super) fn poison(&self, reason: impl Into<Arc<str>>) {
-        let reason = reason.into();
-        if self.poison.set(Arc::clone(&reason)).is_ok() {
-            tracing::error!(partition = %self.topic_partition, ?reason, "log poisoned; reopen it to write again");
+    pub(super) fn poison(&self, cause: impl Into<Poison>) {
+        let cause = cause.into();
+        if self.poison.set(cause.clone()).is_ok() {
+            tracing::error!(partition = %self.topic_partition, reason = ?cause.reason, "log poisoned; reopen it to write again");
         }
     }
 
@@ -220,16 +239,16 @@ impl Core {
     /// too, and a marker file makes the next recovery rewrite the data.
     pub(super) fn fail(&self, error: &Error) {
         if !error.is_failed_sync() {
-            return self.poison(error.to_string());
+            return self.poison(error);
         }
-        let mut reason = error.to_string();
+        let mut cause = Poison::from(error);
         let directory = self.view.load().directory.clone();
         if let Err(unnoted) = state_files::note_failed_sync(&*self.storage, &directory) {
-            reason = format!(
-                "{reason} (the failure could not be recorded for recovery, so restart the machine first: {unnoted})"
-            );
+            cause.reason = format!(
+                "{error} (the failure could not be recorded for recovery, so restart the machine first: {unnoted})"
+            ).into();
         }
-        self.lose(reason);
+        self.lose(cause);
     }
 
     /// Like [`fail`](Self::fail), for an operation that can simply be repeated after a transient error.
@@ -257,11 +276,11 @@ impl Core {
     }
 
     /// Rejects further writes and syncs, and fails pending tickets.
-    pub(super) fn lose(&self, reason: impl Into<Arc<str>>) {
-        let reason = reason.into();
-        self.poison(Arc::clone(&reason));
+    pub(super) fn lose(&self, cause: impl Into<Poison>) {
+        let cause = cause.into();
+        self.poison(cause.clone());
         self.is_lost.store(true, Ordering::Release);
-        self.defer(self.progress.load().end(WhyNotDurable::SyncFailed(reason)));
+        self.defer(self.progress.load().end(WhyNotDurable::SyncFailed(cause.reason)));
     }
 
     // ---- syncing ----
@@ -312,7 +331,7 @@ impl Core {
     /// Writes the coalesced appends, or fails their tickets.
     fn write_buffered(&self, view: &SegmentList) -> Result<(), Error> {
         let written = view.segments.last().map_or(Ok(()), |active| active.write_buffered());
-        written.inspect_err(|error| self.lose(error.to_string()))
+        written.inspect_err(|error| self.lose(error))
     }
 
     /// Syncs batches and indexes up to an offset, and advances the recovery point to it.
@@ -531,7 +550,7 @@ impl Core {
         let syncing = self.hold_syncs();
         if self.is_synced() {
             // Nobody would retry, so the tickets must fail.
-            self.sync_held(&syncing).inspect_err(|error| self.lose(error.to_string()))?;
+            self.sync_held(&syncing).inspect_err(|error| self.lose(error))?;
         }
         if has_rolled && !self.is_poisoned() {
             let view = self.view.load();

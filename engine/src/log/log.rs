@@ -178,6 +178,11 @@ impl Log {
         self.core.is_poisoned()
     }
 
+    /// Whether the log was poisoned by a full disk or quota.
+    pub(crate) fn is_disk_full(&self) -> bool {
+        self.core.poison.get().is_some_and(|poison| poison.is_disk_full)
+    }
+
     /// A copy of the leader epochs.
     pub fn leader_epochs(&self) -> LeaderEpochFileCache {
         self.lock().epochs.clone()

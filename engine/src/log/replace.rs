@@ -101,7 +101,7 @@ impl Log {
             self.core.check_descriptors(2)?;
             let fail = |error: &Error| {
                 if error.is_transient() {
-                    self.core.poison(error.to_string());
+                    self.core.poison(error);
                 }
             };
             let syncing = self.core.hold_syncs();

@@ -160,7 +160,7 @@ impl Log {
     fn lose(&self, error: &Error) {
         if let Some(error) = error.of_storage() {
             self.core.fail(error);
-            self.core.lose(error.to_string());
+            self.core.lose(error);
         }
     }
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use crate::batch::TransactionMarker;
 use crate::durability::{Durability, JoinedTicket, Ticket};
+use crate::error::kafka;
 use crate::log::{AppendError, Log, MarkerRequest};
 use crate::producer_state::ProducerRejection;
 use crate::types::{Offset, TopicPartition};
@@ -59,12 +60,16 @@ impl From<AppendError> for MarkerError {
 impl MarkerError {
     /// The name of the Kafka error to return to the coordinator.
     pub fn error_name(&self) -> &'static str {
+        kafka::error_name(self.code())
+    }
+
+    pub(crate) fn code(&self) -> i16 {
         match self {
-            Self::UnknownTopicOrPartition => "UNKNOWN_TOPIC_OR_PARTITION",
+            Self::UnknownTopicOrPartition => kafka::UNKNOWN_TOPIC_OR_PARTITION,
             // Kafka maps group coordinator errors to this retriable error.
-            Self::NotLeaderOrFollower | Self::GroupCoordinatorNotReady => "NOT_LEADER_OR_FOLLOWER",
-            Self::Producer(rejection) => rejection.error_name(),
-            Self::Log(error) => error.error_name().unwrap_or("UNKNOWN_SERVER_ERROR"),
+            Self::NotLeaderOrFollower | Self::GroupCoordinatorNotReady => kafka::NOT_LEADER_OR_FOLLOWER,
+            Self::Producer(rejection) => rejection.error_code(),
+            Self::Log(error) => error.code().unwrap_or(kafka::UNKNOWN_SERVER_ERROR),
         }
     }
 }

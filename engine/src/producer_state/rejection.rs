@@ -1,6 +1,7 @@
 //! Errors from validating a batch against its producer's state.
 
 use crate::batch::{ControlError, ControlRecordType, RecordError, RecordsError};
+use crate::error::kafka;
 use crate::types::{Offset, ProducerId};
 
 /// The rule that a base sequence breaks.
@@ -133,26 +134,22 @@ pub enum ProducerRejection {
 impl ProducerRejection {
     /// The name of the Kafka error to return to the client.
     pub fn error_name(&self) -> &'static str {
-        self.error().0
+        kafka::error_name(self.error_code())
     }
 
     /// The protocol code of [`error_name`](Self::error_name).
     pub fn error_code(&self) -> i16 {
-        self.error().1
-    }
-
-    fn error(&self) -> (&'static str, i16) {
         match self {
-            Self::InvalidProducerEpoch { .. } => ("INVALID_PRODUCER_EPOCH", 47),
-            Self::OutOfOrderSequence { .. } => ("OUT_OF_ORDER_SEQUENCE_NUMBER", 45),
-            Self::NotVerified { .. } | Self::NotTransactional { .. } => ("INVALID_TXN_STATE", 48),
-            Self::TransactionCoordinatorFenced { .. } => ("TRANSACTION_COORDINATOR_FENCED", 52),
-            Self::Records(_) | Self::Record(_) => ("CORRUPT_MESSAGE", 2),
+            Self::InvalidProducerEpoch { .. } => kafka::INVALID_PRODUCER_EPOCH,
+            Self::OutOfOrderSequence { .. } => kafka::OUT_OF_ORDER_SEQUENCE_NUMBER,
+            Self::NotVerified { .. } | Self::NotTransactional { .. } => kafka::INVALID_TXN_STATE,
+            Self::TransactionCoordinatorFenced { .. } => kafka::TRANSACTION_COORDINATOR_FENCED,
+            Self::Records(_) | Self::Record(_) => kafka::CORRUPT_MESSAGE,
             // Kafka's response to an exception without an error code.
             Self::TransactionVersion(_)
             | Self::NotAMarker { .. }
             | Self::Marker(_)
-            | Self::MarkerField { .. } => ("UNKNOWN_SERVER_ERROR", -1),
+            | Self::MarkerField { .. } => kafka::UNKNOWN_SERVER_ERROR,
         }
     }
 }

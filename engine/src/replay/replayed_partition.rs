@@ -91,14 +91,14 @@ impl ReplayedPartition {
     /// and may sleep or cancel.
     ///
     /// # Errors
-    /// [`Error::Config`] if the partition was refused or the map may lack a record; [`Error::Io`], [`Error::Changed`],
+    /// [`Error::NotLoaded`]; [`Error::Config`] if the map may lack a record; [`Error::Io`], [`Error::Changed`],
     /// [`Error::Cancelled`].
     pub fn write_checkpoint(
         &self,
         place: &Checkpoints,
         pace: &dyn Fn(u64) -> ControlFlow<()>,
     ) -> Result<u64, Error> {
-        let map = self.map().ok_or_else(|| self.unknown("it was not loaded"))?;
+        let (map, _) = self.loaded()?;
         base_checkpoint::write(map.stack.whole()?, &*self.storage, place, pace)
     }
 
@@ -112,9 +112,17 @@ impl ReplayedPartition {
         self.map().map_or(Ok(()), |map| map.stack.verify(pace))
     }
 
+    /// The result, for callers that fail if the partition was refused.
+    pub(crate) fn loaded(&self) -> Result<&(PartitionMap, PartitionStats), Error> {
+        let partition = || self.topic_partition.clone();
+        self.result
+            .as_ref()
+            .map_err(|error| Error::NotLoaded { partition: partition(), reason: error.to_string() })
+    }
+
     /// The map, if it covers every record.
     pub(super) fn complete(&self) -> Result<(&Layer, &PartitionStats), Error> {
-        let Ok((map, stats)) = &self.result else { return Err(self.unknown("it was not loaded")) };
+        let (map, stats) = self.loaded()?;
         if stats.unknown_records + stats.control_batches > 0 || stats.skipped.any() || stats.tail.is_some() {
             return Err(self.unknown("the load skipped records or a torn tail; use the regular cleaner"));
         }

@@ -370,3 +370,11 @@ fn a_panic_of_the_observer_reaches_the_caller() {
     assert!(std::panic::catch_unwind(run).is_err());
     assert_eq!(replay.run().expect("the next load is untouched").partitions.len(), 1);
 }
+
+#[test]
+fn an_entry_whose_value_does_not_decode_is_corrupt() {
+    let entry = EntryRef { offset: Offset(7), state: Ongoing, stored_bytes: 80, id: b"a", value: &[0, 0, 1] };
+    let Err(Error::Corrupt(found)) = entry.to_entry().decode(ROOT.as_ref()) else { panic!("not corrupt") };
+    assert!(matches!(found.reason, Reason::Value { offset: Offset(7), .. }), "{found}");
+    assert_eq!(found.transactional_id.as_deref(), Some(&b"a"[..]));
+}

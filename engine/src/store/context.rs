@@ -81,7 +81,7 @@ impl Context {
         if log.is_poisoned()
             && let Err(error) = log.truncations()
         {
-            self.stopped.set(error.into());
+            self.stopped.set(StoreError::from_log(log, error));
         }
     }
 

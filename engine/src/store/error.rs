@@ -1,14 +1,11 @@
 //! The errors of a store.
 
-use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use nix::libc;
-
 use crate::coordinator::CoordinatorError;
-use crate::error::{Error, error_code};
-use crate::log::AppendError;
+use crate::error::{Error, kafka};
+use crate::log::{AppendError, Log};
 use crate::types::TopicPartition;
 
 /// The result of a call to a [`Store`](super::Store) or one of its handles.
@@ -93,16 +90,20 @@ impl StoreError {
     /// Returns Kafka's protocol error code.
     pub fn error_code(&self) -> i16 {
         match self {
-            Self::Storage(error) if matches!(**error, Error::OffsetOutOfRange { .. }) => 1,
-            Self::UnknownPartition(_) => 3,
-            Self::NotLeader(_) | Self::NotFollower(_) | Self::Closed => 6,
-            Self::TooLarge { .. } => 10,
-            Self::Unavailable(_) => 15,
-            Self::InvalidName { .. } => 17,
-            Self::TopicExists(_) => 36,
-            Self::InvalidConfig(_) => 40,
-            Self::Locked(_) | Self::DiskFull(_) | Self::Storage(_) | Self::Background { .. } => 56,
-            Self::Rejected(error) => error.error_name().map_or(-1, error_code),
+            Self::Storage(error) if matches!(**error, Error::OffsetOutOfRange { .. }) => {
+                kafka::OFFSET_OUT_OF_RANGE
+            }
+            Self::UnknownPartition(_) => kafka::UNKNOWN_TOPIC_OR_PARTITION,
+            Self::NotLeader(_) | Self::NotFollower(_) | Self::Closed => kafka::NOT_LEADER_OR_FOLLOWER,
+            Self::TooLarge { .. } => kafka::MESSAGE_TOO_LARGE,
+            Self::Unavailable(_) => kafka::COORDINATOR_NOT_AVAILABLE,
+            Self::InvalidName { .. } => kafka::INVALID_TOPIC_EXCEPTION,
+            Self::TopicExists(_) => kafka::TOPIC_ALREADY_EXISTS,
+            Self::InvalidConfig(_) => kafka::INVALID_CONFIG,
+            Self::Locked(_) | Self::DiskFull(_) | Self::Storage(_) | Self::Background { .. } => {
+                kafka::KAFKA_STORAGE_ERROR
+            }
+            Self::Rejected(error) => error.code().unwrap_or(kafka::UNKNOWN_SERVER_ERROR),
             Self::Coordinator(error) => error.error_code(),
         }
     }
@@ -112,8 +113,26 @@ impl StoreError {
         match (self, api_key, self.error_code()) {
             (Self::Coordinator(error), ..) => error.error_code_for(api_key, version),
             // Coordinator requests report a stopped broker as NOT_COORDINATOR.
-            (_, 22 | 24..=26 | 65, 6 | 56) => 16,
+            (
+                _,
+                kafka::INIT_PRODUCER_ID
+                | kafka::ADD_PARTITIONS_TO_TXN
+                | kafka::ADD_OFFSETS_TO_TXN
+                | kafka::END_TXN
+                | kafka::DESCRIBE_TRANSACTIONS,
+                kafka::NOT_LEADER_OR_FOLLOWER | kafka::KAFKA_STORAGE_ERROR,
+            ) => kafka::NOT_COORDINATOR,
             (.., code) => code,
+        }
+    }
+
+    /// Converts an error from `log`. [`Error::Poisoned`] has its cause only as text, so the log is asked for that.
+    pub(super) fn from_log(log: &Log, error: impl Into<Self>) -> Self {
+        match error.into() {
+            Self::Storage(error) if matches!(*error, Error::Poisoned { .. }) && log.is_disk_full() => {
+                Self::DiskFull(error)
+            }
+            error => error,
         }
     }
 
@@ -127,7 +146,7 @@ impl From<Error> for StoreError {
         match error {
             Error::HeldByBroker { path } => Self::Locked(path),
             Error::Config { reason } => Self::InvalidConfig(reason),
-            error if is_disk_full(&error) => Self::DiskFull(Arc::new(error)),
+            error if error.is_disk_full() => Self::DiskFull(Arc::new(error)),
             error => Self::Storage(Arc::new(error)),
         }
     }
@@ -140,13 +159,4 @@ impl From<AppendError> for StoreError {
             error => Self::Rejected(Arc::new(error)),
         }
     }
-}
-
-fn is_disk_full(error: &Error) -> bool {
-    [libc::ENOSPC, libc::EDQUOT].map(io::Error::from_raw_os_error).iter().any(|full| match error {
-        Error::Io { source, .. } => source.kind() == full.kind(),
-        // A poisoned log keeps only the text of its failure.
-        Error::Poisoned { reason, .. } => reason.contains(&full.to_string()),
-        _ => false,
-    })
 }

@@ -38,6 +38,8 @@ mod requests;
 mod services;
 mod store;
 mod task;
+#[cfg(test)]
+mod tests;
 mod topic;
 
 pub use self::metrics::Metrics;

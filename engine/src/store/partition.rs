@@ -314,7 +314,7 @@ impl Partition {
 
     pub(super) fn watch<T>(&self, result: Result<T, impl Into<StoreError>>) -> Result<T> {
         self.0.context.watch(self.log());
-        result.map_err(Into::into)
+        result.map_err(|error| StoreError::from_log(self.log(), error))
     }
 
     /// Calls `on_append` if the log has grown.

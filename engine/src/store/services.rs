@@ -14,7 +14,7 @@ use crate::coordinator::{
     CoordinatorObserver, MarkerResponse, MarkerSender, PartitionLeader, ProducerIdFile, ProducerIds,
     Replication, Services,
 };
-use crate::error::{Error, error_code};
+use crate::error::{Error, kafka};
 use crate::log::{Log, MarkerRequest};
 use crate::log_dir::EndedTransaction;
 use crate::producer_state::ProducerRejection;
@@ -172,8 +172,8 @@ impl AppendedMarkers {
                 .await
                 .as_ref()
                 .err()
-                .map_or(0, StoreError::error_code),
-            Err(rejection) => error_code(rejection.error_name()),
+                .map_or(kafka::NONE, StoreError::error_code),
+            Err(rejection) => rejection.error_code(),
         }
     }
 }

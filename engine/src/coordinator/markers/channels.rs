@@ -12,6 +12,7 @@ use crate::coordinator::notify::Notify;
 use crate::coordinator::services::catch_panic;
 use crate::coordinator::shard::{DecidedTransaction, Shard};
 use crate::coordinator::state_machine::PartitionSet;
+use crate::error::kafka;
 use crate::log_dir::EndedTransaction;
 use crate::types::TopicPartition;
 
@@ -508,13 +509,20 @@ enum Verdict {
 impl Verdict {
     fn of(code: Option<i16>) -> Self {
         match code {
-            // With UNSUPPORTED_FOR_MESSAGE_FORMAT and UNSUPPORTED_VERSION the producer cannot have written there.
-            Some(0 | 35 | 43) => Self::Written,
-            // UNKNOWN_TOPIC_OR_PARTITION, NOT_LEADER_OR_FOLLOWER, REQUEST_TIMED_OUT, NOT_ENOUGH_REPLICAS,
-            // NOT_ENOUGH_REPLICAS_AFTER_APPEND, KAFKA_STORAGE_ERROR
-            Some(3 | 6 | 7 | 19 | 20 | 56) => Self::Retry,
-            Some(47) => Self::InvalidProducerEpoch,
-            Some(52) => Self::CoordinatorFenced,
+            // After either UNSUPPORTED error, the producer cannot have written there.
+            Some(kafka::NONE | kafka::UNSUPPORTED_VERSION | kafka::UNSUPPORTED_FOR_MESSAGE_FORMAT) => {
+                Self::Written
+            }
+            Some(
+                kafka::UNKNOWN_TOPIC_OR_PARTITION
+                | kafka::NOT_LEADER_OR_FOLLOWER
+                | kafka::REQUEST_TIMED_OUT
+                | kafka::NOT_ENOUGH_REPLICAS
+                | kafka::NOT_ENOUGH_REPLICAS_AFTER_APPEND
+                | kafka::KAFKA_STORAGE_ERROR,
+            ) => Self::Retry,
+            Some(kafka::INVALID_PRODUCER_EPOCH) => Self::InvalidProducerEpoch,
+            Some(kafka::TRANSACTION_COORDINATOR_FENCED) => Self::CoordinatorFenced,
             _ => Self::Unexpected,
         }
     }

@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 
 use super::channels::{MarkerResponse, MarkerSender, PartitionLeader};
 use crate::coordinator::services::Clock;
-use crate::error::error_code;
+use crate::error::kafka;
 use crate::log_dir::{EndedResult, EndedTransaction, LedLog, MarkerError, end_transactions};
 use crate::types::TopicPartition;
 
@@ -46,8 +46,8 @@ impl<L: Fn(&TopicPartition) -> Result<LedLog, MarkerError> + Send + Sync> Marker
     fn send(&self, _: i32, transactions: &[EndedTransaction], response: MarkerResponse) {
         let results = end_transactions(transactions, self.clock.now_ms(), &self.lead, |_, _| {});
         let code = |result: &Result<_, MarkerError>| match result {
-            Ok(_) => 0,
-            Err(error) => error_code(error.error_name()),
+            Ok(_) => kafka::NONE,
+            Err(error) => error.code(),
         };
         let codes = results.iter().map(|ended| ended.partitions.iter().map(code).collect()).collect();
         let mut waiting = Waiting { left: results.len(), codes, response: Some(response) };
@@ -61,7 +61,7 @@ impl<L: Fn(&TopicPartition) -> Result<LedLog, MarkerError> + Send + Sync> Marker
                 let mut waiting = shared.lock();
                 if result.is_err() {
                     // The failed partition is unknown, and rewriting a marker is harmless.
-                    waiting.codes[number].fill(error_code("KAFKA_STORAGE_ERROR"));
+                    waiting.codes[number].fill(kafka::KAFKA_STORAGE_ERROR);
                 }
                 waiting.left -= 1;
                 if waiting.left == 0 {

@@ -8,7 +8,7 @@ use super::shard::{Appended, AppendedRecord, DELETIONS_PER_CHUNK, HeldAnswer, In
 use crate::coordinator::services::has_passed;
 use crate::coordinator::state_machine::{AppendFailure, Completed, CoordinatorError};
 use crate::durability::Ticket;
-use crate::error::{Error, error_code};
+use crate::error::{Error, kafka};
 use crate::log::AppendError;
 use crate::types::Offset;
 
@@ -45,7 +45,7 @@ impl Shard {
             self.notify();
         }
         if let Some(change) = refused {
-            inner.fail(change, AppendFailure { name: "UNKNOWN_SERVER_ERROR", code: -1 }, replies);
+            inner.fail(change, AppendFailure::new(kafka::UNKNOWN_SERVER_ERROR), replies);
         }
         is_queued
     }
@@ -115,7 +115,7 @@ impl Shard {
                 *last = Some(appended.ticket);
                 Ok(appended.info.first_offset)
             }
-            Ok(None) => Err(AppendFailure { name: "UNKNOWN_SERVER_ERROR", code: -1 }),
+            Ok(None) => Err(AppendFailure::new(kafka::UNKNOWN_SERVER_ERROR)),
             Err(error) => Err(failure(&error)),
         }
     }
@@ -226,7 +226,7 @@ impl Shard {
         for Appended { record, .. } in gone {
             match record {
                 AppendedRecord::Change(change) => {
-                    let failure = AppendFailure { name: "NOT_ENOUGH_REPLICAS_AFTER_APPEND", code: 20 };
+                    let failure = AppendFailure::new(kafka::NOT_ENOUGH_REPLICAS_AFTER_APPEND);
                     if let Some(change) = inner.fail(change, failure, &mut replies) {
                         self.enqueue(&mut inner, change, now_ms, &mut replies);
                     }
@@ -245,6 +245,5 @@ impl Shard {
 
 /// Maps a log error to Kafka's error.
 fn failure(error: &AppendError) -> AppendFailure {
-    let name = error.error_name().unwrap_or("UNKNOWN_SERVER_ERROR");
-    AppendFailure { name, code: error_code(name) }
+    AppendFailure::new(error.code().unwrap_or(kafka::UNKNOWN_SERVER_ERROR))
 }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::ops::{Bound, Range};
+use std::path::Path;
 use std::sync::Arc;
 
 use hashbrown::HashTable;
@@ -179,9 +180,9 @@ impl TransactionalIds {
     /// Decodes an entry of the loaded map.
     ///
     /// # Errors
-    /// [`Error::Config`] for a value that cannot be decoded.
+    /// [`Error::Corrupt`] for a value that cannot be decoded.
     pub(super) fn load(&mut self, entry: &TransactionEntry) -> Result<usize, Error> {
-        let metadata = entry.metadata().map_err(|fault| Error::Config { reason: fault.to_string() })?;
+        let metadata = entry.decode(self.loaded().map_or(Path::new(""), |loaded| &loaded.directory))?;
         Ok(self.set(entry.stored_id(), TransactionStateMachine::from(&metadata), entry.offset()))
     }
 

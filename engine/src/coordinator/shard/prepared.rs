@@ -23,7 +23,7 @@ impl PreparedTransactions {
         let mut by_id = BTreeMap::new();
         for entry in loaded.map().into_iter().flat_map(|map| map.pending_completion()) {
             let entry = entry?;
-            let metadata = entry.metadata().map_err(|fault| Error::Config { reason: fault.to_string() })?;
+            let metadata = entry.decode(&loaded.directory)?;
             by_id.insert(
                 canonical(entry.stored_id()).into(),
                 (TransactionStateMachine::from(&metadata), entry.offset()),

@@ -173,7 +173,7 @@ impl Shard {
     /// Cost: one read per open or prepared transaction and per appended record, or per id with [`IdleValues::Decoded`].
     ///
     /// # Errors
-    /// [`Error::Config`] if the load had failed, or any read error.
+    /// [`Error::NotLoaded`]; [`Error::Changed`] if the log was truncated since; any read error.
     pub fn new(
         log: Arc<Log>,
         loaded: Arc<ReplayedPartition>,
@@ -195,19 +195,11 @@ impl Shard {
         producer_ids: Arc<dyn ProducerIds>,
         now_ms: i64,
     ) -> Result<Self, Error> {
-        let (Some(_), Some(stats)) = (loaded.map(), loaded.stats()) else {
-            let reason = loaded.error().map_or_else(String::new, ToString::to_string);
-            return Err(Error::Config {
-                reason: format!("{} was not loaded: {reason}", log.topic_partition()),
-            });
-        };
+        let (_, stats) = loaded.loaded()?;
         let (loaded_to, elected_at) = (stats.log_end_offset, log.log_end_offset());
         if elected_at < loaded_to {
-            let partition = log.topic_partition();
-            let reason = format!(
-                "{partition} was loaded up to {loaded_to}, but now ends at {elected_at}; load it again"
-            );
-            return Err(Error::Config { reason });
+            let reason = format!("it was loaded up to offset {loaded_to}, but now ends at {elected_at}");
+            return Err(Error::Changed { path: log.directory(), position: log.size(), reason });
         }
         loaded.hold(log.view().segments())?;
         let mut ids = TransactionalIds::new(Arc::clone(&loaded), loaded_to);

@@ -1,5 +1,6 @@
 //! Coordinator errors.
 
+use crate::error::kafka;
 use crate::transaction_log::TransactionState;
 
 /// The reason a request failed. Variants are named after Kafka's errors.
@@ -62,45 +63,46 @@ pub enum CoordinatorError {
 impl CoordinatorError {
     /// Returns Kafka's name for the error.
     pub fn error_name(&self) -> &'static str {
-        self.error().0
+        match self {
+            Self::Append(failure) => failure.name,
+            _ => kafka::error_name(self.error_code()),
+        }
     }
 
     /// Returns the protocol error code.
     pub fn error_code(&self) -> i16 {
-        self.error().1
+        match self {
+            Self::RecordTooLarge | Self::IllegalTransition(_) => kafka::UNKNOWN_SERVER_ERROR,
+            Self::CoordinatorLoadInProgress => kafka::COORDINATOR_LOAD_IN_PROGRESS,
+            Self::CoordinatorNotAvailable => kafka::COORDINATOR_NOT_AVAILABLE,
+            Self::NotCoordinator => kafka::NOT_COORDINATOR,
+            Self::UnsupportedVersion => kafka::UNSUPPORTED_VERSION,
+            Self::InvalidRequest => kafka::INVALID_REQUEST,
+            Self::InvalidTxnState => kafka::INVALID_TXN_STATE,
+            Self::InvalidProducerIdMapping => kafka::INVALID_PRODUCER_ID_MAPPING,
+            Self::InvalidTransactionTimeout => kafka::INVALID_TRANSACTION_TIMEOUT,
+            Self::ConcurrentTransactions => kafka::CONCURRENT_TRANSACTIONS,
+            Self::TransactionalIdAuthorizationFailed => kafka::TRANSACTIONAL_ID_AUTHORIZATION_FAILED,
+            Self::ProducerFenced => kafka::PRODUCER_FENCED,
+            Self::TransactionalIdNotFound => kafka::TRANSACTIONAL_ID_NOT_FOUND,
+            Self::InvalidRegularExpression => kafka::INVALID_REGULAR_EXPRESSION,
+            Self::TransactionAbortable => kafka::TRANSACTION_ABORTABLE,
+            Self::Append(failure) => failure.code,
+        }
     }
 
     /// Returns the error code for a request's API key and version. Versions that predate PRODUCER_FENCED get
     /// INVALID_PRODUCER_EPOCH (KIP-588).
     pub fn error_code_for(&self, api_key: i16, version: i16) -> i16 {
         let fenced_since = match api_key {
-            // InitProducerId
-            22 => 4,
-            // AddPartitionsToTxn, AddOffsetsToTxn, EndTxn
-            24..=26 => 2,
+            kafka::INIT_PRODUCER_ID => 4,
+            kafka::ADD_PARTITIONS_TO_TXN | kafka::ADD_OFFSETS_TO_TXN | kafka::END_TXN => 2,
             _ => 0,
         };
-        if *self == Self::ProducerFenced && version < fenced_since { 47 } else { self.error_code() }
-    }
-
-    fn error(&self) -> (&'static str, i16) {
-        match self {
-            Self::RecordTooLarge | Self::IllegalTransition(_) => ("UNKNOWN_SERVER_ERROR", -1),
-            Self::CoordinatorLoadInProgress => ("COORDINATOR_LOAD_IN_PROGRESS", 14),
-            Self::CoordinatorNotAvailable => ("COORDINATOR_NOT_AVAILABLE", 15),
-            Self::NotCoordinator => ("NOT_COORDINATOR", 16),
-            Self::UnsupportedVersion => ("UNSUPPORTED_VERSION", 35),
-            Self::InvalidRequest => ("INVALID_REQUEST", 42),
-            Self::InvalidTxnState => ("INVALID_TXN_STATE", 48),
-            Self::InvalidProducerIdMapping => ("INVALID_PRODUCER_ID_MAPPING", 49),
-            Self::InvalidTransactionTimeout => ("INVALID_TRANSACTION_TIMEOUT", 50),
-            Self::ConcurrentTransactions => ("CONCURRENT_TRANSACTIONS", 51),
-            Self::TransactionalIdAuthorizationFailed => ("TRANSACTIONAL_ID_AUTHORIZATION_FAILED", 53),
-            Self::ProducerFenced => ("PRODUCER_FENCED", 90),
-            Self::TransactionalIdNotFound => ("TRANSACTIONAL_ID_NOT_FOUND", 105),
-            Self::InvalidRegularExpression => ("INVALID_REGULAR_EXPRESSION", 128),
-            Self::TransactionAbortable => ("TRANSACTION_ABORTABLE", 120),
-            Self::Append(failure) => (failure.name, failure.code),
+        if *self == Self::ProducerFenced && version < fenced_since {
+            kafka::INVALID_PRODUCER_EPOCH
+        } else {
+            self.error_code()
         }
     }
 }
@@ -114,16 +116,22 @@ pub struct AppendFailure {
     pub code: i16,
 }
 
+impl AppendFailure {
+    pub(crate) fn new(code: i16) -> Self {
+        Self { name: kafka::error_name(code), code }
+    }
+}
+
 impl From<AppendFailure> for CoordinatorError {
     /// Maps an append error to the client's error, as TransactionStateManager.appendTransactionToLog does.
     fn from(failure: AppendFailure) -> Self {
         match failure.code {
-            // UNKNOWN_TOPIC_OR_PARTITION, REQUEST_TIMED_OUT, NOT_ENOUGH_REPLICAS, NOT_ENOUGH_REPLICAS_AFTER_APPEND
-            3 | 7 | 19 | 20 => Self::CoordinatorNotAvailable,
-            // NOT_LEADER_OR_FOLLOWER, KAFKA_STORAGE_ERROR
-            6 | 56 => Self::NotCoordinator,
-            // MESSAGE_TOO_LARGE, RECORD_LIST_TOO_LARGE
-            10 | 18 => Self::RecordTooLarge,
+            kafka::UNKNOWN_TOPIC_OR_PARTITION
+            | kafka::REQUEST_TIMED_OUT
+            | kafka::NOT_ENOUGH_REPLICAS
+            | kafka::NOT_ENOUGH_REPLICAS_AFTER_APPEND => Self::CoordinatorNotAvailable,
+            kafka::NOT_LEADER_OR_FOLLOWER | kafka::KAFKA_STORAGE_ERROR => Self::NotCoordinator,
+            kafka::MESSAGE_TOO_LARGE | kafka::RECORD_LIST_TOO_LARGE => Self::RecordTooLarge,
             _ => Self::Append(failure),
         }
     }

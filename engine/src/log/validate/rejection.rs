@@ -1,6 +1,7 @@
 //! The reason why an append is rejected.
 
 use crate::batch::{Compression, CompressionError, CrcMismatch, FrameError, RecordError};
+use crate::error::kafka;
 use crate::types::Offset;
 
 /// The maximum number of records that [`AppendRejection::Records`] lists. It still counts all of them.
@@ -90,22 +91,18 @@ fn first(records: &[RejectedRecord]) -> RejectedRecord {
 impl AppendRejection {
     /// The Kafka error name for the client, or `None` for a broker-internal error.
     pub fn error_name(&self) -> Option<&'static str> {
-        self.error().map(|(name, _)| name)
+        self.error_code().map(kafka::error_name)
     }
 
     /// The code of [`error_name`](Self::error_name) on the wire.
     pub fn error_code(&self) -> Option<i16> {
-        self.error().map(|(_, code)| code)
-    }
-
-    fn error(&self) -> Option<(&'static str, i16)> {
         Some(match self {
-            Self::Frame { .. } | Self::Crc { .. } => ("CORRUPT_MESSAGE", 2),
-            Self::BatchTooLarge { .. } | Self::DecompressedTooLarge(_) => ("MESSAGE_TOO_LARGE", 10),
-            Self::AppendTooLarge { .. } => ("RECORD_LIST_TOO_LARGE", 18),
-            Self::Records { has_invalid_timestamp: true, .. } => ("INVALID_TIMESTAMP", 32),
-            Self::UnsupportedCompression(_) => ("UNSUPPORTED_COMPRESSION_TYPE", 76),
-            Self::Batch(_) | Self::Records { .. } => ("INVALID_RECORD", 87),
+            Self::Frame { .. } | Self::Crc { .. } => kafka::CORRUPT_MESSAGE,
+            Self::BatchTooLarge { .. } | Self::DecompressedTooLarge(_) => kafka::MESSAGE_TOO_LARGE,
+            Self::AppendTooLarge { .. } => kafka::RECORD_LIST_TOO_LARGE,
+            Self::Records { has_invalid_timestamp: true, .. } => kafka::INVALID_TIMESTAMP,
+            Self::UnsupportedCompression(_) => kafka::UNSUPPORTED_COMPRESSION_TYPE,
+            Self::Batch(_) | Self::Records { .. } => kafka::INVALID_RECORD,
             Self::OffsetsOutOfOrder { .. } | Self::UnexpectedAppendOffset { .. } => return None,
         })
     }
@@ -223,7 +220,7 @@ pub enum RecordRejection {
 impl RecordRejection {
     /// Kafka's name of the error.
     pub fn error_name(&self) -> &'static str {
-        if self.is_timestamp() { "INVALID_TIMESTAMP" } else { "INVALID_RECORD" }
+        kafka::error_name(if self.is_timestamp() { kafka::INVALID_TIMESTAMP } else { kafka::INVALID_RECORD })
     }
 
     /// Whether it is about the record's time, which decides what the whole append is answered.

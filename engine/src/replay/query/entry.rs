@@ -1,7 +1,9 @@
 //! A transactional id with its newest record, owned or borrowed.
 
 use std::borrow::Cow;
+use std::path::Path;
 
+use crate::error::{BrokerView, Corruption, Error, Reason};
 use crate::transaction_log::{
     TransactionMetadata, TransactionState, TransactionView, Value, ValueError, decode_utf8,
 };
@@ -80,6 +82,17 @@ impl TransactionEntry {
     /// As [`view`](Self::view).
     pub fn metadata(&self) -> Result<TransactionMetadata, ValueError> {
         Ok(self.view()?.to_metadata())
+    }
+
+    /// Like [`metadata`](Self::metadata). An entry does not know its segment, so corruption names its `directory`.
+    pub(crate) fn decode(&self, directory: &Path) -> Result<TransactionMetadata, Error> {
+        let Self { offset, .. } = *self;
+        self.metadata().map_err(|fault| {
+            let (reason, transactional_id) =
+                (Reason::Value { offset, fault }, Some(self.stored_id().to_vec()));
+            let (path, broker) = (directory.to_owned(), BrokerView::Unknown);
+            Corruption { path, offset, position: 0, reason, transactional_id, broker }.into_error()
+        })
     }
 }
 
