@@ -23,7 +23,7 @@ const STORED_BLOCKS: usize = if cfg!(miri) { 2 } else { 16 };
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct IdHash {
     /// Determines the position in a table.
-    pub(crate) place: u64,
+    pub(crate) position: u64,
     /// Replaces the id where ids are compared by hash; otherwise 0.
     pub(crate) identity: u64,
 }
@@ -117,7 +117,7 @@ pub(crate) fn mix(sum: u64) -> u64 {
 #[inline(always)]
 pub(crate) fn short_hash(cpu: impl Cpu, keys: &[u64; 8], block: &[u8; BLOCK], len: usize) -> (IdHash, bool) {
     let (sum, is_ascii) = cpu.nh32(block, len, keys);
-    (IdHash { place: mix(sum.wrapping_add(len as u64)), identity: 0 }, is_ascii)
+    (IdHash { position: mix(sum.wrapping_add(len as u64)), identity: 0 }, is_ascii)
 }
 
 /// The keys of a block, from the standard library's keyed hash of their numbers.
@@ -129,14 +129,14 @@ fn derive(source: &RandomState, block: usize) -> [u64; 8] {
 /// Hashes ids with its own random keys.
 #[derive(Debug)]
 pub(crate) struct IdHasher {
-    place: Keys,
+    position: Keys,
     identity: Option<Keys>,
     cpu: CpuKind,
 }
 
 impl IdHasher {
     pub(crate) fn new(is_identity: bool, cpu: CpuKind) -> Self {
-        Self { place: Keys::new(), identity: is_identity.then(Keys::new), cpu }
+        Self { position: Keys::new(), identity: is_identity.then(Keys::new), cpu }
     }
 
     /// Whether [`IdHash::identity`] is computed.
@@ -153,16 +153,16 @@ impl IdHasher {
     /// the hasher's own path.
     #[inline(always)]
     pub(crate) fn hash_prefix(&self, cpu: impl Cpu, bytes: &[u8], len: usize) -> (IdHash, bool) {
-        let ((place, is_ascii), identity) = match &self.identity {
-            Some(keys) => (self.place.strong(cpu, bytes, len), keys.strong(cpu, bytes, len).0),
-            None => (self.place.quick(cpu, bytes, len), 0),
+        let ((position, is_ascii), identity) = match &self.identity {
+            Some(keys) => (self.position.strong(cpu, bytes, len), keys.strong(cpu, bytes, len).0),
+            None => (self.position.quick(cpu, bytes, len), 0),
         };
-        (IdHash { place, identity }, is_ascii)
+        (IdHash { position, identity }, is_ascii)
     }
 
     /// The keys for [`short_hash`], unless the hasher computes identities.
     pub(crate) fn short_keys(&self) -> Option<&[u64; 8]> {
-        self.identity.is_none().then(|| &self.place.blocks[0])
+        self.identity.is_none().then(|| &self.position.blocks[0])
     }
 
     /// The hash of an id, for callers outside a [`Work`].
@@ -199,7 +199,7 @@ mod tests {
     #[test]
     fn the_portable_hash_follows_its_formula() {
         let hasher = IdHasher::new(true, CpuKind::select(CpuPath::Portable).unwrap());
-        let Keys { last, source, .. } = &hasher.place;
+        let Keys { last, source, .. } = &hasher.position;
         for len in LENS {
             let id = id_of(len);
             let byte = |at: usize| u64::from(id.get(at).copied().unwrap_or(0));
@@ -211,8 +211,8 @@ mod tests {
                 (0..4 * len.div_ceil(64).max(1)).map(|pair| factor(2 * pair) * factor(2 * pair + 1));
             let sum = products.fold(len as u128, u128::wrapping_add);
             let terms = [last[0], last[1].wrapping_mul(sum % (1 << 64)), last[2].wrapping_mul(sum >> 64)];
-            let place = (terms.into_iter().fold(0, u128::wrapping_add) >> 64) as u64;
-            assert_eq!(hasher.hash(&id).place, place, "{len} bytes");
+            let position = (terms.into_iter().fold(0, u128::wrapping_add) >> 64) as u64;
+            assert_eq!(hasher.hash(&id).position, position, "{len} bytes");
         }
     }
 
@@ -242,7 +242,7 @@ mod tests {
                 let differs = |changed: &[u8]| {
                     assert_ne!(exact.hash(changed), exact.hash(&id));
                     let changed = hasher.hash(changed);
-                    changed.place != hash.place && changed.identity != hash.identity
+                    changed.position != hash.position && changed.identity != hash.identity
                 };
                 // Fewer cases under Miri.
                 for at in (0..len).step_by(if cfg!(miri) { 13 } else { 1 }) {

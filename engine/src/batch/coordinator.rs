@@ -94,11 +94,11 @@ impl CoordinatorBatches {
         let size = HEADER_LEN + varint_len(body_len) + body;
         let length = i32::try_from(size - LOG_OVERHEAD).map_err(too_large)?;
 
-        let place = self.filled..self.filled + size;
-        if self.bytes.len() < place.end {
-            self.bytes.resize(place.end.next_power_of_two(), 0);
+        let range = self.filled..self.filled + size;
+        if self.bytes.len() < range.end {
+            self.bytes.resize(range.end.next_power_of_two(), 0);
         }
-        let out = &mut self.bytes[place.clone()];
+        let out = &mut self.bytes[range.clone()];
         let Some((header, mut rest)) = out.split_first_chunk_mut() else {
             return Err(BuildError::TooLarge(given));
         };
@@ -118,9 +118,9 @@ impl CoordinatorBatches {
         debug_assert!(rest.is_empty());
         let crc = self.crc.of(&out[CRC_START..]);
         out[17..CRC_START].copy_from_slice(&crc.to_be_bytes());
-        self.filled = place.end;
+        self.filled = range.end;
         self.next_offset = offset.next();
-        Ok(place)
+        Ok(range)
     }
 
     /// All batches, ready to be written.
@@ -145,7 +145,7 @@ fn set<const LEN: usize>(header: &mut [u8; HEADER_LEN], at: usize, field: [u8; L
 /// Writes to the front of `rest`, which is long enough, and moves it on.
 #[inline(always)]
 fn put(bytes: &[u8], rest: &mut &mut [u8]) {
-    let (front, behind) = std::mem::take(rest).split_at_mut(bytes.len());
+    let (front, after) = std::mem::take(rest).split_at_mut(bytes.len());
     front.copy_from_slice(bytes);
-    *rest = behind;
+    *rest = after;
 }

@@ -27,7 +27,7 @@ pub use compat::*;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum LegacyError {
-    /// The key or value goes past the end of the message, or bytes are left over.
+    /// The key or value extends past the end of the message, or bytes are left over.
     #[error("the {0} of a legacy message does not fit its size")]
     Field(&'static str),
     /// The codec is unknown, or not allowed in this format.

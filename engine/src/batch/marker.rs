@@ -130,7 +130,7 @@ mod tests {
     use crate::batch::{BatchBuilder, BatchFrame};
 
     #[test]
-    fn markers_are_what_the_builder_makes_of_them() {
+    fn marker_batches_equal_the_builders_output() {
         let mut batches = MarkerBatches::new(Offset(0), 0);
         let mut random = 1_u64;
         let mut next = || {

@@ -51,7 +51,7 @@ pub enum RecordErrorKind {
         /// Bytes remaining in the batch.
         left: usize,
     },
-    /// A field goes past the end of its record.
+    /// A field extends past the end of its record.
     #[error("{0} goes past the end of the record")]
     PastEnd(&'static str),
     /// The fields use fewer bytes than the record's length.
@@ -127,12 +127,12 @@ impl<'a> Iterator for Headers<'a> {
 #[derive(Clone, Debug)]
 pub struct Records<'a> {
     bytes: &'a [u8],
-    at: Place,
+    at: Progress,
 }
 
 /// Iterator state without the borrowed bytes.
 #[derive(Clone, Copy, Debug)]
-struct Place {
+struct Progress {
     index: i32,
     count: i32,
     base_offset: i64,
@@ -171,7 +171,7 @@ impl<'a> Batch<'a> {
 impl<'a> Records<'a> {
     #[inline]
     fn new(frame: &BatchFrame<'_>, bytes: &'a [u8]) -> Self {
-        let at = Place {
+        let at = Progress {
             index: 0,
             count: frame.records_count(),
             base_offset: frame.base_offset().0,
@@ -292,7 +292,7 @@ impl<'a> Iterator for Records<'a> {
     }
 }
 
-impl Place {
+impl Progress {
     fn offset(&self, delta: i32) -> Offset {
         Offset(self.base_offset.wrapping_add(i64::from(delta)))
     }
@@ -302,7 +302,7 @@ impl Place {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RecordsCursor {
     bytes_left: usize,
-    at: Place,
+    at: Progress,
 }
 
 impl RecordsCursor {

@@ -18,7 +18,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn zero_follows_the_largest() {
+    fn the_largest_sequence_wraps_to_zero() {
         assert_eq!(increment_sequence(0, 0), 0);
         assert_eq!(increment_sequence(5, 7), 12);
         assert_eq!(increment_sequence(i32::MAX, 1), 0);
@@ -31,7 +31,7 @@ mod tests {
     }
 
     #[test]
-    fn the_two_undo_each_other() {
+    fn decrement_undoes_increment() {
         let values = [0, 1, 2, 1000, i32::MAX - 1, i32::MAX];
         for sequence in values {
             for by in values {

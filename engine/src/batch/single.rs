@@ -181,8 +181,8 @@ mod tests {
         }
         let mut decompressor = Decompressor::new();
         let record = batch.records(&mut decompressor, &Limits::default()).ok()?.next()?.ok()?;
-        let place = |part: &[u8]| (part.as_ptr() as usize - bytes.as_ptr() as usize, part.len());
-        let (key, value) = (place(record.key?), record.value.map(place));
+        let range = |part: &[u8]| (part.as_ptr() as usize - bytes.as_ptr() as usize, part.len());
+        let (key, value) = (range(record.key?), record.value.map(range));
         Some(SingleRecord { size: frame.size(), offset: record.offset.0, key, value })
     }
 
@@ -203,7 +203,7 @@ mod tests {
 
     /// Mutates every byte of every sample under a valid CRC, and truncates at every byte.
     #[test]
-    fn what_is_taken_for_a_single_record_is_one() {
+    fn a_batch_accepted_as_single_record_matches_the_full_parser() {
         let (step, every) = if cfg!(miri) { (101, 17) } else { (1, 1) };
         for (key, value) in [(0, None), (5, Some(0)), (59, Some(3)), (64, None), (70, Some(300))] {
             let (key, value) = (vec![b'k'; key], value.map(|len| vec![b'v'; len]));

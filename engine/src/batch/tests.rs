@@ -36,7 +36,7 @@ fn three_records() -> BatchBuilder {
 }
 
 #[test]
-fn what_was_built_is_read() {
+fn a_built_batch_round_trips() {
     for compression in Compression::ALL.into_iter().filter(|codec| codec.is_supported()) {
         let bytes = three_records().compression(compression).build().expect("a batch");
         let (frame, _) = BatchFrame::parse(&bytes).expect("a frame");
@@ -60,9 +60,9 @@ fn what_was_built_is_read() {
     }
 }
 
-/// Each codec that this build has is read; the others are told to be missing, and nothing else changes.
+/// Each codec that this build has is read; the others are reported as missing, and nothing else changes.
 #[test]
-fn codecs_of_the_build() {
+fn enabled_codecs_round_trip_and_others_are_unsupported() {
     let by_feature = [
         (Compression::None, true),
         (Compression::Gzip, cfg!(feature = "gzip")),
@@ -85,7 +85,7 @@ fn codecs_of_the_build() {
 }
 
 #[test]
-fn timestamps_sequences_and_headers_of_records() {
+fn record_timestamps_sequences_and_headers_round_trip() {
     let bytes = three_records().build().expect("a batch");
     let batch = BatchFrame::parse(&bytes).expect("a frame").0.verify().expect("a right CRC");
     let mut decompressor = Decompressor::new();
@@ -105,7 +105,7 @@ fn timestamps_sequences_and_headers_of_records() {
 }
 
 #[test]
-fn markers_have_78_bytes_and_say_what_they_say() {
+fn a_marker_has_78_bytes_and_round_trips() {
     for committed in [false, true] {
         let marker = EndTransactionMarker { committed, coordinator_epoch: 9 };
         let mut builder = BatchBuilder::new(Offset(202));
@@ -129,11 +129,11 @@ fn markers_have_78_bytes_and_say_what_they_say() {
 const STEP: usize = if cfg!(miri) { 7 } else { 1 };
 
 #[test]
-fn every_cut_and_every_flipped_bit_is_found() {
+fn every_truncation_and_bit_flip_is_detected() {
     let bytes = three_records().build().expect("a batch");
     let whole = records(&bytes).expect("readable");
-    for cut in (0..bytes.len()).step_by(STEP) {
-        assert!(matches!(BatchFrame::parse(&bytes[..cut]), Err(FrameError::Incomplete { .. })), "{cut}");
+    for kept in (0..bytes.len()).step_by(STEP) {
+        assert!(matches!(BatchFrame::parse(&bytes[..kept]), Err(FrameError::Incomplete { .. })), "{kept}");
     }
     for bit in (0..bytes.len() * 8).step_by(STEP) {
         let mut damaged = bytes.clone();
@@ -154,7 +154,7 @@ fn every_cut_and_every_flipped_bit_is_found() {
 }
 
 #[test]
-fn damaged_records_under_a_right_crc_never_panic() {
+fn corrupt_records_with_a_valid_crc_never_panic() {
     let bytes = three_records().build().expect("a batch");
     let mut refused = 0;
     for at in (HEADER_LEN..bytes.len()).step_by(STEP) {
@@ -170,7 +170,7 @@ fn damaged_records_under_a_right_crc_never_panic() {
 }
 
 #[test]
-fn zeros_are_a_length_fault_and_not_an_end() {
+fn zeros_are_a_length_error_and_not_an_end() {
     assert_eq!(FramePrefix::parse(&[0; 64], 64), Err(FrameError::Length { length: 0, magic: 0, least: 14 }));
     assert_eq!(FramePrefix::parse(&[0; 3], 3), Err(FrameError::Incomplete { left: 3, missing: 14 }));
 }

@@ -4,14 +4,14 @@
 //! Longer encodings than needed are accepted and surplus bits of the last byte are dropped, as Kafka does;
 //! writers emit the shortest form.
 
-/// Takes a zigzag 32-bit integer off the front of `bytes`; `None` if the bytes end or a fifth byte goes on.
+/// Takes a zigzag 32-bit integer off the front of `bytes`; `None` if the bytes end or a fifth byte has the continuation bit.
 #[inline]
 pub(crate) fn read_varint(bytes: &mut &[u8]) -> Option<i32> {
     let raw = read_unsigned::<5>(bytes)? as u32;
     Some((raw >> 1) as i32 ^ -((raw & 1) as i32))
 }
 
-/// Takes a zigzag 64-bit integer off the front of `bytes`; `None` if the bytes end or a tenth byte goes on.
+/// Takes a zigzag 64-bit integer off the front of `bytes`; `None` if the bytes end or a tenth byte has the continuation bit.
 #[inline]
 pub(crate) fn read_varlong(bytes: &mut &[u8]) -> Option<i64> {
     let raw = read_unsigned::<10>(bytes)?;
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn examples_of_the_format() {
+    fn known_varints_decode_to_their_values() {
         for (value, hex) in
             [(0, "00"), (-1, "01"), (1, "02"), (-64, "7f"), (64, "8001"), (i32::MIN, "ffffffff0f")]
         {
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn surplus_bits_are_dropped_and_endless_ones_refused() {
+    fn surplus_bits_are_dropped_and_overlong_varints_are_refused() {
         assert_eq!(read_varint(&mut &[0xff, 0xff, 0xff, 0xff, 0x7f][..]), Some(i32::MIN));
         assert_eq!(read_varint(&mut &[0x80, 0x80, 0x00][..]), Some(0));
         assert_eq!(read_varint(&mut &[0x80, 0x80, 0x80, 0x80, 0x80, 0x00][..]), None);

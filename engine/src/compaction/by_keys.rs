@@ -24,7 +24,7 @@ use crate::types::Offset;
 
 /// Determines liveness from the keys of the dirty range.
 pub(super) struct ByKeys<'a> {
-    held: &'a LogView,
+    view: &'a LogView,
     range: CleaningRange,
     dirty: &'a Dirty,
     map: &'a mut KeyMap,
@@ -48,7 +48,7 @@ struct Singles {
 
 impl<'a> ByKeys<'a> {
     pub(super) fn new(
-        held: &'a LogView,
+        view: &'a LogView,
         range: CleaningRange,
         dirty: &'a Dirty,
         config: &'a LogConfig,
@@ -56,14 +56,14 @@ impl<'a> ByKeys<'a> {
         reader: &'a mut Reader,
     ) -> Result<Self, Error> {
         Ok(Self {
-            held,
+            view,
             range,
             dirty,
             map,
             reader,
             transactions: CleanedTransactions::default(),
             transactions_before: CleanedTransactions::default(),
-            legacy_tombstones_from_ms: legacy_tombstones_from_ms(held.segments(), range, config)?,
+            legacy_tombstones_from_ms: legacy_tombstones_from_ms(view.segments(), range, config)?,
             live_ranges: Vec::new(),
         })
     }
@@ -109,16 +109,16 @@ impl<'a> ByKeys<'a> {
         while let Some((size, offset)) = single_header(&bytes[singles.bytes..]) {
             let number = number + singles.records;
             let is_new = offset >= self.range.first_dirty_offset.0 && number < *known_end;
-            let is_behind = offset >= sweep.next_offset.0;
-            if !is_new || !is_behind || Offset(offset).next() == rules.high_watermark {
+            let is_in_order = offset >= sweep.next_offset.0;
+            if !is_new || !is_in_order || Offset(offset).next() == rules.high_watermark {
                 break;
             }
             if !marks.is_dead(number) {
                 if marks.is_tombstone(number) {
                     break;
                 }
-                let place = position + singles.bytes;
-                sweep.keep(place..place + size, pace)?;
+                let start = position + singles.bytes;
+                sweep.keep(start..start + size, pace)?;
                 singles.left += 1;
             }
             sweep.next_offset = Offset(offset).next();
@@ -172,7 +172,7 @@ impl Liveness for ByKeys<'_> {
         pace: &mut Pace<'_>,
     ) -> Result<(), Error> {
         let base_offset = segment.base_offset();
-        self.transactions.add_aborted(aborted_in(self.held, self.range, segment)?);
+        self.transactions.add_aborted(aborted_in(self.view, self.range, segment)?);
         let older = self.mark_older(segment, pace)?;
         let is_modified_late = segment.modified_ms()? > self.legacy_tombstones_from_ms;
         // Next record index in the clean range and in the dirty range.
@@ -205,7 +205,7 @@ impl Liveness for ByKeys<'_> {
             report.records_before += count as u64;
             let left = match &batch.frame {
                 Frame::Batch(frame) => {
-                    let verdict = rules.judge(frame, role, &records);
+                    let verdict = rules.decide(frame, role, &records);
                     if let (Verdict::Keep, Role::Marker(Some(aborted))) = (verdict, role) {
                         sweep.output.add_aborted(aborted);
                     }
@@ -217,17 +217,17 @@ impl Liveness for ByKeys<'_> {
                     let stays = |index| records.survives(index, !is_modified_late);
                     match self.reader.rewrite_legacy(&batch, message, stays)? {
                         None => {
-                            sweep.keep(batch.place(), pace)?;
+                            sweep.keep(batch.range(), pace)?;
                             count
                         }
                         Some((new, left)) => {
-                            sweep.put(batch.place(), &new, pace)?;
+                            sweep.put(batch.range(), &new, pace)?;
                             left
                         }
                     }
                 }
             };
-            let singles = self.sweep_singles(&mut sweep, batch.place().end, number, rules, pace)?;
+            let singles = self.sweep_singles(&mut sweep, batch.range().end, number, rules, pace)?;
             number += singles.records;
             report.records_before += singles.records as u64;
             report.records_after += (left + singles.left) as u64;
@@ -237,11 +237,11 @@ impl Liveness for ByKeys<'_> {
     }
 
     fn expected(&mut self, group: &[Arc<Segment>], now_ms: i64, pace: &mut Pace<'_>) -> Result<Sum, Error> {
-        let Self { held, range, dirty, legacy_tombstones_from_ms, .. } = *self;
+        let Self { view, range, dirty, legacy_tombstones_from_ms, .. } = *self;
         let check = Check { range, dirty, map: self.map, now_ms, legacy_tombstones_from_ms };
         let (mut transactions, mut sum) = (std::mem::take(&mut self.transactions_before), Sum::default());
         for segment in group {
-            transactions.add_aborted(aborted_in(held, range, segment)?);
+            transactions.add_aborted(aborted_in(view, range, segment)?);
             check.add_newest(segment, &mut transactions, self.reader, &mut sum, pace)?;
         }
         Ok(sum)
@@ -267,12 +267,12 @@ fn legacy_tombstones_from_ms(
 
 /// The aborted transactions with data or a marker in a segment.
 fn aborted_in(
-    held: &LogView,
+    view: &LogView,
     range: CleaningRange,
     segment: &Segment,
 ) -> Result<Vec<AbortedTransaction>, Error> {
-    let segments = held.segments();
-    let behind = segments.partition_point(|other| other.base_offset() <= segment.base_offset());
-    let next = segments.get(behind).map_or(range.first_uncleanable_offset, |next| next.base_offset());
-    held.aborted_between(segment.base_offset(), next)
+    let segments = view.segments();
+    let later = segments.partition_point(|other| other.base_offset() <= segment.base_offset());
+    let next = segments.get(later).map_or(range.first_uncleanable_offset, |next| next.base_offset());
+    view.aborted_between(segment.base_offset(), next)
 }

@@ -31,12 +31,12 @@ pub(super) struct ByPositions<'a> {
     /// Digest of the current group's live records.
     pub(super) expected: Sum,
     /// The group's retained ranges, in order.
-    pub(super) places: Vec<Place>,
+    pub(super) spans: Vec<Span>,
 }
 
 /// A run of copied batches, or one rewritten batch.
 #[derive(Debug)]
-pub(super) struct Place {
+pub(super) struct Span {
     /// Base offset of their segment.
     base_offset: Offset,
     /// Their byte range in that segment.
@@ -65,7 +65,7 @@ impl<'a> ByPositions<'a> {
         sweep: &mut Sweep<'_, '_, '_>,
         report: &mut CleaningReport,
         pace: &mut Pace<'_>,
-    ) -> Result<Place, Error> {
+    ) -> Result<Span, Error> {
         let (base_offset, position) = (segment.base_offset(), u64::from(live[0].position));
         let (frame, _) = BatchFrame::parse(sweep.bytes.get(position as usize..).unwrap_or_default())
             .map_err(|fault| segment.corrupt(position, base_offset, Reason::Frame(fault)))?;
@@ -86,15 +86,15 @@ impl<'a> ByPositions<'a> {
             return Err(Error::Changed { path: segment.path(SegmentFileKind::Log), position, reason });
         }
         let records = BatchMarks { marks: &marks, numbers: 0..marks.len(), known_end: usize::MAX };
-        let (written, verdict) = (sweep.position(), rules.judge(&frame, Role::Data, &records));
+        let (written, verdict) = (sweep.position(), rules.decide(&frame, Role::Data, &records));
         let stays = |index| records.survives(index, is_due);
         let left = sweep.apply(verdict, &batch, &frame, stays, (self.reader, rules.config), pace)?;
         report.records_before += marks.len() as u64;
         report.records_after += left as u64;
         let is_copied = verdict == Verdict::Keep;
-        Ok(Place {
+        Ok(Span {
             base_offset,
-            range: batch.place(),
+            range: batch.range(),
             written,
             is_copied,
             drops_tombstones: is_due && !is_copied,
@@ -103,14 +103,14 @@ impl<'a> ByPositions<'a> {
 
     /// Records a retained batch, and merges adjacent copies.
     #[inline]
-    fn add_place(&mut self, place: Place) {
+    fn add_span(&mut self, span: Span) {
         let is_adjacent =
-            |last: &Place| (last.base_offset, last.range.end) == (place.base_offset, place.range.start);
-        match self.places.last_mut() {
-            Some(last) if last.is_copied && place.is_copied && is_adjacent(last) => {
-                last.range.end = place.range.end
+            |last: &Span| (last.base_offset, last.range.end) == (span.base_offset, span.range.start);
+        match self.spans.last_mut() {
+            Some(last) if last.is_copied && span.is_copied && is_adjacent(last) => {
+                last.range.end = span.range.end
             }
-            _ => self.places.push(place),
+            _ => self.spans.push(span),
         }
     }
 }
@@ -118,7 +118,7 @@ impl<'a> ByPositions<'a> {
 impl Liveness for ByPositions<'_> {
     fn begin_group(&mut self) {
         self.expected = Sum::default();
-        self.places.clear();
+        self.spans.clear();
     }
 
     fn sweep(
@@ -139,7 +139,7 @@ impl Liveness for ByPositions<'_> {
                 prefetch_ahead(&bytes, soon.position as usize);
             }
             let (start, retained) = (of_batch[0].position as usize, report.records_after);
-            let place = if let [LivePosition { index: 0, .. }] = of_batch
+            let span = if let [LivePosition { index: 0, .. }] = of_batch
                 && let Some((size, record)) = bytes.get(start..).and_then(read_single)
                 && record.value.is_some()
                 && record.offset >= sweep.next_offset
@@ -150,14 +150,14 @@ impl Liveness for ByPositions<'_> {
                 sweep.keep(range.clone(), pace)?;
                 report.records_before += 1;
                 report.records_after += 1;
-                Place { base_offset, range, written, is_copied: true, drops_tombstones: false }
+                Span { base_offset, range, written, is_copied: true, drops_tombstones: false }
             } else {
                 self.filter_batch(segment, of_batch, rules, &mut sweep, report, pace)?
             };
-            pace.spend(place.range.len() as u64)?;
-            end = place.range.end;
+            pace.spend(span.range.len() as u64)?;
+            end = span.range.end;
             if report.records_after > retained {
-                self.add_place(place);
+                self.add_span(span);
             }
         }
         // The log must not end below the high watermark.
@@ -168,12 +168,12 @@ impl Liveness for ByPositions<'_> {
         {
             let found = FrameAt { position: last.position, size: last.size, frame: Frame::Batch(frame) };
             let batch = self.reader.check(segment, &found)?;
-            let place = last.position as usize..(last.position + last.size) as usize;
+            let range = last.position as usize..(last.position + last.size) as usize;
             if frame.records_count() == 0 && frame.delete_horizon_ms().is_none() {
                 // It was emptied before.
-                sweep.keep(place, pace)?;
+                sweep.keep(range, pace)?;
             } else {
-                sweep.put(place, &header(&batch, &frame)?, pace)?;
+                sweep.put(range, &header(&batch, &frame)?, pace)?;
             }
         }
         sweep.end(pace)
@@ -189,7 +189,7 @@ impl Liveness for ByPositions<'_> {
 
     fn replaced(&mut self, new: &[Arc<Segment>]) {
         let (mut new, mut start) = (new.iter().peekable(), 0);
-        for Place { base_offset, range, written, is_copied, drops_tombstones } in &self.places {
+        for Span { base_offset, range, written, is_copied, drops_tombstones } in &self.spans {
             let (mut done, len) = (0, range.len() as u64);
             while done < len {
                 // A copied run may span output segments.

@@ -102,8 +102,8 @@ impl Cleaner {
                 format!("{} has producers; compact it by key with Cleaner::clean", log.topic_partition());
             return Err(Error::Config { reason });
         }
-        let (held, config) = (log.view(), log.config());
-        let segments = held.segments();
+        let (view, config) = (log.view(), log.config());
+        let segments = view.segments();
         check_positions(log, segments, live)?;
         let count = segments.partition_point(|segment| segment.base_offset() < end);
         let count = count.min(segments.len().saturating_sub(1));
@@ -113,12 +113,12 @@ impl Cleaner {
             reader: &mut self.reader,
             moved,
             expected: Sum::default(),
-            places: Vec::new(),
+            spans: Vec::new(),
         };
         let mut round = Round {
             log,
             config: &config,
-            high_watermark: held.offsets().high_watermark,
+            high_watermark: view.offsets().high_watermark,
             live: known,
             is_plan: false,
             is_checked: true,
@@ -143,16 +143,16 @@ impl Cleaner {
         pace: &dyn Fn(u64) -> ControlFlow<()>,
         is_plan: bool,
     ) -> Result<CleaningReport, Error> {
-        let held = log.view();
+        let view = log.view();
         let end = range.first_uncleanable_offset;
-        let is_border = held.segments().iter().any(|segment| segment.base_offset() == end);
-        if end > held.offsets().last_stable_offset || !is_border {
+        let is_boundary = view.segments().iter().any(|segment| segment.base_offset() == end);
+        if end > view.offsets().last_stable_offset || !is_boundary {
             // The log was truncated after the range was chosen, and the new records may be truncated too.
             return Err(Error::Cancelled);
         }
         tracing::debug!(partition = %log.topic_partition(), ?range, "compaction started");
         self.reader.limits = log.limits();
-        let task = Task { log, held: &held, range, now_ms, is_plan };
+        let task = Task { log, view: &view, range, now_ms, is_plan };
         let _running = log.compaction.enter()?;
         let ask = |bytes| if log.compaction.is_closed() { ControlFlow::Break(()) } else { pace(bytes) };
         let mut pace = Pace { ask: &ask, spent: 0 };
@@ -167,12 +167,12 @@ impl Cleaner {
 
     /// Builds the key map for the dirty range.
     fn find_keys(&mut self, task: &Task<'_>, pace: &mut Pace<'_>) -> Result<Dirty, Error> {
-        self.map.clear(keys_max(task.held, task.range)).map_err(|source| Error::Io {
+        self.map.clear(keys_max(task.view, task.range)).map_err(|source| Error::Io {
             operation: "allocate the key map for",
             path: task.log.directory(),
             source,
         })?;
-        find_keys(task.held, task.range, &mut self.map, &mut self.reader, pace)
+        find_keys(task.view, task.range, &mut self.map, &mut self.reader, pace)
     }
 
     fn sweep(
@@ -181,9 +181,9 @@ impl Cleaner {
         dirty: &Dirty,
         pace: &mut Pace<'_>,
     ) -> Result<CleaningReport, Error> {
-        let Task { log, held, range, now_ms, is_plan } = *task;
+        let Task { log, view, range, now_ms, is_plan } = *task;
         let config = log.config();
-        let segments = held.segments();
+        let segments = view.segments();
         let count = segments.partition_point(|segment| segment.base_offset() < dirty.end_offset);
         let report = CleaningReport {
             end_offset: dirty.end_offset,
@@ -195,8 +195,8 @@ impl Cleaner {
         let mut round = Round {
             log,
             config: &config,
-            high_watermark: held.offsets().high_watermark,
-            live: ByKeys::new(held, range, dirty, &config, &mut self.map, &mut self.reader)?,
+            high_watermark: view.offsets().high_watermark,
+            live: ByKeys::new(view, range, dirty, &config, &mut self.map, &mut self.reader)?,
             is_plan,
             is_checked: self.checks_all || log.topic_partition().topic == TRANSACTION_STATE_TOPIC,
             report,
@@ -229,18 +229,18 @@ fn check_positions(log: &Log, segments: &[Arc<Segment>], live: &[LivePosition]) 
 /// The parameters of a pass.
 struct Task<'a> {
     log: &'a Log,
-    held: &'a LogView,
+    view: &'a LogView,
     range: CleaningRange,
     now_ms: i64,
     is_plan: bool,
 }
 
 /// An upper bound on the keys in the dirty range.
-fn keys_max(held: &LogView, range: CleaningRange) -> u64 {
+fn keys_max(view: &LogView, range: CleaningRange) -> u64 {
     let CleaningRange { first_dirty_offset, first_uncleanable_offset } = range;
     first_uncleanable_offset
         .0
-        .saturating_sub(first_dirty_offset.0.max(held.segments()[0].base_offset().0))
+        .saturating_sub(first_dirty_offset.0.max(view.segments()[0].base_offset().0))
         .max(1) as u64
 }
 
@@ -304,8 +304,8 @@ impl<L: Liveness> Round<'_, L> {
         now_ms: i64,
         pace: &mut Pace<'_>,
     ) -> Result<(), Error> {
-        let (group, behind) = (&segments[group.clone()], &segments[group.end..]);
-        let cleaned = self.replace_group(group, behind, now_ms, pace);
+        let (group, after) = (&segments[group.clone()], &segments[group.end..]);
+        let cleaned = self.replace_group(group, after, now_ms, pace);
         let first = self.log.view().segments().first().map(|segment| segment.base_offset());
         match cleaned {
             // Retention deleted the whole group concurrently.
@@ -320,7 +320,7 @@ impl<L: Liveness> Round<'_, L> {
     fn replace_group(
         &mut self,
         group: &[Arc<Segment>],
-        behind: &[Arc<Segment>],
+        after: &[Arc<Segment>],
         now_ms: i64,
         pace: &mut Pace<'_>,
     ) -> Result<(), Error> {
@@ -334,7 +334,7 @@ impl<L: Liveness> Round<'_, L> {
         self.report.bytes_before += before;
         let mut output = Output::new(self.log, group, self.is_plan);
         match self.write_group(group, &rules, &mut output, pace) {
-            Ok(false) if !self.log.has_segments(group, behind) => return Err(Error::Cancelled),
+            Ok(false) if !self.log.has_segments(group, after) => return Err(Error::Cancelled),
             Ok(false) => {
                 self.report.bytes_after += before;
                 return Ok(());
@@ -352,7 +352,7 @@ impl<L: Liveness> Round<'_, L> {
             return Ok(());
         }
         let new = output.sealed();
-        match self.log.replace_segments(group, behind, new, now_ms) {
+        match self.log.replace_segments(group, after, new, now_ms) {
             Ok(true) => {
                 self.live.replaced(new);
                 self.report.replaced += group.len();

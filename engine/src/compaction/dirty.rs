@@ -79,7 +79,7 @@ pub(super) fn find_keys(
         dirty.starts.push((segment.base_offset(), dirty.marks.len()));
         transactions.add_aborted(log.aborted_between(segment.base_offset().max(first_dirty_offset), next)?);
         let mut mapped_to = 0;
-        visit_runs(segment, first_dirty_offset.max(segment.base_offset()), |found, behind| {
+        visit_runs(segment, first_dirty_offset.max(segment.base_offset()), |found, after| {
             if found.position + RUN as u64 >= mapped_to {
                 let from = found.position.max(mapped_to);
                 mapped_to = from + MAPPED_AHEAD;
@@ -118,7 +118,7 @@ pub(super) fn find_keys(
                 return Ok(ControlFlow::Continue(0));
             }
             let cpu = map.cpu();
-            let run = cpu.run(Run { bytes: behind, map, dirty: &mut dirty });
+            let run = cpu.run(Run { bytes: after, map, dirty: &mut dirty });
             pace.spend(run as u64)?;
             Ok(ControlFlow::Continue(run))
         })?;

@@ -50,8 +50,8 @@ impl BatchMarks<'_> {
     /// Whether the batch's record at `index` is retained. `is_due` means that tombstones have expired.
     pub(super) fn survives(&self, index: usize, is_due: bool) -> bool {
         let number = self.numbers.start + index;
-        let goes = self.marks.is_dead(number) || is_due && self.marks.is_tombstone(number);
-        number >= self.known_end || !goes
+        let is_deleted = self.marks.is_dead(number) || is_due && self.marks.is_tombstone(number);
+        number >= self.known_end || !is_deleted
     }
 
     fn is_tombstone(&self, index: usize) -> bool {
@@ -65,7 +65,7 @@ impl Rules<'_> {
         frame.delete_horizon_ms().is_some_and(|horizon_ms| horizon_ms <= self.now_ms)
     }
 
-    pub(super) fn judge(&self, frame: &BatchFrame<'_>, role: Role, records: &BatchMarks<'_>) -> Verdict {
+    pub(super) fn decide(&self, frame: &BatchFrame<'_>, role: Role, records: &BatchMarks<'_>) -> Verdict {
         let (count, is_due) = (records.numbers.len(), self.is_due(frame));
         let horizon_ms = frame.delete_horizon_ms();
         let (kept, has_tombstone) = match role {

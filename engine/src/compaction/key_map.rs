@@ -294,7 +294,7 @@ fn find(lines: &[Line], own: [u64; 2]) -> usize {
 
 #[inline(always)]
 fn words(hash: IdHash) -> [u64; 2] {
-    [hash.place, hash.identity]
+    [hash.position, hash.identity]
 }
 
 /// Maps a hash to its first line, preserving order.
@@ -370,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn a_map_without_room_for_a_key_is_refused() {
+    fn a_map_too_small_for_one_key_is_refused() {
         for (bytes, load_factor) in [(0, 0.9), (42, 1.0), (64, 0.3), (1 << 20, 0.0), (1 << 20, 1.1)] {
             assert!(KeyMap::new(bytes, load_factor).is_err(), "{bytes}, {load_factor}");
         }

@@ -206,7 +206,7 @@ impl<'s, 'o, 'l> Sweep<'s, 'o, 'l> {
     #[inline]
     pub(super) fn keep(&mut self, batch: Range<usize>, pace: &mut Pace<'_>) -> Result<(), Error> {
         if batch.start != self.kept.end {
-            self.hand_on(pace)?;
+            self.write_pending(pace)?;
             self.kept.start = batch.start;
         }
         self.kept.end = batch.end;
@@ -215,7 +215,7 @@ impl<'s, 'o, 'l> Sweep<'s, 'o, 'l> {
 
     /// Replaces a batch.
     pub(super) fn put(&mut self, batch: Range<usize>, new: &[u8], pace: &mut Pace<'_>) -> Result<(), Error> {
-        self.hand_on(pace)?;
+        self.write_pending(pace)?;
         self.kept = batch.end..batch.end;
         self.output.copy(new, pace)
     }
@@ -232,12 +232,12 @@ impl<'s, 'o, 'l> Sweep<'s, 'o, 'l> {
     ) -> Result<usize, Error> {
         let count = frame.records_count() as usize;
         match verdict {
-            Verdict::Keep => self.keep(batch.place(), pace).map(|()| count),
+            Verdict::Keep => self.keep(batch.range(), pace).map(|()| count),
             Verdict::Drop => Ok(0),
-            Verdict::Empty => self.put(batch.place(), &header(batch, frame)?, pace).map(|()| 0),
+            Verdict::Empty => self.put(batch.range(), &header(batch, frame)?, pace).map(|()| 0),
             Verdict::Rewrite { delete_horizon_ms } => {
                 let new = reader.rewrite(batch, frame, config, delete_horizon_ms, &stays)?;
-                self.put(batch.place(), &new, pace)?;
+                self.put(batch.range(), &new, pace)?;
                 Ok((0..count).filter(|index| stays(*index)).count())
             }
         }
@@ -246,10 +246,10 @@ impl<'s, 'o, 'l> Sweep<'s, 'o, 'l> {
     /// Finishes the segment.
     pub(super) fn end(mut self, pace: &mut Pace<'_>) -> Result<(), Error> {
         let is_whole = self.kept == (0..self.bytes.len());
-        if is_whole && !self.output.is_begun() { Ok(()) } else { self.hand_on(pace) }
+        if is_whole && !self.output.is_begun() { Ok(()) } else { self.write_pending(pace) }
     }
 
-    fn hand_on(&mut self, pace: &mut Pace<'_>) -> Result<(), Error> {
+    fn write_pending(&mut self, pace: &mut Pace<'_>) -> Result<(), Error> {
         self.output.begin()?;
         self.output.copy(&self.bytes[self.kept.clone()], pace)
     }

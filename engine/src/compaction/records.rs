@@ -33,7 +33,7 @@ impl<'a> Batch<'a> {
     }
 
     /// Its bytes in the segment.
-    pub(super) fn place(&self) -> Range<usize> {
+    pub(super) fn range(&self) -> Range<usize> {
         self.position as usize..(self.position + self.frame.size()) as usize
     }
 
@@ -76,8 +76,8 @@ pub(super) fn visit_runs(
     mut see: impl FnMut(&FrameAt<'_>, &[u8]) -> Result<ControlFlow<(), usize>, Error>,
 ) -> Result<(), Error> {
     let (size, mut end, mut is_over) = (segment.size(), None, false);
-    segment.visit_runs_from(from, |found, behind| {
-        let flow = see(found, behind)?;
+    segment.visit_runs_from(from, |found, after| {
+        let flow = see(found, after)?;
         end = Some(found.position + found.size + flow.continue_value().unwrap_or(0) as u64);
         is_over = flow.is_break();
         Ok(flow)

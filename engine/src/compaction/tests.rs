@@ -134,14 +134,14 @@ fn a_panic_ends_neither_the_thread_nor_the_others() {
     let why = &metrics.uncleanable[&partition(0)];
     assert!(why.kind == "panicked" && why.reason.contains("that was too much"), "{why:?}");
     assert_eq!(metrics.uncleanable_bytes, root.log(&partition(0)).expect("open").size());
-    // The thread idles; it is told.
+    // The thread idles; wake it.
     is_bad.store(false, Ordering::Relaxed);
     assert!(service.retry(&partition(0)));
     wait_until("tried again", || checkpoints(&root) == [Some(10); 3]);
 }
 
 #[test]
-fn a_cleaning_that_a_truncation_overtook_counts_for_nothing() {
+fn a_pass_that_overlaps_a_truncation_is_discarded() {
     for is_noticed in [false, true] {
         let root = root(1);
         let service = driven(&root);
@@ -175,7 +175,7 @@ fn a_truncation_inside_the_last_segment_disturbs_nothing() {
 }
 
 #[test]
-fn a_cleaning_of_a_deleted_partition_is_not_noted_for_its_successor() {
+fn a_pass_on_a_deleted_partition_is_not_recorded_for_its_successor() {
     let root = root(1);
     let outcome = driven(&root).clean_next_with(&mut |_, range, _, _| {
         root.delete(&partition(0), NOW).expect("deleted");
@@ -187,7 +187,7 @@ fn a_cleaning_of_a_deleted_partition_is_not_noted_for_its_successor() {
 }
 
 #[test]
-fn a_high_watermark_that_is_set_back_is_no_fault() {
+fn a_lowered_high_watermark_is_not_a_failure() {
     for (high_watermark, failed) in [(5, 0), (10, 1)] {
         let root = root(1);
         let service = driven(&root);
@@ -201,7 +201,7 @@ fn a_high_watermark_that_is_set_back_is_no_fault() {
 }
 
 #[test]
-fn a_cleaning_without_progress_is_not_repeated() {
+fn a_pass_without_progress_is_not_repeated() {
     let root = root(1);
     let service = driven(&root);
     let mut clean = |_: &Log, range: CleaningRange, _, _: Pace<'_>| {
@@ -212,7 +212,7 @@ fn a_cleaning_without_progress_is_not_repeated() {
 }
 
 #[test]
-fn a_stop_breaks_off_and_lets_go_of_the_root() {
+fn stopping_cancels_the_pass_and_releases_the_log_manager() {
     let root = root(3);
     let config = LogCleanerConfig { io_max_bytes_per_second: 1.0, ..threads(2) };
     let service = start(&root, config, |_, range, pace| {
@@ -222,11 +222,11 @@ fn a_stop_breaks_off_and_lets_go_of_the_root() {
     wait_until("begun", || service.metrics().in_progress.len() == 2);
     service.stop();
     assert_eq!(checkpoints(&root), [None; 3]);
-    Arc::into_inner(root).expect("nobody else has it").close(1).expect("closed");
+    Arc::into_inner(root).expect("the last reference").close(1).expect("closed");
 }
 
 #[test]
-fn nobody_waits_for_more_than_a_turn_of_each_other() {
+fn a_throttled_thread_waits_at_most_one_turn_of_each_other_thread() {
     // Two get dirty again at once, and more so than the third.
     let logs = [(partition(0), 0.9), (partition(1), 0.8), (partition(2), 0.1)];
     let mut turns = Turns::default();
@@ -241,15 +241,15 @@ fn nobody_waits_for_more_than_a_turn_of_each_other() {
 }
 
 #[test]
-fn the_throttle_holds_all_work_to_one_rate() {
+fn the_throttle_limits_all_work_to_one_rate() {
     let throttle = Throttle::new(1000.0);
     let start = Instant::now();
     let ms = Duration::from_millis;
-    assert_eq!(throttle.wait_after(300, start), ms(0), "what a window has room for");
+    assert_eq!(throttle.wait_after(300, start), ms(0), "within one window");
     assert_eq!(throttle.wait_after(100, start), ms(100));
-    assert_eq!(throttle.wait_after(100, start), ms(200), "others wait behind it");
+    assert_eq!(throttle.wait_after(100, start), ms(200), "later work waits too");
     assert_eq!(throttle.wait_after(100, start + ms(250)), ms(50));
-    // What was not used for long is lost but for a window.
+    // Unused quota accumulates for at most one window.
     assert_eq!(throttle.wait_after(400, start + ms(60_000)), ms(100));
     assert_eq!(Throttle::new(f64::MAX).wait_after(u64::MAX, start), ms(0));
     assert_eq!(Throttle::new(f64::MIN_POSITIVE).wait_after(u64::MAX, start), ms(3_600_000 - 300));

@@ -103,7 +103,7 @@ impl TransactionCoordinator {
     }
 
     /// Advances every followed log's index to its high watermark, and rebuilds it after a compaction or truncation.
-    /// The index of a served partition may stay up to 1,024 offsets behind. This writes nothing.
+    /// The index of a served partition may lag by up to 1,024 offsets. This writes nothing.
     pub fn catch_up(&self) {
         let now_ms = self.services.clock.now_ms();
         for followed in self.states().all_followed() {
@@ -116,7 +116,7 @@ impl TransactionCoordinator {
     }
 
     /// Runs [`catch_up`](Self::catch_up), checks the CRCs of segments that checkpoints let loads skip, and writes the
-    /// checkpoints that are due. The last two are throttled, so this can be slow; it keeps catching up meanwhile.
+    /// checkpoints that are due. The last two are throttled, so this can be slow; it catches up in between.
     ///
     /// A corrupt partition is refused. Other failures are retried after 10 s; see [`StandbyStatus::error`].
     pub fn maintain_standby(&self) {

@@ -98,14 +98,14 @@ enum Node {
     File(Arc<Inode>),
 }
 
-/// Names in the cache and on the device.
+/// Names in the cache and on disk.
 #[derive(Debug, Default)]
 struct Directory {
     names: Mutex<[BTreeMap<OsString, Node>; 2]>,
 }
 
 const CACHE: usize = 0;
-const DEVICE: usize = 1;
+const DISK: usize = 1;
 
 impl Directory {
     fn get(&self, name: &OsStr) -> Option<Node> {
@@ -165,7 +165,7 @@ impl Content {
         self.touch(position..end);
     }
 
-    /// Copies a range from the cache to the device, within the length of both.
+    /// Copies a range from the cache to the disk, within the length of both.
     fn store(&mut self, range: Range<usize>) {
         let end = range.end.min(self.cache.len()).min(self.device.len());
         if range.start < end {
@@ -264,7 +264,7 @@ impl State {
             return Err(Refusal { error, in_part: false, is_dead: true });
         }
         let number = self.operations.len();
-        let takes_room =
+        let needs_space =
             matches!(operation, Operation::Write { .. } | Operation::CreateFile(_) | Operation::CreateDir(_));
         let is_write = matches!(operation, Operation::Write { .. });
         self.operations.push(operation);
@@ -280,7 +280,7 @@ impl State {
                 CrashFault::ShortWrite if number == at => errno(libc::EIO, is_write),
                 CrashFault::IoFromHere => errno(libc::EIO, false),
                 CrashFault::ReadOnly => errno(libc::EROFS, false),
-                CrashFault::DiskFull if takes_room => errno(libc::ENOSPC, is_write),
+                CrashFault::DiskFull if needs_space => errno(libc::ENOSPC, is_write),
                 _ => Ok(()),
             },
             _ => Ok(()),
@@ -303,24 +303,24 @@ impl State {
     }
 
     fn change_names(&mut self, names: Vec<(Arc<Directory>, OsString, Option<Node>)>) {
-        for (folder, name, node) in &names {
-            folder.set(CACHE, name, node.clone());
+        for (dir, name, node) in &names {
+            dir.set(CACHE, name, node.clone());
         }
         self.pending.push(NameChange { names });
     }
 
     /// Makes a directory's pending changes durable.
-    fn make_pending(&mut self, folder: &Arc<Directory>) {
+    fn make_pending(&mut self, dir: &Arc<Directory>) {
         let touches =
-            |change: &NameChange| change.names.iter().any(|(touched, ..)| Arc::ptr_eq(touched, folder));
+            |change: &NameChange| change.names.iter().any(|(touched, ..)| Arc::ptr_eq(touched, dir));
         self.pending.extract_if(.., |change| touches(change)).for_each(NameChange::apply);
     }
 }
 
 impl NameChange {
     fn apply(self) {
-        for (folder, name, node) in self.names {
-            folder.set(DEVICE, &name, node);
+        for (dir, name, node) in self.names {
+            dir.set(DISK, &name, node);
         }
     }
 }
@@ -417,25 +417,25 @@ impl CrashStorage {
         for component in path.components() {
             let Component::Normal(name) = component else { continue };
             at = match at {
-                Node::Directory(folder) => folder.get(name)?,
+                Node::Directory(dir) => dir.get(name)?,
                 Node::File(_) => return None,
             };
         }
         Some(at)
     }
 
-    fn folder(&self, path: &Path) -> io::Result<Arc<Directory>> {
+    fn dir(&self, path: &Path) -> io::Result<Arc<Directory>> {
         match self.find(path) {
-            Some(Node::Directory(folder)) => Ok(folder),
+            Some(Node::Directory(dir)) => Ok(dir),
             Some(Node::File(_)) => Err(io::ErrorKind::NotADirectory.into()),
             None => Err(io::ErrorKind::NotFound.into()),
         }
     }
 
     /// The parent directory and file name of a path.
-    fn place<'p>(&self, path: &'p Path) -> io::Result<(Arc<Directory>, &'p OsStr)> {
+    fn parent_and_name<'p>(&self, path: &'p Path) -> io::Result<(Arc<Directory>, &'p OsStr)> {
         match (path.parent(), path.file_name()) {
-            (Some(parent), Some(name)) => Ok((self.folder(parent)?, name)),
+            (Some(parent), Some(name)) => Ok((self.dir(parent)?, name)),
             _ => Err(io::ErrorKind::InvalidInput.into()),
         }
     }
@@ -458,12 +458,12 @@ impl CrashStorage {
         let mut state = self.state.lock();
         let life = state.life;
         let begun = state.begin(life, operation);
-        let (folder, name) = self.place(path)?;
-        if folder.get(name).is_some() {
+        let (dir, name) = self.parent_and_name(path)?;
+        if dir.get(name).is_some() {
             return Err(io::ErrorKind::AlreadyExists.into());
         }
         if state.is_made(&begun) {
-            state.change_names(vec![(folder, name.to_owned(), Some(node))]);
+            state.change_names(vec![(dir, name.to_owned(), Some(node))]);
         }
         done(begun)
     }
@@ -472,8 +472,8 @@ impl CrashStorage {
         let mut state = self.state.lock();
         let life = state.life;
         let begun = state.begin(life, operation);
-        let (folder, name) = self.place(path)?;
-        match folder.get(name).ok_or(io::ErrorKind::NotFound)? {
+        let (dir, name) = self.parent_and_name(path)?;
+        match dir.get(name).ok_or(io::ErrorKind::NotFound)? {
             Node::Directory(_) if !wants_folder => return Err(io::ErrorKind::IsADirectory.into()),
             Node::File(_) if wants_folder => return Err(io::ErrorKind::NotADirectory.into()),
             Node::Directory(inner) if !inner.names.lock()[CACHE].is_empty() => {
@@ -482,7 +482,7 @@ impl CrashStorage {
             _ => {}
         }
         if state.is_made(&begun) {
-            state.change_names(vec![(folder, name.to_owned(), None)]);
+            state.change_names(vec![(dir, name.to_owned(), None)]);
         }
         done(begun)
     }
@@ -497,22 +497,22 @@ impl State {
     }
 }
 
-fn forget(folder: &Directory, name: &OsStr) {
-    let names = folder.names.lock()[CACHE].clone();
+fn forget(dir: &Directory, name: &OsStr) {
+    let names = dir.names.lock()[CACHE].clone();
     for (found, node) in names {
         match node {
-            Node::File(_) if found == name => folder.set(CACHE, name, None),
+            Node::File(_) if found == name => dir.set(CACHE, name, None),
             Node::Directory(inner) => forget(&inner, name),
             Node::File(_) => {}
         }
     }
 }
 
-/// Reloads the cache from the device.
-fn restart(folder: &Directory, random: &mut Random, rots: Option<&str>) {
+/// Reloads the cache from the disk.
+fn restart(dir: &Directory, random: &mut Random, rots: Option<&str>) {
     let nodes = {
-        let names = &mut folder.names.lock();
-        names[CACHE] = names[DEVICE].clone();
+        let names = &mut dir.names.lock();
+        names[CACHE] = names[DISK].clone();
         names[CACHE].clone()
     };
     for (name, node) in nodes {
@@ -535,8 +535,8 @@ fn restart(folder: &Directory, random: &mut Random, rots: Option<&str>) {
 
 impl Storage for CrashStorage {
     fn list(&self, directory: &Path) -> io::Result<Vec<Entry>> {
-        let folder = self.folder(directory)?;
-        let names = folder.names.lock();
+        let dir = self.dir(directory)?;
+        let names = dir.names.lock();
         let entry = |(name, node): (&OsString, &Node)| {
             let kind = match node {
                 Node::Directory(_) => EntryKind::Directory,
@@ -578,7 +578,7 @@ impl Storage for CrashStorage {
         let mut state = self.state.lock();
         let life = state.life;
         let begun = state.begin(life, Operation::Rename { from: from.to_path_buf(), to: to.to_path_buf() });
-        let ((old, old_name), (new, new_name)) = (self.place(from)?, self.place(to)?);
+        let ((old, old_name), (new, new_name)) = (self.parent_and_name(from)?, self.parent_and_name(to)?);
         let node = old.get(old_name).ok_or(io::ErrorKind::NotFound)?;
         match (&node, new.get(new_name)) {
             (_, None) | (Node::File(_), Some(Node::File(_))) => {}
@@ -609,12 +609,12 @@ impl Storage for CrashStorage {
         let mut state = self.state.lock();
         let life = state.life;
         let begun = state.begin(life, Operation::SyncDirectory(path.to_path_buf()));
-        let folder = self.folder(path)?;
+        let dir = self.dir(path)?;
         if state.sabotage == Some(Sabotage::NoDirectorySync) {
             return done(begun);
         }
         if state.is_made(&begun) {
-            state.make_pending(&folder);
+            state.make_pending(&dir);
         }
         done(begun)
     }

@@ -408,7 +408,7 @@ pub fn replace_file(storage: &dyn Storage, path: &Path, bytes: &[u8]) -> Result<
     file.sync_data().map_err(fault(true))?;
     storage.rename(&temporary, path).map_err(fault(false))?;
     match path.parent() {
-        Some(folder) => storage.sync_directory(folder).map_err(fault(true)),
+        Some(directory) => storage.sync_directory(directory).map_err(fault(true)),
         None => Ok(()),
     }
 }

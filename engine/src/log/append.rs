@@ -370,7 +370,7 @@ impl Log {
             return Ok(());
         }
         let writer = self.lock();
-        let syncing = self.check_writable(&writer).map(|()| self.core.hold_syncs());
+        let syncing = self.check_writable(&writer).map(|()| self.core.lock_syncs());
         drop(writer);
         syncing.map_or(Ok(()), |syncing| self.core.write_deferred_epochs(&syncing))
     }

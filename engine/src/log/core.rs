@@ -121,7 +121,7 @@ impl From<&str> for Poison {
 struct Group {
     durability: Durability,
     syncer: Option<Arc<Syncer>>,
-    place: SyncState,
+    state: SyncState,
     appends: u32,
     bytes: u64,
     /// Whether segments were rolled that are to be flushed.
@@ -286,7 +286,7 @@ impl Core {
     // ---- syncing ----
 
     /// Excludes other syncs.
-    pub(super) fn hold_syncs(&self) -> Syncing<'_> {
+    pub(super) fn lock_syncs(&self) -> Syncing<'_> {
         self.syncing.lock()
     }
 
@@ -299,12 +299,12 @@ impl Core {
         if self.durable_offset() >= offset {
             return Ok(());
         }
-        let syncing = self.hold_syncs();
-        if self.durable_offset() >= offset { Ok(()) } else { self.sync_held(&syncing) }
+        let syncing = self.lock_syncs();
+        if self.durable_offset() >= offset { Ok(()) } else { self.sync_locked(&syncing) }
     }
 
     /// Syncs all batches.
-    pub(super) fn sync_held(&self, _: &Syncing<'_>) -> Result<(), Error> {
+    pub(super) fn sync_locked(&self, _: &Syncing<'_>) -> Result<(), Error> {
         if self.is_lost.load(Ordering::Acquire) {
             return self.check();
         }
@@ -335,7 +335,7 @@ impl Core {
     }
 
     /// Syncs batches and indexes up to an offset, and advances the recovery point to it.
-    pub(super) fn flush_held(&self, syncing: &Syncing<'_>, offset: Offset) -> Result<(), Error> {
+    pub(super) fn flush_locked(&self, syncing: &Syncing<'_>, offset: Offset) -> Result<(), Error> {
         if self.is_lost.load(Ordering::Acquire) {
             return self.check();
         }
@@ -470,8 +470,8 @@ impl Core {
             group.durability = durability;
             let before = std::mem::replace(&mut group.syncer, syncer);
             // Any earlier scheduling no longer applies.
-            if group.place != SyncState::Running {
-                group.place = SyncState::Idle;
+            if group.state != SyncState::Running {
+                group.state = SyncState::Idle;
                 if group.appends > 0 || group.has_rolled {
                     self.schedule_sync(&mut group);
                 }
@@ -530,15 +530,15 @@ impl Core {
             }
             _ => None,
         };
-        match (group.place, interval) {
+        match (group.state, interval) {
             (SyncState::Idle, Some(interval)) if !group.has_rolled => {
                 // A time too far off never comes.
                 let Some(deadline) = Instant::now().checked_add(interval) else { return };
-                group.place = SyncState::Scheduled;
+                group.state = SyncState::Scheduled;
                 syncer.sync_at(target(), deadline);
             }
             (SyncState::Idle | SyncState::Scheduled, _) if interval.is_none() || group.has_rolled => {
-                group.place = SyncState::Queued;
+                group.state = SyncState::Queued;
                 syncer.sync_soon(target());
             }
             // A running sync reschedules when it finishes.
@@ -547,15 +547,15 @@ impl Core {
     }
 
     fn sync_group(&self, has_rolled: bool) -> Result<(), Error> {
-        let syncing = self.hold_syncs();
+        let syncing = self.lock_syncs();
         if self.is_synced() {
-            // Nobody would retry, so the tickets must fail.
-            self.sync_held(&syncing).inspect_err(|error| self.lose(error))?;
+            // No caller would retry, so the tickets must fail.
+            self.sync_locked(&syncing).inspect_err(|error| self.lose(error))?;
         }
         if has_rolled && !self.is_poisoned() {
             let view = self.view.load();
             if let Some(last) = view.segments.last() {
-                self.flush_held(&syncing, last.base_offset())?;
+                self.flush_locked(&syncing, last.base_offset())?;
             }
         }
         Ok(())
@@ -572,18 +572,18 @@ impl SyncTarget for Core {
 
     fn sync_waiting(self: Arc<Self>) {
         let mut group = self.group.lock();
-        if !matches!(group.place, SyncState::Queued | SyncState::Scheduled) {
+        if !matches!(group.state, SyncState::Queued | SyncState::Scheduled) {
             return;
         }
         loop {
-            (group.place, group.appends, group.bytes) = (SyncState::Running, 0, 0);
+            (group.state, group.appends, group.bytes) = (SyncState::Running, 0, 0);
             let has_rolled = std::mem::take(&mut group.has_rolled);
             drop(group);
             // A failure is recorded and reported through the tickets.
             let _ = self.sync_group(has_rolled);
             self.notify();
             group = self.group.lock();
-            group.place = SyncState::Idle;
+            group.state = SyncState::Idle;
             if group.appends == 0 && !group.has_rolled {
                 return;
             }

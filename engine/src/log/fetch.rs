@@ -67,12 +67,12 @@ impl Log {
     /// # Errors
     /// Like [`read`](Self::read); [`Error::Index`] for a transaction index that cannot be read.
     pub fn fetch(&self, offset: Offset, limits: &FetchLimits, isolation: Isolation) -> Result<Fetch, Error> {
-        let held = self.view();
-        let offsets = held.offsets();
+        let view = self.view();
+        let offsets = view.offsets();
         if offset < offsets.log_start_offset || offset > offsets.log_end_offset {
             return Err(self.out_of_range(offset));
         }
-        held.fetch(offset, limits, isolation)
+        view.fetch(offset, limits, isolation)
     }
 }
 

@@ -346,7 +346,7 @@ impl Log {
         self.compaction.close();
         let mut writer = self.lock();
         // Waits for a recovery checkpoint, which is written under the old name.
-        drop(self.core.hold_syncs());
+        drop(self.core.lock_syncs());
         self.core.view.load().segments.iter().for_each(|segment| load_indexes(segment));
         self.core
             .storage
@@ -514,13 +514,13 @@ impl Log {
             let sealed = active.seal_in_place()?;
             if self.core.recovery_point() >= base_offset {
                 // Recovery will skip this segment, so its closing index entries must be durable.
-                let syncing = self.core.hold_syncs();
+                let syncing = self.core.lock_syncs();
                 sealed.flush()?;
                 let view = self.core.view.load();
                 self.core.note_aborts(&syncing, &view, sealed.base_offset(), view.segments.len())?;
             } else if self.core.is_synced() || self.core.durable_offset() >= base_offset {
                 // If the new segment became durable before this one, a power loss could leave a gap.
-                let _syncing = self.core.hold_syncs();
+                let _syncing = self.core.lock_syncs();
                 sealed.sync()?;
             }
             writer.producers.set_map_end_offset(base_offset);
@@ -549,8 +549,8 @@ impl Log {
     /// [`Error::Io`], which poisons the log if a sync failed; [`Error::Poisoned`].
     pub fn flush(&self, offset: Offset) -> Result<(), Error> {
         self.core.check()?;
-        let syncing = self.core.hold_syncs();
-        let flushed = self.core.flush_held(&syncing, offset);
+        let syncing = self.core.lock_syncs();
+        let flushed = self.core.flush_locked(&syncing, offset);
         drop(syncing);
         self.core.notify();
         flushed
@@ -579,10 +579,10 @@ impl Log {
         segment.write_buffered()?;
         writer.recovery_checkpoint = CheckpointFile::At(checkpoint.point);
         // Keeps truncations out until the file is written.
-        let syncing = self.core.hold_syncs();
+        let syncing = self.core.lock_syncs();
         drop(writer);
         let flushed = self.core.check().and_then(|()| match checkpoint.point.next_offset {
-            end if end > self.recovery_point() => self.core.flush_held(&syncing, end),
+            end if end > self.recovery_point() => self.core.flush_locked(&syncing, end),
             // A resumed recovery leaves its index entries unflushed.
             _ => segment.flush().inspect_err(|error| self.core.fail_unless_transient(error)),
         });
@@ -600,12 +600,12 @@ impl Log {
     pub fn close(&self) -> Result<(), Error> {
         let result = self.change(|writer| {
             let end = self.log_end_offset();
-            let syncing = self.core.hold_syncs();
+            let syncing = self.core.lock_syncs();
             self.core.check_descriptors(SEGMENT_DESCRIPTORS)?;
             if writer.are_epochs_dirty {
                 writer.write_epochs(&*self.core.storage)?;
             }
-            self.core.flush_held(&syncing, end)?;
+            self.core.flush_locked(&syncing, end)?;
             if let Some(active) = writer.active.take() {
                 let last = active.close()?;
                 let view = self.core.view.load();
@@ -633,7 +633,7 @@ impl Log {
     pub(crate) fn retire(&self) {
         self.compaction.close();
         let mut writer = self.lock();
-        let syncing = self.core.hold_syncs();
+        let syncing = self.core.lock_syncs();
         self.core.view.load().segments.iter().for_each(|segment| load_indexes(segment));
         // Otherwise a reader of this log would write them into the reopened one.
         let _ = writer.write_buffered();

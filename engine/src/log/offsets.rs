@@ -74,7 +74,7 @@ impl PublishedOffsets {
     pub(super) fn write(&self, offsets: LogOffsets) {
         let stamp = self.stamp.load(Ordering::Relaxed);
         self.stamp.store(stamp + 1, Ordering::Relaxed);
-        // Release: whoever sees one of these sees the odd stamp as well.
+        // Release: a reader that sees one of these sees the odd stamp as well.
         self.log_start.store(offsets.log_start_offset.0, Ordering::Release);
         self.last_stable.store(offsets.last_stable_offset.0, Ordering::Release);
         self.high_watermark.store(offsets.high_watermark.0, Ordering::Release);
@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_read_is_of_one_moment() {
+    fn offsets_read_during_updates_are_consistent() {
         let many = if cfg!(miri) { 100 } else { 200_000 };
         let published = PublishedOffsets::new(offsets(0));
         std::thread::scope(|scope| {

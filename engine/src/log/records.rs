@@ -82,17 +82,17 @@ impl LogRecords {
     )]
     pub fn next(&mut self) -> Result<Option<ConsumedRecord<'_>>, Error> {
         self.next_region()?;
-        let Some((records, place)) = &mut self.fetched else { return Ok(None) };
-        let (log, place) = (&self.log, *place);
-        records.next().map_err(|fault| corrupt(log, place, fault))
+        let Some((records, position)) = &mut self.fetched else { return Ok(None) };
+        let (log, position) = (&self.log, *position);
+        records.next().map_err(|fault| corrupt(log, position, fault))
     }
 
     /// Returns the fetched bytes that hold the next record.
     #[inline]
     pub(crate) fn next_region(&mut self) -> Result<Option<&Region>, Error> {
         loop {
-            if let Some((records, place)) = &mut self.fetched {
-                if records.has_next().map_err(|fault| corrupt(&self.log, *place, fault))? {
+            if let Some((records, position)) = &mut self.fetched {
+                if records.has_next().map_err(|fault| corrupt(&self.log, *position, fault))? {
                     break;
                 }
                 self.next_offset = records.next_offset();
@@ -100,8 +100,8 @@ impl LogRecords {
             }
             let limits = FetchLimits { bytes_max: FETCH_BYTES, at_least_one: true };
             let fetch = self.log.fetch(self.next_offset, &limits, self.isolation)?;
-            let Some(place) = fetch.position else { return Ok(None) };
-            self.fetched = Some((fetch.records().options(self.options.clone()), place));
+            let Some(position) = fetch.position else { return Ok(None) };
+            self.fetched = Some((fetch.records().options(self.options.clone()), position));
         }
         Ok(self.fetched.as_ref().map(|(records, _)| records.bytes()))
     }

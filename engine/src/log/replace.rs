@@ -4,7 +4,7 @@
 //! |---|---|---|---|
 //! | 1 | `.cleaned` | their own | removes the new ones |
 //! | 2 | some `.swap`, the first ones last | their own | the same |
-//! | 3 | `.swap` | their own, then `.deleted` | goes on with step 4 |
+//! | 3 | `.swap` | their own, then `.deleted` | continues with step 4 |
 //! | 4 | their own | `.deleted` | removes the old ones |
 //!
 //! The directory is synced between the steps, so that a power loss cannot reorder them.
@@ -24,7 +24,7 @@ use crate::segment::segment::Segment;
 use crate::segment::writer::SegmentWriter;
 use crate::types::{Offset, ProducerId};
 
-/// Where a producer was seen last (Kafka's LastRecord).
+/// A producer's last record (Kafka's LastRecord).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct LastRecord {
     /// Last offset of its newest data batch; none if all that is known is a marker.
@@ -55,9 +55,9 @@ impl Log {
         old: &[Arc<Segment>],
         base_offset: Offset,
     ) -> Result<Option<SegmentWriter>, Error> {
-        // Held: a truncation uses the same names for what it makes.
+        // Locked: a truncation uses the same names for what it makes.
         let writer = self.lock();
-        if place_of(&self.core.view.load(), old, &[]).is_none() {
+        if range_of(&self.core.view.load(), old, &[]).is_none() {
             return Ok(None);
         }
         let mut config = segment_config(&writer.config, 0);
@@ -68,7 +68,7 @@ impl Log {
 
     /// Whether `segments`, followed by `after`, are still in the log.
     pub(crate) fn has_segments(&self, segments: &[Arc<Segment>], after: &[Arc<Segment>]) -> bool {
-        place_of(&self.core.view.load(), segments, after).is_some()
+        range_of(&self.core.view.load(), segments, after).is_some()
     }
 
     /// Removes cleaner output that is not needed.
@@ -97,14 +97,14 @@ impl Log {
     ) -> Result<bool, Error> {
         self.change(|writer| {
             let view = self.core.view.load_full();
-            let Some(place) = place_of(&view, old, after) else { return Ok(Ok(false)) };
+            let Some(range) = range_of(&view, old, after) else { return Ok(Ok(false)) };
             self.core.check_descriptors(2)?;
             let fail = |error: &Error| {
                 if error.is_transient() {
                     self.core.poison(error);
                 }
             };
-            let syncing = self.core.hold_syncs();
+            let syncing = self.core.lock_syncs();
             if let Err(error) = self.rename_to_swap(&syncing, writer, &view, new) {
                 if error.is_failed_sync() && !error.is_transient() {
                     return Err(error);
@@ -113,7 +113,7 @@ impl Log {
                 self.discard_swaps(writer, new).inspect_err(fail)?;
                 return Ok(Err(error));
             }
-            self.swap_in(&syncing, writer, &view, place, new, now_ms).inspect_err(fail)?;
+            self.swap_in(&syncing, writer, &view, range, new, now_ms).inspect_err(fail)?;
             Ok::<_, Error>(Ok(true))
         })?
     }
@@ -156,16 +156,16 @@ impl Log {
         syncing: &Syncing<'_>,
         writer: &mut Writer,
         view: &SegmentList,
-        place: Range<usize>,
+        range: Range<usize>,
         new: &[Arc<Segment>],
         now_ms: i64,
     ) -> Result<(), Error> {
         let storage = &*self.core.storage;
         let new_end = new.last().map_or(Ok(Offset(0)), |last| last.next_offset())?;
-        let (before, after) = (&view.segments[..place.start], &view.segments[place.end..]);
+        let (before, after) = (&view.segments[..range.start], &view.segments[range.end..]);
         self.publish(writer, [before, new, after].concat());
         let due_ms = now_ms.saturating_add(writer.config.file_delete_delay_ms);
-        for segment in &view.segments[place] {
+        for segment in &view.segments[range] {
             load_indexes(segment);
             segment.rename(SegmentFileState::Deleted)?;
             writer.deleted.push((Arc::clone(segment), due_ms));
@@ -193,14 +193,14 @@ impl Log {
 
 /// The range of `old` in the current view, if `after` still follows it. A proper prefix of `old` may have been
 /// deleted. The active segment is never replaced.
-fn place_of(view: &SegmentList, old: &[Arc<Segment>], after: &[Arc<Segment>]) -> Option<Range<usize>> {
+fn range_of(view: &SegmentList, old: &[Arc<Segment>], after: &[Arc<Segment>]) -> Option<Range<usize>> {
     let (_, sealed) = view.segments.split_last()?;
     let first = sealed.first()?.base_offset();
     let deleted = old.iter().take_while(|segment| segment.base_offset() < first).count();
     let left = &old[deleted..];
     let start = left.first().and_then(|first| sealed.iter().position(|other| Arc::ptr_eq(other, first)))?;
-    let place = start..start + left.len();
-    let found = view.segments.get(start..place.end + after.len())?;
+    let range = start..start + left.len();
+    let found = view.segments.get(start..range.end + after.len())?;
     let is_there = found.iter().zip(left.iter().chain(after)).all(|(one, other)| Arc::ptr_eq(one, other));
-    (is_there && place.end <= sealed.len()).then_some(place)
+    (is_there && range.end <= sealed.len()).then_some(range)
 }

@@ -126,7 +126,7 @@ impl Log {
             return Ok(None);
         }
         // The directory entries of newer segments must be durable first. They usually are.
-        let syncing = self.core.hold_syncs();
+        let syncing = self.core.lock_syncs();
         self.core.sync_names(&view)?;
         drop(syncing);
         self.publish(writer, view.segments[1..].to_vec());
@@ -136,7 +136,7 @@ impl Log {
 
     /// Syncs the directory if it is dirty.
     fn sync_names(&self) -> Result<(), Error> {
-        let syncing = self.core.hold_syncs();
+        let syncing = self.core.lock_syncs();
         let synced = self
             .core
             .sync_names(&self.core.view.load())

@@ -1,4 +1,4 @@
-//! The log on a file system in memory. The rows of Kafka's behaviour are in the test crate.
+//! The log on a file system in memory. The comparisons with Kafka's behaviour are in the test crate.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -71,7 +71,7 @@ fn batches(log: &Log) -> Vec<(i64, i64)> {
 }
 
 #[test]
-fn what_is_appended_is_read_through_rolls_and_restarts() {
+fn appended_records_survive_rolls_and_restarts() {
     let storage = storage();
     let config = LogConfig { segment_bytes: 210, index_interval_bytes: 0, ..config() };
     for (round, is_clean) in [true, false, true].into_iter().enumerate() {
@@ -101,15 +101,15 @@ fn what_is_appended_is_read_through_rolls_and_restarts() {
 }
 
 #[test]
-fn truncation_leaves_what_readers_hold() {
+fn truncation_leaves_an_earlier_view_readable() {
     let storage = storage();
     let config = LogConfig { segment_bytes: 300, index_interval_bytes: 0, ..config() };
     let log = open(&storage, &config, true);
     for _ in 0..10 {
         append(&log, &["value", "more"]);
     }
-    let held = log.view();
-    let whole: Vec<_> = held.segments().iter().map(|segment| segment.bytes().expect("bytes")).collect();
+    let view = log.view();
+    let whole: Vec<_> = view.segments().iter().map(|segment| segment.bytes().expect("bytes")).collect();
     let copies: Vec<Vec<u8>> = whole.iter().map(|region| region.to_vec()).collect();
 
     assert!(log.truncate_to(Offset(7), 1000).expect("truncated"));
@@ -122,14 +122,14 @@ fn truncation_leaves_what_readers_hold() {
     for (region, copy) in whole.iter().zip(&copies) {
         assert_eq!(&region[..], &copy[..]);
     }
-    let read = held.read(Offset(12), 1 << 20, ReadUpTo::LogEnd, true).expect("a read");
+    let read = view.read(Offset(12), 1 << 20, ReadUpTo::LogEnd, true).expect("a read");
     let (frame, _) = BatchFrame::parse(&read.bytes).expect("a batch");
     assert_eq!(frame.base_offset(), Offset(12));
 }
 
 /// One append can bring more batches than an index has capacity for.
 #[test]
-fn an_append_goes_over_as_many_segments_as_its_index_entries_need() {
+fn an_append_spans_as_many_segments_as_its_index_entries_need() {
     // Miri takes its time for each.
     let end = if cfg!(miri) { 8 } else { 20 };
     let storage = storage();
@@ -154,7 +154,7 @@ fn an_append_goes_over_as_many_segments_as_its_index_entries_need() {
 }
 
 #[test]
-fn a_refused_append_leaves_nothing_behind() {
+fn a_refused_append_leaves_the_log_unchanged() {
     let storage = storage();
     let config = LogConfig { segment_bytes: 210, ..config() };
     let log = open(&storage, &config, true);
@@ -184,13 +184,13 @@ fn a_refused_append_leaves_nothing_behind() {
     assert!(log.append_as_leader(&mut batch(&["e"; 60]), &request).is_err());
     assert_eq!((log.segment_base_offsets(), log.log_end_offset(), log.leader_epochs()), before);
     assert!(!log.is_poisoned());
-    // What was sent before is told its offsets.
+    // A duplicate returns its original offsets.
     let again = log.append_as_leader(&mut producer(0, 0), &request).expect("a duplicate").expect("a batch");
     assert!(again.is_duplicate && again.first_offset == Offset(3));
 }
 
 #[test]
-fn a_transaction_begins_with_a_guard_where_it_must_be_verified() {
+fn a_transaction_that_needs_verification_begins_only_with_its_guard() {
     let storage = storage();
     let log = open(&storage, &config(), true);
     log.set_transaction_verification(true);
@@ -217,7 +217,7 @@ fn a_transaction_begins_with_a_guard_where_it_must_be_verified() {
 }
 
 #[test]
-fn an_append_that_is_cut_before_it_is_on_the_device_is_not_done() {
+fn an_append_truncated_before_its_sync_is_not_durable() {
     let log = open(&storage(), &config(), true);
     log.set_durability(Durability::EachAppend, None).expect("set");
     let end = EndTransactionMarker { committed: true, coordinator_epoch: 0 };
@@ -225,9 +225,9 @@ fn an_append_that_is_cut_before_it_is_on_the_device_is_not_done() {
     let markers = [MarkerRequest { marker, transaction_version: 0 }];
     for is_grown in [false, true] {
         append(&log, &["stays"]);
-        let cut = log.log_end_offset();
+        let end_offset = log.log_end_offset();
         let ticket = log.write_markers(&markers, 2, 1000).expect("written").ticket.expect("a marker");
-        log.truncate_to(cut, 1000).expect("truncated");
+        log.truncate_to(end_offset, 1000).expect("truncated");
         if is_grown {
             append(&log, &["another", "and more"]);
         }
@@ -236,7 +236,7 @@ fn an_append_that_is_cut_before_it_is_on_the_device_is_not_done() {
         assert_eq!(error.error_name(), Some("NOT_LEADER_OR_FOLLOWER"));
     }
     let ticket = log.write_markers(&markers, 2, 1000).expect("written").ticket.expect("a marker");
-    log.sync_each_append(&ticket).expect("on the device");
+    log.sync_each_append(&ticket).expect("durable");
     assert_eq!(log.durable_offset(), log.log_end_offset());
 }
 

@@ -44,11 +44,11 @@ impl Log {
         // Below the high watermark, compaction may have deleted earlier records in favour of the truncated ones.
         count_truncation(writer, if offset < self.high_watermark() { Offset(0) } else { offset });
         let view = self.core.view.load_full();
-        let syncing = self.core.hold_syncs();
+        let syncing = self.core.lock_syncs();
         let Some(last) =
             view.segments.partition_point(|segment| segment.base_offset() <= offset).checked_sub(1)
         else {
-            return self.restart_held(&syncing, writer, offset, offset, now_ms);
+            return self.restart_locked(&syncing, writer, offset, offset, now_ms);
         };
         writer.recovery_checkpoint.truncate(&*self.core.storage, &writer.directory, offset)?;
         if let Some(active) = view.segments.last() {
@@ -92,9 +92,9 @@ impl Log {
         if data_end < log_start {
             // The batch that held the log start is gone. What is left can no longer be read, and recovery would find
             // that the log ends below its start.
-            return self.restart_held(&syncing, writer, offset, log_start, now_ms);
+            return self.restart_locked(&syncing, writer, offset, log_start, now_ms);
         }
-        self.core.sync_held(&syncing)?;
+        self.core.sync_locked(&syncing)?;
         self.core.truncated(&syncing, offset, true);
 
         if writer.epochs.truncate_from_end(offset) {
@@ -189,11 +189,11 @@ impl Log {
         now_ms: i64,
     ) -> Result<(), Error> {
         self.core.check_descriptors(SEGMENT_DESCRIPTORS)?;
-        self.restart_held(&self.core.hold_syncs(), writer, offset, log_start, now_ms)
+        self.restart_locked(&self.core.lock_syncs(), writer, offset, log_start, now_ms)
             .inspect_err(|error| self.lose(error))
     }
 
-    fn restart_held(
+    fn restart_locked(
         &self,
         syncing: &Syncing<'_>,
         writer: &mut Writer,
@@ -246,7 +246,7 @@ impl Log {
         debug_assert!(gone.iter().all(|segment| segment.state() == SegmentFileState::Deleted));
         let segments = vec![Arc::clone(active.segment())];
         writer.active = Some(active);
-        // Where the log start stays below, readers could take what they still have of the old segments for what is decided.
+        // If the log start stayed lower, readers could treat their old segments as decided.
         self.core.offsets.write(LogOffsets {
             log_start_offset: log_start,
             last_stable_offset: log_start,

@@ -39,7 +39,7 @@ pub struct LogRead {
     pub offsets: LogOffsets,
 }
 
-/// A snapshot of a log's segments and offsets, unaffected by later appends, rolls, truncation or deletion. It holds
+/// A view of a log's segments and offsets, unaffected by later appends, rolls, truncation or deletion. It pins
 /// the descriptors of its segments, and so the disk space of those that are deleted.
 #[derive(Clone, Debug)]
 pub struct LogView {
@@ -56,7 +56,7 @@ impl Log {
         self.core.offsets.read()
     }
 
-    /// Takes a snapshot, for several consistent reads.
+    /// Returns a view, for several consistent reads.
     pub fn view(&self) -> LogView {
         loop {
             let before = self.core.view.load_full();
@@ -123,7 +123,7 @@ impl LogView {
         self.offsets
     }
 
-    /// The segments, by ascending base offset. The last may have grown since the snapshot.
+    /// The segments, by ascending base offset. The last may have grown since the view was taken.
     #[doc(hidden)]
     pub fn segments(&self) -> &[Arc<Segment>] {
         &self.view.segments

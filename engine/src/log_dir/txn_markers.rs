@@ -107,47 +107,47 @@ pub fn end_transactions(
     lead: impl Fn(&TopicPartition) -> Result<LedLog, MarkerError>,
     mut written: impl FnMut(&TopicPartition, &WrittenMarker),
 ) -> Vec<EndedResult> {
-    let mut partitions: HashMap<&TopicPartition, Vec<Place>> = HashMap::new();
+    let mut partitions: HashMap<&TopicPartition, Vec<ResultIndex>> = HashMap::new();
     for (transaction, ended) in transactions.iter().enumerate() {
         for (number, partition) in ended.partitions.iter().enumerate() {
-            partitions.entry(partition).or_default().push(Place { transaction, number });
+            partitions.entry(partition).or_default().push(ResultIndex { transaction, number });
         }
     }
     let mut results = Results::new(transactions);
     let mut appended = Vec::with_capacity(partitions.len());
-    for (partition, places) in partitions {
-        let request = |place: &Place| {
-            let EndedTransaction { marker, transaction_version, .. } = transactions[place.transaction];
+    for (partition, indexes) in partitions {
+        let request = |index: &ResultIndex| {
+            let EndedTransaction { marker, transaction_version, .. } = transactions[index.transaction];
             MarkerRequest { marker, transaction_version }
         };
-        let markers: Vec<_> = places.iter().map(request).collect();
+        let markers: Vec<_> = indexes.iter().map(request).collect();
         let led = match lead(partition) {
             Ok(led) => led,
             Err(error) => {
-                results.refuse(&places, error);
+                results.refuse(&indexes, error);
                 continue;
             }
         };
         match led.log.write_markers(&markers, led.leader_epoch, now_ms) {
-            Ok(written) => appended.push((partition, places, led.log, written)),
-            Err(error) => results.refuse(&places, error.into()),
+            Ok(written) => appended.push((partition, indexes, led.log, written)),
+            Err(error) => results.refuse(&indexes, error.into()),
         }
     }
     let logs = appended.iter().map(|(.., log, _)| log);
     logs.filter(|log| log.durability() == Durability::EachAppend).for_each(|log| log.start_writeback());
-    for (partition, places, log, markers) in appended {
+    for (partition, indexes, log, markers) in appended {
         let synced = markers.ticket.as_ref().map_or(Ok(()), |ticket| log.sync_each_append(ticket));
         if let Err(error) = synced {
-            results.refuse(&places, error.into());
+            results.refuse(&indexes, error.into());
             continue;
         }
-        for (place, result) in places.iter().zip(markers.results) {
+        for (index, result) in indexes.iter().zip(markers.results) {
             if let Ok(offset) = result {
-                let marker = transactions[place.transaction].marker;
+                let marker = transactions[index.transaction].marker;
                 written(partition, &WrittenMarker { marker, offset });
-                results.tickets[place.transaction].extend(markers.ticket.clone());
+                results.tickets[index.transaction].extend(markers.ticket.clone());
             }
-            results.set(place, result.map_err(MarkerError::from));
+            results.set(index, result.map_err(MarkerError::from));
         }
     }
     results.finish()
@@ -155,7 +155,7 @@ pub fn end_transactions(
 
 /// A partition of a transaction.
 #[derive(Clone, Copy, Debug)]
-struct Place {
+struct ResultIndex {
     transaction: usize,
     number: usize,
 }
@@ -174,12 +174,12 @@ impl Results {
         Self { partitions: partitions.collect(), tickets: transactions.iter().map(|_| Vec::new()).collect() }
     }
 
-    fn set(&mut self, place: &Place, result: Result<Offset, MarkerError>) {
-        self.partitions[place.transaction][place.number] = result;
+    fn set(&mut self, index: &ResultIndex, result: Result<Offset, MarkerError>) {
+        self.partitions[index.transaction][index.number] = result;
     }
 
-    fn refuse(&mut self, places: &[Place], error: MarkerError) {
-        places.iter().for_each(|place| self.set(place, Err(error.clone())));
+    fn refuse(&mut self, indexes: &[ResultIndex], error: MarkerError) {
+        indexes.iter().for_each(|index| self.set(index, Err(error.clone())));
     }
 
     fn finish(self) -> Vec<EndedResult> {

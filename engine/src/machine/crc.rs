@@ -14,7 +14,7 @@
 //!    start, in a block filled up with zeroes on the left.
 //! 3. A block may be replaced by any other that is congruent. `H · x^64 + L`, moved D bits to the left, is congruent
 //!    to `H · (x^(64 + D) mod P) + L · (x^D mod P)`: two multiplications, of at most 96 bits each (`fold_by`).
-//! 4. A carry-less product of two reflected registers has its bits one place too low, so each factor is a power less.
+//! 4. A carry-less product of two reflected registers has its bits one position too low, so each factor is a power less.
 //! 5. Everything is moved onto one last 128-bit lane; two `crc32` instructions there give `lane · x^32 mod P`.
 #![expect(unsafe_code, reason = "CPU instructions that the build's baseline lacks, and loads from pointers")]
 
@@ -491,7 +491,7 @@ mod tests {
     }
 
     #[test]
-    fn a_known_answer() {
+    fn a_known_input_has_its_published_crc() {
         // RFC 3720, B.4.
         for kernel in Crc::all() {
             assert_eq!(kernel.of(&[0; 32]), 0x8A91_36AA, "{}", kernel.name());

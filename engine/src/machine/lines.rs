@@ -125,7 +125,7 @@ mod tests {
     use std::sync::atomic::Ordering;
 
     #[test]
-    fn lines_are_zero_and_keep_what_is_written() {
+    fn lines_start_zeroed_and_keep_writes() {
         for count in [0, 1, 3, 100] {
             let mut lines = Lines::zeroed(count).unwrap();
             assert_eq!((lines.len(), lines.bytes()), (count, count * 64));
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn more_than_the_machine_has_is_an_error() {
+    fn allocating_more_than_the_machine_has_is_an_error() {
         assert!(Lines::zeroed(usize::MAX / 64).is_err());
         assert!(Lines::zeroed(usize::MAX).is_err());
     }

@@ -58,10 +58,10 @@ mod tests {
 
     #[test]
     #[cfg_attr(miri, ignore = "Miri has no file system here")]
-    fn the_smallest_limit_around_counts() {
+    fn the_smallest_enclosing_cgroup_limit_applies() {
         let mount = std::env::temp_dir().join(format!("redrive-memory-{}", std::process::id()));
-        for folder in ["a/b/c", "memory/x"] {
-            fs::create_dir_all(mount.join(folder)).unwrap();
+        for directory in ["a/b/c", "memory/x"] {
+            fs::create_dir_all(mount.join(directory)).unwrap();
         }
         let write = |file: &str, text: &str| fs::write(mount.join(file), text).unwrap();
         write("a/memory.max", "5000\n");

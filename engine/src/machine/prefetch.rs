@@ -1,10 +1,10 @@
 //! Prefetch hints. They affect only timing.
 #![cfg_attr(not(miri), expect(unsafe_code, reason = "the instructions are intrinsics that take pointers"))]
 
-/// Prefetches the cache line of `place`.
+/// Prefetches the cache line of `address`.
 #[inline(always)]
-pub(crate) fn prefetch<T>(place: &T) {
-    hint::<false>(std::ptr::from_ref(place).cast());
+pub(crate) fn prefetch<T>(address: &T) {
+    hint::<false>(std::ptr::from_ref(address).cast());
 }
 
 /// Prefetches the cache line of element `at`, which may be past the end of the slice.
@@ -31,24 +31,28 @@ pub(crate) fn prefetch_far(bytes: &[u8], ahead: usize, lines: usize) {
 
 #[cfg(all(target_arch = "x86_64", not(miri)))]
 #[inline(always)]
-fn hint<const L2: bool>(place: *const u8) {
+fn hint<const L2: bool>(address: *const u8) {
     use std::arch::x86_64::{_MM_HINT_T0, _MM_HINT_T1, _mm_prefetch};
     // SAFETY: prefetching reads nothing the program can see and does not fault, whatever the address.
     unsafe {
-        if L2 { _mm_prefetch::<_MM_HINT_T1>(place.cast()) } else { _mm_prefetch::<_MM_HINT_T0>(place.cast()) }
+        if L2 {
+            _mm_prefetch::<_MM_HINT_T1>(address.cast())
+        } else {
+            _mm_prefetch::<_MM_HINT_T0>(address.cast())
+        }
     }
 }
 
 #[cfg(all(target_arch = "aarch64", not(miri)))]
 #[inline(always)]
-fn hint<const L2: bool>(place: *const u8) {
+fn hint<const L2: bool>(address: *const u8) {
     use std::arch::asm;
     // SAFETY: as above; the instruction touches no register and no memory that the program can see.
     unsafe {
         if L2 {
-            asm!("prfm pldl2keep, [{0}]", in(reg) place, options(nostack, preserves_flags, readonly));
+            asm!("prfm pldl2keep, [{0}]", in(reg) address, options(nostack, preserves_flags, readonly));
         } else {
-            asm!("prfm pldl1keep, [{0}]", in(reg) place, options(nostack, preserves_flags, readonly));
+            asm!("prfm pldl1keep, [{0}]", in(reg) address, options(nostack, preserves_flags, readonly));
         }
     }
 }

@@ -151,7 +151,7 @@ mod tests {
 
     #[test]
     #[cfg_attr(miri, ignore = "no page cache there")]
-    fn looking_leaves_a_cold_file_cold() {
+    fn sampling_leaves_a_cold_file_cold() {
         let file = Scratch::new("cold");
         if !file.cool() {
             return;
@@ -163,7 +163,7 @@ mod tests {
 
     #[test]
     #[cfg_attr(miri, ignore = "no page cache there")]
-    fn what_was_read_is_warm() {
+    fn a_file_that_was_read_is_warm() {
         let file = Scratch::new("warm");
         if !file.cool() {
             return;

@@ -402,7 +402,7 @@ impl DirectReader {
                 .build()
                 .user_data(index as u64);
             // SAFETY: the memory is the kernel's until the read completes: `lend` says so to `buffers`, which
-            // gives it to nobody else and is not freed before. The descriptor is open: its source is dropped after
+            // gives it to no other read and is not freed before. The descriptor is open: its source is dropped after
             // the last of its blocks was given to the caller, and with the reader.
             let pushed = unsafe { self.ring.submission().push(&read) };
             // There are as many entries as buffers, and each buffer has one read at most.

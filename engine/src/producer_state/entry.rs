@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn slots_are_used_again_and_given_back() {
+    fn slots_are_reused_and_released() {
         let mut table = Table::default();
         let fill = |table: &mut Table, ids: std::ops::Range<i64>| {
             ids.for_each(|id| table.get_or_insert(ProducerId(id)).last_timestamp = id);

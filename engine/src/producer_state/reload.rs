@@ -7,7 +7,7 @@
 //! | roll | base of the new segment |
 //! | close, end of a rebuild | log end |
 //! | a segment was recovered | next offset of the segment |
-//! | rebuild goes through a segment that [`gets_snapshot_on_rebuild`] | its base |
+//! | rebuild reads a segment that [`gets_snapshot_on_rebuild`] | its base |
 //!
 //! A snapshot is written only if it is [due](ProducerStateManager::is_snapshot_due).
 

@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_come_back() {
+    fn entries_round_trip() {
         for snapshot in [sample(), ProducerSnapshot::default()] {
             let file = snapshot.encode().unwrap();
             assert_eq!(file.len(), 10 + 46 * snapshot.entries.len());
@@ -229,19 +229,19 @@ mod tests {
     }
 
     #[test]
-    fn the_first_record_of_a_batch_that_wraps() {
+    fn a_batch_whose_sequence_wraps_keeps_its_first_sequence() {
         let batch = sample().entries[0].last_batch.unwrap();
         assert_eq!(batch.first_sequence(), 2_147_483_646);
         assert_eq!(batch.first_offset(), Offset(40));
     }
 
     #[test]
-    fn every_cut_flip_and_surplus_byte_is_refused() {
+    fn every_truncation_bit_flip_and_surplus_byte_is_refused() {
         let file = sample().encode().unwrap();
         // Use a sample of the cases under Miri, which is slow.
         let step = if cfg!(miri) { 11 } else { 1 };
-        for cut in (0..file.len()).step_by(step) {
-            assert!(ProducerSnapshot::parse(&file[..cut]).is_err(), "cut at {cut}");
+        for kept in (0..file.len()).step_by(step) {
+            assert!(ProducerSnapshot::parse(&file[..kept]).is_err(), "truncated to {kept}");
         }
         for position in (0..file.len()).step_by(step) {
             for bit in 0..8 {
@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn a_count_that_lies_under_a_right_crc() {
+    fn a_wrong_count_with_a_valid_crc_is_refused() {
         for count in [2, 4, -1, i32::MAX] {
             let mut file = sample().encode().unwrap();
             file[6..10].copy_from_slice(&i32::to_be_bytes(count));

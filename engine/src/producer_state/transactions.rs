@@ -189,13 +189,13 @@ const GAPS_MIN: usize = 32;
 
 impl OpenTransactions {
     fn begin(&mut self, producer_id: ProducerId, first_offset: Offset) {
-        let place = match self.queue.back() {
+        let index = match self.queue.back() {
             Some((last, _)) if *last >= first_offset => {
                 self.queue.partition_point(|(first, _)| *first < first_offset)
             }
             _ => self.queue.len(),
         };
-        self.queue.insert(place, (first_offset, Some(producer_id)));
+        self.queue.insert(index, (first_offset, Some(producer_id)));
     }
 
     #[inline(always)]
@@ -209,11 +209,11 @@ impl OpenTransactions {
 
     #[inline(never)]
     fn end_out_of_order(&mut self, first_offset: Offset) {
-        let place = match self.queue.front() {
+        let index = match self.queue.front() {
             Some((first, _)) if *first == first_offset => 0,
             _ => self.queue.partition_point(|(first, _)| *first < first_offset),
         };
-        if let Some((_, producer)) = self.queue.get_mut(place).filter(|(first, _)| *first == first_offset)
+        if let Some((_, producer)) = self.queue.get_mut(index).filter(|(first, _)| *first == first_offset)
             && producer.take().is_some()
         {
             self.gaps += 1;

@@ -55,12 +55,12 @@ impl ReplayedPartition {
     ///
     /// # Errors
     /// [`Error::Changed`] if they are not the loaded segments.
-    pub(crate) fn hold(&self, segments: &[Arc<Segment>]) -> Result<(), Error> {
+    pub(crate) fn pin(&self, segments: &[Arc<Segment>]) -> Result<(), Error> {
         let Some(map) = self.map() else { return Ok(()) };
         let records = map.stack.newest().records();
-        match records.held.get() {
+        match records.pinned.get() {
             Some(_) => Ok(()),
-            None => records.hold_if(segments, |_, _| true),
+            None => records.pin_if(segments, |_, _| true),
         }
     }
 
@@ -98,7 +98,7 @@ impl ReplayedPartition {
         }
         let records = map.records();
         check_len(&records.snapshot)?;
-        let end = records.hold(log)?;
+        let end = records.pin(log)?;
         // A successor may be in a segment that is not compacted. It must be durable before the older record is deleted.
         log.sync()?;
         let mut moved = Vec::new();

@@ -116,7 +116,7 @@ impl<'a> Job<'a> {
         let _no_compaction = earlier.stack.newest().cleaning.lock();
         let known = earlier.stack.newest().records();
         let current = open.files.segments.iter().take(known.snapshot.segments.len());
-        let is_prefix = known.held().iter().map(Arc::as_ptr).eq(current.map(Arc::as_ptr))
+        let is_prefix = known.pinned().iter().map(Arc::as_ptr).eq(current.map(Arc::as_ptr))
             && known.snapshot.log_start_offset() == log.log_start_offset();
         is_prefix && earlier.stack.base_for(log).map(|base| self.base = base).is_some()
     }
@@ -124,12 +124,13 @@ impl<'a> Job<'a> {
     /// Continues from the partition's checkpoint if it matches the log, and records the reason otherwise.
     pub(super) fn resume_checkpoint(
         &mut self,
-        place: &Checkpoints,
+        checkpoints: &Checkpoints,
         may_map: bool,
         lenient: bool,
         pace: Pace<'_>,
     ) {
-        let Some((log, path)) = self.snapshot.as_ref().and_then(|log| Some((log, place.path(log)?))) else {
+        let Some((log, path)) = self.snapshot.as_ref().and_then(|log| Some((log, checkpoints.path(log)?)))
+        else {
             return;
         };
         let begun = Instant::now();
@@ -159,12 +160,12 @@ impl<'a> Job<'a> {
 
     /// The reader of the loaded records.
     pub(super) fn records(&self, snapshot: &Arc<LogListing>, limits: Limits) -> LogRecords {
-        let (storage, held) = match self.origin {
+        let (storage, pinned) = match self.origin {
             Origin::Directory { .. } => (Arc::clone(&self.storage), OnceLock::new()),
             Origin::Open(log) => (self.origin.storage(), OnceLock::from(log.files.segments.clone())),
         };
         let (snapshot, addresses) = (Arc::clone(snapshot), self.addresses.clone());
-        LogRecords { storage, snapshot, base: 0, addresses, limits, held }
+        LogRecords { storage, snapshot, base: 0, addresses, limits, pinned }
     }
 
     pub(super) fn context<'c>(&'c self, shared: &Context<'c>) -> Context<'c> {

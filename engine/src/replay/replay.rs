@@ -310,9 +310,9 @@ impl Replay {
         let cpu = CpuKind::select(self.cpu).map_err(|reason| Error::Config { reason })?;
         // A broker may have been started or stopped since the directories were opened.
         let directories = self.directories()?;
-        let held = directories.iter().find(|directory| directory.is_held() && !self.is_own);
-        if let (IoChoice::Mmap, Some(held)) = (self.io, held) {
-            return Err(Error::HeldByBroker { path: held.root().to_path_buf() });
+        let locked = directories.iter().find(|directory| directory.is_held() && !self.is_own);
+        if let (IoChoice::Mmap, Some(locked)) = (self.io, locked) {
+            return Err(Error::HeldByBroker { path: locked.root().to_path_buf() });
         }
         let mut jobs = match &self.open_log {
             Some(log) => {
@@ -331,7 +331,7 @@ impl Replay {
         let threads = self.threads.get().min(chunks.saturating_add(jobs.len()));
         let storage: &dyn Storage = self.open_log.as_ref().map_or(&*self.storage, |log| &log.files);
         let paths = jobs.iter().flat_map(Job::segments).map(|segment| segment.path.as_path());
-        let io = io_mode::choose(self.io, cache, held.is_some(), storage, paths, threads)?;
+        let io = io_mode::choose(self.io, cache, locked.is_some(), storage, paths, threads)?;
         let is_abandoned = AtomicBool::new(false);
         let totals = Totals::default();
         let budget = Budget::new(self.memory_budget);
@@ -433,7 +433,7 @@ impl Replay {
             crc: cpu.crc_name(),
             cpu: cpu.path(),
             peak_map_bytes: budget.peak(),
-            is_moving: held.is_some() || !self.is_own && self.directories()?.iter().any(LogDir::is_held),
+            is_moving: locked.is_some() || !self.is_own && self.directories()?.iter().any(LogDir::is_held),
             lenient: self.lenient,
             elapsed,
             decoding: started.elapsed().saturating_sub(elapsed),

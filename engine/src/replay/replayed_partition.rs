@@ -95,11 +95,11 @@ impl ReplayedPartition {
     /// [`Error::Cancelled`].
     pub fn write_checkpoint(
         &self,
-        place: &Checkpoints,
+        checkpoints: &Checkpoints,
         pace: &dyn Fn(u64) -> ControlFlow<()>,
     ) -> Result<u64, Error> {
         let (map, _) = self.loaded()?;
-        base_checkpoint::write(map.stack.whole()?, &*self.storage, place, pace)
+        base_checkpoint::write(map.stack.whole()?, &*self.storage, checkpoints, pace)
     }
 
     /// Checks the checksums of the checkpoint and of the segments that it let the load skip, concurrently with queries.

@@ -129,14 +129,14 @@ fn one_refused_partition_leaves_the_others_and_makes_absence_unknown() {
 fn a_torn_tail_is_tolerated_only_where_an_append_can_have_torn() {
     let whole = batch(0, &[("a", Some(Empty))]);
     let torn = batch(1, &[("a", Some(Ongoing))]);
-    let cut = torn[..torn.len() - 1].to_vec();
+    let truncated = torn[..torn.len() - 1].to_vec();
     let position = whole.len() as u64;
 
     let storage = MemoryStorage::new();
-    segment(&storage, 0, 0, &[whole.clone(), cut.clone()]);
+    segment(&storage, 0, 0, &[whole.clone(), truncated.clone()]);
     let loaded = load(&storage, IoChoice::Pread);
     let tail = loaded.partitions[0].stats().expect("loaded").tail.clone().expect("a tail");
-    assert_eq!((tail.position, tail.bytes, tail.offset), (position, cut.len() as u64, Offset(1)));
+    assert_eq!((tail.position, tail.bytes, tail.offset), (position, truncated.len() as u64, Offset(1)));
     assert_eq!(loaded.get("a").expect("loaded").expect("there").state(), Empty);
 
     storage.write(format!("{ROOT}/recovery-point-offset-checkpoint"), *b"0\n1\n__transaction_state 0 2\n");
@@ -173,7 +173,7 @@ fn a_good_batch_after_a_bad_one_refuses() {
 }
 
 #[test]
-fn offsets_that_go_back_refuse() {
+fn decreasing_offsets_refuse_the_partition() {
     let storage = MemoryStorage::new();
     segment(&storage, 0, 0, &[batch(5, &[("a", Some(Empty))]), batch(5, &[("a", Some(Empty))])]);
     let (reason, ..) = refusal(&storage);
@@ -186,7 +186,7 @@ fn offsets_that_go_back_refuse() {
 }
 
 #[test]
-fn offsets_end_where_numbers_do() {
+fn offsets_at_the_maximum_do_not_overflow() {
     let storage = MemoryStorage::new();
     let last = i64::MAX;
     let batches = |offsets: &[i64]| -> Vec<Vec<u8>> {
@@ -210,7 +210,7 @@ fn offsets_end_where_numbers_do() {
 
 /// A lenient load skips a corrupt offset in the first batch of a later segment, at any chunk size.
 #[test]
-fn a_lenient_load_judges_offsets_by_all_that_came_before() {
+fn a_lenient_load_checks_offsets_against_all_earlier_ones() {
     let storage = MemoryStorage::new();
     segment(&storage, 0, 0, &[0, 1, 2].map(|offset| batch(offset, &[("a", Some(Empty))])));
     segment(&storage, 0, 10, &[batch(0, &[("lies", Some(Empty))]), batch(11, &[("b", Some(Empty))])]);
@@ -246,7 +246,7 @@ fn files_that_shrink_or_fail_refuse() {
 }
 
 #[test]
-fn a_cancelled_load_says_so_and_an_observer_hears_of_every_partition() {
+fn a_cancelled_load_fails_and_an_observer_sees_every_partition() {
     struct Count(usize, u64);
     impl Observer for Count {
         fn partition(&mut self, outcome: &Arc<ReplayedPartition>) {
@@ -270,7 +270,7 @@ fn a_cancelled_load_says_so_and_an_observer_hears_of_every_partition() {
 }
 
 #[test]
-fn a_name_of_the_log_that_is_not_read_refuses() {
+fn an_unreadable_segment_name_refuses_the_partition() {
     let storage = MemoryStorage::new();
     segment(&storage, 0, 0, &[batch(0, &[("a", Some(Empty))])]);
     storage.create_directory(format!("{ROOT}/__transaction_state-0/00000000000000000001.log"));
@@ -304,7 +304,7 @@ fn an_unreadable_recovery_point_tolerates_no_tail() {
 }
 
 #[test]
-fn every_partition_that_was_asked_for_must_be_there() {
+fn a_missing_requested_partition_fails_the_load() {
     let storage = MemoryStorage::new();
     segment(&storage, 3, 0, &[batch(0, &[("a", Some(Empty))])]);
     let replay =
@@ -315,7 +315,7 @@ fn every_partition_that_was_asked_for_must_be_there() {
 }
 
 #[test]
-fn lenient_loads_pay_once_for_bytes_that_claim_to_be_batches() {
+fn a_lenient_load_searches_false_batch_headers_only_once() {
     // Headers that each claim the rest of the file but a byte, every one with a wrong CRC, and a good batch at the very end.
     let (count, good) = (if cfg!(miri) { 12 } else { 300 }, batch(0, &[("a", Some(Empty))]));
     let mut bytes = Vec::new();
@@ -336,7 +336,7 @@ fn lenient_loads_pay_once_for_bytes_that_claim_to_be_batches() {
 }
 
 #[test]
-fn any_interval_of_progress_will_do_and_a_refused_partition_counts_as_walked() {
+fn any_progress_interval_works_and_a_refused_partition_counts_as_scanned() {
     struct Last(Progress);
     impl Observer for Last {
         fn progress(&mut self, progress: &Progress) {

@@ -63,8 +63,8 @@ impl AbortedTransactions {
     pub(super) fn fault(&self) -> Option<IndexError> {
         let Self::Stored { base_offset, file } = self else { return None };
         let index = TransactionIndex::new(*base_offset, file);
-        let cut = IndexError::Size { bytes: file.len(), entry_bytes: AbortedTransaction::BYTES };
-        index.check().err().or_else(|| (index.trailing_bytes() > 0).then_some(cut))
+        let truncated = IndexError::Size { bytes: file.len(), entry_bytes: AbortedTransaction::BYTES };
+        index.check().err().or_else(|| (index.trailing_bytes() > 0).then_some(truncated))
     }
 
     pub(super) fn len(&self) -> usize {

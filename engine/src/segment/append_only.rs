@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
-/// A place for a value that is stored once and read by other threads afterwards.
+/// A cell for a value that is stored once and read by other threads afterwards.
 pub(super) trait Slot: Default {
     /// The stored type.
     type Value: Copy;
@@ -45,7 +45,7 @@ impl<S: Slot> AppendOnlyVec<S> {
     /// Appends a value. For one thread at a time.
     pub(super) fn push(&self, value: S::Value) {
         let index = self.len.load(Ordering::Relaxed);
-        let (block, at) = place(index);
+        let (block, at) = locate(index);
         let slots = || (0..CHUNK.min(FIRST_BLOCK << block)).map(|_| S::default()).collect();
         self.cell(index).get_or_init(slots)[at % CHUNK].store(value);
         self.len.store(index + 1, Ordering::Release);
@@ -76,13 +76,13 @@ impl<S: Slot> AppendOnlyVec<S> {
     /// The chunk that holds an index, and the index of its first slot.
     #[inline]
     fn chunk(&self, index: usize) -> Option<(usize, &Arc<[S]>)> {
-        let (block, at) = place(index);
+        let (block, at) = locate(index);
         Some((index - at % CHUNK, self.blocks[block].get()?.get(at / CHUNK)?.get()?))
     }
 
     /// The cell for the chunk of an index, after allocating its block.
     fn cell(&self, index: usize) -> &Chunk<S> {
-        let (block, at) = place(index);
+        let (block, at) = locate(index);
         let cells = || (0..(FIRST_BLOCK << block).div_ceil(CHUNK)).map(|_| OnceLock::new()).collect();
         &self.blocks[block].get_or_init(cells)[at / CHUNK]
     }
@@ -116,8 +116,8 @@ impl<S: Slot> AppendOnlyVec<S> {
     }
 }
 
-/// Block of an index, and the place there.
-fn place(index: usize) -> (usize, usize) {
+/// Block of an index, and the position in it.
+fn locate(index: usize) -> (usize, usize) {
     let block = (index / FIRST_BLOCK + 1).ilog2() as usize;
     (block, index - FIRST_BLOCK * ((1 << block) - 1))
 }
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_pushed_is_read_by_others_meanwhile() {
+    fn pushed_values_are_visible_to_concurrent_readers() {
         let many = if cfg!(miri) { 200 } else { 100_000u64 };
         let array = AppendOnlyVec::<AtomicU64>::default();
         std::thread::scope(|scope| {
@@ -185,11 +185,11 @@ mod tests {
     }
 
     #[test]
-    fn places_follow_each_other() {
+    fn consecutive_indexes_have_consecutive_positions() {
         let mut expected = Vec::new();
         for block in 0..4 {
             expected.extend((0..FIRST_BLOCK << block).map(|at| (block, at)));
         }
-        assert!((0..expected.len()).map(place).eq(expected));
+        assert!((0..expected.len()).map(locate).eq(expected));
     }
 }

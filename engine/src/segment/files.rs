@@ -69,7 +69,7 @@ impl IndexFiles {
         }
     }
 
-    /// Hands the files over to the segment that takes the place of this one.
+    /// Hands the files over to the segment that replaces this one.
     pub(super) fn detach(&mut self) -> Self {
         let detached = Self { is_detached: true, ..Self::new() };
         Self { is_detached: false, ..std::mem::replace(self, detached) }

@@ -349,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn lying_entries_end_the_list_of_ours_only() {
+    fn an_out_of_order_entry_ends_only_the_trusted_list() {
         for (entries, log_bytes, good) in [
             (&[(5, 100), (5, 200), (9, 300)][..], 1000, 1),
             (&[(5, 100), (9, 100)], 1000, 1),
@@ -372,7 +372,7 @@ mod tests {
     }
 
     #[test]
-    fn sanity_checks_are_kafkas() {
+    fn sanity_checks_match_kafka() {
         let offsets = |entries: &[(i32, i32)]| OffsetIndex::new(BASE, &offset_file(entries)).check();
         assert_eq!(offsets(&[]), Ok(()));
         assert_eq!(offsets(&[(5, 100), (0, 0)]), Ok(()));
@@ -396,7 +396,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_come_back() {
+    fn entries_round_trip() {
         let mut out = Vec::new();
         let entry = OffsetIndexEntry { offset: Offset(100 + i64::from(i32::MAX)), position: 7 };
         entry.encode(BASE, &mut out).unwrap();

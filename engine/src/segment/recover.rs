@@ -272,7 +272,7 @@ impl Segment {
 
 impl Rebuilt {
     /// Whether something is going to be truncated.
-    pub(crate) fn is_cut(&self) -> bool {
+    pub(crate) fn is_truncated(&self) -> bool {
         self.reason.is_some()
     }
 

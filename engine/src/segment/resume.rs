@@ -97,7 +97,7 @@ impl Segment {
         mut rebuilt: Rebuilt,
         is_active: bool,
     ) -> Result<Recovered, Error> {
-        if rebuilt.is_cut() && !self.truncate_in_place(rebuilt.kept)? {
+        if rebuilt.is_truncated() && !self.truncate_in_place(rebuilt.kept)? {
             return self.rebuild(rebuilt, RebuildFiles::AsNeeded);
         }
         let transactions = std::mem::take(&mut rebuilt.transactions);

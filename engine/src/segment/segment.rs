@@ -645,7 +645,7 @@ impl Segment {
     /// # Errors
     /// [`Error::Io`]; some of the files may have their new names then.
     pub fn rename(&self, state: SegmentFileState) -> Result<(), Error> {
-        // Held: entries that are written concurrently would make files of the old names again.
+        // Locked: entries that are written concurrently would make files of the old names again.
         let files = self.files.lock();
         if files.is_detached {
             return Ok(());

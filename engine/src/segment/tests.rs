@@ -12,7 +12,7 @@ use crate::batch::{BatchBuilder, BatchFrame, Limits, NewRecord};
 use crate::io::memory::MemoryStorage;
 use crate::types::{Offset, ProducerId};
 
-const FOLDER: &str = "/log/data-0";
+const DIRECTORY: &str = "/log/data-0";
 
 fn batch(offset: i64, timestamp: i64) -> Vec<u8> {
     let mut builder = BatchBuilder::new(Offset(offset));
@@ -33,16 +33,16 @@ fn append(writer: &mut SegmentWriter, bytes: &[u8]) {
 
 /// A segment with batches at offsets 10, 12, 14 … whose times are ten times their offsets.
 fn segment(storage: &MemoryStorage, batches: i64) -> SegmentWriter {
-    storage.create_directory(FOLDER);
+    storage.create_directory(DIRECTORY);
     let storage = Arc::new(storage.clone());
-    let mut writer = SegmentWriter::create(storage, Path::new(FOLDER), Offset(10), config(), 0).unwrap();
+    let mut writer = SegmentWriter::create(storage, Path::new(DIRECTORY), Offset(10), config(), 0).unwrap();
     (0..batches).for_each(|number| append(&mut writer, &batch(10 + 2 * number, 100 + 20 * number)));
     writer
 }
 
 fn reopen(storage: &MemoryStorage) -> Arc<Segment> {
     let storage = Arc::new(storage.clone());
-    let segment = Segment::open(storage, Path::new(FOLDER), Offset(10), SegmentFileState::Live);
+    let segment = Segment::open(storage, Path::new(DIRECTORY), Offset(10), SegmentFileState::Live);
     Arc::new(segment.unwrap())
 }
 
@@ -62,11 +62,11 @@ fn check(segment: &Segment, batches: i64) {
 }
 
 #[test]
-fn what_was_appended_is_read_and_can_be_cut() {
+fn appended_batches_can_be_read_and_truncated() {
     let storage = MemoryStorage::new();
     let mut writer = segment(&storage, 12);
     check(writer.segment(), 12);
-    let held = writer.segment().bytes().unwrap();
+    let pinned = writer.segment().bytes().unwrap();
     let reader = Arc::clone(writer.segment());
     writer.truncate_to(Offset(19), 0).unwrap();
     check(writer.segment(), 5);
@@ -84,13 +84,13 @@ fn what_was_appended_is_read_and_can_be_cut() {
     check(&reopen(&storage), 6);
     check(&reader, 12);
     assert_eq!(
-        *held,
+        *pinned,
         (0..12).flat_map(|number| batch(10 + 2 * number, 100 + 20 * number)).collect::<Vec<_>>()
     );
 }
 
 #[test]
-fn recovery_cuts_what_is_damaged() {
+fn recovery_truncates_at_the_first_corrupt_batch() {
     let storage = MemoryStorage::new();
     let closed = segment(&storage, 9).close().unwrap();
     let path = closed.path(SegmentFileKind::Log);
@@ -123,7 +123,7 @@ fn recovery_cuts_what_is_damaged() {
 }
 
 #[test]
-fn one_appends_while_others_read() {
+fn readers_run_concurrently_with_the_writer() {
     let storage = MemoryStorage::new();
     let mut writer = segment(&storage, 1);
     let last = if cfg!(miri) { 12 } else { 49 };

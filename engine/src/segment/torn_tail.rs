@@ -83,7 +83,7 @@ fn sane_size(header: &[u8], left: u64) -> Option<u64> {
     if size < HEADER_LEN as u64 || size > left {
         return None;
     }
-    // The header rules live in one place: give them a header-only batch with the same fields.
+    // The header rules have one implementation: give it a header-only batch with the same fields.
     let mut lone = [0u8; HEADER_LEN];
     lone.copy_from_slice(header);
     lone[8..12].copy_from_slice(&((HEADER_LEN - LOG_OVERHEAD) as i32).to_be_bytes());

@@ -14,7 +14,7 @@ use crate::io::WritableFile;
 use crate::io::storage::remove_if_there;
 use crate::types::Offset;
 
-/// Before it copies a held segment, a truncation waits for its readers for 1 ms per this many bytes, a small fraction of
+/// Before it copies a pinned segment, a truncation waits for its readers for 1 ms per this many bytes, a small fraction of
 /// the time that the copy takes.
 const BYTES_PER_WAIT: u64 = 16 << 20;
 

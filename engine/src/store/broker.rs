@@ -37,8 +37,9 @@ impl fmt::Debug for Broker {
 
 impl Broker {
     pub(super) fn new(engine: Arc<Engine>) -> Self {
-        let patience = Duration::from_millis(engine.context().settings.coordinator.states.hold_ms_max.into());
-        Self { requests: Requests { patience, ..engine.requests.clone() }, engine }
+        let retry_timeout =
+            Duration::from_millis(engine.context().settings.coordinator.states.hold_ms_max.into());
+        Self { requests: Requests { retry_timeout, ..engine.requests.clone() }, engine }
     }
 
     /// Returns a handle whose requests are authorized as `principal`. The default is the empty string.
@@ -72,7 +73,7 @@ impl Broker {
 
     /// Returns `redrive.hold.max.ms`, for requests that the caller holds itself.
     pub fn max_hold(&self) -> Duration {
-        self.requests.patience
+        self.requests.retry_timeout
     }
 
     /// Handles InitProducerId. An idempotent producer has no transactional id.

@@ -100,7 +100,7 @@ impl Engine {
                 catalog,
                 coordinator,
                 principal: "".into(),
-                patience: context.request_timeout(),
+                retry_timeout: context.request_timeout(),
             },
             producer_ids,
             cleaner: Arc::new(cleaner),

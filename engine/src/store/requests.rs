@@ -21,7 +21,7 @@ pub(super) struct Requests {
     pub(super) coordinator: Arc<TransactionCoordinator>,
     pub(super) principal: Arc<str>,
     /// How long a request is retried while its id is busy or loading.
-    pub(super) patience: Duration,
+    pub(super) retry_timeout: Duration,
 }
 
 impl Requests {
@@ -96,7 +96,7 @@ impl Requests {
             };
             match result {
                 Err(ConcurrentTransactions | CoordinatorLoadInProgress)
-                    if started.elapsed() < self.patience => {}
+                    if started.elapsed() < self.retry_timeout => {}
                 result => return result.map_err(|error| self.explain(number, error)),
             }
             if let Some(progress) = progress.take() {

@@ -132,20 +132,20 @@ pub(super) fn write_markers(
     let mut by_partition: BTreeMap<_, (Vec<_>, Vec<_>)> = BTreeMap::new();
     for (row, ended) in transactions.iter().enumerate() {
         for (column, name) in ended.partitions.iter().enumerate() {
-            let (places, markers) = by_partition.entry(name).or_default();
-            places.push((row, column));
+            let (cells, markers) = by_partition.entry(name).or_default();
+            cells.push((row, column));
             markers
                 .push(MarkerRequest { marker: ended.marker, transaction_version: ended.transaction_version });
         }
     }
     let appends = by_partition
         .into_iter()
-        .map(|(name, (places, markers))| (places, append_markers(catalog, name, &markers)));
+        .map(|(name, (cells, markers))| (cells, append_markers(catalog, name, &markers)));
     let appends: Vec<_> = appends.collect();
     let mut codes: Vec<_> = transactions.iter().map(|ended| vec![0; ended.partitions.len()]).collect();
     async move {
-        for (places, appended) in appends {
-            for (index, (row, column)) in places.into_iter().enumerate() {
+        for (cells, appended) in appends {
+            for (index, (row, column)) in cells.into_iter().enumerate() {
                 codes[row][column] = match &appended {
                     Ok(appended) => appended.code(index).await,
                     Err(error) => error.error_code(),

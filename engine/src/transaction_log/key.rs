@@ -31,7 +31,7 @@ pub enum KeyError {
     /// The length is negative: −1 would be a null id.
     #[error("transactional id of length {0}")]
     NegativeLength(i16),
-    /// The length goes past the end of the key.
+    /// The length extends past the end of the key.
     #[error("transactional id of {length} bytes with {left} bytes left in the key")]
     PastEnd {
         /// The length field.
@@ -85,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ids_of_every_size_come_back() {
+    fn ids_of_every_size_round_trip() {
         for length in [0, 1, 9, 255, 256, STRING_BYTES_MAX] {
             let id = vec![0xf0; length];
             let mut key = Vec::new();
@@ -93,8 +93,8 @@ mod tests {
             assert_eq!(Key::parse(&key), Ok(Key::TransactionalId(&id)));
             // Use a sample of the cases under Miri, which is slow.
             let step = if cfg!(miri) { 1 + length / 8 } else { 1 };
-            for cut in (0..key.len()).step_by(step) {
-                assert!(Key::parse(&key[..cut]).is_err(), "{length} cut at {cut}");
+            for kept in (0..key.len()).step_by(step) {
+                assert!(Key::parse(&key[..kept]).is_err(), "{length} truncated to {kept}");
             }
             key.extend_from_slice(b"more");
             assert_eq!(Key::parse(&key), Ok(Key::TransactionalId(&id)));
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn faults_say_what_is_wrong() {
+    fn a_malformed_key_reports_its_cause() {
         let text = |key: &[u8]| Key::parse(key).unwrap_err().to_string();
         assert_eq!(text(&[0]), "key of 1 bytes is too short for its version");
         assert_eq!(text(&[0, 0, 0]), "key of 3 bytes is too short for the length of its transactional id");

@@ -62,7 +62,7 @@ mod tests {
     }
 
     #[test]
-    fn ids_with_a_known_hash() {
+    fn known_ids_hash_as_in_java() {
         for (id, hash) in [
             ("", 0),
             ("a", 97),

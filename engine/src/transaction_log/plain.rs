@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn what_coordinators_write_is_plain() {
+    fn coordinator_values_are_plain() {
         for value in samples() {
             assert_eq!(plain_state(&value), slow_path(&value));
             assert!(plain_state(&value).is_some(), "{value:02x?}");
@@ -197,7 +197,7 @@ mod tests {
 
     /// The fast path agrees with the slow path on every mutation, truncation and one-byte extension of the samples.
     #[test]
-    fn nothing_else_is_taken_for_plain() {
+    fn a_value_accepted_as_plain_matches_the_full_parser() {
         let step = if cfg!(miri) { 101 } else { 1 };
         let mut plain = 0;
         let mut check = |value: &[u8]| {

@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn unsigned_varints_of_the_format() {
+    fn unsigned_varints_follow_the_format() {
         let read = |bytes: &[u8]| {
             let mut reader = Reader::new(bytes);
             reader.unsigned_varint("x").map(|value| (value, reader.left()))

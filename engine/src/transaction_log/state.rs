@@ -99,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn codes_and_names_come_back() {
+    fn codes_and_names_round_trip() {
         for (code, state) in TransactionState::ALL.into_iter().enumerate() {
             assert_eq!(state.code(), code as i8);
             assert_eq!(TransactionState::from_code(state.code()), Some(state));

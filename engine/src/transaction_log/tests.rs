@@ -62,7 +62,7 @@ fn samples() -> Vec<Vec<u8>> {
 }
 
 #[test]
-fn owned_values_come_back() {
+fn owned_values_round_trip() {
     for state in TransactionState::ALL {
         for version in [ValueVersion::V0, ValueVersion::V1] {
             let metadata = sample(state);
@@ -82,24 +82,24 @@ fn owned_values_come_back() {
 const STEP: usize = if cfg!(miri) { 61 } else { 1 };
 
 #[test]
-fn a_cut_at_any_byte_is_refused() {
+fn a_value_truncated_at_any_byte_is_refused() {
     for value in samples() {
-        for cut in (0..value.len()).step_by(STEP) {
-            let fault = Value::parse(&value[..cut]).expect_err("cut value was read");
+        for kept in (0..value.len()).step_by(STEP) {
+            let fault = Value::parse(&value[..kept]).expect_err("a truncated value");
             assert!(!fault.to_string().is_empty());
         }
     }
 }
 
 #[test]
-fn no_single_byte_makes_it_panic() {
+fn no_changed_byte_causes_a_panic() {
     for value in samples() {
         for position in (0..value.len()).step_by(STEP) {
             for byte in [0, 1, 0x7f, 0x80, 0xff, value[position] ^ 0x10] {
                 let mut damaged = value.clone();
                 damaged[position] = byte;
                 if let Ok(Value::Known(fields)) = Value::parse(&damaged) {
-                    // What was accepted must be readable to its end.
+                    // An accepted value must be readable to its end.
                     let topics = fields.partitions().into_iter().flatten();
                     assert_eq!(topics.count(), fields.partitions().map_or(0, |topics| topics.len()));
                     if let Ok(view) = fields.transaction() {
@@ -116,7 +116,7 @@ fn no_single_byte_makes_it_panic() {
 }
 
 #[test]
-fn warnings_of_odd_values() {
+fn anomalous_values_give_warnings() {
     let mut value = encoded(&sample(TransactionState::Ongoing), ValueVersion::V0);
     value[STATUS_POSITION] = 0;
     value.extend_from_slice(&[0, 1]);
@@ -150,7 +150,7 @@ fn repeated_tags_are_found_in_any_order() {
 }
 
 #[test]
-fn lengths_that_lie_are_refused() {
+fn wrong_lengths_are_refused() {
     let base = encoded(&sample(TransactionState::Ongoing), ValueVersion::V0);
     let fault = |count: i32| {
         let mut value = base.clone();
@@ -178,7 +178,7 @@ fn lengths_that_lie_are_refused() {
 }
 
 #[test]
-fn rules_of_the_coordinator() {
+fn validation_applies_the_coordinators_rules() {
     let mut value = encoded(&sample(TransactionState::Dead), ValueVersion::V0);
     value[STATUS_POSITION] = 9;
     assert_eq!(fields(&value).status, 9);
@@ -192,14 +192,14 @@ fn rules_of_the_coordinator() {
 }
 
 #[test]
-fn version_0_refuses_what_it_cannot_hold() {
+fn version_0_refuses_fields_that_it_cannot_store() {
     let plain = sample(TransactionState::Ongoing);
     let refused = |change: fn(&mut TransactionMetadata)| {
         let mut metadata = plain.clone();
         change(&mut metadata);
         let mut out = vec![1];
         let fault = metadata.encode(ValueVersion::V0, &mut out).unwrap_err();
-        assert_eq!(out, [1], "nothing is left behind");
+        assert_eq!(out, [1], "the buffer is unchanged");
         metadata.encode(ValueVersion::V1, &mut out).unwrap();
         fault
     };
@@ -217,13 +217,13 @@ fn version_0_refuses_what_it_cannot_hold() {
 }
 
 #[test]
-fn other_values_that_cannot_be_written() {
+fn unencodable_values_are_refused() {
     let refused = |change: fn(&mut TransactionMetadata)| {
         let mut metadata = sample(TransactionState::Ongoing);
         change(&mut metadata);
         let mut out = vec![1];
         let fault = metadata.encode(ValueVersion::V1, &mut out).unwrap_err();
-        assert_eq!(out, [1], "nothing is left behind");
+        assert_eq!(out, [1], "the buffer is unchanged");
         fault
     };
     assert_eq!(refused(|m| m.partitions = None), EncodeError::NullPartitions(TransactionState::Ongoing));

@@ -64,7 +64,7 @@ mod tests {
     }
 
     #[test]
-    fn everything_else_is_as_in_rust() {
+    fn other_invalid_bytes_are_replaced_as_in_rust() {
         // All sequences of up to three bytes out of the values that matter, except those with an encoded surrogate.
         let values =
             [0x41, 0x7f, 0x80, 0x9f, 0xa0, 0xbf, 0xc0, 0xc3, 0xe0, 0xe2, 0xed, 0xf0, 0xf4, 0xf5, 0xff];

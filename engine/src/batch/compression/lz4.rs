@@ -91,10 +91,10 @@ pub(super) fn decompress(
         {
             return Err(damaged("block checksum does not match"));
         }
-        let room = limits.decompressed_bytes_max.saturating_sub(out.len());
+        let capacity = limits.decompressed_bytes_max.saturating_sub(out.len());
         let too_large = CompressionError::TooLarge { limit: limits.decompressed_bytes_max };
         if plain {
-            if block.len() > room {
+            if block.len() > capacity {
                 return Err(too_large);
             }
             out.extend_from_slice(block);
@@ -105,7 +105,7 @@ pub(super) fn decompress(
             out.resize(start + most, 0);
             let written = lz4_flex::block::decompress_into(block, &mut out[start..]).map_err(damaged)?;
             out.truncate(start + written);
-            if written > room {
+            if written > capacity {
                 return Err(too_large);
             }
         }

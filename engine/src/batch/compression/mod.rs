@@ -255,12 +255,12 @@ fn read_bounded(
     limits: &Limits,
 ) -> Result<(), CompressionError> {
     use std::io::Read;
-    let room = limits.decompressed_bytes_max.saturating_sub(out.len());
+    let capacity = limits.decompressed_bytes_max.saturating_sub(out.len());
     let read = reader
-        .take((room as u64).saturating_add(1))
+        .take((capacity as u64).saturating_add(1))
         .read_to_end(out)
         .map_err(|e| CompressionError::Damaged { codec, reason: e.to_string() })?;
-    if read > room {
+    if read > capacity {
         return Err(CompressionError::TooLarge { limit: limits.decompressed_bytes_max });
     }
     Ok(())

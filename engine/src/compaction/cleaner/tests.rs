@@ -41,8 +41,8 @@ fn clean(log: &Log, checks_all: bool, mistake: fn(&mut Dirty)) -> Result<Vec<i64
     let mut cleaner = Cleaner::new(&CleanerConfig { checks_all, ..CleanerConfig::default() })?;
     let range =
         CleaningRange { first_dirty_offset: Offset(0), first_uncleanable_offset: log.log_end_offset() };
-    let held = log.view();
-    let task = Task { log, held: &held, range, now_ms: NOW, is_plan: false };
+    let view = log.view();
+    let task = Task { log, view: &view, range, now_ms: NOW, is_plan: false };
     let mut pace = Pace { ask: &|_| ControlFlow::Continue(()), spent: 0 };
     let mut dirty = cleaner.find_keys(&task, &mut pace)?;
     mistake(&mut dirty);
@@ -60,8 +60,8 @@ fn offsets(log: &Log) -> Vec<i64> {
 }
 
 #[test]
-fn mistakes_are_found_before_anything_is_replaced() {
-    assert_eq!(clean(&log("t"), true, |_| {}).expect("a cleaning"), [2, 3, 4, 5]);
+fn a_cleaner_bug_is_detected_before_any_segment_is_replaced() {
+    assert_eq!(clean(&log("t"), true, |_| {}).expect("a compaction pass"), [2, 3, 4, 5]);
     let mistakes: [fn(&mut Dirty); 3] = [
         // The newest record of a key is lost.
         |dirty| dirty.marks.kill(2),
@@ -79,7 +79,7 @@ fn mistakes_are_found_before_anything_is_replaced() {
             assert!(matches!(cleaned, Err(Error::CleaningDiffers { .. })), "{number}: {cleaned:?}");
             assert_eq!(offsets(&log), [0, 1, 2, 3, 4, 5]);
         }
-        // Without the check, the bug goes unnoticed.
-        assert_ne!(clean(&log("t"), false, mistake).expect("a cleaning"), [2, 3, 4, 5]);
+        // Without the check, the bug is not detected.
+        assert_ne!(clean(&log("t"), false, mistake).expect("a compaction pass"), [2, 3, 4, 5]);
     }
 }

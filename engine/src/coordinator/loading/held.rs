@@ -29,22 +29,22 @@ pub(super) struct HoldQueue {
 struct Waiting {
     next: u64,
     /// Ordered by partition, then by arrival.
-    slots: BTreeMap<Place, Arc<Slot>>,
+    slots: BTreeMap<SlotKey, Arc<Slot>>,
     /// Wait times of the answered requests.
     waited: Durations,
 }
 
-type Place = (i32, u64);
+type SlotKey = (i32, u64);
 
 /// The state shared by a request and the thread that answers it.
 struct Slot {
     since: Instant,
     held_ms: i64,
-    told: Mutex<Told>,
+    delivery: Mutex<Delivery>,
 }
 
 #[derive(Default)]
-struct Told {
+struct Delivery {
     answer: Option<Answer>,
     callback: Option<Callback>,
 }
@@ -52,22 +52,22 @@ struct Told {
 impl Slot {
     /// Returns the callback if the request is already answered.
     fn register(&self, callback: Callback) -> Result<(), (Answer, Callback)> {
-        let mut told = self.told.lock();
-        if let Some(answer) = &told.answer {
+        let mut delivery = self.delivery.lock();
+        if let Some(answer) = &delivery.answer {
             return Err((answer.clone(), callback));
         }
-        let before = told.callback.replace(callback);
+        let before = delivery.callback.replace(callback);
         // Drop the previous callback outside the lock.
-        drop(told);
+        drop(delivery);
         drop(before);
         Ok(())
     }
 
     fn tell(&self, answer: &Answer) {
-        let mut told = self.told.lock();
-        told.answer = Some(answer.clone());
-        let callback = told.callback.take();
-        drop(told);
+        let mut delivery = self.delivery.lock();
+        delivery.answer = Some(answer.clone());
+        let callback = delivery.callback.take();
+        drop(delivery);
         if let Some(callback) = callback {
             // A panic must not affect the other requests.
             catch_panic("HeldRequest::on_answer", || callback(answer.clone()));
@@ -96,11 +96,11 @@ impl HoldQueue {
         if waiting.slots.len() >= self.held_max {
             return HeldRequest::answered(Err(CoordinatorError::CoordinatorLoadInProgress));
         }
-        let slot = Arc::new(Slot { since: Instant::now(), held_ms: now_ms, told: Mutex::default() });
-        let place = (partition, waiting.next);
+        let slot = Arc::new(Slot { since: Instant::now(), held_ms: now_ms, delivery: Mutex::default() });
+        let key = (partition, waiting.next);
         waiting.next += 1;
-        waiting.slots.insert(place, Arc::clone(&slot));
-        HeldRequest(Held::Waiting { hold_queue: Arc::clone(self), place, slot })
+        waiting.slots.insert(key, Arc::clone(&slot));
+        HeldRequest(Held::Waiting { hold_queue: Arc::clone(self), key, slot })
     }
 
     /// Removes all requests for a partition.
@@ -117,11 +117,11 @@ impl HoldQueue {
         has_passed(slot.held_ms, self.hold_ms_max.into(), now_ms)
     }
 
-    fn take(&self, is_taken: impl Fn(&Place, &Slot) -> bool) -> Released {
+    fn take(&self, is_taken: impl Fn(&SlotKey, &Slot) -> bool) -> Released {
         let Waiting { slots, waited, .. } = &mut *self.waiting.lock();
         let mut taken = Vec::new();
-        slots.retain(|place, slot| {
-            let stays = !is_taken(place, slot);
+        slots.retain(|key, slot| {
+            let stays = !is_taken(key, slot);
             if !stays {
                 waited.record(slot.since.elapsed());
                 taken.push(Arc::clone(slot));
@@ -157,14 +157,14 @@ pub struct HeldRequest(Held);
 
 enum Held {
     Answered(Answer),
-    Waiting { hold_queue: Arc<HoldQueue>, place: Place, slot: Arc<Slot> },
+    Waiting { hold_queue: Arc<HoldQueue>, key: SlotKey, slot: Arc<Slot> },
 }
 
 impl fmt::Debug for HeldRequest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let answer = match &self.0 {
             Held::Answered(answer) => Some(answer.clone()),
-            Held::Waiting { slot, .. } => slot.told.lock().answer.clone(),
+            Held::Waiting { slot, .. } => slot.delivery.lock().answer.clone(),
         };
         f.debug_struct("HeldRequest").field("answer", &answer).finish()
     }
@@ -183,7 +183,7 @@ impl HeldRequest {
                 if hold_queue.is_overdue(slot, now_ms) {
                     self.give_up();
                 }
-                slot.told.lock().answer.clone()
+                slot.delivery.lock().answer.clone()
             }
         }
     }
@@ -193,18 +193,18 @@ impl HeldRequest {
     /// # Errors
     /// See [`HeldRequest`].
     pub fn wait(mut self) -> Result<Arc<Shard>, CoordinatorError> {
-        let (tell, told) = bounded(1);
-        self.on_answer(move |answer| drop(tell.send(answer)));
+        let (sender, receiver) = bounded(1);
+        self.on_answer(move |answer| drop(sender.send(answer)));
         let left = match &self.0 {
             Held::Answered(_) => Duration::ZERO,
             Held::Waiting { hold_queue, slot, .. } => {
                 Duration::from_millis(hold_queue.hold_ms_max.into()).saturating_sub(slot.since.elapsed())
             }
         };
-        told.recv_timeout(left).unwrap_or_else(|_| {
+        receiver.recv_timeout(left).unwrap_or_else(|_| {
             self.give_up();
             // If another thread removed the request first, its answer is imminent.
-            told.recv().unwrap_or(Err(CoordinatorError::CoordinatorLoadInProgress))
+            receiver.recv().unwrap_or(Err(CoordinatorError::CoordinatorLoadInProgress))
         })
     }
 
@@ -228,9 +228,9 @@ impl HeldRequest {
 
     /// Times the request out, unless another thread is answering it.
     fn give_up(&self) {
-        let Held::Waiting { hold_queue, place, slot } = &self.0 else { return };
+        let Held::Waiting { hold_queue, key, slot } = &self.0 else { return };
         let mut waiting = hold_queue.waiting.lock();
-        if waiting.slots.remove(place).is_some() {
+        if waiting.slots.remove(key).is_some() {
             waiting.waited.record(slot.since.elapsed());
             drop(waiting);
             slot.tell(&Err(CoordinatorError::CoordinatorLoadInProgress));
@@ -259,9 +259,9 @@ impl Future for HeldRequest {
 
 impl Drop for HeldRequest {
     fn drop(&mut self) {
-        if let Held::Waiting { hold_queue, place, slot } = &self.0 {
-            let callback = slot.told.lock().callback.take();
-            hold_queue.waiting.lock().slots.remove(place);
+        if let Held::Waiting { hold_queue, key, slot } = &self.0 {
+            let callback = slot.delivery.lock().callback.take();
+            hold_queue.waiting.lock().slots.remove(key);
             drop(callback);
         }
     }

@@ -25,20 +25,20 @@ pub(crate) struct LoadedLog {
 
 #[derive(Clone)]
 pub(super) struct LogVersion {
-    held: LogView,
+    view: LogView,
     truncations: u64,
 }
 
 impl LogVersion {
     pub(super) fn new(log: &Log) -> Result<Self, Error> {
-        Ok(Self { truncations: log.all_truncations()?, held: log.view() })
+        Ok(Self { truncations: log.all_truncations()?, view: log.view() })
     }
 
     /// Whether the log has had only appends since this version: no truncation or compaction.
     pub(super) fn is_prefix_of(&self, log: &Log) -> Result<bool, Error> {
         // This waits for a segment swap in progress.
         let now = Self::new(log)?;
-        let (before, segments) = (self.held.segments(), now.held.segments());
+        let (before, segments) = (self.view.segments(), now.view.segments());
         let is_there = |(number, segment)| segments.get(number).is_some_and(|now| Arc::ptr_eq(now, segment));
         Ok(self.truncations == now.truncations && before.iter().enumerate().all(is_there))
     }
@@ -66,7 +66,7 @@ impl LoadedLog {
                 Err(outcome) => outcome,
             };
             // Pin the segments: values are read lazily, possibly after compaction replaced the files.
-            outcome.hold(before.held.segments())?;
+            outcome.pin(before.view.segments())?;
             return Ok(Self { outcome, log: before, prepared: None });
         }
     }
@@ -106,7 +106,7 @@ impl LoadedLog {
     /// records, because the map reads the segments that it has pinned.
     pub(crate) fn is_valid(&self, log: &Log) -> bool {
         log.lowest_truncation_since(self.log.truncations).is_none_or(|offset| offset >= self.end())
-            && self.log.held.offsets().log_start_offset == log.log_start_offset()
+            && self.log.view.offsets().log_start_offset == log.log_start_offset()
     }
 
     /// Whether an incremental load can build on this one.
@@ -124,9 +124,9 @@ impl LoadedLog {
 
 /// Whether no record from `from` on is missing. A missing one may have been a tombstone that compaction deleted.
 fn has_every_offset(log: &Log, from: Offset) -> Result<bool, Error> {
-    let (held, mut next) = (log.view(), from);
-    let first = held.segments().partition_point(|segment| segment.base_offset() <= from).saturating_sub(1);
-    for segment in &held.segments()[first..] {
+    let (view, mut next) = (log.view(), from);
+    let first = view.segments().partition_point(|segment| segment.base_offset() <= from).saturating_sub(1);
+    for segment in &view.segments()[first..] {
         segment.visit_from(from, |found| match found.frame {
             Frame::Batch(batch) if batch.base_offset() == next => {
                 next.0 += i64::from(batch.records_count());
@@ -135,5 +135,5 @@ fn has_every_offset(log: &Log, from: Offset) -> Result<bool, Error> {
             _ => Ok(ControlFlow::Break(())),
         })?;
     }
-    Ok(next >= held.offsets().log_end_offset)
+    Ok(next >= view.offsets().log_end_offset)
 }

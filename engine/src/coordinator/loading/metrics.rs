@@ -91,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_recorded_is_there_again() {
+    fn recorded_durations_are_reported() {
         let mut durations = Durations::default();
         assert_eq!((durations.count(), durations.max(), durations.mean()), (0, None, None));
         for ms in 1..=100 {

@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use super::append_queue::{AppendQueue, Change};
 use super::replies::Replies;
-use super::shard::{Appended, AppendedRecord, DELETIONS_PER_CHUNK, HeldAnswer, Inner, Shard};
+use super::shard::{Appended, AppendedRecord, DELETIONS_PER_CHUNK, DeferredAnswer, Inner, Shard};
 use crate::coordinator::services::has_passed;
 use crate::coordinator::state_machine::{AppendFailure, Completed, CoordinatorError};
 use crate::durability::Ticket;
@@ -133,7 +133,7 @@ impl Shard {
             }
             let high_watermark = self.log.high_watermark();
             if high_watermark >= self.elected_at {
-                for HeldAnswer { reply, answer, .. } in std::mem::take(&mut inner.held) {
+                for DeferredAnswer { reply, answer, .. } in std::mem::take(&mut inner.deferred) {
                     replies.push(Some(reply), Ok(answer));
                 }
             }
@@ -165,8 +165,8 @@ impl Shard {
     fn answer_late(&self, inner: &mut Inner, now_ms: i64, replies: &mut Replies) {
         let timeout_ms = self.leadership.config.request_timeout_ms.into();
         let is_late = |at_ms| has_passed(at_ms, timeout_ms, now_ms);
-        let Inner { appended, late, held, .. } = inner;
-        for HeldAnswer { reply, .. } in held.extract_if(.., |held| is_late(held.at_ms)) {
+        let Inner { appended, late, deferred, .. } = inner;
+        for DeferredAnswer { reply, .. } in deferred.extract_if(.., |deferred| is_late(deferred.at_ms)) {
             replies.push(Some(reply), Err(CoordinatorError::CoordinatorNotAvailable));
         }
         while let Some(appended) = appended.get_mut(*late).filter(|appended| is_late(appended.at_ms)) {

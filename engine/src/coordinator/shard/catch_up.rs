@@ -20,9 +20,9 @@ pub(super) fn read_from(
     mut see: impl FnMut(Offset, &[u8], Option<TransactionMetadata>),
 ) -> Result<(), Error> {
     let (mut decompressor, limits) = (Decompressor::new(), log.limits());
-    let held = log.view();
-    let first = held.segments().partition_point(|segment| segment.base_offset() <= from).saturating_sub(1);
-    for segment in &held.segments()[first..] {
+    let view = log.view();
+    let first = view.segments().partition_point(|segment| segment.base_offset() <= from).saturating_sub(1);
+    for segment in &view.segments()[first..] {
         segment.visit_from(from, |found| {
             let corrupt = |reason| segment.corrupt(found.position, found.frame.base_offset(), reason);
             let Frame::Batch(frame) = &found.frame else {

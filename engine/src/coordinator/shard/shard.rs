@@ -108,7 +108,7 @@ pub struct Shard {
     /// Whether open transactions are left to the first timeout check, which is all that needs them.
     pub(super) defers_ongoing: AtomicBool,
     /// The number of requests waiting for the lock.
-    asking: AtomicUsize,
+    lock_waiters: AtomicUsize,
 }
 
 pub(super) struct Inner {
@@ -121,7 +121,7 @@ pub(super) struct Inner {
     /// Clients may have observed any record below this offset.
     pub(super) acknowledged_to: Offset,
     /// Responses that depend on loaded state.
-    pub(super) held: Vec<HeldAnswer>,
+    pub(super) deferred: Vec<DeferredAnswer>,
     /// Transactions that wait for markers.
     pub(super) completions: HashMap<usize, Completion>,
     /// Transactions not yet returned by `take_decided`.
@@ -130,7 +130,7 @@ pub(super) struct Inner {
 }
 
 /// A response that waits until the loaded records are replicated.
-pub(super) struct HeldAnswer {
+pub(super) struct DeferredAnswer {
     pub(super) reply: Reply,
     pub(super) answer: ProducerIdAndEpoch,
     pub(super) at_ms: i64,
@@ -201,7 +201,7 @@ impl Shard {
             let reason = format!("it was loaded up to offset {loaded_to}, but now ends at {elected_at}");
             return Err(Error::Changed { path: log.directory(), position: log.size(), reason });
         }
-        loaded.hold(log.view().segments())?;
+        loaded.pin(log.view().segments())?;
         let mut ids = TransactionalIds::new(Arc::clone(&loaded), loaded_to);
         if loaded_to < elected_at {
             read_from(&log, loaded_to, |offset, id, metadata| match metadata {
@@ -218,7 +218,7 @@ impl Shard {
             appended: VecDeque::new(),
             late: 0,
             acknowledged_to: elected_at,
-            held: Vec::new(),
+            deferred: Vec::new(),
             completions: HashMap::new(),
             decided: VecDeque::new(),
             has_ended: false,
@@ -236,7 +236,7 @@ impl Shard {
             is_left_over: AtomicBool::new(true),
             prepared: Mutex::default(),
             defers_ongoing: AtomicBool::new(false),
-            asking: AtomicUsize::new(0),
+            lock_waiters: AtomicUsize::new(0),
         };
         let mut inner = shard.inner.lock();
         for slot in inner.ids.slots() {
@@ -282,13 +282,13 @@ impl Shard {
     /// Locks for a request, ahead of background work.
     fn lock_first(&self) -> MutexGuard<'_, Inner> {
         self.inner.try_lock().unwrap_or_else(|| {
-            self.asking.fetch_add(1, Ordering::Relaxed);
+            self.lock_waiters.fetch_add(1, Ordering::Relaxed);
             let inner = (0..LOCK_SPINS).find_map(|_| {
                 std::hint::spin_loop();
                 self.inner.try_lock()
             });
             let inner = inner.unwrap_or_else(|| self.inner.lock());
-            self.asking.fetch_sub(1, Ordering::Relaxed);
+            self.lock_waiters.fetch_sub(1, Ordering::Relaxed);
             inner
         })
     }
@@ -296,7 +296,7 @@ impl Shard {
     /// Lets waiting requests run. Without this, a scan would retake the lock before they wake up. It sleeps, because a
     /// thread that only yields, or that the request wakes, may take the request's core for a whole time slice.
     pub(super) fn yield_to_requests(&self) {
-        for _ in (0..YIELD_STEPS_MAX).take_while(|_| self.asking.load(Ordering::Relaxed) > 0) {
+        for _ in (0..YIELD_STEPS_MAX).take_while(|_| self.lock_waiters.load(Ordering::Relaxed) > 0) {
             std::thread::sleep(YIELD_STEP);
         }
     }
@@ -530,7 +530,7 @@ impl Shard {
             }
             // The response depends on a record that may still be lost.
             Ok(Step::Answer(answer)) if self.log.high_watermark() < self.elected_at => {
-                inner.held.extend(reply.map(|reply| HeldAnswer { reply, answer, at_ms: now_ms }));
+                inner.deferred.extend(reply.map(|reply| DeferredAnswer { reply, answer, at_ms: now_ms }));
             }
             Ok(Step::Answer(answer)) => replies.push(reply, Ok(answer)),
             Ok(Step::AllocateProducerId) => {
@@ -566,7 +566,7 @@ impl Shard {
         let Some(stats) = loaded.stats().filter(|_| self.leadership.idle_values == IdleValues::InLog) else {
             return false;
         };
-        if !self.has_acknowledged(loaded) || loaded.hold(self.log.view().segments()).is_err() {
+        if !self.has_acknowledged(loaded) || loaded.pin(self.log.view().segments()).is_err() {
             return false;
         }
         let since = now_ms.saturating_sub(self.leadership.config.transaction_timeout_ms_max.into());
@@ -606,13 +606,15 @@ impl Shard {
         // Wait for an append in progress, so that its requests are failed too.
         let appending = self.appending.lock();
         let (mut inner, mut replies) = (self.inner.lock(), Replies::default());
-        let Inner { waiting, appended, held, .. } = &mut *inner;
+        let Inner { waiting, appended, deferred, .. } = &mut *inner;
         let appended = appended.drain(..).filter_map(|appended| match appended.record {
             AppendedRecord::Change(change) => Some(change),
             AppendedRecord::Tombstone { .. } | AppendedRecord::Tombstones(_) => None,
         });
         let changes = waiting.drain().chain(appended);
-        let waiting = changes.filter_map(|change| change.reply).chain(held.drain(..).map(|held| held.reply));
+        let waiting = changes
+            .filter_map(|change| change.reply)
+            .chain(deferred.drain(..).map(|deferred| deferred.reply));
         waiting.for_each(|reply| replies.push(Some(reply), Err(CoordinatorError::NotCoordinator)));
         drop((inner, appending));
         replies.send();

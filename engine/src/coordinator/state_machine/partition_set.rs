@@ -117,9 +117,9 @@ impl fmt::Debug for PartitionSet {
 
 /// Consumes a count and that many elements of `size` bytes.
 fn take_counted<'a>(rest: &mut &'a [u8], size: usize) -> Option<&'a [u8]> {
-    let (count, behind) = rest.split_first_chunk()?;
-    let (elements, behind) = behind.split_at_checked(u32::from_be_bytes(*count) as usize * size)?;
-    *rest = behind;
+    let (count, after) = rest.split_first_chunk()?;
+    let (elements, after) = after.split_at_checked(u32::from_be_bytes(*count) as usize * size)?;
+    *rest = after;
     Some(elements)
 }
 

@@ -411,12 +411,14 @@ impl LogLoader {
                     Err(index) => RecoveryReason::IndexMismatch(index),
                 },
             };
-            let Some(cut) = self.recover_segment(number, why, is_unclean)? else { return Ok(Some(number)) };
+            let Some(is_truncated) = self.recover_segment(number, why, is_unclean)? else {
+                return Ok(Some(number));
+            };
             self.needs.remove(&base_offset);
-            if cut && is_unclean {
+            if is_truncated && is_unclean {
                 break;
             }
-            if cut {
+            if is_truncated {
                 // Snapshots after what was truncated hold producers of records that are gone.
                 self.remove_snapshots_above(base_offset)?;
             }
@@ -503,20 +505,20 @@ impl LogLoader {
             Err(RecoveryError::OffsetOverflow { .. }) => return Ok(None),
             Err(RecoveryError::Other(error)) => return Err(error),
         };
-        if rebuilt.is_cut() && matches!(why, RecoveryReason::IndexMismatch(_)) {
+        if rebuilt.is_truncated() && matches!(why, RecoveryReason::IndexMismatch(_)) {
             // A broker would keep this segment, and a bad index is no reason to lose the records after a corrupt batch.
             tracing::warn!(?path, reason = %why, "cannot rebuild the indexes of a corrupt segment");
             segment.scan_max_timestamp()?;
             return Ok(Some(false));
         }
-        if rebuilt.is_cut()
+        if rebuilt.is_truncated()
             && resume.is_none()
             && self.resume.is_none_or(|point| point.base_offset >= base_offset)
         {
             self.forget_recovery_checkpoint();
             self.writer.recovery_checkpoint.truncate(&*self.storage, &self.directory, base_offset)?;
         }
-        if is_unclean && rebuilt.is_cut() {
+        if is_unclean && rebuilt.is_truncated() {
             // Delete first: after a crash between the two steps, recovery would keep the later segments and a gap.
             self.drop_after(number)?;
         }
@@ -532,7 +534,7 @@ impl LogLoader {
         };
         self.segments[number] = Arc::clone(&recovered.segment);
         self.ends.insert(base_offset, recovered.next_offset);
-        let is_cut = recovered.cut.is_some();
+        let is_truncated = recovered.cut.is_some();
         tracing::info!(?path, reason = %why, batches = recovered.batches, "recovered segment");
         if let Some(Truncation { position, bytes, reason }) = &recovered.cut {
             tracing::warn!(?path, position, bytes, %reason, "recovery truncated the segment");
@@ -542,7 +544,7 @@ impl LogLoader {
             self.writer.savepoints.push(producers);
         } else if is_unclean {
             self.writer.producers = producers;
-            // Where the log begins there is nothing to keep.
+            // There is no state to keep at the start of the log.
             self.writer.newest_snapshot = Some(self.log_start());
             self.remove_snapshots_above(recovered.next_offset)?;
             self.writer.take_snapshot(&*self.storage)?;
@@ -551,10 +553,13 @@ impl LogLoader {
             base_offset,
             why,
             batches: recovered.batches,
-            leaves_gap: is_cut && !is_unclean && next_base.is_some() && limit != Some(recovered.next_offset),
+            leaves_gap: is_truncated
+                && !is_unclean
+                && next_base.is_some()
+                && limit != Some(recovered.next_offset),
             cut: recovered.cut,
         });
-        Ok(Some(is_cut))
+        Ok(Some(is_truncated))
     }
 
     fn log_start(&self) -> Offset {

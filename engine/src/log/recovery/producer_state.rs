@@ -62,7 +62,7 @@ pub(crate) fn rebuild_producers(
         remove_snapshot(storage, directory, *offset)?;
     }
     let is_usable = |offset: &&Offset| report.unusable.iter().all(|(unusable, _)| unusable != *offset);
-    // Where the log begins there is nothing to keep.
+    // There is no state to keep at the start of the log.
     *newest_snapshot = reload.candidates.iter().find(is_usable).copied().or(Some(extent.log_start));
     let bases: Vec<Offset> = segments.iter().map(|segment| segment.base_offset()).collect();
     report.replayed_batches = replay(producers, segments, &reload, |producers, base_offset| {

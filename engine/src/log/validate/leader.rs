@@ -254,9 +254,9 @@ fn check_header(frame: &BatchFrame<'_>, append: &LeaderAppend<'_>) -> Result<(),
     if let Some(&(field, value)) = fields.iter().find(|(_, value)| *value < -1) {
         return Err(InvalidBatch::Field { field, value });
     }
-    let has_room =
+    let has_offsets =
         append.first_offset.0.checked_add(i64::from(records_count)).is_some() && append.first_offset.0 >= 0;
-    if has_room { Ok(()) } else { Err(InvalidBatch::NoOffsetsLeft(append.first_offset)) }
+    if has_offsets { Ok(()) } else { Err(InvalidBatch::NoOffsetsLeft(append.first_offset)) }
 }
 
 /// The rules about records, with what they need of settings and header.

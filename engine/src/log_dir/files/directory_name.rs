@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_that_only_look_like_partitions() {
+    fn names_that_only_resemble_partitions_are_rejected() {
         for name in ["", "-", "a-", "-0", "a", "a-00", "a-+1", "a b-1", "..-1", "é-1", "a-0.-delete"] {
             assert_eq!(DirectoryName::parse(name), None, "{name}");
         }

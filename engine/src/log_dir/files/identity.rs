@@ -141,7 +141,7 @@ impl CleanShutdown {
 }
 
 /// The integer member `name` of the JSON object that is all of `text`. Other members are skipped by their brackets
-/// and quotes without being judged. `None` where there is no such member or the object does not end.
+/// and quotes without validation. `None` where there is no such member or the object does not end.
 fn json_integer(text: &str, name: &str) -> Option<i64> {
     let mut rest = text.trim().strip_prefix('{')?.trim_start();
     let mut found = None;
@@ -305,7 +305,7 @@ mod tests {
     const ID: &str = "AAAAAAAAAAEAAAAAAAAAAg";
 
     #[test]
-    fn uuids_come_back() {
+    fn uuids_round_trip() {
         let id: Uuid = ID.parse().unwrap();
         assert_eq!(id, Uuid([0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 2]));
         assert_eq!(id.to_string(), ID);
@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn partition_metadata_that_is_read() {
+    fn valid_partition_metadata_is_parsed() {
         let text = format!("version: 0\ntopic_id: {ID}");
         let read = PartitionMetadata::parse(text.as_bytes()).unwrap();
         assert_eq!(read.encode(), text);
@@ -338,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn partition_metadata_that_is_refused() {
+    fn malformed_partition_metadata_is_refused() {
         let parse = |text: &str| PartitionMetadata::parse(text.as_bytes());
         assert_eq!(parse(""), Err(IdentityError::Missing("version")));
         assert_eq!(parse("version: 0"), Err(IdentityError::Missing("topic_id")));
@@ -359,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn the_broker_epoch_of_a_clean_shutdown() {
+    fn a_clean_shutdown_marker_yields_its_broker_epoch() {
         for (text, epoch) in [
             ("{\"version\":0,\"brokerEpoch\":12}", Some(12)),
             (" { \"brokerEpoch\" : -9223372036854775808 , \"version\" : 0 } \n", Some(i64::MIN)),
@@ -384,7 +384,7 @@ mod tests {
     }
 
     #[test]
-    fn meta_properties_of_both_versions() {
+    fn meta_properties_of_both_versions_are_parsed() {
         let text = "#\n#Mon Nov 30 19:34:32 UTC 2026\nnode.id=1\ndirectory.id=wR8Dva9ErDYsgOQ4GGYaaQ\nversion=1\n\
                     cluster.id=AAAAAAAAAAAAAAAAAAAAAQ\n";
         let read = MetaProperties::parse(text.as_bytes()).unwrap();
@@ -399,7 +399,7 @@ mod tests {
     }
 
     #[test]
-    fn meta_properties_that_are_refused() {
+    fn malformed_meta_properties_are_refused() {
         let parse = |text: &str| MetaProperties::parse(text.as_bytes()).unwrap_err();
         assert_eq!(parse("version=2"), IdentityError::invalid("version", "2"));
         assert_eq!(parse("version=x"), IdentityError::invalid("version", "x"));
@@ -410,7 +410,7 @@ mod tests {
     }
 
     #[test]
-    fn properties_text_of_java() {
+    fn properties_are_parsed_as_in_java() {
         let text = b"! note\n  a : b\\:c \\\n   d\nk\\ ey=\\u00e9\\t\\\\\nplain\nlast=1\nlast=2\nx=\\u00\nlatin=\xe9\nend\\";
         let properties = java_properties(text);
         let expected = [

@@ -77,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn forms_that_are_read() {
+    fn valid_checkpoint_files_are_parsed() {
         let orders = vec![("orders-0".to_owned(), 42)];
         for text in [
             "0\n1\norders 0 42\n",
@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn forms_that_are_refused() {
+    fn malformed_checkpoint_files_are_refused() {
         for text in ["1\n0\n", "x\n", " 0\n0\n", "\n0\n0\n", "-1\n"] {
             assert!(matches!(offsets(text), Err(CheckpointError::Version(_))), "{text:?}");
         }
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn epochs_are_made_to_go_up() {
+    fn out_of_order_epochs_are_dropped() {
         assert_eq!(epochs("0\n2\n0 0\n5 200\n"), Ok((vec![(0, 0), (5, 200)], 0)));
         assert_eq!(
             epochs("0\n3\n0 0\n5 200\n5 300\n"),

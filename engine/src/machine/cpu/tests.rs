@@ -84,7 +84,7 @@ fn every_path_equals_the_reference_models() {
 }
 
 #[test]
-fn carry_less_products() {
+fn carry_less_products_equal_the_reference() {
     assert_eq!(carry_less(0b101, 0b11), 0b1111);
     assert_eq!(carry_less(u64::MAX, 1 << 63), u128::from(u64::MAX) << 63);
 }

@@ -49,7 +49,7 @@ impl Buffers {
         assert!(!self.away[index], "the kernel owns the block");
         assert!(range.start <= range.end);
         self.at(index, range.end);
-        // SAFETY: in bounds of one buffer, as `at` checked; initialised, since a new mapping is zeroes. Nobody writes
+        // SAFETY: in bounds of one buffer, as `at` checked; initialised, since a new mapping is zeroes. Nothing writes
         // into it for the life of the reference: the kernel has not got it, and to give it to the kernel, like our own
         // writing, takes `&mut self`.
         unsafe { slice::from_raw_parts(self.at(index, range.start), range.len()) }
@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn blocks_follow_on_what_was_carried() {
+    fn a_block_follows_the_carried_bytes() {
         let mut buffers = Buffers::new(2, 8192).expect("memory");
         for (index, text) in [b"first", b"other"].into_iter().enumerate() {
             let (to, length) = buffers.lend(index, 3, text.len());
@@ -125,7 +125,7 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "the kernel owns the block")]
-    fn what_the_kernel_has_cannot_be_seen() {
+    fn reading_a_buffer_that_the_kernel_owns_panics() {
         let mut buffers = Buffers::new(2, 8192).expect("memory");
         let _ = buffers.lend(1, 0, 4096);
         let _ = buffers.bytes(1, 0..HEADROOM);
@@ -133,7 +133,7 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "stride")]
-    fn nothing_is_given_away_beyond_a_block() {
+    fn lending_bytes_beyond_a_block_panics() {
         let _ = Buffers::new(2, 8192).expect("memory").lend(0, 4096, 4097);
     }
 }

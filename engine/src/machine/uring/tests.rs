@@ -152,16 +152,16 @@ fn files_can_follow_while_others_are_read() {
 
 #[test]
 #[cfg_attr(miri, ignore = "no io_uring there")]
-fn a_shrunk_file_is_a_fault_that_stays() {
+fn a_shrunk_file_fails_every_later_read() {
     if !available() {
         return;
     }
     let content = Noise(17).bytes(300_000);
-    for cut in [0, 1, 8191, 8192, 100_000, 200_704, 299_999] {
+    for kept in [0, 1, 8191, 8192, 100_000, 200_704, 299_999] {
         let file = Scratch::new(&content);
         let mut reader = DirectReader::new(3, 8192).expect("a ring");
         reader.push(file.open(), 0..300_000).expect("a valid range");
-        OpenOptions::new().write(true).open(&file.0).expect("the file").set_len(cut).expect("shorter");
+        OpenOptions::new().write(true).open(&file.0).expect("the file").set_len(kept).expect("shorter");
         let mut seen = 0;
         let fault = loop {
             match reader.next(0) {
@@ -169,17 +169,17 @@ fn a_shrunk_file_is_a_fault_that_stays() {
                 Err(fault) => break fault,
             }
         };
-        assert_eq!(seen, cut / 8192 * 8192);
-        assert_eq!((fault.file, fault.position), (0, cut));
+        assert_eq!(seen, kept / 8192 * 8192);
+        assert_eq!((fault.file, fault.position), (0, kept));
         assert_eq!(fault.source.kind(), io::ErrorKind::UnexpectedEof);
         let again = reader.next(0).expect_err("the same fault");
-        assert_eq!((again.position, again.source.kind()), (cut, io::ErrorKind::UnexpectedEof));
+        assert_eq!((again.position, again.source.kind()), (kept, io::ErrorKind::UnexpectedEof));
     }
 }
 
 #[test]
 #[cfg_attr(miri, ignore = "no io_uring there")]
-fn what_a_file_grows_by_is_not_read() {
+fn bytes_appended_after_opening_are_not_read() {
     if !available() {
         return;
     }
@@ -188,7 +188,7 @@ fn what_a_file_grows_by_is_not_read() {
     let mut reader = DirectReader::new(2, 16_384).expect("a ring");
     reader.push(file.open(), 0..50_001).expect("a valid range");
     let mut appender = OpenOptions::new().append(true).open(&file.0).expect("the file");
-    appender.write_all(&[9; 70_000]).expect("room");
+    appender.write_all(&[9; 70_000]).expect("disk space");
     compare(&mut reader, &[&content], &[0], |_| 0);
 }
 
@@ -214,7 +214,7 @@ fn a_reader_can_be_dropped_at_any_moment() {
 
 #[test]
 #[cfg_attr(miri, ignore = "no io_uring there")]
-fn impossible_wishes_are_refused_and_change_nothing() {
+fn invalid_requests_are_refused_and_change_nothing() {
     if !available() {
         return;
     }
@@ -238,7 +238,7 @@ fn impossible_wishes_are_refused_and_change_nothing() {
 
 #[test]
 #[cfg_attr(miri, ignore = "no such files there")]
-fn a_file_system_that_refuses_is_told_from_a_file_that_cannot_be_opened() {
+fn unsupported_direct_io_is_distinguished_from_a_failed_open() {
     // Files of procfs are made while they are read. This one an emulator of another CPU leaves as it is.
     assert!(matches!(DirectFile::open(Path::new("/proc/version")), Err(OpenError::Refused)));
     let missing = DirectFile::open(Path::new("/proc/self/no such file"));

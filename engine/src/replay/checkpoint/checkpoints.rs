@@ -14,11 +14,11 @@ use crate::types::Offset;
 /// # use std::ops::ControlFlow;
 /// # use redrive::replay::Checkpoints;
 /// # let (log_dir, cache) = ("../tests/fixtures/txn-state-50", tempfile::tempdir()?);
-/// let place = Checkpoints::In(cache.path().into());
+/// let checkpoints = Checkpoints::In(cache.path().into());
 /// for partition in redrive::replay(log_dir)?.durable_only(true).run()?.partitions {
-///     partition.write_checkpoint(&place, &|_bytes| ControlFlow::Continue(()))?;
+///     partition.write_checkpoint(&checkpoints, &|_bytes| ControlFlow::Continue(()))?;
 /// }
-/// let loaded = redrive::replay(log_dir)?.checkpoints(place).run()?;
+/// let loaded = redrive::replay(log_dir)?.checkpoints(checkpoints).run()?;
 /// assert!(loaded.partitions[0].checkpoint().is_used);
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```

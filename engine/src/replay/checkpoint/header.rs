@@ -32,7 +32,7 @@ pub(crate) fn is_final(state: TransactionState) -> bool {
     matches!(state, Empty | CompleteCommit | CompleteAbort | Dead)
 }
 
-/// What a checkpoint covers, and where its parts are.
+/// The range that a checkpoint covers, and the positions of its parts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Header {
     pub(super) layout: Layout,

@@ -60,7 +60,7 @@ impl OpenCheckpoint {
 pub(crate) fn write(
     layer: &Layer,
     storage: &dyn Storage,
-    place: &Checkpoints,
+    checkpoints: &Checkpoints,
     pace: Pace<'_>,
 ) -> Result<u64, Error> {
     let _no_compaction = layer.cleaning.lock();
@@ -68,7 +68,8 @@ pub(crate) fn write(
     let (log, mut end) = (&records.snapshot, layer.end());
     let refuse =
         |reason| Error::Config { reason: format!("cannot checkpoint {}: {reason}", log.topic_partition) };
-    let path = place.path(log).ok_or_else(|| refuse("checkpoints are off; choose where to keep them"))?;
+    let path =
+        checkpoints.path(log).ok_or_else(|| refuse("checkpoints are off; choose where to keep them"))?;
     if end.stats.skipped.any() || layer.is_by_hash() {
         return Err(refuse("the map may lack records; load it with exact identity and without lenient mode"));
     }

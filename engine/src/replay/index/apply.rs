@@ -34,7 +34,7 @@ impl<const SLOTS: usize, W: Words, I: Identity> Work for Apply<'_, SLOTS, W, I> 
     fn run<C: Cpu>(mut self, cpu: C) -> io::Result<usize> {
         let Self { shape, candidates, .. } = self;
         let Some(first) = candidates.first() else { return Ok(0) };
-        let mut matches = [(first, Found::default(), I::Place::default()); GROUP];
+        let mut matches = [(first, Found::default(), I::Location::default()); GROUP];
         let (mut left, mut done) = ([first; GROUP], 0);
         for group in candidates.chunks(GROUP) {
             if shape.is_full(self.words.len() + group.len()) {
@@ -57,14 +57,14 @@ impl<const SLOTS: usize, W: Words, I: Identity> Work for Apply<'_, SLOTS, W, I> 
                 }
             }
             self.words.count(group.len() - matched - deferred);
-            for (candidate, found, place) in &mut matches[..matched] {
-                *place = self.identity.locate(found.content(), candidate);
+            for (candidate, found, location) in &mut matches[..matched] {
+                *location = self.identity.locate(found.content(), candidate);
             }
-            for &(candidate, found, place) in &matches[..matched] {
-                if self.identity.is_common_key(cpu, candidate, place)
+            for &(candidate, found, location) in &matches[..matched] {
+                if self.identity.is_common_key(cpu, candidate, location)
                     || self.identity.is_key(cpu, candidate, found.content())
                 {
-                    self.update(candidate, found, place);
+                    self.update(candidate, found, location);
                 } else {
                     (left[deferred % GROUP], deferred) = (candidate, deferred + 1);
                 }
@@ -89,8 +89,8 @@ impl<const SLOTS: usize, W: Words, I: Identity> Apply<'_, SLOTS, W, I> {
     }
 
     #[inline(always)]
-    fn update(&mut self, candidate: &Candidate, found: Found, place: I::Place) {
-        let older = I::raise(&mut self.words, found, place, candidate.newest);
+    fn update(&mut self, candidate: &Candidate, found: Found, location: I::Location) {
+        let older = I::raise(&mut self.words, found, location, candidate.newest);
         self.side.supersede(older, candidate.newest);
     }
 

@@ -87,7 +87,7 @@ impl Arena {
     fn take(&self, count: usize) -> io::Result<Extent> {
         loop {
             let next = self.used.fetch_add(count, Ordering::Relaxed);
-            let (first, last) = (place(next).0, place(next + count - 1).0);
+            let (first, last) = (locate(next).0, locate(next + count - 1).0);
             let Some(blocks) = self.blocks.get(first..=last) else {
                 return Err(io::ErrorKind::OutOfMemory.into());
             };
@@ -108,7 +108,7 @@ impl Arena {
     /// The words from an address that [`add`](Self::add) returned: at least nine.
     #[inline(always)]
     pub(super) fn entry(&self, address: u64) -> &[AtomicU64] {
-        let (block, at) = place(address as usize);
+        let (block, at) = locate(address as usize);
         self.blocks[block].get().map_or(&[], |lines| &lines.flat()[at..])
     }
 }
@@ -154,7 +154,7 @@ fn id_words(id: &[u8], len: usize, block: usize) -> [u64; WORDS] {
 
 /// The block of a word, and its number there.
 #[inline(always)]
-fn place(number: usize) -> (usize, usize) {
+fn locate(number: usize) -> (usize, usize) {
     // Block b begins at FIRST_WORDS * (2^b − 1).
     let shifted = number + FIRST_WORDS;
     let block = (shifted / FIRST_WORDS).ilog2() as usize;

@@ -32,17 +32,17 @@ impl<G> Generations<G> {
         self.current.load_full()
     }
 
-    /// Returns the result of `see` and the generation that it is valid for. `see` may find entries that its generation
+    /// Returns the result of `load` and the generation that it is valid for. `load` may find entries that its generation
     /// resolves wrongly or not at all; it is then called again.
-    pub(crate) fn look<T>(&self, mut see: impl FnMut(&G) -> T) -> (Arc<G>, T) {
+    pub(crate) fn look<T>(&self, mut load: impl FnMut(&G) -> T) -> (Arc<G>, T) {
         let mut generation = self.current();
         loop {
-            let seen = see(&generation);
+            let loaded = load(&generation);
             // A reader that saw a moved entry also sees the generation published before the move.
             fence(Ordering::Acquire);
             let now = self.current();
             if Arc::ptr_eq(&now, &generation) {
-                return (generation, seen);
+                return (generation, loaded);
             }
             generation = now;
         }

@@ -32,13 +32,13 @@ pub(crate) trait Keys {
 /// One form of the index. The defaults keep the newest record in the slot.
 pub(super) trait Identity {
     /// The location of a slot's id.
-    type Place: Copy + Default;
+    type Location: Copy + Default;
 
     /// Locates the id of a slot's content and prefetches it.
-    fn locate(&self, content: u64, candidate: &Candidate) -> Self::Place;
+    fn locate(&self, content: u64, candidate: &Candidate) -> Self::Location;
 
     /// A fast comparison. True means that the ids are equal; false decides nothing.
-    fn is_common_key(&self, cpu: impl Cpu, candidate: &Candidate, place: Self::Place) -> bool;
+    fn is_common_key(&self, cpu: impl Cpu, candidate: &Candidate, location: Self::Location) -> bool;
 
     /// Whether the content has the candidate's id.
     #[inline(always)]
@@ -54,7 +54,7 @@ pub(super) trait Identity {
 
     /// Stores `newest` unless the id has a newer record, and returns the previous record.
     #[inline(always)]
-    fn raise<W: Words>(words: &mut W, found: Found, _: Self::Place, newest: Newest) -> Newest {
+    fn raise<W: Words>(words: &mut W, found: Found, _: Self::Location, newest: Newest) -> Newest {
         Newest(found.raise(words, newest.0))
     }
 }
@@ -66,10 +66,10 @@ pub(super) struct InLog<'a, K> {
 }
 
 impl<'a, K: Keys> Identity for InLog<'a, K> {
-    type Place = Option<&'a BatchHead>;
+    type Location = Option<&'a BatchHead>;
 
     #[inline(always)]
-    fn locate(&self, content: u64, candidate: &Candidate) -> Self::Place {
+    fn locate(&self, content: u64, candidate: &Candidate) -> Self::Location {
         let head = self.keys.head(Newest(content).address()).filter(|_| !Newest(content).is_side())?;
         prefetch_at(head, HEADER_LEN + 2);
         prefetch_at(head, HEADER_LEN + 66);
@@ -83,7 +83,7 @@ impl<'a, K: Keys> Identity for InLog<'a, K> {
     /// After a two-byte record length come three zeros, the key length, the key version and the id length. With a record
     /// length of any other width, these bytes would mean an empty key, which is never loaded.
     #[inline(always)]
-    fn is_common_key(&self, cpu: impl Cpu, candidate: &Candidate, head: Self::Place) -> bool {
+    fn is_common_key(&self, cpu: impl Cpu, candidate: &Candidate, head: Self::Location) -> bool {
         let (at, len) = (candidate.id_at as usize, u64::from(candidate.id.0));
         let (Some(head), ..60, Some(id)) = (head, len, self.ids.window.get(at..at + BLOCK)) else {
             return false;
@@ -120,10 +120,10 @@ pub(super) struct InArena<'a> {
 }
 
 impl<'a> Identity for InArena<'a> {
-    type Place = &'a [AtomicU64];
+    type Location = &'a [AtomicU64];
 
     #[inline(always)]
-    fn locate(&self, content: u64, _: &Candidate) -> Self::Place {
+    fn locate(&self, content: u64, _: &Candidate) -> Self::Location {
         let entry = self.arena.entry(Newest(content).address());
         prefetch(&entry[8]);
         prefetch(&entry[0]);
@@ -131,7 +131,7 @@ impl<'a> Identity for InArena<'a> {
     }
 
     #[inline(always)]
-    fn is_common_key(&self, _: impl Cpu, candidate: &Candidate, entry: Self::Place) -> bool {
+    fn is_common_key(&self, _: impl Cpu, candidate: &Candidate, entry: Self::Location) -> bool {
         arena::has_id(entry, self.ids.from(candidate), candidate.id.len())
     }
 
@@ -143,7 +143,7 @@ impl<'a> Identity for InArena<'a> {
     }
 
     #[inline(always)]
-    fn raise<W: Words>(_: &mut W, _: Found, entry: Self::Place, newest: Newest) -> Newest {
+    fn raise<W: Words>(_: &mut W, _: Found, entry: Self::Location, newest: Newest) -> Newest {
         Newest(arena::raise(entry, newest.0, W::IS_SHARED))
     }
 }
@@ -152,7 +152,7 @@ impl<'a> Identity for InArena<'a> {
 pub(super) struct ByHash;
 
 impl Identity for ByHash {
-    type Place = ();
+    type Location = ();
 
     #[inline(always)]
     fn locate(&self, _: u64, _: &Candidate) {}

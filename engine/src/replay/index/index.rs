@@ -9,7 +9,7 @@ use super::entry::{Candidate, IdBytes, Mark, Newest};
 use super::generations::renew;
 use super::identity::{ByHash, InArena, InLog, Keys};
 use super::side::Side;
-use super::table::{BY_HASH, CONTENT_SHIFT, EXACT, GrowError, PLACE_MASK, Table};
+use super::table::{BY_HASH, CONTENT_SHIFT, EXACT, GrowError, PROBE_MASK, Table};
 use crate::hash::IdHash;
 use crate::machine::cpu::CpuKind;
 use crate::machine::lines::Lines;
@@ -154,7 +154,7 @@ impl Index {
             }
             used[..count].iter().for_each(|slot| prefetch(entry(slot)));
             for slot in &used[..count] {
-                let place = slot.load(Ordering::Relaxed) & PLACE_MASK;
+                let place = slot.load(Ordering::Relaxed) & PROBE_MASK;
                 slot.store(newest(entry(slot)).0 << CONTENT_SHIFT | place, Ordering::Relaxed);
             }
         }
@@ -219,7 +219,7 @@ impl Index {
     pub(crate) fn renew_all(&self, next: impl Fn(Newest) -> Newest) {
         let next = |word: u64| match word >> CONTENT_SHIFT {
             0 => word,
-            content => next(Newest(content)).0 << CONTENT_SHIFT | word & PLACE_MASK,
+            content => next(Newest(content)).0 << CONTENT_SHIFT | word & PROBE_MASK,
         };
         self.for_each_line(|slots| slots.iter().for_each(|slot| renew(slot, next)));
     }

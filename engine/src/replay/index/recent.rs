@@ -9,7 +9,7 @@ use super::entry::Candidate;
 use crate::machine::cpu::{BLOCK, Cpu, Work, prefix_mask};
 
 const SLOT_BITS: u32 = 12;
-/// Candidates after which the hit rate is judged.
+/// Candidates after which the hit rate is evaluated.
 const SAMPLE: usize = 8192;
 /// Candidates that bypass the cache after a sample with few hits, as in a compacted log.
 const PAUSE: usize = 32 * SAMPLE;
@@ -80,8 +80,8 @@ fn merge<const LONG: bool>(
     for number in first..all.len() {
         all[kept] = all[number];
         let Candidate { hash, newest, id_at, id } = all[number];
-        let slot = &mut slots[(hash.place >> (u64::BITS - SLOT_BITS)) as usize];
-        let tag = (hash.place >> 20) as u32 & 0xffff_0000;
+        let slot = &mut slots[(hash.position >> (u64::BITS - SLOT_BITS)) as usize];
+        let tag = (hash.position >> 20) as u32 & 0xffff_0000;
         let at = (*slot ^ tag) as usize;
         // Hits are unpredictable, so a miss is merged with itself. Only a hash collision takes a branch.
         let at = select_unpredictable(at < kept, at, kept);

@@ -34,7 +34,7 @@ const DISPLACEMENT_BITS: u32 = 5;
 const DISPLACEMENT_MAX: u64 = (1 << DISPLACEMENT_BITS) - 1;
 pub(super) const CONTENT_SHIFT: u32 = TAG_BITS + DISPLACEMENT_BITS;
 /// Displacement and tag of a slot.
-pub(super) const PLACE_MASK: u64 = (1 << CONTENT_SHIFT) - 1;
+pub(super) const PROBE_MASK: u64 = (1 << CONTENT_SHIFT) - 1;
 
 /// Slots of a line in a table whose entries are compared by their keys.
 pub(crate) const EXACT: usize = 8;
@@ -85,7 +85,7 @@ impl Found {
     #[inline(always)]
     pub(crate) fn raise(self, words: &mut impl Words, content: u64) -> u64 {
         // The displacement and tag of a slot never change.
-        let word = content << CONTENT_SHIFT | self.word & PLACE_MASK;
+        let word = content << CONTENT_SHIFT | self.word & PROBE_MASK;
         words.raise(self.at / WORDS, self.at % WORDS, word) >> CONTENT_SHIFT
     }
 }
@@ -177,9 +177,9 @@ impl Words for Exclusive<'_> {
 
     #[inline(always)]
     fn raise(&mut self, line: usize, word: usize, value: u64) -> u64 {
-        let place = &mut self.lines[line].words()[word];
-        let old = *place;
-        *place = old.max(value);
+        let slot = &mut self.lines[line].words()[word];
+        let old = *slot;
+        *slot = old.max(value);
         old
     }
 
@@ -245,16 +245,16 @@ impl<const SLOTS: usize> Shape<SLOTS> {
     #[inline(always)]
     pub(crate) fn home(self, hash: IdHash) -> usize {
         let bits = match SLOTS {
-            BY_HASH => hash.place & mask(self.first_bits) | hash.identity >> 1 << self.first_bits,
+            BY_HASH => hash.position & mask(self.first_bits) | hash.identity >> 1 << self.first_bits,
             // The tag is the bits after the first ones, and a table never outgrows it.
-            _ => hash.place,
+            _ => hash.position,
         };
         (bits & mask(self.bits)) as usize
     }
 
     #[inline(always)]
     fn tag(self, hash: IdHash) -> u64 {
-        hash.place >> self.first_bits & TAG_MASK
+        hash.position >> self.first_bits & TAG_MASK
     }
 
     /// Searches from the key's home to the first empty slot. `is_key` decides on each content whose tag matches.
@@ -266,13 +266,13 @@ impl<const SLOTS: usize> Shape<SLOTS> {
         hash: IdHash,
         mut is_key: impl FnMut(u64) -> bool,
     ) -> Probe {
-        let (mut line, mut place) = (self.home(hash), self.tag(hash));
+        let (mut line, mut probe) = (self.home(hash), self.tag(hash));
         loop {
             let (equal, empty) = if SLOTS == BY_HASH {
                 let (equal, empty) = cpu.probe(&words.line(line), u32::MAX, hash.identity as u32 | 1);
                 (equal >> SLOTS, empty >> SLOTS)
             } else {
-                cpu.probe(&words.line(line), PLACE_MASK as u32, place as u32)
+                cpu.probe(&words.line(line), PROBE_MASK as u32, probe as u32)
             };
             // An empty slot looks like tag 0 in its home.
             let mut matches = equal & !empty;
@@ -286,7 +286,7 @@ impl<const SLOTS: usize> Shape<SLOTS> {
                         std::hint::spin_loop();
                         word = words.word(line, slot);
                     }
-                    if word & PLACE_MASK != place || words.word(line, SLOTS + slot) != hash.identity | 1 {
+                    if word & PROBE_MASK != probe || words.word(line, SLOTS + slot) != hash.identity | 1 {
                         continue;
                     }
                 }
@@ -303,11 +303,11 @@ impl<const SLOTS: usize> Shape<SLOTS> {
             if empty != 0 {
                 return Probe::Vacant(Found {
                     at: line * WORDS + empty.trailing_zeros() as usize % SLOTS,
-                    word: place,
+                    word: probe,
                 });
             }
-            (line, place) = ((line + 1) & mask(self.bits) as usize, place + (1 << TAG_BITS));
-            if place > PLACE_MASK {
+            (line, probe) = ((line + 1) & mask(self.bits) as usize, probe + (1 << TAG_BITS));
+            if probe > PROBE_MASK {
                 return Probe::Full;
             }
         }
@@ -463,7 +463,7 @@ impl<const SLOTS: usize> Table<SLOTS> {
                 let identity = if SLOTS == BY_HASH { line[SLOTS + slot] } else { 0 };
                 let more = if SLOTS == BY_HASH { identity >> 1 } else { word & TAG_MASK };
                 let home = (old_home & mask(first_bits) | more << first_bits) & mask(bits);
-                if !place(&mut into, shape, home, word, identity) {
+                if !reinsert(&mut into, shape, home, word, identity) {
                     return Ok(None);
                 }
             }
@@ -473,7 +473,7 @@ impl<const SLOTS: usize> Table<SLOTS> {
 }
 
 /// Puts a word into the first empty slot from a line on.
-fn place<const SLOTS: usize>(
+fn reinsert<const SLOTS: usize>(
     into: &mut Exclusive<'_>,
     shape: Shape<SLOTS>,
     home: u64,

@@ -125,7 +125,7 @@ fn apply_all(index: &mut Index, candidates: &[Candidate], extra: &[u8], log: &Lo
 }
 
 #[test]
-fn the_newest_of_each_id_in_every_form_and_any_order() {
+fn every_form_keeps_the_newest_record_of_each_id_in_any_order() {
     let (records, ids) = if cfg!(miri) { (24, 9) } else { (20_000, 6_000) };
     for (seed, form) in FORMS.into_iter().enumerate() {
         let hasher = IdHasher::new(form == Form::ByHash, CpuKind::detect());
@@ -233,7 +233,8 @@ fn a_table_grows_until_its_bits_run_out() {
         let mut table = Table::<SLOTS>::with_capacity(1, lines).expect("memory");
         let mut numbers = Numbers(7);
         let mut number = || (numbers.below(1 << 30) as u64) << 34 | (numbers.below(1 << 30) as u64) << 4;
-        let hashes: Vec<IdHash> = (0..40).map(|_| IdHash { place: number(), identity: number() }).collect();
+        let hashes: Vec<IdHash> =
+            (0..40).map(|_| IdHash { position: number(), identity: number() }).collect();
         for (content, hash) in hashes.iter().enumerate() {
             let shape = table.shape();
             let is_key = |found: u64| found == content as u64 + 1;
@@ -271,10 +272,10 @@ fn a_table_grows_until_its_bits_run_out() {
 
 /// Hashes that differ only in the tag are different ids, whether they are applied together or separately.
 #[test]
-fn by_hash_the_tag_counts_too() {
-    let hash = |tag: u64| IdHash { place: tag << 40 | 3, identity: 77 };
+fn ids_with_equal_identity_hashes_and_different_tags_stay_distinct() {
+    let hash = |tag: u64| IdHash { position: tag << 40 | 3, identity: 77 };
     let hashes =
-        [hash(0), IdHash { place: 1 << 12 | 3, ..hash(0) }, IdHash { place: 2 << 12 | 3, ..hash(0) }];
+        [hash(0), IdHash { position: 1 << 12 | 3, ..hash(0) }, IdHash { position: 2 << 12 | 3, ..hash(0) }];
     let candidate = |address: usize| Candidate {
         hash: hashes[address],
         newest: Newest::new(address as u64, Mark::Tombstone),

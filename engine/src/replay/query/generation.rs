@@ -72,7 +72,7 @@ struct MovedRange {
 impl Moves {
     pub(crate) fn new(old: &LogRecords, next: &LogRecords, moved: &[Moved]) -> Self {
         let mut ranges = Vec::with_capacity(old.snapshot.segments.len() + moved.len());
-        for (number, segment) in old.held().iter().enumerate() {
+        for (number, segment) in old.pinned().iter().enumerate() {
             if let Some(same) = next.number_of(segment) {
                 let (from, to) = (old.address(number, 0), next.address(same, 0));
                 let len = old.snapshot.segments[number].len;
@@ -148,14 +148,14 @@ impl Moves {
 impl LogRecords {
     /// Pins the loaded segments, so that they stay readable when their files are replaced. Returns the offset below
     /// which every segment was loaded completely.
-    pub(crate) fn hold(&self, log: &Log) -> Result<Offset, Error> {
+    pub(crate) fn pin(&self, log: &Log) -> Result<Offset, Error> {
         let view = log.view();
         let (known, segments) = (&self.snapshot.segments, view.segments());
-        self.hold_if(segments, |number, segment| {
+        self.pin_if(segments, |number, segment| {
             let len = known[number].len;
             let has_grown = number + 1 == known.len() && segment.size() > len;
             (segment.size() == len || has_grown)
-                && self.held.get().is_none_or(|held| Arc::ptr_eq(&held[number], segment))
+                && self.pinned.get().is_none_or(|pinned| Arc::ptr_eq(&pinned[number], segment))
         })?;
         let Some(last) = known.last() else { return Ok(Offset(0)) };
         let next = segments.get(known.len()).filter(|_| segments[known.len() - 1].size() == last.len);
@@ -163,7 +163,7 @@ impl LogRecords {
     }
 
     /// Pins `segments` if they are the loaded ones.
-    pub(crate) fn hold_if(
+    pub(crate) fn pin_if(
         &self,
         segments: &[Arc<Segment>],
         is_same: impl Fn(usize, &Arc<Segment>) -> bool,
@@ -175,7 +175,7 @@ impl LogRecords {
                 return Err(self.changed(self.address(number, 0), "another segment has replaced it"));
             }
         }
-        self.held.get_or_init(|| segments[..known.len()].to_vec());
+        self.pinned.get_or_init(|| segments[..known.len()].to_vec());
         Ok(())
     }
 
@@ -184,12 +184,12 @@ impl LogRecords {
         let view = log.view();
         let last = self.snapshot.segments.last().map(|last| last.base_offset);
         let is_known = |base_offset| base_offset < end || Some(base_offset) == last;
-        let held: Vec<_> =
+        let pinned: Vec<_> =
             view.segments().iter().take_while(|segment| is_known(segment.base_offset())).cloned().collect();
-        if held.iter().map(Arc::as_ptr).eq(self.held().iter().map(Arc::as_ptr)) {
+        if pinned.iter().map(Arc::as_ptr).eq(self.pinned().iter().map(Arc::as_ptr)) {
             return Ok(None);
         }
-        let infos = held.iter().map(|segment| SegmentInfo {
+        let infos = pinned.iter().map(|segment| SegmentInfo {
             base_offset: segment.base_offset(),
             path: segment.path(SegmentFileKind::Log),
             // The map does not cover bytes appended after the load.
@@ -204,22 +204,22 @@ impl LogRecords {
             snapshot: Arc::new(snapshot),
             base: self.base ^ GENERATION_BYTES,
             limits: self.limits.clone(),
-            held: OnceLock::from(held),
+            pinned: OnceLock::from(pinned),
         }))
     }
 
-    pub(crate) fn held(&self) -> &[Arc<Segment>] {
-        self.held.get().map_or(&[], |held| held)
+    pub(crate) fn pinned(&self) -> &[Arc<Segment>] {
+        self.pinned.get().map_or(&[], |pinned| pinned)
     }
 
     /// Number of the segment with a base offset.
     fn number_at(&self, base_offset: Offset) -> Option<usize> {
-        self.held().binary_search_by_key(&base_offset, |segment| segment.base_offset()).ok()
+        self.pinned().binary_search_by_key(&base_offset, |segment| segment.base_offset()).ok()
     }
 
     /// Number of a segment, if it is among these.
     fn number_of(&self, segment: &Arc<Segment>) -> Option<usize> {
-        self.number_at(segment.base_offset()).filter(|number| Arc::ptr_eq(&self.held()[*number], segment))
+        self.number_at(segment.base_offset()).filter(|number| Arc::ptr_eq(&self.pinned()[*number], segment))
     }
 
     fn address(&self, number: usize, position: u32) -> u64 {

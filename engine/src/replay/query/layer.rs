@@ -224,13 +224,13 @@ impl Layer {
             sort_by_address(&mut entries);
             let mut live = Vec::with_capacity(entries.len());
             for newest in entries {
-                let place = match newest.mark() {
+                let location = match newest.mark() {
                     Mark::Side => {
                         self.side.get(newest.address()).map(|(batch, record)| (batch, record.ordinal))
                     }
                     _ => generation.batch(newest.address()).map(|batch| (batch, 0)),
                 };
-                live.extend(place.map(|(batch, index)| generation.records.position(batch, index)));
+                live.extend(location.map(|(batch, index)| generation.records.position(batch, index)));
             }
             live
         });
@@ -286,7 +286,7 @@ impl Layer {
         if let Some(mapped) = mapped
             && let singles = self.index.with_marks(TransactionState::ALL.map(Mark::State))
             && singles.len() == self.counts.total()
-            && self.generations.current().records.held.get().is_none()
+            && self.generations.current().records.pinned.get().is_none()
         {
             let sum = singles.chunks(64).map(|entries| {
                 entries.iter().for_each(|entry| prefetch_at(mapped.from(entry.address()), 12));

@@ -14,18 +14,18 @@ use crate::types::Offset;
 /// A log's segments and their sizes at one moment.
 #[derive(Debug)]
 pub(crate) struct OpenLog {
-    pub(crate) files: HeldFiles,
+    pub(crate) files: PinnedFiles,
     snapshot: LogListing,
     until: Option<Offset>,
 }
 
 impl OpenLog {
     pub(crate) fn new(log: &Log, until: Option<Offset>) -> Self {
-        let held = log.view();
+        let view = log.view();
         let until = until.map(|until| until.max(log.log_start_offset()));
         let count =
-            held.segments().partition_point(|segment| until.is_none_or(|end| segment.base_offset() <= end));
-        let segments = held.segments()[..count].to_vec();
+            view.segments().partition_point(|segment| until.is_none_or(|end| segment.base_offset() <= end));
+        let segments = view.segments()[..count].to_vec();
         let infos = segments.iter().map(|segment| SegmentInfo {
             base_offset: segment.base_offset(),
             path: segment.path(SegmentFileKind::Log),
@@ -40,7 +40,7 @@ impl OpenLog {
             // An open log was recovered, so it has no torn tail.
             recovery: RecoveryState { clean_shutdown: true, ..RecoveryState::default() },
         };
-        Self { files: HeldFiles { storage: log.storage(), segments }, snapshot, until }
+        Self { files: PinnedFiles { storage: log.storage(), segments }, snapshot, until }
     }
 
     /// The whole of the pinned segments.
@@ -63,12 +63,12 @@ impl OpenLog {
 
 /// A read-only storage in which the `.log` names of one partition lead to pinned segments.
 #[derive(Clone, Debug)]
-pub(crate) struct HeldFiles {
+pub(crate) struct PinnedFiles {
     pub(crate) storage: Arc<dyn Storage>,
     pub(crate) segments: Vec<Arc<Segment>>,
 }
 
-impl Storage for HeldFiles {
+impl Storage for PinnedFiles {
     fn list(&self, directory: &Path) -> io::Result<Vec<Entry>> {
         self.storage.list(directory)
     }

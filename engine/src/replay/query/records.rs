@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 use std::sync::{Arc, OnceLock};
 
 use super::entry::{EntryRef, TransactionEntry};
-use super::open_log::HeldFiles;
+use super::open_log::PinnedFiles;
 use crate::batch::{BatchFrame, Decompressor, FramePrefix, HEADER_LEN, Limits, Record, single_record};
 use crate::compaction::types::LivePosition;
 use crate::error::Error;
@@ -37,7 +37,7 @@ pub(crate) struct LogRecords {
     pub(crate) limits: Limits,
     /// The open segments, pinned before the first compaction pass because it reuses file names. No descriptor is held
     /// until then.
-    pub(crate) held: OnceLock<Vec<Arc<Segment>>>,
+    pub(crate) pinned: OnceLock<Vec<Arc<Segment>>>,
 }
 
 /// A reader's open file and buffers.
@@ -53,22 +53,22 @@ impl LogRecords {
     /// A storage in which the paths of `snapshot` lead to the loaded segments.
     pub(crate) fn files(&self) -> Arc<dyn Storage> {
         let storage = Arc::clone(&self.storage);
-        match self.held.get() {
-            Some(held) => Arc::new(HeldFiles { storage, segments: held.clone() }),
+        match self.pinned.get() {
+            Some(pinned) => Arc::new(PinnedFiles { storage, segments: pinned.clone() }),
             None => storage,
         }
     }
 
     /// The file of a segment.
     fn file(&self, number: usize) -> Result<Arc<dyn StorageFile>, Error> {
-        let held = || self.held.get().and_then(|held| held.get(number)).map(|segment| segment.file());
-        if let Some(file) = held() {
+        let pinned = || self.pinned.get().and_then(|pinned| pinned.get(number)).map(|segment| segment.file());
+        if let Some(file) = pinned() {
             return Ok(file);
         }
         let path = &self.snapshot.segments[number].path;
         let opened = self.storage.open(path);
         // If the segments are still not pinned, no compaction pass has replaced the file.
-        held().map_or_else(|| opened.map(Arc::from).map_err(Error::io("open", path)), Ok)
+        pinned().map_or_else(|| opened.map(Arc::from).map_err(Error::io("open", path)), Ok)
     }
 
     /// Number of the segment that holds an address, and the byte position there.

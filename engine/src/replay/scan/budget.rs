@@ -135,7 +135,7 @@ impl Budget {
 pub(crate) struct Charge<'a> {
     budget: &'a Budget,
     partition: &'a TopicPartition,
-    held: Mutex<u64>,
+    charged: Mutex<u64>,
 }
 
 impl Drop for Charge<'_> {
@@ -146,7 +146,7 @@ impl Drop for Charge<'_> {
 
 impl<'a> Charge<'a> {
     pub(crate) fn new(budget: &'a Budget, partition: &'a TopicPartition) -> Self {
-        Self { budget, partition, held: Mutex::new(0) }
+        Self { budget, partition, charged: Mutex::new(0) }
     }
 
     /// Releases the current share and allocates an empty index.
@@ -190,7 +190,7 @@ impl<'a> Charge<'a> {
 
     /// Leaves the bytes charged until the load ends, since a published map can outlive its charge.
     pub(crate) fn detach(&self) {
-        *self.held.lock() = 0;
+        *self.charged.lock() = 0;
     }
 
     fn grow_to(&self, index: &mut Index, ids: usize) -> Result<(), Error> {
@@ -200,9 +200,9 @@ impl<'a> Charge<'a> {
             Ok(old) => {
                 // The new lines replace the old ones in the share.
                 self.budget.release(old.bytes() as u64);
-                let mut held = self.held.lock();
-                *held = (*held + bytes).saturating_sub(old.bytes() as u64);
-                drop(held);
+                let mut charged = self.charged.lock();
+                *charged = (*charged + bytes).saturating_sub(old.bytes() as u64);
+                drop(charged);
                 self.budget.keep(old);
                 Ok(())
             }
@@ -229,7 +229,7 @@ impl<'a> Charge<'a> {
         let old = index.shrink(|count| {
             let bytes = (count * size_of::<Line>()) as u64;
             self.budget.take(bytes).map_err(|_| io::ErrorKind::OutOfMemory)?;
-            *self.held.lock() += bytes;
+            *self.charged.lock() += bytes;
             self.budget.lines(count)
         });
         self.set(&index, side)?;
@@ -243,18 +243,18 @@ impl<'a> Charge<'a> {
     /// [`Error::Memory`].
     pub(crate) fn set(&self, index: &Index, side: &Side) -> Result<(), Error> {
         let bytes = (index.bytes() + side.bytes()) as u64;
-        let mut held = self.held.lock();
-        match bytes.checked_sub(*held) {
+        let mut charged = self.charged.lock();
+        match bytes.checked_sub(*charged) {
             Some(more) => self.budget.take(more).map_err(|needed| self.refused(needed, index.len()))?,
-            None => self.budget.release(*held - bytes),
+            None => self.budget.release(*charged - bytes),
         }
-        *held = bytes;
+        *charged = bytes;
         Ok(())
     }
 
     /// Releases the share.
     pub(crate) fn release(&self) {
-        self.budget.release(std::mem::take(&mut *self.held.lock()));
+        self.budget.release(std::mem::take(&mut *self.charged.lock()));
     }
 
     /// The error for a failed allocation.
@@ -326,13 +326,13 @@ mod tests {
         assert_eq!(
             (again.bytes(), budget.used.load(Ordering::Relaxed)),
             (640, 0),
-            "charged by whoever takes them"
+            "charged to their next owner"
         );
     }
 
     /// Trying to keep lines that exceed the budget frees the other spare tables.
     #[test]
-    fn lines_that_do_not_fit_are_let_go() {
+    fn lines_that_do_not_fit_are_freed() {
         let budget = Budget::new(Some(1000));
         budget.keep(lines(5));
         budget.take(600).unwrap();
@@ -341,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn a_table_that_grows_is_held_from_then_on() {
+    fn a_grown_table_stays_charged() {
         let partition = TopicPartition { topic: "t".to_owned(), partition: 0 };
         let budget = Budget::new(Some(100_000));
         let charge = Charge::new(&budget, &partition);
@@ -351,14 +351,14 @@ mod tests {
         // An estimate above the budget falls back to doubling.
         charge.grow(&mut index, 1_000_000).unwrap();
         assert_eq!(index.bytes() as u64, 2 * bytes);
-        assert_eq!(*charge.held.lock(), 2 * bytes);
+        assert_eq!(*charge.charged.lock(), 2 * bytes);
         assert_eq!(budget.used.load(Ordering::Relaxed), 3 * bytes, "with the old lines, kept");
         bytes *= 2;
         while let Ok(()) = charge.grow(&mut index, 0) {
             bytes *= 2;
         }
         assert!(bytes <= 100_000 && 3 * bytes > 100_000, "{bytes}: the old and the new table together");
-        assert_eq!((index.bytes() as u64, *charge.held.lock()), (bytes, bytes), "as it was");
+        assert_eq!((index.bytes() as u64, *charge.charged.lock()), (bytes, bytes), "as it was");
         drop(charge);
         let spare: u64 = budget.spare.lock().iter().map(|lines| lines.bytes() as u64).sum();
         assert_eq!(budget.used.load(Ordering::Relaxed), spare);

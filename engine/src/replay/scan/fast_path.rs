@@ -343,7 +343,7 @@ impl Reader<'_> {
 #[inline(always)]
 fn provisional_hash(batch: &[u8], value_at: usize) -> IdHash {
     IdHash {
-        place: u64::from_be_bytes(*bytes(batch, value_at + 2)).wrapping_mul(0x9e37_79b9_7f4a_7c15),
+        position: u64::from_be_bytes(*bytes(batch, value_at + 2)).wrapping_mul(0x9e37_79b9_7f4a_7c15),
         identity: 0,
     }
 }
@@ -630,7 +630,7 @@ mod tests {
     }
 
     #[test]
-    fn what_coordinators_write_is_accepted() {
+    fn coordinator_batches_take_the_fast_path() {
         let mut accepts = oracle();
         for sample in samples() {
             assert!(accepts(&followed(&sample)), "{sample:02x?}");
@@ -641,7 +641,7 @@ mod tests {
 
     /// Mutates every byte of every sample under a valid CRC, and truncates at every byte.
     #[test]
-    fn whatever_is_accepted_equals_the_slow_path() {
+    fn every_accepted_batch_matches_the_slow_path() {
         let mut accepts = oracle();
         let (step, every) = if cfg!(miri) { (101, 17) } else { (1, 1) };
         let mut accepted = 0;

@@ -74,7 +74,7 @@ pub(crate) fn residency(storage: &dyn Storage, path: &Path, len: u64, samples: u
 pub(crate) fn choose<'a>(
     choice: IoChoice,
     cache: Cache,
-    is_held: bool,
+    is_locked: bool,
     storage: &dyn Storage,
     paths: impl Iterator<Item = &'a Path>,
     threads: usize,
@@ -83,8 +83,8 @@ pub(crate) fn choose<'a>(
         (IoChoice::Mmap, _) => Ok(IoUsed::Mmap),
         (IoChoice::Pread, _) => Ok(IoUsed::Pread),
         (IoChoice::Uring, _) => check_uring(storage, paths, threads).map(|()| IoUsed::Uring),
-        (IoChoice::Auto, Cache::Warm) if !is_held => Ok(IoUsed::Mmap),
-        (IoChoice::Auto, Cache::Cold) if !is_held && check_uring(storage, paths, threads).is_ok() => {
+        (IoChoice::Auto, Cache::Warm) if !is_locked => Ok(IoUsed::Mmap),
+        (IoChoice::Auto, Cache::Cold) if !is_locked && check_uring(storage, paths, threads).is_ok() => {
             Ok(IoUsed::Uring)
         }
         (IoChoice::Auto, _) => Ok(IoUsed::Pread),
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bounded_number_of_looks_spread_over_all_files() {
+    fn residency_samples_are_bounded_and_spread_over_all_files() {
         assert_eq!(samples(0).0.count(), 0);
         for files in [1, 2, 3, 63, 64, 65, 1000, 100_000] {
             let (numbers, pages) = samples(files);

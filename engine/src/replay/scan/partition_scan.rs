@@ -449,8 +449,8 @@ impl<'a> PartitionScan<'a> {
                 // Ignore the checkpoint and read the log again.
                 drop(slow_path);
                 let mut slow_path = self.rescan(snapshot.segments[0].base_offset)?;
-                let place = SkippedRange { path, offset, position, reason: reason.to_string() };
-                slow_path.scan.stats.skipped.places.push(place);
+                let skipped = SkippedRange { path, offset, position, reason: reason.to_string() };
+                slow_path.scan.stats.skipped.places.push(skipped);
                 return Ok(slow_path);
             }
             Err(Error::Corrupt(Box::new(Corruption {

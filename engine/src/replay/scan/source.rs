@@ -263,7 +263,7 @@ mod tests {
     fn is_same_id(cpu: CpuKind, keys: &Mappings<'_>, address: u64, batch: &[u8]) -> bool {
         let (window, len) = only_id(batch).unwrap();
         let candidates = [address, 1 << 30].map(|address| Candidate {
-            hash: IdHash { place: 0, identity: 0 },
+            hash: IdHash { position: 0, identity: 0 },
             newest: Newest::new(address, Mark::Tombstone),
             id_at: 0,
             id: IdShape::new(len, false),
@@ -281,7 +281,7 @@ mod tests {
 
     /// Ids that are alike in all but one byte or in their length, in batches whose lengths take one byte or two.
     #[test]
-    fn keys_are_the_same_only_where_ids_are() {
+    fn keys_are_equal_only_if_their_ids_are() {
         let mut ids: Vec<Vec<u8>> = [0, 1, 20, 58, 59, 60, 61, 90].map(|len| vec![b'x'; len]).to_vec();
         ids.extend([20usize, 60, 90].map(|len| [vec![b'x'; len - 1], vec![b'y']].concat()));
         ids.push(b"yxxxxxxxxxxxxxxxxxxx".to_vec());

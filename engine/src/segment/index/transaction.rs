@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_come_back_and_trailing_bytes_are_counted() {
+    fn entries_round_trip_and_trailing_bytes_are_counted() {
         let entries = [entry(305), entry(900)];
         let mut bytes = file(&entries);
         assert_eq!(bytes.len(), 68);
@@ -125,8 +125,8 @@ mod tests {
             bytes.push(0xff);
         }
         assert_eq!(TransactionIndex::new(Offset(0), &[]).check(), Ok(()));
-        let cut = TransactionIndex::new(Offset(300), &bytes[..67]);
-        assert_eq!((cut.entries().count(), cut.trailing_bytes()), (1, 33));
+        let truncated = TransactionIndex::new(Offset(300), &bytes[..67]);
+        assert_eq!((truncated.entries().count(), truncated.trailing_bytes()), (1, 33));
     }
 
     #[test]
