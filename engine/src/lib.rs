@@ -24,14 +24,16 @@
 //! }
 //! ```
 //!
+//! The crate root exports what users of a [`Store`] or [`Broker`] need. The modules hold the parts.
+//!
 //! | task | entry point |
 //! |---|---|
 //! | commit and read transactions | [`Store`] |
-//! | build a broker: raw batches, coordinator requests, replication | [`store::Broker`] |
+//! | build a broker: raw batches, coordinator requests, replication | [`Broker`] |
 //! | load the latest state of every transactional id, read-only | [`replay()`] |
 //! | verify files, find hanging transactions | [`inspect::Inspector`] |
 //! | encode and decode Kafka's formats | [`batch`], [`transaction_log`] |
-//! | run the parts on your own threads | [`log_dir::LogManager`], [`log::Log`], [`compaction::LogCleaner`], [`coordinator`] |
+//! | run the parts on your own threads | [`log_dir::LogManager::open_checked`], [`log::Log`], [`compaction::LogCleaner`], [`coordinator`] |
 //!
 //! # Replay a log directory
 //!

@@ -4,7 +4,7 @@
 //!
 //! | Stage | Type | Guarantee |
 //! |---|---|---|
-//! | prefix | `FramePrefix` | the size and format are known |
+//! | prefix | [`FramePrefix`] | the size and format are known |
 //! | header | [`BatchFrame`] | the batch is complete and its header fields are in range |
 //! | checksum | [`Batch`] | the CRC-32C matches |
 //! | records | [`Records`] | each record is well-formed, with no trailing bytes |
@@ -24,7 +24,7 @@
 //! Attributes: bits 0–2 codec, 3 LogAppendTime, 4 transactional, 5 control, 6 delete horizon. Higher bits are ignored
 //! on read and preserved in copies.
 //!
-//! [`BatchBuilder`] encodes batches, and `legacy` reads magic 0 and 1. This module uses no files, threads or clock.
+//! [`BatchBuilder`] encodes batches, and [`legacy`] reads magic 0 and 1. This module uses no files, threads or clock.
 
 mod builder;
 mod compat;

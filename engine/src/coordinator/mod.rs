@@ -19,7 +19,7 @@
 //!
 //! ```
 //! # use std::{num::NonZero, path::Path, sync::Arc};
-//! # use redrive::{coordinator::*, io::*, log::*, log_dir::MarkerError, types::*};
+//! # use redrive::{coordinator::*, io::*, log::*, log_dir::MarkerError, testing::MemoryStorage, types::*};
 //! # let memory = MemoryStorage::new();
 //! # memory.create_directory("/logs");
 //! # let storage: Arc<dyn Storage> = Arc::new(memory);

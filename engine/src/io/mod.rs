@@ -2,7 +2,7 @@
 //!
 //! [`Storage`] lists directories and opens files. [`StorageFile`] offers positioned reads and memory mapping, and
 //! [`WritableFile`] adds writes and zero-copy reads of written bytes. [`FileSystem`] is the real implementation,
-//! [`FileCache`] bounds the descriptors of another storage, `Overlay` keeps changes to one in memory, and the test
+//! [`FileCache`] bounds the descriptors of another storage, [`Overlay`] keeps changes to one in memory, and the test
 //! doubles are in [`testing`](crate::testing).
 //! This module knows nothing about Kafka and returns plain [`std::io::Error`]s, to which callers add context.
 //!

@@ -2,11 +2,12 @@
 //!
 //! | type | use |
 //! |---|---|
-//! | [`LogManager`] | writes to a directory as a broker does: locks it, recovers its logs and maintains its checkpoints |
+//! | [`LogManager`] | writes to a directory as a broker does: locks it, recovers its logs and maintains its checkpoints; open it with [`open_checked`](LogManager::open_checked) |
 //! | [`LogDir`] | a read-only view of the directory as a broker would see it after startup |
 //! | [`Cluster`] | chooses among the replicas in several brokers' directories |
-//! | `LogCopy`, `Completions` | read a partition and its transaction markers without changing files |
-//! | `StoppedLog` | appends markers while the broker is stopped |
+//! | [`LogCopy`], [`Completions`] | read a partition and its transaction markers without changing files |
+//! | [`StoppedLog`] | appends markers while the broker is stopped |
+//! | [`files`] | the names and formats of the small files |
 
 mod compat;
 pub mod files;

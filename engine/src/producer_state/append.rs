@@ -1,5 +1,12 @@
 //! Two-phase appends. [`analyze`](ProducerStateManager::analyze) validates each batch without changing state.
 //! After the log writes the batches, [`apply`](ProducerStateManager::apply) updates the state.
+//!
+//! | step of an append | call | changes |
+//! |---|---|---|
+//! | validate | [`begin_append`](ProducerStateManager::begin_append), [`analyze`](ProducerStateManager::analyze) for each batch | nothing |
+//! | write to the log | | |
+//! | update the state | [`apply`](ProducerStateManager::apply) | producers, transactions |
+//! | index aborted transactions | [`complete`](ProducerStateManager::complete) for each ended transaction | the last stable offset may advance |
 
 use std::collections::HashMap;
 

@@ -3,17 +3,10 @@
 //!
 //! | state | accessor | restored after a restart |
 //! |---|---|---|
-//! | producer: epochs, last timestamp, five newest batches, open transaction | [`ProducerStateEntry`] | by a `ProducerSnapshot`, with one batch |
+//! | producer: epochs, last timestamp, five newest batches, open transaction | [`ProducerStateEntry`] | by a [`ProducerSnapshot`], with one batch |
 //! | open transactions by first offset | [`first_undecided_offset`](ProducerStateManager::first_undecided_offset) | from the producers |
 //! | ended transactions with an unreplicated marker | [`first_unstable_offset`](ProducerStateManager::first_unstable_offset) | by replay |
-//! | pending verifications | `VerificationStateEntry` | no |
-//!
-//! | step of an append | call | changes |
-//! |---|---|---|
-//! | validate | [`begin_append`](ProducerStateManager::begin_append), [`analyze`](ProducerStateManager::analyze) for each batch | nothing |
-//! | write to the log | | |
-//! | update the state | [`apply`](ProducerStateManager::apply) | producers, transactions |
-//! | index aborted transactions | [`complete`](ProducerStateManager::complete) for each ended transaction | the last stable offset may advance |
+//! | pending verifications | [`VerificationGuard`] | no |
 //!
 //! | rejection | Kafka error |
 //! |---|---|
@@ -21,7 +14,7 @@
 //! | [`OutOfOrderSequence`](ProducerRejection::OutOfOrderSequence) | OUT_OF_ORDER_SEQUENCE_NUMBER |
 //! | [`NotVerified`](ProducerRejection::NotVerified), [`NotTransactional`](ProducerRejection::NotTransactional) | INVALID_TXN_STATE |
 //! | [`TransactionCoordinatorFenced`](ProducerRejection::TransactionCoordinatorFenced) | TRANSACTION_COORDINATOR_FENCED |
-//! | duplicate batch | none: returns `DuplicateBatch` |
+//! | duplicate batch | none: the append returns the original offsets |
 //!
 //! One difference from Kafka: the last stable offset recorded for an aborted transaction is always the one at
 //! its marker, even if the same append contains a later transaction of that producer. Kafka omits the later

@@ -1,23 +1,5 @@
 //! The producer snapshot file, `S.snapshot`: every producer of a partition after all records below offset S
-//! (Kafka's ProducerStateManager, ProducerSnapshot). All integers are big-endian.
-//!
-//! | position | bytes | field |
-//! |---|---|---|
-//! | 0 | 2 | version, i16: 1 |
-//! | 2 | 4 | CRC-32C of everything from position 6 on |
-//! | 6 | 4 | number of entries, i32 |
-//! | 10 | 46 each | entries |
-//!
-//! | in an entry | bytes | field | none |
-//! |---|---|---|---|
-//! | 0 | 8 | producer id, i64 | |
-//! | 8 | 2 | producer epoch, i16 | |
-//! | 10 | 4 | last sequence of the newest data batch, i32 | −1 |
-//! | 14 | 8 | last offset of that batch, i64 | −1 |
-//! | 22 | 4 | last offset delta of that batch, i32 | 0 |
-//! | 26 | 8 | last timestamp of the producer, i64, ms | −1 |
-//! | 34 | 4 | coordinator epoch of its last marker, i32 | −1 |
-//! | 38 | 8 | first offset of its open transaction, i64 | −1 |
+//! (Kafka's ProducerStateManager, ProducerSnapshot).
 
 use crate::batch::decrement_sequence;
 use crate::types::{Offset, ProducerId};
@@ -135,7 +117,25 @@ impl ProducerEntry {
     }
 }
 
-/// Content of a snapshot file.
+/// Content of a snapshot file. All integers are big-endian.
+///
+/// | position | bytes | field |
+/// |---|---|---|
+/// | 0 | 2 | version, i16: 1 |
+/// | 2 | 4 | CRC-32C of everything from position 6 on |
+/// | 6 | 4 | number of entries, i32 |
+/// | 10 | 46 each | entries |
+///
+/// | in an entry | bytes | field | none |
+/// |---|---|---|---|
+/// | 0 | 8 | producer id, i64 | |
+/// | 8 | 2 | producer epoch, i16 | |
+/// | 10 | 4 | last sequence of the newest data batch, i32 | −1 |
+/// | 14 | 8 | last offset of that batch, i64 | −1 |
+/// | 22 | 4 | last offset delta of that batch, i32 | 0 |
+/// | 26 | 8 | last timestamp of the producer, i64, ms | −1 |
+/// | 34 | 4 | coordinator epoch of its last marker, i32 | −1 |
+/// | 38 | 8 | first offset of its open transaction, i64 | −1 |
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ProducerSnapshot {
     /// The producers in file order. Kafka writes them in hash order, so ignore order when comparing.

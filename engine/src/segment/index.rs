@@ -16,7 +16,7 @@
 //! the number of entries. The end can be found as `kafka-dump-log` does, or by trusting only entries that continue
 //! the sequence. Entries are hints, and are checked against the log when used.
 //!
-//! [`OffsetIndex`] and [`TimeIndex`] parse files. An open log uses [`LiveOffsetIndex`] and [`LiveTimeIndex`].
+//! [`OffsetIndex`] and [`TimeIndex`] parse the files.
 
 mod compat;
 pub(crate) mod live;

@@ -3,16 +3,15 @@
 //! | name | content |
 //! |---|---|
 //! | `B.log` | batches, back to back |
-//! | `B.index`, `B.timeindex`, `B.txnindex` | see `index` |
-//! | `S.snapshot` | producer state below offset S |
+//! | `B.index`, `B.timeindex`, `B.txnindex` | see [`index`] |
+//! | `S.snapshot` | producer state below offset S; see [`ProducerSnapshot`](crate::producer_state::ProducerSnapshot) |
 //! | any of them + `.deleted` | waits for its removal |
 //! | any but snapshots + `.cleaned` | output of a cleaner that did not finish |
 //! | any but snapshots + `.swap` | finished output that is to replace what it covers |
 //!
 //! B and S are offsets of exactly 20 decimal digits. A segment's offsets are between B and B + 2^31 − 1.
 //!
-//! `SegmentReader` scans a file that another process may own. `Segment` is part of an open log, and
-//! `SegmentWriter` appends to it.
+//! [`SegmentReader`] scans a file that another process may own. To write segments, use a [`Log`](crate::log::Log).
 
 mod aborted;
 mod append_only;

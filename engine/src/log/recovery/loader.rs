@@ -138,7 +138,8 @@ impl LogRecovery {
 
 impl Log {
     /// Opens or creates a partition directory, and recovers the log if necessary. The caller must have exclusive
-    /// access. Index files that contradict their segment are rebuilt, and overlapping segments are repaired.
+    /// access. Index files that contradict their segment are rebuilt, and overlapping segments are repaired. Lost
+    /// segments are not detected; [`LogDir::check_complete`](crate::log_dir::LogDir::check_complete) does that.
     ///
     /// Cost: after a clean shutdown, the end of each segment and of its indexes. Otherwise also one pass over the
     /// segments from the recovery point on.

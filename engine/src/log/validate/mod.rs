@@ -3,8 +3,8 @@
 //!
 //! | role | checks | result |
 //! |---|---|---|
-//! | leader | [`LogValidator::validate`]: scan, rules for batch and records, offsets, epoch, times, codec | one batch, updated in place or rebuilt |
-//! | follower | [`FollowerAppend::scan`]: CRC and order | how much of the bytes to append as they are |
+//! | leader | scan, rules for batch and records, offsets, epoch, times, codec | one batch, updated in place or rebuilt |
+//! | follower | CRC and order | how much of the bytes to append as they are |
 //!
 //! An invalid append gives an [`AppendRejection`] with Kafka's error name and code, and leaves the caller's buffer
 //! unchanged.

@@ -1,12 +1,6 @@
 //! The small text files that identify a log directory or partition and record a clean shutdown: `meta.properties`
 //! (Kafka's MetaProperties), `partition.metadata` (PartitionMetadataFile) and `.kafka_cleanshutdown`
 //! (CleanShutdownFileHandler).
-//!
-//! | file | content |
-//! |---|---|
-//! | `meta.properties` | Java properties: `version`, `node.id` (version 0: `broker.id`), `cluster.id`, `directory.id` |
-//! | `partition.metadata` | `version: 0`, line feed, `topic_id: ` and 22 characters, no line feed |
-//! | `.kafka_cleanshutdown` | `{"version":0,"brokerEpoch":N}`; up to Kafka 3.6 no bytes |
 
 use crate::log::leader_epoch_file::lines;
 use std::collections::HashMap;

@@ -15,7 +15,15 @@
 //! An empty file is normal: Kafka creates it before it has anything to store. Reading keeps at most a fixed
 //! multiple of the file's size in memory.
 //!
-//! This module also parses the identity files: `.kafka_cleanshutdown`, `meta.properties` and `partition.metadata`.
+//! The identity files are:
+//!
+//! | file | content |
+//! |---|---|
+//! | `meta.properties` | Java properties: `version`, `node.id` (version 0: `broker.id`), `cluster.id`, `directory.id` |
+//! | `partition.metadata` | `version: 0`, line feed, `topic_id: ` and 22 characters, no line feed |
+//! | `.kafka_cleanshutdown` | `{"version":0,"brokerEpoch":N}`; up to Kafka 3.6 no bytes |
+//!
+//! [`layout`] has the file names.
 
 pub(super) mod directory_name;
 pub(crate) mod identity;

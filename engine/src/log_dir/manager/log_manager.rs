@@ -25,7 +25,7 @@ use crate::log_dir::files::{CleanShutdown, OffsetCheckpoint, PartitionMetadata, 
 use crate::log_dir::view::log_dir::{LogDir, Notice, NoticeKind, PartitionDir, lock_root, refuse_symlink};
 use crate::types::{Offset, TopicPartition};
 
-/// Options for [`LogManager::open`].
+/// Options for opening a [`LogManager`].
 pub struct OpenOptions<'a> {
     /// Threads that recover partitions (`num.recovery.threads.per.data.dir`).
     pub threads: NonZero<usize>,
@@ -52,6 +52,22 @@ impl fmt::Debug for OpenOptions<'_> {
 
 /// A log directory that this process writes to exclusively, holding the broker's lock. A partition that fails to open
 /// does not affect the others.
+///
+/// Open it with [`open_checked`](Self::open_checked) and [`LogDir::check_complete`], so that a log that has lost segments
+/// is refused:
+///
+/// ```
+/// # use std::{num::NonZero, sync::Arc};
+/// # use redrive::{io::FileSystem, log::LogConfig, log_dir::{LogDir, LogManager, OpenOptions}};
+/// # let dir = tempfile::tempdir()?;
+/// # redrive::Store::open(&dir)?.close()?;
+/// # let (path, threads, config) = (dir.path(), NonZero::<usize>::MIN, &|_: &_| LogConfig::default());
+/// let found = LogDir::open(Arc::new(FileSystem), path)?;
+/// let options = OpenOptions { threads, config, may_reset: false, now_ms: 0, progress: None };
+/// let (logs, _) = LogManager::open_checked(Arc::new(FileSystem), path, &options, &|log| found.check_complete(log))?;
+/// assert!(logs.failed().is_empty());
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 ///
 /// To change another user's directory, open it with [`PreservingFileSystem`](crate::io::PreservingFileSystem).
 #[derive(Debug)]
@@ -137,6 +153,9 @@ impl LogManager {
     /// partition. After an unclean shutdown, `-future`, `-stray` and `-delete` logs are also recovered, but not kept
     /// open.
     ///
+    /// **Like a broker, this accepts a log that has lost segments, and overwrites the checkpoints that show the loss.**
+    /// Use [`open_checked`](Self::open_checked) unless the log can be fetched again from a leader.
+    ///
     /// # Errors
     /// [`Error::HeldByBroker`]; [`Error::NotALogDirectory`] for the parent of a log directory; [`Error::Checkpoint`]
     /// for a malformed checkpoint, in which case the logs and the marker are unchanged; [`Error::Io`];
@@ -152,8 +171,7 @@ impl LogManager {
     /// Like [`open`](Self::open), but calls `check` before opening each partition. A rejected partition is reported in
     /// [`failed`](Self::failed), and its files and checkpoint entries stay unchanged.
     ///
-    /// Like a broker, `open` accepts a log that has lost segments and overwrites the evidence. To refuse such a log, pass
-    /// the results of [`LogDir::check_complete`].
+    /// Pass [`LogDir::check_complete`] to refuse a log that has lost segments.
     ///
     /// # Errors
     /// As [`open`](Self::open).

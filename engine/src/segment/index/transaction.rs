@@ -1,15 +1,5 @@
 //! Entries of the transaction index `B.txnindex`: the aborted transactions whose marker is in the segment with base
-//! offset B (Kafka's TransactionIndex, AbortedTxn). All integers are big-endian.
-//!
-//! | position | bytes | field |
-//! |---|---|---|
-//! | 0 | 2 | version, i16: 0 |
-//! | 2 | 8 | producer id, i64 |
-//! | 10 | 8 | first offset of the transaction, i64; it may be in an earlier segment |
-//! | 18 | 8 | offset of its ABORT marker, i64 |
-//! | 26 | 8 | last stable offset once the transaction had ended, i64 |
-//!
-//! The file is not preallocated and does not exist before the first entry.
+//! offset B (Kafka's TransactionIndex, AbortedTxn).
 
 use super::IndexError;
 pub use crate::producer_state::AbortedTransaction;
@@ -45,7 +35,17 @@ impl AbortedTransaction {
     }
 }
 
-/// A transaction index file, borrowed.
+/// A transaction index file, borrowed. All integers are big-endian.
+///
+/// | position | bytes | field |
+/// |---|---|---|
+/// | 0 | 2 | version, i16: 0 |
+/// | 2 | 8 | producer id, i64 |
+/// | 10 | 8 | first offset of the transaction, i64; it may be in an earlier segment |
+/// | 18 | 8 | offset of its ABORT marker, i64 |
+/// | 26 | 8 | last stable offset once the transaction had ended, i64 |
+///
+/// The file is not preallocated and does not exist before the first entry.
 #[derive(Clone, Copy, Debug)]
 pub struct TransactionIndex<'a> {
     base_offset: Offset,
