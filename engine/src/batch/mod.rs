@@ -45,11 +45,11 @@ pub(crate) mod varint;
 
 pub use builder::{BatchBuilder, BuildError, NewRecord};
 pub use compression::{Compression, CompressionError, Decompressor, Limits};
-pub use control::ControlRecord;
-pub use control::{ControlError, ControlRecordType, EndTransactionMarker};
+pub use control::{ControlError, ControlRecord, ControlRecordType, EndTransactionMarker};
 pub(crate) use frame::CRC_START;
-pub use frame::FramePrefix;
-pub use frame::{Batch, BatchFrame, CrcMismatch, FrameError, HEADER_LEN, LOG_OVERHEAD, PREFIX_LEN};
+pub use frame::{
+    Batch, BatchFrame, CrcMismatch, FrameError, FramePrefix, HEADER_LEN, LOG_OVERHEAD, PREFIX_LEN,
+};
 pub use marker::TransactionMarker;
 pub use mutable::TimestampType;
 pub(crate) use records::RecordsCursor;

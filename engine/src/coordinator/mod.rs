@@ -75,10 +75,10 @@ pub use shard::{
     TransactionFilter, Truncated,
 };
 pub use state_machine::{
-    AppendFailure, CoordinatorConfig, CoordinatorError, IllegalTransition, InitProducerIdRequest,
-    PartitionSet, ProducerIdAndEpoch, TransactionStateMachine, TransactionVersion,
+    AppendFailure, Completed, Completion, CoordinatorConfig, CoordinatorError, Expiry, IllegalTransition,
+    InitProducerId, InitProducerIdRequest, PartitionSet, ProducerIdAndEpoch, Step, TransactionStateMachine,
+    TransactionVersion, TransitMetadata,
 };
-pub use state_machine::{Completed, Completion, Expiry, InitProducerId, Step, TransitMetadata};
 pub use transaction_coordinator::{Listing, Services, TransactionCoordinator, TransactionCoordinatorConfig};
 
 #[doc(hidden)]

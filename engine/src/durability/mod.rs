@@ -23,4 +23,4 @@ pub use joined::JoinedTicket;
 pub use ticket::{NotDurable, Ticket, WhyNotDurable};
 
 pub(crate) use group_commit::SyncTarget;
-pub(crate) use ticket::{Notification, Progress};
+pub(crate) use ticket::{Notification, Progress, Unpark};

@@ -163,7 +163,8 @@ impl Drop for Ticket {
     }
 }
 
-struct Unpark(Thread);
+/// Wakes a thread that blocks on a future.
+pub(crate) struct Unpark(pub(crate) Thread);
 
 impl Wake for Unpark {
     fn wake(self: Arc<Self>) {

@@ -67,15 +67,13 @@ pub use append::{AppendError, AppendInfo, Appended, LeaderRequest};
 pub use config::{CleanupPolicy, LogConfig};
 pub use epochs::LeaderEpochFileCache;
 pub use fetch::{Fetch, FetchLimits};
-pub use leader_epoch_file::LeaderEpochEntry;
-pub use leader_epoch_file::{CheckpointError, LeaderEpochCheckpoint};
+pub use leader_epoch_file::{CheckpointError, LeaderEpochCheckpoint, LeaderEpochEntry};
 pub use listing::{LogListing, RecoveryPoint, RecoveryState, SegmentInfo, retry_if_changed};
 pub use log::Log;
 pub use markers::{MarkerRequest, MarkersAppended};
 pub use offsets::LogOffsets;
 pub use records::LogRecords;
-pub use recovery::loader::{LogRecovery, LogState, RecoveryReason, SegmentRecovery};
-pub use recovery::producer_state::ProducerReport;
+pub use recovery::{LogRecovery, LogState, ProducerReport, RecoveryReason, SegmentRecovery};
 pub use retention::{DeletedSegments, SegmentsSize};
 pub use view::{LogRead, LogView, ReadUpTo};
 

@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use super::core::{SegmentList, Syncing};
 use super::log::Log;
-use super::recovery::temporary_files::remove_left_over;
+use super::recovery::remove_left_over;
 use super::state_files;
 use super::writer::{Writer, load_indexes, segment_config};
 use crate::error::Error;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::core::Syncing;
 use super::log::{Failure, Log, check_offset};
 use super::offsets::LogOffsets;
-use super::recovery::producer_state::{Extent, rebuild_producers};
+use super::recovery::{Extent, rebuild_producers};
 use super::state_files::{list_snapshots, remove_snapshot};
 use super::writer::{SEGMENT_DESCRIPTORS, Writer, jitter, segment_config};
 use crate::error::Error;

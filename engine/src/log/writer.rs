@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 
 use super::config::LogConfig;
 use super::epochs::LeaderEpochFileCache;
-use super::recovery::recovery_checkpoint::CheckpointFile;
+use super::recovery::CheckpointFile;
 use super::savepoints::Savepoints;
 use super::state_files;
 use super::validate::follower::StoredBatch;

@@ -17,15 +17,12 @@ mod view;
 
 pub use crate::error::MissingRecords;
 pub use files::directory_name::{DirectoryName, DirectoryState};
-pub use manager::log_manager::{LogDirRecovery, LogManager, OpenOptions, check_duplicates};
-pub use manager::stopped_log::{AddedMarkers, StoppedLog};
+pub use manager::{AddedMarkers, LogDirRecovery, LogManager, OpenOptions, StoppedLog, check_duplicates};
 pub use txn_markers::{EndedResult, EndedTransaction, LedLog, MarkerError, WrittenMarker, end_transactions};
-pub use view::cluster::{Cluster, Replica};
-pub use view::completion::Completions;
-pub use view::completion::{Completion, EPOCH_FOR_EACH_TRANSACTION};
-pub use view::log_copy::LogCopy;
-pub use view::log_dir::{LogDir, Notice, NoticeKind, PartitionDir};
-pub use view::pinned_log::PinnedLog;
+pub use view::{
+    Cluster, Completion, Completions, EPOCH_FOR_EACH_TRANSACTION, LogCopy, LogDir, Notice, NoticeKind,
+    PartitionDir, PinnedLog, Replica,
+};
 
 #[doc(hidden)]
 pub use compat::*;

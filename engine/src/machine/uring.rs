@@ -21,13 +21,12 @@
 #![expect(unsafe_code, reason = "the kernel writes into our buffers while we do other things")]
 
 use std::collections::VecDeque;
-use std::fmt;
 use std::fs::{File, OpenOptions};
-use std::io;
 use std::ops::Range;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
+use std::{fmt, io};
 
 use io_uring::{IoUring, Probe, opcode, types};
 use nix::libc;

@@ -42,9 +42,7 @@ pub(crate) use hash::ProducerHash;
 pub use manager::ProducerStateManager;
 pub(crate) use markers::{MarkerGroup, NotTaken};
 pub use rejection::{ProducerRejection, SequenceRule};
-pub use snapshot::BatchMetadata;
-pub use snapshot::SnapshotError;
-pub use snapshot::{ProducerEntry, ProducerSnapshot};
+pub use snapshot::{BatchMetadata, ProducerEntry, ProducerSnapshot, SnapshotError};
 pub use transactions::{AbortedTransaction, LATE_TRANSACTION_BUFFER_MS, OngoingTransaction};
 pub use verification::VerificationGuard;
 

@@ -4,9 +4,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use super::index::Mark;
-use super::query::generation::{GONE, Generation, Moves, check_len};
-use super::query::layer::Layer;
-use super::query::records::LogRecords;
+use super::query::{GONE, Generation, Layer, LogRecords, Moves, check_len};
 use super::replayed_partition::ReplayedPartition;
 use crate::compaction::types::{LivePosition, Moved};
 use crate::compaction::{Cleaner, CleaningReport};

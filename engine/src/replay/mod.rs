@@ -34,15 +34,13 @@ pub use crate::machine::cpu::{CpuPath, ParseCpuPathError};
 pub use checkpoint::{CheckpointStatus, Checkpoints};
 pub use observer::{Observer, Progress};
 pub use partition_map::PartitionMap;
-pub(crate) use query::entry::canonical;
-pub use query::entry::{EntryRef, TransactionEntry};
-pub use query::sorted::SortedEntries;
+pub(crate) use query::canonical;
+pub use query::{EntryRef, SortedEntries, TransactionEntry};
 pub use replay::{Order, Replay, replay};
 pub use replayed_partition::{Identity, Loaded, ReplayedPartition};
-pub use scan::io_mode::{IoChoice, IoUsed};
-pub use scan::progress::Cancel;
-pub use scan::stats::{
-    PartitionStats, Phases, Skipped, SkippedRange, StateCounts, Tail, UnknownKind, UnknownRecord,
+pub use scan::{
+    Cancel, IoChoice, IoUsed, PartitionStats, Phases, Skipped, SkippedRange, StateCounts, Tail, UnknownKind,
+    UnknownRecord,
 };
 
 #[doc(hidden)]

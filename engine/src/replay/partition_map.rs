@@ -4,11 +4,12 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use super::checkpoint::{Location, is_final};
-use super::incremental::stack::Stack;
-use super::query::entry::{EntryRef, TransactionEntry, canonical};
-use super::query::records::{Cursor, LogRecords};
-use super::query::sorted::{SortedEntries, callers_threads, map_on_callers_pool};
-use super::scan::stats::StateCounts;
+use super::incremental::Stack;
+use super::query::{
+    Cursor, EntryRef, LogRecords, SortedEntries, TransactionEntry, callers_threads, canonical,
+    map_on_callers_pool,
+};
+use super::scan::StateCounts;
 use crate::error::Error;
 use crate::machine::cpu::CpuKind;
 use crate::transaction_log::TransactionState;

@@ -40,8 +40,7 @@ pub use crate::batch::cursor::{Frame, FrameAt};
 #[doc(inline)]
 pub use index::IndexError;
 pub(crate) use listing::Listing;
-pub use name::SegmentFileKind;
-pub use name::{SegmentFileName, SegmentFileState};
+pub use name::{SegmentFileKind, SegmentFileName, SegmentFileState};
 pub use reader::{Access, Next, SegmentReader};
 pub use recover::{Truncation, TruncationReason};
 pub(crate) use resume::ResumePoint;

@@ -3,12 +3,14 @@
 use std::pin::{Pin, pin};
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, Wake, Waker};
-use std::thread::{self, Thread};
+use std::thread;
 use std::time::{Duration, Instant};
 
 use crossbeam::channel::{self, Sender};
 use event_listener::Event;
 use parking_lot::{Mutex, RwLock};
+
+use crate::durability::Unpark;
 
 pub(super) type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
@@ -30,14 +32,6 @@ pub(super) fn block_for<F: IntoFuture>(future: F, timeout: Duration) -> Option<F
             Some(deadline) => thread::park_timeout(deadline.checked_duration_since(Instant::now())?),
             None => thread::park(),
         }
-    }
-}
-
-struct Unpark(Thread);
-
-impl Wake for Unpark {
-    fn wake(self: Arc<Self>) {
-        self.0.unpark();
     }
 }
 

@@ -1,9 +1,8 @@
 //! Loads a partition of `__transaction_state` and installs its shard.
 
-use std::fmt;
 use std::sync::{Arc, Weak};
-use std::thread;
 use std::time::Instant;
+use std::{fmt, thread};
 
 use super::election::{Partition, State};
 use super::loaded_log::{LoadedLog, LogVersion};

@@ -15,8 +15,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
 
 use super::overlap::{self, Repair};
-use super::producer_state;
-use super::producer_state::{Extent, ProducerReport, rebuild_producers};
+use super::producer_state::{self, Extent, ProducerReport, rebuild_producers};
 use super::recovery_checkpoint::{self, CheckpointFile, RecoveryCheckpoint};
 use super::split::split;
 use super::temporary_files::tidy_up;
@@ -24,16 +23,14 @@ use crate::batch::coordinator::CoordinatorBatches;
 use crate::error::Error;
 use crate::io::{EntryKind, Storage};
 use crate::log::abort_counts::AbortCounts;
-use crate::log::config::LogConfig;
 use crate::log::core::{Core, SegmentList};
-use crate::log::log::Log;
-use crate::log::offsets::LogOffsets;
 use crate::log::state_files::{
     forget_failed_sync, is_failed_sync_noted, list_snapshots, note_failed_sync, read_epochs, remove_snapshot,
     write_epochs, write_snapshot,
 };
 use crate::log::validate::leader::LogValidator;
 use crate::log::writer::{Writer, jitter, segment_config};
+use crate::log::{Log, LogConfig, LogOffsets};
 use crate::producer_state::{MarkerGroup, ProducerStateManager};
 use crate::segment::config::SegmentConfig;
 use crate::segment::recover::RecoveryError;

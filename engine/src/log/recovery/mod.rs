@@ -1,8 +1,14 @@
 //! Opening a log, and repairing what a crash left. `loader` has the steps.
 
-pub(super) mod loader;
+mod loader;
 mod overlap;
-pub(super) mod producer_state;
-pub(super) mod recovery_checkpoint;
-pub(super) mod split;
-pub(super) mod temporary_files;
+mod producer_state;
+mod recovery_checkpoint;
+mod split;
+mod temporary_files;
+
+pub use loader::{LogRecovery, LogState, RecoveryReason, SegmentRecovery};
+pub use producer_state::ProducerReport;
+pub(super) use producer_state::{Extent, check_transaction_indexes, producers_at, rebuild_producers};
+pub(super) use recovery_checkpoint::{CheckpointFile, RecoveryCheckpoint};
+pub(super) use temporary_files::remove_left_over;

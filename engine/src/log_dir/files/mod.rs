@@ -30,8 +30,7 @@ pub(crate) mod identity;
 pub mod layout;
 mod offset_checkpoint;
 
-pub use identity::{CleanShutdown, MetaProperties, PartitionMetadata};
-pub use identity::{IdentityError, NotAUuid, Uuid};
+pub use identity::{CleanShutdown, IdentityError, MetaProperties, NotAUuid, PartitionMetadata, Uuid};
 pub use offset_checkpoint::OffsetCheckpoint;
 
 pub use crate::log::{CheckpointError, LeaderEpochCheckpoint, LeaderEpochEntry};

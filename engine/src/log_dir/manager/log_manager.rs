@@ -22,7 +22,7 @@ use crate::log_dir::files::layout::{
     CHECKPOINT_BYTES_MAX, CLEAN_SHUTDOWN, CLEANER_OFFSETS, HIGH_WATERMARKS, LOG_STARTS, RECOVERY_POINTS,
 };
 use crate::log_dir::files::{CleanShutdown, OffsetCheckpoint, PartitionMetadata, Uuid, layout};
-use crate::log_dir::view::log_dir::{LogDir, Notice, NoticeKind, PartitionDir, lock_root, refuse_symlink};
+use crate::log_dir::view::{LogDir, Notice, NoticeKind, PartitionDir, lock_root, refuse_symlink};
 use crate::types::{Offset, TopicPartition};
 
 /// Options for opening a [`LogManager`].

@@ -1,5 +1,8 @@
 //! Writing to a log directory while holding its lock.
 
-pub(super) mod log_manager;
+mod log_manager;
 mod retention;
-pub(super) mod stopped_log;
+mod stopped_log;
+
+pub use log_manager::{LogDirRecovery, LogManager, OpenOptions, check_duplicates};
+pub use stopped_log::{AddedMarkers, StoppedLog};

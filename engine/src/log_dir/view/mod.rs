@@ -1,9 +1,16 @@
 //! Reading a log directory without changing it.
 
-pub(super) mod cluster;
-pub(super) mod completion;
-pub(super) mod log_copy;
-pub(super) mod log_dir;
-pub(super) mod missing_segments;
-pub(super) mod pinned_log;
-pub(super) mod segments;
+mod cluster;
+mod completion;
+mod log_copy;
+mod log_dir;
+mod missing_segments;
+mod pinned_log;
+mod segments;
+
+pub use cluster::{Cluster, Replica};
+pub use completion::{Completion, Completions, EPOCH_FOR_EACH_TRANSACTION};
+pub use log_copy::LogCopy;
+pub use log_dir::{LogDir, Notice, NoticeKind, PartitionDir};
+pub(super) use log_dir::{lock_root, refuse_symlink};
+pub use pinned_log::PinnedLog;

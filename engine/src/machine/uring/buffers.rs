@@ -1,10 +1,9 @@
 //! Read buffers, and their ownership between the kernel and the reader.
 #![expect(unsafe_code, reason = "the kernel writes into this memory, which references cannot express")]
 
-use std::io;
 use std::mem::ManuallyDrop;
 use std::ops::Range;
-use std::slice;
+use std::{io, slice};
 
 use memmap2::MmapMut;
 

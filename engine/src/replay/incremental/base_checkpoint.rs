@@ -11,10 +11,8 @@ use crate::log::{LogListing, SegmentInfo};
 use crate::replay::checkpoint::{
     CheckpointStatus, Checkpoints, CoveredSegment, Image, ImageWriter, Location, Mismatch, Pace, StoredRecord,
 };
-use crate::replay::query::entry::{EntryRef, canonical};
-use crate::replay::query::layer::Layer;
-use crate::replay::query::records::Cursor;
-use crate::replay::scan::start::Start;
+use crate::replay::query::{Cursor, EntryRef, Layer, canonical};
+use crate::replay::scan::Start;
 
 /// Records that the writer reads between two calls of its pace.
 const RECORDS_PER_STEP: usize = 1024;

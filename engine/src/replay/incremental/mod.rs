@@ -1,4 +1,7 @@
 //! Loads that continue from a checkpoint or from an earlier load.
 
 pub(super) mod base_checkpoint;
-pub(super) mod stack;
+mod stack;
+
+pub(super) use base_checkpoint::OpenCheckpoint;
+pub(super) use stack::{Base, Stack};

@@ -14,18 +14,10 @@ use super::base_checkpoint::OpenCheckpoint;
 use crate::error::{Corruption, Error};
 use crate::log::LogListing;
 use crate::replay::checkpoint::{CheckpointStatus, Mismatch, Pace, StoredRecord};
-use crate::replay::query::entry::{EntryRef, TransactionEntry, canonical};
-use crate::replay::query::layer::Layer;
-use crate::replay::query::records::{Cursor, REPLACED};
-use crate::replay::scan::budget::Budget;
-use crate::replay::scan::context::Context;
-use crate::replay::scan::io_mode::IoUsed;
-use crate::replay::scan::partition_scan::PartitionScan;
-use crate::replay::scan::progress::{Cancel, Totals};
-use crate::replay::scan::scan::ScanConfig;
-use crate::replay::scan::source::Worker;
-use crate::replay::scan::start::Start;
-use crate::replay::scan::stats::StateCounts;
+use crate::replay::query::{Cursor, EntryRef, Layer, REPLACED, TransactionEntry, canonical};
+use crate::replay::scan::{
+    Budget, Cancel, Context, IoUsed, PartitionScan, ScanConfig, Start, StateCounts, Totals, Worker,
+};
 use crate::transaction_log::TransactionState;
 
 /// Records that a replay reads in the time that it takes to look up an id in all layers.

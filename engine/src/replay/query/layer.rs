@@ -16,9 +16,7 @@ use crate::machine::cpu::CpuKind;
 use crate::machine::prefetch::prefetch_at;
 use crate::replay::checkpoint::{Location, is_final};
 use crate::replay::index::{Generations, Index, Keys, Mark, Newest, Side, SideRecord, sort_by_address};
-use crate::replay::scan::partition_scan::Finished;
-use crate::replay::scan::start::Start;
-use crate::replay::scan::stats::{PartitionStats, StateCounts};
+use crate::replay::scan::{Finished, PartitionStats, Start, StateCounts};
 use crate::transaction_log::{Key, TransactionState};
 use crate::types::Offset;
 

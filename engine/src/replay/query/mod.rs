@@ -1,8 +1,17 @@
 //! Lookups in the index of one replayed range, which read the values back from the log.
 
-pub(super) mod entry;
-pub(super) mod generation;
-pub(super) mod layer;
-pub(super) mod open_log;
-pub(super) mod records;
-pub(super) mod sorted;
+mod entry;
+mod generation;
+mod layer;
+mod open_log;
+mod records;
+mod sorted;
+
+pub(crate) use entry::canonical;
+pub use entry::{EntryRef, TransactionEntry};
+pub(super) use generation::{GONE, Generation, Moves, check_len};
+pub(super) use layer::Layer;
+pub(super) use open_log::OpenLog;
+pub(super) use records::{Cursor, LogRecords, REPLACED};
+pub use sorted::SortedEntries;
+pub(super) use sorted::{callers_threads, map_on_callers_pool};

@@ -13,7 +13,7 @@ use crate::io::{Storage, StorageFile};
 use crate::log::{Addresses, LogListing};
 use crate::machine::cpu::{Cpu, CpuKind, Work};
 use crate::replay::checkpoint::Location;
-use crate::replay::scan::buffer::ReadBuffer;
+use crate::replay::scan::ReadBuffer;
 use crate::segment::segment::Segment;
 use crate::transaction_log::value::status_code;
 use crate::transaction_log::{Key, TransactionState};

@@ -3,9 +3,8 @@
 //! Comparing ids directly costs two cache misses per comparison, and real ids share long prefixes. So each round skips
 //! the common prefix of a run, sorts the run on an inline copy of the next seven bytes, and leaves ties to the next round.
 
-use std::fmt;
-use std::io;
 use std::ops::Range;
+use std::{fmt, io};
 
 use memmap2::MmapMut;
 use rayon::prelude::*;

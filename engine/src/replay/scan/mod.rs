@@ -4,19 +4,33 @@
 //! and `fast_path` turn those into index entries. From the first problem on, `slow_path` reads one batch at a time, and
 //! `corruption` tolerates a torn tail, refuses the partition or skips the range.
 
-pub(super) mod budget;
-pub(super) mod buffer;
-pub(super) mod context;
+mod budget;
+mod buffer;
+mod context;
 mod corruption;
 mod direct;
 mod error;
 mod fast_path;
 mod intact_batches;
 pub(super) mod io_mode;
-pub(super) mod partition_scan;
-pub(super) mod progress;
-pub(super) mod scan;
+mod partition_scan;
+mod progress;
+mod scan;
 mod slow_path;
-pub(super) mod source;
-pub(super) mod start;
-pub(super) mod stats;
+mod source;
+mod start;
+mod stats;
+
+pub(super) use budget::Budget;
+pub(super) use buffer::ReadBuffer;
+pub(super) use context::Context;
+pub use io_mode::{IoChoice, IoUsed};
+pub(super) use partition_scan::{Finished, PartitionScan};
+pub use progress::Cancel;
+pub(super) use progress::Totals;
+pub(super) use scan::ScanConfig;
+pub(super) use source::Worker;
+pub(super) use start::Start;
+pub use stats::{
+    PartitionStats, Phases, Skipped, SkippedRange, StateCounts, Tail, UnknownKind, UnknownRecord,
+};
