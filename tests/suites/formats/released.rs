@@ -1,15 +1,18 @@
-//! Log directories written by commit 5575be3 must always open. See `fixtures/released-5575be3/README.md`.
+//! Directories written by a release must always open (see `fixtures/released-*/README.md`), and programs written against
+//! one must always compile. Only this file may use the names in the engine's `compat.rs` files.
 
 use std::num::NonZero;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::{fs, io};
 
-use redrive::coordinator::{ProducerIdFile, ProducerIds as _};
+use redrive::coordinator::{CoordinatorObserver, ProducerIdFile, ProducerIds as _};
 use redrive::io::FileSystem;
 use redrive::log::{CleanupPolicy, LogConfig};
-use redrive::log_dir::{LogRoot, OpenOptions, RootRecovery};
+use redrive::log_dir::{LogDir, LogRoot, OpenOptions, RootRecovery};
 use redrive::producer_state::Isolation;
+use redrive::replay::Checkpoints;
+use redrive::store::{Store, StoreError, block_on};
 use redrive::transaction_log::TransactionState;
 use redrive::types::{Offset, ProducerId, TopicPartition};
 use tempfile::TempDir;
@@ -26,8 +29,7 @@ fn copy(name: &str) -> TempDir {
         })
     }
     let copy = tempfile::tempdir().expect("a directory");
-    copy_all(&redrive_tests::corpus::fixtures().join("released-5575be3").join(name), copy.path())
-        .expect("a copy");
+    copy_all(&redrive_tests::corpus::fixtures().join(name), copy.path()).expect("a copy");
     copy
 }
 
@@ -80,13 +82,13 @@ fn open(path: &Path) -> RootRecovery {
 
 #[test]
 fn a_clean_directory_opens_without_recovery() {
-    let recovery = open(copy("clean").path());
+    let recovery = open(copy("released-5575be3/clean").path());
     assert!(recovery.was_clean && recovery.partitions.values().all(|done| done.segments.is_empty()));
 }
 
 #[test]
 fn abort_counts_reveal_a_lost_transaction_index() {
-    let copy = copy("clean");
+    let copy = copy("released-5575be3/clean");
     let index = copy.path().join("orders-0/00000000000000000000.txnindex");
     let entries = fs::read(&index).expect("an index");
     fs::remove_file(&index).expect("removed");
@@ -96,9 +98,136 @@ fn abort_counts_reveal_a_lost_transaction_index() {
 
 #[test]
 fn a_directory_with_a_failed_sync_recovers() {
-    let copy = copy("sync-failed");
+    let copy = copy("released-5575be3/sync-failed");
     let marker = copy.path().join("orders-0/redrive-sync-failed");
     assert!(marker.exists());
     assert!(!open(copy.path()).was_clean);
     assert!(!marker.exists());
+}
+
+#[test]
+fn a_store_opens_with_its_records_transactions_settings_and_checkpoints()
+-> Result<(), Box<dyn std::error::Error>> {
+    for name in ["store-clean", "store-killed"] {
+        let dir = copy(&format!("released-56e8cf9/{name}"));
+        let loaded = redrive::replay(&dir)?.checkpoints(Checkpoints::Auto).run()?;
+        let checkpoint = loaded.partitions[0].checkpoint();
+        assert!(checkpoint.is_used, "{name}: {checkpoint:?}");
+        loaded.partitions[0].verify_skipped(&|_| std::ops::ControlFlow::Continue(()))?;
+        assert_eq!(loaded.partitions[0].checkpoint().rejected, None);
+        drop(loaded);
+
+        let store = Store::options()
+            .keep_open_transactions()
+            .clock(Arc::new(redrive::testing::ManualClock::new(0)))
+            .open(&dir)?;
+        for (id, state, producer_epoch) in [
+            ("billing", TransactionState::CompleteCommit, 4),
+            ("refunds", TransactionState::CompleteAbort, 1),
+            ("shipping", TransactionState::Ongoing, 0),
+        ] {
+            let found = block_on(store.broker().describe_transaction(id.as_bytes()))?;
+            assert_eq!(
+                (found.state(), found.producer().producer_epoch),
+                (state, producer_epoch),
+                "{name}: {id}"
+            );
+        }
+        let orders = store.topic_by_id("BwcHBwcHBwcHBwcHBwcHBw".parse()?).ok_or("no topic")?;
+        assert_eq!((orders.name(), orders.partition_count()), ("orders", 2));
+        assert_eq!(orders.partition(0)?.log().config().retention_ms, -1);
+
+        // Aborts the open transaction.
+        store.producer("shipping")?;
+        let producer = store.producer("new")?;
+        let mut txn = producer.begin()?;
+        let too_large = txn.send(&orders, 0, "", vec![0; 100_000]);
+        assert!(
+            matches!(too_large, Err(StoreError::TooLarge { property: "buffer.memory", .. })),
+            "{too_large:?}"
+        );
+        txn.send(&orders, 0, "order-4", "4 apples")?;
+        txn.commit()?;
+        let values = |partition| -> Vec<_> {
+            let records = orders
+                .read_committed(partition, ..)
+                .expect("readable")
+                .map(|record| record.expect("a record"));
+            records
+                .map(|record| String::from_utf8_lossy(record.value().expect("a value")).into_owned())
+                .collect()
+        };
+        assert_eq!(values(0), ["0 apples", "1 apples", "2 apples", "3 apples", "4 apples"], "{name}");
+        assert_eq!(values(1), ["0 pears", "1 pears", "2 pears"], "{name}");
+        let id = |id: &[u8]| {
+            block_on(store.broker().describe_transaction(id)).map(|found| found.producer().producer_id)
+        };
+        assert!(id(b"new")? > id(b"shipping")?, "{name}: a producer id was reused");
+        store.close()?;
+    }
+    Ok(())
+}
+
+#[test]
+fn renamed_methods_work_under_their_old_names() -> Result<(), Box<dyn std::error::Error>> {
+    struct Observer(Mutex<Vec<(i32, String)>>);
+    impl CoordinatorObserver for Observer {
+        fn not_tended(&self, partition: i32, reason: &str) {
+            self.0.lock().expect("no panic").push((partition, reason.to_owned()));
+        }
+    }
+    let observer = Observer(Mutex::default());
+    observer.maintenance_failed(3, "disk full");
+    assert_eq!(observer.0.into_inner()?, [(3, "disk full".to_owned())]);
+
+    let dir = copy("released-56e8cf9/store-clean");
+    let log_dir = LogDir::open(Arc::new(FileSystem), dir.path())?;
+    let listing: redrive::log::LogSnapshot = log_dir.snapshot(&log_dir.partitions()[0])?.0;
+    assert_eq!(listing.segments.iter().map(|segment| segment.len).collect::<Vec<_>>(), [2611]);
+    let broker = Store::open(&dir)?.broker();
+    broker.coordinator().tend();
+    let view: redrive::log::HeldLog = broker.partition("orders", 1)?.log().snapshot();
+    assert_eq!(view.offsets().log_end_offset, Offset(6));
+    Ok(())
+}
+
+/// `.ci/deep semver` checks every path. This fails in the default test run if a `compat.rs` loses one.
+#[expect(unused_imports, reason = "the paths only have to resolve")]
+mod old_paths {
+    use redrive::batch::legacy::LegacyFault;
+    use redrive::batch::{
+        BuildFault, CompressionFault, ControlFault, CoordinatorBatches, FrameFault, MARKER_LEN,
+        MarkerBatches, MutableBatch, RecordDamage, RecordFault, RecordsFault,
+    };
+    use redrive::compaction::{LivePosition, LogToClean, Moved};
+    use redrive::coordinator::{
+        ManualClock, MarkerChannels, MarkerStats, Transaction, is_valid_transition, known, transactional_id,
+    };
+    use redrive::inspect::{Doubt, parallel_map, pool, truncations};
+    use redrive::io::{
+        CrashFault, CrashStorage, Fault, MemoryStorage, Operation, ReplaceFault, Sabotage, read_full_at,
+        read_small, remove_if_there, replace_file,
+    };
+    use redrive::log::config::ConfigFault;
+    use redrive::log::validate::{
+        FollowerAppend, FollowerScan, LeaderAppend, LogValidator, StoredBatch, ValidatedBatch,
+    };
+    use redrive::log::{CheckpointFault, CoordinatorRecord, HeldLog, LogOwner, LogSnapshot};
+    use redrive::log_dir::checkpoint::{CheckpointFault as _, IdentityFault, Uuid, java_properties};
+    use redrive::log_dir::{LogRoot, RootRecovery, layout, verify};
+    use redrive::producer_state::{
+        AppendAnalysis, CachedBatch, CompletedTransaction, ConsumeDamage, ConsumeFault, DuplicateBatch,
+        ProducerAppendOrigin, Reload, ReplayRange, SnapshotFault, VerificationStateEntry,
+        gets_snapshot_on_rebuild, stray_snapshots,
+    };
+    use redrive::replay::{PartitionOutcome, SkippedPlace, memory_limit};
+    use redrive::segment::index::{IndexFault, IndexRefusal, LiveOffsetIndex, LiveTimeIndex};
+    use redrive::segment::{
+        AppendFault, BatchFacts, BatchPosition, Cut, CutReason, Incoming, Recovered, RecoveryError,
+        RecoveryFault, RollReason, Segment, SegmentAppendError, SegmentConfig, SegmentRead, SegmentWriter,
+        TimestampOffset,
+    };
+    use redrive::sync::Durability;
+    use redrive::testing::Sabotage as _;
+    use redrive::transaction_log::{EncodeFault, KeyFault, ValueFault, java_string_hash, status_code};
 }

@@ -7,4 +7,5 @@ mod limits;
 mod loading;
 mod program;
 mod protocol;
+mod released;
 mod requests;

@@ -21,7 +21,7 @@ fn command(dir: &Path) -> Command {
 }
 
 /// Returns the process with its client and metrics addresses.
-fn start(dir: &Path) -> (Process, [SocketAddr; 2]) {
+pub(crate) fn start(dir: &Path) -> (Process, [SocketAddr; 2]) {
     let flags = ["--listen=127.0.0.1:0", "--metrics-listen=127.0.0.1:0", "--set=redrive.hold.max.ms=60000"];
     let mut process = Process(command(dir).args(flags).stdout(Stdio::piped()).spawn().unwrap());
     let mut lines = BufReader::new(process.0.stdout.take().unwrap()).lines().map(Result::unwrap);
@@ -31,7 +31,7 @@ fn start(dir: &Path) -> (Process, [SocketAddr; 2]) {
     (process, addresses)
 }
 
-fn stop_and_verify(mut process: Process, dir: &Path) {
+pub(crate) fn stop_and_verify(mut process: Process, dir: &Path) {
     send_signal(&process, Signal::SIGINT);
     assert!(process.0.wait().unwrap().success());
     let (report, _) =
