@@ -35,7 +35,7 @@ impl<'a> Frame<'a> {
         }
     }
 
-    /// Checks the CRC, in one pass over the batch.
+    /// Checks the CRC, in one scan of the batch.
     #[inline]
     pub(crate) fn verify(&self) -> Result<(), CrcMismatch> {
         match self {

@@ -327,7 +327,7 @@ impl<'a> BatchFrame<'a> {
         crate::machine::crc::crc32c(&self.bytes[CRC_START..])
     }
 
-    /// Checks the CRC. Costs one pass over the bytes.
+    /// Checks the CRC. Costs one scan of the bytes.
     ///
     /// # Errors
     /// [`CrcMismatch`] with both values.

@@ -52,7 +52,7 @@ pub enum RecordErrorKind {
         left: usize,
     },
     /// A field extends past the end of its record.
-    #[error("{0} goes past the end of the record")]
+    #[error("{0} extends past the end of the record")]
     PastEnd(&'static str),
     /// The fields use fewer bytes than the record's length.
     #[error("{0} bytes left over inside the record")]

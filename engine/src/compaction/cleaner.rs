@@ -1,4 +1,4 @@
-//! One compaction pass over one log (Kafka's Cleaner).
+//! One compaction pass on one log (Kafka's Cleaner).
 
 use std::ops::{ControlFlow, Range};
 use std::sync::Arc;

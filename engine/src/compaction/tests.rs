@@ -43,7 +43,7 @@ fn append(log: &Log, records: usize) {
     log.update_high_watermark(log.log_end_offset()).expect("an offset");
 }
 
-/// A root with so many dirty logs.
+/// A log directory with so many dirty logs.
 fn root(logs: i32) -> Arc<LogManager> {
     let memory = MemoryStorage::new();
     memory.create_directory("/root");

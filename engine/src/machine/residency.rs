@@ -50,7 +50,7 @@ pub(crate) fn residency(file: &File, len: u64, samples: usize) -> Cache {
 
 /// The numbers of cached and sampled pages.
 fn present(file: &File, len: u64, samples: u64) -> io::Result<(usize, usize)> {
-    // A caller that neither owns the file nor may write it is told that every page is cached. That depends on capabilities
+    // A caller that neither owns the file nor may write it sees every page as cached. That depends on capabilities
     // and user namespaces, so ask about a page that cannot be cached: one far past the end.
     let file_len = file.metadata()?.len();
     let past_end = (file_len + (1 << 30)).next_multiple_of(1 << 30);

@@ -204,8 +204,8 @@ impl Replay {
 
     /// Sets where to look for checkpoints. Default [`Checkpoints::Off`]. A load never writes one. The records after a
     /// checkpoint are read with `pread` in every I/O mode.
-    pub fn checkpoints(mut self, place: Checkpoints) -> Self {
-        self.checkpoints = place;
+    pub fn checkpoints(mut self, checkpoints: Checkpoints) -> Self {
+        self.checkpoints = checkpoints;
         self
     }
 

@@ -109,7 +109,7 @@ impl Segment {
     /// `observe` gets each valid format 2 batch with its byte position, and returns the aborted transaction that the
     /// batch ends, if any. The caller tracks producer state and leader epochs. An error stops the scan.
     ///
-    /// Cost: one pass over the bytes, with no allocation per batch. A truncation copies the retained bytes to a new
+    /// Cost: one scan of the bytes, with no allocation per batch. A truncation copies the retained bytes to a new
     /// file.
     ///
     /// # Errors

@@ -32,7 +32,7 @@ pub(crate) fn search_budget(len: u64) -> u64 {
 
 /// Looks for a whole batch that begins at `from` or after, and ends by `len`.
 ///
-/// Cost: one pass over the bytes up to the answer, and CRCs that are taken off `budget`.
+/// Cost: one scan of the bytes up to the answer, and CRCs that are taken off `budget`.
 ///
 /// # Errors
 /// Any read error.

@@ -1,4 +1,4 @@
-//! The whole engine behind one type, [`Store`], with safe defaults.
+//! The whole engine as one type, [`Store`], with safe defaults.
 //!
 //! | level | types | use |
 //! |---|---|---|

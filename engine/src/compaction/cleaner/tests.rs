@@ -66,7 +66,7 @@ fn a_cleaner_bug_is_detected_before_any_segment_is_replaced() {
         // The newest record of a key is lost.
         |dirty| dirty.marks.kill(2),
         |dirty| dirty.marks.kill(5),
-        // The older ones stay, too; the last one goes, so that there is something to replace.
+        // The older ones stay, too; the last one is deleted, so that there is something to replace.
         |dirty| {
             dirty.marks.revive_from(0);
             dirty.marks.kill(0);

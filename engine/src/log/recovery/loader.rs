@@ -138,7 +138,7 @@ impl Log {
     /// access. Index files that contradict their segment are rebuilt, and overlapping segments are repaired. Lost
     /// segments are not detected; [`LogDir::check_complete`](crate::log_dir::LogDir::check_complete) does that.
     ///
-    /// Cost: after a clean shutdown, the end of each segment and of its indexes. Otherwise also one pass over the
+    /// Cost: after a clean shutdown, the end of each segment and of its indexes. Otherwise also one scan of the
     /// segments from the recovery point on.
     ///
     /// # Errors

@@ -66,7 +66,7 @@ impl FollowerAppend<'_> {
     ///
     /// Replaces the content of `batches` with the batches to append. After an error its content is unspecified.
     ///
-    /// Cost: one pass over the bytes; `batches` grows to the number of batches once.
+    /// Cost: one scan of the bytes; `batches` grows to the number of batches once.
     ///
     /// # Errors
     /// [`AppendRejection`]: `Frame`, `Crc`, `OffsetsOutOfOrder`, `UnexpectedAppendOffset`, `AppendTooLarge`, in this

@@ -154,8 +154,8 @@ impl Index {
             }
             used[..count].iter().for_each(|slot| prefetch(entry(slot)));
             for slot in &used[..count] {
-                let place = slot.load(Ordering::Relaxed) & PROBE_MASK;
-                slot.store(newest(entry(slot)).0 << CONTENT_SHIFT | place, Ordering::Relaxed);
+                let probe = slot.load(Ordering::Relaxed) & PROBE_MASK;
+                slot.store(newest(entry(slot)).0 << CONTENT_SHIFT | probe, Ordering::Relaxed);
             }
         }
         recycle(arena);

@@ -13,7 +13,7 @@
 //!
 //! A table of 2^b lines takes the home from b hash bits. The bits that the initial table used follow from an entry's
 //! position and displacement. Each doubling takes one more from the tag or the stored hash, so growth is one sequential
-//! pass over the table.
+//! scan of the table.
 //!
 //! The same probe runs on plain words for a single thread ([`Exclusive`]) and on atomics for several ([`Shared`]).
 

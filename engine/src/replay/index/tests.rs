@@ -119,7 +119,7 @@ fn apply_all(index: &mut Index, candidates: &[Candidate], extra: &[u8], log: &Lo
         let applied = index.apply_exclusive(left, with).expect("memory");
         left = &left[applied..];
         if !left.is_empty() {
-            index.grow(expected, lines).expect("room");
+            index.grow(expected, lines).expect("capacity");
         }
     }
 }
