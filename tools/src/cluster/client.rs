@@ -11,14 +11,13 @@ use kafka_protocol::protocol::Request;
 use parking_lot::Mutex;
 use redrive::replay::Cancel;
 use redrive_wire::{ClientError, Connection};
-use rustls::pki_types::ServerName;
-use rustls::{ClientConfig, ClientConnection, StreamOwned};
+use rustls::StreamOwned;
 
 use super::error::ClusterError;
 use super::properties::Properties;
 use super::sasl::Sasl;
 use super::socket::{CANCEL_INTERVAL, Socket, Wait};
-use super::tls;
+use super::tls::Tls;
 
 const THROTTLE_MS_MAX: i32 = 300_000;
 
@@ -32,9 +31,11 @@ pub(crate) struct Client {
     /// Ends all reads and sleeps.
     pub(crate) cancel: Cancel,
     pub(crate) request_timeout: Duration,
+    /// Kafka's tools cannot read the properties file.
+    pub(crate) is_librdkafka: bool,
     id: String,
     protocol: &'static str,
-    tls: Option<Arc<ClientConfig>>,
+    tls: Option<Tls>,
     sasl: Option<Sasl>,
 }
 
@@ -61,6 +62,7 @@ impl Client {
         properties: &mut Properties,
         cancel: Cancel,
     ) -> Result<Self, String> {
+        properties.refuse(&["config.providers"])?;
         let protocol = properties
             .take_choice("security.protocol", &["PLAINTEXT", "SSL", "SASL_PLAINTEXT", "SASL_SSL"])?;
         let timeout_ms = properties.take("request.timeout.ms").map(|text| text.parse::<NonZero<u32>>());
@@ -70,10 +72,11 @@ impl Client {
             bootstrap,
             cancel,
             request_timeout: Duration::from_millis(timeout_ms.map_or(10_000, NonZero::get).into()),
+            is_librdkafka: properties.is_librdkafka,
             id: properties.take("client.id").unwrap_or_else(|| "redrive".to_owned()),
             protocol,
             sasl: protocol.starts_with("SASL").then(|| Sasl::new(properties)).transpose()?,
-            tls: protocol.ends_with("SSL").then(|| tls::config(properties)).transpose()?,
+            tls: protocol.ends_with("SSL").then(|| Tls::new(properties)).transpose()?,
         })
     }
 
@@ -107,19 +110,15 @@ impl Client {
             })?;
         let stream: Box<dyn Stream> = match &self.tls {
             None => Box::new(socket),
-            Some(config) => {
+            Some(tls) => {
                 let host =
                     address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);
-                let name = ServerName::try_from(host.to_owned())
-                    .map_err(|error| ClusterError::Fatal(error.to_string()))?;
-                let tls = ClientConnection::new(Arc::clone(config), name);
-                Box::new(StreamOwned::new(
-                    tls.map_err(|error| ClusterError::Fatal(error.to_string()))?,
-                    socket,
-                ))
+                Box::new(StreamOwned::new(tls.connect(host).map_err(ClusterError::Fatal)?, socket))
             }
         };
-        let mut connection = Connection::with_client_id(stream, &self.id)?;
+        let mut connection = Connection::with_client_id(stream, &self.id).map_err(|error| {
+            ClusterError::of_connection(error, self.tls.as_ref().and_then(Tls::last_identity).as_deref())
+        })?;
         let lifetime = self.sasl.as_ref().map(|sasl| sasl.authenticate(&mut connection)).transpose()?;
         Ok(Session { connection, opened, lifetime: lifetime.flatten().unwrap_or(Duration::MAX) })
     }

@@ -4,8 +4,8 @@ use std::io::ErrorKind;
 
 use kafka_protocol::ResponseError;
 use redrive_wire::ClientError;
-use rustls::CertificateError;
 
+use super::tls;
 use crate::failure::Failure;
 
 #[derive(Clone, Debug, thiserror::Error)]
@@ -24,7 +24,7 @@ impl ClusterError {
         let text = format!("error {code} ({error})");
         Err(match error {
             ResponseError::TopicAuthorizationFailed => Self::Fatal(format!(
-                "{text}; add an ACL on the topic __transaction_state: READ to copy it, or DESCRIBE to probe it"
+                "{text}; add an ACL on the topic __transaction_state: DESCRIBE for probe and find-hanging, or else READ"
             )),
             ResponseError::TransactionalIdAuthorizationFailed => Self::Fatal(format!(
                 "{text}; add a prefixed DESCRIBE ACL on these transactional ids, or pass another --id-prefix"
@@ -50,13 +50,22 @@ impl ClusterError {
 
 impl From<ClientError> for ClusterError {
     fn from(error: ClientError) -> Self {
+        Self::of_connection(error, None)
+    }
+}
+
+impl ClusterError {
+    /// `identity` describes the answer to the broker's request for a client certificate, if it made one.
+    pub(super) fn of_connection(error: ClientError, identity: Option<&str>) -> Self {
+        // The broker may reset the connection before its alert is read.
+        let suffix = identity.map(|identity| format!("; {identity}")).unwrap_or_default();
         match error {
             ClientError::Io(error) => match error.downcast::<rustls::Error>() {
-                Ok(error) => Self::Fatal(format!("TLS failed: {error}; {}", tls_remedy(&error))),
+                Ok(error) => Self::Fatal(format!("TLS failed: {}", tls::explain(&error, identity))),
                 Err(error) if error.kind() == ErrorKind::UnexpectedEof => {
-                    Self::Retriable("the broker closed the connection".to_owned())
+                    Self::Retriable(format!("the broker closed the connection{suffix}"))
                 }
-                Err(error) => Self::Retriable(error.to_string()),
+                Err(error) => Self::Retriable(format!("{error}{suffix}")),
             },
             ClientError::Unsupported(_) => {
                 Self::Fatal(format!("{error}; connect to a broker listener of Kafka 3.0 or newer"))
@@ -69,22 +78,5 @@ impl From<ClientError> for ClusterError {
 impl From<ClusterError> for Failure {
     fn from(error: ClusterError) -> Self {
         Self::Input(error.to_string())
-    }
-}
-
-fn tls_remedy(error: &rustls::Error) -> &'static str {
-    use CertificateError::{BadSignature, NotValidForName, NotValidForNameContext, UnknownIssuer};
-    match error {
-        rustls::Error::InvalidCertificate(UnknownIssuer | BadSignature) => {
-            "set ssl.truststore.location to a file with the broker's CA"
-        }
-        rustls::Error::InvalidCertificate(NotValidForName | NotValidForNameContext { .. }) => {
-            "connect by a subject alternative name of the certificate (ssl.endpoint.identification.algorithm)"
-        }
-        rustls::Error::InvalidCertificate(_) => "the broker needs a current X.509 v3 certificate",
-        rustls::Error::AlertReceived(_) => {
-            "check ssl.enabled.protocols, and the client certificate in ssl.keystore.location"
-        }
-        _ => "check that security.protocol matches the listener",
     }
 }

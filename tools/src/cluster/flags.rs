@@ -6,7 +6,7 @@ use std::time::Duration;
 use signal_hook::consts::SIGTERM;
 
 use super::client::Client;
-use super::properties::Properties;
+use super::properties::{Properties, read_file};
 use crate::failure::Failure;
 use crate::input::load::{cancel_on_interrupt, no_signals};
 use crate::input::values::parse_duration;
@@ -33,11 +33,10 @@ impl ClusterFlags {
         let servers = self.bootstrap_server.as_deref().unwrap_or_default().trim_end_matches(',');
         let bootstrap = servers.split(',').map(address).collect::<Result<_, _>>()?;
         let path = self.command_config.as_deref();
-        let mut properties =
-            path.map(Properties::read).transpose().map_err(Failure::Input)?.unwrap_or_default();
+        let bytes = path.map(read_file).transpose().map_err(Failure::Input)?.unwrap_or_default();
         let in_file = |text: String| format!("{}: {text}", path.unwrap_or(Path::new("")).display());
         let invalid = |text| Failure::Usage(in_file(text));
-        properties.check_supported().map_err(invalid)?;
+        let mut properties = Properties::parse(&bytes).map_err(invalid)?;
         let client = Client::new(bootstrap, &mut properties, cancel_on_interrupt()?).map_err(invalid)?;
         if let Some(unused) = properties.unused() {
             console

@@ -1,4 +1,4 @@
-//! Kafka's `client.properties`. Any value may be a secret, so messages name only keys and file paths.
+//! Kafka's `client.properties`, or its librdkafka counterpart. Any value may be a secret, so messages name only keys and file paths.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -10,31 +10,56 @@ use redrive::log_dir::checkpoint::java_properties;
 use crate::output::text::counted;
 
 const FILE_BYTES_MAX: u64 = 4 << 20;
-/// Ignoring these would change the credentials or weaken the connection.
-const REFUSED: [&str; 7] = [
-    "config.providers",
-    "sasl.client.callback.handler.class",
-    "sasl.login.callback.handler.class",
-    "sasl.login.class",
-    "security.providers",
-    "ssl.cipher.suites",
-    "ssl.engine.factory.class",
+/// Prefixes of settings that only librdkafka has.
+const LIBRDKAFKA_KEYS: [&str; 7] = [
+    "sasl.mechanisms",
+    "sasl.username",
+    "sasl.password",
+    "ssl.ca.",
+    "ssl.certificate.",
+    "ssl.key.location",
+    "ssl.key.pem",
 ];
+/// Prefixes of settings that only the Java client has.
+const JAVA_KEYS: [&str; 4] = ["sasl.jaas.config", "ssl.truststore.", "ssl.keystore.type", "ssl.keystore.key"];
 
 /// The settings that have not been used yet.
 #[derive(Default)]
-pub(super) struct Properties(BTreeMap<String, String>);
+pub(super) struct Properties {
+    values: BTreeMap<String, String>,
+    /// The file is in librdkafka's format: UTF-8 lines of `key=value`, without escapes.
+    pub(super) is_librdkafka: bool,
+}
 
 impl Properties {
-    pub(super) fn read(path: &Path) -> Result<Self, String> {
-        let bytes = read_file(path)?;
-        let text = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&bytes);
+    pub(super) fn parse(bytes: &[u8]) -> Result<Self, String> {
+        if bytes.contains(&0) {
+            return Err("this is a binary or UTF-16 file; pass client properties in ASCII".to_owned());
+        }
+        let bytes = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(bytes);
+        let mut values: BTreeMap<_, _> = java_properties(bytes).into_iter().collect();
+        let has = |keys: &[&str]| values.keys().any(|key| keys.iter().any(|known| key.starts_with(known)));
+        let is_librdkafka = has(&LIBRDKAFKA_KEYS) && !has(&JAVA_KEYS);
+        if is_librdkafka {
+            let text = String::from_utf8_lossy(bytes);
+            let lines = text.lines().map(trim).filter(|line| !line.is_empty() && !line.starts_with('#'));
+            let pairs = lines.map(|line| line.split_once('=').unwrap_or((line, "")));
+            values = pairs.map(|(key, value)| (trim(key).to_owned(), value.to_owned())).collect();
+        } else if let Some((key, _)) =
+            values.iter().find(|(key, value)| is_name(key) && value.contains('\u{fffd}'))
+        {
+            return Err(format!(
+                "{key} has a malformed \\u escape, or a surrogate pair, which is not supported"
+            ));
+        }
         // As in Kafka's tools, the command line overrides the servers.
-        Ok(Self(java_properties(text).into_iter().filter(|(key, _)| key != "bootstrap.servers").collect()))
+        values.retain(|key, _| !["bootstrap.servers", "metadata.broker.list"].contains(&key.as_str()));
+        Ok(Self { values, is_librdkafka })
     }
 
-    pub(super) fn check_supported(&mut self) -> Result<(), String> {
-        match REFUSED.into_iter().find(|key| self.take(key).is_some()) {
+    /// Fails if one of these is set. Ignoring them would change the credentials or weaken the connection.
+    pub(super) fn refuse(&mut self, keys: &[&str]) -> Result<(), String> {
+        match keys.iter().find(|key| self.take(key).is_some()) {
             Some(key) => Err(format!("{key} is not supported; use TLS, PLAIN or SCRAM settings without it")),
             None => Ok(()),
         }
@@ -42,7 +67,7 @@ impl Properties {
 
     /// Removes a setting and returns its value, unless that is empty.
     pub(super) fn take(&mut self, key: &str) -> Option<String> {
-        self.0.remove(key).map(|value| value.trim().to_owned()).filter(|value| !value.is_empty())
+        self.values.remove(key).map(|value| trim(&value).to_owned()).filter(|value| !value.is_empty())
     }
 
     /// Removes a setting that must be one of `choices`. The first is the default.
@@ -51,7 +76,7 @@ impl Properties {
         key: &str,
         choices: &[&'static str],
     ) -> Result<&'static str, String> {
-        let Some(value) = self.0.remove(key) else { return Ok(choices[0]) };
+        let Some(value) = self.values.remove(key) else { return Ok(choices[0]) };
         let choice = choices.iter().find(|choice| choice.eq_ignore_ascii_case(value.trim()));
         choice
             .copied()
@@ -60,16 +85,23 @@ impl Properties {
 
     /// Names the remaining settings. Other lines are only counted, because they may be part of a wrapped secret.
     pub(super) fn unused(&self) -> Option<String> {
-        let is_name =
-            |key: &str| key.contains('.') && key.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'.'));
         let named =
-            self.0.iter().filter(|(key, value)| (is_name(key) || *key == "acks") && !value.is_empty());
+            self.values.iter().filter(|(key, value)| (is_name(key) || *key == "acks") && !value.is_empty());
         let mut names: Vec<_> = named.map(|(key, _)| key.clone()).collect();
-        if names.len() < self.0.len() {
-            names.push(counted((self.0.len() - names.len()) as u64, "unrecognised line"));
+        if names.len() < self.values.len() {
+            names.push(counted((self.values.len() - names.len()) as u64, "unrecognised line"));
         }
         (!names.is_empty()).then(|| names.join(", "))
     }
+}
+
+fn is_name(key: &str) -> bool {
+    key.contains('.') && key.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'.'))
+}
+
+/// Java's `trim`, which keeps a no-break space.
+fn trim(text: &str) -> &str {
+    text.trim_matches(|c| c <= ' ')
 }
 
 /// Reads a file of settings, certificates or keys.

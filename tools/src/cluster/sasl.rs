@@ -1,6 +1,5 @@
 //! SASL PLAIN and SCRAM.
 
-use std::collections::HashMap;
 use std::fmt::Display;
 use std::io::{Read, Write};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -8,10 +7,10 @@ use std::time::Duration;
 
 use kafka_protocol::messages::{SaslAuthenticateRequest, SaslAuthenticateResponse, SaslHandshakeRequest};
 use redrive_wire::Connection;
-use regex_lite::Regex;
 use rsasl::prelude::{Mechname, SASLClient, SASLConfig};
 
 use super::error::ClusterError;
+use super::jaas;
 use super::properties::Properties;
 
 const MECHANISMS: [&str; 3] = ["PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512"];
@@ -22,37 +21,48 @@ pub(super) struct Sasl {
     mechanism: &'static str,
     username: String,
     password: String,
+    /// The advice for rejected credentials.
+    remedy: String,
     /// A starting broker can reject valid credentials, so a failure after a success is retried.
     has_succeeded: AtomicBool,
 }
 
 impl Sasl {
     pub(super) fn new(properties: &mut Properties) -> Result<Self, String> {
-        let name = properties.take("sasl.mechanism").unwrap_or_else(|| "GSSAPI".to_owned()).to_uppercase();
+        let librdkafka_name = properties.take("sasl.mechanisms");
+        let name = properties
+            .take("sasl.mechanism")
+            .or(librdkafka_name)
+            .unwrap_or_else(|| "GSSAPI".to_owned())
+            .to_uppercase();
         let mechanism = MECHANISMS.into_iter().find(|known| *known == name).ok_or_else(|| {
             let shown = ["GSSAPI", "OAUTHBEARER", "AWS_MSK_IAM"].into_iter().find(|known| *known == name);
             format!(
-                "{} is not supported as sasl.mechanism; choose from {MECHANISMS:?}",
-                shown.unwrap_or("this value")
+                "{} is not supported as sasl.mechanism{}; choose from {MECHANISMS:?}",
+                shown.unwrap_or("this value"),
+                if properties.is_librdkafka { "s" } else { "" }
             )
         })?;
-        let mut options = jaas_options(&properties.take("sasl.jaas.config").unwrap_or_default());
-        if options.get("tokenauth").is_some_and(|value| value.eq_ignore_ascii_case("true")) {
-            return Err(
-                "tokenauth in sasl.jaas.config is not supported; use a user's own credentials".to_owned()
-            );
-        }
-        let mut option = |name| {
-            options.remove(name).filter(|value| !value.is_empty()).ok_or_else(|| {
-                format!("sasl.jaas.config has no {name}; write it like LoginModule required username=\"…\" password=\"…\";")
-            })
+        properties.refuse(&[
+            "sasl.client.callback.handler.class",
+            "sasl.login.callback.handler.class",
+            "sasl.login.class",
+        ])?;
+        let separate = ["sasl.username", "sasl.password"].map(|key| properties.take(key));
+        let ([username, password], source) = match (properties.take("sasl.jaas.config"), separate) {
+            (Some(config), _) => (jaas_credentials(&config)?, "sasl.jaas.config"),
+            (None, [Some(username), Some(password)]) => {
+                ([username, password], "sasl.username and sasl.password")
+            }
+            _ => {
+                return Err("set sasl.jaas.config, or both sasl.username and sasl.password; a JAAS file in KAFKA_OPTS is not read".to_owned());
+            }
         };
-        Ok(Self {
-            mechanism,
-            username: option("username")?,
-            password: option("password")?,
-            has_succeeded: false.into(),
-        })
+        let mut remedy = format!("check the username and password in {source}");
+        if !(properties.is_librdkafka || username.is_ascii() && password.is_ascii()) {
+            remedy += "; as in Java, the file is read as ISO-8859-1, so write other characters as \\uXXXX";
+        }
+        Ok(Self { mechanism, username, password, remedy, has_succeeded: false.into() })
     }
 
     /// Authenticates a new connection, and returns the session's lifetime if it is limited (KIP-368).
@@ -98,9 +108,8 @@ impl Sasl {
         let response =
             connection.call(&SaslAuthenticateRequest::default().with_auth_bytes(message.into()))?;
         // The broker's own message is not shown, because it may quote the credentials.
-        ClusterError::check(response.error_code).map_err(|error| {
-            self.failed(format!("{error}; check the username and password in sasl.jaas.config"))
-        })?;
+        ClusterError::check(response.error_code)
+            .map_err(|error| self.failed(format!("{error}; {}", self.remedy)))?;
         let challenge = String::from_utf8_lossy(&response.auth_bytes);
         let mut iterations = challenge.split(',').filter_map(|field| field.strip_prefix("i=")?.parse().ok());
         match iterations.find(|count| !SCRAM_ITERATIONS.contains(count)) {
@@ -122,13 +131,21 @@ impl Sasl {
     }
 }
 
-/// Parses the `name=value` options of a JAAS login module. Quoted values may have backslash escapes.
-fn jaas_options(config: &str) -> HashMap<String, String> {
-    let [option, escape] =
-        [r#"(\w+)\s*=\s*(?:"((?:\\.|[^"\\])*)"|'((?:\\.|[^'\\])*)'|([^\s;"']+))"#, r"\\(.)"]
-            .map(|pattern| Regex::new(pattern).expect("a valid pattern"));
-    let options = option.captures_iter(config).map(|found| found.extract());
-    options
-        .map(|(_, [name, value])| (name.to_owned(), escape.replace_all(value, "$1").into_owned()))
-        .collect()
+fn jaas_credentials(config: &str) -> Result<[String; 2], String> {
+    let invalid = |cause: &str| {
+        format!(
+            "sasl.jaas.config {cause}; write it like LoginModule required username=\"…\" password=\"…\"; and end a continued line with a backslash"
+        )
+    };
+    let mut options = jaas::options(config).map_err(invalid)?;
+    if options.get("tokenauth").is_some_and(|value| value.eq_ignore_ascii_case("true")) {
+        return Err("tokenauth in sasl.jaas.config is not supported; use a user's own credentials".to_owned());
+    }
+    let mut option = |name| {
+        options
+            .remove(name)
+            .filter(|value| !value.is_empty())
+            .ok_or_else(|| invalid(&format!("has no {name}")))
+    };
+    Ok([option("username")?, option("password")?])
 }

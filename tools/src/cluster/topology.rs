@@ -54,6 +54,15 @@ pub(crate) fn topic_name() -> TopicName {
     TopicName(TOPIC.into())
 }
 
+/// The `host:port` of each live broker, by node id.
+pub(crate) fn broker_addresses(metadata: &MetadataResponse) -> BTreeMap<i32, String> {
+    let addresses = metadata.brokers.iter().map(|broker| match broker.host.contains(':') {
+        true => (broker.node_id.0, format!("[{}]:{}", broker.host, broker.port)),
+        false => (broker.node_id.0, format!("{}:{}", broker.host, broker.port)),
+    });
+    addresses.collect()
+}
+
 impl Topology {
     pub(crate) fn fetch(broker: &mut Broker<'_>) -> Result<Self, ClusterError> {
         let topic = MetadataRequestTopic::default().with_name(Some(topic_name()));
@@ -83,14 +92,10 @@ impl Topology {
                 "invalid metadata: expected 1 to {PARTITIONS_MAX} partitions numbered from 0, and at most {BROKERS_MAX} brokers"
             )));
         }
-        let brokers = response.brokers.iter().map(|broker| match broker.host.contains(':') {
-            true => (broker.node_id.0, format!("[{}]:{}", broker.host, broker.port)),
-            false => (broker.node_id.0, format!("{}:{}", broker.host, broker.port)),
-        });
         Ok(Self {
+            brokers: broker_addresses(&response),
             cluster_id: response.cluster_id.unwrap_or_default().to_string(),
             topic_id: Uuid(topic.topic_id.into_bytes()),
-            brokers: brokers.collect(),
             leaders: topic
                 .partitions
                 .iter()
@@ -123,13 +128,20 @@ impl<'a> Bootstrap<'a> {
         }
     }
 
-    /// Asks the known brokers in turn until one answers.
     pub(crate) fn topology(&mut self) -> Result<Topology, ClusterError> {
+        self.ask_any(Topology::fetch).inspect(|topology| self.add_brokers(topology))
+    }
+
+    /// Asks the known brokers in turn until one answers.
+    pub(crate) fn ask_any<T>(
+        &mut self,
+        request: impl Fn(&mut Broker<'_>) -> Result<T, ClusterError>,
+    ) -> Result<T, ClusterError> {
         let mut errors = Vec::new();
         while errors.len() < self.brokers.len() {
-            match Topology::fetch(&mut self.brokers[0]) {
+            match request(&mut self.brokers[0]) {
                 Err(ClusterError::Retriable(error)) => errors.push(error),
-                result => return result.inspect(|topology| self.add_brokers(topology)),
+                result => return result,
             }
             self.brokers.rotate_left(1);
         }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use kafka_protocol::messages::ApiKey;
+use redrive_kafka::{Kafka, free_port};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::WebPkiClientVerifier;
@@ -86,13 +87,24 @@ fn unsupported_settings_are_named() {
         (
             &[SASL, "sasl.mechanism=PLAIN", "sasl.jaas.config=M required username=a password=\"hunter2;"],
             2,
-            "has no password",
+            "sasl.jaas.config has an unclosed quote",
         ),
         (&["security.protocol=hunter2"], 2, "security.protocol is not supported"),
-        (&["sasl.login.class=hunter2"], 2, "sasl.login.class is not supported"),
+        (&[SASL, "sasl.mechanisms=PLAIN", "sasl.username=a"], 2, "both sasl.username and sasl.password"),
+        (&[SASL, "sasl.mechanisms=GSSAPI"], 2, "GSSAPI is not supported as sasl.mechanisms"),
+        (
+            &[SASL, "sasl.mechanism=AWS_MSK_IAM", "sasl.client.callback.handler.class=a"],
+            2,
+            "AWS_MSK_IAM is not",
+        ),
+        (&["config.providers=file"], 2, "config.providers is not supported"),
+        (&[SSL, "ssl.crl.location=a"], 2, "ssl.crl.location is not supported"),
+        (&["s\0s\0l\0"], 2, "UTF-16"),
+        (&[r"ssl.keystore.location=C:\users"], 2, r"ssl.keystore.location has a malformed \u escape"),
+        (&[SASL, "sasl.mechanism=PLAIN", "sasl.login.class=hunter2"], 2, "sasl.login.class is not supported"),
         (&[SSL, "ssl.truststore.type=BCFKS"], 2, "ssl.truststore.type"),
         (&[SSL, "ssl.truststore.location=absent.jks"], 2, "ssl.truststore.location: cannot read absent.jks"),
-        (&[SSL, "ssl.truststore.location=client.properties"], 2, "found no CA certificate"),
+        (&[SSL, "ssl.truststore.location=client.properties"], 2, "is not in JKS, PKCS12 or PEM format"),
         (
             &["group.id=a", "ssl.key.password=hunter2", "hunter2\";"],
             0,
@@ -123,6 +135,30 @@ fn sasl_authenticates_and_renews_sessions() {
     assert!(mock.requests(1, ApiKey::SaslAuthenticate) >= 3);
 }
 
+#[test]
+fn each_properties_syntax_sends_the_password_that_its_own_client_sends() {
+    let (mock, session) = Mock::start();
+    let java = |password: &[u8]| {
+        let start = "\u{feff}security.protocol : SASL_PLAINTEXT \r\n! a comment \\\r\nsasl.mechanism\tPLAIN\r\
+                     sasl\\.jaas.config=M required \\\r\n\t username=a /* password=b */ pass\\\n  word=\"";
+        [start.as_bytes(), password, b"\"; // password=\"old\"\r\n"].concat()
+    };
+    let librdkafka = "sasl.password=ä\\n\"#=\\\r\n# a comment\nsecurity.protocol=sasl_plaintext\nsasl.mechanisms=PLAIN\n\
+                      sasl.username=a\nmetadata.broker.list=elsewhere";
+    for (file, sent) in [
+        (java(br"a\\\\b\#\u00e4\\101"), "\0a\0a\\b#äA"),
+        (java(b"\xe4"), "\0a\0ä"),
+        (java("ä".as_bytes()), "\0a\0Ã¤"),
+        (librdkafka.into(), "\0a\0ä\\n\"#=\\"),
+    ] {
+        std::fs::write(session.path("client.properties"), file).unwrap();
+        mock.state().credentials = sent.as_bytes();
+        assert_eq!(session.run("mirror @ --out copy").expect(0).stderr, "");
+    }
+    std::fs::write(session.path("client.properties"), java("ö".as_bytes())).unwrap();
+    session.says("mirror @ --out copy", 3, "the file is read as ISO-8859-1");
+}
+
 #[allow(deprecated, reason = "ring is the only crypto provider in this build")]
 fn serve_tls(mock: &Mock, session: &Session, name: &str, requires_certificate: bool) {
     let certificate = |name| CertificateDer::from_pem_file(session.path(&format!("{name}.pem"))).unwrap();
@@ -139,8 +175,6 @@ fn serve_tls(mock: &Mock, session: &Session, name: &str, requires_certificate: b
 fn tls_checks_both_certificates() {
     let (mock, session) = Mock::start();
     session.create_certificates();
-    session.tool("openssl pkcs12 -export -nokeys -in ca.pem -out ca.p12 -passout pass:hunter2");
-    session.tool("openssl pkcs8 -topk8 -in node.key -out encrypted.key -passout pass:hunter2");
     let check = |lines: &[&str], code, message| {
         session.configure(&[&[SSL], lines].concat());
         session.says(MIRROR, code, message);
@@ -159,12 +193,12 @@ fn tls_checks_both_certificates() {
     check(&[other, any_name], 3, "the broker's CA");
 
     serve_tls(&mock, &session, "other", false);
-    check(&[other], 3, "subject alternative name");
+    check(&[other], 3, "is not for 127.0.0.1");
     check(&[other, any_name], 0, "");
     check(&[ca, any_name], 3, "TLS failed");
 
     serve_tls(&mock, &session, "node", true);
-    check(&[ca], 3, "check");
+    check(&[ca], 3, "the broker asked for a client certificate");
     check(&[ca, "ssl.keystore.location=node.p12", "ssl.keystore.password=hunter2"], 0, "");
     check(
         &[ca, "ssl.keystore.location=node.p12", "ssl.keystore.password=hunter22"],
@@ -172,7 +206,87 @@ fn tls_checks_both_certificates() {
         "check ssl.keystore.password",
     );
     let (chain, key) =
-        (inline("ssl.keystore.certificate.chain", "node.pem"), inline("ssl.keystore.key", "encrypted.key"));
+        (inline("ssl.keystore.certificate.chain", "node.pem"), inline("ssl.keystore.key", "node-aes.key"));
     check(&[ca, &chain, &key, "ssl.key.password=hunter2"], 0, "");
     check(&[ca, &chain, &key], 2, "check ssl.key.password");
+}
+
+/// One listener per kind of broker certificate, each of which requires a client certificate.
+#[test]
+fn kafka_completes_handshakes_with_every_kind_of_certificate() {
+    let Some(kafka) = redrive_tests::scale::is_deep().then(Kafka::for_test).flatten() else { return };
+    let mut session = Session::new(String::new());
+    session.create_certificates();
+    let kinds = [
+        "node",
+        "rsa",
+        "p521",
+        "pss",
+        "ed25519",
+        "v1",
+        "ca-true",
+        "by-pss",
+        "by-p384-sha512",
+        "by-intermediate",
+    ];
+    let ports = kinds.map(|_| free_port().unwrap());
+    let path = |name: &str| session.path(name).display().to_string();
+    let mut settings =
+        vec!["ssl.client.auth=required".to_owned(), format!("ssl.truststore.location={}", path("ca.jks"))];
+    let mut protocols = "listener.security.protocol.map=PLAINTEXT:PLAINTEXT,CONTROLLER:PLAINTEXT".to_owned();
+    for (kind, port) in kinds.into_iter().zip(ports) {
+        let key = if session.path(&format!("{kind}.key")).exists() { kind } else { "node" };
+        let pem = session.read(&format!("{key}.key")) + &session.read(&format!("{kind}.pem"));
+        let store = path(&format!("{kind}.store"));
+        std::fs::write(&store, pem).unwrap();
+        let password = format!("-passout pass:{SECRET}");
+        session.tool(&format!("openssl pkcs12 -export -in {kind}.store -out {kind}.store.p12 {password}"));
+        settings.push(format!("listener.name.l{port}.ssl.keystore.location={store}.p12"));
+        settings.push(format!("listener.name.l{port}.ssl.keystore.password={SECRET}"));
+        settings.push(format!("listeners+=L{port}://127.0.0.1:{port}"));
+        protocols += &format!(",L{port}:SSL");
+    }
+    settings.push(protocols);
+    let first = redrive_kafka::Controllers::First;
+    let _cluster =
+        redrive_kafka::Cluster::start(&kafka, &session.path("broker"), 1, first, |_| settings.clone())
+            .unwrap();
+    let mut check = |port, lines: &[&str], message| {
+        session.bootstrap = format!("localhost:{port}");
+        session.configure(
+            &[&[SSL, "ssl.truststore.location=roots.pem", "ssl.keystore.password=hunter2"], lines].concat(),
+        );
+        session.says("mirror @ --out copy", 3, message);
+    };
+    // Only a client that has completed the handshake learns this.
+    let connected = "the cluster has no __transaction_state";
+    for version in ["TLSv1.2", "TLSv1.3"] {
+        let expected = |name: &str| match name.starts_with("pss") && version == "TLSv1.2" {
+            true => "an RSA-PSS key needs TLSv1.3",
+            false => connected,
+        };
+        let protocol = &format!("ssl.protocol={version}");
+        for (kind, port) in kinds.into_iter().zip(ports) {
+            check(port, &[protocol, "ssl.keystore.location=keytool.p12"], expected(kind));
+        }
+        for store in [
+            "keytool.jks",
+            "several.jks",
+            "legacy.p12",
+            "rsa.store",
+            "p521.store",
+            "pss.store",
+            "ed25519.store",
+            "v1.store",
+        ] {
+            check(ports[0], &[protocol, &format!("ssl.keystore.location={store}")], expected(store));
+        }
+        check(ports[0], &[protocol], "the broker asked for a client certificate");
+        for (certificate, cause) in
+            [("expired", "expired at"), ("server-only", "clientAuth"), ("by-other", "chain ends at")]
+        {
+            let certificate = &format!("ssl.certificate.location={certificate}.pem");
+            check(ports[0], &[protocol, certificate, "ssl.key.location=node.key"], cause);
+        }
+    }
 }

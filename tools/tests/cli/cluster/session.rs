@@ -73,17 +73,12 @@ impl Session {
         output(Command::new(program).args(args.split_whitespace()).current_dir(&self.dir)).unwrap();
     }
 
-    /// Creates the CAs `ca` and `other`, and `node`, a certificate from `ca` for 127.0.0.1.
+    /// Copies `tests/fixtures/tls`. It has the CAs `ca` and `other`, and `node`, a certificate from `ca` for 127.0.0.1.
     pub(super) fn create_certificates(&self) {
-        let leaf =
-            "-CA ca.pem -CAkey ca.key -addext basicConstraints=CA:FALSE -addext subjectAltName=IP:127.0.0.1";
-        for (name, flags) in [("ca", ""), ("other", ""), ("node", leaf)] {
-            self.tool(&format!(
-                "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN={name} \
-                 -keyout {name}.key -out {name}.pem {flags}"
-            ));
+        for file in fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/tls")).unwrap() {
+            let file = file.unwrap();
+            fs::copy(file.path(), self.dir.path().join(file.file_name())).unwrap();
         }
-        self.tool("openssl pkcs12 -export -in node.pem -inkey node.key -out node.p12 -passout pass:hunter2");
     }
 
     fn command(&self, line: &str) -> Command {

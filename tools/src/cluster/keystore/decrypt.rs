@@ -1,0 +1,125 @@
+//! The password-based ciphers of keystores. The weak ones only read what older tools wrote.
+
+use cbc::cipher::block_padding::Pkcs7;
+use cbc::cipher::{BlockCipherDecrypt, BlockModeDecrypt, KeyInit, KeyIvInit};
+use der::Decode;
+use der::Encode;
+use des::{Des, TdesEde2, TdesEde3};
+use md5::Md5;
+use pkcs5::pbes2::{Kdf, Parameters};
+use pkcs12::kdf::{Pkcs12KeyType, derive_key};
+use pkcs12::pbe_params::Pkcs12PbeParams;
+use rc2::Rc2;
+use sha1::{Digest, Sha1};
+use x509_cert::spki::AlgorithmIdentifierOwned;
+
+use super::store::StoreError;
+
+/// Java's limit.
+const ITERATIONS_MAX: i64 = 5_000_000;
+/// The limit for scrypt's N × r × p, which keeps its memory within 256 MiB.
+const SCRYPT_COST_MAX: u64 = 1 << 21;
+
+type Decrypted = Result<Vec<u8>, StoreError>;
+
+pub(super) fn decrypt(algorithm: &AlgorithmIdentifierOwned, data: &[u8], password: &str) -> Decrypted {
+    let parameters = algorithm.parameters.to_der()?;
+    let salted = || {
+        let parameters = Pkcs12PbeParams::from_der(&parameters)?;
+        check_iterations(parameters.iterations.into())?;
+        Ok::<_, StoreError>((parameters.salt.as_bytes().to_vec(), parameters.iterations))
+    };
+    let pkcs12 = |key_bytes, cipher: fn(&[u8], &[u8], &[u8]) -> Decrypted| {
+        let ((salt, iterations), password) = (salted()?, utf16(&format!("{password}\0")));
+        let derive = |kind, len| derive_key::<Sha1>(&password, &salt, kind, iterations, len);
+        cipher(&derive(Pkcs12KeyType::EncryptionKey, key_bytes)?, &derive(Pkcs12KeyType::Iv, 8)?, data)
+    };
+    match algorithm.oid.to_string().as_str() {
+        "1.2.840.113549.1.5.13" => pbes2(&parameters, data, password),
+        "1.2.840.113549.1.12.1.3" => pkcs12(24, cbc::<TdesEde3>),
+        "1.2.840.113549.1.12.1.4" => pkcs12(16, cbc::<TdesEde2>),
+        "1.2.840.113549.1.12.1.5" => pkcs12(16, cbc::<Rc2>),
+        "1.2.840.113549.1.12.1.6" => pkcs12(5, cbc::<Rc2>),
+        // PBEWithMD5AndDES, the default of `openssl pkcs8` before 1.1.
+        "1.2.840.113549.1.5.3" => {
+            let (salt, iterations) = salted()?;
+            let key = (0..iterations).fold([password.as_bytes(), &salt].concat(), |last, _| md5(&[&last]));
+            cbc::<Des>(&key[..8], &key[8..], data)
+        }
+        "1.3.6.1.4.1.42.2.17.1.1" => jks(data, &utf16(password)),
+        // PBEWithMD5AndTripleDES, of JCEKS.
+        "1.3.6.1.4.1.42.2.19.1" => {
+            let (salt, iterations) = salted()?;
+            let half = |salt: &[u8]| {
+                (0..iterations).fold(salt.to_vec(), |last, _| md5(&[&last, password.as_bytes()]))
+            };
+            let (first, second) = salt.split_at(salt.len() / 2);
+            let key = [half(first), half(second)].concat();
+            cbc::<TdesEde3>(&key[..24], &key[24..], data)
+        }
+        "1.2.840.113549.1.12.1.1" | "1.2.840.113549.1.12.1.2" => Err(unsupported("RC4")),
+        other => Err(unsupported(other)),
+    }
+}
+
+/// Decrypts a key with a `DEK-Info` header. OpenSSL derives the cipher's key with MD5, salted with the IV.
+pub(super) fn decrypt_traditional(cipher: &str, iv: &[u8], data: &[u8], password: &str) -> Decrypted {
+    let first = md5(&[password.as_bytes(), &iv[..8]]);
+    let key = [&first[..], &md5(&[&first, password.as_bytes(), &iv[..8]])].concat();
+    match cipher {
+        "AES-128-CBC" => cbc::<aes::Aes128>(&key[..16], iv, data),
+        "AES-192-CBC" => cbc::<aes::Aes192>(&key[..24], iv, data),
+        "AES-256-CBC" => cbc::<aes::Aes256>(&key, iv, data),
+        "DES-EDE3-CBC" => cbc::<TdesEde3>(&key[..24], iv, data),
+        "DES-CBC" => cbc::<Des>(&key[..8], iv, data),
+        _ => Err(unsupported("in the DEK-Info header")),
+    }
+}
+
+pub(super) fn check_iterations(count: i64) -> Result<(), StoreError> {
+    match count {
+        1..=ITERATIONS_MAX => Ok(()),
+        _ => Err(StoreError::Unsupported(format!("an iteration count of {count}"))),
+    }
+}
+
+pub(super) fn utf16(text: &str) -> Vec<u8> {
+    text.encode_utf16().flat_map(u16::to_be_bytes).collect()
+}
+
+fn pbes2(parameters: &[u8], data: &[u8], password: &str) -> Decrypted {
+    let parameters = Parameters::from_der(parameters).map_err(|_| unsupported("of this PBES2 variant"))?;
+    match &parameters.kdf {
+        Kdf::Pbkdf2(kdf) => check_iterations(kdf.iteration_count.into())?,
+        Kdf::Scrypt(kdf)
+            if kdf
+                .cost_parameter
+                .saturating_mul(u64::from(kdf.block_size) * u64::from(kdf.parallelization))
+                <= SCRYPT_COST_MAX => {}
+        _ => return Err(StoreError::Unsupported("so costly a key derivation".to_owned())),
+    }
+    parameters.decrypt(password, data).map_err(|_| StoreError::Password)
+}
+
+/// The data is a salt, the key XORed with a chain of SHA-1 digests, and a checksum.
+fn jks(data: &[u8], password: &[u8]) -> Decrypted {
+    let (salt, rest) = data.split_first_chunk::<20>().ok_or(StoreError::Malformed)?;
+    let (encrypted, checksum) = rest.split_last_chunk::<20>().ok_or(StoreError::Malformed)?;
+    let digest = |bytes: &[u8]| <[u8; 20]>::from(Sha1::digest([password, bytes].concat()));
+    let stream = std::iter::successors(Some(digest(salt)), |last| Some(digest(last))).flatten();
+    let key: Vec<u8> = encrypted.iter().zip(stream).map(|(byte, mask)| byte ^ mask).collect();
+    if digest(&key) == *checksum { Ok(key) } else { Err(StoreError::Password) }
+}
+
+fn cbc<C: BlockCipherDecrypt + KeyInit>(key: &[u8], iv: &[u8], data: &[u8]) -> Decrypted {
+    let cipher = cbc::Decryptor::<C>::new_from_slices(key, iv).map_err(|_| StoreError::Malformed)?;
+    cipher.decrypt_padded_vec::<Pkcs7>(data).map_err(|_| StoreError::Password)
+}
+
+fn md5(parts: &[&[u8]]) -> Vec<u8> {
+    Md5::digest(parts.concat()).to_vec()
+}
+
+fn unsupported(cipher: &str) -> StoreError {
+    StoreError::Unsupported(format!("the cipher {cipher}"))
+}

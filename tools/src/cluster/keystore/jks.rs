@@ -1,0 +1,62 @@
+//! Java's JKS and JCEKS containers. The `jks` crate is not used: it allocates whatever size a damaged file states, and
+//! cannot read a truststore without its password.
+//!
+//! | part | big-endian fields |
+//! |---|---|
+//! | header | magic, version (1 or 2) and entry count, each a u32 |
+//! | entry | u32 tag, alias, u64 time, then by tag: 1, an encrypted key, a u32 count and certificates; 2, a certificate |
+//! | certificate | its type (version 2 only), and its DER |
+//! | trailer | SHA-1 of the UTF-16 password, a fixed phrase and all bytes before |
+//!
+//! Strings have a u16 length, and keys and certificates a u32 length.
+
+use sha1::{Digest, Sha1};
+
+use super::decrypt::utf16;
+use super::store::{Store, StoreError, StoredKey};
+
+pub(super) fn parse(bytes: &[u8], password: Option<&str>) -> Result<Store, StoreError> {
+    let (mut store, mut reader) = (Store::default(), Reader(bytes));
+    let (_magic, version) = (reader.take(4)?, reader.number(4)?);
+    for _ in 0..reader.number(4)? {
+        let (tag, _alias, _time) = (reader.number(4)?, reader.sized(2)?, reader.take(8)?);
+        let certificates = match tag {
+            1 => {
+                store.keys.push(StoredKey::Encrypted(reader.sized(4)?.to_vec()));
+                reader.number(4)?
+            }
+            2 => 1,
+            3 => return Err(StoreError::Unsupported("a JCEKS store with a secret key".to_owned())),
+            _ => return Err(StoreError::Malformed),
+        };
+        for _ in 0..certificates {
+            if version != 1 {
+                reader.sized(2)?;
+            }
+            store.certificates.push(reader.sized(4)?.to_vec().into());
+        }
+    }
+    let (content, digest) = (&bytes[..bytes.len() - reader.0.len()], reader.take(20)?);
+    let expected = |password| Sha1::digest([&utf16(password)[..], b"Mighty Aphrodite", content].concat());
+    if password.is_some_and(|password| expected(password)[..] != *digest) {
+        return Err(StoreError::Password);
+    }
+    Ok(store)
+}
+
+struct Reader<'a>(&'a [u8]);
+
+impl<'a> Reader<'a> {
+    fn take(&mut self, len: usize) -> Result<&'a [u8], StoreError> {
+        self.0.split_off(..len).ok_or(StoreError::Malformed)
+    }
+
+    fn number(&mut self, width: usize) -> Result<usize, StoreError> {
+        Ok(self.take(width)?.iter().fold(0, |number, byte| number << 8 | usize::from(*byte)))
+    }
+
+    /// Reads a length of `width` bytes, and that many bytes.
+    fn sized(&mut self, width: usize) -> Result<&'a [u8], StoreError> {
+        self.number(width).and_then(|len| self.take(len))
+    }
+}

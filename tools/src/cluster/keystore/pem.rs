@@ -1,0 +1,39 @@
+//! PEM text. Line breaks are optional, because a properties file removes them.
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+
+use super::store::{Store, StoreError, StoredKey};
+
+pub(super) fn parse(text: &str) -> Result<Store, StoreError> {
+    let (mut store, mut blocks) = (Store::default(), text.split("-----BEGIN ").skip(1).peekable());
+    blocks.peek().ok_or(StoreError::Malformed)?;
+    for block in blocks {
+        let (label, rest) = block.split_once("-----").ok_or(StoreError::Malformed)?;
+        let (body, _) = rest.split_once("-----END").ok_or(StoreError::Malformed)?;
+        // A librdkafka file has no escapes, but a value may have been pasted with them.
+        let body: String = body.replace("\\n", "").split_whitespace().collect();
+        match (label, body.split_once("DEK-Info:")) {
+            ("ENCRYPTED PRIVATE KEY", _) => store.keys.push(StoredKey::Encrypted(decode(&body)?)),
+            ("OPENSSH PRIVATE KEY", _) => return Err(StoreError::Unsupported("an OpenSSH key".to_owned())),
+            (_, Some((_, rest))) => store.keys.push(traditional(rest).ok_or(StoreError::Malformed)?),
+            _ if label.ends_with("PRIVATE KEY") => store.keys.push(StoredKey::Plain(decode(&body)?)),
+            _ if label.ends_with("CERTIFICATE") => store.certificates.push(decode(&body)?.into()),
+            _ => {}
+        }
+    }
+    Ok(store)
+}
+
+/// Parses a cipher's name, a comma, the IV in hexadecimal, and the data in base64.
+fn traditional(text: &str) -> Option<StoredKey> {
+    let (cipher, rest) = text.split_once(',')?;
+    let iv_bytes = if cipher.contains("DES") { 8 } else { 16 };
+    let (iv, data) = rest.split_at_checked(2 * iv_bytes)?;
+    let iv = u128::from_str_radix(iv, 16).ok()?.to_be_bytes()[16 - iv_bytes..].to_vec();
+    Some(StoredKey::Traditional { cipher: cipher.to_owned(), iv, data: decode(data).ok()? })
+}
+
+fn decode(base64: &str) -> Result<Vec<u8>, StoreError> {
+    STANDARD.decode(base64).map_err(|_| StoreError::Malformed)
+}

@@ -1,0 +1,74 @@
+//! The content of a store, in any format.
+
+use der::Decode;
+use pkcs12::pbe_params::EncryptedPrivateKeyInfo;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+
+use super::decrypt::{decrypt, decrypt_traditional};
+use super::{jks, pem};
+
+#[derive(Default)]
+pub(super) struct Store {
+    pub(super) certificates: Vec<CertificateDer<'static>>,
+    pub(super) keys: Vec<StoredKey>,
+}
+
+pub(super) enum StoredKey {
+    /// PKCS#8, PKCS#1 or SEC 1.
+    Plain(Vec<u8>),
+    /// A PKCS#8 EncryptedPrivateKeyInfo.
+    Encrypted(Vec<u8>),
+    /// OpenSSL's traditional format, with the values of its `DEK-Info` header.
+    Traditional { cipher: String, iv: Vec<u8>, data: Vec<u8> },
+}
+
+#[derive(Debug, thiserror::Error)]
+pub(super) enum StoreError {
+    #[error("the password is wrong, or the content is damaged")]
+    Password,
+    #[error("{0} is not supported; export it again with the defaults of a current keytool or openssl")]
+    Unsupported(String),
+    #[error("it is damaged, or is not in JKS, PKCS12 or PEM format")]
+    Malformed,
+}
+
+impl From<der::Error> for StoreError {
+    fn from(_: der::Error) -> Self {
+        Self::Malformed
+    }
+}
+
+impl Store {
+    /// Without a password, the integrity check is skipped, as in Java.
+    pub(super) fn parse(bytes: &[u8], password: Option<&str>) -> Result<Self, StoreError> {
+        match bytes {
+            [0xfe, 0xed, 0xfe, 0xed, ..] | [0xce, 0xce, 0xce, 0xce, ..] => jks::parse(bytes, password),
+            [0x30, 0x80..=0x84, ..] if x509_cert::Certificate::from_der(bytes).is_ok() => {
+                Ok(Self { certificates: vec![bytes.to_vec().into()], keys: Vec::new() })
+            }
+            // The second pattern is the version of a store so small that its length has one byte.
+            [0x30, 0x80..=0x84, ..] | [0x30, _, 2, 1, 3, ..] => super::pkcs12::parse(bytes, password),
+            _ => pem::parse(&String::from_utf8_lossy(bytes)),
+        }
+    }
+
+    pub(super) fn append(&mut self, other: Self) {
+        self.certificates.extend(other.certificates);
+        self.keys.extend(other.keys);
+    }
+}
+
+impl StoredKey {
+    pub(super) fn open(&self, password: &str) -> Result<PrivateKeyDer<'static>, StoreError> {
+        let der = match self {
+            Self::Plain(der) => return der.clone().try_into().map_err(|_| StoreError::Malformed),
+            Self::Encrypted(der) => {
+                let info = EncryptedPrivateKeyInfo::from_ber(der)?;
+                decrypt(&info.encryption_algorithm, info.encrypted_data.as_bytes(), password)?
+            }
+            Self::Traditional { cipher, iv, data } => decrypt_traditional(cipher, iv, data, password)?,
+        };
+        // One wrong password in 256 gives valid padding.
+        der.try_into().map_err(|_| StoreError::Password)
+    }
+}
