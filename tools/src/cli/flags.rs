@@ -5,12 +5,14 @@
 
 use std::ffi::OsString;
 
+use clap::builder::ArgPredicate;
 use clap::{Arg, ArgMatches, Args, Command, FromArgMatches};
 
 use super::help::with_examples;
 use crate::commands::abort::AbortFlags;
 use crate::commands::describe::DescribeFlags;
 use crate::commands::dump::DumpFlags;
+use crate::commands::find_hanging::FindHangingFlags;
 use crate::commands::list::ListFlags;
 use crate::commands::profile::ProfileFlags;
 use crate::commands::read::ReadFlags;
@@ -40,10 +42,29 @@ pub(super) fn definition(root: Command) -> Command {
             "replay" => add::<QueryFlags>(command),
             // The public field's type cannot hold Kafka's pattern syntax, so ListFlags takes over its option name.
             "list" => {
-                add::<ListFlags>(command.mut_arg("id_pattern", |arg| arg.long("regex-lite").hide(true)))
+                let command = command.mut_arg("id_pattern", |arg| arg.long("regex-lite").hide(true));
+                or_live(
+                    add::<ListFlags>(command),
+                    "directories",
+                    &["directories", "markers", "topic", "checkpoint"],
+                )
             }
-            "describe" => add::<DescribeFlags>(command)
-                .mut_arg("ids", |ids| ids.required(false).required_unless_present("transactional_id")),
+            "describe" => {
+                or_live(add::<DescribeFlags>(command), "directory", &["log_dir", "topic", "checkpoint"])
+                    // The public field needs a value, which is not used.
+                    .mut_arg("directory", |dir| {
+                        dir.default_value_if("bootstrap_server", ArgPredicate::IsPresent, ".")
+                    })
+                    .mut_arg("ids", |ids| {
+                        ids.required(false)
+                            .required_unless_present_any(["transactional_id", "bootstrap_server"])
+                    })
+            }
+            "find-hanging" => or_live(
+                add::<FindHangingFlags>(command),
+                "directories",
+                &["directories", "threads", "max_decompressed_message_bytes"],
+            ),
             "read" => add::<ReadFlags>(add::<PartitionFlags>(command)),
             "describe-producers" => add::<PartitionFlags>(command),
             "abort" => add::<AbortFlags>(add::<PartitionFlags>(command)),
@@ -53,7 +74,7 @@ pub(super) fn definition(root: Command) -> Command {
                 .into_iter()
                 .fold(command, |command, id| command.mut_arg(id, |arg| arg.hide(true))),
             "compact" => add::<LimitFlags>(command),
-            "verify" | "find-hanging" => add::<LimitFlags>(command),
+            "verify" => add::<LimitFlags>(command),
             "profile" => add::<ProfileFlags>(command).mut_arg("directories", |dirs| {
                 dirs.required(false)
                     .required_unless_present_any(["broker_log", "bootstrap_server"])
@@ -73,6 +94,17 @@ fn add<T: Args>(command: Command) -> Command {
     T::augment_args(command.next_help_heading(None))
         .about(clap::builder::Resettable::from(about))
         .long_about(clap::builder::Resettable::from(long_about))
+}
+
+/// Lets `--bootstrap-server` replace the argument `input`, and refuses the options that need files.
+fn or_live(command: Command, input: &str, needs_files: &[&'static str]) -> Command {
+    command.mut_arg(input, |arg| arg.required(false).required_unless_present("bootstrap_server")).mut_args(
+        |arg| match arg.get_id().as_str() {
+            // Clap drops their need for --bootstrap-server when that option would conflict.
+            "bootstrap_server" | "command_config" | "timeout" => arg.conflicts_with_all(needs_files),
+            _ => arg,
+        },
+    )
 }
 
 /// Extracts options that [`definition`] added.

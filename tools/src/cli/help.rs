@@ -23,8 +23,10 @@ replay /var/lib/kafka/data
 replay broker-1 broker-2 broker-3 --markers --format json
 list /var/lib/kafka/data --state Ongoing --older-than 15m
 list /var/lib/kafka/data --topic-partition orders-0 --format ndjson
+list --bootstrap-server kafka-1:9092 --state Ongoing
 describe /var/lib/kafka/data billing-118
 describe broker-1,broker-2,broker-3 billing-118 --history
+describe --bootstrap-server kafka-1:9092 billing-118
 checkpoint /var/lib/kafka/data --out checkpoints
 read /var/lib/kafka/data orders-0 --isolation read-committed
 read /var/lib/kafka/data/orders-0 --from 1074 --max-records 10 --show-control
@@ -32,6 +34,7 @@ describe-producers /var/lib/kafka/data orders-0 --open
 describe-producers /var/lib/kafka/data --topic orders --partition 0
 find-hanging broker-1 broker-2 broker-3
 find-hanging /var/lib/kafka/data --topic orders --max-transaction-timeout 1h
+find-hanging --bootstrap-server kafka-1:9093 --command-config client.properties
 abort /var/lib/kafka/data orders-0 --start-offset 1074 --dry-run
 abort broker-1 orders-0 --producer-id 12 --coordinator broker-2 --in-place
 dump orders-0/00000000000000000000.log --print-data-log

@@ -81,7 +81,7 @@ pub enum Command {
     ///
     /// An open transaction is hanging if no coordinator will complete it. Each finding comes with the
     /// commands that resolve it. The exit status is 1 if a transaction is hanging or late or a log is
-    /// incomplete, and 3 if the inputs are not enough to decide.
+    /// incomplete, and 3 if the inputs are not enough to decide or a live partition cannot be asked.
     #[command(after_help = EXIT_STATUS)]
     FindHanging(find_hanging::FindHangingArgs),
     /// Abort a hanging transaction on a stopped broker
@@ -244,7 +244,8 @@ fn explain(error: &clap::Error, color: ColorChoice) -> ExitCode {
         && text.lines().take(1).any(|line| line.contains("--bootstrap-server"))
     {
         text.push_str(
-            "This command does not connect to a broker; pass a log directory, or make one with `redrive mirror`.\n",
+            "This command does not connect to a broker; pass a log directory. If __transaction_state is enough, \
+             `redrive mirror` makes one.\n",
         );
     }
     // A closed pipe is not an error here.

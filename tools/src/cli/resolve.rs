@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::{mem, slice};
 
 use clap::ArgMatches;
+use clap::parser::ValueSource;
 
 use super::Command;
 use super::flags::parsed;
@@ -25,6 +26,12 @@ pub(super) fn inputs(
         Command::Verify(args) => args.directories = resolve(&args.directories, Access::Partitions, console)?,
         Command::FindHanging(args) => {
             args.directories = resolve(&args.directories, Access::Partitions, console)?
+        }
+        // With a live cluster, the first argument is an id too.
+        Command::Describe(args) if matches.contains_id("bootstrap_server") => {
+            if matches.value_source("directory") == Some(ValueSource::CommandLine) {
+                args.ids.insert(0, mem::take(&mut args.directory).into());
+            }
         }
         Command::Describe(args) => {
             args.log_dir.insert(0, mem::take(&mut args.directory));

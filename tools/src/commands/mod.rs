@@ -17,4 +17,5 @@ pub mod profile;
 pub mod read;
 pub mod recover;
 pub mod replay;
+mod temporary_mirror;
 pub mod verify;

@@ -120,7 +120,7 @@ fn parse_cpu(name: &str) -> Result<CpuPath, String> {
 pub(crate) struct QueryFlags {
     /// Count ages from this date, Unix time in ms, or "now"
     ///
-    /// The default is the current time if a broker is running, and otherwise the last write to the transaction log.
+    /// The default is the current time for a live cluster or a running broker, and otherwise the last write to the transaction log.
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
     pub(crate) now: Option<i64>,
 
@@ -259,6 +259,11 @@ impl Loader<'_> {
     pub(crate) fn clock(&self, now: Option<i64>) -> Result<Clock, Failure> {
         let directories = self.replay.directories()?;
         Ok(Clock::in_storage(&*self.storage, now, &directories, self.topic).unwrap_or_else(Clock::wall))
+    }
+
+    /// Like [`Self::clock`], but defaults to the current time if `is_current`.
+    pub(crate) fn current_clock(&self, now: Option<i64>, is_current: bool) -> Result<Clock, Failure> {
+        if is_current && now.is_none() { Ok(Clock::wall()) } else { self.clock(now) }
     }
 }
 

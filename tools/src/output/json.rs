@@ -113,18 +113,29 @@ pub struct ErrorJson {
     broker: Option<String>,
 }
 
-impl From<&Error> for ErrorJson {
-    fn from(error: &Error) -> Self {
-        let mut json = Self {
-            kind: error.kind(),
+impl ErrorJson {
+    /// The error for a partition whose leader did not answer.
+    pub(crate) fn unavailable(reason: impl ToString) -> Self {
+        Self::new("unavailable", reason.to_string())
+    }
+
+    fn new(kind: &'static str, reason: String) -> Self {
+        Self {
+            kind,
             path: None,
             offset: None,
             position: None,
-            reason: error.to_string(),
+            reason,
             transactional_id: None,
             transactional_id_base64: None,
             broker: None,
-        };
+        }
+    }
+}
+
+impl From<&Error> for ErrorJson {
+    fn from(error: &Error) -> Self {
+        let mut json = Self::new(error.kind(), error.to_string());
         match error {
             Error::Corrupt(corruption) => {
                 json.path = Some(path_text(corruption.path.as_os_str()));

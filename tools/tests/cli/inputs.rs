@@ -142,7 +142,7 @@ fn unusable_input_gets_advice_from_every_command() {
     }
     assert_eq!(listing(sandbox.0.path()), before);
     sandbox.assert_says("dump logs.TAR.GZ", 3, "unpack it first");
-    sandbox.assert_says("list --bootstrap-server", 2, "does not connect to a broker");
+    sandbox.assert_says("replay --bootstrap-server", 2, "does not connect to a broker");
 }
 
 #[test]

@@ -17,10 +17,10 @@ pub(super) struct HistoryRow<'a> {
     pub(super) partition: i32,
     /// Its offset.
     pub(super) offset: i64,
-    /// The segment file.
-    pub(super) path: String,
+    /// The segment file, which a client of a live cluster cannot know.
+    pub(super) path: Option<String>,
     /// Byte position of its batch in the file.
-    pub(super) position: u64,
+    pub(super) position: Option<u64>,
     /// Unix time in ms.
     pub(super) timestamp: i64,
     /// The id.
@@ -44,12 +44,12 @@ pub(super) enum HistoryEnd {
 }
 
 impl<'a> HistoryRow<'a> {
-    pub(super) fn new(partition: i32, record: &HistoryRecord<'a>) -> Self {
+    pub(super) fn new(partition: i32, record: &HistoryRecord<'a>, is_live: bool) -> Self {
         Self {
             partition,
             offset: record.offset.0,
-            path: path_text(record.path.as_os_str()),
-            position: record.position,
+            path: (!is_live).then(|| path_text(record.path.as_os_str())),
+            position: (!is_live).then_some(record.position),
             timestamp: record.timestamp,
             id: Id::new(record.id),
             tombstone: record.version.is_none(),

@@ -18,7 +18,9 @@ use redrive::log_dir::PinnedLog;
 use redrive::transaction_log::decode_utf8;
 
 use self::history::{HistoryEnd, HistoryRow};
+use crate::cluster::ClusterFlags;
 use crate::commands::markers::Markers;
+use crate::commands::temporary_mirror::{self, TemporaryMirror};
 use crate::failure::{Failure, Status};
 use crate::input::clock::Clock;
 use crate::input::load::{Format, Load, LoadArgs, QueryFlags};
@@ -37,7 +39,7 @@ const IDS_CHARS_MAX: usize = 400;
 /// Options of `redrive describe`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct DescribeArgs {
-    /// Log directory, partition or server.properties
+    /// Log directory, partition or server.properties; omit it with --bootstrap-server
     #[arg(value_name = "LOG_DIR")]
     pub directory: PathBuf,
 
@@ -78,6 +80,9 @@ pub(crate) struct DescribeFlags {
     transactional_id: Vec<OsString>,
 
     #[command(flatten)]
+    cluster: ClusterFlags,
+
+    #[command(flatten)]
     query: QueryFlags,
 }
 
@@ -95,13 +100,18 @@ pub(crate) fn run_with(
     console: &mut Console,
 ) -> Result<Status, Failure> {
     let directories: Vec<PathBuf> = std::iter::once(&args.directory).chain(&args.log_dir).cloned().collect();
-    let loader = args.load.open(&directories, &flags.query.load, console)?;
     let ids = unique(&[&args.ids[..], &flags.transactional_id].concat());
+    if ids.is_empty() && flags.cluster.bootstrap_server.is_some() {
+        return Err(Failure::Usage("name a transactional id; `redrive list` shows them".to_owned()));
+    }
+    let mirror = TemporaryMirror::of(&flags.cluster, console)?;
+    let loader = temporary_mirror::open(mirror.as_ref(), &directories, &args.load, &flags.query, console)?;
     let load = locate::load(&loader, &args.load, &ids, console)?;
     load.warn(console);
     let ids: Vec<_> = ids.into_iter().flat_map(|id| locate::interpret(&load.loaded, id)).collect();
-    let markers = Markers::look(&load, |entry| ids.iter().any(|id| *id == entry.id()), console)?;
-    let is_all_told = !markers.tell_unreadable(console);
+    let is_live = mirror.is_some();
+    let markers = Markers::look(&load, |entry| !is_live && ids.iter().any(|id| *id == entry.id()), console)?;
+    let has_all_markers = !markers.tell_unreadable(console);
     let mut describe = Describe {
         load: &load,
         ids,
@@ -109,7 +119,8 @@ pub(crate) fn run_with(
         logs: if args.history { load.pin_logs()? } else { Vec::new() },
         limits: flags.query.load.limit.limits(),
         history: args.history,
-        clock: loader.clock(flags.query.now)?,
+        clock: loader.current_clock(flags.query.now, is_live)?,
+        is_live,
         paint: console.paint_out,
         missing: Vec::new(),
         broken: Vec::new(),
@@ -122,7 +133,7 @@ pub(crate) fn run_with(
     load.check_interrupt()?;
     let Describe { missing, broken, .. } = describe;
     let mut status = load.status();
-    if !missing.is_empty() || !broken.is_empty() || !is_all_told {
+    if !missing.is_empty() || !broken.is_empty() || !has_all_markers {
         status = Status::FoundWrong;
     }
     // Print the results before the messages about them.
@@ -159,6 +170,7 @@ struct Describe<'a> {
     logs: Vec<Option<PinnedLog>>,
     limits: Limits,
     history: bool,
+    is_live: bool,
     clock: Clock,
     paint: Paint,
     /// Ids that were not found.
@@ -202,7 +214,8 @@ impl<'a> Describe<'a> {
                     let history = history.limits(self.limits.clone()).cancel(self.load.cancel.clone());
                     match history.for_each(id, |record| {
                         records += 1;
-                        receive(HistoryRow::new(name.partition, &record)).map_err(HistoryEnd::Receiver)
+                        receive(HistoryRow::new(name.partition, &record, self.is_live))
+                            .map_err(HistoryEnd::Receiver)
                     }) {
                         Ok(()) => continue,
                         Err(HistoryEnd::Receiver(error)) => return Err(error),
@@ -371,11 +384,12 @@ fn write_record(
     last_path: &mut String,
     paint: Paint,
 ) -> io::Result<()> {
-    if *last_path != row.path {
-        last_path.clone_from(&row.path);
-        writeln!(out, "    {}", paint.style(Style::Dim, sanitize(&row.path)))?;
+    if let Some(path) = row.path.as_ref().filter(|path| *path != last_path) {
+        last_path.clone_from(path);
+        writeln!(out, "    {}", paint.style(Style::Dim, sanitize(path)))?;
     }
-    write!(out, "    {:>14}  byte {:<12} {:<24}", signed(row.offset), row.position, utc(row.timestamp))?;
+    let position = row.position.map(|position| format!("byte {position:<12} ")).unwrap_or_default();
+    write!(out, "    {:>14}  {position}{:<24}", signed(row.offset), utc(row.timestamp))?;
     match &row.fields {
         Some(fields) => {
             write!(

@@ -3,14 +3,22 @@
 use std::fmt::Display;
 use std::io::{self, Write};
 
-use redrive::inspect::{Diagnosis, Verdict};
+use redrive::inspect::{Diagnosis, Verdict, assigned_replicas};
 use redrive::log_dir::LogDir;
 use redrive::transaction_log::{TRANSACTION_STATE_TOPIC, decode_utf8};
+use redrive::types::{Offset, TopicPartition};
 use serde::Serialize;
 
+use super::report::{Finding, Kind};
+use crate::cluster::{Client, ClusterFlags};
 use crate::output::console::shell_word;
 use crate::output::shell::CommandLine;
 use crate::output::text::{counted, cut, sanitize};
+
+/// The precondition and effect of Kafka's abort command.
+const ABORT_TERMS: &str = "needs ALTER on the cluster; takes effect once the marker is replicated";
+const CHECK_COORDINATOR: &str =
+    "do not abort it; check that its coordinator is running, and review its history";
 
 /// One step of a remedy.
 #[derive(Debug, PartialEq, Eq, Serialize)]
@@ -36,7 +44,83 @@ impl Step {
     }
 }
 
-/// What an abort would lose, if the transaction is known to be committed.
+/// The options with which a printed command reaches the cluster.
+pub(super) struct Connection {
+    redrive: String,
+    kafka: String,
+    /// A precondition for Kafka's tools, with its separator.
+    note: &'static str,
+}
+
+impl Connection {
+    pub(super) fn new(client: &Client, flags: &ClusterFlags) -> Self {
+        let servers = format!("--bootstrap-server {}", shell_word(client.bootstrap.join(",").as_ref()));
+        let config = flags.command_config.as_ref().map(|path| {
+            // With an equals sign, the path may start with a hyphen.
+            let separator = if path.to_string_lossy().starts_with('-') { '=' } else { ' ' };
+            format!(" --command-config{separator}{}", shell_word(path.as_os_str()))
+        });
+        let redrive = format!("{servers}{}", config.unwrap_or_default());
+        match client.is_librdkafka {
+            true => Self {
+                redrive,
+                kafka: format!("{servers} --command-config java.properties"),
+                note: "; first write your librdkafka settings to java.properties in Java's form",
+            },
+            false => Self { kafka: redrive.clone(), redrive, note: "" },
+        }
+    }
+
+    fn unknown() -> Self {
+        let servers = "--bootstrap-server HOST:PORT".to_owned();
+        Self { redrive: servers.clone(), kafka: servers, note: "" }
+    }
+
+    fn abort(&self, action: &str, name: &TopicPartition, start: Offset) -> Step {
+        Step::run(
+            format!("{action} ({ABORT_TERMS}{})", self.note),
+            format!("kafka-transactions.sh {} abort {} --start-offset {start}", self.kafka, selection(name)),
+        )
+    }
+
+    fn redrive(&self, subcommand: &str) -> CommandLine {
+        CommandLine::new(&format!("{subcommand} {}", self.redrive))
+    }
+
+    fn find_hanging(&self, name: &TopicPartition) -> String {
+        format!("{} {}", self.redrive("find-hanging"), selection(name))
+    }
+}
+
+fn selection(name: &TopicPartition) -> String {
+    let separator = if name.topic.starts_with('-') { '=' } else { ' ' };
+    format!("--topic{separator}{} --partition {}", shell_word(name.topic.as_ref()), name.partition)
+}
+
+/// The next steps for a transaction that was found on a live cluster.
+pub(super) fn live_advice(finding: &Finding, connection: &Connection) -> Vec<Step> {
+    let Finding { partition, transaction, .. } = finding;
+    let history = finding.owner.as_ref().map(|(id, _)| {
+        connection.redrive("describe").option("--transactional-id", &*decode_utf8(id)).arg("--history")
+    });
+    let loss = "an abort discards its records in this partition, even if the transaction was committed";
+    match (finding.kind, history) {
+        (Kind::Hanging, history) => vec![
+            match history {
+                Some(history) => Step::run(format!("{loss}; first check how it ended"), history),
+                None => Step::new(loss),
+            },
+            connection.abort("to unblock consumers, abort it", partition, transaction.first_offset),
+        ],
+        (Kind::Late, Some(history)) => vec![Step::run(CHECK_COORDINATOR, history)],
+        _ => vec![Step::run(
+            "do not abort it yet; remove the cause, then check again",
+            connection.find_hanging(partition),
+        )],
+    }
+}
+
+/// Describes the loss from an abort, if the transaction is known to be committed.
 pub(crate) fn commit_warning(open: &Diagnosis) -> Option<String> {
     let records = open.records.map_or_else(|| "records".to_owned(), |records| counted(records, "record"));
     open.committed.then(|| {
@@ -57,13 +141,7 @@ pub(crate) fn advice(open: &Diagnosis, dirs: &[LogDir]) -> Vec<Step> {
     };
     let mut coordinators: Vec<_> = dirs.iter().filter(has_log).map(LogDir::root).collect();
     coordinators.dedup();
-    let kafka = |subcommand: &str| {
-        let topic = shell_word(name.topic.as_ref());
-        format!(
-            "kafka-transactions.sh --bootstrap-server HOST:PORT {subcommand} --topic {topic} --partition {}",
-            name.partition
-        )
-    };
+    let connection = Connection::unknown();
     let mut steps = Vec::new();
     if !open.groups.is_empty() {
         let groups: Vec<_> = open.groups.iter().map(|group| cut(group, 100)).collect();
@@ -82,20 +160,14 @@ pub(crate) fn advice(open: &Diagnosis, dirs: &[LogDir]) -> Vec<Step> {
     }
     match (&open.verdict, &open.owner) {
         (Verdict::Hanging, _) => {
-            let abort = format!("{} --start-offset {}", kafka("abort"), transaction.first_offset);
             let action = match open.committed {
                 true => {
                     "only if you accept that loss, unblock consumers by aborting it on the running cluster"
                 }
                 false => "to unblock consumers and discard its records, abort it on the running cluster",
             };
-            steps.push(Step::run(action, abort));
-            // `abort` refuses a partition that is replicated or in use.
-            let mut others =
-                dirs.iter().flat_map(LogDir::partitions).filter(|other| other.path != partition.path);
-            if !others.any(|other| other.topic_partition == *name)
-                && !dirs.iter().any(|dir| dir.root() == root && dir.is_held())
-            {
+            steps.push(connection.abort(action, name, transaction.first_offset));
+            if let Some(action) = offline_abort(open, dirs) {
                 let abort = CommandLine::new("abort").path(root).arg(name.to_string());
                 let abort = abort.option("--producer-id", transaction.producer_id.to_string());
                 let abort = if open.committed { abort.arg("--even-if-committed") } else { abort };
@@ -103,10 +175,7 @@ pub(crate) fn advice(open: &Diagnosis, dirs: &[LogDir]) -> Vec<Step> {
                     .iter()
                     .filter(|dir| **dir != root)
                     .fold(abort, |abort, dir| abort.option("--coordinator", dir));
-                steps.push(Step::run(
-                    "or after a clean shutdown of its broker (--in-place writes the marker)",
-                    abort.arg("--dry-run"),
-                ));
+                steps.push(Step::run(action, abort.arg("--dry-run")));
             }
         }
         (Verdict::Coordinated, Some(owner)) => {
@@ -114,15 +183,31 @@ pub(crate) fn advice(open: &Diagnosis, dirs: &[LogDir]) -> Vec<Step> {
             let describe =
                 coordinators.iter().skip(1).fold(describe, |describe, dir| describe.option("--log-dir", dir));
             let describe = describe.option("--transactional-id", &*decode_utf8(&owner.id)).arg("--history");
-            steps.push(Step::run(
-                "do not abort it; check that its coordinator is running, and review its history",
-                describe,
-            ));
+            steps.push(Step::run(CHECK_COORDINATOR, describe));
         }
         _ => steps.push(Step::run(
             "pass intact log directories of all brokers, copied at the same time, or ask the running cluster",
-            kafka("find-hanging"),
+            connection.find_hanging(name),
         )),
     }
     steps
+}
+
+/// Introduces `redrive abort` with its preconditions, unless the partition is in use or known to be replicated.
+fn offline_abort(Diagnosis { partition, .. }: &Diagnosis, dirs: &[LogDir]) -> Option<String> {
+    let mut copies = dirs
+        .iter()
+        .flat_map(LogDir::partitions)
+        .filter(|one| one.topic_partition == partition.topic_partition);
+    if copies.any(|copy| copy.path != partition.path)
+        || dirs.iter().any(|dir| partition.path.starts_with(dir.root()) && dir.is_held())
+    {
+        return None;
+    }
+    let replicas = match dirs.iter().find_map(|dir| assigned_replicas(dir, partition).ok()?).as_deref() {
+        Some([_]) => "as it has no other replica",
+        Some(_) => return None,
+        None => "only if it has no other replica, which these inputs do not show",
+    };
+    Some(format!("or, {replicas}, after a clean shutdown of its broker (--in-place writes the marker)"))
 }

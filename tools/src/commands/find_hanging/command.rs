@@ -1,19 +1,26 @@
+//! Runs `redrive find-hanging`.
+
 use std::num::NonZero;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use redrive::inspect::Inspector;
+use redrive::inspect::{Diagnosis, Inspector, Verdict};
 use redrive::io::FileSystem;
+use redrive::log_dir::LogDir;
 use redrive::transaction_log::TRANSACTION_STATE_TOPIC;
 use redrive::types::TopicPartition;
 
-use super::report::{Kind, Report};
-use super::{json, text};
+use super::advice::advice;
+use super::report::{Finding, Kind, Refused, Report, reason};
+use super::{json, live, text};
+use crate::cluster::ClusterFlags;
 use crate::failure::{Failure, Status};
 use crate::input::clock::Clock;
 use crate::input::load::{Format, end_on_interrupt, end_on_lost_pages};
+use crate::input::manifest::Manifest;
 use crate::input::values::{LimitFlags, parse_millis};
 use crate::output::console::{Console, Style};
+use crate::output::json::ErrorJson;
 use crate::output::text::now_ms;
 use crate::parallel::threads_or_cores;
 use crate::progress::Bar;
@@ -44,7 +51,7 @@ pub struct FindHangingArgs {
 
     /// Compute ages at this time (ISO date or Unix ms)
     ///
-    /// Defaults to the current time under a running broker, otherwise to the last write to the transaction log.
+    /// Defaults to the current time for a live cluster or a running broker, otherwise to the last write to the transaction log.
     #[arg(long, value_name = "MS", value_parser = clap::value_parser!(i64).range(0..))]
     pub now: Option<i64>,
 
@@ -57,18 +64,36 @@ pub struct FindHangingArgs {
     pub format: Format,
 }
 
+/// Options that are not in [`FindHangingArgs`].
+#[derive(Debug, Default, clap::Args)]
+pub(crate) struct FindHangingFlags {
+    #[command(flatten)]
+    cluster: ClusterFlags,
+
+    #[command(flatten)]
+    limit: LimitFlags,
+}
+
+impl FindHangingArgs {
+    pub(super) fn selects(&self, name: &TopicPartition) -> bool {
+        name.topic != TRANSACTION_STATE_TOPIC
+            && self.topic.as_ref().is_none_or(|topic| name.topic == *topic)
+            && (self.partition.is_empty() || self.partition.contains(&name.partition))
+    }
+}
+
 /// Runs the command.
 ///
 /// # Errors
 /// [`Failure::Engine`] if the inputs are not log directories of one cluster; [`Failure::Input`] if no data partition is
 /// selected; [`Failure::Output`]. Unreadable partitions are reported in the status.
 pub fn run(args: &FindHangingArgs, console: &mut Console) -> Result<Status, Failure> {
-    run_with(args, &LimitFlags::default(), console)
+    run_with(args, &FindHangingFlags::default(), console)
 }
 
 pub(crate) fn run_with(
     args: &FindHangingArgs,
-    flags: &LimitFlags,
+    flags: &FindHangingFlags,
     console: &mut Console,
 ) -> Result<Status, Failure> {
     end_on_interrupt()?;
@@ -78,16 +103,26 @@ pub(crate) fn run_with(
         );
         console.say(Style::Warning, warning);
     }
+    let report = match flags.cluster.bootstrap_server {
+        Some(_) => live::check(args, &flags.cluster, console)?,
+        None => read(args, &flags.limit, console)?,
+    };
+    let written = match args.format {
+        Format::Text => text::write(&mut *console.out, &report, console.paint_out),
+        Format::Json => json::write_document(&mut *console.out, &report),
+        Format::Ndjson => json::write_lines(&mut *console.out, &report),
+    };
+    console.finish(written, report.status())
+}
+
+/// Checks log directories.
+fn read(args: &FindHangingArgs, flags: &LimitFlags, console: &mut Console) -> Result<Report, Failure> {
     let inspector = Inspector::open(Arc::new(FileSystem), &args.directories)?;
     let dirs = &inspector.directories().to_vec();
     if inspector.is_live() {
         end_on_lost_pages(console)?;
     }
-    let select = |name: &TopicPartition| {
-        name.topic != TRANSACTION_STATE_TOPIC
-            && args.topic.as_ref().is_none_or(|topic| name.topic == *topic)
-            && (args.partition.is_empty() || args.partition.contains(&name.partition))
-    };
+    let select = |name: &TopicPartition| args.selects(name);
     let bar = Bar::new("find-hanging", console.shows_progress);
     let open = inspector
         .threads(threads_or_cores(args.threads))
@@ -99,6 +134,10 @@ pub(crate) fn run_with(
         selected.any(|one| !dir.snapshot(one).is_ok_and(|(log, _)| log.segments.is_empty()))
     });
     if !has_segments && open.damage.is_empty() {
+        if dirs.iter().any(|dir| matches!(Manifest::read(dir.root()), Ok(Some(_)))) {
+            let cause = "a mirror has no data partitions; pass --bootstrap-server instead";
+            return Err(Failure::Input(format!("nothing was checked: {cause}")));
+        }
         return Err(nothing_checked("data partition", args.topic.as_deref(), &args.partition));
     }
     let newest_ms = open.transactions.iter().map(|open| open.transaction.last_timestamp).max();
@@ -111,20 +150,42 @@ pub(crate) fn run_with(
     for notice in &open.notices {
         console.say(Style::Warning, format!("{}: {}", notice.path.display(), notice.kind));
     }
-    let report = Report { dirs, open, now_ms, max_timeout_ms: args.max_transaction_timeout };
-    let written = match args.format {
-        Format::Text => text::write(&mut *console.out, &report, console.paint_out),
-        Format::Json => json::write_document(&mut *console.out, &report),
-        Format::Ndjson => json::write_lines(&mut *console.out, &report),
+    let finding = |open: &Diagnosis| {
+        let kind = match open.verdict {
+            Verdict::Hanging => Kind::Hanging,
+            _ if open.is_late(now_ms, args.max_transaction_timeout) => Kind::Late,
+            Verdict::Undecided(_) => Kind::Undecided,
+            Verdict::Coordinated => return None,
+        };
+        Some(Finding {
+            path: Some(open.partition.path.clone()),
+            offsets: Some((open.offsets.last_stable_offset.0, open.offsets.high_watermark.0)),
+            owner: open
+                .owner
+                .as_ref()
+                .map(|owner| (owner.id.clone(), owner.metadata.state.name().to_owned())),
+            committed: open.committed,
+            records: open.records,
+            groups: open.groups.iter().cloned().collect(),
+            remedy: advice(open, dirs),
+            ..Finding::new(kind, open.partition.topic_partition.clone(), open.transaction, reason(open))
+        })
     };
-    let status = if report.count(Kind::Hanging) + report.count(Kind::Late) + report.incomplete() > 0 {
-        Status::FoundWrong
-    } else if report.count(Kind::Undecided) > 0 {
-        Status::Unreadable
-    } else {
-        Status::Fine
-    };
-    console.finish(written, status)
+    Ok(Report {
+        cluster_id: None,
+        is_moving: dirs.iter().any(LogDir::is_held),
+        now_ms,
+        partitions: open.partitions,
+        open_transactions: open.transactions.len(),
+        findings: open.transactions.iter().filter_map(finding).collect(),
+        refused: open
+            .refused
+            .into_iter()
+            .map(|(name, error)| Refused::new(name, ErrorJson::from(&error)))
+            .collect(),
+        damaged: open.damage.len(),
+        hides_topics: false,
+    })
 }
 
 /// The failure for a selection that matches no partition.

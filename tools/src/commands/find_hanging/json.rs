@@ -2,20 +2,18 @@
 
 use std::io::{self, Write};
 
-use redrive::inspect::Diagnosis;
-use redrive::log_dir::LogDir;
 use serde::Serialize;
 
-use super::advice::{Step, advice};
-use super::report::{Kind, Report, reason};
-use crate::output::json::{Elements, ErrorJson, path_text, write_json, write_line};
+use super::advice::Step;
+use super::report::{Finding, Refused, Report};
+use crate::output::json::{path_text, write_line};
 use crate::output::row::Id;
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct FindingJson<'a> {
     kind: String,
-    path: String,
+    path: Option<String>,
     topic: &'a str,
     partition: i32,
     /// First offset of the transaction.
@@ -30,24 +28,38 @@ struct FindingJson<'a> {
     #[serde(flatten)]
     id: Option<Id<'a>>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    transaction_status: Option<&'static str>,
-    last_stable_offset: i64,
-    high_watermark: i64,
-    reason: String,
+    transaction_status: Option<&'a str>,
+    last_stable_offset: Option<i64>,
+    high_watermark: Option<i64>,
+    reason: &'a str,
     message: String,
     committed: bool,
     records: Option<u64>,
-    groups: Vec<&'a String>,
-    remedy: Vec<Step>,
+    groups: &'a [String],
+    remedy: &'a [Step],
+}
+
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+struct ReportJson<'a> {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    cluster_id: Option<&'a str>,
+    moving: bool,
+    now_ms: i64,
+    partitions: usize,
+    open_transactions: usize,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    topics_hidden: Option<bool>,
+    refused: &'a [Refused],
+    findings: Vec<FindingJson<'a>>,
 }
 
 impl<'a> FindingJson<'a> {
-    fn new(report: &Report<'_>, (kind, open): (Kind, &'a Diagnosis)) -> Self {
-        let (partition, transaction, reason) =
-            (&open.partition.topic_partition, open.transaction, reason(open));
+    fn new(report: &Report, finding: &'a Finding) -> Self {
+        let Finding { kind, partition, transaction, reason, .. } = finding;
         Self {
             kind: format!("{}-transaction", kind.name()),
-            path: path_text(open.partition.path.as_os_str()),
+            path: finding.path.as_ref().map(|path| path_text(path.as_os_str())),
             topic: &partition.topic,
             partition: partition.partition,
             offset: transaction.first_offset.0,
@@ -56,11 +68,11 @@ impl<'a> FindingJson<'a> {
             coordinator_epoch: transaction.coordinator_epoch,
             start_offset: transaction.first_offset.0,
             last_timestamp: transaction.last_timestamp,
-            duration_ms: report.idle_ms(open),
-            id: open.owner.as_ref().map(|owner| Id::new(&owner.id)),
-            transaction_status: open.owner.as_ref().map(|owner| owner.metadata.state.name()),
-            last_stable_offset: open.offsets.last_stable_offset.0,
-            high_watermark: open.offsets.high_watermark.0,
+            duration_ms: report.idle_ms(finding),
+            id: finding.owner.as_ref().map(|(id, _)| Id::new(id)),
+            transaction_status: finding.owner.as_ref().map(|(_, state)| state.as_str()),
+            last_stable_offset: finding.offsets.map(|(stable, _)| stable),
+            high_watermark: finding.offsets.map(|(_, end)| end),
             message: format!(
                 "{partition}: the transaction of producer {} epoch {}, open since offset {}, is {}: {reason}",
                 transaction.producer_id,
@@ -69,45 +81,28 @@ impl<'a> FindingJson<'a> {
                 kind.name()
             ),
             reason,
-            committed: open.committed,
-            records: open.records,
-            groups: open.groups.iter().collect(),
-            remedy: advice(open, report.dirs),
+            committed: finding.committed,
+            records: finding.records,
+            groups: &finding.groups,
+            remedy: &finding.remedy,
         }
     }
 }
 
-/// A partition without a readable replica.
-#[derive(Debug, Serialize)]
-struct RefusedJson<'a> {
-    topic: &'a str,
-    partition: i32,
-    error: ErrorJson,
+pub(super) fn write_document(out: &mut dyn Write, report: &Report) -> io::Result<()> {
+    let document = ReportJson {
+        cluster_id: report.cluster_id.as_deref(),
+        moving: report.is_moving,
+        now_ms: report.now_ms,
+        partitions: report.partitions,
+        open_transactions: report.open_transactions,
+        topics_hidden: report.cluster_id.as_ref().map(|_| report.hides_topics),
+        refused: &report.refused,
+        findings: report.findings.iter().map(|finding| FindingJson::new(report, finding)).collect(),
+    };
+    write_line(out, &document)
 }
 
-pub(super) fn write_document(out: &mut dyn Write, report: &Report<'_>) -> io::Result<()> {
-    write!(
-        out,
-        "{{\"moving\":{},\"nowMs\":{},\"partitions\":{},\"openTransactions\":{},\"refused\":",
-        report.dirs.iter().any(LogDir::is_held),
-        report.now_ms,
-        report.open.partitions,
-        report.open.transactions.len()
-    )?;
-    let refused = report.open.refused.iter().map(|(partition, error)| RefusedJson {
-        topic: &partition.topic,
-        partition: partition.partition,
-        error: ErrorJson::from(error),
-    });
-    write_json(out, &refused.collect::<Vec<_>>())?;
-    out.write_all(b",\"findings\":[")?;
-    let mut elements = Elements::default();
-    for finding in report.findings() {
-        elements.push(out, &FindingJson::new(report, finding))?;
-    }
-    out.write_all(b"]}\n")
-}
-
-pub(super) fn write_lines(out: &mut dyn Write, report: &Report<'_>) -> io::Result<()> {
-    report.findings().try_for_each(|finding| write_line(out, &FindingJson::new(report, finding)))
+pub(super) fn write_lines(out: &mut dyn Write, report: &Report) -> io::Result<()> {
+    report.findings.iter().try_for_each(|finding| write_line(out, &FindingJson::new(report, finding)))
 }

@@ -3,10 +3,11 @@
 mod advice;
 mod command;
 mod json;
+mod live;
 mod report;
 mod text;
 
 pub(crate) use advice::{Step, advice, commit_warning};
 pub use command::{FindHangingArgs, run};
-pub(crate) use command::{nothing_checked, run_with};
+pub(crate) use command::{FindHangingFlags, nothing_checked, run_with};
 pub(crate) use report::{reason, shown_id, state_of};

@@ -1,19 +1,64 @@
 //! The result of `find-hanging`, and the wording that it shares with `verify` and `abort`.
 
-use redrive::inspect::{Diagnosis, Doubt, IdState, OpenTransactions, Verdict};
-use redrive::log_dir::LogDir;
+use std::path::PathBuf;
+
+use redrive::inspect::{Diagnosis, Doubt, IdState, Verdict};
+use redrive::producer_state::OngoingTransaction;
 use redrive::transaction_log::TransactionState::{CompleteAbort, CompleteCommit, Empty};
 use redrive::transaction_log::decode_utf8;
+use redrive::types::TopicPartition;
+use serde::Serialize;
 
+use super::advice::Step;
+use crate::failure::Status;
+use crate::output::json::ErrorJson;
 use crate::output::row::ranges;
 use crate::output::text::{cut, utc};
 
+pub(super) const NO_OWNER: &str = "no transactional id has its producer id";
+
 #[derive(Debug)]
-pub(super) struct Report<'a> {
-    pub(super) dirs: &'a [LogDir],
-    pub(super) open: OpenTransactions,
+pub(super) struct Report {
+    /// Set if a live cluster was asked.
+    pub(super) cluster_id: Option<String>,
+    pub(super) is_moving: bool,
     pub(super) now_ms: i64,
-    pub(super) max_timeout_ms: i64,
+    /// The number of data partitions that were checked.
+    pub(super) partitions: usize,
+    pub(super) open_transactions: usize,
+    pub(super) refused: Vec<Refused>,
+    /// The number of partitions that were read only in part.
+    pub(super) damaged: usize,
+    /// ACLs may have hidden topics.
+    pub(super) hides_topics: bool,
+    /// Sorted by partition and first offset.
+    pub(super) findings: Vec<Finding>,
+}
+
+/// A partition without a readable replica, or whose leader did not answer.
+#[derive(Debug, Serialize)]
+pub(super) struct Refused {
+    topic: String,
+    partition: i32,
+    error: ErrorJson,
+}
+
+#[derive(Debug)]
+pub(super) struct Finding {
+    pub(super) kind: Kind,
+    pub(super) partition: TopicPartition,
+    /// The replica that was read, unless its leader was asked.
+    pub(super) path: Option<PathBuf>,
+    pub(super) transaction: OngoingTransaction,
+    /// The last stable offset and the high watermark, unless the leader did not answer.
+    pub(super) offsets: Option<(i64, i64)>,
+    /// The transactional id and its state.
+    pub(super) owner: Option<(Vec<u8>, String)>,
+    pub(super) reason: String,
+    pub(super) committed: bool,
+    pub(super) records: Option<u64>,
+    pub(super) groups: Vec<String>,
+    pub(super) remedy: Vec<Step>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,28 +78,60 @@ impl Kind {
     }
 }
 
-impl Report<'_> {
-    pub(super) fn findings(&self) -> impl Iterator<Item = (Kind, &Diagnosis)> {
-        self.open.transactions.iter().filter_map(|open| match open.verdict {
-            Verdict::Hanging => Some((Kind::Hanging, open)),
-            _ if open.is_late(self.now_ms, self.max_timeout_ms) => Some((Kind::Late, open)),
-            Verdict::Undecided(_) => Some((Kind::Undecided, open)),
-            Verdict::Coordinated => None,
-        })
+impl Refused {
+    pub(super) fn new(name: TopicPartition, error: ErrorJson) -> Self {
+        Self { topic: name.topic, partition: name.partition, error }
     }
+}
 
+impl Finding {
+    pub(super) fn new(
+        kind: Kind,
+        partition: TopicPartition,
+        transaction: OngoingTransaction,
+        reason: String,
+    ) -> Self {
+        Self {
+            kind,
+            partition,
+            path: None,
+            transaction,
+            offsets: None,
+            owner: None,
+            reason,
+            committed: false,
+            records: None,
+            groups: Vec::new(),
+            remedy: Vec::new(),
+        }
+    }
+}
+
+impl Report {
     pub(super) fn count(&self, kind: Kind) -> usize {
-        self.findings().filter(|finding| finding.0 == kind).count()
+        self.findings.iter().filter(|finding| finding.kind == kind).count()
     }
 
-    /// Number of partitions that could not be read in full.
+    /// Number of partitions that could not be checked in full.
     pub(super) fn incomplete(&self) -> usize {
-        self.open.refused.len() + self.open.damage.len()
+        self.refused.len() + self.damaged
+    }
+
+    /// An incomplete log is a problem in the data, whereas a leader that does not answer only leaves the result open.
+    pub(super) fn status(&self) -> Status {
+        let has_damage = self.cluster_id.is_none() && self.incomplete() > 0;
+        if self.count(Kind::Hanging) + self.count(Kind::Late) > 0 || has_damage {
+            Status::FoundWrong
+        } else if self.count(Kind::Undecided) + self.incomplete() > 0 || self.hides_topics {
+            Status::Unreadable
+        } else {
+            Status::Fine
+        }
     }
 
     /// Time since the transaction's last record, if that has a timestamp.
-    pub(super) fn idle_ms(&self, open: &Diagnosis) -> Option<u64> {
-        let last = open.transaction.last_timestamp;
+    pub(super) fn idle_ms(&self, finding: &Finding) -> Option<u64> {
+        let last = finding.transaction.last_timestamp;
         (last >= 0).then(|| self.now_ms.saturating_sub(last).try_into().unwrap_or(0))
     }
 }
@@ -75,7 +152,7 @@ pub(crate) fn reason(open: &Diagnosis) -> String {
                 format!("it is newer than the transaction log, which ends at {} UTC", utc(*until))
             }
         },
-        (_, None) => "no transactional id has its producer id".to_owned(),
+        (_, None) => NO_OWNER.to_owned(),
         (Verdict::Coordinated, Some(owner)) => format!("{}, and no marker has been written", state_of(owner)),
         (_, Some(owner)) if owner.metadata.producer_id != open.transaction.producer_id => {
             format!("{}, with a new producer id", state_of(owner))

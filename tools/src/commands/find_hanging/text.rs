@@ -3,26 +3,21 @@
 use std::io::{self, Write};
 use std::time::Duration;
 
-use redrive::inspect::Diagnosis;
-
-use super::advice::advice;
-use super::report::{Kind, Report, reason};
+use super::report::{Kind, Report};
 use crate::output::console::{Paint, Style};
-use crate::output::text::{count, counted, duration, sanitize};
+use crate::output::text::{count, counted, cut, duration, sanitize};
 
 /// Writes the findings by partition, then a summary.
-pub(super) fn write(out: &mut dyn Write, report: &Report<'_>, paint: Paint) -> io::Result<()> {
-    let findings: Vec<_> = report.findings().collect();
-    for findings in findings.chunk_by(|a, b| a.1.partition == b.1.partition) {
-        let Diagnosis { partition, offsets, .. } = findings[0].1;
-        let stable = offsets.last_stable_offset;
-        writeln!(
-            out,
-            "{}  last stable offset {stable}, {} below the high watermark",
-            paint.style(Style::Bold, sanitize(&partition.topic_partition.to_string())),
-            count(u64::try_from(offsets.high_watermark.0 - stable.0).unwrap_or(0))
-        )?;
-        for &(kind, open) in findings {
+pub(super) fn write(out: &mut dyn Write, report: &Report, paint: Paint) -> io::Result<()> {
+    for findings in report.findings.chunk_by(|a, b| a.partition == b.partition) {
+        let offsets = findings[0].offsets.map(|(stable, end)| {
+            let lag = count(u64::try_from(end - stable).unwrap_or(0));
+            format!("  last stable offset {stable}, {lag} below the high watermark")
+        });
+        let name = paint.style(Style::Bold, sanitize(&findings[0].partition.to_string()));
+        writeln!(out, "{name}{}", offsets.unwrap_or_default())?;
+        for open in findings {
+            let kind = open.kind;
             let style = if kind == Kind::Undecided { Style::Warning } else { Style::Bad };
             let idle = report
                 .idle_ms(open)
@@ -35,9 +30,9 @@ pub(super) fn write(out: &mut dyn Write, report: &Report<'_>, paint: Paint) -> i
                 open.transaction.producer_epoch,
                 open.transaction.first_offset,
                 idle.unwrap_or_default(),
-                sanitize(&reason(open))
+                sanitize(&open.reason)
             )?;
-            advice(open, report.dirs).iter().try_for_each(|step| step.write(out, "      "))?;
+            open.remedy.iter().try_for_each(|step| step.write(out, "      "))?;
         }
         writeln!(out)?;
     }
@@ -48,15 +43,20 @@ pub(super) fn write(out: &mut dyn Write, report: &Report<'_>, paint: Paint) -> i
     if report.incomplete() > 0 {
         found.push(format!("{} not fully checked", counted(report.incomplete() as u64, "partition")));
     }
+    if report.hides_topics {
+        found.push("topics may be hidden".to_owned());
+    }
     let verdict = if found.is_empty() {
         paint.style(Style::Good, "none hanging")
     } else {
         paint.style(Style::Bad, found.join(", "))
     };
-    let partitions = counted(report.open.partitions as u64, "partition");
+    let cluster =
+        report.cluster_id.as_ref().map(|id| format!("cluster {} · ", cut(id, 100))).unwrap_or_default();
+    let partitions = counted(report.partitions as u64, "partition");
     writeln!(
         out,
-        "  {partitions} · {} · {verdict}",
-        counted(report.open.transactions.len() as u64, "open transaction")
+        "  {cluster}{partitions} · {} · {verdict}",
+        counted(report.open_transactions as u64, "open transaction")
     )
 }

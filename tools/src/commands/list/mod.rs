@@ -11,9 +11,10 @@ use std::path::PathBuf;
 
 pub use self::filters::Filters;
 use self::filters::{FilterFlags, Selection};
+use crate::cluster::ClusterFlags;
 use crate::commands::markers::{Markers, MarkersArgs};
+use crate::commands::temporary_mirror::{self, TemporaryMirror};
 use crate::failure::{Failure, Status};
-use crate::input::clock::Clock;
 use crate::input::load::{Format, LoadArgs, QueryFlags};
 use crate::output::console::{Console, Style};
 use crate::output::text::count;
@@ -49,6 +50,9 @@ pub struct ListArgs {
 #[derive(Debug, Default, clap::Args)]
 pub(crate) struct ListFlags {
     #[command(flatten)]
+    cluster: ClusterFlags,
+
+    #[command(flatten)]
     filters: FilterFlags,
 
     #[command(flatten)]
@@ -64,14 +68,14 @@ pub fn run(args: &ListArgs, console: &mut Console) -> Result<Status, Failure> {
 }
 
 pub(crate) fn run_with(args: &ListArgs, flags: &ListFlags, console: &mut Console) -> Result<Status, Failure> {
-    let loader = args.load.open(&args.directories, &flags.query.load, console)?;
+    let mirror = TemporaryMirror::of(&flags.cluster, console)?;
+    let loader =
+        temporary_mirror::open(mirror.as_ref(), &args.directories, &args.load, &flags.query, console)?;
     let load = loader.run(false, console)?;
     load.warn(console);
     // An age filter asks what is overdue today, as in Kafka, including the time for which the broker has been down.
-    let clock = match flags.query.now {
-        None if flags.filters.min_age(&args.filters).is_some() => Clock::wall(),
-        now => loader.clock(now)?,
-    };
+    let is_current = mirror.is_some() || flags.filters.min_age(&args.filters).is_some();
+    let clock = loader.current_clock(flags.query.now, is_current)?;
     let selection = Selection::new(&args.filters, &flags.filters, &load, clock.now_ms, console)?;
     let markers = match args.markers.markers {
         true => Markers::look(

@@ -1,8 +1,10 @@
-//! `mirror` and `probe`, against mock brokers and, in deep runs, three real ones.
+//! Commands that connect to a cluster, against mock brokers and, in deep runs, real ones.
 
 mod advice;
 mod connect;
+mod hanging;
 mod kafka;
+mod live;
 mod mirror;
 mod mock;
 mod probe;

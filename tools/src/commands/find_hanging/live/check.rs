@@ -1,0 +1,225 @@
+//! Joins the open transactions of the partitions with the coordinators' state.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::num::NonZero;
+use std::time::Duration;
+
+use kafka_protocol::ResponseError::{TopicAuthorizationFailed, UnknownTopicOrPartition};
+use kafka_protocol::messages::describe_transactions_response::TransactionState;
+use redrive::producer_state::OngoingTransaction;
+use redrive::transaction_log::TRANSACTION_STATE_TOPIC;
+use redrive::types::TopicPartition;
+
+use super::coordinators::Coordinators;
+use super::leaders::{Leaders, check_data, leaders};
+use super::partitions::{Confirmed, confirm, open_transactions};
+use crate::cluster::{Bootstrap, ClusterError, ClusterFlags};
+use crate::commands::find_hanging::advice::{Connection, Step, live_advice};
+use crate::commands::find_hanging::command::FindHangingArgs;
+use crate::commands::find_hanging::report::{Finding, Kind, NO_OWNER, Refused, Report, shown_id};
+use crate::failure::Failure;
+use crate::output::console::{Console, Style};
+use crate::output::json::ErrorJson;
+use crate::output::row::ranges;
+use crate::output::text::{cut, now_ms};
+
+/// The pause between the two checks, in which a change of leader reaches the metadata.
+const PAUSE: Duration = Duration::from_millis(500);
+/// The states in which a coordinator will still write markers.
+const OPEN: [&str; 4] = ["Ongoing", "PrepareCommit", "PrepareAbort", "PrepareEpochFence"];
+/// The timeout of a two-phase commit, which may stay open indefinitely (KIP-939).
+const TWO_PHASE_TIMEOUT_MS: i32 = i32::MAX;
+/// Only a user who may describe every topic learns that this one does not exist.
+const UNUSED_TOPIC: &str = "unused-by-redrive";
+
+struct Check<'a> {
+    args: &'a FindHangingArgs,
+    leaders: Leaders<'a>,
+    coordinator_partitions: NonZero<u32>,
+    now_ms: i64,
+    /// The partitions that could not be asked.
+    failed: BTreeMap<TopicPartition, ClusterError>,
+}
+
+pub(in crate::commands::find_hanging) fn check(
+    args: &FindHangingArgs,
+    flags: &ClusterFlags,
+    console: &mut Console,
+) -> Result<Report, Failure> {
+    let client = &flags.client(console)?;
+    let (bootstrap, topology) = Bootstrap::connect(client)?;
+    let mut check = Check {
+        args,
+        leaders: Leaders { client, bootstrap, timeout: flags.timeout() },
+        coordinator_partitions: NonZero::new(topology.leaders.len() as u32).unwrap_or(NonZero::<u32>::MIN),
+        now_ms: args.now.unwrap_or_else(now_ms),
+        failed: BTreeMap::new(),
+    };
+    let selected = check.select();
+    let (selected, hides_topics) =
+        if client.cancel.is_cancelled() { Err(Failure::Interrupted) } else { selected }?;
+    let (mut partitions, mut open) = (0, Vec::new());
+    for (name, answer) in check.leaders.ask(selected, open_transactions)? {
+        match answer {
+            Ok(found) => {
+                partitions += 1;
+                open.extend(found.into_iter().map(|transaction| (name.clone(), transaction)));
+            }
+            Err(error) => drop(check.failed.insert(name, error)),
+        }
+    }
+    let (open_transactions, mut findings) = (open.len(), check.round(open)?);
+    // An undecided transaction has already used up its timeout.
+    let suspects = findings.extract_if(.., |finding| finding.kind != Kind::Undecided);
+    let suspects: Vec<_> = suspects.map(|finding| (finding.partition, finding.transaction)).collect();
+    if !suspects.is_empty() {
+        client.sleep(PAUSE);
+        findings.extend(check.round(suspects)?);
+    }
+    findings.sort_by(|a, b| {
+        (&a.partition, a.transaction.first_offset).cmp(&(&b.partition, b.transaction.first_offset))
+    });
+    let connection = Connection::new(client, flags);
+    for finding in &mut findings {
+        let remedy = live_advice(finding, &connection);
+        finding.remedy.extend(remedy);
+    }
+    warn(&check.failed, hides_topics, console);
+    let refused =
+        check.failed.into_iter().map(|(name, error)| Refused::new(name, ErrorJson::unavailable(error)));
+    Ok(Report {
+        cluster_id: Some(topology.cluster_id),
+        is_moving: true,
+        now_ms: check.now_ms,
+        partitions,
+        open_transactions,
+        refused: refused.collect(),
+        damaged: 0,
+        hides_topics,
+        findings,
+    })
+}
+
+impl Check<'_> {
+    /// Returns the partitions to check, and whether ACLs may hide others.
+    fn select(&mut self) -> Result<(Vec<TopicPartition>, bool), Failure> {
+        let wanted = self.args.topic.as_deref();
+        let metadata = self.leaders.metadata(wanted.map(|topic| [topic].into()))?;
+        for topic in metadata.topics.iter().filter(|topic| topic.error_code != UnknownTopicOrPartition.code())
+        {
+            let name = topic.name.as_ref().map_or("", |name| name.as_str());
+            check_data(topic.error_code)
+                .map_err(|error| error.map(|text| format!("cannot check topic {name}: {text}")))?;
+        }
+        let selected: Vec<_> =
+            leaders(&metadata).map(|(name, _)| name).filter(|name| self.args.selects(name)).collect();
+        let hides_topics = wanted.is_none() && {
+            let unused = self.leaders.metadata(Some([UNUSED_TOPIC].into()))?;
+            unused.topics.iter().any(|topic| topic.error_code == TopicAuthorizationFailed.code())
+        };
+        if selected.is_empty() && !hides_topics {
+            let cause = "the cluster has no such data partition; check --topic and --partition";
+            return Err(Failure::Input(format!("nothing was checked: {cause}")));
+        }
+        Ok((selected, hides_topics))
+    }
+
+    /// Asks the coordinators about transactions that were open, then keeps the suspicious ones that still are.
+    fn round(&mut self, open: Vec<(TopicPartition, OngoingTransaction)>) -> Result<Vec<Finding>, Failure> {
+        let producer_ids: BTreeSet<_> =
+            open.iter().map(|(_, transaction)| transaction.producer_id.0).collect();
+        if producer_ids.is_empty() {
+            return Ok(Vec::new());
+        }
+        let coordinators = Coordinators::ask(&mut self.leaders, self.coordinator_partitions, &producer_ids)?;
+        let mut findings: Vec<_> = open
+            .into_iter()
+            .filter_map(|(name, transaction)| self.diagnose(name, transaction, &coordinators))
+            .collect();
+        let confirmed =
+            self.leaders.ask(findings.iter().map(|finding| finding.partition.clone()), confirm)?;
+        findings.retain_mut(|finding| match &confirmed[&finding.partition] {
+            Ok(Confirmed { open, last_stable_offset, high_watermark }) => {
+                let OngoingTransaction { producer_id, first_offset, .. } = finding.transaction;
+                finding.offsets = Some((*last_stable_offset, *high_watermark));
+                *last_stable_offset <= first_offset.0
+                    && open
+                        .iter()
+                        .any(|now| (now.producer_id, now.first_offset) == (producer_id, first_offset))
+            }
+            Err(error) => {
+                self.failed.insert(finding.partition.clone(), error.clone());
+                (finding.kind, finding.reason) =
+                    (Kind::Undecided, "its leader could not confirm that it is still open".to_owned());
+                true
+            }
+        });
+        // A coordinator matters only if a producer id was found at none of the others.
+        if findings.iter().any(|finding| finding.owner.is_none()) {
+            self.failed.extend(coordinators.unavailable);
+        }
+        Ok(findings)
+    }
+
+    fn diagnose(
+        &self,
+        partition: TopicPartition,
+        transaction: OngoingTransaction,
+        coordinators: &Coordinators,
+    ) -> Option<Finding> {
+        let (owner, mut remedy) = (coordinators.owners.get(&transaction.producer_id.0), Vec::new());
+        let (kind, reason) = match owner {
+            Some(owner) => self.diagnose_owned(&partition, transaction, owner)?,
+            None if !coordinators.unavailable.is_empty() => {
+                let numbers = ranges(&coordinators.unavailable.keys().map(|name| name.partition).collect());
+                let cause =
+                    format!("a partition of {TRANSACTION_STATE_TOPIC} that could not be asked: {numbers}");
+                (Kind::Undecided, format!("its transactional id may be in {cause}"))
+            }
+            None if coordinators.hides_ids => {
+                remedy.push(Step::new("add a DESCRIBE ACL on the transactional id '*'"));
+                (Kind::Undecided, "its transactional id may be one that the user may not describe".to_owned())
+            }
+            None => (Kind::Hanging, NO_OWNER.to_owned()),
+        };
+        let owner = owner
+            .map(|owner| (owner.transactional_id.as_bytes().to_vec(), owner.transaction_state.to_string()));
+        Some(Finding { owner, remedy, ..Finding::new(kind, partition, transaction, reason) })
+    }
+
+    fn diagnose_owned(
+        &self,
+        partition: &TopicPartition,
+        transaction: OngoingTransaction,
+        owner: &TransactionState,
+    ) -> Option<(Kind, String)> {
+        let id = shown_id(owner.transactional_id.as_bytes());
+        let state = format!("transactional id {id} is {}", cut(&owner.transaction_state, 40));
+        let mut topics = owner.topics.iter().filter(|topic| topic.topic.as_str() == partition.topic);
+        if !OPEN.contains(&owner.transaction_state.as_str()) {
+            Some((Kind::Hanging, state))
+        } else if !topics.any(|topic| topic.partitions.contains(&partition.partition)) {
+            Some((Kind::Hanging, format!("{state}, but not in {partition}")))
+        } else {
+            let is_late = transaction.is_late(self.now_ms, self.args.max_transaction_timeout)
+                && owner.transaction_timeout_ms != TWO_PHASE_TIMEOUT_MS;
+            is_late.then(|| (Kind::Late, format!("{state}, and no marker has been written")))
+        }
+    }
+}
+
+/// Writes one line per cause, since a broker that is down has thousands of partitions.
+fn warn(failed: &BTreeMap<TopicPartition, ClusterError>, hides_topics: bool, console: &mut Console) {
+    let mut by_cause = BTreeMap::<_, Vec<_>>::new();
+    failed.iter().for_each(|(name, error)| by_cause.entry(error.to_string()).or_default().push(name));
+    for (cause, names) in by_cause {
+        let others = if names.len() > 1 { format!(" and {} more", names.len() - 1) } else { String::new() };
+        console.say(Style::Bad, format!("cannot check {}{others}: {cause}", names[0]));
+    }
+    if hides_topics {
+        console.say(
+            Style::Bad,
+            "the user may not see every topic; add a READ ACL on the topic '*', or pass --topic",
+        );
+    }
+}

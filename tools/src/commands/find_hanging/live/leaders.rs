@@ -1,0 +1,136 @@
+//! Sends requests to the leaders of many partitions, and retries while the leaders change.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::num::NonZero;
+use std::time::{Duration, Instant};
+
+use kafka_protocol::ResponseError;
+use kafka_protocol::messages::metadata_request::MetadataRequestTopic;
+use kafka_protocol::messages::{MetadataRequest, MetadataResponse, TopicName};
+use redrive::types::TopicPartition;
+
+use crate::cluster::{Bootstrap, Broker, Client, ClusterError, Leader, broker_addresses};
+use crate::failure::Failure;
+use crate::parallel::parallel_map;
+
+/// These threads wait for brokers.
+const THREADS: NonZero<usize> = NonZero::new(16).unwrap();
+/// The partitions in one request. Each can have thousands of producers.
+const PARTITIONS_PER_REQUEST: usize = 200;
+const RETRY_BACKOFF: Duration = Duration::from_millis(200);
+
+pub(super) type Answer<T> = Result<T, ClusterError>;
+pub(super) type Answers<T> = BTreeMap<TopicPartition, Answer<T>>;
+/// Sorted partitions of one leader.
+pub(super) type Led = [(TopicPartition, Leader)];
+
+pub(super) struct Leaders<'a> {
+    pub(super) client: &'a Client,
+    pub(super) bootstrap: Bootstrap<'a>,
+    pub(super) timeout: Duration,
+}
+
+impl Leaders<'_> {
+    /// Describes these topics, or all that the user may see. Creates none.
+    pub(super) fn metadata(&mut self, topics: Option<BTreeSet<&str>>) -> Answer<MetadataResponse> {
+        let topic = |name| MetadataRequestTopic::default().with_name(Some(topic_name(name)));
+        let request = MetadataRequest::default()
+            .with_topics(topics.map(|names| names.into_iter().map(topic).collect()))
+            .with_allow_auto_topic_creation(false);
+        self.bootstrap.ask_any(|broker| broker.call(&request, 9..=12))
+    }
+
+    /// Returns an answer or the last error for every partition.
+    pub(super) fn ask<T: Send>(
+        &mut self,
+        partitions: impl IntoIterator<Item = TopicPartition>,
+        request: impl Fn(&mut Broker<'_>, &Led) -> Answer<Answers<T>> + Sync,
+    ) -> Result<Answers<T>, Failure> {
+        let (started, mut answers) = (Instant::now(), Answers::new());
+        let mut pending: BTreeSet<_> = partitions.into_iter().collect();
+        while !pending.is_empty() {
+            let (client, by_leader) = (self.client, self.group(&pending, &mut answers));
+            let replies = parallel_map(&by_leader, THREADS, |(address, led)| {
+                let (mut broker, mut replies, mut failure) = (client.broker(address), Vec::new(), None);
+                for chunk in led.chunks(PARTITIONS_PER_REQUEST) {
+                    // A broker that has failed would cost a timeout for every further request.
+                    let reply = failure.take().map_or_else(|| request(&mut broker, chunk), Err);
+                    let mut reply = reply.map_err(|error| failure = Some(error)).unwrap_or_default();
+                    for (name, _) in chunk {
+                        let omitted =
+                            || failure.clone().unwrap_or_else(|| retriable("the leader's response omits it"));
+                        replies.push((name.clone(), reply.remove(name).unwrap_or_else(|| Err(omitted()))));
+                    }
+                }
+                replies
+            })?;
+            answers.extend(replies.into_iter().flatten());
+            if client.cancel.is_cancelled() {
+                return Err(Failure::Interrupted);
+            }
+            pending.retain(|name| matches!(answers[name], Err(ClusterError::Retriable(_))));
+            if pending.is_empty() || started.elapsed() >= self.timeout {
+                break;
+            }
+            client.sleep(RETRY_BACKOFF);
+        }
+        Ok(answers)
+    }
+
+    /// Groups partitions by the address of their leader, and records an error for those that have none.
+    fn group<T>(
+        &mut self,
+        partitions: &BTreeSet<TopicPartition>,
+        answers: &mut Answers<T>,
+    ) -> Vec<(String, Vec<(TopicPartition, Leader)>)> {
+        let metadata = self.metadata(Some(partitions.iter().map(|name| &*name.topic).collect()));
+        let found = metadata
+            .map(|metadata| (broker_addresses(&metadata), leaders(&metadata).collect::<BTreeMap<_, _>>()));
+        let mut by_leader = BTreeMap::<String, Vec<_>>::new();
+        for name in partitions {
+            let leader = found.as_ref().map_err(Clone::clone).and_then(|(addresses, leaders)| {
+                let leader = leaders.get(name).ok_or_else(|| retriable("it is no longer in the metadata"))?;
+                let address = addresses.get(&leader.id);
+                Ok((
+                    address.ok_or_else(|| retriable("it has no leader; start one of its replicas"))?,
+                    *leader,
+                ))
+            });
+            match leader {
+                Ok((address, leader)) => {
+                    by_leader.entry(address.clone()).or_default().push((name.clone(), leader))
+                }
+                Err(error) => drop(answers.insert(name.clone(), Err(error))),
+            }
+        }
+        by_leader.into_iter().collect()
+    }
+}
+
+pub(super) fn leaders(metadata: &MetadataResponse) -> impl Iterator<Item = (TopicPartition, Leader)> {
+    metadata.topics.iter().flat_map(|topic| {
+        let name = topic.name.as_ref().map_or("", |name| name.as_str());
+        topic.partitions.iter().map(move |one| {
+            (
+                TopicPartition::new(name, one.partition_index),
+                Leader { id: one.leader_id.0, epoch: one.leader_epoch },
+            )
+        })
+    })
+}
+
+/// Converts the error code of a data partition or topic.
+pub(super) fn check_data(code: i16) -> Answer<()> {
+    if code == ResponseError::TopicAuthorizationFailed.code() {
+        return Err(ClusterError::Fatal("the user may not read the topic; add a READ ACL on it".to_owned()));
+    }
+    ClusterError::check(code)
+}
+
+pub(super) fn topic_name(name: &str) -> TopicName {
+    TopicName(name.to_owned().into())
+}
+
+pub(super) fn retriable(reason: &str) -> ClusterError {
+    ClusterError::Retriable(reason.to_owned())
+}

@@ -1,0 +1,98 @@
+//! The open transactions and offsets of data partitions.
+
+use kafka_protocol::messages::describe_producers_request::TopicRequest;
+use kafka_protocol::messages::list_offsets_request::{ListOffsetsPartition, ListOffsetsTopic};
+use kafka_protocol::messages::{DescribeProducersRequest, ListOffsetsRequest};
+use redrive::producer_state::OngoingTransaction;
+use redrive::types::{Offset, ProducerId, TopicPartition};
+
+use super::leaders::{Answer, Answers, Led, check_data, retriable, topic_name};
+use crate::cluster::Broker;
+
+const LATEST: i64 = -1;
+const READ_UNCOMMITTED: i8 = 0;
+const READ_COMMITTED: i8 = 1;
+
+/// A partition as its leader sees it.
+pub(super) struct Confirmed {
+    pub(super) open: Vec<OngoingTransaction>,
+    pub(super) last_stable_offset: i64,
+    pub(super) high_watermark: i64,
+}
+
+pub(super) fn open_transactions(
+    broker: &mut Broker<'_>,
+    led: &Led,
+) -> Answer<Answers<Vec<OngoingTransaction>>> {
+    let topics = by_topic(led).map(|same| {
+        TopicRequest::default()
+            .with_name(topic_name(&same[0].0.topic))
+            .with_partition_indexes(same.iter().map(|(name, _)| name.partition).collect())
+    });
+    let response = broker.call(&DescribeProducersRequest::default().with_topics(topics.collect()), 0..=0)?;
+    broker.throttle(response.throttle_time_ms);
+    let mut answers = Answers::new();
+    for topic in &response.topics {
+        for partition in &topic.partitions {
+            let open = partition.active_producers.iter().filter(|one| one.current_txn_start_offset >= 0);
+            let open = open.map(|one| OngoingTransaction {
+                producer_id: ProducerId(one.producer_id.0),
+                producer_epoch: one.producer_epoch as i16,
+                coordinator_epoch: one.coordinator_epoch,
+                first_offset: Offset(one.current_txn_start_offset),
+                last_timestamp: one.last_timestamp,
+            });
+            let name = TopicPartition::new(topic.name.as_str(), partition.partition_index);
+            answers.insert(name, check_data(partition.error_code).map(|()| open.collect()));
+        }
+    }
+    Ok(answers)
+}
+
+/// A lagging follower also answers DescribeProducers. ListOffsets proves that the broker was still the leader.
+pub(super) fn confirm(broker: &mut Broker<'_>, led: &Led) -> Answer<Answers<Confirmed>> {
+    let open = open_transactions(broker, led)?;
+    let (mut stable, mut end) =
+        (offsets(broker, led, READ_COMMITTED)?, offsets(broker, led, READ_UNCOMMITTED)?);
+    let confirmed = open.into_iter().filter_map(|(name, open)| {
+        let (stable, end) = (stable.remove(&name)?, end.remove(&name)?);
+        Some((
+            name,
+            open.and_then(|open| Ok(Confirmed { open, last_stable_offset: stable?, high_watermark: end? })),
+        ))
+    });
+    Ok(confirmed.collect())
+}
+
+fn offsets(broker: &mut Broker<'_>, led: &Led, isolation: i8) -> Answer<Answers<i64>> {
+    let topics = by_topic(led).map(|same| {
+        let partitions = same.iter().map(|(name, leader)| {
+            ListOffsetsPartition::default()
+                .with_partition_index(name.partition)
+                .with_current_leader_epoch(leader.epoch)
+                .with_timestamp(LATEST)
+        });
+        ListOffsetsTopic::default()
+            .with_name(topic_name(&same[0].0.topic))
+            .with_partitions(partitions.collect())
+    });
+    let request = ListOffsetsRequest::default()
+        .with_replica_id((-1).into())
+        .with_isolation_level(isolation)
+        .with_topics(topics.collect());
+    let mut answers = Answers::new();
+    for topic in broker.call(&request, 5..=7)?.topics {
+        for found in topic.partitions {
+            let offset = check_data(found.error_code).and_then(|()| match found.offset {
+                0.. => Ok(found.offset),
+                _ => Err(retriable("the leader does not know its offsets")),
+            });
+            answers.insert(TopicPartition::new(topic.name.as_str(), found.partition_index), offset);
+        }
+    }
+    Ok(answers)
+}
+
+fn by_topic(led: &Led) -> impl Iterator<Item = &Led> {
+    led.chunk_by(|a, b| a.0.topic == b.0.topic)
+}

@@ -1,0 +1,55 @@
+//! The input of a command that loads the transaction log and was given `--bootstrap-server`.
+
+use std::fs::Permissions;
+use std::os::unix::fs::PermissionsExt;
+use std::path::PathBuf;
+
+use redrive::replay::Cancel;
+use tempfile::TempDir;
+
+use super::mirror;
+use crate::cluster::ClusterFlags;
+use crate::failure::Failure;
+use crate::input::load::{LoadArgs, Loader, QueryFlags};
+use crate::output::console::Console;
+
+/// A fresh copy of `__transaction_state`, which is deleted when this is dropped.
+pub(crate) struct TemporaryMirror {
+    /// The log directory.
+    pub(crate) path: PathBuf,
+    /// Set by Ctrl-C and SIGTERM.
+    pub(crate) cancel: Cancel,
+    _parent: TempDir,
+}
+
+impl TemporaryMirror {
+    /// Copies the topic, if the flags name a cluster.
+    pub(crate) fn of(cluster: &ClusterFlags, console: &mut Console) -> Result<Option<Self>, Failure> {
+        if cluster.bootstrap_server.is_none() {
+            return Ok(None);
+        }
+        // Reading the topic needs an ACL, so other users must not see the copy.
+        let parent = tempfile::Builder::new().permissions(Permissions::from_mode(0o700)).tempdir();
+        let parent = parent.map_err(|source| Failure::Output {
+            to: "a temporary mirror (set TMPDIR to choose its directory)".to_owned(),
+            source,
+        })?;
+        let path = parent.path().join("mirror");
+        let cancel = mirror::copy(cluster, &path, console)?;
+        Ok(Some(Self { path, cancel, _parent: parent }))
+    }
+}
+
+/// Opens the mirror if there is one, and otherwise the directories.
+pub(super) fn open<'a>(
+    mirror: Option<&TemporaryMirror>,
+    directories: &[PathBuf],
+    args: &'a LoadArgs,
+    flags: &QueryFlags,
+    console: &mut Console,
+) -> Result<Loader<'a>, Failure> {
+    let Some(mirror) = mirror else { return args.open(directories, &flags.load, console) };
+    let mut loader = args.open(std::slice::from_ref(&mirror.path), &flags.load, console)?;
+    loader.cancel = mirror.cancel.clone();
+    Ok(loader)
+}

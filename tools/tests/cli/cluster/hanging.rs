@@ -1,0 +1,414 @@
+//! `find-hanging --bootstrap-server`, against a scripted broker and, in deep runs, a real one.
+
+use std::io::{self, Read, Write};
+use std::net::{TcpListener, TcpStream};
+use std::num::NonZero;
+use std::sync::Arc;
+use std::thread;
+
+use bytes::Bytes;
+use kafka_protocol::messages::*;
+use kafka_protocol::protocol::{Request, decode_request_header_from_buffer};
+use parking_lot::Mutex;
+use redrive::transaction_log::partition_for;
+use redrive_kafka::{Kafka, QUIET};
+use redrive_wire::{Client, Producer, Protocol};
+use serde_json::{Value, json};
+
+use super::session::Session;
+use crate::common::wait_for;
+
+const LOG: &str = "__transaction_state";
+const FIND: &str = "find-hanging @ --timeout 0s --now 1000";
+
+/// One broker with two coordinator partitions, and the topic `orders`. Producer 7, of the id `app`, has a transaction
+/// on `orders-0`.
+#[derive(Default)]
+struct Script {
+    port: i32,
+    partitions: i32,
+    offline: Option<i32>,
+    /// The first offset of the transaction, or -1.
+    start: i64,
+    /// The state of `app`, and its partition of `orders`.
+    owner: Option<(&'static str, i32)>,
+    timeout_ms: i32,
+    /// Errors by API.
+    producers_error: i16,
+    offsets_error: i16,
+    /// The error of the coordinator partition of `app`, which ListTransactions then omits.
+    coordinator_error: i16,
+    hides_topics: bool,
+    /// Runs before each request, with the number of earlier requests of that API.
+    before: Option<fn(&mut Self, ApiKey, usize)>,
+    requests: Vec<ApiKey>,
+}
+
+fn start() -> (Arc<Mutex<Script>>, Session) {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = listener.local_addr().unwrap();
+    let owner = Some(("CompleteCommit", 0));
+    let script = Script { port: address.port().into(), partitions: 2, start: 5, owner, ..Script::default() };
+    let script = Arc::new(Mutex::new(script));
+    let shared = Arc::clone(&script);
+    thread::spawn(move || {
+        for stream in listener.incoming().flatten() {
+            let script = Arc::clone(&shared);
+            thread::spawn(move || serve(&script, stream));
+        }
+    });
+    (script, Session::new(address.to_string()))
+}
+
+fn serve(script: &Mutex<Script>, mut stream: TcpStream) -> io::Result<()> {
+    loop {
+        let mut size = [0; 4];
+        stream.read_exact(&mut size)?;
+        let mut frame = vec![0; u32::from_be_bytes(size) as usize];
+        stream.read_exact(&mut frame)?;
+        let response = script.lock().respond(frame.into());
+        stream.write_all(&response)?;
+    }
+}
+
+fn answer<R: Request>(
+    header: &RequestHeader,
+    mut body: Bytes,
+    handle: impl FnOnce(R) -> R::Response,
+) -> Vec<u8> {
+    let response = handle(R::decode(&mut body, header.request_api_version).unwrap());
+    redrive_wire::encode_response(&response, header.request_api_version, header.correlation_id)
+        .unwrap()
+        .into()
+}
+
+impl Script {
+    fn respond(&mut self, mut body: Bytes) -> Vec<u8> {
+        let header = &decode_request_header_from_buffer(&mut body).unwrap();
+        let key = ApiKey::try_from(header.request_api_key).unwrap();
+        if let Some(before) = self.before {
+            before(self, key, self.requests.iter().filter(|earlier| **earlier == key).count());
+        }
+        self.requests.push(key);
+        match key {
+            ApiKey::ApiVersions => answer(header, body, |_: ApiVersionsRequest| {
+                let api =
+                    |key| api_versions_response::ApiVersion::default().with_api_key(key).with_max_version(20);
+                ApiVersionsResponse::default().with_api_keys((0..70).map(api).collect())
+            }),
+            ApiKey::Metadata => answer(header, body, |request| self.metadata(request)),
+            ApiKey::DescribeProducers => answer(header, body, |request| self.producers(request)),
+            ApiKey::ListOffsets => answer(header, body, |request| self.offsets(request)),
+            ApiKey::DescribeTransactions => answer(header, body, |request| self.describe(request)),
+            ApiKey::ListTransactions => answer(header, body, |request: ListTransactionsRequest| {
+                assert_eq!(request.producer_id_filters, [ProducerId(7)]);
+                let app = list_transactions_response::TransactionState::default()
+                    .with_transactional_id(TransactionalId("app".into()));
+                let listed = self.owner.filter(|_| self.coordinator_error == 0).map(|_| app);
+                ListTransactionsResponse::default().with_transaction_states(listed.into_iter().collect())
+            }),
+            _ => panic!("{key:?} is not known to be read-only"),
+        }
+    }
+
+    fn metadata(&self, request: MetadataRequest) -> MetadataResponse {
+        use metadata_response::*;
+        assert!(!request.allow_auto_topic_creation);
+        let names = request.topics.map(|topics| topics.into_iter().filter_map(|topic| topic.name).collect());
+        let topics = names
+            .unwrap_or_else(|| vec![TopicName(LOG.into()), TopicName("orders".into())])
+            .into_iter()
+            .map(|name| {
+                let (count, offline, error) = match name.as_str() {
+                    LOG => (2, None, 0),
+                    "orders" => (self.partitions, self.offline, 0),
+                    _ => (0, None, if self.hides_topics { 29 } else { 3 }),
+                };
+                let partitions = (0..count).map(|index| {
+                    let leader = if offline == Some(index) { -1 } else { 0 };
+                    MetadataResponsePartition::default()
+                        .with_partition_index(index)
+                        .with_leader_id(leader.into())
+                });
+                MetadataResponseTopic::default()
+                    .with_name(Some(name))
+                    .with_error_code(error)
+                    .with_partitions(partitions.collect())
+            });
+        let broker = MetadataResponseBroker::default().with_host("127.0.0.1".into()).with_port(self.port);
+        MetadataResponse::default()
+            .with_cluster_id(Some("mock".into()))
+            .with_brokers(vec![broker])
+            .with_topics(topics.collect())
+    }
+
+    fn producers(&self, request: DescribeProducersRequest) -> DescribeProducersResponse {
+        use describe_producers_response::*;
+        let partitions = request.topics[0].partition_indexes.iter().map(|&index| {
+            let producer = ProducerState::default().with_producer_id(7.into()).with_last_timestamp(1);
+            PartitionResponse::default()
+                .with_partition_index(index)
+                .with_error_code(self.producers_error)
+                .with_active_producers(vec![producer.with_current_txn_start_offset(if index == 0 {
+                    self.start
+                } else {
+                    -1
+                })])
+        });
+        let topic = TopicResponse::default().with_name(request.topics[0].name.clone());
+        DescribeProducersResponse::default().with_topics(vec![topic.with_partitions(partitions.collect())])
+    }
+
+    fn offsets(&self, request: ListOffsetsRequest) -> ListOffsetsResponse {
+        use list_offsets_response::*;
+        let offset = if request.isolation_level == 1 { 5 } else { 25 };
+        let partition =
+            ListOffsetsPartitionResponse::default().with_offset(offset).with_error_code(self.offsets_error);
+        let topic = ListOffsetsTopicResponse::default().with_name(request.topics[0].name.clone());
+        ListOffsetsResponse::default().with_topics(vec![topic.with_partitions(vec![partition])])
+    }
+
+    fn describe(&self, request: DescribeTransactionsRequest) -> DescribeTransactionsResponse {
+        use describe_transactions_response::*;
+        let number = |id: &str| partition_for(id.as_bytes(), NonZero::new(2).unwrap());
+        let states = request.transactional_ids.into_iter().map(|id| {
+            match self.owner.filter(|_| id.as_str() == "app") {
+                _ if self.coordinator_error != 0 && number(&id) == number("app") => {
+                    TransactionState::default().with_error_code(self.coordinator_error)
+                }
+                Some((state, partition)) => TransactionState::default()
+                    .with_producer_id(7.into())
+                    .with_transaction_state(state.into())
+                    .with_transaction_timeout_ms(self.timeout_ms)
+                    .with_topics(vec![
+                        TopicData::default()
+                            .with_topic(TopicName("orders".into()))
+                            .with_partitions(vec![partition]),
+                    ]),
+                None => TransactionState::default().with_error_code(105),
+            }
+            .with_transactional_id(id)
+        });
+        DescribeTransactionsResponse::default().with_transaction_states(states.collect())
+    }
+}
+
+/// Returns the exit status, each finding's kind and reason, and standard error.
+fn outcome(options: &str, edit: impl FnOnce(&mut Script)) -> (i32, String, String) {
+    let (script, session) = start();
+    edit(&mut script.lock());
+    let run = session.run(&format!("find-hanging @ {options} --format ndjson"));
+    let findings =
+        run.lines().into_iter().map(|line| format!("{} {}", line["kind"], line["reason"]).replace('"', ""));
+    (run.code.unwrap(), findings.collect(), run.stderr)
+}
+
+#[track_caller]
+fn check(edit: impl FnOnce(&mut Script), code: i32, finding: &str, message: &str) {
+    let found = outcome("--timeout 0s --now 1000", edit);
+    assert_eq!((found.0, &*found.1), (code, finding), "{}", found.2);
+    assert!(found.2.contains(message) && found.2.is_empty() == message.is_empty(), "{}", found.2);
+}
+
+#[test]
+fn a_hanging_transaction_comes_with_commands_for_this_cluster() {
+    let (_script, session) = start();
+    session.configure(&[]);
+    let options = format!("--bootstrap-server {} --command-config client.properties", session.bootstrap);
+    let expected = format!(
+        "orders-0  last stable offset 5, 20 below the high watermark
+  hanging-transaction  producer 7 epoch 0, open since offset 5, last record 999 ms ago
+      transactional id app is CompleteCommit
+      an abort discards its records in this partition, even if the transaction was committed; first check how it ended:
+        redrive describe {options} --transactional-id app --history
+      to unblock consumers, abort it (needs ALTER on the cluster; takes effect once the marker is replicated):
+        kafka-transactions.sh {options} abort --topic orders --partition 0 --start-offset 5
+
+  cluster mock · 2 partitions · 1 open transaction · 1 hanging\n"
+    );
+    assert_eq!(session.run(FIND).expect(1).text(), expected);
+    session.configure(&["sasl.username=ops"]);
+    let document = session.run(&format!("{FIND} --format json")).expect(1).json();
+    let finding = &document["findings"][0];
+    assert_eq!(
+        json!([document["clusterId"], finding["path"], finding["transactionalId"], finding["highWatermark"]]),
+        json!(["mock", null, "app", 25])
+    );
+    assert!(
+        finding["remedy"][1]["command"].as_str().unwrap().contains("--command-config java.properties abort")
+    );
+    assert!(
+        session
+            .run(&format!("{FIND} --topic orders --partition 1"))
+            .expect(0)
+            .text()
+            .contains(" 1 partition ")
+    );
+    session.says(&format!("{FIND} --topic other"), 3, "nothing was checked");
+}
+
+#[test]
+fn only_an_open_state_with_the_partition_explains_a_transaction() {
+    for state in ["Ongoing", "PrepareCommit", "PrepareAbort", "PrepareEpochFence"] {
+        check(|script| script.owner = Some((state, 0)), 0, "", "");
+    }
+    let elsewhere = "hanging-transaction transactional id app is Ongoing, but not in orders-0";
+    check(|script| script.owner = Some(("Ongoing", 1)), 1, elsewhere, "");
+    check(|script| script.owner = None, 1, "hanging-transaction no transactional id has its producer id", "");
+}
+
+#[test]
+fn an_old_transaction_is_late_unless_it_has_two_phases() {
+    let late = |timeout_ms| {
+        outcome("", |script| (script.owner, script.timeout_ms) = (Some(("Ongoing", 0)), timeout_ms))
+    };
+    assert_eq!(
+        late(60_000).1,
+        "late-transaction transactional id app is Ongoing, and no marker has been written"
+    );
+    assert_eq!(late(i32::MAX).0, 0);
+}
+
+#[test]
+fn a_transaction_that_completes_during_the_check_is_not_reported() {
+    let races: [fn(&mut Script, ApiKey, usize); 4] = [
+        |script, key, _| script.start = if key == ApiKey::ListTransactions { -1 } else { script.start },
+        // The producer has already started its next transaction.
+        |script, key, _| script.start += i64::from(key == ApiKey::ListTransactions),
+        // A former leader or coordinator gave the first answer.
+        |script, key, earlier| {
+            script.start = if (key, earlier) == (ApiKey::ListTransactions, 1) { -1 } else { script.start }
+        },
+        |script, key, earlier| {
+            if (key, earlier) == (ApiKey::ListTransactions, 1) {
+                script.owner = Some(("Ongoing", 0));
+            }
+        },
+    ];
+    for race in races {
+        check(|script| script.before = Some(race), 0, "", "");
+    }
+}
+
+#[test]
+fn a_partition_that_cannot_be_asked_gives_no_all_clear() {
+    check(|script| script.offline = Some(0), 3, "", "cannot check orders-0: it has no leader");
+    check(
+        |script| script.producers_error = 29,
+        3,
+        "",
+        "cannot check orders-0 and 1 more: the user may not read the topic",
+    );
+    let unconfirmed = "undecided-transaction its leader could not confirm that it is still open";
+    check(|script| script.offsets_error = 6, 3, unconfirmed, "cannot check orders-0: error 6");
+    check(|script| (script.start, script.hides_topics) = (-1, true), 3, "", "may not see every topic");
+    let (script, session) = start();
+    script.lock().offline = Some(1);
+    let refused = session.run(&format!("{FIND} --format json")).expect(1).json()["refused"][0].clone();
+    assert_eq!((&refused["partition"], &refused["error"]["kind"]), (&json!(1), &json!("unavailable")));
+}
+
+#[test]
+fn an_id_that_may_be_missing_from_the_listing_is_undecided() {
+    let missing = format!(
+        "undecided-transaction its transactional id may be in a partition of {LOG} that could not be asked: 1"
+    );
+    for error in [14, 15, 16] {
+        check(|script| script.coordinator_error = error, 3, &missing, &format!("{LOG}-1: error {error}"));
+    }
+    let hidden = "undecided-transaction its transactional id may be one that the user may not describe";
+    check(|script| script.coordinator_error = 53, 3, hidden, "");
+}
+
+#[test]
+fn failovers_are_retried_and_large_topics_are_checked_in_full() {
+    let (script, session) = start();
+    script.lock().partitions = 5000;
+    script.lock().before = Some(|script, key, earlier| match key {
+        ApiKey::DescribeProducers => script.producers_error = if earlier == 0 { 6 } else { 0 },
+        ApiKey::DescribeTransactions => script.coordinator_error = if earlier == 0 { 14 } else { 0 },
+        _ => {}
+    });
+    let run = session.run("find-hanging @").expect(1);
+    assert!(run.text().ends_with("5,000 partitions · 1 open transaction · 1 hanging\n"), "{}", run.text());
+}
+
+/// Without partition verification, a producer that skips AddPartitionsToTxn leaves a transaction that hangs.
+#[test]
+fn the_printed_command_unblocks_a_real_partition() {
+    let Some(kafka) = redrive_tests::scale::is_deep().then(Kafka::for_test).flatten() else { return };
+    let mut session = Session::new(String::new());
+    let settings = [&QUIET[..], &["transaction.partition.verification.enable=false"]].concat();
+    let broker = kafka.start(&session.path("broker"), &settings).unwrap();
+    session.bootstrap = broker.address();
+    session.configure(&["client.id=operator"]);
+    let client = || Client::new(&[broker.address().parse().unwrap()]);
+    client().create_topic("orders", 2, 1, &[]).unwrap();
+    let mut late = Producer::init(client(), "late", Protocol::V1).unwrap();
+    late.send("orders", &[0], b"committed").unwrap();
+    late.end(true).unwrap();
+    wait_for("the commit", || client().transaction_state("late").unwrap() == "CompleteCommit");
+    send_late_record(&broker.address(), late.producer_id());
+    let mut open = Producer::init(client(), "open", Protocol::V2).unwrap();
+    open.send("orders", &[1], b"open").unwrap();
+    let mut busy = Producer::init(client(), "busy", Protocol::V2).unwrap();
+    busy.send("orders", &[0], b"blocked").unwrap();
+    busy.end(true).unwrap();
+    wait_for("the commit", || client().transaction_state("busy").unwrap() == "CompleteCommit");
+    assert_eq!(last_stable_offset(&broker.address()), 2);
+
+    let findings = session.run("find-hanging @ --format ndjson").expect(1).lines();
+    let [finding] = &findings[..] else { panic!("{findings:?}") };
+    let facts = ["kind", "partition", "transactionalId", "startOffset", "lastStableOffset"]
+        .map(|key| finding[key].clone());
+    assert_eq!(Value::from(facts), json!(["hanging-transaction", 0, "late", 2, 2]));
+    let [history, abort] = [0, 1].map(|step| finding["remedy"][step]["command"].as_str().unwrap());
+    assert!(
+        session.run(history.strip_prefix("redrive ").unwrap()).expect(0).text().contains("PrepareCommit")
+    );
+    let listed = session.run("list @ --state Ongoing --format ndjson").expect(0).json();
+    assert_eq!(listed["transactionalId"], "open");
+    let mut tool = kafka.java(&[]);
+    tool.arg("org.apache.kafka.tools.TransactionsCommand").args(abort.split(' ').skip(1));
+    redrive_kafka::output(tool.current_dir(session.path(""))).unwrap();
+    assert_eq!(last_stable_offset(&broker.address()), 6);
+    assert_eq!(client().read_committed("orders", 0).unwrap(), ["committed", "blocked"]);
+
+    thread::scope(|scope| {
+        let checks = scope.spawn(|| (0..30).for_each(|_| drop(session.run("find-hanging @").expect(0))));
+        while !checks.is_finished() {
+            busy.send("orders", &[0, 1], b"racing").unwrap();
+            busy.end(true).unwrap();
+        }
+    });
+}
+
+fn call<R: Request>(address: &str, request: &R, version: i16) -> R::Response {
+    let connection = redrive_wire::Connection::connect(address, std::time::Duration::from_secs(60));
+    connection.unwrap().call_at(request, version).unwrap()
+}
+
+fn last_stable_offset(address: &str) -> i64 {
+    use list_offsets_request::*;
+    let latest = ListOffsetsPartition::default().with_timestamp(-1);
+    let topic =
+        ListOffsetsTopic::default().with_name(TopicName("orders".into())).with_partitions(vec![latest]);
+    let request = ListOffsetsRequest::default().with_replica_id((-1).into()).with_isolation_level(1);
+    call(address, &request.with_topics(vec![topic]), 7).topics[0].partitions[0].offset
+}
+
+fn send_late_record(address: &str, producer_id: i64) {
+    use produce_request::*;
+    let batch =
+        redrive_tests::logs::BatchSpec { base_sequence: 1, ..crate::common::data(0, producer_id, &["late"]) };
+    let partition = PartitionProduceData::default().with_records(Some(batch.encode().into()));
+    let topic = TopicProduceData::default()
+        .with_name(TopicName("orders".into()))
+        .with_partition_data(vec![partition]);
+    let request = ProduceRequest::default()
+        .with_transactional_id(Some(TransactionalId("late".into())))
+        .with_acks(-1)
+        .with_timeout_ms(30_000)
+        .with_topic_data(vec![topic]);
+    assert_eq!(call(address, &request, 9).responses[0].partition_responses[0].error_code, 0);
+}
