@@ -1,4 +1,4 @@
-//! `redrive abort`: what it writes, what it says, and that it writes nothing where a transaction does not hang.
+//! `redrive abort`: the marker, the output, and the refusals, which write nothing.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -13,7 +13,7 @@ use tempfile::TempDir;
 use crate::common::{Run, batches, data, files, hold, listing, redrive, write_log, write_topic};
 use crate::find_hanging::{late_data, transaction};
 
-/// What is said where no metadata log tells of replicas.
+/// The warning when no metadata log gives the replica assignment.
 const UNKNOWN_REPLICAS: &str = "redrive: it is unknown whether the partition has other replicas: a marker on only one replica \
                                 is lost, or makes the replicas diverge\n";
 
@@ -21,23 +21,23 @@ fn abort(root: &Path, args: &[&str]) -> Run {
     redrive(["abort", root.to_str().expect("text")].into_iter().chain(args.iter().copied()))
 }
 
-/// A directory as a stopped broker leaves it.
+/// Marks a directory as cleanly shut down.
 fn close(root: &Path) {
     fs::write(root.join(".kafka_cleanshutdown"), "{\"version\":0,\"brokerEpoch\":7}").expect("written");
     fs::write(root.join(".lock"), "").expect("written");
 }
 
-/// The one of a real broker, in which producer 8 has a hanging transaction and producer 9 an honest one.
+/// A real broker's directory, in which producer 8 has a hanging transaction and producer 9 an ongoing one.
 fn hanging() -> (TempDir, PathBuf) {
-    let folder = scratch_dir().expect("a folder");
-    let root = corpus::case("data-hanging").copy_to(folder.path()).expect("a copy").remove(0);
+    let dir = scratch_dir().expect("a directory");
+    let root = corpus::case("data-hanging").copy_to(dir.path()).expect("a copy").remove(0);
     fs::write(root.join(".lock"), "").expect("written");
-    (folder, root.canonicalize().expect("a folder"))
+    (dir, root.canonicalize().expect("a directory"))
 }
 
 #[test]
 fn a_hanging_transaction_is_aborted() {
-    let (_folder, root) = hanging();
+    let (_dir, root) = hanging();
     let before = (files(&root), listing(&root));
     let args = |more: &[&'static str]| [&["hang-0", "--producer-id", "8"], more].concat();
     let dry = abort(&root, &args(&["--dry-run"])).expect(0);
@@ -73,7 +73,7 @@ fn a_hanging_transaction_is_aborted() {
     });
     assert_eq!(dry_json, expected);
 
-    // Only the files of the new segment came.
+    // Only the files of the new segment were added.
     let mut after = files(&root);
     let new = ["index", "log", "timeindex", "txnindex"]
         .map(|suffix| after.remove(&root.join(format!("hang-0/00000000000000000083.{suffix}"))));
@@ -86,11 +86,11 @@ fn a_hanging_transaction_is_aborted() {
     let expected = BatchSpec { base_timestamp: time, ..BatchSpec::marker(83, 8, 0, false, 0) };
     assert_eq!(*marker, expected.encode());
 
-    // Everybody is content with it, and finds nothing more to be done.
+    // The other commands accept the result.
     redrive(["find-hanging", root.to_str().expect("text")]).expect(0);
     let errors = redrive(["verify", "--format", "ndjson", root.to_str().expect("text")]).expect(1).lines();
     let errors: Vec<_> = errors.iter().filter(|line| line["severity"] == "error").collect();
-    // That one was there before, in another partition.
+    // This error is in another partition, and existed before.
     assert!(matches!(&errors[..], [stray] if stray["producerId"] == 987_654), "{errors:?}");
     let recovery = redrive(["recover", root.to_str().expect("text"), "--dry-run"]).expect(0);
     assert!(recovery.text().ends_with("  nothing to do\n"), "{}", recovery.text());
@@ -103,7 +103,7 @@ fn a_hanging_transaction_is_aborted() {
     );
 }
 
-/// Nothing is written, and both modes say why.
+/// Checks that both modes explain the refusal and write nothing.
 #[track_caller]
 fn refused(root: &Path, args: &[&str], kind: &str, code: i32, part: &str) {
     let before = (files(root), listing(root));
@@ -125,11 +125,11 @@ fn refused(root: &Path, args: &[&str], kind: &str, code: i32, part: &str) {
 }
 
 #[test]
-fn what_does_not_hang_is_left_alone() {
-    let (_folder, root) = hanging();
-    let honest = "is Ongoing since 2026-11-30 19:31:54.324 UTC, and has the partition";
-    refused(&root, &["hang-0", "--producer-id", "9"], "coordinated", 1, honest);
-    refused(&root, &["hang-0", "--start-offset", "34", "--even-if-undecided"], "coordinated", 1, honest);
+fn a_transaction_that_does_not_hang_is_refused() {
+    let (_dir, root) = hanging();
+    let ongoing = "is Ongoing since 2026-11-30 19:31:54.324 UTC, and has the partition";
+    refused(&root, &["hang-0", "--producer-id", "9"], "coordinated", 1, ongoing);
+    refused(&root, &["hang-0", "--start-offset", "34", "--even-if-undecided"], "coordinated", 1, ongoing);
     refused(&root, &["hang-0", "--producer-id", "7"], "not-open", 1, "8 since offset 33, 9 since offset 34");
     refused(
         &root,
@@ -143,7 +143,7 @@ fn what_does_not_hang_is_left_alone() {
 
     // Decided, and its markers are still to be written.
     for status in [2, 3] {
-        let root = scratch_dir().expect("a folder");
+        let root = scratch_dir().expect("a directory");
         write_topic(root.path(), "orders-0", &[data(0, 7, &["a"])]);
         write_log(root.path(), 0, &batches(&[(b"a", Some(transaction(status, 7, Some(("orders", 0)))))]));
         close(root.path());
@@ -154,9 +154,9 @@ fn what_does_not_hang_is_left_alone() {
 
 /// Coordinators in other directories count, and a missing directory proves nothing.
 #[test]
-fn without_a_coordinator_nothing_is_decided() {
+fn an_abort_without_the_coordinators_log_is_undecided() {
     let make = || {
-        let root = scratch_dir().expect("a folder");
+        let root = scratch_dir().expect("a directory");
         write_topic(root.path(), "orders-0", &late_data(7));
         close(root.path());
         root
@@ -165,7 +165,7 @@ fn without_a_coordinator_nothing_is_decided() {
     let args = ["orders-0", "--producer-id", "7"];
     refused(root.path(), &args, "undecided", 3, "no readable partition of __transaction_state");
 
-    let (one, two) = (scratch_dir().expect("a folder"), scratch_dir().expect("a folder"));
+    let (one, two) = (scratch_dir().expect("a directory"), scratch_dir().expect("a directory"));
     let mut others = Vec::new();
     for (other, id, status) in [(&one, b"a", 5), (&two, b"b", 1)] {
         write_log(other.path(), 0, &batches(&[(id, Some(transaction(status, 7, Some(("orders", 0)))))]));
@@ -174,7 +174,7 @@ fn without_a_coordinator_nothing_is_decided() {
     }
     let by = |other| [&args[..], &["--coordinator", other]].concat();
     refused(root.path(), &by(others[1]), "coordinated", 1, "transactional id b is Ongoing");
-    // Of a running broker it is heard as well.
+    // The coordinator's directory may belong to a running broker.
     let lock = hold(one.path());
     let run =
         abort(root.path(), &[&by(others[0])[..], &["--dry-run", "--format", "json"]].concat()).expect(0);
@@ -194,10 +194,10 @@ fn without_a_coordinator_nothing_is_decided() {
 }
 
 #[test]
-fn a_log_that_is_not_fit_for_it_is_left_alone() {
+fn a_replicated_or_unrecovered_log_is_refused() {
     let args = ["hang-0", "--producer-id", "8"];
-    let (_folder, root) = hanging();
-    let (_other_folder, other) = hanging();
+    let (_dir, root) = hanging();
+    let (_other_dir, other) = hanging();
     let with_other = [&args[..], &["--coordinator", other.to_str().expect("text")]].concat();
     refused(&root, &with_other, "other-replica", 1, "hang-0 has other replicas, one of them in ");
 
@@ -219,10 +219,10 @@ fn a_log_that_is_not_fit_for_it_is_left_alone() {
     abort(&root, &[&args[..], &["--in-place"]].concat()).expect(0);
 }
 
-/// The messages are as Kafka 4.4's MetadataRecordSerde writes them: the partition comes to be, and moves.
+/// The messages are as Kafka 4.4's MetadataRecordSerde writes them: the partition is created, then reassigned.
 #[test]
-fn the_metadata_log_tells_of_other_replicas() {
-    let (_folder, root) = hanging();
+fn replicas_in_the_metadata_log_rule_out_an_offline_abort() {
+    let (_dir, root) = hanging();
     let id = "0102030405060708090a0b0c0d0e0f10";
     fs::write(root.join("hang-0/partition.metadata"), "version: 0\ntopic_id: AQIDBAUGBwgJCgsMDQ4PEA")
         .expect("written");
@@ -240,9 +240,16 @@ fn the_metadata_log_tells_of_other_replicas() {
     fs::create_dir(&metadata).expect("made");
     let [log, snapshot] = ["00000000000000000000.log", "00000000000000000002-0000000001.checkpoint"];
     let args = ["hang-0", "--producer-id", "8"];
-    let is_refused =
-        || refused(&root, &args, "other-replica", 1, "other replicas, on brokers 1, 2: a marker");
+    let advises = |part: &str| {
+        ["find-hanging", "verify"]
+            .map(|name| redrive([name, root.to_str().expect("text")]).text().contains(part))
+    };
+    let is_refused = || {
+        refused(&root, &args, "other-replica", 1, "other replicas, on brokers 1, 2: a marker");
+        assert_eq!(advises("redrive abort"), [false; 2]);
+    };
     let is_fine = || {
+        assert_eq!(advises("or, as it has no other replica, after"), [true; 2]);
         let run = abort(&root, &[&args[..], &["--dry-run", "--format", "json"]].concat()).expect(0);
         assert_eq!(run.json()["replicas"], json!([300]));
         assert_eq!(run.stderr, "redrive: this was a dry run: nothing was changed\n");
@@ -251,7 +258,7 @@ fn the_metadata_log_tells_of_other_replicas() {
     is_refused();
     fs::write(metadata.join(log), batches(0, &[&on_two, &on_one, &in_sync])).expect("written");
     is_fine();
-    // What a snapshot says is newer than what the log says below its end.
+    // A snapshot overrides the log below its end offset.
     fs::write(metadata.join(snapshot), batches(0, &[&on_two])).expect("written");
     is_refused();
     fs::write(metadata.join(log), batches(0, &[&on_two, &in_sync, &on_one])).expect("written");
@@ -260,7 +267,7 @@ fn the_metadata_log_tells_of_other_replicas() {
 
 #[test]
 fn a_running_brokers_directory_is_refused() {
-    let (folder, root) = hanging();
+    let (dir, root) = hanging();
     let lock = hold(&root);
     let before = (files(&root), listing(&root));
     for mode in ["--in-place", "--dry-run"] {
@@ -278,12 +285,12 @@ fn a_running_brokers_directory_is_refused() {
         (&["hang-0", "--producer-id", "-1", "--dry-run"], 2),
         (&["--producer-id", "8", "--in-place"], 2),
         (&["hang-7", "--producer-id", "8", "--in-place"], 3),
-        (&["hang-0", "--producer-id", "8", "--in-place", "--coordinator", "no/such/folder"], 3),
+        (&["hang-0", "--producer-id", "8", "--in-place", "--coordinator", "no/such/dir"], 3),
     ] {
         assert_eq!(abort(&root, args).expect(code).text(), "");
     }
     assert_eq!(
-        abort(&folder.path().join("missing"), &["hang-0", "--producer-id", "8", "--in-place"]).code,
+        abort(&dir.path().join("missing"), &["hang-0", "--producer-id", "8", "--in-place"]).code,
         Some(3)
     );
     assert!(before == (files(&root), listing(&root)), "something was changed");

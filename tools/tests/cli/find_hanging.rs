@@ -1,4 +1,4 @@
-//! `redrive find-hanging`: what hangs in the logs of real brokers by what their tools said, and what is no proof.
+//! `redrive find-hanging` on log directories, compared with Kafka's tools, and on inputs that are not enough to decide.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use crate::common::{Run, batches, data, hold, listing, redrive, value, write_log, write_topic};
 
-/// The time of all records that are written here.
+/// The timestamp of every record in these tests.
 const TIME: i64 = 1_700_000_000_000;
 const MINUTE: i64 = 60_000;
 
@@ -33,12 +33,11 @@ fn found(run: &Run, kind: &str) -> BTreeSet<Open> {
     run.lines().into_iter().filter(of_kind).map(open).collect()
 }
 
-/// Kafka's own tool printed one line.
 #[test]
-fn the_finding_is_that_of_kafkas_tool() {
+fn a_hanging_transaction_matches_kafkas_finding() {
     let case = corpus::case("data-hanging");
-    let told = case.oracle_text("kafka-transactions.txt").expect("what the tool printed");
-    let line = told.lines().skip_while(|line| !line.contains("find-hanging")).nth(2).expect("a finding");
+    let printed = case.oracle_text("kafka-transactions.txt").expect("the tool's output");
+    let line = printed.lines().skip_while(|line| !line.contains("find-hanging")).nth(2).expect("a finding");
     let fields: Vec<&str> = line.split_whitespace().collect();
     let run = find(&case.data_dirs, &["--format", "ndjson"]).expect(1);
     let [finding] = &run.lines()[..] else { panic!("{}", run.text()) };
@@ -67,6 +66,7 @@ fn the_finding_is_that_of_kafkas_tool() {
         "producer 8 epoch 0, open since offset 33, last record ",
         "transactional id late is CompleteCommit since 2026-11-30 19:31:53.920 UTC\n",
         "abort --topic hang --partition 0 --start-offset 33\n",
+        "or, only if it has no other replica, which these inputs do not show, after a clean shutdown",
         "data hang-0 --producer-id 8 --dry-run\n",
         "  2 partitions · 2 open transactions · 1 hanging\n",
     ] {
@@ -75,7 +75,7 @@ fn the_finding_is_that_of_kafkas_tool() {
     assert!(text.stderr.is_empty());
 }
 
-/// What is open by the broker's answer, and is not in an open transaction of the coordinator's.
+/// The transactions that the broker described as open, and that no coordinator has.
 fn unexplained(described: &Value, map: &[MapEntry]) -> BTreeSet<Open> {
     let mut open = BTreeSet::new();
     for (partition, producers) in described.as_object().expect("partitions") {
@@ -89,7 +89,7 @@ fn unexplained(described: &Value, map: &[MapEntry]) -> BTreeSet<Open> {
                     .partitions
                     .iter()
                     .flatten()
-                    .any(|(held, ids)| held == topic && ids.contains(&number));
+                    .any(|(name, ids)| name == topic && ids.contains(&number));
                 let is_open = ["Ongoing", "PrepareCommit", "PrepareAbort"].contains(&&entry.state[..]);
                 entry.producer_id == id && is_open && holds
             });
@@ -102,7 +102,7 @@ fn unexplained(described: &Value, map: &[MapEntry]) -> BTreeSet<Open> {
 }
 
 #[test]
-fn markers_that_were_skipped_leave_transactions_open() {
+fn skipped_markers_leave_hanging_transactions() {
     let case = corpus::case("txn-state-markers-skipped");
     let described = case.oracle_json("after-broker-2-is-back/producers.json").expect("producers");
     let expected = unexplained(&described, &case.map().expect("a map"));
@@ -114,7 +114,7 @@ fn markers_that_were_skipped_leave_transactions_open() {
     assert_eq!(document["findings"], Value::Array(run.lines()));
     assert_eq!((&document["partitions"], &document["openTransactions"]), (&json!(5), &json!(28)));
 
-    // Filters, as those of Kafka's tool.
+    // The same filters as in Kafka's tool.
     let of = |name: &str| {
         expected.iter().filter(|(partition, ..)| partition == name).cloned().collect::<BTreeSet<_>>()
     };
@@ -130,7 +130,7 @@ fn markers_that_were_skipped_leave_transactions_open() {
 }
 
 #[test]
-fn explained_transactions_are_no_finding() {
+fn coordinated_transactions_are_not_reported() {
     let (mut cases, mut open) = (0, 0);
     for case in corpus::cases() {
         if ["data-hanging", "txn-state-markers-skipped"].contains(&&case.name[..]) || case.map().is_none() {
@@ -148,9 +148,9 @@ fn explained_transactions_are_no_finding() {
     }
     assert!(cases >= 10 && open > 100, "{cases} cases, {open} open transactions");
 
-    // With the coordinator of another cluster they are.
-    let folder = tempfile::tempdir().unwrap();
-    let roots = corpus::case("data-mixed").copy_to(folder.path()).unwrap();
+    // They are reported with another cluster's transaction log.
+    let dir = tempfile::tempdir().unwrap();
+    let roots = corpus::case("data-mixed").copy_to(dir.path()).unwrap();
     fs::remove_dir_all(roots[0].join("__transaction_state-0")).unwrap();
     let other = corpus::case("data-hanging").data_dirs[0].join("__transaction_state-0");
     let run = find(&[roots[0].clone(), other], &["--format", "ndjson"]);
@@ -159,16 +159,16 @@ fn explained_transactions_are_no_finding() {
 
 /// A transaction as a coordinator knows it, with one partition.
 pub(crate) fn transaction(status: i8, producer_id: i64, partition: Option<(&str, i32)>) -> TransactionValue {
-    let held = partition.map(|(topic, id)| TopicPartitions {
+    let topic = partition.map(|(topic, id)| TopicPartitions {
         topic: topic.as_bytes().to_vec(),
         partition_ids: vec![id],
         tags: Vec::new(),
     });
-    let partitions = (status != 0).then(|| held.into_iter().collect());
+    let partitions = (status != 0).then(|| topic.into_iter().collect());
     TransactionValue { producer_id, partitions, ..value(status) }
 }
 
-/// Late data of a transaction that was ended: it begins another one.
+/// Data that arrives after its marker, and so starts another transaction.
 pub(crate) fn late_data(producer_id: i64) -> [BatchSpec; 3] {
     let mut late = data(2, producer_id, &["late"]);
     late.base_sequence = 1;
@@ -176,7 +176,7 @@ pub(crate) fn late_data(producer_id: i64) -> [BatchSpec; 3] {
 }
 
 #[test]
-fn fc_33_late_data_hangs_on_internal_topics_as_well() {
+fn late_data_hangs_on_user_and_internal_topics() {
     let root = tempfile::tempdir().unwrap();
     write_topic(root.path(), "orders-0", &late_data(7));
     write_topic(root.path(), "__consumer_offsets-3", &late_data(7));
@@ -218,10 +218,10 @@ fn fc_33_late_data_hangs_on_internal_topics_as_well() {
 }
 
 #[test]
-fn fc_34_only_what_is_past_the_limit_is_late() {
+fn only_transactions_past_the_timeout_are_late() {
     let root = tempfile::tempdir().unwrap();
     let names: Vec<String> = (0..5).map(|number| format!("orders-{number}")).collect();
-    // 15 and 20 minutes old, and one millisecond older; without a time; of two phases, which has no limit.
+    // 15 and 20 minutes old, and one millisecond older; without a timestamp; a two-phase commit, which has no limit.
     let ages = [Some(15 * MINUTE), Some(20 * MINUTE), Some(20 * MINUTE + 1), None, Some(60 * MINUTE)];
     let now = TIME + 100 * MINUTE;
     let mut ids = Vec::new();
@@ -248,7 +248,7 @@ fn fc_34_only_what_is_past_the_limit_is_late() {
     assert_eq!(late(&["--now", &now, "--max-transaction-timeout", "15m"]), "orders-2");
     assert_eq!(late(&["--now", &now, "--max-transaction-timeout", "600000"]), "orders-1 orders-2");
     assert_eq!(late(&["--now", &now, "--max-transaction-timeout", "1h"]), "");
-    // A copy does not get older: its newest coordinator record is from before.
+    // By default, ages count from the last write to the transaction log, which is earlier.
     assert_eq!(late(&[]), "");
     let text = find(&roots, &["--now", &now]).expect(1);
     assert!(
@@ -265,7 +265,7 @@ fn fc_34_only_what_is_past_the_limit_is_late() {
 
 /// A missing id may be in a partition that could not be read.
 #[test]
-fn missing_parts_of_the_transaction_log_decide_nothing() {
+fn an_incomplete_transaction_log_leaves_transactions_undecided() {
     let root = tempfile::tempdir().unwrap();
     write_topic(root.path(), "orders-0", &late_data(7));
     let roots = [root.path().to_path_buf()];
@@ -281,7 +281,7 @@ fn missing_parts_of_the_transaction_log_decide_nothing() {
     let other = batches(&[(b"b", Some(transaction(4, 8, None)))]);
     write_log(root.path(), 2, &other);
     undecided("is missing or was refused: 0,1").expect(3);
-    // One that has the producer id tells enough.
+    // A partition that has the producer id is enough.
     write_log(root.path(), 2, &batches(&[(b"a", Some(transaction(4, 7, None)))]));
     find(&roots, &[]).expect(1);
 
@@ -296,7 +296,7 @@ fn missing_parts_of_the_transaction_log_decide_nothing() {
     undecided("is missing or was refused: 1-49").expect(3);
     fs::remove_dir_all(copy).unwrap();
 
-    // A refused partition is something wrong, and decides nothing either.
+    // A refused partition gives exit status 1, and also leaves the transaction undecided.
     let mut damaged = other.clone();
     damaged[0].crc_flip = 1;
     damaged.push(BatchSpec { base_offset: 1, ..other[0].clone() });
@@ -312,9 +312,9 @@ fn missing_parts_of_the_transaction_log_decide_nothing() {
     assert!(run.stderr.is_empty(), "{}", run.stderr);
 }
 
-/// Copies of a running cluster are not of one moment: what began after the coordinator's was made is not accused.
+/// Copies of a running cluster are not a consistent snapshot: a transaction may have started after the log was copied.
 #[test]
-fn what_is_newer_than_the_transaction_log_is_undecided() {
+fn a_transaction_newer_than_the_transaction_log_is_undecided() {
     let root = tempfile::tempdir().unwrap();
     let late = BatchSpec { base_timestamp: TIME + 1, ..data(0, 7, &["a"]) };
     let log = write_topic(root.path(), "orders-0", &[late]);
@@ -323,10 +323,10 @@ fn what_is_newer_than_the_transaction_log_is_undecided() {
     let run = find(&roots, &["--format", "ndjson"]).expect(3);
     assert_eq!(found(&run, "undecided-transaction").len(), 1);
     assert!(run.text().contains("newer than the transaction log, which ends at 2023-11-14 22:13:20.000 UTC"));
-    // A directory that was closed cleanly is of one moment.
+    // After a clean shutdown, one directory is consistent.
     fs::write(root.path().join(".kafka_cleanshutdown"), "{\"version\":0,\"brokerEpoch\":1}").unwrap();
     assert_eq!(found(&find(&roots, &["--format", "ndjson"]).expect(1), "hanging-transaction").len(), 1);
-    // Several are closed one after the other.
+    // Two brokers may have stopped at different times.
     let other = tempfile::tempdir().unwrap();
     for name in ["__transaction_state-0", ".kafka_cleanshutdown"] {
         fs::rename(root.path().join(name), other.path().join(name)).unwrap();
@@ -336,7 +336,7 @@ fn what_is_newer_than_the_transaction_log_is_undecided() {
     fs::rename(other.path().join("__transaction_state-0"), root.path().join("__transaction_state-0"))
         .unwrap();
     fs::remove_file(root.path().join(".kafka_cleanshutdown")).unwrap();
-    // So is an older time, unless the epoch is newer.
+    // An older transaction hangs, unless its epoch is newer.
     let batch = data(0, 7, &["a"]);
     fs::write(&log, batch.encode()).unwrap();
     find(&roots, &[]).expect(1);
@@ -346,7 +346,7 @@ fn what_is_newer_than_the_transaction_log_is_undecided() {
 
 /// The marker may come after the corrupt batch.
 #[test]
-fn a_damaged_log_decides_nothing() {
+fn a_corrupt_data_log_leaves_its_transaction_undecided() {
     let root = tempfile::tempdir().unwrap();
     let mut log = late_data(7);
     log[1].crc_flip = 1;
@@ -357,9 +357,8 @@ fn a_damaged_log_decides_nothing() {
     assert!(run.stderr.contains(" at offset 1, byte "), "{}", run.stderr);
 }
 
-/// Of replicas the one that reaches furthest counts.
 #[test]
-fn partitions_in_several_directories_are_looked_at_once() {
+fn the_longest_readable_replica_is_checked() {
     let (one, two) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let ended = [data(0, 7, &["a"]), BatchSpec::marker(1, 7, 0, true, 0)];
     write_topic(one.path(), "orders-0", &ended[..1]);
@@ -371,7 +370,7 @@ fn partitions_in_several_directories_are_looked_at_once() {
     let text = find(&roots, &[]).expect(0);
     assert!(text.text().ends_with("  1 partition · 0 open transactions · none hanging\n"), "{}", text.text());
     find(&roots[..1], &[]).expect(1);
-    // A copy that cannot be read is made up for by another one.
+    // An unreadable copy is replaced by another.
     let outside = BatchSpec { attributes: 0, base_sequence: 1, ..data(1, 7, &["b"]) };
     write_topic(one.path(), "orders-0", &[ended[0].clone(), outside]);
     find(&roots[..2], &[]).expect(0);
@@ -382,7 +381,7 @@ fn partitions_in_several_directories_are_looked_at_once() {
 }
 
 #[test]
-fn directories_of_running_brokers_are_reckoned_from_now() {
+fn ages_under_a_running_broker_count_from_the_current_time() {
     let root = tempfile::tempdir().unwrap();
     write_topic(root.path(), "orders-0", &[data(0, 7, &["a"])]);
     write_log(root.path(), 0, &batches(&[(b"a", Some(transaction(1, 7, Some(("orders", 0)))))]));

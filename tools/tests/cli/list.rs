@@ -42,7 +42,7 @@ fn record(n: usize) -> (Vec<u8>, TransactionValue) {
 }
 
 #[test]
-fn rows_equal_serdes_across_pages_threads_and_limits() {
+fn rows_match_serde_json_across_pages_threads_and_limits() {
     let root = tempfile::tempdir().unwrap();
     for (partition, rows) in (0..).zip([0, 999, 1, 8500, 0, 700]) {
         let records: Vec<_> = (0..rows).map(record).collect();

@@ -1,4 +1,4 @@
-//! What ids in PrepareCommit and PrepareAbort wait for, checked against what Kafka's dump tool says of the data.
+//! The pending markers of ids in PrepareCommit and PrepareAbort, checked against Kafka's dumps of the data partitions.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -12,10 +12,10 @@ use serde_json::{Value, json};
 use crate::common::{batches, data, listing, redrive, write_log, write_topic};
 use crate::find_hanging::transaction;
 
-/// The time of all records that are written here.
+/// The timestamp of every record in these tests.
 const TIME: i64 = 1_700_000_000_000;
 
-/// What a partition has of a producer by the dump of its log: the beginning of what is open, and the last marker.
+/// A producer in the dump of a partition: the first offset of its open transaction, and its last marker.
 #[derive(Default)]
 struct Dumped {
     open: Option<i64>,
@@ -59,7 +59,7 @@ fn dumped(case: &Case, partition: &str) -> Option<BTreeMap<i64, Dumped>> {
     Some(producers)
 }
 
-/// The members of a marker after its partition.
+/// The JSON fields of a marker, except its partition.
 fn expected(entry: &MapEntry, dumped: Option<&BTreeMap<i64, Dumped>>) -> Value {
     let Some(dumped) = dumped else { return json!({ "marker": "absent" }) };
     let Some(producer) = dumped.get(&entry.producer_id) else { return json!({ "marker": "unknown" }) };
@@ -79,7 +79,7 @@ fn expected(entry: &MapEntry, dumped: Option<&BTreeMap<i64, Dumped>>) -> Value {
 }
 
 #[test]
-fn markers_are_those_of_kafkas_dumps() {
+fn markers_match_kafkas_dumps() {
     let mut counts: BTreeMap<String, u64> = BTreeMap::new();
     for case in corpus::cases() {
         let mut pending = case.map().unwrap_or_default();
@@ -111,7 +111,7 @@ fn markers_are_those_of_kafkas_dumps() {
             }
             assert_eq!(row["markers"], Value::Array(markers), "{} {}", case.name, entry.id);
         }
-        // The same, counted.
+        // `replay` counts the same markers.
         let all = ["replay", "--markers", "--format", "json"].map(Into::into);
         let dirs = case.data_dirs.iter().map(|dir| dir.clone().into_os_string());
         let replay = redrive(all.into_iter().chain(dirs)).expect(0).json();
@@ -130,7 +130,7 @@ fn markers_are_those_of_kafkas_dumps() {
 }
 
 #[test]
-fn a_described_id_says_what_it_waits_for() {
+fn a_prepared_id_shows_its_missing_markers() {
     let case = corpus::case("txn-state-prepared");
     let [first, second] = [0, 1].map(|number: usize| case.data_dirs[number].to_str().expect("text"));
     let text = redrive(["describe", first, "ends-3", "--log-dir", second]).expect(0);
@@ -155,7 +155,7 @@ fn a_described_id_says_what_it_waits_for() {
     }
 }
 
-/// With the first protocol all transactions of a producer have the same epoch.
+/// Before transaction version 2, all transactions of a producer have the same epoch.
 #[test]
 fn markers_of_other_transactions_do_not_count() {
     let root = tempfile::tempdir().unwrap();
@@ -184,7 +184,7 @@ fn markers_of_other_transactions_do_not_count() {
     assert_eq!(decided(2, TIME), "orders-0  missing: open since offset 2");
     write_topic(root.path(), "orders-0", &[data(0, 8, &["a"])]);
     assert_eq!(decided(2, TIME), "orders-0  unknown, but nothing is open");
-    // Its segment was deleted, and the snapshot still knows of it.
+    // Its segment was deleted, and the snapshot still has the producer.
     let log = write_topic(root.path(), "orders-0", &[data(9, 8, &["a"])]);
     let producer = ProducerEntry {
         producer_id: ProducerId(7),
@@ -202,9 +202,9 @@ fn markers_of_other_transactions_do_not_count() {
 }
 
 #[test]
-fn only_named_partitions_are_opened() {
+fn only_partitions_of_prepared_transactions_are_opened() {
     let root = tempfile::tempdir().unwrap();
-    // In no transaction, while one of the producer is open: no broker loads that.
+    // A non-transactional batch inside an open transaction, which a broker refuses to load.
     let outside = BatchSpec { attributes: 0, base_sequence: 1, ..data(1, 7, &["b"]) };
     write_topic(root.path(), "orders-1", &[data(0, 7, &["a"]), outside.clone()]);
     write_topic(root.path(), "orders-0", &[data(0, 7, &["a"])]);
@@ -222,8 +222,8 @@ fn only_named_partitions_are_opened() {
     // The marker may come after the corruption.
     let mut damaged = [data(0, 7, &["a"]), BatchSpec::marker(1, 7, 0, true, 0)];
     damaged[1].crc_flip = 1;
-    let behind = BatchSpec { base_offset: 2, ..data(2, 8, &["b"]) };
-    write_topic(root.path(), "orders-0", &[damaged[0].clone(), damaged[1].clone(), behind]);
+    let next = BatchSpec { base_offset: 2, ..data(2, 8, &["b"]) };
+    write_topic(root.path(), "orders-0", &[damaged[0].clone(), damaged[1].clone(), next]);
     let run = redrive(["list", "--markers", "--format", "ndjson", dir]).expect(1);
     let marker = &run.lines()[0]["markers"][0];
     assert_eq!(marker["marker"], "unknown");
