@@ -30,8 +30,8 @@ const STREAM: u64 = u64::MAX - 1;
 
 /// Creates a log directory as a broker leaves it after a clean shutdown, but without `meta.properties`.
 ///
-/// `out` must be an empty directory, or a new one whose parent exists. It appears atomically: the files are staged next
-/// to it and deleted on failure. The same [`Spec`] gives the same bytes.
+/// `out` must be an empty directory, or a new one whose parent exists. It may be a mount point with `lost+found`. The files
+/// are staged in a hidden directory, which is deleted on failure. The same [`Spec`] gives the same bytes.
 ///
 /// Cost: a few seconds per GB on one thread, mostly I/O. See the [module](super) for memory.
 ///

@@ -1,11 +1,13 @@
-//! Creates a directory and its contents atomically.
+//! Output directories, which must be new or empty. A freshly formatted volume counts as empty.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use crate::failure::Failure;
+
+/// Created by `mkfs.ext4`, and readable only by root.
+const LOST_AND_FOUND: &str = "lost+found";
 
 /// The directory could not be created.
 #[derive(Debug, thiserror::Error)]
@@ -48,21 +50,7 @@ impl Target {
         let occupied = || StagingError::Occupied { path: out.to_path_buf() };
         let path = match fs::canonicalize(out) {
             Ok(found) => {
-                let mut entries = match fs::read_dir(&found) {
-                    Ok(entries) => entries,
-                    Err(e) if e.kind() == ErrorKind::NotADirectory => return Err(occupied()),
-                    Err(e) => return Err(StagingError::io("list", out)(e)),
-                };
-                if entries.next().is_some() {
-                    return Err(occupied());
-                }
-                // Renaming over a mount point would fail only at the end.
-                let device = |path: &Path| fs::metadata(path).map(|found| found.dev()).ok();
-                if found.parent().is_some_and(|parent| device(parent) != device(&found)) {
-                    return Err(StagingError::io("replace the mount point", out)(
-                        ErrorKind::ResourceBusy.into(),
-                    ));
-                }
+                check_empty(out)?;
                 found
             }
             // A dangling symlink counts as occupied.
@@ -81,12 +69,35 @@ impl Target {
         }
     }
 
-    /// Creates a staging directory next to the target.
+    /// Creates a staging directory next to the target, or inside it if it cannot be replaced.
     pub(crate) fn stage(self, doing: &str) -> Result<Staging, StagingError> {
         let name = self.path.file_name().unwrap_or_default().to_string_lossy();
-        let directory = self.parent.join(format!(".{name}.{doing}-{}", std::process::id()));
+        let name = format!(".{name}.{doing}-{}", std::process::id());
+        let (inside, beside) = (self.path.join(&name), self.parent.join(&name));
+        let mut directory = if self.path.exists() { inside.clone() } else { beside.clone() };
         fs::create_dir(&directory).map_err(StagingError::io("create", &directory))?;
+        // The rename fails for a mount point, and if the parent is not writable.
+        if directory == inside
+            && fs::symlink_metadata(self.path.join(LOST_AND_FOUND)).is_err()
+            && fs::rename(&inside, &beside).is_ok()
+        {
+            directory = beside;
+        }
         Ok(Staging { directory, target: self, is_published: false })
+    }
+}
+
+/// Refuses a file, and a directory that has anything but `lost+found`.
+fn check_empty(out: &Path) -> Result<(), StagingError> {
+    let is_content = |entry: io::Result<fs::DirEntry>| {
+        !entry.is_ok_and(|entry| {
+            entry.file_name() == LOST_AND_FOUND && entry.file_type().is_ok_and(|kind| kind.is_dir())
+        })
+    };
+    match fs::read_dir(out).map(|mut entries| entries.any(is_content)) {
+        Ok(false) => Ok(()),
+        Err(e) if e.kind() != ErrorKind::NotADirectory => Err(StagingError::io("list", out)(e)),
+        _ => Err(StagingError::Occupied { path: out.to_path_buf() }),
     }
 }
 
@@ -104,16 +115,41 @@ impl Staging {
         &self.directory
     }
 
-    /// Durably renames the directory to its target. Its contents must already be synced.
+    /// Durably gives the target the directory's contents, which must already be synced. This is atomic unless they
+    /// were staged inside the target.
     pub(crate) fn publish(mut self) -> Result<PathBuf, StagingError> {
         let Target { path, parent } = self.target.clone();
-        // Takes the place of an empty directory, and of nothing else.
-        fs::rename(&self.directory, &path).map_err(StagingError::io("create", &path))?;
+        let is_inside = self.directory.starts_with(&path);
+        // A rename replaces only an empty directory.
+        let moved =
+            if is_inside { move_entries(&self.directory, &path) } else { fs::rename(&self.directory, &path) };
+        moved.map_err(StagingError::io("create", &path))?;
         self.is_published = true;
-        let synced = File::open(&parent).and_then(|parent| parent.sync_all());
-        synced.map_err(StagingError::io("sync", &parent))?;
+        let changed = if is_inside { &path } else { &parent };
+        File::open(changed)
+            .and_then(|changed| changed.sync_all())
+            .map_err(StagingError::io("sync", changed))?;
         Ok(path)
     }
+}
+
+/// Moves all entries of a directory and removes it, or moves none. Overwrites nothing.
+fn move_entries(from: &Path, to: &Path) -> io::Result<()> {
+    let mut names =
+        fs::read_dir(from)?.map(|entry| Ok(entry?.file_name())).collect::<io::Result<Vec<_>>>()?;
+    // Files first: after a kill, the checkpoints then show which partitions are absent.
+    names.sort_by_cached_key(|name| from.join(name).is_dir());
+    for (number, name) in names.iter().enumerate() {
+        let moved = match fs::symlink_metadata(to.join(name)) {
+            Ok(_) => Err(ErrorKind::AlreadyExists.into()),
+            Err(_) => fs::rename(from.join(name), to.join(name)),
+        };
+        if moved.is_err() {
+            names[..number].iter().for_each(|name| _ = fs::rename(to.join(name), from.join(name)));
+            return moved;
+        }
+    }
+    fs::remove_dir(from)
 }
 
 impl Drop for Staging {
@@ -137,11 +173,7 @@ pub(crate) fn create_empty_directory(out: &Path) -> Result<(), Failure> {
     let existing = absolute.ancestors().find_map(|path| fs::canonicalize(path).ok()).unwrap_or_default();
     check_outside_log_directories(out, &existing, &[])?;
     fs::create_dir_all(out).map_err(StagingError::io("create", out))?;
-    let mut entries = fs::read_dir(out).map_err(StagingError::io("list", out))?;
-    match entries.next() {
-        Some(_) => Err(StagingError::Occupied { path: out.to_path_buf() }.into()),
-        None => Ok(()),
-    }
+    Ok(check_empty(out)?)
 }
 
 /// Refuses an `--out` whose `canonical` path is in one of `inputs` or in a broker's log directory. A broker does not
