@@ -8,6 +8,7 @@ use redrive::log_dir::{LogDir, PartitionDir};
 use redrive::transaction_log::TRANSACTION_STATE_TOPIC;
 use redrive::types::Offset;
 
+use super::split::split_at;
 use super::work::Step;
 use crate::input::partition::cuts;
 use crate::output::text::{count, now_ms};
@@ -91,7 +92,7 @@ impl Cleaning {
         Ok(cleaned)
     }
 
-    /// Rolls the active segment, then compacts from the log start offset.
+    /// Compacts from the log start offset to the last stable offset, after starting a segment there.
     fn run(
         &self,
         log: &Log,
@@ -103,8 +104,9 @@ impl Cleaning {
         let (bytes, segments) = (log.size(), log.segments_count());
         // Unreplicated records may still be truncated, which makes older values live again.
         let high_watermark = log.update_high_watermark(high_watermark)?;
-        log.roll(self.now_ms)?;
         let stable = log.last_stable_offset();
+        split_at(log, stable, self.now_ms)?;
+        log.roll(self.now_ms)?;
         let bases = log.segment_base_offsets();
         let end = bases.into_iter().rfind(|base| *base <= stable).unwrap_or_default();
         let range =

@@ -49,7 +49,7 @@ pub struct CompactArgs {
 
     /// Write a compacted copy of the partitions here
     ///
-    /// DIR must be outside LOG_DIR, and new or empty.
+    /// DIR must be outside LOG_DIR, and new or empty. It may be a freshly formatted volume.
     #[arg(long, value_name = "DIR")]
     pub out: Option<PathBuf>,
 
@@ -193,7 +193,7 @@ struct Run<'a> {
 }
 
 impl Run<'_> {
-    /// Finds out what would be done to each partition.
+    /// Plans the compaction of each partition.
     fn plan(&self, console: &mut Console) -> Result<Report, Failure> {
         let sizes = self.partitions.iter().filter_map(|one| Some(self.dir.snapshot(one).ok()?.0.bytes()));
         let step = self.work.step("planning", sizes.sum());

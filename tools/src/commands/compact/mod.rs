@@ -5,6 +5,7 @@ mod command;
 mod copy;
 mod json;
 mod report;
+mod split;
 mod text;
 mod work;
 

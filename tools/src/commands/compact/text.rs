@@ -58,7 +58,7 @@ fn write_remark(out: &mut dyn Write, partition: &PartitionReport, paint: Paint) 
                 true => format!("a transaction is open since offset {last_stable_offset}"),
                 false => format!("records from offset {high_watermark} are not known to be replicated"),
             };
-            writeln!(out, "{name}  cannot be compacted from the segment at offset {end_offset}: {reason}\n")
+            writeln!(out, "{name}  cannot be compacted from offset {end_offset}: {reason}\n")
         }
         Ok(_) => Ok(()),
     }

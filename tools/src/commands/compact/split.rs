@@ -1,0 +1,66 @@
+//! Creates a segment boundary inside a log, because the cleaner works on whole segments.
+
+use std::ops::ControlFlow;
+
+use redrive::Error;
+use redrive::log::{AppendError, Log};
+use redrive::segment::Frame;
+use redrive::types::Offset;
+
+/// The batches after the new boundary are held in memory, so a longer tail is not moved.
+const TAIL_BYTES_MAX: usize = 64 << 20;
+
+/// Starts a segment at the batch that contains `offset`, by truncating the log there and appending the same batches
+/// again. A crash would lose them, so the log must be a private copy.
+pub(super) fn split_at(log: &Log, offset: Offset, now_ms: i64) -> Result<(), Error> {
+    let Some(tail) = read_tail(log, offset)? else { return Ok(()) };
+    let (start, epochs, high_watermark) = (tail[0].0, log.leader_epochs(), log.high_watermark());
+    let refused = |error| match error {
+        AppendError::Log(error) => error,
+        other => Error::Config {
+            reason: format!("cannot split {} at offset {start}: {other}", log.topic_partition()),
+        },
+    };
+    log.truncate_to(start, now_ms)?;
+    log.roll(now_ms)?;
+    for (_, batch) in &tail {
+        // One batch at a time, so that the transaction index gets exact last stable offsets.
+        log.append_as_follower(batch, i32::MAX, now_ms).map_err(refused)?;
+    }
+    // The latest epoch may have no batch yet.
+    if let Some(latest) = epochs.entries().last().filter(|latest| latest.start_offset == log.log_end_offset())
+    {
+        log.assign_leader_epoch(latest.epoch).map_err(refused)?;
+    }
+    log.update_high_watermark(high_watermark).map(drop)
+}
+
+/// The base offset and bytes of each batch.
+type Tail = Vec<(Offset, Vec<u8>)>;
+
+/// Reads the batches from `offset` on; `None` if no split is needed, or appending them would not restore the log.
+fn read_tail(log: &Log, offset: Offset) -> Result<Option<Tail>, Error> {
+    let view = log.snapshot();
+    let first = view.segments().partition_point(|segment| segment.base_offset() <= offset).saturating_sub(1);
+    let segments = &view.segments()[first..];
+    let (mut tail, mut bytes, mut end) = (Tail::new(), 0, offset);
+    for segment in segments {
+        segment.visit_from(offset, |found| {
+            // Messages of magic 0 or 1 cannot be appended.
+            let Frame::Batch(batch) = &found.frame else {
+                bytes = usize::MAX;
+                return Ok(ControlFlow::Break(()));
+            };
+            (bytes, end) = (bytes + batch.size(), batch.last_offset().next());
+            tail.push((batch.base_offset(), batch.bytes().to_vec()));
+            Ok(if bytes > TAIL_BYTES_MAX { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
+        })?;
+        if bytes > TAIL_BYTES_MAX {
+            return Ok(None);
+        }
+    }
+    let compactable = segments[0].base_offset().max(log.log_start_offset());
+    // A tail that starts after `offset` follows a gap, so its segment was compacted before.
+    let is_needed = tail.first().is_some_and(|(start, _)| compactable < *start && *start <= offset);
+    Ok((is_needed && end == log.log_end_offset()).then_some(tail))
+}
