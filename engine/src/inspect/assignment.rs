@@ -4,11 +4,14 @@
 //!
 //! | Record type | Fields that are read |
 //! |---|---|
+//! | 2, TopicRecord | name (its length plus one as a varint, then the bytes), topic id |
 //! | 3, PartitionRecord | partition (i32), topic id (16 bytes), replicas |
 //! | 5, PartitionChangeRecord | partition, topic id, tagged fields (count, then tag, length and bytes); tag 2 is replicas |
+//! | 9, RemoveTopicRecord | topic id |
 //!
 //! Replicas are a compact array: the count plus one as a varint, then one i32 broker id each.
 
+use std::collections::{BTreeMap, HashMap};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -19,11 +22,13 @@ use crate::log_dir::checkpoint::{PartitionMetadata, Uuid};
 use crate::log_dir::layout::PARTITION_METADATA;
 use crate::log_dir::{LogDir, PartitionDir};
 use crate::producer_state::Isolation;
-use crate::types::Offset;
+use crate::types::{Offset, TopicPartition};
 
 pub(super) const METADATA_LOG: &str = "__cluster_metadata-0";
+const TOPIC_RECORD: u64 = 2;
 const PARTITION_RECORD: u64 = 3;
 const PARTITION_CHANGE_RECORD: u64 = 5;
+const REMOVE_TOPIC_RECORD: u64 = 9;
 const REPLICAS_TAG: u64 = 2;
 
 /// Returns the ids of the brokers that host `partition`, according to the metadata log in `dir`.
@@ -33,81 +38,143 @@ const REPLICAS_TAG: u64 = 2;
 /// # Errors
 /// [`Error::Io`] or [`Error::Corrupt`] if the metadata log cannot be read.
 pub fn assigned_replicas(dir: &LogDir, partition: &PartitionDir) -> Result<Option<Vec<i32>>, Error> {
-    let (storage, folder) = (dir.storage(), dir.root().join(METADATA_LOG));
-    let metadata = dir.read_optional(&partition.path.join(PARTITION_METADATA), PartitionMetadata::parse);
-    let (Some(metadata), Ok(_)) = (metadata, storage.resolve(&folder)) else { return Ok(None) };
-    let id = PartitionId { topic_id: metadata.topic_id, partition: partition.topic_partition.partition };
-    let (from, snapshot) = newest_snapshot(&**storage, &folder).unwrap_or_default();
-    let mut replicas = id.in_snapshot(&snapshot);
-    let dir = LogDir::open(Arc::clone(storage), &folder)?;
-    let Some(log) = dir.partitions().first() else { return Ok(replicas) };
-    let mut records = dir.open_log(log)?.log.records(from, Isolation::ReadUncommitted);
-    while let Some(record) = records.next()? {
-        replicas = record.value.and_then(|value| id.in_message(value)).or(replicas);
+    let Some(topic_id) = Assignments::topic_id(dir, partition) else { return Ok(None) };
+    let number = partition.topic_partition.partition;
+    Ok(Assignments::read(dir)?.and_then(|all| Some(all.replicas(topic_id, number)?.to_vec())))
+}
+
+/// The replicas of every partition of a cluster, as one node last knew them.
+#[derive(Clone, Debug, Default)]
+pub struct Assignments {
+    topics: HashMap<Uuid, Topic>,
+    /// Unix time in ms of the last record. An idle controller writes two each second, so this is when the node stopped.
+    newest_ms: i64,
+}
+
+#[derive(Clone, Debug, Default)]
+struct Topic {
+    name: String,
+    /// Broker ids by partition number.
+    replicas: BTreeMap<i32, Vec<i32>>,
+}
+
+impl Assignments {
+    /// Reads the latest snapshot of the metadata log in `dir` and the records after it. `None` if there is no such log.
+    ///
+    /// # Errors
+    /// [`Error::Io`] or [`Error::Corrupt`].
+    pub fn read(dir: &LogDir) -> Result<Option<Self>, Error> {
+        let (storage, directory) = (dir.storage(), dir.root().join(METADATA_LOG));
+        if storage.resolve(&directory).is_err() {
+            return Ok(None);
+        }
+        let (from, snapshot) = newest_snapshot(&**storage, &directory).unwrap_or_default();
+        let mut all = Self::default();
+        all.apply_snapshot(&snapshot);
+        let dir = LogDir::open(Arc::clone(storage), &directory)?;
+        if let Some(log) = dir.partitions().first() {
+            let mut records = dir.open_log(log)?.log.records(from, Isolation::ReadUncommitted);
+            while let Some(record) = records.next()? {
+                all.apply(record.value.unwrap_or_default());
+                all.newest_ms = record.timestamp;
+            }
+        }
+        Ok(Some(all))
     }
-    Ok(replicas)
-}
 
-#[derive(Clone, Copy, Debug)]
-struct PartitionId {
-    topic_id: Uuid,
-    partition: i32,
-}
+    /// The topic id in a partition's `partition.metadata`.
+    pub fn topic_id(dir: &LogDir, partition: &PartitionDir) -> Option<Uuid> {
+        Some(dir.read_optional(&partition.path.join(PARTITION_METADATA), PartitionMetadata::parse)?.topic_id)
+    }
 
-impl PartitionId {
-    /// Reads the batches of a snapshot up to the first corrupt one.
-    fn in_snapshot(self, mut bytes: &[u8]) -> Option<Vec<i32>> {
-        let (mut replicas, mut decompressor) = (None, Decompressor::new());
+    /// The brokers that host a partition; `None` if the cluster does not have it.
+    pub fn replicas(&self, topic_id: Uuid, partition: i32) -> Option<&[i32]> {
+        self.topics.get(&topic_id)?.replicas.get(&partition).map(Vec::as_slice)
+    }
+
+    /// The partitions that a broker hosts, in arbitrary order.
+    pub fn hosted_by(&self, broker: i32) -> impl Iterator<Item = TopicPartition> {
+        self.topics.values().flat_map(move |topic| {
+            let hosted = topic.replicas.iter().filter(move |(_, brokers)| brokers.contains(&broker));
+            hosted.map(|(number, _)| TopicPartition::new(&topic.name, *number))
+        })
+    }
+
+    /// If the cluster has replicas on brokers other than those of `dirs`, returns when the first of the latter stopped.
+    pub(super) fn partial_cluster_stopped_ms(dirs: &[LogDir]) -> Option<i64> {
+        let given: Vec<_> = dirs.iter().filter_map(|dir| dir.meta_properties()?.node_id).collect();
+        let is_partial = |all: &Self| {
+            let mut replicas = all.topics.values().flat_map(|topic| topic.replicas.values());
+            replicas.any(|brokers| brokers.len() > 1 && brokers.iter().any(|broker| !given.contains(broker)))
+        };
+        dirs.iter().filter_map(|dir| Self::read(dir).ok()?).filter(is_partial).map(|all| all.newest_ms).min()
+    }
+
+    /// Applies the batches of a snapshot up to the first corrupt one.
+    fn apply_snapshot(&mut self, mut bytes: &[u8]) {
+        let mut decompressor = Decompressor::new();
         while let Ok((frame, rest)) = BatchFrame::parse(bytes) {
             bytes = rest;
             let Ok(batch) = frame.verify() else { break };
             let Ok(records) = batch.records(&mut decompressor, &Limits::default()) else { break };
-            let values = records.map_while(Result::ok).filter_map(|record| record.value);
-            if !frame.is_control() {
-                replicas = values.filter_map(|value| self.in_message(value)).last().or(replicas);
+            for record in records.map_while(Result::ok).filter(|_| !frame.is_control()) {
+                self.apply(record.value.unwrap_or_default());
             }
         }
-        replicas
     }
 
-    /// The partition's new replicas, if this record assigns any.
-    fn in_message(self, mut message: &[u8]) -> Option<Vec<i32>> {
+    /// Applies a record. Returns `None` if it is malformed or irrelevant.
+    fn apply(&mut self, mut message: &[u8]) -> Option<()> {
         let message = &mut message;
-        let [frame, number, _version] = [varint(message)?, varint(message)?, varint(message)?];
-        let is_meant = frame == 1
-            && [PARTITION_RECORD, PARTITION_CHANGE_RECORD].contains(&number)
-            && int32(message)? == self.partition
-            && message.split_off(..16)? == self.topic_id.0;
-        if !is_meant {
-            return None;
-        }
-        if number == PARTITION_RECORD {
-            return brokers(message);
-        }
-        for _ in 0..varint(message)? {
-            let (tag, length) = (varint(message)?, varint(message)?);
-            let mut field = message.split_off(..usize::try_from(length).ok()?)?;
-            if tag == REPLICAS_TAG {
-                return brokers(&mut field);
+        let [1, kind, _version] = [varint(message)?, varint(message)?, varint(message)?] else { return None };
+        match kind {
+            TOPIC_RECORD => {
+                let length = usize::try_from(varint(message)?.checked_sub(1)?).ok()?;
+                let name = String::from_utf8_lossy(message.split_off(..length)?).into_owned();
+                self.topics.entry(uuid(message)?).or_default().name = name;
             }
+            REMOVE_TOPIC_RECORD => drop(self.topics.remove(&uuid(message)?)),
+            PARTITION_RECORD | PARTITION_CHANGE_RECORD => {
+                let (partition, topic_id) = (int32(message)?, uuid(message)?);
+                let replicas =
+                    if kind == PARTITION_RECORD { brokers(message) } else { changed_brokers(message) }?;
+                self.topics.entry(topic_id).or_default().replicas.insert(partition, replicas);
+            }
+            _ => return None,
         }
-        None
+        Some(())
     }
 }
 
 /// End offset and contents of the latest snapshot, named `OFFSET-EPOCH.checkpoint`.
-fn newest_snapshot(storage: &dyn Storage, folder: &Path) -> Option<(Offset, Vec<u8>)> {
-    let names = storage.list(folder).ok()?.into_iter().filter_map(|entry| entry.name.into_string().ok());
+fn newest_snapshot(storage: &dyn Storage, directory: &Path) -> Option<(Offset, Vec<u8>)> {
+    let names = storage.list(directory).ok()?.into_iter().filter_map(|entry| entry.name.into_string().ok());
     let snapshots = names.filter_map(|name| {
         let (offset, epoch) = name.strip_suffix(".checkpoint")?.split_once('-')?;
         Some((offset.parse::<i64>().ok()?, epoch.parse::<i32>().ok()?, name.clone()))
     });
     let (offset, _, name) = snapshots.max()?;
-    Some((Offset(offset), read_small(storage, &folder.join(name), i32::MAX as usize).ok()?))
+    Some((Offset(offset), read_small(storage, &directory.join(name), i32::MAX as usize).ok()?))
 }
 
 fn brokers(bytes: &mut &[u8]) -> Option<Vec<i32>> {
     (1..varint(bytes)?).map(|_| int32(bytes)).collect()
+}
+
+/// The replicas in the tagged fields of a PartitionChangeRecord.
+fn changed_brokers(bytes: &mut &[u8]) -> Option<Vec<i32>> {
+    for _ in 0..varint(bytes)? {
+        let (tag, length) = (varint(bytes)?, varint(bytes)?);
+        let mut field = bytes.split_off(..usize::try_from(length).ok()?)?;
+        if tag == REPLICAS_TAG {
+            return brokers(&mut field);
+        }
+    }
+    None
+}
+
+fn uuid(bytes: &mut &[u8]) -> Option<Uuid> {
+    Some(Uuid(bytes.split_off(..16)?.try_into().ok()?))
 }
 
 fn int32(bytes: &mut &[u8]) -> Option<i32> {
@@ -138,9 +205,13 @@ mod tests {
 
     /// As Kafka 4.4's MetadataRecordSerde writes them.
     #[test]
-    fn messages_of_kafka() {
+    fn records_from_kafka_give_the_assigned_replicas() {
         let topic_id = Uuid(std::array::from_fn(|at| at as u8 + 1));
-        let named = PartitionId { topic_id, partition: 3 };
+        let replicas = |message: &[u8], topic_id, partition| {
+            let mut all = Assignments::default();
+            all.apply(message);
+            all.replicas(topic_id, partition).map(<[i32]>::to_vec)
+        };
         let id = "000000030102030405060708090a0b0c0d0e0f10";
         let cases = [
             // PartitionRecord, versions 0 and 1.
@@ -155,22 +226,29 @@ mod tests {
                 ),
                 Some(vec![1, 2]),
             ),
-            // PartitionChangeRecord: of the replicas in sync only, and of all.
+            // PartitionChangeRecord: one changes only the ISR, one also the replicas.
             (format!("010502{id}0200050200000001010400000001"), None),
             (format!("010502{id}040005020000012c0205020000012c030101040101"), Some(vec![300])),
             // TopicRecord
             ("01020002740102030405060708090a0b0c0d0e0f1000".to_owned(), None),
         ];
+        let mut all = Assignments::default();
         for (hex, expected) in cases {
             let message = bytes(&hex);
-            assert_eq!(named.in_message(&message), expected, "{hex}");
-            assert_eq!(PartitionId { partition: 4, ..named }.in_message(&message), None);
-            assert_eq!(PartitionId { topic_id: Uuid([1; 16]), ..named }.in_message(&message), None);
+            all.apply(&message);
+            assert_eq!(replicas(&message, topic_id, 3), expected, "{hex}");
+            assert_eq!(replicas(&message, topic_id, 4), None);
+            assert_eq!(replicas(&message, Uuid([1; 16]), 3), None);
             for len in 0..message.len() {
                 // A truncated record must not yield different replicas.
-                let cut = named.in_message(&message[..len]);
-                assert!(cut.is_none() || cut == expected, "{hex}, {len} bytes");
+                let truncated = replicas(&message[..len], topic_id, 3);
+                assert!(truncated.is_none() || truncated == expected, "{hex}, {len} bytes");
             }
         }
+        assert_eq!(Vec::from_iter(all.hosted_by(300)), [TopicPartition::new("t", 3)]);
+        assert_eq!(all.hosted_by(1).count(), 0);
+        // RemoveTopicRecord
+        all.apply(&bytes("0109000102030405060708090a0b0c0d0e0f1000"));
+        assert_eq!(all.replicas(topic_id, 3), None);
     }
 }

@@ -36,7 +36,7 @@ pub(super) fn was_committed(
             && metadata.producer_id == open.producer_id
             && Some(metadata.producer_epoch) == open.producer_epoch.checked_add(1)
     });
-    // If the commit's marker is there, these records arrived after it. In doubt, warn.
+    // If the commit's marker exists, these records arrived after it. In doubt, warn.
     is_completed
         || commit.is_some_and(|&at_ms| {
             !log.is_some_and(|log| has_marker(log, open, at_ms, limits).unwrap_or(false))

@@ -5,17 +5,25 @@ use std::num::NonZero;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use super::assignment::Assignments;
 use super::coordinators::{
     Coordinator, Coordinators, Depth, IdState, LISTED_MAX, PARTITIONS_MAX, partitions_of,
 };
 use super::hanging::{Diagnosis, OpenTransactions, Verdict, diagnose};
 use super::inspector::Inspector;
+use super::origin::is_installing_snapshot;
+use super::producers::Producers;
 use super::scan::{Decision, Watch, gcd};
 use super::verify::{Finding, FindingKind, LeftOut, Severity, Verify, VerifyProgress, VerifyReport};
 use crate::error::{Error, Reason};
 use crate::log_dir::{LogDir, PartitionDir};
 use crate::transaction_log::{TRANSACTION_STATE_TOPIC, TransactionState, partition_for};
 use crate::types::{Offset, ProducerId, TopicPartition};
+
+/// The replication lag that is allowed for: twice the default `replica.lag.time.max.ms`.
+const LAG_MS: i64 = 60_000;
+/// The default `transaction.max.timeout.ms`.
+const TIMEOUT_MS_MAX: i64 = 900_000;
 
 /// The result of checking coordinator state against the data partitions.
 #[derive(Debug, Default)]
@@ -53,7 +61,8 @@ pub struct Inconsistency {
 pub enum InconsistencyKind {
     /// No coordinator will complete an open transaction.
     Hanging(Box<Diagnosis>),
-    /// No coordinator issued a marker's producer id or epoch. A note if compaction may have removed the evidence.
+    /// No coordinator issued a marker's producer id or epoch. A note if compaction may have removed the evidence, or if
+    /// the given replica of the transaction log may lag.
     MarkerWithoutTransaction {
         /// The marker's producer id.
         producer_id: ProducerId,
@@ -136,13 +145,18 @@ impl Inspector {
             })
             .filter_map(|finding| finding.path.parent())
             .collect();
+        let stopped_ms = Assignments::partial_cluster_stopped_ms(&self.dirs);
+        let is_installing = self.dirs.iter().any(is_installing_snapshot);
         for producers in data.values() {
-            let is_reliable = !unreliable.contains(&*producers.partition.path);
+            let is_reliable = !is_installing && !unreliable.contains(&*producers.partition.path);
             let open = diagnose(producers, &coordinators)
                 .into_iter()
                 .filter(|open| open.verdict != Verdict::Coordinated);
             let (mut hanging, undecided): (Vec<_>, Vec<_>) = open.partition(|open| {
-                is_reliable && open.verdict == Verdict::Hanging && (open.owner.is_some() || is_complete)
+                is_reliable
+                    && open.verdict == Verdict::Hanging
+                    && (open.owner.is_some() || is_complete)
+                    && !stopped_ms.is_some_and(|stopped_ms| may_be_lag(open, producers, stopped_ms))
             });
             self.add_contents(producers, &coordinators, &mut hanging);
             check.open += producers.open.len();
@@ -158,7 +172,7 @@ impl Inspector {
                 }),
             );
         }
-        check.markers(&watch, &coordinators, is_complete);
+        check.markers(&watch, &coordinators, is_complete, is_installing || stopped_ms.is_some());
         coordinators.partitions.values().for_each(|coordinator| check.transactions(&watch, coordinator));
         if !fits(coordinators.divisor()) {
             check.placement(&self.dirs[0], &coordinators, count, partition_count.is_none());
@@ -166,6 +180,15 @@ impl Inspector {
         check.findings.sort_by(|a, b| (&a.topic_partition, a.offset).cmp(&(&b.topic_partition, b.offset)));
         Ok((files, Some(check)))
     }
+}
+
+/// Whether replication lag can explain a transaction that seems to hang. The partitions of a follower outside the ISR
+/// are copied independently, so it may have a decision without its marker, or records without their `Ongoing` state.
+fn may_be_lag(open: &Diagnosis, producers: &Producers<'_>, stopped_ms: i64) -> bool {
+    let is_late =
+        producers.newest_marker_ms.is_some_and(|now_ms| open.transaction.is_late(now_ms, TIMEOUT_MS_MAX));
+    let updated_ms = open.owner.as_ref().map_or(0, |owner| owner.metadata.last_update_timestamp_ms);
+    !is_late && stopped_ms.saturating_sub(updated_ms.max(open.transaction.last_timestamp)) < LAG_MS
 }
 
 /// Reports why a `__transaction_state` partition cannot be loaded, where the file checks cannot see the cause.
@@ -225,7 +248,13 @@ impl CrossCheck {
         self.left_out.extend((more.errors + more.notes > 0).then_some(more));
     }
 
-    fn markers(&mut self, watch: &Watch<'_>, coordinators: &Coordinators<'_>, is_complete: bool) {
+    fn markers(
+        &mut self,
+        watch: &Watch<'_>,
+        coordinators: &Coordinators<'_>,
+        is_complete: bool,
+        may_lag: bool,
+    ) {
         let issued: HashSet<_> =
             coordinators.partitions.values().flat_map(|one| &one.evidence.producers).collect();
         let is_uncompacted = coordinators.partitions.values().all(|one| one.is_uncompacted);
@@ -242,8 +271,11 @@ impl CrossCheck {
                 let log = log.as_ref().ok().filter(|_| number < LISTED_MAX);
                 let offset = log.and_then(|log| Some(log.newest_marker(producer_id).ok()??.offset));
                 let owner = coordinators.owner(producer_id).cloned();
-                let severity =
-                    if is_uncompacted || owner.is_some() { Severity::Error } else { Severity::Note };
+                let severity = if !may_lag && (is_uncompacted || owner.is_some()) {
+                    Severity::Error
+                } else {
+                    Severity::Note
+                };
                 (
                     severity,
                     offset,

@@ -33,11 +33,14 @@ mod hanging;
 mod history;
 mod inspector;
 mod markers;
+mod origin;
 mod pool;
 mod producers;
 mod scan;
 pub mod verify;
 
+#[doc(hidden)]
+pub use assignment::Assignments;
 pub use assignment::assigned_replicas;
 pub use coordinators::IdState;
 pub use cross_check::{CrossCheck, Inconsistency, InconsistencyKind};
@@ -45,6 +48,8 @@ pub use hanging::{Diagnosis, Doubt, OpenTransactions, Verdict};
 pub use history::{HistoryRecord, IdHistory};
 pub use inspector::Inspector;
 pub use markers::MarkerState;
+#[doc(hidden)]
+pub use origin::Origin;
 #[doc(hidden)]
 pub use pool::{parallel_map, pool};
 #[doc(hidden)]

@@ -12,6 +12,8 @@ use crate::types::{Offset, ProducerId};
 /// Transactions seen in the log, and the aborts of the current segment. Takes about 40 bytes per producer.
 #[derive(Debug, Default)]
 pub(super) struct Endings {
+    /// No consumer reads the records below this offset, and a rebuilt index may ignore them.
+    log_start: Offset,
     producers: HashMap<ProducerId, Producer>,
     /// First records of the transactions that are open here.
     open: BTreeSet<Offset>,
@@ -38,7 +40,7 @@ struct Abort {
     stable: Offset,
     /// The aborted transaction according to producer state.
     transaction: Option<AbortedTransaction>,
-    is_exact: bool,
+    exact_from: Offset,
 }
 
 /// A difference between a transaction index and the log.
@@ -60,13 +62,17 @@ enum Verdict {
 }
 
 impl Endings {
-    /// Applies the next batch. `completed` is the transaction it ended; `is_exact` means that producer state
-    /// is known and no records are missing.
+    pub(super) fn new(log_start: Offset) -> Self {
+        Self { log_start, ..Self::default() }
+    }
+
+    /// Applies the next batch. `completed` is the transaction it ended; producer state is known, and no
+    /// records are missing, from `exact_from` on.
     pub(super) fn see(
         &mut self,
         frame: &BatchFrame<'_>,
         completed: Option<&CompletedTransaction>,
-        is_exact: bool,
+        exact_from: Offset,
     ) {
         if !frame.is_transactional() {
             return;
@@ -74,7 +80,10 @@ impl Endings {
         let producer_id = frame.producer_id();
         let producer = self.producers.entry(producer_id).or_default();
         if !frame.is_control() {
-            if frame.records_count() > 0 && producer.first_record.is_none() {
+            if frame.records_count() > 0
+                && frame.last_offset() >= self.log_start
+                && producer.first_record.is_none()
+            {
                 producer.first_record = Some(frame.base_offset());
                 self.open.insert(frame.base_offset());
             }
@@ -90,7 +99,7 @@ impl Endings {
         if !committed {
             let stable = self.open.first().copied().unwrap_or(marker.next());
             let transaction = completed.and_then(CompletedTransaction::aborted);
-            let abort = Abort { producer_id, first_record, before, stable, transaction, is_exact };
+            let abort = Abort { producer_id, first_record, before, stable, transaction, exact_from };
             self.aborts.insert(marker, abort);
         }
     }
@@ -104,14 +113,12 @@ impl Endings {
                 differences.push(IndexDifference::False(number));
                 continue;
             };
-            let verdict = abort.judge(entry);
+            let verdict = abort.check(entry);
             let is_first = verdict != Verdict::False && found.insert(entry.last_offset);
             match verdict {
                 Verdict::True if is_first => {}
                 Verdict::StableOffsetTooLarge if is_first => {
-                    let stable =
-                        abort.expected(entry.last_offset).map_or(abort.stable, |e| e.last_stable_offset);
-                    differences.push(IndexDifference::StableOffsetTooLarge(number, stable));
+                    differences.push(IndexDifference::StableOffsetTooLarge(number, abort.stable));
                 }
                 _ => differences.push(IndexDifference::False(number)),
             }
@@ -124,9 +131,10 @@ impl Endings {
         differences
     }
 
-    /// Resets the per-segment state.
-    pub(super) fn next_segment(&mut self) {
-        self.aborts.clear();
+    /// Ends a segment. Returns the marker offset and first record of each of its aborts that has records.
+    pub(super) fn next_segment(&mut self) -> impl Iterator<Item = (Offset, Offset)> + use<> {
+        let aborts = std::mem::take(&mut self.aborts).into_iter();
+        aborts.filter_map(|(marker, abort)| Some((marker, abort.first_record?)))
     }
 }
 
@@ -152,24 +160,20 @@ impl Abort {
     }
 
     /// Checks an entry that refers to this marker.
-    fn judge(&self, entry: &AbortedTransaction) -> Verdict {
+    fn check(&self, entry: &AbortedTransaction) -> Verdict {
         let may_be_true = entry.producer_id == self.producer_id
             && entry.first_offset < entry.last_offset
             && self.before.is_none_or(|before| entry.first_offset > before)
             && self.first_record.is_none_or(|first| entry.first_offset <= first);
-        let expected = self.expected(entry.last_offset).filter(|_| self.is_exact);
-        let is_true = match expected {
-            _ if !self.is_exact => true,
-            Some(expected) => {
-                entry.first_offset == expected.first_offset
-                    && entry.last_stable_offset >= expected.last_stable_offset
-            }
-            None => false,
-        };
-        let stable = expected.map_or(self.stable, |expected| expected.last_stable_offset);
+        // The index and the snapshots may have been written before and after records were removed.
+        let is_unknown = |offset| (Offset(0)..self.exact_from).contains(&offset);
+        let expected = self.expected(entry.last_offset);
+        let (first, stable) = (entry.first_offset, entry.last_stable_offset);
+        let is_true = (is_unknown(first) || expected.is_some_and(|expected| first >= expected.first_offset))
+            && (is_unknown(stable) || expected.is_none_or(|expected| stable >= expected.last_stable_offset));
         match may_be_true && is_true {
             false => Verdict::False,
-            true if entry.last_stable_offset > stable => Verdict::StableOffsetTooLarge,
+            true if entry.last_stable_offset > self.stable => Verdict::StableOffsetTooLarge,
             true => Verdict::True,
         }
     }

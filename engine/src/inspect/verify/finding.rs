@@ -302,7 +302,7 @@ pub enum FindingKind {
         first_offset: Offset,
     },
     /// An entry's last stable offset is too high, so lookups can miss aborted transactions. Followers write
-    /// such entries when one fetch contains several transactions of a producer.
+    /// such entries when one fetch contains several transactions. A note if it hides no aborted transaction.
     #[error("the entry has last stable offset {index}, but the log shows {log}")]
     StableOffsetTooLarge {
         /// Last stable offset in the entry.
@@ -452,7 +452,8 @@ pub enum FindingKind {
     /// A replica is a prefix of the authoritative one.
     #[error("{0}")]
     ReplicaLags(String),
-    /// A replica has other records than the authoritative one, or another topic id.
+    /// A replica has other records than the authoritative one, or another topic id. A note if they are the uncommitted
+    /// tail of a former leader.
     #[error("{0}")]
     ReplicaDiverges(String),
 }

@@ -4,7 +4,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use super::finding::FindingKind;
-use super::report::{Findings, Place};
+use super::report::{Findings, Location};
 use crate::io::{Storage, read_small};
 use crate::segment::index::{OffsetIndexEntry, TimeIndexEntry};
 use crate::types::Offset;
@@ -28,16 +28,16 @@ struct Content<E> {
     path: PathBuf,
     /// Entries in scan order, each with its byte position in the index.
     entries: Vec<(E, u64)>,
-    met: usize,
+    checked: usize,
     count: u64,
     padding: u64,
 }
 
-/// Whether a file is there.
+/// Whether a file exists.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Presence {
     Missing,
-    There,
+    Present,
 }
 
 /// Both indexes of a segment.
@@ -50,7 +50,7 @@ pub(super) struct Indexes {
     largest_timestamp: i64,
     first_batch: Option<Indexed>,
     /// Whether corrupt bytes were skipped since the previous batch.
-    has_passed_over: bool,
+    has_skipped: bool,
     base_offset: Offset,
     is_repaired_at_start: bool,
 }
@@ -65,11 +65,11 @@ impl Indexes {
         findings: &mut Findings,
     ) -> (Self, [Presence; 2]) {
         let mut read = |path: &Path| match read_small(storage, path, INDEX_BYTES_MAX) {
-            Ok(bytes) => (Some(bytes), Presence::There),
+            Ok(bytes) => (Some(bytes), Presence::Present),
             Err(e) if e.kind() == ErrorKind::NotFound => (None, Presence::Missing),
             Err(e) => {
-                findings.push_io(Place::file(path), &e);
-                (None, Presence::There)
+                findings.push_io(Location::file(path), &e);
+                (None, Presence::Present)
             }
         };
         let (offset, has_offset) = read(offset_path);
@@ -84,14 +84,14 @@ impl Indexes {
             early: Vec::new(),
             largest_timestamp: -1,
             first_batch: None,
-            has_passed_over: false,
+            has_skipped: false,
             base_offset,
             is_repaired_at_start,
         };
         (indexes, [has_offset, has_time])
     }
 
-    /// How many entries the files have.
+    /// The entry counts of the offset index and the time index.
     pub(super) fn entries(&self) -> (u64, u64) {
         (
             self.offset.as_ref().map_or(0, |index| index.count),
@@ -111,8 +111,8 @@ impl Indexes {
 
     /// The byte position and the offset from which batches must be passed to [`see`](Self::see) again.
     pub(super) fn next_entry(&self) -> (u64, Offset) {
-        let position = self.offset.as_ref().and_then(|index| index.entries.get(index.met));
-        let time = self.time.as_ref().and_then(|index| index.entries.get(index.met));
+        let position = self.offset.as_ref().and_then(|index| index.entries.get(index.checked));
+        let time = self.time.as_ref().and_then(|index| index.entries.get(index.checked));
         let offsets = self.early.iter().map(|early| early.0.offset).chain(time.map(|next| next.0.offset));
         (
             position.map_or(u64::MAX, |next| next.0.position.unsigned_abs().into()),
@@ -128,22 +128,23 @@ impl Indexes {
     fn see_offset(&mut self, batch: &Indexed, findings: &mut Findings) {
         let Some(index) = &mut self.offset else { return };
         let path = &index.path;
-        let place = |at: u64, offset| Place::at(path, at, offset).repaired_if(self.is_repaired_at_start);
-        while let Some(&(entry, at)) = index.entries.get(index.met) {
+        let location =
+            |at: u64, offset| Location::at(path, at, offset).repaired_if(self.is_repaired_at_start);
+        while let Some(&(entry, at)) = index.entries.get(index.checked) {
             // Negative positions were filtered out.
             let position = u64::try_from(entry.position).unwrap_or(0);
             if position > batch.position {
                 break;
             }
-            index.met += 1;
+            index.checked += 1;
             if position < batch.position {
                 findings
-                    .push(place(at, entry.offset), FindingKind::IndexEntryFalse { position, found: None });
+                    .push(location(at, entry.offset), FindingKind::IndexEntryFalse { position, found: None });
             } else if entry.offset > batch.last_offset {
                 self.early.push((entry, at, batch.last_offset));
             } else if entry.offset < batch.last_offset {
                 let found = Some(batch.last_offset);
-                findings.push(place(at, entry.offset), FindingKind::IndexEntryFalse { position, found });
+                findings.push(location(at, entry.offset), FindingKind::IndexEntryFalse { position, found });
             }
         }
         self.early.retain(|&(entry, at, found)| {
@@ -156,7 +157,7 @@ impl Indexes {
             } else {
                 FindingKind::IndexEntryFalse { position, found: Some(found) }
             };
-            findings.push(place(at, entry.offset), kind);
+            findings.push(location(at, entry.offset), kind);
             false
         });
     }
@@ -165,42 +166,43 @@ impl Indexes {
         let is_largest = batch.max_timestamp > self.largest_timestamp;
         self.largest_timestamp = self.largest_timestamp.max(batch.max_timestamp);
         let Some(index) = &mut self.time else { return };
-        while let Some(&(entry, at)) = index.entries.get(index.met) {
+        while let Some(&(entry, at)) = index.entries.get(index.checked) {
             if entry.offset > batch.last_offset {
                 break;
             }
-            index.met += 1;
-            let place = Place::at(&index.path, at, entry.offset).repaired_if(self.is_repaired_at_start);
+            index.checked += 1;
+            let location = Location::at(&index.path, at, entry.offset).repaired_if(self.is_repaired_at_start);
             let timestamp = entry.timestamp;
             if entry.offset < batch.base_offset {
                 // Its batch may be one that could not be read.
-                if !self.has_passed_over {
-                    findings.push(place, FindingKind::TimeEntryFalse { timestamp, found: None });
+                if !self.has_skipped {
+                    findings.push(location, FindingKind::TimeEntryFalse { timestamp, found: None });
                 }
             } else if !is_largest || timestamp != batch.max_timestamp {
                 let found = Some(self.largest_timestamp);
-                findings.push(place, FindingKind::TimeEntryFalse { timestamp, found });
+                findings.push(location, FindingKind::TimeEntryFalse { timestamp, found });
             } else if entry.offset < batch.last_offset {
-                findings.push(place, FindingKind::TimeEntryInside { last: batch.last_offset });
+                findings.push(location, FindingKind::TimeEntryInside { last: batch.last_offset });
             }
         }
-        self.has_passed_over = false;
+        self.has_skipped = false;
     }
 
     /// Skips the entries that point into a corrupt range ending at `to`.
-    pub(super) fn pass_over(&mut self, to: u64) {
-        self.has_passed_over = true;
+    pub(super) fn skip_corrupt(&mut self, to: u64) {
+        self.has_skipped = true;
         if let Some(index) = &mut self.offset {
-            let ahead = &index.entries[index.met..];
-            index.met += ahead.partition_point(|(entry, _)| u64::try_from(entry.position).unwrap_or(0) < to);
+            let ahead = &index.entries[index.checked..];
+            index.checked +=
+                ahead.partition_point(|(entry, _)| u64::try_from(entry.position).unwrap_or(0) < to);
         }
     }
 
     /// Ignores the remaining entries, which a running broker appended after the segment was listed.
     pub(super) fn ignore_rest(&mut self) {
         self.early.clear();
-        self.offset.iter_mut().for_each(|index| index.met = index.entries.len());
-        self.time.iter_mut().for_each(|index| index.met = index.entries.len());
+        self.offset.iter_mut().for_each(|index| index.checked = index.entries.len());
+        self.time.iter_mut().for_each(|index| index.checked = index.entries.len());
     }
 
     /// Reports the entries that remain after the last batch. `is_preallocated`: trailing zeros are expected.
@@ -215,7 +217,7 @@ impl Indexes {
         let beyond = FindingKind::IndexBeyondLog { data_end, end };
         if let Some(index) = &self.offset {
             let early = self.early.iter().map(|&(entry, at, _)| (entry, at, None));
-            let ahead = index.entries[index.met..].iter().map(|&(entry, at)| {
+            let ahead = index.entries[index.checked..].iter().map(|&(entry, at)| {
                 let position = u64::try_from(entry.position).unwrap_or(0);
                 (entry, at, (position < data_end).then_some(position))
             });
@@ -224,12 +226,13 @@ impl Indexes {
                     Some(position) => FindingKind::IndexEntryFalse { position, found: None },
                     None => beyond.clone(),
                 };
-                findings.push(Place::at(&index.path, at, entry.offset).repaired_if(repaired), kind);
+                findings.push(Location::at(&index.path, at, entry.offset).repaired_if(repaired), kind);
             }
         }
         if let Some(index) = &mut self.time {
-            for &(entry, at) in &index.entries[index.met..] {
-                findings.push(Place::at(&index.path, at, entry.offset).repaired_if(repaired), beyond.clone());
+            for &(entry, at) in &index.entries[index.checked..] {
+                findings
+                    .push(Location::at(&index.path, at, entry.offset).repaired_if(repaired), beyond.clone());
             }
             // A single all-zero entry is valid if the first record has the base offset and timestamp 0.
             let is_epoch = self
@@ -248,7 +251,7 @@ impl Indexes {
                 true => FindingKind::Preallocated { bytes },
                 false => FindingKind::Padding { bytes },
             };
-            findings.push(Place::file(path).repaired_if(is_preallocated), kind);
+            findings.push(Location::file(path).repaired_if(is_preallocated), kind);
         }
     }
 }
@@ -263,7 +266,7 @@ fn split<'a, const N: usize>(
     let (entries, rest) = bytes.as_chunks::<N>();
     if !rest.is_empty() {
         let kind = FindingKind::IndexSize { bytes: bytes.len() as u64, entry_bytes: N as u64 };
-        findings.push(Place::file(path).repaired_if(repaired), kind);
+        findings.push(Location::file(path).repaired_if(repaired), kind);
     }
     let used = entries.iter().rposition(|entry| *entry != [0; N]).map_or(0, |last| last + 1);
     (&entries[..used], ((entries.len() - used) * N) as u64)
@@ -287,12 +290,12 @@ fn offset_entries(
             position: i32::from_be_bytes([p0, p1, p2, p3]),
         };
         let at = (number * OffsetIndexEntry::BYTES) as u64;
-        let place = Place::at(path, at, entry.offset).repaired_if(repaired);
+        let location = Location::at(path, at, entry.offset).repaired_if(repaired);
         if previous.is_some_and(|last| entry.offset <= last.offset || entry.position <= last.position) {
-            findings.push(place, FindingKind::IndexOrder);
+            findings.push(location, FindingKind::IndexOrder);
         }
         if relative < 0 || entry.position < 0 {
-            findings.push(place, FindingKind::IndexBelowSegment);
+            findings.push(location, FindingKind::IndexBelowSegment);
         } else {
             entries.push((entry, at));
         }
@@ -300,7 +303,7 @@ fn offset_entries(
     }
     // Sort into scan order.
     entries.sort_by_key(|(entry, _)| (entry.position, entry.offset));
-    Content { path: path.to_path_buf(), entries, met: 0, count: chunks.len() as u64, padding }
+    Content { path: path.to_path_buf(), entries, checked: 0, count: chunks.len() as u64, padding }
 }
 
 fn time_entries(
@@ -321,17 +324,17 @@ fn time_entries(
             offset: Offset(base_offset.0.saturating_add(i64::from(relative))),
         };
         let at = (number * TimeIndexEntry::BYTES) as u64;
-        let place = Place::at(path, at, entry.offset).repaired_if(repaired);
+        let location = Location::at(path, at, entry.offset).repaired_if(repaired);
         if previous.is_some_and(|last| entry.timestamp <= last.timestamp || entry.offset < last.offset) {
-            findings.push(place, FindingKind::IndexOrder);
+            findings.push(location, FindingKind::IndexOrder);
         }
         if relative < 0 {
-            findings.push(place, FindingKind::IndexBelowSegment);
+            findings.push(location, FindingKind::IndexBelowSegment);
         } else {
             entries.push((entry, at));
         }
         previous = Some(entry);
     }
     entries.sort_by_key(|(entry, _)| (entry.offset, entry.timestamp));
-    Content { path: path.to_path_buf(), entries, met: 0, count: chunks.len() as u64, padding }
+    Content { path: path.to_path_buf(), entries, checked: 0, count: chunks.len() as u64, padding }
 }

@@ -1,16 +1,16 @@
 //! Verification of one partition directory.
 
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashSet};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicU64;
 
 use super::finding::{Finding, FindingKind, Severity};
 use super::indexes::{Indexes, Presence};
-use super::report::{Findings, PartitionReport, Place, VerifyCounts};
+use super::report::{Findings, Location, PartitionReport, VerifyCounts};
 use super::root::RootOffsets;
 use super::snapshots::Snapshots;
-use super::walk::{LogWalk, SegmentFacts, Shared, beside, kind_of};
+use super::walk::{LogWalk, SegmentFacts, Shared, kind_of};
 use crate::error::Error;
 use crate::inspect::assignment::METADATA_LOG;
 use crate::inspect::history::each_batch;
@@ -32,7 +32,7 @@ const METADATA_BYTES_MAX: usize = 1 << 20;
 
 /// Checks every file of a partition. Fails only with [`Error::Cancelled`].
 ///
-/// A running broker updates related files one at a time. There an error counts only if no repeated pass is clean
+/// A running broker updates related files one at a time. In that case an error counts only if no repeated pass is clean
 /// and the last two both find it. A pass during which a file changed is also repeated.
 pub(super) fn verify_partition(
     shared: Shared<'_>,
@@ -81,6 +81,7 @@ fn verify_once(
         return Err(Error::Cancelled);
     }
     let mut findings = Findings::new(Some(partition.topic_partition.clone()));
+    findings.is_after_crash = !dir.is_clean_shutdown() && !dir.is_held();
     let mut report = PartitionReport {
         topic_partition: partition.topic_partition.clone(),
         path: partition.path.clone(),
@@ -101,8 +102,8 @@ fn verify_once(
                     !check_raft_file(shared.storage, &snapshot, &notice.path, &mut findings)
                 });
             }
-            let snapshots = names(shared.storage, &partition.path, &notices, &mut findings);
-            let end = log(shared, dir, &snapshot, snapshots, scan, &mut report, &mut findings)?;
+            let files = names(shared.storage, &partition.path, &notices, &mut findings);
+            let end = log(shared, dir, &snapshot, files, scan, &mut report, &mut findings)?;
             if !snapshot.segments.is_empty() {
                 offsets.check(dir.root(), &partition.topic_partition, end, &mut findings);
             }
@@ -116,7 +117,7 @@ fn verify_once(
                 Error::Io { path, .. } | Error::NotRead { path, .. } => path.clone(),
                 _ => partition.path.clone(),
             };
-            findings.push(Place::file(&path), kind_of(&error, dir.is_held()));
+            findings.push(Location::file(&path), kind_of(&error, dir.is_held()));
         }
     }
     (report.findings, report.left_out) = findings.finish();
@@ -136,46 +137,77 @@ fn check_raft_file(storage: &dyn Storage, log: &LogSnapshot, path: &Path, findin
         match each_batch(storage, &LogSnapshot { segments, ..log.clone() }, Offset(0), None, |_, _, _| Ok(()))
         {
             Ok(()) => {}
-            Err(Error::Corrupt(at)) => findings
-                .push(Place::at(path, at.position, at.offset), FindingKind::Records(at.reason.to_string())),
-            Err(error) => findings.push(Place::file(path), kind_of(&error, false)),
+            Err(Error::Corrupt(at)) => findings.push(
+                Location::at(path, at.position, at.offset),
+                FindingKind::Records(at.reason.to_string()),
+            ),
+            Err(error) => findings.push(Location::file(path), kind_of(&error, false)),
         }
     }
     name == "quorum-state" || name.contains(".checkpoint")
 }
 
-/// Checks the file names, and returns the producer snapshots in offset order.
-fn names(
-    storage: &dyn Storage,
-    folder: &Path,
-    notices: &[Notice],
-    findings: &mut Findings,
-) -> Vec<(Offset, PathBuf)> {
+/// The files of a partition other than its `.log` files.
+#[derive(Debug, Default)]
+struct Files {
+    /// Producer snapshots, in offset order.
+    snapshots: Vec<(Offset, PathBuf)>,
+    /// The `.swap` files that startup renames, by base offset and kind.
+    swaps: BTreeMap<(Offset, SegmentFileKind), PathBuf>,
+}
+
+impl Files {
+    /// The index that a segment will have after startup. A swap renames the files of a segment one at a time.
+    fn index(&self, segment: &SegmentInfo, kind: SegmentFileKind) -> PathBuf {
+        self.swaps.get(&(segment.base_offset, kind)).cloned().unwrap_or_else(|| beside(&segment.path, kind))
+    }
+}
+
+/// Path of another file of the same segment, with the same state suffix (such as `.swap`).
+fn beside(log: &Path, kind: SegmentFileKind) -> PathBuf {
+    let name = log.file_name().and_then(|name| name.to_str()).and_then(SegmentFileName::parse);
+    // Segment names always parse.
+    name.map_or_else(
+        || log.to_path_buf(),
+        |name| log.with_file_name(SegmentFileName { kind, ..name }.to_string()),
+    )
+}
+
+/// Checks the file names.
+fn names(storage: &dyn Storage, directory: &Path, notices: &[Notice], findings: &mut Findings) -> Files {
     for Notice { path, kind } in notices {
         let kind = match kind {
             NoticeKind::Foreign if is_misleading(path) => FindingKind::MisleadingName,
             NoticeKind::Foreign => FindingKind::ForeignName,
             other => FindingKind::PassedOver(other.to_string()),
         };
-        findings.push(Place::file(path), kind);
+        findings.push(Location::file(path), kind);
     }
-    let entries = match storage.list(folder) {
+    let entries = match storage.list(directory) {
         Ok(entries) => entries,
         Err(e) => {
-            findings.push_io(Place::file(folder), &e);
-            return Vec::new();
+            findings.push_io(Location::file(directory), &e);
+            return Files::default();
         }
     };
     let mut files: Vec<(SegmentFileName, PathBuf)> = Vec::new();
+    let (mut swaps, mut first_cleaned) = (BTreeMap::new(), Offset(i64::MAX));
     for entry in entries {
-        let path = folder.join(&entry.name);
+        let path = directory.join(&entry.name);
         match (entry.name.to_str().and_then(SegmentFileName::parse), entry.kind) {
             (Some(name), EntryKind::File { .. } | EntryKind::Link) => match name.state {
                 SegmentFileState::Live => files.push((name, path)),
-                _ => findings.push(Place::file(&path).repaired_if(true), FindingKind::Leftover),
+                state => {
+                    findings.push(Location::file(&path).repaired_if(true), FindingKind::Leftover);
+                    if state == SegmentFileState::Swap {
+                        swaps.insert((name.offset, name.kind), path);
+                    } else if state == SegmentFileState::Cleaned {
+                        first_cleaned = first_cleaned.min(name.offset);
+                    }
+                }
             },
             (None, EntryKind::File { .. }) if entry.name.as_encoded_bytes().ends_with(b".tmp") => {
-                findings.push(Place::file(&path), FindingKind::Leftover);
+                findings.push(Location::file(&path), FindingKind::Leftover);
             }
             _ => {}
         }
@@ -192,10 +224,11 @@ fn names(
             SegmentFileKind::Snapshot => snapshots.push((name.offset, path)),
             SegmentFileKind::Log => {}
             _ if logs.contains(&name.offset) => {}
-            _ => findings.push(Place::file(&path).repaired_if(true), FindingKind::NoSegment),
+            _ => findings.push(Location::file(&path).repaired_if(true), FindingKind::NoSegment),
         }
     }
-    snapshots
+    swaps.retain(|(offset, _), _| *offset < first_cleaned);
+    Files { snapshots, swaps }
 }
 
 /// Whether a foreign file has a suffix that a broker acts on.
@@ -219,34 +252,34 @@ fn log(
     shared: Shared<'_>,
     dir: &LogDir,
     log: &LogSnapshot,
-    snapshots: Vec<(Offset, PathBuf)>,
+    mut files: Files,
     mut scan: Option<&mut Scan<'_>>,
     report: &mut PartitionReport,
     findings: &mut Findings,
 ) -> Result<Offset, Error> {
     let storage = shared.storage;
-    let is_held = dir.is_held();
     let epochs = leader_epochs(storage, &log.directory, findings);
     let metadata = log.directory.join(PARTITION_METADATA);
-    if let Some(bytes) = read_if_there(storage, &metadata, METADATA_BYTES_MAX, findings)
+    if let Some(bytes) = read_optional(storage, &metadata, METADATA_BYTES_MAX, findings)
         && let Err(fault) = PartitionMetadata::parse(&bytes)
     {
-        findings.push(Place::file(&metadata), FindingKind::Identity(fault));
+        findings.push(Location::file(&metadata), FindingKind::Identity(fault));
     }
     let is_metadata = log.directory.ends_with(METADATA_LOG);
     let is_kraft = dir.meta_properties().is_some_and(|meta| meta.version == 1)
         || storage.resolve(&dir.root().join(METADATA_LOG)).is_ok();
     if is_kraft && !is_metadata && log.bytes() > 0 && storage.resolve(&metadata).is_err() {
-        findings.push(Place::file(&metadata), FindingKind::MissingFile);
+        findings.push(Location::file(&metadata), FindingKind::MissingFile);
     }
     let log_start = log.log_start_offset();
     let first_base = log.segments.first().map_or(Offset(0), |first| first.base_offset);
-    let snapshots = Snapshots::new(storage, snapshots, first_base, log_start);
-    // The log start offset is checkpointed late under a running broker, and never for the metadata log.
-    let first_epoch =
-        epochs.as_ref().and_then(|epochs| epochs.entries().first()).filter(|_| is_held || is_metadata);
-    let epochs_start = first_epoch.map_or(log_start, |first| first.start_offset.max(log_start));
-    let mut walk = LogWalk::new(shared, is_held, epochs_start, epochs.clone(), snapshots, first_base);
+    // A broker deletes these snapshots unread. Retention leaves those that a clean shutdown wrote.
+    files.snapshots.retain(|(offset, _)| *offset > log_start);
+    // Retention and DeleteRecords trim the leader epochs before they delete segments or checkpoint the new start offset.
+    let first_epoch = epochs.as_ref().and_then(|epochs| epochs.entries().first());
+    let start = first_epoch.map_or(log_start, |first| first.start_offset.max(log_start));
+    let snapshots = Snapshots::new(storage, std::mem::take(&mut files.snapshots), first_base, start);
+    let mut walk = LogWalk::new(shared, dir.is_held(), start, epochs.clone(), snapshots, first_base);
     let (is_clean, recovery_point) = (log.recovery.clean_shutdown, log.recovery.recovery_point.as_broker());
     let flushed_below = match log.recovery.recovery_point {
         // Without a usable recovery point, no torn tail is tolerated.
@@ -258,10 +291,10 @@ fn log(
         let next_base = log.segments.get(number + 1).map(|next| next.base_offset);
         let is_recovered_at_start = !is_clean && next_base.is_none_or(|next| next > recovery_point);
         let paths =
-            [SegmentFileKind::OffsetIndex, SegmentFileKind::TimeIndex].map(|kind| beside(&info.path, kind));
-        let (indexes, there) =
+            [SegmentFileKind::OffsetIndex, SegmentFileKind::TimeIndex].map(|kind| files.index(info, kind));
+        let (indexes, presence) =
             Indexes::read(storage, (&paths[0], &paths[1]), info.base_offset, is_recovered_at_start, findings);
-        for (count, presence) in missing.iter_mut().zip(there) {
+        for (count, presence) in missing.iter_mut().zip(presence) {
             *count += u64::from(presence == Presence::Missing);
         }
         let (offset_entries, time_entries) = indexes.entries();
@@ -269,11 +302,12 @@ fn log(
         walk.counts.time_index_entries += time_entries;
         let segment = SegmentFacts {
             path: info.path.clone(),
+            transaction_index: files.index(info, SegmentFileKind::TransactionIndex),
             base_offset: info.base_offset,
             len: info.len,
             is_last: next_base.is_none(),
             is_recovered_at_start,
-            has_offset_index: there[0] == Presence::There,
+            has_offset_index: presence[0] == Presence::Present,
             is_clean,
             flushed_below,
         };
@@ -281,8 +315,8 @@ fn log(
     }
     for (count, kind) in missing.into_iter().zip([SegmentFileKind::OffsetIndex, SegmentFileKind::TimeIndex]) {
         if count > 0 {
-            let place = Place::file(&log.directory).repaired_if(true);
-            findings.push(place, FindingKind::MissingIndexes { count, suffix: kind.suffix() });
+            let location = Location::file(&log.directory).repaired_if(true);
+            findings.push(location, FindingKind::MissingIndexes { count, suffix: kind.suffix() });
         }
     }
     let (end, counts) = walk.finish(findings);
@@ -290,15 +324,15 @@ fn log(
         && start > end
         && !log.segments.is_empty()
     {
-        let place = Place { offset: Some(end), ..Place::file(&log.directory) };
-        findings.push(place, FindingKind::EndsBelowLogStart { end, start });
+        let location = Location { offset: Some(end), ..Location::file(&log.directory) };
+        findings.push(location, FindingKind::EndsBelowLogStart { end, start });
     }
     let beyond = epochs.iter().flat_map(|epochs| epochs.entries()).filter(|entry| entry.start_offset > end);
     for entry in beyond {
         let (epoch, found) = (entry.epoch, entry.start_offset);
         let path = log.directory.join(LEADER_EPOCHS);
-        let place = Place { offset: Some(found), ..Place::file(&path).repaired_if(true) };
-        findings.push(place, FindingKind::EpochBeyondLog { epoch, found, end });
+        let location = Location { offset: Some(found), ..Location::file(&path).repaired_if(true) };
+        findings.push(location, FindingKind::EpochBeyondLog { epoch, found, end });
     }
     report.log_start_offset = log_start;
     report.log_end_offset = end;
@@ -308,27 +342,27 @@ fn log(
 
 fn leader_epochs(
     storage: &dyn Storage,
-    folder: &Path,
+    directory: &Path,
     findings: &mut Findings,
 ) -> Option<LeaderEpochFileCache> {
-    let path = folder.join(LEADER_EPOCHS);
-    let bytes = read_if_there(storage, &path, LEADER_EPOCHS_BYTES_MAX, findings)?;
+    let path = directory.join(LEADER_EPOCHS);
+    let bytes = read_optional(storage, &path, LEADER_EPOCHS_BYTES_MAX, findings)?;
     match LeaderEpochCheckpoint::parse(&bytes) {
         Ok(checkpoint) => {
             if checkpoint.dropped > 0 {
                 let kind = FindingKind::EpochsNotRising { dropped: checkpoint.dropped };
-                findings.push(Place::file(&path), kind);
+                findings.push(Location::file(&path), kind);
             }
             Some(LeaderEpochFileCache::from_checkpoint(checkpoint))
         }
         Err(fault) => {
-            findings.push(Place::file(&path), FindingKind::Checkpoint(fault));
+            findings.push(Location::file(&path), FindingKind::Checkpoint(fault));
             None
         }
     }
 }
 
-fn read_if_there(
+fn read_optional(
     storage: &dyn Storage,
     path: &Path,
     bytes_max: usize,
@@ -338,7 +372,7 @@ fn read_if_there(
         Ok(bytes) => Some(bytes),
         Err(e) => {
             if e.kind() != ErrorKind::NotFound {
-                findings.push_io(Place::file(path), &e);
+                findings.push_io(Location::file(path), &e);
             }
             None
         }

@@ -6,7 +6,7 @@ use crate::error::MissingRecords;
 use crate::io::FileChanged;
 use crate::types::{Offset, TopicPartition};
 
-/// Findings listed per file; further ones are only counted.
+/// Findings listed per file. Further ones are only counted, except the first error of each kind.
 const FINDINGS_PER_FILE_MAX: u64 = 20;
 
 /// Counts of checked items.
@@ -82,7 +82,7 @@ pub struct PartitionReport {
     pub log_end_offset: Offset,
     /// Counts of checked items.
     pub counts: VerifyCounts,
-    /// Findings sorted by path and byte position, at most 20 per file.
+    /// Findings sorted by path and byte position: 20 per file, and the first error of each further kind.
     pub findings: Vec<Finding>,
     /// Counts of omitted findings.
     pub left_out: Vec<LeftOut>,
@@ -93,7 +93,7 @@ pub struct PartitionReport {
 pub struct VerifyReport {
     /// Results sorted by topic, partition and path.
     pub partitions: Vec<PartitionReport>,
-    /// Findings about the log directories themselves, at most 20 per file.
+    /// Findings about the log directories themselves, limited like those of a partition.
     pub findings: Vec<Finding>,
     /// Counts of omitted findings.
     pub left_out: Vec<LeftOut>,
@@ -137,6 +137,8 @@ impl VerifyReport {
 /// Collects findings, up to a limit per file.
 #[derive(Debug, Default)]
 pub(super) struct Findings {
+    /// The writer was killed, so whatever startup repairs is expected, and only a note.
+    pub(super) is_after_crash: bool,
     topic_partition: Option<TopicPartition>,
     kept: Vec<Finding>,
     /// Counts per file.
@@ -146,20 +148,21 @@ pub(super) struct Findings {
 #[derive(Debug, Default)]
 struct Tally {
     found: u64,
+    error_kinds: Vec<&'static str>,
     errors: u64,
     notes: u64,
 }
 
 /// Location of a finding.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Place<'a> {
+pub(super) struct Location<'a> {
     pub(super) path: &'a Path,
     pub(super) position: Option<u64>,
     pub(super) offset: Option<Offset>,
     pub(super) is_repaired_at_start: bool,
 }
 
-impl<'a> Place<'a> {
+impl<'a> Location<'a> {
     /// A file as a whole.
     pub(super) fn file(path: &'a Path) -> Self {
         Self { path, position: None, offset: None, is_repaired_at_start: false }
@@ -179,8 +182,8 @@ impl Findings {
         Self { topic_partition, ..Self::default() }
     }
 
-    pub(super) fn push(&mut self, place: Place<'_>, kind: FindingKind) {
-        self.push_as(kind.severity(), place, kind);
+    pub(super) fn push(&mut self, location: Location<'_>, kind: FindingKind) {
+        self.push_as(kind.severity(), location, kind);
     }
 
     /// Reports lost records, unless a finding about the end of the log already does.
@@ -192,31 +195,41 @@ impl Findings {
                 finding.kind
             {
                 finding.is_repaired_at_start &= missing.may_be_unflushed;
+                if !finding.is_repaired_at_start {
+                    finding.severity = Severity::Error;
+                }
                 is_reported = true;
             }
         }
         if !is_reported {
-            let place = Place { offset: Some(missing.offsets.start), ..Place::file(&missing.directory) };
+            let location =
+                Location { offset: Some(missing.offsets.start), ..Location::file(&missing.directory) };
             self.push(
-                place,
+                location,
                 FindingKind::MissingRecords { offsets: missing.offsets, evidence: missing.evidence },
             );
         }
     }
 
     /// Reports a failed read.
-    pub(super) fn push_io(&mut self, place: Place<'_>, error: &std::io::Error) {
+    pub(super) fn push_io(&mut self, location: Location<'_>, error: &std::io::Error) {
         let kind = if FileChanged::caused(error) { FindingKind::Changed } else { FindingKind::Unreadable };
-        self.push(place, kind(error.to_string()));
+        self.push(location, kind(error.to_string()));
     }
 
-    pub(super) fn push_as(&mut self, severity: Severity, place: Place<'_>, kind: FindingKind) {
-        if !self.files.contains_key(place.path) {
-            self.files.insert(place.path.to_path_buf(), Tally::default());
+    pub(super) fn push_as(&mut self, severity: Severity, location: Location<'_>, kind: FindingKind) {
+        if !self.files.contains_key(location.path) {
+            self.files.insert(location.path.to_path_buf(), Tally::default());
         }
-        let Some(tally) = self.files.get_mut(place.path) else { return };
+        let Some(tally) = self.files.get_mut(location.path) else { return };
         tally.found += 1;
-        if tally.found > FINDINGS_PER_FILE_MAX {
+        let severity =
+            if self.is_after_crash && location.is_repaired_at_start { Severity::Note } else { severity };
+        // The verdict and the remedies depend on which kinds of error there are.
+        let is_new_error = severity == Severity::Error && !tally.error_kinds.contains(&kind.name());
+        if is_new_error {
+            tally.error_kinds.push(kind.name());
+        } else if tally.found > FINDINGS_PER_FILE_MAX {
             match severity {
                 Severity::Error => tally.errors += 1,
                 Severity::Note => tally.notes += 1,
@@ -226,10 +239,10 @@ impl Findings {
         self.kept.push(Finding {
             severity,
             topic_partition: self.topic_partition.clone(),
-            path: place.path.to_path_buf(),
-            position: place.position,
-            offset: place.offset,
-            is_repaired_at_start: place.is_repaired_at_start,
+            path: location.path.to_path_buf(),
+            position: location.position,
+            offset: location.offset,
+            is_repaired_at_start: location.is_repaired_at_start,
             kind,
         });
     }
@@ -241,7 +254,7 @@ impl Findings {
         kept.sort_by(|a, b| (&a.path, a.position).cmp(&(&b.path, b.position)));
         let mut left_out: Vec<LeftOut> = files
             .into_iter()
-            .filter(|(_, tally)| tally.found > FINDINGS_PER_FILE_MAX)
+            .filter(|(_, tally)| tally.errors + tally.notes > 0)
             .map(|(path, Tally { errors, notes, .. })| LeftOut { path, errors, notes })
             .collect();
         left_out.sort_by(|a, b| a.path.cmp(&b.path));

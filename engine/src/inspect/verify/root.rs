@@ -5,19 +5,19 @@ use std::io::ErrorKind;
 use std::path::Path;
 
 use super::finding::{FindingKind, Severity};
-use super::report::{Findings, Place};
+use super::report::{Findings, Location};
 use crate::inspect::assignment::METADATA_LOG;
 use crate::io::{Storage, read_small};
 use crate::log_dir::checkpoint::{IdentityFault, MetaProperties, OffsetCheckpoint};
 use crate::log_dir::layout::{
-    CHECKPOINT_BYTES_MAX, CLEAN_SHUTDOWN, CLEANER_OFFSETS, HIGH_WATERMARKS, LOG_STARTS, META_PROPERTIES,
-    RECOVERY_POINTS,
+    CHECKPOINT_BYTES_MAX, CLEANER_OFFSETS, HIGH_WATERMARKS, LOG_STARTS, META_PROPERTIES, RECOVERY_POINTS,
 };
 use crate::log_dir::{LogDir, NoticeKind};
 use crate::types::{Offset, TopicPartition};
 
 /// Checkpoints whose offsets must not exceed the log end offset. The log start offset is checked separately.
 const BOUNDED: [&str; 3] = [RECOVERY_POINTS, HIGH_WATERMARKS, CLEANER_OFFSETS];
+const BOOTSTRAP: &str = "bootstrap.checkpoint";
 const META_BYTES_MAX: usize = 1 << 20;
 
 /// Checkpointed offsets of a log directory, by file name.
@@ -38,14 +38,15 @@ impl RootOffsets {
                 NoticeKind::Foreign | NoticeKind::Link
                     if notice.kind == NoticeKind::Foreign || storage.list(&notice.path).is_ok() =>
                 {
-                    let is_bare = ![META_PROPERTIES, RECOVERY_POINTS, CLEAN_SHUTDOWN].into_iter().any(has);
-                    let severity = if is_bare { Severity::Note } else { Severity::Error };
-                    findings.push_as(severity, Place::file(&notice.path), FindingKind::ForeignName);
+                    // No broker starts on a directory without these files.
+                    let is_brokers = [META_PROPERTIES, METADATA_LOG, BOOTSTRAP].into_iter().any(has);
+                    let severity = if is_brokers { Severity::Error } else { Severity::Note };
+                    findings.push_as(severity, Location::file(&notice.path), FindingKind::ForeignName);
                     continue;
                 }
                 other => FindingKind::PassedOver(other.to_string()),
             };
-            findings.push(Place::file(&notice.path), kind);
+            findings.push(Location::file(&notice.path), kind);
         }
         let mut offsets = Self::default();
         for name in [RECOVERY_POINTS, LOG_STARTS, HIGH_WATERMARKS, CLEANER_OFFSETS] {
@@ -56,18 +57,20 @@ impl RootOffsets {
             let checkpoint = match OffsetCheckpoint::parse(&bytes) {
                 Ok(checkpoint) => checkpoint,
                 Err(fault) => {
-                    findings.push(Place::file(&path), FindingKind::Checkpoint(fault));
+                    findings.push(Location::file(&path), FindingKind::Checkpoint(fault));
                     continue;
                 }
             };
             for partition in checkpoint.repeated {
-                findings.push(Place::file(&path), FindingKind::RepeatedPartition(partition));
+                findings.push(Location::file(&path), FindingKind::RepeatedPartition(partition));
             }
             let mut entries = HashMap::new();
             for (partition, offset) in checkpoint.entries {
                 if offset.0 < 0 {
-                    findings
-                        .push(Place::file(&path), FindingKind::NegativeOffset { partition, found: offset.0 });
+                    findings.push(
+                        Location::file(&path),
+                        FindingKind::NegativeOffset { partition, found: offset.0 },
+                    );
                 } else {
                     entries.insert(partition, offset);
                 }
@@ -82,22 +85,26 @@ impl RootOffsets {
             && let Err(fault) = MetaProperties::parse(&bytes)
                 .and_then(|meta| meta.node_id.ok_or(IdentityFault::Missing("node.id")))
         {
-            findings.push(Place::file(&path), FindingKind::Identity(fault));
+            findings.push(Location::file(&path), FindingKind::Identity(fault));
         }
         // These files mark a broker's own directory. A copy of selected partitions may lack anything.
-        if !dir.is_single_partition() && (has(METADATA_LOG) || has("bootstrap.checkpoint")) {
+        if !dir.is_single_partition() && (has(METADATA_LOG) || has(BOOTSTRAP)) {
             if !has(META_PROPERTIES) {
-                findings.push(Place::file(&path), FindingKind::MissingFile);
+                findings.push(Location::file(&path), FindingKind::MissingFile);
             }
             for (name, end) in dir.absent_partitions().into_iter().filter(|_| dir.is_clean_shutdown()) {
                 let kind = FindingKind::MissingRecords {
                     offsets: Offset(0)..end,
                     evidence: dir.root().join(RECOVERY_POINTS),
                 };
-                findings.push(Place::file(&dir.root().join(name.to_string())), kind);
+                findings.push(Location::file(&dir.root().join(name.to_string())), kind);
             }
         }
         offsets
+    }
+
+    pub(super) fn high_watermark(&self, partition: &TopicPartition) -> Option<Offset> {
+        self.files.iter().find(|(name, _)| *name == HIGH_WATERMARKS)?.1.get(partition).copied()
     }
 
     /// Checks a partition's checkpointed offsets against its log end offset.
@@ -112,8 +119,8 @@ impl RootOffsets {
             let Some(&found) = entries.get(partition).filter(|&&offset| offset > end) else { continue };
             let partition = partition.clone();
             let path = root.join(name);
-            let place = Place { offset: Some(found), ..Place::file(&path) };
-            findings.push(place, FindingKind::CheckpointBeyondLog { partition, found, end });
+            let location = Location { offset: Some(found), ..Location::file(&path) };
+            findings.push(location, FindingKind::CheckpointBeyondLog { partition, found, end });
         }
     }
 }
@@ -136,7 +143,7 @@ fn read(
         Ok(bytes) => Some(bytes),
         Err(e) => {
             if e.kind() != ErrorKind::NotFound {
-                findings.push_io(Place::file(path), &e);
+                findings.push_io(Location::file(path), &e);
             }
             None
         }

@@ -6,17 +6,20 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use super::finding::FindingKind;
+use super::finding::{FindingKind, Severity};
 use super::partition::verify_partition;
-use super::report::{Findings, PartitionReport, Place, VerifyReport};
+use super::report::{Findings, Location, PartitionReport, VerifyReport};
 use super::root::RootOffsets;
 use super::walk::Shared;
 use crate::batch::Limits;
 use crate::error::Error;
 use crate::inspect::assignment::METADATA_LOG;
+use crate::inspect::origin::Origin;
 use crate::inspect::pool::parallel_map;
 use crate::inspect::scan::{Scan, Watch};
 use crate::io::Storage;
+use crate::log::LeaderEpochCheckpoint;
+use crate::log_dir::layout::LEADER_EPOCHS;
 use crate::log_dir::{Cluster, LogDir, NoticeKind, PartitionDir};
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 use crate::types::TopicPartition;
@@ -172,7 +175,7 @@ impl Verify {
         }
         reports.sort_by(|a, b| (&a.topic_partition, &a.path).cmp(&(&b.topic_partition, &b.path)));
         for replicas in reports.chunk_by_mut(|a, b| a.topic_partition == b.topic_partition) {
-            compare_replicas(&cluster, replicas, &mut findings);
+            compare_replicas(&cluster, &roots, replicas, &mut findings);
         }
         let (findings, left_out) = findings.finish();
         let is_moving = self.dirs.iter().any(LogDir::is_held);
@@ -198,30 +201,52 @@ impl Verify {
 }
 
 /// Reports duplicate, lagging and diverging replicas of one partition. Damage is already in their reports.
-fn compare_replicas(cluster: &Cluster<'_>, reports: &mut [PartitionReport], root: &mut Findings) {
+fn compare_replicas(
+    cluster: &Cluster<'_>,
+    roots: &BTreeMap<&Path, RootOffsets>,
+    reports: &mut [PartitionReport],
+    root: &mut Findings,
+) {
     let name = reports[0].topic_partition.clone();
-    let mut report = |path: &Path, kind| {
+    let mut report = |severity, path: &Path, kind| {
         if let Some(report) = reports.iter_mut().find(|report| report.path == path) {
             let mut found = Findings::new(Some(name.clone()));
-            found.push(Place::file(path), kind);
+            found.push_as(severity, Location::file(path), kind);
             report.findings.splice(..0, found.finish().0);
         }
+    };
+    let dir_of =
+        |path: &Path| cluster.replicas(&name).iter().find(|(_, one)| one.path == path).map(|(dir, _)| *dir);
+    let latest_epoch = |path: &Path| {
+        let epochs = dir_of(path)?.read_optional(&path.join(LEADER_EPOCHS), LeaderEpochCheckpoint::parse)?;
+        Some(epochs.entries.last()?.epoch)
     };
     match &cluster.authoritative(&name) {
         Ok(chosen) => chosen.notices.iter().for_each(|notice| match &notice.kind {
             kind @ NoticeKind::ReplicaLags { .. } => {
-                report(&notice.path, FindingKind::ReplicaLags(kind.to_string()))
+                report(Severity::Note, &notice.path, FindingKind::ReplicaLags(kind.to_string()))
             }
-            kind @ NoticeKind::ReplicaDiverges { .. } => {
-                report(&notice.path, FindingKind::ReplicaDiverges(kind.to_string()))
+            kind @ NoticeKind::ReplicaDiverges { offset, chosen } => {
+                // A former leader truncates its uncommitted tail when it becomes a follower (KIP-101).
+                let committed = dir_of(&notice.path).and_then(|dir| roots[dir.root()].high_watermark(&name));
+                let is_tail = committed.is_some_and(|committed| committed <= *offset)
+                    && latest_epoch(&notice.path).is_some_and(|own| Some(own) < latest_epoch(chosen));
+                let severity = if is_tail { Severity::Note } else { Severity::Error };
+                report(severity, &notice.path, FindingKind::ReplicaDiverges(kind.to_string()))
             }
             _ => {}
         }),
-        Err(Error::DuplicatePartition { first, second, .. }) => {
-            root.push(Place::file(second), FindingKind::DuplicatePartition { other: first.clone() });
+        // Only a broker has several log directories.
+        Err(Error::DuplicatePartition { first, second, .. })
+            if [first, second]
+                .into_iter()
+                .filter_map(|path| dir_of(path))
+                .all(|dir| Origin::of(dir) == Origin::Broker) =>
+        {
+            root.push(Location::file(second), FindingKind::DuplicatePartition { other: first.clone() });
         }
         Err(error @ Error::InconsistentTopicId { path, .. }) => {
-            report(path, FindingKind::ReplicaDiverges(error.to_string()))
+            report(Severity::Error, path, FindingKind::ReplicaDiverges(error.to_string()))
         }
         Err(_) => {}
     }

@@ -1,10 +1,19 @@
 //! Checks producer snapshots against the state obtained by replaying the log to their offsets.
+//!
+//! A healthy snapshot can differ from that replay, because the log does not record these events:
+//!
+//! | Event | Effect on the snapshot |
+//! |---|---|
+//! | a producer expires | its entry is absent; if it writes again, the entry has no coordinator epoch or no last batch |
+//! | the state is rebuilt from an older snapshot | expired entries return |
+//! | the state is rebuilt from the log start offset | it lacks the effect of earlier batches |
+//! | compaction, retention | it shows batches that the log no longer has |
 
 use std::collections::{HashMap, VecDeque};
 use std::path::{Path, PathBuf};
 
 use super::finding::FindingKind;
-use super::report::{Findings, Place, VerifyCounts};
+use super::report::{Findings, Location, VerifyCounts};
 use crate::batch::BatchFrame;
 use crate::io::{Storage, read_small};
 use crate::producer_state::{
@@ -22,10 +31,14 @@ pub(super) struct Snapshots<'a> {
     log_start: Offset,
     waiting: VecDeque<(Offset, PathBuf)>,
     producers: ProducerStateManager,
-    /// Whether `producers` is current: the log was readable since offset 0 or the last valid snapshot.
+    /// The offset of the last valid snapshot, or 0.
+    loaded_at: Offset,
+    /// Whether `producers` is current: the log was readable since its start or the last valid snapshot.
     is_known: bool,
-    /// Whether offsets are missing since then, so compaction may have removed a producer's older batches.
+    /// Whether the writer may have seen other batches since then: some were removed, or are below the log start offset.
     has_gaps: bool,
+    /// The offset of the first valid snapshot after the last gap, or 0.
+    intact_from: Offset,
     next_offset: Offset,
 }
 
@@ -43,8 +56,10 @@ impl<'a> Snapshots<'a> {
             waiting: files.into(),
             // Disable expiration: the log does not show when the broker expired a producer.
             producers: ProducerStateManager::new(i64::MAX),
-            is_known: first_base == Offset(0),
-            has_gaps: false,
+            loaded_at: Offset(0),
+            intact_from: Offset(0),
+            is_known: true,
+            has_gaps: log_start > Offset(0),
             next_offset: first_base,
         }
     }
@@ -79,9 +94,9 @@ impl<'a> Snapshots<'a> {
         self.next_offset = next_offset;
     }
 
-    /// Whether producer state reflects every batch ever written.
-    pub(super) fn is_exact(&self) -> bool {
-        self.is_known && !self.has_gaps
+    /// The offset from which producer state reflects every batch ever written.
+    pub(super) fn exact_from(&self) -> Offset {
+        if self.is_known && !self.has_gaps { self.intact_from } else { Offset(i64::MAX) }
     }
 
     /// Checks the snapshots before a batch, applies the batch, and returns the transaction it completes.
@@ -107,10 +122,11 @@ impl<'a> Snapshots<'a> {
                 self.producers.on_high_watermark_updated(last.next());
                 return completed;
             }
-            // The marker between the two may have been cleaned away.
+            // Compaction may have removed the marker between the two.
             Err(ProducerRejection::NotTransactional { .. }) if self.has_gaps => self.lose_track(),
             Err(rejection) => {
-                findings.push(Place::at(path, position, first), FindingKind::Producer(rejection.to_string()));
+                findings
+                    .push(Location::at(path, position, first), FindingKind::Producer(rejection.to_string()));
                 self.lose_track();
             }
         }
@@ -121,15 +137,15 @@ impl<'a> Snapshots<'a> {
     pub(super) fn finish(mut self, end: Offset, counts: &mut VerifyCounts, findings: &mut Findings) {
         self.reach(end, counts, findings);
         while let Some((offset, path)) = self.waiting.pop_front() {
-            let place = Place { offset: Some(offset), ..Place::file(&path).repaired_if(true) };
-            findings.push(place, FindingKind::SnapshotBeyondLog { end });
+            let location = Location { offset: Some(offset), ..Location::file(&path).repaired_if(true) };
+            findings.push(location, FindingKind::SnapshotBeyondLog { end });
             self.read(offset, &path, counts, findings);
         }
     }
 
     fn next_up_to(&mut self, offset: Offset) -> Option<(Offset, PathBuf)> {
-        let is_met = self.waiting.front().is_some_and(|(at, _)| *at <= offset);
-        is_met.then(|| self.waiting.pop_front()).flatten()
+        let is_reached = self.waiting.front().is_some_and(|(at, _)| *at <= offset);
+        is_reached.then(|| self.waiting.pop_front()).flatten()
     }
 
     /// Compares the snapshots up to an offset.
@@ -144,8 +160,9 @@ impl<'a> Snapshots<'a> {
             };
             // Adopting a wrong snapshot would make later ones look wrong.
             if is_right {
+                self.intact_from = self.exact_from().min(at);
                 self.producers.load_snapshot(&snapshot, at, 0);
-                (self.is_known, self.has_gaps) = (true, false);
+                (self.loaded_at, self.is_known, self.has_gaps) = (at, true, at <= self.log_start);
                 self.next_offset = self.next_offset.max(at);
             }
         }
@@ -159,8 +176,8 @@ impl<'a> Snapshots<'a> {
         findings: &mut Findings,
     ) {
         while let Some((at, path)) = self.next_up_to(last) {
-            let place = Place { offset: Some(at), ..Place::file(&path) };
-            findings.push(place, FindingKind::SnapshotInsideBatch { first, last });
+            let location = Location { offset: Some(at), ..Location::file(&path) };
+            findings.push(location, FindingKind::SnapshotInsideBatch { first, last });
             self.read(at, &path, counts, findings);
         }
     }
@@ -173,11 +190,11 @@ impl<'a> Snapshots<'a> {
         counts: &mut VerifyCounts,
         findings: &mut Findings,
     ) -> Option<ProducerSnapshot> {
-        let place = Place { offset: Some(offset), ..Place::file(path) };
+        let location = Location { offset: Some(offset), ..Location::file(path) };
         let bytes = match read_small(self.storage, path, SNAPSHOT_BYTES_MAX) {
             Ok(bytes) => bytes,
             Err(e) => {
-                findings.push_io(place, &e);
+                findings.push_io(location, &e);
                 return None;
             }
         };
@@ -185,20 +202,20 @@ impl<'a> Snapshots<'a> {
             Ok(snapshot) => snapshot,
             Err(fault) => {
                 // A broker deletes it and uses the previous one.
-                findings.push(place.repaired_if(true), FindingKind::Snapshot(fault));
+                findings.push(location.repaired_if(true), FindingKind::Snapshot(fault));
                 return None;
             }
         };
         counts.snapshots += 1;
         let repeated = snapshot.repeated_producer_id();
         if let Some(producer_id) = repeated {
-            findings.push(place, FindingKind::RepeatedProducer(producer_id));
+            findings.push(location, FindingKind::RepeatedProducer(producer_id));
         }
         let mut is_good = repeated.is_none();
         for entry in &snapshot.entries {
             if let Some((field, value)) = impossible_field(entry, offset) {
                 let producer_id = entry.producer_id;
-                findings.push(place, FindingKind::SnapshotEntry { producer_id, field, value });
+                findings.push(location, FindingKind::SnapshotEntry { producer_id, field, value });
                 is_good = false;
             }
         }
@@ -213,23 +230,22 @@ impl<'a> Snapshots<'a> {
         offset: Offset,
         findings: &mut Findings,
     ) -> bool {
-        let place = Place { offset: Some(offset), ..Place::file(path) };
+        let location = Location { offset: Some(offset), ..Location::file(path) };
         let stored: HashMap<ProducerId, &ProducerEntry> =
             snapshot.entries.iter().map(|entry| (entry.producer_id, entry)).collect();
         let mut is_right = true;
         for entry in &snapshot.entries {
             let producer_id = entry.producer_id;
             let wrong = match self.producers.entry(producer_id).map(|known| known.to_snapshot()) {
-                Some(known) => difference(entry, &known, self.has_gaps),
-                // Its batches may have been cleaned away.
-                None if self.has_gaps => None,
+                Some(known) => self.difference(*entry, known),
+                None if self.has_gaps || self.may_have_expired(entry) => None,
                 None => {
                     let last_offset = entry.last_batch.map(|batch| batch.last_offset);
                     Some(FindingKind::ProducerNotInLog { producer_id, last_offset })
                 }
             };
             if let Some(kind) = wrong {
-                findings.push(place, kind);
+                findings.push(location, kind);
                 is_right = false;
             }
         }
@@ -240,16 +256,49 @@ impl<'a> Snapshots<'a> {
                 // Recovery ignores batches below the log start offset.
                 Some(first_offset) if !self.has_gaps && first_offset >= self.log_start => {
                     let producer_id = known.producer_id();
-                    findings.push(place, FindingKind::OpenTransactionMissing { producer_id, first_offset });
+                    findings
+                        .push(location, FindingKind::OpenTransactionMissing { producer_id, first_offset });
                     is_right = false;
                 }
                 _ => missing += 1,
             }
         }
         if missing > 0 {
-            findings.push(place, FindingKind::ProducersMissing { count: missing });
+            findings.push(location, FindingKind::ProducersMissing { count: missing });
         }
         is_right
+    }
+
+    /// Whether a producer may have been idle at the last valid snapshot, and has not written since.
+    fn may_have_expired(&self, entry: &ProducerEntry) -> bool {
+        entry.current_txn_first_offset.is_none()
+            && entry.last_batch.map_or(Offset(0), |batch| batch.last_offset) < self.loaded_at
+    }
+
+    /// The first field that differs between the snapshot and the log. If records are missing, only a snapshot
+    /// that is older than the log counts as different.
+    fn difference(&self, mut stored: ProducerEntry, mut known: ProducerEntry) -> Option<FindingKind> {
+        /// The first fields never decrease: the epoch, and within an epoch the offset.
+        const RISING: usize = 2;
+        forget_expired(&mut known, &stored);
+        if self.loaded_at > Offset(0) {
+            forget_expired(&mut stored, &known);
+        }
+        let mut pairs = fields(&stored).into_iter().zip(fields(&known));
+        let differs = if self.has_gaps {
+            // An emptied marker creates an entry without an epoch.
+            let is_comparable = (0..=known.producer_epoch).contains(&stored.producer_epoch);
+            pairs.take(RISING).find(|((_, stored), (_, known))| is_comparable && known > stored)
+        } else {
+            pairs.find(|((_, stored), (_, known))| stored != known)
+        };
+        let producer_id = stored.producer_id;
+        differs.map(|((field, snapshot), (_, log))| FindingKind::SnapshotDiffers {
+            producer_id,
+            field,
+            snapshot,
+            log,
+        })
     }
 }
 
@@ -273,34 +322,26 @@ fn impossible_field(entry: &ProducerEntry, offset: Offset) -> Option<(&'static s
         .or_else(|| is_wrong("currentTxnFirstOffset", open, open >= offset.0))
 }
 
-/// The first field that differs between the snapshot and the log. If records are missing, only a snapshot
-/// that is older than the log counts as different.
-fn difference(stored: &ProducerEntry, known: &ProducerEntry, has_gaps: bool) -> Option<FindingKind> {
-    let fields = |entry: &ProducerEntry| {
-        let batch = entry.last_batch;
-        [
-            ("producerEpoch", i64::from(entry.producer_epoch)),
-            ("lastOffset", batch.map_or(-1, |batch| batch.last_offset.0)),
-            ("lastSequence", batch.map_or(-1, |batch| batch.last_sequence.into())),
-            ("offsetDelta", batch.map_or(0, |batch| batch.offset_delta.into())),
-            ("timestamp", entry.last_timestamp),
-            ("coordinatorEpoch", entry.coordinator_epoch.into()),
-            ("currentTxnFirstOffset", entry.current_txn_first_offset.map_or(-1, |first| first.0)),
-        ]
-    };
-    /// The first fields above never decrease: the epoch, and within an epoch the offset.
-    const RISING: usize = 2;
-    let pairs = fields(stored).into_iter().zip(fields(known));
-    let differs = if has_gaps {
-        let newer_epoch = stored.producer_epoch > known.producer_epoch;
-        pairs.take(RISING).find(|((_, stored), (_, known))| !newer_epoch && known > stored)
-    } else {
-        pairs.into_iter().find(|((_, stored), (_, known))| stored != known)
-    };
-    differs.map(|((field, snapshot), (_, log))| FindingKind::SnapshotDiffers {
-        producer_id: stored.producer_id,
-        field,
-        snapshot,
-        log,
-    })
+/// Clears the fields of `entry` that `other` lacks, if the producer's expiration can explain that.
+fn forget_expired(entry: &mut ProducerEntry, other: &ProducerEntry) {
+    match (other.last_batch, other.coordinator_epoch) {
+        // It returned with a data batch.
+        (Some(_), -1) => entry.coordinator_epoch = -1,
+        // It returned with a marker.
+        (None, _) if other.current_txn_first_offset.is_none() => entry.last_batch = None,
+        _ => {}
+    }
+}
+
+fn fields(entry: &ProducerEntry) -> [(&'static str, i64); 7] {
+    let batch = entry.last_batch;
+    [
+        ("producerEpoch", i64::from(entry.producer_epoch)),
+        ("lastOffset", batch.map_or(-1, |batch| batch.last_offset.0)),
+        ("lastSequence", batch.map_or(-1, |batch| batch.last_sequence.into())),
+        ("offsetDelta", batch.map_or(0, |batch| batch.offset_delta.into())),
+        ("timestamp", entry.last_timestamp),
+        ("coordinatorEpoch", entry.coordinator_epoch.into()),
+        ("currentTxnFirstOffset", entry.current_txn_first_offset.map_or(-1, |first| first.0)),
+    ]
 }

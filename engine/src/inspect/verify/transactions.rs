@@ -1,11 +1,11 @@
 //! Checks a segment's transaction index against its markers.
 
 use std::io::ErrorKind;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use super::endings::{Endings, IndexDifference};
-use super::finding::FindingKind;
-use super::report::{Findings, Place, VerifyCounts};
+use super::finding::{FindingKind, Severity};
+use super::report::{Findings, Location, VerifyCounts};
 use crate::io::{Storage, read_small};
 use crate::producer_state::AbortedTransaction;
 use crate::segment::index::{IndexFault, TransactionIndex};
@@ -29,11 +29,55 @@ pub(super) struct Walked<'a> {
     pub(super) is_repaired_at_start: bool,
 }
 
+/// Index entries whose last stable offset is too large. Healthy followers write them. A lookup stops at such an entry, which
+/// matters only if a later entry is for a transaction that began below that offset.
+#[derive(Debug, Default)]
+pub(super) struct StableOffsets {
+    entries: Vec<TooLarge>,
+    /// Marker offset and first record of each abort that began before all later ones. Both increase.
+    aborts: Vec<(Offset, Offset)>,
+}
+
+#[derive(Debug)]
+struct TooLarge {
+    path: PathBuf,
+    position: u64,
+    entry: AbortedTransaction,
+    /// The right last stable offset.
+    log: Offset,
+    is_repaired_at_start: bool,
+}
+
+impl StableOffsets {
+    /// Adds the aborts of the segment that was just checked.
+    pub(super) fn add_aborts(&mut self, aborts: impl Iterator<Item = (Offset, Offset)>) {
+        for (marker, first) in aborts.filter(|_| !self.entries.is_empty()) {
+            self.aborts.truncate(self.aborts.partition_point(|(_, earlier)| *earlier < first));
+            self.aborts.push((marker, first));
+        }
+    }
+
+    /// Reports each entry: as an error if it hides an aborted transaction, otherwise as a note.
+    pub(super) fn report(self, findings: &mut Findings) {
+        for TooLarge { path, position, entry, log, is_repaired_at_start } in self.entries {
+            let (marker, index) = (entry.last_offset, entry.last_stable_offset);
+            let later = self.aborts.get(self.aborts.partition_point(|(other, _)| *other <= marker));
+            let hides_abort = later.is_some_and(|(_, first)| *first < index);
+            findings.push_as(
+                if hides_abort { Severity::Error } else { Severity::Note },
+                Location::at(&path, position, marker).repaired_if(is_repaired_at_start),
+                FindingKind::StableOffsetTooLarge { index, log },
+            );
+        }
+    }
+}
+
 /// Checks an index. Call it after the scan, because a running broker writes batches before their entries.
 pub(super) fn check(
     storage: &dyn Storage,
     path: &Path,
     walked: Walked<'_>,
+    stable_offsets: &mut StableOffsets,
     counts: &mut VerifyCounts,
     findings: &mut Findings,
 ) {
@@ -44,11 +88,11 @@ pub(super) fn check(
             let count = walked.endings.compare(&[]).len() as u64;
             if count > 0 && walked.has_offset_index {
                 let kind = FindingKind::MissingTransactionIndex { count };
-                findings.push(Place::file(path).repaired_if(repaired), kind);
+                findings.push(Location::file(path).repaired_if(repaired), kind);
             }
             return;
         }
-        Err(e) => return findings.push_io(Place::file(path), &e),
+        Err(e) => return findings.push_io(Location::file(path), &e),
     };
     let index = TransactionIndex::new(walked.base_offset, &bytes);
     if index.trailing_bytes() > 0 {
@@ -56,7 +100,7 @@ pub(super) fn check(
             bytes: bytes.len() as u64,
             entry_bytes: AbortedTransaction::BYTES as u64,
         };
-        findings.push(Place::file(path).repaired_if(repaired), kind);
+        findings.push(Location::file(path).repaired_if(repaired), kind);
     }
     let position = |number: usize| (number * AbortedTransaction::BYTES) as u64;
     let mut entries = Vec::new();
@@ -68,17 +112,17 @@ pub(super) fn check(
             Ok(entry) => entry,
             Err(fault) => {
                 let version = if let IndexFault::Version { version, .. } = fault { version } else { 0 };
-                let place = Place { position: Some(at), ..Place::file(path) };
-                findings.push(place, FindingKind::TransactionIndexVersion(version));
+                let location = Location { position: Some(at), ..Location::file(path) };
+                findings.push(location, FindingKind::TransactionIndexVersion(version));
                 continue;
             }
         };
         let marker = entry.last_offset;
         if marker < walked.base_offset {
             // This fails Kafka's sanity check, which triggers a rebuild.
-            findings.push(Place::at(path, at, marker).repaired_if(true), FindingKind::IndexBelowSegment);
+            findings.push(Location::at(path, at, marker).repaired_if(true), FindingKind::IndexBelowSegment);
         } else if last.is_some_and(|last| marker <= last) {
-            findings.push(Place::at(path, at, marker).repaired_if(repaired), FindingKind::IndexOrder);
+            findings.push(Location::at(path, at, marker).repaired_if(repaired), FindingKind::IndexOrder);
         } else if marker < walked.end {
             entries.push((number, entry));
         }
@@ -98,12 +142,19 @@ pub(super) fn check(
                 (Some(position(numbers[at])), last_offset, kind)
             }
             IndexDifference::StableOffsetTooLarge(at, log) => {
-                let AbortedTransaction { last_offset, last_stable_offset: index, .. } = entries[at];
-                let kind = FindingKind::StableOffsetTooLarge { index, log };
-                (Some(position(numbers[at])), last_offset, kind)
+                let (path, position, entry) = (path.to_path_buf(), position(numbers[at]), entries[at]);
+                stable_offsets.entries.push(TooLarge {
+                    path,
+                    position,
+                    entry,
+                    log,
+                    is_repaired_at_start: repaired,
+                });
+                continue;
             }
         };
-        let place = Place { position, offset: Some(offset), ..Place::file(path).repaired_if(repaired) };
-        findings.push(place, kind);
+        let location =
+            Location { position, offset: Some(offset), ..Location::file(path).repaired_if(repaired) };
+        findings.push(location, kind);
     }
 }

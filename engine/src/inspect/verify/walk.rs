@@ -7,9 +7,9 @@ use super::endings::Endings;
 use super::fast::FastRun;
 use super::finding::{FindingKind, Severity};
 use super::indexes::{Indexed, Indexes};
-use super::report::{Findings, Place, VerifyCounts};
+use super::report::{Findings, Location, VerifyCounts};
 use super::snapshots::Snapshots;
-use super::transactions::{self, Walked};
+use super::transactions::{self, StableOffsets, Walked};
 use crate::batch::legacy::{LegacyFault, LegacyMessage};
 use crate::batch::{
     BatchFrame, CRC_START, CompressionFault, ControlRecord, CrcMismatch, Decompressor, FrameFault,
@@ -21,10 +21,7 @@ use crate::inspect::scan::Scan;
 use crate::io::{Storage, read_full_at};
 use crate::log::LeaderEpochFileCache;
 use crate::machine::cpu::CpuKind;
-use crate::segment::{
-    Frame, Next, SegmentFileKind, SegmentFileName, SegmentReader, Survivor, crc_of_range, find_survivor,
-    search_budget,
-};
+use crate::segment::{Frame, Next, SegmentReader, Survivor, crc_of_range, find_survivor, search_budget};
 use crate::types::Offset;
 
 const FAST_RUN_BYTES_MAX: u64 = 8 << 10;
@@ -48,6 +45,7 @@ impl Shared<'_> {
 #[derive(Debug)]
 pub(super) struct SegmentFacts {
     pub(super) path: PathBuf,
+    pub(super) transaction_index: PathBuf,
     pub(super) base_offset: Offset,
     pub(super) len: u64,
     pub(super) is_last: bool,
@@ -72,6 +70,7 @@ pub(super) struct LogWalk<'a> {
     epochs: Option<LeaderEpochFileCache>,
     snapshots: Snapshots<'a>,
     endings: Endings,
+    stable_offsets: StableOffsets,
     decompressor: Decompressor,
     pub(super) counts: VerifyCounts,
     expected: Offset,
@@ -115,7 +114,8 @@ impl<'a> LogWalk<'a> {
             log_start,
             epochs,
             snapshots,
-            endings: Endings::default(),
+            endings: Endings::new(log_start),
+            stable_offsets: StableOffsets::default(),
             decompressor: Decompressor::new(),
             counts: VerifyCounts::default(),
             expected: Offset(0),
@@ -130,6 +130,7 @@ impl<'a> LogWalk<'a> {
     /// Checks the remaining snapshots, and returns the log end offset and the counts.
     pub(super) fn finish(mut self, findings: &mut Findings) -> (Offset, VerifyCounts) {
         self.snapshots.finish(self.end, &mut self.counts, findings);
+        self.stable_offsets.report(findings);
         (self.end, self.counts)
     }
 
@@ -207,7 +208,7 @@ impl<'a> LogWalk<'a> {
             match self.bad(segment, &reader, bad, &mut budget, findings) {
                 Ok(Some(next)) => {
                     reader.skip_to(next);
-                    indexes.pass_over(reader.position());
+                    indexes.skip_corrupt(reader.position());
                 }
                 Ok(None) => break position,
                 Err(error) => {
@@ -236,9 +237,9 @@ impl<'a> LogWalk<'a> {
             has_offset_index: segment.has_offset_index,
             is_repaired_at_start: segment.is_recovered_at_start || !segment.has_offset_index,
         };
-        let path = beside(path, SegmentFileKind::TransactionIndex);
-        transactions::check(self.shared.storage, &path, walked, &mut self.counts, findings);
-        self.endings.next_segment();
+        let (storage, path) = (self.shared.storage, &segment.transaction_index);
+        transactions::check(storage, path, walked, &mut self.stable_offsets, &mut self.counts, findings);
+        self.stable_offsets.add_aborts(self.endings.next_segment());
         Ok(())
     }
 
@@ -271,7 +272,7 @@ impl<'a> LogWalk<'a> {
     /// A file that cannot be read to its end.
     fn failed(&mut self, path: &Path, error: &Error, findings: &mut Findings) {
         self.snapshots.lose_track();
-        findings.push(Place::file(path), kind_of(error, self.is_held));
+        findings.push(Location::file(path), kind_of(error, self.is_held));
     }
 
     /// Reports an invalid batch, and returns the position to resume at, if any.
@@ -302,14 +303,14 @@ impl<'a> LogWalk<'a> {
         } else {
             Survivor::Undecided
         };
-        let place = Place::at(path, position, offset);
+        let location = Location::at(path, position, offset);
         let bytes = len - position;
         if survivor == Survivor::None && may_be_tail {
             let reason = match reason {
                 BadReason::Frame(fault) => fault.to_string(),
                 BadReason::Crc(mismatch) => mismatch.to_string(),
             };
-            findings.push(place.repaired_if(true), FindingKind::TornTail { bytes, reason });
+            findings.push(location.repaired_if(true), FindingKind::TornTail { bytes, reason });
             return Ok(None);
         }
         let next = match (size, survivor) {
@@ -324,24 +325,24 @@ impl<'a> LogWalk<'a> {
             }
             BadReason::Frame(fault) => FindingKind::Frame(fault),
         };
-        findings.push(place, kind);
+        findings.push(location, kind);
         Ok(next)
     }
 
     /// Checks a batch's offsets against the previous batch and the segment's base offset.
     fn offsets(&mut self, segment: &SegmentFacts, batch: &Indexed, findings: &mut Findings) {
-        let place = Place::at(&segment.path, batch.position, batch.base_offset);
+        let location = Location::at(&segment.path, batch.position, batch.base_offset);
         let (base, found) = (segment.base_offset, batch.base_offset);
         if found < self.expected {
-            findings.push(place, FindingKind::OffsetGoesBack { expected: self.expected, found });
+            findings.push(location, FindingKind::OffsetGoesBack { expected: self.expected, found });
             self.snapshots.lose_track();
         }
         if found < base {
-            findings.push(place, FindingKind::BelowBase { base, found });
+            findings.push(location, FindingKind::BelowBase { base, found });
         }
         let found = batch.last_offset;
         if found.0.checked_sub(base.0).is_none_or(|distance| distance > i64::from(i32::MAX)) {
-            findings.push(place, FindingKind::OutOfReach { base, found });
+            findings.push(location, FindingKind::OutOfReach { base, found });
         }
     }
 
@@ -363,13 +364,13 @@ impl<'a> LogWalk<'a> {
         };
         self.counts.batches += 1;
         self.offsets(segment, &batch, findings);
-        let place = Place::at(&segment.path, position, batch.base_offset);
-        self.leader_epoch(segment, frame, place, findings);
-        check_header(frame, place, findings);
+        let location = Location::at(&segment.path, position, batch.base_offset);
+        self.leader_epoch(segment, frame, location, findings);
+        check_header(frame, location, findings);
         self.counts.records +=
-            check_records(frame, place, &mut self.decompressor, self.shared.limits, scan, findings);
+            check_records(frame, location, &mut self.decompressor, self.shared.limits, scan, findings);
         let completed = self.snapshots.see(frame, &segment.path, position, &mut self.counts, findings);
-        self.endings.see(frame, completed.as_ref(), self.snapshots.is_exact());
+        self.endings.see(frame, completed.as_ref(), self.snapshots.exact_from());
         Ok(batch)
     }
 
@@ -384,7 +385,7 @@ impl<'a> LogWalk<'a> {
         message.verify()?;
         self.counts.batches += 1;
         let last_offset = message.offset();
-        let place = Place::at(&segment.path, position, last_offset);
+        let location = Location::at(&segment.path, position, last_offset);
         let mut base_offset = last_offset;
         match message.records(&mut self.decompressor, self.shared.limits) {
             Ok(records) => {
@@ -394,14 +395,14 @@ impl<'a> LogWalk<'a> {
                 for record in &records {
                     let found = record.offset;
                     if found < expected {
-                        findings.push(place, FindingKind::OffsetGoesBack { expected, found });
+                        findings.push(location, FindingKind::OffsetGoesBack { expected, found });
                     }
                     if found > last_offset {
-                        findings.push(place, FindingKind::RecordBeyondBatch { last: last_offset, found });
+                        findings.push(location, FindingKind::RecordBeyondBatch { last: last_offset, found });
                     }
                     if !record.is_valid {
                         findings.push(
-                            place,
+                            location,
                             FindingKind::Records(format!("CRC of the record at offset {found}")),
                         );
                     }
@@ -413,9 +414,9 @@ impl<'a> LogWalk<'a> {
                     CompressionFault::Unsupported(_) | CompressionFault::TooLarge { .. },
                 ),
             ) => {
-                findings.push(place, FindingKind::NotChecked(fault.to_string()));
+                findings.push(location, FindingKind::NotChecked(fault.to_string()));
             }
-            Err(fault) => findings.push(place, FindingKind::Records(fault.to_string())),
+            Err(fault) => findings.push(location, FindingKind::Records(fault.to_string())),
         }
         let batch = Indexed { position, base_offset, last_offset, max_timestamp: message.timestamp() };
         self.offsets(segment, &batch, findings);
@@ -427,7 +428,7 @@ impl<'a> LogWalk<'a> {
         &mut self,
         segment: &SegmentFacts,
         frame: &BatchFrame<'_>,
-        place: Place<'_>,
+        location: Location<'_>,
         findings: &mut Findings,
     ) {
         let found = frame.partition_leader_epoch();
@@ -436,7 +437,7 @@ impl<'a> LogWalk<'a> {
             return;
         }
         if found < self.latest_epoch {
-            findings.push(place, FindingKind::EpochGoesBack { last: self.latest_epoch, found });
+            findings.push(location, FindingKind::EpochGoesBack { last: self.latest_epoch, found });
         }
         (self.latest_epoch, self.epoch_end) = (found, Offset(i64::MAX));
         let Some(epochs) = &self.epochs else { return };
@@ -456,19 +457,9 @@ impl<'a> LogWalk<'a> {
                 && Some(found) > epochs.latest_epoch();
             let severity = if is_rebuilt { Severity::Note } else { Severity::Error };
             let kind = FindingKind::EpochMismatch { batch: found, checkpoint };
-            findings.push_as(severity, place.repaired_if(is_rebuilt), kind);
+            findings.push_as(severity, location.repaired_if(is_rebuilt), kind);
         }
     }
-}
-
-/// Path of another file of the same segment, with the same state suffix (such as `.swap`).
-pub(super) fn beside(log: &Path, kind: SegmentFileKind) -> PathBuf {
-    let name = log.file_name().and_then(|name| name.to_str()).and_then(SegmentFileName::parse);
-    // Segment names always parse.
-    name.map_or_else(
-        || log.to_path_buf(),
-        |name| log.with_file_name(SegmentFileName { kind, ..name }.to_string()),
-    )
 }
 
 /// Converts a read error to a finding.
@@ -506,8 +497,8 @@ fn sealed_size(reader: &SegmentReader, position: u64) -> std::io::Result<Option<
 }
 
 /// Checks that header fields are consistent with each other.
-fn check_header(frame: &BatchFrame<'_>, place: Place<'_>, findings: &mut Findings) {
-    let mut wrong = |field, value| findings.push(place, FindingKind::HeaderField { field, value });
+fn check_header(frame: &BatchFrame<'_>, location: Location<'_>, findings: &mut Findings) {
+    let mut wrong = |field, value| findings.push(location, FindingKind::HeaderField { field, value });
     let has_producer = frame.producer_id().is_some();
     if has_producer && frame.producer_epoch() < 0 {
         wrong("producerEpoch", frame.producer_epoch().into());
@@ -523,7 +514,7 @@ fn check_header(frame: &BatchFrame<'_>, place: Place<'_>, findings: &mut Finding
 /// Parses every record and returns the count.
 fn check_records(
     frame: &BatchFrame<'_>,
-    place: Place<'_>,
+    location: Location<'_>,
     decompressor: &mut Decompressor,
     limits: &Limits,
     mut scan: Option<&mut Scan<'_>>,
@@ -532,7 +523,7 @@ fn check_records(
     let payload = frame.size() - HEADER_LEN;
     if frame.records_count() == 0 {
         if payload > 0 {
-            findings.push(place, FindingKind::PayloadOfNoRecords { bytes: payload as u64 });
+            findings.push(location, FindingKind::PayloadOfNoRecords { bytes: payload as u64 });
         }
         return 0;
     }
@@ -542,11 +533,11 @@ fn check_records(
         Err(RecordsFault::Compression(
             fault @ (CompressionFault::Unsupported(_) | CompressionFault::TooLarge { .. }),
         )) => {
-            findings.push(place, FindingKind::NotChecked(fault.to_string()));
+            findings.push(location, FindingKind::NotChecked(fault.to_string()));
             return 0;
         }
         Err(fault) => {
-            findings.push(place, FindingKind::Records(fault.to_string()));
+            findings.push(location, FindingKind::Records(fault.to_string()));
             return 0;
         }
     };
@@ -556,11 +547,11 @@ fn check_records(
         let record = match record {
             Ok(record) => record,
             Err(fault) => {
-                findings.push(place, FindingKind::Record(fault));
+                findings.push(location, FindingKind::Record(fault));
                 return count;
             }
         };
-        let at = Place { offset: Some(record.offset), ..place };
+        let at = Location { offset: Some(record.offset), ..location };
         if record.offset < expected {
             findings.push(at, FindingKind::OffsetGoesBack { expected, found: record.offset });
         }
@@ -581,7 +572,7 @@ fn check_records(
     }
     let header = frame.max_timestamp();
     if header != max_timestamp {
-        findings.push(place, FindingKind::MaxTimestamp { header, records: max_timestamp });
+        findings.push(location, FindingKind::MaxTimestamp { header, records: max_timestamp });
     }
     count
 }

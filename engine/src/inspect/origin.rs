@@ -1,0 +1,35 @@
+//! The program that wrote a log directory.
+
+use crate::log_dir::LogDir;
+
+/// The program that wrote a log directory, according to the files that it keeps there.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Origin {
+    /// A Kafka broker, or a program that leaves no files of its own.
+    Broker,
+    /// A [`Store`](crate::Store), which may have adopted a broker's directory.
+    Store,
+    /// `redrive-server`, likewise.
+    Server,
+    /// `redrive mirror`.
+    Mirror,
+}
+
+impl Origin {
+    /// Cost: three name lookups.
+    pub fn of(dir: &LogDir) -> Self {
+        let files = [
+            ("redrive-raft-state", Self::Server),
+            ("redrive-store.conf", Self::Store),
+            ("redrive-mirror.json", Self::Mirror),
+        ];
+        let found = files.into_iter().find(|(name, _)| dir.storage().resolve(&dir.root().join(name)).is_ok());
+        found.map_or(Self::Broker, |(_, origin)| origin)
+    }
+}
+
+/// Whether a server is replacing its partitions with the leader's, one at a time.
+pub(super) fn is_installing_snapshot(dir: &LogDir) -> bool {
+    dir.storage().resolve(&dir.root().join("redrive-raft-snapshot")).is_ok()
+}
