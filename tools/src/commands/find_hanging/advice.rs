@@ -37,6 +37,10 @@ impl Step {
         Self { action: action.into(), command: Some(command.to_string()) }
     }
 
+    pub(crate) fn command(&self) -> Option<&str> {
+        self.command.as_deref()
+    }
+
     pub(crate) fn write(&self, out: &mut dyn Write, indent: &str) -> io::Result<()> {
         let command =
             self.command.as_ref().map_or_else(String::new, |command| format!(":\n{indent}  {command}"));

@@ -6,8 +6,9 @@ use redrive::inspect::Inspector;
 use redrive::inspect::verify::{FindingKind, Verify, VerifyProgress};
 use redrive::io::FileSystem;
 
-use super::remedy::Startup;
+use super::inputs::Inputs;
 use super::report::Report;
+use super::startup::Startup;
 use super::{json, text};
 use crate::commands::find_hanging::nothing_checked;
 use crate::failure::{Failure, Status};
@@ -112,9 +113,10 @@ fn check(args: &VerifyArgs, flags: &LimitFlags, bar: Bar) -> Result<Report, Fail
     if files.counts().segments + files.errors() == 0 {
         return Err(nothing_checked("log segment", args.topic.as_deref(), &[]));
     }
-    let startup = Startup::of(&files, &dirs, is_filtered);
+    let inputs = Inputs::new(dirs);
+    let startup = Startup::of(&files, &inputs, is_filtered);
     Ok(Report {
-        dirs,
+        inputs,
         startup,
         files,
         transactions,

@@ -2,9 +2,11 @@
 
 mod command;
 mod fields;
+mod inputs;
 mod json;
 mod remedy;
 mod report;
+mod startup;
 mod text;
 
 pub(crate) use command::run_with;

@@ -1,207 +1,251 @@
-//! The remedy for each error, and the overall answer: will a broker start with all its data?
+//! The remedy for each error: its preconditions, the command, and when it takes effect.
 
-use std::path::Path;
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
 
-use redrive::inspect::verify::{Finding, FindingKind as Kind, Severity, VerifyReport};
-use redrive::log_dir::LogDir;
+use redrive::inspect::verify::{Finding, FindingKind as Kind, PartitionReport, Severity, VerifyReport};
+use redrive::inspect::{Assignments, Diagnosis, Origin};
+use redrive::log_dir::{LogDir, PartitionDir};
 
-use crate::commands::find_hanging::Step;
+use super::inputs::Inputs;
+use super::startup::{METADATA_TOPIC, is_log_damaged};
+use crate::commands::find_hanging::{Step, advice};
 use crate::output::console::shell_word;
 use crate::output::shell::CommandLine;
 
-const METADATA_TOPIC: &str = "__cluster_metadata";
-
-/// What to expect of a broker that starts on the inputs, from best to worst.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, serde::Serialize)]
-#[serde(rename_all = "kebab-case")]
-pub(super) enum Startup {
-    Ok,
-    Unknown,
-    NeedsRepair,
-    LosesData,
-    Fails,
+/// The advice of `find-hanging`. A marker written offline to one of several replicas is lost or makes them diverge.
+pub(super) fn hanging_remedy(open: &Diagnosis, inputs: &Inputs) -> Vec<Step> {
+    let mut steps = advice(open, &inputs.dirs);
+    if !inputs.is_only_replica(&open.partition) {
+        steps.retain(|step| !step.command().is_some_and(|command| command.starts_with("redrive abort")));
+    }
+    steps
 }
 
-impl Startup {
-    pub(super) fn after(finding: &Finding) -> Self {
-        let is_metadata = finding.topic_partition.as_ref().is_some_and(|name| name.topic == METADATA_TOPIC);
-        match finding.kind {
-            Kind::NotChecked(_) | Kind::Unreadable(_) | Kind::Changed(_) => Self::Unknown,
-            _ if finding.severity == Severity::Note || finding.is_repaired_at_start => Self::Ok,
-            Kind::MissingFile if finding.topic_partition.is_some() => Self::LosesData,
-            Kind::ForeignName
-            | Kind::MisleadingName
-            | Kind::Identity(_)
-            | Kind::MissingFile
-            | Kind::Checkpoint(_)
-            | Kind::DuplicatePartition { .. }
-            | Kind::LongerThanData { .. }
-            | Kind::SegmentTooLarge { .. }
-            | Kind::TransactionIndexVersion(_)
-            | Kind::Producer(_) => Self::Fails,
-            _ if is_log_damaged(finding) && is_metadata => Self::Fails,
-            _ if is_log_damaged(finding) => Self::LosesData,
-            _ => Self::NeedsRepair,
-        }
-    }
-
-    /// The worst outcome of all findings, with a sentence that states it.
-    pub(super) fn of(files: &VerifyReport, dirs: &[LogDir], is_filtered: bool) -> (Self, String) {
-        let worst = files.all_findings().map(Self::after).max().unwrap_or(Self::Ok);
-        let unknown = |why: &str| {
-            (Self::Unknown, format!("cannot tell whether a broker will start with all its data: {why}"))
-        };
-        let sentence = match worst {
-            Self::Fails => "a broker is likely to fail at startup",
-            Self::LosesData => "a broker will not have all its data: records are corrupt or missing",
-            Self::NeedsRepair => "a broker will start, but may answer wrongly until the errors are repaired",
-            Self::Unknown => return unknown("some files or batches were not checked"),
-            Self::Ok if is_filtered || dirs.iter().any(LogDir::is_single_partition) => {
-                return unknown("only some partitions were checked");
-            }
-            Self::Ok => {
-                if let Some(dir) = dirs.iter().find(|dir| dir.meta_properties().is_none()) {
-                    return unknown(&format!(
-                        "{} has no meta.properties, which a broker needs",
-                        dir.root().display()
-                    ));
-                }
-                let mut absent = dirs.iter().flat_map(LogDir::absent_partitions);
-                if let Some((name, _)) = absent.next() {
-                    return unknown(&format!(
-                        "checkpointed partitions are absent ({} in total, such as {name})",
-                        absent.count() + 1
-                    ));
-                }
-                "a broker will start with all its data"
-            }
-        };
-        (worst, sentence.to_owned())
-    }
-}
-
-/// Whether the records themselves are corrupt or missing, as opposed to a file that is derived from them.
-fn is_log_damaged(finding: &Finding) -> bool {
-    match finding.kind {
-        Kind::Frame(_)
-        | Kind::Crc(_)
-        | Kind::HeaderField { .. }
-        | Kind::OffsetGoesBack { .. }
-        | Kind::BelowBase { .. }
-        | Kind::OutOfReach { .. }
-        | Kind::RecordBeyondBatch { .. }
-        | Kind::Records(_)
-        | Kind::Record(_)
-        | Kind::Control(_)
-        | Kind::PayloadOfNoRecords { .. }
-        | Kind::SegmentTooLarge { .. }
-        | Kind::EndsBelowLogStart { .. }
-        | Kind::EpochGoesBack { .. }
-        | Kind::Producer(_)
-        | Kind::CheckpointBeyondLog { .. }
-        | Kind::MissingRecords { .. }
-        | Kind::ReplicaDiverges(_) => true,
-        Kind::SnapshotBeyondLog { .. } | Kind::EpochBeyondLog { .. } => !finding.is_repaired_at_start,
-        _ => false,
-    }
-}
-
-pub(super) fn remedy(finding: &Finding, files: &VerifyReport, dirs: &[LogDir]) -> Vec<Step> {
+pub(super) fn remedy(finding: &Finding, files: &VerifyReport, inputs: &Inputs) -> Vec<Step> {
     if finding.severity == Severity::Note || finding.is_repaired_at_start {
         return Vec::new();
     }
     let (path, name) = (&finding.path, finding.topic_partition.as_ref());
-    let roots = dirs.iter().map(LogDir::root).filter(|root| path.starts_with(root));
-    let Some(root) = roots.max() else { return Vec::new() };
+    let dirs = inputs.dirs.iter().filter(|dir| path.starts_with(dir.root()));
+    let Some(dir) = dirs.max_by_key(|dir| dir.root()) else { return Vec::new() };
     let first = files.partitions.partition_point(|report| Some(&report.topic_partition) < name);
-    let mut replicas =
-        files.partitions[first..].iter().take_while(|report| Some(&report.topic_partition) == name);
-    let report = replicas.find(|report| report.path.parent() == Some(root));
-    let word = |path: &Path| shell_word(path.as_os_str());
-    // A directory that stays inside the log directory would stop the broker.
-    let move_out =
-        |path| format!("mv {} \"$(mktemp -d -p {})\"", word(path), word(root.parent().unwrap_or(root)));
-    let offline =
-        |action: &str, command: String| Step::run(format!("with the broker stopped, {action}"), command);
-    let topics = |topic: &str| {
-        format!(
-            "kafka-topics.sh --bootstrap-server HOST:PORT --describe --topic {}",
-            shell_word(topic.as_ref())
-        )
+    let count = files.partitions[first..].partition_point(|report| Some(&report.topic_partition) == name);
+    let remedy = Remedy {
+        finding,
+        inputs,
+        dir,
+        origin: Origin::of(dir),
+        replicas: &files.partitions[first..][..count],
     };
-    let dump = || CommandLine::new("dump").path(path);
-    match (&finding.kind, report) {
+    match (&finding.kind, remedy.origin) {
         (Kind::Unreadable(_), _) => {
-            vec![Step::run("check the permissions and the disk", format!("ls -ld {}", word(path)))]
+            vec![Step::run(
+                "check the permissions and the disk, then verify again",
+                format!("ls -ld {}", word(path)),
+            )]
         }
+        (Kind::MaxTimestamp { .. }, _) => vec![Step::run(
+            "only lookups by time and retention are affected; identify the producer",
+            CommandLine::new("dump").path(path),
+        )],
         (Kind::ForeignName | Kind::MisleadingName, _) => {
-            vec![Step::run("move it out of the log directory", move_out(path))]
+            vec![Step::run(
+                "before the next startup, move it out of the log directory",
+                remedy.move_out(&word(path)),
+            )]
         }
-        (Kind::DuplicatePartition { other }, _) => vec![Step::run(
-            "if they belong to different brokers, include each meta.properties; otherwise compare them and move the stale one out of the log directory",
-            format!("ls -l {} {}", word(path), word(other)),
+        (_, Origin::Mirror) => vec![Step::run(
+            "the cluster is not affected; make a new mirror",
+            "redrive mirror --bootstrap-server HOST:PORT --out \"${NEW_DIR:?}\"",
         )],
-        (Kind::MaxTimestamp { .. }, _) => {
-            vec![Step::run("only lookups by time and retention are affected; identify the producer", dump())]
+        (_, Origin::Server) => {
+            let replace = Step::run(
+                "in a cluster whose other nodes are up to date and stay running, stop this node and move its directory \
+                 away; restarted on its initial contents (usually none), it copies the data from the leader",
+                remedy.move_out(&word(dir.root())),
+            );
+            [replace].into_iter().chain(remedy.steps()).collect()
         }
-        (Kind::Identity(_) | Kind::MissingFile, None) => vec![offline(
-            "restore it from a backup, or rewrite it with the node.id of server.properties, the cluster.id of another node and the directory id in the broker's earlier log lines (directories=[…]); with a new directory id, partitions that have no other replica can stay leaderless",
-            format!(
-                "printf 'version=1\\nnode.id=%s\\ncluster.id=%s\\n%s\\n' \"${{NODE_ID:?}}\" \"${{CLUSTER_ID:?}}\" \"${{DIRECTORY_ID:+directory.id=$DIRECTORY_ID}}\" > {}",
-                word(path)
-            ),
-        )],
-        (Kind::Identity(_) | Kind::MissingFile, Some(report))
-            if report.topic_partition.topic != METADATA_TOPIC =>
-        {
-            vec![
+        _ => remedy.steps(),
+    }
+}
+
+struct Remedy<'a> {
+    finding: &'a Finding,
+    inputs: &'a Inputs,
+    dir: &'a LogDir,
+    origin: Origin,
+    /// The reports of the finding's partition, in all directories.
+    replicas: &'a [PartitionReport],
+}
+
+impl Remedy<'_> {
+    fn steps(&self) -> Vec<Step> {
+        let Some(report) = self.replicas.iter().find(|report| report.path.parent() == Some(self.dir.root()))
+        else {
+            return self.for_directory();
+        };
+        let Finding { path, kind, .. } = self.finding;
+        let (partition, topic) = (word(&report.path), &report.topic_partition.topic);
+        match kind {
+            _ if topic == METADATA_TOPIC => vec![
                 Step::run(
-                    "set TOPIC_ID from another partition.metadata of the topic, or from the cluster",
-                    topics(&report.topic_partition.topic),
+                    "confirm that the quorum has a leader and that this node is not one of its voters; a voter that \
+                     loses its log can make the quorum lose committed metadata",
+                    "kafka-metadata-quorum.sh --bootstrap-server HOST:PORT describe --status",
                 ),
-                offline(
-                    "rewrite the file",
+                self.offline("move the metadata log away; it is fetched again at startup", self.move_out(&partition)),
+            ],
+            Kind::Identity(_) | Kind::MissingFile => vec![
+                Step::run("set TOPIC_ID from another partition.metadata of the topic, or from the cluster", describe(topic)),
+                self.offline(
+                    "rewrite the file before the next startup",
                     format!("printf 'version: 0\\ntopic_id: %s' \"${{TOPIC_ID:?}}\" > {}", word(path)),
                 ),
-            ]
+            ],
+            Kind::ReplicaDiverges(_) if self.has_several_topic_ids() => vec![Step::run(
+                "the topic was deleted and created again; delete nothing, because at startup a broker renames a \
+                 partition without the current TopicId to -stray",
+                describe(topic),
+            )],
+            // Rebuilding an index runs log recovery, which would truncate the segment at the corrupt batch.
+            _ if report.findings.iter().any(is_log_damaged) => self.for_damaged_log(report),
+            // After a clean shutdown, a broker recovers only segments that have no offset index.
+            Kind::EpochMismatch { .. } | Kind::EpochsNotRising { .. } | Kind::Checkpoint(_) => vec![self.offline(
+                "and unless the topic is tiered, delete these files; the next startup reads the whole partition and \
+                 rebuilds the epoch history",
+                format!("rm -f {partition}/*.index {partition}/leader-epoch-checkpoint"),
+            )],
+            _ if path.extension().is_some_and(|suffix| suffix == "snapshot") => vec![self.offline(
+                "delete these files; the next startup reads the whole partition and rebuilds the producer state",
+                format!("rm -f {partition}/*.index {}", word(path)),
+            )],
+            _ => vec![self.offline(
+                "delete the offset index; the next startup recovers this segment and rebuilds its indexes",
+                format!("rm -f {}", word(&offset_index(path))),
+            )],
         }
-        (Kind::Checkpoint(_), None) if path.ends_with("log-start-offset-checkpoint") => {
-            vec![offline("move it away (records removed by DeleteRecords may reappear)", move_out(path))]
-        }
-        (Kind::Checkpoint(_), None) => {
-            vec![offline("move it away; the broker writes a new one", move_out(path))]
-        }
-        (_, None) => {
-            vec![Step::new("restore the partition from a backup, or let the broker fetch it from the leader")]
-        }
-        (_, Some(report)) if report.topic_partition.topic == METADATA_TOPIC => vec![offline(
-            "and only if this node is not a controller, move the metadata log away so that it is fetched again",
-            move_out(&report.path),
-        )],
-        // Rebuilding an index runs log recovery, which would truncate the segment at the corrupt batch.
-        (_, Some(report)) if report.findings.iter().any(is_log_damaged) => vec![
-            Step::run(
-                "confirm that another broker leads the partition; without one, restore it from a backup",
-                topics(&report.topic_partition.topic),
-            ),
-            offline("move this replica away so that it is fetched again", move_out(&report.path)),
-        ],
-        // After a clean shutdown, a broker recovers only segments that have no offset index.
-        (Kind::EpochMismatch { .. } | Kind::EpochsNotRising { .. } | Kind::Checkpoint(_), Some(report)) => {
-            vec![offline(
-                "make it rebuild the epoch history from all segments (for a tiered topic, replace the replica instead)",
-                format!("rm -f {0}/*.index {0}/leader-epoch-checkpoint", word(&report.path)),
-            )]
-        }
-        (_, Some(report)) if path.extension().is_some_and(|suffix| suffix == "snapshot") => {
-            vec![offline(
-                "make it rebuild producer state from all segments",
-                format!("rm -f {}/*.index {}", word(&report.path), word(path)),
-            )]
-        }
-        _ => vec![offline(
-            "make it recover this segment and rebuild its indexes",
-            format!("rm -f {}", word(&path.with_extension("index"))),
-        )],
     }
+
+    fn for_directory(&self) -> Vec<Step> {
+        let path = &self.finding.path;
+        match &self.finding.kind {
+            Kind::DuplicatePartition { other } => vec![
+                Step::run(
+                    "if they belong to different brokers, include each meta.properties and change nothing; otherwise \
+                     set STALE to the one that ends earlier",
+                    format!("ls -l {} {}", word(path), word(other)),
+                ),
+                self.offline("move it away before the next startup", self.move_out("\"${STALE:?}\"")),
+            ],
+            Kind::Identity(_) | Kind::MissingFile => vec![self.offline(
+                "restore it from a backup before the next startup, or rewrite it with the node.id of server.properties, \
+                 the cluster.id of another node and the directory id in the broker's earlier log lines \
+                 (directories=[…]); with a new directory id, partitions that have no other replica can stay leaderless",
+                format!(
+                    "printf 'version=1\\nnode.id=%s\\ncluster.id=%s\\n%s\\n' \"${{NODE_ID:?}}\" \"${{CLUSTER_ID:?}}\" \"${{DIRECTORY_ID:+directory.id=$DIRECTORY_ID}}\" > {}",
+                    word(path)
+                ),
+            )],
+            Kind::Checkpoint(_) if path.ends_with("log-start-offset-checkpoint") => vec![self.offline(
+                "move it away; after the next startup, records removed by DeleteRecords may reappear",
+                self.move_out(&word(path)),
+            )],
+            Kind::Checkpoint(_) => {
+                vec![self.offline("move it away; a new one is written after startup", self.move_out(&word(path)))]
+            }
+            _ => {
+                let name = path.file_name().unwrap_or_default().to_string_lossy();
+                vec![
+                    Step::run(
+                        "if another broker leads the partition, and this one is in neither Isr nor Elr, start this \
+                         one: it fetches the partition again",
+                        describe(name.rsplit_once('-').map_or(&name, |(topic, _)| topic)),
+                    ),
+                    self.offline(
+                        "and only if no other replica exists, restore the partition directory BACKUP before the next startup",
+                        format!("cp -aT \"${{BACKUP:?}}\" {}", word(path)),
+                    ),
+                ]
+            }
+        }
+    }
+
+    fn for_damaged_log(&self, report: &PartitionReport) -> Vec<Step> {
+        let partition = word(&report.path);
+        let is_damaged = |replica: &PartitionReport| replica.findings.iter().any(is_log_damaged);
+        let has_no_source = self.origin != Origin::Broker
+            || self.inputs.is_only_replica(&partition_dir(report))
+            || self.replicas.len() > 1 && self.replicas.iter().all(is_damaged);
+        if has_no_source {
+            return vec![
+                self.offline(
+                    "replace the partition with the partition directory BACKUP, since no intact replica is known; the \
+                     next startup serves the backup's records, and newer ones stay in the directory that is moved away",
+                    format!(
+                        "test -d \"${{BACKUP:?}}\" && {} && cp -aT \"$BACKUP\" {partition}",
+                        self.move_out(&partition)
+                    ),
+                ),
+                Step::run(
+                    "without a backup, delete nothing; save the records that are still readable",
+                    format!("{} {partition}/*.log", CommandLine::new("dump").arg("--print-data-log")),
+                ),
+            ];
+        }
+        vec![
+            Step::run(
+                "stop this broker, and confirm that another one leads the partition and that this one is in neither Isr \
+                 nor Elr; otherwise this may be the only complete replica, so restore it from a backup instead",
+                describe(&report.topic_partition.topic),
+            ),
+            Step::run(
+                "then move this replica away; after startup the broker fetches it again, and is done when it is back in Isr",
+                self.move_out(&partition),
+            ),
+        ]
+    }
+
+    fn has_several_topic_ids(&self) -> bool {
+        let partitions = self.replicas.iter().map(partition_dir);
+        let ids = partitions.filter_map(|one| Assignments::topic_id(self.inputs.dir_of(&one)?, &one));
+        ids.collect::<BTreeSet<_>>().len() > 1
+    }
+
+    /// A step that needs the directory's writer to be stopped.
+    fn offline(&self, action: &str, command: String) -> Step {
+        let condition = match self.origin {
+            Origin::Broker => "with the broker stopped",
+            Origin::Server => "on a single node after a clean shutdown",
+            _ => "with the store closed",
+        };
+        Step::run(format!("{condition}, {action}"), command)
+    }
+
+    /// Moves a file next to the log directory: a directory inside it would stop a broker.
+    fn move_out(&self, source: &str) -> String {
+        let root = self.dir.root();
+        format!("mv {source} \"$(mktemp -d -p {})\"", word(root.parent().unwrap_or(root)))
+    }
+}
+
+/// The offset index of the segment that a file belongs to.
+fn offset_index(file: &Path) -> PathBuf {
+    match file.extension() {
+        Some(state) if state == "swap" => file.with_extension("").with_extension("index.swap"),
+        _ => file.with_extension("index"),
+    }
+}
+
+fn partition_dir(report: &PartitionReport) -> PartitionDir {
+    PartitionDir { topic_partition: report.topic_partition.clone(), path: report.path.clone() }
+}
+
+fn describe(topic: &str) -> String {
+    format!("kafka-topics.sh --bootstrap-server HOST:PORT --describe --topic {}", shell_word(topic.as_ref()))
+}
+
+fn word(path: &Path) -> String {
+    shell_word(path.as_os_str())
 }

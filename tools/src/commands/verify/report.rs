@@ -4,19 +4,20 @@ use std::path::Path;
 
 use redrive::inspect::verify::{Finding, FindingKind, LeftOut, Severity, VerifyReport};
 use redrive::inspect::{CrossCheck, Decision, Inconsistency, InconsistencyKind};
-use redrive::log_dir::LogDir;
 use redrive::types::{Offset, TopicPartition};
 use serde_json::{Value, json};
 
 use super::fields::fields;
-use super::remedy::{Startup, remedy};
-use crate::commands::find_hanging::{Step, advice, reason, shown_id, state_of};
+use super::inputs::Inputs;
+use super::remedy::{hanging_remedy, remedy};
+use super::startup::Startup;
+use crate::commands::find_hanging::{Step, reason, shown_id, state_of};
 use crate::output::shell::CommandLine;
 use crate::output::text::{count, cut};
 
 #[derive(Debug)]
 pub(super) struct Report {
-    pub(super) dirs: Vec<LogDir>,
+    pub(super) inputs: Inputs,
     pub(super) startup: (Startup, String),
     pub(super) files: VerifyReport,
     /// The cross-check, or why it was skipped.
@@ -88,7 +89,7 @@ impl Report {
             message,
             fields,
             id: None,
-            remedy: remedy(finding, &self.files, &self.dirs),
+            remedy: remedy(finding, &self.files, &self.inputs),
         }
     }
 
@@ -118,7 +119,9 @@ impl Report {
                     None if severity == Severity::Error => {
                         "no transactional id has ever had that producer id"
                     }
-                    None => "its transactional id expired and was compacted away, or never existed",
+                    None => {
+                        "its transactional id expired and was compacted away, or is not in these directories"
+                    }
                 };
                 (
                     "marker-without-transaction",
@@ -175,7 +178,7 @@ impl Report {
             other => ("inconsistency", None, format!("{other:?}"), json!({})),
         };
         let remedy = match &finding.kind {
-            InconsistencyKind::Hanging(open) => advice(open, &self.dirs),
+            InconsistencyKind::Hanging(open) => hanging_remedy(open, &self.inputs),
             _ if severity == Severity::Note => Vec::new(),
             InconsistencyKind::MisplacedId { .. } => vec![Step::run(
                 "the partition count must never change; check this partition for transactions that will now hang",
