@@ -1,4 +1,4 @@
 //! Read-only inspection of log directories.
 
-mod log_dir_held;
+mod file_system;
 mod verify;

@@ -1,21 +1,22 @@
-//! Damage that is put into whole directories: every byte of the small files, and each thing that can be found.
+//! Planted damage: changes to single bytes of real files, and an example of each kind of finding.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 
 use redrive::log_dir::verify::{FindingKind, Severity};
 use redrive_tests::corpus;
-use redrive_tests::logs::{BatchSpec, RecordSpec, TRANSACTIONAL, reseal};
+use redrive_tests::logs::{BatchSpec, RecordSpec, reseal};
 use redrive_tests::naive;
 use redrive_tests::scale::scaled;
 
-use super::root::{CLEAN, Root};
+use super::orders::*;
+use super::root::Root;
 
-/// A partition of a case of the corpus as a directory of its own, which was closed cleanly.
+/// A cleanly shut down log directory with one partition of a corpus case.
 fn partition_of(case: &str, partition: &str) -> Root {
-    let folder = corpus::case(case).data_dirs[0].join(partition);
+    let dir = corpus::case(case).data_dirs[0].join(partition);
     let mut root = Root::default().clean();
-    for entry in fs::read_dir(folder).expect("a partition") {
+    for entry in fs::read_dir(dir).expect("a partition") {
         let path = entry.expect("a file").path();
         let name = path.file_name().expect("a name").to_str().expect("text");
         root = root.file(&format!("{partition}/{name}"), fs::read(&path).expect("a readable file"));
@@ -23,31 +24,30 @@ fn partition_of(case: &str, partition: &str) -> Root {
     root
 }
 
-/// What the reference model knows of a segment: batches by first byte, and those that were the first with the largest
-/// timestamp so far.
-struct Twin {
+/// The reference model of a segment's indexes: last offsets by byte position, and each new max timestamp with its offset.
+struct IndexModel {
     batches: BTreeMap<u64, i64>,
     largest: BTreeSet<(i64, i64)>,
 }
 
-impl Twin {
+impl IndexModel {
     fn new(log: &[u8]) -> Self {
-        let mut twin = Self { batches: BTreeMap::new(), largest: BTreeSet::new() };
+        let mut model = Self { batches: BTreeMap::new(), largest: BTreeSet::new() };
         let (mut at, mut largest) = (0, i64::MIN);
         while let Some(batch) = naive::next_batch(&log[at..], (log.len() - at) as u64).expect("a good log") {
             let last = batch.header.last_offset().expect("in range");
-            twin.batches.insert(at as u64, last);
+            model.batches.insert(at as u64, last);
             if batch.header.max_timestamp > largest {
                 largest = batch.header.max_timestamp;
-                twin.largest.insert((largest, last));
+                model.largest.insert((largest, last));
             }
             at += batch.bytes.len();
         }
-        twin
+        model
     }
 
-    /// Whether a file has true and rising entries only.
-    fn is_true(&self, name: &str, base: i64, file: &[u8]) -> bool {
+    /// Whether all entries of an index are valid and in order.
+    fn is_valid(&self, name: &str, base: i64, file: &[u8]) -> bool {
         let number = |bytes: &[u8]| bytes.iter().fold(0u64, |value, &byte| value << 8 | u64::from(byte));
         let relative = |bytes: &[u8]| base + i64::from(number(bytes) as u32 as i32);
         if name.ends_with(".timeindex") {
@@ -64,9 +64,8 @@ impl Twin {
     }
 }
 
-/// Every byte of every index file, changed in several ways: the check sees it exactly where the reference model does.
 #[test]
-fn every_byte_of_an_index() {
+fn a_changed_index_byte_is_reported_exactly_if_the_model_rejects_it() {
     let (mut changes, mut harmless) = (0, 0);
     for (case, partition) in
         [("txn-state-v0", "__transaction_state-0"), ("data-many-producers", ""), ("data-append-time", "")]
@@ -81,29 +80,31 @@ fn every_byte_of_an_index() {
         for name in indexes.cloned().collect::<Vec<_>>() {
             let (stem, _) = name.rsplit_once('.').expect("a suffix");
             let base: i64 = stem[stem.len() - 20..].parse().expect("an offset");
-            let twin = Twin::new(&root.0[&format!("{stem}.log")]);
-            assert!(twin.is_true(&name, base, &root.0[&name]), "{case} {name}");
+            let model = IndexModel::new(&root.0[&format!("{stem}.log")]);
+            assert!(model.is_valid(&name, base, &root.0[&name]), "{case} {name}");
             for at in 0..root.0[&name].len() {
                 for mask in [0x01, 0x04, 0x80, 0xff] {
                     let mut damaged = root.clone();
                     damaged.0.get_mut(&name).expect("a file")[at] ^= mask;
-                    let is_true = twin.is_true(&name, base, &damaged.0[&name]);
+                    let is_valid = model.is_valid(&name, base, &damaged.0[&name]);
                     let findings = damaged.findings_of(&name);
                     assert_eq!(
                         findings.is_empty(),
-                        is_true,
+                        is_valid,
                         "{case} {name}, byte {at} ^ {mask}: {findings:?}"
                     );
                     changes += 1;
-                    harmless += usize::from(is_true);
+                    harmless += usize::from(is_valid);
                 }
             }
-            // Cut inside an entry, and with zeros after it.
-            let mut cut = root.clone();
+            // A partial entry, then trailing zeros.
+            let mut truncated = root.clone();
             let len = root.0[&name].len();
             if len > 0 {
-                cut.0.get_mut(&name).expect("a file").truncate(len - 1);
-                assert!(cut.findings_of(&name).iter().any(|finding| finding.kind.name() == "index-size"));
+                truncated.0.get_mut(&name).expect("a file").truncate(len - 1);
+                assert!(
+                    truncated.findings_of(&name).iter().any(|finding| finding.kind.name() == "index-size")
+                );
             }
             let mut padded = root.clone();
             padded.0.get_mut(&name).expect("a file").extend([0; 24]);
@@ -120,7 +121,7 @@ fn partition_with_index(case: &str) -> String {
     let root = &corpus::case(case).data_dirs[0];
     let mut found: Vec<(u64, String)> = Vec::new();
     for entry in fs::read_dir(root).expect("a root").flatten().filter(|entry| entry.path().is_dir()) {
-        let files = fs::read_dir(entry.path()).expect("a folder").flatten();
+        let files = fs::read_dir(entry.path()).unwrap().flatten();
         let (mut bytes, mut has_index) = (0, false);
         for file in files {
             let len = file.metadata().expect("a file").len();
@@ -134,10 +135,10 @@ fn partition_with_index(case: &str) -> String {
     found.into_iter().min().expect("a partition with an index").1
 }
 
-/// Every byte of snapshots, leader epochs and the log itself. Of the log, only the first offset of the last batch can be
-/// another one without a contradiction: offsets may be missing before it.
+/// Two values may be larger in a healthy log: the base offset of the last batch, which a gap may precede, and the start
+/// offset of the first epoch, which DeleteRecords raises.
 #[test]
-fn every_byte_of_the_other_files() {
+fn a_changed_byte_of_a_log_snapshot_or_epoch_file_is_an_error() {
     let partition = partition_with_index("data-many-producers");
     let root = partition_of("data-many-producers", &partition);
     let mut changes = 0;
@@ -150,13 +151,15 @@ fn every_byte_of_the_other_files() {
             _ => continue,
         };
         let last_batch = if kind == "log" {
-            usize::try_from(*Twin::new(bytes).batches.keys().next_back().expect("a batch")).expect("small")
+            usize::try_from(*IndexModel::new(bytes).batches.keys().next_back().expect("a batch"))
+                .expect("small")
         } else {
             bytes.len()
         };
-        // Of a log the bytes of the last two batches all, of the rest some.
+        // Every byte of the last two batches, and a sample of the others.
         let positions = (0..bytes.len()).filter(|at| at % step == 0 || *at >= last_batch.saturating_sub(200));
-        for at in positions.filter(|at| !(last_batch..last_batch + 8).contains(at)) {
+        let exempt = if step == 1 { 6..7 } else { last_batch..last_batch + 8 };
+        for at in positions.filter(|at| !exempt.contains(at)) {
             let mut damaged = root.clone();
             damaged.0.get_mut(name).expect("a file")[at] ^= 0x05;
             let report = damaged.verify();
@@ -171,93 +174,10 @@ fn every_byte_of_the_other_files() {
     assert!(changes > 500, "{changes}");
 }
 
-const LOG: &str = "orders-0/00000000000000000000.log";
-const INDEX: &str = "orders-0/00000000000000000000.index";
-const TIME_INDEX: &str = "orders-0/00000000000000000000.timeindex";
-const SNAPSHOT: &str = "orders-0/00000000000000000004.snapshot";
-const EPOCHS: &str = "orders-0/leader-epoch-checkpoint";
-const TIME: i64 = 1_700_000_000_000;
-
-fn data(base_offset: i64, producer_id: i64, records: i32) -> BatchSpec {
-    BatchSpec {
-        base_offset,
-        attributes: TRANSACTIONAL,
-        producer_id,
-        producer_epoch: 0,
-        base_sequence: 0,
-        records: (0..records)
-            .map(|delta| RecordSpec::new(delta, b"k".to_vec(), Some(b"v".to_vec())))
-            .collect(),
-        ..BatchSpec::default()
-    }
-}
-
-/// A transaction of two records by producer 7 and its marker at offset 2; an open one by producer 8 at offset 3.
-fn batches() -> [BatchSpec; 3] {
-    [data(0, 7, 2), BatchSpec::marker(2, 7, 0, true, 3), data(3, 8, 1)]
-}
-
-fn log(batches: &[BatchSpec]) -> Vec<u8> {
-    batches.iter().flat_map(BatchSpec::encode).collect()
-}
-
-/// Producer, epoch, last sequence, last offset, delta, timestamp, coordinator epoch, first offset of the transaction.
-type Producer = (i64, i16, i32, i64, i32, i64, i32, i64);
-
-const PRODUCERS: [Producer; 2] = [(7, 0, 1, 1, 1, TIME, 3, -1), (8, 0, 0, 3, 0, TIME, -1, 3)];
-
-fn snapshot(producers: &[Producer]) -> Vec<u8> {
-    let mut body = (producers.len() as i32).to_be_bytes().to_vec();
-    for (id, epoch, sequence, offset, delta, time, coordinator, first) in producers {
-        body.extend(id.to_be_bytes());
-        body.extend(epoch.to_be_bytes());
-        body.extend(sequence.to_be_bytes());
-        body.extend(offset.to_be_bytes());
-        body.extend(delta.to_be_bytes());
-        body.extend(time.to_be_bytes());
-        body.extend(coordinator.to_be_bytes());
-        body.extend(first.to_be_bytes());
-    }
-    [&[0, 1][..], &crc32c::crc32c(&body).to_be_bytes(), &body].concat()
-}
-
-fn index(entries: &[(i32, i32)]) -> Vec<u8> {
-    entries
-        .iter()
-        .flat_map(|(offset, position)| [offset.to_be_bytes(), position.to_be_bytes()].concat())
-        .collect()
-}
-
-fn time_index(entries: &[(i64, i32)]) -> Vec<u8> {
-    entries
-        .iter()
-        .flat_map(|(timestamp, offset)| [&timestamp.to_be_bytes()[..], &offset.to_be_bytes()].concat())
-        .collect()
-}
-
-/// Byte positions of the second and the third batch.
-fn positions() -> (i32, i32) {
-    let [first, second, _] = batches().map(|batch| batch.encode().len() as i32);
-    (first, first + second)
-}
-
-fn small() -> Root {
-    let (second, third) = positions();
-    Root::default()
-        .clean()
-        .file(LOG, log(&batches()))
-        .file(INDEX, index(&[(2, second), (3, third)]))
-        .file(TIME_INDEX, time_index(&[(TIME, 1)]))
-        .file(SNAPSHOT, snapshot(&PRODUCERS))
-        .file(EPOCHS, *b"0\n1\n0 0\n")
-        .file("recovery-point-offset-checkpoint", *b"0\n1\norders 0 4\n")
-        .file("replication-offset-checkpoint", *b"0\n1\norders 0 4\n")
-}
-
-/// What was done, the root then, and what must be found in it, by file and kind.
+/// A label, the damaged directory, and the file and kind of each expected finding.
 type Damage<'a> = (&'a str, Root, Vec<(&'a str, &'a str)>);
 
-/// Looks at each root.
+/// Reports every case whose findings differ from the expected ones.
 fn check(cases: Vec<Damage<'_>>) {
     let mut wrong = Vec::new();
     for (label, root, expected) in cases {
@@ -271,14 +191,14 @@ fn check(cases: Vec<Damage<'_>>) {
             .collect();
         let expected: Vec<_> = expected.into_iter().map(|(file, kind)| (file.to_owned(), kind)).collect();
         if found != expected {
-            let told: Vec<_> = report.all_findings().map(|finding| finding.to_string()).collect();
-            wrong.push(format!("{label}: {found:?}, not {expected:?}: {told:#?}"));
+            let messages: Vec<_> = report.all_findings().map(|finding| finding.to_string()).collect();
+            wrong.push(format!("{label}: {found:?}, not {expected:?}: {messages:#?}"));
         }
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
 
-/// The small log with one batch made another one, under a right checksum.
+/// The small log with one batch changed, under a valid checksum.
 fn with_batch(number: usize, change: impl FnOnce(&mut BatchSpec)) -> Root {
     let mut specs = batches();
     change(&mut specs[number]);
@@ -286,7 +206,7 @@ fn with_batch(number: usize, change: impl FnOnce(&mut BatchSpec)) -> Root {
 }
 
 #[test]
-fn damage_to_the_log() {
+fn a_damaged_log_is_an_error_unless_its_tail_is_torn() {
     let whole = log(&batches());
     let (second, third) = positions();
     let (second, third) = (second as usize, third as usize);
@@ -295,7 +215,6 @@ fn damage_to_the_log() {
         change(&mut bytes);
         bytes
     };
-    let unclean = |root: Root| Root(root.0.into_iter().filter(|(name, _)| name != CLEAN.0).collect());
     check(vec![
         ("nothing", small(), vec![]),
         ("a checksum", small().file(LOG, with_bytes(&|bytes| bytes[second + 70] ^= 1)), vec![(LOG, "crc")]),
@@ -308,23 +227,23 @@ fn damage_to_the_log() {
             vec![(LOG, "bad-frame")],
         ),
         (
-            "zeros behind a log that was closed cleanly",
+            "trailing zeros after a clean shutdown",
             small().file(LOG, [&whole[..], &[0; 100]].concat()),
             vec![(LOG, "longer-than-data")],
         ),
         (
-            "zeros behind one that was not",
-            unclean(small()).file(LOG, [&whole[..], &[0; 100]].concat()),
+            "trailing zeros after a crash",
+            small().crashed().file(LOG, [&whole[..], &[0; 100]].concat()),
             vec![(LOG, "torn-tail")],
         ),
         (
-            "half a batch behind one that was not",
-            unclean(small()).file(LOG, [&whole[..], &data(4, 9, 3).encode()[..80]].concat()),
+            "half a batch after a crash",
+            small().crashed().file(LOG, [&whole[..], &data(4, 9, 3).encode()[..80]].concat()),
             vec![(LOG, "torn-tail")],
         ),
         (
-            "a last batch that was flushed and is bad",
-            unclean(small()).file(LOG, with_bytes(&|bytes| bytes[third + 66] ^= 1)),
+            "a corrupt last batch that was flushed",
+            small().crashed().file(LOG, with_bytes(&|bytes| bytes[third + 66] ^= 1)),
             vec![
                 (LOG, "crc"),
                 (SNAPSHOT, "snapshot-beyond-log"),
@@ -334,7 +253,7 @@ fn damage_to_the_log() {
         ),
         (
             "a bad batch before a good one, after a crash",
-            unclean(small()).file(LOG, with_bytes(&|bytes| bytes[second + 70] ^= 1)),
+            small().crashed().file(LOG, with_bytes(&|bytes| bytes[second + 70] ^= 1)),
             vec![(LOG, "crc")],
         ),
         (
@@ -350,9 +269,8 @@ fn damage_to_the_log() {
     ]);
 }
 
-/// Five records under a last offset delta of 0 are flagged.
 #[test]
-fn fc_85_records_beyond_the_last_offset() {
+fn each_record_after_the_last_offset_of_its_batch_is_reported() {
     check(vec![(
         "five records",
         Root::default().clean().file(LOG, {
@@ -369,9 +287,8 @@ fn fc_85_records_beyond_the_last_offset() {
     )]);
 }
 
-/// What the fields of a batch can say that cannot be.
 #[test]
-fn contradictions_in_batches() {
+fn inconsistent_batch_fields_are_reported() {
     let two = |change: &dyn Fn(&mut [RecordSpec])| {
         with_batch(0, |batch| {
             batch.last_offset_delta = Some(1);
@@ -390,13 +307,13 @@ fn contradictions_in_batches() {
             vec![(LOG, "record-beyond-batch"), (TIME_INDEX, "time-entry-false")],
         ),
         (
-            "records that go back",
+            "decreasing record offsets",
             two(&|records| records[1].offset_delta = 0),
             vec![(LOG, "offset-goes-back")],
         ),
         ("a later record", two(&|records| records[1].timestamp_delta = 5), vec![(LOG, "max-timestamp")]),
         (
-            "a transaction of nobody",
+            "a transaction without a producer",
             with_batch(0, |batch| (batch.producer_id, batch.producer_epoch) = (-1, -1)),
             vec![(LOG, "header-field"), (SNAPSHOT, "snapshot-differs")],
         ),
@@ -417,7 +334,7 @@ fn contradictions_in_batches() {
             vec![(INDEX, "index-entry-false"), (LOG, "control-record"), (LOG, "producer")],
         ),
         (
-            "a batch of no records with bytes",
+            "a payload without records",
             with_batch(0, |batch| {
                 batch.records_count = Some(0);
                 batch.last_offset_delta = Some(1);
@@ -503,18 +420,18 @@ impl With for BatchSpec {
 }
 
 #[test]
-fn contradictions_of_indexes() {
+fn index_entries_that_contradict_the_log_are_reported() {
     let (second, third) = positions();
     let with_index = |entries: &[(i32, i32)]| small().file(INDEX, index(entries));
     let with_time = |entries: &[(i64, i32)]| small().file(TIME_INDEX, time_index(entries));
     check(vec![
-        ("double", with_index(&[(2, second), (2, second)]), vec![(INDEX, "index-order")]),
+        ("duplicate", with_index(&[(2, second), (2, second)]), vec![(INDEX, "index-order")]),
         ("backward", with_index(&[(3, third), (2, second)]), vec![(INDEX, "index-order")]),
         ("no batch begins there", with_index(&[(2, second + 1)]), vec![(INDEX, "index-entry-false")]),
         ("a batch of other offsets", with_index(&[(1, second)]), vec![(INDEX, "index-entry-false")]),
         ("beyond", with_index(&[(9, 9999)]), vec![(INDEX, "index-beyond-log")]),
         ("below", with_index(&[(-1, second)]), vec![(INDEX, "index-below-segment")]),
-        // As brokers before 4.0 write it for several batches that came together.
+        // As brokers before 4.0 write it for an append of several batches.
         ("the last of several batches", with_index(&[(3, second)]), vec![(INDEX, "index-entry-early")]),
         ("an offset that no batch ends at", with_index(&[(7, second)]), vec![(INDEX, "index-beyond-log")]),
         (
@@ -523,13 +440,17 @@ fn contradictions_of_indexes() {
             vec![(INDEX, "index-order"), (INDEX, "index-entry-false")],
         ),
         ("another time", with_time(&[(TIME + 1, 1)]), vec![(TIME_INDEX, "time-entry-false")]),
-        ("not the first with it", with_time(&[(TIME, 2)]), vec![(TIME_INDEX, "time-entry-false")]),
+        (
+            "not the first batch with the timestamp",
+            with_time(&[(TIME, 2)]),
+            vec![(TIME_INDEX, "time-entry-false")],
+        ),
         ("inside of the batch", with_time(&[(TIME, 0)]), vec![(TIME_INDEX, "time-entry-inside")]),
-        ("double time", with_time(&[(TIME, 1), (TIME, 1)]), vec![(TIME_INDEX, "index-order")]),
+        ("duplicate timestamp", with_time(&[(TIME, 1), (TIME, 1)]), vec![(TIME_INDEX, "index-order")]),
         ("beyond the log", with_time(&[(TIME, 1), (TIME + 5, 8)]), vec![(TIME_INDEX, "index-beyond-log")]),
         ("below the base", with_time(&[(TIME, -1)]), vec![(TIME_INDEX, "index-below-segment")]),
     ]);
-    // A first record of the year 1970 has an entry of zeros.
+    // A first record with timestamp 0 has an all-zero entry.
     let epoch = BatchSpec { base_timestamp: 0, ..BatchSpec::single(0, b"k".to_vec(), None) };
     let root = Root::default().clean().file(LOG, epoch.encode()).file(INDEX, *b"");
     check(vec![
@@ -538,42 +459,8 @@ fn contradictions_of_indexes() {
     ]);
 }
 
-const TXN_INDEX: &str = "orders-0/00000000000000000000.txnindex";
-
-/// Producer, first offset, offset of the marker, last stable offset then.
-type Aborted = (i64, i64, i64, i64);
-
-/// Producer 7 aborts offsets 0 to 2 and 6 to 7; producer 8 commits 3 to 4, producer 9 leaves 5 open.
-const ABORTED: [Aborted; 2] = [(7, 0, 2, 3), (7, 6, 7, 5)];
-
-fn txn_index(entries: &[Aborted]) -> Vec<u8> {
-    let entry = |&(producer, first, last, stable): &Aborted| {
-        let fields = [producer, first, last, stable].map(i64::to_be_bytes);
-        [&[0, 0][..], fields.as_flattened()].concat()
-    };
-    entries.iter().flat_map(entry).collect()
-}
-
-fn with_aborts(index: Option<Vec<u8>>) -> Root {
-    let batches = [
-        data(0, 7, 2),
-        BatchSpec::marker(2, 7, 0, false, 3),
-        data(3, 8, 1),
-        BatchSpec::marker(4, 8, 0, true, 3),
-        data(5, 9, 1),
-        data(6, 7, 1),
-        BatchSpec::marker(7, 7, 0, false, 3),
-    ];
-    let root = Root::default().clean().file(LOG, log(&batches)).file(INDEX, *b"").file(TIME_INDEX, *b"");
-    match index {
-        Some(index) => root.file(TXN_INDEX, index),
-        None => root,
-    }
-}
-
-/// Whatever makes aborted records look committed, or the other way round.
 #[test]
-fn fc_74_transaction_indexes() {
+fn transaction_index_entries_that_contradict_the_log_are_reported() {
     let with = |change: &dyn Fn(&mut Vec<Aborted>)| {
         let mut entries = ABORTED.to_vec();
         change(&mut entries);
@@ -602,20 +489,19 @@ fn fc_74_transaction_indexes() {
         ("another producer", with(&|all| all[0].0 = 8), vec![missing, is_false]),
         ("begun too late", with(&|all| all[0].1 = 1), vec![missing, is_false]),
         ("begun too early", with(&|all| all[1].1 = 5), vec![missing, is_false]),
-        ("what was committed", with(&|all| all.insert(1, (8, 3, 4, 5))), vec![is_false]),
+        ("a committed transaction", with(&|all| all.insert(1, (8, 3, 4, 5))), vec![is_false]),
         ("twice", with(&|all| all.push(all[1])), vec![(TXN_INDEX, "index-order")]),
-        ("behind the log", with(&|all| all.push((9, 5, 8, 9))), vec![is_false]),
-        ("more decided than was", with(&|all| all[1].3 = 8), vec![too_large]),
-        ("less decided than was", with(&|all| all[1].3 = 4), vec![missing, is_false]),
+        ("after the log end", with(&|all| all.push((9, 5, 8, 9))), vec![is_false]),
+        ("stable offset too large", with(&|all| all[1].3 = 8), vec![too_large]),
+        ("stable offset too small", with(&|all| all[1].3 = 4), vec![missing, is_false]),
     ]);
     let [first, _] = &with(&|all| all[0].0 = 8).findings_of(TXN_INDEX)[..] else { panic!("two") };
     assert_eq!(first.offset, Some(redrive::types::Offset(2)));
     assert!(first.to_string().ends_with("no entry for the aborted transaction of producer 7 from offset 0"));
 }
 
-/// Every byte of what real brokers wrote.
 #[test]
-fn every_byte_of_a_transaction_index() {
+fn a_changed_byte_of_a_real_transaction_index_is_reported() {
     let mut changes = 0;
     for (case, partition) in
         [("data-mixed", "events-0"), ("data-hanging", "hang-0"), ("data-mixed-3.9.1", "events-1")]
@@ -642,7 +528,7 @@ fn every_byte_of_a_transaction_index() {
 }
 
 #[test]
-fn contradictions_of_snapshots() {
+fn snapshots_that_contradict_the_log_are_reported() {
     let with = |change: &dyn Fn(&mut Vec<Producer>)| {
         let mut producers = PRODUCERS.to_vec();
         change(&mut producers);
@@ -665,7 +551,7 @@ fn contradictions_of_snapshots() {
         ),
         ("twice", with(&|producers| producers.push(producers[0])), vec![(SNAPSHOT, "repeated-producer")]),
         (
-            "a stranger",
+            "an unknown producer",
             with(&|producers| producers.push((9, 0, 0, 2, 0, TIME, -1, -1))),
             vec![(SNAPSHOT, "producer-not-in-log")],
         ),
@@ -688,9 +574,9 @@ fn contradictions_of_snapshots() {
     let inside = "orders-0/00000000000000000001.snapshot";
     cases.push(("in a batch", small().file(inside, snapshot(&[])), vec![(inside, "snapshot-inside-batch")]));
     check(cases);
-    // Where a cleaner was at work, a producer may have been further than the log shows, and not the other way.
+    // After compaction, a snapshot may be newer than the log but not older.
     let cleaned = with_batch(1, |batch| *batch = BatchSpec { base_offset: 1, ..batch.clone() });
-    assert!(cleaned.verify().errors() > 0, "the marker lies in the first batch");
+    assert!(cleaned.verify().errors() > 0, "the marker overlaps the first batch");
     let cleaned = |producers: &[Producer]| {
         let batches =
             [BatchSpec { base_offset: 1, ..data(1, 7, 1) }, batches()[1].clone(), batches()[2].clone()];
@@ -706,7 +592,7 @@ fn contradictions_of_snapshots() {
 }
 
 #[test]
-fn small_files_and_names() {
+fn malformed_checkpoints_and_foreign_names_are_reported() {
     let recovery = "recovery-point-offset-checkpoint";
     let log_start = "log-start-offset-checkpoint";
     let checkpoint = |text: &'static str| small().file(recovery, text.as_bytes());
@@ -753,13 +639,12 @@ fn small_files_and_names() {
             small().file("orders-1.0123456789abcdef-stray/x", *b""),
             vec![("orders-1.0123456789abcdef-stray", "passed-over")],
         ),
-        ("no place", small().file("lost+found/x", *b""), vec![("lost+found", "foreign-name")]),
+        ("foreign directory", small().file("lost+found/x", *b""), vec![("lost+found", "foreign-name")]),
     ]);
 }
 
-/// A file with very many findings gives some, and the number of the others.
 #[test]
-fn findings_are_bounded() {
+fn findings_beyond_twenty_per_file_are_only_counted() {
     let entries: Vec<_> = (0..1000).map(|number| (number + 100, number + 5000)).collect();
     let report = small().file(INDEX, index(&entries)).verify();
     assert_eq!(report.all_findings().count(), 20);

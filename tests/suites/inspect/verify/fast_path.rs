@@ -64,7 +64,7 @@ proptest! {
     #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), failure_persistence: None, ..Default::default() })]
 
     #[test]
-    fn both_paths_agree(steps in vec(0..90_u8, 1..120)) {
+    fn fast_and_slow_paths_give_the_same_report(steps in vec(0..90_u8, 1..120)) {
         prop_assert_eq!(report(&steps, true), report(&steps, false));
     }
 }

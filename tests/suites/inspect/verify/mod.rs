@@ -1,6 +1,8 @@
-//! The check of whole log directories.
+//! Verification of log directories.
 
 mod damage;
 mod fast_path;
+mod healthy;
+mod orders;
 mod reports;
 mod root;

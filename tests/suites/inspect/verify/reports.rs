@@ -1,5 +1,4 @@
-//! The check of whole directories: what real brokers and Kafka's classes left behind, and what Kafka's own tool says of
-//! it.
+//! Verification of files from real brokers and Kafka's classes, compared with Kafka's own results.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -24,15 +23,15 @@ fn found(report: &VerifyReport) -> Vec<(String, &'static str)> {
         .map(|finding| {
             let mut tail = finding.path.iter().rev();
             let name = tail.next().unwrap_or_default().to_string_lossy();
-            let folder = tail.next().unwrap_or_default().to_string_lossy();
-            (format!("{folder}/{name}"), finding.kind.name())
+            let dir = tail.next().unwrap_or_default().to_string_lossy();
+            (format!("{dir}/{name}"), finding.kind.name())
         })
         .collect()
 }
 
-fn files_under(folder: &Path, files: &mut BTreeMap<PathBuf, Vec<u8>>) {
-    for entry in fs::read_dir(folder).expect("a readable folder") {
-        let path = entry.expect("a readable folder").path();
+fn files_under(dir: &Path, files: &mut BTreeMap<PathBuf, Vec<u8>>) {
+    for entry in fs::read_dir(dir).unwrap() {
+        let path = entry.unwrap().path();
         if path.is_dir() {
             files_under(&path, files);
         } else {
@@ -53,7 +52,7 @@ fn is_padded(path: &Path, bytes: &[u8]) -> bool {
 
 /// Cleanly stopped brokers have no findings. Crashed ones have preallocated indexes, and two have a torn tail.
 #[test]
-fn directories_of_real_brokers() {
+fn directories_of_real_brokers_have_no_errors() {
     let (mut clean, mut unclean, mut torn) = (0, 0, 0);
     let mut compared = 0;
     for case in corpus::cases() {
@@ -98,23 +97,22 @@ fn directories_of_real_brokers() {
     );
 }
 
-/// What is torn is what a broker cut at its next start, at the offset of which its own log tells.
 #[test]
-fn torn_tails_are_what_a_broker_cuts() {
+fn a_torn_tail_is_reported_where_the_broker_truncated() {
     for name in ["unclean-torn-data", "unclean-torn-txn-state"] {
         let case = corpus::case(name);
-        let told = case.oracle_text("restart-log.txt").expect("the broker's log");
-        let cut = told.lines().find(|line| line.contains("Corruption found")).expect("a cut");
-        let (_, offset) = cut.trim().rsplit_once(' ').expect("an offset");
+        let log = case.oracle_text("restart-log.txt").expect("the broker's log");
+        let line = log.lines().find(|line| line.contains("Corruption found")).expect("a truncation");
+        let (_, offset) = line.trim().rsplit_once(' ').expect("an offset");
         let report = run(Arc::new(FileSystem), &case.data_dirs[0]);
         let tails: Vec<_> =
             report.all_findings().filter(|finding| finding.kind.name() == "torn-tail").collect();
         let [tail] = tails[..] else { panic!("{tails:?}") };
         assert_eq!(tail.offset.map(|offset| offset.to_string()).as_deref(), Some(offset), "{name}");
         let partition = tail.topic_partition.as_ref().expect("a partition").to_string();
-        assert!(cut.contains(&format!("partition={partition},")), "{name}: {cut}");
+        assert!(line.contains(&format!("partition={partition},")), "{name}: {line}");
         let FindingKind::TornTail { bytes, .. } = tail.kind else { panic!("{tail}") };
-        let position = tail.position.expect("a place");
+        let position = tail.position.expect("a position");
         let file = tail.path.file_name().and_then(|name| name.to_str()).expect("a name");
         let sizes = case.oracle_json("file-sizes-before-and-after-recovery.json").expect("sizes");
         let sizes = &sizes["partitions"][&partition][file];
@@ -124,19 +122,18 @@ fn torn_tails_are_what_a_broker_cuts() {
     }
 }
 
-/// Kafka's tool complains of every time index that is preallocated, and of no index that is not.
 #[test]
-fn complaints_of_kafkas_tool() {
+fn indexes_that_kafka_dump_log_rejects_are_reported_as_preallocated() {
     let (mut complaints, mut preallocated) = (0, 0);
     for case in corpus::cases() {
         for (root, dump) in case.data_dirs.iter().zip(["dump", "dump-broker-2"]) {
             let mut texts: BTreeMap<PathBuf, Vec<u8>> = BTreeMap::new();
-            let folder = case.oracle.join(dump);
-            if !folder.is_dir() {
+            let dir = case.oracle.join(dump);
+            if !dir.is_dir() {
                 continue;
             }
-            files_under(&folder, &mut texts);
-            // An entry that names an emptied batch is fine: there is no record left whose time the tool could find.
+            files_under(&dir, &mut texts);
+            // The tool also rejects a valid entry for an emptied batch, in which it finds no timestamp.
             let is_about_no_record = |text: &[u8]| {
                 let text = String::from_utf8_lossy(text);
                 let mut times = text.lines().filter(|line| line.contains("Index timestamp:")).peekable();
@@ -146,7 +143,7 @@ fn complaints_of_kafkas_tool() {
                 .iter()
                 .filter(|(_, text)| !is_about_no_record(text))
                 .filter_map(|(path, _)| {
-                    let path = path.strip_prefix(&folder).expect("inside").to_str().expect("text");
+                    let path = path.strip_prefix(&dir).expect("inside").to_str().expect("text");
                     let index = path.split_once("index.").filter(|(_, rest)| rest.contains("err.txt"))?.0;
                     Some(root.join(format!("{index}index")))
                 })
@@ -160,7 +157,7 @@ fn complaints_of_kafkas_tool() {
                 .collect();
             preallocated += found.len();
             assert!(found.is_superset(&expected), "{}: {:?}", case.name, expected.difference(&found));
-            // Of an offset index it complains only where there is no entry before the zeros.
+            // It rejects a preallocated offset index only if that has no entries.
             let silent: Vec<_> = found.difference(&expected).collect();
             let is_offset_index = |path: &&PathBuf| path.extension().is_some_and(|suffix| suffix == "index");
             assert!(silent.iter().all(is_offset_index), "{}: {silent:?}", case.name);
@@ -169,9 +166,8 @@ fn complaints_of_kafkas_tool() {
     assert!(complaints >= 30, "{complaints} complaints, {preallocated} preallocated");
 }
 
-/// Each segment that Kafka's classes recovered: what they cut or refuse is found, and what has nothing wrong is not.
 #[test]
-fn recovery_cases() {
+fn segments_that_kafka_truncates_or_refuses_are_reported() {
     let expected: BTreeMap<&str, &[&str]> = [
         // A good batch follows, so this is no torn append.
         ("bad_crc_first", &["crc"][..]),
@@ -226,7 +222,7 @@ fn recovery_cases() {
         if vector["loads"] == false && report.errors() == 0 {
             wrong.push(format!("{name}: {:?}", report.partitions[0].findings));
         }
-        // The files that a recovery left have nothing wrong, where it kept nothing that is.
+        // The recovered files have errors only if recovery kept an invalid batch.
         let Some(after) = vector["files_after"].as_object() else { continue };
         let storage = MemoryStorage::new();
         for (file, hex) in after {
@@ -244,9 +240,8 @@ fn recovery_cases() {
     assert!(wrong.is_empty(), "{wrong:#?}");
 }
 
-/// Directories after a crash in a replacement, and with names of all kinds.
 #[test]
-fn directory_cases() {
+fn interrupted_swaps_and_odd_names_are_errors_only_if_kafka_cannot_load_them() {
     let expected: BTreeMap<&str, &[(&str, &str)]> = [
         (
             "orphan_indexes_and_missing_index",
@@ -298,10 +293,8 @@ fn directory_cases() {
     assert_eq!(seen, expected.len());
 }
 
-/// The log directory that Kafka's own classes wrote: cleanly closed it is fine, with the live indexes they are told for
-/// what they are.
 #[test]
-fn golden_directory() {
+fn preallocated_indexes_are_errors_only_after_a_clean_shutdown() {
     let golden = vectors::group("golden_log_dir");
     let files = |part: &str| -> BTreeMap<String, Vec<u8>> {
         let files = golden[part].as_object().expect("files");
@@ -333,19 +326,18 @@ fn golden_directory() {
     assert!(padded > 0);
     let kinds = |report: &VerifyReport| found(report).into_iter().map(|(_, kind)| kind).collect::<Vec<_>>();
     assert_eq!(kinds(&run(storage(&open, false), Path::new("/logs"))), vec!["preallocated"; padded]);
-    // After a clean shutdown a broker would take the zeros for entries.
+    // After a clean shutdown a broker would read the zeros as entries.
     assert_eq!(kinds(&run(storage(&open, true), Path::new("/logs"))), vec!["padding"; padded]);
 }
 
-/// Nothing is made or changed, whatever there is.
 #[test]
-fn nothing_is_changed() {
-    let folder = tempfile::tempdir().expect("a folder");
+fn verifying_a_crashed_directory_changes_no_file() {
+    let dir = tempfile::tempdir().unwrap();
     let case = corpus::case("unclean-torn-data");
-    let roots = case.copy_to(folder.path()).expect("a copy");
+    let roots = case.copy_to(dir.path()).expect("a copy");
     let state = || {
         let mut files = BTreeMap::new();
-        files_under(folder.path(), &mut files);
+        files_under(dir.path(), &mut files);
         let times: Vec<_> = files
             .keys()
             .map(|path| fs::metadata(path).and_then(|file| file.modified()).expect("a time"))
@@ -357,9 +349,8 @@ fn nothing_is_changed() {
     assert!(before == state());
 }
 
-/// A directory of a running broker is read like any other, and said to be moving.
 #[test]
-fn held_directories_cancelling_and_selection() {
+fn a_locked_directory_can_be_verified_filtered_and_cancelled() {
     let storage = MemoryStorage::new();
     let vector = vectors::named("recovery_cases", "two_producers_interleaved");
     for partition in ["a-0", "a-1", "b-0"] {
@@ -383,10 +374,10 @@ fn held_directories_cancelling_and_selection() {
                 assert!(progress.bytes <= progress.bytes_total);
             })
             .expect("a report");
-        assert_eq!(done, report.partitions.len(), "told once at the end");
+        assert_eq!(done, report.partitions.len(), "the final progress report");
         report.partitions.iter().map(|partition| partition.topic_partition.to_string()).collect()
     };
-    assert_eq!(names(open()), ["a-0", "a-1", "b-0"], "a folder that is given twice is looked at once");
+    assert_eq!(names(open()), ["a-0", "a-1", "b-0"], "a directory that is given twice is checked once");
     assert_eq!(names(open().topic("a")), ["a-0", "a-1"]);
     assert_eq!(names(open().partitions(&[0])), ["a-0", "b-0"]);
     let cancelled = open().run(&AtomicBool::new(true), &mut |_| {});

@@ -8,9 +8,9 @@ use std::sync::atomic::AtomicBool;
 use redrive::io::MemoryStorage;
 use redrive::log_dir::verify::{Finding, Verify, VerifyReport};
 
-pub(super) const CLEAN: (&str, &[u8]) = (".kafka_cleanshutdown", b"{\"version\":0,\"brokerEpoch\":1}");
+const CLEAN: (&str, &[u8]) = (".kafka_cleanshutdown", b"{\"version\":0,\"brokerEpoch\":1}");
 
-/// A log directory in memory, by path below its root.
+/// A log directory in memory: file contents by relative path.
 #[derive(Clone, Default)]
 pub(super) struct Root(pub(super) BTreeMap<String, Vec<u8>>);
 
@@ -22,6 +22,15 @@ impl Root {
 
     pub(super) fn clean(self) -> Self {
         self.file(CLEAN.0, CLEAN.1)
+    }
+
+    pub(super) fn without(mut self, name: &str) -> Self {
+        self.0.remove(name).expect("an existing file");
+        self
+    }
+
+    pub(super) fn crashed(self) -> Self {
+        self.without(CLEAN.0)
     }
 
     pub(super) fn verify(&self) -> VerifyReport {

@@ -1,5 +1,4 @@
-//! Log directories on real disks: locks of other processes, links, pipes, several roots; and files that fail while
-//! they are read.
+//! Log directories on real disks: locks, links, pipes, several directories, and read failures.
 
 use std::env;
 use std::fs::{self, File};
@@ -24,7 +23,7 @@ use redrive_tests::logs::{BatchSpec, SegmentFile, TransactionValue, encode_key};
 const HOLD: &str = "REDRIVE_TEST_HOLD";
 
 /// Between fork and exec a child shares every open file of this process, and keeps a lock of an open file description
-/// alive after the parent dropped it. So no child starts while a test looks at such a lock.
+/// alive after the parent dropped it. So no child starts while a test checks such a lock.
 static FORK: Mutex<()> = Mutex::new(());
 
 fn batch(offset: i64, id: &str) -> Vec<u8> {
@@ -72,7 +71,7 @@ impl Holder {
     fn of(path: &Path) -> Self {
         let fork = FORK.lock().unwrap_or_else(PoisonError::into_inner);
         let mut child = Command::new(env::current_exe().expect("this test"))
-            .args(["--exact", "log_dir_held::a_lock_of_another_open_file_is_seen", "--nocapture"])
+            .args(["--exact", "file_system::a_lock_of_another_open_file_is_seen", "--nocapture"])
             .env(HOLD, path)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
@@ -85,22 +84,22 @@ impl Holder {
         Self { child, _output: output }
     }
 
-    /// Lets the child end by itself.
+    /// Lets the child exit.
     fn end(mut self) {
-        self.child.stdin.take().expect("its input").write_all(b"end\n").expect("told");
+        self.child.stdin.take().expect("its input").write_all(b"end\n").unwrap();
         assert!(self.child.wait().expect("ended").success());
     }
 }
 
 impl Drop for Holder {
     fn drop(&mut self) {
-        // Without its input the child ends; a test that failed must not leave it behind.
+        // Closing its input ends the child, also after a failed test.
         drop(self.child.stdin.take());
         let _ = self.child.wait();
     }
 }
 
-/// In the child process this holds the lock until its input ends. By itself it checks the look for locks within
+/// In the child process this holds the lock until its input ends. Otherwise it tests lock detection within
 /// one process.
 #[test]
 fn a_lock_of_another_open_file_is_seen() {
@@ -112,80 +111,80 @@ fn a_lock_of_another_open_file_is_seen() {
         return;
     }
     let _fork = FORK.lock().unwrap_or_else(PoisonError::into_inner);
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let path = folder.path().join(".lock");
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join(".lock");
     assert!(!FileSystem.is_locked(&path).expect("no file is no lock"));
     let file = File::create(&path).expect("created");
     assert!(!FileSystem.is_locked(&path).expect("not locked"));
     fcntl(&file, FcntlArg::F_OFD_SETLK(&lock(libc::F_WRLCK))).expect("locked");
     assert!(FileSystem.is_locked(&path).expect("locked"));
-    assert!(FileSystem.is_locked(&path).expect("a look changes nothing"));
+    assert!(FileSystem.is_locked(&path).expect("a check changes nothing"));
     drop(file);
     assert!(!FileSystem.is_locked(&path).expect("free again"));
 }
 
 #[test]
-fn a_held_directory_is_read_by_position_and_said_to_move() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    Root::of(&log(&["a", "b"])).file(".lock", &b""[..]).on_disk(folder.path());
-    let lock = folder.path().join(".lock");
+fn a_locked_directory_is_not_mapped_and_is_reported_as_moving() {
+    let dir = tempfile::tempdir().unwrap();
+    Root::of(&log(&["a", "b"])).file(".lock", &b""[..]).on_disk(dir.path());
+    let lock = dir.path().join(".lock");
     let holder = Holder::of(&lock);
     for (io, used) in
         [(IoChoice::Auto, IoUsed::Pread), (IoChoice::Pread, IoUsed::Pread), (IoChoice::Uring, IoUsed::Uring)]
     {
-        if io == IoChoice::Uring && !redrive_tests::harness::replay::has_uring(folder.path()) {
+        if io == IoChoice::Uring && !redrive_tests::harness::replay::has_uring(dir.path()) {
             continue;
         }
-        let loaded = replay(&[folder.path()]).io(io).run().expect("a load");
+        let loaded = replay(&[dir.path()]).io(io).run().expect("a load");
         assert_eq!((loaded.io, loaded.is_moving, ids(&loaded).len()), (used, true, 2));
     }
-    // A partition's directory by itself is held with its root.
-    let loaded = replay(&[&folder.path().join(PARTITION)]).run().expect("a load");
+    // The lock also covers a partition that is given alone.
+    let loaded = replay(&[&dir.path().join(PARTITION)]).run().expect("a load");
     assert_eq!((loaded.io, loaded.is_moving), (IoUsed::Pread, true));
-    match replay(&[folder.path()]).io(IoChoice::Mmap).run() {
-        Err(Error::HeldByBroker { path }) => assert_eq!(path, folder.path().canonicalize().expect("a path")),
+    match replay(&[dir.path()]).io(IoChoice::Mmap).run() {
+        Err(Error::HeldByBroker { path }) => assert_eq!(path, dir.path().canonicalize().expect("a path")),
         other => panic!("{other:?}"),
     }
-    // One held root of several is enough.
-    let other = tempfile::tempdir().expect("a temporary folder");
+    // One locked directory of several is enough.
+    let other = tempfile::tempdir().unwrap();
     Root::default().partition("__transaction_state-1", &log(&["c"])).on_disk(other.path());
-    let loaded = replay(&[other.path(), folder.path()]).run().expect("a load");
+    let loaded = replay(&[other.path(), dir.path()]).run().expect("a load");
     assert_eq!((loaded.io, loaded.is_moving, ids(&loaded).len()), (IoUsed::Pread, true, 3));
-    assert!(FileSystem.is_locked(&lock).expect("looked"), "our looks did not take the lock away");
+    assert!(FileSystem.is_locked(&lock).unwrap(), "the checks must not release the lock");
 
     holder.end();
-    assert!(!replay(&[folder.path()]).run().expect("a load").is_moving);
-    assert!(replay(&[folder.path()]).io(IoChoice::Mmap).run().is_ok());
+    assert!(!replay(&[dir.path()]).run().expect("a load").is_moving);
+    assert!(replay(&[dir.path()]).io(IoChoice::Mmap).run().is_ok());
 }
 
-/// Kafka does not take flock(2) locks, and they say nothing.
+/// Kafka uses fcntl(2) locks.
 #[test]
-fn a_lock_of_the_other_kind_does_not_count() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    Root::of(&log(&["a"])).file(".lock", &b""[..]).on_disk(folder.path());
-    let file = File::open(folder.path().join(".lock")).expect("the lock file");
+fn an_flock_lock_is_ignored() {
+    let dir = tempfile::tempdir().unwrap();
+    Root::of(&log(&["a"])).file(".lock", &b""[..]).on_disk(dir.path());
+    let file = File::open(dir.path().join(".lock")).expect("the lock file");
     file.lock().expect("locked by flock");
-    assert!(!replay(&[folder.path()]).run().expect("a load").is_moving);
-    assert!(replay(&[folder.path()]).io(IoChoice::Mmap).run().is_ok());
+    assert!(!replay(&[dir.path()]).run().expect("a load").is_moving);
+    assert!(replay(&[dir.path()]).io(IoChoice::Mmap).run().is_ok());
 }
 
 #[test]
-fn several_roots() {
-    let (first, second) = (tempfile::tempdir().expect("a folder"), tempfile::tempdir().expect("a folder"));
+fn several_directories_load_together_unless_they_share_a_partition() {
+    let (first, second) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     Root::of(&log(&["a"])).partition("__transaction_state-2", &log(&["c"])).on_disk(first.path());
     Root::default().partition("__transaction_state-1", &log(&["b"])).clean().on_disk(second.path());
     let loaded = replay(&[first.path(), second.path()]).run().expect("a load");
     assert_eq!(ids(&loaded), ["a", "b", "c"]);
     let numbers = loaded.partitions.iter().map(|outcome| outcome.topic_partition.partition);
-    assert!(numbers.eq(0..3), "by partition number, whatever the root");
+    assert!(numbers.eq(0..3), "by partition number, across directories");
 
-    // The same root under two names is one root.
+    // A directory that is given under two names counts once.
     let link = second.path().join("again");
     symlink(first.path(), &link).expect("a link");
     let loaded = replay(&[first.path(), &link, first.path()]).run().expect("a load");
     assert_eq!(ids(&loaded), ["a", "c"]);
 
-    // A partition in two roots is refused, the others load.
+    // A partition in two directories is refused, the others load.
     Root::default().partition("__transaction_state-2", &log(&["x"])).on_disk(second.path());
     let loaded = replay(&[first.path(), second.path()]).run().expect("a load");
     assert_eq!(ids(&loaded), ["a", "b"]);
@@ -200,32 +199,31 @@ fn several_roots() {
 }
 
 #[test]
-fn what_is_no_log_directory() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
+fn a_path_that_is_not_a_log_directory_is_refused() {
+    let dir = tempfile::tempdir().unwrap();
     let open = |path: &Path| Replay::open(Arc::new(FileSystem), [path]).expect_err("no log directory");
-    assert!(matches!(open(&folder.path().join("missing")), Error::Io { .. }));
-    let file = folder.path().join("file");
+    assert!(matches!(open(&dir.path().join("missing")), Error::Io { .. }));
+    let file = dir.path().join("file");
     fs::write(&file, b"x").expect("written");
     assert!(matches!(open(&file), Error::Io { .. }));
     fs::remove_file(&file).expect("removed");
-    assert!(matches!(open(folder.path()), Error::NotALogDirectory { .. }));
-    fs::create_dir(folder.path().join("sub")).expect("created");
-    let error = open(folder.path());
+    assert!(matches!(open(dir.path()), Error::NotALogDirectory { .. }));
+    fs::create_dir(dir.path().join("sub")).expect("created");
+    let error = open(dir.path());
     assert!(matches!(error, Error::NotALogDirectory { .. }), "{error}");
-    assert!(error.to_string().contains(&folder.path().display().to_string()));
-    // A partition's directory by itself is one, and so is an empty root of a broker.
-    Root::of(&log(&["a"])).on_disk(folder.path());
-    assert_eq!(ids(&replay(&[&folder.path().join(PARTITION)]).run().expect("a load")), ["a"]);
+    assert!(error.to_string().contains(&dir.path().display().to_string()));
+    // A single partition is accepted.
+    Root::of(&log(&["a"])).on_disk(dir.path());
+    assert_eq!(ids(&replay(&[&dir.path().join(PARTITION)]).run().expect("a load")), ["a"]);
 }
 
-/// Links that lead to regular files of the same root are read. A segment's name that leads elsewhere, to a pipe or to
-/// a directory belongs to the log, which is not complete without it; none of them is waited for.
+/// The log would be incomplete without such a segment. No pipe may block the load.
 #[test]
-fn links_and_pipes() {
-    let (folder, outside) = (tempfile::tempdir().expect("a folder"), tempfile::tempdir().expect("a folder"));
+fn a_segment_that_is_not_a_regular_file_in_the_log_directory_is_refused() {
+    let (dir, outside) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let name = |base: i64| format!("{base:020}.log");
     let mode = nix::sys::stat::Mode::S_IRWXU;
-    let root = folder.path();
+    let root = dir.path();
     Root::of(&log(&["a"])).partition("__transaction_state-1", &log(&["b"])).on_disk(root);
     let partition = root.join(PARTITION);
     fs::write(root.join("elsewhere"), batch(1, "inside")).expect("written");
@@ -252,10 +250,10 @@ fn links_and_pipes() {
     let make: [(&str, &dyn Fn()); 6] = [
         ("a link out of the root", &|| symlink(outside.path().join("file"), &bad).expect("a link")),
         ("a link to nothing", &|| symlink(root.join("nowhere"), &bad).expect("a link")),
-        ("a link to a folder", &|| symlink(&partition, &bad).expect("a link")),
+        ("a link to a directory", &|| symlink(&partition, &bad).expect("a link")),
         ("a link to a pipe", &|| symlink(outside.path().join("pipe"), &bad).expect("a link")),
         ("a pipe", &|| nix::unistd::mkfifo(&bad, mode).expect("a pipe")),
-        ("a folder", &|| fs::create_dir(&bad).expect("a folder")),
+        ("a directory", &|| fs::create_dir(&bad).unwrap()),
     ];
     for (what, make) in make {
         make();
@@ -265,7 +263,7 @@ fn links_and_pipes() {
         assert!(matches!(error, Error::NotRead { .. } | Error::Io { .. }), "{what}: {error}");
         fs::remove_file(&bad).or_else(|_| fs::remove_dir(&bad)).expect("removed");
     }
-    // A link in place of a partition's directory.
+    // A symlinked partition is followed.
     Root::default().partition("__transaction_state-9", &log(&["z"])).on_disk(outside.path());
     symlink(outside.path().join("__transaction_state-9"), root.join("__transaction_state-9"))
         .expect("a link");
@@ -274,7 +272,7 @@ fn links_and_pipes() {
     assert!(loaded.is_complete());
     fs::remove_file(root.join("__transaction_state-9")).expect("removed");
 
-    // No file of the root is waited for either.
+    // Pipes at the top level do not block either.
     for name in [".lock", ".kafka_cleanshutdown"] {
         nix::unistd::mkfifo(&root.join(name), mode).expect("a pipe");
     }
@@ -285,20 +283,18 @@ fn links_and_pipes() {
     assert_eq!(ids(&replay(&[&link]).run().expect("a load")), ["a", "b", "inside"]);
 }
 
-/// A file of the root that cannot be looked for is no absent one: here a checkpoint that is a link to itself.
 #[test]
-fn a_root_file_that_cannot_be_reached_is_an_error() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    Root::of(&log(&["a"])).on_disk(folder.path());
-    let path = folder.path().join("recovery-point-offset-checkpoint");
+fn a_checkpoint_that_is_a_symlink_loop_is_an_error() {
+    let dir = tempfile::tempdir().unwrap();
+    Root::of(&log(&["a"])).on_disk(dir.path());
+    let path = dir.path().join("recovery-point-offset-checkpoint");
     symlink(&path, &path).expect("a link");
-    let opened = Replay::open(Arc::new(FileSystem), [folder.path()]);
+    let opened = Replay::open(Arc::new(FileSystem), [dir.path()]);
     assert!(matches!(opened, Err(Error::Io { .. })), "{opened:?}");
 }
 
-/// Reads that give a few bytes at a time give the same map.
 #[test]
-fn short_reads() {
+fn short_reads_give_the_same_map() {
     let root = Root::of(&log(&["a", "b", "c", "d"]));
     for most in [1, 7, 60, 61, 200] {
         for buffer_bytes in [61, 1000] {
@@ -312,9 +308,8 @@ fn short_reads() {
     }
 }
 
-/// A read that fails, and a file that gets shorter, at any byte: refused with the reason, never a part of a map.
 #[test]
-fn failures_at_any_byte() {
+fn a_read_error_or_truncation_at_any_byte_refuses_the_load() {
     let log = log(&["a", "b", "c"]);
     let len = log[0].bytes.len() as u64;
     let root = Root::of(&log);

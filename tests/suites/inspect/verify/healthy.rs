@@ -1,0 +1,142 @@
+//! Files that look inconsistent but that healthy writers leave, each next to the damage that it resembles.
+
+use redrive::inspect::verify::Severity;
+use redrive_tests::logs::BatchSpec;
+
+use super::orders::*;
+use super::root::Root;
+
+const NONE: [&str; 0] = [];
+
+fn errors(root: &Root) -> Vec<&'static str> {
+    let report = root.verify();
+    let errors = report.all_findings().filter(|finding| finding.severity == Severity::Error);
+    errors.map(|finding| finding.kind.name()).collect()
+}
+
+fn name(offset: i64, suffix: &str) -> String {
+    format!("orders-0/{offset:020}.{suffix}")
+}
+
+/// One segment, with snapshots by offset.
+fn partition(batches: &[BatchSpec], snapshots: &[(i64, &[Producer])]) -> Root {
+    let root = Root::default().clean().file(&name(batches[0].base_offset, "log"), log(batches));
+    snapshots
+        .iter()
+        .fold(root, |root, (offset, producers)| root.file(&name(*offset, "snapshot"), snapshot(producers)))
+}
+
+#[test]
+fn a_snapshot_below_the_log_start_is_ignored() {
+    // Producer 7 had a transaction open at offset 4. Producers 7 and 9 then wrote to segments that are now deleted.
+    let old = [(7, 0, 0, 3, 0, TIME, -1, 3)];
+    let new = [(7, 0, 5, 9, 0, TIME, 1, -1), (8, 0, 0, 20, 0, TIME, -1, 20), (9, 0, 0, 15, 0, TIME, 1, -1)];
+    assert_eq!(
+        errors(&partition(&[data(20, 8, 1)], &[(4, &old), (20, &[new[0], new[2]]), (21, &new)])),
+        NONE
+    );
+    assert_eq!(errors(&partition(&[data(20, 8, 1)], &[(4, &old), (21, &new)])), NONE);
+    assert_eq!(
+        errors(&partition(&[data(20, 8, 1)], &[(21, &[(8, 0, 0, 19, 0, TIME, -1, 19)])])),
+        ["snapshot-differs"]
+    );
+}
+
+#[test]
+fn a_producer_that_expired_and_returned_may_have_lost_fields() {
+    let commit = |offset| BatchSpec::marker(offset, 7, 0, true, 3);
+    let with_data = |entry| partition(&[data(0, 7, 1), commit(1), data(2, 7, 1)], &[(3, &[entry])]);
+    assert_eq!(errors(&with_data((7, 0, 0, 2, 0, TIME, -1, 2))), NONE);
+    assert_eq!(errors(&with_data((7, 0, 0, 2, 0, TIME, 2, 2))), ["snapshot-differs"]);
+    assert_eq!(errors(&with_data((7, 0, -1, -1, 0, TIME, 3, 2))), ["snapshot-differs"]);
+    let with_marker = |entry| partition(&[data(0, 7, 1), commit(1), commit(2)], &[(3, &[entry])]);
+    assert_eq!(errors(&with_marker((7, 0, -1, -1, 0, TIME, 3, -1))), NONE);
+    assert_eq!(errors(&with_marker((7, 0, -1, -1, 0, TIME, -1, -1))), ["snapshot-differs"]);
+}
+
+#[test]
+fn an_expired_producer_may_return_when_the_state_is_rebuilt() {
+    let with = |entry| partition(&batches(), &[(3, &[]), (4, &[entry, PRODUCERS[1]])]);
+    assert_eq!(errors(&with(PRODUCERS[0])), NONE);
+    assert_eq!(errors(&with((7, 0, 1, 3, 1, TIME, 3, -1))), ["producer-not-in-log"]);
+}
+
+#[test]
+fn state_rebuilt_after_delete_records_may_ignore_deleted_batches() {
+    let batches = [data(0, 7, 1), data(1, 8, 1), data(2, 7, 1), BatchSpec::marker(3, 7, 0, false, 3)];
+    let root = partition(&batches, &[(3, &[(7, 0, 0, 2, 0, TIME, -1, 2)])])
+        .file(TXN_INDEX, txn_index(&[(7, 2, 3, 4)]));
+    assert_eq!(errors(&root.clone().file("log-start-offset-checkpoint", "0\n1\norders 0 2\n")), NONE);
+    assert!(
+        errors(&root).contains(&"aborted-transaction-false") && errors(&root).contains(&"snapshot-differs")
+    );
+}
+
+#[test]
+fn an_index_and_a_snapshot_may_disagree_about_records_that_compaction_removed() {
+    // The aborted batch at offset 1 is gone.
+    let batches = [data(0, 8, 1), data(2, 7, 1), BatchSpec::marker(3, 7, 0, false, 3)];
+    let (open, other) = ((7, 0, 0, 1, 0, TIME, -1, 1), (8, 0, 0, 0, 0, TIME, -1, 0));
+    let with = |producers: &[Producer], first| {
+        errors(&partition(&batches, &[(2, producers)]).file(TXN_INDEX, txn_index(&[(7, first, 3, 0)])))
+    };
+    assert_eq!(with(&[open, other], 2), NONE);
+    assert_eq!(with(&[other], 1), NONE);
+    assert!(with(&[open, other], 3).contains(&"aborted-transaction-false"));
+}
+
+/// Retention trims the leader epochs first. After a kill at that point, they stay trimmed.
+#[test]
+fn leader_epochs_may_start_after_the_first_batch() {
+    assert_eq!(errors(&small().file(EPOCHS, "0\n1\n0 3\n").crashed()), NONE);
+    assert_eq!(errors(&small().file(EPOCHS, "0\n1\n0 3\n")), NONE);
+    assert_eq!(errors(&small().file(EPOCHS, "0\n1\n1 3\n")), ["epoch-mismatch"]);
+}
+
+#[test]
+fn unfinished_writes_that_startup_repairs_are_errors_only_after_a_clean_shutdown() {
+    for (root, kind) in [
+        (with_aborts(Some(txn_index(&ABORTED[..1]))), "aborted-transaction-missing"),
+        (with_aborts(None), "missing-transaction-index"),
+        (small().file(SNAPSHOT, ""), "snapshot"),
+        (small().file(INDEX, index(&[(9, 9999)])), "index-beyond-log"),
+        (small().file(EPOCHS, "0\n2\n0 0\n1 9\n"), "epoch-beyond-log"),
+        (small().file(&name(9, "snapshot"), snapshot(&PRODUCERS)), "snapshot-beyond-log"),
+    ] {
+        assert_eq!(errors(&root), [kind]);
+        assert_eq!(errors(&root.crashed()), NONE, "{kind}");
+    }
+}
+
+#[test]
+fn the_indexes_of_a_half_renamed_segment_are_found() {
+    let with = |entries: &[Aborted]| with_aborts(None).file(&format!("{TXN_INDEX}.swap"), txn_index(entries));
+    assert_eq!(errors(&with(&ABORTED)), NONE);
+    assert_eq!(errors(&with(&ABORTED[..1])), ["aborted-transaction-missing"]);
+    // A `.cleaned` file makes startup discard the swap.
+    assert_eq!(errors(&with(&ABORTED).file(&format!("{LOG}.cleaned"), "")), ["missing-transaction-index"]);
+}
+
+#[test]
+fn a_stable_offset_that_is_too_large_is_an_error_only_if_it_hides_an_abort() {
+    let with = |stable| with_aborts(Some(txn_index(&[(7, 0, 2, stable), ABORTED[1]])));
+    assert_eq!((errors(&with(6)), with(6).verify().notes()), (vec![], 1));
+    assert_eq!(errors(&with(7)), ["stable-offset-too-large"]);
+    // The transaction of producer 9 from offset 5 is aborted in the next segment.
+    let later = with(6).file(&name(8, "log"), BatchSpec::marker(8, 9, 0, false, 3).encode());
+    assert_eq!(
+        errors(&later.file(&name(8, "txnindex"), txn_index(&[(9, 5, 8, 9)]))),
+        ["stable-offset-too-large"]
+    );
+}
+
+#[test]
+fn twenty_findings_do_not_hide_an_error_of_another_kind() {
+    let batch = |offset| BatchSpec {
+        max_timestamp: Some(0),
+        crc_flip: (offset == 30).into(),
+        ..BatchSpec::single(offset, vec![], None)
+    };
+    let found = errors(&partition(&(0..32).map(batch).collect::<Vec<_>>(), &[]));
+    assert_eq!((found.len(), found.last()), (21, Some(&"crc")));
+}
