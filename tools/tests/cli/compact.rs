@@ -1,4 +1,4 @@
-//! `redrive compact`: what it says, what it leaves of a log, and that it changes nothing in the directory.
+//! `redrive compact`: its output and its copy. The input must never change.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -21,14 +21,14 @@ pub(crate) fn compact(root: &Path, args: &[&str]) -> Run {
     redrive(["compact", text(root)].iter().chain(args))
 }
 
-/// All that can be seen of a directory.
+/// The names, sizes, modification times and contents of a directory's files.
 pub(crate) type State = (Vec<(PathBuf, u64, SystemTime)>, BTreeMap<PathBuf, Vec<u8>>);
 
-pub(crate) fn state(folder: &Path) -> State {
-    (listing(folder), files(folder))
+pub(crate) fn state(dir: &Path) -> State {
+    (listing(dir), files(dir))
 }
 
-/// What is said of the partitions, without what each run has its own.
+/// The partitions of a JSON report, without the timings.
 pub(crate) fn figures(document: &Value) -> Vec<Value> {
     let mut partitions = document["partitions"].as_array().expect("partitions").clone();
     for partition in &mut partitions {
@@ -38,14 +38,13 @@ pub(crate) fn figures(document: &Value) -> Vec<Value> {
 }
 
 /// Bytes of the segments of a partition.
-fn log_bytes(folder: &Path) -> u64 {
-    let logs =
-        listing(folder).into_iter().filter(|(path, ..)| path.extension().is_some_and(|end| end == "log"));
+fn log_bytes(dir: &Path) -> u64 {
+    let logs = listing(dir).into_iter().filter(|(path, ..)| path.extension().is_some_and(|end| end == "log"));
     logs.map(|(_, len, _)| len).sum()
 }
 
-/// Makes a copy, and sees to it that the dry run had said what comes of it, that the copy is sound, and that the directory
-/// is what it was. Returns the document.
+/// Makes a copy and returns its report. Checks that the dry run predicted it, that it verifies, and that the input is
+/// unchanged.
 fn copy(root: &Path, out: &Path, args: &[&str]) -> Value {
     let before = state(root);
     let with = |more: &[&'static str]| [args, more].concat();
@@ -53,7 +52,7 @@ fn copy(root: &Path, out: &Path, args: &[&str]) -> Value {
     assert!(before == state(root), "a dry run changed {root:?}");
     let made = compact(root, &[args, &["--format", "json", "--out", text(out)]].concat()).expect(0).json();
     assert!(before == state(root), "a copy changed {root:?}");
-    // The time of the cleaning goes into tombstones and markers, and where they are compressed into their size.
+    // The delete horizon depends on the current time, and so does the size of a compressed batch that has one.
     let slack = if args.is_empty() { 0 } else { 20 };
     let [size, planned] = [&made, &dry].map(|one| one["bytesAfter"].as_i64().expect("bytes"));
     assert!((size - planned).abs() <= slack, "{root:?}: {size}, and not {planned} bytes");
@@ -70,7 +69,7 @@ fn copy(root: &Path, out: &Path, args: &[&str]) -> Value {
         assert_eq!(partition["bytesAfter"], log_bytes(&out.join(format!("{topic}-{number}"))), "{root:?}");
         cleaned.push_str(&format!("{topic} {number} {}\n", partition["cleanedToOffset"]));
     }
-    // Where a broker's cleaner goes on; other files have no lines of partitions that are not there.
+    // A broker's cleaner resumes at this checkpoint. The other checkpoints list only the copied partitions.
     let checkpoint = |name: &str| fs::read_to_string(out.join(name)).expect("a checkpoint");
     assert_eq!(checkpoint("cleaner-offset-checkpoint"), cleaned);
     for name in ["recovery-point-offset-checkpoint", "replication-offset-checkpoint"] {
@@ -105,8 +104,8 @@ fn copy_of_log(root: &Path, out: &Path) -> Value {
 }
 
 #[test]
-fn logs_of_real_brokers_load_as_before() {
-    let folder = scratch_dir().expect("a folder");
+fn compacted_logs_of_real_brokers_load_as_before() {
+    let dir = scratch_dir().unwrap();
     let (mut cases, mut partial) = (0, 0);
     for case in corpus::cases() {
         let root = &case.data_dirs[0];
@@ -114,29 +113,29 @@ fn logs_of_real_brokers_load_as_before() {
         if !names.into_iter().any(|name| name.to_string_lossy().starts_with(TRANSACTION_LOG)) {
             continue;
         }
-        let made = copy_of_log(root, &folder.path().join(&case.name));
+        let made = copy_of_log(root, &dir.path().join(&case.name));
         let ends = made["partitions"].as_array().expect("partitions").iter();
         partial += ends.filter(|one| one["cleanedToOffset"] != one["logEndOffset"]).count();
         cases += 1;
     }
     assert!(cases >= 15, "{cases} cases");
-    assert!(partial > 0, "a broker that was killed does not know that all is replicated");
+    assert!(partial > 0, "the high watermark checkpoint of a killed broker lags");
 }
 
 #[test]
-fn a_generated_log_loads_as_before() {
-    let folder = scratch_dir().expect("a folder");
-    let root = folder.path().join("data");
+fn a_compacted_generated_log_loads_as_before() {
+    let dir = scratch_dir().unwrap();
+    let root = dir.path().join("data");
     let args = ["--ids", "500", "--partitions", "4", "--tombstones", "0.2", "--segment-bytes", "65536"];
     redrive(["generate", "update-heavy", "--out", text(&root)].into_iter().chain(args)).expect(0);
-    // An empty directory is taken.
-    let out = folder.path().join("out");
-    fs::create_dir(&out).expect("a folder");
+    // An existing empty directory is accepted.
+    let out = dir.path().join("out");
+    fs::create_dir(&out).unwrap();
     let made = copy_of_log(&root, &out);
     let sum = |name: &str| made[name].as_u64().expect("a number");
     assert!(sum("bytesAfter") * 5 < sum("bytesBefore"), "{made}");
-    assert_eq!(made["out"], text(&out.canonicalize().expect("a folder")));
-    // There is nothing more to be done, and only what was asked for is done.
+    assert_eq!(made["out"], text(&out.canonicalize().unwrap()));
+    // A second pass changes nothing, and covers only the selected partitions.
     let again = compact(&out, &["--dry-run", "--partition", "2", "--partition", "3", "--format", "json"]);
     let again = again.expect(0).json();
     assert_eq!(again["bytesBefore"], again["bytesAfter"]);
@@ -145,7 +144,7 @@ fn a_generated_log_loads_as_before() {
     assert!(figures(&again).iter().all(|one| one["segmentsReplaced"] == 0), "{again}");
 }
 
-/// The newest record of each key that a consumer gets, without tombstones: of those some are due.
+/// The newest record of each key that a consumer gets, without tombstones, some of which expire.
 fn newest(root: &Path) -> BTreeMap<String, Value> {
     let args = ["read", text(root), "table-0", "--isolation", "read-committed", "--format", "ndjson"];
     let records = redrive(args).expect(0).lines().into_iter();
@@ -157,10 +156,10 @@ fn newest(root: &Path) -> BTreeMap<String, Value> {
 
 #[test]
 fn a_keyed_topic_keeps_the_newest_committed_records() {
-    let folder = scratch_dir().expect("a folder");
+    let dir = scratch_dir().unwrap();
     for pass in ["0-before", "1-pass", "2-pass", "3-pass"] {
         let root = &corpus::case(&format!("data-compacted-{pass}")).data_dirs[0];
-        let out = folder.path().join(pass);
+        let out = dir.path().join(pass);
         let made = copy(root, &out, &["--topic", "table"]);
         let records = newest(root);
         assert!(records.len() > 20, "{} keys", records.len());
@@ -169,38 +168,60 @@ fn a_keyed_topic_keeps_the_newest_committed_records() {
         let [partition] = &figures(&made)[..] else { panic!("{made}") };
         let end = &partition["cleanedToOffset"];
         assert_eq!(end != &partition["logEndOffset"], pass < "2", "{partition}");
-        let said = compact(root, &["--topic", "table", "--dry-run"]).expect(0);
-        let remark = format!("from the segment at offset {end}: a transaction is open since offset");
-        assert_eq!(said.text().contains(&remark), pass < "2", "{}", said.text());
+        let run = compact(root, &["--topic", "table", "--dry-run"]).expect(0);
+        let remark = format!("from offset {end}: a transaction is open since offset");
+        assert_eq!(run.text().contains(&remark), pass < "2", "{}", run.text());
     }
 }
 
-/// A transaction whose marker is not replicated may end otherwise yet. Two of them lie across the end of a segment: with their
-/// markers at 429 and 853.
+/// A marker above the high watermark may still be truncated. The transactions with markers at 429 and 853 span a segment
+/// boundary.
 #[test]
-fn what_is_not_replicated_is_planned_as_it_is_cleaned() {
-    let folder = scratch_dir().expect("a folder");
-    let root =
-        &corpus::case("data-compacted-0-before").copy_to(&folder.path().join("case")).expect("a copy")[0];
+fn compaction_ends_at_the_last_stable_offset_and_keeps_the_later_batches() {
+    let dir = scratch_dir().unwrap();
+    let root = &corpus::case("data-compacted-0-before").copy_to(&dir.path().join("case")).expect("a copy")[0];
     let checkpoint = root.join("replication-offset-checkpoint");
     fs::remove_file(&checkpoint).expect("a checkpoint");
     for (high_watermark, end) in
         [(0, 0), (423, 0), (429, 0), (430, 423), (853, 423), (854, 851), (1611, 1292)]
     {
         fs::write(&checkpoint, format!("0\n1\ntable 0 {high_watermark}\n")).expect("a checkpoint");
-        let made = copy(root, &folder.path().join(high_watermark.to_string()), &["--topic", "table"]);
+        let made = copy(root, &dir.path().join(high_watermark.to_string()), &["--topic", "table"]);
         assert_eq!(figures(&made)[0]["cleanedToOffset"], end, "replicated to {high_watermark}");
+        let out = dir.path().join(high_watermark.to_string());
+        assert!(newest(&out) == newest(root), "replicated to {high_watermark}");
+        let tail =
+            |root| redrive(["read", text(root), "table-0", "--from", &end.to_string(), "--format", "ndjson"]);
+        assert_eq!(tail(&out).expect(0).text(), tail(root).expect(0).text());
     }
 }
 
 #[test]
-fn the_shapes_of_the_output() {
-    let folder = scratch_dir().expect("a folder");
-    let root = folder.path().join("data");
+fn one_record_above_the_high_watermark_is_kept_and_supersedes_nothing() {
+    let dir = scratch_dir().unwrap();
+    let (root, out) = (dir.path().join("data"), dir.path().join("out"));
+    let log = batches(&[1, 2, 4, 1].map(|status| (&b"a"[..], Some(value(status)))));
+    write_log(&root, 0, &log);
+    let epochs = "0\n2\n0 0\n5 4\n";
+    fs::write(root.join("__transaction_state-0/leader-epoch-checkpoint"), epochs).unwrap();
+    let high_watermark = "0\n1\n__transaction_state 0 3\n";
+    fs::write(root.join("replication-offset-checkpoint"), high_watermark).unwrap();
+    assert_eq!(figures(&copy_of_log(&root, &out))[0]["cleanedToOffset"], 3);
+    let read = |name: &str| fs::read(out.join(name)).unwrap();
+    assert_eq!(read("__transaction_state-0/00000000000000000000.log"), log[2].encode());
+    assert_eq!(read("__transaction_state-0/00000000000000000003.log"), log[3].encode());
+    assert_eq!(read("__transaction_state-0/leader-epoch-checkpoint"), epochs.as_bytes());
+    assert_eq!(read("replication-offset-checkpoint"), high_watermark.as_bytes());
+}
+
+#[test]
+fn every_format_reports_the_same_sizes() {
+    let dir = scratch_dir().unwrap();
+    let root = dir.path().join("data");
     let log = batches(&[(b"a", Some(value(1))), (b"b", Some(value(0))), (b"a", Some(value(0)))]);
     let bytes: Vec<usize> = log.iter().map(|batch| batch.encode().len()).collect();
     write_log(&root, 3, &log);
-    let root = root.canonicalize().expect("a folder");
+    let root = root.canonicalize().unwrap();
     let run = compact(&root, &["--dry-run", "--format", "json"]).expect(0);
     assert_eq!(run.stderr, "");
     let (mut document, live) = (run.json(), run.json()["liveBytes"].clone());
@@ -230,40 +251,40 @@ fn the_shapes_of_the_output() {
     let lines = compact(&root, &["--dry-run", "--format", "ndjson"]).expect(0).lines();
     assert_eq!(figures(&json!({ "partitions": lines })), figures(&document));
 
-    let said = compact(&root, &["--dry-run"]).expect(0);
-    assert_eq!(said.stderr, "redrive: this was a dry run: nothing was changed\n");
+    let run = compact(&root, &["--dry-run"]).expect(0);
+    assert_eq!(run.stderr, "redrive: this was a dry run: nothing was changed\n");
     let left = format!("would be left: {after} B (");
     for part in
         ["__transaction_state-3", "1 of 1 → 1", "  1 partition · ", &left, " before (measured, page cache: "]
     {
-        assert!(said.text().contains(part), "{part:?} in {}", said.text());
+        assert!(run.text().contains(part), "{part:?} in {}", run.text());
     }
-    let out = folder.path().join("out");
-    let said = compact(&root, &["--out", text(&out)]).expect(0);
-    assert_eq!(said.stderr, "");
-    let copy = format!("  compacted copy: {}\n", text(&out.canonicalize().expect("a folder")));
-    assert!(said.text().ends_with(&copy), "{}", said.text());
+    let out = dir.path().join("out");
+    let run = compact(&root, &["--out", text(&out)]).expect(0);
+    assert_eq!(run.stderr, "");
+    let copy = format!("  compacted copy: {}\n", text(&out.canonicalize().unwrap()));
+    assert!(run.text().ends_with(&copy), "{}", run.text());
 }
 
 #[test]
-fn tombstones_stay_for_their_time() {
-    let folder = scratch_dir().expect("a folder");
-    write_log(&folder.path().join("0"), 0, &batches(&[(b"a", Some(value(0))), (b"a", None), (b"b", None)]));
+fn tombstones_are_kept_until_their_delete_horizon() {
+    let dir = scratch_dir().unwrap();
+    write_log(&dir.path().join("0"), 0, &batches(&[(b"a", Some(value(0))), (b"a", None), (b"b", None)]));
     let records = |from: &str, to: &str, args: &[&str]| {
-        let (from, to) = (folder.path().join(from), folder.path().join(to));
+        let (from, to) = (dir.path().join(from), dir.path().join(to));
         copy(&from, &to, args)["partitions"][0]["recordsAfter"].clone()
     };
     assert_eq!(records("0", "1", &["--delete-retention-ms", "0"]), 2);
-    assert_eq!(records("1", "2", &[]), 0, "the first cleaning has set the time");
+    assert_eq!(records("1", "2", &[]), 0, "the first pass has set the horizon");
     assert_eq!(records("0", "3", &[]), 2);
     assert_eq!(records("3", "4", &["--delete-retention-ms", "0"]), 2);
 }
 
 #[test]
-fn torn_appends_are_cut_and_told() {
-    let folder = scratch_dir().expect("a folder");
+fn a_torn_tail_is_truncated_and_reported() {
+    let dir = scratch_dir().unwrap();
     let root = &corpus::case("unclean-torn-txn-state").data_dirs[0];
-    for (mode, out) in [("--dry-run", None), ("--out", Some(folder.path().join("out")))] {
+    for (mode, out) in [("--dry-run", None), ("--out", Some(dir.path().join("out")))] {
         let args: Vec<&str> = [mode].into_iter().chain(out.as_deref().map(text)).collect();
         let run = compact(root, &args).expect(0);
         assert!(run.stderr.contains("ignoring the last 70 bytes"), "{}", run.stderr);

@@ -1,4 +1,4 @@
-//! `redrive compact`: what it refuses, and that nothing is left then.
+//! `redrive compact`: refusals and interruptions, which must leave no files.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -18,30 +18,30 @@ use serde_json::{Value, json};
 use crate::common::{batches, command, data, finish, hold, listing, value, wait_for, write_log, write_topic};
 use crate::compact::{compact, figures, state, text};
 
-/// No copy is made, nothing is left beside it, and the directory is what it was.
+/// Checks that a command fails with `code` and a message containing `part`, and changes nothing in `dir`.
 #[track_caller]
-fn refused(folder: &Path, command: &mut Command, code: i32, part: &str) {
-    let before = state(folder);
+fn refused(dir: &Path, command: &mut Command, code: i32, part: &str) {
+    let before = state(dir);
     let run = finish(command);
     assert!(run.stderr.contains(part), "{part:?} in {}", run.stderr);
     run.expect(code);
-    assert!(before == state(folder), "{command:?} changed something");
+    assert!(before == state(dir), "{command:?} changed something");
 }
 
 #[test]
-fn no_copy_into_the_directory_nor_over_anything() {
-    let folder = scratch_dir().expect("a folder");
-    let path = |name: &str| folder.path().join(name);
+fn an_output_that_is_occupied_or_inside_the_input_is_refused() {
+    let dir = scratch_dir().unwrap();
+    let path = |name: &str| dir.path().join(name);
     let root = path("data");
     write_log(&root, 0, &batches(&[(b"a", Some(value(0)))]));
-    fs::create_dir(path("full")).expect("a folder");
+    fs::create_dir(path("full")).unwrap();
     fs::write(path("full/file"), "x").expect("a file");
-    fs::create_dir(root.join("empty")).expect("a folder");
+    fs::create_dir(root.join("empty")).unwrap();
     symlink(&root, path("link")).expect("a link");
     symlink(root.join("__transaction_state-0"), path("deep")).expect("a link");
     symlink(path("absent"), path("nowhere")).expect("a link");
-    // What stands for a partition elsewhere is a part of the directory, too.
-    fs::create_dir(path("elsewhere")).expect("a folder");
+    // The target of a symlinked partition counts as inside.
+    fs::create_dir(path("elsewhere")).unwrap();
     symlink(path("elsewhere"), root.join("orders-0")).expect("a link");
 
     let into = |out: &Path| {
@@ -61,69 +61,83 @@ fn no_copy_into_the_directory_nor_over_anything() {
         PathBuf::from("copy"),
         PathBuf::from("/proc/self/cwd/copy"),
     ] {
-        refused(folder.path(), &mut into(&out), 2, "choose an --out directory outside it");
+        refused(dir.path(), &mut into(&out), 2, "choose an --out directory outside it");
     }
     for out in ["full", "full/file", "nowhere", "absent/copy"] {
-        refused(folder.path(), &mut into(&path(out)), 3, "redrive: ");
+        refused(dir.path(), &mut into(&path(out)), 3, "redrive: ");
     }
     let mut partition = command();
     partition.args(["compact", "--dry-run", text(&root.join("__transaction_state-0"))]);
-    refused(folder.path(), &mut partition, 2, "is the directory of one partition");
+    refused(dir.path(), &mut partition, 2, "is the directory of one partition");
     for (args, code, part) in [
         (&["--dry-run", "--out", "x"][..], 2, "cannot be used with"),
         (&[], 2, "required"),
         (&["--dry-run", "--partition", "7"], 3, "no partition 7 of topic"),
         (&["--dry-run", "--topic", "payments"], 3, "\"payments\""),
     ] {
-        refused(folder.path(), command().args(["compact", text(&root)]).args(args), code, part);
+        refused(dir.path(), command().args(["compact", text(&root)]).args(args), code, part);
     }
 
-    // A running broker's can be looked at.
+    // A running broker allows only a dry run.
     let lock = hold(&root);
-    refused(folder.path(), &mut into(&path("copy")), 3, "stop it before making a copy");
+    refused(dir.path(), &mut into(&path("copy")), 3, "stop it before making a copy");
     compact(&root, &["--dry-run"]).expect(0);
     drop(lock);
 }
 
 #[test]
-fn mounts_do_not_lead_into_the_directory() {
+fn a_bind_mount_of_the_input_is_refused_and_other_mounts_are_accepted() {
     let may_mount = Command::new("unshare").args(["--map-root-user", "--mount", "true"]).output();
     if !may_mount.is_ok_and(|run| run.status.success()) {
         eprintln!("skipped: nothing can be mounted here");
         return;
     }
-    let folder = scratch_dir().expect("a folder");
-    let root = folder.path().join("data");
+    let dir = scratch_dir().unwrap();
+    let root = dir.path().join("data");
     write_log(&root, 0, &batches(&[(b"a", Some(value(0)))]));
-    let place = folder.path().join("place");
-    fs::create_dir(&place).expect("a folder");
+    let mount_point = dir.path().join("mount");
+    fs::create_dir(&mount_point).unwrap();
     let mounted = |mount: &str, out: &str| {
         let script = format!("mount {mount} && exec \"$3\" compact \"$1\" --out \"$2{out}\"");
         let mut unshare = Command::new("unshare");
-        unshare.args(["--map-root-user", "--mount", "sh", "-c", &script, "sh", text(&root), text(&place)]);
+        unshare.args([
+            "--map-root-user",
+            "--mount",
+            "sh",
+            "-c",
+            &script,
+            "sh",
+            text(&root),
+            text(&mount_point),
+        ]);
         unshare.arg(env!("CARGO_BIN_EXE_redrive"));
         unshare
     };
     for bound in ["\"$1\" \"$2\"", "\"$1/__transaction_state-0\" \"$2\""] {
         let mut unshare = mounted(&format!("--bind {bound}"), "/copy");
-        refused(folder.path(), &mut unshare, 2, "choose an --out directory outside it");
+        refused(dir.path(), &mut unshare, 2, "choose an --out directory outside it");
     }
-    refused(folder.path(), &mut mounted("-t tmpfs none \"$2\"", ""), 3, "cannot replace the mount point");
-    finish(&mut mounted("-t tmpfs none \"$2\"", "/copy")).expect(0);
+    for mount in ["-t tmpfs none \"$2\"", "-t tmpfs none \"$2\" && mkdir -m 0 \"$2/lost+found\""] {
+        finish(&mut mounted(mount, "")).expect(0);
+        finish(&mut mounted(mount, "/copy")).expect(0);
+    }
+    // A bind mount has the device number of its parent.
+    finish(&mut mounted("--bind \"$2\" \"$2\"", "")).expect(0);
+    assert!(mount_point.join("__transaction_state-0").is_dir());
 }
 
-/// A partition that cannot be cleaned is named with the reason, the others are told of, and there is no copy.
+/// Checks that one partition is refused with its reason, the others are reported, and no copy is made.
 #[track_caller]
-fn uncleanable(folder: &Path, args: &[&str], kind: &str, part: &str) -> Value {
-    let root = folder.join("data");
-    let before = state(folder);
-    let said = compact(&root, &[args, &["--dry-run"]].concat()).expect(1);
-    assert!(said.text().contains("  refused: ") && said.text().contains(part), "{part:?} in {}", said.text());
+fn uncleanable(dir: &Path, args: &[&str], kind: &str, part: &str) -> Value {
+    let root = dir.join("data");
+    let before = state(dir);
+    let run = compact(&root, &[args, &["--dry-run"]].concat()).expect(1);
+    assert!(run.text().contains("  refused: ") && run.text().contains(part), "{part:?} in {}", run.text());
     let dry = compact(&root, &[args, &["--dry-run", "--format", "json"]].concat()).expect(1).json();
-    let out = folder.join("out");
+    let out = dir.join("out");
     let run = compact(&root, &[args, &["--out", text(&out), "--format", "json"]].concat()).expect(1);
     assert!(run.stderr.contains("no copy was made"), "{}", run.stderr);
-    assert!(before == state(folder), "something was changed");
+    assert!(before == state(dir), "something was changed");
     assert_eq!(figures(&run.json()), figures(&dry));
     let partitions = figures(&dry);
     let refused: Vec<_> = partitions.iter().filter(|one| one["outcome"] == "refused").collect();
@@ -133,21 +147,21 @@ fn uncleanable(folder: &Path, args: &[&str], kind: &str, part: &str) -> Value {
 }
 
 #[test]
-fn what_cannot_be_cleaned_is_refused() {
-    let folder = scratch_dir().expect("a folder");
-    let root = folder.path().join("data");
+fn a_corrupt_keyless_or_oversized_partition_is_refused() {
+    let dir = scratch_dir().unwrap();
+    let root = dir.path().join("data");
     let log = batches(&[(b"a", Some(value(1))), (b"b", Some(value(0))), (b"a", Some(value(0)))]);
     write_log(&root, 0, &log);
     let mut damaged = log.clone();
     damaged[1].crc_flip = 1;
     write_log(&root, 1, &damaged);
-    let error = uncleanable(folder.path(), &[], "corrupt", "CRC");
+    let error = uncleanable(dir.path(), &[], "corrupt", "CRC");
     assert_eq!((&error["offset"], &error["position"]), (&json!(1), &json!(log[0].encode().len())));
-    // What is a sound record, and says nothing to a coordinator.
-    let mut senseless = log.clone();
-    senseless[1].records[0].value = Some(vec![0, 0, 7]);
-    write_log(&root, 1, &senseless);
-    uncleanable(folder.path(), &[], "corrupt", "value of the record at offset 1");
+    // A valid record whose value a coordinator cannot decode.
+    let mut undecodable = log.clone();
+    undecodable[1].records[0].value = Some(vec![0, 0, 7]);
+    write_log(&root, 1, &undecodable);
+    uncleanable(dir.path(), &[], "corrupt", "value of the record at offset 1");
     fs::remove_dir_all(root.join("__transaction_state-1")).expect("removed");
 
     let no_key = RecordSpec { key: None, value: Some(b"x".to_vec()), ..RecordSpec::default() };
@@ -156,23 +170,23 @@ fn what_cannot_be_cleaned_is_refused() {
     let keyed = BatchSpec { attributes: 0, producer_epoch: -1, base_sequence: -1, ..keyed };
     write_topic(&root, "orders-0", &[keyed.clone(), no_key]);
     write_topic(&root, "orders-1", std::slice::from_ref(&keyed));
-    uncleanable(folder.path(), &["--topic", "orders"], "config", "orders-0 has 1 of them");
+    uncleanable(dir.path(), &["--topic", "orders"], "config", "orders-0 has 1 of them");
     compact(&root, &["--topic", "orders", "--partition", "1", "--dry-run"]).expect(0);
 
-    // Damage that no load looks for, since it is no transaction log.
+    // Corruption in a data partition, which replay does not read.
     let segment = |base_offset: i64, batch: &BatchSpec| SegmentFile {
         base_offset,
         bytes: BatchSpec { base_offset, ..batch.clone() }.encode(),
     };
     let damaged = BatchSpec { crc_flip: 1, ..keyed.clone() };
     write_partition(&root.join("sums-0"), &[segment(0, &damaged), segment(2, &keyed)]).expect("written");
-    uncleanable(folder.path(), &["--topic", "sums"], "needs-recovery", "recover");
+    uncleanable(dir.path(), &["--topic", "sums"], "needs-recovery", "recover");
     fs::write(root.join(".kafka_cleanshutdown"), "{\"version\":0,\"brokerEpoch\":7}").expect("written");
 
-    // Two keys are more than a map of two slots takes.
+    // Two keys exceed the load factor of a map with two slots.
     write_topic(&root, "keys-0", &log);
     uncleanable(
-        folder.path(),
+        dir.path(),
         &["--topic", "keys", "--dedupe-buffer-size", "43"],
         "config",
         "--dedupe-buffer-size",
@@ -181,17 +195,17 @@ fn what_cannot_be_cleaned_is_refused() {
 }
 
 #[test]
-fn links_are_not_written_through() {
-    let folder = scratch_dir().expect("a folder");
-    let path = |name: &str| folder.path().join(name);
+fn symlinks_in_the_input_are_not_written_through() {
+    let dir = scratch_dir().unwrap();
+    let path = |name: &str| dir.path().join(name);
     let log = batches(&[(b"a", Some(value(1))), (b"b", Some(value(0))), (b"a", Some(value(0)))]);
     let segment = write_log(&path("data"), 0, &log);
-    // A segment that lies elsewhere, in the directory or not.
-    for place in [path("data/moved"), path("moved")] {
-        fs::rename(&segment, &place).expect("renamed");
-        symlink(&place, &segment).expect("a link");
-        uncleanable(folder.path(), &[], "not-read", "belongs to the log");
-        fs::rename(&place, &segment).expect("renamed");
+    // A symlinked segment, with its target inside or outside the log directory.
+    for target in [path("data/moved"), path("moved")] {
+        fs::rename(&segment, &target).expect("renamed");
+        symlink(&target, &segment).expect("a link");
+        uncleanable(dir.path(), &[], "not-read", "belongs to the log");
+        fs::rename(&target, &segment).expect("renamed");
     }
     // A partition.
     fs::remove_dir_all(path("data/__transaction_state-0")).expect("removed");
@@ -203,7 +217,7 @@ fn links_are_not_written_through() {
     assert!(before == state(&path("outside")) && !path("copy/__transaction_state-1").is_symlink());
     fs::remove_file(path("data/__transaction_state-1")).expect("removed");
 
-    // Files beside the segments.
+    // Files other than segments.
     for name in
         ["meta.properties", "replication-offset-checkpoint", "__transaction_state-2/partition.metadata"]
     {
@@ -211,22 +225,22 @@ fn links_are_not_written_through() {
         symlink(path("outside.txt"), path("data").join(name)).expect("a link");
         let mut command = command();
         command.args(["compact", text(&path("data")), "--out", text(&path("new"))]);
-        refused(folder.path(), &mut command, 1, "not a regular file");
+        refused(dir.path(), &mut command, 1, "not a regular file");
         fs::remove_file(path("data").join(name)).expect("removed");
     }
-    // A link to where the copy is to go is followed.
-    fs::create_dir(path("empty")).expect("a folder");
+    // A symlinked output is followed.
+    fs::create_dir(path("empty")).unwrap();
     symlink(path("empty"), path("link")).expect("a link");
     compact(&path("data"), &["--out", text(&path("link"))]).expect(0);
     assert!(path("link").is_symlink() && path("empty/__transaction_state-2").is_dir());
 }
 
 #[test]
-fn nothing_is_left_of_a_copy_that_is_broken_off() {
+fn an_interrupted_copy_leaves_no_files() {
     // On disk, so that the copy lasts long enough to be interrupted.
-    let folder = tempfile::tempdir().expect("a folder");
-    let root = folder.path().join("data");
-    // Few records and large ones, so that little time is spent before there is something to be left.
+    let dir = tempfile::tempdir().unwrap();
+    let root = dir.path().join("data");
+    // Few records and large ones, so that planning is short and copying is long.
     let topic = TopicPartitions { topic: vec![b'x'; 4_000], partition_ids: vec![0], tags: Vec::new() };
     let value = TransactionValue { partitions: Some(vec![topic]), ..value(1) };
     let ids: Vec<Vec<u8>> = (0..4_000).map(|id| format!("id-{id}").into_bytes()).collect();
@@ -234,42 +248,42 @@ fn nothing_is_left_of_a_copy_that_is_broken_off() {
     let segment = write_log(&root, 0, &batches(&records));
     for partition in 1..16 {
         let copy = root.join(format!("__transaction_state-{partition}"));
-        fs::create_dir(&copy).expect("a folder");
+        fs::create_dir(&copy).unwrap();
         fs::hard_link(&segment, copy.join(segment.file_name().expect("a name"))).expect("a link");
     }
     fs::write(root.join(".lock"), "").expect("a file");
-    let entries = || fs::read_dir(folder.path()).expect("a folder").count();
-    let broken_off = |breaks: &dyn Fn(Pid)| {
+    let entries = || fs::read_dir(dir.path()).unwrap().count();
+    let interrupt_with = |interrupt: &dyn Fn(Pid)| {
         let child = command()
-            .args(["compact", text(&root), "--threads", "1", "--out", text(&folder.path().join("out"))])
+            .args(["compact", text(&root), "--threads", "1", "--out", text(&dir.path().join("out"))])
             .stdout(Stdio::null())
             .stderr(Stdio::piped())
             .spawn()
             .expect("a process");
         wait_for("work in progress", || entries() > 1);
-        breaks(Pid::from_raw(child.id().cast_signed()));
+        interrupt(Pid::from_raw(child.id().cast_signed()));
         let output = child.wait_with_output().expect("an end");
         assert_eq!(entries(), 1);
         (output.status.code(), String::from_utf8(output.stderr).expect("text"))
     };
-    let before = listing(folder.path());
-    let interrupted = broken_off(&|process| {
-        // Also if it is pressed again.
+    let before = listing(dir.path());
+    let interrupted = interrupt_with(&|process| {
+        // Repeated interrupts must not skip the cleanup.
         for _ in 0..20 {
             let _ = kill(process, Signal::SIGINT);
             std::thread::sleep(Duration::from_millis(1));
         }
     });
     assert_eq!(interrupted, (Some(130), "redrive: interrupted\n".to_owned()));
-    assert!(before == listing(folder.path()), "something was changed");
-    // A broker that starts takes the lock, and makes files; one that has ended again has left some.
+    assert!(before == listing(dir.path()), "something was changed");
+    // A broker starts during the copy: it either still holds the lock, or has created a file.
     let held = Mutex::new(None);
     for starts in [&|| *held.lock().expect("no panic") = Some(hold(&root)), &|| {
         fs::write(root.join("recovery-point-offset-checkpoint.tmp"), "").expect("a file")
     }] as [&dyn Fn(); 2]
     {
-        let (code, said) = broken_off(&|_| starts());
-        assert!(code == Some(3) && said.contains("changed during the copy"), "{code:?}, {said}");
+        let (code, stderr) = interrupt_with(&|_| starts());
+        assert!(code == Some(3) && stderr.contains("changed during the copy"), "{code:?}, {stderr}");
         drop(held.lock().expect("no panic").take());
     }
 }

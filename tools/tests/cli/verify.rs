@@ -1,4 +1,4 @@
-//! `redrive verify`: what it says of directories of real brokers, sound and damaged, and its exit status.
+//! `redrive verify`: output and exit status for healthy and damaged directories.
 
 use std::fs;
 
@@ -6,7 +6,7 @@ use crate::common::{batches, listing, redrive, value, write_log};
 use redrive_tests::corpus;
 
 #[test]
-fn sound_directories_have_no_errors() {
+fn healthy_directories_have_no_errors() {
     for case in corpus::cases().iter().filter(|case| case.name.starts_with("txn-state-")) {
         let root = &case.data_dirs[0];
         let before = listing(root);
@@ -34,9 +34,9 @@ fn sound_directories_have_no_errors() {
 }
 
 #[test]
-fn damage_is_found_in_every_form_of_the_output() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let root = &corpus::case("txn-state-v0").copy_to(folder.path()).expect("a copy")[0];
+fn damage_is_reported_in_every_format() {
+    let dir = tempfile::tempdir().unwrap();
+    let root = &corpus::case("txn-state-v0").copy_to(dir.path()).expect("a copy")[0];
     let path = root.join("__transaction_state-0/00000000000000000000.index");
     let mut index = fs::read(&path).expect("an index");
     index[7] ^= 1;
@@ -57,19 +57,19 @@ fn damage_is_found_in_every_form_of_the_output() {
     assert!(text.text().contains("index-entry-false") && text.text().contains("1 error, 0 notes"));
     let document = redrive(["verify", root, "--format", "json"]).expect(1).json();
     assert_eq!((&document["errors"], &document["notes"]), (&1.into(), &0.into()));
-    // The other partitions are sound.
+    // The other partitions are intact.
     redrive(["verify", root, "--partition", "1"]).expect(0);
     redrive(["verify", root, "--topic", "nothing"]).expect(3);
     redrive(["verify", root, "--threads", "0"]).expect(2);
-    redrive(["verify", folder.path().join("absent").to_str().expect("text")]).expect(3);
+    redrive(["verify", dir.path().join("absent").to_str().expect("text")]).expect(3);
 }
 
 #[test]
-fn names_of_files_are_hostile() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let log = write_log(folder.path(), 0, &batches(&[(b"a", Some(value(0)))]));
+fn escape_sequences_in_file_names_are_not_printed() {
+    let dir = tempfile::tempdir().unwrap();
+    let log = write_log(dir.path(), 0, &batches(&[(b"a", Some(value(0)))]));
     fs::write(log.with_file_name("\u{1b}[31mred"), b"x").expect("a file");
-    let root = folder.path().to_str().expect("text");
+    let root = dir.path().to_str().expect("text");
     let run = redrive(["verify", root]).expect(0);
     assert!(run.text().contains("foreign-name") && !run.text().contains('\u{1b}'));
     let run = redrive(["verify", root, "--format", "ndjson"]).expect(0);

@@ -1,4 +1,4 @@
-//! `redrive verify`: what the transaction log knows, checked against the data partitions.
+//! `redrive verify`: coordinator state, checked against the data partitions.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -11,11 +11,11 @@ use serde_json::{Value, json};
 use crate::common::{Run, batches, data, hold, redrive, write_log, write_topic};
 use crate::find_hanging::transaction;
 
-/// The time of all records that are written here.
+/// The timestamp of all records in these tests.
 const TIME: i64 = 1_700_000_000_000;
 
-/// Kinds that are about the files themselves; the others are looked at here.
-const OF_FILES: [&str; 5] =
+/// Findings about single files, which these tests ignore.
+const FILE_KINDS: [&str; 5] =
     ["preallocated", "missing-indexes", "torn-tail", "left-out", "snapshot-beyond-log"];
 
 fn verify(roots: &[&Path], args: &[&str]) -> Run {
@@ -24,7 +24,7 @@ fn verify(roots: &[&Path], args: &[&str]) -> Run {
 }
 
 fn found(run: &Run) -> Vec<Value> {
-    run.lines().into_iter().filter(|line| !OF_FILES.iter().any(|kind| line["kind"] == *kind)).collect()
+    run.lines().into_iter().filter(|line| !FILE_KINDS.iter().any(|kind| line["kind"] == *kind)).collect()
 }
 
 fn kinds(run: &Run) -> Vec<String> {
@@ -33,8 +33,8 @@ fn kinds(run: &Run) -> Vec<String> {
 
 /// Directories of one broker, and of all brokers of the cluster.
 #[test]
-fn real_brokers_have_errors_only_where_something_went_wrong() {
-    let mut looked = 0;
+fn real_directories_have_errors_only_if_a_transaction_hangs() {
+    let mut checked = 0;
     for case in corpus::cases() {
         let dirs: Vec<_> = case.data_dirs.iter().map(|dir| &**dir).collect();
         for some in [&dirs[..1], &dirs[..], &dirs[dirs.len() - 1..]] {
@@ -43,29 +43,29 @@ fn real_brokers_have_errors_only_where_something_went_wrong() {
                 case.name == "data-hanging" || case.name == "txn-state-markers-skipped" && some.len() == 2;
             let errors: Vec<_> = found(&run).into_iter().filter(|line| line["severity"] == "error").collect();
             assert_eq!(errors.is_empty(), !is_wrong, "{} {errors:?}", case.name);
-            looked += 1;
+            checked += 1;
         }
     }
-    assert!(looked > 80, "{looked}");
+    assert!(checked > 80, "{checked}");
 }
 
 #[test]
 fn hanging_transactions_are_those_of_find_hanging() {
     let case = corpus::case("txn-state-markers-skipped");
     let dirs: Vec<_> = case.data_dirs.iter().map(|dir| &**dir).collect();
-    let places = |lines: Vec<Value>| -> BTreeSet<String> {
+    let locations = |lines: Vec<Value>| -> BTreeSet<String> {
         let of_kind = lines.into_iter().filter(|line| line["kind"] == "hanging-transaction");
         let names = ["path", "offset", "producerId", "producerEpoch", "transactionalId"];
         of_kind.map(|line| names.map(|name| line[name].to_string()).join(" ")).collect()
     };
     let arguments = ["find-hanging", "--format", "ndjson"].into_iter();
     let hanging = redrive(arguments.chain(dirs.iter().map(|dir| dir.to_str().expect("text")))).expect(1);
-    let hanging = places(hanging.lines());
+    let hanging = locations(hanging.lines());
     assert!(hanging.len() > 10);
-    assert_eq!(places(verify(&dirs, &[]).expect(1).lines()), hanging);
+    assert_eq!(locations(verify(&dirs, &[]).expect(1).lines()), hanging);
 }
 
-/// The dump of Kafka's tool says so: a WriteTxnMarkers request of a producer that was never given out.
+/// The corpus has a marker for a producer id that was never issued. Its offset comes from `kafka-dump-log`.
 #[test]
 fn a_stray_marker_is_found_at_its_offset() {
     let case = corpus::case("data-hanging");
@@ -89,11 +89,11 @@ fn a_stray_marker_is_found_at_its_offset() {
     assert!(text.text().ends_with("  2 errors, 1 note\n"), "{}", text.text());
 }
 
-/// The last marker of a real broker's partition is cut off.
+/// Truncates a real broker's partition at its last marker.
 #[test]
 fn a_lost_marker_leaves_its_transaction_hanging() {
-    let folder = tempfile::tempdir().unwrap();
-    let root = &corpus::case("unclean-stop").copy_to(folder.path()).unwrap()[0];
+    let dir = tempfile::tempdir().unwrap();
+    let root = &corpus::case("unclean-stop").copy_to(dir.path()).unwrap()[0];
     assert_eq!(kinds(&verify(&[root], &[]).expect(0)), [""; 0]);
     let partition = root.join("events-0");
     let mut logs: Vec<_> = fs::read_dir(&partition).unwrap().map(|file| file.unwrap().path()).collect();
@@ -114,9 +114,9 @@ fn a_lost_marker_leaves_its_transaction_hanging() {
 }
 
 #[test]
-fn fc_15_ids_lie_where_their_hashes_say() {
+fn an_id_outside_the_partition_of_its_hash_is_misplaced() {
     let root = tempfile::tempdir().unwrap();
-    // By Kafka's hash txn-0 belongs into partition 1 of 2, the others into 0.
+    // By Kafka's hash txn-0 belongs in partition 1 of 2, and the others in 0.
     let id = |id: &'static [u8]| (id, Some(transaction(4, 7, None)));
     let others = [id(b"txn-1"), id(b"order-service-7")];
     write_log(root.path(), 0, &batches(&others));
@@ -132,17 +132,17 @@ fn fc_15_ids_lie_where_their_hashes_say() {
     assert_eq!((&finding["expectedPartition"], &finding["partitionCount"]), (&json!(1), &json!(2)));
     let message = finding["message"].as_str().expect("text");
     assert!(message.contains("partition 1 of 2 (assumed; "), "{message}");
-    // A tombstone is no id.
+    // An expired id is not misplaced.
     write_log(root.path(), 0, &batches(&[&misplaced[..], &[(b"txn-0", None)]].concat()));
     verify(&[root.path()], &[]).expect(0);
-    // With 97 partitions these would be in their places, and who knows how many there are.
+    // These ids fit a count of 97, and the real count is unknown.
     write_log(root.path(), 0, &batches(&[id(b"a")]));
     write_log(root.path(), 1, &batches(&[id(b"b")]));
     verify(&[root.path()], &[]).expect(0);
     let run = verify(&[root.path()], &["--transaction-partitions", "2"]).expect(1);
     assert!(run.text().contains("partition 1 of 2 (set by --transaction-partitions)"), "{}", run.text());
 
-    // Two partitions of fifty: by their ids they are.
+    // The ids show that these are two of fifty partitions.
     let part = tempfile::tempdir().unwrap();
     for name in ["__transaction_state-3", "__transaction_state-17"] {
         fs::create_dir(part.path().join(name)).unwrap();
@@ -155,14 +155,14 @@ fn fc_15_ids_lie_where_their_hashes_say() {
     let run = verify(&[part.path()], &["--transaction-partitions", "49"]).expect(1);
     assert_eq!(found(&run).len(), 40, "twenty of each partition");
     assert!(run.text().contains("more errors and 0 more notes"));
-    // One that is wrong among them leaves no number that fits.
+    // With one partition renamed, no count fits.
     fs::rename(part.path().join("__transaction_state-3"), part.path().join("__transaction_state-4")).unwrap();
     assert_eq!(kinds(&verify(&[part.path()], &[]).expect(0)), ["note partition-count-unknown"]);
     verify(&[part.path()], &["--transaction-partitions", "0"]).expect(2);
 }
 
 #[test]
-fn markers_need_a_producer_that_coordinators_know() {
+fn a_marker_of_an_unknown_producer_or_epoch_is_reported() {
     let root = tempfile::tempdir().unwrap();
     let kinds_with = |ids: &[BatchSpec]| {
         write_log(root.path(), 0, ids);
@@ -178,15 +178,15 @@ fn markers_need_a_producer_that_coordinators_know() {
     // The id had it before, or expired.
     assert_eq!(kinds_with(&batches(&[(b"a", of(7, 1)), (b"a", of(8, 0)), (b"a", of(9, 0))])), [""; 0]);
     assert_eq!(kinds_with(&batches(&[(b"a", of(7, 1)), (b"a", None), (b"b", of(8, 0))])), [""; 0]);
-    // What a cleaner took away may have been its record.
+    // Compaction may have removed its record.
     let mut cleaned = batches(&[(b"b", of(8, 0)), (b"c", of(9, 0))]);
     cleaned[1].base_offset = 5;
     assert_eq!(kinds_with(&cleaned), ["note marker-without-transaction"]);
-    // Another broker may have it: so few ids do not tell how many partitions there are.
+    // Another broker may have it: so few ids do not establish the partition count.
     write_log(root.path(), 0, &batches(&[(b"b", of(8, 0))]));
     assert_eq!(kinds(&verify(&[root.path()], &[]).expect(0)), [""; 0]);
     assert_eq!(kinds(&verify(&[root.path()], &["--transaction-partitions", "2"]).expect(0)), [""; 0]);
-    // The same goes for what is open.
+    // Likewise for an open transaction.
     write_topic(root.path(), "orders-0", &[data(0, 7, &["a"])]);
     let run = redrive(["verify", root.path().to_str().expect("text")]).expect(0);
     assert!(
@@ -199,7 +199,7 @@ fn markers_need_a_producer_that_coordinators_know() {
 }
 
 #[test]
-fn what_is_ongoing_or_completed_left_its_traces() {
+fn a_transaction_without_its_records_or_marker_is_a_note() {
     let root = tempfile::tempdir().unwrap();
     let kinds_with = |ids: &[(&[u8], Option<TransactionValue>)]| {
         write_log(root.path(), 0, &batches(ids));
@@ -214,7 +214,11 @@ fn what_is_ongoing_or_completed_left_its_traces() {
     };
     let (here, elsewhere) = (Some(("orders", 0)), Some(("orders", 1)));
     assert_eq!(kinds_with(&[(b"a", Some(at(1, 0, here)))]), ["note ongoing-without-data"]);
-    assert_eq!(kinds_with(&[(b"a", Some(at(1, 0, elsewhere)))]), [""; 0], "nobody knows");
+    assert_eq!(
+        kinds_with(&[(b"a", Some(at(1, 0, elsewhere)))]),
+        [""; 0],
+        "that partition is not in the input"
+    );
 
     let completed = |epoch, partition| {
         let (decided, done) = (at(2, epoch, partition), at(4, epoch, None));
@@ -224,31 +228,31 @@ fn what_is_ongoing_or_completed_left_its_traces() {
     assert_eq!(kinds_with(&completed(1, here)), ["note completed-without-marker"]);
     assert_eq!(kinds_with(&completed(1, elsewhere)), [""; 0]);
     assert_eq!(kinds_with(&completed(1, here)[..1]), [""; 0], "it is still being completed");
-    // The copy of the partition is from before.
+    // The data partition was copied before the commit.
     let older = ended.map(|batch| BatchSpec { base_timestamp: TIME - 1, ..batch });
     write_topic(root.path(), "orders-0", &older);
     assert_eq!(kinds_with(&completed(1, here)), [""; 0]);
 }
 
 #[test]
-fn coordinators_are_left_out_where_they_would_mislead() {
-    let folder = tempfile::tempdir().unwrap();
-    let root = &corpus::case("data-hanging").copy_to(folder.path()).unwrap()[0];
+fn the_cross_check_is_skipped_for_partial_or_live_input() {
+    let dir = tempfile::tempdir().unwrap();
+    let root = &corpus::case("data-hanging").copy_to(dir.path()).unwrap()[0];
     let dir = root.to_str().expect("text");
-    let told = |args: &[&str], reason: &str| {
+    let assert_skipped = |args: &[&str], reason: &str| {
         let run = redrive(["verify", dir].iter().chain(args)).expect(0);
         let line = format!("  transactions not checked against the coordinators: {reason}");
         assert!(run.text().contains(&line), "{line:?} in {}", run.text());
     };
-    told(&["--topic", "hang"], "only some partitions were selected\n");
+    assert_skipped(&["--topic", "hang"], "only some partitions were selected\n");
     let document = redrive(["verify", dir, "--format", "json"]).expect(1).json();
     assert_eq!((&document["openTransactions"], &document["undecidedTransactions"]), (&json!(2), &json!(0)));
     assert_eq!((&document["errors"], document["findings"].as_array().map(Vec::len)), (&json!(2), Some(3)));
     let lock = hold(root);
-    told(&[], "a broker is running; ");
+    assert_skipped(&[], "a broker is running; ");
     drop(lock);
     fs::remove_dir_all(root.join("__transaction_state-0")).unwrap();
-    told(&[], "no partition of __transaction_state is in these directories\n");
+    assert_skipped(&[], "no partition of __transaction_state is in these directories\n");
     let document = redrive(["verify", dir, "--format", "json"]).expect(0).json();
     assert_eq!(document["openTransactions"], Value::Null);
 }

@@ -1,0 +1,191 @@
+//! `redrive verify`: a verdict claims only what the inputs show, and a remedy fits the writer and the replication.
+
+use std::fs;
+use std::path::Path;
+
+use redrive::{Store, TopicConfig};
+use redrive_tests::logs::BatchSpec;
+use redrive_tests::scale::scratch_dir;
+use serde_json::Value;
+use tempfile::TempDir;
+
+use crate::common::{batches, data, redrive, write_log, write_topic};
+use crate::find_hanging::{late_data, transaction};
+
+const TIME: i64 = 1_700_000_000_000;
+const HOUR_MS: i64 = 3_600_000;
+const ALL_CLEAR: &str = "  a broker will start with all its data\n";
+/// Each topic with the last byte of its id, and the id as text.
+const TOPICS: [(&str, u8, &str); 2] =
+    [("orders", 2, "AAAAAAAAAAAAAAAAAAAAAg"), ("__transaction_state", 3, "AAAAAAAAAAAAAAAAAAAAAw")];
+
+/// A cleanly stopped broker with partition 0 of both topics, which are assigned to `replicas`.
+fn broker(node: i32, replicas: &[i32], orders: &[BatchSpec], stopped_ms: i64) -> TempDir {
+    let dir = scratch_dir().unwrap();
+    let root = dir.path();
+    write_topic(root, "orders-0", orders);
+    write_log(root, 0, &batches(&[(b"a", Some(transaction(5, 7, None)))]));
+    let mut records = Vec::new();
+    for (name, last_byte, id) in TOPICS {
+        fs::write(root.join(format!("{name}-0/partition.metadata")), format!("version: 0\ntopic_id: {id}"))
+            .unwrap();
+        let (id, brokers) =
+            (u128::from(last_byte).to_be_bytes(), replicas.iter().flat_map(|id| id.to_be_bytes()));
+        // A TopicRecord, and the start of a PartitionRecord.
+        records.push([&[1, 2, 0, name.len() as u8 + 1], name.as_bytes(), &id].concat());
+        records.push(
+            [&[1, 3, 0, 0, 0, 0, 0][..], &id, &[replicas.len() as u8 + 1], &Vec::from_iter(brokers)].concat(),
+        );
+    }
+    let batch = |(value, offset)| BatchSpec {
+        base_timestamp: stopped_ms,
+        ..BatchSpec::single(offset, vec![], Some(value))
+    };
+    write_topic(root, "__cluster_metadata-0", &records.into_iter().zip(0..).map(batch).collect::<Vec<_>>());
+    fs::write(root.join("meta.properties"), format!("version=1\nnode.id={node}\ncluster.id=one\n")).unwrap();
+    fs::write(root.join(".kafka_cleanshutdown"), "{\"version\":0,\"brokerEpoch\":1}").unwrap();
+    dir
+}
+
+fn healthy(node: i32, replicas: &[i32]) -> TempDir {
+    broker(node, replicas, &late_data(7)[..2], TIME)
+}
+
+fn verify(dirs: &[&TempDir], format: &str) -> crate::common::Run {
+    redrive(
+        ["verify", "--format", format].into_iter().chain(dirs.iter().map(|dir| dir.path().to_str().unwrap())),
+    )
+}
+
+/// The commands of all remedies, one per line.
+fn commands(dirs: &[&TempDir]) -> String {
+    let findings = verify(dirs, "ndjson").expect(1).lines();
+    let steps = findings.iter().filter_map(|finding| finding["remedy"].as_array()).flatten();
+    steps.filter_map(|step| step["command"].as_str()).collect::<Vec<_>>().join("\n")
+}
+
+#[track_caller]
+fn assert_unknown(dir: &TempDir, reason: &str) {
+    let run = verify(&[dir], "text").expect(0);
+    assert!(run.text().contains("  cannot tell whether") && run.text().contains(reason), "{}", run.text());
+    assert_eq!(verify(&[dir], "json").json()["startup"], "unknown");
+}
+
+fn corrupt(root: &Path) {
+    let [first, marker, _] = late_data(7);
+    write_topic(root, "orders-0", &[BatchSpec { crc_flip: 1, ..first }, marker]);
+}
+
+#[test]
+fn the_all_clear_needs_a_clean_shutdown_and_matching_cluster_metadata() {
+    let dir = healthy(1, &[1, 2]);
+    assert!(verify(&[&dir], "text").expect(0).text().contains(ALL_CLEAR));
+    fs::remove_file(dir.path().join(".kafka_cleanshutdown")).unwrap();
+    assert!(verify(&[&dir], "text").expect(0).text().contains("all the data that reached the disk"));
+    fs::write(dir.path().join("orders-0/leader-epoch-checkpoint"), "0\n2\n0 0\n1 9\n").unwrap();
+    assert_unknown(&dir, "the last records of orders-0 were lost");
+
+    assert_unknown(&healthy(3, &[1, 2]), "-stray (2 in total");
+    let dir = healthy(1, &[1]);
+    fs::write(dir.path().join("orders-0/partition.metadata"), "version: 0\ntopic_id: AAAAAAAAAAAAAAAAAAAABA")
+        .unwrap();
+    assert_unknown(&dir, "-stray (1 in total, such as orders-0)");
+    fs::remove_dir_all(dir.path().join("orders-0")).unwrap();
+    assert_unknown(&dir, "assigned to broker 1 are absent (1 in total, such as orders-0)");
+    fs::remove_dir_all(dir.path().join("__cluster_metadata-0")).unwrap();
+    assert_unknown(&dir, "without __cluster_metadata-0 of broker 1");
+}
+
+#[test]
+fn a_directory_of_a_store_server_or_mirror_gets_no_all_clear() {
+    let dir = healthy(1, &[1]);
+    let store = Store::open(&dir).unwrap();
+    store.topic("added", TopicConfig::partitions(1)).unwrap();
+    store.close().unwrap();
+    assert_unknown(&dir, "a redrive Store has written to");
+    for (file, reason) in
+        [("redrive-raft-state", "redrive-server has written to"), ("redrive-mirror.json", "is a mirror")]
+    {
+        let dir = healthy(1, &[1]);
+        fs::write(dir.path().join(file), "").unwrap();
+        assert_unknown(&dir, reason);
+    }
+}
+
+#[test]
+fn an_offline_abort_is_offered_only_for_a_known_single_replica() {
+    let hanging = |replicas: &[i32]| broker(1, replicas, &late_data(7), TIME + HOUR_MS);
+    assert!(commands(&[&hanging(&[1])]).contains("redrive abort"));
+    let unknown = hanging(&[1]);
+    fs::remove_dir_all(unknown.path().join("__cluster_metadata-0")).unwrap();
+    for dir in [hanging(&[1, 2]), unknown] {
+        let commands = commands(&[&dir]);
+        assert!(
+            commands.contains("kafka-transactions.sh") && !commands.contains("redrive abort"),
+            "{commands}"
+        );
+    }
+}
+
+#[test]
+fn a_recent_open_transaction_on_one_of_several_replicas_is_undecided() {
+    let [one, two] = [1, 2].map(|node| broker(node, &[1, 2], &late_data(7), TIME + 1000));
+    assert_eq!(verify(&[&one], "json").expect(0).json()["undecidedTransactions"], 1);
+    assert!(verify(&[&one, &two], "text").expect(1).text().contains("[hanging-transaction]"));
+}
+
+#[test]
+fn an_open_transaction_is_undecided_while_a_server_installs_a_snapshot() {
+    let dir = broker(1, &[1], &late_data(7), TIME);
+    fs::write(dir.path().join("redrive-raft-snapshot"), "").unwrap();
+    assert_eq!(verify(&[&dir], "json").expect(0).json()["undecidedTransactions"], 1);
+}
+
+#[test]
+fn a_corrupt_replica_is_fetched_again_only_if_another_may_be_intact() {
+    let [one, two, only] = [healthy(1, &[1, 2]), healthy(2, &[1, 2]), healthy(1, &[1])];
+    corrupt(one.path());
+    corrupt(only.path());
+    let is_refetched = |dirs: &[&TempDir]| commands(dirs).lines().any(|command| command.starts_with("mv "));
+    assert!(is_refetched(&[&one]) && is_refetched(&[&one, &two]));
+    corrupt(two.path());
+    assert!(!is_refetched(&[&one, &two]) && !is_refetched(&[&only]));
+    assert!(commands(&[&only]).contains("redrive dump --print-data-log"));
+    fs::write(one.path().join("redrive-mirror.json"), "").unwrap();
+    assert!(commands(&[&one]).starts_with("redrive mirror"));
+}
+
+#[test]
+fn the_uncommitted_tail_of_a_former_leader_is_only_a_note() {
+    let plain = |offset| BatchSpec {
+        attributes: 0,
+        producer_epoch: -1,
+        base_sequence: -1,
+        ..data(offset, -1, &["x"])
+    };
+    let [old, new] =
+        [(1, 2), (2, 1)].map(|(node, len)| broker(node, &[1, 2], &[plain(0), plain(1)][..len], TIME));
+    fs::write(old.path().join("orders-0/leader-epoch-checkpoint"), "0\n1\n0 0\n").unwrap();
+    fs::write(new.path().join("orders-0/leader-epoch-checkpoint"), "0\n2\n0 0\n1 1\n").unwrap();
+    for (high_watermark, severity) in [(1, "note"), (2, "error")] {
+        fs::write(
+            old.path().join("replication-offset-checkpoint"),
+            format!("0\n1\norders 0 {high_watermark}\n"),
+        )
+        .unwrap();
+        let mut findings = verify(&[&old, &new], "ndjson").lines().into_iter();
+        let finding = findings.find(|finding| finding["kind"] == "replica-diverges").unwrap_or(Value::Null);
+        assert_eq!(finding["severity"], severity);
+    }
+}
+
+#[test]
+fn replicas_of_a_recreated_topic_get_no_advice_to_delete_either() {
+    let [one, two] = [1, 2].map(|node| healthy(node, &[1, 2]));
+    fs::write(one.path().join("orders-0/partition.metadata"), "version: 0\ntopic_id: AAAAAAAAAAAAAAAAAAAABA")
+        .unwrap();
+    assert_eq!(
+        commands(&[&one, &two]),
+        "kafka-topics.sh --bootstrap-server HOST:PORT --describe --topic orders"
+    );
+}
