@@ -183,7 +183,7 @@ fn compaction_ends_at_the_last_stable_offset_and_keeps_the_later_batches() {
     let checkpoint = root.join("replication-offset-checkpoint");
     fs::remove_file(&checkpoint).expect("a checkpoint");
     for (high_watermark, end) in
-        [(0, 0), (423, 0), (429, 0), (430, 423), (853, 423), (854, 851), (1611, 1292)]
+        [(0, 0), (423, 419), (429, 419), (430, 430), (853, 848), (854, 851), (1611, 1428)]
     {
         fs::write(&checkpoint, format!("0\n1\ntable 0 {high_watermark}\n")).expect("a checkpoint");
         let made = copy(root, &dir.path().join(high_watermark.to_string()), &["--topic", "table"]);
@@ -200,9 +200,10 @@ fn compaction_ends_at_the_last_stable_offset_and_keeps_the_later_batches() {
 fn one_record_above_the_high_watermark_is_kept_and_supersedes_nothing() {
     let dir = scratch_dir().unwrap();
     let (root, out) = (dir.path().join("data"), dir.path().join("out"));
-    let log = batches(&[1, 2, 4, 1].map(|status| (&b"a"[..], Some(value(status)))));
+    let mut log = batches(&[1, 2, 4, 1].map(|status| (&b"a"[..], Some(value(status)))));
+    log[3].partition_leader_epoch = 5;
     write_log(&root, 0, &log);
-    let epochs = "0\n2\n0 0\n5 4\n";
+    let epochs = "0\n2\n0 0\n5 3\n";
     fs::write(root.join("__transaction_state-0/leader-epoch-checkpoint"), epochs).unwrap();
     let high_watermark = "0\n1\n__transaction_state 0 3\n";
     fs::write(root.join("replication-offset-checkpoint"), high_watermark).unwrap();

@@ -15,6 +15,7 @@ use crate::find_hanging::{late_data, transaction};
 const TIME: i64 = 1_700_000_000_000;
 const HOUR_MS: i64 = 3_600_000;
 const ALL_CLEAR: &str = "  a broker will start with all its data\n";
+const MANIFEST: &str = r#"{"version":1,"clusterId":"one","topicId":"","partitions":[]}"#;
 /// Each topic with the last byte of its id, and the id as text.
 const TOPICS: [(&str, u8, &str); 2] =
     [("orders", 2, "AAAAAAAAAAAAAAAAAAAAAg"), ("__transaction_state", 3, "AAAAAAAAAAAAAAAAAAAAAw")];
@@ -107,7 +108,7 @@ fn a_directory_of_a_store_server_or_mirror_gets_no_all_clear() {
         [("redrive-raft-state", "redrive-server has written to"), ("redrive-mirror.json", "is a mirror")]
     {
         let dir = healthy(1, &[1]);
-        fs::write(dir.path().join(file), "").unwrap();
+        fs::write(dir.path().join(file), MANIFEST).unwrap();
         assert_unknown(&dir, reason);
     }
 }
@@ -151,7 +152,7 @@ fn a_corrupt_replica_is_fetched_again_only_if_another_may_be_intact() {
     corrupt(two.path());
     assert!(!is_refetched(&[&one, &two]) && !is_refetched(&[&only]));
     assert!(commands(&[&only]).contains("redrive dump --print-data-log"));
-    fs::write(one.path().join("redrive-mirror.json"), "").unwrap();
+    fs::write(one.path().join("redrive-mirror.json"), MANIFEST).unwrap();
     assert!(commands(&[&one]).starts_with("redrive mirror"));
 }
 

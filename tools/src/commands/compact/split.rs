@@ -14,23 +14,19 @@ const TAIL_BYTES_MAX: usize = 64 << 20;
 /// again. A crash would lose them, so the log must be a private copy.
 pub(super) fn split_at(log: &Log, offset: Offset, now_ms: i64) -> Result<(), Error> {
     let Some(tail) = read_tail(log, offset)? else { return Ok(()) };
-    let (start, epochs, high_watermark) = (tail[0].0, log.leader_epochs(), log.high_watermark());
+    let (start, high_watermark) = (tail[0].0, log.high_watermark());
     let refused = |error| match error {
         AppendError::Log(error) => error,
         other => Error::Config {
             reason: format!("cannot split {} at offset {start}: {other}", log.topic_partition()),
         },
     };
-    log.truncate_to(start, now_ms)?;
+    // At time 0, reloading the producer state expires no producer.
+    log.truncate_to(start, 0)?;
     log.roll(now_ms)?;
     for (_, batch) in &tail {
         // One batch at a time, so that the transaction index gets exact last stable offsets.
         log.append_as_follower(batch, i32::MAX, now_ms).map_err(refused)?;
-    }
-    // The latest epoch may have no batch yet.
-    if let Some(latest) = epochs.entries().last().filter(|latest| latest.start_offset == log.log_end_offset())
-    {
-        log.assign_leader_epoch(latest.epoch).map_err(refused)?;
     }
     log.update_high_watermark(high_watermark).map(drop)
 }
