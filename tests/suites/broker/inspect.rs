@@ -15,18 +15,20 @@ use serde_json::Value;
 use crate::harness::{Broker, Driver, Run, say, wait_for};
 
 /// Runs a command, and returns its exit status and both of its output streams.
-fn redrive(command: &str, dir: &Path, format: &str) -> (u8, String) {
+fn redrive(command: &str, dirs: &[&Path], format: &str) -> (u8, String) {
     let file = tempfile::NamedTempFile::new().unwrap();
     let stream = || Box::new(file.as_file().try_clone().unwrap());
     let console = &mut Console { out: stream(), err: stream(), ..Console::new(ColorChoice::Never, true) };
-    let result =
-        match Cli::parse_from(["redrive", command, dir.to_str().unwrap(), "--format", format]).command {
-            Command::Verify(args) => verify::run(&args, console),
-            Command::Replay(args) => replay::run(&args, console),
-            Command::List(args) => list::run(&args, console),
-            Command::FindHanging(args) => find_hanging::run(&args, console),
-            other => panic!("{other:?}"),
-        };
+    let args = ["redrive", command, "--format", format]
+        .into_iter()
+        .chain(dirs.iter().map(|dir| dir.to_str().unwrap()));
+    let result = match Cli::parse_from(args).command {
+        Command::Verify(args) => verify::run(&args, console),
+        Command::Replay(args) => replay::run(&args, console),
+        Command::List(args) => list::run(&args, console),
+        Command::FindHanging(args) => find_hanging::run(&args, console),
+        other => panic!("{other:?}"),
+    };
     match result {
         Ok(status) => (status.code(), fs::read_to_string(file.path()).unwrap()),
         Err(failure) => (failure.code(), failure.to_string()),
@@ -76,7 +78,7 @@ fn no_false_alarms(preallocate: &str) {
     };
     let (before, mut alarms) = (events(), 0);
     for command in ["verify", "replay", "list", "find-hanging"].iter().cycle().take(1000) {
-        let (status, output) = redrive(command, &broker.log_dir(), "text");
+        let (status, output) = redrive(command, &[&broker.log_dir()], "text");
         if status != 0 || output.contains("torn") {
             let lines = output.lines().filter(|line| !line.starts_with("note") || line.contains("torn"));
             say(&format!("{command} exited with {status}: {:#?}", lines.take(5).collect::<Vec<_>>()));
@@ -103,8 +105,15 @@ fn edit(path: &Path, change: impl FnOnce(&mut Vec<u8>)) {
 }
 
 /// Checks that `verify` reports these kinds, and runs the commands that it prints.
-fn apply_remedies(dir: &Path, kinds: &str, variables: &[(&str, &str)]) {
-    let (status, output) = redrive("verify", dir, "ndjson");
+fn apply_remedies(dirs: &[&Path], kinds: &str, variables: &[(&str, &str)]) {
+    // The others only print something, or apply if there is no other replica.
+    let has_backup = variables.iter().any(|(name, _)| *name == "BACKUP");
+    let is_applied = |command: &&&str| {
+        !command.starts_with("kafka-")
+            && !command.starts_with("redrive dump")
+            && (has_backup || !command.contains("BACKUP"))
+    };
+    let (status, output) = redrive("verify", dirs, "ndjson");
     assert!(status == 1 && !output.contains("hanging-transaction"), "{output}");
     let findings: Vec<Value> = output.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
     for kind in kinds.split(' ') {
@@ -112,7 +121,7 @@ fn apply_remedies(dir: &Path, kinds: &str, variables: &[(&str, &str)]) {
     }
     let steps = findings.iter().filter_map(|finding| finding["remedy"].as_array()).flatten();
     let commands: BTreeSet<_> = steps.filter_map(|step| step["command"].as_str()).collect();
-    for command in commands.iter().filter(|command| !command.starts_with("kafka-topics.sh")) {
+    for command in commands.iter().filter(is_applied) {
         let status =
             std::process::Command::new("sh").args(["-c", command]).envs(variables.iter().copied()).status();
         assert!(status.unwrap().success(), "{command}");
@@ -120,7 +129,7 @@ fn apply_remedies(dir: &Path, kinds: &str, variables: &[(&str, &str)]) {
 }
 
 fn assert_healthy(dir: &Path) {
-    let (status, output) = redrive("verify", dir, "text");
+    let (status, output) = redrive("verify", &[dir], "text");
     assert!(status == 0 && output.contains("  a broker will start with all its data\n"), "{output}");
 }
 
@@ -137,6 +146,26 @@ fn remedies_restore_what_a_broker_serves() {
     let before = served(&broker);
     broker.stop();
     assert_healthy(&dir);
+
+    // A corrupt batch in the only replica, and a stale copy of a partition in a second log directory.
+    let (backup, second) = (run.folder.path().join("backup"), run.folder.path().join("second"));
+    fs::create_dir(&second).unwrap();
+    let copy = |name: &str, to: &Path| {
+        redrive_kafka::output(std::process::Command::new("cp").arg("-a").arg(dir.join(name)).arg(to)).unwrap()
+    };
+    copy("money-0", &backup);
+    edit(&files(&dir.join("money-0"), "log")[0], |bytes| bytes[62] ^= 1);
+    apply_remedies(&[&dir], "crc", &[("BACKUP", backup.to_str().unwrap())]);
+    fs::remove_dir_all(dir.join("money-0")).unwrap();
+    apply_remedies(&[&dir], "missing-records", &[("BACKUP", backup.to_str().unwrap())]);
+    copy("money-1", &second);
+    copy("meta.properties", &second);
+    apply_remedies(
+        &[&dir, &second],
+        "duplicate-partition",
+        &[("STALE", second.join("money-1").to_str().unwrap())],
+    );
+    assert_eq!(redrive("verify", &[&dir, &second], "text").0, 0);
 
     // One kind of damage per partition.
     let partition = |number: usize| dir.join(format!("money-{number}"));
@@ -171,7 +200,7 @@ fn remedies_restore_what_a_broker_serves() {
     fs::write(dir.join("meta.properties"), "").unwrap();
     let topic = fs::read_to_string(identity(0)).unwrap();
     apply_remedies(
-        &dir,
+        &[&dir],
         "epoch-mismatch epochs-not-rising checkpoint index-entry-false time-entry-false padding index-size \
          missing-transaction-index transaction-index-version aborted-transaction-false open-transaction-missing \
          snapshot longer-than-data misleading-name missing-file identity missing-indexes leftover foreign-name",
@@ -209,7 +238,7 @@ fn remedies_replace_a_damaged_replica() {
     let follower = start_follower();
     let dir = follower.log_dir();
     let create = format!(
-        "--bootstrap-server 127.0.0.1:{} --create --topic plain-money --replica-assignment 1:2,1:2 \
+        "--bootstrap-server 127.0.0.1:{} --create --topic plain-money --replica-assignment 1:2,1:2,1:2 \
          --config internal.segment.bytes=16384",
         leader.port
     );
@@ -221,9 +250,10 @@ fn remedies_replace_a_damaged_replica() {
         edit(&files(&dir.join(name), "log")[0], |bytes| bytes[62] ^= 1);
     }
     fs::remove_file(&files(&dir.join("plain-money-1"), "log")[1]).unwrap();
-    apply_remedies(&dir, "crc missing-records", &[]);
+    fs::remove_dir_all(dir.join("plain-money-2")).unwrap();
+    apply_remedies(&[&dir], "crc missing-records", &[]);
     let follower = start_follower();
-    for name in ["plain-money-0", "plain-money-1"] {
+    for name in ["plain-money-0", "plain-money-1", "plain-money-2"] {
         let log = |root: &Path| {
             files(&root.join(name), "log").iter().flat_map(fs::read).collect::<Vec<_>>().concat()
         };
@@ -233,7 +263,29 @@ fn remedies_replace_a_damaged_replica() {
     }
     follower.stop();
     // A follower that fetches many transactions at once writes wrong last stable offsets.
-    apply_remedies(&dir, "stable-offset-too-large", &[]);
+    apply_remedies(&[&dir], "stable-offset-too-large", &[]);
     start_follower().stop();
     assert_healthy(&dir);
+}
+
+#[test]
+fn a_partition_that_a_store_added_is_predicted_to_become_stray() {
+    let Some(run) = Run::begin_deep() else { return };
+    let dir = crate::shared::empty_topics(&run);
+    assert_healthy(&dir);
+    let store = redrive::Store::open(&dir).unwrap();
+    store.topic("added", redrive::TopicConfig::partitions(1)).unwrap();
+    store.close().unwrap();
+    assert!(redrive("verify", &[&dir], "text").1.contains("a redrive Store has written to"));
+    // The cluster metadata shows the same without the store's own file.
+    fs::remove_file(dir.join("redrive-store.conf")).unwrap();
+    let (_, output) = redrive("verify", &[&dir], "text");
+    assert!(
+        output.contains("broker 1 will rename partitions that are not assigned to it to -stray"),
+        "{output}"
+    );
+    run.kafka.start(run.folder.path(), "").stop();
+    let names: Vec<_> =
+        fs::read_dir(&dir).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
+    assert!(names.iter().any(|name| name.starts_with("added-0.") && name.ends_with("-stray")), "{names:?}");
 }
