@@ -1,0 +1,185 @@
+//! Verifies images, and counts what they show of the workload.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::Write;
+use std::num::NonZero;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::AtomicBool;
+
+use redrive::inspect::verify::{Finding, FindingKind, Severity, Verify, VerifyReport};
+use redrive::inspect::{Inconsistency, InconsistencyKind, Inspector};
+use redrive_tests::logs::Rng;
+
+use crate::damage::DAMAGE;
+use crate::image::{Image, base_offset};
+
+const SAVED_MAX: usize = 10;
+
+pub(crate) struct Checker {
+    writer: &'static str,
+    /// The number of directories that show each event, and of detections of each kind of damage.
+    counts: BTreeMap<String, u64>,
+    failures: Vec<String>,
+    /// Kafka's log lines about markers that it dropped (KAFKA-20734). Those transactions really hang.
+    pub(crate) dropped_markers: BTreeSet<String>,
+    rng: Rng,
+}
+
+impl Checker {
+    pub(crate) fn new(writer: &'static str) -> Self {
+        Self {
+            writer,
+            counts: BTreeMap::new(),
+            failures: Vec::new(),
+            dropped_markers: BTreeSet::new(),
+            rng: Rng::new(crate::seed()),
+        }
+    }
+
+    pub(crate) fn count(&mut self, event: &str, has_happened: bool) {
+        *self.counts.entry(event.to_owned()).or_default() += u64::from(has_happened);
+    }
+
+    /// Verifies each directory alone and, if there are several, all together.
+    pub(crate) fn check(&mut self, image: &Image) {
+        for root in &image.roots {
+            let (report, has_error) = self.verify(image, std::slice::from_ref(root));
+            let is_clean = image.files.contains_key(&root.join(".kafka_cleanshutdown"));
+            self.count("healthy directories", !has_error);
+            self.count("clean shutdowns", is_clean);
+            self.count_events(image, &report);
+            if !has_error {
+                self.plant_damage(image, root, &report, is_clean);
+            }
+        }
+        if image.roots.len() > 1 {
+            self.verify(image, &image.roots);
+            self.count("clusters", true);
+        }
+    }
+
+    /// Also returns whether there is an error.
+    fn verify(&mut self, image: &Image, roots: &[PathBuf]) -> (VerifyReport, bool) {
+        let inspector = Inspector::open(image.storage(), roots).unwrap().threads(NonZero::<usize>::MIN);
+        let (report, cross_check) = inspector.verify(None, &mut |_| {}).unwrap();
+        // A Kafka follower really writes wrong transaction indexes when it fetches several transactions at once.
+        let is_kafka_bug = |finding: &&Finding| {
+            self.writer == "Kafka" && matches!(finding.kind, FindingKind::StableOffsetTooLarge { .. })
+        };
+        let errors = report.all_findings().filter(|finding| finding.severity == Severity::Error);
+        let (real, errors): (Vec<_>, Vec<_>) = errors.partition(is_kafka_bug);
+        if roots.len() == 1 && !real.is_empty() {
+            self.count("directories in which a follower hid an abort", true);
+        }
+        let inconsistencies = cross_check.iter().flat_map(|check| &check.findings);
+        let inconsistencies = inconsistencies.filter(|finding| finding.severity == Severity::Error);
+        let was_dropped = |finding: &&Inconsistency| {
+            let name = finding.topic_partition.as_ref().map(ToString::to_string).unwrap_or_default();
+            matches!(finding.kind, InconsistencyKind::Hanging(_))
+                && self.dropped_markers.iter().any(|line| line.contains(&name))
+        };
+        let (hanging, inconsistencies): (Vec<_>, Vec<_>) = inconsistencies.partition(was_dropped);
+        if roots.len() == 1 && !hanging.is_empty() {
+            self.count("directories in which Kafka dropped a marker", true);
+        }
+        let inconsistencies = inconsistencies.iter();
+        let errors = errors
+            .iter()
+            .map(ToString::to_string)
+            .chain(inconsistencies.map(|finding| format!("{finding:?}")));
+        let errors: Vec<_> = errors.take(3).collect();
+        if !errors.is_empty() {
+            self.fail(image, &format!("false alarm in {roots:?}: {errors:#?}"));
+        }
+        let has_error =
+            report.errors() > 0 || cross_check.is_some_and(|check| check.count(Severity::Error) > 0);
+        (report, has_error)
+    }
+
+    fn count_events(&mut self, image: &Image, report: &VerifyReport) {
+        let has = |kind: &str| report.all_findings().any(|finding| finding.kind.name() == kind);
+        self.count("expired producers", has("producers-missing"));
+        self.count("unfinished deletions or swaps", has("leftover"));
+        self.count("aborted transactions", report.counts().transaction_index_entries > 0);
+        self.count("compared snapshots", report.counts().snapshots_compared >= 10);
+        let [mut retention, mut compaction, mut delete_records, mut old_snapshots] = [false; 4];
+        for log in &report.partitions {
+            let (start, topic) = (log.log_start_offset.0, &log.topic_partition.topic);
+            let first = |extension| image.list(&log.path, extension).first().map(|path| base_offset(path));
+            retention |= topic.starts_with("limited") && start > 0;
+            compaction |= topic == "compacted" && (log.counts.records as i64) < log.log_end_offset.0 - start;
+            delete_records |= first("log").is_some_and(|base| base < start);
+            old_snapshots |= first("snapshot").is_some_and(|offset| offset < start);
+        }
+        self.count("retention", retention);
+        self.count("compaction", compaction);
+        self.count("log start inside a segment", delete_records);
+        self.count("snapshots below the log start", old_snapshots);
+    }
+
+    fn plant_damage(&mut self, image: &Image, root: &Path, report: &VerifyReport, is_clean: bool) {
+        // Startup may discard the files of a partition in the middle of a swap.
+        let logs = report.partitions.iter().filter(|log| image.list(&log.path, "swap").is_empty());
+        let logs: Vec<_> = logs.filter(|log| log.topic_partition.topic != "__cluster_metadata").collect();
+        let kinds =
+            DAMAGE.into_iter().filter(|(_, needs_clean, _)| (is_clean || !needs_clean) && !logs.is_empty());
+        let mut damaged = image.clone();
+        for (kind, _, plant) in kinds {
+            let mut candidates = (0..20).map(|_| {
+                let log = *self.rng.pick(&logs);
+                damaged.files.retain(|path, _| path.parent() == Some(root));
+                let files = image.files.iter().filter(|(path, _)| path.starts_with(&log.path));
+                damaged.files.extend(files.map(|(path, bytes)| (path.clone(), bytes.clone())));
+                plant(&mut damaged, log, &mut self.rng).map(|()| log)
+            });
+            let Some(log) = candidates.find_map(|log| log) else { continue };
+            let verify = Verify::open(damaged.storage(), [&log.path]).unwrap();
+            let found = verify.run(&AtomicBool::new(false), &mut |_| {}).unwrap();
+            if found
+                .all_findings()
+                .any(|finding| finding.kind.name() == kind && finding.severity == Severity::Error)
+            {
+                self.count(&format!("planted {kind}"), true);
+            } else {
+                self.fail(&damaged, &format!("planted {kind} was not found in {:?}", log.path));
+            }
+        }
+    }
+
+    fn fail(&mut self, image: &Image, message: &str) {
+        let mut message = message.to_owned();
+        if self.failures.len() < SAVED_MAX {
+            let copy = tempfile::Builder::new()
+                .prefix("soak-")
+                .tempdir_in(env!("CARGO_TARGET_TMPDIR"))
+                .unwrap()
+                .keep();
+            image.save(&copy);
+            message += &format!("; saved in {}", copy.display());
+        }
+        self.failures.push(message);
+    }
+
+    /// Requires no failure, `directories` healthy directories, each event in a tenth as many, and each kind of
+    /// damage. `floors` are further minimum counts.
+    pub(crate) fn finish(self, directories: u64, floors: &[(&str, u64)]) {
+        let Self { writer, counts, failures, .. } = self;
+        let seed = crate::seed();
+        // Unlike `eprintln!`, this is not captured.
+        _ = writeln!(
+            std::io::stderr(),
+            "soak of {writer}, seed {seed}: {} failures, {counts:?}",
+            failures.len()
+        );
+        assert!(failures.is_empty(), "{}", failures[..failures.len().min(40)].join("\n"));
+        let events =
+            ["retention", "compaction", "expired producers", "aborted transactions", "compared snapshots"];
+        let planted = DAMAGE.map(|(kind, ..)| format!("planted {kind}"));
+        let all = (events.iter().map(|event| (*event, directories / 10)))
+            .chain(planted.iter().map(|kind| (&**kind, 1)))
+            .chain([("healthy directories", directories)]);
+        for (event, floor) in all.chain(floors.iter().copied()) {
+            assert!(counts.get(event).is_some_and(|count| *count >= floor), "{event}: fewer than {floor}");
+        }
+    }
+}
