@@ -5,8 +5,10 @@ use std::path::Path;
 use std::sync::Arc;
 use std::thread;
 
+use super::config::SegmentConfig;
 use super::index::AbortedTransaction;
-use super::segment::FILES;
+use super::segment::{FILES, Segment};
+use super::writer::{BatchFacts, SegmentWriter};
 use super::*;
 use crate::batch::{BatchBuilder, BatchFrame, Limits, NewRecord};
 use crate::io::memory::MemoryStorage;

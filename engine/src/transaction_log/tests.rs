@@ -1,6 +1,6 @@
 //! Tests of round trips, truncated values and corrupt values.
 
-use super::value::STATUS_POSITION;
+use super::value::{STATUS_POSITION, status_code};
 use super::*;
 use crate::types::ProducerId;
 
