@@ -184,7 +184,8 @@ fn partitions(response: &FetchResponse) -> impl Iterator<Item = &PartitionData> 
 
 /// Whether the cleaner has removed every record from the end of the copy to the high watermark.
 ///
-/// An empty response does not prove that, so the leader must also report no newer record (KIP-734).
+/// An empty response does not prove that, so the leader must also report no newer record (KIP-734). That
+/// check goes by timestamp, so it cannot see records from a leader whose clock lags.
 fn has_compacted_tail(
     broker: &mut Broker<'_>,
     replica: &mut Replica,
@@ -271,8 +272,9 @@ fn list_offsets(
     });
     let topic = ListOffsetsTopic::default().with_name(topic_name()).with_partitions(partitions.collect());
     let request = ListOffsetsRequest::default().with_replica_id((-1).into()).with_topics(vec![topic]);
+    let oldest = if timestamp == MAX_TIMESTAMP { 7 } else { 5 };
     let response =
-        call(broker, replicas, &request, 5..=7).inspect(|found| broker.throttle(found.throttle_time_ms));
+        call(broker, replicas, &request, oldest..=7).inspect(|found| broker.throttle(found.throttle_time_ms));
     for replica in std::mem::take(replicas) {
         let offset = response.as_ref().map_err(Clone::clone).and_then(|response| {
             let mut partitions = response.topics.iter().flat_map(|topic| &topic.partitions);

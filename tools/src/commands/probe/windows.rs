@@ -106,8 +106,7 @@ impl Report {
     /// Records that a broker answered for a partition, or why none did.
     pub(super) fn observe(&mut self, partition: usize, at_ms: u64, result: Result<i32, Cause>) {
         let state = &mut self.partitions[partition];
-        let late_ms = at_ms.saturating_sub(state.observed_ms.saturating_add(self.interval_ms));
-        let unobserved_ms = if state.observed_ms > 0 && late_ms > DELAY_MS_MAX { late_ms } else { 0 };
+        let unobserved_ms = state.unobserved_until(at_ms, self.interval_ms);
         state.unobserved_ms += unobserved_ms;
         state.observed_ms = state.observed_ms.max(at_ms);
         // Unobserved time belongs to a window only if the probes on both sides of it failed.
@@ -156,6 +155,9 @@ impl Report {
             partition.extend_to(end_ms.min(partition.observed_ms.saturating_add(self.interval_ms)));
         }
         let mut report = Self { end_ms, ..self.clone() };
+        for partition in &mut report.partitions {
+            partition.unobserved_ms += partition.unobserved_until(end_ms, self.interval_ms);
+        }
         report.windows.extend(self.partitions.iter().filter_map(|partition| partition.open.clone()));
         report
     }
@@ -187,6 +189,11 @@ impl Report {
 impl Partition {
     pub(super) fn is_probed(&self) -> bool {
         self.coordinator.is_some() || self.windows > 0
+    }
+
+    fn unobserved_until(&self, at_ms: u64, interval_ms: u64) -> u64 {
+        let late_ms = at_ms.saturating_sub(self.observed_ms.saturating_add(interval_ms));
+        if self.observed_ms > 0 && late_ms > DELAY_MS_MAX { late_ms } else { 0 }
     }
 
     fn extend_to(&mut self, at_ms: u64) {
@@ -246,7 +253,11 @@ mod tests {
         let report = report(times.into_iter().zip(results)).snapshot(99_000);
         let windows: Vec<_> = report.windows.iter().map(|w| (w.duration_ms, w.unobserved_ms)).collect();
         assert_eq!(windows, [(200, 9000), (3200, 0), (100, 0)]);
-        assert_eq!(report.partitions[0].unobserved_ms, 12_000);
+        assert_eq!(
+            report.partitions[0].unobserved_ms,
+            12_000 + 86_199,
+            "the time after the last probe counts too"
+        );
     }
 
     #[test]
