@@ -153,6 +153,47 @@ fn a_load_that_is_given_up_counts_until_then() {
 }
 
 #[test]
+fn a_clock_that_steps_back_during_a_load_does_not_leave_it_unfinished() {
+    let entries = [&load(100, 1, 1)[..2], &load(50, 1, 1)[2..], &[(5000, HEARTBEAT.to_owned())]];
+    assert_eq!(windows(&entries, 0), json!([[5.0, ["finished"]]]));
+}
+
+#[test]
+fn the_time_to_install_a_map_counts_however_the_load_ends_except_for_a_change_to_summer_time() {
+    let (done, stuck) = (load(0, 1, 1), load(100, 2, 1));
+    for (end, exit_code, expected) in [
+        (coordinator(600, "Shutting down."), 1, json!([500.0, ["interrupted"]])),
+        ((800, stuck[3].1.clone()), 1, json!([700.0, ["finished"]])),
+        ((3702, stuck[3].1.clone()), 0, json!([2.0, ["finished"]])),
+    ] {
+        assert_eq!(windows(&[&done, &stuck[..3], &[end]], exit_code)[1], expected);
+    }
+}
+
+#[test]
+fn a_load_of_unknown_length_fails_the_limit() {
+    assert_eq!(windows(&[&load(0, 1, 1)[3..]], 1), json!([[0.0, ["unfinished"]]]));
+    let dir = tempfile::tempdir().unwrap();
+    let entries = [&load(0, 1, 1)[..2], &[coordinator(1800, "Shutting down.")]].concat();
+    fs::write(dir.path().join("undated"), render("[%t,000] %m\n", &entries)).unwrap();
+    profile(dir.path(), "--broker-log=undated --max-window=30s").expect(1);
+}
+
+#[test]
+fn the_downtime_between_two_files_is_not_load_time() {
+    let dir = tempfile::tempdir().unwrap();
+    write(dir.path(), "old", &[&load(0, 1, 9)[..2], &[(2, HEARTBEAT.to_owned())]].concat());
+    let start = [
+        (9000, "Registered kafka:type=kafka.Log4jController MBean".to_owned()),
+        coordinator(9050, "Starting up."),
+    ];
+    write(dir.path(), "new", &start);
+    let run = profile(dir.path(), "--broker-log=new --broker-log=old --format=ndjson").expect(0);
+    assert_eq!(run.lines()[0]["seconds"], 2.0);
+    assert!(run.stderr.contains("1 load had not finished"), "{}", run.stderr);
+}
+
+#[test]
 fn an_unfinished_load_fails_the_limit_beside_a_short_estimate() {
     let dir = tempfile::tempdir().unwrap();
     write_log(&dir.path().join("data"), 0, &batches(&[(b"a", Some(value(4)))]));
@@ -164,6 +205,9 @@ fn an_unfinished_load_fails_the_limit_beside_a_short_estimate() {
         run.text()
     );
     assert!(run.stderr.contains("cannot be confirmed"), "{}", run.stderr);
+    write(dir.path(), "server.log", &[(0, HEARTBEAT.to_owned())]);
+    let run = profile(dir.path(), "data --broker-log server.log").expect(0);
+    assert!(run.text().contains("shows no load") && !run.text().contains("healthy"), "{}", run.text());
 }
 
 #[test]

@@ -131,6 +131,9 @@ fn advice_on_ids_states_its_delay_and_its_risks() {
     for step in ["rolling restart", "segment roll", "compaction pass", "delete.retention.ms"] {
         assert!(expired["takesEffect"].as_str().unwrap().contains(step), "{expired}");
     }
+    let longest =
+        profile(dir.path(), &format!(". --max-window=1ms --id-expiration=30d --now={}", NOW + 999 * HOUR));
+    assert!(longest.expect(1).text().contains("transactional.id.expiration.ms=2147483647 "));
     let (explosion, _) = advice(dir.path(), 0, "idExplosion");
     assert!(
         explosion["preconditions"].as_str().unwrap().contains("below transaction.timeout.ms"),

@@ -207,7 +207,10 @@ impl Advisor<'_> {
     }
 
     pub(super) fn expired_ids(&self, expiration: Duration) -> Action {
-        let setting = format!("transactional.id.expiration.ms={}", expiration.as_millis());
+        // A broker does not start with a value outside this range.
+        let ms = expiration.as_millis().clamp(1, i32::MAX as u128);
+        let (setting, expiration) =
+            (format!("transactional.id.expiration.ms={ms}"), Duration::from_millis(ms as u64));
         let configure = Self::configure_brokers(&setting);
         let check = step(
             "Look for failed tombstone writes in each broker's application logs, and check that \

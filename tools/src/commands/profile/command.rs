@@ -84,6 +84,9 @@ pub(crate) fn run_with(
     };
     let verdict = &profile.verdict;
     let status = console.finish(written, if verdict.is_bad() { Status::FoundWrong } else { Status::Fine })?;
+    if matches!(args.format, Format::Ndjson) {
+        verdict.log_warnings.iter().for_each(|warning| console.say(Style::Warning, warning));
+    }
     if verdict.max_window_exceeded {
         console.say(Style::Bad, format!("--max-window is exceeded: {}", verdict.headline));
     } else if verdict.is_undecided {

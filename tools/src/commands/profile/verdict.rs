@@ -38,6 +38,9 @@ pub(super) struct Verdict {
     /// Whether gaps in the broker log leave it open if `--max-window` is met.
     #[serde(skip)]
     pub(super) is_undecided: bool,
+    /// The sentences of `detail` about faults in the broker log.
+    #[serde(skip)]
+    pub(super) log_warnings: Vec<String>,
 }
 
 impl Verdict {
@@ -75,19 +78,31 @@ impl Profile {
         if max_window_exceeded || is_undecided {
             level = Tone::Bad;
         }
+        let no_loads =
+            (log.is_given && log.windows.is_empty()).then(|| "The broker log shows no load.".to_owned());
+        if level == Tone::Good && no_loads.is_some() {
+            level = Tone::Warning;
+        }
+        let log_warnings = gaps.iter().chain(&failed).cloned().collect();
         let healthy = (level == Tone::Good && report.is_some()).then(|| "The log is healthy.".to_owned());
-        let sentences =
-            limit.into_iter().chain(gaps).chain([healthy, detail, past, failed].into_iter().flatten());
+        let sentences = limit
+            .into_iter()
+            .chain(gaps)
+            .chain([healthy, detail, past, failed, no_loads].into_iter().flatten());
         let detail = sentences.collect::<Vec<_>>().join(" ");
-        Self { verdict: Verdict { level, headline, detail, max_window_exceeded, is_undecided }, report, log }
+        Self {
+            verdict: Verdict { level, headline, detail, max_window_exceeded, is_undecided, log_warnings },
+            report,
+            log,
+        }
     }
 }
 
 fn unfinished(windows: &[Window]) -> Option<String> {
     let last = windows.iter().rfind(|window| window.unfinished().next().is_some())?;
     Some(format!(
-        "{} had not finished when the broker or its log ended, most recently on {} (partition {}, elected {}). Check \
-         that broker, or add the missing log files.",
+        "{} had not finished, as far as the log shows, most recently on {} (partition {}, {}). Check that broker, or add \
+         the missing log files.",
         counted(windows.iter().flat_map(Window::unfinished).count() as u64, "load"),
         broker_name(last.broker),
         last.unfinished().next()?.partition,

@@ -45,7 +45,7 @@ pub(super) enum Event {
         partition: i32,
     },
     ShuttingDown,
-    /// The last entry before the process started again.
+    /// The process started again. Its time is that of the previous process's last entry, if the file has that.
     Restarted,
     /// The last entry of a file.
     End,

@@ -8,10 +8,13 @@ use serde::Serialize;
 use super::events::Event;
 use super::lines::Time;
 
-/// A longer gap between "Finished" and "Completed" means that the clock was changed or that lines are missing.
+/// Without epochs to pair them, a longer gap between "Finished" and "Completed" means that lines are missing.
 const INSTALL_MS_MAX: i64 = 600_000;
+const HOUR_MS: i64 = 3_600_000;
 /// The epoch of a load whose first message is "Finished".
 const UNKNOWN_EPOCH: i32 = -1;
+
+pub(super) type Timed = (Option<Time>, Event);
 
 /// How a load ended.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
@@ -21,7 +24,7 @@ pub(crate) enum Outcome {
     Finished,
     /// The broker resigned, was elected again or shut down first.
     Interrupted,
-    /// The process or its log ended first, so the time is a lower bound.
+    /// The log lacks its end, its start or its times, so the time is a lower bound.
     Unfinished,
 }
 
@@ -56,17 +59,22 @@ struct Pending {
 struct Tracker {
     loads: Vec<Load>,
     pending: BTreeMap<i32, Pending>,
+    /// The epoch of each partition's last "Completed" message.
+    completed: BTreeMap<i32, i32>,
     is_failing: bool,
     /// Whether the log has "Completed" messages. A filtered or very old one may not.
     has_completions: bool,
 }
 
-/// Returns the loads of one broker from its events, which are in order of time.
-pub(super) fn loads(events: &[(Option<Time>, Event)]) -> Vec<Load> {
+/// Returns the loads of one broker from its events, which are in order.
+pub(super) fn loads(events: &[Timed]) -> Vec<Load> {
     let has_completions = events.iter().any(|(_, event)| matches!(event, Event::Completed { .. }));
     let mut tracker = Tracker { has_completions, ..Tracker::default() };
-    events.iter().for_each(|&(time, event)| tracker.apply(time, event));
-    tracker.apply(events.last().and_then(|(time, _)| *time), Event::Restarted);
+    let mut last = None;
+    for &(time, event) in events.iter().chain([&(None, Event::Restarted)]) {
+        last = if event == Event::Restarted { time.or(last) } else { time };
+        tracker.apply(last, event);
+    }
     tracker.loads
 }
 
@@ -99,8 +107,18 @@ impl Tracker {
             }
             Event::Completed { partition, epoch } => {
                 let is_own = |it: &Pending| it.epoch == epoch || it.epoch == UNKNOWN_EPOCH;
-                if self.pending.get(&partition).is_some_and(is_own) {
-                    self.end(partition, time, Outcome::Finished);
+                let is_repeated = self.completed.insert(partition, epoch) == Some(epoch);
+                match self.pending.get(&partition).map(is_own) {
+                    Some(true) => _ = self.end(partition, time, Outcome::Finished),
+                    None if !is_repeated => {
+                        self.loads.push(Load {
+                            partition,
+                            start: time,
+                            outcome: Outcome::Unfinished,
+                            ..Load::default()
+                        });
+                    }
+                    _ => {}
                 }
             }
             Event::Resigned { partition } => {
@@ -156,18 +174,20 @@ impl Tracker {
             _ => (time, outcome),
         };
         if let Some((index, finished)) = pending.finished {
-            let is_stuck =
-                outcome == Outcome::Unfinished && self.has_completions && pending.epoch != UNKNOWN_EPOCH;
             let (load, install_ms) = (&mut self.loads[index], elapsed_ms(finished, time));
-            if is_stuck {
-                (load.total_ms, load.outcome) = (load.total_ms + install_ms, outcome);
-            } else if outcome == Outcome::Finished && install_ms < INSTALL_MS_MAX {
+            let is_paired = self.has_completions && pending.epoch != UNKNOWN_EPOCH;
+            if outcome == Outcome::Finished && (HOUR_MS..HOUR_MS + 60_000).contains(&install_ms) {
+                // Daylight saving time began.
+                load.total_ms += install_ms - HOUR_MS;
+            } else if is_paired || outcome == Outcome::Finished && install_ms < INSTALL_MS_MAX {
                 load.total_ms += install_ms;
+                load.outcome = if outcome == Outcome::Finished { load.outcome } else { outcome };
             }
             return None;
         }
         let (start, total_ms) = (pending.elected, elapsed_ms(pending.elected, time));
         let wait_ms = pending.loading.map_or(total_ms, |loading| elapsed_ms(start, loading).min(total_ms));
+        let outcome = if start.is_some() { outcome } else { Outcome::Unfinished };
         self.loads.push(Load { partition, start, total_ms, wait_ms, outcome, ..Load::default() });
         Some(self.loads.len() - 1)
     }

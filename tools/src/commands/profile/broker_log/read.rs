@@ -8,7 +8,7 @@ use serde::Serialize;
 
 use super::events::{self, Event, Unparsed};
 use super::lines::{self, Time};
-use super::loads::loads;
+use super::loads::{Timed, loads};
 use super::windows::{Window, windows};
 use crate::failure::Failure;
 use crate::input::load::shown_path;
@@ -19,6 +19,8 @@ const EVENTS_MAX: usize = 5_000_000;
 #[derive(Debug, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct BrokerLog {
+    #[serde(skip)]
+    pub(crate) is_given: bool,
     /// By start time.
     #[serde(rename = "observedWindows")]
     pub(crate) windows: Vec<Window>,
@@ -28,10 +30,13 @@ pub(crate) struct BrokerLog {
     pub(crate) first_unparsed_line: Option<String>,
 }
 
+/// The latest time in a file up to an entry. It keeps the file's order even if the clock steps back.
+type Order = Option<Time>;
+
 #[derive(Default)]
 struct Reader {
     log: BrokerLog,
-    events: BTreeMap<Option<i32>, Vec<(Option<Time>, Event)>>,
+    events: BTreeMap<Option<i32>, Vec<(Order, Timed)>>,
     /// Kafka writes the same lines to `server.log` and to standard output.
     seen: HashSet<(Option<i32>, Time, Event)>,
     count: usize,
@@ -52,33 +57,40 @@ pub(crate) fn read(paths: &[PathBuf]) -> Result<BrokerLog, Failure> {
     }
     let (mut log, is_one_broker) = (reader.log, reader.events.len() == 1);
     for (broker, mut events) in reader.events {
-        events.extend(reader.quiet_end.filter(|_| is_one_broker).map(|end| (Some(end), Event::End)));
-        events.sort_by_key(|(time, _)| time.map(|time| time.ms));
+        events.extend(
+            reader.quiet_end.filter(|_| is_one_broker).map(|end| (Some(end), (Some(end), Event::End))),
+        );
+        events.sort_by_key(|(order, _)| order.map(|time| time.ms));
+        let events: Vec<_> = events.into_iter().map(|(_, event)| event).collect();
         log.windows.extend(windows(broker, loads(&events)));
     }
     log.windows.sort_by_key(|window| window.start_ms);
-    Ok(log)
+    Ok(BrokerLog { is_given: !paths.is_empty(), ..log })
 }
 
 impl Reader {
     fn read(&mut self, path: &Path) -> io::Result<()> {
-        let (mut time, mut before_start, mut brokers) = (None, None, BTreeSet::new());
+        let (mut time, mut order, mut before_start, mut brokers) = (None, None, None, BTreeSet::new());
         lines::each_entry(&mut lines::open(path)?, |text, line| {
             // An entry without a time continues the previous one.
             let previous = time;
             time = lines::time(text).or(time);
+            order = time.max(order);
             // This is the first line of a process, and log recovery can take long before the coordinator starts.
             if text.contains("kafka:type=kafka.Log4jController") {
-                before_start = previous;
+                before_start = Some(previous);
             }
             match events::parse(text) {
                 Ok(None) => {}
                 Ok(Some(event)) => {
                     let broker = events::broker(text);
-                    let last =
-                        if event == Event::Restarted { before_start.take().or(previous) } else { None };
+                    let at = if event == Event::Restarted {
+                        before_start.take().unwrap_or(previous)
+                    } else {
+                        time
+                    };
                     brokers.insert(broker);
-                    self.add(broker, last.or(time), event)?;
+                    self.add(broker, order, (at, event))?;
                 }
                 Err(Unparsed) => {
                     self.log.unparsed_lines += 1;
@@ -92,12 +104,12 @@ impl Reader {
         if brokers.is_empty() {
             self.quiet_end = self.quiet_end.max(time);
         }
-        brokers.into_iter().try_for_each(|broker| self.add(broker, time, Event::End))
+        brokers.into_iter().try_for_each(|broker| self.add(broker, order, (time, Event::End)))
     }
 
-    fn add(&mut self, broker: Option<i32>, time: Option<Time>, event: Event) -> io::Result<()> {
+    fn add(&mut self, broker: Option<i32>, order: Order, (time, event): Timed) -> io::Result<()> {
         if time.is_none_or(|time| self.seen.insert((broker, time, event))) {
-            self.events.entry(broker).or_default().push((time, event));
+            self.events.entry(broker).or_default().push((order, (time, event)));
             self.count += 1;
         }
         match self.count {
