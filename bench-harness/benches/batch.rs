@@ -5,7 +5,8 @@ use std::hint::black_box;
 
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 use redrive::batch::{BatchFrame, Decompressor, FramePrefix, Limits};
-use redrive::transaction_log::{Key, Value, status_code};
+use redrive::internals::status_code;
+use redrive::transaction_log::{Key, Value};
 use redrive_bench::dataset;
 use redrive_naive as naive;
 

@@ -5,7 +5,7 @@ use std::hint::black_box;
 
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 use redrive::coordinator::{
-    CoordinatorConfig, InitProducerId, InitProducerIdRequest, PartitionSet, Step, Transaction,
+    CoordinatorConfig, InitProducerId, InitProducerIdRequest, PartitionSet, Step, TransactionStateMachine,
     TransactionVersion, TransitMetadata,
 };
 use redrive::transaction_log::ValueVersion;
@@ -21,17 +21,21 @@ fn transit(step: Step) -> TransitMetadata {
     transit
 }
 
-fn initialised(producer_id: i64) -> Transaction {
+fn initialised(producer_id: i64) -> TransactionStateMachine {
     let request = InitProducerIdRequest::new(60_000);
     let request = InitProducerId::new(b"x", &request, &CoordinatorConfig::default()).expect("a request");
-    let mut transaction = Transaction::new(ProducerId(producer_id), &request, 1);
+    let mut transaction = TransactionStateMachine::new(ProducerId(producer_id), &request, 1);
     let step = transaction.init_producer_id(&request, SERVER, None, 1).expect("a new id");
     let _ = transaction.complete(transit(step), 1).expect("its record");
     transaction
 }
 
 /// One transaction; `append` sees its records.
-fn commit(transaction: &mut Transaction, now_ms: i64, mut append: impl FnMut(&Transaction)) {
+fn commit(
+    transaction: &mut TransactionStateMachine,
+    now_ms: i64,
+    mut append: impl FnMut(&TransactionStateMachine),
+) {
     let partitions: PartitionSet = [("orders", 3)].into_iter().collect();
     let added = transaction.add_partitions(transaction.producer(), &partitions, SERVER, now_ms);
     let added = transit(added.expect("an idle id"));
@@ -52,7 +56,7 @@ fn commit(transaction: &mut Transaction, now_ms: i64, mut append: impl FnMut(&Tr
 }
 
 fn transactions(c: &mut Criterion) {
-    let mut ids: Vec<Transaction> = (0..IDS).map(initialised).collect();
+    let mut ids: Vec<TransactionStateMachine> = (0..IDS).map(initialised).collect();
     let mut group = c.benchmark_group("coordinator");
     group.throughput(Throughput::Elements(3 * IDS as u64));
     group.bench_function("records", |b| {

@@ -12,8 +12,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use clap::ValueEnum;
-use redrive::io::{FileSystem, MemoryStorage};
+use redrive::io::FileSystem;
 use redrive::replay::{CpuPath, Identity, IoChoice, Loaded, Replay};
+use redrive::testing::MemoryStorage;
 use redrive::transaction_log::TRANSACTION_STATE_TOPIC as TOPIC;
 use redrive_naive::{self as naive, NaiveMap, NaiveOptions};
 use serde::{Deserialize, Serialize};

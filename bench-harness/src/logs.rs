@@ -5,9 +5,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use redrive::batch::{BatchBuilder, NewRecord};
+use redrive::internals::CoordinatorRecord;
 use redrive::io::FileSystem;
-use redrive::log::{CoordinatorRecord, Log, LogConfig, LogState};
-use redrive::log_dir::{LogRoot, OpenOptions};
+use redrive::log::{Log, LogConfig, LogState};
+use redrive::log_dir::{LogManager, OpenOptions};
 use redrive::types::{Offset, ProducerId, TopicPartition};
 
 use crate::error::Outcome;
@@ -27,8 +28,8 @@ pub(crate) fn open(dir: &Path, name: &str, clean_shutdown: bool) -> Log {
 }
 
 /// Opens or creates a log directory.
-pub(crate) fn root(dir: &Path) -> LogRoot {
-    LogRoot::open(Arc::new(FileSystem), dir, &options()).expect("the log directory opens").0
+pub(crate) fn root(dir: &Path) -> LogManager {
+    LogManager::open(Arc::new(FileSystem), dir, &options()).expect("the log directory opens").0
 }
 
 /// Default settings, with one recovery thread.

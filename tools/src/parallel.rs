@@ -4,7 +4,7 @@ use std::num::NonZero;
 use std::thread;
 
 use redrive::Error;
-pub(crate) use redrive::inspect::pool;
+pub(crate) use redrive::internals::pool;
 
 /// Returns the value of `--threads`, or the number of available cores.
 pub(crate) fn threads_or_cores(threads: Option<NonZero<usize>>) -> NonZero<usize> {
@@ -17,5 +17,5 @@ pub(crate) fn parallel_map<T: Sync, R: Send>(
     threads: NonZero<usize>,
     work: impl Fn(&T) -> R + Sync,
 ) -> Result<Vec<R>, Error> {
-    redrive::inspect::parallel_map(items, threads, |_| {}, work)
+    redrive::internals::parallel_map(items, threads, |_| {}, work)
 }

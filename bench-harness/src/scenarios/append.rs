@@ -4,7 +4,7 @@ use std::hint::black_box;
 use std::iter::repeat_n;
 use std::os::unix::fs::FileExt;
 
-use redrive::batch::CoordinatorBatches;
+use redrive::internals::CoordinatorBatches;
 use redrive::log::ReadUpTo;
 use redrive::types::Offset;
 

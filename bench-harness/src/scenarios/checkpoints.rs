@@ -4,8 +4,8 @@ use std::fs;
 use std::ops::ControlFlow;
 use std::path::Path;
 
-use redrive::batch::CoordinatorBatches;
-use redrive::replay::{Checkpoints, PartitionOutcome, TransactionEntry};
+use redrive::internals::CoordinatorBatches;
+use redrive::replay::{Checkpoints, ReplayedPartition, TransactionEntry};
 use redrive::transaction_log::TransactionState::{Ongoing, PrepareAbort, PrepareCommit};
 use redrive::transaction_log::encode_key;
 use tempfile::TempDir;
@@ -105,7 +105,8 @@ fn load(arguments: &[String]) -> Outcome {
         Ok((loaded, pending))
     });
     let (loaded, pending) = result?;
-    let problem = |one: &PartitionOutcome| one.error().map(ToString::to_string).or(one.checkpoint().rejected);
+    let problem =
+        |one: &ReplayedPartition| one.error().map(ToString::to_string).or(one.checkpoint().rejected);
     if let Some(problem) = loaded.partitions.iter().find_map(|one| problem(one)) {
         return Err(problem.into());
     }
@@ -143,13 +144,13 @@ fn prepare(b: &Bench, data: &Dataset, unfinished: Option<usize>, tail: usize) ->
     Ok(dir)
 }
 
-pub(crate) fn append_tail(outcome: &PartitionOutcome, records: usize) -> Outcome {
+pub(crate) fn append_tail(outcome: &ReplayedPartition, records: usize) -> Outcome {
     append(outcome, outcome.map().into_iter().flat_map(|map| map.iter()).take(records), true)
 }
 
 /// Adds a segment with a copy of each entry, or with its tombstone.
 fn append(
-    outcome: &PartitionOutcome,
+    outcome: &ReplayedPartition,
     entries: impl Iterator<Item = Result<TransactionEntry, redrive::Error>>,
     has_values: bool,
 ) -> Outcome {
@@ -163,7 +164,7 @@ fn append(
     if !batches.bytes().is_empty() {
         // An empty segment of this name would be a link into the shared dataset.
         let path = outcome.directory.join(format!("{:020}.log", end.0));
-        redrive::io::replace_file(&redrive::io::FileSystem, &path, batches.bytes())?;
+        redrive::internals::replace_file(&redrive::io::FileSystem, &path, batches.bytes())?;
     }
     Ok(())
 }

@@ -109,7 +109,7 @@ fn batch(producer: usize, value: Option<&[u8]>, committed: bool) -> Vec<u8> {
 
 /// How many batches, and seconds for each.
 fn hop(log: &Log) -> (f64, f64) {
-    let held = log.snapshot();
+    let held = log.view();
     let (mut batches, mut sum) = (0_u64, 0);
     let started = Instant::now();
     for segment in held.segments() {

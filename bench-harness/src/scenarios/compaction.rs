@@ -9,8 +9,8 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
-use redrive::batch::CoordinatorBatches;
 use redrive::compaction::{Cleaner, CleanerConfig, CleaningRange, CleaningReport};
+use redrive::internals::CoordinatorBatches;
 use redrive::io::{FileSystem, Storage};
 use redrive::log::Log;
 use redrive::transaction_log::{TransactionMetadata, TransactionState, ValueVersion, encode_key};

@@ -12,9 +12,9 @@ use redrive::coordinator::{
     ProducerIdAndEpoch, ProducerIds, Reply, Services, Shard, SystemClock, TransactionCoordinator,
     TransactionCoordinatorConfig, TransactionVersion,
 };
+use redrive::durability::{Durability, GroupCommit, Syncer};
 use redrive::log::{Log, LogConfig};
 use redrive::log_dir::{LedLog, MarkerError};
-use redrive::sync::{Durability, GroupCommit, Syncer};
 use redrive::types::{ProducerId, TopicPartition};
 use redrive_tools::generate::{Scenario, Spec, Volume, generate};
 

@@ -12,9 +12,9 @@ use std::sync::{Arc, Barrier, mpsc};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use redrive::batch::CoordinatorBatches;
+use redrive::durability::{Durability, GroupCommit, Syncer, Ticket};
+use redrive::internals::CoordinatorBatches;
 use redrive::log::Log;
-use redrive::sync::{Durability, GroupCommit, Syncer, Ticket};
 use redrive::types::Offset;
 
 use crate::logs::{self, NOW_MS, RECORD};

@@ -13,11 +13,11 @@ use redrive::coordinator::{
     PendingAnswer, ProducerIdFile, Reply, Services, Shard, SystemClock, TransactionCoordinator,
     TransactionCoordinatorConfig,
 };
+use redrive::durability::{Durability, GroupCommit, Syncer};
 use redrive::io::FileSystem;
 use redrive::log::{LeaderRequest, Log, LogConfig};
-use redrive::log_dir::{LedLog, LogRoot, OpenOptions};
+use redrive::log_dir::{LedLog, LogManager, OpenOptions};
 use redrive::producer_state::Isolation;
-use redrive::sync::{Durability, GroupCommit, Syncer};
 use redrive::types::{Offset, ProducerId, TopicPartition};
 use redrive::{Store, TopicConfig};
 
@@ -115,7 +115,7 @@ fn hand_wired(dir: &Path, load: Load) -> Outcome<f64> {
         (Arc::new(FileSystem), NonZero::try_from(8_usize)?, SystemClock.now_ms());
     let options =
         OpenOptions { threads, config: &|_| LogConfig::default(), may_reset: false, now_ms, progress: None };
-    let ((root, _), syncer) = (LogRoot::open(storage.clone(), dir, &options)?, Syncer::start(threads)?);
+    let ((root, _), syncer) = (LogManager::open(storage.clone(), dir, &options)?, Syncer::start(threads)?);
     let create = |topic: &str, partition| -> Outcome<Arc<Log>> {
         let log = root.create(&TopicPartition::new(topic, partition), None, LogConfig::default(), now_ms)?;
         log.set_durability(load.durability, Some(syncer.clone()))?;

@@ -27,9 +27,9 @@ use std::time::{Duration, Instant};
 
 use nix::sys::resource::{UsageWho, getrusage};
 use nix::sys::time::TimeValLike as _;
+use redrive::durability::Durability;
 use redrive::log::Log;
 use redrive::log_dir::{EndedTransaction, LedLog, MarkerError, end_transactions};
-use redrive::sync::Durability;
 use redrive::types::TopicPartition;
 use redrive_kafka::{Broker, Kafka, Process, QUIET};
 

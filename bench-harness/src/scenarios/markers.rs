@@ -9,10 +9,11 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Instant;
 
-use redrive::batch::{BatchBuilder, EndTransactionMarker, MarkerBatches, NewRecord, TransactionMarker};
+use redrive::batch::{BatchBuilder, EndTransactionMarker, NewRecord, TransactionMarker};
+use redrive::durability::{Durability, GroupCommit, Syncer};
+use redrive::internals::MarkerBatches;
 use redrive::log::{Log, MarkerRequest};
 use redrive::log_dir::{EndedTransaction, LedLog, MarkerError, end_transactions};
-use redrive::sync::{Durability, GroupCommit, Syncer};
 use redrive::types::{Offset, ProducerId, TopicPartition};
 
 use crate::logs::{self, NOW_MS};

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use nix::sys::resource::{Resource, setrlimit};
 use redrive::io::{FileCache, FileSystem};
 use redrive::log::{Log, ReadUpTo};
-use redrive::log_dir::{LogRoot, OpenOptions};
+use redrive::log_dir::{LogManager, OpenOptions};
 
 use crate::logs::{self, NOW_MS, RECORD};
 use crate::suite::{Bench, Benchmark, Outcome, Unit, timed};
@@ -32,7 +32,7 @@ fn run(b: &mut Bench) -> Outcome {
     create(dir.path(), count)?;
     let storage = Arc::new(FileCache::new(Arc::new(FileSystem), FileCache::default_limit()));
     let options = OpenOptions { threads: RECOVERY_THREADS, ..logs::options() };
-    let (opened, seconds) = timed(|| LogRoot::open(storage, dir.path(), &options));
+    let (opened, seconds) = timed(|| LogManager::open(storage, dir.path(), &options));
     let logs = opened?.0.logs();
     b.same_answer("segments", logs.iter().map(|log| log.segments_count()).sum(), count * SEGMENTS)?;
     b.record("open", Unit::Seconds, seconds / count as f64);

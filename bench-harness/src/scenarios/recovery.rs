@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use redrive::io::FileSystem;
 use redrive::log::LogConfig;
-use redrive::log_dir::LogRoot;
+use redrive::log_dir::LogManager;
 use redrive::types::TopicPartition;
 
 use crate::logs::{self, NOW_MS, RECORD};
@@ -51,8 +51,8 @@ fn run(b: &mut Bench) -> Outcome {
     Ok(())
 }
 
-fn restart(dir: &Path, resumes: bool) -> Outcome<LogRoot> {
-    let open = if resumes { LogRoot::open_resuming } else { LogRoot::open_checked };
+fn restart(dir: &Path, resumes: bool) -> Outcome<LogManager> {
+    let open = if resumes { LogManager::open_resuming } else { LogManager::open_checked };
     let (root, _) = open(Arc::new(FileSystem), dir, &logs::options(), &|_| Ok(()))?;
     let log = root.logs().pop().ok_or("the log did not open")?;
     log.append_coordinator_records([RECORD], 0, NOW_MS)?;

@@ -5,12 +5,13 @@ use std::sync::{Arc, OnceLock};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use redrive::compaction::{Cleaner, CleanerConfig, LogToClean};
+use redrive::compaction::{Cleaner, CleanerConfig};
 use redrive::coordinator::{
     CoordinatorObserver, Leadership, LocalMarkers, Services, StandbyConfig, SystemClock,
     TransactionCoordinator, TransactionCoordinatorConfig,
 };
-use redrive::log::{CoordinatorRecord, Log, LogConfig};
+use redrive::internals::{CoordinatorRecord, LogToClean};
+use redrive::log::{Log, LogConfig};
 use redrive::replay::Checkpoints;
 use redrive::transaction_log::encode_key;
 
@@ -188,7 +189,7 @@ fn bytes_written(b: &mut Bench) -> Outcome {
             append(log, first..first + step)?;
             appended += log.size() - before;
             coordinator.maintain_standby();
-            let found = LogToClean::new(&log.snapshot(), &log.config(), cleaned_to, NOW_MS)?;
+            let found = LogToClean::new(&log.view(), &log.config(), cleaned_to, NOW_MS)?;
             if found.is_eligible {
                 let report =
                     cleaner.clean_indexed(log, found.range, NOW_MS, &|_| ControlFlow::Continue(()))?;

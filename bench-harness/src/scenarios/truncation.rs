@@ -29,7 +29,7 @@ fn run(b: &mut Bench) -> Outcome {
             b.record(case, Unit::Seconds, median(times));
         }
     }
-    let (held, _reader) = (format!("{}, held", cases[1]), logs[1].snapshot());
+    let (held, _reader) = (format!("{}, held", cases[1]), logs[1].view());
     b.record(&held, Unit::Seconds, truncate(&logs[1])?);
     b.cost(&cases[1], &cases[0]).goal(1.5);
     b.speedup(&cases[1], &held);

@@ -5,8 +5,8 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use redrive::coordinator::{Clock, SystemClock};
+use redrive::durability::Durability;
 use redrive::store::{Store, StoreError, Topic, TopicConfig};
-use redrive::sync::Durability;
 use redrive::testing::ManualClock;
 
 use crate::suite::{Bench, Benchmark, Outcome, Unit};

@@ -17,9 +17,10 @@ use std::sync::Arc;
 
 use crate::batch::{BatchFrame, Decompressor, Limits};
 use crate::error::Error;
-use crate::io::{Storage, read_small};
-use crate::log_dir::checkpoint::{PartitionMetadata, Uuid};
-use crate::log_dir::layout::PARTITION_METADATA;
+use crate::io::Storage;
+use crate::io::storage::read_small;
+use crate::log_dir::files::layout::PARTITION_METADATA;
+use crate::log_dir::files::{PartitionMetadata, Uuid};
 use crate::log_dir::{LogDir, PartitionDir};
 use crate::producer_state::Isolation;
 use crate::types::{Offset, TopicPartition};

@@ -45,7 +45,7 @@ pub(super) fn was_committed(
 
 /// Whether the producer has a marker between `since_ms` and the start of its open transaction.
 fn has_marker(log: &Log, open: &OngoingTransaction, since_ms: i64, limits: &Limits) -> Result<bool, Error> {
-    let (log, mut found) = (log.snapshot(), false);
+    let (log, mut found) = (log.view(), false);
     let Some(first) = log.find_by_timestamp(since_ms, ReadUpTo::LogEnd, limits)? else { return Ok(false) };
     let earlier = log.segments().partition_point(|segment| segment.base_offset() <= first.offset);
     for segment in &log.segments()[earlier.saturating_sub(1)..] {

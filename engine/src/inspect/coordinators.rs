@@ -11,7 +11,8 @@ use super::inspector::{Inspector, ReplicaRead};
 use super::scan::{Evidence, Scan, Watch, gcd, narrow};
 use crate::error::Error;
 use crate::log_dir::{LogDir, Notice, PartitionDir};
-use crate::replay::{EntryRef, Replay, TransactionEntry, memory_limit};
+use crate::machine::memory::memory_limit;
+use crate::replay::{EntryRef, Replay, TransactionEntry};
 use crate::transaction_log::{TRANSACTION_STATE_TOPIC, TransactionMetadata, TransactionState, partition_for};
 use crate::types::{Offset, ProducerId, TopicPartition};
 

@@ -65,12 +65,12 @@ pub enum Verdict {
     /// No coordinator will write the marker.
     Hanging,
     /// The inputs are not enough to decide.
-    Undecided(Doubt),
+    Undecided(UndecidedReason),
 }
 
 /// The reason for [`Verdict::Undecided`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Doubt {
+pub enum UndecidedReason {
     /// The marker may be in a corrupt or missing part of the data partition.
     IncompleteLog,
     /// No `__transaction_state` partition was loaded.
@@ -182,7 +182,7 @@ impl Inspector {
                 return now.open.iter().any(|open| open.first_offset == diagnosis.transaction.first_offset);
             }
             if is_live(name) && diagnosis.verdict == Verdict::Hanging {
-                diagnosis.verdict = Verdict::Undecided(Doubt::IncompleteLog);
+                diagnosis.verdict = Verdict::Undecided(UndecidedReason::IncompleteLog);
             }
             true
         });
@@ -209,13 +209,13 @@ pub(super) fn diagnose(producers: &Producers<'_>, coordinators: &Coordinators<'_
             owner.as_ref().is_some_and(|owner| owner.is_before(producer_id, producer_epoch));
         let verdict = match coordinators.known_until_ms {
             _ if completing.is_some() => Verdict::Coordinated,
-            _ if producers.damage.is_some() => Verdict::Undecided(Doubt::IncompleteLog),
-            _ if coordinators.partitions.is_empty() => Verdict::Undecided(Doubt::NoTransactionLog),
+            _ if producers.damage.is_some() => Verdict::Undecided(UndecidedReason::IncompleteLog),
+            _ if coordinators.partitions.is_empty() => Verdict::Undecided(UndecidedReason::NoTransactionLog),
             _ if owner.is_none() && !coordinators.missing.is_empty() => {
-                Verdict::Undecided(Doubt::MissingPartitions(coordinators.missing.clone()))
+                Verdict::Undecided(UndecidedReason::MissingPartitions(coordinators.missing.clone()))
             }
             Some(until) if last_timestamp > until || has_newer_epoch => {
-                Verdict::Undecided(Doubt::NewerThanLog(until))
+                Verdict::Undecided(UndecidedReason::NewerThanLog(until))
             }
             _ => Verdict::Hanging,
         };

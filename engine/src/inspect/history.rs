@@ -5,8 +5,8 @@ use std::path::Path;
 use crate::batch::{BatchFrame, Decompressor, Limits, Record};
 use crate::error::{BrokerView, Corruption, Error, Reason};
 use crate::io::Storage;
-use crate::log::LogSnapshot;
-use crate::replay::{Cancel, PartitionOutcome};
+use crate::log::LogListing;
+use crate::replay::{Cancel, ReplayedPartition};
 use crate::segment::{Access, Frame, Next, SegmentReader};
 use crate::transaction_log::{Key, TransactionView, Value, decode_utf8};
 use crate::types::Offset;
@@ -21,7 +21,7 @@ pub(super) const ACCESS: Access = Access::Positioned { buffer_bytes: 128 << 10 }
 /// use redrive::{Error, inspect::IdHistory, io::FileSystem, log_dir::LogDir};
 ///
 /// let dir = LogDir::open(std::sync::Arc::new(FileSystem), log_dir)?;
-/// let (log, _) = dir.snapshot(&dir.partitions()[0])?;
+/// let (log, _) = dir.listing(&dir.partitions()[0])?;
 /// let mut states = Vec::new();
 /// IdHistory::new(&FileSystem, &log).for_each("acct-03302", |record| {
 ///     states.extend(record.value.map(|value| value.state()));
@@ -33,7 +33,7 @@ pub(super) const ACCESS: Access = Access::Positioned { buffer_bytes: 128 << 10 }
 #[derive(Debug)]
 pub struct IdHistory<'a> {
     storage: &'a dyn Storage,
-    log: &'a LogSnapshot,
+    log: &'a LogListing,
     /// Segment and byte position at which to stop.
     end: Option<(&'a Path, u64)>,
     limits: Limits,
@@ -62,12 +62,12 @@ pub struct HistoryRecord<'a> {
 
 impl<'a> IdHistory<'a> {
     /// Reads a `__transaction_state` partition from its log start offset.
-    pub fn new(storage: &'a dyn Storage, log: &'a LogSnapshot) -> Self {
+    pub fn new(storage: &'a dyn Storage, log: &'a LogListing) -> Self {
         Self { storage, log, end: None, limits: Limits::default(), cancel: Cancel::new() }
     }
 
     /// Stops without an error where a load of the partition stopped: at a torn tail or at corruption.
-    pub fn until(self, outcome: &'a PartitionOutcome) -> Self {
+    pub fn until(self, outcome: &'a ReplayedPartition) -> Self {
         let end = match &outcome.result {
             Ok((_, stats)) => stats.tail.as_ref().map(|tail| (&*tail.path, tail.position)),
             Err(Error::Corrupt(corruption)) => Some((&*corruption.path, corruption.position)),
@@ -145,7 +145,7 @@ impl<'a> IdHistory<'a> {
 /// Visits the CRC-checked batches from offset `start` up to the segment and byte position `end`.
 pub(super) fn each_batch<E: From<Error>>(
     storage: &dyn Storage,
-    log: &LogSnapshot,
+    log: &LogListing,
     start: Offset,
     end: Option<(&Path, u64)>,
     mut visit: impl FnMut(&BatchFrame<'_>, &Path, u64) -> Result<(), E>,

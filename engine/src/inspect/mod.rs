@@ -26,6 +26,7 @@
 //! ```
 
 mod assignment;
+mod compat;
 mod contents;
 mod coordinators;
 mod cross_check;
@@ -34,8 +35,8 @@ mod history;
 mod inspector;
 mod markers;
 mod origin;
-mod pool;
-mod producers;
+pub(crate) mod pool;
+pub(crate) mod producers;
 mod scan;
 pub mod verify;
 
@@ -44,14 +45,13 @@ pub use assignment::Assignments;
 pub use assignment::assigned_replicas;
 pub use coordinators::IdState;
 pub use cross_check::{CrossCheck, Inconsistency, InconsistencyKind};
-pub use hanging::{Diagnosis, Doubt, OpenTransactions, Verdict};
+pub use hanging::{Diagnosis, OpenTransactions, UndecidedReason, Verdict};
 pub use history::{HistoryRecord, IdHistory};
 pub use inspector::Inspector;
 pub use markers::MarkerState;
 #[doc(hidden)]
 pub use origin::Origin;
-#[doc(hidden)]
-pub use pool::{parallel_map, pool};
-#[doc(hidden)]
-pub use producers::truncations;
 pub use scan::Decision;
+
+#[doc(hidden)]
+pub use compat::*;

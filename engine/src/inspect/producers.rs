@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 
 use super::inspector::ReplicaRead;
-use crate::batch::FrameFault;
+use crate::batch::FrameError;
 use crate::error::Error;
 use crate::log::{LogOffsets, LogRecovery};
 use crate::log_dir::{LogCopy, LogDir, PartitionDir};
 use crate::producer_state::OngoingTransaction;
-use crate::segment::CutReason;
+use crate::segment::TruncationReason;
 use crate::types::{Offset, ProducerId, TopicPartition};
 
 pub(super) type DataPartitions<'a> = BTreeMap<TopicPartition, Producers<'a>>;
@@ -64,7 +64,7 @@ pub(super) fn open_log(dir: &LogDir, partition: &PartitionDir) -> Result<(LogCop
 pub fn truncations(copy: &LogCopy) -> impl Iterator<Item = (String, bool)> {
     let LogRecovery { segments, dropped, .. } = &copy.recovery;
     segments.iter().filter_map(|segment| {
-        let (cut, log) = (segment.cut.as_ref()?, copy.log.snapshot());
+        let (cut, log) = (segment.cut.as_ref()?, copy.log.view());
         let kept = log.segments().iter().find(|kept| kept.base_offset() == segment.base_offset);
         let later = match dropped.len() {
             0 => String::new(),
@@ -81,7 +81,7 @@ pub fn truncations(copy: &LogCopy) -> impl Iterator<Item = (String, bool)> {
             cut.reason,
             cut.bytes,
         );
-        let is_torn = matches!(cut.reason, CutReason::Frame(FrameFault::Incomplete { .. } | FrameFault::Length { length: 0, .. }));
+        let is_torn = matches!(cut.reason, TruncationReason::Frame(FrameError::Incomplete { .. } | FrameError::Length { length: 0, .. }));
         Some((message, is_torn && dropped.is_empty() && !segment.leaves_gap))
     })
 }

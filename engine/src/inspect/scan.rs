@@ -5,9 +5,8 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use super::producers::DataPartitions;
 use crate::log_dir::EPOCH_FOR_EACH_TRANSACTION;
 use crate::producer_state::ProducerHash;
-use crate::transaction_log::{
-    Key, TransactionState, TransactionView, Value, ValueFields, java_string_hash, plain_producers,
-};
+use crate::transaction_log::partitioner::java_string_hash;
+use crate::transaction_log::{Key, TransactionState, TransactionView, Value, ValueFields, plain_producers};
 use crate::types::{Offset, ProducerId, TopicPartition};
 
 /// A coordinator's decision to commit or abort.

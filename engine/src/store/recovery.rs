@@ -16,7 +16,7 @@ use super::options::StoreOptions;
 use super::requests::Requests;
 use crate::coordinator::{Shard, TransactionFilter};
 use crate::error::Error;
-use crate::inspect::pool;
+use crate::inspect::pool::pool;
 use crate::io::storage::read_small;
 use crate::io::{FileCache, Storage};
 use crate::log::Log;

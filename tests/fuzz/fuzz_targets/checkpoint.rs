@@ -8,9 +8,10 @@ use std::path::Path;
 use std::sync::{Arc, LazyLock};
 
 use libfuzzer_sys::fuzz_target;
-use redrive::io::{MemoryStorage, Storage};
 use redrive::replay::{Checkpoints, Replay, TransactionEntry};
 use redrive_tests::logs::{Shape, random_log};
+use redrive::testing::MemoryStorage;
+use redrive::io::Storage;
 
 const FILE: &str = "/logs/__transaction_state-0/redrive-checkpoint";
 /// Positions of the hash key's low half and of the per-state entries.

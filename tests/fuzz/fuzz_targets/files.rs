@@ -4,13 +4,11 @@
 
 use libfuzzer_sys::fuzz_target;
 use redrive::log_dir::DirectoryName;
-use redrive::log_dir::checkpoint::{
-    CleanShutdown, LeaderEpochCheckpoint, MetaProperties, OffsetCheckpoint, PartitionMetadata,
-};
 use redrive::producer_state::ProducerSnapshot;
 use redrive::segment::SegmentFileName;
 use redrive::segment::index::{OffsetIndex, TimeIndex, TransactionIndex};
 use redrive::types::Offset;
+use redrive::log_dir::files::{CleanShutdown, LeaderEpochCheckpoint, MetaProperties, OffsetCheckpoint, PartitionMetadata};
 
 fuzz_target!(|bytes: &[u8]| {
     let Some((kind, bytes)) = bytes.split_first() else { return };

@@ -2,8 +2,9 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use redrive::transaction_log::{Key, Value, decode_utf8, java_string_hash};
 use redrive_tests::naive;
+use redrive::transaction_log::{Key, Value, decode_utf8};
+use redrive::internals::java_string_hash;
 
 fuzz_target!(|bytes: &[u8]| {
     assert_eq!(decode_utf8(bytes), naive::java_text(bytes));

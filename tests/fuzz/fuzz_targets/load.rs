@@ -8,9 +8,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use libfuzzer_sys::fuzz_target;
-use redrive::io::MemoryStorage;
-use redrive::replay::{Identity, IoChoice, PartitionOutcome, Replay};
 use redrive_tests::naive::{self, NaiveOptions};
+use redrive::testing::MemoryStorage;
+use redrive::replay::{Identity, IoChoice, Replay, ReplayedPartition};
 
 const DIR: &str = "/logs/__transaction_state-0";
 
@@ -28,7 +28,7 @@ fn repair(bytes: &mut [u8]) {
     }
 }
 
-fn describe(outcome: &PartitionOutcome) -> Result<BTreeMap<String, (i64, String)>, String> {
+fn describe(outcome: &ReplayedPartition) -> Result<BTreeMap<String, (i64, String)>, String> {
     let (map, _) = outcome.result.as_ref().map_err(ToString::to_string)?;
     let entries = map.iter().map(|entry| {
         let entry = entry.expect("the log is still there");

@@ -15,7 +15,7 @@ use crate::logs::{
 use crate::transactions;
 use redrive::compaction::{Cleaner, CleanerConfig, CleaningReport, LogCleaner, LogCleanerConfig};
 use redrive::log::{CleanupPolicy, LogConfig, RecoveryReason};
-use redrive::log_dir::LogRoot;
+use redrive::log_dir::LogManager;
 use redrive::replay::Checkpoints;
 use redrive::segment::NeedsRecovery;
 use redrive::types::TopicPartition;
@@ -59,7 +59,7 @@ fn config_of(partition: &TopicPartition) -> LogConfig {
 
 // ---- redrive's part ----
 
-fn open(log_dir: &Path) -> LogRoot {
+fn open(log_dir: &Path) -> LogManager {
     let (root, recovery) = open_with(log_dir, &config_of, now_ms());
     assert!(recovery.was_clean);
     // Kafka's cleaner drops transaction index entries whose data is gone. Redrive recorded a higher count, so it
@@ -71,14 +71,14 @@ fn open(log_dir: &Path) -> LogRoot {
     root
 }
 
-fn find(root: &LogRoot) -> Partitions {
+fn find(root: &LogManager) -> Partitions {
     let logs = root.logs();
     let ours = logs.iter().filter(|log| topic_of(log.topic_partition()).is_some());
     ours.map(|log| (log.topic_partition().clone(), find_in(log))).collect()
 }
 
 /// Begins a new segment in these logs, so that all before it can be cleaned.
-fn roll(root: &LogRoot, which: impl Fn(&str) -> bool) {
+fn roll(root: &LogManager, which: impl Fn(&str) -> bool) {
     for log in root.logs().iter().filter(|log| which(&log.topic_partition().topic)) {
         log.roll(now_ms()).expect("a roll");
         acknowledge(log);
@@ -86,7 +86,7 @@ fn roll(root: &LogRoot, which: impl Fn(&str) -> bool) {
 }
 
 /// Runs the cleaner until there is nothing left to clean.
-fn clean(root: LogRoot) -> (LogRoot, BTreeMap<TopicPartition, CleaningReport>) {
+fn clean(root: LogManager) -> (LogManager, BTreeMap<TopicPartition, CleaningReport>) {
     let root = Arc::new(root);
     let config = LogCleanerConfig { threads: 0, ..LogCleanerConfig::default() };
     let service = LogCleaner::start(vec![Arc::clone(&root)], config, now_ms).expect("a cleaner");
@@ -101,7 +101,7 @@ fn clean(root: LogRoot) -> (LogRoot, BTreeMap<TopicPartition, CleaningReport>) {
 }
 
 /// The first dirty offset of each log.
-fn clean_offsets(root: &LogRoot) -> Offsets {
+fn clean_offsets(root: &LogManager) -> Offsets {
     let logs = root.logs();
     let partitions = logs.iter().map(|log| log.topic_partition());
     partitions.filter_map(|one| Some((one.clone(), root.cleaner_offset(one)?.0))).collect()

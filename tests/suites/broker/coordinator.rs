@@ -9,13 +9,15 @@ use crate::harness::{Run, say};
 use crate::logs::{broker_epoch, now_ms, open_with, strays};
 use crate::transactions::{Transaction, completed, differences, parse};
 use redrive::coordinator::{
-    Answer, Election, InitProducerIdRequest, LocalMarkers, ManualClock, PartitionSet, PendingAnswer,
-    ProducerIdAndEpoch, ProducerIdFile, Reply, Services, Shard, TransactionCoordinator,
-    TransactionCoordinatorConfig, TransactionFilter, TransactionVersion,
+    Answer, Election, InitProducerIdRequest, LocalMarkers, PartitionSet, PendingAnswer, ProducerIdAndEpoch,
+    ProducerIdFile, Reply, Services, Shard, TransactionCoordinator, TransactionCoordinatorConfig,
+    TransactionFilter, TransactionVersion,
 };
+use redrive::internals::CoordinatorRecord;
 use redrive::io::FileSystem;
-use redrive::log::{CleanupPolicy, CoordinatorRecord, LogConfig};
-use redrive::log_dir::{LedLog, LogRoot, MarkerError};
+use redrive::log::{CleanupPolicy, LogConfig};
+use redrive::log_dir::{LedLog, LogManager, MarkerError};
+use redrive::testing::ManualClock;
 use redrive::transaction_log::{
     TransactionMetadata, TransactionState, ValueVersion, encode_key, partition_for,
 };
@@ -35,7 +37,7 @@ struct Fixture {
 }
 
 impl Fixture {
-    fn new(root: &LogRoot, clock: Arc<ManualClock>) -> Self {
+    fn new(root: &LogManager, clock: Arc<ManualClock>) -> Self {
         let logs: BTreeMap<_, _> =
             root.logs().into_iter().map(|log| (log.topic_partition().clone(), log)).collect();
         let state_logs: Vec<_> =
@@ -193,7 +195,7 @@ fn a_broker_describes_the_transactions_that_redrive_coordinated() {
     fixture.clock.advance(8 * DAY_MS);
     // One id is used again before it expires.
     fixture.init("old-7", 61_000);
-    fixture.coordinator.tend();
+    fixture.coordinator.run_maintenance();
     for _ in 0..3 {
         fixture.coordinator.poll();
     }

@@ -9,8 +9,8 @@ use redrive::batch::{BatchFrame, ControlRecord, Decompressor, Limits, Record, Ti
 use redrive::io::FileSystem;
 use redrive::log::config::CompressionType;
 use redrive::log::{CleanupPolicy, Log, LogConfig, ReadUpTo};
-use redrive::log_dir::checkpoint::CleanShutdown;
-use redrive::log_dir::{LogRoot, OpenOptions, RootRecovery};
+use redrive::log_dir::files::CleanShutdown;
+use redrive::log_dir::{LogDirRecovery, LogManager, OpenOptions};
 use redrive::producer_state::{ProducerEntry, ProducerSnapshot};
 use redrive::types::{Offset, TopicPartition};
 use redrive_tests::vectors::to_hex;
@@ -119,7 +119,7 @@ pub(crate) fn config_of(partition: &TopicPartition) -> LogConfig {
 }
 
 /// Opens a root with the logs of [`TOPICS`].
-pub(crate) fn open(log_dir: &Path, now_ms: i64) -> (LogRoot, RootRecovery) {
+pub(crate) fn open(log_dir: &Path, now_ms: i64) -> (LogManager, LogDirRecovery) {
     open_with(log_dir, &config_of, now_ms)
 }
 
@@ -128,7 +128,7 @@ pub(crate) fn open_with(
     log_dir: &Path,
     config: &(dyn Fn(&TopicPartition) -> LogConfig + Sync),
     now_ms: i64,
-) -> (LogRoot, RootRecovery) {
+) -> (LogManager, LogDirRecovery) {
     let options = OpenOptions {
         threads: NonZero::new(2).expect("two"),
         config,
@@ -136,7 +136,7 @@ pub(crate) fn open_with(
         now_ms,
         progress: None,
     };
-    let (root, recovery) = LogRoot::open(Arc::new(FileSystem), log_dir, &options).expect("a root");
+    let (root, recovery) = LogManager::open(Arc::new(FileSystem), log_dir, &options).expect("a root");
     assert!(root.failed().is_empty(), "{:?}", root.failed());
     assert!(root.notices().is_empty(), "{:?}", root.notices());
     (root, recovery)
@@ -213,7 +213,7 @@ pub(crate) fn parse_served(answer: &str) -> Partitions {
 }
 
 /// Reads the logs of [`TOPICS`] with redrive.
-pub(crate) fn find(root: &LogRoot) -> Partitions {
+pub(crate) fn find(root: &LogManager) -> Partitions {
     let logs = root.logs();
     let ours = logs.iter().filter(|log| topic_of(log.topic_partition()).is_some());
     ours.map(|log| (log.topic_partition().clone(), find_in(log))).collect()

@@ -11,9 +11,10 @@ use crate::logs::{
     Partitions, assert_opened, broker_epoch, copy, ends_when_loaded, now_ms, open, parse_served, strays,
 };
 use clap::Parser as _;
-use redrive::batch::{BatchFrame, EndTransactionMarker, MARKER_LEN, TransactionMarker};
+use redrive::batch::{BatchFrame, EndTransactionMarker, TransactionMarker};
+use redrive::internals::MARKER_LEN;
 use redrive::io::FileSystem;
-use redrive::log_dir::{EndedTransaction, LedLog, LogDir, LogRoot, end_transactions};
+use redrive::log_dir::{EndedTransaction, LedLog, LogDir, LogManager, end_transactions};
 use redrive::transaction_log::TransactionState;
 use redrive::types::{Offset, TopicPartition};
 use redrive_tests::corpus::{self, Case};
@@ -145,7 +146,7 @@ fn decided(case: &Case, topic: &str) -> (Vec<EndedTransaction>, Vec<EndedTransac
     (decided, open)
 }
 
-fn end_all(root: &LogRoot, transactions: &[EndedTransaction]) {
+fn end_all(root: &LogManager, transactions: &[EndedTransaction]) {
     let lead = |partition: &TopicPartition| {
         let log = root.log(partition).expect("a log");
         let leader_epoch = log.leader_epochs().latest_epoch().expect("an epoch");

@@ -13,8 +13,9 @@ use crate::logs::{
 };
 use crate::shared::{self, all_topics, arguments, make_topics, written_topics};
 use redrive::batch::{BatchBuilder, BatchFrame, Compression, EndTransactionMarker, NewRecord};
+use redrive::internals::CoordinatorRecord;
 use redrive::log::validate::AppendOrigin;
-use redrive::log::{AppendInfo, CoordinatorRecord, LeaderRequest, Log};
+use redrive::log::{AppendInfo, LeaderRequest, Log};
 use redrive::types::{ProducerId, TopicPartition};
 use redrive_tests::logs::{Rng, reseal};
 

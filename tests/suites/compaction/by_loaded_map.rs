@@ -10,9 +10,9 @@ use std::thread;
 
 use redrive::Error;
 use redrive::compaction::{Cleaner, CleanerConfig, CleaningRange, CleaningReport};
-use redrive::io::{MemoryStorage, Operation};
 use redrive::log::{Log, LogConfig};
-use redrive::replay::{Identity, IoChoice, PartitionOutcome, TransactionEntry};
+use redrive::replay::{Identity, IoChoice, ReplayedPartition, TransactionEntry};
+use redrive::testing::{MemoryStorage, Operation};
 use redrive::types::Offset;
 use redrive_tests::harness::log::{NOW, follow, log_name};
 use redrive_tests::logs::{
@@ -48,7 +48,7 @@ fn found(entry: &TransactionEntry) -> (i64, Vec<u8>) {
 }
 
 /// Checks a lookup of every id, then a full iteration.
-fn check(outcome: &PartitionOutcome, ids: u64, latest: &Latest, context: &str) {
+fn check(outcome: &ReplayedPartition, ids: u64, latest: &Latest, context: &str) {
     let map = outcome.map().expect("a loaded map");
     for id in (0..=ids).map(|number| format!("txn-{number}")) {
         let entry = map.get(&id).unwrap_or_else(|error| panic!("{context}, {id}: {error}"));
@@ -59,7 +59,7 @@ fn check(outcome: &PartitionOutcome, ids: u64, latest: &Latest, context: &str) {
     assert_eq!(&all, latest, "{context}");
 }
 
-fn clean_by_map(outcome: &PartitionOutcome, log: &Log, now_ms: i64) -> Result<CleaningReport, Error> {
+fn clean_by_map(outcome: &ReplayedPartition, log: &Log, now_ms: i64) -> Result<CleaningReport, Error> {
     let mut cleaner = Cleaner::new(&CleanerConfig::default())?;
     outcome.clean(&mut cleaner, log, now_ms, &|_| ControlFlow::Continue(()))
 }
@@ -81,7 +81,7 @@ fn append(log: &Log, rng: &mut Rng, ids: u64, latest: Option<&mut Latest>) {
 
 /// Base offset and bytes of each segment.
 fn segments(log: &Log) -> Vec<(Offset, Vec<u8>)> {
-    let snapshot = log.snapshot();
+    let snapshot = log.view();
     let segments = snapshot.segments().iter();
     segments.map(|segment| (segment.base_offset(), segment.bytes().expect("bytes").to_vec())).collect()
 }
@@ -299,7 +299,7 @@ fn a_failed_pass_keeps_every_map_entry_and_the_next_pass_finishes() {
 fn a_hashed_unreplicated_or_outdated_map_is_refused() {
     let random = random_log(3, &Shape::broker_like());
     let (latest, ids) = (latest(&random), Shape::broker_like().ids);
-    let refuse = |storage: &MemoryStorage, outcome: &PartitionOutcome, log: &Log, message: &str| {
+    let refuse = |storage: &MemoryStorage, outcome: &ReplayedPartition, log: &Log, message: &str| {
         let changes = storage.operations().len();
         let refused = clean_by_map(outcome, log, NOW).expect_err(message);
         assert!(refused.to_string().contains(message), "{refused}");

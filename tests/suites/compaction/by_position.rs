@@ -5,10 +5,11 @@ use std::ops::ControlFlow;
 
 use redrive::Error;
 use redrive::batch::BatchFrame;
-use redrive::compaction::{Cleaner, CleanerConfig, LivePosition, Moved};
-use redrive::io::MemoryStorage;
+use redrive::compaction::{Cleaner, CleanerConfig};
+use redrive::internals::{LivePosition, Moved};
 use redrive::log::{Log, LogConfig};
 use redrive::replay::{Identity, IoChoice};
+use redrive::testing::MemoryStorage;
 use redrive::types::Offset;
 use redrive_tests::harness::log::{NOW, memory};
 use redrive_tests::logs::{Rng, Shape, random_log};
@@ -40,7 +41,7 @@ fn offset_at(segments: &BTreeMap<Offset, Vec<u8>>, location: (Offset, u32), inde
 }
 
 fn segments(log: &Log) -> BTreeMap<Offset, Vec<u8>> {
-    let snapshot = log.snapshot();
+    let snapshot = log.view();
     let segments = snapshot.segments().iter();
     segments.map(|segment| (segment.base_offset(), segment.bytes().expect("bytes").to_vec())).collect()
 }

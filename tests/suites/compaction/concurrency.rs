@@ -8,7 +8,8 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use redrive::Error;
 use redrive::compaction::{Cleaner, CleanerConfig, CleaningReport};
-use redrive::log::{CoordinatorRecord, Fetch, FetchLimits, Log, LogConfig, LogState};
+use redrive::internals::CoordinatorRecord;
+use redrive::log::{Fetch, FetchLimits, Log, LogConfig, LogState};
 use redrive::producer_state::Isolation;
 use redrive::replay::Replay;
 use redrive::transaction_log::TRANSACTION_STATE_TOPIC;
@@ -78,7 +79,7 @@ fn open_readers_fetches_and_snapshots_keep_their_data_during_a_pass() {
             let expected = view(&log, 0, COMMITTED);
             assert_eq!(expected.first().map(|record| record.0), first);
             let fetched = fetch(&log, 0);
-            readers.borrow_mut().push((records, expected, fetched.bytes.to_vec(), fetched, log.snapshot()));
+            readers.borrow_mut().push((records, expected, fetched.bytes.to_vec(), fetched, log.view()));
             ControlFlow::Continue(())
         };
         assert!(hold(0).is_continue());

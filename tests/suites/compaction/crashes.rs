@@ -6,9 +6,10 @@ use std::path::Path;
 use std::sync::Arc;
 
 use redrive::Error;
-use redrive::io::{CrashFault, CrashStorage, Storage};
+use redrive::io::Storage;
 use redrive::log::{Log, LogConfig, LogState};
 use redrive::producer_state::Isolation;
+use redrive::testing::{CrashFault, CrashStorage};
 use redrive::types::{Offset, TopicPartition};
 use redrive_tests::harness::log::{NOW, state};
 use redrive_tests::logs::BatchSpec;

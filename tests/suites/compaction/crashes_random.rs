@@ -11,9 +11,10 @@ use std::sync::Arc;
 
 use redrive::Error;
 use redrive::compaction::{Cleaner, CleaningRange, CleaningReport};
-use redrive::io::{CrashFault, CrashStorage, Storage};
+use redrive::io::Storage;
 use redrive::log::{CleanupPolicy, Log, LogConfig, LogState};
 use redrive::producer_state::Isolation;
+use redrive::testing::{CrashFault, CrashStorage};
 use redrive::types::Offset;
 use redrive_tests::harness::log::{self as harness, Fixture, epochs, state};
 use redrive_tests::models::compaction::{ParsedBatch, parse};

@@ -4,7 +4,8 @@ use std::sync::atomic::Ordering;
 use std::thread;
 
 use redrive::Error;
-use redrive::compaction::{Cleaner, LogCleaner, LogCleanerConfig, LogToClean};
+use redrive::compaction::{Cleaner, LogCleaner, LogCleanerConfig};
+use redrive::internals::LogToClean;
 use redrive::log::{CleanupPolicy, Log, LogConfig};
 use redrive::types::Offset;
 use redrive_tests::harness::log::{
@@ -17,7 +18,7 @@ use crate::harness::log_dir::{
 };
 
 fn cleanable(log: &Log, checkpoint: Option<i64>, now_ms: i64) -> LogToClean {
-    LogToClean::new(&log.snapshot(), &log.config(), checkpoint.map(Offset), now_ms).expect("readable times")
+    LogToClean::new(&log.view(), &log.config(), checkpoint.map(Offset), now_ms).expect("readable times")
 }
 
 fn first_dirty(found: &LogToClean) -> i64 {

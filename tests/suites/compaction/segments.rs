@@ -6,8 +6,8 @@ use std::os::unix::fs::FileExt;
 
 use redrive::Error;
 use redrive::compaction::{Cleaner, CleanerConfig, CleaningReport};
-use redrive::io::Operation;
 use redrive::log::{Log, LogConfig};
+use redrive::testing::Operation;
 use redrive::types::Offset;
 use redrive_tests::harness::log::{
     Fixture, NOW, bases, log_name, memory, on_disk, places, snapshots, transactional,

@@ -12,7 +12,8 @@ use redrive::coordinator::{
     Clock, CoordinatorError, CoordinatorObserver, Election, IdleValues, InitProducerIdRequest, PendingAnswer,
     Services, TransactionVersion,
 };
-use redrive::log::{CoordinatorRecord, Log, LogConfig};
+use redrive::internals::CoordinatorRecord;
+use redrive::log::{Log, LogConfig};
 use redrive::producer_state::ProducerStateManager;
 use redrive::transaction_log::TransactionState::{
     CompleteAbort, CompleteCommit, Empty, Ongoing, PrepareAbort, PrepareCommit,
@@ -282,7 +283,7 @@ fn idle_ids_survive_compaction_and_replaced_segments_are_released() {
         election.leadership.idle_values = idle_values;
         broker.elect_for(election);
         let log = &broker.logs[0];
-        let first = Arc::downgrade(&log.snapshot().segments()[0]);
+        let first = Arc::downgrade(&log.view().segments()[0]);
         clean(log, NOW);
         assert_eq!(broker.state(&ids[1]), Some(CompleteCommit), "{idle_values:?}");
         // Maintenance releases the replaced segment.
@@ -461,7 +462,7 @@ fn a_deposed_coordinator_writes_no_tombstone_and_its_late_acknowledgement_is_har
 struct PanickingObserver;
 
 impl CoordinatorObserver for PanickingObserver {
-    fn not_tended(&self, partition: i32, _: &str) {
+    fn maintenance_failed(&self, partition: i32, _: &str) {
         panic!("injected panic for partition {partition}");
     }
 }

@@ -11,8 +11,9 @@ use redrive::Error;
 use redrive::coordinator::{
     CoordinatorError, Election, Shard, StateManagerConfig, TransactionFilter, TransactionVersion,
 };
-use redrive::io::{Entry, Fault, MemoryStorage, Storage, StorageFile};
+use redrive::io::{Entry, Storage, StorageFile};
 use redrive::replay::Replay;
+use redrive::testing::{Fault, MemoryStorage};
 use redrive::transaction_log::TransactionState::{CompleteCommit, Ongoing, PrepareCommit};
 use redrive::types::Offset;
 

@@ -4,7 +4,8 @@ use std::io::ErrorKind;
 use std::sync::atomic::Ordering;
 use std::thread;
 
-use redrive::coordinator::{MarkerStats, Ownership, PartitionLeader, TransactionVersion, Truncated};
+use redrive::coordinator::{Ownership, PartitionLeader, TransactionVersion, Truncated};
+use redrive::internals::MarkerStats;
 use redrive::transaction_log::TransactionState::{
     CompleteAbort, CompleteCommit, Ongoing, PrepareAbort, PrepareCommit,
 };

@@ -11,13 +11,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use redrive::coordinator::{
-    Election, LocalMarkers, ManualClock, PendingAnswer, ProducerIdFile, Services, TransactionCoordinator,
+    Election, LocalMarkers, PendingAnswer, ProducerIdFile, Services, TransactionCoordinator,
     TransactionCoordinatorConfig, TransactionFilter, TransactionVersion,
 };
 use redrive::io::FileSystem;
 use redrive::log::{Log, LogConfig};
-use redrive::log_dir::{LedLog, LogRoot, MarkerError, OpenOptions};
+use redrive::log_dir::{LedLog, LogManager, MarkerError, OpenOptions};
 use redrive::producer_state::Isolation;
+use redrive::testing::ManualClock;
 use redrive::types::{Offset, ProducerId, TopicPartition};
 use redrive_tests::corpus::{self, Case, MapEntry, TRANSACTION_STATE};
 use redrive_tests::harness::answers::{consumed, fetched, lines, producers};
@@ -39,7 +40,7 @@ struct Cluster {
     /// Whether the second broker, which leads `orders`, is unreachable.
     is_unreachable: Arc<AtomicBool>,
     /// Kept for their directory locks.
-    _roots: Vec<LogRoot>,
+    _roots: Vec<LogManager>,
 }
 
 impl Cluster {
@@ -55,10 +56,10 @@ impl Cluster {
             progress: None,
         };
         let copies = case.copy_to(directory.path()).expect("copies");
-        let open = |path| LogRoot::open(Arc::new(FileSystem), path, &options).expect("a log directory").0;
+        let open = |path| LogManager::open(Arc::new(FileSystem), path, &options).expect("a log directory").0;
         let roots: Vec<_> = copies.iter().map(|path| open(path)).collect();
         assert!(roots.iter().all(|root| root.failed().is_empty()));
-        let logs = roots.iter().flat_map(LogRoot::logs).map(|log| (log.topic_partition().clone(), log));
+        let logs = roots.iter().flat_map(LogManager::logs).map(|log| (log.topic_partition().clone(), log));
         let logs = Arc::new(logs.collect::<BTreeMap<_, _>>());
         prepare(&logs);
 

@@ -3,9 +3,8 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::Ordering;
 
-use redrive::coordinator::{
-    CoordinatorError, InitProducerIdRequest, MarkerStats, Ownership, PartitionLeader,
-};
+use redrive::coordinator::{CoordinatorError, InitProducerIdRequest, Ownership, PartitionLeader};
+use redrive::internals::MarkerStats;
 use redrive::transaction_log::TransactionState::{CompleteCommit, PrepareCommit};
 
 use crate::harness::broker::{Broker, Request, orders, serving};

@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 use std::thread;
 
-use redrive::coordinator::{BlockResponse, ManualClock, ProducerIdBlocks, ProducerIdManager, ProducerIds};
+use redrive::coordinator::{BlockResponse, ProducerIdBlocks, ProducerIdManager, ProducerIds};
+use redrive::testing::ManualClock;
 use redrive::types::ProducerId;
 
 /// A controller whose responses are driven by the test.

@@ -9,11 +9,12 @@ use std::sync::{Arc, Mutex};
 
 use redrive::coordinator::{
     CoordinatorConfig, CoordinatorError, IdleValues, InitProducerIdRequest, Leadership, PartitionSet,
-    ProducerIdAndEpoch, ProducerIdFile, ProducerIds, Reply, Shard, Transaction, Truncated,
+    ProducerIdAndEpoch, ProducerIdFile, ProducerIds, Reply, Shard, TransactionStateMachine, Truncated,
 };
-use redrive::io::{MemoryStorage, Storage};
+use redrive::io::Storage;
 use redrive::log::{Log, LogConfig, LogState};
-use redrive::replay::{PartitionOutcome, Replay};
+use redrive::replay::{Replay, ReplayedPartition};
+use redrive::testing::MemoryStorage;
 use redrive::transaction_log::{TransactionMetadata, TransactionState, Value, ValueVersion};
 use redrive::types::{Offset, ProducerId, TopicPartition};
 use redrive_tests::logs::Rng;
@@ -37,7 +38,7 @@ struct ShardFixture {
     storage: Arc<dyn Storage>,
     log: Arc<Log>,
     /// An earlier load for the next coordinator to start from.
-    old: Option<Arc<PartitionOutcome>>,
+    old: Option<Arc<ReplayedPartition>>,
     producer_ids: Arc<Counter>,
     idle_values: IdleValues,
     epoch: i32,
@@ -52,7 +53,7 @@ fn config() -> LogConfig {
     LogConfig { segment_bytes: 4000, segment_index_bytes: 1024, ..LogConfig::default() }
 }
 
-fn load(storage: &Arc<dyn Storage>) -> Arc<PartitionOutcome> {
+fn load(storage: &Arc<dyn Storage>) -> Arc<ReplayedPartition> {
     let loaded =
         Replay::open(Arc::clone(storage), ["/logs"]).expect("a log directory").run().expect("a load");
     assert!(loaded.is_complete(), "{:?}", loaded.partitions[0].error());
@@ -170,7 +171,7 @@ impl ShardFixture {
 }
 
 fn serve(
-    loaded: Arc<PartitionOutcome>,
+    loaded: Arc<ReplayedPartition>,
     log: &Arc<Log>,
     epoch: i32,
     idle_values: IdleValues,
@@ -356,7 +357,7 @@ fn metadata(value: &[u8]) -> TransactionMetadata {
 /// Returns the newest value of each id among the records below `end`.
 fn newest(fixture: &ShardFixture, end: Offset) -> BTreeMap<Vec<u8>, TransactionMetadata> {
     let mut newest = BTreeMap::new();
-    for segment in fixture.log.snapshot().segments() {
+    for segment in fixture.log.view().segments() {
         let path = format!("/logs/__transaction_state-0/{:020}.log", segment.base_offset().0);
         let bytes = fixture.memory.content(path).expect("a segment");
         for record in parse(&bytes).into_iter().flat_map(|batch| batch.records) {
@@ -395,7 +396,7 @@ fn check(fixture: &ShardFixture, context: &str) {
         let served = fixture.shard.describe(id.as_bytes()).expect("the leader");
         // Ignore an id whose first record is still pending.
         let served = served.filter(|one| one.producer().producer_epoch >= 0);
-        let mut found = newest.get(id.as_bytes()).map(Transaction::from);
+        let mut found = newest.get(id.as_bytes()).map(TransactionStateMachine::from);
         if let (Some(served), Some(found)) = (&served, &mut found)
             && found.state().is_pending_completion()
         {
@@ -405,9 +406,9 @@ fn check(fixture: &ShardFixture, context: &str) {
                 partitions: served.to_metadata(ValueVersion::V1).partitions,
                 ..found.to_metadata(ValueVersion::V1)
             };
-            *found = Transaction::from(&metadata);
+            *found = TransactionStateMachine::from(&metadata);
         }
-        let metadata = |one: Transaction| one.to_metadata(ValueVersion::V1);
+        let metadata = |one: TransactionStateMachine| one.to_metadata(ValueVersion::V1);
         assert_eq!(served.map(metadata), found.map(metadata), "{context}, {id}");
     }
 }

@@ -13,15 +13,16 @@ use std::sync::{Arc, Mutex};
 
 use redrive::batch::{BatchBuilder, NewRecord};
 use redrive::coordinator::{
-    Answer, Clock, CoordinatorError, Election, InitProducerIdRequest, ManualClock, MarkerResponse,
-    MarkerSender, PartitionLeader, PartitionSet, PendingAnswer, ProducerIdAndEpoch, ProducerIds, Replication,
-    Services, TransactionCoordinator, TransactionCoordinatorConfig,
+    Answer, Clock, CoordinatorError, Election, InitProducerIdRequest, MarkerResponse, MarkerSender,
+    PartitionLeader, PartitionSet, PendingAnswer, ProducerIdAndEpoch, ProducerIds, Replication, Services,
+    TransactionCoordinator, TransactionCoordinatorConfig,
 };
 use redrive::error::error_code;
-use redrive::io::{MemoryStorage, Storage};
+use redrive::io::Storage;
 use redrive::log::{LeaderRequest, Log, LogConfig, LogState};
 use redrive::log_dir::{EndedTransaction, LedLog, MarkerError, end_transactions};
 use redrive::producer_state::Isolation;
+use redrive::testing::{ManualClock, MemoryStorage};
 use redrive::transaction_log::TransactionState;
 use redrive::types::{Offset, ProducerId, TopicPartition};
 use redrive_tests::logs::Rng;

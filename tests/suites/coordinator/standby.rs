@@ -9,8 +9,8 @@ use redrive::Error;
 use redrive::coordinator::{
     Clock, CoordinatorError, InitProducerIdRequest, Leadership, PendingAnswer, StandbyConfig, Truncated,
 };
+use redrive::internals::CoordinatorRecord;
 use redrive::io::FileSystem;
-use redrive::log::CoordinatorRecord;
 use redrive::replay::Checkpoints;
 use redrive::transaction_log::TransactionState::{Ongoing, PrepareCommit};
 use redrive::types::Offset;
@@ -253,7 +253,7 @@ fn indexed_compaction_writes_the_same_bytes_as_compaction_by_key() {
             let has_key_map = replica.compact(is_indexed).keys > 0;
             assert_eq!(has_key_map, !is_indexed || has_unknown_record);
             Vec::from_iter(
-                replica.log.snapshot().segments().iter().map(|segment| segment.bytes().expect("bytes")),
+                replica.log.view().segments().iter().map(|segment| segment.bytes().expect("bytes")),
             )
         });
         assert_eq!(by_key, indexed);

@@ -5,7 +5,9 @@ use std::path::Path;
 use std::sync::Arc;
 
 use redrive::coordinator::{Clock, InitProducerIdRequest};
-use redrive::io::{CrashStorage, FileSystem, Storage, replace_file};
+use redrive::internals::replace_file;
+use redrive::io::{FileSystem, Storage};
+use redrive::testing::CrashStorage;
 use redrive::transaction_log::TransactionState::{
     CompleteAbort, CompleteCommit, Empty, Ongoing, PrepareCommit,
 };

@@ -4,9 +4,10 @@ use std::collections::BTreeSet;
 
 use redrive::coordinator::{
     CoordinatorConfig, CoordinatorError, IllegalTransition, PartitionSet, ProducerIdAndEpoch, Step,
-    Transaction, TransactionVersion, TransitMetadata, is_valid_transition,
+    TransactionStateMachine, TransactionVersion, TransitMetadata,
 };
-use redrive::transaction_log::{EncodeFault, Key, TransactionState, Value as LogValue, ValueVersion};
+use redrive::internals::is_valid_transition;
+use redrive::transaction_log::{EncodeError, Key, TransactionState, Value as LogValue, ValueVersion};
 use redrive::types::ProducerId;
 use redrive_tests::logs::{Rng, TopicPartitions, TransactionValue, encode_key};
 use redrive_tests::naive::read_value;
@@ -20,7 +21,7 @@ const NOW: i64 = 1000;
 /// The default producer of a `given` record.
 const PRODUCER: ProducerIdAndEpoch = ProducerIdAndEpoch { producer_id: ProducerId(10), producer_epoch: 1 };
 
-fn loaded(given: Value) -> Transaction {
+fn loaded(given: Value) -> TransactionStateMachine {
     load(&record(&given))
 }
 
@@ -29,7 +30,7 @@ fn partition(id: i32) -> PartitionSet {
 }
 
 /// Starts adding a partition and returns the pending transition.
-fn adding(transaction: &mut Transaction, id: i32) -> TransitMetadata {
+fn adding(transaction: &mut TransactionStateMachine, id: i32) -> TransitMetadata {
     let step = transaction.add_partitions(PRODUCER, &partition(id), TransactionVersion::V2, NOW);
     let Ok(Step::Append(transit)) = step else { panic!("{step:?}") };
     transit
@@ -37,7 +38,11 @@ fn adding(transaction: &mut Transaction, id: i32) -> TransitMetadata {
 
 /// Checks that completing `transit` fails with `error` and changes nothing.
 #[track_caller]
-fn assert_refused(transaction: &mut Transaction, transit: TransitMetadata, error: IllegalTransition) {
+fn assert_refused(
+    transaction: &mut TransactionStateMachine,
+    transit: TransitMetadata,
+    error: IllegalTransition,
+) {
     let before = transaction.clone();
     assert_eq!(transaction.complete(transit, NOW), Err(error));
     assert_eq!(*transaction, before);
@@ -158,24 +163,24 @@ fn a_transition_that_would_drop_a_partition_cannot_complete() {
 #[test]
 fn a_transition_of_a_different_transaction_cannot_complete() {
     let end = |client| {
-        move |transaction: &mut Transaction| {
+        move |transaction: &mut TransactionStateMachine| {
             let step = transaction.end(transaction.producer(), true, client, Some(ProducerId(50)), NOW);
             let Ok(Step::Append(transit)) = step else { panic!("{step:?}") };
             transit
         }
     };
-    let add = |transaction: &mut Transaction| {
+    let add = |transaction: &mut TransactionStateMachine| {
         let (producer, client) = (transaction.producer(), TransactionVersion::V2);
         let step = transaction.add_partitions(producer, &partition(2), client, NOW);
         let Ok(Step::Append(transit)) = step else { panic!("{step:?}") };
         transit
     };
-    let finish = |transaction: &mut Transaction| {
+    let finish = |transaction: &mut TransactionStateMachine| {
         let completion = transaction.begin_completion(NOW).expect("a prepared transaction");
         transaction.remove_partitions(&transaction.partitions().clone()).expect("a prepared transaction");
         completion.transit(transaction).expect("no marker is missing")
     };
-    type Operation<'a> = &'a dyn Fn(&mut Transaction) -> TransitMetadata;
+    type Operation<'a> = &'a dyn Fn(&mut TransactionStateMachine) -> TransitMetadata;
     let cases: [(&str, i16, Operation<'_>, &[&str]); 5] = [
         ("Ongoing", 1, &add, &["pid", "epoch", "timeout", "partitions"]),
         ("Ongoing", 1, &end(TransactionVersion::V0), &["pid", "epoch", "timeout", "partitions", "start"]),
@@ -296,7 +301,7 @@ fn every_state_round_trips_except_for_the_last_epoch() {
         };
         let mut value = vec![7];
         let error = transit.target().encode(ValueVersion::V1, &mut value).err();
-        assert_eq!(error, (length > 32_767).then_some(EncodeFault::TopicTooLong(length)));
+        assert_eq!(error, (length > 32_767).then_some(EncodeError::TopicTooLong(length)));
         if error.is_none() {
             assert_eq!(value[1..], encoded(transit.target(), ValueVersion::V1));
         } else {
@@ -331,7 +336,7 @@ fn a_tombstone_for_another_epoch_does_not_remove_the_id() {
 
 #[test]
 fn a_transaction_takes_at_most_72_bytes() {
-    assert!(size_of::<Transaction>() <= 72);
+    assert!(size_of::<TransactionStateMachine>() <= 72);
 }
 
 #[test]

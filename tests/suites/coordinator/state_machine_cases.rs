@@ -52,9 +52,9 @@ use std::num::NonZero;
 
 use redrive::coordinator::{
     Completion, CoordinatorConfig, CoordinatorError, Expiry, InitProducerId, InitProducerIdRequest,
-    PartitionSet, ProducerIdAndEpoch, Step, Transaction, TransactionVersion, TransitMetadata, known,
-    transactional_id,
+    PartitionSet, ProducerIdAndEpoch, Step, TransactionStateMachine, TransactionVersion, TransitMetadata,
 };
+use redrive::internals::{known, transactional_id};
 use redrive::transaction_log::{TransactionState, Value as LogValue, ValueVersion, partition_for};
 use redrive::types::ProducerId;
 use redrive_tests::logs::{TopicPartitions, TransactionValue};
@@ -76,7 +76,7 @@ enum InFlight {
 
 /// A coordinator with one transactional id.
 struct Machine {
-    transaction: Option<Transaction>,
+    transaction: Option<TransactionStateMachine>,
     completion: Option<Completion>,
     in_flight: Option<InFlight>,
     /// The newest value in the log.
@@ -174,15 +174,15 @@ pub(crate) fn record(given: &Value) -> Vec<u8> {
 }
 
 /// Decodes a value as a load does.
-pub(crate) fn load(value: &[u8]) -> Transaction {
+pub(crate) fn load(value: &[u8]) -> TransactionStateMachine {
     let LogValue::Known(fields) = LogValue::parse(value).expect("a value") else {
         panic!("an unknown version")
     };
-    Transaction::from(&fields.transaction().expect("a transaction").to_metadata())
+    TransactionStateMachine::from(&fields.transaction().expect("a transaction").to_metadata())
 }
 
 /// Encodes a transaction, and checks that the fast and slow paths agree.
-pub(crate) fn encoded(transaction: &Transaction, version: ValueVersion) -> Vec<u8> {
+pub(crate) fn encoded(transaction: &TransactionStateMachine, version: ValueVersion) -> Vec<u8> {
     let (mut value, mut slow_path) = (Vec::new(), Vec::new());
     transaction.encode(version, &mut value).expect("a value");
     transaction.to_metadata(version).encode(version, &mut slow_path).expect("a value");
@@ -229,7 +229,7 @@ impl Machine {
     /// Runs an operation, and repeats it with a new producer id if it needs one.
     fn apply(
         &mut self,
-        operation: impl Fn(&mut Transaction, Option<ProducerId>) -> Result<Step, CoordinatorError>,
+        operation: impl Fn(&mut TransactionStateMachine, Option<ProducerId>) -> Result<Step, CoordinatorError>,
     ) -> Result<Step, CoordinatorError> {
         match operation(known(self.transaction.as_mut())?, None)? {
             Step::AllocateProducerId => {
@@ -255,7 +255,7 @@ impl Machine {
         let (now_ms, feature_level) = (self.now_ms, self.feature_level);
         if self.transaction.is_none() {
             let fresh = self.allocate()?;
-            self.transaction = Some(Transaction::new(fresh, &request, now_ms));
+            self.transaction = Some(TransactionStateMachine::new(fresh, &request, now_ms));
         }
         self.apply(|transaction, fresh| transaction.init_producer_id(&request, feature_level, fresh, now_ms))
     }
@@ -440,7 +440,7 @@ impl Machine {
         if let Some(state) = step.get("state") {
             compare(&self.state(), state, "the state");
         }
-        let pending = self.transaction.as_ref().and_then(Transaction::pending_state);
+        let pending = self.transaction.as_ref().and_then(TransactionStateMachine::pending_state);
         let is_in_flight = self.in_flight.is_some() || self.completion.is_some();
         assert!(pending.is_none() || is_in_flight, "{pending:?} is pending, but nothing is in flight");
     }

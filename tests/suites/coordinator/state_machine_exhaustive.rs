@@ -8,9 +8,10 @@ use std::rc::Rc;
 
 use redrive::coordinator::{
     AppendFailure, Completion, CoordinatorConfig, CoordinatorError, Expiry, IllegalTransition,
-    InitProducerId, InitProducerIdRequest, PartitionSet, ProducerIdAndEpoch, Step, Transaction,
-    TransactionVersion, TransitMetadata, is_valid_transition,
+    InitProducerId, InitProducerIdRequest, PartitionSet, ProducerIdAndEpoch, Step, TransactionStateMachine,
+    TransactionVersion, TransitMetadata,
 };
+use redrive::internals::is_valid_transition;
 use redrive::transaction_log::TransactionState;
 use redrive::types::ProducerId;
 use redrive_tests::scale::scaled;
@@ -81,11 +82,11 @@ enum Request {
 
 #[derive(Clone, PartialEq, Eq, Hash)]
 struct State {
-    transaction: Option<Transaction>,
+    transaction: Option<TransactionStateMachine>,
     completion: Option<Completion>,
     flight: Option<InFlight>,
     /// The newest acknowledged record, then the unacknowledged records that may survive a failover.
-    log: Vec<Option<Transaction>>,
+    log: Vec<Option<TransactionStateMachine>>,
     next_producer_id: i64,
     /// The outcome of the last transaction as seen by clients and partitions: whether it committed.
     outcome: Option<bool>,
@@ -138,8 +139,8 @@ impl Search {
     }
 
     /// The record as a later coordinator reads it.
-    fn logged(&self, transaction: &Transaction) -> Transaction {
-        Transaction::from(&transaction.to_metadata(self.feature_level.value_version()))
+    fn logged(&self, transaction: &TransactionStateMachine) -> TransactionStateMachine {
+        TransactionStateMachine::from(&transaction.to_metadata(self.feature_level.value_version()))
     }
 
     /// Applies a request. Returns `None` if it is rejected or no producer id is left.
@@ -158,7 +159,7 @@ impl Search {
         let mut transaction = match (&state.transaction, request) {
             (Some(transaction), _) => transaction.clone(),
             (None, Request::Init(expected)) => match allocate() {
-                Some(fresh) => Transaction::new(fresh, &self.init(expected), NOW),
+                Some(fresh) => TransactionStateMachine::new(fresh, &self.init(expected), NOW),
                 None => return Ok(None),
             },
             (None, _) => return Ok(None),
@@ -203,7 +204,7 @@ impl Search {
 
     fn send(&self, mut state: State, transit: TransitMetadata, request: Request) -> Result<State, Violation> {
         let target = transit.target();
-        let from = state.transaction.as_ref().map(Transaction::state);
+        let from = state.transaction.as_ref().map(TransactionStateMachine::state);
         if !from.is_some_and(|from| is_valid_transition(from, target.state())) {
             return Err(Violation::Transition);
         }
@@ -286,7 +287,9 @@ impl Search {
     fn restart(&self, state: &State, survivors: usize) -> Result<State, Violation> {
         let mut state = state.clone();
         for pair in state.log[..=survivors].windows(2) {
-            let state_of = |record: &Option<Transaction>| record.as_ref().map(Transaction::state);
+            let state_of = |record: &Option<TransactionStateMachine>| {
+                record.as_ref().map(TransactionStateMachine::state)
+            };
             if let (Some(from), Some(to)) = (state_of(&pair[0]), state_of(&pair[1]))
                 && !begins(from, to)
             {
@@ -437,7 +440,7 @@ impl State {
     /// Returns the producers that clients may send.
     fn producers(&self) -> HashSet<ProducerIdAndEpoch> {
         let (newest, _) = self.newest;
-        let stored = self.transaction.as_ref().map_or(newest, Transaction::producer);
+        let stored = self.transaction.as_ref().map_or(newest, TransactionStateMachine::producer);
         let near = [newest, stored].into_iter().flat_map(|producer| {
             let epochs =
                 producer.producer_epoch.saturating_sub(2)..=producer.producer_epoch.saturating_add(1);
@@ -514,7 +517,7 @@ impl State {
     }
 
     fn check_pending(&self) -> Result<(), Violation> {
-        let pending = self.transaction.as_ref().and_then(Transaction::pending_state);
+        let pending = self.transaction.as_ref().and_then(TransactionStateMachine::pending_state);
         let is_in_flight = self.flight.is_some() || self.completion.is_some();
         if pending.is_some() == is_in_flight { Ok(()) } else { Err(Violation::Pending) }
     }

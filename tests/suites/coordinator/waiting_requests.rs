@@ -8,7 +8,7 @@ use std::{io, thread};
 
 use redrive::Error;
 use redrive::coordinator::{CoordinatorError, HeldRequest, ProducerIdAndEpoch, Shard, StateManagerConfig};
-use redrive::io::Fault;
+use redrive::testing::Fault;
 use redrive::transaction_log::TransactionState::{Empty, Ongoing};
 use redrive_tests::logs::Rng;
 

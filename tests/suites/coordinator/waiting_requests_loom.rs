@@ -80,7 +80,7 @@ fn run(hold: Hold, is_dropped: bool) {
                 *is_served = true;
                 let released = gate.queue.release(0);
                 drop(is_served);
-                released.tell(&Ok(Arc::new(Shard)));
+                released.deliver(&Ok(Arc::new(Shard)));
             })
         };
         let (calls, refusals) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
@@ -123,7 +123,7 @@ fn run_without_timeout(hold: Hold) {
         *is_served = true;
         let released = gate.queue.release(0);
         drop(is_served);
-        released.tell(&Ok(Arc::new(Shard)));
+        released.deliver(&Ok(Arc::new(Shard)));
         let held = client.join().expect("no panic");
         assert!(held.is_none_or(|held| held.answer(0).is_some()), "lost wake-up");
     });

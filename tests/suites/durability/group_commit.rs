@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use redrive::Error;
+use redrive::durability::{Durability, GroupCommit, Syncer};
 use redrive::log::LogConfig;
-use redrive::sync::{Durability, GroupCommit, Syncer};
 use redrive::types::Offset;
 use redrive_tests::harness::log::{bounds, memory, range};
 

@@ -6,9 +6,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use redrive::Error;
-use redrive::io::{CrashFault, Fault, Sabotage};
+use redrive::durability::{Durability, NotDurable, Syncer, WhyNotDurable};
+use redrive::internals::Sabotage;
 use redrive::log::{AppendError, Log};
-use redrive::sync::{Durability, NotDurable, Syncer, WhyNotDurable};
+use redrive::testing::{CrashFault, Fault};
 use redrive::types::{Offset, TopicPartition};
 use redrive_tests::harness::log::{NOW, bounds, lead, lead_at, memory, range, request, state};
 

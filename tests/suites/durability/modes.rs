@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use redrive::durability::{Durability, GroupCommit, Syncer};
 use redrive::log::{Appended, ReadUpTo};
-use redrive::sync::{Durability, GroupCommit, Syncer};
 use redrive::types::Offset;
 use redrive_tests::harness::log::{NOW, bounds, memory, produced, request};
 
@@ -76,7 +76,7 @@ fn synced_modes_hide_unsynced_records_from_readers_and_the_high_watermark() {
         assert_eq!(log.update_high_watermark(Offset(2)).expect("an offset"), Offset(seen as i64));
         log.increment_high_watermark(Offset(2)).expect("an offset");
         assert_eq!(log.high_watermark(), Offset(seen as i64));
-        let view = log.snapshot();
+        let view = log.view();
         log.sync().expect("synced");
         assert_eq!(bounds(&log).len(), 2);
         log.increment_high_watermark(Offset(2)).expect("an offset");

@@ -6,10 +6,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use redrive::Error;
-use redrive::io::{CrashFault, CrashStorage, Sabotage};
+use redrive::durability::Durability;
+use redrive::internals::Sabotage;
 use redrive::log::LogState;
-use redrive::log_dir::{LogRoot, OpenOptions};
-use redrive::sync::Durability;
+use redrive::log_dir::{LogManager, OpenOptions};
+use redrive::testing::{CrashFault, CrashStorage};
 use redrive::types::{Offset, TopicPartition};
 use redrive_tests::harness::log::{NOW, bounds, lead, produced, producers, state};
 
@@ -45,7 +46,7 @@ fn a_synced_segment_survives_power_loss_only_with_a_directory_sync() {
     assert!(lost.load(Ordering::Relaxed) > 0);
 }
 
-fn open_root(storage: &CrashStorage) -> Result<LogRoot, Error> {
+fn open_root(storage: &CrashStorage) -> Result<LogManager, Error> {
     let options = OpenOptions {
         threads: NonZero::<usize>::MIN,
         config: &|_| config(),
@@ -53,7 +54,7 @@ fn open_root(storage: &CrashStorage) -> Result<LogRoot, Error> {
         now_ms: NOW,
         progress: None,
     };
-    Ok(LogRoot::open(Arc::new(storage.clone()), Path::new("/log"), &options)?.0)
+    Ok(LogManager::open(Arc::new(storage.clone()), Path::new("/log"), &options)?.0)
 }
 
 fn partition() -> TopicPartition {

@@ -5,9 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use redrive::Error;
-use redrive::io::{CrashStorage, MemoryStorage, Operation, Storage};
+use redrive::durability::{Durability, GroupCommit};
+use redrive::io::Storage;
 use redrive::log::{Appended, Log, LogConfig, LogRecovery, LogState};
-use redrive::sync::{Durability, GroupCommit};
+use redrive::testing::{CrashStorage, MemoryStorage, Operation};
 use redrive::types::TopicPartition;
 use redrive_tests::harness::log::{NOW, range, request, state};
 

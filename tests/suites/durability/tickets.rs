@@ -7,8 +7,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, mpsc};
 use std::task::{Context, Poll, Wake, Waker};
 
+use redrive::durability::{Durability, GroupCommit, NotDurable, Syncer, WhyNotDurable};
 use redrive::log::Appended;
-use redrive::sync::{Durability, GroupCommit, NotDurable, Syncer, WhyNotDurable};
 use redrive::types::Offset;
 use redrive_tests::harness::log::{NOW, memory};
 

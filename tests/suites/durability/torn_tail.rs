@@ -4,9 +4,10 @@ use std::io::ErrorKind;
 use std::path::Path;
 
 use redrive::Error;
-use redrive::io::{CrashFault, CrashStorage, Storage};
+use redrive::durability::Durability;
+use redrive::io::Storage;
 use redrive::log::AppendError;
-use redrive::sync::Durability;
+use redrive::testing::{CrashFault, CrashStorage};
 use redrive::types::Offset;
 use redrive_tests::harness::log::{NOW, bounds, lead, lead_at, produced, producers, range, state};
 

@@ -1,6 +1,6 @@
 //! Index files, producer snapshots and small text files, checked against vectors from Kafka's own classes.
 
-use redrive::log_dir::checkpoint::{LeaderEpochCheckpoint, OffsetCheckpoint, PartitionMetadata};
+use redrive::log_dir::files::{LeaderEpochCheckpoint, OffsetCheckpoint, PartitionMetadata};
 use redrive::producer_state::{ProducerEntry, ProducerSnapshot};
 use redrive::segment::index::{
     AbortedTransaction, OffsetIndex, OffsetIndexEntry, TimeIndex, TimeIndexEntry, TransactionIndex,

@@ -1,7 +1,7 @@
 //! Round trips through every codec, and the limits of decompression.
 
 use redrive::batch::{
-    BatchBuilder, BatchFrame, Compression, CompressionFault, Decompressor, Limits, NewRecord, RecordsFault,
+    BatchBuilder, BatchFrame, Compression, CompressionError, Decompressor, Limits, NewRecord, RecordsError,
 };
 use redrive::types::{Offset, ProducerId};
 use redrive_tests::logs::{BatchSpec, Codec, RecordSpec, Rng};
@@ -109,9 +109,9 @@ fn the_decompression_limit_is_exact_and_inclusive() {
         };
         assert_eq!(read(decompressed_bytes), Ok(2), "{compression}");
         let limit = decompressed_bytes - 1;
-        let fault = RecordsFault::Compression(CompressionFault::TooLarge { limit });
+        let fault = RecordsError::Compression(CompressionError::TooLarge { limit });
         assert_eq!(read(limit), Err(fault), "{compression}");
-        assert!(matches!(read(0), Err(RecordsFault::Compression(CompressionFault::TooLarge { limit: 0 }))));
+        assert!(matches!(read(0), Err(RecordsError::Compression(CompressionError::TooLarge { limit: 0 }))));
     }
 }
 
@@ -136,11 +136,11 @@ fn a_corrupt_stream_is_refused_or_stays_within_the_limit() {
                         assert!(bytes.len() <= 1 << 20);
                         read += 1;
                     }
-                    Err(CompressionFault::Damaged { codec, .. }) => {
+                    Err(CompressionError::Damaged { codec, .. }) => {
                         assert_eq!(codec, compression);
                         refused += 1;
                     }
-                    Err(CompressionFault::TooLarge { .. }) => refused += 1,
+                    Err(CompressionError::TooLarge { .. }) => refused += 1,
                     Err(other) => panic!("{other}"),
                 }
             }

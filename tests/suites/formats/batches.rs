@@ -2,7 +2,7 @@
 
 use redrive::batch::legacy::LegacyMessage;
 use redrive::batch::{
-    Batch, BatchBuilder, BatchFrame, ControlRecord, Decompressor, FrameFault, FramePrefix, LOG_OVERHEAD,
+    Batch, BatchBuilder, BatchFrame, ControlRecord, Decompressor, FrameError, FramePrefix, LOG_OVERHEAD,
     Limits, NewRecord,
 };
 use redrive::types::{Offset, ProducerId};
@@ -224,15 +224,15 @@ fn an_incomplete_batch_and_a_bad_length_are_different_errors() {
         FramePrefix::parse(&bytes, bytes.len() as u64)
     };
     for stop in ["truncated_tail", "short_header_17", "short_header_18"] {
-        assert!(matches!(prefix(stop), Err(FrameFault::Incomplete { .. })), "{stop}: {:?}", prefix(stop));
+        assert!(matches!(prefix(stop), Err(FrameError::Incomplete { .. })), "{stop}: {:?}", prefix(stop));
     }
     for refuse in ["length_13", "length_negative", "length_20_magic_2"] {
-        assert!(matches!(prefix(refuse), Err(FrameFault::Length { .. })), "{refuse}: {:?}", prefix(refuse));
+        assert!(matches!(prefix(refuse), Err(FrameError::Length { .. })), "{refuse}: {:?}", prefix(refuse));
     }
-    assert_eq!(prefix("magic_3"), Err(FrameFault::Magic { magic: 3 }));
-    assert_eq!(prefix("magic_minus_1"), Err(FrameFault::Magic { magic: -1 }));
+    assert_eq!(prefix("magic_3"), Err(FrameError::Magic { magic: 3 }));
+    assert_eq!(prefix("magic_minus_1"), Err(FrameError::Magic { magic: -1 }));
     let zeros = FramePrefix::parse(&[0; 17], 17);
-    assert_eq!(zeros, Err(FrameFault::Length { length: 0, magic: 0, least: 14 }));
+    assert_eq!(zeros, Err(FrameError::Length { length: 0, magic: 0, least: 14 }));
 }
 
 #[test]
@@ -285,7 +285,7 @@ fn legacy_messages_decode_as_in_kafka() {
         assert_eq!(read, *decoded, "{}", name(vector));
 
         // It is not a format 2 batch, and the CRC detects every changed byte.
-        assert!(matches!(BatchFrame::parse(&bytes), Err(FrameFault::Magic { magic: 0 | 1 })));
+        assert!(matches!(BatchFrame::parse(&bytes), Err(FrameError::Magic { magic: 0 | 1 })));
         for at in 17..bytes.len() {
             let mut changed = bytes.clone();
             changed[at] ^= 1;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use redrive::log_dir::checkpoint::{
+use redrive::log_dir::files::{
     CleanShutdown, LeaderEpochCheckpoint, MetaProperties, OffsetCheckpoint, PartitionMetadata,
 };
 use redrive::producer_state::ProducerSnapshot;

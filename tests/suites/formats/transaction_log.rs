@@ -3,9 +3,10 @@
 use std::collections::BTreeSet;
 use std::num::NonZero;
 
+use redrive::internals::{java_string_hash, status_code};
 use redrive::transaction_log::{
-    Key, TransactionState, Value, ValueFault, ValueFields, ValueVersion, decode_utf8, encode_key,
-    java_string_hash, partition_for, status_code,
+    Key, TransactionState, Value, ValueError, ValueFields, ValueVersion, decode_utf8, encode_key,
+    partition_for,
 };
 use redrive_tests::vectors;
 use serde_json::{Value as Json, json};
@@ -127,7 +128,7 @@ enum Decision {
     /// Not readable by the schema.
     Refused,
     /// Readable by the schema, refused by the coordinator's rules.
-    RefusedByRule(ValueFault),
+    RefusedByRule(ValueError),
     /// Read, with these warnings.
     Accepted(&'static str),
 }
@@ -142,9 +143,9 @@ fn unusual_values_are_skipped_accepted_or_refused() {
         ("zero_length", Decision::Refused),
         (
             "ongoing_null_partitions",
-            Decision::RefusedByRule(ValueFault::NullPartitions(TransactionState::Ongoing)),
+            Decision::RefusedByRule(ValueError::NullPartitions(TransactionState::Ongoing)),
         ),
-        ("unknown_status_9", Decision::RefusedByRule(ValueFault::Status(9))),
+        ("unknown_status_9", Decision::RefusedByRule(ValueError::Status(9))),
         ("huge_array_length", Decision::Refused),
         (
             "unknown_client_transaction_version",

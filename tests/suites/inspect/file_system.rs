@@ -13,9 +13,10 @@ use nix::fcntl::{FcntlArg, fcntl};
 use nix::libc;
 use redrive::Error;
 use redrive::error::Reason;
-use redrive::io::{Fault, FileSystem, Storage};
+use redrive::io::{FileSystem, Storage};
 use redrive::log_dir::NoticeKind;
 use redrive::replay::{IoChoice, IoUsed, Loaded, Replay};
+use redrive::testing::Fault;
 use redrive_tests::harness::replay::{PARTITION, ROOT, Root, run_one};
 use redrive_tests::logs::{BatchSpec, SegmentFile, TransactionValue, encode_key};
 

@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::path::Path;
 
-use redrive::io::{CrashFault, CrashStorage, Storage, WritableFile};
+use redrive::io::{Storage, WritableFile};
+use redrive::testing::{CrashFault, CrashStorage};
 use redrive_tests::logs::Rng;
 use redrive_tests::scale::scaled;
 

@@ -5,9 +5,9 @@ use std::path::Path;
 use std::sync::{Arc, OnceLock};
 use std::{fs, io};
 
+use redrive::durability::Durability;
 use redrive::io::{FileCache, FileSystem, Storage};
 use redrive::log::LogConfig;
-use redrive::sync::Durability;
 use redrive::testing::{CrashFault, CrashStorage};
 use redrive::types::Offset;
 use redrive_tests::harness::log::{
@@ -60,7 +60,7 @@ fn pinned_segments_stay_readable_after_deletion_without_descriptors() {
     let (root, cache) = (tempfile::tempdir().expect("a directory"), cache(Arc::new(FileSystem), 1));
     let log = Fixture::on(cache, root.path().join("t-0")).open(&segments_of(2));
     fill(&log, 10);
-    let (view, expected) = (log.snapshot(), batches_from(&log, 0).concat());
+    let (view, expected) = (log.view(), batches_from(&log, 0).concat());
     log.truncate_to(Offset(1), NOW).expect("a truncation");
     assert_eq!(log.remove_deleted(i64::MAX).expect("removed"), 4);
     log.roll(NOW).expect("a roll");

@@ -8,10 +8,10 @@ use std::sync::Arc;
 use std::time::SystemTime;
 use std::{fs, io};
 
-use redrive::io::{
-    EntryKind, FileSystem, MemoryStorage, Overlay, Region, Storage, WritableFile, read_full_at,
-};
+use redrive::internals::read_full_at;
+use redrive::io::{EntryKind, FileSystem, Overlay, Region, Storage, WritableFile};
 use redrive::log::{Log, LogConfig, LogState, ReadUpTo};
+use redrive::testing::MemoryStorage;
 use redrive::types::{Offset, TopicPartition};
 use redrive_tests::logs::{BatchSpec, Rng};
 use redrive_tests::scale::{scaled, scratch_dir};

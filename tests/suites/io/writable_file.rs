@@ -3,7 +3,8 @@
 use std::io::ErrorKind;
 use std::path::Path;
 
-use redrive::io::{Fault, FileSystem, MemoryStorage, Operation, Storage};
+use redrive::io::{FileSystem, Storage};
+use redrive::testing::{Fault, MemoryStorage, Operation};
 
 const DIRECTORY: &str = "/log/data-0";
 
@@ -132,18 +133,18 @@ fn a_lock_keeps_others_out_until_it_is_dropped() {
 fn a_small_file_is_replaced_atomically() {
     let storage = memory();
     let path = Path::new(DIRECTORY).join("checkpoint");
-    redrive::io::replace_file(&storage, &path, b"old").expect("written");
+    redrive::internals::replace_file(&storage, &path, b"old").expect("written");
     let steps = storage.operations().len();
     for step in 0..=steps {
         storage.refuse_from(storage.operations().len() + step, ErrorKind::Other);
-        let result = redrive::io::replace_file(&storage, &path, b"new");
+        let result = redrive::internals::replace_file(&storage, &path, b"new");
         storage.refuse_from(usize::MAX, ErrorKind::Other);
         let content = storage.content(&path).expect("a file");
         assert!(content == b"old" || content == b"new");
         assert!(result.is_err() || content == b"new");
         assert_eq!(result.is_ok(), step == steps, "step {step}");
         if step < steps {
-            redrive::io::replace_file(&storage, &path, b"old").expect("written");
+            redrive::internals::replace_file(&storage, &path, b"old").expect("written");
         }
     }
 }

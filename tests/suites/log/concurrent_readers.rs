@@ -7,7 +7,7 @@ use std::thread;
 
 use redrive::batch::{BatchFrame, Limits};
 use redrive::io::Region;
-use redrive::log::{HeldLog, Log, LogConfig, LogRecovery, LogState, ReadUpTo};
+use redrive::log::{Log, LogConfig, LogRecovery, LogState, LogView, ReadUpTo};
 use redrive::types::Offset;
 use redrive_tests::harness::log::{
     Fixture, NOW, bounds, follow, lead, log_name, on_disk, places, range, state, timed,
@@ -22,14 +22,14 @@ fn config(segment_bytes: u32) -> LogConfig {
 
 /// A view of the log, every region that can be borrowed from it, and a copy of each.
 struct Borrowed {
-    log: HeldLog,
+    log: LogView,
     end: i64,
     regions: Vec<(Region, Vec<u8>)>,
 }
 
 impl Borrowed {
     fn of(log: &Log) -> Self {
-        let borrowed = log.snapshot();
+        let borrowed = log.view();
         let mut regions: Vec<Region> =
             borrowed.segments().iter().map(|segment| segment.bytes().expect("bytes")).collect();
         let start = borrowed.offsets().log_start_offset.0;
@@ -199,7 +199,7 @@ fn concurrent_readers_share_one_lazily_loaded_index() {
                         let found = log.find_by_timestamp(time, ReadUpTo::LogEnd, &Limits::default());
                         assert_eq!(found.expect("a search").map(|found| found.offset.0), Some(offset));
                     }
-                    let borrowed = log.snapshot();
+                    let borrowed = log.view();
                     let first = &borrowed.segments()[0];
                     std::ptr::from_ref(first.offset_index().expect("an index")) as usize
                 })
@@ -298,7 +298,7 @@ fn a_view_finds_timestamps_after_its_files_are_deleted() {
     log.close().expect("closed");
     let log = open_log(&storage, tiny_segments(), &clean_shutdown()).expect("a log");
     log.update_high_watermark(Offset(30)).expect("raised");
-    let view = log.snapshot();
+    let view = log.view();
     log.increment_log_start_offset(Offset(28)).expect("raised");
     assert!(log.delete_old_segments(0).expect("deleted").count() > 3);
     log.remove_deleted(i64::MAX).expect("removed");
@@ -314,7 +314,7 @@ fn reads_that_race_with_truncations_start_at_the_requested_offset() {
     thread::scope(|scope| {
         let reader = scope.spawn(|| {
             for _ in 0..200 {
-                let view = log.snapshot();
+                let view = log.view();
                 let read = view.read(Offset(6), 1 << 20, ReadUpTo::LogEnd, true).expect("a read");
                 if let Ok((frame, _)) = BatchFrame::parse(&read.bytes) {
                     assert_eq!(frame.base_offset(), Offset(6));

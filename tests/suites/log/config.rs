@@ -1,7 +1,7 @@
 //! Validation of log settings.
 
 use redrive::log::LogConfig;
-use redrive::log::config::{CompressionType, ConfigFault};
+use redrive::log::config::{CompressionType, ConfigError};
 
 #[test]
 fn a_setting_out_of_range_is_reported_by_its_property_name() {
@@ -19,7 +19,7 @@ fn a_setting_out_of_range_is_reported_by_its_property_name() {
     ];
     for (config, property) in faults {
         let fault = config.check().expect_err(property);
-        assert!(matches!(fault, ConfigFault { property: found, .. } if found == property), "{fault}");
+        assert!(matches!(fault, ConfigError { property: found, .. } if found == property), "{fault}");
     }
     for name in ["producer", "uncompressed", "gzip", "snappy", "lz4", "zstd"] {
         assert_eq!(CompressionType::from_name(name).map(CompressionType::name), Some(name));

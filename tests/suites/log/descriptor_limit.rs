@@ -7,10 +7,10 @@ use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::SeqCst;
 
 use redrive::batch::{BatchBuilder, EndTransactionMarker, NewRecord, TransactionMarker};
+use redrive::durability::Durability;
 use redrive::io::Storage;
 use redrive::log::{AppendError, LeaderRequest, Log, LogConfig, LogState, MarkerRequest};
 use redrive::producer_state::Isolation;
-use redrive::sync::Durability;
 use redrive::testing::CrashStorage;
 use redrive::types::{Offset, ProducerId, TopicPartition};
 

@@ -67,7 +67,7 @@ fn space_ahead_is_bounded_and_freed_when_the_segment_ends() {
             let modified = UNIX_EPOCH + Duration::from_secs(1_000_000);
             let file = fs::File::open(dir.path(SEGMENT)).expect("a segment");
             file.set_modified(modified).expect("a time");
-            let view = log.snapshot().segments()[0].bytes().expect("bytes");
+            let view = log.view().segments()[0].bytes().expect("bytes");
             match ending {
                 "close" => log.close().expect("a close"),
                 _ => drop(log.roll(NOW).expect("a roll")),

@@ -8,10 +8,9 @@ use std::sync::Arc;
 
 use redrive::Error;
 use redrive::batch::{BatchBuilder, Limits, NewRecord};
-use redrive::io::Operation;
 use redrive::log::{Log, LogConfig, LogRecovery, LogState, ReadUpTo};
 use redrive::producer_state::Isolation;
-use redrive::testing::MemoryStorage;
+use redrive::testing::{MemoryStorage, Operation};
 use redrive::types::{Offset, ProducerId, TopicPartition};
 use redrive_tests::harness::log::{
     Fixture, NOW, bases, bounds, every_batch, fill, first, follow, index_name, lead, lead_marker, log_name,
@@ -256,7 +255,7 @@ fn recovery_rebuilds_a_missing_or_corrupt_transaction_index() {
             let (log, report) = dir.open_unclean(&every_batch());
             assert!(report.segments.iter().any(|segment| segment.base_offset == Offset(0)), "{damage}");
             assert_eq!(dir.file(&name), right, "{damage}");
-            let view = log.snapshot();
+            let view = log.view();
             let aborted: Vec<_> = view.segments()[0].aborted_transactions().expect("entries").collect();
             let found: Vec<_> =
                 aborted.iter().map(|e| (e.producer_id, e.first_offset, e.last_offset)).collect();

@@ -4,9 +4,10 @@
 use std::io::ErrorKind;
 
 use redrive::Error;
-use redrive::io::{Fault, MemoryStorage, Operation};
+use redrive::internals::CoordinatorRecord;
 use redrive::log::validate::AppendOrigin;
-use redrive::log::{AppendError, CoordinatorRecord, LeaderRequest, Log, LogConfig, LogState};
+use redrive::log::{AppendError, LeaderRequest, Log, LogConfig, LogState};
+use redrive::testing::{Fault, MemoryStorage, Operation};
 use redrive::types::Offset;
 use redrive_tests::harness::log::{
     Fixture, NOW, batches_from, bounds, follow, follow_at, lead, lead_at, log_name, memory, produced,
@@ -229,7 +230,7 @@ fn a_crash_at_any_point_of_a_truncation_leaves_a_prefix_of_the_log() {
                 (dir, storage, log, before)
             };
             let (_dir, storage, log, before) = prepare();
-            let view = has_view.then(|| log.snapshot());
+            let view = has_view.then(|| log.view());
             let from = storage.operations().len();
             truncate(&log).expect("truncated");
             assert!(batches_from(&log, 0) == before[..kept]);
@@ -237,7 +238,7 @@ fn a_crash_at_any_point_of_a_truncation_leaves_a_prefix_of_the_log() {
             drop(view);
             for crash in 0..operations {
                 let (dir, storage, log, before) = prepare();
-                let view = has_view.then(|| log.snapshot());
+                let view = has_view.then(|| log.view());
                 storage.refuse_from(from + crash, ErrorKind::Other);
                 let why = format!("change {crash} of {operations}, view {has_view}");
                 assert!(truncate(&log).is_err(), "{why} fails, but the truncation succeeded");

@@ -9,7 +9,7 @@ use redrive::Error;
 use redrive::batch::BatchFrame;
 use redrive::io::FileSystem;
 use redrive::log::LogConfig;
-use redrive::log_dir::LogRoot;
+use redrive::log_dir::LogManager;
 use redrive::types::Offset;
 use redrive_tests::harness::log::{Fixture, NOW, batches_from, every_batch, memory, producers, state};
 use redrive_tests::scale::scratch_dir;
@@ -152,8 +152,8 @@ fn startup_cleanup_leaves_the_same_files_as_in_kafka() {
     }
 }
 
-fn open_manager(path: &Path, config: &LogConfig) -> (LogRoot, redrive::log_dir::RootRecovery) {
-    LogRoot::open(Arc::new(FileSystem), path, &open_options(2, NOW, &|_| config.clone()))
+fn open_manager(path: &Path, config: &LogConfig) -> (LogManager, redrive::log_dir::LogDirRecovery) {
+    LogManager::open(Arc::new(FileSystem), path, &open_options(2, NOW, &|_| config.clone()))
         .expect("a log directory")
 }
 

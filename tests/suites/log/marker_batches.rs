@@ -83,7 +83,7 @@ fn appending_markers_together_matches_appending_them_one_by_one() {
         assert_eq!(batches_from(&fast, 0), batches_from(&slow, 0), "seed {seed}");
         assert_eq!(producers(&fast), producers(&slow));
         let index = |log: &Log| -> Vec<_> {
-            let view = log.snapshot();
+            let view = log.view();
             view.segments()
                 .iter()
                 .flat_map(|segment| segment.aborted_transactions().expect("entries"))

@@ -116,7 +116,7 @@ impl Leader {
     fn replicate_to(&self, high_watermark: i64) -> State {
         let log = &self.log;
         log.update_high_watermark(Offset(high_watermark)).expect("an offset");
-        let view = log.snapshot();
+        let view = log.view();
         let aborted =
             view.segments().iter().flat_map(|segment| segment.aborted_transactions().expect("entries"));
         let aborted = aborted

@@ -78,7 +78,7 @@ fn an_open_transaction_survives_a_restart_and_can_be_aborted() {
         assert_eq!(stable(&log), 0);
         assert_eq!(lead_marker(&log, 1, 0, false).first_offset, Offset(10));
         assert_eq!(stable(&log), 11);
-        let view = log.snapshot();
+        let view = log.view();
         let entries: Vec<_> = view.segments()[0].aborted_transactions().expect("entries").collect();
         let [entry] = entries[..] else { panic!("{entries:?}") };
         assert_eq!((entry.producer_id, entry.first_offset), (ProducerId(1), Offset(0)));

@@ -3,9 +3,10 @@
 
 use std::collections::BTreeMap;
 
+use redrive::internals::CoordinatorRecord;
 use redrive::io::Region;
 use redrive::log::validate::AppendOrigin;
-use redrive::log::{CoordinatorRecord, LeaderRequest, Log, LogConfig, LogState};
+use redrive::log::{LeaderRequest, Log, LogConfig, LogState};
 use redrive::types::Offset;
 use redrive_tests::harness::log::{
     Fixture, NOW, batches_from, epochs, every_batch, memory, on_disk, producers, request, state, timed,
@@ -136,7 +137,7 @@ impl Run {
     /// Occasionally borrows every segment, or releases the borrowed regions.
     fn borrow(&mut self) {
         if self.rng.once_in(6) {
-            let view = self.log().snapshot();
+            let view = self.log().view();
             let regions = view.segments().iter().map(|segment| segment.bytes().expect("bytes"));
             let regions: Vec<_> = regions.map(|region| (region.clone(), region.to_vec())).collect();
             self.borrowed.extend(regions);

@@ -256,7 +256,7 @@ fn recovery_indexes_only_increasing_timestamps() {
         }
         drop(log);
         let (log, _) = dir.open_unclean(&config);
-        let view = log.snapshot();
+        let view = log.view();
         let index = view.segments()[0].time_index().expect("an index");
         let entries: Vec<_> = index.entries().map(|entry| (entry.timestamp, entry.offset.0)).collect();
         assert_eq!(entries, [(5000, 0), (9000, 3)]);

@@ -4,9 +4,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
+use redrive::inspect::verify::{Severity, Verify};
 use redrive::log::{Log, LogConfig};
-use redrive::log_dir::verify::{Severity, Verify};
-use redrive::log_dir::{LogDir, LogRoot};
+use redrive::log_dir::{LogDir, LogManager};
 use redrive::types::{Offset, TopicPartition};
 use redrive_tests::harness::log::{
     Fixture, NOW, bounds, every_batch, follow, index_name, log_name, memory, places, singles,
@@ -26,9 +26,9 @@ fn log_dir_of(dir: &Fixture) -> &Path {
 }
 
 /// Also returns the number of batches that recovery scanned.
-fn open(dir: &Fixture, resumes: bool) -> (LogRoot, Arc<Log>, u64) {
+fn open(dir: &Fixture, resumes: bool) -> (LogManager, Arc<Log>, u64) {
     let options = open_options(1, NOW, &|_| config());
-    let open = if resumes { LogRoot::open_resuming } else { LogRoot::open_checked };
+    let open = if resumes { LogManager::open_resuming } else { LogManager::open_checked };
     let (manager, recovery) =
         open(Arc::clone(&dir.storage), log_dir_of(dir), &options, &|_| Ok(())).expect("opened");
     let log = manager.create(&TopicPartition::new("t", 0), None, config(), NOW).expect("a log");

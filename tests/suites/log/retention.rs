@@ -3,8 +3,10 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use redrive::io::{CrashFault, CrashStorage, Sabotage, Storage};
+use redrive::internals::Sabotage;
+use redrive::io::Storage;
 use redrive::log::{CleanupPolicy, DeletedSegments, Log, LogConfig, LogState, ReadUpTo, SegmentsSize};
+use redrive::testing::{CrashFault, CrashStorage};
 use redrive::types::Offset;
 use redrive_tests::harness::log::{
     self as harness, Fixture, NOW, bases, bounds, every_batch, fill, first, lead, on_disk, places, produced,
@@ -343,7 +345,7 @@ fn retention_of_random_logs_matches_the_model() {
                 ..segments_of(per_segment)
             };
             log.set_config(config.clone()).expect("settings");
-            let view = log.snapshot();
+            let view = log.view();
             let segments = view.segments().iter().map(|segment| ModelSegment {
                 base: segment.base_offset().0,
                 bytes: segment.size() as i64,

@@ -1,8 +1,8 @@
 //! When a log rolls to a new segment, and the files that a roll leaves.
 
 use redrive::Error;
-use redrive::io::Fault;
 use redrive::log::LogConfig;
+use redrive::testing::Fault;
 use redrive::types::Offset;
 use redrive_tests::harness::log::{
     self as harness, NOW, bases, bounds, every_batch, fill, follow, lead, lead_at, log_name, memory, on_disk,

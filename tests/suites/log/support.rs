@@ -7,9 +7,10 @@ use std::sync::Arc;
 
 use redrive::Error;
 use redrive::batch::{BatchBuilder, NewRecord};
-use redrive::io::{MemoryStorage, Storage};
+use redrive::io::Storage;
 use redrive::log::{Log, LogConfig, LogState, ReadUpTo};
-use redrive::log_dir::{LogRoot, OpenOptions};
+use redrive::log_dir::{LogManager, OpenOptions};
+use redrive::testing::MemoryStorage;
 use redrive::types::{Offset, TopicPartition};
 use redrive_tests::harness::log::{self as harness, Fixture, NOW, every_batch, fill, request};
 
@@ -50,11 +51,11 @@ pub(crate) fn clean_shutdown() -> LogState {
     LogState { clean_shutdown: true, ..LogState::default() }
 }
 
-pub(crate) fn open_manager(storage: Arc<dyn Storage>, path: &Path) -> LogRoot {
-    LogRoot::open(storage, path, &open_options(1, 1, &config_for)).expect("a log directory").0
+pub(crate) fn open_manager(storage: Arc<dyn Storage>, path: &Path) -> LogManager {
+    LogManager::open(storage, path, &open_options(1, 1, &config_for)).expect("a log directory").0
 }
 
-pub(crate) fn create_log(manager: &LogRoot) -> Arc<Log> {
+pub(crate) fn create_log(manager: &LogManager) -> Arc<Log> {
     manager.create(&test_partition(), None, tiny_segments(), 1).expect("a log")
 }
 

@@ -24,7 +24,7 @@ fn check_two_left(dir: &Fixture, kept: usize, why: &str) {
     assert_eq!(dir.file(log_name(0)).len(), kept, "{why}");
     let entry = producers(&log)[0];
     assert_eq!(entry.last_batch.map(|batch| batch.last_sequence), Some(5), "{why}");
-    let view = log.snapshot();
+    let view = log.view();
     let segment = &view.segments()[0];
     let entries = segment.offset_index().expect("an index").entries();
     assert_eq!(entries.map(|entry| entry.offset.0).collect::<Vec<_>>(), [5], "{why}");
@@ -97,7 +97,7 @@ fn a_torn_tail_near_2_gib_is_truncated_and_segments_stay_within_their_limit() {
     for number in 0..3 * each as i64 {
         follow(&log, &[range(number * 10_000, number * 10_000 + 9999)]);
     }
-    assert!(log.snapshot().segments().iter().all(|segment| segment.size() <= 1 << 20));
+    assert!(log.view().segments().iter().all(|segment| segment.size() <= 1 << 20));
     assert_eq!(log.segments_count(), 3);
 }
 

@@ -32,7 +32,7 @@ pub(crate) fn batch(seed: u64, offset: i64, value_bytes: usize) -> BatchSpec {
 
 /// Everything that a log derives from its batches.
 pub(crate) fn derived_state(log: &Log) -> String {
-    let view = log.snapshot();
+    let view = log.view();
     let segments = view.segments().iter().map(|segment| {
         let aborted: Vec<_> = segment.aborted_transactions().expect("an index").collect();
         (segment.size(), segment.max_timestamp_so_far().expect("an index"), aborted)
@@ -50,7 +50,7 @@ fn the_file_is_replaced_only_while_a_view_uses_it() {
         let (first, bytes) = (id(), dir.file(log_name(0)));
         log.truncate_to(Offset(5), NOW).expect("a truncation");
         assert_eq!((id(), &dir.file(log_name(0))[..]), (first.clone(), &bytes[..bytes.len() / 2]));
-        let view = log.snapshot();
+        let view = log.view();
         log.truncate_to(Offset(2), NOW).expect("a truncation");
         assert_ne!(id(), first);
         assert_eq!(*view.segments()[0].bytes().expect("bytes"), bytes[..bytes.len() / 2]);
@@ -69,7 +69,7 @@ fn views_taken_during_truncations_never_change() {
             }
         });
         while !writer.is_finished() {
-            let view = log.snapshot();
+            let view = log.view();
             let read =
                 || view.read(Offset(0), 1 << 20, ReadUpTo::LogEnd, true).expect("a read").bytes.to_vec();
             assert!(read() == read());
@@ -139,7 +139,7 @@ fn truncation_restores_the_capacity_of_the_indexes() {
         let rolled_at = log.segment_base_offsets()[1].0;
         assert!(log.segments_count() > 2);
         log.truncate_to(Offset(0), NOW).expect("truncated");
-        let view = log.snapshot();
+        let view = log.view();
         let [segment] = view.segments() else { panic!("one segment") };
         assert_eq!(segment.offset_index().expect("an index").capacity(), 9);
         assert_eq!(segment.time_index().expect("an index").capacity(), 6);
@@ -171,7 +171,7 @@ fn truncation_lowers_the_recovery_point_even_if_its_checkpoint_is_stale() {
         let target = Offset(12);
         log.truncate_to(target, NOW).expect("truncated");
         assert!(log.recovery_point() <= target);
-        let segments = log.snapshot().segments().len();
+        let segments = log.view().segments().len();
         assert_eq!(segments, 2);
         // Crash before the checkpoint file is updated.
         drop(log);
@@ -180,7 +180,7 @@ fn truncation_lowers_the_recovery_point_even_if_its_checkpoint_is_stale() {
         assert_eq!((log.log_end_offset(), log.recovery_point()), (target, target));
         assert!(!report.lost_records());
         assert!(dir.names().contains(&log_name(10)));
-        assert!(log.snapshot().segments()[1].path(SegmentFileKind::Log).ends_with(log_name(10)));
+        assert!(log.view().segments()[1].path(SegmentFileKind::Log).ends_with(log_name(10)));
     }
 }
 
@@ -195,7 +195,7 @@ fn a_reopened_segment_truncated_to_empty_accepts_appends_with_full_size_indexes(
         assert!(log.truncate_to(Offset(0), NOW).expect("truncated"));
         assert_eq!(lead(&log, &range(0, 0)).first_offset, Offset(0));
         assert_eq!((bases(&log), bounds(&log)), (vec![0], vec![(0, 0)]));
-        let view = log.snapshot();
+        let view = log.view();
         assert_eq!(view.segments()[0].offset_index().expect("an index").capacity(), 4096 / 8);
         assert_eq!(view.segments()[0].time_index().expect("an index").capacity(), 4096 / 12);
     }

@@ -3,8 +3,8 @@
 use std::num::NonZero;
 use std::sync::Arc;
 
+use redrive::durability::{Durability, GroupCommit, Syncer, Ticket};
 use redrive::log::{Log, LogConfig};
-use redrive::sync::{Durability, GroupCommit, Syncer, Ticket};
 use redrive::testing::{CrashFault, CrashStorage, Operation};
 use redrive_tests::harness::log::{
     Fixture, NOW, bounds, every_batch, log_name, memory, on_disk, range, request, segments_of, singles,
@@ -75,7 +75,7 @@ fn completed_appends_are_readable_while_other_threads_append() {
             });
         }
     });
-    assert!(log.snapshot().segments().iter().all(|segment| !segment.is_index_wrong()));
+    assert!(log.view().segments().iter().all(|segment| !segment.is_index_wrong()));
     drop(log);
     assert_eq!(bounds(&dir.open_unclean(&every_batch()).0), singles(0..800));
 }

@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use redrive::Error;
 use redrive::compaction::{Cleaner, CleanerConfig, CleaningRange};
-use redrive::io::Operation;
-use redrive::log::CoordinatorRecord;
+use redrive::internals::CoordinatorRecord;
+use redrive::testing::Operation;
 use redrive::types::Offset;
 use redrive_tests::harness::log::NOW;
 

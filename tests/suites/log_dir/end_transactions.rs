@@ -5,11 +5,12 @@ use std::path::Path;
 use std::sync::{Arc, mpsc};
 
 use redrive::batch::{EndTransactionMarker, TransactionMarker};
-use redrive::io::{CrashFault, CrashStorage, Storage};
+use redrive::durability::{Durability, GroupCommit, Syncer};
+use redrive::io::Storage;
 use redrive::log::{Log, LogConfig};
-use redrive::log_dir::{EndedResult, EndedTransaction, LedLog, LogRoot, MarkerError, end_transactions};
+use redrive::log_dir::{EndedResult, EndedTransaction, LedLog, LogManager, MarkerError, end_transactions};
 use redrive::producer_state::Isolation;
-use redrive::sync::{Durability, GroupCommit, Syncer};
+use redrive::testing::{CrashFault, CrashStorage};
 use redrive::types::{Offset, ProducerId, TopicPartition};
 use redrive_tests::harness::log::{NOW, every_batch, produced, request, transactional};
 use redrive_tests::logs::Rng;
@@ -27,7 +28,7 @@ fn config() -> LogConfig {
 }
 
 struct Broker {
-    manager: LogRoot,
+    manager: LogManager,
     syncer: Arc<Syncer>,
 }
 
@@ -37,8 +38,11 @@ impl Broker {
     }
 
     fn try_open(storage: &CrashStorage, durability: Durability) -> Result<Self, redrive::Error> {
-        let (manager, _) =
-            LogRoot::open(Arc::new(storage.clone()), Path::new("/d"), &open_options(1, NOW, &|_| config()))?;
+        let (manager, _) = LogManager::open(
+            Arc::new(storage.clone()),
+            Path::new("/d"),
+            &open_options(1, NOW, &|_| config()),
+        )?;
         let syncer = Syncer::without_threads();
         for number in 0..PARTITIONS {
             let log = manager.create(&partition(number), None, config(), NOW)?;

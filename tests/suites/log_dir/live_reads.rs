@@ -9,8 +9,9 @@ use std::sync::atomic::Ordering::SeqCst;
 
 use redrive::Error;
 use redrive::compaction::{Cleaner, CleanerConfig, CleaningRange};
+use redrive::internals::CoordinatorRecord;
 use redrive::io::{FileSystem, Overlay, Storage};
-use redrive::log::{CleanupPolicy, CoordinatorRecord, Log, LogConfig, LogState};
+use redrive::log::{CleanupPolicy, Log, LogConfig, LogState};
 use redrive::log_dir::LogDir;
 use redrive::producer_state::Isolation;
 use redrive::replay::{IoChoice, Loaded, Replay};
@@ -172,7 +173,7 @@ fn preallocated_space_is_not_part_of_the_log() {
         let log = open(&storage, log_dir, true);
         for ids in [0, 100, 200] {
             let dir = LogDir::open(storage.clone(), log_dir).expect("a log directory");
-            assert_eq!(dir.snapshot(&dir.partitions()[0]).expect("a listing").0.bytes(), log.size());
+            assert_eq!(dir.listing(&dir.partitions()[0]).expect("a listing").0.bytes(), log.size());
             let copy = dir.open_log(&dir.partitions()[0]).expect("a log");
             assert_eq!((copy.recovery.lost_records(), copy.log.log_end_offset()), (false, Offset(ids)));
             let outcome = &load(storage.clone(), log_dir, IoChoice::Mmap).partitions[0];

@@ -8,10 +8,12 @@ use std::sync::Arc;
 
 use redrive::Error;
 use redrive::batch::{EndTransactionMarker, TransactionMarker};
-use redrive::io::{CrashFault, CrashStorage, EntryKind, Sabotage, Storage, read_small, remove_if_there};
+use redrive::internals::{Sabotage, read_small, remove_if_there};
+use redrive::io::{EntryKind, Storage};
 use redrive::log::{AppendError, Log, LogConfig, LogOffsets, MarkerRequest};
-use redrive::log_dir::{AddedMarkers, LogDir, LogRoot, RootRecovery};
+use redrive::log_dir::{AddedMarkers, LogDir, LogDirRecovery, LogManager};
 use redrive::producer_state::{AbortedTransaction, ProducerEntry};
+use redrive::testing::{CrashFault, CrashStorage};
 use redrive::types::{Offset, ProducerId, TopicPartition};
 use redrive_tests::harness::log::{
     self as harness, NOW, batches_from, lead, produced, producers, timed, transactional,
@@ -33,9 +35,13 @@ fn config() -> LogConfig {
     LogConfig { segment_index_bytes: scaled(4096, 10 << 20), ..LogConfig::default() }
 }
 
-fn open_manager(storage: &CrashStorage) -> Result<(LogRoot, RootRecovery), Error> {
+fn open_manager(storage: &CrashStorage) -> Result<(LogManager, LogDirRecovery), Error> {
     let config = LogConfig { producer_id_expiration_ms: i64::from(i32::MAX), ..config() };
-    LogRoot::open(Arc::new(storage.clone()), Path::new(LOG_DIR), &open_options(1, NOW, &|_| config.clone()))
+    LogManager::open(
+        Arc::new(storage.clone()),
+        Path::new(LOG_DIR),
+        &open_options(1, NOW, &|_| config.clone()),
+    )
 }
 
 /// A directory that was cleanly shut down. Two transactions are open in its log, whose last segment may be empty.
@@ -92,7 +98,7 @@ struct Observed {
 
 fn find(log: &Log) -> Observed {
     log.update_high_watermark(log.log_end_offset()).expect("an offset");
-    let lock = log.snapshot();
+    let lock = log.view();
     let aborted = lock.segments().iter().flat_map(|segment| segment.aborted_transactions().expect("entries"));
     Observed {
         offsets: log.offsets(),

@@ -3,9 +3,10 @@
 use std::io::ErrorKind;
 use std::sync::Arc;
 
+use redrive::durability::Durability;
+use redrive::internals::CoordinatorRecord;
 use redrive::io::FileSystem;
-use redrive::log::{CoordinatorRecord, Log, ReadUpTo};
-use redrive::sync::Durability;
+use redrive::log::{Log, ReadUpTo};
 use redrive::types::Offset;
 use redrive_tests::harness::log::{NOW, lead, range};
 

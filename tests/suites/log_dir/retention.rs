@@ -2,7 +2,7 @@
 
 use redrive::Error;
 use redrive::log::{CleanupPolicy, LogConfig};
-use redrive::log_dir::LogRoot;
+use redrive::log_dir::LogManager;
 use redrive::types::{Offset, TopicPartition};
 use redrive_tests::harness::log::{NOW, lead, range};
 
@@ -36,7 +36,7 @@ fn retention_skips_compacted_logs_and_continues_after_a_failed_one() {
         (partition.partition, deleted.log_start.count, deleted.size.count)
     });
     assert_eq!(counts.collect::<Vec<_>>(), [(2, 1, 0), (3, 1, 2)]);
-    let starts = |manager: &LogRoot| -> Vec<i64> {
+    let starts = |manager: &LogManager| -> Vec<i64> {
         manager.logs().iter().skip(1).map(|log| log.log_start_offset().0).collect()
     };
     assert_eq!(starts(&manager), [1, 1, 3]);

@@ -7,9 +7,10 @@ use std::path::Path;
 use std::sync::Arc;
 
 use redrive::Error;
-use redrive::io::{Fault, FileSystem, Storage};
-use redrive::log_dir::checkpoint::Uuid;
-use redrive::log_dir::{LogRoot, check_duplicates};
+use redrive::io::{FileSystem, Storage};
+use redrive::log_dir::files::Uuid;
+use redrive::log_dir::{LogManager, check_duplicates};
+use redrive::testing::Fault;
 use redrive::types::{Offset, TopicPartition};
 use redrive_tests::harness::log::{NOW, lead, range};
 
@@ -236,7 +237,7 @@ fn the_directory_stays_locked_while_any_log_is_open() {
     let log = create_log(&first);
     drop(first);
     let options = open_options(1, 1, &config_for);
-    let error = LogRoot::open(Arc::new(FileSystem), &path, &options).expect_err("locked");
+    let error = LogManager::open(Arc::new(FileSystem), &path, &options).expect_err("locked");
     assert!(matches!(error, Error::HeldByBroker { .. }), "{error}");
     append_timestamps(&log, 0..1);
     drop(log);

@@ -4,9 +4,10 @@ use std::path::Path;
 use std::sync::Arc;
 
 use redrive::Error;
-use redrive::io::{MemoryStorage, Storage};
+use redrive::io::Storage;
 use redrive::log::{Log, LogConfig};
-use redrive::log_dir::{LogRoot, RootRecovery};
+use redrive::log_dir::{LogDirRecovery, LogManager};
+use redrive::testing::MemoryStorage;
 use redrive::types::TopicPartition;
 use redrive_tests::harness::log::{NOW, lead, range};
 
@@ -19,8 +20,8 @@ pub(crate) fn config(_: &TopicPartition) -> LogConfig {
     LogConfig { index_interval_bytes: 0, segment_index_bytes: 4096, ..LogConfig::default() }
 }
 
-pub(crate) fn open(storage: &Arc<dyn Storage>, path: &Path) -> Result<(LogRoot, RootRecovery), Error> {
-    LogRoot::open(Arc::clone(storage), path, &open_options(2, NOW, &config))
+pub(crate) fn open(storage: &Arc<dyn Storage>, path: &Path) -> Result<(LogManager, LogDirRecovery), Error> {
+    LogManager::open(Arc::clone(storage), path, &open_options(2, NOW, &config))
 }
 
 pub(crate) fn partition(number: i32) -> TopicPartition {
@@ -33,12 +34,12 @@ pub(crate) fn memory_storage() -> (MemoryStorage, Arc<dyn Storage>) {
     (memory.clone(), Arc::new(memory))
 }
 
-pub(crate) fn opened(storage: &Arc<dyn Storage>) -> (LogRoot, RootRecovery) {
+pub(crate) fn opened(storage: &Arc<dyn Storage>) -> (LogManager, LogDirRecovery) {
     open(storage, Path::new(LOG_DIR)).expect("a log directory")
 }
 
 /// Opens the log directory and creates partitions with these numbers of records.
-pub(crate) fn filled(storage: &Arc<dyn Storage>, records: &[i64]) -> LogRoot {
+pub(crate) fn filled(storage: &Arc<dyn Storage>, records: &[i64]) -> LogManager {
     let (manager, _) = opened(storage);
     for (number, records) in (0..).zip(records) {
         let log = create(&manager, number);
@@ -47,10 +48,10 @@ pub(crate) fn filled(storage: &Arc<dyn Storage>, records: &[i64]) -> LogRoot {
     manager
 }
 
-pub(crate) fn create(manager: &LogRoot, number: i32) -> Arc<Log> {
+pub(crate) fn create(manager: &LogManager, number: i32) -> Arc<Log> {
     manager.create(&partition(number), None, config(&partition(number)), NOW).expect("a log")
 }
 
-pub(crate) fn ends(manager: &LogRoot) -> Vec<i64> {
+pub(crate) fn ends(manager: &LogManager) -> Vec<i64> {
     manager.logs().iter().map(|log| log.log_end_offset().0).collect()
 }

@@ -4,8 +4,8 @@
 
 use std::ops::ControlFlow;
 
-use redrive::batch::CoordinatorBatches;
 use redrive::compaction::{Cleaner, CleanerConfig, CleaningRange};
+use redrive::internals::CoordinatorBatches;
 use redrive::log::{CleanupPolicy, Log, LogConfig};
 use redrive::types::Offset;
 use redrive_tests::harness::log::{NOW, on_disk};

@@ -8,8 +8,9 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use redrive::coordinator::{
     Election, IdleValues, Leadership, ProducerIds, Shard, StateManagerConfig, TransactionStateManager,
 };
+use redrive::internals::CoordinatorRecord;
 use redrive::io::{FileSystem, Storage};
-use redrive::log::{CoordinatorRecord, Log, LogConfig, LogState};
+use redrive::log::{Log, LogConfig, LogState};
 use redrive::replay::{IoChoice, Replay};
 use redrive::transaction_log::{TransactionMetadata, TransactionState, ValueVersion, encode_key};
 use redrive::types::{ProducerId, TopicPartition};

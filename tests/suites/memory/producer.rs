@@ -1,7 +1,8 @@
 //! Bytes that a producer costs, at the best and the worst load of the hash map.
 
 use redrive::batch::BatchFrame;
-use redrive::producer_state::{ProducerAppendOrigin, ProducerStateManager};
+use redrive::internals::ProducerAppendOrigin;
+use redrive::producer_state::ProducerStateManager;
 use redrive::types::Offset;
 use redrive_tests::logs::BatchSpec;
 

@@ -3,9 +3,9 @@
 use std::num::NonZero;
 
 use redrive::Error;
-use redrive::batch::{CompressionFault, Limits};
-use redrive::io::MemoryStorage;
+use redrive::batch::{CompressionError, Limits};
 use redrive::replay::{IoChoice, Replay};
+use redrive::testing::MemoryStorage;
 use redrive_tests::harness::replay::{ROOT, Root};
 use redrive_tests::logs::{
     BatchSpec, Codec, RecordSpec, Rng, SegmentFile, Shape, TransactionValue, encode_key, random_log,
@@ -144,7 +144,7 @@ fn a_decompression_bomb_is_refused_at_the_limit() {
         let (outcome, peak) = peak_of(|| redrive_tests::harness::replay::run_one(&replay));
         match outcome.error() {
             Some(Error::Unsupported { reason, .. }) => {
-                assert_eq!(*reason, CompressionFault::TooLarge { limit }.to_string());
+                assert_eq!(*reason, CompressionError::TooLarge { limit }.to_string());
             }
             other => panic!("{codec:?}: {other:?}"),
         }

@@ -3,8 +3,9 @@
 use std::sync::Arc;
 
 use redrive::batch::BatchFrame;
+use redrive::internals::{BatchFacts, SegmentConfig, SegmentWriter};
 use redrive::io::FileSystem;
-use redrive::segment::{BatchFacts, SegmentConfig, SegmentFileKind, SegmentWriter};
+use redrive::segment::SegmentFileKind;
 use redrive::types::Offset;
 use redrive_tests::logs::BatchSpec;
 

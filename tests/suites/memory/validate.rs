@@ -1,8 +1,8 @@
 //! Allocations of append validation.
 
-use redrive::batch::CoordinatorBatches;
+use redrive::internals::{CoordinatorBatches, FollowerAppend, LeaderAppend, LogValidator};
 use redrive::log::LogConfig;
-use redrive::log::validate::{AppendOrigin, FollowerAppend, LeaderAppend, LogValidator};
+use redrive::log::validate::AppendOrigin;
 use redrive::types::Offset;
 use redrive_tests::logs::{BatchSpec, Codec, RecordSpec};
 

@@ -6,9 +6,8 @@ use std::fs;
 use std::path::Path;
 
 use redrive::batch::BatchFrame;
-use redrive::producer_state::{
-    CompletedTransaction, ProducerEntry, ProducerSnapshot, ProducerStateManager, stray_snapshots,
-};
+use redrive::internals::{CompletedTransaction, stray_snapshots};
+use redrive::producer_state::{ProducerEntry, ProducerSnapshot, ProducerStateManager};
 use redrive::segment::index::{AbortedTransaction, TransactionIndex};
 use redrive::types::{Offset, ProducerId};
 use redrive_tests::corpus;

@@ -1,6 +1,6 @@
 //! Expiration of producers and guards, and late transactions.
 
-use redrive::producer_state::ProducerAppendOrigin::{Client, Coordinator};
+use redrive::internals::ProducerAppendOrigin::{Client, Coordinator};
 
 use super::support::Ended::{Aborted, Committed};
 use super::support::{ABORT, Batch, COMMIT, DATA, Partition, TXN_DATA, VERIFY};

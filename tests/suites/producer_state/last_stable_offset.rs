@@ -1,6 +1,6 @@
 //! The first undecided, first unstable and last stable offsets.
 
-use redrive::producer_state::ProducerAppendOrigin::{Client, Coordinator, Replication};
+use redrive::internals::ProducerAppendOrigin::{Client, Coordinator, Replication};
 use redrive::types::Offset;
 
 use super::support::Ended::{Aborted, Committed};

@@ -1,6 +1,6 @@
 //! Transaction markers, and fencing by producer and coordinator epoch.
 
-use redrive::producer_state::ProducerAppendOrigin::{Client, Coordinator, Replication};
+use redrive::internals::ProducerAppendOrigin::{Client, Coordinator, Replication};
 use redrive::types::Offset;
 
 use super::support::Ended::{Aborted, Committed};

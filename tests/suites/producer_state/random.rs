@@ -4,9 +4,8 @@
 use std::collections::{BTreeMap, HashMap};
 
 use redrive::batch::BatchFrame;
-use redrive::producer_state::{
-    CompletedTransaction, ProducerAppendOrigin, ProducerSnapshot, ProducerStateManager, VerificationGuard,
-};
+use redrive::internals::{CompletedTransaction, ProducerAppendOrigin};
+use redrive::producer_state::{ProducerSnapshot, ProducerStateManager, VerificationGuard};
 use redrive::types::{Offset, ProducerId};
 use redrive_tests::logs::{BatchSpec, CONTROL, Rng, TRANSACTIONAL};
 use redrive_tests::models::producer_state::{

@@ -1,6 +1,6 @@
 //! Idempotence: sequence numbers, producer epochs and duplicates.
 
-use redrive::producer_state::ProducerAppendOrigin::{Client, Coordinator, Replication};
+use redrive::internals::ProducerAppendOrigin::{Client, Coordinator, Replication};
 
 use super::support::Outcome::{Accepted, Duplicate, Rejected};
 use super::support::{Batch, DATA, Partition, TXN_DATA};

@@ -1,9 +1,8 @@
 //! Rebuilding producer state from snapshots at a restart or truncation.
 
-use redrive::producer_state::ProducerAppendOrigin::{Client, Coordinator};
-use redrive::producer_state::{
-    ProducerEntry, ProducerSnapshot, ProducerStateManager, gets_snapshot_on_rebuild, stray_snapshots,
-};
+use redrive::internals::ProducerAppendOrigin::{Client, Coordinator};
+use redrive::internals::{gets_snapshot_on_rebuild, stray_snapshots};
+use redrive::producer_state::{ProducerEntry, ProducerSnapshot, ProducerStateManager};
 use redrive::types::{Offset, ProducerId};
 
 use super::support::Ended::{Aborted, Committed};

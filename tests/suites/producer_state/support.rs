@@ -3,9 +3,8 @@
 use std::collections::BTreeMap;
 
 use redrive::batch::BatchFrame;
-use redrive::producer_state::{
-    DuplicateBatch, ProducerAppendOrigin, ProducerSnapshot, ProducerStateManager, VerificationGuard,
-};
+use redrive::internals::{DuplicateBatch, ProducerAppendOrigin};
+use redrive::producer_state::{ProducerSnapshot, ProducerStateManager, VerificationGuard};
 use redrive::types::{Offset, ProducerId};
 use redrive_tests::logs::{BatchSpec, CONTROL, RecordSpec, TRANSACTIONAL};
 

@@ -1,6 +1,6 @@
 //! Verification guards, which prove that a partition was added to a transaction.
 
-use redrive::producer_state::ProducerAppendOrigin::{Client, Coordinator};
+use redrive::internals::ProducerAppendOrigin::{Client, Coordinator};
 
 use super::support::Ended::Committed;
 use super::support::{ABORT, Batch, COMMIT, DATA, Partition, TXN_DATA, VERIFY, Verify};

@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use redrive::Error;
 use redrive::error::Reason;
-use redrive::io::MemoryStorage;
 use redrive::log_dir::{DirectoryName, DirectoryState, LogDir, NoticeKind};
 use redrive::segment::{Access, Frame, Next, SegmentReader};
+use redrive::testing::MemoryStorage;
 use redrive::types::{Offset, TopicPartition};
 use redrive_tests::harness::replay::{self as harness, PARTITION, ROOT, Root, run_one};
 use redrive_tests::logs::{BatchSpec, SegmentFile, TransactionValue, encode_key};
@@ -101,7 +101,7 @@ fn the_listing_after_an_interrupted_swap_has_the_segments_that_a_broker_keeps() 
         let dir = open(&storage);
         let partition =
             dir.partitions().iter().find(|dir| dir.topic_partition.topic == "orders").expect("orders-0");
-        let (snapshot, found) = dir.snapshot(partition).expect("a snapshot");
+        let (snapshot, found) = dir.listing(partition).expect("a snapshot");
         let found = notices(&found);
         match name(vector) {
             "foreign_log_name" => {

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use redrive::Error;
 use redrive::io::{FileSystem, Storage};
-use redrive::replay::{Checkpoints, CpuPath, Identity, IoChoice, PartitionOutcome, Replay};
+use redrive::replay::{Checkpoints, CpuPath, Identity, IoChoice, Replay, ReplayedPartition};
 use redrive::transaction_log::TransactionState::{Ongoing, PrepareAbort, PrepareCommit};
 use redrive_tests::logs::{
     BatchSpec, RecordSpec, Rng, SegmentFile, Shape, TransactionValue, encode_key, random_log,
@@ -29,13 +29,13 @@ fn write(replay: &Replay) {
     run_one(replay).write_checkpoint(&Checkpoints::Auto, &unpaced).unwrap();
 }
 
-fn resumed(replay: &Replay) -> Arc<PartitionOutcome> {
+fn resumed(replay: &Replay) -> Arc<ReplayedPartition> {
     run_one(&replay.clone().checkpoints(Checkpoints::Auto).counts_states(false).counts_live_bytes(false))
 }
 
 /// Compares the queries that the layers answer themselves. `others` are more ids to look up.
 #[track_caller]
-fn assert_same(found: &PartitionOutcome, full: &PartitionOutcome, others: &BTreeSet<String>) {
+fn assert_same(found: &ReplayedPartition, full: &ReplayedPartition, others: &BTreeSet<String>) {
     assert_eq!(found.error().map(Error::to_string), full.error().map(Error::to_string));
     let (Ok((map, stats)), Ok((expected, full_stats))) = (&found.result, &full.result) else { return };
     for id in harness::entries(expected).keys().chain(others) {

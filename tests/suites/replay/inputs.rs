@@ -5,9 +5,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use redrive::Error;
-use redrive::io::{FileSystem, MemoryStorage};
+use redrive::io::FileSystem;
 use redrive::log_dir::{LogDir, NoticeKind};
 use redrive::replay::Replay;
+use redrive::testing::MemoryStorage;
 use redrive::types::Offset;
 use redrive_tests::logs::{BatchSpec, SegmentFile, TransactionValue, encode_key};
 

@@ -11,7 +11,7 @@ use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 use redrive::Error;
 use redrive::error::Reason;
 use redrive::io::{Cache, DirectFile, Entry, FileSystem, Storage, StorageFile};
-use redrive::replay::{Identity, IoChoice, IoUsed, Loaded, PartitionOutcome, Replay};
+use redrive::replay::{Identity, IoChoice, IoUsed, Loaded, Replay, ReplayedPartition};
 use redrive_tests::harness::replay::{self as harness, PARTITION, ROOT, ReferenceDir, Root};
 use redrive_tests::logs::{
     BatchSpec, RecordSpec, Rng, SegmentFile, Shape, TransactionValue, encode_key, random_log,
@@ -41,7 +41,7 @@ fn replay(storage: impl Storage + 'static, root: &Path, threads: usize) -> Repla
 }
 
 /// Describes an outcome, without its timings.
-fn describe(outcome: &PartitionOutcome) -> String {
+fn describe(outcome: &ReplayedPartition) -> String {
     match &outcome.result {
         Ok((map, stats)) => {
             let entries: BTreeMap<_, _> = harness::entries(map).into_iter().collect();

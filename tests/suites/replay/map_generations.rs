@@ -89,7 +89,7 @@ struct Steps {
 }
 
 const RIGHT: Steps = Steps {
-    look: |generations, entry| generations.look(|places| places.record(entry.load(Ordering::Relaxed))).1,
+    look: |generations, entry| generations.read(|places| places.record(entry.load(Ordering::Relaxed))).1,
     clean: |generations, entry, both, next| {
         generations.advance(both, next, |both| renew(entry, |place| both.now(place)));
     },

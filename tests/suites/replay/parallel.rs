@@ -7,9 +7,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use redrive::Error;
-use redrive::io::{Entry, MemoryStorage, Region, Storage, StorageFile};
-use redrive::replay::{Identity, IoChoice, PartitionOutcome, Replay};
+use redrive::io::{Entry, Region, Storage, StorageFile};
+use redrive::replay::{Identity, IoChoice, Replay, ReplayedPartition};
 use redrive::segment::index::OffsetIndexEntry;
+use redrive::testing::MemoryStorage;
 use redrive::types::Offset;
 use redrive_tests::harness::replay::{self as harness, PARTITION, ReferenceDir, Root};
 use redrive_tests::logs::{
@@ -60,7 +61,7 @@ fn settings() -> impl Iterator<Item = (IoChoice, usize, usize, Identity)> {
     })
 }
 
-fn outcomes(root: &Root) -> impl Iterator<Item = (String, Arc<PartitionOutcome>)> {
+fn outcomes(root: &Root) -> impl Iterator<Item = (String, Arc<ReplayedPartition>)> {
     settings().map(|(io, chunk, threads, identity)| {
         let replay = root.replay().io(io).chunk_bytes(chunk).identity(identity);
         let threads = NonZero::new(threads).expect("threads");
@@ -207,7 +208,7 @@ fn without_indexes(root: &Root) -> std::collections::BTreeMap<String, Vec<u8>> {
 
 /// Fails unless both were refused for the same reason, or loaded to the same end.
 #[track_caller]
-fn assert_same_outcome(one: &PartitionOutcome, other: &PartitionOutcome, what: &str) {
+fn assert_same_outcome(one: &ReplayedPartition, other: &ReplayedPartition, what: &str) {
     match (&one.result, &other.result) {
         (Ok((map, stats)), Ok((other_map, other_stats))) => {
             harness::assert_same_entries(&harness::entries(map), &harness::entries(other_map), what);

@@ -12,8 +12,9 @@ use std::time::Duration;
 
 use redrive::Error;
 use redrive::error::Reason;
-use redrive::io::{Entry, Fault, MemoryStorage, Storage, StorageFile};
-use redrive::replay::{IoChoice, PartitionOutcome, Replay, UnknownKind};
+use redrive::io::{Entry, Storage, StorageFile};
+use redrive::replay::{IoChoice, Replay, ReplayedPartition, UnknownKind};
+use redrive::testing::{Fault, MemoryStorage};
 use redrive::transaction_log::TransactionState::{
     self, CompleteCommit, Ongoing, PrepareAbort, PrepareCommit,
 };
@@ -93,7 +94,7 @@ impl Log {
     }
 
     /// Loads the log in every I/O mode and shutdown state.
-    fn outcomes(&self, lenient: bool) -> Vec<(String, Arc<PartitionOutcome>)> {
+    fn outcomes(&self, lenient: bool) -> Vec<(String, Arc<ReplayedPartition>)> {
         let (root, mut outcomes) = (Root::of(&self.segments), Vec::new());
         for root in [root.clone(), root.clone().clean(), root.recovery_point(1)] {
             for (io, buffer_bytes) in harness::ways() {
@@ -148,7 +149,7 @@ fn ends_at<'a>(end: i64, map: &'a [(&'a str, i64, TransactionValue)]) -> Expecte
 
 impl Expected<'_> {
     #[track_caller]
-    fn check(&self, outcome: &PartitionOutcome, what: &str) {
+    fn check(&self, outcome: &ReplayedPartition, what: &str) {
         let (map, stats) = outcome.result.as_ref().unwrap_or_else(|error| panic!("{what}: {error}"));
         assert_eq!(map.len(), self.map.len(), "{what}: ids");
         for (id, offset, value) in self.map {
@@ -181,7 +182,7 @@ impl Expected<'_> {
 }
 
 /// The map as text, for an exact comparison.
-fn dump(outcome: &PartitionOutcome) -> String {
+fn dump(outcome: &ReplayedPartition) -> String {
     let map = outcome.map().unwrap_or_else(|| panic!("{:?}", outcome.error()));
     let lines =
         map.sorted().expect("the log is still there").into_iter().map(|entry| {

@@ -1,9 +1,9 @@
 //! When a torn tail is tolerated, and the error when it is not.
 
 use redrive::Error;
-use redrive::batch::FrameFault;
+use redrive::batch::FrameError;
 use redrive::error::{BrokerView, Corruption, Reason};
-use redrive::replay::{IoChoice, PartitionOutcome, Tail};
+use redrive::replay::{IoChoice, ReplayedPartition, Tail};
 use redrive::types::Offset;
 use redrive_tests::harness::replay::{self as harness, Root, run_one};
 use redrive_tests::logs::{BatchSpec, RecordSpec, SegmentFile, TransactionValue, encode_key, reseal};
@@ -31,10 +31,10 @@ fn torn() -> Vec<SegmentFile> {
 
 /// A load in every I/O mode; the outcomes must agree.
 #[track_caller]
-fn run_in_every_io_mode(root: &Root) -> std::sync::Arc<PartitionOutcome> {
+fn run_in_every_io_mode(root: &Root) -> std::sync::Arc<ReplayedPartition> {
     let outcomes: Vec<_> =
         harness::ways().map(|(io, bytes)| run_one(&root.replay().io(io).chunk_bytes(bytes))).collect();
-    let shown = |outcome: &PartitionOutcome| match &outcome.result {
+    let shown = |outcome: &ReplayedPartition| match &outcome.result {
         Ok((map, stats)) => format!("{} ids, {:?}", map.len(), stats.tail),
         Err(error) => error.to_string(),
     };
@@ -76,7 +76,7 @@ fn a_torn_tail_is_tolerated_and_reported() {
         assert_eq!((tail.position, tail.offset), (first, Offset(5)));
         assert_eq!(tail.bytes, batch(5, "f").len() as u64 - 30);
         assert!(tail.path.ends_with("__transaction_state-0/00000000000000000004.log"));
-        assert_eq!(tail.reason, Reason::Frame(FrameFault::Incomplete { left: tail.bytes, missing: 30 }));
+        assert_eq!(tail.reason, Reason::Frame(FrameError::Incomplete { left: tail.bytes, missing: 30 }));
         let outcome = run_one(&root.replay());
         let map = outcome.map().expect("loaded");
         assert_eq!(map.len(), 5);
@@ -152,7 +152,7 @@ fn violating_any_condition_for_a_torn_tail_refuses_the_partition() {
 
     // Below the recovery point.
     let refusal = refusal_of(&Root::of(&torn()).recovery_point(6));
-    assert!(matches!(refusal.reason, Reason::Frame(FrameFault::Incomplete { .. })));
+    assert!(matches!(refusal.reason, Reason::Frame(FrameError::Incomplete { .. })));
 
     // Not in the last segment, even if that is empty.
     let mut segments = torn();

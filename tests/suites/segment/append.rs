@@ -1,8 +1,7 @@
 //! Appending to a segment, renaming it and closing it.
 
-use redrive::segment::{
-    AppendFault, BatchFacts, SegmentConfig, SegmentFileKind, SegmentFileState, SegmentWriter,
-};
+use redrive::internals::{BatchFacts, SegmentAppendError, SegmentConfig, SegmentWriter};
+use redrive::segment::{SegmentFileKind, SegmentFileState};
 use redrive::types::Offset;
 use redrive_tests::logs::BatchSpec;
 
@@ -24,7 +23,10 @@ fn an_offset_outside_the_relative_offset_range_is_rejected() {
                 max_timestamp: -1,
             };
             let refused = writer.append(&bytes, &[facts]);
-            assert!(matches!(refused, Err(AppendFault::OffsetOverflow(_))), "{base}, {last}: {refused:?}");
+            assert!(
+                matches!(refused, Err(SegmentAppendError::OffsetOverflow(_))),
+                "{base}, {last}: {refused:?}"
+            );
             assert_eq!(writer.size(), 0);
             assert!(dir.file(&writer.segment().path(SegmentFileKind::Log)).is_empty());
         }

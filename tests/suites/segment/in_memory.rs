@@ -6,11 +6,11 @@ use std::sync::Arc;
 
 use redrive::Error;
 use redrive::batch::BatchFrame;
-use redrive::io::{MemoryStorage, Storage};
+use redrive::internals::{BatchFacts, Segment, SegmentConfig, SegmentWriter};
+use redrive::io::Storage;
 use redrive::segment::index::AbortedTransaction;
-use redrive::segment::{
-    BatchFacts, Segment, SegmentConfig, SegmentFileKind, SegmentFileName, SegmentFileState, SegmentWriter,
-};
+use redrive::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};
+use redrive::testing::MemoryStorage;
 use redrive::types::{Offset, ProducerId};
 
 pub(crate) const DIRECTORY: &str = "/log/data-0";

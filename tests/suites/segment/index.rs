@@ -1,9 +1,9 @@
 //! The offset index and the time index.
 
-use redrive::segment::index::{
-    IndexRefusal, LiveOffsetIndex, LiveTimeIndex, OffsetIndex, OffsetIndexEntry, TimeIndexEntry,
+use redrive::internals::{
+    IndexRefusal, LiveOffsetIndex, LiveTimeIndex, SegmentAppendError, SegmentConfig, SegmentWriter,
 };
-use redrive::segment::{AppendFault, SegmentConfig, SegmentWriter};
+use redrive::segment::index::{OffsetIndex, OffsetIndexEntry, TimeIndexEntry};
 use redrive::types::Offset;
 
 use super::support::{
@@ -31,7 +31,7 @@ fn a_full_index_rejects_entries_and_its_segment_rejects_batches() {
         let mut writer = dir.create(0, &config);
         let bytes: Vec<u8> = (0..9).flat_map(timed).collect();
         let refused = writer.append(&bytes, &facts(&bytes));
-        assert!(matches!(refused, Err(AppendFault::Index(IndexRefusal::Full { .. }))), "{refused:?}");
+        assert!(matches!(refused, Err(SegmentAppendError::Index(IndexRefusal::Full { .. }))), "{refused:?}");
         assert_eq!(writer.size(), 0);
     }
 }
@@ -52,13 +52,22 @@ fn batches_that_an_index_would_refuse_are_not_written() {
         let mut writer = dir.create(0, &interval(0));
         let bytes = [range(5, 5), range(6, 6), range(4, 4)].concat();
         let refused = writer.append(&bytes, &facts(&bytes));
-        assert!(matches!(refused, Err(AppendFault::Index(IndexRefusal::OffsetBack { .. }))), "{refused:?}");
+        assert!(
+            matches!(refused, Err(SegmentAppendError::Index(IndexRefusal::OffsetBack { .. }))),
+            "{refused:?}"
+        );
         assert_eq!(writer.size(), 0);
         append(&mut writer, &bytes[..2 * range(5, 5).len()]);
         let again = writer.append(&range(6, 6), &facts(&range(6, 6)));
-        assert!(matches!(again, Err(AppendFault::Index(IndexRefusal::OffsetBack { .. }))), "{again:?}");
+        assert!(
+            matches!(again, Err(SegmentAppendError::Index(IndexRefusal::OffsetBack { .. }))),
+            "{again:?}"
+        );
         let undescribed = writer.append(&range(7, 7), &[]);
-        assert!(matches!(undescribed, Err(AppendFault::Facts { described: 0, .. })), "{undescribed:?}");
+        assert!(
+            matches!(undescribed, Err(SegmentAppendError::Facts { described: 0, .. })),
+            "{undescribed:?}"
+        );
         assert_eq!(writer.size() as usize, 2 * range(5, 5).len());
     }
 }

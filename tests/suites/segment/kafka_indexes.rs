@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
-use redrive::segment::{SegmentConfig, SegmentFileKind, SegmentWriter};
+use redrive::internals::{SegmentConfig, SegmentWriter};
+use redrive::segment::SegmentFileKind;
 use redrive_tests::corpus::Case;
 use redrive_tests::vectors::hex;
 use redrive_tests::{corpus, vectors};

@@ -10,14 +10,11 @@ use std::{fs, io};
 
 use redrive::Error;
 use redrive::batch::Limits;
-use redrive::io::{
-    Entry, Fault, FileSystem, MemoryStorage, Operation, Region, Storage, StorageFile, WritableFile,
-};
+use redrive::internals::{BatchFacts, Segment, SegmentAppendError, SegmentConfig, SegmentWriter};
+use redrive::io::{Entry, FileSystem, Region, Storage, StorageFile, WritableFile};
 use redrive::segment::index::{AbortedTransaction, OffsetIndexEntry};
-use redrive::segment::{
-    AppendFault, BatchFacts, FrameAt, Segment, SegmentConfig, SegmentFileKind, SegmentFileState,
-    SegmentWriter,
-};
+use redrive::segment::{FrameAt, SegmentFileKind, SegmentFileState};
+use redrive::testing::{Fault, MemoryStorage, Operation};
 use redrive::types::{Offset, ProducerId};
 use redrive_tests::logs::{BatchSpec, RecordSpec, Rng};
 use redrive_tests::scale::{scaled, scratch_dir};
@@ -447,7 +444,7 @@ fn a_failed_append_leaves_no_bytes_in_the_segment() {
         (0..2).for_each(|offset| append(&mut writer, &batch(offset)));
         let third = batch(2);
         let refused = writer.append(&third, &[BatchFacts::of(&frame(&third))]);
-        assert!(matches!(refused, Err(AppendFault::Storage(Error::Io { .. }))), "{refused:?}");
+        assert!(matches!(refused, Err(SegmentAppendError::Storage(Error::Io { .. }))), "{refused:?}");
         assert_eq!(writer.size(), 2 * size);
         assert_eq!(writer.segment().next_offset().expect("an offset"), Offset(2));
         assert!(writer.segment().find(Offset(2)).expect("a search").is_none());

@@ -1,7 +1,7 @@
 //! Reads by offset and lookups by timestamp in one segment.
 
 use redrive::batch::{BatchFrame, Limits};
-use redrive::segment::SegmentConfig;
+use redrive::internals::SegmentConfig;
 use redrive::types::Offset;
 use redrive_tests::logs::{BatchSpec, Codec, RecordSpec};
 

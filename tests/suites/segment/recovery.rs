@@ -3,8 +3,9 @@
 use std::sync::Arc;
 
 use redrive::Error;
+use redrive::internals::{RecoveryError, Segment, SegmentConfig};
 use redrive::segment::index::AbortedTransaction;
-use redrive::segment::{CutReason, NeedsRecovery, RecoveryFault, Segment, SegmentConfig, SegmentFileKind};
+use redrive::segment::{NeedsRecovery, SegmentFileKind, TruncationReason};
 use redrive::types::{Offset, ProducerId};
 use redrive_tests::logs::{BatchSpec, RecordSpec, TRANSACTIONAL};
 
@@ -71,7 +72,7 @@ fn recovery_truncates_at_the_first_corrupt_batch() {
             let recovered = dir.open(0).recover(&interval(100), no_producers).expect("recovered");
             let removed = recovered.cut.expect("a truncation");
             assert_eq!((removed.position, removed.bytes), (start, size - start));
-            assert!(matches!(removed.reason, CutReason::Frame(_) | CutReason::Crc(_)));
+            assert!(matches!(removed.reason, TruncationReason::Frame(_) | TruncationReason::Crc(_)));
             assert_eq!((recovered.batches as i64, recovered.next_offset.0), (bad, bad));
             assert_eq!(dir.file(&path).len() as u64, start);
             for offset in 0..batches {
@@ -201,14 +202,14 @@ fn recovery_reports_offset_overflow_and_truncates_at_a_decreasing_offset() {
         let (far, is_unchanged) = recover(&[0, 1, 1 << 31]);
         let far = far.expect_err("a segment that has to be split");
         assert!(
-            matches!(far, RecoveryFault::OffsetOverflow { position, .. } if position == 2 * size),
+            matches!(far, RecoveryError::OffsetOverflow { position, .. } if position == 2 * size),
             "{far}"
         );
         assert!(is_unchanged);
         for back in [4, 5] {
             let recovered = recover(&[0, 5, back, 9]).0.expect("recovered");
             assert_eq!((recovered.batches, recovered.next_offset), (2, Offset(6)));
-            let reason = CutReason::OffsetGoesBack { last: Offset(5), found: Offset(back) };
+            let reason = TruncationReason::OffsetGoesBack { last: Offset(5), found: Offset(back) };
             let removed = recovered.cut.expect("a truncation");
             assert_eq!((removed.position, removed.bytes, removed.reason), (2 * size, 2 * size, reason));
         }

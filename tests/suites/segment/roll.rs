@@ -1,7 +1,8 @@
 //! When a segment asks for a roll.
 
+use redrive::internals::{Incoming, RollReason, SegmentConfig, SegmentWriter};
+use redrive::segment::SegmentFileKind;
 use redrive::segment::index::TimeIndexEntry;
-use redrive::segment::{Incoming, RollReason, SegmentConfig, SegmentFileKind, SegmentWriter};
 use redrive::types::Offset;
 
 use super::support::{SegmentDir, append, batch_of, first, range, segment_dirs, time_entries, timed};

@@ -4,8 +4,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use redrive::batch::{BatchFrame, Limits};
-use redrive::io::{FileSystem, MemoryStorage, Storage};
-use redrive::segment::{BatchFacts, Segment, SegmentConfig, SegmentFileState, SegmentRead, SegmentWriter};
+use redrive::internals::{BatchFacts, Segment, SegmentConfig, SegmentRead, SegmentWriter};
+use redrive::io::{FileSystem, Storage};
+use redrive::segment::SegmentFileState;
+use redrive::testing::MemoryStorage;
 use redrive::types::Offset;
 use redrive_tests::logs::{BatchSpec, RecordSpec};
 use tempfile::TempDir;
@@ -55,7 +57,7 @@ impl SegmentDir {
     }
 
     pub(crate) fn file(&self, path: &Path) -> Vec<u8> {
-        redrive::io::read_small(&*self.storage, path, 1 << 30).expect("a readable file")
+        redrive::internals::read_small(&*self.storage, path, 1 << 30).expect("a readable file")
     }
 
     pub(crate) fn overwrite(&self, path: &Path, position: u64, bytes: &[u8]) {

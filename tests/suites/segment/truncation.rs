@@ -1,6 +1,7 @@
 //! Truncation of one segment.
 
-use redrive::segment::{Incoming, RollReason, SegmentConfig, SegmentFileKind, SegmentWriter};
+use redrive::internals::{Incoming, RollReason, SegmentConfig, SegmentWriter};
+use redrive::segment::SegmentFileKind;
 use redrive::types::Offset;
 
 use super::support::{append, facts, first, interval, range, segment_dirs, time_entries, timed};

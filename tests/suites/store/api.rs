@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use redrive::batch::NewRecord;
+use redrive::durability::{Durability, GroupCommit};
 use redrive::store::{Broker, Partition, Producer, Record, Store, StoreError, Topic, TopicConfig, block_on};
-use redrive::sync::{Durability, GroupCommit};
 use redrive::testing::{CrashFault, CrashStorage};
 
 use super::support::{

@@ -7,10 +7,10 @@ use std::time::Duration;
 use redrive::batch::{BatchBuilder, NewRecord};
 use redrive::coordinator::PartitionSet;
 use redrive::coordinator::TransactionVersion::{V0, V2};
+use redrive::durability::Durability;
 use redrive::log::ReadUpTo;
 use redrive::producer_state::Isolation::ReadCommitted;
 use redrive::store::{Partition, Store, StoreError, TopicConfig, block_on};
-use redrive::sync::Durability;
 use redrive::testing::CrashStorage;
 use redrive::types::Offset;
 

@@ -4,11 +4,11 @@ use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 
+use redrive::durability::Durability;
 use redrive::io::{FileSystem, Overlay};
 use redrive::log::CleanupPolicy;
-use redrive::log_dir::checkpoint::Uuid;
+use redrive::log_dir::files::Uuid;
 use redrive::store::{Store, StoreError, TopicConfig, block_on};
-use redrive::sync::Durability;
 use redrive::testing::CrashStorage;
 use redrive_tests::corpus;
 use redrive_tests::scale::is_deep;

@@ -8,9 +8,9 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use redrive::StoreError;
+use redrive::durability::Durability;
 use redrive::inspect::verify::Verify;
 use redrive::io::FileSystem;
-use redrive::sync::Durability;
 use redrive::testing::{CrashFault, CrashStorage};
 use redrive_tests::scale::scaled;
 

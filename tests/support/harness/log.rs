@@ -5,9 +5,11 @@ use std::sync::Arc;
 
 use redrive::Error;
 use redrive::batch::BatchFrame;
-use redrive::io::{FileSystem, MemoryStorage, Storage, read_small, remove_if_there};
+use redrive::internals::{read_small, remove_if_there};
+use redrive::io::{FileSystem, Storage};
 use redrive::log::validate::AppendOrigin;
 use redrive::log::{AppendError, AppendInfo, LeaderRequest, Log, LogConfig, LogRecovery, LogState, ReadUpTo};
+use redrive::testing::MemoryStorage;
 use redrive::types::{Offset, TopicPartition};
 use tempfile::TempDir;
 

@@ -9,10 +9,10 @@ use std::sync::Arc;
 use crate::logs::SegmentFile;
 use crate::naive::{self, NaiveEntry, NaiveMap, NaiveOptions};
 use crate::scale::scratch_dir;
-use redrive::io::MemoryStorage;
 use redrive::replay::{
-    IoChoice, Loaded, PartitionMap, PartitionOutcome, PartitionStats, Replay, TransactionEntry,
+    IoChoice, Loaded, PartitionMap, PartitionStats, Replay, ReplayedPartition, TransactionEntry,
 };
+use redrive::testing::MemoryStorage;
 
 /// Location of in-memory log directories.
 pub const ROOT: &str = "/logs";
@@ -113,13 +113,13 @@ pub fn has_uring(root: &Path) -> bool {
 }
 
 /// The only partition of a load.
-pub fn only(loaded: &Loaded) -> &Arc<PartitionOutcome> {
+pub fn only(loaded: &Loaded) -> &Arc<ReplayedPartition> {
     let [outcome] = &loaded.partitions[..] else { panic!("{} partitions", loaded.partitions.len()) };
     outcome
 }
 
 /// Runs a load of one partition.
-pub fn run_one(replay: &Replay) -> Arc<PartitionOutcome> {
+pub fn run_one(replay: &Replay) -> Arc<ReplayedPartition> {
     only(&replay.run().expect("a load")).clone()
 }
 

@@ -5,7 +5,7 @@ use std::fs::File;
 use std::io::Read;
 use std::path::Path;
 
-use redrive::log_dir::checkpoint::java_properties;
+use redrive::internals::java_properties;
 
 use crate::output::text::counted;
 

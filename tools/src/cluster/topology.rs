@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use kafka_protocol::ResponseError;
 use kafka_protocol::messages::metadata_request::MetadataRequestTopic;
 use kafka_protocol::messages::{MetadataRequest, MetadataResponse, TopicName};
-use redrive::log_dir::checkpoint::Uuid;
+use redrive::log_dir::files::Uuid;
 use redrive::transaction_log::TRANSACTION_STATE_TOPIC as TOPIC;
 
 use super::client::{Broker, Client};

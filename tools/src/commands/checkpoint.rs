@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 use std::path::PathBuf;
 
 use rayon::prelude::*;
-use redrive::replay::{Checkpoints, PartitionOutcome};
+use redrive::replay::{Checkpoints, ReplayedPartition};
 use serde::Serialize;
 
 use crate::failure::{Failure, Status};
@@ -79,7 +79,7 @@ pub(crate) fn run(args: &CheckpointArgs, console: &mut Console) -> Result<Status
     let place = Checkpoints::In(args.out.clone());
     let pace =
         |_| if load.cancel.is_cancelled() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) };
-    let write = |outcome: &PartitionOutcome| {
+    let write = |outcome: &ReplayedPartition| {
         let ((map, stats), partition) = (outcome.result.as_ref().ok()?, outcome.topic_partition.partition);
         let (ids, end_offset, covered_bytes) = (map.len() as u64, stats.log_end_offset.0, stats.bytes);
         let bytes = outcome.write_checkpoint(&place, &pace);

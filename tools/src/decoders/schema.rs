@@ -7,7 +7,7 @@
 
 use std::fmt::Write;
 
-use redrive::log_dir::checkpoint::Uuid;
+use redrive::log_dir::files::Uuid;
 
 use super::json::{self, Dialect};
 

@@ -10,7 +10,7 @@ use std::{fs, io};
 
 use super::error::GenerateError;
 use super::segments::sync;
-use redrive::log_dir::layout::{
+use redrive::log_dir::files::layout::{
     CLEAN_SHUTDOWN, CLEANER_OFFSETS, HIGH_WATERMARKS, LOG_STARTS, RECOVERY_POINTS,
 };
 

@@ -1,6 +1,7 @@
 //! Encodes generated records as a coordinator appends them. Partition lists are pre-encoded, so a state change allocates nothing.
 
-use redrive::batch::{BatchBuilder, CoordinatorBatches, NewRecord};
+use redrive::batch::{BatchBuilder, NewRecord};
+use redrive::internals::CoordinatorBatches;
 use redrive::transaction_log::{TransactionState, ValueVersion, encode_key};
 use redrive::types::Offset;
 

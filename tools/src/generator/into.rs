@@ -16,11 +16,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use redrive::io::{FileSystem, Storage};
-use redrive::log_dir::checkpoint::{LeaderEpochCheckpoint, OffsetCheckpoint, PartitionMetadata};
-use redrive::log_dir::layout::{
+use redrive::log_dir::files::layout::{
     CLEAN_SHUTDOWN, CLEANER_OFFSETS, HIGH_WATERMARKS, LEADER_EPOCHS, LOCK, LOG_STARTS, PARTITION_METADATA,
     RECOVERY_POINTS,
 };
+use redrive::log_dir::files::{LeaderEpochCheckpoint, OffsetCheckpoint, PartitionMetadata};
 use redrive::log_dir::{LogDir, PartitionDir};
 use redrive::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};
 

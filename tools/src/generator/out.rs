@@ -5,12 +5,12 @@ use std::path::Path;
 use std::sync::Arc;
 
 use redrive::io::FileSystem;
-use redrive::log_dir::checkpoint::{
-    CleanShutdown, LeaderEpochCheckpoint, LeaderEpochEntry, OffsetCheckpoint, PartitionMetadata, Uuid,
-};
-use redrive::log_dir::layout::{
+use redrive::log_dir::files::layout::{
     CLEAN_SHUTDOWN, CLEANER_OFFSETS, HIGH_WATERMARKS, LEADER_EPOCHS, LOG_STARTS, PARTITION_METADATA,
     RECOVERY_POINTS,
+};
+use redrive::log_dir::files::{
+    CleanShutdown, LeaderEpochCheckpoint, LeaderEpochEntry, OffsetCheckpoint, PartitionMetadata, Uuid,
 };
 use redrive::types::{Offset, TopicPartition};
 

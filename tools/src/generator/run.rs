@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use redrive::inspect::parallel_map;
+use redrive::internals::parallel_map;
 
 use super::error::GenerateError;
 use super::plan::{Assignment, Plan};

@@ -4,7 +4,7 @@
 //! that has transactions left replaces it, so the updates of an id are spread over the log. Transactions that stay
 //! open begin last, as in a log that was copied from a running broker.
 
-use redrive::segment::BatchFacts;
+use redrive::internals::BatchFacts;
 use redrive::transaction_log::ValueVersion;
 use redrive::types::Offset;
 

@@ -5,9 +5,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use redrive::io::{Storage, replace_file};
+use redrive::internals::{BatchFacts, SegmentAppendError, SegmentConfig, SegmentWriter, replace_file};
+use redrive::io::Storage;
 use redrive::producer_state::ProducerSnapshot;
-use redrive::segment::{AppendFault, BatchFacts, SegmentConfig, SegmentWriter};
 use redrive::types::Offset;
 
 use super::error::GenerateError;
@@ -101,7 +101,7 @@ impl LogWriter {
     fn flush(&mut self) -> Result<(), GenerateError> {
         if let (Some(active), Some(to)) = (&mut self.active, &self.destination) {
             active.append(&self.buffer, &self.facts).map_err(|fault| match fault {
-                AppendFault::Storage(redrive::Error::Io { path, source, .. }) => {
+                SegmentAppendError::Storage(redrive::Error::Io { path, source, .. }) => {
                     GenerateError::io("write", path)(source)
                 }
                 other => GenerateError::io("write to", &to.directory)(io::Error::other(other)),

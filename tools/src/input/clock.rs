@@ -51,7 +51,7 @@ impl Clock {
         let snapshots = dirs.iter().flat_map(|dir| {
             let partitions =
                 dir.partitions().iter().filter(|partition| partition.topic_partition.topic == topic);
-            partitions.filter_map(|partition| dir.snapshot(partition).ok())
+            partitions.filter_map(|partition| dir.listing(partition).ok())
         });
         let times = snapshots.filter_map(|(log, _)| {
             log.segments.iter().rev().find_map(|segment| last_write_ms(storage, segment))

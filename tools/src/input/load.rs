@@ -227,7 +227,7 @@ impl LoadArgs {
                 IdentityArg::Exact => Identity::Exact,
                 IdentityArg::Hash => Identity::Hash,
             })
-            .memory_budget(self.memory.or_else(redrive::replay::memory_limit));
+            .memory_budget(self.memory.or_else(redrive::internals::memory_limit));
         if !self.partition.is_empty() {
             replay = replay.partitions(self.partition.iter().copied());
         }

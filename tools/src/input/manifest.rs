@@ -4,7 +4,8 @@ use std::fs::File;
 use std::io::{BufReader, Read};
 use std::path::Path;
 
-use redrive::io::{FileSystem, replace_file};
+use redrive::internals::replace_file;
+use redrive::io::FileSystem;
 use redrive::transaction_log::TRANSACTION_STATE_TOPIC;
 use serde::{Deserialize, Serialize};
 

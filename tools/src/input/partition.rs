@@ -206,7 +206,7 @@ pub struct LeftOut {
 
 /// Returns the parts of a log that are omitted when it is read.
 pub fn cuts(copy: &LogCopy) -> Vec<LeftOut> {
-    redrive::inspect::truncations(copy).map(|(sentence, is_torn)| LeftOut { sentence, is_torn }).collect()
+    redrive::internals::truncations(copy).map(|(sentence, is_torn)| LeftOut { sentence, is_torn }).collect()
 }
 
 /// Returns the path of one of a segment's files.

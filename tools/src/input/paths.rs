@@ -17,10 +17,10 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use redrive::io::{FileSystem, read_small};
+use redrive::internals::{java_properties, read_small};
+use redrive::io::FileSystem;
 use redrive::log_dir::DirectoryName;
-use redrive::log_dir::checkpoint::java_properties;
-use redrive::log_dir::layout::{CLEAN_SHUTDOWN, LEADER_EPOCHS, META_PROPERTIES, PARTITION_METADATA};
+use redrive::log_dir::files::layout::{CLEAN_SHUTDOWN, LEADER_EPOCHS, META_PROPERTIES, PARTITION_METADATA};
 use redrive::segment::SegmentFileName;
 
 use crate::failure::Failure;

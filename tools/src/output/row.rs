@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use redrive::replay::TransactionEntry;
-use redrive::transaction_log::{TaggedFields, TransactionView, ValueFault, decode_utf8};
+use redrive::transaction_log::{TaggedFields, TransactionView, ValueError, decode_utf8};
 use serde::Serialize;
 
 use crate::commands::markers::{Marker, MarkerJson};
@@ -101,7 +101,7 @@ impl<'a> Row<'a> {
     ///
     /// # Errors
     /// Never for an entry of a map, whose value was validated during the load.
-    pub fn new(partition: i32, entry: &'a TransactionEntry) -> Result<Self, ValueFault> {
+    pub fn new(partition: i32, entry: &'a TransactionEntry) -> Result<Self, ValueError> {
         let view = entry.view()?;
         Ok(Self {
             partition,

@@ -4,9 +4,9 @@ use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 
-use redrive::batch::{BatchFrame, CoordinatorBatches};
+use redrive::batch::BatchFrame;
+use redrive::internals::{BatchFacts, CoordinatorBatches, SegmentConfig, SegmentWriter};
 use redrive::io::FileSystem;
-use redrive::segment::{BatchFacts, SegmentConfig, SegmentWriter};
 use redrive::transaction_log::TransactionState::{self, CompleteCommit, Ongoing};
 use redrive::transaction_log::{TopicPartitions, TransactionMetadata, ValueVersion, encode_key};
 use redrive::types::{Offset, ProducerId};

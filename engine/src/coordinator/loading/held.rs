@@ -63,7 +63,7 @@ impl Slot {
         Ok(())
     }
 
-    fn tell(&self, answer: &Answer) {
+    fn deliver(&self, answer: &Answer) {
         let mut delivery = self.delivery.lock();
         delivery.answer = Some(answer.clone());
         let callback = delivery.callback.take();
@@ -80,8 +80,8 @@ impl Slot {
 pub(super) struct Released(Vec<Arc<Slot>>);
 
 impl Released {
-    pub(super) fn tell(self, answer: &Answer) {
-        self.0.iter().for_each(|slot| slot.tell(answer));
+    pub(super) fn deliver(self, answer: &Answer) {
+        self.0.iter().for_each(|slot| slot.deliver(answer));
     }
 }
 
@@ -233,7 +233,7 @@ impl HeldRequest {
         if waiting.slots.remove(key).is_some() {
             waiting.waited.record(slot.since.elapsed());
             drop(waiting);
-            slot.tell(&Err(CoordinatorError::CoordinatorLoadInProgress));
+            slot.deliver(&Err(CoordinatorError::CoordinatorLoadInProgress));
         }
     }
 }

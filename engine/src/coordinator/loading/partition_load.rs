@@ -213,7 +213,7 @@ impl PartitionLoad<'_> {
                     drop(partitions);
                     let (partition, elapsed) = (self.partition(), elected.elapsed());
                     tracing::info!(partition, epoch = leadership.epoch, ?elapsed, "loaded and serving");
-                    released.tell(&Ok(Arc::clone(&shard)));
+                    released.deliver(&Ok(Arc::clone(&shard)));
                     return Ok(Some(shard));
                 }
             }
@@ -241,7 +241,7 @@ impl PartitionLoad<'_> {
         partition.fail(reason, is_transient, self.now_ms, &self.manager.config);
         let released = self.manager.hold_queue.release(self.partition());
         drop(partitions);
-        released.tell(&Err(CoordinatorError::CoordinatorNotAvailable));
+        released.deliver(&Err(CoordinatorError::CoordinatorNotAvailable));
         true
     }
 }

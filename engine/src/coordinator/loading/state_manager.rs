@@ -169,7 +169,7 @@ impl TransactionStateManager {
         drop(partitions);
         released
             .into_iter()
-            .for_each(|released| released.tell(&Err(CoordinatorError::CoordinatorNotAvailable)));
+            .for_each(|released| released.deliver(&Err(CoordinatorError::CoordinatorNotAvailable)));
         ended.into_iter().for_each(|ended| ended.resign());
         result
     }
@@ -188,7 +188,7 @@ impl TransactionStateManager {
         let released = self.hold_queue.release(partition);
         drop(partitions);
         tracing::info!(partition, epoch, "resigned as coordinator");
-        released.tell(&Err(CoordinatorError::NotCoordinator));
+        released.deliver(&Err(CoordinatorError::NotCoordinator));
         ended.into_iter().for_each(Partition::end);
     }
 
@@ -231,7 +231,7 @@ impl TransactionStateManager {
         known.refuse(error.to_string(), None);
         let released = self.hold_queue.release(log.topic_partition().partition);
         drop(partitions);
-        released.tell(&Err(CoordinatorError::CoordinatorNotAvailable));
+        released.deliver(&Err(CoordinatorError::CoordinatorNotAvailable));
         shard.inspect(|shard| shard.resign());
     }
 
@@ -262,7 +262,7 @@ impl TransactionStateManager {
 
     /// Fails timed-out held requests with CoordinatorLoadInProgress. Call it about ten times a second.
     pub fn answer_overdue(&self, now_ms: i64) {
-        self.hold_queue.release_overdue(now_ms).tell(&Err(CoordinatorError::CoordinatorLoadInProgress));
+        self.hold_queue.release_overdue(now_ms).deliver(&Err(CoordinatorError::CoordinatorLoadInProgress));
     }
 
     // ---- status ----

@@ -6,7 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use crate::batch::{BatchFrame, ControlRecord, Decompressor, EndTransactionMarker, Limits};
-use crate::producer_state::{AbortedTransaction, CompletedTransaction};
+use crate::producer_state::AbortedTransaction;
+use crate::producer_state::transactions::CompletedTransaction;
 use crate::types::{Offset, ProducerId};
 
 /// Transactions seen in the log, and the aborts of the current segment. Takes about 40 bytes per producer.

@@ -1,10 +1,10 @@
 use std::fmt;
 use std::path::PathBuf;
 
-use crate::batch::{ControlFault, CrcMismatch, FrameFault, RecordFault};
-use crate::log::CheckpointFault;
-use crate::log_dir::checkpoint::IdentityFault;
-use crate::producer_state::SnapshotFault;
+use crate::batch::{ControlError, CrcMismatch, FrameError, RecordError};
+use crate::log::CheckpointError;
+use crate::log_dir::files::IdentityError;
+use crate::producer_state::SnapshotError;
 use crate::types::{Offset, ProducerId, TopicPartition};
 
 /// Severity of a finding.
@@ -67,7 +67,7 @@ pub enum FindingKind {
     // ---- logs ----
     /// No batch can be parsed at this position. Verification resumes at the next valid batch, if any.
     #[error("no batch can be read here: {0}")]
-    Frame(FrameFault),
+    Frame(FrameError),
     /// The checksum of a batch is wrong.
     #[error(transparent)]
     Crc(CrcMismatch),
@@ -85,7 +85,7 @@ pub enum FindingKind {
         /// Bytes from here to the end of the file.
         bytes: u64,
         /// Why they are not a valid batch.
-        fault: FrameFault,
+        fault: FrameError,
     },
     /// A header field is inconsistent with the rest of the header.
     #[error("header field {field} is {value}, which is inconsistent with the rest of the header")]
@@ -132,10 +132,10 @@ pub enum FindingKind {
     Records(String),
     /// A record is malformed.
     #[error(transparent)]
-    Record(RecordFault),
+    Record(RecordError),
     /// A control record is malformed.
     #[error("control record: {0}")]
-    Control(ControlFault),
+    Control(ControlError),
     /// A batch with a record count of 0 has a payload.
     #[error("the batch has no records but a payload of {bytes} bytes")]
     PayloadOfNoRecords {
@@ -317,7 +317,7 @@ pub enum FindingKind {
     // ---- producer snapshots ----
     /// A snapshot cannot be used.
     #[error(transparent)]
-    Snapshot(SnapshotFault),
+    Snapshot(SnapshotError),
     /// A snapshot holds a producer twice.
     #[error("duplicate entry for producer {0}")]
     RepeatedProducer(ProducerId),
@@ -386,10 +386,10 @@ pub enum FindingKind {
     // ---- small files and names ----
     /// A checkpoint file cannot be read.
     #[error(transparent)]
-    Checkpoint(CheckpointFault),
+    Checkpoint(CheckpointError),
     /// `meta.properties` or `partition.metadata` cannot be read.
     #[error(transparent)]
-    Identity(IdentityFault),
+    Identity(IdentityError),
     /// A checkpoint lists a partition more than once; the last entry wins.
     #[error("duplicate entry for {0}")]
     RepeatedPartition(TopicPartition),

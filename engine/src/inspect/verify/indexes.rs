@@ -5,7 +5,8 @@ use std::path::{Path, PathBuf};
 
 use super::finding::FindingKind;
 use super::report::{Findings, Location};
-use crate::io::{Storage, read_small};
+use crate::io::Storage;
+use crate::io::storage::read_small;
 use crate::segment::index::{OffsetIndexEntry, TimeIndexEntry};
 use crate::types::Offset;
 

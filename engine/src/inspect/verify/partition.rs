@@ -16,12 +16,13 @@ use crate::inspect::assignment::METADATA_LOG;
 use crate::inspect::history::each_batch;
 use crate::inspect::inspector::RETRY_PAUSES;
 use crate::inspect::scan::Scan;
-use crate::io::{EntryKind, Storage, read_small};
+use crate::io::storage::read_small;
+use crate::io::{EntryKind, Storage};
 use crate::log::{
-    LeaderEpochCheckpoint, LeaderEpochFileCache, LogSnapshot, RecoveryPoint, RecoveryState, SegmentInfo,
+    LeaderEpochCheckpoint, LeaderEpochFileCache, LogListing, RecoveryPoint, RecoveryState, SegmentInfo,
 };
-use crate::log_dir::checkpoint::PartitionMetadata;
-use crate::log_dir::layout::{LEADER_EPOCHS, PARTITION_METADATA};
+use crate::log_dir::files::PartitionMetadata;
+use crate::log_dir::files::layout::{LEADER_EPOCHS, PARTITION_METADATA};
 use crate::log_dir::{LogDir, Notice, NoticeKind, PartitionDir, PinnedLog};
 use crate::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};
 use crate::types::Offset;
@@ -129,12 +130,12 @@ fn verify_once(
 }
 
 /// Returns whether a file belongs to KRaft, and checks the CRCs if it is a metadata snapshot.
-fn check_raft_file(storage: &dyn Storage, log: &LogSnapshot, path: &Path, findings: &mut Findings) -> bool {
+fn check_raft_file(storage: &dyn Storage, log: &LogListing, path: &Path, findings: &mut Findings) -> bool {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     if name.ends_with(".checkpoint") {
         let len = storage.open(path).and_then(|file| file.size()).unwrap_or(0);
         let segments = vec![SegmentInfo { base_offset: Offset(0), path: path.into(), len, has_index: false }];
-        match each_batch(storage, &LogSnapshot { segments, ..log.clone() }, Offset(0), None, |_, _, _| Ok(()))
+        match each_batch(storage, &LogListing { segments, ..log.clone() }, Offset(0), None, |_, _, _| Ok(()))
         {
             Ok(()) => {}
             Err(Error::Corrupt(at)) => findings.push(
@@ -251,7 +252,7 @@ fn is_misleading(path: &Path) -> bool {
 fn log(
     shared: Shared<'_>,
     dir: &LogDir,
-    log: &LogSnapshot,
+    log: &LogListing,
     mut files: Files,
     mut scan: Option<&mut Scan<'_>>,
     report: &mut PartitionReport,

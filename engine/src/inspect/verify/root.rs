@@ -7,11 +7,12 @@ use std::path::Path;
 use super::finding::{FindingKind, Severity};
 use super::report::{Findings, Location};
 use crate::inspect::assignment::METADATA_LOG;
-use crate::io::{Storage, read_small};
-use crate::log_dir::checkpoint::{IdentityFault, MetaProperties, OffsetCheckpoint};
-use crate::log_dir::layout::{
+use crate::io::Storage;
+use crate::io::storage::read_small;
+use crate::log_dir::files::layout::{
     CHECKPOINT_BYTES_MAX, CLEANER_OFFSETS, HIGH_WATERMARKS, LOG_STARTS, META_PROPERTIES, RECOVERY_POINTS,
 };
+use crate::log_dir::files::{IdentityError, MetaProperties, OffsetCheckpoint};
 use crate::log_dir::{LogDir, NoticeKind};
 use crate::types::{Offset, TopicPartition};
 
@@ -83,7 +84,7 @@ impl RootOffsets {
         let path = dir.root().join(META_PROPERTIES);
         if let Some(bytes) = read(storage, dir.root(), &path, META_BYTES_MAX, findings)
             && let Err(fault) = MetaProperties::parse(&bytes)
-                .and_then(|meta| meta.node_id.ok_or(IdentityFault::Missing("node.id")))
+                .and_then(|meta| meta.node_id.ok_or(IdentityError::Missing("node.id")))
         {
             findings.push(Location::file(&path), FindingKind::Identity(fault));
         }

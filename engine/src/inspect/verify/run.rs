@@ -19,7 +19,7 @@ use crate::inspect::pool::parallel_map;
 use crate::inspect::scan::{Scan, Watch};
 use crate::io::Storage;
 use crate::log::LeaderEpochCheckpoint;
-use crate::log_dir::layout::LEADER_EPOCHS;
+use crate::log_dir::files::layout::LEADER_EPOCHS;
 use crate::log_dir::{Cluster, LogDir, NoticeKind, PartitionDir};
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 use crate::types::TopicPartition;
@@ -191,7 +191,7 @@ impl Verify {
             .iter()
             .enumerate()
             .map(|(number, (dir, partition))| {
-                let bytes = self.dirs[*dir].snapshot(partition).map_or(0, |(log, _)| log.bytes());
+                let bytes = self.dirs[*dir].listing(partition).map_or(0, |(log, _)| log.bytes());
                 (bytes, number)
             })
             .collect();

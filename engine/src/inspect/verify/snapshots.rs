@@ -15,10 +15,10 @@ use std::path::{Path, PathBuf};
 use super::finding::FindingKind;
 use super::report::{Findings, Location, VerifyCounts};
 use crate::batch::BatchFrame;
-use crate::io::{Storage, read_small};
-use crate::producer_state::{
-    CompletedTransaction, ProducerEntry, ProducerRejection, ProducerSnapshot, ProducerStateManager,
-};
+use crate::io::Storage;
+use crate::io::storage::read_small;
+use crate::producer_state::transactions::CompletedTransaction;
+use crate::producer_state::{ProducerEntry, ProducerRejection, ProducerSnapshot, ProducerStateManager};
 use crate::types::{Offset, ProducerId};
 
 /// Maximum snapshot size in bytes, about 5.8 million producers.

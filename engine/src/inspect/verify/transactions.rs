@@ -6,9 +6,10 @@ use std::path::{Path, PathBuf};
 use super::endings::{Endings, IndexDifference};
 use super::finding::{FindingKind, Severity};
 use super::report::{Findings, Location, VerifyCounts};
-use crate::io::{Storage, read_small};
+use crate::io::Storage;
+use crate::io::storage::read_small;
 use crate::producer_state::AbortedTransaction;
-use crate::segment::index::{IndexFault, TransactionIndex};
+use crate::segment::index::{IndexError, TransactionIndex};
 use crate::types::Offset;
 
 /// Maximum index size in bytes, about 8 million aborted transactions.
@@ -111,7 +112,7 @@ pub(super) fn check(
         let entry = match entry {
             Ok(entry) => entry,
             Err(fault) => {
-                let version = if let IndexFault::Version { version, .. } = fault { version } else { 0 };
+                let version = if let IndexError::Version { version, .. } = fault { version } else { 0 };
                 let location = Location { position: Some(at), ..Location::file(path) };
                 findings.push(location, FindingKind::TransactionIndexVersion(version));
                 continue;

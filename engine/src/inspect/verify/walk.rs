@@ -10,15 +10,16 @@ use super::indexes::{Indexed, Indexes};
 use super::report::{Findings, Location, VerifyCounts};
 use super::snapshots::Snapshots;
 use super::transactions::{self, StableOffsets, Walked};
-use crate::batch::legacy::{LegacyFault, LegacyMessage};
+use crate::batch::legacy::{LegacyError, LegacyMessage};
 use crate::batch::{
-    BatchFrame, CRC_START, CompressionFault, ControlRecord, CrcMismatch, Decompressor, FrameFault,
-    HEADER_LEN, LOG_OVERHEAD, Limits, RecordsFault,
+    BatchFrame, CRC_START, CompressionError, ControlRecord, CrcMismatch, Decompressor, FrameError,
+    HEADER_LEN, LOG_OVERHEAD, Limits, RecordsError,
 };
 use crate::error::{Error, Reason};
 use crate::inspect::history::ACCESS;
 use crate::inspect::scan::Scan;
-use crate::io::{Storage, read_full_at};
+use crate::io::Storage;
+use crate::io::storage::read_full_at;
 use crate::log::LeaderEpochFileCache;
 use crate::machine::cpu::CpuKind;
 use crate::segment::{Frame, Next, SegmentReader, Survivor, crc_of_range, find_survivor, search_budget};
@@ -95,7 +96,7 @@ struct Bad {
 
 #[derive(Debug)]
 enum BadReason {
-    Frame(FrameFault),
+    Frame(FrameError),
     Crc(CrcMismatch),
 }
 
@@ -290,7 +291,7 @@ impl<'a> LogWalk<'a> {
         let offset = self.expected.max(segment.base_offset);
         let mut may_be_tail =
             segment.is_last && segment.is_recovered_at_start && offset >= segment.flushed_below;
-        if let BadReason::Frame(FrameFault::Field { .. } | FrameFault::Magic { .. }) = reason
+        if let BadReason::Frame(FrameError::Field { .. } | FrameError::Magic { .. }) = reason
             && let Some(sealed) = sealed_size(reader, position).map_err(Error::io("read", path))?
         {
             // The CRC matches, so this is not a torn write and recovery keeps it.
@@ -410,8 +411,8 @@ impl<'a> LogWalk<'a> {
                 }
             }
             Err(
-                fault @ LegacyFault::Compression(
-                    CompressionFault::Unsupported(_) | CompressionFault::TooLarge { .. },
+                fault @ LegacyError::Compression(
+                    CompressionError::Unsupported(_) | CompressionError::TooLarge { .. },
                 ),
             ) => {
                 findings.push(location, FindingKind::NotChecked(fault.to_string()));
@@ -530,8 +531,8 @@ fn check_records(
     // The caller has verified the CRC.
     let records = match frame.without_crc_check().records(decompressor, limits) {
         Ok(records) => records,
-        Err(RecordsFault::Compression(
-            fault @ (CompressionFault::Unsupported(_) | CompressionFault::TooLarge { .. }),
+        Err(RecordsError::Compression(
+            fault @ (CompressionError::Unsupported(_) | CompressionError::TooLarge { .. }),
         )) => {
             findings.push(location, FindingKind::NotChecked(fault.to_string()));
             return 0;

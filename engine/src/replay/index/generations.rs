@@ -34,7 +34,7 @@ impl<G> Generations<G> {
 
     /// Returns the result of `load` and the generation that it is valid for. `load` may find entries that its generation
     /// resolves wrongly or not at all; it is then called again.
-    pub(crate) fn look<T>(&self, mut load: impl FnMut(&G) -> T) -> (Arc<G>, T) {
+    pub(crate) fn read<T>(&self, mut load: impl FnMut(&G) -> T) -> (Arc<G>, T) {
         let mut generation = self.current();
         loop {
             let loaded = load(&generation);

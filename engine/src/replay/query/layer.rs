@@ -96,7 +96,7 @@ impl Layer {
             });
             found
         };
-        self.generations.look(lookup).1
+        self.generations.read(lookup).1
     }
 
     fn find(&self, id: &[u8], is_key: &mut dyn FnMut(Newest) -> bool) -> bool {
@@ -172,7 +172,7 @@ impl Layer {
     /// The records in the states that `keep` accepts, in log order, found from the index alone.
     pub(crate) fn locate(&self, keep: &dyn Fn(TransactionState) -> bool) -> (Arc<LogRecords>, Vec<Location>) {
         let needs_final = TransactionState::ALL.into_iter().any(|state| keep(state) && is_final(state));
-        let (generation, wanted) = self.generations.look(|generation| match generation.unfinished.get() {
+        let (generation, wanted) = self.generations.read(|generation| match generation.unfinished.get() {
             Some(known) if !needs_final => known.iter().filter(|at| keep(at.state)).copied().collect(),
             _ => self.scan(generation, keep),
         });
@@ -215,7 +215,7 @@ impl Layer {
     /// The position of each id's newest record, including tombstones, in log order.
     pub(crate) fn live_positions(&self) -> Result<Vec<LivePosition>, Error> {
         self.expand_tombstones()?;
-        let (_, mut live) = self.generations.look(|generation| {
+        let (_, mut live) = self.generations.read(|generation| {
             let mut entries = Vec::with_capacity(self.index.len());
             self.index.for_each(|newest| entries.push(generation.now(newest)));
             // After this radix sort, the final sort is one pass.

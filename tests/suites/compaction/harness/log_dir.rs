@@ -7,9 +7,10 @@ use std::sync::atomic::{AtomicI64, Ordering};
 
 use redrive::Error;
 use redrive::compaction::{Cleaner, CleanerConfig, CleaningReport, LogCleaner, LogCleanerConfig};
-use redrive::io::{MemoryStorage, Storage};
+use redrive::io::Storage;
 use redrive::log::{CleanupPolicy, Log, LogConfig};
-use redrive::log_dir::{LogRoot, OpenOptions};
+use redrive::log_dir::{LogManager, OpenOptions};
+use redrive::testing::MemoryStorage;
 use redrive::types::{Offset, TopicPartition};
 use redrive_tests::harness::log::{NOW, every_batch, fill};
 
@@ -41,10 +42,10 @@ pub(crate) fn append_segments(log: &Log, segments: &[i64]) {
 pub(crate) struct TestLogDir {
     pub(crate) memory: MemoryStorage,
     pub(crate) path: String,
-    pub(crate) root: Arc<LogRoot>,
+    pub(crate) root: Arc<LogManager>,
 }
 
-pub(crate) fn open(memory: &MemoryStorage, path: &str, config: &LogConfig) -> Result<LogRoot, Error> {
+pub(crate) fn open(memory: &MemoryStorage, path: &str, config: &LogConfig) -> Result<LogManager, Error> {
     let storage: Arc<dyn Storage> = Arc::new(memory.clone());
     let options = OpenOptions {
         threads: NonZero::new(1).expect("one"),
@@ -53,7 +54,7 @@ pub(crate) fn open(memory: &MemoryStorage, path: &str, config: &LogConfig) -> Re
         now_ms: NOW,
         progress: None,
     };
-    LogRoot::open(storage, Path::new(path), &options).map(|(root, _)| root)
+    LogManager::open(storage, Path::new(path), &options).map(|(root, _)| root)
 }
 
 impl TestLogDir {

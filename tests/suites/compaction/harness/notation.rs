@@ -177,7 +177,7 @@ impl StoredBatch {
 
 pub(crate) fn batches(log: &Log) -> Vec<StoredBatch> {
     let mut batches = Vec::new();
-    for segment in log.snapshot().segments() {
+    for segment in log.view().segments() {
         let bytes = segment.bytes().expect("bytes");
         let mut rest = &bytes[..];
         while !rest.is_empty() {
@@ -212,7 +212,7 @@ pub(crate) fn last_offsets(log: &Log) -> Vec<i64> {
 
 /// Returns the transaction index entries: producer, first offset, marker and last stable offset.
 pub(crate) fn aborted(log: &Log) -> Vec<Vec<i64>> {
-    let snapshot = log.snapshot();
+    let snapshot = log.view();
     let entries =
         snapshot.segments().iter().flat_map(|segment| segment.aborted_transactions().expect("an index"));
     let entries = entries.map(|entry| {

@@ -223,7 +223,7 @@ pub(crate) fn range_from(log: &Log, first_dirty_offset: i64) -> CleaningRange {
 
 /// Base offset and bytes of each segment.
 pub(crate) fn segments(log: &Log) -> Vec<(i64, Vec<u8>)> {
-    let snapshot = log.snapshot();
+    let snapshot = log.view();
     let bytes = snapshot
         .segments()
         .iter()
@@ -233,7 +233,7 @@ pub(crate) fn segments(log: &Log) -> Vec<(i64, Vec<u8>)> {
 
 /// Returns the transaction index entries.
 pub(crate) fn aborted(log: &Log) -> Vec<AbortEntry> {
-    let snapshot = log.snapshot();
+    let snapshot = log.view();
     let entries =
         snapshot.segments().iter().flat_map(|segment| segment.aborted_transactions().expect("an index"));
     let fields = entries.map(|entry| {

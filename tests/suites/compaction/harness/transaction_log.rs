@@ -3,9 +3,9 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use redrive::io::MemoryStorage;
 use redrive::log::{Log, LogConfig};
-use redrive::replay::{Identity, IoChoice, PartitionOutcome, Replay};
+use redrive::replay::{Identity, IoChoice, Replay, ReplayedPartition};
+use redrive::testing::MemoryStorage;
 use redrive::types::TopicPartition;
 use redrive_tests::harness::log::{NOW, state};
 use redrive_tests::logs::RandomLog;
@@ -25,7 +25,7 @@ pub(crate) fn open(log: &RandomLog, config: &LogConfig) -> (MemoryStorage, Log) 
     (storage, log)
 }
 
-pub(crate) fn load(storage: &MemoryStorage, io: IoChoice, identity: Identity) -> Arc<PartitionOutcome> {
+pub(crate) fn load(storage: &MemoryStorage, io: IoChoice, identity: Identity) -> Arc<ReplayedPartition> {
     let replay = Replay::open(Arc::new(storage.clone()), ["/logs"]).expect("a log directory");
     let loaded = replay.io(io).identity(identity).run().expect("a load");
     Arc::clone(&loaded.partitions[0])

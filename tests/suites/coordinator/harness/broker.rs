@@ -8,12 +8,13 @@ use std::sync::{Arc, Mutex};
 
 use redrive::Error;
 use redrive::coordinator::{
-    Clock, CoordinatorObserver, Election, InitProducerIdRequest, ManualClock, MarkerResponse, MarkerSender,
-    Ownership, PartitionLeader, PartitionSet, ProducerIdAndEpoch, Replication, Reply, Services, Shard,
-    Transaction, TransactionCoordinator, TransactionCoordinatorConfig, TransactionVersion,
+    Clock, CoordinatorObserver, Election, InitProducerIdRequest, MarkerResponse, MarkerSender, Ownership,
+    PartitionLeader, PartitionSet, ProducerIdAndEpoch, Replication, Reply, Services, Shard,
+    TransactionCoordinator, TransactionCoordinatorConfig, TransactionStateMachine, TransactionVersion,
 };
 use redrive::log::{Log, LogConfig};
 use redrive::log_dir::EndedTransaction;
+use redrive::testing::ManualClock;
 use redrive::transaction_log::{TransactionMetadata, TransactionState, Value, partition_for};
 use redrive::types::{Offset, ProducerId, TopicPartition};
 use redrive_tests::models::compaction::{ParsedBatch, ParsedRecord, parse};
@@ -124,7 +125,7 @@ impl CoordinatorObserver for Cluster {
         self.events.lock().expect("no panic").push(format!("{partition} refused: {error}"));
     }
 
-    fn not_tended(&self, partition: i32, reason: &str) {
+    fn maintenance_failed(&self, partition: i32, reason: &str) {
         self.events.lock().expect("no panic").push(format!("{partition} maintenance failed: {reason}"));
     }
 }
@@ -271,7 +272,7 @@ impl Broker {
 
     // ---- inspection ----
 
-    pub(crate) fn transaction(&self, id: &str) -> Option<Transaction> {
+    pub(crate) fn transaction(&self, id: &str) -> Option<TransactionStateMachine> {
         self.shard(id).describe(id.as_bytes()).expect("the leader")
     }
 
@@ -365,7 +366,7 @@ impl CoordinatorObserver for BlockingObserver {
         self.notify(format!("{partition} refused"));
     }
 
-    fn not_tended(&self, partition: i32, _: &str) {
+    fn maintenance_failed(&self, partition: i32, _: &str) {
         self.notify(format!("{partition} maintenance failed"));
     }
 }

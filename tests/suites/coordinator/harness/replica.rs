@@ -6,13 +6,15 @@ use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use redrive::compaction::{Cleaner, CleanerConfig, CleaningReport, LogToClean};
+use redrive::compaction::{Cleaner, CleanerConfig, CleaningReport};
 use redrive::coordinator::{
-    Clock, Leadership, ManualClock, Services, Shard, StandbyConfig, StandbyStatus, TransactionCoordinator,
+    Clock, Leadership, Services, Shard, StandbyConfig, StandbyStatus, TransactionCoordinator,
     TransactionCoordinatorConfig, TransactionFilter,
 };
-use redrive::io::{MemoryStorage, Storage};
-use redrive::log::{CleanupPolicy, CoordinatorRecord, Log, LogConfig, LogState};
+use redrive::internals::{CoordinatorRecord, LogToClean};
+use redrive::io::Storage;
+use redrive::log::{CleanupPolicy, Log, LogConfig, LogState};
+use redrive::testing::{ManualClock, MemoryStorage};
 use redrive::transaction_log::{TransactionMetadata, TransactionState, ValueVersion, encode_key};
 use redrive::types::{ProducerId, TopicPartition};
 use redrive_tests::models::compaction::parse;
@@ -135,7 +137,7 @@ impl Replica {
     pub(crate) fn compact(&self, is_indexed: bool) -> CleaningReport {
         let (log, now_ms) = (&*self.log, self.clock.now_ms());
         log.roll(now_ms).expect("a roll");
-        let range = LogToClean::new(&log.snapshot(), &log.config(), None, now_ms).expect("a range").range;
+        let range = LogToClean::new(&log.view(), &log.config(), None, now_ms).expect("a range").range;
         let mut cleaner = Cleaner::new(&CleanerConfig::default()).expect("a cleaner");
         let clean = if is_indexed { Cleaner::clean_indexed } else { Cleaner::clean };
         clean(&mut cleaner, log, range, now_ms, &|_| ControlFlow::Continue(())).expect("a compaction pass")
@@ -159,7 +161,7 @@ impl Replica {
     /// Replays the whole log with the reference parser.
     pub(crate) fn replayed(&self) -> BTreeMap<String, NaiveEntry> {
         let mut entries = BTreeMap::new();
-        for segment in self.log.snapshot().segments() {
+        for segment in self.log.view().segments() {
             for record in
                 parse(&segment.bytes().expect("a segment")).into_iter().flat_map(|batch| batch.records)
             {

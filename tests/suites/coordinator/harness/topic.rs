@@ -12,9 +12,11 @@ use redrive::coordinator::{
     PartitionLoad, ProducerIdAndEpoch, ProducerIds, Shard, StateManagerConfig, TransactionStateManager,
     TransactionVersion,
 };
-use redrive::io::{MemoryStorage, Storage};
-use redrive::log::{CoordinatorRecord, Log, LogConfig, LogState};
+use redrive::internals::CoordinatorRecord;
+use redrive::io::Storage;
+use redrive::log::{Log, LogConfig, LogState};
 use redrive::replay::Replay;
+use redrive::testing::MemoryStorage;
 use redrive::transaction_log::{
     TopicPartitions, TransactionMetadata, TransactionState, ValueVersion, encode_key, partition_for,
 };

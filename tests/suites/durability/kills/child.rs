@@ -8,12 +8,13 @@ use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
 use redrive::Error;
+use redrive::durability::{Durability, GroupCommit, Syncer, WhyNotDurable};
+use redrive::internals::CoordinatorRecord;
 use redrive::io::FileSystem;
 use redrive::log::validate::AppendOrigin;
-use redrive::log::{AppendInfo, Appended, CoordinatorRecord, LeaderRequest, Log, LogConfig};
-use redrive::log_dir::checkpoint::Uuid;
-use redrive::log_dir::{LogRoot, OpenOptions, RootRecovery};
-use redrive::sync::{Durability, GroupCommit, Syncer, WhyNotDurable};
+use redrive::log::{AppendInfo, Appended, LeaderRequest, Log, LogConfig};
+use redrive::log_dir::files::Uuid;
+use redrive::log_dir::{LogDirRecovery, LogManager, OpenOptions};
 use redrive::types::{Offset, ProducerId, TopicPartition};
 use redrive_tests::logs::{BatchSpec, RecordSpec, Rng, TRANSACTIONAL};
 
@@ -60,11 +61,11 @@ pub(crate) fn has_long_batches(run: i64) -> bool {
     run % 4 == 3
 }
 
-pub(crate) fn open(path: &Path, run: i64) -> Result<(LogRoot, RootRecovery), Error> {
+pub(crate) fn open(path: &Path, run: i64) -> Result<(LogManager, LogDirRecovery), Error> {
     let now_ms = NOW + (run << 20);
     let threads = NonZero::new(2).expect("two");
     let options = OpenOptions { threads, config: &config, may_reset: false, now_ms, progress: None };
-    let (root, recovery) = LogRoot::open(Arc::new(FileSystem), path, &options)?;
+    let (root, recovery) = LogManager::open(Arc::new(FileSystem), path, &options)?;
     for partition in (0..PARTITIONS).map(partition) {
         // Fails if the partition could not be opened.
         root.create(&partition, Some(Uuid([7; 16])), config(&partition), now_ms)?;
@@ -72,7 +73,7 @@ pub(crate) fn open(path: &Path, run: i64) -> Result<(LogRoot, RootRecovery), Err
     Ok((root, recovery))
 }
 
-pub(crate) fn log(root: &LogRoot, number: usize) -> Arc<Log> {
+pub(crate) fn log(root: &LogManager, number: usize) -> Arc<Log> {
     root.log(&partition(number)).expect("an open log")
 }
 
@@ -236,7 +237,7 @@ impl Child {
     }
 
     /// Flushes, rolls, truncates and deletes at random.
-    fn maintain(&self, root: &LogRoot, mut rng: Rng) {
+    fn maintain(&self, root: &LogManager, mut rng: Rng) {
         loop {
             std::thread::sleep(Duration::from_micros(rng.below(3000)));
             let number = rng.below(PARTITIONS as u64) as usize;

@@ -7,9 +7,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use redrive::batch::BatchFrame;
-use redrive::io::MemoryStorage;
 use redrive::log::{Log, LogState};
 use redrive::producer_state::ProducerEntry;
+use redrive::testing::MemoryStorage;
 
 use super::child::{Batch, RECORDS_MAX};
 use redrive_tests::harness::log::{self as harness, NOW, batches_from, producers};
@@ -151,7 +151,7 @@ impl Journal {
         let (reference, _) =
             Log::open(Arc::new(memory), bare, partition, log.config(), &state).map_err(open_failed)?;
         let known = |log: &Log| {
-            let view = log.snapshot();
+            let view = log.view();
             let aborted = view.segments().iter().flat_map(|s| s.aborted_transactions().expect("an index"));
             let aborted: Vec<_> = aborted.collect();
             let open: Vec<_> = log.producer_state().ongoing_transactions().collect();

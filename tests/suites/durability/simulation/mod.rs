@@ -13,7 +13,8 @@ use std::fmt::Write as _;
 use std::time::Instant;
 
 use model::{Ending, Invariant, Violation};
-use redrive::io::{CrashFault, Sabotage};
+use redrive::internals::Sabotage;
+use redrive::testing::CrashFault;
 use redrive_tests::scale::scaled;
 use runner::{Counts, Plant, Scenario, durability, run};
 use script::{Step, script, script_with_checkpoints};

@@ -1,8 +1,8 @@
 //! Reference model of a partition: the appended batches, and the offsets up to which they are guaranteed.
 
 use redrive::batch::BatchFrame;
-use redrive::io::Operation;
 use redrive::log::{Log, ReadUpTo};
+use redrive::testing::Operation;
 
 /// A property that must hold after recovery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -6,16 +6,16 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use redrive::Error;
-use redrive::io::{
-    CrashFault, CrashStorage, FileCache, MemoryStorage, Operation, Sabotage, Storage, WritableFile,
-};
+use redrive::durability::{Durability, GroupCommit, Syncer, Ticket};
+use redrive::inspect::verify::{Finding, Severity, Verify};
+use redrive::internals::{CoordinatorRecord, Sabotage};
+use redrive::io::{FileCache, Storage, WritableFile};
 use redrive::log::validate::AppendOrigin;
-use redrive::log::{AppendError, Appended, CoordinatorRecord, LeaderRequest, Log, LogConfig, LogState};
-use redrive::log_dir::verify::{Finding, Severity, Verify};
-use redrive::log_dir::{LogRoot, OpenOptions, RootRecovery};
+use redrive::log::{AppendError, Appended, LeaderRequest, Log, LogConfig, LogState};
+use redrive::log_dir::{LogDirRecovery, LogManager, OpenOptions};
 use redrive::producer_state::{ProducerEntry, ProducerSnapshot, ProducerStateManager};
 use redrive::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};
-use redrive::sync::{Durability, GroupCommit, Syncer, Ticket};
+use redrive::testing::{CrashFault, CrashStorage, MemoryStorage, Operation};
 use redrive::types::{Offset, ProducerId, TopicPartition};
 use redrive_tests::logs::{BatchSpec, RecordSpec, Rng, TRANSACTIONAL};
 
@@ -104,7 +104,7 @@ struct Runner<'c> {
     scenario: Scenario,
     counts: &'c mut Counts,
     models: [Model; 2],
-    root: Option<LogRoot>,
+    root: Option<LogManager>,
     syncer: Arc<Syncer>,
     tickets: Vec<(usize, Ticket)>,
     epochs: [i32; 2],
@@ -177,7 +177,7 @@ impl Runner<'_> {
             && matches!(self.scenario.durability, Durability::Group(_) | Durability::OnFlush)
     }
 
-    fn try_open(&mut self) -> Result<RootRecovery, Error> {
+    fn try_open(&mut self) -> Result<LogDirRecovery, Error> {
         let options = OpenOptions {
             threads: NonZero::<usize>::MIN,
             config: &|_| config(),
@@ -192,9 +192,9 @@ impl Runner<'_> {
         let (root, recovery) = if self.scenario.is_tuned {
             let cache =
                 FileCache::new(storage, NonZero::new(1 + self.scenario.seed as usize % 5).expect("not 0"));
-            LogRoot::open_resuming(Arc::new(cache), Path::new(ROOT), &options, &|_| Ok(()))?
+            LogManager::open_resuming(Arc::new(cache), Path::new(ROOT), &options, &|_| Ok(()))?
         } else {
-            LogRoot::open(storage, Path::new(ROOT), &options)?
+            LogManager::open(storage, Path::new(ROOT), &options)?
         };
         if let Some((partition, error)) = root.failed().first_key_value() {
             return Err(Error::NotRead { path: partition.to_string().into(), reason: error.to_string() });

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 
-use redrive::log_dir::verify::{FindingKind, Severity};
+use redrive::inspect::verify::{FindingKind, Severity};
 use redrive_tests::corpus;
 use redrive_tests::logs::{BatchSpec, RecordSpec, reseal};
 use redrive_tests::naive;

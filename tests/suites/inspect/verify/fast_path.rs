@@ -7,8 +7,8 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 use redrive::inspect::verify::Verify;
-use redrive::io::MemoryStorage;
 use redrive::producer_state::ProducerStateManager;
+use redrive::testing::MemoryStorage;
 use redrive_tests::logs::BatchSpec;
 
 /// Each step adds a batch; low numbers also add an irregularity or an entry in another file.

@@ -7,8 +7,9 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use redrive::Error;
-use redrive::io::{FileSystem, MemoryStorage, Storage};
-use redrive::log_dir::verify::{FindingKind, Severity, Verify, VerifyReport};
+use redrive::inspect::verify::{FindingKind, Severity, Verify, VerifyReport};
+use redrive::io::{FileSystem, Storage};
+use redrive::testing::MemoryStorage;
 use redrive_tests::{corpus, vectors};
 
 fn run(storage: Arc<dyn Storage>, root: &Path) -> VerifyReport {

@@ -5,8 +5,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
-use redrive::io::MemoryStorage;
-use redrive::log_dir::verify::{Finding, Verify, VerifyReport};
+use redrive::inspect::verify::{Finding, Verify, VerifyReport};
+use redrive::testing::MemoryStorage;
 
 const CLEAN: (&str, &[u8]) = (".kafka_cleanshutdown", b"{\"version\":0,\"brokerEpoch\":1}");
 

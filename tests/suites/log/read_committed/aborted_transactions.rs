@@ -1,7 +1,7 @@
 //! Reads that skip aborted transactions. See `support` for the log notation.
 
-use redrive::io::MemoryStorage;
 use redrive::log::LogConfig;
+use redrive::testing::MemoryStorage;
 use redrive::types::Offset;
 use redrive_tests::harness::log::{
     self as harness, NOW, every_batch, lead, lead_marker, memory, places, range, transactional,

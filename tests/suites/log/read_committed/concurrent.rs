@@ -246,7 +246,7 @@ fn a_full_truncation_never_exposes_an_open_transaction() {
         for _ in 0..2 {
             scope.spawn(|| {
                 while !is_done.load(Ordering::Acquire) {
-                    let view = log.snapshot();
+                    let view = log.view();
                     let first = view.segments()[0].base_offset();
                     let fetch = view.fetch(first, &FetchLimits::default(), COMMITTED).expect("a fetch");
                     assert!(fetch.bytes.is_empty(), "{:?}", fetch.offsets);

@@ -2,7 +2,7 @@
 
 use redrive::Error;
 use redrive::io::Region;
-use redrive::producer_state::{CommittedRecords, ConsumeDamage, ConsumeOptions, Isolation};
+use redrive::producer_state::{CommittedRecords, ConsumeErrorKind, ConsumeOptions, Isolation};
 use redrive::types::{Offset, ProducerId};
 use redrive_tests::harness::log::{every_batch, log_name, places};
 use redrive_tests::logs::BatchSpec;
@@ -193,6 +193,6 @@ fn a_wrong_crc_stops_the_consumer_at_that_batch_unless_checks_are_off() {
         let mut response = fetch(&log, 0, 1 << 20, COMMITTED).records();
         assert!(response.next().expect("a record").is_some());
         let fault = response.next().map(|_| ()).expect_err("a wrong checksum");
-        assert!(matches!(fault.what, ConsumeDamage::Crc(_)) && fault.offset.0 == damaged, "{fault}");
+        assert!(matches!(fault.what, ConsumeErrorKind::Crc(_)) && fault.offset.0 == damaged, "{fault}");
     }
 }

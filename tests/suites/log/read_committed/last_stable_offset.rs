@@ -318,10 +318,8 @@ fn a_log_start_inside_a_transaction_or_batch_hides_the_records_below_it() {
             }
             // A fetch from a view below the log start is empty instead of failing.
             log.increment_log_start_offset(Offset(start)).expect("moved");
-            let below = log
-                .snapshot()
-                .fetch(Offset(start - 1), &FetchLimits::default(), UNCOMMITTED)
-                .expect("a fetch");
+            let below =
+                log.view().fetch(Offset(start - 1), &FetchLimits::default(), UNCOMMITTED).expect("a fetch");
             assert!(below.bytes.is_empty());
         }
     }

@@ -43,7 +43,7 @@ impl Run {
         let limits = FetchLimits { bytes_max, at_least_one: true };
         let fetch = |isolation| self.log().fetch(Offset(from), &limits, isolation).expect("a fetch");
         let mut fetched = fetch(isolation);
-        let view = self.log().snapshot();
+        let view = self.log().view();
         let entries =
             || view.segments().iter().flat_map(|segment| segment.aborted_transactions().expect("entries"));
         match self.bug {

@@ -262,7 +262,7 @@ pub(crate) fn restart(
 /// Every transaction index entry, as producer id, first offset, marker offset and last stable offset. Asserts that each
 /// is stored in its marker's segment.
 pub(crate) fn index(log: &Log) -> Vec<[i64; 4]> {
-    let view = log.snapshot();
+    let view = log.view();
     let segments = view.segments();
     let mut found = Vec::new();
     for (number, segment) in segments.iter().enumerate() {

@@ -3,10 +3,11 @@
 use std::sync::Arc;
 
 use redrive::Error;
-use redrive::io::{Fault, FileSystem};
+use redrive::io::FileSystem;
 use redrive::log::LeaderRequest;
 use redrive::log::validate::AppendOrigin;
 use redrive::log_dir::LogDir;
+use redrive::testing::Fault;
 use redrive::types::Offset;
 use redrive_tests::corpus;
 use redrive_tests::harness::log::{self as harness, NOW, every_batch, memory, places, request};

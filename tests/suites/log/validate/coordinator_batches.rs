@@ -1,6 +1,7 @@
 //! The specialized writer of a coordinator's batches.
 
-use redrive::batch::{BatchBuilder, CoordinatorBatches, NewRecord};
+use redrive::batch::{BatchBuilder, NewRecord};
+use redrive::internals::CoordinatorBatches;
 use redrive::log::LogConfig;
 use redrive::types::Offset;
 use redrive_tests::logs::{BatchSpec, Rng};

@@ -3,11 +3,11 @@
 use std::io::Write;
 
 use redrive::batch::{BatchFrame, Compression, Limits, TimestampType};
+use redrive::internals::{LeaderAppend, LogValidator};
 use redrive::log::LogConfig;
 use redrive::log::config::CompressionType;
 use redrive::log::validate::{
-    AppendOrigin, AppendRejection, InvalidBatch, LeaderAppend, LogValidator, RECORDS_LISTED_MAX,
-    RecordRejection,
+    AppendOrigin, AppendRejection, InvalidBatch, RECORDS_LISTED_MAX, RecordRejection,
 };
 use redrive::types::Offset;
 use redrive_tests::harness::log::NOW;

@@ -2,8 +2,9 @@
 //! description of a batch, and encodes the expected result with the independent writer.
 
 use redrive::batch::{Compression, TimestampType};
+use redrive::internals::{LeaderAppend, LogValidator};
 use redrive::log::config::CompressionType;
-use redrive::log::validate::{AppendOrigin, AppendRejection, LeaderAppend, LogValidator};
+use redrive::log::validate::{AppendOrigin, AppendRejection};
 use redrive::log::{CleanupPolicy, LogConfig};
 use redrive::types::Offset;
 use redrive_tests::logs::{

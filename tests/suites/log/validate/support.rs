@@ -1,9 +1,8 @@
 //! Batch builders and assertions for the validation tests.
 
 use redrive::batch::{BatchFrame, Decompressor, Limits};
-use redrive::log::validate::{
-    AppendOrigin, AppendRejection, FollowerAppend, LeaderAppend, LogValidator, StoredBatch, ValidatedBatch,
-};
+use redrive::internals::{FollowerAppend, LeaderAppend, LogValidator, StoredBatch, ValidatedBatch};
+use redrive::log::validate::{AppendOrigin, AppendRejection};
 use redrive::log::{CleanupPolicy, LogConfig};
 use redrive::types::Offset;
 use redrive_tests::harness::log::NOW;

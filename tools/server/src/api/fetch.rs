@@ -105,7 +105,7 @@ impl Pass<'_> {
         if let Some((base_offset, _)) = fetch.position {
             self.is_final |= partition
                 .log()
-                .snapshot()
+                .view()
                 .segments()
                 .last()
                 .is_some_and(|active| active.base_offset() > base_offset);

@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use redrive::batch::{BatchBuilder, BatchFrame};
-use redrive::log::{HeldLog, ReadUpTo};
+use redrive::log::{LogView, ReadUpTo};
 use redrive::store::Partition;
 use redrive::types::Offset;
 
@@ -14,7 +14,7 @@ use super::error::{Error, Result};
 pub(super) const CHUNK_BYTES: u32 = 1 << 20;
 
 /// Copies whole batches from the front of `range`, and advances it. Returns at least one batch, unless none is left.
-pub(super) fn read(log: &HeldLog, range: &mut Range<i64>, max_bytes: u32) -> Result<Option<Bytes>> {
+pub(super) fn read(log: &LogView, range: &mut Range<i64>, max_bytes: u32) -> Result<Option<Bytes>> {
     let bytes = log.read(Offset(range.start), max_bytes.min(CHUNK_BYTES), ReadUpTo::LogEnd, true)?.bytes;
     if let (false, Err(error)) = (bytes.is_empty(), BatchFrame::parse(&bytes)) {
         let offset = range.start;
@@ -32,7 +32,7 @@ pub(super) fn read(log: &HeldLog, range: &mut Range<i64>, max_bytes: u32) -> Res
 }
 
 pub(super) fn for_each(
-    log: &HeldLog,
+    log: &LogView,
     mut range: Range<i64>,
     mut visit: impl FnMut(BatchFrame<'_>),
 ) -> Result {
@@ -54,7 +54,7 @@ pub(super) fn rewind(partition: &Partition, end: i64) -> Result {
     if found > end {
         tracing::info!(partition = %name, from = found, to = end, "truncating to the applied offset");
         let is_gap = end > offsets.log_start_offset.0
-            && read(&partition.log().snapshot(), &mut (end - 1..end), 1)?.is_none();
+            && read(&partition.log().view(), &mut (end - 1..end), 1)?.is_none();
         partition.truncate_to(Offset(end - i64::from(is_gap)))?;
         if is_gap {
             pad(partition, end)?;

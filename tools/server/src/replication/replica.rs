@@ -4,7 +4,7 @@
 //! truncated before any entry of a later term is applied.
 
 use openraft::{EntryPayload, StoredMembership};
-use redrive::log_dir::checkpoint::Uuid;
+use redrive::log_dir::files::Uuid;
 use redrive::store::Partition;
 use redrive::transaction_log::TRANSACTION_STATE_TOPIC;
 use redrive::types::Offset;
@@ -70,7 +70,7 @@ impl Replica {
             let mut range = start..log.log_end_offset().0;
             if budget > 0
                 && !range.is_empty()
-                && let Some(batches) = batches::read(&log.snapshot(), &mut range, budget)?
+                && let Some(batches) = batches::read(&log.view(), &mut range, budget)?
             {
                 budget = budget.saturating_sub(batches.len() as u32);
                 chunks.push(Chunk { partition, start, end: range.start, batches });

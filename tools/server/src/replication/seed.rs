@@ -84,7 +84,7 @@ fn create(
             }
             base_epoch = base_epoch.max(max_epoch(log));
             if voters.len() > 1 {
-                batches::for_each(&log.snapshot(), range, |frame| hash.write(frame.bytes()))?;
+                batches::for_each(&log.view(), range, |frame| hash.write(frame.bytes()))?;
             }
         }
         state.topics.push(TopicSpec {

@@ -9,7 +9,7 @@ use std::path::Path;
 
 use bytes::Bytes;
 use redrive::Store;
-use redrive::log::HeldLog;
+use redrive::log::LogView;
 use redrive::store::Partition;
 use redrive::types::Offset;
 use serde::{Deserialize, Serialize};
@@ -52,7 +52,7 @@ impl Source {
         mut emit: impl FnMut(Piece) -> io::Result<()>,
     ) -> Result {
         for (index, (partition, &end)) in self.partitions.iter().zip(&self.state.ends).enumerate() {
-            let log = partition.log().snapshot();
+            let log = partition.log().view();
             let mut range = follower_ends.get(index).map_or(0, |known| end.min(*known).max(0))..end;
             if is_intact(&log, range.start, end)? {
                 emit(Piece::Keep(index, range.start))?;
@@ -69,7 +69,7 @@ impl Source {
 }
 
 /// Whether no record was removed. A follower that missed a removed marker or tombstone must drop its older records too.
-fn is_intact(log: &HeldLog, start: i64, end: i64) -> Result<bool> {
+fn is_intact(log: &LogView, start: i64, end: i64) -> Result<bool> {
     let mut records = 0;
     batches::for_each(log, start..end, |frame| records += i64::from(frame.records_count()))?;
     Ok(records == end - start)

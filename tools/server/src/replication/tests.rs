@@ -9,8 +9,8 @@ use openraft::testing::log::{StoreBuilder, Suite};
 use openraft::{EntryPayload, RaftLogReader, RaftSnapshotBuilder, StorageError};
 use redrive::Store;
 use redrive::batch::{BatchBuilder, NewRecord};
+use redrive::durability::Durability;
 use redrive::producer_state::Isolation;
-use redrive::sync::Durability;
 use redrive::types::Offset;
 use tempfile::{TempDir, tempdir};
 

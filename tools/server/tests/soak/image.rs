@@ -5,7 +5,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use redrive::io::{EntryKind, MemoryStorage, Storage, read_small};
+use redrive::internals::read_small;
+use redrive::io::{EntryKind, Storage};
+use redrive::testing::MemoryStorage;
 
 #[derive(Clone, Default)]
 pub(crate) struct Image {

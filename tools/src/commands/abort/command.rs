@@ -8,7 +8,7 @@ use redrive::batch::{EndTransactionMarker, TransactionMarker};
 use redrive::inspect::{IdState, Inspector, Verdict, assigned_replicas};
 use redrive::io::{FileSystem, Overlay, Storage};
 use redrive::log::{AppendError, LogOffsets, MarkerRequest};
-use redrive::log_dir::layout::CLEAN_SHUTDOWN;
+use redrive::log_dir::files::layout::CLEAN_SHUTDOWN;
 use redrive::log_dir::{LogDir, PartitionDir, StoppedLog};
 use redrive::producer_state::OngoingTransaction;
 use redrive::types::{Offset, ProducerId, TopicPartition};

@@ -5,9 +5,10 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use redrive::Error;
+use redrive::internals::memory_limit;
 use redrive::io::FileSystem;
 use redrive::log_dir::{LogDir, PartitionDir};
-use redrive::replay::{Loaded, PartitionOutcome, memory_limit};
+use redrive::replay::{Loaded, ReplayedPartition};
 use redrive::transaction_log::TRANSACTION_STATE_TOPIC;
 
 use super::cleaning::{Cleaned, Cleaning};
@@ -195,7 +196,7 @@ struct Run<'a> {
 impl Run<'_> {
     /// Plans the compaction of each partition.
     fn plan(&self, console: &mut Console) -> Result<Report, Failure> {
-        let sizes = self.partitions.iter().filter_map(|one| Some(self.dir.snapshot(one).ok()?.0.bytes()));
+        let sizes = self.partitions.iter().filter_map(|one| Some(self.dir.listing(one).ok()?.0.bytes()));
         let step = self.work.step("planning", sizes.sum());
         let plans = parallel_map(&self.partitions, self.work.threads, |one| {
             self.cleaning.plan(self.dir, one, &step)
@@ -246,7 +247,7 @@ impl Run<'_> {
         for (one, cleaned) in report.partitions.iter_mut().zip(cleaned) {
             one.cleaned = Ok(cleaned);
             one.after = outcome_of(&report.after, &one.dir);
-            let states = |load: &Option<Arc<PartitionOutcome>>| {
+            let states = |load: &Option<Arc<ReplayedPartition>>| {
                 load.as_ref().map(|load| load.stats().map(|stats| stats.by_state))
             };
             if states(&one.before) != states(&one.after) {
@@ -280,7 +281,7 @@ impl Run<'_> {
 }
 
 /// A partition's outcome in a load.
-fn outcome_of(load: &Option<Loaded>, dir: &PartitionDir) -> Option<Arc<PartitionOutcome>> {
+fn outcome_of(load: &Option<Loaded>, dir: &PartitionDir) -> Option<Arc<ReplayedPartition>> {
     let mut outcomes = load.as_ref()?.partitions.iter();
     outcomes.find(|outcome| outcome.topic_partition == dir.topic_partition).cloned()
 }

@@ -7,13 +7,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use redrive::Error;
-use redrive::io::{FileSystem, read_small, replace_file};
-use redrive::log_dir::checkpoint::{CleanShutdown, OffsetCheckpoint};
-use redrive::log_dir::layout::{
+use redrive::internals::{read_small, replace_file};
+use redrive::io::FileSystem;
+use redrive::log_dir::files::layout::{
     CHECKPOINT_BYTES_MAX, CLEAN_SHUTDOWN, CLEANER_OFFSETS, HIGH_WATERMARKS, LEADER_EPOCHS, LOG_STARTS,
     META_PROPERTIES, PARTITION_METADATA, RECOVERY_POINTS,
 };
-use redrive::log_dir::{LogRoot, OpenOptions, PartitionDir};
+use redrive::log_dir::files::{CleanShutdown, OffsetCheckpoint};
+use redrive::log_dir::{LogManager, OpenOptions, PartitionDir};
 use redrive::segment::{SegmentFileName, SegmentFileState};
 
 use super::cleaning::{Cleaned, Cleaning};
@@ -123,7 +124,7 @@ impl Copy<'_> {
             now_ms: 0,
             progress: None,
         };
-        let (root, _) = LogRoot::open(Arc::new(FileSystem), self.to, &options)?;
+        let (root, _) = LogManager::open(Arc::new(FileSystem), self.to, &options)?;
         let step =
             self.work.step("compacting", self.partitions.iter().map(|(_, plan)| plan.bytes_before).sum());
         let cleaned = parallel_map(self.partitions, self.work.threads, |(partition, plan)| {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use redrive::Error;
 use redrive::log_dir::PartitionDir;
-use redrive::replay::{Loaded, PartitionOutcome};
+use redrive::replay::{Loaded, ReplayedPartition};
 
 use super::cleaning::Cleaned;
 
@@ -27,8 +27,8 @@ pub(super) struct Report {
 pub(super) struct PartitionReport {
     pub(super) dir: PartitionDir,
     pub(super) cleaned: Result<Cleaned, Error>,
-    pub(super) before: Option<Arc<PartitionOutcome>>,
-    pub(super) after: Option<Arc<PartitionOutcome>>,
+    pub(super) before: Option<Arc<ReplayedPartition>>,
+    pub(super) after: Option<Arc<ReplayedPartition>>,
 }
 
 impl PartitionReport {
@@ -45,7 +45,7 @@ impl PartitionReport {
 
     /// Load time before and after compaction.
     pub(super) fn load_times(&self) -> Option<[Duration; 2]> {
-        let elapsed = |load: &Option<Arc<PartitionOutcome>>| Some(load.as_ref()?.stats()?.elapsed);
+        let elapsed = |load: &Option<Arc<ReplayedPartition>>| Some(load.as_ref()?.stats()?.elapsed);
         let before = elapsed(&self.before)?;
         let Cleaned { bytes_before, bytes_after, .. } = *self.outcome().ok()?;
         Some([before, elapsed(&self.after).unwrap_or_else(|| estimate(before, bytes_before, bytes_after))])

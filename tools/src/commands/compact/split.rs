@@ -36,7 +36,7 @@ type Tail = Vec<(Offset, Vec<u8>)>;
 
 /// Reads the batches from `offset` on; `None` if no split is needed, or appending them would not restore the log.
 fn read_tail(log: &Log, offset: Offset) -> Result<Option<Tail>, Error> {
-    let view = log.snapshot();
+    let view = log.view();
     let first = view.segments().partition_point(|segment| segment.base_offset() <= offset).saturating_sub(1);
     let segments = &view.segments()[first..];
     let (mut tail, mut bytes, mut end) = (Tail::new(), 0, offset);

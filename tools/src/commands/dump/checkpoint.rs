@@ -1,11 +1,11 @@
 //! Checkpoint and identity files, which kafka-dump-log ignores.
 
-use redrive::log_dir::checkpoint::{
-    CleanShutdown, LeaderEpochCheckpoint, MetaProperties, OffsetCheckpoint, PartitionMetadata,
-};
-use redrive::log_dir::layout::{
+use redrive::log_dir::files::layout::{
     CLEAN_SHUTDOWN, CLEANER_OFFSETS, HIGH_WATERMARKS, LEADER_EPOCHS, LOG_STARTS, META_PROPERTIES,
     PARTITION_METADATA, RECOVERY_POINTS,
+};
+use redrive::log_dir::files::{
+    CleanShutdown, LeaderEpochCheckpoint, MetaProperties, OffsetCheckpoint, PartitionMetadata,
 };
 
 use super::event::{Damage, Event, Sink, Stop};

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use redrive::batch::{BatchFrame, Decompressor, Limits};
 use redrive::segment::index::{
-    IndexFault, OffsetIndex, OffsetIndexEntry, TimeIndex, TimeIndexEntry, TransactionIndex,
+    IndexError, OffsetIndex, OffsetIndexEntry, TimeIndex, TimeIndexEntry, TransactionIndex,
 };
 use redrive::types::Offset;
 
@@ -41,7 +41,7 @@ fn used_bytes(file: &[u8], entry_bytes: usize) -> usize {
 }
 
 /// The check of `--index-sanity-check`, as an event or an error.
-fn sanity(checked: Result<(), IndexFault>, args: &DumpArgs, sink: &mut dyn Sink) -> Result<bool, Stop> {
+fn sanity(checked: Result<(), IndexError>, args: &DumpArgs, sink: &mut dyn Sink) -> Result<bool, Stop> {
     match checked {
         Ok(()) => {
             if args.index_sanity_check {
@@ -368,7 +368,7 @@ pub(super) fn transaction_index(
     if args.as_kafka() {
         return Ok(());
     }
-    if let Err(fault @ IndexFault::BelowBase { .. }) = index.check() {
+    if let Err(fault @ IndexError::BelowBase { .. }) = index.check() {
         problem(None, None, fault, sink)?;
     }
     let trailing = index.trailing_bytes();

@@ -3,8 +3,9 @@
 use std::io;
 use std::path::Path;
 
-use redrive::batch::{FrameFault, FramePrefix, PREFIX_LEN};
-use redrive::io::{FileSystem, Storage, read_small};
+use redrive::batch::{FrameError, FramePrefix, PREFIX_LEN};
+use redrive::internals::read_small;
+use redrive::io::{FileSystem, Storage};
 use redrive::segment::SegmentReader;
 
 use super::event::Stop;
@@ -39,9 +40,9 @@ pub(super) enum Found<'a> {
     /// A whole message with a negative magic and this offset field.
     NegativeMagic { offset: i64 },
     /// The end of the batches, with any trailing bytes and their framing error.
-    End { left: u64, fault: Option<FrameFault> },
+    End { left: u64, fault: Option<FrameError> },
     /// Bytes that cannot be a batch.
-    Bad(FrameFault),
+    Bad(FrameError),
 }
 
 impl LogFile {
@@ -78,7 +79,7 @@ impl LogFile {
         let left = end.min(self.0.len()).saturating_sub(position);
         if left <= PREFIX_LEN as u64 {
             let missing = PREFIX_LEN as u64 + 1 - left;
-            let fault = (left > 0).then_some(FrameFault::Incomplete { left, missing });
+            let fault = (left > 0).then_some(FrameError::Incomplete { left, missing });
             return Ok(Found::End { left, fault });
         }
         let mut prefix = [0; PREFIX_LEN];
@@ -95,7 +96,7 @@ impl LogFile {
                 let bytes = self.0.bytes_at(position, size)?;
                 Ok(Found::Batch { bytes, magic })
             }
-            Err(fault @ FrameFault::Incomplete { .. }) => Ok(Found::End { left, fault: Some(fault) }),
+            Err(fault @ FrameError::Incomplete { .. }) => Ok(Found::End { left, fault: Some(fault) }),
             Err(fault) => Ok(Found::Bad(fault)),
         }
     }

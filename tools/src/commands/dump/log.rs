@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 
 use redrive::batch::legacy::LegacyMessage;
-use redrive::batch::{Batch, BatchFrame, CrcMismatch, Decompressor, FrameFault, Limits, Record};
+use redrive::batch::{Batch, BatchFrame, CrcMismatch, Decompressor, FrameError, Limits, Record};
 
 use super::args::DumpArgs;
 use super::event::{Damage, Event, RecordEvent, RecordFormat, Sink, Stop, timestamp_type};
@@ -25,7 +25,7 @@ impl AnyBatch<'_> {
 }
 
 /// Parses a batch of any format. A magic above 2 is read as 2, from a copy.
-pub(super) fn parse_batch<'a>(bytes: &'a mut Cow<'_, [u8]>, magic: i8) -> Result<AnyBatch<'a>, FrameFault> {
+pub(super) fn parse_batch<'a>(bytes: &'a mut Cow<'_, [u8]>, magic: i8) -> Result<AnyBatch<'a>, FrameError> {
     if magic < 2 {
         return LegacyMessage::parse(bytes).map(|(message, _)| AnyBatch::Legacy(message));
     }
@@ -54,7 +54,7 @@ pub(super) fn walk(
             Found::Batch { bytes, magic } => {
                 let size = bytes.len() as u64;
                 if magic > 2 && !args.as_kafka() {
-                    return Err(Stop::damaged(None, Some(position), FrameFault::Magic { magic }));
+                    return Err(Stop::damaged(None, Some(position), FrameError::Magic { magic }));
                 }
                 let mut bytes = Cow::Borrowed(bytes);
                 let batch = parse_batch(&mut bytes, magic)
@@ -81,7 +81,7 @@ pub(super) fn walk(
             Found::NegativeMagic { offset } => {
                 state.sink.event(Event::NegativeMagic { offset })?;
                 let magic = -1;
-                return Err(Stop::damaged(Some(offset), Some(position), FrameFault::Magic { magic }));
+                return Err(Stop::damaged(Some(offset), Some(position), FrameError::Magic { magic }));
             }
             Found::Bad(fault) => return Err(Stop::damaged(None, Some(position), fault)),
         }

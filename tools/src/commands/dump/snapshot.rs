@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use redrive::producer_state::{ProducerSnapshot, SnapshotFault};
+use redrive::producer_state::{ProducerSnapshot, SnapshotError};
 
 use super::event::{Event, Sink, Stop};
 use super::input::read_whole;
@@ -23,7 +23,7 @@ pub(super) fn walk(path: &Path, sink: &mut dyn Sink) -> Result<(), Stop> {
 }
 
 /// Kafka checks the version, then the structure, then the CRC, and has no message for missing bytes.
-fn kafka_reason(file: &[u8], fault: &SnapshotFault) -> String {
+fn kafka_reason(file: &[u8], fault: &SnapshotError) -> String {
     const ENTRIES_AT: usize = 10;
     const ENTRY_BYTES: u64 = 46;
     let schema = |reason: &str| format!("Snapshot failed schema validation: {reason}");
@@ -36,7 +36,7 @@ fn kafka_reason(file: &[u8], fault: &SnapshotFault) -> String {
         file.first_chunk::<ENTRIES_AT>().map(|&[.., n0, n1, n2, n3]| i32::from_be_bytes([n0, n1, n2, n3]));
     match (count, fault) {
         (Some(count), _) if count < 0 => schema("non-nullable field producerEntries was serialized as null"),
-        (Some(count), SnapshotFault::Crc { stored, computed })
+        (Some(count), SnapshotError::Crc { stored, computed })
             if u64::from(count.unsigned_abs()) * ENTRY_BYTES <= (file.len() - ENTRIES_AT) as u64 =>
         {
             format!(

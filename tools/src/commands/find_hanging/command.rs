@@ -131,7 +131,7 @@ fn read(args: &FindHangingArgs, flags: &LimitFlags, console: &mut Console) -> Re
         .open_transactions(select)?;
     let has_segments = dirs.iter().any(|dir| {
         let mut selected = dir.partitions().iter().filter(|one| select(&one.topic_partition));
-        selected.any(|one| !dir.snapshot(one).is_ok_and(|(log, _)| log.segments.is_empty()))
+        selected.any(|one| !dir.listing(one).is_ok_and(|(log, _)| log.segments.is_empty()))
     });
     if !has_segments && open.damage.is_empty() {
         if dirs.iter().any(|dir| matches!(Manifest::read(dir.root()), Ok(Some(_)))) {

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use redrive::inspect::{Diagnosis, Doubt, IdState, Verdict};
+use redrive::inspect::{Diagnosis, IdState, UndecidedReason, Verdict};
 use redrive::producer_state::OngoingTransaction;
 use redrive::transaction_log::TransactionState::{CompleteAbort, CompleteCommit, Empty};
 use redrive::transaction_log::decode_utf8;
@@ -140,15 +140,17 @@ impl Report {
 pub(crate) fn reason(open: &Diagnosis) -> String {
     match (&open.verdict, open.owner.as_deref()) {
         (Verdict::Undecided(doubt), _) => match doubt {
-            Doubt::IncompleteLog => "its marker may be in a corrupt or missing part of the log".to_owned(),
-            Doubt::NoTransactionLog => {
+            UndecidedReason::IncompleteLog => {
+                "its marker may be in a corrupt or missing part of the log".to_owned()
+            }
+            UndecidedReason::NoTransactionLog => {
                 "the inputs have no readable partition of __transaction_state".to_owned()
             }
-            Doubt::MissingPartitions(numbers) => format!(
+            UndecidedReason::MissingPartitions(numbers) => format!(
                 "its transactional id may be in a partition of __transaction_state that is missing or was refused: {}",
                 ranges(&numbers.iter().copied().collect())
             ),
-            Doubt::NewerThanLog(until) => {
+            UndecidedReason::NewerThanLog(until) => {
                 format!("it is newer than the transaction log, which ends at {} UTC", utc(*until))
             }
         },

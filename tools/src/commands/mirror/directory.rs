@@ -7,7 +7,7 @@ use std::sync::Arc;
 use redrive::Error;
 use redrive::io::FileSystem;
 use redrive::log::LogConfig;
-use redrive::log_dir::{LogDir, LogRoot, OpenOptions};
+use redrive::log_dir::{LogDir, LogManager, OpenOptions};
 use redrive::transaction_log::TRANSACTION_STATE_TOPIC;
 use redrive::types::TopicPartition;
 
@@ -23,7 +23,7 @@ use crate::parallel::parallel_map;
 const IO_THREADS: NonZero<usize> = NonZero::new(8).unwrap();
 
 pub(super) struct Directory {
-    root: LogRoot,
+    root: LogManager,
     manifest: Manifest,
     /// By partition.
     pub(super) replicas: Vec<Replica>,
@@ -44,13 +44,14 @@ impl Directory {
             now_ms: now_ms(),
             progress: None,
         };
-        let (root, _) = LogRoot::open(Arc::new(FileSystem), path, &options).map_err(|error| match error {
-            Error::HeldByBroker { .. } => Failure::Input(format!(
-                "another process is writing to {}; stop it, or choose another --out",
-                path.display()
-            )),
-            error => error.into(),
-        })?;
+        let (root, _) =
+            LogManager::open(Arc::new(FileSystem), path, &options).map_err(|error| match error {
+                Error::HeldByBroker { .. } => Failure::Input(format!(
+                    "another process is writing to {}; stop it, or choose another --out",
+                    path.display()
+                )),
+                error => error.into(),
+            })?;
         let topic_id = Some(topology.topic_id).filter(|id| id.0 != [0; 16]);
         let replicas = parallel_map(&manifest.partitions, IO_THREADS, |state| {
             let partition = TopicPartition::new(TRANSACTION_STATE_TOPIC, state.partition);

@@ -8,7 +8,8 @@ use std::time::{Duration, Instant};
 use std::{mem, thread};
 
 use clap::builder::ArgPredicate;
-use redrive::io::{FileSystem, replace_file};
+use redrive::internals::replace_file;
+use redrive::io::FileSystem;
 use serde::Serialize;
 
 use super::gate::{Gate, Goal};

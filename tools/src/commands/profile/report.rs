@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use redrive::replay::{PartitionOutcome, PartitionStats};
+use redrive::replay::{PartitionStats, ReplayedPartition};
 use serde::{Serialize, Serializer};
 
 use super::analysis::Analysis;
@@ -139,7 +139,7 @@ fn by_state<S: Serializer>(counts: &[(&'static str, u64)], serializer: S) -> Res
 }
 
 impl Partition {
-    fn new(outcome: &PartitionOutcome, ids: usize, stats: &PartitionStats, found: Scan) -> Self {
+    fn new(outcome: &ReplayedPartition, ids: usize, stats: &PartitionStats, found: Scan) -> Self {
         let live_bytes = outcome.live_bytes();
         let phases = &stats.phases;
         Self {

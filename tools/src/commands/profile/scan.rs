@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use redrive::batch::Limits;
 use redrive::inspect::IdHistory;
-use redrive::io::{FileSystem, read_small};
-use redrive::log::LogSnapshot;
+use redrive::internals::read_small;
+use redrive::io::FileSystem;
+use redrive::log::LogListing;
 use redrive::log_dir::PinnedLog;
-use redrive::log_dir::checkpoint::OffsetCheckpoint;
-use redrive::replay::PartitionOutcome;
+use redrive::log_dir::files::OffsetCheckpoint;
+use redrive::replay::ReplayedPartition;
 
 use super::history::{History, Layout};
 use super::latest::{Context, Latest};
@@ -58,7 +59,7 @@ impl Scanner<'_> {
         Ok(scans.into_iter().flatten().collect())
     }
 
-    fn scan(&self, outcome: &PartitionOutcome, log: Option<&PinnedLog>) -> Option<Scan> {
+    fn scan(&self, outcome: &ReplayedPartition, log: Option<&PinnedLog>) -> Option<Scan> {
         let (map, stats) = outcome.result.as_ref().ok()?;
         let (name, partition) = (&outcome.topic_partition, outcome.topic_partition.partition);
         let mut scan = Scan { partition, ..Scan::default() };
@@ -91,7 +92,7 @@ impl Scanner<'_> {
 }
 
 /// Returns the time of the segment roll that took the log over the default `min.cleanable.dirty.ratio` of 0.5.
-fn due_since(log: &LogSnapshot, history: &History) -> Option<i64> {
+fn due_since(log: &LogListing, history: &History) -> Option<i64> {
     let checkpoint = log.directory.with_file_name("cleaner-offset-checkpoint");
     let checkpoint = read_small(&FileSystem, &checkpoint, CHECKPOINT_BYTES_MAX).ok();
     let cleaned =

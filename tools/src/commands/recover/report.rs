@@ -6,12 +6,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use redrive::Error;
-use redrive::io::{FileSystem, Storage, read_small};
+use redrive::internals::{Segment, read_small};
+use redrive::io::{FileSystem, Storage};
 use redrive::log::{Log, LogConfig, LogRecovery};
-use redrive::log_dir::checkpoint::CleanShutdown;
-use redrive::log_dir::layout::CLEAN_SHUTDOWN;
-use redrive::log_dir::{LogRoot, MissingRecords, Notice, NoticeKind, OpenOptions, PartitionDir};
-use redrive::segment::{Segment, SegmentFileState};
+use redrive::log_dir::files::CleanShutdown;
+use redrive::log_dir::files::layout::CLEAN_SHUTDOWN;
+use redrive::log_dir::{LogManager, MissingRecords, Notice, NoticeKind, OpenOptions, PartitionDir};
+use redrive::segment::SegmentFileState;
 use redrive::types::{Offset, TopicPartition};
 
 use crate::failure::Failure;
@@ -160,7 +161,7 @@ pub(super) fn recover(
     let mut missing: BTreeMap<_, _> =
         parallel_map(found.partitions(), settings.threads, find)?.into_iter().flatten().collect();
     let check = |one: &PartitionDir| {
-        let start = found.snapshot(one)?.0.log_start_checkpoint;
+        let start = found.listing(one)?.0.log_start_checkpoint;
         let is_accepted = |loss: &MissingRecords| {
             settings.accepts_loss
                 || loss.may_be_unflushed
@@ -186,7 +187,7 @@ pub(super) fn recover(
     };
     let bar = Bar::new("recovering", shows_progress);
     let progress = |done, total| bar.partitions(done, total);
-    let opened = LogRoot::open_checked(
+    let opened = LogManager::open_checked(
         Arc::clone(&storage),
         resolved,
         &OpenOptions {

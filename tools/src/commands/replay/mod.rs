@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use redrive::replay::{
-    CheckpointStatus, Loaded, PartitionOutcome, PartitionStats, Phases, Skipped, StateCounts, Tail,
+    CheckpointStatus, Loaded, PartitionStats, Phases, ReplayedPartition, Skipped, StateCounts, Tail,
     UnknownKind, UnknownRecord,
 };
 use serde::Serialize;
@@ -235,7 +235,7 @@ struct PartitionJson {
 }
 
 impl PartitionJson {
-    fn new(outcome: &PartitionOutcome) -> Self {
+    fn new(outcome: &ReplayedPartition) -> Self {
         Self {
             partition: outcome.topic_partition.partition,
             outcome: if outcome.result.is_ok() { "loaded" } else { "refused" },
@@ -318,7 +318,7 @@ impl CheckpointJson {
 }
 
 impl LoadedJson {
-    fn new(outcome: &PartitionOutcome, ids: usize, stats: &PartitionStats) -> Self {
+    fn new(outcome: &ReplayedPartition, ids: usize, stats: &PartitionStats) -> Self {
         Self {
             log_start_offset: stats.log_start_offset.0,
             log_end_offset: stats.log_end_offset.0,

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use rayon::prelude::*;
 use redrive::Error;
-use redrive::replay::{PartitionMap, PartitionOutcome, TransactionEntry};
+use redrive::replay::{PartitionMap, ReplayedPartition, TransactionEntry};
 use redrive::transaction_log::{TRANSACTION_STATE_TOPIC, TransactionState, decode_utf8};
 
 use crate::commands::markers::{MarkerCounts, PartitionMarkers};
@@ -118,7 +118,7 @@ impl Summary<'_> {
         Ok(())
     }
 
-    fn refusal(&self, out: &mut dyn Write, outcome: &PartitionOutcome, error: &Error) -> io::Result<()> {
+    fn refusal(&self, out: &mut dyn Write, outcome: &ReplayedPartition, error: &Error) -> io::Result<()> {
         let head = format!("refused      {}", sanitize(&outcome.topic_partition.to_string()));
         let head = self.paint.style(Style::Bad, head);
         match error {
@@ -139,7 +139,7 @@ impl Summary<'_> {
     }
 
     /// Writes a command that examines a partition in detail.
-    fn suggest_check(&self, out: &mut dyn Write, outcome: &PartitionOutcome) -> io::Result<()> {
+    fn suggest_check(&self, out: &mut dyn Write, outcome: &ReplayedPartition) -> io::Result<()> {
         let command = match self.directories.iter().any(|path| path.is_file()) {
             true => CommandLine::new("dump").paths(self.directories),
             false => CommandLine::new("verify").path(&outcome.directory),
