@@ -2,3 +2,4 @@
 
 mod notice;
 mod tidy;
+mod wording;

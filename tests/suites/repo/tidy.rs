@@ -10,18 +10,19 @@ use serde_json::Value;
 
 const LINES_MAX: usize = 800;
 
-fn root() -> PathBuf {
+pub(super) fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..").canonicalize().expect("the repository")
 }
 
-/// The repository's files with one of these suffixes, except build output and test data.
-fn files(endings: &[&str]) -> Vec<(PathBuf, String)> {
+/// The repository's files with one of these suffixes, except build output and fixtures other than case data.
+pub(super) fn files(endings: &[&str]) -> Vec<(PathBuf, String)> {
     fn walk(dir: &Path, endings: &[&str], found: &mut Vec<(PathBuf, String)>) {
         for entry in fs::read_dir(dir).expect("a readable directory") {
             let path = entry.expect("an entry").path();
             let name = path.file_name().expect("a name").to_string_lossy().into_owned();
             if path.is_dir() {
-                let is_ours = !matches!(&name[..], ".git" | "target" | "fixtures" | "corpus" | "artifacts");
+                let is_ours = !matches!(&name[..], ".git" | "target" | "corpus" | "artifacts")
+                    && (!dir.ends_with("fixtures") || name == "cases");
                 if is_ours && !path.is_symlink() {
                     walk(&path, endings, found);
                 }
