@@ -15,6 +15,7 @@ use crate::error::Error;
 use crate::inspect::assignment::METADATA_LOG;
 use crate::inspect::history::each_batch;
 use crate::inspect::inspector::RETRY_PAUSES;
+use crate::inspect::origin::is_installing_snapshot;
 use crate::inspect::scan::Scan;
 use crate::io::storage::read_small;
 use crate::io::{EntryKind, Storage};
@@ -105,11 +106,16 @@ fn verify_once(
             }
             let files = names(shared.storage, &partition.path, &notices, &mut findings);
             let end = log(shared, dir, &snapshot, files, scan, &mut report, &mut findings)?;
-            if !snapshot.segments.is_empty() {
+            // The installation replaces partitions before it updates the checkpoints, and startup completes it.
+            let is_final = !is_installing_snapshot(dir);
+            if is_final && !snapshot.segments.is_empty() {
                 offsets.check(dir.root(), &partition.topic_partition, end, &mut findings);
             }
             // The scan has reported any file that cannot be read.
-            if !is_metadata && let Ok(Some(missing)) = dir.missing_records(partition) {
+            if is_final
+                && !is_metadata
+                && let Ok(Some(missing)) = dir.missing_records(partition)
+            {
                 findings.push_missing(missing, end);
             }
         }

@@ -109,6 +109,13 @@ fn unfinished_writes_that_startup_repairs_are_errors_only_after_a_clean_shutdown
 }
 
 #[test]
+fn a_server_that_installs_a_snapshot_may_have_stale_checkpoints() {
+    let root = small().file("replication-offset-checkpoint", "0\n1\norders 0 9\n").crashed();
+    assert_eq!(errors(&root), ["checkpoint-beyond-log"]);
+    assert_eq!(errors(&root.file("redrive-raft-snapshot", "")), NONE);
+}
+
+#[test]
 fn the_indexes_of_a_half_renamed_segment_are_found() {
     let with = |entries: &[Aborted]| with_aborts(None).file(&format!("{TXN_INDEX}.swap"), txn_index(entries));
     assert_eq!(errors(&with(&ABORTED)), NONE);
