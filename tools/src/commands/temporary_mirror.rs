@@ -4,11 +4,10 @@ use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 
-use redrive::replay::Cancel;
 use tempfile::TempDir;
 
 use super::mirror;
-use crate::cluster::ClusterFlags;
+use crate::cluster::{Client, ClusterFlags};
 use crate::failure::Failure;
 use crate::input::load::{LoadArgs, Loader, QueryFlags};
 use crate::output::console::Console;
@@ -17,8 +16,8 @@ use crate::output::console::Console;
 pub(crate) struct TemporaryMirror {
     /// The log directory.
     pub(crate) path: PathBuf,
-    /// Set by Ctrl-C and SIGTERM.
-    pub(crate) cancel: Cancel,
+    /// Cancelled by Ctrl-C and SIGTERM.
+    pub(crate) client: Client,
     _parent: TempDir,
 }
 
@@ -35,8 +34,8 @@ impl TemporaryMirror {
             source,
         })?;
         let path = parent.path().join("mirror");
-        let cancel = mirror::copy(cluster, &path, console)?;
-        Ok(Some(Self { path, cancel, _parent: parent }))
+        let client = mirror::copy(cluster, &path, console)?;
+        Ok(Some(Self { path, client, _parent: parent }))
     }
 }
 
@@ -50,6 +49,6 @@ pub(super) fn open<'a>(
 ) -> Result<Loader<'a>, Failure> {
     let Some(mirror) = mirror else { return args.open(directories, &flags.load, console) };
     let mut loader = args.open(std::slice::from_ref(&mirror.path), &flags.load, console)?;
-    loader.cancel = mirror.cancel.clone();
+    loader.cancel = mirror.client.cancel.clone();
     Ok(loader)
 }

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use redrive::replay::Cancel;
 use serde::Serialize;
 
 use super::rounds::{CopyFlags, Mirror};
@@ -66,11 +65,11 @@ pub(crate) fn run(args: &MirrorArgs, console: &mut Console) -> Result<Status, Fa
     console.finish(written, Status::Fine)
 }
 
-/// Copies the topic up to its current end. Returns the token that Ctrl-C and SIGTERM cancel from now on.
-pub(crate) fn copy(cluster: &ClusterFlags, out: &Path, console: &mut Console) -> Result<Cancel, Failure> {
+/// Copies the topic up to its current end. Returns the client, which Ctrl-C and SIGTERM cancel from now on.
+pub(crate) fn copy(cluster: &ClusterFlags, out: &Path, console: &mut Console) -> Result<Client, Failure> {
     let client = cluster.service_client(console)?;
     mirror(&client, cluster.timeout(), out, CopyFlags::default(), console)?;
-    Ok(client.cancel)
+    Ok(client)
 }
 
 /// Returns the leader of each partition, if `dir` is a mirror.

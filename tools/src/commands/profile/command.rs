@@ -19,6 +19,7 @@ use super::text;
 use super::verdict::{Profile, unparsed};
 use crate::cluster::ClusterFlags;
 use crate::commands::mirror;
+use crate::commands::temporary_mirror::TemporaryMirror;
 use crate::failure::{Failure, Status};
 use crate::input::clock::Clock;
 use crate::input::load::Format;
@@ -51,15 +52,9 @@ pub(crate) fn run_with(
     let out = args.out.as_ref().map(|dir| Out::prepare(dir, &args.directories)).transpose()?;
     let log = broker_log::read(&flags.broker_log)?;
     let observed = &log.windows;
-    let report = if flags.cluster.bootstrap_server.is_some() {
-        let dir = tempfile::tempdir().map_err(|source| Failure::Output {
-            to: "a temporary mirror (set TMPDIR to choose its place)".to_owned(),
-            source,
-        })?;
-        let copy = dir.path().join("mirror");
-        let cancel = mirror::copy(&flags.cluster, &copy, console)?;
-        let settings = Settings::read(&flags.cluster.client(console)?, console)?;
-        Some(measure(&[copy], args, flags, observed, Some((cancel, settings)), console)?)
+    let report = if let Some(copy) = TemporaryMirror::of(&flags.cluster, console)? {
+        let live = (copy.client.cancel.clone(), Settings::read(&copy.client, console)?);
+        Some(measure(std::slice::from_ref(&copy.path), args, flags, observed, Some(live), console)?)
     } else if args.directories.is_empty() && !flags.broker_log.is_empty() {
         None
     } else {
