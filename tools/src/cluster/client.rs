@@ -99,7 +99,34 @@ impl Client {
         }
     }
 
-    fn open(&self, address: &str, wait: Arc<Mutex<Wait>>) -> Result<Session, ClusterError> {
+    /// A listener with another protocol drops the connection or sends other bytes, without saying why.
+    fn explain(&self, error: ClientError, has_answered: bool) -> ClusterError {
+        let identity = self.tls.as_ref().and_then(Tls::last_identity).filter(|_| !has_answered);
+        let is_explained = match &error {
+            ClientError::Io(error) => match error.get_ref().and_then(|inner| inner.downcast_ref()) {
+                Some(rustls::Error::InvalidMessage(_)) => false,
+                Some(_) => true,
+                None => identity.is_some(),
+            },
+            other => matches!(other, ClientError::Unsupported(_)),
+        };
+        ClusterError::of_connection(error, identity.as_deref()).map(|text| {
+            match has_answered || is_explained {
+                true => text,
+                false => format!(
+                    "{text}; check that security.protocol={} matches the listener (--command-config)",
+                    self.protocol
+                ),
+            }
+        })
+    }
+
+    fn open(
+        &self,
+        address: &str,
+        wait: Arc<Mutex<Wait>>,
+        has_answered: bool,
+    ) -> Result<Session, ClusterError> {
         tracing::debug!(?address, self.protocol, "connecting");
         let opened = Instant::now();
         let socket =
@@ -116,9 +143,8 @@ impl Client {
                 Box::new(StreamOwned::new(tls.connect(host).map_err(ClusterError::Fatal)?, socket))
             }
         };
-        let mut connection = Connection::with_client_id(stream, &self.id).map_err(|error| {
-            ClusterError::of_connection(error, self.tls.as_ref().and_then(Tls::last_identity).as_deref())
-        })?;
+        let mut connection = Connection::with_client_id(stream, &self.id)
+            .map_err(|error| self.explain(error, has_answered))?;
         let lifetime = self.sasl.as_ref().map(|sasl| sasl.authenticate(&mut connection)).transpose()?;
         Ok(Session { connection, opened, lifetime: lifetime.flatten().unwrap_or(Duration::MAX) })
     }
@@ -145,19 +171,8 @@ impl Broker<'_> {
         request: &R,
         versions: RangeInclusive<i16>,
     ) -> Result<R::Response, ClusterError> {
-        self.try_call(request, versions).map_err(|error| {
-            error.map(|mut text| {
-                // A listener with another protocol drops the connection without saying why.
-                let has_remedy = text.contains("; ") || text.contains("authentication");
-                if !self.has_answered && !has_remedy {
-                    text += &format!(
-                        "; check that security.protocol={} matches the listener (--command-config)",
-                        self.client.protocol
-                    );
-                }
-                format!("{}: {text}", self.address)
-            })
-        })
+        self.try_call(request, versions)
+            .map_err(|error| error.map(|text| format!("{}: {text}", self.address)))
     }
 
     fn try_call<R: Request>(
@@ -172,14 +187,15 @@ impl Broker<'_> {
         loop {
             let is_connecting = current.is_none();
             *self.wait.lock() = Wait { is_connecting, ..Wait::default() };
-            let mut session =
-                current.take().map_or_else(|| self.client.open(&self.address, self.wait()), Ok)?;
+            let mut session = current
+                .take()
+                .map_or_else(|| self.client.open(&self.address, self.wait(), self.has_answered), Ok)?;
             let version = session.connection.version::<R>(versions.clone())?;
             match session.connection.call_at(request, version) {
                 // Brokers and proxies close idle connections. Only a new one shows whether the broker is down.
                 Err(error) if !is_connecting && is_closed(&error) => {}
                 response => {
-                    let response = response?;
+                    let response = response.map_err(|error| self.client.explain(error, self.has_answered))?;
                     (self.session, self.has_answered) = (Some(session), true);
                     return Ok(response);
                 }
