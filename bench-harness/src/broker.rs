@@ -31,7 +31,7 @@ use crate::data::{self, Made};
 use crate::error::{BenchError, Outcome};
 use crate::job::{IdentityName, IoName, Job, Once, Work};
 use crate::matrix::result::{Loader, Memory, Row, RowKey, Sample};
-use crate::matrix::run::Settings;
+use crate::matrix::settings::Settings;
 use crate::page_cache::{self, Cache};
 
 const LOAD_LIMIT: Duration = Duration::from_secs(1200);

@@ -3,4 +3,5 @@
 pub mod result;
 pub mod run;
 pub mod scenario;
+pub(crate) mod settings;
 pub mod table;

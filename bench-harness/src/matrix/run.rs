@@ -15,18 +15,8 @@ use crate::facts::Facts;
 use crate::job::{IoName, Job, Measured, Work};
 use crate::matrix::result::{FORMAT, Loader, Memory, Probe, Row, RowKey, RunResult, Sample};
 use crate::matrix::scenario::{Against, Scenario};
+pub use crate::matrix::settings::Settings;
 use crate::page_cache::Cache;
-
-/// Run settings that are not part of the scenario.
-#[derive(Clone, Debug)]
-pub struct Settings {
-    /// The program that answers to [`SUBCOMMAND`](crate::job::SUBCOMMAND).
-    pub program: PathBuf,
-    /// Where log directories are kept.
-    pub data: PathBuf,
-    /// Number of broker startups, if a broker is measured.
-    pub broker_starts: NonZero<u32>,
-}
 
 /// A process that is started in each round, and the rows that it fills.
 struct Step {

@@ -221,7 +221,7 @@ fn sections(log_file: &Path) -> BTreeMap<TopicPartition, [i64; 2]> {
 #[test]
 fn each_cleaner_resumes_at_the_others_checkpoint_and_loses_nothing() {
     let Some(run) = Run::begin_deep() else { return };
-    let dir = run.folder.path();
+    let dir = run.dir.path();
     let broker = run.kafka.start(dir, "");
     let log_dir = broker.log_dir();
     let ids = run.kafka.drive(&broker, "scenario").lines().count() + IDS_OF_TOPICS;

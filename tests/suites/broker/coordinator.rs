@@ -149,7 +149,7 @@ impl Fixture {
 #[test]
 fn a_broker_describes_the_transactions_that_redrive_coordinated() {
     let Some(run) = Run::begin_deep() else { return };
-    let broker = run.kafka.start(run.folder.path(), "");
+    let broker = run.kafka.start(run.dir.path(), "");
     let log_dir = broker.log_dir();
     run.kafka.drive(&broker, "topics");
     broker.stop();
@@ -256,7 +256,7 @@ fn a_broker_describes_the_transactions_that_redrive_coordinated() {
     drop(fixture);
     root.close(epoch_of_broker).expect("a clean end");
 
-    let broker = run.kafka.start(run.folder.path(), "");
+    let broker = run.kafka.start(run.dir.path(), "");
     let count = ours.len().to_string();
     let described = run.kafka.drive_with(&broker, "all", &[OsStr::new("7"), OsStr::new(&count)]);
     broker.stop();

@@ -29,7 +29,7 @@ static KAFKA: LazyLock<Option<Kafka>> = LazyLock::new(Kafka::prepare);
 /// The environment of one broker test: Kafka's jars, a private directory, and no concurrent broker.
 pub(crate) struct Run {
     pub(crate) kafka: &'static Kafka,
-    pub(crate) folder: tempfile::TempDir,
+    pub(crate) dir: tempfile::TempDir,
     _alone: MutexGuard<'static, ()>,
 }
 
@@ -51,7 +51,7 @@ impl Run {
         let alone = ONE_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner);
         Some(Self {
             kafka: KAFKA.as_ref()?,
-            folder: tempfile::tempdir().expect("a temporary directory"),
+            dir: tempfile::tempdir().expect("a temporary directory"),
             _alone: alone,
         })
     }

@@ -24,7 +24,7 @@ fn give_to_broker(path: &Path) {
 #[test]
 fn a_non_root_broker_starts_after_each_command() {
     let Some(run) = Run::begin_deep() else { return };
-    let (home, hang) = (run.folder.path(), TopicPartition::new("hang", 0));
+    let (home, hang) = (run.dir.path(), TopicPartition::new("hang", 0));
     let (log_dir, state) = (home.join("data"), home.join("data/__transaction_state-0"));
     let start = || {
         run.kafka.start_with(

@@ -64,11 +64,11 @@ fn no_false_alarms(preallocate: &str) {
         "log.initial.task.delay.ms=0",
         "log.flush.offset.checkpoint.interval.ms=500",
     ];
-    let broker = run.kafka.start_with(run.folder.path(), "", &settings);
+    let broker = run.kafka.start_with(run.dir.path(), "", &settings);
     let topics =
         ["money:1:retention.ms=2000", "compact-money:1:cleanup.policy=compact,delete.retention.ms=1000"];
     drive(&run, &broker, "topics", &topics);
-    let (warm, topics) = (run.folder.path().join("warm"), ["money", "compact-money"].map(OsStr::new));
+    let (warm, topics) = (run.dir.path().join("warm"), ["money", "compact-money"].map(OsStr::new));
     let _load = run.kafka.spawn_driver(Driver::Store, &broker, "storm", &warm, &topics);
     wait_for("the producers", Duration::from_secs(120), || warm.exists().then_some(()));
     let events = || {
@@ -136,7 +136,7 @@ fn assert_healthy(dir: &Path) {
 #[test]
 fn remedies_restore_what_a_broker_serves() {
     let Some(run) = Run::begin_deep() else { return };
-    let broker = run.kafka.start(run.folder.path(), "");
+    let broker = run.kafka.start(run.dir.path(), "");
     let dir = broker.log_dir();
     drive(&run, &broker, "topics", &["money:18:internal.segment.bytes=8192,index.interval.bytes=200"]);
     drive(&run, &broker, "write", &["money"]);
@@ -148,7 +148,7 @@ fn remedies_restore_what_a_broker_serves() {
     assert_healthy(&dir);
 
     // A corrupt batch in the only replica, and a stale copy of a partition in a second log directory.
-    let (backup, second) = (run.folder.path().join("backup"), run.folder.path().join("second"));
+    let (backup, second) = (run.dir.path().join("backup"), run.dir.path().join("second"));
     fs::create_dir(&second).unwrap();
     let copy = |name: &str, to: &Path| {
         redrive_kafka::output(std::process::Command::new("cp").arg("-a").arg(dir.join(name)).arg(to)).unwrap()
@@ -212,7 +212,7 @@ fn remedies_restore_what_a_broker_serves() {
         ],
     );
 
-    let broker = run.kafka.start(run.folder.path(), "");
+    let broker = run.kafka.start(run.dir.path(), "");
     assert!(fs::read_to_string(dir.join("meta.properties")).unwrap().contains(directory_id));
     let after = served(&broker);
     broker.stop();
@@ -227,13 +227,13 @@ fn remedies_restore_what_a_broker_serves() {
 #[test]
 fn remedies_replace_a_damaged_replica() {
     let Some(run) = Run::begin_deep() else { return };
-    let leader = run.kafka.start(&run.folder.path().join("leader"), "");
+    let leader = run.kafka.start(&run.dir.path().join("leader"), "");
     let start_follower = || {
         let listeners = format!("listeners=PLAINTEXT://127.0.0.1:{}", redrive_kafka::free_port().unwrap());
         let voters = format!("controller.quorum.voters=1@127.0.0.1:{}", leader.port + 1);
         let settings =
             ["process.roles=broker", "node.id=2", &voters, &listeners, &format!("advertised.{listeners}")];
-        run.kafka.start_with(&run.folder.path().join("follower"), "", &settings)
+        run.kafka.start_with(&run.dir.path().join("follower"), "", &settings)
     };
     let follower = start_follower();
     let dir = follower.log_dir();
@@ -284,7 +284,7 @@ fn a_partition_that_a_store_added_is_predicted_to_become_stray() {
         output.contains("broker 1 will rename partitions that are not assigned to it to -stray"),
         "{output}"
     );
-    run.kafka.start(run.folder.path(), "").stop();
+    run.kafka.start(run.dir.path(), "").stop();
     let names: Vec<_> =
         fs::read_dir(&dir).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
     assert!(names.iter().any(|name| name.starts_with("added-0.") && name.ends_with("-stray")), "{names:?}");

@@ -65,7 +65,7 @@ fn a_load_after_a_clean_shutdown_equals_describe_transactions() {
 #[test]
 fn a_load_after_sigkill_equals_describe_transactions() {
     let Some(run) = Run::begin_deep() else { return };
-    let broker = run.kafka.start(run.folder.path(), "--feature transaction.version=0");
+    let broker = run.kafka.start(run.dir.path(), "--feature transaction.version=0");
     let log_dir = broker.log_dir();
     let described = parse(&run.kafka.drive(&broker, "scenario"));
     broker.crash();
@@ -80,13 +80,13 @@ fn a_load_after_sigkill_equals_describe_transactions() {
 #[test]
 fn a_load_after_a_crash_under_load_equals_the_restarted_brokers() {
     let Some(run) = Run::begin_deep() else { return };
-    let broker = run.kafka.start(run.folder.path(), "");
+    let broker = run.kafka.start(run.dir.path(), "");
     let log_dir = broker.log_dir();
     run.kafka.crash_under_load(broker);
     // The restarted broker writes to these logs: what the crash left is loaded before.
     let left: Vec<_> = LOADERS.iter().map(|(name, load)| (name, load(&log_dir))).collect();
 
-    let broker = run.kafka.start(run.folder.path(), "");
+    let broker = run.kafka.start(run.dir.path(), "");
     let described = parse(&run.kafka.drive(&broker, "describe"));
     broker.stop();
 
@@ -112,7 +112,7 @@ fn a_broker_loads_a_generated_log_as_redrive_does() {
     let Some(run) = Run::begin_deep() else { return };
     let settings = ["transaction.state.log.num.partitions=50"];
     let partitions = std::ffi::OsStr::new("50");
-    let broker = run.kafka.start_with(run.folder.path(), "", &settings);
+    let broker = run.kafka.start_with(run.dir.path(), "", &settings);
     let log_dir = broker.log_dir();
     run.kafka.drive_with(&broker, "topics", &[partitions]);
     broker.stop();
@@ -147,7 +147,7 @@ fn a_broker_loads_a_generated_log_as_redrive_does() {
     }
     let states: BTreeSet<_> = sample.values().collect();
     assert!(states.len() == 6 && sample.len() > 200, "{states:?}, {} ids", sample.len());
-    let ids = run.folder.path().join("sample");
+    let ids = run.dir.path().join("sample");
     fs::write(&ids, sample.keys().map(|id| format!("{id}\n")).collect::<String>()).expect("written");
     let left: Vec<_> = load_redrive(&log_dir)
         .into_iter()
@@ -155,7 +155,7 @@ fn a_broker_loads_a_generated_log_as_redrive_does() {
         .map(completed)
         .collect();
 
-    let broker = run.kafka.start_with(run.folder.path(), "", &settings);
+    let broker = run.kafka.start_with(run.dir.path(), "", &settings);
     // A broker that starts may load a partition twice, and find nothing the first time, when it does not lead it yet.
     let (mut lines, mut theirs) = (0, BTreeMap::<i32, usize>::new());
     while theirs != ours {
@@ -209,7 +209,7 @@ fn assert_all_loaders_agree(described: &[Transaction], log_dir: &Path) {
 fn javas_reader_opens_the_histograms_of_a_profile() {
     let Some(run) = Run::begin() else { return };
     let log_dir = redrive_tests::corpus::fixtures().join("txn-state-50");
-    let out = run.folder.path().join("profile");
+    let out = run.dir.path().join("profile");
     let arguments = ["redrive", "profile", "--quiet", "--runs", "2"];
     let arguments = arguments.iter().map(Into::into);
     redrive_tools::run(arguments.chain([log_dir.into(), "--out".into(), out.clone().into()]));

@@ -163,7 +163,7 @@ fn a_broker_serves_the_transactions_that_redrive_completed() {
     let Some(run) = Run::begin_deep() else { return };
     let case = corpus::case("txn-state-prepared");
     let partitions = [0, 1, 2].map(|number| TopicPartition::new("orders", number));
-    let dir = run.folder.path();
+    let dir = run.dir.path();
     let broker = run.kafka.start(dir, "");
     let log_dir = broker.log_dir();
     run.kafka.drive_by(Driver::Store, &broker, "topics", &[OsStr::new("orders:3:cleanup.policy=delete")]);
@@ -306,8 +306,7 @@ fn aborting_a_hanging_transaction_advances_the_last_stable_offset() {
     let Some(run) = Run::begin_deep() else { return };
     let case = corpus::case("data-hanging");
     let [hang, other] = [0, 1].map(|number| TopicPartition::new("hang", number));
-    let [ours, theirs, interrupted] =
-        ["ours", "theirs", "interrupted"].map(|name| run.folder.path().join(name));
+    let [ours, theirs, interrupted] = ["ours", "theirs", "interrupted"].map(|name| run.dir.path().join(name));
     let broker = run.kafka.start_with(&ours, VERSION, &SETTINGS);
     let log_dir = broker.log_dir();
     run.kafka.drive_by(Driver::Store, &broker, "topics", &[OsStr::new("hang:2:cleanup.policy=delete")]);

@@ -43,15 +43,15 @@ fn share<T>(
     work: impl FnOnce(&Broker) -> T,
 ) -> (PathBuf, &'static T) {
     let (archive, answer) = cell.get_or_init(|| {
-        let broker = run.kafka.start(&run.folder.path().join("shared"), "");
+        let broker = run.kafka.start(&run.dir.path().join("shared"), "");
         let (log_dir, answer) = (broker.log_dir(), work(&broker));
         broker.stop();
         let mut archive = tar::Builder::new(Vec::new());
         archive.append_dir_all("data", log_dir).expect("a readable log directory");
         (archive.into_inner().expect("an archive in memory"), answer)
     });
-    tar::Archive::new(&archive[..]).unpack(run.folder.path()).expect("a copy");
-    (run.folder.path().join("data"), answer)
+    tar::Archive::new(&archive[..]).unpack(run.dir.path()).expect("a copy");
+    (run.dir.path().join("data"), answer)
 }
 
 pub(crate) fn make_topics(run: &Run, broker: &Broker) {

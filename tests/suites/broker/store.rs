@@ -196,7 +196,7 @@ impl<'l> Leader<'l> {
 #[test]
 fn the_broker_and_redrive_continue_each_others_logs_after_a_clean_shutdown() {
     let Some(run) = Run::begin() else { return };
-    let dir = run.folder.path();
+    let dir = run.dir.path();
     let (log_dir, answers) = shared::workload(&run);
     let served = parse_served(&answers.served);
     assert_is_rich(&served, 50, &written_topics());
@@ -230,7 +230,7 @@ fn the_broker_and_redrive_continue_each_others_logs_after_a_clean_shutdown() {
 #[test]
 fn a_broker_continues_logs_that_redrive_created() {
     let Some(run) = Run::begin_deep() else { return };
-    let dir = run.folder.path();
+    let dir = run.dir.path();
     let log_dir = shared::empty_topics(&run);
 
     let broker_epoch = broker_epoch(&log_dir);
@@ -268,7 +268,7 @@ fn a_broker_continues_logs_that_redrive_created() {
 #[test]
 fn redrive_recovers_a_killed_brokers_logs_as_the_broker_does() {
     let Some(run) = Run::begin_deep() else { return };
-    let (ours_dir, theirs_dir) = (run.folder.path().join("ours"), run.folder.path().join("theirs"));
+    let (ours_dir, theirs_dir) = (run.dir.path().join("ours"), run.dir.path().join("theirs"));
     let broker = run.kafka.start(&ours_dir, "");
     let log_dir = broker.log_dir();
     make_topics(&run, &broker);
@@ -322,7 +322,7 @@ fn redrive_recovers_a_killed_brokers_logs_as_the_broker_does() {
 #[test]
 fn a_broker_recovers_a_killed_redrives_logs_as_redrive_does() {
     let Some(run) = Run::begin_deep() else { return };
-    let (theirs_dir, copy_dir) = (run.folder.path(), run.folder.path().join("copy"));
+    let (theirs_dir, copy_dir) = (run.dir.path(), run.dir.path().join("copy"));
     let log_dir = shared::empty_topics(&run);
 
     let acknowledged = append_until_killed(&log_dir);

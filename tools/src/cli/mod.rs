@@ -1,5 +1,6 @@
 //! Command line parsing and dispatch.
 
+pub(crate) mod definition;
 mod flags;
 mod help;
 mod logging;
@@ -10,11 +11,12 @@ use std::io::{self, IsTerminal, Write};
 use std::process::ExitCode;
 
 use clap::error::ErrorKind;
-use clap::{ArgMatches, CommandFactory, Parser, Subcommand};
+use clap::{ArgMatches, Subcommand};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
+use self::definition::{AddedCommand, definition};
+pub use self::definition::{Cli, Command};
 use self::flags::{GlobalFlags, parsed};
-use self::help::EXIT_STATUS;
 use crate::commands::dump::DumpStatus;
 use crate::commands::{
     abort, checkpoint, compact, describe, describe_producers, dump, find_hanging, generate, list, manual,
@@ -24,142 +26,6 @@ use crate::failure::{Failure, Status};
 use crate::input::load::end_on_interrupt;
 use crate::output::console::{ColorChoice, Console, Style};
 use crate::output::text::{is_hostile, sanitize};
-
-/// Load, inspect and repair Kafka's transaction logs
-///
-/// LOG_DIR is an entry of a broker's log.dirs, or a copy of one; checkpoint and index files are optional. It can also be
-/// a partition directory, a segment, server.properties, a comma-separated list, or a directory with log directories below
-/// it. Directories of several brokers are treated as one cluster.
-///
-/// A partition is loaded completely or refused. Only recover --in-place, abort --in-place and generate --into modify a
-/// log directory.
-#[derive(Debug, Parser)]
-#[command(name = "redrive", version, max_term_width = 100, after_help = EXIT_STATUS)]
-pub struct Cli {
-    /// When to use colours
-    #[arg(long, global = true, value_enum, value_name = "WHEN", default_value_t, hide_short_help = true)]
-    pub color: ColorChoice,
-
-    /// Hide the progress bar
-    #[arg(long, short, global = true)]
-    pub quiet: bool,
-
-    #[command(subcommand)]
-    #[expect(missing_docs, reason = "a doc comment would become the help of the command")]
-    pub command: Command,
-}
-
-/// The subcommands.
-#[derive(Debug, Subcommand)]
-pub enum Command {
-    /// Load the transaction log and print a summary
-    #[command(after_help = EXIT_STATUS)]
-    Replay(replay::ReplayArgs),
-    /// List transactional ids and their states
-    ///
-    /// Rows are sorted by partition, then by the bytes of the id. AGE counts from the start of the transaction,
-    /// or from the last update if none was started, to the time of --now.
-    #[command(after_help = EXIT_STATUS)]
-    List(list::ListArgs),
-    /// Show the state and history of transactional ids
-    ///
-    /// Only the partitions that the ids hash to are loaded. If an id is not found there, all partitions are
-    /// searched.
-    #[command(after_help = EXIT_STATUS)]
-    Describe(describe::DescribeArgs),
-    /// Read a partition's records as a consumer sees them
-    ///
-    /// The whole log counts as replicated, as on a broker with the only replica. The last line on standard error
-    /// shows the log's offsets. With read-committed, a missing or incorrect transaction index gives exit status
-    /// 1, but the records are still correct.
-    #[command(after_help = EXIT_STATUS)]
-    Read(read::ReadArgs),
-    /// Show a partition's producers and open transactions
-    #[command(after_help = EXIT_STATUS)]
-    DescribeProducers(describe_producers::DescribeProducersArgs),
-    /// Find hanging transactions that block read_committed consumers
-    ///
-    /// An open transaction is hanging if no coordinator will complete it. Each finding comes with the
-    /// commands that resolve it. The exit status is 1 if a transaction is hanging or late or a log is
-    /// incomplete, and 3 if the inputs are not enough to decide or a live partition cannot be asked.
-    #[command(after_help = EXIT_STATUS)]
-    FindHanging(find_hanging::FindHangingArgs),
-    /// Abort a hanging transaction on a stopped broker
-    ///
-    /// Writes the same marker as kafka-transactions.sh abort. Refuses if a coordinator will complete the transaction, if
-    /// that is unknown, or if the transaction was committed. The partition must have only one replica, because other
-    /// brokers would not receive the marker.
-    #[command(after_help = abort::EXIT_STATUS)]
-    Abort(abort::AbortArgs),
-    /// Dump log, index, snapshot and checkpoint files, as kafka-dump-log does
-    #[command(after_help = EXIT_STATUS)]
-    Dump(dump::DumpArgs),
-    /// Generate a reproducible transaction log of any size
-    ///
-    /// With --out, a failed or interrupted run leaves no files.
-    #[command(after_help = EXIT_STATUS)]
-    Generate(generate::GenerateArgs),
-    /// Estimate and explain Kafka's coordinator load window
-    ///
-    /// Estimates how long each broker answers COORDINATOR_LOAD_IN_PROGRESS after an election, and ranks the causes
-    /// with a fix for each. Also times redrive on the same log, and lists the largest and busiest ids.
-    #[command(after_help = EXIT_STATUS)]
-    Profile(profile::ProfileArgs),
-    /// Check whether a broker will start with all its data
-    ///
-    /// Checks CRCs, records, offsets, leader epochs, indexes, snapshots, checkpoints and identity files,
-    /// compares replicas, and prints a remedy for each error. Notes do not affect the exit status, except that
-    /// records that could not be checked give status 3. Nothing is modified.
-    ///
-    /// If no broker is running and no filter is given, coordinator state is also checked against the data:
-    /// hanging transactions, missing or stray markers, and ids in the wrong partition.
-    #[command(after_help = EXIT_STATUS)]
-    Verify(verify::VerifyArgs),
-    /// Recover a log directory after an unclean shutdown
-    ///
-    /// Like a starting broker, truncates each log at its first bad batch, deletes later segments, and rebuilds indexes and
-    /// producer snapshots. The broker must be stopped. File owners and modes are preserved.
-    #[command(after_help = recover::EXIT_STATUS)]
-    Recover(recover::RecoverArgs),
-    /// Estimate the gain from compaction, or write a compacted copy
-    ///
-    /// Keeps the newest record of each key. Unlike Kafka's cleaner, it also compacts the active segment, unless that has an
-    /// open transaction or unreplicated records. The copy has only the selected partitions, whose directories can replace
-    /// those of a stopped broker. LOG_DIR is never changed.
-    #[command(after_help = compact::EXIT_STATUS)]
-    Compact(compact::CompactArgs),
-    /// Print a shell completion script
-    Completions(manual::CompletionsArgs),
-    /// Print a manual page, or write all of them
-    Man(manual::ManArgs),
-}
-
-// Programs may match on `Command` exhaustively, so further subcommands go here.
-#[derive(Debug, Subcommand)]
-enum AddedCommand {
-    #[command(after_help = EXIT_STATUS)]
-    Checkpoint(checkpoint::CheckpointArgs),
-    /// Copy the transaction log from a live cluster
-    ///
-    /// Fetches the raw batches of __transaction_state from each leader into a log directory that the other commands
-    /// can read. Run it again to resume or update the copy. It needs READ on the topic, and never changes the cluster.
-    #[command(after_help = help::CLUSTER_EXIT_STATUS)]
-    Mirror(mirror::MirrorArgs),
-    /// Record when a live cluster's coordinators are unavailable
-    ///
-    /// Describes an unused transactional id on each partition, and records each window of errors 14, 15 and 16, lost
-    /// connections and missing responses. It needs DESCRIBE on __transaction_state and on those ids, and never changes
-    /// the cluster.
-    #[command(after_help = help::CLUSTER_EXIT_STATUS)]
-    Probe(probe::ProbeArgs),
-}
-
-/// Returns the complete definition of the command line.
-pub(crate) fn definition() -> clap::Command {
-    let root = AddedCommand::augment_subcommands(Cli::command());
-    let last = |command: clap::Command| command.display_order(900);
-    flags::definition(root.mut_subcommand("completions", last).mut_subcommand("man", last))
-}
 
 /// Runs a command line and returns the exit status. A failure is reported in one line on standard error.
 pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {

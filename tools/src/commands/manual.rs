@@ -2,34 +2,14 @@
 
 use std::fs;
 use std::io::{self, Write};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
-use clap_complete::Shell;
 use clap_mangen::Man;
 
-use crate::cli::definition;
+use crate::cli::definition::definition;
+pub use crate::cli::definition::{CompletionsArgs, ManArgs};
 use crate::failure::{Failure, Status};
 use crate::output::console::Console;
-
-/// Options of `redrive completions`.
-#[derive(Clone, Debug, clap::Args)]
-pub struct CompletionsArgs {
-    /// Shell to generate completions for
-    #[arg(value_name = "SHELL", value_enum)]
-    pub shell: Shell,
-}
-
-/// Options of `redrive man`.
-#[derive(Clone, Debug, clap::Args)]
-pub struct ManArgs {
-    /// Command whose page is printed [default: redrive itself]
-    #[arg(value_name = "COMMAND", conflicts_with = "out")]
-    pub command: Option<String>,
-
-    /// Write all pages into this directory, creating it if needed
-    #[arg(long, value_name = "DIR")]
-    pub out: Option<PathBuf>,
-}
 
 /// Prints the completions of a shell.
 ///
@@ -48,8 +28,8 @@ pub fn completions(args: &CompletionsArgs, console: &mut Console) -> Result<Stat
 /// [`Failure::Usage`] for a command that does not exist, [`Failure::Output`].
 pub fn man(args: &ManArgs, console: &mut Console) -> Result<Status, Failure> {
     let pages = pages();
-    if let Some(folder) = &args.out {
-        write_pages(folder, &pages)?;
+    if let Some(dir) = &args.out {
+        write_pages(dir, &pages)?;
         return Ok(Status::Fine);
     }
     let name = match &args.command {
@@ -67,11 +47,11 @@ pub fn man(args: &ManArgs, console: &mut Console) -> Result<Status, Failure> {
     console.finish(written, Status::Fine)
 }
 
-fn write_pages(folder: &Path, pages: &[(String, clap::Command)]) -> Result<(), Failure> {
+fn write_pages(dir: &Path, pages: &[(String, clap::Command)]) -> Result<(), Failure> {
     let failed = |path: &Path, source: io::Error| Failure::Output { to: path.display().to_string(), source };
-    fs::create_dir_all(folder).map_err(|e| failed(folder, e))?;
+    fs::create_dir_all(dir).map_err(|e| failed(dir, e))?;
     for (name, page) in pages {
-        let path = folder.join(format!("{name}.1"));
+        let path = dir.join(format!("{name}.1"));
         let mut text = Vec::new();
         render(page, &mut text).and_then(|()| fs::write(&path, text)).map_err(|e| failed(&path, e))?;
     }

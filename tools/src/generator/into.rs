@@ -27,8 +27,8 @@ use redrive::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};
 use super::backup::back_up;
 use super::error::GenerateError;
 use super::out::{TOPIC, end_offsets, finish_partition};
-use super::plan::Plan;
 use super::run::{Observer, Written, assign, summarize, write_all};
+use super::sample;
 use super::segments::{Destination, KINDS, sync, write_file};
 use super::spec::Spec;
 use super::summary::Summary;
@@ -52,7 +52,7 @@ pub fn generate_into(
     broker_dir: &Path,
     observer: &mut dyn Observer,
 ) -> Result<Summary, GenerateError> {
-    let plan = Plan::new(spec)?;
+    let plan = sample::plan(spec)?;
     let dir = LogDir::open(Arc::new(FileSystem), broker_dir)?;
     let partitions = find_partitions(&dir, spec)?;
     let held = || GenerateError::Held { path: broker_dir.to_path_buf() };

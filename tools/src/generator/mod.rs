@@ -4,8 +4,7 @@
 //! transaction log. Records follow a coordinator's state changes (KIP-98, KIP-890) and are written by the engine's
 //! batch and segment writers.
 //!
-//! Partitions share only the seed, so the output does not depend on the thread count. Memory is about 50 bytes per id
-//! in the partitions being written and 4 bytes per other id, regardless of the number of records.
+//! Partitions share only the seed, so the output does not depend on the thread count.
 
 mod backup;
 mod batch;
@@ -13,10 +12,12 @@ mod error;
 mod ids;
 mod into;
 mod life;
+mod meter;
 mod out;
 mod plan;
 mod random;
 mod run;
+mod sample;
 mod schedule;
 mod segments;
 mod spec;

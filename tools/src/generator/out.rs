@@ -15,9 +15,9 @@ use redrive::log_dir::files::{
 use redrive::types::{Offset, TopicPartition};
 
 use super::error::GenerateError;
-use super::plan::Plan;
 use super::random::Random;
 use super::run::{Observer, Written, assign, summarize, write_all};
+use super::sample;
 use super::segments::{Destination, write_file, write_snapshots};
 use super::spec::Spec;
 use super::summary::Summary;
@@ -33,13 +33,14 @@ const STREAM: u64 = u64::MAX - 1;
 /// `out` must be an empty directory, or a new one whose parent exists. It may be a mount point with `lost+found`. The files
 /// are staged in a hidden directory, which is deleted on failure. The same [`Spec`] gives the same bytes.
 ///
-/// Cost: a few seconds per GB on one thread, mostly I/O. See the [module](super) for memory.
+/// Cost: a few seconds per GB on one thread, mostly I/O. Memory is about 50 bytes per id in the
+/// partitions being written and 4 bytes per other id.
 ///
 /// # Errors
 /// [`GenerateError::Spec`], [`GenerateError::Occupied`], [`GenerateError::Io`], [`GenerateError::Engine`],
 /// [`GenerateError::Cancelled`].
 pub fn generate(spec: &Spec, out: &Path, observer: &mut dyn Observer) -> Result<Summary, GenerateError> {
-    let plan = Plan::new(spec)?;
+    let plan = sample::plan(spec)?;
     let target = Target::find(out)?;
     let assignment = assign(&plan, observer)?;
     let staging = target.stage("generating")?;

@@ -9,9 +9,6 @@ use super::error::GenerateError;
 use super::ids::Ids;
 use super::life::End;
 use super::random::{Chance, mix};
-use super::run::Meter;
-use super::schedule::write_partition;
-use super::segments::LogWriter;
 use super::spec::{DAY_MS, Scenario, Spec, ValueVersions, Volume};
 use super::topics::TopicSets;
 
@@ -21,9 +18,6 @@ const HOT_PARTITION: u32 = 0;
 const HOT_SHARE: f64 = 0.9;
 /// Ids of [`Scenario::Streams`] where a number of bytes was asked for.
 const STREAMS_IDS: u64 = 256;
-/// Size of the sample that estimates bytes per transaction.
-const SAMPLE_IDS: u32 = 1000;
-const SAMPLE_TRANSACTIONS: u32 = 32;
 /// Ids between cancellation checks.
 const CANCEL_CHECK_INTERVAL: u64 = 1 << 20;
 /// One id in this many belongs to a client that is not of KIP-890.
@@ -69,11 +63,8 @@ pub(super) struct Assignment {
 }
 
 impl Plan {
-    /// # Errors
-    /// [`GenerateError::Spec`].
-    pub(super) fn new(spec: &Spec) -> Result<Self, GenerateError> {
-        spec.check()?;
-        let weight = bytes_per_transaction(spec)?;
+    /// `weight` is the number of bytes per transaction.
+    pub(super) fn new(spec: &Spec, weight: f64) -> Result<Self, GenerateError> {
         let transactions = f64::from(spec.transactions.get());
         // Sizes and counts that are estimates anyway; casts from floats saturate.
         let (ids, transactions) = match (spec.volume, spec.scenario) {
@@ -96,7 +87,7 @@ impl Plan {
         Ok(Self::with(spec, ids, transactions, bytes))
     }
 
-    fn with(spec: &Spec, ids: u64, transactions: u32, bytes: u64) -> Self {
+    pub(super) fn with(spec: &Spec, ids: u64, transactions: u32, bytes: u64) -> Self {
         let window = u64::from(spec.window.get()).min(ids);
         let transaction_ms = if spec.scenario == Scenario::Flink { 10_000 } else { 100 };
         let span_ms = u128::from(ids) * u128::from(transactions) * transaction_ms / u128::from(window);
@@ -188,30 +179,16 @@ impl Plan {
     }
 }
 
-/// Bytes in the log for each transaction of an id, from a sample.
-fn bytes_per_transaction(spec: &Spec) -> Result<f64, GenerateError> {
-    let transactions = match (spec.volume, spec.scenario) {
-        (Volume::Bytes(_), Scenario::Streams) => SAMPLE_TRANSACTIONS,
-        _ => spec.transactions.get().min(SAMPLE_TRANSACTIONS),
-    };
-    let one = NonZero::<u32>::MIN;
-    let spec = Spec { partitions: one, segment_bytes: i32::MAX.unsigned_abs(), ..spec.clone() };
-    let plan = Plan::with(&spec, u64::from(SAMPLE_IDS), transactions, 0);
-    let assignment = plan.assign(|| ControlFlow::Continue(()))?;
-    let mut nowhere = LogWriter::new(None, spec.segment_bytes)?;
-    let summary = write_partition(&plan, 0, &assignment, &mut nowhere, 0, &Meter::default())?;
-    Ok(summary.bytes as f64 / f64::from(SAMPLE_IDS) / f64::from(transactions))
-}
-
 #[cfg(test)]
 mod tests {
+    use super::super::sample;
     use super::super::spec::EndShares;
     use super::*;
 
     fn plan(change: impl FnOnce(&mut Spec)) -> Plan {
         let mut spec = Spec::new(Scenario::UpdateHeavy, 5, 1_700_000_000_000);
         change(&mut spec);
-        Plan::new(&spec).expect("a good specification")
+        sample::plan(&spec).expect("a good specification")
     }
 
     #[test]

@@ -2,12 +2,13 @@
 
 use std::ops::ControlFlow;
 use std::path::Path;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use redrive::internals::parallel_map;
 
 use super::error::GenerateError;
+use super::meter::Meter;
 use super::plan::{Assignment, Plan};
 use super::schedule::write_partition;
 use super::segments::{Destination, LogWriter};
@@ -47,40 +48,6 @@ pub trait Observer {
 impl Observer for () {
     fn progress(&mut self, _progress: &Progress) -> ControlFlow<()> {
         ControlFlow::Continue(())
-    }
-}
-
-/// Shared counters and the cancellation flag.
-#[derive(Debug, Default)]
-pub(super) struct Meter {
-    bytes: AtomicU64,
-    records: AtomicU64,
-    ids: AtomicU64,
-    partitions: AtomicUsize,
-    stops: AtomicBool,
-}
-
-impl Meter {
-    /// Adds the progress since `reported`, and checks for cancellation.
-    pub(super) fn report(
-        &self,
-        reported: &mut PartitionSummary,
-        now: &PartitionSummary,
-    ) -> Result<(), GenerateError> {
-        let ids = |summary: &PartitionSummary| summary.ids + summary.tombstoned_ids;
-        self.bytes.fetch_add(now.bytes - reported.bytes, Ordering::Relaxed);
-        self.records.fetch_add(now.records - reported.records, Ordering::Relaxed);
-        self.ids.fetch_add(ids(now) - ids(reported), Ordering::Relaxed);
-        reported.clone_from(now);
-        self.check()
-    }
-
-    fn check(&self) -> Result<(), GenerateError> {
-        if self.stops.load(Ordering::Relaxed) { Err(GenerateError::Cancelled) } else { Ok(()) }
-    }
-
-    fn stop(&self) {
-        self.stops.store(true, Ordering::Relaxed);
     }
 }
 

@@ -5,14 +5,15 @@ use std::time::SystemTime;
 
 use redrive::Error;
 use redrive::batch::{EndTransactionMarker, TransactionMarker};
-use redrive::inspect::{IdState, Inspector, Verdict, assigned_replicas};
+use redrive::inspect::{Inspector, Verdict, assigned_replicas};
 use redrive::io::{FileSystem, Overlay, Storage};
-use redrive::log::{AppendError, LogOffsets, MarkerRequest};
+use redrive::log::{AppendError, MarkerRequest};
 use redrive::log_dir::files::layout::CLEAN_SHUTDOWN;
 use redrive::log_dir::{LogDir, PartitionDir, StoppedLog};
 use redrive::producer_state::OngoingTransaction;
 use redrive::types::{Offset, ProducerId, TopicPartition};
 
+use super::aborted::{Aborted, Why};
 use super::refusal::{Refusal, Wanted};
 use super::{json, text};
 use crate::commands::find_hanging::{commit_warning, reason, state_of};
@@ -93,33 +94,6 @@ pub(crate) struct AbortFlags {
 
     #[command(flatten)]
     limit: LimitFlags,
-}
-
-/// An aborted transaction.
-#[derive(Debug)]
-pub(super) struct Aborted {
-    pub(super) transaction: OngoingTransaction,
-    /// The evidence that it hangs.
-    pub(super) why: Why,
-    /// The broker with the only replica of the partition, if that is known.
-    pub(super) replicas: Option<Vec<i32>>,
-    pub(super) marker: TransactionMarker,
-    pub(super) offset: Offset,
-    pub(super) leader_epoch: i32,
-    /// The file with the marker.
-    pub(super) segment: PathBuf,
-    pub(super) before: LogOffsets,
-    pub(super) after: LogOffsets,
-    /// Transactions that remain open.
-    pub(super) open: Vec<OngoingTransaction>,
-}
-
-/// The evidence that no coordinator will complete a transaction.
-#[derive(Debug)]
-pub(super) struct Why {
-    /// The transactional id that has its producer id, or had it.
-    pub(super) known: Option<Arc<IdState>>,
-    pub(super) reason: String,
 }
 
 /// An early exit.

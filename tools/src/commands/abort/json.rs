@@ -6,7 +6,7 @@ use redrive::log_dir::PartitionDir;
 use redrive::types::TopicPartition;
 use serde::Serialize;
 
-use super::command::Aborted;
+use super::aborted::Aborted;
 use super::refusal::Refusal;
 use crate::output::json::{path_text, write_line};
 use crate::output::row::Id;

@@ -1,5 +1,6 @@
 //! `redrive abort`: aborts a hanging transaction in a stopped broker's log directory.
 
+mod aborted;
 mod command;
 mod json;
 mod refusal;

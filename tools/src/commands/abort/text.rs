@@ -4,7 +4,7 @@ use std::io::{self, Write};
 
 use redrive::log_dir::PartitionDir;
 
-use super::command::Aborted;
+use super::aborted::Aborted;
 use crate::output::console::{Paint, Style};
 use crate::output::text::{counted, sanitize};
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-use super::report::{Partition, seconds};
+use super::partition::{Partition, seconds};
 use crate::output::text::{count, counted, duration, percent, size};
 
 /// The partition whose map was published last: the end of the load window.

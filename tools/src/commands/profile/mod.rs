@@ -5,7 +5,7 @@
 //! | load and scan the log | `scan`, `latest`, `history`, `groups`, `ids`, `counters` |
 //! | estimate and explain Kafka's window | `analysis`, `estimate`, `broker_log`, `calibration`, `diagnosis`, `settings`, `advice` |
 //! | time further loads | `runs`, `last` |
-//! | present | `report`, `verdict`, `text`, `html`, `histograms`, `out` |
+//! | present | `report`, `partition`, `verdict`, `text`, `html`, `histograms`, `out` |
 
 mod advice;
 mod analysis;
@@ -24,6 +24,7 @@ mod ids;
 mod last;
 mod latest;
 mod out;
+mod partition;
 mod report;
 mod runs;
 mod scan;

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use redrive::replay::{PartitionStats, ReplayedPartition};
-use serde::{Serialize, Serializer};
+use serde::Serialize;
 
 use super::analysis::Analysis;
 use super::ids::{BusiestId, LargestId, top};
 use super::last::Last;
+use super::partition::{Partition, by_state, seconds};
 use super::runs::{Run, Spread, spreads};
 use super::scan::Scan;
 use crate::commands::replay::Totals;
@@ -73,110 +73,6 @@ pub(super) struct Report {
     /// The errors of refused partitions and failed scans.
     #[serde(skip)]
     pub(super) errors: Vec<String>,
-}
-
-/// One loaded partition.
-#[derive(Clone, Debug, Default, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub(super) struct Partition {
-    pub(super) partition: i32,
-    pub(super) bytes: u64,
-    pub(super) live_bytes: Option<u64>,
-    /// Why live bytes could not be counted.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    live_bytes_error: Option<String>,
-    pub(super) superseded_bytes: Option<u64>,
-    segments: usize,
-    batches: u64,
-    records: u64,
-    pub(super) ids: usize,
-    tombstones: u64,
-    #[serde(serialize_with = "by_state")]
-    by_state: Vec<(&'static str, u64)>,
-    pending_completion: u64,
-    map_bytes: u64,
-    /// The time from the start of the load until a thread started on this partition.
-    #[serde(rename = "waitSeconds", serialize_with = "seconds")]
-    pub(super) wait: Duration,
-    /// The time from then until its map was published.
-    #[serde(rename = "seconds", serialize_with = "seconds")]
-    pub(super) elapsed: Duration,
-    pub(super) phases: Phases,
-    /// A torn tail was tolerated, or a lenient load skipped data.
-    #[serde(rename = "damaged")]
-    pub(super) is_damaged: bool,
-    largest_ids: Vec<LargestId>,
-    busiest_ids: Vec<BusiestId>,
-    /// Why ids are missing from these lists.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    ids_error: Option<String>,
-}
-
-/// The time per phase. `scan` and `index` are summed over the threads.
-#[derive(Clone, Debug, Default, Serialize)]
-pub(super) struct Phases {
-    #[serde(serialize_with = "seconds")]
-    pub(super) open: Duration,
-    #[serde(serialize_with = "seconds")]
-    pub(super) scan: Duration,
-    #[serde(serialize_with = "seconds")]
-    pub(super) index: Duration,
-    #[serde(serialize_with = "seconds")]
-    pub(super) finish: Duration,
-    #[serde(serialize_with = "seconds")]
-    pub(super) publish: Duration,
-    /// After publication.
-    #[serde(serialize_with = "seconds")]
-    pub(super) decode: Duration,
-}
-
-pub(super) fn seconds<S: Serializer>(time: &Duration, serializer: S) -> Result<S::Ok, S::Error> {
-    serializer.serialize_f64(time.as_secs_f64())
-}
-
-fn by_state<S: Serializer>(counts: &[(&'static str, u64)], serializer: S) -> Result<S::Ok, S::Error> {
-    serializer.collect_map(counts.iter().copied())
-}
-
-impl Partition {
-    fn new(outcome: &ReplayedPartition, ids: usize, stats: &PartitionStats, found: Scan) -> Self {
-        let live_bytes = outcome.live_bytes();
-        let phases = &stats.phases;
-        Self {
-            partition: outcome.topic_partition.partition,
-            bytes: stats.bytes,
-            live_bytes,
-            live_bytes_error: outcome.decode_error().map(ToString::to_string),
-            superseded_bytes: live_bytes.map(|live| stats.bytes.saturating_sub(live)),
-            segments: stats.segments,
-            batches: stats.batches,
-            records: stats.records,
-            ids,
-            tombstones: stats.tombstones,
-            by_state: stats.by_state.iter().map(|(state, ids)| (state.name(), ids)).collect(),
-            pending_completion: stats.by_state.pending_completion(),
-            map_bytes: stats.map_bytes,
-            wait: stats.wait,
-            elapsed: stats.elapsed,
-            phases: Phases {
-                open: phases.open,
-                scan: phases.scan,
-                index: phases.index,
-                finish: phases.finish,
-                publish: phases.publish,
-                decode: outcome.decode_time().unwrap_or_default(),
-            },
-            is_damaged: stats.tail.is_some() || stats.skipped.any(),
-            largest_ids: found.latest.largest,
-            busiest_ids: found.history.busiest,
-            ids_error: found.error,
-        }
-    }
-
-    /// The time from the start of the load until its map was published.
-    pub(super) fn end(&self) -> Duration {
-        self.wait + self.elapsed
-    }
 }
 
 impl Report {

@@ -12,7 +12,7 @@ use redrive::replay::{Cancel, Loaded, Replay};
 use serde::{Serialize, Serializer};
 
 use super::args::ProfileArgs;
-use super::report::seconds;
+use super::partition::seconds;
 use crate::failure::Failure;
 use crate::output::console::Console;
 use crate::output::text::now_ms;

@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use super::analysis::Analysis;
 use super::broker_log::longest;
-use super::report::{Partition, Report};
+use super::partition::Partition;
+use super::report::Report;
 use super::runs::{RunKind, Spread};
 use super::verdict::{
     Profile, ROWS_MAX, assumptions, broker_row, effect, group_row, saving, time, window_row,

@@ -1,0 +1,37 @@
+//! The result of an abort.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use redrive::batch::TransactionMarker;
+use redrive::inspect::IdState;
+use redrive::log::LogOffsets;
+use redrive::producer_state::OngoingTransaction;
+use redrive::types::Offset;
+
+/// An aborted transaction.
+#[derive(Debug)]
+pub(super) struct Aborted {
+    pub(super) transaction: OngoingTransaction,
+    /// The evidence that it hangs.
+    pub(super) why: Why,
+    /// The broker with the only replica of the partition, if that is known.
+    pub(super) replicas: Option<Vec<i32>>,
+    pub(super) marker: TransactionMarker,
+    pub(super) offset: Offset,
+    pub(super) leader_epoch: i32,
+    /// The file with the marker.
+    pub(super) segment: PathBuf,
+    pub(super) before: LogOffsets,
+    pub(super) after: LogOffsets,
+    /// Transactions that remain open.
+    pub(super) open: Vec<OngoingTransaction>,
+}
+
+/// The evidence that no coordinator will complete a transaction.
+#[derive(Debug)]
+pub(super) struct Why {
+    /// The transactional id that has its producer id, or had it.
+    pub(super) known: Option<Arc<IdState>>,
+    pub(super) reason: String,
+}

@@ -1,0 +1,36 @@
+//! Sizes a plan from a small sample of its log.
+
+use std::num::NonZero;
+use std::ops::ControlFlow;
+
+use super::error::GenerateError;
+use super::meter::Meter;
+use super::plan::Plan;
+use super::schedule::write_partition;
+use super::segments::LogWriter;
+use super::spec::{Scenario, Spec, Volume};
+
+/// Size of the sample that estimates bytes per transaction.
+const SAMPLE_IDS: u32 = 1000;
+const SAMPLE_TRANSACTIONS: u32 = 32;
+
+/// Checks a specification and plans its log.
+pub(super) fn plan(spec: &Spec) -> Result<Plan, GenerateError> {
+    spec.check()?;
+    Plan::new(spec, bytes_per_transaction(spec)?)
+}
+
+/// Bytes in the log for each transaction of an id, from a sample.
+fn bytes_per_transaction(spec: &Spec) -> Result<f64, GenerateError> {
+    let transactions = match (spec.volume, spec.scenario) {
+        (Volume::Bytes(_), Scenario::Streams) => SAMPLE_TRANSACTIONS,
+        _ => spec.transactions.get().min(SAMPLE_TRANSACTIONS),
+    };
+    let one = NonZero::<u32>::MIN;
+    let spec = Spec { partitions: one, segment_bytes: i32::MAX.unsigned_abs(), ..spec.clone() };
+    let plan = Plan::with(&spec, u64::from(SAMPLE_IDS), transactions, 0);
+    let assignment = plan.assign(|| ControlFlow::Continue(()))?;
+    let mut nowhere = LogWriter::new(None, spec.segment_bytes)?;
+    let summary = write_partition(&plan, 0, &assignment, &mut nowhere, 0, &Meter::default())?;
+    Ok(summary.bytes as f64 / f64::from(SAMPLE_IDS) / f64::from(transactions))
+}
