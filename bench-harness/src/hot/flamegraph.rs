@@ -7,7 +7,7 @@ use std::{env, fs};
 
 use clap::ValueEnum;
 use inferno::collapse::Collapse;
-use inferno::collapse::perf::Folder;
+use inferno::collapse::perf::Folder as Collapser;
 
 use super::paths::HotPath;
 use super::section::Section;
@@ -61,7 +61,7 @@ fn record(name: &str, scratch: &Path) -> Outcome<String> {
     let script = name_loops(&script("--no-inline")?, &script("--inline --max-stack=4")?);
     let (mut options, mut folded) = (inferno::collapse::perf::Options::default(), Vec::new());
     options.annotate_kernel = true;
-    Folder::from(options).collapse(script.as_bytes(), &mut folded)?;
+    Collapser::from(options).collapse(script.as_bytes(), &mut folded)?;
     Ok(String::from_utf8(folded)?.lines().filter_map(shorten).collect())
 }
 

@@ -468,14 +468,14 @@ impl CrashStorage {
         done(begun)
     }
 
-    fn remove(&self, path: &Path, operation: Operation, wants_folder: bool) -> io::Result<()> {
+    fn remove(&self, path: &Path, operation: Operation, wants_directory: bool) -> io::Result<()> {
         let mut state = self.state.lock();
         let life = state.life;
         let begun = state.begin(life, operation);
         let (dir, name) = self.parent_and_name(path)?;
         match dir.get(name).ok_or(io::ErrorKind::NotFound)? {
-            Node::Directory(_) if !wants_folder => return Err(io::ErrorKind::IsADirectory.into()),
-            Node::File(_) if wants_folder => return Err(io::ErrorKind::NotADirectory.into()),
+            Node::Directory(_) if !wants_directory => return Err(io::ErrorKind::IsADirectory.into()),
+            Node::File(_) if wants_directory => return Err(io::ErrorKind::NotADirectory.into()),
             Node::Directory(inner) if !inner.names.lock()[CACHE].is_empty() => {
                 return Err(io::ErrorKind::DirectoryNotEmpty.into());
             }

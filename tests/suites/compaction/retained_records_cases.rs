@@ -235,37 +235,37 @@ fn check_files(name: &str, logs: &Value) {
 }
 
 #[test]
-fn offset_map() {
+fn a_pass_ends_where_the_offset_map_is_full() {
     check_group("offset_map");
 }
 
 #[test]
-fn superseded_records() {
+fn superseded_records_are_removed() {
     check_group("superseded_records");
 }
 
 #[test]
-fn tombstones() {
+fn tombstones_stay_until_their_horizon() {
     check_group("tombstones");
 }
 
 #[test]
-fn batch_headers() {
+fn retained_batches_keep_their_header_fields() {
     check_group("batch_headers");
 }
 
 #[test]
-fn producer_state() {
+fn a_pass_preserves_producer_state() {
     check_group("producer_state");
 }
 
 #[test]
-fn transactions() {
+fn aborted_records_and_spent_markers_are_removed() {
     check_group("transactions");
 }
 
 #[test]
-fn sparse_offsets() {
+fn sparse_offsets_survive_a_pass() {
     check_group("sparse_offsets");
 }
 

@@ -481,62 +481,62 @@ fn check_group(group: &str) {
 }
 
 #[test]
-fn init_producer_id() {
+fn init_producer_id_assigns_or_refuses_an_epoch() {
     check_group("init_producer_id");
 }
 
 #[test]
-fn add_partitions_to_txn() {
+fn add_partitions_to_txn_extends_only_a_current_transaction() {
     check_group("add_partitions_to_txn");
 }
 
 #[test]
-fn verify_partitions() {
+fn verification_accepts_only_added_partitions() {
     check_group("verify_partitions");
 }
 
 #[test]
-fn end_txn_without_epoch_bump() {
+fn end_txn_of_the_older_protocol_keeps_the_epoch() {
     check_group("end_txn_without_epoch_bump");
 }
 
 #[test]
-fn end_txn_with_epoch_bump() {
+fn end_txn_of_the_newer_protocol_bumps_the_epoch() {
     check_group("end_txn_with_epoch_bump");
 }
 
 #[test]
-fn fencing() {
+fn a_newer_producer_fences_the_older_one() {
     check_group("fencing");
 }
 
 #[test]
-fn timeouts() {
+fn a_transaction_that_times_out_is_aborted() {
     check_group("timeouts");
 }
 
 #[test]
-fn epochs_and_timestamps() {
+fn transitions_keep_epochs_and_timestamps_consistent() {
     check_group("epochs_and_timestamps");
 }
 
 #[test]
-fn appends() {
+fn a_transition_takes_effect_only_after_its_append() {
     check_group("appends");
 }
 
 #[test]
-fn completion() {
+fn a_prepared_transaction_completes_after_its_markers() {
     check_group("completion");
 }
 
 #[test]
-fn expiration() {
+fn only_idle_ids_expire() {
     check_group("expiration");
 }
 
 #[test]
-fn two_phase_commit() {
+fn a_two_phase_transaction_waits_for_its_manager() {
     check_group("two_phase_commit");
 }
 

@@ -18,9 +18,9 @@ fn run(command: &str, roots: &[impl AsRef<Path>]) -> Run {
 }
 
 fn copy(case: &str) -> (tempfile::TempDir, PathBuf) {
-    let folder = tempfile::Builder::new().prefix("it's a ").tempdir().unwrap();
-    let root = corpus::case(case).copy_to(folder.path()).unwrap().remove(0);
-    (folder, root)
+    let dir = tempfile::Builder::new().prefix("it's a ").tempdir().unwrap();
+    let root = corpus::case(case).copy_to(dir.path()).unwrap().remove(0);
+    (dir, root)
 }
 
 fn errors(roots: &[impl AsRef<Path>]) -> Vec<Value> {
@@ -60,7 +60,7 @@ fn verify_predicts_startup() {
         ),
     ];
     for (name, bytes, kind, startup) in cases {
-        let (_folder, root) = copy("data-mixed");
+        let (_dir, root) = copy("data-mixed");
         let path = root.join(name);
         fs::create_dir_all(path.parent().unwrap()).unwrap();
         bytes.map_or_else(|| fs::remove_file(&path), |bytes| fs::write(&path, bytes)).unwrap();
@@ -73,7 +73,7 @@ fn verify_predicts_startup() {
 
 #[test]
 fn partial_copies_pass_without_an_all_clear() {
-    let (_folder, root) = copy("txn-state-v0");
+    let (_dir, root) = copy("txn-state-v0");
     assert!(
         run("verify", &[&root]).expect(0).text().contains("checkpointed partitions are absent (6 in total")
     );
@@ -99,7 +99,7 @@ fn checking_nothing_is_a_failure() {
 /// An index rebuild would truncate the segment at the corrupt batch.
 #[test]
 fn corruption_is_reported_under_a_broker_and_rules_out_a_rebuild() {
-    let (_folder, root) = copy("txn-state-v0");
+    let (_dir, root) = copy("txn-state-v0");
     for (extension, at) in [("log", 70), ("index", 7)] {
         let path = root.join("__transaction_state-0/00000000000000000000").with_extension(extension);
         let mut bytes = fs::read(&path).unwrap();

@@ -246,7 +246,7 @@ fn unsupported_direct_io_is_distinguished_from_a_failed_open() {
 }
 
 #[test]
-fn answers() {
+fn a_completion_fills_retries_or_fails_its_slot() {
     let reading = Slot {
         file: 0,
         position: 0,

@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn what_fits_is_exact() {
+    fn counts_are_exact_within_the_capacity() {
         let texts = occurrences();
         let mut counters = Counters::new();
         texts.iter().for_each(|text| counters.add(text));
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_fit_is_wrong_by_no_more_than_is_said() {
+    fn counts_above_the_capacity_stay_within_the_stated_error() {
         let texts = occurrences();
         let exact = exact(&texts);
         for (ids_max, id_bytes_max) in [(64, usize::MAX), (usize::MAX, 700)] {

@@ -28,7 +28,7 @@ struct Live {
 }
 
 #[test]
-fn three_brokers() {
+fn mirror_and_probe_agree_with_three_brokers() {
     let Some(kafka) = redrive_tests::scale::is_deep().then(Kafka::for_test).flatten() else { return };
     let mut live = Live::start(kafka);
     live.an_absent_topic_is_not_created();
