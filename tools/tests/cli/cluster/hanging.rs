@@ -33,6 +33,7 @@ struct Script {
     /// The state of `app`, and its partition of `orders`.
     owner: Option<(&'static str, i32)>,
     timeout_ms: i32,
+    started_ms: i64,
     /// Errors by API.
     producers_error: i16,
     offsets_error: i16,
@@ -48,7 +49,14 @@ fn start() -> (Arc<Mutex<Script>>, Session) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
     let owner = Some(("CompleteCommit", 0));
-    let script = Script { port: address.port().into(), partitions: 2, start: 5, owner, ..Script::default() };
+    let script = Script {
+        port: address.port().into(),
+        partitions: 2,
+        start: 5,
+        started_ms: 1,
+        owner,
+        ..Script::default()
+    };
     let script = Arc::new(Mutex::new(script));
     let shared = Arc::clone(&script);
     thread::spawn(move || {
@@ -180,6 +188,7 @@ impl Script {
                     .with_producer_id(7.into())
                     .with_transaction_state(state.into())
                     .with_transaction_timeout_ms(self.timeout_ms)
+                    .with_transaction_start_time_ms(self.started_ms)
                     .with_topics(vec![
                         TopicData::default()
                             .with_topic(TopicName("orders".into()))
@@ -267,6 +276,17 @@ fn an_old_transaction_is_late_unless_it_has_two_phases() {
         "late-transaction transactional id app is Ongoing, and no marker has been written"
     );
     assert_eq!(late(i32::MAX).0, 0);
+}
+
+#[test]
+fn a_new_transaction_with_old_record_timestamps_is_not_late() {
+    let edit = |script: &mut Script| (script.owner, script.started_ms) = (Some(("Ongoing", 0)), 9_000_000);
+    assert_eq!(outcome("--now 9001000", edit).0, 0);
+}
+
+#[test]
+fn a_transaction_that_began_below_the_log_start_still_hangs() {
+    check(|script| script.start = 2, 1, "hanging-transaction transactional id app is CompleteCommit", "");
 }
 
 #[test]

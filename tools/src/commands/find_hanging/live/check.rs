@@ -142,10 +142,8 @@ impl Check<'_> {
             Ok(Confirmed { open, last_stable_offset, high_watermark }) => {
                 let OngoingTransaction { producer_id, first_offset, .. } = finding.transaction;
                 finding.offsets = Some((*last_stable_offset, *high_watermark));
-                *last_stable_offset <= first_offset.0
-                    && open
-                        .iter()
-                        .any(|now| (now.producer_id, now.first_offset) == (producer_id, first_offset))
+                // Retention can move the last stable offset past the start of a transaction that still blocks it.
+                open.iter().any(|now| (now.producer_id, now.first_offset) == (producer_id, first_offset))
             }
             Err(error) => {
                 self.failed.insert(finding.partition.clone(), error.clone());
@@ -201,7 +199,10 @@ impl Check<'_> {
         } else if !topics.any(|topic| topic.partitions.contains(&partition.partition)) {
             Some((Kind::Hanging, format!("{state}, but not in {partition}")))
         } else {
-            let is_late = transaction.is_late(self.now_ms, self.args.max_transaction_timeout)
+            // The producer chooses the timestamps of its records, so they do not show the transaction's age.
+            let mut started = transaction;
+            started.last_timestamp = owner.transaction_start_time_ms;
+            let is_late = started.is_late(self.now_ms, self.args.max_transaction_timeout)
                 && owner.transaction_timeout_ms != TWO_PHASE_TIMEOUT_MS;
             is_late.then(|| (Kind::Late, format!("{state}, and no marker has been written")))
         }
