@@ -42,9 +42,16 @@ impl Properties {
         let is_librdkafka = has(&LIBRDKAFKA_KEYS) && !has(&JAVA_KEYS);
         if is_librdkafka {
             let text = String::from_utf8_lossy(bytes);
-            let lines = text.lines().map(trim).filter(|line| !line.is_empty() && !line.starts_with('#'));
-            let pairs = lines.map(|line| line.split_once('=').unwrap_or((line, "")));
-            values = pairs.map(|(key, value)| (trim(key).to_owned(), value.to_owned())).collect();
+            values.clear();
+            let lines = text.lines().map(trim).zip(1..);
+            for (line, number) in lines.filter(|(line, _)| !line.is_empty() && !line.starts_with('#')) {
+                // Ignoring a line such as "security.protocol: SSL" would weaken the connection.
+                let pair = line.split_once('=').filter(|(key, _)| !trim(key).contains([':', ' ', '\t']));
+                let (key, value) = pair.ok_or_else(|| {
+                    format!("line {number} is not key=value, which a file with librdkafka's settings needs")
+                })?;
+                values.insert(trim(key).to_owned(), value.to_owned());
+            }
         } else if let Some((key, _)) =
             values.iter().find(|(key, value)| is_name(key) && value.contains('\u{fffd}'))
         {

@@ -7,7 +7,7 @@ use rustls::pki_types::CertificateDer;
 use x509_cert::certificate::{CertificateInner, Raw, TbsCertificateInner, Version};
 use x509_cert::ext::pkix::name::DirectoryString;
 use x509_cert::ext::pkix::{
-    AuthorityKeyIdentifier, BasicConstraints, ExtendedKeyUsage, SubjectKeyIdentifier,
+    AuthorityKeyIdentifier, BasicConstraints, ExtendedKeyUsage, KeyUsage, SubjectKeyIdentifier,
 };
 use x509_cert::name::Name;
 
@@ -66,6 +66,13 @@ impl Certificate {
             }
             _ => self.is_self_issued(),
         }
+    }
+
+    /// Whether the key usage, if there is one, allows signing certificates.
+    pub(super) fn may_sign_certificates(&self) -> bool {
+        self.fields
+            .get_extension::<KeyUsage>()
+            .is_ok_and(|usage| usage.is_none_or(|(_, usage)| usage.key_cert_sign()))
     }
 
     pub(super) fn is_self_issued(&self) -> bool {

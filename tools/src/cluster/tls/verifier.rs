@@ -64,7 +64,18 @@ impl Verifier {
         if !self.trusted.contains(&certificate.der) {
             let algorithms: Vec<_> = ALGORITHMS.iter().map(|one| OverOriginal(one.1, &leaf)).collect();
             let algorithms: Vec<_> = algorithms.iter().map(|one| one as _).collect();
-            verify_server_cert_signed_by_trust_anchor(&parsed, &self.roots, intermediates, now, &algorithms)?;
+            // rustls ignores an issuer's key usage.
+            let may_sign = |der: &&CertificateDer<'_>| {
+                Certificate::parse(der).is_some_and(|one| one.may_sign_certificates())
+            };
+            let intermediates: Vec<_> = intermediates.iter().filter(may_sign).cloned().collect();
+            verify_server_cert_signed_by_trust_anchor(
+                &parsed,
+                &self.roots,
+                &intermediates,
+                now,
+                &algorithms,
+            )?;
         }
         if self.checks_name { verify_server_name(&parsed, name) } else { Ok(()) }
     }

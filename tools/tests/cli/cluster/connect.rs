@@ -89,6 +89,7 @@ fn unsupported_settings_are_named() {
             2,
             "sasl.jaas.config has an unclosed quote",
         ),
+        (&["sasl.username=a", "security.protocol: SASL_SSL"], 2, "line 2 is not key=value"),
         (&["security.protocol=hunter2"], 2, "security.protocol is not supported"),
         (&[SASL, "sasl.mechanisms=PLAIN", "sasl.username=a"], 2, "both sasl.username and sasl.password"),
         (&[SASL, "sasl.mechanisms=GSSAPI"], 2, "GSSAPI is not supported as sasl.mechanisms"),
