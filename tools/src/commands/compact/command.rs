@@ -130,6 +130,10 @@ pub(crate) fn run_with(
         Format::Ndjson => json::write_lines(&mut *console.out, &report),
     };
     let status = console.finish(written, status)?;
+    if let Some(foreign) = report.out.iter().map(|out| out.join("lost+found")).find(|path| path.exists()) {
+        let advice = "a broker does not start on a log directory that has it, so move the partitions into the broker's own";
+        console.say(Style::Warning, format!("{} exists: {advice}", foreign.display()));
+    }
     match report.out {
         None if args.out.is_some() => {
             console.say(
@@ -258,7 +262,10 @@ impl Run<'_> {
         if self.work.cancel.is_cancelled() {
             return Err(Failure::Interrupted);
         }
-        report.out = Some(staging.publish()?);
+        // A mount point is filled, not replaced, so it still has its own owner and mode.
+        let out = staging.publish()?;
+        super::copy::adopt(&out, root)?;
+        report.out = Some(out);
         Ok(())
     }
 

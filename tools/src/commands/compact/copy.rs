@@ -166,6 +166,11 @@ fn finish(path: &Path, original: &Path) -> Result<(), Error> {
             finish(&path.join(name), counterpart.as_deref().unwrap_or(original))?;
         }
     }
+    adopt(path, original)
+}
+
+/// Gives one file or directory the owner and mode of the `original`, and syncs it.
+pub(super) fn adopt(path: &Path, original: &Path) -> Result<(), Error> {
     let model = fs::metadata(original).map_err(io("stat", original))?;
     let mode = if path.is_dir() { model.mode() | 0o700 } else { model.mode() & 0o666 | 0o600 };
     let file = File::open(path).map_err(io("open", path))?;

@@ -21,6 +21,7 @@ pub(super) fn split_at(log: &Log, offset: Offset, now_ms: i64) -> Result<(), Err
             reason: format!("cannot split {} at offset {start}: {other}", log.topic_partition()),
         },
     };
+    let last_epoch = log.leader_epochs().latest_epoch();
     // At time 0, reloading the producer state expires no producer.
     log.truncate_to(start, 0)?;
     log.roll(now_ms)?;
@@ -28,6 +29,8 @@ pub(super) fn split_at(log: &Log, offset: Offset, now_ms: i64) -> Result<(), Err
         // One batch at a time, so that the transaction index gets exact last stable offsets.
         log.append_as_follower(batch, i32::MAX, now_ms).map_err(refused)?;
     }
+    // The truncation also removed an epoch that has no batch yet.
+    last_epoch.map(|epoch| log.assign_leader_epoch(epoch)).transpose().map_err(refused)?;
     log.update_high_watermark(high_watermark).map(drop)
 }
 
