@@ -69,7 +69,7 @@ impl Endings {
 
     /// Applies the next batch. `completed` is the transaction it ended; producer state is known, and no
     /// records are missing, from `exact_from` on.
-    pub(super) fn see(
+    pub(super) fn observe(
         &mut self,
         frame: &BatchFrame<'_>,
         completed: Option<&CompletedTransaction>,

@@ -102,7 +102,7 @@ impl Indexes {
 
     /// Checks the entries against the next batch. The time index is checked only if `is_above`, meaning that
     /// the batch's offsets exceed all previous ones.
-    pub(super) fn see(&mut self, batch: &Indexed, is_above: bool, findings: &mut Findings) {
+    pub(super) fn observe(&mut self, batch: &Indexed, is_above: bool, findings: &mut Findings) {
         self.first_batch.get_or_insert(*batch);
         self.see_offset(batch, findings);
         if is_above {

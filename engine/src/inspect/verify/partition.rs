@@ -286,7 +286,10 @@ fn log(
     let first_epoch = epochs.as_ref().and_then(|epochs| epochs.entries().first());
     let start = first_epoch.map_or(log_start, |first| first.start_offset.max(log_start));
     let snapshots = Snapshots::new(storage, std::mem::take(&mut files.snapshots), first_base, start);
-    let mut walk = LogWalk::new(shared, dir.is_held(), start, epochs.clone(), snapshots, first_base);
+    // A clean shutdown checkpoints the start offset, so consumers can read every record from there on.
+    let aborts_from = if log.recovery.clean_shutdown { log_start } else { start };
+    let mut walk =
+        LogWalk::new(shared, dir.is_held(), (start, aborts_from), epochs.clone(), snapshots, first_base);
     let (is_clean, recovery_point) = (log.recovery.clean_shutdown, log.recovery.recovery_point.as_broker());
     let flushed_below = match log.recovery.recovery_point {
         // Without a usable recovery point, no torn tail is tolerated.

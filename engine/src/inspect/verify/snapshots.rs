@@ -100,7 +100,7 @@ impl<'a> Snapshots<'a> {
     }
 
     /// Checks the snapshots before a batch, applies the batch, and returns the transaction it completes.
-    pub(super) fn see(
+    pub(super) fn observe(
         &mut self,
         frame: &BatchFrame<'_>,
         path: &Path,

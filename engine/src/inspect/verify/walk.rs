@@ -104,7 +104,7 @@ impl<'a> LogWalk<'a> {
     pub(super) fn new(
         shared: Shared<'a>,
         is_held: bool,
-        log_start: Offset,
+        (log_start, aborts_from): (Offset, Offset),
         epochs: Option<LeaderEpochFileCache>,
         snapshots: Snapshots<'a>,
         first_base: Offset,
@@ -115,7 +115,7 @@ impl<'a> LogWalk<'a> {
             log_start,
             epochs,
             snapshots,
-            endings: Endings::new(log_start),
+            endings: Endings::new(aborts_from),
             stable_offsets: StableOffsets::default(),
             decompressor: Decompressor::new(),
             counts: VerifyCounts::default(),
@@ -188,7 +188,7 @@ impl<'a> LogWalk<'a> {
                             self.expected = batch.last_offset.next();
                             self.end = self.end.max(self.expected);
                             let is_above = batch.base_offset >= highest || batch.position == 0;
-                            indexes.see(&batch, is_above, findings);
+                            indexes.observe(&batch, is_above, findings);
                             if is_above && is_single {
                                 self.fast_run(segment, &mut reader, &mut indexes, scan.as_deref_mut());
                             }
@@ -370,8 +370,8 @@ impl<'a> LogWalk<'a> {
         check_header(frame, location, findings);
         self.counts.records +=
             check_records(frame, location, &mut self.decompressor, self.shared.limits, scan, findings);
-        let completed = self.snapshots.see(frame, &segment.path, position, &mut self.counts, findings);
-        self.endings.see(frame, completed.as_ref(), self.snapshots.exact_from());
+        let completed = self.snapshots.observe(frame, &segment.path, position, &mut self.counts, findings);
+        self.endings.observe(frame, completed.as_ref(), self.snapshots.exact_from());
         Ok(batch)
     }
 

@@ -94,6 +94,11 @@ fn leader_epochs_may_start_after_the_first_batch() {
 }
 
 #[test]
+fn late_leader_epochs_do_not_hide_a_lost_transaction_index() {
+    assert!(errors(&with_aborts(None).file(EPOCHS, "0\n1\n0 99\n")).contains(&"missing-transaction-index"));
+}
+
+#[test]
 fn unfinished_writes_that_startup_repairs_are_errors_only_after_a_clean_shutdown() {
     for (root, kind) in [
         (with_aborts(Some(txn_index(&ABORTED[..1]))), "aborted-transaction-missing"),
