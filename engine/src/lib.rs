@@ -108,8 +108,8 @@ pub use log_dir::{EndedTransaction, files::Uuid};
 pub use producer_state::Isolation;
 pub use replay::replay;
 pub use store::{
-    Ack, Broker, Metrics, Partition, Producer, Record, Records, Result, Store, StoreError, StoreOptions,
-    Topic, TopicConfig, Transaction, block_on,
+    Ack, Broker, Metrics, Partition, Producer, Result, Store, StoreError, StoreOptions, Topic, TopicConfig,
+    Transaction, block_on,
 };
 pub use types::{Offset, ProducerId, TopicPartition};
 

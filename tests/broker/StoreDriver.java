@@ -40,13 +40,13 @@ import org.apache.kafka.common.serialization.ByteArrayDeserializer;
 import org.apache.kafka.common.serialization.ByteArraySerializer;
 
 /**
- * Makes a broker write partitions, and says what it finds in them.
+ * Makes a broker write partitions, and prints their contents.
  *
  * <pre>
  * StoreDriver BOOTSTRAP topics OUT SPEC...   makes topics; SPEC is NAME:PARTITIONS:PROPERTY=VALUE,...
- * StoreDriver BOOTSTRAP write OUT TOPIC...   writes to them in every way that a producer has
- * StoreDriver BOOTSTRAP storm OUT TOPIC...   the same until killed; OUT appears when every way was taken a few times
- * StoreDriver BOOTSTRAP read OUT TOPIC...    says what is in them
+ * StoreDriver BOOTSTRAP write OUT TOPIC...   writes to them in every producer mode
+ * StoreDriver BOOTSTRAP storm OUT TOPIC...   the same until killed; OUT appears when every mode has run a few times
+ * StoreDriver BOOTSTRAP read OUT TOPIC...    prints their contents
  * StoreDriver BOOTSTRAP resume OUT TOPIC...  writes some more to every partition, then the same as read
  * StoreDriver BOOTSTRAP rewrite OUT TOPIC... the same as write with half of the keys, but leaves nothing open; then read
  * StoreDriver BOOTSTRAP commit OUT TOPIC...  commits offsets of a consumer group again and again, then the same as committed

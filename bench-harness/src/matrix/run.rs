@@ -2,7 +2,6 @@
 
 use std::fs;
 use std::num::NonZero;
-use std::path::PathBuf;
 
 use redrive::replay::CpuPath;
 use redrive_tools::text::now_ms;

@@ -48,7 +48,7 @@ impl<'a> Batch<'a> {
     /// Classifies the batch within its transaction.
     pub(super) fn role(&self, transactions: &mut CleanedTransactions) -> Result<Role, Error> {
         match &self.frame {
-            Frame::Batch(frame) => transactions.see(frame).map_err(|reason| self.corrupt(reason)),
+            Frame::Batch(frame) => transactions.observe(frame).map_err(|reason| self.corrupt(reason)),
             // Legacy formats have no transactions.
             Frame::Legacy(_) => Ok(Role::Data),
         }

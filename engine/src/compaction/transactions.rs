@@ -46,7 +46,7 @@ impl CleanedTransactions {
     }
 
     /// Classifies the next batch. Fails if a control batch cannot be read.
-    pub(super) fn see(&mut self, frame: &BatchFrame<'_>) -> Result<Role, Reason> {
+    pub(super) fn observe(&mut self, frame: &BatchFrame<'_>) -> Result<Role, Reason> {
         self.reach(frame.last_offset());
         if frame.is_control() {
             return self.see_control(frame);

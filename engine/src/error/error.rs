@@ -192,7 +192,7 @@ pub enum Error {
     /// The log changed after it was loaded, so the value cannot be read. Load it again.
     #[error("{} changed at byte {position} after it was loaded: {reason}; load it again", path.display())]
     Changed {
-        /// The segment.
+        /// The segment, or the partition directory if the log was truncated.
         path: PathBuf,
         /// Byte position of the batch.
         position: u64,

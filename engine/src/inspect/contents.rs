@@ -1,4 +1,4 @@
-//! What an open transaction contains, and whether its producer committed it.
+//! The contents of an open transaction, and whether its producer committed it.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;

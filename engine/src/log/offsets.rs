@@ -46,7 +46,7 @@ impl PublishedOffsets {
         let mut spins = 0_u32;
         loop {
             let stamp = self.stamp.load(Ordering::Acquire);
-            // Acquire: the second look at the stamp comes after these, and sees the change that one of them saw.
+            // Acquire: the second load of the stamp comes after these, and sees the change that one of them saw.
             let offsets = LogOffsets {
                 log_start_offset: Offset(self.log_start.load(Ordering::Acquire)),
                 last_stable_offset: Offset(self.last_stable.load(Ordering::Acquire)),

@@ -99,7 +99,7 @@ impl Segment {
     pub fn end(&self) -> Result<(Offset, u64), Error> {
         let index = self.offset_index()?;
         let mut end = (self.base_offset(), 0);
-        // An index may have entries of batches that do not exist: then all are gone through.
+        // An index may have entries of batches that do not exist: then the whole segment is scanned.
         for from in [index.last_offset(), self.base_offset()] {
             self.visit_from(from, |found| {
                 end = (found.frame.last_offset().next(), found.position + found.size);

@@ -173,7 +173,7 @@ impl Catalog {
         let topic = self.topic(name).ok_or_else(|| unknown(name, 0))?;
         file.update(&*self.context.options.storage, root.path(), |file| _ = file.topics.remove(name))?;
         *has_deleted = true;
-        // Markers wait for a follower but skip an unknown partition, so the topic stays known until it is gone for good.
+        // Markers wait for a follower but skip an unknown partition, so the topic stays known until it is fully deleted.
         let partitions = topic.partitions.read().clone();
         for partition in partitions.values().rev() {
             partition.resign();

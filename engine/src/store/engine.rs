@@ -196,7 +196,7 @@ impl Engine {
         if health.is_ok()
             && let Err(error) = self.write_checkpoints()
         {
-            tracing::warn!(%error, "cannot write checkpoints; the next start will be slower");
+            tracing::warn!(%error, "cannot write checkpoints; the next startup will be slower");
         }
         let logs = root.logs();
         let closed = Arc::into_inner(root).map_or(Ok(()), |root| root.close(-1));

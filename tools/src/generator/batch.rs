@@ -7,7 +7,7 @@ use redrive::types::Offset;
 
 const NO_PRODUCER_ID: i64 = -1;
 
-/// What a coordinator stores for an id (Kafka's TxnTransitMetadata).
+/// The state that a coordinator stores for an id (Kafka's TxnTransitMetadata).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Image<'a> {
     pub(super) version: ValueVersion,

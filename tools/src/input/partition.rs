@@ -140,7 +140,7 @@ impl PartitionArgs {
                     Error::NoPartitions { topic, partitions: vec![partition], paths }.into()
                 })
             }
-            // The argument is the partition directory, and the root is its parent.
+            // The argument is the partition directory, and the log directory is its parent.
             (None, [only]) if fs::canonicalize(&self.directory).is_ok_and(|given| given != dir.root()) => {
                 Ok(only)
             }

@@ -44,7 +44,7 @@ const ARCHIVES: [(&[&str], &str); 7] = [
     (&[".7z"], "7z x"),
 ];
 
-/// What a command does with its input.
+/// A command's use of its input.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Access {
     /// Reads records, so a segment on its own is useful input.

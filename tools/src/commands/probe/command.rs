@@ -140,7 +140,7 @@ pub(crate) fn run(args: &ProbeArgs, console: &mut Console) -> Result<Status, Fai
         let reason = "no coordinator answered; check the brokers and their advertised.listeners";
         return result.and(Err(Failure::Input(reason.to_owned())));
     }
-    // What was observed before a failure is still reported.
+    // Observations made before a failure are still reported.
     let saved = args.out.as_deref().map_or(Ok(()), |dir| save(dir, &report));
     let (out, windows) = (&mut *console.out, report.unseen(&mut probe.printed));
     let written = print(out, args.format, &report.cluster_id, &windows).and_then(|()| match args.format {
