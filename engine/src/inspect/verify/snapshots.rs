@@ -254,7 +254,9 @@ impl<'a> Snapshots<'a> {
             match known.current_txn_first_offset() {
                 // Compaction removes markers without data but keeps the producer's last batch, emptied.
                 // Recovery ignores batches below the log start offset.
-                Some(first_offset) if !self.has_gaps && first_offset >= self.log_start => {
+                Some(first_offset)
+                    if !self.has_gaps && first_offset >= self.log_start.max(self.intact_from) =>
+                {
                     let producer_id = known.producer_id();
                     findings
                         .push(location, FindingKind::OpenTransactionMissing { producer_id, first_offset });
@@ -283,6 +285,10 @@ impl<'a> Snapshots<'a> {
         forget_expired(&mut known, &stored);
         if self.loaded_at > Offset(0) {
             forget_expired(&mut stored, &known);
+        }
+        // Recovery finds no open transaction once compaction has removed its aborted records.
+        if stored.current_txn_first_offset.is_none() {
+            known.current_txn_first_offset.take_if(|first| *first < self.intact_from);
         }
         let mut pairs = fields(&stored).into_iter().zip(fields(&known));
         let differs = if self.has_gaps {

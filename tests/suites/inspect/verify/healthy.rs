@@ -85,6 +85,19 @@ fn an_index_and_a_snapshot_may_disagree_about_records_that_compaction_removed() 
     assert!(with(&[open, other], 3).contains(&"aborted-transaction-false"));
 }
 
+#[test]
+fn a_rebuilt_snapshot_may_lack_a_transaction_whose_records_compaction_removed() {
+    let batches = [data(0, 8, 1), data(2, 9, 1), BatchSpec::marker(3, 7, 0, false, 3)];
+    let (before, after) = ((8, 0, 0, 0, 0, TIME, -1, 0), (9, 0, 0, 2, 0, TIME, -1, 2));
+    let (open, closed) = ((7, 0, 0, 1, 0, TIME, -1, 1), (7, 0, 0, 1, 0, TIME, -1, -1));
+    let differs = |after| {
+        let root = partition(&batches, &[(2, &[open, before]), (3, &[closed, before, after])]);
+        errors(&root).contains(&"snapshot-differs")
+    };
+    assert!(!differs(after));
+    assert!(differs((9, 0, 0, 2, 0, TIME, -1, -1)), "this transaction's records are still there");
+}
+
 /// Retention trims the leader epochs first. After a kill at that point, they stay trimmed.
 #[test]
 fn leader_epochs_may_start_after_the_first_batch() {

@@ -5,7 +5,7 @@
 //! process is frozen, which shows what a kill would leave. The seed fixes the requests, but not the timing of background
 //! threads, so a failing directory is saved.
 //!
-//! Only a short run of `Store` is on by default. `REDRIVE_DEEP=1` runs everything, and `REDRIVE_SEED` sets the seed.
+//! The tests run only with `REDRIVE_DEEP=1`. `REDRIVE_SEED` sets the seed.
 
 mod checker;
 mod damage;

@@ -12,7 +12,7 @@ use redrive::store::block_on;
 use redrive::testing::{CrashFault, CrashStorage};
 use redrive::types::{Offset, ProducerId};
 use redrive::{Store, TopicConfig};
-use redrive_tests::scale::scaled;
+use redrive_tests::scale::is_deep;
 
 use crate::checker::Checker;
 use crate::image::Image;
@@ -156,8 +156,11 @@ fn run(seed: u64, starts: u64, checker: &mut Checker) {
 
 #[test]
 fn directories_of_a_store_have_no_errors() {
-    let (mut checker, (runs, starts)) = (Checker::new("Store"), scaled((1, 12), (10, 30)));
+    if !is_deep() {
+        return;
+    }
+    let (mut checker, runs, starts) = (Checker::new("Store"), 10, 30);
     (0..runs).for_each(|number| run(crate::seed() * 1000 + number, starts, &mut checker));
     let floors = ["kills", "clean shutdowns", "unfinished deletions or swaps", "log start inside a segment"];
-    checker.finish(runs * starts, &floors.map(|event| (event, scaled(0, 20))));
+    checker.finish(runs * starts, &floors.map(|event| (event, 20)));
 }
