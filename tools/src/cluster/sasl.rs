@@ -60,7 +60,8 @@ impl Sasl {
         };
         let mut remedy = format!("check the username and password in {source}");
         if !(properties.is_librdkafka || username.is_ascii() && password.is_ascii()) {
-            remedy += "; as in Java, the file is read as ISO-8859-1, so write other characters as \\uXXXX";
+            remedy +=
+                "; as in Java, the file is read as ISO-8859-1, so write other characters as \\u escapes";
         }
         Ok(Self { mechanism, username, password, remedy, has_succeeded: false.into() })
     }
