@@ -317,8 +317,8 @@ fn larger_segments_let_ids_expire_again() {
     ];
     let Some(mut trial) = Trial::start(1, &settings, log, "@") else { return };
     trial.commit();
-    thread::sleep(Duration::from_secs(6));
-    assert!(trial.profile()["ids"].as_u64() > Some(40_000), "the batch of tombstones is refused");
+    let is_refused = |log: &str| log.contains("RECORD_LIST_TOO_LARGE").then_some(());
+    trial.cluster.broker(1).wait_for("a refused batch of tombstones", LIMIT, is_refused).unwrap();
     let predicted = trial.apply("segmentTooSmall", 1000);
     trial.assert_reaches(predicted);
     assert_eq!(trial.profile()["ids"], 903);
