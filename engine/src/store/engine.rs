@@ -99,6 +99,7 @@ impl Engine {
             requests: Requests {
                 catalog,
                 coordinator,
+                offsets: Arc::default(),
                 principal: "".into(),
                 retry_timeout: context.request_timeout(),
             },
@@ -112,6 +113,7 @@ impl Engine {
     fn start(&self) -> Result<()> {
         self.requests.coordinator.states().elections_known();
         self.spawn("maintain", |requests| maintenance::run(&requests.catalog))?;
+        self.spawn("offsets", |requests| requests.offsets.run(&requests.catalog))?;
         self.spawn("serve", |requests| requests.coordinator.serve())?;
         self.spawn("standby", |requests| requests.coordinator.run_standby())?;
         // One worker can load while the other waits for tombstones to replicate.

@@ -30,6 +30,7 @@ mod engine;
 mod error;
 mod maintenance;
 mod metrics;
+mod offsets;
 mod options;
 mod partition;
 mod producer;

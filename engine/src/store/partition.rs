@@ -14,7 +14,7 @@ use super::task::{BoxFuture, until};
 use crate::batch::BatchFrame;
 use crate::coordinator::{CoordinatorError, Leadership};
 use crate::durability::Ticket;
-use crate::log::validate::{AppendRejection, InvalidBatch};
+use crate::log::validate::{AppendOrigin, AppendRejection, InvalidBatch};
 use crate::log::{AppendError, AppendInfo, Fetch, FetchLimits, LeaderRequest, Log, LogOffsets};
 use crate::producer_state::{Isolation, VerificationGuard};
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
@@ -124,12 +124,24 @@ impl Partition {
     /// # Errors
     /// [`StoreError::NotLeader`]; [`StoreError::Rejected`], also if the batch starts a transaction without a guard.
     pub fn append(&self, batch: &mut [u8], guard: Option<VerificationGuard>) -> Result<Ack> {
+        self.append_from(AppendOrigin::Client, batch, guard)
+    }
+
+    pub(super) fn append_from(
+        &self,
+        origin: AppendOrigin,
+        batch: &mut [u8],
+        guard: Option<VerificationGuard>,
+    ) -> Result<Ack> {
         let context = &self.0.context;
         let _roles = context.roles.read();
         let (role, epoch) = (self.role(), self.check_writable()?);
         check_producer(batch)?;
-        let request =
-            LeaderRequest { verification_guard: guard, ..LeaderRequest::new(epoch, context.now_ms()) };
+        let request = LeaderRequest {
+            origin,
+            verification_guard: guard,
+            ..LeaderRequest::new(epoch, context.now_ms())
+        };
         let Some(appended) = self.watch(self.log().append_as_leader(batch, &request))? else {
             return Err(match BatchFrame::parse(batch) {
                 Err(fault) => AppendError::from(AppendRejection::Frame { position: 0, fault }).into(),

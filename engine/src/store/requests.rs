@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use super::catalog::Catalog;
 use super::error::{Result, StoreError};
+use super::offsets::Offsets;
 use crate::coordinator::CoordinatorError::{
     ConcurrentTransactions, CoordinatorLoadInProgress, CoordinatorNotAvailable, NotCoordinator,
 };
@@ -19,6 +20,7 @@ use crate::transaction_log::{TRANSACTION_STATE_TOPIC, partition_for};
 pub(super) struct Requests {
     pub(super) catalog: Arc<Catalog>,
     pub(super) coordinator: Arc<TransactionCoordinator>,
+    pub(super) offsets: Arc<Offsets>,
     pub(super) principal: Arc<str>,
     /// How long a request is retried while its id is busy or loading.
     pub(super) retry_timeout: Duration,
