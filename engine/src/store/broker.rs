@@ -17,6 +17,7 @@ use crate::coordinator::{
 };
 use crate::log::AppendError;
 use crate::log_dir::EndedTransaction;
+use crate::producer_state::VerificationGuard;
 
 /// Kafka's requests on a [`Store`](super::Store), without the wire format. `examples/broker.rs` shows its use.
 ///
@@ -26,7 +27,7 @@ use crate::log_dir::EndedTransaction;
 #[derive(Clone)]
 pub struct Broker {
     engine: Arc<Engine>,
-    requests: Requests,
+    pub(super) requests: Requests,
 }
 
 impl fmt::Debug for Broker {
@@ -165,19 +166,27 @@ impl Broker {
         let Some((frame, (id, version))) = frame.zip(transaction) else {
             return partition.append(batch, None);
         };
-        let (producer_id, producer_epoch) = (frame.producer_id(), frame.producer_epoch());
+        let producer =
+            ProducerIdAndEpoch { producer_id: frame.producer_id(), producer_epoch: frame.producer_epoch() };
+        let guard = self.verify(partition, id, producer, frame.base_sequence(), version).await?;
+        partition.append(batch, guard)
+    }
+
+    /// Checks with the coordinator that a batch may start a transaction in a partition, unless one is ongoing there.
+    pub(super) async fn verify(
+        &self,
+        partition: &Partition,
+        id: &[u8],
+        producer: ProducerIdAndEpoch,
+        sequence: i32,
+        version: TransactionVersion,
+    ) -> Result<Option<VerificationGuard>> {
+        let ProducerIdAndEpoch { producer_id, producer_epoch } = producer;
         let (adds, now_ms) = (version == TransactionVersion::V2, self.engine.context().now_ms());
-        let guard = partition.log().start_verification(
-            producer_id,
-            frame.base_sequence(),
-            producer_epoch,
-            adds,
-            now_ms,
-        );
+        let guard = partition.log().start_verification(producer_id, sequence, producer_epoch, adds, now_ms);
         let guard = guard.map_err(AppendError::from)?;
         if guard.is_some() {
-            let (name, producer) =
-                (partition.topic_partition(), ProducerIdAndEpoch { producer_id, producer_epoch });
+            let name = partition.topic_partition();
             let partitions = PartitionSet::from_iter([(&name.topic, name.partition)]);
             if adds {
                 self.add_partitions(id, producer, &partitions, version).await?;
@@ -185,7 +194,7 @@ impl Broker {
                 return Err(CoordinatorError::TransactionAbortable.into());
             }
         }
-        partition.append(batch, guard)
+        Ok(guard)
     }
 
     /// Handles WriteTxnMarkers. Once the high watermarks have passed the markers, it returns Kafka's error code for
