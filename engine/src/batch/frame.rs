@@ -171,6 +171,12 @@ impl<'a> BatchFrame<'a> {
         Ok(Self { bytes: &bytes[..prefix.size as usize] })
     }
 
+    /// Wraps the [`bytes`](Self::bytes) of a frame that was parsed before.
+    #[inline]
+    pub(crate) fn already_parsed(bytes: &'a [u8]) -> Self {
+        Self { bytes }
+    }
+
     /// Checks all field ranges with one branch. The slow path identifies the bad field.
     #[inline]
     fn check_fields(&self) -> Result<(), FrameError> {
@@ -206,11 +212,13 @@ impl<'a> BatchFrame<'a> {
     }
 
     /// The batch as stored, `12 + length` bytes.
+    #[inline]
     pub fn bytes(&self) -> &'a [u8] {
         self.bytes
     }
 
     /// Bytes of the whole batch.
+    #[inline]
     pub fn size(&self) -> usize {
         self.bytes.len()
     }
@@ -291,21 +299,25 @@ impl<'a> BatchFrame<'a> {
     ///
     /// # Errors
     /// The codec id, where it names no codec (5, 6, 7).
+    #[inline]
     pub fn compression(&self) -> Result<Compression, u8> {
         Compression::from_id((self.attributes() & 0x07) as u8)
     }
 
     /// Whether record timestamps are the time of append (all equal to `max_timestamp`).
+    #[inline]
     pub fn is_log_append_time(&self) -> bool {
         self.attributes() & 0x08 != 0
     }
 
     /// Whether the batch belongs to a transaction.
+    #[inline]
     pub fn is_transactional(&self) -> bool {
         self.attributes() & 0x10 != 0
     }
 
     /// Whether the batch holds control records instead of data.
+    #[inline]
     pub fn is_control(&self) -> bool {
         self.attributes() & 0x20 != 0
     }
@@ -338,6 +350,7 @@ impl<'a> BatchFrame<'a> {
     }
 
     /// Skips the CRC check. For tools that display corrupt batches.
+    #[inline]
     pub fn without_crc_check(self) -> Batch<'a> {
         Batch { frame: self }
     }

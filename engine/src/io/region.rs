@@ -40,6 +40,7 @@ impl Deref for Region {
 }
 
 impl AsRef<[u8]> for Region {
+    #[inline]
     fn as_ref(&self) -> &[u8] {
         &self.0
     }

@@ -198,13 +198,12 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
         self.is_ready = false;
         let Some(current) = &mut self.batch else { return Ok(None) };
         let batch = &self.bytes.as_ref()[current.bytes.clone()];
-        let frame = BatchFrame::unchecked_fields(batch).map_err(|fault| fault_at(current, fault))?;
         let mut records = resume(current, batch, &self.decompressor);
         let Some(record) = records.next() else { return Ok(None) };
         let record = record.map_err(|fault| fault_at(current, fault))?;
         current.records = records.cursor();
         self.next_offset = record.offset.next();
-        Ok(Some(ConsumedRecord { record, batch: frame }))
+        Ok(Some(ConsumedRecord { record, batch: BatchFrame::already_parsed(batch) }))
     }
 
     /// Skips filtered records, and returns whether another record follows.
