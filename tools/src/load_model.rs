@@ -1,4 +1,4 @@
-//! A model of the time and heap that Kafka's `TransactionStateManager` needs to load a log.
+//! A model of the time and heap that Kafka's coordinators need to load a log.
 //!
 //! Kafka decodes every record into objects, with one more for each partition of the transaction. Superseded objects die
 //! young, while the collector has to copy the live ones. The time is therefore close to linear in five counts. The
@@ -13,6 +13,8 @@ use serde::Serialize;
 
 /// Nanoseconds for each field of [`Work`], in order, for Kafka 4.4 on JDK 17 with G1.
 const NANOSECONDS: [f64; 5] = [1586.8, 0.9, 87.7, 2087.8, 27.1];
+/// Nanoseconds per record of `__consumer_offsets`, for Kafka 3.9 and 4.4.
+const GROUP_RECORD_NANOSECONDS: [f64; 2] = [770.0, 865.0];
 /// The time for an empty partition.
 const PARTITION_SECONDS: f64 = 0.001;
 /// The additional time for a JVM's first load, however small.
@@ -32,6 +34,16 @@ pub(crate) const FULL_OCCUPANCY: f64 = 0.95;
 /// The slowdown just before the heap is full. It is a rough value: two runs suggested about 3 and 7.
 const FULL_HEAP_SLOWDOWN: f64 = 5.0;
 
+/// The code in Kafka that loads a log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Loader {
+    Transaction,
+    /// The group coordinator up to Kafka 3.9.
+    Group3,
+    /// The group coordinator from Kafka 4.0.
+    Group4,
+}
+
 /// The counts that determine Kafka's cost for a set of records.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -46,23 +58,39 @@ pub(crate) struct Work {
     pub(crate) live_topic_partitions: u64,
     /// The total length of their ids.
     pub(crate) id_bytes: u64,
+    /// This and the following counts are only for `__consumer_offsets`, whose `ids` are its live keys.
+    pub(crate) batches: u64,
+    pub(crate) transactional_records: u64,
+    /// They also count as records and batches.
+    pub(crate) markers: u64,
+    pub(crate) groups: u64,
 }
 
-impl Work {
+impl Loader {
     /// The time that the records take in a warm JVM with enough heap.
-    pub(crate) fn seconds(self) -> f64 {
-        let counts = [self.records, self.bytes, self.topic_partitions, self.ids, self.live_topic_partitions];
-        counts.iter().zip(NANOSECONDS).map(|(count, nanos)| *count as f64 * nanos).sum::<f64>() / 1e9
+    pub(crate) fn seconds(self, work: Work) -> f64 {
+        let nanos = match self {
+            Self::Transaction => {
+                let counts =
+                    [work.records, work.bytes, work.topic_partitions, work.ids, work.live_topic_partitions];
+                counts.iter().zip(NANOSECONDS).map(|(count, nanos)| *count as f64 * nanos).sum()
+            }
+            Self::Group3 => work.records as f64 * GROUP_RECORD_NANOSECONDS[0],
+            Self::Group4 => work.records as f64 * GROUP_RECORD_NANOSECONDS[1],
+        };
+        nanos / 1e9
     }
 
     /// The live heap of an otherwise idle broker after the load.
-    pub(crate) fn heap_bytes(self) -> u64 {
+    pub(crate) fn heap_bytes(self, work: Work) -> u64 {
         IDLE_HEAP_BYTES
-            + self.ids * ID_HEAP_BYTES
-            + self.id_bytes
-            + self.live_topic_partitions * PARTITION_HEAP_BYTES
+            + work.ids * ID_HEAP_BYTES
+            + work.id_bytes
+            + work.live_topic_partitions * PARTITION_HEAP_BYTES
     }
+}
 
+impl Work {
     pub(crate) fn scaled(self, factor: f64) -> Self {
         self.zip(self, |count, _| (count as f64 * factor) as u64)
     }
@@ -76,6 +104,10 @@ impl Work {
             ids: f(self.ids, other.ids),
             live_topic_partitions: f(self.live_topic_partitions, other.live_topic_partitions),
             id_bytes: f(self.id_bytes, other.id_bytes),
+            batches: f(self.batches, other.batches),
+            transactional_records: f(self.transactional_records, other.transactional_records),
+            markers: f(self.markers, other.markers),
+            groups: f(self.groups, other.groups),
         }
     }
 }
@@ -113,6 +145,7 @@ impl Sum for Work {
 /// The model for one kind of broker.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Model {
+    pub(crate) loader: Loader,
     /// Load time relative to the reference machine.
     pub(crate) factor: f64,
     /// The maximum heap in bytes. If it is unknown, it is assumed to be large enough.
@@ -126,7 +159,8 @@ impl Model {
         partitions.scan(Work::default(), move |loaded, work| {
             let before = *loaded;
             *loaded += work;
-            let warm_up = loaded.seconds().min(WARM_UP_SECONDS) - before.seconds().min(WARM_UP_SECONDS);
+            let warmed = |work| self.loader.seconds(work).min(WARM_UP_SECONDS);
+            let warm_up = warmed(*loaded) - warmed(before);
             // The heap fills during the load.
             let slowdowns = [0.1, 0.3, 0.5, 0.7, 0.9].map(|done| self.slowdown(before + work.scaled(done)));
             let slowdown = slowdowns.iter().sum::<f64>() / slowdowns.len() as f64;
@@ -135,14 +169,14 @@ impl Model {
                     * (PARTITION_SECONDS
                         + mem::take(&mut class_loading)
                         + warm_up
-                        + work.seconds() * slowdown),
+                        + self.loader.seconds(work) * slowdown),
             )
         })
     }
 
     /// The share of the heap that is live.
     pub(crate) fn occupancy(self, loaded: Work) -> f64 {
-        self.heap.map_or(0.0, |heap| loaded.heap_bytes() as f64 / heap as f64)
+        self.heap.map_or(0.0, |heap| self.loader.heap_bytes(loaded) as f64 / heap as f64)
     }
 
     fn slowdown(self, loaded: Work) -> f64 {

@@ -16,7 +16,7 @@ use super::ids::{OpenTransaction, top};
 use super::latest::AGES;
 use super::scan::Scan;
 use crate::input::clock::Clock;
-use crate::load_model::Model;
+use crate::load_model::{Loader, Model};
 
 /// A shorter window needs no tuning, unless it exceeds `--max-window`.
 const LONG_WINDOW: Duration = Duration::from_secs(2);
@@ -65,7 +65,7 @@ pub(super) fn is_long(seconds: f64, max_window: Option<Duration>) -> bool {
 impl Analysis {
     pub(super) fn new(scans: &[Scan], cluster: &Cluster<'_>) -> Self {
         let &Cluster { observed, heap, id_expiration, clock, .. } = cluster;
-        let mut model = Model { factor: 1.0, heap };
+        let mut model = Model { loader: Loader::Transaction, factor: 1.0, heap };
         let calibration =
             (!observed.is_empty()).then(|| Calibration::new(model, scans, observed, clock.now_ms));
         model.factor = calibration.as_ref().and_then(|found| found.factor).unwrap_or(1.0);

@@ -85,11 +85,11 @@ impl Calibration {
 mod tests {
     use super::*;
     use crate::commands::profile::broker_log::ObservedLoad;
-    use crate::load_model::Work;
+    use crate::load_model::{Loader, Work};
 
     #[test]
     fn a_faster_broker_does_not_hide_a_slower_one() {
-        let model = Model { factor: 1.0, heap: None };
+        let model = Model { loader: Loader::Transaction, factor: 1.0, heap: None };
         let work = Work { records: 9_000_000, ids: 1000, ..Work::default() };
         let windows = [(1, 4.0), (2, 1.0)].map(|(broker, times)| {
             let (seconds, ids) = (times * model.loads([work].into_iter()).sum::<f64>(), work.ids);
@@ -119,7 +119,7 @@ mod tests {
 
     #[test]
     fn only_comparable_loads_calibrate() {
-        let model = Model { factor: 1.0, heap: None };
+        let model = Model { loader: Loader::Transaction, factor: 1.0, heap: None };
         let work = Work { records: 9_000_000, ids: 1000, ..Work::default() };
         let modelled: f64 = model.loads([work].into_iter()).sum();
         for (ids, times, days, is_stalled, expected) in [

@@ -287,9 +287,10 @@ impl Diagnosis<'_> {
 
     fn skew(&self) -> Option<Finding> {
         let mut scans: Vec<_> = self.scans.iter().collect();
-        scans.sort_by(|a, b| b.work.seconds().total_cmp(&a.work.seconds()));
+        let seconds = |work| self.brokers.model.loader.seconds(work);
+        scans.sort_by(|a, b| seconds(b.work).total_cmp(&seconds(a.work)));
         let (largest, median) = (scans.first()?, scans[scans.len() / 2].work);
-        let is_skewed = |scan: &Scan| scan.work.seconds() > SKEW * median.seconds();
+        let is_skewed = |scan: &Scan| seconds(scan.work) > SKEW * seconds(median);
         let busiest = largest.history.busiest.first().filter(|_| is_skewed(largest))?;
         Some(Finding {
             cause: "partitionSkew",

@@ -77,7 +77,7 @@ impl<'a> Brokers<'a> {
             });
             let (partitions, total) = (partitions.collect(), works.sum::<Work>());
             let (heap_bytes, heap_exceeded) =
-                (total.heap_bytes(), self.model.occupancy(total) >= FULL_OCCUPANCY);
+                (self.model.loader.heap_bytes(total), self.model.occupancy(total) >= FULL_OCCUPANCY);
             BrokerEstimate {
                 broker,
                 window: time(end),

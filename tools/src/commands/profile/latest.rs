@@ -106,6 +106,7 @@ impl Latest {
             ids: 1,
             live_topic_partitions: width,
             id_bytes: id.len() as u64,
+            ..Work::default()
         };
         self.work += work;
         let index = self.groups.index(id);
