@@ -127,17 +127,18 @@ pub enum Command {
 pub(super) enum AddedCommand {
     #[command(after_help = EXIT_STATUS)]
     Checkpoint(checkpoint::CheckpointArgs),
-    /// Copy the transaction log from a live cluster
+    /// Copy the coordinators' logs from a live cluster
     ///
-    /// Fetches the raw batches of __transaction_state from each leader into a log directory that the other commands
-    /// can read. Run it again to resume or update the copy. It needs READ on the topic, and never changes the cluster.
+    /// Fetches the raw batches of __transaction_state, __consumer_offsets or both from each leader into a log directory
+    /// that the other commands can read. Run it again to resume or update the copy. It needs READ on those topics, and
+    /// never changes the cluster.
     #[command(after_help = help::CLUSTER_EXIT_STATUS)]
     Mirror(mirror::MirrorArgs),
     /// Record when a live cluster's coordinators are unavailable
     ///
-    /// Describes an unused transactional id on each partition, and records each window of errors 14, 15 and 16, lost
-    /// connections and missing responses. It needs DESCRIBE on __transaction_state and on those ids, and never changes
-    /// the cluster.
+    /// Asks about an unused transactional id or group on each partition, and records each window of errors 14, 15 and
+    /// 16, lost connections and missing responses. It needs DESCRIBE on the coordinator's topic and on those ids or
+    /// groups, and never changes the cluster.
     #[command(after_help = help::CLUSTER_EXIT_STATUS)]
     Probe(probe::ProbeArgs),
 }

@@ -51,8 +51,9 @@ compact /var/lib/kafka/data --dry-run
 compact /var/lib/kafka/data --topic __consumer_offsets --out compacted
 mirror --bootstrap-server kafka-1:9092 --out cluster
 mirror --bootstrap-server kafka-1:9093 --command-config client.properties --out cluster -f
+mirror --bootstrap-server kafka-1:9092 --coordinator both --out cluster
 probe --bootstrap-server kafka-1:9092 --out restart
-probe --bootstrap-server kafka-1:9092,kafka-2:9092 --wait-for balanced
+probe --bootstrap-server kafka-1:9092,kafka-2:9092 --coordinator both --wait-for balanced
 probe --bootstrap-server kafka-1:9092 --duration 10m --max-window 30s --format ndjson
 completions bash > ~/.local/share/bash-completion/completions/redrive
 man list | man -l -

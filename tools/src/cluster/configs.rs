@@ -1,14 +1,14 @@
-//! The configuration of `__transaction_state` and of the brokers, read with DescribeConfigs.
+//! The configuration of the coordinators' topics and of the brokers, read with DescribeConfigs.
 
 use std::collections::BTreeMap;
 
 use kafka_protocol::messages::DescribeConfigsRequest;
 use kafka_protocol::messages::describe_configs_request::DescribeConfigsResource;
-use redrive::transaction_log::TRANSACTION_STATE_TOPIC as TOPIC;
 
 use super::client::{Broker, Client};
 use super::error::ClusterError;
 use super::topology::{Bootstrap, Topology};
+use crate::input::coordinator::Coordinator;
 
 const TOPIC_RESOURCE: i8 = 2;
 const BROKER_RESOURCE: i8 = 4;
@@ -27,13 +27,13 @@ pub(crate) enum Unknown {
 
 impl Bootstrap<'_> {
     /// Reads the topic's configuration, which needs DESCRIBE_CONFIGS on the topic.
-    pub(crate) fn topic_configs(&mut self) -> Result<Configs, Unknown> {
-        describe(self.current(), TOPIC_RESOURCE, TOPIC.to_owned())
+    pub(crate) fn topic_configs(&mut self, of: Coordinator) -> Result<Configs, Unknown> {
+        describe(self.current(), TOPIC_RESOURCE, of.topic().to_owned())
     }
 
     /// Reads one numeric setting of the topic.
-    pub(crate) fn topic_config(&mut self, key: &str) -> Option<i64> {
-        self.topic_configs().ok()?.get(key)?.parse().ok()
+    pub(crate) fn topic_config(&mut self, of: Coordinator, key: &str) -> Option<i64> {
+        self.topic_configs(of).ok()?.get(key)?.parse().ok()
     }
 }
 

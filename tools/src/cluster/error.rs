@@ -24,10 +24,13 @@ impl ClusterError {
         let text = format!("error {code} ({error})");
         Err(match error {
             ResponseError::TopicAuthorizationFailed => Self::Fatal(format!(
-                "{text}; add an ACL on the topic __transaction_state: DESCRIBE for probe and find-hanging, or else READ"
+                "{text}; add an ACL on the topic: DESCRIBE for probe and find-hanging, or else READ"
             )),
             ResponseError::TransactionalIdAuthorizationFailed => Self::Fatal(format!(
                 "{text}; add a prefixed DESCRIBE ACL on these transactional ids, or pass another --id-prefix"
+            )),
+            ResponseError::GroupAuthorizationFailed => Self::Fatal(format!(
+                "{text}; add a prefixed DESCRIBE ACL on these groups, or pass another --id-prefix"
             )),
             _ if error.is_retriable() => Self::Retriable(text),
             _ => Self::Fatal(text),

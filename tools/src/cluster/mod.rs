@@ -1,6 +1,6 @@
 //! A blocking, read-only client for a live Kafka cluster.
 //!
-//! It never sends FindCoordinator, which would create `__transaction_state`. A coordinator is the leader of its
+//! It never sends FindCoordinator, which would create the coordinator's topic. A coordinator is the leader of its
 //! partition, so Metadata is enough.
 
 mod client;
@@ -20,4 +20,4 @@ pub(crate) use configs::Configs;
 pub(crate) use error::ClusterError;
 pub(crate) use flags::ClusterFlags;
 pub(crate) use socket::Wait;
-pub(crate) use topology::{Bootstrap, Leader, Topology, broker_addresses, topic_name};
+pub(crate) use topology::{Bootstrap, Leader, Topic, Topology, broker_addresses, topic_name};

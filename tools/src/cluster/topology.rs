@@ -1,16 +1,17 @@
-//! The brokers of a cluster and the leaders of `__transaction_state`.
+//! The brokers of a cluster and the leaders of the coordinators' topics.
 
 use std::collections::BTreeMap;
 
 use kafka_protocol::ResponseError;
 use kafka_protocol::messages::metadata_request::MetadataRequestTopic;
+use kafka_protocol::messages::metadata_response::MetadataResponsePartition;
 use kafka_protocol::messages::{MetadataRequest, MetadataResponse, TopicName};
 use redrive::log_dir::files::Uuid;
-use redrive::transaction_log::TRANSACTION_STATE_TOPIC as TOPIC;
 
 use super::client::{Broker, Client};
 use super::error::ClusterError;
 use crate::failure::Failure;
+use crate::input::coordinator::Coordinator;
 
 /// Each partition costs open files, and each broker may cost a thread.
 const PARTITIONS_MAX: usize = 10_000;
@@ -19,13 +20,21 @@ const BROKERS_MAX: usize = 2_000;
 #[derive(Clone, Debug)]
 pub(crate) struct Topology {
     pub(crate) cluster_id: String,
-    pub(crate) topic_id: Uuid,
+    pub(crate) topics: Vec<Topic>,
     /// The `host:port` of each live broker, by node id.
     pub(crate) brokers: BTreeMap<i32, String>,
-    /// By partition. Never empty.
+    /// In the order of [`Self::partitions`]. Never empty.
     pub(crate) leaders: Vec<Leader>,
-    /// By partition.
+    /// In the same order.
     pub(crate) replicas: Vec<Replicas>,
+}
+
+/// A coordinator's topic.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Topic {
+    pub(crate) coordinator: Coordinator,
+    pub(crate) id: Uuid,
+    pub(crate) partitions: usize,
 }
 
 /// The node ids of a partition's replicas.
@@ -46,12 +55,13 @@ pub(crate) struct Leader {
 /// A connection to any broker of the cluster.
 pub(crate) struct Bootstrap<'a> {
     client: &'a Client,
+    coordinators: Vec<Coordinator>,
     /// The one that answered last is first.
     brokers: Vec<Broker<'a>>,
 }
 
-pub(crate) fn topic_name() -> TopicName {
-    TopicName(TOPIC.into())
+pub(crate) fn topic_name(coordinator: Coordinator) -> TopicName {
+    TopicName(coordinator.topic().into())
 }
 
 /// The `host:port` of each live broker, by node id.
@@ -64,45 +74,38 @@ pub(crate) fn broker_addresses(metadata: &MetadataResponse) -> BTreeMap<i32, Str
 }
 
 impl Topology {
-    pub(crate) fn fetch(broker: &mut Broker<'_>) -> Result<Self, ClusterError> {
-        let topic = MetadataRequestTopic::default().with_name(Some(topic_name()));
-        let request =
-            MetadataRequest::default().with_topics(Some(vec![topic])).with_allow_auto_topic_creation(false);
+    pub(crate) fn fetch(broker: &mut Broker<'_>, coordinators: &[Coordinator]) -> Result<Self, ClusterError> {
+        let topics =
+            coordinators.iter().map(|&of| MetadataRequestTopic::default().with_name(Some(topic_name(of))));
+        let request = MetadataRequest::default()
+            .with_topics(Some(topics.collect()))
+            .with_allow_auto_topic_creation(false);
         let response = broker.call(&request, 9..=12)?;
         broker.throttle(response.throttle_time_ms);
-        Self::parse(response).map_err(|error| error.map(|text| format!("{}: {text}", broker.address())))
+        Self::parse(response, coordinators)
+            .map_err(|error| error.map(|text| format!("{}: {text}", broker.address())))
     }
 
-    fn parse(mut response: MetadataResponse) -> Result<Self, ClusterError> {
-        let exists = |code| code != ResponseError::UnknownTopicOrPartition.code();
-        let mut topic = response.topics.pop().filter(|topic| exists(topic.error_code)).ok_or_else(|| {
-            ClusterError::Retriable(format!(
-                "the cluster has no {TOPIC}; Kafka creates it for the first transactional producer"
-            ))
-        })?;
-        ClusterError::check(topic.error_code)?;
-        topic.partitions.sort_by_key(|partition| partition.partition_index);
-        let is_numbered =
-            topic.partitions.iter().zip(0..).all(|(partition, index)| partition.partition_index == index);
-        if !is_numbered
-            || !(1..=PARTITIONS_MAX).contains(&topic.partitions.len())
-            || response.brokers.len() > BROKERS_MAX
-        {
-            return Err(ClusterError::Fatal(format!(
-                "invalid metadata: expected 1 to {PARTITIONS_MAX} partitions numbered from 0, and at most {BROKERS_MAX} brokers"
-            )));
+    /// The partitions of each topic in turn.
+    pub(crate) fn partitions(&self) -> impl Iterator<Item = (Coordinator, usize)> {
+        self.topics
+            .iter()
+            .flat_map(|topic| (0..topic.partitions).map(|partition| (topic.coordinator, partition)))
+    }
+
+    fn parse(mut response: MetadataResponse, coordinators: &[Coordinator]) -> Result<Self, ClusterError> {
+        let (mut topics, mut partitions) = (Vec::new(), Vec::new());
+        for &coordinator in coordinators {
+            let (id, found) = take_topic(&mut response, coordinator)?;
+            topics.push(Topic { coordinator, id, partitions: found.len() });
+            partitions.extend(found);
         }
         Ok(Self {
             brokers: broker_addresses(&response),
             cluster_id: response.cluster_id.unwrap_or_default().to_string(),
-            topic_id: Uuid(topic.topic_id.into_bytes()),
-            leaders: topic
-                .partitions
-                .iter()
-                .map(|p| Leader { id: p.leader_id.0, epoch: p.leader_epoch })
-                .collect(),
-            replicas: topic
-                .partitions
+            topics,
+            leaders: partitions.iter().map(|p| Leader { id: p.leader_id.0, epoch: p.leader_epoch }).collect(),
+            replicas: partitions
                 .iter()
                 .map(|p| Replicas {
                     assigned: p.replica_nodes.iter().map(|id| id.0).collect(),
@@ -113,15 +116,45 @@ impl Topology {
     }
 }
 
+/// Returns the id and the sorted partitions of a coordinator's topic.
+fn take_topic(
+    response: &mut MetadataResponse,
+    coordinator: Coordinator,
+) -> Result<(Uuid, Vec<MetadataResponsePartition>), ClusterError> {
+    let (name, exists) = (coordinator.topic(), |code| code != ResponseError::UnknownTopicOrPartition.code());
+    let topic = response.topics.iter_mut().find(|topic| topic.name == Some(topic_name(coordinator)));
+    let topic = topic.filter(|topic| exists(topic.error_code)).ok_or_else(|| {
+        let client = coordinator.choose("transactional producer", "consumer group");
+        ClusterError::Retriable(format!("the cluster has no {name}; Kafka creates it for the first {client}"))
+    })?;
+    ClusterError::check(topic.error_code).map_err(|error| error.map(|text| format!("{name}: {text}")))?;
+    let mut partitions = std::mem::take(&mut topic.partitions);
+    partitions.sort_by_key(|partition| partition.partition_index);
+    let is_numbered = partitions.iter().zip(0..).all(|(partition, index)| partition.partition_index == index);
+    if !is_numbered
+        || !(1..=PARTITIONS_MAX).contains(&partitions.len())
+        || response.brokers.len() > BROKERS_MAX
+    {
+        return Err(ClusterError::Fatal(format!(
+            "invalid metadata: expected 1 to {PARTITIONS_MAX} partitions numbered from 0, and at most {BROKERS_MAX} brokers"
+        )));
+    }
+    Ok((Uuid(topic.topic_id.into_bytes()), partitions))
+}
+
 impl<'a> Bootstrap<'a> {
-    /// Does not connect yet.
-    pub(crate) fn new(client: &'a Client) -> Self {
-        Self { client, brokers: client.bootstrap.iter().map(|address| client.broker(address)).collect() }
+    /// Does not connect yet. Each topology has the topics of `coordinators`.
+    pub(crate) fn new(client: &'a Client, coordinators: &[Coordinator]) -> Self {
+        let brokers = client.bootstrap.iter().map(|address| client.broker(address)).collect();
+        Self { client, coordinators: coordinators.to_vec(), brokers }
     }
 
     /// Tries each bootstrap server once.
-    pub(crate) fn connect(client: &'a Client) -> Result<(Self, Topology), Failure> {
-        let mut bootstrap = Self::new(client);
+    pub(crate) fn connect(
+        client: &'a Client,
+        coordinators: &[Coordinator],
+    ) -> Result<(Self, Topology), Failure> {
+        let mut bootstrap = Self::new(client, coordinators);
         match bootstrap.topology() {
             Err(_) if client.cancel.is_cancelled() => Err(Failure::Interrupted),
             topology => Ok((bootstrap, topology?)),
@@ -129,7 +162,9 @@ impl<'a> Bootstrap<'a> {
     }
 
     pub(crate) fn topology(&mut self) -> Result<Topology, ClusterError> {
-        self.ask_any(Topology::fetch).inspect(|topology| self.add_brokers(topology))
+        let coordinators = self.coordinators.clone();
+        self.ask_any(|broker| Topology::fetch(broker, &coordinators))
+            .inspect(|topology| self.add_brokers(topology))
     }
 
     /// Asks the known brokers in turn until one answers.

@@ -1,4 +1,4 @@
-//! The input of a command that loads the transaction log and was given `--bootstrap-server`.
+//! The input of a command that loads a coordinator's log and was given `--bootstrap-server`.
 
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt;
@@ -6,13 +6,13 @@ use std::path::PathBuf;
 
 use tempfile::TempDir;
 
-use super::mirror;
+use super::mirror::{self, Scope};
 use crate::cluster::{Client, ClusterFlags};
 use crate::failure::Failure;
 use crate::input::load::{LoadArgs, Loader, QueryFlags};
 use crate::output::console::Console;
 
-/// A fresh copy of `__transaction_state`, which is deleted when this is dropped.
+/// A fresh copy of the coordinators' topics, which is deleted when this is dropped.
 pub(crate) struct TemporaryMirror {
     /// The log directory.
     pub(crate) path: PathBuf,
@@ -22,8 +22,12 @@ pub(crate) struct TemporaryMirror {
 }
 
 impl TemporaryMirror {
-    /// Copies the topic, if the flags name a cluster.
-    pub(crate) fn of(cluster: &ClusterFlags, console: &mut Console) -> Result<Option<Self>, Failure> {
+    /// Copies the topics, if the flags name a cluster.
+    pub(crate) fn of(
+        cluster: &ClusterFlags,
+        scope: Scope<'_>,
+        console: &mut Console,
+    ) -> Result<Option<Self>, Failure> {
         if cluster.bootstrap_server.is_none() {
             return Ok(None);
         }
@@ -34,7 +38,7 @@ impl TemporaryMirror {
             source,
         })?;
         let path = parent.path().join("mirror");
-        let client = mirror::copy(cluster, &path, console)?;
+        let client = mirror::copy(cluster, &path, scope, console)?;
         Ok(Some(Self { path, client, _parent: parent }))
     }
 }

@@ -1,17 +1,16 @@
-//! `redrive-mirror.json`: the origin and progress of a directory written by `redrive mirror`.
+//! The origin and progress of a directory written by `redrive mirror`, in one file for each topic.
 
 use std::fs::File;
 use std::io::{BufReader, Read};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use redrive::internals::replace_file;
 use redrive::io::FileSystem;
-use redrive::transaction_log::TRANSACTION_STATE_TOPIC;
 use serde::{Deserialize, Serialize};
 
+use super::coordinator::Coordinator;
 use crate::failure::Failure;
 
-const FILE_NAME: &str = "redrive-mirror.json";
 const FILE_BYTES_MAX: u64 = 16 << 20;
 
 #[derive(Clone, Debug, Deserialize, Serialize)]
@@ -42,9 +41,9 @@ pub(crate) struct PartitionState {
 impl Manifest {
     pub(crate) const VERSION: u32 = 1;
 
-    /// Returns `None` if `dir` is not a mirror.
-    pub(crate) fn read(dir: &Path) -> Result<Option<Self>, Failure> {
-        let path = dir.join(FILE_NAME);
+    /// Returns `None` if `dir` is not a mirror of this coordinator's topic.
+    pub(crate) fn read(dir: &Path, of: Coordinator) -> Result<Option<Self>, Failure> {
+        let path = path(dir, of);
         if !path.is_file() {
             return Ok(None);
         }
@@ -65,28 +64,34 @@ impl Manifest {
     }
 
     /// Replaces the file atomically and durably.
-    pub(crate) fn write(&self, dir: &Path) -> Result<(), Failure> {
-        let path = dir.join(FILE_NAME);
+    pub(crate) fn write(&self, dir: &Path, of: Coordinator) -> Result<(), Failure> {
+        let path = path(dir, of);
         let failed = |source| Failure::Output { to: path.display().to_string(), source };
         let json = serde_json::to_vec(self).map_err(|error| failed(error.into()))?;
         replace_file(&FileSystem, &path, &json).map_err(|error| failed(error.source))
     }
 }
 
-/// Refuses a mirror, or one of its partition directories, that holds only a prefix of the log.
+fn path(dir: &Path, of: Coordinator) -> PathBuf {
+    dir.join(of.choose("redrive-mirror.json", "redrive-mirror-offsets.json"))
+}
+
+/// Refuses a mirror, or one of its partition directories, that holds only a prefix of a log.
 pub(super) fn check_complete(dir: &Path) -> Result<(), Failure> {
     let name = dir.file_name().unwrap_or_default().to_string_lossy();
-    let only = name
-        .strip_prefix(TRANSACTION_STATE_TOPIC)
-        .and_then(|rest| rest.strip_prefix('-')?.parse::<i32>().ok());
-    let root = only.and(dir.parent()).unwrap_or(dir);
-    let partitions = Manifest::read(root)?.map(|manifest| manifest.partitions).unwrap_or_default();
-    match partitions.iter().find(|state| !state.complete && only.is_none_or(|only| only == state.partition)) {
-        None => Ok(()),
-        Some(state) => Err(Failure::Input(format!(
-            "{} is an incomplete mirror: partition {} is not fully copied; let `redrive mirror` finish, or run it again",
-            root.display(),
-            state.partition
-        ))),
+    for of in Coordinator::ALL {
+        let only = name.strip_prefix(of.topic()).and_then(|rest| rest.strip_prefix('-')?.parse::<i32>().ok());
+        let root = only.and(dir.parent()).unwrap_or(dir);
+        let partitions = Manifest::read(root, of)?.map(|manifest| manifest.partitions).unwrap_or_default();
+        let is_read = |state: &&PartitionState| only.is_none_or(|only| only == state.partition);
+        if let Some(state) = partitions.iter().filter(is_read).find(|state| !state.complete) {
+            return Err(Failure::Input(format!(
+                "{} is an incomplete mirror: partition {} of {} is not fully copied; let `redrive mirror` finish, or run it again",
+                root.display(),
+                state.partition,
+                of.topic(),
+            )));
+        }
     }
+    Ok(())
 }

@@ -1,6 +1,7 @@
 //! Input shared by the commands: paths, option values and log loading.
 
 pub(crate) mod clock;
+pub(crate) mod coordinator;
 pub mod load;
 pub(crate) mod manifest;
 pub mod partition;

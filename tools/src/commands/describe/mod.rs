@@ -20,6 +20,7 @@ use redrive::transaction_log::decode_utf8;
 use self::history::{HistoryEnd, HistoryRow};
 use crate::cluster::ClusterFlags;
 use crate::commands::markers::Markers;
+use crate::commands::mirror::Scope;
 use crate::commands::temporary_mirror::{self, TemporaryMirror};
 use crate::failure::{Failure, Status};
 use crate::input::clock::Clock;
@@ -104,7 +105,7 @@ pub(crate) fn run_with(
     if ids.is_empty() && flags.cluster.bootstrap_server.is_some() {
         return Err(Failure::Usage("name a transactional id; `redrive list` shows them".to_owned()));
     }
-    let mirror = TemporaryMirror::of(&flags.cluster, console)?;
+    let mirror = TemporaryMirror::of(&flags.cluster, Scope::default(), console)?;
     let loader = temporary_mirror::open(mirror.as_ref(), &directories, &args.load, &flags.query, console)?;
     let load = locate::load(&loader, &args.load, &ids, console)?;
     load.warn(console);

@@ -16,6 +16,7 @@ use super::{json, live, text};
 use crate::cluster::ClusterFlags;
 use crate::failure::{Failure, Status};
 use crate::input::clock::Clock;
+use crate::input::coordinator::Coordinator;
 use crate::input::load::{Format, end_on_interrupt, end_on_lost_pages};
 use crate::input::manifest::Manifest;
 use crate::input::values::{LimitFlags, parse_millis};
@@ -134,7 +135,9 @@ fn read(args: &FindHangingArgs, flags: &LimitFlags, console: &mut Console) -> Re
         selected.any(|one| !dir.listing(one).is_ok_and(|(log, _)| log.segments.is_empty()))
     });
     if !has_segments && open.damage.is_empty() {
-        if dirs.iter().any(|dir| matches!(Manifest::read(dir.root()), Ok(Some(_)))) {
+        if dirs.iter().any(|dir| {
+            Coordinator::ALL.iter().any(|of| matches!(Manifest::read(dir.root(), *of), Ok(Some(_))))
+        }) {
             let cause = "a mirror has no data partitions; pass --bootstrap-server instead";
             return Err(Failure::Input(format!("nothing was checked: {cause}")));
         }

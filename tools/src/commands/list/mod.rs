@@ -13,6 +13,7 @@ pub use self::filters::Filters;
 use self::filters::{FilterFlags, Selection};
 use crate::cluster::ClusterFlags;
 use crate::commands::markers::{Markers, MarkersArgs};
+use crate::commands::mirror::Scope;
 use crate::commands::temporary_mirror::{self, TemporaryMirror};
 use crate::failure::{Failure, Status};
 use crate::input::load::{Format, LoadArgs, QueryFlags};
@@ -68,7 +69,7 @@ pub fn run(args: &ListArgs, console: &mut Console) -> Result<Status, Failure> {
 }
 
 pub(crate) fn run_with(args: &ListArgs, flags: &ListFlags, console: &mut Console) -> Result<Status, Failure> {
-    let mirror = TemporaryMirror::of(&flags.cluster, console)?;
+    let mirror = TemporaryMirror::of(&flags.cluster, Scope::default(), console)?;
     let loader =
         temporary_mirror::open(mirror.as_ref(), &args.directories, &args.load, &flags.query, console)?;
     let load = loader.run(false, console)?;

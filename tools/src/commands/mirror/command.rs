@@ -6,9 +6,10 @@ use std::time::{Duration, Instant};
 
 use serde::Serialize;
 
-use super::rounds::{CopyFlags, Mirror};
+use super::rounds::{CopyFlags, Mirror, Scope};
 use crate::cluster::{Client, ClusterFlags};
 use crate::failure::{Failure, Status};
+use crate::input::coordinator::{Coordinator, Coordinators};
 use crate::input::load::Format;
 use crate::input::manifest::{Manifest, PartitionState};
 use crate::output::console::Console;
@@ -24,6 +25,12 @@ pub(crate) struct MirrorArgs {
     /// A new or empty directory, or an earlier mirror to resume
     #[arg(long, value_name = "DIR")]
     out: PathBuf,
+
+    /// Whose log to copy [default: transaction]
+    ///
+    /// An earlier mirror also updates every log that it already has.
+    #[arg(long, value_enum)]
+    coordinator: Option<Coordinators>,
 
     #[command(flatten)]
     copy: CopyFlags,
@@ -42,12 +49,20 @@ struct Mirrored {
     /// The bytes appended in this run.
     fetched_bytes: u64,
     elapsed_ms: u64,
-    partitions: Vec<PartitionState>,
+    partitions: Vec<MirroredPartition>,
+}
+
+#[derive(Debug, Serialize)]
+struct MirroredPartition {
+    topic: Coordinator,
+    #[serde(flatten)]
+    state: PartitionState,
 }
 
 pub(crate) fn run(args: &MirrorArgs, console: &mut Console) -> Result<Status, Failure> {
     let client = args.cluster.service_client(console)?;
-    let done = mirror(&client, args.cluster.timeout(), &args.out, args.copy, console)?;
+    let scope = Scope { coordinators: args.coordinator.map_or(&[], Coordinators::list), groups: &[] };
+    let done = mirror(&client, args.cluster.timeout(), &args.out, scope, args.copy, console)?;
     let out = &mut *console.out;
     let written = match args.format {
         Format::Text => writeln!(
@@ -65,33 +80,50 @@ pub(crate) fn run(args: &MirrorArgs, console: &mut Console) -> Result<Status, Fa
     console.finish(written, Status::Fine)
 }
 
-/// Copies the topic up to its current end. Returns the client, which Ctrl-C and SIGTERM cancel from now on.
-pub(crate) fn copy(cluster: &ClusterFlags, out: &Path, console: &mut Console) -> Result<Client, Failure> {
+/// Copies topics up to their current ends. Returns the client, which Ctrl-C and SIGTERM cancel from now on.
+pub(crate) fn copy(
+    cluster: &ClusterFlags,
+    out: &Path,
+    scope: Scope<'_>,
+    console: &mut Console,
+) -> Result<Client, Failure> {
     let client = cluster.service_client(console)?;
-    mirror(&client, cluster.timeout(), out, CopyFlags::default(), console)?;
+    mirror(&client, cluster.timeout(), out, scope, CopyFlags::default(), console)?;
     Ok(client)
 }
 
 /// Returns the leader of each partition, if `dir` is a mirror.
-pub(crate) fn leaders(dir: &Path) -> Option<BTreeMap<i32, i32>> {
-    Some(Manifest::read(dir).ok()??.partitions.iter().map(|state| (state.partition, state.leader)).collect())
+pub(crate) fn leaders(dir: &Path, of: Coordinator) -> Option<BTreeMap<i32, i32>> {
+    Some(
+        Manifest::read(dir, of)
+            .ok()??
+            .partitions
+            .iter()
+            .map(|state| (state.partition, state.leader))
+            .collect(),
+    )
 }
 
 fn mirror(
     client: &Client,
     timeout: Duration,
     out: &Path,
+    scope: Scope<'_>,
     flags: CopyFlags,
     console: &mut Console,
 ) -> Result<Mirrored, Failure> {
     let started = Instant::now();
-    let mut mirror = Mirror::open(client, out, flags, console)?;
+    let mut mirror = Mirror::open(client, out, scope, flags, console)?;
     let result = mirror.run(timeout, console);
     let replicas = &mirror.directory.replicas;
     let bytes = replicas.iter().map(|replica| replica.log.size()).sum();
     let fetched_bytes = replicas.iter().map(|replica| replica.fetched_bytes).sum();
     // A failed run also keeps its progress.
-    let Manifest { cluster_id, partitions, .. } = result.and(mirror.directory.close())?;
+    let (mut cluster_id, mut partitions) = (String::new(), Vec::new());
+    for (topic, manifest) in result.and(mirror.directory.close())? {
+        cluster_id = manifest.cluster_id;
+        partitions.extend(manifest.partitions.into_iter().map(|state| MirroredPartition { topic, state }));
+    }
     Ok(Mirrored {
         cluster_id,
         bytes,

@@ -1,4 +1,4 @@
-//! Fetches the partitions of one leader.
+//! Fetches the partitions of one leader and topic.
 //!
 //! Followers are never read: their high watermarks lag, and each replica is compacted independently.
 
@@ -43,7 +43,8 @@ const MAX_TIMESTAMP: i64 = -3;
 pub(super) struct Fetcher<'a> {
     pub(super) client: &'a Client,
     pub(super) follow: bool,
-    pub(super) delete_retention_ms: i64,
+    /// By coordinator.
+    pub(super) delete_retention_ms: [i64; 2],
     /// In bytes per second.
     pub(super) max_rate: Option<NonZero<u64>>,
     /// The time by which the rate limit allows all bytes received so far.
@@ -55,7 +56,7 @@ pub(super) struct Fetcher<'a> {
 
 impl Fetcher<'_> {
     pub(super) fn needs(&self, replica: &Replica) -> bool {
-        self.follow || !replica.has_caught_up
+        replica.is_wanted && (self.follow || !replica.has_caught_up)
     }
 
     /// Fetches until the round is over, or each replica has finished or failed.
@@ -128,7 +129,7 @@ impl Fetcher<'_> {
             let ends_in_gap = is_empty && has_compacted_tail(broker, replica, data)?;
             let context = FetchContext {
                 sent_ms,
-                delete_retention_ms: self.delete_retention_ms,
+                delete_retention_ms: self.delete_retention_ms[replica.coordinator as usize],
                 is_empty,
                 ends_in_gap,
             };
@@ -166,7 +167,9 @@ impl Fetcher<'_> {
             .with_min_bytes(replicas.iter().all(|replica| replica.has_caught_up).into())
             .with_max_bytes(max_bytes)
             .with_topics(vec![
-                FetchTopic::default().with_topic(topic_name()).with_partitions(partitions.collect()),
+                FetchTopic::default()
+                    .with_topic(topic_name(replicas[0].coordinator))
+                    .with_partitions(partitions.collect()),
             ])
     }
 
@@ -216,11 +219,13 @@ fn check_divergence(broker: &mut Broker<'_>, replicas: &mut Vec<&mut Replica>) -
             partition.with_partition(replica.state.partition).with_current_leader_epoch(replica.leader_epoch),
         )
     });
-    let topic =
-        OffsetForLeaderTopic::default().with_topic(topic_name()).with_partitions(partitions.collect());
-    if topic.partitions.is_empty() {
+    let partitions: Vec<_> = partitions.collect();
+    if partitions.is_empty() {
         return Ok(());
     }
+    let topic = OffsetForLeaderTopic::default()
+        .with_topic(topic_name(replicas[0].coordinator))
+        .with_partitions(partitions);
     let request =
         OffsetForLeaderEpochRequest::default().with_replica_id((-1).into()).with_topics(vec![topic]);
     let response =
@@ -270,7 +275,9 @@ fn list_offsets(
             .with_current_leader_epoch(replica.leader_epoch)
             .with_timestamp(timestamp)
     });
-    let topic = ListOffsetsTopic::default().with_name(topic_name()).with_partitions(partitions.collect());
+    let topic = ListOffsetsTopic::default()
+        .with_name(topic_name(replicas[0].coordinator))
+        .with_partitions(partitions.collect());
     let request = ListOffsetsRequest::default().with_replica_id((-1).into()).with_topics(vec![topic]);
     let oldest = if timestamp == MAX_TIMESTAMP { 7 } else { 5 };
     let response =

@@ -14,6 +14,7 @@ use redrive::types::Offset;
 
 use crate::cluster::{ClusterError, Leader};
 use crate::failure::Failure;
+use crate::input::coordinator::Coordinator;
 use crate::input::manifest::PartitionState;
 use crate::output::text::now_ms;
 
@@ -22,6 +23,7 @@ const RESTARTS_MAX: u32 = 5;
 
 pub(super) struct Replica {
     pub(super) log: Arc<Log>,
+    pub(super) coordinator: Coordinator,
     pub(super) state: PartitionState,
     pub(super) leader_epoch: i32,
     /// The leader epoch in which the copy was last compared with the leader's log.
@@ -30,6 +32,8 @@ pub(super) struct Replica {
     pub(super) target: Option<(i64, i64)>,
     /// Whether a target was reached in this run.
     pub(super) has_caught_up: bool,
+    /// Whether the command needs this partition.
+    pub(super) is_wanted: bool,
     /// The reason why the copy must restart.
     pub(super) invalid: Option<&'static str>,
     /// The time of the first of consecutive errors, and the latest error.
@@ -49,16 +53,23 @@ pub(super) struct FetchContext {
 }
 
 impl Replica {
-    pub(super) fn new(log: Arc<Log>, state: PartitionState, is_damaged: bool) -> Self {
+    pub(super) fn new(
+        log: Arc<Log>,
+        coordinator: Coordinator,
+        state: PartitionState,
+        is_damaged: bool,
+    ) -> Self {
         let invalid = (is_damaged || log.log_end_offset().0 < state.end_offset)
             .then_some("the local copy has lost records");
         Self {
             log,
+            coordinator,
             state,
             leader_epoch: -1,
             checked_epoch: None,
             target: None,
             has_caught_up: false,
+            is_wanted: true,
             invalid,
             failing: None,
             fetched_bytes: 0,

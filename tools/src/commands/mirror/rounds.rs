@@ -6,11 +6,13 @@ use std::time::{Duration, Instant};
 use std::{panic, thread};
 
 use parking_lot::Mutex;
+use redrive::transaction_log::partition_for;
 
-use super::directory::Directory;
+use super::directory::{Directory, read_manifests};
 use super::fetcher::Fetcher;
 use crate::cluster::{Bootstrap, Broker, Client, ClusterError, Topology};
 use crate::failure::Failure;
+use crate::input::coordinator::Coordinator;
 use crate::input::values::parse_size;
 use crate::output::console::{Console, Style};
 use crate::output::text::duration;
@@ -38,34 +40,60 @@ pub(super) struct CopyFlags {
     delete_retention_ms: Option<i64>,
 }
 
+/// What to copy, besides the topics that the directory already mirrors.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Scope<'a> {
+    /// If there are none, a new mirror gets the transaction log.
+    pub(crate) coordinators: &'a [Coordinator],
+    /// If there are any, only their partitions are fetched, and the others stay incomplete.
+    pub(crate) groups: &'a [String],
+}
+
 pub(super) struct Mirror<'a> {
     pub(super) directory: Directory,
     flags: CopyFlags,
     fetcher: Fetcher<'a>,
     bootstrap: Bootstrap<'a>,
     topology: Topology,
-    /// By address.
-    connections: BTreeMap<String, Broker<'a>>,
+    /// By address and topic.
+    connections: BTreeMap<(String, Coordinator), Broker<'a>>,
 }
 
 impl<'a> Mirror<'a> {
     pub(super) fn open(
         client: &'a Client,
         out: &std::path::Path,
+        scope: Scope<'_>,
         flags: CopyFlags,
         console: &Console,
     ) -> Result<Self, Failure> {
-        let (bootstrap, topology) = Bootstrap::connect(client)?;
+        let held = read_manifests(out)?;
+        let mut coordinators = Coordinator::ALL.to_vec();
+        coordinators.retain(|of| held.contains_key(of) || scope.coordinators.contains(of));
+        if coordinators.is_empty() {
+            coordinators.push(Coordinator::Transaction);
+        }
+        let (bootstrap, topology) = Bootstrap::connect(client, &coordinators)?;
         let fetcher = Fetcher {
             client,
             follow: flags.follow,
-            delete_retention_ms: DEFAULT_DELETE_RETENTION_MS,
+            delete_retention_ms: [DEFAULT_DELETE_RETENTION_MS; 2],
             max_rate: flags.max_rate,
             next_fetch: Mutex::new(Instant::now()),
             is_redirected: false.into(),
             bar: Bar::new("mirroring", console.shows_progress),
         };
-        let directory = Directory::open(out, &topology)?;
+        let mut directory = Directory::open(out, &topology)?;
+        let groups = topology.topics.iter().find(|topic| topic.coordinator == Coordinator::Group);
+        if let Some(count) = groups.and_then(|topic| NonZero::new(topic.partitions as u32))
+            && !scope.groups.is_empty()
+        {
+            for replica in &mut directory.replicas {
+                let holds =
+                    |group: &String| partition_for(group.as_bytes(), count) == replica.state.partition;
+                replica.is_wanted = scope.groups.iter().any(holds);
+            }
+        }
         Ok(Self { directory, flags, fetcher, bootstrap, topology, connections: BTreeMap::new() })
     }
 
@@ -77,7 +105,7 @@ impl<'a> Mirror<'a> {
             self.prepare_round(console)?;
             self.round()?;
             let (replicas, client) = (&self.directory.replicas, self.fetcher.client);
-            let done = replicas.iter().filter(|replica| replica.has_caught_up).count();
+            let done = replicas.iter().filter(|replica| replica.has_caught_up || !replica.is_wanted).count();
             let is_done = done == replicas.len();
             self.fetcher.bar.partitions(done, replicas.len());
             if client.cancel.is_cancelled() || is_done && !self.flags.follow {
@@ -135,19 +163,21 @@ impl<'a> Mirror<'a> {
 
     fn round(&mut self) -> Result<(), Failure> {
         let Self { directory, fetcher, topology, connections, .. } = self;
-        let mut by_leader = BTreeMap::<&String, Vec<_>>::new();
+        let mut by_leader = BTreeMap::<_, Vec<_>>::new();
         for (replica, leader) in directory.replicas.iter_mut().zip(&topology.leaders) {
             match topology.brokers.get(&leader.id) {
                 _ if !fetcher.needs(replica) => {}
-                Some(address) => by_leader.entry(address).or_default().push(replica),
+                Some(address) => {
+                    by_leader.entry((address.clone(), replica.coordinator)).or_default().push(replica)
+                }
                 None => replica.fail(ClusterError::Retriable(
                     "it has no leader; start one of its replicas".to_owned(),
                 ))?,
             }
         }
-        connections.retain(|address, _| by_leader.contains_key(address));
-        for &address in by_leader.keys() {
-            connections.entry(address.clone()).or_insert_with(|| fetcher.client.broker(address));
+        connections.retain(|key, _| by_leader.contains_key(key));
+        for key in by_leader.keys() {
+            connections.entry(key.clone()).or_insert_with(|| fetcher.client.broker(&key.0));
         }
         thread::scope(|scope| {
             let work = connections.values_mut().zip(by_leader.into_values());
@@ -177,10 +207,17 @@ impl<'a> Mirror<'a> {
     }
 
     fn read_retention(&mut self) {
-        match self.flags.delete_retention_ms.or_else(|| self.bootstrap.topic_config("delete.retention.ms")) {
-            Some(ms) => self.fetcher.delete_retention_ms = ms,
-            None => {
-                tracing::info!(assumed = self.fetcher.delete_retention_ms, "cannot read delete.retention.ms")
+        for of in self.topology.topics.iter().map(|topic| topic.coordinator) {
+            let assumed = &mut self.fetcher.delete_retention_ms[of as usize];
+            match self
+                .flags
+                .delete_retention_ms
+                .or_else(|| self.bootstrap.topic_config(of, "delete.retention.ms"))
+            {
+                Some(ms) => *assumed = ms,
+                None => {
+                    tracing::info!(topic = of.topic(), assumed = *assumed, "cannot read delete.retention.ms")
+                }
             }
         }
     }

@@ -18,6 +18,7 @@ use super::windows::{Report, Window};
 use super::{formats, http};
 use crate::cluster::{Bootstrap, Client, ClusterError, ClusterFlags, Topology};
 use crate::failure::{Failure, Status};
+use crate::input::coordinator::Coordinators;
 use crate::input::values::parse_duration;
 use crate::output::console::{Console, Style};
 use crate::output::json::write_line;
@@ -39,6 +40,10 @@ const GATE_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) struct ProbeArgs {
     #[command(flatten)]
     cluster: ClusterFlags,
+
+    /// Which coordinators to probe
+    #[arg(long, value_enum, default_value_t)]
+    coordinator: Coordinators,
 
     /// Stop after this time [default: at Ctrl-C or SIGTERM]
     #[arg(long, value_parser = parse_duration)]
@@ -70,7 +75,7 @@ pub(crate) struct ProbeArgs {
     #[arg(long, value_name = "DIR")]
     out: Option<PathBuf>,
 
-    /// Prefix of the transactional ids to describe, to match an ACL
+    /// Prefix of the transactional ids and groups to ask about, to match an ACL
     #[arg(long, value_name = "PREFIX", default_value = "redrive-probe-")]
     id_prefix: String,
 
@@ -157,7 +162,8 @@ pub(crate) fn run(args: &ProbeArgs, console: &mut Console) -> Result<Status, Fai
 
 /// Fetches the first metadata. A gate keeps trying, because its bootstrap server may be the one that restarts.
 fn connect(args: &ProbeArgs, client: &Client, console: &mut Console) -> Result<Topology, Failure> {
-    let (mut bootstrap, started, mut has_warned) = (Bootstrap::new(client), Instant::now(), false);
+    let (mut bootstrap, started, mut has_warned) =
+        (Bootstrap::new(client, args.coordinator.list()), Instant::now(), false);
     loop {
         match bootstrap.topology() {
             Err(_) if client.cancel.is_cancelled() => return Err(Failure::Interrupted),

@@ -4,7 +4,8 @@ use std::cmp::Reverse;
 use std::io::{self, Write};
 use std::time::Duration;
 
-use super::windows::{Cause, Partition, Report, Window};
+use super::windows::{Cause, Partition, Report, Window, label};
+use crate::input::coordinator::Coordinator;
 use crate::output::hlog::{self, Interval};
 use crate::output::html::{Axis, Bars, Color, Page, Tone};
 use crate::output::text::{counted, duration, sanitize, utc};
@@ -63,18 +64,28 @@ fn metrics(out: &mut dyn Write, report: &Report, declared_suffix: &str) -> io::R
     let info = "redrive_probe_cluster_info";
     writeln!(out, "# TYPE {info} gauge\n# HELP {info} The probed cluster.")?;
     writeln!(out, "{info}{{cluster_id=\"{id}\",bootstrap_server=\"{address}\"}} 1")?;
-    let mut family =
-        |name: &str, kind: &str, help: &str, samples: &dyn Fn(&Partition) -> Vec<(String, f64)>| {
-            let name = format!("redrive_probe_{name}");
-            let (declared, suffix) = if kind == "counter" { (declared_suffix, "_total") } else { ("", "") };
-            writeln!(out, "# TYPE {name}{declared} {kind}\n# HELP {name}{declared} {help}")?;
-            for partition in &report.partitions {
-                for (labels, value) in samples(partition) {
-                    writeln!(out, "{name}{suffix}{{partition=\"{}\"{labels}}} {value}", partition.partition)?;
-                }
+    // A new label would end the series of a probe that watches only the transaction log.
+    let names_topics = report.has(Coordinator::Group);
+    let mut family = |name: &str,
+                      kind: &str,
+                      help: &str,
+                      samples: &dyn Fn(&Partition) -> Vec<(String, f64)>| {
+        let name = format!("redrive_probe_{name}");
+        let (declared, suffix) = if kind == "counter" { (declared_suffix, "_total") } else { ("", "") };
+        writeln!(out, "# TYPE {name}{declared} {kind}\n# HELP {name}{declared} {help}")?;
+        for partition in &report.partitions {
+            let topic =
+                if names_topics { format!("topic=\"{}\",", partition.topic.topic()) } else { String::new() };
+            for (labels, value) in samples(partition) {
+                writeln!(
+                    out,
+                    "{name}{suffix}{{{topic}partition=\"{}\"{labels}}} {value}",
+                    partition.partition
+                )?;
             }
-            io::Result::Ok(())
-        };
+        }
+        io::Result::Ok(())
+    };
     let one = |value| vec![(String::new(), value)];
     family("available", "gauge", "Whether the coordinator answered the last probe.", &|p| {
         if p.is_probed() { one(p.open.is_none().into()) } else { Vec::new() }
@@ -113,7 +124,12 @@ pub(super) fn html(out: &mut dyn Write, report: &Report) -> io::Result<()> {
         clock(report.start_ms),
         clock(report.end_ms)
     );
-    let mut page = Page::new("Transaction coordinator availability", &subtitle);
+    let title = match Coordinator::ALL.map(|topic| report.has(topic)) {
+        [true, false] => "Transaction coordinator availability",
+        [false, true] => "Group coordinator availability",
+        _ => "Coordinator availability",
+    };
+    let mut page = Page::new(title, &subtitle);
     let tone = match report.windows.back() {
         None => Tone::Good,
         Some(last) => last.to_broker.map_or(Tone::Bad, |_| Tone::Warning),
@@ -129,18 +145,22 @@ pub(super) fn html(out: &mut dyn Write, report: &Report) -> io::Result<()> {
     if let Some(first_ms) = report.windows.iter().map(|window| window.start_ms).min() {
         let mut longest: Vec<_> = report.windows.iter().collect();
         longest.sort_by_key(|window| Reverse(window.duration_ms));
-        page.heading("Timeline")
-            .chart("Windows by partition and cause", &timeline(report, first_ms))
-            .heading("Longest windows")
-            .table(
-                &["Start (UTC)", ">Partition", ">Length", "Broker", "Causes"],
-                longest.into_iter().take(TABLE_ROWS_MAX).map(cells),
-            );
+        page.heading("Timeline");
+        for topic in
+            Coordinator::ALL.into_iter().filter(|of| report.windows.iter().any(|window| window.topic == *of))
+        {
+            page.text(topic.topic())
+                .chart("Windows by partition and cause", &timeline(report, topic, first_ms));
+        }
+        page.heading("Longest windows").table(
+            &["Start (UTC)", ">Partition", ">Length", "Broker", "Causes"],
+            longest.into_iter().take(TABLE_ROWS_MAX).map(cells),
+        );
     }
     out.write_all(page.render()?.as_bytes())
 }
 
-fn timeline(report: &Report, origin_ms: u64) -> Bars {
+fn timeline(report: &Report, topic: Coordinator, origin_ms: u64) -> Bars {
     // Indexed by cause. Kafka's names are too long for a narrow screen.
     const SERIES: [(&str, Color); Cause::ALL.len()] = [
         ("disconnected", Color::Gray),
@@ -154,8 +174,13 @@ fn timeline(report: &Report, origin_ms: u64) -> Bars {
     for (name, color) in SERIES {
         bars.series(name, color);
     }
-    for partition in report.partitions.iter().filter(|partition| partition.windows > 0) {
-        let windows = report.windows.iter().filter(|window| window.partition == partition.partition);
+    for partition in
+        report.partitions.iter().filter(|partition| partition.topic == topic && partition.windows > 0)
+    {
+        let windows = report
+            .windows
+            .iter()
+            .filter(|window| (window.topic, window.partition) == (topic, partition.partition));
         let spans = windows.flat_map(|window| &window.phases).map(|phase| {
             let start_ms = phase.start_ms - origin_ms;
             (SERIES[phase.cause as usize].0, seconds(start_ms), seconds(start_ms + phase.duration_ms))
@@ -173,7 +198,7 @@ fn cells(window: &Window) -> [String; 5] {
         .filter_map(|&cause| Some(format!("{} {}", cause.name(), time(window.time_ms(cause)?))));
     [
         utc(window.start_ms.cast_signed()),
-        window.partition.to_string(),
+        label(window.topic, window.partition),
         format!("{}{}", if is_partial { "at least " } else { "" }, time(window.duration_ms)),
         brokers.map(|broker| broker.map_or("?".to_owned(), |id| id.to_string())).join(" → "),
         causes.collect::<Vec<_>>().join(", "),

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::poller::State;
+use super::windows::label;
 use crate::output::text::{counted, duration};
 
 /// A state to wait for. Each includes those before it.
@@ -11,7 +12,7 @@ use crate::output::text::{counted, duration};
 pub(super) enum Goal {
     /// Every coordinator answers
     Serving,
-    /// Also, every replica of __transaction_state is in the ISR, and its broker answers
+    /// Also, every replica of their topics is in the ISR, and its broker answers
     InSync,
     /// Also, every partition is led by its preferred replica, so no failback is pending
     Balanced,
@@ -70,7 +71,7 @@ impl Gate {
             return Some(format!(
                 "no coordinator for {}, such as partition {} ({})",
                 counted(unavailable.len() as u64, "partition"),
-                first.partition,
+                label(first.topic, first.partition),
                 phase.map_or("not probed yet", |phase| phase.cause.name())
             ));
         }

@@ -1,10 +1,11 @@
-//! `redrive probe`: records when the transaction coordinators of a live cluster are unavailable.
+//! `redrive probe`: records when the coordinators of a live cluster are unavailable.
 
 mod command;
 mod formats;
 mod gate;
 mod http;
 mod poller;
+mod question;
 mod windows;
 
 pub(crate) use command::{ProbeArgs, run};

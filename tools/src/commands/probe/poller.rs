@@ -1,23 +1,22 @@
 //! Polls the coordinators.
 //!
-//! Each broker has a thread, so that one that hangs delays no other. It describes one unused transactional id per
-//! partition that the broker leads, and TRANSACTIONAL_ID_NOT_FOUND shows that the coordinator is serving.
+//! Each broker has a thread, so that one that hangs delays no other. It asks about each partition that the broker
+//! leads. Here a partition is an index into the topology, which can have both topics.
 //!
 //! Only a broker's own errors and silence open a window. Throttling, a handshake that succeeds and a pause of this
 //! process leave its partitions unobserved instead.
 
 use std::collections::BTreeMap;
-use std::num::NonZero;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use kafka_protocol::ResponseError;
-use kafka_protocol::messages::{DescribeTransactionsRequest, DescribeTransactionsResponse, TransactionalId};
+use kafka_protocol::protocol::StrBytes;
 use parking_lot::Mutex;
-use redrive::transaction_log::partition_for;
 
+use super::question::{ask, probe_ids};
 use super::windows::{Cause, DELAY_MS_MAX, Partition, Report};
 use crate::cluster::{Broker, Client, ClusterError, Topology, Wait};
+use crate::input::coordinator::Coordinator;
 use crate::output::text::now_ms;
 
 /// The interval between metadata requests while every coordinator answers.
@@ -30,8 +29,9 @@ pub(super) struct Poller<'a> {
     interval: Duration,
     /// Whether every poll also fetches the metadata.
     watches_replicas: bool,
+    coordinators: Vec<Coordinator>,
     /// By partition.
-    ids: Vec<TransactionalId>,
+    ids: Vec<StrBytes>,
     pub(super) state: Mutex<State>,
 }
 
@@ -66,25 +66,23 @@ impl<'a> Poller<'a> {
         interval: Duration,
         watches_replicas: bool,
     ) -> Self {
-        let count = topology.leaders.len();
+        let coordinators = topology.topics.iter().map(|topic| topic.coordinator).collect();
+        let ids = topology.topics.iter().flat_map(|topic| probe_ids(id_prefix, topic.partitions)).collect();
         let report = Report {
             cluster_id: topology.cluster_id.clone(),
             bootstrap_server: client.bootstrap.join(","),
             start_ms: now_ms().unsigned_abs(),
             interval_ms: interval.as_millis() as u64,
-            partitions: (0..count).map(|partition| Partition { partition, ..Partition::default() }).collect(),
+            partitions: topology
+                .partitions()
+                .map(|(topic, partition)| Partition { topic, partition, ..Partition::default() })
+                .collect(),
             ..Report::default()
         };
         let (links, warnings, started) = (BTreeMap::new(), Vec::new(), Instant::now());
         let mut state = State { report, topology, links, fatal: None, warnings, started };
         state.observe_offline();
-        Self {
-            client,
-            interval,
-            watches_replicas,
-            ids: probe_ids(id_prefix, count),
-            state: Mutex::new(state),
-        }
+        Self { client, interval, watches_replicas, coordinators, ids, state: Mutex::new(state) }
     }
 
     /// Polls one broker until the client is cancelled.
@@ -128,26 +126,35 @@ impl<'a> Poller<'a> {
     /// Returns whether a request was sent.
     fn poll(&self, id: i32, broker: &mut Broker<'_>, refreshes: bool) -> Result<bool, ClusterError> {
         if refreshes {
-            let topology = Topology::fetch(broker)?;
+            let topology = Topology::fetch(broker, &self.coordinators)?;
             let mut state = self.state.lock();
             state.answer(id);
             state.merge(id, topology);
         }
-        let asked = self.state.lock().led_by(id);
-        if asked.is_empty() {
-            return Ok(refreshes);
+        let mut has_sent = refreshes;
+        for &coordinator in &self.coordinators {
+            has_sent |= self.ask(id, broker, coordinator)?;
         }
-        let ids = asked.iter().map(|&partition| self.ids[partition].clone()).collect();
-        let response =
-            broker.call(&DescribeTransactionsRequest::default().with_transactional_ids(ids), 0..=0)?;
-        broker.throttle(response.throttle_time_ms);
+        Ok(has_sent)
+    }
+
+    /// Returns whether the broker leads any partition of the coordinator's topic.
+    fn ask(&self, id: i32, broker: &mut Broker<'_>, coordinator: Coordinator) -> Result<bool, ClusterError> {
+        let state = self.state.lock();
+        let mut asked = state.led_by(id);
+        asked.retain(|&partition| state.report.partitions[partition].topic == coordinator);
+        drop(state);
+        if asked.is_empty() {
+            return Ok(false);
+        }
+        let response = ask(broker, coordinator, asked.iter().map(|&partition| self.ids[partition].clone()))?;
         let mut state = self.state.lock();
         let now_ms = state.answer(id);
         if u128::try_from(response.throttle_time_ms).is_ok_and(|ms| ms > self.interval.as_millis()) {
             state.warn_of_quota(id);
         }
         for partition in asked {
-            match cause(&response, &self.ids[partition]) {
+            match response.cause(&self.ids[partition]) {
                 _ if state.topology.leaders[partition].id != id => {}
                 Ok(cause) => state.report.observe(partition, now_ms, cause.map_or(Ok(id), Err)),
                 Err(error) => {
@@ -258,10 +265,14 @@ impl State {
     /// Brokers learn of an election at different times, so the highest leader epoch wins. The ISR can change within
     /// an epoch, so the leader's view of it wins.
     fn merge(&mut self, from: i32, found: Topology) {
-        if (found.topic_id, found.leaders.len()) != (self.topology.topic_id, self.topology.leaders.len()) {
-            let reason =
-                "the id or partition count of __transaction_state has changed; start the probe again";
-            self.fatal = Some(ClusterError::Fatal(reason.to_owned()));
+        if let Some((topic, _)) =
+            found.topics.iter().zip(&self.topology.topics).find(|(now, before)| now != before)
+        {
+            let reason = format!(
+                "the id or partition count of {} has changed; start the probe again",
+                topic.coordinator.topic()
+            );
+            self.fatal = Some(ClusterError::Fatal(reason));
             return;
         }
         self.topology.brokers.extend(found.brokers);
@@ -288,53 +299,6 @@ impl State {
         let open = state.open.as_ref().map(|_| (state.observed_ms, self.now_ms()));
         if let Some(period) = open.or_else(|| self.silence(wait)).filter(|_| wait.is_connecting) {
             self.report.observe_period(partition, period, Cause::Disconnected);
-        }
-    }
-}
-
-/// Returns `None` if the coordinator of `id` is serving.
-fn cause(
-    response: &DescribeTransactionsResponse,
-    id: &TransactionalId,
-) -> Result<Option<Cause>, ClusterError> {
-    let found = response.transaction_states.iter().find(|state| state.transactional_id == *id);
-    let code = found.ok_or_else(|| ClusterError::Fatal("the response omits it".to_owned()))?.error_code;
-    match ResponseError::try_from_code(code) {
-        Some(ResponseError::CoordinatorLoadInProgress) => Ok(Some(Cause::Loading)),
-        Some(ResponseError::NotCoordinator) => Ok(Some(Cause::NotCoordinator)),
-        Some(ResponseError::TransactionalIdNotFound) => Ok(None),
-        Some(error) if error.is_retriable() => Ok(Some(Cause::NotAvailable)),
-        _ => ClusterError::check(code).map(|()| None),
-    }
-}
-
-/// Returns an id that hashes to each partition.
-fn probe_ids(prefix: &str, partitions: usize) -> Vec<TransactionalId> {
-    let count = NonZero::new(partitions as u32).unwrap_or(NonZero::<u32>::MIN);
-    let mut ids = BTreeMap::new();
-    let mut number = 0u64;
-    while ids.len() < partitions {
-        // Short suffixes would miss partitions if their count is a multiple of 31, the base of Java's hash.
-        number = number.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let id = format!("{prefix}{number:016x}");
-        ids.entry(partition_for(id.as_bytes(), count)).or_insert(id);
-    }
-    ids.into_values().map(|id| TransactionalId(id.into())).collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn every_partition_gets_an_id() {
-        for count in [1, 31, 50, 961] {
-            let ids = probe_ids("p-", count as usize);
-            assert!(
-                ids.iter()
-                    .map(|id| partition_for(id.as_bytes(), NonZero::new(count).unwrap()))
-                    .eq(0..count as i32)
-            );
         }
     }
 }

@@ -4,6 +4,8 @@ use std::collections::VecDeque;
 
 use serde::{Serialize, Serializer};
 
+use crate::input::coordinator::Coordinator;
+
 /// Older windows remain only in the totals.
 const WINDOWS_MAX: usize = 10_000;
 /// After this many changes of cause, the last phase of a window absorbs the rest.
@@ -40,6 +42,7 @@ pub(super) struct Report {
 #[derive(Clone, Debug, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Partition {
+    pub(super) topic: Coordinator,
     pub(super) partition: usize,
     /// The broker that last answered without an error.
     pub(super) coordinator: Option<i32>,
@@ -61,6 +64,7 @@ pub(super) struct Partition {
 #[derive(Clone, Debug, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Window {
+    pub(super) topic: Coordinator,
     pub(super) partition: usize,
     pub(super) start_ms: u64,
     pub(super) duration_ms: u64,
@@ -79,6 +83,14 @@ pub(super) struct Phase {
     pub(super) cause: Cause,
     pub(super) start_ms: u64,
     pub(super) duration_ms: u64,
+}
+
+/// Names a partition by its number, and by its topic too unless that is the transaction log.
+pub(super) fn label(topic: Coordinator, partition: usize) -> String {
+    match topic {
+        Coordinator::Transaction => partition.to_string(),
+        Coordinator::Group => format!("{}-{partition}", topic.topic()),
+    }
 }
 
 impl Cause {
@@ -127,7 +139,8 @@ impl Report {
             Err(cause) => {
                 state.windows += u64::from(state.open.is_none());
                 let new = Window {
-                    partition,
+                    topic: state.topic,
+                    partition: state.partition,
                     start_ms: at_ms,
                     from_broker: state.coordinator,
                     unobserved_ms,
@@ -166,6 +179,10 @@ impl Report {
     pub(super) fn unseen(&self, seen: &mut usize) -> Vec<Window> {
         let before = std::mem::replace(seen, self.dropped_windows + self.windows.len());
         self.windows.iter().skip(before.saturating_sub(self.dropped_windows)).cloned().collect()
+    }
+
+    pub(super) fn has(&self, topic: Coordinator) -> bool {
+        self.partitions.iter().any(|partition| partition.topic == topic)
     }
 
     /// Whether every partition has been probed.

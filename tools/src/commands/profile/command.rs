@@ -19,9 +19,11 @@ use super::text;
 use super::verdict::{Profile, unparsed};
 use crate::cluster::ClusterFlags;
 use crate::commands::mirror;
+use crate::commands::mirror::Scope;
 use crate::commands::temporary_mirror::TemporaryMirror;
 use crate::failure::{Failure, Status};
 use crate::input::clock::Clock;
+use crate::input::coordinator::Coordinator;
 use crate::input::load::Format;
 use crate::input::manifest::Manifest;
 use crate::output::console::{Console, Style};
@@ -52,8 +54,9 @@ pub(crate) fn run_with(
     let out = args.out.as_ref().map(|dir| Out::prepare(dir, &args.directories)).transpose()?;
     let log = broker_log::read(&flags.broker_log)?;
     let observed = &log.windows;
-    let report = if let Some(copy) = TemporaryMirror::of(&flags.cluster, console)? {
-        let live = (copy.client.cancel.clone(), Settings::read(&copy.client, console)?);
+    let report = if let Some(copy) = TemporaryMirror::of(&flags.cluster, Scope::default(), console)? {
+        let live =
+            (copy.client.cancel.clone(), Settings::read(&copy.client, Coordinator::Transaction, console)?);
         Some(measure(std::slice::from_ref(&copy.path), args, flags, observed, Some(live), console)?)
     } else if args.directories.is_empty() && !flags.broker_log.is_empty() {
         None
@@ -117,7 +120,7 @@ fn measure(
     }
     load.warn(console);
     let (logs, dirs) = (load.pin_logs()?, load.replay.directories()?);
-    let leaders = dirs.iter().find_map(|dir| mirror::leaders(dir.root()));
+    let leaders = dirs.iter().find_map(|dir| mirror::leaders(dir.root(), Coordinator::Transaction));
     let (connection, input) = arguments(args, &flags.cluster);
     let advisor = Advisor {
         settings: &settings,
@@ -153,7 +156,7 @@ fn measure(
     let mut report = Report::new(&load, Analysis::new(&scans, &cluster), scans);
     report.bootstrap_server.clone_from(&flags.cluster.bootstrap_server);
     report.cluster_id = dirs.iter().find_map(|dir| {
-        let mirrored = || Some(Manifest::read(dir.root()).ok()??.cluster_id);
+        let mirrored = || Some(Manifest::read(dir.root(), Coordinator::Transaction).ok()??.cluster_id);
         dir.meta_properties().and_then(|meta| meta.cluster_id.clone()).or_else(mirrored)
     });
     let mut runs = vec![Run::new(RunKind::AsFound, begun_ms, &load.loaded)];

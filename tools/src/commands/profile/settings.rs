@@ -4,27 +4,31 @@ use std::time::Duration;
 
 use crate::cluster::{Bootstrap, Client, Configs};
 use crate::failure::Failure;
+use crate::input::coordinator::Coordinator;
 use crate::output::console::{Console, Style};
 
 /// The effective configuration. It is empty for a log directory, and where the ACLs deny it.
 #[derive(Debug, Default)]
 pub(super) struct Settings {
-    /// Of `__transaction_state`.
+    /// Of the coordinator's topic.
     pub(super) topic: Configs,
     pub(super) brokers: Vec<Configs>,
 }
 
 impl Settings {
     /// Reads what the cluster allows, and warns about the rest.
-    pub(super) fn read(client: &Client, console: &mut Console) -> Result<Self, Failure> {
-        let (mut bootstrap, topology) = Bootstrap::connect(client)?;
+    pub(super) fn read(client: &Client, of: Coordinator, console: &mut Console) -> Result<Self, Failure> {
+        let (mut bootstrap, topology) = Bootstrap::connect(client, &[of])?;
         let mut warn = |what: &str, reason| {
             let text = format!(
                 "cannot read the configuration of {what}: {reason}; some advice may already be applied"
             );
             console.say(Style::Warning, text);
         };
-        let topic = bootstrap.topic_configs().map_err(|reason| warn("the topic", reason)).unwrap_or_default();
+        let topic = bootstrap
+            .topic_configs(of)
+            .map_err(|reason| warn(of.choose("the topic", of.topic()), reason))
+            .unwrap_or_default();
         let brokers = topology.broker_configs(client).into_values().collect::<Result<_, _>>();
         Ok(Self { topic, brokers: brokers.map_err(|reason| warn("the brokers", reason)).unwrap_or_default() })
     }

@@ -20,6 +20,7 @@ use kafka_protocol::messages::list_offsets_response::{
 use kafka_protocol::messages::metadata_response::{
     MetadataResponseBroker, MetadataResponsePartition, MetadataResponseTopic,
 };
+use kafka_protocol::messages::offset_fetch_response::OffsetFetchResponseGroup;
 use kafka_protocol::messages::offset_for_leader_epoch_response::{
     EpochEndOffset, OffsetForLeaderTopicResult,
 };
@@ -39,7 +40,10 @@ pub(super) struct Mock(Arc<Mutex<State>>);
 pub(super) struct State {
     pub(super) cluster_id: &'static str,
     pub(super) ports: [u16; 2],
+    /// Of `__transaction_state`.
     pub(super) partitions: Vec<Partition>,
+    /// Of `__consumer_offsets`, which is absent if there are none.
+    pub(super) offsets: Vec<Partition>,
     pub(super) topic_error: i16,
     pub(super) delete_retention_ms: Option<&'static str>,
     /// The number of fetches to answer with only a throttle time.
@@ -206,6 +210,10 @@ fn answer<R: Request>(
 }
 
 impl State {
+    fn topic(&self, name: &TopicName) -> &[Partition] {
+        if name.as_str() == "__consumer_offsets" { &self.offsets } else { &self.partitions }
+    }
+
     fn respond(&mut self, id: i32, mut body: Bytes) -> Option<Vec<u8>> {
         let header = &decode_request_header_from_buffer(&mut body).unwrap();
         let key = ApiKey::try_from(header.request_api_key).unwrap();
@@ -229,6 +237,7 @@ impl State {
                 answer(header, body, |request| self.fetch(id, &request, header.request_api_version))
             }
             ApiKey::DescribeTransactions => answer(header, body, |request| self.describe(id, request)),
+            ApiKey::OffsetFetch => answer(header, body, |request| self.fetch_offsets(id, request)),
             _ => panic!("{key:?} is not known to be read-only"),
         };
         if let Some((_, tamper)) = self.tamper.filter(|(tampered, _)| *tampered == key) {
@@ -257,22 +266,25 @@ impl State {
                 .with_host("127.0.0.1".into())
                 .with_port(port.into())
         });
-        let partitions = self.partitions.iter().zip(0..).map(|(partition, index)| {
+        let partition = |(partition, index): (&Partition, i32)| {
             let replicas = vec![BrokerId(index % 2), BrokerId(1 - index % 2)];
             let found = MetadataResponsePartition::default()
                 .with_partition_index(index)
                 .with_isr_nodes(replicas.iter().copied().filter(|id| self.lagging != Some(id.0)).collect())
                 .with_replica_nodes(replicas);
             found.with_leader_id(partition.leader.into()).with_leader_epoch(partition.epoch)
+        };
+        let topics = request.topics.iter().flatten().flat_map(|topic| &topic.name).map(|name| {
+            MetadataResponseTopic::default()
+                .with_name(Some(name.clone()))
+                .with_error_code(if self.topic(name).is_empty() { 3 } else { self.topic_error })
+                .with_partitions(self.topic(name).iter().zip(0..).map(partition).collect())
         });
-        let topic = MetadataResponseTopic::default()
-            .with_error_code(self.topic_error)
-            .with_partitions(partitions.collect());
         MetadataResponse::default()
             .with_throttle_time_ms(ms_for(self.quota, ApiKey::Metadata).into())
             .with_cluster_id(Some(self.cluster_id.into()))
             .with_brokers(brokers.collect())
-            .with_topics(vec![topic])
+            .with_topics(topics.collect())
     }
 
     fn configs(&self) -> DescribeConfigsResponse {
@@ -287,7 +299,7 @@ impl State {
 
     fn list_offsets(&self, id: i32, request: &ListOffsetsRequest) -> ListOffsetsResponse {
         let partitions = request.topics[0].partitions.iter().map(|asked| {
-            let partition = &self.partitions[asked.partition_index as usize];
+            let partition = &self.topic(&request.topics[0].name)[asked.partition_index as usize];
             ListOffsetsPartitionResponse::default()
                 .with_partition_index(asked.partition_index)
                 .with_error_code(partition.error_for(id, asked.current_leader_epoch))
@@ -303,7 +315,7 @@ impl State {
 
     fn epoch_ends(&self, id: i32, request: &OffsetForLeaderEpochRequest) -> OffsetForLeaderEpochResponse {
         let partitions = request.topics[0].partitions.iter().map(|asked| {
-            let partition = &self.partitions[asked.partition as usize];
+            let partition = &self.topic(&request.topics[0].topic)[asked.partition as usize];
             EpochEndOffset::default()
                 .with_partition(asked.partition)
                 .with_error_code(partition.error_for(id, asked.current_leader_epoch))
@@ -323,7 +335,7 @@ impl State {
         }
         let mut space = request.max_bytes.clamp(200, 1000) as usize;
         let partitions = request.topics[0].partitions.iter().map(|asked| {
-            let partition = &self.partitions[asked.partition as usize];
+            let partition = &self.topic(&request.topics[0].topic)[asked.partition as usize];
             let mut data = PartitionData::default().with_partition_index(asked.partition);
             let epoch_end = partition.epoch_end(asked.last_fetched_epoch);
             match partition.error_for(id, asked.current_leader_epoch) {
@@ -344,6 +356,21 @@ impl State {
         });
         FetchResponse::default()
             .with_responses(vec![FetchableTopicResponse::default().with_partitions(partitions.collect())])
+    }
+
+    fn fetch_offsets(&self, broker: i32, request: OffsetFetchRequest) -> OffsetFetchResponse {
+        let groups = request.groups.into_iter().map(|group| {
+            assert_eq!(group.topics, Some(Vec::new()));
+            let count = NonZero::new(self.offsets.len() as u32).unwrap();
+            let partition = &self.offsets[partition_for(group.group_id.as_bytes(), count) as usize];
+            let error = match partition.error {
+                _ if !group.group_id.starts_with("redrive-") => 30,
+                _ if partition.leader != broker => 16,
+                error => error,
+            };
+            OffsetFetchResponseGroup::default().with_group_id(group.group_id).with_error_code(error)
+        });
+        OffsetFetchResponse::default().with_groups(groups.collect())
     }
 
     fn describe(&self, broker: i32, request: DescribeTransactionsRequest) -> DescribeTransactionsResponse {

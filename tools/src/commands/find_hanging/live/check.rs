@@ -18,6 +18,7 @@ use crate::commands::find_hanging::advice::{Connection, Step, live_advice};
 use crate::commands::find_hanging::command::FindHangingArgs;
 use crate::commands::find_hanging::report::{Finding, Kind, NO_OWNER, Refused, Report, shown_id};
 use crate::failure::Failure;
+use crate::input::coordinator::Coordinator;
 use crate::output::console::{Console, Style};
 use crate::output::json::ErrorJson;
 use crate::output::row::ranges;
@@ -47,7 +48,7 @@ pub(in crate::commands::find_hanging) fn check(
     console: &mut Console,
 ) -> Result<Report, Failure> {
     let client = &flags.client(console)?;
-    let (bootstrap, topology) = Bootstrap::connect(client)?;
+    let (bootstrap, topology) = Bootstrap::connect(client, &[Coordinator::Transaction])?;
     let mut check = Check {
         args,
         leaders: Leaders { client, bootstrap, timeout: flags.timeout() },

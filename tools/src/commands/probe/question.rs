@@ -1,0 +1,98 @@
+//! The read-only requests that show whether a coordinator is serving. Each names one unused id per partition.
+
+use std::collections::BTreeMap;
+use std::num::NonZero;
+
+use kafka_protocol::ResponseError;
+use kafka_protocol::messages::offset_fetch_request::OffsetFetchRequestGroup;
+use kafka_protocol::messages::{DescribeTransactionsRequest, OffsetFetchRequest};
+use kafka_protocol::protocol::StrBytes;
+use redrive::transaction_log::partition_for;
+
+use super::windows::Cause;
+use crate::cluster::{Broker, ClusterError};
+use crate::input::coordinator::Coordinator;
+
+/// A coordinator's response.
+pub(super) struct Answer {
+    pub(super) throttle_time_ms: i32,
+    /// The error code of each id.
+    codes: BTreeMap<StrBytes, i16>,
+}
+
+/// Describes transactional ids, or fetches the offsets of no topic for groups.
+pub(super) fn ask(
+    broker: &mut Broker<'_>,
+    coordinator: Coordinator,
+    ids: impl Iterator<Item = StrBytes>,
+) -> Result<Answer, ClusterError> {
+    let (throttle_time_ms, codes) = match coordinator {
+        Coordinator::Transaction => {
+            let request =
+                DescribeTransactionsRequest::default().with_transactional_ids(ids.map(Into::into).collect());
+            let response = broker.call(&request, 0..=0)?;
+            let states = response.transaction_states.into_iter();
+            (
+                response.throttle_time_ms,
+                states.map(|state| (state.transactional_id.0, state.error_code)).collect(),
+            )
+        }
+        Coordinator::Group => {
+            let group = |id: StrBytes| {
+                OffsetFetchRequestGroup::default().with_group_id(id.into()).with_topics(Some(Vec::new()))
+            };
+            let response =
+                broker.call(&OffsetFetchRequest::default().with_groups(ids.map(group).collect()), 8..=9)?;
+            let groups = response.groups.into_iter();
+            (response.throttle_time_ms, groups.map(|group| (group.group_id.0, group.error_code)).collect())
+        }
+    };
+    broker.throttle(throttle_time_ms);
+    Ok(Answer { throttle_time_ms, codes })
+}
+
+impl Answer {
+    /// Returns `None` if the coordinator of `id` is serving.
+    pub(super) fn cause(&self, id: &StrBytes) -> Result<Option<Cause>, ClusterError> {
+        let code =
+            *self.codes.get(id).ok_or_else(|| ClusterError::Fatal("the response omits it".to_owned()))?;
+        match ResponseError::try_from_code(code) {
+            Some(ResponseError::CoordinatorLoadInProgress) => Ok(Some(Cause::Loading)),
+            Some(ResponseError::NotCoordinator) => Ok(Some(Cause::NotCoordinator)),
+            Some(ResponseError::TransactionalIdNotFound | ResponseError::GroupIdNotFound) => Ok(None),
+            Some(error) if error.is_retriable() => Ok(Some(Cause::NotAvailable)),
+            _ => ClusterError::check(code).map(|()| None),
+        }
+    }
+}
+
+/// Returns an id that hashes to each partition. Both coordinators use the same hash.
+pub(super) fn probe_ids(prefix: &str, partitions: usize) -> Vec<StrBytes> {
+    let count = NonZero::new(partitions as u32).unwrap_or(NonZero::<u32>::MIN);
+    let mut ids = BTreeMap::new();
+    let mut number = 0u64;
+    while ids.len() < partitions {
+        // Short suffixes would miss partitions if their count is a multiple of 31, the base of Java's hash.
+        number = number.wrapping_add(0x9e37_79b9_7f4a_7c15);
+        let id = format!("{prefix}{number:016x}");
+        ids.entry(partition_for(id.as_bytes(), count)).or_insert(id);
+    }
+    ids.into_values().map(Into::into).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_partition_gets_an_id() {
+        for count in [1, 31, 50, 961] {
+            let ids = probe_ids("p-", count as usize);
+            assert!(
+                ids.iter()
+                    .map(|id| partition_for(id.as_bytes(), NonZero::new(count).unwrap()))
+                    .eq(0..count as i32)
+            );
+        }
+    }
+}
