@@ -6,7 +6,7 @@ use crate::batch::{BatchFrame, Decompressor, Limits, Record};
 use crate::error::{BrokerView, Corruption, Error, Reason};
 use crate::io::Storage;
 use crate::log::LogListing;
-use crate::replay::{Cancel, ReplayedPartition};
+use crate::replay::{Cancel, ReplayedPartition, Tail};
 use crate::segment::{Access, Frame, Next, SegmentReader};
 use crate::transaction_log::{Key, TransactionView, Value, decode_utf8};
 use crate::types::Offset;
@@ -77,6 +77,12 @@ impl<'a> IdHistory<'a> {
         Self { end, ..self }
     }
 
+    /// Stops without an error at a torn tail.
+    #[doc(hidden)]
+    pub fn until_tail(self, tail: Option<&'a Tail>) -> Self {
+        Self { end: tail.map(|tail| (&*tail.path, tail.position)), ..self }
+    }
+
     /// Sets the decompression limits.
     pub fn limits(self, limits: Limits) -> Self {
         Self { limits, ..self }
@@ -121,12 +127,33 @@ impl<'a> IdHistory<'a> {
         &self,
         mut visit: impl FnMut(&Record<'_>, &Path, u64) -> Result<(), E>,
     ) -> Result<(), E> {
+        self.each_record_of(
+            |batch| !batch.is_control(),
+            |_, record, path, position| visit(record, path, position),
+        )
+    }
+
+    /// Fails with [`Error::Corrupt`] at the first record without a key.
+    #[doc(hidden)]
+    pub fn check_keys(&self) -> Result<(), Error> {
+        self.each_record(|&Record { offset, key, .. }, path, position| {
+            key.map(drop).ok_or_else(|| corrupt(path, position, offset, Reason::NullKey(offset)))
+        })
+    }
+
+    /// Like [`Self::each_record`], for the batches of any topic that `is_wanted` accepts. Also passes the batch.
+    #[doc(hidden)]
+    pub fn each_record_of<E: From<Error>>(
+        &self,
+        is_wanted: impl Fn(&BatchFrame<'_>) -> bool,
+        mut visit: impl FnMut(&BatchFrame<'_>, &Record<'_>, &Path, u64) -> Result<(), E>,
+    ) -> Result<(), E> {
         let (start, mut decompressor) = (self.log.log_start_offset(), Decompressor::new());
         each_batch(self.storage, self.log, start, self.end, |frame, path, position| {
             if self.cancel.is_cancelled() {
                 return Err(Error::Cancelled.into());
             }
-            if frame.is_control() {
+            if !is_wanted(frame) {
                 return Ok(());
             }
             let offset = frame.base_offset();
@@ -136,7 +163,12 @@ impl<'a> IdHistory<'a> {
                 Err(reason) => Error::Unsupported { path: path.into(), offset, position, reason },
             })?;
             records.try_for_each(|record| {
-                visit(&record.map_err(|fault| corrupt(path, position, offset, fault.into()))?, path, position)
+                visit(
+                    frame,
+                    &record.map_err(|fault| corrupt(path, position, offset, fault.into()))?,
+                    path,
+                    position,
+                )
             })
         })
     }

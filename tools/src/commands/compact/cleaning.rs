@@ -3,6 +3,7 @@
 use redrive::Error;
 use redrive::batch::Limits;
 use redrive::compaction::{Cleaner, CleanerConfig, CleaningRange, CleaningReport};
+use redrive::inspect::IdHistory;
 use redrive::log::{CleanupPolicy, Log, LogConfig};
 use redrive::log_dir::{LogDir, PartitionDir};
 use redrive::transaction_log::TRANSACTION_STATE_TOPIC;
@@ -11,7 +12,7 @@ use redrive::types::Offset;
 use super::split::split_at;
 use super::work::Step;
 use crate::input::partition::cuts;
-use crate::output::text::{count, now_ms};
+use crate::output::text::now_ms;
 
 /// `transaction.state.log.segment.bytes`
 const TRANSACTION_STATE_SEGMENT_BYTES: u32 = 100 << 20;
@@ -82,6 +83,13 @@ impl Cleaning {
         let configured = copy.log.set_config(self.config.clone());
         configured.map_err(|fault| Error::Config { reason: fault.to_string() })?;
         let cleaned = self.run(&copy.log, copy.log.high_watermark(), true, step)?;
+        if cleaned.report.invalid_records > 0 {
+            // The cleaner would drop the records without a key, and only counts them.
+            let log = dir.pin(partition)?;
+            IdHistory::new(&*log.storage, &log.snapshot).limits(self.limits.clone()).check_keys()?;
+            let reason = "a record without a key is gone".to_owned();
+            return Err(Error::Changed { path: partition.path.clone(), position: 0, reason });
+        }
         Ok((cleaned, cuts.into_iter().map(|cut| cut.sentence).collect()))
     }
 
@@ -122,12 +130,6 @@ impl Cleaning {
             false => cleaner.clean(log, range, self.now_ms, &pace)?,
         };
         let partition = log.topic_partition();
-        if report.invalid_records > 0 {
-            let records = count(report.invalid_records);
-            let reason =
-                format!("records without a key would be lost, and {partition} has {records} of them");
-            return Err(Error::Config { reason });
-        }
         if report.segments > 0 && report.end_offset < end {
             let reason = format!("the keys of {partition} need a larger --dedupe-buffer-size");
             return Err(Error::Config { reason });
