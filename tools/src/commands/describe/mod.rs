@@ -111,7 +111,7 @@ pub(crate) fn run_with(
     load.warn(console);
     let ids: Vec<_> = ids.into_iter().flat_map(|id| locate::interpret(&load.loaded, id)).collect();
     let is_live = mirror.is_some();
-    let markers = Markers::look(&load, |entry| !is_live && ids.iter().any(|id| *id == entry.id()), console)?;
+    let markers = Markers::find(&load, |entry| !is_live && ids.iter().any(|id| *id == entry.id()), console)?;
     let has_all_markers = !markers.tell_unreadable(console);
     let mut describe = Describe {
         load: &load,

@@ -79,7 +79,7 @@ pub(crate) fn run_with(args: &ListArgs, flags: &ListFlags, console: &mut Console
     let clock = loader.current_clock(flags.query.now, is_current)?;
     let selection = Selection::new(&args.filters, &flags.filters, &load, clock.now_ms, console)?;
     let markers = match args.markers.markers {
-        true => Markers::look(
+        true => Markers::find(
             &load,
             |entry| selection.states.contains(&entry.state()) && selection.keeps(entry.as_ref()),
             console,

@@ -1,7 +1,7 @@
 //! The `--markers` option: which markers ids in `PrepareCommit` and `PrepareAbort` are waiting for.
 
-mod look;
+mod lookup;
 mod shown;
 
-pub use look::{Marker, Markers, MarkersArgs};
+pub use lookup::{Marker, Markers, MarkersArgs};
 pub use shown::{MarkerCounts, MarkerJson, PartitionMarkers, summary};

@@ -8,7 +8,7 @@ use redrive::log_dir::{Completion, WrittenMarker};
 use redrive::types::TopicPartition;
 use serde::Serialize;
 
-use super::look::{Marker, Markers};
+use super::lookup::{Marker, Markers};
 use crate::output::text::{count, cut, sanitize};
 
 /// Longest list of partitions in a summary, in characters.

@@ -55,7 +55,7 @@ pub(crate) fn run_with(
     let loader = args.load.open(&args.directories, &flags.load, console)?;
     let load = loader.run(args.format != Format::Text, console)?;
     let markers = match args.markers.markers {
-        true => Some(Markers::look(&load, |_| true, console)?),
+        true => Some(Markers::find(&load, |_| true, console)?),
         false => None,
     };
     let is_all_readable = !markers.as_ref().is_some_and(|markers| markers.tell_unreadable(console));

@@ -47,7 +47,7 @@ impl Markers {
     /// # Errors
     /// [`Failure::Engine`] if the transaction log or a directory has become unreadable, or on Ctrl-C. For
     /// unreadable data partitions, see [`tell_unreadable`](Self::tell_unreadable).
-    pub fn look(
+    pub fn find(
         load: &Load,
         is_wanted: impl Fn(&TransactionEntry) -> bool,
         console: &mut Console,
@@ -82,6 +82,16 @@ impl Markers {
         });
         let of = records.into_iter().zip(markers).collect();
         Ok(Self { of })
+    }
+
+    /// The former name of [`Self::find`].
+    #[doc(hidden)]
+    pub fn look(
+        load: &Load,
+        is_wanted: impl Fn(&TransactionEntry) -> bool,
+        console: &mut Console,
+    ) -> Result<Self, Failure> {
+        Self::find(load, is_wanted, console)
     }
 
     /// The markers of the id whose latest record is at this partition and offset; `None` if the id is not
