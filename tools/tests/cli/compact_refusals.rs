@@ -170,7 +170,7 @@ fn a_corrupt_keyless_or_oversized_partition_is_refused() {
     let keyed = BatchSpec { attributes: 0, producer_epoch: -1, base_sequence: -1, ..keyed };
     write_topic(&root, "orders-0", &[keyed.clone(), no_key]);
     write_topic(&root, "orders-1", std::slice::from_ref(&keyed));
-    uncleanable(dir.path(), &["--topic", "orders"], "config", "orders-0 has 1 of them");
+    uncleanable(dir.path(), &["--topic", "orders"], "corrupt", "record at offset 2 has no key");
     compact(&root, &["--topic", "orders", "--partition", "1", "--dry-run"]).expect(0);
 
     // Corruption in a data partition, which replay does not read.
