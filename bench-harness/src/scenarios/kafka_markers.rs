@@ -84,7 +84,7 @@ pub(crate) fn measure(
 }
 
 /// Processor time of this process.
-fn processor_time() -> Duration {
+pub(super) fn processor_time() -> Duration {
     let usage = getrusage(UsageWho::RUSAGE_SELF).expect("it is always known");
     let micros = (usage.user_time() + usage.system_time()).num_microseconds();
     Duration::from_micros(micros.unsigned_abs())

@@ -2,6 +2,7 @@
 
 pub(crate) mod append;
 pub(crate) mod checkpoints;
+mod commits;
 pub(crate) mod committed;
 pub(crate) mod compaction;
 pub(crate) mod coordinator;
@@ -23,6 +24,7 @@ mod scaling;
 mod server;
 pub(crate) mod shapes;
 mod standby;
+mod store_scaling;
 mod truncation;
 mod turnover;
 mod updates;
@@ -52,6 +54,8 @@ registry! {
     compaction,
     coordinator,
     embedding,
+    commits,
+    store_scaling,
     restart,
     turnover,
     standby,

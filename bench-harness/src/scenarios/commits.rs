@@ -1,0 +1,207 @@
+//! Durable commits through `Store`, against redb and fjall.
+
+use std::path::Path;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use redrive::store::{Producer, Topic};
+use redrive::{Store, TopicConfig};
+
+use crate::suite::{Bench, Benchmark, Outcome, Unit};
+
+pub(super) const BENCHMARK: Benchmark = Benchmark::new(
+    "commits",
+    "Durable commits against redb and fjall",
+    "Wall time per durable commit of 100-byte records with ascending 16-byte keys, with one thread per producer and \
+     default options. A partition is a table in redb and a keyspace in fjall, which commits a write batch with \
+     `PersistMode::SyncData`. Each round starts every engine in turn on an empty directory, and reads all records back.",
+    run,
+)
+.gib([3, 5], [2, 2]);
+
+const VALUE: [u8; 100] = [7; 100];
+
+/// The shape of each commit, and the number of threads that commit.
+#[derive(Clone, Copy)]
+struct Load {
+    producers: usize,
+    partitions: usize,
+    /// Per partition.
+    records: u64,
+}
+
+/// A storage engine with one partition, table or keyspace for each of a load's partitions.
+trait Subject: Sized + Sync {
+    fn open(dir: &Path, load: Load) -> Outcome<Self>;
+    /// Durably and atomically adds the keys to every partition.
+    fn commit(&self, producer: usize, keys: &[[u8; 16]]) -> Outcome;
+    /// Counts the records of all partitions.
+    fn count(&self) -> Outcome<u64>;
+}
+
+type Measure = fn(&Bench, Load) -> Outcome<f64>;
+
+#[cfg(feature = "peers")]
+const PEERS: &[(&str, Measure)] = &[("redb", measure::<peers::Redb>), ("fjall", measure::<peers::Fjall>)];
+#[cfg(not(feature = "peers"))]
+const PEERS: &[(&str, Measure)] = &[];
+
+fn run(b: &mut Bench) -> Outcome {
+    if PEERS.is_empty() {
+        b.skip("redb and fjall", "build with --features peers");
+    }
+    let one = |records| Load { producers: 1, partitions: 1, records };
+    // The required ratio and the goal, against each peer.
+    for (name, load, targets) in [
+        ("1 record", one(1), [(1.0, 0.3), (2.0, 0.9)]),
+        ("100 records", one(100), [(1.0, 0.3), (2.0, 0.7)]),
+        ("10,000 records", one(10_000), [(0.38, 0.2), (0.47, 0.3)]),
+        (
+            "64 producers, 2 partitions",
+            Load { producers: 64, partitions: 2, records: 1 },
+            [(1.0, 0.1), (1.0, 0.3)],
+        ),
+    ] {
+        for _ in b.rounds() {
+            let seconds = measure::<Redrive>(b, load)?;
+            b.record(name, Unit::Seconds, seconds);
+            for ((peer, measure), (required, goal)) in PEERS.iter().zip(targets) {
+                let (peer, seconds) = (format!("{peer}, {name}"), measure(b, load)?);
+                b.record(&peer, Unit::Seconds, seconds);
+                b.cost(name, peer).required(required).goal(goal);
+            }
+        }
+    }
+    for _ in b.rounds() {
+        for (name, partitions) in [("50 partitions", 50), ("1 partition", 1)] {
+            let seconds = measure::<Redrive>(b, Load { partitions, ..one(1) })?;
+            b.record(name, Unit::Seconds, seconds);
+        }
+    }
+    b.cost("50 partitions", "1 partition").required(5.0).goal(2.0);
+    Ok(())
+}
+
+/// Returns the seconds per commit. A shorter run comes first, so that creating files is not counted.
+fn measure<S: Subject>(b: &Bench, load: Load) -> Outcome<f64> {
+    let (dir, time) = (b.temp_dir()?, Duration::from_millis(b.size(5, 600, 1500)));
+    let subject = S::open(dir.path(), load)?;
+    let warm_up = commit_for(&subject, load, 0, time / 10)?;
+    let started = Instant::now();
+    let commits = commit_for(&subject, load, 1, time)?;
+    let seconds = started.elapsed().as_secs_f64() / commits as f64;
+    let expected = (warm_up + commits) * load.records * load.partitions as u64;
+    b.same_answer("the number of records", subject.count()?, expected)?;
+    Ok(seconds)
+}
+
+/// Returns the number of commits. Keys start with `phase`, to keep them unique.
+fn commit_for(subject: &impl Subject, load: Load, phase: u128, time: Duration) -> Outcome<u64> {
+    let started = Instant::now();
+    let produce = |producer: usize| -> Outcome<u64> {
+        let (mut commits, mut keys) = (0, Vec::new());
+        while commits == 0 || started.elapsed() < time {
+            let numbers = commits * load.records..(commits + 1) * load.records;
+            keys.clear();
+            keys.extend(
+                numbers.map(|n| (phase << 96 | u128::from(n) << 32 | producer as u128).to_be_bytes()),
+            );
+            subject.commit(producer, &keys)?;
+            commits += 1;
+        }
+        Ok(commits)
+    };
+    thread::scope(|scope| {
+        let threads = Vec::from_iter((0..load.producers).map(|number| scope.spawn(move || produce(number))));
+        threads.into_iter().map(|thread| thread.join().map_err(|_| "a producer panicked")?).sum()
+    })
+}
+
+struct Redrive(Topic, Vec<Producer>);
+
+impl Subject for Redrive {
+    fn open(dir: &Path, load: Load) -> Outcome<Self> {
+        let store = Store::open(dir)?;
+        let producers = (0..load.producers).map(|number| store.producer(&format!("p-{number}")));
+        let topic = store.topic("orders", TopicConfig::partitions(load.partitions.try_into()?))?;
+        Ok(Self(topic, producers.collect::<Result<_, _>>()?))
+    }
+
+    fn commit(&self, producer: usize, keys: &[[u8; 16]]) -> Outcome {
+        let mut txn = self.1[producer].begin()?;
+        for partition in 0..self.0.partition_count() {
+            keys.iter().try_for_each(|key| txn.send(&self.0, partition, key, VALUE))?;
+        }
+        Ok(txn.commit()?)
+    }
+
+    fn count(&self) -> Outcome<u64> {
+        let mut count = 0;
+        for partition in 0..self.0.partition_count() {
+            self.0.read_committed(partition, ..)?.try_for_each(|record| record.map(|_| count += 1))?;
+        }
+        Ok(count)
+    }
+}
+
+#[cfg(feature = "peers")]
+mod peers {
+    use std::path::Path;
+
+    use fjall::{Keyspace, KeyspaceCreateOptions, PersistMode};
+    use redb::{ReadableDatabase, ReadableTableMetadata, TableDefinition};
+
+    use super::{Load, Outcome, Subject, VALUE};
+
+    pub(super) struct Redb(redb::Database, Vec<String>);
+
+    fn table(name: &str) -> TableDefinition<'_, &'static [u8; 16], &'static [u8]> {
+        TableDefinition::new(name)
+    }
+
+    fn names(load: Load) -> impl Iterator<Item = String> {
+        (0..load.partitions).map(|number| format!("orders-{number}"))
+    }
+
+    impl Subject for Redb {
+        fn open(dir: &Path, load: Load) -> Outcome<Self> {
+            Ok(Self(redb::Database::create(dir.join("redb"))?, names(load).collect()))
+        }
+
+        fn commit(&self, _: usize, keys: &[[u8; 16]]) -> Outcome {
+            let txn = self.0.begin_write()?;
+            for name in &self.1 {
+                let mut table = txn.open_table(table(name))?;
+                keys.iter().try_for_each(|key| table.insert(key, &VALUE[..]).map(drop))?;
+            }
+            Ok(txn.commit()?)
+        }
+
+        fn count(&self) -> Outcome<u64> {
+            let txn = self.0.begin_read()?;
+            self.1.iter().map(|name| Ok(txn.open_table(table(name))?.len()?)).sum()
+        }
+    }
+
+    pub(super) struct Fjall(Vec<Keyspace>, fjall::Database);
+
+    impl Subject for Fjall {
+        fn open(dir: &Path, load: Load) -> Outcome<Self> {
+            let database = fjall::Database::builder(dir).open()?;
+            let keyspaces = names(load).map(|name| database.keyspace(&name, KeyspaceCreateOptions::default));
+            Ok(Self(keyspaces.collect::<Result<_, _>>()?, database))
+        }
+
+        fn commit(&self, _: usize, keys: &[[u8; 16]]) -> Outcome {
+            let mut batch = self.1.batch().durability(Some(PersistMode::SyncData));
+            for keyspace in &self.0 {
+                keys.iter().for_each(|key| batch.insert(keyspace, &key[..], &VALUE[..]));
+            }
+            Ok(batch.commit()?)
+        }
+
+        fn count(&self) -> Outcome<u64> {
+            self.0.iter().map(|keyspace| Ok(keyspace.len()? as u64)).sum()
+        }
+    }
+}
