@@ -203,6 +203,28 @@ impl LogCleaner {
         self.shared.clean_next(clean)
     }
 
+    /// Rolls a log and compacts its cleanable range on this thread, whatever its dirty ratio.
+    pub(crate) fn clean_now(&self, log: &Arc<Log>) -> Result<(), Error> {
+        let (shared, partition) = (&self.shared, log.topic_partition());
+        let mut cleaner = Cleaner::new(&shared.config.cleaner)?;
+        log.roll((shared.clock)())?;
+        let end = log.log_end_offset();
+        // One pass ends where the key map is full.
+        loop {
+            let busy = shared.states.begin_when_idle(partition).ok_or(Error::Cancelled)?;
+            let root = shared.roots.lock().iter().find(|root| root.log(partition).is_some()).cloned();
+            let root = root.ok_or(Error::Cancelled)?;
+            let Some((truncations, LogToClean { range, .. })) = look(&root, log, (shared.clock)())? else {
+                return Ok(());
+            };
+            if range.first_dirty_offset >= range.first_uncleanable_offset.min(end) {
+                return Ok(());
+            }
+            let chosen = Chosen { root, log: Arc::clone(log), truncations, range, busy };
+            shared.clean(chosen, &mut |log, range, now, pace| cleaner.clean(log, range, now, pace))?;
+        }
+    }
+
     /// Pauses compaction of a partition, cancelling and waiting for any pass in progress. Each pause needs its own
     /// [`resume`](Self::resume). The partition need not exist or be compacted.
     pub fn pause(&self, partition: &TopicPartition) {

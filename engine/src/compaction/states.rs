@@ -140,6 +140,14 @@ impl States {
         is_taken.then(|| Busy { states: self, partition: partition.clone() })
     }
 
+    /// Like [`begin`](Self::begin), but waits while the partition is busy.
+    pub(super) fn begin_when_idle(&self, partition: &TopicPartition) -> Option<Busy<'_>> {
+        let mut inner = self.inner.lock();
+        self.changed.wait_while(&mut inner, |inner| inner.busy.contains(partition));
+        let is_taken = inner.may_work(partition) && inner.busy.insert(partition.clone());
+        is_taken.then(|| Busy { states: self, partition: partition.clone() })
+    }
+
     pub(super) fn in_progress(&self) -> BTreeSet<TopicPartition> {
         self.inner.lock().busy.clone()
     }

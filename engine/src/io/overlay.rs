@@ -21,7 +21,8 @@ use crate::machine::mapping::borrowed_bytes;
 ///
 /// Memory: about 300 bytes per file that is opened, created, renamed or removed, plus the bytes written. Truncating,
 /// extending, renaming or copying a prefix stores no content. An append stores only the new bytes, but an overwrite
-/// first copies the base content. A region of written bytes is a copy.
+/// first copies the base content. A region with written bytes is a copy, which is
+/// kept until the file changes.
 #[derive(Clone, Debug)]
 pub struct Overlay {
     base: Arc<dyn Storage>,
@@ -74,6 +75,8 @@ struct Content {
     own: Vec<u8>,
     len: u64,
     changed_ms: Option<i64>,
+    /// The last region that had to be copied, with its range.
+    copied: Option<(Range<u64>, Region)>,
 }
 
 impl Inode {
@@ -85,6 +88,7 @@ impl Inode {
 
 impl Content {
     fn touch(&mut self) {
+        self.copied = None;
         let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         self.changed_ms = Some(i64::try_from(since.as_millis()).unwrap_or(i64::MAX));
     }
@@ -93,7 +97,7 @@ impl Content {
     fn start(&self, len: u64) -> Self {
         let kept = self.kept.min(len);
         let own = usize::try_from(len - kept).unwrap_or(usize::MAX).min(self.own.len());
-        Self { kept, own: self.own[..own].to_vec(), len, changed_ms: None }
+        Self { kept, own: self.own[..own].to_vec(), len, ..Self::default() }
     }
 
     fn set_len(&mut self, len: u64) {
@@ -519,7 +523,7 @@ impl OverlayFile {
         Ok(())
     }
 
-    fn region_of(&self, content: &Content, range: Range<u64>) -> io::Result<Region> {
+    fn region_of(&self, content: &mut Content, range: Range<u64>) -> io::Result<Region> {
         if range.is_empty() {
             return Ok(Region::from(Vec::new()));
         }
@@ -541,10 +545,12 @@ impl OverlayFile {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
             map.slice(from..to)
+        } else if let Some((_, bytes)) = content.copied.as_ref().filter(|(copied, _)| *copied == range) {
+            bytes.clone()
         } else {
             let mut bytes = vec![0; to - from];
-            self.copy(content, range, &mut bytes)?;
-            Region::from(bytes)
+            self.copy(content, range.clone(), &mut bytes)?;
+            content.copied.insert((range, Region::from(bytes))).1.clone()
         };
         self.is_shared.store(true, Ordering::Relaxed);
         Ok(bytes)
@@ -567,8 +573,8 @@ impl StorageFile for OverlayFile {
     }
 
     fn map(&self) -> io::Result<Region> {
-        let content = self.inode.content.lock();
-        self.region_of(&content, 0..content.len)
+        let content = &mut *self.inode.content.lock();
+        self.region_of(content, 0..content.len)
     }
 
     fn id(&self) -> Option<FileId> {
@@ -635,10 +641,10 @@ impl WritableFile for OverlayFile {
     }
 
     fn region(&self, range: Range<u64>) -> io::Result<Region> {
-        let content = self.inode.content.lock();
+        let mut content = self.inode.content.lock();
         if range.start > range.end || range.end > self.written() {
             return Err(not_written());
         }
-        self.region_of(&content, range)
+        self.region_of(&mut content, range)
     }
 }

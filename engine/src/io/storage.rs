@@ -329,7 +329,7 @@ pub trait WritableFile: StorageFile {
     fn written(&self) -> u64;
 
     /// Borrows written bytes, without copying if the storage supports that. Cost: one small allocation, plus system
-    /// calls for the first region and each time the file doubles beyond the [`reserve`](Self::reserve)d size.
+    /// calls for the first region and each time the file doubles.
     ///
     /// # Errors
     /// `InvalidInput` for a range beyond [`written`](Self::written), or any error from mapping the file.
@@ -350,8 +350,8 @@ pub trait WritableFile: StorageFile {
     /// process left. The default does nothing.
     fn free_unused(&self) {}
 
-    /// Sets the expected final length. Call it before the first region. It costs only address space, and none until
-    /// then.
+    /// Sets the expected final length. A mapping takes up to twice the file's length in address space, but not more than
+    /// this while the file is within it.
     fn reserve(&self, len: u64) {
         let _ = len;
     }

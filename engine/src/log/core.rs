@@ -45,9 +45,28 @@ pub(super) struct SegmentList {
     pub(super) directory: PathBuf,
     /// By ascending base offset; never empty.
     pub(super) segments: Vec<Arc<Segment>>,
+    /// The numbers of the segments that may have aborted transactions, ascending.
+    with_aborts: OnceLock<Vec<usize>>,
 }
 
 impl SegmentList {
+    pub(super) fn new(directory: PathBuf, segments: Vec<Arc<Segment>>) -> Self {
+        Self { directory, segments, with_aborts: OnceLock::new() }
+    }
+
+    /// The segments from the one that holds `offset`, without the sealed ones that have no aborted transactions.
+    pub(super) fn with_aborts_from(&self, offset: Offset) -> impl Iterator<Item = &Arc<Segment>> {
+        let count = self.segments.len();
+        let may_have = |number: &usize| {
+            number + 1 == count || !matches!(self.segments[*number].transactions_count(), Ok(0))
+        };
+        let numbers = self.with_aborts.get_or_init(|| (0..count).filter(may_have).collect());
+        let first = count - self.from(offset).len();
+        numbers[numbers.partition_point(|number| *number < first)..]
+            .iter()
+            .map(|number| &self.segments[*number])
+    }
+
     /// The segments that hold offsets at or above this one: the last one always counts.
     fn from(&self, offset: Offset) -> &[Arc<Segment>] {
         let below =

@@ -125,10 +125,8 @@ impl LogView {
         start: Offset,
         end: Offset,
     ) -> Result<Vec<AbortedTransaction>, Error> {
-        let segments = self.segments();
-        let first = segments.partition_point(|segment| segment.base_offset() <= start).saturating_sub(1);
         let mut found = Vec::new();
-        for segment in &segments[first..] {
+        for segment in self.view.with_aborts_from(start) {
             for mut aborted in segment.aborted_transactions_from(start)? {
                 // A follower may have written a higher value, based on transactions that began later.
                 aborted.last_stable_offset = aborted.last_stable_offset.min(aborted.last_offset.next());

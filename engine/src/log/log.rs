@@ -243,13 +243,18 @@ impl Log {
         let extent = Extent { log_start, end, snapshot_max: end };
         producers_at(&*self.core.storage, &writer.directory, &mut producers, before, extent, 0)?;
         let mut active = writer.active.as_mut().filter(|_| !self.core.is_poisoned());
-        check_transaction_indexes(&mut producers, segments, log_start, |segment, entries| match &mut active {
-            Some(active) if Arc::ptr_eq(active.segment(), segment) => active.replace_aborted(entries),
-            _ => {
-                segment.set_transactions(entries);
-                Ok(())
+        let wrong = check_transaction_indexes(&mut producers, segments, log_start, |segment, entries| {
+            match &mut active {
+                Some(active) if Arc::ptr_eq(active.segment(), segment) => active.replace_aborted(entries),
+                _ => {
+                    segment.set_transactions(entries);
+                    Ok(())
+                }
             }
-        })
+        });
+        // The list remembers which segments have no entries.
+        self.publish(&writer, view.segments.clone());
+        wrong
     }
 
     /// The settings.
@@ -334,7 +339,7 @@ impl Log {
 
     /// Publishes a new segment list to readers.
     pub(super) fn publish(&self, writer: &Writer, segments: Vec<Arc<Segment>>) {
-        self.core.view.store(Arc::new(SegmentList { directory: writer.directory.clone(), segments }));
+        self.core.view.store(Arc::new(SegmentList::new(writer.directory.clone(), segments)));
     }
 
     /// Renames the partition directory ahead of its deletion, and closes the log without flushing.
@@ -407,7 +412,7 @@ impl Log {
         self.change_offsets(writer, |offsets| offsets.high_watermark = offset);
     }
 
-    pub(super) fn out_of_range(&self, offset: Offset) -> Error {
+    pub(crate) fn out_of_range(&self, offset: Offset) -> Error {
         Error::OffsetOutOfRange {
             partition: self.core.topic_partition.clone(),
             offset,

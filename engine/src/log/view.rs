@@ -199,6 +199,20 @@ impl LogView {
         Ok(None)
     }
 
+    /// The first offset with at least this timestamp. Unlike Kafka's search, it continues after a segment whose only such
+    /// records are below the log start offset.
+    pub(crate) fn first_at_time(&self, timestamp: i64) -> Result<Option<Offset>, Error> {
+        let start = self.offsets.log_start_offset;
+        for segment in &self.view.segments {
+            if segment.largest_timestamp()? >= timestamp
+                && let Some(found) = segment.find_by_timestamp(timestamp, start, &self.limits)?
+            {
+                return Ok(Some(found.offset));
+            }
+        }
+        Ok(None)
+    }
+
     /// Like [`Log::find_max_timestamp`], on this snapshot.
     ///
     /// # Errors

@@ -16,27 +16,30 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 
+use arc_swap::ArcSwapOption;
 use memmap2::{Advice, MmapOptions, MmapRaw};
 use parking_lot::{Mutex, MutexGuard};
 
 /// Open or mapped files, by device and inode number.
 static INODES: Mutex<BTreeMap<(u64, u64), Weak<Inode>>> = Mutex::new(BTreeMap::new());
 
+/// The address space that all mappings take.
+static MAPPED_BYTES: AtomicU64 = AtomicU64::new(0);
+
 /// Shorter mappings are not worth the system call.
-const FIRST_LEN_MIN: u64 = 64 << 10;
+const LEN_MIN: u64 = 64 << 10;
 
 /// An open file that lends out its bytes without copying them.
 ///
-/// It is mapped on first use, and again at twice the size whenever it outgrows the mapping. Appends and readers of
-/// already written bytes never wait for each other.
+/// It is mapped on first use, and again at twice the size whenever it outgrows the mapping. An outgrown mapping
+/// lives as long as its parts. Appends and readers of already written bytes never wait for each other.
 #[derive(Debug)]
 pub(crate) struct MappedFile {
     // Dropped first: once the file is closed and unmapped, its inode number can be reused.
     lease: Arc<Lease>,
     file: File,
-    /// Mapping k covers `first_len << k` bytes.
-    maps: [OnceLock<Arc<Mapping>>; 32],
-    first_len: OnceLock<u64>,
+    map: ArcSwapOption<Mapping>,
+    expected_len: OnceLock<u64>,
 }
 
 /// Bytes borrowed from a [`MappedFile`]. They may outlive it.
@@ -82,7 +85,7 @@ impl MappedFile {
         let metadata = file.metadata()?;
         let inode = Inode::get((metadata.dev(), metadata.ino()));
         let lease = Arc::new(Lease { inode, start: u64::MAX.into(), end: 0.into(), parts: 0.into() });
-        Ok((Self { lease, file, maps: Default::default(), first_len: OnceLock::new() }, metadata))
+        Ok((Self { lease, file, map: ArcSwapOption::empty(), expected_len: OnceLock::new() }, metadata))
     }
 
     /// The descriptor, for operations that change neither content nor length.
@@ -140,49 +143,53 @@ impl MappedFile {
         self.lease.inode.unwritten.lock().upgrade().map(|written| written.load(Ordering::Acquire))
     }
 
-    /// Sets the size of the first mapping, unless it is already set.
+    /// Sets the length at which the mapping stops doubling, unless it is already set.
     pub(crate) fn reserve(&self, len: u64) {
-        let _ = self.first_len.set(len.max(FIRST_LEN_MIN));
+        let _ = self.expected_len.set(len);
     }
 
     /// Whether this handle has ever lent out bytes.
     pub(crate) fn is_borrowed(&self) -> bool {
-        self.maps.iter().any(|map| map.get().is_some())
+        self.map.load().is_some()
     }
 
     /// Passes a hint about a mapped range to the kernel, which may ignore it.
     pub(crate) fn advise(&self, advice: Advice, range: Range<u64>) {
-        let mut maps = self.maps.iter().filter_map(OnceLock::get);
-        if let Some(map) = maps.find(|map| !range.is_empty() && range.end <= map.raw.len() as u64) {
+        if let Some(map) = self.map.load_full().filter(|map| !range.is_empty() && range.end <= map.len()) {
             let _ = map.raw.advise_range(advice, range.start as usize, (range.end - range.start) as usize);
         }
     }
 
     /// Borrows a non-empty range. It stays immutable while any part of this handle is alive.
     pub(crate) fn part(&self, range: Range<u64>) -> io::Result<MappedPart> {
-        let first_len = *self.first_len.get_or_init(|| range.end.max(FIRST_LEN_MIN));
-        let lens = (0..).map(|k| first_len.saturating_mul(1 << k));
-        let Some((map, len)) =
-            self.maps.iter().zip(lens).find(|(_, len)| !range.is_empty() && range.end <= *len)
-        else {
-            return Err(io::Error::new(io::ErrorKind::InvalidInput, "the range cannot be mapped"));
-        };
-        let mapping = match map.get() {
-            Some(mapping) => mapping,
-            None => {
-                let raw = MmapOptions::new().len(len as usize).map_raw_read_only(&self.file)?;
-                map.get_or_init(|| Arc::new(Mapping { lease: Arc::clone(&self.lease), raw }))
-            }
-        };
+        if range.is_empty() {
+            return Err(io::Error::new(io::ErrorKind::InvalidInput, "an empty range cannot be mapped"));
+        }
+        let mapping = self.mapping(range.end)?;
         // The part is counted before the lease is read; `Lease::try_release` does the reverse.
         let Lease { start, end, parts, .. } = &*self.lease;
         parts.fetch_add(1, Ordering::SeqCst);
-        let part =
-            MappedPart { mapping: Arc::clone(mapping), range: range.start as usize..range.end as usize };
+        let part = MappedPart { mapping, range: range.start as usize..range.end as usize };
         if range.end > end.load(Ordering::SeqCst) || range.start < start.load(Ordering::Acquire) {
             self.extend_lease(&range)?;
         }
         Ok(part)
+    }
+
+    /// Returns a mapping of at least `end` bytes.
+    fn mapping(&self, end: u64) -> io::Result<Arc<Mapping>> {
+        let outgrown = match self.map.load_full() {
+            Some(mapping) if end <= mapping.len() => return Ok(mapping),
+            outgrown => outgrown.map_or(0, |mapping| mapping.len()),
+        };
+        let len_max = self.expected_len.get().copied().filter(|len| end <= *len).unwrap_or(u64::MAX);
+        let len = outgrown.saturating_mul(2).min(len_max).max(end).max(LEN_MIN);
+        let raw = MmapOptions::new().len(len as usize).map_raw_read_only(&self.file)?;
+        MAPPED_BYTES.fetch_add(len, Ordering::Relaxed);
+        let mapping = Arc::new(Mapping { lease: Arc::clone(&self.lease), raw });
+        // If this replaces a larger one from another thread, the next reader maps the file again.
+        self.map.store(Some(Arc::clone(&mapping)));
+        Ok(mapping)
     }
 
     fn extend_lease(&self, range: &Range<u64>) -> io::Result<()> {
@@ -202,6 +209,18 @@ impl MappedFile {
         start.fetch_min(range.start, Ordering::Release);
         end.fetch_max(range.end, Ordering::Release);
         Ok(())
+    }
+}
+
+impl Mapping {
+    fn len(&self) -> u64 {
+        self.raw.len() as u64
+    }
+}
+
+impl Drop for Mapping {
+    fn drop(&mut self) {
+        MAPPED_BYTES.fetch_sub(self.len(), Ordering::Relaxed);
     }
 }
 
@@ -267,6 +286,11 @@ impl Drop for Inode {
             inodes.remove(&self.key);
         }
     }
+}
+
+/// Returns the address space in bytes that this process uses for [`MappedFile`]s.
+pub(crate) fn mapped_bytes() -> u64 {
+    MAPPED_BYTES.load(Ordering::Relaxed)
 }
 
 /// The error for a change to borrowed bytes.

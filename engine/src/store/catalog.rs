@@ -11,6 +11,7 @@ use super::config_file::ConfigFile;
 use super::context::Context;
 use super::error::{Result, StoreError};
 use super::partition::Partition;
+use super::reserve;
 use crate::durability::Syncer;
 use crate::log::Log;
 use crate::log_dir::LogManager;
@@ -59,6 +60,10 @@ impl Catalog {
         self.topics.read().get(name).cloned()
     }
 
+    pub(super) fn topic_by_id(&self, id: Uuid) -> Option<Arc<TopicState>> {
+        self.topics.read().values().find(|topic| topic.config.read().id == Some(id)).cloned()
+    }
+
     pub(super) fn partition(&self, topic: &str, number: i32) -> Result<Partition> {
         self.topics.read().get(topic).ok_or_else(|| unknown(topic, number))?.partition(number)
     }
@@ -92,8 +97,18 @@ impl Catalog {
         if must_be_new && !is_new {
             return Err(StoreError::TopicExists(name.to_owned()));
         }
+        if let Some(id) = config.id.filter(|_| is_new)
+            && let Some(owner) = self.topic_by_id(id).filter(|owner| owner.name != name)
+        {
+            let reason =
+                format!("topic {name}: id {id} belongs to topic {}; omit it to get a new one", owner.name);
+            return Err(StoreError::InvalidConfig(reason));
+        }
         let mut config = match known {
-            Some(known) => merge(name, known.config.read().clone(), config)?,
+            Some(known) => {
+                let may_grow = name != TRANSACTION_STATE_TOPIC && (!is_internal(name) || known.is_empty());
+                merge(name, known.config.read().clone(), config, may_grow)?
+            }
             None => config,
         };
         if is_new && name != TRANSACTION_STATE_TOPIC {
@@ -111,15 +126,16 @@ impl Catalog {
         };
         let logs =
             (0..config.partitions).map(create).collect::<Result<Vec<_>, _>>().map_err(StoreError::from);
-        let store = |file: &mut ConfigFile| _ = file.topics.insert(name.to_owned(), config.clone());
+        let storage = &*self.context.options.storage;
         let logs = logs
-            .and_then(|logs| file.update(&*self.context.options.storage, root.path(), store).map(|()| logs))
+            .and_then(|logs| file.set_topic(storage, root.path(), name, Some(&config)).map(|()| logs))
             // Only recovery can tell what a failed write left in the directory.
             .inspect_err(|error| self.context.stopped.set(error.clone()))?;
         for log in &logs {
             log.set_config(log_config.clone())
                 .map_err(|error| StoreError::InvalidConfig(error.to_string()))?;
         }
+        reserve::fill(storage, root);
         self.publish(name, config, logs, syncer)
     }
 
@@ -169,27 +185,40 @@ impl Catalog {
             return Err(StoreError::invalid_name(name, "the coordinator's topic cannot be deleted"));
         }
         let Directory { root, file, has_deleted, .. } = &mut *self.directory()?;
-        self.context.check()?;
-        let topic = self.topic(name).ok_or_else(|| unknown(name, 0))?;
-        file.update(&*self.context.options.storage, root.path(), |file| _ = file.topics.remove(name))?;
+        match self.context.check() {
+            Ok(()) | Err(StoreError::DiskFull(_)) => {}
+            Err(error) => return Err(error),
+        }
+        let (topic, options) = (self.topic(name).ok_or_else(|| unknown(name, 0))?, &self.context.options);
+        let storage = &*options.storage;
+        reserve::retry(storage, root.path(), || file.set_topic(storage, root.path(), name, None))?;
         *has_deleted = true;
         // Markers wait for a follower but skip an unknown partition, so the topic stays known until it is fully deleted.
-        let partitions = topic.partitions.read().clone();
-        for partition in partitions.values().rev() {
+        let mut names = Vec::new();
+        for partition in topic.partitions.read().values().rev() {
             partition.resign();
-            let deleted = root.delete(partition.topic_partition(), self.context.now_ms());
-            deleted.map_err(StoreError::from).inspect_err(|error| self.context.stopped.set(error.clone()))?;
+            names.push(partition.topic_partition().clone());
         }
+        // Freeing large files is slow, and a replica's caller also has a replication log to apply.
+        let delete = || Ok(root.delete_all(&names, !options.is_replicated, self.context.now_ms())?);
+        reserve::retry(storage, root.path(), delete)
+            .inspect_err(|error| self.context.stopped.set(error.clone()))?;
         topic.partitions.write().clear();
         self.topics.write().remove(name);
+        reserve::fill(storage, root);
         Ok(())
     }
 }
 
+/// Whether a coordinator keeps its state in this topic, and finds a key's partition by the partition count.
+pub(super) fn is_internal(name: &str) -> bool {
+    [TRANSACTION_STATE_TOPIC, "__consumer_offsets"].contains(&name)
+}
+
 /// Applies `change` to an existing topic's settings. Properties that it does not mention are kept.
-fn merge(name: &str, mut config: TopicConfig, change: TopicConfig) -> Result<TopicConfig> {
+fn merge(name: &str, mut config: TopicConfig, change: TopicConfig, may_grow: bool) -> Result<TopicConfig> {
     let (count, wanted) = (config.partitions, change.partitions);
-    if wanted < count || wanted > count && name == TRANSACTION_STATE_TOPIC {
+    if wanted < count || wanted > count && !may_grow {
         return Err(StoreError::InvalidConfig(format!(
             "topic {name} has {count} partitions and cannot change to {wanted}"
         )));

@@ -21,6 +21,8 @@ use crate::io::Storage;
 use crate::io::storage::{read_small, replace_file};
 
 pub(super) const NAME: &str = "redrive-store.conf";
+/// The whole file while a backup is written.
+pub(super) const UNFINISHED_BACKUP: &str = "unfinished backup\n";
 const HEADER: &str = "version=1";
 const BYTES_MAX: usize = 256 << 20;
 
@@ -28,6 +30,8 @@ const BYTES_MAX: usize = 256 << 20;
 pub(super) struct ConfigFile {
     pub(super) properties: Properties,
     pub(super) topics: BTreeMap<String, TopicConfig>,
+    /// The text that [`set_topic`](Self::set_topic) last wrote, if nothing has changed since.
+    text: Option<String>,
 }
 
 impl ConfigFile {
@@ -35,6 +39,10 @@ impl ConfigFile {
     pub(super) fn read(storage: &dyn Storage, directory: &Path) -> Result<Self> {
         let path = directory.join(NAME);
         match read_small(storage, &path, BYTES_MAX) {
+            Ok(bytes) if bytes == UNFINISHED_BACKUP.as_bytes() => Err(StoreError::InvalidConfig(format!(
+                "{} is an unfinished backup; delete it and back up again",
+                directory.display()
+            ))),
             Ok(bytes) => Self::parse(&String::from_utf8_lossy(&bytes)).map_err(|reason| {
                 let remedy = "repair the file, or remove it to open without retention and compaction";
                 StoreError::InvalidConfig(format!("{}: {reason}; {remedy}", path.display()))
@@ -89,25 +97,58 @@ impl ConfigFile {
         directory: &Path,
         change: impl FnOnce(&mut Self),
     ) -> Result<()> {
+        self.text = None;
         let mut changed = self.clone();
         change(&mut changed);
         if changed != *self {
-            let path = directory.join(NAME);
-            replace_file(storage, &path, changed.encode().as_bytes()).map_err(Error::replace(path))?;
+            write(storage, directory, &changed.encode())?;
             *self = changed;
         }
         Ok(())
     }
 
-    fn encode(&self) -> String {
-        let line = |(name, value)| format!("{name}={value}\n");
-        let mut text = format!("{HEADER}\n");
-        text.extend(self.properties.iter().map(line));
-        for (name, topic) in &self.topics {
-            text += &format!("\n[{name}]\npartitions={}\n", topic.partitions);
-            text.extend(topic.id.map(|id| format!("id={id}\n")));
-            text.extend(topic.properties.iter().map(line));
+    /// Like [`update`](Self::update), to set or remove one topic without encoding the others again.
+    pub(super) fn set_topic(
+        &mut self,
+        storage: &dyn Storage,
+        directory: &Path,
+        name: &str,
+        config: Option<&TopicConfig>,
+    ) -> Result<()> {
+        let old = self.topics.get(name);
+        if old == config {
+            return Ok(());
         }
+        let mut text = self.text.take().unwrap_or_else(|| self.encode());
+        let encode = |config: Option<_>| config.map(|config| section(name, config)).unwrap_or_default();
+        let start = old.and_then(|_| text.find(&format!("\n[{name}]\n"))).unwrap_or(text.len());
+        text.replace_range(start..start + encode(old).len(), &encode(config));
+        write(storage, directory, &text)?;
+        self.text = Some(text);
+        match config {
+            Some(config) => self.topics.insert(name.to_owned(), config.clone()),
+            None => self.topics.remove(name),
+        };
+        Ok(())
+    }
+
+    pub(super) fn encode(&self) -> String {
+        let mut text = format!("{HEADER}\n{}", lines(&self.properties));
+        text.extend(self.topics.iter().map(|(name, config)| section(name, config)));
         text
     }
+}
+
+fn section(name: &str, config: &TopicConfig) -> String {
+    let id = config.id.map(|id| format!("id={id}\n")).unwrap_or_default();
+    format!("\n[{name}]\npartitions={}\n{id}{}", config.partitions, lines(&config.properties))
+}
+
+fn lines(properties: &Properties) -> String {
+    properties.iter().map(|(name, value)| format!("{name}={value}\n")).collect()
+}
+
+fn write(storage: &dyn Storage, directory: &Path, text: &str) -> Result<()> {
+    let path = directory.join(NAME);
+    Ok(replace_file(storage, &path, text.as_bytes()).map_err(Error::replace(path))?)
 }

@@ -63,7 +63,7 @@ pub enum StoreError {
     #[error("{} is already open in a store or broker; close that first, or clone its Store", .0.display())]
     Locked(PathBuf),
     /// The disk or quota is full. Acknowledged commits are intact.
-    #[error("the disk is full; free some space and reopen the store ({0})")]
+    #[error("the disk is full; free some space, for example with delete_topic, and reopen the store ({0})")]
     DiskFull(Arc<Error>),
     /// Reading or writing failed. After a failed write or sync, reopen the store.
     #[error(transparent)]
@@ -76,6 +76,9 @@ pub enum StoreError {
         /// The cause.
         reason: String,
     },
+    /// The store was opened [read-only](super::StoreOptions::read_only).
+    #[error("the store is read-only; open it without read_only to write")]
+    ReadOnly,
     /// The store was closed.
     #[error("the store is closed")]
     Closed,
@@ -94,7 +97,9 @@ impl StoreError {
                 kafka::OFFSET_OUT_OF_RANGE
             }
             Self::UnknownPartition(_) => kafka::UNKNOWN_TOPIC_OR_PARTITION,
-            Self::NotLeader(_) | Self::NotFollower(_) | Self::Closed => kafka::NOT_LEADER_OR_FOLLOWER,
+            Self::NotLeader(_) | Self::NotFollower(_) | Self::ReadOnly | Self::Closed => {
+                kafka::NOT_LEADER_OR_FOLLOWER
+            }
             Self::TooLarge { .. } => kafka::MESSAGE_TOO_LARGE,
             Self::Unavailable(_) => kafka::COORDINATOR_NOT_AVAILABLE,
             Self::InvalidName { .. } => kafka::INVALID_TOPIC_EXCEPTION,

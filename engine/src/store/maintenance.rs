@@ -23,6 +23,9 @@ pub(super) fn run(catalog: &Catalog) {
     while block_for(context.stopped.wait(), tick).is_none() {
         // Lets waiting requests check their deadlines.
         catalog.state_partitions().iter().for_each(Partition::notify);
+        if context.options.is_read_only {
+            continue;
+        }
         let now_ms = context.now_ms();
         if is_due(&mut watched, settings.checkpoint_interval_ms.min(1000), now_ms) {
             catalog.partitions().iter().for_each(|partition| context.watch(partition.log()));

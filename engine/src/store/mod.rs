@@ -33,15 +33,19 @@ mod metrics;
 mod offsets;
 mod options;
 mod partition;
+mod partitioner;
 mod producer;
+mod read_only;
 mod recovery;
 mod requests;
+mod reserve;
 mod services;
 mod store;
 mod task;
 #[cfg(test)]
 mod tests;
 mod topic;
+mod wait;
 
 pub use self::metrics::Metrics;
 pub use broker::Broker;

@@ -8,12 +8,12 @@ use super::catalog::TopicState;
 use super::config::TopicConfig;
 use super::engine::Engine;
 use super::error::{Result, StoreError};
-use super::maintenance;
 use super::metrics::Metrics;
 use super::options::StoreOptions;
 use super::producer::Producer;
 use super::task::block_on;
 use super::topic::Topic;
+use super::{maintenance, read_only, reserve};
 use crate::log_dir::files::Uuid;
 
 /// A transactional log store in a Kafka log directory. The [crate documentation](crate) has an example.
@@ -24,7 +24,7 @@ use crate::log_dir::files::Uuid;
 /// A failed write or sync stops the store: writes and waits return that error until it is reopened, and reads keep
 /// working. [`check`](Self::check) also reports failures that are retried.
 #[derive(Clone, Debug)]
-pub struct Store(Arc<Engine>);
+pub struct Store(pub(super) Arc<Engine>);
 
 impl StoreOptions {
     /// Like [`Store::open`], with these options.
@@ -32,7 +32,13 @@ impl StoreOptions {
     /// # Errors
     /// Those of [`Store::open`].
     pub fn open(self, directory: impl AsRef<Path>) -> Result<Store> {
-        Ok(Store(Arc::new(Engine::open(directory.as_ref(), self)?)))
+        let directory = directory.as_ref();
+        if self.is_read_only {
+            return Ok(Store(Arc::new(read_only::open(directory, self)?)));
+        }
+        let engine = reserve::retry(&*self.storage, directory, || Engine::open(directory, self.clone()))?;
+        reserve::fill(&*self.storage, &engine.catalog().directory()?.root);
+        Ok(Store(Arc::new(engine)))
     }
 }
 
@@ -79,8 +85,7 @@ impl Store {
 
     /// Returns the topic with an id. Cost: linear in the number of topics.
     pub fn topic_by_id(&self, id: Uuid) -> Option<Topic> {
-        let topics = self.0.catalog().topics.read();
-        topics.values().find(|state| state.config.read().id == Some(id)).map(|state| self.handle(state))
+        self.0.catalog().topic_by_id(id).map(|state| self.handle(&state))
     }
 
     /// Returns all topics by name, including `__transaction_state`.
@@ -89,6 +94,9 @@ impl Store {
     }
 
     /// Deletes a topic and its records. If a crash interrupts this, call it again.
+    ///
+    /// It also works on a full disk, before or after reopening. The space is free once no [`Record`](super::Record) or
+    /// [`Partition`](super::Partition) of the topic is left, or in a replicated store after `file.delete.delay.ms`.
     ///
     /// # Errors
     /// [`StoreError::UnknownPartition`] if there is no such topic; a storage error.
@@ -138,7 +146,7 @@ impl Store {
     /// The error that stopped the store; [`StoreError::Unavailable`]; or [`StoreError::Background`] for a task that
     /// failed and will be retried, such as compaction.
     pub fn check(&self) -> Result<()> {
-        self.0.check()
+        read_only::ignore(self.0.check())
     }
 
     /// Waits until the store fails or is closed, and returns the reason.
@@ -152,7 +160,7 @@ impl Store {
     /// # Errors
     /// Those of [`check`](Self::check), or a storage error. The store is closed anyway.
     pub fn close(&self) -> Result<()> {
-        self.0.close()
+        read_only::ignore(self.0.close())
     }
 
     fn handle(&self, state: &Arc<TopicState>) -> Topic {

@@ -5,11 +5,13 @@ use std::ops::{Bound, Range, RangeBounds};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::catalog::TopicState;
+use super::catalog::{TopicState, is_internal};
 use super::config::TopicConfig;
 use super::engine::Engine;
 use super::error::{Result, StoreError};
+use super::maintenance;
 use super::partition::Partition;
+use super::partitioner::partition_for;
 use super::task::block_for;
 use crate::io::Region;
 use crate::log::LogRecords;
@@ -51,9 +53,41 @@ impl Topic {
         self.state.config.read().partitions
     }
 
-    /// The current settings.
+    /// The current settings, without the [id](Self::id), so that they can configure another topic.
     pub fn config(&self) -> TopicConfig {
-        self.state.config.read().clone()
+        TopicConfig { id: None, ..self.state.config.read().clone() }
+    }
+
+    /// Returns the partition that Kafka's Java producer picks for a key. It changes with the partition count.
+    pub fn partition_for(&self, key: impl AsRef<[u8]>) -> i32 {
+        partition_for(key.as_ref(), self.partition_count())
+    }
+
+    /// Returns the range that [`read_committed`](Self::read_committed) covers now: from the log start offset to the
+    /// last stable offset. Start at its end to read only new records.
+    ///
+    /// # Errors
+    /// [`StoreError::UnknownPartition`].
+    pub fn offsets(&self, partition: i32) -> Result<Range<i64>> {
+        let offsets = self.partition(partition)?.offsets();
+        Ok(offsets.log_start_offset.0..offsets.last_stable_offset.0)
+    }
+
+    /// Returns the offset of the first committed record whose timestamp is at least `timestamp` (Unix time in ms).
+    ///
+    /// # Errors
+    /// Those of [`read_committed`](Self::read_committed) and its iterator.
+    pub fn offset_for_time(&self, partition: i32, timestamp: i64) -> Result<Option<i64>> {
+        let log = Arc::clone(self.partition(partition)?.log());
+        let Some(first) = log.view().first_at_time(timestamp)? else { return Ok(None) };
+        // That may be a marker or an aborted record.
+        for record in self.read_committed(partition, first.0..)? {
+            let record = record?;
+            if record.timestamp >= timestamp {
+                return Ok(Some(record.offset));
+            }
+        }
+        Ok(None)
     }
 
     /// Returns a partition, or [`StoreError::UnknownPartition`].
@@ -62,7 +96,8 @@ impl Topic {
     }
 
     /// Iterates over a snapshot of a partition's committed records in a range of offsets. Offsets have gaps for
-    /// markers, aborted records and records that were compacted or deleted.
+    /// markers, aborted records and records that were compacted or deleted. [`Records::removed`] tells whether retention
+    /// has deleted the start of the range.
     ///
     /// # Errors
     /// [`StoreError::UnknownPartition`] or [`StoreError::Closed`].
@@ -76,7 +111,14 @@ impl Topic {
             Bound::Unbounded => 0,
         };
         let records = self.partition(partition)?.log().records(Offset(start), ReadCommitted);
-        Ok(Records { records: Some(records), end: offsets.end_bound().cloned() })
+        let end = match offsets.end_bound() {
+            Bound::Included(end) => end.saturating_add(1),
+            Bound::Excluded(end) => *end,
+            Bound::Unbounded => i64::MAX,
+        };
+        let removed = start.max(0)..end.min(records.log().offsets().log_start_offset.0);
+        let removed = (offsets.start_bound() != Bound::Unbounded && !removed.is_empty()).then_some(removed);
+        Ok(Records { records: Some(records), end, removed })
     }
 
     /// Blocks until a partition has a committed record at or after `offset`. Returns `false` after `timeout`.
@@ -99,20 +141,73 @@ impl Topic {
             offset = records.log().offsets().last_stable_offset.max(offset);
         }
     }
+
+    /// Compacts every partition on this thread, including the active segment and whatever the dirty ratio. Tombstones,
+    /// records within `min.compaction.lag.ms` and records from an open transaction on are kept.
+    ///
+    /// # Errors
+    /// [`StoreError::InvalidConfig`] if the topic is not compacted; a storage error.
+    pub fn compact(&self) -> Result<()> {
+        let partitions = self.state.partitions.read().clone();
+        partitions.values().try_for_each(|partition| {
+            self.engine.context().check()?;
+            if !partition.log().config().cleanup_policy.compact {
+                let reason = format!("topic {} is not compacted; set cleanup.policy=compact", self.name());
+                return Err(StoreError::InvalidConfig(reason));
+            }
+            partition.watch(self.engine.cleaner.clean_now(partition.log()))
+        })
+    }
+
+    /// Durably deletes a partition's records below an offset (Kafka's DeleteRecords), and returns the log start offset.
+    /// Segments with only such records are removed like those that retention deletes.
+    ///
+    /// # Errors
+    /// [`StoreError::UnknownPartition`]; [`StoreError::InvalidName`] for an internal topic; a storage error, which is
+    /// `offset-out-of-range` below 0 or above the high watermark.
+    pub fn delete_records(&self, partition: i32, before: i64) -> Result<i64> {
+        if is_internal(self.name()) {
+            return Err(StoreError::invalid_name(
+                self.name(),
+                "a coordinator needs all records of its topic",
+            ));
+        }
+        self.engine.context().check()?;
+        let partition = self.partition(partition)?;
+        let log = partition.log();
+        if before < 0 {
+            return Err(log.out_of_range(Offset(before)).into());
+        }
+        partition.watch(log.increment_log_start_offset(Offset(before)))?;
+        // A checkpoint stores the log start offset only as far as the log is flushed.
+        partition.watch(log.flush(log.log_start_offset()))?;
+        maintenance::checkpoint(self.engine.catalog())?;
+        partition.notify();
+        Ok(log.log_start_offset().0)
+    }
 }
 
 /// An iterator over committed records. It checks each batch's CRC, and ends after an error.
 #[derive(Debug)]
 pub struct Records {
     records: Option<LogRecords>,
-    end: Bound<i64>,
+    end: i64,
+    removed: Option<Range<i64>>,
+}
+
+impl Records {
+    /// The requested offsets that retention or [`Topic::delete_records`] has removed, and that the iterator therefore
+    /// skips. A range without a start asks for none of them.
+    pub fn removed(&self) -> Option<Range<i64>> {
+        self.removed.clone()
+    }
 }
 
 impl Iterator for Records {
     type Item = Result<Record>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        let is_in_range = |record: &Record| (Bound::Unbounded, self.end).contains(&record.offset);
+        let is_in_range = |record: &Record| record.offset < self.end;
         let next = Record::read(self.records.as_mut()?).map(|record| record.filter(is_in_range)).transpose();
         if !matches!(next, Some(Ok(_))) {
             self.records = None;

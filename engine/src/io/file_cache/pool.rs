@@ -5,15 +5,17 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::ops::{Bound, Deref};
+use std::ops::{Bound, Deref, Range};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use nix::libc;
+use nix::sys::resource::{Resource, getrlimit};
 use parking_lot::{Mutex, RwLock};
 
 use crate::io::{FileChanged, FileId, Region, Storage, WritableFile};
+use crate::machine::mapping::mapped_bytes;
 
 /// An empty file that tells recovery that a sync failed in its directory.
 pub(crate) const SYNC_FAILED: &str = "redrive-sync-failed";
@@ -23,6 +25,8 @@ const DIRTY_TURNS: u8 = 4;
 pub(super) struct Pool {
     pub(super) storage: Arc<dyn Storage>,
     pub(super) limit: usize,
+    /// A third of the address space limit, which leaves enough for the heap, the stacks and one more segment.
+    mapped_bytes_max: u64,
     next_number: AtomicU64,
     /// The slots of each path. Write-locked while one of these files is renamed or removed.
     names: RwLock<BTreeMap<PathBuf, Vec<Arc<Slot>>>>,
@@ -85,7 +89,8 @@ impl Slot {
 impl Pool {
     pub(super) fn new(storage: Arc<dyn Storage>, limit: usize) -> Self {
         let (next_number, names, clock) = Default::default();
-        Self { storage, limit, next_number, names, clock }
+        let mapped_bytes_max = getrlimit(Resource::RLIMIT_AS).map_or(u64::MAX, |(soft, _)| soft / 3);
+        Self { storage, limit, mapped_bytes_max, next_number, names, clock }
     }
 
     pub(super) fn open_files(&self) -> usize {
@@ -202,6 +207,16 @@ impl Pool {
         // After any other error the handle is unusable already.
         let acquired = slots.iter().map(|slot| self.acquire(slot));
         acquired.filter(|result| result.as_ref().err().is_none_or(is_out_of_descriptors)).collect()
+    }
+
+    /// Borrows bytes of an open file. If that maps too much, it closes idle files, which unmaps them.
+    pub(super) fn region(&self, file: &OpenFile, range: Range<u64>) -> io::Result<Region> {
+        let before = mapped_bytes();
+        let region = file.region(range);
+        if mapped_bytes() > before {
+            while mapped_bytes() > self.mapped_bytes_max && self.evict() {}
+        }
+        region
     }
 
     fn make_space(&self) {

@@ -19,6 +19,7 @@ const DEFAULT_LIMIT_MAX: u64 = 16_384;
 /// - The limit covers writable files: segments and their indexes. It is exceeded only by files that are in use at that
 ///   instant. Locks and read-only handles are not counted.
 /// - If the process runs out of descriptors, the cache closes a file and repeats the operation.
+/// - Under an address space limit (`ulimit -v`), it closes idle files to keep mappings within a third of that.
 /// - A file with unsynced writes is synced before it is closed, and a failure is returned by all its later syncs. Set
 ///   the limit above the number of partitions that are written to at once, to avoid these syncs.
 /// - Handles follow renames. After a removal they stay readable, but may reject writes. Make both changes through this

@@ -673,7 +673,7 @@ impl LogLoader {
         tracing::debug!(partition = %topic_partition, %log_start, log_end = %end, "opened log");
         let is_durable = self.state.clean_shutdown || self.report.sync_had_failed;
         let synced = (recovery_point, if is_durable { end } else { recovery_point });
-        let view = SegmentList { directory: self.directory, segments: self.segments };
+        let view = SegmentList::new(self.directory, self.segments);
         let dirty = Arc::clone(&self.writer.is_directory_dirty);
         let core = Core::new(self.storage, topic_partition, view, offsets, synced, self.abort_counts, dirty);
         self.writer.deferred_epochs = Arc::clone(&core.deferred_epochs);

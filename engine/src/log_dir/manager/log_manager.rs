@@ -81,6 +81,8 @@ pub struct LogManager {
     notices: Vec<Notice>,
     /// Checkpoint entries of partitions that are not open, which are written back unchanged.
     kept: Mutex<[BTreeMap<TopicPartition, Offset>; 3]>,
+    /// Deleted partitions that the checkpoint files may still name.
+    pub(super) stale: Mutex<BTreeSet<TopicPartition>>,
     /// Checkpointed log start offsets at or below the first local segment, which tiered partitions need. Each is paired
     /// with the local log start offset at open, and is preserved until that changes.
     pub(crate) remote_starts: Mutex<BTreeMap<TopicPartition, (Offset, Offset)>>,
@@ -103,10 +105,11 @@ pub(crate) struct OffsetCheckpoints {
 }
 
 impl OffsetCheckpoints {
-    /// Keeps a new partition from inheriting the offset of a deleted one.
-    pub(crate) fn forget_cleaner_offset(&self, partition: &TopicPartition) -> Result<(), Error> {
+    /// Keeps new partitions from inheriting the offsets of deleted ones.
+    pub(crate) fn forget_cleaner_offsets(&self, partitions: &[TopicPartition]) -> Result<(), Error> {
         let mut offsets = self.cleaner_offsets.lock();
-        if offsets.remove(partition).is_some() { self.write(CLEANER_OFFSETS, &offsets) } else { Ok(()) }
+        let removed = partitions.iter().filter_map(|partition| offsets.remove(partition)).count();
+        if removed > 0 { self.write(CLEANER_OFFSETS, &offsets) } else { Ok(()) }
     }
 
     fn write(&self, name: &str, entries: &BTreeMap<TopicPartition, Offset>) -> Result<(), Error> {
@@ -317,6 +320,7 @@ impl LogManager {
             remote_starts: Mutex::new(remote_starts),
             reopening: ReentrantMutex::default(),
             kept: Mutex::new(kept),
+            stale: Mutex::default(),
             was_clean,
             points: Arc::new(points),
         };
@@ -338,6 +342,11 @@ impl LogManager {
     /// All open logs.
     pub fn logs(&self) -> Vec<Arc<Log>> {
         self.logs.read().values().cloned().collect()
+    }
+
+    /// The number of open logs.
+    pub(crate) fn log_count(&self) -> usize {
+        self.logs.read().len()
     }
 
     /// Partitions that could not be opened, and why.
@@ -392,11 +401,11 @@ impl LogManager {
             let mut kept = self.kept.lock();
             kept.iter_mut().filter_map(|entries| entries.remove(partition)).count() > 0
         };
-        if is_known {
+        if is_known || self.stale.lock().contains(partition) {
             // Drops the entries of an earlier partition with this name.
             self.write_checkpoints(&logs)?;
         }
-        self.points.forget_cleaner_offset(partition)?;
+        self.points.forget_cleaner_offsets(std::slice::from_ref(partition))?;
         let state = LogState { clean_shutdown: true, now_ms, ..LogState::default() };
         let (log, _) = Log::open(Arc::clone(&self.storage), &path, partition.clone(), config, &state)?;
         if let Some(topic_id) = topic_id {
@@ -501,6 +510,7 @@ impl LogManager {
             self.points.write(name, entries)?;
         }
         *written = files;
+        self.stale.lock().retain(|partition| logs.contains_key(partition));
         Ok(())
     }
 

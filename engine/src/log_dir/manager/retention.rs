@@ -1,6 +1,7 @@
 //! Retention and partition deletion.
 
 use std::collections::BTreeMap;
+use std::ffi::OsStr;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -43,13 +44,40 @@ impl LogManager {
     /// # Errors
     /// [`Error::Io`]
     pub fn delete(&self, partition: &TopicPartition, now_ms: i64) -> Result<bool, Error> {
+        if self.rename_deleted(partition, now_ms)?.is_none() {
+            return Ok(false);
+        }
+        self.points.forget_cleaner_offsets(std::slice::from_ref(partition))?;
+        self.checkpoint().map(|()| true)
+    }
+
+    /// Deletes partitions in the given order, and with `frees_now` removes their files at once. Their checkpoint entries
+    /// stay until the next checkpoint, so the cost does not depend on the number of other partitions.
+    pub(crate) fn delete_all(
+        &self,
+        partitions: &[TopicPartition],
+        frees_now: bool,
+        now_ms: i64,
+    ) -> Result<(), Error> {
+        for partition in partitions {
+            if let Some(name) = self.rename_deleted(partition, now_ms)?.filter(|_| frees_now) {
+                let mut deleted = self.deleted.lock();
+                self.remove_directory(&self.path.join(&name))?;
+                deleted.remove(OsStr::new(&name));
+            }
+        }
+        self.points.forget_cleaner_offsets(partitions)
+    }
+
+    /// Durably renames a partition's directory, if it exists, and returns the new name.
+    fn rename_deleted(&self, partition: &TopicPartition, now_ms: i64) -> Result<Option<String>, Error> {
         // Waits before taking the lock, so that other partitions stay available.
         if let Some(log) = self.log(partition) {
             log.compaction.close();
         }
         let _reopening = self.reopening.lock();
         let mut logs = self.logs.write();
-        let Some(log) = logs.get(partition).cloned() else { return Ok(false) };
+        let Some(log) = logs.get(partition).cloned() else { return Ok(None) };
         let name = deleted_name(partition);
         let delay_ms = log.config().file_delete_delay_ms;
         let due = (now_ms.saturating_add(delay_ms), delay_ms);
@@ -59,11 +87,10 @@ impl LogManager {
         log.rename_directory(&self.path.join(&name))?;
         logs.remove(partition);
         self.remote_starts.lock().remove(partition);
-        self.points.forget_cleaner_offset(partition)?;
+        self.stale.lock().insert(partition.clone());
         drop(logs);
         self.storage.sync_directory(&self.path).map_err(Error::sync(&self.path))?;
-        self.checkpoint()?;
-        Ok(true)
+        Ok(Some(name))
     }
 
     /// Removes partitions that were deleted, or found deleted at open, at least `file.delete.delay.ms` ago, and returns
