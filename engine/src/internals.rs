@@ -17,6 +17,8 @@ pub use crate::log::validate::follower::{FollowerAppend, FollowerScan, StoredBat
 pub use crate::log::validate::leader::{LeaderAppend, LogValidator, ValidatedBatch};
 pub use crate::log_dir::files::identity::java_properties;
 pub use crate::machine::memory::memory_limit;
+pub use crate::offsets_log::schema::{Message, Token, Visitor};
+pub use crate::offsets_log::tables::{group_record, kraft_record};
 pub use crate::producer_state::append::{AppendAnalysis, DuplicateBatch};
 pub use crate::producer_state::entry::CachedBatch;
 pub use crate::producer_state::reload::{Reload, ReplayRange, gets_snapshot_on_rebuild, stray_snapshots};

@@ -32,7 +32,7 @@
 //! | build a broker: raw batches, coordinator requests, replication | [`Broker`] |
 //! | load the latest state of every transactional id, read-only | [`replay()`] |
 //! | verify files, find hanging transactions | [`inspect::Inspector`] |
-//! | encode and decode Kafka's formats | [`batch`], [`transaction_log`] |
+//! | encode and decode Kafka's formats | [`batch`], [`transaction_log`], [`offsets_log`] |
 //! | run the parts on your own threads | [`log_dir::LogManager::open_checked`], [`log::Log`], [`compaction::LogCleaner`], [`coordinator`] |
 //!
 //! # Replay a log directory
@@ -67,6 +67,8 @@ pub mod io;
 pub mod batch;
 
 pub mod transaction_log;
+
+pub mod offsets_log;
 
 pub mod error;
 

@@ -4,6 +4,9 @@ use std::io::{self, Write};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use redrive::Uuid;
+use redrive::internals::{Message, Token, Visitor};
+use redrive::offsets_log::FormatError;
 use redrive::transaction_log::decode_utf8;
 use serde::{Serialize, Serializer};
 use serde_json::ser::{CharEscape, CompactFormatter, Formatter};
@@ -111,20 +114,68 @@ impl Formatter for Style {
     }
 }
 
+/// The JSON object of a message of a known version. The text is at most about twenty times the bytes.
+pub(crate) fn message(
+    table: &Message,
+    version: i16,
+    bytes: &[u8],
+    dialect: Dialect,
+) -> Result<String, FormatError> {
+    let mut json = MessageJson { out: String::new(), dialect };
+    table.visit(version, bytes, &mut json).map(|()| json.out)
+}
+
+struct MessageJson {
+    out: String,
+    dialect: Dialect,
+}
+
+impl Visitor for MessageJson {
+    fn token(&mut self, token: Token<'_>) {
+        let out = &mut self.out;
+        if !matches!(token, Token::EndArray | Token::EndStruct | Token::Name(_)) {
+            separate(out);
+        }
+        match token {
+            Token::Name(name) => push_name(out, name),
+            Token::Null => out.push_str("null"),
+            Token::Integer(number) => out.push_str(&number.to_string()),
+            Token::Uuid(bytes) => out.push_str(&format!("\"{}\"", Uuid(bytes))),
+            Token::Text(bytes) => push_utf8(out, bytes, self.dialect),
+            Token::Bytes(bytes) => push_base64(out, bytes),
+            Token::StartArray => out.push('['),
+            Token::EndArray => out.push(']'),
+            Token::StartStruct => out.push('{'),
+            Token::EndStruct => out.push('}'),
+        }
+    }
+
+    /// Omits a field that has its default value.
+    fn tagged(&mut self, name: &'static str, default: &'static str, value: impl FnOnce(&mut Self)) {
+        let before = self.out.len();
+        push_name(&mut self.out, name);
+        let start = self.out.len();
+        value(self);
+        if self.out[start..] == *default {
+            self.out.truncate(before);
+        }
+    }
+}
+
 /// Appends bytes as a JSON string in standard base64.
-pub(crate) fn push_base64(out: &mut String, bytes: &[u8]) {
+fn push_base64(out: &mut String, bytes: &[u8]) {
     out.push('"');
     STANDARD.encode_string(bytes, out);
     out.push('"');
 }
 
 /// Appends a JSON string of bytes that should be UTF-8, as Java decodes them.
-pub(crate) fn push_utf8(out: &mut String, bytes: &[u8], dialect: Dialect) {
+fn push_utf8(out: &mut String, bytes: &[u8], dialect: Dialect) {
     out.push_str(&Style::json(dialect).format(decode_utf8(bytes)));
 }
 
 /// Appends a comma unless `out` ends where a first element stands, then the name of a member.
-pub(crate) fn push_name(out: &mut String, name: &str) {
+fn push_name(out: &mut String, name: &str) {
     separate(out);
     out.push('"');
     out.push_str(name);
@@ -132,7 +183,7 @@ pub(crate) fn push_name(out: &mut String, name: &str) {
 }
 
 /// Appends a comma unless `out` ends where a first element stands.
-pub(crate) fn separate(out: &mut String) {
+fn separate(out: &mut String) {
     if !matches!(out.as_bytes().last(), None | Some(b'{' | b'[' | b':')) {
         out.push(',');
     }

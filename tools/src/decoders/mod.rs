@@ -4,7 +4,5 @@
 
 pub(crate) mod json;
 mod record;
-mod schema;
-mod tables;
 
 pub(crate) use record::{Decoded, DecoderKind, decode, kraft_control};

@@ -1,10 +1,10 @@
 //! Keys and values of the internal topics as text (CoordinatorRecordMessageFormatter and the decoders of Kafka's dump
 //! tool).
 
+use redrive::internals::{group_record, kraft_record};
 use redrive::transaction_log::{Key, Value, decode_utf8};
 
-use super::json::{Dialect, Style, object};
-use super::{schema, tables};
+use super::json::{Dialect, Style, message, object};
 use crate::output::json::base64_unless_text;
 
 /// How keys and values are read.
@@ -90,21 +90,18 @@ fn split_version<'a>(bytes: &'a [u8], part: &'static str) -> Result<(i16, &'a [u
 
 fn offsets(key: &[u8], value: Option<&[u8]>, dialect: Dialect) -> Result<Texts, Skipped> {
     let (record_type, body) = split_version(key, "key")?;
-    let (key_message, value_message) = tables::group_record(record_type).ok_or(Skipped::Type(record_type))?;
-    let mut key_text = format!(r#"{{"type":"{record_type}","data":"#);
-    schema::decode(key_message, 0, body, dialect, &mut key_text)
+    let (key_message, value_message) = group_record(record_type).ok_or(Skipped::Type(record_type))?;
+    let data = message(key_message, 0, body, dialect)
         .map_err(|fault| Skipped::damaged("key", record_type, fault))?;
-    key_text.push('}');
+    let key_text = format!(r#"{{"type":"{record_type}","data":{data}}}"#);
     let Some(value) = value else { return Ok((key_text, None)) };
     let (version, body) = split_version(value, "value")?;
     if !(0..=value_message.version_max).contains(&version) {
         return Err(Skipped::Version(version, record_type));
     }
-    let mut value_text = format!(r#"{{"version":"{version}","data":"#);
-    schema::decode(value_message, version, body, dialect, &mut value_text)
+    let data = message(value_message, version, body, dialect)
         .map_err(|fault| Skipped::damaged("value", version, fault))?;
-    value_text.push('}');
-    Ok((key_text, Some(value_text)))
+    Ok((key_text, Some(format!(r#"{{"version":"{version}","data":{data}}}"#))))
 }
 
 fn transaction_log(key: &[u8], value: Option<&[u8]>, dialect: Dialect) -> Result<Texts, Skipped> {
@@ -161,24 +158,19 @@ pub(crate) fn kraft_control(
     value: Option<&[u8]>,
     dialect: Dialect,
 ) -> Option<Result<(&'static str, String), String>> {
-    let (label, message) = match record_type {
-        2 => ("LeaderChange:", &tables::LEADER_CHANGE),
-        3 => ("SnapshotHeader", &tables::SNAPSHOT_HEADER),
-        4 => ("SnapshotFooter", &tables::SNAPSHOT_FOOTER),
-        5 => ("KRaftVersion", &tables::KRAFT_VERSION),
-        6 => ("KRaftVoters", &tables::VOTERS),
-        _ => return None,
+    let table = kraft_record(record_type)?;
+    let label = match record_type {
+        2 => "LeaderChange:",
+        3 => "SnapshotHeader",
+        4 => "SnapshotFooter",
+        5 => "KRaftVersion",
+        _ => "KRaftVoters",
     };
     let value = value.unwrap_or_default();
     let Some((version, _)) = value.split_first_chunk() else {
         return Some(Err(format!("value of {} bytes is too short for its version", value.len())));
     };
     // The version is a field of the message itself; what is out of range is read as the nearest, as Kafka does.
-    let version = i16::from_be_bytes(*version).clamp(0, message.version_max);
-    let mut text = String::new();
-    Some(
-        schema::decode(message, version, value, dialect, &mut text)
-            .map(|()| (label, text))
-            .map_err(|fault| fault.to_string()),
-    )
+    let version = i16::from_be_bytes(*version).clamp(0, table.version_max);
+    Some(message(table, version, value, dialect).map(|text| (label, text)).map_err(|fault| fault.to_string()))
 }

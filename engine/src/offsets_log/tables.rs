@@ -9,7 +9,7 @@ use super::schema::{Field, Message, field, message};
 
 /// Key and value of a record type of `__consumer_offsets`, which is the version in front of the key; `None` for a type
 /// that Kafka 4.4 does not define.
-pub(super) fn group_record(record_type: i16) -> Option<(&'static Message, &'static Message)> {
+pub fn group_record(record_type: i16) -> Option<(&'static Message, &'static Message)> {
     Some(match record_type {
         0 => (&OFFSET_COMMIT_KEY, &LEGACY_OFFSET_COMMIT_VALUE),
         1 => (&OFFSET_COMMIT_KEY, &OFFSET_COMMIT_VALUE),
@@ -33,6 +33,18 @@ pub(super) fn group_record(record_type: i16) -> Option<(&'static Message, &'stat
         21 => (&GROUP_AND_MEMBER_KEY, &STREAMS_GROUP_TARGET_ASSIGNMENT_MEMBER_VALUE),
         22 => (&GROUP_AND_MEMBER_KEY, &STREAMS_GROUP_CURRENT_MEMBER_ASSIGNMENT_VALUE),
         23 => (&GROUP_ID_KEY, &STREAMS_GROUP_TOPOLOGY_VALUE),
+        _ => return None,
+    })
+}
+
+/// The value of a KRaft control record; `None` for other control types.
+pub fn kraft_record(control_type: i16) -> Option<&'static Message> {
+    Some(match control_type {
+        2 => &LEADER_CHANGE,
+        3 => &SNAPSHOT_HEADER,
+        4 => &SNAPSHOT_FOOTER,
+        5 => &KRAFT_VERSION,
+        6 => &VOTERS,
         _ => return None,
     })
 }
@@ -141,7 +153,7 @@ static CONSUMER_PROTOCOL_SUBSCRIPTION: Message = message(&[
 ])
 .up_to(3);
 
-pub(super) static LEADER_CHANGE: Message = message(&[
+static LEADER_CHANGE: Message = message(&[
     field("version", Int16),
     field("leaderId", Int32),
     field("voters", Array(&Struct(VOTER))),
@@ -150,15 +162,15 @@ pub(super) static LEADER_CHANGE: Message = message(&[
 .up_to(1)
 .flexible_since(0);
 
-pub(super) static SNAPSHOT_HEADER: Message =
+static SNAPSHOT_HEADER: Message =
     message(&[field("version", Int16), field("lastContainedLogTimestamp", Int64)]).flexible_since(0);
 
-pub(super) static SNAPSHOT_FOOTER: Message = message(&[field("version", Int16)]).flexible_since(0);
+static SNAPSHOT_FOOTER: Message = message(&[field("version", Int16)]).flexible_since(0);
 
-pub(super) static KRAFT_VERSION: Message =
+static KRAFT_VERSION: Message =
     message(&[field("version", Int16), field("kRaftVersion", Int16)]).flexible_since(0);
 
-pub(super) static VOTERS: Message =
+static VOTERS: Message =
     message(&[field("version", Int16), field("voters", Array(&Struct(VOTER_WITH_ENDPOINTS)))])
         .flexible_since(0);
 

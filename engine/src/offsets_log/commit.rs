@@ -1,0 +1,97 @@
+//! The value of an offset commit.
+
+use super::wire::{FormatError, Reader, atomically, write_string};
+use crate::transaction_log::decode_utf8;
+
+/// A group's position in one partition.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct OffsetCommit {
+    /// The next offset to read.
+    pub offset: i64,
+    /// The leader epoch of the last record that was read, or −1.
+    pub leader_epoch: i32,
+    /// Text of the client's choice, at most 32,767 bytes.
+    pub metadata: String,
+    /// Unix time of the commit in ms.
+    pub commit_timestamp_ms: i64,
+    /// Unix time in ms at which it expires, if an old client set its own retention.
+    pub expire_timestamp_ms: Option<i64>,
+    /// The id of the topic, which Kafka 4.1 and later record.
+    pub topic_id: Option<[u8; 16]>,
+}
+
+impl OffsetCommit {
+    /// A commit without leader epoch, metadata, expiry or topic id.
+    pub fn new(offset: i64, commit_timestamp_ms: i64) -> Self {
+        let metadata = String::new();
+        Self {
+            offset,
+            leader_epoch: -1,
+            metadata,
+            commit_timestamp_ms,
+            expire_timestamp_ms: None,
+            topic_id: None,
+        }
+    }
+
+    /// Decodes a value of any version.
+    ///
+    /// # Errors
+    /// [`FormatError`].
+    pub fn parse(value: &[u8]) -> Result<Self, FormatError> {
+        Self::read(value, |metadata| decode_utf8(metadata).into_owned())
+    }
+
+    #[inline(always)]
+    fn read(value: &[u8], text: impl FnOnce(&[u8]) -> String) -> Result<Self, FormatError> {
+        let (version, mut reader) = Reader::of_value(value, 4, 4)?;
+        let offset = reader.i64("offset")?;
+        let leader_epoch = if version >= 3 { reader.i32("leaderEpoch")? } else { -1 };
+        let metadata = reader.sized(true, "metadata")?;
+        let commit_timestamp_ms = reader.i64("commitTimestamp")?;
+        let expiry = if version == 1 { reader.i64("expireTimestamp")? } else { -1 };
+        let mut topic_id = [0; 16];
+        reader.tagged_fields(|tag, reader| {
+            if tag == 0 {
+                topic_id = reader.array("topicId")?;
+            }
+            Ok(tag == 0)
+        })?;
+        Ok(Self {
+            offset,
+            leader_epoch,
+            metadata: text(metadata),
+            commit_timestamp_ms,
+            expire_timestamp_ms: (expiry != -1).then_some(expiry),
+            topic_id: (topic_id != [0; 16]).then_some(topic_id),
+        })
+    }
+
+    /// Appends the value in the oldest version that holds it: 3, or 4 with a topic id. As in Kafka, a commit with an
+    /// expiry time is written in version 1, which drops the leader epoch and the topic id.
+    ///
+    /// # Errors
+    /// [`FormatError::TooLong`]. `out` is then unchanged.
+    pub fn encode(&self, out: &mut Vec<u8>) -> Result<(), FormatError> {
+        let topic_id = self.topic_id.filter(|_| self.expire_timestamp_ms.is_none());
+        let version = if self.expire_timestamp_ms.is_some() { 1 } else { 3 + i16::from(topic_id.is_some()) };
+        atomically(out, |out| {
+            out.extend(version.to_be_bytes());
+            out.extend(self.offset.to_be_bytes());
+            if version >= 3 {
+                out.extend(self.leader_epoch.to_be_bytes());
+            }
+            write_string(self.metadata.as_bytes(), version == 4, "metadata", out)?;
+            out.extend(self.commit_timestamp_ms.to_be_bytes());
+            if let Some(expiry) = self.expire_timestamp_ms {
+                out.extend(expiry.to_be_bytes());
+            }
+            if let Some(topic_id) = topic_id {
+                // One tagged field: tag 0, of 16 bytes.
+                out.extend([1, 0, 16]);
+                out.extend(topic_id);
+            }
+            Ok(())
+        })
+    }
+}

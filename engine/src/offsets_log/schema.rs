@@ -1,0 +1,275 @@
+//! Messages that are described by a table of fields, and a decoder that reports their contents to a visitor.
+//!
+//! A table says what Kafka's message format says (KIP-482): which fields a version has, in which order, and which of
+//! them are tagged. Reading is as lenient as Kafka's: bytes after the last field are ignored, and of a repeated tag the
+//! last content counts.
+
+use super::wire::{FormatError, Reader};
+
+/// Type of a field.
+#[derive(Debug)]
+pub(super) enum Kind {
+    Int8,
+    Int16,
+    Uint16,
+    Int32,
+    Int64,
+    /// 16 bytes, shown as 22 characters.
+    Uuid,
+    String,
+    /// A string; `consumer` makes the [`Kind::Embedded`] fields after it readable.
+    ProtocolType,
+    /// Shown in base64.
+    Bytes,
+    /// Bytes that are a message with its version in front if the group's protocol type is `consumer`. Shown as
+    /// that message where it can be read, otherwise in base64.
+    Embedded(&'static Message),
+    Array(&'static Kind),
+    Struct(&'static [Field]),
+}
+
+/// A field of a message or structure.
+#[derive(Debug)]
+pub(super) struct Field {
+    name: &'static str,
+    kind: Kind,
+    /// First and last version that have it.
+    versions: (i16, i16),
+    nullable_since: i16,
+    /// Number of a tagged field, and the JSON text of its default, with which it is not shown.
+    tag: Option<(u32, &'static str)>,
+}
+
+/// A mandatory field of every version.
+pub(super) const fn field(name: &'static str, kind: Kind) -> Field {
+    Field { name, kind, versions: (0, i16::MAX), nullable_since: i16::MAX, tag: None }
+}
+
+impl Field {
+    /// Only from this version on.
+    pub(super) const fn since(mut self, version: i16) -> Self {
+        self.versions.0 = version;
+        self
+    }
+
+    /// Only up to this version, inclusive.
+    pub(super) const fn until(mut self, version: i16) -> Self {
+        self.versions.1 = version;
+        self
+    }
+
+    /// May be null.
+    pub(super) const fn nullable(mut self) -> Self {
+        self.nullable_since = 0;
+        self
+    }
+
+    /// Tagged; `default` is JSON text.
+    pub(super) const fn tagged(mut self, tag: u32, default: &'static str) -> Self {
+        self.tag = Some((tag, default));
+        self
+    }
+}
+
+/// A message: its fields in all versions.
+#[derive(Debug)]
+pub struct Message {
+    /// Highest version; the lowest is 0.
+    pub version_max: i16,
+    /// First version with varint lengths and tagged fields.
+    pub(super) flexible_since: i16,
+    pub(super) fields: &'static [Field],
+}
+
+/// A message that has only version 0 and is not flexible.
+pub(super) const fn message(fields: &'static [Field]) -> Message {
+    Message { version_max: 0, flexible_since: i16::MAX, fields }
+}
+
+impl Message {
+    pub(super) const fn up_to(self, version_max: i16) -> Self {
+        Self { version_max, ..self }
+    }
+
+    pub(super) const fn flexible_since(self, flexible_since: i16) -> Self {
+        Self { flexible_since, ..self }
+    }
+}
+
+/// A part of a message, in the order of its JSON form.
+#[derive(Clone, Copy, Debug)]
+pub enum Token<'a> {
+    /// The name of the field whose value follows.
+    Name(&'static str),
+    /// A null string, array or structure.
+    Null,
+    /// An integer of any width.
+    Integer(i64),
+    /// A UUID.
+    Uuid([u8; 16]),
+    /// A string, which should be UTF-8.
+    Text(&'a [u8]),
+    /// Opaque bytes.
+    Bytes(&'a [u8]),
+    /// The start of an array.
+    StartArray,
+    /// The end of an array.
+    EndArray,
+    /// The start of a structure.
+    StartStruct,
+    /// The end of a structure.
+    EndStruct,
+}
+
+/// Receives the contents of a message.
+pub trait Visitor {
+    /// Whether the visitor ignores the contents. Embedded messages, which cannot be invalid, are then not read.
+    const ONLY_VALIDATES: bool = false;
+
+    /// Receives the next part.
+    fn token(&mut self, token: Token<'_>);
+
+    /// Receives a tagged field, with the JSON text of its default. `value` visits its value.
+    fn tagged(&mut self, name: &'static str, default: &'static str, value: impl FnOnce(&mut Self));
+}
+
+/// Only validates.
+impl Visitor for () {
+    const ONLY_VALIDATES: bool = true;
+
+    fn token(&mut self, _: Token<'_>) {}
+
+    fn tagged(&mut self, _: &'static str, _: &'static str, _: impl FnOnce(&mut Self)) {}
+}
+
+impl Message {
+    /// Visits the fields of a known version. After an error the visit is incomplete.
+    ///
+    /// # Errors
+    /// [`FormatError`].
+    pub fn visit(&self, version: i16, bytes: &[u8], out: &mut impl Visitor) -> Result<(), FormatError> {
+        self.decoder(version, bytes).fields(self.fields, out)
+    }
+
+    fn decoder<'a>(&self, version: i16, bytes: &'a [u8]) -> Decoder<'a> {
+        let reader = Reader::new(bytes, version >= self.flexible_since);
+        Decoder { reader, version, is_consumer: false, has_structures: true }
+    }
+
+    /// Visits a message inside a field, or its bytes if it is none.
+    ///
+    /// As with Kafka's tool, a negative version is read as 0 and one that is too high as the highest; of the latter
+    /// only messages without structures inside are shown.
+    fn visit_embedded(&self, bytes: &[u8], out: &mut impl Visitor) -> Result<(), FormatError> {
+        if let Some((version, body)) = bytes.split_first_chunk() {
+            let stated = i16::from_be_bytes(*version);
+            let mut decoder = self.decoder(stated.clamp(0, self.version_max), body);
+            decoder.has_structures = stated <= self.version_max;
+            if decoder.clone().fields(self.fields, &mut ()).is_ok() {
+                return decoder.fields(self.fields, out);
+            }
+        }
+        out.token(Token::Bytes(bytes));
+        Ok(())
+    }
+}
+
+#[derive(Clone)]
+struct Decoder<'a> {
+    reader: Reader<'a>,
+    version: i16,
+    is_consumer: bool,
+    /// Whether structures inside the message can be read; see [`Message::visit_embedded`].
+    has_structures: bool,
+}
+
+impl Decoder<'_> {
+    fn fields<V: Visitor>(&mut self, fields: &'static [Field], out: &mut V) -> Result<(), FormatError> {
+        out.token(Token::StartStruct);
+        for field in fields.iter().filter(|field| field.tag.is_none()) {
+            if (field.versions.0..=field.versions.1).contains(&self.version) {
+                out.token(Token::Name(field.name));
+                self.value(&field.kind, self.version >= field.nullable_since, field.name, out)?;
+            }
+        }
+        // Tagged fields are validated in stored order, and visited in the table's.
+        let (outer, mut found) = (self.clone(), Vec::new());
+        self.reader.tagged_fields(|tag, reader| {
+            let known = fields.iter().position(|field| field.tag.is_some_and(|(known, _)| known == tag));
+            let Some(known) = known else { return Ok(false) };
+            let mut decoder = Self { reader: *reader, ..outer };
+            if !V::ONLY_VALIDATES {
+                found.resize(fields.len(), None);
+                found[known] = Some(decoder.clone());
+            }
+            decoder.tagged_value(&fields[known], &mut ())?;
+            *reader = decoder.reader;
+            Ok(true)
+        })?;
+        for (field, decoder) in fields.iter().zip(found) {
+            if let (Some((_, default)), Some(mut decoder)) = (field.tag, decoder) {
+                let mut result = Ok(());
+                out.tagged(field.name, default, |out| result = decoder.tagged_value(field, out));
+                result?;
+            }
+        }
+        out.token(Token::EndStruct);
+        Ok(())
+    }
+
+    fn tagged_value(&mut self, field: &'static Field, out: &mut impl Visitor) -> Result<(), FormatError> {
+        let nullable = self.version >= field.nullable_since;
+        match &field.kind {
+            // In a tagged field the mark of a null structure is a varint, elsewhere a byte.
+            Kind::Struct(fields) if nullable => {
+                if self.reader.varint(field.name)? == 0 {
+                    out.token(Token::Null);
+                    return Ok(());
+                }
+                self.fields(fields, out)
+            }
+            kind => self.value(kind, nullable, field.name, out),
+        }
+    }
+
+    fn value<V: Visitor>(
+        &mut self,
+        kind: &'static Kind,
+        nullable: bool,
+        name: &'static str,
+        out: &mut V,
+    ) -> Result<(), FormatError> {
+        let reader = &mut self.reader;
+        let token = match kind {
+            Kind::Int8 => Token::Integer(i8::from_be_bytes(reader.array(name)?).into()),
+            Kind::Int16 => Token::Integer(i16::from_be_bytes(reader.array(name)?).into()),
+            Kind::Uint16 => Token::Integer(u16::from_be_bytes(reader.array(name)?).into()),
+            Kind::Int32 => Token::Integer(reader.i32(name)?.into()),
+            Kind::Int64 => Token::Integer(reader.i64(name)?),
+            Kind::Uuid => Token::Uuid(reader.array(name)?),
+            Kind::Struct(_) if !self.has_structures => return Err(FormatError::Version(self.version)),
+            Kind::Struct(_) if nullable && i8::from_be_bytes(reader.array(name)?) < 0 => Token::Null,
+            Kind::Struct(fields) => return self.fields(fields, out),
+            _ => match (reader.length(matches!(kind, Kind::String | Kind::ProtocolType), name)?, kind) {
+                (None, _) if nullable => Token::Null,
+                (None, _) => return Err(FormatError::Null(name)),
+                (Some(count), Kind::Array(element)) => {
+                    out.token(Token::StartArray);
+                    (0..count).try_for_each(|_| self.value(element, false, name, out))?;
+                    Token::EndArray
+                }
+                (Some(length), Kind::Embedded(message)) if self.is_consumer && !V::ONLY_VALIDATES => {
+                    return message.visit_embedded(reader.take(length, name)?, out);
+                }
+                (Some(length), Kind::Bytes | Kind::Embedded(_)) => Token::Bytes(reader.take(length, name)?),
+                (Some(length), _) => {
+                    let text = reader.take(length, name)?;
+                    self.is_consumer |= matches!(kind, Kind::ProtocolType) && text == b"consumer";
+                    Token::Text(text)
+                }
+            },
+        };
+        out.token(token);
+        Ok(())
+    }
+}
