@@ -1,6 +1,7 @@
 //! Several brokers on loopback.
 
 use std::path::Path;
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 use std::{fs, io};
 
@@ -13,7 +14,8 @@ use crate::broker::{Broker, WAIT_LIMIT};
 use crate::kafka::Kafka;
 use crate::process::{free_port, wait_for};
 
-const TOPIC: &str = "__transaction_state";
+const TRANSACTION_LOG: &str = "__transaction_state";
+const OFFSETS_LOG: &str = "__consumer_offsets";
 
 /// The nodes that form the controller quorum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,6 +33,8 @@ pub enum Controllers {
 pub struct Cluster {
     nodes: Vec<Broker>,
     brokers: usize,
+    /// The coordinator's log that was created last.
+    topic: Mutex<&'static str>,
 }
 
 impl Cluster {
@@ -70,7 +74,7 @@ impl Cluster {
             nodes.push(Broker::spawn(kafka.server(&dir, port, &all), &dir, port)?);
         }
         nodes.iter_mut().try_for_each(Broker::wait_until_started)?;
-        Ok(Self { nodes, brokers })
+        Ok(Self { nodes, brokers, topic: Mutex::new(TRANSACTION_LOG) })
     }
 
     /// The brokers' plaintext addresses, separated by commas.
@@ -92,13 +96,24 @@ impl Cluster {
     /// segments that it finds when it creates a log. They must have leader epoch 0, as those of `redrive generate`
     /// do, and `transaction.state.log.num.partitions` must match.
     pub fn create_transaction_log(&self, contents: Option<&Path>) -> io::Result<()> {
+        self.create_log(TRANSACTION_LOG, contents)
+    }
+
+    /// The same for `__consumer_offsets`, which [`Self::leaders`] and [`Self::wait_in_sync`] are then about.
+    pub fn create_offsets_log(&self, contents: Option<&Path>) -> io::Result<()> {
+        self.create_log(OFFSETS_LOG, contents)
+    }
+
+    fn create_log(&self, topic: &'static str, contents: Option<&Path>) -> io::Result<()> {
+        *self.topic.lock().unwrap_or_else(PoisonError::into_inner) = topic;
         if let Some(contents) = contents {
             self.nodes[..self.brokers]
                 .iter()
-                .try_for_each(|broker| copy_partitions(contents, &broker.log_dir()))?;
+                .try_for_each(|broker| copy_partitions(topic, contents, &broker.log_dir()))?;
         }
-        let request =
-            FindCoordinatorRequest::default().with_key_type(1).with_coordinator_keys(vec!["any".into()]);
+        let request = FindCoordinatorRequest::default()
+            .with_key_type((topic == TRANSACTION_LOG).into())
+            .with_coordinator_keys(vec!["any".into()]);
         wait_for("topic creation", WAIT_LIMIT, || {
             Ok(self.call(&request)?.coordinators.iter().any(|found| found.error_code == 0).then_some(()))
         })?;
@@ -135,9 +150,10 @@ impl Cluster {
     }
 
     fn partitions(&self) -> io::Result<Vec<MetadataResponsePartition>> {
+        let wanted = *self.topic.lock().unwrap_or_else(PoisonError::into_inner);
         let topics = self.call(&MetadataRequest::default().with_topics(None))?.topics;
         let topic =
-            topics.into_iter().find(|topic| topic.name.as_ref().is_some_and(|name| name.as_str() == TOPIC));
+            topics.into_iter().find(|topic| topic.name.as_ref().is_some_and(|name| name.as_str() == wanted));
         let mut partitions = topic.map(|topic| topic.partitions).unwrap_or_default();
         partitions.sort_by_key(|partition| partition.partition_index);
         Ok(partitions)
@@ -162,10 +178,10 @@ fn node_settings(port: u16, is_broker: bool, is_controller: bool, mut extra: Vec
         .concat()
 }
 
-fn copy_partitions(from: &Path, to: &Path) -> io::Result<()> {
+fn copy_partitions(topic: &str, from: &Path, to: &Path) -> io::Result<()> {
     for partition in fs::read_dir(from)? {
         let name = partition?.file_name();
-        if !name.to_string_lossy().starts_with(TOPIC) {
+        if !name.to_string_lossy().starts_with(topic) {
             continue;
         }
         fs::create_dir(to.join(&name))?;
