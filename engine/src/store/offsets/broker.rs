@@ -1,0 +1,143 @@
+//! Kafka's offset requests.
+
+use std::sync::Arc;
+
+use super::group_partition::{GroupPartition, OffsetsTransaction};
+use super::groups::FetchedOffset;
+use super::shard::{Offsets, Shard};
+use crate::coordinator::{PartitionSet, ProducerIdAndEpoch, TransactionVersion};
+use crate::offsets_log::{CONSUMER_OFFSETS_TOPIC, OffsetCommit};
+use crate::store::broker::Broker;
+use crate::store::error::Result;
+use crate::types::TopicPartition;
+
+/// Committed offsets. These calls wait for as long as the group's partition loads, and check no group membership.
+///
+/// A write creates `__consumer_offsets` if it is missing. A replicated store fails with
+/// [`UnknownPartition`](crate::StoreError::UnknownPartition) instead, until the caller has
+/// [created it](crate::TopicConfig::consumer_offsets). The other errors are those of [`GroupPartition`].
+///
+/// ```
+/// use redrive::offsets_log::OffsetCommit;
+/// use redrive::store::{FetchedOffset, block_on};
+/// use redrive::types::TopicPartition;
+///
+/// # let directory = tempfile::tempdir().unwrap();
+/// let broker = redrive::Store::open(&directory)?.broker();
+/// let (orders, commit) = (TopicPartition::new("orders", 0), OffsetCommit::new(42, 1_700_000_000_000));
+/// block_on(broker.commit_offsets("billing", &[(orders.clone(), commit.clone())], None))?;
+/// let fetched = block_on(broker.fetch_offsets("billing", None, true))?;
+/// assert_eq!(fetched, [(orders, FetchedOffset::Committed(commit))]);
+/// # Ok::<(), redrive::StoreError>(())
+/// ```
+impl Broker {
+    /// Handles OffsetCommit, or TxnOffsetCommit with the result of [`verify_offsets`](Self::verify_offsets). It returns
+    /// once the high watermark has passed the records.
+    pub async fn commit_offsets(
+        &self,
+        group: &str,
+        offsets: &[(TopicPartition, OffsetCommit)],
+        transaction: Option<OffsetsTransaction>,
+    ) -> Result<()> {
+        self.group_partition(group).await?.commit(group, offsets, transaction)?.await.map(drop)
+    }
+
+    /// Handles OffsetFetch, as [`GroupPartition::fetch`] does. It creates nothing.
+    pub async fn fetch_offsets(
+        &self,
+        group: &str,
+        partitions: Option<&[TopicPartition]>,
+        require_stable: bool,
+    ) -> Result<Vec<(TopicPartition, FetchedOffset)>> {
+        if self.has_offsets() || self.requests.catalog.context.options.is_replicated {
+            return self.load(group, false).await?.fetch(group, partitions, require_stable).await;
+        }
+        Ok(partitions.unwrap_or_default().iter().map(|name| (name.clone(), FetchedOffset::None)).collect())
+    }
+
+    /// Waits until no open transaction has committed an offset for the group.
+    pub async fn wait_for_stable_offsets(&self, group: &str) -> Result<()> {
+        if !self.has_offsets() {
+            return Ok(());
+        }
+        let GroupPartition(shard) = self.load(group, false).await?;
+        shard.acknowledged().await?;
+        let mut is_stable = Ok(true);
+        let wait = shard.partition.wait_until(shard.role, |_| {
+            is_stable =
+                shard.lock().map(|state| state.groups.by_id.get(group).is_none_or(|group| group.is_stable()));
+            !matches!(is_stable, Ok(false))
+        });
+        wait.await.and(is_stable.map(drop))
+    }
+
+    /// Handles AddOffsetsToTxn.
+    pub async fn add_offsets(
+        &self,
+        id: &[u8],
+        producer: ProducerIdAndEpoch,
+        group: &str,
+        version: TransactionVersion,
+    ) -> Result<()> {
+        let number = Offsets::partition(&self.requests.catalog, group, true)?.topic_partition().partition;
+        self.add_partitions(
+            id,
+            producer,
+            &PartitionSet::from_iter([(CONSUMER_OFFSETS_TOPIC, number)]),
+            version,
+        )
+        .await
+    }
+
+    /// Starts a TxnOffsetCommit. Version 2 adds the group's partition to the transaction. Older versions get
+    /// TransactionAbortable unless the client has [added it](Self::add_offsets) (KIP-890).
+    pub async fn verify_offsets(
+        &self,
+        id: &[u8],
+        producer: ProducerIdAndEpoch,
+        group: &str,
+        version: TransactionVersion,
+    ) -> Result<OffsetsTransaction> {
+        let partition = Offsets::partition(&self.requests.catalog, group, true)?;
+        partition.check_writable()?;
+        Ok(OffsetsTransaction { producer, guard: self.verify(&partition, id, producer, 0, version).await? })
+    }
+
+    /// Deletes every group's offsets for a topic, in the partitions that this store leads.
+    pub async fn delete_topic_offsets(&self, topic: &str) -> Result<()> {
+        for partition in self.group_partitions().await? {
+            partition.0.acknowledged().await?;
+            if let Some(ack) = partition.delete_offsets(None, |name| name.topic == topic)? {
+                ack.await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the partition that holds a group, once it is loaded.
+    pub async fn group_partition(&self, group: &str) -> Result<GroupPartition> {
+        self.load(group, true).await
+    }
+
+    /// Returns the partitions of `__consumer_offsets` that this store leads, once they are loaded.
+    pub async fn group_partitions(&self) -> Result<Vec<GroupPartition>> {
+        let mut partitions = Vec::new();
+        for shard in self.requests.offsets.led(&self.requests.catalog) {
+            partitions.push(loaded(shard).await?);
+        }
+        Ok(partitions)
+    }
+
+    fn has_offsets(&self) -> bool {
+        self.requests.catalog.topic(CONSUMER_OFFSETS_TOPIC).is_some()
+    }
+
+    async fn load(&self, group: &str, create: bool) -> Result<GroupPartition> {
+        let partition = Offsets::partition(&self.requests.catalog, group, create)?;
+        loaded(self.requests.offsets.shard(&partition)?).await
+    }
+}
+
+async fn loaded(shard: Arc<Shard>) -> Result<GroupPartition> {
+    shard.loaded().await.map(|()| GroupPartition(shard))
+}

@@ -1,0 +1,241 @@
+//! Reads and writes of one loaded partition.
+
+use std::fmt;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use super::groups::FetchedOffset;
+use super::shard::Shard;
+use crate::batch::{BatchBuilder, HEADER_LEN, NewRecord};
+use crate::coordinator::{CoordinatorError, ProducerIdAndEpoch};
+use crate::log::AppendError;
+use crate::log::validate::AppendOrigin;
+use crate::offsets_log::{ClassicGroup, FormatError, OffsetCommit, OffsetKey, encode_group_key};
+use crate::producer_state::VerificationGuard;
+use crate::store::error::{Result, StoreError};
+use crate::store::partition::{Ack, Partition};
+use crate::types::{Offset, TopicPartition};
+
+/// The most that a record takes besides its key and value.
+const RECORD_OVERHEAD: usize = 24;
+
+/// A record's key, and its value unless it is a tombstone.
+type Encoded = Result<(Vec<u8>, Option<Vec<u8>>), FormatError>;
+
+/// A loaded partition of `__consumer_offsets`: the storage for a group coordinator, from
+/// [`Broker::group_partition`](crate::store::Broker::group_partition).
+///
+/// Writes do not wait, so a coordinator can check a member and append under one lock, and then await the [`Ack`].
+/// Every call fails with [`StoreError::NotLeader`] once the leadership in which it was obtained has ended, and with
+/// [`StoreError::Unavailable`] if the log is unreadable. Nothing expires unless [`expire`](Self::expire) is called.
+#[derive(Clone)]
+pub struct GroupPartition(pub(super) Arc<Shard>);
+
+/// Permission to commit offsets in a transaction, from
+/// [`Broker::verify_offsets`](crate::store::Broker::verify_offsets).
+#[derive(Clone, Copy, Debug)]
+pub struct OffsetsTransaction {
+    pub(super) producer: ProducerIdAndEpoch,
+    pub(super) guard: Option<VerificationGuard>,
+}
+
+impl fmt::Debug for GroupPartition {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "GroupPartition({})", self.0.name())
+    }
+}
+
+/// Equal for the same partition in the same leadership.
+impl PartialEq for GroupPartition {
+    fn eq(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
+    }
+}
+
+impl GroupPartition {
+    /// The underlying partition.
+    pub fn partition(&self) -> &Partition {
+        &self.0.partition
+    }
+
+    /// Whether the leadership in which this was obtained still lasts.
+    pub fn is_current(&self) -> bool {
+        self.0.check().is_ok()
+    }
+
+    /// Waits until everything that was appended before the call is acknowledged.
+    pub async fn acknowledged(&self) -> Result<()> {
+        self.0.acknowledged().await
+    }
+
+    /// Returns every group that has metadata or offsets. Like every read, it first waits for the writes in flight.
+    pub async fn groups(&self) -> Result<Vec<(String, Option<ClassicGroup>)>> {
+        self.0.acknowledged().await?;
+        Ok(self
+            .0
+            .lock()?
+            .groups
+            .by_id
+            .iter()
+            .map(|(id, group)| (id.clone(), group.metadata.clone()))
+            .collect())
+    }
+
+    /// Returns a group's offsets for `partitions` in that order, or else for all partitions with a committed offset.
+    pub async fn fetch(
+        &self,
+        group: &str,
+        partitions: Option<&[TopicPartition]>,
+        require_stable: bool,
+    ) -> Result<Vec<(TopicPartition, FetchedOffset)>> {
+        self.0.acknowledged().await?;
+        let (state, unknown) = (self.0.lock()?, Default::default());
+        let group = state.groups.by_id.get(group).unwrap_or(&unknown);
+        let fetch = |partition: &TopicPartition| (partition.clone(), group.fetch(partition, require_stable));
+        Ok(match partitions {
+            Some(partitions) => partitions.iter().map(fetch).collect(),
+            None => group.committed.keys().map(fetch).collect(),
+        })
+    }
+
+    /// Returns about how much memory the committed and pending offsets take, for a caller that limits it.
+    pub fn offset_bytes(&self) -> Result<usize> {
+        Ok(self.0.lock()?.groups.offset_bytes)
+    }
+
+    /// Appends offsets atomically. Those of a transaction are pending until its marker.
+    ///
+    /// # Errors
+    /// [`StoreError::TooLarge`] if they exceed one batch; [`StoreError::Rejected`] if the transaction has ended;
+    /// [`CoordinatorError::InvalidRequest`] for no offsets, or a string above 32,767 bytes.
+    pub fn commit(
+        &self,
+        group: &str,
+        offsets: &[(TopicPartition, OffsetCommit)],
+        transaction: Option<OffsetsTransaction>,
+    ) -> Result<Ack> {
+        let records = offsets.iter().map(|(partition, commit)| {
+            Ok((offset_key(group, partition)?, Some(encoded(|out| commit.encode(out))?)))
+        });
+        let mut state = self.0.lock()?;
+        let ack = self.append(records, transaction, true)?.ok_or(CoordinatorError::InvalidRequest)?;
+        state.committing.insert(group.to_owned(), ack.info.last_offset);
+        Ok(ack)
+    }
+
+    /// Appends a group's metadata.
+    ///
+    /// # Errors
+    /// Those of [`commit`](Self::commit).
+    pub fn store_group(&self, group: &str, metadata: &ClassicGroup) -> Result<Ack> {
+        let record = group_key(group).and_then(|key| Ok((key, Some(encoded(|out| metadata.encode(out))?))));
+        Ok(self.append([record], None, true)?.ok_or(CoordinatorError::InvalidRequest)?)
+    }
+
+    /// Deletes a group with its committed and pending offsets. A commit in flight may survive.
+    pub fn delete_group(&self, group: &str) -> Result<Ack> {
+        let state = self.0.lock()?;
+        let partitions = state.groups.by_id.get(group).map(|found| found.partitions()).unwrap_or_default();
+        let keys = partitions.into_iter().map(|partition| offset_key(group, partition));
+        Ok(self.delete(keys.chain([group_key(group)]))?.ok_or(CoordinatorError::InvalidRequest)?)
+    }
+
+    /// Deletes the committed and pending offsets that `is_deleted` selects, of one group or of all. Returns `None` if
+    /// there were none.
+    pub fn delete_offsets(
+        &self,
+        group: Option<&str>,
+        is_deleted: impl Fn(&TopicPartition) -> bool,
+    ) -> Result<Option<Ack>> {
+        let (state, is_deleted) = (self.0.lock()?, &is_deleted);
+        let groups = state.groups.by_id.iter().filter(|(id, _)| group.is_none_or(|group| group == *id));
+        self.delete(groups.flat_map(|(id, group)| {
+            let partitions = group.partitions().into_iter().filter(move |partition| is_deleted(partition));
+            partitions.map(move |partition| offset_key(id, partition))
+        }))
+    }
+
+    /// Deletes a group's offsets that `is_expired` selects. It spares partitions with a pending offset, and the whole
+    /// group while it has a commit in flight. A group without members is deleted with its last offset, and the result
+    /// says whether it was.
+    pub fn expire(
+        &self,
+        group: &str,
+        has_members: bool,
+        is_expired: impl Fn(&TopicPartition, &OffsetCommit) -> bool,
+    ) -> Result<bool> {
+        let (state, unknown) = (self.0.lock()?, Default::default());
+        if state.committing.contains_key(group) {
+            return Ok(false);
+        }
+        let found = state.groups.by_id.get(group).unwrap_or(&unknown);
+        let expired = found
+            .committed
+            .iter()
+            .filter(|(partition, (_, commit))| !found.is_pending(partition) && is_expired(partition, commit));
+        let keys: Vec<_> = expired.map(|(partition, _)| offset_key(group, partition)).collect();
+        let is_deleted = !has_members && found.is_stable() && keys.len() == found.committed.len();
+        self.delete(keys.into_iter().chain(is_deleted.then(|| group_key(group)))).map(|_| is_deleted)
+    }
+
+    fn delete(&self, keys: impl IntoIterator<Item = Result<Vec<u8>, FormatError>>) -> Result<Option<Ack>> {
+        self.append(keys.into_iter().map(|key| Ok((key?, None))), None, false)
+    }
+
+    /// Returns the acknowledgement of the last batch. Unless `is_atomic`, it writes as many as it needs.
+    fn append(
+        &self,
+        records: impl IntoIterator<Item = Encoded>,
+        transaction: Option<OffsetsTransaction>,
+        is_atomic: bool,
+    ) -> Result<Option<Ack>> {
+        let partition = self.partition();
+        let (limit, timestamp) =
+            (partition.0.batch_bytes_max.load(Ordering::Relaxed), partition.0.context.now_ms());
+        let write = |mut batch: BatchBuilder| {
+            // Kafka's base sequence is always 0, also without a producer.
+            let producer = transaction.map_or(ProducerIdAndEpoch::NONE, |transaction| transaction.producer);
+            batch.producer(producer.producer_id, producer.producer_epoch, 0);
+            if transaction.is_some() {
+                batch.transactional();
+            }
+            let (mut batch, guard) =
+                (batch.build().map_err(AppendError::from)?, transaction.and_then(|t| t.guard));
+            self.0.check()?;
+            partition.append_from(AppendOrigin::Coordinator, &mut batch, guard)
+        };
+        let (mut batch, mut bytes) = (None, HEADER_LEN);
+        for record in records {
+            let (key, value) = record.map_err(|_| CoordinatorError::InvalidRequest)?;
+            let size = RECORD_OVERHEAD + key.len() + value.as_ref().map_or(0, Vec::len);
+            bytes += size;
+            if bytes > limit && is_atomic {
+                let (partition, property) = (self.0.name().clone(), "max.message.bytes");
+                return Err(StoreError::TooLarge { partition, bytes, limit, property });
+            } else if bytes > limit {
+                drop(batch.take().map(write).transpose()?);
+                bytes = HEADER_LEN + size;
+            }
+            let record = NewRecord { timestamp, key: Some(&key), value: value.as_deref(), headers: &[] };
+            batch
+                .get_or_insert_with(|| BatchBuilder::new(Offset(0)))
+                .push(&record)
+                .map_err(AppendError::from)?;
+        }
+        batch.map(write).transpose()
+    }
+}
+
+fn offset_key(group: &str, partition: &TopicPartition) -> Result<Vec<u8>, FormatError> {
+    let (group, topic) = (group.as_bytes(), partition.topic.as_bytes());
+    encoded(|out| OffsetKey { group, topic, partition: partition.partition }.encode(out))
+}
+
+fn group_key(group: &str) -> Result<Vec<u8>, FormatError> {
+    encoded(|out| encode_group_key(group.as_bytes(), out))
+}
+
+fn encoded(encode: impl FnOnce(&mut Vec<u8>) -> Result<(), FormatError>) -> Result<Vec<u8>, FormatError> {
+    let mut bytes = Vec::new();
+    encode(&mut bytes).map(|()| bytes)
+}
