@@ -4,6 +4,8 @@
 //! file  = "RDRAFT" version:u16 frame*
 //! frame = length:u32 body_crc:u32 header_crc:u32 body
 //! ```
+//! Version 1 has another [state](super::types::StateV1) and fewer commands. It is read, but not written.
+//!
 //! Integers are big-endian and bodies are postcard. `header_crc` is the CRC-32C of the two fields before it, seeded
 //! with the frame's position, so that a frame inside a user's record is not mistaken for a real one.
 
@@ -25,7 +27,8 @@ pub(super) const SNAPSHOT: &str = "redrive-raft-snapshot";
 /// The prefix of snapshots that are still being received.
 pub(super) const DOWNLOAD: &str = "redrive-raft-download-";
 
-pub(super) const MAGIC: &[u8; 8] = b"RDRAFT\0\x01";
+pub(super) const MAGIC: &[u8; 8] = b"RDRAFT\0\x02";
+const MAGIC_V1: &[u8; 8] = b"RDRAFT\0\x01";
 const HEADER_BYTES: usize = 12;
 
 pub(super) struct FrameWriter {
@@ -59,16 +62,20 @@ impl FrameWriter {
 
 pub(super) struct FrameReader<R> {
     input: R,
+    pub is_v1: bool,
     /// The end of the last valid frame.
     pub position: u64,
 }
 
 impl<R: Read> FrameReader<R> {
     pub(super) fn new(mut input: R) -> io::Result<Self> {
-        if read_up_to(&mut input, MAGIC.len())? != MAGIC {
-            return Err(io::Error::other("not a version 1 replication file; use the release that wrote it"));
+        let magic = read_up_to(&mut input, MAGIC.len())?;
+        if magic != MAGIC && magic != MAGIC_V1 {
+            return Err(io::Error::other(
+                "not a version 1 or 2 replication file; use the release that wrote it",
+            ));
         }
-        Ok(Self { input, position: MAGIC.len() as u64 })
+        Ok(Self { input, is_v1: magic == MAGIC_V1, position: MAGIC.len() as u64 })
     }
 
     /// Returns `None` at the end of the file, or at an invalid frame.
@@ -101,20 +108,30 @@ pub(super) fn check_tail(file: &[u8], position: u64) -> io::Result<()> {
 
 /// Atomically and durably replaces a file with one frame.
 pub(super) fn replace(path: &Path, value: &impl Serialize) -> io::Result<FrameWriter> {
-    let temporary = path.with_extension("tmp");
-    let mut writer = FrameWriter::new(File::create(&temporary)?)?;
-    writer.write(value)?;
-    writer.file.sync_data()?;
-    fs::rename(temporary, path)?;
-    sync_parent(path)?;
-    Ok(writer)
+    replace_with(path, |file| {
+        let mut writer = FrameWriter::new(file.try_clone()?)?;
+        writer.write(value).map(|()| writer)
+    })
 }
 
-/// Reads the first frame of a file, if the file exists.
-pub(super) fn read<T: DeserializeOwned>(path: &Path) -> Result<Option<T>> {
+pub(super) fn replace_with<T>(path: &Path, write: impl FnOnce(&File) -> io::Result<T>) -> io::Result<T> {
+    let temporary = path.with_extension("tmp");
+    let file = File::create(&temporary)?;
+    let written = write(&file)?;
+    file.sync_data()?;
+    fs::rename(temporary, path)?;
+    sync_parent(path)?;
+    Ok(written)
+}
+
+/// Reads from a file, if it exists.
+pub(super) fn read<T>(
+    path: &Path,
+    read: impl FnOnce(&mut FrameReader<File>) -> io::Result<T>,
+) -> Result<Option<T>> {
     match File::open(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        file => file.and_then(|file| FrameReader::new(file)?.require()).map(Some).map_err(Error::file(path)),
+        file => file.and_then(|file| read(&mut FrameReader::new(file)?)).map(Some).map_err(Error::file(path)),
     }
 }
 

@@ -7,20 +7,25 @@
 mod batches;
 mod error;
 mod files;
+mod latency;
 mod leader;
 mod node;
 mod options;
+mod producer_ids;
 mod raft_log;
 mod replica;
+mod runtime;
 mod seed;
 mod service;
 mod snapshot;
 mod state_machine;
 #[cfg(test)]
 mod tests;
+mod topics;
 mod transport;
 mod types;
 
 pub(crate) use error::Error;
 pub(crate) use node::{Node, View};
 pub(crate) use options::Options;
+pub(crate) use types::is_internal;

@@ -1,6 +1,6 @@
 //! A running node: its store, its Raft instance and their background tasks.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, RandomState};
 use std::path::Path;
 use std::sync::Arc;
@@ -10,25 +10,29 @@ use std::time::Duration;
 use futures_util::future::{OptionFuture, join};
 use openraft::LogIdOptionExt;
 use parking_lot::Mutex;
-use redrive::Store;
 use redrive::coordinator::{BlockResponse, ProducerIdBlocks, ProducerIdManager, StandbyStatus, SystemClock};
 use redrive::durability::Durability;
 use redrive::log_dir::files::Uuid;
-use redrive::store::StoreOptions;
+use redrive::store::{Partition, StoreOptions, Topic};
+use redrive::types::TopicPartition;
+use redrive::{Store, StoreError};
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::{JoinSet, block_in_place};
 use tokio::time::{sleep, timeout};
 
 use super::error::{Error, Result};
+use super::latency::LatencyWarning;
 use super::leader::{Leadership, RETRY_BACKOFF, until};
 use super::options::Options;
 use super::raft_log::RaftLog;
 use super::service::Service;
 use super::state_machine::{Raft, StateMachine, Status};
 use super::transport::{Peers, Request};
-use super::types::{Command, PRODUCER_ID_BLOCK, Reply, TopicSpec};
+use super::types::{Command, PRODUCER_ID_BLOCK, Reply, SlotId, TopicSpec};
 
-const CREATE_TOPIC_TIMEOUT: Duration = Duration::from_secs(15);
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(15);
+/// Enough to create or delete thousands of partitions.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(100);
 
 /// The cluster as one node sees it. One node leads all partitions and coordinators.
 pub(crate) struct View {
@@ -76,8 +80,10 @@ impl Node {
         let (machine, log) =
             block_in_place(|| StateMachine::open(store.open(log_dir)?, log_dir, options.node_id, voters))?;
         let node = Self::new(options, machine.clone(), log.clone()).await?;
+        block_in_place(|| machine.settle())?;
 
         let Shared { raft, peers, .. } = &*node.0;
+        node.spawn(settle(machine.clone()));
         if let Some(listener) = listener {
             node.spawn(
                 Service { raft: raft.clone(), machine: machine.clone(), peers: peers.clone() }.run(listener),
@@ -106,11 +112,18 @@ impl Node {
             node_id: options.node_id,
             seed: machine.seed.clone(),
             addresses: options.peers.iter().copied().collect(),
+            election_timeout: options.election_timeout(),
             timeout: options.election_timeout() * 4,
             status: machine.status.subscribe(),
             mismatched: watch::Sender::new(BTreeSet::new()),
             first_sent_index: 0.into(),
+            has_met_other_version: false.into(),
+            slow_round_trip: LatencyWarning::round_trip(options.election_timeout()),
+            log: log.clone(),
         });
+        if machine.seed.voters.len() > 1 {
+            log.slow_sync.get_or_init(|| LatencyWarning::sync(options.election_timeout()));
+        }
         let config = Arc::new(options.raft_config()?);
         let raft = Raft::new(options.node_id, config, peers.clone(), log, machine.clone())
             .await
@@ -129,6 +142,14 @@ impl Node {
 
     pub(crate) fn store(&self) -> &Store {
         &self.0.machine.store
+    }
+
+    pub(crate) fn id(&self) -> i32 {
+        self.0.peers.node_id as i32
+    }
+
+    pub(crate) fn voter_count(&self) -> i16 {
+        self.0.machine.seed.voters.len() as i16
     }
 
     pub(crate) fn is_leader(&self) -> bool {
@@ -169,15 +190,53 @@ impl Node {
             partitions,
             properties: properties.into_iter().collect(),
         };
-        let create = async {
-            if let Reply::Refused(reason) = self.submit(Command::CreateTopic(topic)).await {
-                return Err(Error::Invalid(reason));
+        self.change_topics(Command::CreateTopic(topic)).await?;
+        // The reply cannot tell, because the command may have been submitted twice.
+        Ok(self.store().topic_by_id(Uuid(id)).is_some())
+    }
+
+    /// Grows a topic to `count` partitions, and waits until this node has them.
+    pub(crate) async fn create_partitions(&self, topic: &Topic, count: i32) -> Result {
+        self.change_topics(Command::CreatePartitions(self.first_slot(topic)?, count)).await
+    }
+
+    /// Deletes a topic, and waits until it is gone from this node.
+    pub(crate) async fn delete_topic(&self, topic: &Topic) -> Result {
+        self.change_topics(Command::DeleteTopic(self.first_slot(topic)?)).await
+    }
+
+    /// Raises log start offsets, at most to the high watermarks, and waits until this node has done so.
+    pub(crate) async fn delete_records(&self, starts: &[(Partition, i64)]) -> Result {
+        let slots = self.slots();
+        let starts =
+            starts.iter().filter_map(|(partition, start)| Some((*slots.get(&address(partition))?, *start)));
+        self.change_topics(Command::DeleteRecords(starts.collect())).await
+    }
+
+    fn first_slot(&self, topic: &Topic) -> Result<SlotId> {
+        let slot = self.slots().get(&address(&topic.partition(0)?)).copied();
+        Ok(slot.ok_or_else(|| StoreError::UnknownPartition(TopicPartition::new(topic.name(), 0)))?)
+    }
+
+    /// Keyed by identity, because a topic may have been recreated since the caller looked it up.
+    fn slots(&self) -> BTreeMap<usize, SlotId> {
+        block_in_place(|| {
+            let slots = &self.0.machine.replica.lock().state.slots;
+            slots.iter().filter_map(|(id, slot)| Some((address(slot.partition.as_ref()?), *id))).collect()
+        })
+    }
+
+    async fn change_topics(&self, command: Command) -> Result {
+        match timeout(COMMIT_TIMEOUT, self.submit(command)).await.map_err(|_| Error::NoLeader)? {
+            (Reply::Refused(reason), _) => Err(Error::Invalid(reason)),
+            (_, index) => {
+                timeout(SETTLE_TIMEOUT, self.until_settled(index)).await.map_err(|_| Error::NoLeader)
             }
-            self.until_status(|_| self.store().get_topic(name).is_some()).await;
-            // The reply cannot tell, because the command may have been submitted twice.
-            Ok(self.store().topic_by_id(Uuid(id)).is_some())
-        };
-        timeout(CREATE_TOPIC_TIMEOUT, create).await.map_err(|_| Error::NoLeader)?
+        }
+    }
+
+    async fn until_settled(&self, index: u64) {
+        self.until_status(|status| status.settled_end > index).await;
     }
 
     /// Waits for an error after which the node must exit.
@@ -231,7 +290,11 @@ impl Node {
         granted: Arc<Notify>,
     ) -> Result {
         while let Some(response) = blocks.recv().await {
-            if let Reply::ProducerIds(first) = self.submit(Command::AllocateProducerIds).await {
+            let floor = self.0.machine.producer_ids.get();
+            if let (Reply::ProducerIds(first), index) =
+                self.submit(Command::AllocateProducerIdsFrom(floor)).await
+            {
+                self.until_settled(index).await;
                 response.grant(first, PRODUCER_ID_BLOCK);
                 granted.notify_one();
             }
@@ -249,15 +312,19 @@ impl Node {
         }
     }
 
-    /// Retries until a leader has applied the command, which may happen more than once.
-    async fn submit(&self, command: Command) -> Reply {
+    /// Retries until a leader has applied the command, which may happen more than once. Also returns its index.
+    async fn submit(&self, command: Command) -> (Reply, u64) {
         let Shared { raft, peers, .. } = &*self.0;
         loop {
             let reply = match until(raft, |metrics| metrics.current_leader).await {
                 Ok(leader) if leader != peers.node_id => {
                     peers.client(leader).call(Request::Forward(command.clone())).await.ok()
                 }
-                _ => raft.client_write(command.clone()).await.ok().map(|written| written.data),
+                _ => raft
+                    .client_write(command.clone())
+                    .await
+                    .ok()
+                    .map(|written| (written.data, written.log_id.index)),
             };
             match reply {
                 Some(reply) => return reply,
@@ -281,6 +348,17 @@ impl Node {
             };
             failure.send_modify(|first| _ = first.get_or_insert(reason));
         });
+    }
+}
+
+fn address(partition: &Partition) -> usize {
+    Arc::as_ptr(partition.log()).addr()
+}
+
+async fn settle(machine: Arc<StateMachine>) -> Result {
+    loop {
+        machine.unsettled.notified().await;
+        block_in_place(|| machine.settle())?;
     }
 }
 

@@ -6,7 +6,8 @@ use std::io::{self, Seek, SeekFrom};
 use std::ops::RangeBounds;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, mpsc};
+use std::sync::{Arc, OnceLock, mpsc};
+use std::time::Instant;
 
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::type_config::TypeConfigExt;
@@ -17,6 +18,7 @@ use serde::{Deserialize, Serialize};
 
 use super::error::{Error, Result};
 use super::files::{self, FrameReader, FrameWriter};
+use super::latency::LatencyWarning;
 use super::types::{Entry, LogId, Types, Vote};
 
 /// Zeros are written this far ahead, so that most syncs change no file metadata.
@@ -38,6 +40,8 @@ pub(super) struct RaftLog {
     contents: Arc<Mutex<Contents>>,
     jobs: mpsc::Sender<Job>,
     commit_file: Arc<Mutex<FrameWriter>>,
+    /// Set in a cluster.
+    pub slow_sync: Arc<OnceLock<LatencyWarning>>,
 }
 
 impl RaftLog {
@@ -53,18 +57,24 @@ impl RaftLog {
         let path = dir.join(files::LOG);
         let (mut contents, writer) = recover(&path).map_err(Error::file(&path))?;
         let (jobs, queue) = mpsc::channel();
-        let journal = Journal { path, allocated: writer.position, writer };
+        let slow_sync = Arc::new(OnceLock::new());
+        let journal = Journal { path, allocated: writer.position, writer, slow_sync: slow_sync.clone() };
         std::thread::Builder::new().name("raft-log".into()).spawn(move || journal.run(&queue))?;
         let path = dir.join(files::COMMIT);
-        contents.committed = files::read(&path).ok().flatten().unwrap_or_default();
+        contents.committed = files::read(&path, FrameReader::require).ok().flatten().unwrap_or_default();
         let file = File::options().write(true).create(true).truncate(false).open(&path);
         let commit_file = Arc::new(Mutex::new(file.and_then(FrameWriter::new).map_err(Error::file(&path))?));
-        Ok(Self { contents: Arc::new(Mutex::new(contents)), jobs, commit_file })
+        Ok(Self { contents: Arc::new(Mutex::new(contents)), jobs, commit_file, slow_sync })
     }
 
     pub(super) fn is_empty(&self) -> bool {
         let contents = self.contents.lock();
         contents.entries.is_empty() && contents.purged.is_none()
+    }
+
+    /// Whether an election that this node has voted in may still be waiting for the other nodes' disks.
+    pub(super) fn is_voting(&self) -> bool {
+        self.contents.lock().voting_until.is_some_and(|until| Instant::now() < until)
     }
 
     pub(super) fn bytes(&self) -> u64 {
@@ -84,10 +94,13 @@ impl RaftLog {
         })
     }
 
-    fn submit(&self, records: Vec<Record>, done: IOFlushed<Types>) -> io::Result<()> {
+    fn submit(&self, mut records: Vec<Record>, done: IOFlushed<Types>) -> io::Result<()> {
         let mut contents = self.contents.lock();
         records.iter().for_each(|record| contents.apply(record.clone()));
         let replaces = matches!(records[..], [Record::Purge(_)]);
+        if std::mem::take(&mut contents.is_vote_deferred) {
+            records.splice(..0, contents.vote.map(Record::Vote));
+        }
         let records = if replaces { contents.records() } else { records };
         self.jobs
             .send(Job { records, replaces, done })
@@ -140,7 +153,19 @@ impl RaftLogStorage<Types> for RaftLog {
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         let event = if vote.committed { "leader elected" } else { "election started" };
         tracing::info!(term = vote.leader_id.term, node = vote.leader_id.voted_for, "{event}");
-        self.write(Record::Vote(*vote)).await
+        {
+            // Raft is blocked during this call. Only the term and candidate must be durable, not that it has won.
+            let mut contents = self.contents.lock();
+            if contents.vote.is_some_and(|saved| saved.leader_id == vote.leader_id) {
+                (contents.vote, contents.is_vote_deferred) = (Some(*vote), true);
+                return Ok(());
+            }
+        }
+        let started = Instant::now();
+        self.write(Record::Vote(*vote)).await?;
+        // The other nodes' syncs probably take as long.
+        self.contents.lock().voting_until = Some(Instant::now() + started.elapsed() * 2);
+        Ok(())
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
@@ -171,13 +196,17 @@ impl RaftLogStorage<Types> for RaftLog {
     }
 
     async fn purge(&mut self, last: LogId) -> io::Result<()> {
-        self.write(Record::Purge(last)).await
+        // Waiting would stop the heartbeats. A failure is reported by the next write.
+        self.submit(vec![Record::Purge(last)], IOFlushed::noop())
     }
 }
 
 #[derive(Default)]
 struct Contents {
     vote: Option<Vote>,
+    /// Whether the vote is to be written with the next records.
+    is_vote_deferred: bool,
+    voting_until: Option<Instant>,
     purged: Option<LogId>,
     /// The latest commit, and the previous leader's last, in case a crash loses all entries of the latest leader.
     committed: [Option<LogId>; 2],
@@ -233,6 +262,8 @@ fn recover(path: &Path) -> io::Result<(Contents, FrameWriter)> {
     }
     files::check_tail(&bytes, reader.position)?;
     let mut file = File::options().write(true).open(path)?;
+    // Version 1 frames are valid in version 2.
+    file.write_all_at(files::MAGIC, 0)?;
     file.set_len(reader.position)?;
     file.sync_all()?;
     let position = file.seek(SeekFrom::End(0))?;
@@ -250,6 +281,7 @@ struct Journal {
     path: PathBuf,
     writer: FrameWriter,
     allocated: u64,
+    slow_sync: Arc<OnceLock<LatencyWarning>>,
 }
 
 impl Journal {
@@ -276,6 +308,11 @@ impl Journal {
             self.writer.file.write_all_at(&vec![0; PREALLOCATION_BYTES], self.writer.position)?;
             self.allocated = self.writer.position + PREALLOCATION_BYTES as u64;
         }
-        self.writer.file.sync_data()
+        let started = Instant::now();
+        #[cfg(test)]
+        super::tests::delay_sync(&self.path);
+        self.writer.file.sync_data()?;
+        self.slow_sync.get().inspect(|warning| warning.check(started.elapsed()));
+        Ok(())
     }
 }

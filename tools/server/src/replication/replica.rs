@@ -1,46 +1,58 @@
 //! Applies committed entries to the store, and switches it between leading and following.
 //!
 //! A follower's partitions end exactly at the applied offsets. A leader's may also have an uncommitted tail, which is
-//! truncated before any entry of a later term is applied.
+//! truncated before any entry of a later term is applied. Commands other than appends change only the [`State`], and
+//! the store [catches up](super::state_machine::StateMachine::settle) in the background.
 
 use openraft::{EntryPayload, StoredMembership};
-use redrive::log_dir::files::Uuid;
 use redrive::store::Partition;
 use redrive::transaction_log::TRANSACTION_STATE_TOPIC;
 use redrive::types::Offset;
-use redrive::{Store, StoreError, TopicConfig};
 
-use super::batches;
 use super::error::{Error, Result};
-use super::types::{Chunk, Command, Entry, PRODUCER_ID_BLOCK, Reply, State, TopicSpec};
+use super::types::{Chunk, Command, Entry, PRODUCER_ID_BLOCK, Reply, SlotId, State, TopicSpec, is_internal};
+use super::{batches, topics};
 
 pub(super) struct Replica {
-    store: Store,
     pub state: State,
-    /// In the order of `state.ends`.
-    pub partitions: Vec<Partition>,
     /// The epoch, while this node leads in the term of the last applied entry.
     pub leader_epoch: Option<i32>,
     /// The partition at which the next entry starts, so that a busy one cannot starve the others.
-    cursor: usize,
+    cursor: SlotId,
 }
 
 impl Replica {
-    /// Creates missing topics. The caller must bring the partitions to the offsets of `state`.
-    pub(super) fn new(store: &Store, state: State) -> Result<Self> {
-        let mut partitions = Vec::new();
-        for topic in &state.topics {
-            partitions.extend(open_topic(store, topic)?);
+    pub(super) fn new(state: State) -> Self {
+        Self { state, leader_epoch: None, cursor: 0 }
+    }
+
+    fn partitions(&self) -> impl Iterator<Item = &Partition> {
+        self.state.slots.values().filter_map(|slot| slot.partition.as_ref())
+    }
+
+    /// Puts a partition of the store into service, unless its topic was deleted in the meantime.
+    pub(super) fn attach(&mut self, id: SlotId, partition: Partition) -> Result {
+        if let Some(slot) = self.state.slots.get_mut(&id) {
+            // After a crash, the partition can have records whose entries have not been replayed yet.
+            batches::rewind(&partition, slot.end)?;
+            self.leader_epoch.map(|epoch| partition.become_leader(epoch)).transpose()?;
+            slot.partition = Some(partition);
         }
-        Ok(Self { store: store.clone(), state, partitions, leader_epoch: None, cursor: 0 })
+        Ok(())
+    }
+
+    /// Whether all partitions that an entry appends to are attached.
+    pub(super) fn can_apply(&self, entry: &Entry) -> bool {
+        let EntryPayload::Normal(Command::Append { chunks, .. }) = &entry.payload else { return true };
+        let mut slots = chunks.iter().filter_map(|chunk| self.state.slots.get(&chunk.partition));
+        slots.all(|slot| slot.partition.is_some())
     }
 
     pub(super) fn lead(&mut self, epoch: i32) -> Result {
         self.leader_epoch = Some(epoch);
         // Coordinators start last, so that the markers they re-drive find a leader.
         let (coordinators, data): (Vec<_>, Vec<_>) = self
-            .partitions
-            .iter()
+            .partitions()
             .partition(|partition| partition.topic_partition().topic == TRANSACTION_STATE_TOPIC);
         Ok(data.iter().chain(&coordinators).try_for_each(|partition| partition.become_leader(epoch))?)
     }
@@ -48,25 +60,26 @@ impl Replica {
     pub(super) fn follow(&mut self) -> Result {
         if let Some(epoch) = self.leader_epoch.take() {
             tracing::info!(epoch, "stopped leading");
-            self.partitions.iter().try_for_each(Partition::become_follower)?;
+            self.partitions().try_for_each(Partition::become_follower)?;
             self.rewind()?;
         }
         Ok(())
     }
 
     pub(super) fn rewind(&self) -> Result {
-        self.partitions
-            .iter()
-            .zip(&self.state.ends)
-            .try_for_each(|(partition, end)| batches::rewind(partition, *end))
+        let mut slots =
+            self.state.slots.values().filter_map(|slot| Some((slot.partition.as_ref()?, slot.end)));
+        slots.try_for_each(|(partition, end)| batches::rewind(partition, end))
     }
 
     /// Returns about `budget` bytes of uncommitted batches. Any prefix of each partition will do, because the store
     /// starts each step of a transaction only when the step before it is committed.
     pub(super) fn uncommitted(&mut self, mut budget: u32) -> Result<Vec<Chunk>> {
         let mut chunks = Vec::new();
-        for partition in (self.cursor..self.partitions.len()).chain(0..self.cursor) {
-            let (log, start) = (self.partitions[partition].log(), self.state.ends[partition]);
+        let slots = &self.state.slots;
+        for (&partition, slot) in slots.range(self.cursor..).chain(slots.range(..self.cursor)) {
+            let Some(log) = slot.partition.as_ref().map(Partition::log) else { continue };
+            let start = slot.end;
             let mut range = start..log.log_end_offset().0;
             if budget > 0
                 && !range.is_empty()
@@ -103,9 +116,27 @@ impl Replica {
             Command::Append { chunks, .. } => {
                 chunks.iter().try_for_each(|chunk| self.append(chunk)).map(|()| Reply::Applied)
             }
-            Command::CreateTopic(topic) => self.create_topic(topic),
-            Command::AllocateProducerIds => {
-                let first = self.state.next_producer_id;
+            Command::CreateTopic(topic) if self.state.topics.contains_key(&topic.name) => Ok(Reply::Ignored),
+            Command::CreateTopic(topic) => Ok(self.put_topic(topic)),
+            Command::CreatePartitions(id, partitions) => Ok(match self.client_topic(id) {
+                Some(topic) if topic.partitions < partitions => {
+                    self.put_topic(TopicSpec { partitions, ..topic })
+                }
+                _ => Reply::Ignored,
+            }),
+            Command::DeleteTopic(id) => self.delete_topic(id),
+            Command::DeleteRecords(starts) => {
+                for (id, start) in starts {
+                    self.state
+                        .slots
+                        .entry(id)
+                        .and_modify(|slot| slot.start = slot.start.max(start.min(slot.end)));
+                }
+                Ok(Reply::Applied)
+            }
+            Command::AllocateProducerIds => self.execute(Command::AllocateProducerIdsFrom(0), entry_term),
+            Command::AllocateProducerIdsFrom(floor) => {
+                let first = self.state.next_producer_id.max(floor);
                 self.state.next_producer_id = first.saturating_add(PRODUCER_ID_BLOCK.into());
                 Ok(Reply::ProducerIds(first))
             }
@@ -122,55 +153,42 @@ impl Replica {
     }
 
     fn append(&mut self, chunk: &Chunk) -> Result {
-        let Chunk { partition: index, start, end, ref batches } = *chunk;
-        if self.state.ends.get(index) != Some(&start) {
-            return Err(Error::stopped(format!("offset {start} does not continue partition number {index}")));
-        }
-        let partition = &self.partitions[index];
+        let Chunk { partition: id, start, end, ref batches } = *chunk;
+        let gap = || Error::stopped(format!("offset {start} does not continue partition number {id}"));
+        let Some(slot) = self.state.slots.get_mut(&id) else {
+            // The topic was deleted while the entry was in flight.
+            return if id < self.state.next_slot { Ok(()) } else { Err(gap()) };
+        };
+        let partition = slot.partition.as_ref().filter(|_| slot.end == start).ok_or_else(gap)?;
         if self.leader_epoch.is_none() {
             partition.append_as_follower(batches)?;
         }
-        self.state.ends[index] = end;
+        slot.end = end;
         Ok(partition.set_high_watermark(Offset(end))?)
     }
 
-    fn create_topic(&mut self, topic: TopicSpec) -> Result<Reply> {
-        if self.state.topics.iter().any(|other| other.name == topic.name) {
-            return Ok(Reply::Ignored);
+    fn client_topic(&self, id: SlotId) -> Option<TopicSpec> {
+        let name = &self.state.slots.get(&id)?.topic;
+        self.state.topics.get(name).filter(|_| !is_internal(name)).cloned()
+    }
+
+    fn put_topic(&mut self, topic: TopicSpec) -> Reply {
+        // Every node reaches the same verdict.
+        if let Err(error) = topics::config(&topic).validate(&topic.name) {
+            return Reply::Refused(error.to_string());
         }
-        let partitions = match open_topic(&self.store, &topic) {
-            // Every node reaches the same verdict on these.
-            Err(error @ (StoreError::InvalidName { .. } | StoreError::InvalidConfig(_))) => {
-                return Ok(Reply::Refused(error.to_string()));
-            }
-            other => other?,
-        };
-        for partition in partitions {
-            // The topic already has records if this entry is being replayed after a crash.
-            batches::rewind(&partition, 0)?;
-            self.leader_epoch.map(|epoch| partition.become_leader(epoch)).transpose()?;
-            self.partitions.push(partition);
-            self.state.ends.push(0);
-        }
-        self.state.topics.push(topic);
+        self.state.put_topic(topic);
+        Reply::Applied
+    }
+
+    fn delete_topic(&mut self, id: SlotId) -> Result<Reply> {
+        let Some(TopicSpec { name, .. }) = self.client_topic(id) else { return Ok(Reply::Ignored) };
+        let mut partitions = self.partitions().filter(|partition| partition.topic_partition().topic == name);
+        partitions.try_for_each(Partition::become_follower)?;
+        drop(partitions);
+        self.state.slots.retain(|_, slot| slot.topic != name);
+        self.state.topics.remove(&name);
+        self.state.deleted.push(name);
         Ok(Reply::Applied)
     }
-}
-
-fn open_topic(store: &Store, spec: &TopicSpec) -> std::result::Result<Vec<Partition>, StoreError> {
-    // A crash during creation can leave a topic without some partitions, or without its properties.
-    let is_complete =
-        |config: TopicConfig| spec.properties.keys().all(|key| config.properties().contains_key(key));
-    let topic = match store.get_topic(&spec.name) {
-        Some(topic) if topic.partition_count() == spec.partitions && is_complete(topic.config()) => topic,
-        _ => {
-            let config = TopicConfig::partitions(spec.partitions);
-            let config = spec.id.into_iter().fold(config, |config, id| config.id(Uuid(id)));
-            store.topic(
-                &spec.name,
-                spec.properties.iter().fold(config, |config, (key, value)| config.set(key, value)),
-            )?
-        }
-    };
-    (0..spec.partitions).map(|index| topic.partition(index)).collect()
 }

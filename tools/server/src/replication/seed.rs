@@ -11,17 +11,30 @@ use redrive::transaction_log::{TRANSACTION_STATE_TOPIC, Value};
 use twox_hash::XxHash64;
 
 use super::error::{Error, Result};
+use super::producer_ids::{PRODUCER_ID_GAP, ProducerIdFloor};
 use super::raft_log::RaftLog;
-use super::types::{NodeId, Saved, Seed, State, TopicSpec};
+use super::types::{NodeId, Saved, Seed, Slot, State, StateV1, TopicSpec};
 use super::{batches, files};
 
-/// Left unused for the directory's previous writer, which may return and continue from its own counter.
-const PRODUCER_ID_GAP: i64 = 1 << 32;
 /// A client can write any id to a data partition. Ids from this one on are taken as invented, or none would be left.
 const PRODUCER_ID_MAX: i64 = 1 << 62;
 
 pub(super) fn load(store: &Store, dir: &Path, node_id: NodeId, voters: BTreeSet<NodeId>) -> Result<Saved> {
-    let Some(saved) = files::read::<Saved>(&dir.join(files::STATE))? else {
+    if dir.join("meta.properties").exists() {
+        tracing::warn!(
+            ?dir,
+            "this directory comes from Kafka, and the move is one-way: Kafka's controller does not learn the topics, \
+             leader epochs and producer ids that this server adds; keep a copy to go back to"
+        );
+    }
+    let saved = files::read(&dir.join(files::STATE), |reader| {
+        if !reader.is_v1 {
+            return reader.require();
+        }
+        let Saved::<StateV1> { node_id, seed, state, is_clean } = reader.require()?;
+        Ok(Saved { node_id, seed, state: State::from(state), is_clean })
+    })?;
+    let Some(saved) = saved else {
         if dir.join(files::LOG).exists() && !RaftLog::open(dir)?.is_empty() {
             return Err(refusal(dir, &format!("has a Raft log but no {}; restore that file", files::STATE)));
         }
@@ -50,10 +63,11 @@ fn refusal(dir: &Path, reason: &str) -> Error {
 
 pub(super) fn is_unchanged(store: &Store, state: &State) -> bool {
     let broker = store.broker();
-    let names = state.topics.iter().flat_map(|topic| (0..topic.partitions).map(|index| (&topic.name, index)));
-    let ends = names
-        .filter_map(|(topic, index)| Some(broker.partition(topic, index).ok()?.offsets().log_end_offset.0));
-    broker.partitions().len() == state.ends.len() && ends.eq(state.ends.iter().copied())
+    let has_end = |slot: &Slot| {
+        let partition = broker.partition(&slot.topic, slot.index);
+        partition.is_ok_and(|partition| partition.offsets().log_end_offset.0 == slot.end)
+    };
+    broker.partitions().len() == state.slots.len() && state.slots.values().all(has_end)
 }
 
 fn create(
@@ -63,7 +77,7 @@ fn create(
     voters: BTreeSet<NodeId>,
     next_producer_id: i64,
 ) -> Result<Saved> {
-    let mut state = State { next_producer_id, ..State::default() };
+    let mut state = StateV1 { next_producer_id, ..StateV1::default() };
     let (mut hash, mut base_epoch) = (XxHash64::with_seed(0), 0);
     let mut topics = store.topics();
     topics.sort_by(|a, b| a.name().cmp(b.name()));
@@ -96,11 +110,12 @@ fn create(
     }
     hash.write(&postcard::to_stdvec(&state).map_err(Error::stopped)?);
     store.sync()?;
+    ProducerIdFloor::open(dir)?.skip_gap()?;
     RaftLog::create(dir)?;
     Ok(Saved {
         node_id,
         seed: Seed { voters, fingerprint: hash.finish(), base_epoch },
-        state,
+        state: state.into(),
         is_clean: false,
     })
 }

@@ -4,6 +4,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use openraft::raft::AppendEntriesResponse;
 use serde::Serialize;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{JoinSet, block_in_place, spawn_blocking};
@@ -48,6 +49,12 @@ impl Service {
         loop {
             match timeout(IDLE_TIMEOUT, channel.receive(MAX_FRAME_BYTES)).await?? {
                 Request::Append(request) => respond(channel, raft.append_entries(request).await).await,
+                Request::Heartbeat(request) => {
+                    // Raft would answer only after the sync in progress, which can outlast the leader's lease.
+                    let answer =
+                        timeout(self.peers.election_timeout / 32, raft.append_entries(request)).await;
+                    respond(channel, answer.unwrap_or(Ok(AppendEntriesResponse::Success))).await
+                }
                 Request::PreVote(request) => respond(channel, raft.pre_vote(request).await).await,
                 Request::Vote(request) => respond(channel, raft.vote(request).await).await,
                 Request::TransferLeader(request) => {
@@ -57,7 +64,7 @@ impl Service {
                 Request::Forward(Command::Append { .. }) => Err(io::Error::other("only the leader appends")),
                 Request::Forward(command) => {
                     let written = timeout(self.peers.timeout, raft.client_write(command)).await?;
-                    respond(channel, written.map(|written| written.data)).await
+                    respond(channel, written.map(|written| (written.data, written.log_id.index))).await
                 }
             }?;
         }
@@ -67,7 +74,7 @@ impl Service {
         let log_failure = |error: &io::Error| tracing::error!(%error, "cannot store a snapshot");
         let mut download =
             block_in_place(|| Download::new(&self.machine.dir, &state)).inspect_err(log_failure)?;
-        channel.send(&block_in_place(|| self.machine.replica.lock().state.ends.clone())).await?;
+        channel.send(&block_in_place(|| self.machine.replica.lock().state.ends())).await?;
         loop {
             let piece = timeout(IDLE_TIMEOUT, channel.receive(MAX_FRAME_BYTES)).await??;
             block_in_place(|| download.writer.write(&piece)).inspect_err(log_failure)?;

@@ -3,14 +3,15 @@
 //! The leader streams the batches that the follower lacks. The follower spools them to a file, whose frames are the
 //! state and then [`Piece`]s. It installs from that file, and repeats the installation after a crash.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 use std::path::Path;
 
 use bytes::Bytes;
 use redrive::Store;
+use redrive::batch::BatchFrame;
 use redrive::log::LogView;
-use redrive::store::Partition;
 use redrive::types::Offset;
 use serde::{Deserialize, Serialize};
 use tempfile::TempPath;
@@ -19,53 +20,54 @@ use super::batches::{self, CHUNK_BYTES};
 use super::error::{Error, Result};
 use super::files::{self, FrameReader, FrameWriter};
 use super::replica::Replica;
-use super::types::State;
+use super::topics;
+use super::types::{SlotId, State, StateV1};
 
 pub(super) type Snapshot = openraft::type_config::alias::SnapshotOf<super::types::Types, SnapshotData>;
 
 pub(super) enum SnapshotData {
-    Local(Box<Source>),
+    Local(Box<State>),
     Received(TempPath),
 }
 
-/// Partitions are identified by their index in [`State::ends`].
 #[derive(Serialize, Deserialize)]
 pub(super) enum Piece {
     /// Keeps the partition up to an offset.
-    Keep(usize, i64),
+    Keep(SlotId, i64),
     /// Empties the partition, and restarts it at an offset.
-    Reset(usize, i64),
-    Batches(usize, Bytes),
+    Reset(SlotId, i64),
+    Batches(SlotId, Bytes),
     End,
 }
 
-pub(super) struct Source {
-    pub state: State,
-    pub partitions: Vec<Partition>,
-}
-
-impl Source {
-    /// Emits the pieces for a follower whose partitions are committed up to `follower_ends`.
-    pub(super) fn stream(
-        &self,
-        follower_ends: &[i64],
-        mut emit: impl FnMut(Piece) -> io::Result<()>,
-    ) -> Result {
-        for (index, (partition, &end)) in self.partitions.iter().zip(&self.state.ends).enumerate() {
-            let log = partition.log().view();
-            let mut range = follower_ends.get(index).map_or(0, |known| end.min(*known).max(0))..end;
-            if is_intact(&log, range.start, end)? {
-                emit(Piece::Keep(index, range.start))?;
-            } else {
-                range.start = log.offsets().log_start_offset.0.min(end);
-                emit(Piece::Reset(index, range.start))?;
-            }
-            while let Some(bytes) = batches::read(&log, &mut range, CHUNK_BYTES)? {
-                emit(Piece::Batches(index, bytes))?;
-            }
+/// Emits the pieces for a follower whose partitions are committed up to `follower_ends`.
+pub(super) fn stream(
+    state: &State,
+    follower_ends: &BTreeMap<SlotId, i64>,
+    mut emit: impl FnMut(Piece) -> io::Result<()>,
+) -> Result {
+    for (&id, slot) in &state.slots {
+        // A partition that this node has not created yet is empty.
+        let Some(partition) = &slot.partition else {
+            emit(Piece::Keep(id, 0))?;
+            continue;
+        };
+        let (log, end) = (partition.log().view(), slot.end);
+        let mut range = follower_ends.get(&id).map_or(0, |known| end.min(*known).max(0))..end;
+        if is_intact(&log, range.start, end)? {
+            emit(Piece::Keep(id, range.start))?;
+        } else {
+            range.start = log.offsets().log_start_offset.0.min(end);
+            // After DeleteRecords, the log can start inside a batch.
+            let first = batches::read(&log, &mut range.clone(), 1)?.unwrap_or_default();
+            let base = BatchFrame::parse(&first).map_or(end, |(frame, _)| frame.base_offset().0);
+            emit(Piece::Reset(id, base.min(range.start)))?;
         }
-        Ok(emit(Piece::End)?)
+        while let Some(bytes) = batches::read(&log, &mut range, CHUNK_BYTES)? {
+            emit(Piece::Batches(id, bytes))?;
+        }
     }
+    Ok(emit(Piece::End)?)
 }
 
 /// Whether no record was removed. A follower that missed a removed marker or tombstone must drop its older records too.
@@ -97,9 +99,12 @@ impl Download {
 /// Brings a following store to the snapshot in a file. Repeating it after an interruption gives the same result.
 pub(super) fn install(store: &Store, path: &Path) -> Result<Replica> {
     let mut reader = File::open(path).and_then(FrameReader::new).map_err(Error::file(path))?;
-    let replica = Replica::new(store, reader.require().map_err(Error::file(path))?)?;
-    let partition = |index: usize| {
-        replica.partitions.get(index).ok_or_else(|| Error::stopped("a snapshot names an unknown partition"))
+    let state = if reader.is_v1 { reader.require::<StateV1>().map(State::from) } else { reader.require() };
+    let state = State { deleted: Vec::new(), ..state.map_err(Error::file(path))? };
+    topics::delete_others(store, &state)?;
+    let partitions = BTreeMap::from_iter(topics::open_missing(store, &state)?);
+    let partition = |id: SlotId| {
+        partitions.get(&id).ok_or_else(|| Error::stopped("a snapshot names an unknown partition"))
     };
     loop {
         match reader.require().map_err(Error::file(path))? {
@@ -109,12 +114,11 @@ pub(super) fn install(store: &Store, path: &Path) -> Result<Replica> {
             Piece::End => break,
         }
     }
-    replica
-        .partitions
-        .iter()
-        .zip(&replica.state.ends)
-        .try_for_each(|(partition, end)| batches::pad(partition, *end))?;
-    replica.rewind()?;
+    let mut replica = Replica::new(state);
+    for (id, partition) in partitions {
+        batches::pad(&partition, replica.state.slots[&id].end)?;
+        replica.attach(id, partition)?;
+    }
     tracing::info!(bytes = reader.position, "installed a snapshot");
     Ok(replica)
 }

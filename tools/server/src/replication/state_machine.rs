@@ -8,18 +8,20 @@ use std::{fs, io};
 use futures_util::{Stream, TryStreamExt};
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::type_config::alias::{SnapshotMetaOf, StoredMembershipOf};
-use openraft::{EntryPayload, RaftSnapshotBuilder};
+use openraft::{EntryPayload, LogIdOptionExt, RaftSnapshotBuilder};
 use parking_lot::Mutex;
 use redrive::Store;
-use tokio::sync::watch;
+use redrive::types::Offset;
+use tokio::sync::{Notify, watch};
 use tokio::task::block_in_place;
 
 use super::error::{Error, Result};
+use super::producer_ids::ProducerIdFloor;
 use super::raft_log::RaftLog;
 use super::replica::Replica;
-use super::snapshot::{self, Download, Snapshot, SnapshotData, Source};
+use super::snapshot::{self, Download, Snapshot, SnapshotData};
 use super::types::{ClusterId, Command, Entry, LogId, NodeId, Reply, Saved, Seed, State, Types};
-use super::{files, seed};
+use super::{files, seed, topics};
 
 pub(super) type Raft = openraft::Raft<Types, Arc<StateMachine>>;
 
@@ -31,6 +33,8 @@ pub(super) struct Status {
     pub term: u64,
     pub cluster_id: Option<ClusterId>,
     pub brokers: BTreeMap<NodeId, (String, u16)>,
+    /// The store reflects all commands below this index.
+    pub settled_end: u64,
 }
 
 pub(super) struct StateMachine {
@@ -39,8 +43,12 @@ pub(super) struct StateMachine {
     pub seed: Seed,
     /// Held during I/O, so tasks that could wait for it use `block_in_place`.
     pub replica: Mutex<Replica>,
-    /// Also signals new topics.
     pub status: watch::Sender<Status>,
+    pub producer_ids: ProducerIdFloor,
+    /// Notified when [`settle`](Self::settle) may have work.
+    pub unsettled: Notify,
+    /// Held while topics change and while a snapshot is taken or installed. Locked before `saved`.
+    settling: Mutex<()>,
     /// Locked before `replica`.
     saved: Mutex<Saved>,
 }
@@ -63,20 +71,75 @@ impl StateMachine {
         } else {
             let state = saved.state.clone();
             save(dir, &mut saved, state.clone(), false)?;
-            Replica::new(&store, state)?
+            Replica::new(state)
         };
-        replica.rewind()?;
         let status = watch::Sender::new(Status {
             brokers: replica.state.brokers.clone(),
             cluster_id: replica.state.cluster_id,
             ..Status::default()
         });
-        let (dir, seed) = (dir.to_owned(), saved.seed.clone());
-        Ok((Arc::new(Self { store, dir, seed, replica: replica.into(), status, saved: saved.into() }), log))
+        let machine = Self {
+            store,
+            dir: dir.to_owned(),
+            seed: saved.seed.clone(),
+            replica: replica.into(),
+            status,
+            producer_ids: ProducerIdFloor::open(dir)?,
+            unsettled: Notify::new(),
+            settling: Mutex::default(),
+            saved: saved.into(),
+        };
+        machine.settle()?;
+        // The snapshot needs the partitions too.
+        machine.saved.lock().state = machine.replica.lock().state.clone();
+        Ok((Arc::new(machine), log))
+    }
+
+    /// Does the I/O of the commands applied so far. It can take seconds, while later entries continue to be applied.
+    pub(super) fn settle(&self) -> Result {
+        let _settling = self.settling.lock();
+        let state = self.replica.lock().state.clone();
+        self.producer_ids.raise(state.next_producer_id)?;
+        if !state.deleted.is_empty() {
+            // Replay must never start from a state that still needs these partitions.
+            self.take_snapshot()?;
+            state.deleted.iter().try_for_each(|name| topics::delete(&self.store, name))?;
+            // Nor may a restart delete a later topic of the same name.
+            let mut saved = self.saved.lock();
+            self.replica.lock().state.deleted.drain(..state.deleted.len());
+            let rest =
+                State { deleted: saved.state.deleted[state.deleted.len()..].to_vec(), ..saved.state.clone() };
+            save(&self.dir, &mut saved, rest, false)?;
+        }
+        let opened = BTreeMap::from_iter(topics::open_missing(&self.store, &state)?);
+        opened.iter().try_for_each(|(id, partition)| self.replica.lock().attach(*id, partition.clone()))?;
+        for (id, slot) in &state.slots {
+            if let Some(partition) = slot.partition.as_ref().or(opened.get(id))
+                && partition.offsets().log_start_offset.0 < slot.start
+            {
+                partition.log().increment_log_start_offset(Offset(slot.start))?;
+            }
+        }
+        self.status.send_modify(|status| status.settled_end = state.meta.last_log_id.next_index());
+        Ok(())
+    }
+
+    /// Syncs the partitions, and saves the state. The caller holds `settling`.
+    fn take_snapshot(&self) -> Result<Snapshot> {
+        let state = self.replica.lock().state.clone();
+        self.store.sync()?;
+        let mut saved = self.saved.lock();
+        // The cluster id may have been saved during the sync.
+        let state = State { cluster_id: saved.state.cluster_id, ..state };
+        if state.meta.last_log_id > saved.state.meta.last_log_id {
+            save(&self.dir, &mut saved, state, false)?;
+        }
+        Ok(snapshot_of(&saved))
     }
 
     /// Closes the store, and records that nothing needs to be replayed.
     pub(super) fn close(&self) -> Result {
+        self.settle()?;
         let (mut saved, mut replica) = (self.saved.lock(), self.replica.lock());
         replica.follow()?;
         // After a crash, the store can hold topics whose entries have not been replayed yet.
@@ -96,6 +159,9 @@ impl StateMachine {
             return replica.apply(entry);
         }
         block_in_place(|| {
+            if !self.replica.lock().can_apply(&entry) {
+                self.settle()?;
+            }
             let (mut saved, mut replica) = (self.saved.lock(), self.replica.lock());
             let reply = replica.apply(entry)?;
             // After a restart, the id is needed before any entry is replayed.
@@ -115,21 +181,17 @@ impl StateMachine {
             status.brokers.clone_from(&replica.state.brokers);
             status.cluster_id = replica.state.cluster_id;
         });
-    }
-
-    fn snapshot(&self, saved: &Saved) -> Snapshot {
-        let source =
-            Source { state: saved.state.clone(), partitions: self.replica.lock().partitions.clone() };
-        Snapshot { meta: saved.state.meta.clone(), snapshot: SnapshotData::Local(Box::new(source)) }
+        self.unsettled.notify_one();
     }
 
     fn install(&self, data: SnapshotData) -> Result {
+        let _settling = self.settling.lock();
         let (mut saved, mut replica) = (self.saved.lock(), self.replica.lock());
         let file = match data {
             SnapshotData::Received(file) => file,
-            SnapshotData::Local(source) => {
-                let mut download = Download::new(&self.dir, &source.state)?;
-                source.stream(&replica.state.ends, |piece| download.writer.write(&piece))?;
+            SnapshotData::Local(state) => {
+                let mut download = Download::new(&self.dir, &state)?;
+                snapshot::stream(&state, &replica.state.ends(), |piece| download.writer.write(&piece))?;
                 download.finish()?
             }
         };
@@ -178,7 +240,7 @@ impl RaftStateMachine<Types> for Arc<StateMachine> {
     }
 
     async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
-        let snapshot = block_in_place(|| self.snapshot(&self.saved.lock()));
+        let snapshot = block_in_place(|| snapshot_of(&self.saved.lock()));
         Ok(snapshot.meta.last_log_id.is_some().then_some(snapshot))
     }
 }
@@ -188,17 +250,14 @@ impl RaftSnapshotBuilder<Types> for Arc<StateMachine> {
 
     async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
         block_in_place(|| {
-            let state = self.replica.lock().state.clone();
-            self.store.sync().map_err(Error::from)?;
-            let mut saved = self.saved.lock();
-            // The cluster id or a newer snapshot may have been saved during the sync.
-            let state = State { cluster_id: saved.state.cluster_id, ..state };
-            if state.meta.last_log_id > saved.state.meta.last_log_id {
-                save(&self.dir, &mut saved, state, false)?;
-            }
-            Ok(self.snapshot(&saved))
+            let _settling = self.settling.lock();
+            Ok(self.take_snapshot()?)
         })
     }
+}
+
+fn snapshot_of(saved: &Saved) -> Snapshot {
+    Snapshot { meta: saved.state.meta.clone(), snapshot: SnapshotData::Local(Box::new(saved.state.clone())) }
 }
 
 fn save(dir: &Path, saved: &mut Saved, state: State, is_clean: bool) -> Result {

@@ -3,10 +3,12 @@
 use std::fs;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
+use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest, VoteResponse};
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt, RaftStateMachine};
 use openraft::testing::log::{StoreBuilder, Suite};
-use openraft::{EntryPayload, RaftLogReader, RaftSnapshotBuilder, StorageError};
+use openraft::{EntryPayload, LogIdOptionExt, RaftLogReader, RaftSnapshotBuilder, StorageError};
 use redrive::Store;
 use redrive::batch::{BatchBuilder, NewRecord};
 use redrive::durability::Durability;
@@ -17,8 +19,9 @@ use tempfile::{TempDir, tempdir};
 use super::error::Result;
 use super::files;
 use super::raft_log::RaftLog;
-use super::snapshot::{Download, SnapshotData};
+use super::snapshot::{self, Download, SnapshotData};
 use super::state_machine::StateMachine;
+use super::transport::{Hello, Request};
 use super::types::{Chunk, Command, Entry, Reply, TopicSpec, Types, Vote};
 
 type Machine = Arc<StateMachine>;
@@ -64,10 +67,25 @@ fn append(start: i64, end: i64) -> Command {
 fn filled(dir: &Path, ends: &[i64]) -> Machine {
     let machine = open(dir).unwrap().0;
     let appends = [0].iter().chain(ends).zip(ends).map(|(start, end)| append(*start, *end));
-    for (command, index) in [create_topic()].into_iter().chain(appends).zip(0..) {
-        machine.replica.lock().apply(entry(1, index, command)).unwrap();
-    }
+    apply(&machine, [create_topic()].into_iter().chain(appends));
     machine
+}
+
+fn apply(machine: &Machine, commands: impl IntoIterator<Item = Command>) {
+    for command in commands {
+        let index = machine.replica.lock().state.meta.last_log_id.next_index();
+        machine.replica.lock().apply(entry(1, index, command)).unwrap();
+        machine.settle().unwrap();
+    }
+}
+
+async fn install(leader: &mut Machine, follower: &mut Machine) {
+    let snapshot = leader.build_snapshot().await.unwrap();
+    follower.install_snapshot(&snapshot.meta, snapshot.snapshot).await.unwrap();
+}
+
+fn fixture(name: &str) -> std::path::PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures").join(name)
 }
 
 /// The offsets of the visible records, and the log end offset.
@@ -105,7 +123,11 @@ async fn write_log(dir: &Path) {
         commands.into_iter().zip(0..).map(|(command, index)| entry(1, index, command)).collect();
     log.save_vote(&Vote::new(2, 1)).await.unwrap();
     log.blocking_append(entries.clone()).await.unwrap();
+    let unpurged = fs::read(dir.join(files::LOG)).unwrap();
     log.purge(entries[0].log_id).await.unwrap();
+    while fs::read(dir.join(files::LOG)).unwrap() == unpurged {
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
     log.save_committed(Some(entries[2].log_id)).await.unwrap();
     log.truncate_after(Some(entries[2].log_id)).await.unwrap();
     log.blocking_append([entry(2, 3, Command::AllocateProducerIds)]).await.unwrap();
@@ -162,7 +184,7 @@ fn a_new_term_discards_the_old_leaders_tail_and_proposals() {
     let machine = filled(dir.path(), &[1]);
     let mut replica = machine.replica.lock();
     replica.lead(1).unwrap();
-    let ack = replica.partitions[1].append(&mut batch(0), None).unwrap();
+    let ack = replica.state.slots[&1].partition.as_ref().unwrap().append(&mut batch(0), None).unwrap();
     let chunks = replica.uncommitted(1).unwrap();
     assert_eq!((chunks.len(), contents(&machine)), (1, (vec![0], 2)));
     assert_eq!(replica.apply(entry(2, 2, Command::Append { term: 1, chunks })).unwrap(), Reply::Ignored);
@@ -176,8 +198,7 @@ async fn a_snapshot_replaces_a_partition_only_if_records_were_removed() {
     for (leader, expected) in [(&[2, 3, 4][..], vec![0, 1, 2, 3]), (&[2, 4], vec![1, 3])] {
         let (from, to) = (tempdir().unwrap(), tempdir().unwrap());
         let (mut leader, mut follower) = (filled(from.path(), leader), filled(to.path(), &[1, 2]));
-        let snapshot = leader.build_snapshot().await.unwrap();
-        follower.install_snapshot(&snapshot.meta, snapshot.snapshot).await.unwrap();
+        install(&mut leader, &mut follower).await;
         drop(follower);
         assert_eq!(contents(&open(to.path()).unwrap().0), (expected, 4));
     }
@@ -187,9 +208,8 @@ async fn a_snapshot_replaces_a_partition_only_if_records_were_removed() {
 async fn a_snapshot_may_end_in_a_compacted_range() {
     let (from, to) = (tempdir().unwrap(), tempdir().unwrap());
     let (mut leader, mut follower) = (filled(from.path(), &[1, 9]), open(to.path()).unwrap().0);
-    leader.replica.lock().state.ends[1] = 5;
-    let snapshot = leader.build_snapshot().await.unwrap();
-    follower.install_snapshot(&snapshot.meta, snapshot.snapshot).await.unwrap();
+    leader.replica.lock().state.slots.get_mut(&1).unwrap().end = 5;
+    install(&mut leader, &mut follower).await;
     drop((leader, follower));
     for dir in [&from, &from, &to] {
         assert_eq!(contents(&open(dir.path()).unwrap().0), (vec![0], 5));
@@ -197,24 +217,180 @@ async fn a_snapshot_may_end_in_a_compacted_range() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn version_1_files_are_stable_and_resume_an_interrupted_install() {
+async fn version_2_files_are_stable() {
     let (from, to) = (tempdir().unwrap(), tempdir().unwrap());
     let mut leader = filled(from.path(), &[1, 3]);
-    let SnapshotData::Local(source) = leader.build_snapshot().await.unwrap().snapshot else {
+    let SnapshotData::Local(state) = leader.build_snapshot().await.unwrap().snapshot else {
         panic!("not local")
     };
     drop(filled(to.path(), &[1]));
-    let mut download = Download::new(to.path(), &source.state).unwrap();
-    source.stream(&[], |piece| download.writer.write(&piece)).unwrap();
+    let mut download = Download::new(to.path(), &state).unwrap();
+    snapshot::stream(&state, &[].into(), |piece| download.writer.write(&piece)).unwrap();
     download.finish().unwrap().persist(to.path().join(files::SNAPSHOT)).unwrap();
     write_log(to.path()).await;
     RaftLog::open(to.path()).unwrap();
-    for name in [files::LOG, files::COMMIT, files::STATE, files::SNAPSHOT] {
-        let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/raft-v1").join(name);
-        assert_eq!(fs::read(to.path().join(name)).unwrap(), fs::read(fixture).unwrap(), "{name}");
+    for name in FILES {
+        assert_eq!(
+            fs::read(to.path().join(name)).unwrap(),
+            fs::read(fixture("raft-v2").join(name)).unwrap(),
+            "{name}"
+        );
     }
-    assert_eq!(contents(&open(to.path()).unwrap().0), (vec![0, 2], 3));
-    assert!(!to.path().join(files::SNAPSHOT).exists());
+}
+
+const FILES: [&str; 4] = [files::LOG, files::COMMIT, files::STATE, files::SNAPSHOT];
+
+#[tokio::test(flavor = "multi_thread")]
+async fn files_of_every_version_resume_an_interrupted_install() {
+    for version in ["raft-v1", "raft-v2"] {
+        let dir = tempdir().unwrap();
+        let seed = filled(dir.path(), &[1]).seed.clone();
+        FILES
+            .iter()
+            .for_each(|name| _ = fs::copy(fixture(version).join(name), dir.path().join(name)).unwrap());
+        let (machine, mut log) = open(dir.path()).unwrap();
+        assert_eq!(
+            (contents(&machine), terms(&mut log).await),
+            ((vec![0, 2], 3), vec![1, 1, 2]),
+            "{version}"
+        );
+        // A replaced node must get the seed that an earlier release computed.
+        assert_eq!(machine.seed, seed);
+        assert!(!dir.path().join(files::SNAPSHOT).exists());
+        assert!(
+            [files::LOG, files::STATE].iter().all(|name| fs::read(dir.path().join(name)).unwrap()[7] == 2)
+        );
+    }
+}
+
+/// If this fails, the peer protocol needs a new version.
+#[test]
+fn version_2_messages_are_stable() {
+    let (dir, vote) = (tempdir().unwrap(), Vote::new_committed(2, 1));
+    let machine = filled(dir.path(), &[1]);
+    let hello =
+        Hello { magic: *files::MAGIC, node_id: 1, seed: machine.seed.clone(), cluster_id: Some([9; 16]) };
+    let commands = [
+        append(0, 1),
+        Command::AllocateProducerIdsFrom(5),
+        Command::CreatePartitions(1, 2),
+        Command::DeleteRecords(vec![(1, 1)]),
+        Command::DeleteTopic(1),
+    ];
+    let entries = commands.into_iter().zip(0..).map(|(command, index)| entry(2, index, command)).collect();
+    let append = |entries| AppendEntriesRequest { vote, prev_log_id: None, entries, leader_commit: None };
+    let requests = [
+        Request::Append(append(entries)),
+        Request::Heartbeat(append(Vec::new())),
+        Request::Vote(VoteRequest::new(vote, None)),
+        Request::Snapshot(vote, machine.replica.lock().state.clone()),
+        Request::Forward(create_topic()),
+    ];
+    let responses =
+        (AppendEntriesResponse::<Types>::HigherVote(vote), VoteResponse::<Types>::new(vote, None, true));
+    let bytes = postcard::to_stdvec(&(hello, requests, responses)).unwrap();
+    assert_eq!(bytes, fs::read(fixture("raft-v2/messages")).unwrap());
+}
+
+/// Deletes `t`, and creates it again with one record.
+fn recreate() -> [Command; 3] {
+    let topic = TopicSpec { name: "t".into(), id: Some([8; 16]), partitions: 1, properties: [].into() };
+    let chunks = vec![Chunk { partition: 2, start: 0, end: 1, batches: batch(0).into() }];
+    [Command::DeleteTopic(1), Command::CreateTopic(topic), Command::Append { term: 1, chunks }]
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn late_commands_for_a_deleted_topic_do_not_reach_its_successor() {
+    let dir = tempdir().unwrap();
+    let machine = filled(dir.path(), &[1, 2]);
+    apply(&machine, recreate());
+    let late =
+        [Command::DeleteTopic(1), Command::DeleteRecords(vec![(1, 1)]), Command::CreatePartitions(1, 5)];
+    apply(&machine, late.into_iter().chain([append(2, 3), Command::DeleteTopic(0)]));
+    assert_eq!((contents(&machine), machine.store.broker().partitions().len()), ((vec![0], 1), 2));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_crash_at_any_step_of_recreating_a_topic_is_replayed() {
+    for (steps, has_snapshot) in [(1, true), (1, false), (2, true), (3, true), (3, false)] {
+        let dir = tempdir().unwrap();
+        let mut machine = filled(dir.path(), &[1, 2]);
+        machine.build_snapshot().await.unwrap();
+        apply(&machine, recreate().into_iter().take(steps - 1));
+        if steps == 1 && has_snapshot {
+            // The deletion is saved, but the partitions are still there.
+            machine.replica.lock().apply(entry(1, 3, Command::DeleteTopic(1))).unwrap();
+        } else {
+            apply(&machine, recreate().into_iter().skip(steps - 1).take(1));
+        }
+        if has_snapshot {
+            machine.build_snapshot().await.unwrap();
+        }
+        drop(machine);
+        let machine = open(dir.path()).unwrap().0;
+        let applied = machine.replica.lock().state.meta.last_log_id.next_index() as usize;
+        apply(&machine, recreate().into_iter().skip(applied - 3));
+        assert_eq!(contents(&machine), (vec![0], 1), "{steps} steps, {has_snapshot}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_snapshot_brings_the_topic_changes_that_a_follower_missed() {
+    let (from, to) = (tempdir().unwrap(), tempdir().unwrap());
+    let (mut leader, mut follower) = (filled(from.path(), &[1, 2]), filled(to.path(), &[1, 2]));
+    apply(&leader, recreate());
+    let (mut three, record) =
+        (BatchBuilder::new(Offset(1)), NewRecord { timestamp: 1, ..NewRecord::default() });
+    (0..3).for_each(|_| _ = three.leader_epoch(1).push(&record).unwrap());
+    let chunks = vec![Chunk { partition: 2, start: 1, end: 4, batches: three.build().unwrap().into() }];
+    let inside_the_batch = Command::DeleteRecords(vec![(2, 2)]);
+    apply(&leader, [Command::Append { term: 1, chunks }, inside_the_batch, Command::CreatePartitions(2, 3)]);
+    install(&mut leader, &mut follower).await;
+    drop(follower);
+    let follower = open(to.path()).unwrap().0;
+    let topic = follower.store.get_topic("t").unwrap();
+    assert_eq!(
+        (contents(&follower), topic.partition_count(), topic.id().unwrap().0),
+        ((vec![2, 3], 4), 3, [8; 16])
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn replay_starts_below_records_that_were_deleted_since_the_snapshot() {
+    let dir = tempdir().unwrap();
+    let mut machine = filled(dir.path(), &[1]);
+    machine.build_snapshot().await.unwrap();
+    let later = [append(1, 2), append(2, 3), Command::DeleteRecords(vec![(1, 2)])];
+    apply(&machine, later.clone());
+    drop(machine);
+    let machine = open(dir.path()).unwrap().0;
+    apply(&machine, later);
+    assert_eq!(contents(&machine), (vec![2], 3));
+}
+
+/// Makes every sync of the Raft log slow in the directories whose name asks for it.
+pub(super) fn delay_sync(path: &Path) {
+    if path.to_string_lossy().contains("slow-disk") {
+        std::thread::sleep(Duration::from_millis(300));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nodes_with_slow_disks_elect_a_leader_and_commit() {
+    let address = |id| format!("{id}=127.0.0.1:{}", redrive_kafka::free_port().unwrap());
+    let peers = format!("--peers={}", [0, 1, 2].map(address).join(","));
+    let (root, mut nodes) = (TempDir::with_prefix("slow-disk").unwrap(), Vec::new());
+    for id in ["0", "1", "2"] {
+        let config: crate::Config =
+            clap::Parser::parse_from(["", "--log-dir=unused", "--node-id", id, &peers]);
+        let (dir, advertised) = (root.path().join(id), ("localhost".to_owned(), 1));
+        nodes.push(
+            super::Node::start(&config.replication, &dir, Store::options(), advertised, false).await.unwrap(),
+        );
+    }
+    tokio::time::timeout(Duration::from_secs(60), nodes[0].leader_known()).await.unwrap();
+    assert!(nodes[1].create_topic("t", 1, Vec::new()).await.unwrap());
+    futures_util::future::try_join_all(nodes.iter().map(super::Node::shutdown)).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::time::Duration;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::time::{Duration, Instant};
 
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::RPCOption;
@@ -24,9 +24,11 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 
 use super::files::MAGIC;
-use super::snapshot::{Snapshot, SnapshotData, Source};
+use super::latency::LatencyWarning;
+use super::raft_log::RaftLog;
+use super::snapshot::{self, Snapshot, SnapshotData};
 use super::state_machine::Status;
-use super::types::{ClusterId, Command, NodeId, Seed, State, Types, Vote};
+use super::types::{ClusterId, Command, NodeId, Seed, SlotId, State, Types, Vote};
 
 /// Fits the largest entry plus one batch as large as a client's request.
 pub(super) const MAX_FRAME_BYTES: u32 = 128 << 20;
@@ -40,15 +42,19 @@ pub(super) enum Request {
     TransferLeader(TransferLeaderRequest<Types>),
     /// Answered with the follower's end offsets. The pieces follow, and then the final response.
     Snapshot(Vote, State),
+    /// Answered with the reply and the entry's index.
     Forward(Command),
+    /// An append without entries, whose success says only that the follower is alive.
+    Heartbeat(AppendEntriesRequest<Types>),
 }
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Hello {
-    magic: [u8; 8],
-    node_id: NodeId,
-    seed: Seed,
-    cluster_id: Option<ClusterId>,
+    /// Ends with the protocol version, which must be equal.
+    pub magic: [u8; 8],
+    pub node_id: NodeId,
+    pub seed: Seed,
+    pub cluster_id: Option<ClusterId>,
 }
 
 pub(super) struct Channel(BufReader<TcpStream>);
@@ -60,10 +66,18 @@ impl Channel {
         channel.send(&peers.hello()).await?;
         let hello: Hello = channel.receive(MAX_HELLO_BYTES).await?;
         if hello.magic == *MAGIC {
-            Ok((channel, hello))
-        } else {
-            Err(io::Error::other("unknown peer protocol"))
+            return Ok((channel, hello));
         }
+        if !peers.has_met_other_version.swap(true, Relaxed) {
+            let (node, theirs, ours) = (hello.node_id, hello.magic[7], MAGIC[7]);
+            tracing::warn!(
+                node,
+                theirs,
+                ours,
+                "a peer has another protocol version; run one release on all nodes"
+            );
+        }
+        Err(io::Error::other("unknown peer protocol"))
     }
 
     pub(super) async fn send(&mut self, message: &impl Serialize) -> io::Result<()> {
@@ -90,17 +104,22 @@ pub(super) struct Peers {
     pub node_id: NodeId,
     pub seed: Seed,
     pub addresses: BTreeMap<NodeId, SocketAddr>,
+    pub election_timeout: Duration,
+    /// For one request.
     pub timeout: Duration,
     pub status: watch::Receiver<Status>,
     /// The peers whose last hello had an unexpected id or seed.
     pub mismatched: watch::Sender<BTreeSet<NodeId>>,
     /// Entries below this index are overdue for purging, and are no longer sent.
     pub first_sent_index: AtomicU64,
+    pub has_met_other_version: AtomicBool,
+    pub slow_round_trip: LatencyWarning,
+    pub log: RaftLog,
 }
 
 impl Peers {
     pub(super) fn client(self: &Arc<Self>, target: NodeId) -> PeerClient {
-        PeerClient { peers: self.clone(), target, channel: None }
+        PeerClient { peers: self.clone(), target, channel: None, is_heartbeat: false }
     }
 
     /// A node that has no cluster id yet may join any cluster with its seed.
@@ -142,6 +161,10 @@ impl RaftNetworkFactory<Types> for Arc<Peers> {
     async fn new_client(&mut self, target: NodeId, _: &EmptyNode) -> PeerClient {
         self.client(target)
     }
+
+    async fn new_heartbeat_client(&mut self, target: NodeId, _: &EmptyNode) -> PeerClient {
+        PeerClient { is_heartbeat: true, ..self.client(target) }
+    }
 }
 
 pub(super) struct PeerClient {
@@ -149,6 +172,7 @@ pub(super) struct PeerClient {
     target: NodeId,
     /// Taken during a call, so that cancelling the call closes the connection.
     channel: Option<Channel>,
+    is_heartbeat: bool,
 }
 
 type RpcResult<T> = Result<T, RPCError<Types>>;
@@ -160,8 +184,10 @@ impl PeerClient {
                 Some(channel) => channel,
                 None => self.peers.connect(self.target).await?,
             };
+            let started = matches!(request, Request::Heartbeat(_)).then(Instant::now);
             channel.send(&request).await?;
             let response = channel.receive(MAX_FRAME_BYTES).await?;
+            started.inspect(|started| self.peers.slow_round_trip.check(started.elapsed()));
             self.channel = Some(channel);
             Ok(response)
         })
@@ -172,16 +198,12 @@ impl PeerClient {
         self.call(request).await.map_err(|error| Unreachable::new(&error).into())
     }
 
-    async fn send_snapshot(
-        &mut self,
-        vote: Vote,
-        source: Box<Source>,
-    ) -> io::Result<SnapshotResponse<Types>> {
-        let ends: Vec<i64> = self.call(Request::Snapshot(vote, source.state.clone())).await?;
+    async fn send_snapshot(&mut self, vote: Vote, state: Box<State>) -> io::Result<SnapshotResponse<Types>> {
+        let ends: BTreeMap<SlotId, i64> = self.call(Request::Snapshot(vote, (*state).clone())).await?;
         let mut channel = self.channel.take().ok_or(io::ErrorKind::NotConnected)?;
         let (sender, mut pieces) = mpsc::channel(2);
         let reader = tokio::task::spawn_blocking(move || {
-            source.stream(&ends, |piece| sender.blocking_send(piece).map_err(io::Error::other))
+            snapshot::stream(&state, &ends, |piece| sender.blocking_send(piece).map_err(io::Error::other))
         });
         while let Some(piece) = pieces.recv().await {
             timeout(self.peers.timeout, channel.send(&piece)).await??;
@@ -209,7 +231,7 @@ impl RaftNetworkV2<Types> for PeerClient {
             // After an error, Raft purges the entries and sends a snapshot.
             return Err(Unreachable::new(&io::Error::other("the follower is too far behind")).into());
         }
-        self.rpc(Request::Append(request)).await
+        self.rpc(if self.is_heartbeat { Request::Heartbeat(request) } else { Request::Append(request) }).await
     }
 
     async fn pre_vote(
@@ -217,6 +239,10 @@ impl RaftNetworkV2<Types> for PeerClient {
         request: VoteRequest<Types>,
         _: RPCOption,
     ) -> RpcResult<VoteResponse<Types>> {
+        // On slow disks an election outlasts Raft's timer, and each new one would cancel the last.
+        if self.peers.log.is_voting() {
+            return Err(Unreachable::new(&io::Error::other("an election is in progress")).into());
+        }
         self.rpc(Request::PreVote(request)).await
     }
 
@@ -239,12 +265,12 @@ impl RaftNetworkV2<Types> for PeerClient {
         cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
         _: RPCOption,
     ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
-        let SnapshotData::Local(source) = snapshot.snapshot else {
+        let SnapshotData::Local(state) = snapshot.snapshot else {
             return Err(Unreachable::new(&io::Error::other("the snapshot is not installed")).into());
         };
         tokio::select! {
             closed = cancel => Err(closed.into()),
-            sent = self.send_snapshot(vote, source) => sent.map_err(|error| Unreachable::new(&error).into()),
+            sent = self.send_snapshot(vote, state) => sent.map_err(|error| Unreachable::new(&error).into()),
         }
     }
 }

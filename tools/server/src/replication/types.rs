@@ -5,6 +5,8 @@ use std::fmt;
 
 use bytes::Bytes;
 use openraft::type_config::alias::{EntryOf, LogIdOf, SnapshotMetaOf, VoteOf};
+use redrive::store::Partition;
+use redrive::transaction_log::TRANSACTION_STATE_TOPIC;
 use serde::{Deserialize, Serialize};
 
 openraft::declare_raft_types!(
@@ -12,6 +14,7 @@ openraft::declare_raft_types!(
         D = Command,
         R = Reply,
         Node = openraft::EmptyNode,
+        AsyncRuntime = super::runtime::Runtime,
         // Standard Raft has one leader per term, so the term can serve as an epoch.
         LeaderId = openraft::impls::leader_id_std::LeaderId<u64, u64>,
 );
@@ -23,7 +26,15 @@ pub(super) type Entry = EntryOf<Types>;
 pub(super) type LogId = LogIdOf<Types>;
 pub(super) type Vote = VoteOf<Types>;
 
+/// Identifies a partition for its lifetime. Numbers are never reused, so a late command cannot reach a recreated topic.
+pub(super) type SlotId = usize;
+
 pub(super) const PRODUCER_ID_BLOCK: i32 = 10_000;
+
+/// Whether only a coordinator may create, change or write to a topic.
+pub(crate) fn is_internal(topic: &str) -> bool {
+    [TRANSACTION_STATE_TOPIC, "__consumer_offsets"].contains(&topic)
+}
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) enum Command {
@@ -33,11 +44,20 @@ pub(super) enum Command {
         chunks: Vec<Chunk>,
     },
     CreateTopic(TopicSpec),
+    /// Only version 1 proposes this.
     AllocateProducerIds,
     /// Publishes the host and port at which a node serves clients. The first registration sets the cluster id.
     Register(NodeId, (String, u16), ClusterId),
     /// Hides a silent node from clients. It remains a voter.
     Unregister(NodeId),
+    /// Allocates a block that starts at this id or later.
+    AllocateProducerIdsFrom(i64),
+    /// Grows the topic of a partition to a partition count.
+    CreatePartitions(SlotId, i32),
+    /// Deletes the topic of a partition.
+    DeleteTopic(SlotId),
+    /// Raises log start offsets.
+    DeleteRecords(Vec<(SlotId, i64)>),
 }
 
 impl fmt::Display for Command {
@@ -61,8 +81,7 @@ pub(super) enum Reply {
 /// Whole batches of one partition, covering the offsets `start..end`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Chunk {
-    /// An index into [`State::ends`].
-    pub partition: usize,
+    pub partition: SlotId,
     pub start: i64,
     pub end: i64,
     pub batches: Bytes,
@@ -76,20 +95,70 @@ pub(super) struct TopicSpec {
     pub properties: BTreeMap<String, String>,
 }
 
+/// The committed state of a partition.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Slot {
+    pub topic: String,
+    pub index: i32,
+    /// The offset that DeleteRecords asked for. Retention can move a replica's log start offset past it.
+    pub start: i64,
+    pub end: i64,
+    /// `None` until this node has created or opened the partition.
+    #[serde(skip)]
+    pub partition: Option<Partition>,
+}
+
 /// The result of all applied entries, apart from the batches themselves.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct State {
     pub meta: SnapshotMetaOf<Types>,
-    /// In creation order.
+    pub topics: BTreeMap<String, TopicSpec>,
+    pub slots: BTreeMap<SlotId, Slot>,
+    pub next_slot: SlotId,
+    /// Deleted topics that may still be in this node's store. Unlike the other fields, it differs between nodes.
+    pub deleted: Vec<String>,
+    pub next_producer_id: i64,
+    pub cluster_id: Option<ClusterId>,
+    pub brokers: BTreeMap<NodeId, (String, u16)>,
+}
+
+/// The state in version 1 files. A seed's fingerprint also uses this encoding, so that it is the same in all releases.
+#[derive(Default, Serialize, Deserialize)]
+pub(super) struct StateV1 {
+    pub meta: SnapshotMetaOf<Types>,
     pub topics: Vec<TopicSpec>,
-    /// The committed end offset of each partition, in the order of `topics`.
+    /// The end offset of each partition, in the order of `topics`. The positions are the slot ids.
     pub ends: Vec<i64>,
     pub next_producer_id: i64,
     pub cluster_id: Option<ClusterId>,
     pub brokers: BTreeMap<NodeId, (String, u16)>,
 }
 
+impl From<StateV1> for State {
+    fn from(old: StateV1) -> Self {
+        let StateV1 { meta, topics, ends, next_producer_id, cluster_id, brokers } = old;
+        let mut state = Self { meta, next_producer_id, cluster_id, brokers, ..Self::default() };
+        topics.into_iter().for_each(|topic| state.put_topic(topic));
+        state.slots.values_mut().zip(ends).for_each(|(slot, end)| slot.end = end);
+        state
+    }
+}
+
 impl State {
+    /// Adds a topic, or the new partitions of an existing one.
+    pub(super) fn put_topic(&mut self, topic: TopicSpec) {
+        for index in self.topics.get(&topic.name).map_or(0, |known| known.partitions)..topic.partitions {
+            let slot = Slot { topic: topic.name.clone(), index, start: 0, end: 0, partition: None };
+            self.slots.insert(self.next_slot, slot);
+            self.next_slot += 1;
+        }
+        self.topics.insert(topic.name.clone(), topic);
+    }
+
+    pub(super) fn ends(&self) -> BTreeMap<SlotId, i64> {
+        self.slots.iter().map(|(id, slot)| (*id, slot.end)).collect()
+    }
+
     pub(super) fn term(&self) -> u64 {
         self.meta.last_log_id.map_or(0, |id| id.leader_id.term)
     }
@@ -114,10 +183,10 @@ impl Seed {
 
 /// The contents of the state file. Every partition is durable up to its end offset in `state`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct Saved {
+pub(super) struct Saved<S = State> {
     pub node_id: NodeId,
     pub seed: Seed,
-    pub state: State,
+    pub state: S,
     /// After a clean shutdown, the partitions end exactly at those offsets.
     pub is_clean: bool,
 }

@@ -1,0 +1,60 @@
+//! Keeps producer ids unique when a new cluster starts from an old one's directory, without its Raft files.
+//!
+//! Each node records the end of the last block in `redrive-producer-ids`, as an embedded store does. The directory may
+//! have missed the last blocks, so blocks also start no lower than a value from the clock.
+
+use std::fs;
+use std::io::{ErrorKind, Write};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
+
+use redrive::coordinator::{Clock, SystemClock};
+
+use super::error::{Error, Result};
+use super::files;
+
+/// Left unused when a directory is adopted, for the blocks that its previous writers still hold.
+pub(super) const PRODUCER_ID_GAP: i64 = 1 << 32;
+
+pub(super) struct ProducerIdFloor {
+    path: PathBuf,
+    /// The number in the file, or 0.
+    recorded: AtomicI64,
+}
+
+impl ProducerIdFloor {
+    pub(super) fn open(dir: &Path) -> Result<Self> {
+        let path = dir.join("redrive-producer-ids");
+        let recorded = match fs::read_to_string(&path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => 0,
+            text => text.map_err(Error::file(&path))?.trim_end().parse().map_err(|_| {
+                Error::Invalid(format!(
+                    "{path:?} does not hold a producer id; restore it, or write a number above every id in use"
+                ))
+            })?,
+        };
+        Ok(Self { path, recorded: AtomicI64::new(recorded) })
+    }
+
+    /// The lowest id that a new block may have.
+    pub(super) fn get(&self) -> i64 {
+        self.recorded.load(Relaxed).max(SystemClock.now_ms().clamp(0, 1 << 50) << 10)
+    }
+
+    pub(super) fn skip_gap(&self) -> Result {
+        match self.recorded.load(Relaxed) {
+            0 => Ok(()),
+            _ => self.raise(self.get().saturating_add(PRODUCER_ID_GAP)),
+        }
+    }
+
+    /// Durably records that the ids below `next` may be in use. Calls must not overlap.
+    pub(super) fn raise(&self, next: i64) -> Result {
+        if next > self.recorded.load(Relaxed) {
+            files::replace_with(&self.path, |mut file| writeln!(file, "{next}"))
+                .map_err(Error::file(&self.path))?;
+            self.recorded.store(next, Relaxed);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,63 @@
+//! Brings a store's topics in line with the replicated state. Each function can be repeated after a crash.
+
+use std::collections::BTreeMap;
+
+use redrive::log_dir::files::Uuid;
+use redrive::store::{Partition, Topic};
+use redrive::{Store, TopicConfig};
+
+use super::error::Result;
+use super::types::{SlotId, State, TopicSpec, is_internal};
+
+pub(super) fn config(spec: &TopicSpec) -> TopicConfig {
+    let config = TopicConfig::partitions(spec.partitions);
+    let config = spec.id.into_iter().fold(config, |config, id| config.id(Uuid(id)));
+    spec.properties.iter().fold(config, |config, (key, value)| config.set(key, value))
+}
+
+/// Returns the partitions of the slots that have none, and creates them if necessary.
+pub(super) fn open_missing(store: &Store, state: &State) -> Result<Vec<(SlotId, Partition)>> {
+    let (mut topics, mut partitions) = (BTreeMap::new(), Vec::new());
+    for (id, slot) in state.slots.iter().filter(|(_, slot)| slot.partition.is_none()) {
+        if !topics.contains_key(&slot.topic) {
+            topics.insert(&slot.topic, open(store, &state.topics[&slot.topic])?);
+        }
+        partitions.push((*id, topics[&slot.topic].partition(slot.index)?));
+    }
+    Ok(partitions)
+}
+
+fn open(store: &Store, spec: &TopicSpec) -> Result<Topic> {
+    // A crash during creation can leave a topic without some partitions, or without its properties.
+    let is_complete = |topic: &Topic| {
+        let stored = topic.config();
+        (0..spec.partitions).all(|index| topic.partition(index).is_ok())
+            && spec.properties.keys().all(|key| stored.properties().contains_key(key))
+    };
+    match store.get_topic(&spec.name) {
+        Some(topic) if is_complete(&topic) => Ok(topic),
+        // The topic has more partitions if a later entry has not been replayed yet.
+        found => {
+            let partitions = found.map_or(0, |topic| topic.partition_count()).max(spec.partitions);
+            Ok(store.topic(&spec.name, config(&TopicSpec { partitions, ..spec.clone() }))?)
+        }
+    }
+}
+
+pub(super) fn delete(store: &Store, name: &str) -> Result {
+    if store.get_topic(name).is_some() {
+        store.delete_topic(name)?;
+    }
+    Ok(())
+}
+
+/// Deletes the topics whose deletion this node missed.
+pub(super) fn delete_others(store: &Store, state: &State) -> Result {
+    for topic in store.topics().iter().filter(|topic| !is_internal(topic.name())) {
+        let is_same = |spec: &TopicSpec| spec.id.is_none_or(|id| topic.id() == Some(Uuid(id)));
+        if !state.topics.get(topic.name()).is_some_and(is_same) {
+            store.delete_topic(topic.name())?;
+        }
+    }
+    Ok(())
+}
