@@ -16,6 +16,8 @@ pub enum SequenceRule {
     FirstOfEpoch,
     /// Sequences must be consecutive.
     Next,
+    /// A partition that never held a record must start at sequence 0.
+    FirstOfPartition,
 }
 
 impl SequenceRule {
@@ -25,6 +27,7 @@ impl SequenceRule {
             Self::AboveVerified => "the lowest verified sequence is",
             Self::FirstOfEpoch => "the first sequence of an epoch is",
             Self::Next => "the next sequence is",
+            Self::FirstOfPartition => "the first sequence in a new partition is",
         }
     }
 }

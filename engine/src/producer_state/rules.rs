@@ -196,9 +196,11 @@ fn check_sequence(
             return out_of_order(SequenceRule::AboveVerified, entry.lowest_sequence);
         }
     }
-    // An unknown producer may start at any sequence, because its state may have expired (KIP-360).
+    // An unknown producer may start at any sequence, because its state may have expired (KIP-360). In a partition that
+    // never held a record it cannot have, and accepting a later batch would shut out the first (KAFKA-15591).
     if known.producer_epoch == -1 {
-        return Ok(());
+        let is_overtaking = data.base_offset == Offset(0) && base_sequence != 0;
+        return if is_overtaking { out_of_order(SequenceRule::FirstOfPartition, 0) } else { Ok(()) };
     }
     if data.producer_epoch != known.producer_epoch {
         return if base_sequence == 0 { Ok(()) } else { out_of_order(SequenceRule::FirstOfEpoch, 0) };
