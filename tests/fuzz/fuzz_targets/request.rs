@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clap::Parser;
-use kafka_protocol::messages::ProduceRequest;
+use kafka_protocol::messages::{ApiKey, MetadataRequest, ProduceRequest};
 use libfuzzer_sys::fuzz_target;
 use redrive::Store;
 use redrive_server::{Config, Server};
@@ -29,7 +29,22 @@ static SERVER: LazyLock<Server> = LazyLock::new(|| {
     server
 });
 
+/// Whether a request may delete the topic that the other requests use.
+async fn deletes_orders(server: &Server, request: &[u8]) -> bool {
+    if !request.starts_with(&(ApiKey::DeleteTopics as i16).to_be_bytes()) {
+        return false;
+    }
+    let frame =
+        server.respond(requests::frame(&requests::metadata(&["orders"]), 12).slice(4..)).await.unwrap();
+    let metadata = redrive_wire::decode_response::<MetadataRequest>(frame.slice(4..), 12, 3, 1000).unwrap();
+    let names = [&b"orders"[..], metadata.topics[0].topic_id.as_bytes()];
+    names.iter().any(|name| request.windows(name.len()).any(|bytes| bytes == *name))
+}
+
 async fn check(server: &Server, request: &[u8]) {
+    if deletes_orders(server, request).await {
+        return;
+    }
     // The timeout ends long polls.
     match timeout(Duration::from_millis(10), server.respond(Bytes::copy_from_slice(request))).await {
         Ok(Ok(response)) => assert!(response.is_empty() || response[4..8] == request[4..8]),

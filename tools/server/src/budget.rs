@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit, watch};
 
 /// Frames up to this size are bounded by the connection limit instead, so a slow transfer cannot delay commits.
-const SMALL_FRAME_BYTES: usize = 4096;
+pub(crate) const SMALL_FRAME_BYTES: usize = 4096;
 
 /// Returns its bytes to the budget when it is dropped.
 pub(crate) type Reservation<'a> = Option<SemaphorePermit<'a>>;
@@ -13,11 +13,12 @@ pub(crate) type Reservation<'a> = Option<SemaphorePermit<'a>>;
 pub(crate) struct Budget {
     available: Arc<Semaphore>,
     total: u32,
+    waiters: watch::Sender<usize>,
 }
 
 impl Budget {
     pub(crate) fn new(total: u32) -> Self {
-        Self { available: Arc::new(Semaphore::new(total as usize)), total }
+        Self { available: Arc::new(Semaphore::new(total as usize)), total, waiters: watch::Sender::new(0) }
     }
 
     /// Waits for the memory of a frame, first come, first served. A frame above the whole budget runs alone.
@@ -25,7 +26,13 @@ impl Budget {
         if frame_bytes <= SMALL_FRAME_BYTES {
             return None;
         }
-        self.available.acquire_many((frame_bytes + extra_bytes).min(self.total as usize) as u32).await.ok()
+        let bytes = (frame_bytes + extra_bytes).min(self.total as usize) as u32;
+        if let Ok(reserved) = self.available.try_acquire_many(bytes) {
+            return Some(reserved);
+        }
+        self.waiters.send_modify(|count| *count += 1);
+        let _waiter = Waiter(&self.waiters);
+        self.available.acquire_many(bytes).await.ok()
     }
 
     /// Reserves any size, but only if that needs no wait.
@@ -35,5 +42,18 @@ impl Budget {
 
     pub(crate) fn available(&self) -> usize {
         self.available.available_permits()
+    }
+
+    /// Completes when a frame is waiting for memory.
+    pub(crate) async fn exhausted(&self) {
+        drop(self.waiters.subscribe().wait_for(|count| *count > 0).await);
+    }
+}
+
+struct Waiter<'a>(&'a watch::Sender<usize>);
+
+impl Drop for Waiter<'_> {
+    fn drop(&mut self) {
+        self.0.send_modify(|count| *count -= 1);
     }
 }

@@ -53,13 +53,13 @@ pub struct Config {
 #[derive(Clone, Debug, clap::Args)]
 #[command(next_help_heading = "Limits")]
 pub(crate) struct Limits {
-    /// Close new client connections while this many are open
-    #[arg(long, value_name = "N", default_value_t = 512, value_parser = value_parser!(u32).range(1..))]
+    /// Close new client connections while this many are open, or fewer if `ulimit -n` is low
+    #[arg(long, value_name = "N", default_value_t = 2000, value_parser = value_parser!(u32).range(1..))]
     pub(crate) max_connections: u32,
     /// Close a connection that announces a larger request
     #[arg(long, value_name = "BYTES", default_value_t = 16 << 20, value_parser = value_parser!(u32).range(1024..=16 << 20))]
     pub(crate) max_request_bytes: u32,
-    /// Memory for large requests in flight. Responses and long polls each get the same again
+    /// Memory for large requests in flight. Partly received requests, responses and long polls each get the same again
     #[arg(long, value_name = "BYTES", default_value_t = 256 << 20, value_parser = value_parser!(u32).range(1024..))]
     pub(crate) max_in_flight_bytes: u32,
     /// Close a connection that takes longer to send a request or to read a response
@@ -68,6 +68,12 @@ pub(crate) struct Limits {
     /// Refuse a new topic that would bring all topics above this many partitions
     #[arg(long, value_name = "N", default_value_t = 2000)]
     pub(crate) max_partitions: u32,
+    /// Refuse a new transactional id that is longer
+    #[arg(long, value_name = "BYTES", default_value_t = 512, value_parser = value_parser!(u16).range(1..=32_767))]
+    pub(crate) max_transactional_id_bytes: u16,
+    /// Refuse a new transactional id while this many exist
+    #[arg(long, value_name = "N", default_value_t = 20_000_000)]
+    pub(crate) max_transactional_ids: u64,
 }
 
 fn parse_host_and_port(text: &str) -> Result<(String, u16), &'static str> {

@@ -8,11 +8,12 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use kafka_protocol::messages::ApiKey;
-use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use crate::api::{self, Context};
+use crate::transfer;
 
 /// Kafka's `connections.max.idle.ms`.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
@@ -51,17 +52,19 @@ async fn serve_requests(context: &Context, stream: &mut BufReader<TcpStream>) ->
 
 async fn serve_request(context: &Context, stream: &mut BufReader<TcpStream>, size: usize) -> io::Result<()> {
     let transfer_timeout = Duration::from_millis(context.config.limits.transfer_timeout_ms.into());
-    let reservation = context.requests.reserve(size, api::decoded_bytes_max(size)).await;
-    let mut request = vec![0; size];
-    within(transfer_timeout, "receiving a request", stream.read_exact(&mut request)).await?;
+    let (request, reservation) =
+        within(transfer_timeout, "receiving a request", transfer::receive(context, stream, size)).await?;
+    let is = |api: ApiKey| request.starts_with(&(api as i16).to_be_bytes());
     // A producer with acks=0 may disconnect as soon as it has sent its records.
-    let is_produce = request.starts_with(&(ApiKey::Produce as i16).to_be_bytes());
+    let is_produce = is(ApiKey::Produce);
+    // A group's rebalance timeout bounds these.
+    let limit = if is(ApiKey::JoinGroup) || is(ApiKey::SyncGroup) { Duration::MAX } else { REQUEST_TIMEOUT };
     let response = tokio::select! {
         biased;
-        response = within(REQUEST_TIMEOUT, "handling a request", api::respond(context, request.into(), reservation)) => response?,
+        response = within(limit, "handling a request", api::respond(context, request, reservation)) => response?,
         Ok([]) | Err(_) = stream.fill_buf(), if !is_produce => return Err(ErrorKind::UnexpectedEof.into()),
     };
-    within(transfer_timeout, "sending a response", stream.write_all(&response.frame)).await
+    within(transfer_timeout, "sending a response", transfer::send(context, stream, &response.frame)).await
 }
 
 async fn within<T>(

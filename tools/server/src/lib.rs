@@ -7,11 +7,13 @@ mod api;
 mod budget;
 mod config;
 mod connection;
+mod descriptors;
 mod listener;
 mod metrics;
 mod program;
 mod replication;
 mod server;
+mod transfer;
 
 pub use config::Config;
 pub use program::run;

@@ -4,7 +4,10 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
+
+/// When all clients reconnect after a failover, one that overflows this queue waits a second.
+const BACKLOG: u32 = 4096;
 
 /// Binds a listener. There is no authentication, so an address other than loopback needs `allow_remote`.
 pub(crate) async fn bind(address: SocketAddr, allow_remote: bool) -> io::Result<TcpListener> {
@@ -14,7 +17,13 @@ pub(crate) async fn bind(address: SocketAddr, allow_remote: bool) -> io::Result<
              --allow-remote on a trusted network"
         )));
     }
-    TcpListener::bind(address).await.map_err(|error| {
+    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() };
+    let listen = |socket: TcpSocket| {
+        socket.set_reuseaddr(true)?;
+        socket.bind(address)?;
+        socket.listen(BACKLOG)
+    };
+    socket.and_then(listen).map_err(|error| {
         io::Error::new(error.kind(), format!("cannot listen on {address}: {error}; choose another address"))
     })
 }

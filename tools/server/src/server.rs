@@ -16,7 +16,7 @@ use crate::api::{self, Context};
 use crate::config::Config;
 use crate::listener::{accept, bind};
 use crate::replication::Node;
-use crate::{connection, metrics};
+use crate::{connection, descriptors, metrics};
 
 /// How long a shutdown waits for the requests in flight.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
@@ -35,13 +35,14 @@ impl Server {
     ///
     /// # Errors
     /// An address or setting is not usable, or the log directory cannot be opened.
-    pub async fn start(config: Config, store: StoreOptions) -> io::Result<Self> {
+    pub async fn start(mut config: Config, store: StoreOptions) -> io::Result<Self> {
         if config.allow_remote && config.listen.ip().is_unspecified() && config.advertise.is_none() {
             return Err(io::Error::other(format!(
                 "clients cannot connect to {}; add --advertise HOST:PORT",
                 config.listen
             )));
         }
+        config.limits.max_connections = descriptors::max_connections(&config)?;
         let listener = bind(config.listen, config.allow_remote).await?;
         let metrics_listener = match config.metrics_listen {
             Some(address) => Some(bind(address, config.allow_remote).await?),
@@ -106,7 +107,7 @@ async fn accept_clients(listener: TcpListener, context: &Arc<Context>, connectio
                     connections.spawn(connection::serve(Arc::clone(context), stream, peer));
                 } else {
                     context.metrics.connections_refused.fetch_add(1, Relaxed);
-                    tracing::warn!(%peer, "too many connections; raise --max-connections");
+                    tracing::warn!(%peer, "too many connections; raise --max-connections and `ulimit -n`");
                 }
             }
         }

@@ -11,10 +11,11 @@ use redrive::store::{Broker, Partition};
 use tokio::sync::{Mutex, watch};
 use tokio::time::timeout;
 
+use super::id_limits::IdCount;
 use crate::budget::Budget;
 use crate::config::Config;
 use crate::metrics::Metrics;
-use crate::replication::{Node, View};
+use crate::replication::{self, Node, View};
 
 /// Two Raft entries of the default size: one in flight, and the next.
 const UNREPLICATED_BYTES_MAX: u32 = 8 << 20;
@@ -23,8 +24,10 @@ pub(crate) struct Context {
     pub(crate) config: Config,
     pub(crate) node: Node,
     pub(crate) metrics: Arc<Metrics>,
+    /// For requests that have arrived only in part.
+    pub(crate) receiving: Budget,
     pub(crate) requests: Budget,
-    pub(super) responses: Budget,
+    pub(crate) responses: Budget,
     pub(super) long_polls: Budget,
     /// For batches with `acks=0` that no request waits for.
     pub(super) unreplicated: Budget,
@@ -33,6 +36,7 @@ pub(crate) struct Context {
     pub(super) creating_topic: Arc<Mutex<()>>,
     /// Held while a response that grows with the store is not yet covered by the budget.
     pub(super) listing: Mutex<()>,
+    pub(super) id_count: Arc<Mutex<IdCount>>,
     is_stopped: watch::Sender<bool>,
 }
 
@@ -40,6 +44,7 @@ impl Context {
     pub(crate) fn new(config: Config, node: Node) -> Self {
         Self {
             metrics: Arc::default(),
+            receiving: Budget::new(config.limits.max_in_flight_bytes),
             requests: Budget::new(config.limits.max_in_flight_bytes),
             responses: Budget::new(config.limits.max_in_flight_bytes),
             long_polls: Budget::new(config.limits.max_in_flight_bytes),
@@ -47,6 +52,7 @@ impl Context {
             broker: node.store().broker(),
             creating_topic: Arc::default(),
             listing: Mutex::default(),
+            id_count: Arc::default(),
             is_stopped: watch::Sender::new(false),
             config,
             node,
@@ -115,6 +121,16 @@ impl From<StoreError> for ApiError {
             tracing::error!(%error, "a request failed");
         }
         Self::new(ResponseError::Unknown(error.error_code()), error)
+    }
+}
+
+impl From<replication::Error> for ApiError {
+    fn from(error: replication::Error) -> Self {
+        match error {
+            replication::Error::Store(error) => error.into(),
+            replication::Error::NoLeader => Self::new(ResponseError::RequestTimedOut, error),
+            error => Self::new(ResponseError::UnknownServerError, error),
+        }
     }
 }
 

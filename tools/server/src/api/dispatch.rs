@@ -9,7 +9,10 @@ use kafka_protocol::protocol::{Decodable, Encodable, HeaderVersion};
 use tokio::task::block_in_place;
 
 use super::context::Context;
-use super::{admin, fetch, list_offsets, metadata, produce, topics, transactions, versions};
+use super::{
+    admin, configs, delete_records, epochs, fetch, list_offsets, metadata, produce, topics, transactions,
+    versions,
+};
 use crate::budget::Reservation;
 
 /// Enough to fetch from 4,000 partitions at once.
@@ -40,7 +43,7 @@ pub(crate) async fn respond<'a>(
     let mut header =
         frame.get(..8).ok_or_else(|| invalid("the request is shorter than a header".to_owned()))?;
     let (key, version, correlation_id) = (header.get_i16(), header.get_i16(), header.get_i32());
-    let call = Call { context, frame, key, version, correlation_id };
+    let call = Call { context, frame: with_valid_client_id(frame), key, version, correlation_id };
     match versions::supported(key, version) {
         Some(api) => {
             let started = Instant::now();
@@ -53,6 +56,17 @@ pub(crate) async fn respond<'a>(
         }
         None => Err(call.invalid("not supported")),
     }
+}
+
+/// Kafka accepts any bytes as a client id, but the decoder insists on UTF-8.
+fn with_valid_client_id(frame: Bytes) -> Bytes {
+    let id = 10..10 + frame.get(8..10).map_or(0, |mut length| length.get_i16().max(0) as usize);
+    if frame.get(id.clone()).is_none_or(|id| str::from_utf8(id).is_ok()) {
+        return frame;
+    }
+    let mut frame = Vec::from(frame);
+    frame[id].iter_mut().filter(|byte| !byte.is_ascii()).for_each(|byte| *byte = b'?');
+    frame.into()
 }
 
 struct Call<'a> {
@@ -76,6 +90,19 @@ impl<'a> Call<'a> {
             }
             ApiKey::ApiVersions => self.reply(versions::api_versions(context, self.decode()?, version)).await,
             ApiKey::CreateTopics => self.reply(topics::create_topics(context, self.decode()?).await).await,
+            ApiKey::CreatePartitions => {
+                self.reply(topics::create_partitions(context, self.decode()?).await).await
+            }
+            ApiKey::DeleteTopics => self.reply(topics::delete_topics(context, self.decode()?).await).await,
+            ApiKey::DeleteRecords => self.reply(delete_records::delete(context, self.decode()?).await).await,
+            ApiKey::OffsetForLeaderEpoch => self.reply(epochs::end_offsets(context, self.decode()?)).await,
+            ApiKey::DescribeCluster => {
+                self.reply(metadata::describe_cluster(context, self.decode()?).await).await
+            }
+            ApiKey::DescribeConfigs => {
+                let _listing = context.listing.lock().await;
+                self.reply(configs::describe(context, self.decode()?)).await
+            }
             ApiKey::InitProducerId => {
                 self.reply(transactions::init(context, self.decode()?, version).await).await
             }

@@ -5,18 +5,23 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use kafka_protocol::ResponseError;
 use kafka_protocol::messages::fetch_request::FetchPartition;
-use kafka_protocol::messages::fetch_response::{AbortedTransaction, FetchableTopicResponse, PartitionData};
+use kafka_protocol::messages::fetch_response::{
+    AbortedTransaction, EpochEndOffset, FetchableTopicResponse, PartitionData,
+};
 use kafka_protocol::messages::{FetchRequest, FetchResponse};
-use redrive::log::{Fetch, FetchLimits};
+use redrive::log::{Fetch, FetchLimits, LogOffsets};
 use redrive::producer_state::Isolation;
 use redrive::store::Partition;
 use redrive::types::Offset;
 use tokio::time::{Instant, sleep_until};
 
 use super::context::{ApiError, Context, isolation, wait_limit};
+use super::epochs::epoch_end;
 
 /// The broker's `fetch.max.bytes`.
 const FETCH_BYTES_MAX: usize = 16 << 20;
+/// A response takes at most this fraction of the free memory, so that paused consumers leave some for others.
+const SHARE_DIVISOR: usize = 16;
 /// The memory of a topic or partition during a long poll: its request entry, and its waiter or response entry.
 const ENTRY_BYTES: usize = 512;
 
@@ -37,8 +42,9 @@ pub(super) async fn fetch(context: &Context, request: FetchRequest) -> FetchResp
     }
     let mut deadline = Instant::now() + wait_limit(request.max_wait_ms);
     loop {
-        let limit =
-            (request.max_bytes.max(0) as usize).min(FETCH_BYTES_MAX).min(context.responses.available());
+        let limit = (request.max_bytes.max(0) as usize)
+            .min(FETCH_BYTES_MAX)
+            .min(context.responses.available() / SHARE_DIVISOR);
         let mut pass = Pass { context, limit, bytes: 0, is_final: false, ends: Vec::new() };
         let response = pass.read(&request);
         let wanted = (request.min_bytes.max(0) as usize).min(limit.max(1));
@@ -97,6 +103,11 @@ impl Pass<'_> {
         level: i8,
     ) -> Result<PartitionData, ApiError> {
         let partition = self.context.led_partition(topic, wanted.partition, wanted.current_leader_epoch)?;
+        if let Some(diverging) = diverging_epoch(&partition, wanted)? {
+            self.is_final = true;
+            let offsets = partition.offsets();
+            return Ok(with_offsets(&offsets).with_diverging_epoch(diverging));
+        }
         let bytes_max =
             (wanted.partition_max_bytes.max(0) as u32).min(self.limit.saturating_sub(self.bytes) as u32);
         let limits = FetchLimits { bytes_max, at_least_one: self.bytes == 0 };
@@ -121,11 +132,30 @@ impl Pass<'_> {
     }
 }
 
+/// Returns where the client's log ends on this leader, if the client has read past that (KIP-595).
+fn diverging_epoch(
+    partition: &Partition,
+    wanted: &FetchPartition,
+) -> Result<Option<EpochEndOffset>, ApiError> {
+    if wanted.last_fetched_epoch < 0 {
+        return Ok(None);
+    }
+    let (epoch, end) = epoch_end(partition, wanted.last_fetched_epoch)
+        .filter(|_| wanted.fetch_offset >= partition.offsets().log_start_offset.0)
+        .ok_or(ResponseError::OffsetOutOfRange)?;
+    let has_diverged = epoch < wanted.last_fetched_epoch || end < wanted.fetch_offset;
+    Ok(has_diverged.then(|| EpochEndOffset::default().with_epoch(epoch).with_end_offset(end)))
+}
+
+fn with_offsets(offsets: &LogOffsets) -> PartitionData {
+    PartitionData::default()
+        .with_high_watermark(offsets.high_watermark.0)
+        .with_last_stable_offset(offsets.last_stable_offset.0)
+        .with_log_start_offset(offsets.log_start_offset.0)
+}
+
 fn partition_data(mut fetch: Fetch) -> PartitionData {
-    let data = PartitionData::default()
-        .with_high_watermark(fetch.offsets.high_watermark.0)
-        .with_last_stable_offset(fetch.offsets.last_stable_offset.0)
-        .with_log_start_offset(fetch.offsets.log_start_offset.0);
+    let data = with_offsets(&fetch.offsets);
     // Clients take a partial first batch to mean that it can never be fetched.
     if fetch.is_first_batch_incomplete {
         return data;

@@ -1,51 +1,48 @@
-//! Metadata and FindCoordinator. One node leads every partition, so it is also every id's coordinator.
+//! Metadata, DescribeCluster and FindCoordinator. One node leads every partition, so it is also every id's coordinator.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use kafka_protocol::ResponseError::{
-    CoordinatorNotAvailable, InvalidRequest, LeaderNotAvailable, UnknownTopicOrPartition,
+    CoordinatorNotAvailable, InvalidRequest, LeaderNotAvailable, MismatchedEndpointType, UnknownTopicId,
+    UnsupportedEndpointType,
 };
+use kafka_protocol::messages::describe_cluster_response::DescribeClusterBroker;
 use kafka_protocol::messages::find_coordinator_response::Coordinator;
+use kafka_protocol::messages::metadata_request::MetadataRequestTopic;
 use kafka_protocol::messages::metadata_response::{
     MetadataResponseBroker, MetadataResponsePartition, MetadataResponseTopic,
 };
 use kafka_protocol::messages::{
-    BrokerId, FindCoordinatorRequest, FindCoordinatorResponse, MetadataRequest, MetadataResponse, TopicName,
+    BrokerId, DescribeClusterRequest, DescribeClusterResponse, FindCoordinatorRequest,
+    FindCoordinatorResponse, MetadataRequest, MetadataResponse,
 };
 use kafka_protocol::protocol::StrBytes;
-use redrive::transaction_log::TRANSACTION_STATE_TOPIC;
+use redrive::store::Topic;
 use tokio::time::Instant;
+use uuid::Uuid;
 
 use super::context::{Context, text};
-use super::topics::{AUTO_CREATE_TIMEOUT, auto_create};
-use crate::replication::View;
+use super::topics::{AUTO_CREATE_TIMEOUT, auto_create, id_of, unknown_topic};
+use crate::replication::{View, is_internal};
 
+const BROKER_ENDPOINT: i8 = 1;
+const CONTROLLER_ENDPOINT: i8 = 2;
 const GROUP_KEY: i8 = 0;
 const TRANSACTION_KEY: i8 = 1;
 
 pub(super) async fn metadata(context: &Context, request: MetadataRequest, version: i16) -> MetadataResponse {
-    let (view, store) = (context.view().await, context.node.store());
+    let view = context.view().await;
     // Version 0 has no null array, and asks for all topics with an empty one.
-    let names: BTreeSet<TopicName> = match request.topics.filter(|topics| version > 0 || !topics.is_empty()) {
-        Some(topics) => topics.into_iter().map(|topic| topic.name.unwrap_or_default()).collect(),
-        None => store.topics().iter().map(|topic| text(topic.name()).into()).collect(),
+    let topics = match request.topics.filter(|topics| version > 0 || !topics.is_empty()) {
+        None => context.node.store().topics().iter().map(|topic| describe(&view, topic)).collect(),
+        // As in Kafka, a request with any id is a request by id.
+        Some(wanted) if version >= 12 && wanted.iter().any(|topic| !topic.topic_id.is_nil()) => by_id(
+            context,
+            &view,
+            wanted.iter().map(|topic| topic.topic_id).filter(|id| !id.is_nil()).collect(),
+        ),
+        Some(wanted) => by_name(context, &view, wanted, request.allow_auto_topic_creation).await,
     };
-    let (mut topics, deadline) = (Vec::new(), Instant::now() + AUTO_CREATE_TIMEOUT);
-    for name in names {
-        let count = match store.get_topic(&name) {
-            Some(topic) => Ok(topic.partition_count()),
-            None if view.leader.is_none() => Err(LeaderNotAvailable.into()),
-            None if request.allow_auto_topic_creation => auto_create(context, &name, deadline).await,
-            None => Err(UnknownTopicOrPartition.into()),
-        };
-        let topic = MetadataResponseTopic::default()
-            .with_is_internal(name.as_str() == TRANSACTION_STATE_TOPIC)
-            .with_name(Some(name));
-        topics.push(match count {
-            Ok(count) => topic.with_partitions((0..count).map(|index| partition(&view, index)).collect()),
-            Err(error) => topic.with_error_code(error.code),
-        });
-    }
     let brokers = view.brokers.iter().map(|(id, host, port)| {
         MetadataResponseBroker::default()
             .with_node_id(BrokerId(*id))
@@ -59,6 +56,46 @@ pub(super) async fn metadata(context: &Context, request: MetadataRequest, versio
         .with_topics(topics)
 }
 
+fn by_id(context: &Context, view: &View, ids: BTreeSet<Uuid>) -> Vec<MetadataResponseTopic> {
+    let known: BTreeMap<_, _> =
+        context.node.store().topics().into_iter().map(|topic| (id_of(&topic), topic)).collect();
+    let unknown = MetadataResponseTopic::default().with_name(None).with_error_code(UnknownTopicId.code());
+    let find =
+        |id| known.get(&id).map_or_else(|| unknown.clone().with_topic_id(id), |topic| describe(view, topic));
+    ids.into_iter().map(find).collect()
+}
+
+async fn by_name(
+    context: &Context,
+    view: &View,
+    wanted: Vec<MetadataRequestTopic>,
+    may_create: bool,
+) -> Vec<MetadataResponseTopic> {
+    let names: BTreeSet<_> = wanted.into_iter().map(|topic| topic.name.unwrap_or_default()).collect();
+    let (mut topics, deadline) = (Vec::new(), Instant::now() + AUTO_CREATE_TIMEOUT);
+    for name in names {
+        let found = match context.node.store().get_topic(&name) {
+            Some(topic) => Ok(topic),
+            None if view.leader.is_none() => Err(LeaderNotAvailable.into()),
+            None if may_create && !is_internal(&name) => auto_create(context, &name, deadline).await,
+            None => Err(unknown_topic(&name)),
+        };
+        topics.push(match found {
+            Ok(topic) => describe(view, &topic),
+            Err(error) => MetadataResponseTopic::default().with_name(Some(name)).with_error_code(error.code),
+        });
+    }
+    topics
+}
+
+fn describe(view: &View, topic: &Topic) -> MetadataResponseTopic {
+    MetadataResponseTopic::default()
+        .with_name(Some(text(topic.name()).into()))
+        .with_topic_id(id_of(topic))
+        .with_is_internal(is_internal(topic.name()))
+        .with_partitions((0..topic.partition_count()).map(|index| partition(view, index)).collect())
+}
+
 fn partition(view: &View, index: i32) -> MetadataResponsePartition {
     MetadataResponsePartition::default()
         .with_partition_index(index)
@@ -67,6 +104,29 @@ fn partition(view: &View, index: i32) -> MetadataResponsePartition {
         .with_leader_epoch(view.leader.map_or(-1, |_| view.epoch))
         .with_replica_nodes(view.voters.iter().copied().map(BrokerId).collect())
         .with_isr_nodes(view.brokers.iter().map(|(id, ..)| BrokerId(*id)).collect())
+}
+
+pub(super) async fn describe_cluster(
+    context: &Context,
+    request: DescribeClusterRequest,
+) -> DescribeClusterResponse {
+    let response = DescribeClusterResponse::default().with_error_message(None);
+    match request.endpoint_type {
+        BROKER_ENDPOINT => {}
+        CONTROLLER_ENDPOINT => return response.with_error_code(MismatchedEndpointType.code()),
+        _ => return response.with_error_code(UnsupportedEndpointType.code()),
+    }
+    let view = context.view().await;
+    let brokers = view.brokers.iter().map(|(id, host, port)| {
+        DescribeClusterBroker::default()
+            .with_broker_id(BrokerId(*id))
+            .with_host(text(host))
+            .with_port((*port).into())
+    });
+    response
+        .with_brokers(brokers.collect())
+        .with_cluster_id(view.cluster_id.into())
+        .with_controller_id(BrokerId(view.leader.unwrap_or(-1)))
 }
 
 pub(super) async fn find_coordinator(
@@ -89,8 +149,6 @@ pub(super) async fn find_coordinator(
         .with_port(port)
 }
 
-/// Groups get an answer too, because librdkafka looks its group up even with manual assignment. A client that needs
-/// the group APIs then sees that they are missing, instead of retrying forever.
 fn coordinator(view: &View, key_type: i8, key: StrBytes) -> Coordinator {
     let leader = match key_type {
         GROUP_KEY | TRANSACTION_KEY => {

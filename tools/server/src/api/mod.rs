@@ -1,9 +1,13 @@
 //! Translates Kafka's requests into calls on [`Broker`](redrive::store::Broker).
 
 mod admin;
+mod configs;
 mod context;
+mod delete_records;
 mod dispatch;
+mod epochs;
 mod fetch;
+mod id_limits;
 mod list_offsets;
 mod metadata;
 mod produce;

@@ -3,13 +3,14 @@
 use kafka_protocol::ResponseError::{self, *};
 use kafka_protocol::messages::produce_response::{PartitionProduceResponse, TopicProduceResponse};
 use kafka_protocol::messages::{ProduceRequest, ProduceResponse};
-use redrive::batch::BatchFrame;
+use redrive::batch::{BatchFrame, FrameError};
 use redrive::coordinator::{PartitionSet, ProducerIdAndEpoch, TransactionVersion};
 use redrive::log::AppendInfo;
 use redrive::store::{Ack, Partition};
 use tokio::time::{Instant, timeout_at};
 
 use super::context::{ApiError, Context, wait_limit};
+use crate::replication::is_internal;
 
 /// From this version on, Produce adds its partitions to the transaction (KIP-890).
 const IMPLICIT_ADD_VERSION: i16 = 12;
@@ -25,7 +26,9 @@ struct Batch<'a> {
 
 pub(super) async fn produce(context: &Context, request: &ProduceRequest, version: i16) -> ProduceResponse {
     let mut appended = append(context, request, version).await.into_iter();
-    let (mut topics, deadline) = (Vec::new(), Instant::now() + wait_limit(request.timeout_ms));
+    // Kafka applies the timeout only to acks=all.
+    let timeout_ms = if request.acks == 1 { i32::MAX } else { request.timeout_ms };
+    let (mut topics, deadline) = (Vec::new(), Instant::now() + wait_limit(timeout_ms));
     for topic in &request.topic_data {
         let mut results = Vec::new();
         for (data, appended) in topic.partition_data.iter().zip(&mut appended) {
@@ -86,9 +89,18 @@ fn batches<'a>(context: &Context, request: &'a ProduceRequest) -> Vec<Result<Bat
             return Err(InvalidRequiredAcks.into());
         }
         let bytes = data.records.as_deref().unwrap_or_default();
-        // The log reports what is wrong with a batch that does not parse.
-        let frame =
-            BatchFrame::parse(bytes).ok().map(|(frame, _)| frame).filter(BatchFrame::is_transactional);
+        if is_internal(topic) {
+            return Err(ApiError::new(InvalidTopicException, "only its coordinator writes to this topic"));
+        }
+        let frame = match BatchFrame::parse(bytes) {
+            Ok((frame, _)) => Some(frame).filter(BatchFrame::is_transactional),
+            Err(FrameError::Incomplete { .. }) => {
+                context.led_partition(topic, data.index, -1)?;
+                return Err(ApiError::new(InvalidRecord, "the records hold no complete batch"));
+            }
+            // The log reports what else is wrong.
+            Err(_) => None,
+        };
         let producer = frame.map(|frame| ProducerIdAndEpoch {
             producer_id: frame.producer_id(),
             producer_epoch: frame.producer_epoch(),

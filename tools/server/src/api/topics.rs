@@ -1,19 +1,33 @@
-//! CreateTopics, and the creation of topics on first use.
+//! CreateTopics, CreatePartitions and DeleteTopics, and the creation of topics on first use.
 
+use std::collections::HashMap;
+use std::hash::Hash;
 use std::time::Duration;
 
 use kafka_protocol::ResponseError::{
-    InvalidConfig, InvalidPartitions, InvalidReplicaAssignment, InvalidReplicationFactor, LeaderNotAvailable,
-    PolicyViolation, RequestTimedOut, UnknownServerError,
+    InvalidConfig, InvalidPartitions, InvalidReplicaAssignment, InvalidReplicationFactor, InvalidRequest,
+    InvalidTopicException, LeaderNotAvailable, PolicyViolation, UnknownServerError, UnknownTopicId,
+    UnknownTopicOrPartition,
 };
+use kafka_protocol::messages::create_partitions_request::CreatePartitionsTopic;
+use kafka_protocol::messages::create_partitions_response::CreatePartitionsTopicResult;
 use kafka_protocol::messages::create_topics_request::CreatableTopic;
-use kafka_protocol::messages::create_topics_response::CreatableTopicResult;
-use kafka_protocol::messages::{CreateTopicsRequest, CreateTopicsResponse};
+use kafka_protocol::messages::create_topics_response::{CreatableTopicConfigs, CreatableTopicResult};
+use kafka_protocol::messages::delete_topics_response::DeletableTopicResult;
+use kafka_protocol::messages::{
+    CreatePartitionsRequest, CreatePartitionsResponse, CreateTopicsRequest, CreateTopicsResponse,
+    DeleteTopicsRequest, DeleteTopicsResponse, TopicName,
+};
+use redrive::log_dir::files;
+use redrive::store::Topic;
 use redrive::{StoreError, TopicConfig};
+use tokio::sync::OwnedMutexGuard;
 use tokio::time::{Instant, timeout_at};
+use uuid::Uuid;
 
-use super::context::{ApiError, Context};
-use crate::replication;
+use super::configs;
+use super::context::{ApiError, Context, text};
+use crate::replication::{self, is_internal};
 
 /// Below every client's default request timeout.
 pub(super) const AUTO_CREATE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -21,26 +35,148 @@ pub(super) const AUTO_CREATE_TIMEOUT: Duration = Duration::from_secs(5);
 type Properties = Vec<(String, String)>;
 
 pub(super) async fn create_topics(context: &Context, request: CreateTopicsRequest) -> CreateTopicsResponse {
-    let (nodes, mut results) = (context.node.view().voters.len() as i16, Vec::new());
-    for topic in request.topics {
+    let (nodes, mut results) = (context.node.voter_count(), Vec::new());
+    for (topic, unique) in distinct(request.topics, |topic| topic.name.clone()) {
         let count =
             if topic.num_partitions == -1 { context.config.default_partitions } else { topic.num_partitions };
         let created = async {
+            unique?;
             create(context, &topic.name, count, properties(&topic, nodes)?, request.validate_only).await
         };
         let result = CreatableTopicResult::default().with_name(topic.name.clone());
         results.push(match created.await {
-            Ok(()) => {
-                result.with_error_message(None).with_num_partitions(count).with_replication_factor(nodes)
-            }
+            Ok(()) => with_topic(result, context)
+                .with_error_message(None)
+                .with_num_partitions(count)
+                .with_replication_factor(nodes),
             Err(error) => result.with_error_code(error.code).with_error_message(error.message),
         });
     }
     CreateTopicsResponse::default().with_topics(results)
 }
 
-/// Returns the topic's partition count once its partitions accept writes.
-pub(super) async fn auto_create(context: &Context, name: &str, deadline: Instant) -> Result<i32, ApiError> {
+fn with_topic(result: CreatableTopicResult, context: &Context) -> CreatableTopicResult {
+    let Some(topic) = context.node.store().get_topic(&result.name) else { return result };
+    let configs = configs::of_topic(context, &topic).into_iter().flatten().map(|(name, (value, source))| {
+        let config = CreatableTopicConfigs::default().with_name(text(name)).with_value(Some(text(value)));
+        config.with_read_only(true).with_config_source(source)
+    });
+    result.with_topic_id(id_of(&topic)).with_configs(Some(configs.collect()))
+}
+
+pub(super) async fn create_partitions(
+    context: &Context,
+    request: CreatePartitionsRequest,
+) -> CreatePartitionsResponse {
+    let mut results = Vec::new();
+    for (wanted, unique) in distinct(request.topics, |topic| topic.name.clone()) {
+        let result = CreatePartitionsTopicResult::default().with_name(wanted.name.clone());
+        results.push(
+            match async {
+                unique?;
+                grow(context, wanted, request.validate_only).await
+            }
+            .await
+            {
+                Ok(()) => result.with_error_message(None),
+                Err(error) => result.with_error_code(error.code).with_error_message(error.message),
+            },
+        );
+    }
+    CreatePartitionsResponse::default().with_results(results)
+}
+
+async fn grow(context: &Context, wanted: CreatePartitionsTopic, validate_only: bool) -> Result<(), ApiError> {
+    let creating = context.creating_topic.clone().lock_owned().await;
+    let topic = context.node.store().get_topic(&wanted.name).ok_or(UnknownTopicOrPartition)?;
+    check_not_internal(topic.name())?;
+    let count = topic.partition_count();
+    if wanted.count <= count {
+        return Err(ApiError::new(
+            InvalidPartitions,
+            format!("the topic has {count} partitions; ask for more"),
+        ));
+    }
+    // Some clients send an empty list for none.
+    check_no_assignment(wanted.assignments.as_deref().unwrap_or_default())?;
+    check_partition_count(context, wanted.count - count)?;
+    TopicConfig::partitions(wanted.count).validate(topic.name())?;
+    if validate_only {
+        return Ok(());
+    }
+    let node = context.node.clone();
+    holding(creating, async move { node.create_partitions(&topic, wanted.count).await }).await
+}
+
+pub(super) async fn delete_topics(context: &Context, request: DeleteTopicsRequest) -> DeleteTopicsResponse {
+    let named = request.topic_names.into_iter().map(|name| (Some(name), Uuid::nil()));
+    let wanted = named.chain(request.topics.into_iter().map(|topic| (topic.name, topic.topic_id)));
+    let mut results = Vec::new();
+    for ((name, id), unique) in distinct(wanted.collect(), Clone::clone) {
+        let mut result = DeletableTopicResult::default().with_name(name.clone()).with_topic_id(id);
+        let deleted = async {
+            let topic = unique.and_then(|()| find(context, name, id))?;
+            (result.name, result.topic_id) = (Some(text(topic.name()).into()), id_of(&topic));
+            check_not_internal(topic.name())?;
+            Ok::<_, ApiError>(context.node.delete_topic(&topic).await?)
+        };
+        results.push(match deleted.await {
+            Ok(()) => result.with_error_message(None),
+            Err(error) => result.with_error_code(error.code).with_error_message(error.message),
+        });
+    }
+    DeleteTopicsResponse::default().with_responses(results)
+}
+
+fn find(context: &Context, name: Option<TopicName>, id: Uuid) -> Result<Topic, ApiError> {
+    let store = context.node.store();
+    match (name, id.is_nil()) {
+        (Some(name), true) => Ok(store.get_topic(&name).ok_or(UnknownTopicOrPartition)?),
+        (None, false) => Ok(store.topic_by_id(files::Uuid(id.into_bytes())).ok_or(UnknownTopicId)?),
+        _ => Err(ApiError::new(InvalidRequest, "give either a topic's name or its id")),
+    }
+}
+
+/// The error for a topic that does not exist, which depends on whether it could.
+pub(super) fn unknown_topic(name: &str) -> ApiError {
+    TopicConfig::partitions(1).validate(name).map_or_else(ApiError::from, |()| UnknownTopicOrPartition.into())
+}
+
+/// Returns the nil id for a topic that has none.
+pub(super) fn id_of(topic: &Topic) -> Uuid {
+    topic.id().map_or(Uuid::nil(), |id| Uuid::from_bytes(id.0))
+}
+
+/// Keeps one entry for each topic. As in Kafka, it has an error if the request repeats the topic.
+fn distinct<T, K: Hash + Eq>(entries: Vec<T>, key: impl Fn(&T) -> K) -> Vec<(T, Result<(), ApiError>)> {
+    let mut counts = HashMap::new();
+    entries.iter().for_each(|entry| *counts.entry(key(entry)).or_insert(0) += 1);
+    let checked = entries.into_iter().filter_map(|entry| match counts.remove(&key(&entry))? {
+        1 => Some((entry, Ok(()))),
+        _ => Some((entry, Err(ApiError::new(InvalidRequest, "the request repeats this topic")))),
+    });
+    checked.collect()
+}
+
+fn check_not_internal(name: &str) -> Result<(), ApiError> {
+    if is_internal(name) {
+        return Err(ApiError::new(InvalidTopicException, format!("only its coordinator can change {name}")));
+    }
+    Ok(())
+}
+
+fn check_no_assignment<T>(assignments: &[T]) -> Result<(), ApiError> {
+    if !assignments.is_empty() {
+        return Err(ApiError::new(
+            InvalidReplicaAssignment,
+            "every node holds every partition; omit the assignment",
+        ));
+    }
+    Ok(())
+}
+
+/// Returns the topic once its partitions accept writes.
+pub(super) async fn auto_create(context: &Context, name: &str, deadline: Instant) -> Result<Topic, ApiError> {
     if Instant::now() >= deadline {
         return Err(LeaderNotAvailable.into());
     }
@@ -49,7 +185,7 @@ pub(super) async fn auto_create(context: &Context, name: &str, deadline: Instant
             .await;
     // Another client may have created it first.
     match (context.node.store().get_topic(name), created) {
-        (Some(topic), _) => Ok(topic.partition_count()),
+        (Some(topic), _) => Ok(topic),
         (None, Ok(Err(error))) => Err(error),
         (None, _) => Err(LeaderNotAvailable.into()),
     }
@@ -57,12 +193,7 @@ pub(super) async fn auto_create(context: &Context, name: &str, deadline: Instant
 
 /// Returns the store's properties, after checking that the cluster replicates at least as much as requested.
 fn properties(topic: &CreatableTopic, nodes: i16) -> Result<Properties, ApiError> {
-    if !topic.assignments.is_empty() {
-        return Err(ApiError::new(
-            InvalidReplicaAssignment,
-            "every node holds every partition; omit the assignment",
-        ));
-    }
+    check_no_assignment(&topic.assignments)?;
     if topic.replication_factor != -1 && !(1..=nodes).contains(&topic.replication_factor) {
         return Err(ApiError::new(
             InvalidReplicationFactor,
@@ -99,6 +230,7 @@ async fn create(
     if context.node.store().get_topic(name).is_some() {
         return Err(exists());
     }
+    check_not_internal(name)?;
     check_partition_count(context, count)?;
     properties
         .iter()
@@ -107,18 +239,22 @@ async fn create(
     if validate_only {
         return Ok(());
     }
-    // A proposal outlives a cancelled request, so the lock must too.
     let (node, owned_name) = (context.node.clone(), name.to_owned());
-    let created = tokio::spawn(async move {
-        let _creating = creating;
-        node.create_topic(&owned_name, count, properties).await
+    let is_new =
+        holding(creating, async move { node.create_topic(&owned_name, count, properties).await }).await?;
+    if is_new { Ok(()) } else { Err(exists()) }
+}
+
+/// A proposal outlives a cancelled request, so the lock must too.
+async fn holding<T: Send + 'static>(
+    lock: OwnedMutexGuard<()>,
+    change: impl Future<Output = Result<T, replication::Error>> + Send + 'static,
+) -> Result<T, ApiError> {
+    let changed = tokio::spawn(async move {
+        let _lock = lock;
+        change.await
     });
-    match created.await.map_err(|_| UnknownServerError)? {
-        Ok(true) => Ok(()),
-        Ok(false) => Err(exists()),
-        Err(error @ replication::Error::NoLeader) => Err(ApiError::new(RequestTimedOut, error)),
-        Err(error) => Err(ApiError::new(UnknownServerError, error)),
-    }
+    Ok(changed.await.map_err(|_| UnknownServerError)??)
 }
 
 fn check_partition_count(context: &Context, count: i32) -> Result<(), ApiError> {

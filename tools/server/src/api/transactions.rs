@@ -13,6 +13,7 @@ use redrive::coordinator::{self, PartitionSet, ProducerIdAndEpoch, TransactionVe
 use redrive::types::ProducerId;
 
 use super::context::{Context, lookup_name};
+use super::id_limits;
 
 pub(super) async fn init(
     context: &Context,
@@ -24,8 +25,12 @@ pub(super) async fn init(
         producer: producer(request.producer_id.0, request.producer_epoch),
         ..coordinator::InitProducerIdRequest::new(request.transaction_timeout_ms)
     };
-    let (code, next) =
-        outcome(context.broker.init_producer_id(id, &fields).await, ApiKey::InitProducerId, version);
+    let (code, next) = match id_limits::admit(context, id).await {
+        Ok(()) => {
+            outcome(context.broker.init_producer_id(id, &fields).await, ApiKey::InitProducerId, version)
+        }
+        Err(code) => (code, ProducerIdAndEpoch::NONE),
+    };
     InitProducerIdResponse::default()
         .with_error_code(code)
         .with_producer_id(next.producer_id.0.into())

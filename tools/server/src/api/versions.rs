@@ -10,15 +10,22 @@ use super::context::Context;
 
 const TRANSACTION_VERSION: &str = "transaction.version";
 
-/// Each range starts where Kafka 4's does. Later versions add topic ids, tiered storage or inter-broker requests.
-static APIS: [(ApiKey, RangeInclusive<i16>); 14] = [
+/// Each range starts where Kafka 4's does. Later versions add tiered storage, inter-broker requests, or topic ids in
+/// place of names.
+static APIS: &[(ApiKey, RangeInclusive<i16>)] = &[
     (ApiKey::Produce, 3..=12),
     (ApiKey::Fetch, 4..=12),
     (ApiKey::ListOffsets, 1..=7),
-    (ApiKey::Metadata, 0..=9),
+    (ApiKey::Metadata, 0..=13),
+    (ApiKey::OffsetForLeaderEpoch, 2..=4),
+    (ApiKey::DescribeCluster, 0..=2),
+    (ApiKey::DescribeConfigs, 1..=4),
     (ApiKey::FindCoordinator, 0..=5),
     (ApiKey::ApiVersions, 0..=4),
-    (ApiKey::CreateTopics, 2..=6),
+    (ApiKey::CreateTopics, 2..=7),
+    (ApiKey::CreatePartitions, 0..=3),
+    (ApiKey::DeleteTopics, 1..=6),
+    (ApiKey::DeleteRecords, 0..=2),
     (ApiKey::InitProducerId, 0..=5),
     (ApiKey::AddPartitionsToTxn, 0..=3),
     (ApiKey::EndTxn, 0..=5),

@@ -21,7 +21,7 @@ fn a_bad_request_closes_only_its_connection() {
         ("size above the limit", &100_001_u32.to_be_bytes()),
         ("no header", b"\0\0\0\0"),
         ("unknown API", b"\0\0\0\x0a\x03\xe7\0\0\0\0\0\0\0\0"),
-        ("unsupported version", &frame(&metadata(&[]), 10)),
+        ("unsupported version", &frame(&fetch(0), 13)),
         ("no body", b"\0\0\0\x0a\0\x03\0\x01\0\0\0\0\0\0"),
         ("huge array", b"\0\0\0\x0e\0\x03\0\x01\0\0\0\0\0\0\x7f\xff\xff\xff"),
         ("too many fields", &frame(&metadata(&vec![""; 20_000]), 1)),
@@ -56,20 +56,57 @@ fn connections_are_limited() {
     });
 }
 
+/// Stalled connections would keep their memory for longer than the tests wait.
+const NO_TIMEOUT: &str = "--transfer-timeout-ms=600000";
+
 #[test]
-fn large_requests_wait_for_memory_while_small_ones_pass() {
-    let server = TestServer::start(&["--max-in-flight-bytes=10000", "--transfer-timeout-ms=600000"]);
-    let (mut stalled, mut waiting, large) = (server.connect(), server.connect(), produce(None, &[0; 20_000]));
-    stalled.0.write_all(&frame(&large, 12)[..20]).unwrap();
-    eventually("the budget to run out", || {
-        waiting.send(&large, 12);
-        waiting.is_waiting() || waiting.receive_frame().is_none()
-    });
-    assert!(server.connect().produce(&produce(None, b"small"), 12).is_ok());
-    drop(stalled);
-    let result = &waiting.receive::<ProduceRequest>(12).responses[0].partition_responses[0];
-    let fetched = waiting.call(&fetch(result.base_offset), 12);
-    assert!(fetched.responses[0].partitions[0].records.as_ref().unwrap().len() > 20_000);
+fn half_sent_requests_are_charged_only_for_what_has_arrived() {
+    let server = TestServer::start(&["--max-in-flight-bytes=4000000", NO_TIMEOUT]);
+    let large = frame(&produce(None, &[0; 900_000]), 12);
+    let mut stalled = [(); 50].map(|()| server.connect());
+    stalled.iter_mut().for_each(|socket| socket.0.write_all(&large[..1000]).unwrap());
+    assert!(stalled[49].is_waiting());
+    assert_eq!(server.connect().produce(&produce(None, &[0; 20_000]), 12), Ok(0));
+    stalled[0].0.write_all(&large[1000..]).unwrap();
+    assert_eq!(stalled[0].receive::<ProduceRequest>(12).responses[0].partition_responses[0].base_offset, 1);
+}
+
+#[test]
+fn a_stalled_request_is_closed_only_when_others_need_its_memory() {
+    let server = TestServer::start(&["--max-in-flight-bytes=10000", NO_TIMEOUT]);
+    let (mut stalled, large) = ([server.connect(), server.connect()], produce(None, &[0; 20_000]));
+    // One takes the memory for partial requests, and the other that for whole ones.
+    stalled.iter_mut().for_each(|socket| socket.0.write_all(&frame(&large, 12)[..20]).unwrap());
+    assert!((0..2).all(|_| stalled.iter_mut().all(|socket| socket.is_waiting())));
+    assert_eq!(server.connect().produce(&produce(None, b"small"), 12), Ok(0));
+    assert!(stalled.iter_mut().all(|socket| socket.is_waiting()));
+    assert_eq!(server.connect().produce(&large, 12), Ok(1));
+    assert!(stalled.iter_mut().any(|socket| !socket.is_waiting()));
+}
+
+#[test]
+fn paused_consumers_cannot_keep_the_memory_for_responses() {
+    let server = TestServer::start(&["--max-in-flight-bytes=500000", NO_TIMEOUT]);
+    let mut socket = server.connect();
+    assert_eq!(socket.produce(&produce(None, &[7; 900_000]), 12), Ok(0));
+    let mut paused = [(); 3].map(|()| server.connect());
+    // More responses than the socket buffers hold.
+    paused.iter_mut().for_each(|socket| socket.0.write_all(&frame(&fetch(0), 12).repeat(100)).unwrap());
+    assert!(server.connect().is_waiting());
+    for _ in 0..20 {
+        assert!(
+            socket.call(&fetch(0), 12).responses[0].partitions[0].records.as_ref().unwrap().len() > 900_000
+        );
+    }
+}
+
+#[test]
+fn new_transactional_ids_are_limited_in_length_and_number() {
+    let server = TestServer::start(&["--max-transactional-id-bytes=5", "--max-transactional-ids=3"]);
+    let mut socket = server.connect();
+    let ids = ["a", "a", "a", "a", "sixth!", "fifth", "c", "d", "a", "c", "e"];
+    assert_eq!(ids.map(|id| socket.call(&init(id), 5).error_code), [0, 0, 0, 0, 53, 0, 0, 53, 0, 0, 53]);
+    assert_eq!(socket.call(&init("").with_transactional_id(None), 5).error_code, 0);
 }
 
 #[test]
@@ -93,6 +130,17 @@ fn producers_without_acks_cannot_outrun_replication() {
     socket.0.write_all(&frame(&produce(None, &[0; 1000]).with_acks(0), 12).repeat(100)).unwrap();
     let replicated = socket.call(&list_offsets(-1), 7).topics[0].partitions[0].offset;
     assert!(replicated >= 90, "{replicated}");
+}
+
+#[test]
+fn growing_a_topic_counts_towards_the_partition_limit_and_deleting_it_frees_them() {
+    let server = TestServer::start(&["--max-partitions=5"]);
+    let mut socket = server.connect();
+    let codes = [i32::MAX, 5, 4]
+        .map(|count| socket.call(&create_partitions("orders", count), 3).results[0].error_code);
+    assert_eq!(codes, [44, 44, 0]);
+    assert_eq!(socket.call(&delete_topics(&["orders"]), 5).responses[0].error_code, 0);
+    assert_eq!(socket.call(&create_topic("next", 4, 1, ("retention.ms", "-1")), 7).topics[0].error_code, 0);
 }
 
 #[test]

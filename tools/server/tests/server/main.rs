@@ -1,6 +1,7 @@
 //! Tests of `redrive-server` through its sockets.
 
 mod clients;
+mod differential;
 mod failover;
 mod harness;
 mod limits;

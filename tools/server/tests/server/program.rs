@@ -1,5 +1,6 @@
 //! The executable: flags, signals, restarts and metrics.
 
+use std::fs;
 use std::io::{BufRead, BufReader, Write, read_to_string};
 use std::net::SocketAddr;
 use std::path::Path;
@@ -22,8 +23,12 @@ fn command(dir: &Path) -> Command {
 
 /// Returns the process with its client and metrics addresses.
 pub(crate) fn start(dir: &Path) -> (Process, [SocketAddr; 2]) {
+    start_command(command(dir))
+}
+
+fn start_command(mut command: Command) -> (Process, [SocketAddr; 2]) {
     let flags = ["--listen=127.0.0.1:0", "--metrics-listen=127.0.0.1:0", "--set=redrive.hold.max.ms=60000"];
-    let mut process = Process(command(dir).args(flags).stdout(Stdio::piped()).spawn().unwrap());
+    let mut process = Process(command.args(flags).stdout(Stdio::piped()).spawn().unwrap());
     let mut lines = BufReader::new(process.0.stdout.take().unwrap()).lines().map(Result::unwrap);
     let addresses = ["listening on ", "metrics on http://"].map(|prefix| {
         lines.next().unwrap().strip_prefix(prefix).unwrap().trim_end_matches("/metrics").parse().unwrap()
@@ -98,7 +103,66 @@ fn an_invented_producer_id_does_not_exhaust_the_ids_of_an_adopted_directory() {
     store.close().unwrap();
     let (_process, [address, _]) = start(dir.path());
     Client::new(&[address]).find_coordinator("billing").unwrap();
-    assert_eq!(Socket::connect(address).init(5).0.0, 7 + (1 << 32));
+    assert!((1 << 32..1 << 53).contains(&Socket::connect(address).init(5).0.0));
+}
+
+#[test]
+fn unused_producer_ids_are_not_handed_out_again_after_the_raft_files_are_deleted() {
+    let dir = tempfile::tempdir().unwrap();
+    let (floor, mut last) = (dir.path().join("redrive-producer-ids"), -1);
+    // The file protects ids that are ahead of the clock. The clock protects those that the file has missed.
+    for recorded in [None, None, Some(1_i64 << 60), Some(0)] {
+        match recorded {
+            None => _ = fs::remove_file(&floor),
+            Some(0) => {}
+            Some(next) => fs::write(&floor, format!("{next}\n")).unwrap(),
+        }
+        let (process, [address, _]) = start(dir.path());
+        let id = Socket::connect(address).call(&init("").with_transactional_id(None), 5).producer_id.0;
+        assert!(id > last && Some(id) >= recorded, "{id} after {last}");
+        last = id;
+        stop_and_verify(process, dir.path());
+        for name in ["log", "state", "commit"] {
+            fs::remove_file(dir.path().join(format!("redrive-raft-{name}"))).unwrap();
+        }
+    }
+}
+
+#[test]
+fn connections_are_refused_before_the_store_runs_out_of_descriptors() {
+    let (dir, mut limited) = (tempfile::tempdir().unwrap(), Command::new("sh"));
+    limited.args(["-c", "ulimit -n 200 && exec \"$@\"", "sh", env!("CARGO_BIN_EXE_redrive-server")]);
+    limited.args(["--log-level=error", "--log-dir"]).arg(dir.path());
+    let (process, [address, _]) = start_command(limited);
+    let mut sockets: Vec<_> = (0..200).map(|_| Socket::connect(address)).collect();
+    assert_eq!(sockets[50].receive_frame(), None);
+    let socket = &mut sockets[49];
+    assert_eq!(
+        socket.call(&create_topic("orders", 80, 1, ("retention.ms", "-1")), 7).topics[0].error_code,
+        0
+    );
+    let mut request = produce(None, b"");
+    for index in 0..80 {
+        request.topic_data[0].partition_data[0].index = index;
+        assert_eq!(socket.produce(&request, 12), Ok(0));
+    }
+    stop_and_verify(process, dir.path());
+}
+
+#[test]
+fn adopting_a_brokers_directory_is_reported_as_one_way() {
+    let dir = tempfile::tempdir().unwrap();
+    fs::write(
+        dir.path().join("meta.properties"),
+        "version=1\nnode.id=1\ncluster.id=AAECAwQFBgcICQoLDA0ODw\n",
+    )
+    .unwrap();
+    let mut logging = Command::new(env!("CARGO_BIN_EXE_redrive-server"));
+    logging.arg("--log-dir").arg(dir.path()).stderr(Stdio::piped());
+    let (mut process, _) = start_command(logging);
+    let stderr = process.0.stderr.take().unwrap();
+    drop(process);
+    assert!(read_to_string(stderr).unwrap().contains("the move is one-way"));
 }
 
 #[test]

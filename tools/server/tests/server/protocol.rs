@@ -146,6 +146,35 @@ fn rejected_writes_leave_the_log_empty() {
 }
 
 #[test]
+fn a_partition_that_never_held_a_record_takes_only_sequence_0_first() {
+    let server = TestServer::start(&[]);
+    let mut socket = server.connect();
+    let mut send = |producer, sequence| {
+        let (mut request, mut batch) = (produce(None, b""), BatchBuilder::new(Offset(0)));
+        batch
+            .producer(redrive::types::ProducerId(producer), 0, sequence)
+            .push(&NewRecord::default())
+            .unwrap();
+        request.topic_data[0].partition_data[0].records = Some(batch.build().unwrap().into());
+        socket.produce(&request, 12)
+    };
+    assert_eq!([send(5, 1), send(5, 0), send(5, 1), send(6, 9)], [Err(45), Ok(0), Ok(1), Ok(2)]);
+}
+
+#[test]
+fn internal_topics_cannot_be_changed_by_clients() {
+    let server = TestServer::start(&[]);
+    let (mut socket, state) = (server.connect(), "__transaction_state");
+    let codes = [
+        socket.call(&delete_topics(&[state]), 5).responses[0].error_code,
+        socket.call(&delete_records(state, 0), 2).topics[0].partitions[0].error_code,
+        socket.call(&create_partitions(state, 2), 3).results[0].error_code,
+        socket.call(&create_topic("__consumer_offsets", 1, 1, ("retention.ms", "1")), 7).topics[0].error_code,
+    ];
+    assert_eq!(codes, [17; 4]);
+}
+
+#[test]
 fn a_marker_cannot_fence_the_coordinator() {
     let server = TestServer::start(&[]);
     let mut socket = server.connect();

@@ -5,6 +5,7 @@ use kafka_protocol::messages::*;
 use kafka_protocol::protocol::{Request, StrBytes};
 use redrive::batch::{BatchBuilder, NewRecord};
 use redrive::types::{self, Offset};
+use uuid::Uuid;
 
 /// A producer id and epoch of the transactional id `billing`.
 pub(crate) type Identity = (ProducerId, i16);
@@ -33,6 +34,57 @@ pub(crate) fn create_topic(
         create_topics_request::CreatableTopic::default().with_name(text(name)).with_configs(vec![config]);
     CreateTopicsRequest::default()
         .with_topics(vec![topic.with_num_partitions(partitions).with_replication_factor(replicas)])
+}
+
+pub(crate) fn metadata_by_id(id: Uuid) -> MetadataRequest {
+    let topic = metadata_request::MetadataRequestTopic::default().with_name(None).with_topic_id(id);
+    MetadataRequest::default().with_topics(Some(vec![topic]))
+}
+
+pub(crate) fn create_partitions(name: &str, count: i32) -> CreatePartitionsRequest {
+    let topic = create_partitions_request::CreatePartitionsTopic::default().with_name(text(name));
+    CreatePartitionsRequest::default()
+        .with_timeout_ms(30_000)
+        .with_topics(vec![topic.with_count(count).with_assignments(None)])
+}
+
+/// For versions up to 5.
+pub(crate) fn delete_topics(names: &[&str]) -> DeleteTopicsRequest {
+    DeleteTopicsRequest::default()
+        .with_timeout_ms(30_000)
+        .with_topic_names(names.iter().map(|name| text(name)).collect())
+}
+
+pub(crate) fn delete_topic_by(name: Option<&str>, id: Uuid) -> DeleteTopicsRequest {
+    let topic =
+        delete_topics_request::DeleteTopicState::default().with_name(name.map(text)).with_topic_id(id);
+    DeleteTopicsRequest::default().with_timeout_ms(30_000).with_topics(vec![topic])
+}
+
+/// For partition 0.
+pub(crate) fn delete_records(topic: &str, offset: i64) -> DeleteRecordsRequest {
+    let partition = delete_records_request::DeleteRecordsPartition::default().with_offset(offset);
+    let topic = delete_records_request::DeleteRecordsTopic::default().with_name(text(topic));
+    DeleteRecordsRequest::default()
+        .with_timeout_ms(30_000)
+        .with_topics(vec![topic.with_partitions(vec![partition])])
+}
+
+pub(crate) fn describe_config(resource_type: i8, name: &str, key: &str) -> DescribeConfigsRequest {
+    let resource = describe_configs_request::DescribeConfigsResource::default()
+        .with_resource_type(resource_type)
+        .with_resource_name(text(name))
+        .with_configuration_keys(Some(vec![text(key)]));
+    DescribeConfigsRequest::default().with_resources(vec![resource]).with_include_synonyms(true)
+}
+
+pub(crate) fn epoch_end(partition: i32, current_epoch: i32, epoch: i32) -> OffsetForLeaderEpochRequest {
+    let partition = offset_for_leader_epoch_request::OffsetForLeaderPartition::default()
+        .with_partition(partition)
+        .with_current_leader_epoch(current_epoch)
+        .with_leader_epoch(epoch);
+    let topic = offset_for_leader_epoch_request::OffsetForLeaderTopic::default().with_topic(text("orders"));
+    OffsetForLeaderEpochRequest::default().with_topics(vec![topic.with_partitions(vec![partition])])
 }
 
 pub(crate) fn init(id: &str) -> InitProducerIdRequest {
@@ -121,6 +173,8 @@ pub(crate) fn samples() -> Vec<Bytes> {
         .with_partition_indexes(vec![0]);
     let find =
         FindCoordinatorRequest::default().with_key_type(1).with_coordinator_keys(vec![text("billing")]);
+    let mut diverged = fetch(1000);
+    diverged.topics[0].partitions[0].last_fetched_epoch = 1;
     let list = ListTransactionsRequest::default().with_state_filters(vec![text("Ongoing")]);
     [
         up_to(
@@ -129,8 +183,16 @@ pub(crate) fn samples() -> Vec<Bytes> {
                 .with_client_software_name(text("test"))
                 .with_client_software_version(text("1")),
         ),
-        up_to(6, create_topic("orders", 1, 1, ("segment.bytes", "1048576"))),
-        up_to(9, metadata(&["orders"])),
+        up_to(7, create_topic("orders", 1, 1, ("segment.bytes", "1048576"))),
+        up_to(13, metadata(&["orders"])),
+        vec![frame(&metadata_by_id(Uuid::from_u128(7)), 12).slice(4..)],
+        up_to(2, DescribeClusterRequest::default()),
+        up_to(4, describe_config(2, "orders", "segment.bytes")),
+        up_to(4, describe_config(4, "0", "node.id")),
+        up_to(2, create_topic("temporary", 1, 1, ("retention.ms", "-1"))),
+        up_to(3, create_partitions("temporary", 2)),
+        up_to(5, delete_topics(&["temporary"])),
+        vec![frame(&delete_topic_by(None, Uuid::from_u128(7)), 6).slice(4..)],
         up_to(3, FindCoordinatorRequest::default().with_key(text("billing"))),
         vec![frame(&find, 4).slice(4..), frame(&find, 5).slice(4..)],
         up_to(5, init("billing")),
@@ -139,7 +201,10 @@ pub(crate) fn samples() -> Vec<Bytes> {
         up_to(12, produce(None, b"pears")),
         up_to(5, commit(producer)),
         up_to(12, fetch(0).with_isolation_level(1)),
+        vec![frame(&diverged, 12).slice(4..)],
         up_to(7, list_offsets(1000)),
+        up_to(4, epoch_end(0, -1, 1)),
+        up_to(2, delete_records("orders", 1)),
         up_to(1, abort_marker(7, 0)),
         up_to(0, DescribeProducersRequest::default().with_topics(vec![described])),
         up_to(0, describe("billing")),

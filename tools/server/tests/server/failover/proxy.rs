@@ -20,6 +20,8 @@ pub(super) enum Link {
     CutAfter(usize),
     /// Delays each AppendEntries request with batches, but not for long enough to time out.
     Slow,
+    /// Delays every request by this many ms.
+    Delay(u64),
 }
 
 pub(super) struct Proxy {
@@ -65,6 +67,10 @@ fn forward(mut caller: &TcpStream, mut callee: &TcpStream, link: &Mutex<Link>) -
         }
         if *link.lock() == Link::Slow && size >= BATCH_HEADER_BYTES && frame[4] == APPEND_ENTRIES {
             thread::sleep(std::time::Duration::from_millis(700));
+        }
+        let link = *link.lock();
+        if let Link::Delay(ms) = link {
+            thread::sleep(std::time::Duration::from_millis(ms));
         }
         callee.write_all(&frame)?;
     }

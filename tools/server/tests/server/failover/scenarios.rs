@@ -16,6 +16,8 @@ use super::checker::{History, Violation};
 use super::cluster::{Cluster, LOGS, NODES, PARTITIONS, TOPIC, client, others, until};
 use super::proxy::Link;
 use super::workload::{Workload, Writer};
+use crate::harness::Socket;
+use crate::requests::{create_partitions, delete_records, delete_topics, epoch_end, list_offsets, metadata};
 
 const MARKER_BYTES: usize = 78;
 
@@ -189,6 +191,53 @@ fn a_slow_follower_gets_snapshots_instead_of_postponing_purges() {
     });
     cluster.reconnect();
     assert_eq!(History::collect(&mut cluster, workload.finish()).check(), Ok(()));
+}
+
+/// The round trip is above the heartbeat interval, which is 62 ms here.
+#[test]
+fn a_slow_network_keeps_its_leader_and_is_reported() {
+    let mut cluster = Cluster::running(&[]);
+    let mut writer = Writer::new(&cluster, 0);
+    NODES
+        .into_iter()
+        .for_each(|from| others(from).into_iter().for_each(|to| *cluster.link(from, to) = Link::Delay(70)));
+    // Without writes, only heartbeats keep the lease. A busy machine can cause an election too.
+    until("a leader lasts for four election timeouts", || {
+        let before = (cluster.leader(), cluster.count(" leading"));
+        thread::sleep(Duration::from_secs(2));
+        before == (cluster.leader(), cluster.count(" leading"))
+    });
+    writer.run(1);
+    assert!(cluster.count("a round trip to a peer took") > 0);
+    assert_eq!(History::collect(&mut cluster, [writer]).check(), Ok(()));
+}
+
+#[test]
+fn topic_changes_and_epochs_survive_a_leader_kill() {
+    let mut cluster = Cluster::running(&[]);
+    let (mut writer, old) = (Writer::new(&cluster, 0), cluster.leader());
+    writer.run(2);
+    writer.until_complete();
+    let mut socket = Socket::connect(cluster.addresses[old]);
+    let epoch = socket.call(&metadata(&[TOPIC]), 12).topics[0].partitions[0].leader_epoch;
+    assert_eq!(socket.call(&delete_records(TOPIC, 3), 2).topics[0].partitions[0].low_watermark, 3);
+    // A follower forwards these.
+    let mut socket = Socket::connect(cluster.addresses[others(old)[0]]);
+    client(&[cluster.addresses[others(old)[0]]]).create_topic("temporary", 1, 3, &[]).unwrap();
+    assert_eq!(socket.call(&create_partitions(TOPIC, 4), 3).results[0].error_code, 0);
+    assert_eq!(socket.call(&delete_topics(&["temporary"]), 5).responses[0].error_code, 0);
+    cluster.kill(old);
+    writer.run(1);
+    cluster.heal();
+    let mut socket = Socket::connect(cluster.addresses[cluster.leader()]);
+    assert_eq!(socket.call(&list_offsets(-2), 7).topics[0].partitions[0].offset, 3);
+    assert_eq!(socket.call(&epoch_end(0, -1, epoch), 4).topics[0].partitions[0].end_offset, 4);
+    for address in cluster.addresses {
+        until("every node has the changes", || {
+            let topics = Socket::connect(address).call(&metadata(&[]), 0).topics;
+            topics.iter().map(|topic| topic.partitions.len()).eq([2, 4])
+        });
+    }
 }
 
 #[test]

@@ -1,0 +1,36 @@
+//! Shares the process's file descriptors between the store and the clients.
+
+use std::io;
+
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use redrive::io::FileCache;
+
+use crate::config::Config;
+
+/// For listeners, peers, scrapes, the Raft files, and the files that the store opens briefly.
+const RESERVED: u64 = 128;
+
+/// Raises the soft limit to the hard one, as the JVM does. The connection limit follows whatever results.
+pub(crate) fn raise_limit() {
+    let _ = getrlimit(Resource::RLIMIT_NOFILE)
+        .and_then(|(_, hard)| setrlimit(Resource::RLIMIT_NOFILE, hard, hard));
+}
+
+/// Returns `--max-connections`, lowered so that clients cannot take the descriptors that the store needs.
+pub(crate) fn max_connections(config: &Config) -> io::Result<u32> {
+    let (limit, _) = getrlimit(Resource::RLIMIT_NOFILE)?;
+    let set = config.properties.iter().rfind(|(property, _)| property == "redrive.max.open.files");
+    let files = set
+        .and_then(|(_, value)| value.trim().parse().ok())
+        .unwrap_or(FileCache::default_limit().get() as u64);
+    let (wanted, left) =
+        (config.limits.max_connections, limit.saturating_sub(files).saturating_sub(RESERVED.min(limit / 4)));
+    let remedy = "raise `ulimit -n`, or lower redrive.max.open.files";
+    if left == 0 {
+        return Err(io::Error::other(format!("{limit} file descriptors leave none for clients; {remedy}")));
+    }
+    if left < wanted.into() {
+        tracing::warn!("{limit} file descriptors allow only {left} of {wanted} connections; {remedy}");
+    }
+    Ok(left.min(wanted.into()) as u32)
+}

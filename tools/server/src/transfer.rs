@@ -1,0 +1,104 @@
+//! Receives and sends frames, so that a client that stalls keeps no memory from the others.
+
+use std::io::{self, ErrorKind};
+use std::time::Duration;
+
+use bytes::{BufMut, Bytes};
+use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::net::TcpStream;
+use tokio::time::{Instant, sleep_until};
+
+use crate::api::{Context, decoded_bytes_max};
+use crate::budget::{Budget, Reservation, SMALL_FRAME_BYTES};
+
+/// While others wait for memory, a transfer must move `STEP_BYTES` in each `STEP_TIME`.
+const STEP_BYTES: usize = 64 << 10;
+const STEP_TIME: Duration = Duration::from_millis(250);
+
+/// Receives a request of `size` bytes. Its buffer grows as it arrives, and only a whole request is charged in full.
+pub(crate) async fn receive<'a>(
+    context: &'a Context,
+    stream: &mut BufReader<TcpStream>,
+    size: usize,
+) -> io::Result<(Bytes, Reservation<'a>)> {
+    if size <= SMALL_FRAME_BYTES {
+        let mut frame = vec![0; size];
+        stream.read_exact(&mut frame).await?;
+        return Ok((frame.into(), None));
+    }
+    let (mut frame, mut parts) = (Vec::new(), Vec::new());
+    while frame.len() < size {
+        let more = (frame.len() * 3).max(STEP_BYTES).min(size - frame.len());
+        // Waiting for a part could deadlock with other partial requests.
+        let Some(part) = context.receiving.try_reserve(more) else { break };
+        parts.push(part);
+        read(stream, &mut frame, more, &context.requests).await?;
+    }
+    let reservation = context.requests.reserve(size, decoded_bytes_max(size)).await;
+    drop(parts);
+    let rest = size - frame.len();
+    read(stream, &mut frame, rest, &context.requests).await?;
+    Ok((frame.into(), reservation))
+}
+
+async fn read(
+    stream: &mut BufReader<TcpStream>,
+    frame: &mut Vec<u8>,
+    mut left: usize,
+    budget: &Budget,
+) -> io::Result<()> {
+    frame.reserve_exact(left);
+    let mut pace = Pace::new(budget);
+    while left > 0 {
+        left -= pace.step(stream.read_buf(&mut (&mut *frame).limit(left))).await?;
+    }
+    Ok(())
+}
+
+pub(crate) async fn send(
+    context: &Context,
+    stream: &mut BufReader<TcpStream>,
+    mut frame: &[u8],
+) -> io::Result<()> {
+    if frame.len() <= SMALL_FRAME_BYTES {
+        return stream.write_all(frame).await;
+    }
+    let mut pace = Pace::new(&context.responses);
+    while !frame.is_empty() {
+        frame = &frame[pace.step(stream.write(frame)).await?..];
+    }
+    Ok(())
+}
+
+struct Pace<'a> {
+    budget: &'a Budget,
+    deadline: Instant,
+    /// The bytes since the deadline was set.
+    moved: usize,
+}
+
+impl<'a> Pace<'a> {
+    fn new(budget: &'a Budget) -> Self {
+        Self { budget, deadline: Instant::now() + STEP_TIME, moved: 0 }
+    }
+
+    async fn step(&mut self, transfer: impl Future<Output = io::Result<usize>>) -> io::Result<usize> {
+        let is_in_the_way = async {
+            sleep_until(self.deadline).await;
+            self.budget.exhausted().await;
+        };
+        let moved = tokio::select! {
+            biased;
+            moved = transfer => moved?,
+            () = is_in_the_way => {
+                let reason = "the transfer stalled while other clients wait for memory; see --max-in-flight-bytes";
+                return Err(io::Error::new(ErrorKind::TimedOut, reason));
+            }
+        };
+        self.moved += moved;
+        if self.moved >= STEP_BYTES {
+            *self = Self::new(self.budget);
+        }
+        if moved == 0 { Err(ErrorKind::UnexpectedEof.into()) } else { Ok(moved) }
+    }
+}
