@@ -136,6 +136,12 @@ impl Segment {
         Ok(())
     }
 
+    /// Removes an invalid tail in place, unless a reader holds the file. This spares [`rebuild`](Self::rebuild) the copy,
+    /// for which a full disk has no space.
+    pub(crate) fn truncate_tail(&self, rebuilt: &Rebuilt) -> Result<(), Error> {
+        if rebuilt.is_truncated() { self.truncate_in_place(rebuilt.kept).map(drop) } else { Ok(()) }
+    }
+
     /// The second half of [`recover`](Self::recover): changes the files.
     pub(crate) fn rebuild(
         self: Arc<Self>,

@@ -20,6 +20,7 @@
 //! | markers, then the commit returns | each partition, in parallel | committed; the markers are rewritten |
 //! | CompleteCommit | `__transaction_state` | committed |
 
+mod backup;
 mod broker;
 mod catalog;
 mod commit;

@@ -1,9 +1,12 @@
 //! `Store`: both API levels, stored configuration, and a bank under power loss and SIGKILL.
 
 mod api;
+mod backup;
 mod bank;
 mod broker;
 mod config;
 mod crashes;
+mod limits;
 mod services;
 mod support;
+mod topics;

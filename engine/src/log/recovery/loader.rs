@@ -525,6 +525,9 @@ impl LogLoader {
         } else {
             RebuildFiles::AsNeeded
         };
+        if is_unclean && files == RebuildFiles::AsNeeded {
+            segment.truncate_tail(&rebuilt)?;
+        }
         self.is_resumed = resume.is_some() && number + 1 == self.segments.len();
         let recovered = match resume {
             Some(point) => segment.rebuild_from(&point, rebuilt, self.is_resumed)?,

@@ -1,0 +1,193 @@
+//! A consistent copy of a running store.
+//!
+//! 1. With writes excluded, it takes a view of every log. Together they are a state that a crash could have left.
+//! 2. It copies the batches of those views, which retention and compaction cannot take away.
+//! 3. Crash recovery of the copy checks every CRC and builds the indexes and producer snapshots.
+//! 4. The settings file replaces the placeholder that has kept stores from opening the copy.
+
+use std::collections::BTreeMap;
+use std::io::{self, ErrorKind};
+use std::num::NonZero;
+use std::path::Path;
+use std::sync::Arc;
+
+use super::config_file::{self, ConfigFile};
+use super::error::{Result, StoreError};
+use super::recovery::create_directory;
+use super::store::Store;
+use crate::error::Error;
+use crate::io::storage::{read_small, replace_file};
+use crate::io::{FileCache, Storage};
+use crate::log::{Log, LogView};
+use crate::log_dir::files::layout::{CLEANER_OFFSETS, HIGH_WATERMARKS, LOG_STARTS, PARTITION_METADATA};
+use crate::log_dir::files::{OffsetCheckpoint, PartitionMetadata, Uuid};
+use crate::log_dir::{LogManager, OpenOptions};
+use crate::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};
+use crate::types::{Offset, TopicPartition};
+
+const PRODUCER_IDS: &str = "redrive-producer-ids";
+/// Few, because the store's own files may already take half of the process's descriptors.
+const OPEN_FILES_MAX: NonZero<usize> = NonZero::new(64).unwrap();
+
+/// One partition at the moment of the backup.
+struct Source {
+    log: Arc<Log>,
+    view: LogView,
+    topic_id: Option<Uuid>,
+    first_dirty: Option<Offset>,
+}
+
+impl Store {
+    /// Writes a durable copy of the store to a new or empty directory, while commits continue. The copy has every commit
+    /// that returned before the call, and no part of any transaction without the rest. To restore it, open it, or copy
+    /// it to an empty directory. An unfinished copy cannot be opened.
+    ///
+    /// Cost: writes every segment and reads it back. Segments that are deleted during the call keep their disk space.
+    ///
+    /// ```
+    /// # let dir = tempfile::tempdir()?;
+    /// # let (store, path) = (redrive::Store::open(dir.path().join("data"))?, dir.path().join("monday"));
+    /// store.backup(&path)?;
+    /// let copy = redrive::Store::options().read_only().open(&path)?;
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    ///
+    /// # Errors
+    /// [`StoreError::InvalidConfig`] for a replicated store, or a target that has files or is inside the store;
+    /// [`StoreError::Storage`] if a batch is corrupt or the copy cannot be written, which does not stop the store.
+    pub fn backup(&self, target: impl AsRef<Path>) -> Result<()> {
+        let (context, target) = (self.0.context(), target.as_ref());
+        context.check()?;
+        if context.options.is_replicated {
+            let reason = "a replica's logs may have records that are not replicated; back up a stopped node";
+            return Err(StoreError::InvalidConfig(reason.to_owned()));
+        }
+        let target = &std::path::absolute(target).map_err(Error::io("open", target))?;
+        let storage = &*context.options.storage;
+        // Not `DiskFull`, whose remedy is for this store's disk.
+        let failed = |error| StoreError::Storage(Arc::new(error));
+        check_target(storage, &self.0.path, target)?;
+        create_directory(storage, target).map_err(failed)?;
+        write(storage, &target.join(config_file::NAME), config_file::UNFINISHED_BACKUP).map_err(failed)?;
+        let (settings, sources) = self.sources()?;
+        // A copy must not have commits that the store itself could still lose.
+        sources.iter().try_for_each(|source| source.log.sync())?;
+        self.copy(&sources, target).map_err(failed)?;
+        write(storage, &target.join(config_file::NAME), settings.encode()).map_err(failed)
+    }
+
+    fn sources(&self) -> Result<(ConfigFile, Vec<Source>)> {
+        let (catalog, mut logs) = (self.0.catalog(), Vec::new());
+        let directory = catalog.directory()?;
+        for log in directory.root.logs() {
+            let name = log.topic_partition();
+            let topic_id = catalog.topic(&name.topic).and_then(|topic| topic.config.read().id);
+            // Read before the view, so that it never covers records that are still dirty there.
+            logs.push((directory.root.cleaner_offset(name), topic_id, log));
+        }
+        let roles = catalog.context.roles.write();
+        let sources = Vec::from_iter(logs.into_iter().map(|(first_dirty, topic_id, log)| Source {
+            view: log.view(),
+            log,
+            topic_id,
+            first_dirty,
+        }));
+        drop(roles);
+        // A failed write may have left a commit half appended.
+        catalog.context.check()?;
+        Ok((directory.file.clone(), sources))
+    }
+
+    fn copy(&self, sources: &[Source], target: &Path) -> Result<(), Error> {
+        let (context, from) = (self.0.context(), self.0.path.join(PRODUCER_IDS));
+        let storage = FileCache::new(Arc::clone(&context.options.storage), OPEN_FILES_MAX);
+        sources.iter().try_for_each(|source| source.copy(&storage, target))?;
+        match read_small(&storage, &from, 4096) {
+            Ok(bytes) => write(&storage, &target.join(PRODUCER_IDS), bytes)?,
+            Err(error) if error.kind() == ErrorKind::NotFound => {}
+            Err(error) => return Err(Error::io("read", from)(error)),
+        }
+        let checkpoint = |name, offset: fn(&Source) -> Option<Offset>| {
+            let entries = sources.iter().filter_map(|source| Some((source.name().clone(), offset(source)?)));
+            let checkpoint = OffsetCheckpoint { entries: entries.collect(), repeated: Vec::new() };
+            write(&storage, &target.join(name), checkpoint.encode())
+        };
+        checkpoint(LOG_STARTS, Source::raised_log_start)?;
+        checkpoint(HIGH_WATERMARKS, |source| Some(source.view.offsets().log_end_offset))?;
+        checkpoint(CLEANER_OFFSETS, |source| source.first_dirty)?;
+
+        let logs = BTreeMap::from_iter(sources.iter().map(|source| (source.name(), &source.log)));
+        let options = OpenOptions {
+            threads: context.settings.recovery_threads,
+            config: &|name| logs.get(name).map(|log| log.config()).unwrap_or_default(),
+            may_reset: false,
+            now_ms: context.now_ms(),
+            progress: None,
+        };
+        let (root, recovery) = LogManager::open(Arc::new(storage), target, &options)?;
+        let root = root.into_complete()?;
+        if let Some((name, _)) = recovery.partitions.iter().find(|(_, log)| log.lost_records()) {
+            let cause =
+                io::Error::new(ErrorKind::InvalidData, "it has a corrupt batch; run `redrive verify`");
+            return Err(Error::io("back up", self.0.path.join(name.to_string()))(cause));
+        }
+        root.close(-1)
+    }
+}
+
+impl Source {
+    fn name(&self) -> &TopicPartition {
+        self.log.topic_partition()
+    }
+
+    /// The log start offset, unless the first segment's name tells it.
+    fn raised_log_start(&self) -> Option<Offset> {
+        let start = self.view.offsets().log_start_offset;
+        self.view.segments().first().filter(|first| first.base_offset() < start).map(|_| start)
+    }
+
+    fn copy(&self, storage: &dyn Storage, target: &Path) -> Result<(), Error> {
+        let (directory, segments) = (target.join(self.name().to_string()), self.view.segments());
+        storage.create_dir(&directory).map_err(Error::io("create", &directory))?;
+        if let Some(topic_id) = self.topic_id {
+            let metadata = PartitionMetadata { version: 0, topic_id };
+            write(storage, &directory.join(PARTITION_METADATA), metadata.encode())?;
+        }
+        for (number, segment) in segments.iter().enumerate() {
+            let len = match number + 1 < segments.len() {
+                true => segment.size(),
+                false => segment.position_of_limit(self.view.offsets().log_end_offset)?,
+            };
+            let (kind, state) = (SegmentFileKind::Log, SegmentFileState::Live);
+            let path =
+                directory.join(SegmentFileName { offset: segment.base_offset(), kind, state }.to_string());
+            let (bytes, modified_ms) = (segment.bytes()?, segment.modified_ms()?);
+            let file = storage.create_file(&path).map_err(Error::io("create", &path))?;
+            file.write_at(0, &bytes[..len as usize])
+                .and_then(|()| file.set_modified_ms(modified_ms))
+                .map_err(Error::io("write", &path))?;
+            file.sync_data().map_err(Error::sync(path))?;
+        }
+        storage.sync_directory(&directory).map_err(Error::sync(&directory))
+    }
+}
+
+fn check_target(storage: &dyn Storage, store: &Path, target: &Path) -> Result<()> {
+    let existing = target.ancestors().find_map(|path| storage.resolve(path).ok());
+    let fault = match storage.list(target) {
+        _ if existing.is_some_and(|path| path.starts_with(store)) => "is inside the store",
+        Ok(entries) if !entries.is_empty() => "is not empty",
+        Err(error) if error.kind() != ErrorKind::NotFound => {
+            return Err(Error::io("list", target)(error).into());
+        }
+        _ => return Ok(()),
+    };
+    Err(StoreError::InvalidConfig(format!(
+        "the backup directory {} {fault}; choose another",
+        target.display()
+    )))
+}
+
+fn write(storage: &dyn Storage, path: &Path, bytes: impl AsRef<[u8]>) -> Result<(), Error> {
+    replace_file(storage, path, bytes.as_ref()).map_err(Error::replace(path))
+}

@@ -1,0 +1,127 @@
+//! Online backups.
+
+use std::fs;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+
+use redrive::inspect::verify::Verify;
+use redrive::store::{StoreError, TopicConfig};
+use redrive::testing::{CrashFault, CrashStorage};
+use redrive_tests::scale::scaled;
+
+use super::support::{DIR, Outcome, commit, eager, eventually, on, values, with_orders};
+
+#[test]
+fn a_backup_during_commits_and_compaction_has_whole_transactions() -> Outcome {
+    let storage = CrashStorage::new(0);
+    let store = on(&storage).open(DIR)?;
+    let small = |count| TopicConfig::partitions(count).set("segment.bytes", 4000);
+    let (orders, latest) = (store.topic("orders", small(3))?, store.topic("latest", small(1).compacted())?);
+    let (acknowledged, is_done) = (AtomicUsize::new(0), AtomicBool::new(false));
+    let write = |id: &str| -> Result<(), StoreError> {
+        let producer = store.producer(id)?;
+        for number in (0..).take_while(|_| !is_done.load(Ordering::Relaxed)) {
+            let (mut txn, value) = (producer.begin()?, format!("{id}{number:09}"));
+            (0..3).try_for_each(|partition| txn.send(&orders, partition, id, &value))?;
+            txn.send(&latest, 0, id, &value)?;
+            txn.commit()?;
+            acknowledged.fetch_add(1, Ordering::SeqCst);
+        }
+        Ok(())
+    };
+    let backups: Result<Vec<_>, StoreError> = std::thread::scope(|scope| {
+        for id in ["a", "b", "c"] {
+            scope.spawn(move || write(id).expect("commits"));
+        }
+        let back_up = |number: usize| {
+            eventually(|| acknowledged.load(Ordering::SeqCst) > 30 * (number + 1));
+            let (path, before) = (format!("/backups/{number}"), acknowledged.load(Ordering::SeqCst));
+            store.backup(&path).map(|()| (path, before))
+        };
+        let backups = (0..scaled(4, 12)).map(back_up).collect();
+        is_done.store(true, Ordering::Relaxed);
+        backups
+    });
+    store.close()?;
+    storage.power_loss(1);
+    for (path, acknowledged) in backups? {
+        let copy = on(&storage).open(&path)?;
+        let sorted = |name, partition| {
+            let mut values = values(&copy.get_topic(name).expect("a topic"), partition);
+            values.sort();
+            values
+        };
+        let all = sorted("orders", 0);
+        assert!(
+            all.len() >= acknowledged && sorted("orders", 1) == all && sorted("orders", 2) == all,
+            "{path}"
+        );
+        let copied = copy.get_topic("latest").ok_or("a topic")?;
+        assert_eq!((copied.id(), copied.config()), (latest.id(), latest.config()));
+        copied.compact()?;
+        let last = all.chunk_by(|a, b| a[..1] == b[..1]).filter_map(|run| run.last().cloned());
+        assert_eq!(sorted("latest", 0), Vec::from_iter(last));
+        commit(&copy.producer("a")?, &copied, "restored")?;
+        copy.close()?;
+        let verify = Verify::open(Arc::new(storage.clone()), [&path])?;
+        let report = verify.run(&AtomicBool::new(false), &mut |_| {})?;
+        assert_eq!(report.errors(), 0, "{:?}", report.all_findings().collect::<Vec<_>>());
+    }
+    Ok(())
+}
+
+#[test]
+fn a_backup_that_a_power_loss_interrupts_is_complete_or_refused() -> Outcome {
+    let mut refused = 0;
+    for at in (0..).step_by(scaled(23, 1)) {
+        let storage = CrashStorage::new(0);
+        let (store, orders) = with_orders(on(&storage))?;
+        let producer = store.producer("p")?;
+        ["deleted", "kept"].iter().try_for_each(|value| commit(&producer, &orders, value))?;
+        orders.delete_records(0, 1)?;
+        storage.set_fault(storage.operations() + at, CrashFault::Stop);
+        let is_finished = store.backup("/backup").is_ok();
+        storage.kill();
+        drop((store, orders, producer));
+        storage.power_loss(at as u64);
+        storage.clear_fault();
+        match on(&storage).open("/backup").map(|copy| copy.get_topic("orders")) {
+            Ok(Some(copy)) => {
+                assert_eq!([values(&copy, 0).concat(), values(&copy, 1).concat()], ["kept", "deletedkept"])
+            }
+            // Nothing was written yet.
+            Ok(None) => assert!(at < 20 && !is_finished),
+            Err(error) => {
+                assert!(!is_finished && error.to_string().contains("unfinished backup"), "{at}: {error}");
+                refused += 1;
+            }
+        }
+        if is_finished {
+            break;
+        }
+    }
+    assert!(refused >= 3, "{refused}");
+    Ok(())
+}
+
+#[test]
+fn a_bad_target_or_a_corrupt_batch_fails_the_backup_but_not_the_store() -> Outcome {
+    let dir = tempfile::tempdir()?;
+    let (data, backup) = (dir.path().join("data"), dir.path().join("backup"));
+    let store = eager().open(&data)?;
+    let orders = store.topic("orders", TopicConfig::partitions(1).set("segment.bytes", 200))?;
+    let producer = store.producer("p")?;
+    (0..3).try_for_each(|_| commit(&producer, &orders, "value"))?;
+    for target in [dir.path(), &data, &data.join("new/backup")] {
+        assert!(matches!(store.backup(target), Err(StoreError::InvalidConfig(_))), "{target:?}");
+    }
+    assert!(!data.join("new").exists());
+    store.sync()?;
+    let segment = data.join("orders-0/00000000000000000000.log");
+    let mut bytes = fs::read(&segment)?;
+    bytes[70] ^= 1;
+    std::os::unix::fs::FileExt::write_all_at(&fs::File::options().write(true).open(segment)?, &bytes, 0)?;
+    assert!(store.backup(&backup).is_err_and(|error| error.to_string().contains("orders-0")));
+    assert!(eager().open(&backup).is_err());
+    Ok(commit(&producer, &orders, "value")?)
+}

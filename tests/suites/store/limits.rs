@@ -1,0 +1,219 @@
+//! A store with little disk space or address space, and with a slow disk.
+
+use std::io::{self, ErrorKind};
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::{Arc, Barrier};
+
+use redrive::io::{
+    Entry, EntryKind, FileCache, FileLock, FileSystem, Region, Storage, StorageFile, WritableFile,
+};
+use redrive::store::{Store, StoreError, TopicConfig};
+use redrive::testing::CrashStorage;
+
+use super::support::{DIR, Outcome, commit, eager, eventually, values};
+
+const BLOCK: u64 = 4096;
+const CHILD: &str = "REDRIVE_ADDRESS_SPACE_CHILD";
+
+/// A disk with a capacity in bytes. Creating the directory `slow-1` waits twice for the barrier.
+#[derive(Clone, Debug)]
+struct Disk(CrashStorage, u64, Arc<Barrier>);
+
+#[derive(Debug)]
+struct DiskFile(Disk, Arc<dyn WritableFile>);
+
+impl Disk {
+    fn new(capacity: u64) -> Self {
+        Self(CrashStorage::new(0), capacity, Arc::new(Barrier::new(2)))
+    }
+
+    fn open_store(&self) -> Result<Store, StoreError> {
+        eager().storage(Arc::new(self.clone())).open(DIR)
+    }
+
+    fn used(&self, directory: &Path) -> u64 {
+        let bytes = |entry: Entry| match entry.kind {
+            EntryKind::File { len } => len.next_multiple_of(BLOCK),
+            _ => self.used(&directory.join(entry.name)),
+        };
+        self.0.list(directory).unwrap_or_default().into_iter().map(bytes).sum()
+    }
+
+    /// Takes all free space, as another program would.
+    fn fill(&self, name: &str) -> io::Result<()> {
+        let free = self.1.saturating_sub(self.used(Path::new("/data")));
+        self.0.create_file(&Path::new("/data").join(name))?.set_len(free)
+    }
+}
+
+macro_rules! forward {
+    ($to:tt: $($name:ident($($argument:ident: $type:ty),*) -> $result:ty;)*) => {
+        $(fn $name(&self, $($argument: $type),*) -> $result { self.$to.$name($($argument),*) })*
+    };
+}
+
+impl Storage for Disk {
+    forward! { 0:
+        list(path: &Path) -> io::Result<Vec<Entry>>;
+        resolve(path: &Path) -> io::Result<PathBuf>;
+        open(path: &Path) -> io::Result<Box<dyn StorageFile>>;
+        is_locked(path: &Path) -> io::Result<bool>;
+        rename(from: &Path, to: &Path) -> io::Result<()>;
+        remove_file(path: &Path) -> io::Result<()>;
+        remove_dir(path: &Path) -> io::Result<()>;
+        sync_directory(path: &Path) -> io::Result<()>;
+        lock_file(path: &Path) -> io::Result<FileLock>;
+    }
+
+    fn create_dir(&self, path: &Path) -> io::Result<()> {
+        if path.ends_with("slow-1") {
+            self.2.wait();
+            self.2.wait();
+        }
+        self.0.create_dir(path)
+    }
+
+    fn create_file(&self, path: &Path) -> io::Result<Arc<dyn WritableFile>> {
+        Ok(Arc::new(DiskFile(self.clone(), self.0.create_file(path)?)))
+    }
+
+    fn open_writable(&self, path: &Path) -> io::Result<Arc<dyn WritableFile>> {
+        Ok(Arc::new(DiskFile(self.clone(), self.0.open_writable(path)?)))
+    }
+}
+
+impl StorageFile for DiskFile {
+    forward! { 1:
+        size() -> io::Result<u64>;
+        read_at(position: u64, buffer: &mut [u8]) -> io::Result<usize>;
+        map() -> io::Result<Region>;
+        modified_ms() -> io::Result<i64>;
+    }
+}
+
+impl WritableFile for DiskFile {
+    forward! { 1:
+        set_len(len: u64) -> io::Result<()>;
+        try_truncate(len: u64) -> io::Result<bool>;
+        set_written(len: u64) -> ();
+        sync_data() -> io::Result<()>;
+        written() -> u64;
+        region(range: Range<u64>) -> io::Result<Region>;
+    }
+
+    /// Writes what fits before it fails.
+    fn write_at(&self, position: u64, bytes: &[u8]) -> io::Result<()> {
+        let free = self.0.1.saturating_sub(self.0.used(Path::new("/data")));
+        let fits = (self.size()?.next_multiple_of(BLOCK) + free).saturating_sub(position) as usize;
+        if fits > 0 {
+            self.1.write_at(position, &bytes[..fits.min(bytes.len())])?;
+        }
+        if fits < bytes.len() { Err(ErrorKind::StorageFull.into()) } else { Ok(()) }
+    }
+}
+
+#[test]
+fn on_a_full_disk_the_store_reopens_and_deleting_a_topic_frees_space() -> Outcome {
+    for reopens in [0, 1, 5] {
+        let disk = Disk::new(24 << 20);
+        let mut store = disk.open_store()?;
+        let (big, kept) = (TopicConfig::partitions(4), TopicConfig::partitions(12));
+        let (big, kept) = (store.topic("big", big)?, store.topic("kept", kept)?);
+        let (producer, value) = (store.producer("p")?, "x".repeat(200_000));
+        commit(&producer, &kept, "kept")?;
+        let error = (0..100).find_map(|_| commit(&producer, &big, &value).err());
+        assert!(matches!(error, Some(StoreError::DiskFull(_))), "{error:?}");
+        for round in 0..reopens {
+            let _ = store.close();
+            disk.fill(&format!("other-{round}"))?;
+            store = disk.open_store()?;
+            // A supervisor restarts a program that fails like this.
+            let again = store.get_topic("big").ok_or("a topic")?;
+            let written = store.producer("p").and_then(|producer| commit(&producer, &again, &value));
+            assert!(round == 0 || matches!(written, Err(StoreError::DiskFull(_))), "{written:?}");
+        }
+        store.delete_topic("big")?;
+        let _ = store.close();
+        let store = disk.open_store()?;
+        let kept = store.get_topic("kept").ok_or("a topic")?;
+        commit(&store.producer("p")?, &kept, &value)?;
+        assert_eq!(
+            (store.get_topic("big").is_none(), values(&kept, 11)),
+            (true, vec!["kept".to_owned(), value])
+        );
+        store.close()?;
+    }
+    Ok(())
+}
+
+#[test]
+fn a_store_that_opens_on_a_full_disk_writes_again_after_deleting_a_topic() -> Outcome {
+    let disk = Disk::new(24 << 20);
+    let store = disk.open_store()?;
+    let big = store.topic("big", TopicConfig::partitions(4))?;
+    commit(&store.producer("p")?, &big, &"x".repeat(900_000))?;
+    store.close()?;
+    disk.fill("other")?;
+    let store = disk.open_store()?;
+    let log = Arc::downgrade(store.broker().partition("big", 0)?.log());
+    store.delete_topic("big")?;
+    // An open file would keep its blocks.
+    eventually(|| log.strong_count() == 0);
+    let small = store.topic("small", TopicConfig::partitions(1))?;
+    commit(&store.producer("p")?, &small, &"x".repeat(900_000))?;
+    Ok(store.close()?)
+}
+
+#[test]
+fn commits_continue_while_a_topic_is_created() -> Outcome {
+    let disk = Disk::new(1 << 30);
+    let store = disk.open_store()?;
+    let orders = store.topic("orders", TopicConfig::partitions(2))?;
+    std::thread::scope(|scope| {
+        let slow = scope.spawn(|| store.topic("slow", TopicConfig::partitions(3)));
+        disk.2.wait();
+        let committed = store.producer("p").and_then(|producer| commit(&producer, &orders, "during"));
+        let seen = (values(&orders, 1), store.get_topic("slow").is_some());
+        disk.2.wait();
+        assert_eq!(seen, (vec!["during".to_owned()], false));
+        assert_eq!(slow.join().expect("no panic")?.partition_count(), 3);
+        Ok(committed?)
+    })
+}
+
+#[test]
+fn many_partitions_and_large_files_are_read_in_4_gib_of_address_space() -> Outcome {
+    if std::env::var_os(CHILD).is_none() {
+        let name = "store::limits::many_partitions_and_large_files_are_read_in_4_gib_of_address_space";
+        let output = Command::new("sh")
+            .args(["-c", r#"ulimit -v 4194304 && exec "$@""#, "sh"])
+            .arg(std::env::current_exe()?)
+            .args(["--exact", name])
+            .envs([(CHILD, "1"), ("MALLOC_ARENA_MAX", "4")])
+            .output()?;
+        assert!(String::from_utf8_lossy(&output.stdout).contains(" 1 passed"), "{output:?}");
+        return Ok(());
+    }
+    let dir = tempfile::tempdir()?;
+    let store = Store::open(dir.path().join("store"))?;
+    let orders = store.topic("orders", TopicConfig::partitions(40))?;
+    commit(&store.producer("p")?, &orders, "value")?;
+    let mut held = Vec::new();
+    for partition in 0..40 {
+        held.extend(orders.read_committed(partition, ..)?.collect::<Result<Vec<_>, _>>()?);
+    }
+    assert_eq!(held.iter().filter(|record| record.value() == Some(b"value")).count(), 40);
+
+    let (cache, mut files) = (FileCache::new(Arc::new(FileSystem), FileCache::default_limit()), Vec::new());
+    for number in 0..8 {
+        let file = cache.create_file(&dir.path().join(format!("sparse-{number}")))?;
+        for len in [1 << 20, 1 << 29, 1 << 30] {
+            file.write_at(len - 1, &[number])?;
+            assert_eq!(file.region(0..len)?.last(), Some(&number));
+        }
+        files.push(file);
+    }
+    Ok(())
+}
