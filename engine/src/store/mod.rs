@@ -52,6 +52,7 @@ pub use self::metrics::Metrics;
 pub use broker::Broker;
 pub use config::TopicConfig;
 pub use error::{Result, StoreError};
+pub use offsets::{FetchedOffset, GroupPartition, OffsetsTransaction};
 pub use options::StoreOptions;
 pub use partition::{Ack, Partition};
 pub use producer::{Producer, Transaction};

@@ -7,6 +7,7 @@ mod broker;
 mod config;
 mod crashes;
 mod limits;
+mod offsets;
 mod services;
 mod support;
 mod topics;
